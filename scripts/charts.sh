@@ -69,7 +69,7 @@ import glob, json, re, sys, yaml
 def quoted(*files):
     return {name for file in files for name in re.findall('"([a-z_]+)"', open(file).read())}
 
-told = quoted(*glob.glob("server/src/http/*.rs"), *glob.glob("server/src/metrics/*.rs"), "operator/src/metrics/mod.rs")
+told = quoted(*glob.glob("server/src/http/*.rs"), *glob.glob("crates/node/src/metrics/*.rs"), "operator/src/metrics/mod.rs")
 told |= {"conclave_backup_" + name for name in quoted("ctl/src/backup/schedule.rs")}
 alerts, wrong = set(), []
 for folder in glob.glob(sys.argv[1] + "/conclave-*"):

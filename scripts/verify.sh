@@ -41,7 +41,7 @@ prove_long_tests() {
 
 # What threads hand over to each other, in thousands of orders in which they may run.
 prove_schedules() {
-  cargo test --locked -p conclave-server --lib --features schedules schedules
+  cargo test --locked -p conclave-state -p conclave-node --lib --features schedules schedules
 }
 
 # Seeds that nobody has seen yet; one that fails is printed with the call that runs it again.

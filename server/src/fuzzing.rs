@@ -5,7 +5,11 @@
 //! first fixes any checksum that would hide later code paths. Targets are built only for tests and with the `fuzzing`
 //! feature, which releases do not enable.
 
-use crate::{api, auth, config, engine, etcd_file, gateway, mvcc, node, peer, snapshot, state, tls, watch};
+use conclave_net::tls;
+use conclave_state::{auth, etcd_file, mvcc, snapshot, state, watch};
+use conclave_storage::engine;
+
+use crate::{api, config, gateway, peer};
 
 type Target = (&'static str, fn(&[u8]));
 
@@ -20,8 +24,8 @@ pub const TARGETS: &[Target] = &[
     ("gateway", gateway::fuzzing::gateway),
     ("http2", conclave_http2::fuzzing::frames),
     ("keys", engine::fuzzing::keys),
-    ("log", node::log::fuzzing::log),
-    ("messages", node::tests::fuzzing::messages),
+    ("log", conclave_replica::log::fuzzing::log),
+    ("messages", peer::fuzzing::messages),
     ("requests", crate::transport::fuzzing::requests),
     ("rights", auth::fuzzing::rights),
     ("tokens", api::fuzzing::tokens),
@@ -33,7 +37,7 @@ pub const TARGETS: &[Target] = &[
 mod tests {
     #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-    use std::{collections::BTreeSet, fs, panic, path::Path};
+    use std::{collections::BTreeSet, fs, path::Path};
 
     use base64::{Engine as _, engine::general_purpose::STANDARD};
 
@@ -49,7 +53,7 @@ mod tests {
             assert!(inputs.lines().count() > 1, "{name} has no inputs");
             for line in inputs.lines() {
                 let input = STANDARD.decode(line).unwrap();
-                if panic::catch_unwind(|| target(&input)).is_err() {
+                if conclave_storage::engine::error::catch_stop(|| target(&input)).is_none() {
                     failed.push((name, line.to_owned()));
                 }
             }

@@ -14,7 +14,7 @@
 //!
 //! - The exit code is 0 only after a requested stop, 1 if the member cannot start, 2 (with usage) for an invalid
 //!   command line, 78 if the member must not run with its data, and 79 if it was removed. Codes other than 0 and 2 come
-//!   with a JSON line on standard error and in the termination log ([`crate::failure`]).
+//!   with a JSON line on standard error and in the termination log ([`conclave_storage::failure`]).
 //! - Each connection stays on one thread ([`worker`]). Clients get at most `--max-connections`, and never the
 //!   descriptors reserved for peers, the store and the log ([`descriptors`]).
 //! - No other module handles client sockets.
@@ -41,15 +41,24 @@ mod notify;
 mod pings;
 mod proxied;
 mod recovering;
-mod secured;
 mod services;
 mod socket;
 mod start_log;
+mod tls_setup;
 mod worker;
 
 use std::{process::ExitCode, sync::Arc, thread, time::Duration};
 
 use clap::CommandFactory;
+use conclave_disk::RocksDb;
+use conclave_net::{
+    connection_limits::Places,
+    tls::{self, Dialer},
+    url::Endpoint,
+};
+use conclave_node::{handle::Handle, startup::Node};
+use conclave_state::version;
+use conclave_storage::failure::{self, Failure};
 use tokio::{
     runtime,
     signal::unix::{Signal, SignalKind, signal},
@@ -59,20 +68,15 @@ use tokio::{
 
 use crate::{
     api::Signals,
-    config::{self, Asked, Config, Endpoint, StartError},
-    failure::{self, Failure},
-    node::{Handle, Node},
+    config::{self, Asked, Config, StartError},
     peer::{Inside, ListenSocket, Peers},
-    places::Places,
     proxy,
-    tls::{self, Dialer},
-    version,
 };
 use connection::{Settings, Wire};
 use listen::{Listener, places_of_others};
-use secured::Secured;
 use services::{Services, node_config};
 use socket::{Schemes, Socket, Stream};
+use tls_setup::Secured;
 use worker::Workers;
 
 /// Election timeouts without a leader before streams that require one are canceled (etcd's `maxNoLeaderCnt`).
@@ -222,7 +226,7 @@ struct Server {
     ends: Ends,
     peers: Peers,
     node: Node,
-    memory: crate::memory::Budget,
+    memory: conclave_state::memory::Budget,
     signals: Signals,
     leader_lost: watch::Sender<bool>,
     stopping: watch::Sender<bool>,
@@ -244,11 +248,11 @@ impl Server {
         forced::new_cluster(&config)?;
         let Some(mut config) = front.block_on(members::discover(config, &mut ends))? else { return Ok(None) };
         let memory = services::memory_budget(&config);
-        let opening = Node::open(node_config(&config, &memory))?;
+        let opening = Node::open(node_config(&config, &memory), &RocksDb)?;
         let secured = match secured {
             Some(secured) => secured,
             None => {
-                secured::make_certificates(&mut config)?;
+                tls_setup::make_certificates(&mut config)?;
                 Secured::load(&config)?
             }
         };
@@ -351,7 +355,7 @@ impl Server {
                     None
                 }
                 // A removed member's data is intact, so it stops gracefully and keeps it.
-                failure = members::cast_out(peers) => failure.unless_removed()?,
+                failure = members::cast_out(peers) => causes::unless_removed(failure)?,
             };
             open.close().await;
             Ok::<_, Failure>(removed)

@@ -7,7 +7,7 @@
 //!
 //! - [`process`] starts one server, [`cluster`] several, and [`growing`] a changing membership. [`proxy`] injects
 //!   network faults, [`client`] sends requests, and [`differential`] compares the two servers.
-//! - [`sim`] simulates crashes. [`chaos`] crashes real processes and checks the [`history`]. [`power`] cuts disk power,
+//! - [`chaos`] crashes real processes and checks the [`history`]. [`power`] cuts disk power,
 //!   and [`rot`] corrupts files.
 //! - [`contenders`] compete for a lock, through the services and etcd's client library. A [`holder`] holds one and can
 //!   be killed.
@@ -44,7 +44,6 @@ pub mod proxy;
 pub mod raw_codec;
 pub mod rot;
 pub mod secured;
-pub mod sim;
 pub mod start_lines;
 pub mod stores;
 pub mod writers;

@@ -12,10 +12,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use conclave_server::{
-    config::TlsFlags,
-    tls::{Trusting, client_config},
-};
+use conclave_net::tls::{TlsFlags, Trusting, client_config};
 use hyper_util::rt::TokioIo;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,

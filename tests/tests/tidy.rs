@@ -1,152 +1,33 @@
-//! The rules of the house that a machine can check (docs and `ARCHITECTURE.md` say why they are).
+//! Checks the project's conventions for code and documentation.
 //!
-//! An exception stands in the rule's own list, with its reason; a reason that no longer applies is a failure too, so that
-//! the lists stay short.
+//! Each exception is listed with its reason. An exception that is no longer needed fails too.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{collections::{BTreeMap, BTreeSet}, fs, path::{Path, PathBuf}, process::Command};
 
 use conclave_tests::process::root;
 
-/// Which rooms a room may name. Leaves are left out on the right: every room may name [`LEAVES`], and the shell may name
-/// [`SHELL_LEAVES`] too. Whatever is not here is not a room.
-const ARROWS: &[(&str, &[&str])] = &[
-    (
-        "server",
-        &[
-            "alarm",
-            "api",
-            "gateway",
-            "transport",
-            "http",
-            "peer",
-            "node",
-            "restore",
-            "discovery",
-            "proxy",
-            "traces",
-            "unary",
-            "session",
-            "places",
-            "watch",
-            "state",
-            "engine",
-            "members",
-            "lease",
-            "mvcc",
-            "version",
-        ],
-    ),
-    (
-        "api",
-        &[
-            "node", "session", "traces", "watch", "state", "mvcc", "lease", "auth", "members", "alarm", "version",
-            "quotas",
-        ],
-    ),
-    ("discovery", &["members", "unary"]),
-    ("traces", &["unary"]),
-    ("transport", &["api"]),
-    ("gateway", &["api", "transport"]),
-    ("proxy", &["api", "transport", "watch"]),
-    ("inspect", &["node", "etcd_file", "state", "engine"]),
-    ("etcd_file", &["state", "mvcc", "lease", "auth", "members", "alarm", "quotas", "engine"]),
-    ("restore", &["node", "etcd_file", "alarm", "snapshot", "state", "mvcc", "members", "engine"]),
-    ("http", &["node", "auth", "members", "watch", "state", "mvcc", "alarm", "version", "engine"]),
-    ("peer", &["node", "snapshot", "places"]),
-    (
-        "node",
-        &["state", "mvcc", "watch", "lease", "auth", "members", "alarm", "version", "snapshot", "etcd_file", "engine"],
-    ),
-    ("state", &["mvcc", "lease", "auth", "members", "alarm", "version", "quotas", "engine"]),
-    ("quotas", &["mvcc", "engine"]),
-    ("watch", &["mvcc"]),
-    ("snapshot", &["engine"]),
-    ("session", &[]),
-    ("mvcc", &["engine"]),
-    ("lease", &["engine"]),
-    ("auth", &["engine"]),
-    ("members", &["engine"]),
-    ("alarm", &["engine"]),
-    ("version", &["engine"]),
-    ("engine", &[]),
-    ("config", &[]),
-    ("memory", &[]),
-    ("metrics", &[]),
-    ("tls", &["config"]),
-    ("error", &[]),
-    ("failure", &[]),
-    ("handover", &[]),
-    ("mutants", &[]),
-    (
-        "fuzzing",
-        &[
-            "api",
-            "auth",
-            "config",
-            "discovery",
-            "engine",
-            "etcd_file",
-            "gateway",
-            "transport",
-            "mvcc",
-            "node",
-            "peer",
-            "snapshot",
-            "state",
-            "tls",
-            "watch",
-        ],
-    ),
-    ("types", &[]),
-    ("unary", &[]),
-    ("places", &[]),
-    ("removal", &[]),
-];
-const LEAVES: &[&str] = &["types", "error", "failure", "handover", "memory", "mutants", "removal"];
-const SHELL: &[&str] = &["server", "api", "gateway", "http", "peer", "node", "discovery", "proxy", "traces"];
-const SHELL_LEAVES: &[&str] = &["config", "metrics", "tls"];
-
-/// The rooms that know no clock, no chance, no thread and no async.
-const CORE: &[&str] = &[
-    "engine",
-    "mvcc",
-    "lease",
-    "auth",
-    "members",
-    "alarm",
-    "version",
-    "state",
-    "watch",
-    "snapshot",
-    "session",
-    "quotas",
-    "etcd_file",
-];
+/// Deterministic code, which uses no clock, randomness, thread or async runtime.
+const CORE: &[&str] = &["crates/storage/src/engine/", "crates/state/src/", "operator/src/plan/"];
+/// The memory budget is local to a member, and never affects the replicated state.
+const NOT_CORE: &str = "crates/state/src/memory/";
 const NOT_IN_CORE: &[&str] =
     &["tokio", "Instant", "SystemTime", "thread", "rand", "rand_chacha", "HashMap", "HashSet", "async", "env"];
 
 /// (file, word, reason)
 const CORE_EXCEPTIONS: &[(&str, &str, &str)] = &[
-    ("server/src/engine/memory.rs", "rand", "the twin of RocksDB draws its crashes from a seed that is handed in"),
-    ("server/src/engine/memory.rs", "rand_chacha", "the same"),
-    ("server/src/watch/groups.rs", "HashMap", "looked up by key on the hot path, never walked"),
-    (
-        "server/src/watch/inbox.rs",
-        "Instant",
-        "the hub's thread waits here with a bound; what it does next is in `Hub::step`",
-    ),
+    ("crates/storage/src/engine/memory.rs", "rand", "simulated crashes come from the caller's seed"),
+    ("crates/storage/src/engine/memory.rs", "rand_chacha", "the same"),
+    ("crates/state/src/watch/groups.rs", "HashMap", "looked up by key on the hot path, never walked"),
+    ("crates/state/src/watch/inbox.rs", "Instant", "bounds the watch thread's wait, and affects no result"),
 ];
 
-/// A file this long has taken in a second concern.
+/// A file this long probably has more than one job.
 const FILE_LINES: usize = 700;
 /// A function this long does not fit on a screen.
 const FUNCTION_LINES: usize = 70;
 /// (file or file::function, reason)
-const LONG: &[(&str, &str)] = &[("server/src/watch/tests/scripts.rs::run", "one arm for each command of a script")];
+const LONG: &[(&str, &str)] =
+    &[("crates/state/src/watch/tests/scripts.rs::run", "one arm for each command of a script")];
 
 /// One source file.
 struct Source {
@@ -157,23 +38,16 @@ struct Source {
 
 impl Source {
     fn is_test(&self) -> bool {
-        self.path.contains("/tests/") || self.path.ends_with("/tests.rs") || self.path.starts_with("tests/")
+        self.path.contains("/tests/")
+            || ["/tests.rs", "/testing.rs"].iter().any(|name| self.path.ends_with(name))
+            || self.path.starts_with("tests/")
     }
 
-    /// Its room, if it is the server's.
-    fn room(&self) -> Option<&str> {
-        let inside = self.path.strip_prefix("server/src/")?;
-        let room = inside.split('/').next()?;
-        Some(room.strip_suffix(".rs").unwrap_or(room))
-    }
-
-    /// Whether it decides, and so knows nothing but what it is told.
     fn is_core(&self) -> bool {
-        self.room().is_some_and(|room| CORE.contains(&room)) || self.path.starts_with("operator/src/plan/")
+        CORE.iter().any(|dir| self.path.starts_with(dir)) && !self.path.starts_with(NOT_CORE)
     }
 
-    /// Lines without comments and without the contents of strings, numbered from 1. What follows a `#[cfg(test)]` with a
-    /// body of its own is left out: tests may do what code may not.
+    /// Lines without comments and without the contents of strings, numbered from 1. Inline test modules are omitted.
     fn code(&self) -> impl Iterator<Item = (usize, String)> {
         let inline_tests = self.text.find("#[cfg(test)]\nmod tests {").unwrap_or(self.text.len());
         self.text[..inline_tests].lines().enumerate().map(|(n, line)| (n + 1, bare(line)))
@@ -204,12 +78,12 @@ fn bare(line: &str) -> String {
 }
 
 fn files(extension: &str) -> Vec<PathBuf> {
-    fn walk(folder: &Path, extension: &str, found: &mut Vec<PathBuf>) {
-        for entry in fs::read_dir(folder).expect("a folder of the repository") {
+    fn walk(dir: &Path, extension: &str, found: &mut Vec<PathBuf>) {
+        for entry in fs::read_dir(dir).expect("a directory of the repository") {
             let path = entry.expect("an entry").path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             if path.is_dir() {
-                // Build output and other worktrees are not ours to judge.
+                // Build output and other worktrees are not checked.
                 if !name.starts_with('.') && !["target", "node_modules", "venv"].contains(&name) {
                     walk(&path, extension, found);
                 }
@@ -242,71 +116,47 @@ fn none(rule: &str, broken: &[String]) {
     assert!(broken.is_empty(), "{rule}:\n  {}", broken.join("\n  "));
 }
 
-/// The first name of each path that starts with `crate::`, groups included.
-fn crate_names(code: &str) -> BTreeSet<String> {
-    let mut names = BTreeSet::new();
-    for rest in code.split("crate::").skip(1) {
-        let Some(group) = rest.strip_prefix('{') else {
-            names.extend(words(rest).next().map(str::to_owned));
-            continue;
-        };
-        let (mut depth, mut at_start, mut word) = (1, true, String::new());
-        for c in group.chars() {
-            match c {
-                '{' => depth += 1,
-                '}' => depth -= 1,
-                _ => {}
-            }
-            if depth == 1 && (c.is_alphanumeric() || c == '_') && at_start {
-                word.push(c);
-            } else if !word.is_empty() {
-                names.insert(std::mem::take(&mut word));
-                at_start = false;
-            }
-            if depth == 1 && c == ',' {
-                at_start = true;
-            }
-            if depth == 0 {
-                break;
-            }
-        }
+/// The packages that `package` depends on, directly or not, through the given kinds of edges.
+fn dependencies(package: &str, edges: &str) -> BTreeSet<String> {
+    let arguments = ["tree", "--locked", "--all-features", "--prefix=none", "--package", package, "--edges", edges];
+    let output = Command::new(env!("CARGO")).args(arguments).current_dir(root()).output().expect("cargo starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let tree = String::from_utf8(output.stdout).expect("UTF-8");
+    tree.lines().skip(1).filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()
+}
+
+#[test]
+fn the_core_builds_and_tests_without_rocksdb_or_tokio() {
+    let both = ["rocksdb", "tokio"];
+    for (package, expected) in
+        [("storage", &[][..]), ("state", &[]), ("replica", &[]), ("sim", &["tokio"]), ("server", &both)]
+    {
+        let all = dependencies(&format!("conclave-{package}"), "normal,build,dev");
+        assert_eq!(both.into_iter().filter(|name| all.contains(*name)).collect::<Vec<_>>(), expected, "{package}");
     }
-    names
 }
 
+/// The diagram has a line `a → b, c` for each crate, and omits the arrows that others imply.
 #[test]
-fn arrows_between_rooms_go_one_way() {
-    let arrows = ARROWS.iter().copied().collect::<BTreeMap<_, _>>();
-    let mut broken = Vec::new();
-    for source in sources().iter().filter(|source| !source.is_test()) {
-        let Some(room) = source.room().filter(|room| !["lib", "main"].contains(room)) else { continue };
-        let Some(allowed) = arrows.get(room) else {
-            broken.push(format!("{}: the room {room} is not in the table", source.path));
-            continue;
-        };
-        let code = source.code().map(|(_, line)| line).collect::<Vec<_>>().join("\n");
-        for name in crate_names(&code).iter().filter(|name| arrows.contains_key(name.as_str())) {
-            let leaf = LEAVES.contains(&name.as_str()) && !LEAVES.contains(&room);
-            let shell_leaf = SHELL.contains(&room) && SHELL_LEAVES.contains(&name.as_str());
-            let own = name == room || (room == "metrics" && name == "error");
-            if !(own || leaf || shell_leaf || allowed.contains(&name.as_str())) {
-                broken.push(format!("{}: {room} names {name}", source.path));
-            }
+fn the_architecture_diagram_matches_cargo() {
+    let page = fs::read_to_string(root().join("ARCHITECTURE.md")).expect("UTF-8");
+    let lines = page.lines().filter_map(|line| line.strip_prefix("    ")?.split_once('→'));
+    let arrows: BTreeMap<_, _> = lines.map(|(from, to)| (from.trim(), to)).collect();
+    assert!(arrows.contains_key("server"), "{arrows:?}");
+    let package = |name: &str| if name == "ctl" { "conclavectl".to_owned() } else { format!("conclave-{name}") };
+    for name in arrows.iter().flat_map(|(from, to)| words(to).chain([*from])).collect::<BTreeSet<_>>() {
+        let (mut drawn, mut pending) = (BTreeSet::new(), vec![name]);
+        while let Some(from) = pending.pop() {
+            pending.extend(words(arrows.get(from).unwrap_or(&"")).filter(|to| drawn.insert(package(to))));
         }
+        let mut actual = dependencies(&package(name), "normal");
+        actual.retain(|other| other.starts_with("conclave"));
+        assert_eq!(drawn, actual, "dependencies of {name}");
     }
-    none("arrows that the table does not have", &broken);
 }
 
 #[test]
-fn the_scanner_of_arrows_sees_all_forms() {
-    let code = "use crate::{a::{x, y}, b, c::*};\nuse crate::d::Z; fn f() { crate::e::g(); }\nuse crate::{\n  h,\n  i::{j, k},\n};";
-    let names = crate_names(code);
-    assert_eq!(names, ["a", "b", "c", "d", "e", "h", "i"].map(String::from).into());
-    assert_eq!(bare(r#"let a = "crate::b // no"; // crate::c"#), r#"let a = ""; "#);
-}
-
-#[test]
-fn core_rooms_know_no_clock_no_chance_no_thread() {
+fn the_core_uses_no_clock_randomness_or_thread() {
     let mut broken = Vec::new();
     let mut used = BTreeSet::new();
     for source in sources().iter().filter(|source| !source.is_test()) {
@@ -323,29 +173,18 @@ fn core_rooms_know_no_clock_no_chance_no_thread() {
             }
         }
     }
-    none("words that the core may not know", &broken);
-    assert_eq!(used.len(), CORE_EXCEPTIONS.len(), "an exception that nothing needs any more");
+    none("nondeterministic names in the core", &broken);
+    assert_eq!(used.len(), CORE_EXCEPTIONS.len(), "an exception is no longer needed");
 }
 
-/// What is named in one place only can be exchanged there.
 #[test]
-fn raft_and_rocksdb_stay_behind_their_doors() {
+fn only_one_module_uses_raft_rs() {
     let mut broken = Vec::new();
-    for source in sources().iter().filter(|source| source.path.starts_with("server/src/")) {
-        for (n, line) in source.code() {
-            for word in words(&line) {
-                let home = match word {
-                    "RawNode" | "eraftpb" => "server/src/node/core",
-                    "rocksdb" => "server/src/engine/",
-                    _ => continue,
-                };
-                if !source.path.starts_with(home) {
-                    broken.push(format!("{}:{n}: {word} belongs to {home}", source.path));
-                }
-            }
-        }
+    for source in sources().iter().filter(|source| !source.path.starts_with("crates/replica/src/raft/core/")) {
+        let lines = source.code().filter(|(_, line)| words(line).any(|word| ["RawNode", "eraftpb"].contains(&word)));
+        broken.extend(lines.map(|(n, _)| format!("{}:{n}", source.path)));
     }
-    none("names outside of their room", &broken);
+    none("raft-rs types outside raft::core", &broken);
 }
 
 #[test]
@@ -355,24 +194,31 @@ fn nothing_is_unwrapped_outside_of_tests() {
         let lines = source.code().filter(|(_, line)| line.contains(".unwrap()"));
         broken.extend(lines.map(|(n, _)| format!("{}:{n}", source.path)));
     }
-    none("say why it holds: expect(\"…\")", &broken);
+    none("use expect(\"…\")", &broken);
 }
 
-/// What `unsafe_code = "forbid"` of the workspace says counts for who asks for it.
+/// The workspace forbids unsafe code, but only in crates that inherit its lints.
 #[test]
 fn nothing_is_unsafe() {
     let read = |path: &str| fs::read_to_string(root().join(path)).expect("UTF-8");
     let workspace = read("Cargo.toml");
     assert!(workspace.contains("\n[workspace.lints.rust]\nunsafe_code = \"forbid\"\n"));
-    let members = workspace.lines().find_map(|line| line.strip_prefix("members = ")).expect("a workspace has members");
-    let asks = |member: &&str| read(&format!("{member}/Cargo.toml")).contains("\n[lints]\nworkspace = true\n");
-    let members: Vec<_> = members.split('"').skip(1).step_by(2).collect();
-    assert!(members.len() > 5, "{members:?}");
-    let broken = members.iter().filter(|member| !asks(member)).map(|member| (*member).to_owned());
-    none("crates without the lints of the workspace", &broken.collect::<Vec<_>>());
+    let manifests: Vec<_> =
+        files("toml").iter().map(|path| relative(path)).filter(|path| path.ends_with("/Cargo.toml")).collect();
+    assert!(manifests.len() > 5, "{manifests:?}");
+    let inherits = |path: &str| {
+        read(path).contains(
+            "
+[lints]
+workspace = true
+",
+        )
+    };
+    // `fuzz` is a separate workspace.
+    let broken = manifests.into_iter().filter(|path| !path.starts_with("fuzz/") && !inherits(path));
+    none("crates without the workspace lints", &broken.collect::<Vec<_>>());
 }
 
-/// A limit that nobody ever reached may be none.
 #[test]
 fn each_limit_is_reached_by_a_test() {
     let table = fs::read_to_string(root().join("docs/operations/limits.md")).expect("UTF-8");
@@ -385,13 +231,13 @@ fn each_limit_is_reached_by_a_test() {
     none("limits that no test sets", &broken.collect::<Vec<_>>());
 }
 
-/// A test that naps is slow where the machine is fast, and wrong where it is slow.
+/// A sleep wastes time on a fast machine and is too short on a slow one.
 #[test]
 fn tests_wait_for_conditions() {
     let mut broken = Vec::new();
     for source in sources().iter().filter(|source| source.is_test()) {
-        let naps = source.code().filter(|(_, line)| line.contains("sleep("));
-        broken.extend(naps.map(|(n, _)| format!("{}:{n}", source.path)));
+        let sleeps = source.code().filter(|(_, line)| line.contains("sleep("));
+        broken.extend(sleeps.map(|(n, _)| format!("{}:{n}", source.path)));
     }
     none("wait for a condition instead of a time", &broken);
 }
@@ -436,21 +282,16 @@ fn functions(lines: &[&str]) -> Vec<(String, usize)> {
     found
 }
 
-/// Doors are essays: what is promised, what must hold, what is not here.
 #[test]
-fn doors_are_essays() {
-    let mut broken = Vec::new();
-    for source in sources() {
-        let door = source.path.ends_with("/mod.rs") && source.path.matches('/').count() == 3;
-        let has_rooms = ["server/src/", "operator/src/"].iter().any(|rooms| source.path.starts_with(rooms));
-        if door && has_rooms && !source.is_test() {
-            let essay = source.text.lines().take_while(|line| line.starts_with("//!")).collect::<Vec<_>>().join("\n");
-            if !essay.contains("nvariants") {
-                broken.push(format!("{}: no invariants", source.path));
-            }
-        }
-    }
-    none("doors without an essay", &broken);
+fn top_level_modules_state_their_invariants() {
+    let is_top_level = |source: &Source| {
+        let module = source.path.split_once("/src/").and_then(|(_, inside)| inside.strip_suffix("/mod.rs"));
+        let is_checked = ["crates/", "server/", "operator/"].iter().any(|dir| source.path.starts_with(dir));
+        is_checked && !source.is_test() && module.is_some_and(|module| !module.contains('/'))
+    };
+    let has_invariants = |text: &str| text.lines().any(|line| line.starts_with("//!") && line.contains("nvariants"));
+    let broken = sources().into_iter().filter(|source| is_top_level(source) && !has_invariants(&source.text));
+    none("modules without documented invariants", &broken.map(|source| source.path).collect::<Vec<_>>());
 }
 
 #[test]
@@ -458,29 +299,29 @@ fn links_of_the_docs_resolve() {
     let mut broken = Vec::new();
     for path in files("md") {
         let text = fs::read_to_string(&path).expect("UTF-8");
-        let folder = path.parent().expect("a file has a folder");
+        let dir = path.parent().expect("a file has a directory");
         for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
             let file = target.split('#').next().unwrap_or_default();
-            if !file.is_empty() && !file.contains("://") && !file.starts_with("mailto:") && !folder.join(file).exists()
-            {
+            if !file.is_empty() && !file.contains("://") && !file.starts_with("mailto:") && !dir.join(file).exists() {
                 broken.push(format!("{}: {target}", relative(&path)));
             }
         }
-        // A path in backticks that starts with a folder of ours is a link too.
+        // A path in backticks that starts with a directory of ours is a link too.
         for (n, quoted) in text.split('`').enumerate() {
-            let ours = ["docs/", "scripts/", "server/src/", "proto/", "tests/"].iter().any(|f| quoted.starts_with(f));
+            let ours = ["docs/", "scripts/", "crates/", "server/src/", "proto/", "tests/"]
+                .iter()
+                .any(|f| quoted.starts_with(f));
             let plain = quoted.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
             if n % 2 == 1 && ours && plain && !root().join(quoted).exists() {
                 broken.push(format!("{}: `{quoted}`", relative(&path)));
             }
         }
     }
-    none("links to nowhere", &broken);
+    none("broken links", &broken);
 }
 
-/// Who reads that something is shown wants to find by what.
 #[test]
-fn tests_that_pages_name_are_there() {
+fn tests_cited_in_the_docs_exist() {
     let pages = ["docs/guarantees.md", "docs/threat-model.md"]
         .map(|page| fs::read_to_string(root().join(page)).expect("UTF-8"));
     let (page, sources) = (pages.concat(), sources());

@@ -11,8 +11,8 @@
 use std::{collections::VecDeque, fmt};
 
 use chrono::{DateTime, SecondsFormat, TimeDelta, Utc};
+use conclave_offline::restore::{MAX_INCREMENT_BYTES, Until, decode_increment, encode_increment};
 use conclave_proto::conclave::admin::v1::{LogEntry, LogResponse};
-use conclave_server::restore::{MAX_INCREMENT_BYTES, Until, decode_increment, encode_increment};
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, TimeDelta, Utc};
-use conclave_server::mutants::{self, Mutant};
+use conclave_storage::mutants::{self, Mutant};
 
 use super::{Catalog, Chains, Increment, Manifest, Place, catalog};
 use crate::failure::Failure;

@@ -1,7 +1,7 @@
 //! Reads and verifies a backup.
 
 use bytes::Bytes;
-use conclave_server::snapshot::{Broken, Passing};
+use conclave_state::snapshot::{Broken, Passing};
 use ring::digest::{Context, SHA256};
 
 use super::{

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, SecondsFormat, Utc};
-use conclave_server::restore::Until;
+use conclave_offline::restore::Until;
 
 use super::{
     Inventory,

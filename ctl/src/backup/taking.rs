@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use conclave_server::{
+use conclave_state::snapshot::{Broken, Passing, Records};
+use conclave_storage::{
     engine::Family,
     mutants::{self, Mutant},
-    snapshot::{Broken, Passing, Records},
 };
 use ring::digest::{Context, SHA256};
 

@@ -6,9 +6,9 @@ mod stores;
 use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta};
-use conclave_server::{
+use conclave_state::snapshot::{Archive, ArchiveMeta, Saving};
+use conclave_storage::{
     engine::{Batch, Engine, Key, MetaKey},
-    snapshot::{Archive, ArchiveMeta, Saving},
     types::{ClusterId, LogIndex, Revision, Term},
 };
 use object_store::{ObjectStore, ObjectStoreExt, memory::InMemory, path::Path};

@@ -7,7 +7,7 @@
 
 use std::{error::Error, io, pin::Pin};
 
-use conclave_server::mutants::{self, Mutant};
+use conclave_storage::mutants::{self, Mutant};
 use object_store::{
     ClientOptions,
     client::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use conclave_server::config::{DurationError, unsigned_duration};
+use conclave_net::value::{DurationError, unsigned_duration};
 
 /// Go's `strconv.ParseInt(text, 0, 64)`: signs, prefixes and underscores between digits.
 pub(crate) fn int64(text: &str) -> Result<i64, String> {

@@ -2,14 +2,11 @@
 
 use std::{path::Path, sync::Arc};
 
-use conclave_server::{
-    config::TlsFlags,
-    tls::{self, File, Pair, Trusting},
-};
+use conclave_client::{Encryption, Endpoint};
+use conclave_net::tls::{self, File, Pair, TlsFlags, Trusting};
 use rustls::ClientConfig;
 
 use crate::{cli::Globals, failure::Failure};
-use conclave_client::{Encryption, Endpoint};
 
 /// Returns `None` if no flag or endpoint requires TLS.
 pub(super) fn config(globals: &Globals) -> Result<Option<Arc<ClientConfig>>, Failure> {

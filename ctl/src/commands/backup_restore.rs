@@ -7,16 +7,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use conclave_server::{
-    engine::Family,
-    inspect::Stopped,
-    node::{
-        InitialMember,
-        datadir::{Building, DataDirError},
-    },
-    restore::{Increments, Restore, Until},
-    types::Revision,
+use conclave_node::{
+    datadir::{Building, DataDirError},
+    startup::InitialMember,
 };
+use conclave_offline::{
+    inspect::Stopped,
+    restore::{Increments, Restore, Until},
+};
+use conclave_storage::{engine::Family, types::Revision};
 
 use super::{
     backup::{by_name, fetch},

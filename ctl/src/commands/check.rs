@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{self as pb, kv_client::KvClient, maintenance_client::MaintenanceClient};
-use conclave_server::state;
+use conclave_state::state;
 
 use super::{
     Session, ask, endpoint,

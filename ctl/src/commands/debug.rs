@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use conclave_server::{
+use conclave_node::datadir::{How, Origin};
+use conclave_offline::inspect::{self, Stopped};
+use conclave_storage::{
     engine::Family,
-    inspect::{self, Stopped},
-    node::datadir::{How, Origin},
     types::{LogIndex, Term},
 };
 

@@ -72,7 +72,7 @@ mod mirror;
 use std::{ffi::OsString, os::unix::ffi::OsStringExt};
 
 use bytes::Bytes;
-use conclave_server::state;
+use conclave_state::state;
 
 use crate::{
     cli::{Cli, Command, Globals, tree},
@@ -148,7 +148,7 @@ async fn discover(globals: &mut Globals) -> Result<(), Failure> {
     if globals.discovery_srv.is_empty() {
         return Ok(());
     }
-    let found = conclave_server::discovery::for_clients(&globals.discovery_srv, &globals.discovery_srv_name).await;
+    let found = conclave_net::dns::for_clients(&globals.discovery_srv, &globals.discovery_srv_name).await;
     let found = found.map_err(|why| {
         Failure::new(code::ERROR, why)
             .hint("Use --endpoints to list members. --discovery-srv-name sets the suffix of the SRV record names.")

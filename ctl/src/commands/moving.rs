@@ -2,11 +2,8 @@
 
 use std::path::Path;
 
-use conclave_server::{
-    inspect::Stopped,
-    node::{InitialMember, datadir::Building},
-    restore::Restore,
-};
+use conclave_node::{datadir::Building, startup::InitialMember};
+use conclave_offline::{inspect::Stopped, restore::Restore};
 
 use super::{restore, snapshot::Part};
 use crate::{

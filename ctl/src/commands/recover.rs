@@ -2,11 +2,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use conclave_server::{
-    members::Member,
-    restore::{PeerState, RecoverFailed, Recovered, Recovery},
-    types::{ClusterId, MemberId},
-};
+use conclave_node::startup::survivors::PeerState;
+use conclave_offline::restore::{RecoverFailed, Recovered, Recovery};
+use conclave_state::members::Member;
+use conclave_storage::types::{ClusterId, MemberId};
 
 use super::{Session, endpoint};
 use crate::{

@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
-use conclave_server::{
-    config,
-    node::{InitialMember, StartError, datadir::DataDirError},
-    restore::{Restore, RestoreFailed, Restored, Source, Stage},
+use conclave_node::{
+    datadir::DataDirError,
+    startup::{InitialMember, error::StartError},
 };
+use conclave_offline::restore::{Restore, RestoreFailed, Restored, Source, Stage};
+use conclave_server::config;
 
 use crate::{
     cli::{self, Globals, NewMember},

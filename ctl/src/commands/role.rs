@@ -7,7 +7,7 @@ use conclave_proto::{
     authpb::{Permission, permission::Type},
     etcdserverpb::{self as pb, auth_client::AuthClient},
 };
-use conclave_server::state;
+use conclave_state::state;
 
 use super::{Session, ask, bytes, user::one};
 use crate::{

@@ -7,11 +7,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use conclave_node::runtime::thread::give_way;
+use conclave_offline::restore::Held;
 use conclave_proto::{
     conclave::admin::v1::admin_client::AdminClient,
     etcdserverpb::{self as pb, maintenance_client::MaintenanceClient},
 };
-use conclave_server::{node::give_way, restore::Held};
 use ring::digest::{Context, SHA256};
 
 use super::{Session, ask, restore};

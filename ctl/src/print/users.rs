@@ -6,10 +6,13 @@ use conclave_proto::{
     authpb::{Permission, permission::Type},
     etcdserverpb as pb,
 };
-use conclave_server::state;
+use conclave_state::state;
 use prost::Message;
 
-use super::{json::Json, json::Object, quote};
+use super::{
+    json::{Json, Object},
+    quote,
+};
 
 #[derive(Clone, Debug)]
 pub(crate) enum Users {

@@ -6,21 +6,20 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use conclave_net::tls::Loaded;
+use conclave_node::datadir::FORMAT;
 use conclave_proto::conclave::{
     admin::v1 as pb,
     raft::v1::{MemberReplace, command::Kind},
 };
+use conclave_replica::raft::{
+    message::PEER_PROTOCOL,
+    quorum_check::{Advice, MemberProgress},
+};
+use conclave_state::{error::Error, members, state, version};
+use conclave_storage::types::MemberId;
 
 use super::{Api, cluster, codec, metadata::Metadata, status::Status};
-use crate::{
-    error::Error,
-    members,
-    node::{Advice, MemberProgress, PEER_PROTOCOL, datadir::FORMAT},
-    state,
-    tls::Loaded,
-    types::MemberId,
-    version,
-};
 
 /// Poll interval while a replaced voter is removed. A commit takes about this long.
 const LOOK: Duration = Duration::from_millis(10);

@@ -5,14 +5,14 @@ use conclave_proto::{
     conclave::raft::v1::{self as entry, command},
     etcdserverpb::{self as pb, alarm_request::AlarmAction},
 };
-
-use super::{Api, codec, kv::answered, metadata::Metadata, status::Status};
-use crate::{
+use conclave_state::{
     alarm::{self, Alarm, Kind},
     error::Code,
     state::Request,
-    types::MemberId,
 };
+use conclave_storage::types::MemberId;
+
+use super::{Api, codec, kv::answered, metadata::Metadata, status::Status};
 
 pub(super) async fn alarm(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::AlarmRequest = codec::decode(message)?;

@@ -29,6 +29,19 @@ use conclave_proto::{
     },
     mvccpb::event::EventType,
 };
+use conclave_state::{
+    error::Error,
+    mvcc::{self, KeyRange},
+    session::{
+        Rule,
+        requests::{created_at, delete_if, is, ops},
+    },
+    state,
+};
+use conclave_storage::{
+    mutants::{self, Mutant},
+    types::Revision,
+};
 use prost::Message as _;
 
 use super::{
@@ -38,17 +51,6 @@ use super::{
     lookout::{Lookout, Of},
     metadata::Metadata,
     place::{self, Place, patiently},
-};
-use crate::{
-    error::Error,
-    mutants::{self, Mutant},
-    mvcc::{self, KeyRange},
-    session::{
-        Rule,
-        requests::{created_at, delete_if, is, ops},
-    },
-    state,
-    types::Revision,
 };
 
 const MAX_RECENT_GRANTS: usize = 4_096;

@@ -18,22 +18,30 @@
 mod lines;
 mod what;
 
-use std::{borrow::Cow, cell::RefCell, fmt, fmt::Write, net::SocketAddr, rc::Rc, sync::Arc};
+use std::{
+    borrow::Cow,
+    cell::RefCell,
+    fmt::{self, Write},
+    net::SocketAddr,
+    rc::Rc,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use chrono::{SecondsFormat, Utc};
 use conclave_proto::conclave::raft::v1::Caller;
+use conclave_state::{
+    error::{Code, Error},
+    state::Request,
+};
+use conclave_storage::types::MemberId;
 use http::request::Parts;
 
 use super::{Api, Method, Shape, metadata::Metadata, status::Status};
-use crate::{
-    error::{Code, Error},
-    state::Request,
-    types::MemberId,
-};
-pub use lines::Audit;
 use lines::Sort;
 use what::{Escaped, What};
+
+pub use lines::Audit;
 
 /// The format version. The meaning of a line changes only with it.
 const VERSION: u32 = 1;

@@ -5,19 +5,19 @@
 
 use base64::Engine as _;
 use bytes::Bytes;
+use conclave_node::Answer;
 use conclave_proto::{
     authpb::{Permission, permission},
     conclave::raft::v1::{Authenticate, UserAdd, UserPassword, command::Kind},
     etcdserverpb as pb,
 };
-
-use super::{Api, Method, codec, metadata::Metadata, status::Status, tokens};
-use crate::{
+use conclave_state::{
     auth::{self, ROOT},
     error::{Code, Error},
-    node::Answer,
     state::{Reply, Request},
 };
+
+use super::{Api, Method, codec, metadata::Metadata, status::Status, tokens};
 
 /// etcd's error for a missing password, or a password given for a user without one.
 const NO_PASSWORD: Status =

@@ -8,14 +8,15 @@ use std::{
     time::Duration,
 };
 
+use conclave_state::{
+    error::{Code, Error},
+    memory::{Backlog, Budget, Charge, Exhausted, Pending, Pool, UNCHARGED_BYTES},
+};
+
 use super::{
     Api, Method,
     codec::{self, Encoded},
     status::Status,
-};
-use crate::{
-    error::{Code, Error},
-    memory::{Backlog, Budget, Charge, Exhausted, Pending, Pool, UNCHARGED_BYTES},
 };
 
 /// How long a read waits for memory. Stalled connections are closed several times within it.

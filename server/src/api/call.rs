@@ -8,6 +8,9 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_net::tls;
+use conclave_node::maintenance::backup::BackupFormat;
+use conclave_state::error::{Code, Error};
 use futures::Stream;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header::CONTENT_TYPE, request::Parts};
 
@@ -25,11 +28,6 @@ use super::{
     streams::{Outgoing, Requests, Responses},
     watch,
 };
-use crate::{
-    error::{Code, Error},
-    node::BackupFormat,
-    tls,
-};
 
 /// Returns whether the content type is gRPC. Any subtype is accepted and treated as protobuf.
 #[must_use]
@@ -41,7 +39,7 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
 }
 
 /// Returns whether a request opens a watch stream. Watchers are counted per connection, so the caller must add the
-/// connection's [`crate::watch::Crowd`] counter to the request's extensions.
+/// connection's [`conclave_state::watch::Crowd`] counter to the request's extensions.
 #[must_use]
 pub fn is_watch<B>(request: &Request<B>) -> bool {
     matches!(request.uri().path(), "/etcdserverpb.Watch/Watch" | "/conclave.v1.Watch/Watch")

@@ -7,8 +7,7 @@ use conclave_proto::{
     conclave::raft::v1::Caller,
     etcdserverpb::{self as pb, request_op},
 };
-
-use crate::{
+use conclave_state::{
     auth,
     mvcc::ReadView,
     state::{self, Decision, Request},

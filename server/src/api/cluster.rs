@@ -7,20 +7,20 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use conclave_net::url::Endpoint;
+use conclave_node::Answer;
 use conclave_proto::{
     conclave::raft::v1::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate, command::Kind},
     etcdserverpb as pb,
 };
-
-use super::{Api, codec, metadata::Metadata, status::Status};
-use crate::{
-    config::Endpoint,
+use conclave_state::{
     error::Error,
     members::{self, Member},
-    node::Answer,
     state::Reply,
-    types::{MemberId, Revision, Term},
 };
+use conclave_storage::types::{MemberId, Revision, Term};
+
+use super::{Api, codec, metadata::Metadata, status::Status};
 
 /// A connection counts as healthy after this long (etcd's `HealthInterval`).
 const HEALTHY: Duration = Duration::from_secs(5);

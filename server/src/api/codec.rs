@@ -1,13 +1,13 @@
 //! Encodes and decodes protobuf messages, with grpc-go's errors.
 
 use bytes::Bytes;
-use prost::Message;
-
-use super::status::Status;
-use crate::{
+use conclave_state::{
     error::Code,
     memory::{self, Backlog, Charge, Pending, UNCHARGED_BYTES},
 };
+use prost::Message;
+
+use super::status::Status;
 
 /// The largest message that clients accept (etcd's `maxSendBytes`).
 const MAX_SEND_BYTES: usize = i32::MAX as usize;

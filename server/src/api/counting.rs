@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use conclave_node::metrics::Calls;
 use http::HeaderMap;
 
 use super::{Method, Shape};
-use crate::metrics::Calls;
 
 /// The bytes that gRPC puts before each message, which the traffic metrics include.
 pub(super) const PREFIX_BYTES: usize = 5;

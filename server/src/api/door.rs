@@ -12,14 +12,14 @@
 use std::{sync::Arc, time::Instant};
 
 use conclave_proto::conclave::raft::v1::Caller;
-
-use super::{Api, Method, metadata::Metadata, status::Status, tokens};
-use crate::{
+use conclave_state::{
     auth,
     error::Error,
     mvcc::ReadView,
     state::{self, Request},
 };
+
+use super::{Api, Method, metadata::Metadata, status::Status, tokens};
 
 /// The authorization that a method requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,13 +7,13 @@ use conclave_proto::{
     conclave::raft::v1::{self as entry, command},
     etcdserverpb::{self as pb, downgrade_request::DowngradeAction},
 };
-
-use super::{Api, codec, metadata::Metadata, status::Status};
-use crate::{
+use conclave_state::{
     error::{Code, Error},
     state,
     version::{self, Version},
 };
+
+use super::{Api, codec, metadata::Metadata, status::Status};
 
 pub(super) async fn downgrade(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::DowngradeRequest = codec::decode(message)?;

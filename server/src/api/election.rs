@@ -11,6 +11,8 @@ use conclave_proto::{
         ResignRequest, ResignResponse,
     },
 };
+use conclave_state::{error::Error, mvcc::KeyRange};
+use conclave_storage::types::Revision;
 
 use super::{
     Api, codec,
@@ -21,7 +23,6 @@ use super::{
     status::Status,
     streams::{Outgoing, Requests},
 };
-use crate::{error::Error, mvcc::KeyRange, types::Revision};
 
 /// As in etcd, success does not imply that the key still exists. A candidate whose lease expired while waiting finds
 /// out when it proclaims.
@@ -61,7 +62,7 @@ pub(super) async fn leader(api: &Api, message: Bytes, who: Metadata) -> Result<B
 
 /// Streams each leader and its proclamations in order. A slow client may miss superseded values, but never the newest.
 pub(super) async fn observe(api: &Api, mut messages: Requests, who: &Metadata, out: &Outgoing) -> Result<(), Status> {
-    let message = messages.next().await?.ok_or(Status::new(crate::error::Code::Internal, "EOF"))?;
+    let message = messages.next().await?.ok_or(Status::new(conclave_state::error::Code::Internal, "EOF"))?;
     let request: LeaderRequest = codec::decode_streamed(message)?;
     let who = &place::begin(api, who.clone(), &request.name).await.map_err(raw)?;
     loop {

@@ -4,6 +4,10 @@ use std::ops::ControlFlow;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use conclave_proto::etcdserverpb as pb;
+use conclave_state::{
+    memory::{Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
+    mvcc::{Sink, Summary, VersionRef},
+};
 use prost::{
     Message,
     encoding::{encode_varint, encoded_len_varint},
@@ -12,10 +16,6 @@ use prost::{
 use super::{
     codec::{self, Encoded},
     status::Status,
-};
-use crate::{
-    memory::{Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
-    mvcc::{Sink, Summary, VersionRef},
 };
 
 /// Approximate chunk size in bytes: small enough to allocate and grow cheaply, large enough to fill several DATA

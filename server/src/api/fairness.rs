@@ -6,7 +6,8 @@
 
 use std::{cell::Cell, rc::Rc};
 
-use crate::{error::Error, memory::Backlog, node::Load};
+use conclave_node::handle::mailbox::Load;
+use conclave_state::{error::Error, memory::Backlog};
 
 const TIMES_FREE: usize = 4;
 

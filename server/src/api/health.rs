@@ -8,7 +8,7 @@ use conclave_proto::grpc::health::v1::{
     HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse,
     health_check_response::ServingStatus,
 };
-
+use conclave_state::error::Code;
 use tokio::sync::watch::Sender;
 
 use super::{
@@ -16,7 +16,6 @@ use super::{
     status::Status,
     streams::{Outgoing, Requests},
 };
-use crate::error::Code;
 
 /// Counts, across all runtimes, the calls that mark the server as not serving. Holds `None` if the feature gate is off.
 #[derive(Clone, Default)]

@@ -8,6 +8,13 @@ use conclave_proto::{
     },
     etcdserverpb as pb,
 };
+use conclave_state::{
+    error::Error,
+    memory::{Pool, UNCHARGED_BYTES},
+    mvcc::ReadView,
+    state::{self, Request},
+};
+use conclave_storage::types::Revision;
 
 use super::{
     Api,
@@ -16,13 +23,6 @@ use super::{
     range::Effort,
     status::Status,
 };
-use crate::{
-    error::Error,
-    memory::{Pool, UNCHARGED_BYTES},
-    mvcc::ReadView,
-    state::{self, Request},
-    types::Revision,
-};
 
 /// The most that a read-only txn collects on a runtime, before it is charged.
 const INLINE_TXN_BYTES: usize = 1 << 20;
@@ -30,12 +30,14 @@ const INLINE_TXN_BYTES: usize = 1 << 20;
 /// Extracts a response from apply and completes its header with this member's details.
 macro_rules! headed {
     ($api:expr, $answer:expr, $variant:ident) => {{
-        let crate::node::Answer { reply: crate::state::Reply::$variant(mut response), revision, term } = $answer else {
+        let conclave_node::Answer { reply: conclave_state::state::Reply::$variant(mut response), revision, term } =
+            $answer
+        else {
             unreachable!(concat!("apply must return this reply type: ", stringify!($variant)));
         };
         // Keep a revision that apply set: a txn that changed nothing reports its starting revision.
         let revision = response.header.as_ref().map_or(revision.0, |header| header.revision);
-        response.header = Some($api.header(crate::types::Revision(revision), term));
+        response.header = Some($api.header(conclave_storage::types::Revision(revision), term));
         response
     }};
 }

@@ -13,6 +13,14 @@ use conclave_proto::{
     conclave::raft::v1::{Caller, LeaseGrant, LeaseRevoke, command},
     etcdserverpb as pb,
 };
+use conclave_state::{
+    error::Error,
+    lease,
+    memory::{Budget, Pool},
+    mvcc::ReadView,
+    state::{self, Request},
+};
+use conclave_storage::types::LeaseId;
 
 use super::{
     Api,
@@ -22,14 +30,6 @@ use super::{
     metadata::Metadata,
     status::Status,
     streams::{Outgoing, Requests},
-};
-use crate::{
-    error::Error,
-    lease,
-    memory::{Budget, Pool},
-    mvcc::ReadView,
-    state::{self, Request},
-    types::LeaseId,
 };
 
 /// Maximum renewals batched from one stream. Each takes a mailbox slot.
@@ -77,7 +77,7 @@ async fn grant_ms(
     // The ID is chosen before proposing, so that all members grant the same one.
     let id = match id {
         0 if idempotency.is_empty() => choose_id(),
-        0 => crate::state::lease_id_for(caller.as_ref(), &idempotency).0,
+        0 => conclave_state::state::lease_id_for(caller.as_ref(), &idempotency).0,
         id => id,
     };
     let command = command::Kind::LeaseGrant(LeaseGrant { id, ttl_ms });

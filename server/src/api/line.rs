@@ -13,6 +13,15 @@ use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
 use conclave_proto::{conclave::v1::ReleaseRequest, etcdserverpb as pb};
+use conclave_state::{
+    error::Error,
+    lease,
+    session::{Patience, Rule, Turn as Told, suffix},
+};
+use conclave_storage::{
+    mutants::{self, Mutant},
+    types::LeaseId,
+};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::{
@@ -20,13 +29,6 @@ use super::{
     metadata::Metadata,
     place::{self, Entered, Entry, Place, is_unknown, lease_or_new, raw},
     status::Status,
-};
-use crate::{
-    error::Error,
-    lease,
-    mutants::{self, Mutant},
-    session::{Patience, Rule, Turn as Told, suffix},
-    types::LeaseId,
 };
 
 /// Maximum number of waiting calls. Each costs a few KB and one of the member's 100,000 watchers.

@@ -6,14 +6,12 @@
 
 use std::path::Path;
 
+use conclave_node::datadir::{KnownPeers, read_identity};
+use conclave_storage::fs::RealIo;
 use http::HeaderValue;
 use ring::digest::{SHA256, digest};
 
 use super::Api;
-use crate::node::{
-    datadir::{KnownPeers, read_identity},
-    log::RealIo,
-};
 
 /// Response metadata of `Admin.Archive`: comma-separated fingerprints of incarnations.
 pub const LINEAGE_HEADER: &str = "conclave-lineage";

@@ -17,6 +17,11 @@ use std::{
 
 use bytes::Bytes;
 use conclave_proto::mvccpb::{Event, event::EventType};
+use conclave_state::{
+    error::Error,
+    session::{Patience, Seat, Turn, Turns, line_of},
+};
+use conclave_storage::types::Revision;
 use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,
@@ -28,11 +33,6 @@ use super::{
     line::Wish,
     lookout::{Lookout, Of},
     place::{self, Place, patiently},
-};
-use crate::{
-    error::Error,
-    session::{Patience, Seat, Turn, Turns, line_of},
-    types::Revision,
 };
 
 /// Maximum keys tracked for all queues of a runtime, at about 200 bytes each.

@@ -8,6 +8,7 @@ use conclave_proto::{
     etcdserverpb as pb,
     v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse},
 };
+use conclave_state::state::{self, Request};
 
 use super::{
     Api, codec,
@@ -17,7 +18,6 @@ use super::{
     place::{self, raw},
     status::Status,
 };
-use crate::state::{self, Request};
 
 pub(super) async fn lock(api: &Rc<Api>, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
     let request: LockRequest = codec::decode(message)?;

@@ -4,6 +4,10 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use conclave_proto::conclave::v1::{AcquireRequest, AcquireResponse, ReleaseRequest, ReleaseResponse};
+use conclave_state::{
+    error::Error,
+    session::{Patience, Rule},
+};
 
 use super::{
     Api, codec,
@@ -11,10 +15,6 @@ use super::{
     metadata::Metadata,
     place,
     status::Status,
-};
-use crate::{
-    error::Error,
-    session::{Patience, Rule},
 };
 
 pub(super) async fn acquire(api: &Rc<Api>, message: Bytes, who: Metadata) -> Result<Bytes, Status> {

@@ -6,15 +6,15 @@
 use std::{collections::VecDeque, future::poll_fn};
 
 use conclave_proto::{etcdserverpb as pb, mvccpb::Event};
+use conclave_state::{
+    error::Error,
+    mvcc::KeyRange,
+    watch::{Create, Frame, Input, Outbox, Taken},
+};
+use conclave_storage::types::Revision;
 use prost::Message as _;
 
 use super::{Api, watch::Stream};
-use crate::{
-    error::Error,
-    mvcc::KeyRange,
-    types::Revision,
-    watch::{Create, Frame, Input, Outbox, Taken},
-};
 
 /// The event types to watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,13 +2,10 @@
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb as pb;
+use conclave_state::{mvcc, state, version};
+use conclave_storage::types::{MemberId, Revision};
 
 use super::{Api, alarm, codec, status::Status};
-use crate::{
-    mvcc, state,
-    types::{MemberId, Revision},
-    version,
-};
 
 pub(super) fn status(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let _: pb::StatusRequest = codec::decode(message)?;

@@ -8,7 +8,13 @@ use std::{
 
 use base64::engine::{DecodePaddingMode, Engine as _, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
+use conclave_node::metrics::Calls;
 use conclave_proto::conclave::raft::v1::Caller;
+use conclave_state::{
+    error::{Code, Error},
+    state,
+    watch::Crowd,
+};
 use http::{HeaderMap, HeaderValue};
 
 use super::{
@@ -18,13 +24,7 @@ use super::{
     fairness::{Appetite, Portion},
     status::Status,
 };
-use crate::{
-    error::{Code, Error},
-    metrics::Calls,
-    state,
-    traces::Span,
-    watch::Crowd,
-};
+use crate::traces::Span;
 
 /// The request metadata that this server uses.
 #[derive(Clone, Debug, Default)]

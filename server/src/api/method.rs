@@ -1,7 +1,8 @@
 //! The list of all gRPC methods, which drives path lookup, metrics and dispatch.
 
+use conclave_state::error::Code;
+
 use super::status::Status;
-use crate::error::Code;
 
 /// How messages flow in a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

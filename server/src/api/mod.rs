@@ -1,7 +1,7 @@
 //! Implements etcd's v3 services and Conclave's own, independently of the transport.
 //!
 //! Each runtime has one [`Api`]. Its status codes, messages, headers and order of checks match etcd 3.7 on grpc-go. It
-//! holds no store state, and uses only [`crate::node::Handle`] and its views.
+//! holds no store state, and uses only [`conclave_node::handle::Handle`] and its views.
 //!
 //! # Invariants
 //!
@@ -88,6 +88,15 @@ mod tests;
 
 use std::{sync::Arc, time::Duration};
 
+use conclave_net::tls::Certificates;
+use conclave_node::{handle::Handle, metrics::Calls};
+use conclave_proto::etcdserverpb as pb;
+use conclave_state::{error::Error, memory::Budget};
+use conclave_storage::types::{ClusterId, MemberId, Revision, Term};
+use tokio::sync::{Semaphore, watch::Receiver};
+
+use crate::traces::Traces;
+
 pub use audit::{Audit, Origin};
 pub use budget::RequestCharge;
 pub use call::{Call, admit, is_grpc, is_watch, within};
@@ -107,19 +116,6 @@ pub use shares::Shares;
 pub use stall::stalled;
 pub use status::{Status, ok_trailers};
 pub use streams::{Part, Responses};
-
-use conclave_proto::etcdserverpb as pb;
-use tokio::sync::{Semaphore, watch::Receiver};
-
-use crate::{
-    error::Error,
-    memory::Budget,
-    metrics::Calls,
-    node::Handle,
-    tls::Certificates,
-    traces::Traces,
-    types::{ClusterId, MemberId, Revision, Term},
-};
 
 /// gRPC's own framing around the largest request (etcd's `grpcOverheadBytes`).
 const OVERHEAD_BYTES: usize = 512 * 1024;

@@ -7,12 +7,12 @@
 use std::{io, sync::OnceLock};
 
 use bytes::Bytes;
-
-use super::{Readers, status::Status};
-use crate::{
+use conclave_state::{
     auth::User,
     error::{Code, Error},
 };
+
+use super::{Readers, status::Status};
 
 /// bcrypt ignores further bytes, and etcd rejects longer passwords.
 const MAX_BYTES: usize = 72;

@@ -20,16 +20,16 @@ use conclave_proto::{
     mvccpb::KeyValue,
     v3electionpb::LeaderKey,
 };
-use prost::Message as _;
-
-use super::{Api, kv::headed, lease, line::Wish, lines::MAX_KEYS, metadata::Metadata, status::Status};
-use crate::{
+use conclave_state::{
     error::{Code, Error},
     mvcc::{self, KeyRange, ReadView},
     session::requests::{Enter, created_at, delete_if, leave, ops},
     state,
-    types::Revision,
 };
+use conclave_storage::types::Revision;
+use prost::Message as _;
+
+use super::{Api, kv::headed, lease, line::Wish, lines::MAX_KEYS, metadata::Metadata, status::Status};
 
 /// TTL in seconds of a lease granted for a client that supplied none (etcd's `defaultSessionTTL`).
 const OWN_LEASE_TTL: i64 = 60;
@@ -228,7 +228,7 @@ pub(super) fn all_below(prefix: &Bytes) -> KeyRange {
 async fn read(api: &Api, view: Arc<ReadView>, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
     let published = api.handle.published().clone();
     let txn = pb::TxnRequest { success: ops([Request::RequestRange(request)]), ..Default::default() };
-    let max_bytes = api.memory.largest(crate::memory::Pool::Replies);
+    let max_bytes = api.memory.largest(conclave_state::memory::Pool::Replies);
     let reply = api.readers.run(move || state::read_txn(&published, &view, &txn, max_bytes)).await??;
     Ok(reply.responses.into_iter().find_map(ranged).unwrap_or_default())
 }

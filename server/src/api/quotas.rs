@@ -5,9 +5,9 @@ use conclave_proto::conclave::{
     admin::v1 as pb,
     raft::v1::{QuotaCount, QuotaSet, command::Kind},
 };
+use conclave_state::quotas::{self, Quota};
 
 use super::{Api, codec, metadata::Metadata, status::Status};
-use crate::quotas::{self, Quota};
 
 pub(super) async fn set(api: &Api, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
     let pb::SetQuotaRequest { quota, remove } = codec::decode(message)?;

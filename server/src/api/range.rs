@@ -4,6 +4,12 @@ use std::{ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb as pb;
+use conclave_state::{
+    error::Error,
+    memory::Pool,
+    mvcc::{self, KeyRange, Published, Query, ReadView, Summary},
+    state::{self, Request},
+};
 use prost::Message;
 
 use super::{
@@ -16,12 +22,6 @@ use super::{
     range_cursor::{Next, RangeCursor, ViewGuard},
     status::Status,
     streams::Outgoing,
-};
-use crate::{
-    error::Error,
-    memory::Pool,
-    mvcc::{self, KeyRange, Published, Query, ReadView, Summary},
-    state::{self, Request},
 };
 
 /// A longer response would delay the runtime's other calls, however few keys it has.

@@ -6,14 +6,14 @@ use std::{
     time::Duration,
 };
 
+use conclave_state::{
+    error::Error,
+    mvcc::{self, Published, Query, ReadView, Sink, Summary, VersionRef},
+};
+use conclave_storage::types::Revision;
 use tokio::task::JoinSet;
 
 use super::{budget::BuildError, encode::RangeReply};
-use crate::{
-    error::Error,
-    mvcc::{self, Published, Query, ReadView, Sink, Summary, VersionRef},
-    types::Revision,
-};
 
 /// How long the first view is kept. A view pins disk space, so a slower client continues on newer views at the old revision, and
 /// fails if that revision is compacted.

@@ -3,6 +3,11 @@
 use std::ops::ControlFlow;
 
 use conclave_proto::etcdserverpb as pb;
+use conclave_state::{
+    memory::{Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
+    mvcc::{self, Published, Query, ReadView, Sink, VersionRef},
+    state::{self, Request},
+};
 
 use super::{
     Api,
@@ -13,11 +18,6 @@ use super::{
     range_cursor::{Next, RangeCursor},
     status::Status,
     streams::{Outgoing, Requests},
-};
-use crate::{
-    memory::{Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
-    mvcc::{self, Published, Query, ReadView, Sink, VersionRef},
-    state::{self, Request},
 };
 
 /// Keys in the first chunk (etcd's `initialStreamChunkLimit`). Every chunk also ends at a byte count.

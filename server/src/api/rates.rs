@@ -13,9 +13,9 @@ use std::{
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{TxnRequest, request_op};
+use conclave_state::{error::Error, mvcc::ReadView, quotas, state::Request};
 
 use super::shares::Bucket;
-use crate::{error::Error, mvcc::ReadView, quotas, state::Request};
 
 const LOOK_MS: u64 = 1_000;
 

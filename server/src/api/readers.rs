@@ -2,10 +2,9 @@
 
 use std::{io, thread};
 
+use conclave_state::error::Error;
 use crossbeam_channel::{Sender, TrySendError};
 use tokio::sync::oneshot;
-
-use crate::error::Error;
 
 /// Maximum queued reads. This bounds latency more than memory: 1,000 lists of 10 ms take two threads five seconds,
 /// which is etcd's request timeout.

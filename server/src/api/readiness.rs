@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
+use conclave_node::runtime::readiness::{Integrity, Readiness};
+use conclave_replica::raft::driver::Replay;
+use conclave_state::error::{Code, Error};
+
 use super::{Api, Method, status::Status};
-use crate::{
-    error::{Code, Error},
-    node::{Integrity, Readiness, Replay},
-};
 
 /// Long enough for an election, so that most clients of a restarting member see only a delay.
 const MAX_WAIT: Duration = Duration::from_secs(4);

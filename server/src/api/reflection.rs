@@ -10,6 +10,7 @@ use conclave_proto::{
         server_reflection_response::MessageResponse,
     },
 };
+use conclave_state::error::Code;
 use prost_reflect::{DescriptorPool, FileDescriptor};
 
 use super::{
@@ -17,7 +18,6 @@ use super::{
     status::Status,
     streams::{Outgoing, Requests},
 };
-use crate::error::Code;
 
 /// Responses repeat their request, and the caller is not authenticated.
 const MAX_REQUEST_BYTES: usize = 4_096;

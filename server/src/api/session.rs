@@ -8,6 +8,12 @@ use std::{
 };
 
 use conclave_proto::conclave::v1::{HoldRequest, HoldResponse, Open, hold_request::Request};
+use conclave_state::{
+    error::{Code, Error},
+    session::{Hold, Terms},
+    state,
+};
+use conclave_storage::types::LeaseId;
 use futures::future::{Fuse, FusedFuture, FutureExt};
 
 use super::{
@@ -15,12 +21,6 @@ use super::{
     metadata::Metadata,
     status::Status,
     streams::{Outgoing, Requests},
-};
-use crate::{
-    error::{Code, Error},
-    session::{Hold, Terms},
-    state,
-    types::LeaseId,
 };
 
 /// How often a stream checks whether its lease was revoked. The check is one local read.
@@ -74,7 +74,7 @@ impl Held {
     }
 
     fn has_lease(&self) -> bool {
-        crate::lease::get(&self.api.handle.read_view().view, self.session).is_some()
+        conclave_state::lease::get(&self.api.handle.read_view().view, self.session).is_some()
     }
 
     fn over(&mut self) -> HoldResponse {

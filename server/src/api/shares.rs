@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use crate::error::Error;
+use conclave_state::error::Error;
 
 /// At this many buckets, the full ones are evicted.
 const MANY: usize = 10_000;

@@ -2,20 +2,16 @@
 //! log entries (`Admin.Log`).
 
 use bytes::Bytes;
+use conclave_node::maintenance::backup::BackupFormat;
 use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
+use conclave_replica::log::{EntryKind, LogEntry};
+use conclave_state::error::Code;
+use conclave_storage::types::LogIndex;
 
 use super::{
     Api, codec,
     status::Status,
     streams::{Outgoing, Requests},
-};
-use crate::{
-    error::Code,
-    node::{
-        BackupFormat,
-        log::{EntryKind, LogEntry},
-    },
-    types::LogIndex,
 };
 
 pub(super) async fn stream(

@@ -4,7 +4,7 @@
 
 use std::{future::poll_fn, time::Duration};
 
-use crate::memory::{Backlog, Budget};
+use conclave_state::memory::{Backlog, Budget};
 
 /// Counts ticks instead of elapsed time, so that a pause of the server is not blamed on the client.
 const TICK: Duration = Duration::from_secs(1);

@@ -11,6 +11,11 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_node::metrics::Calls;
+use conclave_state::{
+    error::Code,
+    memory::{Backlog, Budget, Pool, UNCHARGED_BYTES},
+};
 use futures::Stream;
 
 use super::{
@@ -19,11 +24,6 @@ use super::{
     counting,
     metadata::Tally,
     status::Status,
-};
-use crate::{
-    error::Code,
-    memory::{Backlog, Budget, Pool, UNCHARGED_BYTES},
-    metrics::Calls,
 };
 
 type Source = Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>;

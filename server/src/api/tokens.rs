@@ -3,10 +3,10 @@
 //! The format is etcd's with more letters: 24 from an alphabet of 52 give 136 bits. Only their hash is proposed and
 //! stored.
 
+use conclave_state::auth::TokenHash;
+use conclave_storage::types::LogIndex;
 use rand::seq::IndexedRandom;
 use ring::digest::{SHA256, digest};
-
-use crate::{auth::TokenHash, types::LogIndex};
 
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 const LENGTH: usize = 24;

@@ -11,6 +11,17 @@ use conclave_proto::{
     conclave::v1::{WatchCreate, WatchRange, WatchRequest, watch_request},
     etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion},
 };
+use conclave_state::{
+    error::{Code, Error},
+    memory::{self, Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
+    mvcc::KeyRange,
+    state::Request,
+    watch::{Create, EventCursor, Frame, Inbox, Input, Outbox, StoredEvents, StreamId, Taken},
+};
+use conclave_storage::{
+    mutants::{self, Mutant},
+    types::Revision,
+};
 
 use super::{
     Api,
@@ -18,15 +29,6 @@ use super::{
     metadata::Metadata,
     status::Status,
     streams::{Outgoing, Requests},
-};
-use crate::{
-    error::{Code, Error},
-    memory::{self, Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
-    mutants::{self, Mutant},
-    mvcc::KeyRange,
-    state::Request,
-    types::Revision,
-    watch::{Create, EventCursor, Frame, Inbox, Input, Outbox, StoredEvents, StreamId, Taken},
 };
 
 /// Maximum ranges per watcher. Each is matched against every change.

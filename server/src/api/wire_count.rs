@@ -3,9 +3,8 @@
 //! An empty operation has two bytes on the wire and more than a hundred in memory, so decoding a request of the allowed size could
 //! take hundreds of megabytes before the limit on operations is checked.
 
+use conclave_state::error::Error;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-
-use crate::error::Error;
 
 /// A request up to this size is cheap to decode, whatever it holds.
 const UNCOUNTED_BYTES: usize = 32 << 10;

@@ -5,7 +5,9 @@ use std::{
     net::{IpAddr, ToSocketAddrs},
 };
 
-use super::{Endpoint, Url, Values, default_host};
+use conclave_net::url::{Endpoint, Url};
+
+use super::{Values, default_host};
 
 /// This member's listen and advertise addresses.
 pub(super) struct Addresses {

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use super::{Note, Values, value};
+use conclave_net::value;
+
+use super::{Note, Values};
 
 /// etcd's `defaultCompactionBatchLimit` and `minimumBatchInterval`, also used when a flag is 0.
 const USUAL_BATCH: u64 = 1_000;

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, UdpSocket};
 
-use super::Url;
+use conclave_net::url::Url;
 
 /// Returns this host's source address on the default route, if there is one.
 fn default_host() -> Option<IpAddr> {

@@ -5,11 +5,12 @@
 
 use std::{fs, io::Read, path::Path};
 
+use conclave_net::value;
+
 use super::{
     flags::{FLAGS, Flag, Kind, OWN},
     legacy::Legacy,
     parse::{self, Given},
-    value,
     yaml::{self, Entry, Value},
 };
 

@@ -2,7 +2,12 @@
 
 use std::time::Duration;
 
-use super::{Asked, Endpoint, Url, check, file, read, value};
+use conclave_net::{
+    url::{Endpoint, Url},
+    value,
+};
+
+use super::{Asked, check, file, read};
 
 /// The first byte selects how the rest is interpreted.
 pub(crate) fn config(input: &[u8]) {

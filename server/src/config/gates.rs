@@ -2,7 +2,12 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use super::{Endpoint, Note, Url, Values, flags::Standing, value};
+use conclave_net::{
+    url::{Endpoint, Url},
+    value,
+};
+
+use super::{Note, Values, flags::Standing};
 
 /// Settings that only feature gates control.
 #[derive(Clone, Debug, PartialEq, Eq)]

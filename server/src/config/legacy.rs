@@ -1,9 +1,10 @@
 //! Flags that earlier etcd releases had and 3.7 has dropped, so that the binary can be swapped under an old command line.
 
+use conclave_net::value;
+
 use super::{
     flags::{Flag, Kind, OWN},
     parse::{self, Given},
-    value,
 };
 
 /// Old and current names, where the change was more than dropping `experimental-`.

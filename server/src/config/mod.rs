@@ -35,8 +35,6 @@ mod throttle;
 mod tls;
 mod tokens;
 mod traces;
-mod url;
-mod value;
 mod yaml;
 
 #[cfg(any(test, feature = "fuzzing"))]
@@ -53,6 +51,14 @@ use std::{
     time::Duration,
 };
 
+use clap::ValueEnum;
+use conclave_net::url::Endpoint;
+
+use addresses::Addresses;
+use flags::{Flag, Standing};
+use gates::Gates;
+use parse::Given;
+
 pub use addresses::{initial_cluster, named_members, same_urls, url_mismatch};
 pub use audit::AuditConfig;
 pub use compaction::{AutoCompaction, Compaction};
@@ -65,17 +71,9 @@ pub use limits::LimitsConfig;
 pub use logs::{LogConfig, LogOutput, Rotation};
 pub use parse::Note;
 pub use throttle::ThrottleConfig;
-pub use tls::{Allowed, TlsConfig, TlsFlags, TlsVersions};
+pub use tls::TlsConfig;
 pub use tokens::JwtConfig;
 pub use traces::TracesConfig;
-pub use url::{Endpoint, Url};
-pub use value::{DurationError, boolean, duration, unsigned_duration};
-
-use addresses::Addresses;
-use clap::ValueEnum;
-use flags::{Flag, Standing};
-use gates::Gates;
-use parse::Given;
 
 /// HTTP/2 implementation for client connections. Both use the same handlers and limits (`docs/decisions/transport.md`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -293,7 +291,7 @@ pub fn read(
     if let Some(what) = given.help {
         return Ok(Asked::Help(what));
     }
-    if given.get("version").and_then(value::boolean) == Some(true) {
+    if given.get("version").and_then(conclave_net::value::boolean) == Some(true) {
         return Ok(Asked::Version);
     }
     check(given).map(|config| Asked::Serve(Box::new(config))).map_err(StartError::refused)
@@ -439,10 +437,10 @@ fn warn_if_ineffective(standing: Standing, flag: String, notes: &mut Vec<Note>) 
 fn is_default(flag: &Flag, given: &str) -> bool {
     use flags::Kind;
     match flag.kind {
-        Kind::Bool => value::boolean(given) == value::boolean(flag.default),
-        Kind::Number => value::number(given) == value::number(flag.default),
-        Kind::Signed => value::signed(given) == value::signed(flag.default),
-        Kind::Duration => value::duration(given) == value::duration(flag.default),
+        Kind::Bool => conclave_net::value::boolean(given) == conclave_net::value::boolean(flag.default),
+        Kind::Number => conclave_net::value::number(given) == conclave_net::value::number(flag.default),
+        Kind::Signed => conclave_net::value::signed(given) == conclave_net::value::signed(flag.default),
+        Kind::Duration => conclave_net::value::duration(given) == conclave_net::value::duration(flag.default),
         // Gates are checked individually.
         Kind::Gates => true,
         Kind::Text | Kind::Origins | Kind::Urls | Kind::Choice(_) | Kind::Word(_) => {
@@ -548,7 +546,7 @@ fn store_memory(values: &Values<'_>) -> Result<(usize, usize), String> {
 
 fn request_bytes(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<usize, String> {
     // A log entry holds a whole request and its header.
-    const MOST: usize = crate::types::MAX_ENTRY_BYTES - (1 << 20);
+    const MOST: usize = conclave_storage::types::MAX_ENTRY_BYTES - (1 << 20);
     match values.size("max-request-bytes")? {
         0 => Err(format!("--max-request-bytes[0] must be from 1 to {MOST}")),
         bytes @ 1..=MOST => Ok(bytes),
@@ -591,19 +589,19 @@ impl Values<'_> {
     }
 
     fn boolean(&self, name: &str) -> bool {
-        value::boolean(&self.text(name)).expect("checked when it was parsed")
+        conclave_net::value::boolean(&self.text(name)).expect("checked when it was parsed")
     }
 
     fn number(&self, name: &str) -> u64 {
-        value::number(&self.text(name)).expect("checked when it was parsed")
+        conclave_net::value::number(&self.text(name)).expect("checked when it was parsed")
     }
 
     fn signed(&self, name: &str) -> i64 {
-        value::signed(&self.text(name)).expect("checked when it was parsed")
+        conclave_net::value::signed(&self.text(name)).expect("checked when it was parsed")
     }
 
     fn duration(&self, name: &str) -> Duration {
-        value::duration(&self.text(name)).expect("checked when it was parsed")
+        conclave_net::value::duration(&self.text(name)).expect("checked when it was parsed")
     }
 
     fn size(&self, name: &str) -> Result<usize, String> {

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use conclave_net::{url::Endpoint, value};
+
 use super::{
     StartError, file,
     flags::{FLAGS, Flag, Kind},
     gates::Gates,
     legacy::Legacy,
-    url::Endpoint,
-    value,
 };
 
 /// The field of a log line that names a variable.

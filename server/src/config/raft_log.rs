@@ -1,6 +1,8 @@
 //! Raft log retention settings.
 
-use super::{RaftLogConfig, Values, parse, value};
+use conclave_net::value;
+
+use super::{RaftLogConfig, Values, parse};
 
 /// etcd's entry counts apply only if they differ from its defaults. Command lines often repeat those defaults, which
 /// suit etcd's in-memory log.

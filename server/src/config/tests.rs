@@ -2,11 +2,13 @@ mod compatibility;
 
 use std::time::Duration;
 
+use conclave_net::{tls::TlsVersions, value};
+
 use super::{
     Asked, AutoCompaction, Checks, Compaction, Config, Discovery, LogOutput, Mode, RaftLogConfig, Rotation, SrvDomain,
-    StartError, TlsVersions, completion, file,
+    StartError, completion, file,
     flags::{FLAGS, Flag, Kind, Standing},
-    help, program, read, value, version,
+    help, program, read, version,
 };
 
 fn ask(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Asked, StartError> {

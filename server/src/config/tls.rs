@@ -2,7 +2,12 @@
 
 use std::path::PathBuf;
 
-use super::{Addresses, Endpoint, Note, Values};
+use conclave_net::{
+    tls::{Allowed, TlsFlags, TlsVersions},
+    url::Endpoint,
+};
+
+use super::{Addresses, Note, Values};
 
 /// TLS settings for client and peer connections.
 #[derive(Clone, Debug)]
@@ -11,77 +16,17 @@ pub struct TlsConfig {
     pub peer: TlsFlags,
 }
 
-/// The TLS flags for either clients or peers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TlsFlags {
-    /// The prefix of the flag names: empty or `peer-`.
-    pub prefix: &'static str,
-    pub cert_file: PathBuf,
-    pub key_file: PathBuf,
-    /// Presented on outgoing connections instead of `cert_file`.
-    pub client_cert_file: PathBuf,
-    pub client_key_file: PathBuf,
-    pub trusted_ca_file: PathBuf,
-    pub crl_file: PathBuf,
-    /// Require client certificates even without a CA file, in which case the system's CAs apply.
-    pub client_cert_auth: bool,
-    pub allowed: Allowed,
-    /// Use a generated, self-signed certificate.
-    pub auto: bool,
-    pub self_signed_years: u64,
-    pub skip_client_san_verification: bool,
-    pub versions: TlsVersions,
-    /// Go cipher suite names in order of preference. Empty means all.
-    pub cipher_suites: Vec<String>,
-}
-
-/// Restricts which CA-verified certificates are accepted.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Allowed {
-    #[default]
-    Anybody,
-    CommonNames(Vec<String>),
-    Hostnames(Vec<String>),
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum TlsVersions {
-    #[default]
-    Both,
-    Only12,
-    Only13,
-}
-
-impl TlsFlags {
-    /// Returns whether neither a certificate nor a key is set.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.cert_file.as_os_str().is_empty() && self.key_file.as_os_str().is_empty()
+/// An explicit certificate overrides automatic TLS.
+fn check_auto(tls: &mut TlsFlags, flag: &'static str, notes: &mut Vec<Note>) -> Result<(), String> {
+    if tls.auto && !tls.is_empty() {
+        let message = "ignoring auto TLS since certs given".to_owned();
+        notes.push(Note { warning: true, message, about: ("flag", flag.to_owned()) });
+        tls.auto = false;
     }
-
-    /// Returns whether incoming connections must present a certificate.
-    #[must_use]
-    pub fn asks(&self) -> bool {
-        self.client_cert_auth || !self.trusted_ca_file.as_os_str().is_empty()
+    if tls.auto && tls.self_signed_years == 0 {
+        return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
     }
-
-    /// An explicit certificate overrides automatic TLS.
-    fn check_auto(&mut self, flag: &'static str, notes: &mut Vec<Note>) -> Result<(), String> {
-        if self.auto && !self.is_empty() {
-            let message = "ignoring auto TLS since certs given".to_owned();
-            notes.push(Note { warning: true, message, about: ("flag", flag.to_owned()) });
-            self.auto = false;
-        }
-        if self.auto && self.self_signed_years == 0 {
-            return Err("selfSignedCertValidity is invalid,it should be greater than 0".to_owned());
-        }
-        Ok(())
-    }
-
-    /// Returns whether a certificate is set or will be generated.
-    fn can_serve(&self) -> bool {
-        self.auto || !self.is_empty()
-    }
+    Ok(())
 }
 
 /// Validates the flags and checks the listeners against them.
@@ -137,8 +82,8 @@ fn flags(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<TlsConfig, String
         versions: if versions == TlsVersions::Both { TlsVersions::Only13 } else { versions },
         cipher_suites,
     };
-    client.check_auto("--auto-tls", notes)?;
-    peer.check_auto("--peer-auto-tls", notes)?;
+    check_auto(&mut client, "--auto-tls", notes)?;
+    check_auto(&mut peer, "--peer-auto-tls", notes)?;
     if peer.auto && peer.asks() {
         return Err("--peer-auto-tls generates self-signed certificates, which --peer-client-cert-auth and --peer-trusted-ca-file \
                     cannot verify: remove those two flags, or set --peer-cert-file and --peer-key-file"

@@ -2,7 +2,9 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use super::{Note, value};
+use conclave_net::value;
+
+use super::Note;
 
 /// Settings for signing and verifying JWTs.
 #[derive(Clone, Debug, PartialEq, Eq)]

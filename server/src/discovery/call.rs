@@ -2,6 +2,10 @@
 
 use std::{io, path::Path, sync::Arc};
 
+use conclave_net::{
+    tls::{File, Pair, TlsFlags, Trusting, client_config},
+    unary,
+};
 use prost::Message;
 use rustls::pki_types::ServerName;
 use tokio::{
@@ -11,11 +15,7 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-use crate::{
-    config::{Registry, RegistryTls, TlsFlags},
-    tls::{File, Pair, Trusting, client_config},
-    unary,
-};
+use crate::config::{Registry, RegistryTls};
 
 /// A client for the discovery cluster.
 pub(super) struct Service<'a> {

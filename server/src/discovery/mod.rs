@@ -14,15 +14,14 @@
 //! References: etcd `client/pkg/srv`, `server/etcdserver/api/v3discovery`; RFC 1035, 2782.
 
 mod call;
-mod dns;
 mod registry;
 mod srv;
 
 use std::collections::BTreeMap;
 
-pub use srv::for_clients;
+use conclave_net::url::Endpoint;
 
-use crate::config::{Config, Discovery, Endpoint};
+use crate::config::{Config, Discovery};
 
 /// Returns the initial members by name, including this one.
 ///

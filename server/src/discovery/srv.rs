@@ -2,8 +2,12 @@
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use super::dns::{Record, Resolver};
-use crate::config::{Config, Endpoint, SrvDomain, Url};
+use conclave_net::{
+    dns::{Record, Resolver},
+    url::{Endpoint, Url},
+};
+
+use crate::config::{Config, SrvDomain};
 
 pub(super) async fn members(config: &Config, domain: &SrvDomain) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
     let own = addresses(&config.advertise_peer).await?;
@@ -33,26 +37,6 @@ pub(super) async fn members(config: &Config, domain: &SrvDomain) -> Result<BTree
         return Err(format!("cannot find local etcd member {:?} in SRV records", config.name));
     }
     Ok(members)
-}
-
-/// Returns the client URLs and priorities in the SRV records `_etcd-client._tcp.DOMAIN` and
-/// `_etcd-client-ssl._tcp.DOMAIN`. `service` is a suffix for the service names.
-///
-/// # Errors
-/// Fails if there are no records.
-pub async fn for_clients(domain: &str, service: &str) -> Result<Vec<(u16, Url)>, String> {
-    let resolver = Resolver::of_the_system()?;
-    let suffix = if service.is_empty() { String::new() } else { format!("-{service}") };
-    let (mut found, mut failed) = (Vec::new(), Vec::new());
-    for (tls, name) in [(true, "etcd-client-ssl"), (false, "etcd-client")] {
-        match resolver.srv(&format!("_{name}{suffix}._tcp.{domain}")).await {
-            Ok(records) => found.extend(records.into_iter().map(|Record { priority, target, port }| {
-                (priority, Url { tls, host: target.trim_end_matches('.').to_owned(), port })
-            })),
-            Err(why) => failed.push(why),
-        }
-    }
-    if found.is_empty() { Err(failed.join("; ")) } else { Ok(found) }
 }
 
 async fn addresses(urls: &[Endpoint]) -> Result<Vec<SocketAddr>, String> {

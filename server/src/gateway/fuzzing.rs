@@ -16,7 +16,7 @@ pub(crate) fn gateway(input: &[u8]) {
     let Some((&route, body)) = input.split_first() else { return };
     let route = &ROUTES.all()[usize::from(route) % ROUTES.all().len()];
     let values = values(body, body.len().max(1));
-    assert_eq!(values, self::values(body, 1), "byte by byte");
+    assert_eq!(values, super::fuzzing::values(body, 1), "byte by byte");
     for value in values {
         let Ok(framed) = json::read(&value, &route.asked) else { continue };
         // The message must round-trip through JSON, unless it is nested too deeply to decode.

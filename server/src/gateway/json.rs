@@ -4,10 +4,11 @@
 //! ignores unknown fields.
 
 use bytes::Bytes;
+use conclave_state::error::Code;
 use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::json;
 
-use crate::{api::Status, error::Code, transport::framed};
+use crate::{api::Status, transport::framed};
 
 const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 const WRITE: SerializeOptions = SerializeOptions::new().use_proto_field_name(true);

@@ -38,6 +38,11 @@ mod tests;
 use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
+use conclave_net::tls;
+use conclave_state::{
+    error::Code,
+    memory::{Backlog, Budget},
+};
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 
 use self::{
@@ -47,9 +52,6 @@ use self::{
 };
 use crate::{
     api::{Api, Appetite, Readers, Shape, Status},
-    error::Code,
-    memory::{Backlog, Budget},
-    tls,
     transport::{self, Body, Incoming, framed},
 };
 

@@ -8,15 +8,15 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use conclave_state::{
+    error::Code,
+    memory::{Backlog, Budget},
+};
 use http_body::Frame;
 use prost_reflect::MessageDescriptor;
 
 use super::{aside, json};
-use crate::{
-    api::{Readers, RequestCharge, Status},
-    error::Code,
-    memory::{Backlog, Budget},
-};
+use crate::api::{Readers, RequestCharge, Status};
 
 /// The requests of one call.
 ///

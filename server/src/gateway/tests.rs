@@ -5,6 +5,10 @@ use std::{
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{self as pb, compare::TargetUnion, request_op::Request, response_op::Response};
+use conclave_state::{
+    error::Code,
+    memory::{Backlog, Budget},
+};
 use prost::Message;
 use prost_reflect::MessageDescriptor;
 use rand::{RngExt, SeedableRng};
@@ -12,11 +16,7 @@ use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
 use super::{Body, Readers, Requests, Routes, Status, http_status, is_path, json as mapping};
-use crate::{
-    error::Code,
-    memory::{Backlog, Budget},
-    transport::framed,
-};
+use crate::transport::framed;
 
 fn types(path: &str) -> (MessageDescriptor, MessageDescriptor) {
     static ROUTES: LazyLock<Routes> = LazyLock::new(Routes::load);

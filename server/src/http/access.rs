@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use conclave_net::tls;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header, request::Parts};
 
 use super::{plain, reply};
-use crate::tls;
 
 /// An empty list allows everything.
 #[derive(Clone, Debug, Default)]

@@ -1,12 +1,12 @@
 //! The metrics of gRPC calls, summed over the per-thread counters at each scrape.
 
+use conclave_node::metrics::{API_VERSIONS, Calls, Durations, HANDLING_MS, Kind, MethodCounts, Text};
 use prometheus::{
     core::{Collector, Desc},
     proto::MetricFamily,
 };
 
 use super::{Shared, metrics::seconds};
-use crate::metrics::{API_VERSIONS, Calls, Durations, HANDLING_MS, Kind, MethodCounts, Text};
 
 /// A gRPC method as go-grpc-prometheus labels it.
 #[derive(Clone, Copy, Debug)]

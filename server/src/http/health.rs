@@ -6,13 +6,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{Response, StatusCode};
-
-use super::{Http, plain, reply};
-use crate::{
+use conclave_state::{
     alarm::{Alarm, Kind},
     error::Error,
 };
+use http::{Response, StatusCode};
+
+use super::{Http, plain, reply};
 
 /// One check under `/livez` or `/readyz`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

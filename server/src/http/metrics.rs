@@ -2,15 +2,19 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::{Checks, Shared, call_metrics::CallCollector, health::PROBES};
-use crate::{
-    auth, members,
+use conclave_net::tls::{Certificates, Loaded};
+use conclave_node::{
+    handle::Handle,
     metrics::{self, Audited, Checked, Kind, Missing, Text},
-    mvcc,
-    node::{BUCKETS_US, Handle, ROUND_TRIPS_US, Traffic, WorkClass},
-    tls::{Certificates, Loaded},
+    runtime::stats::{BUCKETS_US, ROUND_TRIPS_US, Traffic},
+};
+use conclave_replica::throttle::WorkClass;
+use conclave_state::{
+    auth, members, mvcc,
     version::{self, Version},
 };
+
+use super::{Checks, Shared, call_metrics::CallCollector, health::PROBES};
 
 /// Name and help of the gauge that is 1 during recovery from peers, and 0 while serving.
 pub(super) const RECOVERING: (&str, &str) =

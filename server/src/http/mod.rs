@@ -31,26 +31,23 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_net::tls::Certificates;
+use conclave_node::{
+    handle::Handle,
+    metrics::{Audited, Calls, Checked},
+};
+use conclave_state::{error::Error, mvcc, version};
+use conclave_storage::types::Revision;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 
 pub use self::{access::Access, call_metrics::MethodLabels, recovering::Recovering};
-
-use crate::{
-    error::Error,
-    metrics::{Audited, Calls, Checked},
-    mvcc,
-    node::Handle,
-    tls::Certificates,
-    types::Revision,
-    version,
-};
 
 /// Timeout for a health check's read: etcd's request timeout of 5 s plus two default election timeouts.
 const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// State shared by all runtimes.
 pub struct Shared {
-    pub memory: crate::memory::Budget,
+    pub memory: conclave_state::memory::Budget,
     pub certificates: Arc<Certificates>,
     pub methods: Vec<MethodLabels>,
     /// The call counters of each runtime.

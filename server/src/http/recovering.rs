@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use conclave_node::{
+    metrics::{self, Kind, Text},
+    startup::recovery::Recovery,
+};
+use conclave_state::version;
 use http::{Method, Request, Response, StatusCode};
 
 use super::{Face, health::Selection, not_allowed, not_found, plain, reply};
-use crate::{
-    metrics::{self, Kind, Text},
-    node::Recovery,
-    version,
-};
 
 /// The HTTP handler of a recovering member.
 #[derive(Clone)]

@@ -1,14 +1,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use conclave_disk::RocksDb;
+use conclave_node::{
+    metrics::Calls,
+    startup::{Node, NodeConfig},
+};
+use conclave_storage::engine::EngineOptions;
 use http::{Method, Request, Response, StatusCode};
 
 use super::{Access, Checks, Face, Http, MethodLabels, Shared, health::Selection};
-use crate::{
-    engine::EngineOptions,
-    metrics::Calls,
-    node::{Node, NodeConfig},
-};
 
 #[test]
 fn probe_paths_are_parsed() {
@@ -25,11 +26,12 @@ fn on_a_member(test: impl AsyncFnOnce(&Http)) {
     let engine = EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 4 << 20, ..Default::default() };
     let data = dir.path().join("data");
     let node =
-        Node::start(NodeConfig::sole(data, "m", "http://localhost:2380", "http://localhost:2379", engine)).unwrap();
+        Node::start(NodeConfig::sole(data, "m", "http://localhost:2380", "http://localhost:2379", engine), &RocksDb)
+            .unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let shared = Shared {
-            memory: crate::memory::Budget::unlimited(),
+            memory: conclave_state::memory::Budget::unlimited(),
             certificates: Arc::default(),
             methods: vec![MethodLabels { service: "s", name: "m", shape: "unary" }],
             calls: vec![Arc::new(Calls::new(1)), Arc::new(Calls::new(1))],
@@ -127,7 +129,7 @@ fn host_and_origin_allowlists_are_enforced() {
         assert_eq!(ask(http, Method::OPTIONS, "a:1", "http://b", Face::Client).await, (200, any));
         let set = |text: &str| [text.to_owned()].into();
         let shared = Shared {
-            memory: crate::memory::Budget::unlimited(),
+            memory: conclave_state::memory::Budget::unlimited(),
             certificates: Arc::default(),
             methods: Vec::new(),
             calls: Vec::new(),

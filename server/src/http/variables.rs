@@ -1,12 +1,12 @@
 //! Serves `/debug/vars`: the Go expvar variables that have an equivalent here.
 
 use bytes::Bytes;
+use conclave_storage::types::MemberId;
 use http::{Response, StatusCode};
 use rustix::process::{Resource, getrlimit};
 use serde_json::{Map, json};
 
 use super::{Http, reply};
-use crate::types::MemberId;
 
 impl Http {
     pub(super) fn variables(&self) -> Response<Bytes> {

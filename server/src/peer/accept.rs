@@ -3,23 +3,27 @@
 use std::{io, rc::Rc, time::Instant};
 
 use bytes::BytesMut;
+use conclave_net::connection_limits::Place;
+use conclave_node::{
+    peers::{
+        admission::Admitted,
+        handshake::{self, Purpose, Refusal},
+    },
+    runtime::stats::Stats,
+    startup::join::JoinAnswer,
+};
 use conclave_proto::conclave::peer::v1::{self as pb, frame};
+use conclave_replica::raft::message::{Message, PEER_PROTOCOL as PROTOCOL};
 use tokio::{net::TcpStream, sync::mpsc, time::MissedTickBehavior};
 
 use super::{
-    archive,
     convert::{self, may_come_from},
-    door::{Arrived, Wire},
-    gate::Admitted,
-    hello::{self, PROTOCOL, Purpose, Refusal},
     join,
+    listener::{Arrived, Wire},
+    snapshot,
     start::{GREET_TIMEOUT, LOOK, Shell},
     stream::{self, ReadEnd, WriteEnd},
     wire::{self, MAGIC, Reader, WireError},
-};
-use crate::{
-    node::{JoinAnswer, Message, Stats},
-    places::Place,
 };
 
 /// Serves connections from the listener until it closes.
@@ -126,7 +130,7 @@ impl Inbound {
         };
         let me = shell.gate.me();
         let mut out = BytesMut::from(&MAGIC[..]);
-        let reply = hello::reply(me, shell.transport.last(), judged, None);
+        let reply = handshake::reply(me, shell.transport.last(), judged, None);
         wire::put(&mut out, &pb::HelloReply { join: Some(join::answer_out(answer)), ..reply });
         self.write.send(&out).await?;
         Ok(())
@@ -135,7 +139,7 @@ impl Inbound {
     /// Forwards incoming messages until the connection ends.
     async fn receive(&mut self, shell: &Shell, from: Admitted, purpose: Purpose) -> Result<(), WireError> {
         if purpose == Purpose::Archive {
-            return archive::take(shell, from, &mut self.reader, &mut self.write).await;
+            return snapshot::take(shell, from, &mut self.reader, &mut self.write).await;
         }
         let outbox = shell.transport.outbox(from.member());
         let mut looks = tokio::time::interval(LOOK);

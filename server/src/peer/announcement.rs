@@ -7,6 +7,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use conclave_net::{connection_limits::Places, tls::Dialer};
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
     net::TcpStream,
@@ -17,10 +18,9 @@ use tokio::{
 
 use super::{
     MAX_STRANGERS, dial,
-    door::{self, Listener},
+    listener::{self, Listener},
     start::{HELLO_TIMEOUT, HandOver, Inside},
 };
-use crate::{places::Places, tls::Dialer};
 
 const REQUEST: &str = "GET /conclave/announcement HTTP/1.0\r\n\r\n";
 const RESPONSE_HEAD: &str = "HTTP/1.0 200 OK\r\n\r\n";
@@ -40,7 +40,7 @@ pub async fn serve<T>(listeners: Vec<Listener>, line: watch::Receiver<String>, w
         }));
     });
     let (tasks, (_stop, stopped)) = (LocalSet::new(), watch::channel(false));
-    tasks.spawn_local(door::open(listeners, mpsc::channel(1).0, Arc::new(OnceLock::from(handler)), stopped));
+    tasks.spawn_local(listener::open(listeners, mpsc::channel(1).0, Arc::new(OnceLock::from(handler)), stopped));
     tasks.run_until(work).await
 }
 

@@ -1,16 +1,17 @@
 //! Converts between `node` messages and wire messages. Values are moved, and entry data shares the read buffer.
 
 use conclave_proto::conclave::peer::v1::{self as pb, archive_answer::State, frame};
-
-use crate::{
-    node::{
-        Aside, Forward, LeaseAnswer, LeaseAsk, LeaseTime, LeaseWish, Message, MessageKind, Recover, RecoverState,
-        Ticket,
-        log::{EntryKind, LogEntry},
+use conclave_replica::{
+    log::{EntryKind, LogEntry},
+    raft::{
+        message::{
+            Aside, Forward, LeaseAnswer, LeaseAsk, LeaseTime, LeaseWish, Message, MessageKind, Recover, RecoverState,
+        },
+        request::Ticket,
     },
-    snapshot::{ArchiveMeta, Chunk, Refusal, ToReceiver, ToSender},
-    types::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term},
 };
+use conclave_state::snapshot::{ArchiveMeta, Chunk, Refusal, ToReceiver, ToSender};
+use conclave_storage::types::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term};
 
 const KINDS: [(MessageKind, pb::Kind); 21] = [
     (MessageKind::Propose, pb::Kind::Propose),

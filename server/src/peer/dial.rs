@@ -10,7 +10,17 @@ use std::{
 };
 
 use bytes::BytesMut;
+use conclave_net::{tls::Dialer, url::Endpoint};
+use conclave_node::{
+    peers::{
+        admission::{Admitted, Unmet},
+        handshake::{Purpose, Refusal},
+        transport::{Lane, Outbox},
+    },
+    runtime::stats::Stats,
+};
 use conclave_proto::conclave::peer::v1::{self as pb, frame};
+use conclave_storage::types::MemberId;
 use rand::RngExt;
 use tokio::{
     net::{TcpSocket, TcpStream},
@@ -19,17 +29,9 @@ use tokio::{
 
 use super::{
     BATCH_BYTES,
-    gate::{Admitted, Unmet},
-    hello::{Purpose, Refusal},
     start::{HELLO_TIMEOUT, LOOK, Shell},
     stream::{self, ReadEnd, WriteEnd},
     wire::{self, MAGIC, Reader, WireError},
-};
-use crate::{
-    config::Endpoint,
-    node::{Lane, Outbox, Stats},
-    tls::Dialer,
-    types::MemberId,
 };
 
 /// Minimum and maximum reconnect backoff. A member that returns is dialed within one election timeout (a second).
@@ -79,7 +81,7 @@ impl DialError {
     /// The peer rejected this member's certificate.
     fn is_certificate_alert(&self) -> bool {
         let (Self::Connect { source, .. } | Self::HungUp(WireError::Io(source))) = self else { return false };
-        crate::tls::is_certificate_alert(source)
+        conclave_net::tls::is_certificate_alert(source)
     }
 
     /// Returns whether the connection was refused, or closed without a response as by a proxy with no backend.

@@ -1,16 +1,16 @@
 //! Fuzzes the hellos and frames of peer connections.
 
 use bytes::{Bytes, BytesMut};
+use conclave_node::peers::handshake::{self, Belongs, Me};
 use conclave_proto::conclave::peer::v1::{self as pb, frame};
+use conclave_replica::{raft::driver::Input, tests::group::Group};
+use conclave_storage::types::{ClusterId, MemberId};
 use prost::Message as _;
 
 use super::{
-    Belongs, Me,
     convert::{message_in, message_out, to_receiver_in, to_receiver_out, to_sender_in, to_sender_out},
-    hello,
     wire::{self, Reader},
 };
-use crate::types::{ClusterId, MemberId};
 
 /// Frames each payload in `input`, which has a two-byte length prefix. Remaining bytes are appended unframed.
 pub(crate) fn frames(mut input: &[u8]) {
@@ -66,12 +66,32 @@ fn same_again(frame: frame::Kind) {
 fn greeted(payload: &[u8]) {
     let me = Me { cluster: ClusterId(1), member: MemberId(2), incarnation: 3, level: 1 };
     let payload = Bytes::copy_from_slice(payload);
-    let hello = pb::Hello::decode(payload.clone()).map(|hello| hello::read_hello(&hello).0);
-    let reply = pb::HelloReply::decode(payload).map(|reply| hello::read_reply(&reply, me.member).0);
+    let hello = pb::Hello::decode(payload.clone()).map(|hello| handshake::read_hello(&hello).0);
+    let reply = pb::HelloReply::decode(payload).map(|reply| handshake::read_reply(&reply, me.member).0);
     for greeting in [hello, reply].into_iter().flatten() {
-        let judged = super::judge(&me, &greeting, Belongs::Now, Some(4));
+        let judged = conclave_node::peers::handshake::judge(&me, &greeting, Belongs::Now, Some(4));
         assert!(judged.is_err() || (greeting.cluster, greeting.incarnation) == (me.cluster, 4));
-        let answer = hello::reply(&me, greeting.last, judged, Some(4));
-        assert_eq!(hello::read_reply(&answer, greeting.member).1, judged.err());
+        let answer = handshake::reply(&me, greeting.last, judged, Some(4));
+        assert_eq!(handshake::read_reply(&answer, greeting.member).1, judged.err());
     }
+}
+
+/// Sends invalid messages to a member.
+///
+/// The first byte selects the receiving member. Messages follow, each with a two-byte length prefix.
+pub(crate) fn messages(input: &[u8]) {
+    let Some((&who, mut rest)) = input.split_first() else { return };
+    let (mut group, me) = (Group::led(), 1 + u64::from(who % 3));
+    while let Some((length, after)) = rest.split_first_chunk() {
+        let (message, after) = after.split_at(after.len().min(usize::from(u16::from_le_bytes(*length))));
+        rest = after;
+        let Some(message) = pb::Message::decode(message).ok().and_then(message_in) else { continue };
+        group.drive(me, vec![Input::Message(message)]);
+        group.persist(me, usize::MAX);
+        group.apply(me, usize::MAX);
+        group.now_ms += 10;
+        group.network.clear();
+    }
+    group.tick(me, 30);
+    group.propose(me, &["mine"]);
 }

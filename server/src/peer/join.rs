@@ -3,18 +3,19 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
+use conclave_net::tls::Dialer;
+use conclave_node::{
+    peers::handshake,
+    startup::join::{JoinAnswer, JoinAsk, LetIn},
+};
 use conclave_proto::conclave::peer::v1 as pb;
+use conclave_replica::raft::message::PEER_PROTOCOL as PROTOCOL;
+use conclave_storage::types::{ClusterId, MemberId};
 
 use super::{
     dial::{self, DialError},
-    hello::{self, PROTOCOL},
     start::GREET_TIMEOUT,
     wire::{self, MAGIC, Reader, WireError},
-};
-use crate::{
-    node::{JoinAnswer, JoinAsk, LetIn},
-    tls::Dialer,
-    types::{ClusterId, MemberId},
 };
 
 /// The responder's usual wait for a leader, plus a margin for the network.
@@ -47,7 +48,7 @@ pub async fn ask(tls: &Dialer, url: &str, ask: &JoinAsk) -> Result<(ClusterId, J
         .await
         .map_err(|_| format!("{url} does not respond"))?
         .map_err(|error| format!("{url}: {error}"))?;
-    let (greeting, refused) = hello::read_reply(&reply, MemberId(0));
+    let (greeting, refused) = handshake::read_reply(&reply, MemberId(0));
     if let Some(refusal) = refused {
         return Err(format!("{url} rejected the request: {}", refusal.text()));
     }

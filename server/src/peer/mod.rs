@@ -51,24 +51,19 @@
 //! References: etcd's `server/etcdserver/api/rafthttp` for the behavior that operators expect; RFC 1122 4.2.3.6 for why
 //! TCP keepalive is not enough.
 
-mod hello;
-
 mod convert;
 mod count;
 mod socket;
 mod stream;
 mod wire;
 
-mod bootstrap;
-mod gate;
-
-mod archive;
 mod dial;
 mod join;
+mod snapshot;
 
 mod accept;
 pub mod announcement;
-mod door;
+mod listener;
 mod start;
 
 #[cfg(any(test, feature = "fuzzing"))]
@@ -78,11 +73,8 @@ pub(crate) mod fuzzing;
 mod tests;
 
 pub use self::{
-    bootstrap::GRACE_PERIOD,
     convert::{message_in, message_out},
     dial::reach,
-    gate::{Admitted, Gate, Greeted, Greetings, Judged, Unmet},
-    hello::{Belongs, Greeting, Me, Purpose, Refusal, judge},
     join::ask,
     socket::{ListenSocket, connect},
     start::{Inside, Peers, PeersConfig, Timing},

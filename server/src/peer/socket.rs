@@ -5,11 +5,11 @@
 
 use std::{io, net::IpAddr, os::fd::OwnedFd, time::Duration};
 
+use conclave_net::url::Endpoint;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 use super::dial::reach;
-use crate::config::Endpoint;
 
 /// Detects dead idle connections even while this process is suspended. Pings detect the rest.
 const KEEPALIVE: Duration = Duration::from_secs(15);

@@ -12,6 +12,22 @@ use std::{
     time::Duration,
 };
 
+use conclave_net::tls;
+use conclave_node::{
+    datadir::KnownPeers,
+    peers::{
+        admission::{Gate, Greeted, Greetings},
+        handshake::{Me, Purpose, Refusal},
+        membership::Roster,
+        transport::{Lane, Transport},
+    },
+    runtime::thread::spawn,
+    startup::{
+        bootstrap::StartRole,
+        join::{JoinAnswer, JoinAsk},
+    },
+};
+use conclave_storage::{fs::RealIo, types::MemberId};
 use tokio::{
     io::DuplexStream,
     runtime,
@@ -20,16 +36,10 @@ use tokio::{
 };
 
 use super::{
-    MAX_STRANGERS, accept, archive,
+    MAX_STRANGERS, accept,
     dial::{self, Target},
-    door::{self, Listener},
-    gate::{Gate, Greeted, Greetings},
-    hello::{Me, Purpose, Refusal},
-};
-use crate::{
-    node::{self, JoinAnswer, JoinAsk, Lane, Roster, StartRole, Transport, datadir::KnownPeers, log::RealIo},
-    tls,
-    types::MemberId,
+    listener::{self, Listener},
+    snapshot,
 };
 
 /// Handshake timeout.
@@ -271,12 +281,12 @@ impl Peers {
         let (http, newcomers) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
         let (members, arrived) = mpsc::channel(MAX_STRANGERS);
         let (handed_on, until) = (Arc::clone(&http), stop.subscribe());
-        let door = node::spawn("peer-door", move || {
-            LocalSet::new().block_on(&at_the_door, door::open(listeners, members, handed_on, until));
+        let door = spawn("peer-door", move || {
+            LocalSet::new().block_on(&at_the_door, listener::open(listeners, members, handed_on, until));
         })?;
         let gate = Arc::new(Gate::new(config.me, config.role, begin_with, config.named, known));
         let (asked, shared_gate) = (Arc::clone(&newcomers), Arc::clone(&gate));
-        let thread = node::spawn("peer", move || {
+        let thread = spawn("peer", move || {
             let shell = Rc::new(Shell {
                 gate: shared_gate,
                 transport,
@@ -293,7 +303,7 @@ impl Peers {
             LocalSet::new().block_on(&runtime, async move {
                 tokio::task::spawn_local(accept::serve_all(Rc::clone(&shell), arrived));
                 if let Some(opened) = shell.transport.opened_pipes() {
-                    tokio::task::spawn_local(archive::connect_all(Rc::clone(&shell), opened));
+                    tokio::task::spawn_local(snapshot::connect_all(Rc::clone(&shell), opened));
                 }
                 shell.follow();
                 loop {

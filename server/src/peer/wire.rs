@@ -11,17 +11,17 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use conclave_proto::conclave::peer::v1::{self as pb, frame};
+use conclave_replica::raft::message::{Message, MessageKind};
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::{convert, count};
-use crate::node::{Message, MessageKind};
 
 /// The first bytes of a peer connection. No HTTP request starts with the same byte.
 pub(super) const MAGIC: [u8; 8] = *b"\xc5CNCLVP\n";
 const HEAD: usize = 8;
 /// Largest payload: the largest entry, and the messages that may share its frame.
-pub const MAX_FRAME: usize = crate::types::MAX_ENTRY_BYTES + (8 << 20);
+pub const MAX_FRAME: usize = conclave_storage::types::MAX_ENTRY_BYTES + (8 << 20);
 /// Maximum hello size. The fixed fields take under 100 bytes, but a join response lists the addresses of all members.
 const MAX_HELLO: usize = 64 << 10;
 /// Bytes reserved per read. A declared length allocates no more than this until its data arrives.

@@ -4,6 +4,7 @@ use std::{cell::Cell, rc::Rc};
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{self as pb, request_op::Request as Operation};
+use conclave_state::error::Code;
 use http::{HeaderMap, Request, Response, request::Parts};
 use prost::Message;
 
@@ -19,7 +20,6 @@ use super::{
 };
 use crate::{
     api::{self, Status},
-    error::Code,
     transport::{self, Body, Incoming, Messages},
 };
 

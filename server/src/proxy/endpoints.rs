@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::config::Url;
+use conclave_net::url::Url;
 
 /// Round-robin endpoints. An unreachable endpoint is tried last for a while.
 #[derive(Debug)]

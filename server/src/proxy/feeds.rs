@@ -20,6 +20,7 @@ use conclave_proto::{
     etcdserverpb::{self as pb, watch_request::RequestUnion},
     mvccpb::Event,
 };
+use conclave_state::error::{Code, Error};
 use prost::Message;
 use tokio::{
     sync::{Semaphore, SemaphorePermit, mpsc, watch},
@@ -35,7 +36,6 @@ use super::{
 };
 use crate::{
     api::Status,
-    error::{Code, Error},
     transport::{self, Messages},
 };
 

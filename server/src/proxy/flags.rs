@@ -203,11 +203,11 @@ fn path(text: &str) -> Result<PathBuf, String> {
 }
 
 fn duration(text: &str) -> Result<Duration, String> {
-    config::duration(text).ok_or_else(|| format!("time: invalid duration {text:?}"))
+    conclave_net::value::duration(text).ok_or_else(|| format!("time: invalid duration {text:?}"))
 }
 
 fn boolean(text: &str) -> Result<bool, String> {
-    config::boolean(text).ok_or_else(|| format!("strconv.ParseBool: parsing {text:?}: invalid syntax"))
+    conclave_net::value::boolean(text).ok_or_else(|| format!("strconv.ParseBool: parsing {text:?}: invalid syntax"))
 }
 
 impl ProxyFlags {

@@ -1,17 +1,15 @@
 //! The proxy's HTTP endpoints: the cluster's `/health` and `/metrics`, and its own under `/proxy`.
 
 use bytes::Bytes;
+use conclave_node::metrics::{Kind, Text, process};
 use conclave_proto::etcdserverpb as pb;
+use conclave_state::error::Code;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use prost::Message;
 use tokio::time::timeout;
 
 use super::{Proxy, upstream::Passed};
-use crate::{
-    error::Code,
-    metrics::{Kind, Text, process},
-    transport::Body,
-};
+use crate::transport::Body;
 
 /// Health check timeout, as in etcd's proxy.
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(1);

@@ -4,16 +4,14 @@ use std::{rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb as pb;
+use conclave_state::error::Error;
 use http::HeaderMap;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::{Proxy, who::Who};
-use crate::{
-    api::{self, Status},
-    error::Error,
-};
+use crate::api::{self, Status};
 
 /// Timeout for upstream requests (etcd's request timeout).
 const PATIENCE: Duration = Duration::from_secs(7);

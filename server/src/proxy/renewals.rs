@@ -14,6 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb as pb;
+use conclave_state::error::Code;
 use futures::{StreamExt, stream::FuturesUnordered};
 use http_body::{Body, Frame};
 use prost::Message;
@@ -25,7 +26,6 @@ use super::{
 };
 use crate::{
     api::{self, Status},
-    error::Code,
     transport::{self, Incoming, Messages},
 };
 

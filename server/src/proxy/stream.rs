@@ -13,6 +13,10 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use conclave_proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
+use conclave_state::{
+    error::Error,
+    watch::{Frame, Outbox, Taken},
+};
 use prost::Message;
 use tokio::time::timeout;
 
@@ -23,9 +27,7 @@ use super::{
 };
 use crate::{
     api::{self, Status},
-    error::Error,
     transport::{self, Incoming, Messages},
-    watch::{Frame, Outbox, Taken},
 };
 
 /// Bytes that a client may leave unread before its watchers lag.

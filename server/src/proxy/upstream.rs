@@ -9,6 +9,8 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_net::url::Url;
+use conclave_state::error::Code;
 use http::{HeaderMap, HeaderValue, Request, Response, Uri, header};
 use http_body::{Body, Frame};
 use hyper::{
@@ -28,8 +30,6 @@ use tokio_rustls::TlsConnector;
 use super::Endpoints;
 use crate::{
     api::Status,
-    config::Url,
-    error::Code,
     transport::{self, Messages},
 };
 

@@ -13,6 +13,8 @@ use std::{
 
 use bytes::{Buf, Bytes, BytesMut};
 use conclave_http2::{AnyAuthority, PREFACE};
+use conclave_net::tls;
+use conclave_state::watch::Crowd;
 use futures::FutureExt;
 use http::{Method, Request, Response, Version};
 use hyper::{
@@ -37,9 +39,7 @@ use crate::{
     config::Http2,
     gateway::{self, Gateway, Upgrade},
     http::{Face, Http},
-    tls,
     transport::{self, Body, Incoming},
-    watch::Crowd,
 };
 
 /// Flow control windows. A stream gets half of the largest request, so that large requests do not stall, and a

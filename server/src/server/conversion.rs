@@ -8,21 +8,22 @@ mod election;
 
 use std::time::{Duration, Instant};
 
+use conclave_net::url::Endpoint;
+use conclave_node::{
+    datadir::{Building, Conversion, has_etcd_data, has_member, read_identity},
+    startup::{error::EXIT_IDENTITY, survivors::ensure_cluster_is_dead},
+};
+use conclave_offline::restore::{EtcdDir, Stage};
+use conclave_storage::{failure::Failure, fs::RealIo};
+
 use super::{
     Ends,
-    secured::{self, Secured},
     services::node_config,
+    tls_setup::{self, Secured},
 };
 use crate::{
-    config::{Config, Endpoint, Mode},
-    failure::Failure,
-    node::{
-        EXIT_IDENTITY,
-        datadir::{Building, Conversion, has_etcd_data, has_member, read_identity},
-        log::RealIo,
-    },
+    config::{Config, Mode},
     peer::ListenSocket,
-    restore::{EtcdDir, Stage, ensure_cluster_is_dead},
 };
 use election::Outcome;
 
@@ -91,7 +92,7 @@ async fn take_over(config: &mut Config, listeners: &[(ListenSocket, bool)]) -> R
         return join(config, &etcd);
     }
     tracing::info!("converting the etcd data directory");
-    let engine = node_config(config, &crate::memory::Budget::unlimited()).engine;
+    let engine = node_config(config, &conclave_state::memory::Budget::unlimited()).engine;
     let converted = etcd.convert(&engine, config.log_dir.as_deref(), &mut progress());
     let wal_entries = converted.map_err(|error| error.to_string())?;
     tracing::info!(wal_entries, "converted the etcd data directory");
@@ -105,7 +106,7 @@ async fn elect(
     conversion: Conversion,
 ) -> Result<Outcome, String> {
     let mut config = config.clone();
-    secured::make_certificates(&mut config)?;
+    tls_setup::make_certificates(&mut config)?;
     let Secured { peer, dialer, .. } = Secured::load(&config)?;
     let listeners = listeners.iter().map(|(socket, tls)| Ok((socket.try_clone()?, peer.clone().filter(|_| *tls))));
     let listeners = listeners.collect::<std::io::Result<_>>().map_err(|error| error.to_string())?;

@@ -7,27 +7,28 @@
 //! reject writes, and the named member stops serving (see `fence`). Unreachable or lagging members are compared next
 //! time.
 
+mod decision;
 mod fence;
-mod verdict;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use conclave_net::{tls::Dialer, url::Endpoint};
+use conclave_node::{handle::Handle, startup::error::EXIT_IDENTITY};
+use conclave_state::{
+    alarm::{Alarm, Kind},
+    members, mvcc,
+};
+use conclave_storage::{
+    failure::Failure,
+    types::{MemberId, Revision},
+};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     task::{JoinSet, spawn_blocking},
 };
 
-use crate::{
-    alarm::{Alarm, Kind},
-    config::{Config, Endpoint},
-    failure::Failure,
-    members, mvcc,
-    node::{self, Handle},
-    peer::connect,
-    tls::Dialer,
-    types::{MemberId, Revision},
-};
-use verdict::{Sample, Verdict, judge};
+use crate::{config::Config, peer::connect};
+use decision::{Sample, Verdict, judge};
 
 /// Timeout for a hash request. Hashing ten million keys takes about as long as etcd's 7 s request timeout.
 const ASK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,7 +56,7 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
         Verdict::Partly | Verdict::TooFew => Ok(()),
         Verdict::Corrupt(members) if !members.contains(&me) => Ok(()),
         Verdict::Corrupt(_) | Verdict::Unclear => Err(Failure {
-            code: node::EXIT_IDENTITY,
+            code: EXIT_IDENTITY,
             cause: "data-corrupt",
             text: format!(
                 "this member's keys differ from the other members' at revision {revision} (--feature-gates \

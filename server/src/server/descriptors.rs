@@ -4,9 +4,10 @@
 
 use std::sync::Arc;
 
+use conclave_net::connection_limits::Places;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::{config::Config, places::Places};
+use crate::config::Config;
 
 /// Descriptors reserved in addition to the store's: for peers (at most 256 connections each way), files being removed
 /// (256), probes and the log.

@@ -1,13 +1,11 @@
 //! Start-up actions for `--force-new-cluster` and `--memory-mlock`, and the warning for `--unsafe-no-fsync`.
 
+use conclave_node::datadir::has_member;
+use conclave_offline::restore::{RecoverFailed, Recovery};
+use conclave_storage::failure::Failure;
 use rustix::mm::{MlockAllFlags, mlockall};
 
-use crate::{
-    config::Config,
-    failure::Failure,
-    node::datadir::has_member,
-    restore::{RecoverFailed, Recovery},
-};
+use crate::config::Config;
 
 /// The revision bump, as in `conclavectl recover`. It exceeds any revision that an old client can have seen, so that
 /// none silently resumes from lost state.

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use conclave_net::{connection_limits::Places, tls};
 use tokio::{sync::watch::Receiver, task::JoinSet};
 
 use super::{
@@ -15,11 +16,7 @@ use super::{
     socket::{BACKLOG, Socket, Stream},
     worker::{DRAIN, Workers},
 };
-use crate::{
-    places::Places,
-    tls,
-    transport::{Body, Incoming},
-};
+use crate::transport::{Body, Incoming};
 
 /// Connection limit for metrics and peer HTTP. Scrapers, probes and members are few.
 const OTHER_CONNECTIONS: usize = 1024;
@@ -149,7 +146,7 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
     use super::*;
-    use crate::places::Full;
+    use conclave_net::connection_limits::Full;
 
     #[test]
     fn connections_are_limited_per_address_and_in_total() {

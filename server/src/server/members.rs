@@ -2,21 +2,31 @@
 
 use std::{sync::Arc, time::Duration};
 
+use conclave_net::{
+    tls::{self, Dialer},
+    url::Endpoint,
+};
+use conclave_node::{
+    datadir::{has_member, note_members},
+    peers::{admission::Greeted, bootstrap::GRACE_PERIOD, handshake::Me, membership::Roster},
+    startup::{
+        Opening, Prepared,
+        join::{Claim, JoinAnswer, JoinAsk},
+    },
+};
+use conclave_state::{members::Member, state};
+use conclave_storage::{
+    failure::Failure,
+    fs::RealIo,
+    types::{ClusterId, MemberId},
+};
 use tokio::sync::watch;
 
-use super::Ends;
+use super::{Ends, causes};
 use crate::{
-    config::{Config, Discovery, Endpoint, Mode, same_urls},
+    config::{Config, Discovery, Mode, same_urls},
     discovery,
-    failure::Failure,
-    members::Member,
-    node::{
-        Claim, JoinAnswer, JoinAsk, Opening, Prepared, Roster, datadir::has_member, datadir::note_members, log::RealIo,
-    },
-    peer::{self, Greeted, Me, Peers, PeersConfig, Timing},
-    state,
-    tls::{self, Dialer},
-    types::{ClusterId, MemberId},
+    peer::{self, Peers, PeersConfig, Timing},
 };
 
 /// How often a first start logs the members that it is waiting for.
@@ -112,7 +122,7 @@ pub(super) async fn check_first_start(prepared: &Prepared, peers: &Peers, ends: 
     }
     // The connection back to that member may have failed, or the member may never have met the old directory.
     prepared.former_peer().map_or(Ok(true), |peer| {
-        Err(Failure::refused(format!(
+        Err(causes::refused(format!(
             "cannot create a new cluster: member {:x} of an existing cluster with the same ID connected, so this member \
              has lost its data directory. Remove it from that cluster and add it again with an empty directory",
             peer.0
@@ -126,8 +136,8 @@ async fn greet(peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
     loop {
         let absent: Vec<_> = match &*greeted.borrow_and_update() {
             Greeted::All => Vec::new(),
-            Greeted::Emptied { by, known } => return Err(Failure::emptied(by.0, *known)),
-            Greeted::Removed { by } => return Err(Failure::removed(peers.member(), *by)),
+            Greeted::Emptied { by, known } => return Err(causes::emptied(by.0, *known)),
+            Greeted::Removed { by } => return Err(causes::removed(peers.member(), *by)),
             Greeted::Waiting(members) => members.iter().map(|member| format!("{:x}", member.0)).collect(),
         };
         let (members, waited) = (absent.join(","), began.elapsed());
@@ -135,7 +145,7 @@ async fn greet(peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
             .try_start(waited)
             .map_err(|error| format!("cannot write known-peers in the data directory: {error}"))?
         {
-            if !absent.is_empty() && waited >= peer::GRACE_PERIOD {
+            if !absent.is_empty() && waited >= GRACE_PERIOD {
                 tracing::info!(members, "starting without some initial members; they can join later");
             }
             return Ok(true);
@@ -165,9 +175,9 @@ pub(super) async fn cast_out(peers: &Peers) -> Failure {
     loop {
         let now = greeted.borrow_and_update().clone();
         match now {
-            Greeted::Emptied { by, known } => return Failure::emptied(by.0, known),
+            Greeted::Emptied { by, known } => return causes::emptied(by.0, known),
             Greeted::Removed { by } => {
-                let failure = Failure::removed(peers.member(), by);
+                let failure = causes::removed(peers.member(), by);
                 tokio::time::sleep(LAST_WORDS).await;
                 return failure;
             }
@@ -228,7 +238,7 @@ pub(super) async fn join(
         };
         let why = match answer {
             Ok((theirs, _)) if cluster.is_some_and(|ours| ours != theirs) => {
-                return Err(Failure::refused(format!(
+                return Err(causes::refused(format!(
                     "the data directory belongs to cluster {:x}, but {url} belongs to cluster {:x}. Nothing was \
                      changed",
                     cluster.map_or(0, |cluster| cluster.0),
@@ -243,7 +253,7 @@ pub(super) async fn join(
                 opening = opening.found(theirs, member)?;
                 continue;
             }
-            Ok((_, JoinAnswer::Taken(member))) => return Err(Failure::taken(member)),
+            Ok((_, JoinAnswer::Taken(member))) => return Err(causes::taken(member)),
             Ok((_, JoinAnswer::Unknown(members))) => {
                 // The cluster may know this member's address under another spelling.
                 if let Some((_, urls)) = members.iter().find(|(_, urls)| same_urls(urls, &own) == Ok(true))
@@ -253,7 +263,7 @@ pub(super) async fn join(
                     continue;
                 }
                 let all: Vec<_> = members.iter().flat_map(|(_, urls)| urls.clone()).collect();
-                return Err(Failure::unexpected(&own.join(","), &all.join(",")));
+                return Err(causes::unexpected(&own.join(","), &all.join(",")));
             }
             Ok((_, JoinAnswer::Unavailable)) => format!("{url} cannot determine this member's ID yet"),
             Err(why) => why,

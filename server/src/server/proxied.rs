@@ -5,6 +5,10 @@ use std::{
 };
 
 use clap::Parser;
+use conclave_net::{
+    tls::{self, TlsFlags, TlsVersions, Trusting},
+    url::{Endpoint, Url},
+};
 use http::{Request, Response};
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{sync::watch, task::LocalSet, time::timeout};
@@ -15,16 +19,14 @@ use super::{
     connection::{Settings, for_grpc},
     descriptors,
     listen::{Listener, household, serve_here},
-    logging, notify, socket,
-    socket::Socket,
+    logging, notify,
+    socket::{self, Socket},
 };
 use crate::{
-    config::{Endpoint, LogConfig, LogOutput, TlsFlags, TlsVersions, Url},
-    discovery,
+    config::{LogConfig, LogOutput},
     proxy::{
         Command, Discover, Endpoints, GatewayFlags, Options, Pings, Proxy, ProxyFlags, Seen, Start, Upstream, relay,
     },
-    tls::{self, Trusting},
     transport::{Body, Incoming},
 };
 
@@ -128,7 +130,7 @@ fn listen(address: &str) -> Result<TcpListener, String> {
 async fn members(discover: &Discover, tls: bool) -> Result<Vec<(u16, Url)>, String> {
     let Discover { endpoints, discovery_srv, discovery_srv_name, insecure_discovery } = discover;
     if !discovery_srv.is_empty() {
-        let mut found = discovery::for_clients(discovery_srv, discovery_srv_name).await?;
+        let mut found = conclave_net::dns::for_clients(discovery_srv, discovery_srv_name).await?;
         found.retain(|(_, url)| url.tls || *insecure_discovery);
         if found.is_empty() {
             return Err(format!(

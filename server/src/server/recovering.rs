@@ -8,6 +8,8 @@ use std::sync::{
     },
 };
 
+use conclave_node::startup::{Prepared, recovery::Recovery};
+use conclave_storage::failure::Failure;
 use tokio::{sync::watch, task::LocalSet};
 
 use super::{
@@ -16,10 +18,8 @@ use super::{
     listen::{places_of_others, serve_here},
 };
 use crate::{
-    failure::Failure,
     gateway,
     http::{Face, Recovering},
-    node::{Prepared, Recovery},
     peer::Peers,
     transport::{self, Body, Incoming},
 };

@@ -2,26 +2,40 @@
 
 use std::{rc::Rc, sync::Arc};
 
+use conclave_net::{tls::Certificates, url::Endpoint};
+use conclave_node::{
+    maintenance::{history::HistoryPace, integrity::Care},
+    metrics::{Audited, Calls, Checked},
+    stages::reclaim::KeepLog,
+    startup::{InitialMember, Mode, NodeConfig},
+};
+use conclave_replica::{
+    host::Host, housekeeping::compactor::AutoCompaction, raft::driver::Elections, throttle::ThrottleRates,
+};
+use conclave_state::{
+    memory::{Budget, Pool},
+    watch::MaxWatchers,
+};
+use conclave_storage::{
+    engine::EngineOptions,
+    types::{ClusterId, MemberId},
+};
+
 use super::{connection::Service, logging, thread_failed, worker::MakeService};
 use crate::{
     api::{Api, Audit, Busy, Common, Jwt, Limits, Method, Passwords, Readers, Shares, Signals, seats},
-    config::{self, AuditConfig, Config, Endpoint, RaftLogConfig},
-    engine::EngineOptions,
+    config::{self, AuditConfig, Config, RaftLogConfig},
     gateway::{Gateway, Routes},
     http::{Access, Checks, Face, Http, MethodLabels, Shared},
-    memory::{Budget, Pool},
-    metrics::{Audited, Calls, Checked},
-    node::{self, Care, Elections, HistoryPace, InitialMember, KeepLog, Mode, NodeConfig},
-    tls::Certificates,
     traces::Traces,
-    types::{ClusterId, MemberId},
-    watch::MaxWatchers,
 };
 
 /// Creates the memory budget that the node and the services share.
 pub(super) fn memory_budget(config: &Config) -> Budget {
-    let total =
-        config.limits.client_memory_bytes.unwrap_or_else(|| crate::memory::default_budget(config.block_cache_bytes));
+    let total = config
+        .limits
+        .client_memory_bytes
+        .unwrap_or_else(|| conclave_state::memory::default_budget(config.block_cache_bytes));
     tracing::info!(max_client_memory_bytes = total, "set the memory budget for clients");
     Budget::new(total, config.limits.incomplete_bytes, config.limits.reply_bytes)
 }
@@ -43,7 +57,7 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
         token: config.initial_cluster_token.clone(),
         let_in: None,
         bootstrap_delay: config.bootstrap_delay,
-        host: node::Host::default(),
+        host: Host::default(),
         engine: EngineOptions {
             block_cache_bytes: config.block_cache_bytes,
             memtable_bytes: config.memtable_bytes,
@@ -53,7 +67,7 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
         hold_ballast: true,
         keep_log: keep_log(config.raft_log),
         history_pace: HistoryPace { batch: config.compaction.batch, rest_ms: milliseconds(config.compaction.rest) },
-        throttle: node::ThrottleRates {
+        throttle: ThrottleRates {
             recovery_bytes: config.throttle.recovery_bytes,
             background_bytes: config.throttle.background_bytes,
             expired_leases: config.throttle.expired_leases,
@@ -74,9 +88,9 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
         quota_bytes: u64::try_from(config.quota_bytes).ok(),
         auto_compaction: config.compaction.automatic.map(|mode| match mode {
             config::AutoCompaction::Periodic(retention) => {
-                node::AutoCompaction::Periodic { retention_ms: milliseconds(retention) }
+                AutoCompaction::Periodic { retention_ms: milliseconds(retention) }
             }
-            config::AutoCompaction::Revisions(retention) => node::AutoCompaction::Revisions { retention },
+            config::AutoCompaction::Revisions(retention) => AutoCompaction::Revisions { retention },
         }),
         token_ttl_ms: milliseconds(config.token_ttl),
         downgrade_check_ms: milliseconds(config.downgrade_check),

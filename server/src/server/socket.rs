@@ -12,14 +12,12 @@ use std::{
     time::Duration,
 };
 
+use conclave_net::url::{Endpoint, Url};
 use rustix::net::{RecvFlags, recv};
 use socket2::{Domain, Protocol, Socket as Raw, TcpKeepalive, Type};
 use tokio::io::Interest;
 
-use crate::{
-    config::{Endpoint, Url},
-    peer::ListenSocket,
-};
+use crate::peer::ListenSocket;
 
 /// The listen backlog. Go uses `net.core.somaxconn`, which is 4096 on Linux and also caps this value.
 pub(super) const BACKLOG: i32 = 4096;

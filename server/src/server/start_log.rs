@@ -1,9 +1,9 @@
 //! The log lines of a start that scripts and runbooks search etcd's log for, with etcd's messages and field names.
 
-use crate::{
-    config::{AutoCompaction, Config, Endpoint},
-    version,
-};
+use conclave_net::url::Endpoint;
+use conclave_state::version;
+
+use crate::config::{AutoCompaction, Config};
 
 fn list(urls: &[Endpoint]) -> String {
     urls.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(",")

@@ -11,6 +11,8 @@ use std::{
     time::Duration,
 };
 
+use conclave_net::connection_limits::{Place, Places};
+use conclave_node::{handle::Handle, startup::Node};
 use tokio::{
     runtime,
     sync::{mpsc, watch::Receiver},
@@ -21,8 +23,6 @@ use super::connection::{Ending, Service, Settings, Wire};
 use crate::{
     api::{self, Appetite},
     gateway::Gateway,
-    node::{Handle, Node},
-    places::{Place, Places},
 };
 
 /// Maximum connections queued for a worker. A worker that lags further is stuck, so new connections are closed.

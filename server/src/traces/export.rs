@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use conclave_net::unary;
 use conclave_proto::otlp::{
     ExportTraceServiceRequest, ExportTraceServiceResponse, Resource, ResourceSpans, Scope, ScopeSpans, Span,
 };
@@ -18,7 +19,7 @@ use tokio::{
 };
 
 use super::text;
-use crate::{config::TracesConfig, unary};
+use crate::config::TracesConfig;
 
 const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 

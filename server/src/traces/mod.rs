@@ -37,10 +37,14 @@ use std::{
 };
 
 use conclave_proto::otlp::{self, KeyValue, any_value, span, status};
+use conclave_state::error::Code;
 use http::HeaderMap;
-use tokio::{runtime, sync::mpsc, sync::watch};
+use tokio::{
+    runtime,
+    sync::{mpsc, watch},
+};
 
-use crate::{config::TracesConfig, error::Code};
+use crate::config::TracesConfig;
 use context::Context;
 use export::Exporter;
 

@@ -31,18 +31,16 @@ mod tests;
 use std::{pin::pin, rc::Rc};
 
 use bytes::Bytes;
+use conclave_state::error::Code;
 use http::{HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE};
+
+use crate::api::{self, Api, Appetite, Call, Method, Shape, Status};
+use reader::Reader;
 
 pub use body::Body;
 pub use codec::{Messages, framed, in_frame, put_prefix};
 pub use incoming::Incoming;
 pub use reader::encoding;
-
-use crate::{
-    api::{self, Api, Appetite, Call, Method, Shape, Status},
-    error::Code,
-};
-use reader::Reader;
 
 /// Handles any request routed to gRPC, valid or not.
 pub async fn serve(api: Rc<Api>, request: Request<Incoming>, connection: Appetite) -> Response<Body> {

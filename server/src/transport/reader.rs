@@ -9,15 +9,15 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
+use conclave_state::{
+    error::Code,
+    memory::{self, Pending, UNCHARGED_BYTES},
+};
 use http::HeaderMap;
 use http_body::Body;
 
 use super::{Incoming, codec::with_prefix};
-use crate::{
-    api::{Api, Appetite, RequestCharge, Shape, Status, no_decompressor},
-    error::Code,
-    memory::{self, Pending, UNCHARGED_BYTES},
-};
+use crate::api::{Api, Appetite, RequestCharge, Shape, Status, no_decompressor};
 
 /// A compression flag and the length in four bytes, big-endian (gRPC over HTTP/2, "Length-Prefixed-Message").
 pub(super) const PREFIX_BYTES: usize = 5;

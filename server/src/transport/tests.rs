@@ -4,14 +4,12 @@ use std::collections::VecDeque;
 
 use bytes::{BufMut, Bytes};
 use conclave_proto::etcdserverpb as pb;
+use conclave_state::error::Code;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::{Body, Messages, body::Bypass, codec::to_tonic, fuzzing::Pieces};
-use crate::{
-    api::{self, Status},
-    error::Code,
-};
+use crate::api::{self, Status};
 
 fn run<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)

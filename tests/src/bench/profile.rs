@@ -2,28 +2,13 @@
 //!
 //! Recording stacks costs CPU, so each load runs twice: once for the total and once for the breakdown.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    path::Path,
-    process::{Command, Stdio},
-};
+use std::{collections::BTreeMap, fs, path::Path, process::{Command, Stdio}};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use super::{
-    ROOMY,
-    flame::Flame,
-    floors,
-    one::{ECHO, FAN_OUT, GET, PUT},
-    report::digits,
-    sample::{Load, Sample, Target, load, measure},
-};
-use crate::{
-    cluster::Cluster,
-    process::{Kind, Options, Server},
-};
+use crate::{cluster::Cluster, process::{Kind, Options, Server}};
+use super::{ROOMY, flame::Flame, floors, one::{ECHO, FAN_OUT, GET, PUT}, report::digits, sample::{Load, Sample, Target, load, measure}};
 
 /// Column header, optional flame graph name, member count and load.
 const COLUMNS: [(&str, Option<&str>, usize, Load); 7] = [
@@ -49,11 +34,11 @@ const PARTS: [(&str, &str, &[&str]); 12] = [
     ("RocksDB", "#e96", &["rocksdb"]),
     ("protobuf", "#dd7", &["prost::", "conclave_proto::", "api::encode"]),
     ("HTTP/2", "#7cc", &["conclave_http2::", "server::pings"]),
-    ("raft", "#e9c", &["raft::", "node::drive", "node::core", "raft_thread", "::peer::"]),
-    ("log", "#c9e", &["node::log"]),
+    ("raft", "#e9c", &["raft::", "::peer::"]),
+    ("log", "#c9e", &["replica::log", "storage::fs", "stages::log"]),
     ("watch", "#9d7", &["::watch::"]),
-    ("apply and read", "#fc7", &["::state::", "::mvcc::", "::engine::", "apply_thread"]),
-    ("handlers and runtime", "#ad9", &["conclave_server::", "tokio::"]),
+    ("apply and read", "#fc7", &["::state::", "::mvcc::", "::engine::", "conclave_disk::", "stages::apply"]),
+    ("handlers and runtime", "#ad9", &["conclave_", "tokio::"]),
 ];
 const UNKNOWN: &str = "other";
 
@@ -155,9 +140,9 @@ mod tests {
 
     #[test]
     fn a_sample_is_attributed_to_its_innermost_known_function() {
-        let of_raft = "api-0 \n\t 1f memcpy\n\t 2f raft::Raft::step\n\t 3f conclave_server::node::mailbox::poll\n\n";
+        let of_raft = "api-0 \n\t 1f memcpy\n\t 2f raft::Raft::step\n\t 3f conclave_node::handle::mailbox::poll\n\n";
         let script = of_raft.repeat(2)
-            + "apply \n\t 4f rocksdb::MemTable::Add\n\t 5f conclave_server::state::apply\n\nlog \n\t 6f x\n\n";
+            + "apply \n\t 4f rocksdb::MemTable::Add\n\t 5f conclave_state::state::apply\n\nlog \n\t 6f x\n\n";
         let (shares, flame) = fold(&script);
         assert_eq!(shares, [("raft", 0.5), ("RocksDB", 0.25), (UNKNOWN, 0.25)].into());
         assert!(flame.svg("").contains("<title>raft::Raft::step: 50.0 %</title>"));

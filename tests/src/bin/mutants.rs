@@ -13,8 +13,9 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use conclave_server::mutants::{CHOICE, Finder, Mutant};
-use conclave_tests::{process, sim::World};
+use conclave_sim::World;
+use conclave_storage::mutants::{CHOICE, Finder, Mutant};
+use conclave_tests::process;
 
 #[derive(Parser)]
 struct Options {

@@ -13,7 +13,7 @@
 //!    each watcher's events since revision 1 match a new watch on every member, lease guarantees held, all members have
 //!    the same keys and hash, no term had two leaders, and no member exited unexpectedly.
 //! 5. The members stop. If an untruncated log remains, the simulator's invariants check all logs, responses and watch
-//!    events ([`crate::sim::recorded`]).
+//!    events ([`self::recorded`]).
 //!
 //! A failed round keeps its data directories and logs.
 
@@ -27,6 +27,7 @@ pub mod lessors;
 pub mod nemesis;
 pub mod network;
 pub mod operator;
+pub mod recorded;
 pub mod report;
 pub mod shaper;
 pub mod verdict;
@@ -50,7 +51,6 @@ use crate::{
     history::windows,
     pki::{Authority, Wish},
     process::Kind,
-    sim::recorded,
 };
 use clients::Clients;
 use compactor::Compactor;

@@ -22,7 +22,7 @@
 //! rejects about three dozen mutations. [`windows`] is an independent checker that ignores revisions.
 //!
 //! [`crate::chaos`] produces the histories. The simulator instead checks against the log itself, in
-//! [`crate::sim::invariants`].
+//! [`conclave_sim::invariants`].
 
 mod answers;
 mod authors;

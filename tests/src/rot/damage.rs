@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use anyhow::{Context, Result};
-use conclave_server::engine::{Batch, Engine, EngineOptions, Key, Read as _};
+use conclave_storage::engine::{Batch, EngineOptions, Key, Read as _};
 use rand::{Rng, RngExt, seq::IndexedRandom};
 
 /// Block sizes of corruption: a sector or a page.
@@ -60,7 +60,7 @@ impl Damage {
 /// Fails if the key is missing.
 pub fn tamper(member: &Path, key: &[u8]) -> Result<()> {
     let options = EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 4 << 20, ..EngineOptions::default() };
-    let engine = Engine::open(&member.join("kv"), &options)?;
+    let engine = conclave_disk::open(&member.join("kv"), &options)?;
     let value = engine.view().get(&Key::Cur(key)).context("missing key")?;
     let mut other = value.to_vec();
     *other.last_mut().context("empty value")? ^= 1;

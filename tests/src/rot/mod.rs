@@ -44,7 +44,7 @@ const KINDS: [(&str, usize); 11] = [
     ("IDENTITY", 1),
     ("backup", 1),
 ];
-/// Marks an exit with a named cause in the log (`conclave_server::failure`).
+/// Marks an exit with a named cause in the log (`conclave_storage::failure`).
 const NAMED: &str = "{\"cause\":";
 
 /// The outcome of a corruption.

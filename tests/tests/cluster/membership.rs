@@ -3,12 +3,10 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
+use conclave_net::tls::Dialer;
+use conclave_node::startup::join::{JoinAnswer, JoinAsk};
 use conclave_proto::{conclave::admin::v1::LogRequest, etcdserverpb as pb};
-use conclave_server::{
-    node::{JoinAnswer, JoinAsk},
-    peer,
-    tls::Dialer,
-};
+use conclave_server::peer;
 use conclave_tests::{
     client::in_time,
     cluster::{agree, eventually},

@@ -4,9 +4,9 @@ use std::{path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb as pb;
-use conclave_server::{
-    engine::{Batch, Engine, EngineOptions},
-    lease,
+use conclave_state::lease;
+use conclave_storage::{
+    engine::{Batch, EngineOptions},
     types::LeaseId,
 };
 use conclave_tests::{
@@ -17,7 +17,7 @@ use conclave_tests::{
 
 /// Attaches a key that does not exist to lease 1, so that revoking the lease panics.
 fn plant_defect(data_dir: &Path) -> Result<()> {
-    let engine = Engine::open(&data_dir.join("kv"), &EngineOptions::default())?;
+    let engine = conclave_disk::open(&data_dir.join("kv"), &EngineOptions::default())?;
     let mut batch = Batch::new(engine.view());
     lease::attach(&mut batch, LeaseId(1), b"missing");
     engine.write(batch);

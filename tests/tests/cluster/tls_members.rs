@@ -12,11 +12,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use conclave_net::tls::{TlsFlags, Trusting, client_config};
 use conclave_proto::etcdserverpb as pb;
-use conclave_server::{
-    config::TlsFlags,
-    tls::{Trusting, client_config},
-};
 use conclave_tests::{
     client::{Client, PATIENCE},
     cluster::{agree, eventually},

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use conclave_proto::etcdserverpb::{
     self as pb, alarm_request::AlarmAction, downgrade_request::DowngradeAction, request_op::Request,
 };
-use conclave_server::error::Error;
+use conclave_state::error::Error;
 use conclave_tests::{
     client::Client,
     process::{Kind, Options, Server, peers, root},
@@ -16,18 +16,18 @@ use tonic::{Response, Status, metadata::AsciiMetadataValue};
 
 /// Errors that need several members or elapsed time, each with a file that tests it.
 const ELSEWHERE: &[(Error, &str)] = &[
-    (Error::MemberExist, "server/src/state/testscripts/members"),
-    (Error::MemberNotEnoughStarted, "server/src/state/testscripts/members"),
+    (Error::MemberExist, "crates/state/src/state/testscripts/members"),
+    (Error::MemberNotEnoughStarted, "crates/state/src/state/testscripts/members"),
     (Error::NotLeader, "tests/tests/cluster/leadership.rs"),
     (Error::NoLeader, "server/src/api/tests/services.rs"),
     (Error::Unhealthy, "tests/tests/cluster/replacing.rs"),
     (Error::NotSupportedForLearner, "tests/tests/cluster/membership.rs"),
     (Error::Stopped, "tests/tests/cluster/replacing.rs"),
     (Error::RequestTooManyRequests, "server/src/api/tests/lines.rs"),
-    (Error::Timeout, "server/src/node/lateness.rs"),
-    (Error::TimeoutDueToLeaderFail, "server/src/node/lateness.rs"),
-    (Error::TimeoutDueToConnectionLost, "server/src/node/lateness.rs"),
-    (Error::NotCapable, "server/src/state/testscripts/members"),
+    (Error::Timeout, "crates/node/src/handle/timeout_error.rs"),
+    (Error::TimeoutDueToLeaderFail, "crates/node/src/handle/timeout_error.rs"),
+    (Error::TimeoutDueToConnectionLost, "crates/node/src/handle/timeout_error.rs"),
+    (Error::NotCapable, "crates/state/src/state/testscripts/members"),
 ];
 
 const AUTH: &str = "authorisation is being built";

@@ -5,8 +5,8 @@
 use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
+use conclave_node::datadir::{DataDir, DataDirError, Opened};
 use conclave_proto::etcdserverpb as pb;
-use conclave_server::node::datadir::{DataDir, DataDirError, Opened};
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, Layout, Place, eventually},

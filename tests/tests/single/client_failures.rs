@@ -4,11 +4,8 @@ use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 
 use anyhow::{Result, ensure};
 use conclave_client::{Check, Code, Discovery, Error, Keys, Options as Reach, Record};
+use conclave_net::tls::{self, File, TlsFlags, Trusting};
 use conclave_proto::etcdserverpb as pb;
-use conclave_server::{
-    config::TlsFlags,
-    tls::{self, File, Trusting},
-};
 use conclave_tests::{
     client::{Client as Stubs, in_time},
     cluster::eventually,

@@ -7,10 +7,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use conclave_server::{
-    config::TlsFlags,
-    tls::{Trusting, client_config},
-};
+use conclave_net::tls::{TlsFlags, Trusting, client_config};
 use conclave_tests::{
     client::PATIENCE,
     process::Kind,

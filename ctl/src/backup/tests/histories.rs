@@ -1,6 +1,6 @@
 //! Selection and retention, on manifests and increment names alone. Indexes equal revisions, and times are in hours.
 
-use conclave_server::restore::Until;
+use conclave_offline::restore::Until;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -62,7 +62,7 @@ impl Location {
 }
 
 fn revision(number: i64) -> Until {
-    Until::Revision(conclave_server::types::Revision(number))
+    Until::Revision(conclave_storage::types::Revision(number))
 }
 
 #[test]

@@ -22,10 +22,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{self as pb, kv_client::KvClient};
-use conclave_server::state;
-
-pub(super) use pace::Pace;
-pub(super) use times::Times;
+use conclave_state::state;
 
 use super::{Session, ask, session::Stop};
 use crate::{
@@ -33,6 +30,9 @@ use crate::{
     failure::Failure,
     print::Progress,
 };
+
+pub(super) use pace::Pace;
+pub(super) use times::Times;
 
 /// Interval between progress updates.
 const EACH: Duration = Duration::from_millis(200);

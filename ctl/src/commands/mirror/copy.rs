@@ -8,7 +8,7 @@ use conclave_proto::{
     etcdserverpb::{self as pb, RangeRequest, RangeResponse, lease_client::LeaseClient},
     mvccpb::{Event, event::EventType},
 };
-use conclave_server::state;
+use conclave_state::state;
 
 use super::{
     back_off,

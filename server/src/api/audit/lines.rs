@@ -10,13 +10,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use conclave_node::metrics::{Audited, Missing};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 
 use super::{VERSION, now};
-use crate::{
-    config::AuditConfig,
-    metrics::{Audited, Missing},
-};
+use crate::config::AuditConfig;
 
 /// Queue capacity in lines: a few seconds at the usual rate, to ride out a disk stall.
 const QUEUE: usize = 8192;

@@ -9,9 +9,9 @@ use conclave_proto::{
     v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
     v3lockpb::{LockRequest, UnlockRequest},
 };
+use conclave_state::state::{self, Request};
 
 use super::super::{Method, codec, status::Status};
-use crate::state::{self, Request};
 
 /// A longer key or name is truncated, and its length is logged. etcd clients typically use a few hundred bytes.
 const MOST_OF_A_NAME: usize = 1024;

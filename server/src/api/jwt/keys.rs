@@ -2,6 +2,7 @@
 
 use std::{fs, path::Path};
 
+use conclave_net::tls::der;
 use p521::ecdsa::{
     Signature as P521Signature, SigningKey as P521Key, VerifyingKey as P521Public,
     signature::{Signer as _, Verifier as _},
@@ -14,7 +15,7 @@ use ring::{
     },
 };
 
-use crate::{config::JwtConfig, tls::der};
+use crate::config::JwtConfig;
 
 /// etcd's error messages.
 const MISSING: &str = "auth: missing key data";

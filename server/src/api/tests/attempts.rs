@@ -13,6 +13,7 @@ use conclave_proto::{
     v3electionpb::CampaignRequest,
     v3lockpb::LockRequest,
 };
+use conclave_state::mvcc;
 use futures::FutureExt;
 use prost::Message;
 use rand::{RngExt, SeedableRng};
@@ -23,7 +24,6 @@ use super::{
     super::line::MAX_WAITING,
     services::{Client, bytes, on_a_member},
 };
-use crate::mvcc;
 
 const SESSIONS: i64 = 4;
 

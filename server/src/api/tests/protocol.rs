@@ -4,6 +4,11 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::BytesMut;
 use conclave_proto::etcdserverpb as pb;
+use conclave_state::{
+    error::Code,
+    mvcc::{Summary, VersionRef},
+};
+use conclave_storage::types::{LeaseId, Revision};
 use http::HeaderMap;
 use prost::Message;
 use rand::{RngExt, SeedableRng};
@@ -16,11 +21,6 @@ use super::super::{
     metadata::{self, Metadata},
     method,
     status::Status,
-};
-use crate::{
-    error::Code,
-    mvcc::{Summary, VersionRef},
-    types::{LeaseId, Revision},
 };
 
 #[test]
@@ -151,7 +151,7 @@ fn range_reply_encoding_matches_prost() {
     let header = pb::ResponseHeader { cluster_id: u64::MAX, member_id: 7, revision: 300, raft_term: 0 };
     let mut random = ChaCha8Rng::seed_from_u64(3);
     for case in 0..300 {
-        let memory = crate::memory::Budget::unlimited();
+        let memory = conclave_state::memory::Budget::unlimited();
         let mut reply = RangeReply::new(&memory, usize::MAX);
         let mut kvs = Vec::new();
         reply.header(&header);
@@ -165,7 +165,7 @@ fn range_reply_encoding_matches_prost() {
             let lease = [0, 5, -1, i64::MAX][random.random_range(0..4)];
             let (create, modified, version) = (Revision(random.random_range(1..300)), Revision(299), 1 << 20);
             let version_ref = VersionRef { key: &key, create, modified, version, lease: LeaseId(lease), value: &value };
-            assert!(crate::mvcc::Sink::push(&mut reply, version_ref).is_continue());
+            assert!(conclave_state::mvcc::Sink::push(&mut reply, version_ref).is_continue());
             kvs.push(conclave_proto::mvccpb::KeyValue {
                 key: key.into(),
                 create_revision: create.0,

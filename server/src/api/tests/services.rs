@@ -3,11 +3,17 @@
 use std::{pin::pin, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use conclave_disk::RocksDb;
+use conclave_node::{
+    metrics::Calls,
+    startup::{Node, NodeConfig},
+};
 use conclave_proto::{
     authpb::Permission,
     etcdserverpb::{self as pb, compare::TargetUnion, request_op, watch_request::RequestUnion},
     grpc::health::v1::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus},
 };
+use conclave_storage::engine::EngineOptions;
 use futures::{StreamExt, stream};
 use http::Request;
 use prost::Message;
@@ -20,12 +26,7 @@ use super::super::{
     Api, Appetite, Audit, Busy, Call, Common, Limits, Method, Part, Passwords, Readers, Responses, Shape, Shares,
     Signals, Status, admit, seats, within,
 };
-use crate::{
-    engine::EngineOptions,
-    metrics::Calls,
-    node::{Node, NodeConfig},
-    traces::Traces,
-};
+use crate::traces::Traces;
 
 /// The sending side of a call.
 struct Requests(mpsc::UnboundedSender<Bytes>);
@@ -160,7 +161,7 @@ pub(super) fn on_a_watched_member<F: Future>(
     let engine = EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 4 << 20, ..Default::default() };
     let config =
         NodeConfig::sole(dir.path().join("data"), "m", "http://localhost:2380", "http://localhost:2379", engine);
-    let node = Node::start(config).unwrap();
+    let node = Node::start(config, &RocksDb).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let output = LocalSet::new().block_on(&runtime, async {
         let limits = Limits {
@@ -180,7 +181,7 @@ pub(super) fn on_a_watched_member<F: Future>(
         let (stopping, stop) = watch::channel(false);
         let signals = Signals { leader_lost: lost, stopping: stop };
         let (readers, passwords) = (Arc::new(Readers::start(1).unwrap()), Arc::new(Passwords::start(4, 1).unwrap()));
-        let memory = crate::memory::Budget::unlimited();
+        let memory = conclave_state::memory::Budget::unlimited();
         let common = Common {
             limits,
             readers,

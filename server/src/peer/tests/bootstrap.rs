@@ -2,9 +2,18 @@
 
 use std::time::Duration;
 
-use crate::{
-    node::{Roster, StartRole, datadir::KnownPeers, log::RealIo},
-    peer::{Admitted, GRACE_PERIOD, Gate, Me, Purpose, Refusal, Unmet},
+use conclave_node::{
+    datadir::KnownPeers,
+    peers::{
+        admission::{Admitted, Gate, Unmet},
+        bootstrap::GRACE_PERIOD,
+        handshake::{Me, Purpose, Refusal},
+        membership::Roster,
+    },
+    startup::bootstrap::StartRole,
+};
+use conclave_storage::{
+    fs::RealIo,
     types::{ClusterId, LogIndex, MemberId},
 };
 

@@ -8,23 +8,25 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use conclave_proto::conclave::peer::v1::{self as pb, frame};
+use conclave_replica::{
+    log::{EntryKind, LogEntry},
+    raft::{
+        message::{
+            Aside, Forward, LeaseAnswer, LeaseAsk, LeaseTime, LeaseWish, Message, MessageKind, Recover, RecoverState,
+        },
+        request::Ticket,
+    },
+};
+use conclave_state::snapshot::ArchiveMeta;
+use conclave_storage::types::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term};
 use prost::Message as _;
 use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::io::{AsyncRead, ReadBuf};
 
-use crate::{
-    node::{
-        Aside, Forward, LeaseAnswer, LeaseAsk, LeaseTime, LeaseWish, Message, MessageKind, Recover, RecoverState,
-        Ticket,
-        log::{EntryKind, LogEntry},
-    },
-    peer::{
-        convert::{may_come_from, message_in, message_out},
-        wire::{self, Reader, WireError},
-    },
-    snapshot::ArchiveMeta,
-    types::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term},
+use crate::peer::{
+    convert::{may_come_from, message_in, message_out},
+    wire::{self, Reader, WireError},
 };
 
 const KINDS: [MessageKind; 21] = [

@@ -1,7 +1,7 @@
 //! Tests of admission, framing and real connections.
 
-mod archives;
 mod bootstrap;
 mod frames;
-mod hello;
+mod handshake;
+mod snapshots;
 mod sockets;

@@ -9,22 +9,29 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
+use conclave_node::{
+    datadir::KnownPeers,
+    peers::{
+        admission::Greeted,
+        handshake::{Me, Purpose, Refusal, hello, reply},
+        transport::Transport,
+    },
+    startup::bootstrap::StartRole,
+};
 use conclave_proto::conclave::peer::v1::{self as pb, frame};
-
-use crate::{
-    node::{
-        Message, MessageKind, StartRole, Transport,
-        datadir::KnownPeers,
-        log::{EntryKind, LogEntry, RealIo},
-    },
-    peer::{
-        Greeted, Me, Peers, PeersConfig, Purpose, Refusal, Timing,
-        hello::{hello, reply},
-        reach,
-        wire::{self, MAGIC},
-    },
-    snapshot::{ArchiveMeta, Chunk, ToReceiver, ToSender},
+use conclave_replica::{
+    log::{EntryKind, LogEntry},
+    raft::message::{Message, MessageKind},
+};
+use conclave_state::snapshot::{ArchiveMeta, Chunk, ToReceiver, ToSender};
+use conclave_storage::{
+    fs::RealIo,
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
+};
+
+use crate::peer::{
+    Peers, PeersConfig, Timing, reach,
+    wire::{self, MAGIC},
 };
 
 /// A timeout that is generous even on a busy machine.

@@ -8,17 +8,18 @@
 
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
+use conclave_net::tls::{self, Dialer};
+use conclave_node::{
+    datadir::Conversion,
+    startup::join::{JoinAnswer, JoinAsk},
+};
+use conclave_offline::restore::EtcdDir;
+use conclave_state::members::Member;
+use conclave_storage::types::MemberId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::{
-    members::Member,
-    node::{JoinAnswer, JoinAsk, datadir::Conversion},
-    peer::{self, ListenSocket, announcement},
-    restore::EtcdDir,
-    tls::{self, Dialer},
-    types::MemberId,
-};
+use crate::peer::{self, ListenSocket, announcement};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

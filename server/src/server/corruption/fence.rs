@@ -6,15 +6,17 @@
 
 use std::{fs::File, path::Path, sync::Arc, time::Duration};
 
-use super::{ASK_TIMEOUT, Verdict, compare};
-use crate::{
+use conclave_net::tls::Dialer;
+use conclave_node::{handle::Handle, runtime::readiness::Integrity};
+use conclave_replica::raft::driver::Replay;
+use conclave_state::{
     alarm::{Alarm, Kind},
-    config::Config,
-    engine, members,
-    node::{Handle, Integrity, Replay},
-    tls::Dialer,
-    types::Revision,
+    members,
 };
+use conclave_storage::{engine, types::Revision};
+
+use super::{ASK_TIMEOUT, Verdict, compare};
+use crate::config::Config;
 
 const MARKER: &str = "kv/diverged";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

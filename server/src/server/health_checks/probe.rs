@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use conclave_net::unary;
 use conclave_proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus};
 use http::Uri;
 use serde::Deserialize;
@@ -11,7 +12,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{config::Targets, unary};
+use crate::config::Targets;
 
 /// A probe definition, stored as JSON in the check's key.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]

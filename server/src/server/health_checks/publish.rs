@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use conclave_node::handle::Handle;
 use conclave_proto::{
     conclave::raft::v1::{LeaseRevoke, command::Kind},
     etcdserverpb::{
@@ -14,17 +15,16 @@ use conclave_proto::{
     },
     mvccpb::KeyValue,
 };
-use serde::Deserialize;
-
-use crate::{
-    api::{CHECKS_PREFIX, check_publisher, checked_record},
+use conclave_state::{
     error::Error,
     lease, mvcc,
-    node::Handle,
     session::requests::{is, ops},
-    types::LeaseId,
     version,
 };
+use conclave_storage::types::LeaseId;
+use serde::Deserialize;
+
+use crate::api::{CHECKS_PREFIX, check_publisher, checked_record};
 
 /// A leader of an older level would never withdraw the record.
 const REQUIRED_LEVEL: u32 = 2;

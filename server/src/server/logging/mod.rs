@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn caller_paths_are_shortened() {
-        assert_eq!(caller(Some("server/src/node/drive.rs"), Some(7)), "node/drive.rs:7");
+        assert_eq!(caller(Some("crates/replica/src/raft/driver.rs"), Some(7)), "raft/driver.rs:7");
         assert_eq!(caller(Some("drive.rs"), None), "drive.rs:0");
     }
 

@@ -5,10 +5,12 @@ use conclave_proto::{
     DESCRIPTORS,
     conclave::raft::v1::{Caller, Command, Entry, Header, RequestId, command::Kind},
 };
-use conclave_server::{
-    engine::Engine,
+use conclave_state::{
     members::{Configuration, Member},
     state::{self, Committed, Recipients, State},
+};
+use conclave_storage::{
+    engine::Engine,
     types::{LogIndex, MemberId, Term},
 };
 use prost::Message as _;

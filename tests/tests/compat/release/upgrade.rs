@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb as pb;
-use conclave_server::state::LEVEL;
+use conclave_state::state::LEVEL;
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},

@@ -7,10 +7,9 @@ mod names;
 mod recovering;
 mod world;
 
-use conclave_tests::sim::disk::Fault;
+use conclave_sim::disk::Fault;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-
 use world::{Outcome, Seen, VICTIM, World};
 
 /// Runs once with a crash at this call. Returns false if the victim caught up first.

@@ -1,20 +1,22 @@
 //! Tests a crash between renaming a staged snapshot and syncing its directory, followed by a power loss.
 
-use conclave_server::{
-    engine::Engine,
-    node::{self, Staging},
+use conclave_replica::{raft::core::first_conf_state, snapshot::staging::Staging};
+use conclave_sim::disk::{Fault, SimDisk};
+use conclave_state::{
     snapshot::{Archive, ArchiveMeta, ToSender},
     state::{Committed, Point, State},
+};
+use conclave_storage::{
+    engine::Engine,
     types::{LogIndex, MemberId, Term},
 };
-use conclave_tests::sim::disk::{Fault, SimDisk};
 
 use super::world::CLUSTER;
 
 fn archive() -> Archive {
     let engine = Engine::memory();
     let mut state = State::open(engine.clone());
-    state.bootstrap(&[], node::first_conf_state(&[MemberId(1), MemberId(2), MemberId(3)]));
+    state.bootstrap(&[], first_conf_state(&[MemberId(1), MemberId(2), MemberId(3)]));
     state
         .apply(
             (1..=9)

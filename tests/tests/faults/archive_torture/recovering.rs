@@ -3,19 +3,24 @@
 
 use std::collections::BTreeMap;
 
-use conclave_server::{
-    node::{
-        Input, Message, MessageKind, Recovering, Remains, Session, Staging,
-        log::{self, HardState, LogOptions, OpenError, Ruin},
+use conclave_replica::{
+    log::{self, HardState, LogOptions, OpenError, Ruin},
+    raft::{
+        driver::Input,
+        message::{Message, MessageKind},
     },
+    snapshot::staging::{Session, Staging},
+    startup::recovery::{Recovering, Remains},
+};
+use conclave_sim::{
+    corruption,
+    disk::{Fault, SimFolder},
+};
+use conclave_state::{
     snapshot::{Refusal, ToReceiver, ToSender, Verdict},
     state::State,
-    types::{LogIndex, MemberId, Term},
 };
-use conclave_tests::sim::{
-    disk::{Fault, SimFolder},
-    rot,
-};
+use conclave_storage::types::{LogIndex, MemberId, Term};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
@@ -134,7 +139,7 @@ fn dies_at(call: u64, outcome: Outcome, total: &mut Seen) -> bool {
     world.phase = call / 2;
     let victim = &mut world.machines[VICTIM];
     victim.disk.power_off(&mut |below| below - 1);
-    assert!(rot::damage(&victim.disk, &mut world.rng), "no data to damage");
+    assert!(corruption::damage(&victim.disk, &mut world.rng), "no data to damage");
     let found = victim.disk.files("log");
     let before = world.hard_state();
     world.machines[VICTIM].rotten = Some(before.commit);
@@ -196,7 +201,7 @@ fn repeated_corruption_stops_self_repair() {
         let victim = &mut world.machines[VICTIM];
         victim.running = None;
         victim.disk.kill();
-        assert!(rot::damage(&victim.disk, &mut world.rng), "no data to damage");
+        assert!(corruption::damage(&victim.disk, &mut world.rng), "no data to damage");
         let commit = world.hard_state().commit;
         world.machines[VICTIM].rotten = Some(commit);
         if round == log::MAX_ASIDE {

@@ -3,23 +3,40 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use conclave_node::{
+    runtime::shared::Identity,
+    snapshot::sessions::snapshot_message,
+    stages::{apply::decode, reclaim::give_back},
+};
 use conclave_proto::{
     conclave::raft::v1::{self as entry, command::Kind},
     etcdserverpb as pb,
 };
-use conclave_server::{
-    engine::{Engine, Family, MemoryEngine, Read},
-    members::Member as Record,
-    node::{
-        self, Driver, DriverConfig, Effects, Elections, FeedConfig, Identity, Input, Install, InstallFailed, Message,
-        MessageKind, Persist, Proposal, Session, Staging, StateFacts, TICK_MS, Ticket, Verdict,
-        log::{LogEntry, LogOptions, LogStore, OpenError},
+use conclave_replica::{
+    log::{LogEntry, LogOptions, LogStore, OpenError},
+    raft::{
+        catch_up::Verdict,
+        core::{FeedConfig, first_conf_state},
+        driver::{Driver, DriverConfig, Effects, Elections, Input, Persist, Proposal, TICK_MS},
+        message::{Message, MessageKind},
+        request::Ticket,
     },
+    snapshot::{
+        install::{Install, InstallFailed},
+        staging::{Session, Staging},
+    },
+    startup::reconcile::{StateFacts, fit, install_due, may_bootstrap},
+};
+use conclave_sim::disk::{SimDisk, SimFolder};
+use conclave_state::{
+    members::Member as Record,
     snapshot::{Archive, ArchiveMeta, Sender, ToReceiver, ToSender, Verdict as Heard},
     state::{Point, State},
+};
+use conclave_storage::{
+    engine::{Engine, Family, MemoryEngine, Read},
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
-use conclave_tests::sim::disk::{SimDisk, SimFolder};
 use prost::Message as _;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -116,7 +133,7 @@ impl Machine {
             Err(other) => panic!("cannot open the log: {other}"),
         };
         let mut staging = Staging::open(self.disk.folder("archive"), CLUSTER).map_err(|_| Died)?;
-        if node::install_due(&recovered, &facts(&state), staging.staged()) {
+        if install_due(&recovered, &facts(&state), staging.staged()) {
             seen.redone += 1;
             let archive = staging.staged().unwrap().clone();
             match Install::new(&mut staging, &archive).finish(&mut staging, &mut state) {
@@ -126,14 +143,14 @@ impl Machine {
             }
         }
         staging.discard_applied(state.applied().0).map_err(|_| Died)?;
-        if node::may_bootstrap(self.initialised, &recovered, &facts(&state)).expect("nothing was lost") {
+        if may_bootstrap(self.initialised, &recovered, &facts(&state)).expect("nothing was lost") {
             let record = |id: &MemberId| Record::founder(*id, vec![format!("http://member{id}:2380")]);
             let records: Vec<_> = all.iter().map(record).collect();
-            state.bootstrap(&records, node::first_conf_state(all));
+            state.bootstrap(&records, first_conf_state(all));
         }
         self.initialised = true;
         let reader = log.reader();
-        let start = node::fit(&recovered, |index| reader.term(index), facts(&state)).expect("log and state match");
+        let start = fit(&recovered, |index| reader.term(index), facts(&state)).expect("log and state match");
         let config = DriverConfig {
             member: self.id,
             boot: self.boots,
@@ -206,7 +223,7 @@ impl Running {
         match self.to_apply.pop_front() {
             None => {}
             Some(Item::Entries(entries)) => {
-                let entries = entries.into_iter().map(node::decode).collect();
+                let entries = entries.into_iter().map(decode).collect();
                 self.state.apply(entries).expect("the entries may be applied");
                 self.inputs.push(Input::Applied(self.state.applied().0));
             }
@@ -291,7 +308,8 @@ impl World {
         let running = self.machines[place].running.as_mut().unwrap();
         let identity = Identity { cluster: CLUSTER, member: MemberId(place as u64 + 1), boot: 1 };
         let term = running.driver.standing().term;
-        let data = node::entry(identity, Ticket(0), term, Bytes::new(), kind).encode_to_vec().into();
+        let data =
+            conclave_node::handle::encode::entry(identity, Ticket(0), term, Bytes::new(), kind).encode_to_vec().into();
         running.inputs.push(Input::Propose(vec![Proposal { ticket: Ticket(0), data }]));
     }
 
@@ -391,7 +409,7 @@ impl World {
         let mut over = None;
         if let Some(answer) = victim.answers.pop_front() {
             if answer == ToSender::Staged {
-                staged = Some(node::snapshot_message(*from, MemberId(3), *term, sender.meta()));
+                staged = Some(snapshot_message(*from, MemberId(3), *term, sender.meta()));
             }
             match sender.hear(answer) {
                 Heard::GoesOn => {}
@@ -455,9 +473,9 @@ impl World {
             let engine = Engine::from(world.machines[place].engine.clone());
             let running = world.machines[place].running.as_mut().unwrap();
             let mut dropped = Revision::NEVER;
-            let cut = node::give_back(&engine, 5, &mut dropped);
+            let cut = give_back(&engine, 5, &mut dropped);
             engine.flush();
-            let cut = cut.max(node::give_back(&engine, 5, &mut dropped));
+            let cut = cut.max(give_back(&engine, 5, &mut dropped));
             running.log.cut_below(cut).ok().unwrap();
             assert!(running.log.reader().first_index() > LogIndex(60), "the log must be truncated");
         }
@@ -478,7 +496,7 @@ impl World {
         for family in Family::ALL {
             let mut cursor = view.scan(family, b"", None);
             while cursor.valid() {
-                if !conclave_server::engine::droppable(family, cursor.key(), cursor.value(), point.compacted) {
+                if !conclave_storage::engine::droppable(family, cursor.key(), cursor.value(), point.compacted) {
                     all.push((family, cursor.key().to_vec(), cursor.value().to_vec()));
                 }
                 cursor.next();

@@ -1,11 +1,9 @@
 //! One member's log on a simulated disk, with a model of its required contents.
 
 use bytes::Bytes;
-use conclave_server::{
-    node::log::{EntryKind, HardState, LogBatch, LogEntry, LogOptions, LogStore, Recovered},
-    types::{LogIndex, MemberId, Term},
-};
-use conclave_tests::sim::disk::{SimDisk, SimFolder};
+use conclave_replica::log::{EntryKind, HardState, LogBatch, LogEntry, LogOptions, LogStore, Recovered};
+use conclave_sim::disk::{SimDisk, SimFolder};
+use conclave_storage::types::{LogIndex, MemberId, Term};
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 

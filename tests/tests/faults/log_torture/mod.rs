@@ -9,14 +9,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use bench::{Bench, Op, Store, Tally};
 use bytes::Bytes;
-use conclave_server::{
-    node::{
-        datadir::{Identity, KnownPeers, read_identity, write_identity},
-        log::{EntryKind, HardState, LogBatch, LogEntry, LogOptions, OpenError},
-    },
-    types::{ClusterId, LogIndex, MemberId, Term},
-};
-use conclave_tests::sim::disk::{Counts, Fault, SimDisk};
+use conclave_node::datadir::{Identity, KnownPeers, read_identity, write_identity};
+use conclave_replica::log::{EntryKind, HardState, LogBatch, LogEntry, LogOptions, OpenError};
+use conclave_sim::disk::{Counts, Fault, SimDisk};
+use conclave_storage::types::{ClusterId, LogIndex, MemberId, Term};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

@@ -8,9 +8,9 @@ use anyhow::Context;
 use bytes::Bytes;
 use clap::Parser;
 use conclave_proto::{conclave::raft::v1 as entry, etcdserverpb::PutRequest};
-use conclave_server::{
-    engine::{Engine, EngineOptions},
-    state::{Committed, State},
+use conclave_state::state::{Committed, State};
+use conclave_storage::{
+    engine::EngineOptions,
     types::{LogIndex, Term},
 };
 use conclave_tests::bench::cpu::{process_us, thread_us};
@@ -40,7 +40,7 @@ struct Options {
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
     let dir = tempfile::tempdir_in(&options.dir).context("make a folder for the store")?;
-    let engine = Engine::open(dir.path(), &EngineOptions::default())?;
+    let engine = conclave_disk::open(dir.path(), &EngineOptions::default())?;
     let mut state = State::open(engine);
     state.bootstrap(&[], Vec::new());
     let mut random = ChaCha8Rng::seed_from_u64(1);

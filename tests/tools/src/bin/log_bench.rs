@@ -7,8 +7,9 @@ use std::{fs, path::PathBuf, time::Instant};
 use anyhow::Context;
 use bytes::Bytes;
 use clap::Parser;
-use conclave_server::{
-    node::log::{EntryKind, HardState, LogBatch, LogEntry, LogOptions, LogStore, RealIo},
+use conclave_replica::log::{EntryKind, HardState, LogBatch, LogEntry, LogOptions, LogStore};
+use conclave_storage::{
+    fs::RealIo,
     types::{LogIndex, Term},
 };
 use conclave_tests::bench::cpu::thread_us;

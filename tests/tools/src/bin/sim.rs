@@ -15,10 +15,8 @@ use std::{
 
 use anyhow::Result;
 use clap::Parser;
-use conclave_tests::{
-    bench::cpu,
-    sim::{BACKGROUND, Case, Counts},
-};
+use conclave_sim::{BACKGROUND, Case, Counts};
+use conclave_tests::bench::cpu;
 
 /// The same allocator as the server.
 #[global_allocator]

@@ -7,20 +7,19 @@
 
 mod schemata;
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    path::{Path, PathBuf},
-    process::{Command, Stdio},
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, fs, path::{Path, PathBuf}, process::{Command, Stdio}, time::{Duration, Instant}};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use conclave_tests::process::{cargo, root, wait_for_end};
+
 use schemata::Mutation;
 
-const ROOMS: [&str; 4] = ["mvcc", "lease", "watch", "node"];
+/// The mutated code, relative to `crates/`.
+const MODULES: [&str; 5] = ["state/src/mvcc", "state/src/lease", "state/src/watch", "replica/src", "node/src"];
+/// The packages whose unit tests run that code.
+const PACKAGES: [&str; 6] =
+    ["crates/state", "crates/disk", "crates/replica", "crates/node", "crates/offline", "server"];
 /// Seeds of the simulator that count as tests.
 const SEEDS: u64 = 40;
 /// A test counts as hung after this multiple of its normal time, plus this margin.
@@ -45,6 +44,7 @@ struct Args {
 /// A test, or a seed.
 struct Trial {
     line: Vec<String>,
+    dir: PathBuf,
     /// Duration without a mutation.
     took: Duration,
     meets: BTreeSet<usize>,
@@ -57,15 +57,15 @@ fn main() -> Result<()> {
     let all = write_copy(&copy)?;
     let trials = trials(&copy, &target)?;
     let explained = fs::read_to_string(root().join("tests/mutants/survivors"))?;
-    let (mut counts, mut unexplained) = (ROOMS.map(|room| (room, 0, 0)), 0);
+    let (mut counts, mut unexplained) = (MODULES.map(|module| (module, 0, 0)), 0);
     for (number, Mutation { name, line }) in all.iter().enumerate() {
         if !name.contains(&args.only) || !crc32c::crc32c(name.as_bytes()).is_multiple_of(args.one_in) {
             continue;
         }
         let is_explained = explained.lines().any(|known| known == name);
-        let is_killed = !is_explained && is_killed(number, &trials, &copy, Duration::from_secs(args.patience))?;
+        let is_killed = !is_explained && is_killed(number, &trials, Duration::from_secs(args.patience))?;
         let (_, tried, killed) =
-            counts.iter_mut().find(|(room, ..)| name.starts_with(room)).context("unknown module")?;
+            counts.iter_mut().find(|(module, ..)| name.starts_with(module)).context("unknown module")?;
         (*tried, *killed) = (*tried + 1, *killed + usize::from(is_killed));
         if !is_killed && !is_explained {
             let met = trials.iter().filter(|trial| trial.meets.contains(&number)).count();
@@ -73,7 +73,7 @@ fn main() -> Result<()> {
             unexplained += 1;
         }
     }
-    counts.iter().for_each(|(room, tried, killed)| println!("{room}: {killed} of {tried} killed"));
+    counts.iter().for_each(|(module, tried, killed)| println!("{module}: {killed} of {tried} killed"));
     println!("one in {} of {} mutations; {unexplained} survivors are not explained", args.one_in, all.len());
     ensure!(unexplained == 0, "write a test for each, or say in tests/mutants/survivors why there is none");
     Ok(())
@@ -88,18 +88,18 @@ fn write_copy(copy: &Path) -> Result<Vec<Mutation>> {
         fs::create_dir_all(to.parent().expect("it is in the copy"))?;
         if fs::read(&to).is_ok_and(|there| there == bytes) { Ok(()) } else { fs::write(to, bytes) }
     };
-    write("server/src/switch.rs", include_bytes!("switch.rs"))?;
+    write("crates/storage/src/switch.rs", include_bytes!("switch.rs"))?;
     for file in listed.lines().filter(|file| root().join(file).is_file()) {
         let text = || fs::read_to_string(root().join(file));
-        let inside = file.strip_prefix("server/src/").unwrap_or_default();
+        let inside = file.strip_prefix("crates/").unwrap_or_default();
         let ships = inside.ends_with(".rs") && !inside.contains("tests") && !inside.contains("fuzzing");
         let bytes = match file {
             // A distinct version shares dependencies with the real build without overwriting its artifacts.
             "Cargo.toml" => {
                 text()?.replacen(env!("CARGO_PKG_VERSION"), concat!(env!("CARGO_PKG_VERSION"), "+mutated"), 1).into()
             }
-            "server/src/lib.rs" => (text()? + "mod switch;\n").into(),
-            _ if ships && ROOMS.iter().any(|room| inside.starts_with(room)) => {
+            "crates/storage/src/lib.rs" => (text()? + "pub mod switch;\n").into(),
+            _ if ships && MODULES.iter().any(|module| inside.starts_with(module)) => {
                 schemata::rewrite(inside, &text()?, &mut all)?.into()
             }
             _ => fs::read(root().join(file))?,
@@ -124,37 +124,42 @@ fn build(copy: &Path, target: &Path, what: &str, name: &str) -> Result<PathBuf> 
 /// Returns the tests and seeds, fastest first.
 fn trials(copy: &Path, target: &Path) -> Result<Vec<Trial>> {
     let sim = build(copy, target, "build --workspace --bin sim", "sim")?;
-    let tests = build(copy, target, "test --workspace --exclude conclave-operator --lib --no-run", "conclave_server")?;
-    let names = String::from_utf8(Command::new(&tests).arg("--list").output()?.stdout)?;
-    let names = names.lines().filter_map(|line| Some((&tests, format!("--exact {}", line.strip_suffix(": test")?))));
-    let seeds = (1..=SEEDS).map(|seed| (&sim, format!("--seed {seed} --seconds 60 --once")));
+    let mut tests = Vec::new();
+    for package in PACKAGES {
+        let name = format!("conclave_{}", package.trim_start_matches("crates/"));
+        let program = build(copy, target, "test --workspace --exclude conclave-operator --lib --no-run", &name)?;
+        let listed = String::from_utf8(Command::new(&program).arg("--list").output()?.stdout)?;
+        let names = listed.lines().filter_map(|line| line.strip_suffix(": test"));
+        tests.extend(names.map(|name| (program.clone(), copy.join(package), format!("--exact {name}"))));
+    }
+    let seeds = (1..=SEEDS).map(|seed| (sim.clone(), copy.to_owned(), format!("--seed {seed} --seconds 60 --once")));
     let (met, mut all) = (copy.join("met"), Vec::new());
     eprintln!("running each test once to record which mutations it reaches");
-    for (program, arguments) in names.chain(seeds) {
+    for (program, dir, arguments) in tests.into_iter().chain(seeds) {
         let line: Vec<_> =
             [program.display().to_string()].into_iter().chain(arguments.split(' ').map(str::to_owned)).collect();
         fs::write(&met, "")?;
         let began = Instant::now();
-        let status = command(&line, copy).env("CONCLAVE_MUTATIONS_MET", &met).status()?;
+        let status = command(&line, &dir).env("CONCLAVE_MUTATIONS_MET", &met).status()?;
         ensure!(status.success(), "it fails without a mutation: {}", line.join(" "));
         let meets = fs::read_to_string(&met)?.lines().map(str::parse).collect::<Result<_, _>>()?;
-        all.push(Trial { line, took: began.elapsed(), meets });
+        all.push(Trial { line, dir, took: began.elapsed(), meets });
     }
     all.sort_by_key(|trial| trial.took);
     Ok(all)
 }
 
-fn command(line: &[String], copy: &Path) -> Command {
+fn command(line: &[String], dir: &Path) -> Command {
     let mut command = Command::new("prlimit");
-    command.arg(MEMORY).args(line).current_dir(copy.join("server")).stdout(Stdio::null()).stderr(Stdio::null());
+    command.arg(MEMORY).args(line).current_dir(dir).stdout(Stdio::null()).stderr(Stdio::null());
     command
 }
 
-fn is_killed(number: usize, trials: &[Trial], copy: &Path, mut patience: Duration) -> Result<bool> {
+fn is_killed(number: usize, trials: &[Trial], mut patience: Duration) -> Result<bool> {
     // Killed tests leave their directories behind.
     let folder = tempfile::tempdir()?;
     for trial in trials.iter().filter(|trial| trial.meets.contains(&number)) {
-        let mut run = command(&trial.line, copy);
+        let mut run = command(&trial.line, &trial.dir);
         let mut run = run.env("CONCLAVE_MUTATION", number.to_string()).env("TMPDIR", folder.path()).spawn()?;
         if !wait_for_end(&mut run, trial.took * HANGS.0 + HANGS.1).is_ok_and(|status| status.success()) {
             return Ok(true);

@@ -74,7 +74,7 @@ impl Walk<'_> {
             _ => {
                 let number = self.note(condition, "is always true");
                 self.note(condition, "is never true");
-                self.insert(bytes(condition).start, &format!("crate::switch::truth({number}, "));
+                self.insert(bytes(condition).start, &format!("conclave_storage::switch::truth({number}, "));
                 visit::visit_expr(self, condition);
                 self.insert(bytes(condition).end, ")");
             }
@@ -121,7 +121,7 @@ impl Visit<'_> for Walk<'_> {
             BinOp::And(_) | BinOp::Or(_) => [&code.left, &code.right].into_iter().for_each(|side| self.condition(side)),
             BinOp::Lt(_) | BinOp::Le(_) | BinOp::Gt(_) | BinOp::Ge(_) => {
                 let number = self.note(code, "is the other way when both are equal");
-                self.insert(bytes(code).start, &format!("crate::switch::order({number}, &("));
+                self.insert(bytes(code).start, &format!("conclave_storage::switch::order({number}, &("));
                 self.visit_expr(&code.left);
                 self.insert(bytes(&code.op).start, "), \"");
                 self.insert(bytes(&code.op).end, "\", &(");
@@ -142,7 +142,7 @@ impl Visit<'_> for Walk<'_> {
             };
             if has_effect {
                 let number = self.note(statement, "is left out");
-                self.insert(bytes(statement).start, &format!("if !crate::switch::is_on({number}) {{ "));
+                self.insert(bytes(statement).start, &format!("if !conclave_storage::switch::is_on({number}) {{ "));
             }
             self.visit_stmt(statement);
             if has_effect {

@@ -17,7 +17,7 @@ static CHOSEN: LazyLock<Option<usize>> = LazyLock::new(|| env::var("CONCLAVE_MUT
 static MET: [AtomicBool; 1 << 16] = [const { AtomicBool::new(false) }; 1 << 16];
 
 /// Call this only where the mutation would change the result.
-pub(crate) fn is_on(number: usize) -> bool {
+pub fn is_on(number: usize) -> bool {
     if CHOSEN.is_none()
         && !MET[number].swap(true, Relaxed)
         && let Some(file) = env::var_os("CONCLAVE_MUTATIONS_MET")
@@ -29,11 +29,11 @@ pub(crate) fn is_on(number: usize) -> bool {
 }
 
 /// Mutation `number` forces the condition to true, and the next one forces it to false.
-pub(crate) fn truth(number: usize, is_so: bool) -> bool {
+pub fn truth(number: usize, is_so: bool) -> bool {
     is_so != is_on(number + usize::from(is_so))
 }
 
 /// Swaps `<` with `<=`, and `>` with `>=`.
-pub(crate) fn order<A: PartialOrd<B> + ?Sized, B: ?Sized>(number: usize, a: &A, sign: &str, b: &B) -> bool {
+pub fn order<A: PartialOrd<B> + ?Sized, B: ?Sized>(number: usize, a: &A, sign: &str, b: &B) -> bool {
     if a == b { sign.ends_with('=') != is_on(number) } else { sign.starts_with('<') == (a < b) }
 }

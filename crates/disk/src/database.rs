@@ -1,0 +1,507 @@
+//! One RocksDB database, its views and its cursors.
+//!
+//! RocksDB's WAL is disabled: the Raft log replaces it, and each batch carries the applied index. All families are
+//! flushed together (`atomic_flush`), so that they recover to the same index.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use conclave_storage::{
+    engine::{
+        Batch, EngineOptions, Family, Key, MetaKey, OpenError, Piece, Size,
+        backend::{BoxedCursor, RawCursor, RawView},
+    },
+    fs::removal,
+    types::{Revision, Sub},
+};
+use rocksdb::{
+    BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB, DBPinnableSlice,
+    DBRawIterator, ErrorKind, FlushOptions, IngestExternalFileOptions, LiveFile, Options, ReadOptions, ReadTier,
+    Snapshot, WriteBatch, WriteOptions,
+};
+use self_cell::self_cell;
+
+use crate::{
+    error::{failed, open_error},
+    manifest, tuning,
+};
+
+/// Maximum consecutive deleted or overwritten entries that a scan in `View::hastily` skips. Skipping costs about as
+/// much as listing.
+const MOST_SKIPPED: u64 = 1000;
+
+/// A sweep's read-ahead: about a millisecond of disk time, which may delay a Raft log sync.
+const READ_AHEAD_BYTES: usize = 512 << 10;
+
+/// `idx` is rewritten once one in this many of its revisions is below the floor. Each rewrite drops at least that
+/// share, so write amplification stays at four even if the floor rises in small steps.
+const REWRITE_PART: i64 = 4;
+
+/// Target size of a range compacted in one step. That blocks the calling thread for a second or two.
+const PIECE_BYTES: u64 = 128 << 20;
+
+self_cell!(
+    /// The database and its families, which are looked up by name once.
+    struct Open {
+        owner: DB,
+        #[covariant]
+        dependent: Families,
+    }
+);
+
+struct Families<'a>([&'a ColumnFamily; Family::ALL.len()]);
+
+pub(crate) struct Rocks {
+    open: Open,
+    without_log: WriteOptions,
+    only_flushed: ReadOptions,
+    /// The floor used by the compaction filters.
+    floor: Arc<AtomicI64>,
+    /// The floor at the last rewrite of history.
+    rewritten: AtomicI64,
+    /// Bytes written since the last explicit flush.
+    unflushed: AtomicU64,
+    /// Must be the last field, so that it is dropped after the database is closed.
+    folder: Folder,
+}
+
+/// The store's directory. Dropping it deletes the files if the store was replaced.
+struct Folder {
+    path: PathBuf,
+    retired: AtomicBool,
+}
+
+impl Drop for Folder {
+    fn drop(&mut self) {
+        if !self.retired.load(Ordering::Relaxed) {
+            return;
+        }
+        let path = std::mem::take(&mut self.path);
+        // Any leftovers are removed at the next start.
+        removal::remove_files(path, |done| {
+            if let Err(error) = done {
+                tracing::warn!(target: "conclave", %error, "cannot remove the previous store");
+            }
+        });
+    }
+}
+
+impl Rocks {
+    pub(crate) fn open(path: &Path, options: &EngineOptions, cache: &Cache) -> Result<Self, OpenError> {
+        refuse_headless(path)?;
+        manifest::check(path)?;
+        Self::with(path, options, cache, |store, families| DB::open_cf_descriptors(store, path, families))
+    }
+
+    /// Opens an existing store read-only. RocksDB's info log goes to the directory `notes`.
+    pub(crate) fn open_to_look(
+        path: &Path,
+        options: &EngineOptions,
+        cache: &Cache,
+        notes: &Path,
+    ) -> Result<Self, OpenError> {
+        if !path.join("CURRENT").exists() {
+            return Err(OpenError::corrupt(path, "the file CURRENT is missing"));
+        }
+        manifest::check(path)?;
+        Self::with(path, options, cache, |store, families| {
+            store.create_if_missing(false);
+            store.create_missing_column_families(false);
+            store.set_db_log_dir(notes);
+            DB::open_cf_descriptors_read_only(store, path, families, false)
+        })
+    }
+
+    fn with(
+        path: &Path,
+        options: &EngineOptions,
+        cache: &Cache,
+        open: impl FnOnce(&mut Options, [ColumnFamilyDescriptor; Family::ALL.len()]) -> Result<DB, rocksdb::Error>,
+    ) -> Result<Self, OpenError> {
+        let floor = Arc::new(AtomicI64::new(Revision::NEVER.0));
+        let families = Family::ALL
+            .map(|family| ColumnFamilyDescriptor::new(family.name(), tuning::family(family, options, cache, &floor)));
+        let mut store = tuning::store(options, cache);
+        let db = open(&mut store, families).map_err(|error| open_error(path, &error))?;
+        let open = Open::new(db, |db| {
+            Families(Family::ALL.map(|family| db.cf_handle(family.name()).expect("every family was just opened")))
+        });
+        let mut without_log = WriteOptions::default();
+        without_log.disable_wal(true);
+        let mut only_flushed = ReadOptions::default();
+        only_flushed.set_read_tier(ReadTier::Persisted);
+        let (rewritten, unflushed) = (AtomicI64::new(0), AtomicU64::new(0));
+        let folder = Folder { path: path.to_owned(), retired: AtomicBool::new(false) };
+        Ok(Self { open, without_log, only_flushed, floor, rewritten, unflushed, folder })
+    }
+
+    /// Ingests sorted tables into an empty store by moving them, without copying or rewriting.
+    pub(crate) fn take_over(&self, tables: &[(Family, PathBuf)]) {
+        let mut moved = IngestExternalFileOptions::default();
+        moved.set_move_files(true);
+        for family in Family::ALL {
+            let own: Vec<_> = tables.iter().filter(|(of, _)| *of == family).map(|(_, path)| path).collect();
+            if !own.is_empty() {
+                self.db()
+                    .ingest_external_file_cf_opts(self.family(family), &moved, own)
+                    .unwrap_or_else(|error| failed("ingest tables", &error));
+            }
+        }
+    }
+
+    pub(crate) fn unlisted_tables(&self) -> Result<usize, OpenError> {
+        let path = &self.folder.path;
+        let listed = self.db().live_files().map_err(|error| open_error(path, &error))?;
+        for table in &listed {
+            let file = self.path_of(table);
+            match std::fs::metadata(&file) {
+                Ok(found) if found.len() == table.size as u64 => {}
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(OpenError::io(&file, &error)),
+                _ => {
+                    return Err(OpenError::corrupt(
+                        &file,
+                        format!("the table is missing, or its size is not {} bytes", table.size),
+                    ));
+                }
+            }
+        }
+        let files = std::fs::read_dir(path).map_err(|error| OpenError::io(path, &error))?.flatten();
+        Ok(files
+            .filter(|file| file.file_name().to_string_lossy().ends_with(".sst"))
+            .count()
+            .saturating_sub(listed.len()))
+    }
+
+    /// Marks this store as replaced. Its files are deleted when the last reader drops it.
+    pub(crate) fn retire(&self) {
+        self.folder.retired.store(true, Ordering::Relaxed);
+    }
+
+    fn path_of(&self, table: &LiveFile) -> PathBuf {
+        self.folder.path.join(table.name.trim_start_matches('/'))
+    }
+
+    fn db(&self) -> &DB {
+        self.open.borrow_owner()
+    }
+
+    fn family(&self, family: Family) -> &ColumnFamily {
+        self.open.borrow_dependent().0[family as usize]
+    }
+
+    pub(crate) fn view(self: &Arc<Self>) -> RocksView {
+        RocksView::new(Arc::clone(self), |rocks| {
+            let snapshot = rocks.db().snapshot();
+            let mut get = ReadOptions::default();
+            get.set_snapshot(&snapshot);
+            Seen { snapshot, get }
+        })
+    }
+
+    pub(crate) fn write(&self, batch: Batch) {
+        // Preallocate to avoid copies. The batch and each record have a header of at most 12 bytes.
+        let mut writes = WriteBatch::with_capacity_bytes(batch.bytes() + 12 * (1 + batch.keys()));
+        self.unflushed.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
+        for (family, key, value) in batch.into_writes() {
+            let family = self.family(family);
+            match value {
+                Some(value) => writes.put_cf(family, key, value),
+                None => writes.delete_cf(family, key),
+            }
+        }
+        self.db().write_opt(writes, &self.without_log).unwrap_or_else(|error| failed("write a batch", &error));
+    }
+
+    pub(crate) fn flush(&self) {
+        // Concurrent writes may or may not be flushed, so count them as unflushed.
+        let before = self.unflushed.load(Ordering::Relaxed);
+        let mut options = FlushOptions::default();
+        options.set_wait(true);
+        let families: Vec<&&ColumnFamily> = self.open.borrow_dependent().0.iter().collect();
+        self.db().flush_cfs_opt(&families, &options).unwrap_or_else(|error| failed("flush", &error));
+        let less = |bytes: u64| Some(bytes.saturating_sub(before));
+        // Saturate, because concurrent flushes may subtract the same bytes.
+        let _ = self.unflushed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+    }
+
+    pub(crate) fn persisted(&self, key: MetaKey) -> Option<Bytes> {
+        let value = self.db().get_pinned_cf_opt(self.family(Family::Meta), Key::Meta(key).bytes(), &self.only_flushed);
+        value.unwrap_or_else(|error| failed("read flushed data", &error)).map(|value| Bytes::copy_from_slice(&value))
+    }
+
+    pub(crate) fn drop_history(&self, floor: Revision) {
+        self.floor.fetch_max(floor.0, Ordering::Relaxed);
+        let Some(last) = last_droppable(floor) else { return };
+        let last = last.encode();
+        let goes = |file: &LiveFile| {
+            file.column_family_name == Family::Log.name() && file.end_key.as_ref().is_some_and(|end| *end <= last)
+        };
+        // Hold the files open so that they are freed gradually. RocksDB frees any others all at once.
+        let tables = self.live_files().into_iter().filter(goes).take(removal::MOST_WAITING);
+        let held: Vec<_> = tables.filter_map(|table| removal::hold(&self.path_of(&table)).ok()).collect();
+        // The upper bound is *inclusive*, so it must be a droppable key.
+        self.db()
+            .delete_file_in_range_cf(self.family(Family::Log), &FIRST.encode(), &last)
+            .unwrap_or_else(|error| failed("drop history", &error));
+        held.into_iter().for_each(removal::let_go);
+    }
+
+    pub(crate) fn stale(&self, floor: Revision) -> Vec<Piece> {
+        self.floor.fetch_max(floor.0, Ordering::Relaxed);
+        let Some(last) = last_droppable(floor).filter(|_| self.worth_rewriting(floor)) else { return Vec::new() };
+        self.rewritten.fetch_max(floor.0, Ordering::Relaxed);
+        let files = self.live_files();
+        let to = Some(last.encode());
+        let overlaps = |file: &&LiveFile| file.column_family_name == Family::Log.name() && file.start_key <= to;
+        let bytes = files.iter().filter(overlaps).map(|file| file.size as u64).sum();
+        let mut pieces = vec![Piece { family: Family::Log, from: None, to, bytes }];
+        pieces.extend([Family::Idx, Family::Gone].into_iter().flat_map(|family| pieces_of(family, &files)));
+        pieces
+    }
+
+    fn worth_rewriting(&self, floor: Revision) -> bool {
+        let mut log = self.db().raw_iterator_cf(self.family(Family::Log));
+        log.seek_to_last();
+        let cursor = RocksCursor::checked(log);
+        let newest = match cursor.valid().then(|| Key::decode(Family::Log, cursor.key())) {
+            Some(Ok(Key::Log { revision, .. })) => revision.max(floor),
+            _ => floor,
+        };
+        let since = self.rewritten.load(Ordering::Relaxed);
+        floor.0 > since && (floor.0 - since).saturating_mul(REWRITE_PART) >= newest.0 - since
+    }
+
+    pub(crate) fn pieces(&self) -> Vec<Piece> {
+        self.flush();
+        let files = self.live_files();
+        let has_files = |family: &Family| files.iter().any(|file| file.column_family_name == family.name());
+        Family::ALL.into_iter().filter(has_files).flat_map(|family| pieces_of(family, &files)).collect()
+    }
+
+    /// Returns the live files, sorted by start key.
+    fn live_files(&self) -> Vec<LiveFile> {
+        let mut files = self.db().live_files().unwrap_or_else(|error| failed("list the files", &error));
+        files.sort_by(|a, b| a.start_key.cmp(&b.start_key));
+        files
+    }
+
+    pub(crate) fn compact(&self, piece: &Piece) {
+        let mut options = CompactOptions::default();
+        // Allow concurrent compactions, so that this one does not stall writers.
+        options.set_exclusive_manual_compaction(false);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        let family = self.family(piece.family);
+        self.db().compact_range_cf_opt(family, piece.from.as_deref(), piece.to.as_deref(), &options);
+    }
+
+    /// Sums a property over all families.
+    fn sum(&self, property: &str) -> u64 {
+        let of = |family| self.db().property_int_value_cf(self.family(family), property);
+        Family::ALL.into_iter().filter_map(|family| of(family).ok().flatten()).sum()
+    }
+
+    /// Returns the memtable size, capped at the unflushed bytes, because each of the eleven memtables allocates at
+    /// least one block.
+    fn memtables(&self) -> u64 {
+        self.sum("rocksdb.cur-size-all-mem-tables").min(self.unflushed.load(Ordering::Relaxed))
+    }
+
+    /// Returns the size of the live files, excluding those held only by old views.
+    fn files(&self) -> u64 {
+        self.sum("rocksdb.live-sst-files-size")
+    }
+
+    pub(crate) fn logical_bytes(&self) -> u64 {
+        let current = self.db().property_int_value_cf(self.family(Family::Cur), "rocksdb.live-sst-files-size");
+        current.ok().flatten().unwrap_or(0).max(self.files() / 2) + self.memtables() / 2
+    }
+
+    pub(crate) fn size(&self) -> Size {
+        let (memtables, files) = (self.memtables(), self.files());
+        // RocksDB's estimate can exceed the files for a moment.
+        let live = self.sum("rocksdb.estimate-live-data-size").min(files);
+        // Memtables count towards both, so `in_use` never exceeds `on_disk`.
+        Size { on_disk: files + memtables, in_use: live + memtables }
+    }
+}
+
+/// Splits a family into ranges by grouping the files of its deepest level. Data in higher levels or memtables is
+/// compacted with the range that it overlaps.
+fn pieces_of(family: Family, files: &[LiveFile]) -> Vec<Piece> {
+    let own = || files.iter().filter(|file| file.column_family_name == family.name());
+    let deepest = own().map(|file| file.level).max();
+    let (mut pieces, mut from, mut bytes) = (Vec::new(), None, 0);
+    for file in own().filter(|file| Some(file.level) == deepest) {
+        bytes += file.size as u64;
+        if bytes >= PIECE_BYTES {
+            pieces.push(Piece { family, from: from.take(), to: file.end_key.clone(), bytes });
+            (from, bytes) = (file.end_key.clone(), 0);
+        }
+    }
+    pieces.push(Piece { family, from, to: None, bytes });
+    pieces
+}
+
+/// Sorts before all changes.
+const FIRST: Key<'static> = Key::Log { revision: Revision(0), sub: Sub(0) };
+
+/// Returns the last droppable key of `log`, if any.
+fn last_droppable(floor: Revision) -> Option<Key<'static>> {
+    (floor.0 > 0).then(|| Key::Log { revision: Revision(floor.0 - 1), sub: Sub(u32::MAX) })
+}
+
+/// Rejects a directory with tables but no `CURRENT` file. RocksDB would treat it as new and delete the tables.
+fn refuse_headless(path: &Path) -> Result<(), OpenError> {
+    let io = |error: std::io::Error| OpenError::io(path, &error);
+    std::fs::create_dir_all(path).map_err(io)?;
+    if path.join("CURRENT").exists() {
+        return Ok(());
+    }
+    for entry in std::fs::read_dir(path).map_err(io)? {
+        let name = entry.map_err(io)?.file_name();
+        if name.to_string_lossy().ends_with(".sst") {
+            return Err(OpenError::corrupt(path, "the file CURRENT is missing although there are tables"));
+        }
+    }
+    Ok(())
+}
+
+/// A snapshot with its options for point reads, cached because creating them costs as much as a read.
+struct Seen<'a> {
+    snapshot: Snapshot<'a>,
+    get: ReadOptions,
+}
+
+self_cell!(
+    /// A snapshot and the database that it keeps open.
+    pub(crate) struct RocksView {
+        owner: Arc<Rocks>,
+        #[covariant]
+        dependent: Seen,
+    }
+);
+
+impl RocksView {
+    fn iterator(&self, family: Family, options: ReadOptions) -> DBRawIterator<'_> {
+        self.borrow_dependent().snapshot.raw_iterator_cf_opt(self.borrow_owner().family(family), options)
+    }
+}
+
+impl RawView for RocksView {
+    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
+        let rocks = self.borrow_owner();
+        let value = rocks.db().get_pinned_cf_opt(rocks.family(family), key, &self.borrow_dependent().get);
+        value.unwrap_or_else(|error| failed("read a key", &error)).map(|value| Bytes::copy_from_slice(&value))
+    }
+
+    fn get_each(&self, family: Family, keys: &mut dyn Iterator<Item = &[u8]>) -> Vec<Option<Bytes>> {
+        let rocks = self.borrow_owner();
+        let seen = &self.borrow_dependent().get;
+        let values = rocks.db().batched_multi_get_cf_opt(rocks.family(family), keys, false, seen);
+        let value = |value: Result<Option<DBPinnableSlice<'_>>, _>| {
+            value.unwrap_or_else(|error| failed("read keys", &error)).map(|value| Bytes::copy_from_slice(&value))
+        };
+        values.into_iter().map(value).collect()
+    }
+
+    /// If `gave_up` is given, the scan stops after skipping [`MOST_SKIPPED`] entries and sets it.
+    fn scan<'a>(
+        &'a self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        gave_up: Option<&'a AtomicBool>,
+    ) -> BoxedCursor<'a> {
+        let mut options = ReadOptions::default();
+        if let Some(to) = to {
+            options.set_iterate_upper_bound(to);
+        }
+        if gave_up.is_some() {
+            options.set_max_skippable_internal_keys(MOST_SKIPPED);
+        }
+        let mut cursor = RocksCursor { inner: self.iterator(family, options), gave_up };
+        cursor.seek(from);
+        Box::new(cursor)
+    }
+
+    /// Returns a cursor that reads ahead and does not fill the cache.
+    fn sweep(&self, family: Family, from: &[u8]) -> BoxedCursor<'_> {
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        options.set_readahead_size(READ_AHEAD_BYTES);
+        let mut cursor = RocksCursor { inner: self.iterator(family, options), gave_up: None };
+        cursor.seek(from);
+        Box::new(cursor)
+    }
+
+    fn walk(&self, family: Family) -> BoxedCursor<'_> {
+        Box::new(RocksCursor { inner: self.iterator(family, ReadOptions::default()), gave_up: None })
+    }
+
+    fn last(&self, family: Family, bound: &[u8], open: bool) -> Option<(Vec<u8>, Bytes)> {
+        let mut inner = self.iterator(family, ReadOptions::default());
+        inner.seek_for_prev(bound);
+        if open && inner.key() == Some(bound) {
+            inner.prev();
+        }
+        let cursor = RocksCursor::checked(inner);
+        cursor.valid().then(|| (cursor.key().to_vec(), Bytes::copy_from_slice(cursor.value())))
+    }
+}
+
+struct RocksCursor<'a> {
+    inner: DBRawIterator<'a>,
+    gave_up: Option<&'a AtomicBool>,
+}
+
+impl<'a> RocksCursor<'a> {
+    fn checked(inner: DBRawIterator<'a>) -> Self {
+        let cursor = Self { inner, gave_up: None };
+        cursor.check();
+        cursor
+    }
+
+    /// Checks the iterator's status, which is the only way to distinguish a corrupt block from the end.
+    fn check(&self) {
+        if self.inner.valid() {
+            return;
+        }
+        match (self.inner.status(), self.gave_up) {
+            (Ok(()), _) => {}
+            (Err(error), Some(gave_up)) if error.kind() == ErrorKind::Incomplete => {
+                gave_up.store(true, Ordering::Relaxed)
+            }
+            (Err(error), _) => failed("advance an iterator", &error),
+        }
+    }
+}
+
+impl RawCursor for RocksCursor<'_> {
+    fn valid(&self) -> bool {
+        self.inner.valid()
+    }
+
+    fn key(&self) -> &[u8] {
+        self.inner.key().expect("the caller checked `valid`")
+    }
+
+    fn value(&self) -> &[u8] {
+        self.inner.value().expect("the caller checked `valid`")
+    }
+
+    fn next(&mut self) {
+        self.inner.next();
+        self.check();
+    }
+
+    fn seek(&mut self, key: &[u8]) {
+        self.inner.seek(key);
+        self.check();
+    }
+}

@@ -1,0 +1,84 @@
+//! Validates RocksDB's manifest (its list of files) before RocksDB reads it.
+//!
+//! RocksDB treats an unreadable record as an interrupted final write, so a corrupt length in the middle silently rolls
+//! the store back to an earlier flush. A type byte corrupted into a recycled-log type makes its reader loop forever
+//! (11.8.1, `db/log_reader.cc`). This module therefore rejects an invalid record that is followed by valid ones, or
+//! that no interrupted write could produce.
+//!
+//! The format is LevelDB's log format: 32 KiB blocks of records, which never cross a block. A record header holds a
+//! masked CRC-32C of type and data, a two-byte length and a one-byte type, little-endian.
+
+use std::{fs::File, io::Read, path::Path};
+
+use conclave_storage::engine::OpenError;
+
+const BLOCK: usize = 32 * 1024;
+const HEADER: usize = 7;
+/// The constant that RocksDB adds to a rotated checksum (`util/crc32c.h`).
+const MASK: u32 = 0xa282_ead8;
+/// A manifest uses only the types full, first, middle and last. Type 0 is preallocated space.
+const LAST_TYPE: u8 = 4;
+
+/// Rejects a store with a corrupt manifest. A missing manifest is left for RocksDB to report.
+pub(crate) fn check(folder: &Path) -> Result<(), OpenError> {
+    let Ok(current) = std::fs::read_to_string(folder.join("CURRENT")) else { return Ok(()) };
+    let path = folder.join(current.trim_end());
+    // An empty `CURRENT` resolves to the directory itself.
+    let Some(mut file) = File::open(&path).ok().filter(|_| path.is_file()) else { return Ok(()) };
+    let mut unsound = None;
+    for number in 0.. {
+        let mut block = Vec::with_capacity(BLOCK);
+        let read = file.by_ref().take(BLOCK as u64).read_to_end(&mut block);
+        read.map_err(|error| OpenError::Io(format!("{}: {error}", path.display())))?;
+        if block.is_empty() {
+            break;
+        }
+        let found = inspect(&block);
+        let rotten = match found {
+            Found::Rotten(at) => Some(at),
+            // A later valid record proves that the invalid one was once complete.
+            _ if unsound.is_some() && sound_at(&block, 0).is_some() => unsound,
+            _ => None,
+        };
+        if let Some(at) = rotten {
+            let at = if unsound.is_some() { at } else { number * BLOCK + at };
+            return Err(OpenError::corrupt(&path, format!("the record at byte {at} is damaged")));
+        }
+        if let (Found::Torn(at), None) = (found, unsound) {
+            unsound = Some(number * BLOCK + at);
+        }
+    }
+    Ok(())
+}
+
+#[derive(Clone, Copy)]
+enum Found {
+    Sound,
+    /// Unreadable from this offset, possibly because of an interrupted write.
+    Torn(usize),
+    Rotten(usize),
+}
+
+fn inspect(block: &[u8]) -> Found {
+    let mut at = 0;
+    while block.len() - at >= HEADER {
+        match sound_at(block, at) {
+            Some(length) => at += length,
+            None if block[at + 6] > LAST_TYPE => return Found::Rotten(at),
+            None if (at + 1..block.len()).any(|later| sound_at(block, later).is_some()) => return Found::Rotten(at),
+            None => return Found::Torn(at),
+        }
+    }
+    // The remainder is padding or, in the last block, an incomplete header.
+    Found::Sound
+}
+
+/// Returns the record's length including its header, if it is valid.
+fn sound_at(block: &[u8], at: usize) -> Option<usize> {
+    let head = block.get(at..)?.first_chunk::<HEADER>()?;
+    let masked = u32::from_le_bytes([head[0], head[1], head[2], head[3]]);
+    let length = HEADER + usize::from(u16::from_le_bytes([head[4], head[5]]));
+    let covered = block.get(at + HEADER - 1..at + length)?;
+    let known = (1..=LAST_TYPE).contains(&head[6]);
+    (known && masked.wrapping_sub(MASK).rotate_left(15) == crc32c::crc32c(covered)).then_some(length)
+}

@@ -1,0 +1,95 @@
+//! Verifies every block of the store on disk while the member runs.
+//!
+//! It opens the store a second time, read-only, and bypasses the block and page caches, which could hide later
+//! corruption. That also validates the manifest, as the next start would.
+
+use std::path::{Path, PathBuf};
+
+use conclave_storage::engine::{Family, OpenError, backend::Scrub};
+use rocksdb::{BlockBasedOptions, DB, ErrorKind, Options, ReadOptions};
+use rustix::fs::{Mode, OFlags};
+
+use crate::{manifest, stores};
+
+/// Bytes read before reopening. An open store pins files that the member has since deleted.
+const STEP_BYTES: usize = 256 << 20;
+/// Bytes per disk read, and between pauses.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// The progress of one scrub.
+pub(crate) struct RocksScrub {
+    path: PathBuf,
+    family: usize,
+    from: Vec<u8>,
+}
+
+impl Scrub for RocksScrub {
+    fn restarted(&self) -> Box<dyn Scrub> {
+        Box::new(Self::of(&self.path))
+    }
+
+    fn is_done(&self) -> bool {
+        self.family == Family::ALL.len()
+    }
+
+    fn step(&mut self, rest: &mut dyn FnMut(usize) -> bool) -> Result<(), String> {
+        let trouble = match stores::current_place(&self.path).and_then(|path| manifest::check(&path).map(|()| path)) {
+            Err(OpenError::Corrupt(damage)) => return Err(damage),
+            Err(other) => other.to_string(),
+            Ok(path) => match self.read(&path, rest) {
+                Ok(()) => return Ok(()),
+                Err(error) if is_damage(&error) => return Err(error.to_string()),
+                Err(other) => other.to_string(),
+            },
+        };
+        // Errors such as too many open files do not justify discarding the state.
+        tracing::warn!(target: "conclave", trouble, family = Family::ALL[self.family].name(), "scrub skipped a table");
+        (self.family, self.from) = (self.family + 1, Vec::new());
+        Ok(())
+    }
+}
+
+impl RocksScrub {
+    pub(crate) fn of(path: &Path) -> Self {
+        Self { path: path.to_owned(), family: 0, from: Vec::new() }
+    }
+
+    fn read(&mut self, path: &Path, rest: &mut dyn FnMut(usize) -> bool) -> Result<(), rocksdb::Error> {
+        let (mut options, mut table) = (Options::default(), BlockBasedOptions::default());
+        table.disable_cache();
+        options.set_block_based_table_factory(&table);
+        options.set_max_open_files(32);
+        options.set_max_file_opening_threads(1);
+        // Not every file system supports direct I/O.
+        options.set_use_direct_reads(rustix::fs::open(path.join("CURRENT"), OFlags::DIRECT, Mode::empty()).is_ok());
+        let families = Family::ALL.map(|family| (family.name(), options.clone()));
+        let db = DB::open_cf_with_opts_for_read_only(&options, path, families, false)?;
+        let (mut read, mut rested) = (0, 0);
+        while let Some(family) = Family::ALL.get(self.family) {
+            let mut how = ReadOptions::default();
+            how.set_readahead_size(PIECE_BYTES);
+            let mut cursor = db.raw_iterator_cf_opt(db.cf_handle(family.name()).expect("it was just opened"), how);
+            cursor.seek(&self.from);
+            while let Some((key, value)) = cursor.item() {
+                if read >= rested + PIECE_BYTES {
+                    let proceed = rest(read - rested);
+                    (self.from, rested) = (key.to_vec(), read);
+                    if read >= STEP_BYTES || !proceed {
+                        return Ok(());
+                    }
+                }
+                read += key.len() + value.len();
+                cursor.next();
+            }
+            cursor.status()?;
+            (self.family, self.from) = (self.family + 1, Vec::new());
+        }
+        Ok(())
+    }
+}
+
+/// While opening a store, RocksDB reports any unreadable table as corruption, regardless of the OS error.
+fn is_damage(error: &rocksdb::Error) -> bool {
+    let says = |words| error.as_ref().contains(words);
+    says("No such file") || says("Input/output error") || (error.kind() == ErrorKind::Corruption && !says("IO error"))
+}

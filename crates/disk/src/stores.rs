@@ -1,0 +1,300 @@
+//! Manages the store's directory, so that a new store can replace the current one.
+//!
+//! ```text
+//! PATH/          files of the first store
+//! PATH/3/        the one that took the place of the one before; its number rises
+//! PATH/tables/   sorted tables for the next one, as they are written; nothing relies on them
+//! PATH/next/     the next one, made of them; nothing relies on it before it gets its number
+//! ```
+//!
+//! The highest number is the current store, and start-up removes the others. A crash therefore leaves either the old or
+//! the new store intact.
+
+use std::{
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use arc_swap::{ArcSwap, Guard};
+use bytes::Bytes;
+use conclave_storage::{
+    engine::{
+        Batch, EngineOptions, Family, MetaKey, OpenError, Piece, Size,
+        backend::{Backend, RawReplacement, RawView, Scrub},
+    },
+    types::Revision,
+};
+use rocksdb::{Cache, Options, SstFileWriter};
+use self_cell::self_cell;
+
+use crate::{database::Rocks, error::failed, scrub::RocksScrub, tuning};
+
+const TABLES: &str = "tables";
+const NEXT: &str = "next";
+
+/// Target table size, matching RocksDB's tables in the last level.
+const TABLE_BYTES: u64 = 64 << 20;
+/// Bytes between syncs of a table, which bounds how long one delays a sync of the Raft log.
+const SYNC_BYTES: u64 = 8 << 20;
+
+pub(crate) struct Stores {
+    path: PathBuf,
+    options: EngineOptions,
+    cache: Cache,
+    current: ArcSwap<Rocks>,
+}
+
+impl Stores {
+    pub(crate) fn open(path: &Path, options: &EngineOptions) -> Result<Self, OpenError> {
+        on(path, fs::create_dir_all(path))?;
+        let Found { number, left } = Found::look(path)?;
+        let cache = tuning::cache(options);
+        let store = Rocks::open(&place(path, number), options, &cache)?;
+        // Remove leftovers only while holding the lock, or they could belong to a running process.
+        for left in left {
+            remove(&left)?;
+        }
+        Ok(Self::of(path, options, cache, store))
+    }
+
+    /// Opens an existing store read-only. RocksDB's info log goes to the directory `notes`.
+    pub(crate) fn open_to_look(path: &Path, options: &EngineOptions, notes: &Path) -> Result<Self, OpenError> {
+        let cache = tuning::cache(options);
+        let store = Rocks::open_to_look(&current_place(path)?, options, &cache, notes)?;
+        Ok(Self::of(path, options, cache, store))
+    }
+
+    fn of(path: &Path, options: &EngineOptions, cache: Cache, store: Rocks) -> Self {
+        Self { path: path.to_owned(), options: options.clone(), cache, current: ArcSwap::from_pointee(store) }
+    }
+
+    fn current(&self) -> Guard<Arc<Rocks>> {
+        self.current.load()
+    }
+
+    /// Starts a replacement store, discarding any unfinished one.
+    fn tables(&self) -> Result<Tables, OpenError> {
+        let folder = self.path.join(TABLES);
+        remove(&folder)?;
+        remove(&self.path.join(NEXT))?;
+        on(&folder, fs::create_dir(&folder))?;
+        let (options, cache) = (self.options.clone(), self.cache.clone());
+        Ok(Tables { folder, options, cache, open: None, written: Vec::new() })
+    }
+
+    /// Builds a store from `tables` and durably makes it current. Existing readers keep the old store, whose files are
+    /// deleted after the last of them.
+    fn replace(&self, tables: Tables) -> Result<(), OpenError> {
+        let next = self.path.join(NEXT);
+        let written = tables.finish();
+        Rocks::open(&next, &self.options, &self.cache)?.take_over(&written);
+        let place = place(&self.path, Found::look(&self.path)?.number + 1);
+        sync(&next)?;
+        on(&place, fs::rename(&next, &place))?;
+        sync(&self.path)?;
+        let store = Rocks::open(&place, &self.options, &self.cache)?;
+        self.current.swap(Arc::new(store)).retire();
+        remove(&self.path.join(TABLES))
+    }
+}
+
+impl Backend for Stores {
+    fn view(&self) -> Arc<dyn RawView> {
+        Arc::new(self.current().view())
+    }
+
+    fn replacement(self: Arc<Self>) -> Box<dyn RawReplacement> {
+        Box::new(Replacement { tables: self.tables().unwrap_or_else(|error| error.stop()), stores: self })
+    }
+
+    fn scrub(&self) -> Option<Box<dyn Scrub>> {
+        Some(Box::new(RocksScrub::of(&self.path)))
+    }
+
+    fn write(&self, batch: Batch) {
+        self.current().write(batch);
+    }
+
+    fn flush(&self) {
+        self.current().flush();
+    }
+
+    fn persisted(&self, key: MetaKey) -> Option<Bytes> {
+        self.current().persisted(key)
+    }
+
+    fn drop_history(&self, floor: Revision) {
+        self.current().drop_history(floor);
+    }
+
+    fn stale(&self, floor: Revision) -> Vec<Piece> {
+        self.current().stale(floor)
+    }
+
+    fn pieces(&self) -> Vec<Piece> {
+        self.current().pieces()
+    }
+
+    fn compact(&self, piece: &Piece) {
+        self.current().compact(piece);
+    }
+
+    fn unlisted_tables(&self) -> Result<usize, OpenError> {
+        self.current().unlisted_tables()
+    }
+
+    fn logical_bytes(&self) -> u64 {
+        self.current().logical_bytes()
+    }
+
+    fn size(&self) -> Size {
+        self.current().size()
+    }
+}
+
+struct Replacement {
+    tables: Tables,
+    stores: Arc<Stores>,
+}
+
+impl RawReplacement for Replacement {
+    fn add(&mut self, family: Family, key: &[u8], value: Bytes) {
+        self.tables.add(family, key, &value);
+    }
+
+    fn commit(self: Box<Self>) {
+        self.stores.replace(self.tables).unwrap_or_else(|error| error.stop());
+    }
+}
+
+/// Returns the current store's directory.
+pub(crate) fn current_place(path: &Path) -> Result<PathBuf, OpenError> {
+    Ok(place(path, Found::look(path)?.number))
+}
+
+/// Returns the directory of store `number`.
+fn place(path: &Path, number: u64) -> PathBuf {
+    if number == 0 { path.to_owned() } else { path.join(number.to_string()) }
+}
+
+struct Found {
+    /// The current store's number.
+    number: u64,
+    /// Leftover files and directories of older or unfinished stores.
+    left: Vec<PathBuf>,
+}
+
+impl Found {
+    fn look(path: &Path) -> Result<Self, OpenError> {
+        let (mut numbers, mut files, mut left) = (Vec::new(), Vec::new(), Vec::new());
+        for entry in on(path, fs::read_dir(path))? {
+            let entry = on(path, entry)?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if !on(path, entry.file_type())?.is_dir() {
+                files.push(entry.path());
+            } else if let Ok(number) = name.parse() {
+                numbers.push(number);
+            } else if [TABLES, NEXT].contains(&name.as_str()) {
+                left.push(entry.path());
+            }
+        }
+        numbers.sort_unstable();
+        let number = numbers.pop();
+        if number.is_some() {
+            left.extend(files);
+        }
+        left.extend(numbers.into_iter().map(|older| place(path, older)));
+        Ok(Self { number: number.unwrap_or(0), left })
+    }
+}
+
+fn on<T>(path: &Path, done: io::Result<T>) -> Result<T, OpenError> {
+    done.map_err(|error| OpenError::io(path, &error))
+}
+
+fn remove(path: &Path) -> Result<(), OpenError> {
+    match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => on(path, removed),
+    }
+}
+
+fn sync(folder: &Path) -> Result<(), OpenError> {
+    on(folder, File::open(folder).and_then(|folder| folder.sync_all()))
+}
+
+type Writer<'a> = SstFileWriter<'a>;
+
+self_cell!(
+    /// An SST file writer and the options that it borrows.
+    struct Table {
+        owner: Options,
+        #[not_covariant]
+        dependent: Writer,
+    }
+);
+
+/// The tables of a replacement store, written in key order.
+struct Tables {
+    folder: PathBuf,
+    options: EngineOptions,
+    cache: Cache,
+    open: Option<Open>,
+    written: Vec<(Family, PathBuf)>,
+}
+
+struct Open {
+    family: Family,
+    table: Table,
+    file: File,
+    synced: u64,
+}
+
+impl Tables {
+    /// Adds an entry. Keys must ascend within a family, and families must not interleave.
+    fn add(&mut self, family: Family, key: &[u8], value: &[u8]) {
+        if self.open.as_ref().is_some_and(|open| open.family != family) {
+            self.close();
+        }
+        let mut open = self.open.take().unwrap_or_else(|| self.begin(family));
+        let size = open.table.with_dependent_mut(|_, table| {
+            table.put(key, value).unwrap_or_else(|error| failed("write a table", &error));
+            table.file_size()
+        });
+        if size - open.synced >= SYNC_BYTES {
+            on(&self.folder, open.file.sync_data()).unwrap_or_else(|error| error.stop());
+            open.synced = size;
+        }
+        self.open = Some(open);
+        if size >= TABLE_BYTES {
+            self.close();
+        }
+    }
+
+    fn begin(&mut self, family: Family) -> Open {
+        let path = self.folder.join(format!("{}.sst", self.written.len()));
+        let options = tuning::family(family, &self.options, &self.cache, &Arc::default());
+        let table = Table::new(options, |options| {
+            let table = SstFileWriter::create(options);
+            table.open(&path).unwrap_or_else(|error| failed("create a table", &error));
+            table
+        });
+        let file = on(&path, File::open(&path)).unwrap_or_else(|error| error.stop());
+        self.written.push((family, path));
+        Open { family, table, file, synced: 0 }
+    }
+
+    fn close(&mut self) {
+        if let Some(mut open) = self.open.take() {
+            let finished = open.table.with_dependent_mut(|_, table| table.finish());
+            finished.unwrap_or_else(|error| failed("finish a table", &error));
+        }
+    }
+
+    fn finish(mut self) -> Vec<(Family, PathBuf)> {
+        self.close();
+        self.written
+    }
+}

@@ -1,0 +1,211 @@
+//! RocksDB settings and their rationale. Figures come from `docs/decisions/storage.md` unless another source is given.
+
+use std::{
+    ffi::{CStr, CString},
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+};
+
+use conclave_storage::{
+    engine::{EngineOptions, Family, history},
+    types::Revision,
+};
+use rocksdb::{
+    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DataBlockIndexType, LogLevel, LruCacheOptions,
+    Options, WriteBufferManager,
+    compaction_filter::{CompactionFilter, Decision},
+    compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory},
+};
+
+/// Smaller memtables would flush into inefficiently small files.
+const SMALLEST_MEMTABLE: usize = 256 << 10;
+
+/// Maximum bytes per second for flushes and compactions. RocksDB tunes the rate down to a twentieth of this, and raises
+/// it by 5% per hundred refills. See `docs/decisions/storage.md`.
+const MOST_WRITTEN: i64 = 2_000_000_000;
+/// The rate limiter's refill period. It is short, so that client writes queue behind little background I/O.
+const HANDED_OUT_US: i64 = 2_000;
+
+/// Memtable arena block size, small enough for malloc to reuse. The default 1 MB blocks are mapped and zeroed again
+/// each time, which costs 5% of apply time.
+const MEMTABLE_BLOCK: usize = 64 << 10;
+
+/// Files are written back after this many bytes, so that a Raft log sync waits for one chunk instead of a whole file.
+const WRITTEN_BACK_BYTES: u64 = 256 << 10;
+
+/// Indexes and filters are split into partitions of this size. A whole filter grows with the keys of its table, and a block that
+/// is larger than a shard of the cache is read from the file again for every lookup.
+const PARTITION_BYTES: usize = 16 << 10;
+
+/// The smallest shard of the cache. It holds a block with a large value, or the unpartitioned filter of an older table.
+const MIN_SHARD_BYTES: usize = 12 << 20;
+
+/// Creates the block cache, with at most 64 shards.
+pub(crate) fn cache(options: &EngineOptions) -> Cache {
+    let mut cache = LruCacheOptions::default();
+    cache.set_capacity(options.block_bytes());
+    cache.set_num_shard_bits((options.block_bytes() / MIN_SHARD_BYTES).clamp(1, 64).ilog2().cast_signed());
+    Cache::new_lru_cache_opts(&cache)
+}
+
+pub(crate) fn store(options: &EngineOptions, cache: &Cache) -> Options {
+    let mut store = Options::default();
+    store.create_if_missing(true);
+    store.create_missing_column_families(true);
+    store.set_atomic_flush(true);
+    store.set_paranoid_checks(true);
+    // Memtables are charged to the cache, so one number bounds both. Writers do not stall at the bound: apply must not
+    // wait, and `max_write_buffer_number` is the harder limit.
+    let manager = WriteBufferManager::new_write_buffer_manager_with_cache(options.memtable_bytes, false, cache.clone());
+    store.set_write_buffer_manager(&manager);
+    // One flush and one compaction at a time, on the two cores of a small member.
+    store.set_max_background_jobs(2);
+    // One thread writes; concurrent inserts would only cost.
+    store.set_allow_concurrent_memtable_write(false);
+    store.set_max_open_files(options.max_open_files);
+    // Throttle background writes, which would delay Raft log syncs on the same disk.
+    store.set_bytes_per_sync(WRITTEN_BACK_BYTES);
+    store.set_auto_tuned_ratelimiter(MOST_WRITTEN, HANDED_OUT_US, 10);
+    // Unlink large files on a RocksDB thread, not in the reader that releases them.
+    store.set_avoid_unnecessary_blocking_io(true);
+    // Without a WAL, every flush is recorded in the manifest. The default of 1 GB would slow start-up.
+    store.set_max_manifest_file_size(16 << 20);
+    store.set_log_level(LogLevel::Warn);
+    store.set_max_log_file_size(1 << 20);
+    store.set_keep_log_file_num(4);
+    store.set_stats_dump_period_sec(0);
+    store.set_stats_persist_period_sec(0);
+    store
+}
+
+pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, floor: &Arc<AtomicI64>) -> Options {
+    // The crate has no setters for these options.
+    let named = match family {
+        // In a multi-get, such as for expiring leases, each search starts at the previous key's position.
+        Family::Cur | Family::Leases => "memtable_batch_lookup_optimization=true",
+        // Few keys, overwritten all the time: a version goes in beside the last one without a search (`docs/decisions/storage.md`).
+        Family::Count => "memtable_insert_with_hint_prefix_extractor=rocksdb.Noop",
+        _ => "",
+    };
+    let mut settings = Options::default().get_options_from_string(named).expect("RocksDB knows the options");
+    settings.set_compression_type(DBCompressionType::Lz4);
+    settings.set_level_compaction_dynamic_level_bytes(true);
+    settings.set_write_buffer_size(memtable_bytes(family, options));
+    settings.set_max_write_buffer_number(4);
+    settings.set_arena_block_size(MEMTABLE_BLOCK);
+    settings.set_block_based_table_factory(&table(family, cache));
+    if family == Family::Cur {
+        // Lists step over every uncompacted overwrite: 960 instead of 560 µs per 500 keys.
+        settings.set_level_zero_file_num_compaction_trigger(2);
+        // Keep compactions small. The defaults rewrite a 256 MB level, in 64 MB files, every second flush.
+        settings.set_max_bytes_for_level_base(64 << 20);
+        settings.set_target_file_size_base(8 << 20);
+        settings.set_target_file_size_multiplier(2);
+        // Level 0 files are rewritten two flushes later, so compressing them costs more than it saves.
+        settings.set_compression_per_level(&[DBCompressionType::None, DBCompressionType::Lz4]);
+        // Lists step over tombstones too. Compact a file early if 512 of 1,024 consecutive entries, or half of all, are
+        // deletes.
+        settings.add_compact_on_deletion_collector_factory(1024, 512, 0.5);
+        // A key that was not written lately is not searched for in the memtable: ten bits for the smallest entries (`docs/decisions/storage.md`).
+        settings.set_memtable_whole_key_filtering(true);
+        settings.set_memtable_prefix_bloom_ratio(0.03);
+    }
+    if family == Family::Log {
+        // History is dropped in whole files, so smaller files follow the floor more closely.
+        settings.set_target_file_size_base(16 << 20);
+    }
+    if matches!(family, Family::Log | Family::Idx | Family::Gone) {
+        let name = CString::new(format!("conclave.history.{}", family.name())).expect("names hold no zero byte");
+        settings.set_compaction_filter_factory(History { family, name, floor: Arc::clone(floor) });
+    }
+    settings
+}
+
+/// Returns a family's memtable size; the store bounds the total. A 1 KiB overwrite fills `log` (both values) twice as
+/// fast as `cur`. One full memtable flushes all families, so those that lease expiry fills must not be small: with
+/// small ones, 100,000 leases take five flushes.
+fn memtable_bytes(family: Family, options: &EngineOptions) -> usize {
+    let part = match family {
+        Family::Log => 3,
+        Family::Cur
+        | Family::Idx
+        | Family::Gone
+        | Family::Count
+        | Family::Leases
+        | Family::LeaseKeys
+        | Family::Meta => 6,
+        Family::Requests | Family::Auth | Family::Members => 48,
+    };
+    (options.memtable_bytes / part).max(SMALLEST_MEMTABLE)
+}
+
+fn table(family: Family, cache: &Cache) -> BlockBasedOptions {
+    let mut table = BlockBasedOptions::default();
+    table.set_block_cache(cache);
+    // Indexes and filters in the cache, or memory would grow with the number of keys.
+    table.set_cache_index_and_filter_blocks(true);
+    table.set_cache_index_and_filter_blocks_with_high_priority(true);
+    table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    table.set_partition_filters(true);
+    table.set_metadata_block_size(PARTITION_BYTES);
+    table.set_pin_top_level_index_and_filter(true);
+    table.set_block_size(match family {
+        Family::Cur => 16 << 10,
+        Family::Log => 32 << 10,
+        _ => 4 << 10,
+    });
+    if family == Family::Cur {
+        // A block has hundreds of small keys, and each step of a search among them waits for memory (`docs/decisions/storage.md`).
+        table.set_data_block_index_type(DataBlockIndexType::BinaryAndHash);
+        table.set_block_restart_interval(8);
+    }
+    // These families get point lookups of absent keys. Ten bits per key give 1% false positives.
+    if matches!(family, Family::Cur | Family::Gone | Family::Requests) {
+        table.set_bloom_filter(10.0, false);
+    }
+    table
+}
+
+/// Creates the filter for each compaction of `family`.
+///
+/// RocksDB's filters ignore snapshots, so history below the floor also vanishes from open views. The floor must
+/// therefore be a durable compacted revision, and past reads recheck the compacted revision.
+struct History {
+    family: Family,
+    name: CString,
+    floor: Arc<AtomicI64>,
+}
+
+/// A filter with the floor as of the start of its compaction.
+struct Below {
+    family: Family,
+    name: CString,
+    floor: Revision,
+}
+
+impl CompactionFilterFactory for History {
+    type Filter = Below;
+
+    fn create(&mut self, _context: CompactionFilterContext) -> Below {
+        // No other memory is published with it, so the order does not matter.
+        let floor = Revision(self.floor.load(Ordering::Relaxed));
+        Below { family: self.family, name: self.name.clone(), floor }
+    }
+
+    fn name(&self) -> &CStr {
+        &self.name
+    }
+}
+
+impl CompactionFilter for Below {
+    fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> Decision {
+        if history::droppable(self.family, key, value, self.floor) { Decision::Remove } else { Decision::Keep }
+    }
+
+    fn name(&self) -> &CStr {
+        &self.name
+    }
+}

@@ -1,0 +1,8 @@
+//! Network building blocks that the server and `conclavectl` share: URLs, DNS, TLS and connection limits.
+
+pub mod connection_limits;
+pub mod dns;
+pub mod tls;
+pub mod unary;
+pub mod url;
+pub mod value;

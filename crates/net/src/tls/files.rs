@@ -1,0 +1,134 @@
+//! Loads certificate, key and CA files. Errors name the file's flag.
+
+use std::{
+    fs,
+    io::Read,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use rustls::{
+    InconsistentKeys,
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject},
+    sign::{CertifiedKey, SigningKey},
+};
+
+use super::{certificate::Facts, der, ecdsa, leaf::Leaf, loaded::Certificate};
+
+/// Maximum file size. A CRL may have a hundred thousand 40-byte entries.
+const MAX_BYTES: u64 = 16 << 20;
+
+/// A file, and the flag that names it.
+#[derive(Clone, Debug)]
+pub struct File {
+    pub flag: String,
+    pub path: PathBuf,
+}
+
+/// A certificate and its key.
+#[derive(Clone, Debug)]
+pub struct Pair {
+    pub certificate: File,
+    pub key: File,
+}
+
+impl File {
+    /// `flag` includes its leading dashes.
+    #[must_use]
+    pub fn new(flag: &str, path: &Path) -> Self {
+        Self { flag: flag.to_owned(), path: path.to_owned() }
+    }
+
+    pub(super) fn fail(&self, why: impl std::fmt::Display) -> String {
+        format!("{} {}: {why}", self.flag, self.path.display())
+    }
+
+    pub(super) fn read(&self) -> Result<Vec<u8>, String> {
+        let mut bytes = Vec::new();
+        let file = fs::File::open(&self.path).map_err(|error| self.fail(error))?;
+        let read = file.take(MAX_BYTES + 1).read_to_end(&mut bytes).map_err(|error| self.fail(error))?;
+        if read as u64 > MAX_BYTES { Err(self.fail("the file is larger than 16 MiB")) } else { Ok(bytes) }
+    }
+
+    /// The content without byte order marks, indentation and trailing white space.
+    pub(super) fn pem_text(&self) -> Result<String, String> {
+        let text = String::from_utf8_lossy(&self.read()?).replace('\u{feff}', "");
+        Ok(text.split(['\r', '\n']).flat_map(|line| [line.trim(), "\n"]).collect())
+    }
+
+    /// Loads the first private key. As in Go, its content decides the format, not its PEM label.
+    fn private_key(&self, provider: &CryptoProvider) -> Result<Arc<dyn SigningKey>, String> {
+        let (_, bytes) = der::pem(&self.pem_text()?, "PRIVATE KEY")
+            .filter(|(label, _)| !label.starts_with("ENCRYPTED"))
+            .ok_or_else(|| self.fail("the file has no private key in PEM form, or the key is encrypted"))?;
+        let key = PrivateKeyDer::try_from(bytes.clone()).ok();
+        key.and_then(|key| provider.key_provider.load_private_key(key).ok())
+            .or_else(|| Some(Arc::new(ecdsa::PrivateKey::from_der(&bytes)?)))
+            .ok_or_else(|| self.fail("unsupported key; use RSA of 2048 to 4096 bits, P-256, P-384, P-521 or Ed25519"))
+    }
+
+    /// Returns the file's certificates. Fails if it has none.
+    pub(super) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.pem_text()?.as_bytes()).collect();
+        let found = found.map_err(|error| self.fail(format!("it is damaged: {error}")))?;
+        if found.is_empty() { Err(self.fail("the file has no certificate in PEM form")) } else { Ok(found) }
+    }
+
+    /// Returns the certificate's common name, if any.
+    ///
+    /// # Errors
+    /// Fails if the file holds no valid certificate.
+    pub fn common_name(&self) -> Result<Option<String>, String> {
+        let facts = Facts::read(&self.certificates()?[0]).map_err(|why| self.fail(why))?;
+        Ok(Some(facts.caller.common_name).filter(|name| !name.is_empty()))
+    }
+
+    /// Describes the certificates in use: the leaf of a chain, or all those in a CA file.
+    pub(super) fn described(&self, authorities: bool) -> Result<Vec<Certificate>, String> {
+        let found = self.certificates()?;
+        let shown = if authorities { &found[..] } else { &found[..1] };
+        let read = |one| Certificate::read(self.path.clone(), one, authorities).map_err(|why| self.fail(why));
+        shown.iter().map(read).collect()
+    }
+
+    /// The trusted certificates. One that is not a CA is trusted only for itself.
+    pub(super) fn authorities(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        let found = self.certificates()?;
+        let facts = found.iter().map(Facts::read).collect::<Result<Vec<_>, _>>().map_err(|why| self.fail(why))?;
+        if !facts.iter().any(|one| one.is_authority) {
+            let file = self.path.display();
+            tracing::warn!(target: "conclave", %file, "trusted file has no CA; only the certificates in it are accepted");
+        }
+        facts.iter().filter(|one| one.has_weak_key).for_each(Facts::warn_of_weak_key);
+        let now = UnixTime::now();
+        match facts[0].check_time(now) {
+            Err(why) if facts.iter().all(|one| one.check_time(now).is_err()) => Err(self.fail(why)),
+            _ => Ok(found),
+        }
+    }
+}
+
+impl Pair {
+    /// Loads the pair, checking that the certificate is currently valid and matches the key.
+    pub(super) fn load(&self, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, String> {
+        let certificates = self.certificate.certificates()?;
+        let facts = Facts::read(&certificates[0]).map_err(|why| self.certificate.fail(why))?;
+        facts.check_time(UnixTime::now()).map_err(|why| self.certificate.fail(why))?;
+        let key = self.key.private_key(provider)?;
+        let leaf = Leaf::new(&certificates[0]).map_err(|error| self.certificate.fail(error))?.der;
+        CertifiedKey::new(vec![leaf], Arc::clone(&key)).keys_match().map_err(|error| match error {
+            rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => self.key.fail(format!(
+                "the key does not match {} {}",
+                self.certificate.flag,
+                self.certificate.path.display()
+            )),
+            error => self.certificate.fail(error),
+        })?;
+        Ok(Arc::new(CertifiedKey::new(certificates, key)))
+    }
+
+    pub(super) fn paths(&self) -> [PathBuf; 2] {
+        [self.certificate.path.clone(), self.key.path.clone()]
+    }
+}

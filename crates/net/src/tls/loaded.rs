@@ -1,0 +1,68 @@
+//! Reports the certificates in use, so that operators can confirm a rotation.
+
+use std::{path::PathBuf, sync::Arc};
+
+use ring::digest::{SHA256, digest};
+use rustls::pki_types::CertificateDer;
+
+use super::{Dialer, Server, certificate::Facts, reload::State};
+
+/// A certificate loaded from a file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Certificate {
+    pub file: PathBuf,
+    /// SHA-256 of the entire certificate.
+    pub fingerprint: [u8; 32],
+    pub subject: String,
+    /// The expiry time in Unix seconds.
+    pub not_after: i64,
+    /// Whether it is a trusted CA rather than a presented certificate.
+    pub is_authority: bool,
+}
+
+/// A certificate and where it is used.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Loaded {
+    /// The kind of port, or `members` for connections that this member opens to others.
+    pub door: &'static str,
+    pub certificate: Certificate,
+    /// Why the current files could not be loaded. Empty if they are in use.
+    pub trouble: String,
+}
+
+/// A TLS configuration and its certificates.
+pub(super) struct Made<Config> {
+    pub(super) config: Arc<Config>,
+    pub(super) certificates: Vec<Certificate>,
+}
+
+impl Certificate {
+    pub(super) fn read(file: PathBuf, certificate: &CertificateDer<'_>, is_authority: bool) -> Result<Self, String> {
+        let facts = Facts::read(certificate)?;
+        let fingerprint = digest(&SHA256, certificate).as_ref().try_into().expect("SHA-256 has 32 bytes");
+        Ok(Self { file, fingerprint, subject: facts.subject.clone(), not_after: facts.not_after(), is_authority })
+    }
+}
+
+/// All components that present or verify certificates.
+#[derive(Default)]
+pub struct Certificates {
+    pub servers: Vec<Arc<Server>>,
+    pub dialer: Arc<Dialer>,
+}
+
+impl Certificates {
+    /// Returns the certificates that the next handshakes will use.
+    #[must_use]
+    pub fn loaded(&self) -> Vec<Loaded> {
+        let mut all: Vec<_> = self.servers.iter().flat_map(|server| server.loaded()).collect();
+        all.extend(self.dialer.loaded());
+        all
+    }
+}
+
+pub(super) fn at<Config>(door: &'static str, state: &State<Made<Config>>) -> Vec<Loaded> {
+    let trouble = state.trouble.clone().unwrap_or_default();
+    let one = |certificate: &Certificate| Loaded { door, certificate: certificate.clone(), trouble: trouble.clone() };
+    state.value.certificates.iter().map(one).collect()
+}

@@ -1,0 +1,47 @@
+//! Certificate revocation lists. As in etcd, only serial numbers are compared; the issuer and the list's date are
+//! ignored.
+
+use std::collections::BTreeSet;
+
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemObject};
+use x509_parser::{prelude::FromDer, revocation_list::CertificateRevocationList};
+
+use super::{
+    certificate::{Facts, trimmed},
+    files::File,
+};
+
+/// The revoked serial numbers.
+#[derive(Debug)]
+pub(super) struct Revoked(BTreeSet<Vec<u8>>);
+
+impl Revoked {
+    pub(super) fn load(file: &File) -> Result<Self, String> {
+        let bytes = file.read()?;
+        let in_pem: Result<Vec<_>, _> =
+            CertificateRevocationListDer::pem_slice_iter(file.pem_text()?.as_bytes()).collect();
+        let lists = match in_pem {
+            Ok(lists) if !lists.is_empty() => lists,
+            // Fall back to DER, the only format that etcd accepts.
+            _ => vec![CertificateRevocationListDer::from(&bytes[..])],
+        };
+        let mut revoked = BTreeSet::new();
+        for list in &lists {
+            let (_, read) = CertificateRevocationList::from_der(list)
+                .map_err(|error| file.fail(format!("not a certificate revocation list: {error}")))?;
+            revoked.extend(read.iter_revoked_certificates().map(|one| trimmed(one.raw_serial())));
+        }
+        Ok(Self(revoked))
+    }
+
+    /// Fails if any certificate in the chain is revoked.
+    pub(super) fn check(&self, chain: &[CertificateDer<'_>]) -> Result<(), String> {
+        for certificate in chain {
+            let facts = Facts::read(certificate)?;
+            if self.0.contains(&facts.serial) {
+                return Err(format!("the certificate of {} is revoked", facts.subject));
+            }
+        }
+        Ok(())
+    }
+}

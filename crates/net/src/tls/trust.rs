@@ -1,0 +1,244 @@
+//! Verifies certificate chains as Go does.
+//!
+//! etcd operators rely on two differences from rustls's defaults: an expired CA certifies nothing, and a certificate
+//! that is itself trusted needs no issuer, whether or not it is a CA.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, OtherError, SignatureScheme,
+    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature},
+    pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime},
+    server::danger::{ClientCertVerified, ClientCertVerifier},
+};
+use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, KeyUsage, anchor_from_trusted_cert};
+
+use super::{
+    certificate::Facts,
+    files::File,
+    leaf::{Leaf, OverOriginal},
+    verify::Judge,
+};
+
+/// A set of trusted certificates.
+#[derive(Debug)]
+pub(super) struct Trust {
+    anchors: Vec<(TrustAnchor<'static>, Facts)>,
+    itself: BTreeSet<Vec<u8>>,
+    names: Vec<DistinguishedName>,
+    provider: Arc<CryptoProvider>,
+}
+
+/// The role in which a certificate is presented.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Shown {
+    ByServer,
+    ByClient,
+}
+
+impl ExtendedKeyUsageValidator for Shown {
+    fn validate(&self, usages: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
+        const ANY_USAGE: [usize; 5] = [2, 5, 29, 37, 0];
+        let required = if *self == Self::ByServer { KeyUsage::server_auth() } else { KeyUsage::client_auth() };
+        match required.validate(usages) {
+            Err(webpki::Error::RequiredEkuNotFoundContext(found))
+                if found.present.iter().any(|id| *id == ANY_USAGE) =>
+            {
+                Ok(())
+            }
+            result => result,
+        }
+    }
+}
+
+impl Trust {
+    /// Loads the CAs from `file`, or else from the system.
+    pub(super) fn load(file: Option<&File>, provider: Arc<CryptoProvider>) -> Result<Self, String> {
+        let certificates = match file {
+            Some(file) => file.authorities()?,
+            None => rustls_native_certs::load_native_certs().certs,
+        };
+        let mut anchors = Vec::new();
+        for certificate in &certificates {
+            // Skip invalid system certificates, as is customary.
+            let read = anchor_from_trusted_cert(certificate).map_err(|error| error.to_string());
+            match (read.and_then(|anchor| Ok((anchor.to_owned(), Facts::read(certificate)?))), file) {
+                (Ok(anchor), _) => anchors.push(anchor),
+                (Err(why), Some(file)) => return Err(file.fail(why)),
+                (Err(_), None) => {}
+            }
+        }
+        let names = anchors.iter().map(|(anchor, _)| DistinguishedName::in_sequence(&anchor.subject)).collect();
+        let itself = certificates.iter().map(|one| one.to_vec()).collect();
+        Ok(Self { anchors, itself, names, provider })
+    }
+
+    fn check(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+        shown: Shown,
+    ) -> Result<(), rustls::Error> {
+        if self.itself.contains(&certificate[..]) {
+            let facts = Facts::read(certificate).map_err(other)?;
+            facts.check_time(now).map_err(other)?;
+            let fits = if shown == Shown::ByServer { facts.for_servers } else { facts.for_clients };
+            return if fits { Ok(()) } else { Err(CertificateError::InvalidPurpose.into()) };
+        }
+        // A trusted certificate that is not a CA stands only for itself.
+        let valid = self.anchors.iter().filter(|(_, facts)| facts.is_authority && facts.check_time(now).is_ok());
+        let anchors: Vec<_> = valid.map(|(anchor, _)| anchor.clone()).collect();
+        let leaf = Leaf::new(certificate)?;
+        let algorithms = self.provider.signature_verification_algorithms.all.iter();
+        let algorithms: Vec<_> = algorithms.map(|algorithm| OverOriginal(&leaf, *algorithm)).collect();
+        let algorithms: Vec<_> = algorithms.iter().map(|algorithm| algorithm as _).collect();
+        let end = EndEntityCert::try_from(&leaf.der).map_err(translated)?;
+        end.verify_for_usage(&algorithms, &anchors, intermediates, now, shown, None, None).map_err(translated)?;
+        Ok(())
+    }
+}
+
+fn other(why: String) -> rustls::Error {
+    CertificateError::Other(OtherError(Arc::from(Box::<dyn std::error::Error + Send + Sync>::from(why)))).into()
+}
+
+/// Maps the error so that the peer receives a specific alert.
+fn translated(error: webpki::Error) -> rustls::Error {
+    use webpki::Error;
+    match error {
+        Error::CertExpired { .. } => CertificateError::Expired.into(),
+        Error::CertNotValidYet { .. } => CertificateError::NotValidYet.into(),
+        Error::UnknownIssuer => CertificateError::UnknownIssuer.into(),
+        Error::CertNotValidForName(_) => CertificateError::NotValidForName.into(),
+        Error::RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose.into(),
+        error => CertificateError::Other(OtherError(Arc::new(error))).into(),
+    }
+}
+
+/// Verifies clients. The name and revocation rules run inside the handshake, so that a rejected client receives an alert.
+pub(super) struct Clients(pub(super) Trust, pub(super) Arc<Judge>);
+
+impl std::fmt::Debug for Clients {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl ClientCertVerifier for Clients {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &self.0.names
+    }
+
+    fn verify_client_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        self.0.check(certificate, intermediates, now, Shown::ByClient)?;
+        self.1.judge(&[std::slice::from_ref(certificate), intermediates].concat()).map_err(other)?;
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(
+            message,
+            &Leaf::new(certificate)?.der,
+            signed,
+            &self.0.provider.signature_verification_algorithms,
+        )
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(
+            message,
+            &Leaf::new(certificate)?.der,
+            signed,
+            &self.0.provider.signature_verification_algorithms,
+        )
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.provider.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+/// Verifies server certificates.
+#[derive(Debug)]
+pub(super) enum Servers {
+    Trusted(Trust),
+    /// Accepts any certificate, but still verifies that the server holds its key.
+    Anybody(Arc<CryptoProvider>),
+}
+
+impl Servers {
+    fn provider(&self) -> &CryptoProvider {
+        match self {
+            Self::Trusted(trust) => &trust.provider,
+            Self::Anybody(provider) => provider,
+        }
+    }
+}
+
+impl ServerCertVerifier for Servers {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        if let Self::Trusted(trust) = self {
+            trust.check(certificate, intermediates, now, Shown::ByServer)?;
+            let leaf = Leaf::new(certificate)?;
+            let end = EndEntityCert::try_from(&leaf.der).map_err(translated)?;
+            end.verify_is_valid_for_subject_name(name).map_err(translated)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(
+            message,
+            &Leaf::new(certificate)?.der,
+            signed,
+            &self.provider().signature_verification_algorithms,
+        )
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(
+            message,
+            &Leaf::new(certificate)?.der,
+            signed,
+            &self.provider().signature_verification_algorithms,
+        )
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider().signature_verification_algorithms.supported_schemes()
+    }
+}

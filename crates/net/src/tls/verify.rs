@@ -1,0 +1,153 @@
+//! Certificate checks beyond chain verification.
+
+use std::{
+    net::IpAddr,
+    sync::{Arc, Once},
+};
+
+use rustls::pki_types::{CertificateDer, DnsName, ServerName};
+use webpki::EndEntityCert;
+
+use super::{
+    certificate::{Caller, Facts},
+    files::File,
+    leaf::Leaf,
+    reload::Live,
+    revoked::Revoked,
+};
+use crate::tls::{Allowed, TlsFlags};
+
+/// The rules of one kind of connection.
+pub(super) struct Judge {
+    allowed: Allowed,
+    revoked: Option<Live<Revoked>>,
+    is_user: bool,
+    weak_key_warning: Once,
+}
+
+impl Judge {
+    /// # Errors
+    /// Fails if the CRL cannot be read.
+    pub(super) fn new(flags: &TlsFlags) -> Result<Self, String> {
+        // etcd's flags: `--client-crl-file`, `--peer-crl-file`.
+        let prefix = if flags.prefix.is_empty() { "client-" } else { flags.prefix };
+        let revoked = match &flags.crl_file {
+            path if path.as_os_str().is_empty() => None,
+            path => {
+                let file = File::new(&format!("--{prefix}crl-file"), path);
+                Some(Live::new(vec![path.clone()], move || Revoked::load(&file))?)
+            }
+        };
+        Ok(Self {
+            allowed: flags.allowed.clone(),
+            revoked,
+            is_user: flags.client_cert_auth,
+            weak_key_warning: Once::new(),
+        })
+    }
+
+    /// Checks the allowed names and revocation, and returns the chain's identity.
+    pub(super) fn judge(&self, chain: &[CertificateDer<'_>]) -> Result<Caller, String> {
+        let first = chain.first().ok_or("empty certificate chain")?;
+        let facts = Facts::read(first)?;
+        if facts.has_weak_key {
+            self.weak_key_warning.call_once(|| facts.warn_of_weak_key());
+        }
+        let caller = Caller { is_user: self.is_user, ..facts.caller };
+        let allowed = match &self.allowed {
+            Allowed::Anybody => true,
+            Allowed::CommonNames(names) => names.contains(&caller.common_name),
+            Allowed::Hostnames(names) => names.iter().any(|name| is_for(first, name)),
+        };
+        if !allowed {
+            return Err(format!("client certificate authentication failed: {:?} is not allowed", caller.common_name));
+        }
+        if let Some(revoked) = &self.revoked {
+            let now = revoked.now();
+            // Fail closed: the current revocations are unknown.
+            if let Some(trouble) = &now.trouble {
+                return Err(trouble.clone());
+            }
+            now.value.check(chain)?;
+        }
+        Ok(caller)
+    }
+}
+
+/// Whether a certificate is for a host, wildcards included.
+fn is_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
+    let (Ok(name), Ok(leaf)) = (ServerName::try_from(host), Leaf::new(certificate)) else { return false };
+    EndEntityCert::try_from(&leaf.der).is_ok_and(|end| end.verify_is_valid_for_subject_name(&name).is_ok())
+}
+
+/// Checks that a certificate that names hosts is used from one of them, which limits the use of a stolen one. As in
+/// etcd, both reverse and forward DNS are tried, because a wildcard can match only a reverse lookup.
+pub(super) async fn comes_from(caller: &Caller, from: IpAddr) -> Result<(), String> {
+    if caller.addresses.contains(&from) || (caller.addresses.is_empty() && caller.dns_names.is_empty()) {
+        return Ok(());
+    }
+    let refused = || Err(format!("tls: \"{from}\" does not match any of DNSNames {:?}", caller.dns_names));
+    if caller.dns_names.is_empty() {
+        return Err(format!("x509: certificate is valid for {:?}, not {from}", caller.addresses));
+    }
+    let names = Arc::new(caller.dns_names.clone());
+    let known = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&from)).await;
+    if let Ok(Ok(known)) = known
+        && names.iter().any(|name| covers(name, &known))
+    {
+        return Ok(());
+    }
+    for name in names.iter().filter(|name| !name.starts_with("*.") && DnsName::try_from(name.as_str()).is_ok()) {
+        let found = tokio::net::lookup_host((name.as_str(), 0)).await;
+        if found.is_ok_and(|mut found| found.any(|address| address.ip().to_canonical() == from)) {
+            return Ok(());
+        }
+    }
+    refused()
+}
+
+/// As in etcd, a wildcard matches any number of labels.
+fn covers(name: &str, host: &str) -> bool {
+    let host = host.trim_end_matches('.');
+    match name.strip_prefix('*') {
+        Some(end) if end.starts_with('.') => host.ends_with(end),
+        _ => host == name,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+    use super::*;
+
+    #[test]
+    fn wildcards_match_subdomains() {
+        for (name, host, expected) in [
+            ("a.b", "a.b", true),
+            ("a.b", "a.b.", true),
+            ("*.b", "a.b", true),
+            ("*.b", "x.a.b", true),
+            ("*.b", "b", false),
+            ("*.b", "ab", false),
+            ("*b", "ab", false),
+            ("a.b", "x.a.b", false),
+        ] {
+            assert_eq!(covers(name, host), expected, "{name} {host}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_source_address_must_match_the_certificate() {
+        let from = IpAddr::from([127, 0, 0, 1]);
+        let caller = |names: &[&str], addresses: &[[u8; 4]]| Caller {
+            dns_names: names.iter().map(|name| (*name).to_owned()).collect(),
+            addresses: addresses.iter().copied().map(IpAddr::from).collect(),
+            ..Caller::default()
+        };
+        assert!(comes_from(&caller(&[], &[]), from).await.is_ok());
+        assert!(comes_from(&caller(&[], &[[127, 0, 0, 1]]), from).await.is_ok());
+        assert!(comes_from(&caller(&["localhost"], &[[10, 0, 0, 1]]), from).await.is_ok());
+        assert!(comes_from(&caller(&[], &[[10, 0, 0, 1]]), from).await.unwrap_err().contains("not 127.0.0.1"));
+    }
+}

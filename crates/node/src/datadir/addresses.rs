@@ -1,0 +1,68 @@
+//! The `members` file, which caches the last known peer addresses. It has a first line `conclave-members FORMAT
+//! CRC32C`, then JSON.
+//!
+//! It duplicates data in the state, so that a member that loses its state can still request a snapshot. It is best
+//! effort: an invalid file is treated as missing.
+
+use std::io;
+
+use conclave_state::members::Member;
+use conclave_storage::{
+    fs::LogIo,
+    types::{ClusterId, MemberId},
+};
+use serde::{Deserialize, Serialize};
+
+use super::sealed::{Sealed, from_hex};
+use crate::peers::membership::Roster;
+
+const FILE: Sealed = Sealed {
+    name: "members",
+    new_name: "members.new",
+    copy: None,
+    word: "conclave-members",
+    format: 1,
+    max_bytes: 1 << 20,
+};
+
+/// Ids in hexadecimal.
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Stored {
+    cluster_id: String,
+    members: Vec<Address>,
+}
+
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Address {
+    id: String,
+    peer_urls: Vec<String>,
+    learner: bool,
+}
+
+/// Writes the file if the membership has changed.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn note_members(io: &impl LogIo, cluster: ClusterId, roster: &Roster) -> io::Result<()> {
+    let members = roster.members.iter().map(|(id, urls)| Address {
+        id: format!("{:x}", id.0),
+        peer_urls: urls.clone(),
+        learner: roster.learners.contains(id),
+    });
+    let now = Stored { cluster_id: format!("{:x}", cluster.0), members: members.collect() };
+    match FILE.read::<Stored>(io) {
+        Ok(None) if now.members.len() < 2 => Ok(()),
+        Ok(Some(before)) if before == now => Ok(()),
+        _ => FILE.write(io, &now),
+    }
+}
+
+/// Returns the cached members, if the file is valid and belongs to `cluster`.
+#[must_use]
+pub fn noted_members(io: &impl LogIo, cluster: ClusterId) -> Option<Vec<Member>> {
+    let stored = FILE.read::<Stored>(io).ok()??;
+    let member = |Address { id, peer_urls, learner }| {
+        Some(Member { learner, ..Member::founder(MemberId(from_hex(&id).ok()?), peer_urls) })
+    };
+    (from_hex(&stored.cluster_id).ok()? == cluster.0).then(|| stored.members.into_iter().map(member).collect())?
+}

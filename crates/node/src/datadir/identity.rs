@@ -1,0 +1,142 @@
+//! The `identity` file: a first line `conclave-data FORMAT CRC32C`, then human-readable JSON.
+//!
+//! The format number covers the whole data directory and is read first, so that an older version stops before it
+//! misreads a newer layout.
+
+use std::{io, path::Path};
+
+use conclave_replica::log::LogOptions;
+use conclave_storage::{
+    fs::LogIo,
+    types::{ClusterId, MemberId},
+};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    DataDirError, Origin,
+    sealed::{Sealed, Unsealed, from_hex},
+};
+
+/// The data directory format that this version reads and writes. There is no earlier one.
+pub const FORMAT: u32 = 1;
+pub(super) const FILE: Sealed = Sealed {
+    name: "identity",
+    new_name: "identity.new",
+    copy: Some("identity.copy"),
+    word: "conclave-data",
+    format: FORMAT,
+    max_bytes: 64 * 1024,
+};
+
+/// A member's persistent identity.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identity {
+    pub cluster: ClusterId,
+    pub member: MemberId,
+    /// Chosen at random when the directory is created. Files with a different value come from another directory or
+    /// member.
+    pub incarnation: u64,
+    /// The version that created the directory. Informational.
+    pub created_by: String,
+    /// Log and state exist.
+    pub initialised: bool,
+    /// Where the data came from; None: the cluster began empty.
+    pub origin: Option<Origin>,
+}
+
+impl Identity {
+    /// Creates the identity of a new member.
+    #[must_use]
+    pub fn new(cluster: ClusterId, member: MemberId, incarnation: u64) -> Self {
+        let created_by = env!("CARGO_PKG_VERSION").to_owned();
+        Self { cluster, member, incarnation, created_by, initialised: false, origin: None }
+    }
+
+    /// The options with which this member's Raft log must be opened.
+    #[must_use]
+    pub fn log_options(&self, segment_bytes: u64) -> LogOptions {
+        LogOptions { segment_bytes, log_id: self.incarnation, must_exist: self.initialised || self.origin.is_some() }
+    }
+}
+
+/// Ids in hexadecimal, as etcd's tools print them.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    cluster_id: String,
+    member_id: String,
+    incarnation: String,
+    created_by: String,
+    initialised: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    origin: Option<Origin>,
+}
+
+/// A file error without the directory's path.
+#[derive(Debug)]
+pub enum IdentityError {
+    Failed(&'static str, io::Error),
+    Newer(u32),
+    Corrupt(String),
+    CorruptPeers(String),
+    CorruptUnfinished(String),
+}
+
+impl IdentityError {
+    #[must_use]
+    pub fn at(self, path: &Path) -> DataDirError {
+        let path = path.to_owned();
+        match self {
+            Self::Failed(action, source) => DataDirError::Failed { path, action, source },
+            Self::Newer(found) => DataDirError::NewerFormat { path, found, known: FORMAT },
+            Self::Corrupt(detail) => DataDirError::Corrupt { path, detail },
+            Self::CorruptPeers(detail) => DataDirError::CorruptPeers { path, detail },
+            Self::CorruptUnfinished(detail) => DataDirError::CorruptUnfinished { path, detail },
+        }
+    }
+}
+
+/// Reads a directory's identity, if it has one.
+///
+/// # Errors
+/// Fails if the file is unreadable or invalid.
+pub fn read_identity(io: &impl LogIo) -> Result<Option<Identity>, IdentityError> {
+    let read = FILE.read::<Stored>(io).and_then(|stored| stored.map(Stored::identity).transpose());
+    read.map_err(|error| match error {
+        Unsealed::Failed(source) => IdentityError::Failed("read its identity file", source),
+        Unsealed::Newer(format) => IdentityError::Newer(format),
+        Unsealed::Corrupt(detail) => IdentityError::Corrupt(detail),
+    })
+}
+
+/// Replaces the identity atomically and durably.
+///
+/// # Errors
+/// Fails if a file operation fails. The stored identity is then uncertain, and the process must stop.
+pub fn write_identity(io: &impl LogIo, identity: &Identity) -> Result<(), IdentityError> {
+    let failed = |source| IdentityError::Failed("write its identity file", source);
+    FILE.write(io, &Stored::of(identity)).map_err(failed)
+}
+
+impl Stored {
+    fn of(identity: &Identity) -> Self {
+        Self {
+            cluster_id: format!("{:x}", identity.cluster.0),
+            member_id: format!("{:x}", identity.member.0),
+            incarnation: format!("{:x}", identity.incarnation),
+            created_by: identity.created_by.clone(),
+            initialised: identity.initialised,
+            origin: identity.origin.clone(),
+        }
+    }
+
+    fn identity(self) -> Result<Identity, Unsealed> {
+        Ok(Identity {
+            cluster: ClusterId(from_hex(&self.cluster_id)?),
+            member: MemberId(from_hex(&self.member_id)?),
+            incarnation: from_hex(&self.incarnation)?,
+            created_by: self.created_by,
+            initialised: self.initialised,
+            origin: self.origin,
+        })
+    }
+}

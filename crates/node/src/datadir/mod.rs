@@ -1,0 +1,518 @@
+//! Manages the data directory: its identity, layout and exclusive lock.
+//!
+//! ```text
+//! DATA/identity    who this member is; written first, before anything else is made
+//! DATA/known-peers under which incarnation it knows the other members
+//! DATA/*.copy      of those two, for when one rots
+//! DATA/members     where the others are, for when the state is lost
+//! DATA/unfinished  somebody else works on the folder: no member starts in it
+//! DATA/log/        the raft log (room `log`), or a link to where `--wal-dir` had it made
+//! DATA/kv/         the state (room `engine`)
+//! DATA/archive/    a state on its way here (`node::Staging`)
+//! DATA/ballast     room that is held back, without meaning (`node::space`)
+//! DATA/fixtures/   certificates that were made for `--auto-tls` and `--peer-auto-tls` (room `tls`), where etcd has them
+//! ```
+//!
+//! Other modules own the contents of `log/` and `kv/`. `node` checks the identity against the configured cluster.
+//!
+//! # Invariants
+//!
+//! - Only one process uses the directory. It is locked with `flock` while a [`DataDir`] or [`FreshDir`] exists, and the
+//!   kernel unlocks it if the process dies (`a_second_process_is_refused`).
+//! - A foreign directory is not modified. Without an identity it must contain no reserved name; unrelated files are
+//!   ignored (`a_foreign_directory_is_left_untouched`).
+//! - A lost log is never mistaken for a first start. The identity is durable before the first Raft write, and records
+//!   when the log exists (`the_identity_survives_a_crash_at_every_call` in the test crate).
+//! - A peer's incarnation is durable before its first message is accepted, and is never replaced once the member has data
+//!   (`peers_are_remembered`, assertion in [`KnownPeers::remember`]).
+//! - No member starts in a partly restored or rebootstrapped directory, which holds `unfinished` throughout (`restore`
+//!   in the test crate kills the work at each call).
+//!
+//! # First start
+//!
+//! 1. [`DataDir::open`] creates the directory (mode 0700), locks it and returns [`Opened::Fresh`].
+//! 2. The caller chooses the IDs and a random incarnation, and calls [`FreshDir::found`].
+//! 3. The log and state are created. A crash up to here leaves the identity not `initialised`, and the next start
+//!    creates the missing parts.
+//! 4. After [`DataDir::mark_initialised`], a missing part is an error.
+
+mod addresses;
+mod conversion;
+mod identity;
+mod known;
+mod origin;
+mod sealed;
+mod unfinished;
+
+mod building;
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    fs::{DirBuilder, File},
+    io,
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    path::{Path, PathBuf},
+};
+
+use conclave_replica::log::LogOptions;
+use conclave_storage::fs::RealIo;
+use rustix::fs::{Access, FlockOperation};
+
+use unfinished::Unfinished;
+
+pub use addresses::{note_members, noted_members};
+pub use building::Building;
+pub use conversion::{Conversion, ETCD_DATABASE, ETCD_WAL, has_etcd_data};
+pub use identity::{FORMAT, Identity, IdentityError, read_identity, write_identity};
+pub use known::{Cohort, KnownPeers};
+pub use origin::{How, Origin};
+pub use unfinished::Successor;
+
+/// Owner-only access, since the directory holds all client data and password hashes.
+const MODE: u32 = 0o700;
+const LOG: &str = "log";
+const KV: &str = "kv";
+const ARCHIVE: &str = "archive";
+/// A quarantined state that could not be opened. Used only if other members have a copy.
+const KV_ASIDE: &str = "kv.aside";
+/// Sync errors of a directory in which this program cannot have created a subdirectory.
+const NOT_OURS_TO_SYNC: [io::ErrorKind; 4] = [
+    io::ErrorKind::PermissionDenied,
+    io::ErrorKind::ReadOnlyFilesystem,
+    io::ErrorKind::InvalidInput,
+    io::ErrorKind::Unsupported,
+];
+/// Names that a member writes; one that ends in a dash is a prefix. Without an identity they are lost data or another program's.
+const RESERVED: &[&str] = &[
+    LOG,
+    "log.new",
+    "log.aside-",
+    KV,
+    KV_ASIDE,
+    ARCHIVE,
+    "ballast",
+    "members",
+    "identity.copy",
+    "known-peers",
+    "known-peers.copy",
+];
+/// Created by the file system in the root of a new volume.
+const IGNORED: &str = "lost+found";
+/// Directory of self-generated certificates (`--auto-tls`), which are needed before the member has an identity.
+pub const CERTIFICATES: &str = "fixtures";
+
+/// Why a data directory could not be opened. It is left unchanged.
+#[derive(Debug, thiserror::Error)]
+pub enum DataDirError {
+    #[error("data directory {path}: cannot {action}: {source}")]
+    Failed { path: PathBuf, action: &'static str, source: io::Error },
+    #[error("log directory {0} is not empty. Nothing was changed. Set --wal-dir to an empty directory")]
+    LogFolderTaken(PathBuf),
+    #[error("data directory {0} is not a directory")]
+    NotAFolder(PathBuf),
+    #[error("data directory {0} is already in use by another process")]
+    Locked(PathBuf),
+    #[error(
+        "data directory {0} belongs to an etcd member (it holds `member/`). Nothing was changed. Start `conclave` on \
+         it to convert it, or choose another --data-dir"
+    )]
+    Etcd(PathBuf),
+    #[error(
+        "data directory {path} is not empty and not a Conclave data directory (it holds `{found}`, and no \
+         `identity`). Nothing was changed. Set --data-dir to an empty directory"
+    )]
+    NotOurs { path: PathBuf, found: String },
+    #[error(
+        "data directory {path} has format {found}; this version reads up to {known}. Start the version that wrote \
+         it, or a newer one"
+    )]
+    NewerFormat { path: PathBuf, found: u32, known: u32 },
+    #[error(
+        "data directory {path}: the identity file is damaged ({detail}). Restore it from a backup of the directory, \
+         or remove this member from its cluster and add it again with an empty directory"
+    )]
+    Corrupt { path: PathBuf, detail: String },
+    #[error(
+        "data directory {path}: the file `known-peers` is damaged ({detail}). It is needed to detect peers that have \
+         lost their data. Restore it from a backup of the directory, or remove this member from its cluster and add \
+         it again with an empty directory"
+    )]
+    CorruptPeers { path: PathBuf, detail: String },
+    #[error(
+        "data directory {path}: the file `unfinished`, which records an interrupted operation, is damaged \
+         ({detail}). If a restore was interrupted, delete the directory and restore again. If a recovery was \
+         interrupted, restore a backup"
+    )]
+    CorruptUnfinished { path: PathBuf, detail: String },
+    #[error(
+        "data directory {path} is unfinished: `{command}` was interrupted. Run it again with the same arguments \
+         before starting the member"
+    )]
+    Unfinished { path: PathBuf, command: &'static str },
+    #[error(
+        "data directory {0} already contains a member. Nothing was changed. Restore into an empty or new directory"
+    )]
+    Occupied(PathBuf),
+    #[error(
+        "data directory {path}: `{missing}` is missing although this member has already run. Restore the directory, \
+         or remove this member from its cluster and add it again with an empty directory"
+    )]
+    Incomplete { path: PathBuf, missing: &'static str },
+}
+
+/// The result of opening a data directory.
+#[derive(Debug)]
+pub enum Opened {
+    /// The directory has no identity yet.
+    Fresh(FreshDir),
+    Existing(DataDir),
+}
+
+/// A locked, empty directory.
+#[derive(Debug)]
+pub struct FreshDir {
+    folder: Folder,
+}
+
+/// A member's locked data directory.
+#[derive(Debug)]
+pub struct DataDir {
+    folder: Folder,
+    identity: Identity,
+}
+
+#[derive(Debug)]
+struct Folder {
+    path: PathBuf,
+    io: RealIo,
+    /// Where to create the log, if outside the directory.
+    log_at: Option<PathBuf>,
+    /// The permission bits, if users other than the owner have access.
+    loose: Option<u32>,
+    /// The open directory, which holds the lock.
+    lock: File,
+}
+
+/// Returns whether `path` holds a member's data. The path need not exist.
+#[must_use]
+pub fn has_member(path: &Path) -> bool {
+    identity::FILE.names().any(|name| path.join(name).is_file())
+}
+
+impl DataDir {
+    /// Creates the directory if needed, locks it and reads its identity.
+    ///
+    /// # Errors
+    /// See [`DataDirError`].
+    pub fn open(path: &Path) -> Result<Opened, DataDirError> {
+        Self::open_with_log(path, None)
+    }
+
+    /// Like [`DataDir::open`], but a new log is created at `log_at` and linked from the directory.
+    ///
+    /// # Errors
+    /// See [`DataDirError`].
+    pub fn open_with_log(path: &Path, log_at: Option<&Path>) -> Result<Opened, DataDirError> {
+        let mut folder = Folder::open(path)?;
+        folder.log_at = log_at.map(Path::to_owned);
+        if let Some(unfinished) = Unfinished::read(&folder.io).map_err(|error| error.at(path))? {
+            return Err(DataDirError::Unfinished { path: path.to_owned(), command: unfinished.command() });
+        }
+        match read_identity(&folder.io).map_err(|error| error.at(path))? {
+            Some(identity) => {
+                let dir = Self { folder, identity };
+                dir.make_parts()?;
+                dir.mend();
+                Ok(Opened::Existing(dir))
+            }
+            None => {
+                folder.must_be_empty()?;
+                Ok(Opened::Fresh(FreshDir { folder }))
+            }
+        }
+    }
+
+    /// Locks a stopped member's directory for inspection, without creating anything.
+    ///
+    /// # Errors
+    /// See [`DataDirError`].
+    pub fn open_to_look(path: &Path) -> Result<Self, DataDirError> {
+        let failed = |source| DataDirError::Failed { path: path.to_owned(), action: "inspect it", source };
+        std::fs::metadata(path).map_err(failed)?;
+        let folder = Folder::open(path)?;
+        match read_identity(&RealIo::to_look(path)).map_err(|error| error.at(path))? {
+            Some(identity) => Ok(Self { folder, identity }),
+            None => {
+                folder.must_be_empty()?;
+                Err(failed(io::Error::other("it is empty: no member was ever started in it")))
+            }
+        }
+    }
+
+    #[must_use]
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.folder.path
+    }
+
+    #[must_use]
+    pub fn log_dir(&self) -> PathBuf {
+        self.folder.path.join(LOG)
+    }
+
+    #[must_use]
+    pub fn kv_dir(&self) -> PathBuf {
+        self.folder.path.join(KV)
+    }
+
+    #[must_use]
+    pub fn archive_dir(&self) -> PathBuf {
+        self.folder.path.join(ARCHIVE)
+    }
+
+    /// Returns the options for this member's Raft log, with the default segment size.
+    #[must_use]
+    pub fn log_options(&self) -> LogOptions {
+        self.identity.log_options(LogOptions::SEGMENT_BYTES)
+    }
+
+    /// Returns the permission bits if users other than the owner have access. This merits only a warning, because
+    /// container volumes have group permissions that a member cannot change.
+    #[must_use]
+    pub fn loose_permissions(&self) -> Option<u32> {
+        self.folder.loose
+    }
+
+    /// Loads the recorded incarnations of peers.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or invalid.
+    pub fn known_peers(&self) -> Result<KnownPeers<RealIo>, DataDirError> {
+        KnownPeers::open(RealIo::new(&self.folder.path)).map_err(|error| error.at(&self.folder.path))
+    }
+
+    /// Durably records that the log and state exist, so that their absence now means data loss. Idempotent.
+    ///
+    /// # Errors
+    /// [`DataDirError::Failed`] if the file cannot be written.
+    pub fn mark_initialised(&mut self) -> Result<(), DataDirError> {
+        if self.identity.initialised {
+            return Ok(());
+        }
+        self.identity.initialised = true;
+        write_identity(&self.folder.io, &self.identity).map_err(|error| error.at(&self.folder.path))
+    }
+
+    fn state_aside(&self) -> PathBuf {
+        self.folder.path.join(KV_ASIDE)
+    }
+
+    /// Quarantines the state and creates an empty directory in its place. Use only if other members have a copy.
+    ///
+    /// Returns the quarantine path, or `None` without changing anything if a quarantined state already exists.
+    ///
+    /// # Errors
+    /// [`DataDirError::Failed`]. The next start resumes the operation.
+    pub fn put_state_aside(&self) -> Result<Option<PathBuf>, DataDirError> {
+        let aside = self.state_aside();
+        if aside.exists() {
+            return Ok(None);
+        }
+        std::fs::rename(self.kv_dir(), &aside).map_err(|error| self.folder.failed("quarantine its store", error))?;
+        self.folder.sync()?;
+        self.make_parts()?;
+        Ok(Some(aside))
+    }
+
+    /// Deletes the quarantined state, once the member has an intact one again.
+    ///
+    /// # Errors
+    /// [`DataDirError::Failed`].
+    pub fn remove_state_aside(&self) -> Result<(), DataDirError> {
+        building::remove(&self.folder, KV_ASIDE)
+    }
+
+    /// Repairs damaged file copies. One intact copy suffices to start, so a failure such as a full disk is only logged.
+    fn mend(&self) {
+        for file in [identity::FILE, known::FILE] {
+            match file.mend(&self.folder.io) {
+                Ok(false) => {}
+                Ok(true) => {
+                    tracing::warn!(target: "conclave", file = file.name, "repaired a metadata file from its second copy")
+                }
+                Err(error) => {
+                    tracing::warn!(target: "conclave", file = file.name, %error, "cannot repair a metadata file; only one copy is intact")
+                }
+            }
+        }
+    }
+
+    /// Creates `log/` and `kv/` during bootstrap. Later their absence is an error.
+    fn make_parts(&self) -> Result<(), DataDirError> {
+        for (name, path) in [(LOG, self.log_dir()), (KV, self.kv_dir())] {
+            if path.is_dir() {
+                continue;
+            }
+            // The state was just quarantined, so its directory must be recreated.
+            let aside = name == KV && self.state_aside().exists();
+            if (self.identity.initialised || self.identity.origin.is_some()) && !aside {
+                return Err(DataDirError::Incomplete { path: self.folder.path.clone(), missing: name });
+            }
+            match self.folder.log_at.as_ref().filter(|_| name == LOG) {
+                Some(log_at) => self.folder.link_log(log_at)?,
+                None => {
+                    DirBuilder::new()
+                        .mode(MODE)
+                        .create(&path)
+                        .map_err(|e| self.folder.failed("create its subdirectories", e))?;
+                }
+            }
+        }
+        // Usually empty, and safe to recreate: its contents matter only if the log refers to them.
+        if !self.archive_dir().is_dir() {
+            let path = self.archive_dir();
+            DirBuilder::new()
+                .mode(MODE)
+                .create(&path)
+                .map_err(|e| self.folder.failed("create its subdirectories", e))?;
+        }
+        self.folder.sync()
+    }
+}
+
+impl FreshDir {
+    /// Durably initializes the directory with `identity`.
+    ///
+    /// # Errors
+    /// [`DataDirError::Failed`] if a file or directory cannot be created.
+    pub fn found(self, identity: Identity) -> Result<DataDir, DataDirError> {
+        self.folder.sync_above()?;
+        if let Some(log_at) = &self.folder.log_at {
+            self.folder.free_for_log(log_at)?;
+        }
+        write_identity(&self.folder.io, &identity).map_err(|error| error.at(&self.folder.path))?;
+        let dir = DataDir { folder: self.folder, identity };
+        dir.make_parts()?;
+        Ok(dir)
+    }
+}
+
+impl Folder {
+    fn open(path: &Path) -> Result<Self, DataDirError> {
+        let failed = |action| move |source| DataDirError::Failed { path: path.to_owned(), action, source };
+        match std::fs::metadata(path) {
+            Ok(meta) if !meta.is_dir() => return Err(DataDirError::NotAFolder(path.to_owned())),
+            Ok(_) => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                DirBuilder::new().recursive(true).mode(MODE).create(path).map_err(failed("create it"))?;
+            }
+            Err(error) => return Err(failed("inspect it")(error)),
+        }
+        let lock = File::open(path).map_err(failed("open it"))?;
+        rustix::fs::access(path, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK)
+            .map_err(|errno| failed("read and write it")(errno.into()))?;
+        match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => {}
+            Err(rustix::io::Errno::WOULDBLOCK) => return Err(DataDirError::Locked(path.to_owned())),
+            Err(errno) => return Err(failed("lock it")(errno.into())),
+        }
+        let mode = lock.metadata().map_err(failed("inspect it"))?.permissions().mode() & 0o777;
+        let loose = (mode & 0o077 != 0).then_some(mode);
+        Ok(Self { path: path.to_owned(), io: RealIo::new(path), log_at: None, loose, lock })
+    }
+
+    /// Creates an external log directory and the link to it. If a crash leaves only one, the next start creates the
+    /// other.
+    fn link_log(&self, log_at: &Path) -> Result<(), DataDirError> {
+        let failed = |error| self.failed("create its log directory (--wal-dir)", error);
+        DirBuilder::new().recursive(true).mode(MODE).create(log_at).map_err(failed)?;
+        self.free_for_log(log_at)?;
+        let log_at = log_at.canonicalize().map_err(failed)?;
+        sync_above(&log_at).map_err(failed)?;
+        std::os::unix::fs::symlink(&log_at, self.path.join(LOG)).map_err(failed)
+    }
+
+    /// Checks that creating a log at `log_at` would overwrite nothing.
+    fn free_for_log(&self, log_at: &Path) -> Result<(), DataDirError> {
+        let entries = match std::fs::read_dir(log_at) {
+            Ok(entries) => entries,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            Err(error) => return Err(self.failed("inspect its log directory (--wal-dir)", error)),
+        };
+        let names = entries
+            .map(|entry| entry.map_or_else(|_| String::new(), |entry| entry.file_name().to_string_lossy().into()));
+        match names.into_iter().find(|name: &String| name != IGNORED && !name.starts_with('.')) {
+            Some(_) => Err(DataDirError::LogFolderTaken(log_at.to_owned())),
+            None => Ok(()),
+        }
+    }
+
+    fn must_be_empty(&self) -> Result<(), DataDirError> {
+        let entries = std::fs::read_dir(&self.path).map_err(|error| self.failed("list it", error))?;
+        let mut names = Vec::new();
+        for entry in entries {
+            names
+                .push(entry.map_err(|error| self.failed("list it", error))?.file_name().to_string_lossy().into_owned());
+        }
+        if has_etcd_data(&self.path) && !names.iter().any(|name| name == conversion::FILE.name) {
+            return Err(DataDirError::Etcd(self.path.clone()));
+        }
+        let is_reserved =
+            |name: &&String| RESERVED.iter().any(|own| *name == own || own.ends_with('-') && name.starts_with(own));
+        if let Some(found) = names.iter().filter(is_reserved).min() {
+            return Err(DataDirError::NotOurs { path: self.path.clone(), found: found.clone() });
+        }
+        let expected = [
+            IGNORED,
+            CERTIFICATES,
+            "member",
+            conversion::FILE.name,
+            identity::FILE.new_name,
+            unfinished::FILE.new_name,
+        ];
+        if let Some(filename) = names.iter().filter(|name| !expected.contains(&name.as_str())).min() {
+            tracing::warn!(target: "conclave", filename, "found invalid file under data directory; ignoring it");
+        }
+        Ok(())
+    }
+
+    fn has(&self, file: &str) -> Result<bool, DataDirError> {
+        use conclave_storage::fs::LogIo;
+        Ok(self.io.list().map_err(|error| self.failed("list it", error))?.iter().any(|name| name == file))
+    }
+
+    fn sync(&self) -> Result<(), DataDirError> {
+        self.lock.sync_all().map_err(|error| self.failed("sync it", error))
+    }
+
+    /// Makes the path to the directory durable. Otherwise a crash could lose the directory and its votes, and the
+    /// member would start as new.
+    ///
+    /// An interrupted earlier start may have created any ancestor, so all are synced. Inaccessible or read-only ones
+    /// cannot have been created by this program and are skipped.
+    fn sync_above(&self) -> Result<(), DataDirError> {
+        let path = self.path.canonicalize().map_err(|error| self.failed("resolve its path", error))?;
+        sync_above(&path).map_err(|error| self.failed("sync its parent directories", error))
+    }
+
+    fn failed(&self, action: &'static str, source: io::Error) -> DataDirError {
+        DataDirError::Failed { path: self.path.clone(), action, source }
+    }
+}
+
+/// Syncs every ancestor of `path`.
+fn sync_above(path: &Path) -> io::Result<()> {
+    for above in path.ancestors().skip(1) {
+        match File::open(above).and_then(|dir| dir.sync_all()) {
+            Err(error) if !NOT_OURS_TO_SYNC.contains(&error.kind()) => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,139 @@
+//! Reads and writes the small checksummed files of a data directory.
+//!
+//! Each has a first line `WORD FORMAT CRC32C`, then human-readable JSON. The checksum covers the word, the format and
+//! the JSON.
+//!
+//! A file is replaced atomically: written under a temporary name, synced and renamed. A file that no peer could restore
+//! has a copy, which is written second and read if the original is damaged or missing.
+
+use std::io;
+
+use conclave_storage::fs::LogIo;
+use serde::{
+    Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
+
+/// Describes one checksummed file.
+#[derive(Debug)]
+pub(super) struct Sealed {
+    pub(super) name: &'static str,
+    /// Temporary name during a write. A crash may leave it, but it is never read.
+    pub(super) new_name: &'static str,
+    pub(super) copy: Option<&'static str>,
+    pub(super) word: &'static str,
+    /// The format that this version reads and writes. There is no earlier one.
+    pub(super) format: u32,
+    /// Size limit. A longer file is treated as corrupt.
+    pub(super) max_bytes: u64,
+}
+
+/// Why a file is unreadable or invalid.
+#[derive(Debug)]
+pub(super) enum Unsealed {
+    Failed(io::Error),
+    /// A later version wrote it, in this format.
+    Newer(u32),
+    Corrupt(String),
+}
+
+impl From<io::Error> for Unsealed {
+    fn from(source: io::Error) -> Self {
+        Self::Failed(source)
+    }
+}
+
+impl Sealed {
+    /// Reads the file, or returns `None` if it does not exist.
+    pub(super) fn read<T: DeserializeOwned>(&self, io: &impl LogIo) -> Result<Option<T>, Unsealed> {
+        self.sound(io)?.map(|bytes| self.decode(&bytes)).transpose()
+    }
+
+    /// Repairs the file or its copy from the intact one. Returns whether a repair was made.
+    pub(super) fn mend(&self, io: &impl LogIo) -> io::Result<bool> {
+        let Ok(Some(sound)) = self.sound(io) else { return Ok(false) };
+        let differs = |name: &&str| self.bytes(io, name).ok().flatten().as_ref() != Some(&sound);
+        self.names().find(differs).map_or(Ok(false), |name| self.replace(io, name, &sound).map(|()| true))
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &'static str> {
+        [self.name].into_iter().chain(self.copy)
+    }
+
+    fn sound(&self, io: &impl LogIo) -> Result<Option<Vec<u8>>, Unsealed> {
+        match (self.bytes(io, self.name), self.copy) {
+            (Ok(None), Some(copy)) => self.bytes(io, copy),
+            (Err(why @ Unsealed::Corrupt(_)), Some(copy)) => self.bytes(io, copy)?.ok_or(why).map(Some),
+            (read, _) => read,
+        }
+    }
+
+    fn bytes(&self, io: &impl LogIo, name: &str) -> Result<Option<Vec<u8>>, Unsealed> {
+        if !io.list()?.iter().any(|listed| listed == name) {
+            return Ok(None);
+        }
+        let file = io.open(name)?;
+        let len = io.len(&file)?;
+        if len > self.max_bytes {
+            return Err(Unsealed::Corrupt(format!("the file is too large: {len} bytes")));
+        }
+        let mut bytes = vec![0; usize::try_from(len).expect("checked above")];
+        io.read_at(&file, 0, &mut bytes)?;
+        self.decode::<IgnoredAny>(&bytes).map(|_| Some(bytes))
+    }
+
+    /// Replaces the file atomically and durably.
+    ///
+    /// # Errors
+    /// Fails if a file operation fails. The file may then have either the old or the new content.
+    pub(super) fn write(&self, io: &impl LogIo, content: &impl Serialize) -> io::Result<()> {
+        let bytes = self.encode(content);
+        self.names().try_for_each(|name| self.replace(io, name, &bytes))
+    }
+
+    fn replace(&self, io: &impl LogIo, name: &str, bytes: &[u8]) -> io::Result<()> {
+        if io.list()?.iter().any(|name| name == self.new_name) {
+            io.unlink(self.new_name)?;
+        }
+        let file = io.create(self.new_name)?;
+        io.write_at(&file, 0, bytes)?;
+        io.sync_data(&file)?;
+        io.rename(self.new_name, name)?;
+        io.sync_dir()
+    }
+
+    fn encode(&self, content: &impl Serialize) -> Vec<u8> {
+        let mut body = serde_json::to_string_pretty(content).expect("strings, numbers and booleans serialize to JSON");
+        body.push('\n');
+        let head = format!("{} {}", self.word, self.format);
+        format!("{head} {:08x}\n{body}", checksum(&head, &body)).into_bytes()
+    }
+
+    fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, Unsealed> {
+        let corrupt = |detail: &str| Unsealed::Corrupt(detail.to_owned());
+        let text = std::str::from_utf8(bytes).map_err(|_| corrupt("the file is not text"))?;
+        let (line, body) = text.split_once('\n').ok_or_else(|| corrupt("the file has only one line"))?;
+        let words: Vec<_> = line.split(' ').collect();
+        let &[word, format, crc] = &words[..] else { return Err(corrupt("unrecognized header line")) };
+        if word != self.word {
+            return Err(corrupt("unrecognized header line"));
+        }
+        let number: u32 = format.parse().map_err(|_| corrupt("the format version is not a number"))?;
+        if number > self.format {
+            return Err(Unsealed::Newer(number));
+        }
+        if crc != format!("{:08x}", checksum(&format!("{word} {format}"), body)) {
+            return Err(corrupt("checksum mismatch; the file must not be edited by hand"));
+        }
+        serde_json::from_str(body).map_err(|error| corrupt(&error.to_string()))
+    }
+}
+
+/// Parses a stored hexadecimal ID.
+pub(super) fn from_hex(text: &str) -> Result<u64, Unsealed> {
+    u64::from_str_radix(text, 16).map_err(|_| Unsealed::Corrupt("an id is not hexadecimal".to_owned()))
+}
+
+fn checksum(head: &str, body: &str) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(head.as_bytes()), body.as_bytes())
+}

@@ -1,0 +1,97 @@
+//! Builds log entries from commands.
+
+use std::{sync::LazyLock, time::Instant};
+
+use bytes::Bytes;
+use conclave_proto::conclave::raft::v1 as entry;
+use conclave_replica::raft::request::Ticket;
+use conclave_state::{
+    error::Error,
+    state::{self, Recipients},
+};
+use conclave_storage::types::{MAX_ENTRY_BYTES, Term};
+
+use crate::runtime::shared::Identity;
+
+/// The largest entry that members at feature level 1 accept from their leader.
+pub(crate) const LEVEL_1_ENTRY_BYTES: usize = 32 << 20;
+/// What the sequence number adds to an entry after it was measured, at most.
+const SEQUENCE_BYTES: usize = 16;
+
+impl Identity {
+    /// The clients of this process, whose responses may hold `max_bytes` of key-values.
+    pub(crate) fn recipients(self, max_bytes: usize) -> Recipients {
+        static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+        let now_ms = || u64::try_from(START.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Recipients::Local { member: self.member, boot: self.boot, max_bytes, now_ms }
+    }
+}
+
+/// Checks that every member can store and decode an entry of `size` bytes, and selects the newest behaviour that all of
+/// them support. `agreed_level` is called only for the entries that depend on it.
+pub(crate) fn fit_to_cluster(
+    entry: &mut entry::Entry,
+    size: usize,
+    agreed_level: impl Fn() -> u32,
+) -> Result<(), Error> {
+    let size = size + SEQUENCE_BYTES;
+    if size > MAX_ENTRY_BYTES || (size > LEVEL_1_ENTRY_BYTES && agreed_level() < 2) {
+        return Err(Error::RequestTooLarge);
+    }
+    if let Some(entry::Command { kind: Some(entry::command::Kind::Txn(txn)) }) = &entry.command {
+        state::check_nesting(txn, usize::MAX, state::MAX_TXN_DEPTH)?;
+    }
+    if let Some(header) = &mut entry.header
+        && !header.idempotency_key.is_empty()
+        && agreed_level() >= state::SHA256_LEVEL
+    {
+        header.required_level = header.required_level.max(state::SHA256_LEVEL);
+    }
+    Ok(())
+}
+
+/// Returns the lowest feature level that supports a command. A member below it stops before applying the entry. All
+/// current commands are level 1.
+#[must_use]
+pub(crate) fn required_level(_command: &entry::command::Kind) -> u32 {
+    1
+}
+
+/// Builds the entry for `command`, on behalf of the request identified by `ticket`.
+#[must_use]
+pub fn entry(
+    identity: Identity,
+    ticket: Ticket,
+    term: Term,
+    idempotency: Bytes,
+    command: entry::command::Kind,
+) -> entry::Entry {
+    entry::Entry {
+        header: Some(entry::Header {
+            required_level: required_level(&command),
+            request_id: Some(entry::RequestId { member: identity.member.0, boot: identity.boot, sequence: ticket.0 }),
+            idempotency_key: idempotency,
+            caller: None,
+            proposer_term: term.0,
+            wall_clock_ms: 0,
+        }),
+        command: Some(entry::Command { kind: Some(command) }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proposals_use_only_what_the_agreed_level_allows() {
+        let fit = |key: &'static str, size, level| {
+            let header = entry::Header { required_level: 1, idempotency_key: key.into(), ..Default::default() };
+            let mut entry = entry::Entry { header: Some(header), command: None };
+            fit_to_cluster(&mut entry, size, || level).map(|()| entry.header.expect("a header").required_level)
+        };
+        assert_eq!([fit("", 9, 2), fit("key", 9, 1), fit("key", 9, 2)], [Ok(1), Ok(1), Ok(2)]);
+        assert_eq!([fit("", 32 << 20, 1), fit("", 512 << 20, 2)], [Err(Error::RequestTooLarge), Ok(1)]);
+        assert_eq!(fit("", MAX_ENTRY_BYTES, 2), Err(Error::RequestTooLarge));
+    }
+}

@@ -1,0 +1,592 @@
+//! The only async interface to a member.
+//!
+//! A proposal that exceeds the quota or the agreed feature level is rejected before it reaches the log.
+//!
+//! # Why local reads are linearizable
+//!
+//! While this member leads and has no peers, [`Handle::linearizable`] returns the published view directly. Consider a
+//! write acknowledged before the read began:
+//!
+//! - If this member acknowledged it, apply published a view containing it before responding, and views only advance.
+//! - If another member did, that member won an election in a larger configuration. This member committed that
+//!   configuration alone and applied it before voting, and the Raft thread disables local reads before sending a vote.
+//! - If it was acknowledged before this member started, it precedes the current term's first entry, and local reads are
+//!   enabled only once that entry is applied.
+//!
+//! Otherwise, reads share a ReadIndex round and wait for its index to be applied.
+//!
+//! # Invariants
+//!
+//! - Each waiter gets exactly one result or timeout, and never another's (`tests::mailboxes`).
+
+pub mod encode;
+pub mod mailbox;
+pub(crate) mod timeout_error;
+
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use conclave_proto::conclave::raft::v1::{Caller, command};
+use conclave_replica::{
+    housekeeping::proposer,
+    lease::pending_queries,
+    log::{LogEntry, ReadError},
+    raft::{
+        driver::TICK_MS,
+        message::{LeaseTime, LeaseWish},
+        quorum_check::Survey,
+    },
+};
+use conclave_state::{
+    alarm::{self, Alarm},
+    auth::{Issued, TokenHash},
+    error::Error,
+    members::{self, Joined},
+    mvcc::{Published, ReadView},
+    state, version,
+    watch::Inbox,
+};
+use conclave_storage::{
+    engine::{Engine, Size},
+    types::{LeaseId, LogIndex, MemberId},
+};
+use prost::Message as _;
+use tokio::sync::{oneshot, watch};
+
+use self::mailbox::{Carrier, Load, Mailbox, Outcome, Urgency};
+use crate::{
+    Answer, Status,
+    maintenance::{
+        backup::{Backup, BackupFormat},
+        space::Space,
+    },
+    runtime::{queue::Queue, shared::Shared, stats::Stats, thread::stop_process},
+    stages::raft::Event,
+};
+
+/// Shorter than `etcdctl`'s five-second timeout.
+const DEFRAGMENT_WAIT: Duration = Duration::from_secs(2);
+
+/// How long requests wait for a new cluster to agree on its feature level.
+const FIRST_LEVEL_WAIT_MS: u64 = 1_500;
+
+/// Lets the driver discard a proposal that found no leader, which is a definite failure, before its handler times out.
+const DISCARD_GRACE_MS: u64 = 5 * TICK_MS;
+
+/// A generous bound on the bytes that the request ID, term and clock add to a command.
+const HEADER_BYTES: usize = 128;
+
+/// Time and size limits for client proposals.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    pub(super) max_request_bytes: usize,
+    pub(super) proposal_timeout_ms: u64,
+    pub(super) election_ms: u64,
+}
+
+/// Reads a batch of log entries from a half-open index range.
+pub(super) type ReadLog = Arc<dyn Fn(LogIndex, LogIndex) -> Result<Vec<LogEntry>, ReadError> + Send + Sync>;
+
+/// A handle to the member. Each API runtime has one, with its own response mailbox, which clones share.
+#[derive(Clone)]
+pub struct Handle {
+    mailbox: Arc<Mailbox>,
+    shared: Arc<Shared>,
+    events: Arc<Queue<Event>>,
+    engine: Engine,
+    log: ReadLog,
+    limits: Limits,
+    /// The cluster has agreed on this program's feature level, which is never lowered.
+    at_newest_level: Arc<AtomicBool>,
+    level_deadline_ms: Arc<OnceLock<u64>>,
+}
+
+impl Handle {
+    /// Creates a handle for the calling runtime, and the dispatch task that must run there.
+    pub(super) fn open(
+        shared: &Arc<Shared>,
+        events: &Arc<Queue<Event>>,
+        engine: &Engine,
+        log: ReadLog,
+        limits: Limits,
+    ) -> Option<(Self, Carrier)> {
+        let mailbox = shared.open_mailbox()?;
+        let clock = Arc::clone(shared);
+        let now_ms = Arc::new(move || clock.now_ms());
+        let carrier = Carrier::new(Arc::clone(&mailbox), Arc::clone(events), now_ms);
+        let handle = Self {
+            mailbox,
+            shared: Arc::clone(shared),
+            events: Arc::clone(events),
+            engine: engine.clone(),
+            log,
+            limits,
+            at_newest_level: Arc::default(),
+            level_deadline_ms: Arc::default(),
+        };
+        Some((handle, carrier))
+    }
+
+    fn agreed_level(&self) -> u32 {
+        if self.at_newest_level.load(Relaxed) {
+            return state::LEVEL;
+        }
+        let level = self.agreed().level;
+        self.at_newest_level.store(level >= state::LEVEL, Relaxed);
+        level
+    }
+
+    fn deadline_ms(&self) -> u64 {
+        self.shared.coarse_ms() + self.limits.proposal_timeout_ms
+    }
+
+    /// Proposes a command and waits for its result. `idempotency` is the client's key, or empty.
+    ///
+    /// # Errors
+    /// Returns the command's error. `NoSpace`, `NotCapable`, `RequestTooLarge`, `RequestTooManyRequests`,
+    /// `ContextDeadlineExceeded` and `Stopped` mean that nothing was proposed. After a timeout error the outcome is
+    /// unknown.
+    pub async fn propose(&self, command: command::Kind, idempotency: Bytes) -> Result<Answer, Error> {
+        self.propose_for(None, command, idempotency).await
+    }
+
+    /// Like [`Handle::propose`], but checks `caller`'s permissions at apply time. With authentication enabled, `None`
+    /// has no permissions.
+    ///
+    /// # Errors
+    /// As for [`Handle::propose`].
+    pub async fn propose_for(
+        &self,
+        caller: Option<Caller>,
+        command: command::Kind,
+        idempotency: Bytes,
+    ) -> Result<Answer, Error> {
+        let level = encode::required_level(&command);
+        if level > 1 && level > self.agreed_level() {
+            return Err(Error::NotCapable);
+        }
+        let cost = state::cost(&command);
+        if (!idempotency.is_empty() || cost > encode::LEVEL_1_ENTRY_BYTES as u64) && self.agreed_level() < state::LEVEL
+        {
+            Box::pin(self.wait_for_first_level()).await;
+        }
+        self.check_quota(cost).await?;
+        self.propose_unchecked(caller, command, idempotency).await
+    }
+
+    /// A new cluster serves requests a moment before it has agreed on its feature level, and then on its version. Requests that
+    /// depend on the level wait for that. If a member is absent they stop waiting, and are proposed at level 1.
+    async fn wait_for_first_level(&self) {
+        let shared = &self.shared;
+        // The simulator has no timers for tasks.
+        if shared.host.simulator.is_some() {
+            return;
+        }
+        let until_ms = *self.level_deadline_ms.get_or_init(|| shared.now_ms() + FIRST_LEVEL_WAIT_MS);
+        while shared.now_ms() < until_ms && self.agreed() == version::Agreed::FIRST {
+            tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
+        }
+    }
+
+    /// Rejects a request that exceeds the quota. As in etcd, the alarm is raised first, so that the rejected client
+    /// sees it.
+    async fn check_quota(&self, cost: u64) -> Result<(), Error> {
+        let shared = &self.shared;
+        // With other voters, the leader decides whether too many disks are full.
+        let disks_full = shared.space.is_scarce() && shared.is_sole();
+        if cost == 0 || (!disks_full && shared.quota.admits(cost, || self.engine.logical_bytes())) {
+            return Ok(());
+        }
+        // Boxed, so that this rare path does not enlarge every put's future.
+        Box::pin(self.raise_no_space(disks_full)).await;
+        Err(Error::NoSpace)
+    }
+
+    /// Raises the NOSPACE alarm. Ignores failure, since the request is rejected either way.
+    async fn raise_no_space(&self, disks_full: bool) {
+        let mine = Alarm { kind: alarm::Kind::NO_SPACE, member: self.shared.identity.member };
+        let alarm = if disks_full { Alarm::DISKS_FULL } else { mine };
+        if !self.alarms().contains(&alarm) {
+            let _ = self.propose_unchecked(None, proposer::raise(alarm), Bytes::new()).await;
+        }
+    }
+
+    async fn propose_unchecked(
+        &self,
+        caller: Option<Caller>,
+        command: command::Kind,
+        idempotency: Bytes,
+    ) -> Result<Answer, Error> {
+        let shared = &self.shared;
+        if shared.is_stopping() {
+            return Err(Error::Stopped);
+        }
+        let urgency = urgency(&command);
+        if urgency == Urgency::Bulk && shared.apply_trails_by() > conclave_replica::raft::request::MAX_IN_FLIGHT as u64
+        {
+            return Err(Error::RequestTooManyRequests);
+        }
+        let mut entry = shared.entry(shared.term(), idempotency, command);
+        let mut size = entry.encoded_len();
+        if size > self.limits.max_request_bytes + HEADER_BYTES {
+            return Err(Error::RequestTooLarge);
+        }
+        if let Some(caller) = caller {
+            entry.header.as_mut().expect("encode::entry makes a header").caller = Some(caller);
+            size = entry.encoded_len();
+        }
+        encode::fit_to_cluster(&mut entry, size, || self.agreed_level())?;
+        let began_ms = shared.coarse_ms();
+        let waiting = self.mailbox.propose(size, urgency, self.deadline_ms() + DISCARD_GRACE_MS, |ticket| {
+            let header = entry.header.as_mut().expect("encode::entry makes a header");
+            header.request_id.as_mut().expect("encode::entry makes a request id").sequence = ticket.0;
+            Bytes::from(entry.encode_to_vec())
+        })?;
+        match waiting.await {
+            Outcome::Answer(Err(Error::Timeout)) => {
+                Stats::add(&shared.stats.proposals_failed, 1);
+                Err(shared.why_late(began_ms, self.limits.election_ms))
+            }
+            Outcome::Answer(answer) => answer,
+            Outcome::Read(_) | Outcome::Lease(_) => unreachable!("a proposal slot receives a proposal result"),
+        }
+    }
+
+    /// Looks up a token by the hash of its first half and the index in its second. Returns `None` if this member does
+    /// not know it.
+    #[must_use]
+    pub fn use_token(&self, hash: &TokenHash, index: LogIndex) -> Option<Issued> {
+        self.shared.use_token(hash, index)
+    }
+
+    /// Returns a view that includes every write acknowledged before the call. See the module documentation.
+    ///
+    /// # Errors
+    /// `Timeout` if no leader was confirmed in time, `RequestTooManyRequests` or `Stopped`.
+    pub async fn linearizable(&self) -> Result<Arc<ReadView>, Error> {
+        if !self.shared.reads_are_local() {
+            self.round().await?;
+        }
+        Ok(self.read_view())
+    }
+
+    /// One shared ReadIndex round.
+    async fn round(&self) -> Result<(), Error> {
+        if self.shared.is_stopping() {
+            return Err(Error::Stopped);
+        }
+        match self.mailbox.read(self.deadline_ms())?.await {
+            Outcome::Read(outcome) => outcome,
+            Outcome::Answer(_) | Outcome::Lease(_) => unreachable!("a read slot receives only a read result"),
+        }
+    }
+
+    #[must_use]
+    pub fn compaction_hashes(&self) -> Arc<crate::maintenance::compaction_hashes::CompactionHashes> {
+        Arc::clone(&self.shared.compaction_hashes)
+    }
+
+    /// Returns the slot holding the latest view, for reads that finish on another thread.
+    #[must_use]
+    pub fn published(&self) -> &Published {
+        &self.shared.published
+    }
+
+    /// Starts a backup of the published state, streamed as fast as the caller reads.
+    ///
+    /// # Errors
+    /// `RequestTooManyRequests` if too many backups are running.
+    pub fn backup(&self, format: BackupFormat) -> Result<Backup, Error> {
+        Backup::begin(&self.shared, format, self.size().in_use).ok_or(Error::RequestTooManyRequests)
+    }
+
+    /// Reads applied entries from `first` through `last`, up to a few megabytes, and retains the following log for a
+    /// while. Returns `None` if `first` is not in the log. Blocks.
+    #[must_use]
+    pub fn entries(&self, first: LogIndex, last: LogIndex) -> Option<Vec<LogEntry>> {
+        let read = |from, to| match (self.log)(from, to) {
+            Ok(entries) => Some(entries),
+            Err(ReadError::Cut | ReadError::Unavailable) => None,
+            Err(failed) => stop_process(failed),
+        };
+        // Read the first entry separately. The caller already has it and must make progress however large it is.
+        let mut entries = read(first, (first <= last).then(|| first.next())?)?;
+        entries.extend(read(first.next(), last.next())?);
+        self.shared.shipped(first);
+        Some(entries)
+    }
+
+    /// Returns the latest local view, which may be stale.
+    #[must_use]
+    pub fn read_view(&self) -> Arc<ReadView> {
+        self.shared.published.load_full()
+    }
+
+    #[must_use]
+    pub fn status(&self) -> Status {
+        self.shared.status()
+    }
+
+    #[must_use]
+    pub fn stats(&self) -> &Stats {
+        &self.shared.stats
+    }
+
+    #[must_use]
+    pub fn throttle(&self) -> &conclave_replica::throttle::Throttle {
+        &self.shared.throttle
+    }
+
+    /// Whether clients may be served.
+    #[must_use]
+    pub fn readiness(&self) -> &crate::runtime::readiness::ReadinessGate {
+        &self.shared.readiness
+    }
+
+    /// Proposals that were made and not answered.
+    #[must_use]
+    pub fn proposals_pending(&self) -> usize {
+        self.shared.in_flight.proposals()
+    }
+
+    /// Returns the remaining capacity for client proposals.
+    #[must_use]
+    pub fn room_for_writes(&self) -> Load {
+        self.shared.in_flight.free(Urgency::Bulk)
+    }
+
+    /// Returns the disk space figures.
+    #[must_use]
+    pub fn space(&self) -> Space {
+        self.shared.space.read()
+    }
+
+    /// Returns how long a peer has been continuously connected, or `None` if it is disconnected.
+    #[must_use]
+    pub fn connected_for(&self, member: MemberId) -> Option<Duration> {
+        let all = self.shared.stats.traffic();
+        all.into_iter().find(|(other, _)| *other == member)?.1.connected_for()
+    }
+
+    /// Returns the leader's recent view of each member's progress.
+    ///
+    /// # Errors
+    /// `NotLeader`.
+    pub fn progress(&self) -> Result<Survey, Error> {
+        self.shared.progress().ok_or(Error::NotLeader)
+    }
+
+    /// Returns whether this member is rejecting clients before a shutdown.
+    #[must_use]
+    pub fn is_draining(&self) -> bool {
+        self.shared.is_draining()
+    }
+
+    /// Subscribes to changes of [`Handle::is_draining`].
+    #[must_use]
+    pub fn draining(&self) -> watch::Receiver<bool> {
+        self.shared.draining()
+    }
+
+    /// Rejects clients, transfers leadership and flushes the state. Waits a limited time for the transfer. With `undo`,
+    /// resumes serving clients instead.
+    pub async fn drain(&self, undo: bool) {
+        self.shared.set_draining(!undo);
+        if undo {
+            return;
+        }
+        if self.shared.leading() && !self.shared.is_sole() {
+            self.events.push(Event::Abdicate);
+            let until_ms = self.shared.now_ms() + 2 * self.limits.election_ms;
+            while (self.shared.leading() || !self.shared.has_leader()) && self.shared.now_ms() < until_ms {
+                tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
+            }
+        }
+        let engine = self.engine.clone();
+        // A flush blocks on the disk and must not stall this runtime.
+        let flushed = tokio::task::spawn_blocking(move || engine.flush()).await;
+        if let Err(error) = flushed {
+            tracing::error!(target: "conclave", %error, "flush failed while draining");
+        }
+    }
+
+    /// Bytes of the store.
+    #[must_use]
+    pub fn size(&self) -> Size {
+        self.engine.size()
+    }
+
+    /// The size as the quota counts it. etcd's status fields and metrics report this one, because tools compare them with the quota.
+    #[must_use]
+    pub fn logical_size(&self) -> Size {
+        let (physical, logical) = (self.size(), self.engine.logical_bytes());
+        let in_use = u128::from(logical) * u128::from(physical.in_use) / u128::from(physical.on_disk.max(1));
+        Size { on_disk: logical, in_use: u64::try_from(in_use).unwrap_or(logical) }
+    }
+
+    /// Returns the active alarms, as of this member's applied index.
+    #[must_use]
+    pub fn alarms(&self) -> Vec<Alarm> {
+        alarm::all(&self.read_view().view)
+    }
+
+    /// Raises the CORRUPT alarm for a member, or for ID 0 if the member is unknown.
+    ///
+    /// # Errors
+    /// As for [`Handle::propose`].
+    pub async fn report_corrupt(&self, member: MemberId) -> Result<(), Error> {
+        let alarm = Alarm { kind: alarm::Kind::CORRUPT, member };
+        self.propose_unchecked(None, proposer::raise(alarm), Bytes::new()).await.map(drop)
+    }
+
+    /// Returns the cluster's agreed version and feature level, as of this member's applied index.
+    #[must_use]
+    pub fn agreed(&self) -> version::Agreed {
+        version::cluster(&self.read_view().view)
+    }
+
+    /// Starts a full background compaction and waits for at most [`DEFRAGMENT_WAIT`]. A small store finishes by then,
+    /// so an operator can disarm an alarm right afterwards.
+    ///
+    /// # Errors
+    /// `Stopped`.
+    pub async fn defragment(&self) -> Result<(), Error> {
+        let shared = &self.shared;
+        if shared.is_stopping() {
+            return Err(Error::Stopped);
+        }
+        let asked = shared.reclaim.squeeze();
+        let until = tokio::time::Instant::now() + DEFRAGMENT_WAIT;
+        while !shared.reclaim.is_done(asked) && tokio::time::Instant::now() < until {
+            tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
+        }
+        Ok(())
+    }
+
+    #[must_use]
+    pub fn watch_inbox(&self) -> &Inbox {
+        &self.shared.inbox
+    }
+
+    /// Transfers leadership to `to` and waits until it leads. Rejects a member that cannot take over immediately, since
+    /// the cluster stalls during a transfer.
+    ///
+    /// # Errors
+    ///
+    /// - `NotLeader` if this member does not lead.
+    /// - `BadLeaderTransferee` if `to` is not a voter or has never joined.
+    /// - `Unhealthy` if it is unresponsive or lags too far.
+    /// - `TimeoutLeaderTransfer` if it does not lead after Raft has aborted the transfer.
+    pub async fn move_leader(&self, to: MemberId) -> Result<(), Error> {
+        let status = self.status();
+        if status.leader != Some(status.member) {
+            return Err(Error::NotLeader);
+        }
+        let target = members::get(&self.read_view().view, to);
+        if target.is_none_or(|member| member.learner || member.joined == Joined::Awaited) {
+            return Err(Error::BadLeaderTransferee);
+        }
+        if to == status.member {
+            return Ok(());
+        }
+        let began_ms = self.shared.now_ms();
+        loop {
+            let (answer, answered) = oneshot::channel();
+            self.events.push(Event::TransferLeader(to, answer));
+            match answered.await.map_err(|_| Error::Stopped)? {
+                Ok(()) => break,
+                // The table lists it as a voter, and Raft is about to receive that change.
+                Err(Error::BadLeaderTransferee) if self.shared.now_ms() < began_ms + self.limits.election_ms => {
+                    tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        // Raft aborts after one election timeout. Allow another to learn of the new leader.
+        let until_ms = self.shared.now_ms() + 2 * self.limits.election_ms;
+        while self.status().leader != Some(to) {
+            if self.shared.now_ms() >= until_ms {
+                return Err(Error::TimeoutLeaderTransfer);
+            }
+            tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
+        }
+        Ok(())
+    }
+
+    /// Renews a lease and returns its TTL in milliseconds, or `None` if it does not exist.
+    ///
+    /// # Errors
+    /// `NoLeader` or `Timeout` if no leader was confirmed in time, `RequestTooManyRequests` or `Stopped`.
+    pub async fn lease_renew(&self, id: LeaseId) -> Result<Option<i64>, Error> {
+        self.session_renew(id, 0).await
+    }
+
+    /// As [`Handle::lease_renew`], for the holder of a session whose stream has that number.
+    ///
+    /// # Errors
+    /// As for [`Handle::lease_renew`].
+    pub async fn session_renew(&self, id: LeaseId, stream: u64) -> Result<Option<i64>, Error> {
+        Ok(self.lease(id, LeaseWish::Renew { stream }).await?.map(|lease| lease.granted_ms))
+    }
+
+    /// Reports that a session's stream broke. The holder has `left_ms` to renew on another stream.
+    ///
+    /// # Errors
+    /// As for [`Handle::lease_renew`]. The session then lasts until its lease expires.
+    pub async fn session_broke(&self, id: LeaseId, stream: u64, left_ms: u64) -> Result<(), Error> {
+        self.lease(id, LeaseWish::Hasten { stream, left_ms }).await.map(|_| ())
+    }
+
+    /// Returns a lease's remaining and granted time, or `None` if it does not exist.
+    ///
+    /// # Errors
+    /// As for [`Handle::lease_renew`].
+    pub async fn lease_remaining(&self, id: LeaseId) -> Result<Option<LeaseTime>, Error> {
+        self.lease(id, LeaseWish::Nothing).await
+    }
+
+    /// Returns the leases ordered by remaining time, or `None` if this member is not the leader.
+    #[must_use]
+    pub fn leases_by_time(&self) -> Option<Vec<LeaseId>> {
+        self.shared.keeper.with(self.shared.term(), |expiry| expiry.list()).ok()
+    }
+
+    async fn lease(&self, id: LeaseId, wish: LeaseWish) -> Result<Option<LeaseTime>, Error> {
+        let shared = &self.shared;
+        if shared.is_stopping() {
+            return Err(Error::Stopped);
+        }
+        // A sole member need not confirm its leadership.
+        if shared.reads_are_local() {
+            let (now_ms, renew) = (shared.now_ms(), wish.renews());
+            let found = shared.keeper.with(shared.term(), |expiry| {
+                wish.carry_out(expiry, id, now_ms);
+                // Otherwise the renewal is queued until the lease's checkpoint is cleared.
+                (!renew || expiry.is_settled(id)).then(|| pending_queries::look(expiry, id, renew, now_ms))
+            });
+            if let Ok(Some(lease)) = found {
+                return Ok(lease);
+            }
+        }
+        match self.mailbox.ask(id, wish, self.deadline_ms())?.await {
+            Outcome::Lease(Err(Error::Timeout)) if !shared.has_leader() => Err(Error::NoLeader),
+            Outcome::Lease(outcome) => outcome,
+            Outcome::Answer(_) | Outcome::Read(_) => unreachable!("a lease query slot receives a lease status"),
+        }
+    }
+}
+
+fn urgency(command: &command::Kind) -> Urgency {
+    use command::Kind::{Alarm, Compact, LeaseRevoke, MemberJoin, MemberUpdate};
+    match command {
+        LeaseRevoke(_) | Alarm(_) | Compact(_) | MemberUpdate(_) | MemberJoin(_) => Urgency::Urgent,
+        other if state::changes_membership(other) => Urgency::Urgent,
+        _ => Urgency::Bulk,
+    }
+}

@@ -1,0 +1,196 @@
+//! Continuously compares the results of apply between members.
+//!
+//! Applying an entry yields a digest of the data written and replaced (`state::Applied::digest`). Each member keeps
+//! running sums ([`Digests`]) and requests its peers' sums for the range not yet compared ([`Comparing`]). Range sums
+//! need no common origin, so nothing is persisted, and a member can take part right after a restart or snapshot.
+//!
+//! A member checks only itself, and has diverged only if a majority of voters agree on a different sum. A majority
+//! therefore never discards its state. Data that no entry touches is left to `scrub` and `--corrupt-check-time`.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use conclave_replica::raft::message::{Aside, Message, MessageKind};
+use conclave_storage::types::{LogIndex, MemberId, Term};
+
+use crate::peers::membership::Roster;
+
+/// Number of sums kept: 2 MiB, or a few seconds at full load.
+const KEPT: usize = 1 << 18;
+const ASK_MS: u64 = 250;
+/// How long a round waits for responses.
+const PATIENCE_MS: u64 = 5_000;
+/// A peer that responded within this time is considered healthy.
+const LATELY_MS: u64 = 4 * ASK_MS;
+
+/// Running sums of the digests of the last entries.
+#[derive(Debug)]
+pub(crate) struct Digests {
+    last: LogIndex,
+    /// The last one is as of `last`. Never empty.
+    sums: VecDeque<u64>,
+}
+
+impl Digests {
+    pub(crate) fn behind(last: LogIndex) -> Self {
+        Self { last, sums: [0].into() }
+    }
+
+    /// Adds an entry's digest. A gap or a missing digest resets the sums.
+    pub(crate) fn add(&mut self, index: LogIndex, digest: Option<u32>) {
+        let Some(digest) = digest.filter(|_| index == self.last.next()) else { return *self = Self::behind(index) };
+        if self.sums.len() == KEPT {
+            self.sums.pop_front();
+        }
+        self.sums.push_back(self.sums[self.sums.len() - 1].wrapping_add(digest.into()));
+        self.last = index;
+    }
+
+    fn first(&self) -> LogIndex {
+        LogIndex(self.last.0 + 1 - self.sums.len() as u64)
+    }
+
+    fn sum(&self, after: LogIndex, last: LogIndex) -> Option<u64> {
+        let at = |index: LogIndex| self.sums.get(usize::try_from(index.0.checked_sub(self.first().0)?).ok()?).copied();
+        Some(at(last)?.wrapping_sub(at(after)?))
+    }
+
+    /// Builds the response, or returns `None` if the range is not applied yet. The requester retries.
+    pub(crate) fn answer(&self, ask: &Message) -> Option<Message> {
+        let (after, _) = ask.stretch().filter(|_| ask.index <= self.last)?;
+        let sum = self.sum(after, ask.index);
+        let answer = Message::new(MessageKind::CompareAnswer, ask.to, ask.from, ask.term);
+        Some(Message { index: ask.index, ..answer }.with(Aside::Stretch { after, sum }))
+    }
+}
+
+/// The result of comparing a range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Found {
+    /// A majority agrees with this member.
+    Same,
+    /// Too few voters supplied a sum, and none disagrees.
+    Unknown,
+    /// Some voters disagree, and no sum has a majority.
+    Disputed,
+    /// A majority agrees on a different sum.
+    Outvoted,
+}
+
+#[derive(Debug)]
+struct Round {
+    after: LogIndex,
+    last: LogIndex,
+    since_ms: u64,
+    /// Includes this member's sum.
+    sums: BTreeMap<MemberId, Option<u64>>,
+}
+
+/// Runs one member's comparison rounds.
+#[derive(Debug)]
+pub(crate) struct Comparing {
+    me: MemberId,
+    done: LogIndex,
+    round: Option<Round>,
+    next_ms: u64,
+    heard_ms: BTreeMap<MemberId, u64>,
+}
+
+impl Comparing {
+    pub(crate) fn new(me: MemberId) -> Self {
+        Self { me, done: LogIndex(0), round: None, next_ms: 0, heard_ms: BTreeMap::new() }
+    }
+
+    /// Returns the requests that are due. They are sent even for an empty range, because responses show which peers are
+    /// healthy.
+    pub(crate) fn ask(&mut self, now_ms: u64, term: Term, digests: &Digests, roster: &Roster) -> Vec<Message> {
+        if now_ms < self.next_ms {
+            return Vec::new();
+        }
+        self.next_ms = now_ms + ASK_MS;
+        self.heard_ms.retain(|_, heard_ms| now_ms < *heard_ms + LATELY_MS);
+        let (me, after, last) = (self.me, self.done.max(digests.first()), digests.last);
+        let begin = || Round { after, last, since_ms: now_ms, sums: [(me, digests.sum(after, last))].into() };
+        let Round { after, last, .. } = *self.round.get_or_insert_with(begin);
+        let ask = |to| Message { index: last, ..Message::new(MessageKind::CompareAsk, me, to, term) };
+        roster.voters().filter(|to| *to != me).map(|to| ask(to).with(Aside::Stretch { after, sum: None })).collect()
+    }
+
+    pub(crate) fn hear(&mut self, now_ms: u64, answer: &Message) {
+        let Some((after, sum)) = answer.stretch().filter(|_| answer.from != self.me) else { return };
+        self.heard_ms.insert(answer.from, now_ms);
+        if let Some(round) = self.round.as_mut().filter(|round| (round.after, round.last) == (after, answer.index)) {
+            round.sums.insert(answer.from, sum);
+        }
+    }
+
+    /// Ends the round if its result is known. Returns the range (exclusive start, inclusive end) and the result.
+    pub(crate) fn judge(&mut self, now_ms: u64, roster: &Roster) -> Option<(LogIndex, LogIndex, Found)> {
+        let round = self.round.as_ref()?;
+        let mine = round.sums[&self.me];
+        let sums: Vec<_> = roster.voters().filter_map(|voter| *round.sums.get(&voter)?).collect();
+        let agreed = sums.iter().find(|sum| sums.iter().filter(|other| other == sum).count() >= roster.majority());
+        let is_over =
+            roster.voters().all(|voter| round.sums.contains_key(&voter)) || now_ms >= round.since_ms + PATIENCE_MS;
+        let found = match agreed {
+            Some(sum) if Some(*sum) == mine => Found::Same,
+            Some(_) => Found::Outvoted,
+            None if !is_over => return None,
+            None if sums.iter().all(|sum| Some(*sum) == mine) => Found::Unknown,
+            None => Found::Disputed,
+        };
+        self.done = round.last;
+        self.round.take().map(|round| (round.after, round.last, found))
+    }
+
+    /// Returns whether a majority is healthy without this member.
+    pub(crate) fn can_be_spared(&self, roster: &Roster) -> bool {
+        roster.voters().filter(|voter| self.heard_ms.contains_key(voter)).count() >= roster.majority()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Builds digests for the entries after `behind` up to `last`. Entry 7 has the digest `seventh`.
+    fn digests(behind: u64, last: u64, seventh: u32) -> Digests {
+        let mut digests = Digests::behind(LogIndex(behind));
+        (behind + 1..=last).for_each(|index| digests.add(LogIndex(index), Some(if index == 7 { seventh } else { 5 })));
+        digests
+    }
+
+    /// Returns the result for the first of three members, immediately and after the timeout, and whether it can be
+    /// spared.
+    fn found(others: [Digests; 2]) -> (Option<Found>, Option<Found>, bool) {
+        let roster = Roster { members: (0..3).map(|id| (MemberId(id), Vec::new())).collect(), ..Roster::default() };
+        let mut comparing = Comparing::new(MemberId(0));
+        for (ask, other) in comparing.ask(0, Term(1), &digests(4, 9, 1), &roster).iter().zip(&others) {
+            other.answer(ask).inspect(|answer| comparing.hear(1, answer));
+        }
+        let [at_once, later] = [2, PATIENCE_MS].map(|ms| comparing.judge(ms, &roster).map(|(.., found)| found));
+        (at_once, later, comparing.can_be_spared(&roster))
+    }
+
+    #[test]
+    fn only_an_agreeing_majority_marks_a_member_as_diverged() {
+        let (with, behind, restarted) = (|seventh| digests(2, 12, seventh), || digests(0, 8, 1), || digests(8, 12, 1));
+        assert_eq!(found([with(1), with(2)]), (Some(Found::Same), None, true));
+        assert_eq!(found([with(1), behind()]), (Some(Found::Same), None, false));
+        assert_eq!(found([with(2), with(2)]), (Some(Found::Outvoted), None, true));
+        assert_eq!(found([with(2), with(3)]), (Some(Found::Disputed), None, true));
+        assert_eq!(found([with(2), behind()]), (None, Some(Found::Disputed), false));
+        assert_eq!(found([restarted(), restarted()]), (Some(Found::Unknown), None, true));
+        assert_eq!(found([behind(), restarted()]), (None, Some(Found::Unknown), false));
+    }
+
+    #[test]
+    fn sums_cover_only_locally_applied_entries() {
+        let mut all = digests(0, KEPT as u64 + 9, 5);
+        assert_eq!([9, 10].map(|after| all.sum(LogIndex(after), LogIndex(12))), [None, Some(10)]);
+        for (step, digest) in [(1, None), (2, Some(5))] {
+            let before = all.last;
+            all.add(LogIndex(before.0 + step), digest);
+            assert_eq!((all.sum(before, all.last), all.sum(all.last, all.last)), (None, Some(0)));
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Calls started and handled, by method and code.
+
+use std::time::Duration;
+
+use conclave_state::error::Code;
+
+use super::{Counter, Durations};
+
+/// Number of gRPC status codes (0 to 16).
+const CODES: usize = 17;
+
+/// Upper bounds of the call duration buckets, in milliseconds. These are client_golang's defaults, as in
+/// go-grpc-prometheus.
+pub const HANDLING_MS: [f64; 11] = [5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1_000.0, 2_500.0, 5_000.0, 10_000.0];
+
+/// Histogram of one method's call durations.
+#[derive(Debug, Default)]
+struct Times {
+    buckets: [Counter; HANDLING_MS.len() + 1],
+    sum_us: Counter,
+}
+
+/// Values of the `client_api_version` label. Any other version counts as the first.
+pub const API_VERSIONS: [&str; 11] = ["unknown", "3.0", "3.1", "3.2", "3.3", "3.4", "3.5", "3.6", "3.7", "3.8", "3.9"];
+
+#[derive(Debug, Default)]
+pub struct MethodCounts {
+    pub messages_received: Counter,
+    pub messages_sent: Counter,
+    /// Failed and successful calls.
+    pub durations: [Durations<1_000, 14>; 2],
+}
+
+/// One runtime's call counters, indexed by method number.
+#[derive(Debug, Default)]
+pub struct Calls {
+    pub methods: Vec<MethodCounts>,
+    /// Unary and streaming calls, in the order of [`API_VERSIONS`].
+    pub by_api_version: [[Counter; API_VERSIONS.len()]; 2],
+    /// Range calls and read-only transactions that succeeded.
+    pub reads: Counter,
+    pub renewals: Counter,
+    /// Failed and successful calls.
+    pub ranges: [Durations<100, 20>; 2],
+    pub hashes: Durations<10_000, 15>,
+    pub kv_hashes: Durations<10_000, 15>,
+    pub snapshots: Durations<10_000, 17>,
+    started: Vec<Counter>,
+    handled: Vec<[Counter; CODES]>,
+    received_bytes: Counter,
+    sent_bytes: Counter,
+    /// Indexed by method. Empty unless histograms are enabled.
+    times: Vec<Times>,
+    slow: Duration,
+}
+
+impl Calls {
+    #[must_use]
+    pub fn new(methods: usize) -> Self {
+        Self {
+            started: (0..methods).map(|_| Counter::default()).collect(),
+            handled: (0..methods).map(|_| std::array::from_fn(|_| Counter::default())).collect(),
+            methods: (0..methods).map(|_| MethodCounts::default()).collect(),
+            slow: Duration::MAX,
+            ..Self::default()
+        }
+    }
+
+    /// Sets the threshold for slow-call warnings, and whether durations are recorded in histograms.
+    #[must_use]
+    pub fn timed(self, slow: Duration, histograms: bool) -> Self {
+        let methods = if histograms { self.started.len() } else { 0 };
+        Self { times: (0..methods).map(|_| Times::default()).collect(), slow, ..self }
+    }
+
+    /// Records a call's duration and returns whether it was slow. Call only from the owning runtime's thread.
+    pub fn took(&self, method: usize, time: Duration) -> bool {
+        if let Some(times) = self.times.get(method) {
+            let bucket = HANDLING_MS.iter().position(|bound| time.as_secs_f64() * 1e3 <= *bound);
+            times.buckets[bucket.unwrap_or(HANDLING_MS.len())].add(1);
+            times.sum_us.add(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+        }
+        time > self.slow
+    }
+
+    /// Returns the counts for each bucket of [`HANDLING_MS`] and the overflow bucket, and the total in microseconds.
+    /// Returns `None` if histograms are disabled.
+    #[must_use]
+    pub fn read_times(&self, method: usize) -> Option<([u64; HANDLING_MS.len() + 1], u64)> {
+        let times = self.times.get(method)?;
+        Some((std::array::from_fn(|bucket| times.buckets[bucket].get()), times.sum_us.get()))
+    }
+
+    /// Only the thread of the runtime that owns these counts may call it.
+    pub fn started(&self, method: usize) {
+        self.started[method].add(1);
+    }
+
+    /// Only the thread of the runtime that owns these counts may call it.
+    pub fn handled(&self, method: usize, code: Code) {
+        self.handled[method][code as usize].add(1);
+    }
+
+    /// Only the thread of the runtime that owns these counts may call it.
+    pub fn received(&self, bytes: usize) {
+        self.received_bytes.add(bytes as u64);
+    }
+
+    /// Only the thread of the runtime that owns these counts may call it.
+    pub fn sent(&self, bytes: usize) {
+        self.sent_bytes.add(bytes as u64);
+    }
+
+    /// Bytes received from clients and sent to them, in messages.
+    #[must_use]
+    pub fn read_bytes(&self) -> (u64, u64) {
+        (self.received_bytes.get(), self.sent_bytes.get())
+    }
+
+    #[must_use]
+    pub fn read_started(&self, method: usize) -> u64 {
+        self.started[method].get()
+    }
+
+    /// Handled calls by code number.
+    #[must_use]
+    pub fn read_handled(&self, method: usize) -> [u64; CODES] {
+        std::array::from_fn(|code| self.handled[method][code].get())
+    }
+}

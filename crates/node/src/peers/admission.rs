@@ -1,0 +1,381 @@
+//! Peer admission. A peer is validated and recorded on disk before its messages are accepted.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use conclave_net::url::Endpoint;
+use conclave_proto::conclave::peer::v1 as pb;
+use conclave_storage::{
+    fs::LogIo,
+    mutants::{self, Mutant},
+    types::{LogIndex, MemberId},
+};
+
+use super::{
+    bootstrap::{self, Bootstrap},
+    handshake::{self, Belongs, Greeting, Me, Purpose, Refusal, judge},
+};
+use crate::{
+    datadir::{Cohort, KnownPeers},
+    peers::membership::Roster,
+    startup::bootstrap::StartRole,
+};
+
+/// Maximum admitted members that are not in the local table. Exceeds the number ever added while one member lags.
+const MAX_GUESTS: usize = 64;
+
+/// Validates peers and records their incarnations.
+#[derive(Debug)]
+pub struct Gate<Io: LogIo> {
+    me: Me,
+    role: StartRole,
+    /// The other members according to the join response. Empty if this process did not ask to join.
+    joined_with: BTreeSet<MemberId>,
+    inner: Mutex<Inner<Io>>,
+}
+
+#[derive(Debug)]
+struct Inner<Io: LogIo> {
+    roster: Roster,
+    /// Addresses that members advertised. Some members are not in the table yet: a lagging member must be able to
+    /// respond to a leader that was added in the meantime.
+    said: BTreeMap<MemberId, Vec<String>>,
+    known: KnownPeers<Io>,
+    /// The directories that accepted a hello of this process.
+    accepted: BTreeMap<MemberId, u64>,
+}
+
+impl<Io: LogIo> Inner<Io> {
+    /// Classifies a peer. A removed member keeps voting until it is notified, so only a voter may notify it: the other
+    /// voters may not know of the removal yet, and learn of it only from voters.
+    fn belongs(&self, me: MemberId, member: MemberId, may_be_new: bool) -> Belongs {
+        let Roster { members, learners, removed } = &self.roster;
+        if removed.contains(&member) && !mutants::is(Mutant::RemovedIsLetIn) {
+            return if learners.contains(&me) { Belongs::Unknown } else { Belongs::Once };
+        }
+        let guests = || self.said.keys().filter(|member| !members.contains_key(member)).count();
+        let known = members.contains_key(&member) || self.said.contains_key(&member);
+        if known || (may_be_new && guests() < MAX_GUESTS) { Belongs::Now } else { Belongs::Unknown }
+    }
+}
+
+/// Proof that a member was validated and its incarnation is on disk. Required to read or write frames.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Admitted {
+    member: MemberId,
+    incarnation: u64,
+    /// The peer had not chosen a cohort, and was not given one. See [`Gate::is_current`].
+    provisional: bool,
+}
+
+impl Admitted {
+    #[must_use]
+    pub fn member(self) -> MemberId {
+        self.member
+    }
+}
+
+/// Why a peer was not admitted.
+#[derive(Debug)]
+pub enum Closed {
+    Refused {
+        refusal: Refusal,
+        /// The peer's recorded incarnation.
+        known: Option<u64>,
+    },
+    /// The peer could not be recorded, so its messages must be ignored. No data is lost: each attempt writes its own
+    /// file.
+    Disk(io::Error),
+}
+
+/// The result of validating a hello.
+#[derive(Debug)]
+pub struct Judged {
+    pub reply: pb::HelloReply,
+    /// The admitted member, the connection's purpose and the member's last log index.
+    pub met: Result<(Admitted, Purpose, LogIndex), (MemberId, Refusal)>,
+    /// The peer advertised new addresses.
+    pub moved: bool,
+}
+
+/// Why the reply to this member's hello did not establish a connection.
+#[derive(Debug)]
+pub enum Unmet {
+    /// This member rejected the peer.
+    Refused(Refusal),
+    /// The peer rejected this member.
+    RefusedUs(Refusal),
+    /// The peer reports that this member was removed.
+    Removed,
+    /// The peer has recorded a different incarnation for this member.
+    Emptied { known: u64 },
+    /// The peer could not be recorded.
+    Disk(io::Error),
+}
+
+impl<Io: LogIo> Gate<Io> {
+    /// `roster` holds the members, their addresses and the removed IDs, which must survive a restart. `named` holds
+    /// members that are not in the local table yet.
+    #[must_use]
+    pub fn new(
+        me: Me,
+        role: StartRole,
+        roster: Roster,
+        named: BTreeMap<MemberId, Vec<String>>,
+        known: KnownPeers<Io>,
+    ) -> Self {
+        let joined_with = named.keys().copied().filter(|member| *member != me.member).collect();
+        Self {
+            me,
+            role,
+            joined_with,
+            inner: Mutex::new(Inner { roster, said: named, known, accepted: BTreeMap::new() }),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner<Io>> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Updates the membership.
+    pub fn follow(&self, roster: Roster) {
+        let mut inner = self.lock();
+        inner.said.retain(|member, _| !roster.removed.contains(member));
+        inner.roster = roster;
+    }
+
+    /// Returns the addresses of all members, including this one, from the table and from hellos.
+    #[must_use]
+    pub fn addresses(&self) -> BTreeMap<MemberId, Vec<String>> {
+        let inner = self.lock();
+        let mut all = inner.roster.members.clone();
+        for (member, urls) in &inner.said {
+            let known = all.entry(*member).or_default();
+            let more: Vec<_> = urls.iter().filter(|url| !known.contains(url)).cloned().collect();
+            known.extend(more);
+        }
+        all
+    }
+
+    /// Returns this member's peer URLs.
+    #[must_use]
+    pub fn my_urls(&self) -> Vec<String> {
+        let inner = self.lock();
+        inner.roster.members.get(&self.me.member).or(inner.said.get(&self.me.member)).cloned().unwrap_or_default()
+    }
+
+    /// Records the addresses that an admitted member advertised. Returns true if they are new.
+    pub fn said(&self, admitted: Admitted, urls: Vec<String>) -> bool {
+        let mut inner = self.lock();
+        if urls.is_empty() || inner.roster.members.get(&admitted.member) == Some(&urls) {
+            return false;
+        }
+        inner.said.insert(admitted.member, urls.clone()) != Some(urls)
+    }
+
+    #[must_use]
+    pub fn me(&self) -> &Me {
+        &self.me
+    }
+
+    /// Admits the peer. `may_be_new` means that it advertised an address, so it can be dialed even if it is not in the
+    /// local table yet.
+    ///
+    /// # Errors
+    /// See [`Closed`].
+    pub fn admit(&self, other: &Greeting, theirs: &Bootstrap, may_be_new: bool) -> Result<Admitted, Closed> {
+        let mut inner = self.lock();
+        let Greeting { member, incarnation, .. } = *other;
+        let conflicts = theirs.conflicts(&self.me, self.role, &inner.known);
+        let adopts = !conflicts && inner.known.cohort().is_empty() && !theirs.cohort.is_empty();
+        let cohort = if adopts { &theirs.cohort } else { inner.known.cohort() };
+        let admitted = Admitted { member, incarnation, provisional: theirs.undecided && cohort.is_empty() };
+        let known = cohort.get(&member).copied().or(inner.known.get(member));
+        judge(&self.me, other, inner.belongs(self.me.member, member, may_be_new), known)
+            .map_err(|refusal| Closed::Refused { refusal, known })?;
+        if mutants::is(Mutant::EmptiedComesBack) && (conflicts || known.is_some_and(|known| known != incarnation)) {
+            return Ok(admitted);
+        }
+        if adopts {
+            inner.known.set_cohort(theirs.cohort.clone()).map_err(Closed::Disk)?;
+            inner.accepted.retain(|member, met| theirs.cohort.get(member).is_none_or(|listed| listed == met));
+        } else if !theirs.undecided {
+            self.saw_cluster(&mut inner).map_err(Closed::Disk)?;
+        }
+        if conflicts {
+            return Err(Closed::Refused { refusal: Refusal::History, known });
+        }
+        inner.known.remember(member, incarnation).map_err(Closed::Disk)?;
+        Ok(admitted)
+    }
+
+    /// Keeps this directory from ever creating a cluster with a mere majority.
+    fn saw_cluster(&self, inner: &mut Inner<Io>) -> io::Result<()> {
+        if bootstrap::is_undecided(self.role, &inner.known) { inner.known.set_seen_cluster() } else { Ok(()) }
+    }
+
+    fn bootstrap(&self) -> Bootstrap {
+        Bootstrap::of(self.role, &self.lock().known)
+    }
+
+    /// Returns false if the connection must repeat its handshake: this member has since chosen a cohort without the peer,
+    /// which may have chosen another.
+    #[must_use]
+    pub fn is_current(&self, peer: Admitted) -> bool {
+        let allows = |cohort: &Cohort| cohort.is_empty() || cohort.get(&peer.member) == Some(&peer.incarnation);
+        !peer.provisional || allows(self.lock().known.cohort())
+    }
+
+    /// Returns whether an initial member's first start may run Raft, after it has dialed the others for `waited`.
+    ///
+    /// # Errors
+    /// Fails if the decision cannot be stored.
+    pub fn try_start(&self, waited: Duration) -> io::Result<bool> {
+        let Inner { roster, known, accepted, .. } = &mut *self.lock();
+        // Initial members may have left. No current member has heard from an earlier directory.
+        if !self.joined_with.is_empty() && self.joined_with.iter().all(|member| accepted.contains_key(member)) {
+            return Ok(true);
+        }
+        let accepted = accepted.keys().copied().filter(|member| roster.members.contains_key(member)).collect();
+        bootstrap::try_start(&self.me, self.role, known, &accepted, roster.members.len(), waited)
+    }
+
+    /// Builds a hello for a member. `last` is the local last log index.
+    #[must_use]
+    pub fn hello(&self, to: MemberId, purpose: Purpose, last: LogIndex) -> pb::Hello {
+        let hello = handshake::hello(&self.me, to, purpose, last, self.my_urls());
+        pb::Hello { bootstrap: Some(self.bootstrap().encode()), ..hello }
+    }
+
+    /// Validates an incoming hello and builds the reply.
+    ///
+    /// # Errors
+    /// Fails if the peer cannot be recorded. No reply is sent in that case.
+    pub fn judge(&self, hello: &pb::Hello, last: LogIndex) -> io::Result<Judged> {
+        let (greeting, purpose) = handshake::read_hello(hello);
+        let urls = reachable(&hello.peer_urls);
+        let theirs = Bootstrap::decode(hello.bootstrap.as_ref());
+        let refused = |refusal| Err((greeting.member, refusal));
+        let (met, known) = match purpose.map(|purpose| (self.admit(&greeting, &theirs, !urls.is_empty()), purpose)) {
+            Some((Ok(admitted), purpose)) => (Ok((admitted, purpose, greeting.last)), Some(greeting.incarnation)),
+            Some((Err(Closed::Refused { refusal, known }), _)) => (refused(refusal), known),
+            Some((Err(Closed::Disk(error)), _)) => return Err(error),
+            None => (refused(Refusal::Malformed), None),
+        };
+        let moved = met.as_ref().is_ok_and(|(admitted, ..)| self.said(*admitted, urls));
+        let judged = met.as_ref().map(|_| ()).map_err(|(_, refusal)| *refusal);
+        let bootstrap = met.is_ok().then(|| self.bootstrap().encode());
+        Ok(Judged {
+            reply: pb::HelloReply { bootstrap, ..handshake::reply(&self.me, last, judged, known) },
+            met,
+            moved,
+        })
+    }
+
+    /// Validates the reply to a hello sent to `target`. Returns the admitted member and its last log index.
+    ///
+    /// # Errors
+    /// See [`Unmet`].
+    pub fn hear(&self, target: MemberId, reply: &pb::HelloReply) -> Result<(Admitted, LogIndex), Unmet> {
+        let (greeting, refused) = handshake::read_reply(reply, self.me.member);
+        let ours = greeting.cluster == self.me.cluster;
+        // A different member has this address; its reply must not be attributed to `target`.
+        if greeting.member != target && ours {
+            return Err(Unmet::Refused(Refusal::Addressee));
+        }
+        if ours && matches!(refused, Some(Refusal::Incarnation | Refusal::Removed)) {
+            self.saw_cluster(&mut self.lock()).map_err(Unmet::Disk)?;
+        }
+        let theirs = Bootstrap::decode(reply.bootstrap.as_ref());
+        match refused {
+            Some(Refusal::Incarnation) if ours && reply.known_incarnation != self.me.incarnation => {
+                Err(Unmet::Emptied { known: reply.known_incarnation })
+            }
+            Some(Refusal::Removed) if ours => Err(Unmet::Removed),
+            // An emptied peer cannot accept the cohort either. Report the more precise cause.
+            Some(Refusal::History)
+                if self.bootstrap().cohort.get(&target).is_some_and(|known| *known != reply.incarnation) =>
+            {
+                Err(Unmet::Refused(Refusal::Incarnation))
+            }
+            Some(refusal) => Err(Unmet::RefusedUs(refusal)),
+            None => match self.admit(&greeting, &theirs, false) {
+                Ok(admitted) => {
+                    self.lock().accepted.insert(target, greeting.incarnation);
+                    // This member may have chosen its cohort after it sent the hello.
+                    Ok((Admitted { provisional: theirs.undecided, ..admitted }, greeting.last))
+                }
+                Err(Closed::Refused { refusal, .. }) => Err(Unmet::Refused(refusal)),
+                Err(Closed::Disk(error)) => Err(Unmet::Disk(error)),
+            },
+        }
+    }
+}
+
+/// Maximum addresses accepted from a hello. Members have only a few.
+const MAX_URLS: usize = 8;
+
+/// Returns the advertised URLs that can be dialed.
+fn reachable(urls: &[String]) -> Vec<String> {
+    let is_url = |url: &&String| Endpoint::parse(url).is_ok_and(|url| url.check_reachable().is_ok());
+    urls.iter().filter(is_url).take(MAX_URLS).cloned().collect()
+}
+
+/// Whether the other members have accepted this member's data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Greeted {
+    /// These members have not replied yet.
+    Waiting(BTreeSet<MemberId>),
+    /// All have replied, and none has recorded a different incarnation.
+    All,
+    /// A peer has recorded a different incarnation: this member's disk was wiped or replaced, so its earlier promises
+    /// are lost.
+    Emptied { by: MemberId, known: u64 },
+    /// A peer reports that this member was removed. This is permanent.
+    Removed { by: MemberId },
+}
+
+/// Collects handshake replies. Does no I/O, so the simulator can use it too.
+#[derive(Clone, Debug)]
+pub struct Greetings(Greeted);
+
+impl Greetings {
+    /// `others` are the members that must reply.
+    #[must_use]
+    pub fn new(others: BTreeSet<MemberId>) -> Self {
+        Self(if others.is_empty() { Greeted::All } else { Greeted::Waiting(others) })
+    }
+
+    #[must_use]
+    pub fn state(&self) -> &Greeted {
+        &self.0
+    }
+
+    /// Records that a peer admitted this member. This stays valid, because the peer has persisted the incarnation.
+    pub fn accepted(&mut self, by: MemberId) {
+        if let Greeted::Waiting(others) = &mut self.0 {
+            others.remove(&by);
+            if others.is_empty() {
+                self.0 = Greeted::All;
+            }
+        }
+    }
+
+    /// Records that a peer knows a different incarnation of this member. Later replies cannot undo this.
+    pub fn emptied(&mut self, by: MemberId, known: u64) {
+        if !matches!(self.0, Greeted::Emptied { .. } | Greeted::Removed { .. }) {
+            self.0 = Greeted::Emptied { by, known };
+        }
+    }
+
+    /// Records that a peer reported this member as removed.
+    pub fn removed(&mut self, by: MemberId) {
+        if !matches!(self.0, Greeted::Emptied { .. } | Greeted::Removed { .. }) {
+            self.0 = Greeted::Removed { by };
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Decides when a data directory that never ran may start Raft as an initial member.
+//!
+//! The directories that create a cluster together are its *cohort*. Each member stores one cohort, and passes it on in
+//! every handshake. A cohort is a majority of the initial members, so any two overlap. If they disagree about a member's
+//! incarnation, the cluster was created twice. `docs/peer-protocol.md` has the argument and its limits.
+
+use std::{collections::BTreeSet, io, time::Duration};
+
+use conclave_proto::conclave::peer::v1 as pb;
+use conclave_storage::{fs::LogIo, types::MemberId};
+
+use super::handshake::Me;
+use crate::{
+    datadir::{Cohort, KnownPeers},
+    startup::bootstrap::StartRole,
+};
+
+/// How long a first start waits for all initial members. Covers one connect timeout and one redial, so that a member
+/// with data has time to object.
+pub const GRACE_PERIOD: Duration = Duration::from_secs(3);
+
+/// What one end of a handshake knows about the first start of its cluster. The default describes a member of the first
+/// release, which sends nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Bootstrap {
+    /// The member may still create a cluster with a majority.
+    pub(crate) undecided: bool,
+    pub(crate) cohort: Cohort,
+}
+
+impl Bootstrap {
+    pub(crate) fn of(role: StartRole, known: &KnownPeers<impl LogIo>) -> Self {
+        Self { undecided: is_undecided(role, known), cohort: known.cohort().clone() }
+    }
+
+    pub(crate) fn decode(message: Option<&pb::Bootstrap>) -> Self {
+        message.map_or_else(Self::default, |message| Self {
+            undecided: message.undecided,
+            cohort: message.cohort.iter().map(|one| (MemberId(one.member), one.incarnation)).collect(),
+        })
+    }
+
+    pub(crate) fn encode(self) -> pb::Bootstrap {
+        let cohort =
+            self.cohort.into_iter().map(|(member, incarnation)| pb::Directory { member: member.0, incarnation });
+        pb::Bootstrap { undecided: self.undecided, cohort: cohort.collect() }
+    }
+
+    /// Returns whether the peer's cluster was created with a directory that this member's history excludes.
+    pub(crate) fn conflicts(&self, me: &Me, role: StartRole, known: &KnownPeers<impl LogIo>) -> bool {
+        let ours = |member: MemberId| match known.cohort() {
+            _ if member == me.member => Some(me.incarnation),
+            // A cluster of the first release has no cohort, but all its initial members have met.
+            cohort if cohort.is_empty() && role == StartRole::Established => known.get(member),
+            cohort => cohort.get(&member).copied(),
+        };
+        self.cohort.iter().any(|(member, theirs)| ours(*member).is_some_and(|ours| ours != *theirs))
+    }
+}
+
+pub(crate) fn is_undecided(role: StartRole, known: &KnownPeers<impl LogIo>) -> bool {
+    role == StartRole::Initial && known.cohort().is_empty() && !known.has_seen_cluster()
+}
+
+/// Returns whether Raft may start, once the decision is durable. `accepted` holds the other initial members that have
+/// recorded this directory, and `size` counts all initial members.
+pub(crate) fn try_start(
+    me: &Me,
+    role: StartRole,
+    known: &mut KnownPeers<impl LogIo>,
+    accepted: &BTreeSet<MemberId>,
+    size: usize,
+    waited: Duration,
+) -> io::Result<bool> {
+    let majority = size / 2 + 1;
+    let may_start = if accepted.len() + 1 == size {
+        true
+    } else if role == StartRole::StrictInitial || waited < GRACE_PERIOD {
+        false
+    } else if known.cohort().is_empty() {
+        is_undecided(role, known) && accepted.len() + 1 >= majority
+    } else {
+        // A late member does not count itself, so its majority includes a witness of any earlier directory.
+        known.cohort().contains_key(&me.member) || accepted.len() >= majority
+    };
+    if may_start && known.cohort().is_empty() {
+        let others = accepted.iter().filter_map(|member| Some((*member, known.get(*member)?)));
+        let cohort = others.chain([(me.member, me.incarnation)]).collect();
+        known.set_cohort(cohort)?;
+    }
+    Ok(may_start)
+}

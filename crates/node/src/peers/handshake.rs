@@ -1,0 +1,219 @@
+//! The peer handshake. Both ends validate each other with the same pure function.
+
+use conclave_proto::conclave::peer::v1 as pb;
+use conclave_replica::raft::message::PEER_PROTOCOL as PROTOCOL;
+use conclave_storage::{mutants::{self, Mutant}, types::{ClusterId, LogIndex, MemberId}};
+
+/// The type of traffic on a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Purpose {
+    Control,
+    Append,
+    Archive,
+    /// A new member's join request.
+    Join,
+}
+
+/// The local member's identity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Me {
+    pub cluster: ClusterId,
+    pub member: MemberId,
+    pub incarnation: u64,
+    pub level: u32,
+}
+
+/// The peer's claimed identity, from a hello or a reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Greeting {
+    pub protocol: u32,
+    pub cluster: ClusterId,
+    pub member: MemberId,
+    pub incarnation: u64,
+    /// The intended recipient.
+    pub to: MemberId,
+    pub level: u32,
+    pub last: LogIndex,
+}
+
+/// Why a peer is rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Refusal {
+    Protocol,
+    Cluster,
+    Addressee,
+    /// The peer claims the local member's ID.
+    Itself,
+    Stranger,
+    /// The peer's incarnation differs from the recorded one: its data directory was replaced.
+    Incarnation,
+    Malformed,
+    /// The peer was removed. Member IDs are never reused.
+    Removed,
+    /// The peer comes from another first start under the same cluster ID.
+    History,
+}
+
+/// The peer's membership status, as known locally.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Belongs {
+    Now,
+    /// The peer was removed.
+    Once,
+    /// The peer is unknown, but may have been added recently.
+    Unknown,
+}
+
+impl Refusal {
+    pub const ALL: [(Self, pb::Refusal); 9] = [
+        (Self::Protocol, pb::Refusal::Protocol),
+        (Self::Cluster, pb::Refusal::Cluster),
+        (Self::Addressee, pb::Refusal::Addressee),
+        (Self::Itself, pb::Refusal::Self_),
+        (Self::Stranger, pb::Refusal::Stranger),
+        (Self::Incarnation, pb::Refusal::Incarnation),
+        (Self::Malformed, pb::Refusal::Malformed),
+        (Self::Removed, pb::Refusal::Removed),
+        (Self::History, pb::Refusal::History),
+    ];
+
+    /// Describes the rejection for the log.
+    #[must_use]
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Protocol => "unsupported peer protocol version",
+            Self::Cluster => "it belongs to another cluster",
+            Self::Addressee => "the address belongs to a different member",
+            Self::Itself => "both ends have the same member ID",
+            Self::Stranger => "not a known member of the cluster",
+            Self::Incarnation => "its data directory was emptied or replaced",
+            Self::Malformed => "invalid handshake",
+            Self::History => "the cluster was created twice, and the two members have different histories",
+            Self::Removed => "it was removed from the cluster",
+        }
+    }
+}
+
+/// Validates the peer. `known` is its recorded incarnation, if any.
+///
+/// The most informative checks come first: a different protocol makes the other fields meaningless, and a different
+/// cluster explains an unknown member ID.
+///
+/// # Errors
+/// Returns the reason for rejection.
+pub fn judge(me: &Me, other: &Greeting, belongs: Belongs, known: Option<u64>) -> Result<(), Refusal> {
+    if other.protocol != PROTOCOL {
+        return Err(Refusal::Protocol);
+    }
+    if other.cluster != me.cluster {
+        return Err(Refusal::Cluster);
+    }
+    if other.to != me.member {
+        return Err(Refusal::Addressee);
+    }
+    if other.member == me.member {
+        return Err(Refusal::Itself);
+    }
+    match belongs {
+        Belongs::Now => {}
+        Belongs::Once => return Err(Refusal::Removed),
+        Belongs::Unknown => return Err(Refusal::Stranger),
+    }
+    // 0 means that the field was omitted. Real incarnations are drawn from 2^64 values.
+    if other.incarnation == 0 || other.level == 0 {
+        return Err(Refusal::Malformed);
+    }
+    match known {
+        Some(known) if known != other.incarnation && !mutants::is(Mutant::EmptiedComesBack) => {
+            Err(Refusal::Incarnation)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Builds this member's hello.
+pub fn hello(me: &Me, to: MemberId, purpose: Purpose, last: LogIndex, peer_urls: Vec<String>) -> pb::Hello {
+    pb::Hello {
+        protocol: PROTOCOL,
+        cluster: me.cluster.0,
+        member: me.member.0,
+        incarnation: me.incarnation,
+        to: to.0,
+        level: me.level,
+        purpose: match purpose {
+            Purpose::Control => pb::Purpose::Control,
+            Purpose::Append => pb::Purpose::Append,
+            Purpose::Archive => pb::Purpose::Archive,
+            Purpose::Join => pb::Purpose::Join,
+        }
+        .into(),
+        last_index: last.0,
+        peer_urls,
+        join: None,
+        bootstrap: None,
+    }
+}
+
+/// Parses a hello. The purpose is `None` if unknown.
+pub fn read_hello(hello: &pb::Hello) -> (Greeting, Option<Purpose>) {
+    let purpose = match hello.purpose() {
+        pb::Purpose::Unspecified => None,
+        pb::Purpose::Control => Some(Purpose::Control),
+        pb::Purpose::Append => Some(Purpose::Append),
+        pb::Purpose::Archive => Some(Purpose::Archive),
+        pb::Purpose::Join => Some(Purpose::Join),
+    };
+    let greeting = Greeting {
+        protocol: hello.protocol,
+        cluster: ClusterId(hello.cluster),
+        member: MemberId(hello.member),
+        incarnation: hello.incarnation,
+        to: MemberId(hello.to),
+        level: hello.level,
+        last: LogIndex(hello.last_index),
+    };
+    (greeting, purpose)
+}
+
+/// Builds this member's reply. `known` is the peer's recorded incarnation.
+pub fn reply(me: &Me, last: LogIndex, judged: Result<(), Refusal>, known: Option<u64>) -> pb::HelloReply {
+    let refusal = match judged {
+        Ok(()) => pb::Refusal::None,
+        Err(refusal) => {
+            Refusal::ALL.into_iter().find(|(mine, _)| *mine == refusal).expect("the table has every rejection reason").1
+        }
+    };
+    pb::HelloReply {
+        protocol: PROTOCOL,
+        cluster: me.cluster.0,
+        member: me.member.0,
+        incarnation: me.incarnation,
+        level: me.level,
+        last_index: last.0,
+        refusal: refusal.into(),
+        known_incarnation: known.unwrap_or(0),
+        join: None,
+        bootstrap: None,
+    }
+}
+
+/// Parses a reply into the peer's identity and its reason for rejecting this member, if any.
+pub fn read_reply(reply: &pb::HelloReply, me: MemberId) -> (Greeting, Option<Refusal>) {
+    let refused = match reply.refusal() {
+        // Only 0 means accepted. An unknown value from a later version is a rejection.
+        pb::Refusal::None if reply.refusal == 0 => None,
+        other => Some(
+            Refusal::ALL.into_iter().find(|(_, theirs)| *theirs == other).map_or(Refusal::Malformed, |(mine, _)| mine),
+        ),
+    };
+    let greeting = Greeting {
+        protocol: reply.protocol,
+        cluster: ClusterId(reply.cluster),
+        member: MemberId(reply.member),
+        incarnation: reply.incarnation,
+        to: me,
+        level: reply.level,
+        last: LogIndex(reply.last_index),
+    };
+    (greeting, refused)
+}

@@ -1,0 +1,64 @@
+//! Publishes the membership (roster) for peer connections. Apply updates it whenever the table changes.
+//!
+//! A lagging member has an outdated table, so an unlisted peer may still be a member. Removals are permanent, because
+//! IDs are never reused.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use conclave_state::members;
+use conclave_storage::{engine::View, types::MemberId};
+use tokio::sync::watch;
+
+/// A summary of the membership table.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Roster {
+    /// The peer URLs of each member, including this one.
+    pub members: BTreeMap<MemberId, Vec<String>>,
+    /// The members without a vote.
+    pub learners: BTreeSet<MemberId>,
+    pub removed: BTreeSet<MemberId>,
+}
+
+impl Roster {
+    #[must_use]
+    pub fn of(view: &View) -> Self {
+        let all = members::all(view);
+        let learners = all.iter().filter(|member| member.learner).map(|member| member.id).collect();
+        let members = all.into_iter().map(|member| (member.id, member.peer_urls)).collect();
+        Self { members, learners, removed: members::removed(view) }
+    }
+
+    pub(crate) fn voters(&self) -> impl Iterator<Item = MemberId> {
+        self.members.keys().copied().filter(|id| !self.learners.contains(id))
+    }
+
+    pub(crate) fn majority(&self) -> usize {
+        self.voters().count() / 2 + 1
+    }
+}
+
+/// Broadcasts the latest membership to subscribers.
+#[derive(Debug)]
+pub(crate) struct Rosters(watch::Sender<Roster>);
+
+impl Rosters {
+    pub(crate) fn new(roster: Roster) -> Self {
+        Self(watch::Sender::new(roster))
+    }
+
+    pub(crate) fn publish(&self, view: &View) {
+        self.set(Roster::of(view));
+    }
+
+    pub(crate) fn set(&self, now: Roster) {
+        self.0.send_if_modified(|before| {
+            let changed = *before != now;
+            *before = now;
+            changed
+        });
+    }
+
+    pub(crate) fn follow(&self) -> watch::Receiver<Roster> {
+        self.0.subscribe()
+    }
+}

@@ -1,0 +1,452 @@
+//! Message queues between this member's threads and the `peer` module.
+//!
+//! Each peer has one [`Outbox`] with two lanes, so that a heartbeat never waits behind megabytes of entries. The Raft
+//! and log threads never wait for a peer: messages that a lane cannot take are dropped and counted, and Raft resends as
+//! needed.
+//!
+//! - A disconnected lane accepts nothing.
+//! - A full append lane rejects new entries, because entries after a lost one are useless.
+//! - A full control lane drops its oldest messages, because a newer heartbeat supersedes an older one.
+//!
+//! After a loss, Raft is notified once that the member is unreachable, and falls back from pipelining to probing.
+//! Proposals that a lane rejected, or still held on disconnect, were definitely not sent. They return to the driver as
+//! if the leader had rejected them, and the driver retries them.
+//!
+//! Each snapshot transfer has its own connection; see `pipe`.
+//!
+//! [`Transport::deliver`] queues up to `MAX_MESSAGES` incoming messages for the Raft thread. It drops all messages
+//! until Raft runs.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError, RwLock,
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{Acquire, Relaxed, Release},
+        },
+    },
+};
+
+use conclave_replica::raft::message::{Message, MessageKind};
+use conclave_storage::{
+    sync::lock,
+    types::{LogIndex, MemberId},
+};
+use tokio::sync::{Notify, mpsc, watch};
+
+use super::membership::{Roster, Rosters};
+use crate::{
+    runtime::{
+        queue::Queue,
+        stats::{Stats, Traffic},
+    },
+    snapshot::pipe::{Giving, Taking, WAITING_PIPES, pipe},
+    stages::raft::{Event, MAX_MESSAGES},
+};
+
+/// Maximum messages queued in a lane. Raft has at most 64 appends in flight per follower and a few dozen control
+/// messages per round trip, so more indicates a stalled connection.
+const MAX_WAITING: usize = 4_096;
+/// Maximum bytes queued in a lane: Raft's window of 64 messages of 1 MiB. Below this limit a message of any size is
+/// accepted, because Raft batches its entire window for a lagging follower.
+const MAX_WAITING_BYTES: usize = 64 << 20;
+/// Approximate size of a queued message, excluding entry data.
+const MESSAGE_BYTES: usize = 128;
+
+/// The connection to a member that a message uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// Small, urgent messages: votes, heartbeats, acknowledgements, reads and lease queries.
+    Control,
+    /// Entries sent by or forwarded to the leader. Empty appends also use this lane, because a reordered append would
+    /// be rejected.
+    Append,
+}
+
+impl Lane {
+    pub const ALL: [Self; 2] = [Self::Control, Self::Append];
+
+    fn of(kind: MessageKind) -> Self {
+        match kind {
+            MessageKind::Append | MessageKind::Propose | MessageKind::ProposeRefused => Self::Append,
+            _ => Self::Control,
+        }
+    }
+}
+
+/// The messages queued for one member.
+#[derive(Debug)]
+pub struct Outbox {
+    member: MemberId,
+    pub traffic: Arc<Traffic>,
+    lanes: [Waiting; 2],
+}
+
+#[derive(Debug, Default)]
+struct Waiting {
+    queue: Mutex<LaneQueue>,
+    arrived: Notify,
+}
+
+#[derive(Debug, Default)]
+struct LaneQueue {
+    open: bool,
+    messages: VecDeque<Message>,
+    bytes: usize,
+    /// Raft has been notified of a loss, and nothing has been sent since.
+    told: bool,
+}
+
+impl LaneQueue {
+    fn clear(&mut self) -> VecDeque<Message> {
+        self.bytes = 0;
+        std::mem::take(&mut self.messages)
+    }
+}
+
+/// The messages that an operation dropped, and whether Raft must be notified.
+#[derive(Debug, Default)]
+struct Lost {
+    messages: usize,
+    tell: bool,
+    proposals: Vec<Message>,
+}
+
+impl Lost {
+    fn add(&mut self, message: Message) {
+        self.messages += 1;
+        if message.kind == MessageKind::Propose {
+            self.proposals.push(message);
+        }
+    }
+}
+
+fn size(message: &Message) -> usize {
+    MESSAGE_BYTES + message.entries.iter().map(|entry| MESSAGE_BYTES + entry.data.len()).sum::<usize>()
+}
+
+impl Outbox {
+    fn new(member: MemberId, traffic: Arc<Traffic>) -> Self {
+        Self { member, traffic, lanes: Default::default() }
+    }
+
+    #[must_use]
+    pub fn member(&self) -> MemberId {
+        self.member
+    }
+
+    fn lane(&self, lane: Lane) -> &Waiting {
+        &self.lanes[lane as usize]
+    }
+
+    fn queue(&self, lane: Lane) -> MutexGuard<'_, LaneQueue> {
+        lock(&self.lane(lane).queue)
+    }
+
+    /// Marks the lane as connected, so that it accepts messages.
+    pub fn open(&self, lane: Lane) {
+        let mut queue = self.queue(lane);
+        assert!(!queue.open, "a lane has one connection at a time");
+        queue.open = true;
+        queue.told = false;
+        self.traffic.connected.fetch_add(1, Relaxed);
+        if lane == Lane::Control {
+            self.traffic.set_connected(true);
+        }
+    }
+
+    /// Queues a message and reports any that were dropped.
+    fn put(&self, message: Message) -> Lost {
+        let lane = Lane::of(message.kind);
+        let mut queue = self.queue(lane);
+        let size = size(&message);
+        let mut lost = Lost::default();
+        if !queue.open {
+            lost.add(message);
+        } else {
+            let full = |queue: &LaneQueue| queue.messages.len() >= MAX_WAITING || queue.bytes >= MAX_WAITING_BYTES;
+            while lane == Lane::Control && full(&queue) {
+                let oldest = queue.messages.pop_front().expect("a full queue is not empty");
+                queue.bytes -= super::transport::size(&oldest);
+                lost.add(oldest);
+            }
+            if full(&queue) {
+                lost.add(message);
+            } else {
+                queue.bytes += size;
+                queue.messages.push_back(message);
+            }
+        }
+        lost.tell = lost.messages > 0 && !std::mem::replace(&mut queue.told, true);
+        drop(queue);
+        self.lane(lane).arrived.notify_one();
+        lost
+    }
+
+    /// Takes about `bytes` of messages from the lane. Returns false if it was empty.
+    pub fn take(&self, lane: Lane, bytes: usize, into: &mut Vec<Message>) -> bool {
+        let mut queue = self.queue(lane);
+        let mut taken = 0;
+        while taken < bytes {
+            let Some(message) = queue.messages.pop_front() else { break };
+            taken += size(&message);
+            into.push(message);
+        }
+        queue.bytes -= taken;
+        if taken > 0 {
+            queue.told = false;
+        }
+        taken > 0
+    }
+
+    /// Completes when [`Outbox::take`] may have messages to return.
+    pub async fn arrived(&self, lane: Lane) {
+        self.lane(lane).arrived.notified().await;
+    }
+}
+
+#[derive(Debug)]
+struct Inner {
+    stats: Arc<Stats>,
+    events: Arc<Queue<Event>>,
+    outboxes: RwLock<BTreeMap<MemberId, Arc<Outbox>>>,
+    running: AtomicBool,
+    last: AtomicU64,
+    rosters: Arc<Rosters>,
+    /// To other members: from node to `peer`.
+    outgoing: Pipes<Taking>,
+    /// From other members: from `peer` to node.
+    incoming: Pipes<Taking>,
+}
+
+/// A channel that passes pipes between `node` and `peer`.
+#[derive(Debug)]
+struct Pipes<End> {
+    put: mpsc::Sender<End>,
+    /// There is only one consumer; the lock just provides interior mutability.
+    take: Mutex<Option<mpsc::Receiver<End>>>,
+}
+
+impl<End> Pipes<End> {
+    fn new() -> Self {
+        let (put, take) = mpsc::channel(WAITING_PIPES);
+        Self { put, take: Mutex::new(Some(take)) }
+    }
+
+    fn give_back(&self, receiver: mpsc::Receiver<End>) {
+        *lock(&self.take) = Some(receiver);
+    }
+
+    fn taker(&self) -> Option<mpsc::Receiver<End>> {
+        lock(&self.take).take()
+    }
+}
+
+/// A handle to the queues described in the module documentation. Clones share them.
+#[derive(Clone, Debug)]
+pub struct Transport(Arc<Inner>);
+
+impl Transport {
+    pub(crate) fn new(last: LogIndex, roster: Roster) -> Self {
+        Self(Arc::new(Inner {
+            stats: Arc::default(),
+            events: Arc::new(Queue::new()),
+            outboxes: RwLock::default(),
+            running: AtomicBool::new(false),
+            last: AtomicU64::new(last.0),
+            rosters: Arc::new(Rosters::new(roster)),
+            outgoing: Pipes::new(),
+            incoming: Pipes::new(),
+        }))
+    }
+
+    pub(crate) fn stats(&self) -> &Arc<Stats> {
+        &self.0.stats
+    }
+
+    pub(crate) fn events(&self) -> &Arc<Queue<Event>> {
+        &self.0.events
+    }
+
+    pub(crate) fn rosters(&self) -> &Arc<Rosters> {
+        &self.0.rosters
+    }
+
+    /// Subscribes to the current membership and its changes.
+    #[must_use]
+    pub fn roster(&self) -> watch::Receiver<Roster> {
+        self.0.rosters.follow()
+    }
+
+    /// Removes the outbox of a member that is no longer dialed.
+    pub fn forget(&self, member: MemberId) {
+        self.0.outboxes.write().unwrap_or_else(PoisonError::into_inner).remove(&member);
+    }
+
+    /// Starts delivering messages to Raft.
+    pub(crate) fn set_running(&self) {
+        self.0.running.store(true, Release);
+    }
+
+    /// Stops delivery when a temporary consumer is done, and drops unread messages.
+    pub(crate) fn pause(&self) {
+        self.0.running.store(false, Release);
+        let _ = self.0.events.take(&mut Vec::new(), Some(std::time::Duration::ZERO));
+    }
+
+    /// Records the last durable index. Called by the log thread.
+    pub(crate) fn set_last(&self, last: LogIndex) {
+        self.0.last.store(last.0, Relaxed);
+    }
+
+    /// Returns the last durable log index, which this member advertises in a hello.
+    #[must_use]
+    pub fn last(&self) -> LogIndex {
+        LogIndex(self.0.last.load(Relaxed))
+    }
+
+    /// Returns a member's outbox, creating it on first use.
+    #[must_use]
+    pub fn outbox(&self, member: MemberId) -> Arc<Outbox> {
+        let mut outboxes = self.0.outboxes.write().unwrap_or_else(PoisonError::into_inner);
+        let made = || Arc::new(Outbox::new(member, self.0.stats.traffic_with(member)));
+        Arc::clone(outboxes.entry(member).or_insert_with(made))
+    }
+
+    pub(crate) fn send(&self, messages: Vec<Message>) {
+        if messages.is_empty() {
+            return;
+        }
+        let outboxes = self.0.outboxes.read().unwrap_or_else(PoisonError::into_inner);
+        for message in messages {
+            match outboxes.get(&message.to) {
+                Some(outbox) => {
+                    let lost = outbox.put(message);
+                    self.lost(outbox, lost);
+                }
+                None => Stats::add(&self.0.stats.messages_dropped, 1),
+            }
+        }
+    }
+
+    /// Marks the lane as disconnected and drops its queued messages.
+    pub fn close(&self, outbox: &Outbox, lane: Lane) {
+        let lost = {
+            let mut queue = outbox.queue(lane);
+            assert!(queue.open, "only an open lane is closed");
+            queue.open = false;
+            let mut lost = Lost { tell: !std::mem::replace(&mut queue.told, true), ..Lost::default() };
+            queue.clear().into_iter().for_each(|message| lost.add(message));
+            lost
+        };
+        outbox.traffic.connected.fetch_sub(1, Relaxed);
+        if lane == Lane::Control {
+            outbox.traffic.set_connected(false);
+        }
+        Stats::add(&outbox.traffic.disconnects, 1);
+        self.lost(outbox, lost);
+    }
+
+    fn lost(&self, outbox: &Outbox, lost: Lost) {
+        if lost.messages > 0 {
+            Stats::add(&self.0.stats.messages_dropped, lost.messages as u64);
+            Stats::add(&outbox.traffic.send_failures, lost.messages as u64);
+        }
+        if lost.tell && self.0.running.load(Acquire) {
+            self.0.events.offer(Event::Unreachable(outbox.member), MAX_MESSAGES);
+        }
+        for message in lost.proposals {
+            self.0.events.push(Event::Unsent(message));
+        }
+    }
+
+    /// Queues a peer's messages for Raft. Messages that do not fit are dropped and counted; the sender resends them.
+    pub fn deliver(&self, messages: Vec<Message>) {
+        let all = messages.len();
+        let taken = if self.0.running.load(Acquire) {
+            let events = &self.0.events;
+            events.attend(|| events.offer_all(messages.into_iter().map(Event::Message), MAX_MESSAGES))
+        } else {
+            0
+        };
+        if taken < all {
+            Stats::add(&self.0.stats.messages_dropped, (all - taken) as u64);
+        }
+    }
+
+    /// Reports that no process is listening at the member's address.
+    pub fn missed(&self, member: MemberId) {
+        if self.0.running.load(Acquire) {
+            self.0.events.offer(Event::Missed(member), MAX_MESSAGES);
+        }
+    }
+
+    /// Reports the last log index that a member advertised in its hello.
+    pub fn offers(&self, member: MemberId, last: LogIndex) {
+        if self.0.running.load(Acquire) {
+            self.0.events.offer(Event::PeerOffers { member, last }, MAX_MESSAGES);
+        }
+    }
+
+    /// Opens a pipe on which `node` sends a snapshot to a member. Connection failures appear only on use. Returns
+    /// `None` if too many pipes are pending.
+    #[must_use]
+    pub fn open_pipe(&self, to: MemberId) -> Option<Giving> {
+        let (mine, theirs) = pipe(to);
+        self.0.outgoing.put.try_send(theirs).ok().map(|()| mine)
+    }
+
+    /// Gives `peer` the pipes that `node` opens. Only the first caller gets the receiver.
+    #[must_use]
+    pub fn opened_pipes(&self) -> Option<mpsc::Receiver<Taking>> {
+        self.0.outgoing.taker()
+    }
+
+    /// Creates a pipe for an admitted member that connected to send a snapshot. Returns `None` if `node` cannot accept
+    /// it.
+    #[must_use]
+    pub fn accept_pipe(&self, from: MemberId) -> Option<Giving> {
+        let (mine, theirs) = pipe(from);
+        (self.0.running.load(Acquire) && self.0.incoming.put.try_send(theirs).is_ok()).then_some(mine)
+    }
+
+    /// Gives `node` the pipes of incoming snapshots. Only the first caller gets the receiver.
+    #[must_use]
+    pub fn accepted_pipes(&self) -> Option<mpsc::Receiver<Taking>> {
+        self.0.incoming.taker()
+    }
+
+    /// Hands the receiver back for the next caller of `accepted_pipes`.
+    pub(crate) fn give_back_pipes(&self, pipes: mpsc::Receiver<Taking>) {
+        self.0.incoming.give_back(pipes);
+    }
+}
+
+/// Lets the tests of `peer` stand in for Raft.
+#[cfg(any(test, feature = "testing"))]
+impl Transport {
+    pub fn in_test(last: LogIndex) -> Self {
+        let transport = Self::new(last, Roster::default());
+        transport.set_running();
+        transport
+    }
+
+    pub fn put(&self, messages: Vec<Message>) {
+        self.send(messages);
+    }
+
+    /// Drains the received events and returns them as text.
+    pub fn came(&self) -> Vec<String> {
+        let mut events = Vec::new();
+        let _ = self.0.events.take(&mut events, Some(std::time::Duration::from_millis(5)));
+        let word = |event| match event {
+            Event::Message(message) => format!("{:?} {} from {}", message.kind, message.index, message.from),
+            Event::Unreachable(member) => format!("{member} is unreachable"),
+            Event::Missed(member) => format!("{member} is missed"),
+            Event::PeerOffers { member, last } => format!("{member} offers {last}"),
+            other => format!("{other:?}"),
+        };
+        events.into_iter().map(word).collect()
+    }
+}

@@ -1,0 +1,324 @@
+//! Assembles the stages of a member's event loop, gives each a thread, and stops them in order.
+
+use std::{
+    sync::{Arc, Mutex},
+    thread::JoinHandle,
+    time::{Duration, Instant},
+};
+
+use conclave_replica::{
+    housekeeping::{proposer::Chores, publish::Publisher},
+    lease::lessor::Keeper,
+    log::LogStore,
+    raft::{
+        core::{Fetch, RaftStart},
+        driver::{Driver, DriverConfig},
+    },
+    snapshot::staging::Staging,
+    throttle::WorkClass,
+};
+use conclave_state::{
+    auth::Tokens,
+    error::Error,
+    state::State,
+    watch::{HubOptions, Inbox},
+};
+use conclave_storage::{
+    engine::Engine,
+    fs::{LogIo, RealIo, ballast::Ballast, removal},
+    types::LogIndex,
+};
+
+use super::{
+    queue::Queue,
+    shared::{Identity, Shared, Sorted},
+    thread::spawn,
+};
+use crate::{
+    handle::{Handle, Limits, ReadLog},
+    maintenance::{compare::Comparing, scrub, space::SpaceWatch},
+    peers::transport::Transport,
+    snapshot::{
+        sessions::{ArchiveDoor, Outgoing},
+        transfer,
+    },
+    stages::{
+        apply::ApplyThread,
+        catch_up::Feeder,
+        log::{CutBelow, LogThread},
+        raft::{Clock, Event, RaftThread},
+        reclaim::Reclaim,
+        watch::WatchThread,
+    },
+    startup::NodeConfig,
+};
+
+/// Maximum watch stream requests queued for the hub. Each stream has one or two. Beyond this, streams are rejected
+/// instead of queued.
+const MAX_WATCH_INPUTS: usize = 65_536;
+/// Changes that wait for the hub, in bytes. When it falls behind by more it reads them from the store.
+const MAX_PUBLISH_BYTES: usize = 32 << 20;
+/// Bytes of log entries returned to a backup at a time.
+const SHIPPED_BYTES: u64 = 2 << 20;
+/// How long a clean stop waits for in-flight proposals. Equals the default request timeout.
+const DRAIN: Duration = Duration::from_secs(7);
+/// The same wait in a cluster with other voters. They either respond quickly or not at all, and keep serving.
+const DRAIN_AMONG_OTHERS: Duration = Duration::from_secs(1);
+/// How long a stop waits for a leadership transfer. Raft aborts one after an election timeout.
+const HAND_OVER: Duration = Duration::from_secs(1);
+/// Poll interval during a clean stop, about the duration of a sync.
+const DRAIN_LOOK: Duration = Duration::from_millis(5);
+
+/// The components from which a [`Replica`] is assembled.
+pub(crate) struct Parts<Io: LogIo> {
+    pub(crate) identity: Identity,
+    pub(crate) start: RaftStart,
+    pub(crate) state: State,
+    pub(crate) engine: Engine,
+    pub(crate) log: LogStore<Io>,
+    pub(crate) staging: Arc<Mutex<Staging<Io>>>,
+    pub(crate) transport: Transport,
+    pub(crate) config: NodeConfig,
+}
+
+/// A member's event loop: stages that are connected by queues and have not run yet.
+///
+/// A stage's `step` never waits for input. The server gives each stage a thread that waits and steps; the simulator
+/// steps them in an order of its choice ([`super::stepped::Stepped`]).
+pub struct Replica<Io: LogIo> {
+    pub(crate) raft: RaftThread<Io>,
+    pub(crate) log: LogThread<Io>,
+    pub(crate) apply: ApplyThread<Io>,
+    pub(crate) watch: WatchThread,
+    pub(crate) reclaim: Reclaim<Io>,
+    pub(crate) feeder: Feeder<Io>,
+    pub(crate) snapshots: Arc<ArchiveDoor<Io>>,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) engine: Engine,
+    pub(crate) read_log: ReadLog,
+    pub(crate) limits: Limits,
+    /// The store must not be read until this entry is applied, because a crash left it half applied.
+    pub(crate) consistent_from: LogIndex,
+    config: NodeConfig,
+}
+
+/// A member that runs. Dropping it without [`Running::stop`] leaves its threads running until the process ends.
+pub(crate) struct Running {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) transport: Transport,
+    events: Arc<Queue<Event>>,
+    engine: Engine,
+    read_log: ReadLog,
+    limits: Limits,
+    raft: JoinHandle<()>,
+    log: JoinHandle<()>,
+    apply: JoinHandle<()>,
+    watch: JoinHandle<()>,
+    reclaim: JoinHandle<()>,
+    space: JoinHandle<()>,
+    scrub: scrub::Scrubbing,
+    applies: Arc<Queue<crate::stages::apply::ApplyItem>>,
+    carrier: Arc<Queue<Outgoing>>,
+    /// The threads that transfer snapshots hold only weak references.
+    _snapshots: Arc<ArchiveDoor>,
+    feeder: Arc<Queue<Fetch>>,
+}
+
+fn driver_config(config: &NodeConfig, identity: Identity, proposal_timeout_ms: u64) -> DriverConfig {
+    DriverConfig {
+        member: identity.member,
+        boot: identity.boot,
+        heartbeat_ms: config.heartbeat_ms,
+        election_ms: config.election_ms,
+        proposal_timeout_ms,
+        feed: config.host.feed,
+        elections: config.elections,
+        seed: config.host.random(),
+    }
+}
+
+fn limits(config: &NodeConfig) -> Limits {
+    // etcd's request timeout: 5 s for the disk, and two elections.
+    let proposal_timeout_ms = 5_000 + 2 * config.election_ms;
+    Limits { max_request_bytes: config.max_request_bytes, proposal_timeout_ms, election_ms: config.election_ms }
+}
+
+fn hub_options(config: &NodeConfig, identity: Identity) -> HubOptions {
+    let defaults = HubOptions::new(identity.cluster, identity.member);
+    HubOptions {
+        progress_interval_ms: config.watch_progress_interval_ms,
+        max_watchers: config.max_watchers,
+        memory: config.memory.clone(),
+        catch_up_bytes: defaults.catch_up_bytes.min(config.host.watch_buffer_bytes),
+        ring_bytes: defaults.ring_bytes.min(config.host.watch_buffer_bytes),
+        ..defaults
+    }
+}
+
+fn shared<Io: LogIo>(parts: &Parts<Io>) -> Shared {
+    let config = &parts.config;
+    let inbox = Arc::new(Inbox::new(MAX_WATCH_INPUTS, MAX_PUBLISH_BYTES.min(config.host.watch_buffer_bytes)));
+    let (keeper, bounds) = (Keeper::new(config.election_ms), (config.quota_bytes, config.max_writes));
+    let tokens = (Tokens::new(config.token_ttl_ms), parts.log.reader().last_index());
+    Shared::new(parts.identity, parts.state.published(), inbox, keeper, &parts.transport, bounds, tokens)
+        .with_host(config.host.clone(), config.throttle)
+}
+
+/// Builds the stages and connects them.
+pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, String> {
+    let shared = Arc::new(shared(&parts));
+    let Parts { identity, start, state, engine, log, staging, transport, config } = parts;
+    let (limits, reader, host) = (limits(&config), log.reader(), &config.host);
+    let driver = Driver::new(driver_config(&config, identity, limits.proposal_timeout_ms), &start, reader.clone())?;
+    let publisher = Publisher::new(identity.member, config.name.clone(), config.client_urls.clone());
+    let chores = Chores::new(identity.member, host.level, publisher, config.auto_compaction, config.downgrade_check_ms);
+    let events = Arc::clone(transport.events());
+    let (applies, batches, fetches) = (Arc::new(Queue::new()), Arc::new(Queue::new()), Arc::new(Queue::new()));
+    let cut_below = Arc::new(CutBelow::default());
+    transport.set_running();
+
+    let raft = RaftThread {
+        driver,
+        shared: Arc::clone(&shared),
+        events: Arc::clone(&events),
+        log: Arc::clone(&batches),
+        apply: Arc::clone(&applies),
+        transport: transport.clone(),
+        carrier: Arc::new(Queue::new()),
+        chores,
+        comparing: Comparing::new(identity.member),
+        heals: config.care.heals,
+        feeder: Arc::clone(&fetches),
+        sorted: Sorted::default(),
+        clock: Clock::new(host.now(), start.applied, config.heartbeat_ms, config.election_ms),
+    };
+    let log = LogThread {
+        store: log,
+        batches,
+        raft: Arc::clone(&events),
+        apply: Arc::clone(&applies),
+        transport,
+        shared: Arc::clone(&shared),
+        cut_below: Arc::clone(&cut_below),
+        cut: LogIndex(0),
+    };
+    let (keep, pace) = (config.keep_log, config.history_pace);
+    Ok(Replica {
+        raft,
+        log,
+        consistent_from: state.unfinished().unwrap_or_default(),
+        apply: ApplyThread::new(state, Arc::clone(&staging), Arc::clone(&shared), applies, config.slow_apply_ms),
+        watch: WatchThread::new(Arc::clone(&shared), hub_options(&config, identity)),
+        reclaim: Reclaim::new(Arc::clone(&shared), engine.clone(), reader.clone(), cut_below, keep, pace),
+        feeder: Feeder {
+            reader: reader.clone(),
+            fetches,
+            raft: Arc::clone(&events),
+            throttle: Arc::clone(&shared.throttle),
+        },
+        snapshots: Arc::new(ArchiveDoor::new(staging, Arc::clone(&shared), events)),
+        read_log: Arc::new(move |from, to| reader.read(from, to, SHIPPED_BYTES)),
+        shared,
+        engine,
+        limits,
+        config,
+    })
+}
+
+/// Starts the threads. Returns when the store is consistent.
+pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
+    let Replica { raft, log, apply, watch, reclaim, feeder, shared, engine, config, .. } = replica;
+    let ballast = config.hold_ballast.then(|| Ballast::of(&config.data_dir));
+    let space = SpaceWatch::begun(config.data_dir, ballast, Arc::clone(&shared.space));
+    let (reader, seed) = (feeder.reader.clone(), config.host.random());
+    let throttle = Arc::clone(&shared.throttle);
+    removal::set_throttle(move |bytes| throttle.pause(throttle.charge(WorkClass::Background, bytes)));
+    // Never joined: it ends with its queue, and by then Raft needs no more entries.
+    spawn("feeder", move || feeder.run())?;
+    let running = Running {
+        transport: raft.transport.clone(),
+        events: Arc::clone(&raft.events),
+        applies: Arc::clone(&raft.apply),
+        carrier: Arc::clone(&raft.carrier),
+        feeder: Arc::clone(&raft.feeder),
+        scrub: scrub::start(Arc::clone(&shared), engine.scrub(), reader, config.care.scrub, seed)?,
+        apply: spawn("apply", move || apply.run())?,
+        watch: spawn("watch", move || watch.run())?,
+        reclaim: spawn("reclaim", move || reclaim.run())?,
+        space: spawn("space", move || space.run())?,
+        log: spawn("log", move || log.run())?,
+        raft: spawn("raft", move || raft.run())?,
+        shared,
+        engine,
+        read_log: replica.read_log,
+        limits: replica.limits,
+        _snapshots: Arc::clone(&replica.snapshots),
+    };
+    running.wait_applied(replica.consistent_from);
+    transfer::start(&replica.snapshots, &running.carrier, &running.transport)?;
+    Ok(running)
+}
+
+impl Running {
+    /// A handle for the runtime that calls, and the task that must run on it.
+    pub(crate) fn handle(&self) -> Option<(Handle, crate::handle::mailbox::Carrier)> {
+        Handle::open(&self.shared, &self.events, &self.engine, Arc::clone(&self.read_log), self.limits)
+    }
+
+    /// Blocks until the entry is applied. It must be committed and in the log.
+    fn wait_applied(&self, index: LogIndex) {
+        while self.shared.applied() < index {
+            std::thread::park_timeout(DRAIN_LOOK);
+        }
+    }
+
+    /// Transfers leadership, if this member leads other voters, and blocks until that succeeds or times out. Clients
+    /// are still served, and their proposals go to the new leader.
+    pub(crate) fn hand_over(&self) {
+        let shared = &self.shared;
+        if !shared.leading() || shared.is_sole() {
+            return;
+        }
+        let (began, term) = (Instant::now(), shared.term());
+        self.events.push(Event::Abdicate);
+        // The new leader is known once its first message arrives.
+        while began.elapsed() < HAND_OVER && !(shared.term() > term && shared.has_leader()) {
+            std::thread::park_timeout(DRAIN_LOOK);
+        }
+        let took_ms = began.elapsed().as_millis();
+        let handed_over = shared.term() > term && !shared.leading();
+        tracing::info!(target: "conclave", handed_over, took_ms, "transferred leadership before stopping");
+    }
+
+    /// Rejects new requests, completes those in flight, and makes everything durable.
+    pub(crate) fn stop(self) {
+        self.shared.set_stopping();
+        self.shared.throttle.stop();
+        let until = Instant::now() + if self.shared.is_sole() { DRAIN } else { DRAIN_AMONG_OTHERS };
+        while self.shared.in_flight.proposals() > 0 && Instant::now() < until {
+            std::thread::park_timeout(DRAIN_LOOK);
+        }
+        // Stop the threads in pipeline order, so that each drains its input.
+        self.events.close();
+        join(self.raft);
+        join(self.log);
+        self.carrier.close();
+        self.feeder.close();
+        self.applies.close();
+        join(self.apply);
+        self.shared.inbox.stop();
+        join(self.watch);
+        self.shared.reclaim.stop();
+        join(self.reclaim);
+        self.shared.space.stop();
+        join(self.space);
+        self.scrub.stop();
+        self.shared.fail_all(Error::Stopped);
+        // Flush, so that the next start has nothing to replay.
+        self.engine.flush();
+    }
+}
+
+fn join<R>(thread: JoinHandle<R>) -> R {
+    thread.join().expect("a thread that panics stops the process")
+}

@@ -1,0 +1,178 @@
+//! A multi-producer queue whose consumer thread takes all items at once.
+//!
+//! A push wakes the thread only if it sleeps, so under load it costs one uncontended lock. The queue is unbounded, and
+//! each user documents its bound: mailbox slots for proposals and reads, Raft's uncommitted limit for batches and
+//! committed entries, and [`Queue::offer`] for messages.
+//!
+//! Waking a thread costs more latency and CPU than a Raft step. So while the consumer sleeps, a producer may run its
+//! step inline ([`Queue::attend`]). Only one thread steps at a time, and items are processed in order
+//! (`tests::schedules`). Under load the consumer stays awake as a pipeline stage.
+
+use std::{
+    sync::{Arc, OnceLock, PoisonError, Weak},
+    time::Duration,
+};
+
+use conclave_storage::sync::{Condvar, Mutex, MutexGuard};
+
+/// Maximum inline steps: one for the producer's items and one for their follow-ups. The consumer handles the rest.
+const STEPS: usize = 2;
+
+#[derive(Debug)]
+struct Inner<T> {
+    items: Vec<T>,
+    /// The consumer is waiting and has not been woken.
+    sleeping: bool,
+    /// A producer is stepping inline. It wakes the consumer afterwards if necessary.
+    lent: bool,
+    closed: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Queue<T> {
+    inner: Mutex<Inner<T>>,
+    arrived: Condvar,
+    step: OnceLock<Weak<dyn Step<T>>>,
+}
+
+/// A consumer's step, which producers may run inline.
+pub(crate) trait Step<T>: Send + Sync {
+    /// Processes and drains `items`. Returns `true` if the consumer must wake earlier than it planned.
+    fn step(&self, items: &mut Vec<T>) -> bool;
+}
+
+/// The result of [`Queue::take`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Taken {
+    Some,
+    /// The wait timed out, or an inline step woke the consumer.
+    Nothing,
+    /// Closed and empty: nothing will come any more.
+    Closed,
+}
+
+impl<T> Queue<T> {
+    pub(crate) fn new() -> Self {
+        let inner = Inner { items: Vec::new(), sleeping: false, lent: false, closed: false };
+        Self { inner: Mutex::new(inner), arrived: Condvar::new(), step: OnceLock::new() }
+    }
+
+    /// Enables inline steps. Once the consumer receives [`Taken::Closed`], no other thread holds `step`.
+    pub(crate) fn allow(&self, step: &Arc<impl Step<T> + 'static>) {
+        let step: Weak<_> = Arc::downgrade(step);
+        assert!(self.step.set(step).is_ok(), "a queue has one thread");
+    }
+
+    /// Runs `hand_over`. If the consumer is asleep, items pushed meanwhile are processed on this thread instead of
+    /// waking it.
+    pub(crate) fn attend<R>(&self, hand_over: impl FnOnce() -> R) -> R {
+        let Some(step) = self.borrow_turn() else { return hand_over() };
+        let outcome = hand_over();
+        let (mut inner, mut more) = (self.lock(), false);
+        for _ in 0..STEPS {
+            if inner.items.is_empty() {
+                break;
+            }
+            let mut items = std::mem::take(&mut inner.items);
+            drop(inner);
+            more = step.step(&mut items);
+            inner = self.lock();
+        }
+        drop(step);
+        inner.lent = false;
+        inner.sleeping &= !more && inner.items.is_empty();
+        let wake = !inner.sleeping;
+        drop(inner);
+        if wake {
+            self.arrived.notify_one();
+        }
+        outcome
+    }
+
+    fn borrow_turn(&self) -> Option<Arc<dyn Step<T>>> {
+        let mut inner = self.lock();
+        let step = self.step.get().filter(|_| inner.sleeping && !inner.lent)?.upgrade()?;
+        inner.lent = true;
+        Some(step)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.lock().items.len()
+    }
+
+    /// Takes the oldest items, at most `count`, without waiting.
+    pub(crate) fn take_first(&self, count: usize) -> Vec<T> {
+        let items = &mut self.lock().items;
+        items.drain(..count.min(items.len())).collect()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lock().items.is_empty()
+    }
+
+    /// A thread that panics with the lock held takes the process down, so a poisoned lock is never used for long.
+    fn lock(&self) -> MutexGuard<'_, Inner<T>> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Pushes an item. Drops it and returns `false` if the queue is closed.
+    pub(crate) fn push(&self, item: T) -> bool {
+        self.offer(item, usize::MAX)
+    }
+
+    /// Like [`Queue::push`], but also rejects the item if `bound` items are queued.
+    pub(crate) fn offer(&self, item: T, bound: usize) -> bool {
+        self.offer_all([item], bound) == 1
+    }
+
+    /// Like [`Queue::offer`] for several items, with one wake-up. Returns how many were accepted.
+    pub(crate) fn offer_all(&self, items: impl IntoIterator<Item = T>, bound: usize) -> usize {
+        let mut inner = self.lock();
+        if inner.closed {
+            return 0;
+        }
+        let before = inner.items.len();
+        inner.items.extend(items.into_iter().take(bound.saturating_sub(before)));
+        let taken = inner.items.len() - before;
+        let wake = taken > 0 && !inner.lent && std::mem::take(&mut inner.sleeping);
+        drop(inner);
+        if wake {
+            self.arrived.notify_one();
+        }
+        taken
+    }
+
+    /// Moves all queued items to `into`, waiting up to `timeout` (indefinitely if `None`) for the first.
+    pub(crate) fn take(&self, into: &mut Vec<T>, timeout: Option<Duration>) -> Taken {
+        let mut inner = self.lock();
+        if inner.items.is_empty() && !inner.closed && timeout != Some(Duration::ZERO) {
+            inner.sleeping = true;
+            let idle = |inner: &mut Inner<T>| inner.sleeping;
+            inner = match timeout {
+                Some(timeout) => {
+                    self.arrived.wait_timeout_while(inner, timeout, idle).unwrap_or_else(PoisonError::into_inner).0
+                }
+                None => self.arrived.wait_while(inner, idle).unwrap_or_else(PoisonError::into_inner),
+            };
+            inner.sleeping = false;
+            inner = self.arrived.wait_while(inner, |inner| inner.lent).unwrap_or_else(PoisonError::into_inner);
+        }
+        if inner.items.is_empty() {
+            return if inner.closed { Taken::Closed } else { Taken::Nothing };
+        }
+        if into.is_empty() {
+            std::mem::swap(into, &mut inner.items);
+        } else {
+            into.append(&mut inner.items);
+        }
+        Taken::Some
+    }
+
+    /// Rejects further pushes. Queued items can still be taken.
+    pub(crate) fn close(&self) {
+        let mut inner = self.lock();
+        (inner.closed, inner.sleeping) = (true, false);
+        drop(inner);
+        self.arrived.notify_all();
+    }
+}

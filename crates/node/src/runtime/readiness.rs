@@ -1,0 +1,122 @@
+//! Whether this member may answer clients from its state. The API checks this before every call.
+
+use std::sync::atomic::{
+    AtomicBool,
+    Ordering::{Acquire, Release},
+};
+
+use conclave_replica::raft::driver::Replay;
+use conclave_storage::mutants::{self, Mutant};
+use tokio::sync::watch;
+
+/// What is known about whether this member's state equals the majority's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Integrity {
+    #[default]
+    Trusted,
+    /// A CORRUPT alarm names this member, or may do so once the log is replayed.
+    Unverified,
+    /// A majority holds a different state. This is final.
+    Diverged,
+}
+
+/// The conditions for serving clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Readiness {
+    pub replay: Replay,
+    pub integrity: Integrity,
+}
+
+impl Readiness {
+    /// Why clients are not served, or `None` if they are.
+    #[must_use]
+    pub fn obstacle(self) -> Option<&'static str> {
+        match self.replay {
+            _ if self.integrity == Integrity::Diverged && !mutants::is(Mutant::DivergedMemberServes) => {
+                Some("the member's data differs from the majority's")
+            }
+            Replay::Done if self.integrity == Integrity::Unverified => {
+                Some("the member is comparing its data with the other members")
+            }
+            Replay::Running => Some("the member is recovering: replaying its Raft log"),
+            Replay::NeedsLeader => Some("the member is recovering: waiting to catch up with a leader"),
+            Replay::Done => None,
+        }
+    }
+}
+
+/// Shares the [`Readiness`] between threads.
+#[derive(Debug, Default)]
+pub struct ReadinessGate {
+    /// Mirrors `state`, so that calls take no lock.
+    open: AtomicBool,
+    state: watch::Sender<Readiness>,
+}
+
+impl ReadinessGate {
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.open.load(Acquire)
+    }
+
+    #[must_use]
+    pub fn get(&self) -> Readiness {
+        *self.state.borrow()
+    }
+
+    /// Completes when the condition holds.
+    pub async fn wait_for(&self, condition: impl Fn(Readiness) -> bool) {
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.state.subscribe().wait_for(|state| condition(*state)).await;
+    }
+
+    pub(crate) fn set_replay(&self, replay: Replay) {
+        if !self.is_open() {
+            self.update(|state| state.replay = replay);
+        }
+    }
+
+    /// Has no effect on a member that has diverged.
+    pub fn set_integrity(&self, integrity: Integrity) {
+        self.update(|state| {
+            if state.integrity != Integrity::Diverged {
+                state.integrity = integrity;
+            }
+        });
+    }
+
+    #[must_use]
+    pub fn has_diverged(&self) -> bool {
+        !self.is_open() && self.get().integrity == Integrity::Diverged
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Readiness)) {
+        self.state.send_if_modified(|state| {
+            let before = *state;
+            change(state);
+            self.open.store(state.obstacle().is_none(), Release);
+            *state != before
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nothing_reopens_the_gate_of_a_diverged_member() {
+        let gate = ReadinessGate::default();
+        assert!(!gate.is_open());
+        for (integrity, open) in [
+            (Integrity::Unverified, false),
+            (Integrity::Trusted, true),
+            (Integrity::Diverged, false),
+            (Integrity::Trusted, false),
+        ] {
+            gate.set_integrity(integrity);
+            gate.set_replay(Replay::Done);
+            assert_eq!(gate.is_open(), open, "{integrity:?}");
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! A bidirectional frame channel that represents one snapshot connection.
+//!
+//! `node` runs the transfer protocol synchronously on its own thread, because it uses the disk. `peer` only relays
+//! frames, and drops its end when the connection fails. Chunks are numbered, so a new pipe resumes where the old one
+//! ended.
+//!
+//! Each direction holds [`WAITING`] frames, more than a transfer has in flight. A full pipe therefore indicates a
+//! protocol violation and is closed. Receives have a timeout, since a connection can outlive a hung thread.
+
+use std::{
+    sync::Arc,
+    task::{Context, Poll, Wake, Waker},
+    thread::{self, Thread},
+    time::{Duration, Instant},
+};
+
+use conclave_state::snapshot::{ToReceiver, ToSender};
+use conclave_storage::types::MemberId;
+use tokio::sync::mpsc;
+
+/// Capacity per direction. Exceeds the transfer window (`snapshot::WINDOW_CHUNKS` of 256 KiB) plus the first and last
+/// frames.
+const WAITING: usize = 16;
+/// Maximum pipes waiting to be connected or accepted. There is at most one transfer per follower.
+pub(crate) const WAITING_PIPES: usize = 16;
+
+/// One end of a pipe. Sends and receives fail once the other end is dropped.
+#[derive(Debug)]
+pub struct Pipe<Out, In> {
+    member: MemberId,
+    out: mpsc::Sender<Out>,
+    back: mpsc::Receiver<In>,
+}
+
+/// The snapshot sender's end. On the receiving member, `peer` holds it.
+pub type Giving = Pipe<ToReceiver, ToSender>;
+/// The snapshot receiver's end. On the sending member, `peer` holds it.
+pub type Taking = Pipe<ToSender, ToReceiver>;
+
+/// Both ends of a connection with a member.
+#[must_use]
+pub fn pipe(member: MemberId) -> (Giving, Taking) {
+    let (out, taken) = mpsc::channel(WAITING);
+    let (answers, back) = mpsc::channel(WAITING);
+    (Pipe { member, out, back }, Pipe { member, out: answers, back: taken })
+}
+
+impl<Out, In> Pipe<Out, In> {
+    /// The member at the other end of the connection.
+    #[must_use]
+    pub fn member(&self) -> MemberId {
+        self.member
+    }
+
+    /// Sends a frame. Returns `false` if the pipe is closed or full, and so unusable.
+    #[must_use]
+    pub fn send(&self, frame: Out) -> bool {
+        self.out.try_send(frame).is_ok()
+    }
+
+    /// Blocks for the next frame. Returns `None` on disconnection or timeout.
+    pub fn receive(&mut self, within: Duration) -> Option<In> {
+        let until = Instant::now() + within;
+        let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        loop {
+            if let Poll::Ready(frame) = self.back.poll_recv(&mut Context::from_waker(&waker)) {
+                return frame;
+            }
+            let left = until.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())?;
+            thread::park_timeout(left);
+        }
+    }
+
+    /// Returns both channels, so that `peer` can wait on them together.
+    pub fn split(&mut self) -> (&mpsc::Sender<Out>, &mut mpsc::Receiver<In>) {
+        (&self.out, &mut self.back)
+    }
+}
+
+/// Wakes a thread that waits for a frame.
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use conclave_state::snapshot::ToSender;
+
+    #[test]
+    fn pipe_operations_never_block_indefinitely() {
+        let (mut giving, taking) = pipe(MemberId(2));
+        let began = Instant::now();
+        assert_eq!(giving.receive(Duration::from_millis(20)), None, "nothing came");
+        assert!(began.elapsed() >= Duration::from_millis(20));
+        let sends = thread::spawn(move || {
+            thread::park_timeout(Duration::from_millis(5));
+            assert!(taking.send(ToSender::Staged));
+            taking
+        });
+        let long = Duration::from_secs(60);
+        assert_eq!(giving.receive(long), Some(ToSender::Staged));
+        let taking = sends.join().expect("its assert holds");
+        for n in 0..WAITING as u64 {
+            assert!(taking.send(ToSender::Have(n)));
+        }
+        assert!(!taking.send(ToSender::Staged), "full");
+        drop(taking);
+        for n in 0..WAITING as u64 {
+            assert_eq!(giving.receive(long), Some(ToSender::Have(n)));
+        }
+        assert_eq!(giving.receive(long), None, "the other end is gone");
+    }
+}

@@ -1,0 +1,483 @@
+//! Manages the snapshots (archives) open for followers, and receives incoming ones.
+//!
+//! A snapshot is opened from the published view when Raft requests it. It is closed when the follower has it, after
+//! [`STALL_MS`] without progress, or when this member loses leadership.
+//!
+//! An open snapshot pins its view's history, which the view alone does not protect. Within limits, it also pins the log
+//! after its index, or the follower would immediately need another snapshot. That log stays pinned until the follower
+//! catches up, since the writes made during transfer and install may exceed normal log retention.
+//!
+//! The view is loaded under the same lock that the reclaim thread takes to learn how much history it may drop. It drops
+//! only durably compacted history, which later views do not need. Earlier views stay registered here until their last
+//! reader finishes.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{
+        Arc, Mutex, MutexGuard, Weak,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use conclave_replica::{
+    raft::{
+        core::Standing,
+        driver::Rescue,
+        message::{Message, MessageKind},
+    },
+    snapshot::staging::{Session, Staging, StagingFailed},
+    throttle::WorkClass,
+};
+use conclave_state::{
+    mvcc::Published,
+    snapshot::{Archive, ArchiveMeta, CHUNK_BYTES, Sender, ToReceiver, ToSender, Verdict},
+    state::Point,
+};
+use conclave_storage::{
+    engine::View,
+    fs::{LogIo, RealIo},
+    sync::lock,
+    types::{ClusterId, LogIndex, MemberId, Revision, Term},
+};
+
+use super::pipe::{Giving, Taking};
+use crate::{
+    runtime::{queue::Queue, shared::Shared},
+    stages::raft::Event,
+};
+
+/// Maximum open snapshots; further followers wait. Each consumes disk and network bandwidth, and a five-member cluster
+/// tolerates two lagging followers.
+const MAX_OPEN: usize = 2;
+/// Maximum concurrent backups: one scheduled and one manual. Each pins history and reads the whole store.
+const MAX_BACKUPS: usize = 2;
+/// A snapshot is closed after this long without an accepted chunk. Long enough for a follower to restart and resume.
+const STALL_MS: u64 = 60_000;
+
+/// Receive timeout. A connected peer that is silent this long has a hung disk or thread, so the transfer releases its
+/// pin.
+const PATIENCE: Duration = Duration::from_millis(STALL_MS);
+
+/// The registry of open snapshots. The lock is held only for lookups.
+pub struct Archives {
+    inner: Mutex<Inner>,
+    /// Set when the pinned log is so long that it may be truncated before the snapshot arrives, wasting the transfer.
+    pressed: AtomicBool,
+    chunk_bytes: usize,
+}
+
+impl Default for Archives {
+    fn default() -> Self {
+        Self::in_chunks_of(CHUNK_BYTES)
+    }
+}
+
+#[derive(Default)]
+struct Inner {
+    open: BTreeMap<MemberId, Open>,
+    /// Followers that have received a snapshot but not yet the log after it. Contains only members.
+    delivered: BTreeMap<MemberId, Delivered>,
+    /// The commit index at the last poll.
+    committed: LogIndex,
+    /// Pins of all snapshots still being read, including closed ones.
+    pins: Vec<Weak<Pin>>,
+    /// Pins of backups. They retain no log, since no follower resumes from them.
+    backups: Vec<Weak<Pin>>,
+    opened: u64,
+}
+
+/// Retains history and log while a snapshot is read from its view.
+pub(crate) struct Pin {
+    index: LogIndex,
+    compacted: Revision,
+}
+
+/// A snapshot being sent to a follower.
+pub struct Outgoing {
+    pub to: MemberId,
+    /// This member's term as leader.
+    pub term: Term,
+    sender: Sender,
+    _pin: Arc<Pin>,
+    number: u64,
+}
+
+/// The state of a transfer after a response from the follower.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Heard {
+    GoesOn,
+    /// The transfer succeeded (`true`) or failed. The snapshot is closed, and Raft must be notified.
+    Over(bool),
+    /// The snapshot was already closed, and Raft was notified then.
+    Closed,
+}
+
+impl Outgoing {
+    /// Returns the first frame to send on each connection.
+    pub fn begin(&mut self) -> ToReceiver {
+        self.sender.begin(self.term)
+    }
+
+    #[must_use]
+    pub fn meta(&self) -> &ArchiveMeta {
+        self.sender.meta()
+    }
+}
+
+/// A follower's progress after it received a snapshot.
+struct Delivered {
+    /// The follower has everything up to here.
+    has: LogIndex,
+    /// Time of the delivery, or when the follower was last seen alive.
+    heard_ms: u64,
+}
+
+struct Open {
+    meta: ArchiveMeta,
+    moved_ms: u64,
+    /// Distinguishes it from an earlier one for the same follower.
+    number: u64,
+    /// Present until Raft sends the snapshot.
+    idle: Option<(Sender, Arc<Pin>)>,
+}
+
+impl Archives {
+    /// Overrides `snapshot::CHUNK_BYTES`, for the simulator. Receivers must use the same size.
+    #[must_use]
+    pub fn in_chunks_of(chunk_bytes: usize) -> Self {
+        Self { inner: Mutex::default(), pressed: AtomicBool::new(false), chunk_bytes }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        lock(&self.inner)
+    }
+
+    /// Opens a snapshot of the published view. Returns `None` if one is open for this follower, too many are open, or
+    /// the state cannot be exported.
+    pub fn open(&self, to: MemberId, cluster: ClusterId, published: &Published, now_ms: u64) -> Option<ArchiveMeta> {
+        let mut inner = self.lock();
+        if inner.open.contains_key(&to) || inner.live().count() >= MAX_OPEN {
+            return None;
+        }
+        let view = published.load();
+        let Point { index, term, revision, compacted, conf_state } = Point::of_view(&view.view)?;
+        let meta = ArchiveMeta { cluster, index, term, revision, conf_state };
+        let sender =
+            Sender::new(Archive::new(view.view.clone(), meta.clone(), compacted).in_chunks_of(self.chunk_bytes));
+        let pin = Arc::new(Pin { index, compacted });
+        inner.pins.retain(|pin| pin.strong_count() > 0);
+        inner.pins.push(Arc::downgrade(&pin));
+        inner.opened += 1;
+        let number = inner.opened;
+        let open = Open { meta: meta.clone(), moved_ms: now_ms, number, idle: Some((sender, pin)) };
+        inner.open.insert(to, open);
+        Some(meta)
+    }
+
+    /// Opens a snapshot for a recovering member, which is not running Raft, unless a recent enough one is in flight.
+    ///
+    /// Returns the snapshot to transfer, if any, and whether Raft must be notified that its own snapshot was closed.
+    #[must_use]
+    pub fn rescue(
+        &self,
+        rescue: Rescue,
+        term: Term,
+        cluster: ClusterId,
+        published: &Published,
+        now_ms: u64,
+    ) -> (Option<Outgoing>, bool) {
+        let mut closed = false;
+        let due = {
+            let mut inner = self.lock();
+            match inner.open.get(&rescue.to) {
+                Some(open) if open.meta.index >= rescue.least => open.idle.is_some(),
+                // Keep any old snapshot until a recent enough state exists.
+                _ if published.load().applied < rescue.least => false,
+                Some(_) => {
+                    inner.open.remove(&rescue.to);
+                    closed = true;
+                    true
+                }
+                None => true,
+            }
+        };
+        if !due {
+            return (None, closed);
+        }
+        let _ = self.open(rescue.to, cluster, published, now_ms);
+        let mut inner = self.lock();
+        let Some(open) = inner.open.get_mut(&rescue.to) else { return (None, closed) };
+        let idle = open.idle.take();
+        let outgoing =
+            idle.map(|(sender, pin)| Outgoing { to: rescue.to, term, sender, _pin: pin, number: open.number });
+        (outgoing, closed)
+    }
+
+    /// Pins the published view for a backup. Returns `None` if too many are running or the state cannot be exported.
+    pub(crate) fn backup(&self, published: &Published) -> Option<(View, Point, Arc<Pin>)> {
+        let mut inner = self.lock();
+        inner.backups.retain(|pin| pin.strong_count() > 0);
+        if inner.backups.len() >= MAX_BACKUPS {
+            return None;
+        }
+        let view = published.load();
+        let point = Point::of_view(&view.view)?;
+        let pin = Arc::new(Pin { index: point.index, compacted: point.compacted });
+        inner.backups.push(Arc::downgrade(&pin));
+        Some((view.view.clone(), point, pin))
+    }
+
+    /// Takes the snapshot named by Raft's message, for the caller to transfer. Returns `None` if it is no longer open.
+    #[must_use]
+    pub fn send(&self, message: &Message) -> Option<Outgoing> {
+        let mut inner = self.lock();
+        let named = |open: &&mut Open| Some(&open.meta) == message.archive.as_ref();
+        let open = inner.open.get_mut(&message.to).filter(named)?;
+        let (sender, pin) = open.idle.take()?;
+        Some(Outgoing { to: message.to, term: message.term, sender, _pin: pin, number: open.number })
+    }
+
+    /// Records progress. Returns `false` if the snapshot has been closed.
+    fn moved(&self, outgoing: &Outgoing, now_ms: u64) -> bool {
+        let mut inner = self.lock();
+        let same = inner.open.get_mut(&outgoing.to).filter(|open| open.number == outgoing.number);
+        same.map(|open| open.moved_ms = now_ms).is_some()
+    }
+
+    /// Handles a response from the follower.
+    #[must_use]
+    pub fn hear(&self, outgoing: &mut Outgoing, answer: ToSender, now_ms: u64) -> Heard {
+        match outgoing.sender.hear(answer) {
+            Verdict::GoesOn if self.moved(outgoing, now_ms) => Heard::GoesOn,
+            Verdict::GoesOn => Heard::Closed,
+            over if self.close(outgoing, over == Verdict::Done, now_ms) => Heard::Over(over == Verdict::Done),
+            _ => Heard::Closed,
+        }
+    }
+
+    /// Returns whether the snapshot is still open, and so worth reconnecting for.
+    #[must_use]
+    pub fn is_open(&self, outgoing: &Outgoing) -> bool {
+        self.lock().open.get(&outgoing.to).is_some_and(|open| open.number == outgoing.number)
+    }
+
+    /// Returns `false` if the snapshot was already closed.
+    fn close(&self, outgoing: &Outgoing, delivered: bool, now_ms: u64) -> bool {
+        let mut inner = self.lock();
+        let same = inner.open.get(&outgoing.to).is_some_and(|open| open.number == outgoing.number);
+        if same && delivered {
+            let delivered = Delivered { has: outgoing.meta().index, heard_ms: now_ms };
+            inner.delivered.insert(outgoing.to, delivered);
+        }
+        same && inner.open.remove(&outgoing.to).is_some()
+    }
+
+    /// Closes stalled snapshots, or all of them if this member is not the leader. Returns their followers, to report to
+    /// Raft.
+    ///
+    /// `followers` lists the recently active followers and their match indexes. Call this periodically: a follower has
+    /// caught up once it reaches the commit index of the previous call.
+    #[must_use]
+    pub fn look(&self, standing: &Standing, followers: &[(MemberId, LogIndex)], now_ms: u64) -> Vec<MemberId> {
+        let mut inner = self.lock();
+        let (leading, level) = (standing.leading, std::mem::replace(&mut inner.committed, standing.commit));
+        inner.delivered.retain(|member, delivered| {
+            if let Some((_, matched)) = followers.iter().find(|(follower, _)| follower == member) {
+                *delivered = Delivered { has: delivered.has.max(*matched), heard_ms: now_ms };
+            }
+            leading && delivered.has < level && now_ms < delivered.heard_ms + STALL_MS
+        });
+        let over = |open: &Open| !leading || now_ms >= open.moved_ms + STALL_MS;
+        let closed: Vec<_> = inner.open.iter().filter(|(_, open)| over(open)).map(|(to, _)| *to).collect();
+        closed.iter().for_each(|to| drop(inner.open.remove(to)));
+        closed
+    }
+
+    /// Returns the revision up to which history may be dropped, given the durably compacted one.
+    #[must_use]
+    pub fn floor(&self, compacted: Revision) -> Revision {
+        let inner = self.lock();
+        let backups = inner.backups.iter().filter_map(Weak::upgrade);
+        inner.live().chain(backups).map(|pin| pin.compacted).fold(compacted, Revision::min)
+    }
+
+    /// Sets whether the pinned log is near its limit. Called periodically by the reclaim thread.
+    pub(crate) fn press(&self, pressed: bool) {
+        self.pressed.store(pressed, Relaxed);
+    }
+
+    fn is_pressed(&self) -> bool {
+        self.pressed.load(Relaxed)
+    }
+
+    /// Returns the lowest index after which the log is pinned.
+    #[must_use]
+    pub fn lowest(&self) -> Option<LogIndex> {
+        let inner = self.lock();
+        let delivered = inner.delivered.values().map(|delivered| delivered.has);
+        inner.live().map(|pin| pin.index).chain(delivered).min()
+    }
+}
+
+impl Inner {
+    fn live(&self) -> impl Iterator<Item = Arc<Pin>> + '_ {
+        self.pins.iter().filter_map(Weak::upgrade)
+    }
+}
+
+/// The entry point for outgoing and incoming snapshot connections.
+pub struct ArchiveDoor<I: LogIo = RealIo> {
+    staging: Arc<Mutex<Staging<I>>>,
+    shared: Arc<Shared>,
+    events: Arc<Queue<Event>>,
+}
+
+impl<I: LogIo> fmt::Debug for ArchiveDoor<I> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ArchiveDoor").finish_non_exhaustive()
+    }
+}
+
+impl<I: LogIo> ArchiveDoor<I> {
+    pub(crate) fn new(staging: Arc<Mutex<Staging<I>>>, shared: Arc<Shared>, events: Arc<Queue<Event>>) -> Self {
+        Self { staging, shared, events }
+    }
+
+    /// Sends a snapshot over one connection. Returns `true` if the transfer is over, or `false` if the connection broke
+    /// and the caller should reconnect.
+    pub fn give(&self, outgoing: &mut Outgoing, pipe: &mut Giving) -> bool {
+        let archives = &self.shared.archives;
+        if !pipe.send(outgoing.begin()) {
+            return !archives.is_open(outgoing);
+        }
+        while let Some(answer) = pipe.receive(PATIENCE) {
+            if self.handle_response(outgoing, answer) != Heard::GoesOn {
+                return true;
+            }
+            while let Some((chunk, delay)) = self.next_chunk(outgoing) {
+                if !pipe.send(chunk) {
+                    return !archives.is_open(outgoing);
+                }
+                self.shared.throttle.pause(delay);
+            }
+        }
+        !archives.is_open(outgoing)
+    }
+
+    /// Returns the next chunk and the delay to observe after it, or `None` until the next response.
+    ///
+    /// The throttle is bypassed when the log after the snapshot is close to being truncated.
+    pub fn next_chunk(&self, outgoing: &mut Outgoing) -> Option<(ToReceiver, Duration)> {
+        let chunk = outgoing.sender.next_chunk()?;
+        let cost = if self.shared.archives.is_pressed() { 0 } else { chunk.bytes.len() as u64 };
+        Some((ToReceiver::Chunk(chunk), self.shared.throttle.charge(WorkClass::Recovery, cost)))
+    }
+
+    /// Handles a response of the follower, and notifies Raft when the transfer ends.
+    pub fn handle_response(&self, outgoing: &mut Outgoing, response: ToSender) -> Heard {
+        let heard = self.shared.archives.hear(outgoing, response, self.shared.now_ms());
+        if let Heard::Over(ok) = heard {
+            self.events.push(Event::ArchiveSent { to: outgoing.to, ok });
+        }
+        heard
+    }
+
+    #[must_use]
+    pub fn is_open(&self, outgoing: &Outgoing) -> bool {
+        self.shared.archives.is_open(outgoing)
+    }
+
+    /// Receives a snapshot until the connection ends or no more data is needed.
+    ///
+    /// # Errors
+    /// Any error is fatal to the member.
+    pub fn take(&self, pipe: &mut Taking) -> Result<(), StagingFailed> {
+        let from = pipe.member();
+        receive(pipe, |incoming, frame| self.handle_frame(from, incoming, frame), || self.shared.is_stopping())
+    }
+
+    /// Handles a frame as [`Incoming::take`] does, and notifies Raft once the snapshot is staged.
+    ///
+    /// # Errors
+    /// The member has to stop.
+    pub fn handle_frame(
+        &self,
+        from: MemberId,
+        incoming: &mut Incoming,
+        frame: ToReceiver,
+    ) -> Result<Option<ToSender>, StagingFailed> {
+        let begin =
+            |staging: &mut Staging<I>, meta: &ArchiveMeta, term| staging.begin(meta, term, self.shared.applied());
+        let response = incoming.take(&mut lock(&self.staging), frame, begin)?;
+        if response == Some(ToSender::Staged)
+            && let Some((meta, term)) = incoming.archive()
+        {
+            self.events.push(Event::ArchiveStaged(snapshot_message(from, self.shared.identity.member, term, &meta)));
+        }
+        Ok(response)
+    }
+}
+
+/// Responds to the frames of one connection until it ends, or until the snapshot is staged or rejected.
+pub(crate) fn receive(
+    pipe: &mut Taking,
+    handle_frame: impl Fn(&mut Incoming, ToReceiver) -> Result<Option<ToSender>, StagingFailed>,
+    stopping: impl Fn() -> bool,
+) -> Result<(), StagingFailed> {
+    let mut incoming = Incoming::default();
+    while !stopping() {
+        let Some(frame) = pipe.receive(PATIENCE) else { break };
+        match handle_frame(&mut incoming, frame)? {
+            Some(answer) if pipe.send(answer) && matches!(answer, ToSender::Have(_)) => {}
+            _ => break,
+        }
+    }
+    Ok(())
+}
+
+/// The state of one incoming snapshot connection.
+#[derive(Default)]
+pub struct Incoming {
+    begun: Option<(Session, Term, ArchiveMeta)>,
+}
+
+impl Incoming {
+    /// Handles a frame and returns the response. `begin` decides whether to accept the snapshot.
+    ///
+    /// Returns `None` for an out-of-order frame, after which the connection is unusable. On [`ToSender::Staged`], the
+    /// caller must act on [`Incoming::archive`] before responding.
+    ///
+    /// # Errors
+    /// Any error is fatal to the member.
+    pub fn take<I: LogIo>(
+        &mut self,
+        staging: &mut Staging<I>,
+        frame: ToReceiver,
+        begin: impl FnOnce(&mut Staging<I>, &ArchiveMeta, Term) -> Result<(Session, ToSender), StagingFailed>,
+    ) -> Result<Option<ToSender>, StagingFailed> {
+        Ok(match (frame, &self.begun) {
+            (ToReceiver::Begin { meta, term }, None) => {
+                let (session, answer) = begin(staging, &meta, term)?;
+                self.begun = Some((session, term, meta));
+                Some(answer)
+            }
+            (ToReceiver::Chunk(chunk), Some((session, ..))) => Some(staging.chunk(*session, &chunk)?),
+            (ToReceiver::Begin { .. }, Some(_)) | (ToReceiver::Chunk(_), None) => None,
+        })
+    }
+
+    /// Returns the incoming snapshot's metadata and the sending leader's term.
+    #[must_use]
+    pub fn archive(&self) -> Option<(ArchiveMeta, Term)> {
+        self.begun.as_ref().map(|(_, term, meta)| (meta.clone(), *term))
+    }
+}
+
+/// Builds the Raft message for a staged snapshot, as if sent by the leader of `term`.
+#[must_use]
+pub fn snapshot_message(from: MemberId, to: MemberId, term: Term, archive: &ArchiveMeta) -> Message {
+    let message = Message::new(MessageKind::Snapshot, from, to, term);
+    Message { archive: Some(archive.clone()), ..message }
+}

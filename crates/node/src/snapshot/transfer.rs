@@ -1,0 +1,108 @@
+//! Runs each snapshot transfer on its own thread, since it blocks on disk and on the peer. The logic is in
+//! [`ArchiveDoor`].
+//!
+//! Outgoing transfers are bounded by the limit on open snapshots, and incoming ones by [`MAX_INCOMING`].
+
+use std::{
+    io,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use tokio::sync::Semaphore;
+
+use super::{
+    pipe::Taking,
+    sessions::{ArchiveDoor, Outgoing},
+};
+use crate::{
+    peers::transport::Transport,
+    runtime::{
+        queue::Queue,
+        thread::{spawn, stop_process},
+    },
+};
+
+/// Delay before reconnecting, about the time a follower needs to restart.
+const PAUSE: Duration = Duration::from_millis(500);
+/// Maximum incoming connections. There is one staging slot, but a reconnect or a newer leader adds a second connection,
+/// and a third may overlap while those close.
+const MAX_INCOMING: usize = 3;
+
+/// Starts one dispatcher thread per direction. They exit when the queue closes and the transport is dropped,
+/// respectively. While idle they hold only weak references, so a stopped member releases its store immediately.
+pub(crate) fn start(door: &Arc<ArchiveDoor>, outgoing: &Arc<Queue<Outgoing>>, transport: &Transport) -> io::Result<()> {
+    let (out_door, queue, out) = (Arc::downgrade(door), Arc::clone(outgoing), transport.clone());
+    spawn("archives-out", move || {
+        let mut all = Vec::new();
+        // Without a timeout, this returns no items only at shutdown.
+        while queue.take(&mut all, None) == crate::runtime::queue::Taken::Some {
+            for outgoing in all.drain(..) {
+                let (door, transport) = (Weak::clone(&out_door), out.clone());
+                let carried = spawn("archive-out", move || {
+                    if let Some(door) = door.upgrade() {
+                        carry_out(&door, outgoing, &transport);
+                    }
+                });
+                if let Err(error) = carried {
+                    tracing::error!(target: "conclave", %error, "cannot start the snapshot sender thread; the transfer will time out");
+                }
+            }
+        }
+    })?;
+    let Some(mut incoming) = transport.accepted_pipes() else { return Ok(()) };
+    let (door, slots) = (Arc::downgrade(door), Arc::new(Semaphore::new(MAX_INCOMING)));
+    spawn("archives-in", move || {
+        while let Some(pipe) = incoming.blocking_recv() {
+            let Some(door) = door.upgrade() else { continue };
+            // Drop excess connections; the sender retries.
+            let Some(job) = with_slot(&slots, move || carry_in(&door, pipe)) else { continue };
+            if let Err(error) = spawn("archive-in", job) {
+                tracing::error!(target: "conclave", %error, "cannot start the snapshot receiver thread");
+            }
+        }
+    })?;
+    Ok(())
+}
+
+/// Makes `job` hold a slot until it ends or is dropped. Returns `None` if no slot is free.
+fn with_slot<F: FnOnce()>(slots: &Arc<Semaphore>, job: F) -> Option<impl FnOnce() + use<F>> {
+    let slot = Arc::clone(slots).try_acquire_owned().ok()?;
+    Some(move || {
+        job();
+        drop(slot);
+    })
+}
+
+fn carry_out(door: &ArchiveDoor, mut outgoing: Outgoing, transport: &Transport) {
+    while door.is_open(&outgoing) {
+        if let Some(mut pipe) = transport.open_pipe(outgoing.to)
+            && door.give(&mut outgoing, &mut pipe)
+        {
+            return;
+        }
+        std::thread::park_timeout(PAUSE);
+    }
+}
+
+fn carry_in(door: &ArchiveDoor, mut pipe: Taking) {
+    if let Err(failed) = door.take(&mut pipe) {
+        stop_process(failed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_that_cannot_start_frees_its_slot() {
+        let slots = Arc::new(Semaphore::new(1));
+        let job = with_slot(&slots, || {}).expect("a free slot");
+        assert!(with_slot(&slots, || {}).is_none());
+        let spawned = std::thread::Builder::new().stack_size(usize::MAX / 4).spawn(job);
+        assert!(spawned.is_err(), "the stack exceeds the address space");
+        with_slot(&slots, || assert_eq!(slots.available_permits(), 0)).expect("the slot is free again")();
+        assert_eq!(slots.available_permits(), 1);
+    }
+}

@@ -1,0 +1,371 @@
+//! Applies committed entries in order and responds to the waiting requests.
+//!
+//! Readers and watchers rely on this order within a batch:
+//!
+//! 1. `State::apply` writes one batch and publishes its view.
+//! 2. The revisions go to the watch inbox, so a watcher never sees a change before reads do.
+//! 3. The Raft thread receives the results of membership changes, and `peer` the new membership.
+//! 4. The lessor receives grants and revocations, so a renewal can immediately follow a grant response. Tokens are
+//!    registered before they are returned.
+//! 5. The applied index advances, releasing the reads that waited for it.
+//! 6. Responses are sent, with one delivery and wake-up per runtime. Every acknowledged write is readable by then.
+
+use std::{
+    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use conclave_proto::conclave::raft::v1::command::Kind;
+use conclave_replica::{
+    log::{EntryKind, LogEntry},
+    raft::{core::unwrap_change, request::Ticket},
+    snapshot::{install::Install, staging::Staging},
+    throttle::WorkClass,
+};
+use conclave_state::{
+    lease,
+    mvcc::Position,
+    snapshot::ArchiveMeta,
+    state::{Applied, Committed, Events, LeaseEffect, State},
+    watch,
+};
+use conclave_storage::{
+    failure::Failure,
+    fs::LogIo,
+    mutants::{self, Mutant},
+    sync::lock,
+    types::Term,
+};
+
+use super::raft::Event;
+use crate::{
+    Answer,
+    handle::mailbox::Outcome,
+    maintenance::compaction_hashes,
+    runtime::{
+        queue::{Queue, Step, Taken},
+        shared::{Shared, Sorted},
+        stats::Stats,
+        thread::{in_place_of, stop_process},
+    },
+};
+
+/// Maximum entries per engine batch. Amortizes the fixed cost without delaying the first entry's response for long.
+const MAX_BATCH_ENTRIES: usize = 1_024;
+const MAX_BATCH_BYTES: usize = 1 << 20;
+
+#[derive(Debug)]
+pub(crate) enum ApplyItem {
+    Entries(Vec<LogEntry>),
+    /// This member became leader of this term. Precedes the term's first committed entry.
+    Promoted(Term),
+    Demoted,
+    /// Replaces the state with the staged snapshot. Earlier committed entries precede it in the queue.
+    Install(ArchiveMeta),
+    /// Deletes a staged snapshot that is not needed.
+    Discard(ArchiveMeta),
+}
+
+/// A snapshot that is being installed.
+struct Installation {
+    install: Install,
+    archive: ArchiveMeta,
+    before: Position,
+    began: Instant,
+}
+
+pub(crate) struct ApplyThread<Io: LogIo> {
+    pub(crate) state: State,
+    installing: Option<Installation>,
+    staging: Arc<Mutex<Staging<Io>>>,
+    shared: Arc<Shared>,
+    items: Arc<Queue<ApplyItem>>,
+    /// A batch that takes longer is counted and logged as slow.
+    slow_ms: u64,
+    /// Reused between batches.
+    outcomes: Vec<(Ticket, Outcome)>,
+    operations: Vec<usize>,
+    sorted: Sorted,
+}
+
+impl<Io: LogIo> Step<ApplyItem> for Mutex<ApplyThread<Io>> {
+    fn step(&self, items: &mut Vec<ApplyItem>) -> bool {
+        in_place_of("apply", || lock(self).drain(items));
+        false
+    }
+}
+
+impl<Io: LogIo> ApplyThread<Io> {
+    pub(crate) fn new(
+        state: State,
+        staging: Arc<Mutex<Staging<Io>>>,
+        shared: Arc<Shared>,
+        items: Arc<Queue<ApplyItem>>,
+        slow_ms: u64,
+    ) -> Self {
+        let thread = Self {
+            state,
+            installing: None,
+            staging,
+            shared,
+            items,
+            slow_ms,
+            outcomes: Vec::new(),
+            operations: Vec::new(),
+            sorted: Sorted::default(),
+        };
+        thread.count_leases();
+        thread
+    }
+
+    fn count_leases(&self) {
+        self.shared.stats.leases.store(lease::count(&self.state.read_view().view), Relaxed);
+    }
+
+    /// Runs until the queue is closed and empty. The queue is bounded by Raft's limit on uncommitted entries, and at
+    /// start-up by the log above the flushed applied index.
+    pub(crate) fn run(self) {
+        let (queue, apply) = (Arc::clone(&self.items), Arc::new(Mutex::new(self)));
+        queue.allow(&apply);
+        let mut items = Vec::new();
+        while queue.take(&mut items, None) != Taken::Closed {
+            lock(&apply).drain(&mut items);
+        }
+    }
+
+    /// Steps until all items are done. Stops the process on a failure.
+    fn drain(&mut self, items: &mut Vec<ApplyItem>) {
+        while !items.is_empty() {
+            if let Err(failure) = self.step(items).and_then(|()| self.install_throttled()) {
+                stop_process(failure);
+            }
+        }
+    }
+
+    /// Completes an installation, if one has begun.
+    fn install_throttled(&mut self) -> Result<(), Failure> {
+        while self.is_installing() {
+            let delay = self.step_install()?;
+            self.shared.throttle.pause(delay);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_installing(&self) -> bool {
+        self.installing.is_some()
+    }
+
+    /// Applies items up to and including the first snapshot, and leaves the rest in `items`. The caller must complete the
+    /// installation with [`Self::step_install`] before the next step.
+    pub(crate) fn step(&mut self, items: &mut Vec<ApplyItem>) -> Result<(), Failure> {
+        let mut batch = Batch::default();
+        let snapshot = items.iter().position(|item| matches!(item, ApplyItem::Install(_)));
+        for item in items.drain(..snapshot.map_or(items.len(), |at| at + 1)) {
+            match item {
+                ApplyItem::Entries(entries) => {
+                    for entry in entries {
+                        let (bytes, entry) = (entry.data.len(), decode(entry));
+                        if is_chore(&entry) || is_compaction(&entry) {
+                            // Do not make earlier requests wait for housekeeping. A compaction's hash needs the view before it.
+                            self.apply(&mut batch)?;
+                        }
+                        batch.add(entry, bytes);
+                        if batch.is_full() {
+                            self.apply(&mut batch)?;
+                        }
+                    }
+                }
+                ApplyItem::Promoted(term) => {
+                    self.apply(&mut batch)?;
+                    self.shared.keeper.promote(term, &self.state.read_view(), self.shared.now_ms());
+                }
+                ApplyItem::Demoted => {
+                    self.apply(&mut batch)?;
+                    self.shared.keeper.demote();
+                }
+                ApplyItem::Install(archive) => {
+                    self.apply(&mut batch)?;
+                    let install = Install::new(&mut lock(&self.staging), &archive);
+                    let (before, began) = (self.state.read_view().position, self.shared.host.now());
+                    self.shared.stats.applied.installing.store(1, Relaxed);
+                    self.installing = Some(Installation { install, archive, before, began });
+                }
+                ApplyItem::Discard(archive) => lock(&self.staging).discard(&archive)?,
+            }
+        }
+        self.apply(&mut batch)
+    }
+
+    fn apply(&mut self, batch: &mut Batch) -> Result<(), Failure> {
+        if batch.entries.is_empty() {
+            return Ok(());
+        }
+        let entries = std::mem::take(&mut batch.entries);
+        batch.bytes = 0;
+        let count = entries.len();
+        self.operations.clear();
+        self.operations.extend(entries.iter().map(super::apply_stats::operation));
+        self.state.set_watched(self.shared.inbox.is_watched());
+        let began = self.shared.host.now();
+        let is_hashed = is_compaction(&entries[0]) && self.state.logical_bytes() <= compaction_hashes::MAX_STORE_BYTES;
+        let recorder = is_hashed.then(|| self.shared.compaction_hashes.begin(self.state.read_view()));
+        let applied = self.state.apply(entries)?;
+        if let Some((recorder, revision)) = recorder.zip(applied.first().and_then(|first| first.effects.compacted)) {
+            recorder.record(revision);
+        }
+        let took = self.shared.host.now() - began;
+        if let Some(simulator) = &self.shared.host.simulator {
+            simulator.applied(&applied);
+        }
+        if took > Duration::from_millis(self.slow_ms) {
+            Stats::add(&self.shared.stats.slow_applies, 1);
+            let expected_duration = format!("{}ms", self.slow_ms);
+            tracing::warn!(target: "conclave", ?took, expected_duration, entries = count, "apply request took too long");
+        }
+        self.shared.stats.applies.record(took);
+        self.shared.stats.applied.record(&self.operations, &applied, took);
+        Stats::add(&self.shared.stats.applied_entries, count as u64);
+        let mut digests = self.shared.findings.digests();
+        applied.iter().for_each(|one| digests.add(one.index, one.digest));
+        drop(digests);
+        self.tell(applied);
+        Ok(())
+    }
+
+    /// Installs the next part of the snapshot. The receiver needs the staging lock too, so each part takes it separately.
+    /// Returns the delay before the next part.
+    pub(crate) fn step_install(&mut self) -> Result<Duration, Failure> {
+        let Some(Installation { install, .. }) = &mut self.installing else { return Ok(Duration::ZERO) };
+        let before = install.bytes();
+        let is_done = install.step(&mut lock(&self.staging), &mut self.state)?;
+        let delay = self.shared.throttle.charge(WorkClass::Recovery, install.bytes() - before);
+        if let Some(installation) = self.installing.take_if(|_| is_done) {
+            self.installed(installation);
+        }
+        Ok(delay)
+    }
+
+    /// Publishes an installed snapshot in the same order as a batch: view, watchers, waiters. This member's proposals
+    /// that the snapshot covers get no response and time out.
+    fn installed(&mut self, Installation { archive, before, began, .. }: Installation) {
+        let now = self.state.read_view().position;
+        if now.revision > before.revision {
+            // The skipped revisions produced no events. Watchers read them from the new change log, or get a compaction
+            // error.
+            self.shared.inbox.publish(now.revision, watch::Published::TooMany);
+        }
+        if now.compacted > before.compacted {
+            self.shared.reclaim.compacted(now.compacted);
+        }
+        self.shared.stats.applied.installing.store(0, Relaxed);
+        Stats::add(&self.shared.stats.archives_installed, 1);
+        let took_ms = (self.shared.host.now() - began).as_millis();
+        let (index, revision) = (archive.index.0, now.revision.0);
+        tracing::info!(target: "conclave", index, revision, took_ms, "installed snapshot");
+        self.shared.roster.publish(&self.state.read_view().view);
+        self.count_leases();
+        self.shared.findings.digests().add(archive.index, None);
+        self.tell(Vec::new());
+    }
+
+    fn tell(&mut self, applied: Vec<Applied>) {
+        let mut leases = Vec::new();
+        let term = self.shared.term();
+        let (mut members_changed, mut more_ran_out) = (false, false);
+        for one in applied {
+            let effects = one.effects;
+            members_changed |= effects.members_changed;
+            if let Some(effect) = effects.reconfigured {
+                self.shared.events.push(Event::Reconfigured { index: one.index, effect });
+            }
+            match effects.events {
+                Events::None => {}
+                Events::Changes(changes) => {
+                    self.shared.inbox.publish(one.revision, watch::Published::Changes(changes));
+                }
+                Events::TooMany => self.shared.inbox.publish(one.revision, watch::Published::TooMany),
+            }
+            leases.extend(effects.leases);
+            if let Some(issued) = effects.issued {
+                self.shared.add_token(issued);
+            }
+            if let Some(revision) = effects.compacted {
+                self.shared.reclaim.compacted(revision);
+            }
+            let identity = self.shared.identity;
+            let Some(request) = one.request else { continue };
+            let same_boot = request.boot == identity.boot || mutants::is(Mutant::ReplyFromEarlierBoot);
+            if request.member == identity.member.0 && same_boot && request.sequence != 0 {
+                let answer = one.reply.map(|reply| Answer { reply, revision: one.revision, term });
+                self.outcomes.push((Ticket(request.sequence), Outcome::Answer(answer)));
+            }
+        }
+        if members_changed {
+            self.shared.roster.publish(&self.state.read_view().view);
+        }
+        if !leases.is_empty() {
+            let (shared, now_ms) = (&self.shared, self.shared.now_ms());
+            let count = leases.iter().fold(shared.stats.leases.load(Relaxed), |count, effect| match effect {
+                LeaseEffect::Granted { .. } => count + 1,
+                LeaseEffect::Revoked { .. } => count.saturating_sub(1),
+                LeaseEffect::Noted { .. } => count,
+            });
+            shared.stats.leases.store(count, Relaxed);
+            let noted = leases.iter().any(|effect| matches!(effect, LeaseEffect::Noted { .. }));
+            more_ran_out = shared.keeper.follow(leases.into_iter(), now_ms);
+            if noted {
+                shared.tell(shared.desk.settled(&shared.keeper, now_ms));
+            }
+        }
+        let (index, _) = self.state.applied();
+        self.shared.set_applied(index, &mut self.outcomes);
+        self.shared.deliver(self.outcomes.drain(..), &mut self.sorted);
+        if more_ran_out {
+            self.shared.events.attend(|| self.shared.events.push(Event::MoreRanOut));
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Batch {
+    entries: Vec<Committed>,
+    bytes: usize,
+}
+
+impl Batch {
+    fn add(&mut self, entry: Committed, bytes: usize) {
+        self.bytes += bytes;
+        self.entries.push(entry);
+    }
+
+    fn is_full(&self) -> bool {
+        self.entries.len() >= MAX_BATCH_ENTRIES || self.bytes >= MAX_BATCH_BYTES
+    }
+}
+
+/// Returns whether this is a housekeeping proposal, such as a lease expiry or checkpoint, which no client waits for.
+fn is_chore(committed: &Committed) -> bool {
+    let header = committed.entry.as_ref().and_then(|entry| entry.header.as_ref());
+    header.and_then(|header| header.request_id.as_ref()).is_some_and(|request| request.sequence == 0)
+}
+
+/// Excludes revision 0, which means the current revision to HashKV.
+fn is_compaction(committed: &Committed) -> bool {
+    let kind = committed.entry.as_ref().and_then(|entry| entry.command.as_ref()?.kind.as_ref());
+    matches!(kind, Some(Kind::Compact(compact)) if compact.revision > 0)
+}
+
+/// Decodes a committed entry. Stops the process on failure, since skipping the entry would make the state diverge.
+#[must_use]
+pub fn decode(log_entry: LogEntry) -> Committed {
+    let LogEntry { index, term, kind, data } = log_entry;
+    let unreadable = |error: String| -> ! { super::poison::stop_at(index, term, &format!("is not readable: {error}")) };
+    let data = match kind {
+        EntryKind::Normal => (!data.is_empty()).then_some(data),
+        EntryKind::ConfChangeV2 => unwrap_change(&data).unwrap_or_else(|error| unreadable(error)),
+        EntryKind::ConfChange => unreadable("unsupported entry type".to_owned()),
+    };
+    let entry = data
+        .map(|data| conclave_state::state::decode_entry(data).unwrap_or_else(|error| unreadable(error.to_string())));
+    Committed { index, term, entry, membership: kind != EntryKind::Normal }
+}

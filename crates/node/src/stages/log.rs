@@ -1,0 +1,128 @@
+//! The log thread, the only writer of the Raft log. It merges queued batches into one write and sync, reports to Raft,
+//! and releases the held messages.
+//!
+//! Its queue is bounded by Raft's limit on uncommitted entries. Any failure stops the process before the batch is
+//! acknowledged.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use conclave_replica::{
+    log::{LogFailed, LogStore, Persisted},
+    raft::driver::Persist,
+};
+use conclave_storage::{fs::LogIo, types::LogIndex};
+
+use super::{apply::ApplyItem, raft::Event};
+use crate::{
+    peers::transport::Transport,
+    runtime::{
+        queue::{Queue, Taken},
+        shared::Shared,
+        stats::Stats,
+        thread::stop_process,
+    },
+};
+
+/// Idle time after which the last batch gets its own sync watermark. Until then its loss would look like an interrupted
+/// write.
+const IDLE: Duration = Duration::from_millis(100);
+
+/// The index below which the log may be truncated. Set by the reclaim thread, and never decreases.
+#[derive(Debug, Default)]
+pub(crate) struct CutBelow(AtomicU64);
+
+impl CutBelow {
+    pub(crate) fn set(&self, index: LogIndex) {
+        self.0.fetch_max(index.0, Relaxed);
+    }
+    fn get(&self) -> LogIndex {
+        LogIndex(self.0.load(Relaxed))
+    }
+}
+
+pub(crate) struct LogThread<Io: LogIo> {
+    pub(crate) store: LogStore<Io>,
+    pub(crate) batches: Arc<Queue<Persist>>,
+    pub(crate) raft: Arc<Queue<Event>>,
+    pub(crate) apply: Arc<Queue<ApplyItem>>,
+    pub(crate) transport: Transport,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) cut_below: Arc<CutBelow>,
+    /// The last value of `cut_below` that was carried out.
+    pub(crate) cut: LogIndex,
+}
+
+impl<Io: LogIo> LogThread<Io> {
+    /// Runs until the queue is closed and its batches are durable, then writes the sync watermark.
+    pub(crate) fn run(mut self) {
+        if let Err(failed) = self.work() {
+            stop_process(failed);
+        }
+    }
+
+    fn work(&mut self) -> Result<(), LogFailed> {
+        let mut waiting: Vec<Persist> = Vec::new();
+        while self.batches.take(&mut waiting, Some(self.idle_timeout())) != Taken::Closed {
+            self.step(&mut waiting)?;
+        }
+        self.store.write_mark()
+    }
+
+    /// How long to wait for a batch before stepping without one.
+    fn idle_timeout(&self) -> Duration {
+        if self.store.wants_mark() { IDLE } else { Duration::from_secs(1) }
+    }
+
+    /// Syncs the batches, or writes the sync watermark if there are none. Then truncates the log if that is due.
+    pub(crate) fn step(&mut self, waiting: &mut Vec<Persist>) -> Result<(), LogFailed> {
+        if !waiting.is_empty() {
+            self.persist(waiting)?;
+        } else if self.store.wants_mark() {
+            self.store.write_mark()?;
+        }
+        if self.cut_below.get() > self.cut {
+            self.cut = self.cut_below.get();
+            self.store.cut_below(self.cut)?;
+        }
+        Ok(())
+    }
+
+    fn persist(&mut self, waiting: &mut Vec<Persist>) -> Result<(), LogFailed> {
+        let mut batches = waiting.drain(..);
+        let mut all = batches.next().expect("only called with something to write");
+        for later in batches {
+            all.batch.merge(later.batch);
+            all.held.merge(later.held);
+        }
+        let bytes: usize = all.batch.entries.iter().map(|entry| entry.data.len()).sum();
+        let began = self.shared.host.now();
+        let persisted: Persisted = self.store.persist(&all.batch)?;
+        self.shared.stats.log_syncs.record(self.shared.host.now() - began);
+        Stats::add(&self.shared.stats.log_entries, all.batch.entries.len() as u64);
+        Stats::add(&self.shared.stats.log_bytes, bytes as u64);
+        self.transport.set_last(persisted.last_index());
+        let released = all.held.release(&persisted);
+        // Notify Raft before sending. Otherwise a response could arrive first, and raft-rs panics if a candidate wins
+        // with an unpersisted log. The push fails only once the Raft thread has exited.
+        let report = || {
+            self.raft.attend(|| {
+                self.raft.push(Event::Persisted(persisted));
+                self.transport.send(released);
+            });
+        };
+        // Apply on this thread only if no peer or client is waiting for the log, since applying may be slow. During a
+        // mass lease expiry, the next client would always find this thread busy.
+        if self.shared.is_sole() && self.batches.is_empty() && !self.shared.keeper.has_backlog() {
+            self.apply.attend(report)
+        } else {
+            report()
+        }
+        self.store.prepare()
+    }
+}

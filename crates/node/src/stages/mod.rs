@@ -1,0 +1,16 @@
+//! The six stages of a member's event loop.
+//!
+//! # Invariants
+//!
+//! - A stage's `step` never waits for input, and reads time and randomness only through `Host`.
+//! - Acknowledged writes are readable: apply publishes its view before it responds.
+//! - The Raft stage never reads the disk for a follower. `catch_up` does, with two batches in flight per follower.
+
+pub mod apply;
+pub(crate) mod apply_stats;
+pub(crate) mod catch_up;
+pub(crate) mod log;
+pub(crate) mod poison;
+pub(crate) mod raft;
+pub mod reclaim;
+pub(crate) mod watch;

@@ -1,0 +1,416 @@
+//! The Raft thread: takes all queued events, drives Raft once, executes the effects, and repeats.
+//!
+//! It blocks only on its queue, until the next tick. Disk, apply and peers have their own threads, so they never delay
+//! a heartbeat. The queue holds batches of proposals and reads (bounded by the mailbox slots), one report per sync, and
+//! up to [`MAX_MESSAGES`] messages.
+//!
+//! While it sleeps, the producer of a proposal, message or sync report runs the step inline (`queue`).
+
+use std::{
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
+
+use conclave_proto::conclave::raft::v1::command::Kind;
+use conclave_replica::{
+    housekeeping::proposer::Chores,
+    lease::{lessor::Keeper, pending_queries::Told},
+    log::{LogEntry, Persisted},
+    raft::{
+        core::Fetch,
+        driver::{Driver, Effects, Input, Persist, Proposal, TICK_MS},
+        message::{LeaseAsk, Message, MessageKind},
+        request::Ticket,
+    },
+};
+use conclave_state::{error::Error, snapshot::ArchiveMeta, state::Reconfigured};
+use conclave_storage::{
+    fs::LogIo,
+    sync::lock,
+    types::{LogIndex, MemberId, Term},
+};
+use prost::Message as _;
+use tokio::sync::oneshot;
+
+use super::apply::ApplyItem;
+use crate::{
+    handle::mailbox::Outcome,
+    maintenance::compare::Comparing,
+    peers::transport::Transport,
+    runtime::{
+        queue::{Queue, Step, Taken},
+        shared::{Shared, Sorted},
+        stats::Stats,
+        thread::in_place_of,
+    },
+    snapshot::sessions::Outgoing,
+};
+
+/// Maximum queued peer messages. Further ones are dropped, and Raft resends them. With 1 MiB messages, the peers'
+/// windows limit the queue well before this.
+pub(crate) const MAX_MESSAGES: usize = 4_096;
+
+/// Maximum ticks replayed after a pause, such as a suspended or starved process. They are also capped at a quarter of
+/// an election timeout, so that messages still in sockets are seen before the pause triggers an election.
+const MAX_TICKS: u64 = 5;
+
+/// Heartbeats more than this many intervals apart indicate an overloaded leader, and are counted and logged as in etcd.
+const LATE_HEARTBEATS: u64 = 2;
+
+/// Minimum interval between logs about invalid messages.
+const REFUSED_LOG_MS: u64 = 1_000;
+
+/// Poll interval for housekeeping proposals, integrity checks and snapshots.
+const LOOK_MS: u64 = 100;
+
+/// Interval between scans for timed-out waiters. Small relative to the 7 s request timeout.
+const SWEEP_MS: u64 = 500;
+
+/// An event that wakes the Raft thread.
+#[derive(Debug)]
+pub(crate) enum Event {
+    Propose(Vec<Proposal>),
+    Read(Vec<Ticket>),
+    Persisted(Persisted),
+    Message(Message),
+    AskLeases(Vec<LeaseAsk>),
+    Told(Vec<Told>),
+    /// Leases were revoked, and more have expired.
+    MoreRanOut,
+    /// Requests a leadership transfer. The channel reports whether it started.
+    TransferLeader(MemberId, oneshot::Sender<Result<(), Error>>),
+    Abdicate,
+    Unreachable(MemberId),
+    Missed(MemberId),
+    Unsent(Message),
+    ArchiveStaged(Message),
+    ArchiveOffered {
+        to: MemberId,
+        archive: ArchiveMeta,
+    },
+    ArchiveSent {
+        to: MemberId,
+        ok: bool,
+    },
+    PeerOffers {
+        member: MemberId,
+        last: LogIndex,
+    },
+    Fetched {
+        fetch: Fetch,
+        entries: Vec<LogEntry>,
+    },
+    Reconfigured {
+        index: LogIndex,
+        effect: Reconfigured,
+    },
+}
+
+pub(crate) struct RaftThread<Io: LogIo> {
+    pub(crate) driver: Driver<Io>,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) events: Arc<Queue<Event>>,
+    pub(crate) log: Arc<Queue<Persist>>,
+    pub(crate) apply: Arc<Queue<ApplyItem>>,
+    pub(crate) transport: Transport,
+    /// Snapshots to transfer to followers.
+    pub(crate) carrier: Arc<Queue<Outgoing>>,
+    pub(crate) chores: Chores,
+    pub(crate) comparing: Comparing,
+    /// See [`crate::maintenance::integrity::Care`].
+    pub(crate) heals: bool,
+    /// Reads old entries for followers.
+    pub(crate) feeder: Arc<Queue<Fetch>>,
+    pub(crate) sorted: Sorted,
+    pub(crate) clock: Clock,
+}
+
+/// When the periodic work is due.
+#[derive(Debug)]
+pub(crate) struct Clock {
+    next_tick: Instant,
+    /// When the thread wakes next without an event.
+    wakes: Instant,
+    next_look_ms: u64,
+    next_sweep_ms: u64,
+    next_refused_log_ms: u64,
+    heartbeat_ms: u64,
+    /// When this leader last sent heartbeats.
+    beat_ms: Option<u64>,
+    max_ticks: u64,
+    applied: LogIndex,
+    was_leading: bool,
+    leader: Option<MemberId>,
+}
+
+impl Clock {
+    pub(crate) fn new(now: Instant, applied: LogIndex, heartbeat_ms: u64, election_ms: u64) -> Self {
+        Self {
+            next_tick: now + Duration::from_millis(TICK_MS),
+            wakes: now,
+            next_look_ms: 0,
+            next_sweep_ms: 0,
+            next_refused_log_ms: 0,
+            heartbeat_ms,
+            beat_ms: None,
+            max_ticks: (election_ms / TICK_MS / 4).clamp(1, MAX_TICKS),
+            applied,
+            was_leading: false,
+            leader: None,
+        }
+    }
+
+    /// Ticks that are due.
+    fn ticks(&mut self, now: Instant) -> u64 {
+        let tick = Duration::from_millis(TICK_MS);
+        let mut ticks = 0;
+        while self.next_tick <= now && ticks < self.max_ticks {
+            self.next_tick += tick;
+            ticks += 1;
+        }
+        if self.next_tick <= now {
+            self.next_tick = now + tick;
+        }
+        ticks
+    }
+}
+
+impl<Io: LogIo> Step<Event> for Mutex<RaftThread<Io>> {
+    fn step(&self, events: &mut Vec<Event>) -> bool {
+        in_place_of("raft", || {
+            let mut raft = lock(self);
+            let again = raft.step(events, false);
+            again.is_some_and(|again| again < raft.clock.wakes)
+        })
+    }
+}
+
+impl<Io: LogIo> RaftThread<Io> {
+    /// Runs until the queue is closed and empty.
+    pub(crate) fn run(self) {
+        let (queue, raft) = (Arc::clone(&self.events), Arc::new(Mutex::new(self)));
+        queue.allow(&raft);
+        let (mut events, mut wait) = (Vec::new(), Duration::ZERO);
+        while queue.take(&mut events, Some(wait)) != Taken::Closed {
+            wait = lock(&raft).step_with_timers(&mut events);
+        }
+        lock(&raft).log.close();
+    }
+
+    /// Handles the events and all due timers. Returns the time until the next step is due even without events.
+    pub(crate) fn step_with_timers(&mut self, events: &mut Vec<Event>) -> Duration {
+        let again = self.step(events, true);
+        let clock = &mut self.clock;
+        clock.wakes = again.map_or(clock.next_tick, |again| again.min(clock.next_tick));
+        clock.wakes.saturating_duration_since(self.shared.host.now())
+    }
+
+    /// Drives Raft once, and returns when to step again without events. `periodic` includes timer work, which may read
+    /// the store and so runs only on the Raft thread itself.
+    fn step(&mut self, events: &mut Vec<Event>, periodic: bool) -> Option<Instant> {
+        let now_ms = self.shared.now_ms();
+        let mut inputs = Vec::with_capacity(events.len() + 3);
+        let more_ran_out = events.iter().any(|event| matches!(event, Event::MoreRanOut));
+        for event in events.drain(..) {
+            inputs.extend(self.input(now_ms, event));
+        }
+        if more_ran_out {
+            self.mind_leases(&mut inputs, |keeper, term| {
+                keeper.ends(term, &self.shared.throttle, now_ms).into_iter().collect()
+            });
+        }
+        if periodic {
+            self.periodic(now_ms, &mut inputs);
+        }
+        let applied = self.shared.applied();
+        if applied > self.clock.applied {
+            self.clock.applied = applied;
+            inputs.push(Input::Applied(applied));
+        }
+        let mut effects = self.driver.drive(now_ms, inputs);
+        if let Some(simulator) = &self.shared.host.simulator {
+            simulator.raft_stepped(&effects);
+        }
+        let again_ms = if effects.more { Some(now_ms) } else { effects.again_ms };
+        self.carry_out_archives(now_ms, &mut effects);
+        self.carry_out(now_ms, effects);
+        again_ms.map(|ms| self.shared.instant(ms))
+    }
+
+    /// Converts an event to driver input, if it has any.
+    fn input(&mut self, now_ms: u64, event: Event) -> Option<Input> {
+        Some(match event {
+            Event::Propose(proposals) => Input::Propose(proposals),
+            Event::Read(tickets) => Input::Read(tickets),
+            Event::Persisted(persisted) => Input::Persisted(persisted),
+            Event::Message(message) => Input::Message(self.unless_compared(now_ms, message)?),
+            Event::AskLeases(asks) => Input::AskLeases(asks),
+            Event::Told(told) => Input::Told(told),
+            Event::MoreRanOut => return None,
+            Event::TransferLeader(to, answer) => return self.may_transfer(now_ms, to, answer),
+            Event::Abdicate => Input::Abdicate,
+            Event::Unreachable(member) => Input::Unreachable(member),
+            Event::Missed(member) => Input::Missed(member),
+            Event::Unsent(message) => Input::Unsent(message),
+            Event::ArchiveStaged(message) => Input::ArchiveStaged(message),
+            Event::ArchiveOffered { to, archive } => Input::ArchiveOffered { to, archive },
+            Event::ArchiveSent { to, ok } => Input::ArchiveSent { to, ok },
+            Event::PeerOffers { member, last } => Input::PeerOffers { member, last },
+            Event::Fetched { fetch, entries } => Input::Fetched { fetch, entries },
+            Event::Reconfigured { index, effect } => Input::Reconfigured { index, effect },
+        })
+    }
+
+    fn may_transfer(&self, now_ms: u64, to: MemberId, answer: oneshot::Sender<Result<(), Error>>) -> Option<Input> {
+        let survey = self.driver.progress(now_ms).ok_or(Error::NotLeader);
+        let may = survey.and_then(|survey| survey.may_lead(to));
+        let begun = may.is_ok().then_some(Input::TransferLeader(to));
+        // The transfer proceeds even if the requester is gone.
+        let _ = answer.send(may);
+        begun
+    }
+
+    fn periodic(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
+        let ticks = self.clock.ticks(self.shared.host.now());
+        if ticks == 0 {
+            return;
+        }
+        inputs.extend((0..ticks).map(|_| Input::Tick));
+        self.shared.set_coarse_ms(now_ms);
+        self.mind_leases(inputs, |keeper, term| keeper.due(term, &self.shared.throttle, now_ms));
+        if now_ms >= self.clock.next_look_ms {
+            self.clock.next_look_ms = now_ms + LOOK_MS;
+            self.look_after_integrity(now_ms);
+            self.own_proposals(now_ms, inputs);
+            inputs.extend(self.update_alarms(now_ms));
+            self.look_after_archives(now_ms, inputs);
+        }
+        if now_ms >= self.clock.next_sweep_ms {
+            self.clock.next_sweep_ms = now_ms + SWEEP_MS;
+            self.shared.sweep();
+        }
+    }
+
+    /// Proposes the due lease commands. Runs on each tick and after revocations, so a mass expiry proceeds in small
+    /// consecutive batches.
+    fn mind_leases(&self, inputs: &mut Vec<Input>, due: impl FnOnce(&Keeper, Term) -> Vec<Kind>) {
+        let term = self.driver.standing().term;
+        if !self.driver.has_applied_what_was_left() {
+            return;
+        }
+        let due = due(&self.shared.keeper, term);
+        if due.is_empty() {
+            return;
+        }
+        for command in &due {
+            if let Kind::LeaseExpire(expired) = command {
+                Stats::add(&self.shared.stats.leases_expired, expired.leases.len() as u64);
+            }
+        }
+        let encode = |command| self.shared.entry(term, Default::default(), command).encode_to_vec().into();
+        inputs.push(Input::ProposeAsLeader(due.into_iter().map(encode).collect()));
+    }
+
+    /// Adds the due housekeeping proposals.
+    fn own_proposals(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
+        let term = self.driver.standing().term;
+        let encode = |command| self.shared.entry(term, Default::default(), command).encode_to_vec().into();
+        let published = &self.shared.published;
+        let leading = self.driver.standing().leading;
+        let decided = self.chores.of_leader(now_ms, published, leading);
+        if !decided.is_empty() {
+            inputs.push(Input::ProposeAsLeader(decided.into_iter().map(encode).collect()));
+        }
+        if self.driver.standing().leader.is_some()
+            && self.shared.readiness.get().replay != conclave_replica::raft::driver::Replay::Running
+        {
+            let said = self.chores.of_member(now_ms, published);
+            let proposals: Vec<_> =
+                said.into_iter().map(|command| Proposal { ticket: Ticket(0), data: encode(command) }).collect();
+            if !proposals.is_empty() {
+                inputs.push(Input::Propose(proposals));
+            }
+        }
+    }
+
+    /// Executes the effects in the order that `drive` requires.
+    fn carry_out(&mut self, now_ms: u64, effects: Effects) {
+        self.follow_leadership(now_ms, &effects);
+        if !effects.asked.is_empty() {
+            self.shared.desk.take(&self.shared.keeper, effects.standing.term, now_ms, effects.asked);
+        }
+        if effects.too_slow {
+            Stats::add(&self.shared.stats.slow_disk_hand_overs, 1);
+            tracing::warn!(target: "conclave", "transferring leadership because this member's disk is much slower than its peers'");
+        }
+        self.mind_heartbeats(now_ms, &effects.send);
+        self.transport.send(effects.send);
+        if let Some(persist) = effects.persist {
+            self.log.push(persist);
+        }
+        for fetch in effects.fetch {
+            self.feeder.push(fetch);
+        }
+        if !effects.committed.is_empty() {
+            self.apply.push(ApplyItem::Entries(effects.committed));
+        }
+        if let Some(reads) = effects.reads {
+            self.shared.confirm_reads(reads, &mut self.sorted);
+        }
+        if !effects.lapsed.is_empty() {
+            Stats::add(&self.shared.stats.slow_reads, 1);
+            self.shared.desk.forget(effects.lapsed);
+        }
+        if !effects.rejected.is_empty() {
+            Stats::add(&self.shared.stats.proposals_failed, effects.rejected.len() as u64);
+            let outcomes = effects.rejected.into_iter().map(|(ticket, error)| (ticket, Outcome::Answer(Err(error))));
+            self.shared.deliver(outcomes, &mut self.sorted);
+        }
+        if !effects.told.is_empty() {
+            let outcomes = effects.told.into_iter().map(|(ticket, lease)| (ticket, Outcome::Lease(Ok(lease))));
+            self.shared.deliver(outcomes, &mut self.sorted);
+        }
+        if let Some((from, why)) = effects.refused.first() {
+            Stats::add(&self.shared.stats.messages_refused, effects.refused.len() as u64);
+            if now_ms >= self.clock.next_refused_log_ms {
+                self.clock.next_refused_log_ms = now_ms + REFUSED_LOG_MS;
+                tracing::warn!(target: "conclave", from = %format_args!("{:x}", from.0), why, "rejected a Raft message");
+            }
+        }
+    }
+
+    fn follow_leadership(&mut self, now_ms: u64, effects: &Effects) {
+        let standing = effects.standing;
+        self.shared.publish_standing(standing, effects.local_reads_from);
+        self.shared.set_connected_since(effects.connected_since_ms);
+        self.shared.readiness.set_replay(effects.replay);
+        if standing.leader != self.clock.leader {
+            self.clock.leader = standing.leader;
+            self.shared.leader_changed(now_ms, standing.leader.is_some());
+            if let Some(leader) = standing.leader {
+                Stats::add(&self.shared.stats.leader_changes, 1);
+                tracing::info!(target: "conclave", term = standing.term.0, leader = %format_args!("{:x}", leader.0), "leader");
+            } else {
+                tracing::warn!(target: "conclave", term = standing.term.0, "no leader");
+            }
+        }
+        if standing.leading != self.clock.was_leading {
+            self.clock.was_leading = standing.leading;
+            // Queued before the new term's committed entries, which arrive in a later step.
+            let item = if standing.leading { ApplyItem::Promoted(standing.term) } else { ApplyItem::Demoted };
+            self.apply.push(item);
+        }
+    }
+
+    fn mind_heartbeats(&mut self, now_ms: u64, send: &[Message]) {
+        if !self.clock.was_leading {
+            self.clock.beat_ms = None;
+        } else if send.iter().any(|message| message.kind == MessageKind::Heartbeat) {
+            let since_ms = now_ms - self.clock.beat_ms.replace(now_ms).unwrap_or(now_ms);
+            if since_ms > LATE_HEARTBEATS * self.clock.heartbeat_ms {
+                Stats::add(&self.shared.stats.late_heartbeats, 1);
+                tracing::warn!(target: "conclave", since_ms, "this leader sent heartbeats late; it is overloaded");
+            }
+        }
+    }
+}

@@ -1,0 +1,326 @@
+//! The reclaim thread, which flushes the state and frees unneeded space in the background.
+//!
+//! - It flushes when the log above the flushed applied index exceeds [`FLUSH_LOG_BYTES`] or a configured entry count.
+//!   This bounds replay at restart, even if the log holds only failed transactions.
+//! - It flushes soon after a compaction, then drops history and rewrites the remainder at a configurable rate
+//!   ([`crate::maintenance::history`]). Only history below the *durable* compacted revision may be dropped, because a crash reverts
+//!   the store to its last flush but does not restore deleted files.
+//! - On a leader, it flushes shortly before a mass lease expiry. That fills most of the memtables, and a flush during
+//!   it would leave no core for clients.
+//! - It truncates the log below the flushed index, except for entries that followers may need.
+//! - It compacts the whole store on `Defragment`, or when the quota is tight and there may be garbage. This runs in
+//!   chunks, interleaved with the other work.
+//!
+//! It does not wait for historical reads or lagging watchers, which check the compacted revision before and after
+//! reading.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use conclave_replica::log::{LogOptions, LogReader};
+use conclave_state::state::{Point, State};
+use conclave_storage::{
+    engine::{Engine, Piece},
+    fs::LogIo,
+    mutants::{self, Mutant},
+    types::{LogIndex, Revision},
+};
+
+use super::log::CutBelow;
+use crate::{
+    maintenance::history::{GivingBack, HistoryPace},
+    runtime::shared::Shared,
+};
+
+/// Maximum log bytes that a restart replays, apart from writes that arrive during the flush.
+const FLUSH_LOG_BYTES: u64 = 64 << 20;
+/// Entries below the flushed index that are kept for followers which are a little behind: etcd's
+/// `SnapshotCatchUpEntries`.
+const KEEP_ENTRIES: u64 = 5_000;
+/// Poll interval for the log's length.
+const LOOK: Duration = Duration::from_secs(1);
+/// Delay before flushing after a compaction, so that nearby compactions share a flush. As in etcd, space must be freed
+/// within a minute.
+const AFTER_COMPACTION: Duration = Duration::from_secs(2);
+
+pub(crate) struct Reclaim<Io: LogIo> {
+    shared: Arc<Shared>,
+    engine: Engine,
+    reader: LogReader<Io>,
+    cut_below: Arc<CutBelow>,
+    keep: KeepLog,
+    history: GivingBack,
+    /// The newest compaction that is known, and when the first one since the last flush was seen.
+    compacted: Option<Revision>,
+    pending_since: Option<Instant>,
+    /// History below this is dropped.
+    dropped: Revision,
+    /// Whether disk space was low at the last poll.
+    was_scarce: bool,
+    /// Whether many leases were about to expire at the last poll.
+    many_were_to_end: bool,
+    squeeze: Squeeze,
+}
+
+/// The state of full-store compaction.
+#[derive(Debug, Default)]
+struct Squeeze {
+    /// Number of the latest request.
+    asked: u64,
+    /// The running compaction's remaining chunks, and the last request that it satisfies.
+    under_way: Option<(Vec<Piece>, u64)>,
+    /// Done for the requests up to this number.
+    done: u64,
+    /// The store's size after the last full compaction.
+    left: u64,
+    /// Whether history was compacted since the last full compaction began.
+    compacted: bool,
+}
+
+impl<Io: LogIo> Reclaim<Io> {
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        engine: Engine,
+        reader: LogReader<Io>,
+        cut_below: Arc<CutBelow>,
+        keep: KeepLog,
+        pace: HistoryPace,
+    ) -> Self {
+        Self {
+            history: GivingBack::new(&engine, pace),
+            shared,
+            engine,
+            reader,
+            cut_below,
+            keep,
+            compacted: None,
+            pending_since: None,
+            dropped: Revision::NEVER,
+            was_scarce: false,
+            many_were_to_end: false,
+            squeeze: Squeeze::default(),
+        }
+    }
+
+    /// Runs until stopped.
+    pub(crate) fn run(mut self) {
+        self.resume();
+        loop {
+            let history = self.history.wait(self.shared.host.now()).unwrap_or(LOOK);
+            let wait = if self.squeeze.under_way.is_some() { Duration::ZERO } else { history.min(LOOK) };
+            if self.shared.reclaim.wait(wait, self.compacted, self.squeeze.asked).stop {
+                return;
+            }
+            self.step();
+        }
+    }
+
+    /// Drops the history and the log that the previous process flushed but did not get to drop.
+    pub(crate) fn resume(&mut self) {
+        self.after_flush();
+    }
+
+    /// Flushes if that is due, and does one bounded part of the remaining work.
+    pub(crate) fn step(&mut self) {
+        let (nudge, now) = (self.shared.reclaim.read(), self.shared.host.now());
+        self.squeeze.asked = nudge.asked;
+        if nudge.compacted != self.compacted {
+            self.compacted = nudge.compacted;
+            self.squeeze.compacted = true;
+            self.pending_since.get_or_insert(now);
+        }
+        let (flushed, _) = State::persisted(&self.engine);
+        let compaction_due = self.pending_since.is_some_and(|since| now - since >= AFTER_COMPACTION);
+        let scarce = self.shared.space.is_scarce();
+        // Flush once when space becomes low. That allows log truncation, and reduces the space that a later flush
+        // needs.
+        let scarce_now = !std::mem::replace(&mut self.was_scarce, scarce) && scarce;
+        let many_end = self.shared.keeper.many_end_soon(self.shared.now_ms());
+        let room_wanted = !std::mem::replace(&mut self.many_were_to_end, many_end) && many_end && !scarce;
+        let unflushed = self.shared.applied().0.saturating_sub(flushed.0);
+        let log_is_long = self.reader.bytes_from(flushed.next()) >= FLUSH_LOG_BYTES;
+        if compaction_due || scarce_now || room_wanted || log_is_long || unflushed >= self.keep.flush_entries {
+            self.pending_since = None;
+            let began = self.shared.host.now();
+            self.engine.flush();
+            self.shared.stats.flushes.record(self.shared.host.now() - began);
+        }
+        let hurry = self.was_scarce || self.shared.quota.is_tight();
+        self.history.step(&self.engine, &self.shared.throttle, self.shared.host.now(), hurry);
+        // The engine flushes by itself too, when its buffers are full.
+        self.after_flush();
+        self.squeeze();
+        self.shared.quota.set_measured(self.engine.logical_bytes());
+    }
+
+    /// Starts a full compaction if one is due, or runs its next chunk.
+    fn squeeze(&mut self) {
+        if let Some((pieces, asked)) = &mut self.squeeze.under_way {
+            if let Some(piece) = pieces.pop() {
+                self.engine.compact(&piece);
+                return;
+            }
+            self.squeeze.done = *asked;
+            self.squeeze.under_way = None;
+            self.squeeze.left = self.engine.logical_bytes();
+            self.shared.quota.set_measured(self.squeeze.left);
+            self.shared.reclaim.squeezed(self.squeeze.done);
+            tracing::info!(target: "conclave", bytes = self.squeeze.left, "compacted the whole store");
+        }
+        let quota = &self.shared.quota;
+        let grown = || self.engine.logical_bytes() >= self.squeeze.left.saturating_add(quota.step());
+        // Compaction uses space before it frees any, so with low disk space it runs only on request.
+        let by_itself = quota.is_tight() && !self.was_scarce && (self.squeeze.compacted || grown());
+        let due = self.squeeze.asked > self.squeeze.done || by_itself;
+        if due {
+            self.squeeze.compacted = false;
+            let pieces = self.engine.pieces();
+            // Delete obsolete history files first, so that the chunks need not read them.
+            self.after_flush();
+            self.history.forget();
+            self.squeeze.under_way = Some((pieces, self.squeeze.asked));
+        }
+    }
+
+    fn after_flush(&mut self) {
+        let keep = if self.was_scarce { self.keep.on_a_full_disk() } else { self.keep };
+        let archives = &self.shared.archives;
+        let rest = |floor| self.history.dropped(&self.engine, floor);
+        let floor = |compacted| {
+            self.shared.compaction_hashes.compute_all();
+            archives.floor(compacted)
+        };
+        let flushed = drop_history(&self.engine, &floor, &mut self.dropped, rest);
+        let needed = Needed { follower: self.shared.needed_from(), archive: archives.lowest() };
+        let bytes_from = |index| self.reader.bytes_from(index);
+        archives.press(keep.is_pressing(flushed, needed.archive, bytes_from));
+        self.cut_below.set(keep.from(flushed, needed, bytes_from));
+    }
+}
+
+/// Drops history up to the flushed compacted revision, unless `dropped` has reached it. Returns the index below which
+/// the log may be truncated: `keep_entries` below the flushed index.
+pub fn give_back(engine: &Engine, keep_entries: u64, dropped: &mut Revision) -> LogIndex {
+    let flushed = drop_history(engine, &|compacted| compacted, dropped, |floor| engine.rewrite_history(floor));
+    LogIndex(flushed.0.saturating_sub(keep_entries))
+}
+
+/// Drops durably compacted history, up to the limit that `floor` returns. Returns the flushed index.
+fn drop_history(
+    engine: &Engine,
+    floor: &dyn Fn(Revision) -> Revision,
+    dropped: &mut Revision,
+    rest: impl FnOnce(Revision),
+) -> LogIndex {
+    let (flushed, compacted) = State::persisted(engine);
+    let now = || Point::of_view(&engine.view()).map_or((flushed, compacted), |now| (now.index, now.compacted));
+    let floor = floor(if mutants::is(Mutant::HistoryGoesEarly) { now().1 } else { compacted });
+    if floor > *dropped {
+        *dropped = floor;
+        engine.drop_history(floor);
+        rest(floor);
+    }
+    if mutants::is(Mutant::LogGoesEarly) { now().0 } else { flushed }
+}
+
+/// The log entries that peers still need.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Needed {
+    /// The oldest entry that a live follower needs.
+    pub follower: Option<LogIndex>,
+    /// The lowest index among open snapshots and followers still catching up after one. The entries after it are
+    /// needed.
+    pub archive: Option<LogIndex>,
+}
+
+/// Log retention below the flushed index, and the flush threshold.
+#[derive(Clone, Copy, Debug)]
+pub struct KeepLog {
+    /// Entries kept by default, for followers that return soon.
+    pub entries: u64,
+    /// Maximum entries kept for lagging followers.
+    pub follower_entries: u64,
+    /// Maximum bytes kept for any reason. A follower that lags further receives a snapshot.
+    pub bytes: u64,
+    /// Number of unflushed entries that triggers a flush.
+    pub flush_entries: u64,
+}
+
+impl KeepLog {
+    /// The defaults. `entries` is etcd's `SnapshotCatchUpEntries`. A follower can receive `follower_entries` of 1 KiB
+    /// in ten seconds. `bytes` is four segments, the log allowed on an idle member beyond the part that a restart
+    /// replays.
+    pub const DEFAULT: Self =
+        Self { entries: KEEP_ENTRIES, follower_entries: 100_000, bytes: 256 << 20, flush_entries: u64::MAX };
+
+    /// Limits retention to one segment. Sending a snapshot is better than losing this member to a full disk.
+    #[must_use]
+    fn on_a_full_disk(self) -> Self {
+        Self { bytes: self.bytes.min(LogOptions::SEGMENT_BYTES), ..self }
+    }
+
+    /// Returns whether the log after a snapshot has used half the byte limit. The snapshot must arrive before it uses
+    /// all.
+    fn is_pressing(&self, flushed: LogIndex, archive: Option<LogIndex>, bytes_from: impl Fn(LogIndex) -> u64) -> bool {
+        let behind = |archive: LogIndex| bytes_from(archive.next()).saturating_sub(bytes_from(flushed.next()));
+        archive.is_some_and(|archive| behind(archive) > self.bytes / 2)
+    }
+
+    /// Returns the index below which the log may be truncated. `bytes_from` must decrease as the index rises.
+    #[must_use]
+    pub fn from(&self, flushed: LogIndex, needed: Needed, bytes_from: impl Fn(LogIndex) -> u64) -> LogIndex {
+        let back = |entries: u64| LogIndex(flushed.0.saturating_sub(entries));
+        let follower = needed.follower.map(|index| index.max(back(self.follower_entries)));
+        let archive = needed.archive.map(LogIndex::next);
+        let wanted = [follower, archive].into_iter().flatten().fold(back(self.entries), LogIndex::min);
+        let above = bytes_from(flushed.next());
+        // The lowest index from which the bytes fit.
+        let (mut low, mut high) = (wanted.0, flushed.next().0);
+        while low < high {
+            let middle = low + (high - low) / 2;
+            if bytes_from(LogIndex(middle)).saturating_sub(above) <= self.bytes {
+                high = middle;
+            } else {
+                low = middle + 1;
+            }
+        }
+        LogIndex(low.min(flushed.0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEEP: KeepLog = KeepLog { entries: 10, follower_entries: 100, bytes: 5_000, flush_entries: u64::MAX };
+
+    /// A log of 500 entries of 20 bytes.
+    fn from(flushed: u64, follower: Option<u64>, archive: Option<u64>) -> u64 {
+        let bytes_from = |index: LogIndex| 20 * (501 - index.0.min(501));
+        let needed = Needed { follower: follower.map(LogIndex), archive: archive.map(LogIndex) };
+        KEEP.from(LogIndex(flushed), needed, bytes_from).0
+    }
+
+    #[test]
+    fn a_snapshot_becomes_urgent_before_log_truncation_overtakes_it() {
+        let bytes_from = |index: LogIndex| 20 * (501 - index.0.min(501));
+        let pressing = |archive: Option<u64>| KEEP.is_pressing(LogIndex(400), archive.map(LogIndex), bytes_from);
+        assert!(!pressing(None) && !pressing(Some(450)) && !pressing(Some(275)) && pressing(Some(274)));
+    }
+
+    #[test]
+    fn the_log_is_retained_for_followers_within_limits() {
+        assert_eq!(from(400, None, None), 390);
+        assert_eq!(from(400, Some(398), None), 390, "a follower that is nearly there");
+        assert_eq!(from(400, Some(330), None), 330, "one that trails");
+        assert_eq!(from(400, Some(3), None), 300, "one that trails too far");
+        assert_eq!(from(400, Some(330), Some(250)), 251, "who installs an archive goes on behind it");
+        assert_eq!(from(400, None, Some(399)), 390);
+        assert_eq!(from(400, None, Some(50)), 151, "bytes win: 250 entries of 20");
+        assert_eq!((from(0, None, None), from(5, Some(1), None)), (0, 0));
+        let large = |index: LogIndex| 20_000 * (501 - index.0.min(501));
+        assert_eq!(KEEP.from(LogIndex(400), Needed::default(), large).0, 400, "over large entries too");
+    }
+}

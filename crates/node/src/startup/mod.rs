@@ -1,0 +1,630 @@
+//! Start-up: [`Opening`] (directory locked), [`Prepared`] (log and store open), [`Replica`] (ready to run).
+//!
+//! These steps are generic over the [`Volume`], so the simulator runs them too. [`Node`] adds the real data directory
+//! and the threads.
+//!
+//! # Invariants
+//!
+//! - A member that lost synced data acknowledges nothing until it again has all that it may have acknowledged
+//!   (`recovery`).
+//! - Each ID is permanently bound to one data directory. A new member claims it through the log before starting Raft
+//!   (`join`).
+
+pub mod bootstrap;
+pub mod error;
+pub mod initial_members;
+pub mod join;
+pub mod offline;
+pub mod recovery;
+pub mod survivors;
+pub mod volume;
+
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use conclave_replica::{
+    host::Host,
+    housekeeping::compactor::AutoCompaction,
+    log::{LogOptions, LogStore, Recovered},
+    raft::{core, driver::Elections, request::MAX_IN_FLIGHT},
+    snapshot::{install::Install, staging::Staging},
+    startup::reconcile::{self, StateFacts},
+    throttle::ThrottleRates,
+};
+use conclave_state::{
+    members::{self, Member},
+    memory::Budget,
+    state::State,
+    version,
+    watch::MaxWatchers,
+};
+use conclave_storage::{
+    engine::{Engine, EngineOptions, backend::Opener},
+    fs::LogIo,
+    mutants::{self, Mutant},
+    types::{ClusterId, LogIndex, MemberId},
+};
+
+use self::{
+    error::StartError,
+    initial_members::first_members,
+    join::{Claim, LetIn},
+    recovery::Ill,
+    volume::{Area, LocalVolume, Mounted, Volume},
+};
+use crate::{
+    Status,
+    datadir::{DataDir, Identity as Stored, KnownPeers, Opened, noted_members},
+    handle::Handle,
+    maintenance::{history::HistoryPace, integrity::Care},
+    peers::{membership::Roster, transport::Transport},
+    runtime::{
+        member::{self, Parts, Replica, Running},
+        shared::Identity,
+        stats::Stats,
+    },
+    stages::reclaim::KeepLog,
+};
+
+/// An initial member of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InitialMember {
+    pub name: String,
+    pub peer_urls: Vec<String>,
+}
+
+/// The expected contents of the data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// Any member. An empty directory is bootstrapped.
+    Found,
+    /// Only the configured initial member. An empty directory is bootstrapped.
+    FoundThis,
+    /// Any member. With an empty directory, the member joins an existing cluster ([`Opening::claim`]).
+    Join,
+    /// A member that has run before, with these IDs if given.
+    Resume {
+        cluster: Option<ClusterId>,
+        member: Option<MemberId>,
+        /// Advice to include in the error if there is no such member.
+        on_nothing: &'static str,
+    },
+}
+
+/// A member's configuration. Times are in milliseconds, and sizes in bytes.
+#[derive(Clone, Debug)]
+pub struct NodeConfig {
+    pub data_dir: PathBuf,
+    /// Where to create a new member's Raft log, if outside its data directory.
+    pub log_dir: Option<PathBuf>,
+    /// Disables log syncs, so a power failure may lose acknowledged writes.
+    pub unsafe_no_sync: bool,
+    pub name: String,
+    /// The advertised client URLs.
+    pub client_urls: Vec<String>,
+    pub mode: Mode,
+    /// The initial members, among which `name` identifies this one. Used at the first start, and an error is reported
+    /// only then.
+    pub initial: Result<Vec<InitialMember>, String>,
+    pub token: String,
+    /// The membership received when joining. See [`Opening::let_in`].
+    pub let_in: Option<LetIn>,
+    /// How long the only initial member listens for former peers before its first start.
+    pub bootstrap_delay: Duration,
+    pub host: Host,
+    pub engine: EngineOptions,
+    pub log_segment_bytes: u64,
+    /// Whether to reserve disk space with a ballast file.
+    pub hold_ballast: bool,
+    pub keep_log: KeepLog,
+    pub history_pace: HistoryPace,
+    pub throttle: ThrottleRates,
+    pub care: Care,
+    pub watch_progress_interval_ms: u64,
+    pub max_watchers: MaxWatchers,
+    /// The memory budget of all clients.
+    pub memory: Budget,
+    pub heartbeat_ms: u64,
+    pub election_ms: u64,
+    pub max_request_bytes: usize,
+    /// Limit on the key-values in the responses to one batch of writes.
+    pub max_reply_bytes: usize,
+    /// Maximum client writes in flight.
+    pub max_writes: usize,
+    /// The storage quota, or `None` for no limit.
+    pub quota_bytes: Option<u64>,
+    pub auto_compaction: Option<AutoCompaction>,
+    /// How often the leader checks whether a downgrade is complete. 0 disables the check.
+    pub downgrade_check_ms: u64,
+    pub elections: Elections,
+    /// A batch that takes longer to apply logs a warning.
+    pub slow_apply_ms: u64,
+    /// How long an unused simple token stays valid.
+    pub token_ttl_ms: u64,
+}
+
+impl NodeConfig {
+    /// A cluster of one, with etcd's defaults.
+    #[must_use]
+    pub fn sole(data_dir: PathBuf, name: &str, peer_url: &str, client_url: &str, engine: EngineOptions) -> Self {
+        let this = InitialMember { name: name.to_owned(), peer_urls: vec![peer_url.to_owned()] };
+        Self {
+            data_dir,
+            log_dir: None,
+            unsafe_no_sync: false,
+            name: name.to_owned(),
+            client_urls: vec![client_url.to_owned()],
+            mode: Mode::Found,
+            initial: Ok(vec![this]),
+            token: "etcd-cluster".to_owned(),
+            let_in: None,
+            bootstrap_delay: self::bootstrap::BOOTSTRAP_DELAY,
+            host: Host::default(),
+            engine,
+            log_segment_bytes: LogOptions::SEGMENT_BYTES,
+            hold_ballast: false,
+            keep_log: KeepLog::DEFAULT,
+            history_pace: HistoryPace::DEFAULT,
+            throttle: ThrottleRates::default(),
+            care: Care { scrub: Duration::ZERO, heals: false },
+            watch_progress_interval_ms: 600_000,
+            max_watchers: MaxWatchers::USUAL,
+            memory: Budget::unlimited(),
+            heartbeat_ms: 100,
+            election_ms: 1_000,
+            max_request_bytes: 1_572_864,
+            max_reply_bytes: 1 << 30,
+            max_writes: MAX_IN_FLIGHT,
+            quota_bytes: None,
+            auto_compaction: None,
+            downgrade_check_ms: 5_000,
+            elections: Elections { early: true, pre_vote: true },
+            slow_apply_ms: 100,
+            token_ttl_ms: 300_000,
+        }
+    }
+}
+
+/// A running member. Dropping it without [`Node::stop`] leaves its threads running until the process exits. That is
+/// equivalent to a crash and loses nothing acknowledged.
+pub struct Node {
+    running: Running,
+    /// Holds the data directory's lock.
+    dir: LocalVolume,
+}
+
+/// A member whose storage is open but whose Raft has not started. It cannot vote or acknowledge, but provides the
+/// identity that `peer` needs to ask whether it may start.
+pub struct Prepared<V: Volume = LocalVolume> {
+    pub(super) config: NodeConfig,
+    pub(super) dir: V,
+    engine: Engine,
+    pub(super) state: State,
+    pub(super) staging: Arc<Mutex<Staging<V::Io>>>,
+    pub(super) found: Found<V::Io>,
+    pub(super) transport: Transport,
+}
+
+/// The condition of the data found on disk.
+pub(super) enum Found<Io: LogIo> {
+    Whole(Box<Whole<Io>>),
+    /// The member must first recover from its peers ([`Prepared::recover`]).
+    Ill(Box<Ill>),
+}
+
+/// A log that is consistent with the state.
+pub(super) struct Whole<Io: LogIo> {
+    pub(super) log: LogStore<Io>,
+    pub(super) recovered: Recovered,
+    /// The initial members to bootstrap with, or `None` if a state exists.
+    first: Option<Vec<Member>>,
+    /// Whether the member has just recovered from its peers.
+    pub(super) healed: bool,
+}
+
+/// A locked data directory whose contents are not yet open.
+pub struct Opening<V: Volume = LocalVolume> {
+    config: NodeConfig,
+    folder: Mounted<V>,
+}
+
+impl<V: Volume> Opening<V> {
+    /// Checks the directory against the configured mode. An empty directory of an initial member gets its identity.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn new(config: NodeConfig, folder: Mounted<V>) -> Result<Self, StartError> {
+        match (&folder, &config.mode) {
+            (Mounted::Member(dir), _) => expected(&config, dir.identity())?,
+            (Mounted::Empty(_), Mode::Join) => {}
+            (Mounted::Empty(_), &Mode::Resume { on_nothing, .. }) => {
+                return Err(StartError::Nothing { path: config.data_dir, found: "it is empty", on_nothing });
+            }
+            (Mounted::Empty(_), Mode::Found | Mode::FoundThis) => {
+                let first = first_members(&config, None)?;
+                return Self { config, folder }.found(first.cluster(), first.this);
+            }
+        }
+        Ok(Self { config, folder })
+    }
+
+    /// Wraps a data directory that the caller has already locked.
+    #[must_use]
+    pub fn of(dir: V, config: NodeConfig) -> Self {
+        Self { config, folder: Mounted::Member(dir) }
+    }
+
+    /// Returns the claim to send to the cluster before this directory may be used, if one is needed.
+    #[must_use]
+    pub fn claim(&self) -> Option<Claim> {
+        match &self.folder {
+            _ if self.config.mode != Mode::Join => None,
+            Mounted::Empty(_) => Some(Claim::Unknown),
+            Mounted::Member(dir) => {
+                let Stored { cluster, member, incarnation, initialised, ref origin, .. } = *dir.identity();
+                // A restored member does not join. It starts together with the other restored members.
+                (!initialised && origin.is_none()).then_some(Claim::Known { cluster, member, incarnation })
+            }
+        }
+    }
+
+    /// Initializes an empty directory with the given IDs.
+    ///
+    /// # Errors
+    /// Fails if its files cannot be written.
+    pub fn found(self, cluster: ClusterId, member: MemberId) -> Result<Self, StartError> {
+        let Mounted::Empty(fresh) = self.folder else { return Ok(self) };
+        let dir = V::create(fresh, Stored::new(cluster, member, self.config.host.random()))?;
+        Ok(Self { folder: Mounted::Member(dir), ..self })
+    }
+
+    /// Records that the cluster admitted this member.
+    #[must_use]
+    pub fn let_in(mut self, let_in: LetIn) -> Self {
+        self.config.let_in = Some(let_in);
+        self
+    }
+
+    /// Opens the log and the store.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn prepare(self) -> Result<Prepared<V>, StartError> {
+        let Self { config, folder } = self;
+        let Mounted::Member(dir) = folder else {
+            let on_nothing = "This member has not requested to join a cluster";
+            return Err(StartError::Nothing { path: config.data_dir, found: "it is empty", on_nothing });
+        };
+        dir.release_ballast_if_full();
+        let engine = recovery::open_state(&config, &dir)?;
+        let mut state = State::open(engine.clone());
+        check_level(&config, &state)?;
+        let mut staging = Staging::open(dir.files(Area::Snapshots, &config), dir.identity().cluster)?
+            .in_chunks_of(config.host.snapshot_chunk_bytes);
+        let found = match take_up(&config, &dir, &mut state, &mut staging) {
+            Ok(whole) => Found::Whole(Box::new(whole)),
+            Err(error) => Found::Ill(Box::new(recovery::diagnose(error, &config, &dir, &state, &engine)?)),
+        };
+        let view = engine.view();
+        // A recovering member reports an empty log, since it may have lost any entry.
+        let (last, known) = match &found {
+            Found::Whole(whole) => (whole.recovered.last, whole.first.as_ref()),
+            Found::Ill(ill) => (LogIndex(0), Some(&ill.members)),
+        };
+        let roster = match known {
+            Some(all) => Roster { members: all.iter().map(Member::address).collect(), ..Roster::default() },
+            None => Roster::of(&view),
+        };
+        let transport = Transport::new(last, roster);
+        let staging = Arc::new(Mutex::new(staging));
+        Ok(Prepared { config, dir, engine, state, staging, found, transport })
+    }
+}
+
+impl<V: Volume> Prepared<V> {
+    /// Returns the identity stored on disk.
+    #[must_use]
+    pub fn identity(&self) -> &Stored {
+        self.dir.identity()
+    }
+
+    /// All members, this one among them.
+    #[must_use]
+    pub fn members(&self) -> Vec<Member> {
+        match &self.found {
+            Found::Ill(ill) => ill.members.clone(),
+            Found::Whole(whole) => whole.first.clone().unwrap_or_else(|| members::all(&self.engine.view())),
+        }
+    }
+
+    /// Returns whether a handshake with peers must precede Raft. This directory has never run, and an earlier one with
+    /// the same ID may have voted or acknowledged entries.
+    #[must_use]
+    pub fn must_greet(&self) -> bool {
+        let Stored { member, initialised, .. } = *self.dir.identity();
+        !initialised
+            && self.config.let_in.as_ref().is_none_or(|let_in| let_in.is_initial(member))
+            && self.members().len() > 1
+    }
+
+    /// Returns the members listed in the join response, which is newer than this member's table.
+    #[must_use]
+    pub fn named(&self) -> BTreeMap<MemberId, Vec<String>> {
+        self.config.let_in.as_ref().map(|let_in| let_in.members.iter().cloned().collect()).unwrap_or_default()
+    }
+
+    /// Returns the queues between this member and the `peer` module.
+    #[must_use]
+    pub fn transport(&self) -> Transport {
+        self.transport.clone()
+    }
+
+    /// Loads the recorded incarnations of peers.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or invalid.
+    pub fn known_peers(&self) -> Result<KnownPeers<V::Io>, StartError> {
+        let known = KnownPeers::open(self.dir.files(Area::Root, &self.config));
+        Ok(known.map_err(|error| error.at(&self.config.data_dir))?)
+    }
+
+    /// The result of opening the log, or `None` if the member has to recover first.
+    #[must_use]
+    pub fn opened_log(&self) -> Option<&Recovered> {
+        match &self.found {
+            Found::Whole(whole) => Some(&whole.recovered),
+            Found::Ill(_) => None,
+        }
+    }
+
+    /// Completes a first start on disk and builds the event loop. The volume must outlive the replica.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn assemble(self) -> Result<(Replica<V::Io>, V), StartError> {
+        let members = self.members();
+        let Self { config, mut dir, engine, mut state, staging, found, transport } = self;
+        let Whole { log, recovered, first, healed } = match found {
+            Found::Whole(whole) => *whole,
+            Found::Ill(ill) => return Err(StartError::Recovering(ill.recovery.why().to_owned())),
+        };
+        if let Some(all) = first {
+            let voters: Vec<_> = all.iter().map(|member| member.id).collect();
+            state.bootstrap(&all, core::first_conf_state(&voters));
+        }
+        dir.mark_initialised()?;
+        dir.remove_quarantined_store()?;
+        let stored = dir.identity();
+        let reader = log.reader();
+        let start = reconcile::fit(&recovered, |index| reader.term(index), facts(&state))?;
+        let identity = Identity { cluster: stored.cluster, member: stored.member, boot: config.host.random() };
+        // The simulator catches panics itself, and compares the full responses of all members.
+        if config.host.simulator.is_none() {
+            state.set_observer(crate::stages::poison::observer(recovered.last));
+            state.set_recipients(identity.recipients(config.max_reply_bytes));
+        }
+        tracing::info!(
+            target: "conclave",
+            member = format_args!("{:x}", identity.member.0),
+            cluster = format_args!("{:x}", identity.cluster.0),
+            applied = start.applied.0,
+            commit = start.hard_state.commit.0,
+            last = recovered.last.0,
+            "starting Raft node"
+        );
+        // Recovery may have replaced the member list.
+        transport.rosters().publish(&state.read_view().view);
+        let parts = Parts { identity, start, state, engine, log, staging, transport: transport.clone(), config };
+        let replica = member::assemble(parts).map_err(StartError::Raft)?;
+        if healed {
+            transport.send(recovery::recovered(&members, identity.member, &recovered));
+        }
+        Ok((replica, dir))
+    }
+}
+
+impl Prepared {
+    /// Starts the threads. Returns when the store is consistent; a leader may not be known yet.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn start(self) -> Result<Node, StartError> {
+        let (replica, dir) = self.assemble()?;
+        let running =
+            member::run(replica).map_err(|error| StartError::Raft(format!("cannot start a thread: {error}")))?;
+        Ok(Node { running, dir })
+    }
+}
+
+impl Node {
+    /// Opens or bootstraps the member and starts it, without contacting peers first.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn start(config: NodeConfig, opener: &'static dyn Opener) -> Result<Self, StartError> {
+        Self::prepare(config, opener)?.start()
+    }
+
+    /// Opens or bootstraps the member.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn prepare(config: NodeConfig, opener: &'static dyn Opener) -> Result<Prepared, StartError> {
+        Self::open(config, opener)?.prepare()
+    }
+
+    /// Opens and locks the data directory.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn open(config: NodeConfig, opener: &'static dyn Opener) -> Result<Opening, StartError> {
+        let folder = open_dir(&config, opener)?;
+        let opening = Opening::new(config, folder)?;
+        if let Mounted::Member(LocalVolume { dir, .. }) = &opening.folder {
+            say_where_the_log_is(&opening.config, dir);
+            if let Some(mode) = dir.loose_permissions() {
+                tracing::warn!(target: "conclave", mode = format_args!("{mode:o}"), "the data directory is accessible to other users");
+            }
+        }
+        Ok(opening)
+    }
+
+    /// Creates a handle for the calling tokio runtime. Each runtime needs its own. Spawns a task that dispatches
+    /// requests and responses for as long as the runtime lives.
+    ///
+    /// # Panics
+    /// Panics outside a tokio runtime, or if 255 handles have already been created.
+    #[must_use]
+    pub fn handle(&self) -> Handle {
+        let (handle, carrier) = self.running.handle().expect("there are fewer than 256 runtimes: one per core");
+        tokio::spawn(carrier);
+        handle
+    }
+
+    #[must_use]
+    pub fn status(&self) -> Status {
+        self.running.shared.status()
+    }
+
+    #[must_use]
+    pub fn stats(&self) -> &Stats {
+        &self.running.shared.stats
+    }
+
+    /// Returns the queues between this member and the `peer` module.
+    #[must_use]
+    pub fn transport(&self) -> &Transport {
+        &self.running.transport
+    }
+
+    /// If this member leads other voters, transfers leadership to the most up-to-date one. Blocks for at most a second,
+    /// during which clients are still served.
+    pub fn hand_over(&self) {
+        self.running.hand_over();
+    }
+
+    /// Rejects new requests, waits for those in flight (up to 7 s, or 1 s with other voters), makes everything durable
+    /// and unlocks the data directory.
+    pub fn stop(self) {
+        self.running.stop();
+        drop(self.dir);
+    }
+}
+
+/// Opens the log and installs any pending snapshot.
+pub(super) fn take_up<V: Volume>(
+    config: &NodeConfig,
+    dir: &V,
+    state: &mut State,
+    staging: &mut Staging<V::Io>,
+) -> Result<Whole<V::Io>, StartError> {
+    let stored = dir.identity();
+    let options = stored.log_options(config.log_segment_bytes);
+    let (log, recovered) = LogStore::open(dir.files(Area::Log, config), options)?;
+    if let Some(torn) = &recovered.torn {
+        tracing::info!(target: "conclave", ?torn, "truncated incomplete write at end of Raft log");
+    }
+    if reconcile::install_due(&recovered, &facts(state), staging.staged()) && !mutants::is(Mutant::StartSkipsSnapshot) {
+        let archive = staging.staged().expect("a snapshot that is due for installation is staged").clone();
+        tracing::info!(target: "conclave", index = archive.index.0, "installing staged snapshot");
+        Install::new(staging, &archive).finish(staging, state)?;
+        check_level(config, state)?;
+    }
+    staging.discard_applied(state.applied().0)?;
+    let first = if reconcile::may_bootstrap(stored.initialised, &recovered, &facts(state))? {
+        Some(begin_with(config, stored)?)
+    } else {
+        let reader = log.reader();
+        reconcile::fit(&recovered, |index| reader.term(index), facts(state))?;
+        None
+    };
+    Ok(Whole { log, recovered, first, healed: false })
+}
+
+/// Returns the members when no state is available: from the `members` file, or else from the command line if it yields
+/// this cluster's ID.
+pub(super) fn remembered(config: &NodeConfig, dir: &impl Volume) -> Vec<Member> {
+    let stored = dir.identity();
+    let first = || first_members(config, stored.origin.as_ref()).ok().filter(|first| first.cluster() == stored.cluster);
+    noted_members(&dir.files_read_only(Area::Root), stored.cluster).or_else(|| Some(first()?.all)).unwrap_or_default()
+}
+
+/// Locks the data directory.
+fn open_dir(config: &NodeConfig, opener: &'static dyn Opener) -> Result<Mounted<LocalVolume>, StartError> {
+    if let Mode::Resume { on_nothing, .. } = config.mode
+        && std::fs::metadata(&config.data_dir).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
+    {
+        // Fail without creating the directory.
+        return Err(StartError::Nothing { path: config.data_dir.clone(), found: "it does not exist", on_nothing });
+    }
+    Ok(match DataDir::open_with_log(&config.data_dir, config.log_dir.as_deref())? {
+        Opened::Existing(dir) => Mounted::Member(LocalVolume { dir, opener }),
+        Opened::Fresh(fresh) => Mounted::Empty((fresh, opener)),
+    })
+}
+
+/// Warns if `--wal-dir` differs from the log's location. Start-up never moves a log.
+fn say_where_the_log_is(config: &NodeConfig, dir: &DataDir) {
+    let Some(wanted) = &config.log_dir else { return };
+    let is = dir.log_dir().canonicalize().ok();
+    if is.is_some() && is != wanted.canonicalize().ok() {
+        let (is, wanted) = (is.unwrap_or_default(), wanted.display());
+        tracing::warn!(target: "conclave", is = %is.display(), %wanted, "ignoring --wal-dir; the log directory is fixed at the first start");
+    }
+}
+
+/// Returns the initial members for a first start. They appear in no log entry.
+fn begin_with(config: &NodeConfig, stored: &Stored) -> Result<Vec<Member>, StartError> {
+    if let Some(let_in) = &config.let_in {
+        return Ok(let_in.founders.iter().map(|(id, urls)| Member::founder(*id, urls.clone())).collect());
+    }
+    let mut first = first_members(config, stored.origin.as_ref())?;
+    if first.this != stored.member {
+        // No peer knows a sole initial member, so it keeps its stored IDs, like a member that has run.
+        let [alone] = &mut first.all[..] else { return Err(StartError::OtherMember(config.name.clone())) };
+        alone.id = stored.member;
+    }
+    Ok(first.all)
+}
+
+/// Checks that the configured mode allows the stored identity.
+fn expected(config: &NodeConfig, found: &Stored) -> Result<(), StartError> {
+    let (cluster, member) = match config.mode {
+        Mode::Found | Mode::Join => return Ok(()),
+        Mode::FoundThis => {
+            let first = first_members(config, found.origin.as_ref())?;
+            (Some(first.cluster()), Some(first.this))
+        }
+        Mode::Resume { on_nothing, .. } if !found.initialised && found.origin.is_none() => {
+            let path = config.data_dir.clone();
+            return Err(StartError::Nothing { path, found: "its member has never run", on_nothing });
+        }
+        Mode::Resume { cluster, member, .. } => (cluster, member),
+    };
+    let pairs = [
+        ("cluster", found.cluster.0, cluster.map(|cluster| cluster.0)),
+        ("member", found.member.0, member.map(|member| member.0)),
+    ];
+    for (what, found, expected) in pairs {
+        if let Some(expected) = expected.filter(|expected| *expected != found) {
+            return Err(StartError::Unexpected { path: config.data_dir.clone(), what, found, expected });
+        }
+    }
+    Ok(())
+}
+
+/// Rejects a cluster feature level above this binary's. The member would otherwise stop at the first entry of that
+/// level.
+fn check_level(config: &NodeConfig, state: &State) -> Result<(), StartError> {
+    let agreed = version::cluster(&state.read_view().view).level;
+    let ours = config.host.level;
+    if agreed > ours { Err(StartError::Level { agreed, ours }) } else { Ok(()) }
+}
+
+pub(super) fn facts(state: &State) -> StateFacts {
+    StateFacts { applied: state.applied(), unfinished: state.unfinished(), conf_state: state.conf_state().to_vec() }
+}

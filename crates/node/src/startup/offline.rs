@@ -1,0 +1,49 @@
+//! Opens a member as at start-up without running it, for offline work on its data directory.
+
+use conclave_replica::{
+    log::{LogReader, Recovered},
+    startup::reconcile,
+};
+use conclave_state::state::State;
+use conclave_storage::{
+    fs::RealIo,
+    types::{LogIndex, Term},
+};
+
+use super::{Found, Prepared, error::StartError, facts};
+use crate::datadir::DataDir;
+
+/// An opened, offline member.
+pub struct Halted {
+    pub dir: DataDir,
+    pub state: State,
+    pub log: LogReader<RealIo>,
+    /// Index and term of the log's last entry.
+    pub last: (LogIndex, Term),
+    /// The last entry that the member knows to be committed.
+    pub commit: LogIndex,
+    /// The last term that the member knew of.
+    pub term: Term,
+}
+
+impl Prepared {
+    /// Converts to an offline member. As at start-up, an interrupted write has been truncated and any pending snapshot
+    /// installed.
+    ///
+    /// # Errors
+    /// Fails if the log or state is damaged.
+    pub fn halt(self) -> Result<Halted, StartError> {
+        let Self { dir, state, found, .. } = self;
+        match found {
+            Found::Ill(ill) => Err(StartError::Recovering(ill.recovery.why().to_owned())),
+            Found::Whole(whole) => {
+                // Apply the same checks as start-up.
+                let reader = whole.log.reader();
+                let start = reconcile::fit(&whole.recovered, |index| reader.term(index), facts(&state))?;
+                let (commit, term) = (start.hard_state.commit, start.hard_state.term);
+                let Recovered { last, last_term, .. } = whole.recovered;
+                Ok(Halted { dir: dir.dir, state, log: reader, last: (last, last_term), commit, term })
+            }
+        }
+    }
+}

@@ -1,0 +1,441 @@
+//! Runs [`Recovering`], taking a member from detecting lost synced data to a normal start.
+//!
+//! # Recoverable damage
+//!
+//! - The log is corrupt at or below its sync watermark, or lacks a segment.
+//! - The log ends below the applied index or starts above it.
+//! - The state is partly installed from a snapshot that is gone.
+//! - The state is empty, cannot be opened, or was reported as corrupt at run time. Damaged files are quarantined as
+//!   `kv.aside` until recovery completes.
+//!
+//! In each case the HardState must be intact and another member must be known. The state's term must not exceed the
+//! HardState's, which would show that the HardState is a stale copy. Otherwise start-up fails.
+//!
+//! # Unrecoverable damage
+//!
+//! - Both HardState slots are damaged, or the log directory is empty. The votes are lost, so only a new member ID is
+//!   safe.
+//! - The log and state disagree on an entry's term. They come from different members or times, and nothing shows which
+//!   is right.
+//!
+//! # Steps
+//!
+//! 1. The transport receives messages, and snapshots on separate threads. [`Recovering`] decides on each.
+//! 2. The log is untouched until the replacement state is complete and durable.
+//! 3. The log is quarantined and restarted ([`log::renew`]). Start-up is retried and installs the staged snapshot.
+//!    After a crash at any point, the member either recovers again or has recovered.
+//!
+//! Messages are bounded by the transport's queue, incoming snapshots by [`MAX_INCOMING`], and quarantined logs by
+//! [`log::MAX_ASIDE`]. The process waits for its peers without a time limit.
+
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{
+            AtomicBool, AtomicUsize,
+            Ordering::{Acquire, Relaxed},
+        },
+    },
+    time::{Duration, Instant},
+};
+
+use conclave_replica::{
+    host::Host,
+    log::{self, OpenError, Ruin},
+    raft::message::{Message, MessageKind},
+    snapshot::staging::{Staging, StagingFailed},
+    startup::{
+        reconcile::Mismatch,
+        recovery::{Begin, Progress, Recovering, Remains},
+    },
+};
+use conclave_state::{
+    members::{self, Member},
+    snapshot::{Refusal, ToReceiver, ToSender},
+    state::State,
+};
+use conclave_storage::{
+    engine::{self, Engine},
+    fs::LogIo,
+    sync::lock,
+    types::{LogIndex, MemberId},
+};
+
+use super::{
+    Found, NodeConfig, Prepared,
+    error::StartError,
+    volume::{Area, Volume},
+};
+use crate::{
+    peers::transport::Transport,
+    runtime::thread::{spawn, stop_process},
+    snapshot::{
+        pipe::Taking,
+        sessions::{Incoming, receive},
+    },
+    stages::raft::Event,
+    startup,
+};
+
+/// Poll interval for timers and snapshots. Messages wake the loop immediately.
+const LOOK: Duration = Duration::from_millis(50);
+/// Interval between progress logs while nothing changes.
+const SAY: Duration = Duration::from_secs(10);
+/// Maximum incoming snapshot connections: the active one and its replacement.
+const MAX_INCOMING: usize = 2;
+
+/// A member that needs recovery before it can start.
+pub(crate) struct Ill {
+    remains: Remains,
+    pub(crate) members: Vec<Member>,
+    pub(crate) recovery: Arc<Recovery>,
+}
+
+/// The externally visible status of a recovery.
+#[derive(Debug)]
+pub struct Recovery {
+    why: String,
+    phase: Mutex<Phase>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Phase {
+    Asks(Progress),
+    /// The log, and the state if necessary, are being replaced.
+    PutsIn(LogIndex),
+}
+
+impl Recovery {
+    /// Returns the damage found at start-up.
+    #[must_use]
+    pub fn why(&self) -> &str {
+        &self.why
+    }
+
+    /// Describes the progress and any action that would help.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let names = |members: &[MemberId]| {
+            members.iter().map(|member| format!("{:x}", member.0)).collect::<Vec<_>>().join(", ")
+        };
+        let phase = lock(&self.phase).clone();
+        let now = match phase {
+            Phase::Asks(Progress::Alone) => "no other member responds".to_owned(),
+            Phase::Asks(Progress::NoLeader { recovering, answered, of }) if recovering.is_empty() => {
+                format!("{answered} of {of} other members respond, but none is the leader")
+            }
+            Phase::Asks(Progress::NoLeader { recovering, answered, of }) => format!(
+                "{answered} of {of} other members respond, none is the leader, and these are also recovering: {}. \
+                 Recovery needs a majority of members with intact logs. Start the members that are down; if too many \
+                 have lost their logs, restore their log directories, or restore a backup",
+                names(&recovering)
+            ),
+            Phase::Asks(Progress::Confirming(leader)) => {
+                format!("waiting for member {:x} to confirm its leadership with a majority", leader.0)
+            }
+            Phase::Asks(Progress::Awaiting { leader, index }) => {
+                format!("waiting for a snapshot from member {:x} at index {index} or later", leader.0)
+            }
+            Phase::PutsIn(index) => format!("installing the snapshot at index {index}"),
+        };
+        format!("the member is recovering: {now}")
+    }
+
+    /// Sets the phase and returns whether it changed.
+    fn set(&self, phase: Phase) -> bool {
+        let mut now = lock(&self.phase);
+        let news = *now != phase;
+        *now = phase;
+        news
+    }
+}
+
+/// Checks whether the member can recover from `error` using its peers.
+///
+/// # Errors
+/// Returns `error` if it cannot, or another error that explains why.
+pub(crate) fn diagnose(
+    error: StartError,
+    config: &NodeConfig,
+    dir: &impl Volume,
+    state: &State,
+    engine: &Engine,
+) -> Result<Ill, StartError> {
+    let stateless = matches!(error, StartError::Mismatch(Mismatch::StateLost));
+    let curable = stateless
+        || matches!(
+            error,
+            StartError::Log(OpenError::Rotten(_))
+                | StartError::Mismatch(Mismatch::LogShort { .. } | Mismatch::Hole { .. })
+        );
+    let identity = dir.identity();
+    if !curable || !identity.initialised {
+        return Err(error);
+    }
+    let members = if state.conf_state().is_empty() { startup::remembered(config, dir) } else { table(engine) };
+    let others: Vec<_> = members.iter().map(|member| member.id).filter(|id| *id != identity.member).collect();
+    if others.is_empty() {
+        return Err(error);
+    }
+    let ruin = Ruin::look(dir.files(Area::Log, config), identity.incarnation)?;
+    let remains = Remains::of(identity.member, others, ruin.hard_state, state, stateless)?;
+    let recovery = Recovery { why: error.to_string(), phase: Mutex::new(Phase::Asks(Progress::Alone)) };
+    Ok(Ill { remains, members, recovery: Arc::new(recovery) })
+}
+
+/// Opens the store. If it is damaged and peers have a copy, replaces it with an empty one, which start-up then treats
+/// as a lost state.
+pub(crate) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engine, StartError> {
+    let open = || dir.open_store(&config.engine);
+    if config.care.heals {
+        if let Some(found) = dir.damage_report() {
+            // If there is no majority without this member, a damaged store that opens is better than waiting forever.
+            let voters: Vec<_> =
+                startup::remembered(config, dir).into_iter().filter(|member| !member.learner).collect();
+            let others = voters.iter().filter(|member| member.id != dir.identity().member).count();
+            if others <= voters.len() / 2 || !put_aside(config, dir, &found)? {
+                tracing::error!(target: "conclave", found, "the store is corrupt and the other members cannot form a quorum to repair it: restore a backup");
+            }
+        }
+        dir.reset_damage_report();
+    }
+    // Ignore errors here. The real open reports them.
+    let looked = dir.open_store_read_only(&config.engine).ok();
+    let unlisted = looked.as_ref().map_or(Ok(0), Engine::unlisted_tables);
+    if let (Some(looked), Ok(1..)) = (looked, &unlisted) {
+        spare_the_only_copy(config, dir, &looked)?;
+    }
+    let error = match unlisted.and_then(|_| open()) {
+        Err(error @ engine::OpenError::Corrupt(_)) => error,
+        opened => return Ok(opened?),
+    };
+    let others = startup::remembered(config, dir).iter().any(|member| member.id != dir.identity().member);
+    if others && config.care.heals && put_aside(config, dir, &error.to_string())? {
+        Ok(open()?)
+    } else {
+        Err(error.into())
+    }
+}
+
+/// Quarantines the store. Returns `false` and keeps it if that would not help, as when the member's votes are lost.
+fn put_aside(config: &NodeConfig, dir: &impl Volume, found: &str) -> Result<bool, StartError> {
+    let identity = dir.identity();
+    if !identity.initialised || Ruin::look(dir.files(Area::Log, config), identity.incarnation).is_err() {
+        return Ok(false);
+    }
+    let Some(aside) = dir.quarantine_store()? else { return Ok(false) };
+    let aside = aside.display();
+    tracing::error!(target: "conclave", found, %aside, "quarantined the corrupt store; recovering from another member's snapshot");
+    Ok(true)
+}
+
+/// Stops a sole member from opening its store for writing if that would destroy the remaining data.
+///
+/// A manifest that lost its last record looks like a crash during a flush: the store reverts to the previous flush and
+/// deletes the newer tables. Only the log shows that it was truncated after that flush, so that those tables are the
+/// only copy.
+fn spare_the_only_copy(config: &NodeConfig, dir: &impl Volume, engine: &Engine) -> Result<(), Mismatch> {
+    let (identity, known) = (dir.identity(), table(engine));
+    let members = if known.is_empty() { startup::remembered(config, dir) } else { known.clone() };
+    // A log may also start after a snapshot. A member that received one has peers, regardless of its table.
+    let was_sent_one = dir.files_read_only(Area::Snapshots).list().is_ok_and(|files| !files.is_empty());
+    if !identity.initialised || was_sent_one || members.iter().any(|member| member.id != identity.member) {
+        return Ok(());
+    }
+    let (applied, _) = State::persisted(engine);
+    match log::examine(&Arc::new(dir.files_read_only(Area::Log)), identity.incarnation) {
+        _ if known.is_empty() => Err(Mismatch::StateLost),
+        Ok(log) if log.base.0 > applied => Err(Mismatch::Hole { first: log.base.0.next(), applied }),
+        _ => Ok(()),
+    }
+}
+
+fn table(engine: &Engine) -> Vec<Member> {
+    members::all(&engine.view())
+}
+
+impl<V: Volume> Prepared<V> {
+    /// Returns the recovery status, if the member must recover before starting.
+    #[must_use]
+    pub fn recovery(&self) -> Option<Arc<Recovery>> {
+        match &self.found {
+            Found::Ill(ill) => Some(Arc::clone(&ill.recovery)),
+            Found::Whole(_) => None,
+        }
+    }
+
+    /// Fetches the lost data from peers, blocking until done. Returns `None` if `stop` is set first. The `peer` module
+    /// must be running.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn recover(mut self, stop: &AtomicBool) -> Result<Option<Self>, StartError> {
+        let Some(mut waiting) = self.begin_recovery() else { return Ok(Some(self)) };
+        let Some(begin) = waiting.run(stop) else { return Ok(None) };
+        self.finish_recovery(waiting, begin)?;
+        Ok(Some(self))
+    }
+
+    /// Starts to accept messages for a recovery. Returns `None` if the member needs none.
+    #[must_use]
+    pub fn begin_recovery(&self) -> Option<RecoveryLoop<V::Io>> {
+        let Found::Ill(ill) = &self.found else { return None };
+        let recovery = Arc::clone(&ill.recovery);
+        tracing::error!(
+            target: "conclave",
+            found = recovery.why(),
+            "synced data was lost; not voting or serving until it is recovered from the other members"
+        );
+        let host = self.config.host.clone();
+        self.transport.set_running();
+        Some(RecoveryLoop {
+            recovering: Arc::new(Mutex::new(Recovering::new(ill.remains.clone(), host.random()))),
+            applied: ill.remains.applied.map_or(LogIndex(0), |(index, _)| index),
+            transport: self.transport.clone(),
+            staging: Arc::clone(&self.staging),
+            recovery,
+            incoming: Arc::default(),
+            began: host.now(),
+            logged: host.now(),
+            host,
+        })
+    }
+
+    /// Replaces the log, and the store if necessary, after [`RecoveryLoop::step`] has returned `begin`.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub fn finish_recovery(&mut self, waiting: RecoveryLoop<V::Io>, begin: Begin) -> Result<(), StartError> {
+        self.transport.pause();
+        waiting.recovery.set(Phase::PutsIn(begin.base.0));
+        let options = self.dir.identity().log_options(self.config.log_segment_bytes);
+        let aside = log::renew(self.dir.files(Area::Log, &self.config), options, begin.base, begin.term)?;
+        let mut whole = startup::take_up(&self.config, &self.dir, &mut self.state, &mut lock(&self.staging))?;
+        self.transport.set_last(whole.recovered.last);
+        tracing::warn!(
+            target: "conclave",
+            index = begin.base.0.0,
+            own_state = !begin.staged,
+            took_ms = waiting.elapsed_ms(),
+            data_dir = %self.config.data_dir.display(),
+            aside = aside.join(","),
+            "the member has recovered; its quarantined log files (*.aside-*) can be removed"
+        );
+        whole.healed = true;
+        self.found = Found::Whole(Box::new(whole));
+        Ok(())
+    }
+}
+
+/// Builds the messages that notify the leader that this member's log is intact again.
+#[must_use]
+pub fn recovered(members: &[Member], me: MemberId, whole: &log::Recovered) -> Vec<Message> {
+    let others = members.iter().map(|member| member.id).filter(|id| *id != me);
+    let term = whole.hard_state.term.max(conclave_storage::types::Term(1));
+    others.map(|to| Message { index: whole.last, ..Message::new(MessageKind::Recovered, me, to, term) }).collect()
+}
+
+/// The event loop of a member that is recovering. Raft does not run meanwhile.
+pub struct RecoveryLoop<Io: LogIo> {
+    recovering: Arc<Mutex<Recovering>>,
+    applied: LogIndex,
+    transport: Transport,
+    staging: Arc<Mutex<Staging<Io>>>,
+    recovery: Arc<Recovery>,
+    incoming: Arc<AtomicUsize>,
+    host: Host,
+    began: Instant,
+    /// When progress was last logged.
+    logged: Instant,
+}
+
+impl<Io: LogIo> RecoveryLoop<Io> {
+    /// Steps until the log can be replaced. Returns `None` if `stop` is set first.
+    fn run(&mut self, stop: &AtomicBool) -> Option<Begin> {
+        let mut pipes = self.transport.accepted_pipes()?;
+        let mut begin = None;
+        while begin.is_none() && !stop.load(Acquire) {
+            while let Ok(pipe) = pipes.try_recv() {
+                self.receive(pipe);
+            }
+            begin = self.step(LOOK);
+        }
+        self.transport.give_back_pipes(pipes);
+        begin
+    }
+
+    /// Handles the messages that arrive within `timeout`, and sends the requests that are due. Returns where the new log
+    /// begins, once the member has everything that it needs.
+    pub fn step(&mut self, timeout: Duration) -> Option<Begin> {
+        let mut events = Vec::new();
+        let _ = self.transport.events().take(&mut events, Some(timeout));
+        let now_ms = self.elapsed_ms();
+        let progress = {
+            let mut recovering = lock(&self.recovering);
+            let answers = events.into_iter().filter_map(|event| match event {
+                Event::Message(message) => recovering.hear(now_ms, &message),
+                // The other events concern Raft.
+                _ => None,
+            });
+            let mut send: Vec<_> = answers.collect();
+            send.extend(recovering.due(now_ms));
+            self.transport.send(send);
+            recovering.progress(now_ms)
+        };
+        if self.recovery.set(Phase::Asks(progress)) || self.host.now() - self.logged >= SAY {
+            self.logged = self.host.now();
+            tracing::warn!(target: "conclave", "{}", self.recovery.text());
+        }
+        self.begin()
+    }
+
+    /// A handler for snapshot frames (see [`Incoming::take`]) that accepts only a snapshot which completes the recovery.
+    pub fn frame_handler(
+        &self,
+    ) -> impl Fn(&mut Incoming, ToReceiver) -> Result<Option<ToSender>, StagingFailed> + Send + use<Io> {
+        let (staging, recovering, applied) = (Arc::clone(&self.staging), Arc::clone(&self.recovering), self.applied);
+        move |incoming, frame| {
+            incoming.take(&mut lock(&staging), frame, |staging, meta, term| {
+                if lock(&recovering).wants(meta) {
+                    staging.begin(meta, term, applied)
+                } else {
+                    Ok(staging.refuse(Refusal::Busy))
+                }
+            })
+        }
+    }
+
+    fn elapsed_ms(&self) -> u64 {
+        u64::try_from((self.host.now() - self.began).as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn begin(&self) -> Option<Begin> {
+        let mut staging = lock(&self.staging);
+        let begin = lock(&self.recovering).begin(staging.staged())?;
+        if begin.staged {
+            // Prevent the staged snapshot from being replaced.
+            staging.claim();
+        }
+        Some(begin)
+    }
+
+    /// Receives a snapshot on a new thread, since that blocks on the peer and the disk. Excess connections are dropped,
+    /// and their senders retry.
+    fn receive(&self, mut pipe: Taking) {
+        if self.incoming.load(Relaxed) >= MAX_INCOMING {
+            return;
+        }
+        self.incoming.fetch_add(1, Relaxed);
+        let (handle_frame, incoming) = (self.frame_handler(), Arc::clone(&self.incoming));
+        let carried = spawn("archive-in", move || {
+            if let Err(failed) = receive(&mut pipe, handle_frame, || false) {
+                stop_process(failed);
+            }
+            incoming.fetch_sub(1, Relaxed);
+        });
+        if let Err(error) = carried {
+            self.incoming.fetch_sub(1, Relaxed);
+            tracing::error!(target: "conclave", %error, "cannot start the snapshot receiver thread");
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! Tests snapshots, communication between threads, and start-up.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod data_dir;
+mod lanes;
+mod mailboxes;
+#[cfg(feature = "schedules")]
+mod schedules;
+mod snapshots;
+mod threads;
+mod waiting;

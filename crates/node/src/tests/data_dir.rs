@@ -1,0 +1,153 @@
+//! Tests that data directories of earlier versions open intact, and those of later versions are rejected.
+//!
+//! `golden/data-folder-1.tar.gz` holds a directory of format 1. Never regenerate it, since existing disks fix its
+//! meaning. For a new format, add a new file with [`generate_the_golden_directory_if_missing`].
+
+use std::{path::Path, process::Command};
+
+use bytes::Bytes;
+use conclave_disk::RocksDb;
+use conclave_proto::{
+    conclave::raft::v1::{Alarm, Compact, Downgrade, LeaseGrant, command::Kind},
+    etcdserverpb::{DeleteRangeRequest, PutRequest},
+};
+use conclave_state::{
+    alarm, lease, members, mvcc,
+    state::Reply,
+    version::{self, Agreed, ETCD},
+};
+use conclave_storage::{
+    engine::{Batch, EngineOptions},
+    types::{LeaseId, MemberId, Revision},
+};
+
+use crate::{
+    handle::Handle,
+    startup::{Mode, Node, NodeConfig, error::StartError},
+};
+
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/golden/data-folder-1.tar.gz");
+/// The HashKV value when the directory was created.
+const HASH: u32 = 1_790_079_051;
+
+fn config(folder: &Path) -> NodeConfig {
+    let engine = EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 4 << 20, max_open_files: 64 };
+    let config =
+        NodeConfig::sole(folder.to_owned(), "golden", "http://127.0.0.1:2380", "http://127.0.0.1:2379", engine);
+    NodeConfig { log_segment_bytes: 128 << 10, max_request_bytes: 32 << 10, ..config }
+}
+
+fn tar(args: &[&str], folder: &Path) {
+    let status = Command::new("tar").args(args).arg("-C").arg(folder).args(["-f", GOLDEN, "data"]).status();
+    assert!(status.expect("tar is there").success());
+}
+
+fn on_runtime<R>(node: &Node, work: impl AsyncFnOnce(Handle) -> R) -> R {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async { work(node.handle()).await })
+}
+
+fn put(key: &str, value: String, lease: i64) -> Kind {
+    Kind::Put(PutRequest { key: key.to_owned().into(), value: value.into(), lease, ..PutRequest::default() })
+}
+
+#[test]
+#[ignore = "makes a golden folder, for a new format"]
+fn generate_the_golden_directory_if_missing() {
+    if Path::new(GOLDEN).exists() {
+        println!("{GOLDEN} is never made anew");
+        return;
+    }
+    let temp = tempfile::tempdir().unwrap();
+    let node = Node::start(config(&temp.path().join("data")), &RocksDb).unwrap();
+    on_runtime(&node, async |handle| {
+        let ask = async |command: Kind, key: &'static str| {
+            handle.propose(command, Bytes::from_static(key.as_bytes())).await.unwrap().reply
+        };
+        ask(Kind::LeaseGrant(LeaseGrant { id: 77, ttl_ms: 1_000_000_000 }), "").await;
+        for number in 0..200 {
+            ask(put(&format!("key{:02}", number % 50), format!("value {number}"), 0), "").await;
+        }
+        ask(put("leased", "with a lease".to_owned(), 77), "once").await;
+        let delete = DeleteRangeRequest { key: "key1".into(), range_end: "key2".into(), prev_kv: false };
+        ask(Kind::DeleteRange(delete), "").await;
+        ask(Kind::Compact(Compact { revision: 150, automatic: false }), "").await;
+        // Writes after this flush are replayed from the log.
+        handle.defragment().await.unwrap();
+        ask(put("last", "from the log".to_owned(), 0), "").await;
+        ask(Kind::Downgrade(Downgrade { enabled: true, major: 3, minor: 6 }), "").await;
+        ask(Kind::Alarm(Alarm { r#type: 1, member: 5, raised: true }), "").await;
+        let view = handle.read_view();
+        println!("HASH {}", mvcc::hash_kv(&view.view, view.position, Revision(0)).unwrap().hash);
+    });
+    // Simulate a crash, since a clean stop would leave nothing to replay.
+    tar(&["-cz"], temp.path());
+    std::process::exit(0);
+}
+
+fn unpacked() -> tempfile::TempDir {
+    let temp = tempfile::tempdir().unwrap();
+    tar(&["-xz"], temp.path());
+    temp
+}
+
+#[test]
+fn the_golden_directory_opens_with_its_data() {
+    let temp = unpacked();
+    let config = NodeConfig {
+        mode: Mode::Resume { cluster: None, member: None, on_nothing: "" },
+        ..config(&temp.path().join("data"))
+    };
+    let node = Node::start(config, &RocksDb).unwrap();
+    on_runtime(&node, async |handle| {
+        let view = handle.linearizable().await.unwrap();
+        let value = |key: &str| mvcc::get(&view.view, key.as_bytes()).map(|kv| (kv.value, kv.version, kv.lease));
+        assert_eq!(value("key00"), Some(("value 150".into(), 4, 0)));
+        assert_eq!(value("key10"), None);
+        assert_eq!(value("leased"), Some(("with a lease".into(), 1, 77)));
+        assert_eq!(value("last"), Some(("from the log".into(), 1, 0)));
+        assert_eq!((view.position.revision, view.position.compacted), (Revision(204), Revision(150)));
+        assert_eq!(mvcc::hash_kv(&view.view, view.position, Revision(0)).unwrap().hash, HASH);
+        assert_eq!(lease::keys(&view.view, LeaseId(77)), ["leased"]);
+        let [member] = &members::all(&view.view)[..] else { panic!("one member") };
+        assert_eq!((member.name.as_str(), member.peer_urls.len()), ("golden", 1));
+        let alarm = alarm::Alarm { kind: alarm::Kind::NO_SPACE, member: MemberId(5) };
+        assert_eq!(alarm::all(&view.view), [alarm]);
+        assert_eq!(version::member(&view.view, member.id).map(|able| able.serves), Some(ETCD));
+        // The member accepts writes, and idempotency records have survived.
+        let off = Kind::Alarm(Alarm { r#type: 1, member: 5, raised: false });
+        handle.propose(off, Bytes::new()).await.unwrap();
+        let again = put("leased", "with a lease".to_owned(), 77);
+        let answer = handle.propose(again, Bytes::from_static(b"once")).await.unwrap();
+        assert!(matches!(&answer.reply, Reply::Put(reply) if reply.header.as_ref().is_some_and(|h| h.revision == 202)));
+        let answer = handle.propose(put("key00", "new".to_owned(), 0), Bytes::new()).await.unwrap();
+        assert_eq!(answer.revision, Revision(205));
+    });
+    node.stop();
+}
+
+#[test]
+fn a_directory_from_a_later_version_is_rejected() {
+    let temp = unpacked();
+    let data = temp.path().join("data");
+    let engine = conclave_disk::open(&data.join("kv"), &config(&data).engine).unwrap();
+    let mut batch = Batch::new(engine.view());
+    version::put_cluster(&mut batch, &Agreed { level: 99, ..version::cluster(&engine.view()) });
+    engine.write(batch);
+    engine.flush();
+    drop(engine);
+    let Err(refused) = Node::start(config(&data), &RocksDb) else { panic!("it starts") };
+    assert!(matches!(refused, StartError::Level { agreed: 99, .. }), "{refused}");
+    assert_eq!(refused.exit(), (crate::startup::error::EXIT_IDENTITY, "newer-data"));
+    assert!(refused.to_string().contains("feature level 99"), "{refused}");
+
+    let identity = data.join("identity");
+    let text = std::fs::read_to_string(&identity).unwrap();
+    let (first, rest) = text.split_once('\n').unwrap();
+    assert!(first.starts_with("conclave-data 1 "), "{first}");
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(b"conclave-data 2"), rest.as_bytes());
+    std::fs::write(&identity, format!("conclave-data 2 {checksum:08x}\n{rest}")).unwrap();
+    let Err(refused) = Node::start(config(&data), &RocksDb) else { panic!("it starts") };
+    let text = refused.to_string();
+    assert!(text.contains("newer") || text.contains("later"), "{text}");
+}

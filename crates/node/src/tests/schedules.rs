@@ -1,0 +1,124 @@
+//! Tests interleavings of handlers, their runtime's dispatch task and the member's thread.
+
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use bytes::Bytes;
+use conclave_replica::raft::request::MAX_IN_FLIGHT;
+use conclave_state::state::Reply;
+use conclave_storage::types::{Revision, Term};
+use shuttle::{future, thread};
+
+use crate::{
+    Answer,
+    handle::mailbox::{Carrier, InFlight, Mailbox, Outcome, Urgency},
+    runtime::queue::{Queue, Step, Taken},
+    stages::raft::Event,
+};
+
+const ORDERS: usize = 20_000;
+const HANDLERS: usize = 3;
+
+fn answer() -> Outcome {
+    Outcome::Answer(Ok(Answer { reply: Reply::Done, revision: Revision(1), term: Term(1) }))
+}
+
+/// Responds to each proposal until the queue closes.
+fn serve(raft: &Queue<Event>, mailbox: &Mailbox) {
+    let mut events = Vec::new();
+    while raft.take(&mut events, None) != Taken::Closed {
+        for event in events.drain(..) {
+            let Event::Propose(proposals) = event else { panic!("{event:?}") };
+            let mut outcomes = proposals.into_iter().map(|proposal| (proposal.ticket, answer())).collect();
+            mailbox.deliver(&mut outcomes);
+        }
+    }
+}
+
+#[test]
+fn every_handler_gets_a_response() {
+    let run = || {
+        let in_flight = Arc::new(InFlight::new(MAX_IN_FLIGHT));
+        let mailbox = Arc::new(Mailbox::new(0, Arc::clone(&in_flight)));
+        let raft = Arc::new(Queue::new());
+        let member = thread::spawn({
+            let (raft, mailbox) = (Arc::clone(&raft), Arc::clone(&mailbox));
+            move || serve(&raft, &mailbox)
+        });
+        let carrier = future::spawn(Carrier::new(Arc::clone(&mailbox), Arc::clone(&raft), Arc::new(|| 0)));
+        let ask = || mailbox.propose(1, Urgency::Bulk, 100, |_| Bytes::new()).expect("there is room");
+        // One handler cancels immediately, so its result has no waiter.
+        drop(ask());
+        let handlers: Vec<_> = (0..HANDLERS).map(|_| future::spawn(ask())).collect();
+        for handler in handlers {
+            let outcome = future::block_on(handler).expect("it is not aborted");
+            assert!(matches!(outcome, Outcome::Answer(Ok(_))), "{outcome:?}");
+        }
+        carrier.abort();
+        raft.close();
+        member.join().expect("it does not panic");
+    };
+    shuttle::check_random(run, ORDERS);
+    shuttle::check_pct(run, ORDERS, 3);
+}
+
+/// The items processed by the consumer or by inline steps.
+#[derive(Default)]
+struct Done(Mutex<Vec<u8>>);
+
+impl Step<u8> for Done {
+    fn step(&self, items: &mut Vec<u8>) -> bool {
+        let mut done = self.0.try_lock().expect("one at a time has the turn");
+        for item in items.drain(..) {
+            thread::yield_now();
+            done.push(item);
+        }
+        false
+    }
+}
+
+#[test]
+fn items_run_once_and_in_order_on_any_thread() {
+    static STOOD_IN: AtomicBool = AtomicBool::new(false);
+    let run = || {
+        let (queue, done) = (Arc::new(Queue::new()), Arc::new(Done::default()));
+        queue.allow(&done);
+        let pushers = [0, 10].map(|first| {
+            let queue = Arc::clone(&queue);
+            thread::spawn(move || {
+                queue.attend(|| queue.push(first));
+                queue.push(first + 1);
+                queue.attend(|| queue.push(first + 2));
+            })
+        });
+        let closer = thread::spawn({
+            let queue = Arc::clone(&queue);
+            move || {
+                pushers.into_iter().for_each(|pusher| pusher.join().expect("it does not panic"));
+                while !queue.is_empty() {
+                    // A lost wake-up would leave an item here forever.
+                    thread::yield_now();
+                }
+                queue.push(u8::MAX);
+            }
+        });
+        let (mut items, mut own) = (Vec::new(), 0);
+        while queue.take(&mut items, None) != Taken::Closed {
+            own += items.len();
+            done.step(&mut items);
+            if done.0.lock().expect("nobody panics").last() == Some(&u8::MAX) {
+                queue.close();
+            }
+        }
+        closer.join().expect("it does not panic");
+        let done =
+            Arc::into_inner(done).expect("nobody holds it behind the end").0.into_inner().expect("nobody panics");
+        let of = |first| done.iter().copied().filter(|item| (first..first + 10).contains(item)).collect::<Vec<_>>();
+        assert_eq!([of(0), of(10)], [[0, 1, 2], [10, 11, 12]]);
+        STOOD_IN.fetch_or(own < done.len(), Relaxed);
+    };
+    shuttle::check_random(run, ORDERS);
+    assert!(STOOD_IN.load(Relaxed), "nobody ever stood in");
+}

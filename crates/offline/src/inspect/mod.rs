@@ -1,0 +1,140 @@
+//! Inspects the data directory of a stopped member.
+//!
+//! Inspection does not write, create, rename or truncate any file. It reports damage with the same errors as start-up.
+//! The only operation here that modifies the directory is [`Stopped::skip_entry`].
+//!
+//! [`Stopped::open`] locks the directory and reads the identity. The log and the state are opened separately on demand,
+//! since one may be intact when the other is not. `conclavectl debug` formats the output.
+//!
+//! # Invariants
+//!
+//! - The directory of a running member cannot be inspected, because [`Stopped::open`] takes the same lock
+//!   (`tests::a_directory_in_use_is_rejected`).
+//! - Nothing is written (`tests::inspection_does_not_modify_the_directory` compares every byte).
+//! - Data is decoded by the same code as at start-up (`log::examine`, `conclave_disk::open_read_only`).
+
+use std::{path::Path, sync::Arc};
+
+use bytes::Bytes;
+use conclave_node::datadir::{DataDir, DataDirError, Identity};
+use conclave_replica::log::{self, EntryKind, Examined, LogEntry, ReadError};
+use conclave_state::{etcd_file::Export, state::Point};
+use conclave_storage::{
+    engine::{Engine, EngineOptions, Family, Key, OpenError, Read},
+    fs::{LogIo, RealIo},
+    types::LogIndex,
+};
+
+mod skip;
+#[cfg(test)]
+mod tests;
+
+pub use skip::SkipError;
+
+/// Size in bytes of the batches in which entries are read.
+const PIECE: u64 = 1 << 20;
+
+/// The locked data directory of a stopped member.
+pub struct Stopped {
+    dir: DataDir,
+}
+
+impl Stopped {
+    /// # Errors
+    /// Fails if `path` is not a data directory, or if the member is running.
+    pub fn open(path: &Path) -> Result<Self, DataDirError> {
+        Ok(Self { dir: DataDir::open_to_look(path)? })
+    }
+
+    #[must_use]
+    pub fn identity(&self) -> &Identity {
+        self.dir.identity()
+    }
+
+    /// # Errors
+    /// Returns the error that would stop start-up.
+    pub fn log(&self) -> Result<Examined<RealIo>, log::OpenError> {
+        let io = Arc::new(RealIo::to_look(&self.dir.log_dir()));
+        log::examine(&io, self.dir.identity().incarnation)
+    }
+
+    /// Opens the state as of its last flush. The database writes its info log to `notes`.
+    ///
+    /// # Errors
+    /// Returns the error that would stop start-up.
+    pub fn state(&self, notes: &Path) -> Result<State, OpenError> {
+        conclave_disk::open_read_only(&self.dir.kv_dir(), &EngineOptions::default(), notes).map(State)
+    }
+}
+
+/// Calls `each` on the entries in `from..to` until it returns `false`.
+///
+/// # Errors
+/// Fails if an entry cannot be read.
+pub fn entries<I: LogIo>(
+    log: &Examined<I>,
+    from: LogIndex,
+    to: LogIndex,
+    each: &mut dyn FnMut(&LogEntry) -> bool,
+) -> Result<(), ReadError> {
+    let end = log.last.0.next();
+    let (mut next, to) = (from.max(log.base.0.next()), to.min(end));
+    while next < to {
+        for entry in log.entries.read(next, to, PIECE)? {
+            next = entry.index.next();
+            if !each(&entry) {
+                return Ok(());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Describes an entry in one line.
+#[must_use]
+pub fn describe(entry: &LogEntry) -> String {
+    match entry.kind {
+        EntryKind::Normal if entry.data.is_empty() => "start of term".to_owned(),
+        EntryKind::Normal => match conclave_state::state::decode_entry(entry.data.clone()) {
+            Ok(decoded) => format!("{decoded:?}"),
+            Err(error) => format!("unreadable: {error}"),
+        },
+        EntryKind::ConfChange => format!("single membership change, {} bytes", entry.data.len()),
+        EntryKind::ConfChangeV2 => format!("joint membership change, {} bytes", entry.data.len()),
+    }
+}
+
+/// A read-only state.
+pub struct State(Engine);
+
+impl State {
+    /// Returns the applied position, or `None` if the state is partway through an entry or before the first.
+    #[must_use]
+    pub fn point(&self) -> Option<Point> {
+        Point::of_view(&self.0.view())
+    }
+
+    /// Exports the state as an etcd snapshot. `point` must be [`State::point`].
+    #[must_use]
+    pub fn export(&self, point: Point) -> Export {
+        Export::measure(self.0.view(), point, &mut |_| {})
+    }
+
+    /// Calls `each` on the records of a column family, in order, until it returns `false`.
+    pub fn records(&self, family: Family, each: &mut dyn FnMut(&[u8], &[u8]) -> bool) {
+        let view = self.0.view();
+        let mut cursor = view.scan(family, &[], None);
+        while cursor.valid() && each(cursor.key(), cursor.value()) {
+            cursor.next();
+        }
+    }
+}
+
+/// Formats a stored key for display.
+#[must_use]
+pub fn key(family: Family, bytes: &[u8]) -> String {
+    match Key::decode(family, bytes) {
+        Ok(key) => format!("{key:?}"),
+        Err(_) => format!("unreadable: {:?}", Bytes::copy_from_slice(bytes)),
+    }
+}

@@ -1,0 +1,4 @@
+//! Creates or examines a data directory while no member runs.
+
+pub mod inspect;
+pub mod restore;

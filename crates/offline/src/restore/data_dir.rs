@@ -1,0 +1,177 @@
+//! Restores a backup into a data directory for a member of a new cluster.
+
+use std::{
+    path::{Path, PathBuf},
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use conclave_node::{
+    datadir::{Building, DataDirError, How, Identity, Origin},
+    startup::{InitialMember, error::StartError, initial_members::First},
+};
+use conclave_replica::log::{self, HardState, LogBatch, LogFailed, LogOptions, LogStore};
+use conclave_state::{
+    members::Member,
+    mvcc::Position,
+    state::{Founding, Point},
+};
+use conclave_storage::{
+    engine::{EngineOptions, OpenError},
+    fs::RealIo,
+    types::{ClusterId, LogIndex, MemberId, Revision, Term},
+};
+
+use super::{BadFile, BadIncrement, Held, Increments, Source};
+
+/// Restore options.
+#[derive(Clone, Debug, Default)]
+pub struct Restore {
+    pub file: PathBuf,
+    /// Accept a file without a trailing digest.
+    pub bare: bool,
+    /// Changes made after the file, which must then be a Conclave snapshot.
+    pub increments: Option<Increments>,
+    pub data_dir: PathBuf,
+    /// This member's name in `initial`.
+    pub name: String,
+    pub initial: Vec<InitialMember>,
+    pub token: String,
+    /// The amount added to the revision. 0 keeps the revision and history.
+    pub bump: u64,
+}
+
+/// Why nothing was restored.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreFailed {
+    #[error(transparent)]
+    File(#[from] BadFile),
+    #[error(transparent)]
+    Folder(#[from] DataDirError),
+    #[error(transparent)]
+    Members(#[from] StartError),
+    #[error("adding {bump} to revision {revision} exceeds the largest revision; lower --bump-revision")]
+    Revision { revision: Revision, bump: u64 },
+    #[error(transparent)]
+    Increment(#[from] BadIncrement),
+    #[error(transparent)]
+    Store(#[from] OpenError),
+    #[error(transparent)]
+    Log(#[from] log::OpenError),
+    #[error(transparent)]
+    LogFailed(#[from] LogFailed),
+}
+
+/// The current stage of a restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    Checking,
+    Writing,
+}
+
+/// The result of a restore.
+#[derive(Clone, Debug)]
+pub struct Restored {
+    pub cluster: ClusterId,
+    pub member: MemberId,
+    pub members: Vec<Member>,
+    pub origin: Origin,
+    /// Describes the file, except that the numbers of keys and leases include the increments.
+    pub held: Held,
+}
+
+impl Restore {
+    /// Validates the file, then creates the data directory. `progress` receives the completed and total bytes.
+    ///
+    /// # Errors
+    /// A failure leaves nothing behind. After a crash, no member can start in the directory, and the restore can be
+    /// repeated.
+    pub fn run(&self, progress: &mut dyn FnMut(Stage, u64, u64)) -> Result<Restored, RestoreFailed> {
+        Building::may_begin(&self.data_dir)?;
+        let source = Source::check(&self.file, self.bare, &mut |at, total| progress(Stage::Checking, at, total))?;
+        self.make(source, progress)
+    }
+
+    /// The second half of [`Restore::run`], for a file that is already validated.
+    ///
+    /// # Errors
+    /// See [`Restore::run`].
+    pub fn make(&self, source: Source, progress: &mut dyn FnMut(Stage, u64, u64)) -> Result<Restored, RestoreFailed> {
+        self.increments.iter().try_for_each(|increments| increments.check(&source.held.meta))?;
+        self.cluster(&source.held, &source.held.point)?;
+        let (building, incarnation) = (Building::begin(&self.data_dir)?, rand::random());
+        match self.fill(&building, source, incarnation, progress) {
+            Ok(made) => {
+                let origin = Some(made.origin.clone());
+                building.finish(&Identity { origin, ..Identity::new(made.cluster, made.member, incarnation) })?;
+                Ok(made)
+            }
+            Err(error) => {
+                building.abandon();
+                Err(error)
+            }
+        }
+    }
+
+    /// Writes the log and state durably.
+    fn fill(
+        &self,
+        building: &Building,
+        mut source: Source,
+        log_id: u64,
+        progress: &mut dyn FnMut(Stage, u64, u64),
+    ) -> Result<Restored, RestoreFailed> {
+        let engine = conclave_disk::open(&building.kv_dir(), &EngineOptions::default())?;
+        // Replayed transactions may read past revisions.
+        let (history, total) = (self.bump == 0 || self.increments.is_some(), source.held.bytes);
+        let mut state = source.load(engine, history, &mut |at| progress(Stage::Writing, at, total))?;
+        self.increments.iter().try_for_each(|increments| increments.apply(&source.held.meta, &mut state))?;
+        let point = Point::of_view(&state.read_view().view).expect("every entry was applied in full");
+        if self.increments.is_some() {
+            let view = &state.read_view().view;
+            (source.held.keys, source.held.leases) =
+                (conclave_state::mvcc::count_all(view), conclave_state::lease::count(view));
+        }
+        let (origin, first) = self.cluster(&source.held, &point)?;
+        state.refound(&Founding { members: first.all.clone(), bump: self.bump });
+        drop(state);
+        make_log(&building.log_dir(), log_id, (point.index, point.term), point.term)?;
+        Ok(Restored { cluster: first.cluster(), member: first.this, members: first.all, origin, held: source.held })
+    }
+
+    /// Derives the new cluster from the file's state, advanced to `point`.
+    fn cluster(&self, held: &Held, point: &Point) -> Result<(Origin, First), RestoreFailed> {
+        let Point { index, term, revision, compacted, .. } = *point;
+        let after = Founding { members: Vec::new(), bump: self.bump }.position(Position { revision, compacted });
+        let after = after.ok_or(RestoreFailed::Revision { revision, bump: self.bump })?;
+        // Include the index, because entries can change the state without creating a revision.
+        let archive = if index == held.point.index { held.digest.clone() } else { format!("{}+{index}", held.digest) };
+        let origin = Origin {
+            how: How::Restored { archive },
+            cluster: held.meta.cluster,
+            index,
+            term,
+            revision,
+            began: after.revision,
+            compacted: after.compacted,
+            unix_seconds: now(),
+            by: env!("CARGO_PKG_VERSION").to_owned(),
+        };
+        let first = First::of(&self.initial, &self.name, &self.token, &origin)?;
+        Ok((origin, first))
+    }
+}
+
+pub(super) fn now() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+}
+
+/// Creates an empty log that starts after `base` and has no vote.
+pub(super) fn make_log(folder: &Path, log_id: u64, base: (LogIndex, Term), term: Term) -> Result<(), RestoreFailed> {
+    let options = LogOptions { segment_bytes: LogOptions::SEGMENT_BYTES, log_id, must_exist: false };
+    let (mut log, _) = LogStore::open(RealIo::new(folder), options)?;
+    let hard_state = HardState { term: term.max(base.1), vote: None, commit: base.0 };
+    let batch = LogBatch { ready: 1, reset: Some(base), hard_state: Some(hard_state), ..LogBatch::default() };
+    let _ = log.persist(&batch)?;
+    log.write_mark()?;
+    Ok(())
+}

@@ -1,0 +1,242 @@
+//! Reads a backup file. A restore reads it twice and validates it both times.
+
+use std::{
+    fs::File,
+    io::{Read, Seek, SeekFrom},
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+use conclave_state::{
+    alarm::{self, Alarm},
+    etcd_file::Unfit,
+    snapshot::{ArchiveMeta, Broken, Checker, Records, SAVED_TAIL_BYTES, Saved},
+    state::{self, LEVEL, Point},
+};
+use conclave_storage::engine::{Key, MetaKey};
+use ring::digest::{Context, SHA256};
+
+/// Bytes per read. A block exceeds this by at most one request.
+const PIECE: usize = 1 << 20;
+
+/// Why a file cannot be restored. Nothing was written.
+#[derive(Debug, thiserror::Error)]
+pub enum BadFile {
+    #[error("cannot read {path}: {source}")]
+    Unread { path: PathBuf, source: std::io::Error },
+    #[error("{path}: {why}")]
+    Broken { path: PathBuf, why: Broken },
+    #[error(
+        "{path}: the snapshot contains {what}, which this version does not support: restore it with the version that \
+         wrote it, or a later one"
+    )]
+    Newer { path: PathBuf, what: String },
+    #[error("{path}: {why}")]
+    Etcd { path: PathBuf, why: Unfit },
+    #[error("{path}: the snapshot is inconsistent ({what})")]
+    Inconsistent { path: PathBuf, what: &'static str },
+}
+
+impl BadFile {
+    /// Returns whether the file is neither a Conclave nor an etcd snapshot.
+    #[must_use]
+    pub fn is_no_archive(&self) -> bool {
+        matches!(self, Self::Broken { why: Broken::NotOne, .. })
+    }
+}
+
+/// A snapshot file.
+pub(super) struct ArchiveFile {
+    path: PathBuf,
+    file: File,
+    /// The file size.
+    pub(super) bytes: u64,
+    /// The file must end with the trailer of a saved snapshot.
+    saved: bool,
+}
+
+/// A summary of a valid file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Held {
+    /// The cluster ID is 0 for an etcd snapshot, which does not record it.
+    pub meta: ArchiveMeta,
+    pub point: Point,
+    /// Hexadecimal SHA-256 of the snapshot, excluding any trailer.
+    pub digest: String,
+    /// A short hash for display. Matches `etcdutl` for an etcd snapshot.
+    pub hash: u32,
+    /// etcd's schema version, if the file has one.
+    pub version: String,
+    pub keys: u64,
+    pub leases: u64,
+    /// Active alarms, which are not restored.
+    pub alarms: Vec<Alarm>,
+    pub bytes: u64,
+}
+
+impl ArchiveFile {
+    /// Opens a snapshot file. With `bare`, the trailer (length and SHA-256) is optional, but the snapshot's internal
+    /// checks still apply.
+    ///
+    /// # Errors
+    /// Fails if the path is not a readable file.
+    pub(super) fn open(path: &Path, bare: bool) -> Result<Self, BadFile> {
+        let unread = |source| BadFile::Unread { path: path.to_owned(), source };
+        let file = File::open(path).map_err(unread)?;
+        let meta = file.metadata().map_err(unread)?;
+        if !meta.is_file() {
+            return Err(unread(std::io::Error::other("not a regular file")));
+        }
+        let mut opened = Self { path: path.to_owned(), file, bytes: meta.len(), saved: true };
+        if bare {
+            opened.saved = opened.begin()?.is_ok();
+        }
+        Ok(opened)
+    }
+
+    fn unread(&self, source: std::io::Error) -> BadFile {
+        BadFile::Unread { path: self.path.clone(), source }
+    }
+
+    fn broken(&self, why: Broken) -> BadFile {
+        BadFile::Broken { path: self.path.clone(), why }
+    }
+
+    /// Creates a validator from the file's trailer.
+    fn begin(&mut self) -> Result<Result<Saved, Broken>, BadFile> {
+        let mut tail = [0; SAVED_TAIL_BYTES];
+        if self.bytes < tail.len() as u64 {
+            return Ok(Err(Broken::Short));
+        }
+        let end = -(i64::try_from(tail.len()).expect("the length fits in memory"));
+        let read = self.file.seek(SeekFrom::End(end)).and_then(|_| self.file.read_exact(&mut tail));
+        read.map_err(|source| self.unread(source))?;
+        Ok(Saved::new(self.bytes, &tail))
+    }
+
+    /// Reads the entire file and passes each block to `each`. The blocks are valid only if this returns `Ok`.
+    ///
+    /// # Errors
+    /// See [`BadFile`].
+    pub(super) fn read(
+        &mut self,
+        progress: &mut dyn FnMut(u64),
+        each: &mut dyn FnMut(Records) -> Result<(), BadFile>,
+    ) -> Result<Held, BadFile> {
+        let mut judge = if self.saved {
+            Judge::Saved(Box::new(self.begin()?.map_err(|why| self.broken(why))?))
+        } else {
+            Judge::Bare(Box::default())
+        };
+        let archive_bytes = match &judge {
+            Judge::Saved(saved) => saved.archive_bytes(),
+            Judge::Bare(_) => self.bytes,
+        };
+        self.file.rewind().map_err(|source| self.unread(source))?;
+        let mut sum = Summary::new(self.path.clone());
+        let (mut piece, mut at, mut sha) = (vec![0; PIECE], 0, Context::new(&SHA256));
+        loop {
+            let read = self.file.read(&mut piece).map_err(|source| self.unread(source))?;
+            if read == 0 {
+                break;
+            }
+            let of_archive = usize::try_from((archive_bytes - at.min(archive_bytes)).min(read as u64))
+                .expect("the chunk size is bounded");
+            sha.update(&piece[..of_archive]);
+            at += read as u64;
+            let mut blocks = Vec::new();
+            judge.push(&piece[..read], &mut |records| blocks.push(records)).map_err(|why| self.broken(why))?;
+            for block in blocks {
+                sum.add(&block)?;
+                each(block)?;
+            }
+            progress(at);
+        }
+        let meta = judge.finish().map_err(|why| self.broken(why))?;
+        let digest = sha.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        sum.finish(meta, digest, self.bytes)
+    }
+}
+
+enum Judge {
+    Saved(Box<Saved>),
+    Bare(Box<Checker>),
+}
+
+impl Judge {
+    fn push(&mut self, bytes: &[u8], each: &mut dyn FnMut(Records)) -> Result<(), Broken> {
+        match self {
+            Self::Saved(saved) => saved.push(bytes, each),
+            Self::Bare(checker) => checker.push(bytes, each),
+        }
+    }
+
+    fn finish(self) -> Result<ArchiveMeta, Broken> {
+        match self {
+            Self::Saved(saved) => saved.finish(),
+            Self::Bare(checker) if checker.is_whole() => checker.meta().cloned().ok_or(Broken::Short),
+            Self::Bare(_) => Err(Broken::Short),
+        }
+    }
+}
+
+/// Collects counts and metadata from the records.
+struct Summary {
+    path: PathBuf,
+    applied: Option<Bytes>,
+    keys: u64,
+    leases: u64,
+    alarms: Vec<Alarm>,
+}
+
+impl Summary {
+    fn new(path: PathBuf) -> Self {
+        Self { path, applied: None, keys: 0, leases: 0, alarms: Vec::new() }
+    }
+
+    fn newer(&self, what: impl Into<String>) -> BadFile {
+        BadFile::Newer { path: self.path.clone(), what: what.into() }
+    }
+
+    fn add(&mut self, block: &Records) -> Result<(), BadFile> {
+        for (key, value) in &block.records {
+            let decoded = Key::decode(block.family, key)
+                .map_err(|_| self.newer(format!("a record of the table `{}`", block.family.name())))?;
+            match decoded {
+                Key::Cur(_) => self.keys += 1,
+                Key::Lease(_) => self.leases += 1,
+                Key::Alarm { kind, member } => self.alarms.push(Alarm { kind: alarm::Kind(kind), member }),
+                Key::Meta(MetaKey::Applied) => self.applied = Some(value.clone()),
+                Key::Meta(MetaKey::ClusterVersion) => match state::level_of(value) {
+                    Some(level) if level <= LEVEL => {}
+                    Some(level) => return Err(self.newer(format!("data of feature level {level}"))),
+                    None => return Err(self.newer("a cluster version record")),
+                },
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn finish(self, meta: ArchiveMeta, digest: String, bytes: u64) -> Result<Held, BadFile> {
+        let wrong = |what| BadFile::Inconsistent { path: self.path.clone(), what };
+        let applied = self.applied.as_ref().ok_or_else(|| wrong("the applied index is missing"))?;
+        let point = Point::of_value(applied).ok_or_else(|| self.newer("an applied index format"))?;
+        let says = (point.index, point.term, point.revision, &point.conf_state);
+        if says != (meta.index, meta.term, meta.revision, &meta.conf_state) || meta.index.0 == 0 {
+            return Err(wrong("the header does not match the records"));
+        }
+        let hash = u32::from_str_radix(&digest[..8], 16).expect("a digest is hexadecimal");
+        Ok(Held {
+            meta,
+            point,
+            digest,
+            hash,
+            version: String::new(),
+            keys: self.keys,
+            leases: self.leases,
+            alarms: self.alarms,
+            bytes,
+        })
+    }
+}

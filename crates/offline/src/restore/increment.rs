@@ -1,0 +1,184 @@
+//! Incremental backups: entries applied after a snapshot, which a restore replays up to a chosen point.
+//!
+//! ```text
+//! `CNCLVINC`, u32 version, u32 length, conclave.admin.v1.LogResponse, SHA-256 of all in front
+//! ```
+//!
+//! A file holds any number of concatenated increments. They may overlap but must leave no gap.
+
+use std::{
+    fs::File,
+    io::{self, BufRead, BufReader, Read},
+    ops::ControlFlow,
+    path::PathBuf,
+};
+
+use bytes::{Buf, BufMut};
+use conclave_proto::conclave::{admin::v1 as admin, raft::v1::Entry};
+use conclave_replica::raft::core::unwrap_change;
+use conclave_state::{
+    snapshot::ArchiveMeta,
+    state::{Committed, LEVEL, Recipients, State, decode_entry},
+};
+use conclave_storage::types::{LogIndex, Revision, Term};
+use prost::Message as _;
+use ring::digest::{Context, SHA256, digest};
+
+const MAGIC: &[u8; 8] = b"CNCLVINC";
+const VERSION: u32 = 1;
+/// Maximum increment size. Fits two maximum-size entries.
+pub const MAX_INCREMENT_BYTES: u64 = 2 * conclave_storage::types::MAX_ENTRY_BYTES as u64 + (16 << 20);
+
+/// Why increments are not applied.
+#[derive(Debug, thiserror::Error)]
+pub enum BadIncrement {
+    #[error("cannot read an incremental backup: {0}")]
+    Unread(#[from] io::Error),
+    #[error("an incremental backup is truncated or corrupt")]
+    Damaged,
+    #[error("an incremental backup was written by a later version; restore it with that version")]
+    Newer,
+    #[error("the incremental backups lack entry {0}")]
+    Gap(LogIndex),
+    #[error("the incremental backups diverge from the full backup at entry {0}")]
+    Foreign(LogIndex),
+    #[error("the incremental backups end at revision {0}, before the requested one")]
+    Short(Revision),
+}
+
+/// Where replay stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Until {
+    End,
+    /// After the entry that creates this revision.
+    Revision(Revision),
+    /// Before the first entry proposed after this Unix time in milliseconds, by the proposer's clock.
+    Time(i64),
+}
+
+/// A file of increments and the point at which replay stops.
+#[derive(Clone, Debug)]
+pub struct Increments {
+    pub file: PathBuf,
+    pub until: Until,
+}
+
+/// Encodes a member's response as a stored increment.
+#[must_use]
+pub fn encode_increment(answer: &admin::LogResponse) -> Vec<u8> {
+    let mut bytes = MAGIC.to_vec();
+    bytes.put_u32_le(VERSION);
+    bytes.put_u32_le(u32::try_from(answer.encoded_len()).expect("it came in one message"));
+    bytes.extend(answer.encode_to_vec());
+    bytes.extend(digest(&SHA256, &bytes).as_ref());
+    bytes
+}
+
+/// Reads one increment.
+///
+/// # Errors
+/// Fails if it is corrupt or from a later version.
+pub fn decode_increment(from: &mut impl Read) -> Result<admin::LogResponse, BadIncrement> {
+    let mut next = |length: u64| {
+        let mut bytes = Vec::new();
+        from.by_ref().take(length.min(MAX_INCREMENT_BYTES)).read_to_end(&mut bytes)?;
+        if bytes.len() as u64 == length { Ok(bytes) } else { Err(BadIncrement::Damaged) }
+    };
+    let head = next(16)?;
+    let mut numbers = head.strip_prefix(MAGIC).ok_or(BadIncrement::Damaged)?;
+    if numbers.get_u32_le() > VERSION {
+        return Err(BadIncrement::Newer);
+    }
+    let body = next(numbers.get_u32_le().into())?;
+    let mut found = Context::new(&SHA256);
+    found.update(&head);
+    found.update(&body);
+    if found.finish().as_ref() != next(32)? {
+        return Err(BadIncrement::Damaged);
+    }
+    admin::LogResponse::decode(bytes::Bytes::from(body)).map_err(|_| BadIncrement::Damaged)
+}
+
+fn committed(admin::LogEntry { index, term, membership, data }: admin::LogEntry) -> Result<Committed, BadIncrement> {
+    let data = if membership { unwrap_change(&data).map_err(|_| BadIncrement::Damaged)? } else { Some(data) };
+    let entry =
+        data.filter(|data| !data.is_empty()).map(decode_entry).transpose().map_err(|_| BadIncrement::Damaged)?;
+    let is_understood = |entry: &Entry| {
+        entry.header.as_ref().is_none_or(|header| header.required_level <= LEVEL)
+            && entry.command.as_ref().is_some_and(|command| command.kind.is_some())
+    };
+    if !entry.as_ref().is_none_or(is_understood) {
+        return Err(BadIncrement::Newer);
+    }
+    Ok(Committed { index: LogIndex(index), term: Term(term), entry, membership })
+}
+
+/// A callback for an increment's new entries and, if recorded, the revision after the last one.
+type Each<'e> = dyn FnMut(Vec<Committed>, Option<Revision>) -> Result<ControlFlow<()>, BadIncrement> + 'e;
+
+impl Increments {
+    /// Validates the entire file.
+    pub(super) fn check(&self, archive: &ArchiveMeta) -> Result<(), BadIncrement> {
+        self.read(archive, &mut |_, _| Ok(ControlFlow::Continue(())))
+    }
+
+    /// Replays the increments onto the snapshot's state, using the normal apply code.
+    pub(super) fn apply(&self, archive: &ArchiveMeta, state: &mut State) -> Result<(), BadIncrement> {
+        state.set_watched(false);
+        state.set_recipients(Recipients::None);
+        let revision = |state: &State| state.read_view().position.revision;
+        self.read(archive, &mut |mut entries, ends_at| {
+            while !entries.is_empty() {
+                let due = self.due(&entries, revision(state));
+                if due == 0 {
+                    return Ok(ControlFlow::Break(()));
+                }
+                state.apply(entries.drain(..due).collect()).map_err(|_| BadIncrement::Newer)?;
+            }
+            match ends_at {
+                Some(said) if said != revision(state) => Err(BadIncrement::Foreign(state.applied().0)),
+                _ => Ok(ControlFlow::Continue(())),
+            }
+        })?;
+        match self.until {
+            Until::Revision(wanted) if wanted != revision(state) => Err(BadIncrement::Short(revision(state))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns how many entries can be applied without passing the target.
+    fn due(&self, entries: &[Committed], at: Revision) -> usize {
+        let proposed = |one: &Committed| Some(one.entry.as_ref()?.header.as_ref()?.wall_clock_ms);
+        match self.until {
+            Until::End => entries.len(),
+            // An entry makes one revision at most.
+            Until::Revision(last) => entries.len().min(usize::try_from(last.0.saturating_sub(at.0)).unwrap_or(0)),
+            Until::Time(last) => entries.iter().take_while(|one| proposed(one).is_none_or(|ms| ms <= last)).count(),
+        }
+    }
+
+    fn read(&self, archive: &ArchiveMeta, each: &mut Each<'_>) -> Result<(), BadIncrement> {
+        let mut file = BufReader::new(File::open(&self.file)?);
+        let mut last = (archive.index.0, archive.term.0);
+        while !file.fill_buf()?.is_empty() {
+            let increment = decode_increment(&mut file)?;
+            let (header, mut new) = (increment.header.unwrap_or_default(), Vec::new());
+            for entry in increment.entries {
+                if header.cluster_id != archive.cluster.0 || (entry.index == last.0 && entry.term != last.1) {
+                    return Err(BadIncrement::Foreign(LogIndex(entry.index)));
+                }
+                if entry.index > last.0 + 1 {
+                    return Err(BadIncrement::Gap(LogIndex(last.0 + 1)));
+                }
+                if entry.index > last.0 {
+                    last = (entry.index, entry.term);
+                    new.push(committed(entry)?);
+                }
+            }
+            if each(new, (increment.applied_index == last.0).then_some(Revision(header.revision)))?.is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

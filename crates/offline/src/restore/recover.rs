@@ -1,0 +1,249 @@
+//! Converts a cluster's last surviving member, in place, into the first member of a new cluster.
+
+use std::{collections::BTreeMap, path::Path};
+
+use conclave_node::{
+    datadir::{DataDir, DataDirError, How, Identity, Origin, Successor},
+    stages::apply::decode,
+    startup::{
+        NodeConfig, Opening,
+        error::StartError,
+        offline::Halted,
+        survivors::{self, OldPeer, PeerState},
+        volume::LocalVolume,
+    },
+};
+use conclave_replica::log::ReadError;
+use conclave_state::{
+    members::{self, Member},
+    mvcc::Position,
+    state::{Founding, State, Stop},
+};
+use conclave_storage::{
+    engine::EngineOptions,
+    types::{ClusterId, LogIndex, MemberId, Revision, Term},
+};
+
+use super::data_dir::{RestoreFailed, make_log, now};
+
+/// Log bytes read and applied per batch.
+const PIECE_BYTES: u64 = 4 << 20;
+
+/// Why a recovery failed.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoverFailed {
+    #[error(transparent)]
+    Folder(#[from] DataDirError),
+    #[error(transparent)]
+    Start(#[from] StartError),
+    #[error("the member never had any data: there is nothing to recover. Start a new cluster instead")]
+    Empty,
+    #[error(transparent)]
+    Alive(#[from] survivors::ClusterAlive),
+    #[error("the raft log cannot be read: {0}")]
+    Read(#[from] ReadError),
+    #[error(transparent)]
+    Stop(#[from] Stop),
+    #[error(transparent)]
+    Make(#[from] RestoreFailed),
+}
+
+/// The locked data directory of a stopped member whose cluster is being abandoned.
+pub struct Recovery {
+    work: Work,
+    members: Vec<Member>,
+    old: Identity,
+    /// [`Recovery::check_peers`] has passed.
+    checked: bool,
+}
+
+enum Work {
+    /// Recovery has not started.
+    Fresh(Box<Halted>),
+    /// An attempt was interrupted before the new log was installed.
+    Begun(Box<Halted>, Successor),
+    /// Only the new identity remains to be written.
+    Last(Box<DataDir>, Successor),
+}
+
+/// The result of a recovery.
+#[derive(Clone, Debug)]
+pub struct Recovered {
+    pub cluster: ClusterId,
+    pub member: MemberId,
+    pub origin: Origin,
+}
+
+impl Recovery {
+    /// Opens the data directory as start-up would: truncates an incomplete write, installs a pending snapshot, and
+    /// applies committed entries to get the latest peer addresses. Changes nothing else.
+    ///
+    /// # Errors
+    /// Fails if the directory is in use, holds no member, or would be rejected at start-up.
+    pub fn open(path: &Path) -> Result<Self, RecoverFailed> {
+        let (dir, successor) = DataDir::open_to_recover(path)?;
+        let old = dir.identity().clone();
+        if let Some(successor) = successor
+            && (!dir.needs_successor_log() || old.incarnation == successor.incarnation)
+        {
+            return Ok(Self { work: Work::Last(Box::new(dir), successor), members: Vec::new(), old, checked: true });
+        }
+        if !old.initialised && old.origin.is_none() {
+            return Err(RecoverFailed::Empty);
+        }
+        let config = NodeConfig::sole(path.to_owned(), "", "", "", EngineOptions::default());
+        let mut halted = Opening::of(LocalVolume { dir, opener: &conclave_disk::RocksDb }, config).prepare()?.halt()?;
+        halted.state.set_watched(false);
+        let commit = halted.commit;
+        apply_to(&mut halted, commit)?;
+        if halted.state.conf_state().is_empty() {
+            return Err(RecoverFailed::Empty);
+        }
+        let members = members::all(&halted.state.read_view().view);
+        let halted = Box::new(halted);
+        let work = match successor {
+            None => Work::Fresh(halted),
+            Some(successor) => Work::Begun(halted, successor),
+        };
+        Ok(Self { work, members, old, checked: successor.is_some() })
+    }
+
+    /// Returns the member's old identity.
+    #[must_use]
+    pub fn identity(&self) -> &Identity {
+        &self.old
+    }
+
+    /// Returns whether this resumes an interrupted attempt, whose decisions are kept.
+    #[must_use]
+    pub fn is_begun(&self) -> bool {
+        !matches!(self.work, Work::Fresh(_))
+    }
+
+    /// Returns the known members of the old cluster. Empty if only the final step remains.
+    #[must_use]
+    pub fn members(&self) -> &[Member] {
+        &self.members
+    }
+
+    /// Returns the last log index and the applied index.
+    #[must_use]
+    pub fn standing(&self) -> Option<(LogIndex, LogIndex)> {
+        match &self.work {
+            Work::Fresh(halted) | Work::Begun(halted, _) => Some((halted.last.0, halted.state.applied().0)),
+            Work::Last(..) => None,
+        }
+    }
+
+    /// Checks that the old cluster is dead, and returns its other members. `known` is what the caller has learned about
+    /// them; the rest are probed at their peer URLs. [`Recovery::run`] makes this check unless it has passed before.
+    ///
+    /// # Errors
+    /// If the cluster has a leader, or could elect one with this member.
+    pub fn check_peers(&mut self, known: &BTreeMap<MemberId, PeerState>) -> Result<Vec<OldPeer>, RecoverFailed> {
+        let peers = survivors::ensure_cluster_is_dead(self.old.cluster, &self.members, self.old.member, known)?;
+        self.checked = true;
+        Ok(peers)
+    }
+
+    /// Makes this the only member of a new cluster. Applies the entire log, because entries not known to be committed
+    /// may include acknowledged writes.
+    ///
+    /// # Errors
+    /// If recovery fails or crashes partway, no member can start in the directory until it is repeated.
+    pub fn run(mut self, bump: u64) -> Result<Recovered, RecoverFailed> {
+        if !self.checked {
+            self.check_peers(&BTreeMap::new())?;
+        }
+        let drawn = self.successor(bump);
+        let (mut halted, successor) = match self.work {
+            Work::Last(dir, successor) => return finish(*dir, successor, &self.old, None),
+            Work::Begun(halted, successor) => (*halted, successor),
+            Work::Fresh(halted) => {
+                let successor = drawn;
+                let at = halted.state.read_view().position;
+                let room = Founding { members: Vec::new(), bump }.position(at);
+                room.ok_or(RestoreFailed::Revision { revision: at.revision, bump })?;
+                halted.dir.begin_recovery(successor)?;
+                (*halted, successor)
+            }
+        };
+        let last = halted.last.0;
+        apply_to(&mut halted, last)?;
+        let urls = urls_of(&self.members, &[self.old.member, successor.member]);
+        let founding = Founding { members: vec![Member::founder(successor.member, urls)], bump: successor.bump };
+        halted.state.refound(&founding);
+        let (base, at) = (halted.state.applied(), halted.state.read_view().position);
+        let Halted { dir, state, log, term, .. } = halted;
+        drop((state, log));
+        let folder = dir.make_successor_log()?;
+        make_log(&folder, successor.incarnation, base, term)?;
+        finish(dir, successor, &self.old, Some((base, at)))
+    }
+
+    /// Generates new random IDs.
+    fn successor(&self, bump: u64) -> Successor {
+        let incarnation = rand::random();
+        let urls = urls_of(&self.members, &[self.old.member]);
+        let member = members::member_id(&urls, &format!("recovered {incarnation:016x}"));
+        Successor { cluster: members::cluster_id(&[member]), member, incarnation, bump, unix_seconds: now() }
+    }
+}
+
+/// Returns the peer URLs of the member with one of these IDs (its old or new one).
+fn urls_of(members: &[Member], ids: &[MemberId]) -> Vec<String> {
+    members.iter().find(|member| ids.contains(&member.id)).map(|member| member.peer_urls.clone()).unwrap_or_default()
+}
+
+/// Applies unapplied log entries up to `last`.
+fn apply_to(halted: &mut Halted, last: LogIndex) -> Result<(), RecoverFailed> {
+    let end = last.next();
+    let mut next = halted.state.applied().0.next();
+    while next < end {
+        let entries = halted.log.read(next, end, PIECE_BYTES)?;
+        let last = entries.last().expect("the log contains its last entry").index;
+        halted.state.apply(entries.into_iter().map(decode).collect())?;
+        next = last.next();
+    }
+    Ok(())
+}
+
+/// Gives the data directory its new identity.
+fn finish(
+    dir: DataDir,
+    successor: Successor,
+    old: &Identity,
+    stands: Option<((LogIndex, Term), Position)>,
+) -> Result<Recovered, RecoverFailed> {
+    let mut identity =
+        Identity { initialised: true, ..Identity::new(successor.cluster, successor.member, successor.incarnation) };
+    if old.incarnation == successor.incarnation {
+        // Only the marker file remains to be removed.
+        identity.clone_from(old);
+    } else {
+        let (base, at) = match stands {
+            Some(stands) => stands,
+            None => {
+                let state = State::open(
+                    conclave_disk::open(&dir.kv_dir(), &EngineOptions::default()).map_err(RestoreFailed::Store)?,
+                );
+                (state.applied(), state.read_view().position)
+            }
+        };
+        let before = i64::try_from(successor.bump).map_or(at.revision.0, |bump| at.revision.0 - bump);
+        identity.origin = Some(Origin {
+            how: How::Recovered,
+            cluster: old.cluster,
+            index: base.0,
+            term: base.1,
+            revision: Revision(before),
+            began: at.revision,
+            compacted: at.compacted,
+            unix_seconds: successor.unix_seconds,
+            by: env!("CARGO_PKG_VERSION").to_owned(),
+        });
+    }
+    dir.succeed(&identity)?;
+    let origin = identity.origin.expect("it was recovered");
+    Ok(Recovered { cluster: successor.cluster, member: successor.member, origin })
+}

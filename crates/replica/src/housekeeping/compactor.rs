@@ -1,0 +1,153 @@
+//! Schedules automatic compactions, which the leader proposes.
+//!
+//! Both modes follow etcd:
+//!
+//! - Periodic: samples the revision ten times per period, which is the retention or one hour, whichever is shorter.
+//!   Compacts to the sample from one retention ago, first after one retention and then once per period.
+//! - By revision: every five minutes, compacts to the current revision minus the retention.
+//!
+//! Every member takes samples, so a new leader continues where the old one stopped. A compaction is valid only in the
+//! term in which it was proposed, and never covers unapplied revisions.
+
+use std::collections::VecDeque;
+
+use conclave_state::mvcc::Position;
+use conclave_storage::types::Revision;
+
+/// etcd's `retryDivisor`.
+const NOTES: u64 = 10;
+const HOUR_MS: u64 = 3_600_000;
+/// etcd's `revInterval`.
+const REVISIONS_MS: u64 = 300_000;
+
+/// How much history is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AutoCompaction {
+    /// Keeps history for this long.
+    Periodic { retention_ms: u64 },
+    /// Keeps this many revisions.
+    Revisions { retention: i64 },
+}
+
+#[derive(Debug)]
+pub(crate) struct Compactor {
+    mode: AutoCompaction,
+    /// Revision samples covering one retention, oldest first.
+    noted: VecDeque<Revision>,
+    next_ms: Option<u64>,
+    /// Time of the last compaction or, initially, of the first sample.
+    done_ms: u64,
+    done: Revision,
+    /// A retention must pass before the first compaction, an hour at most before the next ones.
+    first: bool,
+    /// Proposed, and not seen applied yet.
+    proposed: Option<(u64, Revision)>,
+}
+
+impl Compactor {
+    pub(crate) fn new(mode: AutoCompaction) -> Self {
+        Self { mode, noted: VecDeque::new(), next_ms: None, done_ms: 0, done: Revision(0), first: true, proposed: None }
+    }
+
+    /// Returns the revision to compact to, if this member leads and a compaction is due. Call frequently.
+    pub(crate) fn look(&mut self, now_ms: u64, at: Position, leading: bool) -> Option<Revision> {
+        let next_ms = *self.next_ms.get_or_insert_with(|| {
+            self.done_ms = now_ms;
+            if matches!(self.mode, AutoCompaction::Periodic { .. }) {
+                self.noted.push_back(at.revision);
+            }
+            now_ms + interval_ms(self.mode)
+        });
+        if let Some((then_ms, revision)) = self.proposed.filter(|(_, revision)| at.compacted >= *revision) {
+            (self.done, self.done_ms, self.proposed, self.first) = (revision, then_ms, None, false);
+        }
+        if now_ms < next_ms {
+            return None;
+        }
+        self.next_ms = Some(now_ms + interval_ms(self.mode));
+        // A proposal still unapplied after an interval was lost with a leader, so it is due again.
+        self.proposed = None;
+        let due = match self.mode {
+            AutoCompaction::Periodic { retention_ms } => self.by_time(now_ms, retention_ms, at.revision),
+            AutoCompaction::Revisions { retention } => Some(Revision(at.revision.0.saturating_sub(retention))),
+        };
+        let due = due.filter(|due| leading && due.0 > 0 && *due != self.done && *due > at.compacted);
+        self.proposed = due.map(|due| (now_ms, due));
+        due
+    }
+
+    fn by_time(&mut self, now_ms: u64, retention_ms: u64, revision: Revision) -> Option<Revision> {
+        let oldest = self.noted.front().copied();
+        let wait_ms = if self.first { retention_ms } else { retention_ms.min(HOUR_MS) };
+        self.noted.push_back(revision);
+        let kept = retention_ms / interval_ms(self.mode) + 1;
+        while self.noted.len() as u64 > kept {
+            self.noted.pop_front();
+        }
+        oldest.filter(|_| now_ms - self.done_ms >= wait_ms)
+    }
+}
+
+fn interval_ms(mode: AutoCompaction) -> u64 {
+    match mode {
+        AutoCompaction::Periodic { retention_ms } => (retention_ms.min(HOUR_MS) / NOTES).max(1),
+        AutoCompaction::Revisions { .. } => REVISIONS_MS,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Simulates one revision per second with instant compactions. Returns each compaction's second and revision.
+    fn run(mode: AutoCompaction, seconds: u64, leading: impl Fn(u64) -> bool) -> Vec<(u64, i64)> {
+        let mut compactor = Compactor::new(mode);
+        let mut compacted = Revision::NEVER;
+        let mut found = Vec::new();
+        for second in 0..=seconds {
+            let at = Position { revision: Revision(second.cast_signed() + 1), compacted };
+            if let Some(revision) = compactor.look(second * 1_000, at, leading(second)) {
+                compacted = revision;
+                found.push((second, revision.0));
+            }
+        }
+        found
+    }
+
+    #[test]
+    fn periodic_mode_keeps_the_retention_window() {
+        let minutes = |n: u64| AutoCompaction::Periodic { retention_ms: n * 60_000 };
+        // 10 min: sample every minute, and compact every 10 min to the sample from 10 min earlier.
+        assert_eq!(run(minutes(10), 1_900, |_| true), [(600, 1), (1_200, 541), (1_800, 1_141)]);
+        // 2 h: for the first time after 2 h, then each hour.
+        let found = run(minutes(120), 5 * 3_600, |_| true);
+        assert_eq!(found.iter().map(|(second, _)| second / 3_600).collect::<Vec<_>>(), [2, 3, 4, 5]);
+        assert!(found.iter().all(|(second, revision)| revision.cast_unsigned() <= second - 7_200 + 361), "{found:?}");
+        assert_eq!(run(minutes(10), 599, |_| true), []);
+    }
+
+    #[test]
+    fn a_new_leader_uses_samples_taken_as_a_follower() {
+        let minutes = |n: u64| AutoCompaction::Periodic { retention_ms: n * 60_000 };
+        let found = run(minutes(10), 1_000, |second| second > 700);
+        assert_eq!(found, [(720, 61)], "to what was noted ten minutes before");
+    }
+
+    #[test]
+    fn revision_mode_keeps_the_latest_revisions() {
+        let mode = AutoCompaction::Revisions { retention: 100 };
+        assert_eq!(run(mode, 700, |_| true), [(300, 201), (600, 501)]);
+        assert_eq!(run(AutoCompaction::Revisions { retention: 1_000 }, 700, |_| true), []);
+    }
+
+    #[test]
+    fn a_failed_compaction_is_retried() {
+        let mut compactor = Compactor::new(AutoCompaction::Periodic { retention_ms: 10_000 });
+        let at = |revision| Position { revision: Revision(revision), compacted: Revision::NEVER };
+        let found: Vec<_> = (0..14).filter_map(|s| compactor.look(s * 1_000, at(s.cast_signed() + 1), true)).collect();
+        assert_eq!(found, [Revision(1), Revision(1), Revision(2), Revision(3)]);
+        // A manual compaction went further, so nothing is due.
+        let at = Position { revision: Revision(15), compacted: Revision(15) };
+        assert_eq!(compactor.look(14_000, at, true), None);
+    }
+}

@@ -1,0 +1,90 @@
+//! Generates housekeeping proposals.
+//!
+//! Every member publishes its name, capabilities and alarms. The leader also proposes compactions and version
+//! decisions.
+//!
+//! The Raft thread polls this periodically. A leader's proposals are valid only in its term. A member's proposals about
+//! itself are valid under any leader, and are forwarded like a client's.
+
+use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
+use conclave_state::{
+    alarm::{self, Alarm},
+    mvcc::Published,
+};
+use conclave_storage::types::MemberId;
+
+use super::{
+    compactor::{AutoCompaction, Compactor},
+    publish::Publisher,
+    versions::Versions,
+};
+
+/// Minimum interval between alarm proposals. A proposal may be lost with a leader, and an operator should be able to
+/// see a disarmed alarm being raised again while its cause persists.
+const ALARM_MS: u64 = 1_000;
+
+/// Decides which housekeeping proposals are due.
+pub struct Chores {
+    publisher: Publisher,
+    versions: Versions,
+    compactor: Option<Compactor>,
+    alarm_ms: u64,
+    /// The alarm for a diverged member, until it is active.
+    corrupt: Option<Alarm>,
+}
+
+impl Chores {
+    /// `level` is the highest feature level that this binary supports.
+    #[must_use]
+    pub fn new(
+        member: MemberId,
+        level: u32,
+        publisher: Publisher,
+        compaction: Option<AutoCompaction>,
+        downgrade_check_ms: u64,
+    ) -> Self {
+        let versions = Versions::new(member, level, downgrade_check_ms);
+        Self { publisher, versions, compactor: compaction.map(Compactor::new), alarm_ms: 0, corrupt: None }
+    }
+
+    pub fn found_corrupt(&mut self, member: MemberId) {
+        self.corrupt = Some(Alarm { kind: alarm::Kind::CORRUPT, member });
+    }
+
+    /// What this member says of itself.
+    pub fn of_member(&mut self, now_ms: u64, published: &Published) -> Vec<Kind> {
+        let mut said: Vec<_> = self.publisher.due(now_ms, published).into_iter().collect();
+        let view = published.load_full();
+        said.extend(self.versions.publish(now_ms, &view.view));
+        let is_news = |alarm: &Alarm| !alarm::all(&view.view).contains(alarm);
+        self.corrupt = self.corrupt.filter(is_news);
+        if let Some(alarm) = self.corrupt.filter(|_| now_ms >= self.alarm_ms) {
+            self.alarm_ms = now_ms + ALARM_MS;
+            said.push(raise(alarm));
+        }
+        said
+    }
+
+    /// Returns the proposals due as leader. Followers must call this too, to record the history that they will need as
+    /// leader.
+    pub fn of_leader(&mut self, now_ms: u64, published: &Published, leading: bool) -> Vec<Kind> {
+        let view = published.load_full();
+        let due = self.compactor.as_mut().and_then(|compactor| compactor.look(now_ms, view.position, leading));
+        let mut said = Vec::new();
+        if let Some(revision) = due {
+            tracing::info!(target: "conclave", revision = revision.0, "starting automatic compaction");
+            said.push(Kind::Compact(entry::Compact { revision: revision.0, automatic: true }));
+        }
+        if leading {
+            said.extend(self.versions.decide(now_ms, &view.view));
+        } else {
+            self.versions.follow();
+        }
+        said
+    }
+}
+
+/// The command that raises an alarm.
+pub fn raise(alarm: Alarm) -> Kind {
+    Kind::Alarm(entry::Alarm { r#type: alarm.kind.0, member: alarm.member.0, raised: true })
+}

@@ -1,0 +1,100 @@
+//! Enforces `--quota-backend-bytes`.
+//!
+//! The member that receives a request checks it against the size of its own store before proposing it. If it does not fit,
+//! the member raises the NOSPACE alarm through the log, and from that entry on all members refuse such requests. Apply never
+//! looks at a size, so members whose stores differ in size still reach the same state.
+//!
+//! The size is `Engine::logical_bytes`, measured once a second and again before a refusal. In between, each admitted request
+//! adds etcd's estimate of its cost. Garbage counts until it is reclaimed, so the reclaim thread compacts the whole store
+//! when little of the quota is left ([`Quota::is_tight`]). Requests that free space cost nothing (`state::cost`).
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// Garbage is reclaimed eagerly once only `1 / TIGHT` of the quota is left. With etcd's default that is 256 MiB, more
+/// than the default memtables, whose counted size shrinks on flush.
+const TIGHT: u64 = 8;
+
+/// Stands for the size until it is first measured. It exceeds every quota, so the first request triggers a measurement.
+const UNMEASURED: u64 = u64::MAX;
+
+/// Tracks the store's size against its quota.
+#[derive(Debug)]
+pub struct Quota {
+    /// The quota in bytes, or `None` for no limit.
+    limit: Option<u64>,
+    measured: AtomicU64,
+    /// Cost of the requests admitted since the last measurement.
+    since: AtomicU64,
+}
+
+impl Quota {
+    pub fn new(limit: Option<u64>) -> Self {
+        Self { limit, measured: AtomicU64::new(UNMEASURED), since: AtomicU64::new(0) }
+    }
+
+    /// Records the store's current size.
+    pub fn set_measured(&self, bytes: u64) {
+        self.measured.store(bytes, Relaxed);
+        self.since.store(0, Relaxed);
+    }
+
+    /// Whether a request of this cost fits, and counts it if so.
+    pub fn admits(&self, cost: u64, measure: impl FnOnce() -> u64) -> bool {
+        let Some(limit) = self.limit.filter(|_| cost > 0) else { return true };
+        if self.used().saturating_add(cost) >= limit {
+            self.set_measured(measure());
+            if self.used().saturating_add(cost) >= limit {
+                return false;
+            }
+        }
+        self.since.fetch_add(cost, Relaxed);
+        true
+    }
+
+    fn used(&self) -> u64 {
+        self.measured.load(Relaxed).saturating_add(self.since.load(Relaxed))
+    }
+
+    /// Little of the quota is left.
+    pub fn is_tight(&self) -> bool {
+        self.limit.is_some_and(|limit| (limit - limit / TIGHT..UNMEASURED).contains(&self.used()))
+    }
+
+    /// Returns the growth that justifies another full compaction: a fraction of the headroom left when the quota
+    /// becomes tight.
+    pub fn step(&self) -> u64 {
+        self.limit.map_or(u64::MAX, |limit| limit / TIGHT / TIGHT)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_are_rejected_at_the_quota() {
+        let quota = Quota::new(Some(1_000));
+        assert!(!quota.is_tight() && !quota.admits(1, || 2_000), "a store may be over its quota at the start");
+        quota.set_measured(0);
+        assert!(quota.admits(999, || unreachable!("there is room")));
+        assert!(!quota.admits(1, || 999), "as etcd, which refuses what would fill it");
+        assert!(quota.admits(1, || 998));
+        assert!(!quota.admits(1, || 999) && quota.admits(0, || unreachable!("it costs nothing")));
+        quota.set_measured(100);
+        assert!(quota.admits(400, || unreachable!()) && !quota.admits(500, || 600));
+        assert!(quota.admits(500, || 100), "measured anew, there is room");
+        quota.set_measured(0);
+        assert!(!quota.admits(u64::MAX, || 0));
+        assert!(Quota::new(None).admits(u64::MAX, || unreachable!("nothing is measured")));
+    }
+
+    #[test]
+    fn the_quota_is_tight_shortly_before_its_limit() {
+        let quota = Quota::new(Some(800));
+        quota.set_measured(699);
+        assert!(!quota.is_tight());
+        assert!(quota.admits(1, || unreachable!()));
+        assert!(quota.is_tight() && quota.step() == 12);
+        assert!(!Quota::new(None).is_tight());
+    }
+}

@@ -1,0 +1,104 @@
+//! Schedules version proposals: each member publishes its capabilities, and the leader publishes those common to all.
+//! The `version` module makes the decisions.
+
+use conclave_proto::conclave::raft::v1::{AgreedLevel, ClusterVersion, Downgrade, MemberVersion, command::Kind};
+use conclave_state::{
+    members,
+    version::{self, Able, Decision, ETCD, Version, decide},
+};
+use conclave_storage::{engine::View, types::MemberId};
+
+/// Retry interval for a proposal, which may be lost in a leader change.
+const RETRY_MS: u64 = 1_000;
+/// The leader's polling interval when there is nothing to decide (etcd's `monitorVersionInterval`).
+const LOOK_MS: u64 = 5_000;
+/// How long a new cluster waits for all members to publish their capabilities before setting its first version.
+const FIRST_MS: u64 = 5_000;
+
+#[derive(Debug)]
+pub(crate) struct Versions {
+    member: MemberId,
+    able: Able,
+    published: bool,
+    publish_ms: u64,
+    decide_ms: u64,
+    /// The level that was proposed last, until it is applied.
+    proposed_level: Option<u32>,
+    /// When this leader started waiting for members to publish their capabilities.
+    waits_since_ms: Option<u64>,
+    downgrade_check_ms: u64,
+    end_downgrade_ms: u64,
+}
+
+impl Versions {
+    /// `downgrade_check_ms` is the interval between checks for a completed downgrade; 0 disables them.
+    pub(crate) fn new(member: MemberId, level: u32, downgrade_check_ms: u64) -> Self {
+        Self {
+            member,
+            able: Able { level, serves: ETCD },
+            published: false,
+            publish_ms: 0,
+            decide_ms: 0,
+            proposed_level: None,
+            waits_since_ms: None,
+            downgrade_check_ms,
+            end_downgrade_ms: 0,
+        }
+    }
+
+    /// Returns a command that publishes this member's capabilities, until the table contains them.
+    pub(crate) fn publish(&mut self, now_ms: u64, view: &View) -> Option<Kind> {
+        if self.published || now_ms < self.publish_ms {
+            return None;
+        }
+        // The proposal would be ignored until this member has been added.
+        members::get(view, self.member)?;
+        if version::member(view, self.member) == Some(self.able) {
+            self.published = true;
+            return None;
+        }
+        self.publish_ms = now_ms + RETRY_MS;
+        let Version { major, minor, patch } = self.able.serves;
+        Some(Kind::MemberVersion(MemberVersion { member: self.member.0, level: self.able.level, major, minor, patch }))
+    }
+
+    /// Resets the leader's timers while this member is not the leader.
+    pub(crate) fn follow(&mut self) {
+        (self.waits_since_ms, self.decide_ms) = (None, 0);
+    }
+
+    /// Returns the command to propose as leader, if any.
+    pub(crate) fn decide(&mut self, now_ms: u64, view: &View) -> Option<Kind> {
+        // A new cluster agrees on its level first. Its version must follow without waiting for a retry.
+        let level_applied = self.proposed_level.take_if(|level| version::cluster(view).level >= *level).is_some();
+        if now_ms < self.decide_ms && !level_applied {
+            return None;
+        }
+        let agreed = version::cluster(view);
+        // This member knows its own capabilities without the table.
+        let able = |id| if id == self.member { Some(self.able) } else { version::member(view, id) };
+        let parties: Vec<_> = members::all(view).iter().map(|member| (!member.learner, able(member.id))).collect();
+        if agreed.cluster.is_none() && parties.iter().any(|(_, able)| able.is_none()) {
+            let since_ms = *self.waits_since_ms.get_or_insert(now_ms);
+            if now_ms - since_ms < FIRST_MS {
+                return None;
+            }
+        }
+        let decision = decide(&agreed, &parties);
+        if decision == Some(Decision::EndDowngrade) {
+            if self.downgrade_check_ms == 0 || now_ms < self.end_downgrade_ms {
+                return None;
+            }
+            self.end_downgrade_ms = now_ms + self.downgrade_check_ms;
+        }
+        self.decide_ms = now_ms + if decision.is_some() { RETRY_MS } else { LOOK_MS };
+        Some(match decision? {
+            Decision::Cluster(Version { major, minor, .. }) => Kind::ClusterVersion(ClusterVersion { major, minor }),
+            Decision::Level(level) => {
+                self.proposed_level = Some(level);
+                Kind::AgreedLevel(AgreedLevel { level })
+            }
+            Decision::EndDowngrade => Kind::Downgrade(Downgrade::default()),
+        })
+    }
+}

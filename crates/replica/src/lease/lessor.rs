@@ -1,0 +1,160 @@
+//! The leader's lessor (keeper): the deadlines from `lease` under a lock, updated by apply and polled by the Raft
+//! thread.
+//!
+//! Only the apply thread promotes and updates it, in log order, so it mirrors the table at the applied index. A lease
+//! is thus tracked before its grant is acknowledged, and none is missed between a new leader's table scan and its first
+//! grant. An expiry is valid only in the term in which it was proposed.
+
+use std::sync::{
+    Mutex, MutexGuard,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use conclave_proto::conclave::raft::v1::{LeaseCheckpoint, LeaseEnd, LeaseExpire, LeaseLeft, command};
+use conclave_state::{
+    error::Error,
+    lease::{self, EXPIRY_BATCH, Expiry, Note},
+    mvcc::ReadView,
+    state::LeaseEffect,
+};
+use conclave_storage::{
+    sync::lock,
+    types::{LeaseId, LogIndex, Term},
+};
+
+use super::forward::fresh_ms;
+use crate::throttle::{Throttle, WorkClass};
+
+/// Maximum checkpoint clears, which clients wait for, per poll. They fill an entry of about 10 KiB.
+const MAX_AWAITED_A_LOOK: usize = 500;
+/// Maximum other checkpoints per poll (5,000 per second). More would delay writes, and a late checkpoint only extends
+/// the lease under the next leader.
+const MAX_NOTES_A_LOOK: usize = 50;
+
+fn left(note: Note) -> LeaseLeft {
+    let Note { id, granted, left_ms, number } = note;
+    LeaseLeft { id: id.0, left_ms: left_ms.unwrap_or(0), granted_index: granted.0, number }
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    expiry: Expiry,
+    term: Option<Term>,
+    /// The throttle allows no further expiry before this time.
+    throttled_until_ms: u64,
+}
+
+#[derive(Debug)]
+/// Tracks lease deadlines while this member leads.
+pub struct Keeper {
+    inner: Mutex<Inner>,
+    /// Time that a new leader adds to each lease, since clients could not renew without a leader.
+    extend_ms: u64,
+    /// Time added to every TTL: the maximum age of a response when the client starts counting.
+    grace_ms: u64,
+    /// See [`Keeper::has_backlog`].
+    backlog: AtomicBool,
+}
+
+impl Keeper {
+    /// Creates a lessor that extends each lease by `election_ms` on promotion.
+    #[must_use]
+    pub fn new(election_ms: u64) -> Self {
+        let backlog = AtomicBool::new(false);
+        Self { inner: Mutex::default(), extend_ms: election_ms, grace_ms: fresh_ms(election_ms), backlog }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        lock(&self.inner)
+    }
+
+    /// Starts tracking the leases in `view`, as leader of `term`.
+    pub fn promote(&self, term: Term, view: &ReadView, now_ms: u64) {
+        let leases = lease::standings(&view.view);
+        let mut inner = self.lock();
+        inner.expiry.promote(leases.into_iter(), now_ms, self.extend_ms, self.grace_ms);
+        inner.term = Some(term);
+    }
+
+    /// Stops tracking leases after leadership is lost.
+    pub fn demote(&self) {
+        let mut inner = self.lock();
+        inner.expiry.demote();
+        inner.term = None;
+    }
+
+    /// Processes lease effects in apply order. Returns `true` if some leases were revoked and more have expired.
+    pub fn follow(&self, effects: impl Iterator<Item = LeaseEffect>, now_ms: u64) -> bool {
+        let mut inner = self.lock();
+        let own = inner.term;
+        let mut revoked = false;
+        for effect in effects {
+            match effect {
+                LeaseEffect::Noted { id, noted, term, number } => {
+                    inner.expiry.noted(id, noted, (own == Some(term)).then_some(number), now_ms);
+                }
+                LeaseEffect::Granted { id, grant, term } => {
+                    inner.expiry.granted(id, grant, now_ms);
+                    if own != Some(term) {
+                        inner.expiry.inherited(id, now_ms);
+                    }
+                }
+                LeaseEffect::Revoked { id } => {
+                    inner.expiry.revoked(id);
+                    revoked = true;
+                }
+            }
+        }
+        revoked && inner.expiry.has_due(now_ms)
+    }
+
+    /// Calls `look` with the deadlines, if this member is the leader of `term`.
+    ///
+    /// # Errors
+    /// `NotLeader`.
+    pub fn with<R>(&self, term: Term, look: impl FnOnce(&mut Expiry) -> R) -> Result<R, Error> {
+        let mut inner = self.lock();
+        if inner.term != Some(term) {
+            return Err(Error::NotLeader);
+        }
+        Ok(look(&mut inner.expiry))
+    }
+
+    /// Returns the expiry and checkpoint commands due at this tick. Both are bounded, and the rest waits for the next
+    /// tick.
+    pub fn due(&self, term: Term, throttle: &Throttle, now_ms: u64) -> Vec<command::Kind> {
+        let ends = self.ends(term, throttle, now_ms);
+        let notes = self.with(term, |expiry| expiry.take_notes(now_ms, MAX_AWAITED_A_LOOK, MAX_NOTES_A_LOOK));
+        let leases: Vec<_> = notes.unwrap_or_default().into_iter().map(left).collect();
+        let notes = (!leases.is_empty()).then_some(command::Kind::LeaseCheckpoint(LeaseCheckpoint { leases }));
+        ends.into_iter().chain(notes).collect()
+    }
+
+    /// Returns only the expiry command, so that it can follow the previous one without waiting for a tick.
+    pub fn ends(&self, term: Term, throttle: &Throttle, now_ms: u64) -> Option<command::Kind> {
+        let (mut inner, mut expired) = (self.lock(), Vec::new());
+        let is_leader = inner.term == Some(term);
+        if is_leader && now_ms >= inner.throttled_until_ms {
+            let batch = throttle.rate(WorkClass::LeaseExpiry).unwrap_or(u64::MAX).min(EXPIRY_BATCH as u64);
+            expired = inner.expiry.take_expired(now_ms, batch as usize);
+            let delay = throttle.charge(WorkClass::LeaseExpiry, expired.len() as u64);
+            inner.throttled_until_ms = now_ms + delay.as_millis() as u64;
+        }
+        self.backlog.store(is_leader && inner.expiry.has_due(now_ms), Relaxed);
+        let end = |(LeaseId(id), LogIndex(granted_index))| LeaseEnd { id, granted_index };
+        let leases: Vec<_> = expired.into_iter().map(end).collect();
+        (!leases.is_empty()).then_some(command::Kind::LeaseExpire(LeaseExpire { leases }))
+    }
+
+    /// Returns whether expired leases were left waiting at the last poll. Takes no lock.
+    #[must_use]
+    pub fn has_backlog(&self) -> bool {
+        self.backlog.load(Relaxed)
+    }
+
+    /// See [`Expiry::many_end_soon`].
+    #[must_use]
+    pub fn many_end_soon(&self, now_ms: u64) -> bool {
+        self.lock().expiry.many_end_soon(now_ms)
+    }
+}

@@ -1,0 +1,10 @@
+//! Tracks lease deadlines on the leader, and routes lease queries to it.
+//!
+//! # Invariants
+//!
+//! - A leader acknowledges a renewal only after extending the deadline and then confirming its leadership
+//!   (`pending_queries`, `tests::leases`).
+
+pub(crate) mod forward;
+pub mod lessor;
+pub mod pending_queries;

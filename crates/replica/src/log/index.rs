@@ -1,0 +1,235 @@
+//! A small in-memory index of entry locations, shared by the writer and readers.
+//!
+//! The log is append-only: entries that replace a conflicting tail are written after it. An *extent* is a run of
+//! records in one segment with consecutive indexes. The index lists only live extents, in order. A lookup uses the last
+//! extent that starts at or below the index. Its entries at or above the next extent's start have been replaced.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use conclave_storage::types::{LogIndex, Term};
+
+use super::failure::Rotten;
+
+/// An extent is closed at this size. Trades the bytes read to find one entry against memory: 48 bytes per extent, or 3
+/// MiB per GiB of log.
+const EXTENT_TARGET: u32 = 16 * 1024;
+
+/// An open segment file.
+#[derive(Debug)]
+pub(super) struct SegmentFile<F> {
+    pub(super) file: F,
+    pub(super) name: String,
+}
+
+/// A run of records in one segment with consecutive indexes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Extent {
+    pub(super) first: LogIndex,
+    pub(super) generation: u64,
+    pub(super) offset: u64,
+    pub(super) bytes: u32,
+    /// The chain checksum before the first record.
+    pub(super) chain: u32,
+    /// Log bytes before this extent, counted across segments since start-up.
+    at: u64,
+}
+
+/// An entries record and its location.
+#[derive(Clone, Debug)]
+pub(super) struct Placed {
+    pub(super) generation: u64,
+    pub(super) offset: u64,
+    pub(super) bytes: u32,
+    pub(super) chain: u32,
+    pub(super) first: LogIndex,
+    pub(super) prev_term: Term,
+    /// The entries' terms, run-length encoded.
+    pub(super) terms: Vec<(Term, u64)>,
+}
+
+/// An extent that can be read without holding the lock.
+#[derive(Debug)]
+pub(super) struct Found<F> {
+    pub(super) extent: Extent,
+    pub(super) file: Arc<SegmentFile<F>>,
+    /// The index after this extent's last live entry.
+    pub(super) end: LogIndex,
+}
+
+#[derive(Debug)]
+pub(super) struct Index<F> {
+    /// Index and term of the entry before the first.
+    base: (LogIndex, Term),
+    last: LogIndex,
+    extents: Vec<Extent>,
+    /// First index and term of each run of entries of one term; rises in both.
+    terms: Vec<(LogIndex, Term)>,
+    files: BTreeMap<u64, Arc<SegmentFile<F>>>,
+    written: u64,
+}
+
+/// A record does not follow on from the preceding entries.
+#[derive(Debug)]
+pub(super) struct OutOfOrder;
+
+impl<F> Index<F> {
+    pub(super) fn new(base: (LogIndex, Term)) -> Self {
+        Self { base, last: base.0, extents: Vec::new(), terms: Vec::new(), files: BTreeMap::new(), written: 0 }
+    }
+
+    pub(super) fn base(&self) -> (LogIndex, Term) {
+        self.base
+    }
+
+    pub(super) fn first(&self) -> LogIndex {
+        self.base.0.next()
+    }
+
+    pub(super) fn last(&self) -> LogIndex {
+        self.last
+    }
+
+    pub(super) fn last_term(&self) -> Term {
+        self.terms.last().map_or(self.base.1, |(_, term)| *term)
+    }
+
+    pub(super) fn term(&self, index: LogIndex) -> Option<Term> {
+        if index == self.base.0 {
+            return Some(self.base.1);
+        }
+        if index < self.base.0 || index > self.last {
+            return None;
+        }
+        let run = self.terms.partition_point(|(first, _)| *first <= index);
+        Some(self.terms[run - 1].1)
+    }
+
+    pub(super) fn add_file(&mut self, generation: u64, file: Arc<SegmentFile<F>>) {
+        let was = self.files.insert(generation, file);
+        assert!(was.is_none(), "a generation is used once");
+    }
+
+    pub(super) fn generations(&self) -> impl DoubleEndedIterator<Item = u64> + '_ {
+        self.files.keys().copied()
+    }
+
+    pub(super) fn file(&self, generation: u64) -> &Arc<SegmentFile<F>> {
+        &self.files[&generation]
+    }
+
+    /// Indexes a durable record, replacing any existing entries from its first index on.
+    pub(super) fn append(&mut self, record: &Placed) -> Result<(), OutOfOrder> {
+        if record.first > self.last.next() {
+            return Err(OutOfOrder);
+        }
+        let replaces = record.first <= self.last;
+        if record.first <= self.base.0 {
+            // The preceding entry was truncated with an older segment. Only its term survives, in this record.
+            self.base = (LogIndex(record.first.0 - 1), record.prev_term);
+            self.extents.clear();
+            self.terms.clear();
+            self.last = self.base.0;
+        } else if replaces {
+            self.replace_from(record.first);
+        }
+        if record.prev_term != self.last_term() || record.terms.iter().any(|(term, _)| *term < self.last_term()) {
+            return Err(OutOfOrder);
+        }
+        self.place(record, replaces);
+        for (term, count) in &record.terms {
+            if *term != self.last_term() || self.terms.is_empty() {
+                self.terms.push((self.last.next(), *term));
+            }
+            self.last.0 += count;
+        }
+        Ok(())
+    }
+
+    fn replace_from(&mut self, index: LogIndex) {
+        self.extents.truncate(self.extents.partition_point(|extent| extent.first < index));
+        self.terms.truncate(self.terms.partition_point(|(first, _)| *first < index));
+        self.last = LogIndex(index.0 - 1);
+    }
+
+    /// Adds a record to an extent. A replacing record starts a new one, since its indexes are not consecutive.
+    fn place(&mut self, record: &Placed, replaces: bool) {
+        let open = self.extents.last_mut().filter(|extent| {
+            !replaces
+                && extent.generation == record.generation
+                && extent.offset + u64::from(extent.bytes) == record.offset
+                && extent.bytes < EXTENT_TARGET
+        });
+        match open {
+            Some(extent) => extent.bytes += record.bytes,
+            None => self.extents.push(Extent {
+                first: record.first,
+                generation: record.generation,
+                offset: record.offset,
+                bytes: record.bytes,
+                chain: record.chain,
+                at: self.written,
+            }),
+        }
+        self.written += u64::from(record.bytes);
+    }
+
+    pub(super) fn find(&self, index: LogIndex) -> Option<Found<F>> {
+        if index <= self.base.0 || index > self.last {
+            return None;
+        }
+        let behind = self.extents.partition_point(|extent| extent.first <= index);
+        let extent = self.extents[behind - 1];
+        let end = self.extents.get(behind).map_or(self.last.next(), |next| next.first);
+        Some(Found { extent, file: Arc::clone(&self.files[&extent.generation]), end })
+    }
+
+    /// Bytes of log written since the record that holds `index`.
+    pub(super) fn bytes_from(&self, index: LogIndex) -> u64 {
+        let behind = self.extents.partition_point(|extent| extent.first <= index);
+        let extent = if behind == 0 { self.extents.first() } else { self.extents.get(behind - 1) };
+        extent.filter(|_| index <= self.last).map_or(0, |extent| self.written - extent.at)
+    }
+
+    /// Returns the oldest generation needed for entries from `index` on. Segments are dropped whole, oldest first, and
+    /// the newest always stays.
+    pub(super) fn keep_from(&self, index: LogIndex) -> u64 {
+        let newest = *self.files.keys().next_back().expect("the log has at least one segment");
+        // Keep the extent that contains `index` and all later ones.
+        let behind = self.extents.partition_point(|extent| extent.first <= index);
+        match self.extents.get(behind.saturating_sub(1)) {
+            Some(extent) if index <= self.last => extent.generation,
+            _ => newest,
+        }
+    }
+
+    /// Drops segments older than `generation` and returns their files.
+    pub(super) fn drop_before(&mut self, generation: u64) -> Vec<Arc<SegmentFile<F>>> {
+        let kept = self.files.split_off(&generation);
+        let dropped = std::mem::replace(&mut self.files, kept);
+        let gone = self.extents.partition_point(|extent| extent.generation < generation);
+        if gone > 0 {
+            let first = self.extents.get(gone).map_or(self.last.next(), |extent| extent.first);
+            let base = LogIndex(first.0 - 1);
+            self.base = (base, self.term(base).expect("the position precedes an existing entry"));
+            self.extents.drain(..gone);
+            let run = self.terms.partition_point(|(start, _)| *start <= first);
+            if first > self.last {
+                self.terms.clear();
+            } else {
+                self.terms.drain(..run - 1);
+                self.terms[0].0 = first;
+            }
+        }
+        dropped.into_values().collect()
+    }
+
+    pub(super) fn rotten(&self, extent: &Extent, damage: super::failure::Damage) -> Rotten {
+        Rotten {
+            file: self.files.get(&extent.generation).map(|file| file.name.clone()).unwrap_or_default(),
+            offset: extent.offset,
+            damage,
+            readable_to: LogIndex(extent.first.0 - 1),
+            durable_to: self.last,
+        }
+    }
+}

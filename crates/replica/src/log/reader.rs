@@ -1,0 +1,191 @@
+//! Reads durable entries from any thread, concurrently with the writer.
+//!
+//! Raft caches unapplied entries itself. This reader serves lagging followers, and the replay above the flushed applied
+//! index at start-up.
+
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use bytes::Bytes;
+use conclave_storage::{
+    fs::LogIo,
+    types::{LogIndex, Term},
+};
+
+use super::{
+    entry::{EntryKind, LogEntry},
+    failure::{Damage, LogFailed, ReadError},
+    index::{Found, Index},
+    record::{self, Parsed},
+    segment,
+};
+
+/// State shared by the writer and readers. The lock is never held during a file operation.
+pub(super) struct Shared<I: LogIo> {
+    pub(super) io: Arc<I>,
+    index: RwLock<Index<I::File>>,
+    skipped: Vec<(LogIndex, Term)>,
+}
+
+impl<I: LogIo> Shared<I> {
+    pub(super) fn new(io: Arc<I>, index: Index<I::File>, skipped: Vec<(LogIndex, Term)>) -> Self {
+        Self { io, index: RwLock::new(index), skipped }
+    }
+
+    /// Ignores lock poisoning, since a panic stops the process anyway.
+    pub(super) fn index(&self) -> RwLockReadGuard<'_, Index<I::File>> {
+        self.index.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn index_mut(&self) -> RwLockWriteGuard<'_, Index<I::File>> {
+        self.index.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A handle for reading; cheap to clone.
+pub struct LogReader<I: LogIo> {
+    shared: Arc<Shared<I>>,
+}
+
+impl<I: LogIo> Clone for LogReader<I> {
+    fn clone(&self) -> Self {
+        Self { shared: Arc::clone(&self.shared) }
+    }
+}
+
+impl<I: LogIo> LogReader<I> {
+    pub(super) fn new(shared: Arc<Shared<I>>) -> Self {
+        Self { shared }
+    }
+
+    /// First index that can be read; one above [`LogReader::last_index`] while the log is empty.
+    #[must_use]
+    pub fn first_index(&self) -> LogIndex {
+        self.shared.index().first()
+    }
+
+    /// Last index on disk.
+    #[must_use]
+    pub fn last_index(&self) -> LogIndex {
+        self.shared.index().last()
+    }
+
+    /// Returns an entry's term from memory. Also works for the entry before the first.
+    #[must_use]
+    pub fn term(&self, index: LogIndex) -> Option<Term> {
+        self.shared.index().term(index)
+    }
+
+    /// Returns the log bytes from `index` on, which a restart would replay. Accurate to about 16 KiB.
+    #[must_use]
+    pub fn bytes_from(&self, index: LogIndex) -> u64 {
+        self.shared.index().bytes_from(index)
+    }
+
+    /// Reads entries in `from..to`, up to `max_bytes` of data but at least one entry.
+    ///
+    /// # Errors
+    /// [`ReadError::Cut`] or [`ReadError::Unavailable`] if the log lacks part of the range. Other errors are fatal.
+    pub fn read(&self, from: LogIndex, to: LogIndex, max_bytes: u64) -> Result<Vec<LogEntry>, ReadError> {
+        let mut out: Vec<LogEntry> = Vec::new();
+        let mut bytes = 0;
+        let mut next = from;
+        while next < to {
+            let found = self.find(next, to)?;
+            let Some(records) = self.load(&found)? else {
+                // Truncated or replaced during the read. Repeat the lookup to find out which.
+                continue;
+            };
+            for entry in records {
+                if entry.index < next || entry.index >= found.end || entry.index >= to {
+                    continue;
+                }
+                bytes += entry.data.len() as u64;
+                if bytes > max_bytes && !out.is_empty() {
+                    return Ok(out);
+                }
+                out.push(entry);
+            }
+            let reached = out.last().map(|entry| entry.index.next());
+            assert!(reached > Some(next), "an extent matches the index");
+            next = reached.expect("checked above");
+        }
+        Ok(out)
+    }
+
+    fn find(&self, next: LogIndex, to: LogIndex) -> Result<Found<I::File>, ReadError> {
+        let index = self.shared.index();
+        if next < index.first() {
+            return Err(ReadError::Cut);
+        }
+        if to > index.last().next() {
+            return Err(ReadError::Unavailable);
+        }
+        index.find(next).ok_or(ReadError::Unavailable)
+    }
+
+    /// Reads an extent and verifies it, since corruption can occur after start-up. Returns `None` if the file has been
+    /// removed or reused.
+    fn load(&self, found: &Found<I::File>) -> Result<Option<Vec<LogEntry>>, ReadError> {
+        let extent = &found.extent;
+        let mut buf = vec![0; extent.bytes as usize];
+        if let Err(source) = self.shared.io.read_at(&found.file.file, extent.offset, &mut buf) {
+            // A file being deleted shrinks even for readers that have it open.
+            return self.unless_gone(found, |_| LogFailed::new("read", &found.file.name, source).into());
+        }
+        let buf = Bytes::from(buf);
+        let (mut entries, mut at, mut chain) = (Vec::new(), 0, extent.chain);
+        while at < buf.len() {
+            let rest = &buf[at..];
+            let Parsed::Record(record) = record::parse(rest, segment::tag(extent.generation), rest.len(), chain) else {
+                let rotten = |index: &Index<_>| ReadError::Rotten(Box::new(index.rotten(extent, Damage::Record)));
+                return self.unless_gone(found, rotten);
+            };
+            entries.extend(record.entries(&buf, at));
+            chain = record.chain;
+            at += record.len;
+        }
+        for entry in entries.iter_mut().filter(|entry| self.shared.skipped.contains(&(entry.index, entry.term))) {
+            (entry.kind, entry.data) = (EntryKind::Normal, Bytes::new());
+        }
+        Ok(Some(entries))
+    }
+
+    /// Returns the error only if the extent is still part of the log.
+    fn unless_gone(
+        &self,
+        found: &Found<I::File>,
+        error: impl FnOnce(&Index<I::File>) -> ReadError,
+    ) -> Result<Option<Vec<LogEntry>>, ReadError> {
+        let index = self.shared.index();
+        let now = index.find(found.extent.first).map(|now| now.extent);
+        if now.is_some_and(|now| now.generation == found.extent.generation && now.offset == found.extent.offset) {
+            return Err(error(&index));
+        }
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::{HardState, LogBatch, LogOptions, LogStore};
+    use conclave_storage::fs::RealIo;
+
+    #[test]
+    fn a_shrunken_file_fails_only_while_it_is_part_of_the_log() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let options = LogOptions { segment_bytes: LogOptions::MIN_SEGMENT_BYTES, log_id: 1, must_exist: false };
+        let (mut store, _) = LogStore::open(RealIo::new(folder.path()), options).expect("a log");
+        let entry =
+            LogEntry { index: LogIndex(1), term: Term(1), kind: EntryKind::Normal, data: Bytes::from_static(b"data") };
+        let hard_state = Some(HardState { term: Term(1), ..HardState::default() });
+        let batch = LogBatch { hard_state, entries: vec![entry], ..LogBatch::default() };
+        assert_eq!(store.persist(&batch).expect("written").last_index(), LogIndex(1));
+        let reader = store.reader();
+        let found = reader.find(LogIndex(1), LogIndex(2)).expect("it is there");
+        found.file.file.set_len(0).expect("shorter");
+        assert!(matches!(reader.load(&found), Err(ReadError::Failed(_))));
+        store.reset(LogIndex(5), Term(1)).expect("begun anew");
+        assert!(matches!(reader.load(&found), Ok(None)));
+    }
+}

@@ -1,0 +1,206 @@
+//! Replaces a log that is corrupt or inconsistent with the state by an empty one that starts after a peer's snapshot.
+//! The intact HardState, with its votes, is kept.
+//!
+//! The old files are quarantined as `NNNNNNNN.seg.aside-EPOCH` and `hard-state.aside-EPOCH`, with the epoch of the last
+//! open. They are never overwritten, and only an operator deletes them. At most [`MAX_ASIDE`] logs are quarantined,
+//! since a disk that keeps losing data cannot be trusted.
+//!
+//! # Crash safety
+//!
+//! 1. The files are quarantined. After a crash here a segment is missing, so the log is still corrupt. The next start
+//!    recovers again under the same epoch.
+//! 2. The new segment is written under a temporary name and renamed. The HardState does not list its generation, so it
+//!    is not yet part of the log.
+//! 3. The HardState lists it as the only segment. This is the commit point: each slot describes either the corrupt log
+//!    or the empty one, with the same votes.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use conclave_storage::{
+    fs::LogIo,
+    types::{LogIndex, Term},
+};
+
+use super::{
+    failure::{LogFailed, OpenError},
+    hard_state::{self, HardStateFile, Slot},
+    recover,
+    segment::{self, Header},
+    store::LogOptions,
+};
+
+/// Maximum quarantined logs. Each typically takes a few hundred MiB.
+pub const MAX_ASIDE: usize = 3;
+
+/// Between a file's name and the epoch.
+const ASIDE: &str = ".aside-";
+/// Temporary file names. Such files are discarded if left by a crash.
+const NEW_SEGMENT: &str = "segment.new";
+const NEW_ASIDE: &str = "aside.new";
+/// Bytes written at a time when creating a segment, as in [`super::spare`].
+const CHUNK: u64 = 1 << 20;
+
+/// The surviving metadata of a damaged log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ruin {
+    pub hard_state: super::HardState,
+    /// The epoch used to name the quarantined files.
+    pub epoch: u64,
+}
+
+impl Ruin {
+    /// Checks that the log can be replaced.
+    ///
+    /// # Errors
+    /// Fails if the HardState is lost, which requires a new member ID, or if too many logs are quarantined.
+    pub fn look<I: LogIo>(io: I, log_id: u64) -> Result<Self, OpenError> {
+        let io = Arc::new(io);
+        if !recover::list(&io)?.iter().any(|name| name == hard_state::FILE) {
+            return Err(OpenError::Missing);
+        }
+        let hard = HardStateFile::open(Arc::clone(&io), log_id)?;
+        let Slot { hard_state, epoch, .. } = *hard.now();
+        let mut aside: BTreeSet<_> = recover::list(&io)?.iter().filter_map(|name| epoch_of(name)).collect();
+        aside.remove(&epoch);
+        if aside.len() >= MAX_ASIDE {
+            return Err(OpenError::TooManyAside(aside.len()));
+        }
+        Ok(Self { hard_state, epoch })
+    }
+}
+
+/// Quarantines the log and creates an empty one after entry `base`, with a term of at least `term`. Returns the
+/// quarantined file names. The log can then be opened normally.
+///
+/// # Errors
+/// See [`OpenError`]. The next start can retry.
+///
+/// # Panics
+/// Panics if `base` has a later term than `term`.
+pub fn renew<I: LogIo>(
+    io: I,
+    options: LogOptions,
+    base: (LogIndex, Term),
+    term: Term,
+) -> Result<Vec<String>, OpenError> {
+    assert!(base.1 <= term, "no entry's term exceeds the HardState's");
+    let io = Arc::new(io);
+    let mut hard = HardStateFile::open(Arc::clone(&io), options.log_id)?;
+    let before = *hard.now();
+    let seen = put_aside(&io, &before)?;
+    let header = Header {
+        log_id: options.log_id,
+        generation: seen.generation + 1,
+        size: options.segment_bytes,
+        prev_generation: 0,
+        prev_index: base.0,
+        prev_term: base.1,
+        prev_end: 0,
+        prev_chain: 0,
+    };
+    make(&io, &header, &segment::file_name(seen.slot + 1))?;
+    hard.save(|slot| {
+        slot.first_generation = header.generation;
+        slot.active_generation = header.generation;
+        slot.hard_state.commit = base.0;
+        // This member cannot have voted in a term later than its stored one.
+        if term > slot.hard_state.term {
+            slot.hard_state.term = term;
+            slot.hard_state.vote = None;
+        }
+    })?;
+    let names = recover::list(&io)?;
+    Ok(names.into_iter().filter(|name| epoch_of(name) == Some(before.epoch)).collect())
+}
+
+/// Returns the epoch in a quarantined file's name.
+fn epoch_of(name: &str) -> Option<u64> {
+    name.split_once(ASIDE)?.1.parse().ok()
+}
+
+/// The highest numbers that were used.
+struct Seen {
+    slot: u64,
+    generation: u64,
+}
+
+fn put_aside<I: LogIo>(io: &Arc<I>, slot: &Slot) -> Result<Seen, OpenError> {
+    let names = recover::list(io)?;
+    let aside = |name: &str| format!("{name}{ASIDE}{}", slot.epoch);
+    let of_segment = |name: &String| segment::slot_of(name.split_once(ASIDE).map_or(name, |(name, _)| name));
+    let mut seen =
+        Seen { slot: names.iter().filter_map(of_segment).max().unwrap_or(0), generation: slot.active_generation };
+    for name in names.iter().filter(|name| [NEW_SEGMENT, NEW_ASIDE].contains(&name.as_str())) {
+        remove(io, name)?;
+    }
+    copy_hard_state(io, &names, &aside(hard_state::FILE))?;
+    for name in names.iter().filter(|name| segment::slot_of(name).is_some()) {
+        let header = recover::look(io, name)?.header;
+        if header.is_some_and(|header| header.log_id != slot.log_id) {
+            return Err(OpenError::Foreign { file: name.clone() });
+        }
+        seen.generation = seen.generation.max(header.map_or(0, |header| header.generation));
+        match header {
+            // Empty: left by an interrupted attempt, or preallocated for the old log.
+            Some(header) if header.generation > slot.active_generation => remove(io, name)?,
+            // A spare file awaiting reuse.
+            Some(header) if header.generation < slot.first_generation => {}
+            // A file with an unreadable header may be the missing segment.
+            _ => {
+                let failed = |source| LogFailed::new("quarantine", name, source);
+                // A renaming would silently replace it.
+                if names.contains(&aside(name)) {
+                    return Err(failed(std::io::ErrorKind::AlreadyExists.into()).into());
+                }
+                io.rename(name, &aside(name)).map_err(failed)?;
+            }
+        }
+    }
+    sync_dir(io)?;
+    Ok(seen)
+}
+
+/// Copies the HardState for diagnosis. The segments alone do not show which of them formed the log.
+fn copy_hard_state<I: LogIo>(io: &Arc<I>, names: &[String], to: &str) -> Result<(), LogFailed> {
+    if names.iter().any(|name| name == to) {
+        return Ok(());
+    }
+    let failed = |action| move |source| LogFailed::new(action, hard_state::FILE, source);
+    let from = io.open(hard_state::FILE).map_err(failed("open"))?;
+    let length = io.len(&from).map_err(failed("measure"))?;
+    let mut bytes = vec![0; usize::try_from(length.min(CHUNK)).expect("bounded")];
+    io.read_at(&from, 0, &mut bytes).map_err(failed("read"))?;
+    let failed = |action| move |source| LogFailed::new(action, NEW_ASIDE, source);
+    let copy = io.create(NEW_ASIDE).map_err(failed("create"))?;
+    io.write_at(&copy, 0, &bytes).map_err(failed("write"))?;
+    io.sync_data(&copy).map_err(failed("sync"))?;
+    io.rename(NEW_ASIDE, to).map_err(failed("rename"))
+}
+
+fn make<I: LogIo>(io: &Arc<I>, header: &Header, name: &str) -> Result<(), LogFailed> {
+    let failed = |action| move |source| LogFailed::new(action, NEW_SEGMENT, source);
+    let file = io.create(NEW_SEGMENT).map_err(failed("create"))?;
+    let mut at = 0;
+    while at < header.size {
+        let chunk = CHUNK.min(header.size - at);
+        let zeros = vec![0; usize::try_from(chunk).expect("a chunk fits memory")];
+        match io.write_at(&file, at, &zeros).map_err(failed("fill")) {
+            Err(full) if full.is_full() && io.make_room() => continue,
+            filled => filled?,
+        }
+        io.sync_data(&file).map_err(failed("sync"))?;
+        at += chunk;
+    }
+    io.write_at(&file, 0, &header.head()).map_err(failed("write the header of"))?;
+    io.sync_data(&file).map_err(failed("sync"))?;
+    io.rename(NEW_SEGMENT, name).map_err(failed("rename"))?;
+    sync_dir(io)
+}
+
+fn remove<I: LogIo>(io: &Arc<I>, name: &str) -> Result<(), LogFailed> {
+    io.unlink(name).map_err(|source| LogFailed::new("remove", name, source))
+}
+
+fn sync_dir<I: LogIo>(io: &Arc<I>) -> Result<(), LogFailed> {
+    io.sync_dir().map_err(|source| LogFailed::new("sync", "the log directory", source))
+}

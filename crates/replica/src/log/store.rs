@@ -1,0 +1,535 @@
+//! The log's writer, owned by a single thread.
+
+use std::sync::Arc;
+
+use conclave_storage::{
+    fs::LogIo,
+    mutants::{self, Mutant},
+    types::{LogIndex, Term},
+};
+
+use super::{
+    entry::{HardState, LogBatch, LogEntry, Persisted},
+    failure::{LogFailed, OpenError},
+    hard_state::{self, HardStateFile},
+    index::{Index, Placed, SegmentFile},
+    reader::{LogReader, Shared},
+    record::{self, Meta},
+    recover::{self, Judged, TornTail},
+    segment::{Header, Mark, PAGE, RECORDS},
+    spare::Spares,
+};
+
+/// How a log is opened.
+#[derive(Clone, Copy, Debug)]
+pub struct LogOptions {
+    /// Bytes of a segment file, its head included. Takes effect from the next segment on. A larger entry gets a segment of
+    /// its own size.
+    pub segment_bytes: u64,
+    /// The data directory's random incarnation. Files with a different one are rejected.
+    pub log_id: u64,
+    /// The member has run before, so an empty directory means that its votes are lost.
+    pub must_exist: bool,
+}
+
+impl LogOptions {
+    /// Default segment size. Keeps new segments rare, while truncation still frees space promptly.
+    pub const SEGMENT_BYTES: u64 = 64 * 1024 * 1024;
+    /// Minimum segment size, for tests: the head and a few records.
+    pub const MIN_SEGMENT_BYTES: u64 = 16 * 1024;
+}
+
+/// The contents of a log when it was opened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Recovered {
+    /// The caller must clamp `commit`, which may be below the applied index or above `last`.
+    pub hard_state: HardState,
+    pub first: LogIndex,
+    pub last: LogIndex,
+    pub last_term: Term,
+    /// Index and term of the entry before `first`.
+    pub base: (LogIndex, Term),
+    pub torn: Option<TornTail>,
+    /// One of the two HardState slots was damaged and has been rewritten.
+    pub repaired_hard_state: bool,
+    /// How often this log was opened, this time included.
+    pub epoch: u64,
+}
+
+/// The raft log of one member. Its reading side is [`LogReader`].
+pub struct LogStore<I: LogIo> {
+    io: Arc<I>,
+    segment_bytes: u64,
+    shared: Arc<Shared<I>>,
+    hard: HardStateFile<I>,
+    spares: Spares<I>,
+    active: Active<I>,
+    next_generation: u64,
+    /// Commit index as of the last synced batch. Every on-disk entry at or below it is committed.
+    ///
+    /// A batch's commit index must not be written before its entries. They may replace a conflicting tail, which would
+    /// appear committed after a crash in between.
+    commit: LogIndex,
+    /// Reused for each write.
+    buffer: Vec<u8>,
+    /// A file operation failed, so nothing more may be written or acknowledged.
+    failed: bool,
+}
+
+/// The segment that is being written.
+struct Active<I: LogIo> {
+    header: Header,
+    file: Arc<SegmentFile<I::File>>,
+    /// Offset of the next record. Everything before it is synced.
+    end: u64,
+    chain: u32,
+    /// The latest sync watermark.
+    mark: Mark,
+}
+
+impl<I: LogIo> LogStore<I> {
+    /// Opens or creates the log, and truncates any interrupted write.
+    ///
+    /// # Errors
+    /// See [`OpenError`]. Unless it is [`OpenError::Failed`], no file was changed.
+    pub fn open(io: I, options: LogOptions) -> Result<(Self, Recovered), OpenError> {
+        let size = options.segment_bytes;
+        if size < LogOptions::MIN_SEGMENT_BYTES || !size.is_multiple_of(PAGE as u64) || u32::try_from(size).is_err() {
+            return Err(OpenError::SegmentSize(size));
+        }
+        let io = Arc::new(io);
+        if !recover::list(&io)?.iter().any(|name| name == hard_state::FILE) {
+            if options.must_exist {
+                return Err(OpenError::Missing);
+            }
+            recover::create(&io, options.log_id, size)?;
+        }
+        let judged = recover::judge(&io, options.log_id)?;
+        Ok(Self::take_over(io, size, judged)?)
+    }
+
+    /// Performs the first writes of this boot: a new epoch, and a record that invalidates any stale data after the end.
+    fn take_over(io: Arc<I>, segment_bytes: u64, judged: Judged<I>) -> Result<(Self, Recovered), LogFailed> {
+        let Judged { hard, index, active, end, chain, mark, commit, torn, free, next_slot, next_generation, skipped } =
+            judged;
+        let file = Arc::clone(index.file(active.generation));
+        let mut store = Self {
+            spares: Spares::new(Arc::clone(&io), segment_bytes, next_slot),
+            shared: Arc::new(Shared::new(Arc::clone(&io), index, skipped)),
+            io,
+            segment_bytes,
+            hard,
+            active: Active { header: active, file, end, chain, mark },
+            next_generation,
+            commit,
+            buffer: Vec::new(),
+            failed: false,
+        };
+        let repaired_hard_state = store.hard.was_damaged();
+        store.hard.save(|slot| slot.epoch += 1)?;
+        for file in free {
+            store.spares.give(file)?;
+        }
+        // After a process crash, the data just read may exist only in the page cache. Make it and the file names
+        // durable before a watermark covers it.
+        store.io.sync_dir().map_err(|source| LogFailed::new("sync", "the log directory", source))?;
+        store.write_again()?;
+        store.io.sync_data(&store.active.file.file).map_err(|source| store.active.failed("sync", source))?;
+        if store.room() < record::OPENED_LEN {
+            store.roll(record::OPENED_LEN)?;
+        }
+        let (meta, epoch) = (store.meta(store.last().next(), store.last_term()), store.hard.now().epoch);
+        let mut buffer = Vec::with_capacity(record::OPENED_LEN);
+        let chain = record::write_opened(&mut buffer, meta, epoch, store.active.chain);
+        store.write(&mut buffer, chain)?;
+        store.write_mark()?;
+        let index = store.shared.index();
+        let recovered = Recovered {
+            hard_state: HardState { commit, ..store.hard.now().hard_state },
+            first: index.first(),
+            last: index.last(),
+            last_term: index.last_term(),
+            base: index.base(),
+            torn,
+            repaired_hard_state,
+            epoch,
+        };
+        drop(index);
+        Ok((store, recovered))
+    }
+
+    /// Rewrites data that is readable but not known to be durable.
+    ///
+    /// A failed sync in an earlier run leaves its pages readable and *clean*, so the next sync succeeds without writing
+    /// them (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020). Data below the watermark is
+    /// trusted, since it was synced before the watermark was written.
+    fn write_again(&self) -> Result<(), LogFailed> {
+        // Large enough to be fast, with negligible memory use.
+        const CHUNK: u64 = 1 << 20;
+        let active = &self.active;
+        let unproven = active.mark.end.clamp(RECORDS, active.end)..active.end;
+        let mut buffer = Vec::new();
+        for part in [0..RECORDS, unproven] {
+            let mut at = part.start;
+            while at < part.end {
+                let length = (part.end - at).min(CHUNK);
+                buffer.resize(usize::try_from(length).expect("a chunk fits into memory"), 0);
+                let file = &active.file.file;
+                self.io.read_at(file, at, &mut buffer).map_err(|source| active.failed("read", source))?;
+                self.io.write_at(file, at, &buffer).map_err(|source| active.failed("write", source))?;
+                at += length;
+            }
+        }
+        Ok(())
+    }
+
+    /// A handle for other threads.
+    #[must_use]
+    pub fn reader(&self) -> LogReader<I> {
+        LogReader::new(Arc::clone(&self.shared))
+    }
+
+    /// Makes a batch durable.
+    ///
+    /// A changed term or vote is synced first, so that no entry has a later term than the HardState. The entries then
+    /// take one write and one sync.
+    ///
+    /// # Errors
+    /// Any error is fatal to the process.
+    ///
+    /// # Panics
+    /// Panics if the entries are not consecutive, leave a gap, or replace committed or truncated ones, or if a term
+    /// decreases. These violate Raft's rules, so the member must stop before acknowledging anything.
+    pub fn persist(&mut self, batch: &LogBatch) -> Result<Persisted, LogFailed> {
+        self.guarded(|store| {
+            if let Some(state) = batch.hard_state {
+                store.keep(state)?;
+            }
+            if let Some((index, term)) = batch.reset {
+                store.begin_behind(index, term)?;
+            }
+            store.check(&batch.entries);
+            let commit = batch.hard_state.map_or(store.commit, |state| state.commit.max(store.commit));
+            if !batch.entries.is_empty() {
+                store.check_term(&batch.entries);
+                store.append(&batch.entries, commit)?;
+            }
+            store.commit = commit;
+            if batch.keep_commit {
+                store.keep_commit()?;
+            }
+            Ok(Persisted::new(batch.ready, store.last()))
+        })
+    }
+
+    /// Writes the sync watermark, so that a loss up to here is detected. Each batch does this for the previous one, so
+    /// call this only when idle or at a clean stop.
+    ///
+    /// # Errors
+    /// Any error is fatal to the process.
+    pub fn write_mark(&mut self) -> Result<(), LogFailed> {
+        if !self.wants_mark() {
+            return Ok(());
+        }
+        self.guarded(|store| {
+            store.send_mark()?;
+            store.io.sync_data(&store.active.file.file).map_err(|source| store.active.failed("sync", source))
+        })
+    }
+
+    /// Returns whether the last batch is above the sync watermark.
+    #[must_use]
+    pub fn wants_mark(&self) -> bool {
+        self.active.mark.end < self.active.end
+    }
+
+    /// Zero-fills up to 1 MiB of the next segment per MiB appended. Call after acknowledging a batch. Without it the
+    /// store still works, but some batches stall.
+    ///
+    /// # Errors
+    /// Any error is fatal to the process.
+    pub fn prepare(&mut self) -> Result<(), LogFailed> {
+        self.guarded(|store| store.spares.prepare())
+    }
+
+    /// Drops the segments that hold only entries below `index`, leaving [`LogReader::first_index`] at or below it. The
+    /// caller must keep the entries needed by Raft, replay and slow followers.
+    ///
+    /// # Errors
+    /// Any error is fatal to the process.
+    pub fn cut_below(&mut self, index: LogIndex) -> Result<(), LogFailed> {
+        let keep = self.shared.index().keep_from(index);
+        if self.shared.index().generations().next() == Some(keep) {
+            return Ok(());
+        }
+        self.guarded(|store| store.drop_before(keep))
+    }
+
+    /// Discards all entries and restarts the log after a snapshot, at `index + 1`.
+    ///
+    /// # Errors
+    /// Any error is fatal to the process.
+    ///
+    /// # Panics
+    /// Panics if the log already starts after `index`, or if `term` is later than the HardState's.
+    pub fn reset(&mut self, index: LogIndex, term: Term) -> Result<(), LogFailed> {
+        self.guarded(|store| store.begin_behind(index, term))
+    }
+
+    /// Restarts the log atomically: the old one stays intact until the HardState lists the new segment.
+    fn begin_behind(&mut self, index: LogIndex, term: Term) -> Result<(), LogFailed> {
+        assert!(index > self.shared.index().base().0, "the log cannot move back to entry {index}");
+        assert!(term <= self.hard.now().hard_state.term, "the snapshot's term exceeds the HardState's");
+        let header = Header { prev_generation: 0, prev_index: index, prev_term: term, ..self.next_header() };
+        let active = self.begin(header)?;
+        let commit = self.commit.max(index);
+        self.hard.save(|slot| {
+            slot.first_generation = header.generation;
+            slot.active_generation = header.generation;
+            slot.hard_state.commit = commit;
+        })?;
+        self.commit = commit;
+        let dropped = {
+            let mut shared = self.shared.index_mut();
+            let mut index = Index::new((index, term));
+            index.add_file(header.generation, Arc::clone(&active.file));
+            std::mem::replace(&mut *shared, index).drop_before(u64::MAX)
+        };
+        self.active = active;
+        dropped.into_iter().try_for_each(|file| self.spares.give(file))
+    }
+
+    /// Runs `work` and makes any failure permanent. A failed call's effect is unknown, and a later successful sync
+    /// proves nothing.
+    fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T, LogFailed>) -> Result<T, LogFailed> {
+        assert!(!self.failed, "the process stops after a failed write or sync");
+        let result = work(self);
+        self.failed = result.is_err();
+        result
+    }
+
+    fn keep(&mut self, state: HardState) -> Result<(), LogFailed> {
+        let before = self.hard.now().hard_state;
+        assert!(state.term >= before.term, "the term never decreases");
+        assert!(
+            state.term > before.term || before.vote.is_none() || before.vote == state.vote,
+            "at most one vote per term"
+        );
+        if state.term != before.term || state.vote != before.vote {
+            if mutants::is(Mutant::VoteApart) {
+                self.hard.save(|slot| slot.hard_state.vote = state.vote)?;
+            }
+            let commit = self.commit;
+            self.hard.save(|slot| slot.hard_state = HardState { commit, ..state })?;
+        }
+        Ok(())
+    }
+
+    /// Persists the commit index now, instead of with later entries that may never come.
+    fn keep_commit(&mut self) -> Result<(), LogFailed> {
+        let commit = self.commit.min(self.last());
+        if self.hard.now().hard_state.commit < commit {
+            self.hard.save(|slot| slot.hard_state.commit = commit)?;
+        }
+        Ok(())
+    }
+
+    fn append(&mut self, entries: &[LogEntry], commit: LogIndex) -> Result<(), LogFailed> {
+        let mut rest = entries;
+        while !rest.is_empty() {
+            let written = self.append_here(rest, commit)?;
+            rest = &rest[written..];
+            if !rest.is_empty() {
+                self.roll(record::HEADER + record::ENTRY_HEADER + rest[0].data.len())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check(&self, entries: &[LogEntry]) {
+        let Some(first) = entries.first().map(|entry| entry.index) else { return };
+        let index = self.shared.index();
+        assert!(first <= index.last().next(), "gap in the log: entry {first} follows {}", index.last());
+        assert!(first > index.base().0, "entry {first} was compacted");
+        assert!(first > self.commit.min(index.last()), "entry {first} would replace a committed one");
+        let mut term = index.term(LogIndex(first.0 - 1)).expect("between base and last");
+        drop(index);
+        for (entry, index) in entries.iter().zip(first.0..) {
+            assert!(entry.index.0 == index && entry.term >= term, "entries are consecutive");
+            term = entry.term;
+        }
+    }
+
+    fn check_term(&self, entries: &[LogEntry]) {
+        let last = entries.last().map(|entry| entry.term);
+        assert!(last <= Some(self.hard.now().hard_state.term), "an entry's term exceeds the HardState's");
+    }
+
+    /// Writes as many entries as fit in the active segment, and returns their number.
+    fn append_here(&mut self, entries: &[LogEntry], commit: LogIndex) -> Result<usize, LogFailed> {
+        let mut buffer = std::mem::take(&mut self.buffer);
+        buffer.clear();
+        let (mut chain, mut taken) = (self.active.chain, 0);
+        let mut records = Vec::new();
+        let mut prev_term = {
+            let index = self.shared.index();
+            index.term(LogIndex(entries[0].index.0 - 1)).expect("the index was checked to be in the log")
+        };
+        while taken < entries.len() {
+            let rest = &entries[taken..];
+            let start = buffer.len();
+            let meta = Meta { commit, ..self.meta(rest[0].index, prev_term) };
+            let (count, after) = record::write_entries(&mut buffer, meta, rest, self.room() - start, chain);
+            if count == 0 {
+                break;
+            }
+            records.push(Placed {
+                generation: self.active.header.generation,
+                offset: self.active.end + start as u64,
+                bytes: u32::try_from(buffer.len() - start).expect("fits a segment"),
+                chain,
+                first: rest[0].index,
+                prev_term,
+                terms: recover::runs(rest[..count].iter().map(|entry| entry.term)),
+            });
+            prev_term = rest[count - 1].term;
+            taken += count;
+            chain = after;
+        }
+        if taken > 0 {
+            self.write(&mut buffer, chain)?;
+            // Expose the entries to readers only now that they are durable.
+            let mut index = self.shared.index_mut();
+            for record in &records {
+                index.append(record).expect("checked before it was written");
+            }
+        }
+        self.buffer = buffer;
+        self.buffer.shrink_to(BUFFER_KEPT);
+        Ok(taken)
+    }
+
+    /// Writes and syncs a batch, along with the watermark for the previous one.
+    ///
+    /// A newly started page is padded with zeros. A partial write to an uncached page would make the kernel read it
+    /// first while clients wait, and recycled files are often uncached.
+    fn write(&mut self, records: &mut Vec<u8>, chain: u32) -> Result<(), LogFailed> {
+        if self.wants_mark() {
+            self.send_mark()?;
+        }
+        let active = &mut self.active;
+        let (length, left_of_page) = (records.len(), (active.end.wrapping_neg() % PAGE as u64) as usize);
+        if length > left_of_page {
+            records.resize(left_of_page + (length - left_of_page).next_multiple_of(PAGE), 0);
+        }
+        let write = self.io.write_at(&active.file.file, active.end, records);
+        write.map_err(|source| active.failed("write", source))?;
+        if !mutants::is(Mutant::AckBeforeFsync) {
+            let sync = || self.io.sync_data(&active.file.file);
+            let synced = sync().or_else(|error| if mutants::is(Mutant::SyncedAgain) { sync() } else { Err(error) });
+            synced.map_err(|source| active.failed("sync", source))?;
+        }
+        active.end += length as u64;
+        active.chain = chain;
+        self.spares.owe(length as u64);
+        Ok(())
+    }
+
+    /// Writes the watermark without syncing. Call before indexing the next batch, so that `last` matches `end`.
+    fn send_mark(&mut self) -> Result<(), LogFailed> {
+        let last = self.last();
+        let active = &mut self.active;
+        let mark = Mark {
+            generation: active.header.generation,
+            counter: active.mark.counter + 1,
+            end: active.end,
+            last,
+            commit: self.commit,
+            chain: active.chain,
+        };
+        let write = self.io.write_at(&active.file.file, mark.place(), &mark.encode());
+        write.map_err(|source| active.failed("write the sync watermark of", source))?;
+        active.mark = mark;
+        Ok(())
+    }
+
+    /// Starts a new segment, whose header records the synced end of the current one.
+    ///
+    /// The segment is enlarged if its first record, of `record_bytes`, needs that.
+    fn roll(&mut self, record_bytes: usize) -> Result<(), LogFailed> {
+        let mut header = self.next_header();
+        if !mutants::is(Mutant::EntryExceedsSegment) {
+            header.size = header.size.max(RECORDS + record_bytes.next_multiple_of(PAGE) as u64);
+        }
+        let active = self.begin(header)?;
+        // This adds the new, still empty segment to the log.
+        let commit = self.commit;
+        self.hard.save(|slot| {
+            slot.active_generation = header.generation;
+            slot.hard_state.commit = commit;
+        })?;
+        self.shared.index_mut().add_file(header.generation, Arc::clone(&active.file));
+        self.active = active;
+        assert!(record_bytes <= self.room(), "a new segment holds its first record");
+        Ok(())
+    }
+
+    fn next_header(&mut self) -> Header {
+        let generation = self.next_generation;
+        self.next_generation += 1;
+        Header {
+            log_id: self.active.header.log_id,
+            generation,
+            size: self.segment_bytes,
+            prev_generation: self.active.header.generation,
+            prev_index: self.last(),
+            prev_term: self.last_term(),
+            prev_end: self.active.end,
+            prev_chain: self.active.chain,
+        }
+    }
+
+    fn begin(&mut self, header: Header) -> Result<Active<I>, LogFailed> {
+        let file = self.spares.take_sized(header.size)?;
+        let write = self.io.write_at(&file.file, 0, &header.head());
+        write.map_err(|source| LogFailed::new("write the header of", &file.name, source))?;
+        self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
+        Ok(Active { file, end: RECORDS, chain: header.seed(), mark: header.first_mark(2), header })
+    }
+
+    fn drop_before(&mut self, generation: u64) -> Result<(), LogFailed> {
+        // Must be durable before a file is reused, or the log would appear to have lost its start.
+        let commit = self.commit;
+        self.hard.save(|slot| {
+            slot.first_generation = generation;
+            slot.hard_state.commit = commit;
+        })?;
+        let dropped = self.shared.index_mut().drop_before(generation);
+        dropped.into_iter().try_for_each(|file| self.spares.give(file))
+    }
+
+    fn meta(&self, first: LogIndex, prev_term: Term) -> Meta {
+        Meta { generation: self.active.header.tag(), first, prev_term, commit: self.commit }
+    }
+
+    fn room(&self) -> usize {
+        usize::try_from(self.active.header.size.saturating_sub(self.active.end)).expect("a segment fits memory")
+    }
+
+    fn last(&self) -> LogIndex {
+        self.shared.index().last()
+    }
+
+    fn last_term(&self) -> Term {
+        self.shared.index().last_term()
+    }
+}
+
+/// Write buffer capacity kept between batches, which are rarely larger.
+const BUFFER_KEPT: usize = 1024 * 1024;
+
+impl<I: LogIo> Active<I> {
+    fn failed(&self, action: &'static str, source: std::io::Error) -> LogFailed {
+        LogFailed::new(action, &self.file.name, source)
+    }
+}

@@ -1,0 +1,120 @@
+//! Briefly delays proposals so that they share one write, sync, message and acknowledgement per member.
+//!
+//! A leader with a batch in flight collects proposals until that batch is applied, and a follower until its current
+//! sync finishes. The delay is at most [`GATHER_MS`], so batches are still pipelined on a slower network or disk. A
+//! sole voter does not wait, since its log batches writes anyway.
+//!
+//! `make bench` with three members measures the gain (`docs/decisions/replication.md`).
+
+use conclave_storage::types::LogIndex;
+
+use super::{message::Message, proposals::MAX_MESSAGE_BYTES};
+
+/// Maximum batching delay: a quarter of a slow disk's sync time.
+const GATHER_MS: u64 = 3;
+
+/// The delayed proposals and the step that they wait for.
+#[derive(Default)]
+pub(crate) struct Gather {
+    /// Forwarded proposals. Local ones are parked with those waiting for a leader.
+    theirs: Vec<Message>,
+    /// When the last step went to the log thread, and the last entry that such a step had.
+    submitted_ms: u64,
+    submitted: LogIndex,
+}
+
+/// The member state that determines whether to wait.
+pub(crate) struct Progress {
+    pub(crate) leading: bool,
+    /// The log thread has a step to write.
+    pub(crate) syncing: bool,
+    pub(crate) applied: LogIndex,
+}
+
+impl Gather {
+    /// Records that a step was sent to the log thread.
+    pub(crate) fn submitted(&mut self, now_ms: u64, last: Option<LogIndex>) {
+        self.submitted_ms = now_ms;
+        self.submitted = last.unwrap_or(self.submitted);
+    }
+
+    /// Adds forwarded proposals.
+    pub(crate) fn add(&mut self, theirs: Vec<Message>) {
+        self.theirs.extend(theirs);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.theirs.is_empty()
+    }
+
+    /// Returns the time to wait until, or `None` to propose now.
+    pub(crate) fn until_ms(&self, now_ms: u64, at: &Progress) -> Option<u64> {
+        let busy = if at.leading { self.submitted > at.applied } else { at.syncing };
+        let until_ms = self.submitted_ms + GATHER_MS;
+        // Add one byte each, so that empty messages and entries are bounded too.
+        let size = |message: &Message| 1 + message.entries.iter().map(|entry| entry.data.len() + 1).sum::<usize>();
+        let fits = self.theirs.iter().map(size).sum::<usize>() < MAX_MESSAGE_BYTES;
+        (busy && fits && now_ms < until_ms).then_some(until_ms)
+    }
+
+    /// Takes the delayed proposals.
+    pub(crate) fn take(&mut self) -> Vec<Message> {
+        std::mem::take(&mut self.theirs)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::{
+        log::{EntryKind, LogEntry},
+        raft::message::MessageKind,
+    };
+    use conclave_storage::types::{MemberId, Term};
+
+    fn leader(applied: u64) -> Progress {
+        Progress { leading: true, syncing: false, applied: LogIndex(applied) }
+    }
+
+    fn forward(bytes: usize) -> Message {
+        let data = Bytes::from(vec![0; bytes]);
+        let entry = LogEntry { index: LogIndex(0), term: Term(0), kind: EntryKind::Normal, data };
+        Message { entries: vec![entry], ..Message::new(MessageKind::Propose, MemberId(2), MemberId(1), Term(1)) }
+    }
+
+    #[test]
+    fn a_leader_batches_until_apply_or_timeout() {
+        let mut gather = Gather::default();
+        assert_eq!(gather.until_ms(100, &leader(0)), None, "nothing is on its way");
+        gather.submitted(100, Some(LogIndex(7)));
+        gather.submitted(101, None);
+        assert_eq!(gather.until_ms(101, &leader(6)), Some(104));
+        assert_eq!(gather.until_ms(101, &leader(7)), None, "it is applied");
+        assert_eq!(gather.until_ms(104, &leader(6)), None, "that takes too long");
+    }
+
+    #[test]
+    fn a_follower_batches_only_while_syncing() {
+        let mut gather = Gather::default();
+        gather.submitted(100, Some(LogIndex(7)));
+        for syncing in [false, true] {
+            let at = Progress { leading: false, syncing, applied: LogIndex(6) };
+            assert_eq!(gather.until_ms(101, &at), syncing.then_some(103));
+        }
+    }
+
+    #[test]
+    fn batched_bytes_are_bounded() {
+        let mut gather = Gather::default();
+        gather.submitted(100, Some(LogIndex(7)));
+        gather.add(vec![forward(MAX_MESSAGE_BYTES / 2)]);
+        assert_eq!(gather.until_ms(100, &leader(6)), Some(103));
+        gather.add(vec![forward(MAX_MESSAGE_BYTES / 2)]);
+        assert_eq!(gather.until_ms(100, &leader(6)), None);
+        assert_eq!(gather.take().len(), 2);
+        assert!(gather.is_empty());
+        assert_eq!(gather.until_ms(100, &leader(6)), Some(103));
+    }
+}

@@ -1,0 +1,157 @@
+//! Small state machines with which the driver tracks snapshots and lagging followers.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use conclave_state::snapshot::ArchiveMeta;
+use conclave_storage::types::{LogIndex, MemberId};
+
+use super::message::Message;
+
+/// Raft's decision on a staged snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// It will appear in [`super::driver::Effects::install`] once the log restarted after it is durable.
+    Accepted(ArchiveMeta),
+    /// It is not needed and can be deleted.
+    Ignored(ArchiveMeta),
+}
+
+/// Install progress of the last snapshot that Raft accepted.
+#[derive(Debug, Default)]
+pub(crate) enum Accepted {
+    #[default]
+    None,
+    /// Step `number`, which restarts the log, is not yet durable.
+    Pending { number: u64, archive: ArchiveMeta },
+    /// The log now starts after the snapshot. The apply thread must be notified.
+    Durable { archive: ArchiveMeta },
+    /// The apply thread is installing it, or has finished.
+    Installing { up_to: LogIndex },
+}
+
+impl Accepted {
+    pub(crate) fn begin(&mut self, number: u64, archive: ArchiveMeta) {
+        assert!(
+            !matches!(self, Self::Pending { .. } | Self::Durable { .. }),
+            "only one snapshot is installed at a time"
+        );
+        *self = Self::Pending { number, archive };
+    }
+
+    pub(crate) fn is_pending(&self) -> bool {
+        matches!(self, Self::Pending { .. })
+    }
+
+    /// Returns whether an accepted snapshot is not yet installed, given the applied index.
+    pub(crate) fn is_under_way(&self, applied: LogIndex) -> bool {
+        match self {
+            Self::None => false,
+            Self::Pending { .. } | Self::Durable { .. } => true,
+            Self::Installing { up_to } => applied < *up_to,
+        }
+    }
+
+    /// Returns the index reported to Raft as applied because of a snapshot.
+    pub(crate) fn up_to(&self) -> LogIndex {
+        match self {
+            Self::None => LogIndex(0),
+            Self::Pending { archive, .. } | Self::Durable { archive } => archive.index,
+            Self::Installing { up_to } => *up_to,
+        }
+    }
+
+    /// Records that steps up to `durable` are durable. Returns the snapshot's index if its step just became durable.
+    pub(crate) fn persisted(&mut self, durable: u64) -> Option<LogIndex> {
+        let Self::Pending { number, archive } = self else { return None };
+        if durable < *number {
+            return None;
+        }
+        let (index, archive) = (archive.index, archive.clone());
+        *self = Self::Durable { archive };
+        Some(index)
+    }
+
+    pub(crate) fn take_install(&mut self) -> Option<ArchiveMeta> {
+        let Self::Durable { archive } = self else { return None };
+        let archive = archive.clone();
+        *self = Self::Installing { up_to: archive.index };
+        Some(archive)
+    }
+}
+
+/// Maximum deferred appends. Equals Raft's in-flight limit per follower.
+const MAX_BACKLOG: usize = 64;
+/// Maximum bytes of deferred entries: twice the amount that a leader keeps in memory and may send at once.
+const MAX_BACKLOG_BYTES: usize = 16 << 20;
+
+/// Appends deferred, in order, while too many committed entries are unapplied.
+///
+/// Dropping them would force the leader to resend everything after a rejection. The delayed acknowledgements slow it
+/// down instead.
+#[derive(Debug, Default)]
+pub struct Backlog {
+    messages: VecDeque<Message>,
+    bytes: usize,
+}
+
+impl Backlog {
+    fn size(message: &Message) -> usize {
+        message.entries.iter().map(|entry| entry.data.len()).sum()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+
+    /// Queues a message, or drops it if the queue is full. Raft detects the gap and resends.
+    pub fn put(&mut self, message: Message) {
+        let size = Self::size(&message);
+        if self.messages.len() < MAX_BACKLOG && (self.is_empty() || self.bytes + size <= MAX_BACKLOG_BYTES) {
+            self.bytes += size;
+            self.messages.push_back(message);
+        }
+    }
+
+    pub fn next(&mut self) -> Option<Message> {
+        let message = self.messages.pop_front()?;
+        self.bytes -= Self::size(&message);
+        Some(message)
+    }
+}
+
+/// A follower that is silent this long no longer holds back log truncation. Long enough to reboot a machine or move a
+/// member.
+const ALIVE_MS: u64 = 120_000;
+/// Maximum senders tracked, more than any cluster has. A flood of unknown senders can only shorten log retention.
+const MAX_HEARD: usize = 64;
+
+/// When each peer last sent a message.
+#[derive(Debug, Default)]
+pub struct Followers(BTreeMap<MemberId, u64>);
+
+impl Followers {
+    pub fn heard(&mut self, member: MemberId, now_ms: u64) {
+        if self.0.len() < MAX_HEARD || self.0.contains_key(&member) {
+            self.0.insert(member, now_ms);
+        }
+    }
+
+    pub fn needed_from(
+        &self,
+        matched: impl Iterator<Item = (MemberId, LogIndex)>,
+        now_ms: u64,
+    ) -> Option<LogIndex> {
+        self.alive(matched, now_ms).map(|(_, matched)| matched.next()).min()
+    }
+
+    /// Returns the recently active followers.
+    pub fn alive(
+        &self,
+        matched: impl Iterator<Item = (MemberId, LogIndex)>,
+        now_ms: u64,
+    ) -> impl Iterator<Item = (MemberId, LogIndex)> {
+        let alive = move |member| self.0.get(&member).is_some_and(|heard_ms| now_ms < heard_ms + ALIVE_MS);
+        // A match index of 0 means that the follower's position is not known yet.
+        matched.filter(move |(member, matched)| alive(*member) && *matched > LogIndex(0))
+    }
+}

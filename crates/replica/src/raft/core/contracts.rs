@@ -1,0 +1,70 @@
+//! What raft-rs 0.7.0 requires of its caller, and where each requirement is enforced.
+//!
+//! | Requirement | Enforced by |
+//! |---|---|
+//! | `entries` returns the whole range unless a size limit cuts it, and at least one entry | `storage::tests` |
+//! | `term` knows the entry before `first_index`, and fails only as compacted or unavailable | `storage::tests` |
+//! | Only asynchronous reads and snapshots may be temporarily unavailable | `storage::tests` |
+//! | At start, `first_index - 1 <= applied <= commit <= last_index` | `recovery::fit`, [`Core::assert_started`] |
+//! | A `Ready`'s entries and snapshot are readable before it is advanced | [`Core::assert_stored`] |
+//! | Raft is not stepped between `ready` and `advance_append_async` | [`Core::take`] makes both calls |
+//! | `Ready`s are reported durable in order | assertion in `Driver::persisted` |
+//! | Votes and acknowledgements are sent only after their sync | assertion in `Held::release` |
+//! | Every committed entry is applied once, in order | [`Core::track_committed`] |
+//! | `applied` passes a configuration change only after `apply_conf_change` | `Driver::tell_applied`, script `membership` |
+//! | No campaign starts while a committed configuration change is unapplied | [`Core::may_campaign`], `tests::restarts` |
+//! | A campaign can read every entry after `applied` | [`Core::may_campaign`] |
+//! | A new leader has no unsynced entries | [`Core::may_campaign`] |
+//! | A leader that was removed steps down | [`Core::reconfigure`], script `membership` |
+//! | The result of every snapshot transfer is reported | `tests::archives` |
+//! | Read contexts are unique, and dropped reads are retried | `tests::waiting` |
+//! | The election timeout stays below twice its minimum | `stands_at` and its test |
+//! | Peers send only well-formed messages | `admit`, `tests::crafted` |
+
+use conclave_storage::{
+    fs::LogIo,
+    mutants::{self, Mutant},
+};
+use raft::Storage as _;
+
+use super::{Core, Taken};
+use crate::log::EntryKind;
+
+impl<Io: LogIo> Core<Io> {
+    /// Whether a timeout or a leadership transfer may start an election now.
+    pub(super) fn may_campaign(&self) -> bool {
+        let raft = &self.raw.raft;
+        let log = &raft.raft_log;
+        // raft-rs would read the whole unapplied log on this thread at every timeout, and panics if it was compacted.
+        let readable_from = log.first_index().max(raft.store().in_memory_from());
+        let replaying = log.applied < log.committed && log.applied + 1 < readable_from;
+        // A sole voter wins without sending a vote request, which is what otherwise waits for the sync.
+        let unsynced = raft.prs().is_singleton() && log.persisted < log.last_index();
+        let up_to_date = self.last_conf_change <= log.applied && !replaying;
+        (up_to_date || mutants::is(Mutant::StaleCampaign)) && !unsynced && !self.fenced
+    }
+
+    pub(super) fn assert_started(&self) {
+        let log = &self.raw.raft.raft_log;
+        let indexes = [log.first_index() - 1, self.handed_out, log.committed, log.last_index()];
+        assert!(indexes.is_sorted(), "compacted, applied, commit and last index are out of order: {indexes:?}");
+    }
+
+    pub(super) fn assert_stored(&self) {
+        assert_eq!(self.raw.store().last_index(), Ok(self.last_index().0), "storage holds all entries of a Ready");
+    }
+
+    pub(super) fn track_committed(&mut self, taken: &Taken) {
+        if let Some(snapshot) = &taken.archive {
+            self.handed_out = snapshot.index.0;
+        }
+        for entry in &taken.committed {
+            self.handed_out += 1;
+            // raft-rs silently skips committed entries that were compacted too early.
+            assert_eq!(entry.index.0, self.handed_out, "committed entries have no gaps");
+            if entry.kind != EntryKind::Normal {
+                self.last_conf_change = entry.index.0;
+            }
+        }
+    }
+}

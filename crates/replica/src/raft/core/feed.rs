@@ -1,0 +1,199 @@
+//! Feeds lagging followers with old entries, read from disk in batches outside the Raft thread.
+//!
+//! Raft would otherwise read up to its whole 64 MiB window on the thread that handles heartbeats and proposals.
+//! Instead, its storage reports such entries as temporarily unavailable and records the index. The caller executes the
+//! resulting [`Fetch`] and returns the batch, which Raft then sends.
+//!
+//! Fetched entries cannot be stale: only persisted, applied entries leave memory, and those are never overwritten. A
+//! batch is used only in the term that requested it.
+//!
+//! # Flow control
+//!
+//! The next batch is read once the follower has acknowledged all but the last one sent. Two batches in flight cover a
+//! round trip without overrunning a slow follower.
+//!
+//! # Lost batches
+//!
+//! raft-rs detects loss when the follower rejects a later append, but flow control sends none if both batches are
+//! silently lost (a closed connection or a full queue). The follower is therefore probed after an election timeout
+//! without an acknowledgement.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use conclave_storage::{
+    fs::LogIo,
+    types::{LogIndex, MemberId, Term},
+};
+use raft::{Progress, ProgressState, StateRole};
+
+use super::{Core, convert::entry_in};
+use crate::log::{LogEntry, LogReader, ReadError};
+
+/// Maximum bytes per batch, unless a single entry is larger. Half the maximum message size, so that Raft, which also
+/// counts entry headers, never splits a batch. A follower syncs this much in a few milliseconds.
+const PIECE_BYTES: u64 = 512 << 10;
+
+/// Limits on catching up followers from memory and from disk.
+#[derive(Clone, Copy, Debug)]
+pub struct FeedConfig {
+    /// Bytes of applied entries that stay in memory for followers that are a little behind.
+    pub keep_bytes: usize,
+    /// Maximum entries per batch.
+    pub piece_entries: u64,
+}
+
+impl Default for FeedConfig {
+    /// Keeps eight full append messages in memory. A batch applies in a few milliseconds, which bounds the delay for
+    /// clients of members on the same CPUs. It is also far below half the apply lag at which a follower defers appends,
+    /// so the batches in flight always fit.
+    fn default() -> Self {
+        Self { keep_bytes: 8 << 20, piece_entries: 500 }
+    }
+}
+
+/// A request to read the entries in `from..to` from disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fetch {
+    pub from: LogIndex,
+    pub to: LogIndex,
+    /// The requesting leader's term.
+    pub term: Term,
+}
+
+impl Fetch {
+    /// Reads up to one batch. Returns no entries if the log has since been truncated.
+    ///
+    /// # Errors
+    /// Fails if the log cannot be read, which is fatal to the member.
+    pub fn read<Io: LogIo>(&self, reader: &LogReader<Io>) -> Result<Vec<LogEntry>, ReadError> {
+        match reader.read(self.from, self.to, PIECE_BYTES) {
+            // Raft detects this and falls back to a snapshot.
+            Err(ReadError::Cut | ReadError::Unavailable) => Ok(Vec::new()),
+            read => read,
+        }
+    }
+}
+
+/// Progress of the followers fed from disk. Each collection has at most one item per follower.
+#[derive(Debug)]
+pub(super) struct Feed {
+    /// Maximum entries per batch.
+    piece: u64,
+    /// First indexes of the batches being read.
+    reading: BTreeSet<u64>,
+    /// For each follower, the first index of the last batch sent.
+    sent: BTreeMap<u64, u64>,
+    /// For each follower with a full window, its match index and the ticks since that changed.
+    waits: BTreeMap<u64, (u64, usize)>,
+}
+
+impl Feed {
+    pub(super) fn new(piece: u64) -> Self {
+        Self { piece, reading: BTreeSet::new(), sent: BTreeMap::new(), waits: BTreeMap::new() }
+    }
+
+    /// Returns whether another batch may be sent.
+    fn has_room(&self, id: u64, progress: &Progress) -> bool {
+        let last = self.sent.get(&id).copied().filter(|last| *last < progress.next_idx);
+        // While probing, Raft itself sends one message at a time.
+        progress.state != ProgressState::Replicate || last.is_none_or(|last| progress.matched + 1 >= last)
+    }
+
+    /// Counts a tick. Returns whether the follower's window has been full for `patience` ticks without an
+    /// acknowledgement.
+    fn waits_in_vain(&mut self, id: u64, progress: &Progress, patience: usize) -> bool {
+        if self.has_room(id, progress) {
+            self.waits.remove(&id);
+            return false;
+        }
+        let (matched, ticks) = self.waits.entry(id).or_insert((progress.matched, 0));
+        if *matched != progress.matched {
+            (*matched, *ticks) = (progress.matched, 0);
+        }
+        *ticks += 1;
+        *ticks >= patience
+    }
+}
+
+impl<Io: LogIo> Core<Io> {
+    /// Returns the disk reads to start now.
+    pub(crate) fn take_fetches(&mut self) -> Vec<Fetch> {
+        let asked = self.raw.mut_store().take_asked();
+        let raft = &self.raw.raft;
+        if raft.state != StateRole::Leader {
+            self.feed.sent.clear();
+            self.feed.waits.clear();
+            self.raw.mut_store().keep_fetched(|_| false);
+            return Vec::new();
+        }
+        if asked.is_empty() {
+            return Vec::new();
+        }
+        let term = Term(raft.term);
+        let followers: Vec<_> = raft.prs().iter().filter(|(id, _)| **id != raft.id).collect();
+        let at = |from: u64| followers.iter().filter(move |(_, progress)| progress.next_idx == from);
+        let (mut fetches, mut later) = (Vec::new(), Vec::new());
+        let in_memory = raft.store().in_memory_from();
+        for from in asked.into_iter().filter(|from| *from < in_memory && !self.feed.reading.contains(from)) {
+            if at(from).any(|(id, progress)| self.feed.has_room(**id, progress)) {
+                let to = in_memory.min(from + self.feed.piece);
+                fetches.push(Fetch { from: LogIndex(from), to: LogIndex(to), term });
+            } else if at(from).next().is_some() {
+                later.push(from);
+            }
+        }
+        let waited_for: BTreeSet<_> = followers.iter().map(|(_, progress)| progress.next_idx).collect();
+        let members: BTreeSet<_> = followers.iter().map(|(id, _)| **id).collect();
+        self.feed.reading.extend(fetches.iter().map(|fetch| fetch.from.0));
+        self.feed.sent.retain(|id, _| members.contains(id));
+        self.feed.waits.retain(|id, _| members.contains(id));
+        let store = self.raw.mut_store();
+        store.keep_fetched(|from| waited_for.contains(&from));
+        later.into_iter().for_each(|from| store.ask(from));
+        fetches
+    }
+
+    /// Probes stalled followers. See "Lost batches" in the module documentation.
+    pub(super) fn send_lost_pieces_again(&mut self) {
+        let raft = &self.raw.raft;
+        if raft.state != StateRole::Leader || self.feed.sent.is_empty() {
+            return;
+        }
+        let (feed, patience) = (&mut self.feed, raft.election_timeout());
+        let followers = raft.prs().iter().filter(|(id, _)| **id != raft.id);
+        let in_vain = followers.filter(|(id, progress)| feed.waits_in_vain(**id, progress, patience));
+        let in_vain: Vec<u64> = in_vain.map(|(id, _)| *id).collect();
+        in_vain.into_iter().for_each(|id| self.unreachable(MemberId(id)));
+    }
+
+    /// Sends a fetched batch to the followers waiting for it.
+    pub(crate) fn fetched(&mut self, fetch: Fetch, entries: Vec<LogEntry>) {
+        self.feed.reading.remove(&fetch.from.0);
+        let raft = &mut self.raw.raft;
+        if raft.state != StateRole::Leader || raft.term != fetch.term.0 {
+            return;
+        }
+        let from = fetch.from.0;
+        let waits = |(id, progress): (&u64, &Progress)| (*id != raft.id && progress.next_idx == from).then_some(*id);
+        let waiting: Vec<u64> = raft.prs().iter().filter_map(waits).collect();
+        if waiting.is_empty() {
+            return;
+        }
+        if !entries.is_empty() {
+            let entries = entries.into_iter().map(entry_in).collect();
+            self.raw.mut_store().put_fetched(from, entries);
+        }
+        let raft = &mut self.raw.raft;
+        for id in waiting {
+            raft.send_append(id);
+            let next = raft.prs().get(id).map_or(0, |progress| progress.next_idx);
+            if next > from {
+                self.feed.sent.insert(id, from);
+                if next <= raft.raft_log.last_index() {
+                    // Not a duplicate: this requests the next batch, or sends it from memory.
+                    raft.send_append(id);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! Encodes membership changes as log entries and passes them to Raft.
+//!
+//! A change is stored as a `ConfChangeV2`, because raft-rs inspects it on the leader. Conclave's entry is in its
+//! context. Raft itself creates an empty one to leave a joint configuration.
+//!
+//! The state machine decides a change's outcome at apply time, and only then is Raft notified. Raft recomputes the
+//! configuration, and a mismatch stops the process, since it could allow two disjoint majorities.
+
+use bytes::Bytes;
+use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
+use conclave_state::members::{Change, Configuration};
+use conclave_storage::{
+    fs::LogIo,
+    mutants::{self, Mutant},
+    types::{LogIndex, MemberId},
+};
+use protobuf::Message as _;
+use raft::{StateRole, eraftpb};
+
+use super::Core;
+use crate::raft::quorum_check::{MemberProgress, Survey};
+
+/// Percentage of the leader's log that a learner needs for promotion, as in etcd.
+const READY_PERCENT: u128 = 90;
+
+/// Returns the configuration change that the command requests, if any.
+pub(crate) fn asked(command: &Kind) -> Option<Change> {
+    match command {
+        Kind::MemberAdd(r) if mutants::is(Mutant::LearnerVotes) => Some(Change::Voter(MemberId(r.id))),
+        Kind::MemberAdd(r) => Some(Change::Learner(MemberId(r.id))),
+        Kind::MemberJoin(r) if r.voter => Some(Change::Voter(MemberId(r.id))),
+        Kind::MemberRemove(r) => Some(Change::Remove(MemberId(r.id))),
+        Kind::MemberPromote(r) => Some(Change::Voter(MemberId(r.id))),
+        Kind::MemberReplace(r) => Some(Change::Replace { old: MemberId(r.old), new: MemberId(r.new) }),
+        _ => None,
+    }
+}
+
+/// Extracts Conclave's entry from a `ConfChangeV2`. Returns `None` for Raft's own entry that leaves a joint
+/// configuration.
+///
+/// # Errors
+/// Fails if the bytes are not a `ConfChangeV2`.
+pub fn unwrap_change(data: &[u8]) -> Result<Option<Bytes>, String> {
+    let mut change = eraftpb::ConfChangeV2::default();
+    change.merge_from_bytes(data).map_err(|error| error.to_string())?;
+    if change.changes.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(Bytes::copy_from_slice(&change.context)))
+}
+
+fn to_raft(change: Change) -> eraftpb::ConfChangeV2 {
+    let single = |kind, member: MemberId| {
+        let mut single = eraftpb::ConfChangeSingle::default();
+        single.set_change_type(kind);
+        single.node_id = member.0;
+        single
+    };
+    use eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
+    let singles = match change {
+        Change::Voter(member) => vec![single(AddNode, member)],
+        Change::Learner(member) => vec![single(AddLearnerNode, member)],
+        Change::Remove(member) => vec![single(RemoveNode, member)],
+        Change::Replace { old, new } => vec![single(AddNode, new), single(RemoveNode, old)],
+        Change::Leave => Vec::new(),
+    };
+    let mut out = eraftpb::ConfChangeV2::default();
+    if singles.len() > 1 {
+        out.set_transition(eraftpb::ConfChangeTransition::Implicit);
+    }
+    out.set_changes(singles.into());
+    out
+}
+
+/// Returns whether an active mutant accepts changes too early.
+fn is_hasty() -> bool {
+    mutants::is(Mutant::TwoChanges) || mutants::is(Mutant::ChangeBeforeOwnTerm)
+}
+
+/// Encodes a configuration in the canonical stored form.
+fn stored(state: &eraftpb::ConfState) -> Bytes {
+    let bytes = state.write_to_bytes().expect("a message without required fields encodes");
+    Configuration::decode(&bytes).expect("Raft produces a valid encoding").encode()
+}
+
+impl<Io: LogIo> Core<Io> {
+    /// Returns whether a change may be proposed. No other change may be pending, and an entry of this term must be
+    /// committed, or the leader might not know that an earlier change is committed.
+    pub(crate) fn may_change(&self) -> bool {
+        let raft = &self.raw.raft;
+        raft.state == StateRole::Leader
+            && (raft.commit_to_current_term() || mutants::is(Mutant::ChangeBeforeOwnTerm))
+            && (!raft.has_pending_conf() || is_hasty())
+            && raft.lead_transferee.is_none()
+            && raft.prs().conf().to_conf_state().voters_outgoing.is_empty()
+    }
+
+    /// Proposes the change with `data` as its context. Returns `false` if Raft rejects it for now.
+    #[must_use]
+    pub(crate) fn propose_change(&mut self, change: Change, data: Bytes) -> bool {
+        let mut wrapped = to_raft(change);
+        if is_hasty() {
+            // Raft-rs has the same rules.
+            self.raw.raft.pending_conf_index = 0;
+        }
+        wrapped.context = data;
+        let bytes = wrapped.write_to_bytes().expect("a message without required fields encodes");
+        let mut entry = eraftpb::Entry { data: bytes.into(), ..eraftpb::Entry::default() };
+        entry.set_entry_type(eraftpb::EntryType::EntryConfChangeV2);
+        let mut message = eraftpb::Message::default();
+        message.set_msg_type(eraftpb::MessageType::MsgPropose);
+        message.from = self.raw.raft.id;
+        message.set_entries(vec![entry].into());
+        self.raw.raft.step(message).is_ok()
+    }
+
+    /// Passes an applied change to Raft. Returns the new configuration and, if this leader is no longer a voter, the
+    /// member that should campaign.
+    pub(crate) fn reconfigure(
+        &mut self,
+        change: Change,
+        lives: impl Fn(MemberId) -> bool,
+    ) -> (Bytes, Option<MemberId>) {
+        let leading = self.raw.raft.state == StateRole::Leader;
+        // Choose first, while Raft still has the followers' progress.
+        let successor = if leading { self.best_successor(lives) } else { None };
+        let state = self
+            .raw
+            .apply_conf_change(&to_raft(change))
+            .expect("Raft and the state machine accept the same configuration changes");
+        let mut heir = None;
+        if leading && !self.raw.raft.promotable() {
+            // raft-rs would keep leading, and panic when it looks up its own progress.
+            let term = self.raw.raft.term;
+            self.raw.raft.become_follower(term, raft::INVALID_ID);
+            heir = successor.filter(|successor| state.voters.contains(&successor.0));
+        }
+        self.draw();
+        (stored(&state), heir)
+    }
+
+    /// Returns each member's progress, or `None` if this member is not the leader.
+    pub(crate) fn progress(&self, lives: impl Fn(MemberId) -> bool) -> Option<Survey> {
+        let raft = &self.raw.raft;
+        if raft.state != StateRole::Leader {
+            return None;
+        }
+        let state = raft.prs().conf().to_conf_state();
+        let voters = raft.prs().conf().voters();
+        let mut members: Vec<_> = raft
+            .prs()
+            .iter()
+            .map(|(&id, progress)| MemberProgress {
+                id: MemberId(id),
+                voter: voters.contains(id),
+                leaving: state.voters_outgoing.contains(&id) && !state.voters.contains(&id),
+                matched: LogIndex(progress.matched),
+                alive: id == raft.id || lives(MemberId(id)),
+                ready: self.is_ready(MemberId(id)) == Some(true),
+                installing: self.installing.contains(&MemberId(id)),
+            })
+            .collect();
+        members.sort_unstable_by_key(|member| member.id);
+        Some(Survey { last: self.last_index(), commit: LogIndex(raft.raft_log.committed), members })
+    }
+
+    /// Records whether a member reports that it is installing a snapshot.
+    pub(super) fn note_installing(&mut self, member: MemberId, installing: bool) {
+        let known = self.raw.raft.prs();
+        self.installing.retain(|other| *other != member && known.get(other.0).is_some());
+        self.installing.extend(installing.then_some(member));
+    }
+
+    /// Returns whether a member is ready to vote, or `None` if the leader does not track it.
+    ///
+    /// A member installing a snapshot appears caught up, but accepts few or no entries until done. A quorum that needed
+    /// it would stall (`docs/decisions/membership.md`).
+    pub(crate) fn is_ready(&self, member: MemberId) -> Option<bool> {
+        let raft = &self.raw.raft;
+        let (theirs, ours) = (raft.prs().get(member.0)?.matched, raft.prs().get(raft.id)?.matched);
+        Some(u128::from(theirs) * 100 >= u128::from(ours) * READY_PERCENT && !self.installing.contains(&member))
+    }
+}
+
+/// Fills in the learner's readiness, which only the leader knows.
+pub(crate) fn with_readiness(mut entry: entry::Entry, ready: impl Fn(MemberId) -> Option<bool>) -> entry::Entry {
+    let not_ready = |id: u64| ready(MemberId(id)) == Some(false);
+    match entry.command.as_mut().and_then(|command| command.kind.as_mut()) {
+        Some(Kind::MemberPromote(r)) => r.not_ready = not_ready(r.id),
+        Some(Kind::MemberReplace(r)) => r.not_ready = not_ready(r.new),
+        _ => {}
+    }
+    entry
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::{Changer, ProgressTracker};
+    use rand::{RngExt, SeedableRng};
+    use rand_chacha::ChaCha8Rng;
+
+    use super::*;
+
+    fn take(tracker: &mut ProgressTracker, change: Change) {
+        let asked = to_raft(change);
+        let mut changer = Changer::new(tracker);
+        let outcome = if asked.leave_joint() {
+            changer.leave_joint()
+        } else if let Some(auto_leave) = asked.enter_joint() {
+            changer.enter_joint(auto_leave, &asked.changes)
+        } else {
+            changer.simple(&asked.changes)
+        };
+        let (configuration, changes) = outcome.unwrap_or_else(|error| panic!("raft refuses {change:?}: {error}"));
+        tracker.apply_conf(configuration, changes, 1);
+    }
+
+    /// Every change that `Configuration` accepts gives the same result in raft-rs.
+    #[test]
+    fn configuration_changes_match_raft_rs() {
+        let (mut taken, mut joint) = (0, 0);
+        for seed in 0..200 {
+            let mut rng = ChaCha8Rng::seed_from_u64(seed);
+            let mut tracker = ProgressTracker::new(256);
+            let mut ours = Configuration::of_voters(&[MemberId(1)]);
+            take(&mut tracker, Change::Voter(MemberId(1)));
+            for _ in 0..100 {
+                let mut member = || MemberId(rng.random_range(1..9));
+                let (a, b) = (member(), member());
+                let change = match rng.random_range(0..5) {
+                    0 => Change::Voter(a),
+                    1 => Change::Learner(a),
+                    2 => Change::Remove(a),
+                    3 => Change::Replace { old: a, new: b },
+                    _ => Change::Leave,
+                };
+                let Some(after) = ours.after(change) else { continue };
+                take(&mut tracker, change);
+                ours = after;
+                taken += 1;
+                joint += u64::from(ours.is_joint());
+                assert_eq!(stored(&tracker.conf().to_conf_state()), ours.encode(), "seed {seed}: {change:?}");
+            }
+        }
+        assert!(taken > 5_000 && joint > 100, "{taken} changes, {joint} of them joint");
+    }
+
+    #[test]
+    fn configuration_entries_round_trip() {
+        let mut wrapped = to_raft(Change::Voter(MemberId(3)));
+        wrapped.context = Bytes::from_static(b"entry");
+        let bytes = wrapped.write_to_bytes().expect("encodes");
+        // On-disk format: a `ConfChangeV2` with one change and the entry as its context.
+        assert_eq!(bytes, b"\x12\x02\x10\x03\x1a\x05entry");
+        assert_eq!(unwrap_change(&bytes), Ok(Some(Bytes::from_static(b"entry"))));
+        assert_eq!(unwrap_change(b""), Ok(None));
+        assert!(unwrap_change(b"\xff").is_err());
+    }
+}

@@ -1,0 +1,560 @@
+//! Wraps raft-rs in Conclave's own types. Only this file names `RawNode`, and no raft-rs type leaves this module.
+//!
+//! [`Core::take`] and [`Core::persisted`] encapsulate the call order that raft-rs requires: take a `Ready`, make its
+//! entries readable, call `advance_append_async`, and report its number once it is durable.
+//!
+//! raft-rs draws election timeouts from the thread's random generator. Each such value is replaced with one from a
+//! seeded generator, so that the seed determines a simulated run.
+//!
+//! No peer message may crash raft-rs: `admit` rejects those that would violate its assertions.
+
+mod admit;
+mod contracts;
+mod convert;
+mod feed;
+mod membership;
+mod storage;
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use conclave_state::snapshot::ArchiveMeta;
+use conclave_storage::{
+    fs::LogIo,
+    types::{LogIndex, MemberId, Term},
+};
+use raft::{RawNode, ReadOnlyOption, SnapshotStatus, StateRole, eraftpb};
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use self::{feed::Feed, storage::Storage};
+use super::message::{Aside, Message, MessageKind};
+use crate::log::{HardState, LogEntry, LogReader};
+
+pub(crate) use self::{
+    admit::MAX_ASKS,
+    membership::{asked, with_readiness},
+};
+pub use self::{
+    feed::{FeedConfig, Fetch},
+    membership::unwrap_change,
+};
+
+/// Largest append message, in bytes of entries. raft-rs's default would send one entry per message.
+const MAX_MESSAGE_BYTES: u64 = 1 << 20;
+/// Maximum in-flight append messages per follower, for at most 64 MiB in total.
+const MAX_INFLIGHT_MESSAGES: usize = 64;
+/// Uncommitted bytes at which a leader rejects proposals. A last resort: it exceeds the in-flight limits of all members
+/// combined (see `waiters`).
+const MAX_UNCOMMITTED_BYTES: u64 = 512 << 20;
+/// Maximum bytes of committed entries returned per step, to keep steps short.
+const MAX_COMMITTED_BYTES: u64 = 8 << 20;
+
+/// This member's Raft settings. Times are in ticks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CoreConfig {
+    pub(crate) member: MemberId,
+    pub(crate) heartbeat_ticks: usize,
+    pub(crate) election_ticks: usize,
+    pub(crate) pre_vote: bool,
+    pub(crate) feed: FeedConfig,
+    pub(crate) seed: u64,
+}
+
+/// The Raft state found on disk at start-up, clamped to be consistent (see `recovery`).
+#[derive(Clone, Debug)]
+pub struct RaftStart {
+    pub hard_state: HardState,
+    pub applied: LogIndex,
+    /// This member's boot count, which is the epoch of its Raft log.
+    pub life: u64,
+    /// The encoded membership, from [`first_conf_state`] or a later change.
+    pub conf_state: Vec<u8>,
+}
+
+/// This member's Raft status.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Standing {
+    pub term: Term,
+    pub leader: Option<MemberId>,
+    /// This member is the leader.
+    pub leading: bool,
+    /// This member has a vote.
+    pub voter: bool,
+    /// This member is the only voter of the applied configuration.
+    pub sole: bool,
+    pub commit: LogIndex,
+    /// An entry of this term is known to be committed. Until then the leader's commit index may be stale, so it serves
+    /// no reads.
+    pub term_committed: bool,
+}
+
+/// One step's output. Entries are readable by raft already; nothing of it is durable.
+#[derive(Debug, Default)]
+pub(crate) struct Taken {
+    pub(crate) number: u64,
+    pub(crate) entries: Vec<LogEntry>,
+    pub(crate) hard_state: Option<HardState>,
+    /// The term, vote or entries changed. Otherwise the hard state only updates the commit index.
+    pub(crate) must_sync: bool,
+    pub(crate) send: Vec<Message>,
+    /// Messages of a follower or candidate, which must not be sent until this step is durable.
+    pub(crate) held: Vec<Message>,
+    pub(crate) committed: Vec<LogEntry>,
+    pub(crate) reads: Vec<(Bytes, LogIndex)>,
+    /// A snapshot that Raft accepted. The entries start after it.
+    pub(crate) archive: Option<ArchiveMeta>,
+}
+
+pub(crate) struct Core<Io: LogIo> {
+    raw: RawNode<Storage<Io>>,
+    rng: ChaCha8Rng,
+    drawn_for: (u64, StateRole),
+    /// The leader is known to be gone, and this member has not campaigned since.
+    hurried: bool,
+    feed: Feed,
+    /// Members that last reported that they are installing a snapshot.
+    installing: BTreeSet<MemberId>,
+    /// Index of the last committed entry that was handed out, and of the last configuration change among those.
+    handed_out: u64,
+    last_conf_change: u64,
+    /// This member must not become leader.
+    pub(crate) fenced: bool,
+}
+
+/// Encodes the Raft membership of a new cluster.
+#[must_use]
+pub fn first_conf_state(voters: &[MemberId]) -> Vec<u8> {
+    convert::first_conf_state(voters)
+}
+
+impl<Io: LogIo> Core<Io> {
+    pub(crate) fn new(config: CoreConfig, start: &RaftStart, reader: LogReader<Io>) -> Result<Self, String> {
+        let conf_state = convert::conf_state(&start.conf_state)?;
+        let state = raft::RaftState::new(convert::hard_state_in(&start.hard_state), conf_state);
+        let raft_config = raft::Config {
+            id: config.member.0,
+            election_tick: config.election_ticks,
+            heartbeat_tick: config.heartbeat_ticks,
+            applied: start.applied.0,
+            max_size_per_msg: MAX_MESSAGE_BYTES,
+            max_inflight_msgs: MAX_INFLIGHT_MESSAGES,
+            check_quorum: true,
+            pre_vote: config.pre_vote,
+            read_only_option: ReadOnlyOption::Safe,
+            // Batching is unsafe in raft-rs 0.7.0. Entries resent after a rejection can be merged into a queued empty
+            // append with a later index. The follower then acknowledges nonexistent entries, and the leader counts them
+            // (simulator seed 100; invariant R3 checks each append).
+            batch_append: false,
+            max_uncommitted_size: MAX_UNCOMMITTED_BYTES,
+            max_committed_size_per_ready: MAX_COMMITTED_BYTES,
+            ..raft::Config::default()
+        };
+        // Discard raft-rs's slog output. The leader, term and commit index are in `Standing` and are logged where they
+        // change.
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let raw = RawNode::new(&raft_config, Storage::new(reader, state, config.feed.keep_bytes), &logger)
+            .map_err(|error| format!("cannot start Raft: {error}"))?;
+        let mut core = Self {
+            raw,
+            rng: ChaCha8Rng::seed_from_u64(config.seed),
+            // An impossible pair, so that the first `draw` takes effect.
+            drawn_for: (u64::MAX, StateRole::Leader),
+            hurried: false,
+            installing: BTreeSet::new(),
+            handed_out: start.applied.0,
+            last_conf_change: 0,
+            fenced: false,
+            feed: Feed::new(config.feed.piece_entries),
+        };
+        core.assert_started();
+        core.draw();
+        Ok(core)
+    }
+
+    /// Redraws the election timeout if Raft reset its timer, which always changes the term or role.
+    fn draw(&mut self) {
+        let now = (self.raw.raft.term, self.raw.raft.state);
+        if now != self.drawn_for {
+            self.drawn_for = now;
+            let raft = &mut self.raw.raft;
+            let least = raft.election_timeout();
+            let mut rest = self.rng.random_range(0..least);
+            // If the first election after losing the leader splits the vote, retry without waiting a full timeout.
+            if self.hurried && raft.state == StateRole::Candidate {
+                (raft.election_elapsed, rest) = (least, least / 5 + rest / 4 + 1);
+            }
+            // The pre-vote phase does not count as that first election.
+            self.hurried &= raft.state == StateRole::PreCandidate;
+            raft.set_randomized_election_timeout(stands_at(least, rest, least));
+        }
+    }
+
+    pub(crate) fn tick(&mut self) {
+        if self.raw.raft.state == StateRole::Leader || self.may_campaign() {
+            self.raw.tick();
+        } else {
+            // Time must still pass, or this member would refuse its vote to others for the sake of a dead leader.
+            self.raw.raft.election_elapsed += 1;
+        }
+        self.draw();
+        self.send_lost_pieces_again();
+    }
+
+    /// Makes this follower stop waiting for its leader and stop rejecting votes on its behalf.
+    ///
+    /// Only timing changes, not the election rules. If this member is mistaken, peers that still hear the leader ignore
+    /// its PreVote (Raft thesis, 9.6). Without PreVote, this does nothing.
+    pub(crate) fn leader_is_gone(&mut self) {
+        let raft = &mut self.raw.raft;
+        if raft.state != StateRole::Follower || !raft.pre_vote {
+            return;
+        }
+        self.hurried = true;
+        let least = raft.election_timeout();
+        raft.election_elapsed = raft.election_elapsed.max(least);
+        // All followers get here at about the same time, so randomize to avoid a split vote. A quarter of a timeout is
+        // 25 ticks by default, and an election takes one or two.
+        let rest = self.rng.random_range(1..=(least / 4).max(2));
+        let ticks = stands_at(raft.election_elapsed, rest, least);
+        raft.set_randomized_election_timeout(ticks);
+    }
+
+    /// Shortens the first election timeout to its random part plus two heartbeats. An existing leader should make
+    /// contact by then, and a PreVote does not disrupt its followers.
+    pub(crate) fn come_early(&mut self) {
+        let raft = &mut self.raw.raft;
+        raft.election_elapsed = raft.election_timeout().saturating_sub(2 * raft.heartbeat_timeout());
+    }
+
+    /// Stands for election without waiting for the timeout.
+    pub(crate) fn campaign(&mut self) {
+        // The only possible error is a dropped proposal, which does not apply here.
+        let _ = self.raw.campaign();
+        self.draw();
+    }
+
+    /// Checks whether a peer message may be processed.
+    ///
+    /// # Errors
+    /// Returns the reason for rejecting it.
+    pub(crate) fn admit(&self, message: &Message) -> Result<(), &'static str> {
+        let raft = &self.raw.raft;
+        let facts = admit::Facts {
+            me: MemberId(raft.id),
+            term: Term(raft.term),
+            leader: convert::member(raft.leader_id),
+            leading: raft.state == StateRole::Leader,
+            last: self.last_index(),
+            known: self.knows(message.from),
+            rounds: raft.pending_read_count(),
+        };
+        admit::refuse(facts, message).map_or(Ok(()), Err)
+    }
+
+    /// Processes a message accepted by [`Core::admit`].
+    pub(crate) fn step(&mut self, mut message: Message) {
+        if message.kind == MessageKind::TimeoutNow && !self.may_campaign() {
+            // The leader repeats the request after each heartbeat.
+            return;
+        }
+        // The leader assumes entries that this member lost, such as a batch above the sync watermark at a power
+        // failure. raft-rs would panic on that commit index, so keep only the liveness signal. The leader resends the
+        // entries after the next handshake reports the log's end.
+        if message.kind == MessageKind::Heartbeat && message.commit > self.last_index() {
+            message.commit = LogIndex(0);
+        }
+        if message.kind == MessageKind::AppendResponse && message.reject && message.term.0 == self.raw.raft.term {
+            self.entry_is_missing(message.from, message.index, message.reject_hint);
+        }
+        if message.is_of_follower() {
+            self.note_installing(message.from, message.aside.as_deref() == Some(&Aside::Installing));
+        }
+        let sent = self.raw.raft.msgs.len();
+        let is_read = message.kind == MessageKind::ReadIndex;
+        // Raft rejects messages from former members, which need no response.
+        if let Some(message) = convert::message_in(message) {
+            let _ = self.raw.step(message);
+        }
+        if is_read {
+            self.ask_only_voters(sent);
+        }
+        self.draw();
+    }
+
+    /// Handles a peer's report of its last index. If this leader expected more, the peer's disk lost the rest.
+    pub(crate) fn peer_offers(&mut self, member: MemberId, last: LogIndex) {
+        self.entry_is_missing(member, last.next(), last);
+    }
+
+    /// Makes Raft probe a recovered peer at `last`, the end of its new log, instead of at an index that would need a
+    /// snapshot. Like any probe, a wrong one is rejected.
+    pub(crate) fn peer_resumes(&mut self, member: MemberId, last: LogIndex) {
+        let raft = &mut self.raw.raft;
+        let ours = raft.raft_log.last_index();
+        if raft.state != StateRole::Leader || member.0 == raft.id {
+            return;
+        }
+        let Some(progress) = raft.mut_prs().get_mut(member.0) else { return };
+        if progress.matched < last.0 {
+            progress.become_probe();
+            progress.next_idx = last.0.min(ours) + 1;
+            raft.send_append(member.0);
+        }
+    }
+
+    /// Adopts a peer's later term, stepping down if this member leads.
+    pub(crate) fn defer_to(&mut self, member: MemberId, term: Term) {
+        let me = MemberId(self.raw.raft.id);
+        // This message kind has the fewest effects besides the term change.
+        self.step(Message::new(MessageKind::HeartbeatResponse, member, me, term));
+    }
+
+    /// Handles a peer that lacks entry `missing` and suggests resuming after `hint`.
+    ///
+    /// If the peer had acknowledged that entry, Raft would ignore the report as stale and wait forever, so its progress
+    /// is reset. A report that really is stale costs one round trip, since a low `matched` is always safe.
+    fn entry_is_missing(&mut self, member: MemberId, missing: LogIndex, hint: LogIndex) {
+        let raft = &mut self.raw.raft;
+        if raft.state != StateRole::Leader || member.0 == raft.id {
+            return;
+        }
+        let Some(progress) = raft.mut_prs().get_mut(member.0) else { return };
+        if progress.matched < missing.0 {
+            return;
+        }
+        progress.matched = 0;
+        if progress.state != raft::ProgressState::Snapshot {
+            progress.become_probe();
+            progress.next_idx = hint.0.min(missing.0 - 1) + 1;
+            raft.send_append(member.0);
+        }
+    }
+
+    /// Reports that messages to the member may be lost. Raft resumes from its match index.
+    pub(crate) fn unreachable(&mut self, member: MemberId) {
+        self.raw.report_unreachable(member.0);
+    }
+
+    /// Returns whether Raft accepted a snapshot that [`Core::take`] has not yet returned.
+    pub(crate) fn has_taken_archive(&self) -> bool {
+        self.raw.snap().is_some()
+    }
+
+    /// Sets or clears the snapshot held open for a follower.
+    pub(crate) fn offer_archive(&mut self, to: MemberId, archive: Option<ArchiveMeta>) {
+        self.raw.mut_store().offer(to, archive);
+    }
+
+    /// Returns the followers for which Raft requested a snapshot since the last call.
+    pub(crate) fn take_wanted_archives(&mut self) -> Vec<MemberId> {
+        self.raw.mut_store().take_wanted()
+    }
+
+    /// Reports whether the follower received its snapshot.
+    pub(crate) fn archive_sent(&mut self, to: MemberId, ok: bool) {
+        let status = if ok { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+        self.raw.report_snapshot(to.0, status);
+    }
+
+    /// Returns each peer's match index. Empty unless this member leads.
+    pub(crate) fn matched(&self) -> impl Iterator<Item = (MemberId, LogIndex)> + '_ {
+        let raft = &self.raw.raft;
+        let leading = raft.state == StateRole::Leader;
+        let others = raft.prs().iter().filter(move |(id, _)| leading && **id != raft.id);
+        others.map(|(id, progress)| (MemberId(*id), LogIndex(progress.matched)))
+    }
+
+    /// Proposes the commands in one message, so that they are logged as one batch. Returns `false` if no leader is
+    /// known, leadership is being transferred, or too much is uncommitted.
+    #[must_use]
+    pub(crate) fn propose(&mut self, commands: impl Iterator<Item = Bytes>) -> bool {
+        let entries: Vec<_> = commands.map(|data| eraftpb::Entry { data, ..eraftpb::Entry::default() }).collect();
+        let mut message = eraftpb::Message::default();
+        message.set_msg_type(eraftpb::MessageType::MsgPropose);
+        message.from = self.raw.raft.id;
+        message.set_entries(entries.into());
+        let taken = self.raw.raft.step(message).is_ok();
+        self.draw();
+        taken
+    }
+
+    pub(crate) fn read_index(&mut self, context: Vec<u8>) {
+        let sent = self.raw.raft.msgs.len();
+        self.raw.read_index(context);
+        self.ask_only_voters(sent);
+    }
+
+    /// Drops a ReadIndex round's heartbeats to learners, whose responses do not count. The round's messages start at
+    /// position `sent`.
+    fn ask_only_voters(&mut self, sent: usize) {
+        let raft = &mut self.raw.raft;
+        if raft.prs().conf().learners().is_empty() {
+            return;
+        }
+        let mut round = raft.msgs.split_off(sent);
+        let learners = raft.prs().conf().learners();
+        round.retain(|message| {
+            message.get_msg_type() != eraftpb::MessageType::MsgHeartbeat || !learners.contains(&message.to)
+        });
+        raft.msgs.append(&mut round);
+    }
+
+    /// Starts a leadership transfer. Raft aborts it after an election timeout.
+    pub(crate) fn transfer_leader(&mut self, to: MemberId) {
+        // A follower would forward the request, but only the leader may start a transfer.
+        if self.raw.raft.state == StateRole::Leader {
+            self.raw.transfer_leader(to.0);
+            self.draw();
+        }
+    }
+
+    /// Returns whether a leadership transfer is in progress, during which Raft rejects proposals.
+    pub(crate) fn transferring(&self) -> bool {
+        self.raw.raft.lead_transferee.is_some()
+    }
+
+    /// Returns whether `member` is the transferee and has caught up.
+    pub(crate) fn awaits_takeover_by(&self, member: MemberId) -> bool {
+        let raft = &self.raw.raft;
+        let matched = || raft.prs().get(member.0).is_some_and(|them| them.matched == raft.raft_log.last_index());
+        raft.state == StateRole::Leader && raft.lead_transferee == Some(member.0) && matched()
+    }
+
+    /// Returns the other live voter with the highest match index. Ties go to the lowest ID, for determinism.
+    pub(crate) fn best_successor(&self, lives: impl Fn(MemberId) -> bool) -> Option<MemberId> {
+        let progress = self.raw.raft.prs();
+        let voters = self.peers().filter(|(member, votes)| *votes && lives(*member)).map(|(member, _)| member);
+        voters.max_by_key(|member| {
+            let matched = progress.get(member.0).map_or(0, |progress| progress.matched);
+            (matched, std::cmp::Reverse(*member))
+        })
+    }
+
+    /// Whether the member is in the applied configuration.
+    pub(crate) fn knows(&self, member: MemberId) -> bool {
+        self.raw.raft.prs().get(member.0).is_some()
+    }
+
+    /// Returns the other members of the applied configuration, and whether each is a voter.
+    pub(crate) fn peers(&self) -> impl Iterator<Item = (MemberId, bool)> + '_ {
+        let raft = &self.raw.raft;
+        let voters = raft.prs().conf().voters();
+        let others = raft.prs().iter().filter(|(id, _)| **id != raft.id);
+        others.map(move |(id, _)| (MemberId(*id), voters.contains(*id)))
+    }
+
+    /// The step with this number, and all before it, are durable.
+    pub(crate) fn persisted(&mut self, number: u64) {
+        self.raw.on_persist_ready(number);
+    }
+
+    pub(crate) fn applied(&mut self, index: LogIndex) {
+        self.raw.advance_apply_to(index.0);
+        let persisted = self.raw.raft.raft_log.persisted;
+        self.raw.mut_store().forget(persisted, index.0);
+    }
+
+    pub(crate) fn standing(&self) -> Standing {
+        let raft = &self.raw.raft;
+        let leading = raft.state == StateRole::Leader;
+        Standing {
+            term: Term(raft.term),
+            leader: convert::member(raft.leader_id),
+            leading,
+            voter: raft.promotable(),
+            sole: raft.promotable() && raft.prs().is_singleton(),
+            commit: LogIndex(raft.raft_log.committed),
+            term_committed: convert::member(raft.leader_id).is_some() && raft.commit_to_current_term(),
+        }
+    }
+
+    /// Last index that raft knows, durable or not.
+    pub(crate) fn last_index(&self) -> LogIndex {
+        LogIndex(self.raw.raft.raft_log.last_index())
+    }
+
+    /// The term of an entry, or 0 if the log does not hold it.
+    pub(crate) fn term_at(&self, index: LogIndex) -> Term {
+        Term(self.raw.raft.raft_log.term(index.0).unwrap_or(0))
+    }
+
+    /// Bytes of entries that are held in memory.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.raw.store().bytes()
+    }
+
+    pub(crate) fn has_more(&self) -> bool {
+        self.raw.has_ready()
+    }
+
+    /// Returns Raft's pending work, if any.
+    pub(crate) fn take(&mut self) -> Option<Taken> {
+        if !self.raw.has_ready() {
+            return None;
+        }
+        let mut ready = self.raw.ready();
+        let entries = ready.take_entries();
+        let archive = (!ready.snapshot().is_empty()).then(|| convert::archive_out(ready.snapshot()));
+        if let Some(archive) = &archive {
+            self.raw.mut_store().begin_behind(archive.index, archive.term);
+        }
+        let taken = Taken {
+            number: ready.number(),
+            hard_state: ready.hs().map(convert::hard_state_out),
+            must_sync: ready.must_sync(),
+            entries: storage::share(&entries),
+            send: without_overtaken(ready.take_messages().into_iter().filter_map(convert::message_out).collect()),
+            held: ready.take_persisted_messages().into_iter().filter_map(convert::message_out).collect(),
+            committed: ready.take_committed_entries().into_iter().map(convert::entry_out).collect(),
+            reads: ready
+                .take_read_states()
+                .into_iter()
+                .map(|state| (Bytes::from(state.request_ctx), LogIndex(state.index)))
+                .collect(),
+            archive,
+        };
+        self.raw.mut_store().append(entries);
+        self.assert_stored();
+        self.track_committed(&taken);
+        self.raw.advance_append_async(ready);
+        Some(taken)
+    }
+}
+
+/// Drops each empty append that precedes another append to the same member, since the later one also carries the commit
+/// index.
+fn without_overtaken(mut messages: Vec<Message>) -> Vec<Message> {
+    let mut later = Vec::new();
+    let mut kept = Vec::with_capacity(messages.len());
+    while let Some(message) = messages.pop() {
+        if message.kind == MessageKind::Append {
+            if message.entries.is_empty() && later.contains(&message.to) {
+                continue;
+            }
+            later.push(message.to);
+        }
+        kept.push(message);
+    }
+    kept.reverse();
+    kept
+}
+
+/// Returns the election timeout that expires `rest` ticks after `elapsed`. Capped below twice the minimum timeout, at
+/// which raft-rs panics.
+fn stands_at(elapsed: usize, rest: usize, least: usize) -> usize {
+    (elapsed + rest).min(2 * least - 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A follower must not panic if it loses its leader after 195 of 200 ticks (simulator seed 10057).
+    #[test]
+    fn the_election_timeout_stays_within_raft_bounds() {
+        for (elapsed, rest, expected) in [(100, 1, 101), (100, 25, 125), (195, 25, 199), (250, 2, 199)] {
+            assert_eq!(stands_at(elapsed, rest, 100), expected);
+        }
+    }
+}

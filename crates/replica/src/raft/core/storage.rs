@@ -1,0 +1,259 @@
+//! Implements Raft's storage: recent entries come from memory, older ones from the log on disk.
+//!
+//! With `advance_append_async`, Raft must be able to read an entry before the log thread has written it. Entries
+//! therefore stay in memory until both persisted and applied. Newer ones are never read from disk, which may still hold
+//! an overwritten tail.
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet, VecDeque},
+};
+
+use conclave_state::snapshot::ArchiveMeta;
+use conclave_storage::{
+    fs::LogIo,
+    mutants::{self, Mutant},
+    types::{LogIndex, MemberId, Term},
+};
+use raft::{GetEntriesContext, RaftState, StorageError, eraftpb};
+
+use super::convert::{entry_copy, entry_in, snapshot_in};
+use crate::log::{LogEntry, LogReader, ReadError};
+
+pub(super) struct Storage<Io: LogIo> {
+    reader: LogReader<Io>,
+    /// Bytes of applied entries kept in memory for slightly lagging followers.
+    keep_bytes: usize,
+    start: RaftState,
+    /// Consecutive entries up to the end of the log. Earlier ones are read from disk.
+    recent: VecDeque<eraftpb::Entry>,
+    recent_first: u64,
+    recent_bytes: usize,
+    /// Index and term of the last accepted snapshot. The log starts after it, even before the log thread discards
+    /// earlier entries.
+    behind: (u64, u64),
+    /// Snapshots held open, by follower.
+    archives: BTreeMap<u64, ArchiveMeta>,
+    /// Followers for which Raft requested a snapshot that is not open.
+    wanted: RefCell<BTreeSet<u64>>,
+    /// Start indexes of on-disk entries that Raft wants to send, at most one per follower.
+    asked: RefCell<BTreeSet<u64>>,
+    /// Batches read for those requests, by first index.
+    fetched: RefCell<BTreeMap<u64, Vec<eraftpb::Entry>>>,
+}
+
+impl<Io: LogIo> Storage<Io> {
+    pub(super) fn new(reader: LogReader<Io>, start: RaftState, keep_bytes: usize) -> Self {
+        let recent_first = reader.last_index().0 + 1;
+        Self {
+            reader,
+            keep_bytes,
+            start,
+            recent: VecDeque::new(),
+            recent_first,
+            recent_bytes: 0,
+            behind: (0, 0),
+            archives: BTreeMap::new(),
+            wanted: RefCell::default(),
+            asked: RefCell::default(),
+            fetched: RefCell::default(),
+        }
+    }
+
+    /// Restarts the log after a snapshot that Raft accepted.
+    pub(super) fn begin_behind(&mut self, index: LogIndex, term: Term) {
+        assert!(index.0 > self.behind.0, "a snapshot advances the log");
+        self.behind = (index.0, term.0);
+        self.recent.clear();
+        self.recent_bytes = 0;
+        self.recent_first = index.0 + 1;
+    }
+
+    /// Sets or clears the snapshot held open for a follower.
+    pub(super) fn offer(&mut self, to: MemberId, archive: Option<ArchiveMeta>) {
+        match archive {
+            Some(archive) => drop(self.archives.insert(to.0, archive)),
+            None => drop(self.archives.remove(&to.0)),
+        }
+    }
+
+    /// Returns the followers for which Raft requested a snapshot since the last call.
+    pub(super) fn take_wanted(&mut self) -> Vec<MemberId> {
+        std::mem::take(self.wanted.get_mut()).into_iter().map(MemberId).collect()
+    }
+
+    /// Returns the start indexes of on-disk entries requested since the last call.
+    pub(super) fn take_asked(&mut self) -> BTreeSet<u64> {
+        std::mem::take(self.asked.get_mut())
+    }
+
+    /// Keeps a request pending.
+    pub(super) fn ask(&mut self, from: u64) {
+        self.asked.get_mut().insert(from);
+    }
+
+    /// Stores a batch for Raft's next read at `from`.
+    pub(super) fn put_fetched(&mut self, from: u64, entries: Vec<eraftpb::Entry>) {
+        self.fetched.get_mut().insert(from, entries);
+    }
+
+    /// Drops the fetched batches that no follower is waiting for.
+    pub(super) fn keep_fetched(&mut self, waited_for: impl Fn(u64) -> bool) {
+        self.fetched.get_mut().retain(|from, _| waited_for(*from));
+    }
+
+    /// Returns the first index held in memory.
+    pub(super) fn in_memory_from(&self) -> u64 {
+        self.recent_first
+    }
+
+    fn last(&self) -> u64 {
+        self.recent_first + self.recent.len() as u64 - 1
+    }
+
+    /// Appends new entries from Raft, replacing any existing entries from their first index on.
+    pub(super) fn append(&mut self, entries: Vec<eraftpb::Entry>) {
+        let Some(first) = entries.first().map(|entry| entry.index) else { return };
+        assert!(first <= self.last() + 1, "raft left a gap before entry {first}");
+        if first <= self.recent_first {
+            self.recent.clear();
+            self.recent_bytes = 0;
+            self.recent_first = first;
+        }
+        while self.last() >= first {
+            let replaced = self.recent.pop_back().expect("the last index is not below the first cached index");
+            self.recent_bytes -= replaced.data.len();
+        }
+        for entry in entries {
+            assert_eq!(entry.index, self.last() + 1, "entries are consecutive");
+            self.recent_bytes += entry.data.len();
+            self.recent.push_back(entry);
+        }
+    }
+
+    /// Evicts persisted and applied entries while more than `keep_bytes` are in memory.
+    pub(super) fn forget(&mut self, persisted: u64, applied: u64) {
+        let safe = persisted.min(applied);
+        while self.recent_bytes > self.keep_bytes && self.recent_first <= safe {
+            let Some(entry) = self.recent.pop_front() else { break };
+            self.recent_bytes -= entry.data.len();
+            self.recent_first += 1;
+        }
+    }
+
+    /// Bytes of entries held in memory.
+    pub(super) fn bytes(&self) -> usize {
+        self.recent_bytes
+    }
+
+    fn in_memory(&self, index: u64) -> Option<&eraftpb::Entry> {
+        let place = index.checked_sub(self.recent_first)?;
+        self.recent.get(usize::try_from(place).ok()?)
+    }
+}
+
+fn other(error: ReadError) -> raft::Error {
+    raft::Error::Store(match error {
+        ReadError::Cut => StorageError::Compacted,
+        ReadError::Unavailable => StorageError::Unavailable,
+        // Raft panics on this error, as intended: an unreadable log is fatal.
+        ReadError::Failed(_) | ReadError::Rotten(_) => StorageError::Other(Box::new(error)),
+    })
+}
+
+impl<Io: LogIo> raft::Storage for Storage<Io> {
+    fn initial_state(&self) -> raft::Result<RaftState> {
+        Ok(self.start.clone())
+    }
+
+    fn entries(
+        &self,
+        low: u64,
+        high: u64,
+        max_size: impl Into<Option<u64>>,
+        context: GetEntriesContext,
+    ) -> raft::Result<Vec<eraftpb::Entry>> {
+        let max_bytes = max_size.into().unwrap_or(u64::MAX);
+        if low <= self.behind.0 {
+            return Err(raft::Error::Store(StorageError::Compacted));
+        }
+        if low < self.recent_first && context.can_async() {
+            // For a follower: see `feed`.
+            if let Some(read) = self.fetched.borrow_mut().remove(&low) {
+                assert!((1..=high - low).contains(&(read.len() as u64)), "prefetched entries lie within the range");
+                return Ok(read);
+            }
+            if low < self.reader.first_index().0 {
+                return Err(raft::Error::Store(StorageError::Compacted));
+            }
+            self.asked.borrow_mut().insert(low);
+            return Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
+        }
+        // Only `max_size` may shorten the result. Before it campaigns, raft-rs searches one unlimited read for
+        // unapplied configuration changes, and takes a short result as complete.
+        let boundary = self.recent_first.clamp(low, high);
+        let read = self.reader.read(LogIndex(low), LogIndex(boundary), max_bytes).map_err(other)?;
+        let mut taken: Vec<_> = read.into_iter().map(entry_in).collect();
+        if (taken.len() as u64) < boundary - low
+            || ([Mutant::ShortLogRead, Mutant::StaleCampaign].into_iter().any(mutants::is) && low < boundary)
+        {
+            return Ok(taken);
+        }
+        let mut bytes: u64 = taken.iter().map(|entry| entry.data.len() as u64).sum();
+        taken.reserve(usize::try_from(high - boundary).unwrap_or_default());
+        for index in boundary..high {
+            let entry = self.in_memory(index).ok_or(raft::Error::Store(StorageError::Unavailable))?;
+            bytes += entry.data.len() as u64;
+            if bytes > max_bytes && !taken.is_empty() {
+                break;
+            }
+            taken.push(entry.clone());
+        }
+        Ok(taken)
+    }
+
+    fn term(&self, index: u64) -> raft::Result<u64> {
+        if let Some(entry) = self.in_memory(index) {
+            return Ok(entry.term);
+        }
+        if index <= self.behind.0 && self.behind.0 > 0 {
+            let (behind, term) = self.behind;
+            return if index == behind { Ok(term) } else { Err(raft::Error::Store(StorageError::Compacted)) };
+        }
+        if index >= self.recent_first {
+            return Err(raft::Error::Store(StorageError::Unavailable));
+        }
+        match self.reader.term(LogIndex(index)) {
+            Some(Term(term)) => Ok(term),
+            None => Err(raft::Error::Store(StorageError::Compacted)),
+        }
+    }
+
+    fn first_index(&self) -> raft::Result<u64> {
+        Ok(self.reader.first_index().0.max(self.behind.0 + 1))
+    }
+
+    fn last_index(&self) -> raft::Result<u64> {
+        Ok(self.last())
+    }
+
+    /// Returns only a snapshot opened for this follower. If there is none, Raft retries at the next heartbeat.
+    fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<eraftpb::Snapshot> {
+        let first = self.reader.first_index().0;
+        // A snapshot is useless if the log after it has been truncated.
+        let good = |archive: &&ArchiveMeta| archive.index.0 >= request_index && archive.index.0 + 1 >= first;
+        if let Some(snapshot) = self.archives.get(&to).filter(good).and_then(snapshot_in) {
+            return Ok(snapshot);
+        }
+        self.wanted.borrow_mut().insert(to);
+        Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable))
+    }
+}
+
+/// Copies for the log thread, and keeps the originals for raft.
+pub(super) fn share(entries: &[eraftpb::Entry]) -> Vec<LogEntry> {
+    entries.iter().map(entry_copy).collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,641 @@
+//! Drives Raft one step at a time, turning inputs into effects. Uses no thread, clock or disk.
+//!
+//! The Raft thread and the simulator are the only callers, and all calls to [`super::core`] are in this module. A
+//! step's effects must be executed in this order:
+//!
+//! 1. Publish [`Effects::standing`]. This disables local reads before sending a vote that could elect another leader.
+//! 2. Pass [`Effects::asked`] to the pending lease queries (the desk). This extends deadlines before sending the round
+//!    that confirms leadership.
+//! 3. Send [`Effects::send`] immediately. It holds a leader's entries, which need not wait for its own sync (Raft
+//!    thesis 10.2.1), and messages that depend on no durable state.
+//! 4. Pass [`Effects::persist`] to the log thread, in order. Its held messages are released only by the [`Persisted`]
+//!    that the log creates after syncing.
+//! 5. Pass [`Effects::install`] and then [`Effects::committed`] to the apply thread. Raft returns only locally
+//!    persisted entries, and a snapshot is installed only once the restarted log is durable.
+
+mod disk_space;
+mod membership;
+mod output;
+mod propose;
+mod recovery;
+mod replay;
+mod slow_disk;
+mod transfer;
+mod withheld;
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use conclave_state::{error::Error, snapshot::ArchiveMeta, state::Reconfigured};
+use conclave_storage::{
+    fs::LogIo,
+    mutants::{self, Mutant},
+    types::{LogIndex, MemberId},
+};
+
+use self::{
+    disk_space::DiskSpace, output::Ballot, recovery::Rescues, replay::ReplayTarget, slow_disk::SlowDisk,
+    transfer::Transfer, withheld::Withheld,
+};
+use super::{
+    batching::Gather,
+    catch_up::{Accepted, Backlog, Followers, Verdict},
+    conf_changes::Changes,
+    core::{Core, CoreConfig, FeedConfig, Fetch, RaftStart, Standing},
+    links::Links,
+    message::{Aside, LeaseAnswer, LeaseAsk, LeaseTime, Message, MessageKind},
+    proposals::Proposals,
+    reads::Reads,
+    request::Ticket,
+};
+use crate::{
+    lease::{
+        forward::{Asks, fresh_ms},
+        pending_queries::{Asked, Told},
+    },
+    log::{HardState, LogBatch, LogEntry, LogReader, Persisted},
+};
+
+pub use self::{recovery::Rescue, replay::Replay};
+
+/// Interval between [`Input::Tick`] events.
+pub const TICK_MS: u64 = 10;
+
+/// A follower defers appends while more committed entries than this are unapplied. etcd's leader rejects proposals at
+/// the same lag.
+const MAX_UNAPPLIED: u64 = 5_000;
+/// The same limit in bytes of in-memory entries, enforced only while applying can free some. A quarter of a leader's
+/// uncommitted limit.
+const MAX_UNAPPLIED_BYTES: usize = 128 << 20;
+
+/// With this many reads waiting for a round, peers' lease queries are dropped and must be retried. Twice the limit on
+/// pending lease queries.
+const MAX_READS: usize = 1 << 17;
+
+/// Election options.
+#[derive(Clone, Copy, Debug)]
+pub struct Elections {
+    /// Starts the first election almost one timeout sooner.
+    pub early: bool,
+    /// Enables PreVote (Raft thesis, 9.6). Without it, a member returning from a partition has a higher term and forces
+    /// a new election.
+    pub pre_vote: bool,
+}
+
+/// Settings of a [`Driver`].
+#[derive(Clone, Copy, Debug)]
+pub struct DriverConfig {
+    pub member: MemberId,
+    /// Chosen at random on each start.
+    pub boot: u64,
+    pub heartbeat_ms: u64,
+    pub election_ms: u64,
+    /// How long a client waits for a proposal. One that finds no leader in this time is dropped.
+    pub proposal_timeout_ms: u64,
+    pub feed: FeedConfig,
+    pub elections: Elections,
+    /// Decides the election timeouts.
+    pub seed: u64,
+}
+
+/// An encoded entry, with the token of any request waiting for it.
+#[derive(Clone, Debug)]
+pub struct Proposal {
+    pub ticket: Ticket,
+    pub data: Bytes,
+}
+
+/// An event that can advance Raft.
+#[derive(Debug)]
+pub enum Input {
+    /// [`TICK_MS`] has elapsed.
+    Tick,
+    Message(Message),
+    Propose(Vec<Proposal>),
+    /// Proposals valid only in the current term, such as expiries. Dropped unless this member leads.
+    ProposeAsLeader(Vec<Bytes>),
+    /// Requests waiting for a linearizable read.
+    Read(Vec<Ticket>),
+    /// Lease queries from local handlers.
+    AskLeases(Vec<LeaseAsk>),
+    /// This leader's responses to lease queries.
+    Told(Vec<Told>),
+    Persisted(Persisted),
+    Applied(LogIndex),
+    /// The apply result of a configuration change. Arrives for each change in order, and Raft's applied index stays
+    /// below the change until then.
+    Reconfigured {
+        index: LogIndex,
+        effect: Reconfigured,
+    },
+    /// Transfers leadership to the member, if this one leads.
+    TransferLeader(MemberId),
+    /// Transfers leadership to the best voter, if this member leads.
+    Abdicate,
+    /// Recent messages to the member may be lost.
+    Unreachable(MemberId),
+    /// Nothing is listening at the member's address, so its process has probably exited.
+    Missed(MemberId),
+    /// These proposals were not sent because there is no connection.
+    Unsent(Message),
+    /// A peer reported its last log index in the handshake.
+    PeerOffers {
+        member: MemberId,
+        last: LogIndex,
+    },
+    /// The result of an [`Effects::fetch`]. May hold fewer entries than requested, or none.
+    Fetched {
+        fetch: Fetch,
+        entries: Vec<LogEntry>,
+    },
+    /// The snapshot for this message has been staged locally.
+    ArchiveStaged(Message),
+    /// A snapshot was opened for a follower.
+    ArchiveOffered {
+        to: MemberId,
+        archive: ArchiveMeta,
+    },
+    /// A snapshot transfer succeeded or failed, and the snapshot is closed.
+    ArchiveSent {
+        to: MemberId,
+        ok: bool,
+    },
+}
+
+/// Messages that may be sent only once their batch is durable.
+#[derive(Debug, Default)]
+pub struct Held {
+    number: u64,
+    messages: Vec<Message>,
+}
+
+impl Held {
+    /// Releases the messages for sending.
+    ///
+    /// # Panics
+    /// Panics if `persisted` is for an earlier batch, since the messages would acknowledge unsynced data.
+    #[must_use]
+    pub fn release(self, persisted: &Persisted) -> Vec<Message> {
+        assert!(self.messages.is_empty() || persisted.ready() >= self.number, "held messages wait for their own sync");
+        self.messages
+    }
+
+    /// Adds the messages of a later batch that shares this one's sync.
+    pub fn merge(&mut self, later: Self) {
+        self.number = later.number;
+        self.messages.extend(later.messages);
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+}
+
+/// A batch for the log thread, with the messages that wait for it.
+#[derive(Debug)]
+pub struct Persist {
+    pub batch: LogBatch,
+    pub held: Held,
+}
+
+/// Reads that may be answered once `index` is applied.
+#[derive(Debug)]
+pub struct ConfirmedReads {
+    pub index: LogIndex,
+    pub tickets: Vec<Ticket>,
+}
+
+/// The actions requested by a step, to be executed in field order.
+#[derive(Debug, Default)]
+pub struct Effects {
+    pub standing: Standing,
+    pub replay: Replay,
+    /// Set if the leader is the only member. Reads need no round once this index is applied.
+    pub local_reads_from: Option<LogIndex>,
+    /// Lease queries for this leader to execute. Each is later confirmed through `reads`.
+    pub asked: Vec<(Ticket, Asked)>,
+    pub send: Vec<Message>,
+    pub persist: Option<Persist>,
+    /// Raft's decision on the staged snapshot.
+    pub archive: Option<Verdict>,
+    /// The staged snapshot, to install before applying `committed`.
+    pub install: Option<ArchiveMeta>,
+    pub committed: Vec<LogEntry>,
+    /// Followers that need a snapshot opened. Repeated until one is.
+    pub wants_archive: Vec<MemberId>,
+    /// Recovering members that need a snapshot, with its minimum index. Repeated while they need it.
+    pub rescues: Vec<Rescue>,
+    /// Entries on disk that followers need. Each of these is to be answered with [`Input::Fetched`], in any order.
+    pub fetch: Vec<Fetch>,
+    pub reads: Option<ConfirmedReads>,
+    /// Reads that timed out without a read index.
+    pub lapsed: Vec<Ticket>,
+    pub rejected: Vec<(Ticket, Error)>,
+    /// Responses to local handlers' lease queries.
+    pub told: Vec<(Ticket, Option<LeaseTime>)>,
+    /// Senders of rejected invalid messages, with the reasons.
+    pub refused: Vec<(MemberId, &'static str)>,
+    /// Since when this member has been continuously connected to its leader or, as leader, to a quorum. `None` if it is
+    /// not.
+    pub connected_since_ms: Option<u64>,
+    /// This leader has started a leadership transfer because its disk is slow.
+    pub too_slow: bool,
+    /// There is more to do: call again at once, even without input.
+    pub more: bool,
+    /// Call again by this time, even without input.
+    pub again_ms: Option<u64>,
+}
+
+/// Drives one member's Raft instance.
+pub struct Driver<Io: LogIo> {
+    core: Core<Io>,
+    reads: Reads,
+    proposals: Proposals,
+    asks: Asks,
+    links: Links,
+    member: MemberId,
+    standing: Standing,
+    /// The Raft status changed after the last step processed its reads.
+    changed_late: bool,
+    connected_since_ms: Option<u64>,
+    /// The last token issued for a lease query or recovery round.
+    desk_ticket: u64,
+    /// First index of the term in which this member leads.
+    term_begins: LogIndex,
+    applied: LogIndex,
+    /// The applied index last reported to Raft.
+    told: LogIndex,
+    /// Membership changes waiting to be proposed. `reconfiguring` holds the committed ones being applied.
+    changes: Changes,
+    reconfiguring: VecDeque<LogIndex>,
+    withheld: Withheld,
+    /// A commit index that is not worth a sync of its own; goes with the next batch.
+    lazy_hard_state: Option<HardState>,
+    accepted: Accepted,
+    backlog: Backlog,
+    followers: Followers,
+    rescues: Rescues,
+    gather: Gather,
+    disk: SlowDisk,
+    space: DiskSpace,
+    transfer: Transfer,
+    /// Number of the last step sent to the log thread. `durable` is the last one synced, and `taken` the last one
+    /// overall.
+    submitted: u64,
+    durable: u64,
+    taken: u64,
+    ballot: Ballot,
+    /// `None` once it is reached.
+    replay_target: Option<ReplayTarget>,
+}
+
+/// The local and forwarded proposals among a step's inputs.
+#[derive(Default)]
+struct Brought {
+    ours: Vec<Proposal>,
+    theirs: Vec<Message>,
+}
+
+impl<Io: LogIo> Driver<Io> {
+    /// Creates a driver. A sole voter campaigns immediately.
+    ///
+    /// # Errors
+    /// Fails if Raft cannot start from the state on disk.
+    pub fn new(config: DriverConfig, start: &RaftStart, reader: LogReader<Io>) -> Result<Self, String> {
+        let ticks = |ms: u64| usize::try_from(ms.div_ceil(TICK_MS)).map_err(|_| format!("{ms} ms is too long"));
+        let core_config = CoreConfig {
+            member: config.member,
+            heartbeat_ticks: ticks(config.heartbeat_ms)?,
+            election_ticks: ticks(config.election_ms)?,
+            pre_vote: config.elections.pre_vote,
+            feed: config.feed,
+            seed: config.seed,
+        };
+        let mut core = Core::new(core_config, start, reader)?;
+        let last = (core.last_index(), core.term_at(core.last_index()));
+        if core.standing().sole {
+            core.campaign();
+        } else if config.elections.early && config.elections.pre_vote {
+            core.come_early();
+        }
+        let DriverConfig { member, boot, proposal_timeout_ms: timeout_ms, election_ms, heartbeat_ms, .. } = config;
+        Ok(Self {
+            core,
+            reads: Reads::new(member, boot, timeout_ms, fresh_ms(election_ms)),
+            proposals: Proposals::new(member, boot, start.life, timeout_ms),
+            asks: Asks::new(timeout_ms, fresh_ms(election_ms)),
+            links: Links::new(election_ms, heartbeat_ms),
+            member,
+            standing: Standing::default(),
+            changed_late: false,
+            connected_since_ms: None,
+            desk_ticket: 0,
+            term_begins: LogIndex(0),
+            applied: start.applied,
+            told: start.applied,
+            changes: Changes::new(timeout_ms),
+            reconfiguring: VecDeque::new(),
+            withheld: Withheld::default(),
+            lazy_hard_state: None,
+            accepted: Accepted::default(),
+            backlog: Backlog::default(),
+            followers: Followers::default(),
+            rescues: Rescues::new(timeout_ms),
+            gather: Gather::default(),
+            disk: SlowDisk::new(heartbeat_ms, election_ms),
+            space: DiskSpace::new(election_ms),
+            transfer: Transfer::new(heartbeat_ms, election_ms),
+            submitted: 0,
+            durable: 0,
+            taken: 0,
+            ballot: Ballot::default(),
+            replay_target: Some(ReplayTarget::new(last, election_ms)),
+        })
+    }
+
+    /// Runs one step and returns its effects. `now_ms` must not decrease.
+    pub fn drive(&mut self, now_ms: u64, inputs: impl IntoIterator<Item = Input>) -> Effects {
+        let mut effects = Effects::default();
+        let mut brought = Brought::default();
+        for input in inputs {
+            match input {
+                Input::Propose(batch) if brought.ours.is_empty() => brought.ours = batch,
+                Input::Propose(batch) => brought.ours.extend(batch),
+                Input::ProposeAsLeader(commands) if mutants::is(Mutant::StaleExpiry) => {
+                    brought.ours.extend(commands.into_iter().map(|data| Proposal { ticket: Ticket(0), data }));
+                }
+                Input::Message(message) => self.message(now_ms, message, &mut brought, &mut effects),
+                Input::ArchiveStaged(message) => effects.archive = self.staged(message),
+                other => self.step(now_ms, other, &mut effects),
+            }
+        }
+        while !self.backlog.is_empty() && !self.is_behind() {
+            let Some(message) = self.backlog.next() else { break };
+            // The leader may have changed while the message was deferred.
+            match self.core.admit(&message) {
+                Ok(()) if !self.accepted.is_pending() => self.core.step(message),
+                _ => {}
+            }
+        }
+        self.propose(now_ms, brought, &mut effects);
+        self.change(now_ms, &mut effects);
+        self.ask(now_ms, &mut effects);
+        let changed = self.look(&mut effects) | std::mem::take(&mut self.changed_late);
+        if let Some(context) = self.reads.begin(now_ms, changed, &mut effects.lapsed) {
+            self.core.read_index(context);
+        }
+        if let Some(taken) = self.core.take() {
+            self.sort(now_ms, taken, &mut effects);
+        }
+        effects.committed = self.withheld.release(self.durable);
+        let resubmit = self.proposals.committed(now_ms, &effects.committed, &mut effects.rejected);
+        // `take` may have advanced the commit index, so refresh the published status.
+        self.changed_late = self.look(&mut effects);
+        effects.too_slow = self.is_too_slow(now_ms) && self.hand_over(now_ms);
+        effects.replay = self.replay(now_ms);
+        effects.install = self.accepted.take_install();
+        effects.wants_archive = self.core.take_wanted_archives();
+        effects.fetch = self.core.take_fetches();
+        effects.connected_since_ms = self.connected_since_ms;
+        effects.more = self.core.has_more() || self.changed_late || resubmit;
+        effects
+    }
+
+    fn step(&mut self, now_ms: u64, input: Input, effects: &mut Effects) {
+        match input {
+            Input::Tick => {
+                self.connected_since_ms = self.connected_since(now_ms);
+                self.supervise_transfer(now_ms);
+                // Until the log restarts after a snapshot, which takes one sync, Raft must not campaign: it would read
+                // discarded entries. raft-rs also panics if a sole voter campaigns with unsynced entries.
+                let unsynced = !self.standing.leading && self.standing.sole && self.durable < self.submitted;
+                if !self.accepted.is_pending() && !unsynced {
+                    self.mourn(now_ms);
+                    self.core.tick();
+                }
+            }
+            Input::ProposeAsLeader(commands) => {
+                if self.core.standing().leading && !commands.is_empty() {
+                    // A rejection is harmless, because the proposer retries.
+                    let _ = self.core.propose(commands.into_iter());
+                }
+            }
+            Input::Read(tickets) => self.reads.add(now_ms, tickets),
+            Input::AskLeases(asks) => self.asks.add(now_ms, asks),
+            Input::Told(told) => self.tell(now_ms, told, effects),
+            Input::Persisted(persisted) => self.persisted(&persisted),
+            Input::Applied(index) => {
+                assert!(index >= self.applied, "the applied index never decreases");
+                self.applied = index;
+                self.tell_applied();
+            }
+            Input::Reconfigured { index, effect } => self.reconfigured(now_ms, index, effect, effects),
+            Input::TransferLeader(to) => {
+                self.transfer.cancel();
+                self.core.transfer_leader(to);
+            }
+            Input::Abdicate => {
+                self.hand_over(now_ms);
+            }
+            Input::Unreachable(member) => {
+                self.links.disconnected(member);
+                self.core.unreachable(member);
+            }
+            Input::Missed(member) => self.links.missed(member, now_ms),
+            Input::Unsent(message) => {
+                let term = self.core.standing().term;
+                self.proposals.came_back(now_ms, message, term, &mut effects.rejected);
+            }
+            Input::PeerOffers { member, last } => self.core.peer_offers(member, last),
+            Input::Fetched { fetch, entries } => self.core.fetched(fetch, entries),
+            Input::ArchiveOffered { to, archive } => self.core.offer_archive(to, Some(archive)),
+            Input::ArchiveSent { to, ok } => {
+                self.core.offer_archive(to, None);
+                self.core.archive_sent(to, ok);
+            }
+            Input::Propose(_) | Input::Message(_) | Input::ArchiveStaged(_) => {
+                unreachable!("the driver handles these events itself")
+            }
+        }
+    }
+
+    /// Handles a peer message, passing Raft messages to Raft.
+    fn message(&mut self, now_ms: u64, message: Message, brought: &mut Brought, effects: &mut Effects) {
+        if let Err(why) = self.core.admit(&message) {
+            effects.refused.push((message.from, why));
+            return;
+        }
+        if matches!(message.kind, MessageKind::RecoverAsk | MessageKind::RecoverAnswer | MessageKind::Recovered) {
+            return self.rescue(now_ms, &message, effects);
+        }
+        if self.core.knows(message.from) {
+            self.links.heard(message.from, now_ms);
+            self.followers.heard(message.from, now_ms);
+        }
+        match message.kind {
+            MessageKind::Append if !self.backlog.is_empty() || self.is_behind() => self.backlog.put(message),
+            MessageKind::Propose => brought.theirs.push(message),
+            MessageKind::ProposeRefused => {
+                let term = self.core.standing().term;
+                self.proposals.came_back(now_ms, message, term, &mut effects.rejected);
+            }
+            MessageKind::LeaseAsk => {
+                let standing = self.core.standing();
+                // Otherwise drop it. The requester retries with the current leader.
+                if standing.leading && standing.term == message.term && self.reads.len() < MAX_READS {
+                    self.give_to_desk(now_ms, message.from, message.asks(), effects);
+                }
+            }
+            MessageKind::LeaseAnswer => self.asks.answered(now_ms, message.answers(), &mut effects.told),
+            // The Raft thread handles these directly.
+            MessageKind::CompareAsk | MessageKind::CompareAnswer => {}
+            // Raft sees a snapshot only once it is staged, and then no messages until the log restarts after it. Peers
+            // resend them.
+            MessageKind::Snapshot => {}
+            _ if self.accepted.is_pending() => {}
+            MessageKind::HeartbeatResponse => {
+                let from = message.from;
+                self.space.reported(&message);
+                self.core.step(message);
+                self.remind(from, effects);
+            }
+            _ => self.core.step(message),
+        }
+    }
+
+    /// Queues lease queries on this leader. They are answered after the next ReadIndex round.
+    fn give_to_desk(&mut self, now_ms: u64, by: MemberId, asks: &[LeaseAsk], effects: &mut Effects) {
+        let mut tickets = Vec::with_capacity(asks.len());
+        for &ask in asks {
+            let ticket = self.next_desk_ticket();
+            tickets.push(ticket);
+            effects.asked.push((ticket, Asked { by, ask }));
+        }
+        self.reads.add(now_ms, tickets);
+    }
+
+    fn next_desk_ticket(&mut self) -> Ticket {
+        self.desk_ticket += 1;
+        Ticket::of_desk(self.desk_ticket)
+    }
+
+    /// Sends pending lease queries to the leader.
+    fn ask(&mut self, now_ms: u64, effects: &mut Effects) {
+        let standing = self.core.standing();
+        // Before the term's first commit, rounds are not answered and the lessor tracks no deadlines.
+        let leader = standing.leader.filter(|_| standing.term_committed).map(|leader| (leader, standing.term));
+        while let Some((to, asks)) = self.asks.due(now_ms, leader) {
+            if to == self.member {
+                self.give_to_desk(now_ms, to, &asks, effects);
+            } else {
+                let message = Message::new(MessageKind::LeaseAsk, self.member, to, standing.term);
+                effects.send.push(message.with(Aside::Asks(asks)));
+            }
+        }
+    }
+
+    /// Routes lease responses to local handlers or, batched per member, to peers.
+    fn tell(&mut self, now_ms: u64, mut told: Vec<Told>, effects: &mut Effects) {
+        told.sort_by_key(|one| one.to);
+        let term = self.core.standing().term;
+        for group in told.chunk_by(|one, next| one.to == next.to) {
+            for part in group.chunks(super::core::MAX_ASKS) {
+                let answers: Vec<LeaseAnswer> = part.iter().map(|one| one.answer).collect();
+                let to = part[0].to;
+                if to == self.member {
+                    self.asks.answered(now_ms, &answers, &mut effects.told);
+                } else {
+                    let message = Message::new(MessageKind::LeaseAnswer, self.member, to, term);
+                    effects.send.push(message.with(Aside::Answers(answers)));
+                }
+            }
+        }
+    }
+
+    fn connected_since(&self, now_ms: u64) -> Option<u64> {
+        let standing = self.core.standing();
+        if standing.leading {
+            let voters = self.core.peers().filter(|(_, votes)| *votes).map(|(member, _)| member);
+            return self.links.quorum_since_ms(voters, now_ms);
+        }
+        self.links.since_ms(standing.leader?, now_ms)
+    }
+
+    /// Skips the election timeout if the leader's process has exited.
+    fn mourn(&mut self, now_ms: u64) {
+        let standing = self.core.standing();
+        let Some(leader) = standing.leader.filter(|_| !standing.leading) else { return };
+        if self.links.is_gone(leader, now_ms) {
+            self.core.leader_is_gone();
+        }
+    }
+
+    /// Returns whether this follower has too much left to apply.
+    fn is_behind(&self) -> bool {
+        let now = self.core.standing();
+        !now.leading
+            && (now.commit.0.saturating_sub(self.applied.0) > MAX_UNAPPLIED
+                || (now.commit > self.applied && self.core.memory_bytes() > MAX_UNAPPLIED_BYTES))
+    }
+
+    fn persisted(&mut self, persisted: &Persisted) {
+        assert!(
+            persisted.ready() > self.durable && persisted.ready() <= self.submitted,
+            "steps become durable in order"
+        );
+        self.durable = persisted.ready();
+        // Steps that had nothing to write are durable when all before them are.
+        let number = if self.durable == self.submitted { self.taken } else { self.durable };
+        self.core.persisted(number);
+        if let Some(index) = self.accepted.persisted(self.durable) {
+            // Report the snapshot's index as applied, so that Raft never reads discarded entries. If this member
+            // becomes leader, its new entries wait for the install.
+            self.told = index;
+            self.core.applied(index);
+        }
+    }
+
+    /// Offers a staged snapshot to Raft, which ignores it if it has already committed or stored that index.
+    fn staged(&mut self, message: Message) -> Option<Verdict> {
+        let archive = message.archive.clone()?;
+        let first = !self.accepted.is_under_way(self.applied) && !self.core.has_taken_archive();
+        if first && message.kind == MessageKind::Snapshot && self.core.admit(&message).is_ok() {
+            self.core.step(message);
+        }
+        let taken = first && self.core.has_taken_archive();
+        Some(if taken { Verdict::Accepted(archive) } else { Verdict::Ignored(archive) })
+    }
+
+    /// Records the Raft status in `effects`. Returns whether previously dropped reads should be retried.
+    fn look(&mut self, effects: &mut Effects) -> bool {
+        let now = self.core.standing();
+        let before = std::mem::replace(&mut self.standing, now);
+        if now.leading && (!before.leading || before.term != now.term) {
+            // At election, the leader's first entry is the last in its log, and this step's proposals come after it.
+            // Any index in its own term is recent enough for reads.
+            self.term_begins = self.core.last_index();
+            self.space.elected();
+        }
+        effects.standing = now;
+        // A learner that has applied further may already have responded to a client, as may a voter added by an entry
+        // not yet applied here. So a sole voter reads locally only if it has no peers at all.
+        let alone = now.sole && self.core.peers().next().is_none();
+        effects.local_reads_from =
+            (now.leading && (alone || mutants::is(Mutant::ReadWithoutQuorum))).then_some(self.term_begins);
+        now.leader != before.leader || now.term != before.term || now.term_committed != before.term_committed
+    }
+
+    /// Returns whether this member leads and has applied all entries of earlier terms. Only then may it expire leases,
+    /// since those entries may record a renewal.
+    #[must_use]
+    pub fn has_applied_what_was_left(&self) -> bool {
+        self.standing.leading && self.standing.term_committed && self.applied >= self.term_begins
+    }
+
+    /// Returns the Raft status after the last step.
+    #[must_use]
+    pub fn standing(&self) -> Standing {
+        self.standing
+    }
+}

@@ -1,0 +1,87 @@
+//! Tells the leader whether a quorum has free disk space.
+//!
+//! A follower that is low on space sets `reject` in its heartbeat responses. Raft does not use that field in this
+//! message, so older members ignore it.
+
+use std::collections::BTreeMap;
+
+use conclave_storage::{
+    fs::LogIo,
+    mutants::{self, Mutant},
+    types::MemberId,
+};
+
+use super::Driver;
+use crate::raft::message::{Message, MessageKind};
+
+#[derive(Debug)]
+pub(super) struct DiskSpace {
+    /// This member is low on space.
+    pub(super) low: bool,
+    /// The same for each member that has answered a heartbeat since this one was elected.
+    others: BTreeMap<MemberId, bool>,
+    election_ms: u64,
+    /// When a new leader stops waiting for first reports.
+    reports_due_ms: Option<u64>,
+}
+
+impl DiskSpace {
+    pub(super) fn new(election_ms: u64) -> Self {
+        Self { low: false, others: BTreeMap::new(), election_ms, reports_due_ms: None }
+    }
+
+    pub(super) fn elected(&mut self) {
+        self.others.clear();
+        self.reports_due_ms = None;
+    }
+
+    pub(super) fn report<'a>(&self, outgoing: impl Iterator<Item = &'a mut Message>) {
+        if self.low {
+            outgoing
+                .filter(|message| message.kind == MessageKind::HeartbeatResponse)
+                .for_each(|message| message.reject = true);
+        }
+    }
+
+    pub(super) fn reported(&mut self, response: &Message) {
+        self.others.insert(response.from, response.reject);
+    }
+
+    pub(super) fn is_low(&self, member: MemberId) -> Option<bool> {
+        self.others.get(&member).copied()
+    }
+}
+
+impl<Io: LogIo> Driver<Io> {
+    pub fn set_low_on_space(&mut self, low: bool) {
+        self.space.low = low;
+    }
+
+    /// Whether a quorum of live voters has free space. `None` if this member does not lead, is still waiting for
+    /// reports, or lacks a quorum for another reason.
+    pub fn quorum_has_space(&mut self, now_ms: u64) -> Option<bool> {
+        if !self.standing.leading {
+            return None;
+        }
+        let due = now_ms >= *self.space.reports_due_ms.get_or_insert(now_ms + self.space.election_ms);
+        let reports: Vec<_> =
+            self.other_voters().map(|voter| self.space.is_low(voter)).chain([Some(self.space.low)]).collect();
+        let needed = if mutants::is(Mutant::OneFullDiskStopsAll) { reports.len() } else { reports.len() / 2 + 1 };
+        if usize::from(!self.space.low) + self.other_voters_with_space(now_ms) >= needed {
+            return Some(true);
+        }
+        (reports.contains(&Some(true)) && (due || !reports.contains(&None))).then_some(false)
+    }
+
+    pub(super) fn other_voters_with_space(&self, now_ms: u64) -> usize {
+        // A connection that drops for a moment must not raise the alarm, so only silence counts here.
+        let has_space = |voter: &MemberId| {
+            self.space.is_low(*voter) == Some(false) && self.links.since_ms(*voter, now_ms).is_some()
+        };
+        self.other_voters().filter(has_space).count()
+    }
+
+    fn other_voters(&self) -> impl Iterator<Item = MemberId> {
+        self.core.peers().filter(|(_, votes)| *votes).map(|(member, _)| member)
+    }
+}

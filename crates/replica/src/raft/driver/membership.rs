@@ -1,0 +1,116 @@
+//! Proposes membership changes one at a time, and passes them to Raft once apply has decided their outcome. Also
+//! reports the followers' progress.
+
+use bytes::Bytes;
+use conclave_state::{members::Change, state::Reconfigured};
+use conclave_storage::{
+    fs::LogIo,
+    mutants::{self, Mutant},
+    types::{LogIndex, MemberId},
+};
+use prost::Message as _;
+
+use super::{Driver, Effects};
+use crate::raft::{
+    conf_changes, core,
+    message::{Message, MessageKind},
+    quorum_check::Survey,
+};
+
+impl<Io: LogIo> Driver<Io> {
+    /// Reports the applied index to Raft, stopping before any membership change whose outcome is pending. Raft could
+    /// otherwise campaign or accept another change under a stale configuration.
+    pub(super) fn tell_applied(&mut self) {
+        let first = self.reconfiguring.front();
+        let index = first.map_or(self.applied, |first| self.applied.min(LogIndex(first.0 - 1)));
+        if index > self.told && index >= self.accepted.up_to() {
+            self.told = index;
+            self.core.applied(index);
+        }
+    }
+
+    pub(super) fn reconfigured(&mut self, now_ms: u64, index: LogIndex, effect: Reconfigured, effects: &mut Effects) {
+        if self.reconfiguring.front() != Some(&index) {
+            // A snapshot accepted since then brought a later membership.
+            assert!(index <= self.accepted.up_to(), "each change of the membership is answered once, in order");
+            return;
+        }
+        self.reconfiguring.pop_front();
+        if let Some(change) = effect.change {
+            let term = self.core.standing().term;
+            let (links, changed) = (&self.links, &effect.conf_state);
+            let lives = |member| links.is_alive(member, now_ms);
+            let (conf_state, heir) = self.core.reconfigure(change, lives);
+            assert_eq!(conf_state, *changed, "raft and the state have the same membership");
+            if let Some(heir) = heir {
+                effects.send.push(Message::new(MessageKind::TimeoutNow, self.member, heir, term));
+            }
+        }
+        self.tell_applied();
+    }
+
+    /// Proposes the next membership change if Raft can accept one.
+    pub(super) fn change(&mut self, now_ms: u64, effects: &mut Effects) {
+        if self.changes.is_empty() {
+            return;
+        }
+        if !self.core.standing().leading {
+            let waiting = self.changes.give_back();
+            self.proposals.park(now_ms, waiting, &mut effects.rejected);
+            return;
+        }
+        while (self.reconfiguring.is_empty() || mutants::is(Mutant::TwoChanges)) && self.core.may_change() {
+            let Some(proposal) = self.changes.next(now_ms, &mut effects.rejected) else { return };
+            let entry = conf_changes::decode(&proposal.data).expect("it was decoded when it came");
+            let entry = core::with_readiness(entry, |member| self.core.is_ready(member));
+            let asked = entry.command.as_ref().and_then(|command| core::asked(command.kind.as_ref()?));
+            let change = asked.expect("only membership changes are queued here");
+            if self.loses_us(change) && self.hand_over(now_ms) {
+                // The next leader removes this member. If the transfer fails, this is retried.
+                return;
+            }
+            if !self.core.propose_change(change, Bytes::from(entry.encode_to_vec())) {
+                return;
+            }
+            self.changes.taken();
+            self.proposals.outstanding.add(now_ms, self.core.standing().term, proposal);
+        }
+    }
+
+    /// Resends `TimeoutNow` to the transferee after each heartbeat response.
+    ///
+    /// Raft sends it only once, and a new voter ignores it until it has applied its promotion. The cluster would then
+    /// stall for an election timeout.
+    pub(super) fn remind(&mut self, member: MemberId, effects: &mut Effects) {
+        if self.core.awaits_takeover_by(member) {
+            let term = self.core.standing().term;
+            effects.send.push(Message::new(MessageKind::TimeoutNow, self.member, member, term));
+        }
+    }
+
+    fn loses_us(&self, change: Change) -> bool {
+        match change {
+            Change::Remove(member) | Change::Replace { old: member, .. } => member == self.member,
+            Change::Voter(_) | Change::Learner(_) | Change::Leave => false,
+        }
+    }
+
+    /// Returns the oldest entry needed by a recently active follower. Returns `None` if there is no such follower or
+    /// this member is not the leader.
+    #[must_use]
+    pub fn needed_from(&self, now_ms: u64) -> Option<LogIndex> {
+        self.followers.needed_from(self.core.matched(), now_ms)
+    }
+
+    /// Returns the recently active followers and their match indexes. Empty unless this member leads.
+    #[must_use]
+    pub fn followers(&self, now_ms: u64) -> Vec<(MemberId, LogIndex)> {
+        self.followers.alive(self.core.matched(), now_ms).collect()
+    }
+
+    /// Returns each member's progress, or `None` if this member is not the leader.
+    #[must_use]
+    pub fn progress(&self, now_ms: u64) -> Option<Survey> {
+        self.core.progress(|member| self.links.is_alive(member, now_ms))
+    }
+}

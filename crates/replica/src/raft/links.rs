@@ -1,0 +1,143 @@
+//! Tracks since when each peer has been continuously connected.
+//!
+//! This determines timeout errors and eligibility for a leadership transfer. It also detects a dead leader, which
+//! refuses connections and sends nothing. Raft's messages are the evidence, since connected members exchange several
+//! heartbeats per election timeout.
+
+use std::collections::BTreeMap;
+
+use conclave_storage::{
+    mutants::{self, Mutant},
+    types::MemberId,
+};
+
+#[derive(Clone, Copy, Debug)]
+struct Heard {
+    since_ms: u64,
+    last_ms: u64,
+    /// A connection to the member has failed since then.
+    disconnected: bool,
+}
+
+/// Connectivity of each member known to Raft.
+#[derive(Debug)]
+pub(crate) struct Links {
+    /// A longer silence counts as a disconnection.
+    break_ms: u64,
+    /// A live leader sends a message within this time.
+    beat_ms: u64,
+    heard: BTreeMap<MemberId, Heard>,
+    /// A member that refused a connection at this time and has been silent since.
+    missed: Option<(MemberId, u64)>,
+}
+
+impl Links {
+    pub(crate) fn new(election_ms: u64, heartbeat_ms: u64) -> Self {
+        // Half an interval more, for a heartbeat that is late.
+        let beat_ms = heartbeat_ms + heartbeat_ms / 2;
+        Self { break_ms: election_ms, beat_ms, heard: BTreeMap::new(), missed: None }
+    }
+
+    /// A connection to the member closed, or dropped messages.
+    pub(crate) fn disconnected(&mut self, member: MemberId) {
+        if let Some(heard) = self.heard.get_mut(&member) {
+            heard.disconnected = !mutants::is(Mutant::TransferToStopped);
+        }
+    }
+
+    /// Whether the member sent a message recently, and no connection to it has failed since.
+    pub(crate) fn is_alive(&self, member: MemberId, now_ms: u64) -> bool {
+        self.since_ms(member, now_ms).is_some() && self.heard.get(&member).is_some_and(|heard| !heard.disconnected)
+    }
+
+    /// Records that nothing is listening at the member's address.
+    pub(crate) fn missed(&mut self, member: MemberId, now_ms: u64) {
+        self.disconnected(member);
+        if self.missed.is_none_or(|(missed, _)| missed != member) {
+            self.missed = Some((member, now_ms));
+        }
+    }
+
+    /// Returns whether the leader refused a connection and has since been silent for longer than `beat_ms`. Returns
+    /// `true` once per such event.
+    pub(crate) fn is_gone(&mut self, leader: MemberId, now_ms: u64) -> bool {
+        self.missed.take_if(|(missed, at_ms)| *missed == leader && now_ms > *at_ms + self.beat_ms).is_some()
+    }
+
+    pub(crate) fn heard(&mut self, from: MemberId, now_ms: u64) {
+        self.missed.take_if(|(missed, _)| *missed == from);
+        let heard = self.heard.entry(from).or_insert(Heard { since_ms: now_ms, last_ms: now_ms, disconnected: false });
+        if now_ms > heard.last_ms + self.break_ms {
+            heard.since_ms = now_ms;
+        }
+        heard.last_ms = now_ms;
+        heard.disconnected = false;
+    }
+
+    /// Returns since when the member has been connected, or `None` if it has sent nothing recently.
+    pub(crate) fn since_ms(&self, member: MemberId, now_ms: u64) -> Option<u64> {
+        let heard = self.heard.get(&member)?;
+        (now_ms <= heard.last_ms + self.break_ms).then_some(heard.since_ms)
+    }
+
+    /// Since when a quorum of the voters, this one included, has been connected. `others`: the other voters.
+    pub(crate) fn quorum_since_ms(&self, others: impl Iterator<Item = MemberId>, now_ms: u64) -> Option<u64> {
+        let mut voters = 1;
+        let mut since: Vec<u64> =
+            others.inspect(|_| voters += 1).filter_map(|member| self.since_ms(member, now_ms)).collect();
+        since.sort_unstable();
+        match voters / 2 {
+            0 => Some(0),
+            needed => since.get(needed - 1).copied(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_inactive_link_counts_as_disconnected() {
+        let mut links = Links::new(1_000, 100);
+        let member = MemberId(2);
+        assert_eq!(links.since_ms(member, 0), None);
+        for now_ms in (100..3_000).step_by(100) {
+            links.heard(member, now_ms);
+        }
+        assert_eq!(links.since_ms(member, 3_900), Some(100));
+        assert_eq!(links.since_ms(member, 3_901), None);
+        links.heard(member, 3_901);
+        assert_eq!(links.since_ms(member, 3_901), Some(3_901));
+    }
+
+    #[test]
+    fn a_quorum_dates_from_its_newest_required_link() {
+        let mut links = Links::new(1_000, 100);
+        let others = || [2, 3, 4, 5].map(MemberId).into_iter();
+        links.heard(MemberId(3), 10);
+        assert_eq!(links.quorum_since_ms(others(), 20), None);
+        links.heard(MemberId(2), 30);
+        assert_eq!(links.quorum_since_ms(others(), 40), Some(30));
+        links.heard(MemberId(5), 50);
+        assert_eq!(links.quorum_since_ms(others(), 60), Some(30));
+        assert_eq!(links.quorum_since_ms(std::iter::empty(), 9_000), Some(0), "a sole voter is its own quorum");
+    }
+
+    #[test]
+    fn a_peer_is_down_once_unreachable_and_silent() {
+        let mut links = Links::new(1_000, 100);
+        let (leader, other) = (MemberId(2), MemberId(3));
+        links.heard(leader, 10);
+        assert!(!links.is_gone(leader, 900), "nobody looked for it");
+        links.missed(leader, 1_000);
+        links.missed(leader, 1_100);
+        assert!(!links.is_gone(leader, 1_150), "a heartbeat may be late");
+        assert!(!links.is_gone(other, 1_151), "it is another one");
+        assert!(links.is_gone(leader, 1_151));
+        assert!(!links.is_gone(leader, 1_152), "once is enough");
+        links.missed(leader, 2_000);
+        links.heard(leader, 2_100);
+        assert!(!links.is_gone(leader, 9_000), "it was heard of");
+    }
+}

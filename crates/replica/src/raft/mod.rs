@@ -1,0 +1,31 @@
+//! Drives raft-rs, turning proposals, reads and peer messages into effects.
+//!
+//! # Invariants
+//!
+//! - All calls to Raft are in [`driver::Driver::drive`], which uses no thread, clock or disk, and draws election timeouts
+//!   from a seed (`a_seed_decides_a_run`). Only `core` names the types of raft-rs.
+//! - Votes and acknowledgements are [`driver::Held`] until synced. Releasing them takes a [`crate::log::Persisted`],
+//!   which only the log creates (script `three_voters`).
+//! - Only locally persisted entries are applied (`tests::group`, over random schedules).
+//! - A proposal is appended at most once, even if forwarded, rejected, resent or duplicated (`forward`; `tests::random`).
+//! - No peer message can stop this member (`core::admit`, `tests::invalid_messages`).
+//! - Raft's membership equals the state's. Apply computes and stores it, and Raft must reach the same result before its
+//!   applied index passes the entry. Changes run one at a time, and not before the term's first commit (`conf_changes`).
+//! - A member reveals a membership change only once its commit is durable (`driver::withheld`).
+//!
+//! References: Ongaro's thesis, sections 3 (Raft), 6.4 (ReadIndex), 9.6 (PreVote) and 10.2.1 (parallel writes); raft-rs
+//! 0.7.0 for the `Ready` contract.
+
+mod batching;
+pub mod catch_up;
+pub mod conf_changes;
+pub mod core;
+pub mod driver;
+mod forward;
+mod links;
+pub mod message;
+pub(crate) mod outstanding;
+mod proposals;
+pub mod quorum_check;
+pub mod reads;
+pub mod request;

@@ -1,0 +1,133 @@
+//! This member's proposals that were appended or forwarded and have not committed yet.
+//!
+//! A proposal can enter the log only in the term in which it was submitted (see `forward`). Once an entry of a later
+//! term has committed without it, it is lost for good and can safely be submitted again. Two cases have an unknown
+//! outcome, and fail instead:
+//!
+//! - A snapshot replaced the entries among which the proposal may have been.
+//! - It is a membership change. A deposed leader passes those on to its successor, which gets a grace period to commit them.
+//!
+//! Every proposal here holds a mailbox slot, which bounds their number and size.
+
+use std::collections::BTreeMap;
+
+use conclave_proto::conclave::raft::v1::RequestId;
+use conclave_state::error::Error;
+use conclave_storage::{
+    mutants::{self, Mutant},
+    types::{MemberId, Term},
+};
+use prost::Message as _;
+
+use super::{conf_changes, core::unwrap_change, driver::Proposal, request::Ticket};
+use crate::log::{EntryKind, LogEntry};
+
+const SWEEP_INTERVAL_MS: u64 = 250;
+
+/// The part of an entry that identifies its request. Decoding it skips the command.
+#[derive(prost::Message)]
+struct EntryId {
+    #[prost(message, optional, tag = "1")]
+    header: Option<HeaderId>,
+}
+
+#[derive(prost::Message)]
+struct HeaderId {
+    #[prost(message, optional, tag = "2")]
+    request_id: Option<RequestId>,
+}
+
+#[derive(Debug)]
+struct Submitted {
+    proposal: Proposal,
+    term: Term,
+    deadline_ms: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct Outstanding {
+    member: MemberId,
+    boot: u64,
+    timeout_ms: u64,
+    submitted: BTreeMap<Ticket, Submitted>,
+    committed_term: Term,
+    next_sweep_ms: u64,
+}
+
+impl Outstanding {
+    pub(crate) fn new(member: MemberId, boot: u64, timeout_ms: u64) -> Self {
+        Self { member, boot, timeout_ms, submitted: BTreeMap::new(), committed_term: Term(0), next_sweep_ms: 0 }
+    }
+
+    /// The ticket of an encoded entry, if this process proposed it.
+    pub(crate) fn ticket_of(&self, data: &[u8]) -> Option<Ticket> {
+        let id = EntryId::decode(data).ok()?.header?.request_id?;
+        (id.member == self.member.0 && id.boot == self.boot).then_some(Ticket(id.sequence))
+    }
+
+    /// Proposals without a ticket are housekeeping, which has its own retries.
+    pub(crate) fn add(&mut self, now_ms: u64, term: Term, proposal: Proposal) {
+        if proposal.ticket != Ticket(0) {
+            self.submitted.insert(proposal.ticket, Submitted { proposal, term, deadline_ms: now_ms + self.timeout_ms });
+        }
+    }
+
+    /// The leader of `term` did not take the proposal. Returns false if it has been resubmitted or given up since.
+    pub(crate) fn withdraw(&mut self, ticket: Ticket, term: Term) -> bool {
+        let current = self.submitted.get(&ticket).is_some_and(|one| one.term == term);
+        if current {
+            self.submitted.remove(&ticket);
+        }
+        current || ticket == Ticket(0)
+    }
+
+    /// Takes all committed entries, in order. Returns the proposals that can no longer commit.
+    pub(crate) fn committed(&mut self, now_ms: u64, entries: &[LogEntry]) -> Vec<Proposal> {
+        for entry in entries {
+            if self.submitted.is_empty() {
+                break;
+            }
+            let ticket = match entry.kind {
+                EntryKind::Normal => self.ticket_of(&entry.data),
+                _ => unwrap_change(&entry.data).ok().flatten().and_then(|data| self.ticket_of(&data)),
+            };
+            if let Some(ticket) = ticket {
+                self.submitted.remove(&ticket);
+            }
+        }
+        let term = entries.last().map_or(self.committed_term, |last| last.term);
+        let mut lost = Vec::new();
+        if term > self.committed_term && !mutants::is(Mutant::LostProposalWaits) {
+            self.committed_term = term;
+            let grace_ends_ms = now_ms + self.timeout_ms / 4;
+            self.submitted.retain(|_, one| {
+                if one.term >= term {
+                    return true;
+                }
+                if conf_changes::is_change(&one.proposal.data) {
+                    one.deadline_ms = one.deadline_ms.min(grace_ends_ms);
+                    return true;
+                }
+                lost.extend((now_ms < one.deadline_ms).then(|| one.proposal.clone()));
+                false
+            });
+        }
+        lost
+    }
+
+    /// Raft accepted a snapshot whose last entry has this term.
+    pub(crate) fn snapshot(&mut self, term: Term, failed: &mut Vec<(Ticket, Error)>) {
+        let covered = self.submitted.extract_if(.., |_, one| one.term <= term);
+        failed.extend(covered.map(|(ticket, _)| (ticket, Error::TimeoutDueToConnectionLost)));
+    }
+
+    /// Fails membership changes whose grace period is over, and forgets requests that the mailbox has timed out.
+    pub(crate) fn expire(&mut self, now_ms: u64, failed: &mut Vec<(Ticket, Error)>) {
+        if now_ms >= self.next_sweep_ms {
+            self.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;
+            let expired = self.submitted.extract_if(.., |_, one| now_ms >= one.deadline_ms);
+            let changes = expired.filter(|(_, one)| one.term < self.committed_term);
+            failed.extend(changes.map(|(ticket, _)| (ticket, Error::TimeoutDueToLeaderFail)));
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Routes local and forwarded proposals.
+//!
+//! A proposal is in one place at a time: *parked* here until a leader can take it, passed to Raft, or in a message sent
+//! once to the leader (see `forward` for why it is appended at most once).
+//!
+//! A proposal is parked and retried if the leader rejects it, during a local leadership transfer, or if it was lost
+//! with its leader (see `outstanding`). Leader changes are thus invisible to the client.
+//!
+//! Parked proposals are bounded by the in-flight limits and the request timeout.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use conclave_proto::conclave::raft::v1 as entry;
+use conclave_state::error::Error;
+use conclave_storage::types::{LogIndex, MemberId, Term};
+use prost::Message as _;
+
+use super::{
+    driver::Proposal,
+    forward::{Fate, Intake, Seen},
+    message::{Aside, Forward, Message, MessageKind},
+    outstanding::Outstanding,
+    request::{MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES, Ticket},
+};
+use crate::log::{EntryKind, LogEntry};
+
+/// Maximum bytes of proposals per message, as for appends, unless a single proposal is larger.
+pub(crate) const MAX_MESSAGE_BYTES: usize = 1 << 20;
+/// Delay before retrying with the same leader after a rejection, since a failing transfer lasts an election timeout.
+/// Equals the default heartbeat interval.
+const HOLD_MS: u64 = 100;
+
+#[derive(Debug)]
+struct Parked {
+    proposal: Proposal,
+    since_ms: u64,
+}
+
+/// This member's parked and outstanding proposals.
+#[derive(Debug)]
+pub(crate) struct Proposals {
+    member: MemberId,
+    life: u64,
+    timeout_ms: u64,
+    parked: VecDeque<Parked>,
+    parked_bytes: usize,
+    /// The term whose leader rejected proposals, and the time until which none are sent to it.
+    held: Option<(Term, u64)>,
+    /// Number of the last proposal message sent in this boot.
+    number: u64,
+    /// Numbers of the messages that were rejected or unsent.
+    returned: Seen,
+    intake: Intake,
+    pub(crate) outstanding: Outstanding,
+}
+
+/// Where proposals can go now.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Road {
+    /// No leader can take them now.
+    None,
+    /// This member, as leader.
+    Here,
+    /// The leader of the term.
+    To(MemberId, Term),
+}
+
+type Rejected = Vec<(Ticket, Error)>;
+
+impl Proposals {
+    pub(crate) fn new(member: MemberId, boot: u64, life: u64, timeout_ms: u64) -> Self {
+        Self {
+            member,
+            life,
+            timeout_ms,
+            parked: VecDeque::new(),
+            parked_bytes: 0,
+            held: None,
+            number: 0,
+            returned: Seen::default(),
+            intake: Intake::default(),
+            outstanding: Outstanding::new(member, boot, timeout_ms),
+        }
+    }
+
+    /// This member leads in the term.
+    pub(crate) fn lead(&mut self, term: Term) {
+        self.intake.lead(term);
+    }
+
+    /// Returns the parked proposals followed by `fresh`, or parks `fresh` if none can be proposed now.
+    pub(crate) fn ready(
+        &mut self,
+        now_ms: u64,
+        road: Road,
+        term: Term,
+        fresh: Vec<Proposal>,
+        rejected: &mut Rejected,
+    ) -> Vec<Proposal> {
+        if self.held.is_some_and(|(held, until_ms)| held != term || now_ms >= until_ms) {
+            self.held = None;
+        }
+        self.give_up(now_ms, rejected);
+        if matches!(road, Road::None) || self.held.is_some() {
+            self.park(now_ms, fresh, rejected);
+            return Vec::new();
+        }
+        if self.parked.is_empty() {
+            return fresh;
+        }
+        self.parked_bytes = 0;
+        self.parked.drain(..).map(|parked| parked.proposal).chain(fresh).collect()
+    }
+
+    /// Rejects the proposals that have been parked for the whole request timeout.
+    fn give_up(&mut self, now_ms: u64, rejected: &mut Rejected) {
+        while let Some(parked) = self.parked.front()
+            && now_ms >= parked.since_ms + self.timeout_ms
+        {
+            self.parked_bytes -= parked.proposal.data.len();
+            rejected.push((parked.proposal.ticket, Error::ContextDeadlineExceeded));
+            self.parked.pop_front();
+        }
+    }
+
+    /// Parks the proposals that these entries show to be lost. Returns whether there were any.
+    pub(crate) fn committed(&mut self, now_ms: u64, entries: &[LogEntry], rejected: &mut Rejected) -> bool {
+        let lost = self.outstanding.committed(now_ms, entries);
+        self.outstanding.expire(now_ms, rejected);
+        let any = !lost.is_empty();
+        self.park(now_ms, lost, rejected);
+        any
+    }
+
+    pub(crate) fn are_parked(&self) -> bool {
+        !self.parked.is_empty()
+    }
+
+    /// Parks proposals that no leader has accepted, for a later attempt.
+    pub(crate) fn park(&mut self, now_ms: u64, proposals: Vec<Proposal>, rejected: &mut Rejected) {
+        for proposal in proposals {
+            if self.parked.len() < MAX_IN_FLIGHT && self.parked_bytes < MAX_IN_FLIGHT_BYTES {
+                self.parked_bytes += proposal.data.len();
+                self.parked.push_back(Parked { proposal, since_ms: now_ms });
+            } else {
+                rejected.push((proposal.ticket, Error::RequestTooManyRequests));
+            }
+        }
+    }
+
+    /// Packs proposals into messages for the leader of `term`. Each message is sent once.
+    pub(crate) fn forward(
+        &mut self,
+        now_ms: u64,
+        to: MemberId,
+        term: Term,
+        proposals: Vec<Proposal>,
+        send: &mut Vec<Message>,
+    ) {
+        let mut bytes = 0;
+        let mut entries = Vec::new();
+        for proposal in proposals {
+            let data = proposal.data.clone();
+            self.outstanding.add(now_ms, term, proposal);
+            if bytes + data.len() > MAX_MESSAGE_BYTES && !entries.is_empty() {
+                bytes = 0;
+                send.push(self.message(to, term, std::mem::take(&mut entries)));
+            }
+            bytes += data.len();
+            entries.push(unplaced(data));
+        }
+        if !entries.is_empty() {
+            send.push(self.message(to, term, entries));
+        }
+    }
+
+    fn message(&mut self, to: MemberId, term: Term, entries: Vec<LogEntry>) -> Message {
+        self.number += 1;
+        let forward = Forward { life: self.life, number: self.number };
+        let message = Message::new(MessageKind::Propose, self.member, to, term);
+        Message { entries, ..message }.with(Aside::Forward(forward))
+    }
+
+    /// Decides the action for forwarded proposals. `leads_in` is the term in which this member leads, if any.
+    pub(crate) fn judge(&mut self, message: &Message, leads_in: Option<Term>) -> Fate {
+        // An undecodable entry would stop every member that applies it.
+        let readable = |entry: &LogEntry| {
+            entry::Entry::decode(entry.data.clone())
+                .is_ok_and(|entry| entry.header.is_some() && entry.command.is_some())
+        };
+        if !message.entries.iter().all(readable) {
+            return Fate::Drop;
+        }
+        let Some(forward) = message.forward() else { return Fate::Drop };
+        self.intake.judge(message.from, message.term, forward, leads_in == Some(message.term))
+    }
+
+    /// Handles local proposals that were rejected or never sent. Parks each outstanding one for a retry, or fails it if
+    /// the leader was overloaded (`reject`). Ignores duplicates.
+    pub(crate) fn came_back(&mut self, now_ms: u64, message: Message, term: Term, rejected: &mut Rejected) {
+        let Some(Forward { life, number }) = message.forward() else { return };
+        if life != self.life || number > self.number || !self.returned.mark(number) {
+            return;
+        }
+        let ours = |entry: LogEntry| {
+            let ticket = self.outstanding.ticket_of(&entry.data)?;
+            self.outstanding.withdraw(ticket, message.term).then_some(Proposal { ticket, data: entry.data })
+        };
+        let proposals: Vec<_> = message.entries.into_iter().filter_map(ours).collect();
+        if message.reject {
+            rejected.extend(proposals.into_iter().map(|one| (one.ticket, Error::RequestTooManyRequests)));
+            return;
+        }
+        if message.term == term {
+            self.held = Some((term, now_ms + HOLD_MS));
+        }
+        self.park(now_ms, proposals, rejected);
+    }
+}
+
+/// Builds the rejection of a proposal message. `overloaded` marks overload as the cause.
+pub(crate) fn refusal(message: Message, overloaded: bool) -> Message {
+    Message {
+        entries: message.entries,
+        aside: message.aside,
+        reject: overloaded,
+        ..Message::new(MessageKind::ProposeRefused, message.to, message.from, message.term)
+    }
+}
+
+/// Wraps a proposal as an entry without index or term.
+fn unplaced(data: Bytes) -> LogEntry {
+    LogEntry { index: LogIndex(0), term: Term(0), kind: EntryKind::Normal, data }
+}

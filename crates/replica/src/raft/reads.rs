@@ -1,0 +1,137 @@
+//! Batches reads into ReadIndex rounds (Raft thesis 6.4), which share one confirmation of leadership.
+//!
+//! A read that arrives during a round waits for the next, since the earlier one could miss writes acknowledged before
+//! the read.
+//!
+//! Raft silently drops a request if no leader is known or the leader has not committed in its term, so an unanswered
+//! round is followed by another with a new context. A late response still confirms the reads that arrived before its
+//! round began. Otherwise no read would complete on a link that is slower than the retry interval.
+//!
+//! Lease queries need a *recent* confirmation, or a deposed leader could renew a lease. They ignore an old response.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use conclave_storage::{
+    mutants::{self, Mutant},
+    types::{LogIndex, MemberId},
+};
+
+use super::request::Ticket;
+
+/// etcd's interval (`readIndexRetryTime`): long enough not to add to an overload, short against the 7 s a client waits.
+const RETRY_MS: u64 = 500;
+
+/// Reads that arrived at the same time.
+#[derive(Debug)]
+struct Group {
+    since_ms: u64,
+    /// The first round that began after these reads arrived. It and all later rounds can confirm them.
+    first_round: u64,
+    tickets: Vec<Ticket>,
+}
+
+#[derive(Debug)]
+struct Round {
+    sequence: u64,
+    began_ms: u64,
+}
+
+/// This member's reads that are waiting for a read index. Bounded by the mailbox slots, since a read that times out
+/// there is dropped here too.
+#[derive(Debug)]
+pub struct Reads {
+    member: MemberId,
+    boot: u64,
+    timeout_ms: u64,
+    /// Maximum age of a round that confirms lease queries.
+    fresh_ms: u64,
+    last_sequence: u64,
+    /// Oldest first.
+    waiting: VecDeque<Group>,
+    /// Unanswered rounds, oldest first. They are [`RETRY_MS`] apart and expire like reads.
+    rounds: VecDeque<Round>,
+    len: usize,
+}
+
+impl Reads {
+    pub fn new(member: MemberId, boot: u64, timeout_ms: u64, fresh_ms: u64) -> Self {
+        let (waiting, rounds, fresh_ms) = (VecDeque::new(), VecDeque::new(), fresh_ms.max(RETRY_MS));
+        Self { member, boot, timeout_ms, last_sequence: 0, fresh_ms, waiting, rounds, len: 0 }
+    }
+
+    pub fn add(&mut self, now_ms: u64, tickets: Vec<Ticket>) {
+        if tickets.is_empty() {
+            return;
+        }
+        self.len += tickets.len();
+        let first_round = self.last_sequence + 1;
+        match self.waiting.back_mut() {
+            Some(group) if (group.since_ms, group.first_round) == (now_ms, first_round) => {
+                group.tickets.extend(tickets)
+            }
+            _ => self.waiting.push_back(Group { since_ms: now_ms, first_round, tickets }),
+        }
+    }
+
+    /// Reads that wait.
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Returns the context for a new round, if one should start now. `again` abandons all rounds because they may
+    /// have been dropped (a new leader, or its first commit).
+    pub fn begin(&mut self, now_ms: u64, again: bool, lapsed: &mut Vec<Ticket>) -> Option<Vec<u8>> {
+        if !again && self.rounds.back().is_some_and(|round| now_ms < round.began_ms + RETRY_MS) {
+            return None;
+        }
+        self.last_sequence -= u64::from(!self.rounds.is_empty() && mutants::is(Mutant::RoundNamedAgain));
+        self.rounds.retain(|round| !again && now_ms < round.began_ms + self.timeout_ms);
+        while let Some(group) = self.waiting.front_mut()
+            && now_ms >= group.since_ms + self.timeout_ms
+        {
+            self.len -= group.tickets.len();
+            lapsed.append(&mut group.tickets);
+            self.waiting.pop_front();
+        }
+        if self.waiting.is_empty() {
+            return None;
+        }
+        self.last_sequence += 1;
+        let sequence = self.last_sequence;
+        self.rounds.push_back(Round { sequence, began_ms: now_ms });
+        Some(self.context(sequence))
+    }
+
+    /// Completes the round with `context` and returns its reads, to be served once `index` is applied. Returns `None`
+    /// if it confirms none.
+    pub fn confirmed(&mut self, now_ms: u64, context: &Bytes, index: LogIndex) -> Option<(LogIndex, Vec<Ticket>)> {
+        let at = self.rounds.iter().position(|round| context[..] == encode(self.member, self.boot, round.sequence))?;
+        let round = self.rounds.drain(..=at).next_back()?;
+        let (is_fresh, mut tickets) = (now_ms < round.began_ms + self.fresh_ms, Vec::new());
+        for group in self.waiting.iter_mut().take_while(|group| group.first_round <= round.sequence) {
+            if is_fresh && tickets.is_empty() {
+                // The common case needs no allocation.
+                tickets = std::mem::take(&mut group.tickets);
+            } else {
+                tickets.extend(group.tickets.extract_if(.., |ticket| is_fresh || !ticket.is_of_desk()));
+            }
+        }
+        self.waiting.retain(|group| !group.tickets.is_empty());
+        self.len -= tickets.len();
+        (!tickets.is_empty()).then_some((index, tickets))
+    }
+
+    fn context(&self, sequence: u64) -> Vec<u8> {
+        encode(self.member, self.boot, sequence).to_vec()
+    }
+}
+
+/// Encodes a context that is unique across members and boots, since a leader keeps all rounds in one table.
+fn encode(member: MemberId, boot: u64, sequence: u64) -> [u8; 24] {
+    let mut out = [0; 24];
+    out[..8].copy_from_slice(&member.0.to_be_bytes());
+    out[8..16].copy_from_slice(&boot.to_be_bytes());
+    out[16..].copy_from_slice(&sequence.to_be_bytes());
+    out
+}

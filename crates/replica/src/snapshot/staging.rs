@@ -1,0 +1,389 @@
+//! Stages an incoming snapshot: writes it to a file, verifies and syncs it, and keeps it until it is installed.
+//!
+//! ```text
+//! DATA/archive/partial   chunks as they come; nothing relies on it
+//! DATA/archive/staged    whole and synced before it got this name
+//! ```
+//!
+//! There is one snapshot at a time. After a crash `partial` may hold anything. Its valid prefix is found by reading and
+//! is *rewritten* before use, because a failed sync leaves pages readable and clean (`docs/decisions/storage.md`). Like
+//! data below the log's sync watermark, `staged` is trusted to be durable, but each block is verified when read.
+//!
+//! The receiver syncs after every 8 MiB, so that no long sync stalls other writers on the disk. Synced or read data is
+//! evicted from the page cache, so a few pages serve the whole file. All calls block, so async callers need a thread.
+//!
+//! # Invariants
+//!
+//! - A staged snapshot is complete and durable. The rename follows verification and the sync, and is durable before it
+//!   is reported (`archive_torture` in the test crate crashes at every call).
+//! - A snapshot that Raft accepted is not replaced or removed until the installed state is flushed (assertions).
+//! - Every response stays true after a crash, except [`ToSender::Have`], which only gives a resume point.
+
+use std::{io, sync::Arc};
+
+use conclave_state::{
+    snapshot::{ArchiveMeta, Broken, CHUNK_BYTES, Checker, Chunk, Judged, Receiver, Refusal, ToSender},
+    state::Point,
+};
+use conclave_storage::{
+    failure::{self, Failure},
+    fs::LogIo,
+    types::{ClusterId, LogIndex, Term},
+};
+
+use crate::log::EXIT_LOG;
+
+const PARTIAL: &str = "partial";
+const STAGED: &str = "staged";
+
+/// Chunks between syncs: 8 MiB at the default chunk size.
+const SYNC_CHUNKS: u64 = 32;
+/// Bytes read at a time when verifying a file.
+const READ_BYTES: u64 = 1 << 20;
+/// The largest page size of the page cache, which evicts only whole pages.
+const LARGEST_PAGE: u64 = 2 << 20;
+
+/// A fatal file error, as for the log. The call's effect is unknown until the next start.
+#[derive(Debug, thiserror::Error)]
+#[error("snapshot: cannot {action} {file}: {source}")]
+pub struct StagingFailed {
+    action: &'static str,
+    file: &'static str,
+    pub source: io::Error,
+}
+
+impl From<StagingFailed> for Failure {
+    fn from(failed: StagingFailed) -> Self {
+        Self::of_disk(EXIT_LOG, failed.source.kind(), failed.to_string())
+    }
+}
+
+fn failed(action: &'static str, file: &'static str) -> impl FnOnce(io::Error) -> StagingFailed {
+    move |source| StagingFailed { action, file, source }
+}
+
+/// Identifies one transfer attempt. Its chunks are rejected once a later attempt has been accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Session(u64);
+
+/// The session of a rejected attempt. Accepted ones count from 1.
+const REJECTED: Session = Session(0);
+
+/// The staging area for one incoming snapshot.
+pub struct Staging<I: LogIo> {
+    io: Arc<I>,
+    cluster: ClusterId,
+    slot: Slot<I::File>,
+    session: u64,
+    chunk_bytes: u64,
+}
+
+enum Slot<F> {
+    Empty,
+    /// A partial snapshot left by an earlier boot.
+    Left(F),
+    Partial {
+        file: F,
+        receiver: Box<Receiver>,
+        /// The sending leader's term.
+        term: Term,
+    },
+    Staged {
+        file: F,
+        meta: ArchiveMeta,
+        claim: Claim,
+    },
+}
+
+/// Whether the staged snapshot is in use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Claim {
+    /// Left by an earlier boot, and may be replaced.
+    None,
+    /// In use by Raft or by an install.
+    Held,
+}
+
+impl<I: LogIo> Staging<I> {
+    /// Loads the files left by an earlier boot. Deletes a staged snapshot that fails verification.
+    ///
+    /// # Errors
+    /// Any error is fatal to the member.
+    pub fn open(io: I, cluster: ClusterId) -> Result<Self, StagingFailed> {
+        let mut staging =
+            Self { io: Arc::new(io), cluster, slot: Slot::Empty, session: 0, chunk_bytes: CHUNK_BYTES as u64 };
+        let names = staging.io.list().map_err(failed("list", "the snapshot directory"))?;
+        let has = |name: &str| names.iter().any(|found| found == name);
+        if has(STAGED) {
+            // A crash may have left the rename unsynced. Raft may restart its log after this snapshot, so a later power
+            // failure must not undo the rename.
+            staging.io.sync_dir().map_err(failed("sync the directory of", STAGED))?;
+            let file = staging.io.open(STAGED).map_err(failed("open", STAGED))?;
+            match staging.look_through(&file)? {
+                Ok(meta) => staging.slot = Slot::Staged { file, meta, claim: Claim::None },
+                Err(broken) => {
+                    tracing::error!(target: "conclave", %broken, "removed a corrupt staged snapshot");
+                    staging.remove(STAGED)?;
+                }
+            }
+        }
+        if has(PARTIAL) {
+            match staging.slot {
+                Slot::Empty => staging.slot = Slot::Left(staging.io.open(PARTIAL).map_err(failed("open", PARTIAL))?),
+                _ => staging.remove(PARTIAL)?,
+            }
+        }
+        Ok(staging)
+    }
+
+    /// Overrides the chunk size, which must match the sender's.
+    #[must_use]
+    pub fn in_chunks_of(self, bytes: usize) -> Self {
+        Self { chunk_bytes: bytes as u64, ..self }
+    }
+
+    fn receiver(&self, meta: &ArchiveMeta) -> Receiver {
+        Receiver::new(meta.clone())
+            .in_chunks_of(usize::try_from(self.chunk_bytes).expect("the variant was checked above"))
+    }
+
+    fn look_through(&self, file: &I::File) -> Result<Result<ArchiveMeta, Broken>, StagingFailed> {
+        let (mut checker, mut at) = (Checker::new(), 0);
+        let length = self.io.len(file).map_err(failed("measure", STAGED))?;
+        while at < length {
+            let bytes = self.read(file, STAGED, at, READ_BYTES.min(length - at))?;
+            if let Err(broken) = checker.push(&bytes, &mut |_| {}) {
+                return Ok(Err(broken));
+            }
+            at += bytes.len() as u64;
+        }
+        if !checker.is_whole() {
+            return Ok(Err(Broken::Short));
+        }
+        let meta = checker.meta().expect("a complete snapshot has a header").clone();
+        let fits = meta.cluster == self.cluster && fits(&meta, checker.applied());
+        Ok(if fits { Ok(meta) } else { Err(Broken::Another) })
+    }
+
+    fn read(&self, file: &I::File, name: &'static str, at: u64, length: u64) -> Result<Vec<u8>, StagingFailed> {
+        let mut bytes = vec![0; usize::try_from(length).expect("a chunk fits in memory")];
+        self.io.read_at(file, at, &mut bytes).map_err(failed("read", name))?;
+        Ok(bytes)
+    }
+
+    fn remove(&self, name: &'static str) -> Result<(), StagingFailed> {
+        // This need not be durable, since a file that reappears is verified like any other.
+        self.io.unlink(name).map_err(failed("remove", name))
+    }
+
+    /// Returns the complete, durable snapshot, if any.
+    #[must_use]
+    pub fn staged(&self) -> Option<&ArchiveMeta> {
+        match &self.slot {
+            Slot::Staged { meta, .. } => Some(meta),
+            _ => None,
+        }
+    }
+
+    /// Rejects a snapshot without examining it.
+    pub fn refuse(&self, why: Refusal) -> (Session, ToSender) {
+        (REJECTED, ToSender::Refused(why))
+    }
+
+    /// Starts receiving a snapshot from the leader of `term`. `applied` is this member's applied index.
+    ///
+    /// Returns the session for its chunks and the response for the leader. On [`ToSender::Staged`], the snapshot is
+    /// claimed for the caller, as after the last chunk.
+    ///
+    /// # Errors
+    /// Any error is fatal to the member.
+    pub fn begin(
+        &mut self,
+        meta: &ArchiveMeta,
+        term: Term,
+        applied: LogIndex,
+    ) -> Result<(Session, ToSender), StagingFailed> {
+        if meta.cluster != self.cluster || meta.index <= applied {
+            return Ok(self.refuse(Refusal::Unwanted));
+        }
+        let response = match &mut self.slot {
+            Slot::Staged { claim: Claim::Held, .. } => return Ok(self.refuse(Refusal::Busy)),
+            Slot::Staged { meta: staged, claim, .. } if staged == meta => {
+                *claim = Claim::Held;
+                ToSender::Staged
+            }
+            // The latest leader wins, since an older one may have died mid-transfer. Within a term, the index of its
+            // snapshots never falls.
+            Slot::Partial { receiver, term: current, .. } if (term, meta.index) < (*current, receiver.meta().index) => {
+                return Ok(self.refuse(Refusal::Busy));
+            }
+            Slot::Partial { receiver, term: current, .. } if receiver.meta() == meta => {
+                *current = term;
+                ToSender::Have(receiver.have())
+            }
+            Slot::Empty | Slot::Left(_) | Slot::Partial { .. } | Slot::Staged { .. } => {
+                ToSender::Have(self.take_up(meta, term)?)
+            }
+        };
+        self.session += 1;
+        Ok((Session(self.session), response))
+    }
+
+    /// Assigns the slot to this snapshot, reusing any matching chunks from an earlier boot.
+    fn take_up(&mut self, meta: &ArchiveMeta, term: Term) -> Result<u64, StagingFailed> {
+        match std::mem::replace(&mut self.slot, Slot::Empty) {
+            Slot::Left(file) => {
+                let receiver = self.what_is_left(&file, meta)?;
+                if receiver.have() > 0 {
+                    let have = receiver.have();
+                    self.slot = Slot::Partial { file, receiver: Box::new(receiver), term };
+                    return Ok(have);
+                }
+                self.remove(PARTIAL)?;
+            }
+            Slot::Partial { .. } => self.remove(PARTIAL)?,
+            Slot::Staged { .. } => self.remove(STAGED)?,
+            Slot::Empty => {}
+        }
+        let file = self.io.create(PARTIAL).map_err(failed("create", PARTIAL))?;
+        let receiver = Box::new(self.receiver(meta));
+        self.slot = Slot::Partial { file, receiver, term };
+        Ok(0)
+    }
+
+    /// Rewrites the file's leading chunks that belong to this snapshot, and returns a receiver positioned after them.
+    fn what_is_left(&self, file: &I::File, meta: &ArchiveMeta) -> Result<Receiver, StagingFailed> {
+        let length = self.io.len(file).map_err(failed("measure", PARTIAL))?;
+        let mut whole = length / self.chunk_bytes;
+        let chunk = |number: u64| -> Result<Chunk, StagingFailed> {
+            let bytes = self.read(file, PARTIAL, number * self.chunk_bytes, self.chunk_bytes)?;
+            Ok(Chunk { number, bytes: bytes.into(), last: false })
+        };
+        let mut receiver = self.receiver(meta);
+        for number in 0..whole {
+            if receiver.chunk(&chunk(number)?).is_err() {
+                whole = number;
+                break;
+            }
+        }
+        // Refetch the last accepted chunk. It ends inside a block that is not verified yet, or it is the snapshot's
+        // final one, which only the sender knows.
+        let mut receiver = self.receiver(meta);
+        for number in 0..whole.saturating_sub(1) {
+            let chunk = chunk(number)?;
+            if receiver.chunk(&chunk).is_err() {
+                return Ok(self.receiver(meta));
+            }
+            let at = number * self.chunk_bytes;
+            self.io.write_at(file, at, &chunk.bytes).map_err(failed("write", PARTIAL))?;
+            Self::sync_if_due(&self.io, file, &chunk, self.chunk_bytes)?;
+        }
+        Ok(receiver)
+    }
+
+    /// Stores a chunk. On [`ToSender::Staged`], the snapshot is claimed for the caller to offer to Raft.
+    ///
+    /// # Errors
+    /// Any error is fatal to the member.
+    pub fn chunk(&mut self, session: Session, chunk: &Chunk) -> Result<ToSender, StagingFailed> {
+        let busy = Ok(ToSender::Refused(Refusal::Busy));
+        if session.0 != self.session {
+            return busy;
+        }
+        let Slot::Partial { file, receiver, .. } = &mut self.slot else { return busy };
+        let (offset, last) = match receiver.chunk(chunk) {
+            Ok(Judged::Again) => return Ok(ToSender::Have(receiver.have())),
+            Ok(Judged::Write { offset }) => (offset, false),
+            Ok(Judged::Last { offset }) if fits(receiver.meta(), receiver.applied()) => (offset, true),
+            Ok(Judged::Last { .. }) => return self.give_up(&Broken::Another, Refusal::Broken),
+            Err(broken) => return self.give_up(&broken, Refusal::Broken),
+        };
+        match self.io.write_at(file, offset, &chunk.bytes) {
+            // A full disk loses no acknowledged data here, so keep serving without this snapshot.
+            Err(error) if failure::is_full(error.kind()) => {
+                return self.give_up(&error, Refusal::NoSpace);
+            }
+            written => written.map_err(failed("write", PARTIAL))?,
+        }
+        Self::sync_if_due(&self.io, file, chunk, self.chunk_bytes)?;
+        if !last {
+            return Ok(ToSender::Have(receiver.have()));
+        }
+        self.io.rename(PARTIAL, STAGED).map_err(failed("rename", PARTIAL))?;
+        self.io.sync_dir().map_err(failed("sync the directory of", STAGED))?;
+        let Slot::Partial { file, receiver, .. } = std::mem::replace(&mut self.slot, Slot::Empty) else {
+            unreachable!("the state was checked above")
+        };
+        self.slot = Slot::Staged { file, meta: receiver.meta().clone(), claim: Claim::Held };
+        Ok(ToSender::Staged)
+    }
+
+    /// Syncs and evicts the file after every [`SYNC_CHUNKS`] chunks, and after the last one.
+    fn sync_if_due(io: &I, file: &I::File, chunk: &Chunk, chunk_bytes: u64) -> Result<(), StagingFailed> {
+        let written = chunk.number + 1;
+        if chunk.last || written.is_multiple_of(SYNC_CHUNKS) {
+            io.sync_data(file).map_err(failed("sync", PARTIAL))?;
+            io.uncache(file, written.saturating_sub(SYNC_CHUNKS) * chunk_bytes..written * chunk_bytes);
+        }
+        Ok(())
+    }
+
+    fn give_up(&mut self, why: &dyn std::fmt::Display, refusal: Refusal) -> Result<ToSender, StagingFailed> {
+        tracing::warn!(target: "conclave", %why, "aborted receiving a snapshot");
+        self.slot = Slot::Empty;
+        self.remove(PARTIAL)?;
+        Ok(ToSender::Refused(refusal))
+    }
+
+    /// Deletes the staged snapshot, after Raft ignored it or its state was installed and flushed.
+    ///
+    /// # Errors
+    /// Any error is fatal to the member.
+    pub fn discard(&mut self, meta: &ArchiveMeta) -> Result<(), StagingFailed> {
+        match &self.slot {
+            Slot::Staged { meta: staged, .. } if staged == meta => {
+                self.slot = Slot::Empty;
+                self.remove(STAGED)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// At start-up, deletes a staged snapshot at or below `applied`. A newer one may still be useful.
+    ///
+    /// # Errors
+    /// Any error is fatal to the member.
+    pub fn discard_applied(&mut self, applied: LogIndex) -> Result<(), StagingFailed> {
+        match self.staged().filter(|meta| meta.index <= applied).cloned() {
+            Some(meta) => self.discard(&meta),
+            None => Ok(()),
+        }
+    }
+
+    /// Claims the staged snapshot for installation, so that it cannot be replaced.
+    pub fn claim(&mut self) {
+        if let Slot::Staged { claim, .. } = &mut self.slot {
+            *claim = Claim::Held;
+        }
+    }
+
+    /// Reads up to `most` bytes of the staged snapshot at offset `at`. Empty at the end.
+    pub(crate) fn read_staged(&self, at: u64, most: u64) -> Result<Vec<u8>, StagingFailed> {
+        let Slot::Staged { file, claim: Claim::Held, .. } = &self.slot else {
+            panic!("only a staged and claimed snapshot is read")
+        };
+        let length = self.io.len(file).map_err(failed("measure", STAGED))?;
+        if at.is_multiple_of(LARGEST_PAGE) {
+            self.io.uncache(file, at.saturating_sub(LARGEST_PAGE)..at);
+        }
+        self.read(file, STAGED, at, most.min(length.saturating_sub(at)))
+    }
+}
+
+/// Returns whether the snapshot's contents match its header.
+fn fits(meta: &ArchiveMeta, applied: Option<&bytes::Bytes>) -> bool {
+    applied.and_then(Point::of_value).is_some_and(|point| {
+        (point.index, point.term, point.revision) == (meta.index, meta.term, meta.revision)
+            && point.conf_state == meta.conf_state
+    })
+}

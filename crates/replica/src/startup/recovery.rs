@@ -1,0 +1,363 @@
+//! The recovery protocol of a member that lost synced data.
+//!
+//! Its HardState is intact, so it knows its votes, but not which entries it acknowledged. Until it has them all again
+//! it does not run Raft: it does not vote, campaign, acknowledge or serve clients.
+//!
+//! It sends a request to its peers. The leader confirms its leadership with a round started after the request, and
+//! responds with its last index at the time of the request: the *target*. The member installs a leader's snapshot at or
+//! above the target, or keeps its own state if that is intact and recent enough. It then starts an empty log after that
+//! state, with its old HardState, and starts Raft as after any snapshot.
+//!
+//! # Safety argument
+//!
+//! Let leader L of term T respond with target N. The member's term is at most T, since it ignores responses from
+//! earlier terms, so it acknowledged nothing after T. Consider an entry `e` of term `t` at index `i` that it
+//! acknowledged before the loss, and that is or will be committed by a majority counting that acknowledgement. Raft
+//! remains safe if the new state includes `e`.
+//!
+//! - `t = T`: L created `e` before it was acknowledged, hence before the request. So `i <= N`, and a leader never
+//!   replaces its own entries. The state is at a committed index at or above N, and the log before it is L's.
+//! - `t < T`, and `e` commits in `t`: some member of the acknowledging majority voted for L. It acknowledged first,
+//!   since voting moved it to term T. So `e` was in L's log at its election (Raft paper, 5.4.3), and again `i <= N`. If
+//!   that voter is this member, it voted with the log it had then.
+//! - `t < T`, and `e` never commits in `t`: only a later leader's entry can commit it. It is then in the logs of that
+//!   and all later leaders, regardless of the old acknowledgement. Losing it is as harmless as a leader overwriting it.
+//!
+//! A deposed leader could respond with a stale target after the member acknowledged entries of a later term. The term
+//! comparison alone excludes that. The round also shows that no leader was elected after T while this member could
+//! still acknowledge, so N is current as well as safe. It also keeps the member from waiting for a leader without
+//! followers.
+//!
+//! L resets the member's progress when its handshake reports no log, so L commits nothing more based on the lost copy.
+//! A delayed acknowledgement can raise the progress again, but the argument above covers that.
+//!
+//! Recovering members count towards no quorum. If no majority remains, there is no leader and no recovery, but nothing
+//! is lost, and their status reports this.
+//!
+//! Each boot uses a new random request ID and ignores older responses, because an earlier boot may have recovered,
+//! acknowledged more, and lost that too.
+//!
+//! Requests go to the members in the local table, which may be entirely outdated, and to any peer that acts as leader
+//! of an acceptable term. The argument does not depend on which member leads.
+//!
+//! # Usage
+//!
+//! 1. Call [`Recovering::due`] periodically and [`Recovering::hear`] for each message, and send the messages they
+//!    return.
+//! 2. Call [`Recovering::wants`] before accepting a snapshot.
+//! 3. Call [`Recovering::begin`] with the staged snapshot to learn where the new log starts.
+//! 4. Call [`crate::log::renew`], open the log, and install the snapshot if [`super::reconcile::install_due`] requires it.
+//!
+//! The leader's side is in the driver (`rescue`).
+
+use std::collections::BTreeMap;
+
+use conclave_state::{snapshot::ArchiveMeta, state::State};
+use conclave_storage::{
+    mutants::{self, Mutant},
+    types::{LogIndex, MemberId, Term},
+};
+
+use super::reconcile::Mismatch;
+use crate::{
+    log::HardState,
+    raft::message::{Aside, Message, MessageKind, Recover, RecoverState},
+};
+
+/// Interval between requests. Equals the ReadIndex retry interval, since a response needs a round.
+const ASK_MS: u64 = 500;
+/// How long a response counts as current: a few request intervals.
+const FRESH_MS: u64 = 3_000;
+
+/// Maximum peers contacted, more than Raft can serve.
+const MAX_ASKED: usize = 64;
+
+/// The member's surviving state.
+#[derive(Clone, Debug)]
+pub struct Remains {
+    pub member: MemberId,
+    pub others: Vec<MemberId>,
+    pub hard_state: HardState,
+    /// The last applied entry, or `None` if the state is incomplete.
+    pub applied: Option<(LogIndex, Term)>,
+}
+
+impl Remains {
+    /// Collects the surviving state when the log, and with `stateless` the store too, is unusable. `hard_state` must be
+    /// intact.
+    ///
+    /// # Errors
+    /// Fails if the HardState is older than the state, and so lacks this member's latest votes.
+    pub fn of(
+        member: MemberId,
+        others: Vec<MemberId>,
+        hard_state: HardState,
+        state: &State,
+        stateless: bool,
+    ) -> Result<Self, Mismatch> {
+        let whole = !stateless && state.unfinished().is_none();
+        let (applied, in_state) = state.applied();
+        if in_state > hard_state.term {
+            return Err(Mismatch::Votes { in_log: hard_state.term, index: applied, in_state });
+        }
+        let applied = (whole && !state.conf_state().is_empty()).then_some((applied, in_state));
+        Ok(Self { member, others, hard_state, applied })
+    }
+}
+
+/// The target given by a confirmed leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Target {
+    leader: MemberId,
+    term: Term,
+    index: LogIndex,
+}
+
+/// The entry after which the new log starts, and its minimum term.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Begin {
+    pub base: (LogIndex, Term),
+    pub term: Term,
+    /// Whether to use the staged snapshot. Otherwise this member's own state is recent enough.
+    pub staged: bool,
+}
+
+/// The progress of a recovery.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// No peer responds.
+    Alone,
+    /// Peers respond, but none is the leader. Those listed are also recovering.
+    NoLeader { recovering: Vec<MemberId>, answered: usize, of: usize },
+    /// The leader has yet to confirm its leadership.
+    Confirming(MemberId),
+    /// The leader gave the target, and its snapshot is awaited.
+    Awaiting { leader: MemberId, index: LogIndex },
+}
+
+/// The state machine of a recovering member.
+#[derive(Debug)]
+pub struct Recovering {
+    remains: Remains,
+    question: u64,
+    target: Option<Target>,
+    next_ask_ms: u64,
+    heard: BTreeMap<MemberId, (RecoverState, u64)>,
+}
+
+impl Recovering {
+    /// Starts a recovery. `question` is a random request ID.
+    #[must_use]
+    pub fn new(remains: Remains, question: u64) -> Self {
+        Self { remains, question, target: None, next_ask_ms: 0, heard: BTreeMap::new() }
+    }
+
+    /// Returns the requests that are due.
+    pub fn due(&mut self, now_ms: u64) -> Vec<Message> {
+        if now_ms < self.next_ask_ms {
+            return Vec::new();
+        }
+        self.next_ask_ms = now_ms + ASK_MS;
+        let ask = |to: &MemberId| {
+            let index = self.remains.applied.map_or(LogIndex(0), |(index, _)| index);
+            let recover = Recover { question: self.question, state: RecoverState::Asks };
+            let message = Message::new(MessageKind::RecoverAsk, self.remains.member, *to, self.term());
+            Message { index, ..message }.with(Aside::Recover(recover))
+        };
+        self.remains.others.iter().map(ask).collect()
+    }
+
+    /// Handles a peer's message and returns any response. Raft messages serve only to discover the leader.
+    #[must_use]
+    pub fn hear(&mut self, now_ms: u64, message: &Message) -> Option<Message> {
+        let Some(recover) = message.recover() else {
+            self.meet(message);
+            return None;
+        };
+        let known = message.to == self.remains.member && self.remains.others.contains(&message.from);
+        match message.kind {
+            MessageKind::RecoverAsk if known => {
+                let recover = Recover { state: RecoverState::Recovers, ..recover };
+                let answer = Message::new(MessageKind::RecoverAnswer, self.remains.member, message.from, self.term());
+                Some(answer.with(Aside::Recover(recover)))
+            }
+            MessageKind::RecoverAnswer if known && recover.question == self.question => {
+                self.heard.insert(message.from, (recover.state, now_ms));
+                let (leader, term, index) = (message.from, message.term, message.index);
+                let newest = self.target.is_none_or(|target| (target.term, target.index) < (term, index));
+                // A leader of an earlier term does not know of later acknowledgements (see the safety argument).
+                if recover.state == RecoverState::Target && term >= self.remains.hard_state.term && newest {
+                    self.target = Some(Target { leader, term, index });
+                }
+                None
+            }
+            _ => None,
+        }
+    }
+
+    /// Adds a sender that acts as leader but joined after this member's table was written.
+    fn meet(&mut self, message: &Message) {
+        let Remains { member, others, hard_state, .. } = &mut self.remains;
+        let leads = matches!(message.kind, MessageKind::Heartbeat | MessageKind::Append | MessageKind::Snapshot);
+        let is_new = message.from != *member && !others.contains(&message.from) && others.len() < MAX_ASKED;
+        if leads && is_new && message.to == *member && message.term >= hard_state.term {
+            others.push(message.from);
+            self.next_ask_ms = 0;
+        }
+    }
+
+    /// Returns whether this snapshot would complete the recovery.
+    #[must_use]
+    pub fn wants(&self, archive: &ArchiveMeta) -> bool {
+        self.target.is_some_and(|target| archive.index >= target.index)
+    }
+
+    /// Returns where the new log starts, once the member has reached the target. `staged` is the complete, durable
+    /// snapshot, if any.
+    #[must_use]
+    pub fn begin(&self, staged: Option<&ArchiveMeta>) -> Option<Begin> {
+        if let Some(own) = self.remains.applied
+            && mutants::is(Mutant::RecoversAlone)
+        {
+            return Some(Begin { base: own, term: self.remains.hard_state.term.max(own.1), staged: false });
+        }
+        let target = self.target?;
+        let term = self.remains.hard_state.term.max(target.term);
+        let begin = |base: (LogIndex, Term), staged| Begin { base, term: term.max(base.1), staged };
+        if let Some(own) = self.remains.applied.filter(|(index, _)| *index >= target.index) {
+            return Some(begin(own, false));
+        }
+        let staged = staged.filter(|archive| self.wants(archive))?;
+        Some(begin((staged.index, staged.term), true))
+    }
+
+    /// Returns the current progress, for status reports.
+    #[must_use]
+    pub fn progress(&self, now_ms: u64) -> Progress {
+        if let Some(Target { leader, index, .. }) = self.target {
+            return Progress::Awaiting { leader, index };
+        }
+        let fresh = || self.heard.iter().filter(|(_, (_, at_ms))| now_ms < at_ms + FRESH_MS);
+        if let Some((leader, _)) = fresh().find(|(_, (state, _))| *state == RecoverState::Confirms) {
+            return Progress::Confirming(*leader);
+        }
+        let recovers = |(_, (state, _)): &(&MemberId, &(RecoverState, u64))| *state == RecoverState::Recovers;
+        let recovering = fresh().filter(recovers).map(|(member, _)| *member).collect();
+        match fresh().count() {
+            0 => Progress::Alone,
+            answered => Progress::NoLeader { recovering, answered, of: self.remains.others.len() },
+        }
+    }
+
+    /// Returns the term for outgoing messages, which must not be 0.
+    fn term(&self) -> Term {
+        self.remains.hard_state.term.max(Term(1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use conclave_storage::types::{ClusterId, Revision};
+
+    const ME: MemberId = MemberId(1);
+
+    fn remains(term: u64, applied: Option<(u64, u64)>) -> Remains {
+        let hard_state = HardState { term: Term(term), vote: Some(MemberId(3)), commit: LogIndex(0) };
+        let applied = applied.map(|(index, term)| (LogIndex(index), Term(term)));
+        Remains { member: ME, others: vec![MemberId(2), MemberId(3)], hard_state, applied }
+    }
+
+    fn answer(from: u64, question: u64, state: RecoverState, term: u64, index: u64) -> Message {
+        let message = Message::new(MessageKind::RecoverAnswer, MemberId(from), ME, Term(term));
+        Message { index: LogIndex(index), ..message }.with(Aside::Recover(Recover { question, state }))
+    }
+
+    fn archive(index: u64, term: u64) -> ArchiveMeta {
+        let (index, term) = (LogIndex(index), Term(term));
+        ArchiveMeta { cluster: ClusterId(1), index, term, revision: Revision(1), conf_state: Default::default() }
+    }
+
+    #[test]
+    fn recovery_requests_are_repeated_to_all_peers() {
+        let mut recovering = Recovering::new(remains(0, Some((8, 1))), 77);
+        let asked = recovering.due(0);
+        let sent: Vec<_> =
+            asked.iter().map(|one| (one.to.0, one.term.0, one.index.0, one.recover().expect("it asks"))).collect();
+        let recover = Recover { question: 77, state: RecoverState::Asks };
+        assert_eq!(sent, [(2, 1, 8, recover), (3, 1, 8, recover)]);
+        assert!(recovering.due(ASK_MS - 1).is_empty());
+        assert_eq!(recovering.due(ASK_MS).len(), 2);
+    }
+
+    #[test]
+    fn responses_from_an_old_boot_or_term_are_ignored() {
+        let mut recovering = Recovering::new(remains(5, None), 77);
+        for wrong in [
+            answer(2, 76, RecoverState::Target, 5, 100),
+            answer(2, 77, RecoverState::Target, 4, 100),
+            answer(9, 77, RecoverState::Target, 5, 100),
+            answer(2, 77, RecoverState::Confirms, 5, 100),
+        ] {
+            assert_eq!(recovering.hear(0, &wrong), None);
+            assert!(!recovering.wants(&archive(1_000, 5)), "{wrong:?}");
+            assert_eq!(recovering.begin(Some(&archive(1_000, 5))), None, "{wrong:?}");
+        }
+        assert_eq!(recovering.progress(0), Progress::Confirming(MemberId(2)));
+        assert_eq!(recovering.hear(1, &answer(2, 77, RecoverState::Target, 5, 100)), None);
+        assert_eq!(recovering.progress(1), Progress::Awaiting { leader: MemberId(2), index: LogIndex(100) });
+        assert!(!recovering.wants(&archive(99, 5)));
+        assert_eq!(recovering.begin(Some(&archive(99, 5))), None);
+        let begin = recovering.begin(Some(&archive(100, 4)));
+        assert_eq!(begin, Some(Begin { base: (LogIndex(100), Term(4)), term: Term(5), staged: true }));
+    }
+
+    #[test]
+    fn a_newly_seen_leader_is_also_queried() {
+        let mut recovering = Recovering::new(remains(5, None), 77);
+        assert_eq!(recovering.due(0).len(), 2);
+        let said = |kind, from, term| Message::new(kind, MemberId(from), ME, Term(term));
+        for nobody in [said(MessageKind::Heartbeat, 9, 4), said(MessageKind::AppendResponse, 9, 5)] {
+            assert_eq!(recovering.hear(1, &nobody), None);
+            assert!(recovering.due(1).is_empty(), "{nobody:?}");
+        }
+        assert_eq!(recovering.hear(1, &said(MessageKind::Heartbeat, 9, 5)), None);
+        assert!(recovering.due(1).iter().any(|ask| ask.to == MemberId(9)), "at once");
+        assert_eq!(recovering.hear(2, &answer(9, 77, RecoverState::Target, 5, 100)), None);
+        assert_eq!(recovering.progress(2), Progress::Awaiting { leader: MemberId(9), index: LogIndex(100) });
+        (10..1_000).for_each(|from| assert_eq!(recovering.hear(3, &said(MessageKind::Heartbeat, from, 5)), None));
+        assert_eq!(recovering.due(1_000).len(), MAX_ASKED);
+    }
+
+    #[test]
+    fn local_state_suffices_when_it_reaches_the_target() {
+        let mut recovering = Recovering::new(remains(5, Some((100, 4))), 77);
+        let _ = recovering.hear(0, &answer(3, 77, RecoverState::Target, 7, 100));
+        let begin = Begin { base: (LogIndex(100), Term(4)), term: Term(7), staged: false };
+        assert_eq!(recovering.begin(None), Some(begin));
+        // Another leader, elected meanwhile, has more.
+        let _ = recovering.hear(0, &answer(2, 77, RecoverState::Target, 8, 101));
+        assert_eq!(recovering.begin(None), None);
+        // A delayed response from the earlier leader does not lower the target.
+        let _ = recovering.hear(0, &answer(3, 77, RecoverState::Target, 7, 100));
+        assert_eq!(recovering.begin(None), None);
+        let begin = Begin { base: (LogIndex(120), Term(9)), term: Term(9), staged: true };
+        assert_eq!(recovering.begin(Some(&archive(120, 9))), Some(begin));
+    }
+
+    #[test]
+    fn recovering_members_report_their_state_to_each_other() {
+        let (mut one, mut two) = (Recovering::new(remains(5, None), 1), {
+            let remains = Remains { member: MemberId(2), others: vec![ME, MemberId(3)], ..remains(6, None) };
+            Recovering::new(remains, 2)
+        });
+        assert_eq!(one.progress(0), Progress::Alone);
+        let to_two = one.due(0).into_iter().find(|message| message.to == MemberId(2)).expect("all are asked");
+        let back = two.hear(0, &to_two).expect("an answer");
+        assert_eq!(one.hear(0, &back), None);
+        let nobody = Progress::NoLeader { recovering: vec![MemberId(2)], answered: 1, of: 2 };
+        assert_eq!(one.progress(0), nobody);
+        assert_eq!(one.progress(FRESH_MS), Progress::Alone, "it was long ago");
+        assert_eq!(two.progress(0), Progress::Alone, "a question is no answer");
+    }
+}

@@ -1,0 +1,193 @@
+//! Changes to the auth table. Each is validated before any write. A change increments the auth revision, and a no-op
+//! does not.
+
+use bytes::Bytes;
+use conclave_proto::authpb::{Permission, permission::Type};
+use conclave_storage::engine::{Batch, Key, Read};
+
+use super::{
+    ROOT, User, role, status,
+    table::{put_role, put_status, put_user},
+    user, users,
+};
+use crate::error::Error;
+
+/// Increments the auth revision.
+fn bump(batch: &mut Batch) -> u64 {
+    let mut status = status(batch);
+    status.revision += 1;
+    put_status(batch, status);
+    status.revision
+}
+
+/// Enables authentication from the next entry. Requires a root user, to prevent a lockout.
+pub fn enable(batch: &mut Batch) -> Result<(), Error> {
+    let mut status = status(batch);
+    if status.enabled {
+        return Ok(());
+    }
+    if !user(batch, ROOT).ok_or(Error::RootUserNotExist)?.is_root() {
+        return Err(Error::RootRoleNotExist);
+    }
+    status.enabled = true;
+    put_status(batch, status);
+    Ok(())
+}
+
+/// Disables authentication. Existing tokens stay invalid even if it is enabled again.
+pub fn disable(batch: &mut Batch) {
+    let mut status = status(batch);
+    if status.enabled {
+        status.enabled = false;
+        status.revision += 1;
+        status.tokens_since = status.revision;
+        put_status(batch, status);
+    }
+}
+
+pub fn add_user(batch: &mut Batch, name: &str, no_password: bool, password_hash: &Bytes) -> Result<(), Error> {
+    if name.is_empty() {
+        return Err(Error::UserEmpty);
+    }
+    if user(batch, name).is_some() {
+        return Err(Error::UserAlreadyExist);
+    }
+    let password_hash = if no_password { Bytes::new() } else { password_hash.clone() };
+    let since = bump(batch);
+    put_user(batch, name, &User { no_password, since, password_hash, roles: Vec::new() });
+    Ok(())
+}
+
+pub fn delete_user(batch: &mut Batch, name: &str) -> Result<(), Error> {
+    if name == ROOT && status(batch).enabled {
+        return Err(Error::InvalidAuthMgmt);
+    }
+    user(batch, name).ok_or(Error::UserNotFound)?;
+    batch.delete(&Key::User(name.as_bytes()));
+    bump(batch);
+    Ok(())
+}
+
+pub fn set_password(batch: &mut Batch, name: &str, password_hash: &Bytes) -> Result<(), Error> {
+    let user = user(batch, name).ok_or(Error::UserNotFound)?;
+    // A user without a password must not gain one, which would bypass the certificate.
+    let password_hash = if user.no_password { Bytes::new() } else { password_hash.clone() };
+    let since = bump(batch);
+    put_user(batch, name, &User { password_hash, since, ..user });
+    Ok(())
+}
+
+/// The `root` role can be granted before it is created.
+pub fn grant_role(batch: &mut Batch, name: &str, granted: &str) -> Result<(), Error> {
+    let mut user = user(batch, name).ok_or(Error::UserNotFound)?;
+    if granted != ROOT && role(batch, granted).is_none() {
+        return Err(Error::RoleNotFound);
+    }
+    if let Err(place) = user.roles.binary_search_by(|role| role.as_str().cmp(granted)) {
+        user.roles.insert(place, granted.to_owned());
+        put_user(batch, name, &user);
+        bump(batch);
+    }
+    Ok(())
+}
+
+pub fn revoke_role(batch: &mut Batch, name: &str, revoked: &str) -> Result<(), Error> {
+    if name == ROOT && revoked == ROOT && status(batch).enabled {
+        return Err(Error::InvalidAuthMgmt);
+    }
+    let mut user = user(batch, name).ok_or(Error::UserNotFound)?;
+    if !take_role(&mut user, revoked) {
+        return Err(Error::RoleNotGranted);
+    }
+    put_user(batch, name, &user);
+    bump(batch);
+    Ok(())
+}
+
+/// Removes a role, and returns whether the user had it.
+fn take_role(user: &mut User, role: &str) -> bool {
+    let before = user.roles.len();
+    user.roles.retain(|had| had != role);
+    user.roles.len() < before
+}
+
+pub fn add_role(batch: &mut Batch, name: &str) -> Result<(), Error> {
+    if name.is_empty() {
+        return Err(Error::RoleEmpty);
+    }
+    if role(batch, name).is_some() {
+        return Err(Error::RoleAlreadyExist);
+    }
+    put_role(batch, name, &[]);
+    bump(batch);
+    Ok(())
+}
+
+/// Deletes a role and revokes it from all users.
+pub fn delete_role(batch: &mut Batch, name: &str) -> Result<(), Error> {
+    if name == ROOT && status(batch).enabled {
+        return Err(Error::InvalidAuthMgmt);
+    }
+    role(batch, name).ok_or(Error::RoleNotFound)?;
+    batch.delete(&Key::Role(name.as_bytes()));
+    for holder in users(batch) {
+        let mut user = user(batch, &holder).expect("it was just listed");
+        if take_role(&mut user, name) {
+            put_user(batch, &holder, &user);
+        }
+    }
+    bump(batch);
+    Ok(())
+}
+
+/// Grants a permission, replacing any for the same range.
+pub fn grant_permission(batch: &mut Batch, name: &str, permission: Option<&Permission>) -> Result<(), Error> {
+    let permission = permission.ok_or(Error::PermissionNotGiven)?;
+    if !is_range(&permission.key, &permission.range_end) || Type::try_from(permission.perm_type).is_err() {
+        return Err(Error::InvalidAuthMgmt);
+    }
+    let mut permissions = role(batch, name).ok_or(Error::RoleNotFound)?;
+    let same = |had: &&mut Permission| had.key == permission.key && had.range_end == permission.range_end;
+    if let Some(had) = permissions.iter_mut().find(same) {
+        had.perm_type = permission.perm_type;
+    } else {
+        let place = permissions.partition_point(|had| had.key <= permission.key);
+        permissions.insert(place, permission.clone());
+    }
+    put_role(batch, name, &permissions);
+    bump(batch);
+    Ok(())
+}
+
+pub fn revoke_permission(batch: &mut Batch, name: &str, key: &[u8], range_end: &[u8]) -> Result<(), Error> {
+    let mut permissions = role(batch, name).ok_or(Error::RoleNotFound)?;
+    let before = permissions.len();
+    permissions.retain(|had| had.key != key || had.range_end != range_end);
+    if permissions.len() == before {
+        return Err(Error::PermissionNotGranted);
+    }
+    put_role(batch, name, &permissions);
+    bump(batch);
+    Ok(())
+}
+
+/// Returns whether this is a valid permission range: a single key, a non-empty range, or an open-ended range.
+fn is_range(key: &[u8], range_end: &[u8]) -> bool {
+    !key.is_empty() && (matches!(range_end, [] | [0]) || key < range_end)
+}
+
+/// Checks that a token may be issued to a user whose password was verified at auth revision `checked`.
+///
+/// # Errors
+/// Returns `AuthOldRevision` if the password has changed since and must be verified again.
+pub fn may_authenticate(read: &impl Read, name: &str, checked: u64) -> Result<(), Error> {
+    if !status(read).enabled {
+        return Err(Error::AuthNotEnabled);
+    }
+    match user(read, name) {
+        Some(user) if user.no_password => Err(Error::AuthFailed),
+        Some(user) if user.since > checked => Err(Error::AuthOldRevision),
+        Some(_) => Ok(()),
+        None => Err(Error::AuthFailed),
+    }
+}

@@ -1,0 +1,110 @@
+//! A user's effective permissions: the union of those of its roles.
+
+use std::{collections::BTreeMap, ops::Bound};
+
+use conclave_proto::authpb::{Permission, permission::Type};
+use conclave_storage::engine::Read;
+
+use super::{User, role};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    Read,
+    Write,
+}
+
+/// The ranges that a user may read, or write, with adjacent ranges merged.
+#[derive(Clone, Debug, Default)]
+pub struct Rights {
+    spans: BTreeMap<Vec<u8>, End>,
+}
+
+/// Where a span ends, exclusive.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum End {
+    Before(Vec<u8>),
+    /// No upper bound.
+    Open,
+}
+
+impl End {
+    /// Parses a `range_end`: empty means a single key, and a zero byte means no upper bound.
+    fn parse(key: &[u8], range_end: &[u8]) -> Self {
+        match range_end {
+            [] => Self::Before([key, &[0]].concat()),
+            [0] => Self::Open,
+            end => Self::Before(end.to_vec()),
+        }
+    }
+
+    fn is_behind(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Before(end) => end.as_slice() > key,
+            Self::Open => true,
+        }
+    }
+}
+
+impl Rights {
+    /// Collects the permissions of the user's roles, skipping deleted roles.
+    #[must_use]
+    pub fn of(read: &impl Read, user: &User, access: Access) -> Self {
+        let mut rights = Self::default();
+        for permission in user.roles.iter().filter_map(|name| role(read, name)).flatten() {
+            rights.grant(&permission, access);
+        }
+        rights
+    }
+
+    pub(super) fn grant(&mut self, permission: &Permission, access: Access) {
+        let gives = match Type::try_from(permission.perm_type) {
+            Ok(Type::Readwrite) => true,
+            Ok(Type::Read) => access == Access::Read,
+            Ok(Type::Write) => access == Access::Write,
+            Err(_) => false,
+        };
+        if gives {
+            self.insert(permission.key.to_vec(), End::parse(&permission.key, &permission.range_end));
+        }
+    }
+
+    /// Joins the span with those that it overlaps or touches.
+    fn insert(&mut self, mut from: Vec<u8>, mut to: End) {
+        loop {
+            let below = match &to {
+                End::Before(to) => self.spans.range::<Vec<u8>, _>(..=to).next_back(),
+                End::Open => self.spans.last_key_value(),
+            };
+            let touching = below.filter(|(_, end)| **end >= End::Before(from.clone()));
+            let Some(start) = touching.map(|(start, _)| start.clone()) else { break };
+            let end = self.spans.remove(&start).expect("it was just found");
+            from = from.min(start);
+            to = to.max(end);
+        }
+        self.spans.insert(from, to);
+    }
+
+    /// Returns whether the whole range is permitted. `range_end` is as the client sent it.
+    ///
+    /// As in etcd, an empty range (its end at or below its key) is permitted if its key is.
+    #[must_use]
+    pub fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
+        self.around(key).is_some_and(|end| *end >= End::parse(key, range_end))
+    }
+
+    /// Returns the exclusive end of the permitted span containing `key`. `Some(None)` means no upper bound, and `None`
+    /// that `key` is not permitted.
+    #[must_use]
+    pub fn reach(&self, key: &[u8]) -> Option<Option<&[u8]>> {
+        self.around(key).map(|end| match end {
+            End::Before(end) => Some(end.as_slice()),
+            End::Open => None,
+        })
+    }
+
+    /// The end of the span that a key is in.
+    fn around(&self, key: &[u8]) -> Option<&End> {
+        let mut below = self.spans.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
+        below.next_back().map(|(_, end)| end).filter(|end| end.is_behind(key))
+    }
+}

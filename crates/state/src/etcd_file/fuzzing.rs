@@ -1,0 +1,72 @@
+//! Fuzzes import with arbitrary records and page corruption.
+
+use std::{collections::BTreeMap, io::Cursor};
+
+use conclave_storage::engine::Engine;
+
+use super::{
+    EtcdFile, Export, Unfit,
+    bolt::{Size, Writer},
+    schema::{ALARM, AUTH, KEY, LEASE, MEMBERS, META, QUOTAS, ROLES, USERS},
+};
+use crate::state::Point;
+
+const BUCKETS: [&[u8]; 9] = [KEY, META, LEASE, ALARM, MEMBERS, AUTH, USERS, ROLES, QUOTAS];
+
+type Buckets<'b> = &'b [(&'static [u8], Vec<(Vec<u8>, Vec<u8>)>)];
+
+/// Builds a file from three-byte instructions, because a raw file would be mostly zeros. A bucket index with a key and
+/// value length adds the record that follows. A larger first byte corrupts the file at the offset in the other two.
+pub fn file(mut input: &[u8]) {
+    let (mut buckets, mut damages) = (BUCKETS.map(|_| BTreeMap::new()), Vec::new());
+    while let Some((&[what, first, second], rest)) = input.split_first_chunk() {
+        input = rest;
+        match buckets.get_mut(usize::from(what)) {
+            Some(records) => {
+                let Some((key, value)) = input.split_off(..first.into()).zip(input.split_off(..second.into())) else {
+                    break;
+                };
+                records.insert(key.to_vec(), value.to_vec());
+            }
+            None => damages.push((usize::from(u16::from_be_bytes([first, second])), what ^ 0x80)),
+        }
+    }
+    let records = buckets.map(|records| records.into_iter().filter(|(key, _)| !key.is_empty()).collect());
+    let mut file = bolt(&BUCKETS.into_iter().zip(records).collect::<Vec<_>>());
+    let length = file.len();
+    damages.into_iter().for_each(|(at, byte)| file[at % length] = byte);
+    let _ = EtcdFile::open(Cursor::new(&file), true).map(|mut file| file.members());
+    // An imported state must survive export and reimport at the same position.
+    if let Ok(engine) = import(&file, true) {
+        let again = import(&export(&engine), false).expect("our own file is taken");
+        assert_eq!(Point::of_view(&again.view()), Point::of_view(&engine.view()));
+    }
+}
+
+pub(super) fn bolt(buckets: Buckets<'_>) -> Vec<u8> {
+    let mut sizes = vec![Size::default(); buckets.len()];
+    for (size, (_, records)) in sizes.iter_mut().zip(buckets) {
+        records.iter().for_each(|(key, value)| size.add(key, value));
+    }
+    let write = || {
+        let mut writer = Writer::begin(Vec::new(), Size::of_file(&sizes))?;
+        for (name, records) in buckets {
+            records.iter().try_for_each(|(key, value)| writer.add(key.clone(), value.clone()))?;
+            writer.close_bucket(name)?;
+        }
+        writer.finish()
+    };
+    write().expect("it fits what was announced")
+}
+
+pub(super) fn import(file: &[u8], bare: bool) -> Result<Engine, Unfit> {
+    let (mut file, engine) = (EtcdFile::open(Cursor::new(file), bare)?, Engine::memory());
+    file.check(&mut |_| {})?;
+    file.load(&engine, &mut |_| {}).map(|()| engine)
+}
+
+pub(super) fn export(engine: &Engine) -> Vec<u8> {
+    let (point, mut file) = (Point::of_view(&engine.view()).expect("something was applied"), Vec::new());
+    Export::measure(engine.view(), point, &mut |_| {}).write(&mut file).expect("memory takes all");
+    file
+}

@@ -1,0 +1,340 @@
+//! Validates an etcd database and imports it into an empty store.
+
+use std::{
+    collections::BTreeSet,
+    io::{self, Read, Seek, SeekFrom},
+};
+
+use bytes::Bytes;
+use conclave_proto::{
+    authpb::{self, Permission, permission::Type},
+    conclave::raft::v1::QuotaSet,
+    etcdserverpb::AlarmMember,
+    mvccpb::KeyValue,
+};
+use conclave_storage::{
+    engine::{Batch, Engine, Key, MetaKey},
+    types::{LeaseId, LogIndex, MemberId, Revision, Sub, Term},
+};
+use prost::Message as _;
+use ring::digest::{Context, SHA256};
+
+use super::{
+    Hashed, Unfit,
+    bolt::Reader,
+    schema::{self, LARGEST, decode_number, decode_place},
+};
+use crate::{
+    alarm::{self, Alarm},
+    auth, lease,
+    members::Member,
+    mvcc::{Adoption, Change, Kind},
+    quotas,
+    state::Point,
+};
+
+/// The newest etcd version whose schema is known.
+const NEWEST: (u32, u32) = (3, 7);
+const DIGEST_BYTES: u64 = 32;
+/// The length before the digest is a multiple of this.
+const ALIGNMENT: u64 = 512;
+const BATCH_BYTES: usize = 2 << 20;
+
+/// The buckets to import, in dependency order.
+const BUCKETS: [&[u8]; 6] = [schema::LEASE, schema::KEY, schema::USERS, schema::ROLES, schema::ALARM, schema::QUOTAS];
+
+/// An etcd database with a valid digest and header.
+pub struct EtcdFile<R> {
+    bolt: Reader<R>,
+    /// Lacks the revision, which is known only after reading the keys.
+    point: Point,
+    consistent_index: u64,
+    auth: auth::Status,
+    version: String,
+    digest: String,
+}
+
+/// A summary of a valid file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Contents {
+    pub point: Point,
+    /// SHA-256 of the database, in hexadecimal.
+    pub digest: String,
+    /// The hash, size and version, as `etcdutl snapshot status` reports them.
+    pub hash: u32,
+    pub bytes: u64,
+    pub version: String,
+    pub keys: u64,
+    pub leases: u64,
+    pub alarms: Vec<Alarm>,
+}
+
+enum Item {
+    Lease { id: LeaseId, ttl_ms: i64 },
+    Change(Box<Change>),
+    User(String, authpb::User),
+    Role(String, Vec<Permission>),
+    Alarm(Alarm),
+    Quota(QuotaSet),
+}
+
+fn unreadable(bucket: &[u8], key: &[u8]) -> Unfit {
+    let key = key[..key.len().min(64)].escape_ascii();
+    Unfit::Damaged(format!("the record \"{key}\" of the bucket `{}` cannot be read", bucket.escape_ascii()))
+}
+
+/// Computes the SHA-256 and checks it against the trailing digest, which `bare` makes optional.
+fn digest(source: &mut (impl Read + Seek), bare: bool) -> Result<String, Unfit> {
+    let length = source.seek(SeekFrom::End(0))?;
+    let has_one = length % ALIGNMENT == DIGEST_BYTES;
+    if !has_one && !bare {
+        return Err(Unfit::NoDigest);
+    }
+    source.rewind()?;
+    let (mut found, mut said) = (Hashed { out: io::sink(), digest: Context::new(&SHA256) }, Vec::new());
+    io::copy(&mut source.by_ref().take(if has_one { length - DIGEST_BYTES } else { length }), &mut found)?;
+    source.take(DIGEST_BYTES).read_to_end(&mut said)?;
+    let found = found.digest.finish();
+    if has_one && found.as_ref() != said {
+        return Err(Unfit::Altered);
+    }
+    Ok(found.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+impl<R: Read + Seek> EtcdFile<R> {
+    /// Opens a file and verifies its digest. `bare` allows a file without one; bbolt has no other data checksums.
+    ///
+    /// # Errors
+    /// See [`Unfit`].
+    pub fn open(source: R, bare: bool) -> Result<Self, Unfit> {
+        let mut bolt = Reader::open(source)?;
+        let digest = digest(&mut bolt.source, bare)?;
+        if ![schema::KEY, schema::META].iter().all(|name| bolt.buckets().iter().any(|bucket| bucket == name)) {
+            return Err(Unfit::Foreign);
+        }
+        let (revision, compacted) = (Revision::FIRST, Revision::NEVER);
+        let mut point = Point { index: LogIndex(1), term: Term(1), revision, compacted, conf_state: Bytes::new() };
+        let (mut auth, mut version, mut consistent_index) = (auth::Status::FIRST, String::new(), 0);
+        for bucket in [schema::META, schema::AUTH] {
+            bolt.walk(bucket, &mut |key, value| {
+                let number =
+                    || decode_number(&value).map(|number| number.max(1)).ok_or_else(|| unreadable(bucket, &key));
+                match &key[..] {
+                    schema::INDEX => {
+                        (point.index, consistent_index) = (LogIndex(number()?), decode_number(&value).unwrap_or(0))
+                    }
+                    schema::TERM => point.term = Term(number()?),
+                    // Clients see a compaction from the moment it is scheduled.
+                    schema::COMPACTED | schema::COMPACTING => {
+                        let (revision, ..) = decode_place(&value).ok_or_else(|| unreadable(bucket, &key))?;
+                        point.compacted = point.compacted.max(revision);
+                    }
+                    schema::STORAGE_VERSION => version = known_version(&value)?,
+                    schema::AUTH_ENABLED => auth.enabled = value[..] != [0],
+                    schema::AUTH_REVISION => auth.revision = number()?,
+                    _ => {}
+                }
+                Ok(())
+            })?;
+        }
+        Ok(Self { bolt, point, consistent_index, auth, version, digest })
+    }
+
+    /// Returns the members of the file's cluster.
+    ///
+    /// # Errors
+    /// See [`Unfit`].
+    pub fn members(&mut self) -> Result<Vec<Member>, Unfit> {
+        let mut all = Vec::new();
+        self.bolt.walk(schema::MEMBERS, &mut |key, value| {
+            let schema::Member { id, name, peer_urls, client_urls, learner } =
+                serde_json::from_slice(&value).map_err(|_| unreadable(schema::MEMBERS, &key))?;
+            all.push(Member { name, client_urls, learner, ..Member::founder(MemberId(id), peer_urls) });
+            Ok(())
+        })?;
+        Ok(all)
+    }
+
+    /// The IDs of former members.
+    pub(super) fn removed_members(&mut self) -> Result<BTreeSet<MemberId>, Unfit> {
+        let mut removed = BTreeSet::new();
+        self.bolt.walk(schema::REMOVED, &mut |key, _| {
+            let id = u64::from_str_radix(&String::from_utf8_lossy(&key), 16);
+            removed.insert(MemberId(id.map_err(|_| unreadable(schema::REMOVED, &key))?));
+            Ok(())
+        })?;
+        Ok(removed)
+    }
+
+    /// The index of the last WAL entry that the database reflects, or 0.
+    pub fn consistent_index(&self) -> u64 {
+        self.consistent_index
+    }
+
+    /// Validates every record, using about 30 bytes of memory per live key. `progress` receives the number of bytes
+    /// read.
+    ///
+    /// # Errors
+    /// See [`Unfit`].
+    pub fn check(&mut self, progress: &mut dyn FnMut(u64)) -> Result<Contents, Unfit> {
+        let (mut living, mut leases, mut alarms) = (BTreeSet::<[u8; 16]>::new(), 0, Vec::new());
+        let compacted = self.point.compacted;
+        let revision = self.items(progress, &mut |item| {
+            match item {
+                Item::Lease { .. } => leases += 1,
+                Item::Alarm(alarm) => alarms.push(alarm),
+                Item::Change(change) => {
+                    let name = *ring::digest::digest(&SHA256, &change.kv.key)
+                        .as_ref()
+                        .first_chunk()
+                        .expect("a digest has 32 bytes");
+                    let revision = change.kv.mod_revision;
+                    if change.kind == Kind::Put {
+                        living.insert(name);
+                    } else if !living.remove(&name) && revision > compacted.0 {
+                        return Err(Unfit::Damaged(format!("revision {revision} deletes a key that does not exist")));
+                    }
+                }
+                Item::User(..) | Item::Role(..) | Item::Quota(_) => {}
+            }
+            Ok(())
+        })?;
+        let (point, keys) = (Point { revision, ..self.point.clone() }, living.len() as u64);
+        let (digest, version) = (self.digest.clone(), self.version.clone());
+        Ok(Contents { point, digest, hash: self.hash()?, bytes: self.bolt.bytes(), version, keys, leases, alarms })
+    }
+
+    fn hash(&mut self) -> Result<u32, Unfit> {
+        let mut hash = 0;
+        for bucket in self.bolt.buckets() {
+            hash = crc32c::crc32c_append(hash, &bucket);
+            self.bolt.walk(&bucket, &mut |key, value| {
+                hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, &key), &value);
+                Ok(())
+            })?;
+        }
+        Ok(hash)
+    }
+
+    /// Loads a checked file into an empty store. The store is not flushed and has no members yet (`State::refound`).
+    ///
+    /// # Errors
+    /// Fails if the file has changed since it was opened. The store is then unusable.
+    pub fn load(&mut self, engine: &Engine, progress: &mut dyn FnMut(u64)) -> Result<(), Unfit> {
+        let (mut batch, mut keys) = (Batch::new(engine.view()), Adoption::new(self.point.compacted));
+        let (index, since) = (self.point.index, self.auth.revision);
+        let revision = self.items(progress, &mut |item| {
+            match item {
+                Item::Lease { id, ttl_ms } => lease::grant(&mut batch, id, lease::Grant { ttl_ms, index }),
+                Item::Change(change) => adopt(&mut batch, &mut keys, &change),
+                Item::User(name, authpb::User { password: password_hash, roles, options, .. }) => {
+                    let no_password = options.is_some_and(|options| options.no_password);
+                    auth::put_user(&mut batch, &name, &auth::User { no_password, since, password_hash, roles });
+                }
+                Item::Role(name, permissions) => auth::put_role(&mut batch, &name, &permissions),
+                Item::Quota(quota) => set_quota(&mut batch, quota)?,
+                // Alarms refer to members of the old cluster.
+                Item::Alarm(_) => {}
+            }
+            if batch.bytes() >= BATCH_BYTES {
+                engine.write(std::mem::replace(&mut batch, Batch::new(engine.view())));
+                batch = Batch::new(engine.view());
+            }
+            Ok(())
+        })?;
+        auth::put_status(&mut batch, self.auth);
+        batch.put(&Key::Meta(MetaKey::Applied), Point { revision, ..self.point.clone() }.into_value());
+        engine.write(batch);
+        if digest(&mut self.bolt.source, true)? == self.digest { Ok(()) } else { Err(Unfit::Altered) }
+    }
+
+    /// Visits all records, and returns the final revision.
+    fn items(
+        &mut self,
+        progress: &mut dyn FnMut(u64),
+        each: &mut dyn FnMut(Item) -> Result<(), Unfit>,
+    ) -> Result<Revision, Unfit> {
+        let compacted = self.point.compacted;
+        let (mut last, mut read) = ((compacted.max(Revision::FIRST), None), 0);
+        for bucket in BUCKETS {
+            self.bolt.walk(bucket, &mut |key, value| {
+                read += (key.len() + value.len()) as u64;
+                progress(read);
+                // Skip the placeholder that `etcdutl snapshot restore --bump-revision` writes to raise the revision.
+                if bucket == schema::KEY && value.is_empty() && decode_place(&key).is_some_and(|at| at.0 <= compacted) {
+                    return Ok(());
+                }
+                let item = decode(bucket, &key, value).ok_or_else(|| unreadable(bucket, &key))?;
+                if let Item::Change(change) = &item
+                    && change.kv.mod_revision > compacted.0
+                {
+                    let place = (Revision(change.kv.mod_revision), Some(change.sub));
+                    if place != (last.0.next(), Some(Sub(0))) && place != (last.0, last.1.map(Sub::next)) {
+                        return Err(Unfit::Damaged(format!("changes are missing after revision {}", last.0)));
+                    }
+                    last = place;
+                }
+                each(item)
+            })?;
+        }
+        Ok(last.0)
+    }
+}
+
+fn known_version(value: &[u8]) -> Result<String, Unfit> {
+    let text = value[..value.len().min(64)].escape_ascii().to_string();
+    let mut numbers = text.split('.').map_while(|number| number.parse().ok());
+    let is_known = numbers.next().zip(numbers.next()).is_some_and(|version| version <= NEWEST);
+    if is_known { Ok(text) } else { Err(Unfit::Newer(format!("the schema of etcd {text}"))) }
+}
+
+fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
+    let name = || String::from_utf8(key.to_vec()).ok();
+    match bucket {
+        schema::KEY => {
+            let (revision, sub, kind) = decode_place(key)?;
+            let kv = KeyValue::decode(value).ok().filter(|kv| !kv.key.is_empty())?;
+            let is_version = kv.mod_revision == revision.0
+                && (1..=revision.0).contains(&kv.create_revision)
+                && (1..LARGEST).contains(&kv.version);
+            let change = Change { kind, sub, kv: KeyValue { mod_revision: revision.0, ..kv }, prev: None };
+            (kind == Kind::Delete || is_version).then(|| Item::Change(Box::new(change)))
+        }
+        schema::LEASE => {
+            let lease = schema::Lease::decode(value).ok().filter(|lease| lease.id != 0)?;
+            Some(Item::Lease { id: LeaseId(lease.id), ttl_ms: lease::clamp_ttl(lease.ttl.max(1), 0).ok()? })
+        }
+        schema::USERS => Some(Item::User(name()?, authpb::User::decode(value).ok()?)),
+        schema::ROLES => {
+            let mut permissions = authpb::Role::decode(value).ok()?.key_permission;
+            // etcd stores unknown permission types, but they grant nothing.
+            permissions.retain(|permission| Type::try_from(permission.perm_type).is_ok());
+            Some(Item::Role(name()?, permissions))
+        }
+        schema::ALARM => {
+            let AlarmMember { member_id, alarm } = AlarmMember::decode(key.clone()).ok()?;
+            Some(Item::Alarm(Alarm { kind: alarm::Kind(alarm), member: MemberId(member_id) }))
+        }
+        _ => QuotaSet::decode(value).ok().map(Item::Quota),
+    }
+}
+
+fn adopt(batch: &mut Batch, keys: &mut Adoption, change: &Change) {
+    let (before, now) = (keys.add(batch, change), LeaseId(change.kv.lease));
+    if before != LeaseId::NONE {
+        lease::detach(batch, before, &change.kv.key);
+    }
+    // History names leases that have ended since.
+    if change.kind == Kind::Put && now != LeaseId::NONE && lease::get(batch, now).is_some() {
+        lease::attach(batch, now, &change.kv.key);
+    }
+}
+
+fn set_quota(batch: &mut Batch, QuotaSet { prefix, keys, bytes, writes, .. }: QuotaSet) -> Result<(), Unfit> {
+    let limits = quotas::Limits { keys, bytes, writes };
+    quotas::set(batch, &prefix, limits).map_err(|error| Unfit::Damaged(error.to_string()))?;
+    while quotas::get(batch, &prefix).is_some_and(|quota| quota.counted_to.is_some()) {
+        quotas::count(batch, &prefix);
+    }
+    Ok(())
+}

@@ -1,0 +1,111 @@
+//! The members of an etcd cluster, from one member's database and WAL.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{Read, Seek},
+};
+
+use bytes::Bytes;
+use conclave_storage::types::MemberId;
+
+use super::{EtcdFile, Unfit, Wal, schema, wal};
+use crate::members::{self, Member};
+
+const ADD_VOTER: i32 = 0;
+const REMOVE: i32 = 1;
+const UPDATE: i32 = 2;
+const ADD_LEARNER: i32 = 3;
+
+#[derive(prost::Message)]
+struct ConfChange {
+    #[prost(int32, tag = "2")]
+    kind: i32,
+    #[prost(uint64, tag = "3")]
+    member: u64,
+    /// The member in JSON. A promotion has no peer URLs.
+    #[prost(bytes = "bytes", tag = "4")]
+    context: Bytes,
+}
+
+/// The membership at the end of the WAL.
+pub struct Membership {
+    pub members: Vec<Member>,
+    pub removed: BTreeSet<MemberId>,
+    /// The final voters, and those before each change that may be uncommitted. A decision needs a majority of every set.
+    pub voter_sets: Vec<BTreeSet<MemberId>>,
+}
+
+impl Membership {
+    /// # Errors
+    /// If a member record or a membership change cannot be read.
+    pub fn read(database: &mut EtcdFile<impl Read + Seek>, wal: &Wal) -> Result<Self, Unfit> {
+        let mut this =
+            Self { members: database.members()?, removed: database.removed_members()?, voter_sets: Vec::new() };
+        if let Some(is_learner) = raft_roles(wal)? {
+            this.members.retain(|member| is_learner.contains_key(&member.id.0));
+            this.members.iter_mut().for_each(|member| member.learner = is_learner[&member.id.0]);
+            this.removed.retain(|id| !is_learner.contains_key(&id.0));
+        }
+        for entry in wal.tail().filter(|entry| entry.kind != 0) {
+            if entry.index > wal.hard_state.commit {
+                this.record_voters();
+            }
+            this.apply(&wal::decode(&entry.data)?)?;
+        }
+        this.record_voters();
+        Ok(this)
+    }
+
+    fn record_voters(&mut self) {
+        self.voter_sets.push(self.members.iter().filter(|member| !member.learner).map(|member| member.id).collect());
+    }
+
+    /// Applies a change, unless etcd would reject it.
+    fn apply(&mut self, change: &ConfChange) -> Result<(), Unfit> {
+        let id = MemberId(change.member);
+        let known = self.members.iter().position(|member| member.id == id);
+        if change.kind == REMOVE {
+            self.removed.extend(known.map(|at| self.members.remove(at).id));
+            return Ok(());
+        }
+        let schema::Member { name, peer_urls, .. } = serde_json::from_slice(&change.context)
+            .map_err(|error| Unfit::Damaged(format!("a membership change cannot be read: {error}")))?;
+        match (change.kind, known) {
+            _ if self.removed.contains(&id) || members::is_taken(&self.members, id, &peer_urls) => {}
+            (UPDATE, Some(at)) => self.members[at].peer_urls = peer_urls,
+            (ADD_VOTER, Some(at)) if peer_urls.is_empty() => self.members[at].learner = false,
+            (ADD_VOTER | ADD_LEARNER, None) if !peer_urls.is_empty() => {
+                self.members.push(Member {
+                    name,
+                    learner: change.kind == ADD_LEARNER,
+                    ..Member::founder(id, peer_urls)
+                });
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// Whether each member is a learner according to Raft, as of the database's index. `None` if the WAL does not say.
+///
+/// Before 3.6, etcd read its members from the v2 store, and its database can list former members and promoted learners.
+fn raft_roles(wal: &Wal) -> Result<Option<BTreeMap<u64, bool>>, Unfit> {
+    let Some(snapshot) = wal.snapshot.as_ref().filter(|one| one.index == 0 || one.conf_state.is_some()) else {
+        return Ok(None);
+    };
+    let mut roles = BTreeMap::new();
+    if let Some(state) = &snapshot.conf_state {
+        roles.extend(state.voters.iter().map(|id| (*id, false)).chain(state.learners.iter().map(|id| (*id, true))));
+    }
+    for entry in wal.entries.iter().filter(|entry| entry.index > snapshot.index && entry.index <= wal.applied) {
+        let ConfChange { kind, member, .. } = wal::decode(&entry.data)?;
+        match kind {
+            ADD_VOTER => _ = roles.insert(member, false),
+            ADD_LEARNER => _ = roles.entry(member).or_insert(true),
+            REMOVE => _ = roles.remove(&member),
+            _ => {}
+        }
+    }
+    Ok(Some(roles))
+}

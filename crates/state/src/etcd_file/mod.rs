@@ -1,0 +1,84 @@
+//! Imports and exports etcd's database format, used by `etcdctl snapshot save` and `member/snap/db`.
+//!
+//! Keys, revisions, versions, history, leases, users and roles are preserved in both directions, so HashKV does not
+//! change. On export, lease TTLs are rounded up to seconds, and responses stored for idempotent retries are lost.
+//! Prefix quotas go into a bucket that etcd ignores.
+//!
+//! # Invariants
+//!
+//! - *Compatibility is tested against real etcd* (process test `calm::migration`: import, a random script, export,
+//!   `etcdutl`, the script again).
+//! - *No file causes a panic or endless loop*: every length is checked against its page, and a walk visits no more
+//!   pages than exist (`tests::damage_never_panics`).
+//! - *Export uses bounded memory and no disk*, and never seeks, so it can be streamed (`bolt::Writer`).
+//!
+//! `restore` handles data directories; `api` and `node` handle streaming and throttling.
+//!
+//! References: etcd's `server/storage/schema`; `docs/disk-format.md`; `docs/decisions/backups.md`.
+
+mod bolt;
+mod schema;
+
+mod export;
+mod import;
+mod membership;
+mod replay;
+mod wal;
+
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzzing;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests;
+
+use std::io::{self, Write};
+
+use ring::digest::Context;
+
+pub use bolt::is_bolt as begins_as_one;
+pub use export::Export;
+pub use import::{Contents, EtcdFile};
+pub use membership::Membership;
+pub use replay::replay;
+pub use wal::Wal;
+
+/// The reason why a file is rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum Unfit {
+    #[error("cannot read the file: {0}")]
+    Unread(#[from] io::Error),
+    #[error("not an etcd snapshot or database")]
+    Foreign,
+    #[error(
+        "the file does not end with a SHA-256: it was truncated, or copied from a data directory. To use \
+         `member/snap/db` of a stopped etcd, pass --skip-hash-check"
+    )]
+    NoDigest,
+    #[error("SHA-256 mismatch: the file was modified or truncated")]
+    Altered,
+    #[error("the file has {0}, which this version does not support")]
+    Newer(String),
+    #[error("the file is corrupt: {0}")]
+    Damaged(String),
+    #[error(
+        "the WAL holds a transaction of user {0:?} that some etcd releases permit and others deny, and its outcome is not \
+         in the database. Start etcd again on all members, write any key, stop etcd cleanly, and retry"
+    )]
+    AmbiguousPermission(String),
+}
+
+/// A writer that hashes the bytes passing through it.
+struct Hashed<W> {
+    out: W,
+    digest: Context,
+}
+
+impl<W: Write> Write for Hashed<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.out.write(bytes).inspect(|taken| self.digest.update(&bytes[..*taken]))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+}

@@ -1,0 +1,194 @@
+//! Applies the WAL entries that etcd's database lacks, as the equivalent Conclave commands.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use conclave_proto::{
+    conclave::raft::v1::{self as entry, Caller, command::Kind},
+    etcdserverpb::{self as pb, alarm_request::AlarmAction, request_op},
+};
+use conclave_storage::types::Term;
+
+use super::{Contents, Unfit, Wal, wal::decode};
+use crate::state::{Committed, Request, State, authorize};
+
+/// Field 2 marks a request to the v2 store, both in `InternalRaftRequest` and in the older message that etcd 3.5 still writes.
+#[derive(prost::Message)]
+struct V2Marker {
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    v2: Option<Bytes>,
+}
+
+/// Without reads, logins, lease checkpoints, and the attributes and versions that members publish again when they start.
+#[derive(prost::Message)]
+struct InternalRaftRequest {
+    #[prost(message, optional, tag = "100")]
+    header: Option<RequestHeader>,
+    #[prost(
+        oneof = "Operation",
+        tags = "4, 5, 6, 7, 8, 9, 10, 1000, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204"
+    )]
+    operation: Option<Operation>,
+}
+
+#[derive(prost::Message)]
+struct RequestHeader {
+    #[prost(string, tag = "2")]
+    user: String,
+    #[prost(uint64, tag = "3")]
+    auth_revision: u64,
+}
+
+#[derive(prost::Oneof)]
+enum Operation {
+    #[prost(message, tag = "4")]
+    Put(pb::PutRequest),
+    #[prost(message, tag = "5")]
+    DeleteRange(pb::DeleteRangeRequest),
+    #[prost(message, tag = "6")]
+    Txn(pb::TxnRequest),
+    #[prost(message, tag = "7")]
+    Compact(pb::CompactionRequest),
+    #[prost(message, tag = "8")]
+    LeaseGrant(pb::LeaseGrantRequest),
+    #[prost(message, tag = "9")]
+    LeaseRevoke(pb::LeaseRevokeRequest),
+    #[prost(message, tag = "10")]
+    Alarm(pb::AlarmRequest),
+    #[prost(message, tag = "1000")]
+    AuthEnable(pb::AuthEnableRequest),
+    #[prost(message, tag = "1011")]
+    AuthDisable(pb::AuthDisableRequest),
+    #[prost(message, tag = "1100")]
+    UserAdd(pb::AuthUserAddRequest),
+    #[prost(message, tag = "1101")]
+    UserDelete(pb::AuthUserDeleteRequest),
+    #[prost(message, tag = "1103")]
+    UserPassword(pb::AuthUserChangePasswordRequest),
+    #[prost(message, tag = "1104")]
+    UserGrantRole(pb::AuthUserGrantRoleRequest),
+    #[prost(message, tag = "1105")]
+    UserRevokeRole(pb::AuthUserRevokeRoleRequest),
+    #[prost(message, tag = "1200")]
+    RoleAdd(pb::AuthRoleAddRequest),
+    #[prost(message, tag = "1201")]
+    RoleDelete(pb::AuthRoleDeleteRequest),
+    #[prost(message, tag = "1203")]
+    RoleGrantPermission(pb::AuthRoleGrantPermissionRequest),
+    #[prost(message, tag = "1204")]
+    RoleRevokePermission(pb::AuthRoleRevokePermissionRequest),
+}
+
+/// Raises the database's alarms, then applies the whole tail of the WAL. Returns the length of the tail.
+///
+/// The tail may end in uncommitted entries. Like a new Raft leader, the caller commits them.
+///
+/// # Errors
+/// If an entry cannot be decoded, or if its outcome in etcd is unknown. A request that fails is no error: it failed in etcd too.
+pub fn replay(state: &mut State, database: &Contents, wal: &Wal) -> Result<usize, Unfit> {
+    let term = Term(wal.hard_state.term).max(state.applied().1);
+    let mut apply = |entry: Option<entry::Entry>| {
+        if let Some(entry) = entry.as_ref().filter(|_| !database.version.starts_with("3.7.")) {
+            check_outcome_is_known(state, entry)?;
+        }
+        let committed = Committed { index: state.applied().0.next(), term, entry, membership: false };
+        state.apply(vec![committed]).map(drop).map_err(|stop| Unfit::Damaged(stop.to_string()))
+    };
+    for alarm in &database.alarms {
+        let kind = Kind::Alarm(entry::Alarm { r#type: alarm.kind.0, member: alarm.member.0, raised: true });
+        apply(Some(with_caller(kind, RequestHeader::default())))?;
+    }
+    for entry in wal.tail() {
+        let is_v3 = entry.kind == 0 && decode::<V2Marker>(&entry.data)?.v2.is_none();
+        let request = if is_v3 { decode(&entry.data)? } else { InternalRaftRequest::default() };
+        let kind = request.operation.and_then(command);
+        apply(kind.map(|kind| with_caller(kind, request.header.unwrap_or_default())))?;
+    }
+    // Clients such as Patroni treat a lower term as stale, so the state ends in etcd's last one.
+    apply(None)?;
+    Ok(wal.tail().count())
+}
+
+/// Patch releases before 3.7 differ in how much of a transaction they check, and the files do not name the patch release.
+/// A guess would either drop an acknowledged write or apply a forbidden one.
+fn check_outcome_is_known(state: &State, entry: &entry::Entry) -> Result<(), Unfit> {
+    let kind = entry.command.as_ref().and_then(|command| command.kind.as_ref());
+    let caller = entry.header.as_ref().and_then(|header| header.caller.as_ref());
+    let (Some(Kind::Txn(txn)), Some(caller)) = (kind, caller) else { return Ok(()) };
+    let permits = |txn: &pb::TxnRequest| authorize(&state.read_view().view, Some(caller), &Request::Txn(txn)).is_ok();
+    if !permits(txn) && permits(&always_checked(txn.clone())) {
+        return Err(Unfit::AmbiguousPermission(caller.user.clone()));
+    }
+    Ok(())
+}
+
+/// Removes the parts that older releases do not check: nested transactions, and a put's lease and previous value.
+fn always_checked(mut txn: pb::TxnRequest) -> pb::TxnRequest {
+    for op in txn.success.iter_mut().chain(&mut txn.failure) {
+        match &mut op.request {
+            Some(request_op::Request::RequestPut(put)) => (put.lease, put.prev_kv) = (0, false),
+            Some(request_op::Request::RequestTxn(_)) => op.request = None,
+            _ => {}
+        }
+    }
+    txn
+}
+
+/// Names a caller for which Conclave's permission check decides as etcd's does when it applies the entry.
+fn with_caller(kind: Kind, RequestHeader { user, auth_revision }: RequestHeader) -> entry::Entry {
+    let caller = match (&kind, Request::of(&kind, None)) {
+        // etcd checks these before it proposes them.
+        (Kind::Compact(_) | Kind::Alarm(_), _) => Caller { user: "root".to_owned(), auth_revision: u64::MAX },
+        (_, Request::Root) => Caller { user, auth_revision: u64::MAX },
+        _ => Caller { user, auth_revision },
+    };
+    let header = entry::Header { caller: Some(caller), ..entry::Header::default() };
+    entry::Entry { header: Some(header), command: Some(entry::Command { kind: Some(kind) }) }
+}
+
+/// `None` if the operation changes nothing in etcd.
+fn command(operation: Operation) -> Option<Kind> {
+    Some(match operation {
+        Operation::Put(r) => Kind::Put(r),
+        Operation::DeleteRange(r) => Kind::DeleteRange(r),
+        Operation::Txn(r) => Kind::Txn(r),
+        Operation::AuthEnable(r) => Kind::AuthEnable(r),
+        Operation::AuthDisable(r) => Kind::AuthDisable(r),
+        Operation::UserDelete(r) => Kind::UserDelete(r),
+        Operation::UserGrantRole(r) => Kind::UserGrantRole(r),
+        Operation::UserRevokeRole(r) => Kind::UserRevokeRole(r),
+        Operation::RoleAdd(r) => Kind::RoleAdd(r),
+        Operation::RoleDelete(r) => Kind::RoleDelete(r),
+        Operation::RoleGrantPermission(r) => Kind::RoleGrantPermission(r),
+        Operation::RoleRevokePermission(r) => Kind::RoleRevokePermission(r),
+        Operation::Compact(r) => Kind::Compact(entry::Compact { revision: r.revision, automatic: false }),
+        Operation::LeaseGrant(r) => {
+            Kind::LeaseGrant(entry::LeaseGrant { id: r.id, ttl_ms: r.ttl.saturating_mul(1000) })
+        }
+        Operation::LeaseRevoke(r) => Kind::LeaseRevoke(entry::LeaseRevoke { id: r.id }),
+        Operation::Alarm(r) if r.action() == AlarmAction::Get => return None,
+        Operation::Alarm(r) => Kind::Alarm(entry::Alarm {
+            r#type: r.alarm,
+            member: r.member_id,
+            raised: r.action() == AlarmAction::Activate,
+        }),
+        Operation::UserAdd(r) => {
+            let no_password = r.options.is_some_and(|options| options.no_password);
+            let password_hash =
+                if no_password { Bytes::new() } else { password_hash(&r.password, &r.hashed_password)? };
+            Kind::UserAdd(entry::UserAdd { name: r.name, no_password, password_hash })
+        }
+        Operation::UserPassword(r) => Kind::UserPassword(entry::UserPassword {
+            password_hash: password_hash(&r.password, &r.hashed_password)?,
+            name: r.name,
+        }),
+    })
+}
+
+/// etcd 3.4 logs the password itself. Only one member replays the WAL, so the salt may be random.
+fn password_hash(password: &str, hashed: &str) -> Option<Bytes> {
+    const DEFAULT_COST: u32 = 10;
+    if hashed.is_empty() && !password.is_empty() {
+        return bcrypt::hash(password, DEFAULT_COST).ok().map(Bytes::from);
+    }
+    STANDARD.decode(hashed).ok().map(Bytes::from)
+}

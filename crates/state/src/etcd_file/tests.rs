@@ -1,0 +1,126 @@
+//! Round-trip tests. The process test `calm::migration` tests against real etcd.
+
+use std::io::Cursor;
+
+use conclave_proto::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    etcdserverpb as pb,
+};
+use conclave_storage::{
+    engine::Engine,
+    types::{LeaseId, LogIndex, Revision, Term},
+};
+
+use super::{
+    bolt::Reader,
+    fuzzing::{bolt, export, import},
+    *,
+};
+use crate::{
+    auth, lease, mvcc, quotas,
+    state::{Committed, State},
+};
+
+/// Uses leaves with the most waste, and enough of them that branches are written early.
+#[test]
+fn trees_fit_their_announced_size() {
+    for (count, key, value) in
+        [(0, 4, 0), (1, 4, 0), (9_000, 4, 0), (199, 4, 65_516), (200, 4, 69_597), (301, 9_000, 60_601), (2, 4, 3 << 20)]
+    {
+        let records: Vec<_> = (0..count).map(|n: u32| (n.to_be_bytes().repeat(key / 4), vec![7; value])).collect();
+        let mut reader = Reader::open(Cursor::new(bolt(&[(b"b", records.clone())]))).unwrap();
+        let mut left = records.into_iter();
+        let same = &mut |key: bytes::Bytes, value: bytes::Bytes| {
+            assert!(left.next() == Some((key.into(), value.into())));
+            Ok(())
+        };
+        reader.walk(b"b", same).unwrap();
+        assert_eq!(left.len(), 0);
+    }
+}
+
+#[test]
+#[ignore = "long: needs 1 GiB of memory"]
+fn a_node_larger_than_256_mib_is_read() {
+    const BYTES: usize = 257 << 20;
+    let mut value = vec![0; BYTES];
+    (value[0], value[BYTES - 1]) = (1, 2);
+    let file = bolt(&[(b"b", vec![(b"a".to_vec(), vec![3]), (b"b".to_vec(), value)])]);
+    let mut found = Vec::new();
+    let each = &mut |_, value: bytes::Bytes| {
+        found.push((value.len(), value[0], value[value.len() - 1]));
+        Ok(())
+    };
+    Reader::open(Cursor::new(file)).unwrap().walk(b"b", each).unwrap();
+    assert_eq!(found, [(1, 3, 3), (BYTES, 1, 2)]);
+}
+
+fn lived() -> (Engine, Vec<u8>) {
+    let put = |key: &'static str, lease| Kind::Put(pb::PutRequest { key: key.into(), lease, ..Default::default() });
+    let commands = [
+        Kind::QuotaSet(entry::QuotaSet { keys: 9, ..Default::default() }),
+        Kind::QuotaCount(entry::QuotaCount::default()),
+        Kind::LeaseGrant(entry::LeaseGrant { id: -7, ttl_ms: 1_001 }),
+        Kind::UserAdd(entry::UserAdd { name: "u".into(), password_hash: "hash".into(), no_password: false }),
+        put("c", -7),
+        put("b", -7),
+        put("a", 0),
+        Kind::DeleteRange(pb::DeleteRangeRequest { key: "a".into(), ..Default::default() }),
+        put("b", 0),
+        Kind::Compact(entry::Compact { revision: 5, automatic: false }),
+    ];
+    let entries = (1..).zip(commands).map(|(index, kind)| {
+        let entry = entry::Entry { header: None, command: Some(entry::Command { kind: Some(kind) }) };
+        Committed { index: LogIndex(index), term: Term(1), entry: Some(entry), membership: false }
+    });
+    let engine = Engine::memory();
+    assert!(State::open(engine.clone()).apply(entries.collect()).unwrap().iter().all(|one| one.reply.is_ok()));
+    let file = export(&engine);
+    (engine, file)
+}
+
+#[test]
+fn export_and_import_round_trip() {
+    let (before, file) = lived();
+    let after = import(&file, false).unwrap();
+    assert_eq!(lease::get(&after.view(), LeaseId(-7)).unwrap().ttl_ms, 2_000);
+    let [before, after] = [before, after].map(|engine| {
+        let (view, at) = (engine.view(), State::open(engine).read_view().position);
+        let history =
+            (mvcc::hash_kv(&view, at, Revision(0)), mvcc::feed(&view, at, at.compacted, 999).unwrap().changes);
+        (at, history, quotas::all(&view), lease::keys(&view, LeaseId(-7)), auth::user(&view, "u"), auth::status(&view))
+    });
+    assert_eq!(before, after);
+}
+
+/// The digest detects all corruption. Without it, a corrupt value goes unnoticed.
+#[test]
+fn damage_never_panics() {
+    let (_, mut file) = lived();
+    for at in (0..file.len()).filter(|at| at % 4_096 < 200) {
+        file[at] ^= 1 << (at % 7 + 1);
+        assert!(at % 16 != 0 || (import(&file, true).is_err() && import(&file[..at], false).is_err()), "byte {at}");
+        let _ = import(&file[..file.len() - 32], true);
+        file[at] ^= 1 << (at % 7 + 1);
+    }
+}
+
+#[test]
+fn invalid_contents_return_clear_errors() {
+    let deletion = |revision| {
+        vec![(
+            schema::encode_place(Revision(revision), conclave_storage::types::Sub(0), mvcc::Kind::Delete),
+            b"\x0a\x01k".to_vec(),
+        )]
+    };
+    let version = vec![(schema::STORAGE_VERSION.to_vec(), b"3.8.0".to_vec())];
+    for (buckets, says) in [
+        ([(&b"logs"[..], vec![]), (schema::META, vec![])], "not an etcd snapshot"),
+        ([(schema::KEY, vec![]), (schema::META, version)], "the schema of etcd 3.8.0"),
+        ([(schema::KEY, deletion(3)), (schema::META, vec![])], "missing after revision 1"),
+        ([(schema::KEY, deletion(2)), (schema::META, vec![])], "deletes a key that does not exist"),
+    ] {
+        let refusal = import(&bolt(&buckets), true).err().unwrap().to_string();
+        assert!(refusal.contains(says), "{refusal}");
+    }
+}

@@ -1,0 +1,287 @@
+//! Reads etcd's write-ahead log.
+//!
+//! A segment is a series of frames: eight bytes of length (little-endian; the top byte holds the padding), a protobuf record, and
+//! padding to eight bytes. Each record carries a CRC-32C of all record data so far, across segments.
+
+use std::io::Read;
+
+use bytes::Bytes;
+use conclave_storage::types::{ClusterId, MemberId};
+use prost::Message;
+
+use super::Unfit;
+
+const METADATA: i64 = 1;
+const ENTRY: i64 = 2;
+const HARD_STATE: i64 = 3;
+const CRC: i64 = 4;
+const SNAPSHOT: i64 = 5;
+const SECTOR_BYTES: usize = 512;
+/// Bounds the entries held in memory. etcd commits its database every 100 ms, so a real tail is far smaller.
+const MAX_TAIL_BYTES: usize = 1 << 30;
+
+#[derive(Message)]
+struct Record {
+    #[prost(int64, tag = "1")]
+    kind: i64,
+    #[prost(uint32, tag = "2")]
+    crc: u32,
+    #[prost(bytes = "bytes", tag = "3")]
+    data: Bytes,
+}
+
+#[derive(Message)]
+struct Metadata {
+    #[prost(uint64, tag = "1")]
+    member: u64,
+    #[prost(uint64, tag = "2")]
+    cluster: u64,
+}
+
+#[derive(Message)]
+pub(super) struct Entry {
+    /// 0 for a request; otherwise a membership change.
+    #[prost(int32, tag = "1")]
+    pub(super) kind: i32,
+    #[prost(uint64, tag = "2")]
+    term: u64,
+    #[prost(uint64, tag = "3")]
+    pub(super) index: u64,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub(super) data: Bytes,
+}
+
+#[derive(Message)]
+pub(super) struct HardState {
+    #[prost(uint64, tag = "1")]
+    pub(super) term: u64,
+    #[prost(uint64, tag = "3")]
+    pub(super) commit: u64,
+}
+
+#[derive(Message)]
+pub(super) struct Snapshot {
+    #[prost(uint64, tag = "1")]
+    pub(super) index: u64,
+    #[prost(uint64, tag = "2")]
+    term: u64,
+    /// Absent before etcd 3.5, and at index 0.
+    #[prost(message, optional, tag = "3")]
+    pub(super) conf_state: Option<ConfState>,
+}
+
+#[derive(Message)]
+pub(super) struct ConfState {
+    #[prost(uint64, repeated, tag = "1")]
+    pub(super) voters: Vec<u64>,
+    #[prost(uint64, repeated, tag = "2")]
+    pub(super) learners: Vec<u64>,
+}
+
+/// The part of a WAL that matters next to a database.
+#[derive(Default)]
+pub struct Wal {
+    /// The database's consistent index.
+    pub(super) applied: u64,
+    metadata: Metadata,
+    pub(super) hard_state: HardState,
+    /// The newest snapshot that the database covers.
+    pub(super) snapshot: Option<Snapshot>,
+    /// All membership changes, and all entries after `applied`.
+    pub(super) entries: Vec<Entry>,
+    entry_bytes: usize,
+    /// Term and index of the last entry.
+    last: (u64, u64),
+    crc: Option<u32>,
+}
+
+pub(super) fn decode<M: Message + Default>(data: &Bytes) -> Result<M, Unfit> {
+    M::decode(data.clone()).map_err(|error| Unfit::Damaged(format!("a WAL record cannot be decoded: {error}")))
+}
+
+impl Wal {
+    /// An empty WAL for a database with the consistent index `applied`.
+    #[must_use]
+    pub fn new(applied: u64) -> Self {
+        Self { applied, ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn ids(&self) -> (ClusterId, MemberId) {
+        (ClusterId(self.metadata.cluster), MemberId(self.metadata.member))
+    }
+
+    /// Term and index of the end of the log. Raft compares logs by this pair.
+    #[must_use]
+    pub fn end(&self) -> (u64, u64) {
+        self.snapshot.as_ref().map_or(self.last, |snapshot| self.last.max((snapshot.term, snapshot.index)))
+    }
+
+    /// The entries that the database lacks. Those left over from before a leader's snapshot do not count.
+    pub(super) fn tail(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(|entry| entry.index > self.applied && entry.index <= self.end().1)
+    }
+
+    /// Reads the next segment. Only the last one may end in an interrupted write, which etcd never acknowledged.
+    ///
+    /// # Errors
+    /// If the segment is corrupt or does not continue the previous one, or if the complete log does not continue the database.
+    pub fn read_segment(&mut self, mut file: impl Read, is_last: bool) -> Result<(), Unfit> {
+        let mut segment = Vec::new();
+        file.read_to_end(&mut segment)?;
+        let mut offset = 0;
+        while let Some(next) = self.read_frame(&segment, offset)? {
+            offset = next;
+        }
+        let is_clean = segment[offset..].chunks(SECTOR_BYTES).all(is_zero);
+        if !(is_clean || is_last && is_torn(&segment, offset)) {
+            return Err(Unfit::Damaged(format!("the WAL record at offset {offset} fails its checksum")));
+        }
+        if is_last { self.check_complete() } else { Ok(()) }
+    }
+
+    /// Returns the offset after the frame, or `None` if no intact frame starts at `offset`.
+    fn read_frame(&mut self, segment: &[u8], offset: usize) -> Result<Option<usize>, Unfit> {
+        let Some((record, end)) = record_at(segment, offset) else { return Ok(None) };
+        let expected = match record.kind {
+            CRC => self.crc.unwrap_or(record.crc),
+            _ => crc32c::crc32c_append(self.crc.unwrap_or(0), &record.data),
+        };
+        if record.crc != expected {
+            return Ok(None);
+        }
+        self.crc = Some(expected);
+        match record.kind {
+            CRC => {}
+            METADATA => self.metadata = decode(&record.data)?,
+            HARD_STATE => self.hard_state = decode(&record.data)?,
+            ENTRY => self.append(decode(&record.data)?)?,
+            SNAPSHOT => {
+                let snapshot: Snapshot = decode(&record.data)?;
+                if (self.snapshot.as_ref().map_or(0, |known| known.index)..=self.applied).contains(&snapshot.index) {
+                    self.snapshot = Some(snapshot);
+                }
+            }
+            other => return Err(Unfit::Newer(format!("a WAL record of type {other}"))),
+        }
+        Ok(Some(end))
+    }
+
+    /// An entry replaces all earlier ones from its index on.
+    fn append(&mut self, entry: Entry) -> Result<(), Unfit> {
+        self.entries.truncate(self.entries.partition_point(|kept| kept.index < entry.index));
+        self.last = (entry.term, entry.index);
+        if entry.kind != 0 || entry.index > self.applied {
+            self.entry_bytes += size_of::<Entry>() + entry.data.len();
+            self.entries.push(entry);
+        }
+        if self.entry_bytes > MAX_TAIL_BYTES {
+            return Err(Unfit::Damaged("the database lags more than 1 GiB behind the WAL".to_owned()));
+        }
+        Ok(())
+    }
+
+    fn check_complete(&self) -> Result<(), Unfit> {
+        let (applied, commit, end) = (self.applied, self.hard_state.commit, self.end().1);
+        if self.metadata.member == 0 {
+            return Err(Unfit::Damaged("the WAL has no member ID".to_owned()));
+        }
+        if end < commit.max(applied) || self.tail().count() as u64 != end - applied {
+            return Err(Unfit::Damaged(format!(
+                "WAL entries are missing: the database is at index {applied}, {commit} is committed, and the WAL ends at {end}"
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// The end of the record whose frame starts at `offset`.
+fn record_end(segment: &[u8], offset: usize) -> Option<usize> {
+    let length = u64::from_le_bytes(*segment.get(offset..)?.first_chunk()?) & (u64::MAX >> 8);
+    usize::try_from(length).ok()?.checked_add(offset + 8)
+}
+
+fn record_at(segment: &[u8], offset: usize) -> Option<(Record, usize)> {
+    let end = record_end(segment, offset)?;
+    let record = Record::decode(segment.get(offset + 8..end)?).ok()?;
+    let padded = end.next_multiple_of(8);
+    (record.kind != 0 && padded <= segment.len()).then_some((record, padded))
+}
+
+fn is_zero(bytes: &[u8]) -> bool {
+    *bytes == [0; SECTOR_BYTES][..bytes.len()]
+}
+
+/// Whether a crash explains the bad frame at `offset`: part of it never reached the disk, and no intact records follow it.
+fn is_torn(segment: &[u8], offset: usize) -> bool {
+    let Some(end) = record_end(segment, offset) else { return true };
+    let frame = &segment[offset + 8..end.next_multiple_of(8).min(segment.len())];
+    let (first, rest) = frame.split_at(frame.len().min(SECTOR_BYTES - (offset + 8) % SECTOR_BYTES));
+    let is_incomplete =
+        end.next_multiple_of(8) > segment.len() || is_zero(first) || rest.chunks(SECTOR_BYTES).any(is_zero);
+    let starts_chain = |at| {
+        let (one, next) = record_at(segment, at)?;
+        let (two, _) = record_at(segment, next)?;
+        (two.crc == crc32c::crc32c_append(one.crc, &two.data)).then_some(())
+    };
+    let written =
+        segment.chunks(SECTOR_BYTES).rposition(|sector| !is_zero(sector)).map_or(0, |last| (last + 1) * SECTOR_BYTES);
+    is_incomplete && (offset + 8..written).step_by(8).find_map(starts_chain).is_none()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+    use super::*;
+
+    /// A segment with entries of these terms and indexes.
+    fn segment(entries: &[(u64, u64)]) -> Vec<u8> {
+        let entry = |&(term, index)| (ENTRY, Entry { kind: 0, term, index, data: vec![7; 600].into() }.encode_to_vec());
+        let (mut out, mut crc) = (Vec::new(), 0);
+        let metadata = (METADATA, Metadata { member: 1, cluster: 2 }.encode_to_vec());
+        for (kind, data) in [metadata].into_iter().chain(entries.iter().map(entry)) {
+            crc = crc32c::crc32c_append(crc, &data);
+            let record = Record { kind, crc, data: data.into() }.encode_to_vec();
+            out.extend((record.len() as u64).to_le_bytes());
+            out.extend(record);
+            out.resize(out.len().next_multiple_of(8), 0);
+        }
+        out
+    }
+
+    fn tail(applied: u64, segment: &[u8]) -> Result<Vec<(u64, u64)>, Unfit> {
+        let mut wal = Wal::new(applied);
+        wal.read_segment(segment, true)?;
+        Ok(wal.tail().map(|entry| (entry.term, entry.index)).collect())
+    }
+
+    #[test]
+    fn a_new_leader_replaces_the_tail() {
+        assert_eq!(tail(1, &segment(&[(1, 1), (1, 2), (1, 3), (1, 4), (2, 3)])).unwrap(), [(1, 2), (2, 3)]);
+    }
+
+    #[test]
+    fn missing_entries_are_an_error() {
+        assert!(tail(1, &segment(&[(1, 3)])).is_err() && tail(4, &segment(&[(1, 3)])).is_err());
+    }
+
+    #[test]
+    fn only_the_last_segment_may_be_torn() {
+        let mut torn = segment(&[(1, 1), (1, 2)]);
+        assert_eq!(tail(0, &torn[..1000]).unwrap(), [(1, 1)]);
+        torn[1024..].fill(0);
+        assert_eq!(tail(0, &torn).unwrap(), [(1, 1)]);
+        assert!(Wal::new(0).read_segment(&torn[..], false).is_err());
+    }
+
+    #[test]
+    fn corruption_in_the_middle_never_shortens_the_log() {
+        let entries = [(1, 1), (1, 2), (1, 3)];
+        for bit in 0..segment(&entries[..1]).len() * 8 {
+            let mut damaged = segment(&entries);
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            assert!(tail(0, &damaged).ok().is_none_or(|tail| tail == entries), "bit {bit}");
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Stores the replicated leases and their attached keys, entirely in the engine.
+//!
+//! A lease's value consists of varints: the TTL in milliseconds and the log index of the grant (version 1), followed by
+//! the remaining milliseconds if it has a checkpoint (version 2). An attached key's value has no payload (version 1).
+
+use bytes::{BufMut, Bytes, BytesMut};
+use conclave_storage::{
+    engine::{self, Batch, Family, Key, Read},
+    types::{LeaseId, LogIndex},
+};
+use prost::encoding::{decode_varint, encode_varint};
+
+/// First byte of values in both column families, except checkpointed leases.
+const VERSION: u8 = 1;
+/// First byte of a checkpointed lease's value.
+const NOTED: u8 = 2;
+const ATTACHED: Bytes = Bytes::from_static(&[VERSION]);
+
+/// A lease as it was granted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Grant {
+    pub ttl_ms: i64,
+    /// Log index of the grant. Distinguishes the lease from an earlier one with the same ID.
+    pub index: LogIndex,
+}
+
+/// A lease as stored in the table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Standing {
+    pub grant: Grant,
+    /// The checkpointed remaining TTL, unless the lease has been renewed since.
+    pub left_ms: Option<i64>,
+}
+
+/// Returns the lease's grant and checkpoint, if the lease exists.
+#[must_use]
+pub fn get(read: &impl Read, id: LeaseId) -> Option<Grant> {
+    standing(read, id).map(|standing| standing.grant)
+}
+
+/// Returns the lease's grant and checkpoint, if the lease exists.
+#[must_use]
+pub fn standing(read: &impl Read, id: LeaseId) -> Option<Standing> {
+    read.get(&Key::Lease(id)).map(|value| read_standing(id, &value))
+}
+
+/// Like [`standing`], for each of `ids`.
+#[must_use]
+pub fn each_standing(batch: &Batch, ids: &[LeaseId]) -> Vec<Option<Standing>> {
+    let keys: Vec<_> = ids.iter().copied().map(Key::Lease).collect();
+    let values = batch.get_each(&keys, usize::MAX).into_iter().zip(ids);
+    values.map(|(value, id)| value.map(|value| read_standing(*id, &value))).collect()
+}
+
+pub fn grant(batch: &mut Batch, id: LeaseId, grant: Grant) {
+    note(batch, id, Standing { grant, left_ms: None });
+}
+
+/// Stores a lease's grant and checkpoint.
+pub fn note(batch: &mut Batch, id: LeaseId, standing: Standing) {
+    batch.put(&Key::Lease(id), encode(standing));
+}
+
+/// Deletes the lease record. Its keys must already be detached.
+pub fn remove(batch: &mut Batch, id: LeaseId) {
+    batch.delete(&Key::Lease(id));
+}
+
+pub fn attach(batch: &mut Batch, id: LeaseId, key: &[u8]) {
+    batch.put(&Key::LeaseKey { lease: id, key }, ATTACHED);
+}
+
+pub fn detach(batch: &mut Batch, id: LeaseId, key: &[u8]) {
+    batch.delete(&Key::LeaseKey { lease: id, key });
+}
+
+/// Returns the keys attached to the lease, in order.
+#[must_use]
+pub fn keys(read: &impl Read, id: LeaseId) -> Vec<Bytes> {
+    held(read, &[id], &[], usize::MAX).into_iter().map(|(_, key)| key).collect()
+}
+
+/// Returns up to `max` keys attached to `leases`, ordered by lease and key, starting at `from` in the first lease.
+/// `leases` must be ascending.
+///
+/// Uses a single cursor, because creating one costs more than reading a lease's keys.
+#[must_use]
+pub fn held(read: &impl Read, leases: &[LeaseId], from: &[u8], max: usize) -> Vec<(LeaseId, Bytes)> {
+    let (Some(first), Some(end)) = (leases.first(), leases.last()) else { return Vec::new() };
+    let from = Key::LeaseKey { lease: *first, key: from }.encode();
+    let next = end.0.checked_add(1).map(|next| Key::LeaseKey { lease: LeaseId(next), key: &[] }.encode());
+    let mut cursor = read.scan(Family::LeaseKeys, &from, next.as_deref());
+    let mut wanted = leases.iter().copied().peekable();
+    let mut found = Vec::new();
+    while found.len() < max && cursor.valid() {
+        let Ok(Key::LeaseKey { lease, key }) = Key::decode(Family::LeaseKeys, cursor.key()) else {
+            engine::fatal("reading the lease key table", format!("invalid key for lease {:x}", first.0))
+        };
+        while wanted.next_if(|id| *id < lease).is_some() {}
+        match wanted.peek() {
+            None => break,
+            Some(&id) if id > lease => cursor.seek(&Key::LeaseKey { lease: id, key: &[] }.encode()),
+            Some(_) => {
+                found.push((lease, Bytes::copy_from_slice(key)));
+                cursor.next();
+            }
+        }
+    }
+    found
+}
+
+/// Counts the leases with a full scan.
+#[must_use]
+pub fn count(read: &impl Read) -> u64 {
+    let mut cursor = read.scan(Family::Leases, &[], None);
+    std::iter::from_fn(|| cursor.valid().then(|| cursor.next())).count() as u64
+}
+
+/// All leases, by id.
+#[must_use]
+pub fn all(read: &impl Read) -> Vec<(LeaseId, Grant)> {
+    standings(read).into_iter().map(|(id, standing)| (id, standing.grant)).collect()
+}
+
+/// Returns all leases with their checkpoints, ordered by ID.
+#[must_use]
+pub fn standings(read: &impl Read) -> Vec<(LeaseId, Standing)> {
+    let mut found = Vec::new();
+    let mut cursor = read.scan(Family::Leases, &[], None);
+    while cursor.valid() {
+        let Ok(Key::Lease(id)) = Key::decode(Family::Leases, cursor.key()) else {
+            engine::fatal("reading the lease table", "invalid lease ID key")
+        };
+        found.push((id, read_standing(id, cursor.value())));
+        cursor.next();
+    }
+    found
+}
+
+fn read_standing(id: LeaseId, value: &[u8]) -> Standing {
+    decode(value).unwrap_or_else(|| {
+        engine::fatal("reading the lease table", format!("the value of lease {:x} cannot be read", id.0))
+    })
+}
+
+pub(super) fn encode(standing: Standing) -> Bytes {
+    let Standing { grant, left_ms } = standing;
+    let mut out = BytesMut::with_capacity(30);
+    out.put_u8(if left_ms.is_some() { NOTED } else { VERSION });
+    encode_varint(u64::try_from(grant.ttl_ms).expect("a granted TTL is positive"), &mut out);
+    encode_varint(grant.index.0, &mut out);
+    if let Some(left_ms) = left_ms {
+        encode_varint(u64::try_from(left_ms).expect("the remaining TTL is positive"), &mut out);
+    }
+    out.freeze()
+}
+
+pub(super) fn decode(value: &[u8]) -> Option<Standing> {
+    let (version @ (VERSION | NOTED), mut rest) = value.split_first().map(|(version, rest)| (*version, rest))? else {
+        return None;
+    };
+    let mut number = || decode_varint(&mut rest).ok();
+    let ttl_ms = i64::try_from(number()?).ok()?;
+    let index = LogIndex(number()?);
+    let left_ms = if version == NOTED { Some(i64::try_from(number()?).ok()?) } else { None };
+    rest.is_empty().then_some(Standing { grant: Grant { ttl_ms, index }, left_ms })
+}

@@ -1,0 +1,169 @@
+//! Computes the Raft configuration (voters, learners and outgoing voters) stored with the applied index.
+//!
+//! The stored value is derived only from the entry that changes it, so every member writes the same value in that
+//! entry's batch. raft-rs keeps a copy in memory, receives the change afterwards and must reach the same result
+//! (asserted in `node::drive`; `configuration_changes_match_raft_rs` in `node::core` tests random changes).
+//!
+//! The encoding is raft-rs's `ConfState`, always written with sorted, unpacked lists.
+
+use std::collections::BTreeSet;
+
+use bytes::{Buf, Bytes, BytesMut};
+use conclave_storage::types::MemberId;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field};
+
+/// A Raft membership configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Configuration {
+    voters: BTreeSet<MemberId>,
+    learners: BTreeSet<MemberId>,
+    /// Voters of the old configuration. While there are any, both majorities are required.
+    outgoing: BTreeSet<MemberId>,
+    /// Outgoing voters that stay as learners. Part of Raft's format, but never produced here.
+    staying: BTreeSet<MemberId>,
+    /// Whether the leader leaves the joint configuration automatically.
+    auto_leave: bool,
+}
+
+/// One step from a configuration to the next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// Adds a voter or promotes a learner.
+    Voter(MemberId),
+    /// Adds a learner.
+    Learner(MemberId),
+    Remove(MemberId),
+    /// Promotes a learner and removes a voter, through a joint configuration that the leader leaves automatically.
+    Replace {
+        old: MemberId,
+        new: MemberId,
+    },
+    /// Leaves the joint configuration.
+    Leave,
+}
+
+impl Configuration {
+    /// Creates the configuration of a new cluster.
+    #[must_use]
+    pub fn of_voters(voters: &[MemberId]) -> Self {
+        Self { voters: voters.iter().copied().collect(), ..Self::default() }
+    }
+
+    /// Returns whether both the old and the new majority are required.
+    #[must_use]
+    pub fn is_joint(&self) -> bool {
+        !self.outgoing.is_empty()
+    }
+
+    /// Returns the voters of the incoming configuration.
+    #[must_use]
+    pub fn voters(&self) -> &BTreeSet<MemberId> {
+        &self.voters
+    }
+
+    #[must_use]
+    pub fn learners(&self) -> &BTreeSet<MemberId> {
+        &self.learners
+    }
+
+    /// Returns the old voters of a joint configuration.
+    #[must_use]
+    pub fn outgoing(&self) -> &BTreeSet<MemberId> {
+        &self.outgoing
+    }
+
+    /// Returns all voters, learners and outgoing voters.
+    #[must_use]
+    pub fn members(&self) -> BTreeSet<MemberId> {
+        [&self.voters, &self.learners, &self.outgoing].into_iter().flatten().copied().collect()
+    }
+
+    /// Returns the configuration after `change`, or `None` if the change is invalid: the member already exists or is
+    /// missing, no voter would remain, or a joint configuration must be left first.
+    #[must_use]
+    pub fn after(&self, change: Change) -> Option<Self> {
+        let mut next = self.clone();
+        if self.is_joint() != (change == Change::Leave) {
+            return None;
+        }
+        match change {
+            Change::Voter(member) => {
+                next.learners.remove(&member);
+                next.voters.insert(member).then_some(())?;
+            }
+            Change::Learner(member) => {
+                (!next.voters.contains(&member) && next.learners.insert(member)).then_some(())?;
+            }
+            Change::Remove(member) => {
+                (next.voters.remove(&member) | next.learners.remove(&member)).then_some(())?;
+            }
+            Change::Replace { old, new } => {
+                next.outgoing = std::mem::take(&mut next.voters);
+                next.voters.clone_from(&next.outgoing);
+                (next.voters.remove(&old) && next.learners.remove(&new)).then_some(())?;
+                next.voters.insert(new);
+                next.auto_leave = true;
+            }
+            Change::Leave => {
+                next.outgoing.clear();
+                next.learners.append(&mut next.staying);
+                next.auto_leave = false;
+            }
+        }
+        (!next.voters.is_empty()).then_some(next)
+    }
+
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        for (field, list) in [(1, &self.voters), (2, &self.learners), (3, &self.outgoing), (4, &self.staying)] {
+            for member in list {
+                encode_key(field, WireType::Varint, &mut out);
+                encode_varint(member.0, &mut out);
+            }
+        }
+        if self.auto_leave {
+            encode_key(5, WireType::Varint, &mut out);
+            encode_varint(1, &mut out);
+        }
+        out.freeze()
+    }
+
+    /// Returns `None` if the bytes are not a valid `ConfState`.
+    #[must_use]
+    pub fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let mut read = Self::default();
+        while bytes.has_remaining() {
+            let (field, wire) = decode_key(&mut bytes).ok()?;
+            if field > 5 {
+                skip_field(wire, field, &mut bytes, DecodeContext::default()).ok()?;
+                continue;
+            }
+            let mut numbers = Vec::new();
+            match wire {
+                WireType::Varint => numbers.push(decode_varint(&mut bytes).ok()?),
+                WireType::LengthDelimited => {
+                    let len = usize::try_from(decode_varint(&mut bytes).ok()?).ok()?;
+                    let (mut packed, rest) = bytes.split_at_checked(len)?;
+                    bytes = rest;
+                    while packed.has_remaining() {
+                        numbers.push(decode_varint(&mut packed).ok()?);
+                    }
+                }
+                _ => return None,
+            }
+            let list = match field {
+                1 => &mut read.voters,
+                2 => &mut read.learners,
+                3 => &mut read.outgoing,
+                4 => &mut read.staying,
+                _ => {
+                    read.auto_leave = numbers.last() == Some(&1);
+                    continue;
+                }
+            };
+            list.extend(numbers.into_iter().map(MemberId));
+        }
+        Some(read)
+    }
+}

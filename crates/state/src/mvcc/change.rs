@@ -1,0 +1,248 @@
+//! Writes the puts and deletes of one revision, with the data needed by historical reads and watchers.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use conclave_proto::mvccpb::KeyValue;
+use conclave_storage::{
+    engine::{Batch, Family, Key, Read},
+    types::{LeaseId, Revision, Sub},
+};
+
+use super::{
+    count, past,
+    query::{KeyRange, Span},
+    value::{New, Place, Record, Stored, encode_gone},
+};
+
+/// Maximum bytes deleted by one call of [`Changes::delete`]; the last key may exceed it. With the copies in `log`, the
+/// batch is about twice this size, well below the 16 MiB at which `state` writes it.
+const DELETE_BYTES: usize = 1 << 20;
+
+/// Extra bytes charged per deleted key, so that a million tiny keys do not form one chunk.
+const DELETE_OVERHEAD: usize = 128;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Put,
+    Delete,
+}
+
+/// A change to one key, with the version it replaced. For a delete, `kv` holds only the key and mod revision.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Change {
+    pub kind: Kind,
+    pub sub: Sub,
+    pub kv: KeyValue,
+    pub prev: Option<KeyValue>,
+}
+
+/// The result of one chunk of a deletion.
+#[derive(Debug, Default)]
+pub struct Deleted {
+    /// The deleted key-values, in key order.
+    pub kvs: Vec<KeyValue>,
+    /// The remainder of the range to delete next, if any.
+    pub rest: Option<KeyRange>,
+}
+
+/// The changes of one revision, written into a batch as they are made.
+///
+/// A revision too large for one batch is written in chunks. The caller stores [`Changes::made`] in a resume point,
+/// writes the batch, and continues with a new `Changes`. A large deletion continues with the last chunk's `rest`. After
+/// a crash between chunks, the entry is reapplied from the resume point: a partial deletion is requested in full and
+/// finds only the remaining keys.
+///
+/// As in etcd, some transactions may change a key more than once. Responses then show the immediately preceding
+/// version, and watchers see the version from before the revision.
+pub struct Changes<'b> {
+    batch: &'b mut Batch,
+    revision: Revision,
+    next: Sub,
+    told: bool,
+    changes: Vec<Change>,
+}
+
+impl<'b> Changes<'b> {
+    /// Starts or resumes `revision` (current + 1). `from` is the first free sub-revision: 0, or the previous chunk's
+    /// `made`.
+    pub fn new(batch: &'b mut Batch, revision: Revision, from: Sub) -> Self {
+        Self { batch, revision, next: from, told: true, changes: Vec::new() }
+    }
+
+    /// Sets whether changes are collected for [`Changes::take`]. Only watchers need them.
+    #[must_use]
+    pub fn told(self, told: bool) -> Self {
+        Self { told, ..self }
+    }
+
+    /// Returns the batch, whose reads see all changes so far.
+    #[must_use]
+    pub fn batch(&self) -> &Batch {
+        self.batch
+    }
+
+    /// Returns the number of changes so far, including earlier chunks.
+    #[must_use]
+    pub fn made(&self) -> Sub {
+        self.next
+    }
+
+    /// Returns this chunk's changes in sub-revision order. Empty if collection is disabled.
+    #[must_use]
+    pub fn take(self) -> Vec<Change> {
+        self.changes
+    }
+
+    /// Puts a key and returns its previous version.
+    pub fn put(&mut self, key: &Bytes, value: &Bytes, lease: LeaseId) -> Option<KeyValue> {
+        let holder = self.batch.get(&Key::Cur(key));
+        let before = holder.as_ref().map(|bytes| Stored::decode(bytes));
+        let new = New {
+            create: before.map_or(self.revision, |before| before.create),
+            version: before.map_or(1, |before| before.version + 1),
+            lease,
+            value,
+        };
+        let sub = self.log(Record { key, new: Some(new), before });
+        let stored = Stored { create: new.create, modified: self.revision, sub, version: new.version, lease, value };
+        self.batch.put(&Key::Cur(key), stored.encode());
+        let prev = match (before, &holder) {
+            (Some(before), Some(holder)) => Some(before.key_value(key.clone(), holder)),
+            _ => {
+                count::created(self.batch, key);
+                None
+            }
+        };
+        if self.told {
+            let kv = KeyValue {
+                key: key.clone(),
+                create_revision: new.create.0,
+                mod_revision: self.revision.0,
+                version: new.version,
+                value: value.clone(),
+                lease: lease.0,
+            };
+            self.tell(Kind::Put, sub, kv, prev.as_ref());
+        }
+        prev
+    }
+
+    /// Deletes the keys in the range, up to one chunk.
+    pub fn delete(&mut self, range: &KeyRange) -> Deleted {
+        self.delete_parts(range, std::iter::once(range.clone()))
+    }
+
+    /// As [`Changes::delete`], but scans only `parts`: ascending subranges that hold all existing keys of the range.
+    pub fn delete_parts(&mut self, range: &KeyRange, parts: impl Iterator<Item = KeyRange>) -> Deleted {
+        let (doomed, rest) = match range.span() {
+            Span::Empty => return Deleted::default(),
+            Span::One(key) => {
+                let found = self.batch.get(&Key::Cur(key)).map(|bytes| (Bytes::copy_from_slice(key), bytes));
+                (found.into_iter().collect(), None)
+            }
+            Span::List { .. } => self.piece(range, parts),
+        };
+        let kvs: Vec<KeyValue> = doomed.into_iter().map(|(key, bytes)| self.delete_one(key, &bytes)).collect();
+        count::deleted(self.batch, &kvs.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>());
+        Deleted { kvs, rest }
+    }
+
+    /// Deletes `keys` in order, up to one chunk. The keys must exist and be distinct.
+    ///
+    /// They are batched because finding a key's count bucket costs as much as deleting the key.
+    pub fn delete_each(&mut self, keys: &[&Bytes]) -> Vec<KeyValue> {
+        let held = self.batch.get_each(&keys.iter().map(|key| Key::Cur(key)).collect::<Vec<_>>(), DELETE_BYTES);
+        let (mut kvs, mut bytes) = (Vec::with_capacity(held.len()), 0);
+        for (key, holder) in keys.iter().zip(held) {
+            let holder = holder.expect("a key that is to be deleted exists");
+            bytes += key.len() + holder.len() + DELETE_OVERHEAD;
+            kvs.push(self.delete_one(Bytes::clone(key), &holder));
+            // This stops no later than the read did, so chunks are the same on all members.
+            if bytes >= DELETE_BYTES {
+                break;
+            }
+        }
+        let mut gone: Vec<_> = kvs.iter().map(|kv| &kv.key[..]).collect();
+        gone.sort_unstable();
+        count::deleted(self.batch, &gone);
+        kvs
+    }
+
+    /// Returns the next chunk of keys and values, and the remainder of the range.
+    fn piece(
+        &self,
+        range: &KeyRange,
+        parts: impl Iterator<Item = KeyRange>,
+    ) -> (Vec<(Bytes, Bytes)>, Option<KeyRange>) {
+        let mut doomed = Vec::new();
+        let mut bytes = 0;
+        for part in parts {
+            let Span::List { from, to } = part.span() else { continue };
+            let mut current = self.batch.scan(Family::Cur, from, to);
+            while current.valid() {
+                if bytes >= DELETE_BYTES {
+                    return (doomed, Some(range.at_or_above(Bytes::copy_from_slice(current.key()))));
+                }
+                bytes += current.key().len() + current.value().len() + DELETE_OVERHEAD;
+                doomed.push((Bytes::copy_from_slice(current.key()), Bytes::copy_from_slice(current.value())));
+                current.next();
+            }
+        }
+        (doomed, None)
+    }
+
+    fn delete_one(&mut self, key: Bytes, holder: &Bytes) -> KeyValue {
+        let before = Stored::decode(holder);
+        let sub = self.log(Record { key: &key, new: None, before: Some(before) });
+        self.batch.delete(&Key::Cur(&key));
+        self.batch.put(&Key::Gone(&key), encode_gone(self.revision));
+        let prev = before.key_value(key, holder);
+        if self.told {
+            let kv = KeyValue { key: prev.key.clone(), mod_revision: self.revision.0, ..KeyValue::default() };
+            self.tell(Kind::Delete, sub, kv, Some(&prev));
+        }
+        prev
+    }
+
+    /// Writes the change under the next sub.
+    fn log(&mut self, record: Record<'_>) -> Sub {
+        let sub = self.next;
+        log(self.batch, (self.revision, sub), record);
+        self.next = sub.next();
+        sub
+    }
+
+    /// Records a change for watchers.
+    ///
+    /// Watchers see the version from before the revision, even if the revision already changed the key. A key created
+    /// in this revision has no previous version, even if the revision deleted it first.
+    fn tell(&mut self, kind: Kind, sub: Sub, kv: KeyValue, just_before: Option<&KeyValue>) {
+        let prev = match just_before {
+            Some(_) if kv.create_revision == self.revision.0 => None,
+            Some(before) if before.mod_revision == self.revision.0 => self.before_revision(&kv.key),
+            before => before.cloned(),
+        };
+        self.changes.push(Change { kind, sub, kv, prev });
+    }
+
+    /// Returns the version that a changed key had before this revision.
+    fn before_revision(&self, key: &Bytes) -> Option<KeyValue> {
+        let mut found = None;
+        let last = Revision(self.revision.0 - 1);
+        let all_there = past::walk_one(self.batch, key, last, &mut |_, stored| {
+            found = Some(stored.with_value(key.clone(), Bytes::copy_from_slice(stored.value)));
+            ControlFlow::Continue(())
+        });
+        all_there.expect("all changes of the current revision are present");
+        found
+    }
+}
+
+/// Writes a change to `log` and, if it is indexed, to `idx`.
+pub(super) fn log(batch: &mut Batch, (revision, sub): Place, record: Record<'_>) {
+    batch.put(&Key::Log { revision, sub }, record.encode());
+    if past::is_indexed(&record) {
+        batch.put(&Key::Idx { key: record.key.into(), revision, sub }, Bytes::new());
+    }
+}

@@ -1,0 +1,66 @@
+//! Compaction, which makes history below a revision unreadable.
+//!
+//! Reads compare against the compacted revision in the position, so compaction takes effect as soon as it is applied.
+//! Older history is deleted in the background (`Engine::drop_history`).
+//!
+//! The changes of the compacted revision itself remain, for watches that start there. The versions they replaced are no
+//! longer readable and are stripped when the compaction is applied. Otherwise, deleting everything in one revision and
+//! compacting there would free nothing until the next compaction.
+
+use bytes::Bytes;
+use conclave_storage::{
+    engine::{Batch, Family, Key, Read},
+    types::{Revision, Sub},
+};
+
+use super::{
+    Position,
+    value::{Record, corrupt},
+};
+use crate::error::Error;
+
+/// Maximum number of changes processed per step.
+const STEP_CHANGES: usize = 1_000;
+const STEP_BYTES: usize = 1 << 20;
+
+/// Returns the position after a compaction at `revision`. Follows etcd in the order of checks, and in accepting 0 once
+/// if the store was never compacted.
+pub fn compact(at: Position, revision: Revision) -> Result<Position, Error> {
+    if revision <= at.compacted {
+        return Err(Error::Compacted);
+    }
+    if revision > at.revision {
+        return Err(Error::FutureRev);
+    }
+    Ok(Position { compacted: revision, ..at })
+}
+
+/// Strips the replaced versions from a batch of the compacted revision's changes, starting at `first`. Returns where to
+/// resume. Idempotent.
+pub fn forget_replaced(batch: &mut Batch, compacted: Revision, first: Sub) -> Option<Sub> {
+    let bound = |revision, sub| Key::Log { revision, sub }.encode();
+    let mut bare: Vec<(Sub, Bytes)> = Vec::new();
+    let (mut seen, mut bytes) = (0, 0);
+    let mut log = batch.scan(Family::Log, &bound(compacted, first), Some(&bound(compacted.next(), Sub(0))));
+    let mut next = None;
+    while log.valid() {
+        let Ok(Key::Log { sub, .. }) = Key::decode(Family::Log, log.key()) else { corrupt("change's key", log.key()) };
+        if seen >= STEP_CHANGES || bytes >= STEP_BYTES {
+            next = Some(sub);
+            break;
+        }
+        let record = Record::decode(log.value());
+        if record.before.is_some() {
+            let encoded = Record { before: None, ..record }.encode();
+            bytes += encoded.len();
+            bare.push((sub, encoded));
+        }
+        seen += 1;
+        log.next();
+    }
+    drop(log);
+    for (sub, encoded) in bare {
+        batch.put(&Key::Log { revision: compacted, sub }, encoded);
+    }
+    next
+}

@@ -1,0 +1,153 @@
+//! Implements the multi-version key space on top of the engine.
+//!
+//! Each modifying request creates one revision. Keys can be read, listed and counted at any revision from the compacted
+//! one on, and changes can be replayed in order. Results match etcd 3.7, but the layout differs: `cur` holds only
+//! current versions, so a get is one lookup and a list never skips old versions.
+//!
+//! The column families are:
+//!
+//! - `cur`: user key → current version. Serves current reads.
+//! - `log`: revision, sub → the change and the version it replaced. Serves the feed and historical reads.
+//! - `idx`: user key, revision, sub → empty. Locates a change that superseded a version (`past`).
+//! - `gone`: user key → revision of its deletion. Serves historical lists.
+//! - `count`: end of a bucket → number of keys in it.
+//!
+//! # Invariants
+//!
+//! - A read at Q sees all changes up to Q and none after. It returns the current version or else the one replaced by
+//!   the first change after Q, provided that version is not newer than Q (`past`; the model test covers all revisions
+//!   and options).
+//! - A revision is atomic. If it changes a key twice, as some etcd transactions may, reads see the last change.
+//!   Watchers see every change, each with the version from before the revision (model test).
+//! - Sub-revisions are consecutive, as are revisions above the compacted one (checked by `feed::walk`).
+//! - Nothing below the compacted revision is read, and of that revision only its changes. A compaction is therefore
+//!   complete once its revision is written, and history may be dropped at any time, in any order or partially (the
+//!   model test drops it after each compaction).
+//! - Counts are exact (`count`; the model test compares each with a scan).
+//! - The same changes produce the same bytes on every member. Nothing here uses a clock, randomness or an unordered
+//!   map.
+//! - A revision written in chunks has the same result after a crash between any two ([`Changes`]; model test).
+//! - Memory is bounded by the result size, or by a stated limit if the result is small: `select`, `hash`, [`Changes`].
+//!
+//! # The path of a change
+//!
+//! 1. For a committed entry, `state` creates a [`Changes`] over the batch, with the next revision.
+//! 2. `put` and `delete` write the change and the replaced version to `log`, and the new version to `cur` (or the
+//!    deletion to `gone`). They update `idx` and `count` as needed.
+//! 3. `state` writes the batch and publishes a [`ReadView`], which makes the whole revision visible.
+//! 4. The result of [`Changes::take`] goes to the watch hub. Watchers that miss it read it with [`feed`].
+//! 5. A [`compact`] at the change's revision makes the replaced version unreachable, and one above it the change
+//!    itself.
+//!
+//! # Historical reads
+//!
+//! A view does not prevent history from being dropped. Historical reads, the feed and the hash therefore use
+//! [`read_past`] or [`hash_published`], which recheck the published compacted revision afterwards. Current reads use
+//! only `cur` and `count`, and stay valid in an old view indefinitely.
+//!
+//! # Related modules
+//!
+//! `state` handles authorization, transactions and leases. `node` decides when to drop history, and `engine` drops it
+//! and encodes keys. `watch` notifies watchers, and `api` handles etcd's messages.
+
+mod value;
+
+mod past;
+mod query;
+mod select;
+
+mod count;
+mod range;
+
+mod change;
+mod compact;
+mod feed;
+
+mod combine;
+mod exchange;
+mod hash;
+
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzzing;
+#[cfg(any(test, feature = "testing"))]
+pub mod tests;
+
+pub use change::{Change, Changes, Deleted, Kind};
+pub use compact::{compact, forget_replaced};
+pub use count::count_all;
+pub use exchange::{Adoption, Order, retell};
+pub use feed::{FeedChunk, changes_of, feed, feed_within};
+pub use hash::{HashKv, hash_kv, hash_published};
+pub use query::{KeyRange, Query, Sort, SortTarget, Summary, Version, VersionRef};
+pub use range::{Measured, Sink, get, measure, piece, piece_while, range, range_into};
+
+use conclave_storage::{
+    engine::{View, fatal},
+    types::{LogIndex, Revision},
+};
+
+use crate::error::Error;
+
+/// The current and compacted revisions of a [`conclave_storage::engine::View`] or a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Position {
+    pub revision: Revision,
+    /// [`Revision::NEVER`] until the first compaction.
+    pub compacted: Revision,
+}
+
+/// A consistent view for readers, published after each written batch.
+#[derive(Clone)]
+pub struct ReadView {
+    pub applied: LogIndex,
+    pub position: Position,
+    /// Whether reads require authorization.
+    pub guarded: bool,
+    pub view: View,
+}
+
+/// The latest [`ReadView`], shared by all readers.
+pub type Published = std::sync::Arc<arc_swap::ArcSwap<ReadView>>;
+
+/// Runs a read that needs history from `revision` on, then validates it against the latest compacted revision. A view
+/// does not protect history from a concurrent compaction.
+///
+/// Apply does not need this: history is dropped only up to the durably compacted revision, and apply never reads below
+/// that.
+pub fn read_past<T>(
+    published: &Published,
+    view: &ReadView,
+    revision: Revision,
+    read: impl FnOnce(&ReadView) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let answer = read(view);
+    if revision.0 > 0 && revision < published.load().position.compacted {
+        return Err(Error::Compacted);
+    }
+    match answer {
+        Err(Error::Compacted) if revision.0 > 0 && revision >= view.position.compacted => {
+            lost_history(view.position, revision)
+        }
+        answer => answer,
+    }
+}
+
+/// Stops the process because uncompacted history is missing.
+#[cold]
+fn lost_history(at: Position, revision: Revision) -> ! {
+    fatal(
+        &format!("revision {revision} cannot be read"),
+        format_args!(
+            "changes are missing, although the store at revision {} is compacted only below {}",
+            at.revision, at.compacted
+        ),
+    )
+}
+
+impl From<past::Vanished> for Error {
+    /// Assumes that the read raced with a compaction. [`read_past`] and [`hash_published`] verify this, since nothing
+    /// else returns `Compacted` for a revision that the view has.
+    fn from(_: past::Vanished) -> Self {
+        Self::Compacted
+    }
+}

@@ -1,0 +1,297 @@
+//! Executes range reads: selection, ordering and counting (etcd-v3.md 5.2). Follows etcd 3.7's
+//! `server/etcdserver/txn/range.go` and `server/storage/mvcc/kvstore_txn.go`.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use conclave_storage::{
+    engine::{Family, Key, Read},
+    types::{LeaseId, Revision},
+};
+
+use super::{
+    Position, count,
+    past::{self, Vanished, Visit},
+    query::{KeyRange, Query, Sort, Span, Summary, Version, VersionRef},
+    select::Best,
+    value::Stored,
+};
+use crate::error::Error;
+
+/// Visits the versions that match `query`, in its order, and returns the totals.
+///
+/// A concurrent compaction may drop history, so run historical reads through [`super::read_past`].
+pub fn range(
+    read: &impl Read,
+    at: Position,
+    query: &Query,
+    visit: &mut dyn FnMut(VersionRef<'_>),
+) -> Result<Summary, Error> {
+    struct Unbounded<'v>(&'v mut dyn FnMut(VersionRef<'_>));
+    impl Sink for Unbounded<'_> {
+        fn push(&mut self, version: VersionRef<'_>) -> ControlFlow<()> {
+            self.0(version);
+            ControlFlow::Continue(())
+        }
+
+        fn reserve(&mut self, _: usize) -> ControlFlow<()> {
+            ControlFlow::Continue(())
+        }
+    }
+    Ok(range_into(read, at, query, &mut Unbounded(visit))?.expect("this sink never stops the read"))
+}
+
+/// Receives the result of a range, and stops the read when it has no more memory.
+pub trait Sink {
+    /// Takes the next version of the result.
+    fn push(&mut self, version: VersionRef<'_>) -> ControlFlow<()>;
+
+    /// Allows a sort to hold `bytes` in all until the read ends.
+    fn reserve(&mut self, bytes: usize) -> ControlFlow<()>;
+}
+
+/// As [`range`], but returns `None` as soon as the sink stops the read.
+pub fn range_into(
+    read: &impl Read,
+    at: Position,
+    query: &Query,
+    sink: &mut impl Sink,
+) -> Result<Option<Summary>, Error> {
+    Ok(Moment::of(at, query.revision)?.range(read, query, sink)?)
+}
+
+/// Visits keys in ascending order up to the limit of `query`, and returns the next key, if any.
+///
+/// The query must have no sort or revision bounds. Unlike [`range`], this does not count, so reading a long range in
+/// chunks costs one scan.
+pub fn piece(
+    read: &impl Read,
+    at: Position,
+    query: &Query,
+    visit: &mut dyn FnMut(VersionRef<'_>),
+) -> Result<Option<Bytes>, Error> {
+    piece_while(read, at, query, &mut |version| {
+        visit(version);
+        ControlFlow::Continue(())
+    })
+}
+
+/// As [`piece`], but also ends at a version that `visit` declines, and returns its key.
+pub fn piece_while(
+    read: &impl Read,
+    at: Position,
+    query: &Query,
+    visit: &mut dyn FnMut(VersionRef<'_>) -> ControlFlow<()>,
+) -> Result<Option<Bytes>, Error> {
+    assert!(query.is_plain(), "only a plain range is read in chunks");
+    let (_, next) = Moment::of(at, query.revision)?.first(read, query, visit)?;
+    Ok(next)
+}
+
+/// Current version of one key.
+pub fn get(read: &impl Read, key: &[u8]) -> Option<Version> {
+    let bytes = read.get(&Key::Cur(key))?;
+    Some(Stored::decode(&bytes).key_value(Bytes::copy_from_slice(key), &bytes))
+}
+
+/// The size of a part of the key space.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Measured {
+    pub keys: u64,
+    /// Total size of keys and values.
+    pub bytes: u64,
+    /// The key after them, if there is one.
+    pub next: Option<Bytes>,
+}
+
+/// Measures up to `max` keys with `prefix`, starting at `from`.
+pub fn measure(read: &impl Read, prefix: &[u8], from: &[u8], max: usize) -> Measured {
+    let mut measured = Measured::default();
+    let mut keys = read.scan(Family::Cur, from, None);
+    while keys.valid() && keys.key().starts_with(prefix) {
+        if measured.keys >= max as u64 {
+            measured.next = Some(Bytes::copy_from_slice(keys.key()));
+            break;
+        }
+        measured.keys += 1;
+        measured.bytes += (keys.key().len() + Stored::decode(keys.value()).value.len()) as u64;
+        keys.next();
+    }
+    measured
+}
+
+/// A revision that may be read.
+#[derive(Clone, Copy)]
+pub(super) enum Moment {
+    /// Needs only `cur`.
+    Current,
+    Past(Revision),
+}
+
+impl Moment {
+    pub(super) fn of(at: Position, asked: Revision) -> Result<Self, Error> {
+        if asked > at.revision {
+            return Err(Error::FutureRev);
+        }
+        if asked.0 <= 0 || asked == at.revision {
+            return Ok(Self::Current);
+        }
+        if asked < at.compacted { Err(Error::Compacted) } else { Ok(Self::Past(asked)) }
+    }
+
+    /// The keys of a range with their versions, ascending by key.
+    pub(super) fn walk(self, read: &impl Read, range: &KeyRange, visit: &mut Visit<'_>) -> Result<(), Vanished> {
+        match self {
+            Self::Past(revision) => past::walk(read, range, revision, visit),
+            Self::Current => {
+                walk_current(read, range, visit);
+                Ok(())
+            }
+        }
+    }
+
+    fn count(self, read: &impl Read, range: &KeyRange) -> Result<u64, Vanished> {
+        let current = count::count(read, range);
+        let Self::Past(revision) = self else { return Ok(current) };
+        if let Some(keys) = past::count_by_undoing(read, range, revision, current) {
+            return Ok(keys);
+        }
+        let mut keys = 0;
+        self.walk(read, range, &mut |_, _| {
+            keys += 1;
+            ControlFlow::Continue(())
+        })?;
+        Ok(keys)
+    }
+
+    fn range(self, read: &impl Read, query: &Query, sink: &mut impl Sink) -> Result<Option<Summary>, Vanished> {
+        if query.count_only {
+            return Ok(Some(summary(self.count(read, &query.range)?, false)));
+        }
+        match query.sort {
+            Some(sort) => self.sorted(read, query, sort, sink),
+            None if query.is_filtered() => self.filtered(read, query, sink),
+            None => self.page(read, query, sink),
+        }
+    }
+
+    /// The first keys, and a count of the rest.
+    fn page(self, read: &impl Read, query: &Query, sink: &mut impl Sink) -> Result<Option<Summary>, Vanished> {
+        let (seen, next) = self.first(read, query, &mut |version| sink.push(version))?;
+        let more = next.is_some();
+        if more && (query.limit == 0 || seen < query.limit) {
+            return Ok(None);
+        }
+        Ok(Some(summary(seen as u64 + self.count_from(read, query, next)?, more)))
+    }
+
+    fn count_from(self, read: &impl Read, query: &Query, from: Option<Bytes>) -> Result<u64, Vanished> {
+        from.map_or(Ok(0), |from| self.count(read, &query.range.at_or_above(from)))
+    }
+
+    /// Visits keys until the limit is reached or one is declined. Returns their number and the key after them.
+    fn first(
+        self,
+        read: &impl Read,
+        query: &Query,
+        visit: &mut (impl FnMut(VersionRef<'_>) -> ControlFlow<()> + ?Sized),
+    ) -> Result<(usize, Option<Bytes>), Vanished> {
+        let mut seen = 0;
+        let mut next = None;
+        self.walk(read, &query.range, &mut |key, stored| {
+            if (seen == query.limit && query.limit > 0) || visit(shown(query, key, stored)).is_break() {
+                next = Some(Bytes::copy_from_slice(key));
+                return ControlFlow::Break(());
+            }
+            seen += 1;
+            ControlFlow::Continue(())
+        })?;
+        Ok((seen, next))
+    }
+
+    /// The first keys within the revision bounds, and a count of all keys.
+    fn filtered(self, read: &impl Read, query: &Query, sink: &mut impl Sink) -> Result<Option<Summary>, Vanished> {
+        let (mut walked, mut taken, mut next, mut flow) = (0, 0, None, ControlFlow::Continue(()));
+        self.walk(read, &query.range, &mut |key, stored| {
+            if query.admits(stored.create, stored.modified) {
+                if taken == query.limit && query.limit > 0 {
+                    next = Some(Bytes::copy_from_slice(key));
+                    return ControlFlow::Break(());
+                }
+                taken += 1;
+                flow = sink.push(shown(query, key, stored));
+            }
+            walked += 1;
+            flow
+        })?;
+        let more = next.is_some();
+        let count = walked + self.count_from(read, query, next)?;
+        Ok(flow.is_continue().then(|| summary(count, more)))
+    }
+
+    /// The keys within the revision bounds, sorted, then cut to the limit.
+    fn sorted(
+        self,
+        read: &impl Read,
+        query: &Query,
+        sort: Sort,
+        sink: &mut impl Sink,
+    ) -> Result<Option<Summary>, Vanished> {
+        // Without a sort order, etcd takes one key more than the limit and sorts only those.
+        let stops_early = sort.after_limit && !query.is_filtered() && query.limit > 0;
+        let mut best = Best::new(query, sort);
+        let (mut walked, mut next, mut flow) = (0, None, ControlFlow::Continue(()));
+        self.walk(read, &query.range, &mut |key, stored| {
+            if stops_early && walked > query.limit {
+                next = Some(Bytes::copy_from_slice(key));
+                return ControlFlow::Break(());
+            }
+            walked += 1;
+            if query.admits(stored.create, stored.modified) {
+                best.offer(key, stored);
+                flow = sink.reserve(best.bytes());
+            }
+            flow
+        })?;
+        if flow.is_break() {
+            return Ok(None);
+        }
+        let count = walked as u64 + self.count_from(read, query, next)?;
+        Ok(best.emit(sink).continue_value().map(|more| summary(count, more)))
+    }
+}
+
+fn walk_current(read: &impl Read, range: &KeyRange, visit: &mut Visit<'_>) {
+    match range.span() {
+        Span::Empty => {}
+        Span::One(key) => {
+            if let Some(bytes) = read.get(&Key::Cur(key)) {
+                let _ = visit(key, Stored::decode(&bytes));
+            }
+        }
+        Span::List { from, to } => {
+            let mut current = read.scan(Family::Cur, from, to);
+            while current.valid() {
+                if visit(current.key(), Stored::decode(current.value())).is_break() {
+                    return;
+                }
+                current.next();
+            }
+        }
+    }
+}
+
+fn shown<'a>(query: &Query, key: &'a [u8], stored: Stored<'a>) -> VersionRef<'a> {
+    VersionRef {
+        key,
+        create: stored.create,
+        modified: stored.modified,
+        version: stored.version,
+        lease: if query.shows_leases() { stored.lease } else { LeaseId::NONE },
+        value: if query.keys_only { &[] } else { stored.value },
+    }
+}
+
+fn summary(count: u64, more: bool) -> Summary {
+    Summary { count: i64::try_from(count).expect("fewer keys than revisions"), more }
+}

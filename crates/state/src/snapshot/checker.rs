@@ -1,0 +1,154 @@
+//! Parses a snapshot from chunks of any size into complete blocks of records.
+//!
+//! The same validator runs on received data, on files found at restart, and during install.
+
+use bytes::{Bytes, BytesMut};
+use conclave_storage::engine::{Family, Key, MetaKey};
+
+use super::{
+    ArchiveMeta,
+    format::{self, Block, Broken, Digest},
+};
+
+/// Records of one family, in order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Records {
+    pub family: Family,
+    pub records: Vec<(Bytes, Bytes)>,
+}
+
+/// Validates every byte of a snapshot.
+pub struct Checker {
+    waits_for: Next,
+    /// The bytes of an incomplete block, starting at offset `at`.
+    pending: BytesMut,
+    at: u64,
+    digest: Digest,
+    counts: [u64; Family::ALL.len()],
+    /// The last record's family and key.
+    last: Option<(Family, Bytes)>,
+    /// The applied-index record, which holds the state's position.
+    applied: Option<Bytes>,
+}
+
+enum Next {
+    Head,
+    Blocks(ArchiveMeta),
+    Nothing(ArchiveMeta),
+}
+
+impl Default for Checker {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl Checker {
+    #[must_use]
+    pub fn new() -> Self {
+        Self {
+            waits_for: Next::Head,
+            pending: BytesMut::new(),
+            at: 0,
+            digest: Digest::new(),
+            counts: [0; Family::ALL.len()],
+            last: None,
+            applied: None,
+        }
+    }
+
+    /// Returns the header's metadata, once parsed.
+    #[must_use]
+    pub fn meta(&self) -> Option<&ArchiveMeta> {
+        match &self.waits_for {
+            Next::Head => None,
+            Next::Blocks(meta) | Next::Nothing(meta) => Some(meta),
+        }
+    }
+
+    /// Returns whether the snapshot is complete and valid.
+    #[must_use]
+    pub fn is_whole(&self) -> bool {
+        matches!(self.waits_for, Next::Nothing(_))
+    }
+
+    /// Returns the applied-index record from `meta`, once seen. The caller decodes it and compares it with the header.
+    #[must_use]
+    pub fn applied(&self) -> Option<&Bytes> {
+        self.applied.as_ref()
+    }
+
+    /// Consumes more bytes and passes each completed block to `each`.
+    ///
+    /// # Errors
+    /// Fails if the snapshot is invalid. Earlier blocks must then be discarded too.
+    pub fn push(&mut self, bytes: &[u8], each: &mut dyn FnMut(Records)) -> Result<(), Broken> {
+        self.pending.extend_from_slice(bytes);
+        // Each iteration consumes bytes or returns.
+        loop {
+            match &self.waits_for {
+                Next::Head => {
+                    let Some((meta, length)) = format::read_head(&self.pending)? else { return Ok(()) };
+                    self.digest = Digest::of_head(&self.pending);
+                    self.take(length);
+                    self.waits_for = Next::Blocks(meta);
+                }
+                Next::Blocks(_) => {
+                    let Some(length) = format::block_length(&self.pending, self.at)? else { return Ok(()) };
+                    if self.pending.len() < length {
+                        return Ok(());
+                    }
+                    self.block(length, each)?;
+                }
+                Next::Nothing(_) if self.pending.is_empty() => return Ok(()),
+                Next::Nothing(_) => return Err(Broken::End),
+            }
+        }
+    }
+
+    fn take(&mut self, length: usize) -> Bytes {
+        let taken = self.pending.split_to(length).freeze();
+        self.at += length as u64;
+        self.digest.update(&taken);
+        taken
+    }
+
+    fn block(&mut self, length: usize, each: &mut dyn FnMut(Records)) -> Result<(), Broken> {
+        let (at, before) = (self.at, self.digest.clone());
+        let block = self.take(length);
+        match format::read_block(&block, at)? {
+            Block::Records { family, count, body } => each(self.records(family, count, body, at)?),
+            Block::End { counts, digest } => {
+                if counts != self.counts || digest != before.finish() || self.applied.is_none() {
+                    return Err(Broken::End);
+                }
+                let Next::Blocks(meta) = std::mem::replace(&mut self.waits_for, Next::Head) else {
+                    unreachable!("only called while blocks are expected")
+                };
+                self.waits_for = Next::Nothing(meta);
+            }
+        }
+        Ok(())
+    }
+
+    fn records(&mut self, family: Family, count: u32, mut body: Bytes, at: u64) -> Result<Records, Broken> {
+        let mut records = Vec::new();
+        for _ in 0..count {
+            let (key, value) = format::take_record(&mut body).ok_or(Broken::Block(at))?;
+            let decoded = Key::decode(family, &key).map_err(|_| Broken::Block(at))?;
+            match decoded {
+                Key::Meta(MetaKey::Applied) => self.applied = Some(value.clone()),
+                Key::Meta(MetaKey::Resume) => return Err(Broken::Block(at)),
+                _ => {}
+            }
+            let rises = self.last.as_ref().is_none_or(|(before, last)| (*before, last) < (family, &key));
+            if !rises {
+                return Err(Broken::Order(at));
+            }
+            self.last = Some((family, key.clone()));
+            self.counts[family as usize] += 1;
+            records.push((key, value));
+        }
+        if body.is_empty() { Ok(Records { family, records }) } else { Err(Broken::Block(at)) }
+    }
+}

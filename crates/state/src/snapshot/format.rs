@@ -1,0 +1,291 @@
+//! The snapshot format: a header, blocks of records and a footer. See also `docs/disk-format.md`.
+//!
+//! ```text
+//! head   8 magic, u32 version, u32 length of the ConfState, u64 cluster, u64 index, u64 term, u64 revision,
+//!        ConfState, u32 crc32c of all in front
+//! block  u32 length of the body, u32 family, u32 number of records, u32 crc32c of the 12 bytes in front and the body,
+//!        body: for each record varint length of the key, key, varint length of the value, value
+//! end    a block of family ffffffff without records; body: for each family u64 number of records, then the digest of
+//!        everything in front of the end
+//! ```
+//!
+//! Integers are little-endian. The digest and checksums detect only accidental corruption; senders are authorized
+//! elsewhere.
+
+use bytes::{Buf, Bytes};
+use conclave_storage::{
+    engine::Family,
+    types::{ClusterId, LogIndex, Revision, Term},
+};
+use prost::encoding::{decode_varint, encode_varint};
+use sha1::{Digest as _, Sha1};
+use twox_hash::XxHash3_128;
+
+use super::ArchiveMeta;
+
+pub(super) const MAGIC: &[u8; 8] = b"CNCLVARC";
+/// The version written. All versions from 1 are readable, and differ only in their [`Digest`].
+pub(super) const VERSION: u32 = 2;
+pub(super) const HEAD_FIXED: usize = 48;
+/// Size of a block header.
+pub(super) const BLOCK_HEAD: usize = 16;
+
+/// Transfer chunk size. Large enough to amortize framing and acknowledgement, and small enough to take one second at 2
+/// Mbit/s.
+pub const CHUNK_BYTES: usize = 256 << 10;
+/// Body size at which a block is closed. Bounds the data read before corruption is detected.
+pub(super) const BLOCK_TARGET: usize = 64 << 10;
+/// Maximum accepted body size. It fits the largest `log` record: a key and two values, each from one log entry.
+pub(super) const MAX_BLOCK: usize = 2 * conclave_storage::types::MAX_ENTRY_BYTES + 2 * BLOCK_TARGET;
+/// Seven voters take 80 bytes.
+pub const MAX_CONF_STATE_BYTES: usize = 64 << 10;
+
+/// The family code of the footer.
+const END: u32 = u32::MAX;
+const DIGEST: usize = 20;
+const COUNTS: usize = 8 * Family::ALL.len();
+
+/// Why a snapshot is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Broken {
+    #[error("not a Conclave snapshot")]
+    NotOne,
+    #[error("the snapshot has format version {0}, but this program supports versions up to {VERSION}")]
+    Version(u32),
+    #[error("checksum mismatch at byte {0}")]
+    Checksum(u64),
+    #[error("the block at byte {0} does not match its header")]
+    Block(u64),
+    #[error("records are out of order at byte {0}")]
+    Order(u64),
+    #[error("the trailer does not match the contents")]
+    End,
+    #[error("the snapshot differs from the announced one")]
+    Another,
+    #[error("unexpected end of file")]
+    Short,
+}
+
+/// The digest of all bytes before the footer.
+#[derive(Clone)]
+pub(super) enum Digest {
+    /// Used by version 1. Without CPU support, it takes half the work of a transfer.
+    Sha1(Sha1),
+    /// Unseeded 128-bit XXH3, big-endian, followed by four zero bytes.
+    Xxh3(Box<XxHash3_128>),
+}
+
+impl Digest {
+    pub(super) fn new() -> Self {
+        Self::Xxh3(Box::new(XxHash3_128::new()))
+    }
+
+    /// Selects the digest by the header's version.
+    pub(super) fn of_head(head: &[u8]) -> Self {
+        if u32_at(head, 8) == 1 { Self::Sha1(Sha1::new()) } else { Self::new() }
+    }
+
+    pub(super) fn update(&mut self, bytes: &[u8]) {
+        match self {
+            Self::Sha1(digest) => digest.update(bytes),
+            Self::Xxh3(digest) => digest.write(bytes),
+        }
+    }
+
+    pub(super) fn finish(self) -> [u8; DIGEST] {
+        match self {
+            Self::Sha1(digest) => digest.finalize().into(),
+            Self::Xxh3(digest) => {
+                let mut bytes = [0; DIGEST];
+                bytes[..16].copy_from_slice(&digest.finish_128().to_be_bytes());
+                bytes
+            }
+        }
+    }
+}
+
+/// Returns a family's on-disk code. Never renumber these.
+pub(super) fn family_code(family: Family) -> u32 {
+    match family {
+        Family::Cur => 1,
+        Family::Log => 2,
+        Family::Idx => 3,
+        Family::Gone => 4,
+        Family::Count => 5,
+        Family::Leases => 6,
+        Family::LeaseKeys => 7,
+        Family::Requests => 8,
+        Family::Auth => 9,
+        Family::Members => 10,
+        Family::Meta => 11,
+    }
+}
+
+fn family_of(code: u32) -> Option<Family> {
+    Family::ALL.into_iter().find(|family| family_code(*family) == code)
+}
+
+pub(super) fn write_head(meta: &ArchiveMeta, out: &mut Vec<u8>) {
+    let start = out.len();
+    let length = u32::try_from(meta.conf_state.len()).expect("a ConfState is small");
+    out.extend_from_slice(MAGIC);
+    out.extend_from_slice(&VERSION.to_le_bytes());
+    out.extend_from_slice(&length.to_le_bytes());
+    let revision = u64::try_from(meta.revision.0).expect("revisions begin at 1");
+    for number in [meta.cluster.0, meta.index.0, meta.term.0, revision] {
+        out.extend_from_slice(&number.to_le_bytes());
+    }
+    out.extend_from_slice(&meta.conf_state);
+    let crc = crc32c::crc32c(&out[start..]);
+    out.extend_from_slice(&crc.to_le_bytes());
+}
+
+/// Parses the header and returns it with its length, or `None` if more bytes are needed.
+pub(super) fn read_head(bytes: &[u8]) -> Result<Option<(ArchiveMeta, usize)>, Broken> {
+    if !bytes.starts_with(&MAGIC[..bytes.len().min(8)]) {
+        return Err(Broken::NotOne);
+    }
+    if bytes.len() < HEAD_FIXED {
+        return Ok(None);
+    }
+    let version = u32_at(bytes, 8);
+    if !(1..=VERSION).contains(&version) {
+        return Err(Broken::Version(version));
+    }
+    let conf_state = u32_at(bytes, 12) as usize;
+    if conf_state > MAX_CONF_STATE_BYTES {
+        return Err(Broken::NotOne);
+    }
+    let length = HEAD_FIXED + conf_state + 4;
+    if bytes.len() < length {
+        return Ok(None);
+    }
+    if crc32c::crc32c(&bytes[..length - 4]) != u32_at(bytes, length - 4) {
+        return Err(Broken::Checksum(0));
+    }
+    let meta = ArchiveMeta {
+        cluster: ClusterId(u64_at(bytes, 16)),
+        index: LogIndex(u64_at(bytes, 24)),
+        term: Term(u64_at(bytes, 32)),
+        revision: Revision(i64::try_from(u64_at(bytes, 40)).map_err(|_| Broken::NotOne)?),
+        conf_state: Bytes::copy_from_slice(&bytes[HEAD_FIXED..length - 4]),
+    };
+    Ok(Some((meta, length)))
+}
+
+/// Fills one block.
+pub(super) struct BlockWriter {
+    family: Family,
+    count: u32,
+    bytes: Vec<u8>,
+}
+
+impl BlockWriter {
+    pub(super) fn new(family: Family) -> Self {
+        // The last record overshoots the target.
+        let mut bytes = Vec::with_capacity(2 * BLOCK_TARGET);
+        bytes.resize(BLOCK_HEAD, 0);
+        Self { family, count: 0, bytes }
+    }
+
+    pub(super) fn add(&mut self, key: &[u8], value: &[u8]) {
+        for part in [key, value] {
+            encode_varint(part.len() as u64, &mut self.bytes);
+            self.bytes.extend_from_slice(part);
+        }
+        self.count += 1;
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes.len() - BLOCK_HEAD >= BLOCK_TARGET
+    }
+
+    pub(super) fn count(&self) -> u32 {
+        self.count
+    }
+
+    /// # Panics
+    /// Panics if a record exceeds the maximum block size, which the request size limit prevents.
+    pub(super) fn finish(self) -> Vec<u8> {
+        seal(family_code(self.family), self.count, self.bytes)
+    }
+}
+
+/// Encodes the snapshot's footer.
+pub(super) fn write_end(counts: &[u64; Family::ALL.len()], digest: Digest) -> Vec<u8> {
+    let mut bytes = vec![0; BLOCK_HEAD];
+    counts.iter().for_each(|count| bytes.extend_from_slice(&count.to_le_bytes()));
+    bytes.extend_from_slice(&digest.finish());
+    seal(END, 0, bytes)
+}
+
+fn seal(code: u32, count: u32, mut bytes: Vec<u8>) -> Vec<u8> {
+    let length = bytes.len() - BLOCK_HEAD;
+    assert!(length <= MAX_BLOCK, "a record of {length} bytes is larger than any request may be");
+    bytes[..4].copy_from_slice(&u32::try_from(length).expect("checked above").to_le_bytes());
+    bytes[4..8].copy_from_slice(&code.to_le_bytes());
+    bytes[8..12].copy_from_slice(&count.to_le_bytes());
+    let crc = checksum(&bytes);
+    bytes[12..16].copy_from_slice(&crc.to_le_bytes());
+    bytes
+}
+
+fn checksum(block: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&block[..12]), &block[BLOCK_HEAD..])
+}
+
+/// A valid block.
+pub(super) enum Block {
+    Records { family: Family, count: u32, body: Bytes },
+    End { counts: [u64; Family::ALL.len()], digest: [u8; DIGEST] },
+}
+
+/// Returns the next block's length including its header, or `None` if more bytes are needed. `at` is the offset for
+/// errors.
+pub(super) fn block_length(bytes: &[u8], at: u64) -> Result<Option<usize>, Broken> {
+    if bytes.len() < BLOCK_HEAD {
+        return Ok(None);
+    }
+    let (length, code) = (u32_at(bytes, 0) as usize, u32_at(bytes, 4));
+    let fits = if code == END { length == COUNTS + DIGEST } else { length <= MAX_BLOCK && family_of(code).is_some() };
+    if fits { Ok(Some(BLOCK_HEAD + length)) } else { Err(Broken::Block(at)) }
+}
+
+/// Parses `bytes` as exactly one block.
+pub(super) fn read_block(bytes: &Bytes, at: u64) -> Result<Block, Broken> {
+    if checksum(bytes) != u32_at(bytes, 12) {
+        return Err(Broken::Checksum(at));
+    }
+    let (code, count) = (u32_at(bytes, 4), u32_at(bytes, 8));
+    let body = bytes.slice(BLOCK_HEAD..);
+    if code != END {
+        let family = family_of(code).ok_or(Broken::Block(at))?;
+        return if count > 0 { Ok(Block::Records { family, count, body }) } else { Err(Broken::Block(at)) };
+    }
+    if count != 0 || body.len() != COUNTS + DIGEST {
+        return Err(Broken::Block(at));
+    }
+    let mut counts = [0; Family::ALL.len()];
+    for (place, count) in counts.iter_mut().enumerate() {
+        *count = u64_at(&body, 8 * place);
+    }
+    let digest = body[COUNTS..].try_into().expect("its length was checked");
+    Ok(Block::End { counts, digest })
+}
+
+/// Takes the next record off a block's body.
+pub(super) fn take_record(body: &mut Bytes) -> Option<(Bytes, Bytes)> {
+    let mut part = || {
+        let length = usize::try_from(decode_varint(body).ok()?).ok()?;
+        (length <= body.remaining()).then(|| body.split_to(length))
+    };
+    Some((part()?, part()?))
+}
+
+pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
+    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+}
+
+pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
+    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
+}

@@ -1,0 +1,414 @@
+//! Tests round trips on both engines, corruption detection and interrupted transfers.
+
+#![cfg_attr(not(test), allow(dead_code, unused_imports, reason = "other crates use only the public items"))]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use bytes::Bytes;
+use conclave_storage::{
+    engine::{Batch, Engine, Family, Key, MetaKey, Read},
+    types::{LeaseId, MemberId, Sub},
+};
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use super::*;
+
+fn meta() -> ArchiveMeta {
+    ArchiveMeta {
+        cluster: ClusterId(0xc1),
+        index: LogIndex(700),
+        term: Term(3),
+        revision: Revision(90),
+        conf_state: Bytes::from_static(b"\x08\x01\x08\x02\x08\x03"),
+    }
+}
+
+type Dump = Vec<(Family, Vec<u8>, Vec<u8>)>;
+
+const COMPACTED: Revision = Revision(40);
+
+/// Writes records on both sides of the compacted revision, with `big` bytes in some values.
+fn fill(engine: &Engine, big: usize) {
+    let mut batch = Batch::new(engine.view());
+    for number in 1..=90_i64 {
+        let name = format!("key{number:04}\0\u{fe}");
+        let value = Bytes::from(vec![u8::try_from(number).unwrap(); if number % 9 == 0 { big } else { 7 }]);
+        batch.put(&Key::Cur(name.as_bytes()), value.clone());
+        batch.put(&Key::Log { revision: Revision(number), sub: Sub(0) }, value);
+        batch.put(&Key::Idx { key: name.as_bytes().into(), revision: Revision(number), sub: Sub(0) }, Bytes::new());
+        batch.put(&Key::Gone(name.as_bytes()), vec![1, u8::try_from(number).unwrap()].into());
+    }
+    for (key, value) in [
+        (Key::Count(b"\x01\0"), b"\x01\x5a".as_slice()),
+        (Key::Lease(LeaseId(-7)), b"\x01\x60"),
+        (Key::LeaseKey { lease: LeaseId(-7), key: b"key0001" }, b""),
+        (Key::Request(b"retry"), b"outcome"),
+        (Key::RequestAge(1), b"retry"),
+        (Key::Member(MemberId(5)), b"\x01\0\0\0\0"),
+        (Key::Meta(MetaKey::Applied), b"\x01applied"),
+        (Key::Meta(MetaKey::ClusterVersion), b"3.7.0"),
+        (Key::Meta(MetaKey::Resume), b"the member's own"),
+    ] {
+        batch.put(&key, Bytes::copy_from_slice(value));
+    }
+    engine.write(batch);
+    engine.flush();
+}
+
+fn archive(engine: &Engine) -> Archive {
+    Archive::new(engine.view(), meta(), COMPACTED)
+}
+
+fn bytes_of(archive: &mut Archive) -> Vec<u8> {
+    let mut all = Vec::new();
+    for number in 0.. {
+        let chunk = archive.chunk(number).expect("chunks go on up to the last one");
+        assert_eq!(chunk.number, number);
+        assert!(chunk.last || chunk.bytes.len() == CHUNK_BYTES);
+        all.extend_from_slice(&chunk.bytes);
+        if chunk.last {
+            assert_eq!(archive.chunk(number + 1), None);
+            break;
+        }
+    }
+    all
+}
+
+/// Returns the records that a snapshot must contain.
+fn wanted(engine: &Engine) -> Dump {
+    let view = engine.view();
+    let mut all = Vec::new();
+    for family in Family::ALL {
+        let mut cursor = view.scan(family, b"", None);
+        while cursor.valid() {
+            let own = family == Family::Meta && cursor.key() == b"resume";
+            if !own && !conclave_storage::engine::droppable(family, cursor.key(), cursor.value(), COMPACTED) {
+                all.push((family, cursor.key().to_vec(), cursor.value().to_vec()));
+            }
+            cursor.next();
+        }
+    }
+    all
+}
+
+/// Returns all records of a complete snapshot.
+fn read(bytes: &[u8], piece: usize) -> Result<Dump, Broken> {
+    let (mut checker, mut all) = (Checker::new(), Vec::new());
+    for piece in bytes.chunks(piece) {
+        checker.push(piece, &mut |block: Records| {
+            all.extend(block.records.into_iter().map(|(key, value)| (block.family, key.to_vec(), value.to_vec())));
+        })?;
+    }
+    assert!(checker.meta().is_none_or(|read| *read == meta()), "a head that is believed is the one that was written");
+    if checker.is_whole() { Ok(all) } else { Err(Broken::Short) }
+}
+
+/// Checks that an empty store on disk yields the same snapshot as one in memory. `conclave-disk` runs this.
+pub fn check_both_engines_write_the_same(rocks: Engine) {
+    let twin = Engine::memory();
+    fill(&twin, 300_000);
+    fill(&rocks, 300_000);
+    // Only one engine drops its compacted history.
+    rocks.rewrite_history(COMPACTED);
+    let (left, right) = (bytes_of(&mut archive(&twin)), bytes_of(&mut archive(&rocks)));
+    assert!(left == right, "{} and {} bytes", left.len(), right.len());
+    assert!(left.len() > 10 * CHUNK_BYTES);
+    for piece in [1_000, CHUNK_BYTES, usize::MAX] {
+        assert!(read(&left, piece).unwrap() == wanted(&twin));
+    }
+}
+
+#[test]
+fn any_chunk_can_be_reread() {
+    let engine = Engine::memory();
+    fill(&engine, 200_000);
+    let all = bytes_of(&mut archive(&engine));
+    let chunks: Vec<&[u8]> = all.chunks(CHUNK_BYTES).collect();
+    let mut archive = archive(&engine);
+    let mut rng = ChaCha8Rng::seed_from_u64(4);
+    for _ in 0..300 {
+        let number = rng.random_range(0..chunks.len() + 2);
+        let chunk = archive.chunk(number as u64);
+        assert_eq!(chunk.as_ref().map(|chunk| &chunk.bytes[..]), chunks.get(number).copied(), "chunk {number}");
+        assert_eq!(chunk.map(|chunk| chunk.last), (number < chunks.len()).then_some(number + 1 == chunks.len()));
+    }
+    assert_eq!(archive.chunk(u64::MAX), None);
+}
+
+/// Concurrent writes do not affect a snapshot of a view.
+#[test]
+fn concurrent_writes_are_excluded() {
+    let engine = Engine::memory();
+    fill(&engine, 50_000);
+    let mut open = archive(&engine);
+    let expected = bytes_of(&mut archive(&engine));
+    let first = open.chunk(0).unwrap();
+    engine.replace(engine.replacement());
+    assert_eq!(first.bytes[..], expected[..CHUNK_BYTES]);
+    assert!(bytes_of(&mut open) == expected);
+}
+
+fn tiny() -> Vec<u8> {
+    let engine = Engine::memory();
+    let mut batch = Batch::new(engine.view());
+    for (key, value) in [
+        (Key::Cur(b"k"), b"\x01v".as_slice()),
+        (Key::Log { revision: Revision(90), sub: Sub(0) }, b"change"),
+        (Key::Member(MemberId(5)), b"\x01\0\0\0\0"),
+        (Key::Meta(MetaKey::Applied), b"\x01applied"),
+    ] {
+        batch.put(&key, Bytes::copy_from_slice(value));
+    }
+    engine.write(batch);
+    bytes_of(&mut archive(&engine))
+}
+
+#[test]
+fn snapshot_format_is_stable() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/snapshot/golden/archive-2");
+    let bytes = tiny();
+    if std::env::var_os("WRITE_GOLDEN").is_some() {
+        std::fs::write(path, &bytes).unwrap();
+    }
+    let golden = std::fs::read(path).unwrap();
+    assert_eq!(golden, bytes, "what is written changed: a new version is needed, and this one must stay readable");
+    assert_eq!(read(&golden, usize::MAX).unwrap().len(), 4);
+    assert_eq!(read(FIRST_VERSION, 7), read(&golden, 7));
+}
+
+const FIRST_VERSION: &[u8] = include_bytes!("golden/archive-1");
+
+#[test]
+fn a_later_version_is_refused() {
+    let mut bytes = tiny();
+    bytes[8] += 1;
+    assert_eq!(read(&bytes, 64), Err(Broken::Version(3)));
+}
+
+#[test]
+fn the_digest_detects_damage_that_checksums_miss() {
+    for mut bytes in [FIRST_VERSION.to_vec(), tiny()] {
+        let first = 48 + meta().conf_state.len() + 4;
+        let end = first + 16 + format::u32_at(&bytes, first) as usize;
+        bytes[end - 1] ^= 1;
+        let checksum = crc32c::crc32c(&[&bytes[first..first + 12], &bytes[first + 16..end]].concat());
+        bytes[first + 12..first + 16].copy_from_slice(&checksum.to_le_bytes());
+        assert_eq!(read(&bytes, 64), Err(Broken::End));
+    }
+}
+
+#[test]
+fn every_bit_flip_is_detected() {
+    let sound = tiny();
+    for at in 0..sound.len() {
+        for bit in 0..8 {
+            let mut bytes = sound.clone();
+            bytes[at] ^= 1 << bit;
+            assert!(read(&bytes, 100).is_err(), "bit {bit} of byte {at}");
+        }
+    }
+}
+
+#[test]
+fn truncation_and_reordering_are_detected() {
+    let sound = tiny();
+    for end in 0..sound.len() {
+        assert_eq!(read(&sound[..end], 64), Err(Broken::Short), "{end}");
+    }
+    assert_eq!(read(&[&sound[..], &[0]].concat(), 64), Err(Broken::End));
+    // Individually valid blocks that are missing, reordered or repeated.
+    let block = |at: usize| at + 16 + u32::from_le_bytes(sound[at..at + 4].try_into().unwrap()) as usize;
+    let first = 48 + meta().conf_state.len() + 4;
+    let (second, third) = (block(first), block(block(first)));
+    assert_eq!(read(&[&sound[..first], &sound[second..]].concat(), 64), Err(Broken::End));
+    let swapped = [&sound[..first], &sound[second..third], &sound[first..second], &sound[third..]].concat();
+    assert!(matches!(read(&swapped, 64), Err(Broken::Order(_))));
+    let twice = [&sound[..second], &sound[first..]].concat();
+    assert!(matches!(read(&twice, 64), Err(Broken::Order(_))));
+}
+
+#[test]
+fn garbage_is_refused() {
+    let mut rng = ChaCha8Rng::seed_from_u64(11);
+    let sound = tiny();
+    for round in 0..2_000 {
+        let keep = rng.random_range(0..=sound.len());
+        let mut bytes = sound[..keep].to_vec();
+        bytes.extend((0..rng.random_range(1..200)).map(|_| rng.random::<u8>()));
+        assert!(read(&bytes, rng.random_range(1..300)).is_err(), "round {round}");
+    }
+    // A declared length alone allocates no memory.
+    let mut huge = sound[..48 + meta().conf_state.len() + 4].to_vec();
+    huge.extend_from_slice(&(u32::MAX - 1).to_le_bytes());
+    huge.extend_from_slice(&[1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
+    assert!(matches!(read(&huge, 64), Err(Broken::Block(_))));
+}
+
+/// Uses an ordered link that loses in-flight data when it is cut.
+#[test]
+fn transfers_complete_despite_disconnects() {
+    let engine = Engine::memory();
+    fill(&engine, 250_000);
+    let all = bytes_of(&mut archive(&engine));
+    let (mut cuts, mut restarts, mut again) = (0, 0, 0);
+    for seed in 0..30 {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let mut sender = Sender::new(archive(&engine));
+        let mut receiver = Receiver::new(meta());
+        let mut disk = vec![0; all.len()];
+        assert_eq!(sender.next_chunk(), None, "nothing before the receiver has spoken");
+        assert_eq!(sender.begin(Term(9)), ToReceiver::Begin { meta: meta(), term: Term(9) });
+        let mut answers = vec![ToSender::Have(receiver.have())];
+        let mut link: Vec<Chunk> = Vec::new();
+        'transfer: loop {
+            match rng.random_range(0..20) {
+                0..8 => link.extend(sender.next_chunk()),
+                8..14 if !link.is_empty() => {
+                    let chunk = link.remove(0);
+                    let judged = receiver.chunk(&chunk).unwrap();
+                    if let Judged::Write { offset } | Judged::Last { offset } = judged {
+                        let offset = usize::try_from(offset).unwrap();
+                        disk[offset..offset + chunk.bytes.len()].copy_from_slice(&chunk.bytes);
+                    }
+                    again += u32::from(judged == Judged::Again);
+                    let last = matches!(judged, Judged::Last { .. });
+                    answers.push(if last { ToSender::Staged } else { ToSender::Have(receiver.have()) });
+                }
+                14..19 if !answers.is_empty() => match sender.hear(answers.remove(0)) {
+                    Verdict::GoesOn => {}
+                    Verdict::Done => break 'transfer,
+                    Verdict::Over => panic!("an honest answer"),
+                },
+                19 => {
+                    cuts += 1;
+                    link.clear();
+                    if rng.random_bool(0.3) {
+                        // The receiver restarts from its disk, which may have lost some chunks.
+                        restarts += 1;
+                        let keep = rng.random_range(0..=receiver.have());
+                        receiver = Receiver::new(meta());
+                        for number in 0..keep {
+                            let from = usize::try_from(number).unwrap() * CHUNK_BYTES;
+                            let bytes = Bytes::copy_from_slice(&disk[from..(from + CHUNK_BYTES).min(all.len())]);
+                            let last = from + CHUNK_BYTES >= all.len();
+                            receiver.chunk(&Chunk { number, bytes, last }).unwrap();
+                        }
+                        if receiver.have() * CHUNK_BYTES as u64 >= all.len() as u64 {
+                            break;
+                        }
+                    } else if receiver.have() > 0 && rng.random_bool(0.5) {
+                        // The new connection repeats a chunk that was already delivered.
+                        link.extend(Archive::new(engine.view(), meta(), COMPACTED).chunk(receiver.have() - 1));
+                    }
+                    sender.begin(Term(9));
+                    answers = vec![ToSender::Have(receiver.have())];
+                }
+                _ => {}
+            }
+            assert!(link.len() as u64 <= WINDOW_CHUNKS + 1, "the window bounds what is under way");
+        }
+        assert!(disk == all, "seed {seed}");
+    }
+    assert!(cuts > 50 && restarts > 20 && again > 10, "{cuts} cuts, {restarts} restarts, {again} again");
+}
+
+#[test]
+fn mismatched_chunks_are_rejected() {
+    let engine = Engine::memory();
+    fill(&engine, 250_000);
+    let mut archive = archive(&engine);
+    let chunks: Vec<Chunk> = (0..3).map(|number| archive.chunk(number).unwrap()).collect();
+    let expect = |meta: ArchiveMeta, chunks: &[Chunk]| {
+        let mut receiver = Receiver::new(meta);
+        chunks.iter().try_for_each(|chunk| receiver.chunk(chunk).map(drop))
+    };
+    assert_eq!(expect(meta(), &chunks), Ok(()));
+    assert_eq!(expect(ArchiveMeta { term: Term(4), ..meta() }, &chunks), Err(Broken::Another));
+    assert_eq!(expect(meta(), &chunks[1..]), Err(Broken::Short), "one is missing");
+    let short = Chunk { bytes: chunks[1].bytes.slice(1..), ..chunks[1].clone() };
+    assert_eq!(expect(meta(), &[chunks[0].clone(), short]), Err(Broken::Short));
+    let ends = Chunk { last: true, ..chunks[1].clone() };
+    assert_eq!(expect(meta(), &[chunks[0].clone(), ends]), Err(Broken::Short));
+    let other = Chunk { number: 1, ..chunks[0].clone() };
+    assert!(expect(meta(), &[chunks[0].clone(), other]).is_err());
+}
+
+#[test]
+fn invalid_responses_end_the_transfer() {
+    let engine = Engine::memory();
+    fill(&engine, 250_000);
+    let mut sender = Sender::new(archive(&engine));
+    sender.begin(Term(9));
+    assert_eq!(sender.hear(ToSender::Have(0)), Verdict::GoesOn);
+    while sender.next_chunk().is_some() {}
+    assert_eq!(sender.hear(ToSender::Have(WINDOW_CHUNKS + 1)), Verdict::Over, "more than was sent");
+    assert_eq!(sender.hear(ToSender::Have(3)), Verdict::GoesOn);
+    assert_eq!(sender.hear(ToSender::Have(2)), Verdict::Over, "fewer than before");
+    assert_eq!(sender.hear(ToSender::Refused(Refusal::Busy)), Verdict::Over);
+    assert_eq!(sender.hear(ToSender::Refused(Refusal::Unwanted)), Verdict::Done, "it has as much");
+    sender.begin(Term(9));
+    assert_eq!(sender.hear(ToSender::Have(u64::MAX)), Verdict::GoesOn);
+    assert_eq!(sender.next_chunk(), None);
+}
+
+/// Returns the snapshot with its file trailer.
+fn saved(archive: &[u8]) -> Vec<u8> {
+    let mut saving = Saving::new();
+    archive.chunks(1000).for_each(|chunk| saving.pass(chunk));
+    let mut file = archive.to_vec();
+    file.extend(saving.end());
+    file
+}
+
+/// Validates a file in chunks of this size.
+fn judge_saved(file: &[u8], piece: usize) -> Result<ArchiveMeta, Broken> {
+    let tail = file.last_chunk().ok_or(Broken::Short)?;
+    let mut saved = Saved::new(file.len() as u64, tail)?;
+    file.chunks(piece).try_for_each(|piece| saved.push(piece, &mut |_| {}))?;
+    saved.finish()
+}
+
+/// Validates a file as a stream of unknown length.
+fn judge_passing(file: &[u8], piece: usize) -> Result<ArchiveMeta, Broken> {
+    let mut passing = Passing::new();
+    file.chunks(piece).try_for_each(|piece| passing.push(piece, &mut |_| {}))?;
+    passing.finish(&mut |_| {})
+}
+
+#[test]
+fn a_file_reads_back_in_chunks_of_any_size() {
+    let engine = Engine::memory();
+    fill(&engine, 600);
+    let archive = bytes_of(&mut archive(&engine));
+    let file = saved(&archive);
+    assert_eq!(file.len() % 512, 32, "as etcd's tools tell a snapshot with a digest");
+    for piece in [1, 7, 511, 512, 100_000] {
+        assert_eq!(judge_saved(&file, piece), Ok(meta()), "{piece}");
+        assert_eq!(judge_passing(&file, piece), Ok(meta()), "{piece}");
+    }
+}
+
+#[test]
+fn file_corruption_is_always_detected() {
+    let engine = Engine::memory();
+    fill(&engine, 20);
+    let file = saved(&bytes_of(&mut archive(&engine)));
+    let mut rng = ChaCha8Rng::seed_from_u64(5);
+    for round in 0..2_000 {
+        let mut damaged = file.clone();
+        // The padding and the end are short: half of the rounds hit them.
+        let from = if round % 2 == 0 { 0 } else { file.len() - 600 };
+        let place = rng.random_range(from..file.len());
+        damaged[place] ^= 1 << rng.random_range(0..8_u32);
+        assert!(judge_saved(&damaged, 4096).is_err(), "byte {place} of {}", file.len());
+        assert!(judge_passing(&damaged, 4096).is_err(), "byte {place} of {}, passing", file.len());
+    }
+    for length in (0..file.len()).step_by(97).chain(file.len() - 600..file.len()) {
+        assert!(judge_saved(&file[..length], 4096).is_err(), "cut at {length}");
+        assert!(judge_passing(&file[..length], 4096).is_err(), "cut at {length}, passing");
+    }
+    let mut longer = file.clone();
+    longer.extend_from_slice(&file[file.len() - 512..]);
+    assert!(judge_saved(&longer, 4096).is_err());
+    assert!(judge_passing(&longer, 4096).is_err());
+}

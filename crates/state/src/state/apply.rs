@@ -1,0 +1,399 @@
+//! Applies committed entries in one engine write, publishes a new read view, and returns the results.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use conclave_proto::{conclave::raft::v1 as entry, etcdserverpb as pb};
+use conclave_storage::{
+    engine::{self, Engine, Key, MetaKey, Read},
+    mutants::{self, Mutant},
+    types::{LogIndex, Revision, Term},
+};
+
+use super::{
+    Applied, Committed, Decision, Effects, LEVEL, Reply, Request, Stop, admission, authorize,
+    command::{self, Terms},
+    guard::check_idempotency_key,
+    idempotency::{self, Fingerprint, Remembered, Slot, Told},
+    install::Installing,
+    membership,
+    meta::{Mark, Settled},
+    query::header,
+    reply::{Recipients, ReplyBudget},
+    work::{Limits, Work, Writer},
+};
+use crate::{
+    alarm::Raised,
+    auth,
+    error::Error,
+    members::{self, Member},
+    mvcc::{Published, ReadView},
+    quotas::Prefixes,
+};
+
+/// Called with the index and term of each entry before it is applied, and with None afterwards.
+pub type Observer = Box<dyn Fn(Option<(LogIndex, Term)>) + Send + Sync>;
+
+/// The state machine over an engine.
+pub struct State {
+    pub(super) engine: Engine,
+    limits: Limits,
+    pub(super) settled: Settled,
+    /// The resume point of an entry that a crash left partially written. That entry is applied next.
+    pub(super) mark: Option<Mark>,
+    /// A snapshot being installed into a replacement store.
+    pub(super) installing: Option<Installing>,
+    /// The active alarms, cached to avoid a read per entry.
+    pub(super) raised: Raised,
+    /// Whether authentication is enabled (cached).
+    pub(super) guarded: bool,
+    /// The prefixes that have a quota (cached).
+    pub(super) prefixes: Arc<Prefixes>,
+    pub(super) published: Published,
+    watched: bool,
+    recipients: Recipients,
+    observer: Observer,
+}
+
+impl State {
+    /// Opens the engine's state. A new store is at revision 1 with nothing applied.
+    #[must_use]
+    pub fn open(engine: Engine) -> Self {
+        Self::open_with(engine, Limits::default())
+    }
+
+    pub(super) fn open_with(engine: Engine, limits: Limits) -> Self {
+        let view = engine.view();
+        let settled = match view.get(&Key::Meta(MetaKey::Applied)) {
+            Some(value) => decode_settled(&value),
+            None => Settled::fresh(),
+        };
+        let mark = view.get(&Key::Meta(MetaKey::Resume)).map(|value| {
+            Mark::decode(&value).filter(|mark| mark.index == settled.applied.next()).unwrap_or_else(|| {
+                engine::fatal("reading the resume point", "the value is corrupt or does not belong to the next entry")
+            })
+        });
+        let raised = if mutants::is(Mutant::AlarmForgotten) { Raised::default() } else { Raised::read(&view) };
+        let guarded = auth::status(&view).enabled;
+        let prefixes = Arc::new(Prefixes::read(&view));
+        let (applied, position) = (settled.applied, settled.position);
+        let published = Arc::new(ArcSwap::from_pointee(ReadView { applied, position, guarded, view }));
+        Self {
+            engine,
+            limits,
+            settled,
+            mark,
+            installing: None,
+            raised,
+            guarded,
+            prefixes,
+            published,
+            watched: true,
+            recipients: Recipients::All,
+            observer: Box::new(|_| {}),
+        }
+    }
+
+    /// Sets whether watchers may need events. If not, all changes are reported as [`Events::TooMany`](super::Events),
+    /// and later watchers read them from the change log.
+    pub fn set_watched(&mut self, watched: bool) {
+        self.watched = watched;
+    }
+
+    pub fn set_observer(&mut self, observer: Observer) {
+        self.observer = observer;
+    }
+
+    /// Selects the entries whose responses carry key-values. It has no effect on the state.
+    pub fn set_recipients(&mut self, recipients: Recipients) {
+        self.recipients = recipients;
+    }
+
+    #[must_use]
+    pub fn read_view(&self) -> Arc<ReadView> {
+        self.published.load_full()
+    }
+
+    /// Returns the shared handle to the latest read view.
+    #[must_use]
+    pub fn published(&self) -> Published {
+        Arc::clone(&self.published)
+    }
+
+    #[must_use]
+    pub fn applied(&self) -> (LogIndex, Term) {
+        (self.settled.applied, self.settled.term)
+    }
+
+    /// Raft's membership as of the applied index: opaque bytes of raft's ConfState, kept in the same value as `applied`.
+    #[must_use]
+    pub fn conf_state(&self) -> &[u8] {
+        &self.settled.conf_state
+    }
+
+    /// Returns the entry that a crash left partially written. The published view must not serve requests until it is
+    /// applied. It is committed, so it will be.
+    #[must_use]
+    pub fn unfinished(&self) -> Option<LogIndex> {
+        self.mark.as_ref().map(|mark| mark.index)
+    }
+
+    /// Returns the store's size as the quota counts it.
+    #[must_use]
+    pub fn logical_bytes(&self) -> u64 {
+        self.engine.logical_bytes()
+    }
+
+    /// First start only: writes initial members and ConfState, and makes them durable.
+    pub fn bootstrap(&mut self, initial: &[Member], conf_state: Vec<u8>) {
+        let fresh = self.settled == Settled::fresh() && self.mark.is_none() && self.installing.is_none();
+        assert!(fresh, "only a fresh store is bootstrapped");
+        self.settled.conf_state = conf_state.into();
+        let mut writer = self.writer();
+        for member in initial {
+            members::put(&mut writer.batch, member);
+        }
+        let mut founders: Vec<_> = initial.iter().map(Member::address).collect();
+        founders.sort_unstable();
+        members::put_founders(&mut writer.batch, &founders);
+        self.commit(&mut writer);
+        self.engine.flush();
+    }
+
+    /// Applies committed entries in order and publishes the view. Uses one engine write unless they are too large.
+    ///
+    /// Entries at or below the applied index are skipped, because the log is replayed from the last flush after a
+    /// crash.
+    ///
+    /// On `Err`, the member must stop. The offending entry has not changed the store.
+    pub fn apply(&mut self, entries: Vec<Committed>) -> Result<Vec<Applied>, Stop> {
+        assert!(self.installing.is_none(), "no entry is applied during a snapshot installation");
+        let mut writer = self.writer();
+        let mut done = Vec::with_capacity(entries.len());
+        for committed in entries {
+            if committed.index <= self.settled.applied {
+                continue;
+            }
+            check_order(self.settled.applied, &committed)?;
+            if writer.is_full() {
+                self.commit(&mut writer);
+            }
+            (self.observer)(Some((committed.index, committed.term)));
+            let applied = self.apply_one(&mut writer, committed);
+            (self.observer)(None);
+            done.push(applied?);
+        }
+        if !done.is_empty() {
+            self.commit(&mut writer);
+        }
+        Ok(done)
+    }
+
+    /// Creates a writer on the published view, which is current because there is only one writer. A new view would take
+    /// RocksDB's lock twice more per batch.
+    fn writer(&self) -> Writer {
+        Writer::new(
+            self.engine.clone(),
+            self.published.load().view.clone(),
+            self.limits,
+            self.watched,
+            Arc::clone(&self.prefixes),
+        )
+    }
+
+    /// Writes the batch and publishes the view. This precedes all responses, so clients read their own writes.
+    fn commit(&mut self, writer: &mut Writer) {
+        writer.write(&self.settled);
+        self.published.store(Arc::new(ReadView {
+            applied: self.settled.applied,
+            position: self.settled.position,
+            guarded: self.guarded,
+            view: writer.view(),
+        }));
+    }
+
+    fn apply_one(&mut self, writer: &mut Writer, committed: Committed) -> Result<Applied, Stop> {
+        let Committed { index, term, entry, membership } = committed;
+        let before = self.settled.position.revision;
+        let (is_whole, written_before) = (self.mark.is_none(), writer.digest());
+        let mut applied = Applied {
+            index,
+            request: None,
+            reply: Ok(Reply::Done),
+            revision: before,
+            effects: Effects::default(),
+            digest: None,
+        };
+        if let Some(entry) = entry {
+            let (header, command) = admit(index, entry)?;
+            applied.request = header.request_id;
+            let terms = Terms { proposed: Term(header.proposer_term), committed: term };
+            writer.reply = self.recipients.budget(header.request_id, writer.reply_bytes);
+            self.run(writer, &mut applied, &command, terms, &header, membership);
+            // After the outcome was remembered: the limit is this member's own and must not reach the state.
+            match writer.reply.take().map_or(Ok(0), ReplyBudget::finish) {
+                Ok(bytes) => writer.reply_bytes += bytes,
+                Err(error) => applied.reply = Err(error),
+            }
+        } else if membership {
+            let mut work = Work::begin(writer, &self.settled, index).of_raft(true);
+            membership::leave(&mut work);
+            applied.effects = work.finish().effects;
+        }
+        if membership {
+            let settled = &self.settled.conf_state;
+            let effect = applied.effects.reconfigured.get_or_insert_with(|| membership::unchanged(settled));
+            self.settled.conf_state = effect.conf_state.clone();
+        }
+        self.settled.applied = index;
+        self.settled.term = term;
+        // Exclude a compaction's writes, because it rewrites less when resumed after a crash.
+        let written =
+            if applied.effects.compacted.is_some() { 0 } else { writer.digest().wrapping_sub(written_before) };
+        let at = self.settled.position;
+        let stands = [index.0.to_le_bytes(), at.revision.0.to_le_bytes(), at.compacted.0.to_le_bytes()];
+        applied.digest = is_whole.then(|| crc32c::crc32c_append(written, stands.as_flattened()));
+        Ok(applied)
+    }
+
+    fn run(
+        &mut self,
+        writer: &mut Writer,
+        applied: &mut Applied,
+        command: &entry::Command,
+        terms: Terms,
+        header: &entry::Header,
+        of_raft: bool,
+    ) {
+        let kind = command.kind.as_ref().expect("an entry is admitted only with a command");
+        let idempotency_key = &header.idempotency_key;
+        if let Err(error) = check_idempotency_key(idempotency_key) {
+            applied.reply = Err(error);
+            return;
+        }
+        let mark = self.mark.take();
+        // Authorize before the idempotency lookup, which could leak another caller's response. A partially written
+        // entry was authorized before its first write.
+        if self.guarded
+            && mark.is_none()
+            && let Err(error) = judge(&writer.batch, header, kind)
+        {
+            applied.reply = Err(error);
+            return;
+        }
+        let free_key = match (!idempotency_key.is_empty()).then(|| idempotency::find(&writer.batch, header)) {
+            Some(Slot::Used(remembered)) => {
+                applied.revision = remembered.revision;
+                applied.reply = retell(writer, &self.settled, remembered, command, terms);
+                return;
+            }
+            Some(Slot::Free(key)) => Some(key),
+            None => None,
+        };
+        // Alarm rejections are not recorded in the idempotency window, so a retry can succeed.
+        if let Err(error) = admission::refuse(self.raised, kind) {
+            assert!(mark.is_none(), "a partly written entry was admitted");
+            applied.reply = Err(error);
+            return;
+        }
+        let mut work = match mark {
+            Some(mark) => Work::resume(writer, &self.settled, mark),
+            None => Work::begin(writer, &self.settled, applied.index).of_raft(of_raft),
+        };
+        applied.reply = command::apply(&mut work, kind, terms);
+        assert!(applied.reply.is_ok() || !work.has_changed(), "a failed command changes nothing");
+        if matches!(kind, entry::command::Kind::Alarm(_)) {
+            self.raised = Raised::read(work.read());
+        }
+        if matches!(kind, entry::command::Kind::AuthEnable(_) | entry::command::Kind::AuthDisable(_)) {
+            self.guarded = auth::status(work.read()).enabled;
+        }
+        if matches!(kind, entry::command::Kind::QuotaSet(_)) {
+            self.prefixes = Arc::new(Prefixes::read(work.read()));
+        }
+        let done = work.finish();
+        writer.prefixes = Arc::clone(&self.prefixes);
+        self.settled.position = done.position;
+        applied.revision = done.position.revision;
+        applied.effects = done.effects;
+        if let Some(key) = free_key {
+            let remembered = Remembered {
+                index: applied.index,
+                revision: applied.revision,
+                fingerprint: Fingerprint::of(header, command),
+                result: applied.reply.as_ref().map(|_| Told::Whole(done.outcome)).map_err(|error| *error),
+            };
+            self.settled.window.remember(&mut writer.batch, &key, &remembered, self.limits.window_keys);
+        }
+    }
+}
+
+/// Checks that the entry's caller is authorized in the current state.
+fn judge(read: &impl Read, header: &entry::Header, kind: &entry::command::Kind) -> Decision {
+    if mutants::is(Mutant::AlarmDropsAuth) && Raised::read(read) != Raised::default() {
+        return Ok(());
+    }
+    let caller = header.caller.as_ref();
+    authorize(read, caller, &Request::of(kind, caller))
+}
+
+/// Rebuilds the response to a request that was already applied. Changes nothing.
+fn retell(
+    writer: &mut Writer,
+    settled: &Settled,
+    remembered: Remembered,
+    command: &entry::Command,
+    terms: Terms,
+) -> Result<Reply, Error> {
+    if !remembered.is_for(command) {
+        return Err(Error::IdempotencyKeyReused);
+    }
+    match remembered.result? {
+        Told::Whole(outcome) => {
+            let mut work = Work::retell(writer, settled, remembered.index, remembered.revision, outcome);
+            let kind = command.kind.as_ref().expect("an entry is admitted only with a command");
+            command::apply(&mut work, kind, terms)
+        }
+        Told::Long(succeeded) => {
+            let header = header(remembered.revision);
+            Ok(Reply::Txn(pb::TxnResponse { header, succeeded, responses: Vec::new() }))
+        }
+    }
+}
+
+/// Rejects a gap or regression in the log, which would make this member diverge silently.
+fn check_order(applied: LogIndex, committed: &Committed) -> Result<(), Stop> {
+    if committed.index != applied.next() {
+        return Err(Stop::Hole { applied, index: committed.index });
+    }
+    Ok(())
+}
+
+/// Checks that this version supports the entry's feature level and command.
+fn admit(index: LogIndex, entry: entry::Entry) -> Result<(entry::Header, entry::Command), Stop> {
+    let header = entry.header.unwrap_or_default();
+    if header.required_level > LEVEL {
+        return Err(Stop::Level { index, required: header.required_level });
+    }
+    match entry.command {
+        Some(command) if command.kind.is_some() => Ok((header, command)),
+        _ => Err(Stop::UnknownCommand { index }),
+    }
+}
+
+impl State {
+    /// Returns the durable applied index and compacted revision. The log may be truncated, and history dropped, only
+    /// below these.
+    #[must_use]
+    pub fn persisted(engine: &Engine) -> (LogIndex, Revision) {
+        let settled = engine.persisted(MetaKey::Applied).map_or_else(Settled::fresh, |value| decode_settled(&value));
+        (settled.applied, settled.position.compacted)
+    }
+}
+
+fn decode_settled(value: &Bytes) -> Settled {
+    Settled::decode(value).unwrap_or_else(|| {
+        engine::fatal("reading the applied index", "the value is corrupt, or was written by a newer version")
+    })
+}

@@ -1,0 +1,265 @@
+//! The single authorization check for all requests.
+//!
+//! [`authorize`] runs twice. The API calls it before any read or write, on the state that it responds from. Apply calls
+//! it again as of the entry, because permissions may have changed. Every RPC and log command maps to a [`Request`] by
+//! an exhaustive `match`, so a new one does not compile until it is classified.
+//!
+//! The rules follow etcd (`server/auth/store.go`, `apply/auth.go`), as does the order of errors: no user, old revision,
+//! no permission. See `docs/etcd-compatibility.md` for differences.
+
+use std::{
+    cell::{OnceCell, RefCell},
+    collections::BTreeSet,
+};
+
+use conclave_proto::{
+    conclave::raft::v1::{Caller, command::Kind},
+    etcdserverpb::{self as pb, request_op},
+};
+use conclave_storage::{
+    engine::Read,
+    mutants::{self, Mutant},
+    types::LeaseId,
+};
+
+use super::query::behind;
+use crate::{
+    auth::{self, Access, Rights, Status, User},
+    error::Error,
+    lease,
+};
+
+/// The access that a request needs. Ranges are as the client sent them.
+#[derive(Clone, Copy, Debug)]
+pub enum Request<'a> {
+    /// Needs no permission: it reveals no stored data, authenticates a user, or comes from a member.
+    Open,
+    /// Needs any authenticated user.
+    AnyUser,
+    Root,
+    /// A read or a watch.
+    Range {
+        key: &'a [u8],
+        range_end: &'a [u8],
+    },
+    Put(&'a pb::PutRequest),
+    /// A put of a key that is not known in advance, under this prefix.
+    PutBelow(&'a pb::PutRequest),
+    DeleteRange(&'a pb::DeleteRangeRequest),
+    Txn(&'a pb::TxnRequest),
+    /// Revoking or renewing a lease counts as writing its keys.
+    WriteLease(LeaseId),
+    /// Lists a lease's keys.
+    ReadLease(LeaseId),
+    /// Lists all leases.
+    ReadLeases,
+    /// Users may read their own record.
+    User(&'a str),
+    /// Users may read their own roles.
+    Role(&'a str),
+}
+
+impl<'a> Request<'a> {
+    /// Classifies a log command. Clients cannot propose internal commands. Where both can propose a command, a field
+    /// that only members set distinguishes them.
+    #[must_use]
+    pub fn of(kind: &'a Kind, caller: Option<&Caller>) -> Self {
+        match kind {
+            Kind::Put(r) => Self::Put(r),
+            Kind::PutNumbered(r) => r.put.as_ref().map_or(Self::Root, Self::PutBelow),
+            Kind::DeleteRange(r) => Self::DeleteRange(r),
+            Kind::Txn(r) => Self::Txn(r),
+            Kind::Compact(r) if r.automatic => Self::Open,
+            Kind::LeaseGrant(_) => Self::AnyUser,
+            Kind::LeaseRevoke(r) => Self::WriteLease(LeaseId(r.id)),
+            // Members raise alarms without a caller. To clear one, they act as root.
+            Kind::Alarm(r) if r.raised && caller.is_none() => Self::Open,
+            Kind::MemberPublish(_)
+            | Kind::MemberJoin(_)
+            | Kind::MemberVersion(_)
+            | Kind::ClusterVersion(_)
+            | Kind::AgreedLevel(_)
+            | Kind::LeaseExpire(_)
+            | Kind::LeaseCheckpoint(_)
+            | Kind::Authenticate(_) => Self::Open,
+            Kind::Compact(_)
+            | Kind::Alarm(_)
+            | Kind::MemberAdd(_)
+            | Kind::MemberRemove(_)
+            | Kind::MemberUpdate(_)
+            | Kind::MemberPromote(_)
+            | Kind::MemberReplace(_)
+            | Kind::Downgrade(_)
+            | Kind::AuthEnable(_)
+            | Kind::AuthDisable(_)
+            | Kind::UserAdd(_)
+            | Kind::UserDelete(_)
+            | Kind::UserPassword(_)
+            | Kind::UserGrantRole(_)
+            | Kind::UserRevokeRole(_)
+            | Kind::RoleAdd(_)
+            | Kind::RoleDelete(_)
+            | Kind::RoleGrantPermission(_)
+            | Kind::RoleRevokePermission(_)
+            | Kind::QuotaSet(_)
+            | Kind::QuotaCount(_) => Self::Root,
+        }
+    }
+}
+
+/// The result of an authorization check.
+pub type Decision = Result<(), Error>;
+
+/// Checks that `caller` may make the request in the state `read`. `None` is an anonymous caller.
+pub fn authorize(read: &impl Read, caller: Option<&Caller>, request: &Request<'_>) -> Decision {
+    let status = auth::status(read);
+    if !status.enabled || matches!(request, Request::Open) {
+        return Ok(());
+    }
+    let caller = caller.ok_or(Error::UserEmpty)?;
+    let user = auth::user(read, &caller.user);
+    let is_root = user.as_ref().is_some_and(User::is_root);
+    let (reads, writes, checked_leases) = Default::default();
+    Judge { read, caller, user, is_root, status, reads, writes, checked_leases }.judge(request)
+}
+
+struct Judge<'a, R> {
+    read: &'a R,
+    caller: &'a Caller,
+    /// `None` if the user no longer exists.
+    user: Option<User>,
+    is_root: bool,
+    status: Status,
+    /// Cached, because a transaction checks each of its operations.
+    reads: OnceCell<Rights>,
+    writes: OnceCell<Rights>,
+    /// Leases that an earlier put of this request was checked for.
+    checked_leases: RefCell<BTreeSet<i64>>,
+}
+
+impl<R: Read> Judge<'_, R> {
+    fn judge(&self, request: &Request<'_>) -> Decision {
+        match *request {
+            Request::Open | Request::AnyUser => Ok(()),
+            Request::Root => self.root(),
+            Request::Range { key, range_end } => self.range(key, range_end, Access::Read),
+            Request::Put(r) => self.put(r),
+            Request::PutBelow(r) => self.put_below(r),
+            Request::DeleteRange(r) => self.delete_range(r),
+            Request::Txn(r) => self.txn(r),
+            Request::WriteLease(id) => self.lease(id, Access::Write),
+            Request::ReadLease(id) => self.lease(id, Access::Read),
+            Request::ReadLeases => self.leases(),
+            Request::User(name) => self.root().or_else(|why| self.allow(name == self.caller.user, why)),
+            Request::Role(name) => {
+                let has = self.user.as_ref().is_some_and(|user| user.roles.iter().any(|role| role == name));
+                self.root().or_else(|why| self.allow(has, why))
+            }
+        }
+    }
+
+    /// Allows access to the user's own data, unless the token predates a password change.
+    fn allow(&self, own: bool, otherwise: Error) -> Decision {
+        let outdated = self.user.as_ref().is_some_and(|user| self.caller.auth_revision < user.since);
+        if own && !outdated { Ok(()) } else { Err(otherwise) }
+    }
+
+    /// Requires the root role. As in etcd, an old auth revision is accepted because the role is looked up now. A token
+    /// that predates the current password is rejected.
+    fn root(&self) -> Decision {
+        match &self.user {
+            None => Err(Error::UserNotFound),
+            Some(user) if self.caller.auth_revision < user.since => Err(Error::AuthOldRevision),
+            Some(_) if self.is_root => Ok(()),
+            Some(_) => Err(Error::PermissionDenied),
+        }
+    }
+
+    /// Returns the user if its credentials are from the current auth revision.
+    fn present(&self) -> Result<&User, Error> {
+        if self.caller.auth_revision < self.status.revision {
+            return Err(Error::AuthOldRevision);
+        }
+        self.user.as_ref().ok_or(Error::PermissionDenied)
+    }
+
+    fn rights(&self, user: &User, access: Access) -> &Rights {
+        let made = match access {
+            Access::Read => &self.reads,
+            Access::Write => &self.writes,
+        };
+        made.get_or_init(|| Rights::of(self.read, user, access))
+    }
+
+    fn range(&self, key: &[u8], range_end: &[u8], access: Access) -> Decision {
+        let user = self.present()?;
+        if self.is_root || self.rights(user, access).cover(key, range_end) {
+            return Ok(());
+        }
+        Err(Error::PermissionDenied)
+    }
+
+    /// Attaching a key to a lease requires write access to the lease's other keys, as revoking it does.
+    fn put(&self, r: &pb::PutRequest) -> Decision {
+        self.range(&r.key, &[], Access::Write)?;
+        if r.lease != 0 && self.checked_leases.borrow_mut().insert(r.lease) {
+            self.lease(LeaseId(r.lease), Access::Write)?;
+        }
+        if r.prev_kv && !mutants::is(Mutant::PrevKvUnasked) { self.range(&r.key, &[], Access::Read) } else { Ok(()) }
+    }
+
+    fn put_below(&self, r: &pb::PutRequest) -> Decision {
+        self.range(&r.key, &behind(&r.key), Access::Write)?;
+        if r.lease == 0 { Ok(()) } else { self.lease(LeaseId(r.lease), Access::Write) }
+    }
+
+    fn delete_range(&self, r: &pb::DeleteRangeRequest) -> Decision {
+        self.range(&r.key, &r.range_end, Access::Write)?;
+        if r.prev_kv { self.range(&r.key, &r.range_end, Access::Read) } else { Ok(()) }
+    }
+
+    /// Checks both branches, because checking only the one taken would leak the comparison results.
+    fn txn(&self, r: &pb::TxnRequest) -> Decision {
+        for compare in &r.compare {
+            self.range(&compare.key, &compare.range_end, Access::Read)?;
+        }
+        for op in r.success.iter().chain(&r.failure) {
+            match &op.request {
+                Some(request_op::Request::RequestRange(r)) => self.range(&r.key, &r.range_end, Access::Read)?,
+                Some(request_op::Request::RequestPut(r)) => self.put(r)?,
+                Some(request_op::Request::RequestDeleteRange(r)) => self.delete_range(r)?,
+                Some(request_op::Request::RequestTxn(_)) if mutants::is(Mutant::NestedUnasked) => {}
+                Some(request_op::Request::RequestTxn(r)) => self.txn(r)?,
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn lease(&self, id: LeaseId, access: Access) -> Decision {
+        if self.root().is_ok() || self.holds_keys(id, access)? { Ok(()) } else { Err(Error::PermissionDenied) }
+    }
+
+    /// Returns whether the user may access all keys of the lease. Seeks once per permitted range, not per key.
+    fn holds_keys(&self, id: LeaseId, access: Access) -> Result<bool, Error> {
+        let mut from = Vec::new();
+        while let Some((_, key)) = lease::held(self.read, &[id], &from, 1).pop() {
+            match self.rights(self.present()?, access).reach(&key) {
+                None => return Ok(false),
+                Some(None) => return Ok(true),
+                Some(Some(end)) => from = end.to_vec(),
+            }
+        }
+        Ok(true)
+    }
+
+    fn leases(&self) -> Decision {
+        if self.root().is_ok() {
+            return Ok(());
+        }
+        for (id, _) in lease::all(self.read) {
+            self.lease(id, Access::Read)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,323 @@
+//! Applies each command to the state. All checks run before any change.
+
+use bytes::Bytes;
+use conclave_proto::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    etcdserverpb as pb,
+};
+use conclave_storage::{
+    engine::Read,
+    mutants::{
+        self,
+        Mutant::{ExpiryOfAnother, StaleExpiry},
+    },
+    types::{LeaseId, MemberId, Revision, Sub, Term},
+};
+
+use super::{LeaseEffect, Reply, membership, query::header, txn, users, versions, work::Work};
+use crate::{
+    alarm::{self, Alarm},
+    error::Error,
+    lease::{self, MAX_TTL_SECONDS},
+    mvcc::{self, KeyRange},
+    quotas,
+};
+
+/// Keys read per step when revoking leases, which may hold more keys than fit in memory.
+const REVOKE_STEP: usize = 1_000;
+
+/// An entry's terms, for commands that are valid only in the term in which they were proposed.
+#[derive(Clone, Copy)]
+pub(super) struct Terms {
+    pub(super) proposed: Term,
+    pub(super) committed: Term,
+}
+
+impl Terms {
+    /// Returns whether the entry committed in another term, which makes the proposing leader's knowledge stale.
+    fn are_two(self) -> bool {
+        self.proposed != self.committed
+    }
+}
+
+pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: Terms) -> Result<Reply, Error> {
+    match kind {
+        Kind::Put(r) => {
+            if work.is_first() {
+                check_put(work.read(), r)?;
+                check_room(work, [r])?;
+            }
+            Ok(Reply::Put(put(work, r)))
+        }
+        Kind::PutNumbered(r) => put_numbered(work, r),
+        Kind::QuotaSet(r) => set_quota(work, r),
+        Kind::QuotaCount(r) => {
+            if work.begin_op() {
+                quotas::count(work.batch(), &r.prefix);
+            }
+            work.end_op();
+            Ok(Reply::Done)
+        }
+        Kind::DeleteRange(r) => Ok(Reply::DeleteRange(delete_range(work, r))),
+        Kind::Txn(r) => txn::apply(work, r).map(Reply::Txn),
+        Kind::Compact(r) if r.automatic && terms.are_two() => Ok(Reply::Done),
+        Kind::Compact(r) => compact(work, Revision(r.revision)),
+        Kind::LeaseGrant(r) => lease_grant(work, r, terms),
+        Kind::LeaseRevoke(r) => lease_revoke(work, r),
+        Kind::LeaseExpire(r) => Ok(lease_expire(work, r, terms)),
+        Kind::LeaseCheckpoint(r) => Ok(lease_checkpoint(work, r, terms)),
+        Kind::MemberPublish(r) => membership::publish(work, r),
+        Kind::MemberUpdate(r) => membership::update(work, r),
+        Kind::MemberJoin(r) if !r.voter => membership::join(work, r),
+        Kind::MemberJoin(_)
+        | Kind::MemberAdd(_)
+        | Kind::MemberRemove(_)
+        | Kind::MemberPromote(_)
+        | Kind::MemberReplace(_) => membership::reconfigure(work, kind),
+        Kind::Alarm(r) => set_alarm(work, r),
+        Kind::MemberVersion(r) => versions::member_version(work, r),
+        Kind::Downgrade(r) => versions::downgrade(work, r),
+        Kind::ClusterVersion(_) | Kind::AgreedLevel(_) if terms.are_two() => Ok(Reply::Done),
+        Kind::ClusterVersion(r) => Ok(versions::cluster_version(work, r)),
+        Kind::AgreedLevel(r) => Ok(versions::level(work, r)),
+        Kind::Authenticate(r) => users::authenticate(work, r),
+        Kind::AuthEnable(_)
+        | Kind::AuthDisable(_)
+        | Kind::UserAdd(_)
+        | Kind::UserDelete(_)
+        | Kind::UserPassword(_)
+        | Kind::UserGrantRole(_)
+        | Kind::UserRevokeRole(_)
+        | Kind::RoleAdd(_)
+        | Kind::RoleDelete(_)
+        | Kind::RoleGrantPermission(_)
+        | Kind::RoleRevokePermission(_) => users::change(work, kind),
+    }
+}
+
+/// Raises or clears an alarm. As in etcd, the response lists the affected alarm.
+fn set_alarm(work: &mut Work<'_>, r: &entry::Alarm) -> Result<Reply, Error> {
+    let mut alarms = Vec::new();
+    if work.begin_op() {
+        let alarm = Alarm { kind: alarm::Kind(r.r#type), member: MemberId(r.member) };
+        let listed = if !r.raised {
+            alarm::lower(work.batch(), alarm)
+        } else if alarm.kind == alarm::Kind::NONE {
+            false
+        } else if alarm::raise(work.batch(), alarm) {
+            true
+        } else {
+            return Err(Error::RequestTooManyRequests);
+        };
+        if listed {
+            alarms.push(pb::AlarmMember { member_id: r.member, alarm: r.r#type });
+        }
+    }
+    work.end_op();
+    Ok(Reply::Alarm(pb::AlarmResponse { header: header(work.at().revision), alarms }))
+}
+
+/// Validates a put against the current state.
+pub(super) fn check_put(read: &impl Read, r: &pb::PutRequest) -> Result<(), Error> {
+    if r.lease != 0 && lease::get(read, LeaseId(r.lease)).is_none() {
+        return Err(Error::LeaseNotFound);
+    }
+    if (r.ignore_value || r.ignore_lease) && mvcc::get(read, &r.key).is_none() {
+        return Err(Error::KeyNotFound);
+    }
+    Ok(())
+}
+
+/// Checks that the puts fit their prefixes' quotas.
+pub(super) fn check_room<'r>(work: &Work<'_>, puts: impl IntoIterator<Item = &'r pb::PutRequest>) -> Result<(), Error> {
+    let mut demand = quotas::Demand::default();
+    for r in puts.into_iter().filter(|r| !r.ignore_value) {
+        demand.put(work.read(), work.prefixes(), &r.key, &r.value);
+    }
+    demand.check(work.read())
+}
+
+/// Puts a key with a unique, increasing number as its suffix.
+fn put_numbered(work: &mut Work<'_>, r: &entry::PutNumbered) -> Result<Reply, Error> {
+    let given = r.put.as_ref().ok_or(Error::EmptyKey)?;
+    let numbered = pb::PutRequest { key: numbered(&given.key, work.makes()), ..given.clone() };
+    if work.is_first() {
+        check_put(work.read(), &numbered)?;
+        check_room(work, [&numbered])?;
+        // A client wrote this key directly. A retry gets another key once the revision has advanced.
+        if mvcc::get(work.read(), &numbered.key).is_some() {
+            return Err(Error::DuplicateKey);
+        }
+    }
+    Ok(Reply::Put(put(work, &numbered)))
+}
+
+/// The key that [`Kind::PutNumbered`] makes at a revision.
+#[must_use]
+pub fn numbered(key: &[u8], revision: Revision) -> Bytes {
+    Bytes::from([key, format!("{:020}", revision.0).as_bytes()].concat())
+}
+
+fn set_quota(work: &mut Work<'_>, r: &entry::QuotaSet) -> Result<Reply, Error> {
+    if work.begin_op() {
+        if r.remove {
+            quotas::remove(work.batch(), &r.prefix);
+        } else {
+            let limits = quotas::Limits { keys: r.keys, bytes: r.bytes, writes: r.writes };
+            quotas::set(work.batch(), &r.prefix, limits)?;
+        }
+    }
+    work.end_op();
+    Ok(Reply::Done)
+}
+
+/// Cannot fail: [`check_put`] has been passed.
+pub(super) fn put(work: &mut Work<'_>, r: &pb::PutRequest) -> pb::PutResponse {
+    let mut prev_kv = None;
+    if work.begin_op() {
+        let before = if r.ignore_value || r.ignore_lease {
+            let kept = mvcc::get(work.read(), &r.key).expect("it was checked that the key exists");
+            let value = if r.ignore_value { &kept.value } else { &r.value };
+            let lease = if r.ignore_lease { kept.lease } else { r.lease };
+            work.put(&r.key, value, LeaseId(lease))
+        } else {
+            work.put(&r.key, &r.value, LeaseId(r.lease))
+        };
+        prev_kv = before.filter(|kv| r.prev_kv && work.reply_admits(kv));
+    }
+    work.end_op();
+    pb::PutResponse { header: header(work.at().revision), prev_kv }
+}
+
+pub(super) fn delete_range(work: &mut Work<'_>, r: &pb::DeleteRangeRequest) -> pb::DeleteRangeResponse {
+    let (deleted, prev_kvs) = if work.begin_op() {
+        work.delete(&KeyRange::parse(&r.key, &r.range_end), r.prev_kv)
+    } else {
+        (work.was_deleted(), Vec::new())
+    };
+    work.end_op();
+    let deleted = i64::try_from(deleted).expect("fewer keys than an i64 can count");
+    pb::DeleteRangeResponse { header: header(work.at().revision), deleted, prev_kvs }
+}
+
+fn compact(work: &mut Work<'_>, revision: Revision) -> Result<Reply, Error> {
+    if work.begin_op() {
+        let compacted = mvcc::compact(work.at(), revision)?.compacted;
+        let mut next = Some(Sub(0));
+        while let Some(first) = next {
+            next = mvcc::forget_replaced(work.batch(), compacted, first);
+            work.cut_if_full();
+        }
+        work.compacted = Some(compacted);
+    }
+    work.end_op();
+    Ok(Reply::Compact(pb::CompactionResponse { header: header(work.at().revision) }))
+}
+
+fn lease_grant(work: &mut Work<'_>, r: &entry::LeaseGrant, terms: Terms) -> Result<Reply, Error> {
+    let id = LeaseId(r.id);
+    if work.begin_op() {
+        if id == LeaseId::NONE {
+            return Err(Error::LeaseNotFound);
+        }
+        if r.ttl_ms > MAX_TTL_SECONDS * 1_000 {
+            return Err(Error::LeaseTTLTooLarge);
+        }
+        if lease::get(work.read(), id).is_some() {
+            return Err(Error::LeaseExist);
+        }
+        // The proposer already raised the TTL to the minimum for its election timeout. A zero TTL would expire before
+        // it was granted.
+        let grant = lease::Grant { ttl_ms: r.ttl_ms.max(1_000), index: work.index() };
+        lease::grant(work.batch(), id, grant);
+        work.leases.push(LeaseEffect::Granted { id, grant, term: terms.committed });
+    }
+    work.end_op();
+    Ok(Reply::LeaseGrant(pb::LeaseGrantResponse {
+        header: header(work.at().revision),
+        id: r.id,
+        ttl: r.ttl_ms.max(1_000) / 1_000,
+        error: String::new(),
+    }))
+}
+
+fn lease_revoke(work: &mut Work<'_>, r: &entry::LeaseRevoke) -> Result<Reply, Error> {
+    if work.begin_op() {
+        if lease::get(work.read(), LeaseId(r.id)).is_none() {
+            return Err(Error::LeaseNotFound);
+        }
+        end_leases(work, &[LeaseId(r.id)]);
+    }
+    work.end_op();
+    Ok(Reply::LeaseRevoke(pb::LeaseRevokeResponse { header: header(work.at().revision) }))
+}
+
+/// Revokes the leases that the leader found expired, all in one revision.
+///
+/// Applies only in the term in which it was proposed: a new leader extends the leases, and may have reported that to a
+/// client. Applies only to the grants that expired: a lease may have been revoked and granted again with the same ID
+/// before this entry.
+fn lease_expire(work: &mut Work<'_>, r: &entry::LeaseExpire, terms: Terms) -> Reply {
+    if terms.are_two() && !mutants::is(StaleExpiry) {
+        return Reply::Done;
+    }
+    let mut ended = Vec::new();
+    if work.begin_op() {
+        let ids: Vec<_> = r.leases.iter().map(|end| LeaseId(end.id)).collect();
+        let standings = lease::each_standing(work.read(), &ids);
+        let stands = |(end, lease): &(&entry::LeaseEnd, Option<lease::Standing>)| {
+            lease.is_some_and(|lease| lease.grant.index.0 == end.granted_index || mutants::is(ExpiryOfAnother))
+        };
+        ended.extend(r.leases.iter().zip(standings).filter(stands).map(|(end, _)| LeaseId(end.id)));
+        ended.sort_unstable();
+        ended.dedup();
+        end_leases(work, &ended);
+    }
+    work.end_op();
+    Reply::Expired(ended)
+}
+
+/// Deletes the leases' keys in lease and key order, then the leases. `ids` must be sorted.
+fn end_leases(work: &mut Work<'_>, ids: &[LeaseId]) {
+    let (mut rest, mut from) = (ids, Vec::new());
+    loop {
+        let held = lease::held(work.read(), rest, &from, REVOKE_STEP);
+        let is_last = held.len() < REVOKE_STEP;
+        if let Some((id, key)) = held.last() {
+            rest = &rest[rest.partition_point(|one| one < id)..];
+            from = [&key[..], &[0]].concat();
+        }
+        work.delete_leased(&held);
+        if is_last {
+            break;
+        }
+    }
+    for &id in ids {
+        lease::remove(work.batch(), id);
+        work.leases.push(LeaseEffect::Revoked { id });
+    }
+}
+
+/// Checkpoints the remaining time of leases, or resets it to the full TTL. Ignored in another term, and for another
+/// grant with the same ID.
+fn lease_checkpoint(work: &mut Work<'_>, r: &entry::LeaseCheckpoint, terms: Terms) -> Reply {
+    if terms.proposed != terms.committed {
+        return Reply::Done;
+    }
+    if work.begin_op() {
+        let ids: Vec<_> = r.leases.iter().map(|left| LeaseId(left.id)).collect();
+        let standings = lease::each_standing(work.read(), &ids);
+        for ((left, id), lease) in r.leases.iter().zip(ids).zip(standings) {
+            let Some(lease) = lease else { continue };
+            if lease.grant.index.0 != left.granted_index {
+                continue;
+            }
+            let left_ms = (left.left_ms > 0).then_some(left.left_ms.min(lease.grant.ttl_ms));
+            lease::note(work.batch(), id, lease::Standing { left_ms, ..lease });
+            let (noted, term) = (left_ms.is_some(), terms.committed);
+            work.leases.push(LeaseEffect::Noted { id, noted, term, number: left.number });
+        }
+    }
+    work.end_op();
+    Reply::Done
+}

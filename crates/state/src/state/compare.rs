@@ -1,0 +1,234 @@
+//! Evaluates the compares of a transaction, which decide the branches that it takes.
+//!
+//! A transaction may hold thousands of compares over overlapping ranges. They are evaluated together in one pass over the
+//! keys, so the cost is the number of compares plus the number of keys, not their product.
+
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+    ptr,
+};
+
+use bytes::Bytes;
+use conclave_proto::etcdserverpb::{
+    self as pb, Compare,
+    compare::{CompareResult, CompareTarget, TargetUnion},
+    request_op::Request,
+};
+use conclave_storage::{
+    engine::Read,
+    types::{LeaseId, Revision},
+};
+
+use crate::mvcc::{self, KeyRange, Position, Query, VersionRef};
+
+/// Single-key compares that are looked up one by one, which is cheapest for ordinary transactions.
+const MAX_LOOKUPS: usize = 128;
+
+/// Stands for a key that was never written.
+const ABSENT: VersionRef<'static> =
+    VersionRef { key: &[], create: Revision(0), modified: Revision(0), version: 0, lease: LeaseId(0), value: &[] };
+
+/// Evaluates the compares of the transaction, and of those nested in the branches that it takes, all on the state before
+/// it. Returns one result for each transaction that is entered, in that order.
+pub(super) fn path(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> Vec<bool> {
+    let (mut path, mut lookups, mut failed) = (Vec::with_capacity(1), 0, None);
+    follow(txn, &mut path, &mut |compare| {
+        if compare.range_end.is_empty() && failed.is_none() && lookups < MAX_LOOKUPS {
+            lookups += 1;
+            return holds_for_key(read, at, compare);
+        }
+        !failed.get_or_insert_with(|| failing(read, at, txn)).contains(&ptr::from_ref(compare))
+    });
+    path
+}
+
+fn follow(txn: &pb::TxnRequest, path: &mut Vec<bool>, holds: &mut impl FnMut(&Compare) -> bool) {
+    let held = txn.compare.iter().all(&mut *holds);
+    path.push(held);
+    for op in branch(txn, held) {
+        if let Some(Request::RequestTxn(nested)) = &op.request {
+            follow(nested, path, holds);
+        }
+    }
+}
+
+pub(super) fn branch(txn: &pb::TxnRequest, held: bool) -> &[pb::RequestOp] {
+    if held { &txn.success } else { &txn.failure }
+}
+
+fn holds_for_key(read: &impl Read, at: Position, compare: &Compare) -> bool {
+    let mut held = holds_without_keys(compare);
+    scan(read, at, KeyRange::One(compare.key.clone()), |version| {
+        held = satisfies(compare, version);
+        true
+    });
+    held
+}
+
+/// An empty range is like one key that was never written, except that every compare of its value fails.
+fn holds_without_keys(compare: &Compare) -> bool {
+    compare.target != CompareTarget::Value as i32 && satisfies(compare, &ABSENT)
+}
+
+/// Visits the keys of a range until `visit` returns false.
+fn scan(read: &impl Read, at: Position, range: KeyRange, mut visit: impl FnMut(&VersionRef<'_>) -> bool) {
+    let scanned = mvcc::piece_while(read, at, &Query::all(range), &mut |version| {
+        if visit(&version) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    });
+    scanned.expect("the current revision is always readable");
+}
+
+fn collect<'a>(txn: &'a pb::TxnRequest, compares: &mut Vec<&'a Compare>) {
+    compares.extend(&txn.compare);
+    for op in txn.success.iter().chain(&txn.failure) {
+        if let Some(Request::RequestTxn(nested)) = &op.request {
+            collect(nested, compares);
+        }
+    }
+}
+
+/// The compares that fail, in any branch. Their addresses serve only to identify them.
+fn failing(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTreeSet<*const Compare> {
+    let mut compares = Vec::new();
+    collect(txn, &mut compares);
+    // The keys at which the range of a compare starts (true) or ends.
+    let mut edges = Vec::with_capacity(2 * compares.len());
+    for (id, compare) in compares.iter().enumerate() {
+        let end = match KeyRange::parse(&compare.key, &compare.range_end) {
+            KeyRange::One(key) => Some(Bytes::from([&key[..], &[0]].concat())),
+            KeyRange::Between { from, to } if from >= to => continue,
+            KeyRange::Between { to, .. } => Some(to),
+            KeyRange::From(_) => None,
+        };
+        edges.push((compare.key.clone(), true, id));
+        edges.extend(end.map(|end| (end, false, id)));
+    }
+    edges.sort_unstable();
+    let held = compares.iter().map(|compare| holds_without_keys(compare)).collect();
+    let mut sweep = Sweep { compares: &compares, held, without_keys: BTreeSet::new(), active: BTreeMap::new() };
+    for (position, (from, starts, id)) in edges.iter().enumerate() {
+        if *starts {
+            sweep.start(*id);
+        } else {
+            sweep.end(*id);
+        }
+        let range = match edges.get(position + 1) {
+            Some((to, ..)) if to.strip_suffix(&[0]) == Some(&from[..]) => KeyRange::One(from.clone()),
+            Some((to, ..)) => KeyRange::Between { from: from.clone(), to: to.clone() },
+            None => KeyRange::From(from.clone()),
+        };
+        if sweep.needs_keys() {
+            scan(read, at, range, |version| sweep.visit(version));
+        }
+    }
+    compares.iter().zip(sweep.held).filter(|(_, held)| !held).map(|(compare, _)| ptr::from_ref(*compare)).collect()
+}
+
+/// One ascending pass over the keys. Compares are identified by their index in `compares`.
+struct Sweep<'a> {
+    compares: &'a [&'a Compare],
+    held: Vec<bool>,
+    /// Compares whose range has started and has had no key yet.
+    without_keys: BTreeSet<usize>,
+    /// Compares that cover the current key and have not failed: by target and by an ordering that fails them, then by operand.
+    active: BTreeMap<(Option<CompareTarget>, Ordering), ByOperand<'a>>,
+}
+
+type ByOperand<'a> = BTreeSet<(Field<'a>, usize)>;
+
+impl Sweep<'_> {
+    fn start(&mut self, id: usize) {
+        let compare = self.compares[id];
+        self.without_keys.insert(id);
+        for order in failing_orders(compare) {
+            self.active.entry((target(compare), *order)).or_default().insert((operand(compare), id));
+        }
+    }
+
+    fn end(&mut self, id: usize) {
+        let compare = self.compares[id];
+        self.without_keys.remove(&id);
+        for order in failing_orders(compare) {
+            self.active.entry((target(compare), *order)).or_default().remove(&(operand(compare), id));
+        }
+    }
+
+    fn needs_keys(&self) -> bool {
+        !self.without_keys.is_empty() || self.active.values().any(|compares| !compares.is_empty())
+    }
+
+    /// Ends the compares that this key fails. Returns whether further keys matter.
+    fn visit(&mut self, version: &VersionRef<'_>) -> bool {
+        while let Some(id) = self.without_keys.pop_first() {
+            self.held[id] = true;
+        }
+        while let Some(id) = self.failed_by(version) {
+            self.held[id] = false;
+            self.end(id);
+        }
+        self.needs_keys()
+    }
+
+    fn failed_by(&self, version: &VersionRef<'_>) -> Option<usize> {
+        self.active.iter().find_map(|((target, order), compares)| {
+            let field = field(*target, version);
+            let (operand, id) = match order {
+                Ordering::Less => compares.last(),
+                Ordering::Equal => compares.range((field, 0)..).next(),
+                Ordering::Greater => compares.first(),
+            }?;
+            (field.cmp(operand) == *order).then_some(*id)
+        })
+    }
+}
+
+/// One side of a compare.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Field<'a> {
+    Number(i64),
+    Bytes(&'a [u8]),
+}
+
+/// As in etcd, a missing operand is zero or empty, an unknown target equals everything, and an unknown result always holds.
+fn satisfies(compare: &Compare, version: &VersionRef<'_>) -> bool {
+    !failing_orders(compare).contains(&field(target(compare), version).cmp(&operand(compare)))
+}
+
+fn target(compare: &Compare) -> Option<CompareTarget> {
+    CompareTarget::try_from(compare.target).ok()
+}
+
+fn field<'a>(target: Option<CompareTarget>, version: &VersionRef<'a>) -> Field<'a> {
+    match target {
+        Some(CompareTarget::Version) => Field::Number(version.version),
+        Some(CompareTarget::Create) => Field::Number(version.create.0),
+        Some(CompareTarget::Mod) => Field::Number(version.modified.0),
+        Some(CompareTarget::Lease) => Field::Number(version.lease.0),
+        Some(CompareTarget::Value) => Field::Bytes(version.value),
+        None => Field::Number(0),
+    }
+}
+
+fn operand(compare: &Compare) -> Field<'_> {
+    match (target(compare), &compare.target_union) {
+        (Some(CompareTarget::Version), Some(TargetUnion::Version(number)))
+        | (Some(CompareTarget::Create), Some(TargetUnion::CreateRevision(number)))
+        | (Some(CompareTarget::Mod), Some(TargetUnion::ModRevision(number)))
+        | (Some(CompareTarget::Lease), Some(TargetUnion::Lease(number))) => Field::Number(*number),
+        (Some(CompareTarget::Value), Some(TargetUnion::Value(value))) => Field::Bytes(value),
+        (target, _) => field(target, &ABSENT),
+    }
+}
+
+/// The orderings of a key's field against the operand for which the compare fails.
+fn failing_orders(compare: &Compare) -> &'static [Ordering] {
+    match CompareResult::try_from(compare.result) {
+        Ok(CompareResult::Equal) => &[Ordering::Less, Ordering::Greater],
+        Ok(CompareResult::NotEqual) => &[Ordering::Equal],
+        Ok(CompareResult::Greater) => &[Ordering::Less, Ordering::Equal],
+        Ok(CompareResult::Less) => &[Ordering::Equal, Ordering::Greater],
+        Err(_) => &[],
+    }
+}

@@ -1,0 +1,69 @@
+//! Maintenance.Hash: a hash of this member's entire state.
+//!
+//! etcd hashes its whole file, so its values are not comparable with these. Conclave hashes the records of a snapshot,
+//! except the applied position. Members that applied the same entries get the same hash, regardless of how much
+//! compacted history they retain.
+
+use conclave_storage::{
+    engine::{Family, Key, MetaKey, Read, droppable},
+    types::Revision,
+};
+
+use crate::{
+    error::Error,
+    mvcc::{Published, ReadView},
+};
+
+/// Attempts before giving up on concurrent compactions, which are normally minutes apart.
+const TRIES: usize = 5;
+
+/// Reads the entire state and returns its hash and revision.
+///
+/// # Errors
+/// Returns `Compacted` if a compaction interrupts every attempt.
+pub fn hash(published: &Published) -> Result<(u32, Revision), Error> {
+    for _ in 0..TRIES {
+        let view = published.load_full();
+        let number = hash_view(&view);
+        // A concurrent compaction may have removed records from the view.
+        if published.load().position.compacted == view.position.compacted {
+            return Ok((number, view.position.revision));
+        }
+    }
+    Err(Error::Compacted)
+}
+
+fn hash_view(view: &ReadView) -> u32 {
+    let mut hash = 0;
+    for family in Family::ALL {
+        let mut cursor = view.view.scan(family, &[], None);
+        while cursor.valid() {
+            if belongs(family, cursor.key(), cursor.value(), view.position.compacted) {
+                hash = append(hash, &[family as u8]);
+                hash = append(append(hash, &length(cursor.key())), cursor.key());
+                hash = append(append(hash, &length(cursor.value())), cursor.value());
+            }
+            cursor.next();
+        }
+    }
+    hash
+}
+
+fn append(hash: u32, bytes: &[u8]) -> u32 {
+    crc32c::crc32c_append(hash, bytes)
+}
+
+fn length(bytes: &[u8]) -> [u8; 8] {
+    (bytes.len() as u64).to_le_bytes()
+}
+
+/// Excludes compacted history and the member-local resume point and applied index.
+fn belongs(family: Family, key: &[u8], value: &[u8], compacted: Revision) -> bool {
+    match family {
+        Family::Meta => {
+            let own = [MetaKey::Applied, MetaKey::Resume];
+            !matches!(Key::decode(family, key), Ok(Key::Meta(key)) if own.contains(&key))
+        }
+        _ => !droppable(family, key, value, compacted),
+    }
+}

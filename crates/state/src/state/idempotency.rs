@@ -1,0 +1,289 @@
+//! The idempotency window. Records each idempotency key's outcome, so that a retry gets the same response and has no
+//! second effect.
+//!
+//! The window holds the last [`WINDOW_KEYS`] keys regardless of time, because a clock is not deterministic. A new key
+//! evicts the oldest in the same batch. A retry does not refresh a key.
+//!
+//! A key belongs to one request, identified by its [`Fingerprint`]. A different request with the same key is rejected.
+//!
+//! The first user of a key is stored under the key itself, so that a retry is still recognised after authentication was
+//! turned on or off. Other users of the same key are stored under a hash of their name and the key.
+//!
+//! `docs/disk-format.md` describes the values.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use conclave_proto::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    etcdserverpb::{self as pb, request_op::Request},
+};
+use conclave_storage::{
+    engine::{self, Batch, Key, Read},
+    mutants::{self, Mutant},
+    types::{LeaseId, LogIndex, Revision},
+};
+use prost::{
+    Message,
+    encoding::{decode_varint, encode_varint},
+};
+use ring::digest::{SHA256, digest};
+
+use super::{
+    compare::branch,
+    meta::{Outcome, after_version},
+};
+use crate::error::Error;
+
+/// Keys in the window. At one busy client's rate of about 10,000 puts a second, this covers six seconds, more than a
+/// proposal's timeout. With [`OUTCOME_MAX_BYTES`] and the maximum key length, it bounds the window to 300 MB on disk,
+/// or 20 MB for puts.
+pub const WINDOW_KEYS: u64 = 65_536;
+
+/// Larger outcomes record only the outermost branch. Fits a thousand nested operations, ten times what `--max-txn-ops`
+/// allows per level.
+const OUTCOME_MAX_BYTES: usize = 4_096;
+
+/// Entries that require this feature level are remembered by SHA-256. Older members must store the same bytes for all
+/// other entries, so those keep CRC32C.
+pub const SHA256_LEVEL: u32 = 2;
+
+const VERSION: u8 = 1;
+const VERSION_SHA256: u8 = 2;
+const OUTCOME: u8 = 0;
+const ERROR: u8 = 1;
+const LONG: u8 = 2;
+
+/// The sequence numbers (ages) in use, `oldest..next`. Each maps to one key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Window {
+    pub(super) oldest: u64,
+    pub(super) next: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Remembered {
+    pub(super) index: LogIndex,
+    /// The revision in the original response.
+    pub(super) revision: Revision,
+    pub(super) fingerprint: Fingerprint,
+    pub(super) result: Result<Told, Error>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Told {
+    Whole(Outcome),
+    /// Only whether the compares of the outermost txn held.
+    Long(bool),
+}
+
+type Hash = [u8; 32];
+
+/// Identifies the request that was made under a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Fingerprint {
+    /// Feature level 1. A client can choose two requests with the same checksum.
+    Crc32c(u32),
+    /// Hashes of the command and, if it had one, of its user's name.
+    Sha256 { command: Hash, user: Option<Hash> },
+}
+
+impl Fingerprint {
+    pub(super) fn of(header: &entry::Header, command: &entry::Command) -> Self {
+        if header.required_level < SHA256_LEVEL || mutants::is(Mutant::WeakFingerprint) {
+            return Self::Crc32c(checksum(command));
+        }
+        let user = header.caller.as_ref().map(|caller| sha256(caller.user.as_bytes()));
+        Self::Sha256 { command: sha256(&command.encode_to_vec()), user }
+    }
+
+    fn matches(&self, command: &entry::Command) -> bool {
+        match self {
+            Self::Crc32c(stored) => *stored == checksum(command),
+            Self::Sha256 { command: stored, .. } => *stored == sha256(&command.encode_to_vec()),
+        }
+    }
+
+    fn belongs_to_other_than(&self, caller: &entry::Caller) -> bool {
+        matches!(self, Self::Sha256 { user: Some(user), .. } if *user != sha256(caller.user.as_bytes()))
+    }
+
+    fn encode(&self, out: &mut BytesMut) {
+        match self {
+            Self::Crc32c(checksum) => encode_varint(u64::from(*checksum), out),
+            Self::Sha256 { command, user } => {
+                out.put_slice(command);
+                out.put_u8(u8::from(user.is_some()));
+                out.put_slice(user.as_slice().as_flattened());
+            }
+        }
+    }
+
+    fn decode(version: u8, rest: &mut Bytes) -> Option<Self> {
+        let hash = |rest: &mut Bytes| {
+            let mut hash = Hash::default();
+            rest.try_copy_to_slice(&mut hash).ok().map(|()| hash)
+        };
+        match version {
+            VERSION => Some(Self::Crc32c(u32::try_from(decode_varint(rest).ok()?).ok()?)),
+            VERSION_SHA256 => {
+                let command = hash(rest)?;
+                let user = match rest.try_get_u8().ok()? {
+                    0 => None,
+                    1 => Some(hash(rest)?),
+                    _ => return None,
+                };
+                Some(Self::Sha256 { command, user })
+            }
+            _ => None,
+        }
+    }
+}
+
+fn sha256(bytes: &[u8]) -> Hash {
+    digest(&SHA256, bytes).as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+fn scoped_key(user: &str, key: &[u8]) -> Hash {
+    sha256(&[&(user.len() as u64).to_le_bytes()[..], user.as_bytes(), key].concat())
+}
+
+/// The ID for a lease grant that has an idempotency key and names no ID. A retry through any member gets the same ID, and
+/// is therefore the same command.
+#[must_use]
+pub fn lease_id_for(caller: Option<&entry::Caller>, idempotency_key: &[u8]) -> LeaseId {
+    let hash = scoped_key(caller.map_or("", |caller| &caller.user), idempotency_key);
+    LeaseId(((&hash[..]).get_i64() & i64::MAX).max(1))
+}
+
+/// The result of looking up an entry's idempotency key.
+pub(super) enum Slot {
+    Used(Remembered),
+    /// The outcome is to be stored under this key.
+    Free(Bytes),
+}
+
+pub(super) fn find(read: &impl Read, header: &entry::Header) -> Slot {
+    let key = &header.idempotency_key;
+    let shared = lookup(read, key);
+    if let Some(caller) = &header.caller {
+        let scoped = scoped_key(&caller.user, key);
+        // At level 1 a record under these bytes is a client's own key, which older members would not find here.
+        let own = lookup(read, &scoped).filter(|_| crate::version::cluster(read).level >= SHA256_LEVEL);
+        if let Some(remembered) = own {
+            return Slot::Used(remembered);
+        }
+        if shared.as_ref().is_some_and(|other| other.fingerprint.belongs_to_other_than(caller)) {
+            return Slot::Free(Bytes::copy_from_slice(&scoped));
+        }
+    }
+    shared.map_or_else(|| Slot::Free(key.clone()), Slot::Used)
+}
+
+/// The number of deletes that a transaction executes along `path`; None if the path ends too early.
+fn count_deletes(txn: &pb::TxnRequest, path: &mut std::slice::Iter<'_, bool>) -> Option<usize> {
+    let ops = branch(txn, *path.next()?).iter();
+    ops.map(|op| match &op.request {
+        Some(Request::RequestDeleteRange(_)) => Some(1),
+        Some(Request::RequestTxn(nested)) => count_deletes(nested, path),
+        _ => Some(0),
+    })
+    .sum()
+}
+
+pub(super) fn checksum(command: &entry::Command) -> u32 {
+    crc32c::crc32c(&command.encode_to_vec())
+}
+
+pub(super) fn lookup(read: &impl Read, key: &[u8]) -> Option<Remembered> {
+    let value = read.get(&Key::Request(key))?;
+    Some(Remembered::decode(&value).unwrap_or_else(|| {
+        engine::fatal("reading the idempotency table", format!("the value of key {key:?} cannot be read"))
+    }))
+}
+
+impl Window {
+    /// The key must not be in the window.
+    pub(super) fn remember(&mut self, batch: &mut Batch, key: &[u8], remembered: &Remembered, keys: u64) {
+        while self.next - self.oldest >= keys {
+            let Some(oldest) = batch.get(&Key::RequestAge(self.oldest)).as_ref().and_then(after_version) else {
+                engine::fatal("reading the idempotency table", format!("age {} has no key", self.oldest))
+            };
+            batch.delete(&Key::Request(&oldest));
+            batch.delete(&Key::RequestAge(self.oldest));
+            self.oldest += 1;
+        }
+        let mut by_age = BytesMut::with_capacity(1 + key.len());
+        by_age.put_u8(VERSION);
+        by_age.put_slice(key);
+        batch.put(&Key::RequestAge(self.next), by_age.freeze());
+        batch.put(&Key::Request(key), remembered.encode());
+        self.next += 1;
+    }
+}
+
+impl Remembered {
+    /// Whether this is the outcome of `command`. The shape is checked too, because checksums can collide.
+    pub(super) fn is_for(&self, command: &entry::Command) -> bool {
+        let fits = match (&self.result, &command.kind) {
+            (Err(_), _) => true,
+            (Ok(Told::Long(_)), kind) => matches!(kind, Some(Kind::Txn(_))),
+            (Ok(Told::Whole(outcome)), Some(Kind::Txn(txn))) => {
+                let mut path = outcome.path.iter();
+                count_deletes(txn, &mut path) == Some(outcome.deleted.len()) && path.next().is_none()
+            }
+            (Ok(Told::Whole(outcome)), kind) => {
+                outcome.path.is_empty()
+                    && outcome.deleted.len() == usize::from(matches!(kind, Some(Kind::DeleteRange(_))))
+            }
+        };
+        fits && self.fingerprint.matches(command)
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        out.put_u8(if matches!(self.fingerprint, Fingerprint::Crc32c(_)) { VERSION } else { VERSION_SHA256 });
+        encode_varint(self.index.0, &mut out);
+        encode_varint(u64::try_from(self.revision.0).expect("revisions are not negative"), &mut out);
+        self.fingerprint.encode(&mut out);
+        match &self.result {
+            Ok(Told::Whole(outcome)) => {
+                let mut body = BytesMut::new();
+                outcome.encode(&mut body);
+                if body.len() <= OUTCOME_MAX_BYTES {
+                    out.put_u8(OUTCOME);
+                    out.put(body);
+                } else {
+                    put_long(&mut out, outcome.path.first().copied().unwrap_or_default());
+                }
+            }
+            Ok(Told::Long(held)) => put_long(&mut out, *held),
+            Err(error) => {
+                out.put_u8(ERROR);
+                out.put_slice(error.text().as_bytes());
+            }
+        }
+        out.freeze()
+    }
+
+    pub(super) fn decode(value: &Bytes) -> Option<Self> {
+        let mut rest = value.clone();
+        let version = rest.try_get_u8().ok()?;
+        let mut number = || decode_varint(&mut rest).ok();
+        let (index, revision) = (LogIndex(number()?), Revision(i64::try_from(number()?).ok()?));
+        let fingerprint = Fingerprint::decode(version, &mut rest)?;
+        let result = match rest.try_get_u8().ok()? {
+            OUTCOME => Ok(Told::Whole(Outcome::decode(&mut rest)?)),
+            LONG => Ok(Told::Long(rest.try_get_u8().ok()? == 1)),
+            ERROR => {
+                let text = std::mem::take(&mut rest);
+                Err(*Error::ALL.iter().find(|error| error.text().as_bytes() == text)?)
+            }
+            _ => return None,
+        };
+        rest.is_empty().then_some(Self { index, revision, fingerprint, result })
+    }
+}
+
+fn put_long(out: &mut BytesMut, held: bool) {
+    out.put_u8(LONG);
+    out.put_u8(u8::from(held));
+}

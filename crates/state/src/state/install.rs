@@ -1,0 +1,121 @@
+//! Replaces the state with a snapshot, batch by batch.
+//!
+//! The batches fill a new store, which replaces the current one atomically and durably when complete. Readers keep
+//! their view until then. A crash leaves either the old or the new state (`tests::install` enumerates the cases). If
+//! start-up finds the old state and a Raft log that starts after it, it installs the snapshot again.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use conclave_storage::{
+    engine::{Family, Key, MetaKey, Read, Replacement, View},
+    mutants::{self, Mutant},
+    types::{LogIndex, Revision, Term},
+};
+
+use super::{apply::State, meta::Settled};
+use crate::{
+    alarm::Raised,
+    auth,
+    mvcc::{Position, ReadView},
+    quotas::Prefixes,
+};
+
+/// A state's position, according to its own records.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Point {
+    pub index: LogIndex,
+    pub term: Term,
+    pub revision: Revision,
+    pub compacted: Revision,
+    /// Raft's membership as of the entry: opaque bytes.
+    pub conf_state: Bytes,
+}
+
+impl Point {
+    /// Decodes the applied-index record from `meta`. Returns `None` if it is invalid.
+    #[must_use]
+    pub fn of_value(value: &Bytes) -> Option<Self> {
+        let settled = Settled::decode(value)?;
+        Some(Self {
+            index: settled.applied,
+            term: settled.term,
+            revision: settled.position.revision,
+            compacted: settled.position.compacted,
+            conf_state: settled.conf_state,
+        })
+    }
+
+    /// Encodes the applied-index record, with an empty idempotency window.
+    #[must_use]
+    pub fn into_value(self) -> Bytes {
+        let Self { index: applied, term, revision, compacted, conf_state } = self;
+        Settled { applied, term, position: Position { revision, compacted }, conf_state, ..Settled::fresh() }.encode()
+    }
+
+    /// Returns a view's position, or `None` unless it shows the state after a complete entry.
+    #[must_use]
+    pub fn of_view(view: &View) -> Option<Self> {
+        let in_pieces = view.get(&Key::Meta(MetaKey::Resume)).is_some();
+        let value = view.get(&Key::Meta(MetaKey::Applied)).filter(|_| !in_pieces)?;
+        Self::of_value(&value)
+    }
+}
+
+/// A snapshot install in progress.
+pub(super) struct Installing {
+    index: LogIndex,
+    term: Term,
+    /// The applied-index record, once seen.
+    applied: Option<Bytes>,
+    store: Replacement,
+}
+
+impl State {
+    /// Starts a replacement store for the state after entry (`index`, `term`). Afterwards, only this method,
+    /// [`State::install_piece`] and [`State::install_end`] may be called.
+    ///
+    /// # Panics
+    /// Panics if `index` is already applied: the state never moves backwards.
+    pub fn install_begin(&mut self, index: LogIndex, term: Term) {
+        assert!(index > self.settled.applied, "an installed snapshot is newer than the current state");
+        self.installing = Some(Installing { index, term, applied: None, store: self.engine.replacement() });
+    }
+
+    /// Writes records, which must ascend by family and key across all calls.
+    ///
+    /// # Panics
+    /// Panics if no install is in progress or a record is invalid. Records are validated on receipt.
+    pub fn install_piece<'r>(&mut self, records: impl Iterator<Item = (Family, &'r [u8], Bytes)>) {
+        let Installing { applied, store, .. } = self.installing.as_mut().expect("an installation is in progress");
+        for (family, key, value) in records {
+            let key = Key::decode(family, key).expect("the snapshot was validated before installation");
+            if key == Key::Meta(MetaKey::Applied) {
+                *applied = Some(value.clone());
+            }
+            store.add(&key, value);
+        }
+    }
+
+    /// Switches durably to the new store and publishes its view.
+    ///
+    /// # Panics
+    /// Panics if the installed state is not the one announced.
+    pub fn install_end(&mut self) -> Arc<ReadView> {
+        let Installing { index, term, applied, store } =
+            self.installing.take().expect("an installation is in progress");
+        let value = applied.expect("the snapshot was verified as complete before installation");
+        let settled = Settled::decode(&value).expect("the snapshot was validated before installation");
+        assert_eq!((settled.applied, settled.term), (index, term), "the snapshot matches the installation in progress");
+        self.engine.replace(store);
+        self.mark = None;
+        self.settled = settled;
+        let view = self.engine.view();
+        self.raised = Raised::read(&view);
+        self.guarded = auth::status(&view).enabled && !mutants::is(Mutant::AuthForgotten);
+        self.prefixes = Arc::new(Prefixes::read(&view));
+        let (applied, position) = (self.settled.applied, self.settled.position);
+        self.published.store(Arc::new(ReadView { applied, position, guarded: self.guarded, view }));
+        self.read_view()
+    }
+}

@@ -1,0 +1,239 @@
+//! Applies membership changes to the member table and Raft's configuration in one batch.
+//!
+//! A command that changes Raft's configuration is valid only in a conf change entry ([`Committed::membership`]). Raft
+//! waits for the result, so every such entry yields a [`Reconfigured`], even if nothing changes.
+//!
+//! A member added as a voter is a Raft learner until it joins. Clients see an unstarted voter, as in etcd, but the
+//! quorum does not depend on it. It becomes a voter when its first data directory claims the ID.
+//!
+//! The checks, their order and their errors follow etcd. The command carries any input that depends on member settings
+//! or leader state.
+
+use bytes::Bytes;
+use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
+use conclave_storage::{
+    engine,
+    mutants::{self, Mutant},
+    types::MemberId,
+};
+
+use super::{Reconfigured, Reply, work::Work};
+use crate::{
+    error::Error,
+    members::{self, Change, Configuration, Joined, Member},
+};
+
+/// Whether the command changes raft's configuration.
+#[must_use]
+pub fn changes_membership(kind: &Kind) -> bool {
+    match kind {
+        Kind::MemberAdd(_) | Kind::MemberRemove(_) | Kind::MemberPromote(_) | Kind::MemberReplace(_) => true,
+        Kind::MemberJoin(r) => r.voter,
+        _ => false,
+    }
+}
+
+/// Validates and applies a command that changes Raft's configuration.
+pub(super) fn reconfigure(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Error> {
+    if work.begin_op() {
+        // Reject the command outside a conf change entry, where Raft would not see it.
+        if !work.is_of_raft() {
+            return Err(Error::NotCapable);
+        }
+        let members = members::all(work.read());
+        let change = match kind {
+            Kind::MemberAdd(r) => add(work, &members, r)?,
+            Kind::MemberRemove(r) => remove(&members, r)?,
+            Kind::MemberPromote(r) => promote(&members, r)?,
+            Kind::MemberReplace(r) => replace(&members, r)?,
+            Kind::MemberJoin(r) => {
+                if claim(&members, r)? == Claimed::Before {
+                    work.end_op();
+                    return Ok(listed(work));
+                }
+                Change::Voter(MemberId(r.id))
+            }
+            _ => unreachable!("only membership commands reach this function"),
+        };
+        let before = configuration(work);
+        // The leader proposes one change at a time, and none during a joint configuration.
+        let after = before.after(change).ok_or(Error::Unhealthy)?;
+        carry_out(work, &members, kind, change);
+        work.reconfigured = Some(Reconfigured { change: Some(change), conf_state: after.encode() });
+    }
+    work.end_op();
+    Ok(listed(work))
+}
+
+fn configuration(work: &Work<'_>) -> Configuration {
+    Configuration::decode(work.conf_state())
+        .unwrap_or_else(|| engine::fatal("reading the Raft configuration", "the value is corrupt"))
+}
+
+fn find(members: &[Member], id: u64) -> Result<&Member, Error> {
+    // As in etcd, a removed ID is also reported as not found.
+    members.iter().find(|member| member.id.0 == id).ok_or(Error::MemberNotFound)
+}
+
+fn add(work: &Work<'_>, members: &[Member], r: &entry::MemberAdd) -> Result<Change, Error> {
+    let id = MemberId(r.id);
+    if r.strict && !r.learner && !members::may_add_voter(members) {
+        return Err(Error::MemberNotEnoughStarted);
+    }
+    let has_left = members::is_removed(work.read(), id) && !mutants::is(Mutant::IdComesBack);
+    if has_left || id == MemberId(0) {
+        return Err(Error::MemberNotFound);
+    }
+    if members.iter().any(|member| member.id == id) {
+        return Err(Error::MemberExist);
+    }
+    if members::is_taken(members, id, &r.peer_urls) {
+        return Err(Error::PeerURLExist);
+    }
+    let learners = members.iter().filter(|member| member.learner).count();
+    if r.learner && learners >= r.max_learners as usize {
+        return Err(Error::TooManyLearners);
+    }
+    if mutants::is(Mutant::LearnerVotes) {
+        return Ok(Change::Voter(id));
+    }
+    // A voter gets its vote only when it joins, so a quorum never waits for an unstarted member.
+    Ok(Change::Learner(id))
+}
+
+fn remove(members: &[Member], r: &entry::MemberRemove) -> Result<Change, Error> {
+    let member = find(members, r.id)?;
+    let others = members.iter().filter(|other| !other.learner && other.id != member.id).count();
+    // Never remove the last voter: no member could be added afterwards.
+    if !member.learner && (others == 0 || (r.strict && !members::may_remove_voter(members, member.id))) {
+        return Err(Error::MemberNotEnoughStarted);
+    }
+    Ok(Change::Remove(member.id))
+}
+
+fn promote(members: &[Member], r: &entry::MemberPromote) -> Result<Change, Error> {
+    let member = find(members, r.id)?;
+    if r.not_ready {
+        return Err(Error::LearnerNotReady);
+    }
+    if r.strict && !members::may_promote(members) {
+        return Err(Error::MemberNotEnoughStarted);
+    }
+    if !member.learner {
+        return Err(Error::MemberNotLearner);
+    }
+    Ok(Change::Voter(member.id))
+}
+
+fn replace(members: &[Member], r: &entry::MemberReplace) -> Result<Change, Error> {
+    let (old, new) = (find(members, r.old)?, find(members, r.new)?);
+    if !new.learner || old.learner {
+        return Err(Error::MemberNotLearner);
+    }
+    if r.not_ready {
+        return Err(Error::LearnerNotReady);
+    }
+    Ok(Change::Replace { old: old.id, new: new.id })
+}
+
+/// Applies the change to the member table. A replaced voter stays in it until the joint configuration ends.
+fn carry_out(work: &mut Work<'_>, members: &[Member], kind: &Kind, change: Change) {
+    work.members_changed = true;
+    match (kind, change) {
+        (Kind::MemberAdd(r), _) => {
+            let (id, peer_urls) = (MemberId(r.id), r.peer_urls.clone());
+            let member = Member { learner: r.learner, joined: Joined::Awaited, ..Member::founder(id, peer_urls) };
+            members::put(work.batch(), &member);
+        }
+        (Kind::MemberJoin(r), _) => admit(work, members, r),
+        (_, Change::Remove(id)) => members::remove(work.batch(), id),
+        (_, Change::Voter(id) | Change::Replace { new: id, .. }) => {
+            let member = members.iter().find(|member| member.id == id).expect("it was found");
+            members::put(work.batch(), &Member { learner: false, ..member.clone() });
+        }
+        _ => unreachable!("each command makes a change of its own kind"),
+    }
+}
+
+/// Leaves the joint configuration and removes the outgoing voters.
+pub(super) fn leave(work: &mut Work<'_>) {
+    let before = configuration(work);
+    let Some(after) = before.after(Change::Leave) else { return };
+    for gone in before.members().difference(&after.members()) {
+        members::remove(work.batch(), *gone);
+        work.members_changed = true;
+    }
+    work.reconfigured = Some(Reconfigured { change: Some(Change::Leave), conf_state: after.encode() });
+}
+
+/// Updates a member's peer URLs. Raft is not involved.
+pub(super) fn update(work: &mut Work<'_>, r: &entry::MemberUpdate) -> Result<Reply, Error> {
+    if work.begin_op() {
+        let members = members::all(work.read());
+        let member = find(&members, r.id)?;
+        if members::is_taken(&members, member.id, &r.peer_urls) {
+            return Err(Error::PeerURLExist);
+        }
+        members::put(work.batch(), &Member { peer_urls: r.peer_urls.clone(), ..member.clone() });
+        work.members_changed = true;
+    }
+    work.end_op();
+    Ok(listed(work))
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Claimed {
+    Now,
+    Before,
+}
+
+/// Checks a data directory's claim to a member ID. The first claim wins, and repeating it is idempotent.
+fn claim(members: &[Member], r: &entry::MemberJoin) -> Result<Claimed, Error> {
+    let member = find(members, r.id)?;
+    match member.joined {
+        // The proposer saw an outdated member table.
+        Joined::Awaited if member.learner == r.voter => Err(Error::Unhealthy),
+        Joined::Awaited if r.incarnation != 0 => Ok(Claimed::Now),
+        Joined::As(incarnation) if incarnation == r.incarnation => Ok(Claimed::Before),
+        _ => Err(Error::MemberExist),
+    }
+}
+
+fn admit(work: &mut Work<'_>, members: &[Member], r: &entry::MemberJoin) {
+    let member = members.iter().find(|member| member.id.0 == r.id).expect("it was found");
+    members::put(work.batch(), &Member { joined: Joined::As(r.incarnation), ..member.clone() });
+    work.members_changed = true;
+}
+
+/// Records that a learner has joined. Raft has included it since it was added.
+pub(super) fn join(work: &mut Work<'_>, r: &entry::MemberJoin) -> Result<Reply, Error> {
+    if work.begin_op() {
+        let members = members::all(work.read());
+        if claim(&members, r)? == Claimed::Now {
+            admit(work, &members, r);
+        }
+    }
+    work.end_op();
+    Ok(listed(work))
+}
+
+pub(super) fn publish(work: &mut Work<'_>, r: &entry::MemberPublish) -> Result<Reply, Error> {
+    if work.begin_op() {
+        let mut member = members::get(work.read(), MemberId(r.id)).ok_or(Error::MemberNotFound)?;
+        member.name.clone_from(&r.name);
+        member.client_urls.clone_from(&r.client_urls);
+        members::put(work.batch(), &member);
+        work.members_changed = true;
+    }
+    work.end_op();
+    Ok(Reply::Done)
+}
+
+fn listed(work: &Work<'_>) -> Reply {
+    Reply::Members(members::all(work.read()))
+}
+
+/// Returns the result of a conf change entry that changed nothing.
+pub(super) fn unchanged(conf_state: &Bytes) -> Reconfigured {
+    Reconfigured { change: None, conf_state: conf_state.clone() }
+}

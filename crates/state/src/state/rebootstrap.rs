@@ -1,0 +1,185 @@
+//! Converts a state into the initial state of a new cluster. Keys, leases and the idempotency window are kept. The
+//! members change, the revision is bumped, and history is dropped so that old clients cannot resume from it.
+//!
+//! [`fate`] classifies every record exhaustively, so a new kind of record does not compile until it is classified.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use conclave_storage::{
+    engine::{Batch, Cursor, Family, Key, MetaKey, Read, View},
+    types::{LeaseId, Revision},
+};
+
+use super::{apply::State, meta::Settled};
+use crate::{
+    alarm::Raised,
+    lease,
+    members::{self, Configuration, Member},
+    mvcc::{Position, ReadView},
+    version::{self, Agreed},
+};
+
+/// Bytes per engine batch, as in a snapshot install.
+const PIECE_BYTES: usize = 2 << 20;
+/// Records scanned per batch.
+const PIECE_RECORDS: usize = 10_000;
+
+/// How a record is treated when a new cluster is created.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate {
+    Kept,
+    /// History, which is kept only on request.
+    History,
+    /// Dropped because it concerns the old members.
+    Dropped,
+    /// Rewritten for the new cluster.
+    Replaced,
+}
+
+/// Returns how the record with this key is treated.
+#[must_use]
+pub fn fate(key: &Key<'_>) -> Fate {
+    match key {
+        // Retried requests still get their recorded outcome.
+        Key::Cur(_) | Key::Count(_) | Key::LeaseKey { .. } | Key::Request(_) | Key::RequestAge(_) => Fate::Kept,
+        // Permissions stay with the keys that they protect.
+        Key::AuthStatus | Key::User(_) | Key::Role(_) => Fate::Kept,
+        // The TTL restarts, because clients could not renew in the meantime.
+        Key::Lease(_) => Fate::Kept,
+        Key::Quota(_) => Fate::Kept,
+        Key::Log { .. } | Key::Idx { .. } | Key::Gone(_) => Fate::History,
+        // Removed IDs are dropped too, because the new IDs derive from new inputs.
+        Key::Member(_) => Fate::Replaced,
+        // New members determine these again.
+        Key::Alarm { .. } | Key::MemberVersion(_) => Fate::Dropped,
+        Key::Meta(meta) => match meta {
+            MetaKey::Applied | MetaKey::Founders => Fate::Replaced,
+            // Keep the feature level, which the records may need. The etcd cluster version is negotiated again.
+            MetaKey::ClusterVersion => Fate::Replaced,
+            // A complete state has no resume point.
+            MetaKey::Resume => Fate::Dropped,
+        },
+    }
+}
+
+/// The families with dropped or replaced records.
+const REWRITTEN: [Family; 2] = [Family::Members, Family::Meta];
+
+/// Bootstrap parameters of the new cluster.
+#[derive(Clone, Debug)]
+pub struct Founding {
+    /// The initial members, all voters.
+    pub members: Vec<Member>,
+    /// The amount added to the revision. 0 keeps history readable. Otherwise all history is compacted, because the
+    /// skipped revisions have no events.
+    pub bump: u64,
+}
+
+impl Founding {
+    /// Returns the new cluster's starting position, or `None` if the revision would be too large.
+    #[must_use]
+    pub fn position(&self, before: Position) -> Option<Position> {
+        let bump = i64::try_from(self.bump).ok()?;
+        let revision = Revision(before.revision.0.checked_add(bump).filter(|revision| *revision < i64::MAX / 2)?);
+        let compacted = if bump == 0 { before.compacted } else { revision };
+        Some(Position { revision, compacted })
+    }
+}
+
+impl State {
+    /// Durably converts the state into the initial state of a new cluster. Idempotent, and safe to repeat after a
+    /// crash.
+    ///
+    /// # Panics
+    /// Panics if the state is incomplete or the revision is too large ([`Founding::position`]).
+    pub fn refound(&mut self, founding: &Founding) {
+        let whole = self.mark.is_none() && self.installing.is_none() && self.settled.applied.0 > 0;
+        assert!(whole, "a new cluster starts from a fully applied state");
+        let mut founders: Vec<_> = founding.members.iter().map(Member::address).collect();
+        founders.sort_unstable();
+        // Compare only IDs, because a retry may have found different addresses.
+        let ids = |founders: &[members::Founder]| founders.iter().map(|(id, _)| *id).collect::<Vec<_>>();
+        let voters = ids(&founders);
+        if ids(&members::founders(&self.engine.view())) == voters {
+            return;
+        }
+        self.renew_leases();
+        let position = founding.position(self.settled.position).expect("checked by the caller");
+        let conf_state = Configuration::of_voters(&voters).encode();
+        let settled = Settled { position, conf_state, ..self.settled.clone() };
+
+        let view = self.engine.view();
+        let agreed = Agreed { level: version::cluster(&view).level, ..Agreed::FIRST };
+        let mut batch = Batch::new(view.clone());
+        for family in REWRITTEN {
+            forget(&view, family, &mut batch);
+        }
+        founding.members.iter().for_each(|member| members::put(&mut batch, member));
+        members::put_founders(&mut batch, &founders);
+        version::put_cluster(&mut batch, &agreed);
+        batch.put(&Key::Meta(MetaKey::Applied), settled.encode());
+        self.engine.write(batch);
+        self.engine.flush();
+        self.settled = settled;
+        let view = self.engine.view();
+        self.raised = Raised::read(&view);
+        self.published.store(Arc::new(ReadView {
+            applied: self.settled.applied,
+            position,
+            guarded: self.guarded,
+            view,
+        }));
+    }
+
+    /// Resets all leases to their full TTL, because clients could not renew them while the cluster was down.
+    fn renew_leases(&mut self) {
+        let mut from = Vec::new();
+        loop {
+            let view = self.engine.view();
+            let mut batch = Batch::new(view.clone());
+            let mut cursor = view.scan(Family::Leases, &from, None);
+            let mut seen = 0;
+            while cursor.valid() && seen < PIECE_RECORDS && batch.bytes() < PIECE_BYTES {
+                if let Ok(Key::Lease(id)) = Key::decode(Family::Leases, cursor.key()) {
+                    renew(&view, &mut batch, id);
+                }
+                seen += 1;
+                from = [cursor.key(), &[0]].concat();
+                cursor.next();
+            }
+            let done = !cursor.valid();
+            drop(cursor);
+            if !batch.is_empty() {
+                self.engine.write(batch);
+            }
+            if done {
+                return;
+            }
+        }
+    }
+}
+
+fn renew(view: &View, batch: &mut Batch, id: LeaseId) {
+    if let Some(standing) = lease::standing(view, id).filter(|standing| standing.left_ms.is_some()) {
+        lease::note(batch, id, lease::Standing { left_ms: None, ..standing });
+    }
+}
+
+/// Deletes a family's dropped and replaced records. These families hold a few hundred records.
+fn forget(view: &View, family: Family, batch: &mut Batch) {
+    let mut cursor: Cursor<'_> = view.scan(family, &[], None);
+    while cursor.valid() {
+        let key = Key::decode(family, cursor.key()).expect("a state that was opened has no other keys");
+        if matches!(fate(&key), Fate::Dropped | Fate::Replaced) {
+            batch.delete(&key);
+        }
+        cursor.next();
+    }
+}
+
+/// Decodes the feature level from the cluster version record in `meta`. No record needs a higher level.
+#[must_use]
+pub fn level_of(value: &Bytes) -> Option<u32> {
+    version::agreed(value).map(|agreed| agreed.level)
+}

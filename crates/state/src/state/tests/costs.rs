@@ -1,0 +1,85 @@
+//! Cost is linear. Each case grows the request and the data together to 1, 10 and 100 times a base size, and counts the
+//! bytes that apply reads from the engine.
+
+use conclave_proto::conclave::raft::v1::Caller;
+use conclave_storage::engine::MemoryEngine;
+
+use super::world::{World, parse};
+use crate::state::{Recipients, State, work::Limits};
+
+fn repeat(size: usize, separator: &str, each: impl Fn(usize) -> String) -> String {
+    (0..size).map(each).collect::<Vec<_>>().join(separator)
+}
+
+/// `prepare` gets a store with `size` keys on lease 1, and returns the command to measure.
+fn assert_linear(prepare: impl Fn(&mut World, usize) -> String) {
+    let costs = [6, 60, 600].map(|size| {
+        let engine = MemoryEngine::new(0);
+        let mut world = World::over(engine.clone().into(), Limits::default());
+        world.state.set_recipients(Recipients::None);
+        world.run("grant 1 5000");
+        world.run(&format!("txn then {}", repeat(size, " ; ", |n| format!("put k{n:04} v lease=1"))));
+        let command = parse(&prepare(&mut world, size));
+        // Start with empty caches, and write every operation at once, so that later ones read from the engine.
+        world.state = State::open_with(engine.clone().into(), Limits { batch_bytes: 1, ..Limits::default() });
+        world.state.set_recipients(Recipients::None);
+        let (before, caller) = (engine.bytes_read(), Caller { user: "ann".into(), auth_revision: u64::MAX });
+        world.apply_with(command, |header| header.caller = Some(caller)).reply.expect("the command succeeds");
+        engine.bytes_read() - before
+    });
+    assert!(costs[0] > 0 && costs[1] <= 15 * costs[0] && costs[2] <= 15 * costs[1], "bytes read: {costs:?}");
+}
+
+#[test]
+fn delete_is_linear_in_keys() {
+    assert_linear(|_, _| "del k..l prev".into());
+}
+
+#[test]
+fn revoke_is_linear_in_keys() {
+    assert_linear(|_, _| "revoke 1".into());
+}
+
+#[test]
+fn txn_is_linear_in_puts_and_ranges() {
+    assert_linear(|_, size| format!("txn then {}", repeat(size, " ; ", |n| format!("put k{n:04} w prev ; get k..l"))));
+}
+
+#[test]
+fn txn_is_linear_in_overlapping_compares() {
+    assert_linear(|_, size| format!("txn if {} then del x", repeat(size, " & ", |n| format!("k{n:04}..l.value!={n}"))));
+}
+
+#[test]
+fn txn_is_linear_in_overlapping_deletes() {
+    assert_linear(|_, size| {
+        let growing = |n| format!("del k{:04}..k{:04}", size / 2 - n - 1, size / 2 + n + 1);
+        format!("txn then {}", repeat(size / 2, " ; ", growing))
+    });
+}
+
+#[test]
+fn role_delete_is_linear_in_users() {
+    assert_linear(|world, size| {
+        world.run("role_add team");
+        for n in 0..size {
+            world.run(&format!("user_add u{n:04}"));
+            world.run(&format!("user_grant u{n:04} team"));
+        }
+        "role_delete team".into()
+    });
+}
+
+#[test]
+fn txn_is_linear_in_permissions_and_leased_puts() {
+    assert_linear(|world, size| {
+        for line in ["user_add root", "user_grant root root", "user_add ann", "role_add team", "user_grant ann team"] {
+            world.run(line);
+        }
+        for n in 0..size {
+            world.run(&format!("role_grant team rw k{n:04}"));
+        }
+        world.run("auth_on");
+        format!("txn then {}", repeat(size, " ; ", |n| format!("put k{n:04} w lease=1")))
+    });
+}

@@ -1,0 +1,180 @@
+//! Applies a transaction: checks against the prior state, then its operations in order.
+//!
+//! All failures are detected before the first write. A partially written transaction could not be rolled back, and
+//! members that failed at different points would diverge.
+
+use std::slice::Iter;
+
+use conclave_proto::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
+use conclave_storage::{
+    engine::Read,
+    mutants::{self, Mutant},
+    types::Revision,
+};
+
+use super::{
+    command,
+    compare::{self, branch},
+    query::{header, query},
+    reply::ReplyBudget,
+    spans::Spans,
+    work::Work,
+};
+use crate::{
+    error::Error,
+    mvcc::{self, Position, Published, ReadView},
+};
+
+/// Returns whether all operations are ranges, so that a view can serve the transaction without the log. A nested
+/// transaction always counts as a write.
+#[must_use]
+pub fn is_read_only(r: &pb::TxnRequest) -> bool {
+    r.success.iter().chain(&r.failure).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
+}
+
+/// Returns whether all operations are serializable ranges, so that the leader is not needed.
+#[must_use]
+pub fn is_serializable(r: &pb::TxnRequest) -> bool {
+    r.success.iter().chain(&r.failure).all(|op| matches!(&op.request, Some(Request::RequestRange(r)) if r.serializable))
+}
+
+/// Executes a transaction that [`is_read_only`]. The branch not taken causes no errors, even if it reads compacted
+/// revisions.
+///
+/// # Errors
+/// Returns a range's error, or `TxnReplyTooLarge` if the key-values exceed `max_bytes`.
+pub fn read_txn(
+    published: &Published,
+    view: &ReadView,
+    r: &pb::TxnRequest,
+    max_bytes: usize,
+) -> Result<pb::TxnResponse, Error> {
+    let path = compare::path(&view.view, view.position, r);
+    check(&view.view, view.position, r, &path)?;
+    let succeeded = path[0];
+    let ranges = || {
+        branch(r, succeeded).iter().map(|op| match &op.request {
+            Some(Request::RequestRange(range)) => range,
+            _ => unreachable!("the caller checked that the transaction is read-only"),
+        })
+    };
+    // If the oldest revision survives compaction during the read, so do the others.
+    let oldest = ranges().map(|range| range.revision).filter(|revision| *revision > 0).min();
+    mvcc::read_past(published, view, Revision(oldest.unwrap_or(0)), |view| {
+        let mut budget = ReplyBudget::new(max_bytes);
+        let replies = ranges().map(|range| {
+            let reply = budget.range(&view.view, view.position, range)?.ok_or(Error::TxnReplyTooLarge)?;
+            Ok(pb::ResponseOp { response: Some(Response::ResponseRange(reply)) })
+        });
+        let responses = replies.collect::<Result<Vec<_>, Error>>()?;
+        Ok(pb::TxnResponse { header: header(view.position.revision), succeeded, responses })
+    })
+}
+
+pub(super) fn apply(work: &mut Work<'_>, r: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+    if work.is_first() {
+        work.outcome.path = compare::path(work.read(), work.at(), r);
+        let puts = check(work.read(), work.at(), r, &work.outcome.path)?;
+        command::check_room(work, puts)?;
+    }
+    let path = work.outcome.path.clone();
+    let mut reply = run(work, r, &mut path.iter());
+    reply.header = header(work.at().revision);
+    Ok(reply)
+}
+
+/// Executes the chosen branches. As in etcd, a nested response has an empty header.
+fn run(work: &mut Work<'_>, txn: &pb::TxnRequest, path: &mut Iter<'_, bool>) -> pb::TxnResponse {
+    let succeeded = *path.next().expect("each nested transaction has a response");
+    let responses = branch(txn, succeeded)
+        .iter()
+        .map(|op| {
+            let response = match &op.request {
+                Some(Request::RequestRange(r)) => Some(Response::ResponseRange(range(work, r))),
+                Some(Request::RequestPut(r)) => Some(Response::ResponsePut(command::put(work, r))),
+                Some(Request::RequestDeleteRange(r)) => {
+                    Some(Response::ResponseDeleteRange(command::delete_range(work, r)))
+                }
+                Some(Request::RequestTxn(r)) => Some(Response::ResponseTxn(run(work, r, path))),
+                None => None,
+            };
+            pb::ResponseOp { response }
+        })
+        .collect();
+    pb::TxnResponse { header: Some(pb::ResponseHeader::default()), succeeded, responses }
+}
+
+fn range(work: &mut Work<'_>, r: &pb::RangeRequest) -> pb::RangeResponse {
+    let reply = if work.begin_op() { work.range(r) } else { None };
+    work.end_op();
+    reply.unwrap_or_else(|| pb::RangeResponse { header: header(work.at().revision), ..Default::default() })
+}
+
+/// Validates the chosen branches in order against the prior state. Returns their puts.
+fn check<'a>(
+    read: &'a impl Read,
+    at: Position,
+    txn: &'a pb::TxnRequest,
+    path: &'a [bool],
+) -> Result<Vec<&'a pb::PutRequest>, Error> {
+    let (deletes, puts) = (Vec::new(), Vec::new());
+    let mut check = Check { read, at, path: path.iter(), deletes, deleted: Spans::default(), puts };
+    check.ops(txn)?;
+    Ok(check.puts)
+}
+
+struct Check<'a, R> {
+    read: &'a R,
+    at: Position,
+    path: Iter<'a, bool>,
+    /// Deletes seen but not yet added to `deleted`.
+    deletes: Vec<&'a pb::DeleteRangeRequest>,
+    deleted: Spans,
+    puts: Vec<&'a pb::PutRequest>,
+}
+
+impl<'a, R: Read> Check<'a, R> {
+    fn ops(&mut self, txn: &'a pb::TxnRequest) -> Result<(), Error> {
+        let held = *self.path.next().expect("each nested transaction has a response");
+        for op in branch(txn, held) {
+            match &op.request {
+                Some(Request::RequestRange(r)) => self.range(r)?,
+                Some(Request::RequestPut(r)) => self.put(r)?,
+                Some(Request::RequestDeleteRange(r)) => self.deletes.push(r),
+                Some(Request::RequestTxn(r)) => self.ops(r)?,
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Unlike in a standalone Range, etcd compares a negative revision with the compacted revision before treating it
+    /// as the current one.
+    fn range(&self, r: &pb::RangeRequest) -> Result<(), Error> {
+        query(r)?;
+        if r.revision == 0 {
+            Ok(())
+        } else if r.revision > self.at.revision.0 {
+            Err(Error::FutureRev)
+        } else if r.revision < self.at.compacted.0 && !mutants::is(Mutant::CompactedIsRead) {
+            Err(Error::Compacted)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn put(&mut self, r: &'a pb::PutRequest) -> Result<(), Error> {
+        command::check_put(self.read, r)?;
+        self.puts.push(r);
+        if r.ignore_value || r.ignore_lease {
+            // An earlier delete in this txn may remove the key. etcd misses this and crashes on every member.
+            for delete in self.deletes.drain(..) {
+                self.deleted.insert_open_range(&delete.key, &delete.range_end);
+            }
+            if self.deleted.contains(&r.key) {
+                return Err(Error::KeyNotFound);
+            }
+        }
+        Ok(())
+    }
+}

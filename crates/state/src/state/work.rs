@@ -1,0 +1,490 @@
+//! The context of an entry being applied: its batch, its revision, and its resume point if it spans several batches.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use conclave_proto::{etcdserverpb as pb, mvccpb::KeyValue};
+use conclave_storage::{
+    engine::{Batch, Engine, Key, MetaKey, View},
+    mutants::{self, Mutant},
+    types::{LeaseId, LogIndex, Revision, Sub},
+};
+
+use super::{
+    Effects, Events, LeaseEffect, Reconfigured,
+    meta::{Mark, Outcome, Settled},
+    reply::ReplyBudget,
+    spans::Spans,
+};
+use crate::{
+    auth::Issued,
+    lease,
+    mvcc::{Change, Changes, Deleted, KeyRange, Position},
+    quotas::Prefixes,
+};
+
+/// Once one call to apply holds this much in events, watchers read those of its later entries from the change log.
+const MAX_CALL_EVENT_BYTES: usize = 32 << 20;
+
+/// Memory limits. Only tests override the defaults.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    /// Size at which a batch is written. 16 MiB is ten maximum-size requests, or 0.1 s of disk time.
+    pub(super) batch_bytes: usize,
+    /// Maximum event bytes held per revision. Beyond it, watchers read the change log.
+    pub(super) events_bytes: usize,
+    /// Size of the idempotency window. Must be equal on all members.
+    pub(super) window_keys: u64,
+    /// Writes per `apply` call before a simulated crash.
+    #[cfg(test)]
+    pub(super) dies_after: Option<u32>,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            batch_bytes: 16 << 20,
+            events_bytes: 16 << 20,
+            window_keys: super::WINDOW_KEYS,
+            #[cfg(test)]
+            dies_after: None,
+        }
+    }
+}
+
+/// Fills one batch after another.
+pub(super) struct Writer {
+    engine: Engine,
+    pub(super) batch: Batch,
+    /// The view underlying `batch`.
+    view: View,
+    limits: Limits,
+    watched: bool,
+    /// The digest of earlier batches.
+    digest: u32,
+    /// The prefixes that have a quota, as of the last entry.
+    pub(super) prefixes: Arc<Prefixes>,
+    /// For the response to the current entry. None: no client of this member waits for it.
+    pub(super) reply: Option<ReplyBudget>,
+    /// Held by the responses to the earlier entries of this call to apply.
+    pub(super) reply_bytes: usize,
+    /// Held by the events of those entries.
+    event_bytes: usize,
+}
+
+impl Writer {
+    /// `view` must be the latest view. `watched` means that watchers may need events.
+    pub(super) fn new(engine: Engine, view: View, limits: Limits, watched: bool, prefixes: Arc<Prefixes>) -> Self {
+        Self {
+            batch: Batch::new(view.clone()),
+            engine,
+            view,
+            limits,
+            watched,
+            digest: 0,
+            prefixes,
+            reply: None,
+            reply_bytes: 0,
+            event_bytes: 0,
+        }
+    }
+
+    /// Returns the digest of all writes so far.
+    pub(super) fn digest(&self) -> u32 {
+        self.digest.wrapping_add(self.batch.digest())
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.batch.bytes() >= self.limits.batch_bytes
+    }
+
+    /// Writes the batch with the state's position, and starts a new batch.
+    pub(super) fn write(&mut self, settled: &Settled) {
+        #[cfg(test)]
+        self.die_when_told();
+        self.digest = self.digest();
+        if mutants::is(Mutant::AppliedOutsideBatch) {
+            self.engine.write(std::mem::replace(&mut self.batch, Batch::new(self.view.clone())));
+        }
+        self.batch.put(&Key::Meta(MetaKey::Applied), settled.encode());
+        let full = std::mem::replace(&mut self.batch, Batch::new(self.view.clone()));
+        self.engine.write(full);
+        self.view = self.engine.view();
+        self.batch = Batch::new(self.view.clone());
+    }
+
+    #[cfg(test)]
+    fn die_when_told(&mut self) {
+        if let Some(left) = &mut self.limits.dies_after {
+            assert!(*left > 0, "the process dies here");
+            *left -= 1;
+        }
+    }
+
+    /// The store after the last write.
+    pub(super) fn view(&self) -> View {
+        self.view.clone()
+    }
+}
+
+/// An entry being applied.
+///
+/// An entry is a list of operations: a transaction's in execution order, or a single one for other commands. Operations
+/// before `from` are already done, either before a crash or, for a retry, by the original request. They write nothing,
+/// and their responses carry no key-values.
+pub(super) struct Work<'w> {
+    writer: &'w mut Writer,
+    /// The position after the previous entry, which partial batches store.
+    settled: &'w Settled,
+    index: LogIndex,
+    /// The revision that the first change makes.
+    revision: Revision,
+    sub: Sub,
+    op: u64,
+    from: u64,
+    deletes: usize,
+    /// Ranges that this entry has emptied. Later deletes skip them instead of stepping over their tombstones again.
+    emptied: Spans,
+    in_pieces: bool,
+    pub(super) outcome: Outcome,
+    events: Gathered,
+    pub(super) leases: Vec<LeaseEffect>,
+    pub(super) compacted: Option<Revision>,
+    /// Whether this is a Raft conf change entry.
+    of_raft: bool,
+    pub(super) members_changed: bool,
+    pub(super) issued: Option<Issued>,
+    written: super::Written,
+    pub(super) reconfigured: Option<Reconfigured>,
+}
+
+impl<'w> Work<'w> {
+    /// An entry that is applied for the first time.
+    pub(super) fn begin(writer: &'w mut Writer, settled: &'w Settled, index: LogIndex) -> Self {
+        let events = Gathered::for_whom(writer.watched && writer.event_bytes < MAX_CALL_EVENT_BYTES);
+        Self {
+            writer,
+            settled,
+            index,
+            revision: settled.position.revision.next(),
+            sub: Sub(0),
+            op: 0,
+            from: 0,
+            deletes: 0,
+            emptied: Spans::default(),
+            in_pieces: false,
+            outcome: Outcome::default(),
+            events,
+            leases: Vec::new(),
+            compacted: None,
+            of_raft: false,
+            members_changed: false,
+            issued: None,
+            written: super::Written::default(),
+            reconfigured: None,
+        }
+    }
+
+    /// Resumes an entry that a crash left partially written.
+    pub(super) fn resume(writer: &'w mut Writer, settled: &'w Settled, mark: Mark) -> Self {
+        assert_eq!(
+            mark.revision,
+            settled.position.revision.next(),
+            "an entry applied in chunks creates the next revision"
+        );
+        // Events from before the crash are no longer in memory.
+        let events = Gathered::for_whom(writer.watched && mark.sub.0 == 0);
+        Self {
+            sub: mark.sub,
+            from: mark.op,
+            in_pieces: true,
+            outcome: mark.outcome,
+            events,
+            ..Self::begin(writer, settled, mark.index)
+        }
+    }
+
+    /// Rebuilds the response of a request already applied at `revision`, without executing it.
+    pub(super) fn retell(
+        writer: &'w mut Writer,
+        settled: &'w Settled,
+        index: LogIndex,
+        revision: Revision,
+        outcome: Outcome,
+    ) -> Self {
+        Self { revision, sub: Sub(1), from: u64::MAX, outcome, ..Self::begin(writer, settled, index) }
+    }
+
+    pub(super) fn of_raft(self, of_raft: bool) -> Self {
+        Self { of_raft, ..self }
+    }
+
+    pub(super) fn is_of_raft(&self) -> bool {
+        self.of_raft
+    }
+
+    /// Returns Raft's membership as of the previous entry.
+    pub(super) fn conf_state(&self) -> &[u8] {
+        &self.settled.conf_state
+    }
+
+    pub(super) fn index(&self) -> LogIndex {
+        self.index
+    }
+
+    pub(super) fn read(&self) -> &Batch {
+        &self.writer.batch
+    }
+
+    pub(super) fn prefixes(&self) -> &Prefixes {
+        &self.writer.prefixes
+    }
+
+    /// The revision that this entry makes, if it changes a key.
+    pub(super) fn makes(&self) -> Revision {
+        self.revision
+    }
+
+    pub(super) fn batch(&mut self) -> &mut Batch {
+        &mut self.writer.batch
+    }
+
+    /// Returns the position that the next operation sees, including earlier operations' changes.
+    pub(super) fn at(&self) -> Position {
+        let revision = if self.sub.0 > 0 { self.revision } else { self.settled.position.revision };
+        Position { revision, ..self.settled.position }
+    }
+
+    /// Returns whether no part of this entry was applied before.
+    pub(super) fn is_first(&self) -> bool {
+        self.from == 0 && !self.in_pieces
+    }
+
+    /// Returns whether the next operation must be executed. Pair with [`Work::end_op`].
+    pub(super) fn begin_op(&mut self) -> bool {
+        let due = self.op >= self.from;
+        if due && self.op > 0 {
+            self.cut_if_full();
+        }
+        due
+    }
+
+    pub(super) fn end_op(&mut self) {
+        self.op += 1;
+    }
+
+    /// Whether a key-value goes into the response; charges it if so.
+    pub(super) fn reply_admits(&mut self, kv: &KeyValue) -> bool {
+        self.writer.reply.as_mut().is_some_and(|budget| budget.charge(size(kv)))
+    }
+
+    /// Reads a range for the response. None: no client waits for it, or it is over its budget.
+    pub(super) fn range(&mut self, r: &pb::RangeRequest) -> Option<pb::RangeResponse> {
+        let at = self.at();
+        let reply = self.writer.reply.as_mut()?.range(&self.writer.batch, at, r);
+        reply.expect("options and revision were checked before the first write")
+    }
+
+    /// Puts a key and moves it from its old lease to the new one. Returns the previous key-value.
+    pub(super) fn put(&mut self, key: &Bytes, value: &Bytes, lease: LeaseId) -> Option<KeyValue> {
+        self.written.puts += 1;
+        self.written.put_bytes += (key.len() + value.len()) as u64;
+        let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).told(self.writer.watched);
+        let before = changes.put(key, value, lease);
+        self.emptied.remove(key);
+        self.sub = changes.made();
+        self.events.add(changes.take(), self.writer.limits.events_bytes);
+        self.writer.prefixes.changed(
+            &mut self.writer.batch,
+            key,
+            before.as_ref().map(size),
+            Some(key.len() + value.len()),
+        );
+        let old = before.as_ref().map_or(LeaseId::NONE, |before| LeaseId(before.lease));
+        if old != lease {
+            if old != LeaseId::NONE {
+                lease::detach(&mut self.writer.batch, old, key);
+            }
+            if lease != LeaseId::NONE {
+                lease::attach(&mut self.writer.batch, lease, key);
+            }
+        }
+        before
+    }
+
+    /// One delete operation: all keys of the range, with the count kept in the outcome. Returns the count, and with
+    /// `prev_kv` the deleted key-values that the response has a budget for.
+    pub(super) fn delete(&mut self, range: &KeyRange, prev_kv: bool) -> (u64, Vec<KeyValue>) {
+        let mut prev_kvs = Vec::new();
+        self.count_delete();
+        let mut step = self.delete_step(range);
+        loop {
+            let count = self.outcome.deleted.last_mut().expect("this delete is counted");
+            *count += step.kvs.len() as u64;
+            let so_far = *count;
+            prev_kvs.extend(step.kvs.into_iter().filter(|kv| prev_kv && self.reply_admits(kv)));
+            let Some(rest) = step.rest else {
+                self.emptied.insert_list(range);
+                return (so_far, prev_kvs);
+            };
+            self.cut_if_full();
+            step = self.delete_step(&rest);
+        }
+    }
+
+    /// Returns the recorded count of the next delete, which was already executed.
+    pub(super) fn was_deleted(&mut self) -> u64 {
+        let deleted = self.outcome.deleted.get(self.deletes).copied().expect("each delete that was done was counted");
+        self.deletes += 1;
+        deleted
+    }
+
+    fn count_delete(&mut self) {
+        if self.deletes == self.outcome.deleted.len() {
+            self.outcome.deleted.push(0);
+        }
+        self.deletes += 1;
+        assert_eq!(self.deletes, self.outcome.deleted.len(), "only the last delete can be half done");
+    }
+
+    /// Deletes one step's worth of keys from the range and detaches them from their leases.
+    fn delete_step(&mut self, range: &KeyRange) -> Deleted {
+        let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).told(self.writer.watched);
+        let step = changes.delete_parts(range, self.emptied.gaps(range));
+        self.written.deletes += changes.made().0 - self.sub.0;
+        self.sub = changes.made();
+        self.events.add(changes.take(), self.writer.limits.events_bytes);
+        self.detach(&step.kvs);
+        step
+    }
+
+    /// Deletes leased keys, which must all exist.
+    pub(super) fn delete_leased(&mut self, held: &[(LeaseId, Bytes)]) {
+        let keys: Vec<_> = held.iter().map(|(_, key)| key).collect();
+        let mut rest = held;
+        while !rest.is_empty() {
+            let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).told(self.writer.watched);
+            let kvs = changes.delete_each(&keys[keys.len() - rest.len()..]);
+            self.written.deletes += changes.made().0 - self.sub.0;
+            self.sub = changes.made();
+            self.events.add(changes.take(), self.writer.limits.events_bytes);
+            self.detach(&kvs);
+            for ((id, _), kv) in rest.iter().zip(&kvs) {
+                assert_eq!(kv.lease, id.0, "a key attached to a lease does not refer to that lease");
+            }
+            rest = &rest[kvs.len()..];
+            self.cut_if_full();
+        }
+    }
+
+    /// Removes deleted keys from their leases and quotas.
+    fn detach(&mut self, deleted: &[KeyValue]) {
+        for kv in deleted {
+            self.writer.prefixes.changed(&mut self.writer.batch, &kv.key, Some(size(kv)), None);
+        }
+        for kv in deleted.iter().filter(|kv| kv.lease != 0) {
+            lease::detach(&mut self.writer.batch, LeaseId(kv.lease), &kv.key);
+        }
+    }
+
+    /// Writes the batch with a resume point if it is full.
+    ///
+    /// A crash can then leave a partial entry, but no request sees it: readers keep the previous view, and a restart
+    /// finishes the entry before serving.
+    pub(super) fn cut_if_full(&mut self) {
+        if !self.writer.is_full() {
+            return;
+        }
+        let mark = Mark {
+            index: self.index,
+            revision: self.settled.position.revision.next(),
+            sub: self.sub,
+            op: self.op,
+            outcome: self.outcome.clone(),
+        };
+        self.writer.batch.put(&Key::Meta(MetaKey::Resume), mark.encode());
+        self.writer.write(self.settled);
+        self.in_pieces = true;
+    }
+
+    /// Completes the entry and returns its effects and the new position.
+    pub(super) fn finish(self) -> Done {
+        if self.in_pieces {
+            self.writer.batch.delete(&Key::Meta(MetaKey::Resume));
+        }
+        if let Gathered::Held { bytes, .. } = self.events {
+            self.writer.event_bytes += bytes;
+        }
+        let position = Position { compacted: self.compacted.unwrap_or(self.settled.position.compacted), ..self.at() };
+        let effects = Effects {
+            events: if self.sub.0 > 0 { self.events.into() } else { Events::None },
+            leases: self.leases,
+            compacted: self.compacted,
+            members_changed: self.members_changed,
+            issued: self.issued,
+            written: self.written,
+            reconfigured: self.reconfigured,
+        };
+        Done { position, effects, outcome: self.outcome }
+    }
+
+    /// Whether anything was changed.
+    pub(super) fn has_changed(&self) -> bool {
+        self.sub.0 > 0
+            || self.in_pieces
+            || self.compacted.is_some()
+            || !self.leases.is_empty()
+            || self.members_changed
+            || self.reconfigured.is_some()
+    }
+}
+
+pub(super) struct Done {
+    pub(super) position: Position,
+    pub(super) effects: Effects,
+    pub(super) outcome: Outcome,
+}
+
+/// The changes of one revision, kept only while they fit and may be watched.
+enum Gathered {
+    Held { changes: Vec<Change>, bytes: usize },
+    TooMany,
+}
+
+impl Gathered {
+    fn for_whom(watched: bool) -> Self {
+        if watched { Self::Held { changes: Vec::new(), bytes: 0 } } else { Self::TooMany }
+    }
+
+    fn add(&mut self, more: Vec<Change>, max_bytes: usize) {
+        let Self::Held { changes, bytes } = self else { return };
+        *bytes += more.iter().map(held).sum::<usize>();
+        if *bytes > max_bytes {
+            *self = Self::TooMany;
+        } else if changes.is_empty() {
+            *changes = more;
+        } else {
+            changes.extend(more);
+        }
+    }
+}
+
+impl From<Gathered> for Events {
+    fn from(gathered: Gathered) -> Self {
+        match gathered {
+            Gathered::Held { changes, .. } if changes.is_empty() => Self::None,
+            Gathered::Held { changes, .. } => Self::Changes(changes.into()),
+            Gathered::TooMany => Self::TooMany,
+        }
+    }
+}
+
+fn size(kv: &KeyValue) -> usize {
+    kv.key.len() + kv.value.len()
+}
+
+/// Returns a change's approximate size in memory.
+fn held(change: &Change) -> usize {
+    let of = |kv: &KeyValue| size_of::<KeyValue>() + size(kv);
+    of(&change.kv) + change.prev.as_ref().map_or(0, of)
+}

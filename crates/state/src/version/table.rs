@@ -1,0 +1,117 @@
+//! The version table: each member's capabilities, and the cluster's agreed values.
+//!
+//! Version 1 values use varints. A member's value has its level, then the major, minor and patch of the version that it
+//! serves. The cluster's value has the level, then the cluster version and the downgrade target, each as a presence
+//! byte followed, if 1, by major and minor.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use conclave_storage::{
+    engine::{self, Batch, Family, Key, MetaKey, Read},
+    types::MemberId,
+};
+use prost::encoding::{decode_varint, encode_varint};
+
+use super::{Able, Agreed, Version};
+
+/// First byte of every value.
+const VERSION: u8 = 1;
+
+pub fn put_member(batch: &mut Batch, member: MemberId, able: Able) {
+    batch.put(&Key::MemberVersion(member), encode_able(able));
+}
+
+#[must_use]
+pub fn member(read: &impl Read, member: MemberId) -> Option<Able> {
+    read.get(&Key::MemberVersion(member)).map(|value| read_able(member, &value))
+}
+
+/// Returns all published capabilities, sorted by member ID.
+#[must_use]
+pub fn members(read: &impl Read) -> Vec<(MemberId, Able)> {
+    let mut found = Vec::new();
+    let mut cursor = read.scan(Family::Meta, Key::MEMBER_VERSIONS, None);
+    while cursor.valid() && cursor.key().starts_with(Key::MEMBER_VERSIONS) {
+        let Ok(Key::MemberVersion(member)) = Key::decode(Family::Meta, cursor.key()) else {
+            engine::fatal("reading the version table", "invalid member ID key")
+        };
+        found.push((member, read_able(member, cursor.value())));
+        cursor.next();
+    }
+    found
+}
+
+pub fn put_cluster(batch: &mut Batch, agreed: &Agreed) {
+    batch.put(&Key::Meta(MetaKey::ClusterVersion), encode_agreed(agreed));
+}
+
+#[must_use]
+pub fn cluster(read: &impl Read) -> Agreed {
+    let Some(value) = read.get(&Key::Meta(MetaKey::ClusterVersion)) else { return Agreed::FIRST };
+    decode_agreed(&value).unwrap_or_else(|| {
+        engine::fatal("reading the version of the cluster", "the value is corrupt, or was written by a newer version")
+    })
+}
+
+fn read_able(member: MemberId, value: &[u8]) -> Able {
+    decode_able(value).unwrap_or_else(|| {
+        engine::fatal("reading the version table", format!("the value of member {:x} cannot be read", member.0))
+    })
+}
+
+/// Decodes a cluster version record from outside the store. Returns `None` if it is invalid.
+#[must_use]
+pub fn agreed(value: &[u8]) -> Option<Agreed> {
+    decode_agreed(value)
+}
+
+pub(super) fn encode_able(able: Able) -> Bytes {
+    let mut out = BytesMut::new();
+    out.put_u8(VERSION);
+    for number in [able.level, able.serves.major, able.serves.minor, able.serves.patch] {
+        encode_varint(u64::from(number), &mut out);
+    }
+    out.freeze()
+}
+
+pub(super) fn decode_able(value: &[u8]) -> Option<Able> {
+    let (&VERSION, mut rest) = value.split_first()? else { return None };
+    let level = take(&mut rest)?;
+    let serves = Version { major: take(&mut rest)?, minor: take(&mut rest)?, patch: take(&mut rest)? };
+    rest.is_empty().then_some(Able { level, serves })
+}
+
+pub(super) fn encode_agreed(agreed: &Agreed) -> Bytes {
+    let mut out = BytesMut::new();
+    out.put_u8(VERSION);
+    encode_varint(u64::from(agreed.level), &mut out);
+    for version in [agreed.cluster, agreed.downgrade] {
+        out.put_u8(u8::from(version.is_some()));
+        if let Some(version) = version {
+            encode_varint(u64::from(version.major), &mut out);
+            encode_varint(u64::from(version.minor), &mut out);
+        }
+    }
+    out.freeze()
+}
+
+pub(super) fn decode_agreed(value: &[u8]) -> Option<Agreed> {
+    let (&VERSION, mut rest) = value.split_first()? else { return None };
+    let level = take(&mut rest)?;
+    let (cluster, downgrade) = (take_version(&mut rest)?, take_version(&mut rest)?);
+    rest.is_empty().then_some(Agreed { level, cluster, downgrade })
+}
+
+fn take(rest: &mut &[u8]) -> Option<u32> {
+    u32::try_from(decode_varint(rest).ok()?).ok()
+}
+
+#[expect(clippy::option_option, reason = "distinguishes a corrupt value from an absent one")]
+fn take_version(rest: &mut &[u8]) -> Option<Option<Version>> {
+    let (&there, after) = rest.split_first()?;
+    *rest = after;
+    match there {
+        0 => Some(None),
+        1 => Some(Some(Version { major: take(rest)?, minor: take(rest)?, patch: 0 })),
+        _ => None,
+    }
+}

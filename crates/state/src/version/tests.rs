@@ -1,0 +1,99 @@
+use conclave_storage::{
+    engine::{Batch, Engine},
+    types::MemberId,
+};
+
+use super::{Able, Agreed, Decision, ETCD, Version, decide, may_downgrade, table};
+
+fn v(major: u32, minor: u32, patch: u32) -> Version {
+    Version { major, minor, patch }
+}
+
+fn able(level: u32, serves: Version) -> Option<Able> {
+    Some(Able { level, serves })
+}
+
+#[test]
+fn versions_parse_as_in_go() {
+    for (text, version) in
+        [("3.6.0", v(3, 6, 0)), ("3.6", v(3, 6, 0)), ("3.6.9-rc.1+a", v(3, 6, 9)), ("3.06.0-", v(3, 6, 0))]
+    {
+        assert_eq!(Version::parse(text), Some(version), "{text}");
+    }
+    for text in ["", "3", "v3.6", "3.6.0.0", "3.6.", "3.6.x", "3.-1.0", "3.6-rc", "3.6.0-.", "3. 6.0"] {
+        assert_eq!(Version::parse(text), None, "{text}");
+    }
+    assert_eq!((ETCD.to_string(), ETCD.minor()), ("3.7.1".to_owned(), v(3, 7, 0)));
+}
+
+#[test]
+fn version_encoding_is_stable() {
+    let agreed = Agreed { level: 300, cluster: Some(v(3, 7, 0)), downgrade: Some(v(3, 6, 0)) };
+    let bytes = table::encode_agreed(&agreed);
+    assert_eq!(&bytes[..], b"\x01\xac\x02\x01\x03\x07\x01\x03\x06");
+    assert_eq!(table::decode_agreed(&bytes), Some(agreed));
+    assert_eq!(table::decode_agreed(b"\x01\x01\0\0"), Some(Agreed::FIRST));
+    let one = Able { level: 2, serves: v(3, 7, 300) };
+    assert_eq!(&table::encode_able(one)[..], b"\x01\x02\x03\x07\xac\x02");
+    assert_eq!(table::decode_able(&table::encode_able(one)), Some(one));
+    for cut in 0..bytes.len() {
+        assert_eq!(table::decode_agreed(&bytes[..cut]), None, "cut at {cut}");
+    }
+    for broken in [&b"\x02\x01\0\0"[..], b"\x01\x01\x02\0", b"\x01\x01\0\0\0", b"\x01\xff\xff\xff\xff\xff\0\0"] {
+        assert_eq!(table::decode_agreed(broken), None, "{broken:?}");
+    }
+    for broken in [&b"\x02\x01\x03\x07\x01"[..], b"\x01\x01\x03\x07", b"\x01\x01\x03\x07\x01\0"] {
+        assert_eq!(table::decode_able(broken), None, "{broken:?}");
+    }
+}
+
+#[test]
+fn published_versions_are_read_back() {
+    let engine = Engine::memory();
+    let mut batch = Batch::new(engine.view());
+    assert_eq!((table::cluster(&batch), table::members(&batch)), (Agreed::FIRST, Vec::new()));
+    let (a, b) = (Able { level: 1, serves: ETCD }, Able { level: 9, serves: v(3, 8, 0) });
+    table::put_member(&mut batch, MemberId(u64::MAX), a);
+    table::put_member(&mut batch, MemberId(2), b);
+    let agreed = Agreed { level: 1, cluster: Some(v(3, 7, 0)), downgrade: None };
+    table::put_cluster(&mut batch, &agreed);
+    engine.write(batch);
+    let view = engine.view();
+    assert_eq!(table::members(&view), [(MemberId(2), b), (MemberId(u64::MAX), a)]);
+    assert_eq!((table::cluster(&view), table::member(&view, MemberId(2))), (agreed, Some(b)));
+    assert_eq!(table::member(&view, MemberId(3)), None);
+}
+
+#[test]
+fn the_feature_level_rises_to_the_lowest_supported() {
+    let agreed = |level| Agreed { level, cluster: Some(v(3, 7, 0)), ..Agreed::FIRST };
+    let all =
+        |levels: &[(bool, u32)]| levels.iter().map(|(votes, level)| (*votes, able(*level, ETCD))).collect::<Vec<_>>();
+    assert_eq!(decide(&agreed(1), &all(&[(true, 2), (true, 3)])), Some(Decision::Level(2)));
+    assert_eq!(decide(&agreed(1), &all(&[(true, 2), (false, 1)])), None, "learners are upgraded too");
+    assert_eq!(decide(&agreed(1), &[(true, able(2, ETCD)), (false, None)]), Some(Decision::Level(2)));
+    assert_eq!(decide(&agreed(2), &all(&[(true, 2), (true, 3)])), None);
+    assert_eq!(decide(&agreed(3), &all(&[(true, 2), (true, 3)])), None, "it never falls");
+    assert_eq!(decide(&agreed(1), &[(true, able(2, ETCD)), (true, None)]), None, "who has not said is of level 1");
+}
+
+#[test]
+fn the_cluster_version_follows_upgrades_and_downgrades() {
+    let step = |cluster, downgrade, serves: &[Option<Version>]| {
+        let parties: Vec<_> = serves.iter().map(|one| (true, one.map(|serves| Able { level: 1, serves }))).collect();
+        decide(&Agreed { level: 1, cluster, downgrade }, &parties)
+    };
+    let (v6, v7) = (v(3, 6, 0), v(3, 7, 0));
+    let to = |version| Some(Decision::Cluster(version));
+    assert_eq!(step(None, None, &[Some(ETCD), Some(v(3, 8, 2))]), to(v7));
+    assert_eq!(step(None, None, &[Some(ETCD), None]), to(v(3, 0, 0)), "as etcd, until all have said");
+    assert_eq!(step(Some(v(3, 0, 0)), None, &[Some(ETCD), None]), None);
+    assert_eq!(step(Some(v(3, 0, 0)), None, &[Some(ETCD), Some(ETCD)]), to(v7));
+    assert_eq!(step(Some(v7), None, &[Some(ETCD), Some(ETCD)]), None);
+    assert_eq!(step(Some(v7), None, &[Some(ETCD), Some(v(3, 6, 4))]), None, "down only when it is wanted");
+    assert_eq!(step(Some(v7), Some(v6), &[Some(ETCD), Some(ETCD)]), to(v6));
+    assert_eq!(step(Some(v6), Some(v6), &[Some(ETCD), Some(v(3, 6, 4))]), None, "not all have gone back");
+    assert_eq!(step(Some(v6), Some(v6), &[Some(v(3, 6, 1)), Some(v(3, 6, 4))]), Some(Decision::EndDowngrade));
+    assert_eq!(step(Some(v6), None, &[Some(ETCD), Some(ETCD)]), to(v7), "canceled");
+    assert!(may_downgrade(ETCD, v6) && !may_downgrade(ETCD, v7) && !may_downgrade(v(3, 0, 0), v(2, 9, 0)));
+}

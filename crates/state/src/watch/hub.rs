@@ -1,0 +1,426 @@
+//! The hub, which tracks watchers and processes their input.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+};
+
+use conclave_storage::{
+    mutants::{self, Mutant},
+    types::{ClusterId, MemberId, Revision, Term},
+};
+
+use super::{
+    Create, Frame, HubStats, Inbox, Input, Outbox, StreamId,
+    encode::{Encoder, Shape},
+    groups::{GroupId, Groups, Member, Wish},
+    inbox::Arrival,
+    lagging::Past,
+    progress,
+    ring::Ring,
+    stream::{Flow, Stream, Watcher},
+    wide::WideRevisions,
+};
+use crate::{
+    error::Error,
+    memory::Budget,
+    mvcc::{KeyRange, ReadView},
+};
+
+/// Arrivals handled per step. Enough to amortize dequeuing, while streams and lagging watchers are still served about
+/// every millisecond.
+const ARRIVALS_PER_STEP: usize = 256;
+
+/// Maximum control responses buffered for a held stream before it is closed. Its task stops reading requests while the
+/// outbox is held, so only requests already in flight add more.
+const MAX_HELD_ANSWERS: usize = 1024;
+
+const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
+const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+const CONNECTION_FULL: &str = "conclave: too many watchers on one connection";
+const MEMBER_FULL: &str = "conclave: too many watchers on this member";
+
+/// The hub's configuration.
+#[derive(Clone, Debug)]
+pub struct HubOptions {
+    pub cluster: ClusterId,
+    pub member: MemberId,
+    /// At least 100 ms, as in etcd.
+    pub progress_interval_ms: u64,
+    /// Responses that may be fragmented stay below this (etcd: the request limit and 512 KiB).
+    pub max_fragment_bytes: usize,
+    /// History read in one piece for lagging watchers.
+    pub catch_up_bytes: usize,
+    /// Catch-up reads a revision whole up to this size, and scans a larger one in slices.
+    pub max_revision_bytes: usize,
+    pub memory: Budget,
+    /// Bytes of recent changes kept in memory.
+    pub ring_bytes: usize,
+    pub max_watchers: MaxWatchers,
+}
+
+/// Limits on concurrent watchers.
+#[derive(Clone, Copy, Debug)]
+pub struct MaxWatchers {
+    pub in_all: usize,
+    /// Across all streams of a connection.
+    pub per_connection: usize,
+}
+
+impl MaxWatchers {
+    /// The default limits. A watcher with a unique range uses up to about 600 B, or 60 MB in total. One client may use
+    /// a tenth.
+    pub const USUAL: Self = Self { in_all: 100_000, per_connection: 10_000 };
+}
+
+impl HubOptions {
+    /// Returns the options for a member with default flags.
+    #[must_use]
+    pub fn new(cluster: ClusterId, member: MemberId) -> Self {
+        Self {
+            cluster,
+            member,
+            // etcd's default.
+            progress_interval_ms: 600_000,
+            // etcd's default request limit of 1.5 MiB, plus its 512 KiB of overhead.
+            max_fragment_bytes: 2 << 20,
+            // About 1,000 changes of 256 B, which delays synced watchers by at most 1 ms.
+            catch_up_bytes: 256 << 10,
+            // The largest put of the default limits, with the value that it replaced.
+            max_revision_bytes: 4 << 20,
+            memory: Budget::unlimited(),
+            // A second of 20,000 puts of 256 B.
+            ring_bytes: 8 << 20,
+            max_watchers: MaxWatchers::USUAL,
+        }
+    }
+}
+
+/// Owns all watchers and routes events to them. A thread or the simulator drives it by calling `step`.
+#[derive(Debug)]
+pub struct Hub {
+    pub(super) options: HubOptions,
+    pub(super) encoder: Encoder,
+    /// The latest revision received. Synced watchers have all events up to it.
+    pub(super) revision: Revision,
+    pub(super) streams: BTreeMap<StreamId, Stream>,
+    pub(super) groups: Groups,
+    /// Lagging watchers of streams that are not held, by next revision.
+    pub(super) behind: BTreeSet<(Revision, StreamId, i64)>,
+    /// Watchers that start in the future, by their start.
+    pub(super) future: BTreeSet<(Revision, StreamId, i64)>,
+    /// Streams by when progress is due.
+    pub(super) ticks: BTreeSet<(u64, StreamId)>,
+    pub(super) ring: Ring,
+    pub(super) wide: WideRevisions,
+    /// Outboxes that got frames and whose tasks are still to be woken.
+    pub(super) owed: Vec<Arc<Outbox>>,
+    pub(super) stats: Arc<HubStats>,
+    /// Scratch buffer for the groups that a revision matches.
+    pub(super) touched: Vec<GroupId>,
+    arrivals: Vec<Arrival>,
+    watchers: usize,
+    lagging: usize,
+}
+
+impl Hub {
+    /// Creates a hub at the view's revision.
+    #[must_use]
+    pub fn new(options: HubOptions, view: &ReadView) -> Self {
+        Self::at(options, view.position.revision)
+    }
+
+    /// A hub for a store that has reached `revision`.
+    pub(super) fn at(options: HubOptions, revision: Revision) -> Self {
+        Self {
+            encoder: Encoder::new(options.cluster, options.member, options.max_fragment_bytes),
+            revision,
+            streams: BTreeMap::new(),
+            groups: Groups::default(),
+            behind: BTreeSet::new(),
+            future: BTreeSet::new(),
+            ticks: BTreeSet::new(),
+            ring: Ring::new(options.ring_bytes),
+            wide: WideRevisions::default(),
+            owed: Vec::new(),
+            stats: Arc::default(),
+            touched: Vec::new(),
+            arrivals: Vec::new(),
+            watchers: 0,
+            lagging: 0,
+            options,
+        }
+    }
+
+    /// Counts for the metrics endpoint.
+    #[must_use]
+    pub fn stats(&self) -> Arc<HubStats> {
+        self.stats.clone()
+    }
+
+    /// The Raft term that headers carry from now on.
+    pub fn set_term(&mut self, term: Term) {
+        self.encoder.set_term(term);
+    }
+
+    /// When a step is needed even if nothing arrives, in ms on the clock that `step` is given.
+    #[must_use]
+    pub fn next_tick_ms(&self) -> Option<u64> {
+        self.ticks.first().map(|(due_ms, _)| *due_ms)
+    }
+
+    /// Processes arrivals and one bounded batch of catch-up. Returns true if more work is ready.
+    ///
+    /// `view` must return a view at least as new as everything in the inbox; apply publishes its view before its
+    /// changes. `now_ms` must be monotonic.
+    pub fn step(&mut self, inbox: &Inbox, view: &dyn Fn() -> Arc<ReadView>, now_ms: u64) -> bool {
+        let max_revision_bytes = self.options.max_revision_bytes;
+        self.step_over(inbox, &|| Past::of(view(), max_revision_bytes), now_ms)
+    }
+
+    /// As `step`, over any history.
+    pub(super) fn step_over(&mut self, inbox: &Inbox, past: &dyn Fn() -> Past, now_ms: u64) -> bool {
+        let mut arrivals = std::mem::take(&mut self.arrivals);
+        let mut more = inbox.take(ARRIVALS_PER_STEP, &mut arrivals);
+        for arrival in arrivals.drain(..) {
+            match arrival {
+                Arrival::Changes { revision, changes, bytes } => self.publish(revision, changes, bytes),
+                Arrival::Missed { to } => self.miss(to),
+                Arrival::Input(input) => self.input(input, now_ms),
+            }
+        }
+        self.arrivals = arrivals;
+        more |= self.tick(now_ms);
+        // Wake synced watchers before the catch-up read.
+        self.wake();
+        if !self.behind.is_empty() {
+            self.catch_up(past);
+            self.wake();
+        }
+        if self.lagging == 0 {
+            self.wide = WideRevisions::default();
+        }
+        if self.watchers == 0 {
+            self.ring.clear();
+            inbox.set_idle();
+        }
+        self.stats.set(self.streams.len(), self.watchers, self.lagging);
+        more || !self.behind.is_empty()
+    }
+
+    fn input(&mut self, input: Input, now_ms: u64) {
+        match input {
+            Input::Open { stream, outbox } => self.open(stream, outbox, now_ms),
+            Input::Create { stream, create } => self.create(stream, create),
+            Input::Refuse { stream, reason } => self.refuse(stream, &reason),
+            Input::Cancel { stream, watch_id } => self.cancel(stream, watch_id),
+            Input::Progress { stream } => self.progress_all(stream),
+            Input::Drained { stream } => self.drained(stream),
+            Input::Close { stream } => self.close(stream),
+        }
+    }
+
+    fn open(&mut self, id: StreamId, outbox: Arc<Outbox>, now_ms: u64) {
+        let stream = Stream::new(outbox, now_ms, progress::period_ms(self.options.progress_interval_ms, id));
+        self.ticks.insert((stream.due_ms, id));
+        assert!(self.streams.insert(id, stream).is_none(), "the inbox numbers streams, each opens once");
+    }
+
+    /// Creates a watcher. Checks run in etcd's order, so a request with two errors gets etcd's response.
+    fn create(&mut self, id: StreamId, create: Create) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        if create.start.0 < 0 {
+            return self.refuse(id, Error::Compacted.text());
+        }
+        let is_empty = |range: &KeyRange| matches!(range, KeyRange::Between { from, to } if from >= to);
+        if create.ranges.iter().any(is_empty) {
+            return self.refuse(id, EMPTY_RANGE);
+        }
+        if self.watchers >= self.options.max_watchers.in_all {
+            return self.refuse(id, MEMBER_FULL);
+        }
+        if stream.outbox.crowd().count() >= self.options.max_watchers.per_connection {
+            return self.refuse(id, CONNECTION_FULL);
+        }
+        let Some(watch_id) = stream.choose_id(create.watch_id) else {
+            return self.refuse(id, DUPLICATE_ID);
+        };
+        // Respond first: the client must know the watcher before any event arrives.
+        self.answer(id, Frame::new(watch_id, self.encoder.created(self.revision)));
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        self.watchers += 1;
+        stream.outbox.crowd().join();
+        if create.progress_notify {
+            stream.notify.insert(watch_id);
+        }
+        let group = self.groups.join(Wish {
+            ranges: create.ranges,
+            no_put: create.no_put,
+            no_delete: create.no_delete,
+            shape: Shape { prev_kv: create.prev_kv, fragment: create.fragment, keys_only: create.keys_only },
+        });
+        let next = self.revision.next();
+        let start = if mutants::is(Mutant::FutureIsNow) { create.start.min(next) } else { create.start };
+        if start > self.revision {
+            stream.watchers.insert(watch_id, Watcher::Future { group, start });
+            stream.future += 1;
+            self.future.insert((start, id, watch_id));
+        } else if start.0 == 0 {
+            stream.watchers.insert(watch_id, Watcher::Synced { group });
+            self.groups.sync(group, id, &stream.outbox, Member { watch_id, told: false });
+        } else {
+            self.lag(id, group, start, Member { watch_id, told: false });
+        }
+    }
+
+    /// Marks a watcher as lagging from `next`. It must not be in any other list.
+    pub(super) fn lag(&mut self, id: StreamId, group: GroupId, next: Revision, member: Member) {
+        debug_assert!(next <= self.revision, "a watcher that starts at a future revision does not lag");
+        let Member { watch_id, told } = member;
+        let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
+        stream.watchers.insert(watch_id, Watcher::Lagging { group, next, told });
+        if stream.lagging.insert(watch_id) {
+            self.lagging += 1;
+        }
+        if stream.is_free() {
+            self.behind.insert((next, id, watch_id));
+        }
+    }
+
+    /// Marks a lagging watcher as synced once it has reached the hub's revision.
+    pub(super) fn settle(&mut self, id: StreamId, group: GroupId, member: Member) {
+        let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
+        assert!(stream.lagging.remove(&member.watch_id), "only a lagging watcher settles");
+        self.lagging -= 1;
+        stream.watchers.insert(member.watch_id, Watcher::Synced { group });
+        self.groups.sync(group, id, &stream.outbox, member);
+    }
+
+    /// Rejects a create request. Clients recognize the response by its watch ID of -1.
+    fn refuse(&mut self, stream: StreamId, reason: &str) {
+        self.answer(stream, Frame::new(-1, self.encoder.refused(self.revision, reason)));
+    }
+
+    /// Cancels a watcher. As in etcd, an unknown ID is ignored.
+    fn cancel(&mut self, id: StreamId, watch_id: i64) {
+        if self.remove(id, watch_id) {
+            self.answer(id, Frame::new(watch_id, self.encoder.canceled(self.revision)));
+        }
+    }
+
+    /// Removes a watcher. Returns false if the ID is unknown.
+    fn remove(&mut self, id: StreamId, watch_id: i64) -> bool {
+        let Some(stream) = self.streams.get_mut(&id) else { return false };
+        if !stream.watchers.contains_key(&watch_id) {
+            return false;
+        }
+        self.end(id, watch_id);
+        let stream = self.streams.get_mut(&id).expect("the entry was just found");
+        stream.watchers.remove(&watch_id);
+        stream.outbox.crowd().leave();
+        self.watchers -= 1;
+        true
+    }
+
+    /// Removes a watcher from all lists and its group, but keeps its ID reserved.
+    pub(super) fn end(&mut self, id: StreamId, watch_id: i64) {
+        let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
+        let watcher = stream.watchers.get_mut(&watch_id).expect("only a known watcher is ended");
+        stream.notify.remove(&watch_id);
+        let group = match std::mem::replace(watcher, Watcher::Ended) {
+            Watcher::Ended => return,
+            Watcher::Synced { group } => {
+                self.groups.unsync(group, id, watch_id);
+                group
+            }
+            Watcher::Lagging { group, next, .. } => {
+                self.behind.remove(&(next, id, watch_id));
+                stream.lagging.remove(&watch_id);
+                self.lagging -= 1;
+                group
+            }
+            Watcher::Future { group, start } => {
+                self.future.remove(&(start, id, watch_id));
+                stream.future -= 1;
+                group
+            }
+        };
+        self.groups.leave(group);
+    }
+
+    fn close(&mut self, id: StreamId) {
+        let Some(stream) = self.streams.get(&id) else { return };
+        // Highest first, so that no removal shifts the rest of a group's list.
+        let ids: Vec<i64> = stream.watchers.keys().rev().copied().collect();
+        for watch_id in ids {
+            self.remove(id, watch_id);
+        }
+        let stream = self.streams.remove(&id).expect("the entry was just found");
+        self.ticks.remove(&(stream.due_ms, id));
+        // Notify the stream's task, in case the hub initiated the close.
+        stream.outbox.close();
+    }
+
+    /// Sends a response that must not be lost. If the outbox is held, it is buffered and later sent first.
+    pub(super) fn answer(&mut self, id: StreamId, frame: Frame) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        match &mut stream.flow {
+            Flow::Free => {
+                let offered = stream.outbox.offer(frame.clone());
+                if offered.owe_wake {
+                    self.owed.push(stream.outbox.clone());
+                }
+                if offered.served == 0 {
+                    self.hold(id, VecDeque::from([frame]));
+                }
+            }
+            Flow::Held { back } if back.len() < MAX_HELD_ANSWERS => back.push_back(frame),
+            Flow::Held { .. } => self.close(id),
+        }
+    }
+
+    /// Pauses a stream with a full outbox until it has drained.
+    pub(super) fn hold(&mut self, id: StreamId, back: VecDeque<Frame>) {
+        let stream = self.streams.get_mut(&id).expect("only an open stream is offered frames");
+        if !stream.is_free() {
+            assert!(back.is_empty(), "pending frames would be lost");
+            return;
+        }
+        stream.flow = Flow::Held { back };
+        for watch_id in &stream.lagging {
+            if let Some(Watcher::Lagging { next, .. }) = stream.watchers.get(watch_id) {
+                self.behind.remove(&(*next, id, *watch_id));
+            }
+        }
+    }
+
+    /// Resumes a drained stream: first its buffered responses, then its lagging watchers.
+    fn drained(&mut self, id: StreamId) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        stream.outbox.release();
+        self.owed.push(stream.outbox.clone());
+        let Flow::Held { back } = &mut stream.flow else { return };
+        while let Some(frame) = back.front() {
+            let offered = stream.outbox.offer(frame.clone());
+            if offered.owe_wake {
+                self.owed.push(stream.outbox.clone());
+            }
+            if offered.served == 0 {
+                return;
+            }
+            back.pop_front();
+        }
+        stream.flow = Flow::Free;
+        for watch_id in &stream.lagging {
+            if let Some(Watcher::Lagging { next, .. }) = stream.watchers.get(watch_id) {
+                self.behind.insert((*next, id, *watch_id));
+            }
+        }
+    }
+
+    pub(super) fn wake(&mut self) {
+        for outbox in self.owed.drain(..) {
+            outbox.wake();
+        }
+    }
+}

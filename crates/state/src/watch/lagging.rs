@@ -1,0 +1,203 @@
+//! Catches up lagging watchers, one bounded batch per step.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+    sync::Arc,
+};
+
+use conclave_storage::{
+    mutants::{self, Mutant},
+    types::{Revision, Sub},
+};
+
+use super::{
+    Frame, StreamId,
+    groups::{GroupId, Member},
+    hub::Hub,
+    response::Response,
+    ring::Run,
+    stream::Watcher,
+};
+use crate::{
+    error::Error,
+    mvcc::{Change, FeedChunk, Position, ReadView, changes_of, feed_within},
+};
+
+/// Watchers served or canceled per step, which bounds the delay of new events. 4,096 frames take well under a
+/// millisecond.
+const WATCHERS_PER_STEP: usize = 4096;
+
+/// Bytes encoded per step, as a multiple of the batch size, because many groups may each need part of one batch. The
+/// remaining groups reread it, usually from memory.
+const PIECES_PER_STEP: usize = 4;
+
+/// The store's current position, and functions that read its history.
+pub(super) struct Past {
+    pub(super) position: Position,
+    pub(super) feed: Feed,
+    pub(super) changes: Changes,
+}
+
+pub(super) type Feed = Box<dyn Fn(Revision, usize) -> Result<FeedChunk, Error>>;
+
+/// Reads a part of one revision, as [`changes_of`] does.
+pub(super) type Changes =
+    Box<dyn Fn(Revision, Sub, &mut dyn FnMut(Change) -> ControlFlow<()>) -> Result<Option<Sub>, Error>>;
+
+impl Past {
+    pub(super) fn of(view: Arc<ReadView>, max_revision_bytes: usize) -> Self {
+        let (position, same) = (view.position, Arc::clone(&view));
+        Self {
+            position,
+            feed: Box::new(move |from, max_bytes| {
+                feed_within(&view.view, position, from, max_bytes, max_revision_bytes)
+            }),
+            changes: Box::new(move |revision, from, visit| changes_of(&same, revision, from, visit)),
+        }
+    }
+}
+
+/// Whole revisions from `from` up to, but not with, `end`. Empty if the first one is too large to be read whole.
+struct Piece {
+    runs: Vec<Run>,
+    end: Revision,
+}
+
+/// The watchers served by a batch, by group and first revision.
+type Served = BTreeMap<(GroupId, Revision), Vec<(StreamId, i64)>>;
+
+impl Hub {
+    /// Serves one batch to the watchers that lag most, excluding those of held streams.
+    pub(super) fn catch_up(&mut self, past: &dyn Fn() -> Past) {
+        let now = past();
+        assert!(now.position.revision >= self.revision, "apply publishes the view before its changes");
+        self.end_compacted(now.position.compacted);
+        let Some((from, ..)) = self.behind.first().copied() else { return };
+        let compacted = now.position.compacted;
+        if from < compacted || self.serve_scanned(from, compacted) || self.continue_scan(&now, past) {
+            return;
+        }
+        let Some(piece) = self.read(from, &now, past) else { return };
+        self.stats.add_catch_up_chunk();
+        if piece.end == from {
+            return self.begin_scan(from, compacted);
+        }
+        let served = self.choose(piece.end);
+        self.serve(&piece, served);
+    }
+
+    /// Cancels watchers that need a compacted revision.
+    fn end_compacted(&mut self, compacted: Revision) {
+        for _ in 0..WATCHERS_PER_STEP {
+            let Some((_, stream, watch_id)) = self.behind.first().filter(|(next, ..)| *next < compacted).copied()
+            else {
+                return;
+            };
+            self.end(stream, watch_id);
+            self.stats.add_compacted();
+            self.answer(stream, Frame::new(watch_id, self.encoder.compacted(compacted)));
+        }
+    }
+
+    /// Reads a batch. Returns `None` if a concurrent compaction invalidated it; the next step handles that.
+    fn read(&self, from: Revision, now: &Past, past: &dyn Fn() -> Past) -> Option<Piece> {
+        // Read the compacted revision itself from the store, which omits its previous values.
+        if from > now.position.compacted
+            && let Some(runs) = self.ring.since(from, self.options.catch_up_bytes)
+        {
+            let end = runs.last().expect("the ring gives at least one revision").0.next();
+            return Some(Piece { runs, end });
+        }
+        let chunk = (now.feed)(from, self.options.catch_up_bytes);
+        // A view does not protect history, so a later compaction may have dropped data during the read.
+        if past().position.compacted > from {
+            return None;
+        }
+        let chunk = match chunk {
+            Ok(chunk) => chunk,
+            Err(error) => panic!("changes from revision {from} on are not compacted and cannot be read: {error}"),
+        };
+        // The store may be ahead of the hub. Later revisions arrive through `publish`.
+        let end = chunk.next.min(self.revision.next());
+        let runs = chunk.changes.into_iter().filter(|(revision, _)| *revision < end);
+        Some(Piece { runs: runs.map(|(revision, changes)| (revision, changes.into())).collect(), end })
+    }
+
+    /// The watchers whose next revision lies before `end`.
+    pub(super) fn choose(&self, end: Revision) -> Served {
+        let mut served = Served::new();
+        for (next, id, watch_id) in self.behind.range(..(end, StreamId(0), i64::MIN)).take(WATCHERS_PER_STEP) {
+            match self.streams.get(id).and_then(|stream| stream.watchers.get(watch_id)) {
+                Some(Watcher::Lagging { group, next: same, .. }) if same == next => {
+                    served.entry((*group, *next)).or_default().push((*id, *watch_id));
+                }
+                other => panic!("a watcher listed as lagging at {next} is {other:?}"),
+            }
+        }
+        served
+    }
+
+    fn serve(&mut self, piece: &Piece, served: Served) {
+        let changes: Vec<(Revision, &Change)> = piece
+            .runs
+            .iter()
+            .flat_map(|(revision, changes)| changes.iter().map(|change| (*revision, change)))
+            .collect();
+        let wanted: BTreeSet<GroupId> = served.keys().map(|(group, _)| *group).collect();
+        let mut touched = std::mem::take(&mut self.touched);
+        self.groups.match_all(changes.iter().map(|(_, change)| *change), |id, _| wanted.contains(&id), &mut touched);
+
+        let mut budget = self.options.catch_up_bytes.saturating_mul(PIECES_PER_STEP);
+        for ((id, next), watchers) in served {
+            if budget == 0 {
+                break;
+            }
+            // A stream that filled up during this step takes nothing more.
+            if !watchers.iter().any(|(stream, _)| self.streams[stream].is_free())
+                && !self.groups.group(id).hits.is_empty()
+            {
+                continue;
+            }
+            let group = self.groups.group(id);
+            let hits = group.hits.iter().map(|hit| changes[*hit as usize]);
+            let events: Vec<&Change> = hits
+                .skip_while(|(revision, _)| *revision < next && !mutants::is(Mutant::EventTwice))
+                .map(|(_, change)| change)
+                .collect();
+            let response = self.response(&events, &group.wish);
+            budget = budget.saturating_sub(response.bodies.iter().map(bytes::Bytes::len).sum());
+            for (stream, watch_id) in watchers {
+                self.advance(stream, watch_id, piece.end, &response);
+            }
+        }
+
+        self.groups.clear_hits(&mut touched);
+        self.touched = touched;
+    }
+
+    /// Hands a watcher the whole response, or, if its stream does not take it, leaves it where it is.
+    pub(super) fn advance(&mut self, id: StreamId, watch_id: i64, end: Revision, response: &Response) {
+        let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
+        let Some(&Watcher::Lagging { group, next, told }) = stream.watchers.get(&watch_id) else {
+            panic!("a watcher that was chosen is lagging");
+        };
+        if response.events > 0 {
+            let offered = stream.outbox.offer_events(std::iter::once(watch_id), response);
+            if offered.owe_wake {
+                self.owed.push(stream.outbox.clone());
+            }
+            if offered.served == 0 {
+                return self.hold(id, [].into());
+            }
+            self.stats.add_events(response.events);
+        }
+        self.behind.remove(&(next, id, watch_id));
+        let member = Member { watch_id, told: told || response.events > 0 };
+        if end > self.revision {
+            self.settle(id, group, member);
+        } else {
+            self.lag(id, group, end, member);
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Delivers key changes to watchers.
+//!
+//! Each watcher receives every change in its range from its start revision, exactly once, in order and in complete
+//! revisions. A slow watcher is delayed but loses nothing, and slows neither writers nor other watchers. Memory is
+//! bounded regardless of client behavior.
+//!
+//! The hub uses no clock, task or socket; a `node` thread or the simulator steps it. All input comes through the
+//! [`Inbox`], one ordered queue. Output goes to a stream's [`Outbox`], from which the stream's task takes [`Frame`]s
+//! and writes them to its client.
+//!
+//! # Invariants
+//!
+//! - *A synced watcher is up to date.* All its events up to the hub's revision have been queued. A watcher becomes
+//!   synced when created with start 0, at its start revision, or when it has caught up. It lags as soon as a frame does
+//!   not fit (`Hub::tell_group`; model test).
+//! - *A lagging watcher has no gap.* `next` is its first undelivered revision. Batches start at or below it, and it
+//!   advances only when an entire batch is accepted (`Hub::advance`, assertions in `Hub::read` and `Ring::push`; model
+//!   test).
+//! - *Revisions are atomic.* Either all bodies of a response are accepted or none (`Outbox::offer_events`). Only
+//!   watchers that requested fragments get more than one body.
+//! - *Control responses come first.* `created` is queued before the watcher exists, and nothing overtakes the buffered
+//!   responses of a held stream (`Hub::answer`; a held outbox accepts nothing; script `held_answers`).
+//! - *Progress never overtakes events.* Frames are sent in creation order, and only synced watchers get progress
+//!   (`progress`). A watcher that starts in the future gets none (script `progress`).
+//! - *Everything is bounded*: the inbox by requests and bytes, each outbox and the ring by bytes, and watchers per
+//!   connection and per member. A held stream with too many buffered responses is closed. A step handles limited
+//!   arrivals, and one batch of history for limited watchers. All outboxes share the memory budget. Events that exceed
+//!   it, or belong to a very large revision (`wide`), stay in the store until they are sent ([`StoredEvents`]).
+//!
+//! # Watcher lifecycle
+//!
+//! 1. The API authorizes a create request and sends [`Input::Create`]. The hub responds with `created` and adds the
+//!    watcher to a group of identical requests, which share one match and one encoding.
+//! 2. Apply calls [`Inbox::publish`], which never blocks. The hub finds the matching groups (a hash map for keys, an
+//!    interval tree for ranges), encodes one response per group, and offers it to the outboxes.
+//! 3. A full outbox rejects it and becomes *held*; its watchers lag as their events arrive. Once the stream's task has
+//!    emptied it, the task sends [`Input::Drained`] and the hub resumes.
+//! 4. Lagging watchers are served from the ring of recent changes or from the store, one batch per step, oldest first.
+//!    Watchers that need the same batch share it. They are synced again at the hub's revision.
+//! 5. A watcher ends when its client cancels it, its stream closes, or its next revision is compacted.
+//!
+//! A full inbox records only the revision, and all synced watchers lag from there. With no watchers, it does the same
+//! without waking the hub.
+//!
+//! # Differences from etcd
+//!
+//! Responses, IDs, header revisions and messages match etcd 3.7 (`server/etcdserver/api/v3rpc/watch.go`,
+//! `server/storage/mvcc/watchable_store.go`), except that a watcher canceled by compaction does not block its stream's
+//! progress responses.
+//!
+//! # Out of scope
+//!
+//! Threads and clocks (`node`), permissions and the wire protocol (`api`), and changes and history (`mvcc`).
+
+mod stats;
+
+mod inbox;
+mod outbox;
+
+mod encode;
+mod groups;
+mod interval;
+mod stream;
+
+mod hub;
+mod lagging;
+mod progress;
+mod response;
+mod ring;
+mod stored;
+mod synced;
+mod wide;
+
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzzing;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use conclave_storage::types::Revision;
+
+use crate::mvcc::{Change, KeyRange};
+
+pub use hub::{Hub, HubOptions, MaxWatchers};
+pub use inbox::Inbox;
+pub use outbox::{Crowd, Frame, Outbox, Taken};
+pub use stats::HubStats;
+pub use stored::{EventCursor, StoredEvents};
+
+/// Identifies a client's Watch stream. Assigned by the inbox.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct StreamId(pub u64);
+
+/// A revision's changes, as published by apply.
+#[derive(Clone, Debug)]
+pub enum Published {
+    Changes(Arc<[Change]>),
+    /// Too many to hold: all synced watchers become lagging at this revision.
+    TooMany,
+}
+
+/// A watch request that the API has parsed and checked.
+#[derive(Clone, Debug)]
+pub struct Create {
+    /// The client's chosen ID. If 0, the hub assigns the stream's next unused ID, starting from 0.
+    pub watch_id: i64,
+    /// At least one range. A change that matches several is delivered once.
+    pub ranges: Vec<KeyRange>,
+    /// 0 means the next revision. A negative value is rejected, as in etcd.
+    pub start: Revision,
+    pub progress_notify: bool,
+    pub no_put: bool,
+    pub no_delete: bool,
+    pub prev_kv: bool,
+    pub fragment: bool,
+    /// Events come without values.
+    pub keys_only: bool,
+}
+
+/// A message from a stream to the hub.
+#[derive(Clone, Debug)]
+pub enum Input {
+    Open {
+        stream: StreamId,
+        outbox: Arc<Outbox>,
+    },
+    Create {
+        stream: StreamId,
+        create: Create,
+    },
+    /// The API rejected a create request, for example for lack of permission. The hub sends the rejection in order with
+    /// the stream's other responses (created and canceled, watch ID -1).
+    Refuse {
+        stream: StreamId,
+        reason: String,
+    },
+    Cancel {
+        stream: StreamId,
+        watch_id: i64,
+    },
+    /// A client requests progress for all watchers of its stream.
+    Progress {
+        stream: StreamId,
+    },
+    /// The stream's task received [`Taken::AllSendDrained`].
+    Drained {
+        stream: StreamId,
+    },
+    /// The stream is over. Must be sent once for each stream that was opened.
+    Close {
+        stream: StreamId,
+    },
+}

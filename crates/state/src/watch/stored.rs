@@ -1,0 +1,142 @@
+//! A watch response that refers to its events in the change log instead of holding them.
+//!
+//! The hub uses it for revisions that are too large for memory, and for large responses while the budget is short. The stream's task
+//! reads the events chunk by chunk, as fast as its client takes them.
+
+use std::ops::ControlFlow;
+
+use bytes::{Bytes, BytesMut};
+use conclave_storage::types::{Revision, Sub};
+
+use super::{encode, groups::Wish};
+use crate::{
+    error::Error,
+    memory::{Budget, Charge, Pool},
+    mvcc::{self, Change, Published},
+};
+
+/// Changes `first..=last` of one revision. Both ends are events of the response; changes in between may not be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Span {
+    revision: Revision,
+    first: Sub,
+    last: Sub,
+}
+
+/// The position and encoded length of one response's events.
+#[derive(Debug)]
+pub struct StoredEvents {
+    wish: Wish,
+    spans: Vec<Span>,
+    count: usize,
+    bytes: usize,
+    max_fragment_bytes: usize,
+    /// A compaction above this revision removes an event or its previous value.
+    max_compacted: Revision,
+    charge: Charge,
+}
+
+impl PartialEq for StoredEvents {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.wish, &self.spans) == (&other.wish, &other.spans)
+    }
+}
+
+impl Eq for StoredEvents {}
+
+/// How far a reader of [`StoredEvents`] has come.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct EventCursor {
+    span: usize,
+    sub: Option<Sub>,
+    bytes: usize,
+}
+
+impl StoredEvents {
+    pub(super) fn new(wish: Wish, max_fragment_bytes: usize, memory: &Budget) -> Self {
+        let (max_compacted, charge) = (Revision(i64::MAX), memory.empty(Pool::Watches));
+        Self { wish, spans: Vec::new(), count: 0, bytes: 0, max_fragment_bytes, max_compacted, charge }
+    }
+
+    /// Adds the next event.
+    pub(super) fn push(&mut self, change: &Change) {
+        /// Skipping so many changes is cheaper than a new seek.
+        const MAX_GAP: u32 = 4;
+        let revision = Revision(change.kv.mod_revision);
+        let needs_prev = self.wish.shape.prev_kv && change.prev.is_some();
+        self.max_compacted = self.max_compacted.min(Revision(revision.0 - i64::from(needs_prev)));
+        self.count += 1;
+        self.bytes += encode::field_len(change, self.wish.shape);
+        let grown = (self.spans.len() + 1).next_power_of_two() * size_of::<Span>();
+        // Without memory for another span the last one grows, and the reader skips more.
+        if let Some(span) = self.spans.last_mut().filter(|span| span.revision == revision)
+            && (change.sub.0 - span.last.0 <= MAX_GAP || self.charge.grow_to(grown).is_err())
+        {
+            span.last = change.sub;
+        } else {
+            self.charge.set(grown);
+            self.spans.push(Span { revision, first: change.sub, last: change.sub });
+        }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.count
+    }
+
+    /// The encoded length of all events.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Whether each chunk is sent as a fragment of its own. Otherwise all chunks form one message.
+    #[must_use]
+    pub fn is_fragmented(&self) -> bool {
+        self.wish.shape.fragment && self.bytes + encode::MAX_ENVELOPE_BYTES >= self.max_fragment_bytes
+    }
+
+    /// Encodes at least one event, and more up to `max_bytes`. Returns the cursor of the next chunk if there is one.
+    ///
+    /// # Errors
+    /// `Compacted` if the events are no longer in the log as they were measured.
+    pub fn read(
+        &self,
+        published: &Published,
+        mut at: EventCursor,
+        max_bytes: usize,
+    ) -> Result<(Bytes, Option<EventCursor>), Error> {
+        let (view, shape) = (published.load_full(), self.wish.shape);
+        let mut out = BytesMut::with_capacity(max_bytes.min(self.bytes - at.bytes) + encode::MORE_FRAGMENTS.len());
+        while let Some(span) = self.spans.get(at.span) {
+            let next = mvcc::changes_of(&view, span.revision, at.sub.unwrap_or(span.first), &mut |change| {
+                if change.sub > span.last {
+                    return ControlFlow::Break(());
+                }
+                if self.wish.wants(change.kind) && self.wish.ranges.iter().any(|range| range.contains(&change.kv.key)) {
+                    let length = encode::field_len(&change, shape);
+                    if !out.is_empty() && out.len() + length > max_bytes {
+                        return ControlFlow::Break(());
+                    }
+                    out.reserve(length + encode::MORE_FRAGMENTS.len());
+                    encode::write_field(&change, shape, &mut out);
+                }
+                ControlFlow::Continue(())
+            })?;
+            at.sub = next.filter(|sub| *sub <= span.last);
+            if at.sub.is_some() {
+                break;
+            }
+            at.span += 1;
+        }
+        at.bytes += out.len();
+        let more = at.span < self.spans.len();
+        let as_measured = if more { at.bytes < self.bytes } else { at.bytes == self.bytes };
+        if published.load().position.compacted > self.max_compacted || !as_measured {
+            return Err(Error::Compacted);
+        }
+        if more && self.is_fragmented() {
+            out.extend_from_slice(&encode::MORE_FRAGMENTS);
+        }
+        Ok((out.freeze(), more.then_some(at)))
+    }
+}

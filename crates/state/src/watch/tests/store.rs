@@ -1,0 +1,159 @@
+//! Tests lagging watchers against the in-memory engine and the real `mvcc` change feed.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use conclave_proto::mvccpb::{Event, event::EventType};
+use conclave_storage::{
+    engine::{Batch, Engine},
+    types::{LeaseId, LogIndex, Revision, Sub},
+};
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use super::world::{decode, options};
+use crate::{
+    mvcc::{Change, Changes, KeyRange, Kind, Position, ReadView},
+    watch::{Create, Hub, HubOptions, Inbox, Input, Outbox, Published, StreamId},
+};
+
+struct Member {
+    engine: Engine,
+    position: Position,
+    told: BTreeMap<Revision, Vec<Change>>,
+    hub: Hub,
+    inbox: Inbox,
+}
+
+impl Member {
+    fn new() -> Self {
+        let engine = Engine::memory();
+        let position = Position { revision: Revision::FIRST, compacted: Revision::NEVER };
+        let view = ReadView { applied: LogIndex(0), position, guarded: false, view: engine.view() };
+        // With no ring and small batches, everything is read from the store in many steps.
+        let hub = Hub::new(HubOptions { ring_bytes: 0, catch_up_bytes: 300, ..options() }, &view);
+        Self { engine, position, told: BTreeMap::new(), hub, inbox: Inbox::new(100, 1 << 20) }
+    }
+
+    fn write(&mut self, rng: &mut ChaCha8Rng) {
+        let revision = self.position.revision.next();
+        let mut batch = Batch::new(self.engine.view());
+        let mut changes = Changes::new(&mut batch, revision, Sub(0));
+        for _ in 0..rng.random_range(1..4) {
+            let key = Bytes::from(format!("{}{}", changes.made(), rng.random_range(0..3)));
+            if rng.random_bool(0.3) {
+                let _ = changes.delete(&KeyRange::One(key));
+            } else {
+                let value = Bytes::from(vec![b'v'; rng.random_range(0..50)]);
+                changes.put(&key, &value, LeaseId(7));
+            }
+        }
+        let changes = changes.take();
+        if changes.is_empty() {
+            return;
+        }
+        self.engine.write(batch);
+        self.position.revision = revision;
+        let lost = rng.random_bool(0.1);
+        let published = if lost { Published::TooMany } else { Published::Changes(changes.clone().into()) };
+        self.told.insert(revision, changes);
+        self.inbox.publish(revision, published);
+    }
+
+    fn settle(&mut self) {
+        let Self { engine, position, hub, inbox, .. } = self;
+        let view =
+            || Arc::new(ReadView { applied: LogIndex(0), position: *position, guarded: false, view: engine.view() });
+        for _ in 0..100_000 {
+            if !hub.step(inbox, &view, 0) {
+                return;
+            }
+        }
+        panic!("the hub finds no rest");
+    }
+
+    fn open(&mut self) -> (StreamId, Arc<Outbox>) {
+        let (stream, outbox) = (self.inbox.next_stream(), Outbox::new(1 << 30));
+        assert!(self.inbox.send(Input::Open { stream, outbox: outbox.clone() }));
+        (stream, outbox)
+    }
+
+    fn watch(&mut self, stream: StreamId, start: i64, range: KeyRange) {
+        let create = Create {
+            watch_id: 0,
+            ranges: vec![range],
+            start: Revision(start),
+            progress_notify: false,
+            no_put: false,
+            no_delete: false,
+            prev_kv: true,
+            fragment: false,
+            keys_only: false,
+        };
+        assert!(self.inbox.send(Input::Create { stream, create }));
+    }
+
+    /// Returns the events that a watcher of all keys must receive, starting at `from`.
+    fn owed(&self, from: i64) -> Vec<Event> {
+        let changes = self.told.range(Revision(from)..).flat_map(|(_, changes)| changes);
+        changes
+            .map(|change| Event {
+                r#type: if change.kind == Kind::Put { EventType::Put } else { EventType::Delete }.into(),
+                kv: Some(change.kv.clone()),
+                prev_kv: change.prev.clone().filter(|_| Revision(change.kv.mod_revision) > self.position.compacted),
+            })
+            .collect()
+    }
+}
+
+fn events(outbox: &Outbox) -> BTreeMap<i64, Vec<Event>> {
+    let mut frames = Vec::new();
+    let _ = outbox.poll_take(&mut std::task::Context::from_waker(std::task::Waker::noop()), &mut frames);
+    let mut told: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
+    for frame in &frames {
+        let response = decode(frame);
+        let of = told.entry(response.watch_id).or_default();
+        if response.compact_revision != 0 {
+            of.push(Event { r#type: 99, ..Event::default() });
+        }
+        of.extend(response.events);
+    }
+    told
+}
+
+#[test]
+fn lagging_watchers_read_the_real_store() {
+    let mut rng = ChaCha8Rng::seed_from_u64(5);
+    let mut member = Member::new();
+    let (stream, outbox) = member.open();
+    let everything = KeyRange::From(Bytes::new());
+    member.watch(stream, 0, everything.clone());
+    for n in 0..400 {
+        member.write(&mut rng);
+        if n % 3 == 0 {
+            member.settle();
+        }
+    }
+    let starts = [1, 2, 3, 77, member.position.revision.0];
+    for start in starts {
+        member.watch(stream, start, everything.clone());
+    }
+    member.settle();
+    let told = events(&outbox);
+    assert!(told[&0].len() > 400);
+    assert_eq!(told[&0], member.owed(0));
+    for (id, start) in (1..).zip(starts) {
+        assert_eq!(told[&id], member.owed(start), "from {start}");
+    }
+
+    let middle = member.position.revision.0 / 2;
+    member.position.compacted = Revision(middle);
+    member.watch(stream, middle - 1, everything.clone());
+    member.watch(stream, middle, everything.clone());
+    member.watch(stream, middle + 1, everything);
+    member.settle();
+    let told = events(&outbox);
+    assert_eq!(told[&6], [Event { r#type: 99, ..Event::default() }], "compacted");
+    assert_eq!(told[&7], member.owed(middle));
+    assert_eq!(told[&8], member.owed(middle + 1));
+}

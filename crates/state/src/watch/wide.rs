@@ -1,0 +1,109 @@
+//! Catch-up across a revision that is too large for memory, such as a wide delete.
+//!
+//! The hub scans the revision once, a slice in each step, and records where each lagging group's events are. The streams then read
+//! only their own events, so the cost is the size of the revision plus the bytes sent.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::ControlFlow,
+    sync::Arc,
+};
+
+use conclave_storage::types::{Revision, Sub};
+
+use super::{StoredEvents, hub::Hub, inbox, lagging::Past, response::Response, stream::Watcher};
+
+/// Finished scans that are kept for watchers whose streams were full.
+const MAX_INDEXES: usize = 16;
+
+#[derive(Debug, Default)]
+pub(super) struct WideRevisions {
+    /// The scan in progress, and its next change.
+    scan: Option<(Index<Box<StoredEvents>>, Sub)>,
+    finished: VecDeque<Index<Arc<StoredEvents>>>,
+}
+
+#[derive(Debug)]
+struct Index<E> {
+    revision: Revision,
+    /// The compacted revision when the scan began.
+    compacted: Revision,
+    /// The events of each group that was lagging then, by the group's serial number.
+    groups: BTreeMap<u64, Option<E>>,
+}
+
+impl<E> Index<E> {
+    /// A compaction at the revision itself removes the previous values, which changes the lengths.
+    fn is_valid(&self, compacted: Revision) -> bool {
+        compacted < self.revision || compacted == self.compacted
+    }
+}
+
+impl Hub {
+    /// Starts to scan `revision` for every group with a watcher that has not passed it.
+    pub(super) fn begin_scan(&mut self, revision: Revision, compacted: Revision) {
+        let lagging = self.streams.values().flat_map(|stream| stream.lagging.iter().map(|id| stream.watchers[id]));
+        let groups = lagging.filter_map(|watcher| match watcher {
+            Watcher::Lagging { group, next, .. } if next <= revision => Some((self.groups.group(group).serial, None)),
+            _ => None,
+        });
+        self.wide.scan = Some((Index { revision, compacted, groups: groups.collect() }, Sub(0)));
+    }
+
+    /// Scans one slice. Returns false if no scan is in progress.
+    pub(super) fn continue_scan(&mut self, now: &Past, past: &dyn Fn() -> Past) -> bool {
+        let Some((mut index, from)) = self.wide.scan.take() else { return false };
+        let (mut changes, mut bytes) = (Vec::new(), 0);
+        let next = (now.changes)(index.revision, from, &mut |change| {
+            if bytes > self.options.catch_up_bytes {
+                return ControlFlow::Break(());
+            }
+            bytes += inbox::cost(&change);
+            changes.push(change);
+            ControlFlow::Continue(())
+        });
+        let Index { revision, compacted, .. } = index;
+        if !index.is_valid(past().position.compacted) {
+            return true;
+        }
+        let next =
+            next.unwrap_or_else(|error| panic!("revision {revision} is not compacted and cannot be read: {error}"));
+        self.stats.add_catch_up_chunk();
+        self.groups.match_all(changes.iter(), |_, group| index.groups.contains_key(&group.serial), &mut self.touched);
+        for group in self.touched.iter().map(|id| self.groups.group(*id)) {
+            let new =
+                || StoredEvents::new(group.wish.clone(), self.options.max_fragment_bytes, &self.options.memory).into();
+            let events = index.groups.entry(group.serial).or_default().get_or_insert_with(new);
+            group.hits.iter().for_each(|hit| events.push(&changes[*hit as usize]));
+        }
+        self.groups.clear_hits(&mut self.touched);
+        if let Some(next) = next {
+            self.wide.scan = Some((index, next));
+        } else {
+            let groups = index.groups.into_iter().map(|(serial, events)| (serial, events.map(Arc::from))).collect();
+            self.wide.finished.push_front(Index { revision, compacted, groups });
+            self.wide.finished.truncate(MAX_INDEXES);
+        }
+        true
+    }
+
+    /// Serves watchers that need `revision` from a finished scan. Returns false if no scan covers any of them.
+    pub(super) fn serve_scanned(&mut self, revision: Revision, compacted: Revision) -> bool {
+        self.wide.finished.retain(|index| index.is_valid(compacted));
+        if self.wide.finished.iter().all(|index| index.revision != revision) {
+            return false;
+        }
+        let mut served = false;
+        for ((group, _), watchers) in self.choose(revision.next()) {
+            let serial = self.groups.group(group).serial;
+            let mut indexes = self.wide.finished.iter().filter(|index| index.revision == revision);
+            let Some(events) = indexes.find_map(|index| index.groups.get(&serial)) else { continue };
+            let response = events.clone().map_or_else(Response::default, |events| self.stored_response(events));
+            for (stream, watch_id) in watchers {
+                self.advance(stream, watch_id, revision.next(), &response);
+            }
+            served = true;
+        }
+        served
+    }
+}

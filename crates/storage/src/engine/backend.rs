@@ -1,0 +1,110 @@
+//! The interface between [`Engine`] and an implementation: RocksDB in `conclave-disk`, or memory.
+//!
+//! Keys are already encoded here. A method without a comment has the contract of the [`Engine`] or
+//! [`Cursor`](super::Cursor) method of the same name.
+
+use std::{
+    path::Path,
+    sync::{Arc, atomic::AtomicBool},
+};
+
+use bytes::Bytes;
+
+use super::{Batch, Engine, EngineOptions, Family, MetaKey, OpenError, Piece, Size};
+use crate::types::Revision;
+
+/// Opens stores that live in a directory.
+pub trait Opener: Sync {
+    /// Opens the store in `path`, creating it if necessary.
+    ///
+    /// # Errors
+    /// Fails if the store is locked, corrupt or inaccessible.
+    fn open(&self, path: &Path, options: &EngineOptions) -> Result<Engine, OpenError>;
+
+    /// Opens the last flushed state in `path` read-only.
+    ///
+    /// # Errors
+    /// Fails if the store is missing, corrupt or inaccessible.
+    fn open_read_only(&self, path: &Path, options: &EngineOptions) -> Result<Engine, OpenError>;
+}
+
+/// An open store.
+pub trait Backend: Send + Sync {
+    fn view(&self) -> Arc<dyn RawView>;
+    fn write(&self, batch: Batch);
+    fn replacement(self: Arc<Self>) -> Box<dyn RawReplacement>;
+    fn flush(&self);
+    fn persisted(&self, key: MetaKey) -> Option<Bytes>;
+    fn drop_history(&self, floor: Revision);
+    fn stale(&self, floor: Revision) -> Vec<Piece>;
+    fn pieces(&self) -> Vec<Piece>;
+    fn compact(&self, piece: &Piece);
+    fn scrub(&self) -> Option<Box<dyn Scrub>>;
+    fn unlisted_tables(&self) -> Result<usize, OpenError>;
+    fn logical_bytes(&self) -> u64;
+    fn size(&self) -> Size;
+}
+
+/// The store after one batch.
+pub trait RawView: Send + Sync {
+    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes>;
+
+    /// Looks up several keys at once.
+    fn get_each(&self, family: Family, keys: &mut dyn Iterator<Item = &[u8]>) -> Vec<Option<Bytes>> {
+        keys.map(|key| self.get(family, key)).collect()
+    }
+
+    /// Entries with `from <= key < to`. If `gave_up` is given, the scan may set it and end at a long run of tombstones.
+    fn scan<'a>(
+        &'a self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        gave_up: Option<&'a AtomicBool>,
+    ) -> BoxedCursor<'a>;
+
+    /// A scan to the end of the family, for data that is read only once.
+    fn sweep(&self, family: Family, from: &[u8]) -> BoxedCursor<'_> {
+        self.scan(family, from, None, None)
+    }
+
+    /// An unbounded cursor that has no position until its first seek.
+    fn walk(&self, family: Family) -> BoxedCursor<'_>;
+
+    /// The last entry below `bound`, or at it unless the bound is open.
+    fn last(&self, family: Family, bound: &[u8], open: bool) -> Option<(Vec<u8>, Bytes)>;
+}
+
+pub type BoxedCursor<'a> = Box<dyn RawCursor + 'a>;
+
+/// A position in one family of a view.
+pub trait RawCursor: Send + Sync {
+    fn valid(&self) -> bool;
+    fn key(&self) -> &[u8];
+    fn value(&self) -> &[u8];
+    fn next(&mut self);
+    /// Moves forward or backward to the first entry at or above `key`.
+    fn seek(&mut self, key: &[u8]);
+}
+
+/// New contents for the store that created this value.
+pub trait RawReplacement: Send + Sync {
+    fn add(&mut self, family: Family, key: &[u8], value: Bytes);
+    /// Replaces the store's contents atomically and durably.
+    fn commit(self: Box<Self>);
+}
+
+/// One pass that verifies all files of a store.
+pub trait Scrub: Send {
+    /// Returns a new pass over the same store.
+    fn restarted(&self) -> Box<dyn Scrub>;
+
+    fn is_done(&self) -> bool;
+
+    /// Continues the pass. `pause` is called frequently with the bytes just read, and returns whether to continue.
+    ///
+    /// # Errors
+    /// Returns apparent corruption, which a file that the member just deleted can also cause. The next step retries the
+    /// same data.
+    fn step(&mut self, pause: &mut dyn FnMut(usize) -> bool) -> Result<(), String>;
+}

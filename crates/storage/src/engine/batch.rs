@@ -1,0 +1,175 @@
+//! Pending writes, layered over a view of the store.
+
+use std::{
+    cell::RefCell,
+    ops::Bound::{Excluded, Included, Unbounded},
+};
+
+use bytes::Bytes;
+use self_cell::self_cell;
+
+use super::{Cursor, Family, Key, Read, View, backend::BoxedCursor, writes::Writes};
+
+/// One lazily created cursor per family.
+pub(super) type Finders<'v> = [Option<BoxedCursor<'v>>; Family::ALL.len()];
+type SharedFinders<'v> = RefCell<Finders<'v>>;
+
+self_cell!(
+    /// The newest view with reusable cursors. Creating a cursor costs more than seeking with one.
+    struct Base {
+        owner: View,
+        #[not_covariant]
+        dependent: SharedFinders,
+    }
+);
+
+/// Writes layered over a view. Reads through the batch see them, and [`super::Engine::write`] commits them.
+///
+/// Entries are applied one at a time but written together, so each must see the writes of earlier ones.
+pub struct Batch {
+    base: Base,
+    families: [Writes; Family::ALL.len()],
+    bytes: usize,
+    digest: u32,
+}
+
+impl Batch {
+    /// An empty batch over `base`, which must be the newest view: there is one writer.
+    #[must_use]
+    pub fn new(base: View) -> Self {
+        Self { base: Base::new(base, |_| SharedFinders::default()), families: Default::default(), bytes: 0, digest: 0 }
+    }
+
+    pub fn put(&mut self, key: &Key<'_>, value: Bytes) {
+        self.set(key, Some(value));
+    }
+
+    pub fn delete(&mut self, key: &Key<'_>) {
+        self.set(key, None);
+    }
+
+    /// Looks up several keys of one family. This is cheaper than separate `get` calls, especially for ascending keys.
+    ///
+    /// The result may stop early once the values total `enough` bytes. The exact point depends on the engine.
+    #[must_use]
+    pub fn get_each(&self, keys: &[Key<'_>], enough: usize) -> Vec<Option<Bytes>> {
+        let own: Vec<_> = keys.iter().map(|key| self.own(key)).collect();
+        let asked: Vec<_> = keys.iter().zip(&own).filter_map(|(key, own)| own.is_none().then_some(key)).collect();
+        let mut found = self.base.borrow_owner().get_each(&asked, enough).into_iter();
+        own.into_iter().map_while(|own| own.cloned().or_else(|| found.next())).collect()
+    }
+
+    /// Returns this batch's own write to `key`, if any.
+    fn own(&self, key: &Key<'_>) -> Option<&Option<Bytes>> {
+        let writes = &self.families[key.family() as usize];
+        if writes.is_empty() { None } else { writes.get(key.bytes().as_ref()) }
+    }
+
+    fn set(&mut self, key: &Key<'_>, value: Option<Bytes>) {
+        let encoded = key.encode();
+        // The other families are derived from these, or depend on where batches end.
+        if matches!(key.family(), Family::Log | Family::Leases | Family::Auth | Family::Members) {
+            let digest = crc32c::crc32c_append(crc32c::crc32c(&encoded), value.as_deref().unwrap_or_default());
+            self.digest = self.digest.wrapping_add(digest);
+        }
+        let length = encoded.len();
+        self.bytes += value.as_ref().map_or(0, Bytes::len);
+        match self.families[key.family() as usize].insert(encoded, value) {
+            Some(replaced) => self.bytes -= replaced.map_or(0, |value| value.len()),
+            None => self.bytes += length,
+        }
+    }
+
+    /// The first entry at or above `at`.
+    #[must_use]
+    pub fn first_from(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {
+        let mut writes = self.families[family as usize].range(at, Unbounded).peekable();
+        let mut below = self.first_below(family, at);
+        loop {
+            match (writes.peek(), below) {
+                (Some((key, _)), Some(found)) if found.0 < **key => return Some(found),
+                (Some((key, Some(value))), _) => return Some(((*key).clone(), value.clone())),
+                (Some((key, None)), found) => {
+                    below = match found {
+                        Some(found) if found.0 == **key => self.first_below(family, &[key.as_slice(), &[0]].concat()),
+                        found => found,
+                    };
+                    writes.next();
+                }
+                (None, found) => return found,
+            }
+        }
+    }
+
+    fn first_below(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {
+        self.base.with_dependent(|view, finders| view.first_from(family, at, &mut finders.borrow_mut()))
+    }
+
+    /// Returns the sum of the writes' checksums. The total over several batches does not depend on their boundaries.
+    #[must_use]
+    pub fn digest(&self) -> u32 {
+        self.digest
+    }
+
+    /// Bytes of keys and values held.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the number of keys put or deleted.
+    pub fn keys(&self) -> usize {
+        self.families.iter().map(Writes::len).sum()
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.families.iter().all(Writes::is_empty)
+    }
+
+    /// Returns the writes to one family.
+    pub(super) fn written(&self, family: Family) -> impl Iterator<Item = (&[u8], Option<&Bytes>)> {
+        self.families[family as usize].range(&[], Unbounded).map(|(key, value)| (key.as_slice(), value.as_ref()))
+    }
+
+    /// Returns all writes, ordered by family and key. `None` is a delete.
+    pub fn into_writes(self) -> impl Iterator<Item = (Family, Vec<u8>, Option<Bytes>)> {
+        let families = Family::ALL.into_iter().zip(self.families);
+        families.flat_map(|(family, writes)| writes.into_all().map(move |(key, value)| (family, key, value)))
+    }
+}
+
+impl Read for Batch {
+    fn get(&self, key: &Key<'_>) -> Option<Bytes> {
+        self.own(key).cloned().unwrap_or_else(|| self.base.borrow_owner().get(key))
+    }
+
+    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Cursor<'_> {
+        let base = self.base.borrow_owner().scan(family, from, to);
+        let writes = &self.families[family as usize];
+        if writes.is_empty() || to.is_some_and(|to| to <= from) {
+            return base;
+        }
+        let overlay = writes.range(from, to.map_or(Unbounded, Excluded));
+        Cursor::merged(base, overlay)
+    }
+
+    fn last_at_or_below(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {
+        let writes = &self.families[family as usize];
+        let mut at = at.to_vec();
+        let mut bound_is_open = false;
+        loop {
+            let below = self.base.borrow_owner().last(family, &at, bound_is_open);
+            let upper = if bound_is_open { Excluded(at.as_slice()) } else { Included(at.as_slice()) };
+            match (writes.range(&[], upper).next_back(), below) {
+                (None, below) => return below,
+                (Some((key, _)), Some(below)) if *key < below.0 => return Some(below),
+                (Some((key, Some(value))), _) => return Some((key.clone(), value.clone())),
+                (Some((key, None)), _) => {
+                    at.clone_from(key);
+                    bound_is_open = true;
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,416 @@
+//! The in-memory engine: a seeded model of RocksDB with `atomic_flush` and no WAL.
+//!
+//! - *A crash* rolls back to a random batch at or after the last requested flush, because RocksDB also flushes when a
+//!   memtable fills.
+//! - *Dropped history stays dropped.* Files are unlinked immediately, even under readers, and a crash does not restore
+//!   them. Only flushed data can be dropped.
+//! - *The dropped subset is random*: RocksDB unlinks only fully obsolete files, and runs filters only during
+//!   compaction.
+//!
+//! As in a memtable, each entry keeps its versions by batch sequence number, so a view is just a number and its cost
+//! does not depend on the store's size. A version is removed once neither a view nor a crash can reach it.
+
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, VecDeque},
+    ops::Bound::{self, Excluded, Included, Unbounded},
+    sync::{Arc, Mutex, MutexGuard, atomic::AtomicBool},
+};
+
+use bytes::Bytes;
+use rand::{Rng, RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use super::{
+    Batch, Family, Key, MetaKey, OpenError, Piece, Size,
+    backend::{Backend, BoxedCursor, RawCursor, RawReplacement, RawView, Scrub},
+    history::droppable,
+};
+use crate::types::Revision;
+
+/// One in this many batches triggers a spontaneous flush. It is small so that short simulations see many.
+const FLUSH_ONE_IN: u32 = 16;
+/// One in this many spontaneous flushes triggers a compaction, which drops history.
+const COMPACT_ONE_IN: u32 = 4;
+
+/// Event counts for the simulator's report, accumulated across crashes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MemoryCounts {
+    /// Crashes that lost at least one batch.
+    pub rollbacks: u64,
+    /// Batches lost by them.
+    pub batches_lost: u64,
+    /// Spontaneous flushes.
+    pub own_flushes: u64,
+    /// History entries dropped.
+    pub dropped: u64,
+}
+
+/// An in-memory store with RocksDB's crash behaviour. Clones share the store.
+#[derive(Clone)]
+pub struct MemoryEngine {
+    shared: Arc<Mutex<Twin>>,
+}
+
+/// Values by sequence, oldest first; `None` is a delete.
+type Versions = Vec<(u64, Option<Bytes>)>;
+
+struct Twin {
+    families: [BTreeMap<Vec<u8>, Versions>; Family::ALL.len()],
+    /// Number of the last batch.
+    sequence: u64,
+    /// The oldest batch that a crash can roll back to.
+    flushed: u64,
+    /// The number of open views at each sequence.
+    views: BTreeMap<u64, usize>,
+    /// Entries with a version that was superseded at the given sequence, oldest first.
+    hidden: VecDeque<(u64, Family, Vec<u8>)>,
+    floor: Revision,
+    rng: ChaCha8Rng,
+    counts: MemoryCounts,
+    bytes_read: Cell<usize>,
+}
+
+impl MemoryEngine {
+    /// Creates an empty store. `seed` determines spontaneous flushes and history drops.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        Self::with(Twin::new(ChaCha8Rng::seed_from_u64(seed)))
+    }
+
+    fn with(twin: Twin) -> Self {
+        Self { shared: Arc::new(Mutex::new(twin)) }
+    }
+
+    /// Returns a state that a crash now could leave, chosen by `rng`. `self` is unchanged and should be dropped.
+    #[must_use]
+    pub fn crash(&self, rng: &mut impl Rng) -> Self {
+        let twin = self.lock();
+        let survives = rng.random_range(twin.flushed..=twin.sequence);
+        let mut after = Twin::new(ChaCha8Rng::seed_from_u64(rng.random()));
+        for (family, entries) in after.families.iter_mut().zip(&twin.families) {
+            let visible = entries.iter().filter_map(|(key, versions)| Some((key, at(versions, survives)?)));
+            *family = visible.map(|(key, value)| (key.clone(), vec![(0, Some(value.clone()))])).collect();
+        }
+        let lost = twin.sequence - survives;
+        after.counts = twin.counts;
+        after.counts.rollbacks += u64::from(lost > 0);
+        after.counts.batches_lost += lost;
+        Self::with(after)
+    }
+
+    #[must_use]
+    pub fn counts(&self) -> MemoryCounts {
+        self.lock().counts
+    }
+
+    /// Bytes of the entries that lookups and cursors have visited, deleted ones included. Tests measure cost by it.
+    #[must_use]
+    pub fn bytes_read(&self) -> usize {
+        self.lock().bytes_read.get()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Twin> {
+        self.shared.lock().expect("the in-memory engine's lock is not poisoned")
+    }
+}
+
+impl Backend for MemoryEngine {
+    fn view(&self) -> Arc<dyn RawView> {
+        let mut twin = self.lock();
+        let sequence = twin.sequence;
+        *twin.views.entry(sequence).or_default() += 1;
+        Arc::new(MemoryView { engine: self.clone(), sequence })
+    }
+
+    fn write(&self, batch: Batch) {
+        // Dropping the batch's view takes the lock, so consume the batch first.
+        let writes: Vec<_> = batch.into_writes().collect();
+        let mut twin = self.lock();
+        twin.sequence += 1;
+        for (family, key, value) in writes {
+            twin.set(family, key, value);
+        }
+        if twin.rng.random_ratio(1, FLUSH_ONE_IN) {
+            twin.counts.own_flushes += 1;
+            twin.flushed = twin.sequence;
+            if twin.rng.random_ratio(1, COMPACT_ONE_IN) {
+                twin.drop_history(Part::Some);
+            }
+        }
+        twin.forget();
+    }
+
+    fn flush(&self) {
+        let mut twin = self.lock();
+        twin.flushed = twin.sequence;
+        twin.forget();
+    }
+
+    fn persisted(&self, key: MetaKey) -> Option<Bytes> {
+        let twin = self.lock();
+        let versions = twin.families[Family::Meta as usize].get(Key::Meta(key).bytes().as_ref())?;
+        at(versions, twin.flushed).cloned()
+    }
+
+    fn drop_history(&self, floor: Revision) {
+        let mut twin = self.lock();
+        twin.floor = twin.floor.max(floor);
+        twin.drop_history(Part::Some);
+    }
+
+    fn replacement(self: Arc<Self>) -> Box<dyn RawReplacement> {
+        Box::new(MemoryReplacement { engine: self, entries: Vec::new() })
+    }
+
+    fn stale(&self, floor: Revision) -> Vec<Piece> {
+        self.drop_history(floor);
+        vec![Piece { family: Family::Log, from: None, to: None, bytes: self.logical_bytes() }]
+    }
+
+    fn pieces(&self) -> Vec<Piece> {
+        self.flush();
+        Vec::new()
+    }
+
+    fn compact(&self, _: &Piece) {
+        let mut twin = self.lock();
+        // RocksDB flushes before a manual compaction.
+        twin.flushed = twin.sequence;
+        twin.drop_history(Part::All);
+        twin.forget();
+    }
+
+    fn scrub(&self) -> Option<Box<dyn Scrub>> {
+        None
+    }
+
+    fn unlisted_tables(&self) -> Result<usize, OpenError> {
+        Ok(0)
+    }
+
+    fn logical_bytes(&self) -> u64 {
+        self.size().on_disk / 2
+    }
+
+    fn size(&self) -> Size {
+        let twin = self.lock();
+        let live = |(key, versions): (&Vec<u8>, &Versions)| {
+            at(versions, twin.sequence).map_or(0, |value| (key.len() + value.len()) as u64)
+        };
+        let in_use = twin.families.iter().flatten().map(live).sum();
+        Size { on_disk: in_use, in_use }
+    }
+}
+
+struct MemoryReplacement {
+    engine: Arc<MemoryEngine>,
+    entries: Vec<(Family, Vec<u8>, Bytes)>,
+}
+
+impl RawReplacement for MemoryReplacement {
+    fn add(&mut self, family: Family, key: &[u8], value: Bytes) {
+        self.entries.push((family, key.to_vec(), value));
+    }
+
+    fn commit(self: Box<Self>) {
+        let mut twin = self.engine.lock();
+        twin.sequence += 1;
+        twin.hide_all();
+        for (family, key, value) in self.entries {
+            twin.set(family, key, Some(value));
+        }
+        twin.flushed = twin.sequence;
+        twin.forget();
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Part {
+    Some,
+    All,
+}
+
+impl Twin {
+    fn new(rng: ChaCha8Rng) -> Self {
+        Self {
+            families: Default::default(),
+            sequence: 0,
+            flushed: 0,
+            views: BTreeMap::new(),
+            hidden: VecDeque::new(),
+            floor: Revision::NEVER,
+            rng,
+            counts: MemoryCounts::default(),
+            bytes_read: Cell::new(0),
+        }
+    }
+
+    fn set(&mut self, family: Family, key: Vec<u8>, value: Option<Bytes>) {
+        let entries = &mut self.families[family as usize];
+        let existed = entries.contains_key(&key);
+        if !existed && value.is_none() {
+            return;
+        }
+        if existed {
+            self.hidden.push_back((self.sequence, family, key.clone()));
+        }
+        entries.entry(key).or_default().push((self.sequence, value));
+    }
+
+    fn read<'a>(&self, key: &[u8], versions: Option<&'a Versions>, sequence: u64) -> Option<&'a Bytes> {
+        let value = versions.and_then(|versions| at(versions, sequence));
+        self.bytes_read.set(self.bytes_read.get() + key.len() + value.map_or(0, Bytes::len));
+        value
+    }
+
+    fn hide_all(&mut self) {
+        for family in Family::ALL {
+            let visible = |(key, versions): (&Vec<u8>, &Versions)| at(versions, self.sequence).map(|_| key.clone());
+            let keys: Vec<Vec<u8>> = self.families[family as usize].iter().filter_map(visible).collect();
+            keys.into_iter().for_each(|key| self.set(family, key, None));
+        }
+    }
+
+    /// Removes the versions that neither a view nor a crash can reach any more.
+    fn forget(&mut self) {
+        let oldest_view = self.views.keys().next().copied().unwrap_or(u64::MAX);
+        let reachable = self.flushed.min(oldest_view);
+        while self.hidden.front().is_some_and(|(since, ..)| *since <= reachable) {
+            let Some((_, family, key)) = self.hidden.pop_front() else { return };
+            let entries = &mut self.families[family as usize];
+            // History may have been dropped meanwhile.
+            let Some(versions) = entries.get_mut(&key) else { continue };
+            let newest = versions.iter().rposition(|(sequence, _)| *sequence <= reachable).unwrap_or(0);
+            versions.drain(..newest);
+            if let [(sequence, None)] = versions[..]
+                && sequence <= reachable
+            {
+                entries.remove(&key);
+            }
+        }
+    }
+
+    /// Drops obsolete history from the flushed state. Open views lose it too, as with unlinked files.
+    fn drop_history(&mut self, part: Part) {
+        let Self { families, rng, flushed, floor, counts, .. } = self;
+        // `log` loses a prefix, file by file. Compaction filters can drop any subset.
+        let all = part == Part::All || rng.random();
+        let first_file_kept: u64 = rng.random_range(0..=u64::try_from(floor.0).unwrap_or(0));
+        for family in [Family::Log, Family::Idx, Family::Gone] {
+            families[family as usize].retain(|key, versions| {
+                let Some(value) = at(versions, *flushed) else { return true };
+                if !droppable(family, key, value, *floor) {
+                    return true;
+                }
+                let goes = all
+                    || match family {
+                        Family::Log => key[..] < first_file_kept.to_be_bytes()[..],
+                        _ => rng.random(),
+                    };
+                if goes {
+                    versions.retain(|(sequence, _)| *sequence > *flushed);
+                    counts.dropped += 1;
+                }
+                !versions.is_empty()
+            });
+        }
+    }
+}
+
+/// Returns the value visible at `sequence`.
+fn at(versions: &Versions, sequence: u64) -> Option<&Bytes> {
+    versions.iter().rev().find(|(written, _)| *written <= sequence)?.1.as_ref()
+}
+
+/// A view of the in-memory engine after one batch.
+struct MemoryView {
+    engine: MemoryEngine,
+    sequence: u64,
+}
+
+impl Drop for MemoryView {
+    fn drop(&mut self) {
+        let mut twin = self.engine.lock();
+        let views = twin.views.get_mut(&self.sequence).expect("each view was counted");
+        *views -= 1;
+        if *views == 0 {
+            twin.views.remove(&self.sequence);
+            twin.forget();
+        }
+    }
+}
+
+impl RawView for MemoryView {
+    fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
+        let twin = self.engine.lock();
+        twin.read(key, twin.families[family as usize].get(key), self.sequence).cloned()
+    }
+
+    fn scan<'a>(
+        &'a self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        _: Option<&'a AtomicBool>,
+    ) -> BoxedCursor<'a> {
+        let mut cursor = MemoryCursor { view: self, family, to: to.map(<[u8]>::to_vec), entry: None };
+        cursor.find(Included(from));
+        Box::new(cursor)
+    }
+
+    fn walk(&self, family: Family) -> BoxedCursor<'_> {
+        Box::new(MemoryCursor { view: self, family, to: None, entry: None })
+    }
+
+    fn last(&self, family: Family, bound: &[u8], open: bool) -> Option<(Vec<u8>, Bytes)> {
+        let twin = self.engine.lock();
+        let upper = if open { Excluded(bound) } else { Included(bound) };
+        let below = twin.families[family as usize].range::<[u8], _>((Unbounded, upper));
+        let mut visible = below.rev().filter_map(|(key, versions)| Some((key, at(versions, self.sequence)?)));
+        visible.next().map(|(key, value)| (key.clone(), value.clone()))
+    }
+}
+
+/// Looks up each entry separately, so that it holds no lock between steps.
+struct MemoryCursor<'a> {
+    view: &'a MemoryView,
+    family: Family,
+    to: Option<Vec<u8>>,
+    entry: Option<(Vec<u8>, Bytes)>,
+}
+
+impl RawCursor for MemoryCursor<'_> {
+    fn valid(&self) -> bool {
+        self.entry.is_some()
+    }
+
+    fn key(&self) -> &[u8] {
+        &self.entry.as_ref().expect("the caller checked `valid`").0
+    }
+
+    fn value(&self) -> &[u8] {
+        &self.entry.as_ref().expect("the caller checked `valid`").1
+    }
+
+    fn next(&mut self) {
+        if let Some((key, _)) = self.entry.take() {
+            self.find(Excluded(&key));
+        }
+    }
+
+    fn seek(&mut self, key: &[u8]) {
+        self.find(Included(key));
+    }
+}
+
+impl MemoryCursor<'_> {
+    fn find(&mut self, from: Bound<&[u8]>) {
+        let twin = self.view.engine.lock();
+        let entries = twin.families[self.family as usize].range::<[u8], _>((from, Unbounded));
+        let below_end = entries.take_while(|(key, _)| self.to.as_ref().is_none_or(|to| *key < to));
+        let mut visible =
+            below_end.filter_map(|(key, versions)| Some((key, twin.read(key, Some(versions), self.view.sequence)?)));
+        self.entry = visible.next().map(|(key, value)| (key.clone(), value.clone()));
+    }
+}

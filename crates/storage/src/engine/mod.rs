@@ -1,0 +1,324 @@
+//! Ordered key-value storage.
+//!
+//! The store is a set of *families*, each an ordered map of bytes. A [`Batch`] is atomic across families, both for
+//! readers and in a crash. There is no write-ahead log: a crash loses a suffix of the batches since the last flush, the
+//! same in all families. The caller keeps its own log, and uses [`Engine::persisted`] to find where to resume.
+//!
+//! The same types wrap two backends: RocksDB, and an in-memory engine with seeded crashes. Tests run the same scripts on
+//! both. The single-threaded simulator needs the second because RocksDB uses threads and a clock.
+//!
+//! # Invariants
+//!
+//! Tests that need RocksDB are in `conclave-disk`.
+//!
+//! - Only [`Key`] encodes and decodes keys (golden vectors in `tests.rs`).
+//! - After a crash, the store holds a prefix of its batches that includes the last flush (`tests.rs`, both engines).
+//! - Nothing at or above the floor is dropped (`tests.rs` and `tests/reclaim.rs`, both engines).
+//! - A view is immutable, except that [`Engine::drop_history`] unlinks files under its readers. Callers drop only
+//!   history that no valid read needs, and past reads check the compacted revision afterwards.
+//! - A read or write failure stops the process ([`fatal`]), because a partial store would give wrong results. Block
+//!   checksums are verified on every disk read, and the manifest's before RocksDB opens it (`tests/corruption.rs`).
+//!   Corruption of the manifest's last record rolls the store back to an earlier flush, like a crash; comparison with
+//!   the Raft log detects that.
+//! - [`Engine::replace`] is atomic and durable, even with open views (`tests/replace.rs`, both engines).
+//! - A full compaction changes no read, and removes overwritten and deleted data from disk (`tests/defragment.rs`).
+//! - [`EngineOptions`] bounds memory for any number of keys, because indexes and filters are in the cache too
+//!   (`tests/reclaim.rs`, a million keys).
+//!
+//! `mvcc`, `lease`, `members` and `state` define the values. `node` decides when to flush and drop history.
+
+pub mod error;
+mod key;
+
+pub mod backend;
+mod batch;
+mod cursor;
+mod writes;
+
+pub mod history;
+mod memory;
+mod multi_get;
+mod seek_cache;
+pub mod sweep;
+mod value_cache;
+
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzzing;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use bytes::Bytes;
+
+use crate::types::Revision;
+use backend::{Backend, RawReplacement, RawView, Scrub};
+use batch::Finders;
+use value_cache::Recent;
+
+pub use batch::Batch;
+pub use cursor::Cursor;
+pub use error::{EXIT_STORE, OpenError, condemn, condemned, fatal, note_damage_in};
+pub use history::droppable;
+pub use key::{Family, Key, Malformed, MetaKey};
+pub use memory::{MemoryCounts, MemoryEngine};
+pub use sweep::Sweep;
+
+/// An engine's resource limits.
+#[derive(Clone, Debug)]
+pub struct EngineOptions {
+    /// Total memory for blocks, indexes, filters, memtables and recently written values.
+    pub block_cache_bytes: usize,
+    /// Memtables of all families, charged to the block cache; at most half of it is sensible.
+    pub memtable_bytes: usize,
+    /// Files held open; -1 for all.
+    pub max_open_files: i32,
+}
+
+impl Default for EngineOptions {
+    /// With 144 and 56 MB, a million 256 B keys, loaded by 1,000 clients, overwritten and compacted, peaked at 412 MB
+    /// resident (`make scale`). These values stay below 400 MB. The kernel's page cache holds blocks that do not fit.
+    fn default() -> Self {
+        Self { block_cache_bytes: 112 << 20, memtable_bytes: 56 << 20, max_open_files: 1024 }
+    }
+}
+
+/// Small, so that simulations see both cache hits and misses.
+const RECENT_IN_MEMORY: usize = 4 << 10;
+
+impl EngineOptions {
+    /// The share of the cache for recently written values.
+    fn recent_bytes(&self) -> usize {
+        self.block_cache_bytes / 16
+    }
+
+    /// The share of the cache left for RocksDB.
+    #[must_use]
+    pub fn block_bytes(&self) -> usize {
+        self.block_cache_bytes - self.recent_bytes()
+    }
+}
+
+/// A store of ordered families. Cheap to clone; all clones are the same store. One thread writes.
+#[derive(Clone)]
+pub struct Engine {
+    backend: Arc<dyn Backend>,
+    recent: Arc<Recent>,
+}
+
+/// New contents that will replace the whole store.
+pub struct Replacement(Box<dyn RawReplacement>);
+
+impl Replacement {
+    /// Adds an entry. Keys must ascend within a family, and families must follow the order of [`Family::ALL`].
+    pub fn add(&mut self, key: &Key<'_>, value: Bytes) {
+        self.0.add(key.family(), &key.bytes(), value);
+    }
+}
+
+/// The store as it was when the view was taken. Cheap to clone.
+#[derive(Clone)]
+pub struct View {
+    raw: Arc<dyn RawView>,
+    recent: Arc<Recent>,
+    /// A lower bound on the number of batches in this view, as counted by `recent`.
+    batches: u64,
+    /// Set for views from [`View::hastily`]. Records whether a scan ended early.
+    gave_up: Option<Arc<AtomicBool>>,
+}
+
+/// Read access to a [`View`], or to a [`Batch`], which sees its own writes.
+pub trait Read {
+    fn get(&self, key: &Key<'_>) -> Option<Bytes>;
+    /// Entries of `family` with `from <= key < to` in key order, in encoded form; no `to` means to the end.
+    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Cursor<'_>;
+    /// The last entry of `family` whose encoded key is at or below `at`.
+    fn last_at_or_below(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)>;
+}
+
+/// A key range of one family that is compacted in one step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Piece {
+    pub family: Family,
+    /// Inclusive bounds. `None` means unbounded.
+    pub from: Option<Vec<u8>>,
+    pub to: Option<Vec<u8>>,
+    /// Estimated size of the data that is rewritten.
+    pub bytes: u64,
+}
+
+/// The size of a store in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Size {
+    /// Live files plus unflushed writes.
+    pub on_disk: u64,
+    /// The estimated part of that which is live data.
+    pub in_use: u64,
+}
+
+impl Engine {
+    #[must_use]
+    pub fn new(backend: Arc<dyn Backend>, options: &EngineOptions) -> Self {
+        Self { backend, recent: Arc::new(Recent::new(options.recent_bytes())) }
+    }
+
+    /// Counts the table files of a read-only store that its manifest does not list, which a normal open would
+    /// delete. They come from a crash or a truncated manifest.
+    ///
+    /// # Errors
+    /// Fails if a listed table is missing or has the wrong size. Opening checks only the first few.
+    pub fn unlisted_tables(&self) -> Result<usize, OpenError> {
+        self.backend.unlisted_tables()
+    }
+
+    /// Creates an in-memory engine with seed 0, for tests that need no crash.
+    #[must_use]
+    pub fn memory() -> Self {
+        MemoryEngine::new(0).into()
+    }
+
+    /// The store as it is now.
+    #[must_use]
+    pub fn view(&self) -> View {
+        let batches = self.recent.written();
+        View { raw: self.backend.view(), recent: Arc::clone(&self.recent), batches, gave_up: None }
+    }
+
+    /// Writes the batch atomically. It is not durable until a flush.
+    pub fn write(&self, batch: Batch) {
+        self.recent.note(batch, |batch| self.backend.write(batch));
+    }
+
+    /// Starts building a replacement for the whole store. Only the most recent one may be used.
+    #[must_use]
+    pub fn replacement(&self) -> Replacement {
+        Replacement(Arc::clone(&self.backend).replacement())
+    }
+
+    /// Replaces the store's contents atomically and durably. Open views keep the old contents. This blocks, and must
+    /// not run concurrently with a write. `by` must come from this engine.
+    pub fn replace(&self, by: Replacement) {
+        self.recent.replace(|| by.0.commit());
+    }
+
+    /// Makes all writes durable, atomically across families. Blocks.
+    pub fn flush(&self) {
+        self.backend.flush();
+    }
+
+    /// The value of a `meta` key as it would be read after a crash now.
+    #[must_use]
+    pub fn persisted(&self, key: MetaKey) -> Option<Bytes> {
+        self.backend.persisted(key)
+    }
+
+    /// Drops history that only reads below `floor` need. Whole files of `log` entries with revision < `floor` are
+    /// unlinked immediately; `idx` and `gone` entries with revision <= `floor` are dropped at their next compaction.
+    /// Blocks.
+    ///
+    /// Views do not protect this history and a crash does not restore it, so `floor` must be at most the *durable*
+    /// compacted revision, and below every reader that must not fail.
+    pub fn drop_history(&self, floor: Revision) {
+        self.backend.drop_history(floor);
+    }
+
+    /// Returns the ranges that still hold history below `floor`, for [`Engine::compact`] to reclaim. Call
+    /// [`Engine::drop_history`] with `floor` first. A crash before they are compacted is harmless.
+    ///
+    /// Returns none while less than a quarter of the history's revisions are stale, so that small increases of the
+    /// floor do not each rewrite everything.
+    #[must_use]
+    pub fn stale(&self, floor: Revision) -> Vec<Piece> {
+        self.backend.stale(floor)
+    }
+
+    /// Compacts all stale ranges. Blocks.
+    pub fn rewrite_history(&self, floor: Revision) {
+        self.stale(floor).iter().for_each(|piece| self.compact(piece));
+    }
+
+    /// Splits the whole store into ranges that [`Engine::compact`] handles in about a second each. Flushes first, so
+    /// that unflushed overwrites and deletes are included.
+    #[must_use]
+    pub fn pieces(&self) -> Vec<Piece> {
+        self.backend.pieces()
+    }
+
+    /// Rewrites a range without its overwritten, deleted and dropped entries. Blocks the caller, but not writers.
+    pub fn compact(&self, piece: &Piece) {
+        self.backend.compact(piece);
+    }
+
+    /// Prepares a scrub of all files. Returns `None` for the in-memory engine.
+    #[must_use]
+    pub fn scrub(&self) -> Option<Box<dyn Scrub>> {
+        self.backend.scrub()
+    }
+
+    /// An estimate of the size with each version counted once, as etcd stores it.
+    ///
+    /// A version is stored at most twice: in the change that made it, and either as the current value or in the change that
+    /// replaced it. So both half of the store and the current values alone are lower bounds, and this is the higher one.
+    #[must_use]
+    pub fn logical_bytes(&self) -> u64 {
+        self.backend.logical_bytes()
+    }
+
+    #[must_use]
+    pub fn size(&self) -> Size {
+        self.backend.size()
+    }
+}
+
+impl From<MemoryEngine> for Engine {
+    fn from(memory: MemoryEngine) -> Self {
+        Self { backend: Arc::new(memory), recent: Arc::new(Recent::new(RECENT_IN_MEMORY)) }
+    }
+}
+
+impl View {
+    /// Runs `read` on a view whose scans give up at a long run of tombstones, and returns `None` if one did. This is
+    /// for latency-sensitive callers: until tombstones are compacted away, even a scan that finds nothing can be slow.
+    pub fn hastily<T>(&self, read: impl FnOnce(Self) -> T) -> Option<T> {
+        let gave_up = Arc::new(AtomicBool::new(false));
+        let found = read(Self { gave_up: Some(Arc::clone(&gave_up)), ..self.clone() });
+        (!gave_up.load(Ordering::Relaxed)).then_some(found)
+    }
+
+    /// The first entry at or above `at`.
+    fn first_from<'v>(&'v self, family: Family, at: &[u8], finders: &mut Finders<'v>) -> Option<(Vec<u8>, Bytes)> {
+        self.recent.first_from(family, at, self.batches, || self.seek(family, at, finders))
+    }
+
+    /// Like `first_from`, but bypasses the cache and reuses a cursor.
+    fn seek<'v>(&'v self, family: Family, at: &[u8], finders: &mut Finders<'v>) -> Option<(Vec<u8>, Bytes)> {
+        let finder = finders[family as usize].get_or_insert_with(|| self.raw.walk(family));
+        finder.seek(at);
+        finder.valid().then(|| (finder.key().to_vec(), Bytes::copy_from_slice(finder.value())))
+    }
+
+    fn last(&self, family: Family, at: &[u8], open: bool) -> Option<(Vec<u8>, Bytes)> {
+        self.raw.last(family, at, open)
+    }
+}
+
+impl Read for View {
+    fn get(&self, key: &Key<'_>) -> Option<Bytes> {
+        // Try the cache of recent writes first.
+        let written_last = if let Key::Cur(user) = key { self.recent.get(user, self.batches) } else { None };
+        written_last.or_else(|| self.raw.get(key.family(), &key.bytes()))
+    }
+
+    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Cursor<'_> {
+        Cursor::new(self.raw.scan(family, from, to, self.gave_up.as_deref()))
+    }
+
+    fn last_at_or_below(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {
+        self.last(family, at, false)
+    }
+}

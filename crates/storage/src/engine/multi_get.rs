@@ -1,0 +1,83 @@
+//! Reads many keys of one family at once.
+//!
+//! Leases that expire together, and often their keys, are adjacent. Stepping a cursor is much cheaper than a lookup in
+//! every table (`docs/decisions/storage.md`), so keys are read by cursor while they stay close together, and the rest
+//! are looked up.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+
+use super::{Family, Key, Read, View};
+
+/// The minimum number of keys that justifies creating a cursor.
+const FEWEST_WALKED: usize = 8;
+/// Keys with more entries between them do not count as adjacent.
+const MOST_BETWEEN: usize = 3;
+/// Maximum keys per multi-get. This is RocksDB's batch size, and amounts to 48 MiB at the largest value size.
+const MOST_AT_ONCE: usize = 32;
+
+/// The values read so far.
+#[derive(Default)]
+struct Found {
+    values: Vec<Option<Bytes>>,
+    bytes: usize,
+    largest: usize,
+}
+
+impl Found {
+    fn push(&mut self, value: Option<Bytes>) {
+        let bytes = value.as_ref().map_or(0, Bytes::len);
+        (self.bytes, self.largest) = (self.bytes + bytes, self.largest.max(bytes));
+        self.values.push(value);
+    }
+
+    /// Estimates how many more keys will reach `enough` bytes. The first key is read alone.
+    fn next_at_once(&self, enough: usize) -> usize {
+        if self.values.is_empty() { 1 } else { ((enough - self.bytes) / self.largest.max(1)).clamp(1, MOST_AT_ONCE) }
+    }
+}
+
+impl View {
+    /// See [`super::Batch::get_each`].
+    pub(super) fn get_each(&self, keys: &[&Key<'_>], enough: usize) -> Vec<Option<Bytes>> {
+        let Some(family) = keys.first().map(|key| key.family()) else { return Vec::new() };
+        let encoded: Vec<_> = keys.iter().map(|key| key.bytes()).collect();
+        let may_be_neighbours = keys.len() >= FEWEST_WALKED && encoded.is_sorted();
+        let walked = may_be_neighbours.then(|| self.hastily(|view| view.neighbours(family, &encoded, enough)));
+        let mut found = walked.flatten().unwrap_or_default();
+        while found.values.len() < keys.len() && found.bytes < enough {
+            let from = found.values.len();
+            let next = from..keys.len().min(from + found.next_at_once(enough));
+            if next.len() > 1 {
+                let values = self.raw.get_each(family, &mut encoded[next].iter().map(AsRef::as_ref));
+                values.into_iter().for_each(|value| found.push(value));
+            } else {
+                found.push(self.get(keys[from]));
+            }
+        }
+        found.values
+    }
+
+    /// Reads ascending `keys` with a cursor while they stay close together.
+    fn neighbours(&self, family: Family, keys: &[Cow<'_, [u8]>], enough: usize) -> Found {
+        let behind_last = [&keys[keys.len() - 1][..], &[0]].concat();
+        let mut cursor = self.scan(family, &keys[0], Some(&behind_last));
+        let mut found = Found { values: Vec::with_capacity(keys.len()), ..Found::default() };
+        for key in keys.iter().map(AsRef::as_ref) {
+            let mut steps = 0;
+            while cursor.valid() && cursor.key() < key {
+                if steps > MOST_BETWEEN {
+                    return found;
+                }
+                cursor.next();
+                steps += 1;
+            }
+            found.push((cursor.valid() && cursor.key() == key).then(|| Bytes::copy_from_slice(cursor.value())));
+            if found.bytes >= enough {
+                break;
+            }
+        }
+        found
+    }
+}

@@ -1,0 +1,146 @@
+//! Caches recently written current values.
+//!
+//! Each put reads the value it replaces, and coordination workloads reuse the same keys. Uncached, that lookup is a
+//! third of the cost of a put or get.
+//!
+//! Each cached value carries its batch number. A batch is cached *before* it is written and counted *after*, and a view
+//! reads the count before taking its snapshot. A cached value is therefore never older than any view's, and equals the
+//! view's value if the view includes its batch.
+//!
+//! Part of the memory caches the results of [`Batch::first_from`], for the newest view only.
+
+use std::sync::{
+    Mutex, MutexGuard, PoisonError,
+    atomic::{AtomicU64, Ordering::SeqCst},
+};
+
+use bytes::Bytes;
+use quick_cache::{Weighter, unsync::Cache};
+
+use super::{Batch, Family, seek_cache::Firsts};
+
+/// Per-entry overhead in bytes: two allocations, a slot and its links.
+const OVERHEAD: usize = 128;
+/// Divisor for the seek cache's share, which by default fits the count index buckets of two million keys. Only one
+/// family uses it.
+const FIRSTS_PART: usize = 8;
+
+/// Cached values of `cur` by key. A missing key may still be in the store.
+pub(super) struct Recent {
+    values: Mutex<Values>,
+    found: Mutex<Found>,
+    written: AtomicU64,
+}
+
+/// The seek caches, valid for a store with exactly `batches` batches.
+struct Found {
+    families: [Firsts; Family::ALL.len()],
+    batches: u64,
+}
+
+type Values = Cache<Box<[u8]>, Noted, Weight>;
+
+struct Noted {
+    value: Bytes,
+    batch: u64,
+}
+
+#[derive(Clone)]
+struct Weight;
+
+impl Weighter<Box<[u8]>, Noted> for Weight {
+    fn weight(&self, key: &Box<[u8]>, noted: &Noted) -> u64 {
+        (key.len() + noted.value.len() + OVERHEAD) as u64
+    }
+}
+
+impl Recent {
+    /// Creates a cache of at most `bytes`.
+    pub(super) fn new(bytes: usize) -> Self {
+        let (firsts, rest) = (bytes / FIRSTS_PART, bytes - bytes / FIRSTS_PART);
+        Self {
+            values: Mutex::new(Cache::with_weighter(rest / 512, rest as u64, Weight)),
+            found: Mutex::new(Found { families: Family::ALL.map(|_| Firsts::new(firsts)), batches: 0 }),
+            written: AtomicU64::new(0),
+        }
+    }
+
+    fn found(&self) -> MutexGuard<'_, Found> {
+        self.found.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn values(&self) -> MutexGuard<'_, Values> {
+        self.values.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the number of batches written.
+    pub(super) fn written(&self) -> u64 {
+        self.written.load(SeqCst)
+    }
+
+    /// Looks up `key` for a view with `batches` batches. Lock contention counts as a miss, so readers never wait.
+    pub(super) fn get(&self, key: &[u8], batches: u64) -> Option<Bytes> {
+        let values = self.values.try_lock().ok()?;
+        values.get(key).filter(|noted| noted.batch <= batches).map(|noted| noted.value.clone())
+    }
+
+    /// Returns the first entry at or above `at` in a view with `batches` batches, calling `seek` on a miss.
+    pub(super) fn first_from(
+        &self,
+        family: Family,
+        at: &[u8],
+        batches: u64,
+        seek: impl FnOnce() -> Option<(Vec<u8>, Bytes)>,
+    ) -> Option<(Vec<u8>, Bytes)> {
+        let mut found = self.found();
+        if found.batches != batches {
+            return seek();
+        }
+        let firsts = &mut found.families[family as usize];
+        firsts.get(at).or_else(|| seek().inspect(|(key, value)| firsts.found(at.to_vec(), key.clone(), value.clone())))
+    }
+
+    /// Caches a batch's writes, then passes it to `write`.
+    pub(super) fn note(&self, batch: Batch, write: impl FnOnce(Batch)) {
+        let (mut values, number) = (self.values(), self.written() + 1);
+        for (key, value) in batch.written(Family::Cur) {
+            let Some(value) = value else {
+                values.remove(key);
+                continue;
+            };
+            let noted = Noted { value: value.clone(), batch: number };
+            // Update in place if the value does not grow, which avoids copying the key. A larger value must be
+            // inserted, or the cache would exceed its limit.
+            if let Some(mut here) = values.get_mut(key).filter(|here| here.value.len() >= value.len()) {
+                *here = noted;
+            } else {
+                values.insert(key.into(), noted);
+            }
+        }
+        drop(values);
+        let mut found = self.found();
+        found.batches = number;
+        for (family, firsts) in Family::ALL.into_iter().zip(&mut found.families).filter(|(_, of)| !of.is_empty()) {
+            batch.written(family).for_each(|(key, value)| firsts.written(key, value));
+        }
+        drop(found);
+        write(batch);
+        self.written.store(number, SeqCst);
+    }
+
+    #[cfg(test)]
+    pub(super) fn bytes(&self) -> usize {
+        self.values().weight() as usize + self.found().families.iter().map(Firsts::bytes).sum::<usize>()
+    }
+
+    /// Clears the cache and runs `replace`. This counts as a batch, which earlier views do not include.
+    pub(super) fn replace(&self, replace: impl FnOnce()) {
+        let (mut found, number) = (self.found(), self.written() + 1);
+        found.families.iter_mut().for_each(Firsts::clear);
+        found.batches = number;
+        drop(found);
+        self.values().clear();
+        replace();
+        self.written.store(number, SeqCst);
+    }
+}

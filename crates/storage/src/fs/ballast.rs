@@ -1,0 +1,78 @@
+//! The ballast file, which reserves disk space and holds no data.
+
+use std::{
+    fs::{File, OpenOptions},
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+};
+
+use rustix::fs::FallocateFlags;
+
+/// The file's name in the data directory.
+pub const FILE: &str = "ballast";
+/// The magic number of tmpfs (`linux/magic.h`), where a ballast would consume memory.
+const TMPFS: i64 = 0x0102_1994;
+
+/// A data directory's ballast, which may not currently exist.
+#[derive(Clone, Debug)]
+pub struct Ballast(PathBuf);
+
+impl Ballast {
+    pub fn of(folder: &Path) -> Self {
+        Self(folder.join(FILE))
+    }
+
+    /// Deletes the file. Returns whether it existed.
+    pub fn let_go(&self) -> bool {
+        std::fs::remove_file(&self.0).is_ok()
+    }
+
+    /// Reserves `bytes` unless already reserved, and returns whether it created the file. Does nothing if the file
+    /// system cannot preallocate.
+    pub fn make(&self, bytes: u64) -> bool {
+        if bytes == 0 || std::fs::metadata(&self.0).is_ok_and(|meta| meta.len() == bytes) || self.lies_in_memory() {
+            return false;
+        }
+        // Remove a file of another size, or one left incomplete by a crash.
+        self.let_go();
+        let made = self.reserve(bytes);
+        if made.is_err() {
+            self.let_go();
+        }
+        made.is_ok()
+    }
+
+    fn reserve(&self, bytes: u64) -> std::io::Result<()> {
+        let file: File = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&self.0)?;
+        Ok(rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes)?)
+    }
+
+    fn lies_in_memory(&self) -> bool {
+        let folder = self.0.parent().unwrap_or(&self.0);
+        rustix::fs::statfs(folder).is_ok_and(|found| found.f_type == TMPFS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[test]
+    fn ballast_reserves_space_until_released() {
+        let temp = tempfile::tempdir().expect("a folder");
+        let ballast = Ballast::of(temp.path());
+        assert!(!ballast.let_go(), "there is none");
+        if ballast.lies_in_memory() {
+            assert!(!ballast.make(1 << 20));
+            return;
+        }
+        assert!(!ballast.make(0) && ballast.make(1 << 20), "made");
+        let blocks = std::fs::metadata(temp.path().join(FILE)).expect("it was made").blocks() * 512;
+        assert!(blocks >= 1 << 20, "it holds {blocks} bytes, and is not only a size");
+        assert!(!ballast.make(1 << 20), "it is there");
+        assert!(ballast.make(2 << 20), "of another size");
+        assert!(ballast.let_go() && !ballast.let_go());
+    }
+}

@@ -1,0 +1,61 @@
+//! Builds the TLS configuration for listeners and peer connections from the flags.
+
+use std::{path::PathBuf, sync::Arc};
+
+use conclave_net::{
+    tls::{self, Certificates, Dialer, Server},
+    url::Endpoint,
+};
+use conclave_node::datadir::CERTIFICATES;
+
+use crate::config::{Config, TlsConfig};
+
+/// The listeners' TLS acceptors and the peer dialer.
+pub(super) struct Secured {
+    pub(super) client: Option<Arc<Server>>,
+    pub(super) peer: Option<Arc<Server>>,
+    pub(super) metrics: Option<Arc<Server>>,
+    pub(super) dialer: Arc<Dialer>,
+}
+
+impl Secured {
+    /// Returns the certificates for inspection at run time.
+    pub(super) fn certificates(&self) -> Arc<Certificates> {
+        let servers = [&self.client, &self.peer, &self.metrics].into_iter().flatten().cloned().collect();
+        Arc::new(Certificates { servers, dialer: Arc::clone(&self.dialer) })
+    }
+
+    /// Reads all files named by the flags. Self-signed certificates must already be generated.
+    pub(super) fn load(config: &Config) -> Result<Self, String> {
+        let TlsConfig { client, peer } = &config.tls;
+        let server = |wanted: bool, door, flags, hosts_count| {
+            wanted.then(|| Server::new(door, flags, hosts_count, config.limits.handshake).map(Arc::new)).transpose()
+        };
+        let mut for_clients = config.listen_client.iter().chain(&config.listen_client_http);
+        let for_members = config.listen_peer.iter().any(Endpoint::tls);
+        Ok(Self {
+            client: server(for_clients.any(Endpoint::tls), "client", client, false)?,
+            peer: server(for_members, "peer", peer, !peer.skip_client_san_verification)?,
+            metrics: server(config.listen_metrics.iter().any(Endpoint::tls), "metrics", client, true)?,
+            dialer: Arc::new(Dialer::new(peer, config.gates.local_address)?),
+        })
+    }
+}
+
+/// Generates the requested self-signed certificates in the data directory, which must already be verified as this
+/// member's.
+pub(super) fn make_certificates(config: &mut Config) -> Result<(), String> {
+    let folder = config.data_dir.join(CERTIFICATES);
+    let for_clients = config.listen_client.iter().chain(&config.listen_client_http).chain(&config.listen_metrics);
+    let client = for_clients.map(Endpoint::server_name).collect();
+    let peer = config.listen_peer.iter().map(Endpoint::server_name).collect();
+    let TlsConfig { client: for_clients, peer: for_peers } = &mut config.tls;
+    for (flags, folder, hosts) in [(for_clients, folder.join("client"), client), (for_peers, folder.join("peer"), peer)]
+    {
+        if flags.auto {
+            let made: (PathBuf, PathBuf) = tls::make_self_signed(&folder, hosts, flags.self_signed_years)?;
+            (flags.cert_file, flags.key_file) = made;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,23 @@
+//! K3: each request that changes keys increments the revision, and nothing else changes it.
+
+use conclave_storage::types::Revision;
+
+use super::{Invariant, Seen, Truth, Verdict, must};
+
+#[derive(Default)]
+pub(super) struct Revisions(Option<Revision>);
+
+impl Invariant for Revisions {
+    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
+        let Seen::Decided(decided) = seen else { return Ok(()) };
+        let before = self.0.unwrap_or(Revision::FIRST);
+        let index = decided.slot.index;
+        let expected = &truth.at(index).expect("it was just decided").expected;
+        if expected.repeated {
+            return must(decided.changes.is_empty(), || format!("entry {index} is a retry but made changes"));
+        }
+        let due = if decided.changes.is_empty() { before } else { before.next() };
+        self.0 = Some(due);
+        must(decided.revision == due, || format!("entry {index} produced revision {} after {before}", decided.revision))
+    }
+}

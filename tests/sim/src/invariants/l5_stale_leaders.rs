@@ -1,0 +1,26 @@
+//! L5: a leader's clock-based decisions (lease expiries and checkpoints) have no effect in another term.
+
+use conclave_proto::conclave::raft::v1::command::Kind;
+use conclave_state::state::Reply;
+
+use super::{Invariant, Seen, Truth, Verdict, must};
+
+#[derive(Default)]
+pub(super) struct StaleLeaders;
+
+impl Invariant for StaleLeaders {
+    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
+        let Seen::Decided(decided) = seen else { return Ok(()) };
+        let Some(known) = truth.at(decided.slot.index) else { return Ok(()) };
+        let Some(entry) = &known.entry else { return Ok(()) };
+        let proposed = entry.header.as_ref().map_or(0, |header| header.proposer_term);
+        let by_clock = matches!(known.command(), Some(Kind::LeaseExpire(_)));
+        if !by_clock || proposed == decided.slot.term.0 {
+            return Ok(());
+        }
+        must(decided.reply == Ok(Reply::Done) && decided.changes.is_empty(), || {
+            let (index, term) = (decided.slot.index, decided.slot.term);
+            format!("entry {index} of term {term} applies a lease expiry proposed in term {proposed}")
+        })
+    }
+}

@@ -1,0 +1,200 @@
+//! The invariants, one per file. Each checks observations ([`Seen`]) in order against the committed history. They do
+//! not depend on the simulator, so they also check recordings of real processes.
+//!
+//! - Raft: one leader per term, append-only leaders, log matching, leader completeness, state machine safety, durable
+//!   votes, overlapping quorums, own-term commits, quorum durability, a correct applied index, no votes during
+//!   recovery, liveness, and current membership for candidates.
+//! - Keys: strict serializability, durability, revisions, transactions, fields, compaction, hashes, at-most-once
+//!   execution, and monotonic reads.
+//! - Watches: ordered, unique, reliable, atomic, resumable, bookmarkable, filtered, never early, notified of
+//!   compaction, complete, monotonic, and accurate.
+//! - Leases: expiry is never early or late, atomic, final and bound to its term; TTLs stay within the grant.
+//! - Locks: one holder with increasing tokens, fencing, a live key at acquisition, and ordered observation.
+//! - Users: no access without permission or with an old token.
+//! - Cluster: membership, snapshots and feature levels.
+//!
+//! `tests.rs` checks that the invariants accept real histories and reject mutated ones.
+
+mod r01_one_leader;
+mod r02_append_only;
+mod r03_log_matching;
+mod r04_leader_completeness;
+mod r05_same_state;
+mod r06_votes_last;
+mod r07_quorums;
+mod r08_own_term;
+mod r09_on_a_quorum;
+mod r10_applied_is_true;
+mod r11_corrupt_is_silent;
+mod r13_current_membership;
+
+mod k1_serializable;
+mod k2_durable;
+mod k3_revisions;
+mod k4_atomic;
+mod k5_fields;
+mod k6_compaction;
+mod k7_hashes;
+mod k8_once;
+mod k9_monotonic;
+
+mod w01_ordered;
+mod w02_unique;
+mod w03_reliable;
+mod w04_atomic;
+mod w05_resumable;
+mod w06_bookmarkable;
+mod w07_as_requested;
+mod w08_not_before;
+mod w09_compacted;
+mod w10_reaches_head;
+mod w11_never_back;
+mod w12_true;
+
+mod l1_never_early;
+mod l2_atomic;
+mod l4_final;
+mod l5_stale_leaders;
+mod l6_as_granted;
+
+mod x3_fenced;
+mod x4_alive;
+mod x6_observed;
+mod x_locks;
+
+mod a1_authorized;
+mod a2_old_tokens;
+
+mod m1_members;
+mod s1_snapshots;
+mod v1_levels;
+
+mod logs;
+
+#[cfg(test)]
+mod tests;
+
+use super::{
+    committed::Truth,
+    observation::{Outcome, Seen},
+};
+
+/// The result of a check. An error describes the violation.
+pub type Verdict = Result<(), String>;
+
+/// A stateful check over a sequence of observations.
+pub trait Invariant {
+    /// # Errors
+    /// Describes the violation.
+    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict;
+}
+
+/// The checker: all invariants and their shared committed history.
+pub struct Judge {
+    truth: Truth,
+    all: Vec<(&'static str, Box<dyn Invariant>)>,
+}
+
+impl Default for Judge {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl Judge {
+    #[must_use]
+    pub fn new() -> Self {
+        Self { truth: Truth::new(), all: all() }
+    }
+
+    /// Omits L1, for histories without the members' clock readings.
+    #[must_use]
+    pub fn without_clocks() -> Self {
+        Self { truth: Truth::new(), all: all().into_iter().filter(|(name, _)| !name.starts_with("L1 ")).collect() }
+    }
+
+    /// Creates a checker with only the named invariant.
+    #[cfg(test)]
+    fn of(family: &str) -> Self {
+        let all: Vec<_> = all().into_iter().filter(|(name, _)| name.starts_with(family)).collect();
+        assert_eq!(all.len(), 1, "{family} names one invariant");
+        Self { truth: Truth::new(), all }
+    }
+
+    #[must_use]
+    pub fn truth(&self) -> &Truth {
+        &self.truth
+    }
+
+    /// # Errors
+    /// The invariant that is broken, and how.
+    pub fn see(&mut self, seen: &Seen) -> Verdict {
+        if let Seen::Founded(founders) = seen {
+            self.truth.found(founders);
+        }
+        if let Seen::Decided(decided) = seen {
+            self.truth.decide(decided).map_err(|why| format!("cannot extend the committed history: {why}"))?;
+        }
+        for (name, invariant) in &mut self.all {
+            invariant.see(seen, &self.truth).map_err(|why| format!("{name} is broken: {why}"))?;
+        }
+        Ok(())
+    }
+}
+
+fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
+    vec![
+        ("R1 (one leader per term)", Box::<r01_one_leader::OneLeader>::default()),
+        ("R2 (leaders only append)", Box::<r02_append_only::AppendOnly>::default()),
+        ("R3 (logs match)", Box::<r03_log_matching::LogMatching>::default()),
+        ("R4 (leaders are complete)", Box::<r04_leader_completeness::Completeness>::default()),
+        ("R5 (state machine safety)", Box::<r05_same_state::SameState>::default()),
+        ("R6 (votes are durable)", Box::<r06_votes_last::VotesLast>::default()),
+        ("R7 (quorums overlap)", Box::<r07_quorums::Quorums>::default()),
+        ("R8 (leaders commit through their own term)", Box::<r08_own_term::OwnTerm>::default()),
+        ("R9 (durable on a quorum)", Box::<r09_on_a_quorum::OnAQuorum>::default()),
+        ("R10 (state matches the applied index)", Box::<r10_applied_is_true::AppliedIsTrue>::default()),
+        ("R11 (corrupt members do not vote or ack)", Box::<r11_corrupt_is_silent::RottenIsSilent>::default()),
+        ("R13 (candidates know the membership)", Box::<r13_current_membership::CurrentMembership>::default()),
+        ("K1 (strict serializability)", Box::<k1_serializable::Serializable>::default()),
+        ("K2 (durability)", Box::<k2_durable::Durable>::default()),
+        ("K3 (revisions)", Box::<k3_revisions::Revisions>::default()),
+        ("K4 (transactions are atomic)", Box::<k4_atomic::Atomic>::default()),
+        ("K5 (fields)", Box::<k5_fields::Fields>::default()),
+        ("K6 (compaction)", Box::<k6_compaction::Compaction>::default()),
+        ("K7 (hashes)", Box::<k7_hashes::Hashes>::default()),
+        ("K8 (once)", Box::<k8_once::Once>::default()),
+        ("K9 (served state never goes back)", Box::<k9_monotonic::Monotonic>::default()),
+        ("W1 (ordered)", Box::<w01_ordered::Ordered>::default()),
+        ("W2 (unique)", Box::<w02_unique::Unique>::default()),
+        ("W3 (reliable)", Box::<w03_reliable::Reliable>::default()),
+        ("W4 (atomic)", Box::<w04_atomic::AtomicRevisions>::default()),
+        ("W5 (resumable)", Box::<w05_resumable::Resumable>::default()),
+        ("W6 (bookmarkable)", Box::<w06_bookmarkable::Bookmarkable>::default()),
+        ("W7 (options are honoured)", Box::<w07_as_requested::AsAsked>::default()),
+        ("W8 (nothing before its start)", Box::<w08_not_before::NotBefore>::default()),
+        ("W9 (compaction is reported)", Box::<w09_compacted::Compacted>::default()),
+        ("W10 (all events are delivered)", Box::<w10_reaches_head::ReachesHead>::default()),
+        ("W11 (revisions never regress)", Box::<w11_never_back::NeverBack>::default()),
+        ("W12 (events match history)", Box::<w12_true::True>::default()),
+        ("L1 (never early)", Box::<l1_never_early::NeverEarly>::default()),
+        ("L2 (expiry deletes all keys)", Box::<l2_atomic::Whole>::default()),
+        ("L4 (expiry is final)", Box::<l4_final::Final>::default()),
+        ("L5 (stale leaders)", Box::<l5_stale_leaders::StaleLeaders>::default()),
+        ("L6 (as granted)", Box::<l6_as_granted::AsGranted>::default()),
+        ("X1, X2 (a lock has one holder)", Box::<x_locks::Locks>::default()),
+        ("X3 (fenced)", Box::<x3_fenced::Fenced>::default()),
+        ("X4 (holders have a live key, and X5: in order)", Box::<x4_alive::Alive>::default()),
+        ("X6 (observed in order)", Box::<x6_observed::Observed>::default()),
+        ("A1 (permissions are enforced)", Box::<a1_authorized::NothingUnasked>::default()),
+        ("A2 (old tokens)", Box::<a2_old_tokens::OldTokens>::default()),
+        ("M1 (members)", Box::<m1_members::Members>::default()),
+        ("S1 (snapshots are complete)", Box::<s1_snapshots::Archives>::default()),
+        ("V1 (levels)", Box::<v1_levels::Levels>::default()),
+    ]
+}
+
+/// Returns the error from `why` unless `so` is true.
+fn must(so: bool, why: impl FnOnce() -> String) -> Verdict {
+    if so { Ok(()) } else { Err(why()) }
+}

@@ -1,0 +1,84 @@
+//! R7: quorums of consecutive configurations overlap, and one change is in flight at a time (Raft dissertation, 4.1 and
+//! 4.3). The stored configuration matches the changes. A leader proposes a change only after the previous one and an
+//! entry of its own term are committed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use conclave_replica::raft::core::Standing;
+use conclave_storage::types::{LogIndex, MemberId, Term};
+
+use super::{Invariant, Seen, Truth, Verdict, logs::Logs, must};
+use crate::observation::Slot;
+
+#[derive(Default)]
+pub(super) struct Quorums {
+    logs: Logs,
+    standing: BTreeMap<MemberId, Standing>,
+    /// Changes that appeared in any log.
+    made: BTreeSet<(LogIndex, Term)>,
+    /// Changes whose leader must still report an own-term commit, within the same step.
+    unproven: BTreeMap<MemberId, Slot>,
+}
+
+impl Quorums {
+    /// Checks a change on its first appearance in any log.
+    fn is_made(&mut self, member: MemberId, slot: Slot, truth: &Truth) -> Verdict {
+        let log = self.logs.of(member);
+        let earlier = log.slots.iter().rev().find(|other| other.change && other.index < slot.index);
+        must(earlier.is_none_or(|earlier| earlier.index <= truth.applied()), || {
+            let before = earlier.map_or(LogIndex(0), |earlier| earlier.index);
+            format!("m{member} makes a change at {} while that at {before} is under way", slot.index)
+        })?;
+        let standing = self.standing.get(&member).copied().unwrap_or_default();
+        if !(standing.leading && standing.term == slot.term && standing.term_committed) {
+            self.unproven.insert(member, slot);
+        }
+        Ok(())
+    }
+}
+
+impl Invariant for Quorums {
+    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
+        self.logs.follow(seen);
+        match seen {
+            Seen::Started(started) => {
+                self.standing.remove(&started.member);
+                self.unproven.remove(&started.member);
+            }
+            Seen::Logged(member, slots) => {
+                for slot in slots.iter().filter(|slot| slot.change) {
+                    if self.made.insert((slot.index, slot.term)) {
+                        self.is_made(*member, *slot, truth)?;
+                    }
+                }
+            }
+            Seen::Standing(member, standing) => {
+                self.standing.insert(*member, *standing);
+                if standing.leading && standing.term_committed {
+                    self.unproven.remove(member);
+                }
+            }
+            Seen::Sent(message) => {
+                if let Some(slot) = self.unproven.get(&message.from) {
+                    return Err(format!(
+                        "m{} makes a change at {} before it knows that an entry of term {} is committed",
+                        message.from, slot.index, slot.term
+                    ));
+                }
+            }
+            Seen::Decided(decided) => {
+                let index = decided.slot.index;
+                let (now, before) = truth.configs(index);
+                must(now.meets(before), || format!("entry {index}: quorums of {before:?} and {now:?} do not overlap"))?;
+                must(decided.config.is_some() == decided.slot.change, || {
+                    format!("entry {index} has the wrong Raft entry type")
+                })?;
+                must(decided.config.as_ref().is_none_or(|config| config == now), || {
+                    format!("entry {index} makes {now:?}, and {:?} is stored", decided.config)
+                })?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,30 @@
+//! W8: a watcher with a future start revision receives no earlier events or progress (etcd issue 20221).
+
+use std::collections::BTreeMap;
+
+use conclave_storage::types::Revision;
+
+use super::{Invariant, Seen, Truth, Verdict, must};
+use crate::observation::{Watch, WatcherId, event_revision};
+
+#[derive(Default)]
+pub(super) struct NotBefore(BTreeMap<WatcherId, Revision>);
+
+impl Invariant for NotBefore {
+    fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
+        let Seen::Watch(watcher, watch) = seen else { return Ok(()) };
+        let first = match watch {
+            Watch::Opened { start, .. } => {
+                self.0.insert(*watcher, *start);
+                return Ok(());
+            }
+            Watch::Told { events, .. } => events.first().map(event_revision),
+            Watch::Progress { revision } => Some(*revision),
+            _ => None,
+        };
+        let start = self.0.get(watcher).copied().unwrap_or_default();
+        must(first.is_none_or(|first| first >= start), || {
+            format!("watcher {watcher} started at {start} but got {first:?}: {watch:?}")
+        })
+    }
+}

@@ -1,0 +1,170 @@
+//! Checks liveness after all faults stop.
+//!
+//! R12: all members run, connect and catch up, requests complete, watchers get their events, leases expire, and all
+//! stores are equal.
+//!
+//! X5: every lock client acquires the lock once more.
+//!
+//! L3: an unrenewed lease expires in time. No bound holds during faults, so timing starts when all members follow one
+//! leader and all clients are done.
+
+use std::collections::BTreeSet;
+
+use conclave_state::mvcc;
+use conclave_storage::types::{MemberId, Revision};
+use rand::RngExt;
+
+use super::{
+    clients::Pending,
+    holders::Holder,
+    machine::Machine,
+    observation::{PastRead, Seen},
+    oracle::{ORACLE, collect, contents, everything},
+    schedule::Task,
+    world::World,
+};
+
+/// Virtual time for a healed cluster to settle. Covers the client timeout (7 s), elections, and a 2 s lease restarted
+/// by a new leader, with slow disks and clocks.
+const REST_US: u64 = 60_000_000;
+/// Deadline for leases to expire: a full 2 s TTL or the 3 s retry of a lost expiry, on the slowest clock, plus 1 s.
+const LATE_US: u64 = 3_000_000 * 5 / 4 + 1_000_000;
+/// Requests of each client that must be answered: a write and a read.
+const OWED: u32 = 2;
+
+impl World {
+    pub(super) fn heal(&mut self) {
+        self.note(format_args!("heal"));
+        self.healing = true;
+        self.options = self.options.healed();
+        let troubles: Vec<_> = self.troubles.keys().copied().collect();
+        troubles.into_iter().for_each(|trouble| self.relieve(trouble));
+        for place in 0..self.machines.len() {
+            let machine = &mut self.machines[place];
+            machine.disk.forget_plan();
+            machine.slow_until_us = 0;
+            machine.apply_stalled_until_us = 0;
+            machine.paused_until_us = 0;
+            machine.place.scarce_until_us = 0;
+            self.schedule.after(0, Task::Start(place));
+        }
+        if self.options.alarms {
+            self.schedule.after(0, Task::Operate(0));
+        }
+        for client in 0..self.clients.len() {
+            self.clients[client].owed = OWED;
+            let delay = self.rng.random_range(0..1_000_000);
+            self.schedule.after(delay, Task::Client(client));
+        }
+        self.holders.iter_mut().for_each(Holder::owe);
+        let end_us = self.schedule.now_us() + REST_US;
+        let mut calm = None;
+        while !self.is_quiet() {
+            let now_us = self.schedule.now_us();
+            assert!(now_us < end_us, "seed {}: R12 (liveness) is broken: {}", self.seed, self.unrest());
+            calm = self.led_by().map(|leader| calm.filter(|(before, _)| *before == leader).unwrap_or((leader, now_us)));
+            let late = calm.is_some_and(|(_, since_us)| now_us > since_us + LATE_US) && self.leases() > 0;
+            assert!(!late, "seed {}: L3 (never late) is broken: {} leases should have ended", self.seed, self.leases());
+            let task = self.schedule.next().expect("clock ticks never end");
+            self.carry_out(task);
+        }
+        self.settle();
+    }
+
+    fn is_quiet(&self) -> bool {
+        let truth = self.judge.truth();
+        let (applied, table) = (truth.applied(), truth.table());
+        let there = self.voters_there();
+        // A member that was never added keeps trying to join. A removed member must have learned of its removal.
+        self.pending().all(Pending::is_of_newcomer)
+            && truth.last().is_none_or(|last| last.alarms.is_empty())
+            && table.config.outgoing.is_empty()
+            && !self.machines.iter().any(|machine| table.removed.contains(&machine.id) && machine.can_learn(&there))
+            && self.clients.iter().all(super::clients::Client::is_done)
+            && self.holders.iter().all(Holder::is_done)
+            && self.tenants.are_done()
+            && self.members().all(|machine| {
+                machine.member.as_ref().is_some_and(|member| {
+                    member.standing.leader.is_some()
+                        && member.serves()
+                        && member.node.queued().log == 0
+                        && member.node.queued().apply == 0
+                        && member.state().applied().0 == applied
+                        && member.leases() == 0
+                })
+            })
+            && self.watchers.iter().all(|watcher| {
+                watcher.member.is_some()
+                    && watcher.next > Revision(0)
+                    && self.judge.truth().owed(&watcher.wish, watcher.next).next().is_none()
+            })
+    }
+
+    /// Returns the leader that all members follow, once all clients are done.
+    fn led_by(&self) -> Option<MemberId> {
+        if !self.clients.iter().all(super::clients::Client::is_done) || !self.holders.iter().all(Holder::is_done) {
+            return None;
+        }
+        let mut leaders = self.members().map(|machine| machine.member.as_ref()?.standing.leader);
+        let first = leaders.next()??;
+        let tells_time = self.machines[Self::place(first)].clock_runs(self.schedule.now_us());
+        (tells_time && leaders.all(|leader| leader == Some(first))).then_some(first)
+    }
+
+    /// Returns the lowest lease count among the members.
+    fn leases(&self) -> usize {
+        self.members()
+            .filter_map(|machine| machine.member.as_ref())
+            .map(super::member::Member::leases)
+            .min()
+            .unwrap_or(0)
+    }
+
+    /// The machines that belong to the cluster and can take part.
+    fn members(&self) -> impl Iterator<Item = &Machine> {
+        let table = self.judge.truth().table();
+        self.machines.iter().filter(move |machine| !machine.is_out() && table.members.contains_key(&machine.id))
+    }
+
+    /// Returns the voters that can take part.
+    pub(super) fn voters_there(&self) -> BTreeSet<MemberId> {
+        let voters = &self.judge.truth().table().config.voters;
+        self.members().map(|machine| machine.id).filter(|member| voters.contains(member)).collect()
+    }
+
+    fn unrest(&self) -> String {
+        let behind = self.watchers.iter().filter(|watcher| {
+            self.judge.truth().owed(&watcher.wish, watcher.next).next().is_some() || watcher.member.is_none()
+        });
+        format!("not settled: {} requests pending, {} watchers behind", self.requests.len(), behind.count())
+    }
+
+    /// Checks that all stores are equal, including uncompacted history.
+    fn settle(&mut self) {
+        self.note(format_args!("settled"));
+        let hashed = |state: &conclave_state::state::State| {
+            mvcc::hash_published(&state.published(), Revision(0)).expect("the current revision").0
+        };
+        let mut all = vec![(ORACLE, contents(ORACLE, &self.oracle.state), hashed(&self.oracle.state))];
+        for machine in self.members() {
+            let state = machine.member.as_ref().expect("a quiet member runs").state();
+            all.push((machine.id, contents(machine.id, state), hashed(state)));
+        }
+        for (member, contents, hash) in all {
+            self.see(&Seen::Restored(contents.clone()));
+            self.see(&Seen::Settled(contents));
+            let mvcc::HashKv { hash, compacted, revision } = hash;
+            self.see(&Seen::Hashed { member, revision, compacted, hash });
+        }
+        let members: Vec<_> = self.members().map(|machine| Self::place(machine.id)).collect();
+        for place in members {
+            let view = self.machines[place].member.as_ref().expect("the member is not running").state().read_view();
+            let compacted = view.position.compacted;
+            for revision in compacted.max(Revision::FIRST).0..=view.position.revision.0 {
+                let revision = Revision(revision);
+                let found = collect(&view.view, view.position, everything(), revision);
+                self.see(&Seen::Past(PastRead { range: everything(), revision, compacted, found }));
+            }
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! Two concurrent operators that make valid and invalid changes. They add, promote, replace, update and remove members
+//! (including the leader), raise and clear alarms, start downgrades, and change permissions (`users`). They avoid only
+//! the mistake that the server cannot detect: removing a member that is needed because others lost their disks.
+
+use std::collections::BTreeSet;
+
+use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
+use conclave_state::members::Member;
+use conclave_storage::{engine::MemoryEngine, types::MemberId};
+use rand::RngExt;
+
+use super::{
+    clients::{Asked, Asker, Pending},
+    machine::{Machine, Place},
+    observation::{Call, Seen},
+    schedule::Task,
+    world::World,
+};
+
+pub(super) const OPERATORS: usize = 2;
+/// Maximum cluster size, because checking all disks dominates the run time.
+const MOST: usize = 7;
+/// The members' `--max-learners`.
+const MAX_LEARNERS: u32 = 2;
+
+/// The operators' state.
+#[derive(Default)]
+pub(super) struct Operators {
+    pub(super) busy: [bool; OPERATORS],
+    /// Members whose removal was requested. It may take effect long after a timeout.
+    leaving: BTreeSet<MemberId>,
+}
+
+impl World {
+    /// Runs an operator's next action.
+    pub(super) fn operate(&mut self, operator: usize) {
+        let again = self.rng.random_range(0..=self.options.change_ms * 2_000);
+        self.schedule.after(again, Task::Operate(operator));
+        let serving = self.serving();
+        if self.operators.busy[operator] || serving.is_empty() {
+            return;
+        }
+        let member = serving[self.rng.random_range(0..serving.len())];
+        if self.rng.random_ratio(1, 5) && !self.healing {
+            return self.list_members(operator, member);
+        }
+        let command = match () {
+            () if self.healing => self.clear_an_alarm(),
+            () if self.options.users && self.rng.random() => Some(self.change_rights()),
+            () => self.what_to_change(),
+        };
+        let Some(command) = command else { return };
+        let op = self.number();
+        self.see(&Seen::Called(op, Call::Write { unique: None }));
+        self.operators.busy[operator] = true;
+        self.propose_as(Asker::Operator(operator), member, op, command);
+    }
+
+    fn list_members(&mut self, operator: usize, member: usize) {
+        let op = self.number();
+        self.see(&Seen::Called(op, Call::Members));
+        self.operators.busy[operator] = true;
+        self.submit(Pending { by: Asker::Operator(operator), member, asked: Asked::Members { op } });
+    }
+
+    fn clear_an_alarm(&mut self) -> Option<Kind> {
+        let (kind, member) = *self.judge.truth().last()?.alarms.first()?;
+        Some(Kind::Alarm(entry::Alarm { r#type: kind, member, raised: false }))
+    }
+
+    fn what_to_change(&mut self) -> Option<Kind> {
+        // A late member would need other flags after a change, and machines keep theirs.
+        if !self.options.changes || !self.initial_members_have_run() || self.rng.random_ratio(1, 10) {
+            return self.alarm_or_version();
+        }
+        let members = self.judge.truth().table().list();
+        let full = members.len() >= MOST;
+        match self.rng.random_range(0..100) {
+            0..25 if !full => Some(self.add(true)),
+            0..40 if !full => Some(self.add(false)),
+            0..60 => {
+                let id = self.one_of(&members, |member| member.learner)?;
+                Some(Kind::MemberPromote(entry::MemberPromote { id: id.0, strict: true, not_ready: false }))
+            }
+            60..75 => self.replace(&members),
+            75..83 => self.update(&members),
+            _ => self.remove(&members),
+        }
+    }
+
+    fn alarm_or_version(&mut self) -> Option<Kind> {
+        if !self.options.alarms {
+            return None;
+        }
+        let alarms = self.judge.truth().last().map(|last| last.alarms.clone()).unwrap_or_default();
+        Some(match self.rng.random_range(0..10) {
+            0 => Kind::Downgrade(entry::Downgrade { enabled: true, major: 3, minor: self.rng.random_range(5..8) }),
+            1..3 => Kind::Downgrade(entry::Downgrade::default()),
+            3 if self.rng.random_ratio(1, 4) => {
+                Kind::Alarm(entry::Alarm { r#type: 2, member: self.rng.random_range(1..4), raised: true })
+            }
+            _ => {
+                let (kind, member) = *alarms.first()?;
+                Kind::Alarm(entry::Alarm { r#type: kind, member, raised: false })
+            }
+        })
+    }
+
+    /// Picks a matching member, or occasionally any member to exercise error paths.
+    fn one_of(&mut self, members: &[Member], wanted: impl Fn(&Member) -> bool) -> Option<MemberId> {
+        let any = self.rng.random_ratio(1, 10);
+        let fit: Vec<_> = members.iter().filter(|member| any || wanted(member)).map(|member| member.id).collect();
+        (!fit.is_empty()).then(|| fit[self.rng.random_range(0..fit.len())])
+    }
+
+    fn add(&mut self, learner: bool) -> Kind {
+        let again = self.rng.random_ratio(1, 20);
+        let place = if again { self.rng.random_range(0..self.machines.len()) } else { self.new_machine() };
+        let machine = &self.machines[place];
+        let peer_urls = machine.place.listens.clone();
+        Kind::MemberAdd(entry::MemberAdd {
+            id: machine.id.0,
+            peer_urls,
+            learner,
+            max_learners: MAX_LEARNERS,
+            strict: true,
+        })
+    }
+
+    /// Returns an empty machine that starts after a random delay.
+    fn new_machine(&mut self) -> usize {
+        let table = self.judge.truth().table();
+        let is_free = |machine: &Machine| {
+            let known = table.members.contains_key(&machine.id) || table.removed.contains(&machine.id);
+            machine.place.newcomer && !known && !machine.is_out()
+        };
+        if let Some(free) = self.machines.iter().position(is_free) {
+            return free;
+        }
+        let place = self.machines.len();
+        let rate = if self.options.drift { self.rng.random_range(800..=1_200) } else { 1_000 };
+        let engine = MemoryEngine::new(self.rng.random());
+        let mut machine = Machine::new(MemberId(place as u64 + 1), self.cluster, engine, rate);
+        machine.place = Place { newcomer: true, ..machine.place };
+        self.machines.push(machine);
+        let delay = self.rng.random_range(0..5_000_000);
+        self.schedule.after(delay, Task::Start(place));
+        place
+    }
+
+    fn remove(&mut self, members: &[Member]) -> Option<Kind> {
+        let wanted = match self.leader {
+            Some(leader) if self.rng.random_bool(0.4) => leader,
+            _ => self.one_of(members, |_| true)?,
+        };
+        self.may_leave(wanted).then(|| {
+            self.operators.leaving.insert(wanted);
+            Kind::MemberRemove(entry::MemberRemove { id: wanted.0, strict: true })
+        })
+    }
+
+    fn replace(&mut self, members: &[Member]) -> Option<Kind> {
+        let old = match self.leader {
+            Some(leader) if self.rng.random_bool(0.4) => leader,
+            _ => self.one_of(members, |member| !member.learner)?,
+        };
+        let new = self.one_of(members, |member| member.learner)?;
+        (old != new && self.may_leave(old)).then(|| {
+            self.operators.leaving.insert(old);
+            Kind::MemberReplace(entry::MemberReplace { old: old.0, new: new.0, not_ready: false })
+        })
+    }
+
+    /// Gives a member a new peer URL, on which it also listens.
+    fn update(&mut self, members: &[Member]) -> Option<Kind> {
+        let id = self.one_of(members, |_| true)?;
+        let number = self.number();
+        let listens = &mut self.machines[Self::place(id)].place.listens;
+        let url = format!("http://m{id}.{number}:2380");
+        // A member that has not joined is identified by its URLs, so keep them.
+        let joined = members.iter().any(|member| member.id == id && member.has_started());
+        let peer_urls = if joined { vec![url.clone()] } else { listens.clone() };
+        if joined {
+            listens.push(url);
+        }
+        Some(Kind::MemberUpdate(entry::MemberUpdate { id: id.0, peer_urls }))
+    }
+
+    /// Returns whether the cluster survives this removal and all pending ones.
+    fn may_leave(&mut self, id: MemberId) -> bool {
+        self.spare(Some(id)).is_some_and(|spare| self.lost(Some(id)) <= spare)
+    }
+
+    /// Returns how many members may lose data, assuming that `also` and all pending removals leave. `None` means no
+    /// voter would remain.
+    pub(super) fn spare(&mut self, also: Option<MemberId>) -> Option<usize> {
+        let table = self.judge.truth().table();
+        self.operators.leaving.retain(|id| table.members.contains_key(id));
+        let goes = |id: &MemberId| also == Some(*id) || self.operators.leaving.contains(id);
+        let stay = table.config.voters.iter().filter(|id| !goes(id)).count();
+        stay.checked_sub(1).map(|others| others / 2)
+    }
+
+    /// Counts the members that have lost data.
+    pub(super) fn lost(&self, but: Option<MemberId>) -> usize {
+        let table = self.judge.truth().table();
+        let lost = |machine: &&Machine| machine.before_loss.is_some() || machine.refuses;
+        let members = self.machines.iter().filter(|machine| table.members.contains_key(&machine.id));
+        members.filter(lost).filter(|machine| but != Some(machine.id)).count()
+    }
+}

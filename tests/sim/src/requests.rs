@@ -1,0 +1,165 @@
+//! Requests in flight. Each is a call of the server's [`Handle`], polled in virtual time.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use conclave_node::{handle::Handle, startup::join::JoinAnswer};
+use conclave_proto::conclave::raft::v1::Entry;
+use conclave_replica::raft::message::LeaseWish;
+use conclave_state::{error::Error, members, mvcc::ReadView, state::Applied};
+use conclave_storage::types::{LogIndex, Revision};
+use rand::RngExt;
+
+use super::{
+    clients::{Asked, Asker, Pending},
+    observation::{Answer, Seen},
+    oracle::everything,
+    schedule::Task,
+    world::World,
+};
+
+/// A little longer than the server's request timeout, so that both can expire first.
+const CLIENT_TIMEOUT_US: u64 = 7_300_000;
+
+enum Response {
+    Write(conclave_node::Answer),
+    View(Arc<ReadView>),
+    /// The TTL in milliseconds, if the lease exists.
+    Lease(Option<i64>),
+    Join(JoinAnswer),
+}
+
+pub(super) struct Request {
+    pub(super) pending: Pending,
+    handler: Pin<Box<dyn Future<Output = Result<Response, Error>>>>,
+    /// The entry of a write and its result, once the member that received the write has applied it.
+    applied: Option<(LogIndex, Revision, Option<Error>)>,
+}
+
+async fn handle(handle: Handle, asked: Asked) -> Result<Response, Error> {
+    Ok(match asked {
+        Asked::Write(write) => {
+            Response::Write(handle.propose_for(write.caller, write.command, write.idempotency).await?)
+        }
+        Asked::Read { .. } | Asked::Members { .. } => Response::View(handle.linearizable().await?),
+        Asked::EarlyRead { .. } => {
+            handle.readiness().wait_for(|readiness| readiness.obstacle().is_none()).await;
+            Response::View(handle.read_view())
+        }
+        Asked::Lease { lease, wish, .. } => Response::Lease(match wish {
+            LeaseWish::Renew { stream } => handle.session_renew(lease, stream).await?,
+            LeaseWish::Hasten { stream, left_ms } => {
+                handle.session_broke(lease, stream, left_ms).await.map(|()| None)?
+            }
+            LeaseWish::Nothing => handle.lease_remaining(lease).await?.map(|time| time.granted_ms),
+        }),
+        Asked::Who(ask) => Response::Join(handle.answer_newcomer(ask).await),
+    })
+}
+
+impl World {
+    pub(super) fn submit(&mut self, pending: Pending) {
+        if let Asker::Client(client) = pending.by {
+            self.clients[client].busy = true;
+        }
+        let member = self.machines[pending.member].member.as_ref().expect("it serves");
+        let handler = Box::pin(handle(member.handle.clone(), pending.asked.clone()));
+        let id = self.number();
+        self.requests.insert(id, Request { pending, handler, applied: None });
+        self.schedule.after(CLIENT_TIMEOUT_US, Task::TimeOut(id));
+        self.schedule.after(0, Task::Poll(id));
+    }
+
+    pub(super) fn pending(&self) -> impl Iterator<Item = &Pending> {
+        self.requests.values().map(|request| &request.pending)
+    }
+
+    /// Schedules a handler that was woken.
+    pub(super) fn poll_soon(&mut self, id: u64) {
+        let usual = self.options.turn_us;
+        let late = self.options.stalls && self.rng.random_ratio(1, 50);
+        let delay = self.rng.random_range(0..=if late { usual * 100 } else { usual });
+        self.schedule.after(delay, Task::Poll(id));
+    }
+
+    pub(super) fn poll(&mut self, id: u64) {
+        let Some(place) = self.requests.get(&id).map(|request| request.pending.member) else { return };
+        if self.is_paused(place) {
+            return self.put_off(place, Task::Poll(id));
+        }
+        self.sync_clock(place);
+        let (machine, mut request) = (&self.machines[place], self.requests.remove(&id).expect("found above"));
+        let waker = machine.member.as_ref().expect("a crash ends its requests").waker(id);
+        machine.probe.lock().request = id;
+        let polled = request.handler.as_mut().poll(&mut Context::from_waker(&waker));
+        machine.probe.lock().request = 0;
+        match polled {
+            Poll::Ready(result) => self.respond(request, result),
+            Poll::Pending => drop(self.requests.insert(id, request)),
+        }
+        self.wake(place);
+    }
+
+    /// Links an applied entry to the write that caused it, if that write waits at this member.
+    pub(super) fn link_entry(&mut self, place: usize, entry: Entry, applied: &Applied) {
+        let id = entry.header.map_or(0, |header| header.wall_clock_ms.cast_unsigned());
+        let kind = entry.command.and_then(|command| command.kind);
+        if let Some(request) = self.requests.get_mut(&id).filter(|request| request.pending.member == place)
+            && matches!(&request.pending.asked, Asked::Write(write) if kind.as_ref() == Some(&write.command))
+        {
+            request.applied.get_or_insert((applied.index, applied.revision, applied.reply.as_ref().err().copied()));
+        }
+    }
+
+    fn respond(&mut self, Request { pending, applied, .. }: Request, result: Result<Response, Error>) {
+        let Pending { by, member, asked } = pending;
+        match (asked, result, applied) {
+            (Asked::Write(write), Ok(Response::Write(answer)), _) => {
+                let Some((index, ..)) = applied else {
+                    panic!("seed {}: m{} acknowledges op {} without having applied it", self.seed, member + 1, write.op)
+                };
+                let machine = &self.machines[member];
+                self.see(&Seen::Served(machine.id, machine.member.as_ref().expect("it responds").state().applied().0));
+                self.counts.writes_beside_full_disk += u64::from(self.has_full_disk());
+                self.answer(by, write.op, Answer::Write { index, reply: Ok(answer.reply), revision: answer.revision });
+            }
+            (Asked::Write(write), Err(error), Some((index, revision, failed))) if failed == Some(error) => {
+                self.answer(by, write.op, Answer::Write { index, reply: Err(error), revision });
+            }
+            (asked, Err(error), _) => self.rejected(Pending { by, member, asked }, error),
+            (Asked::Read { op, range }, Ok(Response::View(view)), _) => {
+                self.counts.reads += 1;
+                self.note(format_args!("{by} reads at m{}", member + 1));
+                self.show(by, member, op, &view, range);
+            }
+            (Asked::EarlyRead { op }, Ok(Response::View(view)), _) => {
+                self.counts.startup_reads += 1;
+                self.show(by, member, op, &view, everything());
+            }
+            (Asked::Members { op }, Ok(Response::View(view)), _) => {
+                let (applied, members) = (view.applied, members::all(&view.view));
+                self.counts.members_listed += 1;
+                self.see(&Seen::Answered(op, Answer::Members { applied, members }));
+                self.go_on(by, true);
+            }
+            (Asked::Lease { lease, wish, called }, Ok(Response::Lease(ttl_ms)), _) => {
+                self.renewed(by, lease, wish, ttl_ms, called);
+            }
+            (Asked::Who(ask), Ok(Response::Join(answer)), _) => {
+                let Asker::Newcomer { place, life } = by else { unreachable!("only new members ask to join") };
+                self.newcomer_told(place, life, ask.claim.is_some(), answer);
+            }
+            _ => unreachable!("each kind of request has one kind of response"),
+        }
+    }
+
+    pub(super) fn time_out(&mut self, id: u64) {
+        if let Some(Request { pending, .. }) = self.requests.remove(&id) {
+            self.note(format_args!("{} times out at m{}", pending.by, pending.member + 1));
+            self.unknown(pending);
+        }
+    }
+}

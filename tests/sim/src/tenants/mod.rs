@@ -1,0 +1,148 @@
+//! Simulated services that run the client library's production recipes: queue, topic, assigner, two-phase commit, STM
+//! and scheduler.
+//!
+//! Each uses the session of a [holder](super::holders). It suffers long pauses, lost responses and clock skew. When its
+//! session is abandoned, it either dies at once or runs on for a while as if partitioned. The invariants are in
+//! [`books`].
+
+mod checker;
+mod store;
+mod work;
+
+use std::{
+    collections::BTreeMap,
+    pin::Pin,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Waker},
+};
+
+use conclave_client::Error;
+use conclave_proto::conclave::raft::v1::command::Kind;
+use conclave_state::{error::Error as Refusal, state::Reply};
+use rand::RngExt;
+
+use super::{
+    clients::Asker,
+    observation::{Answer, Call, Seen},
+    schedule::Task,
+    world::World,
+};
+use checker::Books;
+use store::Door;
+
+/// Key prefix of all recipes.
+pub(super) const KEYS: &str = "t/";
+/// How long new work is generated. Limited, because it leaves keys that the checkers scan.
+const BUSY_MS: u64 = 60_000;
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+struct Tenant {
+    door: Door,
+    work: Pin<Box<dyn Future<Output = ()>>>,
+    paused_until_ms: u64,
+    dies_ms: Option<u64>,
+}
+
+#[derive(Default)]
+pub(super) struct Tenants {
+    /// Tenants by session ID.
+    all: BTreeMap<i64, Tenant>,
+    books: Arc<Mutex<Books>>,
+}
+
+impl Tenants {
+    pub(super) fn see(&self, seen: &Seen) {
+        if let Seen::Decided(decided) = seen {
+            let theirs = decided.changes.iter().filter(|change| change.kv.key.starts_with(KEYS.as_bytes()));
+            theirs.for_each(|change| locked(&self.books).apply(change));
+        }
+    }
+
+    pub(super) fn are_done(&self) -> bool {
+        locked(&self.books).is_settled()
+    }
+
+    pub(super) fn is_paused(&self, session: i64, now_ms: u64) -> bool {
+        self.all.get(&session).is_some_and(|tenant| now_ms < tenant.paused_until_ms)
+    }
+}
+
+impl World {
+    /// Polls every tenant that is not paused.
+    pub(super) fn tenants(&mut self) {
+        let (now_ms, later) = (self.true_ms(), self.rng.random_range(1_000..20_000));
+        self.schedule.after(later, Task::Tenants);
+        let is_busy = !self.healing && now_ms < BUSY_MS;
+        locked(&self.tenants.books).is_busy = is_busy;
+        let promises: BTreeMap<_, _> = self.holders.iter().filter_map(super::holders::Holder::promise).collect();
+        if !is_busy && self.tenants.are_done() {
+            return self.tenants.all.clear();
+        }
+        for &session in promises.keys() {
+            self.tenants.all.entry(session).or_insert_with(|| {
+                let door = Door::new(session, self.rng.random(), Arc::clone(&self.tenants.books));
+                Tenant { work: Box::pin(work::all(door.clone())), door, paused_until_ms: 0, dies_ms: None }
+            });
+        }
+        self.tenants.all.retain(|session, tenant| {
+            tenant.door.tick(now_ms, promises.get(session).copied());
+            if !promises.contains_key(session) && tenant.dies_ms.is_none() {
+                tenant.dies_ms = Some(now_ms + if is_busy && self.rng.random() { 6_000 } else { 0 });
+            }
+            if is_busy && self.rng.random_ratio(1, 1_500) {
+                tenant.paused_until_ms = now_ms + self.rng.random_range(0..5_000);
+            }
+            tenant.dies_ms.is_none_or(|dies_ms| now_ms < dies_ms)
+        });
+        let awake = self.tenants.all.iter().filter(|(_, tenant)| tenant.paused_until_ms <= now_ms);
+        for session in awake.map(|(session, _)| *session).collect::<Vec<_>>() {
+            self.tenant(session);
+        }
+        locked(&self.tenants.books).judge_holders();
+    }
+
+    /// Sends the previous step's requests, then polls the tenant. The delay lets a pause fall between deciding and
+    /// sending.
+    fn tenant(&mut self, session: i64) {
+        let (door, serving) = (self.tenants.all[&session].door.clone(), self.serving());
+        for (call, request) in door.requests() {
+            if serving.is_empty() {
+                door.answer(call, Err(Error::Deadline));
+                continue;
+            }
+            let (member, op) = (serving[self.rng.random_range(0..serving.len())], self.number());
+            self.see(&Seen::Called(op, Call::Write { unique: None }));
+            self.propose_as(Asker::Tenant { session, call }, member, op, Kind::Txn(request));
+            if !self.healing && self.rng.random_ratio(1, 100) {
+                door.answer(call, Err(Error::Deadline));
+            }
+        }
+        let work = self.tenants.all.get_mut(&session).expect("found above").work.as_mut();
+        if work.poll(&mut Context::from_waker(Waker::noop())).is_ready() {
+            self.tenants.all.remove(&session);
+            self.abandon_session(session);
+        }
+    }
+
+    /// Delivers a response. `None` means an unknown outcome.
+    pub(super) fn tenant_answered(&self, session: i64, call: u64, answer: Option<&Answer>) {
+        let Some(tenant) = self.tenants.all.get(&session) else { return };
+        let answer = match answer {
+            Some(Answer::Write { reply: Ok(Reply::Txn(answer)), .. }) => Ok(answer.clone()),
+            Some(Answer::Write { reply: Err(Refusal::LeaseNotFound), .. }) => Err(Error::SessionLost),
+            Some(Answer::Write { reply: Err(Refusal::Compacted), .. }) => Err(Error::Compacted),
+            _ => Err(Error::Deadline),
+        };
+        tenant.door.answer(call, answer);
+    }
+
+    /// Runs the final checks after the cluster has settled.
+    pub(super) fn close_books(&mut self) {
+        let books = locked(&self.tenants.books);
+        books.judge_end();
+        self.counts.add(&books.counts);
+    }
+}

@@ -1,0 +1,139 @@
+//! Runs a few fixed simulator seeds. `make sim` runs others.
+
+use conclave_sim::{Counts, Options, World};
+
+/// Simulated time per seed before faults stop.
+const RUN_MS: u64 = 60_000;
+
+/// Number of seeds that run twice to check determinism.
+const TWICE: u64 = 8;
+
+fn run(seeds: u64, members: Option<usize>) -> Counts {
+    let mut all = Counts::default();
+    for seed in 1..=seeds {
+        let (counts, trace) = World::new(seed, members, false).run(RUN_MS);
+        if seed <= TWICE {
+            assert_eq!(World::new(seed, members, false).run(RUN_MS).1, trace, "seed {seed} is not deterministic");
+        }
+        all.add(&counts);
+    }
+    print!("{}", all.report());
+    all
+}
+
+#[test]
+fn single_member_seeds_pass_deterministically() {
+    let all = run(24, Some(1));
+    assert_eq!(all.missing(true), Vec::<&str>::new(), "these seeds must cover every case");
+}
+
+#[test]
+fn cluster_seeds_pass_deterministically() {
+    let all = run(52, None);
+    assert_eq!(all.missing(false), Vec::<&str>::new(), "these seeds must cover every case");
+}
+
+/// All members lose power mid-batch, and of the unsynced data only the watermarks survive. A watermark covers only
+/// earlier syncs, so no log is shorter than its watermark.
+#[test]
+fn a_cluster_recovers_when_all_members_lose_their_last_batch() {
+    let mut all = Counts::default();
+    for seed in 1..=6 {
+        let quiet = World::new(seed, Some(3), false).options().healed();
+        let options = Options { last_batches: true, calm_ms: 400, think_ms: 30, clients: 6, ..quiet };
+        all.add(&World::of(seed, options, false).run(RUN_MS).0);
+    }
+    assert!(all.last_batches_lost >= 10, "all members lost their last batch in {} power losses", all.last_batches_lost);
+    assert!(all.acknowledged > 1_000, "{} writes were acknowledged", all.acknowledged);
+}
+
+/// Runs one seed with only the faults that `enable` turns on.
+fn seed_with_faults(seed: u64, members: usize, enable: fn(Options) -> Options) -> Counts {
+    let quiet = World::new(seed, Some(members), false).options().healed();
+    let options = Options { calm_ms: 3_000, think_ms: 200, clients: 4, alarms: false, users: false, ..quiet };
+    World::of(seed, enable(options), false).run(RUN_MS).0
+}
+
+fn with_faults(members: usize, enable: fn(Options) -> Options) -> Counts {
+    let mut all = Counts::default();
+    for seed in 1..=4 {
+        all.add(&seed_with_faults(seed, members, enable));
+    }
+    print!("{}", all.report());
+    all
+}
+
+#[test]
+fn members_restart_with_long_unapplied_logs_while_clients_read() {
+    let all = with_faults(3, |quiet| Options { apply_stalls: true, changes: true, ..quiet });
+    assert!(all.long_replays > 0 && all.replays_with_changes > 0);
+    assert!(all.startup_reads > all.first_starts, "clients also read during restarts");
+}
+
+#[test]
+fn an_emptied_member_with_its_original_flags_is_rejected() {
+    assert!(with_faults(3, |quiet| Options { wipes: true, ..quiet }).emptied_refused > 0);
+    // Only some seeds grow the cluster and then empty the first member's disk before any other. Every run must be clean.
+    let grown =
+        |seed: u64| seed_with_faults(seed, 1, |quiet| Options { wipes: true, changes: true, calm_ms: 100, ..quiet });
+    assert!((1..=60).any(|seed| grown(seed).emptied_founders_rejected > 0));
+}
+
+#[test]
+fn a_majority_starts_the_cluster_and_late_members_join_once() {
+    for members in [3, 5] {
+        let all = with_faults(members, |quiet| Options {
+            late_members: true,
+            wipes: true,
+            crashes: true,
+            partitions: true,
+            calm_ms: 1_500,
+            ..quiet
+        });
+        assert!(all.late_starts > 0 && all.emptied_refused > 0);
+    }
+}
+
+#[test]
+fn one_full_disk_does_not_stop_writes() {
+    let all = with_faults(3, |quiet| Options { full_disks: true, ..quiet });
+    assert!(all.full_disk_exits > 0 && all.writes_beside_full_disk > 100);
+    assert_eq!((all.alarms_raised, all.refused_by_alarms), (0, 0));
+}
+
+#[test]
+fn forced_recovery_is_rejected_beside_a_live_quorum() {
+    assert!(with_faults(3, |quiet| Options { forced_recoveries: true, ..quiet }).forced_recoveries_rejected > 0);
+}
+
+#[test]
+fn members_recover_from_corrupt_logs_and_stores() {
+    let all = with_faults(3, |quiet| Options { crashes: true, rot: true, calm_ms: 1_500, ..quiet });
+    assert!(all.rotten > 0 && all.stores_corrupted > 0);
+    assert_eq!(all.recovered, all.rotten + all.stores_corrupted);
+}
+
+fn with_recipes(seeds: std::ops::Range<u64>) {
+    let mut all = Counts::default();
+    for seed in seeds {
+        println!("seed {seed}");
+        let options = Options { recipes: true, drift: false, ..World::new(seed, None, false).options() };
+        let (counts, trace) = World::of(seed, options, false).run(RUN_MS);
+        assert!(seed > 2 || World::of(seed, options, false).run(RUN_MS).1 == trace, "the run is not deterministic");
+        all.add(&counts);
+    }
+    print!("{}", all.report());
+    let Counts { jobs_again, records_again, shards_gained, fenced, commits_recovered, times_run, .. } = all;
+    assert!(![jobs_again, records_again, shards_gained, fenced, commits_recovered, times_run].contains(&0));
+}
+
+#[test]
+fn recipes_hold_through_pauses_and_partitions() {
+    with_recipes(1..9);
+}
+
+#[test]
+#[ignore = "long: 100 seeds"]
+fn recipes_hold_in_many_seeds() {
+    with_recipes(9..109);
+}
