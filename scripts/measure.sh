@@ -21,7 +21,7 @@ case $program in
 esac
 # The program that measures is linked with these and never calls them while it does; they are half of its build.
 idle=()
-for package in conclave-{server,operator,node,offline,sim} k8s-openapi kube-{core,client,runtime} prost-reflect; do
+for package in conclave-{server,operator,api,node,offline,sim} k8s-openapi kube-{core,client,runtime} prost-reflect; do
   idle+=(--config "profile.release.package.$package.opt-level=0")
 done
 cargo run --release --locked "${idle[@]}" -p conclave-tests -p conclave-test-tools --bin "$program" -- "$@"

@@ -9,7 +9,7 @@ use conclave_net::tls;
 use conclave_state::{auth, etcd_file, mvcc, snapshot, state, watch};
 use conclave_storage::engine;
 
-use crate::{api, config, gateway, peer};
+use crate::{config, gateway, peer};
 
 type Target = (&'static str, fn(&[u8]));
 
@@ -28,7 +28,7 @@ pub const TARGETS: &[Target] = &[
     ("messages", peer::fuzzing::messages),
     ("requests", crate::transport::fuzzing::requests),
     ("rights", auth::fuzzing::rights),
-    ("tokens", api::fuzzing::tokens),
+    ("tokens", conclave_api::fuzzing::tokens),
     ("values", mvcc::fuzzing::values),
     ("watched", watch::fuzzing::watched),
 ];

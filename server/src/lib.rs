@@ -1,7 +1,6 @@
 //! One member of a Conclave cluster. See `ARCHITECTURE.md` for an overview, and each module's `mod.rs` for its
 //! interface.
 
-pub mod api;
 pub mod config;
 pub mod discovery;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -11,5 +10,4 @@ pub mod http;
 pub mod peer;
 pub mod proxy;
 pub mod server;
-pub mod traces;
 pub mod transport;

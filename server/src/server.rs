@@ -27,12 +27,12 @@
 //! The services themselves are in `api` and `http`; `node` runs its own threads.
 
 mod causes;
+mod coalesce;
 mod connection;
 mod conversion;
 mod corruption;
 mod descriptors;
 mod forced;
-mod gathered;
 mod health_checks;
 mod listen;
 mod logging;
@@ -50,6 +50,7 @@ mod worker;
 use std::{process::ExitCode, sync::Arc, thread, time::Duration};
 
 use clap::CommandFactory;
+use conclave_api::Signals;
 use conclave_disk::RocksDb;
 use conclave_net::{
     connection_limits::Places,
@@ -67,7 +68,6 @@ use tokio::{
 };
 
 use crate::{
-    api::Signals,
     config::{self, Asked, Config, StartError},
     peer::{Inside, ListenSocket, Peers},
     proxy,

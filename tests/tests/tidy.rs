@@ -2,7 +2,12 @@
 //!
 //! Each exception is listed with its reason. An exception that is no longer needed fails too.
 
-use std::{collections::{BTreeMap, BTreeSet}, fs, path::{Path, PathBuf}, process::Command};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use conclave_tests::process::root;
 

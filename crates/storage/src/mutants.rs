@@ -278,7 +278,7 @@ impl Mutant {
             Self::ReplyOnEveryMember => Finder::Test("state::tests::replies::only_the_proposer_builds_a_reply"),
             Self::DeepTxnUnreadable => Finder::Test("state::tests::nesting::every_decodable_txn_replays"),
             Self::EntryExceedsSegment => Finder::Test("log::tests::entries_larger_than_a_segment_are_stored"),
-            Self::FromKeyUnasked => Finder::Test("api::tests::services::a_watch_needs_permission_for_its_entire_range"),
+            Self::FromKeyUnasked => Finder::Test("tests::services::a_watch_needs_permission_for_its_entire_range"),
             Self::RestoreSkipsIncrements => {
                 Finder::Test("backup::tests::histories::restore_uses_increments_past_a_manual_backup")
             }
@@ -295,10 +295,10 @@ impl Mutant {
             Self::NonUtf8EnvironmentPanics => Finder::Test("backup::tests::stores::non_utf8_variables_are_ignored"),
             Self::WatchIgnoresRestore => Finder::Test("watch::continuity::tests::a_different_history_is_detected"),
             Self::LockOfTheDead => {
-                Finder::Test("api::tests::lines::a_waiter_with_a_revoked_lease_is_not_granted_the_lock")
+                Finder::Test("tests::wait_queue::a_waiter_with_a_revoked_lease_is_not_granted_the_lock")
             }
             Self::CleanupDeletesGrantedKey => {
-                Finder::Test("api::tests::attempts::a_late_cancelled_attempt_keeps_the_holders_key")
+                Finder::Test("tests::attempts::a_late_cancelled_attempt_keeps_the_holders_key")
             }
             Self::WriteSentAgain => Finder::Test("call::tests::a_write_with_an_unknown_outcome_is_not_retried"),
             Self::RoundNamedAgain => Finder::Test("tests::waiting::a_late_response_confirms_no_later_round"),

@@ -8,12 +8,12 @@ use std::{
 };
 
 use chrono::Utc;
+use conclave_node::maintenance::backup::LINEAGE_HEADER;
 use conclave_offline::restore::Until;
 use conclave_proto::{
     conclave::admin::v1::admin_client::AdminClient,
     etcdserverpb::{self as pb, kv_client::KvClient},
 };
-use conclave_server::api::LINEAGE_HEADER;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tonic::Streaming;
 

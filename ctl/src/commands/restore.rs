@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use conclave_net::initial_cluster;
 use conclave_node::{
     datadir::DataDirError,
     startup::{InitialMember, error::StartError},
 };
 use conclave_offline::restore::{Restore, RestoreFailed, Restored, Source, Stage};
-use conclave_server::config;
 
 use crate::{
     cli::{self, Globals, NewMember},
@@ -41,7 +41,7 @@ pub(super) fn work(member: &NewMember) -> Result<Restore, Failure> {
 
 /// Parses `--initial-cluster`, checking that member `name` has the URLs `own`.
 pub(super) fn initial(name: &str, all: &str, own: &str) -> Result<Vec<InitialMember>, Failure> {
-    let all = config::initial_cluster(name, all, own).map_err(Failure::bad_args)?.into_iter();
+    let all = initial_cluster::parse(name, all, own).map_err(Failure::bad_args)?.into_iter();
     Ok(all
         .map(|(name, urls)| InitialMember { name, peer_urls: urls.iter().map(ToString::to_string).collect() })
         .collect())

@@ -1,5 +1,7 @@
 //! Audit log settings: the output, the calls to log, and the rate limit.
 
+use conclave_api::AuditOptions;
+
 use super::{LogOutput, Rotation, Values, logs};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -7,10 +9,7 @@ pub struct AuditConfig {
     pub output: LogOutput,
     /// Applies only to file output.
     pub rotation: Rotation,
-    /// Also log read-only calls.
-    pub reads: bool,
-    /// Maximum lines per second for each kind. `None` means unlimited.
-    pub rate: Option<u64>,
+    pub options: AuditOptions,
 }
 
 pub(super) fn check(values: &Values<'_>) -> Result<Option<AuditConfig>, String> {
@@ -21,7 +20,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<Option<AuditConfig>, String> 
     }
     let rate = Some(values.number("audit-log-rate")).filter(|rate| *rate != 0);
     let reads = values.text("audit-log-calls") == "all";
-    Ok(Some(AuditConfig { output: logs::output(&output), rotation, reads, rate }))
+    Ok(Some(AuditConfig { output: logs::output(&output), rotation, options: AuditOptions { reads, rate } }))
 }
 
 #[cfg(test)]
@@ -45,12 +44,15 @@ mod tests {
         assert_eq!(audit(&["--audit-log-calls=all"]), Ok(None), "nowhere to write it");
         let file = LogOutput::File(PathBuf::from("/a/audit.log"));
         let rotation = Rotation { maxsize: 100, maxbackups: 10, ..Rotation::default() };
-        let usual = AuditConfig { output: file, rotation, reads: false, rate: Some(1000) };
+        let usual = AuditConfig { output: file, rotation, options: AuditOptions { reads: false, rate: Some(1000) } };
         assert_eq!(audit(&["--audit-log=/a/audit.log"]), Ok(Some(usual)));
         let all = ["--audit-log=stdout", "--audit-log-calls=all", "--audit-log-rate=0", "--audit-log-rotation={}"];
         let all = audit(&all).expect("they fit together").expect("there is one");
-        let expected =
-            AuditConfig { output: LogOutput::Stdout, rotation: Rotation::default(), reads: true, rate: None };
+        let expected = AuditConfig {
+            output: LogOutput::Stdout,
+            rotation: Rotation::default(),
+            options: AuditOptions { reads: true, rate: None },
+        };
         assert_eq!(all, expected);
         let slip = audit(&["--audit-log-rotation=many"]).expect_err("no JSON");
         assert!(slip.starts_with("--audit-log-rotation: improperly formatted"), "{slip}");

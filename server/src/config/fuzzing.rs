@@ -49,7 +49,7 @@ fn values(text: &str) {
     if let Ok(endpoint) = Endpoint::parse(text) {
         assert_eq!(Endpoint::parse(&endpoint.to_string()), Ok(endpoint));
     }
-    drop(super::named_members(text));
+    drop(conclave_net::initial_cluster::named_members(text));
     drop(super::logs::parse_rotation(text));
     drop(super::tokens::parse(text, &mut Vec::new()));
 }

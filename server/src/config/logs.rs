@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
+use conclave_api::traces::TracesConfig;
 use serde::Deserialize;
 
-use super::{AuditConfig, TracesConfig, Values, audit, traces};
+use super::{AuditConfig, Values, audit, traces};
 
 /// etcd's `DefaultWarningUnaryRequestDuration`.
 const USUAL_SLOW_CALL: Duration = Duration::from_millis(300);

@@ -52,6 +52,7 @@ use std::{
 };
 
 use clap::ValueEnum;
+use conclave_api::JwtConfig;
 use conclave_net::url::Endpoint;
 
 use addresses::Addresses;
@@ -59,7 +60,6 @@ use flags::{Flag, Standing};
 use gates::Gates;
 use parse::Given;
 
-pub use addresses::{initial_cluster, named_members, same_urls, url_mismatch};
 pub use audit::AuditConfig;
 pub use compaction::{AutoCompaction, Compaction};
 pub use completion::completion;
@@ -72,8 +72,6 @@ pub use logs::{LogConfig, LogOutput, Rotation};
 pub use parse::Note;
 pub use throttle::ThrottleConfig;
 pub use tls::TlsConfig;
-pub use tokens::JwtConfig;
-pub use traces::TracesConfig;
 
 /// HTTP/2 implementation for client connections. Both use the same handlers and limits (`docs/decisions/transport.md`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -395,7 +395,7 @@ fn initial_cluster_errors_are_deferred() {
     let three = "--initial-cluster=c=http://c:1,default=http://localhost:2380,b=http://b:2,b=http://b:1";
     let members = config(&[three]).initial_cluster.unwrap();
     assert_eq!(members.keys().collect::<Vec<_>>(), ["b", "c", "default"]);
-    assert_eq!(super::addresses::texts(&members["b"]).join(","), "http://b:1,http://b:2");
+    assert_eq!(conclave_net::initial_cluster::texts(&members["b"]).join(","), "http://b:1,http://b:2");
 }
 
 #[test]

@@ -2,20 +2,10 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use conclave_api::JwtConfig;
 use conclave_net::value;
 
 use super::Note;
-
-/// Settings for signing and verifying JWTs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct JwtConfig {
-    /// The algorithm's name in RFC 7518.
-    pub sign_method: String,
-    pub public_key: Option<PathBuf>,
-    /// If `None`, tokens can be verified but not issued.
-    pub private_key: Option<PathBuf>,
-    pub ttl: Duration,
-}
 
 /// etcd's `auth.DefaultTTL`.
 const DEFAULT_TTL: Duration = Duration::from_secs(300);

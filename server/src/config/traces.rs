@@ -1,20 +1,11 @@
 //! Trace export and sampling settings.
 
+use conclave_api::traces::TracesConfig;
+
 use super::Values;
 
 /// etcd's `maxSamplingRatePerMillion`.
 const MILLION: u64 = 1_000_000;
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TracesConfig {
-    /// The collector's `host:port`.
-    pub address: String,
-    pub service_name: String,
-    /// Empty if unset.
-    pub instance_id: String,
-    /// The sampling rate for calls without a parent trace.
-    pub per_million: u32,
-}
 
 pub(super) fn check(values: &Values<'_>) -> Result<Option<TracesConfig>, String> {
     if !values.boolean("enable-distributed-tracing") {

@@ -3,12 +3,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use conclave_net::url::Endpoint;
+use conclave_net::{initial_cluster::named_members, url::Endpoint};
 use conclave_proto::etcdserverpb as pb;
 use conclave_state::members::member_id;
 
 use super::call::{Service, call};
-use crate::config::{Config, Registry, named_members};
+use crate::config::{Config, Registry};
 
 /// The poll interval, and the initial retry delay, which doubles with each failure.
 const LOOK: Duration = Duration::from_millis(500);

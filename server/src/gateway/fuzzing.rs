@@ -3,9 +3,9 @@
 use std::sync::LazyLock;
 
 use bytes::BytesMut;
+use conclave_api::Status;
 
 use super::{Routes, json, requests::Scan};
-use crate::api::Status;
 
 /// The length of gRPC's message prefix.
 const PREFIX: usize = 5;

@@ -4,11 +4,12 @@
 //! ignores unknown fields.
 
 use bytes::Bytes;
+use conclave_api::Status;
 use conclave_state::error::Code;
 use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde_json::json;
 
-use crate::{api::Status, transport::framed};
+use crate::transport::framed;
 
 const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 const WRITE: SerializeOptions = SerializeOptions::new().use_proto_field_name(true);

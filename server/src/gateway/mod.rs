@@ -38,6 +38,7 @@ mod tests;
 use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
+use conclave_api::{Api, Appetite, Readers, Shape, Status};
 use conclave_net::tls;
 use conclave_state::{
     error::Code,
@@ -50,10 +51,7 @@ use self::{
     requests::{Requests, Stream},
     routes::Route,
 };
-use crate::{
-    api::{Api, Appetite, Readers, Shape, Status},
-    transport::{self, Body, Incoming, framed},
-};
+use crate::transport::{self, Body, Incoming, framed};
 
 pub use self::{routes::Routes, websocket::Upgrade};
 

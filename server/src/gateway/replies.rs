@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use conclave_api::Status;
 use conclave_state::memory::{self, Backlog, Budget, Pool, UNCHARGED_BYTES};
 use http::Response;
 use http_body::{Body as _, Frame};
@@ -16,7 +17,7 @@ use super::{
     json,
     transcode::{Step, Transcoder},
 };
-use crate::{api::Status, transport::Body};
+use crate::transport::Body;
 
 /// Converted in about a millisecond. Other calls run between two pieces.
 const PIECE_BYTES: usize = 32 << 10;

@@ -8,6 +8,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use conclave_api::{Readers, RequestCharge, Status};
 use conclave_state::{
     error::Code,
     memory::{Backlog, Budget},
@@ -16,7 +17,6 @@ use http_body::Frame;
 use prost_reflect::MessageDescriptor;
 
 use super::{aside, json};
-use crate::api::{Readers, RequestCharge, Status};
 
 /// The requests of one call.
 ///

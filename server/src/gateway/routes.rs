@@ -1,10 +1,9 @@
 //! Maps HTTP paths to methods and their message types.
 
+use conclave_api::Method;
 use conclave_proto::DESCRIPTORS;
 use http::Uri;
 use prost_reflect::{DescriptorPool, MessageDescriptor};
-
-use crate::api::Method;
 
 /// Paths under `/v3/`, from the `google.api.http` annotations of etcd's services (`golden/routes`). Some lease methods
 /// also have a legacy path.

@@ -4,6 +4,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_api::{Readers, Status};
 use conclave_proto::etcdserverpb::{self as pb, compare::TargetUnion, request_op::Request, response_op::Response};
 use conclave_state::{
     error::Code,
@@ -15,7 +16,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
-use super::{Body, Readers, Requests, Routes, Status, http_status, is_path, json as mapping};
+use super::{Body, Requests, Routes, http_status, is_path, json as mapping};
 use crate::transport::framed;
 
 fn types(path: &str) -> (MessageDescriptor, MessageDescriptor) {

@@ -6,12 +6,12 @@
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::{Buf, BytesMut};
+use conclave_api::Status;
 use conclave_state::error::Code;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_reflect::{Kind, MessageDescriptor};
 
 use super::json;
-use crate::api::Status;
 
 pub(super) struct Transcoder {
     of: MessageDescriptor,

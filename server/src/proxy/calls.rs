@@ -3,25 +3,23 @@
 use std::{cell::Cell, rc::Rc};
 
 use bytes::Bytes;
+use conclave_api::Status;
 use conclave_proto::etcdserverpb::{self as pb, request_op::Request as Operation};
 use conclave_state::error::Code;
 use http::{HeaderMap, Request, Response, request::Parts};
 use prost::Message;
 
 use super::{
-    answers::{Answers, Range},
+    cache::{Answers, Range},
+    caller::Who,
     feeds::{self, Feeds},
     namespace::Namespace,
     registry::Registry,
     renewals::{self, Renewals, Renewing},
     stream::Watching,
     upstream::{Outward, Passed, Upstream},
-    who::Who,
 };
-use crate::{
-    api::{self, Status},
-    transport::{self, Body, Incoming, Messages},
-};
+use crate::transport::{self, Body, Incoming, Messages};
 
 /// Proxy settings.
 #[derive(Clone, Debug, Default)]
@@ -150,7 +148,7 @@ impl Proxy {
         let message = messages.next().await?.ok_or(Status::new(Code::Unknown, "EOF"))?;
         let path = parts.uri.path();
         match path {
-            RANGE => self.range(&parts.headers, api::decode(message)?, seen).await,
+            RANGE => self.range(&parts.headers, conclave_api::decode(message)?, seen).await,
             RANGE_STREAM => {
                 let text = "RangeStream is not supported by the gRPC proxy with a namespace";
                 Err(Status::new(Code::Unimplemented, text))
@@ -245,12 +243,12 @@ impl Proxy {
 fn written(path: &str, message: &Bytes) -> Result<Vec<Range>, Status> {
     let mut ranges = Vec::new();
     match path {
-        PUT => ranges.push(Range(api::decode::<pb::PutRequest>(message.clone())?.key, Bytes::new())),
+        PUT => ranges.push(Range(conclave_api::decode::<pb::PutRequest>(message.clone())?.key, Bytes::new())),
         DELETE_RANGE => {
-            let delete: pb::DeleteRangeRequest = api::decode(message.clone())?;
+            let delete: pb::DeleteRangeRequest = conclave_api::decode(message.clone())?;
             ranges.push(Range(delete.key, delete.range_end));
         }
-        TXN => written_by(api::decode(message.clone())?, &mut ranges),
+        TXN => written_by(conclave_api::decode(message.clone())?, &mut ranges),
         _ => {}
     }
     Ok(ranges)
@@ -269,7 +267,7 @@ fn written_by(txn: pb::TxnRequest, ranges: &mut Vec<Range>) {
 
 /// Decodes, modifies and re-encodes a message.
 fn with<M: Message + Default>(message: Bytes, change: impl FnOnce(&mut M)) -> Result<Bytes, Status> {
-    let mut decoded: M = api::decode(message)?;
+    let mut decoded: M = conclave_api::decode(message)?;
     change(&mut decoded);
     Ok(decoded.encode_to_vec().into())
 }

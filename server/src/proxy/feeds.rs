@@ -16,6 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_api::Status;
 use conclave_proto::{
     etcdserverpb::{self as pb, watch_request::RequestUnion},
     mvccpb::Event,
@@ -29,15 +30,12 @@ use tokio::{
 };
 
 use super::{
+    caller::Who,
     namespace::Namespace,
     stream::Stream,
     upstream::{Outward, Passed, Upstream},
-    who::Who,
 };
-use crate::{
-    api::Status,
-    transport::{self, Messages},
-};
+use crate::transport::{self, Messages};
 
 pub(super) const PATH: &str = "/etcdserverpb.Watch/Watch";
 /// Maximum response size. A revision is never split, and a transaction may hold many values.

@@ -17,7 +17,8 @@
 //!
 //! References: etcd's `server/proxy/{tcpproxy,grpcproxy}`; `docs/operations/proxies.md` for the differences.
 
-mod answers;
+mod cache;
+mod caller;
 mod calls;
 mod endpoints;
 mod feeds;
@@ -29,7 +30,6 @@ mod relay;
 mod renewals;
 mod stream;
 mod upstream;
-mod who;
 
 pub use calls::{Options, Proxy, Seen};
 pub use endpoints::Endpoints;

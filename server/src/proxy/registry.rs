@@ -3,6 +3,7 @@
 use std::{rc::Rc, time::Duration};
 
 use bytes::Bytes;
+use conclave_api::Status;
 use conclave_proto::etcdserverpb as pb;
 use conclave_state::error::Error;
 use http::HeaderMap;
@@ -10,8 +11,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::{Proxy, who::Who};
-use crate::api::{self, Status};
+use super::{Proxy, caller::Who};
 
 /// Timeout for upstream requests (etcd's request timeout).
 const PATIENCE: Duration = Duration::from_secs(7);
@@ -87,7 +87,7 @@ impl Proxy {
         let message = request.encode_to_vec().into();
         let no_headers = HeaderMap::new();
         let asking = self.upstream.ask(path, &no_headers, message, self.options.max_receive_bytes);
-        api::decode(timeout(PATIENCE, asking).await.unwrap_or_else(|_| Err(Error::Timeout.into()))?)
+        conclave_api::decode(timeout(PATIENCE, asking).await.unwrap_or_else(|_| Err(Error::Timeout.into()))?)
     }
 
     /// Keeps this proxy registered while it runs.

@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_api::Status;
 use conclave_proto::etcdserverpb as pb;
 use conclave_state::error::Code;
 use futures::{StreamExt, stream::FuturesUnordered};
@@ -21,13 +22,10 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
+    caller::Who,
     upstream::{Outward, Passed, Upstream},
-    who::Who,
 };
-use crate::{
-    api::{self, Status},
-    transport::{self, Incoming, Messages},
-};
+use crate::transport::{self, Incoming, Messages};
 
 pub(super) const PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 /// Maximum pending renewals across all clients with the same credentials.
@@ -144,14 +142,14 @@ impl Renewing {
 
     fn end(&mut self, outcome: Result<(), Status>) -> Frame<Bytes> {
         self.over = true;
-        Frame::trailers(outcome.map_or_else(|status| status.trailers(), |()| api::ok_trailers()))
+        Frame::trailers(outcome.map_or_else(|status| status.trailers(), |()| conclave_api::ok_trailers()))
     }
 
     fn poll_requests(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
         while self.listening && self.waits.len() < OF_A_STREAM {
             match self.messages.poll_next(cx)? {
                 Poll::Ready(Some(message)) => {
-                    let request = api::decode_streamed::<pb::LeaseKeepAliveRequest>(message)?;
+                    let request = conclave_api::decode_streamed::<pb::LeaseKeepAliveRequest>(message)?;
                     self.waits.push(self.line.renew(request.id).ok_or_else(gone)?);
                 }
                 Poll::Ready(None) => self.listening = false,

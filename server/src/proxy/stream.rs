@@ -12,6 +12,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use conclave_api::Status;
 use conclave_proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use conclave_state::{
     error::Error,
@@ -21,14 +22,11 @@ use prost::Message;
 use tokio::time::timeout;
 
 use super::{
+    caller::Who,
     feeds::{Feeds, Wanted, Watcher},
     namespace::Namespace,
-    who::Who,
 };
-use crate::{
-    api::{self, Status},
-    transport::{self, Incoming, Messages},
-};
+use crate::transport::{self, Incoming, Messages};
 
 /// Bytes that a client may leave unread before its watchers lag.
 const OUTBOX_BYTES: usize = 1 << 20;
@@ -172,7 +170,7 @@ impl Watching {
     }
 
     fn request(&mut self, message: Bytes) -> Result<(), Status> {
-        match api::decode_streamed::<pb::WatchRequest>(message)?.request_union {
+        match conclave_api::decode_streamed::<pb::WatchRequest>(message)?.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.create(create),
             Some(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })) => {
                 let canceled = self.stream.watchers.borrow_mut().remove(&watch_id);

@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_api::Status;
 use conclave_net::url::Url;
 use conclave_state::error::Code;
 use http::{HeaderMap, HeaderValue, Request, Response, Uri, header};
@@ -28,10 +29,7 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 use super::Endpoints;
-use crate::{
-    api::Status,
-    transport::{self, Messages},
-};
+use crate::transport::{self, Messages};
 
 /// Connect timeout, as in etcd's proxy.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -12,6 +12,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
+use conclave_api::{Api, Origin};
 use conclave_http2::{AnyAuthority, PREFACE};
 use conclave_net::tls;
 use conclave_state::watch::Crowd;
@@ -30,12 +31,11 @@ use tokio::{
 };
 
 use super::{
-    gathered::Gathered,
+    coalesce::Gathered,
     pings::{UnderWay, Watched},
     socket::Stream,
 };
 use crate::{
-    api::{self, Api, Origin},
     config::Http2,
     gateway::{self, Gateway, Upgrade},
     http::{Face, Http},
@@ -99,7 +99,7 @@ impl Service {
         self: Rc<Self>,
         mut request: Request<Incoming>,
         origin: Option<Origin>,
-        appetite: api::Appetite,
+        appetite: conclave_api::Appetite,
     ) -> Response<Body> {
         if let Some(origin) = origin {
             request.extensions_mut().insert(origin);
@@ -123,7 +123,7 @@ impl Service {
 /// gateway paths as HTTP, which is harmless.
 pub(super) fn for_grpc<B>(request: &Request<B>) -> bool {
     let plain = || request.method() == Method::GET || gateway::is_path(request.uri().path());
-    request.version() == Version::HTTP_2 && (api::is_grpc(request.headers()) || !plain())
+    request.version() == Version::HTTP_2 && (conclave_api::is_grpc(request.headers()) || !plain())
 }
 
 /// An accepted connection.
@@ -196,7 +196,7 @@ where
     // Box the future here to avoid moving it and reserving its space twice.
     let call = move |mut request: Request<Incoming>| {
         // Only calls that can watch need this extension.
-        if api::is_watch(&request) || gateway::is_path(request.uri().path()) {
+        if conclave_api::is_watch(&request) || gateway::is_path(request.uri().path()) {
             request.extensions_mut().insert(crowd.clone());
         }
         Box::pin(call(request))

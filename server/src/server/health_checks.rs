@@ -16,13 +16,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_api::CHECKS_PREFIX;
 use conclave_node::{handle::Handle, metrics::Checked};
 use conclave_proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
 use conclave_state::state;
 use conclave_storage::types::{LeaseId, Revision};
 use tokio::task::AbortHandle;
 
-use crate::{api::CHECKS_PREFIX, config::Targets};
+use crate::config::Targets;
 use probe::Probe;
 use publish::Publication;
 

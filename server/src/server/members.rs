@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use conclave_net::{
+    initial_cluster::{same_urls, url_mismatch},
     tls::{self, Dialer},
     url::Endpoint,
 };
@@ -24,7 +25,7 @@ use tokio::sync::watch;
 
 use super::{Ends, causes};
 use crate::{
-    config::{Config, Discovery, Mode, same_urls},
+    config::{Config, Discovery, Mode},
     discovery,
     peer::{self, Peers, PeersConfig, Timing},
 };
@@ -75,7 +76,7 @@ async fn check_own_urls(config: &Config) -> Result<(), String> {
     loop {
         match same_urls(&listed, &advertised) {
             Ok(true) => return Ok(()),
-            Ok(false) => return Err(crate::config::url_mismatch(&config.name, &listed, &advertised)),
+            Ok(false) => return Err(url_mismatch(&config.name, &listed, &advertised)),
             Err(error) if tokio::time::Instant::now() >= deadline => return Err(error),
             Err(error) => tracing::warn!(error, "failed to resolve URL Host"),
         }

@@ -2,6 +2,9 @@
 
 use std::{rc::Rc, sync::Arc};
 
+use conclave_api::{
+    Api, Audit, Busy, Common, Jwt, Limits, Method, Passwords, Readers, Shares, Signals, seats, traces::Traces,
+};
 use conclave_net::{tls::Certificates, url::Endpoint};
 use conclave_node::{
     maintenance::{history::HistoryPace, integrity::Care},
@@ -23,11 +26,9 @@ use conclave_storage::{
 
 use super::{connection::Service, logging, thread_failed, worker::MakeService};
 use crate::{
-    api::{Api, Audit, Busy, Common, Jwt, Limits, Method, Passwords, Readers, Shares, Signals, seats},
     config::{self, AuditConfig, Config, RaftLogConfig},
     gateway::{Gateway, Routes},
     http::{Access, Checks, Face, Http, MethodLabels, Shared},
-    traces::Traces,
 };
 
 /// Creates the memory budget that the node and the services share.
@@ -131,7 +132,7 @@ fn milliseconds(duration: std::time::Duration) -> u64 {
 /// Starts the audit log on its configured output.
 fn start_audit(config: &AuditConfig, counts: &Arc<Audited>) -> Result<Arc<Audit>, String> {
     let write = logging::open(&config.output, config.rotation).map_err(|why| format!("--audit-log: {why}"))?;
-    Audit::start(config, Arc::clone(counts), write).map(Arc::new).map_err(thread_failed)
+    Audit::start(&config.options, Arc::clone(counts), write).map(Arc::new).map_err(thread_failed)
 }
 
 /// State shared by all workers.

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use conclave_api::Appetite;
 use conclave_net::connection_limits::{Place, Places};
 use conclave_node::{handle::Handle, startup::Node};
 use tokio::{
@@ -20,10 +21,7 @@ use tokio::{
 };
 
 use super::connection::{Ending, Service, Settings, Wire};
-use crate::{
-    api::{self, Appetite},
-    gateway::Gateway,
-};
+use crate::gateway::Gateway;
 
 /// Maximum connections queued for a worker. A worker that lags further is stuck, so new connections are closed.
 const HANDED_OVER: usize = 1024;
@@ -113,7 +111,7 @@ async fn work(
             if let Some(memory) =
                 service.api.as_ref().map(|api| api.memory()).or(service.gateway.as_ref().map(Gateway::memory))
             {
-                stalled.spawn_local(api::stalled(appetite.backlog().clone(), memory.clone()));
+                stalled.spawn_local(conclave_api::stalled(appetite.backlog().clone(), memory.clone()));
             }
             let call = move |request| Rc::clone(&service).call(request, origin, appetite.clone());
             let ended = tokio::select! {

@@ -9,13 +9,13 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_api::{Part, Responses, Status, ok_trailers};
 use futures::{Stream, StreamExt};
 use http::{HeaderMap, Response};
 use http_body::{Frame, SizeHint};
 use send_wrapper::SendWrapper;
 
 use super::codec::{in_frame, to_tonic, with_prefix};
-use crate::api::{Part, Responses, Status, ok_trailers};
 
 /// The body of any response of this server.
 pub struct Body(Inner);

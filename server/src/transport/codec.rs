@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::{Buf, BufMut, Bytes};
+use conclave_api::{Shape, Status};
 use conclave_state::{error::Code, memory::UNCHARGED_BYTES};
 use futures::{Stream, StreamExt};
 use http::HeaderMap;
@@ -24,7 +25,6 @@ use super::{
     Incoming,
     reader::{PREFIX_BYTES, Reader},
 };
-use crate::api::{Shape, Status};
 
 /// tonic keeps its buffers for the life of a stream, outside the memory budget. They start empty and stay small.
 fn buffer_settings() -> BufferSettings {

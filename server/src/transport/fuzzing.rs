@@ -8,10 +8,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_api::Method;
 use http_body::Frame;
 
 use super::{Body, Messages};
-use crate::api::{self, Method};
 
 const MAX_BYTES: usize = 16 << 10;
 
@@ -34,10 +34,10 @@ impl http_body::Body for Pieces {
 /// The first byte selects the method, the second the chunk size, and the rest is the body.
 pub(crate) fn requests(input: &[u8]) {
     let Some(([method, piece], body)) = input.split_first_chunk() else { return };
-    let Some(method) = Method::ALL.get(usize::from(*method)) else { return api::fuzzing::headers(body) };
+    let Some(method) = Method::ALL.get(usize::from(*method)) else { return conclave_api::fuzzing::headers(body) };
     let (messages, end) = read(body, body.len().max(1));
     assert_eq!(read(body, 1 + usize::from(*piece)), (messages.clone(), end));
-    messages.into_iter().for_each(|message| api::fuzzing::request(*method, message));
+    messages.into_iter().for_each(|message| conclave_api::fuzzing::request(*method, message));
 }
 
 /// Returns the messages and any error that followed them.

@@ -31,10 +31,10 @@ mod tests;
 use std::{pin::pin, rc::Rc};
 
 use bytes::Bytes;
+use conclave_api::{Api, Appetite, Call, Method, Shape, Status};
 use conclave_state::error::Code;
 use http::{HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE};
 
-use crate::api::{self, Api, Appetite, Call, Method, Shape, Status};
 use reader::Reader;
 
 pub use body::Body;
@@ -45,7 +45,7 @@ pub use reader::encoding;
 /// Handles any request routed to gRPC, valid or not.
 pub async fn serve(api: Rc<Api>, request: Request<Incoming>, connection: Appetite) -> Response<Body> {
     let (parts, body) = request.into_parts();
-    let (method, deadline) = match api::admit(&parts) {
+    let (method, deadline) = match conclave_api::admit(&parts) {
         Ok(admitted) => admitted,
         Err((http, status)) => return refuse(http, &status),
     };
@@ -73,7 +73,7 @@ pub async fn serve(api: Rc<Api>, request: Request<Incoming>, connection: Appetit
             }
             Box::pin(services::unary(&mut call, reader)).await
         });
-        api::within(deadline, work).await
+        conclave_api::within(deadline, work).await
     };
     outcome.unwrap_or_else(|status| {
         call.fail(&status);

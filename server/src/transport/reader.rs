@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
+use conclave_api::{Api, Appetite, RequestCharge, Shape, Status, no_decompressor};
 use conclave_state::{
     error::Code,
     memory::{self, Pending, UNCHARGED_BYTES},
@@ -17,7 +18,6 @@ use http::HeaderMap;
 use http_body::Body;
 
 use super::{Incoming, codec::with_prefix};
-use crate::api::{Api, Appetite, RequestCharge, Shape, Status, no_decompressor};
 
 /// A compression flag and the length in four bytes, big-endian (gRPC over HTTP/2, "Length-Prefixed-Message").
 pub(super) const PREFIX_BYTES: usize = 5;

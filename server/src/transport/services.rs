@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_api::{Call, Status};
 use send_wrapper::SendWrapper;
 use tonic::{
     Request, Response, Streaming,
@@ -20,7 +21,6 @@ use super::{
     codec::{Codec, to_tonic},
     reader::Reader,
 };
-use crate::api::{Call, Status};
 
 type Outcome = Result<Response<SmallMessages>, tonic::Status>;
 

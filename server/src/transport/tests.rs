@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 
 use bytes::{BufMut, Bytes};
+use conclave_api::Status;
 use conclave_proto::etcdserverpb as pb;
 use conclave_state::error::Code;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::{Body, Messages, body::Bypass, codec::to_tonic, fuzzing::Pieces};
-use crate::api::{self, Status};
 
 fn run<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
@@ -130,7 +130,7 @@ fn random_bytes_do_not_panic() {
         let mut messages = Messages::new(Body::other(Pieces(pieces)), 100, None, true);
         while let Ok(Some(message)) = run(messages.next()) {
             // Decoding may fail but must not panic.
-            let _ = api::decode::<pb::TxnRequest>(message);
+            let _ = conclave_api::decode::<pb::TxnRequest>(message);
         }
     }
 }

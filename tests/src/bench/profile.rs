@@ -2,13 +2,28 @@
 //!
 //! Recording stacks costs CPU, so each load runs twice: once for the total and once for the breakdown.
 
-use std::{collections::BTreeMap, fs, path::Path, process::{Command, Stdio}};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::Path,
+    process::{Command, Stdio},
+};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::{cluster::Cluster, process::{Kind, Options, Server}};
-use super::{ROOMY, flame::Flame, floors, one::{ECHO, FAN_OUT, GET, PUT}, report::digits, sample::{Load, Sample, Target, load, measure}};
+use super::{
+    ROOMY,
+    flame::Flame,
+    floors,
+    one::{ECHO, FAN_OUT, GET, PUT},
+    report::digits,
+    sample::{Load, Sample, Target, load, measure},
+};
+use crate::{
+    cluster::Cluster,
+    process::{Kind, Options, Server},
+};
 
 /// Column header, optional flame graph name, member count and load.
 const COLUMNS: [(&str, Option<&str>, usize, Load); 7] = [
@@ -32,7 +47,7 @@ const PARTS: [(&str, &str, &[&str]); 12] = [
     ),
     ("kernel: page faults", "#cbc", &["page_fault"]),
     ("RocksDB", "#e96", &["rocksdb"]),
-    ("protobuf", "#dd7", &["prost::", "conclave_proto::", "api::encode"]),
+    ("protobuf", "#dd7", &["prost::", "conclave_proto::", "range_encoder"]),
     ("HTTP/2", "#7cc", &["conclave_http2::", "server::pings"]),
     ("raft", "#e9c", &["raft::", "::peer::"]),
     ("log", "#c9e", &["replica::log", "storage::fs", "stages::log"]),

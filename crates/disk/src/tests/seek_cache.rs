@@ -1,6 +1,5 @@
 //! Tests that the seek cache agrees with the store.
 
-
 use conclave_storage::engine::{
     Batch, Engine, Family,
     testing::{Model, change, first, random_key},

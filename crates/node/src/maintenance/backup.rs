@@ -17,6 +17,9 @@ use tokio::sync::mpsc;
 
 use crate::runtime::{shared::Shared, thread::spawn_behind};
 
+/// Response metadata of `Admin.Archive`: comma-separated fingerprints of incarnations.
+pub const LINEAGE_HEADER: &str = "conclave-lineage";
+
 /// Bytes per message. Other clients of the same thread wait while one is sent.
 const PIECE_BYTES: usize = 64 << 10;
 

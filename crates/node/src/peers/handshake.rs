@@ -2,7 +2,10 @@
 
 use conclave_proto::conclave::peer::v1 as pb;
 use conclave_replica::raft::message::PEER_PROTOCOL as PROTOCOL;
-use conclave_storage::{mutants::{self, Mutant}, types::{ClusterId, LogIndex, MemberId}};
+use conclave_storage::{
+    mutants::{self, Mutant},
+    types::{ClusterId, LogIndex, MemberId},
+};
 
 /// The type of traffic on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

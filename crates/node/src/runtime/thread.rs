@@ -1,6 +1,9 @@
 //! Spawns the node's named threads. A panic in any of them stops the process.
 
-use std::{panic::{AssertUnwindSafe, catch_unwind}, thread::{Builder, JoinHandle}};
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    thread::{Builder, JoinHandle},
+};
 
 use conclave_storage::failure::{Failure, broken};
 

@@ -49,7 +49,6 @@ mod recover;
 #[cfg(test)]
 mod tests;
 
-
 pub use data_dir::{Restore, RestoreFailed, Restored, Stage};
 pub use etcd_dir::EtcdDir;
 pub use file::{BadFile, Held};

@@ -81,7 +81,6 @@ pub mod fuzzing;
 #[cfg(test)]
 mod tests;
 
-
 pub use entry::{EntryKind, HardState, LogBatch, LogEntry, Persisted};
 pub use failure::{Damage, EXIT_LOG, LogFailed, OpenError, ReadError, Rotten};
 pub use inspect::{Examined, examine};

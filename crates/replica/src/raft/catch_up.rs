@@ -136,11 +136,7 @@ impl Followers {
         }
     }
 
-    pub fn needed_from(
-        &self,
-        matched: impl Iterator<Item = (MemberId, LogIndex)>,
-        now_ms: u64,
-    ) -> Option<LogIndex> {
+    pub fn needed_from(&self, matched: impl Iterator<Item = (MemberId, LogIndex)>, now_ms: u64) -> Option<LogIndex> {
         self.alive(matched, now_ms).map(|(_, matched)| matched.next()).min()
     }
 

@@ -1,14 +1,37 @@
 //! A single-threaded test cluster with in-memory disks. Tests trigger each step of Raft, disk, network and apply.
 
-use std::{collections::{BTreeMap, BTreeSet, VecDeque}, fmt::Write as _, io, sync::{Arc, Mutex}};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    fmt::Write as _,
+    io,
+    sync::{Arc, Mutex},
+};
 
 use bytes::Bytes;
 use conclave_proto::{conclave::raft::v1 as entry, etcdserverpb::PutRequest};
-use conclave_state::{members::{Change, Configuration}, mvcc::{Position, ReadView}, state::Reconfigured};
-use conclave_storage::{engine::Engine, fs::LogIo, types::{LogIndex, MemberId, Revision, Term}};
+use conclave_state::{
+    members::{Change, Configuration},
+    mvcc::{Position, ReadView},
+    state::Reconfigured,
+};
+use conclave_storage::{
+    engine::Engine,
+    fs::LogIo,
+    types::{LogIndex, MemberId, Revision, Term},
+};
 use prost::Message as _;
 
-use crate::{lease::{lessor::Keeper, pending_queries::LeaseDesk}, log::{EntryKind, HardState, LogBatch, LogEntry, LogOptions, LogStore}, raft::{core::{self, FeedConfig, Fetch}, driver::{Driver, DriverConfig, Effects, Elections, Input, Persist, Proposal, Rescue, TICK_MS}, message::{LeaseTime, Message}, request::Ticket}, startup::reconcile::{self, StateFacts}};
+use crate::{
+    lease::{lessor::Keeper, pending_queries::LeaseDesk},
+    log::{EntryKind, HardState, LogBatch, LogEntry, LogOptions, LogStore},
+    raft::{
+        core::{self, FeedConfig, Fetch},
+        driver::{Driver, DriverConfig, Effects, Elections, Input, Persist, Proposal, Rescue, TICK_MS},
+        message::{LeaseTime, Message},
+        request::Ticket,
+    },
+    startup::reconcile::{self, StateFacts},
+};
 
 type Files = BTreeMap<String, Arc<Mutex<Vec<u8>>>>;
 

@@ -1,6 +1,8 @@
 //! Inputs that etcd 3.4 to 3.7 accept must have the same meaning as their plain equivalent.
 
-use crate::config::{Asked, Config, file, read, same_urls};
+use conclave_net::initial_cluster::same_urls;
+
+use crate::config::{Asked, Config, file, read};
 
 /// Parses flags and `ETCD_` variables, separated by spaces.
 fn config(line: &str) -> Config {

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use conclave_api::{CHECKS_PREFIX, check_publisher, checked_record};
 use conclave_node::handle::Handle;
 use conclave_proto::{
     conclave::raft::v1::{LeaseRevoke, command::Kind},
@@ -23,8 +24,6 @@ use conclave_state::{
 };
 use conclave_storage::types::LeaseId;
 use serde::Deserialize;
-
-use crate::api::{CHECKS_PREFIX, check_publisher, checked_record};
 
 /// A leader of an older level would never withdraw the record.
 const REQUIRED_LEVEL: u32 = 2;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use conclave_api::{Method, Shape};
 use conclave_proto::{DESCRIPTORS, conclave::admin::v1 as admin, etcdserverpb as pb};
-use conclave_server::api::{Method, Shape};
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, eventually},

@@ -4,11 +4,14 @@
 //! keys are undone.
 
 use bytes::Bytes;
+use conclave_api::Method;
 use conclave_proto::{
-    conclave::admin::v1 as admin,
-    conclave::v1::{
-        AcquireRequest, HoldRequest, Open, PutNumberedRequest, ReleaseRequest, WatchCreate, WatchRange, WatchRequest,
-        hold_request::Request as Holding, watch_request,
+    conclave::{
+        admin::v1 as admin,
+        v1::{
+            AcquireRequest, HoldRequest, Open, PutNumberedRequest, ReleaseRequest, WatchCreate, WatchRange,
+            WatchRequest, hold_request::Request as Holding, watch_request,
+        },
     },
     etcdserverpb::{
         self as pb, alarm_request::AlarmAction, downgrade_request::DowngradeAction, request_op::Request,
@@ -17,7 +20,6 @@ use conclave_proto::{
     v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
     v3lockpb::{LockRequest, UnlockRequest},
 };
-use conclave_server::api::Method;
 use prost::Message;
 
 use super::model::{

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, fs, net::SocketAddr};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use conclave_api::Method;
 use conclave_proto::DESCRIPTORS;
-use conclave_server::api::Method;
 use conclave_tests::{json::post, process::root};
 use prost_reflect::{DescriptorPool, DynamicMessage};
 

@@ -13,17 +13,16 @@ mod wire;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use calls::{Call, LEASE, LEASED_KEY};
+use conclave_api::Method;
 use conclave_proto::{
     authpb::{Permission, permission::Type},
     etcdserverpb::{self as pb, alarm_request::AlarmAction},
 };
-use conclave_server::api::Method;
 use conclave_tests::{cluster::eventually, growing::Growing, process::Kind};
-use prost::Message;
-
-use calls::{Call, LEASE, LEASED_KEY};
 use json::Gateway;
 use model::{Access, GRANTS, Who};
+use prost::Message;
 use scene::{SCENES, Scene};
 use wire::{Wire, token};
 

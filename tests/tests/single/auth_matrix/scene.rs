@@ -4,8 +4,8 @@
 //! permission checks during a NOSPACE alarm.
 
 use anyhow::Result;
+use conclave_api::Method;
 use conclave_proto::etcdserverpb::{self as pb, AlarmType, request_op::Request};
-use conclave_server::api::Method;
 use prost::Message;
 
 use super::calls::Call;

@@ -3,8 +3,8 @@
 use anyhow::{Result, bail};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
+use conclave_api::Method;
 use conclave_proto::etcdserverpb as pb;
-use conclave_server::api::Method;
 use conclave_tests::{client::in_time, raw_codec::RawCodec};
 use prost::Message as _;
 use ring::hmac;

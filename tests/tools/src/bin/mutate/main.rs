@@ -7,7 +7,13 @@
 
 mod schemata;
 
-use std::{collections::BTreeSet, fs, path::{Path, PathBuf}, process::{Command, Stdio}, time::{Duration, Instant}};
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
@@ -18,8 +24,8 @@ use schemata::Mutation;
 /// The mutated code, relative to `crates/`.
 const MODULES: [&str; 5] = ["state/src/mvcc", "state/src/lease", "state/src/watch", "replica/src", "node/src"];
 /// The packages whose unit tests run that code.
-const PACKAGES: [&str; 6] =
-    ["crates/state", "crates/disk", "crates/replica", "crates/node", "crates/offline", "server"];
+const PACKAGES: [&str; 7] =
+    ["crates/state", "crates/disk", "crates/replica", "crates/node", "crates/offline", "crates/api", "server"];
 /// Seeds of the simulator that count as tests.
 const SEEDS: u64 = 40;
 /// A test counts as hung after this multiple of its normal time, plus this margin.

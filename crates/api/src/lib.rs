@@ -1,0 +1,225 @@
+//! Implements etcd's v3 services and Conclave's own, independently of the transport.
+//!
+//! Each runtime has one [`Api`]. Its status codes, messages, headers and order of checks match etcd 3.7 on grpc-go. It
+//! holds no store state, and uses only [`conclave_node::handle::Handle`] and its views.
+//!
+//! # Invariants
+//!
+//! - No client input causes a panic or unbounded buffering. Messages are limited to `max_request_bytes` plus 512 KiB,
+//!   and a stream handler runs only while flow control accepts its output.
+//! - A linearizable call reads a view taken after the call arrived (`Handle::linearizable`).
+//! - Potentially long reads run on the bounded pool of `readers`, never on a runtime, and their results fit the
+//!   memory `budget`. This includes short reads that hit a long run of deleted keys (process test `calm`).
+//! - With authentication enabled, no call reveals or changes anything before it is authorized (`authz`; process test
+//!   `auth_matrix` covers every method and kind of user).
+//! - Passwords are hashed on dedicated threads, and never appear in a response, log or Raft entry.
+//! - Every call reaches the audit log, if it is enabled (`audit`).
+//! - Every call is counted once as started and once as handled, even if its client disconnects
+//!   (`services::streams_end_with_the_right_status`).
+//!
+//! # Request path
+//! Every call passes through one pipeline. [`admit`] makes grpc-go's checks (content type, timeout, method, path), and
+//! [`Call`] reads the metadata, records the call, authorizes it (`authz`), runs its handler and charges the response.
+//! A stream handler runs inside its [`Responses`], without a task of its own.
+//!
+//! gRPC framing is in `transport`, event delivery in `watch`, and request semantics in `state` and `mvcc`.
+//!
+//! References: `docs/etcd-compatibility.md`; gRPC's `PROTOCOL-HTTP2.md`; etcd `server/etcdserver/api/v3rpc`.
+
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzzing;
+mod pipeline;
+mod policy;
+mod services;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests;
+pub mod traces;
+mod wait_queue;
+
+use std::{sync::Arc, time::Duration};
+
+use conclave_net::tls::Certificates;
+use conclave_node::{handle::Handle, metrics::Calls};
+use conclave_proto::etcdserverpb as pb;
+use conclave_state::{error::Error, memory::Budget};
+use conclave_storage::types::{ClusterId, MemberId, Revision, Term};
+use tokio::sync::{Semaphore, watch::Receiver};
+
+use self::traces::Traces;
+
+pub use pipeline::call::{Call, admit, is_grpc, is_watch, within};
+pub use pipeline::codec::{decode, decode_streamed, no_decompressor};
+pub use pipeline::method::{Method, Shape};
+pub use pipeline::status::{Status, ok_trailers};
+pub use pipeline::streams::{Part, Responses};
+pub use policy::audit::{Audit, AuditOptions, Origin};
+pub use policy::budget::RequestCharge;
+pub use policy::fairness::Appetite;
+pub use policy::health_checks::{CHECKS_PREFIX, check_publisher, checked_record};
+pub use policy::jwt::{Jwt, JwtConfig};
+pub use policy::passwords::Passwords;
+pub use policy::prefix_rates::Rates;
+pub use policy::readers::Readers;
+pub use policy::stall::stalled;
+pub use policy::user_rates::Shares;
+pub use services::health::Busy;
+pub use wait_queue::acquire::seats;
+pub use wait_queue::registry::Followers;
+
+/// gRPC's own framing around the largest request (etcd's `grpcOverheadBytes`).
+const OVERHEAD_BYTES: usize = 512 * 1024;
+
+/// The configuration of the services.
+#[derive(Clone, Debug)]
+pub struct Limits {
+    pub max_request_bytes: usize,
+    pub max_txn_ops: usize,
+    /// Maximum operations in a transaction, including nested ones. `max_txn_depth` limits the nesting.
+    pub max_txn_all_ops: usize,
+    pub max_txn_depth: usize,
+    /// This member rejects grants once the cluster has this many leases.
+    pub max_leases: u64,
+    /// The quota reported by Maintenance.Status. 0 was already replaced by etcd's default, and a negative value
+    /// disables it.
+    pub quota_bytes: i64,
+    pub election_timeout: Duration,
+    /// Maximum backlog of one watch stream, beyond the HTTP/2 flow control window.
+    pub watch_outbox_bytes: usize,
+    /// Reject membership changes that would leave too few started members for a quorum.
+    pub strict_reconfiguration: bool,
+    pub max_learners: u32,
+}
+
+/// State changes that are broadcast to every stream.
+#[derive(Clone)]
+pub struct Signals {
+    /// True once no leader has been known for three election timeouts (etcd's `maxNoLeaderCnt`).
+    pub leader_lost: Receiver<bool>,
+    /// True once the member stops serving.
+    pub stopping: Receiver<bool>,
+}
+
+/// The services of one runtime.
+pub struct Api {
+    handle: Handle,
+    cluster: ClusterId,
+    member: MemberId,
+    limits: Limits,
+    readers: Arc<Readers>,
+    memory: Budget,
+    /// Lets one large range at a time use a reader to measure its length.
+    measuring: Semaphore,
+    passwords: Arc<Passwords>,
+    data_dir: std::path::PathBuf,
+    shares: Arc<Shares>,
+    rates: Arc<Rates>,
+    /// `None` if simple tokens are used.
+    jwt: Option<Arc<Jwt>>,
+    audit: Option<Arc<Audit>>,
+    traces: Option<Arc<Traces>>,
+    calls: Arc<Calls>,
+    signals: Signals,
+    busy: Busy,
+    /// Limits the number of lock and election waiters.
+    seats: Arc<Semaphore>,
+    lines: wait_queue::registry::Lines,
+    followers: Arc<Followers>,
+    certificates: Arc<Certificates>,
+}
+
+/// State shared by the services of all runtimes.
+#[derive(Clone)]
+pub struct Common {
+    pub limits: Limits,
+    pub readers: Arc<Readers>,
+    pub memory: Budget,
+    pub passwords: Arc<Passwords>,
+    pub data_dir: std::path::PathBuf,
+    pub shares: Arc<Shares>,
+    pub rates: Arc<Rates>,
+    /// `None` if simple tokens are used.
+    pub jwt: Option<Arc<Jwt>>,
+    /// `None` if the audit log is disabled.
+    pub audit: Option<Arc<Audit>>,
+    /// `None` if tracing is disabled.
+    pub traces: Option<Arc<Traces>>,
+    pub signals: Signals,
+    pub busy: Busy,
+    /// The waiter limit, created by [`seats`].
+    pub seats: Arc<Semaphore>,
+    pub followers: Arc<Followers>,
+    /// The loaded certificates, reported by the Admin service.
+    pub certificates: Arc<Certificates>,
+}
+
+impl Api {
+    pub fn new(handle: Handle, common: Common, calls: Arc<Calls>) -> Self {
+        let status = handle.status();
+        let (cluster, member) = (status.cluster, status.member);
+        Self {
+            cluster,
+            member,
+            handle,
+            limits: common.limits,
+            readers: common.readers,
+            memory: common.memory,
+            measuring: Semaphore::new(1),
+            passwords: common.passwords,
+            data_dir: common.data_dir,
+            shares: common.shares,
+            rates: common.rates,
+            jwt: common.jwt,
+            audit: common.audit,
+            traces: common.traces,
+            calls,
+            signals: common.signals,
+            busy: common.busy,
+            seats: common.seats,
+            lines: wait_queue::registry::Lines::default(),
+            followers: common.followers,
+            certificates: common.certificates,
+        }
+    }
+
+    /// Returns whether requests need an [`Origin`] extension.
+    pub fn wants_origin(&self) -> bool {
+        self.audit.is_some() || self.traces.is_some()
+    }
+
+    /// The memory budget of all clients.
+    #[must_use]
+    pub fn memory(&self) -> &Budget {
+        &self.memory
+    }
+
+    /// The largest message that is read, in bytes.
+    #[must_use]
+    pub fn max_message_bytes(&self) -> usize {
+        self.limits.max_request_bytes.saturating_add(OVERHEAD_BYTES)
+    }
+
+    /// Checks the request size as etcd does, including the envelope of the proposed entry.
+    fn check_size(&self, message_bytes: usize) -> Result<(), Error> {
+        /// The header with the request ID, plus the request's tag and length. Measured with etcd 3.7.1.
+        const ENVELOPE: usize = 18;
+        if message_bytes + ENVELOPE > self.limits.max_request_bytes {
+            return Err(Error::RequestTooLarge);
+        }
+        Ok(())
+    }
+
+    fn header(&self, revision: Revision, term: Term) -> pb::ResponseHeader {
+        pb::ResponseHeader {
+            cluster_id: self.cluster.0,
+            member_id: self.member.0,
+            revision: revision.0,
+            raft_term: term.0,
+        }
+    }
+
+    /// The header of a reply that reports the newest revision of this member.
+    fn current_header(&self) -> pb::ResponseHeader {
+        self.header(self.handle.read_view().position.revision, self.handle.status().term)
+    }
+}

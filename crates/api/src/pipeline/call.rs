@@ -1,0 +1,335 @@
+//! The pipeline that every call passes through: grpc-go's checks in grpc-go's order, metrics, audit, authorization,
+//! the method's handler and the memory budget.
+
+use std::{
+    pin::{Pin, pin},
+    rc::Rc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use conclave_net::tls;
+use conclave_node::maintenance::backup::{BackupFormat, LINEAGE_HEADER};
+use conclave_state::error::{Code, Error};
+use futures::Stream;
+use http::{HeaderMap, HeaderValue, Request, StatusCode, header::CONTENT_TYPE, request::Parts};
+
+use super::{
+    codec::{self, Encoded},
+    metadata::{self, Metadata, Tally},
+    method, metrics,
+    status::Status,
+    streams::{Outgoing, Requests, Responses},
+};
+use crate::{
+    Api, Appetite, Method,
+    policy::audit::{Origin, Record},
+    services::{
+        admin, alarm, auth, cluster, downgrade, election, fenced_lock, health, kv, lease, lineage, lock, maintenance,
+        quotas,
+        range::{self, LargeRange},
+        range_stream, session, snapshot, watch,
+    },
+};
+
+/// Returns whether the content type is gRPC. Any subtype is accepted and treated as protobuf.
+#[must_use]
+pub fn is_grpc(headers: &HeaderMap) -> bool {
+    headers
+        .get(CONTENT_TYPE)
+        .and_then(|value| value.as_bytes().strip_prefix(b"application/grpc"))
+        .is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
+}
+
+/// Returns whether a request opens a watch stream. Watchers are counted per connection, so the caller must add the
+/// connection's [`conclave_state::watch::Crowd`] counter to the request's extensions.
+#[must_use]
+pub fn is_watch<B>(request: &Request<B>) -> bool {
+    matches!(request.uri().path(), "/etcdserverpb.Watch/Watch" | "/conclave.v1.Watch/Watch")
+}
+
+/// The response to a unary call.
+pub(crate) enum Reply {
+    Whole(Encoded),
+    /// One message that is read from the store while it is sent.
+    Large(Box<LargeRange>),
+}
+
+impl From<Bytes> for Reply {
+    fn from(message: Bytes) -> Self {
+        Self::Whole(message.into())
+    }
+}
+
+/// A call that has passed the checks of its metadata. It counts as cancelled if it is dropped before it ends.
+pub struct Call {
+    api: Rc<Api>,
+    method: Method,
+    metadata: Metadata,
+    connection: Appetite,
+    /// `None` once a streamed response has taken it over.
+    tally: Option<Tally>,
+}
+
+impl Call {
+    /// Starts a call that [`admit`] accepted.
+    ///
+    /// # Errors
+    /// Fails if the metadata is invalid, or if this member cannot serve the method now.
+    pub fn start(api: Rc<Api>, method: Method, parts: &Parts, connection: Appetite) -> Result<Self, Status> {
+        let record = Record::begin(&api, method, parts);
+        let span = api
+            .traces
+            .as_ref()
+            .and_then(|traces| traces.begin((method.service(), method.name()), &parts.headers, Origin::of(parts)));
+        metrics::record_start(&api.calls, method, &parts.headers);
+        let mut tally = Tally::start(&api.calls, method, record.clone(), span);
+        let mut metadata = api.welcome(method, parts, record).inspect_err(|status| tally.end(Err(status)))?;
+        metadata.appetite = Some(connection.clone());
+        Ok(Self { api, method, metadata, connection, tally: Some(tally) })
+    }
+
+    /// Runs a unary method, once. The caller applies the deadline ([`within`]), which also covers receiving the request.
+    ///
+    /// # Errors
+    /// Returns the status with which the call ended.
+    pub async fn unary(&mut self, message: Bytes) -> Result<Responses, Status> {
+        let reply = self.dispatch(message).await;
+        reply.and_then(|reply| self.respond(reply)).inspect_err(|status| self.fail(status))
+    }
+
+    async fn dispatch(&mut self, message: Bytes) -> Result<Reply, Status> {
+        let (api, mut metadata) = (&self.api, std::mem::take(&mut self.metadata));
+        metrics::record_request(&api.calls, self.method, message.len());
+        if let Some(record) = &metadata.record {
+            record.heard(&message);
+        }
+        api.enter(self.method, &mut metadata).await?;
+        match self.method {
+            Method::Range => range::range(api, message, metadata).await,
+            Method::Put => kv::put(api, message, metadata).await.map(Reply::from),
+            Method::DeleteRange => kv::delete_range(api, message, metadata).await.map(Reply::from),
+            Method::Txn => kv::txn(api, message, metadata).await.map(Reply::Whole),
+            Method::LeaseTimeToLive => Box::pin(lease::time_to_live(api, message, metadata)).await.map(Reply::Whole),
+            Method::LeaseLeases => Box::pin(lease::leases(api, message, metadata)).await.map(Reply::Whole),
+            // Boxed, so that rare methods do not enlarge the future of frequent ones.
+            rare => Box::pin(api.rare(rare, message, metadata)).await.map(Reply::from),
+        }
+    }
+
+    fn respond(&mut self, reply: Reply) -> Result<Responses, Status> {
+        let out = || Outgoing::new(&self.api.memory, self.connection.backlog());
+        let reply = match reply {
+            Reply::Whole(reply) => self.api.charge_reply(self.method, reply, self.connection.backlog())?,
+            Reply::Large(range) => {
+                let api = Rc::clone(&self.api);
+                return Ok(Responses::run(self.tally.take(), out(), |out| async move { range.send(&api, &out).await }));
+            }
+        };
+        if let Some(tally) = &mut self.tally {
+            tally.sent(reply.len());
+            tally.end(Ok(()));
+        }
+        Ok(match reply.into_small() {
+            Ok(message) => Responses::from(message),
+            Err(reply) => Responses::run(None, out(), |out| async move {
+                out.send_encoded(reply).await;
+                Ok(())
+            }),
+        })
+    }
+
+    /// Records that the call failed, unless it has already ended.
+    pub fn fail(&mut self, status: &Status) {
+        if let Some(tally) = &mut self.tally {
+            tally.end(Err(status));
+        }
+    }
+
+    /// Returns the metadata to send before the first response of a stream.
+    pub async fn response_metadata(&self) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        if self.method == Method::AdminArchive
+            && let Some(lineage) = lineage::header(&self.api).await
+        {
+            headers.insert(LINEAGE_HEADER, lineage);
+        }
+        headers
+    }
+
+    /// Runs a streaming method. Its handler advances only while the responses are polled.
+    #[must_use]
+    pub fn stream(
+        self,
+        requests: Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>,
+        deadline: Option<Duration>,
+    ) -> Responses {
+        let Self { api, method, metadata, connection, tally } = self;
+        let requests = Requests::new(requests, &api.calls, method);
+        Responses::run(tally, Outgoing::new(&api.memory, connection.backlog()), |out| async move {
+            let stopping = stopping(api.signals.clone(), metadata.require_leader);
+            let work = pin!(api.stream(method, requests, metadata, &out));
+            tokio::select! {
+                biased;
+                outcome = within(deadline, work) => outcome,
+                status = stopping => Err(status),
+                status = api.diverged() => Err(status),
+            }
+        })
+    }
+}
+
+impl Api {
+    /// Runs the checks that etcd's interceptors make before a handler.
+    fn welcome(&self, method: Method, parts: &Parts, record: Option<Rc<Record>>) -> Result<Metadata, Status> {
+        let certified = parts.extensions.get().and_then(tls::Shown::user).map(str::to_owned);
+        let crowd = parts.extensions.get().cloned();
+        let metadata = Metadata { certified, crowd, record, ..Metadata::read(&parts.headers)? };
+        if let Some(record) = &metadata.record {
+            record.shown(&metadata);
+        }
+        if let Some(encoding) = parts.headers.get("grpc-encoding")
+            && !matches!(encoding.as_bytes(), b"" | b"identity" | b"gzip")
+        {
+            return Err(codec::no_decompressor(&String::from_utf8_lossy(encoding.as_bytes())));
+        }
+        let status = self.handle.status();
+        // A learner allows serializable reads, so Range is checked after decoding.
+        let own = matches!(method, Method::AdminInfo | Method::AdminDrain | Method::AdminCertificates);
+        if status.learner
+            && !own
+            && !matches!(method, Method::Status | Method::Range | Method::Snapshot | Method::AdminArchive)
+        {
+            return Err(Error::NotSupportedForLearner.into());
+        }
+        // Clients treat this error as a member shutting down, and try another.
+        if self.handle.is_draining() && !own && method != Method::Status {
+            return Err(Error::Stopped.into());
+        }
+        if metadata.require_leader && status.leader.is_none() {
+            return Err(Error::NoLeader.into());
+        }
+        Ok(metadata)
+    }
+
+    async fn rare(self: &Rc<Self>, method: Method, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+        match method {
+            Method::Compact => kv::compact(self, message, metadata).await,
+            Method::LeaseGrant => lease::grant(self, message, metadata).await,
+            Method::LeaseRevoke => lease::revoke(self, message, metadata).await,
+            Method::Status => maintenance::status(self, message),
+            Method::Alarm => alarm::alarm(self, message, metadata).await,
+            Method::Defragment => maintenance::defragment(self, message).await,
+            Method::Hash => maintenance::hash(self, message).await,
+            Method::Downgrade => downgrade::downgrade(self, message, metadata).await,
+            Method::HashKv => maintenance::hash_kv(self, message).await,
+            Method::MoveLeader => maintenance::move_leader(self, message).await,
+            Method::MemberList => cluster::member_list(self, message).await,
+            Method::MemberAdd => cluster::member_add(self, message, metadata).await,
+            Method::MemberRemove => cluster::member_remove(self, message, metadata).await,
+            Method::MemberUpdate => cluster::member_update(self, message, metadata).await,
+            Method::MemberPromote => cluster::member_promote(self, message, metadata).await,
+            Method::AdminProgress => admin::progress(self, message),
+            Method::AdminCanRemove => admin::can_remove(self, message),
+            Method::AdminCanStop => admin::can_stop(self, message),
+            Method::AdminReplace => admin::replace(self, message, metadata).await,
+            Method::AdminInfo => admin::info(self, message),
+            Method::AdminDrain => admin::drain(self, message).await,
+            Method::AdminCertificates => admin::certificates(self, message),
+            Method::AdminSetQuota => quotas::set(self, message, metadata).await,
+            Method::AdminQuotas => quotas::list(self, message).await,
+            Method::AdminLog => snapshot::log(self, message).await,
+            Method::PutNumbered => kv::put_numbered(self, message, metadata).await,
+            Method::LockAcquire => fenced_lock::acquire(self, message, metadata).await,
+            Method::LockRelease => fenced_lock::release(self, message, metadata).await,
+            Method::Lock => lock::lock(self, message, metadata).await,
+            Method::Unlock => lock::unlock(self, message, metadata).await,
+            Method::Campaign => election::campaign(self, message, metadata).await,
+            Method::Proclaim => election::proclaim(self, message, metadata).await,
+            Method::Leader => election::leader(self, message, metadata).await,
+            Method::Resign => election::resign(self, message, metadata).await,
+            Method::HealthCheck => health::check(self, message),
+            Method::HealthList => health::list(self, message),
+            other => auth::call(self, other, message, metadata).await,
+        }
+    }
+
+    async fn stream(
+        self: &Rc<Self>,
+        method: Method,
+        messages: Requests,
+        mut metadata: Metadata,
+        out: &Outgoing,
+    ) -> Result<(), Status> {
+        self.enter(method, &mut metadata).await?;
+        match method {
+            Method::Watch => watch::watch(self, messages, &metadata, out, watch::of_etcd).await,
+            Method::WatchMany => watch::watch(self, messages, &metadata, out, watch::of_many).await,
+            Method::LeaseKeepAlive => lease::keep_alive(self, messages, &metadata, out).await,
+            Method::SessionHold => session::hold(self, messages, &metadata, out).await,
+            Method::RangeStream => range_stream::range_stream(self, messages, &metadata, out).await,
+            Method::Snapshot => snapshot::stream(self, BackupFormat::Etcd, messages, out).await,
+            Method::AdminArchive => snapshot::stream(self, BackupFormat::Archive, messages, out).await,
+            Method::Observe => election::observe(self, messages, &metadata, out).await,
+            Method::Reflection | Method::ReflectionAlpha => crate::services::reflection::serve(messages, out).await,
+            Method::HealthWatch => health::watch(self, messages, out).await,
+            other => Err(Status::not_built(&format!("{}/{}", other.service(), other.name()))),
+        }
+    }
+}
+
+/// Completes when the member stops or, with `require_leader`, has been without a leader for too long.
+async fn stopping(signals: crate::Signals, require_leader: bool) -> Status {
+    let crate::Signals { mut leader_lost, mut stopping } = signals;
+    tokio::select! {
+        biased;
+        // A dropped sender means that the member has stopped.
+        _ = stopping.wait_for(|stopping| *stopping) => Error::Stopped.into(),
+        _ = leader_lost.wait_for(|lost| *lost), if require_leader => Error::NoLeader.into(),
+    }
+}
+
+/// Runs `work` with an optional deadline. The caller pins it, because passing it by value would duplicate its space in
+/// the enclosing future.
+///
+/// # Errors
+/// Returns the error of `work`, or `DeadlineExceeded`.
+pub async fn within<T>(
+    deadline: Option<Duration>,
+    work: Pin<&mut impl Future<Output = Result<T, Status>>>,
+) -> Result<T, Status> {
+    match deadline {
+        None => work.await,
+        // The timer is armed only when the work does not end at its first poll.
+        Some(deadline) => tokio::time::timeout(deadline, work)
+            .await
+            .unwrap_or(Err(Status::new(Code::DeadlineExceeded, "context deadline exceeded"))),
+    }
+}
+
+/// Checks a request's headers as grpc-go does, and returns its method and timeout.
+///
+/// # Errors
+/// Returns the HTTP status and the gRPC status of the first check that fails.
+pub fn admit(parts: &Parts) -> Result<(Method, Option<Duration>), (StatusCode, Status)> {
+    if !is_grpc(&parts.headers) {
+        let given = parts.headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
+        let text = format!("invalid gRPC request content-type {:?}", String::from_utf8_lossy(given));
+        return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, Status::with(Code::InvalidArgument, text)));
+    }
+    let deadline = match parts.headers.get("grpc-timeout") {
+        None => None,
+        Some(value) => {
+            let value = String::from_utf8_lossy(value.as_bytes());
+            Some(metadata::timeout(&value).map_err(|why| {
+                (StatusCode::BAD_REQUEST, Status::with(Code::Internal, format!("malformed grpc-timeout: {why}")))
+            })?)
+        }
+    };
+    if parts.method != http::Method::POST {
+        let text = format!("Received a HEADERS frame with :method {:?} which should be POST", parts.method.as_str());
+        return Err((StatusCode::METHOD_NOT_ALLOWED, Status::with(Code::Internal, text)));
+    }
+    let method = method::lookup(parts.uri.path()).map_err(|status| (StatusCode::OK, status))?;
+    Ok((method, deadline))
+}

@@ -1,0 +1,41 @@
+//! Counts the messages and durations of calls for `/metrics`.
+
+use std::time::Duration;
+
+use conclave_node::metrics::Calls;
+use http::HeaderMap;
+
+use crate::{Method, Shape};
+
+/// The bytes that gRPC puts before each message, which the traffic metrics include.
+pub(crate) const PREFIX_BYTES: usize = 5;
+
+pub(crate) fn record_request(calls: &Calls, method: Method, bytes: usize) {
+    calls.received(bytes);
+    calls.methods[method as usize].messages_received.add(1);
+}
+
+pub(crate) fn record_start(calls: &Calls, method: Method, headers: &HeaderMap) {
+    let version = match headers.get("client-api-version").map(|value| value.as_bytes()) {
+        Some([b'3', b'.', minor @ b'0'..=b'9']) => usize::from(minor - b'0') + 1,
+        _ => 0,
+    };
+    calls.by_api_version[usize::from(method.shape() != Shape::Unary)][version].add(1);
+}
+
+pub(crate) fn record_end(calls: &Calls, method: Method, succeeded: bool, took: Duration) {
+    let counts = &calls.methods[method as usize];
+    if method.shape() == Shape::Unary {
+        counts.durations[usize::from(succeeded)].observe(took);
+    }
+    match method {
+        Method::Range | Method::RangeStream => {
+            calls.reads.add(succeeded.into());
+            calls.ranges[usize::from(succeeded)].observe(took);
+        }
+        Method::Hash if succeeded => calls.hashes.observe(took),
+        Method::HashKv if succeeded => calls.kv_hashes.observe(took),
+        Method::Snapshot if succeeded => calls.snapshots.observe(took),
+        _ => {}
+    }
+}

@@ -1,0 +1,15 @@
+//! The steps that every call passes through, whichever transport delivered it.
+//!
+//! # Invariants
+//!
+//! - Checks run in grpc-go's order, so a request with several errors gets the same status as from etcd.
+
+pub(crate) mod call;
+pub(crate) mod codec;
+pub(crate) mod metadata;
+pub(crate) mod method;
+mod metrics;
+mod readiness;
+pub(crate) mod status;
+pub(crate) mod streams;
+pub(crate) mod wire_count;

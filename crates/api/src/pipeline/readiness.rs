@@ -1,0 +1,45 @@
+//! Holds calls back while the member must not answer from its state. This comes before authorization, because
+//! permissions are part of that state.
+
+use std::time::Duration;
+
+use conclave_node::runtime::readiness::{Integrity, Readiness};
+use conclave_replica::raft::driver::Replay;
+use conclave_state::error::{Code, Error};
+
+use super::status::Status;
+use crate::{Api, Method};
+
+/// Long enough for an election, so that most clients of a restarting member see only a delay.
+const MAX_WAIT: Duration = Duration::from_secs(4);
+
+fn obstacle(readiness: Readiness, method: Method) -> Option<&'static str> {
+    let exempt = match method {
+        // Administrators and the Kubernetes operator need these to diagnose a cluster that has lost its quorum.
+        Method::Status | Method::AdminInfo => readiness.replay != Replay::Running,
+        Method::Alarm => readiness.replay == Replay::Done,
+        _ => false,
+    };
+    readiness.obstacle().filter(|_| !exempt)
+}
+
+impl Api {
+    /// Completes when open streams have to end because this member's state is wrong.
+    pub(crate) async fn diverged(&self) -> Status {
+        self.handle.readiness().wait_for(|readiness| readiness.integrity == Integrity::Diverged).await;
+        Status::new(Code::Unavailable, "conclave: the member's data differs from the majority's")
+    }
+
+    pub(crate) async fn wait_until_ready(&self, method: Method) -> Result<(), Status> {
+        let (gate, mut stopping) = (self.handle.readiness(), self.signals.stopping.clone());
+        let decided = gate
+            .wait_for(|readiness| obstacle(readiness, method).is_none() || readiness.integrity == Integrity::Diverged);
+        tokio::select! {
+            biased;
+            _ = tokio::time::timeout(MAX_WAIT, decided) => {}
+            Ok(_) = stopping.wait_for(|stopping| *stopping) => return Err(Error::Stopped.into()),
+        }
+        obstacle(gate.get(), method)
+            .map_or(Ok(()), |why| Err(Status::with(Code::Unavailable, format!("conclave: {why}"))))
+    }
+}

@@ -1,0 +1,231 @@
+//! The requests and responses of a call, as streams of encoded messages.
+
+use std::{
+    cell::RefCell,
+    collections::VecDeque,
+    future::poll_fn,
+    pin::Pin,
+    rc::Rc,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use conclave_node::metrics::Calls;
+use conclave_state::{
+    error::Code,
+    memory::{Backlog, Budget, Pool, UNCHARGED_BYTES},
+};
+use futures::Stream;
+
+use super::{
+    codec::{Encoded, SLICE_BYTES},
+    metadata::Tally,
+    metrics,
+    status::Status,
+};
+use crate::Method;
+
+type Source = Pin<Box<dyn Stream<Item = Result<Bytes, Status>>>>;
+
+/// The input of a stream handler.
+pub(crate) struct Requests {
+    source: Source,
+    calls: Arc<Calls>,
+    method: Method,
+}
+
+impl Requests {
+    pub(crate) fn new(source: Source, calls: &Arc<Calls>, method: Method) -> Self {
+        Self { source, calls: Arc::clone(calls), method }
+    }
+
+    /// Polls for the next message. Yields `None` once the client has closed its side.
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        let message = ready!(self.source.as_mut().poll_next(cx)).transpose()?;
+        if let Some(message) = &message {
+            metrics::record_request(&self.calls, self.method, metrics::PREFIX_BYTES + message.len());
+        }
+        Poll::Ready(Ok(message))
+    }
+
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        poll_fn(|cx| self.poll_next(cx)).await
+    }
+
+    /// Returns the single request of a server stream, once the client has closed its side.
+    pub(crate) async fn only(&mut self) -> Result<Bytes, Status> {
+        let message = self.next().await?.ok_or(Status::new(Code::Unknown, "EOF"))?;
+        while self.next().await?.is_some() {}
+        Ok(message)
+    }
+}
+
+/// A response message, or a part of a large one.
+#[derive(Debug)]
+pub enum Part {
+    /// A complete message that is not charged to the memory budget. The transport may copy it.
+    Message(Bytes),
+    /// The start of a message of `length` bytes: `head`, which is short, and then the chunks that follow.
+    Start { length: usize, head: Bytes },
+    /// A chunk may carry a charge, so the transport must hold it, and not a copy, until it is written.
+    Chunk(Bytes),
+}
+
+#[derive(Default)]
+struct Queue {
+    parts: VecDeque<Part>,
+    /// The bytes added since the queue was last empty.
+    bytes: usize,
+}
+
+/// The output of a stream handler.
+///
+/// It buffers a few small messages and at most one large chunk. The handler is polled only when HTTP/2 flow control
+/// allows more data, so a client that stops reading pauses its handler instead of filling memory.
+pub(crate) struct Outgoing {
+    queue: Rc<RefCell<Queue>>,
+    memory: Budget,
+    pub(crate) backlog: Backlog,
+}
+
+impl Outgoing {
+    pub(crate) fn new(memory: &Budget, backlog: &Backlog) -> Self {
+        Self { queue: Rc::default(), memory: memory.clone(), backlog: backlog.clone() }
+    }
+
+    /// Sends a message of bounded size, and charges it even if it does not fit the budget.
+    pub(crate) async fn send(&self, message: Bytes) {
+        let charge = (message.len() > UNCHARGED_BYTES).then(|| self.memory.force(Pool::Replies, message.len()));
+        self.send_encoded(Encoded::from(message).with(charge).pending_in(&self.backlog)).await;
+    }
+
+    /// Sends a message that carries its own charge.
+    pub(crate) async fn send_encoded(&self, message: Encoded) {
+        match message.into_small() {
+            Ok(message) => self.send_small(message).await,
+            Err(message) => {
+                self.start(message.len(), Bytes::new()).await;
+                self.send_chunks(message).await;
+            }
+        }
+    }
+
+    /// Sends a message of at most [`UNCHARGED_BYTES`].
+    pub(crate) async fn send_small(&self, message: Bytes) {
+        self.backlog.record_transfer(message.len());
+        self.push(Part::Message(message)).await;
+    }
+
+    /// Starts a message of `length` bytes with `head`. The caller then sends exactly the remaining bytes.
+    pub(crate) async fn start(&self, length: usize, head: Bytes) {
+        self.push(Part::Start { length, head }).await;
+    }
+
+    /// Continues a message with chunks that carry their own charge.
+    pub(crate) async fn send_chunks(&self, mut chunks: Encoded) {
+        while let Some(chunk) = chunks.next_piece() {
+            if !chunk.is_empty() {
+                self.push(Part::Chunk(chunk)).await;
+            }
+        }
+    }
+
+    /// Continues a message with bytes for which the caller holds the charge.
+    pub(crate) async fn send_charged(&self, mut bytes: Bytes) {
+        while !bytes.is_empty() {
+            let length = bytes.len().min(SLICE_BYTES);
+            self.push(Part::Chunk(bytes.split_to(length))).await;
+            self.backlog.record_transfer(length);
+        }
+    }
+
+    async fn push(&self, part: Part) {
+        if self.queue.borrow().bytes >= UNCHARGED_BYTES {
+            self.flush().await;
+        }
+        let (Part::Message(bytes) | Part::Start { head: bytes, .. } | Part::Chunk(bytes)) = &part;
+        let mut queue = self.queue.borrow_mut();
+        queue.bytes += size_of::<Part>() + bytes.len();
+        queue.parts.push_back(part);
+    }
+
+    /// Waits until the transport asks for more. That polls the handler, so no waker is needed.
+    pub(crate) async fn flush(&self) {
+        poll_fn(|_| if self.queue.borrow().parts.is_empty() { Poll::Ready(()) } else { Poll::Pending }).await;
+    }
+}
+
+/// The responses of a call. If the call fails, the last item is its status.
+pub struct Responses(Inner);
+
+enum Inner {
+    One(Option<Bytes>),
+    Running(Box<Running>),
+}
+
+type Handler = Pin<Box<dyn Future<Output = Result<(), Status>>>>;
+
+struct Running {
+    /// `None` once the handler has finished.
+    handler: Option<Handler>,
+    queue: Rc<RefCell<Queue>>,
+    failure: Option<Status>,
+    tally: Option<Tally>,
+}
+
+impl Responses {
+    /// Returns a stream that drives `handler`, and yields the parts that it sends to `out`.
+    pub(crate) fn run<F>(tally: Option<Tally>, out: Outgoing, handler: impl FnOnce(Outgoing) -> F) -> Self
+    where
+        F: Future<Output = Result<(), Status>> + 'static,
+    {
+        let queue = Rc::clone(&out.queue);
+        Self(Inner::Running(Box::new(Running { handler: Some(Box::pin(handler(out))), queue, failure: None, tally })))
+    }
+}
+
+impl From<Bytes> for Responses {
+    fn from(message: Bytes) -> Self {
+        Self(Inner::One(Some(message)))
+    }
+}
+
+impl Stream for Responses {
+    type Item = Result<Part, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        match &mut self.0 {
+            Inner::One(message) => Poll::Ready(message.take().map(|message| Ok(Part::Message(message)))),
+            Inner::Running(running) => running.poll(cx),
+        }
+    }
+}
+
+impl Running {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Part, Status>>> {
+        if self.queue.borrow().parts.is_empty()
+            && let Some(handler) = &mut self.handler
+        {
+            self.queue.borrow_mut().bytes = 0;
+            if let Poll::Ready(outcome) = handler.as_mut().poll(cx) {
+                (self.handler, self.failure) = (None, outcome.err());
+            }
+        }
+        if let Some(part) = self.queue.borrow_mut().parts.pop_front() {
+            match (&self.tally, &part) {
+                (Some(tally), Part::Message(bytes) | Part::Start { head: bytes, .. }) => tally.sent(bytes.len()),
+                (Some(tally), Part::Chunk(bytes)) => tally.sent_chunk(bytes.len()),
+                (None, _) => {}
+            }
+            return Poll::Ready(Some(Ok(part)));
+        }
+        if self.handler.is_some() {
+            return Poll::Pending;
+        }
+        if let Some(tally) = &mut self.tally {
+            tally.end(self.failure.as_ref().map_or(Ok(()), Err));
+        }
+        Poll::Ready(self.failure.take().map(Err))
+    }
+}

@@ -1,0 +1,223 @@
+//! The audit log records each call's user, origin, keys and outcome. `--audit-log` enables it.
+//!
+//! A call's [`Record`] is held by its [`crate::pipeline::metadata::Tally`], so it is completed however the call ends.
+//! Authorization ([`super::authz`]) adds the caller and any denial. A unary call logs one line when it ends. A stream
+//! can last for weeks, so it logs one line per authorization check and one at its end.
+//!
+//! # Invariants
+//!
+//! - Every method is covered (`tests::audited::every_method_is_audited`). Permitted read-only calls are logged only
+//!   with `--audit-log-calls=all`.
+//! - No line contains a value, password or token. Only the request fields listed in [`what`] and static error messages
+//!   are written (process test `auth`).
+//! - Logging never blocks a call. A line that does not fit the queue is dropped and counted ([`lines`]).
+//! - When disabled, the cost per call is one `None` check.
+//!
+//! `docs/operations/audit-log.md` defines the format. Within a version, fields are only added.
+
+mod describe;
+mod writer;
+
+use std::{
+    borrow::Cow,
+    cell::RefCell,
+    fmt::{self, Write},
+    net::SocketAddr,
+    rc::Rc,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use chrono::{SecondsFormat, Utc};
+use conclave_proto::conclave::raft::v1::Caller;
+use conclave_state::{
+    error::{Code, Error},
+    state::Request,
+};
+use conclave_storage::types::MemberId;
+use http::request::Parts;
+
+use crate::{
+    Api, Method, Shape,
+    pipeline::{metadata::Metadata, status::Status},
+};
+use describe::{Escaped, What};
+use writer::Sort;
+
+pub use writer::{Audit, AuditOptions};
+
+/// The format version. The meaning of a line changes only with it.
+const VERSION: u32 = 1;
+
+/// Request extension with the client's address, set only when needed.
+#[derive(Clone, Copy, Debug)]
+pub struct Origin(pub SocketAddr);
+
+impl Origin {
+    pub(crate) fn of(parts: &Parts) -> Option<SocketAddr> {
+        parts.extensions.get::<Self>().map(|origin| origin.0)
+    }
+}
+
+/// The audit record of one call.
+pub(crate) struct Record {
+    audit: Arc<Audit>,
+    member: MemberId,
+    method: Method,
+    origin: Option<SocketAddr>,
+    told: RefCell<Told>,
+}
+
+/// The details collected so far.
+#[derive(Default)]
+struct Told {
+    user: Option<String>,
+    /// The kind of credential presented, whether or not it was valid.
+    by: Option<&'static str>,
+    /// The request of a unary call.
+    message: Bytes,
+    /// Whether the last authorization check of a unary call denied it.
+    refused: bool,
+    /// Which branch a transaction took.
+    succeeded: Option<bool>,
+}
+
+/// The result of a call or an authorization check.
+type Outcome<'a> = Result<(), (Code, Option<&'a str>)>;
+
+impl fmt::Debug for Record {
+    /// Omits the request, which may contain a password.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Record").field("method", &self.method).finish_non_exhaustive()
+    }
+}
+
+impl Record {
+    /// Returns `None` if the audit log is disabled.
+    pub(crate) fn begin(api: &Api, method: Method, parts: &Parts) -> Option<Rc<Self>> {
+        let audit = Arc::clone(api.audit.as_ref()?);
+        let (member, origin) = (api.member, Origin::of(parts));
+        Some(Rc::new(Self { audit, member, method, origin, told: RefCell::default() }))
+    }
+
+    /// Records the presented credentials. Authorization resolves a token's user later.
+    pub(crate) fn shown(&self, metadata: &Metadata) {
+        let mut told = self.told.borrow_mut();
+        (told.by, told.user) = match (&metadata.token, &metadata.certified) {
+            (Some(_), _) => (Some("token"), None),
+            (None, Some(user)) => (Some("certificate"), Some(user.clone())),
+            (None, None) => (None, None),
+        };
+    }
+
+    /// Records the request of a unary call.
+    pub(crate) fn heard(&self, message: &Bytes) {
+        self.told.borrow_mut().message = message.clone();
+    }
+
+    pub(crate) fn known(&self, caller: Option<&Caller>) {
+        if let Some(caller) = caller {
+            self.told.borrow_mut().user = Some(caller.user.clone());
+        }
+    }
+
+    pub(crate) fn succeeded(&self, succeeded: bool) {
+        self.told.borrow_mut().succeeded = Some(succeeded);
+    }
+
+    /// Records the result of an authorization check.
+    pub(crate) fn asked(&self, request: &Request<'_>, refusal: Option<Error>) {
+        let refused = refusal.is_some_and(is_refusal);
+        if self.method.shape() == Shape::Unary {
+            self.told.borrow_mut().refused = refused;
+            return;
+        }
+        let sort = Sort::of(refused, describe::only_looks(self.method, &Bytes::new()));
+        if self.audit.takes(sort) {
+            let outcome = refusal.map_or(Ok(()), |error| Err((error.code(), Some(error.text()))));
+            self.audit.send(self.line(&now(), &self.told.borrow(), Some("open"), &What::of(request), outcome));
+        }
+    }
+
+    /// Logs the end of the call.
+    pub(crate) fn end(&self, outcome: Result<(), &Status>) {
+        let told = self.told.take();
+        let refused = outcome.is_err_and(|status| {
+            told.refused || status.code == Code::PermissionDenied || self.method == Method::Authenticate
+        });
+        let sort = Sort::of(refused, describe::only_looks(self.method, &told.message));
+        if !self.audit.takes(sort) {
+            return;
+        }
+        let outcome = outcome.map_err(|status| match &status.text {
+            // Non-static messages may echo client data.
+            Cow::Borrowed(text) if !text.is_empty() => (status.code, Some(*text)),
+            _ => (status.code, None),
+        });
+        let is_stream = self.method.shape() != Shape::Unary;
+        let what = if is_stream { What::default() } else { What::of_message(self.method, told.message.clone()) };
+        self.audit.send(self.line(&now(), &told, is_stream.then_some("end"), &what, outcome));
+    }
+
+    fn line(&self, now: &str, told: &Told, stream: Option<&str>, what: &What, outcome: Outcome<'_>) -> String {
+        let mut line = format!("{{\"v\":{VERSION},\"ts\":\"{now}\",\"member\":\"{:x}\"", self.member.0);
+        let mut field = |name, value: &dyn fmt::Display| {
+            write!(line, ",\"{name}\":{value}").expect("writing to a String cannot fail");
+        };
+        if let Some(origin) = self.origin {
+            field("from", &format_args!("\"{origin}\""));
+        }
+        if let Some(user) = &told.user {
+            field("user", &format_args!("\"{}\"", Escaped(user.as_bytes())));
+        }
+        if let Some(by) = told.by {
+            field("by", &format_args!("\"{by}\""));
+        }
+        field("call", &format_args!("\"{}/{}\"", self.method.service(), self.method.name()));
+        if let Some(stream) = stream {
+            field("stream", &format_args!("\"{stream}\""));
+        }
+        if !what.items.is_empty() {
+            field("what", &format_args!("[{}]", what.items));
+        }
+        if what.more > 0 {
+            field("more", &what.more);
+        }
+        if let Some(succeeded) = told.succeeded {
+            field("succeeded", &succeeded);
+        }
+        match outcome {
+            Ok(()) => field("code", &"\"OK\""),
+            Err((code, text)) => {
+                field("code", &format_args!("\"{code:?}\""));
+                if let Some(text) = text {
+                    field("error", &format_args!("\"{}\"", Escaped(text.as_bytes())));
+                }
+            }
+        }
+        line.push_str("}\n");
+        line
+    }
+}
+
+fn now() -> String {
+    Utc::now().to_rfc3339_opts(SecondsFormat::Micros, true)
+}
+
+/// Returns whether `error` is a denial, as opposed to a failure to run the check.
+fn is_refusal(error: Error) -> bool {
+    matches!(
+        error,
+        Error::UserEmpty
+            | Error::UserNotFound
+            | Error::InvalidAuthToken
+            | Error::AuthOldRevision
+            | Error::PermissionDenied
+    )
+}
+
+#[cfg(any(test, feature = "testing"))]
+pub(crate) mod fuzzing;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests;

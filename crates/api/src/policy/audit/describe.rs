@@ -1,0 +1,285 @@
+//! Describes requests for the audit log, using names but never values.
+
+use std::fmt::{self, Write};
+
+use bytes::Bytes;
+use conclave_proto::{
+    conclave::admin::v1 as admin,
+    etcdserverpb::{self as pb, alarm_request::AlarmAction, request_op},
+    v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
+    v3lockpb::{LockRequest, UnlockRequest},
+};
+use conclave_state::state::{self, Request};
+
+use crate::{
+    Method,
+    pipeline::{codec, status::Status},
+};
+
+/// A longer key or name is truncated, and its length is logged. etcd clients typically use a few hundred bytes.
+const MOST_OF_A_NAME: usize = 1024;
+
+/// Beyond this many bytes, further operations are only counted. A hundred typical operations use half of it.
+const MOST_OF_A_LINE: usize = 16 * 1024;
+
+/// A request's operations, as comma-separated JSON objects.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct What {
+    pub(super) items: String,
+    /// The number of omitted operations.
+    pub(super) more: usize,
+}
+
+/// Fields that have no value are left out.
+#[derive(Debug)]
+enum Value {
+    Name(Bytes),
+    Text(String),
+    Texts(Vec<String>),
+    /// Printed in hexadecimal, as etcd's tools print lease and member IDs.
+    Id(u64),
+    Lease(i64),
+    Number(i64),
+    Flag(bool),
+}
+
+type Fields = Vec<(&'static str, Value)>;
+
+/// Percent-encodes `"`, `\`, `%` and all bytes outside printable ASCII. The result is lossless and needs no JSON
+/// escaping.
+pub(super) struct Escaped<'a>(pub(super) &'a [u8]);
+
+impl fmt::Display for Escaped<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for &byte in self.0 {
+            match byte {
+                b'"' | b'\\' | b'%' => write!(f, "%{byte:02X}")?,
+                b' '..=b'~' => f.write_char(char::from(byte))?,
+                _ => write!(f, "%{byte:02X}")?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether the call counts as a read for auditing. Methods that are not listed here are always logged.
+pub(super) fn only_looks(method: Method, message: &Bytes) -> bool {
+    match method {
+        Method::Txn => codec::decode(message.clone()).is_ok_and(|txn: pb::TxnRequest| state::is_read_only(&txn)),
+        Method::Alarm => {
+            codec::decode(message.clone()).is_ok_and(|alarm: pb::AlarmRequest| alarm.action() == AlarmAction::Get)
+        }
+        other => matches!(
+            other,
+            Method::Range
+                | Method::RangeStream
+                | Method::Watch
+                | Method::WatchMany
+                | Method::AdminQuotas
+                | Method::LeaseKeepAlive
+                | Method::LeaseTimeToLive
+                | Method::LeaseLeases
+                | Method::Status
+                | Method::Hash
+                | Method::HashKv
+                | Method::MemberList
+                | Method::AdminProgress
+                | Method::AdminCanRemove
+                | Method::AdminCanStop
+                | Method::AdminInfo
+                | Method::HealthCheck
+                | Method::Reflection
+                | Method::ReflectionAlpha
+                | Method::HealthWatch
+                | Method::HealthList
+                | Method::AuthStatus
+                | Method::UserGet
+                | Method::UserList
+                | Method::RoleGet
+                | Method::RoleList
+                | Method::Leader
+                | Method::Observe
+        ),
+    }
+}
+
+/// Decodes a request and selects fields, each given as `"name in the log" Kind field`.
+macro_rules! named {
+    ($message:expr, $type:path, $($name:literal $kind:ident $field:ident),*) => {{
+        let r: $type = codec::decode($message)?;
+        vec![$(($name, Value::$kind(r.$field))),*]
+    }};
+}
+
+/// Returns the logged fields of a unary call other than a key-value request.
+fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
+    Ok(match method {
+        Method::Compact => named!(m, pb::CompactionRequest, "revision" Number revision),
+        Method::LeaseGrant => named!(m, pb::LeaseGrantRequest, "lease" Lease id, "ttl" Number ttl),
+        Method::LeaseRevoke => named!(m, pb::LeaseRevokeRequest, "lease" Lease id),
+        Method::LeaseTimeToLive => named!(m, pb::LeaseTimeToLiveRequest, "lease" Lease id, "keys" Flag keys),
+        Method::Alarm => {
+            let r: pb::AlarmRequest = codec::decode(m)?;
+            let (action, alarm) = (r.action().as_str_name().to_owned(), r.alarm().as_str_name().to_owned());
+            vec![("action", Value::Text(action)), ("alarm", Value::Text(alarm)), ("member", Value::Id(r.member_id))]
+        }
+        Method::MoveLeader => named!(m, pb::MoveLeaderRequest, "member" Id target_id),
+        Method::Downgrade => {
+            let r: pb::DowngradeRequest = codec::decode(m)?;
+            vec![("action", Value::Text(r.action().as_str_name().to_owned())), ("version", Value::Text(r.version))]
+        }
+        Method::MemberAdd => named!(m, pb::MemberAddRequest, "peer_urls" Texts peer_ur_ls, "learner" Flag is_learner),
+        Method::MemberRemove => named!(m, pb::MemberRemoveRequest, "member" Id id),
+        Method::MemberUpdate => named!(m, pb::MemberUpdateRequest, "member" Id id, "peer_urls" Texts peer_ur_ls),
+        Method::MemberPromote => named!(m, pb::MemberPromoteRequest, "member" Id id),
+        Method::AdminCanRemove => named!(m, admin::CanRemoveRequest, "member" Id id),
+        Method::AdminCanStop => named!(m, admin::CanStopRequest, "member" Id id),
+        Method::AdminReplace => named!(m, admin::ReplaceRequest, "member" Id old_id, "by" Id new_id),
+        Method::AdminSetQuota => {
+            let prefix = codec::decode::<admin::SetQuotaRequest>(m)?.quota.unwrap_or_default().prefix;
+            vec![("prefix", Value::Name(prefix))]
+        }
+        Method::AdminDrain => named!(m, admin::DrainRequest, "undo" Flag undo),
+        Method::Authenticate => named!(m, pb::AuthenticateRequest, "user" Text name),
+        Method::UserAdd => named!(m, pb::AuthUserAddRequest, "user" Text name),
+        Method::UserGet => named!(m, pb::AuthUserGetRequest, "user" Text name),
+        Method::UserDelete => named!(m, pb::AuthUserDeleteRequest, "user" Text name),
+        Method::UserChangePassword => named!(m, pb::AuthUserChangePasswordRequest, "user" Text name),
+        Method::UserGrantRole => named!(m, pb::AuthUserGrantRoleRequest, "user" Text user, "role" Text role),
+        Method::UserRevokeRole => named!(m, pb::AuthUserRevokeRoleRequest, "user" Text name, "role" Text role),
+        Method::RoleAdd => named!(m, pb::AuthRoleAddRequest, "role" Text name),
+        Method::RoleGet => named!(m, pb::AuthRoleGetRequest, "role" Text role),
+        Method::RoleDelete => named!(m, pb::AuthRoleDeleteRequest, "role" Text role),
+        Method::RoleGrantPermission => granted(codec::decode(m)?),
+        Method::RoleRevokePermission => {
+            named!(m, pb::AuthRoleRevokePermissionRequest, "role" Text role, "key" Name key, "range_end" Name range_end)
+        }
+        Method::Lock => named!(m, LockRequest, "name" Name name, "lease" Lease lease),
+        Method::Unlock => named!(m, UnlockRequest, "key" Name key),
+        Method::Campaign => named!(m, CampaignRequest, "name" Name name, "lease" Lease lease),
+        Method::Proclaim => leading(codec::decode::<ProclaimRequest>(m)?.leader),
+        Method::Leader => named!(m, LeaderRequest, "name" Name name),
+        Method::Resign => leading(codec::decode::<ResignRequest>(m)?.leader),
+        // The remaining methods apply to the whole member or cluster.
+        _ => Vec::new(),
+    })
+}
+
+fn granted(r: pb::AuthRoleGrantPermissionRequest) -> Fields {
+    let perm = r.perm.unwrap_or_default();
+    let access = perm.perm_type().as_str_name().to_owned();
+    let keys = [("key", Value::Name(perm.key)), ("range_end", Value::Name(perm.range_end))];
+    [("role", Value::Text(r.name)), ("access", Value::Text(access))].into_iter().chain(keys).collect()
+}
+
+fn leading(leader: Option<LeaderKey>) -> Fields {
+    vec![("key", Value::Name(leader.unwrap_or_default().key))]
+}
+
+impl What {
+    /// Describes an encoded request. An undecodable request was rejected, and yields no items.
+    pub(super) fn of_message(method: Method, message: Bytes) -> Self {
+        Self::read(method, message).unwrap_or_default()
+    }
+
+    fn read(method: Method, message: Bytes) -> Result<Self, Status> {
+        Ok(match method {
+            Method::Range => {
+                let r: pb::RangeRequest = codec::decode(message)?;
+                Self::of(&Request::Range { key: &r.key, range_end: &r.range_end })
+            }
+            Method::Put => Self::of(&Request::Put(&codec::decode(message)?)),
+            Method::DeleteRange => Self::of(&Request::DeleteRange(&codec::decode(message)?)),
+            Method::Txn => Self::of(&Request::Txn(&codec::decode(message)?)),
+            other => {
+                let mut what = Self::default();
+                what.add(fields(other, message)?);
+                what
+            }
+        })
+    }
+
+    /// Describes an authorization request.
+    pub(super) fn of(request: &Request<'_>) -> Self {
+        let mut what = Self::default();
+        match *request {
+            Request::Open | Request::AnyUser | Request::Root | Request::ReadLeases => {}
+            Request::Range { key, range_end } => what.keys("range", "", key, range_end),
+            Request::Put(r) => what.put(r, ""),
+            Request::PutBelow(r) => what.put(r, "numbered"),
+            Request::DeleteRange(r) => what.keys("delete", "", &r.key, &r.range_end),
+            Request::Txn(r) => what.txn(r, ""),
+            Request::WriteLease(id) | Request::ReadLease(id) => what.add(vec![("lease", Value::Lease(id.0))]),
+            Request::User(name) => what.add(vec![("user", Value::Text(name.to_owned()))]),
+            Request::Role(name) => what.add(vec![("role", Value::Text(name.to_owned()))]),
+        }
+        what
+    }
+
+    /// Adds the compares and both branches, because both are authorized. `branch` is the path from the outermost
+    /// transaction.
+    fn txn(&mut self, r: &pb::TxnRequest, branch: &str) {
+        for compare in &r.compare {
+            self.keys("compare", branch, &compare.key, &compare.range_end);
+        }
+        for (ops, name) in [(&r.success, "success"), (&r.failure, "failure")] {
+            let branch = if branch.is_empty() { name.to_owned() } else { format!("{branch}/{name}") };
+            for op in ops {
+                match &op.request {
+                    Some(request_op::Request::RequestRange(r)) => self.keys("range", &branch, &r.key, &r.range_end),
+                    Some(request_op::Request::RequestPut(r)) => self.put(r, &branch),
+                    Some(request_op::Request::RequestDeleteRange(r)) => {
+                        self.keys("delete", &branch, &r.key, &r.range_end);
+                    }
+                    Some(request_op::Request::RequestTxn(r)) => self.txn(r, &branch),
+                    None => {}
+                }
+            }
+        }
+    }
+
+    fn put(&mut self, r: &pb::PutRequest, branch: &str) {
+        let (op, branch) = (Value::Text("put".to_owned()), Value::Text(branch.to_owned()));
+        let (key, lease) = (Value::Name(r.key.clone()), Value::Lease(r.lease));
+        self.add(vec![("op", op), ("in", branch), ("key", key), ("lease", lease)]);
+    }
+
+    fn keys(&mut self, op: &str, branch: &str, key: &[u8], range_end: &[u8]) {
+        let (op, branch) = (Value::Text(op.to_owned()), Value::Text(branch.to_owned()));
+        let name = |bytes| Value::Name(Bytes::copy_from_slice(bytes));
+        self.add(vec![("op", op), ("in", branch), ("key", name(key)), ("range_end", name(range_end))]);
+    }
+
+    fn add(&mut self, fields: Fields) {
+        if self.items.len() >= MOST_OF_A_LINE {
+            self.more += 1;
+            return;
+        }
+        let fields: Vec<_> = fields.iter().filter_map(|(name, value)| value.shown(name)).collect();
+        if !fields.is_empty() {
+            let comma = if self.items.is_empty() { "" } else { "," };
+            write!(self.items, "{comma}{{{}}}", fields.join(",")).expect("writing to a String cannot fail");
+        }
+    }
+}
+
+impl Value {
+    fn shown(&self, name: &str) -> Option<String> {
+        let text = |bytes: &[u8]| {
+            let cut =
+                if bytes.len() > MOST_OF_A_NAME { format!(",\"{name}_bytes\":{}", bytes.len()) } else { String::new() };
+            let shown = Escaped(&bytes[..bytes.len().min(MOST_OF_A_NAME)]);
+            (!bytes.is_empty()).then(|| format!("\"{name}\":\"{shown}\"{cut}"))
+        };
+        match self {
+            Self::Name(bytes) => text(bytes),
+            Self::Text(word) => text(word.as_bytes()),
+            Self::Texts(words) => text(words.join(",").as_bytes()),
+            Self::Id(0) | Self::Lease(0) | Self::Number(0) | Self::Flag(false) => None,
+            Self::Id(id) => Some(format!("\"{name}\":\"{id:x}\"")),
+            Self::Lease(id) => Some(format!("\"{name}\":\"{id:x}\"")),
+            Self::Number(number) => Some(format!("\"{name}\":{number}")),
+            Self::Flag(true) => Some(format!("\"{name}\":true")),
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! Fuzzes the audit log's request decoding.
+
+use bytes::Bytes;
+use serde_json::Value;
+
+use super::{
+    Method,
+    describe::{What, only_looks},
+};
+
+/// Asserts that any request yields valid JSON.
+pub(crate) fn line(method: Method, message: Bytes) {
+    let _ = only_looks(method, &message);
+    let line = format!("[{}]", What::of_message(method, message).items);
+    let read: Result<Vec<Value>, _> = serde_json::from_str(&line);
+    assert!(read.is_ok(), "{method:?}: {line}");
+}

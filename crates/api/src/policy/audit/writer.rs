@@ -1,0 +1,274 @@
+//! Rate-limits audit lines and passes them through a bounded queue to a writer thread.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use conclave_node::metrics::{Audited, Missing};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+
+use super::{VERSION, now};
+
+/// Selects the calls that are logged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AuditOptions {
+    /// Also log read-only calls.
+    pub reads: bool,
+    /// Maximum lines per second for each kind. `None` means unlimited.
+    pub rate: Option<u64>,
+}
+
+/// Queue capacity in lines: a few seconds at the usual rate, to ride out a disk stall.
+const QUEUE: usize = 8192;
+
+/// Queue capacity in bytes, because lines can be long.
+const QUEUE_BYTES: usize = 8 << 20;
+
+/// Minimum interval between reports of dropped lines.
+const TELL: Duration = Duration::from_secs(1);
+
+/// The kind of a line. Each kind has its own rate limit, so a flood of one cannot hide another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sort {
+    Change,
+    Look,
+    Refusal,
+}
+
+impl Sort {
+    pub(super) fn of(refused: bool, looks: bool) -> Self {
+        match (refused, looks) {
+            (true, _) => Self::Refusal,
+            (false, true) => Self::Look,
+            (false, false) => Self::Change,
+        }
+    }
+}
+
+/// A member's audit log. Dropping it flushes the queue.
+pub struct Audit {
+    looks: bool,
+    /// Maximum lines per second for each kind.
+    rate: Option<u64>,
+    began: Instant,
+    sent: [Second; 3],
+    /// `None` only during drop.
+    queue: Option<Sender<String>>,
+    waiting_bytes: Arc<AtomicUsize>,
+    counts: Arc<Audited>,
+    writer: Option<JoinHandle<()>>,
+}
+
+/// An approximate counter for the current second. Threads can race when the second changes.
+#[derive(Debug, Default)]
+struct Second {
+    number: AtomicU64,
+    count: AtomicU64,
+}
+
+impl Audit {
+    /// Starts the writer thread, which calls `write` once per line.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be spawned.
+    pub fn start(
+        config: &AuditOptions,
+        counts: Arc<Audited>,
+        write: impl FnMut(&[u8]) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<Self> {
+        let (queue, lines) = bounded(QUEUE);
+        let waiting_bytes = Arc::new(AtomicUsize::new(0));
+        let writer = Writer { write, counts: Arc::clone(&counts), told: [0; 3], failing: false };
+        let taken = Arc::clone(&waiting_bytes);
+        let writer = thread::Builder::new().name("audit-log".to_owned()).spawn(move || writer.run(&lines, &taken))?;
+        Ok(Self {
+            looks: config.reads,
+            rate: config.rate,
+            began: Instant::now(),
+            sent: Default::default(),
+            queue: Some(queue),
+            waiting_bytes,
+            counts,
+            writer: Some(writer),
+        })
+    }
+
+    /// Returns whether lines of this kind are enabled and within their rate limit.
+    pub(super) fn takes(&self, sort: Sort) -> bool {
+        if sort == Sort::Look && !self.looks {
+            return false;
+        }
+        let takes = self.rate.is_none_or(|rate| self.sent[sort as usize].count(self.began.elapsed().as_secs()) <= rate);
+        if !takes {
+            self.counts.missing(Missing::Rate);
+        }
+        takes
+    }
+
+    /// Queues a line without blocking.
+    pub(super) fn send(&self, line: String) {
+        let bytes = line.len();
+        let fits = self.waiting_bytes.fetch_add(bytes, Relaxed) + bytes <= QUEUE_BYTES;
+        if !fits || self.queue.as_ref().is_none_or(|queue| queue.try_send(line).is_err()) {
+            self.waiting_bytes.fetch_sub(bytes, Relaxed);
+            self.counts.missing(Missing::Queue);
+        }
+    }
+}
+
+impl Drop for Audit {
+    fn drop(&mut self) {
+        self.queue = None;
+        if let Some(writer) = self.writer.take() {
+            // A panic in the writer has already been reported.
+            let _ = writer.join();
+        }
+    }
+}
+
+impl Second {
+    /// Increments and returns the count for the second `now`.
+    fn count(&self, now: u64) -> u64 {
+        if self.number.swap(now, Relaxed) != now {
+            self.count.store(0, Relaxed);
+        }
+        self.count.fetch_add(1, Relaxed) + 1
+    }
+}
+
+struct Writer<W> {
+    write: W,
+    counts: Arc<Audited>,
+    /// The drop counts reported so far, in the order of [`Missing::ALL`].
+    told: [u64; Missing::ALL.len()],
+    failing: bool,
+}
+
+impl<W: FnMut(&[u8]) -> io::Result<()>> Writer<W> {
+    fn run(mut self, lines: &Receiver<String>, waiting_bytes: &AtomicUsize) {
+        let mut looked = Instant::now();
+        loop {
+            match lines.recv_timeout(TELL) {
+                Ok(line) => {
+                    waiting_bytes.fetch_sub(line.len(), Relaxed);
+                    if !self.write(&line) {
+                        self.counts.missing(Missing::Write);
+                    }
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return self.tell(),
+            }
+            if looked.elapsed() >= TELL {
+                self.tell();
+                looked = Instant::now();
+            }
+        }
+    }
+
+    /// Logs how many lines were dropped since the last report.
+    fn tell(&mut self) {
+        let missing = self.counts.read_missing();
+        if missing == self.told {
+            return;
+        }
+        let since = Missing::ALL.iter().zip(missing.iter().zip(self.told)).filter(|(_, (now, then))| *now != then);
+        let since: Vec<_> = since.map(|((_, why), (now, then))| format!("\"{why}\":{}", now - then)).collect();
+        let line = format!("{{\"v\":{VERSION},\"ts\":\"{}\",\"missing\":{{{}}}}}\n", now(), since.join(","));
+        if self.write(&line) {
+            self.told = missing;
+        }
+    }
+
+    fn write(&mut self, line: &str) -> bool {
+        let written = (self.write)(line.as_bytes());
+        // Log only the first of consecutive failures.
+        if let Err(error) = &written
+            && !self.failing
+        {
+            tracing::error!(%error, "cannot write the audit log; dropped lines are counted");
+        }
+        self.failing = written.is_err();
+        if written.is_ok() {
+            self.counts.written();
+        }
+        written.is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use super::*;
+
+    fn config(rate: Option<u64>) -> AuditOptions {
+        AuditOptions { reads: false, rate }
+    }
+
+    /// A stalled output blocks no caller, and dropped lines are reported when it resumes.
+    #[test]
+    fn stalled_output_blocks_no_caller() {
+        let (written, counts) = (Arc::new(Mutex::new(String::new())), Arc::new(Audited::default()));
+        let stuck = written.lock().expect("nobody else has it yet");
+        let output = Arc::clone(&written);
+        let write = move |line: &[u8]| {
+            output.lock().expect("no panic").push_str(&String::from_utf8_lossy(line));
+            Ok(())
+        };
+        let audit = Audit::start(&config(None), Arc::clone(&counts), write).expect("started");
+        // The writer may already have taken one line.
+        for _ in 0..QUEUE + 10 {
+            audit.send("x\n".to_owned());
+        }
+        let missing = counts.read_missing()[Missing::Queue as usize];
+        assert!((9..=10).contains(&missing), "{missing}");
+        audit.send("y".repeat(QUEUE_BYTES));
+        assert_eq!(counts.read_missing(), [0, missing + 1, 0]);
+        drop(stuck);
+        drop(audit);
+        let written = written.lock().expect("no panic");
+        assert_eq!(written.matches("x\n").count() as u64 + missing, QUEUE as u64 + 10);
+        assert!(written.contains(&format!("\"missing\":{{\"queue\":{}}}}}\n", missing + 1)), "it says nothing of it");
+    }
+
+    /// Each kind has its own rate limit, and reads are disabled in this configuration.
+    #[test]
+    fn each_kind_has_its_own_rate_limit() {
+        let counts = Arc::new(Audited::default());
+        let audit = Audit::start(&config(Some(3)), Arc::clone(&counts), |_| Ok(())).expect("started");
+        // If the second changes during the loop, twice as many are accepted.
+        let taken = |sort| (0..100).filter(|_| audit.takes(sort)).count();
+        assert!(matches!(taken(Sort::Refusal), 3 | 6));
+        assert!(matches!(taken(Sort::Change), 3 | 6));
+        assert_eq!(taken(Sort::Look), 0);
+        let missing = counts.read_missing()[Missing::Rate as usize];
+        assert!((188..=194).contains(&missing), "{missing}");
+    }
+
+    #[test]
+    fn failed_writes_are_counted_and_reported() {
+        let (written, counts) = (Arc::new(Mutex::new(String::new())), Arc::new(Audited::default()));
+        let output = Arc::clone(&written);
+        let write = move |line: &[u8]| match line {
+            b"lost\n" => Err(io::ErrorKind::StorageFull.into()),
+            line => {
+                output.lock().expect("no panic").push_str(&String::from_utf8_lossy(line));
+                Ok(())
+            }
+        };
+        let audit = Audit::start(&config(None), Arc::clone(&counts), write).expect("started");
+        ["one\n", "lost\n", "two\n"].into_iter().for_each(|line| audit.send(line.to_owned()));
+        drop(audit);
+        let written = written.lock().expect("no panic");
+        for line in ["one\n", "two\n", "{\"v\":1,\"ts\":\"", "\"missing\":{\"write\":1}}\n"] {
+            assert!(written.contains(line), "{line} is not in {written}");
+        }
+        assert_eq!((counts.read_written(), counts.read_missing()), (3, [0, 0, 1]));
+    }
+}

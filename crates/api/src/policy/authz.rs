@@ -1,0 +1,260 @@
+//! Authenticates and authorizes API calls, using `state::authorize`.
+//!
+//! [`need`] gives each method's requirement in an exhaustive match. If that depends on the request, the handler checks
+//! it after decoding. Reads use [`Api::reading`], which returns a view only to an authorized caller. Other calls use
+//! [`Api::permit`], whose result is proposed with the command.
+//!
+//! A permission or token may just have been granted through another member, so denials are confirmed against a
+//! linearizable view. A read permitted by a stale view reads that same view, and writes are authorized again in apply.
+//!
+//! With authentication disabled, the cost is one load of the published view, with no lock or allocation.
+
+use std::{sync::Arc, time::Instant};
+
+use conclave_proto::conclave::raft::v1::Caller;
+use conclave_state::{
+    auth,
+    error::Error,
+    mvcc::ReadView,
+    state::{self, Request},
+};
+
+use super::tokens;
+use crate::{
+    Api, Method,
+    pipeline::{metadata::Metadata, status::Status},
+};
+
+/// The authorization that a method requires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// Credentials are ignored.
+    Nothing,
+    /// Credentials are optional, but a presented token must be valid.
+    Honesty,
+    AnyUser,
+    Root,
+    /// Depends on the request, so the handler checks it.
+    ByMessage,
+}
+
+pub(crate) fn need(method: Method) -> Need {
+    match method {
+        Method::Reflection | Method::ReflectionAlpha => Need::Nothing,
+        Method::Authenticate | Method::HealthCheck | Method::HealthWatch | Method::HealthList => Need::Nothing,
+        Method::AuthStatus => Need::Honesty,
+        Method::Status
+        | Method::MemberList
+        | Method::LeaseGrant
+        | Method::AdminProgress
+        | Method::AdminCanRemove
+        | Method::AdminCanStop
+        | Method::AdminInfo => Need::AnyUser,
+        Method::Range
+        | Method::Put
+        | Method::Txn
+        | Method::DeleteRange
+        | Method::RangeStream
+        | Method::Watch
+        | Method::LeaseKeepAlive
+        | Method::LeaseRevoke
+        | Method::LeaseTimeToLive
+        | Method::LeaseLeases
+        | Method::Alarm
+        | Method::UserGet
+        | Method::RoleGet
+        | Method::SessionHold
+        | Method::WatchMany
+        | Method::PutNumbered
+        | Method::LockAcquire
+        | Method::LockRelease
+        | Method::Lock
+        | Method::Unlock
+        | Method::Campaign
+        | Method::Proclaim
+        | Method::Leader
+        | Method::Observe
+        | Method::Resign => Need::ByMessage,
+        Method::Compact
+        | Method::HashKv
+        | Method::Hash
+        | Method::Defragment
+        | Method::Snapshot
+        | Method::MoveLeader
+        | Method::Downgrade
+        | Method::MemberAdd
+        | Method::MemberRemove
+        | Method::MemberUpdate
+        | Method::MemberPromote
+        | Method::AdminReplace
+        | Method::AdminDrain
+        | Method::AdminCertificates
+        | Method::AdminSetQuota
+        | Method::AdminQuotas
+        | Method::AdminArchive
+        | Method::AdminLog
+        | Method::AuthEnable
+        | Method::AuthDisable
+        | Method::UserAdd
+        | Method::UserList
+        | Method::UserDelete
+        | Method::UserChangePassword
+        | Method::UserGrantRole
+        | Method::UserRevokeRole
+        | Method::RoleAdd
+        | Method::RoleList
+        | Method::RoleDelete
+        | Method::RoleGrantPermission
+        | Method::RoleRevokePermission => Need::Root,
+    }
+}
+
+impl Api {
+    /// Whether authentication is on.
+    #[must_use]
+    pub fn is_guarded(&self) -> bool {
+        self.handle.published().load().guarded
+    }
+
+    /// Runs the checks that do not depend on the request, and stores the caller in `metadata` for proposals.
+    pub(crate) async fn enter(&self, method: Method, metadata: &mut Metadata) -> Result<(), Status> {
+        if !self.handle.readiness().is_open() {
+            Box::pin(self.wait_until_ready(method)).await?;
+        }
+        let request = match need(method) {
+            Need::Nothing | Need::ByMessage => return Ok(()),
+            Need::Honesty => Request::Open,
+            Need::AnyUser => Request::AnyUser,
+            Need::Root => Request::Root,
+        };
+        metadata.caller = self.permit(metadata, &request).await?;
+        Ok(())
+    }
+
+    /// Authorizes a request and returns the caller to propose it for, or `None` if authentication is disabled.
+    pub(crate) async fn permit(&self, metadata: &Metadata, request: &Request<'_>) -> Result<Option<Caller>, Error> {
+        let caller = if self.is_guarded() {
+            // Boxed, to keep the future small when authentication is disabled.
+            Box::pin(self.permit_guarded(metadata, request)).await
+        } else {
+            Ok(None)
+        };
+        let caller = caller.and_then(|caller| {
+            self.rates.take(|| self.handle.read_view(), request, Instant::now())?;
+            Ok(caller)
+        });
+        if let Some(record) = &metadata.record {
+            record.asked(request, caller.as_ref().err().copied());
+        }
+        caller
+    }
+
+    async fn permit_guarded(&self, metadata: &Metadata, request: &Request<'_>) -> Result<Option<Caller>, Error> {
+        let refusal = match self.judge(&self.handle.read_view(), metadata, request) {
+            Ok(caller) => return self.counted(caller, request),
+            Err(refusal) => refusal,
+        };
+        // Without a leader, no fresher view is available.
+        if self.handle.status().leader.is_none() {
+            return Err(refusal);
+        }
+        let view = self.handle.linearizable().await.map_err(|_| refusal)?;
+        let caller = self.judge(&view, metadata, request)?;
+        self.counted(caller, request)
+    }
+
+    /// Charges a permitted request to its user's rate limit.
+    fn counted(&self, caller: Option<Caller>, request: &Request<'_>) -> Result<Option<Caller>, Error> {
+        if let Some(caller) = caller.as_ref().filter(|_| !matches!(request, Request::WriteLease(_))) {
+            self.shares.take(&caller.user, Instant::now())?;
+        }
+        Ok(caller)
+    }
+
+    /// Authorizes the first step of a multi-step call and remembers the caller, because the call may outlive its token.
+    /// Permissions are still checked at each step.
+    pub(crate) async fn begin(&self, mut metadata: Metadata, request: &Request<'_>) -> Result<Metadata, Error> {
+        metadata.caller = self.permit(&metadata, request).await?;
+        Ok(metadata)
+    }
+
+    /// Authorizes a read and returns the view to serve it from.
+    pub(crate) async fn reading(
+        &self,
+        metadata: &Metadata,
+        serializable: bool,
+        request: &Request<'_>,
+    ) -> Result<Arc<ReadView>, Error> {
+        let view = self.readable(metadata, serializable, request).await;
+        if let Some(record) = &metadata.record {
+            record.asked(request, view.as_ref().err().copied());
+        }
+        view
+    }
+
+    async fn readable(
+        &self,
+        metadata: &Metadata,
+        serializable: bool,
+        request: &Request<'_>,
+    ) -> Result<Arc<ReadView>, Error> {
+        let view = if serializable { self.handle.read_view() } else { self.handle.linearizable().await? };
+        if !view.guarded {
+            return Ok(view);
+        }
+        if let Ok(caller) = self.judge(&view, metadata, request) {
+            self.counted(caller, request)?;
+            return Ok(view);
+        }
+        let view = if serializable { self.handle.linearizable().await? } else { view };
+        let caller = self.judge(&view, metadata, request)?;
+        self.counted(caller, request)?;
+        Ok(view)
+    }
+
+    /// Authorizes a request against `view`.
+    pub(crate) fn judge(
+        &self,
+        view: &ReadView,
+        metadata: &Metadata,
+        request: &Request<'_>,
+    ) -> Result<Option<Caller>, Error> {
+        let caller = self.caller(view, metadata)?;
+        if let Some(record) = &metadata.record {
+            record.known(caller.as_ref());
+        }
+        state::authorize(&view.view, caller.as_ref(), request)?;
+        super::health_checks::authorize(view, caller.as_ref(), request)?;
+        Ok(caller)
+    }
+
+    /// Identifies the caller. Returns `None` if there are no credentials or authentication is disabled.
+    ///
+    /// A caller identified at the start of the call is reused, because a waiting call may outlive its token.
+    /// Permissions are still checked at the current auth revision.
+    fn caller(&self, view: &ReadView, metadata: &Metadata) -> Result<Option<Caller>, Error> {
+        if let Some(known) = metadata.caller.as_ref().filter(|_| view.guarded) {
+            return Ok(Some(Caller { auth_revision: auth::status(&view.view).revision, ..known.clone() }));
+        }
+        if !view.guarded {
+            return Ok(None);
+        }
+        let Some(token) = &metadata.token else {
+            // The certificate applies only without a token. It never makes up for an invalid one.
+            let auth_revision = auth::status(&view.view).revision;
+            return Ok(metadata.certified.clone().map(|user| Caller { user, auth_revision }));
+        };
+        let token = token.as_bytes();
+        let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
+        if let Some(jwt) = &self.jwt {
+            return jwt.verify(token).map(Some).ok_or(Error::InvalidAuthToken);
+        }
+        let (hash, index) = tokens::parse(token).ok_or(Error::InvalidAuthToken)?;
+        let issued = self.handle.use_token(&hash, index).ok_or(Error::InvalidAuthToken)?;
+        let status = auth::status(&view.view);
+        if !issued.holds(status, auth::user(&view.view, &issued.user).as_ref()) {
+            return Err(Error::InvalidAuthToken);
+        }
+        Ok(Some(Caller { user: issued.user, auth_revision: status.revision }))
+    }
+}

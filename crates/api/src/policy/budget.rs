@@ -1,0 +1,177 @@
+//! Applies the memory budget to calls: reads wait for memory, and requests that do not fit are rejected.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use conclave_state::{
+    error::{Code, Error},
+    memory::{Backlog, Budget, Charge, Exhausted, Pending, Pool, UNCHARGED_BYTES},
+};
+
+use crate::{
+    Api, Method,
+    pipeline::{
+        codec::{self, Encoded},
+        status::Status,
+    },
+};
+
+/// How long a read waits for memory. Stalled connections are closed several times within it.
+const MAX_WAIT: Duration = Duration::from_secs(30);
+const FIRST_BACKOFF: Duration = Duration::from_millis(2);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
+
+/// Why one attempt to build a response failed.
+#[derive(Debug)]
+pub(crate) enum BuildError {
+    Memory(Exhausted),
+    Failed(Status),
+}
+
+impl From<Exhausted> for BuildError {
+    fn from(exhausted: Exhausted) -> Self {
+        Self::Memory(exhausted)
+    }
+}
+
+impl From<Status> for BuildError {
+    fn from(status: Status) -> Self {
+        Self::Failed(status)
+    }
+}
+
+impl From<Error> for BuildError {
+    fn from(error: Error) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+impl From<Exhausted> for Status {
+    fn from(Exhausted { flag, limit, permanent, .. }: Exhausted) -> Self {
+        let text = if permanent {
+            format!("conclave: the response needs more memory than {flag}={limit} allows; request fewer keys at a time")
+        } else {
+            format!("conclave: other calls hold the memory that {flag}={limit} allows; retry later")
+        };
+        Self::with(Code::ResourceExhausted, text)
+    }
+}
+
+impl Api {
+    /// The size of one chunk of a streamed response, which is all that a stalled stream holds.
+    pub(crate) fn chunk_bytes(&self) -> usize {
+        (self.memory.largest(Pool::Replies) / 256).clamp(64 << 10, 1 << 20)
+    }
+
+    /// Runs `build` on a reader thread once `needed` bytes are free. If it runs out of memory, waits for more and runs it again.
+    ///
+    /// It holds no memory while it waits, so waiting reads cannot block each other.
+    pub(crate) async fn build<T: Send + 'static>(
+        &self,
+        mut needed: usize,
+        build: impl Fn(&Budget) -> Result<T, BuildError> + Send + Sync + 'static,
+    ) -> Result<T, Status> {
+        let (build, mut backoff, mut waited) = (Arc::new(build), FIRST_BACKOFF, Duration::ZERO);
+        loop {
+            let check = move |memory: &Budget| if needed == 0 { Ok(()) } else { memory.check(Pool::Replies, needed) };
+            let (build, memory) = (Arc::clone(&build), self.memory.clone());
+            let failure: Status = match check(&memory) {
+                Err(exhausted) => exhausted.into(),
+                Ok(()) => match self.readers.run(move || check(&memory).map(|()| build(&memory))).await {
+                    Ok(Ok(Ok(built))) => return Ok(built),
+                    Ok(Ok(Err(BuildError::Failed(status)))) => return Err(status),
+                    Ok(Ok(Err(BuildError::Memory(exhausted)))) if exhausted.permanent => return Err(exhausted.into()),
+                    Ok(Ok(Err(BuildError::Memory(exhausted)))) => {
+                        // Doubling keeps the work of all failed attempts proportional to the result.
+                        needed =
+                            exhausted.wanted.saturating_mul(2).min(largest_guess(&self.memory)).max(exhausted.wanted);
+                        exhausted.into()
+                    }
+                    Ok(Err(exhausted)) => exhausted.into(),
+                    Err(error @ Error::RequestTooManyRequests) => error.into(),
+                    Err(error) => return Err(error.into()),
+                },
+            };
+            if waited >= MAX_WAIT {
+                return Err(failure);
+            }
+            tokio::time::sleep(backoff).await;
+            waited += backoff;
+            backoff = MAX_BACKOFF.min(backoff * 2);
+        }
+    }
+
+    /// Every unary response passes here. It stays charged to the budget and to its connection until the client has read it.
+    pub(crate) fn charge_reply(
+        &self,
+        method: Method,
+        mut reply: Encoded,
+        backlog: &Backlog,
+    ) -> Result<Encoded, Status> {
+        if !reply.is_charged() && reply.len() > UNCHARGED_BYTES {
+            codec::check_length(reply.len())?;
+            let charge = self.memory.charge(Pool::Replies, reply.len()).map_err(|exhausted| match method {
+                Method::Put | Method::DeleteRange | Method::Txn => applied_without_reply(exhausted),
+                _ => exhausted.into(),
+            })?;
+            reply = reply.with(Some(charge));
+        }
+        Ok(reply.pending_in(backlog))
+    }
+}
+
+/// The most that a read asks for before it knows its size. A busy member never has the whole pool free.
+pub(crate) fn largest_guess(memory: &Budget) -> usize {
+    memory.largest(Pool::Replies) / 4 * 3
+}
+
+fn applied_without_reply(Exhausted { flag, limit, .. }: Exhausted) -> Status {
+    let text = format!(
+        "conclave: the request was applied, but {flag}={limit} leaves no memory for its response; do not repeat it"
+    );
+    Status::with(Code::ResourceExhausted, text)
+}
+
+/// The memory of the request that a call is receiving.
+pub struct RequestCharge {
+    charge: Charge,
+    pending: Pending,
+}
+
+impl RequestCharge {
+    #[must_use]
+    pub fn new(memory: &Budget, backlog: &Backlog) -> Self {
+        Self { charge: memory.empty(Pool::Requests), pending: backlog.add(0) }
+    }
+
+    /// Grows to `bytes`.
+    ///
+    /// # Errors
+    /// `RequestTooManyRequests`. Clients match its exact text to know that a retry is safe, so metadata names the flag.
+    pub fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
+        static REJECTED: AtomicU64 = AtomicU64::new(0);
+        if bytes <= UNCHARGED_BYTES {
+            return Ok(());
+        }
+        if let Err(Exhausted { flag, limit, .. }) = self.charge.grow_to(bytes) {
+            let rejected = REJECTED.fetch_add(1, Relaxed) + 1;
+            if rejected.is_power_of_two() {
+                tracing::warn!(flag, limit, rejected, "memory for requests is exhausted; rejecting large requests");
+            }
+            return Err(Status::from(Error::RequestTooManyRequests).with_limit(flag, limit));
+        }
+        self.pending.set(self.charge.bytes());
+        Ok(())
+    }
+
+    /// The request is complete, and no longer waits for the client.
+    #[must_use]
+    pub fn complete(self) -> Charge {
+        self.charge
+    }
+}

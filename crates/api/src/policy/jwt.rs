@@ -1,0 +1,113 @@
+//! JSON Web Tokens (RFC 7519), compatible with etcd's `--auth-token jwt,…`. A token holds the user name, auth revision
+//! and expiry time.
+//!
+//! The signing method is fixed at start-up, and a token's header must match it. This rules out `none` and the use of a
+//! public key as an HMAC secret. Tokens are stateless, so any member with the [`keys`] can verify them.
+//!
+//! The `jsonwebtoken` crate cannot replace this module. Its fixed list of algorithms lacks ES512, which etcd supports,
+//! and a custom crypto provider cannot add one. All cryptography here comes from `ring` and `p521`.
+
+#[cfg(any(test, feature = "testing"))]
+pub(crate) mod fuzzing;
+mod keys;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests;
+
+use std::{
+    path::PathBuf,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
+use conclave_proto::conclave::raft::v1::Caller;
+use serde::{Deserialize, Serialize};
+
+use keys::Keys;
+
+/// Settings for signing and verifying JWTs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JwtConfig {
+    /// The algorithm's name in RFC 7518.
+    pub sign_method: String,
+    pub public_key: Option<PathBuf>,
+    /// If `None`, tokens can be verified but not issued.
+    pub private_key: Option<PathBuf>,
+    pub ttl: Duration,
+}
+
+pub struct Jwt {
+    keys: Keys,
+    ttl: Duration,
+}
+
+/// Other header fields are ignored, as in etcd. `crit` marks mandatory extensions, so tokens with it are rejected.
+#[derive(Deserialize)]
+struct Header {
+    alg: String,
+    #[serde(default)]
+    crit: Option<serde::de::IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+struct Claims {
+    username: String,
+    /// etcd parses this as a float, like every JSON number.
+    revision: f64,
+    /// Expiry in Unix seconds. A token without it never expires.
+    exp: Option<f64>,
+    nbf: Option<f64>,
+}
+
+#[derive(Serialize)]
+struct Signed<'a> {
+    exp: u64,
+    revision: u64,
+    username: &'a str,
+}
+
+impl Jwt {
+    /// Loads the keys.
+    ///
+    /// # Errors
+    /// Fails if a key file or the signing method is invalid.
+    pub fn load(config: &JwtConfig) -> Result<Self, String> {
+        let keys = Keys::load(config).map_err(|error| format!("--auth-token: {error}"))?;
+        Ok(Self { keys, ttl: config.ttl })
+    }
+
+    /// Issues a token for an authenticated user. Returns `None` if this member has no private key.
+    pub(crate) fn sign(&self, user: &str, revision: u64) -> Option<String> {
+        let exp = seconds_now() as u64 + self.ttl.as_secs();
+        let header = format!("{{\"alg\":\"{}\",\"typ\":\"JWT\"}}", self.keys.method().name());
+        let claims = serde_json::to_vec(&Signed { exp, revision, username: user }).ok()?;
+        let signed = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
+        let signature = self.keys.sign(signed.as_bytes())?;
+        Some(format!("{signed}.{}", BASE64.encode(signature)))
+    }
+
+    /// Returns the token's user, or `None` if the token is malformed, expired or wrongly signed.
+    pub(crate) fn verify(&self, token: &[u8]) -> Option<Caller> {
+        let token = std::str::from_utf8(token).ok()?;
+        let (signed, signature) = token.rsplit_once('.')?;
+        let (header, claims) = signed.split_once('.')?;
+        let header: Header = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
+        if header.alg != self.keys.method().name() || header.crit.is_some() {
+            return None;
+        }
+        if !self.keys.verify(signed.as_bytes(), &BASE64.decode(signature).ok()?) {
+            return None;
+        }
+        let claims: Claims = serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?;
+        let now = seconds_now();
+        if claims.exp.is_some_and(|exp| now >= exp) || claims.nbf.is_some_and(|nbf| now < nbf) {
+            return None;
+        }
+        // The cast saturates for invalid numbers, and 0 is older than any revision.
+        Some(Caller { user: claims.username, auth_revision: claims.revision as u64 })
+    }
+}
+
+fn seconds_now() -> f64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
+}

@@ -1,0 +1,18 @@
+//! Decides which calls may run: authentication, authorization, rate limits and memory. Also writes the audit log.
+//!
+//! # Invariants
+//!
+//! - Permissions are evaluated by the state machine's `authorize`, so the API and apply use the same rules.
+
+pub(crate) mod audit;
+mod authz;
+pub(crate) mod budget;
+pub(crate) mod fairness;
+pub(crate) mod health_checks;
+pub(crate) mod jwt;
+pub(crate) mod passwords;
+pub(crate) mod prefix_rates;
+pub(crate) mod readers;
+pub(crate) mod stall;
+pub(crate) mod tokens;
+pub(crate) mod user_rates;

@@ -1,0 +1,108 @@
+//! Limits the write rate of prefixes that have a write quota, with a token bucket for each (see [`super::user_rates`]).
+//!
+//! Each member counts separately. Quotas are reloaded once a second, so a change takes up to that long to apply.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Instant,
+};
+
+use bytes::Bytes;
+use conclave_proto::etcdserverpb::{TxnRequest, request_op};
+use conclave_state::{error::Error, mvcc::ReadView, quotas, state::Request};
+
+use super::user_rates::Bucket;
+
+const LOOK_MS: u64 = 1_000;
+
+/// A member's per-prefix rate limiters.
+#[derive(Debug)]
+pub struct Rates {
+    began: Instant,
+    /// The time of the next reload, in milliseconds since `began`.
+    look_ms: AtomicU64,
+    /// Whether any prefix has a write quota.
+    any: AtomicBool,
+    buckets: Mutex<BTreeMap<Bytes, (u32, Bucket)>>,
+}
+
+impl Default for Rates {
+    fn default() -> Self {
+        let (look_ms, any, buckets) = (AtomicU64::new(0), AtomicBool::new(false), Mutex::default());
+        Self { began: Instant::now(), look_ms, any, buckets }
+    }
+}
+
+impl Rates {
+    /// Charges a request's writes. A transaction is admitted as a whole, so it may overdraw a bucket.
+    ///
+    /// # Errors
+    /// Returns `PrefixBusy` if a bucket is empty.
+    pub(crate) fn take(
+        &self,
+        view: impl FnOnce() -> std::sync::Arc<ReadView>,
+        request: &Request<'_>,
+        now: Instant,
+    ) -> Result<(), Error> {
+        let ms = u64::try_from(now.saturating_duration_since(self.began).as_millis()).unwrap_or(u64::MAX);
+        let due = self.look_ms.load(Relaxed);
+        if ms >= due && self.look_ms.compare_exchange(due, ms + LOOK_MS, Relaxed, Relaxed).is_ok() {
+            self.look(&view(), now);
+        }
+        if !self.any.load(Relaxed) {
+            return Ok(());
+        }
+        let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut keys = Vec::new();
+        written(request, &mut keys);
+        for (prefix, (per_second, bucket)) in buckets.iter_mut() {
+            if keys.iter().any(|key| key.starts_with(prefix)) {
+                *bucket = bucket.filled(now, (*per_second).into());
+                if !bucket.has_some() {
+                    return Err(Error::PrefixBusy);
+                }
+            }
+        }
+        for (prefix, (_, bucket)) in buckets.iter_mut() {
+            keys.iter().filter(|key| key.starts_with(prefix)).for_each(|_| bucket.take());
+        }
+        Ok(())
+    }
+
+    fn look(&self, view: &ReadView, now: Instant) {
+        let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let rated = quotas::all(&view.view).into_iter().filter(|(_, quota)| quota.limits.writes > 0);
+        let found = rated.map(|(prefix, quota)| {
+            let writes = quota.limits.writes;
+            let bucket = buckets.get(&prefix).map_or_else(|| Bucket::full(now, writes.into()), |(_, bucket)| *bucket);
+            (prefix, (writes, bucket))
+        });
+        *buckets = found.collect();
+        self.any.store(!buckets.is_empty(), Relaxed);
+    }
+}
+
+/// Collects one key per write operation, from both branches of a transaction.
+fn written<'r>(request: &Request<'r>, keys: &mut Vec<&'r [u8]>) {
+    match request {
+        Request::Put(r) | Request::PutBelow(r) => keys.push(&r.key),
+        Request::DeleteRange(r) => keys.push(&r.key),
+        Request::Txn(r) => in_txn(r, keys),
+        _ => {}
+    }
+}
+
+fn in_txn<'r>(txn: &'r TxnRequest, keys: &mut Vec<&'r [u8]>) {
+    for op in txn.success.iter().chain(&txn.failure) {
+        match &op.request {
+            Some(request_op::Request::RequestPut(r)) => keys.push(&r.key),
+            Some(request_op::Request::RequestDeleteRange(r)) => keys.push(&r.key),
+            Some(request_op::Request::RequestTxn(r)) => in_txn(r, keys),
+            Some(request_op::Request::RequestRange(_)) | None => {}
+        }
+    }
+}

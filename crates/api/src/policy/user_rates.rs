@@ -1,0 +1,103 @@
+//! Limits each user's request rate with a token bucket that holds one second's allowance.
+//!
+//! Lease renewals are exempt, so a throttled user keeps its leases. No limit applies while authentication is disabled.
+
+use std::{
+    collections::HashMap,
+    sync::{Mutex, PoisonError},
+    time::Instant,
+};
+
+use conclave_state::error::Error;
+
+/// At this many buckets, the full ones are evicted.
+const MANY: usize = 10_000;
+
+/// A member's per-user rate limiters.
+#[derive(Debug)]
+pub struct Shares {
+    /// `None` means unlimited.
+    per_second: Option<f64>,
+    buckets: Mutex<HashMap<String, Bucket>>,
+}
+
+/// A token bucket.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Bucket {
+    left: f64,
+    at: Instant,
+}
+
+impl Bucket {
+    pub(crate) fn full(now: Instant, per_second: f64) -> Self {
+        Self { left: per_second, at: now }
+    }
+
+    pub(crate) fn has_some(self) -> bool {
+        self.left >= 1.0
+    }
+
+    pub(crate) fn take(&mut self) {
+        self.left -= 1.0;
+    }
+
+    pub(crate) fn filled(self, now: Instant, per_second: f64) -> Self {
+        let gained = now.saturating_duration_since(self.at).as_secs_f64() * per_second;
+        Self { left: (self.left + gained).min(per_second), at: now }
+    }
+}
+
+impl Shares {
+    /// A rate of 0 means unlimited.
+    #[must_use]
+    pub fn new(per_second: u32) -> Self {
+        Self { per_second: (per_second > 0).then_some(per_second.into()), buckets: Mutex::default() }
+    }
+
+    /// Charges one request to an existing user.
+    ///
+    /// # Errors
+    /// Returns `RequestTooManyRequests` if the user exceeds the rate.
+    pub(crate) fn take(&self, user: &str, now: Instant) -> Result<(), Error> {
+        let Some(per_second) = self.per_second else { return Ok(()) };
+        let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        if buckets.len() >= MANY && !buckets.contains_key(user) {
+            buckets.retain(|_, bucket| bucket.filled(now, per_second).left < per_second);
+        }
+        let found = buckets.get(user).copied().unwrap_or_else(|| Bucket::full(now, per_second));
+        let mut bucket = found.filled(now, per_second);
+        let may = bucket.has_some();
+        if may {
+            bucket.take();
+        }
+        buckets.insert(user.to_owned(), bucket);
+        if may { Ok(()) } else { Err(Error::RequestTooManyRequests) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn each_user_has_a_separate_rate_limit() {
+        let (shares, began) = (Shares::new(3), Instant::now());
+        let take = |user, ms| shares.take(user, began + Duration::from_millis(ms)).is_ok();
+        assert_eq!([take("a", 0), take("a", 0), take("a", 0), take("a", 0)], [true, true, true, false]);
+        assert!(take("b", 0), "another one");
+        assert!(!take("a", 300) && take("a", 400) && !take("a", 400), "a third of a second is one more");
+        assert_eq!([0; 4].map(|_| take("a", 60_000)), [true, true, true, false], "what was not asked is not saved up");
+        assert!((0..100).all(|_| Shares::new(0).take("a", began).is_ok()));
+    }
+
+    #[test]
+    fn idle_users_are_evicted() {
+        let (shares, began) = (Shares::new(1), Instant::now());
+        for n in 0..3 * MANY {
+            assert!(shares.take(&n.to_string(), began + Duration::from_millis(n as u64)).is_ok());
+        }
+        assert!(shares.buckets.lock().expect("nobody panicked").len() <= MANY);
+    }
+}

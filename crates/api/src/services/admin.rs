@@ -1,0 +1,135 @@
+//! Conclave's Admin service, for operations that etcd's API lacks.
+//!
+//! Quorum checks are read-only and use the leader's current view of each member. A follower returns etcd's "not leader"
+//! error; any member's Status names the leader.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use conclave_net::tls::Loaded;
+use conclave_node::datadir::FORMAT;
+use conclave_proto::conclave::{
+    admin::v1 as pb,
+    raft::v1::{MemberReplace, command::Kind},
+};
+use conclave_replica::raft::{
+    message::PEER_PROTOCOL,
+    quorum_check::{Advice, MemberProgress},
+};
+use conclave_state::{error::Error, members, state, version};
+use conclave_storage::types::MemberId;
+
+use super::cluster;
+use crate::{
+    Api,
+    pipeline::{codec, metadata::Metadata, status::Status},
+};
+
+/// Poll interval while a replaced voter is removed. A commit takes about this long.
+const LOOK: Duration = Duration::from_millis(10);
+
+pub(crate) fn progress(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let _: pb::ProgressRequest = codec::decode(message)?;
+    let progress = api.handle.progress()?;
+    let of = |member: &MemberProgress| pb::MemberProgress {
+        id: member.id.0,
+        voter: member.voter,
+        leader: member.id == api.member,
+        match_index: member.matched.0,
+        lag: progress.last.0.saturating_sub(member.matched.0),
+        alive: member.alive,
+        ready: member.ready,
+    };
+    let response = pb::ProgressResponse {
+        header: Some(api.current_header()),
+        last_index: progress.last.0,
+        commit_index: progress.commit.0,
+        members: progress.members.iter().map(of).collect(),
+    };
+    Ok(codec::encode(&response))
+}
+
+pub(crate) fn can_remove(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let request: pb::CanRemoveRequest = codec::decode(message)?;
+    Ok(verdict(api, api.handle.progress()?.can_remove(MemberId(request.id))))
+}
+
+pub(crate) fn can_stop(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let request: pb::CanStopRequest = codec::decode(message)?;
+    Ok(verdict(api, api.handle.progress()?.can_stop(MemberId(request.id))))
+}
+
+fn verdict(api: &Api, advice: Advice) -> Bytes {
+    let count = |count| u32::try_from(count).unwrap_or(u32::MAX);
+    codec::encode(&pb::Verdict {
+        header: Some(api.current_header()),
+        allowed: advice.against.is_none(),
+        reason: advice.against.unwrap_or_default(),
+        healthy: count(advice.healthy),
+        needed: count(advice.needed),
+    })
+}
+
+/// Responds once the old voter is removed. The replacement continues if the client cancels.
+pub(crate) async fn replace(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let request: pb::ReplaceRequest = codec::decode(message)?;
+    let command = MemberReplace { old: request.old_id, new: request.new_id, not_ready: false };
+    cluster::changed(api, metadata, Kind::MemberReplace(command)).await?;
+    let mut left = api.limits.election_timeout.as_millis() * 10 / LOOK.as_millis();
+    let members = loop {
+        let view = api.handle.read_view();
+        if members::is_removed(&view.view, MemberId(request.old_id)) {
+            break members::all(&view.view);
+        }
+        left = left.checked_sub(1).ok_or(Error::Timeout)?;
+        tokio::time::sleep(LOOK).await;
+    };
+    let response = pb::ReplaceResponse { header: Some(api.current_header()), members: cluster::listed(members) };
+    Ok(codec::encode(&response))
+}
+
+pub(crate) fn info(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let _: pb::InfoRequest = codec::decode(message)?;
+    let (status, size) = (api.handle.status(), api.handle.size());
+    let position = api.handle.read_view().position;
+    let bytes = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
+    let response = pb::InfoResponse {
+        header: Some(api.current_header()),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        etcd_version: version::ETCD.to_string(),
+        level: state::LEVEL,
+        data_format: FORMAT,
+        peer_protocol: PEER_PROTOCOL,
+        raft_index: status.committed.0,
+        applied_index: status.applied.0,
+        revision: position.revision.0,
+        compacted_revision: position.compacted.0.max(0),
+        db_size: bytes(size.on_disk),
+        db_size_in_use: bytes(size.in_use),
+        learner: status.learner,
+        draining: api.handle.is_draining(),
+    };
+    Ok(codec::encode(&response))
+}
+
+pub(crate) async fn drain(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let request: pb::DrainRequest = codec::decode(message)?;
+    api.handle.drain(request.undo).await;
+    let leader = api.handle.status().leader.map_or(0, |leader| leader.0);
+    Ok(codec::encode(&pb::DrainResponse { header: Some(api.current_header()), leader }))
+}
+
+pub(crate) fn certificates(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let _: pb::CertificatesRequest = codec::decode(message)?;
+    let one = |loaded: Loaded| pb::Certificate {
+        door: loaded.door.to_owned(),
+        file: loaded.certificate.file.display().to_string(),
+        sha256: loaded.certificate.fingerprint.to_vec().into(),
+        subject: loaded.certificate.subject,
+        not_after: loaded.certificate.not_after,
+        authority: loaded.certificate.is_authority,
+        trouble: loaded.trouble,
+    };
+    let certificates = api.certificates.loaded().into_iter().map(one).collect();
+    Ok(codec::encode(&pb::CertificatesResponse { header: Some(api.current_header()), certificates }))
+}

@@ -1,0 +1,184 @@
+//! The Cluster service: lists and changes the membership.
+//!
+//! etcd's checks before proposing run here, using this member's view of which members have started and how long it has
+//! been connected to them. Checks that depend only on the member table are repeated in apply. The leader adds a
+//! learner's readiness to the command, because only the leader knows it.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use conclave_net::url::Endpoint;
+use conclave_node::Answer;
+use conclave_proto::{
+    conclave::raft::v1::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate, command::Kind},
+    etcdserverpb as pb,
+};
+use conclave_state::{
+    error::Error,
+    members::{self, Member},
+    state::Reply,
+};
+use conclave_storage::types::{MemberId, Revision, Term};
+
+use crate::{
+    Api,
+    pipeline::{codec, metadata::Metadata, status::Status},
+};
+
+/// A connection counts as healthy after this long (etcd's `HealthInterval`).
+const HEALTHY: Duration = Duration::from_secs(5);
+
+pub(crate) async fn member_list(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let request: pb::MemberListRequest = codec::decode(message)?;
+    wait_until_listed(api).await;
+    let view = if request.linearizable { api.handle.linearizable().await? } else { api.handle.read_view() };
+    let response = pb::MemberListResponse {
+        header: header(api, api.handle.status().term),
+        members: listed(members::all(&view.view)),
+    };
+    Ok(codec::encode(&response))
+}
+
+/// Waits up to two seconds for a new member to publish its name and client URLs. etcd serves only after that, and
+/// clients that replace their endpoints with the listed URLs would otherwise be left with none.
+async fn wait_until_listed(api: &Api) {
+    for _ in 0..200 {
+        let own = members::get(&api.handle.read_view().view, api.member);
+        if own.is_none_or(|member| member.has_started()) || api.handle.status().leader.is_none() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+pub(crate) async fn member_add(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let request: pb::MemberAddRequest = codec::decode(message)?;
+    let peer_urls = urls(&request.peer_ur_ls)?;
+    let learner = request.is_learner;
+    may_add(api, learner)?;
+    let id = members::added_id(&peer_urls, unix_seconds());
+    let command = Kind::MemberAdd(MemberAdd {
+        id: id.0,
+        peer_urls: peer_urls.clone(),
+        learner,
+        max_learners: api.limits.max_learners,
+        strict: api.limits.strict_reconfiguration,
+    });
+    let (term, members) = changed(api, metadata, command).await?;
+    let (name, client_ur_ls) = (String::new(), Vec::new());
+    let member = pb::Member { id: id.0, name, peer_ur_ls: peer_urls, client_ur_ls, is_learner: learner };
+    let response = pb::MemberAddResponse { header: header(api, term), member: Some(member), members };
+    Ok(codec::encode(&response))
+}
+
+pub(crate) async fn member_remove(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let request: pb::MemberRemoveRequest = codec::decode(message)?;
+    may_remove(api, MemberId(request.id))?;
+    let command = MemberRemove { id: request.id, strict: api.limits.strict_reconfiguration };
+    let (term, members) = changed(api, metadata, Kind::MemberRemove(command)).await?;
+    Ok(codec::encode(&pb::MemberRemoveResponse { header: header(api, term), members }))
+}
+
+/// Rejects URLs that can never be dialled. etcd accepts any text here, and exits when it cannot dial it.
+pub(crate) async fn member_update(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let request: pb::MemberUpdateRequest = codec::decode(message)?;
+    let command = MemberUpdate { id: request.id, peer_urls: urls(&request.peer_ur_ls)? };
+    let (term, members) = changed(api, metadata, Kind::MemberUpdate(command)).await?;
+    Ok(codec::encode(&pb::MemberUpdateResponse { header: header(api, term), members }))
+}
+
+pub(crate) async fn member_promote(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let request: pb::MemberPromoteRequest = codec::decode(message)?;
+    let command = MemberPromote { id: request.id, strict: api.limits.strict_reconfiguration, not_ready: false };
+    let (term, members) = changed(api, metadata, Kind::MemberPromote(command)).await?;
+    Ok(codec::encode(&pb::MemberPromoteResponse { header: header(api, term), members }))
+}
+
+/// Proposes a membership change and returns the resulting members.
+pub(crate) async fn changed(api: &Api, metadata: Metadata, command: Kind) -> Result<(Term, Vec<pb::Member>), Status> {
+    let answer = api.handle.propose_for(metadata.caller, command, Bytes::new()).await?;
+    let Answer { reply: Reply::Members(members), term, .. } = answer else {
+        unreachable!("applying a membership change returns the member list");
+    };
+    Ok((term, listed(members)))
+}
+
+/// Requires that a quorum of the resulting cluster, not counting the new member, has started and is stably connected. A
+/// learner does not enlarge the quorum, so one can be added to replace a dead voter.
+fn may_add(api: &Api, learner: bool) -> Result<(), Error> {
+    if !api.limits.strict_reconfiguration {
+        return Ok(());
+    }
+    let members = members::all(&api.handle.read_view().view);
+    if !learner && !members::may_add_voter(&members) {
+        return Err(Error::MemberNotEnoughStarted);
+    }
+    let voters = members.iter().filter(|member| !member.learner).count();
+    if voters > 1 && connected(api, &members) < quorum(voters + usize::from(!learner)) {
+        return Err(Error::Unhealthy);
+    }
+    Ok(())
+}
+
+/// Requires enough started voters. Removing a connected voter also requires a connected quorum of the others.
+fn may_remove(api: &Api, id: MemberId) -> Result<(), Error> {
+    let members = members::all(&api.handle.read_view().view);
+    let member = members.iter().find(|member| member.id == id);
+    if !api.limits.strict_reconfiguration || member.is_some_and(|member| member.learner) {
+        return Ok(());
+    }
+    if !members::may_remove_voter(&members, id) {
+        return Err(Error::MemberNotEnoughStarted);
+    }
+    let away = id != api.member && api.handle.connected_for(id).is_none();
+    let voters = members.iter().filter(|member| !member.learner).count();
+    if !away && connected(api, &members) < 1 + quorum(voters - 1) {
+        return Err(Error::Unhealthy);
+    }
+    Ok(())
+}
+
+/// Counts the voters with a stable connection to this member, including itself.
+fn connected(api: &Api, members: &[Member]) -> usize {
+    let is_connected = |member: &&Member| {
+        member.id == api.member || api.handle.connected_for(member.id).is_some_and(|time| time > HEALTHY)
+    };
+    members.iter().filter(|member| !member.learner).filter(is_connected).count()
+}
+
+fn quorum(voters: usize) -> usize {
+    voters / 2 + 1
+}
+
+/// Validates peer URLs and sorts them as strings, as etcd does.
+fn urls(given: &[String]) -> Result<Vec<String>, Error> {
+    let parse =
+        |url: &String| Endpoint::parse(url).ok().filter(|url| url.check_reachable().is_ok()).map(|url| url.to_string());
+    let mut urls = given.iter().map(parse).collect::<Option<Vec<_>>>().ok_or(Error::MemberBadURLs)?;
+    if urls.is_empty() {
+        return Err(Error::MemberBadURLs);
+    }
+    urls.sort_unstable();
+    Ok(urls)
+}
+
+fn unix_seconds() -> i64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
+}
+
+/// etcd reports no revision here.
+fn header(api: &Api, term: Term) -> Option<pb::ResponseHeader> {
+    Some(api.header(Revision(0), term))
+}
+
+pub(crate) fn listed(members: Vec<Member>) -> Vec<pb::Member> {
+    let listed = |member: Member| pb::Member {
+        id: member.id.0,
+        name: member.name,
+        peer_ur_ls: member.peer_urls,
+        client_ur_ls: member.client_urls,
+        is_learner: member.learner,
+    };
+    members.into_iter().map(listed).collect()
+}

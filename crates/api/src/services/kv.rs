@@ -1,0 +1,174 @@
+//! Put, DeleteRange, Txn and Compact.
+
+use bytes::Bytes;
+use conclave_proto::{
+    conclave::{
+        raft::v1::{Compact, PutNumbered, command},
+        v1::{PutNumberedRequest, PutNumberedResponse},
+    },
+    etcdserverpb as pb,
+};
+use conclave_state::{
+    error::Error,
+    memory::{Pool, UNCHARGED_BYTES},
+    mvcc::ReadView,
+    state::{self, Request},
+};
+use conclave_storage::types::Revision;
+
+use super::range::Effort;
+use crate::{
+    Api,
+    pipeline::{
+        codec::{self, Encoded},
+        metadata::Metadata,
+        status::Status,
+    },
+};
+
+/// The most that a read-only txn collects on a runtime, before it is charged.
+const INLINE_TXN_BYTES: usize = 1 << 20;
+
+/// Extracts a response from apply and completes its header with this member's details.
+macro_rules! headed {
+    ($api:expr, $answer:expr, $variant:ident) => {{
+        let conclave_node::Answer { reply: conclave_state::state::Reply::$variant(mut response), revision, term } =
+            $answer
+        else {
+            unreachable!(concat!("apply must return this reply type: ", stringify!($variant)));
+        };
+        // Keep a revision that apply set: a txn that changed nothing reports its starting revision.
+        let revision = response.header.as_ref().map_or(revision.0, |header| header.revision);
+        response.header = Some($api.header(conclave_storage::types::Revision(revision), term));
+        response
+    }};
+}
+pub(crate) use headed;
+
+macro_rules! answered {
+    ($api:expr, $answer:expr, $variant:ident) => {
+        $crate::pipeline::codec::encode(&$crate::services::kv::headed!($api, $answer, $variant))
+    };
+}
+pub(crate) use answered;
+
+pub(crate) async fn put(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let size = message.len();
+    let request: pb::PutRequest = codec::decode(message)?;
+    state::check_put(&request)?;
+    api.check_size(size)?;
+    let caller = api.permit(&metadata, &Request::Put(&request)).await?;
+    let _portion = metadata.portion(api, size)?;
+    let answer = api.handle.propose_for(caller, command::Kind::Put(request), metadata.idempotency).await?;
+    Ok(answered!(api, answer, Put))
+}
+
+pub(crate) async fn put_numbered(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let size = message.len();
+    let PutNumberedRequest { prefix, value, lease } = codec::decode(message)?;
+    let put = pb::PutRequest { key: prefix.clone(), value, lease, ..Default::default() };
+    state::check_put(&put)?;
+    api.check_size(size)?;
+    let caller = api.permit(&metadata, &Request::PutBelow(&put)).await?;
+    let _portion = metadata.portion(api, size)?;
+    let command = command::Kind::PutNumbered(PutNumbered { put: Some(put) });
+    let reply = headed!(api, api.handle.propose_for(caller, command, metadata.idempotency).await?, Put);
+    // A deduplicated retry returns the original revision.
+    let revision = Revision(reply.header.as_ref().map_or(0, |header| header.revision));
+    Ok(codec::encode(&PutNumberedResponse { header: reply.header, key: state::numbered(&prefix, revision) }))
+}
+
+pub(crate) async fn delete_range(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let size = message.len();
+    let request: pb::DeleteRangeRequest = codec::decode(message)?;
+    state::check_delete_range(&request)?;
+    api.check_size(size)?;
+    let caller = api.permit(&metadata, &Request::DeleteRange(&request)).await?;
+    let _portion = metadata.portion(api, size)?;
+    let answer = api.handle.propose_for(caller, command::Kind::DeleteRange(request), metadata.idempotency).await?;
+    Ok(answered!(api, answer, DeleteRange))
+}
+
+pub(crate) async fn txn(api: &Api, message: Bytes, metadata: Metadata) -> Result<Encoded, Status> {
+    let size = message.len();
+    crate::pipeline::wire_count::check_txn(&message, api.limits.max_txn_all_ops)?;
+    let request: pb::TxnRequest = codec::decode(message)?;
+    state::check_txn(&request, api.limits.max_txn_ops)?;
+    state::check_nesting(&request, api.limits.max_txn_all_ops, api.limits.max_txn_depth)?;
+    if state::is_read_only(&request) {
+        return read_only(api, request, &metadata).await.inspect(|_| api.calls.reads.add(1));
+    }
+    api.check_size(size)?;
+    let caller = api.permit(&metadata, &Request::Txn(&request)).await?;
+    let _portion = metadata.portion(api, size)?;
+    let answer = api.handle.propose_for(caller, command::Kind::Txn(request), metadata.idempotency).await?;
+    let response = headed!(api, answer, Txn);
+    if let Some(record) = &metadata.record {
+        record.succeeded(response.succeeded);
+    }
+    Ok(codec::encode(&response).into())
+}
+
+async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> Result<Encoded, Status> {
+    let view = api.reading(metadata, state::is_serializable(&request), &Request::Txn(&request)).await?;
+    let term = api.handle.status().term;
+    let header = Some(api.header(view.position.revision, term));
+    let encode = move |response| Encoded::from(codec::encode(&pb::TxnResponse { header, ..response }));
+    let read = |view: &ReadView| state::read_txn(api.handle.published(), view, &request, INLINE_TXN_BYTES);
+    match effort(&request, &view).at_once(&view, read) {
+        None | Some(Err(Error::TxnReplyTooLarge)) => {}
+        Some(response) => {
+            let reply = encode(response?);
+            let charge = (reply.len() > UNCHARGED_BYTES).then(|| api.memory.charge(Pool::Replies, reply.len()));
+            if let Ok(charge) = charge.transpose() {
+                return Ok(reply.with(charge));
+            }
+        }
+    }
+    let published = api.handle.published().clone();
+    Box::pin(api.build(0, move |memory| {
+        // The size is unknown, so the allowance grows until the response fits. Half of it is for the encoded copy.
+        let (largest, mut charge) = (crate::policy::budget::largest_guess(memory), memory.empty(Pool::Replies));
+        for allowance in [largest / 64, largest / 16, largest / 4, largest] {
+            charge.grow_to(allowance)?;
+            match state::read_txn(&published, &view, &request, allowance / 2) {
+                Err(Error::TxnReplyTooLarge) => {}
+                response => {
+                    let reply = encode(response?);
+                    codec::check_length(reply.len())?;
+                    charge.set(reply.len());
+                    return Ok(reply.with(Some(charge)));
+                }
+            }
+        }
+        Err(memory.too_large(Pool::Replies).into())
+    }))
+    .await
+}
+
+/// Returns the ranges of both branches, which are a read-only txn's only operations.
+fn ranges(request: &pb::TxnRequest) -> impl Iterator<Item = &pb::RangeRequest> {
+    request.success.iter().chain(&request.failure).filter_map(|op| match &op.request {
+        Some(pb::request_op::Request::RequestRange(range)) => Some(range),
+        _ => None,
+    })
+}
+
+fn effort(request: &pb::TxnRequest, view: &ReadView) -> Effort {
+    // A compare over a range reads every key in it.
+    if request.compare.iter().any(|compare| !compare.range_end.is_empty()) {
+        return Effort::Long;
+    }
+    let efforts =
+        ranges(request).map(|range| state::query(range).map_or(Effort::Long, |query| Effort::of(&query, view)));
+    efforts.max().unwrap_or(Effort::Lookup)
+}
+
+/// Responds once the compaction is applied, even if it is `physical`, for which etcd waits until the space is freed.
+/// All reads and hashes reflect it from then on; space is reclaimed in the background and affects no response.
+pub(crate) async fn compact(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let request: pb::CompactionRequest = codec::decode(message)?;
+    let command = command::Kind::Compact(Compact { revision: request.revision, automatic: false });
+    let answer = api.handle.propose_for(metadata.caller, command, metadata.idempotency).await?;
+    Ok(answered!(api, answer, Compact))
+}

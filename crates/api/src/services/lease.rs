@@ -1,0 +1,271 @@
+//! Leases: grant, revoke, keep alive, time to live, list.
+
+use std::{
+    collections::BTreeSet,
+    future::{Future, poll_fn},
+    pin::Pin,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    task::Poll,
+};
+
+use bytes::Bytes;
+use conclave_proto::{
+    conclave::raft::v1::{Caller, LeaseGrant, LeaseRevoke, command},
+    etcdserverpb as pb,
+};
+use conclave_state::{
+    error::Error,
+    lease,
+    memory::{Budget, Pool},
+    mvcc::ReadView,
+    state::{self, Request},
+};
+use conclave_storage::types::LeaseId;
+
+use super::kv::headed;
+use crate::{
+    Api,
+    pipeline::{
+        codec::{self, Encoded},
+        metadata::Metadata,
+        status::Status,
+        streams::{Outgoing, Requests},
+    },
+    policy::budget::BuildError,
+};
+
+/// Maximum renewals batched from one stream. Each takes a mailbox slot.
+const MAX_RENEWALS: usize = 256;
+
+pub(crate) async fn grant(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let request: pb::LeaseGrantRequest = codec::decode(message)?;
+    let _portion = metadata.portion(api, 0)?;
+    Ok(codec::encode(&granted(api, request, metadata.caller, metadata.idempotency).await?))
+}
+
+/// Grants a lease for a client that supplied none.
+pub(crate) async fn grant_any(api: &Api, who: &Metadata, ttl: i64) -> Result<i64, Error> {
+    let caller = api.permit(who, &Request::AnyUser).await?;
+    Ok(granted(api, pb::LeaseGrantRequest { ttl, id: 0 }, caller, Bytes::new()).await?.id)
+}
+
+/// Grants the lease of a new session.
+pub(crate) async fn begin(api: &Api, who: &Metadata, ttl_ms: i64) -> Result<LeaseId, Error> {
+    let caller = api.permit(who, &Request::AnyUser).await?;
+    Ok(LeaseId(grant_ms(api, 0, ttl_ms, caller, Bytes::new()).await?.id))
+}
+
+async fn granted(
+    api: &Api,
+    request: pb::LeaseGrantRequest,
+    caller: Option<Caller>,
+    idempotency: Bytes,
+) -> Result<pb::LeaseGrantResponse, Error> {
+    let election_ms = u64::try_from(api.limits.election_timeout.as_millis()).expect("election timeouts are below 50 s");
+    grant_ms(api, request.id, lease::clamp_ttl(request.ttl, election_ms)?, caller, idempotency).await
+}
+
+async fn grant_ms(
+    api: &Api,
+    id: i64,
+    ttl_ms: i64,
+    caller: Option<Caller>,
+    idempotency: Bytes,
+) -> Result<pb::LeaseGrantResponse, Error> {
+    // In-flight grants are not counted, so the limit can be exceeded by the maximum number of in-flight writes.
+    if api.handle.stats().leases.load(Relaxed) >= api.limits.max_leases {
+        return Err(Error::TooManyLeases);
+    }
+    // The ID is chosen before proposing, so that all members grant the same one.
+    let id = match id {
+        0 if idempotency.is_empty() => choose_id(),
+        0 => conclave_state::state::lease_id_for(caller.as_ref(), &idempotency).0,
+        id => id,
+    };
+    let command = command::Kind::LeaseGrant(LeaseGrant { id, ttl_ms });
+    let answer = api.handle.propose_for(caller, command, idempotency).await?;
+    Ok(headed!(api, answer, LeaseGrant))
+}
+
+fn choose_id() -> i64 {
+    loop {
+        let id = rand::random::<i64>() & i64::MAX;
+        if id != 0 {
+            return id;
+        }
+    }
+}
+
+pub(crate) async fn revoke(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let request: pb::LeaseRevokeRequest = codec::decode(message)?;
+    Ok(codec::encode(&end(api, &metadata, LeaseId(request.id)).await?))
+}
+
+/// Revokes a lease and deletes its keys.
+pub(crate) async fn end(api: &Api, who: &Metadata, id: LeaseId) -> Result<pb::LeaseRevokeResponse, Error> {
+    let caller = api.permit(who, &Request::WriteLease(id)).await?;
+    let command = command::Kind::LeaseRevoke(LeaseRevoke { id: id.0 });
+    let answer = api.handle.propose_for(caller, command, who.idempotency.clone()).await?;
+    Ok(headed!(api, answer, LeaseRevoke))
+}
+
+pub(crate) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) -> Result<Encoded, Status> {
+    let request: pb::LeaseTimeToLiveRequest = codec::decode(message)?;
+    let id = LeaseId(request.id);
+    let asked = if request.keys { Request::ReadLease(id) } else { Request::AnyUser };
+    api.permit(&metadata, &asked).await?;
+    let lease = api.handle.lease_remaining(id).await?;
+    // This member may have to catch up with the leader to see the lease's keys. More keys may be attached by then.
+    let view = api.reading(&metadata, !request.keys, &asked).await?;
+    let mut response = pb::LeaseTimeToLiveResponse {
+        header: Some(api.header(view.position.revision, api.handle.status().term)),
+        id: request.id,
+        ttl: -1,
+        ..Default::default()
+    };
+    if let Some(lease) = lease {
+        response.ttl = lease.remaining_ms / 1000;
+        response.granted_ttl = lease.granted_ms / 1000;
+        if request.keys {
+            return api.build(0, move |memory| with_keys(response.clone(), &view, memory)).await;
+        }
+    }
+    Ok(codec::encode(&response).into())
+}
+
+/// Adds the lease's keys, and charges them and their encoded copy as they are read.
+fn with_keys(
+    mut response: pb::LeaseTimeToLiveResponse,
+    view: &ReadView,
+    memory: &Budget,
+) -> Result<Encoded, BuildError> {
+    const KEYS_PER_READ: usize = 32;
+    let (mut charge, mut from) = (memory.empty(Pool::Replies), Vec::new());
+    loop {
+        let keys = lease::held(&view.view, &[LeaseId(response.id)], &from, KEYS_PER_READ);
+        let Some((_, last)) = keys.last() else { break };
+        from = [&last[..], &[0]].concat();
+        charge
+            .grow_to(charge.bytes() + 2 * keys.iter().map(|(_, key)| size_of::<Bytes>() + key.len()).sum::<usize>())?;
+        response.keys.extend(keys.into_iter().map(|(_, key)| key));
+    }
+    let reply = codec::encode(&response);
+    codec::check_length(reply.len())?;
+    charge.set(reply.len());
+    Ok(Encoded::from(reply).with(Some(charge)))
+}
+
+pub(crate) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Result<Encoded, Status> {
+    let _: pb::LeaseLeasesRequest = codec::decode(message)?;
+    let caller = api.permit(&metadata, &Request::AnyUser).await?;
+    let view = api.handle.linearizable().await?;
+    if view.guarded {
+        let view = Arc::clone(&view);
+        // This check reads the keys of all leases.
+        let judged = move || state::authorize(&view.view, caller.as_ref(), &Request::ReadLeases);
+        api.readers.run(judged).await??;
+    }
+    let (handle, header) = (api.handle.clone(), Some(api.current_header()));
+    // All lists are made on the reader thread, so that a waiting call holds none.
+    api.build(0, move |memory| {
+        // Only the leader knows which expires first; etcd's followers list them in no order.
+        let by_time = handle.leases_by_time().unwrap_or_default();
+        let ids = in_order(by_time, lease::all(&view.view).into_iter().map(|(id, _)| id).collect());
+        let leases = ids.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect();
+        let reply = codec::encode(&pb::LeaseLeasesResponse { header, leases });
+        codec::check_length(reply.len())?;
+        let charge = memory.charge(Pool::Replies, reply.len())?;
+        Ok(Encoded::from(reply).with(Some(charge)))
+    })
+    .await
+}
+
+/// Orders the leases in `there` by `by_time`. The view decides which leases exist, because the leader's lease timers
+/// see grants and revocations slightly later than readers and watchers do.
+fn in_order(by_time: Vec<LeaseId>, mut there: BTreeSet<LeaseId>) -> Vec<LeaseId> {
+    let mut ids: Vec<_> = by_time.into_iter().filter(|id| there.remove(id)).collect();
+    ids.extend(there);
+    ids
+}
+
+/// Responds to renewals in order until the client closes the stream. Renewals that arrive together are batched, because
+/// a client renews all its leases on one stream and each query costs a quorum round.
+pub(crate) async fn keep_alive(
+    api: &Api,
+    mut messages: Requests,
+    metadata: &Metadata,
+    out: &Outgoing,
+) -> Result<(), Status> {
+    while let Some(message) = messages.next().await? {
+        let mut ids = vec![requested(message)?];
+        let mut end = Ok(());
+        while ids.len() < MAX_RENEWALS && end.is_ok() {
+            match poll_fn(|cx| Poll::Ready(messages.poll_next(cx))).await {
+                Poll::Ready(Ok(Some(message))) => match requested(message) {
+                    Ok(id) => ids.push(id),
+                    Err(status) => end = Err(status),
+                },
+                Poll::Ready(Err(status)) => end = Err(status),
+                Poll::Ready(Ok(None)) | Poll::Pending => break,
+            }
+        }
+        let mut permitted = 0;
+        while permitted < ids.len() {
+            match api.permit(metadata, &Request::WriteLease(LeaseId(ids[permitted]))).await {
+                Ok(_) => permitted += 1,
+                Err(error) => {
+                    // Earlier renewals in the batch still succeed.
+                    ids.truncate(permitted);
+                    end = Err(error.into());
+                }
+            }
+        }
+        // Take the header first, so that a successful renewal never reports a revision at which the lease was already
+        // revoked.
+        let header = api.current_header();
+        let renewals = ids.iter().map(|id| Box::pin(api.handle.lease_renew(LeaseId(*id)))).collect();
+        for (id, ttl_ms) in ids.into_iter().zip(together(renewals).await) {
+            api.calls.renewals.add(matches!(ttl_ms, Ok(Some(_))).into());
+            // A TTL of 0 means that the lease does not exist.
+            let ttl = ttl_ms?.map_or(0, |ms| ms / 1000);
+            out.send(codec::encode(&pb::LeaseKeepAliveResponse { header: Some(header), id, ttl })).await;
+        }
+        end?;
+    }
+    Ok(())
+}
+
+fn requested(message: Bytes) -> Result<i64, Status> {
+    let request: pb::LeaseKeepAliveRequest = codec::decode_streamed(message)?;
+    Ok(request.id)
+}
+
+/// Runs the futures concurrently and returns their outputs in order.
+async fn together<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::Output> {
+    let mut outcomes: Vec<Option<F::Output>> = futures.iter().map(|_| None).collect();
+    poll_fn(|cx| {
+        for (future, outcome) in futures.iter_mut().zip(&mut outcomes) {
+            if outcome.is_none()
+                && let Poll::Ready(ready) = Pin::new(future).poll(cx)
+            {
+                *outcome = Some(ready);
+            }
+        }
+        if outcomes.iter().all(Option::is_some) { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+    outcomes.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Lease 100 must not be listed once a watcher could have seen its revocation.
+    #[test]
+    fn only_leases_in_the_read_view_are_listed() {
+        let ids = |ids: &[i64]| ids.iter().copied().map(LeaseId).collect::<Vec<_>>();
+        let there = ids(&[1, 2, 3]).into_iter().collect();
+        assert_eq!(in_order(ids(&[3, 100, 1]), there), ids(&[3, 1, 2]));
+    }
+}

@@ -1,0 +1,47 @@
+//! `v3lockpb.Lock`: mutexes held by leases.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use conclave_proto::{
+    conclave::raft::v1::command,
+    etcdserverpb as pb,
+    v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse},
+};
+use conclave_state::state::{self, Request};
+
+use super::kv::headed;
+use crate::{
+    Api,
+    pipeline::{codec, metadata::Metadata, status::Status},
+    wait_queue::{
+        acquire::{self, For, Wish},
+        waiter_key::{self, raw},
+    },
+};
+
+pub(crate) async fn lock(api: &Rc<Api>, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
+    let request: LockRequest = codec::decode(message)?;
+    let who = waiter_key::begin(api, who, &request.name).await.map_err(raw)?;
+    let wish = Wish {
+        name: request.name,
+        lease: request.lease,
+        value: Bytes::new(),
+        of: For::Lock,
+        left: Vec::new(),
+        client_cleans_up: false,
+    };
+    let turn = acquire::stand(api, who, wish).await?;
+    Ok(codec::encode(&LockResponse { header: Some(turn.reached), key: turn.place.key }))
+}
+
+/// Deletes the key without checking its holder or that it is a lock, as etcd does.
+pub(crate) async fn unlock(api: &Api, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
+    let request: UnlockRequest = codec::decode(message)?;
+    let delete = pb::DeleteRangeRequest { key: request.key, ..Default::default() };
+    state::check_delete_range(&delete).map_err(raw)?;
+    let caller = api.permit(&who, &Request::DeleteRange(&delete)).await.map_err(raw)?;
+    let command = command::Kind::DeleteRange(delete);
+    let answer = api.handle.propose_for(caller, command, Bytes::new()).await.map_err(raw)?;
+    Ok(codec::encode(&UnlockResponse { header: headed!(api, answer, DeleteRange).header }))
+}

@@ -1,0 +1,88 @@
+//! Maintenance: Status, Hash, HashKV, Defragment and MoveLeader. Alarm and Downgrade have files of their own.
+
+use bytes::Bytes;
+use conclave_proto::etcdserverpb as pb;
+use conclave_state::{mvcc, state, version};
+use conclave_storage::types::{MemberId, Revision};
+
+use super::alarm;
+use crate::{
+    Api,
+    pipeline::{codec, status::Status},
+};
+
+pub(crate) fn status(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let _: pb::StatusRequest = codec::decode(message)?;
+    let status = api.handle.status();
+    let size = api.handle.logical_size();
+    let mut errors = Vec::new();
+    if status.leader.is_none() {
+        errors.push("etcdserver: no leader".to_owned());
+    }
+    errors.extend(api.handle.alarms().into_iter().map(alarm::text));
+    errors.extend(api.handle.readiness().get().obstacle().map(str::to_owned));
+    errors.extend(api.handle.space().scarce.then(|| "disk space is low".to_owned()));
+    let agreed = api.handle.agreed();
+    let response = pb::StatusResponse {
+        header: Some(api.current_header()),
+        version: version::ETCD.to_string(),
+        db_size: i64::try_from(size.on_disk).unwrap_or(i64::MAX),
+        db_size_in_use: i64::try_from(size.in_use).unwrap_or(i64::MAX),
+        leader: status.leader.map_or(0, |leader| leader.0),
+        raft_index: status.committed.0,
+        raft_term: status.term.0,
+        raft_applied_index: status.applied.0,
+        errors,
+        is_learner: status.learner,
+        // Conclave migrates no schema, so the storage version is the cluster version.
+        storage_version: agreed.cluster.map_or(String::new(), |version| version.to_string()),
+        db_size_quota: api.limits.quota_bytes,
+        downgrade_info: Some(pb::DowngradeInfo {
+            enabled: agreed.downgrade.is_some(),
+            target_version: agreed.downgrade.map_or(String::new(), |version| version.to_string()),
+        }),
+    };
+    Ok(codec::encode(&response))
+}
+
+/// The transfer continues even if the client's deadline expires.
+pub(crate) async fn move_leader(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let request: pb::MoveLeaderRequest = codec::decode(message)?;
+    api.handle.move_leader(MemberId(request.target_id)).await?;
+    Ok(codec::encode(&pb::MoveLeaderResponse::default()))
+}
+
+pub(crate) async fn hash_kv(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let request: pb::HashKvRequest = codec::decode(message)?;
+    let revision = Revision(request.revision);
+    let published = api.handle.published().clone();
+    let recorded = api.handle.compaction_hashes();
+    let compute = move || match recorded.get(revision) {
+        Some(hash) => Ok((hash, published.load().position.revision)),
+        None => mvcc::hash_published(&published, revision),
+    };
+    let (hash, current) = api.readers.run(compute).await??;
+    let response = pb::HashKvResponse {
+        header: Some(api.header(current, api.handle.status().term)),
+        hash: hash.hash,
+        compact_revision: hash.compacted.0,
+        hash_revision: hash.revision.0,
+    };
+    Ok(codec::encode(&response))
+}
+
+pub(crate) async fn hash(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let _: pb::HashRequest = codec::decode(message)?;
+    let published = api.handle.published().clone();
+    let (hash, current) = api.readers.run(move || state::hash(&published)).await??;
+    let header = api.header(current, api.handle.status().term);
+    Ok(codec::encode(&pb::HashResponse { header: Some(header), hash }))
+}
+
+/// Reclaims space sooner than the store would by itself. Clients are served meanwhile.
+pub(crate) async fn defragment(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let _: pb::DefragmentRequest = codec::decode(message)?;
+    let _away = api.busy.begin();
+    api.handle.defragment().await?;
+    Ok(codec::encode(&pb::DefragmentResponse::default()))
+}

@@ -1,0 +1,28 @@
+//! The handlers of the gRPC methods.
+//!
+//! # Invariants
+//!
+//! - A handler changes the replicated state only by proposing a command through the node's `Handle`.
+
+pub(crate) mod admin;
+pub(crate) mod alarm;
+pub(crate) mod auth;
+pub(crate) mod cluster;
+pub(crate) mod downgrade;
+pub(crate) mod election;
+pub(crate) mod fenced_lock;
+pub(crate) mod health;
+pub(crate) mod kv;
+pub(crate) mod lease;
+pub(crate) mod lineage;
+pub(crate) mod lock;
+pub(crate) mod maintenance;
+pub(crate) mod quotas;
+pub(crate) mod range;
+mod range_cursor;
+pub(crate) mod range_encoder;
+pub(crate) mod range_stream;
+pub(crate) mod reflection;
+pub(crate) mod session;
+pub(crate) mod snapshot;
+pub(crate) mod watch;

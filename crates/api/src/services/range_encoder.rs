@@ -1,0 +1,253 @@
+//! Encodes a RangeResponse while reading it, so each value is copied only once from the store's block.
+
+use std::ops::ControlFlow;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use conclave_proto::etcdserverpb as pb;
+use conclave_state::{
+    memory::{Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
+    mvcc::{Sink, Summary, VersionRef},
+};
+use prost::{
+    Message,
+    encoding::{encode_varint, encoded_len_varint},
+};
+
+use crate::pipeline::{
+    codec::{self, Encoded},
+    status::Status,
+};
+
+/// Approximate chunk size in bytes: small enough to allocate and grow cheaply, large enough to fill several DATA
+/// frames.
+const PIECE: usize = 64 * 1024;
+
+/// Bytes for the header's four integers, one key's integers, `count` and `more`.
+const NUMBERS: usize = 128;
+
+/// Bytes reserved for the tag and length of the field that wraps a streamed response. The length is known only at the end.
+const RESERVE: usize = 1 + 5;
+
+// Tags: field number and wire type, from rpc.proto and kv.proto.
+const RESPONSE_HEADER: u8 = 1 << 3 | 2;
+const RESPONSE_KVS: u8 = 2 << 3 | 2;
+const RESPONSE_MORE: u8 = 3 << 3;
+const RESPONSE_COUNT: u8 = 4 << 3;
+const STREAM_RANGE_RESPONSE: u8 = 1 << 3 | 2;
+const KV_KEY: u8 = 1 << 3 | 2;
+const KV_CREATE: u8 = 2 << 3;
+const KV_MOD: u8 = 3 << 3;
+const KV_VERSION: u8 = 4 << 3;
+const KV_VALUE: u8 = 5 << 3 | 2;
+const KV_LEASE: u8 = 6 << 3;
+
+/// A RangeResponse built in chunks, which are never moved once full. Zero-valued fields are omitted, as in proto3.
+///
+/// It is charged to the budget as it grows, and stops the read when it cannot grow.
+pub(crate) struct RangeReply<'m> {
+    /// The first chunk, once `buffer` holds a later one.
+    first: Option<BytesMut>,
+    /// The chunks between `first` and `buffer`.
+    full: Vec<Bytes>,
+    full_bytes: usize,
+    full_capacity: usize,
+    buffer: BytesMut,
+    keys: usize,
+    /// No key-value but the first may take the message beyond this length.
+    max_bytes: usize,
+    memory: &'m Budget,
+    charge: Option<Charge>,
+    /// The part of the charge that a sort holds.
+    sort_bytes: usize,
+    exhausted: Option<Exhausted>,
+}
+
+impl Sink for RangeReply<'_> {
+    fn push(&mut self, version: VersionRef<'_>) -> ControlFlow<()> {
+        let length = key_value_len(version);
+        let whole = delimited_len(length);
+        if self.keys > 0 && self.len() + whole > self.max_bytes {
+            return ControlFlow::Break(());
+        }
+        self.grow(whole)?;
+        self.keys += 1;
+        self.buffer.put_u8(RESPONSE_KVS);
+        encode_varint(length as u64, &mut self.buffer);
+        put_bytes(&mut self.buffer, KV_KEY, version.key);
+        put_number(&mut self.buffer, KV_CREATE, version.create.0);
+        put_number(&mut self.buffer, KV_MOD, version.modified.0);
+        put_number(&mut self.buffer, KV_VERSION, version.version);
+        put_bytes(&mut self.buffer, KV_VALUE, version.value);
+        put_number(&mut self.buffer, KV_LEASE, version.lease.0);
+        ControlFlow::Continue(())
+    }
+
+    fn reserve(&mut self, bytes: usize) -> ControlFlow<()> {
+        self.sort_bytes = self.sort_bytes.max(bytes - bytes % UNCHARGED_BYTES);
+        self.charge_for(self.buffer.capacity())
+    }
+}
+
+impl<'m> RangeReply<'m> {
+    pub(crate) fn new(memory: &'m Budget, max_bytes: usize) -> Self {
+        /// A typical key and value (Kubernetes: about 1 KiB).
+        const LIKELY: usize = 1024;
+        let mut buffer = BytesMut::with_capacity(RESERVE + NUMBERS + LIKELY);
+        buffer.put_bytes(0, RESERVE);
+        Self {
+            first: None,
+            full: Vec::new(),
+            full_bytes: 0,
+            full_capacity: 0,
+            buffer,
+            keys: 0,
+            max_bytes,
+            memory,
+            charge: None,
+            sort_bytes: 0,
+            exhausted: None,
+        }
+    }
+
+    /// The reason why it stopped the read.
+    pub(crate) fn exhausted(&self) -> Exhausted {
+        self.exhausted.unwrap_or_else(|| self.memory.too_large(Pool::Replies))
+    }
+
+    pub(crate) fn header(&mut self, header: &pb::ResponseHeader) {
+        self.buffer.put_u8(RESPONSE_HEADER);
+        encode_varint(header.encoded_len() as u64, &mut self.buffer);
+        header.encode_raw(&mut self.buffer);
+    }
+
+    /// Makes space for `bytes` in a row, in this piece or a new one.
+    fn grow(&mut self, bytes: usize) -> ControlFlow<()> {
+        let (needed, capacity) = (self.buffer.len() + bytes + NUMBERS / 2, self.buffer.capacity());
+        if needed <= capacity {
+            return ControlFlow::Continue(());
+        }
+        if needed <= PIECE || self.keys == 0 {
+            // Most replies are short, so the first piece begins small and doubles.
+            self.charge_for(needed.max(2 * capacity))?;
+            self.buffer.reserve(needed - self.buffer.len());
+            return ControlFlow::Continue(());
+        }
+        let next = bytes.max(PIECE) + NUMBERS;
+        self.charge_for(capacity + next)?;
+        let full = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(next));
+        self.full_bytes += full.len();
+        self.full_capacity += capacity;
+        match self.first {
+            None => self.first = Some(full),
+            Some(_) => self.full.push(full.freeze()),
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Charges the full pieces, the sort and `open_bytes`.
+    fn charge_for(&mut self, open_bytes: usize) -> ControlFlow<()> {
+        let bytes = self.full_capacity + self.sort_bytes + open_bytes;
+        if bytes > UNCHARGED_BYTES {
+            self.exhausted = self.charge.get_or_insert_with(|| self.memory.empty(Pool::Replies)).grow_to(bytes).err();
+        }
+        if self.exhausted.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+
+    pub(crate) fn summary(&mut self, summary: Summary) {
+        put_number(&mut self.buffer, RESPONSE_MORE, i64::from(summary.more));
+        put_number(&mut self.buffer, RESPONSE_COUNT, summary.count);
+    }
+
+    pub(crate) fn keys(&self) -> usize {
+        self.keys
+    }
+
+    /// Bytes of the message so far.
+    pub(crate) fn len(&self) -> usize {
+        self.full_bytes + self.buffer.len() - RESERVE
+    }
+
+    /// Returns the RangeResponse.
+    pub(crate) fn finish(self) -> Result<Encoded, Status> {
+        self.check_size()?;
+        Ok(self.finish_part())
+    }
+
+    /// Returns the response wrapped in a RangeStreamResponse.
+    pub(crate) fn finish_streamed(mut self) -> Result<Encoded, Status> {
+        let inner = self.check_size()?;
+        let wrapper = 1 + encoded_len_varint(inner as u64);
+        let first = self.first();
+        first.advance(RESERVE - wrapper);
+        first[0] = STREAM_RANGE_RESPONSE;
+        encode_varint(inner as u64, &mut &mut first[1..]);
+        Ok(self.freeze())
+    }
+
+    fn first(&mut self) -> &mut BytesMut {
+        self.first.as_mut().unwrap_or(&mut self.buffer)
+    }
+
+    /// The fields alone, as a part of a longer message.
+    pub(crate) fn finish_part(mut self) -> Encoded {
+        self.first().advance(RESERVE);
+        self.freeze()
+    }
+
+    fn freeze(mut self) -> Encoded {
+        if let Some(charge) = &mut self.charge {
+            charge.set(self.full_capacity + self.buffer.capacity());
+        }
+        let pieces = match self.first {
+            None => Encoded::from(self.buffer.freeze()),
+            Some(first) => {
+                self.full.push(self.buffer.freeze());
+                Encoded::new(first.freeze(), self.full)
+            }
+        };
+        pieces.with(self.charge)
+    }
+
+    fn check_size(&self) -> Result<usize, Status> {
+        codec::check_length(self.len()).map(|()| self.len())
+    }
+}
+
+/// The number of bytes that a version adds to a RangeResponse.
+pub(crate) fn field_len(version: VersionRef<'_>) -> usize {
+    delimited_len(key_value_len(version))
+}
+
+fn key_value_len(version: VersionRef<'_>) -> usize {
+    let numbers = [version.create.0, version.modified.0, version.version, version.lease.0];
+    bytes_len(version.key) + bytes_len(version.value) + numbers.into_iter().map(number_len).sum::<usize>()
+}
+
+fn delimited_len(length: usize) -> usize {
+    1 + encoded_len_varint(length as u64) + length
+}
+
+fn bytes_len(bytes: &[u8]) -> usize {
+    if bytes.is_empty() { 0 } else { delimited_len(bytes.len()) }
+}
+
+#[expect(clippy::cast_sign_loss, reason = "proto3 writes a negative int64 as its two's complement in 64 bits")]
+fn number_len(number: i64) -> usize {
+    if number == 0 { 0 } else { 1 + encoded_len_varint(number as u64) }
+}
+
+fn put_bytes(buffer: &mut BytesMut, tag: u8, bytes: &[u8]) {
+    if !bytes.is_empty() {
+        buffer.put_u8(tag);
+        encode_varint(bytes.len() as u64, buffer);
+        buffer.put_slice(bytes);
+    }
+}
+
+#[expect(clippy::cast_sign_loss, reason = "proto3 writes a negative int64 as its two's complement in 64 bits")]
+fn put_number(buffer: &mut BytesMut, tag: u8, number: i64) {
+    if number != 0 {
+        buffer.put_u8(tag);
+        encode_varint(number as u64, buffer);
+    }
+}

@@ -1,0 +1,308 @@
+//! The Watch service: passes requests to the watch hub and streams its responses back.
+//!
+//! The handler runs inside its response body, so it advances only as fast as the client reads. Flow control stalls both
+//! directions for a client that stops reading. Its events stay in the bounded outbox, and its watchers start lagging
+//! when that is full.
+
+use std::{mem, sync::Arc, task::Poll};
+
+use bytes::Bytes;
+use conclave_proto::{
+    conclave::v1::{WatchCreate, WatchRange, WatchRequest, watch_request},
+    etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion},
+};
+use conclave_state::{
+    error::{Code, Error},
+    memory::{self, Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
+    mvcc::KeyRange,
+    state::Request,
+    watch::{Create, EventCursor, Frame, Inbox, Input, Outbox, StoredEvents, StreamId, Taken},
+};
+use conclave_storage::{
+    mutants::{self, Mutant},
+    types::Revision,
+};
+
+use crate::{
+    Api,
+    pipeline::{
+        codec::{self, Encoded},
+        metadata::Metadata,
+        status::Status,
+        streams::{Outgoing, Requests},
+    },
+};
+
+/// Maximum ranges per watcher. Each is matched against every change.
+const MAX_RANGES: usize = 1_000;
+
+/// A stream registered with the hub. Dropping it deregisters it.
+pub(crate) struct Stream<'a> {
+    inbox: &'a Inbox,
+    pub(crate) id: StreamId,
+    pub(crate) outbox: Arc<Outbox>,
+}
+
+impl<'a> Stream<'a> {
+    pub(crate) fn open(inbox: &'a Inbox, outbox: Arc<Outbox>) -> Result<Self, Error> {
+        let stream = Self { inbox, id: inbox.next_stream(), outbox };
+        stream.send(Input::Open { stream: stream.id, outbox: Arc::clone(&stream.outbox) })?;
+        Ok(stream)
+    }
+
+    /// Fails if the hub's inbox is full. That ends the stream, and the client opens another.
+    pub(crate) fn send(&self, input: Input) -> Result<(), Error> {
+        if self.inbox.send(input) { Ok(()) } else { Err(Error::RequestTooManyRequests) }
+    }
+}
+
+impl Drop for Stream<'_> {
+    fn drop(&mut self) {
+        assert!(self.inbox.send(Input::Close { stream: self.id }), "the inbox always accepts Close");
+    }
+}
+
+/// A request from either Watch service.
+pub(crate) enum Asked {
+    Create {
+        watch: pb::WatchCreateRequest,
+        also: Vec<WatchRange>,
+        keys_only: bool,
+    },
+    Cancel(i64),
+    Progress,
+    /// An unknown request, which is ignored as in etcd.
+    Nothing,
+}
+
+pub(crate) fn of_etcd(message: Bytes) -> Result<Asked, Status> {
+    let request: pb::WatchRequest = codec::decode_streamed(message)?;
+    Ok(match request.request_union {
+        Some(RequestUnion::CreateRequest(watch)) => Asked::Create { watch, also: Vec::new(), keys_only: false },
+        Some(RequestUnion::CancelRequest(cancel)) => Asked::Cancel(cancel.watch_id),
+        Some(RequestUnion::ProgressRequest(_)) => Asked::Progress,
+        None => Asked::Nothing,
+    })
+}
+
+pub(crate) fn of_many(message: Bytes) -> Result<Asked, Status> {
+    let request: WatchRequest = codec::decode_streamed(message)?;
+    Ok(match request.request {
+        Some(watch_request::Request::Create(WatchCreate { watch, also, keys_only })) => {
+            Asked::Create { watch: watch.unwrap_or_default(), also, keys_only }
+        }
+        Some(watch_request::Request::Cancel(cancel)) => Asked::Cancel(cancel.watch_id),
+        Some(watch_request::Request::Progress(_)) => Asked::Progress,
+        None => Asked::Nothing,
+    })
+}
+
+enum Step {
+    Frames(Taken),
+    Request(Bytes),
+    /// The client closed its side. As with etcd, its watchers stay.
+    HalfClosed,
+}
+
+pub(crate) async fn watch(
+    api: &Api,
+    mut messages: Requests,
+    metadata: &Metadata,
+    out: &Outgoing,
+    read: fn(Bytes) -> Result<Asked, Status>,
+) -> Result<(), Status> {
+    let outbox = Outbox::among(
+        api.limits.watch_outbox_bytes,
+        metadata.crowd.clone().unwrap_or_default(),
+        &api.memory,
+        &out.backlog,
+    );
+    let stream = Stream::open(api.handle.watch_inbox(), outbox)?;
+    let mut frames = Vec::new();
+    let mut listening = true;
+    loop {
+        let step = std::future::poll_fn(|cx| {
+            // Poll requests first, so that a cancel does not wait behind a backlog. Skip them while the hub is holding
+            // frames back for this stream, because their responses would not fit.
+            if listening && !stream.outbox.is_held() {
+                match messages.poll_next(cx) {
+                    Poll::Ready(Ok(Some(message))) => return Poll::Ready(Ok(Step::Request(message))),
+                    Poll::Ready(Ok(None)) => return Poll::Ready(Ok(Step::HalfClosed)),
+                    Poll::Ready(Err(status)) => return Poll::Ready(Err(status)),
+                    Poll::Pending => {}
+                }
+            }
+            stream.outbox.poll_take(cx, &mut frames).map(|taken| Ok(Step::Frames(taken)))
+        })
+        .await?;
+        match step {
+            Step::Request(message) => request(api, metadata, &stream, read(message)?).await?,
+            Step::HalfClosed => listening = false,
+            Step::Frames(taken) => {
+                send(api, &stream.outbox, &mut frames, out).await?;
+                match taken {
+                    Taken::All => {}
+                    Taken::AllSendDrained => stream.send(Input::Drained { stream: stream.id })?,
+                    Taken::Closed => return Err(Error::RequestTooManyRequests.into()),
+                }
+            }
+        }
+    }
+}
+
+async fn request(api: &Api, metadata: &Metadata, stream: &Stream<'_>, asked: Asked) -> Result<(), Error> {
+    let id = stream.id;
+    match asked {
+        Asked::Create { watch, also, keys_only } => {
+            let first = WatchRange { key: watch.key.clone(), range_end: watch.range_end.clone() };
+            let ranges: Vec<_> = [first].into_iter().chain(also).collect();
+            let admitted = match refusal(api, metadata, watch.start_revision, &ranges).await {
+                Some(reason) => Err(reason),
+                None => charge_ranges(&api.memory, &ranges).map_err(|full| Status::from(full).text.into_owned()),
+            };
+            stream.send(match admitted {
+                Ok(charge) => Input::Create { stream: id, create: parse(&watch, ranges, keys_only, charge.as_ref()) },
+                Err(reason) => Input::Refuse { stream: id, reason },
+            })
+        }
+        Asked::Cancel(watch_id) => stream.send(Input::Cancel { stream: id, watch_id }),
+        Asked::Progress => stream.send(Input::Progress { stream: id }),
+        Asked::Nothing => Ok(()),
+    }
+}
+
+/// Returns the reason to reject a watch, in the format that etcd clients expect. Ranges are authorized as the client
+/// sent them.
+async fn refusal(api: &Api, metadata: &Metadata, start_revision: i64, ranges: &[WatchRange]) -> Option<String> {
+    // Of two mistakes etcd names this one.
+    if start_revision < 0 {
+        return Some(Error::Compacted.text().to_owned());
+    }
+    if ranges.len() > MAX_RANGES {
+        return Some(format!("conclave: a watcher has {} ranges; the limit is {MAX_RANGES}", ranges.len()));
+    }
+    for range in ranges {
+        let is_open = *range.range_end == [0];
+        let range_end = if is_open && mutants::is(Mutant::FromKeyUnasked) { &[] } else { &range.range_end[..] };
+        let asked = Request::Range { key: from(&range.key), range_end };
+        if let Err(error) = api.permit(metadata, &asked).await {
+            return Some(format!("rpc error: code = {:?} desc = {}", error.code(), error.text()));
+        }
+    }
+    None
+}
+
+/// An empty key means the smallest key.
+fn from(key: &Bytes) -> &[u8] {
+    if key.is_empty() { &[0] } else { key }
+}
+
+/// Charges a watcher with long or many keys. It may live for days, so it must not take the reserve for small charges.
+fn charge_ranges(budget: &Budget, ranges: &[WatchRange]) -> Result<Option<Arc<Charge>>, Exhausted> {
+    /// The hub's bookkeeping for one range.
+    const RANGE_BYTES: usize = 256;
+    let bytes: usize = ranges.iter().map(|range| RANGE_BYTES + range.key.len() + range.range_end.len()).sum();
+    if bytes <= UNCHARGED_BYTES {
+        return Ok(None);
+    }
+    budget.check(Pool::Watches, bytes)?;
+    Ok(Some(Arc::new(budget.charge(Pool::Watches, bytes)?)))
+}
+
+/// Copies a key, so that a watcher holds its own charge, and neither the buffer nor the charge of its request.
+fn detach(key: &[u8], charge: Option<&Arc<Charge>>) -> Bytes {
+    let key = Bytes::copy_from_slice(key);
+    match charge {
+        Some(charge) => memory::attach(key, Arc::clone(charge)),
+        None => key,
+    }
+}
+
+fn parse(
+    create: &pb::WatchCreateRequest,
+    ranges: Vec<WatchRange>,
+    keys_only: bool,
+    charge: Option<&Arc<Charge>>,
+) -> Create {
+    let parsed = |range: WatchRange| {
+        let key = if range.key.is_empty() { Bytes::from_static(&[0]) } else { range.key };
+        KeyRange::parse(&detach(&key, charge), &detach(&range.range_end, charge))
+    };
+    let filtered = |filter: FilterType| create.filters.contains(&(filter as i32));
+    Create {
+        watch_id: create.watch_id,
+        ranges: ranges.into_iter().map(parsed).collect(),
+        start: Revision(create.start_revision),
+        progress_notify: create.progress_notify,
+        no_put: filtered(FilterType::Noput),
+        no_delete: filtered(FilterType::Nodelete),
+        prev_kv: create.prev_kv,
+        fragment: create.fragment,
+        keys_only,
+    }
+}
+
+/// Sends one message per frame. The outbox holds their charge until its next take.
+async fn send(api: &Api, outbox: &Outbox, frames: &mut Vec<Frame>, out: &Outgoing) -> Result<(), Status> {
+    let mut sent = 0;
+    for response in frames.drain(..) {
+        let length = response.message_len();
+        sent += length;
+        if let Some(stored) = &response.stored {
+            Box::pin(send_stored(api, outbox, &response, stored, out)).await?;
+        } else if length <= UNCHARGED_BYTES {
+            out.send_small(encode(&response)).await;
+        } else {
+            // A large body is not copied, because several watchers may share it.
+            let mut id = Vec::new();
+            response.write_id(&mut id);
+            out.start(length, id.into()).await;
+            out.send_charged(response.body).await;
+        }
+    }
+    if sent > UNCHARGED_BYTES {
+        out.flush().await;
+    }
+    Ok(())
+}
+
+fn encode(response: &Frame) -> Bytes {
+    let mut message = Vec::with_capacity(response.message_len());
+    response.write(&mut message);
+    message.into()
+}
+
+/// Reads a response's events from the store and sends them, one chunk at a time.
+async fn send_stored(
+    api: &Api,
+    outbox: &Outbox,
+    response: &Frame,
+    stored: &Arc<StoredEvents>,
+    out: &Outgoing,
+) -> Result<(), Status> {
+    let (mut cursor, mut is_first) = (Some(EventCursor::default()), true);
+    let max_bytes = api.chunk_bytes().min(stored.bytes());
+    while let Some(at) = cursor {
+        out.flush().await;
+        let (events, published, backlog) = (Arc::clone(stored), api.handle.published().clone(), out.backlog.clone());
+        outbox.set_reading_store(true);
+        let read = api.build(max_bytes, move |memory| {
+            let (chunk, next) = events.read(&published, at, max_bytes)?;
+            let charge = memory.charge(Pool::Replies, chunk.len().max(max_bytes))?;
+            Ok((Encoded::from(chunk).with(Some(charge)).pending_in(&backlog), next))
+        });
+        // On this code, clients resume after their last event. The hub then reports a compaction in the usual way.
+        let interrupted =
+            |status: Status| Status::with(Code::Unavailable, format!("conclave: watch interrupted: {}", status.text));
+        let (chunk, next) = read.await.map_err(interrupted)?;
+        outbox.set_reading_store(false);
+        if mem::take(&mut is_first) || stored.is_fragmented() {
+            let length = response.message_len() + if stored.is_fragmented() { chunk.len() } else { stored.bytes() };
+            codec::check_length(length)?;
+            out.start(length, encode(response)).await;
+        }
+        out.send_chunks(chunk).await;
+        cursor = next;
+    }
+    Ok(())
+}

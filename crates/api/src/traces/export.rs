@@ -1,0 +1,147 @@
+//! Exports spans to the collector in batches, with bounded retries.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use conclave_net::unary;
+use conclave_proto::otlp::{
+    ExportTraceServiceRequest, ExportTraceServiceResponse, Resource, ResourceSpans, Scope, ScopeSpans, Span,
+};
+use tokio::{
+    net::TcpStream,
+    sync::{mpsc, watch},
+    time::{Instant, sleep, timeout, timeout_at},
+};
+
+use super::text;
+use crate::traces::TracesConfig;
+
+const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
+
+/// Maximum batch size and delay (`OTEL_BSP_MAX_EXPORT_BATCH_SIZE`, `OTEL_BSP_SCHEDULE_DELAY`).
+const BATCH: usize = 512;
+const GATHER: Duration = Duration::from_secs(5);
+
+/// Timeouts for a call (`OTEL_EXPORTER_OTLP_TIMEOUT`) and for connecting.
+const CALL: Duration = Duration::from_secs(10);
+const CONNECT: Duration = Duration::from_secs(2);
+
+/// Initial and maximum retry backoff. After a minute, a batch is dropped in favor of newer spans.
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const GIVE_UP: Duration = Duration::from_secs(60);
+
+/// Time allowed for the final export at shutdown.
+const LAST_CALL: Duration = Duration::from_secs(2);
+
+pub(super) struct Exporter {
+    address: String,
+    resource: Resource,
+    dropped: Arc<AtomicU64>,
+    /// The number of dropped spans already logged.
+    told: u64,
+    ends: watch::Receiver<bool>,
+    failing: bool,
+}
+
+impl Exporter {
+    pub(super) fn new(config: &TracesConfig, dropped: Arc<AtomicU64>, ends: watch::Receiver<bool>) -> Self {
+        let mut attributes = vec![text("service.name", &config.service_name)];
+        if !config.instance_id.is_empty() {
+            attributes.push(text("service.instance.id", &config.instance_id));
+        }
+        let resource = Resource { attributes };
+        Self { address: config.address.clone(), resource, dropped, told: 0, ends, failing: false }
+    }
+
+    /// Runs until the member stops.
+    pub(super) async fn run(mut self, mut spans: mpsc::Receiver<Span>) {
+        loop {
+            let mut batch = Vec::new();
+            let more = gather(&mut spans, &mut batch).await;
+            if !batch.is_empty() {
+                self.export(batch).await;
+            }
+            if !more {
+                return;
+            }
+        }
+    }
+
+    async fn export(&mut self, spans: Vec<Span>) {
+        let count = spans.len() as u64;
+        let scope = Scope { name: "conclave".to_owned(), version: env!("CARGO_PKG_VERSION").to_owned() };
+        let scope_spans = vec![ScopeSpans { scope: Some(scope), spans }];
+        let resource_spans = vec![ResourceSpans { resource: Some(self.resource.clone()), scope_spans }];
+        let request = ExportTraceServiceRequest { resource_spans };
+        let (began, mut pause) = (Instant::now(), FIRST_PAUSE);
+        loop {
+            let connecting = TcpStream::connect(&self.address);
+            let server = format!("http://{}", self.address);
+            let call = timeout(CALL, unary::call(connecting, CONNECT, &server, "", PATH, &request));
+            let answer = tokio::select! {
+                answer = call => answer.unwrap_or_else(|_| Err("request timed out".to_owned())),
+                () = out_of_time(self.ends.clone()) => Err("no response before shutdown".to_owned()),
+            };
+            let why = match answer {
+                Ok(reply) => return self.sent(&reply),
+                Err(why) => why,
+            };
+            let ending = *self.ends.borrow();
+            if !std::mem::replace(&mut self.failing, true) {
+                tracing::warn!(collector = self.address, why, "cannot send traces; they are kept for a minute");
+            }
+            if ending || began.elapsed() + pause > GIVE_UP {
+                self.dropped.fetch_add(count, Relaxed);
+                return;
+            }
+            tokio::select! {
+                () = sleep(pause) => {}
+                // A dropped sender also means shutdown.
+                _ = self.ends.wait_for(|ends| *ends) => {}
+            }
+            pause = (pause * 2).min(LONGEST_PAUSE);
+        }
+    }
+
+    fn sent(&mut self, reply: &ExportTraceServiceResponse) {
+        let rejected = reply.partial_success.as_ref().map_or(0, |partial| partial.rejected_spans);
+        let dropped = self.dropped.fetch_add(u64::try_from(rejected).unwrap_or(0), Relaxed);
+        let dropped = dropped + u64::try_from(rejected).unwrap_or(0);
+        if dropped > self.told {
+            tracing::warn!(collector = self.address, spans = dropped - self.told, "dropped trace spans");
+            self.told = dropped;
+        }
+        if std::mem::take(&mut self.failing) {
+            tracing::info!(collector = self.address, "trace export resumed");
+        }
+    }
+}
+
+/// Completes `LAST_CALL` after shutdown begins.
+async fn out_of_time(mut ends: watch::Receiver<bool>) {
+    // A dropped sender also means shutdown.
+    let _ = ends.wait_for(|ends| *ends).await;
+    sleep(LAST_CALL).await;
+}
+
+/// Waits for a span, then for a full batch or the batch delay. Returns false if the channel is closed.
+async fn gather(spans: &mut mpsc::Receiver<Span>, batch: &mut Vec<Span>) -> bool {
+    if spans.recv_many(batch, BATCH).await == 0 {
+        return false;
+    }
+    let until = Instant::now() + GATHER;
+    while batch.len() < BATCH {
+        match timeout_at(until, spans.recv_many(batch, BATCH - batch.len())).await {
+            Ok(0) => return false,
+            Ok(_) => {}
+            Err(_) => break,
+        }
+    }
+    true
+}

@@ -1,0 +1,155 @@
+//! Keeps repeated attempts to acquire one lock key from undoing each other.
+//!
+//! A client may send the same acquisition to several members. The attempts and their cancellations arrive in any order, so
+//! the order proves nothing about which attempt the client still waits for.
+//!
+//! *Invariant*: once any attempt was granted the lock, no clean-up deletes its key (`tests::attempts`). Three rules ensure it:
+//!
+//! 1. An attempt that finds the key writes it again before it can be granted. Only the last writer may clean up.
+//! 2. The attempt that created the key deletes it if it is unchanged: by rule 1, no other attempt was granted.
+//! 3. Any other attempt deletes the key in a transaction that also checks that older keys still block it.
+//!
+//! Rule 3 needs the blocking keys to be deleted before the grant. A waiter is therefore granted a lock ahead of the logged
+//! release only if its client cleans up by itself (`Wish::client_cleans_up`), which turns rule 3 off.
+//!
+//! An acquisition that is sent once costs no additional write.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Mutex, PoisonError},
+};
+
+use bytes::Bytes;
+use conclave_proto::{
+    conclave::raft::v1::command,
+    etcdserverpb::{
+        self as pb,
+        compare::{CompareTarget, TargetUnion},
+        request_op::Request,
+    },
+    mvccpb::event::EventType,
+};
+use conclave_state::{
+    error::Error,
+    mvcc::{self, KeyRange},
+    session::{
+        Rule,
+        requests::{created_at, delete_if, is, ops},
+    },
+    state,
+};
+use conclave_storage::{
+    mutants::{self, Mutant},
+    types::Revision,
+};
+use prost::Message as _;
+
+use super::{
+    acquire::Wish,
+    waiter_key::{self, Place, patiently},
+    watcher::{Lookout, Of},
+};
+use crate::{Api, pipeline::metadata::Metadata, services::kv::headed};
+
+const MAX_RECENT_GRANTS: usize = 4_096;
+
+/// Create revisions of the keys that this member granted last through etcd's services.
+///
+/// No clean-up can delete these keys, so a holder that asks again needs no write, as in etcd.
+#[derive(Debug, Default)]
+pub(crate) struct RecentGrants(Mutex<BTreeSet<Revision>>);
+
+impl RecentGrants {
+    pub(crate) fn insert(&self, created: Revision) {
+        let mut grants = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        grants.insert(created);
+        if grants.len() > MAX_RECENT_GRANTS {
+            grants.pop_first();
+        }
+    }
+
+    pub(crate) fn contains(&self, created: Revision) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(&created)
+    }
+}
+
+impl Place {
+    /// Writes a key that another attempt created (rule 1). Returns `false` if the key is gone.
+    pub(crate) async fn take_over(&mut self, api: &Api, who: &Metadata, value: Bytes) -> Result<bool, Error> {
+        let put = pb::PutRequest { key: self.key.clone(), value, lease: self.lease, ..Default::default() };
+        let compare = vec![created_at(&self.key, self.revision)];
+        let txn = pb::TxnRequest { compare, success: ops([Request::RequestPut(put)]), failure: Vec::new() };
+        let idempotency_key = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
+        let reply = patiently(async || propose(api, who, txn.clone(), idempotency_key.clone()).await).await?;
+        self.written = reply.header.filter(|_| reply.succeeded).map(|header| Revision(header.revision));
+        Ok(reply.succeeded)
+    }
+
+    /// Removes the key of an attempt that was not granted, unless another attempt may have been.
+    ///
+    /// Retries through outages: the lease may live on, and the key would block every later waiter.
+    pub(crate) async fn clean_up(&self, api: &Api, who: &Metadata, wish: &Wish) {
+        if let Err(error) = patiently(async || self.try_clean_up(api, who, wish).await).await {
+            tracing::debug!(%error, "cannot remove the key of a cancelled waiter; it stays until its lease ends");
+        }
+    }
+
+    async fn try_clean_up(&self, api: &Api, who: &Metadata, wish: &Wish) -> Result<(), Error> {
+        let Some(written) = self.written else { return Ok(()) };
+        let unchanged = is(&self.key, CompareTarget::Mod, TargetUnion::ModRevision(written.0));
+        if self.is_creator || mutants::is(Mutant::CleanupDeletesGrantedKey) {
+            return propose(api, who, delete_if(&self.key, vec![unchanged]), Bytes::new()).await.map(drop);
+        }
+        if wish.client_cleans_up {
+            return Ok(());
+        }
+        // A round is repeated only if an older key was deleted, and no older key can be added.
+        loop {
+            let current = mvcc::get(&api.handle.read_view().view, &self.key);
+            let Some(current) = current.filter(|kv| kv.mod_revision == written.0) else { return Ok(()) };
+            let older =
+                waiter_key::older_keys(api, &self.prefix, Revision(current.create_revision), Revision(0)).await?;
+            let Some(blockers) = wish.of.rule().blockers(&older) else { return Ok(()) };
+            let blocked = blockers.iter().map(|(key, created)| created_at(key, *created));
+            propose(api, who, delete_if(&self.key, blocked.chain([unchanged.clone()]).collect()), Bytes::new()).await?;
+        }
+    }
+
+    /// Whether this deleted key was taken over by another attempt and removed while it was blocked, as rule 3 does.
+    pub(crate) async fn was_cleaned_up(&self, api: &Api, rule: Rule) -> Result<bool, Error> {
+        let Some(written) = self.written else { return Ok(false) };
+        let mut history = Lookout::open(api, KeyRange::One(self.key.clone()), written, Of::Both)?;
+        let mut taken_over = false;
+        while let Some((_, event)) = history.next().await? {
+            if event.r#type() == EventType::Put {
+                taken_over = true;
+                continue;
+            }
+            let Some(deleted) = event.kv.filter(|_| taken_over) else { break };
+            let older = waiter_key::older_keys(api, &self.prefix, self.revision, Revision(deleted.mod_revision)).await;
+            return Ok(older.is_ok_and(|older| rule.blockers(&older).is_some()));
+        }
+        Ok(false)
+    }
+}
+
+/// Waits until this member has applied the deletion of a key.
+pub(crate) async fn deleted(api: &Api, key: &Bytes, created: Revision) -> Result<(), Error> {
+    loop {
+        let view = api.handle.read_view();
+        if mvcc::get(&view.view, key).is_none_or(|kv| kv.create_revision != created.0) {
+            return Ok(());
+        }
+        let mut deletions = Lookout::open(api, KeyRange::One(key.clone()), view.position.revision, Of::Deletes)?;
+        drop(view);
+        deletions.next().await?;
+    }
+}
+
+/// `--max-txn-ops` does not apply: the clean-up of a semaphore's waiter compares one key for each permit.
+async fn propose(api: &Api, who: &Metadata, txn: pb::TxnRequest, idempotency: Bytes) -> Result<pb::TxnResponse, Error> {
+    api.check_size(txn.encoded_len())?;
+    let caller = api.permit(who, &state::Request::Txn(&txn)).await?;
+    let answer = api.handle.propose_for(caller, command::Kind::Txn(txn), idempotency).await?;
+    Ok(headed!(api, answer, Txn))
+}

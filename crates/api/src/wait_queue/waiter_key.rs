@@ -1,0 +1,326 @@
+//! Creates, reads and releases the waiter keys of a wait queue.
+//!
+//! The layout is that of etcd's `client/v3/concurrency`: one key per lease under `name/`, oldest first. Callers of the
+//! services therefore share a queue with users of that library.
+
+use std::{slice, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use conclave_proto::{
+    conclave::{
+        raft::v1::{Caller, command},
+        v1::ReleaseRequest,
+    },
+    etcdserverpb::{
+        self as pb,
+        range_request::{SortOrder, SortTarget},
+        request_op::Request,
+        response_op::Response,
+    },
+    mvccpb::KeyValue,
+    v3electionpb::LeaderKey,
+};
+use conclave_state::{
+    error::{Code, Error},
+    mvcc::{self, KeyRange, ReadView},
+    session::requests::{Enter, created_at, delete_if, leave, ops},
+    state,
+};
+use conclave_storage::types::Revision;
+use prost::Message as _;
+
+use super::{acquire::Wish, registry::MAX_KEYS};
+use crate::{
+    Api,
+    pipeline::{metadata::Metadata, status::Status},
+    services::{kv::headed, lease},
+};
+
+/// TTL in seconds of a lease granted for a client that supplied none (etcd's `defaultSessionTTL`).
+const OWN_LEASE_TTL: i64 = 60;
+
+/// Retry delay after a transient error.
+const REST: Duration = Duration::from_millis(100);
+
+/// A waiter's key in a queue.
+#[derive(Clone, Debug)]
+pub(crate) struct Place {
+    /// The prefix of all keys in the queue.
+    pub(crate) prefix: Bytes,
+    pub(crate) key: Bytes,
+    /// Its create revision: older ones come first.
+    pub(crate) revision: Revision,
+    pub(crate) lease: i64,
+    /// The revision at which this attempt wrote the key, if it did.
+    pub(crate) written: Option<Revision>,
+    /// Whether this attempt created the key.
+    pub(crate) is_creator: bool,
+}
+
+/// A waiter key that was just created or found.
+pub(crate) struct Entered {
+    pub(crate) place: Place,
+    pub(crate) header: pb::ResponseHeader,
+    /// The queue had no other key. If false, the holder is not known yet.
+    pub(crate) alone: bool,
+    /// The key's value, if it already existed.
+    pub(crate) found: Option<Bytes>,
+}
+
+/// An idempotent request that appends a key to the queue, unless the key exists.
+pub(crate) struct Entry {
+    prefix: Bytes,
+    key: Bytes,
+    lease: i64,
+    is_one_of_several: bool,
+    txn: pb::TxnRequest,
+    /// The keys that the request releases.
+    left: Vec<ReleaseRequest>,
+    /// The idempotency key.
+    once: Bytes,
+}
+
+impl Entry {
+    /// Builds the request for the lease's key. With a suffix, the key is one of several, and a client may take it over
+    /// from its own lost call. `look` also checks for other waiters.
+    pub(crate) fn new(wish: &Wish, lease: i64, look: bool) -> Self {
+        let (prefix, suffix) = (line_of(&wish.name), wish.of.suffix());
+        let key = Bytes::from([&prefix[..], hexadecimal(lease).as_bytes(), suffix.as_bytes()].concat());
+        let put = pb::PutRequest { key: key.clone(), value: wish.value.clone(), lease, ..Default::default() };
+        let is_one_of_several = !suffix.is_empty();
+        let txn = Enter { prefix: &prefix, put, again: is_one_of_several, look, left: &wish.left }.request();
+        let once = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
+        Self { prefix, key, lease, is_one_of_several, txn, left: wish.left.clone(), once }
+    }
+
+    pub(crate) async fn ask(&self, api: &Api, who: &Metadata) -> Result<Entered, Error> {
+        let caller = hand_on(api, who, &self.txn, &self.left).await?;
+        if !self.left.is_empty() && self.left.iter().all(|left| left.answered && left.key.starts_with(&self.prefix)) {
+            api.lines.gather(&self.prefix).await;
+        }
+        let answer = api.handle.propose_for(caller, command::Kind::Txn(self.txn.clone()), self.once.clone()).await?;
+        let reply = headed!(api, answer, Txn);
+        let header = reply.header.unwrap_or_default();
+        let alone = Enter::was_alone(&reply);
+        let found = reply.responses.into_iter().find_map(ranged).and_then(|range| range.kvs.into_iter().next());
+        let revision = Revision(found.as_ref().map_or(header.revision, |kv| kv.create_revision));
+        let is_creator = reply.succeeded;
+        let written = (is_creator || self.is_one_of_several).then_some(Revision(header.revision));
+        let (prefix, key) = (self.prefix.clone(), self.key.clone());
+        let place = Place { prefix, key, revision, lease: self.lease, written, is_creator };
+        Ok(Entered { place, header, alone, found: found.map(|kv| kv.value) })
+    }
+
+    /// Resolves an attempt with an unknown outcome, and releases any key that it created.
+    pub(crate) async fn take_back(&self, api: &Api, who: &Metadata, wish: &Wish) {
+        // A permanent error means that nothing was written. A deduplicated response contains no read results.
+        if let Ok(Entered { place, .. }) = patiently(async || self.ask(api, who).await).await {
+            place.clean_up(api, who, wish).await;
+        }
+    }
+}
+
+impl Place {
+    /// Builds the waiter key that a client claims to hold.
+    pub(crate) async fn resumed(api: &Api, who: &Metadata, leader: LeaderKey) -> Result<Self, Status> {
+        let lease = lease_or_new(api, who, leader.lease).await?;
+        let (prefix, revision) = (line_of(&leader.name), Revision(leader.rev));
+        Ok(Self { prefix, key: leader.key, revision, lease, written: None, is_creator: false })
+    }
+
+    pub(crate) fn is_held(&self, view: &ReadView) -> bool {
+        mvcc::get(&view.view, &self.key).is_some_and(|kv| kv.create_revision == self.revision.0)
+    }
+
+    /// Checks that the caller may still read the queue.
+    pub(crate) fn check_rights(&self, api: &Api, who: &Metadata, view: &ReadView) -> Result<(), Error> {
+        let line = whole(&self.prefix);
+        api.judge(view, who, &state::Request::Range { key: &line.key, range_end: &line.range_end }).map(|_| ())
+    }
+
+    /// Updates the key's value, if it is still held.
+    pub(crate) async fn proclaim(&self, api: &Api, who: &Metadata, value: Bytes) -> Result<pb::ResponseHeader, Error> {
+        let put = pb::PutRequest { key: self.key.clone(), value, lease: self.lease, ..Default::default() };
+        let txn = pb::TxnRequest {
+            compare: vec![created_at(&self.key, self.revision)],
+            success: ops([Request::RequestPut(put)]),
+            failure: Vec::new(),
+        };
+        let reply = commit(api, who, txn, &[]).await?;
+        if reply.succeeded { Ok(reply.header.unwrap_or_default()) } else { Err(Error::ElectionNotLeader) }
+    }
+}
+
+/// Deletes the key if its create revision is still `revision`, and returns the response header.
+pub(crate) async fn resign(
+    api: &Api,
+    who: &Metadata,
+    key: &Bytes,
+    revision: Revision,
+) -> Result<pb::ResponseHeader, Error> {
+    let txn = delete_if(key, vec![created_at(key, revision)]);
+    Ok(commit(api, who, txn, &[]).await?.header.unwrap_or_default())
+}
+
+/// Releases a waiter key. The response's `succeeded` is true if the key still existed.
+pub(crate) async fn release(api: &Api, who: &Metadata, left: &ReleaseRequest) -> Result<pb::TxnResponse, Error> {
+    commit(api, who, leave(left), slice::from_ref(left)).await
+}
+
+/// Returns the oldest key in the queue of `name`.
+pub(crate) async fn head(
+    api: &Api,
+    who: &Metadata,
+    view: Arc<ReadView>,
+    name: &[u8],
+) -> Result<Option<KeyValue>, Error> {
+    let oldest = oldest(&line_of(name));
+    api.judge(&view, who, &state::Request::Range { key: &oldest.key, range_end: &oldest.range_end })?;
+    Ok(read(api, view, oldest).await?.kvs.into_iter().next())
+}
+
+/// Returns a queue's keys in `view`, with their create revisions.
+///
+/// # Errors
+/// Returns `RequestTooManyRequests` if there are more than `most`.
+pub(crate) async fn keys(
+    api: &Api,
+    view: Arc<ReadView>,
+    prefix: &Bytes,
+    most: usize,
+) -> Result<Vec<(Bytes, Revision)>, Error> {
+    let limit = i64::try_from(most).unwrap_or(i64::MAX);
+    let found = read(api, view, pb::RangeRequest { limit, keys_only: true, ..whole(prefix) }).await?;
+    if found.more {
+        return Err(Error::RequestTooManyRequests);
+    }
+    Ok(found.kvs.into_iter().map(|kv| (kv.key, Revision(kv.create_revision))).collect())
+}
+
+/// The keys of a queue that were created before `created`, newest first, as of revision `at` (0: now).
+pub(crate) async fn older_keys(
+    api: &Api,
+    prefix: &Bytes,
+    created: Revision,
+    at: Revision,
+) -> Result<Vec<(Bytes, Revision)>, Error> {
+    let request = pb::RangeRequest { revision: at.0, limit: MAX_KEYS as i64, keys_only: true, ..whole(prefix) };
+    let found = patiently(async || read(api, api.handle.read_view(), request.clone()).await).await?.kvs.into_iter();
+    let mut older: Vec<_> =
+        found.map(|kv| (kv.key, Revision(kv.create_revision))).filter(|key| key.1 < created).collect();
+    older.sort_unstable_by_key(|key| std::cmp::Reverse(key.1));
+    Ok(older)
+}
+
+/// Identifies the caller and checks that it may read the queue of `name`.
+pub(crate) async fn begin(api: &Api, who: Metadata, name: &[u8]) -> Result<Metadata, Error> {
+    let line = whole(&line_of(name));
+    let asked = state::Request::Range { key: &line.key, range_end: &line.range_end };
+    api.begin(who, &asked).await
+}
+
+/// Returns the key range of the queue of `name`.
+pub(crate) fn line(name: &[u8]) -> KeyRange {
+    all_below(&line_of(name))
+}
+
+pub(crate) fn all_below(prefix: &Bytes) -> KeyRange {
+    let range = whole(prefix);
+    KeyRange::Between { from: range.key, to: range.range_end }
+}
+
+/// Reads on the reader pool, because a queue can be long.
+async fn read(api: &Api, view: Arc<ReadView>, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+    let published = api.handle.published().clone();
+    let txn = pb::TxnRequest { success: ops([Request::RequestRange(request)]), ..Default::default() };
+    let max_bytes = api.memory.largest(conclave_state::memory::Pool::Replies);
+    let reply = api.readers.run(move || state::read_txn(&published, &view, &txn, max_bytes)).await??;
+    Ok(reply.responses.into_iter().find_map(ranged).unwrap_or_default())
+}
+
+pub(crate) async fn lease_or_new(api: &Api, who: &Metadata, lease: i64) -> Result<i64, Status> {
+    if lease == 0 { lease::grant_any(api, who, OWN_LEASE_TTL).await.map_err(raw) } else { Ok(lease) }
+}
+
+/// Proposes `txn`, whose effects include releasing the keys in `left`.
+async fn commit(
+    api: &Api,
+    who: &Metadata,
+    txn: pb::TxnRequest,
+    left: &[ReleaseRequest],
+) -> Result<pb::TxnResponse, Error> {
+    let caller = hand_on(api, who, &txn, left).await?;
+    let answer = api.handle.propose_for(caller, command::Kind::Txn(txn), Bytes::new()).await?;
+    Ok(headed!(api, answer, Txn))
+}
+
+/// Validates and authorizes `txn`, and returns the caller. If all of a releasing holder's writes got a response, this
+/// member's waiters may proceed before the release commits.
+async fn hand_on(
+    api: &Api,
+    who: &Metadata,
+    txn: &pb::TxnRequest,
+    left: &[ReleaseRequest],
+) -> Result<Option<Caller>, Error> {
+    state::check_txn(txn, api.limits.max_txn_ops)?;
+    api.check_size(txn.encoded_len())?;
+    let caller = api.permit(who, &state::Request::Txn(txn)).await?;
+    for left in left.iter().filter(|left| left.answered) {
+        api.followers.release(&left.key, Revision(left.token));
+    }
+    Ok(caller)
+}
+
+/// Retries transient errors indefinitely, because a waiter has no time limit here.
+pub(crate) async fn patiently<T>(mut ask: impl AsyncFnMut() -> Result<T, Error>) -> Result<T, Error> {
+    loop {
+        match ask().await {
+            Err(error) if is_unknown(error) || error == Error::RequestTooManyRequests => {
+                tokio::time::sleep(REST).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Returns whether a write that failed with `error` may still have been applied.
+pub(crate) fn is_unknown(error: Error) -> bool {
+    error.code() == Code::Unavailable && error != Error::Stopped
+}
+
+/// Converts an error as etcd's lock and election services do: their internal client keeps the text but loses the code.
+/// Shutdown and deadline errors keep their codes.
+pub(crate) fn raw(error: Error) -> Status {
+    match error {
+        Error::Stopped | Error::ContextDeadlineExceeded => error.into(),
+        _ => Status::new(Code::Unknown, error.text()),
+    }
+}
+
+/// Returns the key prefix of the queue of `name`.
+pub(crate) fn line_of(name: &[u8]) -> Bytes {
+    Bytes::from([name, b"/"].concat())
+}
+
+/// All keys that begin with a prefix.
+fn whole(prefix: &Bytes) -> pb::RangeRequest {
+    pb::RangeRequest { key: prefix.clone(), range_end: state::behind(prefix), ..Default::default() }
+}
+
+fn oldest(prefix: &Bytes) -> pb::RangeRequest {
+    let (sort_order, sort_target) = (SortOrder::Ascend.into(), SortTarget::Create.into());
+    pb::RangeRequest { limit: 1, sort_order, sort_target, ..whole(prefix) }
+}
+
+fn ranged(op: pb::ResponseOp) -> Option<pb::RangeResponse> {
+    match op.response {
+        Some(Response::ResponseRange(range)) => Some(range),
+        _ => None,
+    }
+}
+
+/// As Go's `%x` writes a signed number.
+fn hexadecimal(lease: i64) -> String {
+    let sign = if lease < 0 { "-" } else { "" };
+    format!("{sign}{:x}", lease.unsigned_abs())
+}

@@ -1,0 +1,88 @@
+//! An internal watcher, which wakes calls that wait for a change without polling.
+//!
+//! It is an ordinary client of the watch hub and counts against the same limits. If the history it needs is compacted,
+//! it reports a gap, and the caller rereads the current state.
+
+use std::{collections::VecDeque, future::poll_fn};
+
+use conclave_proto::{etcdserverpb as pb, mvccpb::Event};
+use conclave_state::{
+    error::Error,
+    mvcc::KeyRange,
+    watch::{Create, Frame, Input, Outbox, Taken},
+};
+use conclave_storage::types::Revision;
+use prost::Message as _;
+
+use crate::{Api, services::watch::Stream};
+
+/// The event types to watch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Of {
+    Puts,
+    Deletes,
+    Both,
+}
+
+/// An event with its response header. `None` means that events may have been missed, and the caller must reread the
+/// state.
+type Seen = Option<(pb::ResponseHeader, Event)>;
+
+pub(crate) struct Lookout<'a> {
+    stream: Stream<'a>,
+    frames: Vec<Frame>,
+    seen: VecDeque<Seen>,
+}
+
+impl<'a> Lookout<'a> {
+    /// Watches `range` for changes after revision `after`.
+    pub(crate) fn open(api: &'a Api, range: KeyRange, after: Revision, of: Of) -> Result<Self, Error> {
+        let stream = Stream::open(api.handle.watch_inbox(), Outbox::new(api.limits.watch_outbox_bytes))?;
+        let create = Create {
+            watch_id: 0,
+            ranges: vec![range],
+            start: after.next(),
+            progress_notify: false,
+            no_put: of == Of::Deletes,
+            no_delete: of == Of::Puts,
+            prev_kv: false,
+            fragment: false,
+            keys_only: false,
+        };
+        stream.send(Input::Create { stream: stream.id, create })?;
+        Ok(Self { stream, frames: Vec::new(), seen: VecDeque::new() })
+    }
+
+    /// # Errors
+    /// Returns `RequestTooManyRequests` if the member's watcher limit is reached.
+    pub(crate) async fn next(&mut self) -> Result<Seen, Error> {
+        loop {
+            if let Some(seen) = self.seen.pop_front() {
+                return Ok(seen);
+            }
+            let taken = poll_fn(|cx| self.stream.outbox.poll_take(cx, &mut self.frames)).await;
+            for frame in std::mem::take(&mut self.frames) {
+                self.take_in(frame)?;
+            }
+            match taken {
+                Taken::All => {}
+                Taken::AllSendDrained => self.stream.send(Input::Drained { stream: self.stream.id })?,
+                Taken::Closed => return Err(Error::RequestTooManyRequests),
+            }
+        }
+    }
+
+    fn take_in(&mut self, frame: Frame) -> Result<(), Error> {
+        // The body lacks only the watch ID, and this stream has a single watcher.
+        let response = pb::WatchResponse::decode(frame.body).expect("the watch hub encodes valid responses");
+        if response.canceled && response.created {
+            return Err(Error::RequestTooManyRequests);
+        }
+        if response.canceled || frame.stored.is_some() {
+            self.seen.push_back(None);
+        }
+        let header = response.header.unwrap_or_default();
+        self.seen.extend(response.events.into_iter().map(|event| Some((header, event))));
+        Ok(())
+    }
+}
