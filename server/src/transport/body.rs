@@ -9,13 +9,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_api::{Part, Responses, Status, ok_trailers};
+use conclave_api::{Part, Responses, SmallMessage, Status, ok_trailers};
 use futures::{Stream, StreamExt};
 use http::{HeaderMap, Response};
 use http_body::{Frame, SizeHint};
 use send_wrapper::SendWrapper;
 
-use super::codec::{in_frame, to_tonic, with_prefix};
+use super::{
+    codec::{put_prefix, to_tonic, with_prefix},
+    reader::PREFIX_BYTES,
+};
 
 /// The body of any response of this server.
 pub struct Body(Inner);
@@ -109,7 +112,12 @@ impl http_body::Body for Body {
 
 fn data(part: Part) -> Frame<Bytes> {
     Frame::data(match part {
-        Part::Message(message) => in_frame(&message),
+        Part::Message(message) => {
+            let mut buffer = Vec::with_capacity(PREFIX_BYTES + message.encoded_len());
+            put_prefix(&mut buffer, message.encoded_len());
+            message.write(&mut buffer);
+            buffer.into()
+        }
         Part::Start { length, head } => with_prefix(length, &head),
         Part::Chunk(chunk) => chunk,
     })
@@ -146,7 +154,7 @@ impl Bypass {
 pub(super) struct SmallMessages(SendWrapper<(Responses, Bypass)>);
 
 impl Stream for SmallMessages {
-    type Item = Result<Bytes, tonic::Status>;
+    type Item = Result<SmallMessage, tonic::Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let (responses, Bypass(waiting)) = &mut *self.0;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::{Buf, BufMut, Bytes};
-use conclave_api::{Shape, Status};
+use conclave_api::{Shape, SmallMessage, Status};
 use conclave_state::{error::Code, memory::UNCHARGED_BYTES};
 use futures::{Stream, StreamExt};
 use http::HeaderMap;
@@ -56,7 +56,7 @@ impl Codec {
 }
 
 impl codec::Codec for Codec {
-    type Encode = Bytes;
+    type Encode = SmallMessage;
     type Decode = Bytes;
     type Encoder = Encoder;
     type Decoder = Self;
@@ -97,11 +97,11 @@ impl codec::Decoder for Codec {
 pub(super) struct Encoder;
 
 impl codec::Encoder for Encoder {
-    type Item = Bytes;
+    type Item = SmallMessage;
     type Error = tonic::Status;
 
-    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), tonic::Status> {
-        buffer.put_slice(&message);
+    fn encode(&mut self, message: SmallMessage, buffer: &mut EncodeBuf<'_>) -> Result<(), tonic::Status> {
+        message.write(buffer);
         Ok(())
     }
 

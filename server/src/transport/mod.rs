@@ -28,11 +28,15 @@ pub(crate) mod fuzzing;
 #[allow(clippy::unwrap_used)]
 mod tests;
 
-use std::{pin::pin, rc::Rc};
+use std::{
+    pin::{Pin, pin},
+    rc::Rc,
+};
 
 use bytes::Bytes;
 use conclave_api::{Api, Appetite, Call, Method, Shape, Status};
 use conclave_state::error::Code;
+use futures::future::Either;
 use http::{HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE};
 
 use reader::Reader;
@@ -43,42 +47,45 @@ pub use incoming::Incoming;
 pub use reader::encoding;
 
 /// Handles any request routed to gRPC, valid or not.
-pub async fn serve(api: Rc<Api>, request: Request<Incoming>, connection: Appetite) -> Response<Body> {
+///
+/// Every call allocates the returned future, so it holds no request headers and none of tonic's state.
+pub fn serve(api: Rc<Api>, request: Request<Incoming>, connection: Appetite) -> impl Future<Output = Response<Body>> {
     let (parts, body) = request.into_parts();
     let (method, deadline) = match conclave_api::admit(&parts) {
         Ok(admitted) => admitted,
-        Err((http, status)) => return refuse(http, &status),
+        Err((http, status)) => return boxed(async move { refuse(http, &status) }),
     };
     let is_hot = matches!(body, Incoming::Own(_))
         && matches!(method, Method::Range | Method::Put | Method::Txn | Method::DeleteRange);
     let mut reader = Reader::new(body, api.max_message_bytes(), encoding(&parts.headers), method.shape());
     reader.charge_to(&api, &connection);
-    let mut call = match Call::start(api, method, &parts, connection) {
-        Ok(call) => call,
-        Err(status) => {
+    match Call::start(api, method, &parts, connection) {
+        Ok(mut call) if method.shape() == Shape::Unary => Either::Left(async move {
+            let outcome = {
+                let work = pin!(async {
+                    if is_hot && let Some(message) = reader.take_whole().await? {
+                        return Ok(stream(Body::direct(call.unary(message).await?)));
+                    }
+                    Box::pin(services::unary(&mut call, reader)).await
+                });
+                conclave_api::within(deadline, work).await
+            };
+            outcome.inspect_err(|status| call.fail(status)).unwrap_or_else(|status| refusal(&status))
+        }),
+        Ok(call) => boxed(services::streaming(call, reader, deadline)),
+        Err(status) => boxed(async move {
             if method.shape() == Shape::Unary {
                 reader.drain().await;
             }
-            return refusal(&status);
-        }
-    };
-    // tonic's futures are boxed to keep this one small.
-    if method.shape() != Shape::Unary {
-        return Box::pin(services::streaming(call, reader, deadline)).await;
+            refusal(&status)
+        }),
     }
-    let outcome = {
-        let work = pin!(async {
-            if is_hot && let Some(message) = reader.take_whole().await? {
-                return Ok(stream(Body::direct(call.unary(message).await?)));
-            }
-            Box::pin(services::unary(&mut call, reader)).await
-        });
-        conclave_api::within(deadline, work).await
-    };
-    outcome.unwrap_or_else(|status| {
-        call.fail(&status);
-        refusal(&status)
-    })
+}
+
+type BoxedResponse = Pin<Box<dyn Future<Output = Response<Body>>>>;
+
+fn boxed<F>(response: impl Future<Output = Response<Body>> + 'static) -> Either<F, BoxedResponse> {
+    Either::Right(Box::pin(response))
 }
 
 /// Builds an `Unavailable` response, which makes the client try another member.

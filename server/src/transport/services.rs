@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_api::{Call, Status};
+use conclave_api::{Call, SmallMessage, Status};
 use send_wrapper::SendWrapper;
 use tonic::{
     Request, Response, Streaming,
@@ -52,7 +52,7 @@ fn server(codec: &Codec) -> Grpc<Codec> {
 struct UnaryMethod<'a>(Option<(&'a mut Call, &'a Bypass)>);
 
 impl<'a> ServerStreamingService<Bytes> for UnaryMethod<'a> {
-    type Response = Bytes;
+    type Response = SmallMessage;
     type ResponseStream = SmallMessages;
     type Future = Pin<Box<dyn Future<Output = Outcome> + 'a>>;
 
@@ -73,7 +73,7 @@ struct StreamingMethod<'a> {
 }
 
 impl StreamingService<Bytes> for StreamingMethod<'_> {
-    type Response = Bytes;
+    type Response = SmallMessage;
     type ResponseStream = SmallMessages;
     type Future = Ready<Outcome>;
 

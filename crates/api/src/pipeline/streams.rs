@@ -10,11 +10,12 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use conclave_node::metrics::Calls;
 use conclave_state::{
     error::Code,
     memory::{Backlog, Budget, Pool, UNCHARGED_BYTES},
+    watch::Frame,
 };
 use futures::Stream;
 
@@ -61,15 +62,61 @@ impl Requests {
     }
 }
 
+/// A protobuf tag and a 64-bit integer.
+const FIELD_BYTES: usize = 11;
+
+/// An encoded message: at most one field of its own, and a body that other messages may share.
+#[derive(Debug)]
+pub struct SmallMessage {
+    field: [u8; FIELD_BYTES],
+    field_bytes: usize,
+    body: Bytes,
+}
+
+impl SmallMessage {
+    #[must_use]
+    pub fn encoded_len(&self) -> usize {
+        self.field_bytes + self.body.len()
+    }
+
+    pub fn write(&self, buffer: &mut impl BufMut) {
+        buffer.put_slice(&self.field[..self.field_bytes]);
+        buffer.put_slice(&self.body);
+    }
+}
+
+impl From<Bytes> for SmallMessage {
+    fn from(body: Bytes) -> Self {
+        Self { field: [0; FIELD_BYTES], field_bytes: 0, body }
+    }
+}
+
+impl From<Frame> for SmallMessage {
+    fn from(response: Frame) -> Self {
+        let mut field = [0; FIELD_BYTES];
+        response.write_id(&mut &mut field[..]);
+        Self { field, field_bytes: response.message_len() - response.body.len(), body: response.body }
+    }
+}
+
 /// A response message, or a part of a large one.
 #[derive(Debug)]
 pub enum Part {
     /// A complete message that is not charged to the memory budget. The transport may copy it.
-    Message(Bytes),
+    Message(SmallMessage),
     /// The start of a message of `length` bytes: `head`, which is short, and then the chunks that follow.
     Start { length: usize, head: Bytes },
     /// A chunk may carry a charge, so the transport must hold it, and not a copy, until it is written.
     Chunk(Bytes),
+}
+
+impl Part {
+    fn len(&self) -> usize {
+        match self {
+            Self::Message(message) => message.encoded_len(),
+            Self::Start { head: bytes, .. } | Self::Chunk(bytes) => bytes.len(),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -103,7 +150,7 @@ impl Outgoing {
     /// Sends a message that carries its own charge.
     pub(crate) async fn send_encoded(&self, message: Encoded) {
         match message.into_small() {
-            Ok(message) => self.send_small(message).await,
+            Ok(message) => self.send_small(message.into()).await,
             Err(message) => {
                 self.start(message.len(), Bytes::new()).await;
                 self.send_chunks(message).await;
@@ -112,8 +159,8 @@ impl Outgoing {
     }
 
     /// Sends a message of at most [`UNCHARGED_BYTES`].
-    pub(crate) async fn send_small(&self, message: Bytes) {
-        self.backlog.record_transfer(message.len());
+    pub(crate) async fn send_small(&self, message: SmallMessage) {
+        self.backlog.record_transfer(message.encoded_len());
         self.push(Part::Message(message)).await;
     }
 
@@ -144,9 +191,8 @@ impl Outgoing {
         if self.queue.borrow().bytes >= UNCHARGED_BYTES {
             self.flush().await;
         }
-        let (Part::Message(bytes) | Part::Start { head: bytes, .. } | Part::Chunk(bytes)) = &part;
         let mut queue = self.queue.borrow_mut();
-        queue.bytes += size_of::<Part>() + bytes.len();
+        queue.bytes += size_of::<Part>() + part.len();
         queue.parts.push_back(part);
     }
 
@@ -196,7 +242,7 @@ impl Stream for Responses {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         match &mut self.0 {
-            Inner::One(message) => Poll::Ready(message.take().map(|message| Ok(Part::Message(message)))),
+            Inner::One(message) => Poll::Ready(message.take().map(|message| Ok(Part::Message(message.into())))),
             Inner::Running(running) => running.poll(cx),
         }
     }
@@ -214,7 +260,7 @@ impl Running {
         }
         if let Some(part) = self.queue.borrow_mut().parts.pop_front() {
             match (&self.tally, &part) {
-                (Some(tally), Part::Message(bytes) | Part::Start { head: bytes, .. }) => tally.sent(bytes.len()),
+                (Some(tally), Part::Message(_) | Part::Start { .. }) => tally.sent(part.len()),
                 (Some(tally), Part::Chunk(bytes)) => tally.sent_chunk(bytes.len()),
                 (None, _) => {}
             }

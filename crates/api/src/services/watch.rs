@@ -251,7 +251,7 @@ async fn send(api: &Api, outbox: &Outbox, frames: &mut Vec<Frame>, out: &Outgoin
         if let Some(stored) = &response.stored {
             Box::pin(send_stored(api, outbox, &response, stored, out)).await?;
         } else if length <= UNCHARGED_BYTES {
-            out.send_small(encode(&response)).await;
+            out.send_small(response.into()).await;
         } else {
             // A large body is not copied, because several watchers may share it.
             let mut id = Vec::new();
@@ -264,12 +264,6 @@ async fn send(api: &Api, outbox: &Outbox, frames: &mut Vec<Frame>, out: &Outgoin
         out.flush().await;
     }
     Ok(())
-}
-
-fn encode(response: &Frame) -> Bytes {
-    let mut message = Vec::with_capacity(response.message_len());
-    response.write(&mut message);
-    message.into()
 }
 
 /// Reads a response's events from the store and sends them, one chunk at a time.
@@ -299,7 +293,9 @@ async fn send_stored(
         if mem::take(&mut is_first) || stored.is_fragmented() {
             let length = response.message_len() + if stored.is_fragmented() { chunk.len() } else { stored.bytes() };
             codec::check_length(length)?;
-            out.start(length, encode(response)).await;
+            let mut head = Vec::new();
+            response.write(&mut head);
+            out.start(length, head.into()).await;
         }
         out.send_chunks(chunk).await;
         cursor = next;

@@ -48,7 +48,11 @@ impl Replies {
 
     pub(super) async fn next<M: Message + Default>(&mut self) -> Option<M> {
         let (length, mut message) = match self.part().await? {
-            Part::Message(message) => (message.len(), message.to_vec()),
+            Part::Message(message) => {
+                let mut bytes = Vec::new();
+                message.write(&mut bytes);
+                (message.encoded_len(), bytes)
+            }
             Part::Start { length, head } => (length, head.to_vec()),
             Part::Chunk(_) => panic!("a chunk outside a message"),
         };
