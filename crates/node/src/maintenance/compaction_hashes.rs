@@ -32,7 +32,7 @@ impl Recorder<'_> {
     /// Records that the compaction at `revision` succeeded.
     pub(crate) fn record(self, revision: Revision) {
         let Self { mut hashes, before } = self;
-        let hash = LazyHash::new(Box::new(move || mvcc::hash_kv(&before.view, before.position, revision).ok()));
+        let hash = LazyHash::new(Box::new(move || mvcc::hash_compaction(&before.view, before.position, revision).ok()));
         hashes.insert(revision, Arc::new(hash));
         if hashes.len() > MAX_HASHES {
             hashes.pop_first();

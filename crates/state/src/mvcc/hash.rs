@@ -14,7 +14,7 @@
 //!
 //! During a compaction etcd also hashes records that it has not yet deleted, so its result differs from Conclave's and
 //! from its peers'. etcd also caches the hashes of its last ten compactions and returns them for exactly those
-//! revisions. Such a hash equals [`hash_kv`] at the position *before* that compaction.
+//! revisions. [`hash_compaction`] computes those.
 
 use std::{collections::BinaryHeap, ops::ControlFlow};
 
@@ -82,14 +82,32 @@ pub(super) fn hash_in_passes(read: &impl Read, at: Position, asked: Revision, pa
     if asked > at.revision {
         return Err(Error::FutureRev);
     }
-    let mut hash = crc32c::crc32c(BUCKET);
     // etcd accepts a negative revision and hashes no records for it.
     if asked.0 < 0 {
-        return Ok(HashKv { hash, compacted, revision: asked });
+        return Ok(HashKv { hash: crc32c::crc32c(BUCKET), compacted, revision: asked });
     }
     let revision = if asked.0 == 0 { at.revision } else { asked };
+    let valid_at = if compacted > Revision(0) && !has_keys(read, at, revision)? { compacted } else { revision };
+    hash_records(read, at, revision, valid_at, pass)
+}
+
+/// Computes the hash that etcd records for a valid compaction at `revision`, from the state before it.
+///
+/// Unlike in [`hash_kv`], the keep set is never empty: a compaction also keeps the deletions at its revision.
+pub fn hash_compaction(read: &impl Read, before: Position, revision: Revision) -> Result<HashKv, Error> {
+    hash_records(read, before, revision, revision, PASS)
+}
+
+/// Hashes the compacted versions that are valid at `valid_at`, then all later changes up to `revision`.
+fn hash_records(
+    read: &impl Read,
+    at: Position,
+    revision: Revision,
+    valid_at: Revision,
+    pass: usize,
+) -> Result<HashKv, Error> {
+    let (compacted, mut hash) = (at.compacted, crc32c::crc32c(BUCKET));
     if compacted > Revision(0) {
-        let valid_at = if has_keys(read, at, revision)? { revision } else { compacted };
         hash = append_versions(read, Moment::of(at, valid_at)?, compacted, pass, hash)?;
     }
     let mut records = Records::default();

@@ -77,7 +77,7 @@ pub use compact::{compact, forget_replaced};
 pub use count::count_all;
 pub use exchange::{Adoption, Order, retell};
 pub use feed::{FeedChunk, changes_of, feed, feed_within};
-pub use hash::{HashKv, hash_kv, hash_published};
+pub use hash::{HashKv, hash_compaction, hash_kv, hash_published};
 pub use query::{KeyRange, Query, Sort, SortTarget, Summary, Version, VersionRef};
 pub use range::{Measured, Sink, get, measure, piece, piece_while, range, range_into};
 
