@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs a program that the long compatibility tests run, once, into the user's cache, and prints its path.
 #
-#   scripts/applications.sh coredns | traefik | patroni | go-client-3.5.0 | etcd-3.4 | etcd-3.5
+#   scripts/applications.sh coredns | traefik | patroni | go-client-3.5.0 | etcd-3.4 | etcd-3.5 | etcd-3.6
 #
 # CoreDNS, Traefik and PostgreSQL come from conda-forge and need micromamba.
 set -euo pipefail
@@ -29,6 +29,15 @@ etcd_from_debian() {
   rm -r "$out/apt"
 }
 
+# For a release that neither Debian nor conda-forge has. `go install` rejects etcd's module, which has replace directives.
+etcd_from_source() {
+  local go module=go.etcd.io/etcd/server/v3
+  go=$(scripts/setup.sh oracle)
+  mkdir -p "$out/bin"
+  printf 'module etcd\ngo 1.26.0\nrequire %s %s\n' "$module" "$1" >"$out/go.mod"
+  CGO_ENABLED=0 "$go" build -C "$out" -mod=mod -trimpath -o "bin/$name" "$module"
+}
+
 mkdir -p "$cache"
 exec 9>"$out.lock"
 flock 9
@@ -46,6 +55,7 @@ if ! [ -e "$out/complete" ]; then
     go-client-3.5.0) CGO_ENABLED=0 "$(scripts/setup.sh oracle)" build -C "tests/foreign/$name" -trimpath -o "$out/bin/$name" ;;
     etcd-3.4) etcd_from_debian bookworm ;;
     etcd-3.5) etcd_from_debian trixie ;;
+    etcd-3.6) etcd_from_source v3.6.17 ;;
     *) echo "applications: unknown program $name"; exit 2 ;;
   esac >&2
   touch "$out/complete"

@@ -209,14 +209,15 @@ fn force_new_cluster_converts_the_last_member_alone() -> Result<()> {
 }
 
 #[test]
-#[ignore = "long: downloads etcd 3.4 and 3.5"]
+#[ignore = "long: downloads etcd 3.4 and 3.5, and builds 3.6"]
 fn killed_clusters_of_older_releases_convert_under_their_old_flags() -> Result<()> {
-    const FLAGS: [&str; 3] = ["--enable-v2", "--experimental-compaction-batch-limit=50", "--snapshot-count=10"];
-    for release in ["etcd-3.5", "etcd-3.4"] {
+    const FLAGS: [&str; 2] = ["--experimental-compaction-batch-limit=50", "--snapshot-count=10"];
+    for release in ["etcd-3.6", "etcd-3.5", "etcd-3.4"] {
         let (mut cluster, program) = (etcd_cluster(3)?, super::applications::install(release)?);
         for member in &mut cluster.members {
             member.program = Some(program.clone());
             member.flags.extend(FLAGS.map(str::to_owned));
+            member.flags.extend((release != "etcd-3.6").then(|| "--enable-v2".to_owned()));
         }
         cluster.start_members(&ALL)?;
         populate(&cluster)?;
