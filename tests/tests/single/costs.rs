@@ -14,11 +14,11 @@ use conclave_tests::{
 use tokio_stream::StreamExt;
 
 /// Allocations and bytes of one call, with values of 1 KiB.
-const PUT: [u64; 2] = [48, 22_700];
-const UPDATE: [u64; 2] = [59, 26_000];
-const GET: [u64; 2] = [14, 6_200];
-const LIST_OF_500: [u64; 2] = [47, 1_392_000];
-const PUT_FOR_100_WATCHERS: [u64; 2] = [63, 354_500];
+const PUT: [u64; 2] = [48, 18_700];
+const UPDATE: [u64; 2] = [59, 22_000];
+const GET: [u64; 2] = [15, 7_250];
+const LIST_OF_500: [u64; 2] = [57, 1_327_000];
+const PUT_FOR_100_WATCHERS: [u64; 2] = [61, 152_000];
 
 /// Allowed relative deviation, since compiler and library versions differ slightly.
 const LEEWAY: f64 = 0.1;
