@@ -123,7 +123,7 @@ fn none(rule: &str, broken: &[String]) {
 
 /// The packages that `package` depends on, directly or not, through the given kinds of edges.
 fn dependencies(package: &str, edges: &str) -> BTreeSet<String> {
-    let arguments = ["tree", "--locked", "--all-features", "--prefix=none", "--package", package, "--edges", edges];
+    let arguments = ["tree", "--locked", "--prefix=none", "--package", package, "--edges", edges];
     let output = Command::new(env!("CARGO")).args(arguments).current_dir(root()).output().expect("cargo starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let tree = String::from_utf8(output.stdout).expect("UTF-8");

@@ -17,6 +17,7 @@ macro_rules! number {
         impl $name {
             /// The number after this one.
             #[must_use]
+            #[inline]
             pub fn next(self) -> Self {
                 Self(self.0 + 1)
             }

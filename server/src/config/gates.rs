@@ -68,7 +68,7 @@ const fn always(name: &'static str, on: bool) -> Gate {
 
 pub(super) const GATES: [Gate; 9] = [
     acts("CompactHashCheck"),
-    // Off: a renewal waits until the leader has applied what was committed before it (`node::lease_desk`).
+    // Off: a renewal waits until the leader has applied what was committed before it (`replica::lease`).
     always("FastLeaseKeepAlive", true),
     acts("InitialCorruptCheck"),
     // On: what is left of a lease outlives its leader, and restarts (docs/decisions/leases-and-locks.md).

@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! - *Every peer is validated.* Both ends call the pure function [`judge`] before reading any frame (`tests::hello`
+//! - *Every peer is validated.* Both ends call the pure function [`judge`] before reading any frame (`tests::handshake`
 //!   covers every mismatch).
 //! - *A peer is recorded before it is admitted.* Its incarnation is on disk before the first frame is read or sent.
 //!   Only [`Gate`] creates an [`Admitted`], after the sync (test `an_incarnation_is_persisted_before_admission`).
@@ -19,13 +19,13 @@
 //! - *Invalid input closes the connection and never panics.* Length and checksum are checked before decoding, and each
 //!   message's sender must be the admitted peer (`tests::frames`, random and crafted bytes).
 //! - *All resources are bounded*: connections by [`MAX_STRANGERS`] plus one per member and purpose, frames by
-//!   [`MAX_FRAME`], queues by the lanes of `node::Transport`, and idle time by [`Timing`].
+//!   [`MAX_FRAME`], queues by the lanes of `Transport`, and idle time by [`Timing`].
 //! - *Other work cannot starve peer traffic.* It has its own thread and runtime, and TLS handshakes run on another
-//!   ([`door`]; process test `a_handshake_flood_does_not_disturb_replication`).
+//!   ([`listener`]; process test `a_handshake_flood_does_not_disturb_replication`).
 //!
 //! # The path of a message
 //!
-//! 1. The Raft or log thread queues it in a lane of the recipient's outbox (`node::Transport`).
+//! 1. The Raft or log thread queues it in a lane of the recipient's outbox (`Transport`).
 //! 2. The lane's task (`dial`) encodes the queued messages into frames of about [`BATCH_BYTES`] and writes them in one
 //!    call.
 //! 3. The receiving task (`accept`) checks and decodes frames in place, so that entries share the read buffer. It
@@ -38,10 +38,10 @@
 //! dropped, and Raft is notified that the member is unreachable. The dialer retries with exponential backoff of up to a
 //! second, or immediately when the peer connects to this member.
 //!
-//! Dialing follows the replicated membership table (`node::Roster`): added members are dialed, and the connections of
+//! Dialing follows the replicated membership table (`Roster`): added members are dialed, and the connections of
 //! removed members are closed.
 //!
-//! Each snapshot transfer has its own connection, which `archive` connects to a `node` pipe.
+//! Each snapshot transfer has its own connection, which `snapshot` connects to a `node` pipe.
 //!
 //! # Out of scope
 //!

@@ -3,7 +3,7 @@
 //!
 //! The gateway does not inspect traffic ([`relay`]). The gRPC proxy forwards most calls unchanged, but coalesces
 //! watchers of the same range ([`feeds`]) and concurrent renewals of a lease ([`renewals`]), and briefly caches
-//! serializable reads ([`answers`]). It uses one thread to avoid locking; run more proxies for more throughput.
+//! serializable reads ([`cache`]). It uses one thread to avoid locking; run more proxies for more throughput.
 //!
 //! # Invariants
 //!

@@ -1,29 +1,29 @@
 //! The simulator: clusters that run the server's own start-up, event loop and request handles, in one thread, from one seed.
 //!
 //! A [`World`] owns the machines, the network and the clients. It supplies only what surrounds a member: clocks and
-//! randomness (`probe`), disks ([`disk`], `volume`), connections (`peers`, `network`, `archives`) and scheduling (`start`,
-//! `turns`, `requests`). The seed decides every delay and every fault, and which kinds of fault occur at all ([`Options`]).
+//! randomness (`probe`), disks ([`disk`], `volume`), connections (`peers`, `network`, `snapshots`) and scheduling (`start`,
+//! `steps`, `requests`). The seed decides every delay and every fault, and which kinds of fault occur at all ([`Options`]).
 //!
-//! Operators change the membership (`operator`), new members join and removed ones exit (`newcomers`). Machine `n` is
+//! Operators change the membership (`operator`), new members join and removed ones exit (`new_members`). Machine `n` is
 //! always member `n`. A removed member keeps its machine for a while, so that it can be started by mistake.
 //!
 //! # Checks
 //! Every event is reported as a [`observation::Seen`]. The [`invariants`] check it against the committed history: the entries that
-//! any member has applied, their effects according to an independent [`model`] (with [`table`] for members and [`rights`]
+//! any member has applied, their effects according to an independent [`model`] (with [`table`] for members and [`permissions`]
 //! for users), and their effects on a state machine that never crashes (`oracle`).
 //!
 //! A run has two phases. While faults occur, only safety is required. Then all faults end, and within a time limit all
-//! requests must complete and all members must be equal (`heal`, invariant R12).
+//! requests must complete and all members must be equal (`liveness`, invariant R12).
 //!
 //! A run counts the states that it reached. [`Counts::missing`] lists those that a campaign should have reached and did not.
 //!
 //! # Data loss
-//! All members may lose their unsynced data at once. Only a minority at a time may lose synced data (`rot`, `nemesis`), and
+//! All members may lose their unsynced data at once. Only a minority at a time may lose synced data (`corruption`, `nemesis`), and
 //! only after every initial member has completed its first start. A member with a corrupt log must recover. A member with
 //! an emptied disk must be rejected permanently.
 //!
 //! # Reading a failure
-//! A failing run prints its last events, the status of each member (`trace`) and a `picture` of its last minute. It is then
+//! A failing run prints its last events, the status of each member (`trace`) and a `timeline` of its last minute. It is then
 //! reduced to the faults that it needs (`shrink`), and the printed command replays it with a full trace. Find the line where
 //! the offending entry `is decided`, and read backwards for elections, partitions and restarts.
 

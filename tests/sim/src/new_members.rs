@@ -1,5 +1,5 @@
 //! Simulates members that join and leave. A new member requests its ID from any member and claims it through the log,
-//! using the server's `node::joining`. A member that learns of its removal exits shortly afterwards, and is rejected if
+//! using the server's `node::startup::join`. A member that learns of its removal exits shortly afterwards, and is rejected if
 //! restarted.
 
 use std::collections::BTreeSet;

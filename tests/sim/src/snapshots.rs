@@ -10,7 +10,7 @@ use rand::RngExt;
 
 use super::{machine::Machine, schedule::Task, world::World};
 
-/// `carry::PAUSE`.
+/// `transfer::PAUSE`.
 const PAUSE_US: u64 = 500_000;
 /// Inverse probabilities that a frame ends its connection, or its process.
 const CUT_ONE_IN: u32 = 40;

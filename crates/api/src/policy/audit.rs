@@ -8,9 +8,9 @@
 //!
 //! - Every method is covered (`tests::audited::every_method_is_audited`). Permitted read-only calls are logged only
 //!   with `--audit-log-calls=all`.
-//! - No line contains a value, password or token. Only the request fields listed in [`what`] and static error messages
+//! - No line contains a value, password or token. Only the request fields listed in [`describe`] and static error messages
 //!   are written (process test `auth`).
-//! - Logging never blocks a call. A line that does not fit the queue is dropped and counted ([`lines`]).
+//! - Logging never blocks a call. A line that does not fit the queue is dropped and counted ([`writer`]).
 //! - When disabled, the cost per call is one `None` check.
 //!
 //! `docs/operations/audit-log.md` defines the format. Within a version, fields are only added.

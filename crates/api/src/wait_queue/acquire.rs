@@ -3,8 +3,8 @@
 //! # Invariants
 //!
 //! - A cancelled waiter leaves the queue, unless another attempt of it may hold the lock (`attempt`). The key is
-//!   written and removed in a task that outlives the call (process test `locks`).
-//! - A waiter is woken only by changes that affect it (`lines`).
+//!   written and removed in a task that outlives the call (process test `fenced_lock`).
+//! - A waiter is woken only by changes that affect it (`registry`).
 //! - An acquisition is valid at a revision newer than the start of the call, because entering the queue is itself a
 //!   write.
 //! - At most [`MAX_WAITING`] calls wait on this member. Further calls are rejected immediately.

@@ -110,7 +110,7 @@ fn a_flipped_bit_in_a_table_is_never_served() {
 }
 
 /// Only corruption of the last record counts as an interrupted write. All families then roll back to the previous
-/// flush, and the log is replayed from there, or `node/recovery.rs` detects the gap.
+/// flush, and the log is replayed from there, or `replica::startup::reconcile` detects the gap.
 #[test]
 fn a_manifest_bit_flip_is_rejected_or_rolls_back_to_a_flush() {
     let folder = tempfile::tempdir().unwrap();

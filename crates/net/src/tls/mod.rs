@@ -10,15 +10,15 @@
 //!   CRL and, between members, the source address (`each_listener_validates_certificates_as_etcd_does` in the test crate,
 //!   against a real etcd).
 //! - *A partial update has no effect.* The old pair stays in use until a new certificate's key is present
-//!   (`live::tests`). The exception is an unreadable CRL, which rejects all certificates, as in etcd.
+//!   (`reload::tests`). The exception is an unreadable CRL, which rejects all certificates, as in etcd.
 //! - *Sessions are never resumed*, so a session ticket cannot bypass revocation.
 //! - *Unusable files fail start-up*, with an error that names the flag and the file (`files::tests`).
 //!
 //! # Handshake steps
 //!
-//! 1. [`live`] checks the files for changes. Its few system calls take a thousandth of the handshake's time.
+//! 1. [`reload`] checks the files for changes. Its few system calls take a thousandth of the handshake's time.
 //! 2. rustls performs the handshake, and [`trust`] builds a chain to a currently valid CA.
-//! 3. The certificate is parsed ([`facts`]) and checked, and the client's identity is attached to the connection
+//! 3. The certificate is parsed ([`certificate`]) and checked, and the client's identity is attached to the connection
 //!    ([`Shown`]).
 //!
 //! # Out of scope

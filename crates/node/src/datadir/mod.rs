@@ -8,8 +8,8 @@
 //! DATA/unfinished  somebody else works on the folder: no member starts in it
 //! DATA/log/        the raft log (room `log`), or a link to where `--wal-dir` had it made
 //! DATA/kv/         the state (room `engine`)
-//! DATA/archive/    a state on its way here (`node::Staging`)
-//! DATA/ballast     room that is held back, without meaning (`node::space`)
+//! DATA/archive/    a state on its way here (`Staging`)
+//! DATA/ballast     room that is held back, without meaning (`maintenance::space`)
 //! DATA/fixtures/   certificates that were made for `--auto-tls` and `--peer-auto-tls` (room `tls`), where etcd has them
 //! ```
 //!

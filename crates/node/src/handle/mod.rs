@@ -261,6 +261,7 @@ impl Handle {
     /// Looks up a token by the hash of its first half and the index in its second. Returns `None` if this member does
     /// not know it.
     #[must_use]
+    #[inline]
     pub fn use_token(&self, hash: &TokenHash, index: LogIndex) -> Option<Issued> {
         self.shared.use_token(hash, index)
     }
@@ -288,12 +289,14 @@ impl Handle {
     }
 
     #[must_use]
+    #[inline]
     pub fn compaction_hashes(&self) -> Arc<crate::maintenance::compaction_hashes::CompactionHashes> {
         Arc::clone(&self.shared.compaction_hashes)
     }
 
     /// Returns the slot holding the latest view, for reads that finish on another thread.
     #[must_use]
+    #[inline]
     pub fn published(&self) -> &Published {
         &self.shared.published
     }
@@ -324,45 +327,53 @@ impl Handle {
 
     /// Returns the latest local view, which may be stale.
     #[must_use]
+    #[inline]
     pub fn read_view(&self) -> Arc<ReadView> {
         self.shared.published.load_full()
     }
 
     #[must_use]
+    #[inline]
     pub fn status(&self) -> Status {
         self.shared.status()
     }
 
     #[must_use]
+    #[inline]
     pub fn stats(&self) -> &Stats {
         &self.shared.stats
     }
 
     #[must_use]
+    #[inline]
     pub fn throttle(&self) -> &conclave_replica::throttle::Throttle {
         &self.shared.throttle
     }
 
     /// Whether clients may be served.
     #[must_use]
+    #[inline]
     pub fn readiness(&self) -> &crate::runtime::readiness::ReadinessGate {
         &self.shared.readiness
     }
 
     /// Proposals that were made and not answered.
     #[must_use]
+    #[inline]
     pub fn proposals_pending(&self) -> usize {
         self.shared.in_flight.proposals()
     }
 
     /// Returns the remaining capacity for client proposals.
     #[must_use]
+    #[inline]
     pub fn room_for_writes(&self) -> Load {
         self.shared.in_flight.free(Urgency::Bulk)
     }
 
     /// Returns the disk space figures.
     #[must_use]
+    #[inline]
     pub fn space(&self) -> Space {
         self.shared.space.read()
     }
@@ -378,18 +389,21 @@ impl Handle {
     ///
     /// # Errors
     /// `NotLeader`.
+    #[inline]
     pub fn progress(&self) -> Result<Survey, Error> {
         self.shared.progress().ok_or(Error::NotLeader)
     }
 
     /// Returns whether this member is rejecting clients before a shutdown.
     #[must_use]
+    #[inline]
     pub fn is_draining(&self) -> bool {
         self.shared.is_draining()
     }
 
     /// Subscribes to changes of [`Handle::is_draining`].
     #[must_use]
+    #[inline]
     pub fn draining(&self) -> watch::Receiver<bool> {
         self.shared.draining()
     }
@@ -418,6 +432,7 @@ impl Handle {
 
     /// Bytes of the store.
     #[must_use]
+    #[inline]
     pub fn size(&self) -> Size {
         self.engine.size()
     }
@@ -432,6 +447,7 @@ impl Handle {
 
     /// Returns the active alarms, as of this member's applied index.
     #[must_use]
+    #[inline]
     pub fn alarms(&self) -> Vec<Alarm> {
         alarm::all(&self.read_view().view)
     }
@@ -447,6 +463,7 @@ impl Handle {
 
     /// Returns the cluster's agreed version and feature level, as of this member's applied index.
     #[must_use]
+    #[inline]
     pub fn agreed(&self) -> version::Agreed {
         version::cluster(&self.read_view().view)
     }
@@ -470,6 +487,7 @@ impl Handle {
     }
 
     #[must_use]
+    #[inline]
     pub fn watch_inbox(&self) -> &Inbox {
         &self.shared.inbox
     }
@@ -553,6 +571,7 @@ impl Handle {
 
     /// Returns the leases ordered by remaining time, or `None` if this member is not the leader.
     #[must_use]
+    #[inline]
     pub fn leases_by_time(&self) -> Option<Vec<LeaseId>> {
         self.shared.keeper.with(self.shared.term(), |expiry| expiry.list()).ok()
     }

@@ -1,6 +1,6 @@
 //! Reacts when a member finds its data corrupt (`scrub`) or diverged from its peers (`compare`).
 //!
-//! The member exits and leaves a report that makes its next start fetch a peer's state (`heal`). A diverged member
+//! The member exits and leaves a report that makes its next start fetch a peer's state (`startup::recovery`). A diverged member
 //! exits immediately, since it may return wrong results. Checksums prevent a corrupt member from doing so, so it waits
 //! until a majority is healthy without it. Meanwhile it ignores comparison requests, so that no other corrupt member
 //! counts it as healthy.

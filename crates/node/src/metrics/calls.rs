@@ -92,38 +92,45 @@ impl Calls {
     }
 
     /// Only the thread of the runtime that owns these counts may call it.
+    #[inline]
     pub fn started(&self, method: usize) {
         self.started[method].add(1);
     }
 
     /// Only the thread of the runtime that owns these counts may call it.
+    #[inline]
     pub fn handled(&self, method: usize, code: Code) {
         self.handled[method][code as usize].add(1);
     }
 
     /// Only the thread of the runtime that owns these counts may call it.
+    #[inline]
     pub fn received(&self, bytes: usize) {
         self.received_bytes.add(bytes as u64);
     }
 
     /// Only the thread of the runtime that owns these counts may call it.
+    #[inline]
     pub fn sent(&self, bytes: usize) {
         self.sent_bytes.add(bytes as u64);
     }
 
     /// Bytes received from clients and sent to them, in messages.
     #[must_use]
+    #[inline]
     pub fn read_bytes(&self) -> (u64, u64) {
         (self.received_bytes.get(), self.sent_bytes.get())
     }
 
     #[must_use]
+    #[inline]
     pub fn read_started(&self, method: usize) -> u64 {
         self.started[method].get()
     }
 
     /// Handled calls by code number.
     #[must_use]
+    #[inline]
     pub fn read_handled(&self, method: usize) -> [u64; CODES] {
         std::array::from_fn(|code| self.handled[method][code].get())
     }

@@ -11,11 +11,13 @@ use super::Text;
 pub struct Counter(AtomicU64);
 
 impl Counter {
+    #[inline]
     pub fn add(&self, amount: u64) {
         self.0.store(self.get().wrapping_add(amount), Relaxed);
     }
 
     #[must_use]
+    #[inline]
     pub fn get(&self) -> u64 {
         self.0.load(Relaxed)
     }

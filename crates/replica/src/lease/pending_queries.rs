@@ -22,7 +22,7 @@
 //!
 //! # Limits
 //!
-//! Queries that cannot be answered or exceed [`MAX_PENDING`] are dropped, and the requester retries (`asks`). Renewals
+//! Queries that cannot be answered or exceed [`MAX_PENDING`] are dropped, and the requester retries (`forward`). Renewals
 //! in step 4 are rechecked whenever a checkpoint entry is applied, and dropped if the term has ended.
 
 use std::{

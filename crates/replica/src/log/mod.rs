@@ -24,7 +24,7 @@
 //! loss of a batch above the watermark goes undetected.
 //!
 //! If peers have the data, [`renew`] quarantines a corrupt log and starts an empty one after a peer's snapshot, keeping
-//! the HardState. `node::recovering` decides when that is safe.
+//! the HardState. `startup::recovery` decides when that is safe.
 //!
 //! # Invariants
 //!

@@ -48,7 +48,7 @@
 //! 3. Call [`Recovering::begin`] with the staged snapshot to learn where the new log starts.
 //! 4. Call [`crate::log::renew`], open the log, and install the snapshot if [`super::reconcile::install_due`] requires it.
 //!
-//! The leader's side is in the driver (`rescue`).
+//! The leader's side is in the driver (`driver::recovery`).
 
 use std::collections::BTreeMap;
 

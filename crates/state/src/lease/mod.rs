@@ -16,7 +16,7 @@
 //! - A key is attached to at most one lease, the one in its current version (`state`'s model test compares the two
 //!   tables after each entry).
 //! - No lease expires before its TTL has passed since the last renewal acknowledged by any leader (`expiry` model test,
-//!   `node::tests::leases`, simulator). A new leader resumes from the checkpoint, so a renewal is acknowledged only
+//!   `replica::tests::leases`, simulator). A new leader resumes from the checkpoint, so a renewal is acknowledged only
 //!   once the checkpoint is cleared ([`Expiry::is_settled`]).
 //! - Even across leader changes, a lease overruns by at most half its TTL or five minutes, whichever is less, plus an
 //!   election timeout (`remaining_ttl_is_checkpointed`).

@@ -2,7 +2,7 @@
 //!
 //! The stored value is derived only from the entry that changes it, so every member writes the same value in that
 //! entry's batch. raft-rs keeps a copy in memory, receives the change afterwards and must reach the same result
-//! (asserted in `node::drive`; `configuration_changes_match_raft_rs` in `node::core` tests random changes).
+//! (asserted in `raft::driver`; `configuration_changes_match_raft_rs` in `raft::core` tests random changes).
 //!
 //! The encoding is raft-rs's `ConfState`, always written with sorted, unpacked lists.
 

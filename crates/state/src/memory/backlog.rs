@@ -40,16 +40,19 @@ impl Backlog {
     }
 
     #[must_use]
+    #[inline]
     pub fn bytes(&self) -> usize {
         self.0.pending.load(Relaxed)
     }
 
     /// Records that the client sent or received bytes.
+    #[inline]
     pub fn record_transfer(&self, bytes: usize) {
         self.0.transferred.fetch_add(bytes, Relaxed);
     }
 
     /// Returns the bytes transferred since the previous call.
+    #[inline]
     pub fn take_transferred(&self) -> usize {
         self.0.transferred.swap(0, Relaxed)
     }
@@ -63,6 +66,7 @@ impl Backlog {
 
 impl Pending {
     #[must_use]
+    #[inline]
     pub fn backlog(&self) -> &Backlog {
         &self.backlog
     }

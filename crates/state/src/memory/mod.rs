@@ -80,30 +80,35 @@ impl Budget {
     }
 
     #[must_use]
+    #[inline]
     pub fn total(&self) -> usize {
         self.0.total
     }
 
     /// The size to which one charge can grow on an idle member.
     #[must_use]
+    #[inline]
     pub fn largest(&self, pool: Pool) -> usize {
         without_reserve(self.0.pools[pool as usize])
     }
 
     /// Bytes charged to all pools.
     #[must_use]
+    #[inline]
     pub fn used(&self) -> usize {
         self.usage().pools.iter().sum()
     }
 
     /// How often a charge did not fit because of other charges.
     #[must_use]
+    #[inline]
     pub fn shortages(&self) -> u64 {
         self.usage().shortages
     }
 
     /// A charge of no bytes yet.
     #[must_use]
+    #[inline]
     pub fn empty(&self, pool: Pool) -> Charge {
         Charge { budget: self.clone(), pool, bytes: 0 }
     }
@@ -124,6 +129,7 @@ impl Budget {
     }
 
     /// Checks that `bytes` would fit without the reserve for small charges.
+    #[inline]
     pub fn check(&self, pool: Pool, bytes: usize) -> Result<(), Exhausted> {
         self.admit(&mut self.usage(), pool, 0, bytes, false)
     }
@@ -182,6 +188,7 @@ pub struct Charge {
 
 impl Charge {
     #[must_use]
+    #[inline]
     pub fn bytes(&self) -> usize {
         self.bytes
     }

@@ -4,7 +4,7 @@
 //! clock. The member renews it a few times per TTL, responds to the client's heartbeats locally in between, and
 //! notifies the leader when the stream breaks.
 //!
-//! A wait queue (`line`) consists of the keys under a lock's name, in creation order. That order alone determines the
+//! A wait queue (`wait_queue`) consists of the keys under a lock's name, in creation order. That order alone determines the
 //! holders.
 //!
 //! # Invariants
@@ -12,9 +12,9 @@
 //! - The leader never expires a session before the last guarantee to its holder ends, regardless of the member and
 //!   stream that gave it (`hold::tests`, simulator X2).
 //! - A broken stream shortens its session only if no later stream holds it (`lease::Expiry::hasten`).
-//! - Locks are granted in queue order. A shared waiter waits only for older exclusive keys (`line::tests`).
+//! - Locks are granted in queue order. A shared waiter waits only for older exclusive keys (`wait_queue::tests`).
 //! - A release takes effect as soon as the holder reports it, if all the holder's writes were acknowledged: the next
-//!   holder's writes follow them in the log (`turns::tests`, simulator X3).
+//!   holder's writes follow them in the log (`waiters::tests`, simulator X3).
 //! - Leaving a queue costs only a lookup of the waiter's key, regardless of the queue's length.
 //!
 //! Streams and calls are in `api`, expiry in `lease`, and keys in `mvcc`.

@@ -10,7 +10,7 @@
 //!   batches the same entries differently and gets the same bytes).
 //! - An entry is atomic across crashes. Its writes share one engine batch with a single value that holds the applied
 //!   index, term, ConfState and revision. A larger entry spans several batches with a resume point, and reaches the
-//!   same state when resumed (the `pieces` test crashes between any two).
+//!   same state when resumed (the `split_entries` test crashes between any two).
 //! - An entry at or below the applied index changes nothing, and a gap stops the member (`applied_entries_are_skipped_and_a_gap_stops_apply`).
 //! - A failed command changes nothing: all checks precede the first write (assertion in `apply`).
 //! - Every member rejects the same entries during an alarm, based only on the alarm and never on the store's size
@@ -30,7 +30,7 @@
 //!
 //! 1. `apply` skips applied entries. It stops on a gap, an unsupported feature level or an unknown command, because
 //!    guessing could make the member diverge permanently.
-//! 2. A request with an idempotency key is looked up in the window (`requests`). If it was already applied, its outcome
+//! 2. A request with an idempotency key is looked up in the window (`idempotency`). If it was already applied, its outcome
 //!    is returned again.
 //! 3. `command` validates and applies it. `txn` evaluates all comparisons, checks all operations of the branches taken,
 //!    then executes them. `work` assigns sub-revisions, collects events and splits batches.

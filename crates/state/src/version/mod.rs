@@ -19,7 +19,7 @@
 //!   during a downgrade (`tests::the_cluster_version_follows_upgrades_and_downgrades`).
 //! - Stored values round-trip, and their encoding is stable (`tests::version_encoding_is_stable`).
 //!
-//! `node` publishes and proposes, `node::encode` assigns levels to commands, and `api` holds the messages.
+//! `node` publishes and proposes, `node::handle::encode` assigns levels to commands, and `api` holds the messages.
 //!
 //! References: etcd's `server/etcdserver/version` for negotiation and downgrade.
 

@@ -40,10 +40,12 @@ impl Batch {
         Self { base: Base::new(base, |_| SharedFinders::default()), families: Default::default(), bytes: 0, digest: 0 }
     }
 
+    #[inline]
     pub fn put(&mut self, key: &Key<'_>, value: Bytes) {
         self.set(key, Some(value));
     }
 
+    #[inline]
     pub fn delete(&mut self, key: &Key<'_>) {
         self.set(key, None);
     }
@@ -107,22 +109,26 @@ impl Batch {
 
     /// Returns the sum of the writes' checksums. The total over several batches does not depend on their boundaries.
     #[must_use]
+    #[inline]
     pub fn digest(&self) -> u32 {
         self.digest
     }
 
     /// Bytes of keys and values held.
     #[must_use]
+    #[inline]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Returns the number of keys put or deleted.
+    #[inline]
     pub fn keys(&self) -> usize {
         self.families.iter().map(Writes::len).sum()
     }
 
     #[must_use]
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.families.iter().all(Writes::is_empty)
     }

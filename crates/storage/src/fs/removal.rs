@@ -20,7 +20,7 @@ use std::{
 const STEP: u64 = 1 << 20;
 /// Maximum queued files, each holding a descriptor. Further files are freed at once.
 pub const MOST_WAITING: usize = 256;
-/// Free space below which files are freed at once: four times the low-space threshold (`node::space`).
+/// Free space below which files are freed at once: four times the low-space threshold (`node::maintenance::space`).
 const AMPLE: u64 = 1 << 30;
 
 /// The queue of the thread that shrinks files. If the thread cannot start, files are freed at once.

@@ -1,4 +1,4 @@
-//! W10: after healing, every watcher has received all matching events or a compaction notice (etcd issue 17529). `heal`
+//! W10: after healing, every watcher has received all matching events or a compaction notice (etcd issue 17529). `liveness`
 //! sets the deadline.
 
 use std::collections::BTreeMap;

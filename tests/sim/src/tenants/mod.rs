@@ -3,7 +3,7 @@
 //!
 //! Each uses the session of a [holder](super::holders). It suffers long pauses, lost responses and clock skew. When its
 //! session is abandoned, it either dies at once or runs on for a while as if partitioned. The invariants are in
-//! [`books`].
+//! [`checker`].
 
 mod checker;
 mod store;

@@ -37,7 +37,7 @@ pub(super) struct Ailing {
 }
 
 impl Machine {
-    /// Starts recovery in the same way as `node::heal`.
+    /// Starts recovery in the same way as `node::startup::recovery`.
     pub(super) fn fall_ill(&mut self, state: State, all: &[MemberId], seen: &mut Seen) -> Result<(), Died> {
         let ruin = match Ruin::look(self.disk.folder("log"), LOG.log_id) {
             Ok(ruin) => ruin,

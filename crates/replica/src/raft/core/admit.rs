@@ -2,7 +2,7 @@
 //!
 //! raft-rs assumes correct peers and panics on impossible messages. But bits flip, versions differ and certificates get
 //! stolen, and no message may stop this member. Every assertion in raft-rs or the log that a message could trigger
-//! therefore has a check here (`tests::crafted`).
+//! therefore has a check here (`tests::invalid_messages`).
 //!
 //! This is no defence against Byzantine members: Raft trusts plausible claims about a peer's log.
 

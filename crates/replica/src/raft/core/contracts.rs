@@ -5,7 +5,7 @@
 //! | `entries` returns the whole range unless a size limit cuts it, and at least one entry | `storage::tests` |
 //! | `term` knows the entry before `first_index`, and fails only as compacted or unavailable | `storage::tests` |
 //! | Only asynchronous reads and snapshots may be temporarily unavailable | `storage::tests` |
-//! | At start, `first_index - 1 <= applied <= commit <= last_index` | `recovery::fit`, [`Core::assert_started`] |
+//! | At start, `first_index - 1 <= applied <= commit <= last_index` | `reconcile::fit`, [`Core::assert_started`] |
 //! | A `Ready`'s entries and snapshot are readable before it is advanced | [`Core::assert_stored`] |
 //! | Raft is not stepped between `ready` and `advance_append_async` | [`Core::take`] makes both calls |
 //! | `Ready`s are reported durable in order | assertion in `Driver::persisted` |
@@ -16,10 +16,10 @@
 //! | A campaign can read every entry after `applied` | [`Core::may_campaign`] |
 //! | A new leader has no unsynced entries | [`Core::may_campaign`] |
 //! | A leader that was removed steps down | [`Core::reconfigure`], script `membership` |
-//! | The result of every snapshot transfer is reported | `tests::archives` |
+//! | The result of every snapshot transfer is reported | `node::tests::snapshots` |
 //! | Read contexts are unique, and dropped reads are retried | `tests::waiting` |
 //! | The election timeout stays below twice its minimum | `stands_at` and its test |
-//! | Peers send only well-formed messages | `admit`, `tests::crafted` |
+//! | Peers send only well-formed messages | `admit`, `tests::invalid_messages` |
 
 use conclave_storage::{
     fs::LogIo,

@@ -1,4 +1,4 @@
-//! The leader's side of `recovering`: confirms leadership, then gives a member that lost synced data the index it must
+//! The leader's side of `startup::recovery`: confirms leadership, then gives a member that lost synced data the index it must
 //! reach.
 //!
 //! There is one record per requesting member in the current term. A new request replaces it, and a repeated one reuses
