@@ -24,8 +24,8 @@ pub const GRACE_PERIOD: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Bootstrap {
     /// The member may still create a cluster with a majority.
-    pub(crate) undecided: bool,
-    pub(crate) cohort: Cohort,
+    pub undecided: bool,
+    pub cohort: Cohort,
 }
 
 impl Bootstrap {
