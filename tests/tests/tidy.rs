@@ -219,8 +219,8 @@ workspace = true
 ",
         )
     };
-    // `fuzz` is a separate workspace.
-    let broken = manifests.into_iter().filter(|path| !path.starts_with("fuzz/") && !inherits(path));
+    // Separate workspaces cannot inherit them.
+    let broken = manifests.into_iter().filter(|path| !read(path).contains("\n[workspace]") && !inherits(path));
     none("crates without the workspace lints", &broken.collect::<Vec<_>>());
 }
 
