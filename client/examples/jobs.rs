@@ -27,7 +27,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let session = Session::begin(&client, SessionOptions::default()).await?;
     let mut worker = queue.worker(&session);
-    while queue.length().await.map(|left| left.ready + left.claimed)? > 0 {
+    while queue.length().await.map(|remaining| remaining.ready + remaining.claimed)? > 0 {
         // A real worker would block in `claim`. This one exits when the queue is empty.
         let Some(claim) = worker.try_claim(1).await?.pop() else {
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;

@@ -44,7 +44,7 @@ async fn call(client: &Client) -> Result<(), Box<dyn Error>> {
     let options = ChannelOptions { repeatable: Repeatable::All, ..ChannelOptions::default() };
     let health = HealthClient::new(Channel::new(&service, options)?);
     let (mut calls, mut interval) = (JoinSet::new(), tokio::time::interval(INTERVAL));
-    let (mut answered, mut failed) = (0_u64, 0_u64);
+    let (mut responded, mut failed) = (0_u64, 0_u64);
     loop {
         tokio::select! {
             _ = interval.tick() => {
@@ -53,14 +53,14 @@ async fn call(client: &Client) -> Result<(), Box<dyn Error>> {
             }
             Some(call) = calls.join_next() => {
                 match call? {
-                    Ok(_) => answered += 1,
+                    Ok(_) => responded += 1,
                     Err(status) => {
                         failed += 1;
                         eprintln!("{status}");
                     }
                 }
-                if (answered + failed).is_multiple_of(1_000) {
-                    println!("{answered} answered, {failed} failed");
+                if (responded + failed).is_multiple_of(1_000) {
+                    println!("{responded} answered, {failed} failed");
                 }
             }
         }

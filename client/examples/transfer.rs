@@ -1,7 +1,7 @@
 //! Transfers money between two SQLite databases. The total stays at 200 across kills and restarts.
 //!
 //! ```sh
-//! cargo run -p conclave-client --features sqlite --example transfer -- FOLDER
+//! cargo run -p conclave-client --features sqlite --example transfer -- DIR
 //! ```
 
 use std::{env, path::PathBuf, sync::Arc};
@@ -21,11 +21,11 @@ const BANK: &str = "CREATE TABLE IF NOT EXISTS account (balance INTEGER CHECK (b
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = Options::new([env::var("CONCLAVE").unwrap_or("http://127.0.0.1:2379".into())]).connect().await?;
     let session = Session::begin(&client, SessionOptions::default()).await?;
-    let folder = env::args().nth(1).map_or_else(env::temp_dir, PathBuf::from);
+    let dir = env::args().nth(1).map_or_else(env::temp_dir, PathBuf::from);
     let mut banks = TwoPhase::declare(&client, NAME, TwoPhaseOptions::default()).await?;
     for bank in ["east.db", "west.db"] {
-        Connection::open(folder.join(bank))?.execute_batch(BANK)?;
-        banks = banks.with(bank, Arc::new(Sqlite::open(folder.join(bank))?));
+        Connection::open(dir.join(bank))?.execute_batch(BANK)?;
+        banks = banks.with(bank, Arc::new(Sqlite::open(dir.join(bank))?));
     }
     while !TwoPhase::unfinished(&client, NAME).await?.is_empty() {
         banks.needs_recovery(&session).await?;
@@ -33,7 +33,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let add = |amount: i64| json!([["UPDATE account SET balance = balance + ?", amount]]);
     let balance =
-        |bank| Connection::open(folder.join(bank))?.query_row("SELECT * FROM account", [], |row| row.get::<_, i64>(0));
+        |bank| Connection::open(dir.join(bank))?.query_row("SELECT * FROM account", [], |row| row.get::<_, i64>(0));
     for number in 0..1_000 {
         let (id, amount) = (format!("{:x}-{number}", session.id()), rand::random_range(-80..=80));
         let done = banks.run(&session, &id, &[("east.db", add(-amount)), ("west.db", add(amount))]).await?;

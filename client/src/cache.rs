@@ -22,7 +22,7 @@ use tokio::{
 use crate::{Changes, Client, Error, Keys, Listing, Watcher, kv::size, locked};
 
 /// Interval between progress requests while a caller waits for a revision. Members ignore them if the watcher lags.
-const ASK_AGAIN: Duration = Duration::from_millis(20);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay before retrying a failed range read.
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -49,16 +49,16 @@ struct Shared {
     client: Client,
     keys: Keys,
     max_bytes: usize,
-    copy: Sync<Copied>,
+    copy: Sync<CachedData>,
     /// Signalled when the revision advances or the cache fails.
-    news: watch::Sender<()>,
+    changed: watch::Sender<()>,
     /// The highest revision that a caller is waiting for.
-    wanted: watch::Sender<i64>,
+    awaited_revision: watch::Sender<i64>,
 }
 
 /// The cached data. Changes are applied in order.
 #[derive(Default)]
-struct Copied {
+struct CachedData {
     kvs: BTreeMap<Bytes, KeyValue>,
     bytes: usize,
     revision: i64,
@@ -68,7 +68,7 @@ struct Copied {
     failed: Option<Error>,
 }
 
-impl Copied {
+impl CachedData {
     fn replace(&mut self, listing: Listing) {
         // Listings are linearizable, so a lower revision means that the cluster was restored.
         self.bytes = listing.kvs.iter().map(size).sum();
@@ -97,15 +97,15 @@ impl Cache {
     /// [`Error::TooLarge`], or any request error.
     pub async fn fill(client: &Client, keys: Keys, options: CacheOptions) -> Result<Self, Error> {
         let listing = client.list_within(&keys, options.max_bytes).await?;
-        let mut copy = Copied::default();
+        let mut copy = CachedData::default();
         copy.replace(listing);
         let shared = Arc::new(Shared {
             client: client.clone(),
             keys,
             max_bytes: options.max_bytes,
             copy: Sync::new(copy),
-            news: watch::Sender::new(()),
-            wanted: watch::Sender::new(0),
+            changed: watch::Sender::new(()),
+            awaited_revision: watch::Sender::new(0),
         });
         let (held, dropped) = oneshot::channel();
         let task = Arc::clone(&shared);
@@ -113,7 +113,7 @@ impl Cache {
             tokio::select! {
                 error = task.follow() => {
                     locked(&task.copy).failed = Some(error);
-                    task.news.send_replace(());
+                    task.changed.send_replace(());
                 }
                 _ = dropped => {}
             }
@@ -151,8 +151,8 @@ impl Cache {
     /// The error that stopped the cache, or any request error.
     pub async fn refresh(&self) -> Result<(), Error> {
         let present = RangeRequest { key: self.shared.keys.key.clone(), count_only: true, ..Default::default() };
-        let answer = self.shared.client.range(present).await?;
-        self.wait_for_revision(answer.header.unwrap_or_default().revision).await
+        let response = self.shared.client.range(present).await?;
+        self.wait_for_revision(response.header.unwrap_or_default().revision).await
     }
 
     /// Waits until the cache reaches `revision`, such as that of the caller's own write.
@@ -162,8 +162,8 @@ impl Cache {
     pub async fn wait_for_revision(&self, revision: i64) -> Result<(), Error> {
         let shared = &self.shared;
         let until = Instant::now() + shared.client.options().deadline;
-        let mut news = shared.news.subscribe();
-        shared.wanted.send_if_modified(|wanted| {
+        let mut changes = shared.changed.subscribe();
+        shared.awaited_revision.send_if_modified(|wanted| {
             let is_more = *wanted < revision;
             *wanted = revision.max(*wanted);
             is_more
@@ -178,39 +178,39 @@ impl Cache {
                     return Err(error.clone());
                 }
             }
-            if tokio::time::timeout_at(until, news.changed()).await.is_err() {
+            if tokio::time::timeout_at(until, changes.changed()).await.is_err() {
                 return Err(Error::Deadline);
             }
         }
     }
 
-    /// Calls `look` now and after each change until it returns `Some`. Brief states may be missed.
+    /// Calls `check` now and after each change until it returns `Some`. Brief states may be missed.
     ///
     /// # Errors
     /// The error that stopped the cache.
-    pub async fn until<T>(&self, mut look: impl FnMut(&Listing) -> Option<T>) -> Result<T, Error> {
-        let mut news = self.subscribe();
+    pub async fn until<T>(&self, mut check: impl FnMut(&Listing) -> Option<T>) -> Result<T, Error> {
+        let mut changes = self.subscribe();
         loop {
-            if let Some(found) = look(&self.list()) {
+            if let Some(found) = check(&self.list()) {
                 return Ok(found);
             }
-            news.next().await?;
+            changes.next().await?;
         }
     }
 
     /// Subscribes to future key changes.
     #[must_use]
     pub fn subscribe(&self) -> ChangeListener {
-        let mut news = self.shared.news.subscribe();
-        news.mark_unchanged();
-        ChangeListener { cache: self.clone(), news, seen: locked(&self.shared.copy).changed }
+        let mut changed = self.shared.changed.subscribe();
+        changed.mark_unchanged();
+        ChangeListener { cache: self.clone(), changed, seen: locked(&self.shared.copy).changed }
     }
 }
 
 /// Notifies of changes to a [`Cache`]. For a slow listener, notifications are coalesced but not lost.
 pub struct ChangeListener {
     cache: Cache,
-    news: watch::Receiver<()>,
+    changed: watch::Receiver<()>,
     seen: i64,
 }
 
@@ -232,7 +232,7 @@ impl ChangeListener {
                 }
             }
             // Cannot fail: `self.cache` keeps the sender alive.
-            let _ = self.news.changed().await;
+            let _ = self.changed.changed().await;
         }
     }
 }
@@ -251,21 +251,21 @@ impl Shared {
                             return Error::TooLarge { max_bytes: self.max_bytes };
                         }
                     }
-                    Err(Error::Compacted) => match self.read_again().await {
+                    Err(Error::Compacted) => match self.reload().await {
                         Ok(()) => break,
                         Err(error) => return error,
                     },
                     Err(error) if is_final(&error) => return error,
                     Err(error) => tracing::warn!(%error, "cache watch failed; retrying"),
                 }
-                self.news.send_replace(());
+                self.changed.send_replace(());
             }
         }
     }
 
     /// Returns the next changes, requesting watch progress while a caller waits for a revision.
     async fn next(&self, watcher: &mut Watcher) -> Result<Changes, Error> {
-        let mut wanted = self.wanted.subscribe();
+        let mut wanted = self.awaited_revision.subscribe();
         loop {
             // Outside the `select!`, which would cancel every attempt whose round trip is longer than its timer.
             watcher.connect().await?;
@@ -276,7 +276,7 @@ impl Shared {
             tokio::select! {
                 biased;
                 changes = watcher.next() => return changes,
-                () = tokio::time::sleep(ASK_AGAIN), if is_behind => {}
+                () = tokio::time::sleep(PROGRESS_INTERVAL), if is_behind => {}
                 // Cannot fail: `self` owns the sender.
                 _ = wanted.changed() => {}
             }
@@ -284,15 +284,15 @@ impl Shared {
     }
 
     /// Reloads the range after the watch's revision was compacted.
-    async fn read_again(&self) -> Result<(), Error> {
+    async fn reload(&self) -> Result<(), Error> {
         loop {
             match self.client.list_within(&self.keys, self.max_bytes).await {
                 Ok(listing) => {
                     if listing.revision < locked(&self.copy).revision {
-                        self.wanted.send_replace(0);
+                        self.awaited_revision.send_replace(0);
                     }
                     locked(&self.copy).replace(listing);
-                    self.news.send_replace(());
+                    self.changed.send_replace(());
                     return Ok(());
                 }
                 Err(error) if is_final(&error) => return Err(error),
@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn a_copy_follows_changes() {
-        let mut copy = Copied::default();
+        let mut copy = CachedData::default();
         copy.replace(Listing { kvs: vec![kv("a", "1"), kv("b", "22")], revision: 5 });
         let put = Event { r#type: EventType::Put.into(), kv: Some(kv("a", "333")), prev_kv: None };
         let delete = Event { r#type: EventType::Delete.into(), kv: Some(kv("b", "")), prev_kv: None };

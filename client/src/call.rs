@@ -3,7 +3,7 @@
 //! *Invariants*: a write is applied at most once. All attempts carry the same idempotency key, which Conclave
 //! deduplicates. With other servers, a write whose connection is lost returns [`Error::Unknown`] and is not retried.
 //!
-//! Attempts end at the call's deadline, and back off from [`FIRST_PAUSE`] to [`LONGEST_PAUSE`].
+//! Attempts end at the call's deadline, and back off from [`FIRST_PAUSE`] to [`MAX_PAUSE`].
 
 use std::{error::Error as _, time::Duration};
 
@@ -26,11 +26,11 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::{Client, error::Error, line::ACQUIRE, options::Credentials};
+use crate::{Client, error::Error, options::Credentials, wait_queue::ACQUIRE};
 
-/// Initial retry delay. Doubles up to `LONGEST_PAUSE`.
+/// Initial retry delay. Doubles up to `MAX_PAUSE`.
 pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(10);
-pub(crate) const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+pub(crate) const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// Capacity of a stream's send queue.
 const QUEUE: usize = 64;
@@ -113,9 +113,9 @@ impl Client {
                 }
             };
             let status = match timeout_at(until, attempt(unary(link.channel.clone(), path, request), abandon)).await {
-                Ok(Ok(mut answer)) => {
-                    self.namespace.strip_from(&mut answer);
-                    return Ok(answer);
+                Ok(Ok(mut response)) => {
+                    self.namespace.strip_from(&mut response);
+                    return Ok(response);
                 }
                 Ok(Err(status)) => status,
                 Err(_) => {
@@ -125,25 +125,25 @@ impl Client {
                 }
             };
             tracing::debug!(path, endpoint = self.endpoint(link.at), %status, "an attempt failed");
-            match judge(&status) {
-                Fate::Refused => return Err(Error::refused(&status)),
-                Fate::Stranger if renewed => return Err(Error::refused(&status)),
-                Fate::Stranger => {
+            match classify(&status) {
+                AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
+                AttemptOutcome::Unauthenticated if renewed => return Err(Error::rejected(&status)),
+                AttemptOutcome::Unauthenticated => {
                     self.forget_token();
                     renewed = true;
                     continue;
                 }
-                Fate::Lost if !self.may_repeat(repeat, until).await => {
+                AttemptOutcome::Lost if !self.may_repeat(repeat, until).await => {
                     self.leave(&link, is_broken(&status));
                     return Err(Error::Unknown(status.message().to_owned()));
                 }
-                Fate::Lost | Fate::NotDone => self.leave(&link, is_broken(&status)),
+                AttemptOutcome::Lost | AttemptOutcome::NotDone => self.leave(&link, is_broken(&status)),
             }
             *retried = true;
             if timeout_at(until, tokio::time::sleep(pause)).await.is_err() {
                 return Err(Error::Deadline);
             }
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            pause = (pause * 2).min(MAX_PAUSE);
         }
     }
 
@@ -174,22 +174,22 @@ impl Client {
         if let Some(known) = self.shared.remembers.get() {
             return *known;
         }
-        let pauses = [FIRST_PAUSE; 8].into_iter().chain(std::iter::repeat(LONGEST_PAUSE));
+        let pauses = [FIRST_PAUSE; 8].into_iter().chain(std::iter::repeat(MAX_PAUSE));
         for pause in pauses {
             let Ok(link) = self.link(until).await else { return false };
-            let asked = unary::<_, InfoResponse>(
+            let request_rx = unary::<_, InfoResponse>(
                 link.channel.clone(),
                 "/conclave.admin.v1.Admin/Info",
                 self.request(InfoRequest {}),
             );
-            match timeout_at(until, attempt(asked, self.failover(&link))).await {
+            match timeout_at(until, attempt(request_rx, self.failover(&link))).await {
                 Err(_) => return false,
-                Ok(Err(status)) if matches!(judge(&status), Fate::Lost | Fate::NotDone) => {
+                Ok(Err(status)) if matches!(classify(&status), AttemptOutcome::Lost | AttemptOutcome::NotDone) => {
                     self.leave(&link, is_broken(&status));
                 }
-                Ok(answer) => {
+                Ok(response) => {
                     // Even a permission error shows that the server implements the method.
-                    let knows = !matches!(&answer, Err(status) if status.code() == Code::Unimplemented);
+                    let knows = !matches!(&response, Err(status) if status.code() == Code::Unimplemented);
                     return *self.shared.remembers.get_or_init(|| knows);
                 }
             }
@@ -213,18 +213,20 @@ impl Client {
             }
             Some(Credentials::Password { user, password }) => pb::AuthenticateRequest { name: user, password },
         };
-        let answer = unary::<_, pb::AuthenticateResponse>(
+        let response = unary::<_, pb::AuthenticateResponse>(
             channel.clone(),
             "/etcdserverpb.Auth/Authenticate",
             Request::new(request),
         );
-        match answer.await {
-            Ok(answer) => {
-                self.set_token(ascii(answer.token)?);
+        match response.await {
+            Ok(response) => {
+                self.set_token(ascii(response.token)?);
                 Ok(())
             }
             Err(status) if status.message() == "etcdserver: authentication is not enabled" => Ok(()),
-            Err(status) if judge(&status) == Fate::Refused => Err(Error::Login(status.message().to_owned())),
+            Err(status) if classify(&status) == AttemptOutcome::Rejected => {
+                Err(Error::Login(status.message().to_owned()))
+            }
             // Another endpoint may answer.
             Err(status) => Err(Error::Unreachable { endpoint: String::new(), why: status.message().to_owned() }),
         }
@@ -257,13 +259,13 @@ impl Client {
             let status =
                 match timeout_at(until, attempt(self.stream_at(&link, path, messages), self.failover(&link))).await {
                     Err(_) => return Err(Error::Deadline),
-                    Ok(Ok(answers)) => return Ok((answers, kept, link)),
+                    Ok(Ok(responses)) => return Ok((responses, kept, link)),
                     Ok(Err(status)) => status,
                 };
-            match judge(&status) {
-                Fate::Refused => return Err(Error::refused(&status)),
-                Fate::Stranger => self.forget_token(),
-                Fate::NotDone | Fate::Lost => self.leave(&link, is_broken(&status)),
+            match classify(&status) {
+                AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
+                AttemptOutcome::Unauthenticated => self.forget_token(),
+                AttemptOutcome::NotDone | AttemptOutcome::Lost => self.leave(&link, is_broken(&status)),
             }
             if timeout_at(until, tokio::time::sleep(FIRST_PAUSE)).await.is_err() {
                 return Err(Error::Deadline);
@@ -321,25 +323,29 @@ fn is_mutant() -> bool {
 
 /// The outcome of a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
-    Refused,
+pub(crate) enum AttemptOutcome {
+    Rejected,
     /// The token expired or permissions changed.
-    Stranger,
+    Unauthenticated,
     /// The request was not applied and can be retried on another member.
     NotDone,
     /// The outcome is unknown.
     Lost,
 }
 
-pub(crate) fn judge(status: &Status) -> Fate {
+pub(crate) fn classify(status: &Status) -> AttemptOutcome {
     match (status.code(), status.message()) {
-        (Code::Unauthenticated, _) | (_, "etcdserver: revision of auth store is old") => Fate::Stranger,
-        (_, "etcdserver: too many requests" | "etcdserver: server stopped" | "etcdserver: no leader") => Fate::NotDone,
-        (_, "etcdserver: rpc not supported for learner") => Fate::NotDone,
-        _ if has_no_connection(status) => Fate::NotDone,
-        (Code::Unavailable, _) => Fate::Lost,
-        _ if is_broken(status) => Fate::Lost,
-        _ => Fate::Refused,
+        (Code::Unauthenticated, _) | (_, "etcdserver: revision of auth store is old") => {
+            AttemptOutcome::Unauthenticated
+        }
+        (_, "etcdserver: too many requests" | "etcdserver: server stopped" | "etcdserver: no leader") => {
+            AttemptOutcome::NotDone
+        }
+        (_, "etcdserver: rpc not supported for learner") => AttemptOutcome::NotDone,
+        _ if has_no_connection(status) => AttemptOutcome::NotDone,
+        (Code::Unavailable, _) => AttemptOutcome::Lost,
+        _ if is_broken(status) => AttemptOutcome::Lost,
+        _ => AttemptOutcome::Rejected,
     }
 }
 
@@ -389,11 +395,11 @@ mod tests {
     /// Otherwise, writes to etcd would return [`Error::Unknown`] after each server restart.
     #[test]
     fn an_unsent_write_is_retried() {
-        let refused = tonic::ConnectError("connection refused".into());
-        assert_eq!(judge(&Status::from_error(refused.into())), Fate::NotDone);
+        let rejected = tonic::ConnectError("connection refused".into());
+        assert_eq!(classify(&Status::from_error(rejected.into())), AttemptOutcome::NotDone);
         let reset = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
-        assert_eq!(judge(&Status::from_error(reset.into())), Fate::Lost);
-        assert_eq!(judge(&Status::unavailable("etcdserver: request timed out")), Fate::Lost);
+        assert_eq!(classify(&Status::from_error(reset.into())), AttemptOutcome::Lost);
+        assert_eq!(classify(&Status::unavailable("etcdserver: request timed out")), AttemptOutcome::Lost);
     }
 
     /// Guards against a bug seen in jetcd, which retried transactions that etcd had applied.
@@ -402,23 +408,27 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let endpoint = format!("http://{}", listener.local_addr().expect("an address"));
         let times = Arc::new(AtomicUsize::new(0));
-        let asked = Arc::clone(&times);
+        let request = Arc::clone(&times);
         // Receives a write and disconnects without responding.
         tokio::spawn(async move {
             while let Ok((mut client, _)) = listener.accept().await {
-                let mut heard = BytesMut::new();
-                client.write_all(&EMPTY_SETTINGS).await.expect("somebody is there");
-                while !heard.windows(5).any(|bytes| bytes == b"money") {
-                    assert_ne!(client.read_buf(&mut heard).await.expect("somebody is there"), 0, "nothing was sent");
+                let mut received = BytesMut::new();
+                client.write_all(&EMPTY_SETTINGS).await.expect("an instance is available");
+                while !received.windows(5).any(|bytes| bytes == b"money") {
+                    assert_ne!(
+                        client.read_buf(&mut received).await.expect("an instance is available"),
+                        0,
+                        "nothing was sent"
+                    );
                 }
-                asked.fetch_add(1, Relaxed);
+                request.fetch_add(1, Relaxed);
             }
         });
         let client = Options::new([endpoint]).deadline(Duration::from_secs(1)).connect().await.expect("a connection");
-        client.shared.remembers.set(false).expect("nobody asked before");
+        client.shared.remembers.set(false).expect("this is the first request");
         let pay = pb::TxnRequest { success: vec![txn::put("money", "10")], ..Default::default() };
-        let answer = client.txn(pay).await;
-        assert!(matches!(answer, Err(Error::Unknown(_))), "{answer:?}");
+        let response = client.txn(pay).await;
+        assert!(matches!(response, Err(Error::Unknown(_))), "{response:?}");
         assert_eq!(times.load(Relaxed), 1);
     }
 }

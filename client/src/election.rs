@@ -11,7 +11,7 @@ use tonic::Streaming;
 
 use crate::{
     Client, Error, Get, Guard, KeyValue, Keys, Session, SortTarget,
-    call::{Fate, judge},
+    call::{AttemptOutcome, classify},
     lock::Mutex,
 };
 
@@ -53,7 +53,7 @@ impl Client {
     /// Follows the leader of an election, without a session.
     #[must_use]
     pub fn observe(&self, election: &str) -> Observer {
-        Observer { client: self.clone(), name: self.namespace.name(election), answers: None, seen: (0, 0) }
+        Observer { client: self.clone(), name: self.namespace.name(election), responses: None, seen: (0, 0) }
     }
 
     /// Returns the key of an election's current leader, if there is one.
@@ -86,7 +86,7 @@ impl Leader {
     /// [`Error::SessionLost`] if leadership was lost.
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), Error> {
         let (key, lease) = (self.guard.key().clone(), self.guard.session().id());
-        self.guard.put_whole(PutRequest { key, value: value.into(), lease, ..Default::default() }).await.map(drop)
+        self.guard.put_request(PutRequest { key, value: value.into(), lease, ..Default::default() }).await.map(drop)
     }
 
     /// Runs `work`, cancelling it (at its next await) before another candidate can become leader.
@@ -114,7 +114,7 @@ impl Leader {
 pub struct Observer {
     client: Client,
     name: String,
-    answers: Option<Streaming<LeaderResponse>>,
+    responses: Option<Streaming<LeaderResponse>>,
     /// Create and mod revision of the last value returned. A successor may have written its key before that value.
     seen: (i64, i64),
 }
@@ -126,35 +126,35 @@ impl Observer {
     /// Fails if the request fails. The observer remains usable.
     pub async fn next(&mut self) -> Result<Bytes, Error> {
         loop {
-            let answers = match &mut self.answers {
-                Some(answers) => answers,
+            let responses = match &mut self.responses {
+                Some(responses) => responses,
                 None => {
                     let request = LeaderRequest { name: Bytes::from(self.name.clone()) };
                     // etcd responds only once there is a leader and the request stream is closed.
                     let begin = || (tokio_stream::once(request.clone()), ());
                     match self.client.stream("/v3electionpb.Election/Observe", begin).await {
-                        Ok((answers, (), _)) => self.answers.insert(answers),
+                        Ok((responses, (), _)) => self.responses.insert(responses),
                         Err(Error::Deadline) => continue,
                         Err(error) => return Err(error),
                     }
                 }
             };
-            match answers.message().await {
-                Ok(Some(answer)) => {
-                    let Some(kv) = answer.kv else { continue };
+            match responses.message().await {
+                Ok(Some(response)) => {
+                    let Some(kv) = response.kv else { continue };
                     // After a reconnect, the new member may lag.
                     if (kv.create_revision, kv.mod_revision) > self.seen {
                         self.seen = (kv.create_revision, kv.mod_revision);
                         return Ok(kv.value);
                     }
                 }
-                Ok(None) => self.answers = None,
-                Err(status) if judge(&status) == Fate::Refused => return Err(Error::refused(&status)),
+                Ok(None) => self.responses = None,
+                Err(status) if classify(&status) == AttemptOutcome::Rejected => return Err(Error::rejected(&status)),
                 Err(status) => {
-                    if judge(&status) == Fate::Stranger {
+                    if classify(&status) == AttemptOutcome::Unauthenticated {
                         self.client.forget_token();
                     }
-                    self.answers = None;
+                    self.responses = None;
                 }
             }
         }

@@ -88,11 +88,11 @@ impl Error {
         self.is_transient() || matches!(self, Self::SessionLost | Self::Fenced)
     }
 
-    pub(crate) fn foreign(kv: &KeyValue, why: impl Display) -> Self {
-        Self::Foreign { key: String::from_utf8_lossy(&kv.key).into_owned(), why: why.to_string() }
+    pub(crate) fn foreign(kv: &KeyValue, reason: impl Display) -> Self {
+        Self::Foreign { key: String::from_utf8_lossy(&kv.key).into_owned(), why: reason.to_string() }
     }
 
-    pub(crate) fn refused(status: &Status) -> Self {
+    pub(crate) fn rejected(status: &Status) -> Self {
         match (status.code(), status.message()) {
             (Code::FailedPrecondition, "conclave: somebody else has the lock") => Self::Held,
             (Code::NotFound, "etcdserver: requested lease not found") => Self::SessionLost,

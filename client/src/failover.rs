@@ -14,7 +14,7 @@ use tonic::{Request, metadata::AsciiMetadataValue, transport::Channel};
 
 use crate::{
     Endpoint, Error, TransportOptions,
-    call::{Fate, is_broken, judge, unary},
+    call::{AttemptOutcome, classify, is_broken, unary},
 };
 
 /// The head start of each endpoint over the next one.
@@ -41,7 +41,9 @@ async fn probe(channel: &Channel, limit: Duration) -> Health {
     match timeout(limit, response).await {
         Err(_) => Health::Silent,
         Ok(Err(status)) if is_broken(&status) => Health::Broken,
-        Ok(Err(status)) if matches!(judge(&status), Fate::NotDone | Fate::Lost) => Health::Unavailable,
+        Ok(Err(status)) if matches!(classify(&status), AttemptOutcome::NotDone | AttemptOutcome::Lost) => {
+            Health::Unavailable
+        }
         Ok(_) => Health::Healthy,
     }
 }

@@ -42,8 +42,8 @@ impl Flag {
 
     fn is_on(&self, name: &str, subject: &str, time_ms: u64) -> bool {
         // Hash the flag name too, so that the same subjects are not first for every flag.
-        let place = 100.0 * fraction(xxh64(subject.as_bytes(), xxh64(name.as_bytes(), 0)));
-        !self.never.contains(subject) && (self.always.contains(subject) || place <= self.percent_at(time_ms))
+        let index = 100.0 * fraction(xxh64(subject.as_bytes(), xxh64(name.as_bytes(), 0)));
+        !self.never.contains(subject) && (self.always.contains(subject) || index <= self.percent_at(time_ms))
     }
 }
 
@@ -87,7 +87,7 @@ impl Flags {
             all.remove(name);
             all.extend(flag.clone().map(|flag| (name.to_owned(), flag)));
             match self.config.write(&all, &seen).await {
-                Err(Error::Conflict) => attempts.again(&self.client).await?,
+                Err(Error::Conflict) => attempts.back_off(&self.client).await?,
                 written => return written.map(drop),
             }
         }

@@ -13,8 +13,8 @@ const PRIME_5: u64 = 0x27D4_EB2F_1656_67C5;
 /// against that.
 pub(crate) fn xxh64(bytes: &[u8], seed: u64) -> u64 {
     let (stripes, rest) = bytes.as_chunks::<32>();
-    let begun = if stripes.is_empty() { seed.wrapping_add(PRIME_5) } else { lanes(stripes, seed) };
-    let mut hash = begun.wrapping_add(bytes.len() as u64);
+    let started = if stripes.is_empty() { seed.wrapping_add(PRIME_5) } else { lanes(stripes, seed) };
+    let mut hash = started.wrapping_add(bytes.len() as u64);
     let (words, rest) = rest.as_chunks::<8>();
     for word in words {
         hash ^= round(0, u64::from_le_bytes(*word));

@@ -65,8 +65,8 @@ impl Client {
     /// # Errors
     /// Fails if the request fails.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Error> {
-        let answer = self.range(RangeRequest { key: key.into(), ..Default::default() }).await?;
-        Ok(answer.kvs.into_iter().next())
+        let response = self.range(RangeRequest { key: key.into(), ..Default::default() }).await?;
+        Ok(response.kvs.into_iter().next())
     }
 
     /// Reads a range in key order, with one request per 1,000 keys.
@@ -104,7 +104,7 @@ impl Client {
     /// # Errors
     /// [`Error::Unknown`] if a response is lost and the server does not deduplicate requests, or any request error.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<i64, Error> {
-        self.put_whole(PutRequest { key: key.into(), value: value.into(), ..Default::default() }).await
+        self.put_request(PutRequest { key: key.into(), value: value.into(), ..Default::default() }).await
     }
 
     /// Writes a key that is deleted when the session ends.
@@ -118,12 +118,12 @@ impl Client {
         value: impl Into<Bytes>,
     ) -> Result<i64, Error> {
         let request = PutRequest { key: key.into(), value: value.into(), lease: session.id(), ..Default::default() };
-        self.put_whole(request).await
+        self.put_request(request).await
     }
 
-    async fn put_whole(&self, request: PutRequest) -> Result<i64, Error> {
-        let answer: PutResponse = self.call("/etcdserverpb.KV/Put", Repeat::IfRemembered, request).await?;
-        Ok(answer.header.unwrap_or_default().revision)
+    async fn put_request(&self, request: PutRequest) -> Result<i64, Error> {
+        let response: PutResponse = self.call("/etcdserverpb.KV/Put", Repeat::IfRemembered, request).await?;
+        Ok(response.header.unwrap_or_default().revision)
     }
 
     /// Deletes keys and returns how many were deleted.
@@ -132,9 +132,9 @@ impl Client {
     /// Same as [`Client::put`].
     pub async fn delete(&self, keys: &Keys) -> Result<i64, Error> {
         let request = DeleteRangeRequest { key: keys.key.clone(), range_end: keys.end.clone(), ..Default::default() };
-        let answer: DeleteRangeResponse =
+        let response: DeleteRangeResponse =
             self.call("/etcdserverpb.KV/DeleteRange", Repeat::IfRemembered, request).await?;
-        Ok(answer.deleted)
+        Ok(response.deleted)
     }
 
     /// Completes when the key that was created at `create_revision` no longer exists. Keeps watching through outages.

@@ -41,11 +41,11 @@ impl Latch {
         // Only waiters look for recipes under the name, which takes a scan of all parts.
         self.client.check_recipe_name(&self.name, Layout::Key).await?;
         let success = vec![txn::put(format!("{}/{part}", self.name), format!("{PART}{part}")), txn::count(self.keys())];
-        let answer = self.client.txn_again(TxnRequest { success, ..Default::default() }).await?;
-        match self.parts.saturating_sub(txn::counted(&answer)) {
+        let response = self.client.txn_with_retry(TxnRequest { success, ..Default::default() }).await?;
+        match self.parts.saturating_sub(txn::counted(&response)) {
             0 => {
                 // The count includes nested latches. Reading at its revision keeps concurrent parts from both seeing 0.
-                let all = Get::range(self.keys()).at_revision(answer.header.unwrap_or_default().revision);
+                let all = Get::range(self.keys()).at_revision(response.header.unwrap_or_default().revision);
                 match self.client.range(all.into()).await {
                     Err(Error::Compacted) => Ok(self.remaining(&self.client.list(&self.keys()).await?.kvs)),
                     all => Ok(self.remaining(&all?.kvs)),

@@ -38,9 +38,9 @@ impl Client {
     /// The errors of any call.
     pub async fn lease_time_to_live(&self, id: i64) -> Result<Option<Duration>, Error> {
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-        let left: pb::LeaseTimeToLiveResponse =
+        let remaining: pb::LeaseTimeToLiveResponse =
             self.call("/etcdserverpb.Lease/LeaseTimeToLive", Repeat::Yes, request).await?;
-        Ok(u64::try_from(left.ttl).ok().map(Duration::from_secs))
+        Ok(u64::try_from(remaining.ttl).ok().map(Duration::from_secs))
     }
 
     /// Returns the keys that are attached to a lease. A lease that has ended has none.

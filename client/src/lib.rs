@@ -58,7 +58,6 @@ mod kv;
 mod latch;
 mod lease;
 mod limiter;
-mod line;
 mod lock;
 mod mutexes;
 mod namespace;
@@ -78,6 +77,7 @@ pub mod store;
 pub mod topic;
 mod transaction;
 mod txn;
+mod wait_queue;
 mod watch;
 
 use std::sync::{
@@ -229,7 +229,7 @@ impl Client {
                 return Err(last.unwrap_or(Error::Deadline));
             }
             // With a factor of 1.5, reconnecting lags recovery by at most half the outage.
-            pause = (pause * 3 / 2).min(call::LONGEST_PAUSE);
+            pause = (pause * 3 / 2).min(call::MAX_PAUSE);
         }
     }
 

@@ -7,12 +7,12 @@ use serde_json::json;
 
 use crate::{
     Error,
-    store::{Attempts, Home, Store, encode, require},
+    store::{Attempts, KeyPrefix, Store, encode, require},
 };
 
 const RECIPE: &str = "rate-limiter";
 /// Key for the time at which all granted permits are replenished, in Unix nanoseconds.
-const PAID: &str = "paid";
+const REPLENISHED_AT: &str = "paid";
 
 /// A rate of `permits` per `per_ms`, allowing `burst` permits at once after an idle period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,11 +28,11 @@ impl Rate {
             .map(|()| self)
     }
 
-    /// Returns the new `paid_ns` after taking `permits`, or the milliseconds to wait.
-    fn take(self, permits: u32, paid_ns: u128, now_ms: u64) -> Result<u128, u64> {
+    /// Returns the new `replenished_ns` after taking `permits`, or the milliseconds to wait.
+    fn take(self, permits: u32, replenished_ns: u128, now_ms: u64) -> Result<u128, u64> {
         let (each_ns, now_ns) =
             ((u128::from(self.per_ms) * 1_000_000).div_ceil(self.permits.into()), u128::from(now_ms) * 1_000_000);
-        let next_ns = paid_ns.max(now_ns).saturating_add(each_ns * u128::from(permits));
+        let next_ns = replenished_ns.max(now_ns).saturating_add(each_ns * u128::from(permits));
         match next_ns.saturating_sub(now_ns + each_ns * u128::from(self.burst)) {
             0 => Ok(next_ns),
             early_ns => Err(early_ns.div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)),
@@ -47,7 +47,7 @@ impl Rate {
 /// unordered.
 #[derive(Clone)]
 pub struct RateLimiter {
-    home: Home,
+    prefix: KeyPrefix,
     rate: Rate,
 }
 
@@ -57,9 +57,9 @@ impl RateLimiter {
     /// # Errors
     /// [`Error::BadArgument`] or [`Error::Foreign`].
     pub async fn declare(store: &(impl Store + Clone), name: &str, rate: Rate) -> Result<Self, Error> {
-        let home = Home::new(store, name);
-        home.declare(RECIPE, json!(rate.checked()?), None).await?;
-        Ok(Self { home, rate })
+        let prefix = KeyPrefix::new(store, name);
+        prefix.declare(RECIPE, json!(rate.checked()?), None).await?;
+        Ok(Self { prefix, rate })
     }
 
     /// Opens an existing limiter.
@@ -67,8 +67,8 @@ impl RateLimiter {
     /// # Errors
     /// [`Error::NoSuch`] or [`Error::Foreign`].
     pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
-        let home = Home::new(store, name);
-        Ok(Self { rate: home.settings::<Rate>(RECIPE).await?.checked()?, home })
+        let prefix = KeyPrefix::new(store, name);
+        Ok(Self { rate: prefix.settings::<Rate>(RECIPE).await?.checked()?, prefix })
     }
 
     /// Acquires permits without waiting.
@@ -80,13 +80,13 @@ impl RateLimiter {
         require(permits <= self.rate.burst, "cannot acquire more permits than the burst size")?;
         let mut attempts = Attempts::default();
         loop {
-            let (paid_ns, seen) = self.home.get(PAID).await?;
-            let taken = self.rate.take(permits, paid_ns.unwrap_or(0), self.home.store.wall_ms());
+            let (replenished_ns, seen) = self.prefix.get(REPLENISHED_AT).await?;
+            let taken = self.rate.take(permits, replenished_ns.unwrap_or(0), self.prefix.store.wall_ms());
             let next_ns = taken.map_err(|ms| Error::Limited { retry_in: Duration::from_millis(ms) })?;
-            if self.home.swap(PAID, seen, encode(&next_ns)).await? {
+            if self.prefix.swap(REPLENISHED_AT, seen, encode(&next_ns)).await? {
                 return Ok(());
             }
-            attempts.again(&*self.home.store).await?;
+            attempts.back_off(&*self.prefix.store).await?;
         }
     }
 
@@ -97,7 +97,7 @@ impl RateLimiter {
     pub async fn acquire(&self, permits: u32) -> Result<(), Error> {
         loop {
             match self.try_acquire(permits).await {
-                Err(Error::Limited { retry_in }) => self.home.store.pause(crate::store::millis(retry_in)).await,
+                Err(Error::Limited { retry_in }) => self.prefix.store.pause(crate::store::millis(retry_in)).await,
                 done => return done,
             }
         }
@@ -110,12 +110,12 @@ mod tests {
 
     #[test]
     fn continuous_requests_get_the_burst_plus_the_rate() {
-        let (rate, mut paid_ns, mut given) = (Rate { permits: 4, per_ms: 1_000, burst: 7 }, 0, 0);
+        let (rate, mut replenished_ns, mut given) = (Rate { permits: 4, per_ms: 1_000, burst: 7 }, 0, 0);
         for now_ms in 5_000..=15_000 {
-            while let Ok(next_ns) = rate.take(1, paid_ns, now_ms) {
-                (paid_ns, given) = (next_ns, given + 1);
+            while let Ok(next_ns) = rate.take(1, replenished_ns, now_ms) {
+                (replenished_ns, given) = (next_ns, given + 1);
             }
         }
-        assert_eq!((given, rate.take(2, paid_ns, 15_000)), (7 + 40, Err(500)));
+        assert_eq!((given, rate.take(2, replenished_ns, 15_000)), (7 + 40, Err(500)));
     }
 }

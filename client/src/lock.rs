@@ -10,38 +10,38 @@ use conclave_proto::{
 
 use crate::{
     Error, Session,
-    line::{self, Share, Wish},
-    session::Left,
+    session::PendingRelease,
     txn,
+    wait_queue::{self, LockOptions, Share},
 };
 
 /// Maximum releases piggybacked on an acquire request. A server may count them towards its transaction size limit.
-const MAX_ALONG: usize = 8;
+const MAX_PIGGYBACKED: usize = 8;
 
 /// An exclusive lock. It is not reentrant: requests from the same session queue behind each other.
 #[derive(Clone)]
-pub struct Mutex(Line);
+pub struct Mutex(WaitQueue);
 
 /// A lock for one writer or many readers. It is fair: readers wait behind a waiting writer.
 #[derive(Clone)]
-pub struct RwLock(Line);
+pub struct RwLock(WaitQueue);
 
 /// A lock that a number of holders may have at a time.
 #[derive(Clone)]
 pub struct Semaphore {
-    line: Line,
+    queue: WaitQueue,
     permits: u32,
 }
 
 #[derive(Clone)]
-struct Line {
+struct WaitQueue {
     session: Session,
     name: String,
 }
 
 impl Mutex {
     pub(crate) fn new(session: &Session, name: String) -> Self {
-        Self(Line { session: session.clone(), name })
+        Self(WaitQueue { session: session.clone(), name })
     }
 
     /// Waits for the lock. Dropping the future leaves the queue.
@@ -67,7 +67,7 @@ impl Mutex {
 
 impl RwLock {
     pub(crate) fn new(session: &Session, name: String) -> Self {
-        Self(Line { session: session.clone(), name })
+        Self(WaitQueue { session: session.clone(), name })
     }
 
     /// Acquires shared access after all earlier writers.
@@ -89,7 +89,7 @@ impl RwLock {
 
 impl Semaphore {
     pub(crate) fn new(session: &Session, name: String, permits: u32) -> Self {
-        Self { line: Line { session: session.clone(), name }, permits: permits.max(1) }
+        Self { queue: WaitQueue { session: session.clone(), name }, permits: permits.max(1) }
     }
 
     /// Waits for one of the permits.
@@ -97,7 +97,7 @@ impl Semaphore {
     /// # Errors
     /// As [`Mutex::lock`].
     pub async fn acquire(&self) -> Result<Guard, Error> {
-        self.line.acquire(Share::With(self.permits), false, Bytes::new()).await
+        self.queue.acquire(Share::With(self.permits), false, Bytes::new()).await
     }
 
     /// Acquires a permit without waiting.
@@ -105,50 +105,50 @@ impl Semaphore {
     /// # Errors
     /// Same as [`Mutex::try_lock`].
     pub async fn try_acquire(&self) -> Result<Guard, Error> {
-        self.line.acquire(Share::With(self.permits), true, Bytes::new()).await
+        self.queue.acquire(Share::With(self.permits), true, Bytes::new()).await
     }
 }
 
-impl Line {
+impl WaitQueue {
     async fn acquire(&self, share: Share, now: bool, value: Bytes) -> Result<Guard, Error> {
-        let place = self.session.places().take();
-        let along = Along::of(&self.session);
-        let wish = Wish { name: &self.name, place, share, now, value, left: along.requests() };
+        let waiter_id = self.session.waiter_ids().take();
+        let piggybacked = PiggybackedReleases::of(&self.session);
+        let options = LockOptions { name: &self.name, waiter_id, share, now, value, releases: piggybacked.requests() };
         // Create the guard first, so that the key is released on error or cancellation.
-        let key = wish.key(&self.session);
-        let unanswered = AtomicUsize::new(0);
+        let key = options.key(&self.session);
+        let unresolved = AtomicUsize::new(0);
         let mut guard = Guard {
             session: self.session.clone(),
             key,
             token: 0,
-            place: None,
+            waiter_id: None,
             is_held: true,
             may_reappear: true,
-            unanswered,
+            unresolved,
         };
         let mut retried = false;
-        let answer = tokio::select! {
-            answer = line::enter(&self.session, wish, &mut retried) => answer,
+        let response = tokio::select! {
+            response = wait_queue::enter(&self.session, options, &mut retried) => response,
             () = self.session.ended() => Err(Error::SessionLost),
         };
-        if matches!(answer, Ok(_) | Err(Error::Held)) {
-            along.arrived();
+        if matches!(response, Ok(_) | Err(Error::Held)) {
+            piggybacked.arrived();
             guard.may_reappear = retried;
         }
-        match answer {
+        match response {
             Ok(token) => {
                 guard.token = token;
-                guard.place = (!retried && !self.session.is_plain()).then_some(place);
-                self.session.places().held.insert(token, guard.key.clone());
+                guard.waiter_id = (!retried && !self.session.is_plain()).then_some(waiter_id);
+                self.session.waiter_ids().held.insert(token, guard.key.clone());
                 Ok(guard)
             }
             Err(error) => {
                 // Conclave creates no key for a rejected request. With etcd, the key is created before the queue is
                 // checked.
-                let is_refused =
+                let is_rejected =
                     matches!(error, Error::Refused { .. } | Error::Held) && !self.session.is_plain() && !retried;
-                guard.may_reappear &= !is_refused;
-                guard.is_held = !is_refused && !matches!(error, Error::SessionLost);
+                guard.may_reappear &= !is_rejected;
+                guard.is_held = !is_rejected && !matches!(error, Error::SessionLost);
                 Err(error)
             }
         }
@@ -156,45 +156,47 @@ impl Line {
 }
 
 /// Releases piggybacked on a request. They are sent separately if it fails.
-struct Along<'a> {
+struct PiggybackedReleases<'a> {
     session: &'a Session,
-    left: Vec<Left>,
+    releases: Vec<PendingRelease>,
 }
 
-impl<'a> Along<'a> {
+impl<'a> PiggybackedReleases<'a> {
     fn of(session: &'a Session) -> Self {
-        let most = if session.is_plain() { 0 } else { MAX_ALONG };
-        Self { session, left: session.places().take_left(most) }
+        let max = if session.is_plain() { 0 } else { MAX_PIGGYBACKED };
+        Self { session, releases: session.waiter_ids().take_pending_releases(max) }
     }
 
     fn requests(&self) -> Vec<ReleaseRequest> {
-        self.left.iter().map(|left| left.request.clone()).collect()
+        self.releases.iter().map(|releases| releases.request.clone()).collect()
     }
 
     fn arrived(mut self) {
-        let mut places = self.session.places();
-        self.left.drain(..).for_each(|left| places.give_back(left.number));
+        let mut waiter_ids = self.session.waiter_ids();
+        self.releases.drain(..).for_each(|releases| waiter_ids.release(releases.number));
     }
 }
 
-impl Drop for Along<'_> {
+impl Drop for PiggybackedReleases<'_> {
     fn drop(&mut self) {
-        self.left.drain(..).for_each(|left| give_back(self.session, left));
+        self.releases.drain(..).for_each(|releases| release(self.session, releases));
     }
 }
 
 /// Releases a key in the background, unless the session's next acquire request includes it.
-fn give_back(session: &Session, left: Left) {
+fn release(session: &Session, release: PendingRelease) {
     // Without a runtime nothing can be sent; the session ends with its task.
     let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-    session.places().leave(left);
+    session.waiter_ids().leave(release);
     let session = session.clone();
     runtime.spawn(async move {
-        let Some(Left { request, number }) = session.places().take_left(1).pop() else { return };
+        let Some(PendingRelease { request, number }) = session.waiter_ids().take_pending_releases(1).pop() else {
+            return;
+        };
         // Keep retrying: the key blocks other waiters while the session is alive.
         while session.state() != crate::State::Lost {
-            match line::leave(&session, request.clone()).await {
-                Ok(_) => return session.places().give_back(number),
+            match wait_queue::leave(&session, request.clone()).await {
+                Ok(_) => return session.waiter_ids().release(number),
                 Err(Error::Refused { .. }) => return,
                 Err(error) => tracing::debug!(%error, "cannot release the lock now; will retry"),
             }
@@ -212,13 +214,13 @@ pub struct Guard {
     key: Bytes,
     token: i64,
     /// The waiter ID, if it can be reused after release.
-    place: Option<u64>,
+    waiter_id: Option<u64>,
     is_held: bool,
     /// An abandoned request may create the key again after the release.
     may_reappear: bool,
     /// Fenced writes with an unknown outcome. If any exist, they may precede the release in the log, so the lock passes
     /// on only after the release commits.
-    unanswered: AtomicUsize,
+    unresolved: AtomicUsize,
 }
 
 impl std::fmt::Debug for Guard {
@@ -244,11 +246,11 @@ impl Guard {
     /// the next handoff is slightly slower.
     #[must_use]
     pub fn fence(&self) -> Compare {
-        self.unanswered.fetch_add(1, Relaxed);
-        self.is_held_still()
+        self.unresolved.fetch_add(1, Relaxed);
+        self.still_held()
     }
 
-    fn is_held_still(&self) -> Compare {
+    fn still_held(&self) -> Compare {
         txn::created(&self.key, CompareResult::Equal, self.token)
     }
 
@@ -257,25 +259,25 @@ impl Guard {
     /// # Errors
     /// [`Error::SessionLost`] if the lock was lost; otherwise the same as [`Client::put`](crate::Client::put).
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<i64, Error> {
-        self.put_whole(PutRequest { key: key.into(), value: value.into(), ..Default::default() }).await
+        self.put_request(PutRequest { key: key.into(), value: value.into(), ..Default::default() }).await
     }
 
-    pub(crate) async fn put_whole(&self, put: PutRequest) -> Result<i64, Error> {
+    pub(crate) async fn put_request(&self, put: PutRequest) -> Result<i64, Error> {
         let put = RequestOp { request: Some(Request::RequestPut(put)) };
-        let txn = TxnRequest { compare: vec![self.is_held_still()], success: vec![put], failure: Vec::new() };
-        self.unanswered.fetch_add(1, Relaxed);
-        let answer = self.session.client().txn(txn).await;
-        if matches!(answer, Ok(_) | Err(Error::Refused { .. })) {
-            self.unanswered.fetch_sub(1, Relaxed);
+        let txn = TxnRequest { compare: vec![self.still_held()], success: vec![put], failure: Vec::new() };
+        self.unresolved.fetch_add(1, Relaxed);
+        let response = self.session.client().txn(txn).await;
+        if matches!(response, Ok(_) | Err(Error::Refused { .. })) {
+            self.unresolved.fetch_sub(1, Relaxed);
         }
-        let answer = answer?;
-        if answer.succeeded { Ok(answer.header.unwrap_or_default().revision) } else { Err(Error::SessionLost) }
+        let response = response?;
+        if response.succeeded { Ok(response.header.unwrap_or_default().revision) } else { Err(Error::SessionLost) }
     }
 
     /// Whether the lock is still held. Expiry is reported in advance; a forced release is noticed within about a second.
     #[must_use]
     pub fn is_protected(&self) -> bool {
-        self.session.state() == crate::State::Alive && self.session.places().held.contains_key(&self.token)
+        self.session.state() == crate::State::Alive && self.session.waiter_ids().held.contains_key(&self.token)
     }
 
     /// Completes when the lock may have passed to another client: the session is in jeopardy, or the key was deleted.
@@ -286,7 +288,7 @@ impl Guard {
         tokio::select! {
             () = self.session.unprotected() => {}
             () = self.session.client().deleted(self.key.clone(), self.token) => {
-                self.session.places().held.remove(&self.token);
+                self.session.waiter_ids().held.remove(&self.token);
             }
         }
     }
@@ -295,12 +297,12 @@ impl Guard {
         &self.session
     }
 
-    fn is_answered(&self) -> bool {
-        self.unanswered.load(Relaxed) == 0
+    fn is_resolved(&self) -> bool {
+        self.unresolved.load(Relaxed) == 0
     }
 
     fn request(&self) -> ReleaseRequest {
-        ReleaseRequest { key: self.key.clone(), token: self.token, answered: self.is_answered() }
+        ReleaseRequest { key: self.key.clone(), token: self.token, answered: self.is_resolved() }
     }
 
     /// Releases the lock.
@@ -309,21 +311,21 @@ impl Guard {
     /// [`Error::SessionLost`] if the lock was already lost, so another client may have held it.
     pub async fn release(mut self) -> Result<(), Error> {
         // On failure, `drop` retries in the background.
-        let was_held = line::leave(&self.session, self.request()).await?;
+        let was_held = wait_queue::leave(&self.session, self.request()).await?;
         self.is_held = false;
-        self.session.places().give_back(self.place);
+        self.session.waiter_ids().release(self.waiter_id);
         if was_held { Ok(()) } else { Err(Error::SessionLost) }
     }
 }
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        self.session.places().held.remove(&self.token);
+        self.session.waiter_ids().held.remove(&self.token);
         if self.may_reappear {
-            self.session.places().retire(self.key.clone());
+            self.session.waiter_ids().retire(self.key.clone());
         }
         if self.is_held {
-            give_back(&self.session, Left { request: self.request(), number: self.place });
+            release(&self.session, PendingRelease { request: self.request(), number: self.waiter_id });
         }
     }
 }

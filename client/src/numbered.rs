@@ -32,14 +32,14 @@ impl Client {
         let request = PutNumberedRequest { prefix: prefix.into(), value: value.into(), lease };
         let path = "/conclave.v1.KV/PutNumbered";
         match self.call::<_, PutNumberedResponse>(path, Repeat::IfRemembered, request.clone()).await {
-            Ok(answer) => Ok(answer.key),
-            Err(Error::Refused { code: Code::Unimplemented, .. }) => self.plainly(request).await,
+            Ok(response) => Ok(response.key),
+            Err(Error::Refused { code: Code::Unimplemented, .. }) => self.etcd_fallback(request).await,
             Err(error) => Err(error),
         }
     }
 
     /// Fallback for etcd. Also derives numbers from revisions, so both methods can be mixed.
-    async fn plainly(&self, request: PutNumberedRequest) -> Result<Bytes, Error> {
+    async fn etcd_fallback(&self, request: PutNumberedRequest) -> Result<Bytes, Error> {
         let PutNumberedRequest { prefix, value, lease } = request;
         let numbered = |number: i64| Bytes::from([&prefix[..], format!("{number:020}").as_bytes()].concat());
         // `:` follows the digits in ASCII.

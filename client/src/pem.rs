@@ -16,7 +16,7 @@ impl Options {
     /// # Errors
     /// [`Error::BadArgument`] if the file cannot be read or holds no valid certificate.
     pub fn tls_from_pem(self, ca: impl AsRef<Path>) -> Result<Self, Error> {
-        Ok(self.tls(trusting(ca.as_ref())?.with_no_client_auth()))
+        Ok(self.tls(with_roots(ca.as_ref())?.with_no_client_auth()))
     }
 
     /// Like [`tls_from_pem`](Self::tls_from_pem), and presents a client certificate.
@@ -32,12 +32,12 @@ impl Options {
         let key = key.as_ref();
         let private = PrivateKeyDer::from_pem_slice(&read(key)?)
             .map_err(|_| unusable(key, "no unencrypted private key found"))?;
-        let config = trusting(ca.as_ref())?.with_client_auth_cert(certificates(certificate.as_ref())?, private);
+        let config = with_roots(ca.as_ref())?.with_client_auth_cert(certificates(certificate.as_ref())?, private);
         Ok(self.tls(config.map_err(|error| unusable(key, error))?))
     }
 }
 
-fn trusting(ca: &Path) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
+fn with_roots(ca: &Path) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(ca)? {
         roots.add(certificate).map_err(|error| unusable(ca, error))?;
@@ -59,6 +59,6 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
     Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "").into_bytes())
 }
 
-fn unusable(path: &Path, why: impl Display) -> Error {
-    Error::BadArgument(format!("cannot use the PEM file {}: {why}", path.display()))
+fn unusable(path: &Path, reason: impl Display) -> Error {
+    Error::BadArgument(format!("cannot use the PEM file {}: {reason}", path.display()))
 }

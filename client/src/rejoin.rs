@@ -16,13 +16,13 @@ pub struct Backoff {
 
 impl Backoff {
     const FIRST: Duration = Duration::from_millis(100);
-    const LONGEST: Duration = Duration::from_secs(5);
+    const MAX: Duration = Duration::from_secs(5);
     const RESET_AFTER: Duration = Duration::from_secs(30);
 
     /// Waits before the next attempt. Half a minute without a failure resets the pause.
     pub async fn wait(&mut self) {
         let recent = self.last.filter(|(_, at)| at.elapsed() < Self::RESET_AFTER);
-        let pause = recent.map_or(Self::FIRST, |(pause, _)| (pause * 2).min(Self::LONGEST));
+        let pause = recent.map_or(Self::FIRST, |(pause, _)| (pause * 2).min(Self::MAX));
         self.last = Some((pause, Instant::now()));
         sleep(pause.mul_f64(rand::random_range(0.5..=1.0))).await;
     }

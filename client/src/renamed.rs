@@ -107,10 +107,10 @@ mod tests {
         let links = Links { dial_timeout: Duration::from_secs(7), ..Links::default() };
         assert_eq!(Options::new(["a:1"]).links(links).links.dial_timeout.as_secs(), 7);
         assert!(Error::Deadline.is_passing() && !Error::Held.is_passing());
-        let mut pulse = Pulse::default();
-        pulse.open(0);
-        pulse.answered(0, 600);
-        assert_eq!(pulse.safe_until_ms(), 600);
+        let mut heartbeat = Pulse::default();
+        heartbeat.open(0);
+        heartbeat.answered(0, 600);
+        assert_eq!(heartbeat.safe_until_ms(), 600);
         let _ = (
             time_out,
             Links::lazily,

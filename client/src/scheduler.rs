@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::{
     Error,
     placement::{Assigner, Member, Shard},
-    store::{Home, Lease, Store, encode},
+    store::{KeyPrefix, Lease, Store, encode},
     txn,
 };
 
@@ -21,7 +21,7 @@ use crate::{
 const JEOPARDY_RETRY_MS: u64 = 100;
 const LAST: &str = "last";
 /// Maximum interval between wall clock checks, in case the clock is adjusted.
-const LOOK_MS: u64 = 60_000;
+const POLL_INTERVAL_MS: u64 = 60_000;
 
 /// A cron schedule in UTC: minute, hour, day, month and weekday, with an optional leading field for seconds.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ impl FromStr for Schedule {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         let parsed = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).build().parse(text);
-        let wrong = |why: String| Error::BadArgument(format!("invalid schedule {text:?}: {why}"));
+        let wrong = |reason: String| Error::BadArgument(format!("invalid schedule {text:?}: {reason}"));
         let schedule = Self(parsed.map_err(|error| wrong(error.to_string()))?.into());
         schedule.after(0).map(|_| schedule).ok_or_else(|| wrong("it matches no date".to_owned()))
     }
@@ -49,7 +49,7 @@ impl Schedule {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Last {
+struct LastRun {
     time_s: i64,
     is_done: bool,
 }
@@ -60,7 +60,7 @@ struct Last {
 /// clocks. A run interrupted by a crash is not retried, but is [reported](Run::interrupted) to the next run. For
 /// retries, have the run put a job in a [queue](crate::queue). Of several missed runs, only the latest is executed.
 pub struct Scheduler {
-    home: Home,
+    prefix: KeyPrefix,
     schedule: Schedule,
     member: Member,
 }
@@ -74,7 +74,7 @@ pub struct Run {
     pub interrupted: Option<i64>,
     /// The leadership: provides the fencing token, and [`Shard::run`] to prevent overlapping runs.
     pub office: Shard,
-    home: Home,
+    prefix: KeyPrefix,
     written: i64,
 }
 
@@ -89,10 +89,10 @@ impl Scheduler {
         name: &str,
         schedule: Schedule,
     ) -> Result<Self, Error> {
-        let home = Home::new(store, name);
-        home.declare("scheduler", json!({}), None).await?;
-        let member = Assigner { home: home.below("office"), shards: 1 }.join(session, "scheduler", 1).await?;
-        Ok(Self { home, schedule, member })
+        let prefix = KeyPrefix::new(store, name);
+        prefix.declare("scheduler", json!({}), None).await?;
+        let member = Assigner { prefix: prefix.below("office"), shards: 1 }.join(session, "scheduler", 1).await?;
+        Ok(Self { prefix, schedule, member })
     }
 
     /// Waits until this process leads and a run is due. A cancelled or failed call may consume that run.
@@ -100,40 +100,40 @@ impl Scheduler {
     /// # Errors
     /// [`Error::SessionLost`], or any request error.
     pub async fn next(&mut self) -> Result<Run, Error> {
-        let home = &self.home;
+        let prefix = &self.prefix;
         loop {
             let Some(office) = self.member.shards().next().cloned() else {
                 self.member.next().await?;
                 continue;
             };
-            let (last, seen) = home.get::<Last>(LAST).await?;
-            let now_s = (home.store.wall_ms() / 1_000) as i64;
+            let (last, seen) = prefix.get::<LastRun>(LAST).await?;
+            let now_s = (prefix.store.wall_ms() / 1_000) as i64;
             let Some(last) = last else {
-                home.swap(LAST, seen, encode(&Last { time_s: now_s, is_done: true })).await?;
+                prefix.swap(LAST, seen, encode(&LastRun { time_s: now_s, is_done: true })).await?;
                 continue;
             };
             if let Some(time_s) = self.schedule.latest(now_s).filter(|time_s| *time_s > last.time_s) {
                 if !office.is_protected() {
                     // The run would be stopped at once, and its scheduled time used up.
                     let (_, revision) = self.member.step().await?;
-                    home.wait(&*self.member.lease, home.all("office/"), revision, Some(JEOPARDY_RETRY_MS)).await?;
+                    prefix.wait(&*self.member.lease, prefix.all("office/"), revision, Some(JEOPARDY_RETRY_MS)).await?;
                     continue;
                 }
-                let begun = vec![txn::put(home.key(LAST), encode(&Last { time_s, is_done: false }))];
+                let started = vec![txn::put(prefix.key(LAST), encode(&LastRun { time_s, is_done: false }))];
                 if let Some(written) =
-                    home.write(vec![office.fence(), txn::written_at(home.key(LAST), seen)], begun).await?
+                    prefix.write(vec![office.fence(), txn::written_at(prefix.key(LAST), seen)], started).await?
                 {
                     let interrupted = (!last.is_done).then_some(last.time_s);
-                    return Ok(Run { time_s, interrupted, office, home: home.clone(), written });
+                    return Ok(Run { time_s, interrupted, office, prefix: prefix.clone(), written });
                 }
                 self.member.step().await?;
                 continue;
             }
             let (moves, revision) = self.member.step().await?;
             let next_ms = self.schedule.after(now_s).map_or(u64::MAX, |next_s| next_s.unsigned_abs() * 1_000);
-            let left_ms = next_ms.saturating_sub(home.store.wall_ms()).min(LOOK_MS);
+            let remaining_ms = next_ms.saturating_sub(prefix.store.wall_ms()).min(POLL_INTERVAL_MS);
             if moves.revoked.is_empty() {
-                home.wait(&*self.member.lease, home.all("office/"), revision, Some(left_ms)).await?;
+                prefix.wait(&*self.member.lease, prefix.all("office/"), revision, Some(remaining_ms)).await?;
             }
         }
     }
@@ -145,7 +145,8 @@ impl Run {
     /// # Errors
     /// [`Error::Fenced`] if a later run has started.
     pub async fn done(self) -> Result<(), Error> {
-        let is_noted = self.home.swap(LAST, self.written, encode(&Last { time_s: self.time_s, is_done: true })).await?;
-        is_noted.then_some(()).ok_or(Error::Fenced)
+        let is_recorded =
+            self.prefix.swap(LAST, self.written, encode(&LastRun { time_s: self.time_s, is_done: true })).await?;
+        is_recorded.then_some(()).ok_or(Error::Fenced)
     }
 }

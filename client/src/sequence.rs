@@ -41,8 +41,8 @@ impl Sequence {
         self.client.check_recipe_name(&self.name, Layout::Key).await?;
         // Each write has a unique revision, so a retry only skips a number.
         let success = vec![txn::put(self.name.clone(), "")];
-        let answer = self.client.txn_again(TxnRequest { success, ..Default::default() }).await?;
-        Ok(answer.header.unwrap_or_default().revision)
+        let response = self.client.txn_with_retry(TxnRequest { success, ..Default::default() }).await?;
+        Ok(response.header.unwrap_or_default().revision)
     }
 
     /// The next number, from 1 on, without a gap.

@@ -7,7 +7,7 @@ use conclave_proto::mvccpb::KeyValue;
 
 use crate::{
     Error, Keys,
-    store::{Attempts, Home, Store, require},
+    store::{Attempts, KeyPrefix, Store, require},
     txn,
 };
 
@@ -41,7 +41,7 @@ pub enum Isolation {
 /// # }
 /// ```
 pub struct Stm {
-    home: Home,
+    prefix: KeyPrefix,
     /// Revision of the first read.
     revision: i64,
     reads: BTreeMap<Bytes, Option<KeyValue>>,
@@ -64,12 +64,12 @@ impl Stm {
         let mut attempts = Attempts::default();
         loop {
             let (reads, writes) = Default::default();
-            let mut stm = Self { home: Home::new(store, ""), revision: 0, reads, writes, is_compacted: false };
+            let mut stm = Self { prefix: KeyPrefix::new(store, ""), revision: 0, reads, writes, is_compacted: false };
             let done = body(&mut stm).await;
             if !stm.is_compacted && (done.is_err() || stm.commit(isolation).await?) {
                 return done;
             }
-            attempts.again(store).await?;
+            attempts.back_off(store).await?;
         }
     }
 
@@ -84,7 +84,7 @@ impl Stm {
         }
         if !self.reads.contains_key(&key) {
             require(self.reads.len() < MAX_KEYS, "a transaction may read at most 128 keys")?;
-            let read = self.home.read([txn::read_at(key.clone(), self.revision)]).await;
+            let read = self.prefix.read([txn::read_at(key.clone(), self.revision)]).await;
             self.is_compacted |= matches!(read, Err(Error::Compacted));
             let ([mut found], revision) = read?;
             self.revision = if self.revision == 0 { revision } else { self.revision };
@@ -115,6 +115,6 @@ impl Stm {
             _ => self.reads.keys().map(unchanged).collect(),
         };
         let writes = self.writes.into_iter().map(|(key, value)| txn::set(key, value)).collect();
-        Ok(self.home.write(conditions, writes).await?.is_some())
+        Ok(self.prefix.write(conditions, writes).await?.is_some())
     }
 }

@@ -27,7 +27,7 @@ pub(crate) fn none_written_after(keys: Keys, revision: i64) -> Compare {
     modified(keys, CompareResult::Less, revision.saturating_add(1))
 }
 
-pub(crate) fn is_there(keys: Keys) -> Compare {
+pub(crate) fn exists(keys: Keys) -> Compare {
     modified(keys, CompareResult::Greater, 0)
 }
 
@@ -82,7 +82,7 @@ pub(crate) fn when(compare: Vec<Compare>, success: Vec<RequestOp>) -> RequestOp 
 }
 
 /// Deletes `kv` and applies `writes`, if the key is unchanged.
-pub(crate) fn instead_of(kv: &KeyValue, mut writes: Vec<RequestOp>) -> RequestOp {
+pub(crate) fn replace_if_unchanged(kv: &KeyValue, mut writes: Vec<RequestOp>) -> RequestOp {
     writes.push(delete(Keys::one(kv.key.clone())));
     when(vec![written_at(kv.key.clone(), kv.mod_revision)], writes)
 }
@@ -105,8 +105,8 @@ pub(crate) fn read_at(key: Bytes, revision: i64) -> RequestOp {
     RequestOp { request: Some(Request::RequestRange(RangeRequest { key, revision, ..Default::default() })) }
 }
 
-pub(crate) fn first(keys: Keys, most: usize) -> RequestOp {
-    let read = RangeRequest { key: keys.key, range_end: keys.end, limit: most as i64, ..Default::default() };
+pub(crate) fn first(keys: Keys, max: usize) -> RequestOp {
+    let read = RangeRequest { key: keys.key, range_end: keys.end, limit: max as i64, ..Default::default() };
     RequestOp { request: Some(Request::RequestRange(read)) }
 }
 
@@ -116,8 +116,8 @@ pub(crate) fn count(keys: Keys) -> RequestOp {
     RequestOp { request: Some(Request::RequestRange(count)) }
 }
 
-pub(crate) fn counted(answer: &TxnResponse) -> usize {
-    let counts = answer.responses.iter().map(|op| match &op.response {
+pub(crate) fn counted(response: &TxnResponse) -> usize {
+    let counts = response.responses.iter().map(|op| match &op.response {
         Some(Response::ResponseRange(read)) => usize::try_from(read.count).unwrap_or(0),
         _ => 0,
     });
@@ -125,8 +125,8 @@ pub(crate) fn counted(answer: &TxnResponse) -> usize {
 }
 
 /// Returns the key-values that a transaction read, in order.
-pub(crate) fn found(answer: TxnResponse) -> Vec<KeyValue> {
-    let reads = answer.responses.into_iter().filter_map(|op| match op.response {
+pub(crate) fn found(response: TxnResponse) -> Vec<KeyValue> {
+    let reads = response.responses.into_iter().filter_map(|op| match op.response {
         Some(Response::ResponseRange(read)) => Some(read.kvs),
         _ => None,
     });
@@ -135,7 +135,7 @@ pub(crate) fn found(answer: TxnResponse) -> Vec<KeyValue> {
 
 impl Client {
     /// Executes an idempotent transaction, retrying lost responses even without server deduplication.
-    pub(crate) async fn txn_again(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
+    pub(crate) async fn txn_with_retry(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
         self.call("/etcdserverpb.KV/Txn", Repeat::Yes, request).await
     }
 }

@@ -15,7 +15,7 @@ use tonic::{Code, Status, Streaming};
 
 use crate::{
     Client, Error, EventType, Keys,
-    call::{Fate, Link, is_broken, judge, messages},
+    call::{AttemptOutcome, Link, classify, is_broken, messages},
 };
 use continuity::Observed;
 
@@ -30,7 +30,7 @@ pub struct Changes {
 pub struct Watcher {
     client: Client,
     keys: Keys,
-    also: Vec<Keys>,
+    extra_ranges: Vec<Keys>,
     keys_only: bool,
     /// The request without its range and revision.
     options: WatchCreateRequest,
@@ -42,14 +42,14 @@ pub struct Watcher {
 }
 
 /// The request sender for etcd's or Conclave's watch service.
-enum Out {
+enum RequestSender {
     Etcd(mpsc::Sender<WatchRequest>),
     Own(mpsc::Sender<own::WatchRequest>),
 }
 
 struct Stream {
-    out: Out,
-    answers: Streaming<WatchResponse>,
+    out: RequestSender,
+    responses: Streaming<WatchResponse>,
     link: Link,
     /// Whether the server is known to have the history that earlier streams delivered.
     is_checked: bool,
@@ -60,11 +60,11 @@ impl Client {
     /// to leave no gap.
     #[must_use]
     pub fn watch(&self, keys: Keys, revision: i64) -> Watcher {
-        let (also, keys_only) = (Vec::new(), false);
+        let (extra_ranges, keys_only) = (Vec::new(), false);
         Watcher {
             client: self.clone(),
             keys,
-            also,
+            extra_ranges,
             keys_only,
             options: WatchCreateRequest::default(),
             next: revision.max(0),
@@ -80,7 +80,7 @@ impl Watcher {
     /// [`next`](Self::next). Requires Conclave; other servers return "unimplemented".
     #[must_use]
     pub fn and(mut self, keys: Keys) -> Self {
-        self.also.push(keys);
+        self.extra_ranges.push(keys);
         self
     }
 
@@ -142,12 +142,12 @@ impl Watcher {
         loop {
             self.connect().await?;
             let Some(stream) = &mut self.stream else { continue };
-            let mut answer = match stream.answers.message().await {
-                Ok(Some(answer)) => answer,
+            let mut response = match stream.responses.message().await {
+                Ok(Some(response)) => response,
                 ended => {
                     let endpoint = self.client.endpoint(stream.link.at).to_owned();
                     match ended {
-                        Err(status) => self.mend(&status)?,
+                        Err(status) => self.prepare_reconnect(&status)?,
                         Ok(_) => self.stream = None,
                     }
                     if self.fail_on_disconnect {
@@ -156,34 +156,34 @@ impl Watcher {
                     continue;
                 }
             };
-            self.client.namespace.strip_from(&mut answer);
-            let revision = answer.header.unwrap_or_default().revision;
-            if !answer.canceled {
+            self.client.namespace.strip_from(&mut response);
+            let revision = response.header.unwrap_or_default().revision;
+            if !response.canceled {
                 let observed = self.observed.get_or_insert_default();
-                observed.record(&answer, self.next, self.keys_only);
+                observed.record(&response, self.next, self.keys_only);
                 if !self.options.filters.is_empty() {
                     observed.forget_event();
                 }
             }
-            if answer.canceled {
-                if answer.compact_revision > 0 {
+            if response.canceled {
+                if response.compact_revision > 0 {
                     self.stream = None;
                     return Err(Error::Compacted);
                 }
-                self.mend(&Status::new(code_of(&answer.cancel_reason), answer.cancel_reason))?;
-            } else if answer.created {
+                self.prepare_reconnect(&Status::new(code_of(&response.cancel_reason), response.cancel_reason))?;
+            } else if response.created {
                 // Pin the start revision, so that a reconnect resumes from it.
                 self.next = if self.next == 0 { revision + 1 } else { self.next };
-            } else if answer.events.is_empty() {
+            } else if response.events.is_empty() {
                 self.next = self.next.max(revision + 1);
                 return Ok(Changes { events: Vec::new(), revision });
             } else {
                 // The header has the store's revision, which a lagging watcher has not reached.
                 let revision =
-                    answer.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.mod_revision).max();
+                    response.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.mod_revision).max();
                 let revision = revision.unwrap_or_default();
                 self.next = revision + 1;
-                return Ok(Changes { events: answer.events, revision });
+                return Ok(Changes { events: response.events, revision });
             }
         }
     }
@@ -195,10 +195,10 @@ impl Watcher {
             // A full queue already holds the same request.
             let progress = WatchProgressRequest {};
             match &stream.out {
-                Out::Etcd(out) => {
+                RequestSender::Etcd(out) => {
                     drop(out.try_send(WatchRequest { request_union: Some(Asking::ProgressRequest(progress)) }))
                 }
-                Out::Own(out) => drop(
+                RequestSender::Own(out) => drop(
                     out.try_send(own::WatchRequest { request: Some(own::watch_request::Request::Progress(progress)) }),
                 ),
             }
@@ -223,30 +223,32 @@ impl Watcher {
         let Keys { key, end: range_end } = self.client.namespace.keys(&self.keys);
         let create = WatchCreateRequest { key, range_end, start_revision: self.next, ..self.options.clone() };
         let client = &self.client;
-        let (answers, out, link) = if self.also.is_empty() && !self.keys_only {
+        let (responses, out, link) = if self.extra_ranges.is_empty() && !self.keys_only {
             let create = WatchRequest { request_union: Some(Asking::CreateRequest(create)) };
             let opened = client.stream("/etcdserverpb.Watch/Watch", || messages(create.clone())).await?;
-            (opened.0, Out::Etcd(opened.1), opened.2)
+            (opened.0, RequestSender::Etcd(opened.1), opened.2)
         } else {
-            let also = self.also.iter().map(|keys| client.namespace.keys(keys));
+            let also = self.extra_ranges.iter().map(|keys| client.namespace.keys(keys));
             let also = also.map(|keys| own::WatchRange { key: keys.key, range_end: keys.end }).collect();
             let create = own::WatchCreate { watch: Some(create), also, keys_only: self.keys_only };
             let create = own::WatchRequest { request: Some(own::watch_request::Request::Create(create)) };
             let opened = client.stream("/conclave.v1.Watch/Watch", || messages(create.clone())).await?;
-            (opened.0, Out::Own(opened.1), opened.2)
+            (opened.0, RequestSender::Own(opened.1), opened.2)
         };
-        self.stream = Some(Stream { out, answers, link, is_checked: false });
+        self.stream = Some(Stream { out, responses, link, is_checked: false });
         Ok(())
     }
 
     /// Drops a failed stream and prepares to reconnect, or returns a permanent error.
-    fn mend(&mut self, status: &Status) -> Result<(), Error> {
+    fn prepare_reconnect(&mut self, status: &Status) -> Result<(), Error> {
         let stream = self.stream.take();
-        match (judge(status), stream) {
-            (Fate::Refused, _) => return Err(Error::refused(status)),
-            (Fate::Stranger, _) => self.client.forget_token(),
-            (Fate::NotDone | Fate::Lost, Some(Stream { link, .. })) => self.client.leave(&link, is_broken(status)),
-            (Fate::NotDone | Fate::Lost, None) => {}
+        match (classify(status), stream) {
+            (AttemptOutcome::Rejected, _) => return Err(Error::rejected(status)),
+            (AttemptOutcome::Unauthenticated, _) => self.client.forget_token(),
+            (AttemptOutcome::NotDone | AttemptOutcome::Lost, Some(Stream { link, .. })) => {
+                self.client.leave(&link, is_broken(status))
+            }
+            (AttemptOutcome::NotDone | AttemptOutcome::Lost, None) => {}
         }
         Ok(())
     }

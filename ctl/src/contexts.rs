@@ -19,7 +19,7 @@ use conclave_client::{Encryption, Endpoint};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cli::{DEFAULT_ENDPOINT, Globals, SaidBy},
+    cli::{DEFAULT_ENDPOINT, FlagSource, Globals},
     failure::{Failure, code},
     input,
     print::warn,
@@ -38,7 +38,7 @@ pub(crate) struct File {
 
 /// Values for the global flags of the same names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "kebab-case", try_from = "Stated")]
+#[serde(rename_all = "kebab-case", try_from = "RawContext")]
 pub(crate) struct Context {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) endpoints: Option<Vec<String>>,
@@ -67,7 +67,7 @@ pub(crate) enum Secret {
 /// A context before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
-struct Stated {
+struct RawContext {
     endpoints: Option<Vec<String>>,
     cacert: Option<String>,
     cert: Option<String>,
@@ -77,10 +77,10 @@ struct Stated {
     password_command: Option<String>,
 }
 
-impl TryFrom<Stated> for Context {
+impl TryFrom<RawContext> for Context {
     type Error = String;
 
-    fn try_from(stated: Stated) -> Result<Self, String> {
+    fn try_from(stated: RawContext) -> Result<Self, String> {
         for endpoint in stated.endpoints.iter().flatten() {
             Endpoint::parse(endpoint)?;
         }
@@ -103,7 +103,7 @@ impl TryFrom<Stated> for Context {
         if password.is_some() && stated.user.is_none() {
             return Err("a password needs a `user`".to_owned());
         }
-        let Stated { endpoints, cacert, cert, key, user, .. } = stated;
+        let RawContext { endpoints, cacert, cert, key, user, .. } = stated;
         Ok(Self { endpoints, cacert, cert, key, user, password })
     }
 }
@@ -125,19 +125,19 @@ impl Secret {
                 (output, format!("`{command}`"))
             }
         };
-        let cannot = |why: String| Failure::new(code::ERROR, format!("no password from {from}: {why}"));
-        let text = String::from_utf8(input::content(&text.map_err(|error| cannot(error.to_string()))?).to_vec());
-        let text = text.map_err(|_| cannot("it is not UTF-8 text".to_owned()))?;
+        let to_failure = |reason: String| Failure::new(code::ERROR, format!("no password from {from}: {reason}"));
+        let text = String::from_utf8(input::content(&text.map_err(|error| to_failure(error.to_string()))?).to_vec());
+        let text = text.map_err(|_| to_failure("it is not UTF-8 text".to_owned()))?;
         let first = text.lines().next().filter(|line| !line.is_empty());
-        first.map(str::to_owned).ok_or_else(|| cannot("the first line is empty".to_owned()))
+        first.map(str::to_owned).ok_or_else(|| to_failure("the first line is empty".to_owned()))
     }
 }
 
 /// Returns `$CONCLAVECTL_CONFIG`, or a path in the user's configuration directory if there is one.
 pub(crate) fn path() -> Option<PathBuf> {
-    let said = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let folder = || said("XDG_CONFIG_HOME").or_else(|| Some(said("HOME")?.join(".config")));
-    said("CONCLAVECTL_CONFIG").or_else(|| Some(folder()?.join("conclavectl/config.toml")))
+    let env_var = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let dir = || env_var("XDG_CONFIG_HOME").or_else(|| Some(env_var("HOME")?.join(".config")));
+    env_var("CONCLAVECTL_CONFIG").or_else(|| Some(dir()?.join("conclavectl/config.toml")))
 }
 
 /// The text of the file; an empty one if there is none.
@@ -152,10 +152,10 @@ impl File {
     /// # Errors
     /// Fails with a line number if the file is invalid.
     pub(crate) fn parse(path: &Path, text: &str) -> Result<Self, Failure> {
-        let wrong = |at: Option<usize>, why: &str| {
+        let wrong = |at: Option<usize>, reason: &str| {
             let line = at.map_or(1, |at| 1 + text[..at.min(text.len())].matches('\n').count());
-            let why = why.lines().collect::<Vec<_>>().join(" ");
-            Failure::new(code::ERROR, format!("{}, line {line}: {why}", path.display()))
+            let reason = reason.lines().collect::<Vec<_>>().join(" ");
+            Failure::new(code::ERROR, format!("{}, line {line}: {reason}", path.display()))
         };
         let file: Self = toml_edit::de::from_str(text)
             .map_err(|error| wrong(error.span().map(|span| span.start), error.message()))?;
@@ -185,7 +185,8 @@ impl File {
         let Context { endpoints, cacert, cert, key, user, password } = self.get(&name)?.clone();
         let own = endpoints.unwrap_or_else(|| vec![DEFAULT_ENDPOINT.to_owned()]);
         let source = globals.said.get(if globals.discovery_srv.is_empty() { "endpoints" } else { "discovery-srv" });
-        let is_explicit = source == Some(&SaidBy::Line) && globals.said.get("context") == Some(&SaidBy::Line);
+        let is_explicit =
+            source == Some(&FlagSource::CommandLine) && globals.said.get("context") == Some(&FlagSource::CommandLine);
         if source.is_none() {
             if !is_subset(&own, &globals.endpoints) {
                 drop_etcdctl_credentials(globals, &name);
@@ -199,19 +200,19 @@ impl File {
             }
             return Ok(());
         }
-        let said = |name: &str| globals.said.contains_key(name);
-        if let Some(cacert) = cacert.filter(|_| !said("cacert")) {
+        let message = |name: &str| globals.said.contains_key(name);
+        if let Some(cacert) = cacert.filter(|_| !message("cacert")) {
             globals.cacert = cacert;
         }
         if let (Some(cert), Some(key)) = (cert, key)
-            && !said("cert")
-            && !said("key")
+            && !message("cert")
+            && !message("key")
         {
             (globals.cert, globals.key) = (cert, key);
         }
-        if let Some(user) = user.filter(|_| !said("user") && !said("auth-jwt-token")) {
+        if let Some(user) = user.filter(|_| !message("user") && !message("auth-jwt-token")) {
             globals.user = user;
-            globals.secret = password.filter(|_| !said("password"));
+            globals.secret = password.filter(|_| !message("password"));
         }
         Ok(())
     }
@@ -233,7 +234,7 @@ fn drop_etcdctl_credentials(globals: &mut Globals, context: &str) {
     for (flag, value) in
         [("user", user), ("password", password), ("auth-jwt-token", auth_jwt_token), ("cert", cert), ("key", key)]
     {
-        if said.get(flag) == Some(&SaidBy::EtcdEnvironment) {
+        if said.get(flag) == Some(&FlagSource::EtcdEnvironment) {
             said.remove(flag);
             value.clear();
             let name = flag.to_uppercase().replace('-', "_");
@@ -264,9 +265,9 @@ pub(crate) fn write(path: &Path, text: &str) -> Result<(), Failure> {
     let replaced = || {
         // Replace a symlink's target, not the link.
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        fs::create_dir_all(folder)?;
-        let mut file = tempfile::NamedTempFile::new_in(folder)?;
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        fs::create_dir_all(dir)?;
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
         file.write_all(text.as_bytes())?;
         file.as_file().sync_all()?;
         file.persist(&path)?;
@@ -369,8 +370,8 @@ endpoints = ["https://m1:2379"]
 
     #[test]
     fn the_file_is_private_and_validated_before_writing() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("new/config.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("new/config.toml");
         write(&path, TEXT).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(write(&path, "current = 1").is_err());

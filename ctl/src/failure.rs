@@ -152,8 +152,8 @@ mod tests {
     #[test]
     fn the_first_line_matches_etcdctl_and_the_hint_follows() {
         let failure = Failure::new(code::ERROR, "etcdserver: mvcc: database space exceeded");
-        let shown = failure.to_string();
-        let mut lines = shown.lines();
+        let displayed = failure.to_string();
+        let mut lines = displayed.lines();
         assert_eq!(lines.next(), Some("Error: etcdserver: mvcc: database space exceeded"));
         assert!(lines.next().is_some_and(|line| line.starts_with("Hint:  ") && line.contains("alarm disarm")));
     }

@@ -1,9 +1,9 @@
 //! `conclavectl`: Conclave's etcdctl-compatible command line.
 //!
 //! ```text
-//! cli → what a line asks for      client → the way to the cluster      print → answers in five forms
-//! backup → how whole states are kept in folders and clouds      contexts → clusters by name, from a file
-//! commands → one file for each thing that can be asked for; names the others
+//! cli → argument parsing      client → connections and retries      print → the five output formats
+//! backup → backups in directories and object stores      contexts → named clusters, from a file
+//! commands → one file per command, built on the other modules
 //! ```
 //!
 //! See each `mod.rs` for details, and `docs/conclavectl.md` for a comparison with etcdctl.

@@ -9,16 +9,16 @@ use crate::{
     error::{Code, Result, demand},
     frame::{LARGEST, kind, setting},
     output::Output,
-    request::{Fields, Refusal},
-    stream::{Answer, Inward, Progress, Stream},
+    request::{Fields, Rejection},
+    stream::{Progress, RecvHalf, ResponseFuture, Stream},
     streams::Streams,
     window::{self, Window},
 };
 
 /// Payload of the ping that follows the first GOAWAY.
-const PARTING: &[u8] = b"farewell";
+const SHUTDOWN_PING: &[u8] = b"farewell";
 
-pub(crate) struct Connection<F, R: Answer> {
+pub(crate) struct Connection<F, R: ResponseFuture> {
     pub(crate) limits: Limits,
     call: F,
     pub(crate) streams: Streams<Stream<R>>,
@@ -27,21 +27,21 @@ pub(crate) struct Connection<F, R: Answer> {
     /// The highest stream that the client has opened.
     newest: u32,
     /// The highest stream reset locally. Frames for closed streams up to it may have been in flight, and are ignored.
-    forgiven: u32,
-    parting: Parting,
+    highest_reset: u32,
+    shutdown: Shutdown,
     error_resets: usize,
     pending_resets: usize,
 }
 
 /// Graceful shutdown state. Calls sent before the client saw GOAWAY are still accepted (RFC 9113, 6.8).
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Parting {
+enum Shutdown {
     No,
     Announced,
     Behind(u32),
 }
 
-impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
+impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
     pub(crate) fn new(limits: Limits, call: F) -> Self {
         let windows = [limits.stream_window, limits.connection_window];
         assert!(
@@ -57,8 +57,19 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
         let mut out = Output::new();
         out.frame(kind::SETTINGS, 0, 0, &settings.concat());
         out.window_update(0, Some(limits.connection_window - window::INITIAL).filter(|more| *more > 0));
-        let (streams, window, parting) = (Streams::new(), Window::new(limits.connection_window), Parting::No);
-        Self { limits, call, streams, out, window, newest: 0, forgiven: 0, parting, error_resets: 0, pending_resets: 0 }
+        let (streams, window, shutdown) = (Streams::new(), Window::new(limits.connection_window), Shutdown::No);
+        Self {
+            limits,
+            call,
+            streams,
+            out,
+            window,
+            newest: 0,
+            highest_reset: 0,
+            shutdown,
+            error_resets: 0,
+            pending_resets: 0,
+        }
     }
 
     /// Handles a complete header block.
@@ -66,33 +77,33 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
         demand(id % 2 == 1, Code::Protocol, "client used an even stream ID")?;
         if id <= self.newest {
             return match self.streams.get(id) {
-                Some((stream, _)) if stream.inward.has_ended() => self.refuse(id, Code::StreamClosed),
+                Some((stream, _)) if stream.recv.has_ended() => self.reject(id, Code::StreamClosed),
                 Some(_) if ends && fields.are_trailers() => self.data(id, &[], 0, true),
-                Some(_) => self.refuse(id, Code::Protocol),
-                None => demand(id <= self.forgiven, Code::StreamClosed, "headers on a closed stream"),
+                Some(_) => self.reject(id, Code::Protocol),
+                None => demand(id <= self.highest_reset, Code::StreamClosed, "headers on a closed stream"),
             };
         }
         self.newest = id;
-        if matches!(self.parting, Parting::Behind(_)) {
+        if matches!(self.shutdown, Shutdown::Behind(_)) {
             // The client may not have seen GOAWAY yet, so this is not counted as its error.
             self.reset(id, Code::RefusedStream);
             return Ok(());
         }
         if self.streams.count() >= self.limits.streams as usize {
-            return self.refuse(id, Code::RefusedStream);
+            return self.reject(id, Code::RefusedStream);
         }
         let (request, length) = match fields.request() {
             Ok(request) => request,
-            Err(Refusal::Malformed) => return self.refuse(id, Code::Protocol),
-            Err(Refusal::TooLarge) => {
+            Err(Rejection::Malformed) => return self.reject(id, Code::Protocol),
+            Err(Rejection::TooLarge) => {
                 self.out.headers(id, Some(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE), &HeaderMap::new(), true);
-                return if ends { Ok(()) } else { self.refuse(id, Code::NoError) };
+                return if ends { Ok(()) } else { self.reject(id, Code::NoError) };
             }
         };
         self.streams.insert(id, |waker| {
             let ((feed, body), bodiless) = (body::open(waker.clone()), request.method() == Method::HEAD);
-            let inward = Inward::new(feed, self.limits.stream_window, length);
-            Stream::new(id, inward, (self.call)(request.map(|()| body)), bodiless)
+            let recv = RecvHalf::new(feed, self.limits.stream_window, length);
+            Stream::new(id, recv, (self.call)(request.map(|()| body)), bodiless)
         });
         if ends { self.data(id, &[], 0, true) } else { Ok(()) }
     }
@@ -103,10 +114,10 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
         demand(self.window.admit(counted), Code::FlowControl, "data exceeds the flow-control window")?;
         let Some((stream, _)) = self.streams.get(id) else {
             self.window.free(counted);
-            return if id <= self.forgiven { Ok(()) } else { self.refuse(id, Code::StreamClosed) };
+            return if id <= self.highest_reset { Ok(()) } else { self.reject(id, Code::StreamClosed) };
         };
-        if let Err(code) = stream.inward.take(data, counted, ends) {
-            return self.refuse(id, code);
+        if let Err(code) = stream.recv.take(data, counted, ends) {
+            return self.reject(id, code);
         }
         stream.reopen(&mut self.window, &mut self.out);
         Ok(())
@@ -134,7 +145,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
         self.was_opened(id)?;
         let Some((stream, waker)) = self.streams.get(id) else { return Ok(()) };
         if bytes == 0 || !stream.grant(bytes, &self.out) {
-            return self.refuse(id, if bytes == 0 { Code::Protocol } else { Code::FlowControl });
+            return self.reject(id, if bytes == 0 { Code::Protocol } else { Code::FlowControl });
         }
         if stream.has_unsent() {
             waker.wake_by_ref();
@@ -158,7 +169,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
     }
 
     /// Raises a stream error (RFC 9113, 5.4.2).
-    fn refuse(&mut self, id: u32, code: Code) -> Result<()> {
+    fn reject(&mut self, id: u32, code: Code) -> Result<()> {
         self.reset(id, code);
         self.error_resets += 1;
         demand(self.error_resets <= self.limits.error_resets, Code::EnhanceYourCalm, "too_many_internal_resets")
@@ -167,17 +178,17 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
     fn reset(&mut self, id: u32, code: Code) {
         self.close(id);
         self.out.reset(id, code);
-        self.forgiven = self.forgiven.max(id);
+        self.highest_reset = self.highest_reset.max(id);
     }
 
     fn close(&mut self, id: u32) -> Option<Stream<R>> {
-        self.streams.remove(id).inspect(|stream| self.window.free(stream.inward.held))
+        self.streams.remove(id).inspect(|stream| self.window.free(stream.recv.held))
     }
 
     /// Polls ready streams while `may` returns true.
     pub(crate) fn run(&mut self, mut may: impl FnMut(&Output) -> bool) {
         while may(&self.out)
-            && let Some(slot) = self.streams.next(self.out.room() > 0)
+            && let Some(slot) = self.streams.next(self.out.remaining_capacity() > 0)
         {
             let Some((stream, waker)) = self.streams.at(slot) else { continue };
             let id = stream.id;
@@ -187,7 +198,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
                     stream.reopen(&mut self.window, &mut self.out);
                     self.streams.block(slot);
                 }
-                Progress::Done if stream.inward.has_ended() => {
+                Progress::Done if stream.recv.has_ended() => {
                     self.pending_resets = 0;
                     self.close(id);
                 }
@@ -201,26 +212,26 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Connection<F, R> {
 
     /// Starts a graceful shutdown.
     pub(crate) fn part(&mut self) {
-        self.parting = Parting::Announced;
+        self.shutdown = Shutdown::Announced;
         self.out.go_away(LARGEST, Code::NoError, "");
-        self.out.frame(kind::PING, 0, 0, PARTING);
+        self.out.frame(kind::PING, 0, 0, SHUTDOWN_PING);
     }
 
     pub(crate) fn pong(&mut self, payload: &[u8]) {
-        if self.parting == Parting::Announced && payload == PARTING {
-            self.parting = Parting::Behind(self.newest);
+        if self.shutdown == Shutdown::Announced && payload == SHUTDOWN_PING {
+            self.shutdown = Shutdown::Behind(self.newest);
             self.out.go_away(self.newest, Code::NoError, "");
         }
     }
 
-    pub(crate) fn has_parted(&self) -> bool {
-        matches!(self.parting, Parting::Behind(_)) && self.streams.count() == 0 && self.out.unwritten().is_empty()
+    pub(crate) fn has_shut_down(&self) -> bool {
+        matches!(self.shutdown, Shutdown::Behind(_)) && self.streams.count() == 0 && self.out.unwritten().is_empty()
     }
 
-    /// Drops all calls and returns the unwritten output, with a GOAWAY if `why` is set.
-    pub(crate) fn end(mut self, why: Option<(Code, &str)>) -> Output {
-        if let Some((code, words)) = why {
-            self.out.go_away(if let Parting::Behind(last) = self.parting { last } else { self.newest }, code, words);
+    /// Drops all calls and returns the unwritten output, with a GOAWAY if `reason` is set.
+    pub(crate) fn end(mut self, reason: Option<(Code, &str)>) -> Output {
+        if let Some((code, words)) = reason {
+            self.out.go_away(if let Shutdown::Behind(last) = self.shutdown { last } else { self.newest }, code, words);
         }
         self.out
     }

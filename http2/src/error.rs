@@ -21,12 +21,12 @@ pub enum Error {
     Io(#[from] std::io::Error),
     /// The server sent GOAWAY with this code and debug data.
     #[error("closed the connection with GOAWAY: {1} ({0:?})")]
-    SentAway(Code, &'static str),
+    GoAway(Code, &'static str),
 }
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 /// Returns a connection error unless `holds` is true (RFC 9113, 5.4.1).
 pub(crate) fn demand(holds: bool, code: Code, otherwise: &'static str) -> Result<()> {
-    if holds { Ok(()) } else { Err(Error::SentAway(code, otherwise)) }
+    if holds { Ok(()) } else { Err(Error::GoAway(code, otherwise)) }
 }

@@ -29,23 +29,23 @@ const LIMITS: Limits = Limits {
 /// # Panics
 /// Panics if the output depends on how the input is split, has an invalid frame, or continues a stream after its end.
 pub fn frames(mut input: &[u8]) {
-    let mut turns = vec![[PREFACE, &Head { length: 0, kind: kind::SETTINGS, flags: 0, stream: 0 }.bytes()].concat()];
+    let mut inputs = vec![[PREFACE, &Head { length: 0, kind: kind::SETTINGS, flags: 0, stream: 0 }.bytes()].concat()];
     while let Some(&[kind, flags, stream, length]) = input.split_off(..4)
         && let Some(payload) = input.split_off(..usize::from(length))
     {
         // Spare bits of `kind`: 0x80 runs the server before this frame, and 0x40 repeats the payload 64 times.
-        turns.extend((kind & 0x80 != 0).then(Vec::new));
+        inputs.extend((kind & 0x80 != 0).then(Vec::new));
         let payload = payload.repeat(if kind & 0x40 != 0 { 64 } else { 1 });
         let head = Head { length: payload.len(), kind: kind & 0x0f, flags, stream: stream.into() };
-        turns.last_mut().expect("the input is not empty").extend([&head.bytes()[..], &payload].concat());
+        inputs.last_mut().expect("the input is not empty").extend([&head.bytes()[..], &payload].concat());
     }
-    let (whole, cut) = (converse(&turns, usize::MAX), converse(&turns, 7));
+    let (whole, cut) = (exchange(&inputs, usize::MAX), exchange(&inputs, 7));
     // SETTINGS frames in one read are applied together, which can reorder blocked output.
     assert!(whole == cut || check(&whole).max(check(&cut)) > 2, "the result depends on how the input is split");
     check(&whole);
 }
 
-fn converse(turns: &[Vec<u8>], piece: usize) -> Vec<u8> {
+fn exchange(inputs: &[Vec<u8>], chunk_size: usize) -> Vec<u8> {
     let echo = |request: Request<Incoming>| {
         let (head, body) = request.into_parts();
         let mut response = Response::new(body);
@@ -53,13 +53,13 @@ fn converse(turns: &[Vec<u8>], piece: usize) -> Vec<u8> {
         ready(response)
     };
     let mut receiver = Receiver::new(Connection::new(LIMITS, echo));
-    for turn in turns {
-        if turn.chunks(piece).any(|bytes| receiver.receive(bytes).is_err()) {
+    for step in inputs {
+        if step.chunks(chunk_size).any(|bytes| receiver.receive(bytes).is_err()) {
             break;
         }
         let connection = &mut receiver.connection;
         connection.run(|_| true);
-        let held: usize = connection.streams.all().map(|(stream, _)| stream.inward.held).sum();
+        let held: usize = connection.streams.all().map(|(stream, _)| stream.recv.held).sum();
         assert!(held <= LIMITS.connection_window as usize && connection.streams.count() <= LIMITS.streams as usize);
         assert!(connection.out.window >= 0, "output exceeds the client's limit");
     }
@@ -67,15 +67,15 @@ fn converse(turns: &[Vec<u8>], piece: usize) -> Vec<u8> {
 }
 
 /// Validates the output and returns its number of SETTINGS frames.
-fn check(mut said: &[u8]) -> usize {
+fn check(mut declared: &[u8]) -> usize {
     let (mut ended, mut settings) = (BTreeSet::new(), 0);
-    while !said.is_empty() {
-        let head = Head::read(said).expect("a complete frame header");
+    while !declared.is_empty() {
+        let head = Head::read(declared).expect("a complete frame header");
         head.check().expect("a valid frame");
-        said = &said[HEAD + head.length..];
-        let speaks = matches!(head.kind, kind::DATA | kind::HEADERS);
-        assert!(!speaks || !ended.contains(&head.stream), "{head:?} after the end");
-        if head.kind == kind::RST_STREAM || (speaks && head.has(flag::END_STREAM)) {
+        declared = &declared[HEAD + head.length..];
+        let other_scheme = matches!(head.kind, kind::DATA | kind::HEADERS);
+        assert!(!other_scheme || !ended.contains(&head.stream), "{head:?} after the end");
+        if head.kind == kind::RST_STREAM || (other_scheme && head.has(flag::END_STREAM)) {
             ended.insert(head.stream);
         }
         settings += usize::from(head.kind == kind::SETTINGS);

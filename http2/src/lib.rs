@@ -10,7 +10,7 @@
 //! - Headers and bodies round-trip with the `h2` crate for any table sizes, windows and fragmentation
 //!   (`tests/peers/random.rs`).
 //! - A call is dropped as soon as it is reset or its connection ends, and other readers of its body get an error
-//!   (`tests/peers/endings.rs`).
+//!   (`tests/peers/shutdown.rs`).
 //! - [`Limits`] bounds a connection's memory: unread bodies up to the windows, one chunk per response and one header
 //!   block. Reading stops while the client does not read responses (`fuzzing.rs`; `tests/tests/single/attacks.rs` of
 //!   the workspace).
@@ -34,8 +34,8 @@ mod streams;
 mod window;
 
 mod connection;
+mod driver;
 mod receive;
-mod turns;
 
 #[doc(hidden)]
 pub mod fuzzing;
@@ -44,9 +44,9 @@ use std::time::Duration;
 
 pub use any_authority::AnyAuthority;
 pub use body::{Cancelled, Incoming};
+pub use driver::serve;
 pub use error::{Code, Error};
 pub use frame::PREFACE;
-pub use turns::serve;
 
 /// Per-connection limits.
 #[derive(Clone, Copy, Debug)]

@@ -10,11 +10,11 @@ use crate::{
 };
 
 /// Body data fills the buffer up to this size, which amortizes the cost of a write.
-const ROOM: usize = 128 << 10;
-/// Only replies to client frames fill the buffer past `ROOM`. At this size, reading stops.
-const CLOGGED: usize = ROOM + (64 << 10);
+const BUFFER_BYTES: usize = 128 << 10;
+/// Only replies to client frames fill the buffer past `BUFFER_BYTES`. At this size, reading stops.
+const BACKPRESSURE_BYTES: usize = BUFFER_BYTES + (64 << 10);
 /// Buffer capacity kept between turns. Small, because idle connections are numerous.
-const KEPT: usize = 4 << 10;
+const RETAINED_BYTES: usize = 4 << 10;
 
 pub(crate) struct Output {
     bytes: Vec<u8>,
@@ -59,32 +59,32 @@ impl Output {
         self.encoder.encode(status, fields, &mut self.bytes);
         let length = (self.bytes.len() - start - HEAD).min(MAX_PAYLOAD);
         let rest = self.bytes.split_off(start + HEAD + length);
-        let flags = when(ends, flag::END_STREAM) | when(rest.is_empty(), flag::END_HEADERS);
+        let flags = flag_if(ends, flag::END_STREAM) | flag_if(rest.is_empty(), flag::END_HEADERS);
         self.bytes[start..][..HEAD].copy_from_slice(&Head { length, kind: kind::HEADERS, flags, stream }.bytes());
-        let mut pieces = rest.chunks(MAX_PAYLOAD);
-        while let Some(piece) = pieces.next() {
-            self.frame(kind::CONTINUATION, when(pieces.len() == 0, flag::END_HEADERS), stream, piece);
+        let mut chunks = rest.chunks(MAX_PAYLOAD);
+        while let Some(chunk) = chunks.next() {
+            self.frame(kind::CONTINUATION, flag_if(chunks.len() == 0, flag::END_HEADERS), stream, chunk);
         }
     }
 
     /// Bytes of bodies that may be added now.
-    pub(crate) fn room(&self) -> usize {
-        ROOM.saturating_sub(self.bytes.len()).min(usize::try_from(self.window).unwrap_or(0))
+    pub(crate) fn remaining_capacity(&self) -> usize {
+        BUFFER_BYTES.saturating_sub(self.bytes.len()).min(usize::try_from(self.window).unwrap_or(0))
     }
 
     pub(crate) fn data(&mut self, stream: u32, data: &[u8], ends: bool) {
         self.window -= data.len() as i64;
-        let mut pieces = data.chunks(MAX_PAYLOAD);
-        if pieces.len() > 1 {
-            self.bytes.reserve(CLOGGED.saturating_sub(self.bytes.len()));
+        let mut chunks = data.chunks(MAX_PAYLOAD);
+        if chunks.len() > 1 {
+            self.bytes.reserve(BACKPRESSURE_BYTES.saturating_sub(self.bytes.len()));
         }
-        while let Some(piece) = pieces.next() {
-            self.frame(kind::DATA, when(ends && pieces.len() == 0, flag::END_STREAM), stream, piece);
+        while let Some(chunk) = chunks.next() {
+            self.frame(kind::DATA, flag_if(ends && chunks.len() == 0, flag::END_STREAM), stream, chunk);
         }
     }
 
-    pub(crate) fn is_clogged(&self) -> bool {
-        self.bytes.len() >= CLOGGED
+    pub(crate) fn is_backed_up(&self) -> bool {
+        self.bytes.len() >= BACKPRESSURE_BYTES
     }
 
     pub(crate) fn unwritten(&self) -> &[u8] {
@@ -102,13 +102,13 @@ impl Output {
         if self.written == self.bytes.len() {
             self.written = 0;
             self.bytes.clear();
-            if self.bytes.capacity() > KEPT {
-                self.bytes = Vec::with_capacity(KEPT);
+            if self.bytes.capacity() > RETAINED_BYTES {
+                self.bytes = Vec::with_capacity(RETAINED_BYTES);
             }
         }
     }
 }
 
-fn when(set: bool, flag: u8) -> u8 {
+fn flag_if(set: bool, flag: u8) -> u8 {
     if set { flag } else { 0 }
 }

@@ -9,20 +9,20 @@ use crate::{
     frame::{self, HEAD, Head, LARGEST, MAX_PAYLOAD, PREFACE, flag, kind, setting},
     hpack::Decoder,
     request::Fields,
-    stream::Answer,
+    stream::ResponseFuture,
 };
 
 /// Extra frames allowed per header block, beyond those needed for the maximum size (CVE-2024-27316).
 const SPARE_FRAMES: usize = 5;
 
-pub(crate) struct Receiver<F, R: Answer> {
+pub(crate) struct Receiver<F, R: ResponseFuture> {
     pub(crate) connection: Connection<F, R>,
     /// The part of the preface not yet received.
     preface: &'static [u8],
     has_settings: bool,
     /// An incomplete frame.
     partial: Vec<u8>,
-    unended: Option<Block>,
+    unfinished: Option<Block>,
     decoder: Decoder,
 }
 
@@ -33,10 +33,10 @@ struct Block {
     frames: usize,
 }
 
-impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
+impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
     pub(crate) fn new(connection: Connection<F, R>) -> Self {
         let (partial, decoder) = (Vec::new(), Decoder::new());
-        Self { connection, preface: PREFACE, has_settings: false, partial, unended: None, decoder }
+        Self { connection, preface: PREFACE, has_settings: false, partial, unfinished: None, decoder }
     }
 
     /// Processes input. Must not be called again after an error.
@@ -67,7 +67,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
         let (head, payload) = (Head::read(whole).expect("the frame is complete"), &whole[HEAD..]);
         self.has_settings |= head.kind == kind::SETTINGS;
         demand(self.has_settings, Code::Protocol, "expected SETTINGS after the preface")?;
-        if let Some(block) = self.unended.take() {
+        if let Some(block) = self.unfinished.take() {
             let continues = head.kind == kind::CONTINUATION && head.stream == block.first.stream;
             demand(continues, Code::Protocol, "expected CONTINUATION")?;
             return self.continuation(block, head, payload);
@@ -79,7 +79,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
             }
             kind::HEADERS => self.headers(head, head.unpadded(payload)?)?,
             kind::CONTINUATION => demand(false, Code::Protocol, "unexpected CONTINUATION")?,
-            kind::PRIORITY => _ = behind_priority(head, payload)?,
+            kind::PRIORITY => _ = skip_priority(head, payload)?,
             kind::RST_STREAM => connection.cancel(head.stream)?,
             kind::SETTINGS if !head.has(flag::ACK) => self.settings(payload)?,
             kind::PING if head.has(flag::ACK) => connection.pong(payload),
@@ -92,7 +92,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
     }
 
     fn headers(&mut self, head: Head, payload: &[u8]) -> Result<()> {
-        let bytes = if head.has(flag::PRIORITY) { behind_priority(head, payload)? } else { payload };
+        let bytes = if head.has(flag::PRIORITY) { skip_priority(head, payload)? } else { payload };
         if head.has(flag::END_HEADERS) {
             return self.block(head, bytes);
         }
@@ -101,13 +101,13 @@ impl<F: Fn(Request<Incoming>) -> R, R: Answer> Receiver<F, R> {
 
     fn continuation(&mut self, mut block: Block, head: Head, bytes: &[u8]) -> Result<()> {
         block.frames += 1;
-        let most = self.connection.limits.header_bytes as usize / MAX_PAYLOAD + SPARE_FRAMES;
-        demand(block.frames <= most, Code::EnhanceYourCalm, "too_many_continuations")?;
+        let max = self.connection.limits.header_bytes as usize / MAX_PAYLOAD + SPARE_FRAMES;
+        demand(block.frames <= max, Code::EnhanceYourCalm, "too_many_continuations")?;
         block.bytes.extend_from_slice(bytes);
         if head.has(flag::END_HEADERS) {
             return self.block(block.first, &block.bytes);
         }
-        self.unended = Some(block);
+        self.unfinished = Some(block);
         Ok(())
     }
 
@@ -151,7 +151,7 @@ fn needed(beginning: &[u8]) -> Result<usize> {
     Head::read(beginning).map_or(Ok(HEAD), |head| head.check().map(|()| HEAD + head.length))
 }
 
-fn behind_priority(head: Head, payload: &[u8]) -> Result<&[u8]> {
+fn skip_priority(head: Head, payload: &[u8]) -> Result<&[u8]> {
     demand(payload.len() >= 5, Code::FrameSize, "truncated priority fields")?;
     demand(frame::number(payload) != head.stream, Code::Protocol, "stream depends on itself")?;
     Ok(&payload[5..])

@@ -6,13 +6,13 @@ use http::{
     uri,
 };
 
-use crate::hpack::{Field, Meaning};
+use crate::hpack::{Field, FieldKind};
 
 /// Decoding stops at this multiple of the size limit, because a few bytes can repeat a long table entry many times.
-const HOPELESS: usize = 16;
+const ABORT_FACTOR: usize = 16;
 
 /// Why a request is rejected.
-pub(crate) enum Refusal {
+pub(crate) enum Rejection {
     Malformed,
     TooLarge,
 }
@@ -23,40 +23,40 @@ pub(crate) struct Fields {
     target: uri::Parts,
     headers: HeaderMap,
     size: usize,
-    most: usize,
-    refusal: Option<Refusal>,
+    max: usize,
+    rejection: Option<Rejection>,
     grpc_only: bool,
 }
 
 impl Fields {
-    pub(crate) fn new(most: u32) -> Self {
+    pub(crate) fn new(max: u32) -> Self {
         let (target, headers) = Default::default();
-        Self { method: None, target, headers, size: 0, most: most as usize, refusal: None, grpc_only: false }
+        Self { method: None, target, headers, size: 0, max: max as usize, rejection: None, grpc_only: false }
     }
 
     /// Adds a field. Returns `None` to abort decoding.
     pub(crate) fn add(&mut self, field: &Field) -> Option<()> {
         self.size += field.size;
-        if self.size > self.most {
-            self.refusal = Some(Refusal::TooLarge);
-            return (self.size / HOPELESS <= self.most).then_some(());
+        if self.size > self.max {
+            self.rejection = Some(Rejection::TooLarge);
+            return (self.size / ABORT_FACTOR <= self.max).then_some(());
         }
         let fits = match &field.meaning {
-            Some(Meaning::Header(name, value)) => self.headers.try_append(name, value.clone()).is_ok(),
-            Some(Meaning::GrpcOnly) => {
+            Some(FieldKind::Header(name, value)) => self.headers.try_append(name, value.clone()).is_ok(),
+            Some(FieldKind::GrpcOnly) => {
                 self.grpc_only = true;
                 true
             }
             // Pseudo-headers must come first, each once.
             Some(_) if !self.headers.is_empty() => false,
-            Some(Meaning::Method(method)) => self.method.replace(method.clone()).is_none(),
-            Some(Meaning::Scheme(scheme)) => self.target.scheme.replace(scheme.clone()).is_none(),
-            Some(Meaning::Authority(authority)) => self.target.authority.replace(authority.clone()).is_none(),
-            Some(Meaning::Path(path)) => self.target.path_and_query.replace(path.clone()).is_none(),
+            Some(FieldKind::Method(method)) => self.method.replace(method.clone()).is_none(),
+            Some(FieldKind::Scheme(scheme)) => self.target.scheme.replace(scheme.clone()).is_none(),
+            Some(FieldKind::Authority(authority)) => self.target.authority.replace(authority.clone()).is_none(),
+            Some(FieldKind::Path(path)) => self.target.path_and_query.replace(path.clone()).is_none(),
             None => false,
         };
         if !fits {
-            self.refusal = Some(Refusal::Malformed);
+            self.rejection = Some(Rejection::Malformed);
         }
         Some(())
     }
@@ -65,24 +65,24 @@ impl Fields {
         let uri::Parts { scheme, authority, path_and_query, .. } = &self.target;
         !self.grpc_only
             && matches!(
-                (&self.refusal, &self.method, scheme, authority, path_and_query),
+                (&self.rejection, &self.method, scheme, authority, path_and_query),
                 (None, None, None, None, None)
             )
     }
 
     /// Returns the request and its declared content length.
-    pub(crate) fn request(self) -> Result<(Request<()>, Option<u64>), Refusal> {
-        match self.refusal {
-            Some(refusal) => Err(refusal),
-            None => self.well_formed().ok_or(Refusal::Malformed),
+    pub(crate) fn request(self) -> Result<(Request<()>, Option<u64>), Rejection> {
+        match self.rejection {
+            Some(rejection) => Err(rejection),
+            None => self.well_formed().ok_or(Rejection::Malformed),
         }
     }
 
     fn well_formed(mut self) -> Option<(Request<()>, Option<u64>)> {
         let mut length = None;
-        for said in self.headers.get_all(CONTENT_LENGTH) {
-            let said = said.to_str().ok().filter(|digits| !digits.starts_with('+'))?.parse().ok()?;
-            if *length.get_or_insert(said) != said {
+        for declared in self.headers.get_all(CONTENT_LENGTH) {
+            let declared = declared.to_str().ok().filter(|digits| !digits.starts_with('+'))?.parse().ok()?;
+            if *length.get_or_insert(declared) != declared {
                 return None;
             }
         }

@@ -18,32 +18,32 @@ use crate::{
 };
 
 /// Chunks that a response may produce before yielding to other streams.
-const CHUNKS_A_TURN: usize = 64;
+const CHUNKS_PER_POLL: usize = 64;
 
 /// A response future.
-pub(crate) trait Answer: Future<Output = Response<Self::Body>> + Unpin {
+pub(crate) trait ResponseFuture: Future<Output = Response<Self::Body>> + Unpin {
     type Body: Body<Data = Bytes> + Unpin;
 }
 
-impl<R: Future<Output = Response<B>> + Unpin, B: Body<Data = Bytes> + Unpin> Answer for R {
+impl<R: Future<Output = Response<B>> + Unpin, B: Body<Data = Bytes> + Unpin> ResponseFuture for R {
     type Body = B;
 }
 
-pub(crate) struct Stream<R: Answer> {
+pub(crate) struct Stream<R: ResponseFuture> {
     pub(crate) id: u32,
-    pub(crate) inward: Inward,
+    pub(crate) recv: RecvHalf,
     stage: Stage<R>,
     /// The request is a `HEAD`.
     bodiless: bool,
     pub(crate) was_polled: bool,
-    /// What the client has granted beyond the initial window, less what was sent.
+    /// Bytes that the client has granted beyond the initial window, minus the bytes sent.
     credit: i64,
 }
 
-enum Stage<R: Answer> {
-    Asked(R),
+enum Stage<R: ResponseFuture> {
+    Requested(R),
     /// The body is polled only after the previous chunk is sent, which applies backpressure to the handler.
-    Answering(R::Body, Bytes),
+    Responding(R::Body, Bytes),
 }
 
 /// The result of polling a stream.
@@ -57,7 +57,7 @@ pub(crate) enum Progress {
 }
 
 /// The receive half of a stream.
-pub(crate) struct Inward {
+pub(crate) struct RecvHalf {
     feed: Feed,
     window: Window,
     /// Bytes that came and still count against the windows.
@@ -66,7 +66,7 @@ pub(crate) struct Inward {
     announced: Option<u64>,
 }
 
-impl Inward {
+impl RecvHalf {
     pub(crate) fn new(feed: Feed, window: u32, announced: Option<u64>) -> Self {
         Self { feed, window: Window::new(window), held: 0, announced }
     }
@@ -84,26 +84,29 @@ impl Inward {
         if !self.window.admit(counted) {
             return Err(Code::FlowControl);
         }
-        if let Some(left) = &mut self.announced {
-            *left = left.checked_sub(data.len() as u64).filter(|left| !ends || *left == 0).ok_or(Code::Protocol)?;
+        if let Some(remaining) = &mut self.announced {
+            *remaining = remaining
+                .checked_sub(data.len() as u64)
+                .filter(|remaining| !ends || *remaining == 0)
+                .ok_or(Code::Protocol)?;
         }
         self.feed.push(data, ends.then_some(Ok(())));
         Ok(())
     }
 }
 
-impl<R: Answer> Stream<R> {
-    pub(crate) fn new(id: u32, inward: Inward, answer: R, bodiless: bool) -> Self {
-        Self { id, inward, stage: Stage::Asked(answer), bodiless, was_polled: false, credit: 0 }
+impl<R: ResponseFuture> Stream<R> {
+    pub(crate) fn new(id: u32, recv: RecvHalf, response: R, bodiless: bool) -> Self {
+        Self { id, recv, stage: Stage::Requested(response), bodiless, was_polled: false, credit: 0 }
     }
 
     /// Whether its response has not begun.
-    pub(crate) fn is_unanswered(&self) -> bool {
-        matches!(self.stage, Stage::Asked(_))
+    pub(crate) fn awaits_response(&self) -> bool {
+        matches!(self.stage, Stage::Requested(_))
     }
 
     pub(crate) fn has_unsent(&self) -> bool {
-        matches!(&self.stage, Stage::Answering(_, chunk) if !chunk.is_empty())
+        matches!(&self.stage, Stage::Responding(_, chunk) if !chunk.is_empty())
     }
 
     /// Grows the send window. Returns false if it overflows.
@@ -114,19 +117,19 @@ impl<R: Answer> Stream<R> {
 
     /// Returns consumed bytes to the receive windows.
     pub(crate) fn reopen(&mut self, connection: &mut Window, out: &mut Output) {
-        let inward = &mut self.inward;
-        let read = inward.held - inward.feed.unread();
-        inward.held -= read;
+        let recv = &mut self.recv;
+        let read = recv.held - recv.feed.unread();
+        recv.held -= read;
         connection.free(read);
-        if !inward.has_ended() {
-            inward.window.free(read);
-            out.window_update(self.id, inward.window.update());
+        if !recv.has_ended() {
+            recv.window.free(read);
+            out.window_update(self.id, recv.window.update());
         }
     }
 
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, out: &mut Output) -> Progress {
         self.was_polled = true;
-        for _ in 0..CHUNKS_A_TURN {
+        for _ in 0..CHUNKS_PER_POLL {
             if let Some(progress) = self.step(cx, out) {
                 return progress;
             }
@@ -138,18 +141,18 @@ impl<R: Answer> Stream<R> {
     /// Advances the response. Returns `None` if it can continue immediately.
     fn step(&mut self, cx: &mut Context<'_>, out: &mut Output) -> Option<Progress> {
         match &mut self.stage {
-            Stage::Asked(answer) => {
-                let Poll::Ready(response) = Pin::new(answer).poll(cx) else { return Some(Progress::Waits) };
+            Stage::Requested(reply) => {
+                let Poll::Ready(response) = Pin::new(reply).poll(cx) else { return Some(Progress::Waits) };
                 let (mut head, body) = response.into_parts();
                 if let Some(length) = body.size_hint().exact().filter(|length| *length > 0) {
                     head.headers.entry(CONTENT_LENGTH).or_insert(length.into());
                 }
                 let ends = self.bodiless || body.is_end_stream();
                 out.headers(self.id, Some(head.status), &head.headers, ends);
-                self.stage = Stage::Answering(body, Bytes::new());
+                self.stage = Stage::Responding(body, Bytes::new());
                 return ends.then_some(Progress::Done);
             }
-            Stage::Answering(body, chunk) if chunk.is_empty() => match Pin::new(body).poll_frame(cx) {
+            Stage::Responding(body, chunk) if chunk.is_empty() => match Pin::new(body).poll_frame(cx) {
                 Poll::Pending => return Some(Progress::Waits),
                 Poll::Ready(Some(Err(_))) => return Some(Progress::Failed),
                 Poll::Ready(None) => out.frame(kind::DATA, flag::END_STREAM, self.id, &[]),
@@ -161,9 +164,9 @@ impl<R: Answer> Stream<R> {
                     }
                 },
             },
-            Stage::Answering(body, chunk) => {
+            Stage::Responding(body, chunk) => {
                 let window = usize::try_from(self.credit + out.initial_window).unwrap_or(0);
-                let length = chunk.len().min(window).min(out.room());
+                let length = chunk.len().min(window).min(out.remaining_capacity());
                 let ends = length == chunk.len() && body.is_end_stream();
                 out.data(self.id, &chunk[..length], ends);
                 self.credit -= length as i64;

@@ -13,7 +13,7 @@ use std::{
 };
 
 /// Maximum slots kept by an idle connection.
-const KEPT: usize = 128;
+const RETAINED_SLOTS: usize = 128;
 
 pub(crate) struct Streams<T> {
     slots: Vec<Slot<T>>,
@@ -26,7 +26,7 @@ pub(crate) struct Streams<T> {
 
 struct Slot<T> {
     stream: Option<T>,
-    bell: Arc<Bell>,
+    stream_waker: Arc<StreamWaker>,
     waker: Waker,
     is_blocked: bool,
 }
@@ -38,10 +38,10 @@ struct Woken {
     connection: Option<Waker>,
 }
 
-struct Bell {
+struct StreamWaker {
     slot: usize,
     /// Whether the slot is in the wake queue.
-    rung: AtomicBool,
+    queued: AtomicBool,
     woken: Arc<Mutex<Woken>>,
 }
 
@@ -49,13 +49,13 @@ fn lock(woken: &Mutex<Woken>) -> MutexGuard<'_, Woken> {
     woken.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Wake for Bell {
+impl Wake for StreamWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if self.rung.swap(true, AcqRel) {
+        if self.queued.swap(true, AcqRel) {
             return;
         }
         let mut woken = lock(&self.woken);
@@ -82,8 +82,14 @@ impl<T> Streams<T> {
     pub(crate) fn insert(&mut self, id: u32, make: impl FnOnce(&Waker) -> T) {
         let slot = self.free.pop().unwrap_or(self.slots.len());
         if slot == self.slots.len() {
-            let bell = Arc::new(Bell { slot, rung: AtomicBool::new(false), woken: Arc::clone(&self.woken) });
-            self.slots.push(Slot { stream: None, waker: Arc::clone(&bell).into(), bell, is_blocked: false });
+            let stream_waker =
+                Arc::new(StreamWaker { slot, queued: AtomicBool::new(false), woken: Arc::clone(&self.woken) });
+            self.slots.push(Slot {
+                stream: None,
+                waker: Arc::clone(&stream_waker).into(),
+                stream_waker,
+                is_blocked: false,
+            });
         }
         self.by_id.insert(id, slot);
         let slot = &mut self.slots[slot];
@@ -95,7 +101,7 @@ impl<T> Streams<T> {
         let slot = self.by_id.remove(&id)?;
         self.free.push(slot);
         let stream = self.slots[slot].stream.take();
-        if self.by_id.is_empty() && self.slots.len() > KEPT {
+        if self.by_id.is_empty() && self.slots.len() > RETAINED_SLOTS {
             *self = Self::new();
         }
         stream
@@ -123,27 +129,27 @@ impl<T> Streams<T> {
         }
     }
 
-    /// Returns the next slot to poll. `room` is whether the connection can send more.
-    pub(crate) fn next(&mut self, room: bool) -> Option<usize> {
-        if room && let Some(slot) = self.blocked.pop_front() {
+    /// Returns the next slot to poll. `capacity` is whether the connection can send more.
+    pub(crate) fn next(&mut self, capacity: bool) -> Option<usize> {
+        if capacity && let Some(slot) = self.blocked.pop_front() {
             self.slots[slot].is_blocked = false;
             return Some(slot);
         }
         let slot = lock(&self.woken).slots.pop_front()?;
         // Swap rather than store, to synchronize with wakers that found the flag already set.
-        self.slots[slot].bell.rung.swap(false, AcqRel);
+        self.slots[slot].stream_waker.queued.swap(false, AcqRel);
         Some(slot)
     }
 
     /// Starts a turn, during which the connection needs no waking.
-    pub(crate) fn attend(&self) {
+    pub(crate) fn begin_poll(&self) {
         lock(&self.woken).connection = None;
     }
 
     /// Ends a turn. The connection is woken as soon as a stream is ready.
-    pub(crate) fn rest(&self, connection: &Waker, room: bool) {
+    pub(crate) fn end_poll(&self, connection: &Waker, capacity: bool) {
         let mut woken = lock(&self.woken);
-        if woken.slots.is_empty() && (!room || self.blocked.is_empty()) {
+        if woken.slots.is_empty() && (!capacity || self.blocked.is_empty()) {
             woken.connection = Some(connection.clone());
         } else {
             connection.wake_by_ref();

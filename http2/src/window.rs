@@ -17,7 +17,7 @@ impl Window {
 
     /// Deducts received bytes. Returns false if they exceed the window.
     pub(crate) fn admit(&mut self, bytes: usize) -> bool {
-        self.open.checked_sub(bytes).map(|left| self.open = left).is_some()
+        self.open.checked_sub(bytes).map(|remaining| self.open = remaining).is_some()
     }
 
     pub(crate) fn free(&mut self, bytes: usize) {

@@ -11,8 +11,8 @@ use std::{
 
 use clap::{Args, Parser, Subcommand};
 use conclave_operator::{
-    control::{self, Lease, Look},
-    members::Silences,
+    control::{self, Lease, Observation},
+    members::UnreachableSince,
     metrics::{self, Metrics},
     plan::{Plan, plan},
     resource::{ConclaveCluster, definitions},
@@ -79,8 +79,8 @@ fn default_name() -> String {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let done = match Cli::parse().command {
-        Command::Run(asked) => run(asked).await,
-        Command::Plan(asked) => show(asked).await,
+        Command::Run(request) => run(request).await,
+        Command::Plan(request) => show(request).await,
         Command::Crd => crd(),
         Command::Version => {
             println!("conclave-operator {}", env!("CARGO_PKG_VERSION"));
@@ -98,25 +98,26 @@ async fn main() -> ExitCode {
 
 type Done = Result<(), Box<dyn std::error::Error>>;
 
-async fn run(asked: Run) -> Done {
+async fn run(request: Run) -> Done {
     let filter = EnvFilter::try_from_env("CONCLAVE_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     let log = log.with_ansi(std::io::stderr().is_terminal());
-    if asked.log_json {
+    if request.log_json {
         log.json().init()
     } else {
         log.init()
     }
     let metrics = Arc::<Metrics>::default();
-    let listener = listen(asked.listen).await.map_err(|error| format!("cannot listen on {}: {error}", asked.listen))?;
+    let listener =
+        listen(request.listen).await.map_err(|error| format!("cannot listen on {}: {error}", request.listen))?;
     tokio::spawn(metrics::serve(listener, Arc::clone(&metrics)));
     let client = Client::try_default().await?;
     // Operators compete only with those that manage the same clusters.
-    let lease_name = asked
+    let lease_name = request
         .namespace
         .as_ref()
         .map_or_else(|| "conclave-operator".to_owned(), |name| format!("conclave-operator-{name}"));
-    let mut lease = Lease::new(&client, client.default_namespace(), &lease_name, &asked.name);
+    let mut lease = Lease::new(&client, client.default_namespace(), &lease_name, &request.name);
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let stop = async move {
@@ -128,9 +129,9 @@ async fn run(asked: Run) -> Done {
         () = lease.acquire() => (),
         () = &mut stop => return Ok(()),
     }
-    metrics.leads();
+    metrics.is_leader();
     tokio::select! {
-        done = control::run(client.clone(), asked.namespace.as_deref(), &asked.name, metrics, stop) => done?,
+        done = control::run(client.clone(), request.namespace.as_deref(), &request.name, metrics, stop) => done?,
         lost = lease.keep() => return Err(lost.into()),
     }
     lease.release().await;
@@ -147,10 +148,10 @@ async fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     }
 }
 
-async fn show(asked: Show) -> Done {
+async fn show(request: Show) -> Done {
     let client = Client::try_default().await?;
-    let namespace = asked.namespace.unwrap_or_else(|| client.default_namespace().to_owned());
-    let names = match asked.cluster {
+    let namespace = request.namespace.unwrap_or_else(|| client.default_namespace().to_owned());
+    let names = match request.cluster {
         Some(name) => vec![name],
         None => {
             let clusters: Api<ConclaveCluster> = Api::namespaced(client.clone(), &namespace);
@@ -161,15 +162,15 @@ async fn show(asked: Show) -> Done {
         let objects = control::read(&client, &namespace, &name).await?;
         let objects = objects.ok_or_else(|| format!("there is no ConclaveCluster {name} in {namespace}"))?;
         let urls = objects.urls();
-        let is_asked = !urls.is_empty();
-        let look = Look::through(urls, objects, &mut Silences::default()).await?;
-        if is_asked && look.answers.clusters.is_empty() {
+        let is_requested = !urls.is_empty();
+        let observation = Observation::through(urls, objects, &mut UnreachableSince::default()).await?;
+        if is_requested && observation.responses.clusters.is_empty() {
             eprintln!("no Pod of {name} responds; this is expected outside the Kubernetes network");
         }
-        match plan(&look.seen) {
-            Plan::Act(act) => println!("{name}: {:?}\n  because {}", act.step, act.why),
-            Plan::Wait(what) => println!("{name}: waiting for {what}"),
-            Plan::Blocked(why) => println!("{name}: {:?}: {}\n  {}", why.reason, why.message, why.what_to_do),
+        match plan(&observation.observed) {
+            Plan::Act(act) => println!("{name}: {:?}\n  because {}", act.step, act.reason),
+            Plan::Wait(description) => println!("{name}: waiting for {description}"),
+            Plan::Blocked(reason) => println!("{name}: {:?}: {}\n  {}", reason.reason, reason.message, reason.remedy),
             Plan::Settled => println!("{name}: nothing to do"),
         }
     }

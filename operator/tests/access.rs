@@ -1,7 +1,7 @@
 //! Tests reconciliation of users and roles against a map that stands in for the cluster.
 
 use conclave_operator::{
-    access::{Change, Found, Wanted, changes},
+    access::{Change, DesiredAccess, Found, changes},
     resource::{Access, Auth, ConclaveUser},
 };
 use serde_json::{Value, json};
@@ -25,7 +25,7 @@ fn apply(found: &mut Found, change: Change) {
         Change::Forbid { role, range } => drop(found.roles.get_mut(&role).unwrap().remove(&range).unwrap()),
         Change::AddUser(user) => assert!(found.users.insert(user, Default::default()).is_none()),
         Change::DeleteUser(user) => drop(found.users.remove(&user).unwrap()),
-        Change::GiveRole { user, role } => {
+        Change::GrantRole { user, role } => {
             assert!(role == "root" || found.roles.contains_key(&role));
             assert!(found.users.get_mut(&user).unwrap().insert(role));
         }
@@ -37,7 +37,7 @@ fn apply(found: &mut Found, change: Change) {
 }
 
 /// Reconciles with an operator that restarts after every call.
-fn settle(found: &mut Found, wanted: &Wanted) -> usize {
+fn settle(found: &mut Found, wanted: &DesiredAccess) -> usize {
     for calls in 0.. {
         match changes(wanted, found).into_iter().next() {
             Some(change) => apply(found, change),
@@ -57,24 +57,24 @@ fn users_are_created_updated_and_removed() {
         &json!([{ "access": "ReadWrite", "prefix": "/billing/" }, { "access": "Read", "key": "/rate" }]),
     );
     let audit = user("audit", &json!([{ "access": "Read", "prefix": "" }]));
-    assert_eq!(settle(&mut found, &Wanted::by(Auth::Enabled, &[billing, audit.clone()])), 14);
+    assert_eq!(settle(&mut found, &DesiredAccess::by(Auth::Enabled, &[billing, audit.clone()])), 14);
     assert!(found.checked);
-    let rights = &found.roles["conclave.dev/billing"];
-    assert_eq!(rights[&(b"/billing/".to_vec(), b"/billing0".to_vec())], Access::ReadWrite);
-    assert_eq!(rights[&(b"/rate".to_vec(), Vec::new())], Access::Read);
+    let permissions = &found.roles["conclave.dev/billing"];
+    assert_eq!(permissions[&(b"/billing/".to_vec(), b"/billing0".to_vec())], Access::ReadWrite);
+    assert_eq!(permissions[&(b"/rate".to_vec(), Vec::new())], Access::Read);
     assert_eq!(found.roles["conclave.dev/audit"][&(vec![0], vec![0])], Access::Read);
     assert!(found.users["members"].contains("root") && found.users["billing"].contains("conclave.dev/billing"));
 
     // Reduce one user's permissions and delete the other.
     let billing = user("billing", &json!([{ "access": "Read", "prefix": "/billing/" }]));
-    assert_eq!(settle(&mut found, &Wanted::by(Auth::Enabled, &[billing])), 4);
+    assert_eq!(settle(&mut found, &DesiredAccess::by(Auth::Enabled, &[billing])), 4);
     assert_eq!(found.roles["conclave.dev/billing"].len(), 1);
     assert!(!found.users.contains_key("audit") && !found.roles.contains_key("conclave.dev/audit"));
 
     // In unmanaged mode, the authentication setting is left unchanged.
-    assert_eq!(settle(&mut found, &Wanted::by(Auth::Unmanaged, &[])), 2);
+    assert_eq!(settle(&mut found, &DesiredAccess::by(Auth::Unmanaged, &[])), 2);
     assert!(found.checked);
-    assert_eq!(settle(&mut found, &Wanted::by(Auth::Disabled, &[])), 1);
+    assert_eq!(settle(&mut found, &DesiredAccess::by(Auth::Disabled, &[])), 1);
     found.users.retain(|name, _| name != "root" && name != "members");
     assert_eq!(found, untouched);
 }
@@ -82,19 +82,19 @@ fn users_are_created_updated_and_removed() {
 #[test]
 fn permissions_for_the_same_keys_add_up() {
     let both = user("both", &json!([{ "access": "Read", "key": "a" }, { "access": "Write", "key": "a" }]));
-    let wanted = Wanted::by(Auth::Unmanaged, &[both]);
+    let wanted = DesiredAccess::by(Auth::Unmanaged, &[both]);
     assert_eq!(wanted.users["both"].values().collect::<Vec<_>>(), [&Access::ReadWrite]);
 }
 
 #[test]
 fn invalid_users_are_rejected() {
-    let refused = |name: &str, permissions: Value| {
+    let rejected = |name: &str, permissions: Value| {
         let spec = json!({ "cluster": "orders", "permissions": permissions });
         ConclaveUser::new(name, serde_json::from_value(spec).unwrap()).validate_cel().unwrap_err().to_string()
     };
-    assert!(refused("root", json!([])).contains("reserved"));
-    assert!(refused("a", json!([{ "access": "Read" }])).contains("exactly one of `key`"));
-    assert!(refused("a", json!([{ "access": "Read", "key": "a", "prefix": "a" }])).contains("exactly one of `key`"));
+    assert!(rejected("root", json!([])).contains("reserved"));
+    assert!(rejected("a", json!([{ "access": "Read" }])).contains("exactly one of `key`"));
+    assert!(rejected("a", json!([{ "access": "Read", "key": "a", "prefix": "a" }])).contains("exactly one of `key`"));
     let mut moved = user("a", &json!([]));
     moved.spec.cluster = "books".to_owned();
     assert!(moved.validate_cel_update(&user("a", &json!([]))).unwrap_err().to_string().contains("immutable"));

@@ -2,7 +2,7 @@
 
 use conclave_operator::{
     manifest,
-    members::{Answers, Silences},
+    members::{MemberResponses, UnreachableSince},
     observe::{MEMBER, Objects},
     plan::{ClusterId, Disk, Kind, MemberId, Mode, Observed, Reason, Serial, Stage, Status, Step},
     resource::Unreadable,
@@ -11,55 +11,57 @@ use serde_json::json;
 
 use crate::{
     observing::{objects, stored},
-    situations::{CLUSTER, NOW_S, begins, disk, id, member, nothing, reason, settled, step, with},
+    situations::{CLUSTER, NOW_S, begins, disk, empty_state, id, member, reason, settled, step, with},
 };
 
 const OTHER: Option<ClusterId> = Some(ClusterId(0xc2));
 
 fn with_disks(disks: &[(u32, Disk)]) -> Observed {
-    with(nothing(3), |seen| seen.disks = disks.iter().map(|(serial, disk)| (Serial(*serial), *disk)).collect())
+    with(empty_state(3), |observed| {
+        observed.disks = disks.iter().map(|(serial, disk)| (Serial(*serial), *disk)).collect()
+    })
 }
 
-fn adopted(seen: &Observed) -> Status {
-    let Step::Note(status) = step(seen) else { panic!("not adopted") };
+fn adopted(observed: &Observed) -> Status {
+    let Step::Note(status) = step(observed) else { panic!("not adopted") };
     assert_eq!(status.stage, Stage::Running { cluster: CLUSTER, operation: None });
     status
 }
 
 #[test]
 fn disks_of_removed_members_are_skipped_and_their_serials_not_reused() {
-    let removed = Disk { kept: true, cluster: OTHER, ..disk(9) };
+    let removed = Disk { retained: true, cluster: OTHER, ..disk(9) };
     assert_eq!(adopted(&with_disks(&[(2, disk(2)), (5, disk(5)), (9, removed)])).next_serial, Serial(10));
 }
 
 #[test]
 fn mixed_removed_or_unlabelled_disks_block() {
-    for seen in [
+    for observed in [
         with_disks(&[(1, disk(1)), (2, Disk { cluster: OTHER, ..disk(2) })]),
-        with_disks(&[(1, Disk { kept: true, ..disk(1) })]),
+        with_disks(&[(1, Disk { retained: true, ..disk(1) })]),
         with_disks(&[(1, Disk { member: None, cluster: None, ..disk(1) })]),
     ] {
-        assert_eq!(reason(&seen), Reason::DisksOfBefore);
+        assert_eq!(reason(&observed), Reason::DisksOfBefore);
     }
 }
 
 #[test]
 fn the_serial_of_a_member_without_a_disk_is_not_reused() {
-    let seen = with(settled(3), |seen| {
-        seen.disks.remove(&Serial(3));
-        seen.pods.remove(&Serial(3));
-        seen.status.next_serial = Serial(3);
-        member(seen, 3).silent_since_s = Some(NOW_S);
+    let observed = with(settled(3), |observed| {
+        observed.disks.remove(&Serial(3));
+        observed.pods.remove(&Serial(3));
+        observed.status.next_serial = Serial(3);
+        member(observed, 3).silent_since_s = Some(NOW_S);
     });
-    assert_eq!(begins(&seen), Kind::Add { serial: Serial(4), instead_of: Some(id(3)) });
+    assert_eq!(begins(&observed), Kind::Add { serial: Serial(4), replaces: Some(id(3)) });
 }
 
 #[test]
 fn disks_that_do_not_fit_the_member_list_are_never_deleted() {
-    assert_eq!(reason(&with(settled(1), |seen| member(seen, 1).serial = None)), Reason::DisksOfBefore);
+    assert_eq!(reason(&with(settled(1), |observed| member(observed, 1).serial = None)), Reason::DisksOfBefore);
     for cluster in [None, OTHER] {
-        let seen = with(settled(1), |seen| seen.disks.extend([(Serial(7), Disk { cluster, ..disk(7) })]));
-        assert_eq!(step(&seen), Step::KeepDisk { serial: Serial(7) });
+        let observed = with(settled(1), |observed| observed.disks.extend([(Serial(7), Disk { cluster, ..disk(7) })]));
+        assert_eq!(step(&observed), Step::KeepDisk { serial: Serial(7) });
     }
 }
 
@@ -74,13 +76,15 @@ fn with_old_claim() -> Objects {
 
 #[test]
 fn a_claim_without_a_cluster_id_is_adopted_once_its_member_responds() {
-    let observe = |answers: &Answers| with_old_claim().observed(NOW_S, answers, &Silences::default()).unwrap();
+    let observe = |responses: &MemberResponses| {
+        with_old_claim().observed(NOW_S, responses, &UnreachableSince::default()).unwrap()
+    };
     let resume = Step::CreatePod { serial: Serial(2), mode: Mode::Resume(Some(MemberId(0xab))) };
-    assert_eq!(step(&observe(&Answers::default())), resume);
-    let from = |id| Answers {
+    assert_eq!(step(&observe(&MemberResponses::default())), resume);
+    let from = |id| MemberResponses {
         clusters: [CLUSTER].into(),
         infos: [(MemberId(id), Default::default())].into(),
-        ..Answers::default()
+        ..MemberResponses::default()
     };
     assert_eq!(step(&observe(&from(0xff))), resume);
     assert_eq!(adopted(&observe(&from(0xab))).next_serial, Serial(3));
@@ -90,6 +94,6 @@ fn a_claim_without_a_cluster_id_is_adopted_once_its_member_responds() {
 fn a_claim_from_another_namespace_is_refused() {
     let mut objects = with_old_claim();
     objects.cluster.metadata.namespace = Some("copy".to_owned());
-    let observed = objects.observed(NOW_S, &Answers::default(), &Silences::default());
+    let observed = objects.observed(NOW_S, &MemberResponses::default(), &UnreachableSince::default());
     assert!(matches!(observed, Err(Unreadable::MovedDisk { .. })), "{observed:?}");
 }

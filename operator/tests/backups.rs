@@ -1,7 +1,7 @@
 //! Tests the backup lifecycle, schedules and backup Pods.
 
 use conclave_operator::{
-    backup::{Act, Next, Times, next, surplus},
+    backup::{BackupAction, Next, Times, next, surplus},
     manifest,
     resource::{BackupPhase, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster},
 };
@@ -38,34 +38,34 @@ fn stored() -> Value {
     container("store", 0, include_str!("../../ctl/src/backup/golden/manifest.json"))
 }
 
-fn look(status: &Value, pod: Option<&Pod>, later_s: u64) -> Next {
+fn next_action(status: &Value, pod: Option<&Pod>, later_s: u64) -> Next {
     next(&backup(status), Some(&cluster()), pod, ENDED_S + later_s)
 }
 
 #[test]
 fn a_backup_is_taken_once() {
-    let fresh = look(&Value::Null, None, 0);
-    assert_eq!((fresh.act, fresh.status.phase), (Act::MakePod { attempt: 1 }, BackupPhase::Pending));
-    let works = look(&Value::Null, Some(&pod(1, "Running", &[])), 0);
-    assert_eq!((works.act, works.status.phase, works.status.attempts), (Act::Rest, BackupPhase::Running, 1));
+    let fresh = next_action(&Value::Null, None, 0);
+    assert_eq!((fresh.act, fresh.status.phase), (BackupAction::MakePod { attempt: 1 }, BackupPhase::Pending));
+    let works = next_action(&Value::Null, Some(&pod(1, "Running", &[])), 0);
+    assert_eq!((works.act, works.status.phase, works.status.attempts), (BackupAction::Idle, BackupPhase::Running, 1));
 
-    let thins_out = look(&Value::Null, Some(&pod(1, "Running", &[stored()])), 0);
-    assert_eq!((thins_out.act, thins_out.status.phase), (Act::Rest, BackupPhase::Running));
+    let thins_out = next_action(&Value::Null, Some(&pod(1, "Running", &[stored()])), 0);
+    assert_eq!((thins_out.act, thins_out.status.phase), (BackupAction::Idle, BackupPhase::Running));
     assert_eq!(thins_out.status.name.as_deref(), Some(NAME));
-    let noted = serde_json::to_value(&thins_out.status).unwrap();
+    let recorded = serde_json::to_value(&thins_out.status).unwrap();
     for pod in [None, Some(&pod(1, "Succeeded", &[stored(), container("prune", 0, "")]))] {
-        let done = look(&noted, pod, 0);
-        assert_eq!((done.act, done.status.phase), (Act::DeletePod, BackupPhase::Succeeded));
+        let done = next_action(&recorded, pod, 0);
+        assert_eq!((done.act, done.status.phase), (BackupAction::DeletePod, BackupPhase::Succeeded));
         assert_eq!((done.status.revision, done.status.bytes), (Some(12_345), Some(4_194_336)));
-        let noted = serde_json::to_value(&done.status).unwrap();
-        assert_eq!(look(&noted, None, 9), Next { act: Act::Rest, status: done.status });
+        let recorded = serde_json::to_value(&done.status).unwrap();
+        assert_eq!(next_action(&recorded, None, 9), Next { act: BackupAction::Idle, status: done.status });
     }
 }
 
 #[test]
 fn a_failed_prune_does_not_fail_the_backup() {
     let pod = pod(1, "Failed", &[stored(), container("prune", 1, "Error: AccessDenied\nHint:  ask somebody\n")]);
-    let done = look(&Value::Null, Some(&pod), 0).status;
+    let done = next_action(&Value::Null, Some(&pod), 0).status;
     assert_eq!(done.phase, BackupPhase::Succeeded);
     assert_eq!(done.message, "cannot prune older backups: Error: AccessDenied Hint: ask somebody");
 }
@@ -73,19 +73,19 @@ fn a_failed_prune_does_not_fail_the_backup() {
 #[test]
 fn a_failed_backup_is_retried_up_to_a_limit() {
     let failed = |attempt| pod(attempt, "Failed", &[container("store", 5, "Error: etcdserver: no leader\n")]);
-    let first = look(&Value::Null, Some(&failed(1)), 5);
-    assert_eq!(first.act, Act::LookAgain { after_s: 10 });
+    let first = next_action(&Value::Null, Some(&failed(1)), 5);
+    assert_eq!(first.act, BackupAction::Requeue { after_s: 10 });
     assert_eq!(first.status.message, "attempt 1 of 5 failed: Error: etcdserver: no leader");
-    assert_eq!(look(&Value::Null, Some(&failed(1)), 15).act, Act::DeletePod);
-    assert_eq!(look(&Value::Null, Some(&failed(3)), 0).act, Act::LookAgain { after_s: 240 });
-    let noted = serde_json::to_value(&first.status).unwrap();
-    assert_eq!(look(&noted, None, 15).act, Act::MakePod { attempt: 2 });
+    assert_eq!(next_action(&Value::Null, Some(&failed(1)), 15).act, BackupAction::DeletePod);
+    assert_eq!(next_action(&Value::Null, Some(&failed(3)), 0).act, BackupAction::Requeue { after_s: 240 });
+    let recorded = serde_json::to_value(&first.status).unwrap();
+    assert_eq!(next_action(&recorded, None, 15).act, BackupAction::MakePod { attempt: 2 });
 
-    let last = look(&noted, Some(&failed(5)), 0);
-    assert_eq!((last.act, last.status.phase), (Act::DeletePod, BackupPhase::Failed));
+    let last = next_action(&recorded, Some(&failed(5)), 0);
+    assert_eq!((last.act, last.status.phase), (BackupAction::DeletePod, BackupPhase::Failed));
     assert_eq!(last.status.message, "gave up after 5 attempts: Error: etcdserver: no leader");
-    let taken_away = look(&json!({ "phase": "Running", "attempts": 5 }), None, 0);
-    assert_eq!((taken_away.act, taken_away.status.phase), (Act::Rest, BackupPhase::Failed));
+    let taken_away = next_action(&json!({ "phase": "Running", "attempts": 5 }), None, 0);
+    assert_eq!((taken_away.act, taken_away.status.phase), (BackupAction::Idle, BackupPhase::Failed));
 }
 
 /// Its node has disappeared without being reported.
@@ -93,19 +93,19 @@ fn a_failed_backup_is_retried_up_to_a_limit() {
 fn a_pod_stuck_terminating_does_not_block_retries() {
     let mut stuck = pod(1, "Running", &[]);
     stuck.metadata.deletion_timestamp = serde_json::from_value(json!(ENDED)).unwrap();
-    let waits = look(&Value::Null, Some(&stuck), 300);
-    assert_eq!((waits.act, waits.status.attempts), (Act::LookAgain { after_s: 300 }, 1));
-    assert_eq!(look(&Value::Null, Some(&stuck), 301).act, Act::MakePod { attempt: 2 });
+    let waits = next_action(&Value::Null, Some(&stuck), 300);
+    assert_eq!((waits.act, waits.status.attempts), (BackupAction::Requeue { after_s: 300 }, 1));
+    assert_eq!(next_action(&Value::Null, Some(&stuck), 301).act, BackupAction::MakePod { attempt: 2 });
 }
 
 #[test]
 fn a_backup_waits_for_a_missing_or_hibernating_cluster() {
     let waits = next(&backup(&Value::Null), None, None, ENDED_S);
-    assert_eq!((waits.act, waits.status.phase), (Act::LookAgain { after_s: 30 }, BackupPhase::Pending));
+    assert_eq!((waits.act, waits.status.phase), (BackupAction::Requeue { after_s: 30 }, BackupPhase::Pending));
     assert_eq!(waits.status.message, "there is no ConclaveCluster orders in this namespace");
     let mut asleep = cluster();
     asleep.spec.hibernate = true;
-    assert_eq!(next(&backup(&Value::Null), Some(&asleep), None, ENDED_S).act, Act::LookAgain { after_s: 30 });
+    assert_eq!(next(&backup(&Value::Null), Some(&asleep), None, ENDED_S).act, BackupAction::Requeue { after_s: 30 });
 }
 
 /// 14:13:20 UTC, a Monday.
@@ -122,11 +122,11 @@ fn missed_runs_cause_one_catch_up_backup() {
     let mondays = Times::read("30 2 * * MON").unwrap();
     assert_eq!(mondays.due(0, ENDED_S), Some(last_s - 11 * hour - hour / 2));
     assert_eq!(mondays.after(ENDED_S), Some(last_s - 11 * hour - hour / 2 + 7 * day));
-    for (schedule, why) in
+    for (schedule, reason) in
         [("0 0 30 2 *", "matches no date"), ("60 * * * *", "60"), ("0 0 * * * *", "5 fields"), ("", "empty")]
     {
-        let said = Times::read(schedule).unwrap_err();
-        assert!(said.contains(why), "{schedule:?}: {said}");
+        let message = Times::read(schedule).unwrap_err();
+        assert!(message.contains(reason), "{schedule:?}: {message}");
     }
 }
 
@@ -138,22 +138,26 @@ fn a_scheduled_backup_is_named_by_its_time() {
         "spec": { "schedule": "0 2 * * *", "cluster": "orders", "place": { "claim": "backups" }, "keep": { "days": 14 } },
     }))
     .unwrap();
-    let made = manifest::scheduled(&schedule, ENDED_S);
-    assert_eq!(made.metadata.name.as_deref(), Some("nightly-29833333"));
-    assert_eq!((made.spec.keep, &made.spec.place), (schedule.spec.keep, &schedule.spec.place));
+    let created = manifest::scheduled(&schedule, ENDED_S);
+    assert_eq!(created.metadata.name.as_deref(), Some("nightly-29833333"));
+    assert_eq!((created.spec.keep, &created.spec.place), (schedule.spec.keep, &schedule.spec.place));
 }
 
 #[test]
 fn the_oldest_finished_backups_are_deleted_first() {
-    let made = |name: &str, day: u32, phase: &str| -> ConclaveBackup {
-        let mut made = backup(&json!({ "phase": phase }));
-        made.metadata.name = Some(name.to_owned());
-        made.metadata.creation_timestamp =
+    let created = |name: &str, day: u32, phase: &str| -> ConclaveBackup {
+        let mut created = backup(&json!({ "phase": phase }));
+        created.metadata.name = Some(name.to_owned());
+        created.metadata.creation_timestamp =
             serde_json::from_value(json!(format!("2026-09-{day:02}T00:00:00Z"))).unwrap();
-        made
+        created
     };
-    let backups =
-        [made("b", 2, "Failed"), made("d", 4, "Succeeded"), made("a", 1, "Running"), made("c", 3, "Succeeded")];
+    let backups = [
+        created("b", 2, "Failed"),
+        created("d", 4, "Succeeded"),
+        created("a", 1, "Running"),
+        created("c", 3, "Succeeded"),
+    ];
     assert_eq!(surplus(&backups, 2), ["b"]);
     assert_eq!(surplus(&backups, 3), [""; 0]);
 }

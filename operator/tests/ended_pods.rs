@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::{
     observing::{cluster, container, objects, stored},
-    situations::{LONG_AGO_S, member, pod_of, settled, silence, step, waits, with},
+    situations::{LONG_AGO_S, make_unreachable, member, pod_of, settled, step, waits, with},
 };
 
 const ENDED: PodState = PodState::Ended { backing_off: false };
@@ -54,29 +54,29 @@ fn a_terminal_pod_is_reported_and_not_dialled() {
 #[test]
 fn recreation_comes_before_replacement_and_needs_no_leader() {
     for state in [ENDED, PodState::Done] {
-        let led = with(settled(3), |seen| {
-            pod_of(seen, 2).state = state;
-            member(seen, 2).silent_since_s = Some(LONG_AGO_S);
+        let leader_view = with(settled(3), |observed| {
+            pod_of(observed, 2).state = state;
+            member(observed, 2).silent_since_s = Some(LONG_AGO_S);
         });
-        for seen in [with(led.clone(), silence), led] {
-            assert_eq!(step(&seen), Step::DeletePod { serial: Serial(2), force: false });
+        for observed in [with(leader_view.clone(), make_unreachable), leader_view] {
+            assert_eq!(step(&observed), Step::DeletePod { serial: Serial(2), force: false });
         }
     }
 }
 
 #[test]
 fn repeated_terminations_back_off_and_reset() {
-    let (mut seen, mut backoff) = (with(settled(1), silence), Backoff::default());
-    pod_of(&mut seen, 1).state = ENDED;
+    let (mut observed, mut backoff) = (with(settled(1), make_unreachable), Backoff::default());
+    pod_of(&mut observed, 1).state = ENDED;
     for (ran_s, delay_s) in [(1, 0), (1, 2), (1, 4), (1, 8), (1, 16), (1, 32), (1, 60), (1, 60), (600, 0)] {
-        seen.now_s += ran_s;
-        pod_of(&mut seen, 1).stamp.uid += 1;
+        observed.now_s += ran_s;
+        pod_of(&mut observed, 1).stamp.uid += 1;
         for _ in 0..delay_s {
-            backoff.apply(&mut seen);
-            assert!(waits(&seen).contains("back-off"));
-            seen.now_s += 1;
+            backoff.apply(&mut observed);
+            assert!(waits(&observed).contains("back-off"));
+            observed.now_s += 1;
         }
-        backoff.apply(&mut seen);
-        assert_eq!(step(&seen), Step::DeletePod { serial: Serial(1), force: false });
+        backoff.apply(&mut observed);
+        assert_eq!(step(&observed), Step::DeletePod { serial: Serial(1), force: false });
     }
 }

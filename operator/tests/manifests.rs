@@ -77,8 +77,8 @@ fn restoring() -> ConclaveCluster {
     cluster(&json!({ "version": "0.4.1", "bootstrap": { "restore": restore } }))
 }
 
-pub(crate) fn backup(place: &Value, keep: &Value) -> ConclaveBackup {
-    let spec = json!({ "cluster": "orders", "place": place, "keep": keep });
+pub(crate) fn backup(location: &Value, keep: &Value) -> ConclaveBackup {
+    let spec = json!({ "cluster": "orders", "place": location, "keep": keep });
     let mut backup = ConclaveBackup::new("monday", serde_json::from_value(spec).unwrap());
     backup.metadata.namespace = Some("shop".to_owned());
     backup.metadata.uid = Some("ffeeddcc-bbaa-9988-7766-554433221100".to_owned());
@@ -202,14 +202,14 @@ fn resource_changes_resize_pods_in_place() {
     assert_eq!(manifest::template(&small), manifest::template(&plain()));
     assert_eq!(manifest::template(&large), manifest::template(&plain()));
     let mut pod = manifest::pod(&small, Serial(1), &Start::Resume { cluster: None, member: None });
-    assert_eq!(manifest::room_of(&pod), Some(manifest::room(&small)));
-    assert_ne!(manifest::room_of(&pod), Some(manifest::room(&large)));
+    assert_eq!(manifest::pod_resources_hash(&pod), Some(manifest::resources_hash(&small)));
+    assert_ne!(manifest::pod_resources_hash(&pod), Some(manifest::resources_hash(&large)));
     let resources = json!({ "requests": { "cpu": "2", "memory": "1Gi" }, "limits": { "memory": null } });
     let resize = json!({ "spec": { "containers": [{ "name": "conclave", "resources": resources }] } });
     assert_eq!(manifest::resize(&large, &pod), resize);
     let condition = json!({ "type": "PodResizePending", "status": "True", "reason": "Infeasible" });
     pod.status = Some(serde_json::from_value(json!({ "conditions": [condition] })).unwrap());
-    assert_eq!(manifest::room_of(&pod), None, "it has to be exchanged");
+    assert_eq!(manifest::pod_resources_hash(&pod), None, "it has to be exchanged");
 }
 
 #[test]
@@ -218,19 +218,19 @@ fn members_are_found_by_their_host_names() {
     other.metadata.name = Some("orders-2".to_owned());
     let names = Names::of(&cluster);
     assert_eq!(names.peer_url(Serial(3)), "https://orders-3.orders-peers.shop.svc:2380");
-    assert_eq!(names.who("https://orders-3.orders-peers.shop.svc:2380"), Some(Serial(3)));
+    assert_eq!(names.member_with_url("https://orders-3.orders-peers.shop.svc:2380"), Some(Serial(3)));
     let plain = without_tls();
-    assert_eq!(Names::of(&plain).who("http://orders-3.orders-peers.shop.svc:2380"), Some(Serial(3)));
-    for stranger in [
+    assert_eq!(Names::of(&plain).member_with_url("http://orders-3.orders-peers.shop.svc:2380"), Some(Serial(3)));
+    for unknown in [
         "https://10.0.0.1:2380",
         "https://orders-03.orders-peers.shop.svc:2380",
         "https://orders-3:2380",
         "http://orders-3.orders-peers.shop.svc:2380",
         "",
     ] {
-        assert_eq!(names.who(stranger), None, "{stranger}");
+        assert_eq!(names.member_with_url(unknown), None, "{unknown}");
     }
-    assert_eq!(names.who(&Names::of(&other).peer_url(Serial(3))), None, "another cluster's");
+    assert_eq!(names.member_with_url(&Names::of(&other).peer_url(Serial(3))), None, "another cluster's");
 }
 
 #[test]

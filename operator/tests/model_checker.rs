@@ -6,57 +6,60 @@
 
 use std::time::Instant;
 
-use conclave_operator::plan::{Life, Recovery, Request, Retention, Serial, Wanted};
+use conclave_operator::plan::{Desired, Lifecycle, Recovery, Request, Retention, Serial};
 
 use crate::model::{
     defects::Defect,
     search::{Scenario, explore},
-    world::{Faults, NO_SUCH_IMAGE, NOT_IN_PLACE, wanted},
+    world::{Faults, NO_SUCH_IMAGE, NOT_IN_PLACE, desired},
 };
 
 const NO_FAULTS: Faults =
     Faults { old_views: 0, late_calls: 0, crashes: 0, evictions: 0, lost_statuses: 0, delays: 0, wipes: 0, losses: 0 };
 
 /// Returns the named scenarios.
-fn stories() -> Vec<(&'static str, Scenario)> {
-    let new = |wishes, faults| Scenario { wishes, settled: false, faults };
-    let settled = |wishes, faults| Scenario { wishes, settled: true, faults };
-    let one_of = |template| Wanted { template, ..wanted(1) };
-    let three_of = |template| Wanted { template, ..wanted(3) };
-    let with_room = |room| Wanted { room, ..wanted(3) };
-    let keeping = |replicas| Wanted { when_scaled: Retention::Retain, ..wanted(replicas) };
-    let hibernating = Wanted { life: Life::Hibernating, ..wanted(3) };
-    let recovering = Wanted { recovery: Some(Recovery { request: 7, survivor: Serial(2) }), ..wanted(3) };
+fn scenarios() -> Vec<(&'static str, Scenario)> {
+    let new = |desired_states, faults| Scenario { desired_states, settled: false, faults };
+    let settled = |desired_states, faults| Scenario { desired_states, settled: true, faults };
+    let one_of = |template| Desired { template, ..desired(1) };
+    let three_of = |template| Desired { template, ..desired(3) };
+    let with_resources = |resources_hash| Desired { resources_hash, ..desired(3) };
+    let keeping = |replicas| Desired { when_scaled: Retention::Retain, ..desired(replicas) };
+    let hibernating = Desired { lifecycle: Lifecycle::Hibernating, ..desired(3) };
+    let recovering = Desired { recovery: Some(Recovery { request: 7, survivor: Serial(2) }), ..desired(3) };
     let all = [1, 2, 3].map(Serial).into();
-    let asked = |request| Wanted { requests: vec![request], ..wanted(3) };
+    let requested = |request| Desired { requests: vec![request], ..desired(3) };
     let (wiped, lost) = (Faults { wipes: 1, ..NO_FAULTS }, Faults { losses: 1, ..NO_FAULTS });
     vec![
         ("a cluster of one begins, is upgraded, and its disk is emptied", new(vec![one_of(1), one_of(2)], wiped)),
-        ("one becomes three", settled(vec![wanted(1), wanted(3)], NO_FAULTS)),
-        ("three become one", settled(vec![wanted(3), wanted(1)], NO_FAULTS)),
-        ("three become one, and three again", settled(vec![wanted(3), wanted(1), wanted(3)], NO_FAULTS)),
-        ("three become five", settled(vec![wanted(3), wanted(5)], NO_FAULTS)),
+        ("one becomes three", settled(vec![desired(1), desired(3)], NO_FAULTS)),
+        ("three become one", settled(vec![desired(3), desired(1)], NO_FAULTS)),
+        ("three become one, and three again", settled(vec![desired(3), desired(1), desired(3)], NO_FAULTS)),
+        ("three become five", settled(vec![desired(3), desired(5)], NO_FAULTS)),
         ("three become one, and all disks are kept", settled(vec![keeping(3), keeping(1)], NO_FAULTS)),
-        ("one disk of three is emptied", settled(vec![wanted(3)], wiped)),
-        ("one disk of three is gone", settled(vec![wanted(3)], lost)),
+        ("one disk of three is emptied", settled(vec![desired(3)], wiped)),
+        ("one disk of three is gone", settled(vec![desired(3)], lost)),
         ("three are upgraded", settled(vec![three_of(1), three_of(2)], NO_FAULTS)),
         (
             "three get more memory, and then less",
-            settled(vec![wanted(3), with_room(2), with_room(NOT_IN_PLACE)], NO_FAULTS),
+            settled(vec![desired(3), with_resources(2), with_resources(NOT_IN_PLACE)], NO_FAULTS),
         ),
         (
             "three get an image that does not exist, and back",
             settled(vec![three_of(1), three_of(NO_SUCH_IMAGE), three_of(1)], NO_FAULTS),
         ),
-        ("one of three is to be replaced", settled(vec![wanted(3), asked(Request::Replace(Serial(1)))], NO_FAULTS)),
+        (
+            "one of three is to be replaced",
+            settled(vec![desired(3), requested(Request::Replace(Serial(1)))], NO_FAULTS),
+        ),
         (
             "three are restarted, and the last one is to lead",
-            settled(vec![wanted(3), asked(Request::Restart(all)), asked(Request::Lead(Serial(3)))], NO_FAULTS),
+            settled(vec![desired(3), requested(Request::Restart(all)), requested(Request::Lead(Serial(3)))], NO_FAULTS),
         ),
-        ("three hibernate and wake up", settled(vec![wanted(3), hibernating, wanted(3)], NO_FAULTS)),
+        ("three hibernate and wake up", settled(vec![desired(3), hibernating, desired(3)], NO_FAULTS)),
         (
             "two disks of three are gone, and a survivor is named",
-            settled(vec![wanted(3), recovering], Faults { losses: 2, ..NO_FAULTS }),
+            settled(vec![desired(3), recovering], Faults { losses: 2, ..NO_FAULTS }),
         ),
     ]
 }
@@ -64,8 +67,8 @@ fn stories() -> Vec<(&'static str, Scenario)> {
 /// Checks each scenario with these additional faults.
 #[track_caller]
 fn all_hold(more: Faults) {
-    for (name, mut scenario) in stories() {
-        let began = Instant::now();
+    for (name, mut scenario) in scenarios() {
+        let started = Instant::now();
         let Faults { wipes, losses, .. } = scenario.faults;
         // Scenarios that lose a majority get no extra crashes.
         let crashes = if losses > 1 { 0 } else { more.crashes };
@@ -75,9 +78,9 @@ fn all_hold(more: Faults) {
                 "{name}: {} states, {} moves, {:.1} s",
                 tally.states,
                 tally.moves,
-                began.elapsed().as_secs_f32()
+                started.elapsed().as_secs_f32()
             ),
-            Err(why) => panic!("{name}: {why}"),
+            Err(reason) => panic!("{name}: {reason}"),
         }
     }
 }
@@ -113,7 +116,8 @@ fn evicted_pods_cause_a_permanent_outage_only_if_ignored() {
     for (replicas, settled, evictions, outage) in
         [(1, false, 1, "Wait"), (1, true, 1, "QuorumLost"), (3, true, 3, "QuorumLost")]
     {
-        let scenario = Scenario { wishes: vec![wanted(replicas)], settled, faults: Faults { evictions, ..NO_FAULTS } };
+        let scenario =
+            Scenario { desired_states: vec![desired(replicas)], settled, faults: Faults { evictions, ..NO_FAULTS } };
         assert_eq!(explore(&scenario, None).err(), None);
         let found = explore(&scenario, Some(Defect::EndedPodsIgnored)).err().expect("the checker finds the defect");
         assert!(found.starts_with("it ends") && found.contains(outage) && found.contains("Evict"), "{found}");
@@ -139,13 +143,13 @@ fn invariants_hold_with_pairs_of_faults() {
 #[test]
 fn known_defects_are_found() {
     let of = |name: &str, faults| {
-        let (_, story) = stories().into_iter().find(|(story, _)| *story == name).expect("a story of this name");
-        Scenario { faults, ..story }
+        let (_, record) = scenarios().into_iter().find(|(record, _)| *record == name).expect("a story of this name");
+        Scenario { faults, ..record }
     };
     let late = Faults { late_calls: 1, crashes: 1, ..NO_FAULTS };
     let begins =
         || of("a cluster of one begins, is upgraded, and its disk is emptied", Faults { wipes: 1, ..NO_FAULTS });
-    let hunts = [
+    let cases = [
         (Defect::SeedForLife, begins(), "two clusters"),
         (Defect::SilenceIsAbsence, begins(), "it never ends"),
         (Defect::SameModeForAll, begins(), "it never ends"),
@@ -157,10 +161,10 @@ fn known_defects_are_found() {
         (Defect::NoQuorumAsked, of("three become one", late), "no quorum"),
         (Defect::GivesUpAtOnce, of("three are upgraded", late), "no quorum"),
     ];
-    for (defect, scenario, expected) in hunts {
-        let began = Instant::now();
+    for (defect, scenario, expected) in cases {
+        let started = Instant::now();
         let Err(found) = explore(&scenario, Some(defect)) else { panic!("{defect:?} is not found") };
-        println!("{defect:?}, {:.1} s: {found}", began.elapsed().as_secs_f32());
+        println!("{defect:?}, {:.1} s: {found}", started.elapsed().as_secs_f32());
         assert!(found.starts_with(expected), "{defect:?} was to be found as {expected:?}: {found}");
     }
 }

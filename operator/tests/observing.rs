@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use conclave_operator::{
     manifest::{self, Start},
-    members::{Answers, Silences},
-    observe::{self, KEPT, MEMBER, Objects, ROLL_OUT},
+    members::{MemberResponses, UnreachableSince},
+    observe::{self, MEMBER, Objects, RETAINED_LABEL, ROLL_OUT},
     plan::{
-        DiskState, Life, MemberId, Mode, Observed, PodState, Recovery, Request, Retention, Rollout, Serial, Stage,
+        DiskState, Lifecycle, MemberId, Mode, Observed, PodState, Recovery, Request, Retention, Rollout, Serial, Stage,
         Stamp,
     },
     resource::{ConclaveCluster, ConclaveOperation, Phase, Unreadable},
@@ -71,15 +71,15 @@ fn pod_state_follows_container_status() {
         (json!({ "status": { "phase": "Pending" } }), PodState::Waiting, 0),
         (container("Running", &running, &none), PodState::Running, 10),
         (container("Running", &running, &ended(78)), PodState::Running, 10),
-        (container("Running", &waiting, &ended(78)), PodState::Refused, 20),
-        (container("Running", &ended(78), &none), PodState::Refused, 20),
+        (container("Running", &waiting, &ended(78)), PodState::Rejected, 20),
+        (container("Running", &ended(78), &none), PodState::Rejected, 20),
         (container("Running", &waiting, &ended(70)), PodState::Waiting, 20),
         (container("Running", &ended(0), &none), PodState::Waiting, 20),
         (container("Succeeded", &ended(0), &none), PodState::Done, 20),
         (leaving, PodState::Leaving, 30),
     ] {
-        let made = manifest::pod(&cluster(&json!({ "version": "0.4.1" })), Serial(3), &Start::Recover);
-        let pods = observe::pods(&[stored(&made, &status)], &BTreeMap::new()).unwrap();
+        let created = manifest::pod(&cluster(&json!({ "version": "0.4.1" })), Serial(3), &Start::Recover);
+        let pods = observe::pods(&[stored(&created, &status)], &BTreeMap::new()).unwrap();
         let pod = &pods[&Serial(3)];
         assert_eq!((pod.state, pod.since_s, pod.stamp), (state, CREATED_S + since_s, STAMP), "{status}");
         assert_eq!((pod.mode, pod.node_gone), (Mode::Recover, false));
@@ -89,27 +89,28 @@ fn pod_state_follows_container_status() {
 /// The seed counts as failed until the restore succeeds, including during retries.
 #[test]
 fn a_failed_restore_marks_the_seed_as_failed() {
-    let place = json!({ "restore": { "place": { "claim": "backups" } } });
-    let cluster = cluster(&json!({ "version": "0.4.1", "bootstrap": place }));
-    let made = manifest::pod(&cluster, Serial(0), &Start::Found { token: 1 });
+    let location = json!({ "restore": { "place": { "claim": "backups" } } });
+    let cluster = cluster(&json!({ "version": "0.4.1", "bootstrap": location }));
+    let created = manifest::pod(&cluster, Serial(0), &Start::Found { token: 1 });
     let ended = |code: i32| json!({ "terminated": { "exitCode": code, "finishedAt": "2026-09-21T14:13:40Z" } });
     let running = json!({ "running": { "startedAt": "2026-09-21T14:13:50Z" } });
     for (state, last, expected) in [
         (&running, json!({}), PodState::Waiting),
-        (&ended(1), json!({}), PodState::Refused),
-        (&running, ended(1), PodState::Refused),
+        (&ended(1), json!({}), PodState::Rejected),
+        (&running, ended(1), PodState::Rejected),
         (&ended(0), ended(1), PodState::Waiting),
     ] {
         let restore = json!({ "name": "restore", "image": "", "imageID": "", "ready": false, "restartCount": 1, "state": state, "lastState": last });
-        let pod = stored(&made, &json!({ "status": { "phase": "Pending", "initContainerStatuses": [restore] } }));
+        let pod = stored(&created, &json!({ "status": { "phase": "Pending", "initContainerStatuses": [restore] } }));
         assert_eq!(observe::pods(&[pod], &BTreeMap::new()).unwrap()[&Serial(0)].state, expected, "{state}, {last}");
     }
 }
 
 #[test]
 fn zone_and_node_loss_are_read_from_the_node() {
-    let made = manifest::pod(&cluster(&json!({ "version": "0.4.1" })), Serial(3), &Start::Join { through: Vec::new() });
-    let pod: Pod = stored(&made, &json!({ "spec": { "nodeName": "a" } }));
+    let created =
+        manifest::pod(&cluster(&json!({ "version": "0.4.1" })), Serial(3), &Start::Join { through: Vec::new() });
+    let pod: Pod = stored(&created, &json!({ "spec": { "nodeName": "a" } }));
     let node = |spec: Value| -> Node {
         serde_json::from_value(
             json!({ "metadata": { "labels": { "topology.kubernetes.io/zone": "west" } }, "spec": spec }),
@@ -133,8 +134,8 @@ fn zone_and_node_loss_are_read_from_the_node() {
 /// It has the labels of a member, so it may hold a member's disk.
 #[test]
 fn an_unrecognized_member_pod_blocks_reconciliation() {
-    let made = manifest::pod(&cluster(&json!({ "version": "0.4.1" })), Serial(3), &Start::Recover);
-    let by_hand: Pod = stored(&made, &json!({ "spec": { "containers": [{ "name": "shell" }] } }));
+    let created = manifest::pod(&cluster(&json!({ "version": "0.4.1" })), Serial(3), &Start::Recover);
+    let by_hand: Pod = stored(&created, &json!({ "spec": { "containers": [{ "name": "shell" }] } }));
     assert_eq!(observe::pods(&[by_hand], &BTreeMap::new()), Err(Unreadable::Pod("orders-3".to_owned())));
 }
 
@@ -146,13 +147,14 @@ fn disks_are_read_from_claims() {
         observe::disks(&[claim]).map(|disks| disks[&Serial(3)])
     };
     let fresh = read(&json!({})).unwrap();
-    assert_eq!((fresh.stamp, fresh.member, fresh.bytes, fresh.kept), (STAMP, None, 8 << 30, false));
-    assert_eq!(read(&json!({ "status": { "phase": "Bound" } })).unwrap().state, DiskState::Sound);
+    assert_eq!((fresh.stamp, fresh.member, fresh.bytes, fresh.retained), (STAMP, None, 8 << 30, false));
+    assert_eq!(read(&json!({ "status": { "phase": "Bound" } })).unwrap().state, DiskState::Intact);
     assert_eq!(read(&json!({ "status": { "phase": "Lost" } })).unwrap().state, DiskState::Lost);
     let leaving = json!({ "metadata": { "deletionTimestamp": "2026-09-21T14:13:50Z" }, "status": { "phase": "Lost" } });
     assert_eq!(read(&leaving).unwrap().state, DiskState::Leaving);
-    let labelled = read(&json!({ "metadata": { "labels": { MEMBER: "8e9e05c52164694d", KEPT: "true" } } })).unwrap();
-    assert_eq!((labelled.member, labelled.kept), (Some(MemberId(0x8e9e_05c5_2164_694d)), true));
+    let labelled =
+        read(&json!({ "metadata": { "labels": { MEMBER: "8e9e05c52164694d", RETAINED_LABEL: "true" } } })).unwrap();
+    assert_eq!((labelled.member, labelled.retained), (Some(MemberId(0x8e9e_05c5_2164_694d)), true));
     let by_hand = read(&json!({ "metadata": { "labels": { MEMBER: "three" } } }));
     assert_eq!(by_hand, Err(Unreadable::Id("three".to_owned())));
 }
@@ -160,21 +162,21 @@ fn disks_are_read_from_claims() {
 #[test]
 fn desired_state_is_read_from_the_resource() {
     let of = |spec: Value, meta: Value| -> ConclaveCluster { stored(&cluster(&spec), &json!({ "metadata": meta })) };
-    let plain = observe::wanted(&of(json!({ "version": "0.4.1" }), json!({}))).unwrap();
+    let plain = observe::desired(&of(json!({ "version": "0.4.1" }), json!({}))).unwrap();
     assert_eq!(
-        (plain.life, plain.replicas, plain.disk_bytes, plain.rollout),
-        (Life::Running, 3, 8 << 30, Rollout::Now)
+        (plain.lifecycle, plain.replicas, plain.disk_bytes, plain.rollout),
+        (Lifecycle::Running, 3, 8 << 30, Rollout::Now)
     );
     assert_eq!((plain.when_deleted, plain.when_scaled), (Retention::Retain, Retention::Delete));
-    assert_eq!((plain.repair, plain.patience_s, plain.min_ready_s), (true, 300, 10));
-    let life = |spec, meta| observe::wanted(&of(spec, meta)).unwrap().life;
+    assert_eq!((plain.repair, plain.lost_after_s, plain.min_ready_s), (true, 300, 10));
+    let lifecycle = |spec, meta| observe::desired(&of(spec, meta)).unwrap().lifecycle;
     let both = json!({ "version": "0.4.1", "paused": true, "hibernate": true });
-    assert_eq!(life(both.clone(), json!({})), Life::Paused);
-    assert_eq!(life(both, json!({ "deletionTimestamp": "2026-09-21T14:13:50Z" })), Life::Deleted);
-    assert_eq!(life(json!({ "version": "0.4.1", "hibernate": true }), json!({})), Life::Hibernating);
+    assert_eq!(lifecycle(both.clone(), json!({})), Lifecycle::Paused);
+    assert_eq!(lifecycle(both, json!({ "deletionTimestamp": "2026-09-21T14:13:50Z" })), Lifecycle::Deleted);
+    assert_eq!(lifecycle(json!({ "version": "0.4.1", "hibernate": true }), json!({})), Lifecycle::Hibernating);
     let rollout = |allowed: &str| {
         let spec = json!({ "version": "0.4.1", "update": { "strategy": "Supervised" } });
-        observe::wanted(&of(spec, json!({ "generation": 5, "annotations": { ROLL_OUT: allowed } }))).unwrap().rollout
+        observe::desired(&of(spec, json!({ "generation": 5, "annotations": { ROLL_OUT: allowed } }))).unwrap().rollout
     };
     assert_eq!(rollout("5"), Rollout::Now);
     assert!(matches!(rollout("4"), Rollout::Held(_)), "that was another change");
@@ -182,21 +184,21 @@ fn desired_state_is_read_from_the_resource() {
 
 #[test]
 fn progress_is_read_from_the_status() {
-    let made: ConclaveCluster = stored(&cluster(&json!({ "version": "0.4.1" })), &json!({}));
-    let first = observe::status(&made).unwrap();
+    let created: ConclaveCluster = stored(&cluster(&json!({ "version": "0.4.1" })), &json!({}));
+    let first = observe::status(&created).unwrap();
     assert_eq!((first.version, first.next_serial, first.stage), (77, Serial(0), Stage::New));
     let progress = json!({ "form": 1, "nextSerial": 3, "stage": { "founding": { "seed": 2 } } });
-    let later = observe::status(&stored(&made, &json!({ "status": { "progress": progress } }))).unwrap();
-    assert_eq!((later.next_serial, later.stage), (Serial(3), Stage::Founding { seed: Serial(2) }));
+    let later = observe::status(&stored(&created, &json!({ "status": { "progress": progress } }))).unwrap();
+    assert_eq!((later.next_serial, later.stage), (Serial(3), Stage::Bootstrapping { seed: Serial(2) }));
 }
 
 /// A recovery request is valid once, for one cluster and one hour.
 #[test]
 fn a_recovery_request_applies_once_and_expires() {
-    let operation = |made: &str, survivor: &str, status: Value| -> ConclaveOperation {
+    let operation = |created: &str, survivor: &str, status: Value| -> ConclaveOperation {
         let task = json!({ "recoverQuorum": { "survivor": survivor, "acceptDataLoss": true } });
         serde_json::from_value(json!({
-            "metadata": { "name": "save", "uid": UID, "creationTimestamp": made },
+            "metadata": { "name": "save", "uid": UID, "creationTimestamp": created },
             "spec": { "cluster": "orders", "task": task }, "status": status,
         }))
         .unwrap()
@@ -225,25 +227,28 @@ fn a_recovery_request_applies_once_and_expires() {
             users: Vec::new(),
             nodes,
         };
-        let mut seen = objects.observed(now_s, &Answers::default(), &Silences::default()).unwrap();
-        assert_eq!(seen.wanted.recovery, recovery, "{operation:?}");
-        let told = |seen: &Observed| observe::progress_of(&operation, &objects, seen).unwrap().phase;
-        assert_eq!(told(&seen), phase, "{operation:?}");
-        seen.status.recovered = Some(request);
-        assert_eq!(told(&seen), Phase::Succeeded);
+        let mut observed = objects.observed(now_s, &MemberResponses::default(), &UnreachableSince::default()).unwrap();
+        assert_eq!(observed.desired.recovery, recovery, "{operation:?}");
+        let reported = |observed: &Observed| observe::progress_of(&operation, &objects, observed).unwrap().phase;
+        assert_eq!(reported(&observed), phase, "{operation:?}");
+        observed.status.recovered = Some(request);
+        assert_eq!(reported(&observed), Phase::Succeeded);
     }
 }
 
 /// Returns an operation on a cluster with two Pods, created ten seconds apart.
-fn asked(task: &Value, made: &str, status: &Value) -> Objects {
+fn with_operation(task: &Value, created: &str, status: &Value) -> Objects {
     let cluster = stored(&cluster(&json!({ "version": "0.4.1" })), &json!({}));
-    let pod = |serial, made: &str| {
+    let pod = |serial, created: &str| {
         let start = Start::Resume { cluster: None, member: None };
-        stored(&manifest::pod(&cluster, Serial(serial), &start), &json!({ "metadata": { "creationTimestamp": made } }))
+        stored(
+            &manifest::pod(&cluster, Serial(serial), &start),
+            &json!({ "metadata": { "creationTimestamp": created } }),
+        )
     };
     let pods = vec![pod(1, "2026-09-21T14:13:20Z"), pod(2, "2026-09-21T14:13:30Z")];
     let operation = serde_json::from_value(json!({
-        "metadata": { "name": "once", "uid": UID, "creationTimestamp": made },
+        "metadata": { "name": "once", "uid": UID, "creationTimestamp": created },
         "spec": { "cluster": "orders", "task": task, "ttlSecondsAfterFinished": 60 }, "status": status,
     }));
     Objects {
@@ -262,7 +267,7 @@ fn only_accepted_unfinished_operations_are_pending() {
     let running = json!({ "phase": "Running", "revision": 7 });
     let (before, between, after) = ("2026-09-21T14:13:19Z", "2026-09-21T14:13:25Z", "2026-09-21T14:13:31Z");
     let restart = |serials: &[u32]| vec![Request::Restart(serials.iter().copied().map(Serial).collect())];
-    for (task, made, status, wanted) in [
+    for (task, created, status, wanted) in [
         (json!({ "restart": {} }), after, &running, restart(&[1, 2])),
         (json!({ "restart": {} }), between, &running, restart(&[1])),
         (json!({ "restart": {} }), before, &running, restart(&[])),
@@ -274,15 +279,15 @@ fn only_accepted_unfinished_operations_are_pending() {
         // The revision is fixed when the operation starts.
         (json!({ "compact": {} }), after, &running, vec![Request::Compact(7)]),
     ] {
-        let objects = asked(&task, made, status);
-        let seen = objects.observed(CREATED_S, &Answers::default(), &Silences::default()).unwrap();
-        assert_eq!(seen.wanted.requests, wanted, "{task} {made} {status}");
+        let objects = with_operation(&task, created, status);
+        let observed = objects.observed(CREATED_S, &MemberResponses::default(), &UnreachableSince::default()).unwrap();
+        assert_eq!(observed.desired.requests, wanted, "{task} {created} {status}");
     }
 }
 
 #[test]
 fn operation_status_reports_progress() {
-    let seen = settled(3);
+    let observed = settled(3);
     for (task, phase, message, revision) in [
         (json!({ "compact": {} }), Phase::Running, "before revision 1000", Some(1_000)),
         (json!({ "compact": { "revision": 9 } }), Phase::Running, "before revision 9", Some(9)),
@@ -290,14 +295,14 @@ fn operation_status_reports_progress() {
         (json!({ "replace": { "member": "books-1" } }), Phase::Rejected, "name of its Pod", None),
         (json!({ "moveLeader": { "to": "orders-9" } }), Phase::Rejected, "does not belong", None),
     ] {
-        let objects = asked(&task, "1970-01-12T13:46:00Z", &Value::Null);
+        let objects = with_operation(&task, "1970-01-12T13:46:00Z", &Value::Null);
         let mut operation = objects.operations[0].clone();
-        let told = observe::progress_of(&operation, &objects, &seen).unwrap();
-        assert_eq!((told.phase, told.revision), (phase, revision), "{task}: {}", told.message);
-        assert!(told.message.contains(message), "{task}: {}", told.message);
-        assert_eq!(told.finished_at.is_some(), phase.is_over());
-        operation.status = Some(told);
+        let reported = observe::progress_of(&operation, &objects, &observed).unwrap();
+        assert_eq!((reported.phase, reported.revision), (phase, revision), "{task}: {}", reported.message);
+        assert!(reported.message.contains(message), "{task}: {}", reported.message);
+        assert_eq!(reported.finished_at.is_some(), phase.is_finished());
+        operation.status = Some(reported);
         let is_forgotten = |after_s| observe::is_forgotten(&operation, NOW_S + after_s);
-        assert_eq!([is_forgotten(59), is_forgotten(60)], [false, phase.is_over()]);
+        assert_eq!([is_forgotten(59), is_forgotten(60)], [false, phase.is_finished()]);
     }
 }

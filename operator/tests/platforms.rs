@@ -106,7 +106,7 @@ fn a_backup_pod_prunes_only_its_own_cluster() {
 
 #[test]
 fn backup_and_restore_options_reach_conclavectl() {
-    let place = json!({ "claim": "b", "encryptionKeySecret": { "name": "keys", "key": "k" } });
+    let location = json!({ "claim": "b", "encryptionKeySecret": { "name": "keys", "key": "k" } });
     let key = "--encryption-key-file=/run/encryption/k";
     for (field, value, arg) in [
         ("toRevision", json!(7), "--to-revision=7"),
@@ -114,11 +114,11 @@ fn backup_and_restore_options_reach_conclavectl() {
         ("clusterId", json!("ab"), "--cluster-id=ab"),
         ("snapshot", json!("etcd.db"), "--snapshot=etcd.db"),
     ] {
-        let spec = json!(seed(&with("bootstrap", &json!({ "restore": { "place": place, field: value } }))).spec);
+        let spec = json!(seed(&with("bootstrap", &json!({ "restore": { "place": location, field: value } }))).spec);
         assert_arg(&spec["initContainers"][0], arg);
         assert_arg(&spec["initContainers"][0], key);
     }
-    let spec = json!({ "cluster": "orders", "place": place, "continuous": { "fullEverySeconds": 60 } });
+    let spec = json!({ "cluster": "orders", "place": location, "continuous": { "fullEverySeconds": 60 } });
     let schedule = ConclaveBackupSchedule::new("orders", serde_json::from_value(spec).unwrap());
     schedule.validate_cel().unwrap();
     let pod =

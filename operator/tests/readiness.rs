@@ -1,10 +1,10 @@
-//! What deployment tools and Prometheus see of a cluster.
+//! Tests a cluster's readiness as deployment tools and Prometheus see it.
 
 use conclave_operator::{
     manifest::{self, Start},
-    members::{Answers, Silences},
+    members::{MemberResponses, UnreachableSince},
     metrics::{Health, Metrics},
-    plan::{Life, Observed, Serial, plan},
+    plan::{Lifecycle, Observed, Serial, plan},
     report::{Problem, add_readiness, report, unknown},
     resource::{ClusterStatus, definitions, time},
 };
@@ -12,18 +12,19 @@ use serde_json::json;
 
 use crate::{
     observing::{cluster, stored},
-    situations::{nothing, settled, silence, with},
+    situations::{empty_state, make_unreachable, settled, with},
 };
 
-fn status(seen: &Observed, pod_ready: &str, problem: Option<Problem>) -> ClusterStatus {
-    let life = seen.wanted.life;
-    let cluster =
-        cluster(&json!({ "version": "0.4.1", "paused": life == Life::Paused, "hibernate": life == Life::Hibernating }));
+fn status(observed: &Observed, pod_ready: &str, problem: Option<Problem>) -> ClusterStatus {
+    let lifecycle = observed.desired.lifecycle;
+    let cluster = cluster(
+        &json!({ "version": "0.4.1", "paused": lifecycle == Lifecycle::Paused, "hibernate": lifecycle == Lifecycle::Hibernating }),
+    );
     let pod = manifest::pod(&cluster, Serial(1), &Start::Found { token: 1 });
     let pods = [stored(&pod, &json!({ "status": { "conditions": [{ "type": "Ready", "status": pod_ready }] } }))];
-    let (plan, now) = (plan(seen), time(5).unwrap());
+    let (plan, now) = (plan(observed), time(5).unwrap());
     let problems: Vec<_> = Problem::blocked(&plan, &pods).into_iter().chain(problem).collect();
-    let mut status = report(&cluster, seen, &pods, &plan, None, &now);
+    let mut status = report(&cluster, observed, &pods, &plan, None, &now);
     add_readiness(&mut status, &cluster, &pods, &problems, &now);
     status
 }
@@ -36,22 +37,22 @@ fn kstatus(status: &ClusterStatus) -> String {
 #[test]
 fn conditions_follow_kstatus() {
     let (working, stalled) = ("Ready=False Reconciling=True", "Ready=False Stalled=True");
-    let upgrading = with(settled(3), |seen| seen.wanted.template = 2);
-    let hibernating = with(settled(3), |seen| seen.wanted.life = Life::Hibernating);
+    let upgrading = with(settled(3), |observed| observed.desired.template = 2);
+    let hibernating = with(settled(3), |observed| observed.desired.lifecycle = Lifecycle::Hibernating);
     let retried = Problem { needs_user: false, ..Problem::no_space() };
-    for (seen, problem, expected) in [
+    for (observed, problem, expected) in [
         (settled(3), None, "Ready=True"),
-        (nothing(3), None, working),
-        (with(settled(3), |seen| seen.wanted.replicas = 5), None, working),
-        (with(settled(3), silence), None, stalled),
+        (empty_state(3), None, working),
+        (with(settled(3), |observed| observed.desired.replicas = 5), None, working),
+        (with(settled(3), make_unreachable), None, stalled),
         (settled(3), Some(Problem::no_space()), stalled),
         (upgrading, Some(Problem::no_space()), working),
         (settled(3), Some(retried), working),
         (hibernating.clone(), None, working),
-        (with(hibernating, |seen| seen.pods.clear()), None, ""),
-        (with(settled(3), |seen| seen.wanted.life = Life::Paused), None, ""),
+        (with(hibernating, |observed| observed.pods.clear()), None, ""),
+        (with(settled(3), |observed| observed.desired.lifecycle = Lifecycle::Paused), None, ""),
     ] {
-        let status = status(&seen, "True", problem);
+        let status = status(&observed, "True", problem);
         assert_eq!(kstatus(&status), expected, "{status:?}");
         assert_eq!(status.summary.as_deref() == Some("Ready"), expected == "Ready=True");
     }
@@ -78,20 +79,20 @@ fn every_new_resource_counts_as_unobserved() {
 
 #[test]
 fn a_log_replay_does_not_count_towards_quorum_loss() {
-    let mut silences = Silences::default();
+    let mut unreachable = UnreachableSince::default();
     for (now_s, replaying, leaderless_s) in [(100, false, 0), (110, false, 10), (900, true, 10), (920, false, 30)] {
-        silences.note(now_s, &Answers { replaying, ..Answers::default() });
-        assert_eq!(silences.nobody_leads_s(), Some(now_s - leaderless_s));
+        unreachable.record(now_s, &MemberResponses { replaying, ..MemberResponses::default() });
+        assert_eq!(unreachable.leaderless_since_s(), Some(now_s - leaderless_s));
     }
 }
 
 #[test]
 fn metrics_keep_their_names_and_disappear_with_their_cluster() {
     let metrics = Metrics::default();
-    metrics.leads();
+    metrics.is_leader();
     metrics.reconciled();
-    metrics.took("PodCreated");
-    metrics.set_health("shop", "a", Health { voters: 2, wanted: 3, conditions: [("Ready".to_owned(), false)].into() });
+    metrics.record_step("PodCreated");
+    metrics.set_health("shop", "a", Health { voters: 2, desired: 3, conditions: [("Ready".to_owned(), false)].into() });
     let samples =
         || metrics.text().unwrap().lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect::<Vec<_>>();
     let expected = [

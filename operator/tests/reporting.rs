@@ -1,8 +1,8 @@
 //! Tests the status that is derived from observations and plans.
 
 use conclave_operator::{
-    certificates::Standing,
-    plan::{Cluster, ClusterId, Life, Observed, Plan, PodState, Serial, Stage, plan},
+    certificates::CertificateState,
+    plan::{Cluster, ClusterId, Lifecycle, Observed, Plan, PodState, Serial, Stage, plan},
     report::{certificates, report},
     resource::{ClusterStatus, ConclaveCluster},
 };
@@ -13,7 +13,7 @@ use k8s_openapi::{
 };
 use serde_json::json;
 
-use crate::situations::{CLUSTER, pod_of, settled, silence, with};
+use crate::situations::{CLUSTER, make_unreachable, pod_of, settled, with};
 
 fn resource() -> ConclaveCluster {
     ConclaveCluster::new("orders", serde_json::from_value(json!({ "version": "0.1.0" })).unwrap())
@@ -55,7 +55,7 @@ fn unchanged_state_gives_an_identical_status() {
     let later = Observed { now_s: 2_000_000, ..settled(3) };
     assert_eq!(report(&cluster, &later, &[], &Plan::Settled, None, &at(9)), first);
     // Only changed conditions get a new transition time.
-    let silent = report(&cluster, &with(settled(3), silence), &[], &Plan::Settled, None, &at(9));
+    let silent = report(&cluster, &with(settled(3), make_unreachable), &[], &Plan::Settled, None, &at(9));
     assert_eq!(condition(&silent, "Available").last_transition_time, at(9));
     assert_eq!(condition(&silent, "StorageReady").last_transition_time, at(5));
 }
@@ -63,10 +63,10 @@ fn unchanged_state_gives_an_identical_status() {
 /// Alerts use `Degraded`, and requested hibernation must not trigger them.
 #[test]
 fn a_hibernating_cluster_is_not_degraded() {
-    let silent = with(settled(3), silence);
-    let asleep = with(silent.clone(), |seen| seen.wanted.life = Life::Hibernating);
-    for (seen, available, degraded) in [(silent, "NobodyLeads", "True"), (asleep, "Hibernated", "False")] {
-        let status = report(&resource(), &seen, &[], &Plan::Settled, None, &at(5));
+    let silent = with(settled(3), make_unreachable);
+    let asleep = with(silent.clone(), |observed| observed.desired.lifecycle = Lifecycle::Hibernating);
+    for (observed, available, degraded) in [(silent, "NobodyLeads", "True"), (asleep, "Hibernated", "False")] {
+        let status = report(&resource(), &observed, &[], &Plan::Settled, None, &at(5));
         assert_eq!(condition(&status, "Available").reason, available);
         assert_eq!(condition(&status, "Degraded").status, degraded);
     }
@@ -74,8 +74,8 @@ fn a_hibernating_cluster_is_not_degraded() {
 
 #[test]
 fn split_brain_requires_manual_action() {
-    let seen = with(settled(3), |seen| seen.cluster = Cluster::Split(vec![CLUSTER, ClusterId(0xc2)]));
-    let status = report(&resource(), &seen, &[], &plan(&seen), None, &at(5));
+    let observed = with(settled(3), |observed| observed.cluster = Cluster::Split(vec![CLUSTER, ClusterId(0xc2)]));
+    let status = report(&resource(), &observed, &[], &plan(&observed), None, &at(5));
     let split = condition(&status, "ClusterIDConsistent");
     assert_eq!((split.status.as_str(), split.reason.as_str()), ("False", "SplitBrain"));
     assert!(split.message.contains("conclavectl endpoint status"), "{}", split.message);
@@ -85,9 +85,9 @@ fn split_brain_requires_manual_action() {
 
 #[test]
 fn a_rejected_step_is_reported() {
-    let seen = with(settled(3), |seen| seen.wanted.replicas = 5);
-    let plan = plan(&seen);
-    let status = report(&resource(), &seen, &[], &plan, Some("exceeded quota: pods=3"), &at(5));
+    let observed = with(settled(3), |observed| observed.desired.replicas = 5);
+    let plan = plan(&observed);
+    let status = report(&resource(), &observed, &[], &plan, Some("exceeded quota: pods=3"), &at(5));
     let progress = condition(&status, "Progressing");
     assert_eq!((progress.status.as_str(), progress.reason.as_str()), ("False", "StepRefused"));
     assert!(progress.message.contains("exceeded quota: pods=3"), "{}", progress.message);
@@ -105,7 +105,7 @@ fn pod_failures_are_reported_with_their_cause() {
     };
     let nowhere =
         json!({ "conditions": [{ "type": "PodScheduled", "status": "False", "message": "0/3 nodes are available" }] });
-    for (status, trouble) in [
+    for (status, error) in [
         (waiting("ImagePullBackOff"), Some("orders-1: ImagePullBackOff: no such image")),
         (nowhere, Some("orders-1: 0/3 nodes are available")),
         // Every Pod goes through this.
@@ -115,24 +115,24 @@ fn pod_failures_are_reported_with_their_cause() {
         let pods = [pod("orders-1", status)];
         let status = report(&resource(), &settled(3), &pods, &Plan::Settled, None, &at(5));
         let ready = condition(&status, "MembersReady");
-        assert_eq!(ready.status == "True", trouble.is_none());
-        assert_eq!(ready.message, trouble.unwrap_or("no Pod is failing"));
+        assert_eq!(ready.status == "True", error.is_none());
+        assert_eq!(ready.message, error.unwrap_or("no Pod is failing"));
     }
 }
 
 /// The cause appears in the `Available` condition, which users check first.
 #[test]
 fn a_failed_restore_is_reported_as_bootstrap_failed() {
-    let seen = with(settled(1), |seen| {
-        silence(seen);
-        seen.status.stage = Stage::Founding { seed: Serial(1) };
-        pod_of(seen, 1).state = PodState::Refused;
+    let observed = with(settled(1), |observed| {
+        make_unreachable(observed);
+        observed.status.stage = Stage::Bootstrapping { seed: Serial(1) };
+        pod_of(observed, 1).state = PodState::Rejected;
     });
     let end = json!({ "terminated": { "exitCode": 1, "message": "Error: /backups holds no backup\n" } });
     let restore =
         json!({ "name": "restore", "image": "", "imageID": "", "ready": false, "restartCount": 1, "lastState": end });
     let pod: Pod = serde_json::from_value(json!({ "status": { "initContainerStatuses": [restore] } })).unwrap();
-    let status = report(&resource(), &seen, &[pod], &plan(&seen), None, &at(5));
+    let status = report(&resource(), &observed, &[pod], &plan(&observed), None, &at(5));
     let available = condition(&status, "Available");
     assert_eq!(available.reason, "BootstrapFailed");
     assert!(available.message.contains("(Error: /backups holds no backup)"), "{}", available.message);
@@ -140,12 +140,20 @@ fn a_failed_restore_is_reported_as_bootstrap_failed() {
 
 #[test]
 fn certificate_state_is_reported() {
-    for (standing, status, reason, message) in [
-        (Ok(Standing::Valid { until_s: 86_400 }), "True", "Valid", "until 1970-01-02T00:00:00Z"),
-        (Ok(Standing::Rotating("member 1".to_owned())), "True", "Rotating", "rotating the CA; waiting for member 1"),
+    for (state, status, reason, message) in [
+        (Ok(CertificateState::Valid { until_s: 86_400 }), "True", "Valid", "until 1970-01-02T00:00:00Z"),
+        (
+            Ok(CertificateState::Rotating("member 1".to_owned())),
+            "True",
+            "Rotating",
+            "rotating the CA; waiting for member 1",
+        ),
         (Err("there is no Secret".to_owned()), "False", "Unusable", "there is no Secret"),
     ] {
-        let said = certificates(&resource(), &standing, &at(5));
-        assert_eq!((said.status.as_str(), said.reason.as_str(), said.message.as_str()), (status, reason, message));
+        let output = certificates(&resource(), &state, &at(5));
+        assert_eq!(
+            (output.status.as_str(), output.reason.as_str(), output.message.as_str()),
+            (status, reason, message)
+        );
     }
 }

@@ -1,11 +1,13 @@
 //! Tests the rejection, steps and completion of one-off operations other than recovery.
 
 use conclave_operator::plan::{
-    Answer, Guard, Kind, Life, Listed, Observed, Plan, PodState, Request, Rollout, Serial, Step, answer, plan,
+    Guard, Kind, Lifecycle, ListedMember, Observed, Plan, PodState, Request, RequestStatus, Rollout, Serial, Step,
+    plan, request_status,
 };
 
 use crate::situations::{
-    NOW_S, act, begins, id, member, operation, pod_of, roster, settled, silence, stamp, step, voter, waits, with,
+    NOW_S, act, begins, id, make_unreachable, member, member_list, operation, pod_of, settled, stamp, step, voter,
+    waits, with,
 };
 
 fn restart(serials: &[u32]) -> Request {
@@ -13,24 +15,24 @@ fn restart(serials: &[u32]) -> Request {
 }
 
 /// Returns three members with this request accepted.
-fn asked(request: Request) -> Observed {
-    with(settled(3), |seen| seen.wanted.requests = vec![request])
+fn with_request(request: Request) -> Observed {
+    with(settled(3), |observed| observed.desired.requests = vec![request])
 }
 
 #[track_caller]
-fn refused(seen: &Observed, request: &Request) -> String {
-    match answer(seen, request, false) {
-        Answer::Refused(why) => why,
+fn rejected(observed: &Observed, request: &Request) -> String {
+    match request_status(observed, request, false) {
+        RequestStatus::Rejected(reason) => reason,
         other => panic!("{request:?}: {other:?}"),
     }
 }
 
 #[test]
 fn impossible_requests_are_rejected() {
-    let silent = with(settled(3), |seen| member(seen, 2).silent_since_s = Some(NOW_S));
-    let learner = with(settled(3), |seen| *member(seen, 3) = Listed { voter: false, ..voter(3) });
-    let emptied = with(settled(3), |seen| pod_of(seen, 2).state = PodState::Refused);
-    for (seen, request, why) in [
+    let silent = with(settled(3), |observed| member(observed, 2).silent_since_s = Some(NOW_S));
+    let learner = with(settled(3), |observed| *member(observed, 3) = ListedMember { voter: false, ..voter(3) });
+    let emptied = with(settled(3), |observed| pod_of(observed, 2).state = PodState::Rejected);
+    for (observed, request, reason) in [
         (&settled(3), Request::Lead(Serial(9)), "does not belong to the cluster"),
         (&silent, Request::Lead(Serial(2)), "unreachable"),
         (&learner, Request::Lead(Serial(3)), "still a learner"),
@@ -40,21 +42,23 @@ fn impossible_requests_are_rejected() {
         (&emptied, restart(&[2]), "replace it"),
         (&settled(3), Request::Compact(1_001), "the newest revision is 1000"),
     ] {
-        let said = refused(seen, &request);
-        assert!(said.contains(why), "{request:?}: {said}");
+        let message = rejected(observed, &request);
+        assert!(message.contains(reason), "{request:?}: {message}");
     }
 }
 
 /// A request does not start if it might expire before it can run.
 #[test]
 fn requests_wait_until_they_can_start() {
-    let led = |change: fn(&mut Observed)| with(settled(3), change);
-    let needed = led(|seen| member(seen, 1).stop = Err("member 3 is away".to_owned()));
-    for seen in [led(silence), led(|seen| seen.wanted.life = Life::Paused), needed] {
+    let leader_view = |change: fn(&mut Observed)| with(settled(3), change);
+    let needed = leader_view(|observed| member(observed, 1).stop = Err("member 3 is away".to_owned()));
+    for observed in
+        [leader_view(make_unreachable), leader_view(|observed| observed.desired.lifecycle = Lifecycle::Paused), needed]
+    {
         for request in [restart(&[1]), restart(&[1, 2, 3])] {
-            assert!(matches!(answer(&seen, &request, false), Answer::Waits(_)), "{seen:?}");
+            assert!(matches!(request_status(&observed, &request, false), RequestStatus::Waits(_)), "{observed:?}");
             // A running request is not blocked by its own temporary effects.
-            assert_eq!(answer(&seen, &request, true), Answer::Runs);
+            assert_eq!(request_status(&observed, &request, true), RequestStatus::Runs);
         }
     }
 }
@@ -62,46 +66,46 @@ fn requests_wait_until_they_can_start() {
 #[test]
 fn leadership_moves_to_the_requested_member() {
     let request = Request::Lead(Serial(3));
-    let mut seen = asked(request.clone());
-    assert_eq!(answer(&seen, &request, false), Answer::Runs);
-    assert_eq!(act(&seen).step, Step::MoveLeader { to: id(3) });
+    let mut observed = with_request(request.clone());
+    assert_eq!(request_status(&observed, &request, false), RequestStatus::Runs);
+    assert_eq!(act(&observed).step, Step::MoveLeader { to: id(3) });
     // Without this guard, a stale view could take leadership from a later leader.
-    let guard = Guard::AskedToLead(Serial(3));
-    assert!(act(&seen).guards.contains(&guard) && guard.holds(&seen) && !guard.holds(&settled(3)));
+    let guard = Guard::LeadershipRequested(Serial(3));
+    assert!(act(&observed).guards.contains(&guard) && guard.holds(&observed) && !guard.holds(&settled(3)));
     // The second request starts once the first is reported as done.
-    seen.wanted.requests.push(Request::Lead(Serial(2)));
-    roster(&mut seen).leader = id(3);
-    assert_eq!(answer(&seen, &request, true), Answer::Done);
-    assert!(matches!(plan(&seen), Plan::Wait(_)));
-    seen.wanted.requests.remove(0);
-    assert_eq!(step(&seen), Step::MoveLeader { to: id(2) });
+    observed.desired.requests.push(Request::Lead(Serial(2)));
+    member_list(&mut observed).leader = id(3);
+    assert_eq!(request_status(&observed, &request, true), RequestStatus::Done);
+    assert!(matches!(plan(&observed), Plan::Wait(_)));
+    observed.desired.requests.remove(0);
+    assert_eq!(step(&observed), Step::MoveLeader { to: id(2) });
 }
 
 #[test]
 fn members_restart_one_at_a_time() {
-    let mut seen = asked(restart(&[1, 2, 3]));
+    let mut observed = with_request(restart(&[1, 2, 3]));
     // A manual request ignores the maintenance window.
-    seen.wanted.rollout = Rollout::Held("the window opens at 22:00".to_owned());
+    observed.desired.rollout = Rollout::Held("the window opens at 22:00".to_owned());
     for (old, next) in [(&[1, 2, 3][..], 2), (&[1, 3], 3), (&[1], 1)] {
-        seen.wanted.requests = vec![restart(old)];
-        assert_eq!(begins(&seen), Kind::Restart { serial: Serial(next), pod: stamp(next) });
+        observed.desired.requests = vec![restart(old)];
+        assert_eq!(begins(&observed), Kind::Restart { serial: Serial(next), pod: stamp(next) });
     }
     // It waits while another member is down.
-    member(&mut seen, 2).silent_since_s = Some(NOW_S);
-    assert!(matches!(plan(&seen), Plan::Wait(_)));
+    member(&mut observed, 2).silent_since_s = Some(NOW_S);
+    assert!(matches!(plan(&observed), Plan::Wait(_)));
     // The last Pod is new, and its member not yet back.
     let none = restart(&[]);
-    let mut last = asked(none.clone());
+    let mut last = with_request(none.clone());
     operation(&mut last, Kind::Restart { serial: Serial(1), pod: stamp(9) });
-    assert_eq!(answer(&last, &none, true), Answer::Runs);
-    assert_eq!(answer(&asked(none.clone()), &none, true), Answer::Done);
+    assert_eq!(request_status(&last, &none, true), RequestStatus::Runs);
+    assert_eq!(request_status(&with_request(none.clone()), &none, true), RequestStatus::Done);
 }
 
 #[test]
 fn a_pod_that_does_not_run_is_restarted_at_once() {
-    let stuck = with(asked(restart(&[2])), |seen| {
-        pod_of(seen, 2).state = PodState::Waiting;
-        member(seen, 2).silent_since_s = Some(NOW_S);
+    let stuck = with(with_request(restart(&[2])), |observed| {
+        pod_of(observed, 2).state = PodState::Waiting;
+        member(observed, 2).silent_since_s = Some(NOW_S);
     });
     assert_eq!(step(&stuck), Step::DeletePod { serial: Serial(2), force: false });
 }
@@ -109,23 +113,23 @@ fn a_pod_that_does_not_run_is_restarted_at_once() {
 #[test]
 fn a_member_is_replaced() {
     let request = Request::Replace(Serial(2));
-    let mut seen = asked(request.clone());
-    seen.wanted.repair = false;
-    assert_eq!(begins(&seen), Kind::Add { serial: Serial(4), instead_of: Some(id(2)) });
+    let mut observed = with_request(request.clone());
+    observed.desired.repair = false;
+    assert_eq!(begins(&observed), Kind::Add { serial: Serial(4), replaces: Some(id(2)) });
     // No member is replaced using a template that none is running.
-    let untried = with(seen.clone(), |seen| {
-        (seen.wanted.template, seen.wanted.rollout) = (2, Rollout::Held("a person says so".to_owned()));
+    let untried = with(observed.clone(), |observed| {
+        (observed.desired.template, observed.desired.rollout) = (2, Rollout::Held("a person says so".to_owned()));
     });
     assert!(waits(&untried).contains("to be healthy"));
-    roster(&mut seen).members.remove(&id(2));
-    assert_eq!(answer(&seen, &request, true), Answer::Done);
+    member_list(&mut observed).members.remove(&id(2));
+    assert_eq!(request_status(&observed, &request, true), RequestStatus::Done);
 }
 
 #[test]
 fn compaction_runs_to_the_requested_revision() {
     let request = Request::Compact(500);
-    let mut seen = asked(request.clone());
-    assert_eq!(step(&seen), Step::Compact { revision: 500 });
-    roster(&mut seen).compacted = 500;
-    assert_eq!((plan(&seen), answer(&seen, &request, true)), (Plan::Settled, Answer::Done));
+    let mut observed = with_request(request.clone());
+    assert_eq!(step(&observed), Step::Compact { revision: 500 });
+    member_list(&mut observed).compacted = 500;
+    assert_eq!((plan(&observed), request_status(&observed, &request, true)), (Plan::Settled, RequestStatus::Done));
 }

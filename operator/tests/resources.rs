@@ -16,7 +16,7 @@ fn cluster(name: &str, spec: &Value) -> ConclaveCluster {
 }
 
 /// Returns the validation error for a new or updated resource, or `None` if it is valid.
-fn said(name: &str, now: &Value, before: Option<&Value>) -> Option<String> {
+fn validation_error(name: &str, now: &Value, before: Option<&Value>) -> Option<String> {
     let new = cluster(name, now);
     let result = match before {
         None => new.validate_cel(),
@@ -25,17 +25,17 @@ fn said(name: &str, now: &Value, before: Option<&Value>) -> Option<String> {
     result.err().map(|errors| errors.to_string())
 }
 
-fn assert_said(said: Option<&str>, wanted: Option<&str>, of: &str) {
-    match (said, wanted) {
+fn assert_error(message: Option<&str>, wanted: Option<&str>, of: &str) {
+    match (message, wanted) {
         (None, None) => {}
-        (Some(said), Some(wanted)) if said.contains(wanted) => {}
-        _ => panic!("{of}: {said:?}, and {wanted:?} was expected"),
+        (Some(message), Some(wanted)) if message.contains(wanted) => {}
+        _ => panic!("{of}: {message:?}, and {wanted:?} was expected"),
     }
 }
 
 #[test]
 fn new_clusters_are_validated() {
-    for (spec, refused) in [
+    for (spec, rejected) in [
         (json!({ "version": "0.4.1" }), None),
         (json!({ "version": "0.4.1", "replicas": 1 }), None),
         (json!({ "version": "0.4.1", "replicas": 4 }), Some("must be odd")),
@@ -60,12 +60,16 @@ fn new_clusters_are_validated() {
             Some("if and only if"),
         ),
     ] {
-        assert_said(said("a", &spec, None).as_deref(), refused, &spec.to_string());
+        assert_error(validation_error("a", &spec, None).as_deref(), rejected, &spec.to_string());
     }
     let plain = json!({ "version": "0.4.1" });
-    assert_said(said(&"a".repeat(40), &plain, None).as_deref(), None, "40 characters");
-    assert_said(said("orders-peers", &plain, None).as_deref(), Some("another cluster's service"), "orders-peers");
-    assert_said(said(&"a".repeat(41), &plain, None).as_deref(), Some("40 characters"), "41 characters");
+    assert_error(validation_error(&"a".repeat(40), &plain, None).as_deref(), None, "40 characters");
+    assert_error(
+        validation_error("orders-peers", &plain, None).as_deref(),
+        Some("another cluster's service"),
+        "orders-peers",
+    );
+    assert_error(validation_error(&"a".repeat(41), &plain, None).as_deref(), Some("40 characters"), "41 characters");
 }
 
 #[test]
@@ -76,8 +80,8 @@ fn cluster_updates_are_validated() {
     let of_backup =
         |claim: &str| json!({ "version": "0.4.1", "bootstrap": { "restore": { "place": { "claim": claim } } } });
     let tls = |tls: Value| json!({ "version": "0.4.1", "tls": tls });
-    let shown = |members: &str| tls(json!({ "mode": "Secrets", "secrets": { "members": members, "client": "b" } }));
-    for (before, now, refused) in [
+    let displayed = |members: &str| tls(json!({ "mode": "Secrets", "secrets": { "members": members, "client": "b" } }));
+    for (before, now, rejected) in [
         (sized("8Gi"), sized("9Gi"), None),
         (sized("8Gi"), sized("8192Mi"), None),
         (sized("8Gi"), sized("8191Mi"), Some("disks only grow")),
@@ -98,11 +102,11 @@ fn cluster_updates_are_validated() {
         (version("0.4.1"), tls(json!({ "mode": "Auto", "hosts": ["etcd.example.com"] })), None),
         (version("0.4.1"), tls(json!({ "mode": "Disabled" })), Some("names are immutable")),
         (tls(json!({ "mode": "Disabled" })), version("0.4.1"), Some("names are immutable")),
-        (version("0.4.1"), shown("a"), Some("names are immutable")),
-        (shown("a"), shown("a"), None),
-        (shown("a"), shown("c"), Some("names are immutable")),
+        (version("0.4.1"), displayed("a"), Some("names are immutable")),
+        (displayed("a"), displayed("a"), None),
+        (displayed("a"), displayed("c"), Some("names are immutable")),
     ] {
-        assert_said(said("a", &now, Some(&before)).as_deref(), refused, &format!("{before} to {now}"));
+        assert_error(validation_error("a", &now, Some(&before)).as_deref(), rejected, &format!("{before} to {now}"));
     }
 }
 
@@ -123,20 +127,20 @@ fn definitions_are_structural() {
     for definition in definitions() {
         for version in definition.spec.versions {
             let schema = serde_json::to_value(version.schema.unwrap().open_api_v3_schema.unwrap()).unwrap();
-            look(&schema, "");
+            check_schema(&schema, "");
         }
     }
 }
 
-fn look(schema: &Value, at: &str) {
+fn check_schema(schema: &Value, at: &str) {
     let typed = schema.get("type").is_some() || schema.get("x-kubernetes-int-or-string").is_some();
     assert!(typed, "{at} has no type: {schema}");
     assert!(schema.get("$ref").is_none(), "{at} refers elsewhere");
     for (name, inner) in schema.get("properties").and_then(Value::as_object).into_iter().flatten() {
-        look(inner, &format!("{at}.{name}"));
+        check_schema(inner, &format!("{at}.{name}"));
     }
     if let Some(items) = schema.get("items") {
-        look(items, &format!("{at}[]"));
+        check_schema(items, &format!("{at}[]"));
     }
 }
 
@@ -149,11 +153,11 @@ fn statuses() -> Vec<Status> {
     };
     let stages = [
         Stage::New,
-        Stage::Founding { seed: Serial(0) },
-        Stage::Recovering { recovery, lost: ClusterId(1), remade: true },
+        Stage::Bootstrapping { seed: Serial(0) },
+        Stage::Recovering { recovery, lost: ClusterId(1), recreated: true },
         Stage::Running { cluster: ClusterId(0xabc), operation: None },
-        running(Kind::Add { serial: Serial(7), instead_of: None }),
-        running(Kind::Add { serial: Serial(7), instead_of: Some(MemberId(0x8e9e_05c5_2164_694d)) }),
+        running(Kind::Add { serial: Serial(7), replaces: None }),
+        running(Kind::Add { serial: Serial(7), replaces: Some(MemberId(0x8e9e_05c5_2164_694d)) }),
         running(Kind::Remove { member: MemberId(2) }),
         running(Kind::Restart { serial: Serial(7), pod }),
         running(Kind::Quiet),
@@ -196,12 +200,12 @@ fn operations_need_consent_and_are_immutable() {
         ConclaveOperation::new("save", spec)
     };
     let new = |accepts| operation(accepts).validate_cel().err().map(|errors| errors.to_string());
-    assert_said(new(true).as_deref(), None, "a recovery");
-    assert_said(new(false).as_deref(), Some("acceptDataLoss"), "no consent");
+    assert_error(new(true).as_deref(), None, "a recovery");
+    assert_error(new(false).as_deref(), Some("acceptDataLoss"), "no consent");
     let mut other = operation(true);
     other.spec.cluster = "books".to_owned();
     let changed = other.validate_cel_update(&operation(true)).err().map(|errors| errors.to_string());
-    assert_said(changed.as_deref(), Some("immutable"), "a change");
+    assert_error(changed.as_deref(), Some("immutable"), "a change");
 }
 
 #[test]
@@ -229,7 +233,7 @@ fn an_operation_has_exactly_one_valid_task() {
 
 #[test]
 fn backup_locations_are_validated() {
-    for (place, refused) in [
+    for (location, rejected) in [
         (json!({ "claim": "backups" }), None),
         (json!({ "url": "s3://bucket/prod", "credentials": "bucket", "authority": "ca.crt" }), None),
         (json!({}), Some("exactly one of")),
@@ -237,10 +241,10 @@ fn backup_locations_are_validated() {
         (json!({ "claim": "backups", "endpoint": "http://minio:9000" }), Some("requires `url`")),
         (json!({ "url": "s3://bucket", "authority": "ca.crt" }), Some("a key of the Secret")),
     ] {
-        let spec = json!({ "cluster": "orders", "place": place });
+        let spec = json!({ "cluster": "orders", "place": location });
         let backup = ConclaveBackup::new("monday", serde_json::from_value(spec).unwrap());
-        let said = backup.validate_cel().err().map(|errors| errors.to_string());
-        assert_said(said.as_deref(), refused, &place.to_string());
+        let message = backup.validate_cel().err().map(|errors| errors.to_string());
+        assert_error(message.as_deref(), rejected, &location.to_string());
     }
 }
 
@@ -250,11 +254,11 @@ fn backups_are_immutable() {
         let spec = json!({ "cluster": "orders", "place": { "claim": "backups" }, "keep": keep });
         ConclaveBackup::new("monday", serde_json::from_value(spec).unwrap())
     };
-    let said = |backup: &ConclaveBackup| backup.validate_cel().err().map(|errors| errors.to_string());
-    assert_said(said(&backup(Value::Null)).as_deref(), None, "all are kept");
-    assert_said(said(&backup(json!({}))).as_deref(), Some("or both"), "a rule that is none");
+    let message = |backup: &ConclaveBackup| backup.validate_cel().err().map(|errors| errors.to_string());
+    assert_error(message(&backup(Value::Null)).as_deref(), None, "all are kept");
+    assert_error(message(&backup(json!({}))).as_deref(), Some("or both"), "a rule that is none");
     let changed = backup(json!({ "last": 1 })).validate_cel_update(&backup(Value::Null));
-    assert_said(changed.err().map(|errors| errors.to_string()).as_deref(), Some("immutable"), "a change");
+    assert_error(changed.err().map(|errors| errors.to_string()).as_deref(), Some("immutable"), "a change");
 }
 
 /// The chart has its own copy, because Helm cannot get them from the operator.

@@ -84,7 +84,7 @@ fn messages() -> Messages {
 }
 
 /// Returns the messages that extend Raft.
-fn asides() -> Messages {
+fn extensions() -> Messages {
     let message =
         |kind: Kind, aside| Message { kind: kind.into(), to: 2, from: 1, term: 7, aside, ..Message::default() };
     let entry = Entry { data: Bytes::from_static(b"proposal"), ..Entry::default() };
@@ -107,7 +107,7 @@ fn asides() -> Messages {
 }
 
 /// Returns the lease requests for sessions.
-fn session_asks() -> Messages {
+fn session_queries() -> Messages {
     let asks = vec![
         LeaseAsk { ticket: 3, lease: 7, renew: true, stream: 12, left_ms: 0 },
         LeaseAsk { ticket: 4, lease: 7, renew: false, stream: 12, left_ms: 600 },
@@ -125,7 +125,7 @@ fn compared() -> Messages {
 
 /// Returns the messages exchanged during a snapshot install.
 fn installing() -> Messages {
-    let message = |kind: Kind, aside| Message { kind: kind.into(), aside: Some(aside), ..Message::default() };
+    let message = |kind: Kind, extension| Message { kind: kind.into(), aside: Some(extension), ..Message::default() };
     let messages = vec![
         message(Kind::Heartbeat, message::Aside::MayRest(MayRest {})),
         message(Kind::HeartbeatResponse, message::Aside::Installing(Installing {})),
@@ -141,8 +141,8 @@ fn frame(kind: frame::Kind) -> Vec<u8> {
 fn peer_message_encodings_are_stable() {
     let frames = [
         ("messages", frame::Kind::Messages(messages())),
-        ("asides", frame::Kind::Messages(asides())),
-        ("session_asks", frame::Kind::Messages(session_asks())),
+        ("asides", frame::Kind::Messages(extensions())),
+        ("session_asks", frame::Kind::Messages(session_queries())),
         ("compared", frame::Kind::Messages(compared())),
         ("installing", frame::Kind::Messages(installing())),
         ("ping", frame::Kind::Ping(Ping { number: 77 })),

@@ -15,7 +15,7 @@ type Target = (&'static str, fn(&[u8]));
 
 /// The targets by name, which is also the name of their corpus file.
 pub const TARGETS: &[Target] = &[
-    ("archive", snapshot::fuzzing::archive),
+    ("archive", snapshot::fuzzing::snapshot),
     ("certificates", tls::fuzzing::certificates),
     ("commands", state::fuzzing::commands),
     ("config", config::fuzzing::config),
@@ -27,7 +27,7 @@ pub const TARGETS: &[Target] = &[
     ("log", conclave_replica::log::fuzzing::log),
     ("messages", peer::fuzzing::messages),
     ("requests", crate::transport::fuzzing::requests),
-    ("rights", auth::fuzzing::rights),
+    ("rights", auth::fuzzing::permissions),
     ("tokens", conclave_api::fuzzing::tokens),
     ("values", mvcc::fuzzing::values),
     ("watched", watch::fuzzing::watched),

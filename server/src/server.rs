@@ -53,7 +53,7 @@ use clap::CommandFactory;
 use conclave_api::Signals;
 use conclave_disk::RocksDb;
 use conclave_net::{
-    connection_limits::Places,
+    connection_limits::ConnectionLimits,
     tls::{self, Dialer},
     url::Endpoint,
 };
@@ -68,22 +68,22 @@ use tokio::{
 };
 
 use crate::{
-    config::{self, Asked, Config, StartError},
+    config::{self, Config, Invocation, StartError},
     peer::{Inside, ListenSocket, Peers},
     proxy,
 };
 use connection::{Settings, Wire};
-use listen::{Listener, places_of_others};
+use listen::{Listener, non_client_limits};
 use services::{Services, node_config};
 use socket::{Schemes, Socket, Stream};
-use tls_setup::Secured;
+use tls_setup::TlsSetup;
 use worker::Workers;
 
 /// Election timeouts without a leader before streams that require one are canceled (etcd's `maxNoLeaderCnt`).
 const LOST_AFTER: u32 = 3;
 
 /// Polling interval while a starting member waits for a leader. A sole voter needs a few polls.
-const READY_LOOK: Duration = Duration::from_millis(10);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long an otherwise ready member waits for the cluster version.
 const VERSION_WAIT: Duration = Duration::from_secs(2);
@@ -103,9 +103,9 @@ pub fn main() -> ExitCode {
     let environment =
         std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     match config::read(arguments, environment) {
-        Ok(Asked::Help(what)) => print(&config::help(&what)),
-        Ok(Asked::Version) => print(&config::version(&version::ETCD.to_string())),
-        Ok(Asked::Serve(config)) => serve(*config),
+        Ok(Invocation::Help(description)) => print(&config::help(&description)),
+        Ok(Invocation::Version) => print(&config::version(&version::ETCD.to_string())),
+        Ok(Invocation::Serve(config)) => serve(*config),
         Err(StartError { text, usage: true }) => {
             eprintln!("{text}\n{}", config::usage());
             ExitCode::from(2)
@@ -136,9 +136,9 @@ fn print(text: &str) -> ExitCode {
 
 fn serve(config: Config) -> ExitCode {
     // Install signal handlers before logging, so that a signal sent after any log line causes a graceful stop.
-    let front = Front::new();
-    if let Err(why) = logging::start(&config.log) {
-        eprintln!("conclave: {why}");
+    let main_runtime = MainRuntime::new();
+    if let Err(reason) = logging::start(&config.log) {
+        eprintln!("conclave: {reason}");
         return ExitCode::FAILURE;
     }
     tracing::info!(
@@ -148,24 +148,25 @@ fn serve(config: Config) -> ExitCode {
         data_dir = %config.data_dir.display(),
         "starting a member"
     );
-    for note in &config.notes {
-        let (name, value) = &note.about;
-        if note.warning {
-            tracing::warn!(about = name, value, "{}", note.message);
+    for message in &config.deferred_logs {
+        let (name, value) = &message.field;
+        if message.warning {
+            tracing::warn!(about = name, value, "{}", message.message);
         } else {
-            tracing::info!(about = name, value, "{}", note.message);
+            tracing::info!(about = name, value, "{}", message.message);
         }
     }
     start_log::settings(&config);
-    failure::tell_in(config.termination_log.clone());
-    let ran = front.and_then(|front| Server::start(config, front)).and_then(|server| match server {
-        Some(server) => server.run(),
-        None => Ok(()),
-    });
+    failure::set_termination_log(config.termination_log.clone());
+    let ran =
+        main_runtime.and_then(|main_runtime| Server::start(config, main_runtime)).and_then(|server| match server {
+            Some(server) => server.run(),
+            None => Ok(()),
+        });
     match ran {
         // All state is durable. Skip C++ global destructors, because an export thread may still be using the store.
         Ok(()) => signal_hook::low_level::exit(0),
-        Err(why) => why.stop(),
+        Err(reason) => reason.stop(),
     }
 }
 
@@ -196,7 +197,7 @@ impl Bound {
         })
     }
 
-    fn with(self, secured: &Secured) -> Sockets {
+    fn with(self, secured: &TlsSetup) -> Sockets {
         let join = |sockets: Vec<(Socket, Schemes)>, tls: &Option<Arc<tls::Server>>| {
             let one = |(socket, schemes)| Listener {
                 socket,
@@ -222,7 +223,7 @@ struct Server {
     dialer: Arc<Dialer>,
     certificates: Arc<tls::Certificates>,
     /// The main thread's runtime, for signals, accepting and waiting.
-    front: runtime::Runtime,
+    main_runtime: runtime::Runtime,
     ends: Ends,
     peers: Peers,
     node: Node,
@@ -234,41 +235,46 @@ struct Server {
 
 impl Server {
     /// Returns `None` if a signal arrives before the member runs.
-    fn start(config: Config, Front { runtime: front, mut ends }: Front) -> Result<Option<Self>, Failure> {
+    fn start(
+        config: Config,
+        MainRuntime { runtime: main_runtime, mut ends }: MainRuntime,
+    ) -> Result<Option<Self>, Failure> {
         // Invalid certificate files must fail the start before anything is written. Generated ones are written only
         // once the data directory is known to be this member's.
         let makes_certificates = config.tls.client.auto || config.tls.peer.auto;
-        let secured = if makes_certificates { None } else { Some(Secured::load(&config)?) };
+        let secured = if makes_certificates { None } else { Some(TlsSetup::load(&config)?) };
         let bound = Bound::bind(&config)?;
         // Sockets keep the administrator's umask. Files written from here on are private, even in a directory that
         // others can read.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
         forced::memory(&config)?;
-        let Some(config) = front.block_on(conversion::run(config, &bound.peer, &mut ends))? else { return Ok(None) };
+        let Some(config) = main_runtime.block_on(conversion::run(config, &bound.peer, &mut ends))? else {
+            return Ok(None);
+        };
         forced::new_cluster(&config)?;
-        let Some(mut config) = front.block_on(members::discover(config, &mut ends))? else { return Ok(None) };
+        let Some(mut config) = main_runtime.block_on(members::discover(config, &mut ends))? else { return Ok(None) };
         let memory = services::memory_budget(&config);
         let opening = Node::open(node_config(&config, &memory), &RocksDb)?;
         let secured = match secured {
             Some(secured) => secured,
             None => {
                 tls_setup::make_certificates(&mut config)?;
-                Secured::load(&config)?
+                TlsSetup::load(&config)?
             }
         };
         let mut sockets = bound.with(&secured);
         let certificates = secured.certificates();
         let dialer = secured.dialer;
-        let joined = front.block_on(members::join(&config, opening, &dialer, &mut ends))?;
+        let joined = main_runtime.block_on(members::join(&config, opening, &dialer, &mut ends))?;
         let Some(opening) = joined else { return Ok(None) };
         let prepared = opening.prepare()?;
         let peers = members::start(&config, std::mem::take(&mut sockets.peer), Arc::clone(&dialer), &prepared)?;
-        if !front.block_on(members::check_first_start(&prepared, &peers, &mut ends))? {
+        if !main_runtime.block_on(members::check_first_start(&prepared, &peers, &mut ends))? {
             peers.stop();
             return Ok(None);
         }
         let settings = settings(&config);
-        let recovered = front.block_on(recovering::recover(prepared, &sockets, settings, &peers, &mut ends))?;
+        let recovered = main_runtime.block_on(recovering::recover(prepared, &sockets, settings, &peers, &mut ends))?;
         let Some(prepared) = recovered else {
             peers.stop();
             return Ok(None);
@@ -282,7 +288,7 @@ impl Server {
             sockets,
             dialer,
             certificates,
-            front,
+            main_runtime,
             ends,
             peers,
             node,
@@ -310,23 +316,23 @@ impl Server {
         let metrics = start("probe", services.for_metrics())?;
         let others = start("peer-http", services.for_peers())?;
         let http = start("http", services.for_http())?;
-        let places = places_of_others();
+        let limits = non_client_limits();
         self.peers.serve_http(move |stream| {
             let wire = match stream {
                 Inside::Plain(stream) => Wire::Plain(Stream::Network(stream)),
                 Inside::Tls(stream) => Wire::Inside(stream),
             };
-            others.take_in(wire, &places);
+            others.take_in(wire, &limits);
         });
-        let places = descriptors::places_of_clients(&self.config);
-        let doors = [
-            Door { listeners: self.sockets.client, workers: clients, places: Arc::clone(&places) },
-            Door { listeners: self.sockets.http, workers: http, places },
-            Door { listeners: self.sockets.metrics, workers: metrics, places: places_of_others() },
+        let limits = descriptors::client_limits(&self.config);
+        let listeners = [
+            ListenerGroup { listeners: self.sockets.client, workers: clients, limits: Arc::clone(&limits) },
+            ListenerGroup { listeners: self.sockets.http, workers: http, limits },
+            ListenerGroup { listeners: self.sockets.metrics, workers: metrics, limits: non_client_limits() },
         ];
         let (node, config, peers, dialer) = (&self.node, &self.config, &self.peers, self.dialer);
-        let (front, leader_lost, mut ends) = (self.front, self.leader_lost, self.ends);
-        let removed = front.block_on(LocalSet::new().run_until(async {
+        let (main_runtime, leader_lost, mut ends) = (self.main_runtime, self.leader_lost, self.ends);
+        let removed = main_runtime.block_on(LocalSet::new().run_until(async {
             let handle = node.handle();
             tokio::select! {
                 compared = corruption::before_serving(&handle, &dialer, config) => compared?,
@@ -340,14 +346,14 @@ impl Server {
                 health_checks::start(&handle, &config.health_checks, &counts);
             }
             tokio::task::spawn_local(watch_leader(handle.clone(), config.election_timeout, leader_lost));
-            tokio::task::spawn_local(say_when_ready(handle, config.clone()));
-            let (status, roster) = (node.status(), node.transport().roster());
-            tokio::task::spawn_local(members::say_removed(status.member, roster.clone()));
-            tokio::task::spawn_local(members::note(config.data_dir.clone(), status.cluster, roster));
-            let (open, newcomers) = (Open::new(doors), node.handle());
-            peers.serve_newcomers(move |ask| {
-                let handle = newcomers.clone();
-                async move { handle.answer_newcomer(ask).await }
+            tokio::task::spawn_local(log_when_ready(handle, config.clone()));
+            let (status, member_list) = (node.status(), node.transport().member_list());
+            tokio::task::spawn_local(members::log_removed(status.member, member_list.clone()));
+            tokio::task::spawn_local(members::persist_addresses(config.data_dir.clone(), status.cluster, member_list));
+            let (open, new_members) = (Open::new(listeners), node.handle());
+            peers.set_join_handler(move |request| {
+                let handle = new_members.clone();
+                async move { handle.handle_join(request).await }
             });
             let removed = tokio::select! {
                 signal = ends.next() => {
@@ -355,12 +361,12 @@ impl Server {
                     None
                 }
                 // A removed member's data is intact, so it stops gracefully and keeps it.
-                failure = members::cast_out(peers) => causes::unless_removed(failure)?,
+                failure = members::expel(peers) => causes::unless_removed(failure)?,
             };
             open.close().await;
             Ok::<_, Failure>(removed)
         }))?;
-        let stopped = shut_down(front, self.node, self.peers, self.stopping, joins, ends);
+        let stopped = shut_down(main_runtime, self.node, self.peers, self.stopping, joins, ends);
         removed.map_or(stopped, Err)
     }
 }
@@ -390,7 +396,7 @@ fn settings(config: &Config) -> Settings {
 ///
 /// A leader first transfers leadership while still serving, so clients see only a brief delay.
 fn shut_down(
-    front: runtime::Runtime,
+    main_runtime: runtime::Runtime,
     node: Node,
     peers: Peers,
     stopping: watch::Sender<bool>,
@@ -398,7 +404,7 @@ fn shut_down(
     mut ends: Ends,
 ) -> Result<(), Failure> {
     let stopped = thread::spawn(move || {
-        node.hand_over();
+        node.transfer_leadership();
         stopping.send_replace(true);
         let panicked = workers.into_iter().filter_map(|worker| worker.join().err()).count();
         node.stop();
@@ -406,7 +412,7 @@ fn shut_down(
         peers.stop();
         if panicked == 0 { Ok(()) } else { Err("a thread that serves clients panicked".to_owned()) }
     });
-    front.block_on(async move {
+    main_runtime.block_on(async move {
         tokio::select! {
             outcome = tokio::task::spawn_blocking(|| stopped.join()) => match outcome {
                 Ok(Ok(outcome)) => outcome,
@@ -426,10 +432,10 @@ fn shut_down(
 }
 
 /// Listeners and the workers that serve their connections.
-struct Door {
+struct ListenerGroup {
     listeners: Vec<Listener>,
     workers: Arc<Workers>,
-    places: Arc<Places>,
+    limits: Arc<ConnectionLimits>,
 }
 
 /// The running accept loops.
@@ -439,12 +445,12 @@ struct Open {
 }
 
 impl Open {
-    fn new(doors: impl IntoIterator<Item = Door>) -> Self {
+    fn new(groups: impl IntoIterator<Item = ListenerGroup>) -> Self {
         let mut open = Self { closing: watch::Sender::new(false), accepting: JoinSet::new() };
-        for Door { listeners, workers, places } in doors {
+        for ListenerGroup { listeners, workers, limits } in groups {
             for listener in listeners {
-                let (workers, places) = (Arc::clone(&workers), Arc::clone(&places));
-                let accept = listen::accept(listener, workers, places, open.closing.subscribe());
+                let (workers, limits) = (Arc::clone(&workers), Arc::clone(&limits));
+                let accept = listen::accept(listener, workers, limits, open.closing.subscribe());
                 open.accepting.spawn_local(async move {
                     if let Err(error) = accept.await {
                         tracing::error!(error = %error, "stopped accepting connections");
@@ -467,12 +473,12 @@ fn thread_failed(error: std::io::Error) -> String {
 }
 
 /// The main thread's runtime and the shutdown signals.
-struct Front {
+struct MainRuntime {
     runtime: runtime::Runtime,
     ends: Ends,
 }
 
-impl Front {
+impl MainRuntime {
     fn new() -> Result<Self, Failure> {
         let runtime = runtime::Builder::new_current_thread()
             .enable_all()
@@ -515,7 +521,7 @@ async fn watch_leader(handle: Handle, election_timeout: Duration, lost: watch::S
 }
 
 /// Logs that the member is ready once it can serve requests. Tools wait for this line.
-async fn say_when_ready(handle: Handle, config: Config) {
+async fn log_when_ready(handle: Handle, config: Config) {
     start_log::listeners(&config);
     let gate = handle.readiness();
     while tokio::time::timeout(NOT_READY_LOG_INTERVAL, gate.wait_for(|now| now.obstacle().is_none())).await.is_err() {
@@ -523,13 +529,13 @@ async fn say_when_ready(handle: Handle, config: Config) {
         tracing::warn!(reason, applied = status.applied.0, commit = status.committed.0, "not serving clients yet");
     }
     while handle.status().leader.is_none() {
-        tokio::time::sleep(READY_LOOK).await;
+        tokio::time::sleep(READY_POLL_INTERVAL).await;
     }
     // A new cluster sets its version promptly, and the first client should see it. The wait is bounded because a member
     // may fail before publishing its version.
     let until = tokio::time::Instant::now() + VERSION_WAIT;
-    while handle.agreed().cluster.is_none() && tokio::time::Instant::now() < until {
-        tokio::time::sleep(READY_LOOK).await;
+    while handle.agreed_versions().cluster.is_none() && tokio::time::Instant::now() < until {
+        tokio::time::sleep(READY_POLL_INTERVAL).await;
     }
     let urls: Vec<String> = config.advertise_client.iter().map(Endpoint::to_string).collect();
     tracing::info!(advertise_client_urls = urls.join(","), "ready to serve client requests");

@@ -17,7 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Extensions, Request, Response, Status, Streaming, metadata::MetadataMap, transport::Channel};
 
 /// A generous timeout that turns a hang into a failure.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 /// Responses may exceed tonic's default of 4 MiB; etcd's limit is the maximum int.
 const MAX_MESSAGE: usize = 256 << 20;
 
@@ -43,16 +43,16 @@ impl Client {
     /// Fails if the server is unreachable.
     pub async fn connect(url: &str) -> Result<Self> {
         if let Some(address) = url.strip_prefix("https://") {
-            return Ok(Self::over(crate::pki::connect(address.parse()?, None).await?));
+            return Ok(Self::from_channel(crate::pki::connect(address.parse()?, None).await?));
         }
         let endpoint = Channel::from_shared(url.to_owned())?.tcp_nodelay(true);
         let endpoint = endpoint.initial_stream_window_size(8 << 20).initial_connection_window_size(16 << 20);
-        Ok(Self::over(endpoint.connect().await.with_context(|| format!("connecting to {url}"))?))
+        Ok(Self::from_channel(endpoint.connect().await.with_context(|| format!("connecting to {url}"))?))
     }
 
     /// Creates all stubs on `channel`.
     #[must_use]
-    pub fn over(channel: Channel) -> Self {
+    pub fn from_channel(channel: Channel) -> Self {
         Self {
             kv: KvClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE),
             watch: WatchClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE),
@@ -132,6 +132,6 @@ impl fmt::Debug for WatchResponses {
 ///
 /// # Errors
 /// Fails on timeout.
-pub async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> Result<T> {
-    tokio::time::timeout(PATIENCE, future).await.with_context(|| format!("no {what} after {PATIENCE:?}"))
+pub async fn in_time<T>(description: &str, future: impl Future<Output = T>) -> Result<T> {
+    tokio::time::timeout(TIMEOUT, future).await.with_context(|| format!("no {description} after {TIMEOUT:?}"))
 }

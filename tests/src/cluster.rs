@@ -6,14 +6,14 @@ use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb as pb;
 
 use crate::{
-    client::{Client, PATIENCE},
-    pki::{Authority, Issued},
+    client::{Client, TIMEOUT},
+    pki::{CertificateAuthority, Issued},
     process::{Kind, Options, Role, Server, free_ports, metric},
     proxy::Proxy,
 };
 
 /// Poll interval.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How a cluster is laid out.
 #[derive(Clone, Debug)]
@@ -25,14 +25,14 @@ pub struct Layout {
     /// Flags for every member.
     pub flags: Vec<String>,
     /// Persistent directory for data and logs. If `None`, they are temporary.
-    pub folder: Option<PathBuf>,
+    pub dir: Option<PathBuf>,
     /// Member addresses. If empty, members use loopback and proxies.
-    pub places: Vec<Place>,
+    pub addresses: Vec<MemberAddresses>,
 }
 
 /// A member's addresses and command prefix.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct MemberAddresses {
     pub client: SocketAddr,
     pub peer: SocketAddr,
     pub under: Vec<String>,
@@ -45,7 +45,7 @@ pub struct Cluster {
     pub kind: Kind,
     flags: Vec<String>,
     initial: String,
-    _folder: Option<tempfile::TempDir>,
+    _dir: Option<tempfile::TempDir>,
 }
 
 #[derive(Debug)]
@@ -84,26 +84,26 @@ impl Cluster {
     /// # Errors
     /// Fails if no ports are free.
     pub fn plan(kind: Kind, size: usize, seed: u64) -> Result<Self> {
-        let (flags, folder, places) = Default::default();
-        Self::lay_out(&Layout { kind, size, seed, flags, folder, places })
+        let (flags, dir, addresses) = Default::default();
+        Self::configure(&Layout { kind, size, seed, flags, dir, addresses })
     }
 
     /// Creates a cluster from `layout` without starting members.
     ///
     /// # Errors
     /// Fails if no ports are free.
-    pub fn lay_out(layout: &Layout) -> Result<Self> {
-        let (folder, temporary) = match &layout.folder {
-            Some(folder) => (folder.clone(), None),
+    pub fn configure(layout: &Layout) -> Result<Self> {
+        let (dir, temporary) = match &layout.dir {
+            Some(dir) => (dir.clone(), None),
             None => {
-                let folder = tempfile::Builder::new().prefix("conclave-cluster-").tempdir()?;
-                (folder.path().to_owned(), Some(folder))
+                let dir = tempfile::Builder::new().prefix("conclave-cluster-").tempdir()?;
+                (dir.path().to_owned(), Some(dir))
             }
         };
         let member = |n: usize| -> Result<Member> {
             let proxy = Proxy::start(layout.seed + n as u64)?;
-            let (client, peer, advertise, under) = match layout.places.get(n) {
-                Some(place) => (place.client, place.peer, place.peer, place.under.clone()),
+            let (client, peer, advertise, under) = match layout.addresses.get(n) {
+                Some(addresses) => (addresses.client, addresses.peer, addresses.peer, addresses.under.clone()),
                 None => {
                     let (client, peer) = free_ports()?;
                     proxy.set_target(peer);
@@ -111,8 +111,8 @@ impl Cluster {
                 }
             };
             let name = format!("m{}", n + 1);
-            let log = layout.folder.as_ref().map(|folder| folder.join(format!("{name}.log")));
-            let data_dir = folder.join(&name);
+            let log = layout.dir.as_ref().map(|dir| dir.join(format!("{name}.log")));
+            let data_dir = dir.join(&name);
             let (scheme, flags, program) = ("http", Vec::new(), None);
             Ok(Member {
                 name,
@@ -132,7 +132,7 @@ impl Cluster {
         let members = (0..layout.size).map(member).collect::<Result<Vec<_>>>()?;
         let entry = |member: &Member| format!("{}=http://{}", member.name, member.advertise);
         let initial = members.iter().map(entry).collect::<Vec<_>>().join(",");
-        Ok(Self { members, kind: layout.kind, flags: layout.flags.clone(), initial, _folder: temporary })
+        Ok(Self { members, kind: layout.kind, flags: layout.flags.clone(), initial, _dir: temporary })
     }
 
     /// Starts a cluster and waits until it is ready.
@@ -159,24 +159,24 @@ impl Cluster {
     /// # Errors
     /// Fails if a member does not start.
     pub fn unproxied(kind: Kind, size: usize, flags: Vec<String>) -> Result<Self> {
-        let place = |_| {
+        let addresses = |_| {
             let (client, peer) = free_ports()?;
-            Ok(Place { client, peer, under: Vec::new() })
+            Ok(MemberAddresses { client, peer, under: Vec::new() })
         };
-        let places = (0..size).map(place).collect::<Result<Vec<_>>>()?;
-        let mut cluster = Self::lay_out(&Layout { kind, size, seed: 0, flags, folder: None, places })?;
+        let places = (0..size).map(addresses).collect::<Result<Vec<_>>>()?;
+        let mut cluster = Self::configure(&Layout { kind, size, seed: 0, flags, dir: None, addresses: places })?;
         cluster.start_members(&(0..size).collect::<Vec<_>>())?;
         Ok(cluster)
     }
 
     /// Enables TLS on all ports, and mutual TLS between peers. Call before the first start.
-    pub fn secure(&mut self, authority: &Authority, shown: &Issued) {
+    pub fn secure(&mut self, ca: &CertificateAuthority, cert: &Issued) {
         for side in ["", "peer-"] {
-            self.flags.push(format!("--{side}cert-file={}", shown.certificate.display()));
-            self.flags.push(format!("--{side}key-file={}", shown.key.display()));
+            self.flags.push(format!("--{side}cert-file={}", cert.certificate.display()));
+            self.flags.push(format!("--{side}key-file={}", cert.key.display()));
         }
         self.flags.push("--peer-client-cert-auth".to_owned());
-        self.flags.push(format!("--peer-trusted-ca-file={}", authority.file.display()));
+        self.flags.push(format!("--peer-trusted-ca-file={}", ca.file.display()));
         self.initial = self.initial.replace("http://", "https://");
         self.members.iter_mut().for_each(|member| member.scheme = "https");
     }
@@ -329,8 +329,8 @@ impl Cluster {
     ///
     /// # Errors
     /// If they do not come to agree in time.
-    pub async fn agree(&self) -> Result<i64> {
-        agree(&self.urls()).await
+    pub async fn wait_converged(&self) -> Result<i64> {
+        wait_converged(&self.urls()).await
     }
 }
 
@@ -338,7 +338,7 @@ impl Cluster {
 ///
 /// # Errors
 /// If they do not come to agree in time.
-pub async fn agree(urls: &[String]) -> Result<i64> {
+pub async fn wait_converged(urls: &[String]) -> Result<i64> {
     eventually("agreement on the hash of the key space", async || {
         let mut found = Vec::new();
         for url in urls {
@@ -352,21 +352,21 @@ pub async fn agree(urls: &[String]) -> Result<i64> {
     .await
 }
 
-/// Retries `look` until it succeeds.
+/// Retries `check` until it succeeds.
 ///
 /// # Errors
 /// Returns the last error on timeout.
-pub async fn eventually<T>(what: &str, look: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let until = tokio::time::Instant::now() + PATIENCE;
-    let (mut looks, mut last) = (tokio::time::interval(LOOK), anyhow::anyhow!("no response"));
+pub async fn eventually<T>(description: &str, check: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let until = tokio::time::Instant::now() + TIMEOUT;
+    let (mut ticker, mut last) = (tokio::time::interval(POLL_INTERVAL), anyhow::anyhow!("no response"));
     loop {
-        looks.tick().await;
-        match tokio::time::timeout_at(until, look()).await {
+        ticker.tick().await;
+        match tokio::time::timeout_at(until, check()).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(error)) if tokio::time::Instant::now() < until => last = error,
-            Ok(Err(error)) => return Err(error.context(format!("no {what}"))),
+            Ok(Err(error)) => return Err(error.context(format!("no {description}"))),
             // The previous error is more useful than the timeout.
-            Err(_) => return Err(last.context(format!("no {what}"))),
+            Err(_) => return Err(last.context(format!("no {description}"))),
         }
     }
 }

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::{
-    client::PATIENCE,
+    client::TIMEOUT,
     process::{peers, wait_for_end},
 };
 
@@ -41,9 +41,9 @@ impl Contenders {
     ///
     /// # Errors
     /// If they cannot be started.
-    pub fn start(endpoints: &[String], ways: &str, contenders: u32, holds: u32) -> Result<Self> {
+    pub fn start(endpoints: &[String], modes: &str, contenders: u32, holds: u32) -> Result<Self> {
         let mut command = Command::new(peers()?.join("contend"));
-        command.args(["-endpoints", &endpoints.join(","), "-ways", ways]);
+        command.args(["-endpoints", &endpoints.join(","), "-ways", modes]);
         command.args(["-contenders", &contenders.to_string(), "-holds", &holds.to_string()]);
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn()?;
         let stdout = child.stdout.take().expect("piped");
@@ -62,15 +62,15 @@ impl Contenders {
 
     /// Reads a line and returns whether it is "ready".
     fn next(&mut self) -> Result<bool> {
-        let line = self.lines.recv_timeout(PATIENCE).context("no output from the contenders")?;
+        let line = self.lines.recv_timeout(TIMEOUT).context("no output from the contenders")?;
         if line == "ready" {
             return Ok(true);
         }
-        self.note(&line)?;
+        self.record(&line)?;
         Ok(false)
     }
 
-    fn note(&mut self, line: &str) -> Result<()> {
+    fn record(&mut self, line: &str) -> Result<()> {
         let hold: Value = serde_json::from_str(line)?;
         let number = |name: &str| hold[name].as_i64().with_context(|| format!("no {name} in {line}"));
         self.holds.push(Hold {
@@ -99,11 +99,11 @@ impl Contenders {
     /// Fails if they time out or exit with an error.
     pub fn finish(mut self, holds: usize) -> Result<Vec<Hold>> {
         self.until(holds)?;
-        let status = wait_for_end(&mut self.child, PATIENCE)?;
+        let status = wait_for_end(&mut self.child, TIMEOUT)?;
         ensure!(status.success(), "the contenders ended with {status}");
         // A contender that loses its member during release acquires the lock once more.
         while let Ok(line) = self.lines.recv() {
-            self.note(&line)?;
+            self.record(&line)?;
         }
         Ok(std::mem::take(&mut self.holds))
     }
@@ -120,7 +120,7 @@ impl Drop for Contenders {
 ///
 /// # Errors
 /// Reports the two conflicting holds.
-pub fn judge(holds: &[Hold]) -> Result<()> {
+pub fn check(holds: &[Hold]) -> Result<()> {
     let mut holds = holds.to_vec();
     holds.sort_by_key(|hold| hold.first);
     for pair in holds.windows(2) {
@@ -141,10 +141,10 @@ mod tests {
 
     #[test]
     fn the_checker_detects_overlap_and_queue_jumping() {
-        assert!(judge(&[hold(3, 9, 10), hold(2, 6, 7)]).is_ok());
-        let twice = judge(&[hold(2, 6, 9), hold(3, 8, 10)]).expect_err("they overlap");
+        assert!(check(&[hold(3, 9, 10), hold(2, 6, 7)]).is_ok());
+        let twice = check(&[hold(2, 6, 9), hold(3, 8, 10)]).expect_err("they overlap");
         assert!(twice.to_string().starts_with("two held at the same time"));
-        let jumped = judge(&[hold(5, 6, 7), hold(3, 9, 10)]).expect_err("the queue was jumped");
+        let jumped = check(&[hold(5, 6, 7), hold(3, 9, 10)]).expect_err("the queue was jumped");
         assert!(jumped.to_string().starts_with("a later waiter acquired first"));
     }
 }

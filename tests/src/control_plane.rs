@@ -23,7 +23,7 @@ const TOKEN: &str = "of-a-test";
 pub struct ControlPlane {
     pub address: SocketAddr,
     version: Kubernetes,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     programs: Vec<(&'static str, Child)>,
 }
 
@@ -33,8 +33,8 @@ impl ControlPlane {
     /// # Errors
     /// Fails if the API server does not become ready.
     pub async fn start(version: Kubernetes, store: &[String]) -> Result<(Self, Client)> {
-        let folder = tempfile::tempdir()?;
-        let at = |name: &str| folder.path().join(name);
+        let dir = tempfile::tempdir()?;
+        let at = |name: &str| dir.path().join(name);
         let (address, _) = free_ports()?;
         fs::write(at("tokens"), format!("{TOKEN},admin,admin,system:masters\n"))?;
         let accounts = rcgen::KeyPair::generate()?;
@@ -49,10 +49,10 @@ impl ControlPlane {
         });
         fs::write(at("config"), config.to_string())?;
         let config = at("config").display().to_string();
-        let mut plane = Self { address, version, folder, programs: Vec::new() };
-        let folder = plane.folder.path().to_owned();
+        let mut plane = Self { address, version, dir, programs: Vec::new() };
+        let dir = plane.dir.path().to_owned();
         plane.begin(
-            &folder,
+            &dir,
             "kube-apiserver",
             &[
                 format!("--etcd-servers={}", store.join(",")),
@@ -62,13 +62,13 @@ impl ControlPlane {
                 "--bind-address=127.0.0.1".to_owned(),
                 "--advertise-address=127.0.0.1".to_owned(),
                 "--endpoint-reconciler-type=none".to_owned(),
-                format!("--cert-dir={}", folder.display()),
-                format!("--token-auth-file={}", folder.join("tokens").display()),
+                format!("--cert-dir={}", dir.display()),
+                format!("--token-auth-file={}", dir.join("tokens").display()),
                 "--authorization-mode=RBAC".to_owned(),
                 "--service-cluster-ip-range=10.97.0.0/16".to_owned(),
                 "--service-account-issuer=https://kubernetes.default.svc.cluster.local".to_owned(),
-                format!("--service-account-key-file={}", folder.join("accounts.pub").display()),
-                format!("--service-account-signing-key-file={}", folder.join("accounts.key").display()),
+                format!("--service-account-key-file={}", dir.join("accounts.pub").display()),
+                format!("--service-account-signing-key-file={}", dir.join("accounts.key").display()),
             ],
         )?;
         let mut config_of_client = Config::new(format!("https://{address}").parse()?);
@@ -80,7 +80,7 @@ impl ControlPlane {
         for program in ["kube-controller-manager", "kube-scheduler"] {
             let ports = free_ports()?;
             plane.begin(
-                &folder,
+                &dir,
                 program,
                 &[format!("--kubeconfig={config}"), format!("--secure-port={}", ports.0.port())],
             )?;
@@ -88,8 +88,8 @@ impl ControlPlane {
         Ok((plane, client))
     }
 
-    fn begin(&mut self, folder: &Path, program: &'static str, arguments: &[String]) -> Result<()> {
-        let log = File::create(folder.join(program).with_extension("log"))?;
+    fn begin(&mut self, dir: &Path, program: &'static str, arguments: &[String]) -> Result<()> {
+        let log = File::create(dir.join(program).with_extension("log"))?;
         let mut command = Command::new(kubernetes(self.version)?.join(program));
         // Make the API server exit if its cache differs from the store.
         command.args(arguments).env("KUBE_WATCHCACHE_CONSISTENCY_CHECKER", "true").env("LAB_CONSISTENCY_PERIOD", "5s");
@@ -101,16 +101,16 @@ impl ControlPlane {
     /// Returns the tail of a program's log.
     #[must_use]
     pub fn log(&self, program: &str) -> String {
-        let log = fs::read_to_string(self.folder.path().join(program).with_extension("log")).unwrap_or_default();
+        let log = fs::read_to_string(self.dir.path().join(program).with_extension("log")).unwrap_or_default();
         let lines: Vec<_> = log.lines().collect();
         lines[lines.len().saturating_sub(30)..].join("\n")
     }
 
     /// # Errors
     /// Fails with the log tail if a program has exited.
-    pub fn still_runs(&mut self) -> Result<()> {
-        for place in 0..self.programs.len() {
-            let (program, child) = &mut self.programs[place];
+    pub fn check_running(&mut self) -> Result<()> {
+        for index in 0..self.programs.len() {
+            let (program, child) = &mut self.programs[index];
             let (program, ended) = (*program, child.try_wait()?);
             ensure!(ended.is_none(), "{program} has ended:\n{}", self.log(program));
         }
@@ -130,7 +130,7 @@ impl Drop for ControlPlane {
 ///
 /// # Errors
 /// If it has not yet.
-pub async fn looks(client: &Client) -> Result<u64> {
+pub async fn consistency_checks(client: &Client) -> Result<u64> {
     let metrics = client.request_text(http::Request::get("/metrics").body(Vec::new())?).await?;
     let line = metrics.lines().find(|line| {
         let mut parts = ["storage_consistency_checks_total{", r#"resource="configmaps""#, r#"status="success""#].iter();

@@ -17,14 +17,14 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::process::{Kind, wait_for_end};
 
 /// Start-up timeout, allowing for a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A server binary linked as `etcd` in a temporary directory.
 #[derive(Debug)]
 pub struct Program {
     pub kind: Kind,
     pub path: PathBuf,
-    pub folder: tempfile::TempDir,
+    pub dir: tempfile::TempDir,
 }
 
 impl Program {
@@ -33,16 +33,16 @@ impl Program {
     /// # Errors
     /// If it cannot be built.
     pub fn new(kind: Kind) -> Result<Self> {
-        let folder = tempfile::Builder::new().prefix("conclave-test-").tempdir()?;
-        let path = folder.path().join("etcd");
+        let dir = tempfile::Builder::new().prefix("conclave-test-").tempdir()?;
+        let path = dir.path().join("etcd");
         symlink(kind.program()?, &path)?;
-        Ok(Self { kind, path, folder })
+        Ok(Self { kind, path, dir })
     }
 
     /// Returns a path in the temporary directory.
     #[must_use]
     pub fn at(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     /// Returns a command without inherited `ETCD_*` and `CONCLAVE_*` variables.
@@ -53,7 +53,7 @@ impl Program {
         {
             command.env_remove(name);
         }
-        command.current_dir(self.folder.path());
+        command.current_dir(self.dir.path());
         command
     }
 
@@ -102,7 +102,7 @@ impl Started {
     /// # Errors
     /// Fails with the output so far if none arrives.
     pub fn until(&mut self, text: &str) -> Result<String> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         loop {
             match self.lines.recv_timeout(end.saturating_duration_since(Instant::now())) {
                 Ok((stream, line)) => {
@@ -111,7 +111,7 @@ impl Started {
                         return Ok(line);
                     }
                 }
-                Err(why) => bail!("no {text:?} ({why}) in:\n{}", self.log()),
+                Err(reason) => bail!("no {text:?} ({reason}) in:\n{}", self.log()),
             }
         }
     }
@@ -163,29 +163,32 @@ fn read_lines(stream: Stream, from: impl Read + Send + 'static, to: mpsc::Sender
 /// # Errors
 /// Fails if there is no response.
 pub fn get(address: SocketAddr, path: &str) -> Result<(String, String)> {
-    ask(TcpStream::connect(address)?, &format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"))
+    send_request(
+        TcpStream::connect(address)?,
+        &format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"),
+    )
 }
 
 /// Sends a raw request and returns the response head and body.
 ///
 /// # Errors
 /// Fails if there is no response.
-pub fn ask(mut stream: impl Read + Write, request: &str) -> Result<(String, String)> {
+pub fn send_request(mut stream: impl Read + Write, request: &str) -> Result<(String, String)> {
     stream.write_all(request.as_bytes())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let (head, body) = answer.split_once("\r\n\r\n").context("malformed HTTP response")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").context("malformed HTTP response")?;
     Ok((head.to_owned(), body.to_owned()))
 }
 
-/// Retries `look` until it succeeds.
+/// Retries `check` until it succeeds.
 ///
 /// # Errors
 /// Returns the last error on timeout.
-pub fn soon<T>(mut look: impl FnMut() -> Result<T>) -> Result<T> {
-    let end = Instant::now() + PATIENCE;
+pub fn retry_until_ok<T>(mut check: impl FnMut() -> Result<T>) -> Result<T> {
+    let end = Instant::now() + TIMEOUT;
     loop {
-        match look() {
+        match check() {
             Err(_) if Instant::now() < end => thread::park_timeout(Duration::from_millis(10)),
             outcome => return outcome,
         }
@@ -197,7 +200,7 @@ pub fn soon<T>(mut look: impl FnMut() -> Result<T>) -> Result<T> {
 /// # Errors
 /// If it never does.
 pub fn file_with(path: &Path, text: &str) -> Result<String> {
-    soon(|| {
+    retry_until_ok(|| {
         let found = std::fs::read_to_string(path)?;
         if !found.contains(text) {
             bail!("no {text:?} in {}:\n{found}", path.display());

@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::{
-    client::{Client, PATIENCE},
+    client::{Client, TIMEOUT},
     process::{Server, peers, wait_for_end},
 };
 
@@ -99,7 +99,7 @@ impl Bare {
     ///
     /// # Errors
     /// Fails if it cannot be run.
-    pub fn follow(&self, args: &[&str]) -> Result<Followed> {
+    pub fn follow(&self, args: &[&str]) -> Result<RunningCtl> {
         let mut child = self.command(args)?.stderr(Stdio::null()).spawn()?;
         let (lines, read) = mpsc::channel();
         let stdout = child.stdout.take().expect("piped");
@@ -110,7 +110,7 @@ impl Bare {
                 }
             }
         });
-        Ok(Followed { child, lines: read })
+        Ok(RunningCtl { child, lines: read })
     }
 }
 
@@ -171,7 +171,7 @@ impl Ctl {
     ///
     /// # Errors
     /// Fails if it cannot be run.
-    pub fn follow(&self, args: &[&str]) -> Result<Followed> {
+    pub fn follow(&self, args: &[&str]) -> Result<RunningCtl> {
         self.bare.follow(args)
     }
 
@@ -209,19 +209,19 @@ fn without_runs(text: &str) -> String {
 
 /// A running `etcdctl`.
 #[derive(Debug)]
-pub struct Followed {
+pub struct RunningCtl {
     child: Child,
     pub lines: Receiver<String>,
 }
 
-impl Followed {
+impl RunningCtl {
     /// Sends SIGTERM and returns the exit code.
     ///
     /// # Errors
     /// Fails if the process does not exit in time.
     pub fn stop(mut self) -> Result<Option<i32>> {
         kill_process(Pid::from_child(&self.child), Signal::TERM)?;
-        Ok(wait_for_end(&mut self.child, PATIENCE)?.code())
+        Ok(wait_for_end(&mut self.child, TIMEOUT)?.code())
     }
 
     /// Returns the lines up to and including `last`.
@@ -231,7 +231,7 @@ impl Followed {
     pub fn until(&self, last: &str) -> Result<Vec<String>> {
         let mut all = Vec::new();
         loop {
-            match self.lines.recv_timeout(PATIENCE) {
+            match self.lines.recv_timeout(TIMEOUT) {
                 Ok(line) => all.push(line),
                 Err(e) => bail!("{last:?} was not printed ({e}); got {all:#?}"),
             }
@@ -242,7 +242,7 @@ impl Followed {
     }
 }
 
-impl Drop for Followed {
+impl Drop for RunningCtl {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

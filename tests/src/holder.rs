@@ -31,8 +31,8 @@ impl Holder {
         let stdin = child.stdin.take().expect("piped");
         let stdout = BufReader::new(child.stdout.take().expect("piped"));
         let mut holder = Self { token: 0, child, stdin, stdout };
-        let said = holder.line()?;
-        holder.token = said.parse().with_context(|| format!("unexpected holder output {said:?}"))?;
+        let message = holder.line()?;
+        holder.token = message.parse().with_context(|| format!("unexpected holder output {message:?}"))?;
         Ok(holder)
     }
 

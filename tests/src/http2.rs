@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::client::PATIENCE;
+use crate::client::TIMEOUT;
 
 /// Types of frames (RFC 9113, 6).
 pub const DATA: u8 = 0;
@@ -80,7 +80,7 @@ impl Connection {
         stream.set_nodelay(true)?;
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")?;
         let mut connection = Self { stream };
-        connection.set_patience(PATIENCE)?;
+        connection.set_timeout(TIMEOUT)?;
         connection.send(SETTINGS, 0, 0, &[])?;
         Ok(connection)
     }
@@ -103,9 +103,9 @@ impl Connection {
     ///
     /// # Errors
     /// Fails if the socket is invalid.
-    pub fn set_patience(&mut self, patience: Duration) -> Result<()> {
-        self.stream.set_read_timeout(Some(patience))?;
-        Ok(self.stream.set_write_timeout(Some(patience))?)
+    pub fn set_timeout(&mut self, timeout: Duration) -> Result<()> {
+        self.stream.set_read_timeout(Some(timeout))?;
+        Ok(self.stream.set_write_timeout(Some(timeout))?)
     }
 
     /// Reads the next frame, or `None` at EOF.
@@ -138,7 +138,7 @@ impl Connection {
         }
     }
 
-    /// Pings, and waits for the answer.
+    /// Pings, and waits for the acknowledgement.
     ///
     /// # Errors
     /// If there is none.

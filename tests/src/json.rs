@@ -8,11 +8,11 @@ use std::{
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use crate::client::PATIENCE;
+use crate::client::TIMEOUT;
 
 /// A response whose body is read on demand.
 #[derive(Debug)]
-pub struct Answer<S> {
+pub struct HttpResponse<S> {
     pub status: u16,
     /// Header lines, in lowercase.
     pub head: Vec<String>,
@@ -23,23 +23,23 @@ pub struct Answer<S> {
 ///
 /// # Errors
 /// Fails if there is no response.
-pub fn post(address: SocketAddr, path: &str, headers: &[(&str, &str)], body: &str) -> Result<Answer<TcpStream>> {
+pub fn post(address: SocketAddr, path: &str, headers: &[(&str, &str)], body: &str) -> Result<HttpResponse<TcpStream>> {
     let stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    ask(stream, "POST", path, headers, body)
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    send_request(stream, "POST", path, headers, body)
 }
 
 /// Sends a request on `stream`. Uses HTTP/1.0, so the response is not chunked and ends at EOF.
 ///
 /// # Errors
 /// Fails if there is no response.
-pub fn ask<S: Read + Write>(
+pub fn send_request<S: Read + Write>(
     mut stream: S,
     method: &str,
     path: &str,
     headers: &[(&str, &str)],
     body: &str,
-) -> Result<Answer<S>> {
+) -> Result<HttpResponse<S>> {
     let mut request = format!("{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n", body.len());
     for (name, value) in headers {
         request += &format!("{name}: {value}\r\n");
@@ -57,10 +57,10 @@ pub fn ask<S: Read + Write>(
     }
     let status = lines.first().and_then(|line| line.split(' ').nth(1)?.parse().ok());
     let status = status.with_context(|| format!("no status for {path} in {lines:?}"))?;
-    Ok(Answer { status, head: lines.split_off(1), body })
+    Ok(HttpResponse { status, head: lines.split_off(1), body })
 }
 
-impl<S: Read> Answer<S> {
+impl<S: Read> HttpResponse<S> {
     /// Reads the next JSON line, or `None` at EOF.
     ///
     /// # Errors

@@ -5,14 +5,14 @@
 //!
 //! In reading order:
 //!
-//! - [`process`] starts one server, [`cluster`] several, and [`growing`] a changing membership. [`proxy`] injects
+//! - [`process`] starts one server, [`cluster`] several, and [`dynamic_cluster`] a changing membership. [`proxy`] injects
 //!   network faults, [`client`] sends requests, and [`differential`] compares the two servers.
 //! - [`chaos`] crashes real processes and checks the [`history`]. [`power`] cuts disk power,
-//!   and [`rot`] corrupts files.
+//!   and [`corruption`] corrupts files.
 //! - [`contenders`] compete for a lock, through the services and etcd's client library. A [`holder`] holds one and can
 //!   be killed.
 //! - [`http2`] sends raw frames, and [`json`] calls the gateway.
-//! - [`drop_in`] starts servers with third-party command lines ([`start_lines`]), and [`names`] provides DNS. [`pki`]
+//! - [`drop_in`] starts servers with third-party command lines ([`command_lines`]), and [`names`] provides DNS. [`pki`]
 //!   issues certificates for [`secured`] servers.
 //! - [`lab`] runs the operator on Kubernetes. [`control_plane`] runs Kubernetes without nodes on any store. [`stores`]
 //!   are object stores for backups.
@@ -24,13 +24,15 @@ pub mod bench;
 pub mod chaos;
 pub mod client;
 pub mod cluster;
+pub mod command_lines;
 pub mod conclavectl;
 pub mod contenders;
 pub mod control_plane;
+pub mod corruption;
 pub mod differential;
 pub mod drop_in;
+pub mod dynamic_cluster;
 pub mod etcdctl;
-pub mod growing;
 pub mod history;
 pub mod holder;
 pub mod http2;
@@ -42,8 +44,6 @@ pub mod power;
 pub mod process;
 pub mod proxy;
 pub mod raw_codec;
-pub mod rot;
 pub mod secured;
-pub mod start_lines;
 pub mod stores;
 pub mod writers;

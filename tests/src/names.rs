@@ -48,7 +48,7 @@ impl Names {
         thread::spawn(move || {
             let mut query = [0; 512];
             while let Ok((length, from)) = socket.recv_from(&mut query) {
-                let _ = socket.send_to(&answer(&query[..length], &services), from);
+                let _ = socket.send_to(&respond(&query[..length], &services), from);
             }
         });
         Ok(Some(Self { address }))
@@ -58,15 +58,15 @@ impl Names {
     ///
     /// # Errors
     /// Fails if `resolv.conf` cannot be written.
-    pub fn asked_by(&self, program: &Program) -> Result<Command> {
-        self.asked_from(&program.at("resolv.conf"), &program.path)
+    pub fn wrapper(&self, program: &Program) -> Result<Command> {
+        self.wrapper_for(&program.at("resolv.conf"), &program.path)
     }
 
-    /// Like `asked_by`, for any program. Writes the resolver settings to `resolv`.
+    /// Like `wrapper`, for any program. Writes the resolver settings to `resolv`.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn asked_from(&self, resolv: &Path, program: &Path) -> Result<Command> {
+    pub fn wrapper_for(&self, resolv: &Path, program: &Path) -> Result<Command> {
         fs::write(resolv, format!("nameserver {}\n", self.address.ip()))?;
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\""]);
@@ -75,14 +75,14 @@ impl Names {
     }
 }
 
-fn answer(query: &[u8], services: &HashMap<String, u16>) -> Vec<u8> {
+fn respond(query: &[u8], services: &HashMap<String, u16>) -> Vec<u8> {
     let (mut name, mut at) = (Vec::new(), 12);
     while query[at] != 0 {
         let end = at + 1 + usize::from(query[at]);
         name.push(String::from_utf8_lossy(&query[at + 1..end]).to_lowercase());
         at = end;
     }
-    let (name, kind, question) = (name.join("."), query[at + 2], &query[12..at + 5]);
+    let (name, kind, nonce) = (name.join("."), query[at + 2], &query[12..at + 5]);
     let data: Option<Vec<u8>> = match kind {
         // Priority, weight, port, host.
         SERVICE => {
@@ -95,11 +95,11 @@ fn answer(query: &[u8], services: &HashMap<String, u16>) -> Vec<u8> {
     };
     let records = u8::from(data.as_ref().is_some_and(|data| !data.is_empty()));
     let code = if data.is_some() { 0x80 } else { 0x83 };
-    let mut answer = [&query[..2], &[0x81, code, 0, 1, 0, records, 0, 0, 0, 0], question].concat();
+    let mut response = [&query[..2], &[0x81, code, 0, 1, 0, records, 0, 0, 0, 0], nonce].concat();
     if let Some(data) = data.filter(|data| !data.is_empty()) {
         let length = u8::try_from(data.len()).expect("short");
-        answer.extend_from_slice(&[0xc0, 12, 0, kind, 0, 1, 0, 0, 0, 9, 0, length]);
-        answer.extend_from_slice(&data);
+        response.extend_from_slice(&[0xc0, 12, 0, kind, 0, 1, 0, 0, 0, 9, 0, length]);
+        response.extend_from_slice(&data);
     }
-    answer
+    response
 }

@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use conclave_net::tls::{TlsFlags, Trusting, client_config};
+use conclave_net::tls::{TlsFlags, TrustPolicy, client_config};
 use hyper_util::rt::TokioIo;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
@@ -30,15 +30,15 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use crate::client::PATIENCE;
+use crate::client::TIMEOUT;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// A CA and its output directory.
-pub struct Authority {
+pub struct CertificateAuthority {
     /// The CA certificate.
     pub file: PathBuf,
-    folder: PathBuf,
+    dir: PathBuf,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -52,23 +52,23 @@ pub struct Issued {
 
 /// Options for a new certificate.
 #[derive(Clone, Debug)]
-pub struct Wish {
+pub struct CertOptions {
     pub common_name: &'static str,
     pub hosts: Vec<&'static str>,
     /// Start and end of validity, in days from now.
     pub days: (i32, i32),
     pub usages: Vec<ExtendedKeyUsagePurpose>,
-    pub is_authority: bool,
+    pub is_ca: bool,
 }
 
-impl Default for Wish {
+impl Default for CertOptions {
     fn default() -> Self {
         Self {
             common_name: "somebody",
             hosts: vec!["127.0.0.1", "localhost"],
             days: (-1, 30),
             usages: vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
-            is_authority: false,
+            is_ca: false,
         }
     }
 }
@@ -78,7 +78,7 @@ fn day(days: i32) -> SystemTime {
     if days < 0 { SystemTime::now() - apart } else { SystemTime::now() + apart }
 }
 
-impl Wish {
+impl CertOptions {
     fn params(&self, serial: &[u8]) -> Result<CertificateParams> {
         let mut params = CertificateParams::new(self.hosts.iter().map(|host| (*host).to_owned()).collect::<Vec<_>>())?;
         (params.not_before, params.not_after) = (day(self.days.0).into(), day(self.days.1).into());
@@ -86,7 +86,7 @@ impl Wish {
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, self.common_name);
         params.extended_key_usages = self.usages.clone();
-        if self.is_authority {
+        if self.is_ca {
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             params.key_usages =
                 vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
@@ -102,29 +102,29 @@ fn serial() -> Vec<u8> {
     serial.to_vec()
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// `name` is its common name and the name of its file.
     ///
     /// # Errors
     /// If a file cannot be written.
-    pub fn new(folder: &Path, name: &'static str, days: (i32, i32)) -> Result<Self> {
-        let wish = Wish { common_name: name, hosts: Vec::new(), days, usages: Vec::new(), is_authority: true };
-        let (params, key) = (wish.params(&serial())?, KeyPair::generate()?);
-        let file = folder.join(format!("{name}.pem"));
+    pub fn new(dir: &Path, name: &'static str, days: (i32, i32)) -> Result<Self> {
+        let options = CertOptions { common_name: name, hosts: Vec::new(), days, usages: Vec::new(), is_ca: true };
+        let (params, key) = (options.params(&serial())?, KeyPair::generate()?);
+        let file = dir.join(format!("{name}.pem"));
         fs::write(&file, params.self_signed(&key)?.pem())?;
-        Ok(Self { file, folder: folder.to_owned(), issuer: Issuer::new(params, key) })
+        Ok(Self { file, dir: dir.to_owned(), issuer: Issuer::new(params, key) })
     }
 
     /// Makes a certificate; `name` is the name of its files, which may be there already.
     ///
     /// # Errors
     /// If a file cannot be written.
-    pub fn issue(&self, name: &str, wish: &Wish) -> Result<Issued> {
+    pub fn issue(&self, name: &str, options: &CertOptions) -> Result<Issued> {
         let (serial, key) = (serial(), KeyPair::generate()?);
-        let certificate = wish.params(&serial)?.signed_by(&key, &self.issuer)?;
+        let certificate = options.params(&serial)?.signed_by(&key, &self.issuer)?;
         let issued = Issued {
-            certificate: self.folder.join(format!("{name}.pem")),
-            key: self.folder.join(format!("{name}.key")),
+            certificate: self.dir.join(format!("{name}.pem")),
+            key: self.dir.join(format!("{name}.key")),
             serial,
         };
         fs::write(&issued.key, key.serialize_pem())?;
@@ -156,10 +156,10 @@ impl Authority {
     }
 }
 
-/// Returns a client config that presents `shown` and accepts any server.
-fn showing(shown: Option<&Issued>) -> Result<ClientConfig> {
-    let mut config = client_config(&TlsFlags::default(), &Trusting::Anybody, None).map_err(anyhow::Error::msg)?;
-    if let Some(issued) = shown {
+/// Returns a client config that presents `cert` and accepts any server.
+fn client_config_with(cert: Option<&Issued>) -> Result<ClientConfig> {
+    let mut config = client_config(&TlsFlags::default(), &TrustPolicy::Any, None).map_err(anyhow::Error::msg)?;
+    if let Some(issued) = cert {
         let chain = CertificateDer::pem_file_iter(&issued.certificate)?.collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_file(&issued.key)?;
         let pair = CertifiedKey::from_der(chain, key, &ring::default_provider())?;
@@ -168,14 +168,14 @@ fn showing(shown: Option<&Issued>) -> Result<ClientConfig> {
     Ok(config)
 }
 
-/// Opens a TLS connection that presents `shown` and accepts any server.
+/// Opens a TLS connection that presents `cert` and accepts any server.
 ///
 /// # Errors
 /// Fails if the server is unreachable.
-pub fn open(address: SocketAddr, shown: Option<&Issued>) -> Result<StreamOwned<ClientConnection, TcpStream>> {
+pub fn open(address: SocketAddr, cert: Option<&Issued>) -> Result<StreamOwned<ClientConnection, TcpStream>> {
     let socket = TcpStream::connect(address)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
-    let session = ClientConnection::new(Arc::new(showing(shown)?), ServerName::from(address.ip()))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    let session = ClientConnection::new(Arc::new(client_config_with(cert)?), ServerName::from(address.ip()))?;
     Ok(StreamOwned::new(session, socket))
 }
 
@@ -183,26 +183,26 @@ pub fn open(address: SocketAddr, shown: Option<&Issued>) -> Result<StreamOwned<C
 ///
 /// # Errors
 /// Fails if the server rejects the client.
-pub fn get(address: SocketAddr, path: &str, shown: Option<&Issued>) -> Result<(String, CertificateDer<'static>)> {
-    let mut stream = open(address, shown)?;
+pub fn get(address: SocketAddr, path: &str, cert: Option<&Issued>) -> Result<(String, CertificateDer<'static>)> {
+    let mut stream = open(address, cert)?;
     write!(stream, "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n")?;
-    let mut answer = String::new();
+    let mut response = String::new();
     // Go closes without `close_notify`.
-    let ended = stream.read_to_string(&mut answer);
-    if answer.is_empty() {
+    let ended = stream.read_to_string(&mut response);
+    if response.is_empty() {
         ended?;
     }
     let server = stream.conn.peer_certificates().and_then(<[_]>::first).context("no certificate")?.clone().into_owned();
-    anyhow::ensure!(answer.starts_with("HTTP/1.1 "), "no HTTP response: {answer:?}");
-    Ok((answer, server))
+    anyhow::ensure!(response.starts_with("HTTP/1.1 "), "no HTTP response: {response:?}");
+    Ok((response, server))
 }
 
 /// Opens a gRPC channel over TLS without verifying the server.
 ///
 /// # Errors
 /// Fails if the server rejects the client.
-pub async fn connect(address: SocketAddr, shown: Option<&Issued>) -> Result<Channel> {
-    let mut config = showing(shown)?;
+pub async fn connect(address: SocketAddr, cert: Option<&Issued>) -> Result<Channel> {
+    let mut config = client_config_with(cert)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     let connector = Connector { address, tls: Arc::new(config).into() };
     // The connector handles TLS, so the endpoint uses `http`.

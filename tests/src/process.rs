@@ -119,7 +119,7 @@ pub struct Server {
     child: Child,
     tail: Arc<Mutex<VecDeque<String>>>,
     ready: mpsc::Receiver<()>,
-    _folder: Option<tempfile::TempDir>,
+    _dir: Option<tempfile::TempDir>,
 }
 
 impl Server {
@@ -170,11 +170,11 @@ impl Server {
     /// Fails if it cannot be spawned.
     pub fn spawn(kind: Kind, options: &Options) -> Result<Self> {
         let (client, peer) = options.addresses.map_or_else(free_ports, Ok)?;
-        let (data_dir, folder) = match &options.data_dir {
+        let (data_dir, temp_dir) = match &options.data_dir {
             Some(dir) => (dir.clone(), None),
             None => {
-                let folder = tempfile::Builder::new().prefix("conclave-test-").tempdir()?;
-                (folder.path().join("data"), Some(folder))
+                let temp_dir = tempfile::Builder::new().prefix("conclave-test-").tempdir()?;
+                (temp_dir.path().join("data"), Some(temp_dir))
             }
         };
         let program = options.program.clone().map_or_else(|| kind.program(), Ok)?;
@@ -205,7 +205,7 @@ impl Server {
         let tail = Arc::new(Mutex::new(VecDeque::new()));
         let file = options.log.as_ref().map(|path| fs::OpenOptions::new().create(true).append(true).open(path));
         let ready = watch_log(stderr, Arc::clone(&tail), file.transpose()?);
-        Ok(Self { kind, client, peer, data_dir, child, tail, ready, _folder: folder })
+        Ok(Self { kind, client, peer, data_dir, child, tail, ready, _dir: temp_dir })
     }
 
     /// Where gRPC and HTTP are served.
@@ -266,7 +266,7 @@ impl Server {
     ///
     /// # Errors
     /// Fails on timeout.
-    pub fn last_words(&mut self) -> Result<String> {
+    pub fn final_log(&mut self) -> Result<String> {
         wait_for_end(&mut self.child, STOP_TIMEOUT).with_context(|| self.log())?;
         self.drain_log();
         Ok(self.log())
@@ -302,7 +302,7 @@ impl Drop for Server {
 
 /// The result of a completed command.
 #[derive(Debug)]
-pub struct Ended {
+pub struct CommandOutput {
     pub status: ExitStatus,
     pub stdout: String,
     pub stderr: String,
@@ -312,7 +312,7 @@ pub struct Ended {
 ///
 /// # Errors
 /// Kills it and fails after the stop timeout.
-pub fn run_to_end(mut command: Command) -> Result<Ended> {
+pub fn run_to_end(mut command: Command) -> Result<CommandOutput> {
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("ETCD_")) {
         command.env_remove(name);
     }
@@ -324,7 +324,7 @@ pub fn run_to_end(mut command: Command) -> Result<Ended> {
     let text = |reader: thread::JoinHandle<String>| reader.join().expect("a reader does not panic");
     let (stdout, stderr) = (text(stdout), text(stderr));
     let status = status.with_context(|| format!("{command:?}\n{stdout}{stderr}"))?;
-    Ok(Ended { status, stdout, stderr })
+    Ok(CommandOutput { status, stdout, stderr })
 }
 
 fn read_all(mut from: impl std::io::Read + Send + 'static) -> thread::JoinHandle<String> {
@@ -425,7 +425,7 @@ fn watch_log(
     tail: Arc<Mutex<VecDeque<String>>>,
     mut file: Option<fs::File>,
 ) -> mpsc::Receiver<()> {
-    let (ready, told) = mpsc::channel();
+    let (ready, receiver) = mpsc::channel();
     thread::spawn(move || {
         for line in BufReader::new(stderr).split(b'\n') {
             let Ok(line) = line else { break };
@@ -444,7 +444,7 @@ fn watch_log(
             tail.push_back(line);
         }
     });
-    told
+    receiver
 }
 
 /// The repository's root.
@@ -607,9 +607,9 @@ impl SlowDisk {
             .args(["-o", "/dev/null", "-e", "trace=fdatasync,fsync", "-p"])
             .arg(log.context("no log thread")?.file_name());
         strace.arg(format!("--inject=fdatasync,fsync:delay_exit={}", delay.as_micros())).stderr(Stdio::piped());
-        let (mut slow, mut said) = (Self(strace.spawn().context("strace")?), String::new());
-        BufReader::new(slow.0.stderr.as_mut().expect("piped")).read_line(&mut said)?;
-        if said.contains("attached") { Ok(slow) } else { bail!("{said}") }
+        let (mut slow, mut message) = (Self(strace.spawn().context("strace")?), String::new());
+        BufReader::new(slow.0.stderr.as_mut().expect("piped")).read_line(&mut message)?;
+        if message.contains("attached") { Ok(slow) } else { bail!("{message}") }
     }
 }
 
@@ -621,6 +621,6 @@ impl Drop for SlowDisk {
 
 /// Detaches strace, and kills it on timeout: it can hang if the traced process exits at the same time.
 pub(crate) fn end_tracer(tracer: &mut Child) {
-    const LETS_GO: Duration = Duration::from_secs(10);
-    let _ = (kill_process(Pid::from_child(tracer), Signal::TERM), wait_for_end(tracer, LETS_GO));
+    const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+    let _ = (kill_process(Pid::from_child(tracer), Signal::TERM), wait_for_end(tracer, RELEASE_TIMEOUT));
 }

@@ -96,11 +96,13 @@ fn pass(mut from: &TcpStream, mut to: &TcpStream, faults: &Faults, seed: u64) ->
         if faults.black_hole.load(SeqCst) {
             continue;
         }
-        let most = faults.delay_ms.load(SeqCst);
-        if most > 0 {
-            let until = Instant::now() + Duration::from_millis(rng.random_range(0..=most));
-            while let Some(left) = until.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) {
-                thread::park_timeout(left);
+        let max = faults.delay_ms.load(SeqCst);
+        if max > 0 {
+            let until = Instant::now() + Duration::from_millis(rng.random_range(0..=max));
+            while let Some(remaining) =
+                until.checked_duration_since(Instant::now()).filter(|remaining| !remaining.is_zero())
+            {
+                thread::park_timeout(remaining);
             }
         }
         let mut strikes = |one_in: &AtomicU64| {

@@ -6,30 +6,30 @@ use anyhow::{Result, ensure};
 
 use crate::{
     etcdctl::{Bare, Printed},
-    pki::{Authority, Issued, Wish},
+    pki::{CertOptions, CertificateAuthority, Issued},
     process::{Kind, Options, Server, free_ports},
 };
 
 /// A directory with a CA and a valid key pair.
-pub struct Papers {
-    pub folder: tempfile::TempDir,
-    pub authority: Authority,
+pub struct TestCerts {
+    pub dir: tempfile::TempDir,
+    pub ca: CertificateAuthority,
     pub good: Issued,
 }
 
-impl Papers {
+impl TestCerts {
     /// # Errors
     /// If a file cannot be written.
     pub fn new() -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let authority = Authority::new(folder.path(), "authority", (-1, 30))?;
-        let good = authority.issue("good", &Wish::default())?;
-        Ok(Self { folder, authority, good })
+        let dir = tempfile::tempdir()?;
+        let ca = CertificateAuthority::new(dir.path(), "authority", (-1, 30))?;
+        let good = ca.issue("good", &CertOptions::default())?;
+        Ok(Self { dir, ca, good })
     }
 
     #[must_use]
     pub fn file(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     /// A certificate that names a user, in files of the same name.
@@ -37,19 +37,19 @@ impl Papers {
     /// # Errors
     /// If a file cannot be written.
     pub fn of_user(&self, name: &'static str) -> Result<Issued> {
-        self.authority.issue(name, &Wish { common_name: name, ..Wish::default() })
+        self.ca.issue(name, &CertOptions { common_name: name, ..CertOptions::default() })
     }
 
-    /// Returns TLS flags with `prefix` that present `shown`. `asks` requires client certificates.
+    /// Returns TLS flags with `prefix` that present `cert`. `requires_cert` requires client certificates.
     #[must_use]
-    pub fn flags(&self, prefix: &str, shown: &Issued, asks: bool) -> Vec<String> {
+    pub fn flags(&self, prefix: &str, cert: &Issued, requires_cert: bool) -> Vec<String> {
         let mut flags = vec![
-            format!("--{prefix}cert-file={}", shown.certificate.display()),
-            format!("--{prefix}key-file={}", shown.key.display()),
+            format!("--{prefix}cert-file={}", cert.certificate.display()),
+            format!("--{prefix}key-file={}", cert.key.display()),
         ];
-        if asks {
+        if requires_cert {
             flags.push(format!("--{prefix}client-cert-auth"));
-            flags.push(format!("--{prefix}trusted-ca-file={}", self.authority.file.display()));
+            flags.push(format!("--{prefix}trusted-ca-file={}", self.ca.file.display()));
         }
         flags
     }
@@ -61,7 +61,7 @@ impl Papers {
 /// Fails if it does not start.
 pub fn secure(kind: Kind, flags: Vec<String>) -> Result<Server> {
     let (client, peer) = free_ports()?;
-    let urls = ["listen", "advertise"].map(|what| format!("--{what}-client-urls=https://{client}"));
+    let urls = ["listen", "advertise"].map(|description| format!("--{description}-client-urls=https://{client}"));
     let flags = urls.into_iter().chain(flags).collect();
     Server::start(kind, &Options { flags, addresses: Some((client, peer)), ..Options::default() })
 }
@@ -75,12 +75,11 @@ pub struct Ctl {
 
 impl Ctl {
     #[must_use]
-    pub fn new(address: SocketAddr, papers: &Papers, shown: Option<&Issued>) -> Self {
-        let mut flags =
-            vec![format!("--endpoints=https://{address}"), format!("--cacert={}", papers.authority.file.display())];
-        if let Some(shown) = shown {
-            flags.push(format!("--cert={}", shown.certificate.display()));
-            flags.push(format!("--key={}", shown.key.display()));
+    pub fn new(address: SocketAddr, certs: &TestCerts, cert: Option<&Issued>) -> Self {
+        let mut flags = vec![format!("--endpoints=https://{address}"), format!("--cacert={}", certs.ca.file.display())];
+        if let Some(cert) = cert {
+            flags.push(format!("--cert={}", cert.certificate.display()));
+            flags.push(format!("--key={}", cert.key.display()));
         }
         Self { bare: Bare::new(address), flags }
     }
@@ -103,7 +102,7 @@ impl Ctl {
     ///
     /// # Errors
     /// If it prints something else, or fails.
-    pub fn says(&self, args: &[&str], expected: &str) -> Result<()> {
+    pub fn assert_prints(&self, args: &[&str], expected: &str) -> Result<()> {
         let printed = self.run(args)?;
         ensure!(printed.success && printed.out == expected, "{args:?}: {printed:?}");
         Ok(())

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::process::{Ended, conclavectl, free_ports, run_to_end, skip, stores};
+use crate::process::{CommandOutput, conclavectl, free_ports, run_to_end, skip, stores};
 
 /// Azurite's built-in account and its publicly documented key.
 const ACCOUNT: &str = "devstoreaccount1";
@@ -22,7 +22,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Which kind of store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cloud {
-    Folder,
+    Directory,
     S3,
     Gcs,
     Azure,
@@ -34,7 +34,7 @@ pub struct Store {
     pub cloud: Cloud,
     address: SocketAddr,
     child: Option<Child>,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Store {
@@ -47,9 +47,9 @@ impl Store {
             skip("no npm: backups to Azure are not tested");
             return Ok(None);
         }
-        let folder = tempfile::Builder::new().prefix("conclave-store-").tempdir()?;
-        let mut store = Self { cloud, address: free_ports()?.0, child: None, folder };
-        if cloud != Cloud::Folder {
+        let dir = tempfile::Builder::new().prefix("conclave-store-").tempdir()?;
+        let mut store = Self { cloud, address: free_ports()?.0, child: None, dir };
+        if cloud != Cloud::Directory {
             fs::create_dir_all(store.objects().join("bucket"))?;
         }
         store.spawn()?;
@@ -57,8 +57,8 @@ impl Store {
             let endpoint = format!("http://{}/{ACCOUNT}", store.address);
             let mut command = Command::new("node");
             command.arg(stores()?.join("container.mjs")).args([&endpoint, ACCOUNT_KEY, "bucket"]);
-            let made = run_to_end(command)?;
-            ensure!(made.status.success(), "{made:?}");
+            let created = run_to_end(command)?;
+            ensure!(created.status.success(), "{created:?}");
         }
         Ok(Some(store))
     }
@@ -70,7 +70,7 @@ impl Store {
     pub fn spawn(&mut self) -> Result<()> {
         let address = self.address.to_string();
         let mut command = match self.cloud {
-            Cloud::Folder => return Ok(()),
+            Cloud::Directory => return Ok(()),
             Cloud::S3 => {
                 let mut command = Command::new(stores()?.join("versitygw"));
                 command.args(["--port", &address, "--access", "tester", "--secret", "testersecret", "--quiet"]);
@@ -90,15 +90,15 @@ impl Store {
                 command
             }
         };
-        let log = fs::OpenOptions::new().create(true).append(true).open(self.folder.path().join("log"))?;
+        let log = fs::OpenOptions::new().create(true).append(true).open(self.dir.path().join("log"))?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         self.child = Some(command.spawn().with_context(|| format!("{command:?}"))?);
-        let begun = Instant::now();
+        let started = Instant::now();
         while TcpStream::connect(self.address).is_err() {
             if let Some(ended) = self.child.as_mut().and_then(|child| child.try_wait().transpose()).transpose()? {
                 bail!("{:?} ended ({ended})\n{}", self.cloud, self.log());
             }
-            ensure!(begun.elapsed() < START_TIMEOUT, "{:?} did not start\n{}", self.cloud, self.log());
+            ensure!(started.elapsed() < START_TIMEOUT, "{:?} did not start\n{}", self.cloud, self.log());
             std::thread::yield_now();
         }
         Ok(())
@@ -117,7 +117,7 @@ impl Store {
     }
 
     fn log(&self) -> String {
-        fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
+        fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
     /// The address that it listens on.
@@ -129,16 +129,16 @@ impl Store {
     /// Returns the directory of on-disk objects.
     #[must_use]
     pub fn objects(&self) -> PathBuf {
-        self.folder.path().join("objects")
+        self.dir.path().join("objects")
     }
 
     /// Returns the bytes stored on disk.
     ///
     /// # Errors
     /// Never fails: unreadable entries count as 0.
-    pub fn taken(&self) -> Result<u64> {
-        fn walk(folder: &Path) -> u64 {
-            let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    pub fn disk_bytes(&self) -> Result<u64> {
+        fn walk(dir: &Path) -> u64 {
+            let entries = fs::read_dir(dir).into_iter().flatten().flatten();
             // Ignore files deleted during the scan.
             let size =
                 |path: PathBuf| if path.is_dir() { walk(&path) } else { path.metadata().map_or(0, |meta| meta.len()) };
@@ -151,7 +151,7 @@ impl Store {
     #[must_use]
     pub fn url(&self, bucket: &str, prefix: &str) -> String {
         match self.cloud {
-            Cloud::Folder => format!("file://{}", self.objects().join(bucket).join(prefix).display()),
+            Cloud::Directory => format!("file://{}", self.objects().join(bucket).join(prefix).display()),
             Cloud::S3 => format!("s3://{bucket}/{prefix}"),
             Cloud::Gcs => format!("gs://{bucket}/{prefix}"),
             Cloud::Azure => format!("az://{bucket}/{prefix}"),
@@ -173,7 +173,7 @@ impl Store {
         // Do not use an HTTP proxy for loopback.
         command.env("NO_PROXY", "127.0.0.1");
         match self.cloud {
-            Cloud::Folder => {}
+            Cloud::Directory => {}
             Cloud::S3 => {
                 command.arg(format!("--store-endpoint=http://{}", self.address));
                 command.envs([("AWS_ACCESS_KEY_ID", "tester"), ("AWS_SECRET_ACCESS_KEY", "testersecret")]);
@@ -194,7 +194,7 @@ impl Store {
     #[must_use]
     pub fn wrong_credentials(&self) -> Option<(&'static str, &'static str)> {
         match self.cloud {
-            Cloud::Folder => None,
+            Cloud::Directory => None,
             Cloud::S3 => Some(("AWS_SECRET_ACCESS_KEY", "wrong")),
             Cloud::Gcs => Some(("GOOGLE_BEARER_TOKEN", "wrong")),
             Cloud::Azure => Some(("AZURE_STORAGE_ACCOUNT_KEY", "d3Jvbmc=")),
@@ -205,7 +205,7 @@ impl Store {
     ///
     /// # Errors
     /// If it does not end in time.
-    pub fn run(&self, args: &[&str]) -> Result<Ended> {
+    pub fn run(&self, args: &[&str]) -> Result<CommandOutput> {
         run_to_end(self.command(args)?)
     }
 }

@@ -16,7 +16,7 @@ use conclave_proto::etcdserverpb as pb;
 use crate::client::Client;
 
 /// Timeout before trying another member.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum interval between retries.
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -44,12 +44,12 @@ impl Writers {
     /// Starts writers, spread over the endpoints. Each writes its own keys under `prefix`.
     #[must_use]
     pub fn start(urls: Vec<String>, writers: usize, prefix: &str) -> Self {
-        Self::paced(urls, writers, prefix, Duration::ZERO)
+        Self::throttled(urls, writers, prefix, Duration::ZERO)
     }
 
-    /// Like [`Self::start`], but each writer sends one write per `rest`, which limits the number of keys.
+    /// Like [`Self::start`], but each writer sends one write per `pause`, which limits the number of keys.
     #[must_use]
-    pub fn paced(urls: Vec<String>, writers: usize, prefix: &str, rest: Duration) -> Self {
+    pub fn throttled(urls: Vec<String>, writers: usize, prefix: &str, pause: Duration) -> Self {
         let acknowledged = Arc::<Mutex<Acknowledged>>::default();
         let stop = Arc::new(AtomicBool::new(false));
         let (shared, stopping, prefix) = (Arc::clone(&acknowledged), Arc::clone(&stop), prefix.to_owned());
@@ -59,7 +59,7 @@ impl Writers {
                 let mut tasks = tokio::task::JoinSet::new();
                 for writer in 0..writers {
                     let name = format!("{prefix}/{writer}");
-                    let one = Writer { urls: urls.clone(), at: writer, name, rest };
+                    let one = Writer { urls: urls.clone(), at: writer, name, pause };
                     tasks.spawn(one.write(Arc::clone(&shared), Arc::clone(&stopping)));
                 }
                 tasks.join_all().await;
@@ -111,17 +111,17 @@ struct Writer {
     urls: Vec<String>,
     at: usize,
     name: String,
-    rest: Duration,
+    pause: Duration,
 }
 
 impl Writer {
     async fn write(self, acknowledged: Arc<Mutex<Acknowledged>>, stop: Arc<AtomicBool>) {
-        let Self { urls, mut at, name, rest } = self;
+        let Self { urls, mut at, name, pause: rest } = self;
         let mut client = None;
         let mut number = 0;
         let mut pause = tokio::time::interval(PAUSE);
         pause.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut beat = (!rest.is_zero()).then(|| tokio::time::interval(rest));
+        let mut heartbeat = (!rest.is_zero()).then(|| tokio::time::interval(rest));
         while !stop.load(SeqCst) {
             let (key, value) = (format!("{name}/{number:06}"), format!("value {number} of {name}"));
             let attempt = async {
@@ -132,12 +132,12 @@ impl Writer {
                 client.as_mut().expect("not connected").kv.put(put).await?;
                 Ok::<_, anyhow::Error>(())
             };
-            let attempt = tokio::time::timeout(PATIENCE, attempt).await.unwrap_or_else(|_| bail!("no response"));
-            let failed = acknowledged.lock().expect("the lock is not poisoned").note(attempt, key, value);
+            let attempt = tokio::time::timeout(TIMEOUT, attempt).await.unwrap_or_else(|_| bail!("no response"));
+            let failed = acknowledged.lock().expect("the lock is not poisoned").record(attempt, key, value);
             if !failed {
                 number += 1;
-                if let Some(beat) = &mut beat {
-                    beat.tick().await;
+                if let Some(heartbeat) = &mut heartbeat {
+                    heartbeat.tick().await;
                 }
             } else {
                 // The write may have succeeded, so retry with the same key and value.
@@ -151,7 +151,7 @@ impl Writer {
 
 impl Acknowledged {
     /// Records an attempt and returns whether it must be retried.
-    fn note(&mut self, attempt: Result<()>, key: String, value: String) -> bool {
+    fn record(&mut self, attempt: Result<()>, key: String, value: String) -> bool {
         if let Err(error) = attempt {
             *self.failures.entry(format!("{error:#}")).or_default() += 1;
             return true;

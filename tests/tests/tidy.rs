@@ -261,10 +261,13 @@ fn files_and_functions_are_short() {
             }
         }
     }
-    let excused = LONG.iter().map(|(what, _)| *what).collect::<BTreeSet<_>>();
-    let broken = long.iter().filter(|(what, _)| !excused.contains(what.as_str()));
-    none("too long", &broken.map(|(what, lines)| format!("{what}: {lines} lines")).collect::<Vec<_>>());
-    let idle = excused.iter().filter(|what| !long.contains_key(**what)).map(|what| (*what).to_owned());
+    let excused = LONG.iter().map(|(description, _)| *description).collect::<BTreeSet<_>>();
+    let broken = long.iter().filter(|(description, _)| !excused.contains(description.as_str()));
+    none("too long", &broken.map(|(description, lines)| format!("{description}: {lines} lines")).collect::<Vec<_>>());
+    let idle = excused
+        .iter()
+        .filter(|description| !long.contains_key(**description))
+        .map(|description| (*description).to_owned());
     none("excused, but short by now", &idle.collect::<Vec<_>>());
 }
 
@@ -332,11 +335,11 @@ fn tests_cited_in_the_docs_exist() {
     let (page, sources) = (pages.concat(), sources());
     let named: Vec<_> = page.split('`').skip(1).step_by(2).filter_map(|quoted| quoted.split_once("::")).collect();
     assert!(named.len() > 30, "{named:?}");
-    let is_there = |(file, name): &(&str, &str)| {
+    let is_present = |(file, name): &(&str, &str)| {
         let (whole, inside) = (format!("/{file}.rs"), format!("/{file}/"));
         let fits = |source: &&Source| source.path.ends_with(&whole) || source.path.contains(&inside);
         sources.iter().filter(fits).any(|source| source.text.contains(&format!("fn {name}(")))
     };
-    let broken = named.iter().filter(|test| !is_there(test) && test.0 != "file");
+    let broken = named.iter().filter(|test| !is_present(test) && test.0 != "file");
     none("tests that do not exist", &broken.map(|(file, name)| format!("{file}::{name}")).collect::<Vec<_>>());
 }

@@ -6,7 +6,7 @@ use tonic::Streaming;
 use super::{Admin, AlarmMember, HashKvResponse, StatusResponse};
 use crate::{
     Bytes, Error,
-    call::{Fate, Repeat, judge},
+    call::{AttemptOutcome, Repeat, classify},
 };
 
 impl Admin {
@@ -80,7 +80,7 @@ impl Snapshot {
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         let error = match self.chunks.as_mut().map_err(|error| error.clone())?.message().await {
             Ok(chunk) => return Ok(chunk.map(|chunk| chunk.blob)),
-            Err(status) if judge(&status) == Fate::Refused => Error::refused(&status),
+            Err(status) if classify(&status) == AttemptOutcome::Rejected => Error::rejected(&status),
             Err(status) => Error::Unreachable { endpoint: self.endpoint.clone(), why: status.message().to_owned() },
         };
         self.chunks = Err(error.clone());

@@ -18,10 +18,10 @@ pub const MAX_INSTANCES: usize = 16_384;
 pub struct Balancer {
     /// The local zone. If `None`, all instances count as near.
     zone: Option<String>,
-    near: Group,
-    far: Group,
+    local: Group,
+    remote: Group,
     /// Fraction of calls sent to near instances while far ones are also available.
-    near_share: f64,
+    local_share: f64,
     rng: SmallRng,
 }
 
@@ -37,7 +37,7 @@ impl Balancer {
     pub fn new(method: Method, seed: u64) -> Result<Self, Error> {
         let group = || Ok(Group { members: Vec::new(), chooser: method.chooser()? });
         let rng = SmallRng::seed_from_u64(seed);
-        Ok(Self { zone: None, near: group()?, far: group()?, near_share: 1.0, rng })
+        Ok(Self { zone: None, local: group()?, remote: group()?, local_share: 1.0, rng })
     }
 
     /// Creates a balancer that stays in `zone` while enough of it is healthy, and sends only the overflow elsewhere.
@@ -59,15 +59,15 @@ impl Balancer {
         if let Some(pair) = instances.windows(2).find(|pair| pair[0].id == pair[1].id) {
             return Err(Error::NamedTwice { id: pair[0].id.clone() });
         }
-        let (mut near, mut far) = (Vec::new(), Vec::new());
+        let (mut local, mut remote) = (Vec::new(), Vec::new());
         for Instance { id, weight, zone, healthy } in instances {
-            let group = if self.zone.as_ref().is_none_or(|own| *own == zone) { &mut near } else { &mut far };
-            let known = [&self.near, &self.far].into_iter().find_map(|group| group.calls(&id));
+            let group = if self.zone.as_ref().is_none_or(|own| *own == zone) { &mut local } else { &mut remote };
+            let known = [&self.local, &self.remote].into_iter().find_map(|group| group.calls(&id));
             group.push(Member { calls: known.unwrap_or_else(|| Calls::none(id)), weight, healthy });
         }
-        self.near_share = near_share(&near, &far);
-        self.near.update(near, &mut self.rng);
-        self.far.update(far, &mut self.rng);
+        self.local_share = near_share(&local, &remote);
+        self.local.update(local, &mut self.rng);
+        self.remote.update(remote, &mut self.rng);
         Ok(())
     }
 
@@ -79,17 +79,17 @@ impl Balancer {
 
     /// Picks an instance that is not in `tried`, for a retry or hedge. Equal keys also get the same second choice.
     pub fn pick_other(&mut self, key: Option<&[u8]>, tried: &[Pick]) -> Result<Pick, Error> {
-        let place = key.map_or_else(|| self.rng.random(), |key| xxh64(key, 0));
-        // Rehash, because `place` already determines the instance.
-        let stays = fraction(xxh64(&place.to_le_bytes(), 0)) < self.near_share;
-        let Self { near, far, rng, .. } = self;
-        let (first, second) = if stays { (near, far) } else { (far, near) };
-        let picked = first.pick(tried, place, rng).or_else(|| second.pick(tried, place, rng));
-        picked.ok_or_else(|| self.why_nobody(tried.len()))
+        let index = key.map_or_else(|| self.rng.random(), |key| xxh64(key, 0));
+        // Rehash, because `index` already determines the instance.
+        let stays = fraction(xxh64(&index.to_le_bytes(), 0)) < self.local_share;
+        let Self { local, remote, rng, .. } = self;
+        let (first, second) = if stays { (local, remote) } else { (remote, local) };
+        let picked = first.pick(tried, index, rng).or_else(|| second.pick(tried, index, rng));
+        picked.ok_or_else(|| self.no_instance_error(tried.len()))
     }
 
-    fn why_nobody(&self, tried: usize) -> Error {
-        let members = || self.near.members.iter().chain(&self.far.members);
+    fn no_instance_error(&self, tried: usize) -> Error {
+        let members = || self.local.members.iter().chain(&self.remote.members);
         let (instances, healthy) = (members().count(), members().filter(|member| member.healthy).count());
         if instances == 0 {
             Error::NoInstances
@@ -105,7 +105,7 @@ impl Balancer {
 
 impl Group {
     fn calls(&self, id: &str) -> Option<std::sync::Arc<Calls>> {
-        find(&self.members, id).map(|place| self.members[place].calls.clone())
+        find(&self.members, id).map(|index| self.members[index].calls.clone())
     }
 
     fn update(&mut self, members: Vec<Member>, rng: &mut SmallRng) {
@@ -113,12 +113,12 @@ impl Group {
         self.members = members;
     }
 
-    fn pick(&mut self, tried: &[Pick], place: u64, rng: &mut SmallRng) -> Option<Pick> {
+    fn pick(&mut self, tried: &[Pick], position: u64, rng: &mut SmallRng) -> Option<Pick> {
         let mut tried = tried.iter().filter_map(|pick| find(&self.members, pick.id())).collect::<Vec<_>>();
         tried.sort_unstable();
         tried.dedup();
         let candidates = Candidates { members: &self.members, tried: &tried };
-        let picked = self.chooser.pick(&candidates, place, rng)?;
+        let picked = self.chooser.pick(&candidates, position, rng)?;
         Some(Pick::new(&self.members[picked].calls))
     }
 }

@@ -34,7 +34,7 @@ pub struct CircuitBreaker {
     settings: BreakerSettings,
     state: State,
     /// Counts state changes, so that calls admitted in an earlier state are ignored.
-    era: u64,
+    generation: u64,
 }
 
 #[derive(Debug)]
@@ -58,7 +58,7 @@ enum State {
 #[derive(Debug)]
 #[must_use = "report the call's outcome to the breaker"]
 pub struct Permit {
-    era: u64,
+    generation: u64,
 }
 
 impl CircuitBreaker {
@@ -67,12 +67,12 @@ impl CircuitBreaker {
         check("window", f64::from(settings.window), 1.0..=64.0)?;
         check("failures", f64::from(settings.failures), 1.0..=f64::from(settings.window))?;
         check("trials", f64::from(settings.trials), 1.0..=1_000.0)?;
-        Ok(Self { settings, state: State::Closed { outcomes: 0 }, era: 0 })
+        Ok(Self { settings, state: State::Closed { outcomes: 0 }, generation: 0 })
     }
 
     /// Admits a call, or returns an error with the time to wait before retrying.
     pub fn admit(&mut self, now: Instant) -> Result<Permit, Error> {
-        let begun = State::HalfOpen { since: now, admitted: 1, succeeded: 0 };
+        let started = State::HalfOpen { since: now, admitted: 1, succeeded: 0 };
         match &mut self.state {
             State::Closed { .. } => {}
             State::HalfOpen { admitted, .. } if *admitted < self.settings.trials => *admitted += 1,
@@ -82,15 +82,15 @@ impl CircuitBreaker {
                 if !retry_after.is_zero() {
                     return Err(Error::CircuitOpen { retry_after });
                 }
-                self.enter(begun);
+                self.enter(started);
             }
         }
-        Ok(Permit { era: self.era })
+        Ok(Permit { generation: self.generation })
     }
 
     /// Records the outcome of an admitted call. Count server faults as failures, but not rejected requests.
     pub fn record(&mut self, permit: Permit, success: bool, now: Instant) {
-        if permit.era != self.era {
+        if permit.generation != self.generation {
             return;
         }
         match &mut self.state {
@@ -114,6 +114,6 @@ impl CircuitBreaker {
 
     fn enter(&mut self, state: State) {
         self.state = state;
-        self.era = self.era.wrapping_add(1);
+        self.generation = self.generation.wrapping_add(1);
     }
 }

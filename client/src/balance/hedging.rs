@@ -31,9 +31,9 @@ impl HedgeDelay {
     /// Creates an estimator. `quantile` is from 0.5 to 0.999, and `range` ends at one hour or less.
     pub fn new(quantile: f64, range: RangeInclusive<Duration>) -> Result<Self, Error> {
         check("quantile", quantile, 0.5..=0.999)?;
-        let most = range.end().as_secs_f64();
-        check("longest delay in seconds", most, 0.0..=3_600.0)?;
-        check("shortest delay in seconds", range.start().as_secs_f64(), 0.0..=most)?;
+        let max = range.end().as_secs_f64();
+        check("longest delay in seconds", max, 0.0..=3_600.0)?;
+        check("shortest delay in seconds", range.start().as_secs_f64(), 0.0..=max)?;
         let counts = vec![0; bucket(*range.end()) + 1];
         Ok(Self { quantile, range, latest: VecDeque::with_capacity(WINDOW), counts })
     }
@@ -52,9 +52,9 @@ impl HedgeDelay {
 
     /// Returns how long to wait for a response before hedging.
     pub fn delay(&self) -> Duration {
-        let (shortest, longest) = (*self.range.start(), *self.range.end());
+        let (shortest, max) = (*self.range.start(), *self.range.end());
         if self.latest.len() < MIN_CALLS {
-            return longest;
+            return max;
         }
         let rank = (self.quantile * self.latest.len() as f64).ceil() as u32;
         let up_to = self.counts.iter().scan(0, |sum, count| {
@@ -62,7 +62,7 @@ impl HedgeDelay {
             Some(*sum)
         });
         let bucket = up_to.take_while(|sum| *sum < rank).count();
-        end(bucket).clamp(shortest, longest)
+        end(bucket).clamp(shortest, max)
     }
 }
 

@@ -67,9 +67,9 @@ pub(super) trait Chooser: Send {
     /// Replaces `former` with `members`.
     fn update(&mut self, former: &[Member], members: &[Member], rng: &mut SmallRng);
 
-    /// Returns the index of the chosen instance, or `None` if none is eligible. `place` is the key's hash, or random if
+    /// Returns the index of the chosen instance, or `None` if none is eligible. `position` is the key's hash, or random if
     /// there is no key.
-    fn pick(&mut self, candidates: &Candidates<'_>, place: u64, rng: &mut SmallRng) -> Option<usize>;
+    fn pick(&mut self, candidates: &Candidates<'_>, position: u64, rng: &mut SmallRng) -> Option<usize>;
 }
 
 /// The current instances, and those already tried for this call.
@@ -82,10 +82,10 @@ pub(super) struct Candidates<'a> {
 impl Candidates<'_> {
     /// Returns the eligible instances with their indices.
     pub(super) fn free(&self) -> impl Iterator<Item = (usize, &Member)> {
-        self.members.iter().enumerate().filter(|(place, _)| self.is_free(*place))
+        self.members.iter().enumerate().filter(|(index, _)| self.is_free(*index))
     }
 
-    pub(super) fn is_free(&self, place: usize) -> bool {
-        self.members[place].open_weight() > 0 && !self.tried.contains(&place)
+    pub(super) fn is_free(&self, index: usize) -> bool {
+        self.members[index].open_weight() > 0 && !self.tried.contains(&index)
     }
 }

@@ -73,7 +73,7 @@ pub struct Outliers {
 
 #[derive(Debug)]
 struct Record {
-    standing: Standing,
+    state: EjectionState,
     /// The next ejection lasts `(ejections + 1) * ejection`.
     ejections: u32,
     failures_in_a_row: u32,
@@ -83,9 +83,9 @@ struct Record {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Standing {
+enum EjectionState {
     In { since: Instant },
-    Ejected { since: Instant, lasts: Duration },
+    Ejected { since: Instant, duration: Duration },
 }
 
 impl Outliers {
@@ -134,12 +134,12 @@ impl Outliers {
             return changed;
         }
         self.compared = now;
-        for id in self.below_the_others() {
+        for id in self.success_rate_outliers() {
             changed |= self.eject(&id, now);
         }
         for record in self.records.values_mut() {
             (record.calls, record.successes) = (0, 0);
-            let calm = matches!(record.standing, Standing::In { since }
+            let calm = matches!(record.state, EjectionState::In { since }
                 if now.saturating_duration_since(since) >= self.settings.interval);
             record.ejections = record.ejections.saturating_sub(u32::from(calm));
         }
@@ -147,7 +147,7 @@ impl Outliers {
     }
 
     /// Returns the instances with outlying success rates, worst first.
-    fn below_the_others(&self) -> Vec<String> {
+    fn success_rate_outliers(&self) -> Vec<String> {
         let compared = self.records.iter().filter(|(_, record)| record.calls >= self.settings.min_calls);
         let mut rates = compared
             .map(|(id, record)| (f64::from(record.successes) / f64::from(record.calls), id))
@@ -165,7 +165,7 @@ impl Outliers {
     }
 
     /// Returns the maximum number of simultaneous ejections.
-    fn most(&self) -> usize {
+    fn max_ejections(&self) -> usize {
         (self.settings.max_share * self.records.len() as f64) as usize
     }
 
@@ -175,16 +175,16 @@ impl Outliers {
 
     /// Ejects an instance if `max_share` allows it.
     fn eject(&mut self, id: &str, now: Instant) -> bool {
-        if self.ejected() >= self.most() {
+        if self.ejected() >= self.max_ejections() {
             return false;
         }
         let Some(record) = self.records.get_mut(id) else { return false };
         let OutlierSettings { ejection, max_ejection, .. } = self.settings;
         let ejections = record.ejections.saturating_add(1);
-        let lasts = ejection.saturating_mul(ejections).min(max_ejection);
+        let duration = ejection.saturating_mul(ejections).min(max_ejection);
         // Stop counting at the maximum, so that the penalty decays in bounded time.
-        record.ejections = if lasts < max_ejection { ejections } else { record.ejections };
-        record.standing = Standing::Ejected { since: now, lasts };
+        record.ejections = if duration < max_ejection { ejections } else { record.ejections };
+        record.state = EjectionState::Ejected { since: now, duration };
         (record.failures_in_a_row, record.calls, record.successes) = (0, 0, 0);
         true
     }
@@ -192,21 +192,21 @@ impl Outliers {
     /// Ends expired ejections, and also the oldest ones if the set has shrunk and too many are ejected.
     fn release(&mut self, now: Instant) -> bool {
         let before = self.ejected();
-        let back = Standing::In { since: now };
+        let back = EjectionState::In { since: now };
         for record in self.records.values_mut() {
-            if let Standing::Ejected { since, lasts } = record.standing
-                && now.saturating_duration_since(since) >= lasts
+            if let EjectionState::Ejected { since, duration } = record.state
+                && now.saturating_duration_since(since) >= duration
             {
-                record.standing = back;
+                record.state = back;
             }
         }
-        for _ in self.most()..self.ejected() {
-            let out = self.records.values_mut().filter_map(|record| match record.standing {
-                Standing::Ejected { since, .. } => Some((since, record)),
-                Standing::In { .. } => None,
+        for _ in self.max_ejections()..self.ejected() {
+            let out = self.records.values_mut().filter_map(|record| match record.state {
+                EjectionState::Ejected { since, .. } => Some((since, record)),
+                EjectionState::In { .. } => None,
             });
-            if let Some((_, longest)) = out.min_by_key(|(since, _)| *since) {
-                longest.standing = back;
+            if let Some((_, max)) = out.min_by_key(|(since, _)| *since) {
+                max.state = back;
             }
         }
         self.ejected() < before
@@ -215,10 +215,10 @@ impl Outliers {
 
 impl Record {
     fn new(now: Instant) -> Self {
-        Self { standing: Standing::In { since: now }, ejections: 0, failures_in_a_row: 0, calls: 0, successes: 0 }
+        Self { state: EjectionState::In { since: now }, ejections: 0, failures_in_a_row: 0, calls: 0, successes: 0 }
     }
 
     fn is_ejected(&self) -> bool {
-        matches!(self.standing, Standing::Ejected { .. })
+        matches!(self.state, EjectionState::Ejected { .. })
     }
 }

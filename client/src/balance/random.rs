@@ -21,24 +21,24 @@ impl CumulativeWeights {
         Self { ends: sums.collect() }
     }
 
-    fn start(&self, place: usize) -> u64 {
-        if place == 0 { 0 } else { self.ends[place - 1] }
+    fn start(&self, index: usize) -> u64 {
+        if index == 0 { 0 } else { self.ends[index - 1] }
     }
 
-    fn weight(&self, place: usize) -> u64 {
-        self.ends[place] - self.start(place)
+    fn weight(&self, index: usize) -> u64 {
+        self.ends[index] - self.start(index)
     }
 
     /// Samples an index by weight, skipping the ranges of the indices in `without`, which must be ascending.
     fn draw(&self, without: &[usize], rng: &mut SmallRng) -> Option<usize> {
-        let left = self.ends.last()? - without.iter().map(|place| self.weight(*place)).sum::<u64>();
-        if left == 0 {
+        let remaining = self.ends.last()? - without.iter().map(|index| self.weight(*index)).sum::<u64>();
+        if remaining == 0 {
             return None;
         }
-        let mut drawn = rng.random_range(0..left);
-        for place in without {
-            if drawn >= self.start(*place) {
-                drawn += self.weight(*place);
+        let mut drawn = rng.random_range(0..remaining);
+        for index in without {
+            if drawn >= self.start(*index) {
+                drawn += self.weight(*index);
             }
         }
         Some(self.ends.partition_point(|end| *end <= drawn))
@@ -65,7 +65,7 @@ impl Chooser for Random {
         self.weights = CumulativeWeights::new(members.iter().map(self.weight));
     }
 
-    fn pick(&mut self, candidates: &Candidates<'_>, _place: u64, rng: &mut SmallRng) -> Option<usize> {
+    fn pick(&mut self, candidates: &Candidates<'_>, _position: u64, rng: &mut SmallRng) -> Option<usize> {
         self.weights.draw(candidates.tried, rng)
     }
 }
@@ -80,12 +80,12 @@ impl Chooser for TwoChoices {
         self.weights = CumulativeWeights::new(members.iter().map(Member::open_weight));
     }
 
-    fn pick(&mut self, candidates: &Candidates<'_>, _place: u64, rng: &mut SmallRng) -> Option<usize> {
+    fn pick(&mut self, candidates: &Candidates<'_>, _position: u64, rng: &mut SmallRng) -> Option<usize> {
         let first = self.weights.draw(candidates.tried, rng)?;
         let mut without = candidates.tried.to_vec();
-        without.insert(without.partition_point(|place| *place < first), first);
+        without.insert(without.partition_point(|index| *index < first), first);
         let Some(second) = self.weights.draw(&without, rng) else { return Some(first) };
-        let [a, b] = [first, second].map(|place| &candidates.members[place]);
+        let [a, b] = [first, second].map(|index| &candidates.members[index]);
         // Compare calls per weight without dividing. Ties go to the first, so an idle service is used by weight.
         let second_has_fewer = b.in_flight() * a.open_weight() < a.in_flight() * b.open_weight();
         Some(if second_has_fewer { second } else { first })

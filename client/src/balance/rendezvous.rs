@@ -20,10 +20,10 @@ impl Chooser for Rendezvous {
         self.seeds = members.iter().map(|member| xxh64(member.id().as_bytes(), 0)).collect();
     }
 
-    fn pick(&mut self, candidates: &Candidates<'_>, place: u64, _rng: &mut SmallRng) -> Option<usize> {
-        let key = place.to_le_bytes();
+    fn pick(&mut self, candidates: &Candidates<'_>, position: u64, _rng: &mut SmallRng) -> Option<usize> {
+        let key = position.to_le_bytes();
         let score = |seed: u64, weight: u32| -f64::from(weight) / ln(fraction(xxh64(&key, seed)));
-        let scores = candidates.free().map(|(place, member)| (place, score(self.seeds[place], member.weight)));
-        scores.max_by(|(_, a), (_, b)| a.total_cmp(b)).map(|(place, _)| place)
+        let scores = candidates.free().map(|(position, member)| (position, score(self.seeds[position], member.weight)));
+        scores.max_by(|(_, a), (_, b)| a.total_cmp(b)).map(|(position, _)| position)
     }
 }

@@ -30,14 +30,14 @@ impl Ring {
 
     /// Returns a predicate for instances below 1 + ε times their share of calls, including this call. At least one
     /// always qualifies, because the limits sum to more than the total.
-    fn has_room(&self, members: &[Member]) -> impl Fn(&Member) -> bool + use<> {
+    fn has_capacity(&self, members: &[Member]) -> impl Fn(&Member) -> bool + use<> {
         let counted = if self.epsilon.is_some() { members } else { &[] };
         let open = counted.iter().filter(|member| member.open_weight() > 0);
         let (calls, weight) =
             open.fold((1, 0), |(calls, weight), member| (calls + member.in_flight(), weight + member.open_weight()));
-        let most = self.epsilon.map_or(f64::INFINITY, |epsilon| (1.0 + epsilon) * calls as f64);
+        let max = self.epsilon.map_or(f64::INFINITY, |epsilon| (1.0 + epsilon) * calls as f64);
         // Cross-multiply, because rounding a quotient up would admit one call too many.
-        move |member| ((member.in_flight() * weight) as f64) < most * member.open_weight() as f64
+        move |member| ((member.in_flight() * weight) as f64) < max * member.open_weight() as f64
     }
 }
 
@@ -60,12 +60,12 @@ impl Chooser for Ring {
         self.points.sort_unstable();
     }
 
-    fn pick(&mut self, candidates: &Candidates<'_>, place: u64, _rng: &mut SmallRng) -> Option<usize> {
-        let has_room = self.has_room(candidates.members);
+    fn pick(&mut self, candidates: &Candidates<'_>, position: u64, _rng: &mut SmallRng) -> Option<usize> {
+        let has_capacity = self.has_capacity(candidates.members);
         // Avoid a full walk of the ring when no instance is eligible.
-        candidates.free().find(|(_, member)| has_room(member))?;
-        let start = self.points.partition_point(|(point, _)| *point < place);
+        candidates.free().find(|(_, member)| has_capacity(member))?;
+        let start = self.points.partition_point(|(point, _)| *point < position);
         let mut onwards = self.points[start..].iter().chain(&self.points[..start]).map(|(_, owner)| *owner as usize);
-        onwards.find(|owner| candidates.is_free(*owner) && has_room(&candidates.members[*owner]))
+        onwards.find(|owner| candidates.is_free(*owner) && has_capacity(&candidates.members[*owner]))
     }
 }

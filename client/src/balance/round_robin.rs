@@ -23,9 +23,9 @@ impl Chooser for RoundRobin {
         }
     }
 
-    fn pick(&mut self, candidates: &Candidates<'_>, _place: u64, _rng: &mut SmallRng) -> Option<usize> {
+    fn pick(&mut self, candidates: &Candidates<'_>, _position: u64, _rng: &mut SmallRng) -> Option<usize> {
         let count = candidates.members.len();
-        let picked = (self.next..count).chain(0..self.next).find(|place| candidates.is_free(*place))?;
+        let picked = (self.next..count).chain(0..self.next).find(|index| candidates.is_free(*index))?;
         self.next = (picked + 1) % count;
         Some(picked)
     }

@@ -24,8 +24,8 @@ impl Chooser for SmoothWeighted {
         // calls as it used to get.
         let scaled = |credit: i64| (i128::from(credit) * i128::from(now) / i128::from(before.max(1))) as i64;
         let kept = |member: &Member| {
-            let place = find(former, member.id()).filter(|place| former[*place].open_weight() > 0)?;
-            Some(scaled(self.credits[place]))
+            let index = find(former, member.id()).filter(|index| former[*index].open_weight() > 0)?;
+            Some(scaled(self.credits[index]))
         };
         let mut credits = members.iter().map(|member| kept(member).unwrap_or(0)).collect::<Vec<_>>();
         // Spread the credit of removed instances over the others, to keep the sum near 0, where new instances start.
@@ -38,29 +38,29 @@ impl Chooser for SmoothWeighted {
             // Skip a few picks, as Envoy does, so that clients do not all start with the heaviest instance.
             let candidates = Candidates { members, tried: &[] };
             for _ in 0..rng.random_range(0..members.len().clamp(1, MAX_SKIPPED)) {
-                self.turn(&candidates);
+                self.next_index(&candidates);
             }
         }
     }
 
-    fn pick(&mut self, candidates: &Candidates<'_>, _place: u64, _rng: &mut SmallRng) -> Option<usize> {
-        self.turn(candidates)
+    fn pick(&mut self, candidates: &Candidates<'_>, _position: u64, _rng: &mut SmallRng) -> Option<usize> {
+        self.next_index(candidates)
     }
 }
 
 impl SmoothWeighted {
-    fn turn(&mut self, candidates: &Candidates<'_>) -> Option<usize> {
-        let (mut total, mut richest) = (0, None);
-        for (place, member) in candidates.free() {
+    fn next_index(&mut self, candidates: &Candidates<'_>) -> Option<usize> {
+        let (mut total, mut best) = (0, None);
+        for (index, member) in candidates.free() {
             let weight = i64::from(member.weight);
-            self.credits[place] += weight;
+            self.credits[index] += weight;
             total += weight;
-            if richest.is_none_or(|richest: usize| self.credits[place] > self.credits[richest]) {
-                richest = Some(place);
+            if best.is_none_or(|best: usize| self.credits[index] > self.credits[best]) {
+                best = Some(index);
             }
         }
-        let richest = richest?;
-        self.credits[richest] -= total;
-        Some(richest)
+        let best = best?;
+        self.credits[best] -= total;
+        Some(best)
     }
 }

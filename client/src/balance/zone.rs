@@ -8,10 +8,10 @@ const OVERPROVISIONING: f64 = 1.4;
 ///
 /// Each side's capacity is its healthy fraction times [`OVERPROVISIONING`]. The local zone fills first. If the combined
 /// capacity is too low, calls are split in proportion to it. Source: Envoy, "priority levels".
-pub(super) fn near_share(near: &[Member], far: &[Member]) -> f64 {
-    let near = capacity(near);
-    let spilled = capacity(far).min(1.0 - near);
-    if spilled > 0.0 { near / (near + spilled) } else { 1.0 }
+pub(super) fn near_share(local: &[Member], remote: &[Member]) -> f64 {
+    let local = capacity(local);
+    let spilled = capacity(remote).min(1.0 - local);
+    if spilled > 0.0 { local / (local + spilled) } else { 1.0 }
 }
 
 /// Returns the fraction of all calls that `members` can take. Draining instances have no weight and do not count.

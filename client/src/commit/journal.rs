@@ -5,7 +5,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     Error, Keys,
-    store::{Home, Lease, MAX_BATCH, Remembered, check_name, decode, encode},
+    store::{KeyPrefix, Lease, MAX_BATCH, Remembered, check_name, decode, encode},
     txn,
 };
 
@@ -15,7 +15,7 @@ const MAX_OPEN: u32 = 1_000;
 const MAX_BYTES: usize = 256 << 10;
 const REMEMBER_MS: u64 = 86_400_000;
 /// Delay before retrying a blocked operation.
-const AGAIN_MS: u64 = 1_000;
+const RETRY_DELAY_MS: u64 = 1_000;
 
 /// An unfinished transaction or saga.
 #[derive(Clone, Debug, Serialize)]
@@ -30,7 +30,7 @@ pub struct Unfinished<T> {
 pub type Recovered<T> = Vec<(String, Result<T, Error>)>;
 
 #[derive(Clone)]
-pub(super) struct Journal(pub(super) Home);
+pub(super) struct Journal(pub(super) KeyPrefix);
 
 pub(super) enum Found<T> {
     New(Entry, T),
@@ -40,16 +40,16 @@ pub(super) enum Found<T> {
 
 /// Ownership of one operation, released on drop.
 pub(super) struct Entry {
-    home: Home,
+    prefix: KeyPrefix,
     id: String,
     nonce: String,
     /// The revision at which the operation began. `token` is the revision of this claim.
-    begun: i64,
+    start_revision: i64,
     pub(super) token: i64,
     is_held: bool,
     /// Writes that invalidate an abandoned claim request. A late claim would block the operation with no task running
     /// it.
-    unanswered: Vec<RequestOp>,
+    unresolved: Vec<RequestOp>,
 }
 
 impl Journal {
@@ -61,18 +61,18 @@ impl Journal {
         first: Option<T>,
     ) -> Result<Found<T>, Error> {
         check_name("an id", id)?;
-        let (home, remembered) = (&self.0, Remembered(&self.0));
-        let (open, runs) = (home.one(format_args!("open/{id}")), home.key(format_args!("runs/{id}")));
+        let (prefix, remembered) = (&self.0, Remembered(&self.0));
+        let (open, runs) = (prefix.one(format_args!("open/{id}")), prefix.key(format_args!("runs/{id}")));
         let reads =
-            [txn::read(open.clone()), remembered.read(id), txn::count(home.all("open/")), remembered.read_old()];
-        let ([left, finished, all, old], revision) = home.read(reads).await?;
+            [txn::read(open.clone()), remembered.read(id), txn::count(prefix.all("open/")), remembered.read_old()];
+        let ([remaining, finished, all, old], revision) = prefix.read(reads).await?;
         if let Some(kv) = finished.kvs.first() {
             return decode(kv).map(Found::Finished);
         }
         remembered.forget(&old).await?;
-        let (left, nonce) = (left.kvs.first(), format!("{:016x}", home.store.random()));
+        let (remaining, nonce) = (remaining.kvs.first(), format!("{:016x}", prefix.store.random()));
         let mut writes = vec![txn::put_on(lease.id(), runs.clone(), nonce.clone())];
-        let state = match (left, first) {
+        let state = match (remaining, first) {
             (Some(kv), _) => decode(kv)?,
             (None, None) => return Err(Error::NoSuch(format!("id {id:?}"))),
             (None, Some(_)) if all.count >= MAX_OPEN.into() => return Err(Error::Full { most: MAX_OPEN }),
@@ -82,30 +82,37 @@ impl Journal {
                 first
             }
         };
-        let seen = left.map_or(0, |kv| kv.mod_revision);
-        let void = home.one(format_args!("void/{:x}", lease.id()));
-        let unanswered = vec![txn::put_on(lease.id(), void.key.clone(), "")];
+        let seen = remaining.map_or(0, |kv| kv.mod_revision);
+        let void = prefix.one(format_args!("void/{:x}", lease.id()));
+        let unresolved = vec![txn::put_on(lease.id(), void.key.clone(), "")];
         let is_meant = txn::none_written_after(void, revision);
         let conditions =
             vec![txn::written_at(open.key, seen), txn::written_at(runs, 0), remembered.is_new(id), is_meant];
         // Create the guard first, so that a cancelled claim is released.
-        let mut entry =
-            Entry { home: home.clone(), id: id.to_owned(), nonce, begun: 0, token: 0, is_held: true, unanswered };
-        let taken = home.write(conditions, writes).await?;
-        (entry.is_held, entry.unanswered) = (taken.is_some(), Vec::new());
+        let mut entry = Entry {
+            prefix: prefix.clone(),
+            id: id.to_owned(),
+            nonce,
+            start_revision: 0,
+            token: 0,
+            is_held: true,
+            unresolved,
+        };
+        let taken = prefix.write(conditions, writes).await?;
+        (entry.is_held, entry.unresolved) = (taken.is_some(), Vec::new());
         entry.token = taken.ok_or(Error::Held)?;
-        entry.begun = left.map_or(entry.token, |kv| kv.create_revision);
-        Ok(if left.is_some() { Found::Left(entry, state) } else { Found::New(entry, state) })
+        entry.start_revision = remaining.map_or(entry.token, |kv| kv.create_revision);
+        Ok(if remaining.is_some() { Found::Left(entry, state) } else { Found::New(entry, state) })
     }
 
     pub(super) async fn unfinished<T: DeserializeOwned>(&self) -> Result<Vec<Unfinished<T>>, Error> {
-        let (home, mut all) = (&self.0, Vec::<Unfinished<T>>::new());
+        let (prefix, mut all) = (&self.0, Vec::<Unfinished<T>>::new());
         loop {
-            let rest = home.between(format_args!("open/{}\0", all.last().map_or("", |last| &last.id)), "open0");
-            let ([open, runs], _) = home.read([txn::first(rest, MAX_BATCH), txn::read(home.all("runs/"))]).await?;
+            let rest = prefix.between(format_args!("open/{}\0", all.last().map_or("", |last| &last.id)), "open0");
+            let ([open, runs], _) = prefix.read([txn::first(rest, MAX_BATCH), txn::read(prefix.all("runs/"))]).await?;
             for kv in &open.kvs {
-                let is_driven = runs.kvs.iter().any(|run| home.rest(run) == home.rest(kv));
-                all.push(Unfinished { id: home.rest(kv).to_owned(), is_driven, state: decode(kv)? });
+                let is_driven = runs.kvs.iter().any(|run| prefix.suffix(run) == prefix.suffix(kv));
+                all.push(Unfinished { id: prefix.suffix(kv).to_owned(), is_driven, state: decode(kv)? });
             }
             if !open.more {
                 return Ok(all);
@@ -114,21 +121,22 @@ impl Journal {
     }
 
     /// Returns the IDs of operations with no owner.
-    pub(super) async fn left(&self) -> Result<Vec<String>, Error> {
+    pub(super) async fn unowned(&self) -> Result<Vec<String>, Error> {
         let all = self.unfinished::<serde::de::IgnoredAny>().await?;
         Ok(all.into_iter().filter(|one| !one.is_driven).map(|one| one.id).collect())
     }
 
     /// Waits until an operation has no owner. Checks at most once a second, and only after a change.
-    pub(super) async fn until_left(&self, lease: &dyn Lease) -> Result<(), Error> {
-        let home = &self.0;
+    pub(super) async fn wait_until_unowned(&self, lease: &dyn Lease) -> Result<(), Error> {
+        let prefix = &self.0;
         loop {
-            home.store.pause(AGAIN_MS).await;
-            let ([open, runs], revision) = home.read([home.all("open/"), home.all("runs/")].map(txn::count)).await?;
+            prefix.store.pause(RETRY_DELAY_MS).await;
+            let ([open, runs], revision) =
+                prefix.read([prefix.all("open/"), prefix.all("runs/")].map(txn::count)).await?;
             if open.count > runs.count {
                 return Ok(());
             }
-            home.wait(lease, home.all("runs/"), revision, None).await?;
+            prefix.wait(lease, prefix.all("runs/"), revision, None).await?;
         }
     }
 }
@@ -136,27 +144,27 @@ impl Journal {
 impl Entry {
     /// Returns a name for external systems, unique even if an expired ID is reused.
     pub(super) fn name(&self) -> String {
-        format!("{}/{}@{}", self.home.name, self.id, self.begun)
+        format!("{}/{}@{}", self.prefix.name, self.id, self.start_revision)
     }
 
-    pub(super) async fn note(&self, state: &impl Serialize) -> Result<(), Error> {
+    pub(super) async fn record(&self, state: &impl Serialize) -> Result<(), Error> {
         self.write(vec![txn::put(self.key("open").key, encode(state))]).await
     }
 
     /// Saves the state and releases ownership for later recovery.
     pub(super) async fn leave(self, state: &impl Serialize) -> Result<(), Error> {
-        let noted = txn::put(self.key("open").key, encode(state));
-        self.end(vec![noted]).await
+        let recorded = txn::put(self.key("open").key, encode(state));
+        self.end(vec![recorded]).await
     }
 
     pub(super) async fn finish(self, state: &impl Serialize) -> Result<(), Error> {
         let mut writes = vec![txn::delete(self.key("open"))];
-        writes.extend(Remembered(&self.home).add(&self.id, encode(state), REMEMBER_MS));
+        writes.extend(Remembered(&self.prefix).add(&self.id, encode(state), REMEMBER_MS));
         self.end(writes).await
     }
 
-    pub(super) fn blocked(&self, why: impl std::fmt::Display) -> Error {
-        Error::Blocked { id: self.id.clone(), why: why.to_string() }
+    pub(super) fn blocked(&self, reason: impl std::fmt::Display) -> Error {
+        Error::Blocked { id: self.id.clone(), why: reason.to_string() }
     }
 
     async fn end(mut self, mut writes: Vec<RequestOp>) -> Result<(), Error> {
@@ -167,15 +175,15 @@ impl Entry {
     }
 
     async fn write(&self, writes: Vec<RequestOp>) -> Result<(), Error> {
-        self.home.write(self.fence(), writes).await?.map(drop).ok_or(Error::SessionLost)
+        self.prefix.write(self.fence(), writes).await?.map(drop).ok_or(Error::SessionLost)
     }
 
     fn fence(&self) -> Vec<Compare> {
         vec![txn::has_value(self.key("runs").key, self.nonce.clone())]
     }
 
-    fn key(&self, folder: &str) -> Keys {
-        self.home.one(format_args!("{folder}/{}", self.id))
+    fn key(&self, dir: &str) -> Keys {
+        self.prefix.one(format_args!("{dir}/{}", self.id))
     }
 }
 
@@ -183,7 +191,7 @@ impl Drop for Entry {
     fn drop(&mut self) {
         if self.is_held {
             let (compare, success) = (self.fence(), vec![txn::delete(self.key("runs"))]);
-            self.home.store.give_back(TxnRequest { compare, success, failure: std::mem::take(&mut self.unanswered) });
+            self.prefix.store.release(TxnRequest { compare, success, failure: std::mem::take(&mut self.unresolved) });
         }
     }
 }

@@ -6,12 +6,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    Recovered, Unfinished, brief,
+    Recovered, Unfinished,
     journal::{Entry, Found, Journal},
+    truncate_message,
 };
 use crate::{
     Error,
-    store::{BoxFuture, Home, Lease, MAX_BATCH, Store, before, encode, millis, require},
+    store::{BoxFuture, KeyPrefix, Lease, MAX_BATCH, Store, before, encode, millis, require},
 };
 
 const RECIPE: &str = "saga";
@@ -101,9 +102,9 @@ impl Saga {
     /// [`Error::BadArgument`], [`Error::Foreign`], or any request error.
     pub async fn declare(store: &(impl Store + Clone), name: &str, options: SagaOptions) -> Result<Self, Error> {
         require(options.attempts > 0, "a step needs at least one attempt")?;
-        let home = Home::new(store, name);
-        home.declare(RECIPE, json!({}), None).await?;
-        Ok(Self { journal: Journal(home), options, steps: Vec::new() })
+        let prefix = KeyPrefix::new(store, name);
+        prefix.declare(RECIPE, json!({}), None).await?;
+        Ok(Self { journal: Journal(prefix), options, steps: Vec::new() })
     }
 
     /// Lists running and blocked sagas with their state.
@@ -111,9 +112,9 @@ impl Saga {
     /// # Errors
     /// [`Error::NoSuch`] or [`Error::Foreign`].
     pub async fn unfinished(store: &(impl Store + Clone), name: &str) -> Result<Vec<Unfinished<SagaRecord>>, Error> {
-        let home = Home::new(store, name);
-        home.settings::<Value>(RECIPE).await?;
-        Journal(home).unfinished().await
+        let prefix = KeyPrefix::new(store, name);
+        prefix.settings::<Value>(RECIPE).await?;
+        Journal(prefix).unfinished().await
     }
 
     #[must_use]
@@ -126,7 +127,7 @@ impl Saga {
     ///
     /// # Errors
     /// [`Error::Blocked`] if a step cannot be undone, [`Error::SessionLost`]: it stays for [`recover`](Self::recover).
-    /// [`Error::Held`] if somebody else is at it. [`Error::Full`], [`Error::TooLarge`]: it was not begun.
+    /// [`Error::Held`] if another client is running it. [`Error::Full`] or [`Error::TooLarge`] if it was not started.
     pub async fn run(&self, session: &dyn Lease, id: &str, input: Value) -> Result<SagaRecord, Error> {
         let steps: Vec<_> = self.steps.iter().map(|(name, _)| name.clone()).collect();
         let are_distinct = (0..steps.len()).all(|step| !steps[..step].contains(&steps[step]));
@@ -143,7 +144,7 @@ impl Saga {
     /// Fails if the log cannot be read.
     pub async fn recover(&self, session: &dyn Lease) -> Result<Recovered<SagaRecord>, Error> {
         let mut all = Vec::new();
-        for id in self.journal.left().await? {
+        for id in self.journal.unowned().await? {
             all.push((id.clone(), self.drive(session, &id, None).await));
         }
         Ok(all)
@@ -154,34 +155,34 @@ impl Saga {
     /// # Errors
     /// [`Error::SessionLost`], or any request error.
     pub async fn needs_recovery(&self, session: &dyn Lease) -> Result<(), Error> {
-        self.journal.until_left(session).await
+        self.journal.wait_until_unowned(session).await
     }
 
     async fn drive(&self, session: &dyn Lease, id: &str, first: Option<SagaRecord>) -> Result<SagaRecord, Error> {
-        let (entry, mut story) = match self.journal.take(session, id, first).await? {
-            Found::Finished(story) => return Ok(story),
-            Found::New(entry, story) | Found::Left(entry, story) => (entry, story),
+        let (entry, mut record) = match self.journal.take(session, id, first).await? {
+            Found::Finished(record) => return Ok(record),
+            Found::New(entry, record) | Found::Left(entry, record) => (entry, record),
         };
-        while let Some(step) = story.step() {
-            let outcome = self.attempts(session, &entry, &mut story, step).await?;
-            story.attempts = 0;
-            match (outcome, story.failure.is_some()) {
-                (Some(output), false) => story.outputs.push(output),
-                (Some(_), true) => story.to_undo = step,
+        while let Some(step) = record.step() {
+            let outcome = self.attempts(session, &entry, &mut record, step).await?;
+            record.attempts = 0;
+            match (outcome, record.failure.is_some()) {
+                (Some(output), false) => record.outputs.push(output),
+                (Some(_), true) => record.to_undo = step,
                 (None, false) => {
-                    (story.failure, story.to_undo) =
-                        (Some(format!("{}: {}", story.steps[step], story.setback)), step + 1)
+                    (record.failure, record.to_undo) =
+                        (Some(format!("{}: {}", record.steps[step], record.setback)), step + 1)
                 }
                 (None, true) => {
                     let blocked =
-                        entry.blocked(format_args!("{} cannot be undone: {}", story.steps[step], story.setback));
-                    return entry.leave(&story).await.and(Err(blocked));
+                        entry.blocked(format_args!("{} cannot be undone: {}", record.steps[step], record.setback));
+                    return entry.leave(&record).await.and(Err(blocked));
                 }
             }
-            story.setback.clear();
+            record.setback.clear();
         }
-        entry.finish(&story).await?;
-        Ok(story)
+        entry.finish(&record).await?;
+        Ok(record)
     }
 
     /// Runs or undoes a step with retries. Returns `None` if it fails permanently.
@@ -189,36 +190,36 @@ impl Saga {
         &self,
         session: &dyn Lease,
         entry: &Entry,
-        story: &mut SagaRecord,
+        record: &mut SagaRecord,
         step: usize,
     ) -> Result<Option<Value>, Error> {
-        let (store, known) = (&self.journal.0.store, self.steps.iter().find(|(name, _)| *name == story.steps[step]));
-        let (name, step) = known.ok_or_else(|| Error::NoSuch(format!("step {:?}", story.steps[step])))?;
-        while story.attempts < self.options.attempts {
-            if story.attempts > 0 {
-                store.pause(millis(self.options.pause) << (story.attempts - 1).min(10)).await;
+        let (store, known) = (&self.journal.0.store, self.steps.iter().find(|(name, _)| *name == record.steps[step]));
+        let (name, step) = known.ok_or_else(|| Error::NoSuch(format!("step {:?}", record.steps[step])))?;
+        while record.attempts < self.options.attempts {
+            if record.attempts > 0 {
+                store.pause(millis(self.options.pause) << (record.attempts - 1).min(10)).await;
             }
             // Count the attempt first, so that a step that crashes the process is not retried forever.
-            (story.attempts, story.setback) = (story.attempts + 1, "it did not come to an end".to_owned());
-            entry.note(story).await?;
+            (record.attempts, record.setback) = (record.attempts + 1, "it did not come to an end".to_owned());
+            entry.record(record).await?;
             let key = format!("{}/{name}", entry.name());
-            let context = Context { key, token: entry.token, input: &story.input, outputs: &story.outputs };
+            let context = Context { key, token: entry.token, input: &record.input, outputs: &record.outputs };
             let attempt = async {
-                if story.failure.is_some() {
+                if record.failure.is_some() {
                     step.undo(&context).await.map(|()| Value::Null)
                 } else {
                     step.run(&context).await
                 }
             };
             let attempt = before(store.pause(millis(self.options.patience)), attempt);
-            let (why, is_final) = match before(session.unprotected(), attempt).await.ok_or(Error::SessionLost)? {
+            let (reason, is_final) = match before(session.unprotected(), attempt).await.ok_or(Error::SessionLost)? {
                 Some(Ok(output)) if encode(&output).len() <= MAX_OUTPUT_BYTES => return Ok(Some(output)),
                 Some(Ok(_)) => (format!("its output has more than {MAX_OUTPUT_BYTES} bytes"), true),
-                Some(Err(StepError::Final(why))) => (why, true),
-                Some(Err(StepError::Passing(why))) => (why, false),
+                Some(Err(StepError::Final(reason))) => (reason, true),
+                Some(Err(StepError::Passing(reason))) => (reason, false),
                 None => continue,
             };
-            story.setback = brief(&why);
+            record.setback = truncate_message(&reason);
             if is_final {
                 break;
             }

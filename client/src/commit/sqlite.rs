@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::{Participant, Stage};
 use crate::{locked, store::BoxFuture};
 
-type Tried<T> = Result<T, Box<dyn std::error::Error>>;
+type SqlResult<T> = Result<T, Box<dyn std::error::Error>>;
 
 /// `work` is kept until the stage is final.
 const SCHEMA: &str = "
@@ -55,10 +55,10 @@ impl Sqlite {
 
     async fn transact<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Connection) -> Tried<T> + Send + 'static,
+        work: impl FnOnce(&Connection) -> SqlResult<T> + Send + 'static,
     ) -> Result<T, String> {
         let connection = Arc::clone(&self.0);
-        let whole = move || -> Tried<T> {
+        let whole = move || -> SqlResult<T> {
             let mut connection = locked(&connection);
             let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
             let done = work(&transaction)?;
@@ -92,7 +92,7 @@ impl Participant for Sqlite {
             db.execute_batch(
                 "ROLLBACK TO trial; DELETE FROM conclave_transactions_v1 WHERE ended < unixepoch('now', '-30 days')",
             )?;
-            note(db, &id, Stage::Prepared, &work)
+            record_stage(db, &id, Stage::Prepared, &work)
         }))
     }
 
@@ -102,7 +102,7 @@ impl Participant for Sqlite {
             let (before, work) = stage(db, &id)?;
             let after = before.towards(goal);
             if after != before {
-                note(db, &id, after, &work)?;
+                record_stage(db, &id, after, &work)?;
                 if after == Stage::Committed {
                     execute(db, &work)?;
                 }
@@ -112,11 +112,11 @@ impl Participant for Sqlite {
     }
 }
 
-fn in_doubt(db: &Connection) -> Tried<Option<String>> {
+fn in_doubt(db: &Connection) -> SqlResult<Option<String>> {
     Ok(db.query_row(IN_DOUBT, [], |row| row.get(0)).optional()?)
 }
 
-fn stage(db: &Connection, id: &str) -> Tried<(Stage, String)> {
+fn stage(db: &Connection, id: &str) -> SqlResult<(Stage, String)> {
     let sql = "SELECT stage, ifnull(work, '') FROM conclave_transactions_v1 WHERE id = ?";
     let Some((stage, work)) = db.query_row(sql, [id], |row| Ok((row.get(0)?, row.get(1)?))).optional()? else {
         return Ok(Default::default());
@@ -124,12 +124,12 @@ fn stage(db: &Connection, id: &str) -> Tried<(Stage, String)> {
     Ok((serde_json::from_value(Value::String(stage))?, work))
 }
 
-fn note(db: &Connection, id: &str, stage: Stage, work: &str) -> Tried<()> {
+fn record_stage(db: &Connection, id: &str, stage: Stage, work: &str) -> SqlResult<()> {
     let sql = "REPLACE INTO conclave_transactions_v1 VALUES (?1, ?2, iif(?4, NULL, ?3), iif(?4, unixepoch(), NULL))";
     Ok(db.execute(sql, (id, json!(stage).as_str(), work, stage.is_final())).map(drop)?)
 }
 
-fn guard_tables(db: &Connection) -> Tried<()> {
+fn guard_tables(db: &Connection) -> SqlResult<()> {
     let sql = "SELECT name FROM pragma_table_list WHERE type = 'table' AND name NOT GLOB 'sqlite_*' AND name != 'conclave_transactions_v1'";
     let tables = db.prepare(sql)?.query_map([], |row| row.get(0))?.collect::<Result<Vec<String>, _>>()?;
     for table in tables.iter().map(|table| table.replace('"', "\"\"")) {
@@ -143,7 +143,7 @@ fn guard_tables(db: &Connection) -> Tried<()> {
     Ok(())
 }
 
-fn execute(db: &Connection, work: &str) -> Tried<()> {
+fn execute(db: &Connection, work: &str) -> SqlResult<()> {
     for statement in serde_json::from_str::<Vec<Vec<Value>>>(work)? {
         let [Value::String(sql), parameters @ ..] = &statement[..] else {
             return Err("a statement must begin with its text".into());
@@ -162,7 +162,7 @@ fn execute(db: &Connection, work: &str) -> Tried<()> {
 fn parameter(value: &Value) -> types::Value {
     match value {
         Value::Null => types::Value::Null,
-        Value::Bool(truth) => (*truth).into(),
+        Value::Bool(committed) => (*committed).into(),
         Value::Number(number) => number.as_i64().map_or_else(|| number.as_f64().into(), types::Value::Integer),
         Value::String(text) => text.clone().into(),
         Value::Array(_) | Value::Object(_) => value.to_string().into(),

@@ -6,12 +6,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    Participant, Recovered, Stage, Unfinished, brief,
+    Participant, Recovered, Stage, Unfinished,
     journal::{Entry, Found, Journal},
+    truncate_message,
 };
 use crate::{
     Error,
-    store::{BoxFuture, Home, Lease, Store, before, millis, require},
+    store::{BoxFuture, KeyPrefix, Lease, Store, before, millis, require},
 };
 
 const RECIPE: &str = "two-phase";
@@ -51,7 +52,7 @@ pub struct Transaction {
 /// let banks = TwoPhase::declare(client, "transfers", TwoPhaseOptions::default()).await?.with("east", east).with("west", west);
 /// let outcome = banks.run(session, "order-17", &[("east", json!(-5)), ("west", json!(5))]).await?;
 /// println!("{:?} {}", outcome.stage, outcome.why);
-/// // In a task of its own, for what others leave behind:
+/// // In a separate task, recover transactions that other coordinators abandoned:
 /// loop {
 ///     banks.recover(session).await?;
 ///     banks.needs_recovery(session).await?;
@@ -71,9 +72,9 @@ impl TwoPhase {
     /// # Errors
     /// [`Error::Foreign`], or any request error.
     pub async fn declare(store: &(impl Store + Clone), name: &str, options: TwoPhaseOptions) -> Result<Self, Error> {
-        let home = Home::new(store, name);
-        home.declare(RECIPE, json!({}), None).await?;
-        Ok(Self { journal: Journal(home), options, participants: BTreeMap::new() })
+        let prefix = KeyPrefix::new(store, name);
+        prefix.declare(RECIPE, json!({}), None).await?;
+        Ok(Self { journal: Journal(prefix), options, participants: BTreeMap::new() })
     }
 
     /// Lists running and blocked transactions, and the participants they wait for.
@@ -81,9 +82,9 @@ impl TwoPhase {
     /// # Errors
     /// [`Error::NoSuch`] or [`Error::Foreign`].
     pub async fn unfinished(store: &(impl Store + Clone), name: &str) -> Result<Vec<Unfinished<Transaction>>, Error> {
-        let home = Home::new(store, name);
-        home.settings::<Value>(RECIPE).await?;
-        Journal(home).unfinished().await
+        let prefix = KeyPrefix::new(store, name);
+        prefix.settings::<Value>(RECIPE).await?;
+        Journal(prefix).unfinished().await
     }
 
     #[must_use]
@@ -110,12 +111,12 @@ impl TwoPhase {
         let first = Transaction { participants: sorted.keys().cloned().collect(), ..Transaction::default() };
         let (entry, mut state) = match self.journal.take(session, id, Some(first)).await? {
             Found::New(entry, state) => (entry, state),
-            found => return self.go_on(found).await,
+            found => return self.resume(found).await,
         };
         state.stage = if self.options.three_phases { Stage::Precommitted } else { Stage::Committed };
         for (name, work) in sorted {
-            if let Err(why) = self.in_time(self.participant(&name)?.prepare(&entry.name(), work)).await {
-                (state.stage, state.why) = (Stage::Aborted, format!("{name}: {why}"));
+            if let Err(reason) = self.in_time(self.participant(&name)?.prepare(&entry.name(), work)).await {
+                (state.stage, state.why) = (Stage::Aborted, format!("{name}: {reason}"));
                 break;
             }
         }
@@ -129,8 +130,8 @@ impl TwoPhase {
     /// Fails if the log cannot be read.
     pub async fn recover(&self, session: &dyn Lease) -> Result<Recovered<Transaction>, Error> {
         let mut all = Vec::new();
-        for id in self.journal.left().await? {
-            let outcome = async { self.go_on(self.journal.take(session, &id, None).await?).await }.await;
+        for id in self.journal.unowned().await? {
+            let outcome = async { self.resume(self.journal.take(session, &id, None).await?).await }.await;
             all.push((id, outcome));
         }
         Ok(all)
@@ -141,10 +142,10 @@ impl TwoPhase {
     /// # Errors
     /// [`Error::SessionLost`], or any request error.
     pub async fn needs_recovery(&self, session: &dyn Lease) -> Result<(), Error> {
-        self.journal.until_left(session).await
+        self.journal.wait_until_unowned(session).await
     }
 
-    async fn go_on(&self, found: Found<Transaction>) -> Result<Transaction, Error> {
+    async fn resume(&self, found: Found<Transaction>) -> Result<Transaction, Error> {
         let (entry, mut state) = match found {
             Found::Finished(state) => return Ok(state),
             Found::New(entry, state) | Found::Left(entry, state) => (entry, state),
@@ -159,7 +160,7 @@ impl TwoPhase {
     async fn complete(&self, entry: Entry, mut state: Transaction) -> Result<Transaction, Error> {
         if state.stage == Stage::Precommitted {
             // Participants may have timed out by now, and an unreachable one may have decided alone.
-            let stages: Vec<_> = self.tell(&entry, &mut state).await.into_values().collect();
+            let stages: Vec<_> = self.notify(&entry, &mut state).await.into_values().collect();
             if stages.contains(&Stage::Aborted) && !stages.contains(&Stage::Committed) {
                 (state.stage, state.why) = (Stage::Aborted, "its participants timed out".to_owned());
             } else if stages.contains(&Stage::Committed) || state.waiting.is_empty() {
@@ -171,31 +172,31 @@ impl TwoPhase {
             decide(&entry, &state).await?;
         }
         let mut split = None;
-        for (participant, stage) in self.tell(&entry, &mut state).await {
+        for (participant, stage) in self.notify(&entry, &mut state).await {
             if stage != state.stage {
                 state.waiting.insert(participant.clone(), format!("split: it is {stage:?} there"));
                 split = Some(Error::Split { id: entry.name(), participant });
             }
         }
-        let noted = if state.waiting.is_empty() { entry.finish(&state).await } else { entry.leave(&state).await };
-        if let Err(error) = noted {
+        let recorded = if state.waiting.is_empty() { entry.finish(&state).await } else { entry.leave(&state).await };
+        if let Err(error) = recorded {
             tracing::debug!(%error, "transaction decision not delivered; will retry");
         }
         split.map_or(Ok(state), Err)
     }
 
     /// Sends the stage to all participants and returns their stages. Those that fail are added to `waiting`.
-    async fn tell(&self, entry: &Entry, state: &mut Transaction) -> BTreeMap<String, Stage> {
+    async fn notify(&self, entry: &Entry, state: &mut Transaction) -> BTreeMap<String, Stage> {
         let mut stages = BTreeMap::new();
         state.waiting.clear();
         for name in &state.participants {
-            let answer = match self.participant(name) {
+            let response = match self.participant(name) {
                 Ok(participant) => self.in_time(participant.advance(&entry.name(), state.stage)).await,
                 Err(unknown) => Err(unknown.to_string()),
             };
-            match answer {
+            match response {
                 Ok(stage) => stages.extend([(name.clone(), stage)]),
-                Err(why) => state.waiting.extend([(name.clone(), why)]),
+                Err(reason) => state.waiting.extend([(name.clone(), reason)]),
             }
         }
         stages
@@ -205,16 +206,16 @@ impl TwoPhase {
         self.participants.get(name).ok_or_else(|| Error::NoSuch(format!("participant {name:?}")))
     }
 
-    async fn in_time<T>(&self, answer: BoxFuture<'_, Result<T, String>>) -> Result<T, String> {
-        let answer = before(self.journal.0.store.pause(millis(self.options.patience)), answer).await;
-        answer.ok_or("it did not answer in time")?.map_err(|why| brief(&why))
+    async fn in_time<T>(&self, response: BoxFuture<'_, Result<T, String>>) -> Result<T, String> {
+        let response = before(self.journal.0.store.pause(millis(self.options.patience)), response).await;
+        response.ok_or("it did not answer in time")?.map_err(|reason| truncate_message(&reason))
     }
 }
 
 /// Logs the decision. On failure, no participant may be notified: either this write or another coordinator's may take
 /// effect.
 async fn decide(entry: &Entry, state: &Transaction) -> Result<(), Error> {
-    entry.note(state).await.map_err(|error| match error {
+    entry.record(state).await.map_err(|error| match error {
         Error::SessionLost => error,
         _ => entry.blocked(format_args!("its participants hold their locks until the log can be written: {error}")),
     })

@@ -7,7 +7,7 @@
 //! - Rollout depends only on instance names: an instance included at 10% is included at 20%.
 
 mod choice;
-mod past;
+mod history;
 #[cfg(test)]
 mod tests;
 
@@ -226,7 +226,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
     /// # Errors
     /// Fails if the request fails.
     pub async fn history(&self) -> Result<Vec<Result<Version<T>, Error>>, Error> {
-        Ok(self.kept().await?.iter().map(|kv| self.shared.reader.read(kv)).collect())
+        Ok(self.stored_versions().await?.iter().map(|kv| self.shared.reader.read(kv)).collect())
     }
 
     /// Restores a previous version for all instances. Returns its new revision.
@@ -235,15 +235,15 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
     /// [`Error::NoVersion`] if it is no longer kept, [`Error::Rejected`] if it is now invalid; otherwise the same as
     /// [`Config::write`].
     pub async fn rollback(&self, revision: i64, seen: &Version<T>) -> Result<i64, Error> {
-        let kept = self.kept().await?;
+        let kept = self.stored_versions().await?;
         let version = kept.into_iter().find(|kv| kv.mod_revision == revision).ok_or(Error::NoVersion)?;
         self.shared.reader.read(&version)?;
         self.replace(version.value, seen).await
     }
 
-    async fn kept(&self) -> Result<Vec<KeyValue>, Error> {
+    async fn stored_versions(&self) -> Result<Vec<KeyValue>, Error> {
         let Shared { client, name, .. } = &*self.shared;
-        Ok(past::versions(name, &client.list(&Keys::prefix(format!("{name}/"))).await?))
+        Ok(history::versions(name, &client.list(&Keys::prefix(format!("{name}/"))).await?))
     }
 
     /// Serializes a value and checks that readers would accept it.
@@ -255,10 +255,10 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
 
     async fn replace(&self, text: Bytes, seen: &Version<T>) -> Result<i64, Error> {
         let Shared { client, name, versions, cache, .. } = &*self.shared;
-        let Keys { key, end: range_end } = past::keys(name);
+        let Keys { key, end: range_end } = history::keys(name);
         let names = client.range(RangeRequest { key, range_end, keys_only: true, ..Default::default() }).await?;
         // If the cache is stale, the transaction's comparison fails.
-        let kept = past::keep(name, &names.kvs, &cache.list(), *versions);
+        let kept = history::keep(name, &names.kvs, &cache.list(), *versions);
         let keys = [("value", Some(text.clone())), ("last", Some(text)), ("next", None), ("percent", None)];
         self.change(kept, keys, seen).await
     }
@@ -278,21 +278,21 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
         }));
         let all = choice::keys(name);
         let compare = vec![txn::none_written_after(all.clone(), seen.seen)];
-        let answer = client.txn_again(TxnRequest { compare, success, failure: vec![txn::read(all)] }).await?;
-        let (done, revision) = (answer.succeeded, answer.header.unwrap_or_default().revision);
-        let now = Listing { kvs: txn::found(answer), revision };
+        let response = client.txn_with_retry(TxnRequest { compare, success, failure: vec![txn::read(all)] }).await?;
+        let (done, revision) = (response.succeeded, response.header.unwrap_or_default().revision);
+        let now = Listing { kvs: txn::found(response), revision };
         match cache.wait_for_revision(revision).await {
-            Ok(()) => self.shared.look(),
+            Ok(()) => self.shared.refresh(),
             Err(error) => tracing::debug!(%error, "written configuration is not visible yet"),
         }
         // An attempt whose response was lost may already have applied the change.
-        let is_so = |(key, text): &(&str, Option<Bytes>)| {
+        let holds = |(key, text): &(&str, Option<Bytes>)| {
             let found = choice::find(name, &now, key);
             found.map(|kv| &kv.value) == text.as_ref()
         };
         match done {
             true => Ok(revision),
-            false if keys.iter().all(is_so) => Ok(choice::written(&now)),
+            false if keys.iter().all(holds) => Ok(choice::written(&now)),
             false => Err(Error::Conflict),
         }
     }
@@ -300,7 +300,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Config<T> {
 
 impl<T: DeserializeOwned> Shared<T> {
     /// Updates the chosen value from the cache. Calls are serialized so that it never regresses.
-    fn look(&self) {
+    fn refresh(&self) {
         self.chosen.send_if_modified(|former| {
             let now = self.reader.choose(&self.cache.list(), former);
             former.replace(now)
@@ -309,11 +309,11 @@ impl<T: DeserializeOwned> Shared<T> {
 
     /// Applies updates until all handles are dropped or the cache fails.
     async fn follow(&self) {
-        let mut news = self.cache.subscribe();
+        let mut changes = self.cache.subscribe();
         loop {
-            self.look();
+            self.refresh();
             let ended = tokio::select! {
-                news = news.next() => news.err(),
+                changes = changes.next() => changes.err(),
                 () = self.chosen.closed() => return,
             };
             if let Some(error) = ended {

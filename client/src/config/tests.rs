@@ -6,7 +6,7 @@ use conclave_proto::{etcdserverpb::request_op::Request, mvccpb::KeyValue};
 
 use super::{
     choice::{Chosen, Reader},
-    past,
+    history,
 };
 use crate::Listing;
 
@@ -56,7 +56,7 @@ fn the_last_good_value_stays() {
     assert_eq!(store.rejection(), "", "nothing was written yet");
     assert_eq!(store.set(&[("value", "5"), ("last", "5")]), (5, true));
     assert_eq!(store.set(&[("value", "6")]), (6, true));
-    for (text, why) in [
+    for (text, reason) in [
         ("{", "invalid type"),
         ("-1", "invalid value"),
         ("100", "it is too large"),
@@ -64,8 +64,8 @@ fn the_last_good_value_stays() {
         ("\u{1}", "expected value"),
     ] {
         assert_eq!(store.set(&[("value", text)]), (6, false), "{text}");
-        let why = format!("the configuration of revision {} was rejected: {why}", store.now.revision);
-        assert!(store.rejection().starts_with(&why), "{} for {text}", store.rejection());
+        let reason = format!("the configuration of revision {} was rejected: {reason}", store.now.revision);
+        assert!(store.rejection().starts_with(&reason), "{} for {text}", store.rejection());
     }
     assert_eq!(store.set(&[("value", "")]), (6, false));
     assert!(store.rejection().ends_with("it was deleted"));
@@ -89,14 +89,14 @@ fn staged_values_reach_their_percentage_and_roll_back() {
     let mut stores = (0..400).map(|n| Store::of(&format!("instance-{n}"))).collect::<Vec<_>>();
     let mut set = |keys: &[(&str, &str)]| stores.iter_mut().map(|store| store.set(keys).0).collect::<Vec<_>>();
     set(&[("value", "1"), ("last", "1")]);
-    assert!(set(&[("next", "2")]).iter().all(|value| *value == 1), "nobody has said for how many");
+    assert!(set(&[("next", "2")]).iter().all(|value| *value == 1), "no percentage is set");
     let mut before = Vec::new();
     for (percent, expected) in [("0", 0), ("10", 40), ("50", 200), ("100", 400)] {
         let now = set(&[("next", "2"), ("percent", percent)]);
         let have = now.iter().filter(|value| **value == 2).count();
         // Four standard deviations.
         assert!(have.abs_diff(expected) <= 40, "{have} of 400 have it at {percent} %");
-        assert!(before.iter().zip(&now).all(|(before, now)| before <= now), "who has it keeps it");
+        assert!(before.iter().zip(&now).all(|(before, now)| before <= now), "selected instances stay selected");
         before = now;
     }
     assert_eq!(before, [2; 400]);
@@ -119,7 +119,7 @@ fn promoting_a_staged_value_is_not_a_change() {
 fn keep(kept: &mut BTreeMap<String, String>, now: &Listing, versions: usize) -> Vec<String> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let names = kept.keys().map(|key| KeyValue { key: key.clone().into(), ..Default::default() }).collect::<Vec<_>>();
-    let ops = past::keep("c", &names, now, versions);
+    let ops = history::keep("c", &names, now, versions);
     let puts = ops.iter().filter(|op| matches!(op.request, Some(Request::RequestPut(_)))).count();
     for op in ops {
         match op.request.unwrap() {
@@ -155,7 +155,7 @@ fn version_history_is_kept_and_bounded() {
         value: value.clone().into(),
         ..Default::default()
     }));
-    let versions = past::versions("c", &all);
+    let versions = history::versions("c", &all);
     let revisions = versions.iter().map(|kv| (kv.mod_revision, &kv.value[..])).collect::<Vec<_>>();
     assert_eq!(revisions, [(6, &b"6"[..]), (4, b"4"), (3, b"3")]);
     assert_eq!(keep(&mut kept, &store.now, 1), ["6"]);

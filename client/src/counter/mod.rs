@@ -42,12 +42,12 @@ const FRESH: Duration = Duration::from_secs(60);
 pub struct Counter {
     client: Client,
     name: String,
-    seen: Arc<Sync<Option<Seen>>>,
+    seen: Arc<Sync<Option<ObservedState>>>,
 }
 
 /// The last observed state.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct ObservedState {
     fence: i64,
     revision: i64,
     at: Instant,
@@ -79,29 +79,29 @@ impl Counter {
     async fn write(&self, amount: i64) -> Result<i64, Error> {
         self.client.check_recipe_name(&self.name, Layout::Prefix(&["plus/", "minus/"])).await?;
         let until = Instant::now() + self.client.options().deadline;
-        let mark = Bytes::from(format!("{:016x}", rand::random::<u64>()));
+        let marker = Bytes::from(format!("{:016x}", rand::random::<u64>()));
         while Instant::now() < until {
-            let seen = self.seen().await?;
+            let seen = self.observed().await?;
             let request = TxnRequest {
                 compare: vec![txn::written_at(tally::fence(&self.name), seen.fence)],
-                success: tally::addition(&self.name, amount, &mark),
+                success: tally::addition(&self.name, amount, &marker),
                 failure: vec![txn::read(self.keys())],
             };
             match self.client.txn(request).await {
-                Ok(answer) => {
-                    let (added, revision) = (answer.succeeded, answer.header.unwrap_or_default().revision);
-                    let kvs = txn::found(answer);
+                Ok(response) => {
+                    let (added, revision) = (response.succeeded, response.header.unwrap_or_default().revision);
+                    let kvs = txn::found(response);
                     // The response to a deduplicated request omits the read results.
-                    if added && !kvs.iter().any(|kv| kv.value == mark) {
+                    if added && !kvs.iter().any(|kv| kv.value == marker) {
                         return self.total_at(revision).await;
                     }
-                    let total = self.note(Listing { kvs, revision });
+                    let total = self.record(Listing { kvs, revision });
                     if added {
                         return Ok(total);
                     }
                 }
                 Err(Error::Unknown(_)) => {
-                    if let Some(done) = self.look_for(&mark, seen.revision).await? {
+                    if let Some(done) = self.find_addition(&marker, seen.revision).await? {
                         return self.total_at(done).await;
                     }
                 }
@@ -116,14 +116,14 @@ impl Counter {
     /// # Errors
     /// Fails if the request fails.
     pub async fn get(&self) -> Result<i64, Error> {
-        Ok(self.note(self.client.list(&self.keys()).await?))
+        Ok(self.record(self.client.list(&self.keys()).await?))
     }
 
     fn keys(&self) -> Keys {
         Keys::prefix(format!("{}/", self.name))
     }
 
-    async fn seen(&self) -> Result<Seen, Error> {
+    async fn observed(&self) -> Result<ObservedState, Error> {
         let seen = *locked(&self.seen);
         match seen.filter(|seen| seen.at.elapsed() < FRESH) {
             Some(seen) => Ok(seen),
@@ -135,11 +135,11 @@ impl Counter {
     }
 
     /// Records the observed state and returns its total.
-    fn note(&self, listing: Listing) -> i64 {
+    fn record(&self, listing: Listing) -> i64 {
         let (total, fence) = tally::total(&self.name, &listing.kvs);
         let mut seen = locked(&self.seen);
         if seen.is_none_or(|seen| seen.revision <= listing.revision) {
-            *seen = Some(Seen { fence, revision: listing.revision, at: Instant::now() });
+            *seen = Some(ObservedState { fence, revision: listing.revision, at: Instant::now() });
         }
         total
     }
@@ -151,15 +151,15 @@ impl Counter {
     }
 
     /// Returns the revision of an addition sent after `since`, or `None` if it was not and never will be applied.
-    async fn look_for(&self, mark: &Bytes, since: i64) -> Result<Option<i64>, Error> {
+    async fn find_addition(&self, marker: &Bytes, since: i64) -> Result<Option<i64>, Error> {
         let success = vec![txn::put(tally::fence(&self.name), "")];
-        let fenced = self.client.txn_again(TxnRequest { success, ..Default::default() }).await?;
+        let fenced = self.client.txn_with_retry(TxnRequest { success, ..Default::default() }).await?;
         let fenced = fenced.header.unwrap_or_default().revision;
         let mut history = self.client.watch(self.keys(), since + 1);
         loop {
             let changes = history.next().await?;
             let mut kvs = changes.events.iter().filter_map(|event| event.kv.as_ref());
-            if let Some(done) = kvs.find(|kv| kv.value == *mark) {
+            if let Some(done) = kvs.find(|kv| kv.value == *marker) {
                 return Ok(Some(done.mod_revision));
             }
             if changes.revision >= fenced {

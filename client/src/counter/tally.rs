@@ -11,10 +11,10 @@ pub(super) fn fence(name: &str) -> String {
 }
 
 /// Returns operations that write one key per set bit of `amount`, then read all keys.
-pub(super) fn addition(name: &str, amount: i64, mark: &Bytes) -> Vec<RequestOp> {
+pub(super) fn addition(name: &str, amount: i64, marker: &Bytes) -> Vec<RequestOp> {
     let (sign, size) = (if amount < 0 { "minus" } else { "plus" }, amount.unsigned_abs());
     let powers = (0..u64::BITS).filter(|power| size >> power & 1 == 1);
-    let puts = powers.map(|power| txn::put(format!("{name}/{sign}/{power:02}"), mark.clone()));
+    let puts = powers.map(|power| txn::put(format!("{name}/{sign}/{power:02}"), marker.clone()));
     puts.chain([txn::read(Keys::prefix(format!("{name}/")))]).collect()
 }
 

@@ -31,7 +31,7 @@ pub struct DoubleBarrier {
 /// Membership in a round. Dropping it leaves without waiting for the others.
 #[must_use = "dropping this leaves the barrier"]
 pub struct Entered {
-    place: MemberKey,
+    waiter: MemberKey,
     all: Cache,
 }
 
@@ -51,16 +51,16 @@ impl DoubleBarrier {
     pub async fn enter(&self) -> Result<Entered, Error> {
         let client = self.session.client();
         client.check_recipe_name(&self.name, Layout::Prefix(&["round"])).await?;
-        let place = MemberKey::take(&self.session, &self.name).await?;
+        let waiter = MemberKey::take(&self.session, &self.name).await?;
         let all = Cache::fill(client, Keys::prefix(format!("{}/", self.name)), CacheOptions::default()).await?;
         loop {
-            let step = all.until(|all| Round::of(&self.name, all).enter(&place.id, self.members));
+            let step = all.until(|all| Round::of(&self.name, all).enter(&waiter.id, self.members));
             let step = tokio::select! {
                 step = step => step?,
                 () = self.session.ended() => return Err(Error::SessionLost),
             };
             match step {
-                Step::Go => return Ok(Entered { place, all }),
+                Step::Go => return Ok(Entered { waiter, all }),
                 Step::Gone => return Err(Error::SessionLost),
                 Step::Begin { members, after } => {
                     let key = round::key(&self.name);
@@ -69,9 +69,9 @@ impl DoubleBarrier {
                         success: vec![txn::put(key, members)],
                         failure: Vec::new(),
                     };
-                    let answer = client.txn_again(request).await?;
+                    let response = client.txn_with_retry(request).await?;
                     // The state has changed even if another member started the round.
-                    all.wait_for_revision(answer.header.unwrap_or_default().revision).await?;
+                    all.wait_for_revision(response.header.unwrap_or_default().revision).await?;
                 }
             }
         }
@@ -85,14 +85,14 @@ impl Entered {
     /// [`Error::SessionLost`] if the others continued without this member, or any request error. The member leaves
     /// regardless.
     pub async fn leave(mut self) -> Result<(), Error> {
-        let (revision, was_there) = self.place.give_back().await?;
+        let (revision, was_there) = self.waiter.release().await?;
         // The key is also missing on a retry after a lost response, but then the session is alive.
-        if !was_there && self.place.session.state() != State::Alive {
+        if !was_there && self.waiter.session.state() != State::Alive {
             return Err(Error::SessionLost);
         }
         self.all.wait_for_revision(revision).await?;
-        let (name, id) = (self.place.name.clone(), self.place.id.clone());
-        self.all.until(|all| Round::of(&name, all).is_over_for(&id).then_some(())).await
+        let (name, id) = (self.waiter.name.clone(), self.waiter.id.clone());
+        self.all.until(|all| Round::of(&name, all).is_finished_for(&id).then_some(())).await
     }
 }
 
@@ -110,16 +110,16 @@ impl MemberKey {
     async fn take(session: &Session, name: &str) -> Result<Self, Error> {
         let id = format!("{:x}-{:x}", session.id(), rand::random::<u64>());
         // Create the guard first, so that the key is deleted on error or cancellation.
-        let mut place =
+        let mut member_key =
             Self { session: session.clone(), name: name.to_owned(), id, is_taken: true, may_reappear: true };
-        let put = PutRequest { key: place.key(), lease: session.id(), ..Default::default() };
+        let put = PutRequest { key: member_key.key(), lease: session.id(), ..Default::default() };
         let (until, mut retried) = (tokio::time::Instant::now() + session.client().options().deadline, false);
         let _: PutResponse = session
             .client()
             .call_counted("/etcdserverpb.KV/Put", Repeat::Deduplicated, put, until, &mut retried)
             .await?;
-        place.may_reappear = retried;
-        Ok(place)
+        member_key.may_reappear = retried;
+        Ok(member_key)
     }
 
     fn key(&self) -> Bytes {
@@ -127,22 +127,22 @@ impl MemberKey {
     }
 
     /// Deletes the key. Returns the revision and whether the key existed.
-    async fn give_back(&mut self) -> Result<(i64, bool), Error> {
-        let answer = self.session.client().txn_again(self.departure()).await?;
+    async fn release(&mut self) -> Result<(i64, bool), Error> {
+        let response = self.session.client().txn_with_retry(self.departure()).await?;
         self.is_taken = false;
-        Ok((answer.header.unwrap_or_default().revision, answer.succeeded))
+        Ok((response.header.unwrap_or_default().revision, response.succeeded))
     }
 
     fn departure(&self) -> TxnRequest {
         let key = Keys::one(self.key());
-        TxnRequest { compare: vec![txn::is_there(key.clone())], success: vec![txn::delete(key)], failure: Vec::new() }
+        TxnRequest { compare: vec![txn::exists(key.clone())], success: vec![txn::delete(key)], failure: Vec::new() }
     }
 }
 
 impl Drop for MemberKey {
     fn drop(&mut self) {
         if self.may_reappear {
-            self.session.places().retire(self.key());
+            self.session.waiter_ids().retire(self.key());
         }
         // Without a runtime nothing can be sent; the session ends with its task.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
@@ -153,7 +153,7 @@ impl Drop for MemberKey {
         runtime.spawn(async move {
             // Keep retrying: other members wait on this key while the session is alive.
             while session.state() != State::Lost {
-                match session.client().txn_again(departure.clone()).await {
+                match session.client().txn_with_retry(departure.clone()).await {
                     Ok(_) | Err(Error::Refused { .. }) => return,
                     Err(error) => tracing::debug!(%error, "cannot leave the barrier now; will retry"),
                 }

@@ -20,7 +20,7 @@ pub(super) struct Round<'a> {
     /// Participants of the latest round, including those that have left.
     members: BTreeSet<&'a str>,
     /// Revision at which the latest round began, or 0.
-    began: i64,
+    start_revision: i64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -37,7 +37,8 @@ pub(super) enum Step {
 
 impl<'a> Round<'a> {
     pub(super) fn of(name: &str, all: &'a Listing) -> Self {
-        let (mut present, mut round) = (Vec::new(), Self { present: Vec::new(), members: BTreeSet::new(), began: 0 });
+        let (mut present, mut round) =
+            (Vec::new(), Self { present: Vec::new(), members: BTreeSet::new(), start_revision: 0 });
         for kv in &all.kvs {
             let Some(key) = kv.key.strip_prefix(name.as_bytes()).and_then(|key| std::str::from_utf8(key).ok()) else {
                 continue;
@@ -46,7 +47,7 @@ impl<'a> Round<'a> {
                 present.push((kv.create_revision, id));
             } else if key == "/round" {
                 round.members = std::str::from_utf8(&kv.value).unwrap_or_default().lines().collect();
-                round.began = kv.mod_revision;
+                round.start_revision = kv.mod_revision;
             }
         }
         present.sort_unstable();
@@ -60,20 +61,20 @@ impl<'a> Round<'a> {
             Some(Step::Gone)
         } else if self.members.contains(id) {
             Some(Step::Go)
-        } else if self.is_over() && self.present.len() >= members {
-            Some(Step::Begin { members: self.present[..members].join("\n"), after: self.began })
+        } else if self.is_finished() && self.present.len() >= members {
+            Some(Step::Begin { members: self.present[..members].join("\n"), after: self.start_revision })
         } else {
             None
         }
     }
 
     /// Returns whether a member that has left can stop waiting.
-    pub(super) fn is_over_for(&self, id: &str) -> bool {
+    pub(super) fn is_finished_for(&self, id: &str) -> bool {
         // A newer round implies that this member's round has ended.
-        !self.members.contains(id) || self.is_over()
+        !self.members.contains(id) || self.is_finished()
     }
 
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         !self.present.iter().any(|id| self.members.contains(id))
     }
 }
@@ -104,11 +105,11 @@ mod tests {
             });
         }
 
-        fn come(&mut self, id: &str) {
+        fn add_member(&mut self, id: &str) {
             self.put(member("b", id), "");
         }
 
-        fn go(&mut self, id: &str) {
+        fn remove_member(&mut self, id: &str) {
             self.all.revision += 1;
             self.all.kvs.retain(|kv| kv.key != member("b", id));
         }
@@ -120,47 +121,47 @@ mod tests {
         fn begin(&mut self, id: &str) {
             match self.step(id) {
                 Some(Step::Begin { members, after }) => {
-                    assert_eq!(after, Round::of("b", &self.all).began);
+                    assert_eq!(after, Round::of("b", &self.all).start_revision);
                     self.put(key("b"), &members);
                 }
                 step => panic!("{id} does not begin a round, but {step:?}"),
             }
         }
 
-        fn is_over_for(&self, id: &str) -> bool {
-            Round::of("b", &self.all).is_over_for(id)
+        fn is_finished_for(&self, id: &str) -> bool {
+            Round::of("b", &self.all).is_finished_for(id)
         }
     }
 
     #[test]
     fn rounds_follow_each_other() {
         let mut store = Store::default();
-        store.come("z");
+        store.add_member("z");
         assert_eq!(store.step("z"), None, "one is not enough");
-        store.come("a");
-        store.come("late");
+        store.add_member("a");
+        store.add_member("late");
         store.begin("late");
         assert_eq!((store.step("z"), store.step("a")), (Some(Step::Go), Some(Step::Go)));
         assert_eq!(store.step("late"), None, "the first ones take part");
-        store.go("a");
-        assert!(!store.is_over_for("a"), "z is inside");
-        store.come("a2");
+        store.remove_member("a");
+        assert!(!store.is_finished_for("a"), "z is inside");
+        store.add_member("a2");
         assert_eq!(store.step("a2"), None, "the round is not over");
         // It died.
-        store.go("z");
-        assert!(store.is_over_for("a"));
+        store.remove_member("z");
+        assert!(store.is_finished_for("a"));
         store.begin("a2");
         assert_eq!((store.step("late"), store.step("a2")), (Some(Step::Go), Some(Step::Go)));
-        assert!(store.is_over_for("a"), "however late it looks");
-        assert!(!store.is_over_for("late"));
+        assert!(store.is_finished_for("a"), "regardless of when it checks");
+        assert!(!store.is_finished_for("late"));
     }
 
     #[test]
     fn a_participant_that_leaves_before_a_round_is_not_counted() {
         let mut store = Store::default();
-        store.come("a");
-        store.go("a");
-        store.come("b");
+        store.add_member("a");
+        store.remove_member("a");
+        store.add_member("b");
         assert_eq!((store.step("a"), store.step("b")), (Some(Step::Gone), None));
     }
 
@@ -169,8 +170,8 @@ mod tests {
         let mut store = Store::default();
         store.put("b/else".to_owned(), "");
         store.put(key("b"), "nobody\n\n");
-        store.come("a");
-        store.come("b");
+        store.add_member("a");
+        store.add_member("b");
         store.begin("a");
         assert_eq!(store.step("b"), Some(Step::Go));
     }

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use super::{Member, check_slots, table::Table};
 use crate::{
     Error, State,
-    store::{Home, Lease, Store, before, decode, until_lost},
+    store::{KeyPrefix, Lease, Store, before, decode, until_lost},
     txn,
 };
 
@@ -34,14 +34,14 @@ struct Settings {
 /// let mut member = Assigner::declare(client, "carts", 64).await?.join(session, "10.0.0.7:8080", 1).await?;
 /// loop {
 ///     let moves = member.next().await?;
-///     // Save what is revoked here: the next call gives it away.
+///     // Save the state of revoked shards here: the next call releases them.
 ///     println!("{} shards come, {} go", moves.gained.len(), moves.revoked.len());
 /// }
 /// # }
 /// ```
 #[derive(Clone)]
 pub struct Assigner {
-    pub(crate) home: Home,
+    pub(crate) prefix: KeyPrefix,
     pub(crate) shards: u32,
 }
 
@@ -68,9 +68,9 @@ impl Assigner {
     /// [`Error::BadArgument`], also if it exists with a different shard count, or [`Error::Foreign`].
     pub async fn declare(store: &(impl Store + Clone), name: &str, shards: u32) -> Result<Self, Error> {
         check_slots("shards", shards)?;
-        let home = Home::new(store, name);
-        home.declare(RECIPE, json!(Settings { shards }), Some("shards")).await?;
-        Ok(Self { home, shards })
+        let prefix = KeyPrefix::new(store, name);
+        prefix.declare(RECIPE, json!(Settings { shards }), Some("shards")).await?;
+        Ok(Self { prefix, shards })
     }
 
     /// Opens an existing assigner.
@@ -78,9 +78,9 @@ impl Assigner {
     /// # Errors
     /// [`Error::NoSuch`] or [`Error::Foreign`].
     pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
-        let home = Home::new(store, name);
-        let Settings { shards } = home.settings(RECIPE).await?;
-        check_slots("shards", shards).map(|()| Self { home, shards })
+        let prefix = KeyPrefix::new(store, name);
+        let Settings { shards } = prefix.settings(RECIPE).await?;
+        check_slots("shards", shards).map(|()| Self { prefix, shards })
     }
 
     /// Joins as a worker until the session ends. `name`, typically an address, is visible to other clients.
@@ -105,19 +105,19 @@ impl Assigner {
     }
 
     pub(super) fn owner_key(&self, shard: u32) -> Bytes {
-        self.home.key(format_args!("owner/{shard:04}"))
+        self.prefix.key(format_args!("owner/{shard:04}"))
     }
 
     pub(super) async fn view(&self) -> Result<View, Error> {
-        let home = &self.home;
+        let prefix = &self.prefix;
         let ([workers, plan, owners], revision) =
-            home.read([home.all("worker/"), home.one("plan"), home.all("owner/")].map(txn::read)).await?;
+            prefix.read([prefix.all("worker/"), prefix.one("plan"), prefix.all("owner/")].map(txn::read)).await?;
         let mut view = View { workers: BTreeMap::new(), plan: Default::default(), owners: BTreeMap::new(), revision };
         for kv in &workers.kvs {
-            view.workers.insert(home.rest(kv).to_owned(), decode(kv)?);
+            view.workers.insert(prefix.suffix(kv).to_owned(), decode(kv)?);
         }
         for kv in &owners.kvs {
-            let shard = home.rest(kv).parse().map_err(|error| Error::foreign(kv, error))?;
+            let shard = prefix.suffix(kv).parse().map_err(|error| Error::foreign(kv, error))?;
             view.owners.insert(shard, (String::from_utf8_lossy(&kv.value).into_owned(), kv.mod_revision));
         }
         if let Some(kv) = plan.kvs.first() {
@@ -163,7 +163,7 @@ impl Shard {
     /// # Errors
     /// [`Error::Fenced`]: nothing was written.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<i64, Error> {
-        self.assigner.home.write(vec![self.fence()], vec![txn::put(key, value)]).await?.ok_or(Error::Fenced)
+        self.assigner.prefix.write(vec![self.fence()], vec![txn::put(key, value)]).await?.ok_or(Error::Fenced)
     }
 
     /// Returns whether this worker still owns the shard, by the local clock.
@@ -185,7 +185,7 @@ impl Shard {
         let taken = async {
             if !self.is_lost.load(Relaxed) {
                 let key = self.assigner.owner_key(self.number);
-                until_lost(&*self.assigner.home.store, key, |kv| kv.mod_revision == self.token).await;
+                until_lost(&*self.assigner.prefix.store, key, |kv| kv.mod_revision == self.token).await;
                 self.is_lost.store(true, Relaxed);
             }
         };

@@ -45,7 +45,7 @@ impl PartitionedCache {
             locked(&self.slots).retain(|slot, _| wanted.contains(slot));
             for slot in wanted {
                 if self.near(slot).is_none() {
-                    let cache = Cache::fill(&self.client, Keys::prefix(self.folder(slot)), options).await?;
+                    let cache = Cache::fill(&self.client, Keys::prefix(self.slot_prefix(slot)), options).await?;
                     locked(&self.slots).insert(slot, cache);
                 }
             }
@@ -82,20 +82,20 @@ impl PartitionedCache {
     /// Same as [`Client::put`].
     pub async fn set(&self, key: &[u8], value: Option<Bytes>) -> Result<(), Error> {
         let success = vec![crate::txn::set(self.locate(key).0, value)];
-        let answer =
+        let response =
             self.client.txn(conclave_proto::etcdserverpb::TxnRequest { success, ..Default::default() }).await?;
         match self.locate(key).1 {
-            Some(cache) => cache.wait_for_revision(answer.header.unwrap_or_default().revision).await,
+            Some(cache) => cache.wait_for_revision(response.header.unwrap_or_default().revision).await,
             None => Ok(()),
         }
     }
 
     fn locate(&self, key: &[u8]) -> (Bytes, Option<Cache>) {
         let slot = slot_of(key, self.ring.slots());
-        ([self.folder(slot).as_bytes(), key].concat().into(), self.near(slot))
+        ([self.slot_prefix(slot).as_bytes(), key].concat().into(), self.near(slot))
     }
 
-    fn folder(&self, slot: u32) -> String {
+    fn slot_prefix(&self, slot: u32) -> String {
         format!("{}/{slot:04}/", self.prefix)
     }
 

@@ -55,7 +55,7 @@ impl Member {
         weight: u32,
     ) -> Result<Self, Error> {
         check_name("the name of a worker", name)?;
-        let id = format!("{name}#{:016x}", assigner.home.store.random());
+        let id = format!("{name}#{:016x}", assigner.prefix.store.random());
         let member = Self { assigner, lease, id, held: BTreeMap::new(), spent: BTreeMap::new() };
         member.announce(Vec::new(), weight).await?;
         Ok(member)
@@ -66,12 +66,12 @@ impl Member {
     /// # Errors
     /// [`Error::SessionLost`], or any request error.
     pub async fn set_weight(&self, weight: u32) -> Result<(), Error> {
-        self.announce(vec![txn::is_there(Keys::one(self.key()))], weight).await
+        self.announce(vec![txn::exists(Keys::one(self.key()))], weight).await
     }
 
     async fn announce(&self, conditions: Vec<Compare>, weight: u32) -> Result<(), Error> {
         let put = txn::put_on(self.lease.id(), self.key(), encode(&weight));
-        self.assigner.home.write(conditions, vec![put]).await?.map(drop).ok_or(Error::SessionLost)
+        self.assigner.prefix.write(conditions, vec![put]).await?.map(drop).ok_or(Error::SessionLost)
     }
 
     /// Returns the owned shards that are not revoked, in numeric order.
@@ -86,11 +86,11 @@ impl Member {
     /// [`Error::SessionLost`], after which the worker owns no shards, or any request error.
     pub async fn next(&mut self) -> Result<Moves, Error> {
         loop {
-            let ((moves, revision), home) = (self.step().await?, &self.assigner.home);
+            let ((moves, revision), prefix) = (self.step().await?, &self.assigner.prefix);
             if !moves.gained.is_empty() || !moves.revoked.is_empty() {
                 return Ok(moves);
             }
-            home.wait(&*self.lease, home.all(""), revision, None).await?;
+            prefix.wait(&*self.lease, prefix.all(""), revision, None).await?;
         }
     }
 
@@ -108,7 +108,7 @@ impl Member {
                 // Prefer a shard's current owner to its planned one.
                 let now = |shard| view.owners.get(&shard).map(|(id, _)| id.as_str()).or_else(|| plan.node(shard));
                 let next = Table::balanced(self.assigner.shards, view.workers.clone(), now);
-                self.assigner.home.swap("plan", *planned_at, encode(&next)).await?;
+                self.assigner.prefix.swap("plan", *planned_at, encode(&next)).await?;
                 continue;
             }
             let writes: Vec<_> = (0..self.assigner.shards).filter_map(|shard| self.write_for(shard, &view)).collect();
@@ -116,7 +116,7 @@ impl Member {
                 return Ok((self.take_up(&view), view.revision));
             }
             for batch in writes.chunks(MAX_BATCH) {
-                self.assigner.home.write(vec![txn::is_there(Keys::one(self.key()))], batch.to_vec()).await?;
+                self.assigner.prefix.write(vec![txn::exists(Keys::one(self.key()))], batch.to_vec()).await?;
             }
         }
         Err(Error::Contended)
@@ -141,10 +141,10 @@ impl Member {
     fn take_up(&mut self, view: &View) -> Moves {
         let mut moves = Moves::default();
         for (number, held) in &mut self.held {
-            let stands = view.owners.get(number).is_some_and(|(_, token)| *token == held.shard.token);
-            if !stands || view.plan.0.node(*number) != Some(&self.id) {
+            let is_active = view.owners.get(number).is_some_and(|(_, token)| *token == held.shard.token);
+            if !is_active || view.plan.0.node(*number) != Some(&self.id) {
                 held.is_revoked = true;
-                held.shard.is_lost.fetch_or(!stands, Relaxed);
+                held.shard.is_lost.fetch_or(!is_active, Relaxed);
                 self.spent.insert(*number, held.shard.token);
                 moves.revoked.push(held.shard.clone());
             }
@@ -168,7 +168,7 @@ impl Member {
     }
 
     fn key(&self) -> Bytes {
-        self.assigner.home.key(format_args!("worker/{}", self.id))
+        self.assigner.prefix.key(format_args!("worker/{}", self.id))
     }
 }
 
@@ -176,6 +176,6 @@ impl Drop for Member {
     fn drop(&mut self) {
         self.held.clear();
         let success = vec![txn::delete(Keys::one(self.key()))];
-        self.assigner.home.store.give_back(TxnRequest { success, ..Default::default() });
+        self.assigner.prefix.store.release(TxnRequest { success, ..Default::default() });
     }
 }

@@ -36,6 +36,6 @@ pub fn slot_of(key: &[u8], slots: u32) -> u32 {
     (xxh64(key, 0) % u64::from(slots.max(1))) as u32
 }
 
-pub(crate) fn check_slots(what: &str, slots: u32) -> Result<(), Error> {
-    require((1..=MAX_SLOTS).contains(&slots), &format!("there must be 1 to {MAX_SLOTS} {what}"))
+pub(crate) fn check_slots(description: &str, slots: u32) -> Result<(), Error> {
+    require((1..=MAX_SLOTS).contains(&slots), &format!("there must be 1 to {MAX_SLOTS} {description}"))
 }

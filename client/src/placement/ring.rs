@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{check_slots, slot_of, table::Table};
 use crate::{
     Error,
-    store::{Attempts, Home, Store, check_name, decode, encode, require},
+    store::{Attempts, KeyPrefix, Store, check_name, decode, encode, require},
     txn,
 };
 
@@ -26,7 +26,7 @@ struct Settings {
 /// calls [`moved`](Self::moved). Nodes are just names; their liveness is not checked.
 #[derive(Clone)]
 pub struct Ring {
-    home: Home,
+    prefix: KeyPrefix,
     slots: u32,
 }
 
@@ -102,9 +102,9 @@ impl Ring {
     /// [`Error::BadArgument`], also if it exists with a different slot count, or [`Error::Foreign`].
     pub async fn declare(store: &(impl Store + Clone), name: &str, slots: u32) -> Result<Self, Error> {
         check_slots("slots", slots)?;
-        let home = Home::new(store, name);
-        home.declare(RECIPE, json!(Settings { slots }), Some("slots")).await?;
-        Ok(Self { home, slots })
+        let prefix = KeyPrefix::new(store, name);
+        prefix.declare(RECIPE, json!(Settings { slots }), Some("slots")).await?;
+        Ok(Self { prefix, slots })
     }
 
     /// Opens an existing ring.
@@ -112,9 +112,9 @@ impl Ring {
     /// # Errors
     /// [`Error::NoSuch`] or [`Error::Foreign`].
     pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
-        let home = Home::new(store, name);
-        let Settings { slots } = home.settings(RECIPE).await?;
-        check_slots("slots", slots).map(|()| Self { home, slots })
+        let prefix = KeyPrefix::new(store, name);
+        let Settings { slots } = prefix.settings(RECIPE).await?;
+        check_slots("slots", slots).map(|()| Self { prefix, slots })
     }
 
     #[must_use]
@@ -140,7 +140,7 @@ impl Ring {
             if now.revision != known.revision {
                 return Ok(now);
             }
-            self.home.store.changed(self.home.one(KEY), revision).await?;
+            self.prefix.store.changed(self.prefix.one(KEY), revision).await?;
         }
     }
 
@@ -172,15 +172,15 @@ impl Ring {
         let mut attempts = Attempts::default();
         loop {
             let next = change(self.placement().await?)?;
-            if self.home.swap(KEY, next.revision, encode(&next)).await? {
+            if self.prefix.swap(KEY, next.revision, encode(&next)).await? {
                 return Ok(next);
             }
-            attempts.again(&*self.home.store).await?;
+            attempts.back_off(&*self.prefix.store).await?;
         }
     }
 
     async fn read(&self) -> Result<(Placement, i64), Error> {
-        let ([found], revision) = self.home.read([txn::read(self.home.one(KEY))]).await?;
+        let ([found], revision) = self.prefix.read([txn::read(self.prefix.one(KEY))]).await?;
         let placement = match found.kvs.first() {
             Some(kv) => Placement { revision: kv.mod_revision, ..decode(kv)? },
             None => Placement::default(),

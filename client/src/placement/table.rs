@@ -29,19 +29,19 @@ impl Table {
         if nodes.iter().all(|(_, weight)| *weight == 0) {
             return Self { nodes, slots: Vec::new() };
         }
-        let place = |name| nodes.binary_search_by_key(&name, |(name, _)| name.as_str()).ok();
-        let mut kept: Vec<_> = (0..slots).map(|slot| place(now(slot)?)).collect();
-        let mut room = shares(&nodes, &kept);
+        let index = |name| nodes.binary_search_by_key(&name, |(name, _)| name.as_str()).ok();
+        let mut kept: Vec<_> = (0..slots).map(|slot| index(now(slot)?)).collect();
+        let mut capacity = shares(&nodes, &kept);
         for node in &mut kept {
-            *node = node.filter(|node| room[*node] > 0).inspect(|node| room[*node] -= 1);
+            *node = node.filter(|node| capacity[*node] > 0).inspect(|node| capacity[*node] -= 1);
         }
         let seeds: Vec<_> = nodes.iter().map(|(name, _)| xxh64(name.as_bytes(), 0)).collect();
         let mut choose = |slot: u32| {
-            let open = (0..nodes.len()).filter(|node| room[*node] > 0);
+            let open = (0..nodes.len()).filter(|node| capacity[*node] > 0);
             let node = open
                 .max_by_key(|node| xxh64(&slot.to_le_bytes(), seeds[*node]))
                 .expect("the shares add up to the total");
-            room[node] -= 1;
+            capacity[node] -= 1;
             node
         };
         Self { slots: (0..).zip(kept).map(|(slot, node)| node.unwrap_or_else(|| choose(slot))).collect(), nodes }
@@ -70,8 +70,8 @@ mod tests {
 
     fn is_fair(table: &Table) -> bool {
         let sum: u32 = table.nodes.iter().map(|(_, weight)| weight).sum();
-        table.nodes.iter().enumerate().all(|(place, (_, weight))| {
-            let has = table.slots.iter().filter(|node| **node == place).count() as u32;
+        table.nodes.iter().enumerate().all(|(index, (_, weight))| {
+            let has = table.slots.iter().filter(|node| **node == index).count() as u32;
             (has * sum).abs_diff(table.slots.len() as u32 * weight) < sum
         })
     }

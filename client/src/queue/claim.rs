@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{Compare, RequestOp, compare::CompareResult};
 
-use super::{Queue, ticket::Ticket};
+use super::{Queue, record::JobRecord};
 use crate::{
     Error, Keys, State,
     store::{Lease, before, encode, millis, until_lost},
@@ -22,7 +22,7 @@ use crate::{
 #[must_use = "a job that is neither done nor failed is run again"]
 pub struct Claim {
     pub body: Bytes,
-    pub(super) ticket: Ticket,
+    pub(super) record: JobRecord,
     pub(super) token: i64,
     /// Send time of the last request that wrote the claim.
     pub(super) since_ms: AtomicU64,
@@ -36,13 +36,13 @@ impl Claim {
     /// Returns the job ID, which is the same in every attempt.
     #[must_use]
     pub fn id(&self) -> &str {
-        &self.ticket.id
+        &self.record.id
     }
 
     /// 1 for the first claim of this job.
     #[must_use]
     pub fn attempt(&self) -> u32 {
-        self.ticket.attempts
+        self.record.attempts
     }
 
     /// Returns the fencing token. Later claims of a job have higher tokens.
@@ -60,7 +60,7 @@ impl Claim {
     /// Returns whether the claim is still exclusive, by the local clock.
     #[must_use]
     pub fn is_protected(&self) -> bool {
-        self.left_ms() > 0 && self.lease.state() == State::Alive
+        self.remaining_ms() > 0 && self.lease.state() == State::Alive
     }
 
     /// Runs `work`, cancelling it (at its next await) before another worker can claim the job.
@@ -74,12 +74,12 @@ impl Claim {
     /// Comes back when no more than this is left of the visibility time-out, the session is in jeopardy, or the claim was deleted.
     pub async fn unprotected_within(&self, notice: Duration) {
         let timed_out = async {
-            while let left_ms @ 1.. = self.left_ms().saturating_sub(millis(notice)) {
-                self.queue.home.store.pause(left_ms).await;
+            while let remaining_ms @ 1.. = self.remaining_ms().saturating_sub(millis(notice)) {
+                self.queue.prefix.store.pause(remaining_ms).await;
             }
         };
         let deleted = async {
-            until_lost(&*self.queue.home.store, self.key(), |kv| kv.create_revision == self.token).await;
+            until_lost(&*self.queue.prefix.store, self.key(), |kv| kv.create_revision == self.token).await;
             self.is_lost.store(true, Relaxed);
         };
         before(self.lease.unprotected(), before(timed_out, deleted)).await;
@@ -90,8 +90,8 @@ impl Claim {
     /// # Errors
     /// [`Error::Fenced`] if the claim was lost.
     pub async fn extend(&self) -> Result<(), Error> {
-        let sent_ms = self.queue.home.store.steady_ms();
-        self.write(vec![txn::put(self.key(), encode(&self.ticket))]).await?;
+        let sent_ms = self.queue.prefix.store.steady_ms();
+        self.write(vec![txn::put(self.key(), encode(&self.record))]).await?;
         self.since_ms.fetch_max(sent_ms, Relaxed);
         Ok(())
     }
@@ -108,20 +108,20 @@ impl Claim {
     ///
     /// # Errors
     /// [`Error::Fenced`] if the claim was lost.
-    pub async fn fail(self, why: &str, retry_in: Duration) -> Result<(), Error> {
-        self.give_up(why, millis(retry_in), self.queue.options.max_attempts).await
+    pub async fn fail(self, reason: &str, retry_in: Duration) -> Result<(), Error> {
+        self.abandon(reason, millis(retry_in), self.queue.options.max_attempts).await
     }
 
     /// Makes the job a dead letter without further attempts.
     ///
     /// # Errors
     /// Same as [`Claim::fail`].
-    pub async fn reject(self, why: &str) -> Result<(), Error> {
-        self.give_up(why, 0, 0).await
+    pub async fn reject(self, reason: &str) -> Result<(), Error> {
+        self.abandon(reason, 0, 0).await
     }
 
-    async fn give_up(&self, why: &str, delay_ms: u64, max_attempts: u32) -> Result<(), Error> {
-        let next = self.ticket.clone().failed(&self.queue.home, why, delay_ms, max_attempts);
+    async fn abandon(&self, reason: &str, delay_ms: u64, max_attempts: u32) -> Result<(), Error> {
+        let next = self.record.clone().failed(&self.queue.prefix, reason, delay_ms, max_attempts);
         self.write(vec![txn::delete(Keys::one(self.key())), next]).await
     }
 
@@ -130,18 +130,18 @@ impl Claim {
     }
 
     async fn write(&self, writes: Vec<RequestOp>) -> Result<(), Error> {
-        self.queue.home.write(vec![self.fence()], writes).await?.map(drop).ok_or(Error::Fenced)
+        self.queue.prefix.write(vec![self.fence()], writes).await?.map(drop).ok_or(Error::Fenced)
     }
 
     fn key(&self) -> Bytes {
-        self.ticket.claimed_key(&self.queue.home)
+        self.record.claimed_key(&self.queue.prefix)
     }
 
-    fn left_ms(&self) -> u64 {
+    fn remaining_ms(&self) -> u64 {
         if self.is_lost.load(Relaxed) {
             return 0;
         }
         let until_ms = self.since_ms.load(Relaxed) + u64::from(self.queue.options.visibility_ms);
-        until_ms.saturating_sub(self.queue.home.store.steady_ms())
+        until_ms.saturating_sub(self.queue.prefix.store.steady_ms())
     }
 }

@@ -25,7 +25,7 @@
 //! Guarantees, costs and failures: `docs/clients/recipes.md`.
 
 mod claim;
-mod ticket;
+mod record;
 mod worker;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -33,15 +33,15 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use bytes::Bytes;
 pub use claim::Claim;
 use conclave_proto::etcdserverpb::RequestOp;
+use record::JobRecord;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use ticket::Ticket;
 pub use worker::Worker;
 
 use crate::{
     Error,
     store::{
-        Attempts, Home, Lease, MAX_BATCH, MAX_BATCH_BYTES, Remembered, Store, check_name, decode, millis, require,
+        Attempts, KeyPrefix, Lease, MAX_BATCH, MAX_BATCH_BYTES, Remembered, Store, check_name, decode, millis, require,
     },
     txn,
 };
@@ -122,7 +122,7 @@ pub struct DeadLetter {
 /// A job queue; see [the module](self). Every method can also return a request error.
 #[derive(Clone)]
 pub struct Queue {
-    home: Home,
+    prefix: KeyPrefix,
     options: QueueOptions,
 }
 
@@ -132,11 +132,11 @@ impl Queue {
     /// # Errors
     /// [`Error::BadArgument`], or [`Error::Foreign`] if the name is used for other data.
     pub async fn declare(store: &(impl Store + Clone), name: &str, options: QueueOptions) -> Result<Self, Error> {
-        let least = options.max_jobs.min(options.max_attempts).min(options.visibility_ms);
-        require(least > 0, "jobs, attempts and the visibility time-out must be above 0")?;
-        let home = Home::new(store, name);
-        home.declare(RECIPE, json!(options), None).await?;
-        Ok(Self { home, options })
+        let min = options.max_jobs.min(options.max_attempts).min(options.visibility_ms);
+        require(min > 0, "jobs, attempts and the visibility time-out must be above 0")?;
+        let prefix = KeyPrefix::new(store, name);
+        prefix.declare(RECIPE, json!(options), None).await?;
+        Ok(Self { prefix, options })
     }
 
     /// Opens an existing queue.
@@ -144,8 +144,8 @@ impl Queue {
     /// # Errors
     /// [`Error::NoSuch`] if it was not declared, or [`Error::Foreign`].
     pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
-        let home = Home::new(store, name);
-        Ok(Self { options: home.settings(RECIPE).await?, home })
+        let prefix = KeyPrefix::new(store, name);
+        Ok(Self { options: prefix.settings(RECIPE).await?, prefix })
     }
 
     #[must_use]
@@ -175,46 +175,46 @@ impl Queue {
         loop {
             match self.try_put(jobs).await? {
                 Some(ids) => return Ok(ids),
-                None => attempts.again(&*self.home.store).await?,
+                None => attempts.back_off(&*self.prefix.store).await?,
             }
         }
     }
 
     async fn try_put(&self, jobs: &[Job]) -> Result<Option<Vec<String>>, Error> {
-        let (home, remembered) = (&self.home, Remembered(&self.home));
-        let mut reads = vec![txn::read(home.one("batches")), txn::count(home.all("job/")), remembered.read_old()];
+        let (prefix, remembered) = (&self.prefix, Remembered(&self.prefix));
+        let mut reads = vec![txn::read(prefix.one("batches")), txn::count(prefix.all("job/")), remembered.read_old()];
         reads.extend(jobs.iter().filter_map(|job| Some(remembered.read(job.key.as_ref()?))));
-        let mut found = home.read_each(reads).await?.0.into_iter();
+        let mut found = prefix.read_each(reads).await?.0.into_iter();
         let [batches, present, old] = std::array::from_fn(|_| found.next().unwrap_or_default());
         remembered.forget(&old).await?;
 
-        let (batch, nonce) = (batches.kvs.first().map_or(0, |kv| kv.version), home.store.random());
+        let (batch, nonce) = (batches.kvs.first().map_or(0, |kv| kv.version), prefix.store.random());
         let (mut ids, mut conditions, mut writes) = (Vec::new(), Vec::new(), Vec::new());
-        for (place, job) in jobs.iter().enumerate() {
+        for (index, job) in jobs.iter().enumerate() {
             if let Some(known) = job.key.as_ref().and_then(|_| found.next()?.kvs.pop()) {
                 ids.push(String::from_utf8_lossy(&known.value).into_owned());
                 continue;
             }
-            let ticket = Ticket::new(format!("{batch:012x}{nonce:016x}{place:02x}"), job.priority);
+            let record = JobRecord::new(format!("{batch:012x}{nonce:016x}{index:02x}"), job.priority);
             let mut own =
-                vec![txn::put(self.body(&ticket.id).key, job.body.clone()), ticket.waits(home, millis(job.delay))];
+                vec![txn::put(self.body(&record.id).key, job.body.clone()), record.waits(prefix, millis(job.delay))];
             if let Some(key) = &job.key {
                 conditions.push(remembered.is_new(key));
-                own.extend(remembered.add(key, ticket.id.clone().into(), self.options.remember_ms.into()));
+                own.extend(remembered.add(key, record.id.clone().into(), self.options.remember_ms.into()));
             }
             writes.push(txn::when(Vec::new(), own));
-            ids.push(ticket.id);
+            ids.push(record.id);
         }
-        let room = i64::from(self.options.max_jobs) - present.count - writes.len() as i64;
+        let capacity = i64::from(self.options.max_jobs) - present.count - writes.len() as i64;
         if writes.is_empty() {
             return Ok(Some(ids));
-        } else if room < 0 {
+        } else if capacity < 0 {
             return Err(Error::Full { most: self.options.max_jobs });
         }
         // Tolerate as many concurrent batches as fit, so that producers conflict only when the queue is nearly full.
-        conditions.push(txn::written_at_most(home.key("batches"), batch + room / MAX_BATCH as i64));
-        writes.push(txn::put(home.key("batches"), ""));
-        Ok(home.write(conditions, writes).await?.map(|_| ids))
+        conditions.push(txn::written_at_most(prefix.key("batches"), batch + capacity / MAX_BATCH as i64));
+        writes.push(txn::put(prefix.key("batches"), ""));
+        Ok(prefix.write(conditions, writes).await?.map(|_| ids))
     }
 
     /// Completes and deletes up to [`MAX_BATCH`] jobs.
@@ -224,7 +224,7 @@ impl Queue {
     pub async fn done(&self, claims: &[Claim]) -> Result<(), Error> {
         txn::check_batch(claims.len())?;
         let each = claims.iter().map(|claim| txn::when(vec![claim.fence()], claim.removal()));
-        let (done, _) = self.home.write_each(each.collect()).await?;
+        let (done, _) = self.prefix.write_each(each.collect()).await?;
         if done.contains(&false) { Err(Error::Fenced) } else { Ok(()) }
     }
 
@@ -233,8 +233,8 @@ impl Queue {
     /// # Errors
     /// Fails if the request fails.
     pub async fn length(&self) -> Result<Length, Error> {
-        let counts = ["later/", "ready/", "claimed/", "dead/"].map(|folder| txn::count(self.home.all(folder)));
-        let [delayed, ready, claimed, dead] = self.home.read(counts).await?.0.map(|found| found.count);
+        let counts = ["later/", "ready/", "claimed/", "dead/"].map(|dir| txn::count(self.prefix.all(dir)));
+        let [delayed, ready, claimed, dead] = self.prefix.read(counts).await?.0.map(|found| found.count);
         Ok(Length { delayed, ready, claimed, dead })
     }
 
@@ -244,10 +244,10 @@ impl Queue {
     /// [`Error::Foreign`].
     pub async fn dead_letters(&self, after: &str) -> Result<Vec<DeadLetter>, Error> {
         let ([dead], _) =
-            self.home.read([txn::first(self.home.between(format!("dead/{after}\0"), "dead0"), MAX_BATCH)]).await?;
-        let tickets = dead.kvs.iter().map(decode).collect::<Result<_, _>>()?;
-        let letters = self.with_bodies(tickets).await?.into_iter();
-        Ok(letters.map(|(ticket, body)| DeadLetter { id: ticket.id, body, why: ticket.why }).collect())
+            self.prefix.read([txn::first(self.prefix.between(format!("dead/{after}\0"), "dead0"), MAX_BATCH)]).await?;
+        let records = dead.kvs.iter().map(decode).collect::<Result<_, _>>()?;
+        let letters = self.with_bodies(records).await?.into_iter();
+        Ok(letters.map(|(record, body)| DeadLetter { id: record.id, body, why: record.why }).collect())
     }
 
     /// Requeues a dead letter at its original position, resetting its attempts.
@@ -255,7 +255,7 @@ impl Queue {
     /// # Errors
     /// [`Error::NoSuch`].
     pub async fn revive(&self, id: &str) -> Result<(), Error> {
-        self.instead_of_dead(id, |dead| Ticket::new(dead.id, dead.priority).waits(&self.home, 0)).await
+        self.replace_dead_letter(id, |dead| JobRecord::new(dead.id, dead.priority).waits(&self.prefix, 0)).await
     }
 
     /// Removes a dead letter for good.
@@ -263,32 +263,32 @@ impl Queue {
     /// # Errors
     /// [`Error::NoSuch`].
     pub async fn discard(&self, id: &str) -> Result<(), Error> {
-        self.instead_of_dead(id, |_| txn::delete(self.body(id))).await
+        self.replace_dead_letter(id, |_| txn::delete(self.body(id))).await
     }
 
-    async fn instead_of_dead(&self, id: &str, then: impl FnOnce(Ticket) -> RequestOp) -> Result<(), Error> {
+    async fn replace_dead_letter(&self, id: &str, then: impl FnOnce(JobRecord) -> RequestOp) -> Result<(), Error> {
         let none = || Error::NoSuch(format!("dead letter {id:?}"));
-        let ([dead], _) = self.home.read([txn::read(self.home.one(format!("dead/{id}")))]).await?;
+        let ([dead], _) = self.prefix.read([txn::read(self.prefix.one(format!("dead/{id}")))]).await?;
         let kv = dead.kvs.first().ok_or_else(none)?;
-        let (done, _) = self.home.write_each(vec![txn::instead_of(kv, vec![then(decode(kv)?)])]).await?;
+        let (done, _) = self.prefix.write_each(vec![txn::replace_if_unchanged(kv, vec![then(decode(kv)?)])]).await?;
         if done == [true] { Ok(()) } else { Err(none()) }
     }
 
     fn body(&self, id: &str) -> crate::Keys {
-        self.home.one(format_args!("job/{id}"))
+        self.prefix.one(format_args!("job/{id}"))
     }
 
     /// Loads job bodies, omitting jobs that have since completed.
-    async fn with_bodies(&self, tickets: Vec<Ticket>) -> Result<Vec<(Ticket, Bytes)>, Error> {
-        if tickets.is_empty() {
+    async fn with_bodies(&self, records: Vec<JobRecord>) -> Result<Vec<(JobRecord, Bytes)>, Error> {
+        if records.is_empty() {
             return Ok(Vec::new());
         }
         let (bodies, _) =
-            self.home.read_each(tickets.iter().map(|ticket| txn::read(self.body(&ticket.id))).collect()).await?;
-        Ok(tickets
+            self.prefix.read_each(records.iter().map(|record| txn::read(self.body(&record.id))).collect()).await?;
+        Ok(records
             .into_iter()
             .zip(bodies)
-            .filter_map(|(ticket, mut body)| Some((ticket, body.kvs.pop()?.value)))
+            .filter_map(|(record, mut body)| Some((record, body.kvs.pop()?.value)))
             .collect())
     }
 }

@@ -10,7 +10,7 @@ use conclave_proto::{etcdserverpb::RequestOp, mvccpb::KeyValue};
 
 use super::{
     Claim, Queue,
-    ticket::{Terms, Ticket},
+    record::{JobRecord, Terms},
 };
 use crate::{
     Error, Keys,
@@ -49,24 +49,24 @@ impl Worker {
         Self { queue, lease, seen_ms: BTreeMap::new(), sweep_at_ms: 0 }
     }
 
-    /// Waits for jobs without polling, and claims the first `most` (up to [`MAX_BATCH`]). Jobs claimed by a cancelled
+    /// Waits for jobs without polling, and claims the first `max` (up to [`MAX_BATCH`]). Jobs claimed by a cancelled
     /// or failed call are requeued like dropped claims.
     ///
     /// # Errors
     /// [`Error::SessionLost`], [`Error::Foreign`], or any request error.
-    pub async fn claim(&mut self, most: usize) -> Result<Vec<Claim>, Error> {
+    pub async fn claim(&mut self, max: usize) -> Result<Vec<Claim>, Error> {
         loop {
-            match self.try_claim(most).await {
+            match self.try_claim(max).await {
                 Ok(claims) if claims.is_empty() => {}
                 Err(Error::Contended) => {}
                 claimed => return claimed,
             }
             loop {
-                let (quiet, home) = (self.sweep().await?, &self.queue.home);
+                let (quiet, prefix) = (self.sweep().await?, &self.queue.prefix);
                 if quiet.for_ms == Some(0) {
                     break;
                 }
-                home.wait(&*self.lease, home.between("later/", "worker0"), quiet.revision, quiet.for_ms).await?;
+                prefix.wait(&*self.lease, prefix.between("later/", "worker0"), quiet.revision, quiet.for_ms).await?;
             }
         }
     }
@@ -75,14 +75,14 @@ impl Worker {
     ///
     /// # Errors
     /// Same as [`Worker::claim`], or [`Error::Contended`].
-    pub async fn try_claim(&mut self, most: usize) -> Result<Vec<Claim>, Error> {
-        txn::check_batch(most)?;
-        if self.queue.home.store.steady_ms() >= self.sweep_at_ms {
+    pub async fn try_claim(&mut self, max: usize) -> Result<Vec<Claim>, Error> {
+        txn::check_batch(max)?;
+        if self.queue.prefix.store.steady_ms() >= self.sweep_at_ms {
             self.sweep().await?;
         }
-        let (home, mut attempts) = (&self.queue.home, Attempts::default());
+        let (prefix, mut attempts) = (&self.queue.prefix, Attempts::default());
         loop {
-            let ([ready], _) = home.read([txn::first(home.all("ready/"), most)]).await?;
+            let ([ready], _) = prefix.read([txn::first(prefix.all("ready/"), max)]).await?;
             if ready.kvs.is_empty() {
                 return Ok(Vec::new());
             }
@@ -90,84 +90,89 @@ impl Worker {
             if !claims.is_empty() {
                 return Ok(claims);
             }
-            attempts.again(&*home.store).await?;
+            attempts.back_off(&*prefix.store).await?;
         }
     }
 
     /// Claims the jobs in `ready` that no other worker claims first.
     async fn take(&self, ready: &[KeyValue]) -> Result<Vec<Claim>, Error> {
-        let (Queue { home, options }, lease) = (&self.queue, self.lease.id());
-        let mut tickets = ready.iter().map(decode).collect::<Result<Vec<Ticket>, _>>()?;
+        let (Queue { prefix, options }, lease) = (&self.queue, self.lease.id());
+        let mut records = ready.iter().map(decode).collect::<Result<Vec<JobRecord>, _>>()?;
         // A job that crashes its worker fails the whole batch, so last attempts run alone.
-        if let Some(last) = tickets.iter().position(|ticket| ticket.attempts >= options.max_attempts.max(2) - 1) {
-            tickets.truncate(last.max(1));
+        if let Some(last) = records.iter().position(|record| record.attempts >= options.max_attempts.max(2) - 1) {
+            records.truncate(last.max(1));
         }
         let mut writes = Vec::new();
-        for (ticket, kv) in tickets.iter_mut().zip(ready) {
-            ticket.attempts = ticket.attempts.saturating_add(1);
-            ticket.claim = Some(Terms { lease, visibility_ms: options.visibility_ms });
-            writes.push(txn::instead_of(kv, vec![txn::put(ticket.claimed_key(home), encode(ticket))]));
+        for (record, kv) in records.iter_mut().zip(ready) {
+            record.attempts = record.attempts.saturating_add(1);
+            record.claim = Some(Terms { lease, visibility_ms: options.visibility_ms });
+            writes.push(txn::replace_if_unchanged(kv, vec![txn::put(record.claimed_key(prefix), encode(record))]));
         }
-        writes.push(txn::put_on(lease, home.key(format_args!("worker/{lease:x}")), ""));
-        let sent_ms = home.store.steady_ms();
-        let (won, token) = home.write_each(writes).await?;
-        let won = tickets.into_iter().zip(won).filter_map(|(ticket, is_won)| is_won.then_some(ticket)).collect();
-        let claim = |(ticket, body)| {
+        writes.push(txn::put_on(lease, prefix.key(format_args!("worker/{lease:x}")), ""));
+        let sent_ms = prefix.store.steady_ms();
+        let (won, token) = prefix.write_each(writes).await?;
+        let won = records.into_iter().zip(won).filter_map(|(record, is_won)| is_won.then_some(record)).collect();
+        let claim = |(record, body)| {
             let (queue, lease) = (self.queue.clone(), Arc::clone(&self.lease));
-            Claim { body, ticket, token, since_ms: sent_ms.into(), is_lost: false.into(), queue, lease }
+            Claim { body, record, token, since_ms: sent_ms.into(), is_lost: false.into(), queue, lease }
         };
         Ok(self.queue.with_bodies(won).await?.into_iter().map(claim).collect())
     }
 
     async fn sweep(&mut self) -> Result<Quiet, Error> {
-        let home = &self.queue.home;
-        let due = format!("later/{:016}", home.store.wall_ms() + 1);
-        let claims = |keys| [txn::first(keys, PAGE), txn::read(home.all("worker/"))];
-        let [claimed, workers] = claims(home.all("claimed/"));
-        let (later, ready) = (txn::first(home.between(&due, "later0"), 1), txn::first(home.all("ready/"), 1));
-        let reads = [txn::first(home.between("later/", &due), PAGE), later, ready, claimed, workers];
-        let ([due, later, ready, mut claimed, mut workers], revision) = home.read(reads).await?;
+        let prefix = &self.queue.prefix;
+        let due = format!("later/{:016}", prefix.store.wall_ms() + 1);
+        let claims = |keys| [txn::first(keys, PAGE), txn::read(prefix.all("worker/"))];
+        let [claimed, workers] = claims(prefix.all("claimed/"));
+        let (later, ready) = (txn::first(prefix.between(&due, "later0"), 1), txn::first(prefix.all("ready/"), 1));
+        let reads = [txn::first(prefix.between("later/", &due), PAGE), later, ready, claimed, workers];
+        let ([due, later, ready, mut claimed, mut workers], revision) = prefix.read(reads).await?;
 
         let mut quiet = Quiet { revision, for_ms: (!ready.kvs.is_empty()).then_some(0) };
         if let Some(kv) = later.kvs.first() {
-            let at_ms = home.rest(kv).split('/').next().and_then(|ms| ms.parse::<u64>().ok());
+            let at_ms = prefix.suffix(kv).split('/').next().and_then(|ms| ms.parse::<u64>().ok());
             quiet.at_most(
                 at_ms
                     .ok_or_else(|| Error::foreign(kv, "the key has no due time"))?
-                    .saturating_sub(home.store.wall_ms()),
+                    .saturating_sub(prefix.store.wall_ms()),
             );
         }
-        let ripe = due.kvs.iter().map(|kv| Ok(txn::instead_of(kv, vec![decode::<Ticket>(kv)?.waits(home, 0)])));
-        let (mut moves, mut seen_ms) = (ripe.collect::<Result<Vec<RequestOp>, Error>>()?, BTreeMap::new());
+        let due_jobs =
+            due.kvs.iter().map(|kv| Ok(txn::replace_if_unchanged(kv, vec![decode::<JobRecord>(kv)?.waits(prefix, 0)])));
+        let (mut moves, mut seen_ms) = (due_jobs.collect::<Result<Vec<RequestOp>, Error>>()?, BTreeMap::new());
         loop {
             let (alive, now_ms) =
-                (workers.kvs.iter().map(|kv| kv.lease).collect::<BTreeSet<_>>(), home.store.steady_ms());
+                (workers.kvs.iter().map(|kv| kv.lease).collect::<BTreeSet<_>>(), prefix.store.steady_ms());
             for kv in &claimed.kvs {
-                let ticket: Ticket = decode(kv)?;
+                let record: JobRecord = decode(kv)?;
                 let (terms, since_ms) =
-                    (ticket.claim.unwrap_or_default(), *self.seen_ms.get(&kv.mod_revision).unwrap_or(&now_ms));
+                    (record.claim.unwrap_or_default(), *self.seen_ms.get(&kv.mod_revision).unwrap_or(&now_ms));
                 seen_ms.insert(kv.mod_revision, since_ms);
                 // Allow for 0.1% clock drift, and for rounding on both clocks.
-                let left_ms = (since_ms + u64::from(terms.visibility_ms) * 1_001 / 1_000 + 2).saturating_sub(now_ms);
-                let why = match (alive.contains(&terms.lease), left_ms) {
+                let remaining_ms =
+                    (since_ms + u64::from(terms.visibility_ms) * 1_001 / 1_000 + 2).saturating_sub(now_ms);
+                let reason = match (alive.contains(&terms.lease), remaining_ms) {
                     (false, _) => "its worker is gone",
                     (true, 0) => "it was not done in time",
                     (true, _) => {
-                        quiet.at_most(left_ms);
+                        quiet.at_most(remaining_ms);
                         continue;
                     }
                 };
-                moves.push(txn::instead_of(kv, vec![ticket.failed(home, why, 0, self.queue.options.max_attempts)]));
+                moves.push(txn::replace_if_unchanged(
+                    kv,
+                    vec![record.failed(prefix, reason, 0, self.queue.options.max_attempts)],
+                ));
             }
             for batch in std::mem::take(&mut moves).chunks(MAX_BATCH) {
-                home.write_each(batch.to_vec()).await?;
+                prefix.write_each(batch.to_vec()).await?;
                 quiet.at_most(0);
             }
             let Some(last) = claimed.kvs.last().filter(|_| claimed.more) else { break };
-            let rest = Keys::between([&last.key[..], &[0]].concat(), home.key("claimed0"));
-            [claimed, workers] = home.read(claims(rest)).await?.0;
+            let rest = Keys::between([&last.key[..], &[0]].concat(), prefix.key("claimed0"));
+            [claimed, workers] = prefix.read(claims(rest)).await?.0;
         }
-        self.sweep_at_ms = if due.more { 0 } else { home.store.steady_ms() + SWEEP_MS };
+        self.sweep_at_ms = if due.more { 0 } else { prefix.store.steady_ms() + SWEEP_MS };
         self.seen_ms = seen_ms;
         Ok(quiet)
     }

@@ -13,7 +13,7 @@ use http_body::{Body as _, Frame};
 use tonic::{Code, Status, body::Body};
 
 /// Larger requests are not buffered for retries, to bound memory.
-const MAX_KEPT: usize = 4 << 20;
+const MAX_BUFFERED_BYTES: usize = 4 << 20;
 
 /// A buffered request: complete for a unary call, and only the start for a stream.
 pub(super) struct Outgoing {
@@ -27,7 +27,7 @@ impl Outgoing {
         let (parts, mut body) = request.into_parts();
         let (mut data, mut bytes) = (Vec::new(), 0);
         loop {
-            if bytes > MAX_KEPT {
+            if bytes > MAX_BUFFERED_BYTES {
                 return Ok(Self { parts, data, rest: Some(body) });
             }
             match poll_fn(|context| Poll::Ready(Pin::new(&mut body).poll_frame(context))).await {
@@ -48,7 +48,7 @@ impl Outgoing {
         &self.parts
     }
 
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         self.rest.is_none()
     }
 
@@ -85,12 +85,12 @@ impl http_body::Body for Resumed {
 }
 
 /// A response body that reports its final status or a lost connection. Reports nothing if dropped early.
-pub(super) struct Ending<F> {
+pub(super) struct ReportingBody<F> {
     pub(super) body: Body,
-    pub(super) tell: Option<F>,
+    pub(super) notify: Option<F>,
 }
 
-impl<F: FnOnce(Code) + Unpin> http_body::Body for Ending<F> {
+impl<F: FnOnce(Code) + Unpin> http_body::Body for ReportingBody<F> {
     type Data = Bytes;
     type Error = Status;
 
@@ -102,16 +102,16 @@ impl<F: FnOnce(Code) + Unpin> http_body::Body for Ending<F> {
             Some(Ok(frame)) => frame.trailers_ref().map(|trailers| code_of(trailers).unwrap_or(Code::Ok)),
         };
         if let Some(code) = code
-            && let Some(tell) = self.tell.take()
+            && let Some(notify) = self.notify.take()
         {
-            tell(code);
+            notify(code);
         }
         Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
         // The trailers must be seen.
-        self.tell.is_none() && self.body.is_end_stream()
+        self.notify.is_none() && self.body.is_end_stream()
     }
 }
 

@@ -16,7 +16,7 @@ use tonic::{Code, ConnectError, Status, body::Body, codegen::Service, transport}
 
 use super::{
     Discovery,
-    attempt::{Ending, Outgoing, code_of},
+    attempt::{Outgoing, ReportingBody, code_of},
 };
 use crate::{
     Endpoint, TransportOptions,
@@ -104,7 +104,7 @@ struct State {
     links: BTreeMap<String, (String, Result<transport::Channel, String>)>,
 }
 
-type Answer = Result<Response<Body>, transport::Error>;
+type CallResult = Result<Response<Body>, transport::Error>;
 
 impl Channel {
     /// Creates a channel to the discovered service.
@@ -129,14 +129,14 @@ impl Channel {
         let (repeatable, key, links) = (options.repeatable, options.key, options.links);
         let shared = Arc::new(Shared { state: Sync::new(state), repeatable, key, links });
         // Subscribe before the first read, so that no change is missed.
-        let mut news = service.subscribe();
+        let mut changes = service.subscribe();
         shared.learn(service);
         let (held, dropped) = oneshot::channel();
         let (task, service) = (Arc::clone(&shared), service.clone());
         tokio::spawn(async move {
             let follow = async {
                 loop {
-                    match news.next().await {
+                    match changes.next().await {
                         Ok(()) => task.learn(&service),
                         Err(error) => return error,
                     }
@@ -181,39 +181,39 @@ impl State {
     }
 
     fn ended(&mut self, id: &str, permit: Option<Permit>, code: Code) {
-        let (now, is_fine) = (Instant::now(), !is_its_fault(code));
-        if self.outliers.record(id, is_fine, now) {
+        let (now, is_ok) = (Instant::now(), !is_instance_fault(code));
+        if self.outliers.record(id, is_ok, now) {
             tracing::warn!(instance = id, "temporarily ejected a failing instance");
             self.update(now);
         }
         if let (Some(breaker), Some(permit)) = (&mut self.breaker, permit) {
-            breaker.record(permit, is_fine, now);
+            breaker.record(permit, is_ok, now);
         }
     }
 }
 
 /// Returns whether the code indicates a faulty instance rather than a bad request.
-fn is_its_fault(code: Code) -> bool {
+fn is_instance_fault(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Internal | Code::DataLoss)
 }
 
 /// The outcome of an attempt, according to its headers.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
-    Answered,
+enum AttemptOutcome {
+    Responded,
     /// No instance received it.
     Unsent,
     /// An instance may have executed it.
     Lost,
 }
 
-fn fate(answer: &Answer) -> Fate {
-    match answer {
-        Ok(response) if code_of(response.headers()) == Some(Code::Unavailable) => Fate::Lost,
-        Ok(_) => Fate::Answered,
+fn classify(reply: &CallResult) -> AttemptOutcome {
+    match reply {
+        Ok(response) if code_of(response.headers()) == Some(Code::Unavailable) => AttemptOutcome::Lost,
+        Ok(_) => AttemptOutcome::Responded,
         Err(error) => {
             let mut causes = std::iter::successors(Some(error as &(dyn std::error::Error + 'static)), |at| at.source());
-            if causes.any(|cause| cause.is::<ConnectError>()) { Fate::Unsent } else { Fate::Lost }
+            if causes.any(|cause| cause.is::<ConnectError>()) { AttemptOutcome::Unsent } else { AttemptOutcome::Lost }
         }
     }
 }
@@ -243,7 +243,7 @@ impl Shared {
     async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, Status> {
         let mut call = Outgoing::of(request).await?;
         let key = self.key.and_then(|name| call.parts().headers.get(name)).map(|key| key.as_bytes().to_vec());
-        let may_repeat = call.is_whole()
+        let may_repeat = call.is_complete()
             && match &self.repeatable {
                 Repeatable::Unsent => false,
                 Repeatable::Calls(these) => these(call.parts().uri.path()),
@@ -253,25 +253,25 @@ impl Shared {
             let mut state = locked(&self.state);
             let now = Instant::now();
             state.budget.deposit(now);
-            state.breaker.as_mut().map(|breaker| breaker.admit(now)).transpose().map_err(refuse)?
+            state.breaker.as_mut().map(|breaker| breaker.admit(now)).transpose().map_err(reject)?
         };
         let mut tried = Vec::new();
         let mut channel = self.choose(key.as_deref(), &mut tried)?;
         loop {
-            let began = Instant::now();
-            let first = ask(channel, call.request());
+            let started = Instant::now();
+            let first = send_request(channel, call.request());
             let delay = if may_repeat { locked(&self.state).hedge.as_ref().map(HedgeDelay::delay) } else { None };
-            let (at, answer) = match delay {
+            let (at, response) = match delay {
                 None => (tried.len() - 1, first.await),
                 Some(delay) => self.hedged(first, delay, key.as_deref(), &mut call, &mut tried).await,
             };
             if let Some(hedge) = &mut locked(&self.state).hedge {
-                hedge.record(began.elapsed());
+                hedge.record(started.elapsed());
             }
-            let again = match fate(&answer) {
-                Fate::Answered => false,
-                Fate::Unsent => call.is_whole(),
-                Fate::Lost => may_repeat,
+            let again = match classify(&response) {
+                AttemptOutcome::Responded => false,
+                AttemptOutcome::Unsent => call.is_complete(),
+                AttemptOutcome::Lost => may_repeat,
             };
             if again && locked(&self.state).budget.withdraw(Instant::now()) {
                 locked(&self.state).ended(tried[at].id(), None, Code::Unavailable);
@@ -280,14 +280,14 @@ impl Shared {
                     continue;
                 }
             }
-            return self.finish(tried.swap_remove(at), permit, answer);
+            return self.finish(tried.swap_remove(at), permit, response);
         }
     }
 
     /// Picks an untried instance and returns its channel.
     fn choose(&self, key: Option<&[u8]>, tried: &mut Vec<Pick>) -> Result<transport::Channel, Status> {
         let mut state = locked(&self.state);
-        let pick = state.balancer.pick_other(key, tried).map_err(refuse)?;
+        let pick = state.balancer.pick_other(key, tried).map_err(reject)?;
         let link = state.links.get(pick.id()).map(|(_, link)| link.clone());
         tried.push(pick);
         link.unwrap_or_else(|| Err("the instance was just deregistered".to_owned())).map_err(Status::unavailable)
@@ -296,32 +296,37 @@ impl Shared {
     /// Races `first` against a hedge sent after `delay`. Returns the winner's index in `tried` and its response.
     async fn hedged(
         &self,
-        first: impl Future<Output = Answer>,
+        first: impl Future<Output = CallResult>,
         delay: Duration,
         key: Option<&[u8]>,
         call: &mut Outgoing,
         tried: &mut Vec<Pick>,
-    ) -> (usize, Answer) {
+    ) -> (usize, CallResult) {
         let at = tried.len() - 1;
         tokio::pin!(first);
         tokio::select! {
             biased;
-            answer = &mut first => return (at, answer),
+            response = &mut first => return (at, response),
             () = tokio::time::sleep(delay) => {}
         }
         if !locked(&self.state).budget.withdraw(Instant::now()) {
             return (at, first.await);
         }
         let Ok(channel) = self.choose(key, tried) else { return (at, first.await) };
-        let second = ask(channel, call.request());
+        let second = send_request(channel, call.request());
         tokio::select! {
-            answer = first => (at, answer),
-            answer = second => (tried.len() - 1, answer),
+            response = first => (at, response),
+            response = second => (tried.len() - 1, response),
         }
     }
 
-    fn finish(self: Arc<Self>, pick: Pick, permit: Option<Permit>, answer: Answer) -> Result<Response<Body>, Status> {
-        let response = match answer {
+    fn finish(
+        self: Arc<Self>,
+        pick: Pick,
+        permit: Option<Permit>,
+        reply: CallResult,
+    ) -> Result<Response<Body>, Status> {
+        let response = match reply {
             Ok(response) => response,
             Err(error) => {
                 locked(&self.state).ended(pick.id(), permit, Code::Unavailable);
@@ -333,16 +338,16 @@ impl Shared {
             locked(&self.state).ended(pick.id(), permit, code);
             return Ok(response);
         }
-        let tell = move |code| locked(&self.state).ended(pick.id(), permit, code);
-        Ok(response.map(|body| Body::new(Ending { body, tell: Some(tell) })))
+        let notify = move |code| locked(&self.state).ended(pick.id(), permit, code);
+        Ok(response.map(|body| Body::new(ReportingBody { body, notify: Some(notify) })))
     }
 }
 
-fn refuse(error: balance::Error) -> Status {
+fn reject(error: balance::Error) -> Status {
     Status::unavailable(error.to_string())
 }
 
-async fn ask(mut channel: transport::Channel, request: Request<Body>) -> Answer {
+async fn send_request(mut channel: transport::Channel, request: Request<Body>) -> CallResult {
     poll_fn(|context| channel.poll_ready(context)).await?;
     channel.call(request).await
 }

@@ -99,8 +99,8 @@ impl Client {
         let registered = async {
             let define = Put::new(check_key.clone(), definition).lease(lease);
             let defined = client.transaction().then(define).commit().await?.revision;
-            let began = Instant::now();
-            while began.elapsed() < withdraw_after.max(MIN_FIRST_WAIT) {
+            let started = Instant::now();
+            while started.elapsed() < withdraw_after.max(MIN_FIRST_WAIT) {
                 sleep(POLL_INTERVAL).await;
                 if client.get(key.clone()).await?.is_some_and(|kv| kv.lease == lease && kv.mod_revision > defined) {
                     return Ok(lease);

@@ -18,17 +18,17 @@ const PAUSE: Duration = Duration::from_millis(500);
 pub struct Registration {
     record: watch::Sender<Record>,
     /// The record that others see.
-    said: watch::Receiver<Option<Record>>,
+    published: watch::Receiver<Option<Record>>,
     leave: Option<oneshot::Sender<()>>,
-    left: oneshot::Receiver<()>,
+    deregistered: oneshot::Receiver<()>,
 }
 
-struct Keeper {
+struct RegistrationTask {
     client: Client,
     options: SessionOptions,
     service: Arc<str>,
     record: watch::Receiver<Record>,
-    said: watch::Sender<Option<Record>>,
+    published: watch::Sender<Option<Record>>,
 }
 
 impl Registration {
@@ -51,16 +51,17 @@ impl Registration {
         options: SessionOptions,
     ) -> Result<Self, Error> {
         let (record, receiver) = watch::channel(record);
-        let (said, seen) = watch::channel(None);
+        let (published, seen) = watch::channel(None);
         let (leave, leaving) = oneshot::channel();
-        let (gone, left) = oneshot::channel();
-        let mut keeper = Keeper { client: client.clone(), options, service: service.into(), record: receiver, said };
-        let session = keeper.say_first().await?;
+        let (gone, deregistered) = oneshot::channel();
+        let mut task =
+            RegistrationTask { client: client.clone(), options, service: service.into(), record: receiver, published };
+        let session = task.register().await?;
         tokio::spawn(async move {
-            keeper.keep(session, leaving).await;
+            task.keep(session, leaving).await;
             let _ = gone.send(());
         });
-        Ok(Self { record, said: seen, leave: Some(leave), left })
+        Ok(Self { record, published: seen, leave: Some(leave), deregistered })
     }
 
     /// Changes the record, including its address if needed, and waits until it is published.
@@ -68,27 +69,27 @@ impl Registration {
         self.record.send_modify(change);
         let wanted = self.record.borrow().clone();
         // The task lives as long as this.
-        let _ = self.said.wait_for(|said| said.as_ref() == Some(&wanted)).await;
+        let _ = self.published.wait_for(|published| published.as_ref() == Some(&wanted)).await;
     }
 
     /// Returns the last published record.
     #[must_use]
     pub fn record(&self) -> Option<Record> {
-        self.said.borrow().clone()
+        self.published.borrow().clone()
     }
 
     /// Deregisters the instance and waits until it is removed. In-flight calls may still arrive.
     pub async fn leave(mut self) {
         self.leave = None;
-        let _ = (&mut self.left).await;
+        let _ = (&mut self.deregistered).await;
     }
 }
 
-impl Keeper {
-    async fn say_first(&mut self) -> Result<Session, Error> {
+impl RegistrationTask {
+    async fn register(&mut self) -> Result<Session, Error> {
         let session = Session::begin(&self.client, self.options).await?;
         let record = self.record.borrow_and_update().clone();
-        self.say(&session, None, record).await?;
+        self.publish(&session, None, record).await?;
         Ok(session)
     }
 
@@ -96,17 +97,17 @@ impl Keeper {
         Bytes::from(format!("{}/{}", self.service, record.address))
     }
 
-    async fn say(&self, session: &Session, former: Option<Record>, record: Record) -> Result<(), Error> {
+    async fn publish(&self, session: &Session, former: Option<Record>, record: Record) -> Result<(), Error> {
         self.client.put_in(session, self.key(&record), record.encode()).await?;
         if let Some(former) = former.filter(|former| former.address != record.address) {
-            self.unsay(session, &former).await?;
+            self.deregister(session, &former).await?;
         }
-        self.said.send_replace(Some(record));
+        self.published.send_replace(Some(record));
         Ok(())
     }
 
     /// Deletes the key, unless another process has since registered the same address.
-    async fn unsay(&self, session: &Session, record: &Record) -> Result<(), Error> {
+    async fn deregister(&self, session: &Session, record: &Record) -> Result<(), Error> {
         let key = self.key(record);
         let is_ours = Field::lease(key.clone()).equals(session.id());
         self.client.transaction().when(is_ours).then(Delete::key(key)).commit().await.map(drop)
@@ -120,18 +121,18 @@ impl Keeper {
                 _ = &mut leaving => return session.close().await,
                 () = session.ended() => {
                     tracing::warn!(service = &*self.service, "instance lost its session; registering again");
-                    self.said.send_replace(None);
+                    self.published.send_replace(None);
                     session = tokio::select! {
                         _ = &mut leaving => return,
-                        session = self.again() => session,
+                        session = self.reregister() => session,
                     };
                 }
                 // A key that another registration has overwritten is left alone until that one removes it.
                 () = until_lost(&self.client, key, |_| true) => self.record.mark_changed(),
                 // Ends with the registration, and so does `leaving`.
                 _ = self.record.changed() => {
-                    let (former, record) = (self.said.borrow().clone(), self.record.borrow_and_update().clone());
-                    if let Err(error) = self.say(&session, former, record).await {
+                    let (former, record) = (self.published.borrow().clone(), self.record.borrow_and_update().clone());
+                    if let Err(error) = self.publish(&session, former, record).await {
                         tracing::warn!(service = &*self.service, %error, "cannot update instance; retrying");
                         self.record.mark_changed();
                         tokio::time::sleep(PAUSE).await;
@@ -141,9 +142,9 @@ impl Keeper {
         }
     }
 
-    async fn again(&mut self) -> Session {
+    async fn reregister(&mut self) -> Session {
         loop {
-            match self.say_first().await {
+            match self.register().await {
                 Ok(session) => return session,
                 Err(error) => {
                     tracing::warn!(service = &*self.service, %error, "cannot register instance; retrying")

@@ -20,8 +20,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn run(client: Client, session: Weak<Inner>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let alive = session.upgrade().filter(|session| session.life.state() != State::Lost);
-        let Some(expected) = alive.map(|session| locked(&session.places).expected()) else { return };
+        let alive = session.upgrade().filter(|session| session.shared.state() != State::Lost);
+        let Some(expected) = alive.map(|session| locked(&session.waiter_ids).expected()) else { return };
         for batch in expected.chunks(MAX_BATCH) {
             if let Err(error) = check(&client, &session, batch).await {
                 tracing::debug!(%error, "cannot check the lock keys of a session");
@@ -40,11 +40,11 @@ async fn check(client: &Client, session: &Weak<Inner>, expected: &[(Bytes, Optio
         }
         if let Some(token) = token {
             if let Some(session) = session.upgrade() {
-                locked(&session.places).held.remove(token);
+                locked(&session.waiter_ids).held.remove(token);
             }
         } else {
             client
-                .txn_again(TxnRequest { success: vec![txn::delete(Keys::one(key.clone()))], ..Default::default() })
+                .txn_with_retry(TxnRequest { success: vec![txn::delete(Keys::one(key.clone()))], ..Default::default() })
                 .await?;
         }
     }

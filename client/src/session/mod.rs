@@ -2,10 +2,10 @@
 //! remain.
 
 mod audit;
-mod keep;
-mod places;
-mod pulse;
+mod heartbeat;
+mod keep_alive;
 mod stream;
+mod waiter_ids;
 
 use std::{
     future::pending,
@@ -13,12 +13,12 @@ use std::{
     time::Duration,
 };
 
-pub(crate) use places::{Left, Places};
-pub use pulse::{Heartbeat, State};
+pub use heartbeat::{Heartbeat, State};
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
 };
+pub(crate) use waiter_ids::{PendingRelease, WaiterIds};
 
 use crate::{Client, Election, Error, Mutex, RwLock, Semaphore, locked};
 
@@ -55,32 +55,32 @@ struct Inner {
     id: i64,
     /// The server does not support sessions, so a lease is used.
     is_plain: bool,
-    life: Arc<Life>,
+    shared: Arc<SessionShared>,
     closing: Arc<Notify>,
-    places: Sync<Places>,
+    waiter_ids: Sync<WaiterIds>,
     /// Dropped with the last clone: then the session is closed.
     _held: tokio::sync::oneshot::Sender<()>,
 }
 
 /// Session state shared with the keep-alive task.
-struct Life {
-    began: Instant,
-    pulse: Sync<Heartbeat>,
+struct SessionShared {
+    started: Instant,
+    heartbeat: Sync<Heartbeat>,
     /// Signalled on each renewal and when the session ends.
-    news: watch::Sender<()>,
+    changed: watch::Sender<()>,
 }
 
-impl Life {
+impl SessionShared {
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn pulse<T>(&self, look: impl FnOnce(&mut Heartbeat, u64) -> T) -> T {
-        look(&mut locked(&self.pulse), self.now_ms())
+    fn with_heartbeat<T>(&self, check: impl FnOnce(&mut Heartbeat, u64) -> T) -> T {
+        check(&mut locked(&self.heartbeat), self.now_ms())
     }
 
     fn state(&self) -> State {
-        self.pulse(|pulse, now_ms| pulse.state(now_ms))
+        self.with_heartbeat(|heartbeat, now_ms| heartbeat.state(now_ms))
     }
 }
 
@@ -91,12 +91,17 @@ impl Session {
     /// # Errors
     /// [`Error::Refused`] if a timeout is out of range, or any request error.
     pub async fn begin(client: &Client, options: SessionOptions) -> Result<Self, Error> {
-        let life = Arc::new(Life { began: Instant::now(), pulse: Sync::default(), news: watch::Sender::new(()) });
+        let shared = Arc::new(SessionShared {
+            started: Instant::now(),
+            heartbeat: Sync::default(),
+            changed: watch::Sender::new(()),
+        });
         let (held, dropped) = tokio::sync::oneshot::channel();
         let closing = Arc::<Notify>::default();
-        let (id, is_plain) = keep::begin(client, options, Arc::clone(&life), Arc::clone(&closing), dropped).await?;
-        let (client, places) = (client.clone(), Sync::default());
-        let inner = Arc::new(Inner { client, id, is_plain, life, closing, places, _held: held });
+        let (id, is_plain) =
+            keep_alive::begin(client, options, Arc::clone(&shared), Arc::clone(&closing), dropped).await?;
+        let (client, waiter_ids) = (client.clone(), Sync::default());
+        let inner = Arc::new(Inner { client, id, is_plain, shared, closing, waiter_ids, _held: held });
         tokio::spawn(audit::run(inner.client.clone(), Arc::downgrade(&inner)));
         Ok(Self { inner })
     }
@@ -116,14 +121,14 @@ impl Session {
     /// Returns the state by the local clock. Accurate even right after a process pause.
     #[must_use]
     pub fn state(&self) -> State {
-        self.inner.life.state()
+        self.inner.shared.state()
     }
 
     /// Completes when the session ends.
     pub async fn ended(&self) {
-        let mut news = self.inner.life.news.subscribe();
+        let mut changes = self.inner.shared.changed.subscribe();
         while self.state() != State::Lost {
-            if news.changed().await.is_err() {
+            if changes.changed().await.is_err() {
                 return;
             }
         }
@@ -137,15 +142,17 @@ impl Session {
     /// Completes when the session will be in jeopardy within `notice` unless renewed, for work that takes time to stop.
     /// A `notice` above a third of `grace` can fire on a healthy session.
     pub async fn unprotected_within(&self, notice: Duration) {
-        let life = &self.inner.life;
+        let shared = &self.inner.shared;
         let notice_ms = u64::try_from(notice.as_millis()).unwrap_or(u64::MAX);
-        while life.pulse(|pulse, now_ms| pulse.state(now_ms.saturating_add(notice_ms))) == State::Alive {
-            let safe_until_ms = life.pulse(|pulse, _| pulse.safe_until_ms());
-            let until = life.began + Duration::from_millis(safe_until_ms.saturating_sub(notice_ms));
-            let mut news = life.news.subscribe();
+        while shared.with_heartbeat(|heartbeat, now_ms| heartbeat.state(now_ms.saturating_add(notice_ms)))
+            == State::Alive
+        {
+            let safe_until_ms = shared.with_heartbeat(|heartbeat, _| heartbeat.safe_until_ms());
+            let until = shared.started + Duration::from_millis(safe_until_ms.saturating_sub(notice_ms));
+            let mut changes = shared.changed.subscribe();
             tokio::select! {
                 () = tokio::time::sleep_until(until) => {}
-                ended = news.changed() => if ended.is_err() { return pending().await },
+                ended = changes.changed() => if ended.is_err() { return pending().await },
             }
         }
     }
@@ -173,8 +180,8 @@ impl Session {
         Election::new(self, name.into())
     }
 
-    pub(crate) fn places(&self) -> std::sync::MutexGuard<'_, Places> {
-        locked(&self.inner.places)
+    pub(crate) fn waiter_ids(&self) -> std::sync::MutexGuard<'_, WaiterIds> {
+        locked(&self.inner.waiter_ids)
     }
 
     pub(crate) fn is_plain(&self) -> bool {

@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use conclave_proto::{
-    conclave::v1::{Beat, Close, HoldRequest, HoldResponse, Open, hold_request::Request as Holding},
+    conclave::v1::{Beat, Close, HoldRequest, HoldResponse, Open, hold_request::Request as HoldMessage},
     etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse},
 };
 use tokio::sync::mpsc;
@@ -18,20 +18,20 @@ use crate::{
 pub(super) enum Stream {
     Session {
         out: mpsc::Sender<HoldRequest>,
-        answers: Streaming<HoldResponse>,
+        responses: Streaming<HoldResponse>,
     },
     /// Responses are unnumbered and matched by order.
     Lease {
         out: mpsc::Sender<LeaseKeepAliveRequest>,
-        answers: Streaming<LeaseKeepAliveResponse>,
-        asked: VecDeque<u64>,
+        responses: Streaming<LeaseKeepAliveResponse>,
+        requested: VecDeque<u64>,
         id: i64,
     },
 }
 
-pub(super) struct Answer {
+pub(super) struct HeartbeatAck {
     pub(super) session: i64,
-    pub(super) beat: u64,
+    pub(super) heartbeat: u64,
     pub(super) safe_ms: u64,
     pub(super) ended: bool,
 }
@@ -51,28 +51,29 @@ impl Stream {
     ) -> Result<Self, Status> {
         let SessionOptions { ttl, grace, delay } = *options;
         let (ttl_ms, grace_ms, delay_ms) = (millis(ttl), millis(grace), millis(delay));
-        let first = HoldRequest { request: Some(Holding::Open(Open { session, stream, ttl_ms, grace_ms, delay_ms })) };
+        let first =
+            HoldRequest { request: Some(HoldMessage::Open(Open { session, stream, ttl_ms, grace_ms, delay_ms })) };
         let (messages, out) = messages(first);
-        let answers = client.stream_at(link, "/conclave.v1.Session/Hold", messages).await?;
-        Ok(Self::Session { out, answers })
+        let responses = client.stream_at(link, "/conclave.v1.Session/Hold", messages).await?;
+        Ok(Self::Session { out, responses })
     }
 
     pub(super) async fn of_lease(client: &Client, link: &Link, id: i64) -> Result<Self, Status> {
         let first = LeaseKeepAliveRequest { id };
         let (messages, out) = messages(first);
-        let answers = client.stream_at(link, "/etcdserverpb.Lease/LeaseKeepAlive", messages).await?;
-        Ok(Self::Lease { out, answers, asked: VecDeque::from([0]), id })
+        let responses = client.stream_at(link, "/etcdserverpb.Lease/LeaseKeepAlive", messages).await?;
+        Ok(Self::Lease { out, responses, requested: VecDeque::from([0]), id })
     }
 
     /// Sends a heartbeat if possible. The next one makes up for a dropped one.
-    pub(super) fn beat(&mut self, number: u64) {
+    pub(super) fn send_heartbeat(&mut self, number: u64) {
         match self {
             Self::Session { out, .. } => {
-                let _ = out.try_send(HoldRequest { request: Some(Holding::Beat(Beat { number })) });
+                let _ = out.try_send(HoldRequest { request: Some(HoldMessage::Beat(Beat { number })) });
             }
-            Self::Lease { out, asked, id, .. } => {
+            Self::Lease { out, requested, id, .. } => {
                 if out.try_send(LeaseKeepAliveRequest { id: *id }).is_ok() {
-                    asked.push_back(number);
+                    requested.push_back(number);
                 }
             }
         }
@@ -81,25 +82,27 @@ impl Stream {
     /// Sends a close request. Returns false if the caller must end the session another way.
     pub(super) fn close(&mut self) -> bool {
         match self {
-            Self::Session { out, .. } => out.try_send(HoldRequest { request: Some(Holding::Close(Close {})) }).is_ok(),
+            Self::Session { out, .. } => {
+                out.try_send(HoldRequest { request: Some(HoldMessage::Close(Close {})) }).is_ok()
+            }
             Self::Lease { .. } => false,
         }
     }
 
     /// Returns the next response, or `None` if the stream has ended.
-    pub(super) async fn answer(&mut self) -> Result<Option<Answer>, Status> {
+    pub(super) async fn next_response(&mut self) -> Result<Option<HeartbeatAck>, Status> {
         match self {
-            Self::Session { answers, .. } => Ok(answers.message().await?.map(|answer| Answer {
-                session: answer.session,
-                beat: answer.beat,
-                safe_ms: u64::try_from(answer.safe_ms).unwrap_or(0),
-                ended: answer.ended,
+            Self::Session { responses, .. } => Ok(responses.message().await?.map(|response| HeartbeatAck {
+                session: response.session,
+                heartbeat: response.beat,
+                safe_ms: u64::try_from(response.safe_ms).unwrap_or(0),
+                ended: response.ended,
             })),
-            Self::Lease { answers, asked, .. } => Ok(answers.message().await?.map(|answer| Answer {
-                session: answer.id,
-                beat: asked.pop_front().unwrap_or(0),
-                safe_ms: u64::try_from(answer.ttl).unwrap_or(0) * 1_000,
-                ended: answer.ttl <= 0,
+            Self::Lease { responses, requested, .. } => Ok(responses.message().await?.map(|response| HeartbeatAck {
+                session: response.id,
+                heartbeat: requested.pop_front().unwrap_or(0),
+                safe_ms: u64::try_from(response.ttl).unwrap_or(0) * 1_000,
+                ended: response.ttl <= 0,
             })),
         }
     }

@@ -9,9 +9,9 @@
 //!
 //! Applications can ignore this module and pass a [`Client`] and a [`Session`].
 
-mod home;
+mod idempotency;
 mod nesting;
-mod remembered;
+mod prefix;
 
 use std::{
     pin::Pin,
@@ -20,9 +20,9 @@ use std::{
 };
 
 use conclave_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse};
-pub(crate) use home::{Attempts, Home, check_name, decode, encode, millis, require};
+pub(crate) use idempotency::Remembered;
 pub(crate) use nesting::Layout;
-pub(crate) use remembered::Remembered;
+pub(crate) use prefix::{Attempts, KeyPrefix, check_name, decode, encode, millis, require};
 
 use crate::{Bytes, Client, Error, KeyValue, Keys, Session, State, txn};
 
@@ -41,7 +41,7 @@ pub trait Store: Send + Sync + 'static {
     /// Applies a write at most once. After an error, it may have been or may still be applied.
     fn write(&self, request: TxnRequest) -> BoxFuture<'_, Result<TxnResponse, Error>>;
     /// Sends a background write that releases state which would expire with the lease anyway.
-    fn give_back(&self, request: TxnRequest);
+    fn release(&self, request: TxnRequest);
     /// Completes when a key changes after revision `after`. May wake spuriously.
     fn changed(&self, keys: Keys, after: i64) -> BoxFuture<'_, Result<(), Error>>;
     fn pause(&self, ms: u64) -> BoxFuture<'_, ()>;
@@ -61,23 +61,23 @@ pub trait Lease: Send + Sync + 'static {
 }
 
 /// Each attempt lasts up to the call deadline. A session is unlikely to outlive them all.
-const GIVE_BACK_ATTEMPTS: usize = 100;
+const RELEASE_ATTEMPTS: usize = 100;
 
 impl Store for Client {
     fn read(&self, success: Vec<RequestOp>) -> BoxFuture<'_, Result<TxnResponse, Error>> {
-        Box::pin(self.txn_again(TxnRequest { success, ..Default::default() }))
+        Box::pin(self.txn_with_retry(TxnRequest { success, ..Default::default() }))
     }
 
     fn write(&self, request: TxnRequest) -> BoxFuture<'_, Result<TxnResponse, Error>> {
         Box::pin(self.txn(request))
     }
 
-    fn give_back(&self, request: TxnRequest) {
+    fn release(&self, request: TxnRequest) {
         // Without a runtime nothing can be sent; the session ends with its task.
         let (Ok(runtime), client) = (tokio::runtime::Handle::try_current(), self.clone()) else { return };
         runtime.spawn(async move {
-            for _ in 0..GIVE_BACK_ATTEMPTS {
-                if !client.txn_again(request.clone()).await.is_err_and(|error| error.is_transient()) {
+            for _ in 0..RELEASE_ATTEMPTS {
+                if !client.txn_with_retry(request.clone()).await.is_err_and(|error| error.is_transient()) {
                     return;
                 }
             }
@@ -98,8 +98,8 @@ impl Store for Client {
     }
 
     fn steady_ms(&self) -> u64 {
-        static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
-        millis(BEGAN.elapsed())
+        static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
+        millis(STARTED.elapsed())
     }
 
     fn wall_ms(&self) -> u64 {

@@ -2,7 +2,7 @@
 
 use serde::de::IgnoredAny;
 
-use super::{Home, decode, home::About, require};
+use super::{KeyPrefix, decode, prefix::RecipeInfo, require};
 use crate::{Client, Code, Compare, Error, Get, Keys, locked, txn};
 
 const PAGE_KEYS: u32 = 1_000;
@@ -25,7 +25,7 @@ impl Client {
         if locked(&self.shared.checked_names).contains(&entry) {
             return Ok(());
         }
-        match Box::pin(Home::new(self, name).check_undeclared(layout)).await {
+        match Box::pin(KeyPrefix::new(self, name).check_undeclared(layout)).await {
             // A user may be allowed to write without reading.
             Ok(()) | Err(Error::Refused { code: Code::PermissionDenied, .. }) => {}
             Err(error) => return Err(error),
@@ -39,7 +39,7 @@ impl Client {
     }
 }
 
-impl Home {
+impl KeyPrefix {
     async fn check_undeclared(&self, layout: Layout) -> Result<(), Error> {
         let own = match layout {
             Layout::Key if !self.name.contains('/') => return Ok(()),
@@ -97,7 +97,7 @@ impl Home {
             "the name {:?} overlaps the existing recipe {other:?}; choose a name that is not nested",
             self.name
         );
-        require(found.is_none_or(|kv| decode::<About<IgnoredAny>>(kv).is_err()), &overlap)?;
+        require(found.is_none_or(|kv| decode::<RecipeInfo<IgnoredAny>>(kv).is_err()), &overlap)?;
         Ok(txn::written_at(key, found.map_or(0, |kv| kv.mod_revision)))
     }
 }

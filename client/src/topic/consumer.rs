@@ -10,7 +10,7 @@ use super::{Record, Topic, extent::Extent};
 use crate::{
     Error,
     placement::{Assigner, Member, Shard},
-    store::{Home, Lease, check_name, decode, encode, require},
+    store::{KeyPrefix, Lease, check_name, decode, encode, require},
     txn,
 };
 
@@ -39,7 +39,7 @@ impl Topic {
     pub fn group(&self, group: &str) -> Result<Assigner, Error> {
         check_name("the name of a group", group)
             .and(require(!group.contains('/'), "a group name must not contain a slash"))?;
-        Ok(Assigner { home: self.home.below(format_args!("group/{group}")), shards: self.options.partitions })
+        Ok(Assigner { prefix: self.prefix.below(format_args!("group/{group}")), shards: self.options.partitions })
     }
 
     /// Joins a consumer group. Every group receives all records. `name` is only for display.
@@ -48,7 +48,7 @@ impl Topic {
     /// [`Error::SessionLost`] or [`Error::BadArgument`].
     pub async fn consumer(&self, session: &(impl Lease + Clone), group: &str, name: &str) -> Result<Consumer, Error> {
         let member = self.group(group)?.join(session, name, 1).await?;
-        Ok(Consumer { topic: self.clone(), group: group.to_owned(), member, turn: 0 })
+        Ok(Consumer { topic: self.clone(), group: group.to_owned(), member, next_index: 0 })
     }
 
     /// Returns the group's position in each partition.
@@ -56,11 +56,11 @@ impl Topic {
     /// # Errors
     /// [`Error::Foreign`].
     pub async fn progress(&self, group: &str) -> Result<Vec<Progress>, Error> {
-        let (home, mut all) = (&self.home, vec![Progress::default(); self.options.partitions as usize]);
+        let (prefix, mut all) = (&self.prefix, vec![Progress::default(); self.options.partitions as usize]);
         let ([extents, offsets], _) =
-            home.read([home.all("extent/"), home.all(format!("offset/{group}/"))].map(txn::read)).await?;
+            prefix.read([prefix.all("extent/"), prefix.all(format!("offset/{group}/"))].map(txn::read)).await?;
         let partition = |kv: &KeyValue| {
-            let number = home.rest(kv).rsplit('/').next().and_then(|number| number.parse::<usize>().ok());
+            let number = prefix.suffix(kv).rsplit('/').next().and_then(|number| number.parse::<usize>().ok());
             number
                 .filter(|number| *number < self.options.partitions as usize)
                 .ok_or_else(|| Error::foreign(kv, "invalid partition number"))
@@ -82,15 +82,18 @@ impl Topic {
     /// [`Error::NoSuch`] if the offset is neither a retained record nor the end.
     pub async fn seek(&self, group: &str, partition: u32, offset: u64) -> Result<(), Error> {
         self.group(group)?;
-        let kept = self.home.get::<Extent>(&self.extent_key(partition)?).await?.0.unwrap_or_default().offsets();
+        let kept = self.prefix.get::<Extent>(&self.extent_key(partition)?).await?.0.unwrap_or_default().offsets();
         if !(kept.start..=kept.end).contains(&offset) {
             return Err(Error::NoSuch(format!("offset {offset}: the partition has {kept:?}")));
         }
-        self.home.write(Vec::new(), vec![txn::put(self.offset_key(group, partition), encode(&offset))]).await.map(drop)
+        self.prefix
+            .write(Vec::new(), vec![txn::put(self.offset_key(group, partition), encode(&offset))])
+            .await
+            .map(drop)
     }
 
     fn offset_key(&self, group: &str, partition: u32) -> Bytes {
-        self.home.key(format_args!("offset/{group}/{partition:04}"))
+        self.prefix.key(format_args!("offset/{group}/{partition:04}"))
     }
 }
 
@@ -100,7 +103,7 @@ pub struct Consumer {
     group: String,
     member: Member,
     /// The partition to check first.
-    turn: u32,
+    next_index: u32,
 }
 
 /// Consecutive records of one partition, redelivered until committed.
@@ -112,22 +115,22 @@ pub struct Batch {
     pub offset: u64,
     /// Truncate it to commit only a part.
     pub records: Vec<Record>,
-    home: Home,
+    prefix: KeyPrefix,
     key: Bytes,
     seen: i64,
-    given: usize,
+    returned: usize,
 }
 
 impl Consumer {
-    /// Waits for up to `most` records from the group's offset, rotating through partitions. Partitions move only during
+    /// Waits for up to `max` records from the group's offset, rotating through partitions. Partitions move only during
     /// this call, so graceful joins and exits cause no duplicate batches. Cancel-safe.
     ///
     /// # Errors
     /// [`Error::Trimmed`] on each turn of a trimmed partition, until a client [seeks](Topic::seek).
     /// [`Error::SessionLost`].
-    pub async fn poll(&mut self, most: usize) -> Result<Batch, Error> {
-        txn::check_batch(most)?;
-        let (topic, home) = (&self.topic, &self.topic.home);
+    pub async fn poll(&mut self, max: usize) -> Result<Batch, Error> {
+        txn::check_batch(max)?;
+        let (topic, prefix) = (&self.topic, &self.topic.prefix);
         loop {
             let (moves, revision) = self.member.step().await?;
             if !moves.revoked.is_empty() {
@@ -136,12 +139,12 @@ impl Consumer {
             let progress = topic.progress(&self.group).await?;
             let own = self.member.shards().filter_map(|shard| Some((shard, progress.get(shard.number() as usize)?)));
             let behind = own.filter(|(_, at)| at.next() < at.kept.end);
-            let Some((shard, at)) = behind.min_by_key(|(shard, _)| shard.number().wrapping_sub(self.turn)) else {
-                home.wait(&*self.member.lease, home.between("extent/", "offset0"), revision, None).await?;
+            let Some((shard, at)) = behind.min_by_key(|(shard, _)| shard.number().wrapping_sub(self.next_index)) else {
+                prefix.wait(&*self.member.lease, prefix.between("extent/", "offset0"), revision, None).await?;
                 continue;
             };
-            self.turn = shard.number() + 1;
-            let records = topic.read(shard.number(), at.next(), most).await?;
+            self.next_index = shard.number() + 1;
+            let records = topic.read(shard.number(), at.next(), max).await?;
             if records.is_empty() {
                 return Err(Error::NoSuch(format!(
                     "record {} in partition {}: it was deleted by hand",
@@ -149,15 +152,15 @@ impl Consumer {
                     shard.number()
                 )));
             }
-            let (key, seen, given) = (topic.offset_key(&self.group, shard.number()), at.committed_at, records.len());
+            let (key, seen, returned) = (topic.offset_key(&self.group, shard.number()), at.committed_at, records.len());
             return Ok(Batch {
                 partition: shard.clone(),
                 offset: at.next(),
                 records,
-                home: home.clone(),
+                prefix: prefix.clone(),
                 key,
                 seen,
-                given,
+                returned,
             });
         }
     }
@@ -169,8 +172,8 @@ impl Batch {
     /// # Errors
     /// [`Error::Fenced`] if the partition was reassigned or its offset changed.
     pub async fn commit(self) -> Result<(), Error> {
-        let next = self.offset + self.records.len().min(self.given) as u64;
+        let next = self.offset + self.records.len().min(self.returned) as u64;
         let conditions = vec![self.partition.fence(), txn::written_at(self.key.clone(), self.seen)];
-        self.home.write(conditions, vec![txn::put(self.key, encode(&next))]).await?.map(drop).ok_or(Error::Fenced)
+        self.prefix.write(conditions, vec![txn::put(self.key, encode(&next))]).await?.map(drop).ok_or(Error::Fenced)
     }
 }

@@ -38,7 +38,7 @@ use serde_json::json;
 use crate::{
     Error, Keys,
     placement::{check_slots, slot_of},
-    store::{Attempts, Home, MAX_BATCH_BYTES, Store, decode, encode, require},
+    store::{Attempts, KeyPrefix, MAX_BATCH_BYTES, Store, decode, encode, require},
     txn,
 };
 
@@ -82,7 +82,7 @@ impl Record {
 /// A topic; see [the module](self). Every method can also return a request error.
 #[derive(Clone)]
 pub struct Topic {
-    home: Home,
+    prefix: KeyPrefix,
     options: TopicOptions,
 }
 
@@ -97,9 +97,9 @@ impl Topic {
             options.keep_records.min(options.keep_bytes).min(options.keep_ms) > 0,
             "retention limits must be above 0",
         )?;
-        let home = Home::new(store, name);
-        home.declare(RECIPE, json!(options), Some("partitions")).await?;
-        Ok(Self { home, options })
+        let prefix = KeyPrefix::new(store, name);
+        prefix.declare(RECIPE, json!(options), Some("partitions")).await?;
+        Ok(Self { prefix, options })
     }
 
     /// Opens an existing topic.
@@ -107,9 +107,9 @@ impl Topic {
     /// # Errors
     /// [`Error::NoSuch`] or [`Error::Foreign`].
     pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
-        let home = Home::new(store, name);
-        let options: TopicOptions = home.settings(RECIPE).await?;
-        check_slots("partitions", options.partitions).map(|()| Self { home, options })
+        let prefix = KeyPrefix::new(store, name);
+        let options: TopicOptions = prefix.settings(RECIPE).await?;
+        check_slots("partitions", options.partitions).map(|()| Self { prefix, options })
     }
 
     /// Returns the partition for `key`. Use it to keep a key's records in order.
@@ -143,39 +143,39 @@ impl Topic {
         if bytes > MAX_BATCH_BYTES {
             return Err(Error::TooLarge { max_bytes: MAX_BATCH_BYTES });
         }
-        let (home, key, mut attempts) = (&self.home, self.extent_key(partition)?, Attempts::default());
+        let (prefix, key, mut attempts) = (&self.prefix, self.extent_key(partition)?, Attempts::default());
         loop {
-            let (extent, seen) = home.get::<Extent>(&key).await?;
+            let (extent, seen) = prefix.get::<Extent>(&key).await?;
             let mut extent = extent.unwrap_or_default();
             let before = extent.offsets();
-            extent.grow(records.len() as u64, bytes as u64, home.store.wall_ms(), &self.options);
+            extent.grow(records.len() as u64, bytes as u64, prefix.store.wall_ms(), &self.options);
             if extent.offsets() == before {
                 return Ok(before.end);
             }
             let put =
                 |(offset, record): (_, &Record)| txn::put(self.record_key(partition, offset), record.encode_to_vec());
             let mut writes: Vec<_> = (before.end..).zip(records).map(put).collect();
-            writes.push(txn::put(home.key(&key), encode(&extent)));
+            writes.push(txn::put(prefix.key(&key), encode(&extent)));
             let dropped = before.start..extent.offsets().start;
             writes.extend((!dropped.is_empty()).then(|| txn::delete(self.records(partition, dropped))));
-            if home.write(vec![txn::written_at(home.key(&key), seen)], writes).await?.is_some() {
+            if prefix.write(vec![txn::written_at(prefix.key(&key), seen)], writes).await?.is_some() {
                 return Ok(before.end);
             }
-            attempts.again(&*home.store).await?;
+            attempts.back_off(&*prefix.store).await?;
         }
     }
 
-    /// Reads up to `most` records from `offset`, without a group. Returns none at the end.
+    /// Reads up to `max` records from `offset`, without a group. Returns none at the end.
     ///
     /// # Errors
     /// [`Error::Trimmed`] or [`Error::NoSuch`].
-    pub async fn read(&self, partition: u32, offset: u64, most: usize) -> Result<Vec<Record>, Error> {
-        txn::check_batch(most)?;
+    pub async fn read(&self, partition: u32, offset: u64, max: usize) -> Result<Vec<Record>, Error> {
+        txn::check_batch(max)?;
         let wanted = [
-            self.home.one(self.extent_key(partition)?),
-            self.records(partition, offset..offset.saturating_add(most as u64)),
+            self.prefix.one(self.extent_key(partition)?),
+            self.records(partition, offset..offset.saturating_add(max as u64)),
         ];
-        let ([extent, records], _) = self.home.read(wanted.map(txn::read)).await?;
+        let ([extent, records], _) = self.prefix.read(wanted.map(txn::read)).await?;
         let first = extent.kvs.first().map(decode::<Extent>).transpose()?.unwrap_or_default().offsets().start;
         if offset < first {
             return Err(Error::Trimmed { partition, first });
@@ -190,14 +190,14 @@ impl Topic {
     }
 
     fn extent_key(&self, partition: u32) -> Result<String, Error> {
-        let is_there = partition < self.options.partitions;
-        is_there
+        let is_present = partition < self.options.partitions;
+        is_present
             .then(|| format!("extent/{partition:04}"))
             .ok_or_else(|| Error::NoSuch(format!("partition {partition}")))
     }
 
     fn record_key(&self, partition: u32, offset: u64) -> Bytes {
-        self.home.key(format_args!("record/{partition:04}/{offset:020}"))
+        self.prefix.key(format_args!("record/{partition:04}/{offset:020}"))
     }
 
     fn records(&self, partition: u32, offsets: Range<u64>) -> Keys {

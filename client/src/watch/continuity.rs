@@ -103,7 +103,7 @@ mod tests {
         assert_eq!(observed.probe(&Keys::prefix("")).revision, 7);
         assert!(observed.check(found(1, vec![kv("a")])).is_ok());
         let future = tonic::Status::out_of_range("etcdserver: mvcc: required revision is a future revision");
-        for other in [found(2, vec![kv("a")]), found(1, vec![kv("b")]), found(1, vec![]), Err(Error::refused(&future))]
+        for other in [found(2, vec![kv("a")]), found(1, vec![kv("b")]), found(1, vec![]), Err(Error::rejected(&future))]
         {
             assert!(matches!(observed.check(other.clone()), Err(Error::Compacted)), "{other:?}");
         }

@@ -55,16 +55,16 @@ pub use pipeline::status::{Status, ok_trailers};
 pub use pipeline::streams::{Part, Responses, SmallMessage};
 pub use policy::audit::{Audit, AuditOptions, Origin};
 pub use policy::budget::RequestCharge;
-pub use policy::fairness::Appetite;
+pub use policy::fairness::InFlightWrites;
 pub use policy::health_checks::{CHECKS_PREFIX, check_publisher, checked_record};
 pub use policy::jwt::{Jwt, JwtConfig};
 pub use policy::passwords::Passwords;
 pub use policy::prefix_rates::Rates;
 pub use policy::readers::Readers;
 pub use policy::stall::stalled;
-pub use policy::user_rates::Shares;
+pub use policy::user_rates::UserRateLimiter;
 pub use services::health::Busy;
-pub use wait_queue::acquire::seats;
+pub use wait_queue::acquire::waiter_permits;
 pub use wait_queue::registry::Followers;
 
 /// gRPC's own framing around the largest request (etcd's `grpcOverheadBytes`).
@@ -112,7 +112,7 @@ pub struct Api {
     measuring: Semaphore,
     passwords: Arc<Passwords>,
     data_dir: std::path::PathBuf,
-    shares: Arc<Shares>,
+    rate_limiter: Arc<UserRateLimiter>,
     rates: Arc<Rates>,
     /// `None` if simple tokens are used.
     jwt: Option<Arc<Jwt>>,
@@ -122,8 +122,8 @@ pub struct Api {
     signals: Signals,
     busy: Busy,
     /// Limits the number of lock and election waiters.
-    seats: Arc<Semaphore>,
-    lines: wait_queue::registry::Lines,
+    waiter_permits: Arc<Semaphore>,
+    wait_queues: wait_queue::registry::WaitQueues,
     followers: Arc<Followers>,
     certificates: Arc<Certificates>,
 }
@@ -136,7 +136,7 @@ pub struct Common {
     pub memory: Budget,
     pub passwords: Arc<Passwords>,
     pub data_dir: std::path::PathBuf,
-    pub shares: Arc<Shares>,
+    pub rate_limiter: Arc<UserRateLimiter>,
     pub rates: Arc<Rates>,
     /// `None` if simple tokens are used.
     pub jwt: Option<Arc<Jwt>>,
@@ -146,8 +146,8 @@ pub struct Common {
     pub traces: Option<Arc<Traces>>,
     pub signals: Signals,
     pub busy: Busy,
-    /// The waiter limit, created by [`seats`].
-    pub seats: Arc<Semaphore>,
+    /// The waiter limit, created by [`waiter_permits`].
+    pub waiter_permits: Arc<Semaphore>,
     pub followers: Arc<Followers>,
     /// The loaded certificates, reported by the Admin service.
     pub certificates: Arc<Certificates>,
@@ -167,7 +167,7 @@ impl Api {
             measuring: Semaphore::new(1),
             passwords: common.passwords,
             data_dir: common.data_dir,
-            shares: common.shares,
+            rate_limiter: common.rate_limiter,
             rates: common.rates,
             jwt: common.jwt,
             audit: common.audit,
@@ -175,8 +175,8 @@ impl Api {
             calls,
             signals: common.signals,
             busy: common.busy,
-            seats: common.seats,
-            lines: wait_queue::registry::Lines::default(),
+            waiter_permits: common.waiter_permits,
+            wait_queues: wait_queue::registry::WaitQueues::default(),
             followers: common.followers,
             certificates: common.certificates,
         }

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use conclave_storage::{
     engine::{
-        Batch, EngineOptions, Family, Key, MetaKey, OpenError, Piece, Size,
+        Batch, CompactionRange, EngineOptions, Family, Key, MetaKey, OpenError, Size,
         backend::{BoxedCursor, RawCursor, RawView},
     },
     fs::removal,
@@ -32,9 +32,9 @@ use crate::{
     manifest, tuning,
 };
 
-/// Maximum consecutive deleted or overwritten entries that a scan in `View::hastily` skips. Skipping costs about as
+/// Maximum consecutive deleted or overwritten entries that a scan in `View::with_bounded_scans` skips. Skipping costs about as
 /// much as listing.
-const MOST_SKIPPED: u64 = 1000;
+const MAX_SKIPPED: u64 = 1000;
 
 /// A sweep's read-ahead: about a millisecond of disk time, which may delay a Raft log sync.
 const READ_AHEAD_BYTES: usize = 512 << 10;
@@ -44,7 +44,7 @@ const READ_AHEAD_BYTES: usize = 512 << 10;
 const REWRITE_PART: i64 = 4;
 
 /// Target size of a range compacted in one step. That blocks the calling thread for a second or two.
-const PIECE_BYTES: u64 = 128 << 20;
+const CHUNK_BYTES: u64 = 128 << 20;
 
 self_cell!(
     /// The database and its families, which are looked up by name once.
@@ -68,16 +68,16 @@ pub(crate) struct Rocks {
     /// Bytes written since the last explicit flush.
     unflushed: AtomicU64,
     /// Must be the last field, so that it is dropped after the database is closed.
-    folder: Folder,
+    dir: StoreDir,
 }
 
 /// The store's directory. Dropping it deletes the files if the store was replaced.
-struct Folder {
+struct StoreDir {
     path: PathBuf,
     retired: AtomicBool,
 }
 
-impl Drop for Folder {
+impl Drop for StoreDir {
     fn drop(&mut self) {
         if !self.retired.load(Ordering::Relaxed) {
             return;
@@ -94,17 +94,17 @@ impl Drop for Folder {
 
 impl Rocks {
     pub(crate) fn open(path: &Path, options: &EngineOptions, cache: &Cache) -> Result<Self, OpenError> {
-        refuse_headless(path)?;
+        require_current_file(path)?;
         manifest::check(path)?;
         Self::with(path, options, cache, |store, families| DB::open_cf_descriptors(store, path, families))
     }
 
-    /// Opens an existing store read-only. RocksDB's info log goes to the directory `notes`.
-    pub(crate) fn open_to_look(
+    /// Opens an existing store read-only. RocksDB's info log goes to the directory `log_dir`.
+    pub(crate) fn open_read_only(
         path: &Path,
         options: &EngineOptions,
         cache: &Cache,
-        notes: &Path,
+        log_dir: &Path,
     ) -> Result<Self, OpenError> {
         if !path.join("CURRENT").exists() {
             return Err(OpenError::corrupt(path, "the file CURRENT is missing"));
@@ -113,7 +113,7 @@ impl Rocks {
         Self::with(path, options, cache, |store, families| {
             store.create_if_missing(false);
             store.create_missing_column_families(false);
-            store.set_db_log_dir(notes);
+            store.set_db_log_dir(log_dir);
             DB::open_cf_descriptors_read_only(store, path, families, false)
         })
     }
@@ -137,12 +137,12 @@ impl Rocks {
         let mut only_flushed = ReadOptions::default();
         only_flushed.set_read_tier(ReadTier::Persisted);
         let (rewritten, unflushed) = (AtomicI64::new(0), AtomicU64::new(0));
-        let folder = Folder { path: path.to_owned(), retired: AtomicBool::new(false) };
-        Ok(Self { open, without_log, only_flushed, floor, rewritten, unflushed, folder })
+        let dir = StoreDir { path: path.to_owned(), retired: AtomicBool::new(false) };
+        Ok(Self { open, without_log, only_flushed, floor, rewritten, unflushed, dir })
     }
 
     /// Ingests sorted tables into an empty store by moving them, without copying or rewriting.
-    pub(crate) fn take_over(&self, tables: &[(Family, PathBuf)]) {
+    pub(crate) fn ingest(&self, tables: &[(Family, PathBuf)]) {
         let mut moved = IngestExternalFileOptions::default();
         moved.set_move_files(true);
         for family in Family::ALL {
@@ -156,7 +156,7 @@ impl Rocks {
     }
 
     pub(crate) fn unlisted_tables(&self) -> Result<usize, OpenError> {
-        let path = &self.folder.path;
+        let path = &self.dir.path;
         let listed = self.db().live_files().map_err(|error| open_error(path, &error))?;
         for table in &listed {
             let file = self.path_of(table);
@@ -180,11 +180,11 @@ impl Rocks {
 
     /// Marks this store as replaced. Its files are deleted when the last reader drops it.
     pub(crate) fn retire(&self) {
-        self.folder.retired.store(true, Ordering::Relaxed);
+        self.dir.retired.store(true, Ordering::Relaxed);
     }
 
     fn path_of(&self, table: &LiveFile) -> PathBuf {
-        self.folder.path.join(table.name.trim_start_matches('/'))
+        self.dir.path.join(table.name.trim_start_matches('/'))
     }
 
     fn db(&self) -> &DB {
@@ -200,7 +200,7 @@ impl Rocks {
             let snapshot = rocks.db().snapshot();
             let mut get = ReadOptions::default();
             get.set_snapshot(&snapshot);
-            Seen { snapshot, get }
+            CachedSnapshot { snapshot, get }
         })
     }
 
@@ -243,16 +243,16 @@ impl Rocks {
             file.column_family_name == Family::Log.name() && file.end_key.as_ref().is_some_and(|end| *end <= last)
         };
         // Hold the files open so that they are freed gradually. RocksDB frees any others all at once.
-        let tables = self.live_files().into_iter().filter(goes).take(removal::MOST_WAITING);
+        let tables = self.live_files().into_iter().filter(goes).take(removal::MAX_WAITING);
         let held: Vec<_> = tables.filter_map(|table| removal::hold(&self.path_of(&table)).ok()).collect();
         // The upper bound is *inclusive*, so it must be a droppable key.
         self.db()
             .delete_file_in_range_cf(self.family(Family::Log), &FIRST.encode(), &last)
             .unwrap_or_else(|error| failed("drop history", &error));
-        held.into_iter().for_each(removal::let_go);
+        held.into_iter().for_each(removal::release);
     }
 
-    pub(crate) fn stale(&self, floor: Revision) -> Vec<Piece> {
+    pub(crate) fn stale(&self, floor: Revision) -> Vec<CompactionRange> {
         self.floor.fetch_max(floor.0, Ordering::Relaxed);
         let Some(last) = last_droppable(floor).filter(|_| self.worth_rewriting(floor)) else { return Vec::new() };
         self.rewritten.fetch_max(floor.0, Ordering::Relaxed);
@@ -260,9 +260,9 @@ impl Rocks {
         let to = Some(last.encode());
         let overlaps = |file: &&LiveFile| file.column_family_name == Family::Log.name() && file.start_key <= to;
         let bytes = files.iter().filter(overlaps).map(|file| file.size as u64).sum();
-        let mut pieces = vec![Piece { family: Family::Log, from: None, to, bytes }];
-        pieces.extend([Family::Idx, Family::Gone].into_iter().flat_map(|family| pieces_of(family, &files)));
-        pieces
+        let mut chunks = vec![CompactionRange { family: Family::Log, from: None, to, bytes }];
+        chunks.extend([Family::Idx, Family::Gone].into_iter().flat_map(|family| compaction_ranges_of(family, &files)));
+        chunks
     }
 
     fn worth_rewriting(&self, floor: Revision) -> bool {
@@ -277,11 +277,11 @@ impl Rocks {
         floor.0 > since && (floor.0 - since).saturating_mul(REWRITE_PART) >= newest.0 - since
     }
 
-    pub(crate) fn pieces(&self) -> Vec<Piece> {
+    pub(crate) fn compaction_ranges(&self) -> Vec<CompactionRange> {
         self.flush();
         let files = self.live_files();
         let has_files = |family: &Family| files.iter().any(|file| file.column_family_name == family.name());
-        Family::ALL.into_iter().filter(has_files).flat_map(|family| pieces_of(family, &files)).collect()
+        Family::ALL.into_iter().filter(has_files).flat_map(|family| compaction_ranges_of(family, &files)).collect()
     }
 
     /// Returns the live files, sorted by start key.
@@ -291,13 +291,13 @@ impl Rocks {
         files
     }
 
-    pub(crate) fn compact(&self, piece: &Piece) {
+    pub(crate) fn compact(&self, range: &CompactionRange) {
         let mut options = CompactOptions::default();
         // Allow concurrent compactions, so that this one does not stall writers.
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        let family = self.family(piece.family);
-        self.db().compact_range_cf_opt(family, piece.from.as_deref(), piece.to.as_deref(), &options);
+        let family = self.family(range.family);
+        self.db().compact_range_cf_opt(family, range.from.as_deref(), range.to.as_deref(), &options);
     }
 
     /// Sums a property over all families.
@@ -333,19 +333,19 @@ impl Rocks {
 
 /// Splits a family into ranges by grouping the files of its deepest level. Data in higher levels or memtables is
 /// compacted with the range that it overlaps.
-fn pieces_of(family: Family, files: &[LiveFile]) -> Vec<Piece> {
+fn compaction_ranges_of(family: Family, files: &[LiveFile]) -> Vec<CompactionRange> {
     let own = || files.iter().filter(|file| file.column_family_name == family.name());
     let deepest = own().map(|file| file.level).max();
-    let (mut pieces, mut from, mut bytes) = (Vec::new(), None, 0);
+    let (mut chunks, mut from, mut bytes) = (Vec::new(), None, 0);
     for file in own().filter(|file| Some(file.level) == deepest) {
         bytes += file.size as u64;
-        if bytes >= PIECE_BYTES {
-            pieces.push(Piece { family, from: from.take(), to: file.end_key.clone(), bytes });
+        if bytes >= CHUNK_BYTES {
+            chunks.push(CompactionRange { family, from: from.take(), to: file.end_key.clone(), bytes });
             (from, bytes) = (file.end_key.clone(), 0);
         }
     }
-    pieces.push(Piece { family, from, to: None, bytes });
-    pieces
+    chunks.push(CompactionRange { family, from, to: None, bytes });
+    chunks
 }
 
 /// Sorts before all changes.
@@ -357,7 +357,7 @@ fn last_droppable(floor: Revision) -> Option<Key<'static>> {
 }
 
 /// Rejects a directory with tables but no `CURRENT` file. RocksDB would treat it as new and delete the tables.
-fn refuse_headless(path: &Path) -> Result<(), OpenError> {
+fn require_current_file(path: &Path) -> Result<(), OpenError> {
     let io = |error: std::io::Error| OpenError::io(path, &error);
     std::fs::create_dir_all(path).map_err(io)?;
     if path.join("CURRENT").exists() {
@@ -373,7 +373,7 @@ fn refuse_headless(path: &Path) -> Result<(), OpenError> {
 }
 
 /// A snapshot with its options for point reads, cached because creating them costs as much as a read.
-struct Seen<'a> {
+struct CachedSnapshot<'a> {
     snapshot: Snapshot<'a>,
     get: ReadOptions,
 }
@@ -383,7 +383,7 @@ self_cell!(
     pub(crate) struct RocksView {
         owner: Arc<Rocks>,
         #[covariant]
-        dependent: Seen,
+        dependent: CachedSnapshot,
     }
 );
 
@@ -410,7 +410,7 @@ impl RawView for RocksView {
         values.into_iter().map(value).collect()
     }
 
-    /// If `gave_up` is given, the scan stops after skipping [`MOST_SKIPPED`] entries and sets it.
+    /// If `gave_up` is given, the scan stops after skipping [`MAX_SKIPPED`] entries and sets it.
     fn scan<'a>(
         &'a self,
         family: Family,
@@ -423,7 +423,7 @@ impl RawView for RocksView {
             options.set_iterate_upper_bound(to);
         }
         if gave_up.is_some() {
-            options.set_max_skippable_internal_keys(MOST_SKIPPED);
+            options.set_max_skippable_internal_keys(MAX_SKIPPED);
         }
         let mut cursor = RocksCursor { inner: self.iterator(family, options), gave_up };
         cursor.seek(from);

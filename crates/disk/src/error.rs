@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use conclave_storage::engine::{
-    OpenError, condemn,
+    OpenError,
     error::{ADVICE_CORRUPT, ADVICE_SPACE, stop},
+    exit_on_corruption,
 };
 
 const ADVICE_IO: &str = "No acknowledged write was lost: unflushed writes are in the Raft log. Check the kernel log \
@@ -54,7 +55,7 @@ fn advice(error: &rocksdb::Error) -> &'static str {
 #[cold]
 pub(crate) fn failed(action: &str, error: &rocksdb::Error) -> ! {
     let cause = match error.kind() {
-        rocksdb::ErrorKind::Corruption => condemn(&format!("cannot {action}: {error}")),
+        rocksdb::ErrorKind::Corruption => exit_on_corruption(&format!("cannot {action}: {error}")),
         _ if is_full(error) => "disk-full",
         _ => "disk-failed",
     };

@@ -28,7 +28,7 @@ pub fn open(path: &Path, options: &EngineOptions) -> Result<Engine, OpenError> {
 /// # Errors
 /// Fails if the store is missing, corrupt or inaccessible.
 pub fn open_read_only(path: &Path, options: &EngineOptions, log_dir: &Path) -> Result<Engine, OpenError> {
-    Ok(Engine::new(Arc::new(Stores::open_to_look(path, options, log_dir)?), options))
+    Ok(Engine::new(Arc::new(Stores::open_read_only(path, options, log_dir)?), options))
 }
 
 /// Opens RocksDB stores for crates that do not depend on this one.

@@ -20,12 +20,12 @@ const MASK: u32 = 0xa282_ead8;
 const LAST_TYPE: u8 = 4;
 
 /// Rejects a store with a corrupt manifest. A missing manifest is left for RocksDB to report.
-pub(crate) fn check(folder: &Path) -> Result<(), OpenError> {
-    let Ok(current) = std::fs::read_to_string(folder.join("CURRENT")) else { return Ok(()) };
-    let path = folder.join(current.trim_end());
+pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
+    let Ok(current) = std::fs::read_to_string(dir.join("CURRENT")) else { return Ok(()) };
+    let path = dir.join(current.trim_end());
     // An empty `CURRENT` resolves to the directory itself.
     let Some(mut file) = File::open(&path).ok().filter(|_| path.is_file()) else { return Ok(()) };
-    let mut unsound = None;
+    let mut invalid = None;
     for number in 0.. {
         let mut block = Vec::with_capacity(BLOCK);
         let read = file.by_ref().take(BLOCK as u64).read_to_end(&mut block);
@@ -34,18 +34,18 @@ pub(crate) fn check(folder: &Path) -> Result<(), OpenError> {
             break;
         }
         let found = inspect(&block);
-        let rotten = match found {
-            Found::Rotten(at) => Some(at),
+        let corrupt = match found {
+            Found::Corrupt(at) => Some(at),
             // A later valid record proves that the invalid one was once complete.
-            _ if unsound.is_some() && sound_at(&block, 0).is_some() => unsound,
+            _ if invalid.is_some() && valid_record_len(&block, 0).is_some() => invalid,
             _ => None,
         };
-        if let Some(at) = rotten {
-            let at = if unsound.is_some() { at } else { number * BLOCK + at };
+        if let Some(at) = corrupt {
+            let at = if invalid.is_some() { at } else { number * BLOCK + at };
             return Err(OpenError::corrupt(&path, format!("the record at byte {at} is damaged")));
         }
-        if let (Found::Torn(at), None) = (found, unsound) {
-            unsound = Some(number * BLOCK + at);
+        if let (Found::Torn(at), None) = (found, invalid) {
+            invalid = Some(number * BLOCK + at);
         }
     }
     Ok(())
@@ -53,28 +53,30 @@ pub(crate) fn check(folder: &Path) -> Result<(), OpenError> {
 
 #[derive(Clone, Copy)]
 enum Found {
-    Sound,
+    Intact,
     /// Unreadable from this offset, possibly because of an interrupted write.
     Torn(usize),
-    Rotten(usize),
+    Corrupt(usize),
 }
 
 fn inspect(block: &[u8]) -> Found {
     let mut at = 0;
     while block.len() - at >= HEADER {
-        match sound_at(block, at) {
+        match valid_record_len(block, at) {
             Some(length) => at += length,
-            None if block[at + 6] > LAST_TYPE => return Found::Rotten(at),
-            None if (at + 1..block.len()).any(|later| sound_at(block, later).is_some()) => return Found::Rotten(at),
+            None if block[at + 6] > LAST_TYPE => return Found::Corrupt(at),
+            None if (at + 1..block.len()).any(|later| valid_record_len(block, later).is_some()) => {
+                return Found::Corrupt(at);
+            }
             None => return Found::Torn(at),
         }
     }
     // The remainder is padding or, in the last block, an incomplete header.
-    Found::Sound
+    Found::Intact
 }
 
 /// Returns the record's length including its header, if it is valid.
-fn sound_at(block: &[u8], at: usize) -> Option<usize> {
+fn valid_record_len(block: &[u8], at: usize) -> Option<usize> {
     let head = block.get(at..)?.first_chunk::<HEADER>()?;
     let masked = u32::from_le_bytes([head[0], head[1], head[2], head[3]]);
     let length = HEADER + usize::from(u16::from_le_bytes([head[4], head[5]]));

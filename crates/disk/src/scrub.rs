@@ -14,7 +14,7 @@ use crate::{manifest, stores};
 /// Bytes read before reopening. An open store pins files that the member has since deleted.
 const STEP_BYTES: usize = 256 << 20;
 /// Bytes per disk read, and between pauses.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// The progress of one scrub.
 pub(crate) struct RocksScrub {
@@ -32,18 +32,18 @@ impl Scrub for RocksScrub {
         self.family == Family::ALL.len()
     }
 
-    fn step(&mut self, rest: &mut dyn FnMut(usize) -> bool) -> Result<(), String> {
-        let trouble = match stores::current_place(&self.path).and_then(|path| manifest::check(&path).map(|()| path)) {
+    fn step(&mut self, pause: &mut dyn FnMut(usize) -> bool) -> Result<(), String> {
+        let problem = match stores::current_dir(&self.path).and_then(|path| manifest::check(&path).map(|()| path)) {
             Err(OpenError::Corrupt(damage)) => return Err(damage),
             Err(other) => other.to_string(),
-            Ok(path) => match self.read(&path, rest) {
+            Ok(path) => match self.read(&path, pause) {
                 Ok(()) => return Ok(()),
                 Err(error) if is_damage(&error) => return Err(error.to_string()),
                 Err(other) => other.to_string(),
             },
         };
         // Errors such as too many open files do not justify discarding the state.
-        tracing::warn!(target: "conclave", trouble, family = Family::ALL[self.family].name(), "scrub skipped a table");
+        tracing::warn!(target: "conclave", problem, family = Family::ALL[self.family].name(), "scrub skipped a table");
         (self.family, self.from) = (self.family + 1, Vec::new());
         Ok(())
     }
@@ -54,7 +54,7 @@ impl RocksScrub {
         Self { path: path.to_owned(), family: 0, from: Vec::new() }
     }
 
-    fn read(&mut self, path: &Path, rest: &mut dyn FnMut(usize) -> bool) -> Result<(), rocksdb::Error> {
+    fn read(&mut self, path: &Path, pause: &mut dyn FnMut(usize) -> bool) -> Result<(), rocksdb::Error> {
         let (mut options, mut table) = (Options::default(), BlockBasedOptions::default());
         table.disable_cache();
         options.set_block_based_table_factory(&table);
@@ -64,16 +64,17 @@ impl RocksScrub {
         options.set_use_direct_reads(rustix::fs::open(path.join("CURRENT"), OFlags::DIRECT, Mode::empty()).is_ok());
         let families = Family::ALL.map(|family| (family.name(), options.clone()));
         let db = DB::open_cf_with_opts_for_read_only(&options, path, families, false)?;
-        let (mut read, mut rested) = (0, 0);
+        let (mut read, mut pauses) = (0, 0);
         while let Some(family) = Family::ALL.get(self.family) {
-            let mut how = ReadOptions::default();
-            how.set_readahead_size(PIECE_BYTES);
-            let mut cursor = db.raw_iterator_cf_opt(db.cf_handle(family.name()).expect("it was just opened"), how);
+            let mut read_options = ReadOptions::default();
+            read_options.set_readahead_size(CHUNK_BYTES);
+            let mut cursor =
+                db.raw_iterator_cf_opt(db.cf_handle(family.name()).expect("it was just opened"), read_options);
             cursor.seek(&self.from);
             while let Some((key, value)) = cursor.item() {
-                if read >= rested + PIECE_BYTES {
-                    let proceed = rest(read - rested);
-                    (self.from, rested) = (key.to_vec(), read);
+                if read >= pauses + CHUNK_BYTES {
+                    let proceed = pause(read - pauses);
+                    (self.from, pauses) = (key.to_vec(), read);
                     if read >= STEP_BYTES || !proceed {
                         return Ok(());
                     }
@@ -90,6 +91,8 @@ impl RocksScrub {
 
 /// While opening a store, RocksDB reports any unreadable table as corruption, regardless of the OS error.
 fn is_damage(error: &rocksdb::Error) -> bool {
-    let says = |words| error.as_ref().contains(words);
-    says("No such file") || says("Input/output error") || (error.kind() == ErrorKind::Corruption && !says("IO error"))
+    let contains = |words| error.as_ref().contains(words);
+    contains("No such file")
+        || contains("Input/output error")
+        || (error.kind() == ErrorKind::Corruption && !contains("IO error"))
 }

@@ -21,7 +21,7 @@ use arc_swap::{ArcSwap, Guard};
 use bytes::Bytes;
 use conclave_storage::{
     engine::{
-        Batch, EngineOptions, Family, MetaKey, OpenError, Piece, Size,
+        Batch, CompactionRange, EngineOptions, Family, MetaKey, OpenError, Size,
         backend::{Backend, RawReplacement, RawView, Scrub},
     },
     types::Revision,
@@ -49,20 +49,20 @@ pub(crate) struct Stores {
 impl Stores {
     pub(crate) fn open(path: &Path, options: &EngineOptions) -> Result<Self, OpenError> {
         on(path, fs::create_dir_all(path))?;
-        let Found { number, left } = Found::look(path)?;
+        let Found { number, leftovers } = Found::scan(path)?;
         let cache = tuning::cache(options);
-        let store = Rocks::open(&place(path, number), options, &cache)?;
+        let store = Rocks::open(&store_dir(path, number), options, &cache)?;
         // Remove leftovers only while holding the lock, or they could belong to a running process.
-        for left in left {
-            remove(&left)?;
+        for leftovers in leftovers {
+            remove(&leftovers)?;
         }
         Ok(Self::of(path, options, cache, store))
     }
 
-    /// Opens an existing store read-only. RocksDB's info log goes to the directory `notes`.
-    pub(crate) fn open_to_look(path: &Path, options: &EngineOptions, notes: &Path) -> Result<Self, OpenError> {
+    /// Opens an existing store read-only. RocksDB's info log goes to the directory `log_dir`.
+    pub(crate) fn open_read_only(path: &Path, options: &EngineOptions, log_dir: &Path) -> Result<Self, OpenError> {
         let cache = tuning::cache(options);
-        let store = Rocks::open_to_look(&current_place(path)?, options, &cache, notes)?;
+        let store = Rocks::open_read_only(&current_dir(path)?, options, &cache, log_dir)?;
         Ok(Self::of(path, options, cache, store))
     }
 
@@ -76,12 +76,12 @@ impl Stores {
 
     /// Starts a replacement store, discarding any unfinished one.
     fn tables(&self) -> Result<Tables, OpenError> {
-        let folder = self.path.join(TABLES);
-        remove(&folder)?;
+        let dir = self.path.join(TABLES);
+        remove(&dir)?;
         remove(&self.path.join(NEXT))?;
-        on(&folder, fs::create_dir(&folder))?;
+        on(&dir, fs::create_dir(&dir))?;
         let (options, cache) = (self.options.clone(), self.cache.clone());
-        Ok(Tables { folder, options, cache, open: None, written: Vec::new() })
+        Ok(Tables { dir, options, cache, open: None, written: Vec::new() })
     }
 
     /// Builds a store from `tables` and durably makes it current. Existing readers keep the old store, whose files are
@@ -89,12 +89,12 @@ impl Stores {
     fn replace(&self, tables: Tables) -> Result<(), OpenError> {
         let next = self.path.join(NEXT);
         let written = tables.finish();
-        Rocks::open(&next, &self.options, &self.cache)?.take_over(&written);
-        let place = place(&self.path, Found::look(&self.path)?.number + 1);
+        Rocks::open(&next, &self.options, &self.cache)?.ingest(&written);
+        let index = store_dir(&self.path, Found::scan(&self.path)?.number + 1);
         sync(&next)?;
-        on(&place, fs::rename(&next, &place))?;
+        on(&index, fs::rename(&next, &index))?;
         sync(&self.path)?;
-        let store = Rocks::open(&place, &self.options, &self.cache)?;
+        let store = Rocks::open(&index, &self.options, &self.cache)?;
         self.current.swap(Arc::new(store)).retire();
         remove(&self.path.join(TABLES))
     }
@@ -129,16 +129,16 @@ impl Backend for Stores {
         self.current().drop_history(floor);
     }
 
-    fn stale(&self, floor: Revision) -> Vec<Piece> {
+    fn stale(&self, floor: Revision) -> Vec<CompactionRange> {
         self.current().stale(floor)
     }
 
-    fn pieces(&self) -> Vec<Piece> {
-        self.current().pieces()
+    fn compaction_ranges(&self) -> Vec<CompactionRange> {
+        self.current().compaction_ranges()
     }
 
-    fn compact(&self, piece: &Piece) {
-        self.current().compact(piece);
+    fn compact(&self, range: &CompactionRange) {
+        self.current().compact(range);
     }
 
     fn unlisted_tables(&self) -> Result<usize, OpenError> {
@@ -170,12 +170,12 @@ impl RawReplacement for Replacement {
 }
 
 /// Returns the current store's directory.
-pub(crate) fn current_place(path: &Path) -> Result<PathBuf, OpenError> {
-    Ok(place(path, Found::look(path)?.number))
+pub(crate) fn current_dir(path: &Path) -> Result<PathBuf, OpenError> {
+    Ok(store_dir(path, Found::scan(path)?.number))
 }
 
 /// Returns the directory of store `number`.
-fn place(path: &Path, number: u64) -> PathBuf {
+fn store_dir(path: &Path, number: u64) -> PathBuf {
     if number == 0 { path.to_owned() } else { path.join(number.to_string()) }
 }
 
@@ -183,12 +183,12 @@ struct Found {
     /// The current store's number.
     number: u64,
     /// Leftover files and directories of older or unfinished stores.
-    left: Vec<PathBuf>,
+    leftovers: Vec<PathBuf>,
 }
 
 impl Found {
-    fn look(path: &Path) -> Result<Self, OpenError> {
-        let (mut numbers, mut files, mut left) = (Vec::new(), Vec::new(), Vec::new());
+    fn scan(path: &Path) -> Result<Self, OpenError> {
+        let (mut numbers, mut files, mut leftovers) = (Vec::new(), Vec::new(), Vec::new());
         for entry in on(path, fs::read_dir(path))? {
             let entry = on(path, entry)?;
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -197,16 +197,16 @@ impl Found {
             } else if let Ok(number) = name.parse() {
                 numbers.push(number);
             } else if [TABLES, NEXT].contains(&name.as_str()) {
-                left.push(entry.path());
+                leftovers.push(entry.path());
             }
         }
         numbers.sort_unstable();
         let number = numbers.pop();
         if number.is_some() {
-            left.extend(files);
+            leftovers.extend(files);
         }
-        left.extend(numbers.into_iter().map(|older| place(path, older)));
-        Ok(Self { number: number.unwrap_or(0), left })
+        leftovers.extend(numbers.into_iter().map(|older| store_dir(path, older)));
+        Ok(Self { number: number.unwrap_or(0), leftovers })
     }
 }
 
@@ -221,8 +221,8 @@ fn remove(path: &Path) -> Result<(), OpenError> {
     }
 }
 
-fn sync(folder: &Path) -> Result<(), OpenError> {
-    on(folder, File::open(folder).and_then(|folder| folder.sync_all()))
+fn sync(dir: &Path) -> Result<(), OpenError> {
+    on(dir, File::open(dir).and_then(|dir| dir.sync_all()))
 }
 
 type Writer<'a> = SstFileWriter<'a>;
@@ -238,7 +238,7 @@ self_cell!(
 
 /// The tables of a replacement store, written in key order.
 struct Tables {
-    folder: PathBuf,
+    dir: PathBuf,
     options: EngineOptions,
     cache: Cache,
     open: Option<Open>,
@@ -264,7 +264,7 @@ impl Tables {
             table.file_size()
         });
         if size - open.synced >= SYNC_BYTES {
-            on(&self.folder, open.file.sync_data()).unwrap_or_else(|error| error.stop());
+            on(&self.dir, open.file.sync_data()).unwrap_or_else(|error| error.stop());
             open.synced = size;
         }
         self.open = Some(open);
@@ -274,7 +274,7 @@ impl Tables {
     }
 
     fn begin(&mut self, family: Family) -> Open {
-        let path = self.folder.join(format!("{}.sst", self.written.len()));
+        let path = self.dir.join(format!("{}.sst", self.written.len()));
         let options = tuning::family(family, &self.options, &self.cache, &Arc::default());
         let table = Table::new(options, |options| {
             let table = SstFileWriter::create(options);

@@ -139,12 +139,12 @@ fn same(read: &impl Read, model: &Model) -> bool {
 fn the_memory_engine_keeps_a_prefix_of_writes_after_a_crash() {
     let mut rollbacks = 0;
     for seed in 0..40 {
-        let mut twin = MemoryEngine::new(seed);
-        script(twin.clone().into(), seed, &mut |_, rng| {
-            twin = twin.crash(rng);
-            twin.clone().into()
+        let mut memory = MemoryEngine::new(seed);
+        script(memory.clone().into(), seed, &mut |_, rng| {
+            memory = memory.crash(rng);
+            memory.clone().into()
         });
-        rollbacks += twin.counts().rollbacks;
+        rollbacks += memory.counts().rollbacks;
     }
     assert!(rollbacks > 100, "crashes must lose batches, or the test shows nothing: {rollbacks}");
 }
@@ -152,8 +152,8 @@ fn the_memory_engine_keeps_a_prefix_of_writes_after_a_crash() {
 #[test]
 fn rocksdb_loses_only_an_unflushed_suffix_after_a_crash() {
     for seed in 0..3 {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().to_owned();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().to_owned();
         let mut current = path.join("0");
         script(crate::open(&current, &small()).unwrap(), seed, &mut |engine, rng| {
             let copy = path.join(rng.random::<u64>().to_string());
@@ -220,8 +220,8 @@ fn survivors(engine: &Engine) -> (Vec<i64>, Vec<i64>, Vec<i64>) {
 
 #[test]
 fn history_is_dropped_only_up_to_the_floor() {
-    let folder = tempfile::tempdir().unwrap();
-    for engine in [Engine::memory(), crate::open(folder.path(), &small()).unwrap()] {
+    let dir = tempfile::tempdir().unwrap();
+    for engine in [Engine::memory(), crate::open(dir.path(), &small()).unwrap()] {
         write_history(&engine);
         engine.drop_history(Revision(40));
         let (log, idx, gone) = survivors(&engine);
@@ -237,17 +237,17 @@ fn history_is_dropped_only_up_to_the_floor() {
 #[test]
 fn dropped_history_stays_dropped_in_a_crash() {
     let mut rng = ChaCha8Rng::seed_from_u64(5);
-    let twin = MemoryEngine::new(5);
-    write_history(&twin.clone().into());
-    let engine = Engine::from(twin.clone());
+    let memory = MemoryEngine::new(5);
+    write_history(&memory.clone().into());
+    let engine = Engine::from(memory.clone());
     engine.rewrite_history(Revision(90));
-    assert_eq!(survivors(&twin.crash(&mut rng).into()).0, (90..=100).collect::<Vec<_>>());
+    assert_eq!(survivors(&memory.crash(&mut rng).into()).0, (90..=100).collect::<Vec<_>>());
 }
 
 #[test]
 fn flushed_values_are_reported_as_persisted() {
-    let folder = tempfile::tempdir().unwrap();
-    for engine in [Engine::from(MemoryEngine::new(3)), crate::open(folder.path(), &small()).unwrap()] {
+    let dir = tempfile::tempdir().unwrap();
+    for engine in [Engine::from(MemoryEngine::new(3)), crate::open(dir.path(), &small()).unwrap()] {
         let put = |value: &'static [u8]| {
             let mut batch = Batch::new(engine.view());
             batch.put(&Key::Meta(MetaKey::Applied), Bytes::from_static(value));
@@ -264,9 +264,9 @@ fn flushed_values_are_reported_as_persisted() {
 
 #[test]
 fn opening_a_store_in_use_fails() {
-    let folder = tempfile::tempdir().unwrap();
-    let _held = crate::open(folder.path(), &small()).unwrap();
-    let error = crate::open(folder.path(), &small()).err().expect("two processes must not share a store");
+    let dir = tempfile::tempdir().unwrap();
+    let _held = crate::open(dir.path(), &small()).unwrap();
+    let error = crate::open(dir.path(), &small()).err().expect("two processes must not share a store");
     assert!(matches!(&error, OpenError::Locked(text) if text.contains("in use")), "{error}");
 }
 

@@ -24,9 +24,9 @@ const SMALLEST_MEMTABLE: usize = 256 << 10;
 
 /// Maximum bytes per second for flushes and compactions. RocksDB tunes the rate down to a twentieth of this, and raises
 /// it by 5% per hundred refills. See `docs/decisions/storage.md`.
-const MOST_WRITTEN: i64 = 2_000_000_000;
+const MAX_WRITE_RATE: i64 = 2_000_000_000;
 /// The rate limiter's refill period. It is short, so that client writes queue behind little background I/O.
-const HANDED_OUT_US: i64 = 2_000;
+const REFILL_PERIOD_US: i64 = 2_000;
 
 /// Memtable arena block size, small enough for malloc to reuse. The default 1 MB blocks are mapped and zeroed again
 /// each time, which costs 5% of apply time.
@@ -67,7 +67,7 @@ pub(crate) fn store(options: &EngineOptions, cache: &Cache) -> Options {
     store.set_max_open_files(options.max_open_files);
     // Throttle background writes, which would delay Raft log syncs on the same disk.
     store.set_bytes_per_sync(WRITTEN_BACK_BYTES);
-    store.set_auto_tuned_ratelimiter(MOST_WRITTEN, HANDED_OUT_US, 10);
+    store.set_auto_tuned_ratelimiter(MAX_WRITE_RATE, REFILL_PERIOD_US, 10);
     // Unlink large files on a RocksDB thread, not in the reader that releases them.
     store.set_avoid_unnecessary_blocking_io(true);
     // Without a WAL, every flush is recorded in the manifest. The default of 1 GB would slow start-up.

@@ -8,22 +8,22 @@ use std::{
 
 /// Connection limits and current counts.
 #[derive(Debug)]
-pub struct Places {
-    taken: Mutex<Taken>,
+pub struct ConnectionLimits {
+    counts: Mutex<ConnectionCounts>,
     max: usize,
     max_per_address: usize,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
-    in_all: usize,
+struct ConnectionCounts {
+    total: usize,
     /// Contains only addresses with open connections.
     by_address: BTreeMap<IpAddr, usize>,
 }
 
 /// One connection's slot, released on drop.
-pub struct Place {
-    places: Arc<Places>,
+pub struct ConnectionSlot {
+    limits: Arc<ConnectionLimits>,
     from: Option<IpAddr>,
 }
 
@@ -31,58 +31,58 @@ pub struct Place {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Full {
     #[error("reached the limit set by --max-connections or by the open file limit")]
-    InAll,
+    Total,
     #[error("this address reached --max-connections-per-address")]
     Address,
 }
 
-impl Places {
+impl ConnectionLimits {
     #[must_use]
     pub fn new(max: usize, max_per_address: usize) -> Arc<Self> {
-        Arc::new(Self { taken: Mutex::default(), max, max_per_address })
+        Arc::new(Self { counts: Mutex::default(), max, max_per_address })
     }
 
     /// Takes a slot. `from` is `None` for a connection without a network address.
     ///
     /// # Errors
     /// Returns the limit that was reached.
-    pub fn take(self: &Arc<Self>, from: Option<IpAddr>) -> Result<Place, Full> {
+    pub fn take(self: &Arc<Self>, from: Option<IpAddr>) -> Result<ConnectionSlot, Full> {
         let mut taken = self.lock();
-        if taken.in_all >= self.max {
-            return Err(Full::InAll);
+        if taken.total >= self.max {
+            return Err(Full::Total);
         }
         if let Some(from) = from {
-            let there = taken.by_address.get(&from).copied().unwrap_or_default();
-            if there >= self.max_per_address {
+            let existing = taken.by_address.get(&from).copied().unwrap_or_default();
+            if existing >= self.max_per_address {
                 return Err(Full::Address);
             }
-            taken.by_address.insert(from, there + 1);
+            taken.by_address.insert(from, existing + 1);
         }
-        taken.in_all += 1;
-        Ok(Place { places: Arc::clone(self), from })
+        taken.total += 1;
+        Ok(ConnectionSlot { limits: Arc::clone(self), from })
     }
 
     /// Returns whether no slot is taken and no address is tracked.
     #[cfg(any(test, feature = "testing"))]
     pub fn are_free(&self) -> bool {
         let taken = self.lock();
-        taken.by_address.is_empty() && taken.in_all == 0
+        taken.by_address.is_empty() && taken.total == 0
     }
 
     /// Ignores poisoning: nothing panics in the middle of an update.
-    fn lock(&self) -> MutexGuard<'_, Taken> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, ConnectionCounts> {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut taken = self.places.lock();
-        taken.in_all -= 1;
+        let mut taken = self.limits.lock();
+        taken.total -= 1;
         let Some(from) = self.from else { return };
-        if let Some(there) = taken.by_address.get_mut(&from) {
-            *there -= 1;
-            if *there == 0 {
+        if let Some(existing) = taken.by_address.get_mut(&from) {
+            *existing -= 1;
+            if *existing == 0 {
                 taken.by_address.remove(&from);
             }
         }

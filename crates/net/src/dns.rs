@@ -25,7 +25,7 @@ pub struct Resolver(TokioResolver);
 
 impl Resolver {
     /// Reads the system's configuration.
-    pub fn of_the_system() -> Result<Self, String> {
+    pub fn from_system() -> Result<Self, String> {
         let file = std::fs::read("/etc/resolv.conf").unwrap_or_default();
         parse(&file).and_then(Self::new).map_err(|error| format!("cannot use /etc/resolv.conf: {error}"))
     }
@@ -46,7 +46,7 @@ impl Resolver {
             Err(error) if error.is_no_records_found() => return Err(format!("lookup {name}: no such host")),
             Err(error) => return Err(format!("lookup {name}: {error}")),
         };
-        let records = response.answers().iter().filter_map(|answer| match &answer.data {
+        let records = response.answers().iter().filter_map(|reply| match &reply.data {
             RData::SRV(srv) => Some(Record { priority: srv.priority, target: srv.target.to_ascii(), port: srv.port }),
             _ => None,
         });
@@ -67,7 +67,7 @@ fn parse(file: &[u8]) -> Result<(ResolverConfig, ResolverOpts), NetError> {
 /// # Errors
 /// Fails if there are no records.
 pub async fn for_clients(domain: &str, service: &str) -> Result<Vec<(u16, Url)>, String> {
-    let resolver = Resolver::of_the_system()?;
+    let resolver = Resolver::from_system()?;
     let suffix = if service.is_empty() { String::new() } else { format!("-{service}") };
     let (mut found, mut failed) = (Vec::new(), Vec::new());
     for (tls, name) in [(true, "etcd-client-ssl"), (false, "etcd-client")] {
@@ -75,7 +75,7 @@ pub async fn for_clients(domain: &str, service: &str) -> Result<Vec<(u16, Url)>,
             Ok(records) => found.extend(records.into_iter().map(|Record { priority, target, port }| {
                 (priority, Url { tls, host: target.trim_end_matches('.').to_owned(), port })
             })),
-            Err(why) => failed.push(why),
+            Err(reason) => failed.push(reason),
         }
     }
     if found.is_empty() { Err(failed.join("; ")) } else { Ok(found) }

@@ -80,12 +80,12 @@ pub fn url_mismatch(name: &str, listed: &[String], advertised: &[String]) -> Str
 ///
 /// # Errors
 /// If a URL is invalid or a host cannot be resolved.
-pub fn same_urls(left: &[String], right: &[String]) -> Result<bool, String> {
-    let (left, right) = (Endpoint::parse_list(&left.join(","))?, Endpoint::parse_list(&right.join(","))?);
-    if without_hosts(&left) != without_hosts(&right) {
+pub fn same_urls(remaining: &[String], right: &[String]) -> Result<bool, String> {
+    let (remaining, right) = (Endpoint::parse_list(&remaining.join(","))?, Endpoint::parse_list(&right.join(","))?);
+    if without_hosts(&remaining) != without_hosts(&right) {
         return Ok(false);
     }
-    Ok(contains_all(&left, &right)? && contains_all(&right, &left)?)
+    Ok(contains_all(&remaining, &right)? && contains_all(&right, &remaining)?)
 }
 
 fn contains_all(list: &[Endpoint], wanted: &[Endpoint]) -> Result<bool, String> {

@@ -37,14 +37,14 @@ impl Service<http::Request<Body>> for Connection {
     }
 }
 
-/// Connects within `patience` and makes the call. `server` is a URL without a path. An empty token is not sent.
+/// Connects within `time_limit` and makes the call. `server` is a URL without a path. An empty token is not sent.
 /// tonic limits the response to 4 MiB.
 ///
 /// # Errors
 /// Returns a human-readable description of the failure.
 pub async fn call<Reply: Message + Default + 'static, S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     connecting: impl Future<Output = io::Result<S>>,
-    patience: Duration,
+    time_limit: Duration,
     server: &str,
     token: &str,
     path: &str,
@@ -56,7 +56,7 @@ pub async fn call<Reply: Message + Default + 'static, S: AsyncRead + AsyncWrite 
     if !token.is_empty() {
         request.metadata_mut().insert("token", token.parse().map_err(|error| format!("invalid token: {error}"))?);
     }
-    let stream = timeout(patience, connecting).await;
+    let stream = timeout(time_limit, connecting).await;
     let stream = stream.map_err(|_| "connection timed out".to_owned())?.map_err(|error| error.to_string())?;
     let (sender, connection) =
         http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(|error| error.to_string())?;

@@ -64,7 +64,7 @@ use conclave_storage::types::{ClusterId, LogIndex, MemberId, Revision, Term};
 
 /// The result of an applied proposal.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct ProposalResult {
     pub reply: Reply,
     pub revision: Revision,
     pub term: Term,

@@ -28,9 +28,9 @@ pub struct Failure {
     pub text: String,
 }
 
-/// Sets the termination log for [`Failure::tell`]. Only the first call has an effect. The file is never created: a
+/// Sets the termination log for [`Failure::report`]. Only the first call has an effect. The file is never created: a
 /// container provides it, and it is of no use elsewhere.
-pub fn tell_in(termination_log: PathBuf) {
+pub fn set_termination_log(termination_log: PathBuf) {
     let _ = TERMINATION_LOG.set(termination_log);
 }
 
@@ -53,7 +53,7 @@ impl Failure {
     }
 
     /// Reports the failure to the log, standard error and the termination log.
-    pub fn tell(&self) {
+    pub fn report(&self) {
         tracing::error!(target: "conclave", error = self.text, cause = self.cause, "fatal error");
         let line = self.line();
         // Not `eprintln!`: the test harness would capture the line and lose it at the exit.
@@ -70,7 +70,7 @@ impl Failure {
     /// Reports the failure and exits immediately. A normal exit would run C++ exit handlers while threads still use
     /// those libraries. All acknowledged writes are already on disk.
     pub fn stop(&self) -> ! {
-        self.tell();
+        self.report();
         signal_hook::low_level::exit(self.code)
     }
 
@@ -94,16 +94,16 @@ mod tests {
 
     #[test]
     fn failures_are_written_to_the_termination_log() {
-        let temp = tempfile::tempdir().expect("a folder");
+        let temp = tempfile::tempdir().expect("create a directory");
         let file = temp.path().join("log");
-        tell_in(file.clone());
+        set_termination_log(file.clone());
         let failure = Failure::of_disk(75, io::ErrorKind::StorageFull, "no room".to_owned());
-        failure.tell();
+        failure.report();
         assert!(!file.exists(), "the file is not made");
         std::fs::write(&file, "something longer ".repeat(1000)).expect("written");
-        failure.tell();
-        let told: serde_json::Value = serde_json::from_slice(&std::fs::read(&file).expect("read")).expect("JSON");
-        assert_eq!(told, json!({ "exit": 75, "cause": "disk-full", "message": "no room" }));
+        failure.report();
+        let reported: serde_json::Value = serde_json::from_slice(&std::fs::read(&file).expect("read")).expect("JSON");
+        assert_eq!(reported, json!({ "exit": 75, "cause": "disk-full", "message": "no room" }));
         let long = Failure { text: "x".repeat(MAX_TERMINATION_LOG), ..failure };
         assert!(long.line().len() < 100 && long.line().contains("see the log"));
     }

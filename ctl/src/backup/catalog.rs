@@ -6,16 +6,16 @@ use chrono::{DateTime, Utc};
 use tokio::task::JoinSet;
 
 use super::{
+    location::{ListEntry, Location},
     manifest::{MAX_BYTES, Manifest, Unread},
     name::{Name, Part},
-    place::{Listed, Place},
 };
 use crate::failure::{Failure, code};
 
 /// Maximum concurrent manifest reads.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 /// Ten years of hourly backups. More suggests that the location is never pruned.
-const MOST: usize = 100_000;
+const MAX_BACKUPS: usize = 100_000;
 
 /// A backup, identified by its manifest.
 #[derive(Clone, Debug)]
@@ -36,20 +36,20 @@ pub(crate) struct Catalog {
 /// The listed objects of one backup.
 #[derive(Debug, Default)]
 struct Parts {
-    archive: Option<Listed>,
-    manifest: Option<Listed>,
+    snapshot: Option<ListEntry>,
+    manifest: Option<ListEntry>,
 }
 
-async fn parts(place: &Place) -> Result<BTreeMap<Name, Parts>, Failure> {
+async fn parts(location: &Location) -> Result<BTreeMap<Name, Parts>, Failure> {
     let mut found: BTreeMap<Name, Parts> = BTreeMap::new();
-    for ((name, part), object) in place.list(Name::of_object).await? {
+    for ((name, part), object) in location.list(Name::of_object).await? {
         let parts = found.entry(name).or_default();
         match part {
-            Part::Archive => parts.archive = Some(object),
+            Part::Snapshot => parts.snapshot = Some(object),
             Part::Manifest => parts.manifest = Some(object),
         }
-        if found.len() > MOST {
-            let text = format!("{} holds more than {MOST} backups", place.shown());
+        if found.len() > MAX_BACKUPS {
+            let text = format!("{} holds more than {MAX_BACKUPS} backups", location.display());
             return Err(Failure::new(code::ERROR, text).hint("Delete old backups, then run `backup prune` regularly."));
         }
     }
@@ -57,24 +57,24 @@ async fn parts(place: &Place) -> Result<BTreeMap<Name, Parts>, Failure> {
 }
 
 /// Reads all manifests in the location.
-pub(crate) async fn catalog(place: &Place) -> Result<Catalog, Failure> {
+pub(crate) async fn catalog(location: &Location) -> Result<Catalog, Failure> {
     let mut catalog = Catalog::default();
     let mut tasks = JoinSet::new();
     let mut waiting = Vec::new();
-    for (name, parts) in parts(place).await? {
-        match (parts.manifest, parts.archive) {
-            (Some(_), archive) => waiting.push((name, archive.map(|archive| archive.size))),
-            (None, Some(archive)) => catalog.unfinished.push((name, archive.last_modified)),
+    for (name, parts) in parts(location).await? {
+        match (parts.manifest, parts.snapshot) {
+            (Some(_), snapshot) => waiting.push((name, snapshot.map(|snapshot| snapshot.size))),
+            (None, Some(snapshot)) => catalog.unfinished.push((name, snapshot.last_modified)),
             (None, None) => {}
         }
     }
     while !waiting.is_empty() || !tasks.is_empty() {
-        while tasks.len() < AT_ONCE
-            && let Some((name, archive)) = waiting.pop()
+        while tasks.len() < CONCURRENCY
+            && let Some((name, snapshot)) = waiting.pop()
         {
-            let place = place.clone();
+            let location = location.clone();
             tasks.spawn(async move {
-                let state = manifest(&place, &name, archive).await;
+                let state = manifest(&location, &name, snapshot).await;
                 (name, state)
             });
         }
@@ -90,35 +90,35 @@ pub(crate) async fn catalog(place: &Place) -> Result<Catalog, Failure> {
 }
 
 /// Returns the named backup's manifest or defect, or `None` if it does not exist.
-pub(crate) async fn named(place: &Place, name: &Name) -> Result<Option<Result<Manifest, String>>, Failure> {
-    let archive = place.look(&name.object(Part::Archive)).await?.map(|object| object.bytes);
-    manifest(place, name, archive).await
+pub(crate) async fn named(location: &Location, name: &Name) -> Result<Option<Result<Manifest, String>>, Failure> {
+    let writer = location.head(&name.object(Part::Snapshot)).await?.map(|object| object.bytes);
+    manifest(location, name, writer).await
 }
 
-/// Reads a manifest and checks it against `archive`, the snapshot's size.
+/// Reads a manifest and checks it against `snapshot`, the snapshot's size.
 async fn manifest(
-    place: &Place,
+    location: &Location,
     name: &Name,
-    archive: Option<u64>,
+    snapshot: Option<u64>,
 ) -> Result<Option<Result<Manifest, String>>, Failure> {
-    let Some(object) = place.look(&name.object(Part::Manifest)).await? else { return Ok(None) };
+    let Some(object) = location.head(&name.object(Part::Manifest)).await? else { return Ok(None) };
     if object.bytes > MAX_BYTES {
         return Ok(Some(Err(Unread::NotOne.to_string())));
     }
     let bytes = if object.bytes == 0 {
         bytes::Bytes::new()
     } else {
-        match place.piece(&object, 0, object.bytes).await {
+        match location.read_chunk(&object, 0, object.bytes).await {
             // A concurrent prune has just deleted it.
             Err(object_store::Error::NotFound { .. }) => return Ok(None),
-            read => read.map_err(|error| place.failed(super::trouble::Doing::Reading, &error))?,
+            read => read.map_err(|error| location.failed(super::store_error::Operation::Reading, &error))?,
         }
     };
     let manifest = match Manifest::decode(name, &bytes) {
         Ok(manifest) => manifest,
-        Err(why) => return Ok(Some(Err(why.to_string()))),
+        Err(reason) => return Ok(Some(Err(reason.to_string()))),
     };
-    Ok(Some(match archive {
+    Ok(Some(match snapshot {
         Some(bytes) if bytes == manifest.archive.bytes => Ok(manifest),
         Some(bytes) => Err(format!("its snapshot has {bytes} bytes instead of {}", manifest.archive.bytes)),
         None => Err("its snapshot is missing".to_owned()),

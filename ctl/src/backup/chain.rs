@@ -16,12 +16,12 @@ use conclave_proto::conclave::admin::v1::{LogEntry, LogResponse};
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 
-use super::{Manifest, Place, trouble::Doing};
+use super::{Location, Manifest, store_error::Operation};
 use crate::failure::{Failure, code};
 
-const FOLDER: &str = "increments";
+const DIR: &str = "increments";
 /// Maximum concurrent requests. Increments are small and numerous.
-const AT_ONCE: usize = 8;
+const CONCURRENCY: usize = 8;
 
 /// An increment's parsed name. Sorts by chain, then by position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,30 +33,35 @@ pub(crate) struct Increment {
     pub(crate) time: DateTime<Utc>,
     pub(crate) revision: i64,
     /// Hash of the last entry.
-    mark: u64,
+    last_entry_hash: u64,
 }
 
 impl fmt::Display for Increment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { chain, last, time, revision, mark } = self;
-        write!(f, "{chain:016x}-{last:020}-{}-{revision}-{mark:016x}.increment", time.timestamp_millis())
+        let Self { chain, last, time, revision, last_entry_hash } = self;
+        write!(f, "{chain:016x}-{last:020}-{}-{revision}-{last_entry_hash:016x}.increment", time.timestamp_millis())
     }
 }
 
-fn mark(entry: &LogEntry) -> u64 {
+fn entry_hash(entry: &LogEntry) -> u64 {
     u64::from_be_bytes(*digest(&SHA256, &entry.encode_to_vec()).as_ref().first_chunk().expect("a digest has 32 bytes"))
 }
 
 impl Increment {
     pub(super) fn parse(name: &str) -> Option<Self> {
-        let [chain, last, time, revision, mark] = name.strip_suffix(".increment")?.split('-').collect::<Vec<_>>()[..]
+        let [chain, last, time, revision, hash] = name.strip_suffix(".increment")?.split('-').collect::<Vec<_>>()[..]
         else {
             return None;
         };
-        let [chain, mark] = [chain, mark].map(|hex| u64::from_str_radix(hex, 16).ok());
+        let [chain, hash] = [chain, hash].map(|hex| u64::from_str_radix(hex, 16).ok());
         let time = DateTime::from_timestamp_millis(time.parse().ok()?)?;
-        let parsed =
-            Self { chain: chain?, last: last.parse().ok()?, time, revision: revision.parse().ok()?, mark: mark? };
+        let parsed = Self {
+            chain: chain?,
+            last: last.parse().ok()?,
+            time,
+            revision: revision.parse().ok()?,
+            last_entry_hash: hash?,
+        };
         (parsed.to_string() == name).then_some(parsed)
     }
 
@@ -65,50 +70,53 @@ impl Increment {
         format!("{:016x}", self.chain)
     }
 
-    /// Names the increment for a response requested at `asked`, starting a chain if `before` is `None`. Returns `None`
+    /// Names the increment for a response requested at `requested_at`, starting a chain if `before` is `None`. Returns `None`
     /// if it does not continue `before`.
-    pub(crate) fn behind(before: Option<Self>, asked: DateTime<Utc>, answer: &LogResponse) -> Option<Self> {
-        let (first, last) = answer.entries.first().zip(answer.entries.last())?;
+    pub(crate) fn after(before: Option<Self>, requested_at: DateTime<Utc>, response: &LogResponse) -> Option<Self> {
+        let (first, last) = response.entries.first().zip(response.entries.last())?;
         let (time, revision) = match before {
-            Some(before) if before.mark != mark(first) => return None,
-            Some(before) if last.index < answer.applied_index => (before.time, before.revision),
-            _ => (asked, answer.header?.revision),
+            Some(before) if before.last_entry_hash != entry_hash(first) => return None,
+            Some(before) if last.index < response.applied_index => (before.time, before.revision),
+            _ => (requested_at, response.header?.revision),
         };
         let chain = before.map_or_else(rand::random, |before| before.chain);
-        Some(Self { chain, last: last.index, time, revision, mark: mark(last) })
+        Some(Self { chain, last: last.index, time, revision, last_entry_hash: entry_hash(last) })
     }
 
-    pub(crate) async fn store(&self, place: &Place, answer: &LogResponse) -> Result<(), Failure> {
-        let (place, name) = (place.below(FOLDER), self.to_string());
-        let stored = place.create(&name, place.keys.sealer().pass(encode_increment(answer).into(), true).into()).await;
+    pub(crate) async fn store(&self, location: &Location, response: &LogResponse) -> Result<(), Failure> {
+        let (location, name) = (location.below(DIR), self.to_string());
+        let stored =
+            location.create(&name, location.keys.sealer().pass(encode_increment(response).into(), true).into()).await;
         // An attempt with a lost response may have stored it. Equal names imply equal entries, even if the ciphertext
         // differs.
-        if stored.is_err() && place.find_after_error(&name).await.is_some() { Ok(()) } else { stored }
+        if stored.is_err() && location.find_after_error(&name).await.is_some() { Ok(()) } else { stored }
     }
 
     /// Returns whether it existed.
-    pub(super) async fn delete(&self, place: &Place) -> Result<bool, Failure> {
-        place.below(FOLDER).delete(&self.to_string()).await
+    pub(super) async fn delete(&self, location: &Location) -> Result<bool, Failure> {
+        location.below(DIR).delete(&self.to_string()).await
     }
 
     /// Returns the index of the first entry, and the decrypted contents.
-    async fn read(self, place: Place) -> Result<(u64, bytes::Bytes), Failure> {
-        let bad = |why: &dyn fmt::Display| self.bad(&place, why);
+    async fn read(self, location: Location) -> Result<(u64, bytes::Bytes), Failure> {
+        let bad = |reason: &dyn fmt::Display| self.bad(&location, reason);
         let object =
-            place.look(&self.to_string()).await?.filter(|object| (1..=MAX_INCREMENT_BYTES).contains(&object.bytes));
+            location.head(&self.to_string()).await?.filter(|object| (1..=MAX_INCREMENT_BYTES).contains(&object.bytes));
         let object = object.ok_or_else(|| bad(&"it is missing, empty or too large"))?;
-        let stored =
-            place.piece(&object, 0, object.bytes).await.map_err(|error| place.failed(Doing::Reading, &error))?;
-        let bytes = place.keys.opener().pass(stored, true).map_err(|why| bad(&why))?;
-        let entries = decode_increment(&mut &bytes[..]).map_err(|why| bad(&why))?.entries;
-        if entries.last().map(mark) != Some(self.mark) {
+        let stored = location
+            .read_chunk(&object, 0, object.bytes)
+            .await
+            .map_err(|error| location.failed(Operation::Reading, &error))?;
+        let bytes = location.keys.opener().pass(stored, true).map_err(|reason| bad(&reason))?;
+        let entries = decode_increment(&mut &bytes[..]).map_err(|reason| bad(&reason))?.entries;
+        if entries.last().map(entry_hash) != Some(self.last_entry_hash) {
             return Err(bad(&"its content does not match its name"));
         }
         Ok((entries[0].index, bytes))
     }
 
-    fn bad(&self, place: &Place, why: &dyn fmt::Display) -> Failure {
-        Failure::new(code::ERROR, format!("{self} in {}: {why}", place.shown()))
+    fn bad(&self, location: &Location, reason: &dyn fmt::Display) -> Failure {
+        Failure::new(code::ERROR, format!("{self} in {}: {reason}", location.display()))
     }
 }
 
@@ -116,8 +124,8 @@ impl Increment {
 pub(crate) struct Chains(Vec<Increment>);
 
 impl Chains {
-    pub(crate) async fn list(place: &Place) -> Result<Self, Failure> {
-        let listed = place.below(FOLDER).list(Increment::parse).await?;
+    pub(crate) async fn list(location: &Location) -> Result<Self, Failure> {
+        let listed = location.below(DIR).list(Increment::parse).await?;
         Ok(Self::new(listed.into_iter().map(|(increment, _)| increment).collect()))
     }
 
@@ -149,16 +157,16 @@ impl Chains {
     /// Fails if the chain ends earlier.
     pub(crate) fn leading(&self, backup: &Manifest, until: Until) -> Result<&[Increment], Failure> {
         let chain = self.of(backup);
-        let behind = &chain[chain.partition_point(|one| one.last <= backup.index)..];
+        let after = &chain[chain.partition_point(|one| one.last <= backup.index)..];
         let reaches = match until {
-            Until::End => return Ok(behind),
+            Until::End => return Ok(after),
             Until::Revision(revision) if revision.0 == backup.revision => return Ok(&[]),
-            Until::Revision(revision) => behind.iter().position(|one| one.revision >= revision.0),
-            Until::Time(ms) => behind.iter().position(|one| one.time.timestamp_millis() >= ms),
+            Until::Revision(revision) => after.iter().position(|one| one.revision >= revision.0),
+            Until::Time(ms) => after.iter().position(|one| one.time.timestamp_millis() >= ms),
         };
-        reaches.map(|last| &behind[..=last]).ok_or_else(|| {
+        reaches.map(|last| &after[..=last]).ok_or_else(|| {
             let (revision, time) =
-                behind.last().map_or((backup.revision, backup.created), |end| (end.revision, end.time));
+                after.last().map_or((backup.revision, backup.created), |end| (end.revision, end.time));
             let time = time.to_rfc3339_opts(SecondsFormat::Millis, true);
             Failure::new(
                 code::ERROR,
@@ -185,13 +193,13 @@ impl Manifest {
 
 /// Reads, decrypts and verifies the increments after a backup, and passes them to `each` in order.
 pub(crate) async fn read_increments(
-    place: &Place,
+    location: &Location,
     backup: &Manifest,
     increments: &[Increment],
     mut each: impl FnMut(&[u8]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let mut later = increments.iter().map(|one| tokio::spawn(one.read(place.below(FOLDER))));
-    let (mut under_way, mut reached) = (VecDeque::from_iter(later.by_ref().take(AT_ONCE)), backup.index);
+    let mut later = increments.iter().map(|one| tokio::spawn(one.read(location.below(DIR))));
+    let (mut in_progress, mut reached) = (VecDeque::from_iter(later.by_ref().take(CONCURRENCY)), backup.index);
     let mut intact = backup.revision;
     for one in increments {
         let explain = |failure: Failure| {
@@ -200,13 +208,13 @@ pub(crate) async fn read_increments(
                 "Restoring with --to-revision={intact} avoids this increment, and leaves out the later writes up to revision {last}."
             ))
         };
-        let next = under_way.pop_front().expect("each increment is requested before it is needed");
+        let next = in_progress.pop_front().expect("each increment is requested before it is needed");
         let (first, bytes) = next.await.expect("the task neither panics nor is aborted").map_err(explain)?;
         if first > std::mem::replace(&mut reached, one.last) {
-            return Err(explain(one.bad(place, &"the preceding increment is missing")));
+            return Err(explain(one.bad(location, &"the preceding increment is missing")));
         }
         intact = intact.max(one.revision);
-        under_way.extend(later.next());
+        in_progress.extend(later.next());
         each(&bytes)?;
     }
     Ok(())

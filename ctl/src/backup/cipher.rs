@@ -38,7 +38,7 @@ impl fmt::Debug for Keys {
 
 /// A decryption error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Locked {
+pub(super) enum DecryptError {
     #[error("this version does not support its encryption format")]
     Format,
     #[error("it was encrypted with a key that --encryption-key-file does not have")]
@@ -50,8 +50,8 @@ pub(super) enum Locked {
 impl Keys {
     /// Reads one base64 key per line.
     pub(crate) fn read(file: &Path) -> Result<Self, Failure> {
-        let bad = |why: &dyn fmt::Display| {
-            Failure::bad_args(format!("--encryption-key-file {}: {why}", file.display()))
+        let bad = |reason: &dyn fmt::Display| {
+            Failure::bad_args(format!("--encryption-key-file {}: {reason}", file.display()))
                 .hint("`head -c 32 /dev/urandom | base64` makes a key. Keep a copy away from the cluster.")
         };
         let text = std::fs::read_to_string(file).map_err(|error| bad(&error))?;
@@ -63,7 +63,7 @@ impl Keys {
         keys.filter(|keys| !keys.is_empty()).map(Self).ok_or_else(|| bad(&"each line must be 32 bytes in base64"))
     }
 
-    pub(super) fn are_given(&self) -> bool {
+    pub(super) fn are_set(&self) -> bool {
         !self.0.is_empty()
     }
 
@@ -98,7 +98,7 @@ impl Segments {
     }
 
     /// Splits `held` into segments. Keeps one back until `ends`, because it may be the last.
-    fn cut(&mut self, held: &mut BytesMut, size: usize, ends: bool) -> Vec<(Nonce, BytesMut)> {
+    fn split(&mut self, held: &mut BytesMut, size: usize, ends: bool) -> Vec<(Nonce, BytesMut)> {
         let count = held.len().saturating_sub(1) / size + usize::from(ends);
         let segment = |_| {
             let (segment, mut nonce) = (held.split_to(size.min(held.len())), [0; 12]);
@@ -124,7 +124,7 @@ impl Sealer {
         let Some(segments) = &mut self.segments else { return bytes };
         self.held.extend_from_slice(&bytes);
         let mut out = std::mem::take(&mut self.head);
-        for (nonce, mut segment) in segments.cut(&mut self.held, SEGMENT, ends) {
+        for (nonce, mut segment) in segments.split(&mut self.held, SEGMENT, ends) {
             let tag = segments.key.seal_in_place_separate_tag(nonce, Aad::empty(), &mut segment);
             out.extend_from_slice(&segment);
             out.extend_from_slice(tag.expect("a segment is not too long").as_ref());
@@ -142,22 +142,22 @@ pub(super) struct Opener {
 
 impl Opener {
     /// Decrypts the next bytes. The first call must include the whole header.
-    pub(super) fn pass(&mut self, mut bytes: Bytes, ends: bool) -> Result<Bytes, Locked> {
+    pub(super) fn pass(&mut self, mut bytes: Bytes, ends: bool) -> Result<Bytes, DecryptError> {
         let segments = match &mut self.segments {
             Some(segments) => segments,
-            None if !self.keys.are_given() => return Ok(bytes),
+            None if !self.keys.are_set() => return Ok(bytes),
             None => {
                 let head = bytes.split_to(HEAD.min(bytes.len()));
-                let named = head.strip_prefix(MAGIC).ok_or(Locked::Format)?;
-                let key = self.keys.0.iter().find(|key| named.starts_with(&name(key))).ok_or(Locked::Key)?;
+                let named = head.strip_prefix(MAGIC).ok_or(DecryptError::Format)?;
+                let key = self.keys.0.iter().find(|key| named.starts_with(&name(key))).ok_or(DecryptError::Key)?;
                 self.segments.insert(Segments::new(key, &head))
             }
         };
         self.held.extend_from_slice(&bytes);
         let mut out = Vec::with_capacity(self.held.len());
-        for (nonce, mut segment) in segments.cut(&mut self.held, SEGMENT + MAX_TAG_LEN, ends) {
+        for (nonce, mut segment) in segments.split(&mut self.held, SEGMENT + MAX_TAG_LEN, ends) {
             out.extend_from_slice(
-                segments.key.open_in_place(nonce, Aad::empty(), &mut segment).map_err(|_| Locked::Altered)?,
+                segments.key.open_in_place(nonce, Aad::empty(), &mut segment).map_err(|_| DecryptError::Altered)?,
             );
         }
         Ok(out.into())
@@ -168,10 +168,10 @@ impl Opener {
 mod tests {
     use super::*;
 
-    fn open(keys: &[Key], sealed: &[u8]) -> Result<Vec<u8>, Locked> {
+    fn open(keys: &[Key], sealed: &[u8]) -> Result<Vec<u8>, DecryptError> {
         let (mut opener, mut all) = (Keys(keys.into()).opener(), Vec::new());
-        for piece in sealed.chunks(50_000).chain([&[][..]]) {
-            all.extend(opener.pass(Bytes::copy_from_slice(piece), piece.is_empty())?);
+        for chunk in sealed.chunks(50_000).chain([&[][..]]) {
+            all.extend(opener.pass(Bytes::copy_from_slice(chunk), chunk.is_empty())?);
         }
         Ok(all)
     }
@@ -190,7 +190,7 @@ mod tests {
             let (plain, mut sealer) = (vec![7; length], Keys([key, other].into()).sealer());
             let sealed = [sealer.pass(plain.clone().into(), false), sealer.pass(Bytes::new(), true)].concat();
             assert_eq!(open(&[other, key], &sealed), Ok(plain));
-            assert_eq!(open(&[other], &sealed), Err(Locked::Key));
+            assert_eq!(open(&[other], &sealed), Err(DecryptError::Key));
             for at in (0..HEAD).chain((HEAD..sealed.len()).step_by(whole / 2)) {
                 let mut altered = sealed.clone();
                 altered[at] ^= 1;
@@ -199,7 +199,7 @@ mod tests {
             let mut swapped = sealed;
             if let Some(two) = swapped.get_mut(HEAD..HEAD + 2 * whole) {
                 two.rotate_left(whole);
-                assert_eq!(open(&[key], &swapped), Err(Locked::Altered));
+                assert_eq!(open(&[key], &swapped), Err(DecryptError::Altered));
             }
         }
     }

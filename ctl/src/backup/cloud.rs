@@ -64,7 +64,7 @@ impl Access {
             }
         }
         if !self.cacert.is_empty() {
-            let fail = |why: String| Failure::bad_args(format!("--store-cacert {}: {why}", self.cacert));
+            let fail = |reason: String| Failure::bad_args(format!("--store-cacert {}: {reason}", self.cacert));
             let pem = std::fs::read(&self.cacert).map_err(|error| fail(error.to_string()))?;
             let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem);
             let certificates = Certificate::from_pem_bundle(pem).map_err(|error| fail(error.to_string()))?;

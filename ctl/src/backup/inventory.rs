@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use chrono::{DateTime, TimeDelta, Utc};
 use conclave_storage::mutants::{self, Mutant};
 
-use super::{Catalog, Chains, Increment, Manifest, Place, catalog};
+use super::{Catalog, Chains, Increment, Location, Manifest, catalog};
 use crate::failure::Failure;
 
 /// Allowance for clock skew and request latency between a schedule and a manual backup.
@@ -104,10 +104,10 @@ impl History {
 }
 
 impl Inventory {
-    pub(crate) async fn read(place: &Place) -> Result<Self, Failure> {
+    pub(crate) async fn read(location: &Location) -> Result<Self, Failure> {
         // A chain starts before its first backup, so in this order no listed backup lacks its chain.
-        let catalog = catalog(place).await?;
-        Ok(Self::new(catalog, Chains::list(place).await?))
+        let catalog = catalog(location).await?;
+        Ok(Self::new(catalog, Chains::list(location).await?))
     }
 
     pub(super) fn new(catalog: Catalog, chains: Chains) -> Self {
@@ -139,9 +139,9 @@ impl Inventory {
     /// The history that began after all others had ended, as after a restore. `None` if clusters write here side by side.
     pub(super) fn current(&self) -> Option<&History> {
         let (latest, others) = self.histories.split_last()?;
-        let began = latest.bases.iter().map(|base| base.backup.created.timestamp()).min()?;
+        let started = latest.bases.iter().map(|base| base.backup.created.timestamp()).min()?;
         let mut other_bases = others.iter().flat_map(|history| &history.bases);
-        other_bases.all(|base| base.end().time.timestamp() <= began).then_some(latest)
+        other_bases.all(|base| base.end().time.timestamp() <= started).then_some(latest)
     }
 
     /// All usable backups, history by history.

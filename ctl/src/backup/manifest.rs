@@ -30,7 +30,7 @@ pub(crate) struct Manifest {
     pub(crate) index: u64,
     pub(crate) term: u64,
     pub(crate) keys: u64,
-    pub(crate) archive: Archive,
+    pub(crate) archive: SnapshotInfo,
     /// The chain of increments that continues this backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) chain: Option<String>,
@@ -43,7 +43,7 @@ pub(crate) struct Manifest {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Archive {
+pub(crate) struct SnapshotInfo {
     /// Name of the snapshot object next to the manifest.
     pub(crate) object: String,
     pub(crate) bytes: u64,
@@ -52,7 +52,7 @@ pub(crate) struct Archive {
 }
 
 /// Inputs to [`Manifest::new`].
-pub(super) struct Facts {
+pub(super) struct ManifestInputs {
     pub(super) created: DateTime<Utc>,
     pub(super) cluster: u64,
     pub(super) member: u64,
@@ -81,24 +81,24 @@ pub(crate) enum Unread {
 }
 
 impl Manifest {
-    pub(super) fn new(name: &Name, facts: Facts) -> Self {
+    pub(super) fn new(name: &Name, inputs: ManifestInputs) -> Self {
         Self {
             format: FORMAT.to_owned(),
-            version: if facts.encrypted { VERSION } else { PLAIN },
-            chain: facts.chain,
-            lineage: facts.lineage,
-            serializable: facts.serializable,
+            version: if inputs.encrypted { VERSION } else { PLAIN },
+            chain: inputs.chain,
+            lineage: inputs.lineage,
+            serializable: inputs.serializable,
             name: name.to_string(),
-            created: facts.created.trunc_subsecs(0),
+            created: inputs.created.trunc_subsecs(0),
             created_by: concat!("conclavectl ", env!("CARGO_PKG_VERSION")).to_owned(),
-            cluster: format!("{:016x}", facts.cluster),
-            member: format!("{:016x}", facts.member),
-            server_version: facts.server_version,
-            revision: facts.revision,
-            index: facts.index,
-            term: facts.term,
-            keys: facts.keys,
-            archive: Archive { object: name.object(Part::Archive), bytes: facts.bytes, sha256: facts.sha256 },
+            cluster: format!("{:016x}", inputs.cluster),
+            member: format!("{:016x}", inputs.member),
+            server_version: inputs.server_version,
+            revision: inputs.revision,
+            index: inputs.index,
+            term: inputs.term,
+            keys: inputs.keys,
+            archive: SnapshotInfo { object: name.object(Part::Snapshot), bytes: inputs.bytes, sha256: inputs.sha256 },
         }
     }
 
@@ -137,7 +137,7 @@ impl Manifest {
         }
         let manifest: Self = serde_json::from_slice(bytes).map_err(|_| Unread::NotOne)?;
         // Reject references to other objects, which could hold unrelated data.
-        let own = manifest.name == name.to_string() && manifest.archive.object == name.object(Part::Archive);
+        let own = manifest.name == name.to_string() && manifest.archive.object == name.object(Part::Snapshot);
         if own { Ok(manifest) } else { Err(Unread::Another) }
     }
 }
@@ -149,7 +149,7 @@ pub(super) fn sample() -> (Name, Manifest) {
     let name = Name::new(created, 12_345, 0x9f3c_61d2_a04b_77e5);
     let manifest = Manifest::new(
         &name,
-        Facts {
+        ManifestInputs {
             created,
             cluster: 0x1b,
             member: 0xf00d,
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn invalid_or_mismatched_manifests_are_rejected() {
         let (name, _) = sample();
-        for (text, why) in [
+        for (text, reason) in [
             (String::new(), Unread::NotOne),
             ("{}".to_owned(), Unread::NotOne),
             (GOLDEN[..GOLDEN.len() / 2].to_owned(), Unread::NotOne),
@@ -207,7 +207,7 @@ mod tests {
             (GOLDEN.replace("77e5.archive", "77e6.archive"), Unread::Another),
             (GOLDEN.replace("77e5\"", "77e6\""), Unread::Another),
         ] {
-            assert_eq!(Manifest::decode(&name, text.as_bytes()), Err(why), "{text}");
+            assert_eq!(Manifest::decode(&name, text.as_bytes()), Err(reason), "{text}");
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A backup exists once its manifest does. The manifest is written last, after the stream's checksums and any requested
-//!   verification have passed ([`Taking`]). It is deleted first ([`sweep`]).
+//!   verification have passed ([`BackupUpload`]). It is deleted first ([`sweep`]).
 //! - Nothing is overwritten. Names contain 64 random bits, and writes are conditional where the store supports it.
 //! - A backup displaces only backups of the same history ([`Inventory`]). Pruning never lowers the latest restorable point
 //!   of a history, and leaves damaged backups and foreign objects alone ([`plan`]).
@@ -15,20 +15,20 @@
 
 mod cipher;
 mod cloud;
+mod location;
 mod manifest;
 mod name;
-mod place;
+mod store_error;
 mod transport;
-mod trouble;
 
-mod taking;
+mod create;
 mod upload;
 
 mod catalog;
 mod chain;
+mod download;
 mod inventory;
 mod origin;
-mod reading;
 mod retention;
 mod selection;
 
@@ -42,12 +42,12 @@ pub(crate) use catalog::{Catalog, catalog, named};
 pub(crate) use chain::{Chains, Increment, read_increments};
 pub(crate) use cipher::Keys;
 pub(crate) use cloud::Access;
+pub(crate) use create::{BackupUpload, Source};
+pub(crate) use download::read;
 pub(crate) use inventory::{Base, Inventory};
+pub(crate) use location::Location;
 pub(crate) use manifest::Manifest;
 pub(crate) use name::Name;
-pub(crate) use place::Place;
-pub(crate) use reading::read;
-pub(crate) use retention::{Kept, Plan, Rules, Scope, plan, sweep};
-pub(crate) use schedule::{Pulse, due, pause};
+pub(crate) use retention::{KeepReason, Plan, Rules, Scope, plan, sweep};
+pub(crate) use schedule::{BackupMetrics, due, pause};
 pub(crate) use selection::LIST_HINT;
-pub(crate) use taking::{Source, Taking};

@@ -1,7 +1,7 @@
 //! Backup names, which sort by time and then by revision.
 //!
 //! ```text
-//! conclave-20261121T234600Z-0000000000000012345-9f3c61d2a04b77e5     and .archive, .json behind it
+//! conclave-20261121T234600Z-0000000000000012345-9f3c61d2a04b77e5     followed by .archive or .json
 //!          when, UTC        revision, 19 digits 64 random bits
 //! ```
 
@@ -17,7 +17,7 @@ const REVISION_LENGTH: usize = 19;
 const RANDOM_LENGTH: usize = 16;
 const LENGTH: usize = PREFIX.len() + TIME_LENGTH + 1 + REVISION_LENGTH + 1 + RANDOM_LENGTH;
 
-const ARCHIVE: &str = ".archive";
+const SNAPSHOT_SUFFIX: &str = ".archive";
 const MANIFEST: &str = ".json";
 
 /// A backup's name, in a format that unrelated objects will not match.
@@ -27,7 +27,7 @@ pub(crate) struct Name(String);
 /// Which of a backup's two objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Part {
-    Archive,
+    Snapshot,
     Manifest,
 }
 
@@ -53,8 +53,8 @@ impl Name {
 
     /// Splits an object name into its backup and part.
     pub(super) fn of_object(object: &str) -> Option<(Self, Part)> {
-        let (name, part) = match object.strip_suffix(ARCHIVE) {
-            Some(name) => (name, Part::Archive),
+        let (name, part) = match object.strip_suffix(SNAPSHOT_SUFFIX) {
+            Some(name) => (name, Part::Snapshot),
             None => (object.strip_suffix(MANIFEST)?, Part::Manifest),
         };
         Some((Self::parse(name)?, part))
@@ -69,7 +69,7 @@ impl Name {
 
     pub(super) fn object(&self, part: Part) -> String {
         let end = match part {
-            Part::Archive => ARCHIVE,
+            Part::Snapshot => SNAPSHOT_SUFFIX,
             Part::Manifest => MANIFEST,
         };
         format!("{}{end}", self.0)
@@ -105,7 +105,7 @@ mod tests {
         assert_eq!(names[1].to_string(), "conclave-20261121T234600Z-0000000000000000009-0000000000000007");
         for name in &names {
             assert_eq!(Name::parse(&name.to_string()).as_ref(), Some(name));
-            for part in [Part::Archive, Part::Manifest] {
+            for part in [Part::Snapshot, Part::Manifest] {
                 assert_eq!(Name::of_object(&name.object(part)), Some((name.clone(), part)));
             }
         }

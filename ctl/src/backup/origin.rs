@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fs::OpenOptions, io::Write, os::unix::fs::OpenOptionsExt, path::Path};
 
-use super::{Inventory, Place, reading::PIECE, trouble::Doing};
+use super::{Inventory, Location, download::CHUNK_BYTES, store_error::Operation};
 use crate::failure::{Failure, code};
 
 impl Inventory {
@@ -22,22 +22,23 @@ impl Inventory {
     }
 }
 
-impl Place {
+impl Location {
     /// Copies a snapshot file from this location to `file`, replacing what an interrupted attempt left.
     pub(crate) async fn download_snapshot(&self, name: &str, file: &Path) -> Result<(), Failure> {
-        if self.keys.are_given() {
+        if self.keys.are_set() {
             return Err(Failure::bad_args("snapshot files are not encrypted; leave out --encryption-key-file"));
         }
-        let missing = || Failure::new(code::ERROR, format!("{} has no file {name}", self.shown()));
-        let object = self.look(name).await?.ok_or_else(missing)?;
+        let missing = || Failure::new(code::ERROR, format!("{} has no file {name}", self.display()));
+        let object = self.head(name).await?.ok_or_else(missing)?;
         let cannot_write =
             |error: std::io::Error| Failure::new(code::ERROR, format!("cannot write {}: {error}", file.display()));
         let _ = std::fs::remove_file(file);
         let mut out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file).map_err(cannot_write)?;
         let mut from = 0;
         while from < object.bytes {
-            let to = object.bytes.min(from + PIECE);
-            let bytes = self.piece(&object, from, to).await.map_err(|error| self.failed(Doing::Reading, &error))?;
+            let to = object.bytes.min(from + CHUNK_BYTES);
+            let bytes =
+                self.read_chunk(&object, from, to).await.map_err(|error| self.failed(Operation::Reading, &error))?;
             out.write_all(&bytes).map_err(cannot_write)?;
             from = to;
         }

@@ -8,8 +8,8 @@ use conclave_storage::mutants::{self, Mutant};
 use super::{
     Increment, Inventory,
     inventory::{Base, History},
+    location::Location,
     name::{Name, Part},
-    place::Place,
 };
 use crate::failure::Failure;
 
@@ -51,23 +51,23 @@ impl Scope<'_> {
 
 /// Why a backup is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kept {
+pub(crate) enum KeepReason {
     Newest,
     ChainBase,
     Last,
-    Young,
+    Recent,
     Boundary,
     OutOfScope,
     Damaged,
 }
 
-impl Kept {
+impl KeepReason {
     pub(crate) fn text(self) -> &'static str {
         match self {
             Self::Newest => "the newest good one of its history",
             Self::ChainBase => "the latest increments need it",
             Self::Last => "within --keep-last",
-            Self::Young => "within --keep-days",
+            Self::Recent => "within --keep-days",
             Self::Boundary => "it marks where the cluster went back to an earlier state",
             Self::OutOfScope => "its cluster is not selected",
             Self::Damaged => "damaged; inspect it and delete it manually",
@@ -78,7 +78,7 @@ impl Kept {
 /// The outcome for each object, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
-    pub(crate) keep: Vec<(Name, Kept)>,
+    pub(crate) keep: Vec<(Name, KeepReason)>,
     pub(crate) delete: Vec<Name>,
     /// Abandoned uploads.
     pub(crate) unfinished: Vec<Name>,
@@ -97,19 +97,19 @@ pub(crate) fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: D
         let is_live = |end: Increment| end.last >= history.newest().index || now - end.time < CHAIN_ACTIVE;
         for (newer, Base { backup, chain_end }) in history.bases.iter().rev().enumerate() {
             let is_chain_base = seen_chains.insert(&backup.chain) && chain_end.is_some_and(is_live);
-            let why = match newer {
-                _ if !is_in_scope => Kept::OutOfScope,
-                0 => Kept::Newest,
-                _ if is_chain_base && !mutants::is(Mutant::PruneDeletesChainBase) => Kept::ChainBase,
-                _ if newer < rules.last => Kept::Last,
-                _ if now - backup.created < TimeDelta::days(rules.days.into()) => Kept::Young,
-                _ if history.boundary.as_ref() == Some(&backup.name) => Kept::Boundary,
+            let reason = match newer {
+                _ if !is_in_scope => KeepReason::OutOfScope,
+                0 => KeepReason::Newest,
+                _ if is_chain_base && !mutants::is(Mutant::PruneDeletesChainBase) => KeepReason::ChainBase,
+                _ if newer < rules.last => KeepReason::Last,
+                _ if now - backup.created < TimeDelta::days(rules.days.into()) => KeepReason::Recent,
+                _ if history.boundary.as_ref() == Some(&backup.name) => KeepReason::Boundary,
                 _ => {
                     plan.delete.push(backup.parsed_name());
                     continue;
                 }
             };
-            plan.keep.push((backup.parsed_name(), why));
+            plan.keep.push((backup.parsed_name(), reason));
             if let Some(end) = chain_end {
                 // The schedule resumes from the last increment, so that one always stays.
                 needed.insert(*end, if is_in_scope { backup.index.min(end.last) } else { 0 });
@@ -117,9 +117,9 @@ pub(crate) fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: D
         }
     }
     let damaged = inventory.catalog.backups.iter().filter(|entry| entry.state.is_err());
-    plan.keep.extend(damaged.map(|entry| (entry.name.clone(), Kept::Damaged)));
+    plan.keep.extend(damaged.map(|entry| (entry.name.clone(), KeepReason::Damaged)));
     // A damaged backup may be repaired, and its chain is unknown.
-    if plan.keep.iter().all(|(_, why)| *why != Kept::Damaged) {
+    if plan.keep.iter().all(|(_, reason)| *reason != KeepReason::Damaged) {
         for (chain, end) in inventory.chains.all().zip(inventory.chains.ends()) {
             // A new chain starts before its first backup is stored.
             let first = needed.get(&end).copied().unwrap_or(if now - end.time >= UNFINISHED { u64::MAX } else { 0 });
@@ -139,37 +139,37 @@ pub(crate) fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: D
 /// # Errors
 /// At the first deletion that fails.
 pub(crate) async fn sweep(
-    place: &Place,
+    location: &Location,
     plan: &Plan,
     mut deleted: impl FnMut(String) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     for name in &plan.delete {
-        place.delete(&name.object(Part::Manifest)).await?;
-        place.delete(&name.object(Part::Archive)).await?;
+        location.delete(&name.object(Part::Manifest)).await?;
+        location.delete(&name.object(Part::Snapshot)).await?;
         deleted(name.to_string())?;
     }
     for name in &plan.unfinished {
         // Its manifest may have arrived since the listing.
-        if place.look(&name.object(Part::Manifest)).await?.is_none()
-            && place.delete(&name.object(Part::Archive)).await?
+        if location.head(&name.object(Part::Manifest)).await?.is_none()
+            && location.delete(&name.object(Part::Snapshot)).await?
         {
             deleted(name.to_string())?;
         }
     }
-    place.clear_staged().await;
+    location.clear_staged().await;
     let mut count = 0;
     for increment in &plan.increments {
-        count += usize::from(increment.delete(place).await?);
+        count += usize::from(increment.delete(location).await?);
     }
     if count == 0 { Ok(()) } else { deleted(format!("{count} increments")) }
 }
 
-impl Place {
+impl Location {
     /// Removes stale temporary files (`NAME#NUMBER`) from a local directory; the store does not list them. Failures are
     /// retried on the next prune.
     async fn clear_staged(&self) {
-        let Some(folder) = &self.folder else { return };
-        let Ok(entries) = std::fs::read_dir(folder) else { return };
+        let Some(dir) = &self.dir else { return };
+        let Ok(entries) = std::fs::read_dir(dir) else { return };
         for entry in entries.flatten() {
             let file = entry.file_name();
             let ours = file.to_str().and_then(|file| {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     /// Builds a catalog from (cluster, age in seconds, is valid), in any order.
-    fn made(backups: &[(u8, i64, bool)]) -> Catalog {
+    fn make_catalog(backups: &[(u8, i64, bool)]) -> Catalog {
         let mut catalog = Catalog::default();
         for (number, (cluster, age, good)) in backups.iter().enumerate() {
             let created = time(NOW - age);
@@ -231,7 +231,7 @@ mod tests {
     fn a_backup_stays_if_either_rule_keeps_it() {
         let backups: Vec<_> = (0..6).map(|day| (1, day * DAY, true)).collect();
         let plan = |last, days| {
-            let plan = plan(&made(&backups), Rules { last, days }, time(NOW));
+            let plan = plan(&make_catalog(&backups), Rules { last, days }, time(NOW));
             ages(&plan.delete, &backups).into_iter().map(|(_, age)| age / DAY).collect::<Vec<_>>()
         };
         assert_eq!(plan(2, 0), [5, 4, 3, 2]);
@@ -243,9 +243,9 @@ mod tests {
     #[test]
     fn damaged_backups_are_neither_counted_nor_deleted() {
         let backups = [(1, 0, false), (1, DAY, false), (1, 2 * DAY, true), (1, 3 * DAY, true), (1, 4 * DAY, false)];
-        let plan = plan(&made(&backups), Rules { last: 1, days: 0 }, time(NOW));
+        let plan = plan(&make_catalog(&backups), Rules { last: 1, days: 0 }, time(NOW));
         assert_eq!(ages(&plan.delete, &backups), [(1, 3 * DAY)]);
-        assert_eq!(plan.keep.iter().filter(|(_, why)| *why == Kept::Damaged).count(), 3);
+        assert_eq!(plan.keep.iter().filter(|(_, reason)| *reason == KeepReason::Damaged).count(), 3);
     }
 
     #[test]
@@ -264,7 +264,7 @@ mod tests {
                 .map(|_| (rng.random_range(0..3), rng.random_range(-DAY..20 * DAY), rng.random_bool(0.7)))
                 .collect();
             let rules = Rules { last: rng.random_range(0..8), days: rng.random_range(0..15) };
-            let catalog = made(&backups);
+            let catalog = make_catalog(&backups);
             let plan = plan(&catalog, rules, time(NOW));
             assert_eq!(plan.keep.len() + plan.delete.len(), backups.len(), "seed {seed}");
             // Reference model: delete each cluster's valid backups that exceed both limits.

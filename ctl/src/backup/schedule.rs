@@ -6,37 +6,37 @@ use chrono::{DateTime, TimeDelta, Utc};
 
 /// Initial retry delay, doubled after each failure.
 const FIRST_PAUSE: Duration = Duration::from_secs(5);
-const LONGEST_PAUSE: Duration = Duration::from_secs(300);
+const MAX_PAUSE: Duration = Duration::from_secs(300);
 
-/// Returns the time until `every` has passed since the last backup started. If clock skew puts that start in the
-/// future, returns `every`.
-pub(crate) fn due(last: Option<DateTime<Utc>>, every: Duration, now: DateTime<Utc>) -> Duration {
+/// Returns the time until `interval` has passed since the last backup started. If clock skew puts that start in the
+/// future, returns `interval`.
+pub(crate) fn due(last: Option<DateTime<Utc>>, interval: Duration, now: DateTime<Utc>) -> Duration {
     let Some(last) = last else { return Duration::ZERO };
-    let gap = TimeDelta::from_std(every).unwrap_or(TimeDelta::MAX);
+    let gap = TimeDelta::from_std(interval).unwrap_or(TimeDelta::MAX);
     let passed = (now - last).max(TimeDelta::zero());
     (gap - passed).to_std().unwrap_or_default()
 }
 
 /// Returns the retry delay after `failed` failures.
 pub(crate) fn pause(failed: u32) -> Duration {
-    FIRST_PAUSE.saturating_mul(1 << failed.saturating_sub(1).min(10)).min(LONGEST_PAUSE)
+    FIRST_PAUSE.saturating_mul(1 << failed.saturating_sub(1).min(10)).min(MAX_PAUSE)
 }
 
 /// Backup metrics, for a Prometheus text file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Pulse {
+pub(crate) struct BackupMetrics {
     pub(crate) last_success: Option<DateTime<Utc>>,
     pub(crate) revision: i64,
     pub(crate) bytes: u64,
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
     /// Scheduled backups that failed since the last success.
     pub(crate) missed: u32,
     /// Time up to which increments hold all writes.
     pub(crate) shipped: Option<DateTime<Utc>>,
-    pub(crate) rehearsed: Option<DateTime<Utc>>,
+    pub(crate) last_test_restore: Option<DateTime<Utc>>,
 }
 
-impl Pulse {
+impl BackupMetrics {
     pub(crate) fn text(&self) -> String {
         let mut text = String::new();
         let mut gauge = |name: &str, help: &str, value: String| {
@@ -58,7 +58,7 @@ impl Pulse {
             (
                 "last_trial_timestamp_seconds",
                 "Time of the last successful test restore by this process, or 0.",
-                self.rehearsed,
+                self.last_test_restore,
             ),
         ] {
             gauge(name, help, time.map_or(0, |time| time.timestamp()).to_string());
@@ -68,7 +68,7 @@ impl Pulse {
         gauge(
             "last_success_duration_seconds",
             "Duration of the newest backup.",
-            format!("{:.3}", self.took.as_secs_f64()),
+            format!("{:.3}", self.elapsed.as_secs_f64()),
         );
         gauge("missed", "Number of consecutive scheduled backups that failed.", self.missed.to_string());
         text
@@ -100,8 +100,9 @@ mod tests {
 
     #[test]
     fn metrics_use_the_prometheus_format() {
-        let pulse = Pulse { last_success: DateTime::from_timestamp(7, 0), revision: 3, ..Pulse::default() };
-        let text = pulse.text();
+        let metrics =
+            BackupMetrics { last_success: DateTime::from_timestamp(7, 0), revision: 3, ..BackupMetrics::default() };
+        let text = metrics.text();
         assert!(text.contains("\nconclave_backup_last_success_timestamp_seconds 7\n"), "{text}");
         assert!(text.lines().all(|line| line.starts_with("# ") || line.split(' ').count() == 2), "{text}");
     }

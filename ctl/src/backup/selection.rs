@@ -94,9 +94,9 @@ impl Inventory {
         let is_later =
             |revision: i64, time: DateTime<Utc>| time > end.time || (time >= start && revision > end.revision);
         let damaged = self.catalog.backups.iter().filter_map(|entry| {
-            let (why, (time, revision)) = (entry.state.as_ref().err()?, entry.name.time_and_revision());
+            let (reason, (time, revision)) = (entry.state.as_ref().err()?, entry.name.time_and_revision());
             is_later(revision, time)
-                .then(|| format!("the damaged backup {} at revision {revision} ({why})", entry.name))
+                .then(|| format!("the damaged backup {} at revision {revision} ({reason})", entry.name))
         });
         let based: BTreeSet<_> = self.bases().filter_map(|base| base.chain_end).collect();
         let orphans = self.chains.ends().filter(|last| {

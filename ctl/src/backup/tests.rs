@@ -6,7 +6,7 @@ mod stores;
 use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta};
-use conclave_state::snapshot::{Archive, ArchiveMeta, Saving};
+use conclave_state::snapshot::{SnapshotMeta, SnapshotWriter, TrailerBuilder};
 use conclave_storage::{
     engine::{Batch, Engine, Key, MetaKey},
     types::{ClusterId, LogIndex, Revision, Term},
@@ -33,17 +33,17 @@ fn streamed(keys: u32, value: usize) -> Vec<u8> {
     }
     batch.put(&Key::Meta(MetaKey::Applied), b"\x01applied".as_slice().into());
     engine.write(batch);
-    let meta = ArchiveMeta {
+    let meta = SnapshotMeta {
         cluster: ClusterId(CLUSTER),
         index: LogIndex(700),
         term: Term(3),
         revision: Revision(REVISION),
         conf_state: b"\x08\x01".as_slice().into(),
     };
-    let (mut archive, mut saving, mut all) =
-        (Archive::new(engine.view(), meta, Revision(0)), Saving::new(), Vec::new());
+    let (mut writer, mut saving, mut all) =
+        (SnapshotWriter::new(engine.view(), meta, Revision(0)), TrailerBuilder::new(), Vec::new());
     for number in 0.. {
-        let chunk = archive.chunk(number).unwrap();
+        let chunk = writer.chunk(number).unwrap();
         saving.pass(&chunk.bytes);
         all.extend_from_slice(&chunk.bytes);
         if chunk.last {
@@ -71,20 +71,20 @@ fn at(seconds: i64) -> DateTime<chrono::Utc> {
     DateTime::from_timestamp(1_795_304_760 + seconds, 0).unwrap()
 }
 
-async fn take(place: &Place, stream: &[u8], random: u64) -> Result<Manifest, Failure> {
-    let mut taking = Taking::new(place, source(), at(0), random);
-    for piece in stream.chunks(100_000) {
-        if let Err(failure) = taking.push(piece.to_vec().into()).await {
-            taking.abort().await;
+async fn take(location: &Location, stream: &[u8], random: u64) -> Result<Manifest, Failure> {
+    let mut upload = BackupUpload::new(location, source(), at(0), random);
+    for chunk in stream.chunks(100_000) {
+        if let Err(failure) = upload.push(chunk.to_vec().into()).await {
+            upload.abort().await;
             return Err(failure);
         }
     }
-    taking.finish(false).await
+    upload.finish(false).await
 }
 
-async fn bytes_of(place: &Place, manifest: &Manifest) -> Result<Vec<u8>, Failure> {
+async fn bytes_of(location: &Location, manifest: &Manifest) -> Result<Vec<u8>, Failure> {
     let mut all = Vec::new();
-    read(place, manifest, |bytes, _| {
+    read(location, manifest, |bytes, _| {
         all.extend_from_slice(bytes);
         Ok(())
     })
@@ -92,13 +92,13 @@ async fn bytes_of(place: &Place, manifest: &Manifest) -> Result<Vec<u8>, Failure
     Ok(all)
 }
 
-async fn newest(place: &Place) -> Result<Option<Manifest>, Failure> {
-    Ok(Inventory::read(place).await?.histories.last().map(|history| history.newest().clone()))
+async fn newest(location: &Location) -> Result<Option<Manifest>, Failure> {
+    Ok(Inventory::read(location).await?.histories.last().map(|history| history.newest().clone()))
 }
 
-fn memory() -> (Arc<InMemory>, Place) {
+fn memory() -> (Arc<InMemory>, Location) {
     let store = Arc::new(InMemory::new());
-    (Arc::clone(&store), Place::of(store))
+    (Arc::clone(&store), Location::of(store))
 }
 
 async fn objects(store: &InMemory) -> Vec<String> {
@@ -109,40 +109,40 @@ async fn objects(store: &InMemory) -> Vec<String> {
 /// Covers single-request and multipart uploads.
 #[tokio::test]
 async fn a_stored_backup_is_read_back() {
-    let folder = tempfile::tempdir().unwrap();
-    let local = Place::open(&format!("file://{}", folder.path().display()), &Access::default()).unwrap();
-    for place in [memory().1, local] {
-        assert_eq!(newest(&place).await.unwrap(), None);
+    let dir = tempfile::tempdir().unwrap();
+    let local = Location::open(&format!("file://{}", dir.path().display()), &Access::default()).unwrap();
+    for location in [memory().1, local] {
+        assert_eq!(newest(&location).await.unwrap(), None);
         for (number, stream) in [streamed(3, 10), streamed(200, 100_000)].iter().enumerate() {
-            let manifest = take(&place, stream, number as u64).await.unwrap();
+            let manifest = take(&location, stream, number as u64).await.unwrap();
             assert_eq!((manifest.revision, manifest.keys), (REVISION, [3, 200][number]));
             assert_eq!(manifest.archive.bytes, stream.len() as u64);
-            assert_eq!(&bytes_of(&place, &manifest).await.unwrap(), stream);
-            assert_eq!(newest(&place).await.unwrap(), Some(manifest));
+            assert_eq!(&bytes_of(&location, &manifest).await.unwrap(), stream);
+            assert_eq!(newest(&location).await.unwrap(), Some(manifest));
         }
-        let catalog = catalog(&place).await.unwrap();
+        let catalog = catalog(&location).await.unwrap();
         assert_eq!((catalog.good().count(), catalog.unfinished.len()), (2, 0));
     }
 }
 
 #[tokio::test]
 async fn a_broken_stream_leaves_no_objects() {
-    let (store, place) = memory();
+    let (store, location) = memory();
     let whole = streamed(100, 100_000);
     assert!(whole.len() > 9 << 20, "several parts");
     for cut in [0, 40, 600, 5_000, 9 << 20, whole.len() - 600, whole.len() - 33, whole.len() - 1] {
-        assert!(take(&place, &whole[..cut], 1).await.is_err(), "cut at {cut}");
+        assert!(take(&location, &whole[..cut], 1).await.is_err(), "cut at {cut}");
     }
     for flipped in [3, 20, 100, 5_000, 9 << 20, whole.len() - 40, whole.len() - 1] {
         let mut altered = whole.clone();
         altered[flipped] ^= 4;
-        assert!(take(&place, &altered, 1).await.is_err(), "flipped at {flipped}");
+        assert!(take(&location, &altered, 1).await.is_err(), "flipped at {flipped}");
     }
     let mut longer = whole.clone();
     longer.extend_from_slice(&[0; 512]);
-    assert!(take(&place, &longer, 1).await.is_err());
+    assert!(take(&location, &longer, 1).await.is_err());
     assert_eq!(objects(&store).await, Vec::<String>::new());
-    let mut other = Taking::new(&place, Source { revision: REVISION + 1, ..source() }, at(0), 1);
+    let mut other = BackupUpload::new(&location, Source { revision: REVISION + 1, ..source() }, at(0), 1);
     other.push(whole.into()).await.unwrap();
     assert!(other.finish(false).await.unwrap_err().text().contains("announced"));
     assert_eq!(objects(&store).await, Vec::<String>::new());
@@ -150,104 +150,104 @@ async fn a_broken_stream_leaves_no_objects() {
 
 #[tokio::test]
 async fn a_name_that_exists_is_refused() {
-    let (store, place) = memory();
+    let (store, location) = memory();
     let (first, second) = (streamed(3, 10), streamed(4, 10));
-    let manifest = take(&place, &first, 1).await.unwrap();
-    let refused = take(&place, &second, 1).await.unwrap_err();
-    assert!(refused.to_string().contains("already exists") && refused.to_string().contains("never overwritten"));
-    assert_eq!(bytes_of(&place, &manifest).await.unwrap(), first);
+    let manifest = take(&location, &first, 1).await.unwrap();
+    let rejected = take(&location, &second, 1).await.unwrap_err();
+    assert!(rejected.to_string().contains("already exists") && rejected.to_string().contains("never overwritten"));
+    assert_eq!(bytes_of(&location, &manifest).await.unwrap(), first);
     // The manifest cannot be overwritten either.
     let name = Name::parse(&manifest.name).unwrap();
-    assert!(place.create(&name.object(Part::Manifest), b"{}".as_slice().into()).await.is_err());
-    assert_eq!(newest(&place).await.unwrap(), Some(manifest.clone()));
+    assert!(location.create(&name.object(Part::Manifest), b"{}".as_slice().into()).await.is_err());
+    assert_eq!(newest(&location).await.unwrap(), Some(manifest.clone()));
     // Identical contents count as a retry after a lost response.
-    place.create(&name.object(Part::Manifest), manifest.encode().into()).await.unwrap();
+    location.create(&name.object(Part::Manifest), manifest.encode().into()).await.unwrap();
     assert_eq!(objects(&store).await.len(), 2);
 }
 
 #[tokio::test]
 async fn corruption_is_detected() {
-    let (store, place) = memory();
+    let (store, location) = memory();
     let whole = streamed(30, 1_000);
-    let manifest = take(&place, &whole, 1).await.unwrap();
+    let manifest = take(&location, &whole, 1).await.unwrap();
     let path = Path::from(format!("pre/fix/{}", manifest.archive.object));
     for at in (0..whole.len()).step_by(997).chain([whole.len() - 1]) {
         let mut altered = whole.clone();
         altered[at] ^= 1;
         store.put(&path, altered.into()).await.unwrap();
-        assert!(bytes_of(&place, &manifest).await.is_err(), "byte {at}");
+        assert!(bytes_of(&location, &manifest).await.is_err(), "byte {at}");
     }
     // A valid but different snapshot.
     let other = streamed(31, 1_000);
     store.put(&path, other.clone().into()).await.unwrap();
-    assert!(bytes_of(&place, &manifest).await.is_err());
+    assert!(bytes_of(&location, &manifest).await.is_err());
     let mut fitting = manifest.clone();
     (fitting.archive.bytes, fitting.archive.sha256) = (other.len() as u64, "00".repeat(32));
-    assert!(bytes_of(&place, &fitting).await.unwrap_err().text().contains("SHA-256"));
+    assert!(bytes_of(&location, &fitting).await.unwrap_err().text().contains("SHA-256"));
     // The listing detects truncation, so the older backup becomes the newest usable one.
-    let older = take_at(&place, &whole, -60).await;
+    let older = take_at(&location, &whole, -60).await;
     store.put(&path, whole[..whole.len() - 1].to_vec().into()).await.unwrap();
-    let catalog = catalog(&place).await.unwrap();
-    assert!(catalog.backups.iter().any(|entry| entry.state.as_ref().is_err_and(|why| why.contains("bytes"))));
-    assert_eq!(newest(&place).await.unwrap(), Some(older));
+    let catalog = catalog(&location).await.unwrap();
+    assert!(catalog.backups.iter().any(|entry| entry.state.as_ref().is_err_and(|reason| reason.contains("bytes"))));
+    assert_eq!(newest(&location).await.unwrap(), Some(older));
 }
 
-async fn take_at(place: &Place, stream: &[u8], seconds: i64) -> Manifest {
-    let mut taking = Taking::new(place, source(), at(seconds), 9);
-    taking.push(stream.to_vec().into()).await.unwrap();
-    taking.finish(false).await.unwrap()
+async fn take_at(location: &Location, stream: &[u8], seconds: i64) -> Manifest {
+    let mut upload = BackupUpload::new(location, source(), at(seconds), 9);
+    upload.push(stream.to_vec().into()).await.unwrap();
+    upload.finish(false).await.unwrap()
 }
 
 #[tokio::test]
 async fn a_sweep_deletes_only_planned_objects() {
-    let (store, place) = memory();
+    let (store, location) = memory();
     let whole = streamed(3, 10);
     for day in 0..5 {
-        take_at(&place, &whole, day * -86_400).await;
+        take_at(&location, &whole, day * -86_400).await;
     }
     let foreign = ["notes.txt", "conclave-latest.json", "deeper/conclave.archive"];
     for name in foreign {
         store.put(&Path::from(format!("pre/fix/{name}")), "mine".into()).await.unwrap();
     }
-    let plan = plan(&Inventory::read(&place).await.unwrap(), Rules { last: 2, days: 0 }, Scope::All, at(0));
+    let plan = plan(&Inventory::read(&location).await.unwrap(), Rules { last: 2, days: 0 }, Scope::All, at(0));
     let mut gone = Vec::new();
-    sweep(&place, &plan, |name| {
+    sweep(&location, &plan, |name| {
         gone.push(Name::parse(&name).unwrap());
         Ok(())
     })
     .await
     .unwrap();
     assert_eq!((gone.len(), &gone), (3, &plan.delete));
-    assert_eq!(objects(&store).await.len(), 2 * 2 + 2, "two backups and what is not ours");
+    assert_eq!(objects(&store).await.len(), 2 * 2 + 2, "two backups and the unrelated files");
     assert!(store.head(&Path::from("pre/fix/deeper/conclave.archive")).await.is_ok());
     // Again: there is nothing left to do.
-    sweep(&place, &plan, |_| Ok(())).await.unwrap();
+    sweep(&location, &plan, |_| Ok(())).await.unwrap();
 }
 
 /// Pruning removes old temporary files of a killed run, but not unrelated files with similar names.
 #[tokio::test]
 async fn temporary_files_are_deleted_after_a_day() {
-    let folder = tempfile::tempdir().unwrap();
-    let place = Place::open(folder.path().to_str().unwrap(), &Access::default()).unwrap();
-    let name = take(&place, &streamed(3, 10), 1).await.unwrap().name;
+    let dir = tempfile::tempdir().unwrap();
+    let location = Location::open(dir.path().to_str().unwrap(), &Access::default()).unwrap();
+    let name = take(&location, &streamed(3, 10), 1).await.unwrap().name;
     let old = std::time::SystemTime::now() - std::time::Duration::from_secs(90_000);
-    let (left, fresh, foreign) = (format!("{name}.archive#1"), format!("{name}.archive#2"), "notes#1".to_owned());
-    for (file, time) in [(&left, old), (&fresh, std::time::SystemTime::now()), (&foreign, old)] {
-        std::fs::write(folder.path().join(file), "half").unwrap();
-        std::fs::File::options().write(true).open(folder.path().join(file)).unwrap().set_modified(time).unwrap();
+    let (remaining, fresh, foreign) = (format!("{name}.archive#1"), format!("{name}.archive#2"), "notes#1".to_owned());
+    for (file, time) in [(&remaining, old), (&fresh, std::time::SystemTime::now()), (&foreign, old)] {
+        std::fs::write(dir.path().join(file), "half").unwrap();
+        std::fs::File::options().write(true).open(dir.path().join(file)).unwrap().set_modified(time).unwrap();
     }
-    let catalog = catalog(&place).await.unwrap();
+    let catalog = catalog(&location).await.unwrap();
     assert_eq!(catalog.good().count(), 1);
     sweep(
-        &place,
-        &plan(&Inventory::read(&place).await.unwrap(), Rules::default(), Scope::All, at(0) + TimeDelta::days(9)),
+        &location,
+        &plan(&Inventory::read(&location).await.unwrap(), Rules::default(), Scope::All, at(0) + TimeDelta::days(9)),
         |_| Ok(()),
     )
     .await
     .unwrap();
-    let there = |file: &str| folder.path().join(file).exists();
-    assert_eq!((there(&left), there(&fresh), there(&foreign)), (false, true, true));
-    assert_eq!(super::catalog(&place).await.unwrap().good().count(), 1);
+    let exists = |file: &str| dir.path().join(file).exists();
+    assert_eq!((exists(&remaining), exists(&fresh), exists(&foreign)), (false, true, true));
+    assert_eq!(super::catalog(&location).await.unwrap().good().count(), 1);
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn invalid_locations_are_rejected_with_a_hint() {
     for url in
         ["ftp://host/x", "s3://", "s3://key:secret@bucket/x", "file://host/x", "/no/such/folder", "file:///no/such"]
     {
-        let refused = Place::open(url, &Access::default()).unwrap_err();
-        assert!(refused.to_string().contains("\nHint: "), "{url}: {refused}");
+        let rejected = Location::open(url, &Access::default()).unwrap_err();
+        assert!(rejected.to_string().contains("\nHint: "), "{url}: {rejected}");
     }
 }

@@ -5,14 +5,14 @@ use object_store::{MultipartUpload, ObjectStoreExt, PutPayloadMut};
 use tokio::task::JoinSet;
 
 use super::{
+    location::{FOLLOW_UP_TIMEOUT, Location},
     name::{Name, Part},
-    place::{FOLLOW_UP_TIMEOUT, Place},
-    trouble::Doing,
+    store_error::Operation,
 };
 use crate::failure::{Failure, code};
 
 /// Minimum part size. Stores require at least 5 MiB.
-const LEAST_PART: u64 = 8 << 20;
+const MIN_PART_BYTES: u64 = 8 << 20;
 /// The S3 and GCS limit on parts per object.
 const MAX_PARTS: u64 = 10_000;
 /// Target part count for the estimated size. Tolerates a fourfold underestimate while keeping buffered parts small.
@@ -20,11 +20,11 @@ const PLANNED_PARTS: u64 = MAX_PARTS / 4;
 /// Maximum part size. S3 allows 5 GiB, but that would exhaust memory.
 const LARGEST_PART: u64 = 512 << 20;
 /// Maximum parts in flight while the next is buffered.
-const UNDER_WAY: usize = 2;
+const MAX_IN_FLIGHT: usize = 2;
 
 /// An upload in progress. Holds the current part and those in flight in memory.
 pub(super) struct Upload {
-    place: Place,
+    location: Location,
     name: Name,
     part: usize,
     filling: PutPayloadMut,
@@ -40,20 +40,20 @@ struct Parts {
 
 /// Returns the size of all parts but the last. Some stores require equal sizes.
 pub(super) fn part_for(estimate: u64) -> u64 {
-    estimate.div_ceil(PLANNED_PARTS).next_multiple_of(1 << 20).clamp(LEAST_PART, LARGEST_PART)
+    estimate.div_ceil(PLANNED_PARTS).next_multiple_of(1 << 20).clamp(MIN_PART_BYTES, LARGEST_PART)
 }
 
 impl Upload {
-    pub(super) fn new(place: Place, name: Name, part: u64) -> Self {
+    pub(super) fn new(location: Location, name: Name, part: u64) -> Self {
         let part = usize::try_from(part).expect("below the largest part");
-        Self { place, name, part, filling: PutPayloadMut::new(), parts: None, sent: 0 }
+        Self { location, name, part, filling: PutPayloadMut::new(), parts: None, sent: 0 }
     }
 
     /// Appends bytes, waiting if too many parts are in flight.
     pub(super) async fn write(&mut self, mut bytes: Bytes) -> Result<(), Failure> {
         while !bytes.is_empty() {
-            let room = self.part - self.filling.content_length();
-            self.filling.push(bytes.split_to(room.min(bytes.len())));
+            let capacity = self.part - self.filling.content_length();
+            self.filling.push(bytes.split_to(capacity.min(bytes.len())));
             if self.filling.content_length() == self.part {
                 self.send().await?;
             }
@@ -62,11 +62,11 @@ impl Upload {
     }
 
     async fn send(&mut self) -> Result<(), Failure> {
-        let place = self.place.clone();
-        let failed = |error: object_store::Error| place.failed(Doing::Writing, &error);
+        let location = self.location.clone();
+        let failed = |error: object_store::Error| location.failed(Operation::Writing, &error);
         if self.parts.is_none() {
-            let path = place.path(&self.name.object(Part::Archive));
-            let upload = place.store.put_multipart(&path).await.map_err(failed)?;
+            let path = location.path(&self.name.object(Part::Snapshot));
+            let upload = location.store.put_multipart(&path).await.map_err(failed)?;
             self.parts = Some(Parts { upload, tasks: JoinSet::new() });
         }
         let parts = self.parts.as_mut().expect("it was just made");
@@ -75,7 +75,7 @@ impl Upload {
             return Err(Failure::new(code::ERROR, text)
                 .hint("The snapshot is much larger than the member's estimate. Retry the backup."));
         }
-        while parts.tasks.len() >= UNDER_WAY {
+        while parts.tasks.len() >= MAX_IN_FLIGHT {
             parts.joined().await.map_err(failed)?;
         }
         let part = std::mem::take(&mut self.filling).freeze();
@@ -88,7 +88,7 @@ impl Upload {
     pub(super) async fn finish(mut self) -> Result<(), Failure> {
         if self.parts.is_none() {
             let payload = std::mem::take(&mut self.filling).freeze();
-            return self.place.create(&self.name.object(Part::Archive), payload).await;
+            return self.location.create(&self.name.object(Part::Snapshot), payload).await;
         }
         let done = self.completed().await;
         if done.is_err() {
@@ -101,14 +101,14 @@ impl Upload {
         if self.filling.content_length() > 0 {
             self.send().await?;
         }
-        let failed = |error: object_store::Error| self.place.failed(Doing::Writing, &error);
+        let failed = |error: object_store::Error| self.location.failed(Operation::Writing, &error);
         let Some(parts) = &mut self.parts else { return Ok(()) };
         while !parts.tasks.is_empty() {
             parts.joined().await.map_err(failed)?;
         }
         let Err(error) = parts.upload.complete().await else { return Ok(()) };
         // If only the response was lost, the retry fails because the upload has ended. The caller checks the size.
-        self.place.find_after_error(&self.name.object(Part::Archive)).await.map(drop).ok_or_else(|| failed(error))
+        self.location.find_after_error(&self.name.object(Part::Snapshot)).await.map(drop).ok_or_else(|| failed(error))
     }
 
     /// Aborts the upload. If the store does not respond, its lifecycle rules must remove the parts.

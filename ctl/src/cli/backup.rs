@@ -23,9 +23,9 @@ acknowledged before the command started, unless you pass --consistency=s.")]
         #[arg(hide = true)]
         args: Vec<String>,
         #[command(flatten)]
-        to: To,
+        to: DestinationArgs,
         #[command(flatten)]
-        taken: Taken,
+        taken: SnapshotArgs,
         /// Also write the backup's manifest (JSON) to this file, such as /dev/termination-log in a Pod
         #[arg(long, value_name = "FILE", default_value = "", hide_default_value = true)]
         manifest: String,
@@ -42,9 +42,9 @@ It exits with code 1 if its first backup fails, or after --max-missed consecutiv
         #[arg(hide = true)]
         args: Vec<String>,
         #[command(flatten)]
-        to: To,
+        to: DestinationArgs,
         #[command(flatten)]
-        taken: Taken,
+        taken: SnapshotArgs,
         #[command(flatten)]
         schedule: Schedule,
         #[command(flatten)]
@@ -101,7 +101,7 @@ Downloads are kept next to the data directory, as DIR.restoring and DIR.incremen
         #[command(flatten)]
         member: NewMember,
         #[command(flatten)]
-        moment: Moment,
+        moment: RestoreTarget,
         /// Succeed without changes if the data directory already holds a member, as in an init container
         #[arg(long)]
         once: bool,
@@ -139,7 +139,7 @@ side, no backup is deleted without --cluster-id (or $CONCLAVE_PRUNE_CLUSTER_ID) 
 }
 
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Moment {
+pub(crate) struct RestoreTarget {
     /// Restore only a backup of this cluster; --once needs this or NAME if the location holds several clusters
     #[arg(long, value_name = "ID", value_parser = cluster_id)]
     pub(crate) cluster_id: Option<String>,
@@ -166,7 +166,7 @@ fn time(text: &str) -> Result<DateTime<Utc>, &'static str> {
 }
 
 #[derive(Clone, Debug, Args)]
-pub(crate) struct To {
+pub(crate) struct DestinationArgs {
     /// Backup location: file:///directory, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix
     #[arg(long, value_name = "URL", default_value = "")]
     pub(crate) to: String,
@@ -201,7 +201,7 @@ pub(crate) struct Store {
 }
 
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Taken {
+pub(crate) struct SnapshotArgs {
     /// l (linearizable) includes every acknowledged write; s (serializable) takes one member's state and needs no quorum
     #[arg(long, default_value = "l")]
     pub(crate) consistency: String,

@@ -108,17 +108,17 @@ pub(crate) struct Globals {
 
     /// The flags that were set explicitly, without their dashes.
     #[arg(skip)]
-    pub(crate) said: BTreeMap<String, SaidBy>,
+    pub(crate) said: BTreeMap<String, FlagSource>,
 
     /// The source of the password for `user`, if the context has one.
     #[arg(skip)]
     pub(crate) secret: Option<Secret>,
 }
 
-/// Who says what a flag is to be.
+/// The source of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SaidBy {
-    Line,
+pub(crate) enum FlagSource {
+    CommandLine,
     /// A `CONCLAVECTL_` variable.
     Environment,
     /// An `ETCDCTL_` variable, which was set without regard to contexts.

@@ -19,14 +19,14 @@ mod value;
 mod globals;
 
 mod backup;
+mod browse;
 mod cluster;
 mod concurrency;
 mod context;
+mod import_export;
 mod kv;
-mod look;
 mod measure;
 mod mirror;
-mod moving;
 mod quota;
 pub(crate) mod recipes;
 mod service;
@@ -39,19 +39,19 @@ mod reference;
 
 use clap::{Parser, Subcommand};
 
-pub(crate) use backup::{Backup, Keep, Moment, Schedule, Store, Taken};
+pub(crate) use backup::{Backup, Keep, RestoreTarget, Schedule, SnapshotArgs, Store};
+pub(crate) use browse::{Diff, Edit, History, Tree};
 pub(crate) use cluster::{
     Alarm, Cluster, Debug, Defrag, Downgrade, EndpointArgs, EndpointCommand, Member, MoveLeader, NewMember, Recover,
     Restore, Snapshot,
 };
 pub(crate) use concurrency::{Elect, Lock};
 pub(crate) use context::Context;
-pub(crate) use globals::{DEFAULT_ENDPOINT, GLOBAL, Globals, SaidBy};
+pub(crate) use globals::{DEFAULT_ENDPOINT, FlagSource, GLOBAL, Globals};
+pub(crate) use import_export::{Export, Import};
 pub(crate) use kv::{Compaction, Del, Get, Lease, Put, Txn, TxnLine, TxnRequest, Watch, WatchLine};
-pub(crate) use look::{Diff, Edit, History, Tree};
 pub(crate) use measure::{Bench, Check, CheckRun, Doctor, Top};
 pub(crate) use mirror::{Ends, MakeMirror, Mirror};
-pub(crate) use moving::{Export, Import};
 pub(crate) use parse::{Read, read, read_line, tree};
 pub(crate) use quota::{Quota, QuotaLimits};
 pub(crate) use service::{Service, ServiceInstance};

@@ -13,7 +13,7 @@ use clap::{
     parser::ValueSource,
 };
 
-use super::{Cli, globals::SaidBy, help, value};
+use super::{Cli, globals::FlagSource, help, value};
 use crate::failure::{Failure, code};
 
 /// Environment variable prefixes, in order of precedence.
@@ -39,10 +39,10 @@ pub(crate) fn read(
         Ok(matches) => matches,
         Err(error) => return explain(&error),
     };
-    let said = check_environment(&command, &matches, environment, warn)?;
+    let sources = check_environment(&command, &matches, environment, warn)?;
     match Cli::from_arg_matches_mut(&mut matches) {
         Ok(mut cli) => {
-            cli.globals.said = said;
+            cli.globals.said = sources;
             Ok(Read::Run(Box::new(cli)))
         }
         Err(error) => explain(&error),
@@ -124,8 +124,8 @@ fn check_environment(
     matches: &ArgMatches,
     environment: &[(OsString, OsString)],
     warn: &mut dyn FnMut(String),
-) -> Result<BTreeMap<String, SaidBy>, Failure> {
-    let mut said = BTreeMap::new();
+) -> Result<BTreeMap<String, FlagSource>, Failure> {
+    let mut sources = BTreeMap::new();
     let flags: Vec<(String, &Arg)> =
         command.get_arguments().filter_map(|arg| Some((variable(arg.get_long()?), arg))).collect();
     for (name, argument) in &flags {
@@ -142,10 +142,12 @@ fn check_environment(
             ));
         }
         let source = |variable: &str| {
-            if variable.starts_with("ETCDCTL_") { SaidBy::EtcdEnvironment } else { SaidBy::Environment }
+            if variable.starts_with("ETCDCTL_") { FlagSource::EtcdEnvironment } else { FlagSource::Environment }
         };
-        let by = lookup(environment, name).map(|(variable, _)| source(&variable)).or(given.then_some(SaidBy::Line));
-        said.extend(by.map(|by| (argument.get_long().unwrap_or_default().to_owned(), by)));
+        let by = lookup(environment, name)
+            .map(|(variable, _)| source(&variable))
+            .or(given.then_some(FlagSource::CommandLine));
+        sources.extend(by.map(|by| (argument.get_long().unwrap_or_default().to_owned(), by)));
     }
     for (variable, _) in environment {
         let Some(full) = variable.to_str() else { continue };
@@ -154,7 +156,7 @@ fn check_environment(
             warn(format!("unrecognized environment variable {full}"));
         }
     }
-    Ok(said)
+    Ok(sources)
 }
 
 /// Translates a clap error to etcdctl's message and exit code.
@@ -171,8 +173,8 @@ fn explain(error: &clap::Error) -> Result<Read, Failure> {
         ErrorKind::UnknownArgument => Failure::new(code::ERROR, unknown(&text(ContextKind::InvalidArg))),
         ErrorKind::ValueValidation => {
             let (flag, value) = (flag_name(&text(ContextKind::InvalidArg)), text(ContextKind::InvalidValue));
-            let why = error.source().map(ToString::to_string).unwrap_or_default();
-            Failure::new(code::ERROR, format!("invalid argument {value:?} for {flag:?} flag: {why}"))
+            let reason = error.source().map(ToString::to_string).unwrap_or_default();
+            Failure::new(code::ERROR, format!("invalid argument {value:?} for {flag:?} flag: {reason}"))
         }
         ErrorKind::InvalidValue | ErrorKind::WrongNumberOfValues | ErrorKind::TooFewValues | ErrorKind::NoEquals => {
             let flag = flag_name(&text(ContextKind::InvalidArg));
@@ -208,7 +210,7 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
     use super::*;
-    use crate::cli::{Command as Asked, TxnLine, TxnRequest};
+    use crate::cli::{Command as CliCommand, TxnLine, TxnRequest};
 
     fn words(line: &str) -> Vec<OsString> {
         line.split_whitespace().map(OsString::from).collect()
@@ -226,7 +228,7 @@ mod tests {
         }
     }
 
-    fn refused(line: &str) -> (i32, String) {
+    fn rejected(line: &str) -> (i32, String) {
         let failure = cli(line).unwrap_err();
         (failure.code, failure.text().to_owned())
     }
@@ -241,7 +243,7 @@ mod tests {
         let cli =
             cli("get --prefix a --limit=3 --limit -7 -w json --endpoints=a:1 --endpoints b:2,c:3 --keys-only=false")
                 .unwrap();
-        let Asked::Get(get) = &cli.command else { panic!("{cli:?}") };
+        let CliCommand::Get(get) = &cli.command else { panic!("{cli:?}") };
         assert_eq!((get.limit, get.prefix, get.keys_only), (-7, true, false));
         assert_eq!((cli.globals.write_out.as_str(), cli.globals.endpoints.len()), ("json", 3));
         assert_eq!(get.args, ["a"]);
@@ -250,28 +252,28 @@ mod tests {
     #[test]
     fn a_dash_after_the_separator_is_a_value() {
         let cli = cli("put key -- -5").unwrap();
-        let Asked::Put(put) = &cli.command else { panic!("{cli:?}") };
+        let CliCommand::Put(put) = &cli.command else { panic!("{cli:?}") };
         assert_eq!(put.args, ["key", "-5"]);
     }
 
     #[test]
     fn watch_separates_its_command_from_its_keys() {
         let cli = cli("watch a b --rev 1 -- echo --prefix x").unwrap();
-        let Asked::Watch(watch) = &cli.command else { panic!("{cli:?}") };
+        let CliCommand::Watch(watch) = &cli.command else { panic!("{cli:?}") };
         assert_eq!((watch.args.len(), watch.prefix, watch.rev), (2, false, 1));
         assert_eq!(watch.exec, ["echo", "--prefix", "x"]);
     }
 
     #[test]
     fn parse_errors_match_etcdctl() {
-        assert_eq!(refused("get a --foo"), (1, "unknown flag: --foo".into()));
-        assert_eq!(refused("get a -x"), (1, "unknown shorthand flag: 'x' in -x".into()));
-        assert_eq!(refused("geet a").0, 1);
+        assert_eq!(rejected("get a --foo"), (1, "unknown flag: --foo".into()));
+        assert_eq!(rejected("get a -x"), (1, "unknown shorthand flag: 'x' in -x".into()));
+        assert_eq!(rejected("geet a").0, 1);
         let limit = "invalid argument \"x\" for \"--limit\" flag: strconv.ParseInt: parsing \"x\": invalid syntax";
-        assert_eq!(refused("get a --limit=x"), (1, limit.into()));
-        assert_eq!(refused("get a --limit"), (1, "flag needs an argument: --limit".into()));
+        assert_eq!(rejected("get a --limit=x"), (1, limit.into()));
+        assert_eq!(rejected("get a --limit"), (1, "flag needs an argument: --limit".into()));
         let wait = "invalid argument \"x\" for \"--command-timeout\" flag: time: invalid duration \"x\"";
-        assert_eq!(refused("get a --command-timeout=x"), (1, wait.into()));
+        assert_eq!(rejected("get a --command-timeout=x"), (1, wait.into()));
     }
 
     #[test]

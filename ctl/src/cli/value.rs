@@ -6,7 +6,8 @@ use conclave_net::value::{DurationError, unsigned_duration};
 
 /// Go's `strconv.ParseInt(text, 0, 64)`: signs, prefixes and underscores between digits.
 pub(crate) fn int64(text: &str) -> Result<i64, String> {
-    let complaint = |why: &str| format!("strconv.ParseInt: parsing {}: {why}", crate::print::quote(text.as_bytes()));
+    let parse_error =
+        |reason: &str| format!("strconv.ParseInt: parsing {}: {reason}", crate::print::quote(text.as_bytes()));
     let (negative, rest) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
         None => (false, text.strip_prefix('+').unwrap_or(text)),
@@ -23,10 +24,10 @@ pub(crate) fn int64(text: &str) -> Result<i64, String> {
     let underscores = digits.contains("__") || digits.ends_with('_') || (!prefixed && digits.starts_with('_'));
     let plain = digits.replace('_', "");
     if plain.is_empty() || underscores || !plain.chars().all(|c| c.is_digit(radix)) {
-        return Err(complaint("invalid syntax"));
+        return Err(parse_error("invalid syntax"));
     }
     let signed = if negative { format!("-{plain}") } else { plain };
-    i64::from_str_radix(&signed, radix).map_err(|_| complaint("value out of range"))
+    i64::from_str_radix(&signed, radix).map_err(|_| parse_error("value out of range"))
 }
 
 /// A positional number in the given base, which takes no prefix: Go's `ParseInt(text, base, 64)`.

@@ -16,9 +16,9 @@ use crate::{
     print::escaped,
 };
 
-/// Initial delay after all endpoints fail. Doubles up to `LONGEST_PAUSE`.
+/// Initial delay after all endpoints fail. Doubles up to `MAX_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_millis(25);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The version of the API that this client was written for; etcd logs and counts it.
 const API_VERSION: &str = "3.7";
 
@@ -41,18 +41,18 @@ impl Deadline {
         Self(Instant::now().checked_add(time))
     }
 
-    fn left(self) -> Option<Duration> {
+    fn remaining(self) -> Option<Duration> {
         self.0.map(|end| end.saturating_duration_since(Instant::now()))
     }
 
-    fn is_over(self) -> bool {
-        self.left().is_some_and(|left| left.is_zero())
+    fn has_expired(self) -> bool {
+        self.remaining().is_some_and(|remaining| remaining.is_zero())
     }
 
     /// Runs `future`, or returns `None` at the deadline.
     pub(crate) async fn limit<T>(self, future: impl Future<Output = T>) -> Option<T> {
-        match self.left() {
-            Some(left) => tokio::time::timeout(left, future).await.ok(),
+        match self.remaining() {
+            Some(remaining) => tokio::time::timeout(remaining, future).await.ok(),
             None => Some(future.await),
         }
     }
@@ -66,20 +66,20 @@ pub(crate) enum Fault {
     /// Authentication failed.
     Login(Status),
     /// The deadline passed. Holds the endpoint and error of the last failed connection attempt.
-    Deadline { refused: Option<(String, String)> },
+    Deadline { connect_error: Option<(String, String)> },
     /// Rejected locally, before sending.
-    Refused(String),
+    Rejected(String),
 }
 
 impl From<conclave_client::Error> for Fault {
     fn from(error: conclave_client::Error) -> Self {
         use conclave_client::Error;
         match error {
-            Error::Unreachable { endpoint, why } => Self::Deadline { refused: Some((endpoint, why)) },
-            Error::Deadline => Self::Deadline { refused: None },
+            Error::Unreachable { endpoint, why } => Self::Deadline { connect_error: Some((endpoint, why)) },
+            Error::Deadline => Self::Deadline { connect_error: None },
             Error::Login(text) => Self::Login(Status::invalid_argument(text)),
             Error::Refused { code, text } => Self::Status(Status::new(code, text)),
-            other => Self::Refused(other.to_string()),
+            other => Self::Rejected(other.to_string()),
         }
     }
 }
@@ -97,15 +97,15 @@ impl Fault {
         match self {
             Self::Status(status) | Self::Login(status) => status_text(status),
             Self::Deadline { .. } => "context deadline exceeded".to_owned(),
-            Self::Refused(text) => text.clone(),
+            Self::Rejected(text) => text.clone(),
         }
     }
 
     /// Returns a short reason, for lists.
     pub(crate) fn reason(&self) -> String {
         match self {
-            Self::Deadline { refused: Some((_, why)) } => why.clone(),
-            Self::Deadline { refused: None } => "timed out waiting for a response".to_owned(),
+            Self::Deadline { connect_error: Some((_, reason)) } => reason.clone(),
+            Self::Deadline { connect_error: None } => "timed out waiting for a response".to_owned(),
             other => other.text(),
         }
     }
@@ -115,15 +115,15 @@ impl Fault {
         let code = if matches!(self, Self::Login(_)) { code::BAD_CONNECTION } else { code };
         let failure = Failure::new(code, self.text()).retryable(self.is_retryable());
         match self {
-            Self::Deadline { refused: Some((endpoint, why)) } => failure.hint(format!(
-                "No response from {endpoint}: {why}. Check that a member is running there. Set the address with \
+            Self::Deadline { connect_error: Some((endpoint, reason)) } => failure.hint(format!(
+                "No response from {endpoint}: {reason}. Check that a member is running there. Set the address with \
                  --endpoints (default 127.0.0.1:2379), and the timeout with --command-timeout."
             )),
-            Self::Deadline { refused: None } => failure.hint(
+            Self::Deadline { connect_error: None } => failure.hint(
                 "A member accepted the request but did not respond in time; a write may still have been applied. \
                  Check `conclavectl status`, or raise --command-timeout.",
             ),
-            Self::Status(_) | Self::Login(_) | Self::Refused(_) => failure,
+            Self::Status(_) | Self::Login(_) | Self::Rejected(_) => failure,
         }
     }
 
@@ -144,7 +144,7 @@ impl Fault {
             Self::Status(status) => {
                 self.is_unavailable() || TEXTS.iter().any(|text| status.message().starts_with(text))
             }
-            Self::Login(_) | Self::Refused(_) => false,
+            Self::Login(_) | Self::Rejected(_) => false,
         }
     }
 
@@ -211,20 +211,20 @@ impl Client {
             let response = send(channel, request);
             let response =
                 async { if repeat == Repeat::Yes { self.with_failover(response).await } else { response.await } };
-            let Some(answer) = deadline.limit(response).await else {
+            let Some(reply) = deadline.limit(response).await else {
                 self.disconnect();
-                return Err(Fault::Deadline { refused: None });
+                return Err(Fault::Deadline { connect_error: None });
             };
-            let status = match answer {
+            let status = match reply {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
             let endpoint = self.endpoint().to_owned();
             self.debug(|| format!("{endpoint}: attempt {attempt}: {}", status_text(&status)));
-            if deadline.is_over() && matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled) {
-                return Err(Fault::Deadline { refused: None });
+            if deadline.has_expired() && matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled) {
+                return Err(Fault::Deadline { connect_error: None });
             }
-            if !renewed && self.can_log_in_again(status.message()) {
+            if !renewed && self.can_reauthenticate(status.message()) {
                 (self.token, self.channel, renewed) = (None, None, true);
                 continue;
             }
@@ -234,7 +234,7 @@ impl Client {
                 self.disconnect();
             }
             let again = repeat == Repeat::Yes && failed;
-            if !again || attempt >= MAX_ATTEMPTS || deadline.is_over() {
+            if !again || attempt >= MAX_ATTEMPTS || deadline.has_expired() {
                 return Err(Fault::Status(status));
             }
             tokio::time::sleep(FIRST_PAUSE).await;
@@ -257,7 +257,7 @@ impl Client {
     }
 
     /// Whether this error says that the token is stale, and there is a password to get a new one.
-    pub(crate) fn can_log_in_again(&self, error: &str) -> bool {
+    pub(crate) fn can_reauthenticate(&self, error: &str) -> bool {
         let stale = ["invalid auth token", "revision of auth store is old", "user name is empty"];
         matches!(self.config.credentials, Some(Credentials::Password { .. }))
             && stale.iter().any(|text| error.ends_with(text))
@@ -266,8 +266,8 @@ impl Client {
     /// Wraps a message with the timeout, API version and auth token.
     pub(crate) fn request<T>(&self, message: T, deadline: Deadline) -> Request<T> {
         let mut request = Request::new(message);
-        if let Some(left) = deadline.left() {
-            request.set_timeout(left);
+        if let Some(remaining) = deadline.remaining() {
+            request.set_timeout(remaining);
         }
         let metadata = request.metadata_mut();
         metadata.insert("client-api-version", AsciiMetadataValue::from_static(API_VERSION));
@@ -285,16 +285,16 @@ impl Client {
             if let Some(channel) = &self.channel {
                 return Ok(channel.clone());
             }
-            let Some((endpoint, why)) = Box::pin(self.dial(deadline)).await? else { continue };
-            self.debug(|| format!("{endpoint}: {why}"));
-            if self.refused.is_none() && deadline.left().is_none() {
-                eprintln!("Waiting for {endpoint}: {}", escaped(&why));
+            let Some((endpoint, reason)) = Box::pin(self.dial(deadline)).await? else { continue };
+            self.debug(|| format!("{endpoint}: {reason}"));
+            if self.connect_error.is_none() && deadline.remaining().is_none() {
+                eprintln!("Waiting for {endpoint}: {}", escaped(&reason));
             }
-            self.refused = Some((endpoint, why));
+            self.connect_error = Some((endpoint, reason));
             if deadline.limit(tokio::time::sleep(pause)).await.is_none() {
                 return Err(self.out_of_time());
             }
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            pause = (pause * 2).min(MAX_PAUSE);
         }
     }
 
@@ -320,12 +320,12 @@ impl Client {
             login => login?,
         }
         config.preferred.store(at, Relaxed);
-        (self.channel, self.refused) = (Some(channel), None);
+        (self.channel, self.connect_error) = (Some(channel), None);
         Ok(None)
     }
 
     fn out_of_time(&self) -> Fault {
-        Fault::Deadline { refused: self.refused.clone() }
+        Fault::Deadline { connect_error: self.connect_error.clone() }
     }
 
     /// Authenticates unless a token is cached. Succeeds if the server has authentication disabled.
@@ -334,7 +334,7 @@ impl Client {
             return Ok(());
         }
         let ascii = |token: String| {
-            AsciiMetadataValue::try_from(token).map_err(|_| Fault::Refused("the token is not ASCII".to_owned()))
+            AsciiMetadataValue::try_from(token).map_err(|_| Fault::Rejected("the token is not ASCII".to_owned()))
         };
         match self.config.credentials.clone() {
             None => Ok(()),
@@ -344,8 +344,8 @@ impl Client {
             }
             Some(Credentials::Password { user, password }) => {
                 let request = self.request(pb::AuthenticateRequest { name: user, password }, deadline);
-                let answer = deadline.limit(AuthClient::new(channel.clone()).authenticate(request)).await;
-                match answer {
+                let reply = deadline.limit(AuthClient::new(channel.clone()).authenticate(request)).await;
+                match reply {
                     None => Err(self.out_of_time()),
                     Some(Ok(response)) => {
                         self.token = Some(ascii(response.into_inner().token)?);

@@ -16,9 +16,9 @@
 //! References: etcd's `client/v3` retry rules, gRPC's connection backoff.
 
 mod call;
+mod http_client;
 mod password;
 mod tls;
-mod visit;
 
 use std::{
     sync::{
@@ -33,8 +33,8 @@ use tonic::{metadata::AsciiMetadataValue, transport::Channel};
 pub(crate) use call::{Deadline, Fault, Repeat, status_text};
 pub(crate) use conclave_client::Endpoint;
 use conclave_client::TransportOptions;
-pub(crate) use password::ask as ask_password;
-pub(crate) use visit::{METRICS, Validity, Visitor};
+pub(crate) use http_client::{HttpClient, METRICS, Validity};
+pub(crate) use password::prompt as prompt_password;
 
 use crate::{
     cli::Globals,
@@ -44,7 +44,7 @@ use crate::{
 /// Maximum attempts for a read, as in etcd's client.
 const MAX_ATTEMPTS: u32 = 100;
 /// gRPC servers treat more frequent pings as abuse. etcd's client has the same minimum.
-const SHORTEST_KEEPALIVE: Duration = Duration::from_secs(10);
+const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 /// The default request size limit of etcd's client.
 const MAX_SEND: usize = 2 << 20;
 
@@ -93,7 +93,7 @@ impl Config {
             links: TransportOptions {
                 tls: tls::config(globals)?,
                 dial_timeout: globals.dial_timeout,
-                keepalive: (globals.keepalive_time.max(SHORTEST_KEEPALIVE), globals.keepalive_timeout),
+                keepalive: (globals.keepalive_time.max(MIN_KEEPALIVE), globals.keepalive_timeout),
             },
             command_timeout: globals.command_timeout,
             max_send,
@@ -137,7 +137,7 @@ fn credentials(globals: &Globals) -> Result<Option<Credentials>, Failure> {
     } else if let Some(secret) = &globals.secret {
         (globals.user.clone(), secret.read()?)
     } else {
-        let password = password::ask("Password: ")
+        let password = password::prompt("Password: ")
             .map_err(|error| Failure::new(code::ERROR, format!("cannot read the password: {error}")))?;
         (globals.user.clone(), password)
     };
@@ -153,13 +153,13 @@ pub(crate) struct Client {
     at: usize,
     token: Option<AsciiMetadataValue>,
     /// The endpoint and the error of the last attempt to connect, if it failed.
-    refused: Option<(String, String)>,
+    connect_error: Option<(String, String)>,
 }
 
 impl Client {
     pub(crate) fn new(config: Config) -> Self {
         let at = config.preferred.load(Relaxed);
-        Self { config: Arc::new(config), channel: None, at, token: None, refused: None }
+        Self { config: Arc::new(config), channel: None, at, token: None, connect_error: None }
     }
 
     /// The endpoint in use, as it was given.

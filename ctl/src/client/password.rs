@@ -6,7 +6,7 @@ use crossterm::terminal;
 use rpassword::ConfigBuilder;
 
 /// Reads a password from the terminal without echo, or a line from redirected standard input.
-pub(crate) fn ask(prompt: &str) -> io::Result<String> {
+pub(crate) fn prompt(prompt: &str) -> io::Result<String> {
     let mut stdin = io::stdin();
     if !stdin.is_terminal() {
         return line();

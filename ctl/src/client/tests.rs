@@ -35,13 +35,13 @@ async fn silent() -> String {
 }
 
 /// Returns an address with no listener.
-async fn nobody() -> String {
+async fn unused_address() -> String {
     TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string()
 }
 
 #[tokio::test]
 async fn a_timeout_reports_the_last_error() {
-    let mut client = client(&format!("--endpoints={} --command-timeout=200ms", nobody().await));
+    let mut client = client(&format!("--endpoints={} --command-timeout=200ms", unused_address().await));
     let deadline = client.deadline();
     let fault = client
         .call(Repeat::No, deadline, pb::PutRequest::default(), async |_, _| {
@@ -56,7 +56,7 @@ async fn a_timeout_reports_the_last_error() {
 #[tokio::test]
 async fn a_refused_connection_moves_to_the_next_endpoint() {
     let silent = silent().await;
-    let mut client = client(&format!("--endpoints={},{silent} --command-timeout=5s", nobody().await));
+    let mut client = client(&format!("--endpoints={},{silent} --command-timeout=5s", unused_address().await));
     let deadline = client.deadline();
     client.connected(deadline).await.unwrap();
     assert_eq!(client.endpoint(), silent);
@@ -69,7 +69,7 @@ async fn a_write_is_not_repeated() {
     for (repeat, times) in [(Repeat::No, 1), (Repeat::Yes, 3)] {
         let mut client = client(&format!("--endpoints={one},{two} --dial-timeout=200ms --command-timeout=60s"));
         let (deadline, mut sent) = (client.deadline(), 0);
-        let answer = client
+        let response = client
             .call(repeat, deadline, pb::PutRequest::default(), async |_, _| {
                 sent += 1;
                 if sent < 3 {
@@ -79,7 +79,7 @@ async fn a_write_is_not_repeated() {
                 }
             })
             .await;
-        assert_eq!((sent, answer.is_ok()), (times, repeat == Repeat::Yes));
+        assert_eq!((sent, response.is_ok()), (times, repeat == Repeat::Yes));
     }
 }
 

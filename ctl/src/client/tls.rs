@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc};
 
 use conclave_client::{Encryption, Endpoint};
-use conclave_net::tls::{self, File, Pair, TlsFlags, Trusting};
+use conclave_net::tls::{self, File, Pair, TlsFlags, TrustPolicy};
 use rustls::ClientConfig;
 
 use crate::{cli::Globals, failure::Failure};
@@ -17,12 +17,12 @@ pub(super) fn config(globals: &Globals) -> Result<Option<Arc<ClientConfig>>, Fai
         return Ok(None);
     }
     let file = |flag: &str, path: &str| File::new(flag, Path::new(path));
-    let trusting = match &globals.cacert {
-        _ if globals.insecure_skip_tls_verify => Trusting::Anybody,
-        none if none.is_empty() => Trusting::System,
-        cacert => Trusting::File(file("--cacert", cacert)),
+    let trust_policy = match &globals.cacert {
+        _ if globals.insecure_skip_tls_verify => TrustPolicy::Any,
+        none if none.is_empty() => TrustPolicy::System,
+        cacert => TrustPolicy::File(file("--cacert", cacert)),
     };
-    let shown = match (globals.cert.is_empty(), globals.key.is_empty()) {
+    let presented = match (globals.cert.is_empty(), globals.key.is_empty()) {
         (true, true) => None,
         (false, false) => Some(Pair { certificate: file("--cert", &globals.cert), key: file("--key", &globals.key) }),
         _ => {
@@ -33,12 +33,13 @@ pub(super) fn config(globals: &Globals) -> Result<Option<Arc<ClientConfig>>, Fai
             .hint("Set both --cert and --key."));
         }
     };
-    let mut config = tls::client_config(&TlsFlags::default(), &trusting, shown.as_ref()).map_err(Failure::bad_args)?;
+    let mut config =
+        tls::client_config(&TlsFlags::default(), &trust_policy, presented.as_ref()).map_err(Failure::bad_args)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Some(Arc::new(config)))
 }
 
 /// Returns a configuration that skips verification, for probing. Never send sensitive data with it.
-pub(super) fn anybody() -> Option<ClientConfig> {
-    tls::client_config(&TlsFlags::default(), &Trusting::Anybody, None).ok()
+pub(super) fn skip_verification() -> Option<ClientConfig> {
+    tls::client_config(&TlsFlags::default(), &TrustPolicy::Any, None).ok()
 }

@@ -2,12 +2,12 @@
 
 use conclave_proto::etcdserverpb::{self as pb, alarm_request::AlarmAction, maintenance_client::MaintenanceClient};
 
-use super::{Session, ask, endpoint};
+use super::{Session, endpoint, rpc};
 use crate::{
     cli::{Alarm, Globals},
     client::{Client, Deadline, Fault, Repeat},
     failure::Failure,
-    print::Answer,
+    print::Printable,
 };
 
 pub(super) async fn run(globals: &Globals, command: &Alarm) -> Result<(), Failure> {
@@ -21,11 +21,11 @@ pub(super) async fn run(globals: &Globals, command: &Alarm) -> Result<(), Failur
     let session = Session::new(globals)?;
     let mut client = session.client();
     let deadline = client.deadline();
-    let answer = match command {
+    let response = match command {
         Alarm::List { .. } => endpoint::alarms(&mut client, deadline).await,
         Alarm::Disarm { .. } => disarm_all(&mut client, deadline).await,
     };
-    session.print(&Answer::Alarm(answer?))
+    session.print(&Printable::Alarm(response?))
 }
 
 /// Clears each active alarm and returns those cleared.
@@ -35,8 +35,8 @@ async fn disarm_all(client: &mut Client, deadline: Deadline) -> Result<pb::Alarm
     for alarm in raised.alarms {
         let request =
             pb::AlarmRequest { action: AlarmAction::Deactivate as i32, member_id: alarm.member_id, alarm: alarm.alarm };
-        let answer = ask!(client, by deadline, Repeat::Yes, MaintenanceClient.alarm, request)?;
-        cleared.alarms.extend(answer.alarms);
+        let response = rpc!(client, by deadline, Repeat::Yes, MaintenanceClient.alarm, request)?;
+        cleared.alarms.extend(response.alarms);
     }
     Ok(cleared)
 }

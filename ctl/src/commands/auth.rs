@@ -2,12 +2,12 @@
 
 use conclave_proto::etcdserverpb::{self as pb, auth_client::AuthClient};
 
-use super::{Session, ask};
+use super::{Session, rpc};
 use crate::{
     cli::{Auth, Globals},
     client::{Client, Fault, Repeat},
     failure::Failure,
-    print::{Answer, Users, emit},
+    print::{Printable, Users, emit},
 };
 
 pub(super) async fn run(globals: &Globals, command: &Auth) -> Result<(), Failure> {
@@ -27,12 +27,12 @@ pub(super) async fn run(globals: &Globals, command: &Auth) -> Result<(), Failure
             emit(b"Authentication Enabled\n")
         }
         Auth::Disable { .. } => {
-            ask!(client, Repeat::No, AuthClient.auth_disable, pb::AuthDisableRequest {})?;
+            rpc!(client, Repeat::No, AuthClient.auth_disable, pb::AuthDisableRequest {})?;
             emit(b"Authentication Disabled\n")
         }
         Auth::Status { .. } => {
-            let response = ask!(client, Repeat::Yes, AuthClient.auth_status, pb::AuthStatusRequest {})?;
-            session.print(&Answer::Users(Users::Status(response)))
+            let response = rpc!(client, Repeat::Yes, AuthClient.auth_status, pb::AuthStatusRequest {})?;
+            session.print(&Printable::Users(Users::Status(response)))
         }
     }
 }
@@ -40,12 +40,12 @@ pub(super) async fn run(globals: &Globals, command: &Auth) -> Result<(), Failure
 /// Enables authentication, first granting `root` the root role if needed.
 async fn enable(client: &mut Client) -> Result<(), Fault> {
     let root = || "root".to_owned();
-    match ask!(*client, Repeat::No, AuthClient.auth_enable, pb::AuthEnableRequest {}) {
+    match rpc!(*client, Repeat::No, AuthClient.auth_enable, pb::AuthEnableRequest {}) {
         Err(Fault::Status(status)) if status.message() == "etcdserver: root user does not have root role" => {}
         other => return other.map(drop),
     }
-    ask!(*client, Repeat::No, AuthClient.role_add, pb::AuthRoleAddRequest { name: root() })?;
+    rpc!(*client, Repeat::No, AuthClient.role_add, pb::AuthRoleAddRequest { name: root() })?;
     let grant = pb::AuthUserGrantRoleRequest { user: root(), role: root() };
-    ask!(*client, Repeat::No, AuthClient.user_grant_role, grant)?;
-    ask!(*client, Repeat::No, AuthClient.auth_enable, pb::AuthEnableRequest {}).map(drop)
+    rpc!(*client, Repeat::No, AuthClient.user_grant_role, grant)?;
+    rpc!(*client, Repeat::No, AuthClient.auth_enable, pb::AuthEnableRequest {}).map(drop)
 }

@@ -17,11 +17,11 @@ use conclave_proto::{
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tonic::Streaming;
 
-use super::{Session, ask, backup_restore, backup_run, endpoint, serializable, snapshot::Part, stub};
+use super::{Session, backup_restore, backup_run, endpoint, rpc, serializable, snapshot::Part, stub};
 use crate::{
     backup::{
-        Access, Base, Chains, Inventory, Kept, Keys, LIST_HINT, Manifest, Name, Place, Plan, Rules, Scope, Source,
-        Taking, named, plan, read, read_increments, sweep,
+        Access, BackupUpload, Base, Chains, Inventory, KeepReason, Keys, LIST_HINT, Location, Manifest, Name, Plan,
+        Rules, Scope, Source, named, plan, read, read_increments, sweep,
     },
     cli::{self, Backup, Globals},
     client::{Client, Deadline, Endpoint, Repeat},
@@ -38,41 +38,41 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
     match command {
         Backup::Create { args, to, taken, manifest } => {
             no_more("create", &args)?;
-            let place = open("create", "--to", &to.to, &to.store)?;
+            let location = open("create", "--to", &to.to, &to.store)?;
             let session = Session::new(globals)?;
             // Create the file first, so that a bad path cannot fail a backup that is already stored.
             let note = (!manifest.is_empty()).then(|| File::create(&manifest)).transpose()?;
-            let made = create(&session, &place, &taken, None, &mut Stop::new()?).await?;
+            let created = create(&session, &location, &taken, None, &mut Stop::new()?).await?;
             if let Some(mut note) = note {
-                note.write_all(&made.manifest.encode())?;
+                note.write_all(&created.manifest.encode())?;
             }
-            emit(made.text(&place).as_bytes())
+            emit(created.text(&location).as_bytes())
         }
         Backup::Run { args, to, taken, schedule, keep } => {
             no_more("run", &args)?;
             let rules = rules(&keep)?;
-            let place = open("run", "--to", &to.to, &to.store)?;
-            backup_run::run(&Session::new(globals)?, &place, &taken, &schedule, rules).await
+            let location = open("run", "--to", &to.to, &to.store)?;
+            backup_run::run(&Session::new(globals)?, &location, &taken, &schedule, rules).await
         }
         Backup::List { args, from } => {
             no_more("list", &args)?;
             let format = Format::parse(&globals.write_out)?;
-            let place = open("list", "--from", &from.from, &from.store)?;
-            list(format, &Inventory::read(&place).await?)
+            let location = open("list", "--from", &from.from, &from.store)?;
+            list(format, &Inventory::read(&location).await?)
         }
         Backup::Verify { args, from, all, test_restore_dir } => {
-            let place = open("verify", "--from", &from.from, &from.store)?;
-            verify(&place, &args, all, test_restore_dir.as_deref()).await
+            let location = open("verify", "--from", &from.from, &from.store)?;
+            verify(&location, &args, all, test_restore_dir.as_deref()).await
         }
         Backup::Fetch { args, from, allow_incomplete } => {
-            let place = open("fetch", "--from", &from.from, &from.store)?;
+            let location = open("fetch", "--from", &from.from, &from.store)?;
             let (name, file) = match args.as_slice() {
                 [file] => (None, file),
                 [name, file] => (Some(name.as_str()), file),
                 _ => return Err(Failure::bad_args("backup fetch expects [name] and <filename>")),
             };
-            let manifest = to_fetch(&place, name, allow_incomplete).await?;
-            fetch(&place, &manifest, Path::new(file)).await?;
+            let manifest = to_fetch(&location, name, allow_incomplete).await?;
+            fetch(&location, &manifest, Path::new(file)).await?;
             emit(format!("{} saved at {file}\n", manifest.name).as_bytes())
         }
         Backup::Restore { args, from, member, moment, once } => {
@@ -81,8 +81,8 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
                 [name] => Some(name.as_str()),
                 _ => return Err(Failure::bad_args("backup restore expects at most one name")),
             };
-            let place = open("restore", "--from", &from.from, &from.store)?;
-            backup_restore::run(globals, &place, (name, &moment), &member, once).await
+            let location = open("restore", "--from", &from.from, &from.store)?;
+            backup_restore::run(globals, &location, (name, &moment), &member, once).await
         }
         Backup::Prune { args, from, keep, cluster_id, all_clusters, dry_run, verify } => {
             no_more("prune", &args)?;
@@ -90,8 +90,8 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
                 Failure::bad_args("backup prune expects --keep-last, --keep-days or both")
                     .hint("Backups that neither rule keeps are deleted. Preview the result with --dry-run.")
             })?;
-            let place = open("prune", "--from", &from.from, &from.store)?;
-            prune(&place, rules, cluster_id, all_clusters, dry_run, verify).await
+            let location = open("prune", "--from", &from.from, &from.store)?;
+            prune(&location, rules, cluster_id, all_clusters, dry_run, verify).await
         }
     }
 }
@@ -113,7 +113,7 @@ fn rules(keep: &cli::Keep) -> Result<Option<Rules>, Failure> {
     Ok((last > 0 || days > 0).then_some(Rules { last, days }))
 }
 
-fn open(command: &str, flag: &str, url: &str, store: &cli::Store) -> Result<Place, Failure> {
+fn open(command: &str, flag: &str, url: &str, store: &cli::Store) -> Result<Location, Failure> {
     if url.is_empty() {
         return Err(Failure::bad_args(format!("backup {command} expects {flag}"))
             .hint("Use file:///directory, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix."));
@@ -123,13 +123,13 @@ fn open(command: &str, flag: &str, url: &str, store: &cli::Store) -> Result<Plac
         cacert: store.store_cacert.clone(),
         skip_tls_verify: store.store_insecure_skip_tls_verify,
     };
-    let mut place = Place::open(url, &access)?;
-    place.keys = store.encryption_key_file.as_deref().map(Keys::read).transpose()?.unwrap_or_default();
-    if place.is_folder() {
+    let mut location = Location::open(url, &access)?;
+    location.keys = store.encryption_key_file.as_deref().map(Keys::read).transpose()?.unwrap_or_default();
+    if location.is_dir() {
         // Keep backups private: they contain every key and value.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     }
-    Ok(place)
+    Ok(location)
 }
 
 /// Listens for SIGINT and SIGTERM, which abort a backup cleanly.
@@ -161,19 +161,19 @@ impl Stop {
 }
 
 /// A completed backup.
-pub(super) struct Made {
+pub(super) struct CompletedBackup {
     pub(super) manifest: Manifest,
-    pub(super) took: Duration,
+    pub(super) elapsed: Duration,
     endpoint: String,
 }
 
-impl Made {
-    pub(super) fn text(&self, place: &Place) -> String {
+impl CompletedBackup {
+    pub(super) fn text(&self, location: &Location) -> String {
         let Manifest { name, revision, keys, archive, .. } = &self.manifest;
-        let (size, seconds) = (humanize(archive.bytes), self.took.as_secs_f64());
+        let (size, seconds) = (humanize(archive.bytes), self.elapsed.as_secs_f64());
         format!(
             "Backup {name} stored in {}: revision {revision}, {keys} keys, {size}, by {} in {seconds:.1} s\n",
-            place.shown(),
+            location.display(),
             self.endpoint
         )
     }
@@ -182,26 +182,26 @@ impl Made {
 /// Takes one backup atomically.
 pub(super) async fn create(
     session: &Session,
-    place: &Place,
-    taken: &cli::Taken,
+    location: &Location,
+    taken: &cli::SnapshotArgs,
     chain: Option<String>,
     stop: &mut Stop,
-) -> Result<Made, Failure> {
+) -> Result<CompletedBackup, Failure> {
     let stale = serializable(&taken.consistency)?;
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut stream = tokio::select! {
-        stream = first_that_streams(session, stale) => stream?,
+        stream = open_snapshot_stream(session, stale) => stream?,
         () = stop.called() => return Err(interrupted()),
     };
-    let mut taking = Taking::new(place, Source { chain, ..stream.source.clone() }, Utc::now(), rand::random());
+    let mut upload = BackupUpload::new(location, Source { chain, ..stream.source.clone() }, Utc::now(), rand::random());
     let mut progress = Progress::new();
     let passed = tokio::select! {
-        passed = pass(&mut stream, &mut taking, &mut progress) => passed,
+        passed = pass(&mut stream, &mut upload, &mut progress) => passed,
         () = stop.called() => Err(interrupted()),
     };
     progress.end();
     if let Err(failure) = passed {
-        taking.abort().await;
+        upload.abort().await;
         return Err(failure);
     }
     let grace = async {
@@ -209,10 +209,10 @@ pub(super) async fn create(
         tokio::time::sleep(STOP_GRACE).await;
     };
     let manifest = tokio::select! {
-        manifest = taking.finish(taken.verify) => manifest?,
+        manifest = upload.finish(taken.verify) => manifest?,
         () = grace => return Err(interrupted()),
     };
-    Ok(Made { manifest, took: begun.elapsed(), endpoint: stream.endpoint })
+    Ok(CompletedBackup { manifest, elapsed: started.elapsed(), endpoint: stream.endpoint })
 }
 
 fn interrupted() -> Failure {
@@ -229,24 +229,24 @@ struct Stream {
     _client: Client,
 }
 
-async fn pass(stream: &mut Stream, taking: &mut Taking, progress: &mut Progress) -> Result<(), Failure> {
+async fn pass(stream: &mut Stream, upload: &mut BackupUpload, progress: &mut Progress) -> Result<(), Failure> {
     loop {
         let part = match stream.first.take() {
             Some(part) => Some(part),
             None => stream.rest.message().await.map_err(|status| {
-                let why = crate::client::status_text(&status);
-                Failure::new(code::INTERRUPTED, format!("{} stopped streaming: {why}", stream.endpoint))
+                let reason = crate::client::status_text(&status);
+                Failure::new(code::INTERRUPTED, format!("{} stopped streaming: {reason}", stream.endpoint))
                     .hint("No backup was created. Retry, or choose another member with --endpoints.")
             })?,
         };
         let Some(part) = part else { return Ok(()) };
-        taking.push(part.blob).await?;
-        progress.show(taking.bytes(), part.remaining_bytes);
+        upload.push(part.blob).await?;
+        progress.show(upload.bytes(), part.remaining_bytes);
     }
 }
 
 /// Opens a snapshot stream on the best available member.
-async fn first_that_streams(session: &Session, stale: bool) -> Result<Stream, Failure> {
+async fn open_snapshot_stream(session: &Session, stale: bool) -> Result<Stream, Failure> {
     let targets = in_order(session).await;
     let mut failure = None;
     for target in targets {
@@ -273,7 +273,7 @@ async fn in_order(session: &Session) -> Vec<Endpoint> {
     let tasks: Vec<_> = targets
         .into_iter()
         .map(|target| {
-            let mut client = endpoint::alone(session, target.clone());
+            let mut client = endpoint::member_client(session, target.clone());
             tokio::task::spawn_local(async move {
                 let deadline = client.deadline();
                 (target, endpoint::status(&mut client, deadline).await.ok())
@@ -284,8 +284,8 @@ async fn in_order(session: &Session) -> Vec<Endpoint> {
     for task in tasks {
         let (target, status) = task.await.expect("the task neither panics nor is aborted");
         let rank = status.map_or((3, 0), |status| {
-            let leads = status.header.unwrap_or_default().member_id == status.leader;
-            let class = if status.is_learner { 2 } else { u8::from(leads) };
+            let is_leader = status.header.unwrap_or_default().member_id == status.leader;
+            let class = if status.is_learner { 2 } else { u8::from(is_leader) };
             (class, u64::MAX - status.raft_applied_index)
         });
         ranked.push((rank, target));
@@ -295,39 +295,39 @@ async fn in_order(session: &Session) -> Vec<Endpoint> {
 }
 
 async fn open_stream(session: &Session, target: Endpoint, stale: bool) -> Result<Stream, Failure> {
-    let mut client = endpoint::alone(session, target);
+    let mut client = endpoint::member_client(session, target);
     let endpoint = client.endpoint().to_owned();
     let deadline = client.deadline();
     let failed = |failure: Failure| failure.within(code::INTERRUPTED, |text| format!("{endpoint}: {text}"));
     client.connected(deadline).await.map_err(|fault| failed(fault.failure(code::INTERRUPTED)))?;
-    let mut least = 0;
+    let mut min = 0;
     if !stale {
         // After a linearizable read, this member has every previously acknowledged write.
         let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
-        match ask!(client, by deadline, Repeat::Yes, KvClient.range, request) {
-            Ok(answer) => least = answer.header.unwrap_or_default().revision,
+        match rpc!(client, by deadline, Repeat::Yes, KvClient.range, request) {
+            Ok(reply) => min = reply.header.unwrap_or_default().revision,
             Err(fault) if fault.text() == "etcdserver: permission denied" => {}
             Err(fault) => return Err(failed(fault.failure(code::INTERRUPTED))),
         }
     }
     let limit = client.config.max_recv;
-    let asked = client.call(Repeat::Yes, Deadline::NEVER, pb::SnapshotRequest {}, async |channel, request| {
+    let requested = client.call(Repeat::Yes, Deadline::NEVER, pb::SnapshotRequest {}, async |channel, request| {
         let response = stub!(AdminClient, channel, limit).archive(request).await?;
         let lineage = response.metadata().get(LINEAGE_HEADER).and_then(|value| value.to_str().ok());
         let lineage: Vec<_> = lineage.unwrap_or_default().split_terminator(',').map(str::to_owned).collect();
         Ok(response.map(|stream| (stream, lineage)))
     });
-    let (mut rest, lineage) = asked.await.map_err(|fault| failed(fault.failure(code::INTERRUPTED)))?;
-    let refused = |why: String| failed(Failure::new(code::INTERRUPTED, why));
+    let (mut rest, lineage) = requested.await.map_err(|fault| failed(fault.failure(code::INTERRUPTED)))?;
+    let rejected = |reason: String| failed(Failure::new(code::INTERRUPTED, reason));
     let first = match deadline.limit(rest.message()).await {
         Some(Ok(Some(first))) => first,
-        Some(Ok(None)) => return Err(refused("the snapshot stream was empty".to_owned())),
-        Some(Err(status)) => return Err(refused(crate::client::status_text(&status))),
-        None => return Err(refused("timed out waiting for the snapshot".to_owned())),
+        Some(Ok(None)) => return Err(rejected("the snapshot stream was empty".to_owned())),
+        Some(Err(status)) => return Err(rejected(crate::client::status_text(&status))),
+        None => return Err(rejected("timed out waiting for the snapshot".to_owned())),
     };
     let header = first.header.unwrap_or_default();
-    if header.revision < least {
-        return Err(refused(format!("it has revision {}, but {least} was acknowledged", header.revision)));
+    if header.revision < min {
+        return Err(rejected(format!("it has revision {}, but {min} was acknowledged", header.revision)));
     }
     let source = Source {
         cluster: header.cluster_id,
@@ -343,11 +343,11 @@ async fn open_stream(session: &Session, target: Endpoint, stale: bool) -> Result
 }
 
 /// The named backup, or the newest full backup.
-async fn to_fetch(place: &Place, name: Option<&str>, allow_incomplete: bool) -> Result<Manifest, Failure> {
+async fn to_fetch(location: &Location, name: Option<&str>, allow_incomplete: bool) -> Result<Manifest, Failure> {
     if let Some(name) = name {
-        return by_name(place, name).await;
+        return by_name(location, name).await;
     }
-    let inventory = Inventory::read(place).await?;
+    let inventory = Inventory::read(location).await?;
     let selection = inventory.select(Until::End)?;
     selection.confirm(allow_incomplete)?;
     let (newest, end) = (selection.history.newest(), selection.base.end());
@@ -360,22 +360,22 @@ async fn to_fetch(place: &Place, name: Option<&str>, allow_incomplete: bool) -> 
     Ok(newest.clone())
 }
 
-pub(super) async fn by_name(place: &Place, text: &str) -> Result<Manifest, Failure> {
+pub(super) async fn by_name(location: &Location, text: &str) -> Result<Manifest, Failure> {
     let text = text.trim_end_matches(".json").trim_end_matches(".archive");
     let missing = || {
-        Failure::new(code::ERROR, format!("{} holds no backup {}", place.shown(), quote(text.as_bytes())))
+        Failure::new(code::ERROR, format!("{} holds no backup {}", location.display(), quote(text.as_bytes())))
             .hint(LIST_HINT)
     };
     let name = Name::parse(text).ok_or_else(missing)?;
-    let state = named(place, &name).await?.ok_or_else(missing)?;
-    state.map_err(|why| Failure::new(code::ERROR, format!("{name} in {}: {why}", place.shown())))
+    let state = named(location, &name).await?.ok_or_else(missing)?;
+    state.map_err(|reason| Failure::new(code::ERROR, format!("{name} in {}: {reason}", location.display())))
 }
 
 /// Reads and verifies a whole backup.
-async fn judge(place: &Place, manifest: &Manifest) -> Result<(), Failure> {
+async fn verify_backup(location: &Location, manifest: &Manifest) -> Result<(), Failure> {
     let (mut progress, total) = (Progress::new(), manifest.archive.bytes);
-    let done = read(place, manifest, |_, left| {
-        progress.show(total - left, left);
+    let done = read(location, manifest, |_, remaining| {
+        progress.show(total - remaining, remaining);
         Ok(())
     })
     .await;
@@ -383,59 +383,64 @@ async fn judge(place: &Place, manifest: &Manifest) -> Result<(), Failure> {
     done
 }
 
-async fn verify(place: &Place, args: &[String], all: bool, test_restore_dir: Option<&Path>) -> Result<(), Failure> {
+async fn verify(
+    location: &Location,
+    args: &[String],
+    all: bool,
+    test_restore_dir: Option<&Path>,
+) -> Result<(), Failure> {
     match (args, all) {
         ([], false) => {
-            let inventory = Inventory::read(place).await?;
+            let inventory = Inventory::read(location).await?;
             let selection = inventory.select(Until::End)?;
             // The backups that `restore` and `fetch` would use.
             let mut manifests = vec![selection.base.backup.clone(), selection.history.newest().clone()];
             manifests.dedup();
-            verify_all(place, &manifests, 0, test_restore_dir).await?;
+            verify_all(location, &manifests, 0, test_restore_dir).await?;
             selection.confirm(false)
         }
-        ([name], false) => verify_all(place, &[by_name(place, name).await?], 0, test_restore_dir).await,
+        ([name], false) => verify_all(location, &[by_name(location, name).await?], 0, test_restore_dir).await,
         ([], true) => {
-            let inventory = Inventory::read(place).await?;
+            let inventory = Inventory::read(location).await?;
             let mut bad = 0;
             for entry in &inventory.catalog.backups {
-                if let Err(why) = &entry.state {
-                    eprintln!("Error: {} in {}: {why}", entry.name, place.shown());
+                if let Err(reason) = &entry.state {
+                    eprintln!("Error: {} in {}: {reason}", entry.name, location.display());
                     bad += 1;
                 }
             }
             let good: Vec<_> = inventory.bases().map(|base| base.backup.clone()).collect();
-            verify_all(place, &good, bad, test_restore_dir).await
+            verify_all(location, &good, bad, test_restore_dir).await
         }
         _ => Err(Failure::bad_args("backup verify expects at most one name, or --all")),
     }
 }
 
 /// Verifies a backup and its increments up to index `next`, where the next verified backup starts.
-async fn verify_one(place: &Place, chains: &Chains, manifest: &Manifest, next: u64) -> Result<String, Failure> {
-    judge(place, manifest).await?;
+async fn verify_one(location: &Location, chains: &Chains, manifest: &Manifest, next: u64) -> Result<String, Failure> {
+    verify_backup(location, manifest).await?;
     let Manifest { name, revision, cluster, keys, archive, .. } = manifest;
     let mut text =
         format!("{name} is sound: revision {revision} of cluster {cluster}, {keys} keys, {}", humanize(archive.bytes));
-    let behind = chains.leading(manifest, Until::End)?;
-    let behind = &behind[..behind.len().min(behind.partition_point(|one| one.last < next) + 1)];
-    read_increments(place, manifest, behind, |_| Ok(())).await?;
-    text.extend(behind.last().map(|end| format!("; so are its increments up to revision {}", end.revision)));
+    let increments = chains.leading(manifest, Until::End)?;
+    let increments = &increments[..increments.len().min(increments.partition_point(|one| one.last < next) + 1)];
+    read_increments(location, manifest, increments, |_| Ok(())).await?;
+    text.extend(increments.last().map(|end| format!("; so are its increments up to revision {}", end.revision)));
     Ok(text)
 }
 
 async fn verify_all(
-    place: &Place,
+    location: &Location,
     manifests: &[Manifest],
     mut bad: usize,
     test_restore_dir: Option<&Path>,
 ) -> Result<(), Failure> {
-    let chains = Chains::list(place).await?;
+    let chains = Chains::list(location).await?;
     for (at, manifest) in manifests.iter().enumerate() {
         let next = manifests[at + 1..].iter().find(|next| next.chain == manifest.chain);
         let verified = match test_restore_dir {
-            Some(folder) => backup_restore::test_restore(place, manifest, folder).await,
-            None => verify_one(place, &chains, manifest, next.map_or(u64::MAX, |next| next.index)).await,
+            Some(dir) => backup_restore::test_restore(location, manifest, dir).await,
+            None => verify_one(location, &chains, manifest, next.map_or(u64::MAX, |next| next.index)).await,
         };
         match verified {
             Ok(text) => emit((text + "\n").as_bytes())?,
@@ -453,16 +458,16 @@ async fn verify_all(
 }
 
 /// Downloads a backup. The file gets its final name only once verified and synced.
-pub(super) async fn fetch(place: &Place, manifest: &Manifest, file: &Path) -> Result<(), Failure> {
-    let cannot = |error| Failure::new(code::ERROR, format!("cannot write {}: {error}", file.display()));
+pub(super) async fn fetch(location: &Location, manifest: &Manifest, file: &Path) -> Result<(), Failure> {
+    let to_failure = |error| Failure::new(code::ERROR, format!("cannot write {}: {error}", file.display()));
     if file.symlink_metadata().is_ok() {
         return Err(Failure::new(code::ERROR, format!("{} exists", file.display())).hint("Choose another file name."));
     }
     let mut part = Part::begin(file)?;
     let (mut progress, total) = (Progress::new(), manifest.archive.bytes);
-    let got = read(place, manifest, |bytes, left| {
-        progress.show(total - left, left);
-        part.file.write_all(bytes).map_err(cannot)
+    let got = read(location, manifest, |bytes, remaining| {
+        progress.show(total - remaining, remaining);
+        part.file.write_all(bytes).map_err(to_failure)
     })
     .await;
     progress.end();
@@ -478,7 +483,7 @@ fn cluster_id_from_environment() -> Result<Option<String>, Failure> {
 }
 
 async fn prune(
-    place: &Place,
+    location: &Location,
     rules: Rules,
     cluster_id: Option<String>,
     all_clusters: bool,
@@ -492,8 +497,8 @@ async fn prune(
         (None, true) => Scope::All,
         (None, false) => Scope::Current,
     };
-    let plan = decide(place, rules, scope, verify).await?;
-    let skipped = plan.keep.iter().filter(|(_, why)| *why == Kept::OutOfScope).count();
+    let plan = decide(location, rules, scope, verify).await?;
+    let skipped = plan.keep.iter().filter(|(_, reason)| *reason == KeepReason::OutOfScope).count();
     if skipped > 0 && matches!(scope, Scope::Current) {
         eprintln!(
             "Warning: skipping {skipped} backups that may belong to another cluster; prune them with --cluster-id or --all-clusters"
@@ -501,35 +506,35 @@ async fn prune(
     }
     let mut text = String::new();
     if dry_run {
-        let line = |word: &str, name: &Name, why: &str| format!("would {word} {name}: {why}\n");
+        let line = |word: &str, name: &Name, reason: &str| format!("would {word} {name}: {reason}\n");
         plan.delete.iter().for_each(|name| text += &line("delete", name, "no rule keeps it"));
         plan.unfinished.iter().for_each(|name| text += &line("delete", name, "an abandoned upload"));
         if !plan.increments.is_empty() {
             text += &format!("would delete {} increments: no kept backup needs them\n", plan.increments.len());
         }
-        plan.keep.iter().for_each(|(name, why)| text += &line("keep", name, why.text()));
+        plan.keep.iter().for_each(|(name, reason)| text += &line("keep", name, reason.text()));
         return emit(text.as_bytes());
     }
-    sweep(place, &plan, |what| emit(format!("deleted {what}\n").as_bytes())).await?;
+    sweep(location, &plan, |description| emit(format!("deleted {description}\n").as_bytes())).await?;
     emit(format!("{} backups kept, {} deleted\n", plan.keep.len(), plan.delete.len()).as_bytes())
 }
 
 /// Plans a prune. With `verify`, first reads everything that the latest point of each history depends on.
-pub(super) async fn decide(place: &Place, rules: Rules, scope: Scope<'_>, verify: bool) -> Result<Plan, Failure> {
-    let inventory = Inventory::read(place).await?;
+pub(super) async fn decide(location: &Location, rules: Rules, scope: Scope<'_>, verify: bool) -> Result<Plan, Failure> {
+    let inventory = Inventory::read(location).await?;
     if let Scope::Cluster(id) = scope
         && inventory.bases().all(|base| base.backup.cluster != id)
     {
-        return Err(
-            Failure::new(code::ERROR, format!("{} holds no backup of cluster {id}", place.shown())).hint(LIST_HINT)
-        );
+        return Err(Failure::new(code::ERROR, format!("{} holds no backup of cluster {id}", location.display()))
+            .hint(LIST_HINT));
     }
     let plan = plan(&inventory, rules, scope, Utc::now());
     if verify && !plan.delete.is_empty() {
-        let essential = plan.keep.iter().filter(|(_, why)| matches!(why, Kept::Newest | Kept::ChainBase));
+        let essential =
+            plan.keep.iter().filter(|(_, reason)| matches!(reason, KeepReason::Newest | KeepReason::ChainBase));
         let essential: Vec<_> = essential.map(|(name, _)| name.to_string()).collect();
         for base in inventory.bases().filter(|base| essential.contains(&base.backup.name)) {
-            let verified = verify_one(place, &inventory.chains, &base.backup, u64::MAX).await;
+            let verified = verify_one(location, &inventory.chains, &base.backup, u64::MAX).await;
             verified.map_err(|failure| failure.hint("Nothing was deleted."))?;
         }
     }
@@ -559,7 +564,7 @@ fn list(format: Format, inventory: &Inventory) -> Result<(), Failure> {
                             humanize(archive.bytes)
                         )
                     }
-                    Err(why) => format!("{}, damaged: {why}\n", entry.name),
+                    Err(reason) => format!("{}, damaged: {reason}\n", entry.name),
                 };
             }
             unfinished.for_each(|name| text += &format!("{name}, unfinished\n"));

@@ -10,23 +10,23 @@ use tokio::sync::watch;
 
 use super::{
     Session,
-    backup::{Made, Stop, create, decide},
+    backup::{CompletedBackup, Stop, create, decide},
     backup_restore::test_restore,
     backup_ship::Shipper,
     endpoint, serializable,
 };
 use crate::{
-    backup::{Increment, Inventory, Manifest, Name, Place, Pulse, Rules, Scope, due, named, pause, sweep},
-    cli::{Schedule, Taken},
+    backup::{BackupMetrics, Increment, Inventory, Location, Manifest, Name, Rules, Scope, due, named, pause, sweep},
+    cli::{Schedule, SnapshotArgs},
     failure::{Failure, code},
     print::emit,
 };
 
 /// Maximum sleep, so that a clock change or suspend is noticed.
-const NAP: Duration = Duration::from_secs(30);
+const MAX_SLEEP: Duration = Duration::from_secs(30);
 /// Minimum interval that gives backups distinct start times.
-const SHORTEST: Duration = Duration::from_secs(1);
-const INCREMENTS: RangeInclusive<Duration> = SHORTEST..=Duration::from_secs(300);
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+const INCREMENTS: RangeInclusive<Duration> = MIN_INTERVAL..=Duration::from_secs(300);
 
 fn log(text: &str) {
     eprintln!("{} {text}", Utc::now().to_rfc3339_opts(SecondsFormat::Secs, true));
@@ -40,11 +40,11 @@ fn line(failure: &Failure) -> String {
 /// State shared by the concurrent backup and increment loops.
 struct Run<'r> {
     session: &'r Session,
-    place: &'r Place,
-    taken: &'r Taken,
+    location: &'r Location,
+    snapshot_args: &'r SnapshotArgs,
     schedule: &'r Schedule,
     rules: Option<Rules>,
-    pulse: RefCell<Pulse>,
+    metrics: RefCell<BackupMetrics>,
     /// The chain being written.
     chain: watch::Sender<Option<String>>,
     /// The full backup that new increments build on.
@@ -53,18 +53,18 @@ struct Run<'r> {
     base_lost: watch::Sender<bool>,
 }
 
-fn check(taken: &Taken, schedule: &Schedule) -> Result<(), Failure> {
+fn check(snapshot_args: &SnapshotArgs, schedule: &Schedule) -> Result<(), Failure> {
     let wrong = match schedule {
         Schedule { retries: ..0, .. } => "--retries must not be negative",
         Schedule { max_missed: ..0, .. } => "--max-missed must not be negative",
-        _ if schedule.every < SHORTEST => "--every must be at least 1s, such as 15m or 24h",
+        _ if schedule.every < MIN_INTERVAL => "--every must be at least 1s, such as 15m or 24h",
         Schedule { increments_every: Some(every), .. } if !INCREMENTS.contains(every) => {
             "--increments-every must be between 1s and 5m, because members keep their log only briefly"
         }
-        _ if serializable(&taken.consistency)? && schedule.increments_every.is_some() => {
+        _ if serializable(&snapshot_args.consistency)? && schedule.increments_every.is_some() => {
             "--increments-every needs a quorum and cannot be combined with --consistency=s"
         }
-        Schedule { test_restore_dir: Some(folder), .. } if !folder.is_dir() => "--test-restore-dir is not a directory",
+        Schedule { test_restore_dir: Some(dir), .. } if !dir.is_dir() => "--test-restore-dir is not a directory",
         _ => return Ok(()),
     };
     Err(Failure::bad_args(wrong))
@@ -72,32 +72,34 @@ fn check(taken: &Taken, schedule: &Schedule) -> Result<(), Failure> {
 
 pub(super) async fn run(
     session: &Session,
-    place: &Place,
-    taken: &Taken,
+    location: &Location,
+    snapshot_args: &SnapshotArgs,
     schedule: &Schedule,
     rules: Option<Rules>,
 ) -> Result<(), Failure> {
-    check(taken, schedule)?;
+    check(snapshot_args, schedule)?;
     let mut stop = Stop::new()?;
     // Credentials that cannot list are enough for full backups; the first one is then due at once.
-    let inventory = Inventory::read(place).await;
-    let inventory = inventory.inspect_err(|why| log(&format!("cannot list existing backups: {}", line(why))));
+    let inventory = Inventory::read(location).await;
+    let inventory = inventory.inspect_err(|reason| log(&format!("cannot list existing backups: {}", line(reason))));
     let resumed = match inventory {
         Ok(inventory) => resume_point(session, &inventory, schedule.increments_every.is_some()).await,
         Err(_) => None,
     };
-    let (found, end) = resumed.filter(|(backup, _)| place.may_read(backup).is_ok()).unzip();
+    let (found, end) = resumed.filter(|(backup, _)| location.may_read(backup).is_ok()).unzip();
     log(&match &found {
-        Some(backup) => format!("the newest backup in {} started at {}", place.shown(), shown(backup.created)),
-        None => format!("this cluster has no backup in {} yet", place.shown()),
+        Some(backup) => {
+            format!("the newest backup in {} started at {}", location.display(), format_time(backup.created))
+        }
+        None => format!("this cluster has no backup in {} yet", location.display()),
     });
     let run = Run {
         session,
-        place,
-        taken,
+        location,
+        snapshot_args,
         schedule,
         rules,
-        pulse: RefCell::default(),
+        metrics: RefCell::default(),
         chain: watch::Sender::new(None),
         base: RefCell::default(),
         base_lost: watch::Sender::new(false),
@@ -106,7 +108,7 @@ pub(super) async fn run(
     let Some(every) = schedule.increments_every else { return run.backups(found, &mut stop).await };
     let end = end.flatten();
     run.chain.send_replace(end.map(|end| end.chain()));
-    let mut shipper = Shipper::new(session, place, end);
+    let mut shipper = Shipper::new(session, location, end);
     run.ship(&mut shipper).await?;
     let increments = async {
         loop {
@@ -133,7 +135,7 @@ async fn resume_point(
     inventory.histories.last()?;
     let mut header = None;
     for target in &session.config.targets {
-        let mut client = endpoint::alone(session, target.clone());
+        let mut client = endpoint::member_client(session, target.clone());
         let deadline = client.deadline();
         if let Ok(status) = endpoint::status(&mut client, deadline).await {
             header = status.header;
@@ -149,21 +151,23 @@ async fn resume_point(
     Some((base.backup.clone(), base.chain_end))
 }
 
-fn shown(time: DateTime<Utc>) -> String {
+fn format_time(time: DateTime<Utc>) -> String {
     time.to_rfc3339_opts(SecondsFormat::Secs, true)
 }
 
 impl Run<'_> {
-    fn note(&self, change: impl FnOnce(&mut Pulse)) {
-        change(&mut self.pulse.borrow_mut());
-        note(&self.schedule.status_file, &self.pulse.borrow());
+    fn set_status(&self, change: impl FnOnce(&mut BackupMetrics)) {
+        change(&mut self.metrics.borrow_mut());
+        write_status(&self.schedule.status_file, &self.metrics.borrow());
     }
 
-    fn has(&self, backup: &Manifest, took: Duration) {
+    fn has(&self, backup: &Manifest, elapsed: Duration) {
         self.base.replace(Some(backup.parsed_name()));
         self.base_lost.send_replace(false);
         let (last_success, revision, bytes) = (Some(backup.created), backup.revision, backup.archive.bytes);
-        self.note(|pulse| *pulse = Pulse { last_success, revision, bytes, took, missed: 0, ..*pulse });
+        self.set_status(|metrics| {
+            *metrics = BackupMetrics { last_success, revision, bytes, elapsed, missed: 0, ..*metrics }
+        });
     }
 
     async fn ship(&self, shipper: &mut Shipper<'_>) -> Result<(), Failure> {
@@ -173,7 +177,7 @@ impl Run<'_> {
         if self.chain.send_replace(chain.clone()).is_some_and(|before| Some(before) != chain) {
             log("no member's log continues from the last increment; starting a new chain with a full backup");
         }
-        self.note(|pulse| pulse.shipped = shipper.end.map(|end| end.time));
+        self.set_status(|metrics| metrics.shipped = shipper.end.map(|end| end.time));
         if shipper.end.map(|end| end.last) != before {
             self.check_base().await;
         }
@@ -183,7 +187,7 @@ impl Run<'_> {
     /// Requests a full backup if the one that the increments need is gone, for example through a lifecycle rule.
     async fn check_base(&self) {
         let Some(base) = self.base.borrow().clone() else { return };
-        let is_lost = matches!(named(self.place, &base).await, Ok(None | Some(Err(_))));
+        let is_lost = matches!(named(self.location, &base).await, Ok(None | Some(Err(_))));
         // A newer backup may have replaced it during the check.
         if is_lost && self.base.borrow_mut().take_if(|current| *current == base).is_some() {
             log(&format!("the base of the increments is missing or damaged; taking a full backup to replace {base}"));
@@ -193,23 +197,25 @@ impl Run<'_> {
 
     async fn backups(&self, mut newest: Option<Manifest>, stop: &mut Stop) -> Result<(), Failure> {
         // Start time of the last backup, successful or not.
-        let mut begun = newest.as_ref().map(|backup| backup.created);
+        let mut started = newest.as_ref().map(|backup| backup.created);
         let mut chain = newest.as_ref().and_then(|backup| backup.chain.clone());
         let mut proven = false;
-        while self.wait(begun, &chain, stop).await {
-            (begun, chain) = (Some(Utc::now()), self.chain.borrow().clone());
+        while self.wait(started, &chain, stop).await {
+            (started, chain) = (Some(Utc::now()), self.chain.borrow().clone());
             if self.base_lost.send_replace(false) {
                 newest = None;
             }
             match self.attempts(stop).await {
-                Ok(made) => {
+                Ok(created) => {
                     proven = true;
-                    self.has(&made.manifest, made.took);
-                    emit(made.text(self.place).as_bytes())?;
+                    self.has(&created.manifest, created.elapsed);
+                    emit(created.text(self.location).as_bytes())?;
                     // Test the previous backup, so that its increments are tested too.
-                    let before =
-                        newest.replace(made.manifest.clone()).filter(|before| chain.is_some() && before.chain == chain);
-                    self.clear(before.as_ref().unwrap_or(&made.manifest), Scope::HistoryOf(&made.manifest.name)).await;
+                    let before = newest
+                        .replace(created.manifest.clone())
+                        .filter(|before| chain.is_some() && before.chain == chain);
+                    self.clear(before.as_ref().unwrap_or(&created.manifest), Scope::HistoryOf(&created.manifest.name))
+                        .await;
                 }
                 Err(failure) if failure.code == code::INTERRUPTED && stop.was_called() => {
                     log(&line(&failure));
@@ -217,8 +223,8 @@ impl Run<'_> {
                 }
                 Err(failure) => {
                     log(&format!("backup failed: {}", line(&failure)));
-                    self.note(|pulse| pulse.missed += 1);
-                    if !proven || i64::from(self.pulse.borrow().missed) == self.schedule.max_missed {
+                    self.set_status(|metrics| metrics.missed += 1);
+                    if !proven || i64::from(self.metrics.borrow().missed) == self.schedule.max_missed {
                         // Exit code 5 is reserved for a requested stop.
                         return Err(failure.within(code::ERROR, |text| text));
                     }
@@ -233,12 +239,12 @@ impl Run<'_> {
     async fn wait(&self, last: Option<DateTime<Utc>>, chain: &Option<String>, stop: &mut Stop) -> bool {
         let (mut chains, mut base_lost) = (self.chain.subscribe(), self.base_lost.subscribe());
         while !stop.was_called() {
-            let left = due(last, self.schedule.every, Utc::now());
-            if left.is_zero() {
+            let remaining = due(last, self.schedule.every, Utc::now());
+            if remaining.is_zero() {
                 return true;
             }
             tokio::select! {
-                () = tokio::time::sleep(left.min(NAP)) => {}
+                () = tokio::time::sleep(remaining.min(MAX_SLEEP)) => {}
                 _ = chains.wait_for(|now| now.is_some() && now != chain) => return true,
                 _ = base_lost.wait_for(|lost| *lost) => return true,
                 () = stop.called() => {}
@@ -247,12 +253,12 @@ impl Run<'_> {
         false
     }
 
-    async fn attempts(&self, stop: &mut Stop) -> Result<Made, Failure> {
+    async fn attempts(&self, stop: &mut Stop) -> Result<CompletedBackup, Failure> {
         let mut failed = 0;
         loop {
             let chain = self.chain.borrow().clone();
-            let failure = match create(self.session, self.place, self.taken, chain, stop).await {
-                Ok(made) => return Ok(made),
+            let failure = match create(self.session, self.location, self.snapshot_args, chain, stop).await {
+                Ok(created) => return Ok(created),
                 Err(failure) => failure,
             };
             failed += 1;
@@ -270,23 +276,25 @@ impl Run<'_> {
 
     /// Runs a test restore if due, then prunes. Failures do not fail the backup, and are retried next time.
     async fn clear(&self, backup: &Manifest, scope: Scope<'_>) {
-        let is_due = due(self.pulse.borrow().rehearsed, self.schedule.test_restore_interval, Utc::now()).is_zero();
-        if let Some(folder) = self.schedule.test_restore_dir.as_ref().filter(|_| is_due) {
-            match test_restore(self.place, backup, folder).await {
+        let is_due =
+            due(self.metrics.borrow().last_test_restore, self.schedule.test_restore_interval, Utc::now()).is_zero();
+        if let Some(dir) = self.schedule.test_restore_dir.as_ref().filter(|_| is_due) {
+            match test_restore(self.location, backup, dir).await {
                 Ok(text) => log(&text),
                 Err(failure) => {
                     return log(&format!("test restore failed; skipping pruning: {}", line(&failure)));
                 }
             }
-            self.note(|pulse| pulse.rehearsed = Some(Utc::now()));
+            self.set_status(|metrics| metrics.last_test_restore = Some(Utc::now()));
         }
         let Some(rules) = self.rules else { return };
-        let gone = |what| {
-            log(&format!("deleted {what}"));
+        let gone = |description| {
+            log(&format!("deleted {description}"));
             Ok(())
         };
-        let cleared =
-            async { sweep(self.place, &decide(self.place, rules, scope, self.taken.verify).await?, gone).await };
+        let cleared = async {
+            sweep(self.location, &decide(self.location, rules, scope, self.snapshot_args.verify).await?, gone).await
+        };
         if let Err(failure) = cleared.await {
             log(&format!("pruning failed: {}", line(&failure)));
         }
@@ -294,12 +302,12 @@ impl Run<'_> {
 }
 
 /// Writes the status file atomically.
-fn note(file: &str, pulse: &Pulse) {
+fn write_status(file: &str, metrics: &BackupMetrics) {
     if file.is_empty() {
         return;
     }
     let part = format!("{file}.part");
-    let written = fs::write(&part, pulse.text()).and_then(|()| {
+    let written = fs::write(&part, metrics.text()).and_then(|()| {
         // Other users must be able to read it, regardless of the backup umask.
         fs::set_permissions(&part, std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
         fs::rename(&part, Path::new(file))

@@ -3,16 +3,16 @@
 use chrono::Utc;
 use conclave_proto::conclave::admin::v1::{LogRequest, LogResponse, admin_client::AdminClient};
 
-use super::{Session, ask, endpoint};
+use super::{Session, endpoint, rpc};
 use crate::{
-    backup::{Increment, Place},
+    backup::{Increment, Location},
     client::{Client, Fault, Repeat},
     failure::{Failure, code},
 };
 
 pub(super) struct Shipper<'s> {
     session: &'s Session,
-    place: &'s Place,
+    location: &'s Location,
     /// The member that responded last. It retains its log for the next request.
     client: Option<Client>,
     /// The end of the chain. Its time advances even without writes.
@@ -20,46 +20,47 @@ pub(super) struct Shipper<'s> {
 }
 
 impl<'s> Shipper<'s> {
-    pub(super) fn new(session: &'s Session, place: &'s Place, end: Option<Increment>) -> Self {
-        Self { session, place, client: None, end }
+    pub(super) fn new(session: &'s Session, location: &'s Location, end: Option<Increment>) -> Self {
+        Self { session, location, client: None, end }
     }
 
     /// Stores all acknowledged writes, starting a new chain if this one cannot continue.
     pub(super) async fn ship(&mut self) -> Result<(), Failure> {
         let mut goal = None;
         while self.end.zip(goal).is_none_or(|(end, goal)| end.last < goal) {
-            let Some((next, answer)) = self.ask().await? else {
+            let Some((next, response)) = self.fetch_increment().await? else {
                 self.end.take().ok_or_else(|| Failure::new(code::ERROR, "no member has its last entry in its log"))?;
                 goal = None;
                 continue;
             };
             if self.end.is_none_or(|end| end.last < next.last) {
-                next.store(self.place, &answer).await?;
+                next.store(self.location, &response).await?;
             }
             self.end = Some(next);
-            goal.get_or_insert(answer.applied_index);
+            goal.get_or_insert(response.applied_index);
         }
         Ok(())
     }
 
     /// Fetches the next increment. Returns `None` if no responding member can continue the chain.
-    async fn ask(&mut self) -> Result<Option<(Increment, LogResponse)>, Failure> {
-        let others = self.session.config.targets.iter().map(|target| endpoint::alone(self.session, target.clone()));
-        let (mut answered, mut failure) = (false, None);
+    async fn fetch_increment(&mut self) -> Result<Option<(Increment, LogResponse)>, Failure> {
+        let others =
+            self.session.config.targets.iter().map(|target| endpoint::member_client(self.session, target.clone()));
+        let (mut responded, mut failure) = (false, None);
         for mut client in self.client.take().into_iter().chain(others) {
-            let (asked, request) = (Utc::now(), LogRequest { first: self.end.map_or(0, |end| end.last) });
-            match ask!(client, Repeat::Yes, AdminClient.log, request) {
-                Ok(answer) => {
-                    if let Some(next) = Increment::behind(self.end, asked, &answer) {
+            let (requested_at, request) = (Utc::now(), LogRequest { first: self.end.map_or(0, |end| end.last) });
+            match rpc!(client, Repeat::Yes, AdminClient.log, request) {
+                Ok(response) => {
+                    if let Some(next) = Increment::after(self.end, requested_at, &response) {
                         self.client = Some(client);
-                        return Ok(Some((next, answer)));
+                        return Ok(Some((next, response)));
                     }
-                    answered = true;
+                    responded = true;
                 }
-                Err(Fault::Status(status)) if status.code() == tonic::Code::OutOfRange => answered = true,
+                Err(Fault::Status(status)) if status.code() == tonic::Code::OutOfRange => responded = true,
                 Err(fault) => failure = Some(fault.into()),
             }
         }
-        failure.filter(|_| !answered).map_or(Ok(None), Err)
+        failure.filter(|_| !responded).map_or(Ok(None), Err)
     }
 }

@@ -7,9 +7,11 @@ use conclave_proto::etcdserverpb::{self as pb, kv_client::KvClient, maintenance_
 use conclave_state::state;
 
 use super::{
-    Session, ask, endpoint,
-    examine::{Page, places},
-    load::{self, Load, Pace, Worker},
+    Session,
+    diagnose::{Page, metrics_endpoints},
+    endpoint,
+    load::{self, Load, Pacer, Worker},
+    rpc,
     session::Stop,
 };
 use crate::{
@@ -29,7 +31,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// More connections would use file descriptors without adding throughput.
 const CONNECTIONS: usize = 200;
 /// Timeout for compaction and defragmentation.
-const TIDYING: Duration = Duration::from_secs(30);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Fraction of the target write rate that must be exceeded.
 const THROUGHPUT: f64 = 0.9;
@@ -41,8 +43,8 @@ pub(super) async fn run(globals: &Globals, command: Check) -> Result<(), Failure
     match command {
         Check::Perf { run, prefix, .. } => perf(&Session::new(globals)?, &run, &prefix).await,
         Check::Datascale { run, prefix, metrics, .. } => {
-            let places = places(&metrics.metrics_urls)?;
-            datascale(&Session::new(globals)?, &run, &prefix, &places).await
+            let metrics_urls = metrics_endpoints(&metrics.metrics_urls)?;
+            datascale(&Session::new(globals)?, &run, &prefix, &metrics_urls).await
         }
     }
 }
@@ -82,16 +84,16 @@ impl Worker for Writer {
     async fn once(&mut self) -> Result<(), Fault> {
         let key = format!("{}{:0size$x}", self.prefix, rand::random::<u64>(), size = self.key_size);
         let request = pb::PutRequest { key: key.into(), value: self.value.clone(), ..Default::default() };
-        ask!(self.client, Repeat::No, KvClient.put, request).map(drop)
+        rpc!(self.client, Repeat::No, KvClient.put, request).map(drop)
     }
 }
 
 /// Fails if the prefix has keys, which the check would count and delete.
-async fn refuse_keys(client: &mut Client, prefix: &str) -> Result<(), Failure> {
+async fn require_empty_prefix(client: &mut Client, prefix: &str) -> Result<(), Failure> {
     let key = Bytes::from(prefix.to_owned());
-    let request = pb::RangeRequest { range_end: state::behind(&key), key, limit: 1, ..Default::default() };
-    let answer = ask!(*client, Repeat::Yes, KvClient.range, request)?;
-    if answer.kvs.is_empty() {
+    let request = pb::RangeRequest { range_end: state::prefix_end(&key), key, limit: 1, ..Default::default() };
+    let response = rpc!(*client, Repeat::Yes, KvClient.range, request)?;
+    if response.kvs.is_empty() {
         return Ok(());
     }
     let quoted = quote(prefix.as_bytes());
@@ -104,17 +106,17 @@ async fn perf(session: &Session, run: &CheckRun, prefix: &str) -> Result<(), Fai
     let mut stop = Stop::new()?;
     let clients = load::clients(session, clients, clients.min(CONNECTIONS)).await?;
     let mut client = clients[0].clone();
-    refuse_keys(&mut client, prefix).await?;
+    require_empty_prefix(&mut client, prefix).await?;
     let writers = Writer::all(clients, prefix, 256, 1024);
-    let load = load::run(Pace::new(Some(rate), Some(MINUTE), None), writers, &mut stop).await;
+    let load = load::run(Pacer::new(Some(rate), Some(MINUTE), None), writers, &mut stop).await;
     match load::clean(&mut client, prefix.as_bytes()).await {
-        Ok(revision) => tidy(session, &mut client, run, revision).await?,
+        Ok(revision) => clean_up(session, &mut client, run, revision).await?,
         Err(fault) => emit(format!("FAIL: Cleanup failed during key deletion: ERROR({})\n", fault.text()).as_bytes())?,
     }
     if load.stopped {
         return Err(interrupted());
     }
-    let (text, passed) = verdict(&load, rate);
+    let (text, passed) = evaluate(&load, rate);
     emit(text.as_bytes())?;
     if passed { Ok(()) } else { Err(Failure::silent(code::ERROR)) }
 }
@@ -123,26 +125,26 @@ fn interrupted() -> Failure {
     Failure::new(code::INTERRUPTED, "the check was interrupted; its keys were deleted")
 }
 
-fn verdict(load: &Load, rate: f64) -> (String, bool) {
+fn evaluate(load: &Load, rate: f64) -> (String, bool) {
     let mut text = errors(load);
     let per_second = load.per_second();
     let mut passed = text.is_empty();
-    let mut judge = |good: bool, pass: String, fail: String| {
+    let mut checker = |good: bool, pass: String, fail: String| {
         passed &= good;
         text += if good { &pass } else { &fail };
     };
     let (whole, slowest, deviation) = (per_second as u64 + 1, load.service.max(), load.service.deviation());
-    judge(
+    checker(
         per_second / rate > THROUGHPUT,
         format!("PASS: Throughput is {whole} writes/s\n"),
         format!("FAIL: Throughput too low: {whole} writes/s\n"),
     );
-    judge(
+    checker(
         slowest <= SLOWEST,
         format!("PASS: Slowest request took {slowest:.6}s\n"),
         format!("Slowest request took too long: {slowest:.6}s\n"),
     );
-    judge(
+    checker(
         deviation <= DEVIATION,
         format!("PASS: Stddev is {deviation:.6}s\n"),
         format!("Stddev too high: {deviation:.6}s\n"),
@@ -158,49 +160,54 @@ fn errors(load: &Load) -> String {
 }
 
 /// Applies `--auto-compact` and `--auto-defrag`.
-async fn tidy(session: &Session, client: &mut Client, run: &CheckRun, revision: i64) -> Result<(), Failure> {
+async fn clean_up(session: &Session, client: &mut Client, run: &CheckRun, revision: i64) -> Result<(), Failure> {
     if run.auto_compact {
         emit(format!("Compacting with revision {revision}\n").as_bytes())?;
         let request = pb::CompactionRequest { revision, physical: true };
-        let deadline = Deadline::after(TIDYING);
-        ask!(client, by deadline, Repeat::No, KvClient.compact, request)?;
+        let deadline = Deadline::after(CLEANUP_TIMEOUT);
+        rpc!(client, by deadline, Repeat::No, KvClient.compact, request)?;
         emit(format!("Compacted with revision {revision}\n").as_bytes())?;
     }
     if run.auto_defrag {
         for target in session.config.targets.clone() {
             let name = quote(target.text.as_bytes());
             emit(format!("Defragmenting {name}\n").as_bytes())?;
-            let mut client = endpoint::alone(session, target);
-            let (client, deadline) = (&mut client, Deadline::after(TIDYING));
-            ask!(client, by deadline, Repeat::No, MaintenanceClient.defragment, pb::DefragmentRequest {})?;
+            let mut client = endpoint::member_client(session, target);
+            let (client, deadline) = (&mut client, Deadline::after(CLEANUP_TIMEOUT));
+            rpc!(client, by deadline, Repeat::No, MaintenanceClient.defragment, pb::DefragmentRequest {})?;
             emit(format!("Defragmented {name}\n").as_bytes())?;
         }
     }
     Ok(())
 }
 
-async fn datascale(session: &Session, run: &CheckRun, prefix: &str, places: &[Endpoint]) -> Result<(), Failure> {
+async fn datascale(
+    session: &Session,
+    run: &CheckRun,
+    prefix: &str,
+    metrics_endpoints: &[Endpoint],
+) -> Result<(), Failure> {
     let (keys, clients) = measure(DATASCALE, &run.load)?;
     let mut stop = Stop::new()?;
     // Measure one member: the first metrics URL, or else the first endpoint.
-    let place = places.first().unwrap_or(&session.config.targets[0]).clone();
+    let endpoint = metrics_endpoints.first().unwrap_or(&session.config.targets[0]).clone();
     let all = load::clients(session, clients, clients.min(CONNECTIONS)).await?;
     let mut client = all[0].clone();
-    refuse_keys(&mut client, prefix).await?;
-    let before = memory(session, &place, "before").await?;
+    require_empty_prefix(&mut client, prefix).await?;
+    let before = memory(session, &endpoint, "before").await?;
     let text = format!(
         "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, {clients} concurrent \
          clients].\n"
     );
     emit(text.as_bytes())?;
-    let load = load::run(Pace::new(None, None, Some(keys)), Writer::all(all, prefix, 512, 512), &mut stop).await;
-    let after = memory(session, &place, "after").await;
+    let load = load::run(Pacer::new(None, None, Some(keys)), Writer::all(all, prefix, 512, 512), &mut stop).await;
+    let after = memory(session, &endpoint, "after").await;
     let revision = load::clean(&mut client, prefix.as_bytes()).await?;
     if load.stopped {
         return Err(interrupted());
     }
     let used = (after? - before) / f64::from(1 << 20);
-    tidy(session, &mut client, run, revision).await?;
+    clean_up(session, &mut client, run, revision).await?;
     if !load.errors.is_empty() {
         emit(errors(&load).as_bytes())?;
         return Err(Failure::silent(code::ERROR));
@@ -209,17 +216,17 @@ async fn datascale(session: &Session, run: &CheckRun, prefix: &str, places: &[En
 }
 
 /// Returns the member's resident memory in bytes.
-async fn memory(session: &Session, place: &Endpoint, when: &str) -> Result<f64, Failure> {
+async fn memory(session: &Session, endpoint: &Endpoint, when: &str) -> Result<f64, Failure> {
     const NAME: &str = "process_resident_memory_bytes";
-    let page = async { session.config.visitor(place)?.get(METRICS).await };
-    let why = match page.await {
+    let page = async { session.config.visitor(endpoint)?.get(METRICS).await };
+    let reason = match page.await {
         Ok(visit) => match Page::parse(&visit.text).value(NAME) {
             Some(bytes) => return Ok(bytes),
             None => format!("could not find: {NAME}"),
         },
-        Err(why) => format!("fetch error: {why}"),
+        Err(reason) => format!("fetch error: {reason}"),
     };
-    emit(format!("{why}\nFAIL: Could not read {NAME} {when} the put operations.\n").as_bytes())?;
+    emit(format!("{reason}\nFAIL: Could not read {NAME} {when} the put operations.\n").as_bytes())?;
     Err(Failure::silent(code::ERROR))
 }
 
@@ -238,13 +245,13 @@ mod tests {
 
     #[test]
     fn results_match_etcdctl() {
-        let (text, passed) = verdict(&load(1_500, Duration::from_millis(2)), 150.0);
+        let (text, passed) = evaluate(&load(1_500, Duration::from_millis(2)), 150.0);
         let expected = "PASS: Throughput is 151 writes/s\nPASS: Slowest request took 0.002000s\nPASS: Stddev is \
                         0.000000s\nPASS\n";
         assert_eq!((text.as_str(), passed), (expected, true));
         let mut bad = load(100, Duration::from_secs(9));
         bad.errors.insert("etcdserver: too many requests".to_owned(), 3);
-        let (text, passed) = verdict(&bad, 150.0);
+        let (text, passed) = evaluate(&bad, 150.0);
         let lines: Vec<_> = text.lines().collect();
         assert_eq!(lines[..2], ["FAIL: too many errors", "FAIL: ERROR(etcdserver: too many requests) -> 3"]);
         assert_eq!(lines[2..4], ["FAIL: Throughput too low: 11 writes/s", "Slowest request took too long: 9.000000s"]);
@@ -255,7 +262,7 @@ mod tests {
     fn loads_accept_short_and_long_names() {
         assert_eq!(measure(PERF, "xLarge").unwrap(), (15_000.0, 1_000));
         assert_eq!(measure(DATASCALE, "m").unwrap(), (100_000, 200));
-        let refused = measure(PERF, "huge").unwrap_err();
-        assert_eq!((refused.code, refused.text()), (code::BAD_FEATURE, "unknown load option huge"));
+        let rejected = measure(PERF, "huge").unwrap_err();
+        assert_eq!((rejected.code, rejected.text()), (code::BAD_FEATURE, "unknown load option huge"));
     }
 }

@@ -7,7 +7,7 @@ use conclave_proto::{
     etcdserverpb as pb,
 };
 
-use super::{Session, ask, endpoint, member};
+use super::{Session, endpoint, member, rpc};
 use crate::{
     cli::{Cluster, Globals},
     client::{Client, Repeat},
@@ -22,13 +22,17 @@ pub(super) async fn run(globals: &Globals, command: Cluster) -> Result<(), Failu
             let id = member::id(&args)?;
             let session = session(globals)?;
             let mut leader = leader(&session).await?;
-            verdict(ask!(leader, Repeat::Yes, AdminClient.can_remove, admin::CanRemoveRequest { id })?, id, "removed")
+            require_safe(
+                rpc!(leader, Repeat::Yes, AdminClient.can_remove, admin::CanRemoveRequest { id })?,
+                id,
+                "removed",
+            )
         }
         Cluster::CanStop { args } => {
             let id = member::id(&args)?;
             let session = session(globals)?;
             let mut leader = leader(&session).await?;
-            verdict(ask!(leader, Repeat::Yes, AdminClient.can_stop, admin::CanStopRequest { id })?, id, "stopped")
+            require_safe(rpc!(leader, Repeat::Yes, AdminClient.can_stop, admin::CanStopRequest { id })?, id, "stopped")
         }
         Cluster::Replace { args } => replace(globals, &args).await,
         Cluster::Certificates => certificates(&session(globals)?).await,
@@ -52,7 +56,7 @@ async fn leader(session: &Session) -> Result<Client, Failure> {
     let until = Instant::now() + ELECTION;
     loop {
         for target in endpoint::targets(session, true).await? {
-            let mut client = endpoint::alone(session, target);
+            let mut client = endpoint::member_client(session, target);
             let deadline = client.deadline();
             let Ok(status) = endpoint::status(&mut client, deadline).await else { continue };
             if status.leader != 0 && status.header.unwrap_or_default().member_id == status.leader {
@@ -69,7 +73,7 @@ async fn leader(session: &Session) -> Result<Client, Failure> {
 
 async fn progress(session: &Session) -> Result<(), Failure> {
     let mut leader = leader(session).await?;
-    let answer = ask!(leader, Repeat::Yes, AdminClient.progress, admin::ProgressRequest {})?;
+    let response = rpc!(leader, Repeat::Yes, AdminClient.progress, admin::ProgressRequest {})?;
     let word = |yes: bool, word: &str| if yes { word.to_owned() } else { String::new() };
     let row = |member: &admin::MemberProgress| {
         vec![
@@ -82,16 +86,19 @@ async fn progress(session: &Session) -> Result<(), Failure> {
             word(!member.voter && member.ready, "ready"),
         ]
     };
-    let rows: Vec<_> = answer.members.iter().map(row).collect();
+    let rows: Vec<_> = response.members.iter().map(row).collect();
     emit(draw(&["ID", "ROLE", "LEADER", "MATCH INDEX", "LAG", "ACTIVITY", "PROMOTION"], &rows).as_bytes())
 }
 
-fn verdict(answer: admin::Verdict, id: u64, what: &str) -> Result<(), Failure> {
-    let voters = format!("{} voters would be healthy, {} are needed", answer.healthy, answer.needed);
-    if answer.allowed {
-        return emit(format!("Member {id:16x} may be {what}: {voters}\n").as_bytes());
+fn require_safe(response: admin::Verdict, id: u64, description: &str) -> Result<(), Failure> {
+    let voters = format!("{} voters would be healthy, {} are needed", response.healthy, response.needed);
+    if response.allowed {
+        return emit(format!("Member {id:16x} may be {description}: {voters}\n").as_bytes());
     }
-    Err(Failure::new(code::ERROR, format!("member {id:x} must not be {what} now: {} ({voters})", answer.reason)))
+    Err(Failure::new(
+        code::ERROR,
+        format!("member {id:x} must not be {description} now: {} ({voters})", response.reason),
+    ))
 }
 
 async fn replace(globals: &Globals, args: &[String]) -> Result<(), Failure> {
@@ -103,9 +110,9 @@ async fn replace(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let (old_id, new_id) = (member::id(std::slice::from_ref(old))?, member::id(std::slice::from_ref(new))?);
     let session = session(globals)?;
     let request = admin::ReplaceRequest { old_id, new_id };
-    let answer = ask!(session.client(), Repeat::No, AdminClient.replace, request)?;
+    let response = rpc!(session.client(), Repeat::No, AdminClient.replace, request)?;
     let name = |member: &pb::Member| format!("{:x} {}\n", member.id, escaped(&member.name));
-    let members: String = answer.members.iter().map(name).collect();
+    let members: String = response.members.iter().map(name).collect();
     emit(format!("Member {new_id:16x} has replaced {old_id:16x}. The members are\n{members}").as_bytes())
 }
 
@@ -113,30 +120,30 @@ async fn drain(session: &Session, undo: bool) -> Result<(), Failure> {
     let [target] = session.config.targets.as_slice() else {
         return Err(Failure::bad_args("cluster drain needs one endpoint: the member to drain"));
     };
-    let mut client = endpoint::alone(session, target.clone());
-    let answer = ask!(client, Repeat::No, AdminClient.drain, admin::DrainRequest { undo })?;
-    let id = answer.header.unwrap_or_default().member_id;
-    let leads = if answer.leader == 0 {
+    let mut client = endpoint::member_client(session, target.clone());
+    let response = rpc!(client, Repeat::No, AdminClient.drain, admin::DrainRequest { undo })?;
+    let id = response.header.unwrap_or_default().member_id;
+    let is_leader = if response.leader == 0 {
         "the leader is unknown".to_owned()
     } else {
-        format!("the leader is {:x}", answer.leader)
+        format!("the leader is {:x}", response.leader)
     };
     let is = if undo { "serves clients again" } else { "is ready to be stopped" };
-    emit(format!("Member {id:16x} {is}; {leads}\n").as_bytes())
+    emit(format!("Member {id:16x} {is}; {is_leader}\n").as_bytes())
 }
 
 async fn certificates(session: &Session) -> Result<(), Failure> {
-    let (mut rows, mut troubles) = (Vec::new(), String::new());
+    let (mut rows, mut faults) = (Vec::new(), String::new());
     for target in session.config.targets.clone() {
-        let mut client = endpoint::alone(session, target);
-        let answer = ask!(client, Repeat::Yes, AdminClient.certificates, admin::CertificatesRequest {})?;
-        for one in answer.certificates {
+        let mut client = endpoint::member_client(session, target);
+        let response = rpc!(client, Repeat::Yes, AdminClient.certificates, admin::CertificatesRequest {})?;
+        for one in response.certificates {
             let ends = chrono::DateTime::from_timestamp(one.not_after, 0);
             let ends = ends.map_or_else(String::new, |ends| ends.format("%Y-%m-%d %H:%M UTC").to_string());
             let fingerprint: Vec<_> = one.sha256.iter().map(|byte| format!("{byte:02X}")).collect();
             let is = if one.authority { "trusted" } else { "shown" };
             if !one.trouble.is_empty() && !one.authority {
-                troubles += &format!(
+                faults += &format!(
                     "{} {}: cannot load the current certificate files: {}\n",
                     client.endpoint(),
                     one.door,
@@ -148,5 +155,5 @@ async fn certificates(session: &Session) -> Result<(), Failure> {
         }
     }
     let table = draw(&["ENDPOINT", "PORT", "USE", "SUBJECT", "VALID UNTIL", "FILE", "SHA256"], &rows);
-    emit((table + &troubles).as_bytes())
+    emit((table + &faults).as_bytes())
 }

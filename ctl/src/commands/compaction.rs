@@ -2,7 +2,7 @@
 
 use conclave_proto::etcdserverpb::{self as pb, kv_client::KvClient};
 
-use super::{Session, ask};
+use super::{Session, rpc};
 use crate::{
     cli::{Compaction, Globals, int64_in},
     client::Repeat,
@@ -14,9 +14,9 @@ pub(super) async fn run(globals: &Globals, args: &Compaction) -> Result<(), Fail
     let [revision] = args.args.as_slice() else {
         return Err(Failure::bad_args("compaction command needs 1 argument"));
     };
-    let revision = int64_in(revision, 10).map_err(|why| Failure::new(code::ERROR, why))?;
+    let revision = int64_in(revision, 10).map_err(|reason| Failure::new(code::ERROR, reason))?;
     let session = Session::new(globals)?;
     let request = pb::CompactionRequest { revision, physical: args.physical };
-    ask!(session.client(), Repeat::No, KvClient.compact, request)?;
+    rpc!(session.client(), Repeat::No, KvClient.compact, request)?;
     emit(format!("compacted revision {revision}\n").as_bytes())
 }

@@ -6,14 +6,14 @@ use serde_json::json;
 use toml_edit::{Array, DocumentMut, Item, Table, Value, value};
 
 use crate::{
-    cli::{Context, Globals, SaidBy},
+    cli::{Context, FlagSource, Globals},
     contexts::{self, File},
     failure::Failure,
     print::{Format, emit},
 };
 
 /// Global flags that a context stores.
-const KEPT: [&str; 5] = ["endpoints", "cacert", "cert", "key", "user"];
+const STORED_FLAGS: [&str; 5] = ["endpoints", "cacert", "cert", "key", "user"];
 /// Flags that apply to this command and are not stored.
 const OF_COMMAND: [&str; 4] = ["write-out", "hex", "debug", "context"];
 
@@ -104,8 +104,8 @@ fn absolute(path: &str) -> String {
 
 fn of_flags(globals: &Globals) -> Result<Settings, Failure> {
     let mut settings = Settings::new();
-    for flag in globals.said.iter().filter(|(_, by)| **by == SaidBy::Line).map(|(flag, _)| flag.as_str()) {
-        let Some(name) = KEPT.into_iter().find(|name| *name == flag) else {
+    for flag in globals.said.iter().filter(|(_, by)| **by == FlagSource::CommandLine).map(|(flag, _)| flag.as_str()) {
+        let Some(name) = STORED_FLAGS.into_iter().find(|name| *name == flag) else {
             if OF_COMMAND.contains(&flag) {
                 continue;
             }

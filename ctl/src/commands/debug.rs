@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use conclave_node::datadir::{How, Origin};
-use conclave_offline::inspect::{self, Stopped};
+use conclave_node::datadir::{Origin, OriginKind};
+use conclave_offline::inspect::{self, StoppedMember};
 use conclave_storage::{
     engine::Family,
     types::{LogIndex, Term},
@@ -29,8 +29,8 @@ fn failed(error: impl std::fmt::Display) -> Failure {
     Failure::new(code::ERROR, error.to_string())
 }
 
-fn open(path: &Path) -> Result<Stopped, Failure> {
-    Stopped::open(path).map_err(|error| {
+fn open(path: &Path) -> Result<StoppedMember, Failure> {
+    StoppedMember::open(path).map_err(|error| {
         let failure = failed(&error);
         if error.to_string().contains("already in use") {
             failure.hint(
@@ -42,13 +42,13 @@ fn open(path: &Path) -> Result<Stopped, Failure> {
     })
 }
 
-fn identity(stopped: &Stopped) -> Result<(), Failure> {
+fn identity(stopped: &StoppedMember) -> Result<(), Failure> {
     let identity = stopped.identity();
     let origin = identity.origin.as_ref().map_or_else(String::new, |origin| {
         let Origin { how, cluster, index, revision, began, unix_seconds, by, .. } = origin;
         let how = match how {
-            How::Restored { archive } => format!("restored from a snapshot with SHA-256 {archive}"),
-            How::Recovered => "recovered".to_owned(),
+            OriginKind::Restored { snapshot } => format!("restored from a snapshot with SHA-256 {snapshot}"),
+            OriginKind::Recovered => "recovered".to_owned(),
         };
         format!(
             "origin: {how}, of cluster {:x} at entry {index} and revision {revision}, begun at revision {began}, by conclave \
@@ -65,7 +65,7 @@ fn identity(stopped: &Stopped) -> Result<(), Failure> {
     )
 }
 
-fn hard_state(stopped: &Stopped) -> Result<(), Failure> {
+fn hard_state(stopped: &StoppedMember) -> Result<(), Failure> {
     let log = stopped.log().map_err(failed)?;
     let state = log.hard_state;
     let vote = state.vote.map_or("none".to_owned(), |member| format!("{:x}", member.0));
@@ -90,19 +90,19 @@ fn hard_state(stopped: &Stopped) -> Result<(), Failure> {
     )
 }
 
-fn log(stopped: &Stopped, from: u64, to: u64) -> Result<(), Failure> {
+fn log(stopped: &StoppedMember, from: u64, to: u64) -> Result<(), Failure> {
     let log = stopped.log().map_err(failed)?;
-    let mut shown = Ok(());
+    let mut displayed = Ok(());
     inspect::entries(&log, LogIndex(from), LogIndex(to), &mut |entry| {
         let text = inspect::describe(entry);
-        shown = emit(format!("{}\tterm {}\t{text}\n", entry.index.0, entry.term.0).as_bytes());
-        shown.is_ok()
+        displayed = emit(format!("{}\tterm {}\t{text}\n", entry.index.0, entry.term.0).as_bytes());
+        displayed.is_ok()
     })
     .map_err(failed)?;
-    shown
+    displayed
 }
 
-fn store(stopped: &Stopped, only: &str, limit: u64, values: bool) -> Result<(), Failure> {
+fn store(stopped: &StoppedMember, only: &str, limit: u64, values: bool) -> Result<(), Failure> {
     let wanted = |family: &&Family| only.is_empty() || family.name() == only;
     let families: Vec<Family> = Family::ALL.iter().filter(wanted).copied().collect();
     if families.is_empty() {
@@ -114,24 +114,27 @@ fn store(stopped: &Stopped, only: &str, limit: u64, values: bool) -> Result<(), 
     with_state(stopped, |state| families.into_iter().try_for_each(|family| records(state, family, limit, values)))
 }
 
-fn skip_entry(stopped: &Stopped, index: LogIndex, term: Term) -> Result<(), Failure> {
+fn skip_entry(stopped: &StoppedMember, index: LogIndex, term: Term) -> Result<(), Failure> {
     with_state(stopped, |state| stopped.skip_entry(state, index, term).map_err(failed))?;
     let text =
         format!("Skipped entry {index} of term {term}. Do the same on all other members before starting any member.\n");
     emit(text.as_bytes())
 }
 
-fn with_state(stopped: &Stopped, run: impl FnOnce(&inspect::State) -> Result<(), Failure>) -> Result<(), Failure> {
+fn with_state(
+    stopped: &StoppedMember,
+    run: impl FnOnce(&inspect::State) -> Result<(), Failure>,
+) -> Result<(), Failure> {
     // Keep RocksDB's info logs out of the data directory.
-    let notes = std::env::temp_dir().join(format!("conclavectl-{}", std::process::id()));
-    std::fs::create_dir_all(&notes).map_err(|error| failed(format!("{}: {error}", notes.display())))?;
-    let result = stopped.state(&notes).map_err(failed).and_then(|state| run(&state));
-    let _ = std::fs::remove_dir_all(&notes);
+    let log_dir = std::env::temp_dir().join(format!("conclavectl-{}", std::process::id()));
+    std::fs::create_dir_all(&log_dir).map_err(|error| failed(format!("{}: {error}", log_dir.display())))?;
+    let result = stopped.state(&log_dir).map_err(failed).and_then(|state| run(&state));
+    let _ = std::fs::remove_dir_all(&log_dir);
     result
 }
 
 fn records(state: &inspect::State, family: Family, limit: u64, values: bool) -> Result<(), Failure> {
-    let (mut count, mut shown) = (0, Ok(()));
+    let (mut count, mut displayed) = (0, Ok(()));
     state.records(family, &mut |key, value| {
         count += 1;
         let key = inspect::key(family, key);
@@ -140,8 +143,8 @@ fn records(state: &inspect::State, family: Family, limit: u64, values: bool) -> 
         } else {
             format!("{} bytes", value.len())
         };
-        shown = emit(format!("{}\t{key}\t{value}\n", family.name()).as_bytes());
-        shown.is_ok() && (limit == 0 || count < limit)
+        displayed = emit(format!("{}\t{key}\t{value}\n", family.name()).as_bytes());
+        displayed.is_ok() && (limit == 0 || count < limit)
     });
-    shown
+    displayed
 }

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use conclave_proto::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
 
-use super::{Session, ask, endpoint};
+use super::{Session, endpoint, rpc};
 use crate::{
     cli::{Defrag, Globals},
     client::Repeat,
@@ -17,14 +17,14 @@ pub(super) async fn run(globals: &Globals, args: &Defrag) -> Result<(), Failure>
     let session = Session::new(globals)?;
     let mut failed = false;
     for target in endpoint::targets(&session, args.cluster).await? {
-        let mut client = endpoint::alone(&session, target);
+        let mut client = endpoint::member_client(&session, target);
         let begin = Instant::now();
-        let answer = ask!(client, Repeat::No, MaintenanceClient.defragment, pb::DefragmentRequest {});
-        let (name, took) = (client.endpoint(), duration(begin.elapsed()));
-        match answer {
-            Ok(_) => emit(format!("Finished defragmenting etcd member[{name}]. took {took}\n").as_bytes())?,
+        let response = rpc!(client, Repeat::No, MaintenanceClient.defragment, pb::DefragmentRequest {});
+        let (name, elapsed) = (client.endpoint(), duration(begin.elapsed()));
+        match response {
+            Ok(_) => emit(format!("Finished defragmenting etcd member[{name}]. took {elapsed}\n").as_bytes())?,
             Err(fault) => {
-                eprintln!("Failed to defragment etcd member[{name}]. took {took}. ({})", fault.text());
+                eprintln!("Failed to defragment etcd member[{name}]. took {elapsed}. ({})", fault.text());
                 failed = true;
             }
         }

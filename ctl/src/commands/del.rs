@@ -4,12 +4,12 @@ use std::{os::unix::ffi::OsStrExt, time::Duration};
 
 use conclave_proto::etcdserverpb::{self as pb, kv_client::KvClient};
 
-use super::{Session, Span, ask};
+use super::{Session, Span, rpc};
 use crate::{
     cli::{Del, Globals},
     client::Repeat,
     failure::Failure,
-    print::{Answer, quote},
+    print::{Printable, quote},
 };
 
 /// Time to cancel a range delete, as in etcdctl.
@@ -18,8 +18,8 @@ const PAUSE: Duration = Duration::from_secs(2);
 pub(super) async fn run(globals: &Globals, args: Del) -> Result<(), Failure> {
     let request = request(args)?;
     let session = Session::new(globals)?;
-    let response = ask!(session.client(), Repeat::No, KvClient.delete_range, request)?;
-    session.print(&Answer::Del(response))
+    let response = rpc!(session.client(), Repeat::No, KvClient.delete_range, request)?;
+    session.print(&Printable::Del(response))
 }
 
 /// Builds the request, validating arguments in etcdctl's order.

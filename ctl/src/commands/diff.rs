@@ -14,12 +14,12 @@ use conclave_proto::{
 use serde_json::{Value, json};
 use similar::TextDiff;
 
-use super::{Session, Span, ask, pages::Pages};
+use super::{Session, Span, pages::Pages, rpc};
 use crate::{
     cli::{Diff, Globals, int64_in},
     client::{Client, Repeat},
     failure::Failure,
-    print::{Format, Paint, Palette, emit, humanize, shown},
+    print::{Format, Paint, Palette, display, emit, humanize},
 };
 
 /// Time limit for finding a minimal diff, after which an approximation is used.
@@ -57,7 +57,7 @@ fn revisions(words: &[String]) -> Result<(i64, i64), Failure> {
     let revision = |text: &String| match int64_in(text, 10) {
         Ok(revision) if revision > 0 => Ok(revision),
         Ok(_) => Err(Failure::bad_args("revisions begin with 1")),
-        Err(why) => Err(Failure::bad_args(format!("bad revision ({why})"))),
+        Err(reason) => Err(Failure::bad_args(format!("bad revision ({reason})"))),
     };
     match words {
         [old] => Ok((revision(old)?, 0)),
@@ -70,7 +70,7 @@ fn revisions(words: &[String]) -> Result<(i64, i64), Failure> {
 async fn read(client: &mut Client, revision: i64, kv: &mut Option<KeyValue>) -> Result<(), Failure> {
     let Some(kv) = kv else { return Ok(()) };
     let request = pb::RangeRequest { key: kv.key.clone(), revision, ..Default::default() };
-    let response = ask!(client, by client.deadline(), Repeat::Yes, KvClient.range, request)?;
+    let response = rpc!(client, by client.deadline(), Repeat::Yes, KvClient.range, request)?;
     kv.value = response.kvs.into_iter().next().map(|kv| kv.value).unwrap_or_default();
     Ok(())
 }
@@ -156,12 +156,12 @@ impl Change {
 
     fn name(&self, hex: bool, palette: Palette) -> String {
         let (_, sign, paint) = self.kind();
-        palette.paint(paint, &format!("{sign} {}", shown(self.key(), hex))) + "\n"
+        palette.paint(paint, &format!("{sign} {}", display(self.key(), hex))) + "\n"
     }
 
     /// As `diff -u` shows files.
     fn lines(&self, hex: bool, palette: Palette) -> String {
-        let name = shown(self.key(), hex);
+        let name = display(self.key(), hex);
         let head = |kv: &Option<KeyValue>| match kv {
             None => "/dev/null".to_owned(),
             Some(kv) => format!("{name}\trevision {}, version {}", kv.mod_revision, kv.version),

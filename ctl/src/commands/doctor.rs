@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::{
     Session,
-    examine::{Asked, Finding, Picture, Weight, findings, look, look_closer, places},
+    diagnose::{ClusterReport, EndpointProbe, Finding, Severity, collect, findings, inspect_deeply, metrics_endpoints},
 };
 use crate::{
     cli::{Doctor, Globals},
@@ -17,52 +17,58 @@ pub(super) async fn run(globals: &Globals, args: &Doctor) -> Result<(), Failure>
     if !matches!(session.printer.format, Format::Simple | Format::Json) {
         return Err(session.printer.format.not_supported());
     }
-    let places = places(&args.metrics.metrics_urls)?;
-    let looked = look(&session).await;
-    let (mut picture, failure) = match looked {
-        Ok(picture) => (picture, None),
+    let metrics_urls = metrics_endpoints(&args.metrics.metrics_urls)?;
+    let inspected = collect(&session).await;
+    let (mut cluster_report, failure) = match inspected {
+        Ok(cluster_report) => (cluster_report, None),
         // Authentication failed.
         Err(failure) if failure.code == code::BAD_CONNECTION => return Err(failure),
         // Only the endpoints themselves can be diagnosed.
-        Err(failure) => (Picture::default(), Some(failure)),
+        Err(failure) => (ClusterReport::default(), Some(failure)),
     };
-    look_closer(&session, globals, &places, &mut picture).await;
+    inspect_deeply(&session, globals, &metrics_urls, &mut cluster_report).await;
     // A member that rejects the request is reachable, but needs credentials.
-    let answers = |asked: &Asked| asked.answer.as_ref().map_or_else(|why| why.starts_with("etcdserver: "), |_| true);
-    if let Some(failure) = failure.filter(|_| picture.closer.asked.iter().any(answers)) {
+    let responses = |request: &EndpointProbe| {
+        request.response.as_ref().map_or_else(|reason| reason.starts_with("etcdserver: "), |_| true)
+    };
+    if let Some(failure) = failure.filter(|_| cluster_report.inspection.probes.iter().any(responses)) {
         return Err(failure);
     }
-    let findings = findings(&picture);
-    let text =
-        if session.printer.format == Format::Json { json(&picture, &findings) } else { report(&picture, &findings) };
+    let findings = findings(&cluster_report);
+    let text = if session.printer.format == Format::Json {
+        json(&cluster_report, &findings)
+    } else {
+        report(&cluster_report, &findings)
+    };
     emit(text.as_bytes())?;
-    if is_well(&findings) { Ok(()) } else { Err(Failure::silent(code::ERROR)) }
+    if is_healthy(&findings) { Ok(()) } else { Err(Failure::silent(code::ERROR)) }
 }
 
 /// Returns whether no finding requires action.
-fn is_well(findings: &[Finding]) -> bool {
-    findings.iter().all(|finding| finding.weight == Weight::Note)
+fn is_healthy(findings: &[Finding]) -> bool {
+    findings.iter().all(|finding| finding.weight == Severity::Note)
 }
 
-fn report(picture: &Picture, findings: &[Finding]) -> String {
-    let mut out = if picture.members.is_empty() { "No member responds.\n".to_owned() } else { picture.headline() };
+fn report(report: &ClusterReport, findings: &[Finding]) -> String {
+    let mut out = if report.members.is_empty() { "No member responds.\n".to_owned() } else { report.headline() };
     for finding in findings {
         let word = match finding.weight {
-            Weight::Wrong => "ERROR",
-            Weight::Soon => "WARN",
-            Weight::Note => "NOTE",
+            Severity::Wrong => "ERROR",
+            Severity::Soon => "WARN",
+            Severity::Note => "NOTE",
         };
-        let (what, consequence, todo) = (escaped(&finding.what), escaped(&finding.consequence), escaped(&finding.todo));
-        out += &format!("\n{word:5}  {what}\n       {consequence}\n     → {todo}\n");
+        let (description, consequence, todo) =
+            (escaped(&finding.what), escaped(&finding.consequence), escaped(&finding.todo));
+        out += &format!("\n{word:5}  {description}\n       {consequence}\n     → {todo}\n");
     }
-    if !picture.closer.unseen.is_empty() {
+    if !report.inspection.unseen.is_empty() {
         out += "\nNot checked:\n";
     }
-    for unseen in &picture.closer.unseen {
+    for unseen in &report.inspection.unseen {
         out += &format!("  - {}\n", escaped(unseen));
     }
     let count = |weight| findings.iter().filter(|finding| finding.weight == weight).count();
-    out += &match (count(Weight::Wrong), count(Weight::Soon), count(Weight::Note)) {
+    out += &match (count(Severity::Wrong), count(Severity::Soon), count(Severity::Note)) {
         (0, 0, 0) => "\nNo problems found.\n".to_owned(),
         (0, 0, notes) => format!("\nNo action needed. Notes: {notes}.\n"),
         (wrong, soon, notes) => format!("\nErrors: {wrong}, warnings: {soon}, notes: {notes}.\n"),
@@ -81,14 +87,14 @@ struct Report<'a> {
     not_looked_at: &'a [String],
 }
 
-fn json(picture: &Picture, findings: &[Finding]) -> String {
+fn json(cluster_report: &ClusterReport, findings: &[Finding]) -> String {
     let report = Report {
-        well: is_well(findings),
-        cluster: format!("{:x}", picture.cluster),
-        members: picture.members.len(),
-        answer: picture.answered().count(),
+        well: is_healthy(findings),
+        cluster: format!("{:x}", cluster_report.cluster),
+        members: cluster_report.members.len(),
+        answer: cluster_report.responding().count(),
         findings,
-        not_looked_at: &picture.closer.unseen,
+        not_looked_at: &cluster_report.inspection.unseen,
     };
     serde_json::to_string(&report).expect("strings and numbers serialize to JSON") + "\n"
 }
@@ -96,20 +102,20 @@ fn json(picture: &Picture, findings: &[Finding]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::examine::tests::{picture, seen, status};
+    use crate::commands::diagnose::tests::{member_report, report_of, status};
 
     #[test]
     fn a_report_names_evidence_consequence_and_remedy() {
-        let mut picture = picture((1..=3).map(|id| seen(id, status(id, 2, 100))).collect());
-        assert!(report(&picture, &[]).ends_with("\nNo problems found.\n"));
-        picture.members[0].status = Err("connection refused".to_owned());
-        picture.closer.unseen.push("users: permission denied".to_owned());
-        let findings = findings(&picture);
-        let shown = report(&picture, &findings);
-        let lines: Vec<_> = shown.lines().collect();
+        let mut cluster_report = report_of((1..=3).map(|id| member_report(id, status(id, 2, 100))).collect());
+        assert!(report(&cluster_report, &[]).ends_with("\nNo problems found.\n"));
+        cluster_report.members[0].status = Err("connection refused".to_owned());
+        cluster_report.inspection.unseen.push("users: permission denied".to_owned());
+        let findings = findings(&cluster_report);
+        let displayed = report(&cluster_report, &findings);
+        let lines: Vec<_> = displayed.lines().collect();
         assert_eq!(lines[2], "ERROR  m1 does not respond at http://m1:2379: connection refused");
         assert_eq!(lines[3], "       the loss of one more voter stops all writes");
-        assert!(lines[4].starts_with("     → check its log"), "{shown}");
+        assert!(lines[4].starts_with("     → check its log"), "{displayed}");
         assert_eq!(
             lines[6..],
             ["Not checked:", "  - users: permission denied", "", "Errors: 1, warnings: 0, notes: 0."]
@@ -118,14 +124,17 @@ mod tests {
 
     #[test]
     fn json_output_includes_the_findings() {
-        let mut picture = picture((1..=2).map(|id| seen(id, status(id, 2, 100))).collect());
-        let findings = findings(&picture);
-        assert!(is_well(&findings), "an even number of voters is no more than a note: {findings:?}");
-        picture.closer.unseen.push("x".to_owned());
-        let shown: serde_json::Value = serde_json::from_str(&json(&picture, &findings)).expect("JSON");
-        assert_eq!((&shown["well"], &shown["cluster"], &shown["answer"]), (&true.into(), &"c1".into(), &2.into()));
+        let mut report = report_of((1..=2).map(|id| member_report(id, status(id, 2, 100))).collect());
+        let findings = findings(&report);
+        assert!(is_healthy(&findings), "an even number of voters is no more than a note: {findings:?}");
+        report.inspection.unseen.push("x".to_owned());
+        let displayed: serde_json::Value = serde_json::from_str(&json(&report, &findings)).expect("JSON");
         assert_eq!(
-            (&shown["findings"][0]["rule"], &shown["findings"][0]["weight"]),
+            (&displayed["well"], &displayed["cluster"], &displayed["answer"]),
+            (&true.into(), &"c1".into(), &2.into())
+        );
+        assert_eq!(
+            (&displayed["findings"][0]["rule"], &displayed["findings"][0]["weight"]),
             (&"voters".into(), &"note".into())
         );
     }

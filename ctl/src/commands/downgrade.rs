@@ -4,12 +4,12 @@ use conclave_proto::etcdserverpb::{
     self as pb, downgrade_request::DowngradeAction, maintenance_client::MaintenanceClient,
 };
 
-use super::{Session, ask};
+use super::{Session, rpc};
 use crate::{
     cli::{Downgrade, Globals},
     client::Repeat,
     failure::Failure,
-    print::Answer,
+    print::Printable,
 };
 
 pub(super) async fn run(globals: &Globals, command: Downgrade) -> Result<(), Failure> {
@@ -27,6 +27,6 @@ pub(super) async fn run(globals: &Globals, command: Downgrade) -> Result<(), Fai
     };
     let session = Session::new(globals)?;
     let request = pb::DowngradeRequest { action: action as i32, version };
-    let response = ask!(session.client(), Repeat::No, MaintenanceClient.downgrade, request)?;
-    session.print(&Answer::Downgrade { action: name, response })
+    let response = rpc!(session.client(), Repeat::No, MaintenanceClient.downgrade, request)?;
+    session.print(&Printable::Downgrade { action: name, response })
 }

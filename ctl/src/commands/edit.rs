@@ -19,16 +19,16 @@ use conclave_proto::{
 use tempfile::NamedTempFile;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Session, ask, bytes};
+use super::{Session, bytes, rpc};
 use crate::{
     cli::{Edit, Globals},
     client::{Client, Repeat},
     failure::{Failure, code},
-    print::{Answer, emit, shown},
+    print::{Printable, display, emit},
 };
 
 /// Bytes on a line of the hexadecimal form.
-const LINE: usize = 16;
+const BYTES_PER_LINE: usize = 16;
 
 pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
     let Ok([key]) = <[_; 1]>::try_from(args.args) else {
@@ -37,10 +37,10 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
     let key = bytes(key);
     let session = Session::new(globals)?;
     let request = pb::RangeRequest { key: key.clone(), ..Default::default() };
-    let old = ask!(session.client(), Repeat::Yes, KvClient.range, request)?.kvs.into_iter().next();
+    let old = rpc!(session.client(), Repeat::Yes, KvClient.range, request)?.kvs.into_iter().next();
     let value = old.as_ref().map(|kv| kv.value.clone()).unwrap_or_default();
     let form = if session.printer.hex { Form::Hex } else { Form::Text { has_newline: value.ends_with(b"\n") } };
-    let name = shown(&key, false);
+    let name = display(&key, false);
     let text = form.write(&value).ok_or_else(|| {
         Failure::new(code::ERROR, format!("the value of {name} is not text")).hint("--hex edits it in hexadecimal.")
     })?;
@@ -54,10 +54,11 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
         if written == text {
             return emit(b"Nothing was changed.\n");
         }
-        let new = form.read(written).map_err(|why| Failure::new(code::ERROR, format!("invalid hexadecimal: {why}")))?;
+        let new =
+            form.read(written).map_err(|reason| Failure::new(code::ERROR, format!("invalid hexadecimal: {reason}")))?;
         // Reconnect: the old connection may have closed during editing.
         let response = put(&mut session.client(), key, old.as_ref(), new).await?;
-        session.print(&Answer::Put(response))
+        session.print(&Printable::Put(response))
     };
     let Err(failure) = done.await else { return Ok(()) };
     if fs::read(file.path()).is_ok_and(|written| written == text) {
@@ -91,11 +92,11 @@ async fn put(
         success: vec![pb::RequestOp { request: Some(Request::RequestPut(put)) }],
         failure: Vec::new(),
     };
-    let response = ask!(client, by client.deadline(), Repeat::No, KvClient.txn, request)?;
+    let response = rpc!(client, by client.deadline(), Repeat::No, KvClient.txn, request)?;
     if response.succeeded {
         return Ok(pb::PutResponse { header: response.header, prev_kv: None });
     }
-    let name = shown(&key, false);
+    let name = display(&key, false);
     Err(Failure::new(code::ERROR, format!("another client changed {name} during the edit: nothing was written"))
         .hint("Check the current value with `conclavectl history`, then edit it again."))
 }
@@ -121,7 +122,7 @@ impl Form {
             }
             Self::Hex => {
                 let line = |line: &[u8]| line.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ");
-                Some(value.chunks(LINE).map(|bytes| line(bytes) + "\n").collect::<String>().into_bytes())
+                Some(value.chunks(BYTES_PER_LINE).map(|bytes| line(bytes) + "\n").collect::<String>().into_bytes())
             }
         }
     }
@@ -160,8 +161,8 @@ fn file(key: &[u8], text: &[u8]) -> io::Result<NamedTempFile> {
 
 /// Runs the editor and waits for it to exit.
 fn open(path: &Path) -> Result<(), Failure> {
-    let said = |name| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
-    let editor = said("VISUAL").or_else(|| said("EDITOR")).unwrap_or_else(|| "vi".to_owned());
+    let env_var = |name| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
+    let editor = env_var("VISUAL").or_else(|| env_var("EDITOR")).unwrap_or_else(|| "vi".to_owned());
     // The variable may hold arguments, as in `code --wait`.
     let words = ["sh".into(), "-c".into(), format!("{editor} \"$1\"").into(), "sh".into(), path.into()];
     // Some editors use Ctrl-C as a command. If it ended this process, the watchdog would stop the editor.

@@ -9,14 +9,14 @@ use conclave_proto::{
 };
 
 use super::{
-    Session, ask, bytes,
+    Session, bytes, rpc,
     session::{Held, Stop, warn_if_foreign},
 };
 use crate::{
     cli::{Elect, Globals},
     client::{Client, Deadline, Fault, Repeat},
     failure::Failure,
-    print::{Answer, warn},
+    print::{Printable, warn},
 };
 
 /// Seconds that a leader's lease lives at most after its last renewal, as in etcdctl.
@@ -32,7 +32,7 @@ pub(super) async fn run(globals: &Globals, args: Elect) -> Result<(), Failure> {
             let mut stop = Stop::new()?;
             tokio::select! {
                 ended = observe(&session, name) => ended,
-                () = stop.asked() => Ok(()),
+                () = stop.requested() => Ok(()),
             }
         }
         (Some(_), Some(_), None) if listen => Err(Failure::bad_args("proposal given but -l is set")),
@@ -54,12 +54,12 @@ async fn lead(session: &Session, held: &mut Held, name: OsString, proposal: OsSt
         // Safe to repeat: a lease has one key in the queue.
         let request = CampaignRequest { name: name.clone(), lease, value: value.clone() };
         let leader =
-            ask!(client, by Deadline::NEVER, Repeat::Yes, ElectionClient.campaign, request)?.leader.unwrap_or_default();
+            rpc!(client, by Deadline::NEVER, Repeat::Yes, ElectionClient.campaign, request)?.leader.unwrap_or_default();
         Ok((leader.key, leader.rev))
     };
     let (found, _) = held.acquire(&name, request).await?;
     let kv = found.kvs[0].clone();
-    session.print(&Answer::Get(found))?;
+    session.print(&Printable::Get(found))?;
     held.hold(&kv, "elect: session expired").await
 }
 
@@ -74,7 +74,7 @@ async fn observe(session: &Session, name: OsString) -> Result<(), Failure> {
             Err(Ended::Faulty(fault)) => fault,
             Err(Ended::Failed(failure)) => return Err(failure),
         };
-        if !fault.is_unavailable() && !client.can_log_in_again(&fault.text()) {
+        if !fault.is_unavailable() && !client.can_reauthenticate(&fault.text()) {
             return Err(fault.into());
         }
         client.leave();
@@ -95,7 +95,7 @@ async fn follow(
     last: &mut Option<(bytes::Bytes, i64)>,
 ) -> Result<(), Ended> {
     let deadline = Deadline::NEVER;
-    let seen = ask!(client, by deadline, Repeat::Yes, ElectionClient.observe, request.clone());
+    let seen = rpc!(client, by deadline, Repeat::Yes, ElectionClient.observe, request.clone());
     let mut seen = seen.map_err(Ended::Faulty)?;
     while let Some(LeaderResponse { header, kv }) =
         seen.message().await.map_err(|status| Ended::Faulty(Fault::Status(status)))?
@@ -105,8 +105,8 @@ async fn follow(
         if now != *last {
             *last = now;
             kv.iter().for_each(|kv| warn_if_foreign(&request.name, kv));
-            let answer = pb::RangeResponse { header, kvs: kv.into_iter().collect(), ..Default::default() };
-            session.print(&Answer::Get(answer)).map_err(Ended::Failed)?;
+            let response = pb::RangeResponse { header, kvs: kv.into_iter().collect(), ..Default::default() };
+            session.print(&Printable::Get(response)).map_err(Ended::Failed)?;
         }
     }
     Ok(())

@@ -6,12 +6,12 @@ use conclave_proto::etcdserverpb::{
     self as pb, alarm_request::AlarmAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 
-use super::{Session, ask, member};
+use super::{Session, member, rpc};
 use crate::{
     cli::{EndpointArgs, EndpointCommand, Globals},
     client::{Client, Deadline, Endpoint, Fault, Repeat},
     failure::{Failure, code},
-    print::{Answer, Health, duration},
+    print::{Health, Printable, duration},
 };
 
 pub(super) async fn run(globals: &Globals, args: &EndpointArgs) -> Result<(), Failure> {
@@ -41,21 +41,23 @@ pub(super) async fn targets(session: &Session, cluster: bool) -> Result<Vec<Endp
 }
 
 /// Returns a client for a single member.
-pub(super) fn alone(session: &Session, target: Endpoint) -> Client {
+pub(super) fn member_client(session: &Session, target: Endpoint) -> Client {
     Client::new(session.config.to(vec![target]))
 }
 
 /// Checks endpoints concurrently, so that timeouts do not add up.
 async fn health(session: &Session, targets: Vec<Endpoint>) -> Result<(), Failure> {
-    let tasks: Vec<_> =
-        targets.into_iter().map(|target| tokio::task::spawn_local(one_health(alone(session, target)))).collect();
+    let tasks: Vec<_> = targets
+        .into_iter()
+        .map(|target| tokio::task::spawn_local(one_health(member_client(session, target))))
+        .collect();
     let mut all = Vec::new();
     for task in tasks {
         all.push(task.await.expect("the task neither panics nor is aborted"));
     }
-    let ill = all.iter().any(|health| !health.error.is_empty());
-    session.print(&Answer::Health(all))?;
-    if ill {
+    let unhealthy = all.iter().any(|health| !health.error.is_empty());
+    session.print(&Printable::Health(all))?;
+    if unhealthy {
         return Err(Failure::new(code::ERROR, "unhealthy cluster")
             .hint("`conclavectl status` shows what is wrong with each member, and what to do."));
     }
@@ -67,8 +69,8 @@ async fn one_health(mut client: Client) -> Health {
     let (deadline, begin) = (client.deadline(), Instant::now());
     let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
     // A successful read of any key proves that there is a quorum.
-    let read = ask!(client, by deadline, Repeat::Yes, KvClient.range, request);
-    let took = duration(begin.elapsed());
+    let read = rpc!(client, by deadline, Repeat::Yes, KvClient.range, request);
+    let elapsed = duration(begin.elapsed());
     let error = match read {
         Err(fault) if fault.text() != "etcdserver: permission denied" => fault.text(),
         _ => match alarms(&mut client, deadline).await {
@@ -83,22 +85,22 @@ async fn one_health(mut client: Client) -> Health {
             Err(_) => "Unable to fetch the alarm list".to_owned(),
         },
     };
-    Health { endpoint, healthy: error.is_empty(), took, error }
+    Health { endpoint, healthy: error.is_empty(), elapsed, error }
 }
 
 pub(super) async fn alarms(client: &mut Client, deadline: Deadline) -> Result<pb::AlarmResponse, Fault> {
     let request = pb::AlarmRequest { action: AlarmAction::Get as i32, member_id: 0, alarm: 0 };
-    ask!(client, by deadline, Repeat::Yes, MaintenanceClient.alarm, request)
+    rpc!(client, by deadline, Repeat::Yes, MaintenanceClient.alarm, request)
 }
 
 pub(super) async fn status(client: &mut Client, deadline: Deadline) -> Result<pb::StatusResponse, Fault> {
-    ask!(client, by deadline, Repeat::Yes, MaintenanceClient.status, pb::StatusRequest {})
+    rpc!(client, by deadline, Repeat::Yes, MaintenanceClient.status, pb::StatusRequest {})
 }
 
 async fn statuses(session: &Session, targets: Vec<Endpoint>) -> Result<(), Failure> {
     let (mut all, mut failed) = (Vec::new(), None);
     for target in targets {
-        let mut client = alone(session, target);
+        let mut client = member_client(session, target);
         let deadline = client.deadline();
         match status(&mut client, deadline).await {
             Ok(response) => all.push((client.endpoint().to_owned(), response)),
@@ -108,16 +110,16 @@ async fn statuses(session: &Session, targets: Vec<Endpoint>) -> Result<(), Failu
             }
         }
     }
-    session.print(&Answer::Status(all))?;
+    session.print(&Printable::Status(all))?;
     if failed.is_some() { Err(Failure::silent(code::ERROR)) } else { Ok(()) }
 }
 
 async fn hashes(session: &Session, targets: Vec<Endpoint>, revision: i64) -> Result<(), Failure> {
     let (mut all, mut failed) = (Vec::new(), None);
     for target in targets {
-        let mut client = alone(session, target);
-        let answer = ask!(client, Repeat::Yes, MaintenanceClient.hash_kv, pb::HashKvRequest { revision });
-        match answer {
+        let mut client = member_client(session, target);
+        let reply = rpc!(client, Repeat::Yes, MaintenanceClient.hash_kv, pb::HashKvRequest { revision });
+        match reply {
             Ok(response) => all.push((client.endpoint().to_owned(), response)),
             Err(fault) => {
                 eprintln!("Failed to get the hash of endpoint {} ({})", client.endpoint(), fault.text());
@@ -125,6 +127,6 @@ async fn hashes(session: &Session, targets: Vec<Endpoint>, revision: i64) -> Res
             }
         }
     }
-    session.print(&Answer::HashKv(all))?;
+    session.print(&Printable::HashKv(all))?;
     failed.map_or(Ok(()), |fault| Err(fault.failure(code::ERROR)))
 }

@@ -8,12 +8,12 @@ use conclave_proto::etcdserverpb::{
     range_request::{SortOrder, SortTarget},
 };
 
-use super::{Session, Span, ask, serializable};
+use super::{Session, Span, rpc, serializable};
 use crate::{
     cli::{Get, Globals},
     client::{Client, Deadline, Fault, Repeat},
     failure::{Failure, code},
-    print::{Answer, Format},
+    print::{Format, Printable},
 };
 
 pub(super) async fn run(globals: &Globals, args: Get) -> Result<(), Failure> {
@@ -25,7 +25,7 @@ pub(super) async fn run(globals: &Globals, args: Get) -> Result<(), Failure> {
     let sent = if stream {
         streamed(&mut client, deadline, request).await
     } else {
-        whole(&mut client, deadline, request).await
+        fetch_all(&mut client, deadline, request).await
     };
     let response = sent?;
     if count_only && session.printer.format != Format::Fields {
@@ -37,11 +37,15 @@ pub(super) async fn run(globals: &Globals, args: Get) -> Result<(), Failure> {
         }
         session.printer.values_only = true;
     }
-    session.print(&Answer::Get(response))
+    session.print(&Printable::Get(response))
 }
 
-async fn whole(client: &mut Client, deadline: Deadline, request: pb::RangeRequest) -> Result<pb::RangeResponse, Fault> {
-    ask!(client, by deadline, Repeat::Yes, KvClient.range, request)
+async fn fetch_all(
+    client: &mut Client,
+    deadline: Deadline,
+    request: pb::RangeRequest,
+) -> Result<pb::RangeResponse, Fault> {
+    rpc!(client, by deadline, Repeat::Yes, KvClient.range, request)
 }
 
 /// Merges a streamed response. The last chunk carries the header, count and `more`.
@@ -50,10 +54,10 @@ async fn streamed(
     deadline: Deadline,
     request: pb::RangeRequest,
 ) -> Result<pb::RangeResponse, Fault> {
-    let mut parts = ask!(client, by deadline, Repeat::Yes, KvClient.range_stream, request)?;
+    let mut parts = rpc!(client, by deadline, Repeat::Yes, KvClient.range_stream, request)?;
     let mut merged = pb::RangeResponse::default();
     loop {
-        let part = deadline.limit(parts.message()).await.ok_or(Fault::Deadline { refused: None })?;
+        let part = deadline.limit(parts.message()).await.ok_or(Fault::Deadline { connect_error: None })?;
         let Some(part) = part.map_err(Fault::Status)? else { return Ok(merged) };
         let part = part.range_response.unwrap_or_default();
         merged.kvs.extend(part.kvs);
@@ -123,9 +127,9 @@ fn sorting(order: &str, by: &str) -> Result<(SortOrder, SortTarget), Failure> {
     Ok((sort_order, target))
 }
 
-fn bounds(what: &str, min: i64, max: i64) -> Result<(), Failure> {
+fn bounds(description: &str, min: i64, max: i64) -> Result<(), Failure> {
     if max > 0 && min > max {
-        let text = format!("getMin{what}Rev(={min}) > getMax{what}Rev(={max})");
+        let text = format!("getMin{description}Rev(={min}) > getMax{description}Rev(={max})");
         return Err(Failure::new(code::BAD_FEATURE, text));
     }
     Ok(())

@@ -16,18 +16,18 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::{Session, ask, bytes, stub};
+use super::{Session, bytes, rpc, stub};
 use crate::{
     cli::{Globals, History},
     client::{Client, Deadline, Fault, Repeat},
     failure::Failure,
-    print::{Format, Paint, Palette, emit, humanize, shown},
+    print::{Format, Paint, Palette, display, emit, humanize},
 };
 
 /// Interval between watch progress requests.
-const ASK: Duration = Duration::from_millis(20);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum bytes of a value in text output.
-const SHOWN: usize = 100;
+const MAX_DISPLAY_BYTES: usize = 100;
 
 pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure> {
     let Ok([key]) = <[_; 1]>::try_from(args.args) else {
@@ -41,16 +41,16 @@ pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure>
     if !matches!(format, Format::Simple | Format::Json) {
         return Err(format.not_supported());
     }
-    let look = Look { is_json: format == Format::Json, hex: session.printer.hex, palette: Palette::new() };
-    let mut past = Past { client: session.client(), key: bytes(key), left: args.limit };
-    let end = match past.since_it_was_made(&look).await? {
+    let style = Style { is_json: format == Format::Json, hex: session.printer.hex, palette: Palette::new() };
+    let mut past = Past { client: session.client(), key: bytes(key), remaining: args.limit };
+    let end = match past.print_since_creation(&style).await? {
         Reached::End(end) => end,
         Reached::Beginning { until } => {
             let mut found = VecDeque::new();
             let end = past.before(until, &mut found).await?;
-            found.iter().rev().try_for_each(|was| look.show(was))?;
-            let is_nothing = found.is_empty() && past.left == args.limit;
-            if is_nothing && end == End::Whole { End::Never } else { end }
+            found.iter().rev().try_for_each(|previous| style.show(previous))?;
+            let is_empty = found.is_empty() && past.remaining == args.limit;
+            if is_empty && end == End::Complete { End::Never } else { end }
         }
     };
     eprintln!(
@@ -59,7 +59,7 @@ pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure>
             End::Limit => "There may be more versions; raise --limit to see them.",
             End::Compacted => "Earlier history is compacted.",
             End::Never => "The key has never existed.",
-            End::Whole => "This is the key's complete history.",
+            End::Complete => "This is the key's complete history.",
         }
     );
     Ok(())
@@ -67,7 +67,7 @@ pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure>
 
 /// One entry in a key's history.
 #[derive(Debug, PartialEq)]
-enum Was {
+enum HistoryEntry {
     Put(KeyValue),
     Deleted { revision: i64 },
 }
@@ -77,7 +77,7 @@ enum Was {
 enum End {
     Limit,
     Compacted,
-    Whole,
+    Complete,
     Never,
 }
 
@@ -93,7 +93,7 @@ struct Past {
     client: Client,
     key: Bytes,
     /// How many may still be shown.
-    left: usize,
+    remaining: usize,
 }
 
 fn is_compacted(fault: &Fault) -> bool {
@@ -104,20 +104,20 @@ impl Past {
     /// The key at a revision, 0 for now; and the revision of the store.
     async fn at(&mut self, revision: i64) -> Result<(Option<KeyValue>, i64), Fault> {
         let request = pb::RangeRequest { key: self.key.clone(), revision, ..Default::default() };
-        let response = ask!(self.client, Repeat::Yes, KvClient.range, request)?;
+        let response = rpc!(self.client, Repeat::Yes, KvClient.range, request)?;
         Ok((response.kvs.into_iter().next(), response.header.unwrap_or_default().revision))
     }
 
     /// Prints versions from the latest back to the key's creation.
-    async fn since_it_was_made(&mut self, look: &Look) -> Result<Reached, Failure> {
+    async fn print_since_creation(&mut self, style: &Style) -> Result<Reached, Failure> {
         let (mut now, newest) = self.at(0).await?;
         let mut until = newest;
         while let Some(kv) = now {
             let version = kv.version;
             until = kv.mod_revision - 1;
-            look.show(&Was::Put(kv))?;
-            self.left -= 1;
-            if self.left == 0 {
+            style.show(&HistoryEntry::Put(kv))?;
+            self.remaining -= 1;
+            if self.remaining == 0 {
                 return Ok(Reached::End(End::Limit));
             }
             if version == 1 {
@@ -133,8 +133,8 @@ impl Past {
     }
 
     /// Collects the latest entries up to `until`, oldest first.
-    async fn before(&mut self, until: i64, found: &mut VecDeque<Was>) -> Result<End, Failure> {
-        let mut end = End::Whole;
+    async fn before(&mut self, until: i64, found: &mut VecDeque<HistoryEntry>) -> Result<End, Failure> {
+        let mut end = End::Complete;
         let mut from = 1;
         while let Some(compacted) = self.watched(from, until, found).await? {
             end = End::Compacted;
@@ -144,57 +144,66 @@ impl Past {
             // The value at the compaction revision is still readable, but not as an event.
             let (oldest, _) = self.at(compacted).await?;
             found.clear();
-            found.extend(oldest.filter(|kv| kv.mod_revision < compacted).map(Was::Put));
+            found.extend(oldest.filter(|kv| kv.mod_revision < compacted).map(HistoryEntry::Put));
             from = compacted;
         }
-        if found.len() > self.left {
-            found.drain(..found.len() - self.left);
+        if found.len() > self.remaining {
+            found.drain(..found.len() - self.remaining);
             end = End::Limit;
         }
         Ok(end)
     }
 
     /// Collects past events. Returns the compaction revision if `from` was compacted.
-    async fn watched(&mut self, from: i64, until: i64, found: &mut VecDeque<Was>) -> Result<Option<i64>, Failure> {
-        let silence = Fault::Deadline { refused: None };
-        let (asking, mut answers) = self.watch(from).await?;
-        let mut asks = tokio::time::interval(ASK);
+    async fn watched(
+        &mut self,
+        from: i64,
+        until: i64,
+        found: &mut VecDeque<HistoryEntry>,
+    ) -> Result<Option<i64>, Failure> {
+        let timed_out = Fault::Deadline { connect_error: None };
+        let (request, mut responses) = self.watch(from).await?;
+        let mut ticker = tokio::time::interval(PROGRESS_INTERVAL);
         let limit = self.client.config.command_timeout;
-        let mut patience = Box::pin(tokio::time::sleep(limit));
+        let mut timeout = Box::pin(tokio::time::sleep(limit));
         loop {
-            let answer = tokio::select! {
-                answer = answers.message() => answer.map_err(Fault::Status)?,
-                _ = asks.tick() => {
+            let response = tokio::select! {
+                response = responses.message() => response.map_err(Fault::Status)?,
+                _ = ticker.tick() => {
                     // If the queue is full, the next tick retries.
-                    let ask = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                    let _ = asking.try_send(pb::WatchRequest { request_union: Some(ask) });
+                    let query = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+                    let _ = request.try_send(pb::WatchRequest { request_union: Some(query) });
                     continue;
                 }
-                () = &mut patience => return Err(silence.into()),
+                () = &mut timeout => return Err(timed_out.into()),
             };
-            let Some(answer) = answer else { return Err(silence.into()) };
-            patience.as_mut().reset(tokio::time::Instant::now() + limit);
-            if answer.canceled {
-                return match answer.compact_revision {
-                    0 => Err(Fault::Refused(answer.cancel_reason).into()),
+            let Some(response) = response else { return Err(timed_out.into()) };
+            timeout.as_mut().reset(tokio::time::Instant::now() + limit);
+            if response.canceled {
+                return match response.compact_revision {
+                    0 => Err(Fault::Rejected(response.cancel_reason).into()),
                     compacted => Ok(Some(compacted)),
                 };
             }
-            let reached = answer.header.unwrap_or_default().revision;
-            if answer.events.is_empty() && !answer.created && reached >= until {
+            let reached = response.header.unwrap_or_default().revision;
+            if response.events.is_empty() && !response.created && reached >= until {
                 return Ok(None);
             }
-            for event in answer.events {
+            for event in response.events {
                 let is_put = event.r#type == EventType::Put as i32;
                 let kv = event.kv.unwrap_or_default();
                 if kv.mod_revision > until {
                     return Ok(None);
                 }
                 // Keep one extra entry to detect truncation.
-                if found.len() > self.left {
+                if found.len() > self.remaining {
                     found.pop_front();
                 }
-                found.push_back(if is_put { Was::Put(kv) } else { Was::Deleted { revision: kv.mod_revision } });
+                found.push_back(if is_put {
+                    HistoryEntry::Put(kv)
+                } else {
+                    HistoryEntry::Deleted { revision: kv.mod_revision }
+                });
             }
         }
     }
@@ -205,33 +214,35 @@ impl Past {
     ) -> Result<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>), Fault> {
         let deadline = self.client.deadline();
         let channel = self.client.connected(deadline).await?;
-        let (asking, queue) = mpsc::channel(1);
+        let (requesting, queue) = mpsc::channel(1);
         let create = pb::WatchCreateRequest { key: self.key.clone(), start_revision: from, ..Default::default() };
         let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        asking.try_send(create).expect("the queue is new");
+        requesting.try_send(create).expect("the queue is new");
         let request = self.client.request(ReceiverStream::new(queue), Deadline::NEVER);
         let mut stub = stub!(WatchClient, channel, self.client.config.max_recv);
-        let opened = deadline.limit(stub.watch(request)).await.ok_or(Fault::Deadline { refused: None })?;
-        Ok((asking, opened.map_err(Fault::Status)?.into_inner()))
+        let opened = deadline.limit(stub.watch(request)).await.ok_or(Fault::Deadline { connect_error: None })?;
+        Ok((requesting, opened.map_err(Fault::Status)?.into_inner()))
     }
 }
 
-struct Look {
+struct Style {
     is_json: bool,
     hex: bool,
     palette: Palette,
 }
 
-impl Look {
-    fn show(&self, was: &Was) -> Result<(), Failure> {
-        emit(format!("{}\n", if self.is_json { json(was).to_string() } else { self.line(was) }).as_bytes())
+impl Style {
+    fn show(&self, previous: &HistoryEntry) -> Result<(), Failure> {
+        emit(format!("{}\n", if self.is_json { json(previous).to_string() } else { self.line(previous) }).as_bytes())
     }
 
-    fn line(&self, was: &Was) -> String {
+    fn line(&self, previous: &HistoryEntry) -> String {
         let Self { palette, .. } = self;
-        match was {
-            Was::Deleted { revision } => format!("revision {revision}  {}", palette.paint(Paint::Red, "deleted")),
-            Was::Put(kv) => {
+        match previous {
+            HistoryEntry::Deleted { revision } => {
+                format!("revision {revision}  {}", palette.paint(Paint::Red, "deleted"))
+            }
+            HistoryEntry::Put(kv) => {
                 let lease = if kv.lease == 0 { String::new() } else { format!("  lease {:x}", kv.lease) };
                 let head = palette.paint(Paint::Faint, &format!("version {}{lease}", kv.version));
                 format!("revision {}  {head}  {}", kv.mod_revision, self.value(&kv.value))
@@ -240,19 +251,22 @@ impl Look {
     }
 
     fn value(&self, value: &[u8]) -> String {
-        if value.len() <= SHOWN {
-            return shown(value, self.hex);
+        if value.len() <= MAX_DISPLAY_BYTES {
+            return display(value, self.hex);
         }
         // Not in the middle of a character.
-        let cut = (SHOWN - 3..=SHOWN).rev().find(|at| value[*at] & 0xc0 != 0x80).unwrap_or(SHOWN);
-        format!("{} … ({})", shown(&value[..cut], self.hex), humanize(value.len() as u64))
+        let cut = (MAX_DISPLAY_BYTES - 3..=MAX_DISPLAY_BYTES)
+            .rev()
+            .find(|at| value[*at] & 0xc0 != 0x80)
+            .unwrap_or(MAX_DISPLAY_BYTES);
+        format!("{} … ({})", display(&value[..cut], self.hex), humanize(value.len() as u64))
     }
 }
 
-fn json(was: &Was) -> serde_json::Value {
-    match was {
-        Was::Deleted { revision } => json!({ "mod_revision": revision, "deleted": true }),
-        Was::Put(kv) => json!({
+fn json(previous: &HistoryEntry) -> serde_json::Value {
+    match previous {
+        HistoryEntry::Deleted { revision } => json!({ "mod_revision": revision, "deleted": true }),
+        HistoryEntry::Put(kv) => json!({
             "mod_revision": kv.mod_revision,
             "deleted": false,
             "create_revision": kv.create_revision,
@@ -269,17 +283,20 @@ mod tests {
 
     #[test]
     fn text_lines_abbreviate_long_values() {
-        let look = Look { is_json: false, hex: false, palette: Palette::none() };
+        let style = Style { is_json: false, hex: false, palette: Palette::none() };
         let kv = |value: &str| KeyValue {
             mod_revision: 7,
             version: 2,
             value: value.to_owned().into(),
             ..Default::default()
         };
-        assert_eq!(look.line(&Was::Put(kv("hello"))), "revision 7  version 2  hello");
-        assert_eq!(look.line(&Was::Put(KeyValue { lease: 0x7b, ..kv("") })), "revision 7  version 2  lease 7b  \"\"");
-        assert_eq!(look.line(&Was::Deleted { revision: 9 }), "revision 9  deleted");
+        assert_eq!(style.line(&HistoryEntry::Put(kv("hello"))), "revision 7  version 2  hello");
+        assert_eq!(
+            style.line(&HistoryEntry::Put(KeyValue { lease: 0x7b, ..kv("") })),
+            "revision 7  version 2  lease 7b  \"\""
+        );
+        assert_eq!(style.line(&HistoryEntry::Deleted { revision: 9 }), "revision 9  deleted");
         let long = format!("a{}", "é".repeat(100));
-        assert_eq!(look.value(long.as_bytes()), format!("a{} … (201 B)", "é".repeat(49)));
+        assert_eq!(style.value(long.as_bytes()), format!("a{} … (201 B)", "é".repeat(49)));
     }
 }

@@ -6,12 +6,12 @@ use conclave_proto::etcdserverpb::{self as pb, lease_client::LeaseClient};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Session, ask, stub};
+use super::{Session, rpc, stub};
 use crate::{
     cli::{Globals, Lease, int64_in},
     client::{Client, Deadline, Fault, Repeat},
     failure::{Failure, code},
-    print::{Answer, Format, emit},
+    print::{Format, Printable, emit},
 };
 
 /// TTL assumed until the first response, as in etcd's client.
@@ -30,18 +30,18 @@ pub(super) async fn run(globals: &Globals, command: Lease) -> Result<(), Failure
 }
 
 fn id(text: &str) -> Result<i64, Failure> {
-    int64_in(text, 16).map_err(|why| Failure::bad_args(format!("bad lease ID arg ({why}), expecting ID in Hex")))
+    int64_in(text, 16).map_err(|reason| Failure::bad_args(format!("bad lease ID arg ({reason}), expecting ID in Hex")))
 }
 
 async fn grant(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let [ttl] = args else { return Err(Failure::bad_args("lease grant command needs TTL argument")) };
-    let ttl = int64_in(ttl, 10).map_err(|why| Failure::bad_args(format!("bad TTL ({why})")))?;
+    let ttl = int64_in(ttl, 10).map_err(|reason| Failure::bad_args(format!("bad TTL ({reason})")))?;
     let session = Session::new(globals)?;
-    let response = ask!(session.client(), Repeat::No, LeaseClient.lease_grant, pb::LeaseGrantRequest { ttl, id: 0 })
+    let response = rpc!(session.client(), Repeat::No, LeaseClient.lease_grant, pb::LeaseGrantRequest { ttl, id: 0 })
         .map_err(|fault| {
             fault.failure(code::ERROR).within(code::ERROR, |text| format!("failed to grant lease ({text})"))
         })?;
-    session.print(&Answer::Grant(response))
+    session.print(&Printable::Grant(response))
 }
 
 async fn revoke(globals: &Globals, args: &[String]) -> Result<(), Failure> {
@@ -49,11 +49,11 @@ async fn revoke(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let id = id(text)?;
     let session = Session::new(globals)?;
     // Do not retry: a second revoke would fail with "not found".
-    let response = ask!(session.client(), Repeat::No, LeaseClient.lease_revoke, pb::LeaseRevokeRequest { id })
+    let response = rpc!(session.client(), Repeat::No, LeaseClient.lease_revoke, pb::LeaseRevokeRequest { id })
         .map_err(|fault| {
             fault.failure(code::ERROR).within(code::ERROR, |text| format!("failed to revoke lease ({text})"))
         })?;
-    session.print(&Answer::Revoke(id, response))
+    session.print(&Printable::Revoke(id, response))
 }
 
 async fn time_to_live(globals: &Globals, args: &[String], keys: bool) -> Result<(), Failure> {
@@ -61,16 +61,16 @@ async fn time_to_live(globals: &Globals, args: &[String], keys: bool) -> Result<
     let session = Session::new(globals)?;
     let id = id(text)?;
     let response =
-        ask!(session.client(), Repeat::Yes, LeaseClient.lease_time_to_live, pb::LeaseTimeToLiveRequest { id, keys })
+        rpc!(session.client(), Repeat::Yes, LeaseClient.lease_time_to_live, pb::LeaseTimeToLiveRequest { id, keys })
             .map_err(|fault| fault.failure(code::BAD_CONNECTION))?;
-    session.print(&Answer::TimeToLive { response, keys })
+    session.print(&Printable::TimeToLive { response, keys })
 }
 
 async fn list(globals: &Globals) -> Result<(), Failure> {
     let session = Session::new(globals)?;
-    let response = ask!(session.client(), Repeat::Yes, LeaseClient.lease_leases, pb::LeaseLeasesRequest {})
+    let response = rpc!(session.client(), Repeat::Yes, LeaseClient.lease_leases, pb::LeaseLeasesRequest {})
         .map_err(|fault| fault.failure(code::BAD_CONNECTION))?;
-    session.print(&Answer::Leases(response))
+    session.print(&Printable::Leases(response))
 }
 
 async fn keep_alive(globals: &Globals, args: &[String], once: bool) -> Result<(), Failure> {
@@ -85,9 +85,9 @@ async fn keep_alive(globals: &Globals, args: &[String], once: bool) -> Result<()
         if response.ttl <= 0 {
             return Err(Failure::new(code::BAD_CONNECTION, "etcdserver: requested lease not found"));
         }
-        return session.print(&Answer::KeepAlive(response));
+        return session.print(&Printable::KeepAlive(response));
     }
-    renew_until_gone(&mut client, id, &mut |response| session.print(&Answer::KeepAlive(response))).await?;
+    renew_until_expired(&mut client, id, &mut |response| session.print(&Printable::KeepAlive(response))).await?;
     if session.printer.format == Format::Simple {
         emit(format!("lease {id:016x} expired or revoked.\n").as_bytes())?;
     }
@@ -95,7 +95,7 @@ async fn keep_alive(globals: &Globals, args: &[String], once: bool) -> Result<()
 }
 
 /// Renews three times per TTL, until the lease is reported gone or must have expired.
-async fn renew_until_gone(
+async fn renew_until_expired(
     client: &mut Client,
     id: i64,
     renewed: &mut dyn FnMut(pb::LeaseKeepAliveResponse) -> Result<(), Failure>,
@@ -109,8 +109,8 @@ async fn renew_until_gone(
                 Err(fault) => return Err(fault.failure(code::BAD_CONNECTION)),
             };
         loop {
-            let left = Deadline::after(end.saturating_duration_since(Instant::now()));
-            let renewal = client.with_failover(async { Ok(renewals.renew(id, left).await) }).await;
+            let remaining = Deadline::after(end.saturating_duration_since(Instant::now()));
+            let renewal = client.with_failover(async { Ok(renewals.renew(id, remaining).await) }).await;
             match renewal.unwrap_or_else(|status| Err(Fault::Status(status))) {
                 Ok(response) if response.ttl <= 0 => return Ok(()),
                 Ok(response) => {
@@ -121,7 +121,7 @@ async fn renew_until_gone(
                 }
                 Err(Fault::Deadline { .. }) => return Ok(()),
                 // Only connection, election and stale token errors are retried.
-                Err(fault) if !fault.is_unavailable() && !client.can_log_in_again(&fault.text()) => {
+                Err(fault) if !fault.is_unavailable() && !client.can_reauthenticate(&fault.text()) => {
                     return Err(fault.failure(code::BAD_CONNECTION));
                 }
                 Err(_) => break,
@@ -147,7 +147,7 @@ enum Responses {
 impl Renewals {
     async fn open(client: &mut Client, deadline: Deadline) -> Result<Self, Fault> {
         let channel = client.connected(deadline).await?;
-        // One renewal is under way at a time.
+        // Only one renewal is in flight at a time.
         let (requests, queue) = mpsc::channel(1);
         let request = client.request((), Deadline::NEVER).map(|()| ReceiverStream::new(queue));
         let mut stub = stub!(LeaseClient, channel, client.config.max_recv);
@@ -159,7 +159,7 @@ impl Renewals {
         let over = || Fault::Status(tonic::Status::unavailable("the stream of renewals ended"));
         // A closed stream is reported on the response side.
         let _ = self.requests.send(pb::LeaseKeepAliveRequest { id }).await;
-        let answer = deadline.limit(async {
+        let response = deadline.limit(async {
             if let Responses::Opening(opening) = &mut self.responses {
                 let open = opening.await.map_err(|_| over())?.map_err(Fault::Status)?;
                 self.responses = Responses::Open(Box::new(open));
@@ -167,6 +167,6 @@ impl Renewals {
             let Responses::Open(open) = &mut self.responses else { unreachable!("it was just opened") };
             open.message().await.map_err(Fault::Status)?.ok_or_else(over)
         });
-        answer.await.unwrap_or(Err(Fault::Deadline { refused: None }))
+        response.await.unwrap_or(Err(Fault::Deadline { connect_error: None }))
     }
 }

@@ -10,14 +10,14 @@ use std::{
 use conclave_proto::v3lockpb::{LockRequest, lock_client::LockClient};
 
 use super::{
-    Session, ask, bytes, program,
+    Session, bytes, program, rpc,
     session::{Held, Holding},
 };
 use crate::{
     cli::{Globals, Lock},
     client::{Deadline, Repeat},
     failure::Failure,
-    print::Answer,
+    print::Printable,
 };
 
 const EXPIRED: &str = "session expired";
@@ -45,13 +45,13 @@ async fn hold(
     let request = async |lease| {
         // Safe to repeat: a lease has one key in the queue.
         let locked =
-            ask!(client, by Deadline::NEVER, Repeat::Yes, LockClient.lock, LockRequest { name: name.clone(), lease })?;
+            rpc!(client, by Deadline::NEVER, Repeat::Yes, LockClient.lock, LockRequest { name: name.clone(), lease })?;
         Ok((locked.key, locked.header.unwrap_or_default().revision))
     };
     let (found, revision) = held.acquire(&name, request).await?;
     let kv = found.kvs[0].clone();
     if words.is_empty() {
-        session.print(&Answer::Get(found))?;
+        session.print(&Printable::Get(found))?;
         return held.hold(&kv, EXPIRED).await;
     }
     let prepare = |command: &mut Command| {

@@ -17,22 +17,22 @@ use crate::{
 pub(super) fn run(args: &[String]) -> Result<(), Failure> {
     let mut command = tree().disable_help_subcommand(true);
     command.build();
-    let [folder] = args else {
+    let [dir] = args else {
         return match args {
             [] => emit(&page(&command, true).expect("writing to a Vec cannot fail")),
             _ => Err(Failure::bad_args("man takes one argument at most: the directory to write to")),
         };
     };
-    fs::create_dir_all(folder)
-        .and_then(|()| write(&command, Path::new(folder), true))
-        .map_err(|error| Failure::new(code::ERROR, format!("cannot write to {folder}: {error}")))
+    fs::create_dir_all(dir)
+        .and_then(|()| write(&command, Path::new(dir), true))
+        .map_err(|error| Failure::new(code::ERROR, format!("cannot write to {dir}: {error}")))
 }
 
 /// The pages of a command and of all below it.
-fn write(command: &Command, folder: &Path, is_first: bool) -> io::Result<()> {
+fn write(command: &Command, dir: &Path, is_first: bool) -> io::Result<()> {
     let name = command.get_display_name().unwrap_or(command.get_name());
-    fs::write(folder.join(format!("{name}.1")), page(command, is_first)?)?;
-    command.get_subcommands().filter(|below| !below.is_hide_set()).try_for_each(|below| write(below, folder, false))
+    fs::write(dir.join(format!("{name}.1")), page(command, is_first)?)?;
+    command.get_subcommands().filter(|below| !below.is_hide_set()).try_for_each(|below| write(below, dir, false))
 }
 
 /// Renders one page. Global options appear only on the main page.
@@ -78,9 +78,9 @@ mod tests {
 
     #[test]
     fn each_command_has_a_page() {
-        let folder = tempfile::tempdir().unwrap();
-        run(&[folder.path().to_str().unwrap().to_owned()]).unwrap();
-        let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        run(&[dir.path().to_str().unwrap().to_owned()]).unwrap();
+        let read = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
         let (first, get) = (read("conclavectl.1"), read("conclavectl-get.1"));
         assert!(first.contains("command\\-timeout") && first.contains("conclavectl\\-get(1)"), "{first}");
         assert!(get.contains("print\\-value\\-only") && !get.contains("command\\-timeout"), "{get}");

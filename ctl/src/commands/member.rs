@@ -2,12 +2,12 @@
 
 use conclave_proto::etcdserverpb::{self as pb, cluster_client::ClusterClient};
 
-use super::{Session, ask, serializable};
+use super::{Session, rpc, serializable};
 use crate::{
     cli::{Globals, Member, uint64_in},
     client::{Client, Deadline, Fault, Repeat},
     failure::{Failure, code},
-    print::{Answer, Format, emit, quote},
+    print::{Format, Printable, emit, quote},
 };
 
 pub(super) async fn run(globals: &Globals, command: Member) -> Result<(), Failure> {
@@ -21,7 +21,7 @@ pub(super) async fn run(globals: &Globals, command: Member) -> Result<(), Failur
             let mut client = session.client();
             let deadline = client.deadline();
             let response = list(&mut client, deadline, linearizable).await?;
-            session.print(&Answer::MemberList(response))
+            session.print(&Printable::MemberList(response))
         }
         Member::Promote { args } => promote(globals, &args).await,
     }
@@ -33,12 +33,13 @@ pub(super) async fn list(
     deadline: Deadline,
     linearizable: bool,
 ) -> Result<pb::MemberListResponse, Fault> {
-    ask!(client, by deadline, Repeat::Yes, ClusterClient.member_list, pb::MemberListRequest { linearizable })
+    rpc!(client, by deadline, Repeat::Yes, ClusterClient.member_list, pb::MemberListRequest { linearizable })
 }
 
 pub(super) fn id(args: &[String]) -> Result<u64, Failure> {
     let [text] = args else { return Err(Failure::bad_args("member ID is not provided")) };
-    uint64_in(text, 16).map_err(|why| Failure::bad_args(format!("bad member ID arg ({why}), expecting ID in Hex")))
+    uint64_in(text, 16)
+        .map_err(|reason| Failure::bad_args(format!("bad member ID arg ({reason}), expecting ID in Hex")))
 }
 
 fn urls(text: &str) -> Result<Vec<String>, Failure> {
@@ -50,7 +51,7 @@ fn urls(text: &str) -> Result<Vec<String>, Failure> {
 
 /// Validates a peer URL locally, as etcd's client does.
 fn check(url: &str) -> Result<(), Failure> {
-    let fail = |why: &str| Err(Failure::new(code::ERROR, format!("{why}: {url}")));
+    let fail = |reason: &str| Err(Failure::new(code::ERROR, format!("{reason}: {url}")));
     let Some((scheme, rest)) = url.trim().split_once("://") else {
         return fail("URL scheme must be http, https, unix, or unixs");
     };
@@ -84,8 +85,8 @@ async fn add(globals: &Globals, args: &[String], peer_urls: &str, learner: bool)
     let request = pb::MemberAddRequest { peer_ur_ls: urls(peer_urls)?, is_learner: learner };
     let session = Session::new(globals)?;
     request.peer_ur_ls.iter().try_for_each(|url| check(url))?;
-    let response = ask!(session.client(), Repeat::No, ClusterClient.member_add, request)?;
-    session.print(&Answer::MemberAdd(response.clone()))?;
+    let response = rpc!(session.client(), Repeat::No, ClusterClient.member_add, request)?;
+    session.print(&Printable::MemberAdd(response.clone()))?;
     if session.printer.format != Format::Simple {
         return Ok(());
     }
@@ -112,21 +113,21 @@ async fn add(globals: &Globals, args: &[String], peer_urls: &str, learner: bool)
 async fn remove(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let id = id(args)?;
     let session = Session::new(globals)?;
-    let response = ask!(session.client(), Repeat::No, ClusterClient.member_remove, pb::MemberRemoveRequest { id })?;
-    session.print(&Answer::MemberRemove(id, response))
+    let response = rpc!(session.client(), Repeat::No, ClusterClient.member_remove, pb::MemberRemoveRequest { id })?;
+    session.print(&Printable::MemberRemove(id, response))
 }
 
 async fn update(globals: &Globals, args: &[String], peer_urls: &str) -> Result<(), Failure> {
     let id = id(args)?;
     let request = pb::MemberUpdateRequest { id, peer_ur_ls: urls(peer_urls)? };
     let session = Session::new(globals)?;
-    let response = ask!(session.client(), Repeat::No, ClusterClient.member_update, request)?;
-    session.print(&Answer::MemberUpdate(id, response))
+    let response = rpc!(session.client(), Repeat::No, ClusterClient.member_update, request)?;
+    session.print(&Printable::MemberUpdate(id, response))
 }
 
 async fn promote(globals: &Globals, args: &[String]) -> Result<(), Failure> {
     let id = id(args)?;
     let session = Session::new(globals)?;
-    let response = ask!(session.client(), Repeat::No, ClusterClient.member_promote, pb::MemberPromoteRequest { id })?;
-    session.print(&Answer::MemberPromote(id, response))
+    let response = rpc!(session.client(), Repeat::No, ClusterClient.member_promote, pb::MemberPromoteRequest { id })?;
+    session.print(&Printable::MemberPromote(id, response))
 }

@@ -49,14 +49,14 @@ mod bench;
 mod check;
 mod cluster;
 mod defrag;
+mod diagnose;
 mod doctor;
 mod downgrade;
 mod endpoint;
-mod examine;
+mod import_export;
 mod load;
 mod member;
 mod move_leader;
-mod moving;
 mod recover;
 mod restore;
 mod snapshot;
@@ -79,7 +79,7 @@ use crate::{
     client::{Client, Config},
     contexts,
     failure::{Failure, code},
-    print::{Answer, Format, Printer, emit},
+    print::{Format, Printable, Printer, emit},
 };
 
 /// The supported etcd API version.
@@ -123,8 +123,8 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
         Command::Defrag(args) => defrag::run(globals, &args).await,
         Command::Downgrade(command) => downgrade::run(globals, command).await,
         Command::Snapshot(command) => snapshot::run(globals, command).await,
-        Command::Import(command) => moving::import(globals, command),
-        Command::Export(command) => moving::export(&command),
+        Command::Import(command) => import_export::import(globals, command),
+        Command::Export(command) => import_export::export(&command),
         Command::Recover(args) => recover::run(globals, &args).await,
         Command::Backup(command) => backup::run(globals, command).await,
         Command::Debug(command) => debug::run(&command),
@@ -149,8 +149,8 @@ async fn discover(globals: &mut Globals) -> Result<(), Failure> {
         return Ok(());
     }
     let found = conclave_net::dns::for_clients(&globals.discovery_srv, &globals.discovery_srv_name).await;
-    let found = found.map_err(|why| {
-        Failure::new(code::ERROR, why)
+    let found = found.map_err(|reason| {
+        Failure::new(code::ERROR, reason)
             .hint("Use --endpoints to list members. --discovery-srv-name sets the suffix of the SRV record names.")
     })?;
     globals.endpoints.clear();
@@ -178,13 +178,13 @@ impl Session {
         if globals.debug {
             // Redact secrets.
             let hidden = |secret: &str| if secret.is_empty() { String::new() } else { "(given)".to_owned() };
-            let shown = Globals {
+            let displayed = Globals {
                 user: hidden(&globals.user),
                 password: hidden(&globals.password),
                 auth_jwt_token: hidden(&globals.auth_jwt_token),
                 ..globals.clone()
             };
-            eprintln!("debug: {shown:?}");
+            eprintln!("debug: {displayed:?}");
         }
         let config = Config::new(globals)?;
         let printer = Printer::new(Format::parse(&globals.write_out)?, globals.hex);
@@ -195,8 +195,8 @@ impl Session {
         Client::new(self.config.clone())
     }
 
-    fn print(&self, answer: &Answer) -> Result<(), Failure> {
-        self.printer.print(answer)
+    fn print(&self, response: &Printable) -> Result<(), Failure> {
+        self.printer.print(response)
     }
 }
 
@@ -209,7 +209,7 @@ macro_rules! stub {
 use stub;
 
 /// Sends a request to any of the client's endpoints, within the command timeout or the given deadline.
-macro_rules! ask {
+macro_rules! rpc {
     ($client:ident, by $deadline:expr, $repeat:expr, $service:ident.$method:ident, $request:expr) => {{
         let limit = $client.config.max_recv;
         $client
@@ -221,10 +221,10 @@ macro_rules! ask {
     ($client:expr, $repeat:expr, $service:ident.$method:ident, $request:expr) => {{
         let client = &mut $client;
         let deadline = client.deadline();
-        $crate::commands::ask!(client, by deadline, $repeat, $service.$method, $request)
+        $crate::commands::rpc!(client, by deadline, $repeat, $service.$method, $request)
     }};
 }
-use ask;
+use rpc;
 
 fn bytes(word: OsString) -> Bytes {
     Bytes::from(word.into_vec())
@@ -265,7 +265,7 @@ impl Span {
         Ok(match self {
             Self::Given => (key, end.map(bytes).unwrap_or_default()),
             Self::Prefix | Self::FromKey if key.is_empty() => (zero.clone(), zero),
-            Self::Prefix => (key.clone(), state::behind(&key)),
+            Self::Prefix => (key.clone(), state::prefix_end(&key)),
             Self::FromKey => (key, zero),
         })
     }

@@ -2,12 +2,12 @@
 
 use conclave_proto::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
 
-use super::{Session, ask, endpoint};
+use super::{Session, endpoint, rpc};
 use crate::{
     cli::{Globals, MoveLeader, uint64_in},
     client::Repeat,
     failure::Failure,
-    print::Answer,
+    print::Printable,
 };
 
 pub(super) async fn run(globals: &Globals, args: &MoveLeader) -> Result<(), Failure> {
@@ -16,13 +16,13 @@ pub(super) async fn run(globals: &Globals, args: &MoveLeader) -> Result<(), Fail
     let session = Session::new(globals)?;
     let deadline = session.client().deadline();
     for target in session.config.targets.clone() {
-        let mut client = endpoint::alone(&session, target);
+        let mut client = endpoint::member_client(&session, target);
         let status = endpoint::status(&mut client, deadline).await?;
         if status.header.unwrap_or_default().member_id != status.leader {
             continue;
         }
-        let response = ask!(client, by deadline, Repeat::No, MaintenanceClient.move_leader, pb::MoveLeaderRequest { target_id: to })?;
-        return session.print(&Answer::MoveLeader { from: status.leader, to, response });
+        let response = rpc!(client, by deadline, Repeat::No, MaintenanceClient.move_leader, pb::MoveLeaderRequest { target_id: to })?;
+        return session.print(&Printable::MoveLeader { from: status.leader, to, response });
     }
     let given: Vec<_> = session.config.targets.iter().map(|target| target.text.as_str()).collect();
     Err(Failure::bad_args(format!("no leader endpoint given at [{}]", given.join(" "))).hint(

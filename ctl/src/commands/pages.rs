@@ -8,7 +8,7 @@ use conclave_proto::{
     mvccpb::KeyValue,
 };
 
-use super::{Session, ask};
+use super::{Session, rpc};
 use crate::{
     client::{Client, Repeat},
     failure::Failure,
@@ -51,7 +51,7 @@ impl Pages {
             if self.is_last {
                 return Ok(None);
             }
-            let response = ask!(self.client, Repeat::Yes, KvClient.range, self.request.clone())?;
+            let response = rpc!(self.client, Repeat::Yes, KvClient.range, self.request.clone())?;
             if self.request.revision == 0 {
                 self.request.revision = response.header.unwrap_or_default().revision;
             }

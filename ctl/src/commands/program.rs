@@ -36,15 +36,15 @@ pub(super) async fn supervise(
     prepare: impl FnOnce(&mut Command),
 ) -> Result<ExitStatus, Failure> {
     let name = quote(words[0].as_encoded_bytes());
-    let cannot = |error: io::Error| Failure::new(code::ERROR, format!("cannot run {name}: {error}"));
-    let mut tree = Tree::spawn(words, prepare).map_err(cannot)?;
+    let to_failure = |error: io::Error| Failure::new(code::ERROR, format!("cannot run {name}: {error}"));
+    let mut tree = Tree::spawn(words, prepare).map_err(to_failure)?;
     let mut at_risk = pin!(held.term.at_risk(holding, TERM_FRACTION));
     let (mut signalled, mut polls_since_exit) = (None::<Instant>, 0_u64);
     loop {
         let has_started = tree.has_started();
         tokio::select! {
             biased;
-            ended = tree.wait() => return ended.map_err(cannot),
+            ended = tree.wait() => return ended.map_err(to_failure),
             () = &mut at_risk => break,
             signal = held.stop.next(), if has_started => {
                 tree.signal(signal);
@@ -55,7 +55,7 @@ pub(super) async fn supervise(
         if !kill_after.is_zero() && signalled.is_some_and(|at| at.elapsed() >= kill_after) {
             let ended = tree.kill().await;
             warn(format_args!("{name} did not stop within --kill-after and was killed"));
-            return ended.map_err(cannot);
+            return ended.map_err(to_failure);
         }
         polls_since_exit += u64::from(tree.program_has_exited());
         if polls_since_exit == 10 {
@@ -63,14 +63,14 @@ pub(super) async fn supervise(
         }
     }
     tree.signal(Signal::TERM);
-    let how = tokio::select! {
+    let outcome = tokio::select! {
         _ = tree.wait() => "stopped",
         () = held.term.at_risk(holding, KILL_FRACTION) => "killed",
         // The session may recover, but the decision to stop stands.
         () = sleep(held.term.ttl / TERM_FRACTION) => "killed",
     };
-    tree.kill().await.map_err(cannot)?;
-    let text = format!("session expired: {name} was {how}, because the lock could not be kept");
+    tree.kill().await.map_err(to_failure)?;
+    let text = format!("session expired: {name} was {outcome}, because the lock could not be kept");
     Err(Failure::new(code::UNPROTECTED, text).retryable(true).hint(
         "Its key was deleted, its lease was revoked, or the cluster was unreachable for too long. Check `conclavectl status`; \
          a larger --ttl tolerates longer outages.",

@@ -5,12 +5,12 @@ use std::io::Read;
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{self as pb, kv_client::KvClient};
 
-use super::{Session, ask, bytes};
+use super::{Session, bytes, rpc};
 use crate::{
     cli::{Globals, Put, int64_in},
     client::Repeat,
     failure::Failure,
-    print::Answer,
+    print::Printable,
 };
 
 const USAGE: &str = "put command needs 1 argument and input from stdin or 2 arguments";
@@ -18,8 +18,8 @@ const USAGE: &str = "put command needs 1 argument and input from stdin or 2 argu
 pub(super) async fn run(globals: &Globals, args: Put) -> Result<(), Failure> {
     let request = request(args)?;
     let session = Session::new(globals)?;
-    let response = ask!(session.client(), Repeat::No, KvClient.put, request)?;
-    session.print(&Answer::Put(response))
+    let response = rpc!(session.client(), Repeat::No, KvClient.put, request)?;
+    session.print(&Printable::Put(response))
 }
 
 /// Builds the request, validating arguments in etcdctl's order.
@@ -42,7 +42,7 @@ pub(super) fn request(args: Put) -> Result<pb::PutRequest, Failure> {
         }
     };
     let lease = int64_in(&args.lease, 16)
-        .map_err(|why| Failure::bad_args(format!("bad lease ID ({why}), expecting ID in Hex")))?;
+        .map_err(|reason| Failure::bad_args(format!("bad lease ID ({reason}), expecting ID in Hex")))?;
     Ok(pb::PutRequest {
         key: bytes(key),
         value,

@@ -3,7 +3,7 @@
 use conclave_proto::conclave::admin::v1::{self as admin, admin_client::AdminClient};
 use serde_json::json;
 
-use super::{Session, ask, bytes};
+use super::{Session, bytes, rpc};
 use crate::{
     cli::{Globals, Quota, QuotaLimits},
     client::Repeat,
@@ -21,8 +21,8 @@ pub(super) async fn run(globals: &Globals, command: Quota) -> Result<(), Failure
     let mut client = session.client();
     let (quota, remove) = match command {
         Quota::List => {
-            let answer = ask!(client, Repeat::Yes, AdminClient.quotas, admin::QuotasRequest {})?;
-            return show(&answer.quotas, is_json);
+            let response = rpc!(client, Repeat::Yes, AdminClient.quotas, admin::QuotasRequest {})?;
+            return show(&response.quotas, is_json);
         }
         Quota::Set(QuotaLimits { prefix, keys, bytes: size, writes }) => {
             if (keys, size, writes) == (0, 0, 0) {
@@ -36,8 +36,8 @@ pub(super) async fn run(globals: &Globals, command: Quota) -> Result<(), Failure
     };
     let request = admin::SetQuotaRequest { quota: Some(quota), remove };
     // Safe to retry.
-    let answer = ask!(client, Repeat::Yes, AdminClient.set_quota, request)?;
-    match answer.quota {
+    let response = rpc!(client, Repeat::Yes, AdminClient.set_quota, request)?;
+    match response.quota {
         Some(quota) => show(&[quota], is_json),
         None => Ok(()),
     }
@@ -56,15 +56,15 @@ fn show(quotas: &[admin::Quota], is_json: bool) -> Result<(), Failure> {
         });
         return emit(lines.collect::<String>().as_bytes());
     }
-    let most = |most: u64, shown: String| if most == 0 { "any".to_owned() } else { shown };
+    let max = |max: u64, displayed: String| if max == 0 { "any".to_owned() } else { displayed };
     let row = |quota: &admin::Quota| {
         vec![
             quote(&quota.prefix),
             quota.keys.to_string() + if quota.counting { ", counting" } else { "" },
-            most(quota.max_keys, quota.max_keys.to_string()),
+            max(quota.max_keys, quota.max_keys.to_string()),
             humanize(quota.bytes),
-            most(quota.max_bytes, humanize(quota.max_bytes)),
-            most(quota.max_writes.into(), quota.max_writes.to_string()),
+            max(quota.max_bytes, humanize(quota.max_bytes)),
+            max(quota.max_writes.into(), quota.max_writes.to_string()),
         ]
     };
     let header = ["PREFIX", "KEYS", "MAX KEYS", "SIZE", "MAX SIZE", "MAX WRITES/S"];

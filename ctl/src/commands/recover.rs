@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Timeout for probing another member.
-const PATIENCE: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(globals: &Globals, given: &Recover) -> Result<(), Failure> {
     if !given.new_cluster || given.data_dir.as_os_str().is_empty() {
@@ -25,8 +25,8 @@ pub(super) async fn run(globals: &Globals, given: &Recover) -> Result<(), Failur
         );
     }
     let mut recovery = Recovery::open(&given.data_dir).map_err(|error| failure(&error))?;
-    let (old, standing) = (recovery.identity().clone(), recovery.standing());
-    if recovery.is_begun() {
+    let (old, status) = (recovery.identity().clone(), recovery.indexes());
+    if recovery.is_resumed() {
         eprintln!("resuming an interrupted recovery of this directory; the other members were already checked");
     } else {
         let known = statuses(globals, recovery.members(), old.member).await?;
@@ -45,7 +45,7 @@ pub(super) async fn run(globals: &Globals, given: &Recover) -> Result<(), Failur
         "member {:x} of cluster {:x} is now member {:x}, the only one of the new cluster {:x}\n",
         old.member.0, old.cluster.0, member.0, cluster.0
     );
-    if let Some((last, applied)) = standing.filter(|(last, applied)| last > applied) {
+    if let Some((last, applied)) = status.filter(|(last, applied)| last > applied) {
         text += &format!(
             "log entries {} to {last} were applied, although they were not known to be committed\n",
             applied.next()
@@ -91,7 +91,8 @@ async fn statuses(
         tasks.spawn_local(async move {
             let mut client = Client::new(config.to(targets));
             let deadline = client.deadline();
-            let status = tokio::time::timeout(PATIENCE, endpoint::status(&mut client, deadline)).await.ok()?.ok()?;
+            let status =
+                tokio::time::timeout(PROBE_TIMEOUT, endpoint::status(&mut client, deadline)).await.ok()?.ok()?;
             Some((
                 id,
                 PeerState::Serving { cluster: ClusterId(status.header?.cluster_id), has_leader: status.leader != 0 },

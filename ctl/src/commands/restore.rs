@@ -28,7 +28,7 @@ pub(super) fn work(member: &NewMember) -> Result<Restore, Failure> {
         return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0")
             .hint("Set --bump-revision above 0, or omit --mark-compacted to keep the history."));
     }
-    let named = Some(member.data_dir.clone()).filter(|folder| !folder.as_os_str().is_empty());
+    let named = Some(member.data_dir.clone()).filter(|dir| !dir.as_os_str().is_empty());
     Ok(Restore {
         data_dir: named.unwrap_or_else(|| format!("{}.etcd", member.name).into()),
         name: member.name.clone(),
@@ -62,8 +62,9 @@ pub(super) fn make(globals: &Globals, work: &Restore, checked: Option<Source>) -
         return Err(format.not_supported());
     }
     let mut progress = Progress::new();
-    let show =
-        &mut |stage: Stage, at, total| progress.say(|| format!("{stage:?}: {} of {}", humanize(at), humanize(total)));
+    let show = &mut |stage: Stage, at, total| {
+        progress.report(|| format!("{stage:?}: {} of {}", humanize(at), humanize(total)))
+    };
     let done = match checked {
         Some(source) => work.make(source, show),
         None => work.run(show),
@@ -79,12 +80,12 @@ pub(super) fn make(globals: &Globals, work: &Restore, checked: Option<Source>) -
 pub(super) fn failure(error: &RestoreFailed) -> Failure {
     let failure = Failure::new(code::ERROR, error.to_string());
     match error {
-        RestoreFailed::File(bad) if bad.is_no_archive() => failure
+        RestoreFailed::File(bad) if bad.is_unknown_format() => failure
             .hint("The file is not an etcd snapshot either. Use a file written by `snapshot save` or `backup fetch`."),
         RestoreFailed::File(_) => {
             failure.hint("Nothing was written. `conclavectl snapshot verify` checks other backups.")
         }
-        RestoreFailed::Folder(DataDirError::Occupied(_) | DataDirError::NotOurs { .. } | DataDirError::Etcd(_)) => {
+        RestoreFailed::Directory(DataDirError::Occupied(_) | DataDirError::NotOurs { .. } | DataDirError::Etcd(_)) => {
             failure.hint("Nothing was written. Name another directory with --data-dir, or move that one away.")
         }
         RestoreFailed::Members(StartError::NotInitial(_) | StartError::SameUrls) => {

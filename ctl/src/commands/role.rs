@@ -9,33 +9,33 @@ use conclave_proto::{
 };
 use conclave_state::state;
 
-use super::{Session, ask, bytes, user::one};
+use super::{Session, bytes, rpc, user::one};
 use crate::{
     cli::{Globals, Role, RoleSpan},
     client::Repeat,
     failure::Failure,
-    print::{Answer, Users},
+    print::{Printable, Users},
 };
 
 pub(super) async fn run(globals: &Globals, command: Role) -> Result<(), Failure> {
     let (session, users) = match command {
         Role::Add { args } => {
             let name = one(args, "role add command requires role name as its argument")?;
-            let (session, said) = (Session::new(globals)?, format!("Role {name} created"));
-            let response = ask!(session.client(), Repeat::No, AuthClient.role_add, pb::AuthRoleAddRequest { name })?;
-            (session, Users::Changed(response.header, said))
+            let (session, message) = (Session::new(globals)?, format!("Role {name} created"));
+            let response = rpc!(session.client(), Repeat::No, AuthClient.role_add, pb::AuthRoleAddRequest { name })?;
+            (session, Users::Changed(response.header, message))
         }
         Role::Delete { args } => {
             let role = one(args, "role delete command requires role name as its argument")?;
-            let (session, said) = (Session::new(globals)?, format!("Role {role} deleted"));
+            let (session, message) = (Session::new(globals)?, format!("Role {role} deleted"));
             let request = pb::AuthRoleDeleteRequest { role };
-            let response = ask!(session.client(), Repeat::No, AuthClient.role_delete, request)?;
-            (session, Users::Changed(response.header, said))
+            let response = rpc!(session.client(), Repeat::No, AuthClient.role_delete, request)?;
+            (session, Users::Changed(response.header, message))
         }
         Role::Get { args } => {
             let role = one(args, "role get command requires role name as its argument")?;
             let (session, request) = (Session::new(globals)?, pb::AuthRoleGetRequest { role: role.clone() });
-            let response = ask!(session.client(), Repeat::Yes, AuthClient.role_get, request)?;
+            let response = rpc!(session.client(), Repeat::Yes, AuthClient.role_get, request)?;
             (session, Users::Role(role, response))
         }
         Role::List { args } => {
@@ -43,13 +43,13 @@ pub(super) async fn run(globals: &Globals, command: Role) -> Result<(), Failure>
                 return Err(Failure::bad_args("role list command requires no arguments"));
             }
             let session = Session::new(globals)?;
-            let response = ask!(session.client(), Repeat::Yes, AuthClient.role_list, pb::AuthRoleListRequest {})?;
+            let response = rpc!(session.client(), Repeat::Yes, AuthClient.role_list, pb::AuthRoleListRequest {})?;
             (session, Users::Roles(response))
         }
         Role::GrantPermission { args, span } => grant(globals, args, span).await?,
         Role::RevokePermission { args, span } => revoke(globals, args, span).await?,
     };
-    session.print(&Answer::Users(users))
+    session.print(&Printable::Users(users))
 }
 
 async fn grant(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Result<(Session, Users), Failure> {
@@ -68,11 +68,11 @@ async fn grant(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Result
         _ => return Err(Failure::bad_args(format!("invalid permission type: {kind}"))),
     };
     let (key, range_end) = range(words.collect(), span)?;
-    let (session, said) = (Session::new(globals)?, format!("Role {name} updated"));
+    let (session, message) = (Session::new(globals)?, format!("Role {name} updated"));
     let perm = Some(Permission { perm_type: perm_type.into(), key, range_end });
     let request = pb::AuthRoleGrantPermissionRequest { name, perm };
-    let response = ask!(session.client(), Repeat::No, AuthClient.role_grant_permission, request)?;
-    Ok((session, Users::Changed(response.header, said)))
+    let response = rpc!(session.client(), Repeat::No, AuthClient.role_grant_permission, request)?;
+    Ok((session, Users::Changed(response.header, message)))
 }
 
 async fn revoke(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Result<(Session, Users), Failure> {
@@ -87,15 +87,15 @@ async fn revoke(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Resul
     // etcdctl prints the key as given, even when it means all keys.
     let given = text(&words[0]);
     let (key, range_end) = range(words, span)?;
-    let said = match &range_end[..] {
+    let message = match &range_end[..] {
         [] => format!("Permission of key {given} is revoked from role {role}"),
         [0] => format!("Permission of range [{given}, <open ended> is revoked from role {role}"),
         end => format!("Permission of range [{given}, {}) is revoked from role {role}", text(end)),
     };
     let session = Session::new(globals)?;
     let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
-    let response = ask!(session.client(), Repeat::No, AuthClient.role_revoke_permission, request)?;
-    Ok((session, Users::Changed(response.header, said)))
+    let response = rpc!(session.client(), Repeat::No, AuthClient.role_revoke_permission, request)?;
+    Ok((session, Users::Changed(response.header, message)))
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -117,7 +117,7 @@ fn range(words: Vec<Bytes>, span: RoleSpan) -> Result<(Bytes, Bytes), Failure> {
     }
     let range_end = match end {
         None if prefix && from_key => return Err(Failure::bad_args(both)),
-        None if prefix => state::behind(&key),
+        None if prefix => state::prefix_end(&key),
         None if from_key => open,
         None => Bytes::new(),
         Some(_) if prefix => return Err(Failure::bad_args("unexpected endkey argument with --prefix flag")),

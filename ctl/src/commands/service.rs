@@ -48,8 +48,8 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
                 return show("+", &DiscoveredInstance { id: record.address.clone(), record }, is_json);
             }
             let registration = Registration::begin(&client, &service, record).await.map_err(Fault::from)?;
-            show("+", &itself(&registration), is_json)?;
-            stop.asked().await;
+            show("+", &own_record(&registration), is_json)?;
+            stop.requested().await;
             registration.leave().await;
         }
         Service::Deregister { service, address } => client.deregister(&service, &address).await?,
@@ -61,7 +61,7 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
         }
         Service::Watch { service } => {
             let service = Discovery::begin(&client, &service).await.map_err(Fault::from)?;
-            let (mut news, mut known) = (service.subscribe(), BTreeMap::new());
+            let (mut changes, mut known) = (service.subscribe(), BTreeMap::new());
             loop {
                 let now = instances(&service);
                 for gone in known.iter().filter(|(id, _)| !now.contains_key(*id)).map(|(_, found)| found) {
@@ -72,8 +72,8 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
                 }
                 known = now;
                 tokio::select! {
-                    told = news.next() => told.map_err(Fault::from)?,
-                    () = stop.asked() => break,
+                    reported = changes.next() => reported.map_err(Fault::from)?,
+                    () = stop.requested() => break,
                 }
             }
         }
@@ -81,7 +81,7 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
     Ok(())
 }
 
-fn itself(registration: &Registration) -> DiscoveredInstance {
+fn own_record(registration: &Registration) -> DiscoveredInstance {
     let record = registration.record().unwrap_or_else(|| Record::new(""));
     DiscoveredInstance { id: record.address.clone(), record }
 }

@@ -12,13 +12,13 @@ pub(super) use crate::supervisor::Stop;
 use crate::{
     client::Fault,
     failure::{Failure, code},
-    print::{shown, warn},
+    print::{display, warn},
 };
 
 /// The default of etcd's client.
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
 /// The server's limit.
-const LONGEST_TTL: Duration = Duration::from_secs(24 * 3_600);
+const MAX_TTL: Duration = Duration::from_secs(24 * 3_600);
 /// When a waiter first says which key it waits for, and how often it looks for a foreign key afterwards.
 const FIRST_NOTICE: Duration = Duration::from_secs(1);
 const NOTICE_INTERVAL: Duration = Duration::from_secs(30);
@@ -36,7 +36,7 @@ pub(super) struct Term {
     pub(super) ttl: Duration,
 }
 
-/// What a session holds. It can be taken away while the session lives.
+/// A key that a session holds. It can be deleted while the session is alive.
 pub(super) enum Holding<'a> {
     Key(&'a KeyValue),
     /// With the visibility timeout of its queue.
@@ -81,7 +81,7 @@ impl Term {
             let first = self.client.leader(&String::from_utf8_lossy(name)).await.ok().flatten();
             if let Some(kv) = first.filter(|kv| kv.lease != self.session.id() && last.as_ref() != Some(&kv.key)) {
                 if last.is_none() {
-                    eprintln!("Waiting for {}", shown(&kv.key, false));
+                    eprintln!("Waiting for {}", display(&kv.key, false));
                 }
                 warn_if_foreign(name, &kv);
                 last = Some(kv.key);
@@ -94,7 +94,7 @@ impl Term {
 /// Locks share etcd's layout, in which every key under `NAME/` is part of the queue.
 pub(super) fn warn_if_foreign(name: &[u8], kv: &KeyValue) {
     if !kv.key.starts_with(&[name, format!("/{:x}", kv.lease).as_bytes()].concat()) || kv.lease == 0 {
-        let (key, name) = (shown(&kv.key, false), shown(name, false));
+        let (key, name) = (display(&kv.key, false), display(name, false));
         warn(format_args!(
             "{key} is not a lock key of {name}, but counts as its holder; use a name with no other keys under it"
         ));
@@ -107,7 +107,7 @@ impl Held {
         // First, so that a signal never leaves a session behind.
         let stop = Stop::new()?;
         let ttl = u64::try_from(ttl).ok().filter(|ttl| *ttl > 0).map_or(DEFAULT_TTL, Duration::from_secs);
-        Ok(Self { term: Term::begin(session.config.options().connect().await?, ttl.min(LONGEST_TTL)).await?, stop })
+        Ok(Self { term: Term::begin(session.config.options().connect().await?, ttl.min(MAX_TTL)).await?, stop })
     }
 
     pub(super) fn session(&self) -> &conclave_client::Session {
@@ -136,7 +136,7 @@ impl Held {
                 };
                 tokio::select! {
                     biased;
-                    () = stop.asked() => return Ok(None),
+                    () = stop.requested() => return Ok(None),
                     reopened = reopen => match reopened {
                         Ok(term) => break term,
                         Err(next) => failure = next,
@@ -165,7 +165,7 @@ impl Held {
             };
             tokio::select! {
                 biased;
-                () = stop.asked() => Ok(None),
+                () = stop.requested() => Ok(None),
                 () = term.session.ended() => Err(lost()),
                 granted = granted => granted,
                 never = term.explain_wait(name) => match never {},
@@ -180,7 +180,7 @@ impl Held {
     /// With the text `expired` if the key is lost first.
     pub(super) async fn hold(&mut self, kv: &KeyValue, expired: &str) -> Result<(), Failure> {
         tokio::select! {
-            () = self.stop.asked() => Ok(()),
+            () = self.stop.requested() => Ok(()),
             () = self.term.session.unprotected() => Err(Failure::new(code::ERROR, expired)),
             () = self.term.client.deleted(kv.key.clone(), kv.create_revision) => {
                 Err(Failure::new(code::ERROR, expired).hint("Its key was deleted, or its lease was revoked."))

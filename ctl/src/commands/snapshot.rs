@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use conclave_node::runtime::thread::give_way;
+use conclave_node::runtime::thread::lower_priority;
 use conclave_offline::restore::Held;
 use conclave_proto::{
     conclave::admin::v1::admin_client::AdminClient,
@@ -15,7 +15,7 @@ use conclave_proto::{
 };
 use ring::digest::{Context, SHA256};
 
-use super::{Session, ask, restore};
+use super::{Session, restore, rpc};
 use crate::{
     cli::{Globals, Snapshot},
     client::{Deadline, Repeat},
@@ -69,9 +69,9 @@ impl<'p> Part<'p> {
         fs::rename(part, path)
             .map_err(|error| failed(format!("could not rename {} to {} ({error})", part.display(), path.display())))?;
         // Sync the directory, so that the rename survives a power loss.
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let synced = File::open(folder).and_then(|folder| folder.sync_all());
-        synced.map_err(|error| failed(format!("could not fsync {}: {error}", folder.display())))
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let synced = File::open(dir).and_then(|dir| dir.sync_all());
+        synced.map_err(|error| failed(format!("could not fsync {}: {error}", dir.display())))
     }
 }
 
@@ -81,7 +81,7 @@ impl Drop for Part<'_> {
     }
 }
 
-async fn save(globals: &Globals, path: &Path, archive: bool) -> Result<(), Failure> {
+async fn save(globals: &Globals, path: &Path, snapshot: bool) -> Result<(), Failure> {
     let session = Session::new(globals)?;
     if session.config.targets.len() != 1 {
         let given: Vec<_> = session.config.targets.iter().map(|target| target.text.as_str()).collect();
@@ -91,8 +91,8 @@ async fn save(globals: &Globals, path: &Path, archive: bool) -> Result<(), Failu
     }
     let mut part = Part::begin(path)?;
     // Yield the CPU: this often runs next to a member, and hashing uses a full core.
-    give_way();
-    let version = fetch(&session, archive, &mut part.file).await?;
+    lower_priority();
+    let version = fetch(&session, snapshot, &mut part.file).await?;
     part.finish()?;
     let mut text = format!("Snapshot saved at {}\n", path.display());
     if !version.is_empty() {
@@ -102,18 +102,18 @@ async fn save(globals: &Globals, path: &Path, archive: bool) -> Result<(), Failu
 }
 
 /// Returns the server's version.
-async fn fetch(session: &Session, archive: bool, file: &mut File) -> Result<String, Failure> {
+async fn fetch(session: &Session, snapshot: bool, file: &mut File) -> Result<String, Failure> {
     let mut client = session.client();
     // The command timeout covers connecting, but not the download.
     let deadline = client.deadline();
     client.connected(deadline).await.map_err(|fault| fault.failure(code::INTERRUPTED))?;
-    let parts = if archive {
-        ask!(client, by Deadline::NEVER, Repeat::Yes, AdminClient.archive, pb::SnapshotRequest {})
+    let parts = if snapshot {
+        rpc!(client, by Deadline::NEVER, Repeat::Yes, AdminClient.archive, pb::SnapshotRequest {})
     } else {
-        ask!(client, by Deadline::NEVER, Repeat::Yes, MaintenanceClient.snapshot, pb::SnapshotRequest {})
+        rpc!(client, by Deadline::NEVER, Repeat::Yes, MaintenanceClient.snapshot, pb::SnapshotRequest {})
     };
     let mut parts = parts.map_err(|fault| fault.failure(code::INTERRUPTED))?;
-    let mut written = Written::new(file);
+    let mut written = HashingWriter::new(file);
     let mut version = String::new();
     let mut progress = Progress::new();
     loop {
@@ -134,7 +134,7 @@ async fn fetch(session: &Session, archive: bool, file: &mut File) -> Result<Stri
 }
 
 /// Writes a snapshot, hashing everything but the trailing digest.
-struct Written<'a> {
+struct HashingWriter<'a> {
     file: &'a mut File,
     digest: Context,
     tail: Vec<u8>,
@@ -142,18 +142,18 @@ struct Written<'a> {
     unsynced: usize,
 }
 
-impl<'a> Written<'a> {
+impl<'a> HashingWriter<'a> {
     fn new(file: &'a mut File) -> Self {
         Self { file, digest: Context::new(&SHA256), tail: Vec::new(), bytes: 0, unsynced: 0 }
     }
 
     fn add(&mut self, blob: &[u8]) -> Result<(), Failure> {
         self.bytes += blob.len() as u64;
-        let cannot = |error| failed(format!("could not write snapshot: {error}"));
-        self.file.write_all(blob).map_err(cannot)?;
+        let to_failure = |error| failed(format!("could not write snapshot: {error}"));
+        self.file.write_all(blob).map_err(to_failure)?;
         self.unsynced += blob.len();
         if self.unsynced >= SYNC_BYTES {
-            self.file.sync_data().map_err(cannot)?;
+            self.file.sync_data().map_err(to_failure)?;
             self.unsynced = 0;
         }
         self.tail.extend_from_slice(blob);

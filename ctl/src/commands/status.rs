@@ -1,8 +1,8 @@
-//! `status`: the whole cluster on one screen, what is wrong with it, and what to do.
+//! `status`: summarizes the cluster on one screen, with its problems and their remedies.
 
 use super::{
     Session,
-    examine::{Finding, Picture, Seen, Weight, findings, look, name},
+    diagnose::{ClusterReport, Finding, MemberReport, Severity, collect, findings, name},
 };
 use crate::{
     cli::Globals,
@@ -19,19 +19,19 @@ pub(super) async fn run(globals: &Globals) -> Result<(), Failure> {
             .not_supported()
             .hint("`conclavectl endpoint status --cluster` has all formats, `conclavectl doctor` has json."));
     }
-    let picture = look(&session).await?;
-    let findings = findings(&picture);
-    emit(screen(&picture, &findings).as_bytes())?;
-    let wrong = findings.iter().any(|finding| finding.weight == Weight::Wrong);
+    let report = collect(&session).await?;
+    let findings = findings(&report);
+    emit(screen(&report, &findings).as_bytes())?;
+    let wrong = findings.iter().any(|finding| finding.weight == Severity::Wrong);
     if wrong { Err(Failure::silent(code::ERROR)) } else { Ok(()) }
 }
 
-fn screen(picture: &Picture, findings: &[Finding]) -> String {
-    let mut out = picture.headline() + "\n";
-    let rows: Vec<_> = picture.members.iter().map(|seen| row(picture, seen)).collect();
+fn screen(report: &ClusterReport, findings: &[Finding]) -> String {
+    let mut out = report.headline() + "\n";
+    let rows: Vec<_> = report.members.iter().map(|seen| row(report, seen)).collect();
     let header = ["NAME", "ID", "ROLE", "VERSION", "TERM", "APPLIED", "LAG", "SIZE", "IN USE", "CLIENT URLS"];
     out += &draw(&header, &rows);
-    for (weight, title) in [(Weight::Wrong, "Errors"), (Weight::Soon, "Warnings"), (Weight::Note, "Notes")] {
+    for (weight, title) in [(Severity::Wrong, "Errors"), (Severity::Soon, "Warnings"), (Severity::Note, "Notes")] {
         let mut findings = findings.iter().filter(|finding| finding.weight == weight).peekable();
         if findings.peek().is_some() {
             out += &format!("\n{title}:\n");
@@ -46,7 +46,7 @@ fn screen(picture: &Picture, findings: &[Finding]) -> String {
     out
 }
 
-fn row(picture: &Picture, seen: &Seen) -> Vec<String> {
+fn row(report: &ClusterReport, seen: &MemberReport) -> Vec<String> {
     let member = &seen.member;
     let size = |bytes: i64| humanize(u64::try_from(bytes).unwrap_or_default());
     let figures = match &seen.status {
@@ -54,35 +54,35 @@ fn row(picture: &Picture, seen: &Seen) -> Vec<String> {
             status.version.clone(),
             status.raft_term.to_string(),
             status.raft_applied_index.to_string(),
-            picture.newest().saturating_sub(status.raft_applied_index).to_string(),
+            report.newest().saturating_sub(status.raft_applied_index).to_string(),
             size(status.db_size),
             size(status.db_size_in_use),
         ],
         Err(_) => ["no response", "", "", "", "", ""].map(str::to_owned),
     };
-    let head = [name(member), format!("{:x}", member.id), picture.role(member).to_owned()];
+    let head = [name(member), format!("{:x}", member.id), report.role(member).to_owned()];
     head.into_iter().chain(figures).chain([member.client_ur_ls.join(",")]).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::examine::tests::{picture, seen, status};
+    use crate::commands::diagnose::tests::{member_report, report_of, status};
 
     #[test]
     fn a_healthy_cluster_is_summarized() {
-        let picture = picture((1..=3).map(|id| seen(id, status(id, 2, 100))).collect());
-        let screen = screen(&picture, &findings(&picture));
+        let report = report_of((1..=3).map(|id| member_report(id, status(id, 2, 100))).collect());
+        let screen = screen(&report, &findings(&report));
         assert!(screen.starts_with("Cluster c1: 3 members, 3 responding. Leader: m2. Revision: 7."), "{screen}");
         assert!(screen.ends_with("No problems found.\n"), "{screen}");
     }
 
     #[test]
     fn errors_are_listed_before_notes() {
-        let mut picture = picture((1..=4).map(|id| seen(id, status(id, 2, 100))).collect());
-        picture.members[0].status = Err("connection refused".to_owned());
-        let screen = screen(&picture, &findings(&picture));
-        let place = |text: &str| screen.find(text).unwrap_or_else(|| panic!("{text}: {screen}"));
-        assert!(place("Errors:\n  - m1 does not respond") < place("Notes:\n  - 4 voters"));
+        let mut report = report_of((1..=4).map(|id| member_report(id, status(id, 2, 100))).collect());
+        report.members[0].status = Err("connection refused".to_owned());
+        let screen = screen(&report, &findings(&report));
+        let index = |text: &str| screen.find(text).unwrap_or_else(|| panic!("{text}: {screen}"));
+        assert!(index("Errors:\n  - m1 does not respond") < index("Notes:\n  - 4 voters"));
     }
 }

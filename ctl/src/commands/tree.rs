@@ -11,7 +11,7 @@ use super::{Session, Span, bytes, pages::Pages};
 use crate::{
     cli::{Globals, Tree},
     failure::Failure,
-    print::{Format, Paint, Palette, emit, humanize, shown},
+    print::{Format, Paint, Palette, display, emit, humanize},
 };
 
 /// Bounds the depth, because a key can have a million components.
@@ -45,10 +45,10 @@ pub(super) async fn run(globals: &Globals, args: Tree) -> Result<(), Failure> {
         tree["revision"] = pages.revision().into();
         return emit(format!("{tree}\n").as_bytes());
     }
-    let look = Look { palette: Palette::new(), hex: session.printer.hex, sizes: args.sizes };
-    let name = if prefix.is_empty() { "all keys".to_owned() } else { shown(&prefix, look.hex) };
-    emit(look.draw(&name, &grown.root).as_bytes())?;
-    if grown.is_cut {
+    let style = Style { palette: Palette::new(), hex: session.printer.hex, sizes: args.sizes };
+    let name = if prefix.is_empty() { "all keys".to_owned() } else { display(&prefix, style.hex) };
+    emit(style.draw(&name, &grown.root).as_bytes())?;
+    if grown.is_truncated {
         eprintln!(
             "Truncated at {} lines. Narrow the output with --depth or a longer PREFIX, or raise --limit.",
             args.limit
@@ -75,12 +75,12 @@ struct Grown {
     root: Branch,
     depth: usize,
     lines_left: usize,
-    is_cut: bool,
+    is_truncated: bool,
 }
 
 impl Grown {
     fn new(depth: usize, limit: usize) -> Self {
-        Self { root: Branch::default(), depth, lines_left: limit, is_cut: false }
+        Self { root: Branch::default(), depth, lines_left: limit, is_truncated: false }
     }
 
     /// Adds the next key. `path` excludes the common prefix.
@@ -92,13 +92,13 @@ impl Grown {
         for _ in 0..self.depth {
             let Some(path) = rest else { break };
             let end = path.windows(separator.len()).position(|window| window == separator);
-            let (name, behind) = path.split_at(end.map_or(path.len(), |end| end + separator.len()));
+            let (name, tail) = path.split_at(end.map_or(path.len(), |end| end + separator.len()));
             // A key that ends with a separator is a nameless one in its own branch.
-            rest = end.map(|_| behind);
+            rest = end.map(|_| tail);
             if at.branches.last().is_none_or(|last| last.name != name || last.is_key) {
                 if self.lines_left == 0 {
                     at.unlisted += 1;
-                    self.is_cut = true;
+                    self.is_truncated = true;
                     return;
                 }
                 self.lines_left -= 1;
@@ -125,13 +125,13 @@ fn json(branch: &Branch, sizes: bool) -> serde_json::Value {
     object
 }
 
-struct Look {
+struct Style {
     palette: Palette,
     hex: bool,
     sizes: bool,
 }
 
-impl Look {
+impl Style {
     fn draw(&self, name: &str, root: &Branch) -> String {
         let mut out = format!("{}{}\n", self.palette.paint(Paint::Strong, name), self.measure(root));
         self.below(root, "", &mut out);
@@ -142,7 +142,7 @@ impl Look {
         for (n, inner) in branch.branches.iter().enumerate() {
             let is_last = n + 1 == branch.branches.len() && branch.unlisted == 0;
             let (corner, line) = if is_last { ("└── ", "    ") } else { ("├── ", "│   ") };
-            let name = if inner.name.is_empty() { "(itself)".to_owned() } else { shown(&inner.name, self.hex) };
+            let name = if inner.name.is_empty() { "(itself)".to_owned() } else { display(&inner.name, self.hex) };
             let name = if inner.is_key { name } else { self.palette.paint(Paint::Strong, &name) };
             *out += &format!("{indent}{corner}{name}{}\n", self.measure(inner));
             self.below(inner, &format!("{indent}{line}"), out);
@@ -175,8 +175,8 @@ mod tests {
     fn tree(keys: &[&str], depth: usize, limit: usize) -> (String, bool) {
         let mut grown = Grown::new(depth, limit);
         keys.iter().for_each(|key| grown.add(key.as_bytes(), b"/", 10));
-        let look = Look { palette: Palette::none(), hex: false, sizes: true };
-        (look.draw("all", &grown.root), grown.is_cut)
+        let style = Style { palette: Palette::none(), hex: false, sizes: true };
+        (style.draw("all", &grown.root), grown.is_truncated)
     }
 
     const KEYS: &[&str] = &["a", "a-b", "a/", "a/b/c", "a/b/d", "b"];

@@ -10,12 +10,12 @@ use conclave_proto::etcdserverpb::{
     request_op::Request,
 };
 
-use super::{Session, ask, del, get, put, words};
+use super::{Session, del, get, put, rpc, words};
 use crate::{
     cli::{Globals, Txn, TxnLine, TxnRequest, int64_in, read_line},
     client::Repeat,
     failure::{Failure, code},
-    print::{Answer, emit, quote},
+    print::{Printable, emit, quote},
 };
 
 pub(super) async fn run(globals: &Globals, args: &Txn) -> Result<(), Failure> {
@@ -35,8 +35,8 @@ pub(super) async fn run(globals: &Globals, args: &Txn) -> Result<(), Failure> {
     let request = pb::TxnRequest { compare, success, failure };
     let reads = |ops: &[pb::RequestOp]| ops.iter().all(|op| matches!(op.request, Some(Request::RequestRange(_))));
     let repeat = if reads(&request.success) && reads(&request.failure) { Repeat::Yes } else { Repeat::No };
-    let response = ask!(session.client(), repeat, KvClient.txn, request)?;
-    session.print(&Answer::Txn(response))
+    let response = rpc!(session.client(), repeat, KvClient.txn, request)?;
+    session.print(&Printable::Txn(response))
 }
 
 fn invalid(text: impl Into<String>) -> Failure {

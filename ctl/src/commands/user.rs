@@ -5,26 +5,26 @@ use conclave_proto::{
     etcdserverpb::{self as pb, auth_client::AuthClient},
 };
 
-use super::{Session, ask};
+use super::{Session, rpc};
 use crate::{
     cli::{Globals, User},
-    client::{Repeat, ask_password},
+    client::{Repeat, prompt_password},
     failure::Failure,
-    print::{Answer, Users, emit},
+    print::{Printable, Users, emit},
 };
 
 pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure> {
-    let answer = match command {
+    let reply = match command {
         User::Add { args, interactive, new_user_password, no_password } => {
             let request = new_user(args, interactive, new_user_password, no_password)?;
             let (session, name) = (Session::new(globals)?, request.name.clone());
-            let response = ask!(session.client(), Repeat::No, AuthClient.user_add, request)?;
+            let response = rpc!(session.client(), Repeat::No, AuthClient.user_add, request)?;
             (session, Users::Changed(response.header, format!("User {name} created")))
         }
         User::Delete { args } => {
             let name = one(args, "user delete command requires user name as its argument")?;
             let (session, request) = (Session::new(globals)?, pb::AuthUserDeleteRequest { name: name.clone() });
-            let response = ask!(session.client(), Repeat::No, AuthClient.user_delete, request)?;
+            let response = rpc!(session.client(), Repeat::No, AuthClient.user_delete, request)?;
             (session, Users::Changed(response.header, format!("User {name} deleted")))
         }
         User::Get { args, detail } => {
@@ -36,7 +36,7 @@ pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure>
                 return Err(Failure::bad_args("user list command requires no arguments"));
             }
             let session = Session::new(globals)?;
-            let response = ask!(session.client(), Repeat::Yes, AuthClient.user_list, pb::AuthUserListRequest {})?;
+            let response = rpc!(session.client(), Repeat::Yes, AuthClient.user_list, pb::AuthUserListRequest {})?;
             (session, Users::All(response))
         }
         User::Passwd { args, interactive } => {
@@ -44,28 +44,28 @@ pub(super) async fn run(globals: &Globals, command: User) -> Result<(), Failure>
             let password = password(&name, interactive)?;
             let session = Session::new(globals)?;
             let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-            let response = ask!(session.client(), Repeat::No, AuthClient.user_change_password, request)?;
+            let response = rpc!(session.client(), Repeat::No, AuthClient.user_change_password, request)?;
             (session, Users::Changed(response.header, "Password updated".to_owned()))
         }
         User::GrantRole { args } => {
             let missing = "user grant command requires user name and role name as its argument";
             let [user, role] = args.try_into().map_err(|_| Failure::bad_args(missing))?;
-            let said = format!("Role {role} is granted to user {user}");
+            let message = format!("Role {role} is granted to user {user}");
             let (session, request) = (Session::new(globals)?, pb::AuthUserGrantRoleRequest { user, role });
-            let response = ask!(session.client(), Repeat::No, AuthClient.user_grant_role, request)?;
-            (session, Users::Changed(response.header, said))
+            let response = rpc!(session.client(), Repeat::No, AuthClient.user_grant_role, request)?;
+            (session, Users::Changed(response.header, message))
         }
         User::RevokeRole { args } => {
             let missing = "user revoke-role requires user name and role name as its argument";
             let [name, role] = args.try_into().map_err(|_| Failure::bad_args(missing))?;
-            let said = format!("Role {role} is revoked from user {name}");
+            let message = format!("Role {role} is revoked from user {name}");
             let (session, request) = (Session::new(globals)?, pb::AuthUserRevokeRoleRequest { name, role });
-            let response = ask!(session.client(), Repeat::No, AuthClient.user_revoke_role, request)?;
-            (session, Users::Changed(response.header, said))
+            let response = rpc!(session.client(), Repeat::No, AuthClient.user_revoke_role, request)?;
+            (session, Users::Changed(response.header, message))
         }
     };
-    let (session, users) = answer;
-    session.print(&Answer::Users(users))
+    let (session, users) = reply;
+    session.print(&Printable::Users(users))
 }
 
 pub(super) fn one(args: Vec<String>, missing: &str) -> Result<String, Failure> {
@@ -98,19 +98,19 @@ fn new_user(
 }
 
 fn password(name: &str, interactive: bool) -> Result<String, Failure> {
-    let ask = |prompt: &str| {
-        ask_password(prompt).map_err(|error| Failure::bad_args(format!("failed to ask password: {error}")))
+    let send = |prompt: &str| {
+        prompt_password(prompt).map_err(|error| Failure::bad_args(format!("failed to ask password: {error}")))
     };
     if !interactive {
         // Use the first word of standard input, or an empty password.
-        let line = ask_password("").unwrap_or_default();
+        let line = prompt_password("").unwrap_or_default();
         return Ok(line.split_whitespace().next().unwrap_or_default().to_owned());
     }
-    let password = ask(&format!("Password of {name}: "))?;
+    let password = send(&format!("Password of {name}: "))?;
     if password.is_empty() {
         return Err(Failure::bad_args("empty password"));
     }
-    if ask(&format!("Type password of {name} again for confirmation: "))? != password {
+    if send(&format!("Type password of {name} again for confirmation: "))? != password {
         return Err(Failure::bad_args("given passwords are different"));
     }
     Ok(password)
@@ -119,16 +119,16 @@ fn password(name: &str, interactive: bool) -> Result<String, Failure> {
 async fn get(globals: &Globals, name: String, detail: bool) -> Result<(), Failure> {
     let session = Session::new(globals)?;
     let mut client = session.client();
-    let response = ask!(client, Repeat::Yes, AuthClient.user_get, pb::AuthUserGetRequest { name: name.clone() })?;
+    let response = rpc!(client, Repeat::Yes, AuthClient.user_get, pb::AuthUserGetRequest { name: name.clone() })?;
     if !detail {
-        return session.print(&Answer::Users(Users::User(name, response)));
+        return session.print(&Printable::Users(Users::User(name, response)));
     }
     emit(format!("User: {name}\n").as_bytes())?;
     for role in response.roles {
         emit(b"\n")?;
         let request = pb::AuthRoleGetRequest { role: role.clone() };
-        let response = ask!(client, Repeat::Yes, AuthClient.role_get, request)?;
-        session.print(&Answer::Users(Users::Role(role, response)))?;
+        let response = rpc!(client, Repeat::Yes, AuthClient.role_get, request)?;
+        session.print(&Printable::Users(Users::Role(role, response)))?;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::{
     Session, Span,
-    watcher::{self, Order, Wish},
+    watcher::{self, Order, WatchOptions},
     words,
 };
 use crate::{
@@ -32,10 +32,10 @@ pub(super) async fn run(globals: &Globals, args: Watch) -> Result<(), Failure> {
         return watcher::follow(&session, queue).await;
     }
     let separator = std::env::args_os().next_back().is_some_and(|last| last == "--");
-    let wish = wish(args, &environment, separator).map_err(Failure::bad_args)?;
+    let options = watch_options(args, &environment, separator).map_err(Failure::bad_args)?;
     let session = Session::new(globals)?;
     let (orders, queue) = mpsc::channel(1);
-    orders.send(Order::Watch(Box::new(wish))).await.expect("the queue has capacity for one request");
+    orders.send(Order::Watch(Box::new(options))).await.expect("the queue has capacity for one request");
     drop(orders);
     watcher::follow(&session, queue).await?;
     Err(Failure::new(code::INTERRUPTED, "watch is canceled by the server"))
@@ -64,7 +64,7 @@ impl Environment {
 }
 
 /// Builds the watch options, validating as etcdctl does.
-fn wish(args: Watch, environment: &Environment, separator: bool) -> Result<Wish, &'static str> {
+fn watch_options(args: Watch, environment: &Environment, separator: bool) -> Result<WatchOptions, &'static str> {
     if separator && args.exec.is_empty() {
         return Err("bad number of arguments (found separator --, but no commands)");
     }
@@ -83,7 +83,7 @@ fn wish(args: Watch, environment: &Environment, separator: bool) -> Result<Wish,
     };
     let span = if args.prefix { Span::Prefix } else { Span::Given };
     let (key, range_end) = span.range(key, end).map_err(|_| "bad number of arguments")?;
-    Ok(Wish {
+    Ok(WatchOptions {
         key,
         range_end,
         revision: args.rev,
@@ -136,8 +136,8 @@ fn order(line: &[u8], environment: &Environment) -> Result<Option<Order>, Failur
                 let first = error.render().to_string().lines().next().unwrap_or_default().to_owned();
                 Failure::bad_args(first.trim_start_matches("error: "))
             })?;
-            let wish = wish(parsed.watch, environment, separator).map_err(Failure::bad_args)?;
-            Ok(Some(Order::Watch(Box::new(wish))))
+            let options = watch_options(parsed.watch, environment, separator).map_err(Failure::bad_args)?;
+            Ok(Some(Order::Watch(Box::new(options))))
         }
         _ => {
             eprintln!("Invalid command {text} (only support watch)");
@@ -152,37 +152,39 @@ mod tests {
 
     use super::*;
 
-    const NOTHING: Environment = Environment { key: None, end: None };
+    const EMPTY_ENVIRONMENT: Environment = Environment { key: None, end: None };
 
-    fn asked(line: &str, environment: &Environment) -> Result<Wish, String> {
+    fn parse_options(line: &str, environment: &Environment) -> Result<WatchOptions, String> {
         match order(line.as_bytes(), environment).map_err(|failure| failure.text().to_owned())? {
-            Some(Order::Watch(wish)) => Ok(*wish),
+            Some(Order::Watch(options)) => Ok(*options),
             _ => panic!("no watch"),
         }
     }
 
     #[test]
     fn interactive_lines_are_parsed() {
-        let wish = asked("watch a --rev 7 --prev-kv", &NOTHING).unwrap();
-        assert_eq!((wish.key.as_ref(), wish.range_end.len()), (&b"a"[..], 0));
-        assert_eq!((wish.revision, wish.prev_kv), (7, true));
-        let wish = asked("watch a b -- echo -n x", &NOTHING).unwrap();
-        assert_eq!((wish.range_end.as_ref(), wish.exec.len()), (&b"b"[..], 3));
-        let wish = asked("watch '' --prefix", &NOTHING).unwrap();
-        assert_eq!((wish.key.as_ref(), wish.range_end.as_ref()), (&b"\0"[..], &b"\0"[..]));
-        let refused = |line| asked(line, &NOTHING).err().unwrap();
-        assert_eq!(refused("watch a --"), "bad number of arguments (found separator --, but no commands)");
-        assert_eq!(refused("watch a b --prefix"), "`range_end` and `--prefix` are mutually exclusive");
-        assert!(order(b"hum", &NOTHING).unwrap().is_none() && order(b"", &NOTHING).unwrap().is_none());
-        assert!(matches!(order(b"progress", &NOTHING), Ok(Some(Order::Progress))));
+        let options = parse_options("watch a --rev 7 --prev-kv", &EMPTY_ENVIRONMENT).unwrap();
+        assert_eq!((options.key.as_ref(), options.range_end.len()), (&b"a"[..], 0));
+        assert_eq!((options.revision, options.prev_kv), (7, true));
+        let options = parse_options("watch a b -- echo -n x", &EMPTY_ENVIRONMENT).unwrap();
+        assert_eq!((options.range_end.as_ref(), options.exec.len()), (&b"b"[..], 3));
+        let options = parse_options("watch '' --prefix", &EMPTY_ENVIRONMENT).unwrap();
+        assert_eq!((options.key.as_ref(), options.range_end.as_ref()), (&b"\0"[..], &b"\0"[..]));
+        let rejected = |line| parse_options(line, &EMPTY_ENVIRONMENT).err().unwrap();
+        assert_eq!(rejected("watch a --"), "bad number of arguments (found separator --, but no commands)");
+        assert_eq!(rejected("watch a b --prefix"), "`range_end` and `--prefix` are mutually exclusive");
+        assert!(
+            order(b"hum", &EMPTY_ENVIRONMENT).unwrap().is_none() && order(b"", &EMPTY_ENVIRONMENT).unwrap().is_none()
+        );
+        assert!(matches!(order(b"progress", &EMPTY_ENVIRONMENT), Ok(Some(Order::Progress))));
     }
 
     #[test]
     fn environment_keys_replace_or_conflict_with_arguments() {
         let both = Environment { key: Some("a".into()), end: Some("b".into()) };
-        let wish = asked("watch --rev=3", &both).unwrap();
-        assert_eq!((wish.range_end.as_ref(), wish.revision), (&b"b"[..], 3));
-        let error = asked("watch c", &both).err().unwrap();
+        let options = parse_options("watch --rev=3", &both).unwrap();
+        assert_eq!((options.range_end.as_ref(), options.revision), (&b"b"[..], 3));
+        let error = parse_options("watch c", &both).err().unwrap();
         assert_eq!(error, "bad number of arguments (found conflicting environment key)");
     }
 }

@@ -21,7 +21,7 @@ use super::{Session, stub};
 use crate::{
     client::{Client, Deadline, Fault},
     failure::{Failure, code},
-    print::{Answer, Watched, emit, quote, warn},
+    print::{Printable, Watched, emit, quote, warn},
 };
 
 /// Capacity of a stream's queue of create and progress requests.
@@ -30,7 +30,7 @@ const REQUESTS: usize = 16;
 const ALL: i64 = -1;
 
 /// A watch's options, and the command to run for each event.
-pub(super) struct Wish {
+pub(super) struct WatchOptions {
     pub(super) key: Bytes,
     pub(super) range_end: Bytes,
     pub(super) revision: i64,
@@ -40,7 +40,7 @@ pub(super) struct Wish {
 }
 
 pub(super) enum Order {
-    Watch(Box<Wish>),
+    Watch(Box<WatchOptions>),
     /// Request a progress notification.
     Progress,
     End(Failure),
@@ -48,8 +48,13 @@ pub(super) enum Order {
 
 /// Runs until all watches have ended and no more can be requested.
 pub(super) async fn follow(session: &Session, mut orders: mpsc::Receiver<Order>) -> Result<(), Failure> {
-    let mut following =
-        Following { session, client: session.client(), watches: Vec::new(), stream: None, backoff: Backoff::default() };
+    let mut following = WatchSession {
+        session,
+        client: session.client(),
+        watches: Vec::new(),
+        stream: None,
+        backoff: Backoff::default(),
+    };
     let mut more = true;
     loop {
         if following.stream.is_none() && !following.watches.is_empty() {
@@ -66,8 +71,8 @@ pub(super) async fn follow(session: &Session, mut orders: mpsc::Receiver<Order>)
         };
         tokio::select! {
             order = orders.recv(), if more => match order {
-                Some(Order::Watch(wish)) => following.begin(*wish).await,
-                Some(Order::Progress) => following.ask_progress().await,
+                Some(Order::Watch(options)) => following.begin(*options).await,
+                Some(Order::Progress) => following.request_progress().await,
                 Some(Order::End(failure)) => return Err(failure),
                 None => more = false,
             },
@@ -80,7 +85,7 @@ pub(super) async fn follow(session: &Session, mut orders: mpsc::Receiver<Order>)
     }
 }
 
-struct Following<'a> {
+struct WatchSession<'a> {
     session: &'a Session,
     client: Client,
     watches: Vec<Watch>,
@@ -89,7 +94,7 @@ struct Following<'a> {
 }
 
 struct Watch {
-    wish: Wish,
+    options: WatchOptions,
     /// The revision to resume from, or 0 if unknown.
     next: i64,
     /// The watch ID on the current stream.
@@ -106,18 +111,18 @@ struct Stream {
 impl Watch {
     fn request(&self) -> pb::WatchRequest {
         let create = pb::WatchCreateRequest {
-            key: self.wish.key.clone(),
-            range_end: self.wish.range_end.clone(),
+            key: self.options.key.clone(),
+            range_end: self.options.range_end.clone(),
             start_revision: self.next,
-            progress_notify: self.wish.progress_notify,
-            prev_kv: self.wish.prev_kv,
+            progress_notify: self.options.progress_notify,
+            prev_kv: self.options.prev_kv,
             ..Default::default()
         };
         pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
     }
 }
 
-impl Following<'_> {
+impl WatchSession<'_> {
     /// Opens a stream and resumes all watches on it.
     async fn open(&mut self) -> Result<(), Failure> {
         loop {
@@ -145,41 +150,41 @@ impl Following<'_> {
         }
     }
 
-    async fn begin(&mut self, wish: Wish) {
-        let next = wish.revision;
-        self.watches.push(Watch { wish, next, id: None });
-        let place = self.watches.len() - 1;
+    async fn begin(&mut self, options: WatchOptions) {
+        let next = options.revision;
+        self.watches.push(Watch { options, next, id: None });
+        let index = self.watches.len() - 1;
         let Some(stream) = &mut self.stream else { return };
-        stream.waiting.push_back(place);
+        stream.waiting.push_back(index);
         if stream.waiting.len() == 1 {
             // A closed stream is reported on the response side.
-            let _ = stream.requests.send(self.watches[place].request()).await;
+            let _ = stream.requests.send(self.watches[index].request()).await;
         }
     }
 
-    async fn ask_progress(&mut self) {
+    async fn request_progress(&mut self) {
         if let Some(stream) = &self.stream {
-            let ask = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-            let _ = stream.requests.send(pb::WatchRequest { request_union: Some(ask) }).await;
+            let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+            let _ = stream.requests.send(pb::WatchRequest { request_union: Some(request) }).await;
         }
     }
 
     async fn take(&mut self, response: pb::WatchResponse) -> Result<(), Failure> {
-        if response.canceled && self.client.can_log_in_again(&response.cancel_reason) {
+        if response.canceled && self.client.can_reauthenticate(&response.cancel_reason) {
             return self.broken(&Status::unauthenticated(response.cancel_reason)).await;
         }
         if response.created {
             return self.created(&response).await;
         }
         let header = response.header.unwrap_or_default();
-        let concerned: Vec<usize> = (0..self.watches.len())
-            .filter(|place| response.watch_id == ALL || self.watches[*place].id == Some(response.watch_id))
+        let affected: Vec<usize> = (0..self.watches.len())
+            .filter(|index| response.watch_id == ALL || self.watches[*index].id == Some(response.watch_id))
             .collect();
         // Iterate in reverse, because a cancellation shifts later indices.
-        for place in concerned.into_iter().rev() {
+        for index in affected.into_iter().rev() {
             let last = response.events.last().and_then(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
             let progress = response.events.is_empty() && !response.canceled && response.compact_revision == 0;
-            let watch = &mut self.watches[place];
+            let watch = &mut self.watches[index];
             watch.next = watch.next.max(last.map_or(0, |last| last + 1));
             if progress {
                 watch.next = watch.next.max(header.revision + 1);
@@ -193,11 +198,11 @@ impl Following<'_> {
                 cancel_reason: response.cancel_reason.clone(),
             };
             if response.canceled {
-                self.ended(place, &reason(&response), &watched)?;
+                self.ended(index, &reason(&response), &watched)?;
             } else {
-                self.session.print(&Answer::Watch(watched))?;
+                self.session.print(&Printable::Watch(watched))?;
                 for event in &response.events {
-                    execute(&self.watches[place].wish.exec, header.revision, event).await?;
+                    execute(&self.watches[index].options.exec, header.revision, event).await?;
                 }
             }
         }
@@ -207,15 +212,15 @@ impl Following<'_> {
     /// Handles the create response for the first pending watch.
     async fn created(&mut self, response: &pb::WatchResponse) -> Result<(), Failure> {
         let Some(stream) = &mut self.stream else { return Ok(()) };
-        let Some(place) = stream.waiting.pop_front() else { return Ok(()) };
+        let Some(index) = stream.waiting.pop_front() else { return Ok(()) };
         if let Some(next) = stream.waiting.front() {
             let _ = stream.requests.send(self.watches[*next].request()).await;
         }
         if response.canceled {
             let watched = Watched { canceled: true, ..Default::default() };
-            return self.ended(place, &response.cancel_reason, &watched);
+            return self.ended(index, &response.cancel_reason, &watched);
         }
-        let watch = &mut self.watches[place];
+        let watch = &mut self.watches[index];
         watch.id = Some(response.watch_id);
         if watch.next == 0 {
             // Pin the start revision, so that a reconnect resumes from it.
@@ -225,20 +230,20 @@ impl Following<'_> {
     }
 
     /// Removes one cancelled watch.
-    fn ended(&mut self, place: usize, reason: &str, watched: &Watched) -> Result<(), Failure> {
+    fn ended(&mut self, index: usize, reason: &str, watched: &Watched) -> Result<(), Failure> {
         eprintln!("watch was canceled ({reason})");
-        self.watches.remove(place);
+        self.watches.remove(index);
         if let Some(stream) = &mut self.stream {
-            stream.waiting.iter_mut().filter(|waiting| **waiting > place).for_each(|waiting| *waiting -= 1);
+            stream.waiting.iter_mut().filter(|waiting| **waiting > index).for_each(|waiting| *waiting -= 1);
         }
-        self.session.print(&Answer::Watch(watched.clone()))
+        self.session.print(&Printable::Watch(watched.clone()))
     }
 
     /// Handles a broken stream: reconnects, or cancels all watches.
     async fn broken(&mut self, status: &Status) -> Result<(), Failure> {
         self.stream = None;
         let fault = Fault::Status(status.clone());
-        if fault.is_unavailable() || self.client.can_log_in_again(status.message()) {
+        if fault.is_unavailable() || self.client.can_reauthenticate(status.message()) {
             warn(format_args!("{}; reconnecting", fault.text()));
             self.client.leave();
             self.backoff.wait().await;
@@ -283,7 +288,7 @@ async fn execute(command: &[OsString], revision: i64, event: &mvccpb::Event) -> 
     let run = move || crate::supervisor::run(&words, prepare).map(|output| output.status);
     // Use a blocking thread, so that the connection is still driven.
     let ended = tokio::task::spawn_blocking(run).await.expect("the task neither panics nor is aborted");
-    let why = match ended {
+    let reason = match ended {
         Ok(status) if status.success() => return Ok(()),
         Ok(status) => match status.code() {
             Some(code) => format!("exit status {code}"),
@@ -292,6 +297,6 @@ async fn execute(command: &[OsString], revision: i64, event: &mvccpb::Event) -> 
         Err(error) => error.to_string(),
     };
     let words: Vec<_> = command.iter().map(|word| quote(word.as_bytes())).collect();
-    eprintln!("command [{}] error ({why})", words.join(" "));
+    eprintln!("command [{}] error ({reason})", words.join(" "));
     Err(Failure::silent(code::ERROR))
 }

@@ -5,19 +5,19 @@ use std::fmt::Display;
 use conclave_proto::{etcdserverpb as pb, mvccpb};
 
 use super::{
-    Answer, quote,
+    Printable, quote,
     simple::{alarm_name, event_type},
 };
 
 /// Returns false if etcdctl does not support this format for the response.
-pub(super) fn write(hex: bool, answer: &Answer, out: &mut Vec<u8>) -> bool {
+pub(super) fn write(hex: bool, reply: &Printable, out: &mut Vec<u8>) -> bool {
     let mut lines = Lines { hex, out };
-    match answer {
-        Answer::Get(response) => lines.range(response),
-        Answer::Put(response) => lines.put(response),
-        Answer::Del(response) => lines.delete(response),
-        Answer::Txn(response) => lines.txn(response),
-        Answer::Watch(watched) => {
+    match reply {
+        Printable::Get(response) => lines.range(response),
+        Printable::Put(response) => lines.put(response),
+        Printable::Del(response) => lines.delete(response),
+        Printable::Txn(response) => lines.txn(response),
+        Printable::Watch(watched) => {
             lines.header(&Some(watched.header));
             for event in watched.events.iter().flatten() {
                 lines.field("Type", event_type(event));
@@ -25,30 +25,30 @@ pub(super) fn write(hex: bool, answer: &Answer, out: &mut Vec<u8>) -> bool {
                 lines.key_value("", &event.kv.clone().unwrap_or_default());
             }
         }
-        Answer::Grant(response) => lines.lease(&response.header, response.id, response.ttl),
-        Answer::Revoke(_, response) => lines.header(&response.header),
-        Answer::KeepAlive(response) => lines.lease(&response.header, response.id, response.ttl),
-        Answer::TimeToLive { response, .. } => {
+        Printable::Grant(response) => lines.lease(&response.header, response.id, response.ttl),
+        Printable::Revoke(_, response) => lines.header(&response.header),
+        Printable::KeepAlive(response) => lines.lease(&response.header, response.id, response.ttl),
+        Printable::TimeToLive { response, .. } => {
             lines.lease(&response.header, response.id, response.ttl);
             lines.field("GrantedTTL", response.granted_ttl);
             response.keys.iter().for_each(|key| lines.field("Key", quote(key)));
         }
-        Answer::Leases(response) => {
+        Printable::Leases(response) => {
             lines.header(&response.header);
             response.leases.iter().for_each(|lease| lines.lease_id(lease.id));
         }
-        Answer::MemberList(response) => lines.members(response),
-        Answer::Health(all) => {
+        Printable::MemberList(response) => lines.members(response),
+        Printable::Health(all) => {
             for health in all {
                 lines.field("Endpoint", quote(health.endpoint.as_bytes()));
                 lines.field("Health", health.healthy);
-                lines.field("Took", &health.took);
+                lines.field("Took", &health.elapsed);
                 lines.field("Error", &health.error);
                 lines.blank();
             }
         }
-        Answer::Status(all) => all.iter().for_each(|(endpoint, status)| lines.status(endpoint, status)),
-        Answer::HashKv(all) => {
+        Printable::Status(all) => all.iter().for_each(|(endpoint, status)| lines.status(endpoint, status)),
+        Printable::HashKv(all) => {
             for (endpoint, response) in all {
                 lines.header(&response.header);
                 lines.field("Endpoint", quote(endpoint.as_bytes()));
@@ -57,7 +57,7 @@ pub(super) fn write(hex: bool, answer: &Answer, out: &mut Vec<u8>) -> bool {
                 lines.blank();
             }
         }
-        Answer::Alarm(response) => {
+        Printable::Alarm(response) => {
             lines.header(&response.header);
             for alarm in &response.alarms {
                 lines.id("MemberID", alarm.member_id);
@@ -65,17 +65,17 @@ pub(super) fn write(hex: bool, answer: &Answer, out: &mut Vec<u8>) -> bool {
                 lines.blank();
             }
         }
-        Answer::Users(users) => {
+        Printable::Users(users) => {
             let Some(fields) = users.fields() else { return false };
             lines.header(users.header());
             lines.out.extend_from_slice(fields.as_bytes());
         }
-        Answer::MemberAdd(_)
-        | Answer::MemberRemove(..)
-        | Answer::MemberUpdate(..)
-        | Answer::MemberPromote(..)
-        | Answer::MoveLeader { .. }
-        | Answer::Downgrade { .. } => return false,
+        Printable::MemberAdd(_)
+        | Printable::MemberRemove(..)
+        | Printable::MemberUpdate(..)
+        | Printable::MemberPromote(..)
+        | Printable::MoveLeader { .. }
+        | Printable::Downgrade { .. } => return false,
     }
     true
 }

@@ -36,7 +36,7 @@ pub(crate) fn quote(bytes: &[u8]) -> String {
 }
 
 /// Formats a key or value inline, quoting it if it is empty or needs escapes.
-pub(crate) fn shown(bytes: &[u8], hex: bool) -> String {
+pub(crate) fn display(bytes: &[u8], hex: bool) -> String {
     if hex {
         return bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect();
     }
@@ -98,17 +98,17 @@ pub(crate) fn duration(duration: Duration) -> String {
             if minutes == 0 {
                 return scaled(1_000_000_000, "s");
             }
-            let rest = Duration::from_nanos(u64::try_from(nanos % 60_000_000_000).expect("less than a minute"));
-            let rest = if rest.is_zero() {
+            let pause = Duration::from_nanos(u64::try_from(nanos % 60_000_000_000).expect("less than a minute"));
+            let pause = if pause.is_zero() {
                 "0s".to_owned()
             } else {
-                let part = format!("{:09}", rest.subsec_nanos());
+                let part = format!("{:09}", pause.subsec_nanos());
                 let part = part.trim_end_matches('0');
-                if part.is_empty() { format!("{}s", rest.as_secs()) } else { format!("{}.{part}s", rest.as_secs()) }
+                if part.is_empty() { format!("{}s", pause.as_secs()) } else { format!("{}.{part}s", pause.as_secs()) }
             };
             match minutes / 60 {
-                0 => format!("{minutes}m{rest}"),
-                hours => format!("{hours}h{}m{rest}", minutes % 60),
+                0 => format!("{minutes}m{pause}"),
+                hours => format!("{hours}h{}m{pause}", minutes % 60),
             }
         }
     }

@@ -4,65 +4,65 @@
 use conclave_proto::{etcdserverpb as pb, mvccpb};
 
 use super::{
-    Answer, Health, Watched,
+    Health, Printable, Watched,
     json::{Json, Object},
 };
 
-pub(super) fn json(hex: bool, answer: &Answer) -> Json {
-    Json::Object(match answer {
-        Answer::Get(response) => range(response),
-        Answer::Put(response) => put(response),
-        Answer::Del(response) => delete(response),
-        Answer::Txn(response) => txn(response),
-        Answer::Watch(watched) => watch(watched),
-        Answer::Grant(response) => embedded(&response.header)
+pub(super) fn json(hex: bool, reply: &Printable) -> Json {
+    Json::Object(match reply {
+        Printable::Get(response) => range(response),
+        Printable::Put(response) => put(response),
+        Printable::Del(response) => delete(response),
+        Printable::Txn(response) => txn(response),
+        Printable::Watch(watched) => watch(watched),
+        Printable::Grant(response) => embedded(&response.header)
             .with("ID", Json::number(response.id))
             .with("TTL", Json::number(response.ttl))
             .with("Error", Json::Text(response.error.clone())),
-        Answer::Revoke(_, response) => Object::default().maybe("header", header(&response.header)),
-        Answer::KeepAlive(response) => {
+        Printable::Revoke(_, response) => Object::default().maybe("header", header(&response.header)),
+        Printable::KeepAlive(response) => {
             embedded(&response.header).with("ID", Json::number(response.id)).with("TTL", Json::number(response.ttl))
         }
-        Answer::TimeToLive { response, .. } => time_to_live(response),
-        Answer::Leases(response) => {
+        Printable::TimeToLive { response, .. } => time_to_live(response),
+        Printable::Leases(response) => {
             let leases = response.leases.iter().map(|lease| Object::default().with("id", Json::number(lease.id)));
             embedded(&response.header).with("leases", Json::List(leases.map(Json::Object).collect()))
         }
-        Answer::MemberAdd(response) if hex => Object::default()
+        Printable::MemberAdd(response) if hex => Object::default()
             .with("header", hex_header(&response.header))
             .with("member", response.member.as_ref().map_or(Json::Null, hex_member))
             .with("members", hex_members(&response.members)),
-        Answer::MemberAdd(response) => Object::default()
+        Printable::MemberAdd(response) => Object::default()
             .maybe("header", header(&response.header))
             .maybe("member", response.member.as_ref().map(member))
             .list("members", response.members.iter().map(member).map(Json::Object)),
-        Answer::MemberRemove(_, response) => members(hex, &response.header, &response.members),
-        Answer::MemberUpdate(_, response) => members(hex, &response.header, &response.members),
-        Answer::MemberPromote(_, response) => members(hex, &response.header, &response.members),
-        Answer::MemberList(response) => members(hex, &response.header, &response.members),
-        Answer::Health(all) => return nullable(all.iter().map(health).collect()),
-        Answer::Status(all) => {
+        Printable::MemberRemove(_, response) => members(hex, &response.header, &response.members),
+        Printable::MemberUpdate(_, response) => members(hex, &response.header, &response.members),
+        Printable::MemberPromote(_, response) => members(hex, &response.header, &response.members),
+        Printable::MemberList(response) => members(hex, &response.header, &response.members),
+        Printable::Health(all) => return nullable(all.iter().map(health).collect()),
+        Printable::Status(all) => {
             let each = |(endpoint, response): &(String, pb::StatusResponse)| {
                 let object = Object::default().with("Endpoint", Json::Text(endpoint.clone()));
                 Json::Object(object.with("Status", Json::Object(status(response))))
             };
             return nullable(all.iter().map(each).collect());
         }
-        Answer::HashKv(all) => {
+        Printable::HashKv(all) => {
             let each = |(endpoint, response): &(String, pb::HashKvResponse)| {
                 let object = Object::default().with("Endpoint", Json::Text(endpoint.clone()));
                 Json::Object(object.with("HashKV", Json::Object(hash_kv(response))))
             };
             return nullable(all.iter().map(each).collect());
         }
-        Answer::MoveLeader { response, .. } => Object::default().maybe("header", header(&response.header)),
-        Answer::Downgrade { response, .. } => {
+        Printable::MoveLeader { response, .. } => Object::default().maybe("header", header(&response.header)),
+        Printable::Downgrade { response, .. } => {
             Object::default().maybe("header", header(&response.header)).text("version", &response.version)
         }
-        Answer::Alarm(response) => Object::default()
+        Printable::Alarm(response) => Object::default()
             .maybe("header", header(&response.header))
             .list("alarms", response.alarms.iter().map(alarm).map(Json::Object)),
-        Answer::Users(users) => users.json(Object::default().maybe("header", header(users.header()))),
+        Printable::Users(users) => users.json(Object::default().maybe("header", header(users.header()))),
     })
 }
 
@@ -221,7 +221,7 @@ fn health(health: &Health) -> Json {
         Object::default()
             .with("endpoint", Json::Text(health.endpoint.clone()))
             .with("health", Json::Bool(health.healthy))
-            .with("took", Json::Text(health.took.clone()))
+            .with("took", Json::Text(health.elapsed.clone()))
             .text("error", &health.error),
     )
 }

@@ -5,7 +5,7 @@
 //!
 //! *Invariants*
 //!
-//! - Every response is a variant of [`Answer`], so each format must handle it.
+//! - Every response is a variant of [`Printable`], so each format must handle it.
 //! - A response is fully formatted before it is written, so output is never partial.
 //!
 //! Errors are printed by `failure`, and the cluster summary by `commands::status`.
@@ -28,7 +28,7 @@ use std::io::{self, Write};
 use conclave_proto::etcdserverpb as pb;
 use prost::Message;
 
-pub(crate) use go::{duration, escaped, escaped_json, humanize, quote, shown};
+pub(crate) use go::{display, duration, escaped, escaped_json, humanize, quote};
 pub(crate) use paint::{Paint, Palette};
 pub(crate) use progress::Progress;
 pub(crate) use table::draw;
@@ -43,7 +43,7 @@ pub(crate) fn warn(text: impl std::fmt::Display) {
 
 /// A printable response.
 #[derive(Clone, Debug)]
-pub(crate) enum Answer {
+pub(crate) enum Printable {
     Get(pb::RangeResponse),
     Put(pb::PutResponse),
     Del(pb::DeleteRangeResponse),
@@ -82,7 +82,7 @@ pub(crate) struct Watched {
 pub(crate) struct Health {
     pub(crate) endpoint: String,
     pub(crate) healthy: bool,
-    pub(crate) took: String,
+    pub(crate) elapsed: String,
     pub(crate) error: String,
 }
 
@@ -142,22 +142,22 @@ impl Printer {
 
     /// # Errors
     /// Fails if the format does not support the response, or the output is closed.
-    pub(crate) fn print(self, answer: &Answer) -> Result<(), Failure> {
+    pub(crate) fn print(self, response: &Printable) -> Result<(), Failure> {
         let mut out = Vec::new();
-        let shown = match self.format {
+        let displayed = match self.format {
             Format::Simple => {
-                simple::write(self, answer, &mut out);
+                simple::write(self, response, &mut out);
                 true
             }
-            Format::Fields => fields::write(self.hex, answer, &mut out),
+            Format::Fields => fields::write(self.hex, response, &mut out),
             Format::Json => {
-                json::write(&message::json(self.hex, answer), &mut out);
+                json::write(&message::json(self.hex, response), &mut out);
                 true
             }
-            Format::Protobuf => protobuf(answer, &mut out),
-            Format::Table => table::write(answer, &mut out),
+            Format::Protobuf => protobuf(response, &mut out),
+            Format::Table => table::write(response, &mut out),
         };
-        if !shown {
+        if !displayed {
             return Err(self.format.not_supported());
         }
         emit(&out)
@@ -173,14 +173,14 @@ pub(crate) fn emit(bytes: &[u8]) -> Result<(), Failure> {
 }
 
 /// Writes the raw message. For lease responses, writes only the header, as etcdctl does.
-fn protobuf(answer: &Answer, out: &mut Vec<u8>) -> bool {
+fn protobuf(reply: &Printable, out: &mut Vec<u8>) -> bool {
     let header = |header: &Option<pb::ResponseHeader>| header.unwrap_or_default().encode_to_vec();
-    let bytes = match answer {
-        Answer::Get(message) => message.encode_to_vec(),
-        Answer::Put(message) => message.encode_to_vec(),
-        Answer::Del(message) => message.encode_to_vec(),
-        Answer::Txn(message) => message.encode_to_vec(),
-        Answer::Watch(watched) => pb::WatchResponse {
+    let bytes = match reply {
+        Printable::Get(message) => message.encode_to_vec(),
+        Printable::Put(message) => message.encode_to_vec(),
+        Printable::Del(message) => message.encode_to_vec(),
+        Printable::Txn(message) => message.encode_to_vec(),
+        Printable::Watch(watched) => pb::WatchResponse {
             header: Some(watched.header),
             events: watched.events.clone().unwrap_or_default(),
             compact_revision: watched.compact_revision,
@@ -188,20 +188,20 @@ fn protobuf(answer: &Answer, out: &mut Vec<u8>) -> bool {
             ..Default::default()
         }
         .encode_to_vec(),
-        Answer::Grant(message) => header(&message.header),
-        Answer::KeepAlive(message) => header(&message.header),
-        Answer::TimeToLive { response, .. } => header(&response.header),
-        Answer::Leases(message) => header(&message.header),
-        Answer::MemberAdd(message) => message.encode_to_vec(),
-        Answer::MemberRemove(_, message) => message.encode_to_vec(),
-        Answer::MemberUpdate(_, message) => message.encode_to_vec(),
-        Answer::MemberPromote(_, message) => message.encode_to_vec(),
-        Answer::MemberList(message) => message.encode_to_vec(),
-        Answer::MoveLeader { response, .. } => response.encode_to_vec(),
-        Answer::Downgrade { response, .. } => response.encode_to_vec(),
-        Answer::Alarm(message) => message.encode_to_vec(),
-        Answer::Users(users) => users.protobuf(),
-        Answer::Revoke(..) | Answer::Health(_) | Answer::Status(_) | Answer::HashKv(_) => return false,
+        Printable::Grant(message) => header(&message.header),
+        Printable::KeepAlive(message) => header(&message.header),
+        Printable::TimeToLive { response, .. } => header(&response.header),
+        Printable::Leases(message) => header(&message.header),
+        Printable::MemberAdd(message) => message.encode_to_vec(),
+        Printable::MemberRemove(_, message) => message.encode_to_vec(),
+        Printable::MemberUpdate(_, message) => message.encode_to_vec(),
+        Printable::MemberPromote(_, message) => message.encode_to_vec(),
+        Printable::MemberList(message) => message.encode_to_vec(),
+        Printable::MoveLeader { response, .. } => response.encode_to_vec(),
+        Printable::Downgrade { response, .. } => response.encode_to_vec(),
+        Printable::Alarm(message) => message.encode_to_vec(),
+        Printable::Users(users) => users.protobuf(),
+        Printable::Revoke(..) | Printable::Health(_) | Printable::Status(_) | Printable::HashKv(_) => return false,
     };
     out.extend_from_slice(&bytes);
     true

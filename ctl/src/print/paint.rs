@@ -20,7 +20,7 @@ pub(crate) struct Palette {
 impl Palette {
     pub(crate) fn new() -> Self {
         let terminal = std::io::stdout().is_terminal();
-        Self { has_colours: terminal && wanted(std::env::var_os("NO_COLOR"), std::env::var_os("TERM")) }
+        Self { has_colours: terminal && is_enabled(std::env::var_os("NO_COLOR"), std::env::var_os("TERM")) }
     }
 
     #[cfg(test)]
@@ -34,7 +34,7 @@ impl Palette {
 }
 
 /// Per <https://no-color.org>, any non-empty value disables colour.
-fn wanted(no_color: Option<OsString>, term: Option<OsString>) -> bool {
+fn is_enabled(no_color: Option<OsString>, term: Option<OsString>) -> bool {
     no_color.is_none_or(|value| value.is_empty()) && term.is_none_or(|term| term != "dumb")
 }
 
@@ -44,9 +44,9 @@ mod tests {
 
     #[test]
     fn colour_can_be_disabled() {
-        let said = |text: &str| Some(OsString::from(text));
-        assert!(wanted(None, said("xterm")) && wanted(said(""), None));
-        assert!(!wanted(said("1"), said("xterm")) && !wanted(None, said("dumb")));
+        let message = |text: &str| Some(OsString::from(text));
+        assert!(is_enabled(None, message("xterm")) && is_enabled(message(""), None));
+        assert!(!is_enabled(message("1"), message("xterm")) && !is_enabled(None, message("dumb")));
         assert_eq!(Palette::none().paint(Paint::Red, "x"), "x");
         assert_eq!(Palette { has_colours: true }.paint(Paint::Red, "x"), "\x1b[31mx\x1b[0m");
     }

@@ -11,29 +11,29 @@ use super::humanize;
 const EACH: Duration = Duration::from_millis(200);
 
 pub(crate) struct Progress {
-    shown: Option<Instant>,
+    last_printed: Option<Instant>,
     terminal: bool,
 }
 
 impl Progress {
     pub(crate) fn new() -> Self {
-        Self { shown: None, terminal: std::io::stderr().is_terminal() }
+        Self { last_printed: None, terminal: std::io::stderr().is_terminal() }
     }
 
     /// In bytes.
-    pub(crate) fn show(&mut self, done: u64, left: u64) {
-        self.say(|| format!("{} of {}", humanize(done), humanize(done + left)));
+    pub(crate) fn show(&mut self, done: u64, remaining: u64) {
+        self.report(|| format!("{} of {}", humanize(done), humanize(done + remaining)));
     }
 
-    pub(crate) fn say(&mut self, text: impl FnOnce() -> String) {
-        if self.terminal && self.shown.is_none_or(|shown| shown.elapsed() >= EACH) {
+    pub(crate) fn report(&mut self, text: impl FnOnce() -> String) {
+        if self.terminal && self.last_printed.is_none_or(|displayed| displayed.elapsed() >= EACH) {
             eprint!("\r{}\x1b[K", text());
-            self.shown = Some(Instant::now());
+            self.last_printed = Some(Instant::now());
         }
     }
 
     pub(crate) fn end(&self) {
-        if self.shown.is_some() {
+        if self.last_printed.is_some() {
             eprint!("\r\x1b[K");
         }
     }

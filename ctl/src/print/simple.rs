@@ -4,36 +4,36 @@ use std::fmt::Write as _;
 
 use conclave_proto::{etcdserverpb as pb, mvccpb};
 
-use super::{Answer, Printer, hash_rows, member_rows, status_rows};
+use super::{Printable, Printer, hash_rows, member_rows, status_rows};
 
-pub(super) fn write(printer: Printer, answer: &Answer, out: &mut Vec<u8>) {
-    match answer {
-        Answer::Get(response) => response.kvs.iter().for_each(|kv| key_value(printer, kv, out)),
-        Answer::Put(response) => put(printer, response, out),
-        Answer::Del(response) => delete(printer, response, out),
-        Answer::Txn(response) => txn(printer, response, out),
-        Answer::Watch(watched) => {
+pub(super) fn write(printer: Printer, reply: &Printable, out: &mut Vec<u8>) {
+    match reply {
+        Printable::Get(response) => response.kvs.iter().for_each(|kv| key_value(printer, kv, out)),
+        Printable::Put(response) => put(printer, response, out),
+        Printable::Del(response) => delete(printer, response, out),
+        Printable::Txn(response) => txn(printer, response, out),
+        Printable::Watch(watched) => {
             for event in watched.events.iter().flatten() {
                 line(event_type(event), out);
                 event.prev_kv.iter().for_each(|kv| key_value(printer, kv, out));
                 key_value(printer, &event.kv.clone().unwrap_or_default(), out);
             }
         }
-        Answer::Health(all) => {
+        Printable::Health(all) => {
             for health in all {
                 if health.error.is_empty() {
                     let text = "is healthy: successfully committed proposal: took =";
-                    line(&format!("{} {text} {}", health.endpoint, health.took), out);
+                    line(&format!("{} {text} {}", health.endpoint, health.elapsed), out);
                 } else {
                     eprintln!("{} is unhealthy: failed to commit proposal: {}", health.endpoint, health.error);
                 }
             }
         }
-        Answer::MemberList(response) => rows(&member_rows(&response.members), out),
-        Answer::Status(all) => rows(&status_rows(all), out),
-        Answer::HashKv(all) => rows(&hash_rows(all), out),
-        Answer::Alarm(response) => response.alarms.iter().for_each(|alarm| line(&alarm_text(alarm), out)),
-        Answer::Users(users) => out.extend_from_slice(users.simple().as_bytes()),
+        Printable::MemberList(response) => rows(&member_rows(&response.members), out),
+        Printable::Status(all) => rows(&status_rows(all), out),
+        Printable::HashKv(all) => rows(&hash_rows(all), out),
+        Printable::Alarm(response) => response.alarms.iter().for_each(|alarm| line(&alarm_text(alarm), out)),
+        Printable::Users(users) => out.extend_from_slice(users.simple().as_bytes()),
         other => line(&sentence(other), out),
     }
 }
@@ -113,14 +113,14 @@ fn alarm_text(alarm: &pb::AlarmMember) -> String {
 }
 
 /// Formats a response as a confirmation message.
-fn sentence(answer: &Answer) -> String {
+fn sentence(reply: &Printable) -> String {
     let cluster = |header: &Option<pb::ResponseHeader>| format!("{:16x}", header.unwrap_or_default().cluster_id);
-    match answer {
-        Answer::Grant(response) => format!("lease {:016x} granted with TTL({}s)", response.id, response.ttl),
-        Answer::Revoke(id, _) => format!("lease {id:016x} revoked"),
-        Answer::KeepAlive(response) => format!("lease {:016x} keepalived with TTL({})", response.id, response.ttl),
-        Answer::TimeToLive { response, keys } => time_to_live(response, *keys),
-        Answer::Leases(response) => {
+    match reply {
+        Printable::Grant(response) => format!("lease {:016x} granted with TTL({}s)", response.id, response.ttl),
+        Printable::Revoke(id, _) => format!("lease {id:016x} revoked"),
+        Printable::KeepAlive(response) => format!("lease {:016x} keepalived with TTL({})", response.id, response.ttl),
+        Printable::TimeToLive { response, keys } => time_to_live(response, *keys),
+        Printable::Leases(response) => {
             let mut text = format!("found {} leases", response.leases.len());
             response
                 .leases
@@ -128,22 +128,22 @@ fn sentence(answer: &Answer) -> String {
                 .for_each(|lease| write!(text, "\n{:016x}", lease.id).expect("writing to a String cannot fail"));
             text
         }
-        Answer::MemberAdd(response) => {
+        Printable::MemberAdd(response) => {
             let member = response.member.clone().unwrap_or_default();
             let role = if member.is_learner { " as learner " } else { " " };
             format!("Member {:16x} added{role}to cluster {}", member.id, cluster(&response.header))
         }
-        Answer::MemberRemove(id, response) => {
+        Printable::MemberRemove(id, response) => {
             format!("Member {id:16x} removed from cluster {}", cluster(&response.header))
         }
-        Answer::MemberUpdate(id, response) => {
+        Printable::MemberUpdate(id, response) => {
             format!("Member {id:16x} updated in cluster {}", cluster(&response.header))
         }
-        Answer::MemberPromote(id, response) => {
+        Printable::MemberPromote(id, response) => {
             format!("Member {id:16x} promoted in cluster {}", cluster(&response.header))
         }
-        Answer::MoveLeader { from, to, .. } => format!("Leadership transferred from {from:x} to {to:x}"),
-        Answer::Downgrade { action, response } => {
+        Printable::MoveLeader { from, to, .. } => format!("Leadership transferred from {from:x} to {to:x}"),
+        Printable::Downgrade { action, response } => {
             format!("Downgrade {action} success, cluster version {}", response.version)
         }
         _ => unreachable!("the other responses are lists"),

@@ -1,20 +1,20 @@
 //! Tables with lines around them, as etcdctl draws lists.
 
-use super::{Answer, escaped, hash_rows, member_rows, status_rows};
+use super::{Printable, escaped, hash_rows, member_rows, status_rows};
 
 /// Returns false if etcdctl does not support this format for the response.
-pub(super) fn write(answer: &Answer, out: &mut Vec<u8>) -> bool {
-    let (header, rows): (&[&str], _) = match answer {
-        Answer::MemberList(response) => {
+pub(super) fn write(reply: &Printable, out: &mut Vec<u8>) -> bool {
+    let (header, rows): (&[&str], _) = match reply {
+        Printable::MemberList(response) => {
             (&["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"], member_rows(&response.members))
         }
-        Answer::Health(all) => {
+        Printable::Health(all) => {
             let row = |health: &super::Health| {
-                vec![health.endpoint.clone(), health.healthy.to_string(), health.took.clone(), health.error.clone()]
+                vec![health.endpoint.clone(), health.healthy.to_string(), health.elapsed.clone(), health.error.clone()]
             };
             (&["ENDPOINT", "HEALTH", "TOOK", "ERROR"], all.iter().map(row).collect())
         }
-        Answer::Status(all) => (
+        Printable::Status(all) => (
             &[
                 "ENDPOINT",
                 "ID",
@@ -35,7 +35,7 @@ pub(super) fn write(answer: &Answer, out: &mut Vec<u8>) -> bool {
             ],
             status_rows(all),
         ),
-        Answer::HashKv(all) => (&["ENDPOINT", "HASH", "HASH REVISION"], hash_rows(all)),
+        Printable::HashKv(all) => (&["ENDPOINT", "HASH", "HASH REVISION"], hash_rows(all)),
         _ => return false,
     };
     out.extend_from_slice(draw(header, &rows).as_bytes());

@@ -12,9 +12,9 @@ fn quoting_matches_go() {
 #[test]
 fn unprintable_values_are_quoted() {
     for (bytes, text) in [(&b"a b"[..], "a b"), (b"", "\"\""), (b"a\n", r#""a\n""#), (b"\xff", r#""\xff""#)] {
-        assert_eq!(shown(bytes, false), text);
+        assert_eq!(display(bytes, false), text);
     }
-    assert_eq!(shown(b"a\n", true), r"\x61\x0a");
+    assert_eq!(display(b"a\n", true), r"\x61\x0a");
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn json_matches_go() {
     let kv = conclave_proto::mvccpb::KeyValue { key: "<k>".into(), value: "v".into(), ..Default::default() };
     let response = pb::RangeResponse { kvs: vec![kv], count: 1, ..Default::default() };
     let mut out = Vec::new();
-    json::write(&message::json(false, &Answer::Get(response)), &mut out);
+    json::write(&message::json(false, &Printable::Get(response)), &mut out);
     assert_eq!(String::from_utf8_lossy(&out), "{\"kvs\":[{\"key\":\"PGs+\",\"value\":\"dg==\"}],\"count\":1}\n");
     let mut out = Vec::new();
     json::write(&json::Json::Text("<&>\u{1}\u{2028}".to_owned()), &mut out);

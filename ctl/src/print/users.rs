@@ -121,11 +121,11 @@ fn role(name: &str, permissions: &[Permission]) -> String {
 }
 
 fn range(key: &[u8], end: &[u8]) -> String {
-    let shown = String::from_utf8_lossy(key);
+    let displayed = String::from_utf8_lossy(key);
     let range = match end {
-        [] => return shown.into_owned(),
-        [0] => format!("[{shown}, <open ended>"),
-        end => format!("[{shown}, {})", String::from_utf8_lossy(end)),
+        [] => return displayed.into_owned(),
+        [0] => format!("[{displayed}, <open ended>"),
+        end => format!("[{displayed}, {})", String::from_utf8_lossy(end)),
     };
-    if !key.is_empty() && state::behind(key) == end { format!("{range} (prefix {shown})") } else { range }
+    if !key.is_empty() && state::prefix_end(key) == end { format!("{range} (prefix {displayed})") } else { range }
 }

@@ -45,7 +45,7 @@ impl Stop {
         .await
     }
 
-    pub(crate) async fn asked(&mut self) {
+    pub(crate) async fn requested(&mut self) {
         self.next().await;
     }
 }

@@ -14,10 +14,10 @@ pub(crate) struct Field {
     /// Size as defined in RFC 7541, 4.1.
     pub(crate) size: usize,
     /// `None` if the field makes a request malformed (RFC 9113, 8.2). It still occupies a table entry.
-    pub(crate) meaning: Option<Meaning>,
+    pub(crate) meaning: Option<FieldKind>,
 }
 
-pub(crate) enum Meaning {
+pub(crate) enum FieldKind {
     Method(Method),
     Scheme(Scheme),
     Authority(Authority),
@@ -33,19 +33,19 @@ impl Field {
     }
 }
 
-fn meaning(name: &[u8], value: Bytes) -> Option<Meaning> {
+fn meaning(name: &[u8], value: Bytes) -> Option<FieldKind> {
     Some(match name {
-        b":method" => Meaning::Method(Method::from_bytes(&value).ok()?),
-        b":scheme" => Scheme::try_from(&value[..]).map_or(Meaning::GrpcOnly, Meaning::Scheme),
+        b":method" => FieldKind::Method(Method::from_bytes(&value).ok()?),
+        b":scheme" => Scheme::try_from(&value[..]).map_or(FieldKind::GrpcOnly, FieldKind::Scheme),
         // gRPC clients send their dial target here: a URL, a list of addresses or an escaped socket path.
-        b":authority" => Authority::from_maybe_shared(value).map_or(Meaning::GrpcOnly, Meaning::Authority),
-        b":path" if !value.is_empty() => Meaning::Path(PathAndQuery::from_maybe_shared(value).ok()?),
+        b":authority" => Authority::from_maybe_shared(value).map_or(FieldKind::GrpcOnly, FieldKind::Authority),
+        b":path" if !value.is_empty() => FieldKind::Path(PathAndQuery::from_maybe_shared(value).ok()?),
         _ => {
             let name = HeaderName::from_lowercase(name).ok()?;
             if is_of_connection(&name) || (name == TE && value != "trailers") {
-                return (name != CONNECTION).then_some(Meaning::GrpcOnly);
+                return (name != CONNECTION).then_some(FieldKind::GrpcOnly);
             }
-            Meaning::Header(name, HeaderValue::from_maybe_shared(value).ok()?)
+            FieldKind::Header(name, HeaderValue::from_maybe_shared(value).ok()?)
         }
     })
 }

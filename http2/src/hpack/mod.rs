@@ -8,7 +8,7 @@ mod mask;
 
 pub(crate) use decode::Decoder;
 pub(crate) use encode::Encoder;
-pub(crate) use field::{Field, Meaning};
+pub(crate) use field::{Field, FieldKind};
 pub(crate) use mask::mask_authority;
 
 /// Default dynamic table size, in bytes as defined in section 4.1.

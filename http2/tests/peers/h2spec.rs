@@ -20,7 +20,7 @@ fn all_of_h2spec_passes() {
                 });
             }
         });
-        let said = String::from_utf8(spawn_blocking(move || h2spec.output()).await.unwrap().unwrap().stdout).unwrap();
-        assert!(said.contains("146 tests, 146 passed, 0 skipped, 0 failed"), "{said}");
+        let output = String::from_utf8(spawn_blocking(move || h2spec.output()).await.unwrap().unwrap().stdout).unwrap();
+        assert!(output.contains("146 tests, 146 passed, 0 skipped, 0 failed"), "{output}");
     });
 }

@@ -1,9 +1,9 @@
 //! Tests the server against independent implementations: the `h2` crate and h2spec.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod endings;
 mod h2spec;
 mod random;
+mod shutdown;
 
 use std::{
     cell::Cell,
@@ -71,7 +71,7 @@ async fn drain(mut body: Incoming) -> Result<usize, Cancelled> {
     Ok(length)
 }
 
-async fn whole(mut body: h2::RecvStream) -> Vec<u8> {
+async fn read_body(mut body: h2::RecvStream) -> Vec<u8> {
     let mut all = Vec::new();
     while let Some(data) = body.data().await.transpose().unwrap() {
         body.flow_control().release_capacity(data.len()).unwrap();

@@ -14,8 +14,8 @@ const NAMES: &str = "accept-charset accept-encoding accept-language accept-range
 
 fn field(random: &mut ChaCha8Rng) -> (HeaderName, HeaderValue) {
     let name = NAMES.split(' ').collect::<Vec<_>>().choose(random).unwrap().parse().unwrap();
-    let longest = if random.random_ratio(1, 20) { 5_000 } else { *[1, 10, 300].choose(random).unwrap() };
-    let bytes = (0..random.random_range(0..longest)).map(|_| random.random_range(32..=255)).filter(|byte| *byte != 127);
+    let max = if random.random_ratio(1, 20) { 5_000 } else { *[1, 10, 300].choose(random).unwrap() };
+    let bytes = (0..random.random_range(0..max)).map(|_| random.random_range(32..=255)).filter(|byte| *byte != 127);
     let mut value = HeaderValue::from_bytes(bytes.collect::<Vec<u8>>().trim_ascii()).unwrap();
     value.set_sensitive(random.random_ratio(1, 10));
     (name, value)
@@ -39,7 +39,7 @@ fn request(random: &mut ChaCha8Rng, known: &[(HeaderName, HeaderValue)]) -> Requ
     request.body(()).unwrap()
 }
 
-async fn comes_back(client: SendRequest<Bytes>, request: Request<()>, body: Bytes) {
+async fn assert_echoed(client: SendRequest<Bytes>, request: Request<()>, body: Bytes) {
     let mut expected = request.headers().clone();
     expected.insert("asked", format!("{} {}", request.method(), request.uri()).parse().unwrap());
     let (response, mut sending) = client.ready().await.unwrap().send_request(request, body.is_empty()).unwrap();
@@ -48,7 +48,7 @@ async fn comes_back(client: SendRequest<Bytes>, request: Request<()>, body: Byte
     }
     let response = response.await.unwrap();
     assert_eq!(response.headers(), &expected);
-    assert!(whole(response.into_body()).await == body, "another body");
+    assert!(read_body(response.into_body()).await == body, "another body");
 }
 
 async fn connection(mut random: ChaCha8Rng) {
@@ -68,10 +68,10 @@ async fn connection(mut random: ChaCha8Rng) {
     for at_once in [1, 5, random.random_range(1..200), 5] {
         let mut calls = JoinSet::new();
         for _ in 0..at_once {
-            let longest = if random.random_ratio(1, 20) { 400_000 } else { *[1, 2_000].choose(&mut random).unwrap() };
-            let mut body = vec![0; random.random_range(0..longest)];
+            let max = if random.random_ratio(1, 20) { 400_000 } else { *[1, 2_000].choose(&mut random).unwrap() };
+            let mut body = vec![0; random.random_range(0..max)];
             random.fill(&mut body[..]);
-            calls.spawn_local(comes_back(client.clone(), request(&mut random, &known), body.into()));
+            calls.spawn_local(assert_echoed(client.clone(), request(&mut random, &known), body.into()));
         }
         calls.join_all().await;
     }

@@ -29,14 +29,14 @@ const OURS: &str = "conclave.dev/";
 pub type Range = (Vec<u8>, Vec<u8>);
 
 /// A role's permissions.
-pub type Rights = BTreeMap<Range, Access>;
+pub type Permissions = BTreeMap<Range, Access>;
 
 /// The desired state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct DesiredAccess {
     /// Whether to enable authentication. `None` leaves it unchanged.
     pub checked: Option<bool>,
-    pub users: BTreeMap<String, Rights>,
+    pub users: BTreeMap<String, Permissions>,
 }
 
 /// The cluster's observed state.
@@ -46,12 +46,12 @@ pub struct Found {
     /// All users, with their roles.
     pub users: BTreeMap<String, BTreeSet<String>>,
     /// Operator-managed roles.
-    pub roles: BTreeMap<String, Rights>,
+    pub roles: BTreeMap<String, Permissions>,
 }
 
 /// A user's status in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum UserState {
     /// The user exists and authentication is enabled.
     Known,
     /// Authentication is disabled.
@@ -60,7 +60,7 @@ pub enum Standing {
     /// The cluster is paused or hibernated, so changes are applied later.
     Suspended,
     /// The cluster is unreachable or rejected the request.
-    Refused(String),
+    Rejected(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,14 +80,14 @@ pub enum Change {
     /// Without a password.
     AddUser(String),
     DeleteUser(String),
-    GiveRole {
+    GrantRole {
         user: String,
         role: String,
     },
     Check(bool),
 }
 
-impl Wanted {
+impl DesiredAccess {
     #[must_use]
     pub fn by(auth: Auth, users: &[ConclaveUser]) -> Self {
         let checked = match auth {
@@ -96,20 +96,20 @@ impl Wanted {
             Auth::Disabled => Some(false),
         };
         let living = users.iter().filter(|user| user.metadata.deletion_timestamp.is_none());
-        Self { checked, users: living.map(|user| (user.name_any(), rights(&user.spec.permissions))).collect() }
+        Self { checked, users: living.map(|user| (user.name_any(), permissions(&user.spec.permissions))).collect() }
     }
 }
 
 /// Several permissions for the same keys add up.
-fn rights(permissions: &[Permission]) -> Rights {
-    let mut rights = Rights::new();
+fn permissions(permissions: &[Permission]) -> Permissions {
+    let mut granted = Permissions::new();
     for permission in permissions {
-        let access = rights.entry(range(permission)).or_insert(permission.access);
+        let access = granted.entry(range(permission)).or_insert(permission.access);
         if *access != permission.access {
             *access = Access::ReadWrite;
         }
     }
-    rights
+    granted
 }
 
 fn range(permission: &Permission) -> Range {
@@ -137,19 +137,19 @@ pub fn is_ours(role: &str) -> bool {
 
 /// Returns the changes to apply, in order.
 #[must_use]
-pub fn changes(wanted: &Wanted, found: &Found) -> Vec<Change> {
+pub fn changes(desired: &DesiredAccess, found: &Found) -> Vec<Change> {
     let mut changes = Vec::new();
-    let nothing = Rights::new();
-    for (user, rights) in &wanted.users {
+    let nothing = Permissions::new();
+    for (user, permissions) in &desired.users {
         let role = format!("{OURS}{user}");
         let has = found.roles.get(&role);
         if has.is_none() {
             changes.push(Change::AddRole(role.clone()));
         }
         let has = has.unwrap_or(&nothing);
-        let gone = has.keys().filter(|range| !rights.contains_key(*range));
+        let gone = has.keys().filter(|range| !permissions.contains_key(*range));
         changes.extend(gone.map(|range| Change::Forbid { role: role.clone(), range: range.clone() }));
-        let new = rights.iter().filter(|(range, access)| has.get(*range) != Some(*access));
+        let new = permissions.iter().filter(|(range, access)| has.get(*range) != Some(*access));
         changes.extend(new.map(|(range, access)| Change::Permit {
             role: role.clone(),
             range: range.clone(),
@@ -159,7 +159,7 @@ pub fn changes(wanted: &Wanted, found: &Found) -> Vec<Change> {
     }
     for role in found.roles.keys() {
         let user = role.strip_prefix(OURS).unwrap_or_default();
-        if wanted.users.contains_key(user) {
+        if desired.users.contains_key(user) {
             continue;
         }
         if found.users.get(user).is_some_and(|roles| roles.contains(role)) {
@@ -167,11 +167,11 @@ pub fn changes(wanted: &Wanted, found: &Found) -> Vec<Change> {
         }
         changes.push(Change::DeleteRole(role.clone()));
     }
-    if wanted.checked == Some(true) {
+    if desired.checked == Some(true) {
         has_role(&mut changes, found, ROOT, ROOT);
         has_role(&mut changes, found, MEMBERS, ROOT);
     }
-    changes.extend(wanted.checked.filter(|checked| *checked != found.checked).map(Change::Check));
+    changes.extend(desired.checked.filter(|checked| *checked != found.checked).map(Change::Check));
     changes
 }
 
@@ -181,6 +181,6 @@ fn has_role(changes: &mut Vec<Change>, found: &Found, user: &str, role: &str) {
         changes.push(Change::AddUser(user.to_owned()));
     }
     if !roles.is_some_and(|roles| roles.contains(role)) {
-        changes.push(Change::GiveRole { user: user.to_owned(), role: role.to_owned() });
+        changes.push(Change::GrantRole { user: user.to_owned(), role: role.to_owned() });
     }
 }

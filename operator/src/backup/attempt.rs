@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use crate::{
     manifest::{PRUNE, STORE, attempt_of, is_terminal, last_end},
-    report::trouble,
+    report::problem,
     resource::{BackupPhase, BackupStatus, ConclaveBackup, ConclaveCluster, seconds},
 };
 
@@ -24,14 +24,14 @@ const WITHOUT_CLUSTER_S: u64 = 30;
 pub struct Next {
     /// Must be written before the action is taken.
     pub status: BackupStatus,
-    pub act: Act,
+    pub act: BackupAction,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Act {
+pub enum BackupAction {
     /// Wait for the next change.
-    Rest,
-    LookAgain {
+    Idle,
+    Requeue {
         after_s: u64,
     },
     MakePod {
@@ -49,70 +49,72 @@ pub fn next(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, pod: Opt
     let is_stuck = |pod: &&Pod| leaves_s(pod).is_some_and(|since_s| now_s > since_s + LEAVES_S);
     let Some(pod) = pod.filter(|pod| !is_stuck(pod)) else { return without_pod(backup, cluster, old) };
     if leaves_s(pod).is_some() {
-        return Next { status: old, act: Act::LookAgain { after_s: LEAVES_S } };
+        return Next { status: old, act: BackupAction::Requeue { after_s: LEAVES_S } };
     }
-    if old.phase.is_over() {
-        return Next { status: old, act: Act::DeletePod };
+    if old.phase.is_finished() {
+        return Next { status: old, act: BackupAction::DeletePod };
     }
     let old = BackupStatus { phase: BackupPhase::Running, ..old };
-    let told = |message: String, act| Next { status: BackupStatus { message, ..old.clone() }, act };
-    let is_over = is_terminal(pod);
-    let failed = |why: &str, at_s: u64| {
+    let reported = |message: String, act| Next { status: BackupStatus { message, ..old.clone() }, act };
+    let is_finished = is_terminal(pod);
+    let failed = |reason: &str, at_s: u64| {
         if old.attempts >= ATTEMPTS {
-            let status = given_up(&old, why);
-            return Next { status, act: Act::DeletePod };
+            let status = abandoned(&old, reason);
+            return Next { status, act: BackupAction::DeletePod };
         }
         let pause_s = FIRST_PAUSE_S * 4_u64.pow(old.attempts.clamp(1, ATTEMPTS).unsigned_abs() - 1);
-        let left_s = (at_s + pause_s).saturating_sub(now_s);
-        let act = if left_s == 0 { Act::DeletePod } else { Act::LookAgain { after_s: left_s } };
-        told(format!("attempt {} of {ATTEMPTS} failed: {why}", old.attempts), act)
+        let remaining_s = (at_s + pause_s).saturating_sub(now_s);
+        let act =
+            if remaining_s == 0 { BackupAction::DeletePod } else { BackupAction::Requeue { after_s: remaining_s } };
+        reported(format!("attempt {} of {ATTEMPTS} failed: {reason}", old.attempts), act)
     };
     match ended(pod, STORE) {
         Some(end) if end.exit_code == 0 => match stored(&old, end) {
-            Ok(status) if is_over => succeeded(status, ended(pod, PRUNE)),
-            Ok(status) => Next { status, act: Act::Rest },
-            Err(why) => failed(&why, ended_s(end)),
+            Ok(status) if is_finished => succeeded(status, ended(pod, PRUNE)),
+            Ok(status) => Next { status, act: BackupAction::Idle },
+            Err(reason) => failed(&reason, ended_s(end)),
         },
-        Some(end) => failed(&words(end), ended_s(end)),
+        Some(end) => failed(&termination_message(end), ended_s(end)),
         // The Pod was evicted or timed out, so retry without further delay.
-        None if is_over => {
+        None if is_finished => {
             let status = pod.status.as_ref();
             failed(status.and_then(|status| status.message.as_deref()).unwrap_or("its Pod was terminated"), 0)
         }
-        None => told(trouble(pod).unwrap_or_default(), Act::Rest),
+        None => reported(problem(pod).unwrap_or_default(), BackupAction::Idle),
     }
 }
 
 fn without_pod(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, old: BackupStatus) -> Next {
-    if old.phase.is_over() {
-        return Next { status: old, act: Act::Rest };
+    if old.phase.is_finished() {
+        return Next { status: old, act: BackupAction::Idle };
     }
     // The Pod was deleted during pruning, after the backup was stored.
     if old.name.is_some() {
         return succeeded(old, None);
     }
     if old.attempts >= ATTEMPTS {
-        let status = given_up(&old, "its Pod was deleted");
-        return Next { status, act: Act::Rest };
+        let status = abandoned(&old, "its Pod was deleted");
+        return Next { status, act: BackupAction::Idle };
     }
     let waits = match cluster {
         None => format!("there is no ConclaveCluster {} in this namespace", backup.spec.cluster),
         Some(cluster) if cluster.spec.hibernate => "the cluster is hibernated".to_owned(),
-        Some(_) => return Next { act: Act::MakePod { attempt: old.attempts + 1 }, status: old },
+        Some(_) => return Next { act: BackupAction::MakePod { attempt: old.attempts + 1 }, status: old },
     };
-    Next { status: BackupStatus { message: waits, ..old }, act: Act::LookAgain { after_s: WITHOUT_CLUSTER_S } }
+    Next { status: BackupStatus { message: waits, ..old }, act: BackupAction::Requeue { after_s: WITHOUT_CLUSTER_S } }
 }
 
-fn given_up(old: &BackupStatus, why: &str) -> BackupStatus {
-    let message = format!("gave up after {} attempts: {why}", old.attempts);
+fn abandoned(old: &BackupStatus, reason: &str) -> BackupStatus {
+    let message = format!("gave up after {} attempts: {reason}", old.attempts);
     BackupStatus { phase: BackupPhase::Failed, message, ..old.clone() }
 }
 
 /// `pruned` is the result of the prune container, if there was one.
 fn succeeded(status: BackupStatus, pruned: Option<&ContainerStateTerminated>) -> Next {
-    let trouble = pruned.filter(|end| end.exit_code != 0);
-    let message = trouble.map_or_else(String::new, |end| format!("cannot prune older backups: {}", words(end)));
-    Next { status: BackupStatus { phase: BackupPhase::Succeeded, message, ..status }, act: Act::DeletePod }
+    let error = pruned.filter(|end| end.exit_code != 0);
+    let message =
+        error.map_or_else(String::new, |end| format!("cannot prune older backups: {}", termination_message(end)));
+    Next { status: BackupStatus { phase: BackupPhase::Succeeded, message, ..status }, act: BackupAction::DeletePod }
 }
 
 /// The relevant fields of the manifest that conclavectl reports.
@@ -121,11 +123,11 @@ struct Manifest {
     name: String,
     created: Time,
     revision: i64,
-    archive: Archive,
+    archive: SnapshotInfo,
 }
 
 #[derive(Deserialize)]
-struct Archive {
+struct SnapshotInfo {
     bytes: i64,
 }
 
@@ -148,7 +150,7 @@ fn ended_s(end: &ContainerStateTerminated) -> u64 {
 }
 
 /// Returns the termination message on one line.
-fn words(end: &ContainerStateTerminated) -> String {
-    let said: Vec<_> = end.message.iter().flat_map(|message| message.split_whitespace()).collect();
-    if said.is_empty() { format!("exit code {}", end.exit_code) } else { said.join(" ") }
+fn termination_message(end: &ContainerStateTerminated) -> String {
+    let messages: Vec<_> = end.message.iter().flat_map(|message| message.split_whitespace()).collect();
+    if messages.is_empty() { format!("exit code {}", end.exit_code) } else { messages.join(" ") }
 }

@@ -14,5 +14,5 @@
 mod attempt;
 mod times;
 
-pub use attempt::{Act, Next, next};
+pub use attempt::{BackupAction, Next, next};
 pub use times::{Times, surplus};

@@ -50,8 +50,9 @@ fn seconds(time: &DateTime<Utc>) -> Option<u64> {
 /// Returns the names of finished backups, except the newest `limit`.
 #[must_use]
 pub fn surplus(backups: &[ConclaveBackup], limit: usize) -> Vec<String> {
-    let is_over = |backup: &&ConclaveBackup| backup.status.as_ref().is_some_and(|status| status.phase.is_over());
-    let mut over: Vec<_> = backups.iter().filter(is_over).collect();
+    let is_finished =
+        |backup: &&ConclaveBackup| backup.status.as_ref().is_some_and(|status| status.phase.is_finished());
+    let mut over: Vec<_> = backups.iter().filter(is_finished).collect();
     over.sort_by_key(|backup| Reverse(backup.creation_timestamp()));
     over.into_iter().skip(limit).map(ResourceExt::name_any).collect()
 }

@@ -10,14 +10,14 @@ use rcgen::{
     KeyPair, KeyUsagePurpose,
 };
 
-use super::shown::Facts;
+use super::identity::CertificateInfo;
 use crate::access::{MEMBERS, ROOT};
 
 const DAY_S: u64 = 24 * 60 * 60;
 /// Certificates are backdated by this much to allow for clock skew.
 pub(super) const SKEW_S: u64 = 60 * 60;
 /// CA lifetime. It is long because clients may keep the CA in files that are never updated.
-const AUTHORITY_S: u64 = 10 * 365 * DAY_S;
+const CA_LIFETIME_S: u64 = 10 * 365 * DAY_S;
 
 /// A certificate chain and its private key, in PEM format.
 #[derive(Clone)]
@@ -32,44 +32,44 @@ pub(super) struct Subject<'n> {
     pub(super) name: &'n str,
     /// `None` for a client-only certificate.
     pub(super) hosts: Option<BTreeSet<String>>,
-    pub(super) lasts_s: u64,
+    pub(super) lifetime_s: u64,
 }
 
 impl<'n> Subject<'n> {
     pub(super) fn members(hosts: BTreeSet<String>) -> Self {
-        Self { name: MEMBERS, hosts: Some(hosts), lasts_s: 90 * DAY_S }
+        Self { name: MEMBERS, hosts: Some(hosts), lifetime_s: 90 * DAY_S }
     }
 
     pub(super) fn client(name: &'n str) -> Self {
-        Self { name, hosts: None, lasts_s: 90 * DAY_S }
+        Self { name, hosts: None, lifetime_s: 90 * DAY_S }
     }
 
     /// A root identity, issued for a single reconciliation.
     pub(super) fn operator() -> Self {
-        Self { name: ROOT, hosts: None, lasts_s: SKEW_S }
+        Self { name: ROOT, hosts: None, lifetime_s: SKEW_S }
     }
 }
 
-pub(super) struct Authority {
+pub(super) struct CertificateAuthority {
     pub(super) pair: Pair,
-    pub(super) facts: Facts,
+    pub(super) info: CertificateInfo,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates a CA with a unique name, so that a certificate's issuer name identifies its CA.
     pub(super) fn new(cluster: &str, now_s: u64) -> Result<Self, Error> {
         let (params, key) =
-            (vouching(&format!("{cluster} {:016x}", rand::random::<u64>()), now_s), KeyPair::generate()?);
+            (ca_params(&format!("{cluster} {:016x}", rand::random::<u64>()), now_s), KeyPair::generate()?);
         let certificate = params.self_signed(&key)?.pem();
         Self::read(Pair { certificate, key: key.serialize_pem() }).ok_or(Error::CouldNotParseCertificate)
     }
 
     pub(super) fn read(pair: Pair) -> Option<Self> {
-        let (facts, key) = (Facts::read(&pair.certificate)?, KeyPair::from_pem(&pair.key).ok()?);
+        let (info, key) = (CertificateInfo::read(&pair.certificate)?, KeyPair::from_pem(&pair.key).ok()?);
         // The name is the only parameter that appears in issued certificates.
-        let issuer = Issuer::new(vouching(&facts.name, facts.begins_s), key);
-        Some(Self { facts, issuer, pair })
+        let issuer = Issuer::new(ca_params(&info.name, info.begins_s), key);
+        Some(Self { info, issuer, pair })
     }
 
     /// Issues a certificate. If `former` is given, it cross-signs this CA in the chain, for peers that trust only
@@ -81,32 +81,32 @@ impl Authority {
         }
         let hosts: Vec<_> = subject.hosts.into_iter().flatten().collect();
         let mut params = CertificateParams::new(hosts)?;
-        set_common(&mut params, subject.name, now_s, subject.lasts_s);
+        set_common(&mut params, subject.name, now_s, subject.lifetime_s);
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;
         let key = KeyPair::generate()?;
         let mut certificate = params.signed_by(&key, &self.issuer)?.pem();
         if let Some(former) = former {
-            certificate += &vouching(&self.facts.name, now_s).signed_by(self.issuer.key(), &former.issuer)?.pem();
+            certificate += &ca_params(&self.info.name, now_s).signed_by(self.issuer.key(), &former.issuer)?.pem();
         }
         Ok(Pair { certificate, key: key.serialize_pem() })
     }
 }
 
 /// Returns the parameters of a CA certificate.
-fn vouching(name: &str, now_s: u64) -> CertificateParams {
+fn ca_params(name: &str, now_s: u64) -> CertificateParams {
     let mut params = CertificateParams::default();
-    set_common(&mut params, name, now_s, AUTHORITY_S);
+    set_common(&mut params, name, now_s, CA_LIFETIME_S);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
 }
 
-fn set_common(params: &mut CertificateParams, name: &str, now_s: u64, lasts_s: u64) {
+fn set_common(params: &mut CertificateParams, name: &str, now_s: u64, lifetime_s: u64) {
     let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
     params.not_before = at(now_s.saturating_sub(SKEW_S)).into();
-    params.not_after = at(now_s + lasts_s).into();
+    params.not_after = at(now_s + lifetime_s).into();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     params.use_authority_key_identifier_extension = true;

@@ -2,8 +2,8 @@
 
 use super::{
     authority::{Pair, Subject},
-    kept::Kept,
-    shown::{Shown, text},
+    identity::{TlsIdentity, text},
+    stored::StoredCas,
 };
 use crate::{
     manifest::{CERTIFICATE, KEY, Names, TRUSTED},
@@ -32,8 +32,8 @@ fn of_a_client(objects: &Objects) -> Option<(String, Pair)> {
 /// Issues a certificate from the CA that all members trust, whichever bundle they have loaded.
 fn signed(objects: &Objects, now_s: u64) -> Option<(String, Pair)> {
     let names = Names::of(&objects.cluster);
-    let kept = Kept::read(objects.secret(&names.authority())?).ok()?;
-    let members = Shown::read(objects.secret(&names.members_secret())?, now_s)?;
-    let pair = kept.sign(Subject::operator(), Some(&members.facts), now_s).ok()?;
+    let kept = StoredCas::read(objects.secret(&names.ca_secret())?).ok()?;
+    let members = TlsIdentity::read(objects.secret(&names.members_secret())?, now_s)?;
+    let pair = kept.sign(Subject::operator(), Some(&members.info), now_s).ok()?;
     Some((members.trusted.into_values().collect(), pair))
 }

@@ -21,14 +21,14 @@
 mod authority;
 mod credentials;
 mod hosts;
-mod kept;
+mod identity;
 mod next;
 mod request;
-mod shown;
+mod stored;
 
 pub use credentials::credentials;
 pub use hosts::domain;
-pub use next::{Next, Standing, next};
+pub use next::{CertificateState, Next, next};
 pub use request::progress_of;
 
 /// A Secret is missing or has invalid contents.
@@ -43,5 +43,5 @@ pub enum Unusable {
     )]
     Missing { secret: String, cluster: String },
     #[error("cannot create a certificate: {0}")]
-    Unmade(#[from] rcgen::Error),
+    NotCreated(#[from] rcgen::Error),
 }

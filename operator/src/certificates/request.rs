@@ -2,7 +2,7 @@
 
 use kube::ResourceExt;
 
-use super::kept::Kept;
+use super::stored::StoredCas;
 use crate::{
     manifest::Names,
     observe::Objects,
@@ -10,14 +10,14 @@ use crate::{
 };
 
 /// Default grace period for clients.
-const UNASKED_S: u64 = 24 * 60 * 60;
+const DEFAULT_GRACE_S: u64 = 24 * 60 * 60;
 
 /// Returns the unfinished requests with their UIDs.
 fn open(operations: &[ConclaveOperation]) -> impl Iterator<Item = (String, &ConclaveOperation, &RotateAuthority)> {
     operations.iter().filter_map(|operation| {
-        let Task::RotateAuthority(asked) = &operation.spec.task else { return None };
-        let is_over = operation.status.as_ref().is_some_and(|status| status.phase.is_over());
-        Some((operation.uid().filter(|_| !is_over)?, operation, asked))
+        let Task::RotateAuthority(requested) = &operation.spec.task else { return None };
+        let is_finished = operation.status.as_ref().is_some_and(|status| status.phase.is_finished());
+        Some((operation.uid().filter(|_| !is_finished)?, operation, requested))
     })
 }
 
@@ -31,24 +31,26 @@ pub(super) fn next(operations: &[ConclaveOperation], last: Option<&str>) -> Opti
 
 /// Returns how long clients have to load certificates from the new CA.
 pub(super) fn client_s(operations: &[ConclaveOperation], last: Option<&str>) -> u64 {
-    let asked = open(operations).find(|(uid, ..)| Some(uid.as_str()) == last);
-    asked.map_or(UNASKED_S, |(.., asked)| asked.client_seconds.unsigned_abs().into())
+    let request = open(operations).find(|(uid, ..)| Some(uid.as_str()) == last);
+    request.map_or(DEFAULT_GRACE_S, |(.., request)| request.client_seconds.unsigned_abs().into())
 }
 
 /// Returns the status of a CA rotation request.
 #[must_use]
 pub fn progress_of(operation: &ConclaveOperation, objects: &Objects, now_s: u64) -> OperationStatus {
-    let told = |phase, message: &str| OperationStatus::at(now_s, phase, message.to_owned());
+    let reported = |phase, message: &str| OperationStatus::at(now_s, phase, message.to_owned());
     if objects.cluster.spec.tls.mode != TlsMode::Auto {
-        return told(Phase::Rejected, "the operator manages a CA only when `tls.mode` is Auto");
+        return reported(Phase::Rejected, "the operator manages a CA only when `tls.mode` is Auto");
     }
-    let secret = objects.secret(&Names::of(&objects.cluster).authority());
-    let kept = secret.and_then(|secret| Kept::read(secret).ok()).filter(|kept| kept.request == operation.uid());
+    let secret = objects.secret(&Names::of(&objects.cluster).ca_secret());
+    let kept = secret.and_then(|secret| StoredCas::read(secret).ok()).filter(|kept| kept.request == operation.uid());
     match kept {
-        None => told(Phase::Pending, "waiting for an earlier rotation to finish"),
-        Some(Kept { former: Some(_), .. }) => {
-            told(Phase::Running, "see the cluster's CertificatesReady condition for progress")
+        None => reported(Phase::Pending, "waiting for an earlier rotation to finish"),
+        Some(StoredCas { former: Some(_), .. }) => {
+            reported(Phase::Running, "see the cluster's CertificatesReady condition for progress")
         }
-        Some(_) => told(Phase::Succeeded, "all certificates come from the new CA, and the old CA is no longer trusted"),
+        Some(_) => {
+            reported(Phase::Succeeded, "all certificates come from the new CA, and the old CA is no longer trusted")
+        }
     }
 }

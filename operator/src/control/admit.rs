@@ -16,30 +16,30 @@ use kube::{
 
 use super::{
     Operator,
-    backups::{after_failure, note},
+    backups::{after_failure, update_status},
     caches::{Cluster, api},
-    look::Look,
+    error::ReconcileError,
+    observation::Observation,
     passwords::Passwords,
-    refusal::Refusal,
 };
 use crate::{
-    access::{ROOT, Standing, Wanted, changes},
+    access::{DesiredAccess, ROOT, UserState, changes},
     certificates::credentials,
     manifest::Names,
-    members::{Led, admit, rights},
+    members::{LeaderView, admit, permissions},
     plan::{ClusterId, Stage},
     report,
     resource::{Auth, ConclaveUser},
 };
 
 /// Interval between checks for manual changes. A check costs one request per user and role.
-const AGAIN_S: u64 = 600;
+const RECHECK_INTERVAL_S: u64 = 600;
 
 /// The auth state last applied to a cluster. It is rechecked periodically and when the desired state changes.
 #[derive(Clone)]
 pub(super) struct Admitted {
     cluster: ClusterId,
-    wanted: Wanted,
+    desired: DesiredAccess,
     passwords: Passwords,
     checked: bool,
     until_s: u64,
@@ -50,59 +50,63 @@ impl Operator {
     ///
     /// # Errors
     /// Fails if a status cannot be written, or `auth` or root's password cannot be applied.
-    pub(super) async fn admit(&self, look: &Look, admitted: &mut Option<Admitted>) -> Result<(), Refusal> {
-        let Look { objects, answers, seen } = look;
+    pub(super) async fn admit(
+        &self,
+        observation: &Observation,
+        admitted: &mut Option<Admitted>,
+    ) -> Result<(), ReconcileError> {
+        let Observation { objects, responses, observed } = observation;
         let mut failures = BTreeMap::new();
-        let standing = match &answers.led {
-            _ if objects.cluster.spec.paused || objects.cluster.spec.hibernate => Standing::Suspended,
-            Some(led) if matches!(seen.status.stage, Stage::Running { .. }) => {
-                match self.compare(look, led, admitted, &mut failures).await {
-                    Ok(true) => Standing::Known,
-                    Ok(false) => Standing::Unchecked,
-                    Err(refusal) => {
+        let state = match &responses.leader_view {
+            _ if objects.cluster.spec.paused || objects.cluster.spec.hibernate => UserState::Suspended,
+            Some(leader_view) if matches!(observed.status.stage, Stage::Running { .. }) => {
+                match self.compare(observation, leader_view, admitted, &mut failures).await {
+                    Ok(true) => UserState::Known,
+                    Ok(false) => UserState::Unchecked,
+                    Err(error) => {
                         if objects.cluster.spec.auth != Auth::Unmanaged {
-                            failures.insert(ROOT.to_owned(), format!("cannot apply `auth`: {refusal}"));
+                            failures.insert(ROOT.to_owned(), format!("cannot apply `auth`: {error}"));
                         }
-                        Standing::Refused(refusal.to_string())
+                        UserState::Rejected(error.to_string())
                     }
                 }
             }
-            _ => Standing::Refused("the cluster is not available yet".to_owned()),
+            _ => UserState::Rejected("the cluster is not available yet".to_owned()),
         };
         for user in objects.users.iter().filter(|user| user.metadata.deletion_timestamp.is_none()) {
             let secret = Names::of(&objects.cluster).user_secret(&user.name_any());
             let secret = objects.secret(&secret).map(ResourceExt::name_any);
-            let standing = failures.remove(&user.name_any()).map_or_else(|| standing.clone(), Standing::Refused);
-            tell(&self.client, user, &standing, secret).await?;
+            let state = failures.remove(&user.name_any()).map_or_else(|| state.clone(), UserState::Rejected);
+            write_status(&self.client, user, &state, secret).await?;
         }
-        failures.remove(ROOT).map_or(Ok(()), |why| Err(Refusal::Auth(why)))
+        failures.remove(ROOT).map_or(Ok(()), |reason| Err(ReconcileError::Auth(reason)))
     }
 
     /// Applies the missing changes, and returns whether auth is enabled afterwards.
     async fn compare(
         &self,
-        look: &Look,
-        led: &Led,
+        observation: &Observation,
+        leader_view: &LeaderView,
         admitted: &mut Option<Admitted>,
         failures: &mut BTreeMap<String, String>,
-    ) -> Result<bool, Refusal> {
-        let (cluster, now_s) = (&look.objects.cluster, look.seen.now_s);
-        let wanted = Wanted::by(cluster.spec.auth, &look.objects.users);
-        let declared = Passwords::declared(&look.objects);
-        admitted.take_if(|last| last.cluster != led.cluster || now_s >= last.until_s);
+    ) -> Result<bool, ReconcileError> {
+        let (cluster, now_s) = (&observation.objects.cluster, observation.observed.now_s);
+        let desired = DesiredAccess::by(cluster.spec.auth, &observation.objects.users);
+        let declared = Passwords::declared(&observation.objects);
+        admitted.take_if(|last| last.cluster != leader_view.cluster || now_s >= last.until_s);
         if let Some(last) =
-            admitted.as_ref().filter(|last| last.wanted == wanted && (!last.checked || last.passwords == declared))
+            admitted.as_ref().filter(|last| last.desired == desired && (!last.checked || last.passwords == declared))
         {
             return Ok(last.checked);
         }
         let last = admitted.take();
-        let tls = credentials(&look.objects, now_s);
-        let found = rights(&led.url, tls.as_ref()).await?;
-        let changes = changes(&wanted, &found);
+        let tls = credentials(&observation.objects, now_s);
+        let found = permissions(&leader_view.url, tls.as_ref()).await?;
+        let changes = changes(&desired, &found);
         if !changes.is_empty() {
             let count = changes.len();
-            admit(&led.url, tls.as_ref(), changes).await?;
-            self.metrics.took("RightsChanged");
+            admit(&leader_view.url, tls.as_ref(), changes).await?;
+            self.metrics.record_step("RightsChanged");
             tracing::info!(
                 namespace = cluster.namespace(),
                 cluster = cluster.name_any(),
@@ -110,27 +114,27 @@ impl Operator {
                 "changed users and roles"
             );
         }
-        let checked = wanted.checked.unwrap_or(found.checked);
-        let (mut passwords, until_s) =
-            last.map_or_else(|| (Passwords::default(), now_s + AGAIN_S), |last| (last.passwords, last.until_s));
+        let checked = desired.checked.unwrap_or(found.checked);
+        let (mut passwords, until_s) = last
+            .map_or_else(|| (Passwords::default(), now_s + RECHECK_INTERVAL_S), |last| (last.passwords, last.until_s));
         if checked {
-            *failures = declared.apply(&mut passwords, &led.url, tls.as_ref(), &found).await;
+            *failures = declared.apply(&mut passwords, &leader_view.url, tls.as_ref(), &found).await;
         }
-        *admitted = Some(Admitted { cluster: led.cluster, wanted, passwords, checked, until_s });
+        *admitted = Some(Admitted { cluster: leader_view.cluster, desired, passwords, checked, until_s });
         Ok(checked)
     }
 }
 
 /// Writes the status if it has changed.
-async fn tell(
+async fn write_status(
     client: &Client,
     user: &ConclaveUser,
-    standing: &Standing,
+    state: &UserState,
     secret: Option<String>,
-) -> Result<(), Refusal> {
-    let new = report::user(user, standing, secret, &Time(Timestamp::now()));
+) -> Result<(), ReconcileError> {
+    let new = report::user(user, state, secret, &Time(Timestamp::now()));
     if user.status.as_ref() != Some(&new) {
-        note(client, user, &new).await?;
+        update_status(client, user, &new).await?;
     }
     Ok(())
 }
@@ -145,18 +149,18 @@ pub(super) async fn run(
 ) {
     Controller::new(api::<ConclaveUser>(&client, namespace), watcher::Config::default())
         .graceful_shutdown_on(stop)
-        .run(look, after_failure, Arc::new((client, clusters)))
+        .run(reconcile, after_failure, Arc::new((client, clusters)))
         .for_each(async |_| ())
         .await;
 }
 
-async fn look(user: Arc<ConclaveUser>, around: Arc<(Client, Store<Cluster>)>) -> Result<Action, Refusal> {
-    let (client, clusters) = &*around;
+async fn reconcile(user: Arc<ConclaveUser>, context: Arc<(Client, Store<Cluster>)>) -> Result<Action, ReconcileError> {
+    let (client, clusters) = &*context;
     // The store's writer lives as long as the loops.
     _ = clusters.wait_until_ready().await;
     let cluster = ObjectRef::new(&user.spec.cluster).within(&user.namespace().unwrap_or_default());
     if clusters.get(&cluster).is_none() && user.metadata.deletion_timestamp.is_none() {
-        tell(client, &user, &Standing::NoCluster, None).await?;
+        write_status(client, &user, &UserState::NoCluster, None).await?;
     }
     Ok(Action::await_change())
 }

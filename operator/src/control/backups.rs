@@ -22,14 +22,14 @@ use serde_json::json;
 
 use super::{
     caches::{Cluster, api, watched},
+    error::ReconcileError,
     now_s,
     ownership::explain,
     platform::Platform,
-    refusal::Refusal,
     schedules,
 };
 use crate::{
-    backup::{Act, next},
+    backup::{BackupAction, next},
     manifest::{self, BACKUP, attempt_of},
     report,
     resource::{BackupStatus, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster},
@@ -62,43 +62,43 @@ pub(super) async fn run(
             .graceful_shutdown_on(stop.clone())
             .run(take, after_failure, Arc::clone(&backups));
     let schedules = api::<DeserializeGuard<ConclaveBackupSchedule>>(&client, namespace);
-    let made = Controller::new(schedules, watcher::Config::default()).graceful_shutdown_on(stop).run(
+    let created = Controller::new(schedules, watcher::Config::default()).graceful_shutdown_on(stop).run(
         make,
         after_failure,
         backups,
     );
-    tokio::join!(taken.for_each(async |_| ()), made.for_each(async |_| ()));
+    tokio::join!(taken.for_each(async |_| ()), created.for_each(async |_| ()));
 }
 
 fn backup_of(pod: &Pod) -> Option<&str> {
     pod.labels().get(BACKUP).map(String::as_str)
 }
 
-pub(super) fn after_failure<K, C>(object: Arc<K>, refusal: &Refusal, _: Arc<C>) -> Action
+pub(super) fn after_failure<K, C>(object: Arc<K>, error: &ReconcileError, _: Arc<C>) -> Action
 where
     K: Resource<DynamicType = ()>,
 {
-    if refusal.is_stale() {
+    if error.is_stale() {
         return Action::requeue(ONCE_MORE);
     }
     let (kind, namespace, name) = (K::kind(&()), object.namespace(), object.name_any());
-    tracing::warn!(%kind, namespace, name, %refusal, "reconciliation failed");
+    tracing::warn!(%kind, namespace, name, %error, "reconciliation failed");
     Action::requeue(AFTER_A_FAILURE)
 }
 
 async fn make(
     schedule: Arc<DeserializeGuard<ConclaveBackupSchedule>>,
     backups: Arc<Backups>,
-) -> Result<Action, Refusal> {
-    schedules::look(&backups, read(&schedule)?).await
+) -> Result<Action, ReconcileError> {
+    schedules::reconcile(&backups, read(&schedule)?).await
 }
 
-async fn take(backup: Arc<DeserializeGuard<ConclaveBackup>>, backups: Arc<Backups>) -> Result<Action, Refusal> {
-    backups.look(read(&backup)?).await
+async fn take(backup: Arc<DeserializeGuard<ConclaveBackup>>, backups: Arc<Backups>) -> Result<Action, ReconcileError> {
+    backups.reconcile(read(&backup)?).await
 }
 
-fn read<K>(guarded: &DeserializeGuard<K>) -> Result<&K, Refusal> {
-    guarded.0.as_ref().map_err(|invalid| Refusal::Invalid(invalid.error.clone()))
+fn read<K>(guarded: &DeserializeGuard<K>) -> Result<&K, ReconcileError> {
+    guarded.0.as_ref().map_err(|invalid| ReconcileError::Invalid(invalid.error.clone()))
 }
 
 impl Backups {
@@ -107,7 +107,7 @@ impl Backups {
         self.clusters.get(&ObjectRef::new(name).within(namespace))?.0.clone().ok()
     }
 
-    async fn look(&self, backup: &ConclaveBackup) -> Result<Action, Refusal> {
+    async fn reconcile(&self, backup: &ConclaveBackup) -> Result<Action, ReconcileError> {
         if backup.metadata.deletion_timestamp.is_some() {
             return Ok(Action::await_change());
         }
@@ -116,23 +116,23 @@ impl Backups {
         let namespace = backup.namespace().unwrap_or_default();
         let cluster = self.cluster(&namespace, &backup.spec.cluster).await;
         let cluster = cluster.as_ref();
-        let is_its = |pod: &Pod| {
+        let is_owned = |pod: &Pod| {
             pod.metadata.namespace == backup.metadata.namespace && backup_of(pod) == backup.metadata.name.as_deref()
         };
-        let pod = self.pods.state_filter(is_its).into_iter().max_by_key(|pod| attempt_of(pod));
+        let pod = self.pods.state_filter(is_owned).into_iter().max_by_key(|pod| attempt_of(pod));
         let next = next(backup, cluster, pod.as_deref(), now_s());
         let status = report::backup(backup, next.status, &Time(Timestamp::now()));
         if Some(&status) != backup.status.as_ref() {
-            note(&self.client, backup, &status).await?;
+            update_status(&self.client, backup, &status).await?;
         }
         match (next.act, pod, cluster) {
-            (Act::LookAgain { after_s }, ..) => return Ok(Action::requeue(Duration::from_secs(after_s))),
-            (Act::DeletePod, Some(pod), _) => {
+            (BackupAction::Requeue { after_s }, ..) => return Ok(Action::requeue(Duration::from_secs(after_s))),
+            (BackupAction::DeletePod, Some(pod), _) => {
                 let pods: Api<Pod> = Api::namespaced(self.client.clone(), &namespace);
                 let only = Preconditions { uid: pod.uid(), resource_version: None };
                 pods.delete(&pod.name_any(), &DeleteParams::default().preconditions(only)).await?;
             }
-            (Act::MakePod { attempt }, _, Some(cluster)) => self.begin(cluster, backup, attempt).await?,
+            (BackupAction::MakePod { attempt }, _, Some(cluster)) => self.begin(cluster, backup, attempt).await?,
             _ => {}
         }
         Ok(Action::await_change())
@@ -140,11 +140,16 @@ impl Backups {
 
     /// Creates the backup Pod, unless the resource has changed since the decision. This avoids repeating a finished
     /// backup.
-    async fn begin(&self, cluster: &ConclaveCluster, backup: &ConclaveBackup, attempt: i32) -> Result<(), Refusal> {
+    async fn begin(
+        &self,
+        cluster: &ConclaveCluster,
+        backup: &ConclaveBackup,
+        attempt: i32,
+    ) -> Result<(), ReconcileError> {
         let namespace = backup.namespace().unwrap_or_default();
         let backups: Api<ConclaveBackup> = Api::namespaced(self.client.clone(), &namespace);
         if backups.get(&backup.name_any()).await?.resource_version() != backup.resource_version() {
-            return Err(Refusal::Stale);
+            return Err(ReconcileError::Stale);
         }
         let (pod, default_resources) =
             (manifest::backup(cluster, backup, attempt), backup.spec.pod.resources.is_none());
@@ -152,20 +157,20 @@ impl Backups {
             .platform
             .create_pod(&self.client, cluster, pod.clone(), default_resources, &PostParams::default())
             .await;
-        let Err(refusal) = explain(&self.client, &pod, BACKUP, created).await else { return Ok(()) };
+        let Err(error) = explain(&self.client, &pod, BACKUP, created).await else { return Ok(()) };
         // Show causes such as a quota, a missing permission or a missing service account in the status.
         let old = backup.status.clone().unwrap_or_default();
-        let status = BackupStatus { message: refusal.to_string(), ..old.clone() };
+        let status = BackupStatus { message: error.to_string(), ..old.clone() };
         let status = report::backup(backup, status, &Time(Timestamp::now()));
-        if !refusal.is_stale() && status != old {
-            note(&self.client, backup, &status).await?;
+        if !error.is_stale() && status != old {
+            update_status(&self.client, backup, &status).await?;
         }
-        Err(refusal)
+        Err(error)
     }
 }
 
 /// Writes the status, provided the object has not changed since it was read.
-pub(super) async fn note<K, S>(client: &Client, object: &K, status: &S) -> Result<(), Refusal>
+pub(super) async fn update_status<K, S>(client: &Client, object: &K, status: &S) -> Result<(), ReconcileError>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned,
     S: Serialize,

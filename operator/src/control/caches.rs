@@ -67,7 +67,7 @@ impl Caches {
             .then(|| watched::<Node, _>(Api::all(client.clone()), watcher::Config::default(), by_label))
             .unzip();
         let (operations, operation_changes) = watched(api(client, namespace), watcher::Config::default(), by_name);
-        let (users, user_changes) = watched(api(client, namespace), watcher::Config::default(), by_wish);
+        let (users, user_changes) = watched(api(client, namespace), watcher::Config::default(), desired_cluster);
         let changes = stream::select_all([
             pod_changes.boxed(),
             claim_changes.boxed(),
@@ -106,7 +106,7 @@ impl Caches {
         let claims = of(&self.claims, by_label, cluster);
         let operations = of(&self.operations, by_name, cluster);
         let secrets = of(&self.secrets, by_label, cluster);
-        let users = of(&self.users, by_wish, cluster);
+        let users = of(&self.users, desired_cluster, cluster);
         Objects { cluster: cluster.clone(), pods, claims, secrets, operations, users, nodes }
     }
 }
@@ -120,27 +120,27 @@ fn by_name(operation: &ConclaveOperation) -> Option<&str> {
     Some(&operation.spec.cluster)
 }
 
-fn by_wish(user: &ConclaveUser) -> Option<&str> {
+fn desired_cluster(user: &ConclaveUser) -> Option<&str> {
     Some(&user.spec.cluster)
 }
 
 /// Returns the objects that belong to `cluster`.
-fn of<K>(store: &Store<K>, whose: fn(&K) -> Option<&str>, cluster: &ConclaveCluster) -> Vec<K>
+fn of<K>(store: &Store<K>, owner_of: fn(&K) -> Option<&str>, cluster: &ConclaveCluster) -> Vec<K>
 where
     K: Resource<DynamicType = ()> + Clone + 'static,
 {
     let name = cluster.name_any();
-    let is_its =
-        |object: &K| object.meta().namespace == cluster.metadata.namespace && whose(object) == Some(name.as_str());
-    store.state_filter(is_its).into_iter().map(Arc::unwrap_or_clone).collect()
+    let is_owned =
+        |object: &K| object.meta().namespace == cluster.metadata.namespace && owner_of(object) == Some(name.as_str());
+    store.state_filter(is_owned).into_iter().map(Arc::unwrap_or_clone).collect()
 }
 
-/// Watches and caches objects, dropping managed fields to save memory. `whose` returns the name of the resource that an
+/// Watches and caches objects, dropping managed fields to save memory. `owner_of` returns the name of the resource that an
 /// object affects.
 pub(super) fn watched<K, O>(
     api: Api<K>,
     config: watcher::Config,
-    whose: fn(&K) -> Option<&str>,
+    owner_of: fn(&K) -> Option<&str>,
 ) -> (Store<K>, impl Stream<Item = ObjectRef<O>> + Send)
 where
     K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + Sync + 'static,
@@ -154,7 +154,7 @@ where
         .touched_objects()
         .filter_map(move |changed| {
             std::future::ready(match changed {
-                Ok(object) => whose(&object)
+                Ok(object) => owner_of(&object)
                     .zip(object.meta().namespace.as_deref())
                     .map(|(name, namespace)| ObjectRef::new(name).within(namespace)),
                 Err(error) => {

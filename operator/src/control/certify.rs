@@ -7,9 +7,9 @@ use kube::{
     runtime::events::EventType,
 };
 
-use super::{Operator, now_s, ownership::explain, refusal::Refusal};
+use super::{Operator, error::ReconcileError, now_s, ownership::explain};
 use crate::{
-    certificates::{Next, Standing, credentials, next},
+    certificates::{CertificateState, Next, credentials, next},
     manifest::{CLUSTER, Names},
     members::loaded,
     observe::Objects,
@@ -24,22 +24,24 @@ impl Operator {
     ///
     /// # Errors
     /// Fails if the API server rejects a request or manual intervention is needed.
-    pub(super) async fn certify(&self, objects: &mut Objects) -> Result<Standing, Refusal> {
+    pub(super) async fn certify(&self, objects: &mut Objects) -> Result<CertificateState, ReconcileError> {
         let namespace = objects.cluster.namespace().unwrap_or_default();
         let api: Api<Secret> = Api::namespaced(self.client.clone(), &namespace);
-        let mut said = None;
+        let mut message = None;
         for _ in 0..ROUNDS + 3 * objects.users.len() {
-            match next(objects, &self.domain, now_s(), said.as_ref())? {
-                Next::Ask => said = Some(loaded(objects.doors(), credentials(objects, now_s()).as_ref()).await),
-                Next::Write { secret, why } => {
+            match next(objects, &self.domain, now_s(), message.as_ref())? {
+                Next::QueryMembers => {
+                    message = Some(loaded(objects.client_urls(), credentials(objects, now_s()).as_ref()).await)
+                }
+                Next::Write { secret, reason } => {
                     let name = secret.name_any();
                     let written = match secret.resource_version() {
                         Some(_) => api.replace(&name, &PostParams::default(), &secret).await,
                         None => api.create(&PostParams::default(), &secret).await,
                     };
-                    said = None;
+                    message = None;
                     let written = match explain(&self.client, &*secret, CLUSTER, written).await {
-                        Err(refusal) if refusal.is_stale() => {
+                        Err(error) if error.is_stale() => {
                             let ours = ListParams::default().labels(&Names::of(&objects.cluster).query());
                             objects.secrets = api.list(&ours).await?.items;
                             continue;
@@ -48,14 +50,14 @@ impl Operator {
                     };
                     objects.secrets.retain(|old| old.name_any() != name);
                     objects.secrets.push(written);
-                    self.metrics.took("SecretWritten");
-                    tracing::info!(namespace, secret = name, why, "wrote certificates");
-                    let note = format!("{name}: {why}");
+                    self.metrics.record_step("SecretWritten");
+                    tracing::info!(namespace, secret = name, reason, "wrote certificates");
+                    let note = format!("{name}: {reason}");
                     self.publish(&objects.cluster.metadata, EventType::Normal, "SecretWritten", &note).await;
                 }
-                Next::Rest(standing) => return Ok(standing),
+                Next::Idle(state) => return Ok(state),
             }
         }
-        Err(Refusal::Stale)
+        Err(ReconcileError::Stale)
     }
 }

@@ -6,10 +6,10 @@ use kube::{
     api::{DeleteParams, ListParams, PostParams, Preconditions},
 };
 
-use super::{backups::Backups, ownership::explain, refusal::Refusal, schedules::Report};
+use super::{backups::Backups, error::ReconcileError, ownership::explain, schedules::Report};
 use crate::{
     manifest::{self, APPLIED, SCHEDULE, is_terminal},
-    report::{Readiness, is_ready, last_words, trouble},
+    report::{Readiness, is_ready, problem, termination_messages},
     resource::ConclaveBackupSchedule,
 };
 
@@ -17,19 +17,22 @@ const STARTING_POLL_S: u64 = 3;
 const RUNNING_POLL_S: u64 = 15;
 
 /// Returns None if the schedule is suspended or not continuous, and has no Pod left.
-pub(super) async fn reconcile(backups: &Backups, schedule: &ConclaveBackupSchedule) -> Result<Option<Report>, Refusal> {
+pub(super) async fn reconcile(
+    backups: &Backups,
+    schedule: &ConclaveBackupSchedule,
+) -> Result<Option<Report>, ReconcileError> {
     let pending = |message: &str| Ok(Some(Report::new(Readiness::Reconciling, "Pending", message, STARTING_POLL_S)));
     let namespace = schedule.namespace().unwrap_or_default();
     let cluster = backups.cluster(&namespace, &schedule.spec.cluster).await;
     let intervals = schedule.spec.continuous.filter(|_| !schedule.spec.suspend);
     let awake = cluster.as_ref().filter(|cluster| !cluster.spec.hibernate);
-    let wanted = awake.zip(intervals).map(|(cluster, intervals)| manifest::continuous(cluster, schedule, intervals));
+    let desired = awake.zip(intervals).map(|(cluster, intervals)| manifest::continuous(cluster, schedule, intervals));
 
     let api: Api<Pod> = Api::namespaced(backups.client.clone(), &namespace);
     let pods = api.list(&ListParams::default().labels(&format!("{SCHEDULE}={}", schedule.name_any()))).await?.items;
     if let Some(pod) = pods.iter().find(|pod| pod.annotations().contains_key(APPLIED)) {
         let is_current =
-            wanted.is_some_and(|wanted| wanted.annotations().get(APPLIED) == pod.annotations().get(APPLIED));
+            desired.is_some_and(|desired| desired.annotations().get(APPLIED) == pod.annotations().get(APPLIED));
         if !is_current || is_terminal(pod) || pod.metadata.deletion_timestamp.is_some() {
             let only = Preconditions { uid: pod.uid(), resource_version: None };
             api.delete(&pod.name_any(), &DeleteParams::default().preconditions(only)).await?;
@@ -37,7 +40,7 @@ pub(super) async fn reconcile(backups: &Backups, schedule: &ConclaveBackupSchedu
         }
         if !is_ready(pod) {
             return pending(
-                last_words(&pods).or_else(|| trouble(pod)).as_deref().unwrap_or("the backup Pod is starting"),
+                termination_messages(&pods).or_else(|| problem(pod)).as_deref().unwrap_or("the backup Pod is starting"),
             );
         }
         return Ok(Some(Report::new(
@@ -51,7 +54,7 @@ pub(super) async fn reconcile(backups: &Backups, schedule: &ConclaveBackupSchedu
         return Ok(None);
     }
     let Some(cluster) = &cluster else { return pending("the cluster does not exist") };
-    let Some(pod) = wanted else {
+    let Some(pod) = desired else {
         return Ok(Some(Report::new(Readiness::Suspended, "Suspended", "the cluster is hibernated", RUNNING_POLL_S)));
     };
     if !cluster

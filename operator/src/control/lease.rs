@@ -12,16 +12,16 @@ use kube::{Api, Client, api::PostParams};
 use tokio::time::{Instant, sleep};
 
 /// The lease expires if it is not renewed for this long.
-const LASTS: Duration = Duration::from_secs(15);
+const LEASE_DURATION: Duration = Duration::from_secs(15);
 /// A leader that cannot renew for this long stops, before another operator can take over.
-const GIVES_UP: Duration = Duration::from_secs(10);
+const RENEW_DEADLINE: Duration = Duration::from_secs(10);
 const RENEWS: Duration = Duration::from_secs(3);
-const LOOKS: Duration = Duration::from_secs(2);
+const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
 pub struct Lease {
     api: Api<Record>,
     name: String,
-    me: String,
+    identity: String,
     /// The last observed record and when it first appeared. The record's own timestamps come from another clock and are
     /// not trusted.
     seen: Option<(LeaseSpec, Instant)>,
@@ -33,40 +33,40 @@ pub struct Lease {
 pub struct Lost;
 
 impl Lease {
-    /// `me` must be unique to this process.
+    /// `identity` must be unique to this process.
     #[must_use]
-    pub fn new(client: &Client, namespace: &str, name: &str, me: &str) -> Self {
+    pub fn new(client: &Client, namespace: &str, name: &str, identity: &str) -> Self {
         let api = Api::namespaced(client.clone(), namespace);
-        Self { api, name: name.to_owned(), me: me.to_owned(), seen: None }
+        Self { api, name: name.to_owned(), identity: identity.to_owned(), seen: None }
     }
 
     /// Waits until this process is the leader.
     pub async fn acquire(&mut self) {
-        let mut told = None;
+        let mut reported = None;
         loop {
             match self.hold().await {
                 Ok(true) => return,
                 Ok(false) => {
                     let holder = self.seen.as_ref().and_then(|(spec, _)| spec.holder_identity.clone());
-                    if told != holder {
+                    if reported != holder {
                         tracing::info!(holder, "another operator holds the lease; waiting");
-                        told = holder;
+                        reported = holder;
                     }
                 }
                 Err(error) => tracing::warn!(%error, "cannot acquire the lease"),
             }
-            sleep(LOOKS).await;
+            sleep(RETRY_PERIOD).await;
         }
     }
 
     /// Renews the lease until it is lost or renewal has failed for too long.
     pub async fn keep(&mut self) -> Lost {
         let mut renewed = Instant::now();
-        while renewed.elapsed() < GIVES_UP {
+        while renewed.elapsed() < RENEW_DEADLINE {
             sleep(RENEWS).await;
-            let began = Instant::now();
+            let started = Instant::now();
             match tokio::time::timeout(RENEWS, self.hold()).await {
-                Ok(Ok(true)) => renewed = began,
+                Ok(Ok(true)) => renewed = started,
                 Ok(Ok(false)) => break,
                 Ok(Err(error)) => tracing::warn!(%error, "cannot renew the lease"),
                 Err(_) => tracing::warn!("cannot renew the lease: timed out"),
@@ -79,7 +79,7 @@ impl Lease {
     pub async fn release(mut self) {
         let Ok(Some(mut record)) = self.api.get_opt(&self.name).await else { return };
         let spec = record.spec.get_or_insert_default();
-        if spec.holder_identity.as_ref() == Some(&self.me) {
+        if spec.holder_identity.as_ref() == Some(&self.identity) {
             spec.holder_identity = None;
             self.seen = None;
             _ = self.api.replace(&self.name, &PostParams::default(), &record).await;
@@ -94,12 +94,12 @@ impl Lease {
             return won(self.api.create(&PostParams::default(), &record).await);
         };
         let spec = record.spec.unwrap_or_default();
-        if self.seen.as_ref().is_none_or(|(seen, _)| *seen != spec) {
+        if self.seen.as_ref().is_none_or(|(observed, _)| *observed != spec) {
             self.seen = Some((spec.clone(), Instant::now()));
         }
-        let is_over = self.seen.as_ref().is_some_and(|(_, since)| since.elapsed() >= LASTS);
-        let is_free = spec.holder_identity.as_ref().is_none_or(|holder| holder.is_empty() || *holder == self.me);
-        if !is_free && !is_over {
+        let is_finished = self.seen.as_ref().is_some_and(|(_, since)| since.elapsed() >= LEASE_DURATION);
+        let is_free = spec.holder_identity.as_ref().is_none_or(|holder| holder.is_empty() || *holder == self.identity);
+        if !is_free && !is_finished {
             return Ok(false);
         }
         record.spec = Some(self.renewed(&spec));
@@ -108,10 +108,10 @@ impl Lease {
 
     fn renewed(&self, old: &LeaseSpec) -> LeaseSpec {
         let now = Some(MicroTime(Timestamp::now()));
-        let is_mine = old.holder_identity.as_ref() == Some(&self.me);
+        let is_mine = old.holder_identity.as_ref() == Some(&self.identity);
         LeaseSpec {
-            holder_identity: Some(self.me.clone()),
-            lease_duration_seconds: i32::try_from(LASTS.as_secs()).ok(),
+            holder_identity: Some(self.identity.clone()),
+            lease_duration_seconds: i32::try_from(LEASE_DURATION.as_secs()).ok(),
             acquire_time: if is_mine { old.acquire_time.clone() } else { now.clone() },
             lease_transitions: Some(old.lease_transitions.unwrap_or(0) + i32::from(!is_mine)),
             renew_time: now,

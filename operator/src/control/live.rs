@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, Client, api::ListParams};
 
-use super::refusal::FORBIDDEN;
+use super::error::FORBIDDEN;
 use crate::{
     manifest::Names,
     observe::{Objects, node_of},
@@ -44,7 +44,7 @@ pub async fn read_namespaced(client: &Client, namespace: &str, name: &str) -> Re
 /// The nodes that these Pods run on. A node that may not be read counts as present, without labels.
 ///
 /// # Errors
-/// If the API server does not answer, or refuses.
+/// Fails if the API server is unreachable or rejects a request.
 pub async fn nodes(client: &Client, pods: &[Pod]) -> Result<BTreeMap<String, Node>, kube::Error> {
     let names: BTreeSet<_> = pods.iter().filter_map(node_of).collect();
     let api: Api<Node> = Api::all(client.clone());

@@ -19,22 +19,22 @@ mod backups;
 mod caches;
 mod certify;
 mod continuous;
+mod error;
 mod lease;
 mod live;
-mod look;
+mod observation;
 mod ownership;
 mod pass;
 mod passwords;
 mod platform;
-mod refusal;
 mod schedules;
 mod status;
 mod steps;
-mod surroundings;
+mod supporting;
 
 pub use lease::{Lease, Lost};
 pub use live::{nodes, read, read_namespaced};
-pub use look::Look;
+pub use observation::Observation;
 
 use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
 
@@ -53,20 +53,22 @@ use kube::{
 };
 use tokio::sync::Mutex;
 
-use crate::{certificates::domain, members::Silences, metrics::Metrics, observe::Backoff, resource::ConclaveCluster};
+use crate::{
+    certificates::domain, members::UnreachableSince, metrics::Metrics, observe::Backoff, resource::ConclaveCluster,
+};
 use admit::Admitted;
 use caches::Caches;
-use look::now_s;
+use error::ReconcileError;
+use observation::now_s;
 use platform::Platform;
-use refusal::Refusal;
 
 /// Maximum number of concurrent reconciliations. They mostly wait for members.
-const AT_ONCE: u16 = 16;
+const CONCURRENCY: u16 = 16;
 /// Maximum back-off after repeated failures.
-const LONGEST_PAUSE: Duration = Duration::from_secs(120);
+const MAX_PAUSE: Duration = Duration::from_secs(120);
 
 /// Retry delay when clusters cannot be listed.
-const ASKS_AGAIN: Duration = Duration::from_secs(1);
+const LIST_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Namespace and name.
 type Key = (String, String);
@@ -86,7 +88,7 @@ struct Operator {
 /// In-memory state for one cluster. It is safe to lose on restart.
 #[derive(Clone, Default)]
 struct Memory {
-    silences: Silences,
+    unreachable: UnreachableSince,
     backoff: Backoff,
     /// Consecutive steps that failed because their view was out of date.
     stale_steps: u32,
@@ -102,7 +104,7 @@ struct Memory {
 pub async fn run(
     client: Client,
     namespace: Option<&str>,
-    me: &str,
+    identity: &str,
     metrics: Arc<Metrics>,
     stop: impl Future<Output = ()> + Send + Sync + 'static,
 ) -> Result<(), kube::Error> {
@@ -113,8 +115,8 @@ pub async fn run(
         () = stop.clone() => return Ok(()),
     };
     let (caches, triggers) = Caches::fill(&client, namespace, platform.may_list_nodes);
-    let reporter = Reporter { controller: "conclave-operator".to_owned(), instance: Some(me.to_owned()) };
-    let config = Config::default().concurrency(AT_ONCE).debounce(Duration::from_millis(50));
+    let reporter = Reporter { controller: "conclave-operator".to_owned(), instance: Some(identity.to_owned()) };
+    let config = Config::default().concurrency(CONCURRENCY).debounce(Duration::from_millis(50));
     let controller = Controller::new(clusters, watcher::Config::default())
         .with_config(config)
         .reconcile_on(triggers)
@@ -132,8 +134,8 @@ pub async fn run(
         memory: Mutex::default(),
     });
     tracing::info!(namespace = namespace.unwrap_or("all"), "managing clusters");
-    let clusters = controller.run(reconcile, after_failure, operator).for_each(async |looked| {
-        if let Err(error) = looked {
+    let clusters = controller.run(reconcile, after_failure, operator).for_each(async |inspected| {
+        if let Err(error) = inspected {
             tracing::debug!(%error, "reconciliation ended early");
         }
     });
@@ -152,7 +154,7 @@ async fn connect(client: &Client, clusters: &Api<DeserializeGuard<ConclaveCluste
         match attempt.await {
             Err(error) if !matches!(&error, kube::Error::Api(status) if status.is_not_found()) => {
                 tracing::warn!(%error, "cannot reach the API server or list clusters; retrying");
-                tokio::time::sleep(ASKS_AGAIN).await;
+                tokio::time::sleep(LIST_RETRY_DELAY).await;
             }
             result => return result,
         }
@@ -162,13 +164,13 @@ async fn connect(client: &Client, clusters: &Api<DeserializeGuard<ConclaveCluste
 async fn reconcile(
     cluster: Arc<DeserializeGuard<ConclaveCluster>>,
     operator: Arc<Operator>,
-) -> Result<Action, Refusal> {
+) -> Result<Action, ReconcileError> {
     let cluster = match &cluster.0 {
         Ok(cluster) => cluster,
         Err(invalid) => {
-            let refusal = Refusal::Invalid(invalid.error.clone());
-            operator.report_invalid(&invalid.metadata, &refusal).await?;
-            return Err(refusal);
+            let error = ReconcileError::Invalid(invalid.error.clone());
+            operator.report_invalid(&invalid.metadata, &error).await?;
+            return Err(error);
         }
     };
     let key = (cluster.namespace().unwrap_or_default(), cluster.name_any());
@@ -180,10 +182,10 @@ async fn reconcile(
     let next = next?;
     // Deleting a cluster triggers no reconciliation, so prune its state here.
     if next.is_none() || memories.len() > operator.clusters.len() {
-        let is_there =
+        let is_present =
             |namespace: &str, name: &str| operator.clusters.get(&ObjectRef::new(name).within(namespace)).is_some();
-        memories.retain(|(namespace, name), _| is_there(namespace, name));
-        operator.metrics.retain(is_there);
+        memories.retain(|(namespace, name), _| is_present(namespace, name));
+        operator.metrics.retain(is_present);
     }
     Ok(next.map_or_else(Action::await_change, Action::requeue))
 }
@@ -191,7 +193,7 @@ async fn reconcile(
 /// Requeues the cluster with exponential back-off.
 fn after_failure(
     cluster: Arc<DeserializeGuard<ConclaveCluster>>,
-    refusal: &Refusal,
+    error: &ReconcileError,
     operator: Arc<Operator>,
 ) -> Action {
     let key = (cluster.namespace().unwrap_or_default(), cluster.name_any());
@@ -202,7 +204,7 @@ fn after_failure(
         memory.failures = (memory.failures + 1).min(16);
         memory.failures
     });
-    let pause = LONGEST_PAUSE.min(Duration::from_millis(250) * 2_u32.pow(failures));
-    tracing::warn!(namespace = key.0, cluster = key.1, %refusal, pause_s = pause.as_secs_f32(), "reconciliation failed");
+    let pause = MAX_PAUSE.min(Duration::from_millis(250) * 2_u32.pow(failures));
+    tracing::warn!(namespace = key.0, cluster = key.1, %error, pause_s = pause.as_secs_f32(), "reconciliation failed");
     Action::requeue(pause)
 }

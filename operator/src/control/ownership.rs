@@ -6,26 +6,26 @@ use k8s_openapi::{NamespaceResourceScope, apimachinery::pkg::apis::meta::v1::Obj
 use kube::{Api, Client, Resource, api::ListParams};
 use serde::de::DeserializeOwned;
 
-use super::refusal::Refusal;
+use super::error::ReconcileError;
 
-/// Reads the metadata of the object that has the name of `wanted`. The caches cannot tell: they hold labelled objects only.
+/// Reads the metadata of the object that has the name of `desired`. The caches cannot tell: they hold labelled objects only.
 ///
 /// # Errors
-/// [`Refusal::NameConflict`] if the object exists and is not ours.
+/// [`ReconcileError::NameConflict`] if the object exists and is not ours.
 pub(super) async fn find<K>(
     client: &Client,
-    wanted: &K,
+    desired: &K,
     is_ours: impl Fn(&ObjectMeta) -> bool,
-) -> Result<Option<ObjectMeta>, Refusal>
+) -> Result<Option<ObjectMeta>, ReconcileError>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned,
 {
-    let name = wanted.meta().name.clone().unwrap_or_default();
-    let api: Api<K> = Api::namespaced(client.clone(), wanted.meta().namespace.as_deref().unwrap_or_default());
+    let name = desired.meta().name.clone().unwrap_or_default();
+    let api: Api<K> = Api::namespaced(client.clone(), desired.meta().namespace.as_deref().unwrap_or_default());
     // The operator has permission to list, but not to get.
     let found = api.list_metadata(&ListParams::default().fields(&format!("metadata.name={name}"))).await?.items.pop();
     match found.map(|object| object.metadata) {
-        Some(meta) if !is_ours(&meta) => Err(Refusal::NameConflict { kind: K::kind(&()).into_owned(), name }),
+        Some(meta) if !is_ours(&meta) => Err(ReconcileError::NameConflict { kind: K::kind(&()).into_owned(), name }),
         meta => Ok(meta),
     }
 }
@@ -34,16 +34,16 @@ where
 /// out of date.
 pub(super) async fn explain<K, T>(
     client: &Client,
-    wanted: &K,
+    desired: &K,
     label: &str,
     created: Result<T, kube::Error>,
-) -> Result<T, Refusal>
+) -> Result<T, ReconcileError>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned,
 {
     if matches!(&created, Err(kube::Error::Api(status)) if status.is_already_exists()) {
         let value = |meta: &ObjectMeta| meta.labels.as_ref().and_then(|labels| labels.get(label).cloned());
-        find(client, wanted, |meta| value(meta) == value(wanted.meta())).await?;
+        find(client, desired, |meta| value(meta) == value(desired.meta())).await?;
     }
     Ok(created?)
 }

@@ -10,12 +10,14 @@ use kube::{
 };
 use serde_json::json;
 
-use super::{Memory, Operator, backups::note, live, look::Look, refusal::Refusal, status::Outcome};
+use super::{
+    Memory, Operator, backups::update_status, error::ReconcileError, live, observation::Observation, status::Outcome,
+};
 use crate::{
     certificates,
-    members::Silences,
+    members::UnreachableSince,
     observe::{Objects, is_forgotten, progress_of},
-    plan::{Act, Plan, Stage, Step, plan},
+    plan::{Plan, PlannedStep, Stage, Step, plan},
     report,
     resource::{ConclaveCluster, ConclaveOperation, Retention, Task, TlsMode},
 };
@@ -31,7 +33,7 @@ const AFTER_A_STEP: Duration = Duration::from_millis(300);
 /// Poll interval while members join or restart, which no watch reports.
 const WHILE_WAITING: Duration = Duration::from_secs(1);
 /// Poll interval when idle. It bounds the time to detect a lost member.
-const AT_REST: Duration = Duration::from_secs(10);
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Operator {
     /// Reconciles a cluster once, and returns when to do so again. None: the cluster is gone.
@@ -42,7 +44,7 @@ impl Operator {
         &self,
         cluster: &ConclaveCluster,
         memory: &mut Memory,
-    ) -> Result<Option<Duration>, Refusal> {
+    ) -> Result<Option<Duration>, ReconcileError> {
         let deleted = cluster.metadata.deletion_timestamp.is_some();
         if deleted && !cluster.finalizers().iter().any(|name| name == FINALIZER) {
             return Ok(None);
@@ -53,100 +55,110 @@ impl Operator {
         if is_managed && cluster.spec.tls.mode != TlsMode::Disabled {
             outcome.certificates = Some(self.certify(&mut objects).await);
         }
-        let look = self.observe(cluster, objects, memory).await?;
+        let observation = self.observe(cluster, objects, memory).await?;
         if is_managed {
             match self.hold(cluster).await {
                 Ok(true) => return Ok(Some(AFTER_A_STEP)),
                 held => outcome.failures.extend(held.err()),
             }
-            outcome.failures.extend(self.surround(&look).await);
+            outcome.failures.extend(self.apply_supporting_objects(&observation).await);
         }
-        let plan = plan(&look.seen);
+        let plan = plan(&observation.observed);
         if deleted && plan == Plan::Settled {
             match self.set_finalizer(cluster, false).await {
                 Ok(()) => return Ok(None),
-                Err(refusal) => outcome.failures.push(refusal),
+                Err(error) => outcome.failures.push(error),
             }
         }
         if let Plan::Act(act) = &plan {
-            outcome.step = self.act(cluster, act, &mut memory.silences).await.err();
+            outcome.step = self.act(cluster, act, &mut memory.unreachable).await.err();
         }
         // A status write would outdate the next attempt too. A step that keeps failing this way is reported like any other.
-        let is_stale = outcome.step.as_ref().is_some_and(Refusal::is_stale);
+        let is_stale = outcome.step.as_ref().is_some_and(ReconcileError::is_stale);
         memory.stale_steps = if is_stale { memory.stale_steps.saturating_add(1) } else { 0 };
         if is_stale && memory.stale_steps < MAX_STALE_STEPS {
             return Ok(Some(AFTER_A_STEP));
         }
-        outcome.failures.extend(self.tell_operations(&look).await.err());
+        outcome.failures.extend(self.update_operations(&observation).await.err());
         if !deleted {
-            outcome.failures.extend(self.admit(&look, &mut memory.admitted).await.err());
+            outcome.failures.extend(self.admit(&observation, &mut memory.admitted).await.err());
         }
-        let retry_soon = outcome.failures.iter().any(Refusal::is_stale);
+        let retry_soon = outcome.failures.iter().any(ReconcileError::is_stale);
         outcome.failures.retain(|failure| !failure.is_stale());
-        self.report(&look, &plan, &outcome).await?;
+        self.report(&observation, &plan, &outcome).await?;
         match outcome.step {
             // No watch reports when the other object is deleted, so keep polling.
-            Some(Refusal::NameConflict { .. }) => return Ok(Some(AT_REST)),
-            Some(refusal) => return Err(refusal),
+            Some(ReconcileError::NameConflict { .. }) => return Ok(Some(IDLE_INTERVAL)),
+            Some(error) => return Err(error),
             None => {}
         }
         // These get no back-off, which would delay the repair of members.
-        for refusal in &outcome.failures {
+        for error in &outcome.failures {
             self.metrics.failed();
-            tracing::warn!(namespace = cluster.namespace(), cluster = cluster.name_any(), %refusal, "reconciliation failed");
+            tracing::warn!(namespace = cluster.namespace(), cluster = cluster.name_any(), %error, "reconciliation failed");
         }
         Ok(Some(match plan {
             Plan::Act(_) => AFTER_A_STEP,
-            Plan::Blocked(_) | Plan::Settled if !retry_soon => AT_REST,
+            Plan::Blocked(_) | Plan::Settled if !retry_soon => IDLE_INTERVAL,
             _ => WHILE_WAITING,
         }))
     }
 
     /// Queries the members. A state that cannot be interpreted is reported in the status.
-    async fn observe(&self, cluster: &ConclaveCluster, objects: Objects, memory: &mut Memory) -> Result<Look, Refusal> {
-        let mut look = match Look::through(objects.urls(), objects, &mut memory.silences).await {
-            Ok(look) => look,
+    async fn observe(
+        &self,
+        cluster: &ConclaveCluster,
+        objects: Objects,
+        memory: &mut Memory,
+    ) -> Result<Observation, ReconcileError> {
+        let mut observation = match Observation::through(objects.urls(), objects, &mut memory.unreachable).await {
+            Ok(observation) => observation,
             Err(unreadable) => {
-                let refusal = unreadable.into();
-                self.report_invalid(&cluster.metadata, &refusal).await?;
-                return Err(refusal);
+                let error = unreadable.into();
+                self.report_invalid(&cluster.metadata, &error).await?;
+                return Err(error);
             }
         };
-        memory.backoff.apply(&mut look.seen);
+        memory.backoff.apply(&mut observation.observed);
         // Time during which the operator may not recreate Pods does not count against a member or the quorum.
-        if cluster.spec.paused || cluster.spec.hibernate || look.seen.status.stage == Stage::New {
-            memory.silences = Silences::default();
+        if cluster.spec.paused || cluster.spec.hibernate || observation.observed.status.stage == Stage::New {
+            memory.unreachable = UnreachableSince::default();
         }
-        Ok(look)
+        Ok(observation)
     }
 
     /// Rereads the state, and executes the step if its preconditions still hold.
-    async fn act(&self, cluster: &ConclaveCluster, act: &Act, silences: &mut Silences) -> Result<(), Refusal> {
+    async fn act(
+        &self,
+        cluster: &ConclaveCluster,
+        act: &PlannedStep,
+        unreachable: &mut UnreachableSince,
+    ) -> Result<(), ReconcileError> {
         let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
-        let objects = live::read(&self.client, &namespace, &name).await?.ok_or(Refusal::Stale)?;
-        let look = Look::through(objects.urls(), objects, silences).await?;
-        if let Some(guard) = act.guards.iter().find(|guard| !guard.holds(&look.seen)) {
+        let objects = live::read(&self.client, &namespace, &name).await?.ok_or(ReconcileError::Stale)?;
+        let observation = Observation::through(objects.urls(), objects, unreachable).await?;
+        if let Some(guard) = act.guards.iter().find(|guard| !guard.holds(&observation.observed)) {
             tracing::debug!(namespace, cluster = name, ?guard, step = ?act.step, "step skipped because its precondition no longer holds");
-            return Err(Refusal::Stale);
+            return Err(ReconcileError::Stale);
         }
-        look.take(&self.client, self.platform, &act.step).await?;
-        self.metrics.took(step_name(&act.step));
-        tracing::info!(namespace, cluster = name, step = ?act.step, why = act.why, "took a step");
-        self.publish(&cluster.metadata, EventType::Normal, step_name(&act.step), &act.why).await;
+        observation.take(&self.client, self.platform, &act.step).await?;
+        self.metrics.record_step(step_name(&act.step));
+        tracing::info!(namespace, cluster = name, step = ?act.step, why = act.reason, "took a step");
+        self.publish(&cluster.metadata, EventType::Normal, step_name(&act.step), &act.reason).await;
         Ok(())
     }
 
     /// Adds or removes the finalizer to match the disk retention policy. Returns whether it changed.
-    async fn hold(&self, cluster: &ConclaveCluster) -> Result<bool, Refusal> {
-        let wanted = cluster.spec.storage.when_deleted == Retention::Delete;
+    async fn hold(&self, cluster: &ConclaveCluster) -> Result<bool, ReconcileError> {
+        let desired = cluster.spec.storage.when_deleted == Retention::Delete;
         let is_held = cluster.finalizers().iter().any(|name| name == FINALIZER);
-        if wanted != is_held {
-            self.set_finalizer(cluster, wanted).await?;
+        if desired != is_held {
+            self.set_finalizer(cluster, desired).await?;
         }
-        Ok(wanted != is_held)
+        Ok(desired != is_held)
     }
 
-    async fn set_finalizer(&self, cluster: &ConclaveCluster, held: bool) -> Result<(), Refusal> {
+    async fn set_finalizer(&self, cluster: &ConclaveCluster, held: bool) -> Result<(), ReconcileError> {
         let mut finalizers: Vec<_> = cluster.finalizers().iter().filter(|name| *name != FINALIZER).cloned().collect();
         if held {
             finalizers.push(FINALIZER.to_owned());
@@ -159,22 +171,24 @@ impl Operator {
 
     /// Updates the status of operations. Writes from a stale view fail, because accepting an operation again would
     /// repeat it.
-    async fn tell_operations(&self, look: &Look) -> Result<(), Refusal> {
-        for operation in &look.objects.operations {
+    async fn update_operations(&self, observation: &Observation) -> Result<(), ReconcileError> {
+        for operation in &observation.objects.operations {
             let old = operation.status.clone().unwrap_or_default();
-            if is_forgotten(operation, look.seen.now_s) {
+            if is_forgotten(operation, observation.observed.now_s) {
                 let api: Api<ConclaveOperation> =
                     Api::namespaced(self.client.clone(), &operation.namespace().unwrap_or_default());
                 let only = Preconditions { uid: operation.uid(), resource_version: operation.resource_version() };
                 api.delete(&operation.name_any(), &DeleteParams::default().preconditions(only)).await?;
-            } else if !old.phase.is_over() {
+            } else if !old.phase.is_finished() {
                 let new = match operation.spec.task {
-                    Task::RotateAuthority(_) => certificates::progress_of(operation, &look.objects, look.seen.now_s),
-                    _ => progress_of(operation, &look.objects, &look.seen)?,
+                    Task::RotateAuthority(_) => {
+                        certificates::progress_of(operation, &observation.objects, observation.observed.now_s)
+                    }
+                    _ => progress_of(operation, &observation.objects, &observation.observed)?,
                 };
                 let new = report::operation(operation, new, &Time(Timestamp::now()));
                 if new != old {
-                    note(&self.client, operation, &new).await?;
+                    update_status(&self.client, operation, &new).await?;
                 }
             }
         }

@@ -40,7 +40,7 @@ impl Passwords {
         for (user, password) in &self.0 {
             let result = match password {
                 _ if applied.0.contains_key(user) => continue,
-                Err(why) => Err(why.clone()),
+                Err(reason) => Err(reason.clone()),
                 Ok(None) if !found.users.get(user).is_some_and(|roles| roles.contains(PASSWORD_ROLE)) => Ok(()),
                 Ok(password) => set_password(url, tls, user, password.as_deref())
                     .await
@@ -48,7 +48,9 @@ impl Passwords {
             };
             match result {
                 Ok(()) => drop(applied.0.insert(user.clone(), password.clone())),
-                Err(why) => drop(failures.insert(user.clone(), format!("cannot set the password of {user}: {why}"))),
+                Err(reason) => {
+                    drop(failures.insert(user.clone(), format!("cannot set the password of {user}: {reason}")))
+                }
             }
         }
         failures

@@ -6,7 +6,7 @@ use kube::{
     api::{ListParams, PostParams},
 };
 
-use super::refusal::{FORBIDDEN, UNPROCESSABLE};
+use super::error::{FORBIDDEN, UNPROCESSABLE};
 use crate::{manifest::omit_default_ids, resource::ConclaveCluster};
 
 /// Detected once, when the operator starts.

@@ -10,21 +10,22 @@ use kube::{
 };
 
 use super::{
-    backups::{Backups, note},
-    continuous, now_s,
+    backups::{Backups, update_status},
+    continuous,
+    error::ReconcileError,
+    now_s,
     ownership::explain,
-    refusal::Refusal,
 };
 use crate::{
     backup::{Times, surplus},
     manifest::{SCHEDULE, scheduled},
-    report::{Readiness, Said, condition},
+    report::{ConditionState, Readiness, condition},
     resource::{ConclaveBackup, ConclaveBackupSchedule, ScheduleStatus, seconds, time},
 };
 
 const RETRY_S: u64 = 10;
 /// Limits each sleep, because the wall clock can be adjusted.
-const LONGEST_SLEEP_S: u64 = 600;
+const MAX_SLEEP_S: u64 = 600;
 
 /// The state of a schedule.
 pub(super) struct Report {
@@ -40,27 +41,27 @@ impl Report {
     }
 }
 
-pub(super) async fn look(backups: &Backups, schedule: &ConclaveBackupSchedule) -> Result<Action, Refusal> {
+pub(super) async fn reconcile(backups: &Backups, schedule: &ConclaveBackupSchedule) -> Result<Action, ReconcileError> {
     if schedule.metadata.deletion_timestamp.is_some() {
         return Ok(Action::await_change());
     }
     let old = schedule.status.clone().unwrap_or_default();
     let mut last_time = old.last_time.clone();
     let Report { state, reason, message, requeue_s } = match advance(backups, schedule, &mut last_time).await {
-        Err(refusal) if !refusal.is_stale() => {
-            Report::new(Readiness::Reconciling, "ReconcileFailed", refusal.to_string(), RETRY_S)
+        Err(error) if !error.is_stale() => {
+            Report::new(Readiness::Reconciling, "ReconcileFailed", error.to_string(), RETRY_S)
         }
         report => report?,
     };
     let (generation, now) = (schedule.metadata.generation, Time(Timestamp::now()));
-    let scheduled = Said::new(state == Readiness::Ready, reason, &message);
+    let scheduled = ConditionState::new(state == Readiness::Ready, reason, &message);
     let mut conditions = vec![condition("Scheduled", scheduled, &old.conditions, generation, &now)];
     conditions.extend(state.conditions(reason, &message, &old.conditions, generation, &now));
     let new = ScheduleStatus { last_time, conditions, observed_generation: generation };
     if new != old {
-        note(&backups.client, schedule, &new).await?;
+        update_status(&backups.client, schedule, &new).await?;
     }
-    Ok(Action::requeue(Duration::from_secs(requeue_s.min(LONGEST_SLEEP_S))))
+    Ok(Action::requeue(Duration::from_secs(requeue_s.min(MAX_SLEEP_S))))
 }
 
 /// Starts the backup that is due, and sets `last` to its time.
@@ -68,7 +69,7 @@ async fn advance(
     backups: &Backups,
     schedule: &ConclaveBackupSchedule,
     last: &mut Option<Time>,
-) -> Result<Report, Refusal> {
+) -> Result<Report, ReconcileError> {
     if let Some(report) = continuous::reconcile(backups, schedule).await? {
         return Ok(report);
     }
@@ -77,17 +78,17 @@ async fn advance(
             Readiness::Suspended,
             "Suspended",
             "no backup starts until `suspend` is false",
-            LONGEST_SLEEP_S,
+            MAX_SLEEP_S,
         ));
     }
     let times = match Times::read(&schedule.spec.schedule) {
         Ok(times) => times,
-        Err(why) => {
+        Err(reason) => {
             return Ok(Report::new(
                 Readiness::Stalled,
                 "NoSuchTime",
-                format!("invalid schedule: {why}"),
-                LONGEST_SLEEP_S,
+                format!("invalid schedule: {reason}"),
+                MAX_SLEEP_S,
             ));
         }
     };
@@ -104,20 +105,20 @@ async fn advance(
 }
 
 /// Creates the backup due at `due_s`. Returns `false` if an earlier backup is still running.
-async fn make(client: &Client, schedule: &ConclaveBackupSchedule, due_s: u64) -> Result<bool, Refusal> {
+async fn make(client: &Client, schedule: &ConclaveBackupSchedule, due_s: u64) -> Result<bool, ReconcileError> {
     let backups: Api<ConclaveBackup> = Api::namespaced(client.clone(), &schedule.namespace().unwrap_or_default());
     let ours = ListParams::default().labels(&format!("{SCHEDULE}={}", schedule.name_any()));
-    let made = backups.list(&ours).await?.items;
-    let wanted = scheduled(schedule, due_s);
+    let created = backups.list(&ours).await?.items;
+    let desired = scheduled(schedule, due_s);
     // An operator created it but stopped before recording that.
-    if made.iter().any(|backup| backup.name_any() == wanted.name_any()) {
+    if created.iter().any(|backup| backup.name_any() == desired.name_any()) {
         return Ok(true);
     }
-    if made.iter().any(|backup| !backup.status.as_ref().is_some_and(|status| status.phase.is_over())) {
+    if created.iter().any(|backup| !backup.status.as_ref().is_some_and(|status| status.phase.is_finished())) {
         return Ok(false);
     }
-    explain(client, &wanted, SCHEDULE, backups.create(&PostParams::default(), &wanted).await).await?;
-    for old in surplus(&made, usize::try_from(schedule.spec.history_limit).unwrap_or(usize::MAX)) {
+    explain(client, &desired, SCHEDULE, backups.create(&PostParams::default(), &desired).await).await?;
+    for old in surplus(&created, usize::try_from(schedule.spec.history_limit).unwrap_or(usize::MAX)) {
         backups.delete(&old, &DeleteParams::default()).await?;
     }
     Ok(true)

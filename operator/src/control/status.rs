@@ -12,9 +12,9 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use super::{Operator, look::Look, refusal::Refusal};
+use super::{Operator, error::ReconcileError, observation::Observation};
 use crate::{
-    certificates::Standing,
+    certificates::CertificateState,
     metrics::Health,
     plan::Plan,
     report::{self, Problem},
@@ -25,37 +25,45 @@ use crate::{
 #[derive(Default)]
 pub(super) struct Outcome {
     /// None if certificates were not checked.
-    pub(super) certificates: Option<Result<Standing, Refusal>>,
+    pub(super) certificates: Option<Result<CertificateState, ReconcileError>>,
     /// Why the planned step failed.
-    pub(super) step: Option<Refusal>,
+    pub(super) step: Option<ReconcileError>,
     /// Failures of Services, the budget, operations and users.
-    pub(super) failures: Vec<Refusal>,
+    pub(super) failures: Vec<ReconcileError>,
 }
 
 impl Operator {
-    pub(super) async fn report(&self, look: &Look, plan: &Plan, outcome: &Outcome) -> Result<(), Refusal> {
-        let Look { objects, answers, seen } = look;
+    pub(super) async fn report(
+        &self,
+        observation: &Observation,
+        plan: &Plan,
+        outcome: &Outcome,
+    ) -> Result<(), ReconcileError> {
+        let Observation { objects, responses, observed } = observation;
         let (cluster, now) = (&objects.cluster, Time(Timestamp::now()));
-        let refused = outcome.step.as_ref().map(ToString::to_string);
-        let mut new = report::report(cluster, seen, &objects.pods, plan, refused.as_deref(), &now);
+        let rejected = outcome.step.as_ref().map(ToString::to_string);
+        let mut new = report::report(cluster, observed, &objects.pods, plan, rejected.as_deref(), &now);
         let mut problems: Vec<_> = Problem::blocked(plan, &objects.pods).into_iter().collect();
-        problems.extend(answers.led.as_ref().is_some_and(|led| led.no_space).then(Problem::no_space));
-        problems.extend(outcome.step.as_ref().map(|refusal| refusal.problem("StepRefused")));
-        problems.extend(outcome.failures.iter().map(|refusal| refusal.problem("ReconcileFailed")));
+        problems.extend(
+            responses.leader_view.as_ref().is_some_and(|leader_view| leader_view.no_space).then(Problem::no_space),
+        );
+        problems.extend(outcome.step.as_ref().map(|error| error.problem("StepRefused")));
+        problems.extend(outcome.failures.iter().map(|error| error.problem("ReconcileFailed")));
         if let Some(result) = &outcome.certificates {
-            let standing = result.as_ref().cloned().map_err(ToString::to_string);
-            new.conditions.push(report::certificates(cluster, &standing, &now));
-            problems.extend(result.as_ref().err().map(|refusal| refusal.problem("CertificatesUnusable")));
+            let state = result.as_ref().cloned().map_err(ToString::to_string);
+            new.conditions.push(report::certificates(cluster, &state, &now));
+            problems.extend(result.as_ref().err().map(|error| error.problem("CertificatesUnusable")));
         }
         report::add_readiness(&mut new, cluster, &objects.pods, &problems, &now);
-        self.write_status(&cluster.metadata, seen.wanted.replicas.into(), cluster.status.clone(), &new, &problems).await
+        self.write_status(&cluster.metadata, observed.desired.replicas.into(), cluster.status.clone(), &new, &problems)
+            .await
     }
 
     /// Reports that the cluster cannot be interpreted. It is read untyped, because its specification may be the cause.
-    pub(super) async fn report_invalid(&self, meta: &ObjectMeta, refusal: &Refusal) -> Result<(), Refusal> {
+    pub(super) async fn report_invalid(&self, meta: &ObjectMeta, error: &ReconcileError) -> Result<(), ReconcileError> {
         let data = self.untyped(meta).get(meta.name.as_deref().unwrap_or_default()).await?.data;
         let old: ClusterStatus = serde_json::from_value(data["status"].clone()).unwrap_or_default();
-        let problem = refusal.problem("InvalidState");
+        let problem = error.problem("InvalidState");
         let new = report::unknown(&old, meta.generation, &problem, &Time(Timestamp::now()));
         self.write_status(meta, data["spec"]["replicas"].as_i64().unwrap_or(0), Some(old), &new, &[problem]).await
     }
@@ -68,11 +76,11 @@ impl Operator {
         old: Option<ClusterStatus>,
         new: &ClusterStatus,
         problems: &[Problem],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ReconcileError> {
         let name = meta.name.as_deref().unwrap_or_default();
         let health = Health {
             voters: new.replicas.unwrap_or(0).into(),
-            wanted: replicas,
+            desired: replicas,
             conditions: new.conditions.iter().map(|one| (one.type_.clone(), one.status == "True")).collect(),
         };
         self.metrics.set_health(meta.namespace.as_deref().unwrap_or_default(), name, health);

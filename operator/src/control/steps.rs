@@ -8,25 +8,25 @@ use kube::{
 use serde_json::{Value, json};
 
 use super::{
-    look::Look,
+    error::{ReconcileError, UNPROCESSABLE},
+    observation::Observation,
     ownership::explain,
     platform::Platform,
-    refusal::{Refusal, UNPROCESSABLE},
 };
 use crate::{
     certificates::credentials,
     manifest::{self, CLUSTER, Names, PEER_URL, Start},
     members::{Change, change},
-    observe::{CLUSTER_ID, KEPT, MEMBER},
+    observe::{CLUSTER_ID, MEMBER, RETAINED_LABEL},
     plan::{Kind, Mode, Operation, Serial, Stage, Stamp, Step},
     resource::{ConclaveCluster, Progress, read_version, write_id, write_uid},
 };
 
 /// `self` must be a fresh observation in which the step's preconditions hold.
-impl Look {
+impl Observation {
     /// # Errors
     /// Returns the error from the API server or the leader.
-    pub(super) async fn take(&self, client: &Client, platform: Platform, step: &Step) -> Result<(), Refusal> {
+    pub(super) async fn take(&self, client: &Client, platform: Platform, step: &Step) -> Result<(), ReconcileError> {
         let cluster = &self.objects.cluster;
         let names = Names::of(cluster);
         let namespace = cluster.namespace().unwrap_or_default();
@@ -37,9 +37,9 @@ impl Look {
         match *step {
             // The API server rejects the write if the resource version has changed.
             Step::Note(ref status) => {
-                let mut noted = cluster.clone();
-                noted.status.get_or_insert_default().progress = Some(Progress::of(status));
-                clusters.replace_status(&cluster.name_any(), &create, &noted).await?;
+                let mut recorded = cluster.clone();
+                recorded.status.get_or_insert_default().progress = Some(Progress::of(status));
+                clusters.replace_status(&cluster.name_any(), &create, &recorded).await?;
             }
             Step::CreateDisk { serial, bytes } => {
                 let claim = manifest::disk(cluster, serial, bytes);
@@ -51,14 +51,15 @@ impl Look {
                 self.change_disk(&claims, serial, json!({ "metadata": metadata })).await?;
             }
             Step::KeepDisk { serial } => {
-                self.change_disk(&claims, serial, json!({ "metadata": { "labels": { KEPT: "true" } } })).await?
+                self.change_disk(&claims, serial, json!({ "metadata": { "labels": { RETAINED_LABEL: "true" } } }))
+                    .await?
             }
             Step::GrowDisk { serial, bytes } => {
                 let size = json!({ "spec": { "resources": { "requests": { "storage": bytes.to_string() } } } });
                 self.change_disk(&claims, serial, size).await?;
             }
             Step::DeleteDisk { serial } => {
-                let stamp = self.seen.disks.get(&serial).ok_or(Refusal::Stale)?.stamp;
+                let stamp = self.observed.disks.get(&serial).ok_or(ReconcileError::Stale)?.stamp;
                 claims.delete(&names.member(serial), &only(stamp)).await?;
             }
             Step::CreatePod { serial, mode } => {
@@ -67,28 +68,33 @@ impl Look {
             Step::ResizePod { serial } => self.resize(&pods, serial).await?,
             Step::DeletePod { serial, force } => {
                 self.check_replacement(client, platform, serial).await?;
-                let stamp = self.seen.pods.get(&serial).ok_or(Refusal::Stale)?.stamp;
-                let how = only(stamp);
-                let how = if force { how.grace_period(0) } else { how };
-                pods.delete(&names.member(serial), &how).await?;
+                let stamp = self.observed.pods.get(&serial).ok_or(ReconcileError::Stale)?.stamp;
+                let params = only(stamp);
+                let params = if force { params.grace_period(0) } else { params };
+                pods.delete(&names.member(serial), &params).await?;
             }
             Step::AddLearner { serial } => {
-                self.ask(Change::AddLearner { peer_url: names.peer_url(serial) }).await?;
+                self.change_cluster(Change::AddLearner { peer_url: names.peer_url(serial) }).await?;
             }
-            Step::Promote { member } => self.ask(Change::Promote(member)).await?,
-            Step::Replace { old, new } => self.ask(Change::Replace { old, new }).await?,
-            Step::RemoveMember { member } => self.ask(Change::Remove(member)).await?,
-            Step::MoveLeader { to } => self.ask(Change::MoveLeader { to }).await?,
-            Step::Compact { revision } => self.ask(Change::Compact { revision }).await?,
+            Step::Promote { member } => self.change_cluster(Change::Promote(member)).await?,
+            Step::Replace { old, new } => self.change_cluster(Change::Replace { old, new }).await?,
+            Step::RemoveMember { member } => self.change_cluster(Change::Remove(member)).await?,
+            Step::MoveLeader { to } => self.change_cluster(Change::MoveLeader { to }).await?,
+            Step::Compact { revision } => self.change_cluster(Change::Compact { revision }).await?,
         }
         Ok(())
     }
 
     /// Dry-runs the creation of a replacement Pod before the old one is deleted. If the API server rejects it (invalid
     /// resources, a quota), the member keeps running.
-    async fn check_replacement(&self, client: &Client, platform: Platform, serial: Serial) -> Result<(), Refusal> {
+    async fn check_replacement(
+        &self,
+        client: &Client,
+        platform: Platform,
+        serial: Serial,
+    ) -> Result<(), ReconcileError> {
         let Stage::Running { operation: Some(Operation { kind: Kind::Restart { serial: restarted, .. }, .. }), .. } =
-            self.seen.status.stage
+            self.observed.status.stage
         else {
             return Ok(());
         };
@@ -98,31 +104,32 @@ impl Look {
         let tried = PostParams { dry_run: true, ..PostParams::default() };
         match self.create_pod(client, platform, serial, Mode::Resume(None), &tried).await {
             // A name conflict means that all other checks passed.
-            Err(Refusal::Kubernetes(kube::Error::Api(status))) if status.is_already_exists() => Ok(()),
+            Err(ReconcileError::Kubernetes(kube::Error::Api(status))) if status.is_already_exists() => Ok(()),
             tried => tried,
         }
     }
 
     /// Resizes a Pod in place, or marks it for replacement if that is impossible.
-    async fn resize(&self, pods: &Api<Pod>, serial: Serial) -> Result<(), Refusal> {
-        let (cluster, stamp) = (&self.objects.cluster, self.seen.pods.get(&serial).ok_or(Refusal::Stale)?.stamp);
+    async fn resize(&self, pods: &Api<Pod>, serial: Serial) -> Result<(), ReconcileError> {
+        let (cluster, stamp) =
+            (&self.objects.cluster, self.observed.pods.get(&serial).ok_or(ReconcileError::Stale)?.stamp);
         let name = Names::of(cluster).member(serial);
-        let pod = self.objects.pods.iter().find(|pod| pod.name_any() == name).ok_or(Refusal::Stale)?;
-        let how = PatchParams::default();
+        let pod = self.objects.pods.iter().find(|pod| pod.name_any() == name).ok_or(ReconcileError::Stale)?;
+        let params = PatchParams::default();
         let change = of(stamp, manifest::resize(cluster, pod));
-        let (given, version) = match pods.patch_resize(&name, &how, &Patch::Strategic(change)).await {
+        let (given, version) = match pods.patch_resize(&name, &params, &Patch::Strategic(change)).await {
             Ok(resized) => (true, read_version(resized.metadata.resource_version.as_deref().unwrap_or_default())?),
-            Err(kube::Error::Api(refused)) if refused.code == UNPROCESSABLE => (false, stamp.version),
+            Err(kube::Error::Api(rejected)) if rejected.code == UNPROCESSABLE => (false, stamp.version),
             Err(error) => return Err(error.into()),
         };
         let change = of(Stamp { version, ..stamp }, manifest::resized(cluster, given));
-        pods.patch(&name, &how, &Patch::Merge(change)).await?;
+        pods.patch(&name, &params, &Patch::Merge(change)).await?;
         Ok(())
     }
 
-    async fn ask(&self, what: Change) -> Result<(), Refusal> {
-        let led = self.answers.led.as_ref().ok_or(Refusal::Stale)?;
-        Ok(change(&led.url, credentials(&self.objects, self.seen.now_s).as_ref(), what).await?)
+    async fn change_cluster(&self, description: Change) -> Result<(), ReconcileError> {
+        let leader_view = self.responses.leader_view.as_ref().ok_or(ReconcileError::Stale)?;
+        Ok(change(&leader_view.url, credentials(&self.objects, self.observed.now_s).as_ref(), description).await?)
     }
 
     async fn create_pod(
@@ -132,7 +139,7 @@ impl Look {
         serial: Serial,
         mode: Mode,
         params: &PostParams,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ReconcileError> {
         let cluster = &self.objects.cluster;
         let pod = manifest::pod(cluster, serial, &self.start(serial, mode)?);
         let created =
@@ -146,20 +153,20 @@ impl Look {
         claims: &Api<PersistentVolumeClaim>,
         serial: Serial,
         change: Value,
-    ) -> Result<(), Refusal> {
-        let change = of(self.seen.disks.get(&serial).ok_or(Refusal::Stale)?.stamp, change);
+    ) -> Result<(), ReconcileError> {
+        let change = of(self.observed.disks.get(&serial).ok_or(ReconcileError::Stale)?.stamp, change);
         let name = Names::of(&self.objects.cluster).member(serial);
         claims.patch(&name, &PatchParams::default(), &Patch::Merge(change)).await?;
         Ok(())
     }
 
     /// Returns the start parameters for `mode`.
-    fn start(&self, serial: Serial, mode: Mode) -> Result<Start, Refusal> {
+    fn start(&self, serial: Serial, mode: Mode) -> Result<Start, ReconcileError> {
         Ok(match mode {
             Mode::Found => Start::Found { token: rand::random() },
             Mode::Recover => Start::Recover,
             Mode::Resume(member) => {
-                let cluster = match self.seen.status.stage {
+                let cluster = match self.observed.status.stage {
                     Stage::Running { cluster, .. } => Some(cluster),
                     _ => None,
                 };
@@ -167,13 +174,13 @@ impl Look {
             }
             Mode::Join => {
                 // Without a leader, try every member that has a disk.
-                let listed = self.seen.roster().map_or_else(
-                    || self.seen.disks.keys().copied().collect(),
-                    |roster| roster.members.values().filter_map(|member| member.serial).collect::<Vec<_>>(),
+                let listed = self.observed.member_list().map_or_else(
+                    || self.observed.disks.keys().copied().collect(),
+                    |member_list| member_list.members.values().filter_map(|member| member.serial).collect::<Vec<_>>(),
                 );
                 let through: Vec<_> = listed.into_iter().filter(|other| *other != serial).collect();
                 if through.is_empty() {
-                    return Err(Refusal::Alone);
+                    return Err(ReconcileError::Alone);
                 }
                 Start::Join { through }
             }

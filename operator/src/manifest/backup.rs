@@ -44,7 +44,7 @@ const ENCRYPTION: &str = "/run/encryption";
 const CLIENT: &str = "/run/client";
 const BACKUPS: &str = "/backups";
 /// A backup that takes longer is considered hung.
-const LONGEST_S: i64 = 24 * 3600;
+const MAX_DURATION_S: i64 = 24 * 3600;
 
 /// The flags, environment and volumes that conclavectl needs to reach a cluster or backup location.
 #[derive(Default)]
@@ -86,26 +86,26 @@ fn to_cluster(cluster: &ConclaveCluster) -> Access {
 }
 
 /// Returns access to a backup location, passed in `flag`. `read_only` mounts its claim read-only.
-fn to_place(place: &Place, flag: &str, read_only: bool) -> Access {
+fn location_access(location: &Place, flag: &str, read_only: bool) -> Access {
     let mut access = Access::default();
-    if let Some(claim) = &place.claim {
+    if let Some(claim) = &location.claim {
         let claim = PersistentVolumeClaimVolumeSource { claim_name: claim.clone(), read_only: None };
         let volume = Volume { name: "backups".to_owned(), persistent_volume_claim: Some(claim), ..Volume::default() };
         access.mount(volume, BACKUPS, read_only);
     }
-    if let Some(secret) = &place.credentials {
+    if let Some(secret) = &location.credentials {
         access.mount_secret("credentials", secret.clone(), CREDENTIALS);
         let variables = SecretEnvSource { name: secret.clone(), optional: None };
         access.environment.push(EnvFromSource { secret_ref: Some(variables), ..EnvFromSource::default() });
     }
-    if let Some(secret) = &place.encryption_key_secret {
+    if let Some(secret) = &location.encryption_key_secret {
         access.mount_secret("encryption", secret.name.clone(), ENCRYPTION);
         access.flags.push(format!("--encryption-key-file={ENCRYPTION}/{}", secret.key));
     }
-    let url = place.url.clone().unwrap_or_else(|| format!("file://{BACKUPS}"));
+    let url = location.url.clone().unwrap_or_else(|| format!("file://{BACKUPS}"));
     access.flags.push(format!("{flag}={url}"));
-    access.flags.extend(place.endpoint.as_ref().map(|endpoint| format!("--store-endpoint={endpoint}")));
-    access.flags.extend(place.authority.as_ref().map(|key| format!("--store-cacert={CREDENTIALS}/{key}")));
+    access.flags.extend(location.endpoint.as_ref().map(|endpoint| format!("--store-endpoint={endpoint}")));
+    access.flags.extend(location.authority.as_ref().map(|key| format!("--store-cacert={CREDENTIALS}/{key}")));
     access
 }
 
@@ -140,8 +140,8 @@ fn conclavectl(
 /// whether to retry.
 #[must_use]
 pub fn backup(cluster: &ConclaveCluster, backup: &ConclaveBackup, attempt: i32) -> Pod {
-    let place = &backup.spec.place;
-    let (from, to) = (to_cluster(cluster), to_place(place, "--to", false));
+    let location = &backup.spec.place;
+    let (from, to) = (to_cluster(cluster), location_access(location, "--to", false));
     let small = Some(inherit::resources(cluster, &backup.spec.pod));
     let manifest = format!("--manifest={TERMINATION_LOG}");
     let store = conclavectl(cluster, STORE, &["backup", "create", "--verify", &manifest], &[&from, &to], small.clone());
@@ -152,7 +152,10 @@ pub fn backup(cluster: &ConclaveCluster, backup: &ConclaveBackup, attempt: i32) 
         let id = cluster.status.as_ref().and_then(|status| status.cluster_id.clone());
         let name = "CONCLAVE_PRUNE_CLUSTER_ID".to_owned();
         let env = id.map(|id| vec![EnvVar { name, value: Some(id), ..EnvVar::default() }]);
-        Container { env, ..conclavectl(cluster, PRUNE, &command, &[&to_place(place, "--from", false)], small) }
+        Container {
+            env,
+            ..conclavectl(cluster, PRUNE, &command, &[&location_access(location, "--from", false)], small)
+        }
     });
     let (first, last) = match prune {
         Some(prune) => (Some(vec![store]), prune),
@@ -163,18 +166,18 @@ pub fn backup(cluster: &ConclaveCluster, backup: &ConclaveBackup, attempt: i32) 
         containers: vec![last],
         volumes: Some([from.volumes, to.volumes].concat()),
         restart_policy: Some("Never".to_owned()),
-        active_deadline_seconds: Some(LONGEST_S),
+        active_deadline_seconds: Some(MAX_DURATION_S),
         ..any(cluster)
     };
     let labels = [(BACKUP, backup.name_any()), (ATTEMPT, attempt.to_string())];
-    let metadata = made_by(backup, format!("{}-attempt{attempt}", backup.name_any()), labels);
+    let metadata = owned_meta(backup, format!("{}-attempt{attempt}", backup.name_any()), labels);
     inherit::pod(cluster, &backup.spec.pod, metadata, spec)
 }
 
 /// The long-running Pod of a continuous backup. An annotation holds its hash, to detect when it is outdated.
 #[must_use]
 pub fn continuous(cluster: &ConclaveCluster, schedule: &ConclaveBackupSchedule, intervals: Continuous) -> Pod {
-    let (from, to) = (to_cluster(cluster), to_place(&schedule.spec.place, "--to", false));
+    let (from, to) = (to_cluster(cluster), location_access(&schedule.spec.place, "--to", false));
     let mut flags = schedule.spec.keep.map(rules).unwrap_or_default();
     flags.push(format!("--every={}s", intervals.full_every_seconds));
     flags.push(format!("--increments-every={}s", intervals.increment_every_seconds));
@@ -186,7 +189,8 @@ pub fn continuous(cluster: &ConclaveCluster, schedule: &ConclaveBackupSchedule, 
         restart_policy: Some("Always".to_owned()),
         ..any(cluster)
     };
-    let metadata = made_by(schedule, format!("{}-continuous", schedule.name_any()), [(SCHEDULE, schedule.name_any())]);
+    let metadata =
+        owned_meta(schedule, format!("{}-continuous", schedule.name_any()), [(SCHEDULE, schedule.name_any())]);
     let mut pod = inherit::pod(cluster, &schedule.spec.pod, metadata, spec);
     // conclavectl reads its certificates once. This condition's message changes when they are renewed or rotated.
     let conditions = cluster.status.iter().flat_map(|status| &status.conditions);
@@ -218,12 +222,12 @@ pub fn scheduled(schedule: &ConclaveBackupSchedule, time_s: u64) -> ConclaveBack
         pod: schedule.spec.pod.clone(),
     };
     let name = format!("{}-{}", schedule.name_any(), time_s / 60);
-    let metadata = made_by(schedule, name, [(SCHEDULE, schedule.name_any())]);
+    let metadata = owned_meta(schedule, name, [(SCHEDULE, schedule.name_any())]);
     ConclaveBackup { metadata, ..ConclaveBackup::new("", spec) }
 }
 
 /// Returns metadata for an object that is deleted with `owner`.
-fn made_by<K, const N: usize>(owner: &K, name: String, labels: [(&str, String); N]) -> ObjectMeta
+fn owned_meta<K, const N: usize>(owner: &K, name: String, labels: [(&str, String); N]) -> ObjectMeta
 where
     K: Resource<DynamicType = ()>,
 {
@@ -239,10 +243,16 @@ where
 
 /// Adds a restore init container to the bootstrap Pod. It does nothing if the disk already holds a member, so restarts
 /// are safe.
-pub(super) fn restore_first(pod: &mut PodSpec, cluster: &ConclaveCluster, seed: Serial, token: u64, what: &Restore) {
+pub(super) fn restore_first(
+    pod: &mut PodSpec,
+    cluster: &ConclaveCluster,
+    seed: Serial,
+    token: u64,
+    description: &Restore,
+) {
     let names = Names::of(cluster);
     let (name, url) = (names.member(seed), names.peer_url(seed));
-    let from = to_place(&what.place, "--from", true);
+    let from = location_access(&description.place, "--from", true);
     let data = Access { mounts: vec![data_mount()], ..Access::default() };
     let mut flags = vec![
         "--once".to_owned(),
@@ -252,12 +262,12 @@ pub(super) fn restore_first(pod: &mut PodSpec, cluster: &ConclaveCluster, seed: 
         format!("--initial-advertise-peer-urls={url}"),
         format!("--initial-cluster-token={token:016x}"),
     ];
-    flags.extend(what.cluster_id.as_ref().map(|id| format!("--cluster-id={id}")));
-    flags.extend(what.snapshot.as_ref().map(|name| format!("--snapshot={name}")));
-    flags.extend(what.to_revision.map(|revision| format!("--to-revision={revision}")));
-    flags.extend(what.to_time.as_ref().map(|time| format!("--to-time={time}")));
+    flags.extend(description.cluster_id.as_ref().map(|id| format!("--cluster-id={id}")));
+    flags.extend(description.snapshot.as_ref().map(|name| format!("--snapshot={name}")));
+    flags.extend(description.to_revision.map(|revision| format!("--to-revision={revision}")));
+    flags.extend(description.to_time.as_ref().map(|time| format!("--to-time={time}")));
     let command =
-        ["backup", "restore"].into_iter().chain(what.backup.as_deref()).chain(flags.iter().map(String::as_str));
+        ["backup", "restore"].into_iter().chain(description.backup.as_deref()).chain(flags.iter().map(String::as_str));
     let command: Vec<_> = command.collect();
     let restore = conclavectl(cluster, RESTORE, &command, &[&data, &from], cluster.spec.pod.resources.clone());
     pod.init_containers.get_or_insert_default().push(restore);

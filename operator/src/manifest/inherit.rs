@@ -1,4 +1,4 @@
-//! What backup Pods inherit from members, so that they are admitted and scheduled wherever members are.
+//! Settings that backup Pods inherit from members, so that they are admitted and scheduled wherever members are.
 
 use k8s_openapi::{
     api::core::v1::{Affinity, Pod, PodSpec, ResourceRequirements},
@@ -6,7 +6,7 @@ use k8s_openapi::{
 };
 use kube::ResourceExt;
 
-use super::{labels::add_labels, room::requests};
+use super::{labels::add_labels, pod_resources::requests};
 use crate::resource::{BackupPod, ConclaveCluster};
 
 /// Label: the cluster that a backup Pod connects to. The chart's network policy admits it.

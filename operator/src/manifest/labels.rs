@@ -60,7 +60,7 @@ impl<'c> Names<'c> {
 
     /// Returns the name of the Secret with the operator-managed CA.
     #[must_use]
-    pub fn authority(self) -> String {
+    pub fn ca_secret(self) -> String {
         format!("{}-authority", self.0.name_any())
     }
 
@@ -112,7 +112,7 @@ impl<'c> Names<'c> {
 
     /// Returns the member with this peer URL, if it belongs to this cluster.
     #[must_use]
-    pub fn who(self, peer_url: &str) -> Option<Serial> {
+    pub fn member_with_url(self, peer_url: &str) -> Option<Serial> {
         let member = peer_url.split_once("://")?.1.split('.').next()?;
         let serial = self.member_called(member)?;
         (self.peer_url(serial) == peer_url).then_some(serial)
@@ -131,7 +131,7 @@ impl<'c> Names<'c> {
         labels.join(",")
     }
 
-    pub(super) fn of_those_that_serve(self) -> BTreeMap<String, String> {
+    pub(super) fn serving_selector(self) -> BTreeMap<String, String> {
         let mut labels = self.selector();
         labels.insert(SERVES.to_owned(), "true".to_owned());
         labels
@@ -151,7 +151,7 @@ impl<'c> Names<'c> {
 
     /// Returns metadata for an object that is deleted with the resource.
     pub(super) fn owned(self, name: String) -> ObjectMeta {
-        ObjectMeta { owner_references: owned_by(self.0), ..self.kept(name) }
+        ObjectMeta { owner_references: owned_by(self.0), ..self.retained_meta(name) }
     }
 
     /// Whether the operator created this object for a cluster of this name. Restore tools drop owner references, so the labels
@@ -168,7 +168,7 @@ impl<'c> Names<'c> {
     }
 
     /// Returns metadata for an object that outlives the resource.
-    pub(super) fn kept(self, name: String) -> ObjectMeta {
+    pub(super) fn retained_meta(self, name: String) -> ObjectMeta {
         let namespace = self.0.meta().namespace.clone();
         ObjectMeta { name: Some(name), namespace, labels: Some(self.labels()), ..ObjectMeta::default() }
     }

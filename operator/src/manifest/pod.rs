@@ -17,7 +17,7 @@ use super::{
     backup::restore_first,
     hash,
     labels::{Names, matching, set_serial, set_serves},
-    room::{resources, set_room},
+    pod_resources::{resources, set_resources_hash},
     secret::{CERTIFICATE, KEY, TRUSTED},
     security::{pod_context, restricted, share_secrets},
 };
@@ -62,9 +62,9 @@ pub enum Start {
     Recover,
 }
 
-/// Hashes the spec fields whose change requires a new Pod: [`Wanted::template`](crate::plan::Wanted::template). This
+/// Hashes the spec fields whose change requires a new Pod: [`Wanted::template`](crate::plan::Desired::template). This
 /// excludes the operator's version, unset fields, immutable fields such as whether TLS is enabled, and resources that
-/// can change in place ([`room`](super::room())).
+/// can change in place ([`resources_hash`](super::resources_hash())).
 #[must_use]
 pub fn template(cluster: &ConclaveCluster) -> u64 {
     let spec = &cluster.spec;
@@ -112,19 +112,19 @@ pub(crate) fn last_end(container: &ContainerStatus) -> Option<&ContainerStateTer
 #[must_use]
 pub fn pod(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Pod {
     let names = Names::of(cluster);
-    let asked = &cluster.spec.pod;
+    let requested = &cluster.spec.pod;
     let mut metadata = names.owned(names.member(serial));
-    metadata.labels.get_or_insert_default().extend(asked.labels.clone());
+    metadata.labels.get_or_insert_default().extend(requested.labels.clone());
     // Apply the operator's labels last, so that a user label cannot detach the Pod from its cluster.
     metadata.labels.get_or_insert_default().extend(names.selector());
     set_serial(&mut metadata, serial);
     if matches!(start, Start::Join { .. } | Start::Resume { .. }) {
         set_serves(&mut metadata);
     }
-    let mut annotations = asked.annotations.clone();
+    let mut annotations = requested.annotations.clone();
     annotations.insert(TEMPLATE.to_owned(), format!("{:016x}", template(cluster)));
     metadata.annotations = Some(annotations);
-    set_room(&mut metadata, cluster);
+    set_resources_hash(&mut metadata, cluster);
     let mut spec = PodSpec {
         hostname: Some(names.member(serial)),
         subdomain: Some(names.peers()),
@@ -132,15 +132,17 @@ pub fn pod(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Pod {
         volumes: Some(volumes(names, serial)),
         restart_policy: Some(if *start == Start::Recover { "OnFailure" } else { "Always" }.to_owned()),
         termination_grace_period_seconds: Some(GRACE_S),
-        affinity: asked.affinity.clone(),
-        topology_spread_constraints: Some(asked.topology_spread_constraints.clone().unwrap_or_else(|| spread(names))),
+        affinity: requested.affinity.clone(),
+        topology_spread_constraints: Some(
+            requested.topology_spread_constraints.clone().unwrap_or_else(|| spread(names)),
+        ),
         ..any(cluster)
     };
     share_secrets(&mut spec);
-    spec.volumes.get_or_insert_default().extend(asked.volumes.iter().cloned());
+    spec.volumes.get_or_insert_default().extend(requested.volumes.iter().cloned());
     // A sidecar would keep the recovery Pod from completing.
     if *start != Start::Recover {
-        spec.containers.extend(asked.sidecars.iter().cloned());
+        spec.containers.extend(requested.sidecars.iter().cloned());
     }
     if let (Start::Found { token }, Some(begins)) = (start, &cluster.spec.bootstrap) {
         restore_first(&mut spec, cluster, serial, *token, &begins.restore);
@@ -150,17 +152,17 @@ pub fn pod(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Pod {
 
 /// Returns the settings common to all Pods of a cluster.
 pub(super) fn any(cluster: &ConclaveCluster) -> PodSpec {
-    let (asked, secrets) = (&cluster.spec.pod, &cluster.spec.image.pull_secrets);
+    let (requested, secrets) = (&cluster.spec.pod, &cluster.spec.image.pull_secrets);
     PodSpec {
         // The Pods never call the Kubernetes API. A cloud provider may still identify them by service account.
         automount_service_account_token: Some(false),
         enable_service_links: Some(false),
-        service_account_name: asked.service_account_name.clone(),
-        priority_class_name: asked.priority_class_name.clone(),
+        service_account_name: requested.service_account_name.clone(),
+        priority_class_name: requested.priority_class_name.clone(),
         security_context: Some(pod_context(cluster)),
         image_pull_secrets: (!secrets.is_empty()).then(|| secrets.clone()),
-        node_selector: (!asked.node_selector.is_empty()).then(|| asked.node_selector.clone()),
-        tolerations: (!asked.tolerations.is_empty()).then(|| asked.tolerations.clone()),
+        node_selector: (!requested.node_selector.is_empty()).then(|| requested.node_selector.clone()),
+        tolerations: (!requested.tolerations.is_empty()).then(|| requested.tolerations.clone()),
         ..PodSpec::default()
     }
 }

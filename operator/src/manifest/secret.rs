@@ -21,7 +21,7 @@ pub fn secret(cluster: &ConclaveCluster, name: String) -> Secret {
 #[must_use]
 pub fn secret_of(cluster: &ConclaveCluster, user: &ConclaveUser) -> Secret {
     let names = Names::of(cluster);
-    let metadata = names.kept(names.user_secret(&user.name_any()));
+    let metadata = names.retained_meta(names.user_secret(&user.name_any()));
     of(ObjectMeta { owner_references: owned_by(user), ..metadata })
 }
 

@@ -44,20 +44,20 @@ pub fn peers(cluster: &ConclaveCluster) -> Service {
 #[must_use]
 pub fn clients(cluster: &ConclaveCluster) -> Service {
     let names = Names::of(cluster);
-    let asked = &cluster.spec.service;
+    let requested = &cluster.spec.service;
     let mut metadata = names.owned(cluster.name_any());
-    metadata.annotations = (!asked.annotations.is_empty()).then(|| asked.annotations.clone());
-    add_labels(&mut metadata, &asked.labels);
-    let kind = match asked.kind {
+    metadata.annotations = (!requested.annotations.is_empty()).then(|| requested.annotations.clone());
+    add_labels(&mut metadata, &requested.labels);
+    let kind = match requested.kind {
         ServiceType::ClusterIP => "ClusterIP",
         ServiceType::NodePort => "NodePort",
         ServiceType::LoadBalancer => "LoadBalancer",
     };
     let spec = ServiceSpec {
         type_: Some(kind.to_owned()),
-        load_balancer_source_ranges: Some(asked.load_balancer_source_ranges.clone())
+        load_balancer_source_ranges: Some(requested.load_balancer_source_ranges.clone())
             .filter(|ranges| !ranges.is_empty()),
-        selector: Some(names.of_those_that_serve()),
+        selector: Some(names.serving_selector()),
         ports: Some(vec![port("client", CLIENT_PORT)]),
         ..ip_families(cluster)
     };
@@ -71,7 +71,7 @@ pub fn budget(cluster: &ConclaveCluster, min_available: i32) -> PodDisruptionBud
     let names = Names::of(cluster);
     let spec = PodDisruptionBudgetSpec {
         min_available: Some(IntOrString::Int(min_available)),
-        selector: Some(matching(names.of_those_that_serve())),
+        selector: Some(matching(names.serving_selector())),
         unhealthy_pod_eviction_policy: Some("AlwaysAllow".to_owned()),
         ..PodDisruptionBudgetSpec::default()
     };

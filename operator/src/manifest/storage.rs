@@ -17,7 +17,7 @@ pub const PEER_URL: &str = "conclave.dev/peer-url";
 #[must_use]
 pub fn disk(cluster: &ConclaveCluster, serial: Serial, bytes: u64) -> PersistentVolumeClaim {
     let names = Names::of(cluster);
-    let mut metadata = names.kept(names.member(serial));
+    let mut metadata = names.retained_meta(names.member(serial));
     set_serial(&mut metadata, serial);
     add_labels(&mut metadata, &cluster.spec.storage.labels);
     let annotations = metadata.annotations.insert(cluster.spec.storage.annotations.clone());

@@ -7,16 +7,16 @@ use tokio::task::JoinSet;
 
 use super::{
     Credentials,
-    ask::{DEADLINE, connect},
+    query::{DEADLINE, connect},
 };
-use crate::plan::{Authority, Serial};
+use crate::plan::{CaFingerprint, Serial};
 
 /// The certificates loaded on all ports of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loaded {
     /// SHA-256 of the member's certificate.
-    pub shown: [u8; 32],
-    pub trusted: BTreeSet<Authority>,
+    pub presented: [u8; 32],
+    pub trusted: BTreeSet<CaFingerprint>,
 }
 
 /// Queries the members at `urls`. A member maps to `None` if it does not respond or has loaded only some of its files.
@@ -24,55 +24,56 @@ pub async fn loaded(
     urls: BTreeMap<Serial, Option<String>>,
     tls: Option<&Credentials>,
 ) -> BTreeMap<Serial, Option<Loaded>> {
-    let mut answers: BTreeMap<_, _> = urls.keys().map(|serial| (*serial, None)).collect();
-    let mut asked = JoinSet::new();
+    let mut responses: BTreeMap<_, _> = urls.keys().map(|serial| (*serial, None)).collect();
+    let mut calls = JoinSet::new();
     for (serial, url) in urls {
         let tls = tls.cloned();
-        asked.spawn(async move {
+        calls.spawn(async move {
             let channel = connect(&url?, tls.as_ref(), DEADLINE).await?;
-            let answer = AdminClient::new(channel).certificates(admin::CertificatesRequest {}).await.ok()?;
-            Some((serial, read(&answer.into_inner().certificates)?))
+            let response = AdminClient::new(channel).certificates(admin::CertificatesRequest {}).await.ok()?;
+            Some((serial, read(&response.into_inner().certificates)?))
         });
     }
-    while let Some(answer) = asked.join_next().await {
-        answers.extend(answer.ok().flatten().map(|(serial, loaded)| (serial, Some(loaded))));
+    while let Some(response) = calls.join_next().await {
+        responses.extend(response.ok().flatten().map(|(serial, loaded)| (serial, Some(loaded))));
     }
-    answers
+    responses
 }
 
 fn read(certificates: &[admin::Certificate]) -> Option<Loaded> {
-    let mut doors: BTreeMap<&str, (Option<[u8; 32]>, BTreeSet<Authority>)> = BTreeMap::new();
+    let mut listeners: BTreeMap<&str, (Option<[u8; 32]>, BTreeSet<CaFingerprint>)> = BTreeMap::new();
     for one in certificates {
         let fingerprint = <[u8; 32]>::try_from(&one.sha256[..]).ok().filter(|_| one.trouble.is_empty())?;
-        let (shown, trusted) = doors.entry(&one.door).or_default();
+        let (presented, trusted) = listeners.entry(&one.door).or_default();
         if one.authority {
-            trusted.insert(Authority(fingerprint));
+            trusted.insert(CaFingerprint(fingerprint));
         } else {
-            *shown = Some(fingerprint);
+            *presented = Some(fingerprint);
         }
     }
-    let mut all = doors.into_values();
+    let mut all = listeners.into_values();
     let first = all.next()?;
-    let is_whole = all.all(|other| other == first);
-    let (shown, trusted) = first;
-    shown.filter(|_| is_whole).map(|shown| Loaded { shown, trusted })
+    let is_complete = all.all(|other| other == first);
+    let (presented, trusted) = first;
+    presented.filter(|_| is_complete).map(|presented| Loaded { presented, trusted })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn certificate(door: &str, byte: u8, authority: bool) -> admin::Certificate {
-        admin::Certificate { door: door.to_owned(), sha256: vec![byte; 32].into(), authority, ..Default::default() }
+    fn certificate(listener: &str, byte: u8, authority: bool) -> admin::Certificate {
+        admin::Certificate { door: listener.to_owned(), sha256: vec![byte; 32].into(), authority, ..Default::default() }
     }
 
     #[test]
     fn partly_loaded_certificates_do_not_count() {
-        let at = |door, shown, trusted: &[u8]| {
-            let trusted = trusted.iter().map(move |byte| certificate(door, *byte, true));
-            std::iter::once(certificate(door, shown, false)).chain(trusted).collect::<Vec<_>>()
+        let at = |listener, presented, trusted: &[u8]| {
+            let trusted = trusted.iter().map(move |byte| certificate(listener, *byte, true));
+            std::iter::once(certificate(listener, presented, false)).chain(trusted).collect::<Vec<_>>()
         };
-        let whole = Loaded { shown: [1; 32], trusted: BTreeSet::from([Authority([8; 32]), Authority([9; 32])]) };
+        let whole =
+            Loaded { presented: [1; 32], trusted: BTreeSet::from([CaFingerprint([8; 32]), CaFingerprint([9; 32])]) };
         assert_eq!(read(&[at("client", 1, &[8, 9]), at("members", 1, &[9, 8])].concat()), Some(whole));
         assert_eq!(read(&[at("client", 1, &[8, 9]), at("members", 1, &[8])].concat()), None);
         assert_eq!(read(&[at("client", 1, &[8]), at("members", 2, &[8])].concat()), None);

@@ -6,18 +6,18 @@
 //! - Every call has a deadline, and members are queried concurrently, so a hung member delays a reconciliation only by
 //!   that deadline.
 
-mod ask;
 mod change;
 mod credentials;
 mod loaded;
 mod passwords;
-mod rights;
-mod silences;
+mod permissions;
+mod query;
+mod unreachable;
 
-pub use ask::{Answers, Led, Verdicts, ask};
 pub use change::{Change, change};
 pub use credentials::Credentials;
 pub use loaded::{Loaded, loaded};
 pub use passwords::{PASSWORD_ROLE, set_password};
-pub use rights::{admit, rights};
-pub use silences::Silences;
+pub use permissions::{admit, permissions};
+pub use query::{LeaderView, MemberResponses, QuorumChecks, query_members};
+pub use unreachable::UnreachableSince;

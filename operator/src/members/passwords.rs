@@ -3,7 +3,7 @@
 use conclave_proto::etcdserverpb::{self as pb, auth_client::AuthClient};
 use tonic::{Code, Status, transport::Channel};
 
-use super::{Credentials, rights::reach};
+use super::{Credentials, permissions::reach};
 use crate::access::ROOT;
 
 /// A role without permissions. It marks users whose password the operator set, and must therefore revoke.

@@ -16,7 +16,7 @@ pub use serve::serve;
 /// The metrics of this process.
 pub struct Metrics {
     registry: Registry,
-    leads: IntGauge,
+    is_leader: IntGauge,
     reconciliations: IntCounter,
     failures: IntCounter,
     steps: IntCounterVec,
@@ -31,7 +31,7 @@ pub struct Metrics {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     pub voters: i64,
-    pub wanted: i64,
+    pub desired: i64,
     /// Whether each condition is true.
     pub conditions: BTreeMap<String, bool>,
 }
@@ -51,7 +51,7 @@ impl Default for Metrics {
         };
         let steps = Opts::new("conclave_operator_steps_total", "Total number of steps taken, by kind.");
         Self {
-            leads: register(
+            is_leader: register(
                 &registry,
                 IntGauge::new("conclave_operator_leads", "1 if this process is the active operator."),
             ),
@@ -72,8 +72,8 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    pub fn leads(&self) {
-        self.leads.set(1);
+    pub fn is_leader(&self) {
+        self.is_leader.set(1);
     }
 
     pub fn reconciled(&self) {
@@ -84,7 +84,7 @@ impl Metrics {
         self.failures.inc();
     }
 
-    pub fn took(&self, step: &'static str) {
+    pub fn record_step(&self, step: &'static str) {
         self.steps.with_label_values(&[step]).inc();
     }
 
@@ -108,7 +108,7 @@ impl Metrics {
         [&self.voters, &self.replicas, &self.conditions].into_iter().for_each(IntGaugeVec::reset);
         for ((namespace, cluster), health) in clusters.iter() {
             self.voters.with_label_values(&[namespace, cluster]).set(health.voters);
-            self.replicas.with_label_values(&[namespace, cluster]).set(health.wanted);
+            self.replicas.with_label_values(&[namespace, cluster]).set(health.desired);
             for (condition, holds) in &health.conditions {
                 self.conditions.with_label_values(&[namespace, cluster, condition]).set(i64::from(*holds));
             }

@@ -11,13 +11,13 @@ use super::Metrics;
 
 /// Connection limit. A scraper keeps one connection, and the kubelet opens one at a time.
 const CONNECTIONS: usize = 32;
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves requests until the future is dropped.
 pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) -> Infallible {
-    let places = Arc::new(Semaphore::new(CONNECTIONS));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS));
     loop {
-        let place = Arc::clone(&places).acquire_owned().await;
+        let permit = Arc::clone(&permits).acquire_owned().await;
         let Ok((stream, _)) = listener.accept().await else {
             // The error may be transient, such as running out of file descriptors.
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -25,17 +25,17 @@ pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) -> Infallible {
         };
         let metrics = Arc::clone(&metrics);
         tokio::spawn(async move {
-            let _place = place;
-            let answer = service_fn(|request| std::future::ready(answer(&request, &metrics)));
+            let _permit = permit;
+            let response = service_fn(|request| std::future::ready(respond(&request, &metrics)));
             let mut connection = http1::Builder::new();
-            connection.timer(TokioTimer::new()).header_read_timeout(PATIENCE);
+            connection.timer(TokioTimer::new()).header_read_timeout(TIMEOUT);
             // A client that disconnects is not an error for the operator.
-            _ = connection.serve_connection(TokioIo::new(stream), answer).await;
+            _ = connection.serve_connection(TokioIo::new(stream), response).await;
         });
     }
 }
 
-fn answer<B>(request: &hyper::Request<B>, metrics: &Metrics) -> Result<Response<Full<Bytes>>, hyper::http::Error> {
+fn respond<B>(request: &hyper::Request<B>, metrics: &Metrics) -> Result<Response<Full<Bytes>>, hyper::http::Error> {
     let (status, body) = match request.uri().path() {
         "/metrics" => metrics.text().map_or_else(|error| (500, error.to_string()), |text| (200, text)),
         // A standby operator is as healthy as the leader.

@@ -22,10 +22,10 @@ struct Termination {
 
 impl Backoff {
     /// Records terminal Pods and marks those that must wait. A member's first terminal Pod does not wait.
-    pub fn apply(&mut self, seen: &mut Observed) {
-        let now_s = seen.now_s;
+    pub fn apply(&mut self, observed: &mut Observed) {
+        let now_s = observed.now_s;
         self.0.retain(|_, last| now_s.abs_diff(last.seen_s) < RESET_AFTER_S);
-        for (serial, pod) in &mut seen.pods {
+        for (serial, pod) in &mut observed.pods {
             let PodState::Ended { backing_off } = &mut pod.state else { continue };
             let first = Termination { pod_uid: pod.stamp.uid, seen_s: now_s, delay_s: 0 };
             let last = self.0.entry(*serial).or_insert(first);

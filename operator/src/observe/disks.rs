@@ -17,7 +17,7 @@ pub const MEMBER: &str = "conclave.dev/member";
 /// Label: the ID of that member's cluster.
 pub const CLUSTER_ID: &str = "conclave.dev/cluster-id";
 /// Label: the disk is retained for administrators.
-pub const KEPT: &str = "conclave.dev/kept";
+pub const RETAINED_LABEL: &str = "conclave.dev/kept";
 
 /// Converts the claims that match a cluster's selector.
 ///
@@ -34,7 +34,7 @@ pub fn disks(claims: &[PersistentVolumeClaim]) -> Result<BTreeMap<Serial, Disk>,
 /// Refuses disks that were copied from another namespace or used with another TLS setting. Their members would contact the
 /// original peers under the original identities.
 pub(super) fn check_origin(names: Names<'_>, claims: &[PersistentVolumeClaim]) -> Result<(), Unreadable> {
-    for claim in claims.iter().filter(|claim| !claim.labels().contains_key(KEPT)) {
+    for claim in claims.iter().filter(|claim| !claim.labels().contains_key(RETAINED_LABEL)) {
         if let Some(url) = claim
             .annotations()
             .get(PEER_URL)
@@ -53,9 +53,16 @@ fn disk(claim: &PersistentVolumeClaim) -> Result<Disk, Unreadable> {
     let state = match phase {
         _ if claim.metadata.deletion_timestamp.is_some() => DiskState::Leaving,
         Some("Lost") => DiskState::Lost,
-        _ => DiskState::Sound,
+        _ => DiskState::Intact,
     };
     let member = claim.labels().get(MEMBER).map(|id| read_id(id)).transpose()?.map(MemberId);
     let cluster = claim.labels().get(CLUSTER_ID).map(|id| read_id(id)).transpose()?.map(ClusterId);
-    Ok(Disk { stamp: stamp(&claim.metadata)?, member, cluster, bytes, kept: claim.labels().contains_key(KEPT), state })
+    Ok(Disk {
+        stamp: stamp(&claim.metadata)?,
+        member,
+        cluster,
+        bytes,
+        retained: claim.labels().contains_key(RETAINED_LABEL),
+        state,
+    })
 }

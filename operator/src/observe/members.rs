@@ -2,36 +2,41 @@
 
 use crate::{
     manifest::Names,
-    members::{Answers, Led, Silences},
-    plan::{Cluster, Listed, MemberId, Roster},
+    members::{LeaderView, MemberResponses, UnreachableSince},
+    plan::{Cluster, ListedMember, MemberId, MemberList},
     resource::ConclaveCluster,
 };
 
-/// `answers` must already be recorded in `silences`.
+/// `responses` must already be recorded in `unreachable`.
 #[must_use]
-pub fn members(cluster: &ConclaveCluster, now_s: u64, answers: &Answers, silences: &Silences) -> Cluster {
-    if answers.clusters.len() > 1 {
-        return Cluster::Split(answers.clusters.iter().copied().collect());
+pub fn members(
+    cluster: &ConclaveCluster,
+    now_s: u64,
+    responses: &MemberResponses,
+    unreachable: &UnreachableSince,
+) -> Cluster {
+    if responses.clusters.len() > 1 {
+        return Cluster::Split(responses.clusters.iter().copied().collect());
     }
-    let Some(led) = &answers.led else {
-        return Cluster::Silent { since_s: silences.nobody_leads_s().unwrap_or(now_s) };
+    let Some(leader_view) = &responses.leader_view else {
+        return Cluster::Silent { since_s: unreachable.leaderless_since_s().unwrap_or(now_s) };
     };
     let names = Names::of(cluster);
-    let members = led.members.iter().map(|member| {
+    let members = leader_view.members.iter().map(|member| {
         let id = MemberId(member.id);
-        let mut listed = listed(led, id, silences);
+        let mut listed = listed(leader_view, id, unreachable);
         // A replaying member votes but serves no clients, so a rolling restart waits for it.
-        if answers.replaying && answers.infos.contains_key(&id) {
+        if responses.replaying && responses.infos.contains_key(&id) {
             listed.stop = Err("another member is replaying its log".to_owned());
         }
-        let serial = member.peer_ur_ls.iter().find_map(|url| names.who(url));
-        (id, Listed { serial, voter: !member.is_learner, started: !member.name.is_empty(), ..listed })
+        let serial = member.peer_ur_ls.iter().find_map(|url| names.member_with_url(url));
+        (id, ListedMember { serial, voter: !member.is_learner, started: !member.name.is_empty(), ..listed })
     });
-    let info = answers.infos.get(&led.leader);
-    Cluster::Led(Roster {
-        cluster: led.cluster,
-        leader: led.leader,
-        db_bytes: led.db_bytes,
+    let info = responses.infos.get(&leader_view.leader);
+    Cluster::HasLeader(MemberList {
+        cluster: leader_view.cluster,
+        leader: leader_view.leader,
+        db_bytes: leader_view.db_bytes,
         revision: info.map_or(0, |info| info.revision),
         compacted: info.map_or(0, |info| info.compacted_revision),
         members: members.collect(),
@@ -39,18 +44,20 @@ pub fn members(cluster: &ConclaveCluster, now_s: u64, answers: &Answers, silence
 }
 
 /// Returns a member's state without its identity. Values that the leader did not report default to the worst case.
-fn listed(led: &Led, id: MemberId, silences: &Silences) -> Listed {
+fn listed(leader_view: &LeaderView, id: MemberId, unreachable: &UnreachableSince) -> ListedMember {
     let unknown = || Err("the leader has not confirmed it".to_owned());
-    let (stop, remove) =
-        led.verdicts.get(&id).map_or_else(|| (unknown(), unknown()), |said| (said.stop.clone(), said.remove.clone()));
-    Listed {
+    let (stop, remove) = leader_view
+        .quorum_checks
+        .get(&id)
+        .map_or_else(|| (unknown(), unknown()), |message| (message.stop.clone(), message.remove.clone()));
+    ListedMember {
         serial: None,
         voter: false,
         started: false,
-        silent_since_s: silences.silent_since_s(id),
-        lag: led.progress.get(&id).map_or(u64::MAX, |progress| progress.lag),
-        ready: led.progress.get(&id).is_some_and(|progress| progress.ready),
-        corrupt: led.corrupt.contains(&id),
+        silent_since_s: unreachable.silent_since_s(id),
+        lag: leader_view.progress.get(&id).map_or(u64::MAX, |progress| progress.lag),
+        ready: leader_view.progress.get(&id).is_some_and(|progress| progress.ready),
+        corrupt: leader_view.corrupt.contains(&id),
         stop,
         remove,
     }

@@ -4,20 +4,20 @@
 //! State that cannot be interpreted stops planning for that cluster ([`Unreadable`]). It is never treated as absent.
 
 mod backoff;
+mod desired;
 mod disks;
 mod members;
 mod objects;
 mod operations;
 mod pods;
-mod wanted;
 
 pub use backoff::Backoff;
-pub use disks::{CLUSTER_ID, KEPT, MEMBER, disks};
+pub use desired::{ROLL_OUT, desired, status};
+pub use disks::{CLUSTER_ID, MEMBER, RETAINED_LABEL, disks};
 pub use members::members;
 pub use objects::Objects;
 pub use operations::{is_forgotten, progress_of};
 pub use pods::{node_of, pods};
-pub use wanted::{ROLL_OUT, status, wanted};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 

@@ -6,14 +6,14 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Secret};
 use kube::ResourceExt;
 
 use super::{
-    disks, members,
+    desired, disks, members,
     operations::{recovery, requests},
-    pods, status, wanted,
+    pods, status,
 };
 use crate::{
     manifest::{CLIENT_PORT, Names, is_terminal, serial_of},
-    members::{Answers, Silences},
-    plan::{Observed, Serial, Stage, Wanted},
+    members::{MemberResponses, UnreachableSince},
+    plan::{Desired, Observed, Serial, Stage},
     resource::{ConclaveCluster, ConclaveOperation, ConclaveUser, Unreadable},
 };
 
@@ -37,12 +37,12 @@ impl Objects {
     /// Returns the members' client URLs. They use IP addresses, because DNS lags behind Pods.
     #[must_use]
     pub fn urls(&self) -> Vec<String> {
-        self.doors().into_values().flatten().collect()
+        self.client_urls().into_values().flatten().collect()
     }
 
     /// Returns each Pod's client URL, or `None` for a Pod without an address.
     #[must_use]
-    pub fn doors(&self) -> BTreeMap<Serial, Option<String>> {
+    pub fn client_urls(&self) -> BTreeMap<Serial, Option<String>> {
         let url = |pod: &Pod| {
             // A terminal Pod still shows its address, which may belong to another Pod by now.
             let ip = pod.status.as_ref().filter(|_| !is_terminal(pod))?.pod_ip.as_deref()?.parse().ok()?;
@@ -56,30 +56,36 @@ impl Objects {
         self.secrets.iter().find(|secret| secret.name_any() == name)
     }
 
-    /// Builds the planner's input. `answers` must already be recorded in `silences`.
+    /// Builds the planner's input. `responses` must already be recorded in `unreachable`.
     ///
     /// # Errors
     /// Fails if the state cannot be interpreted.
-    pub fn observed(&self, now_s: u64, answers: &Answers, silences: &Silences) -> Result<Observed, Unreadable> {
+    pub fn observed(
+        &self,
+        now_s: u64,
+        responses: &MemberResponses,
+        unreachable: &UnreachableSince,
+    ) -> Result<Observed, Unreadable> {
         let recovery = recovery(&self.cluster, &self.operations, now_s)?;
         if self.cluster.metadata.deletion_timestamp.is_none() {
             disks::check_origin(Names::of(&self.cluster), &self.claims)?;
         }
         let (status, mut disks) = (status(&self.cluster)?, disks(&self.claims)?);
         // To adopt a claim that has no cluster ID, take the ID from the member that runs on it.
-        if status.stage == Stage::New && answers.clusters.len() == 1 {
-            for disk in disks.values_mut().filter(|disk| disk.member.is_some_and(|id| answers.infos.contains_key(&id)))
+        if status.stage == Stage::New && responses.clusters.len() == 1 {
+            for disk in
+                disks.values_mut().filter(|disk| disk.member.is_some_and(|id| responses.infos.contains_key(&id)))
             {
-                disk.cluster = disk.cluster.or(answers.clusters.first().copied());
+                disk.cluster = disk.cluster.or(responses.clusters.first().copied());
             }
         }
         Ok(Observed {
             now_s,
-            wanted: Wanted { recovery, requests: requests(self), ..wanted(&self.cluster)? },
+            desired: Desired { recovery, requests: requests(self), ..desired(&self.cluster)? },
             status,
             disks,
             pods: pods(&self.pods, &self.nodes)?,
-            cluster: members(&self.cluster, now_s, answers, silences),
+            cluster: members(&self.cluster, now_s, responses, unreachable),
         })
     }
 }

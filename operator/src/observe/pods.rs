@@ -7,13 +7,13 @@ use kube::ResourceExt;
 
 use super::stamp;
 use crate::{
-    manifest::{RESTORE, is_terminal, last_end, mode_of, room_of, serial_of, template_of},
+    manifest::{RESTORE, is_terminal, last_end, mode_of, pod_resources_hash, serial_of, template_of},
     plan::{Mode, Pod, PodState, Serial},
     resource::{Unreadable, seconds},
 };
 
 /// The server's `EXIT_IDENTITY`: the disk does not match its arguments.
-const REFUSED: i32 = 78;
+const EXIT_IDENTITY: i32 = 78;
 /// The taint that administrators put on a node that is permanently down.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 const ZONE: &str = "topology.kubernetes.io/zone";
@@ -45,7 +45,7 @@ fn read(pod: &KubePod, nodes: &BTreeMap<String, Node>) -> Result<Pod, Unreadable
         stamp: stamp(&pod.metadata)?,
         mode: mode_of(pod).ok_or_else(|| Unreadable::Pod(pod.name_any()))?,
         template: template_of(pod).unwrap_or_default(),
-        room: room_of(pod),
+        resources_hash: pod_resources_hash(pod),
         state,
         since_s,
         // An unscheduled Pod has not lost its node.
@@ -67,8 +67,8 @@ fn state(pod: &KubePod) -> (PodState, u64) {
             end => (PodState::Ended { backing_off: false }, end.map_or(created_s, |(_, at_s)| at_s)),
         };
     }
-    if let Some(refused_s) = not_restored_s(pod) {
-        return (PodState::Refused, refused_s);
+    if let Some(rejected_s) = not_restored_s(pod) {
+        return (PodState::Rejected, rejected_s);
     }
     let Some(server) = server(pod) else {
         return (PodState::Waiting, created_s);
@@ -78,7 +78,7 @@ fn state(pod: &KubePod) -> (PodState, u64) {
     }
     // Between restarts, the last exit code decides.
     match code_and_time(server) {
-        Some((REFUSED, at_s)) => (PodState::Refused, at_s),
+        Some((EXIT_IDENTITY, at_s)) => (PodState::Rejected, at_s),
         end => (PodState::Waiting, end.map_or(created_s, |(_, at_s)| at_s)),
     }
 }

@@ -5,16 +5,16 @@
 use std::collections::BTreeSet;
 
 use super::{
-    observed::{Cluster, DiskState, Observed, Roster, Serial, Stage, Status},
+    maintenance,
+    observed::{Cluster, DiskState, MemberList, Observed, Serial, Stage, Status},
     step::{Plan, Reason, Step},
-    upkeep,
 };
 
-pub(super) fn adopt(seen: &Observed) -> Plan {
-    if seen.disks.values().all(|disk| disk.state == DiskState::Leaving) {
+pub(super) fn adopt(observed: &Observed) -> Plan {
+    if observed.disks.values().all(|disk| disk.state == DiskState::Leaving) {
         return Plan::wait("the claims of the earlier cluster to be deleted");
     }
-    let disks = || seen.disks.values().filter(|disk| !disk.kept && disk.member.is_some());
+    let disks = || observed.disks.values().filter(|disk| !disk.retained && disk.member.is_some());
     if disks().next().is_none() {
         return Plan::blocked(
             Reason::DisksOfBefore,
@@ -23,7 +23,7 @@ pub(super) fn adopt(seen: &Observed) -> Plan {
         );
     }
     let mut ids: BTreeSet<_> = disks().filter_map(|disk| disk.cluster).collect();
-    if let Cluster::Split(responding) = &seen.cluster {
+    if let Cluster::Split(responding) = &observed.cluster {
         ids.extend(responding);
     }
     if ids.len() > 1 {
@@ -37,26 +37,29 @@ pub(super) fn adopt(seen: &Observed) -> Plan {
     let Some(&cluster) = ids.first() else {
         // These Pods refuse an empty disk and another member's disk, so starting them is safe.
         let wait = || Plan::wait("the members on the existing disks to report their cluster ID");
-        return upkeep::make_pods(seen, None).unwrap_or_else(wait);
+        return maintenance::make_pods(observed, None).unwrap_or_else(wait);
     };
     let stage = Stage::Running { cluster, operation: None };
-    let status = Status { next_serial: unused_serial(seen), stage, ..seen.status.clone() };
+    let status = Status { next_serial: unused_serial(observed), stage, ..observed.status.clone() };
     Plan::act(Step::Note(status), format!("resuming cluster {:x} from its existing disks", cluster.0))
 }
 
 /// The next serial. After an adoption the cluster may list a member whose disk is gone, so the status alone is not enough.
-pub(super) fn unused_serial(seen: &Observed) -> Serial {
-    let listed =
-        seen.roster().into_iter().flat_map(|roster| roster.members.values()).filter_map(|member| member.serial);
-    let used = seen.disks.keys().chain(seen.pods.keys()).copied().chain(listed);
-    used.map(|serial| Serial(serial.0.saturating_add(1))).fold(seen.status.next_serial, Serial::max)
+pub(super) fn unused_serial(observed: &Observed) -> Serial {
+    let listed = observed
+        .member_list()
+        .into_iter()
+        .flat_map(|member_list| member_list.members.values())
+        .filter_map(|member| member.serial);
+    let used = observed.disks.keys().chain(observed.pods.keys()).copied().chain(listed);
+    used.map(|serial| Serial(serial.0.saturating_add(1))).fold(observed.status.next_serial, Serial::max)
 }
 
 /// Blocks if a disk's member is listed under another address. Its Pod and disk would otherwise be deleted as leftovers.
-pub(super) fn check_addresses(seen: &Observed, roster: &Roster) -> Option<Plan> {
-    let (serial, _) = seen.disks.iter().find(|(serial, disk)| {
-        let listed = disk.member.and_then(|id| roster.members.get(&id));
-        !disk.kept && listed.is_some_and(|member| member.serial != Some(**serial))
+pub(super) fn check_addresses(observed: &Observed, member_list: &MemberList) -> Option<Plan> {
+    let (serial, _) = observed.disks.iter().find(|(serial, disk)| {
+        let listed = disk.member.and_then(|id| member_list.members.get(&id));
+        !disk.retained && listed.is_some_and(|member| member.serial != Some(**serial))
     })?;
     Some(Plan::blocked(
         Reason::DisksOfBefore,

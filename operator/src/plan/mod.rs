@@ -7,7 +7,7 @@
 //! `tests/model_checker.rs` checks these exhaustively for small clusters, with delayed Pods, disks and calls, stale
 //! views and operator crashes.
 //!
-//! - *A cluster is bootstrapped once.* [`Mode::Found`] is used only in [`Stage::Founding`], which is never re-entered.
+//! - *A cluster is bootstrapped once.* [`Mode::Found`] is used only in [`Stage::Bootstrapping`], which is never re-entered.
 //!   A Pod in that mode has no peers and serves no clients. It is replaced as soon as the cluster ID is known, because
 //!   the kubelet would restart it even on a wiped disk.
 //! - *Unreachable does not mean absent.* Without a leader, no member is added, removed or replaced, and no disk is
@@ -16,21 +16,21 @@
 //!   need it.
 //! - *A member never moves to another disk.* A member that lost its disk is replaced under a new serial.
 //! - *One [`Operation`] runs at a time, and is recorded before it starts.* If it is abandoned, the planner waits for
-//!   [`Wanted::patience_s`], because a call from a crashed operator may still arrive.
+//!   [`Desired::lost_after_s`], because a call from a crashed operator may still arrive.
 //! - *Every deletion specifies the UID and resource version* ([`Guard`]), so a delayed call cannot hit a newer object.
 //! - *The target size comes from the spec*, never from observation.
 //!
 //! # Cluster lifecycle
 //!
-//! 1. A seed bootstraps the cluster alone (`founding`). The cluster ID is recorded, and the Pod is replaced by one that
+//! 1. A seed bootstraps the cluster alone (`bootstrap`). The cluster ID is recorded, and the Pod is replaced by one that
 //!    rejects an empty disk.
 //! 2. Members are added one at a time (`sizes`): recorded, added as a learner, given a disk and Pod, labelled and
 //!    promoted (`operation`).
-//! 3. Missing Pods are recreated (`upkeep`), members with lost disks are replaced (`repair`), and outdated Pods are
+//! 3. Missing Pods are recreated (`maintenance`), members with lost disks are replaced (`repair`), and outdated Pods are
 //!    replaced, followers first (`sizes`).
 //! 4. A lost quorum is recovered only when a user names the survivor (`recovery`).
 //! 5. One-off operations run alongside, one at a time (`requests`).
-//! 6. The cluster hibernates or is deleted (`ending`). Disks are deleted only on request.
+//! 6. The cluster hibernates or is deleted (`shutdown`). Disks are deleted only on request.
 //! 7. A new resource that finds the disks of one earlier cluster resumes that cluster (`adoption`).
 //!
 //! In addition, `budget` computes the disruption budget, and `trust` plans CA rotation.
@@ -43,46 +43,48 @@ mod step;
 mod trust;
 
 mod adoption;
+mod bootstrap;
 mod budget;
-mod ending;
-mod founding;
+mod maintenance;
 mod operation;
 mod recovery;
 mod repair;
 mod requests;
 mod running;
+mod shutdown;
 mod sizes;
-mod upkeep;
 
 pub use budget::min_available;
 pub use observed::{
-    Cluster, ClusterId, Disk, DiskState, Kind, Life, Listed, MemberId, Mode, Observed, Operation, Pod, PodState,
-    Recovery, Request, Retention, Rollout, Roster, Serial, Stage, Stamp, Status, Wanted,
+    Cluster, ClusterId, Desired, Disk, DiskState, Kind, Lifecycle, ListedMember, MemberId, MemberList, Mode, Observed,
+    Operation, Pod, PodState, Recovery, Request, Retention, Rollout, Serial, Stage, Stamp, Status,
 };
-pub use requests::{Answer, answer};
-pub use step::{Act, Blocked, Guard, Plan, Reason, Step};
-pub use trust::{Authority, Papers, Rotation, Trust, rotate};
+pub use requests::{RequestStatus, request_status};
+pub use step::{Blocked, Guard, Plan, PlannedStep, Reason, Step};
+pub use trust::{CaFingerprint, CertificateSet, Rotation, Trust, rotate};
 
 /// Returns the next step. Every observation yields a plan.
 #[must_use]
-pub fn plan(seen: &Observed) -> Plan {
-    let plan = match (&seen.wanted.life, &seen.status.stage) {
-        (Life::Deleted, _) => ending::tear_down(seen),
-        (Life::Paused, _) => Plan::wait("`paused` to be set to false"),
-        (Life::Hibernating, _) => ending::hibernate(seen),
-        (Life::Running, _) if seen.wanted.replicas == 0 => Plan::blocked(
+pub fn plan(observed: &Observed) -> Plan {
+    let plan = match (&observed.desired.lifecycle, &observed.status.stage) {
+        (Lifecycle::Deleted, _) => shutdown::tear_down(observed),
+        (Lifecycle::Paused, _) => Plan::wait("`paused` to be set to false"),
+        (Lifecycle::Hibernating, _) => shutdown::hibernate(observed),
+        (Lifecycle::Running, _) if observed.desired.replicas == 0 => Plan::blocked(
             Reason::NoReplicas,
             "`replicas` is 0",
             "set `replicas` to 1, 3 or 5; to stop all Pods and keep the data, set `hibernate`",
         ),
-        (Life::Running, Stage::New) if seen.disks.is_empty() => founding::begin(seen),
-        (Life::Running, Stage::New) => adoption::adopt(seen),
-        (Life::Running, Stage::Founding { seed }) => founding::go_on(seen, *seed),
-        (Life::Running, Stage::Recovering { recovery, lost, remade }) => {
-            recovery::go_on(seen, *recovery, *lost, *remade)
+        (Lifecycle::Running, Stage::New) if observed.disks.is_empty() => bootstrap::begin(observed),
+        (Lifecycle::Running, Stage::New) => adoption::adopt(observed),
+        (Lifecycle::Running, Stage::Bootstrapping { seed }) => bootstrap::advance(observed, *seed),
+        (Lifecycle::Running, Stage::Recovering { recovery, lost, recreated }) => {
+            recovery::advance(observed, *recovery, *lost, *recreated)
         }
-        (Life::Running, Stage::Running { cluster, operation }) => running::go_on(seen, *cluster, operation.as_ref()),
+        (Lifecycle::Running, Stage::Running { cluster, operation }) => {
+            running::advance(observed, *cluster, operation.as_ref())
+        }
     };
     // Never act on a stale spec or status.
-    plan.only_if(Guard::Status(seen.status.version))
+    plan.only_if(Guard::Status(observed.status.version))
 }

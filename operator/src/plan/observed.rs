@@ -47,7 +47,7 @@ impl fmt::Display for Request {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Observed {
     pub now_s: u64,
-    pub wanted: Wanted,
+    pub desired: Desired,
     pub status: Status,
     pub disks: BTreeMap<Serial, Disk>,
     pub pods: BTreeMap<Serial, Pod>,
@@ -56,14 +56,14 @@ pub struct Observed {
 
 /// The desired state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Wanted {
-    pub life: Life,
+pub struct Desired {
+    pub lifecycle: Lifecycle,
     pub replicas: u32,
     /// Hash of the settings whose change requires a new Pod. It excludes the operator's version, so that operator
     /// upgrades restart no cluster.
     pub template: u64,
     /// Hash of a Pod's CPU and memory, which can change in place.
-    pub room: u64,
+    pub resources_hash: u64,
     /// Whether running Pods with an outdated template may be replaced now.
     pub rollout: Rollout,
     pub disk_bytes: u64,
@@ -75,7 +75,7 @@ pub struct Wanted {
     pub repair: bool,
     /// A member that is unreachable for longer counts as lost. This exceeds the time that any operator call can be in
     /// flight, so an abandoned call cannot take effect later.
-    pub patience_s: u64,
+    pub lost_after_s: u64,
     /// How long the other members must have run before the next restart.
     pub min_ready_s: u64,
     pub recovery: Option<Recovery>,
@@ -84,7 +84,7 @@ pub struct Wanted {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Life {
+pub enum Lifecycle {
     Running,
     /// The operator makes no changes.
     Paused,
@@ -145,10 +145,10 @@ pub enum Stage {
     /// No cluster has been bootstrapped yet.
     New,
     /// The seed may bootstrap a cluster. No other stage allows that.
-    Founding { seed: Serial },
-    /// The survivor's data directory is being converted from cluster `lost` into a new cluster. `remade` is set once
+    Bootstrapping { seed: Serial },
+    /// The survivor's data directory is being converted from cluster `lost` into a new cluster. `recreated` is set once
     /// that is done.
-    Recovering { recovery: Recovery, lost: ClusterId, remade: bool },
+    Recovering { recovery: Recovery, lost: ClusterId, recreated: bool },
     /// The cluster exists and is never bootstrapped again, even if its data is lost.
     Running { cluster: ClusterId, operation: Option<Operation> },
 }
@@ -162,10 +162,10 @@ pub struct Operation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// Add a member, which replaces the voter `instead_of` if that is set.
+    /// Add a member, which replaces the voter `replaces` if that is set.
     Add {
         serial: Serial,
-        instead_of: Option<MemberId>,
+        replaces: Option<MemberId>,
     },
     Remove {
         member: MemberId,
@@ -190,13 +190,13 @@ pub struct Disk {
     /// The requested size. The provisioner is responsible for growing the file system.
     pub bytes: u64,
     /// The disk is labelled as retained, and no member runs on it.
-    pub kept: bool,
+    pub retained: bool,
     pub state: DiskState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DiskState {
-    Sound,
+    Intact,
     /// The underlying volume is permanently gone.
     Lost,
     /// The claim is being deleted.
@@ -209,7 +209,7 @@ pub struct Pod {
     pub mode: Mode,
     pub template: u64,
     /// Hash of the Pod's resources, or `None` if they cannot be changed in place.
-    pub room: Option<u64>,
+    pub resources_hash: Option<u64>,
     pub state: PodState,
     /// When the Pod entered this state.
     pub since_s: u64,
@@ -247,7 +247,7 @@ pub enum PodState {
         backing_off: bool,
     },
     /// The server rejected the disk's contents (exit code 78). A restart will not help.
-    Refused,
+    Rejected,
     /// The Pod is being deleted, and may still be running.
     Leaving,
 }
@@ -260,23 +260,23 @@ pub enum Cluster {
     /// Members of different clusters respond.
     Split(Vec<ClusterId>),
     /// The membership, from a leader that has just confirmed its leadership.
-    Led(Roster),
+    HasLeader(MemberList),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Roster {
+pub struct MemberList {
     pub cluster: ClusterId,
     pub leader: MemberId,
     pub db_bytes: u64,
     /// The newest revision. `compacted` is the oldest readable one.
     pub revision: i64,
     pub compacted: i64,
-    pub members: BTreeMap<MemberId, Listed>,
+    pub members: BTreeMap<MemberId, ListedMember>,
 }
 
 /// A member, as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Listed {
+pub struct ListedMember {
     /// Derived from the host name. `None` if the operator did not add the member.
     pub serial: Option<Serial>,
     pub voter: bool,
@@ -295,20 +295,20 @@ pub struct Listed {
     pub remove: Result<(), String>,
 }
 
-impl Listed {
+impl ListedMember {
     #[must_use]
-    pub fn is_heard(&self) -> bool {
+    pub fn is_reachable(&self) -> bool {
         self.silent_since_s.is_none()
     }
 }
 
-impl Roster {
+impl MemberList {
     #[must_use]
-    pub fn find(&self, serial: Serial) -> Option<(MemberId, &Listed)> {
+    pub fn find(&self, serial: Serial) -> Option<(MemberId, &ListedMember)> {
         self.members.iter().find(|(_, member)| member.serial == Some(serial)).map(|(id, member)| (*id, member))
     }
 
-    pub fn voters(&self) -> impl Iterator<Item = (MemberId, &Listed)> {
+    pub fn voters(&self) -> impl Iterator<Item = (MemberId, &ListedMember)> {
         self.members.iter().filter(|(_, member)| member.voter).map(|(id, member)| (*id, member))
     }
 
@@ -332,18 +332,18 @@ impl Roster {
 impl Observed {
     /// Returns the membership, if a leader responded.
     #[must_use]
-    pub fn roster(&self) -> Option<&Roster> {
-        if let Cluster::Led(roster) = &self.cluster { Some(roster) } else { None }
+    pub fn member_list(&self) -> Option<&MemberList> {
+        if let Cluster::HasLeader(member_list) = &self.cluster { Some(member_list) } else { None }
     }
 
     /// Returns whether the Pod's template or resources are outdated.
     pub(super) fn is_of_before(&self, pod: &Pod) -> bool {
-        pod.template != self.wanted.template || pod.room != Some(self.wanted.room)
+        pod.template != self.desired.template || pod.resources_hash != Some(self.desired.resources_hash)
     }
 
     /// Returns whether a requested restart of this member is pending.
-    pub(super) fn is_to_restart(&self, serial: Serial) -> bool {
-        self.wanted.requests.iter().any(|request| matches!(request, Request::Restart(old) if old.contains(&serial)))
+    pub(super) fn should_restart(&self, serial: Serial) -> bool {
+        self.desired.requests.iter().any(|request| matches!(request, Request::Restart(old) if old.contains(&serial)))
     }
 
     pub(super) fn has_passed(&self, since_s: u64, seconds: u64) -> bool {

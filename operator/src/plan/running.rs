@@ -1,30 +1,29 @@
 //! Plans for an existing cluster by applying rules in priority order.
 
 use super::{
-    adoption,
+    adoption, maintenance,
     observed::{
-        Cluster, ClusterId, Kind, Listed, MemberId, Mode, Observed, Operation, Pod, PodState, Rollout, Roster, Serial,
-        Stage, Status,
+        Cluster, ClusterId, Kind, ListedMember, MemberId, MemberList, Mode, Observed, Operation, Pod, PodState,
+        Rollout, Serial, Stage, Status,
     },
     operation, recovery, repair, requests, sizes,
     step::{Plan, Reason, Step},
-    upkeep,
 };
 
 /// A cluster that has a leader.
 pub(super) struct Run<'a> {
-    pub(super) seen: &'a Observed,
-    pub(super) roster: &'a Roster,
+    pub(super) observed: &'a Observed,
+    pub(super) member_list: &'a MemberList,
     pub(super) operation: Option<&'a Operation>,
 }
 
 /// The first rule that applies wins. Steps that can fail permanently but harmlessly come last, so that they block no
 /// others.
 const RULES: &[fn(&Run<'_>) -> Option<Plan>] = &[
-    |run| adoption::check_addresses(run.seen, run.roster),
-    upkeep::mark_disks,
-    operation::go_on,
-    upkeep::clear,
+    |run| adoption::check_addresses(run.observed, run.member_list),
+    maintenance::label_disks,
+    operation::advance,
+    maintenance::clear,
     sizes::shrink,
     repair::replace_lost,
     requests::replace,
@@ -32,22 +31,23 @@ const RULES: &[fn(&Run<'_>) -> Option<Plan>] = &[
     sizes::grow,
     requests::compact,
     requests::lead,
-    upkeep::give_room,
-    upkeep::grow_disks,
+    maintenance::resize_pods,
+    maintenance::grow_disks,
 ];
 
-pub(super) fn go_on(seen: &Observed, cluster: ClusterId, operation: Option<&Operation>) -> Plan {
-    match &seen.cluster {
+pub(super) fn advance(observed: &Observed, cluster: ClusterId, operation: Option<&Operation>) -> Plan {
+    match &observed.cluster {
         Cluster::Split(ids) => split(cluster, ids),
-        Cluster::Led(roster) if roster.cluster != cluster => split(cluster, &[roster.cluster]),
-        Cluster::Led(roster) => {
-            let run = Run { seen, roster, operation };
-            let next = upkeep::make_pods(seen, Some(roster)).or_else(|| RULES.iter().find_map(|rule| rule(&run)));
-            next.or_else(|| upkeep::await_backoff(seen)).unwrap_or_else(|| run.rest())
+        Cluster::HasLeader(member_list) if member_list.cluster != cluster => split(cluster, &[member_list.cluster]),
+        Cluster::HasLeader(member_list) => {
+            let run = Run { observed, member_list, operation };
+            let next = maintenance::make_pods(observed, Some(member_list))
+                .or_else(|| RULES.iter().find_map(|rule| rule(&run)));
+            next.or_else(|| maintenance::await_backoff(observed)).unwrap_or_else(|| run.idle())
         }
         Cluster::Silent { since_s } => {
-            let next = upkeep::make_pods(seen, None).or_else(|| recovery::begin(seen, cluster));
-            next.or_else(|| upkeep::await_backoff(seen)).unwrap_or_else(|| silent(seen, *since_s))
+            let next = maintenance::make_pods(observed, None).or_else(|| recovery::begin(observed, cluster));
+            next.or_else(|| maintenance::await_backoff(observed)).unwrap_or_else(|| silent(observed, *since_s))
         }
     }
 }
@@ -62,16 +62,16 @@ fn split(cluster: ClusterId, ids: &[ClusterId]) -> Plan {
 }
 
 /// Handles a leaderless cluster once no automatic remedy is left.
-fn silent(seen: &Observed, since_s: u64) -> Plan {
-    if !seen.has_passed(since_s, seen.wanted.patience_s) {
+fn silent(observed: &Observed, since_s: u64) -> Plan {
+    if !observed.has_passed(since_s, observed.desired.lost_after_s) {
         return Plan::wait("the members to elect a leader");
     }
-    let runs = seen.pods.values().filter(|pod| pod.state == PodState::Running).count();
+    let runs = observed.pods.values().filter(|pod| pod.state == PodState::Running).count();
     Plan::blocked(
         Reason::QuorumLost,
         format!(
             "there is no leader, and {runs} of {} Pods are running; membership changes are suspended",
-            seen.disks.len()
+            observed.disks.len()
         ),
         "bring back the nodes and disks of a majority. Only if they are lost permanently, run the \
              `recoverQuorum` operation, which loses the writes that the survivor lacks",
@@ -80,63 +80,64 @@ fn silent(seen: &Observed, since_s: u64) -> Plan {
 
 impl Run<'_> {
     pub(super) fn wants(&self) -> usize {
-        self.seen.wanted.replicas as usize
+        self.observed.desired.replicas as usize
     }
 
-    pub(super) fn is_alone(&self, id: MemberId) -> bool {
-        self.roster.voters().all(|(voter, _)| voter == id)
+    pub(super) fn is_sole_member(&self, id: MemberId) -> bool {
+        self.member_list.voters().all(|(voter, _)| voter == id)
     }
 
-    pub(super) fn pod_of(&self, member: &Listed) -> Option<&Pod> {
-        self.seen.pods.get(&member.serial?)
+    pub(super) fn pod_of(&self, member: &ListedMember) -> Option<&Pod> {
+        self.observed.pods.get(&member.serial?)
     }
 
     pub(super) fn is_outdated(&self, pod: &Pod) -> bool {
-        pod.mode == Mode::Found || pod.template != self.seen.wanted.template || pod.room.is_none()
+        pod.mode == Mode::Found || pod.template != self.observed.desired.template || pod.resources_hash.is_none()
     }
 
     /// Returns whether the member is reachable and its Pod has run for `min_ready_s`.
-    pub(super) fn is_steady(&self, member: &Listed) -> bool {
+    pub(super) fn is_steady(&self, member: &ListedMember) -> bool {
         let runs = |pod: &Pod| {
-            pod.state == PodState::Running && self.seen.has_passed(pod.since_s, self.seen.wanted.min_ready_s)
+            pod.state == PodState::Running && self.observed.has_passed(pod.since_s, self.observed.desired.min_ready_s)
         };
-        member.is_heard() && member.serial.is_none_or(|_| self.pod_of(member).is_some_and(runs))
+        member.is_reachable() && member.serial.is_none_or(|_| self.pod_of(member).is_some_and(runs))
     }
 
     /// Transfers leadership away from `from`. Returns `None` if it is not the leader or there is no candidate.
-    pub(super) fn hand_over(&self, from: MemberId) -> Option<Plan> {
-        let others = self.roster.voters().filter(|(id, member)| *id != from && member.is_heard());
-        let (to, _) = others.min_by_key(|(id, member)| (member.lag, *id)).filter(|_| self.roster.leader == from)?;
+    pub(super) fn transfer_leadership(&self, from: MemberId) -> Option<Plan> {
+        let others = self.member_list.voters().filter(|(id, member)| *id != from && member.is_reachable());
+        let (to, _) =
+            others.min_by_key(|(id, member)| (member.lag, *id)).filter(|_| self.member_list.leader == from)?;
         Some(Plan::act(Step::MoveLeader { to }, format!("transferring leadership before member {:x} stops", from.0)))
     }
 
-    pub(super) fn begin(&self, kind: Kind, why: impl Into<String>) -> Plan {
-        self.note(Some(kind), self.seen.status.clone(), why)
+    pub(super) fn begin(&self, kind: Kind, reason: impl Into<String>) -> Plan {
+        self.set_status(Some(kind), self.observed.status.clone(), reason)
     }
 
     /// Starts adding a member under an unused serial.
-    pub(super) fn begin_adding(&self, instead_of: Option<MemberId>, suspected: bool, why: impl Into<String>) -> Plan {
-        let serial = adoption::unused_serial(self.seen);
-        let mut status = Status { next_serial: Serial(serial.0 + 1), ..self.seen.status.clone() };
+    pub(super) fn begin_adding(&self, replaces: Option<MemberId>, suspected: bool, reason: impl Into<String>) -> Plan {
+        let serial = adoption::unused_serial(self.observed);
+        let mut status = Status { next_serial: Serial(serial.0 + 1), ..self.observed.status.clone() };
         if suspected {
-            status.suspected_s = Some(self.seen.now_s);
+            status.suspected_s = Some(self.observed.now_s);
         }
-        self.note(Some(Kind::Add { serial, instead_of }), status, why)
+        self.set_status(Some(Kind::Add { serial, replaces }), status, reason)
     }
 
-    pub(super) fn end(&self, why: impl Into<String>) -> Plan {
-        self.note(None, self.seen.status.clone(), why)
+    pub(super) fn end(&self, reason: impl Into<String>) -> Plan {
+        self.set_status(None, self.observed.status.clone(), reason)
     }
 
-    pub(super) fn note(&self, kind: Option<Kind>, status: Status, why: impl Into<String>) -> Plan {
-        let operation = kind.map(|kind| Operation { since_s: self.seen.now_s, kind });
-        let stage = Stage::Running { cluster: self.roster.cluster, operation };
-        Plan::act(Step::Note(Status { stage, ..status }), why)
+    pub(super) fn set_status(&self, kind: Option<Kind>, status: Status, reason: impl Into<String>) -> Plan {
+        let operation = kind.map(|kind| Operation { since_s: self.observed.now_s, kind });
+        let stage = Stage::Running { cluster: self.member_list.cluster, operation };
+        Plan::act(Step::Note(Status { stage, ..status }), reason)
     }
 
     /// When no rule applies, explains any remaining difference from the spec.
-    fn rest(&self) -> Plan {
-        if let Some((id, _)) = self.roster.members.iter().find(|(_, member)| member.serial.is_none()) {
+    fn idle(&self) -> Plan {
+        if let Some((id, _)) = self.member_list.members.iter().find(|(_, member)| member.serial.is_none()) {
             return Plan::blocked(
                 Reason::UnknownMember,
                 format!("member {:x} was not added by the operator", id.0),
@@ -146,16 +147,16 @@ impl Run<'_> {
         if let Some(plan) = repair::not_replaced(self).or_else(|| requests::not_done(self)) {
             return plan;
         }
-        if self.roster.voters().count() != self.wants() {
+        if self.member_list.voters().count() != self.wants() {
             return Plan::wait("enough members to be healthy before scaling");
         }
-        if self.seen.pods.values().any(|pod| self.is_outdated(pod)) {
-            return Plan::wait(match &self.seen.wanted.rollout {
+        if self.observed.pods.values().any(|pod| self.is_outdated(pod)) {
+            return Plan::wait(match &self.observed.desired.rollout {
                 Rollout::Held(until) => format!("{until} before outdated Pods are replaced"),
                 Rollout::Now => "all other members to be healthy before the next Pod is replaced".to_owned(),
             });
         }
-        let leaving = self.seen.pods.iter().find(|(_, pod)| pod.state == PodState::Leaving);
+        let leaving = self.observed.pods.iter().find(|(_, pod)| pod.state == PodState::Leaving);
         leaving.map_or(Plan::Settled, |(serial, _)| Plan::wait(format!("the Pod of {serial} to terminate")))
     }
 }

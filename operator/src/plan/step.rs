@@ -6,7 +6,7 @@ use super::observed::{
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Plan {
-    Act(Box<Act>),
+    Act(Box<PlannedStep>),
     /// Waiting for the described event. Any observed change runs the planner again.
     Wait(String),
     /// Manual intervention is required.
@@ -16,10 +16,10 @@ pub enum Plan {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Act {
+pub struct PlannedStep {
     pub step: Step,
     /// A human-readable reason.
-    pub why: String,
+    pub reason: String,
     pub guards: Vec<Guard>,
 }
 
@@ -27,7 +27,7 @@ pub struct Act {
 pub struct Blocked {
     pub reason: Reason,
     pub message: String,
-    pub what_to_do: String,
+    pub remedy: String,
 }
 
 /// The reason of a condition in the resource's status. The names are API: `docs/operator.md` has a runbook for each.
@@ -158,7 +158,7 @@ pub enum Guard {
     MayRemove(MemberId),
     /// The leadership request is still open. A finished request must not be repeated if the member loses leadership
     /// again.
-    AskedToLead(Serial),
+    LeadershipRequested(Serial),
 }
 
 impl Guard {
@@ -169,20 +169,20 @@ impl Guard {
             Self::Status(version) => live.status.version == version,
             Self::Disk(serial, stamp) => live.disks.get(&serial).is_some_and(|disk| disk.stamp == stamp),
             Self::Pod(serial, stamp) => live.pods.get(&serial).is_some_and(|pod| pod.stamp == stamp),
-            Self::Unlisted(serial) => live.roster().is_some_and(|roster| roster.find(serial).is_none()),
+            Self::Unlisted(serial) => live.member_list().is_some_and(|member_list| member_list.find(serial).is_none()),
             Self::Unused(serial) => !live.disks.contains_key(&serial) && !live.pods.contains_key(&serial),
             Self::OnlyPod(serial) => live.pods.keys().all(|other| *other == serial),
             Self::NodeGone(serial) => live.pods.get(&serial).is_some_and(|pod| pod.node_gone),
-            Self::MayStop(id) => live.roster().is_some_and(|roster| roster.may_stop(id).is_ok()),
-            Self::MayRemove(id) => live.roster().is_some_and(|roster| roster.may_remove(id).is_ok()),
-            Self::AskedToLead(serial) => live.wanted.requests.contains(&Request::Lead(serial)),
+            Self::MayStop(id) => live.member_list().is_some_and(|member_list| member_list.may_stop(id).is_ok()),
+            Self::MayRemove(id) => live.member_list().is_some_and(|member_list| member_list.may_remove(id).is_ok()),
+            Self::LeadershipRequested(serial) => live.desired.requests.contains(&Request::Lead(serial)),
         }
     }
 
     /// Returns whether the call itself enforces the precondition, however late it arrives. Other preconditions are
     /// checked just before the call.
     #[must_use]
-    pub fn travels_with(&self, step: &Step) -> bool {
+    pub fn is_enforced_by(&self, step: &Step) -> bool {
         match self {
             Self::Status(_) => matches!(step, Step::Note(_)),
             Self::Disk(..) | Self::Pod(..) => true,
@@ -192,16 +192,16 @@ impl Guard {
 }
 
 impl Plan {
-    pub(super) fn act(step: Step, why: impl Into<String>) -> Self {
-        Self::Act(Box::new(Act { step, why: why.into(), guards: Vec::new() }))
+    pub(super) fn act(step: Step, reason: impl Into<String>) -> Self {
+        Self::Act(Box::new(PlannedStep { step, reason: reason.into(), guards: Vec::new() }))
     }
 
-    pub(super) fn wait(what: impl Into<String>) -> Self {
-        Self::Wait(what.into())
+    pub(super) fn wait(description: impl Into<String>) -> Self {
+        Self::Wait(description.into())
     }
 
-    pub(super) fn blocked(reason: Reason, message: impl Into<String>, what_to_do: impl Into<String>) -> Self {
-        Self::Blocked(Blocked { reason, message: message.into(), what_to_do: what_to_do.into() })
+    pub(super) fn blocked(reason: Reason, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self::Blocked(Blocked { reason, message: message.into(), remedy: remedy.into() })
     }
 
     /// Adds a precondition.
@@ -216,10 +216,10 @@ impl Plan {
 /// Steps shared by several rules, each with its mandatory preconditions.
 impl Observed {
     /// Deletes a Pod. Returns `None` if it is already terminating and its node may still respond.
-    pub(super) fn delete_pod(&self, serial: Serial, why: impl Into<String>) -> Option<Plan> {
+    pub(super) fn delete_pod(&self, serial: Serial, reason: impl Into<String>) -> Option<Plan> {
         let pod = self.pods.get(&serial)?;
         let force = pod.state == PodState::Leaving;
-        let delete = Plan::act(Step::DeletePod { serial, force }, why).only_if(Guard::Pod(serial, pod.stamp));
+        let delete = Plan::act(Step::DeletePod { serial, force }, reason).only_if(Guard::Pod(serial, pod.stamp));
         match force {
             false => Some(delete),
             true => pod.node_gone.then(|| delete.only_if(Guard::NodeGone(serial))),
@@ -227,26 +227,26 @@ impl Observed {
     }
 
     /// Applies `retention` to an unused disk. Returns `None` if that is done or in progress.
-    pub(super) fn let_go(&self, serial: Serial, retention: Retention, why: impl Into<String>) -> Option<Plan> {
-        let disk = self.disks.get(&serial).filter(|disk| !disk.kept && disk.state != DiskState::Leaving)?;
+    pub(super) fn release_disk(&self, serial: Serial, retention: Retention, reason: impl Into<String>) -> Option<Plan> {
+        let disk = self.disks.get(&serial).filter(|disk| !disk.retained && disk.state != DiskState::Leaving)?;
         let step = match retention {
             Retention::Retain => Step::KeepDisk { serial },
             Retention::Delete => Step::DeleteDisk { serial },
         };
-        Some(Plan::act(step, why).only_if(Guard::Disk(serial, disk.stamp)))
+        Some(Plan::act(step, reason).only_if(Guard::Disk(serial, disk.stamp)))
     }
 
     /// Labels the disk with its member, unless the labels are already correct.
-    pub(super) fn mark_disk(&self, serial: Serial, member: MemberId) -> Option<Plan> {
-        let cluster = self.roster()?.cluster;
+    pub(super) fn label_disk(&self, serial: Serial, member: MemberId) -> Option<Plan> {
+        let cluster = self.member_list()?.cluster;
         let disk =
             self.disks.get(&serial).filter(|disk| (disk.cluster, disk.member) != (Some(cluster), Some(member)))?;
-        let why = format!("recording the identity of {serial} on its disk");
-        Some(Plan::act(Step::MarkDisk { serial, cluster, member }, why).only_if(Guard::Disk(serial, disk.stamp)))
+        let reason = format!("recording the identity of {serial} on its disk");
+        Some(Plan::act(Step::MarkDisk { serial, cluster, member }, reason).only_if(Guard::Disk(serial, disk.stamp)))
     }
 
     /// Writes the status with another stage.
-    pub(super) fn enter(&self, stage: Stage, why: impl Into<String>) -> Plan {
-        Plan::act(Step::Note(Status { stage, ..self.status.clone() }), why)
+    pub(super) fn enter(&self, stage: Stage, reason: impl Into<String>) -> Plan {
+        Plan::act(Step::Note(Status { stage, ..self.status.clone() }), reason)
     }
 }

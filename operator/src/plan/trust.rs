@@ -10,32 +10,32 @@ use super::observed::Serial;
 
 /// SHA-256 of a CA certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Authority(pub [u8; 32]);
+pub struct CaFingerprint(pub [u8; 32]);
 
 /// The trusted CAs and the issuer that a member is given or has loaded.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Papers {
-    pub trusted: BTreeSet<Authority>,
-    pub signed_by: Authority,
+pub struct CertificateSet {
+    pub trusted: BTreeSet<CaFingerprint>,
+    pub signed_by: CaFingerprint,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trust {
     /// The CA that should sign certificates.
-    pub wanted: Authority,
+    pub desired: CaFingerprint,
     /// The contents of the cluster's Secrets.
-    pub given: Papers,
+    pub provided: CertificateSet,
     /// `None` for a member that does not respond and may still use older certificates.
-    pub loaded: BTreeMap<Serial, Option<Papers>>,
+    pub loaded: BTreeMap<Serial, Option<CertificateSet>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rotation {
     /// Add this CA to all bundles, including the operator's.
-    Trust(Authority),
+    Trust(CaFingerprint),
     /// Reissue all certificates from this CA.
-    Sign(Authority),
-    Forget(Authority),
+    Sign(CaFingerprint),
+    Forget(CaFingerprint),
     /// Wait for this member to load its certificates.
     Await(Serial),
     Done,
@@ -43,15 +43,15 @@ pub enum Rotation {
 
 #[must_use]
 pub fn rotate(trust: &Trust) -> Rotation {
-    let Trust { wanted, given, loaded } = trust;
-    if !given.trusted.contains(wanted) {
-        return Rotation::Trust(*wanted);
+    let Trust { desired, provided, loaded } = trust;
+    if !provided.trusted.contains(desired) {
+        return Rotation::Trust(*desired);
     }
-    if let Some((serial, _)) = loaded.iter().find(|(_, loaded)| loaded.as_ref() != Some(given)) {
+    if let Some((serial, _)) = loaded.iter().find(|(_, loaded)| loaded.as_ref() != Some(provided)) {
         return Rotation::Await(*serial);
     }
-    if given.signed_by != *wanted {
-        return Rotation::Sign(*wanted);
+    if provided.signed_by != *desired {
+        return Rotation::Sign(*desired);
     }
-    given.trusted.iter().find(|other| *other != wanted).map_or(Rotation::Done, |old| Rotation::Forget(*old))
+    provided.trusted.iter().find(|other| *other != desired).map_or(Rotation::Done, |old| Rotation::Forget(*old))
 }

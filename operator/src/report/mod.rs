@@ -12,7 +12,7 @@ mod readiness;
 mod users;
 
 pub use certificates::certificates;
-pub(crate) use pods::{is_ready, last_words, trouble};
+pub(crate) use pods::{is_ready, problem, termination_messages};
 pub(crate) use readiness::Readiness;
 pub use readiness::{Problem, add_readiness, backup, operation, unknown};
 pub use users::user;
@@ -26,52 +26,56 @@ use k8s_openapi::{
 
 use crate::{
     manifest::Names,
-    plan::{Cluster, Life, Mode, Observed, Plan, Roster, Stage},
+    plan::{Cluster, Lifecycle, MemberList, Mode, Observed, Plan, Stage},
     resource::{ClusterStatus, ConclaveCluster, write_id},
 };
 
 /// A condition without its type, generation and timestamp.
-pub(crate) struct Said {
+pub(crate) struct ConditionState {
     holds: bool,
     reason: String,
     message: String,
 }
 
-impl Said {
+impl ConditionState {
     pub(crate) fn new(holds: bool, reason: impl Into<String>, message: impl Into<String>) -> Self {
         Self { holds, reason: reason.into(), message: message.into() }
     }
 }
 
-/// Builds a cluster's status. `refused` is the error of the plan's step, if it failed. `now` is the transition time for
+/// Builds a cluster's status. `rejected` is the error of the plan's step, if it failed. `now` is the transition time for
 /// changed conditions.
 #[must_use]
 pub fn report(
     cluster: &ConclaveCluster,
-    seen: &Observed,
+    observed: &Observed,
     pods: &[Pod],
     plan: &Plan,
-    refused: Option<&str>,
+    rejected: Option<&str>,
     now: &Time,
 ) -> ClusterStatus {
     let names = Names::of(cluster);
-    let led = seen.roster();
-    let serving = led.map_or(0, |roster| roster.voters().filter(|(_, member)| member.is_heard()).count());
-    let leader = led.and_then(|roster| roster.members.get(&roster.leader)?.serial);
-    let progress = progressing(plan, refused);
+    let leader_view = observed.member_list();
+    let serving =
+        leader_view.map_or(0, |member_list| member_list.voters().filter(|(_, member)| member.is_reachable()).count());
+    let leader = leader_view.and_then(|member_list| member_list.members.get(&member_list.leader)?.serial);
+    let progress = progressing(plan, rejected);
     let mut conditions = BTreeMap::from([
-        ("Available", available(seen)),
-        ("Degraded", degraded(seen)),
+        ("Available", available(observed)),
+        ("Degraded", degraded(observed)),
         ("MembersReady", pods::ready(pods)),
-        ("ClusterIDConsistent", Said::new(true, "OneCluster", "all responding members belong to one cluster")),
-        ("StorageReady", Said::new(true, "DisksKnown", "all disks are accounted for")),
+        (
+            "ClusterIDConsistent",
+            ConditionState::new(true, "OneCluster", "all responding members belong to one cluster"),
+        ),
+        ("StorageReady", ConditionState::new(true, "DisksKnown", "all disks are accounted for")),
     ]);
     if let (Plan::Blocked(blocked), Some(problem)) = (plan, Problem::blocked(plan, pods)) {
         let condition = blocked.reason.condition();
-        conditions.insert(condition, Said::new(condition == "Degraded", problem.reason, problem.message));
+        conditions.insert(condition, ConditionState::new(condition == "Degraded", problem.reason, problem.message));
     }
     let summary = match plan {
-        Plan::Settled if seen.wanted.life == Life::Hibernating => "Hibernated".to_owned(),
+        Plan::Settled if observed.desired.lifecycle == Lifecycle::Hibernating => "Hibernated".to_owned(),
         Plan::Settled => "Ready".to_owned(),
         Plan::Blocked(blocked) => format!("{:?}", blocked.reason),
         Plan::Act(_) | Plan::Wait(_) => progress.message.clone(),
@@ -84,84 +88,94 @@ pub fn report(
     ClusterStatus {
         observed_generation: generation,
         progress: None,
-        cluster_id: match seen.status.stage {
+        cluster_id: match observed.status.stage {
             Stage::Running { cluster, .. } => Some(write_id(cluster.0)),
             _ => cluster.status.as_ref().and_then(|status| status.cluster_id.clone()),
         },
         summary: Some(summary),
-        ready: Some(format!("{serving}/{}", seen.wanted.replicas)),
-        replicas: led.map(|roster| i32::try_from(roster.voters().count()).unwrap_or(i32::MAX)),
+        ready: Some(format!("{serving}/{}", observed.desired.replicas)),
+        replicas: leader_view.map(|member_list| i32::try_from(member_list.voters().count()).unwrap_or(i32::MAX)),
         selector: Some(names.query()),
         leader: leader.map(|serial| names.member(serial)),
-        conditions: conditions.into_iter().map(|(kind, said)| condition(kind, said, old, generation, now)).collect(),
+        conditions: conditions.into_iter().map(|(kind, state)| condition(kind, state, old, generation, now)).collect(),
     }
 }
 
 /// Builds a condition, keeping the old transition time if its status is unchanged.
-pub(crate) fn condition(kind: &str, said: Said, old: &[Condition], generation: Option<i64>, now: &Time) -> Condition {
-    let status = if said.holds { "True" } else { "False" };
+pub(crate) fn condition(
+    kind: &str,
+    condition: ConditionState,
+    old: &[Condition],
+    generation: Option<i64>,
+    now: &Time,
+) -> Condition {
+    let status = if condition.holds { "True" } else { "False" };
     let before = old.iter().find(|old| old.type_ == kind && old.status == status);
     Condition {
         type_: kind.to_owned(),
         status: status.to_owned(),
-        reason: said.reason,
-        message: said.message,
+        reason: condition.reason,
+        message: condition.message,
         observed_generation: generation,
         last_transition_time: before.map_or(now, |old| &old.last_transition_time).clone(),
     }
 }
 
-fn progressing(plan: &Plan, refused: Option<&str>) -> Said {
-    match (plan, refused) {
-        (Plan::Act(act), Some(refused)) => {
-            Said::new(false, "StepRefused", format!("step failed ({}): {refused}. Retrying with back-off", act.why))
-        }
-        (Plan::Act(act), None) => Said::new(true, "Working", act.why.clone()),
-        (Plan::Wait(what), _) => Said::new(true, "Waiting", format!("waiting for {what}")),
-        (Plan::Blocked(blocked), _) => Said::new(false, "NeedsAPerson", blocked.message.clone()),
-        (Plan::Settled, _) => Said::new(false, "Settled", "the cluster matches its specification"),
+fn progressing(plan: &Plan, rejected: Option<&str>) -> ConditionState {
+    match (plan, rejected) {
+        (Plan::Act(act), Some(rejected)) => ConditionState::new(
+            false,
+            "StepRefused",
+            format!("step failed ({}): {rejected}. Retrying with back-off", act.reason),
+        ),
+        (Plan::Act(act), None) => ConditionState::new(true, "Working", act.reason.clone()),
+        (Plan::Wait(description), _) => ConditionState::new(true, "Waiting", format!("waiting for {description}")),
+        (Plan::Blocked(blocked), _) => ConditionState::new(false, "NeedsAPerson", blocked.message.clone()),
+        (Plan::Settled, _) => ConditionState::new(false, "Settled", "the cluster matches its specification"),
     }
 }
 
-fn available(seen: &Observed) -> Said {
-    match (&seen.cluster, &seen.status.stage) {
-        (Cluster::Led(_), Stage::New | Stage::Founding { .. }) | (Cluster::Silent { .. }, Stage::New) => {
-            Said::new(false, "Founding", "the cluster is not bootstrapped yet")
+fn available(observed: &Observed) -> ConditionState {
+    match (&observed.cluster, &observed.status.stage) {
+        (Cluster::HasLeader(_), Stage::New | Stage::Bootstrapping { .. }) | (Cluster::Silent { .. }, Stage::New) => {
+            ConditionState::new(false, "Founding", "the cluster is not bootstrapped yet")
         }
-        (Cluster::Led(roster), _) if !may_be_reached(seen, roster) => {
-            Said::new(false, "Founding", "the first member must restart before it serves clients")
+        (Cluster::HasLeader(member_list), _) if !is_reachable(observed, member_list) => {
+            ConditionState::new(false, "Founding", "the first member must restart before it serves clients")
         }
-        (Cluster::Led(_), _) => Said::new(true, "QuorumServes", "the cluster has a leader and a quorum"),
-        (Cluster::Split(_), _) => Said::new(false, "SplitBrain", "members of more than one cluster respond"),
-        (Cluster::Silent { .. }, _) if seen.wanted.life == Life::Hibernating => {
-            Said::new(false, "Hibernated", "all Pods are stopped; the disks are kept")
+        (Cluster::HasLeader(_), _) => {
+            ConditionState::new(true, "QuorumServes", "the cluster has a leader and a quorum")
         }
-        (Cluster::Silent { .. }, _) => Said::new(false, "NobodyLeads", "no leader with a quorum responds"),
+        (Cluster::Split(_), _) => ConditionState::new(false, "SplitBrain", "members of more than one cluster respond"),
+        (Cluster::Silent { .. }, _) if observed.desired.lifecycle == Lifecycle::Hibernating => {
+            ConditionState::new(false, "Hibernated", "all Pods are stopped; the disks are kept")
+        }
+        (Cluster::Silent { .. }, _) => ConditionState::new(false, "NobodyLeads", "no leader with a quorum responds"),
     }
 }
 
 /// Returns whether the client Service has a member to route to.
-fn may_be_reached(seen: &Observed, roster: &Roster) -> bool {
-    roster.members.values().any(|member| {
-        let pod = member.serial.and_then(|serial| seen.pods.get(&serial));
-        member.is_heard() && pod.is_none_or(|pod| pod.mode != Mode::Found)
+fn is_reachable(observed: &Observed, member_list: &MemberList) -> bool {
+    member_list.members.values().any(|member| {
+        let pod = member.serial.and_then(|serial| observed.pods.get(&serial));
+        member.is_reachable() && pod.is_none_or(|pod| pod.mode != Mode::Found)
     })
 }
 
-fn degraded(seen: &Observed) -> Said {
-    let Some(roster) = seen.roster() else {
-        return match seen.wanted.life {
-            Life::Hibernating => Said::new(false, "Hibernated", "the cluster is hibernated"),
-            _ => Said::new(true, "NobodyLeads", "no leader with a quorum responds"),
+fn degraded(observed: &Observed) -> ConditionState {
+    let Some(member_list) = observed.member_list() else {
+        return match observed.desired.lifecycle {
+            Lifecycle::Hibernating => ConditionState::new(false, "Hibernated", "the cluster is hibernated"),
+            _ => ConditionState::new(true, "NobodyLeads", "no leader with a quorum responds"),
         };
     };
-    let missed: Vec<_> = roster
+    let missed: Vec<_> = member_list
         .voters()
-        .filter(|(_, member)| !member.is_heard() || member.corrupt)
+        .filter(|(_, member)| !member.is_reachable() || member.corrupt)
         .map(|(id, member)| member.serial.map_or_else(|| format!("member {:x}", id.0), |serial| serial.to_string()))
         .collect();
     if missed.is_empty() {
-        return Said::new(false, "AllHeard", "all voting members are healthy");
+        return ConditionState::new(false, "AllHeard", "all voting members are healthy");
     }
-    Said::new(true, "MembersMissed", format!("unreachable or corrupt: {}", missed.join(", ")))
+    ConditionState::new(true, "MembersMissed", format!("unreachable or corrupt: {}", missed.join(", ")))
 }

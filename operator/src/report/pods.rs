@@ -3,20 +3,20 @@
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use kube::ResourceExt;
 
-use super::Said;
+use super::ConditionState;
 use crate::manifest::{is_terminal, last_end};
 
 /// Waiting reasons that are part of a normal start.
-const PASSING: [&str; 2] = ["ContainerCreating", "PodInitializing"];
+const TRANSIENT_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
-pub(super) fn ready(pods: &[Pod]) -> Said {
-    let mut troubles: Vec<_> =
-        pods.iter().filter_map(|pod| Some(format!("{}: {}", pod.name_any(), trouble(pod)?))).collect();
-    troubles.sort();
-    if troubles.is_empty() {
-        return Said::new(true, "PodsRun", "no Pod is failing");
+pub(super) fn ready(pods: &[Pod]) -> ConditionState {
+    let mut faults: Vec<_> =
+        pods.iter().filter_map(|pod| Some(format!("{}: {}", pod.name_any(), problem(pod)?))).collect();
+    faults.sort();
+    if faults.is_empty() {
+        return ConditionState::new(true, "PodsRun", "no Pod is failing");
     }
-    Said::new(false, "PodsDoNotRun", troubles.join("; "))
+    ConditionState::new(false, "PodsDoNotRun", faults.join("; "))
 }
 
 /// Whether Services send traffic to the Pod.
@@ -26,28 +26,28 @@ pub(crate) fn is_ready(pod: &Pod) -> bool {
 }
 
 /// Returns the problem that keeps a Pod from running, if any.
-pub(crate) fn trouble(pod: &Pod) -> Option<String> {
+pub(crate) fn problem(pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
     if is_terminal(pod) {
         let details: Vec<_> = [&status.phase, &status.reason, &status.message].into_iter().flatten().cloned().collect();
         return Some(details.join(": "));
     }
-    let homeless = || {
+    let unschedulable = || {
         let scheduled = status.conditions.as_deref()?.iter().find(|condition| condition.type_ == "PodScheduled")?;
         (scheduled.status == "False").then(|| scheduled.message.clone().unwrap_or_else(|| "unschedulable".to_owned()))
     };
     let held = || {
         all(pod).find_map(|container| {
             let waits = container.state.as_ref()?.waiting.as_ref()?;
-            let reason = waits.reason.as_deref().filter(|reason| !PASSING.contains(reason))?;
+            let reason = waits.reason.as_deref().filter(|reason| !TRANSIENT_REASONS.contains(reason))?;
             Some(waits.message.as_ref().map_or_else(|| reason.to_owned(), |message| format!("{reason}: {message}")))
         })
     };
-    homeless().or_else(held)
+    unschedulable().or_else(held)
 }
 
 /// Returns the termination messages of failed containers.
-pub(crate) fn last_words(pods: &[Pod]) -> Option<String> {
+pub(crate) fn termination_messages(pods: &[Pod]) -> Option<String> {
     let ends = pods.iter().flat_map(all).filter_map(last_end).filter(|end| end.exit_code != 0);
     let words: Vec<_> = ends.filter_map(|end| end.message.as_deref()).flat_map(str::split_whitespace).collect();
     (!words.is_empty()).then(|| words.join(" "))

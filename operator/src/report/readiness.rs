@@ -8,7 +8,7 @@ use k8s_openapi::{
 };
 use kube::ResourceExt;
 
-use super::{Said, condition, pods};
+use super::{ConditionState, condition, pods};
 use crate::{
     manifest::serial_of,
     plan::{Plan, Reason},
@@ -41,9 +41,9 @@ impl Problem {
     #[must_use]
     pub fn blocked(plan: &Plan, pods: &[Pod]) -> Option<Self> {
         let Plan::Blocked(blocked) = plan else { return None };
-        let output = pods::last_words(pods).filter(|_| blocked.reason == Reason::BootstrapFailed);
+        let output = pods::termination_messages(pods).filter(|_| blocked.reason == Reason::BootstrapFailed);
         let output = output.map_or_else(String::new, |output| format!(" ({output})"));
-        let message = format!("{}{output}: {}", blocked.message, blocked.what_to_do);
+        let message = format!("{}{output}: {}", blocked.message, blocked.remedy);
         Some(Self { reason: format!("{:?}", blocked.reason), message, needs_user: true })
     }
 }
@@ -72,7 +72,9 @@ impl Readiness {
         let present =
             all.into_iter().filter(|(_, state)| *state == self || (*state == Self::Ready && self != Self::Suspended));
         present
-            .map(|(kind, state)| condition(kind, Said::new(state == self, reason, message), old, generation, now))
+            .map(|(kind, state)| {
+                condition(kind, ConditionState::new(state == self, reason, message), old, generation, now)
+            })
             .collect()
     }
 }
@@ -116,7 +118,7 @@ pub fn add_readiness(
     };
     if let Some(problem) = problems.iter().find(|problem| problem.reason == NO_SPACE) {
         for (kind, holds) in [("Degraded", true), ("StorageReady", false)] {
-            let new = condition(kind, Said::new(holds, NO_SPACE, &problem.message), old, generation, now);
+            let new = condition(kind, ConditionState::new(holds, NO_SPACE, &problem.message), old, generation, now);
             let healthy = status.conditions.iter_mut().filter(|one| one.type_ == kind && one.status != new.status);
             healthy.for_each(|one| one.clone_from(&new));
         }
@@ -129,7 +131,7 @@ pub fn add_readiness(
 pub fn unknown(old: &ClusterStatus, generation: Option<i64>, problem: &Problem, now: &Time) -> ClusterStatus {
     let mut conditions =
         Readiness::Stalled.conditions(&problem.reason, &problem.message, &old.conditions, generation, now);
-    let progress = Said::new(false, "NeedsAPerson", &problem.message);
+    let progress = ConditionState::new(false, "NeedsAPerson", &problem.message);
     conditions.push(condition("Progressing", progress, &old.conditions, generation, now));
     ClusterStatus {
         observed_generation: generation,

@@ -132,7 +132,7 @@ pub enum BackupPhase {
 impl BackupPhase {
     /// Nothing more comes of it.
     #[must_use]
-    pub const fn is_over(self) -> bool {
+    pub const fn is_finished(self) -> bool {
         matches!(self, Self::Succeeded | Self::Failed)
     }
 }

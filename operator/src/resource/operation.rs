@@ -153,14 +153,14 @@ impl OperationStatus {
     /// As of this time, in seconds since 1970.
     #[must_use]
     pub fn at(now_s: u64, phase: Phase, message: String) -> Self {
-        Self { phase, message, finished_at: time(now_s).filter(|_| phase.is_over()), ..Self::default() }
+        Self { phase, message, finished_at: time(now_s).filter(|_| phase.is_finished()), ..Self::default() }
     }
 }
 
 impl Phase {
     /// Nothing more comes of it.
     #[must_use]
-    pub const fn is_over(self) -> bool {
+    pub const fn is_finished(self) -> bool {
         matches!(self, Self::Succeeded | Self::Rejected)
     }
 }

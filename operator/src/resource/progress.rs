@@ -102,12 +102,12 @@ impl Progress {
     pub fn of(status: &Status) -> Self {
         let stage = match status.stage {
             Stage::New => None,
-            Stage::Founding { seed } => Some(StageRecord::Founding { seed: seed.0 }),
-            Stage::Recovering { recovery, lost, remade } => Some(StageRecord::Recovering {
+            Stage::Bootstrapping { seed } => Some(StageRecord::Founding { seed: seed.0 }),
+            Stage::Recovering { recovery, lost, recreated } => Some(StageRecord::Recovering {
                 request: write_uid(recovery.request),
                 survivor: recovery.survivor.0,
                 lost: write_id(lost.0),
-                remade,
+                remade: recreated,
             }),
             Stage::Running { cluster, operation } => Some(StageRecord::Running {
                 cluster: write_id(cluster.0),
@@ -134,11 +134,11 @@ impl Progress {
         }
         let stage = match &self.stage {
             None => Stage::New,
-            Some(StageRecord::Founding { seed }) => Stage::Founding { seed: Serial(*seed) },
+            Some(StageRecord::Founding { seed }) => Stage::Bootstrapping { seed: Serial(*seed) },
             Some(StageRecord::Recovering { request, survivor, lost, remade }) => Stage::Recovering {
                 recovery: Recovery { request: read_uid(request)?, survivor: Serial(*survivor) },
                 lost: ClusterId(read_id(lost)?),
-                remade: *remade,
+                recreated: *remade,
             },
             Some(StageRecord::Running { cluster, operation }) => Stage::Running {
                 cluster: ClusterId(read_id(cluster)?),
@@ -160,7 +160,7 @@ impl OperationRecord {
         let kind = match &self.kind {
             KindRecord::Add { serial, instead_of } => Kind::Add {
                 serial: Serial(*serial),
-                instead_of: instead_of.as_deref().map(read_id).transpose()?.map(MemberId),
+                replaces: instead_of.as_deref().map(read_id).transpose()?.map(MemberId),
             },
             KindRecord::Remove { member } => Kind::Remove { member: MemberId(read_id(member)?) },
             KindRecord::Restart { serial, pod, version } => {
@@ -176,8 +176,8 @@ impl OperationRecord {
 impl From<Kind> for KindRecord {
     fn from(kind: Kind) -> Self {
         match kind {
-            Kind::Add { serial, instead_of } => {
-                Self::Add { serial: serial.0, instead_of: instead_of.map(|member| write_id(member.0)) }
+            Kind::Add { serial, replaces } => {
+                Self::Add { serial: serial.0, instead_of: replaces.map(|member| write_id(member.0)) }
             }
             Kind::Remove { member } => Self::Remove { member: write_id(member.0) },
             Kind::Restart { serial, pod } => {

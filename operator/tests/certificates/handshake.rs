@@ -36,7 +36,7 @@ fn trusted(secret: &Secret) -> RootCertStore {
 }
 
 /// Checks that both sides accept each other when the client connects to `host`.
-pub(crate) fn greet(now_s: u64, client: &Secret, server: &Secret, host: &str) -> Result<(), Error> {
+pub(crate) fn handshake(now_s: u64, client: &Secret, server: &Secret, host: &str) -> Result<(), Error> {
     let provider = Arc::new(ring::default_provider());
     let client = ClientConfig::builder_with_details(Arc::clone(&provider), Arc::new(Clock(now_s)))
         .with_safe_default_protocol_versions()?

@@ -4,7 +4,7 @@ mod handshake;
 mod world;
 
 use conclave_operator::{
-    certificates::{Next, Standing, credentials, domain, progress_of},
+    certificates::{CertificateState, Next, credentials, domain, progress_of},
     manifest::Names,
     resource::{ConclaveUser, Phase},
 };
@@ -36,11 +36,11 @@ fn member_certificates_cover_every_host_name() {
         "2001:db8::1",
     ];
     for host in known {
-        world.greet(&client, &members, host).unwrap_or_else(|error| panic!("{host}: {error}"));
-        world.greet(&members, &members, host).unwrap_or_else(|error| panic!("a member to {host}: {error}"));
+        world.handshake(&client, &members, host).unwrap_or_else(|error| panic!("{host}: {error}"));
+        world.handshake(&members, &members, host).unwrap_or_else(|error| panic!("a member to {host}: {error}"));
     }
-    for stranger in ["books.shop.svc", "orders-0.books-peers.shop.svc", "orders.bank.svc", "127.0.0.2"] {
-        world.greet(&client, &members, stranger).unwrap_err();
+    for unknown in ["books.shop.svc", "orders-0.books-peers.shop.svc", "orders.bank.svc", "127.0.0.2"] {
+        world.handshake(&client, &members, unknown).unwrap_err();
     }
 }
 
@@ -52,11 +52,11 @@ fn client_certificates_cannot_act_as_members() {
     let name = Names::of(&world.objects.cluster).all_members();
     assert!(has_name(&world.secret("orders-members"), &name));
     assert!(!has_name(&world.secret("orders-client"), &name));
-    world.greet(&world.secret("orders-client"), &world.secret("orders-client"), &name).unwrap_err();
+    world.handshake(&world.secret("orders-client"), &world.secret("orders-client"), &name).unwrap_err();
     // Another cluster has another CA.
     let mut other = World::new(&json!({}));
     other.settle();
-    world.greet(&other.secret("orders-client"), &world.secret("orders-members"), &name).unwrap_err();
+    world.handshake(&other.secret("orders-client"), &world.secret("orders-members"), &name).unwrap_err();
 }
 
 #[test]
@@ -66,10 +66,10 @@ fn a_settled_cluster_causes_no_writes() {
     assert_eq!(world.settle(), [""; 0]);
     world.now_s += 59 * DAY_S;
     assert_eq!(world.settle(), [""; 0]);
-    let authority = world.secret("orders-authority");
+    let ca = world.secret("orders-authority");
     world.now_s += 2 * DAY_S;
     assert_eq!(world.settle().len(), 2, "members and clients");
-    assert_eq!(world.secret("orders-authority"), authority);
+    assert_eq!(world.secret("orders-authority"), ca);
 }
 
 /// Members load new files one by one at arbitrary times. The operator keeps no state between calls, so its restarts
@@ -80,11 +80,11 @@ fn ca_rotation_preserves_connectivity() {
     world.settle();
     world.start_members(3);
     world.old_client = Some(world.secret("orders-client"));
-    world.ask(600);
+    world.request_rotation(600);
     assert_eq!(world.progress(), Phase::Pending);
-    let whys = world.settle();
+    let reasons = world.settle();
     assert_eq!(
-        whys,
+        reasons,
         [
             "created a new CA",
             "added the new CA to the bundle",
@@ -98,7 +98,7 @@ fn ca_rotation_preserves_connectivity() {
     );
     assert_eq!(world.progress(), Phase::Succeeded);
     let old = world.old_client.take().unwrap();
-    world.greet(&old, &world.secret("orders-members"), "orders").unwrap_err();
+    world.handshake(&old, &world.secret("orders-members"), "orders").unwrap_err();
     // Further reconciliations do not rotate again.
     assert_eq!(world.settle(), [""; 0]);
     world.objects.operations[0].status = Some(progress_of(&world.objects.operations[0], &world.objects, world.now_s));
@@ -117,12 +117,12 @@ fn each_user_gets_its_own_certificate() {
         let own = world.secret("orders-user-billing");
         let (_, pem) = x509_parser::pem::parse_x509_pem(&own.data.as_ref().unwrap()["tls.crt"].0).unwrap();
         assert_eq!(pem.parse_x509().unwrap().subject().to_string(), "CN=billing");
-        world.greet(&own, &world.secret("orders-members"), "orders").unwrap();
+        world.handshake(&own, &world.secret("orders-members"), "orders").unwrap();
     };
     assert_eq!(world.settle().len(), 1);
     greets(&world);
-    world.ask(600);
-    assert_eq!(world.settle().len(), 11, "what clients do in three steps, it does too");
+    world.request_rotation(600);
+    assert_eq!(world.settle().len(), 11, "it follows the same three steps as clients");
     greets(&world);
 }
 
@@ -159,9 +159,9 @@ fn user_provided_secrets_are_not_managed() {
     assert!(missing.contains("no Secret orders-client with the label conclave.dev/cluster=orders"), "{missing}");
     assert!(credentials(&world.objects, world.now_s).is_none());
     world.objects.secrets = vec![theirs.secret("orders-client")];
-    assert!(matches!(world.next(None), Ok(Next::Rest(Standing::Valid { .. }))));
+    assert!(matches!(world.next(None), Ok(Next::Idle(CertificateState::Valid { .. }))));
     assert!(credentials(&world.objects, world.now_s).is_some());
-    world.ask(0);
+    world.request_rotation(0);
     assert_eq!(world.progress(), Phase::Rejected);
 }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use conclave_operator::{
-    certificates::{Next, Standing, Unusable, credentials, next, progress_of},
+    certificates::{CertificateState, Next, Unusable, credentials, next, progress_of},
     members::Loaded,
     observe::Objects,
-    plan::{Authority, Serial},
+    plan::{CaFingerprint, Serial},
     resource::{ConclaveCluster, ConclaveOperation, Phase},
 };
 use k8s_openapi::{ByteString, api::core::v1::Secret};
@@ -15,7 +15,7 @@ use ring::digest::{SHA256, digest};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::{Value, json};
 
-use super::handshake::greet;
+use super::handshake::handshake;
 
 const NOW_S: u64 = 1_790_000_000;
 
@@ -56,7 +56,7 @@ impl World {
         self.members = (0..count).map(|serial| (Serial(serial), given.clone())).collect();
     }
 
-    pub(crate) fn ask(&mut self, client_seconds: i32) {
+    pub(crate) fn request_rotation(&mut self, client_seconds: i32) {
         let task = json!({ "rotateAuthority": { "clientSeconds": client_seconds } });
         let operation: ConclaveOperation = serde_json::from_value(json!({
             "apiVersion": "conclave.dev/v1alpha1",
@@ -78,26 +78,26 @@ impl World {
 
     /// Reconciles until nothing is left to do, and returns the reason for each step.
     pub(crate) fn settle(&mut self) -> Vec<&'static str> {
-        let (mut whys, mut loaded) = (Vec::new(), None);
+        let (mut reasons, mut loaded) = (Vec::new(), None);
         loop {
             match self.next(loaded.as_ref()).unwrap() {
-                Next::Write { secret, why } => {
+                Next::Write { secret, reason } => {
                     self.objects.secrets.retain(|old| old.name_any() != secret.name_any());
                     self.objects.secrets.push(*secret);
-                    whys.push(why);
+                    reasons.push(reason);
                     loaded = None;
                     self.check();
                 }
-                Next::Ask => {
+                Next::QueryMembers => {
                     loaded = Some(self.members.iter().map(|(serial, has)| (*serial, Some(read(has)))).collect())
                 }
-                Next::Rest(Standing::Valid { until_s }) => {
+                Next::Idle(CertificateState::Valid { until_s }) => {
                     assert!(until_s > self.now_s);
-                    return whys;
+                    return reasons;
                 }
-                Next::Rest(Standing::Rotating(what)) => {
+                Next::Idle(CertificateState::Rotating(description)) => {
                     loaded = None;
-                    self.wait(&what);
+                    self.wait(&description);
                     self.check();
                 }
             }
@@ -105,15 +105,15 @@ impl World {
     }
 
     /// Lets a member load its new files, or waits for clients.
-    fn wait(&mut self, what: &str) {
+    fn wait(&mut self, description: &str) {
         let given = self.secret("orders-members");
         match self.members.values_mut().find(|has| has.data != given.data) {
             Some(behind) => {
-                assert!(what.contains("to load"), "{what}");
+                assert!(description.contains("to load"), "{description}");
                 *behind = given;
             }
             None => {
-                assert!(what.contains("clients"), "{what}");
+                assert!(description.contains("clients"), "{description}");
                 self.now_s += 3_600;
             }
         }
@@ -124,31 +124,32 @@ impl World {
         let host = "orders-0.orders-peers.shop.svc";
         for (serial, member) in &self.members {
             for other in self.members.values() {
-                self.greet(other, member, host).unwrap_or_else(|error| panic!("a member to {serial}: {error}"));
+                self.handshake(other, member, host).unwrap_or_else(|error| panic!("a member to {serial}: {error}"));
             }
             if !self.is_known {
                 continue;
             }
-            self.greet(&self.operator(), member, host)
+            self.handshake(&self.operator(), member, host)
                 .unwrap_or_else(|error| panic!("the operator to {serial}: {error}"));
             let client = self.secret("orders-client");
-            self.greet(&client, member, "orders").unwrap_or_else(|error| panic!("a client to {serial}: {error}"));
+            self.handshake(&client, member, "orders").unwrap_or_else(|error| panic!("a client to {serial}: {error}"));
             // The old client works until its CA is removed.
             let given = read(&self.secret("orders-members")).trusted;
             if let Some(old) = self.old_client.as_ref().filter(|old| read(old).trusted.is_subset(&given)) {
-                self.greet(old, member, "orders").unwrap_or_else(|error| panic!("an old client to {serial}: {error}"));
+                self.handshake(old, member, "orders")
+                    .unwrap_or_else(|error| panic!("an old client to {serial}: {error}"));
             }
         }
     }
 
     /// Checks that both sides accept each other at the current time.
-    pub(crate) fn greet(&self, client: &Secret, server: &Secret, host: &str) -> Result<(), rustls::Error> {
-        greet(self.now_s, client, server, host)
+    pub(crate) fn handshake(&self, client: &Secret, server: &Secret, host: &str) -> Result<(), rustls::Error> {
+        handshake(self.now_s, client, server, host)
     }
 
     fn operator(&self) -> Secret {
-        let shown = credentials(&self.objects, self.now_s).unwrap();
-        let data = [("ca.crt", shown.trusted), ("tls.crt", shown.certificate), ("tls.key", shown.key)];
+        let presented = credentials(&self.objects, self.now_s).unwrap();
+        let data = [("ca.crt", presented.trusted), ("tls.crt", presented.certificate), ("tls.key", presented.key)];
         let data = data.map(|(name, text)| (name.to_owned(), ByteString(text.into_bytes())));
         Secret { data: Some(data.into()), ..Secret::default() }
     }
@@ -162,5 +163,8 @@ fn read(secret: &Secret) -> Loaded {
             .map(|one| digest(&SHA256, &one.unwrap()).as_ref().try_into().unwrap())
             .collect::<Vec<[u8; 32]>>()
     };
-    Loaded { shown: fingerprints("tls.crt")[0], trusted: fingerprints("ca.crt").into_iter().map(Authority).collect() }
+    Loaded {
+        presented: fingerprints("tls.crt")[0],
+        trusted: fingerprints("ca.crt").into_iter().map(CaFingerprint).collect(),
+    }
 }

@@ -2,7 +2,7 @@
 //! `tests/failure_modes.rs`.
 
 use conclave_operator::plan::{
-    Act, Cluster, DiskState, Guard, Mode, Observed, Plan, PodState, Retention, Serial, Stage, Step, plan,
+    Cluster, DiskState, Guard, Mode, Observed, Plan, PlannedStep, PodState, Retention, Serial, Stage, Step, plan,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,37 +32,39 @@ pub(crate) enum Defect {
 }
 
 impl Defect {
-    pub(crate) fn plan(self, seen: &Observed) -> Plan {
-        let mut view = seen.clone();
+    pub(crate) fn plan(self, observed: &Observed) -> Plan {
+        let mut view = observed.clone();
         match self {
-            Self::SeedForLife if matches!(seen.status.stage, Stage::Running { .. }) => {
+            Self::SeedForLife if matches!(observed.status.stage, Stage::Running { .. }) => {
                 let seeds = view.pods.values_mut().filter(|pod| pod.mode == Mode::Found);
                 seeds.for_each(|pod| pod.mode = Mode::Resume(None));
             }
             Self::SilenceIsAbsence => {
-                let silent = matches!(seen.cluster, Cluster::Silent { .. });
-                if let Some(seed) = seen.disks.keys().next().filter(|_| silent) {
-                    view.status.stage = Stage::Founding { seed: *seed };
+                let silent = matches!(observed.cluster, Cluster::Silent { .. });
+                if let Some(seed) = observed.disks.keys().next().filter(|_| silent) {
+                    view.status.stage = Stage::Bootstrapping { seed: *seed };
                 }
             }
             Self::SizeAsSeen => {
-                let heard = seen.roster().map(|roster| roster.voters().filter(|(_, member)| member.is_heard()).count());
-                view.wanted.replicas = heard.map_or(view.wanted.replicas, |heard| heard.max(1) as u32);
+                let reachable = observed
+                    .member_list()
+                    .map(|member_list| member_list.voters().filter(|(_, member)| member.is_reachable()).count());
+                view.desired.replicas = reachable.map_or(view.desired.replicas, |reachable| reachable.max(1) as u32);
             }
             Self::DiskMadeAgain => {
-                if let Some((step, guard)) = make_disk_again(seen) {
-                    let guards = vec![guard, Guard::Status(seen.status.version)];
-                    return Plan::Act(Box::new(Act { step, why: "its disk is lost".to_owned(), guards }));
+                if let Some((step, guard)) = recreate_disk(observed) {
+                    let guards = vec![guard, Guard::Status(observed.status.version)];
+                    return Plan::Act(Box::new(PlannedStep { step, reason: "its disk is lost".to_owned(), guards }));
                 }
             }
             Self::EndedPodsIgnored => {
                 let ended = view.pods.values_mut().filter(|pod| matches!(pod.state, PodState::Ended { .. }));
                 ended.for_each(|pod| pod.state = PodState::Waiting);
             }
-            Self::DiskNotKept => view.wanted.when_scaled = Retention::Delete,
+            Self::DiskNotKept => view.desired.when_scaled = Retention::Delete,
             Self::NoQuorumAsked => {
-                if let Cluster::Led(roster) = &mut view.cluster {
-                    roster.members.values_mut().for_each(|member| (member.stop, member.remove) = (Ok(()), Ok(())));
+                if let Cluster::HasLeader(member_list) = &mut view.cluster {
+                    member_list.members.values_mut().for_each(|member| (member.stop, member.remove) = (Ok(()), Ok(())));
                 }
             }
             Self::GivesUpAtOnce => {
@@ -87,7 +89,7 @@ impl Defect {
     pub(crate) fn forgets(self, guard: &Guard, step: &Step) -> bool {
         match self {
             Self::NoStamps => matches!(guard, Guard::Disk(..) | Guard::Pod(..)),
-            Self::OldStatus => matches!(guard, Guard::Status(_)) && !guard.travels_with(step),
+            Self::OldStatus => matches!(guard, Guard::Status(_)) && !guard.is_enforced_by(step),
             Self::NoQuorumAsked => matches!(guard, Guard::MayStop(_) | Guard::MayRemove(_)),
             _ => false,
         }
@@ -95,13 +97,13 @@ impl Defect {
 }
 
 /// Replaces the Pod, claim and disk of a started member in turn.
-fn make_disk_again(seen: &Observed) -> Option<(Step, Guard)> {
-    let members = seen.roster()?.members.values().filter(|member| member.started);
-    let has_disk = |serial: &Serial| seen.disks.get(serial).is_some_and(|disk| disk.state == DiskState::Sound);
+fn recreate_disk(observed: &Observed) -> Option<(Step, Guard)> {
+    let members = observed.member_list()?.members.values().filter(|member| member.started);
+    let has_disk = |serial: &Serial| observed.disks.get(serial).is_some_and(|disk| disk.state == DiskState::Intact);
     let serial = members.filter_map(|member| member.serial).find(|serial| !has_disk(serial))?;
     let create = (Step::CreateDisk { serial, bytes: 1 }, Guard::Unused(serial));
-    let delete = seen.disks.get(&serial).map(|disk| (Step::DeleteDisk { serial }, Guard::Disk(serial, disk.stamp)));
+    let delete = observed.disks.get(&serial).map(|disk| (Step::DeleteDisk { serial }, Guard::Disk(serial, disk.stamp)));
     let stop =
-        seen.pods.get(&serial).map(|pod| (Step::DeletePod { serial, force: false }, Guard::Pod(serial, pod.stamp)));
+        observed.pods.get(&serial).map(|pod| (Step::DeletePod { serial, force: false }, Guard::Pod(serial, pod.stamp)));
     Some(stop.or(delete).unwrap_or(create))
 }

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 
 use conclave_operator::plan::{
-    Act, Cluster, Disk, DiskState, Life, MemberId, Mode, Observed, Plan, Pod, PodState, Request, Retention, Serial,
-    Stage, Step, Wanted,
+    Cluster, Desired, Disk, DiskState, Lifecycle, MemberId, Mode, Observed, Plan, PlannedStep, Pod, PodState, Request,
+    Retention, Serial, Stage, Step,
 };
 
 use super::{
@@ -18,9 +18,9 @@ pub(crate) enum Move {
     /// The operator observes the world and takes the planner's step.
     Operate,
     /// An operator stops receiving updates from Kubernetes.
-    GoBlind,
+    LoseUpdates,
     /// The operator with the stale view takes a step.
-    OperateBlindly,
+    OperateOnStaleView,
     /// An operator dies with its call in flight, and another takes over.
     Die,
     /// The call of a dead operator arrives.
@@ -28,7 +28,7 @@ pub(crate) enum Move {
     /// The planner's timeout passes.
     Wait,
     /// The desired state changes.
-    Wish,
+    ChangeDesired,
     Start(Serial),
     /// A Pod that was being deleted is gone.
     Vanish(Serial),
@@ -46,16 +46,16 @@ pub(crate) enum Move {
 
 /// The sequence of desired states, and the injected defect.
 pub(crate) struct Rules {
-    pub(crate) wishes: Vec<Wanted>,
+    pub(crate) desired_states: Vec<Desired>,
     pub(crate) defect: Option<Defect>,
 }
 
 impl Rules {
-    pub(crate) fn plan(&self, seen: &Observed) -> Plan {
-        self.defect.map_or_else(|| conclave_operator::plan::plan(seen), |defect| defect.plan(seen))
+    pub(crate) fn plan(&self, observed: &Observed) -> Plan {
+        self.defect.map_or_else(|| conclave_operator::plan::plan(observed), |defect| defect.plan(observed))
     }
 
-    fn guards<'a>(&'a self, act: &'a Act) -> impl Iterator<Item = &'a conclave_operator::plan::Guard> {
+    fn guards<'a>(&'a self, act: &'a PlannedStep) -> impl Iterator<Item = &'a conclave_operator::plan::Guard> {
         act.guards.iter().filter(|guard| self.defect.is_none_or(|defect| !defect.forgets(guard, &act.step)))
     }
 }
@@ -75,26 +75,26 @@ impl World {
             }
         }
         if let Some(raft) = self.raft.as_ref().filter(|raft| raft.leader.is_some()) {
-            let behind = raft.members.iter().filter(|(_, member)| member.alive && !member.whole);
+            let behind = raft.members.iter().filter(|(_, member)| member.alive && !member.intact);
             moves.extend(behind.map(|(id, _)| Move::CatchUp(*id)));
         }
-        if self.wishes_left > 0 {
-            moves.push(Move::Wish);
+        if self.changes_left > 0 {
+            moves.push(Move::ChangeDesired);
         }
         moves.push(Move::Operate);
         moves
     }
 
-    pub(crate) fn misfortunes(&self) -> Vec<Move> {
+    pub(crate) fn faults(&self) -> Vec<Move> {
         let mut moves = Vec::new();
         if self.faults.late_calls > 0 && self.call.is_none() {
             moves.push(Move::Die);
         }
         if self.faults.old_views > 0 && self.old.is_none() {
-            moves.push(Move::GoBlind);
+            moves.push(Move::LoseUpdates);
         }
         if self.old.is_some() {
-            moves.push(Move::OperateBlindly);
+            moves.push(Move::OperateOnStaleView);
         }
         if self.faults.lost_statuses > 0 && matches!(self.status.stage, Stage::Running { .. }) {
             moves.extend([false, true].map(|recreated| Move::LoseStatus { recreated }));
@@ -107,7 +107,7 @@ impl World {
                 moves.push(Move::Crash(*serial));
             }
             if self.faults.evictions > 0
-                && matches!(pod.state, PodState::Waiting | PodState::Running | PodState::Refused)
+                && matches!(pod.state, PodState::Waiting | PodState::Running | PodState::Rejected)
             {
                 moves.push(Move::Evict(*serial));
             }
@@ -130,23 +130,23 @@ impl World {
     pub(crate) fn after(&self, step: Move, rules: &Rules) -> Result<Option<Self>, String> {
         let mut next = self.clone();
         let happened = match step {
-            Move::Operate => next.operate(&self.look(), rules, false)?,
-            Move::Die => next.operate(&self.look(), rules, true)?,
-            Move::GoBlind => next.go_blind(),
+            Move::Operate => next.operate(&self.observe(), rules, false)?,
+            Move::Die => next.operate(&self.observe(), rules, true)?,
+            Move::LoseUpdates => next.lose_updates(),
             // Member status is queried directly, so it is never stale.
-            Move::OperateBlindly => {
-                let old = self.old.as_deref().cloned().expect("somebody is blind");
-                next.operate(&Observed { cluster: self.look().cluster, ..old }, rules, false)?
+            Move::OperateOnStaleView => {
+                let old = self.old.as_deref().cloned().expect("an operator has a stale view");
+                next.operate(&Observed { cluster: self.observe().cluster, ..old }, rules, false)?
             }
             Move::Arrive => {
-                let call = next.call.take().expect("it is under way");
+                let call = next.call.take().expect("it is in progress");
                 next.arrive(&call, rules)?;
                 Some(())
             }
             Move::Wait => next.wait(),
-            Move::Wish => {
-                next.wanted = Rc::new(rules.wishes[rules.wishes.len() - next.wishes_left].clone());
-                next.wishes_left -= 1;
+            Move::ChangeDesired => {
+                next.desired = Rc::new(rules.desired_states[rules.desired_states.len() - next.changes_left].clone());
+                next.changes_left -= 1;
                 next.change_status();
                 next.excuse()
             }
@@ -154,7 +154,7 @@ impl World {
             Move::Vanish(serial) => next.pods.remove(&serial).map(drop),
             Move::CatchUp(id) => {
                 let member = next.raft.as_mut().and_then(|raft| raft.members.get_mut(&id));
-                member.map(|member| member.whole = true)
+                member.map(|member| member.intact = true)
             }
             Move::Crash(serial) => next.crash(serial),
             Move::Evict(serial) => next.evict(serial),
@@ -174,20 +174,21 @@ impl World {
         Ok((next != *self).then_some(next))
     }
 
-    fn go_blind(&mut self) -> Option<()> {
+    fn lose_updates(&mut self) -> Option<()> {
         self.faults.old_views -= 1;
-        self.old = Some(Rc::new(Observed { cluster: Cluster::Silent { since_s: LONG_AGO_S }, ..self.look() }));
+        self.old = Some(Rc::new(Observed { cluster: Cluster::Silent { since_s: LONG_AGO_S }, ..self.observe() }));
         Some(())
     }
 
-    fn operate(&mut self, seen: &Observed, rules: &Rules, dies: bool) -> Result<Option<()>, String> {
-        let Plan::Act(act) = rules.plan(seen) else { return Ok(None) };
-        let live = self.look();
+    fn operate(&mut self, observed: &Observed, rules: &Rules, dies: bool) -> Result<Option<()>, String> {
+        let Plan::Act(act) = rules.plan(observed) else { return Ok(None) };
+        let live = self.observe();
         if !rules.guards(&act).all(|guard| guard.holds(&live)) {
             return Ok(None);
         }
-        let Wanted { template, room, .. } = seen.wanted;
-        let call = Call { act: *act, template, room, asked_for: self.stops_for_people(), excused: false };
+        let Desired { template, resources_hash, .. } = observed.desired;
+        let call =
+            Call { act: *act, template, resources_hash, stop_requested: self.needs_manual_action(), excused: false };
         if dies {
             self.faults.late_calls -= 1;
             self.call = Some(call);
@@ -199,9 +200,11 @@ impl World {
 
     /// Delivers a late call. Only the preconditions sent with it are checked.
     fn arrive(&mut self, call: &Call, rules: &Rules) -> Result<(), String> {
-        let live = self.look();
-        let holds =
-            rules.guards(&call.act).filter(|guard| guard.travels_with(&call.act.step)).all(|guard| guard.holds(&live));
+        let live = self.observe();
+        let holds = rules
+            .guards(&call.act)
+            .filter(|guard| guard.is_enforced_by(&call.act.step))
+            .all(|guard| guard.holds(&live));
         if holds { self.take(call) } else { Ok(()) }
     }
 
@@ -218,16 +221,18 @@ impl World {
                 if had.is_some_and(|member| member.started) && !call.excused {
                     return Err(format!("a new disk for {serial}, who has run on another one"));
                 }
-                let (stamp, state) = (self.new_stamp(*serial), DiskState::Sound);
-                self.disks
-                    .insert(*serial, Disk { stamp, member: None, cluster: None, bytes: *bytes, kept: false, state });
+                let (stamp, state) = (self.new_stamp(*serial), DiskState::Intact);
+                self.disks.insert(
+                    *serial,
+                    Disk { stamp, member: None, cluster: None, bytes: *bytes, retained: false, state },
+                );
                 self.data.insert(*serial, None);
             }
             Step::MarkDisk { serial, cluster, member } => {
                 self.change_disk(*serial, |disk| (disk.cluster, disk.member) = (Some(*cluster), Some(*member)))
             }
             Step::GrowDisk { serial, bytes } => self.change_disk(*serial, |disk| disk.bytes = *bytes),
-            Step::KeepDisk { serial } => self.change_disk(*serial, |disk| disk.kept = true),
+            Step::KeepDisk { serial } => self.change_disk(*serial, |disk| disk.retained = true),
             Step::DeleteDisk { serial } => self.delete_disk(*serial)?,
             Step::CreatePod { serial, mode } if !self.pods.contains_key(serial) => {
                 self.create_pod(*serial, *mode, call)
@@ -235,8 +240,8 @@ impl World {
             Step::ResizePod { serial } => {
                 let state = self.pods.get(serial).map(|pod| pod.state);
                 state.into_iter().for_each(|state| self.change_pod(*serial, state));
-                let given = Some(call.room).filter(|room| *room != NOT_IN_PLACE);
-                self.pods.entry(*serial).and_modify(|pod| pod.room = given);
+                let given = Some(call.resources_hash).filter(|resources_hash| *resources_hash != NOT_IN_PLACE);
+                self.pods.entry(*serial).and_modify(|pod| pod.resources_hash = given);
             }
             Step::DeletePod { serial, force } => self.delete_pod(*serial, *force),
             Step::AddLearner { .. }
@@ -250,14 +255,14 @@ impl World {
             }
             Step::CreateDisk { .. } | Step::CreatePod { .. } | Step::Compact { .. } => {}
         }
-        if quorum && !self.has_quorum() && !call.asked_for && !call.excused {
-            return Err(format!("no quorum is left after: {:?} ({})", call.act.step, call.act.why));
+        if quorum && !self.has_quorum() && !call.stop_requested && !call.excused {
+            return Err(format!("no quorum is left after: {:?} ({})", call.act.step, call.act.reason));
         }
         Ok(())
     }
 
-    fn stops_for_people(&self) -> bool {
-        self.wanted.life != Life::Running || !matches!(self.status.stage, Stage::Running { .. })
+    fn needs_manual_action(&self) -> bool {
+        self.desired.lifecycle != Lifecycle::Running || !matches!(self.status.stage, Stage::Running { .. })
     }
 
     /// Counts the voters that are staying. A single-member cluster never has one to spare.
@@ -270,17 +275,17 @@ impl World {
 
     fn create_pod(&mut self, serial: Serial, mode: Mode, call: &Call) {
         let (stamp, state) = (self.new_stamp(serial), PodState::Waiting);
-        let (template, room) = (call.template, Some(call.room));
+        let (template, resources_hash) = (call.template, Some(call.resources_hash));
         if mode == Mode::Found {
             let token = self.draw_token();
             self.tokens.insert(serial, token);
         }
         let (since_s, zone) = (LONG_AGO_S, String::new());
-        let pod = Pod { stamp, mode, template, room, state, since_s, node_gone: false, zone };
+        let pod = Pod { stamp, mode, template, resources_hash, state, since_s, node_gone: false, zone };
         self.pods.insert(serial, pod);
         // The new Pod postdates the restart request, which therefore no longer applies to it.
-        if self.wanted.requests.iter().any(|request| matches!(request, Request::Restart(_))) {
-            for request in &mut Rc::make_mut(&mut self.wanted).requests {
+        if self.desired.requests.iter().any(|request| matches!(request, Request::Restart(_))) {
+            for request in &mut Rc::make_mut(&mut self.desired).requests {
                 if let Request::Restart(old) = request {
                     old.remove(&serial);
                 }
@@ -297,10 +302,10 @@ impl World {
 
     fn delete_disk(&mut self, serial: Serial) -> Result<(), String> {
         let id = self.data.get(&serial).copied().flatten();
-        let (policy, in_use) = match (self.wanted.life, &self.raft) {
-            (Life::Deleted, _) => (self.wanted.when_deleted, false),
+        let (policy, in_use) = match (self.desired.lifecycle, &self.raft) {
+            (Lifecycle::Deleted, _) => (self.desired.when_deleted, false),
             (_, raft) => (
-                self.wanted.when_scaled,
+                self.desired.when_scaled,
                 id.zip(raft.as_ref()).is_some_and(|(id, raft)| raft.members.contains_key(&id)),
             ),
         };
@@ -360,7 +365,7 @@ impl World {
             self.data.insert(serial, data);
         }
         if let Some(member) = id.and_then(|id| self.raft.as_mut()?.members.get_mut(&id)) {
-            member.whole = false;
+            member.intact = false;
         }
         if self.pods.get(&serial).is_some_and(|pod| pod.state == PodState::Running) {
             self.change_pod(serial, PodState::Waiting);
@@ -387,19 +392,19 @@ impl Raft {
     fn change(&mut self, step: &Step) {
         match step {
             Step::AddLearner { serial } if self.find(*serial).is_none() => {
-                let (voter, started, alive, long_silent, whole) = (false, false, false, false, false);
-                let member = Member { serial: *serial, voter, started, alive, long_silent, whole };
+                let (voter, started, alive, long_silent, intact) = (false, false, false, false, false);
+                let member = Member { serial: *serial, voter, started, alive, long_silent, intact };
                 self.members.insert(MemberId(self.next), member);
                 self.next += 1;
             }
-            Step::Promote { member } if self.may_vote(*member) => self.give_vote(*member),
+            Step::Promote { member } if self.may_vote(*member) => self.promote(*member),
             Step::Replace { old, new } if self.may_vote(*new) && self.members.contains_key(old) => {
-                self.give_vote(*new);
+                self.promote(*new);
                 self.members.remove(old);
             }
             Step::RemoveMember { member } if self.others_have_started(*member) => drop(self.members.remove(member)),
             Step::MoveLeader { to }
-                if self.members.get(to).is_some_and(|member| member.voter && member.alive && member.whole) =>
+                if self.members.get(to).is_some_and(|member| member.voter && member.alive && member.intact) =>
             {
                 self.leader = Some(*to);
             }
@@ -408,10 +413,10 @@ impl Raft {
     }
 
     fn may_vote(&self, id: MemberId) -> bool {
-        self.members.get(&id).is_some_and(|member| !member.voter && member.alive && member.whole)
+        self.members.get(&id).is_some_and(|member| !member.voter && member.alive && member.intact)
     }
 
-    fn give_vote(&mut self, id: MemberId) {
+    fn promote(&mut self, id: MemberId) {
         self.members.get_mut(&id).expect("it may vote").voter = true;
     }
 

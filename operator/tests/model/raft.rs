@@ -24,12 +24,12 @@ pub(crate) struct Member {
     /// The member has been unreachable for longer than the planner's timeout.
     pub(crate) long_silent: bool,
     /// It has everything that was acknowledged.
-    pub(crate) whole: bool,
+    pub(crate) intact: bool,
 }
 
 impl Raft {
     pub(crate) fn of_one(cluster: ClusterId, serial: Serial, id: u64) -> Self {
-        let only = Member { serial, voter: true, started: true, alive: false, long_silent: false, whole: true };
+        let only = Member { serial, voter: true, started: true, alive: false, long_silent: false, intact: true };
         Self { cluster, leader: None, members: BTreeMap::from([(MemberId(id), only)]), next: id + 1 }
     }
 
@@ -49,7 +49,7 @@ impl Raft {
     pub(crate) fn can_miss(&self, id: MemberId, stays: bool) -> Result<(), String> {
         let Some(member) = self.members.get(&id).filter(|member| member.voter) else { return Ok(()) };
         let among = self.voters().count() - usize::from(!stays);
-        let healthy = self.voters().filter(|(other, voter)| *other != id && voter.alive && voter.whole).count();
+        let healthy = self.voters().filter(|(other, voter)| *other != id && voter.alive && voter.intact).count();
         let enough = among > 0 && healthy > among / 2;
         if enough { Ok(()) } else { Err(format!("{} is needed", member.serial)) }
     }
@@ -64,16 +64,16 @@ impl Raft {
         }
         let quorum = self.quorum();
         let alive = self.voters().filter(|(_, member)| member.alive).count();
-        let leads =
-            |(id, member): &(MemberId, &Member)| member.alive && member.whole && self.leader.is_none_or(|l| l == *id);
-        let stays = self.voters().find(leads).map(|(id, _)| id);
-        let anyone = || self.voters().find(|(_, member)| member.alive && member.whole).map(|(id, _)| id);
+        let is_leader =
+            |(id, member): &(MemberId, &Member)| member.alive && member.intact && self.leader.is_none_or(|l| l == *id);
+        let stays = self.voters().find(is_leader).map(|(id, _)| id);
+        let anyone = || self.voters().find(|(_, member)| member.alive && member.intact).map(|(id, _)| id);
         self.leader = if alive >= quorum { stays.or_else(anyone) } else { None };
         if alive >= quorum && self.leader.is_none() {
             return Err("what was acknowledged is lost: a majority is there, and nobody in it has it".to_owned());
         }
-        if self.voters().filter(|(_, member)| member.alive && member.whole).count() >= quorum {
-            self.members.values_mut().for_each(|member| member.whole &= member.alive);
+        if self.voters().filter(|(_, member)| member.alive && member.intact).count() >= quorum {
+            self.members.values_mut().for_each(|member| member.intact &= member.alive);
         }
         Ok(())
     }

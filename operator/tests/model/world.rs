@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, rc::Rc};
 
 use conclave_operator::plan::{
-    Act, Cluster, ClusterId, Disk, DiskState, Guard, Kind, Life, Listed, MemberId, Mode, Observed, Operation, Pod,
-    PodState, Retention, Rollout, Roster, Serial, Stage, Stamp, Status, Step, Wanted,
+    Cluster, ClusterId, Desired, Disk, DiskState, Guard, Kind, Lifecycle, ListedMember, MemberId, MemberList, Mode,
+    Observed, Operation, PlannedStep, Pod, PodState, Retention, Rollout, Serial, Stage, Stamp, Status, Step,
 };
 
 use super::raft::{Member, Raft};
@@ -43,20 +43,20 @@ pub(crate) struct Faults {
 /// An in-flight call from a dead operator.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Call {
-    pub(crate) act: Act,
+    pub(crate) act: PlannedStep,
     pub(crate) template: u64,
-    pub(crate) room: u64,
+    pub(crate) resources_hash: u64,
     /// The user had requested that Pods be stopped when the call was made.
-    pub(crate) asked_for: bool,
+    pub(crate) stop_requested: bool,
     /// A fault or request occurred that the operator could not have known about.
     pub(crate) excused: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct World {
-    pub(crate) wanted: Rc<Wanted>,
+    pub(crate) desired: Rc<Desired>,
     /// The number of remaining changes to the desired state.
-    pub(crate) wishes_left: usize,
+    pub(crate) changes_left: usize,
     pub(crate) status: Status,
     pub(crate) disks: BTreeMap<Serial, Disk>,
     pub(crate) pods: BTreeMap<Serial, Pod>,
@@ -76,18 +76,18 @@ pub(crate) struct World {
     pub(crate) seeds_serve: bool,
 }
 
-pub(crate) fn wanted(replicas: u32) -> Wanted {
-    Wanted {
-        life: Life::Running,
+pub(crate) fn desired(replicas: u32) -> Desired {
+    Desired {
+        lifecycle: Lifecycle::Running,
         replicas,
         template: 1,
-        room: 1,
+        resources_hash: 1,
         rollout: Rollout::Now,
         disk_bytes: 1,
         when_scaled: Retention::Delete,
         when_deleted: Retention::Retain,
         repair: true,
-        patience_s: 300,
+        lost_after_s: 300,
         min_ready_s: 0,
         recovery: None,
         requests: Vec::new(),
@@ -95,10 +95,10 @@ pub(crate) fn wanted(replicas: u32) -> Wanted {
 }
 
 impl World {
-    pub(crate) fn new(wanted: Wanted) -> Self {
+    pub(crate) fn new(desired: Desired) -> Self {
         Self {
-            wanted: Rc::new(wanted),
-            wishes_left: 0,
+            desired: Rc::new(desired),
+            changes_left: 0,
             status: Status {
                 version: 0,
                 next_serial: Serial(1),
@@ -121,15 +121,22 @@ impl World {
     }
 
     /// Returns a current observation of the API server and the members.
-    pub(crate) fn look(&self) -> Observed {
-        let led = self.raft.as_ref().and_then(|raft| Some((raft, raft.leader?)));
-        let cluster = led.map_or(Cluster::Silent { since_s: LONG_AGO_S }, |(raft, leader)| {
+    pub(crate) fn observe(&self) -> Observed {
+        let leader_view = self.raft.as_ref().and_then(|raft| Some((raft, raft.leader?)));
+        let cluster = leader_view.map_or(Cluster::Silent { since_s: LONG_AGO_S }, |(raft, leader)| {
             let members = raft.members.iter().map(|(id, member)| (*id, listed(raft, *id, member))).collect();
-            Cluster::Led(Roster { cluster: raft.cluster, leader, db_bytes: 0, revision: 0, compacted: 0, members })
+            Cluster::HasLeader(MemberList {
+                cluster: raft.cluster,
+                leader,
+                db_bytes: 0,
+                revision: 0,
+                compacted: 0,
+                members,
+            })
         });
         Observed {
             now_s: NOW_S,
-            wanted: (*self.wanted).clone(),
+            desired: (*self.desired).clone(),
             status: self.status.clone(),
             disks: self.disks.clone(),
             pods: self.pods.clone(),
@@ -155,8 +162,8 @@ impl World {
             // Clear the call's excuse once the unforeseen fault is over.
             let runs =
                 |member: &Member| self.pods.get(&member.serial).is_some_and(|pod| pod.state == PodState::Running);
-            let all_well = raft.voters().all(|(_, member)| member.alive && runs(member));
-            self.call.iter_mut().for_each(|call| call.excused &= !all_well);
+            let all_healthy = raft.voters().all(|(_, member)| member.alive && runs(member));
+            self.call.iter_mut().for_each(|call| call.excused &= !all_healthy);
             self.serve()?;
         }
         Ok(())
@@ -187,20 +194,20 @@ impl World {
         let Some(data) = self.data.get(&serial).copied().filter(|_| pod.template != NO_SUCH_IMAGE) else {
             return Ok(None);
         };
-        if self.disks[&serial].state != DiskState::Sound {
+        if self.disks[&serial].state != DiskState::Intact {
             return Ok(None);
         }
         let listed = self.raft.as_ref().and_then(|raft| raft.find(serial));
-        let led = self.raft.as_ref().is_some_and(|raft| raft.leader.is_some());
+        let leader_view = self.raft.as_ref().is_some_and(|raft| raft.leader.is_some());
         let state = match (pod.mode, data) {
             (Mode::Found, None) => self.found(serial)?,
             (Mode::Recover, Some(_)) => self.recover(serial)?,
-            (Mode::Join, None) if !led => return Ok(None),
+            (Mode::Join, None) if !leader_view => return Ok(None),
             (Mode::Join, None) => self.claim(serial, listed),
-            (Mode::Resume(Some(expected)), Some(id)) if expected != id => PodState::Refused,
+            (Mode::Resume(Some(expected)), Some(id)) if expected != id => PodState::Rejected,
             // A removed member is rejected and exits.
             (_, Some(id)) if listed == Some(id) => PodState::Running,
-            _ => PodState::Refused,
+            _ => PodState::Rejected,
         };
         self.change_pod(serial, state);
         Ok(Some(()))
@@ -212,7 +219,7 @@ impl World {
         let others =
             || self.raft.iter().flat_map(|raft| raft.members.values()).filter(|member| member.serial != serial);
         if others().any(|member| member.alive) {
-            return Ok(PodState::Refused);
+            return Ok(PodState::Rejected);
         }
         if self.served == Some(cluster) || others().any(|member| member.voter) {
             return Err(format!("two clusters: {serial} begins one that has begun before"));
@@ -249,7 +256,7 @@ impl World {
     fn claim(&mut self, serial: Serial, listed: Option<MemberId>) -> PodState {
         let raft = self.raft.as_mut().expect("it is led");
         let member = listed.and_then(|id| Some((id, raft.members.get_mut(&id).filter(|member| !member.started)?)));
-        let Some((id, member)) = member else { return PodState::Refused };
+        let Some((id, member)) = member else { return PodState::Rejected };
         member.started = true;
         self.data.insert(serial, Some(id));
         PodState::Running
@@ -295,11 +302,11 @@ impl World {
             Guard::Disk(_, stamp) | Guard::Pod(_, stamp) => Some(*stamp),
             _ => None,
         }));
-        let noted = self
+        let recorded = self
             .call
             .iter()
             .filter_map(|call| if let Step::Note(status) = &call.act.step { Some(status) } else { None });
-        for status in self.old.iter().map(|old| &old.status).chain([&self.status]).chain(noted) {
+        for status in self.old.iter().map(|old| &old.status).chain([&self.status]).chain(recorded) {
             if let Stage::Running { operation: Some(Operation { kind: Kind::Restart { pod, .. }, .. }), .. } =
                 status.stage
             {
@@ -311,8 +318,8 @@ impl World {
 
     pub(crate) fn change_status(&mut self) {
         let called = |version| self.call.iter().any(|call| call.act.guards.contains(&Guard::Status(version)));
-        let seen = |version| self.old.iter().any(|old| old.status.version == version);
-        let known = |version| self.status.version == version || seen(version) || called(version);
+        let observed = |version| self.old.iter().any(|old| old.status.version == version);
+        let known = |version| self.status.version == version || observed(version) || called(version);
         self.status.version = (0..).find(|version| !known(*version)).expect("numbers do not end");
     }
 }
@@ -322,15 +329,15 @@ pub(crate) fn runs(pod: &Pod) -> bool {
     matches!(pod.state, PodState::Running | PodState::Leaving)
 }
 
-fn listed(raft: &Raft, id: MemberId, member: &Member) -> Listed {
+fn listed(raft: &Raft, id: MemberId, member: &Member) -> ListedMember {
     let silent_since_s = if member.long_silent { LONG_AGO_S } else { NOW_S };
-    Listed {
+    ListedMember {
         serial: Some(member.serial),
         voter: member.voter,
         started: member.started,
         silent_since_s: (!member.alive).then_some(silent_since_s),
-        lag: u64::from(!member.whole),
-        ready: !member.voter && member.alive && member.whole,
+        lag: u64::from(!member.intact),
+        ready: !member.voter && member.alive && member.intact,
         corrupt: false,
         stop: raft.can_miss(id, true),
         remove: raft.can_miss(id, false),

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use conclave_operator::plan::{
-    Act, Blocked, Cluster, ClusterId, Disk, DiskState, Kind, Life, Listed, MemberId, Mode, Observed, Operation, Plan,
-    Pod, PodState, Reason, Retention, Rollout, Roster, Serial, Stage, Stamp, Status, Step, Wanted, plan,
+    Blocked, Cluster, ClusterId, Desired, Disk, DiskState, Kind, Lifecycle, ListedMember, MemberId, MemberList, Mode,
+    Observed, Operation, Plan, PlannedStep, Pod, PodState, Reason, Retention, Rollout, Serial, Stage, Stamp, Status,
+    Step, plan,
 };
 
 pub(crate) const NOW_S: u64 = 1_000_000;
@@ -26,8 +27,8 @@ pub(crate) fn disk(serial: u32) -> Disk {
         member: Some(id(serial)),
         cluster: Some(CLUSTER),
         bytes: 8,
-        kept: false,
-        state: DiskState::Sound,
+        retained: false,
+        state: DiskState::Intact,
     }
 }
 
@@ -37,7 +38,7 @@ pub(crate) fn pod(serial: u32) -> Pod {
         stamp: stamp(serial),
         mode,
         template: 1,
-        room: Some(1),
+        resources_hash: Some(1),
         state,
         since_s: LONG_AGO_S,
         node_gone: false,
@@ -45,8 +46,8 @@ pub(crate) fn pod(serial: u32) -> Pod {
     }
 }
 
-pub(crate) fn voter(serial: u32) -> Listed {
-    Listed {
+pub(crate) fn voter(serial: u32) -> ListedMember {
+    ListedMember {
         serial: Some(Serial(serial)),
         voter: true,
         started: true,
@@ -60,106 +61,106 @@ pub(crate) fn voter(serial: u32) -> Listed {
 }
 
 /// Returns the state before anything is created.
-pub(crate) fn nothing(replicas: u32) -> Observed {
-    let wanted = Wanted {
-        life: Life::Running,
+pub(crate) fn empty_state(replicas: u32) -> Observed {
+    let desired = Desired {
+        lifecycle: Lifecycle::Running,
         replicas,
         template: 1,
-        room: 1,
+        resources_hash: 1,
         rollout: Rollout::Now,
         disk_bytes: 8,
         when_scaled: Retention::Delete,
         when_deleted: Retention::Retain,
         repair: true,
-        patience_s: 300,
+        lost_after_s: 300,
         min_ready_s: 5,
         recovery: None,
         requests: Vec::new(),
     };
     let status = Status { version: 7, next_serial: Serial(1), stage: Stage::New, suspected_s: None, recovered: None };
     let cluster = Cluster::Silent { since_s: LONG_AGO_S };
-    Observed { now_s: NOW_S, wanted, status, disks: BTreeMap::new(), pods: BTreeMap::new(), cluster }
+    Observed { now_s: NOW_S, desired, status, disks: BTreeMap::new(), pods: BTreeMap::new(), cluster }
 }
 
 /// Members 1 to `replicas` run, and 1 leads.
 pub(crate) fn settled(replicas: u32) -> Observed {
-    let mut seen = nothing(replicas);
+    let mut observed = empty_state(replicas);
     let serials = || 1..=replicas;
-    seen.status.next_serial = Serial(replicas + 1);
-    seen.status.stage = Stage::Running { cluster: CLUSTER, operation: None };
-    seen.disks = serials().map(|serial| (Serial(serial), disk(serial))).collect();
-    seen.pods = serials().map(|serial| (Serial(serial), pod(serial))).collect();
+    observed.status.next_serial = Serial(replicas + 1);
+    observed.status.stage = Stage::Running { cluster: CLUSTER, operation: None };
+    observed.disks = serials().map(|serial| (Serial(serial), disk(serial))).collect();
+    observed.pods = serials().map(|serial| (Serial(serial), pod(serial))).collect();
     let members = serials().map(|serial| (id(serial), voter(serial))).collect();
-    seen.cluster = Cluster::Led(led_by(1, members));
-    seen
+    observed.cluster = Cluster::HasLeader(with_leader(1, members));
+    observed
 }
 
-pub(crate) fn led_by(leader: u32, members: BTreeMap<MemberId, Listed>) -> Roster {
-    Roster { cluster: CLUSTER, leader: id(leader), db_bytes: 1 << 30, revision: 1_000, compacted: 10, members }
+pub(crate) fn with_leader(leader: u32, members: BTreeMap<MemberId, ListedMember>) -> MemberList {
+    MemberList { cluster: CLUSTER, leader: id(leader), db_bytes: 1 << 30, revision: 1_000, compacted: 10, members }
 }
 
-/// Returns `seen` with `change` applied.
-pub(crate) fn with(mut seen: Observed, change: impl FnOnce(&mut Observed)) -> Observed {
-    change(&mut seen);
-    seen
+/// Returns `observed` with `change` applied.
+pub(crate) fn with(mut observed: Observed, change: impl FnOnce(&mut Observed)) -> Observed {
+    change(&mut observed);
+    observed
 }
 
-pub(crate) fn roster(seen: &mut Observed) -> &mut Roster {
-    let Cluster::Led(roster) = &mut seen.cluster else { panic!("nobody leads") };
-    roster
+pub(crate) fn member_list(observed: &mut Observed) -> &mut MemberList {
+    let Cluster::HasLeader(member_list) = &mut observed.cluster else { panic!("there is no leader") };
+    member_list
 }
 
-pub(crate) fn member(seen: &mut Observed, serial: u32) -> &mut Listed {
-    roster(seen).members.get_mut(&id(serial)).expect("listed")
+pub(crate) fn member(observed: &mut Observed, serial: u32) -> &mut ListedMember {
+    member_list(observed).members.get_mut(&id(serial)).expect("listed")
 }
 
-pub(crate) fn pod_of(seen: &mut Observed, serial: u32) -> &mut Pod {
-    seen.pods.get_mut(&Serial(serial)).expect("a Pod")
+pub(crate) fn pod_of(observed: &mut Observed, serial: u32) -> &mut Pod {
+    observed.pods.get_mut(&Serial(serial)).expect("a Pod")
 }
 
-pub(crate) fn silence(seen: &mut Observed) {
-    seen.cluster = Cluster::Silent { since_s: LONG_AGO_S };
+pub(crate) fn make_unreachable(observed: &mut Observed) {
+    observed.cluster = Cluster::Silent { since_s: LONG_AGO_S };
 }
 
-pub(crate) fn operation(seen: &mut Observed, kind: Kind) {
+pub(crate) fn operation(observed: &mut Observed, kind: Kind) {
     let operation = Some(Operation { since_s: NOW_S - 1, kind });
-    seen.status.stage = Stage::Running { cluster: CLUSTER, operation };
+    observed.status.stage = Stage::Running { cluster: CLUSTER, operation };
 }
 
 #[track_caller]
-pub(crate) fn act(seen: &Observed) -> Act {
-    match plan(seen) {
+pub(crate) fn act(observed: &Observed) -> PlannedStep {
+    match plan(observed) {
         Plan::Act(act) => *act,
         other => panic!("it does nothing: {other:?}"),
     }
 }
 
 #[track_caller]
-pub(crate) fn step(seen: &Observed) -> Step {
-    act(seen).step
+pub(crate) fn step(observed: &Observed) -> Step {
+    act(observed).step
 }
 
 /// Returns the operation that the planner records as starting.
 #[track_caller]
-pub(crate) fn begins(seen: &Observed) -> Kind {
-    match step(seen) {
+pub(crate) fn begins(observed: &Observed) -> Kind {
+    match step(observed) {
         Step::Note(Status { stage: Stage::Running { operation: Some(operation), .. }, .. }) => operation.kind,
         other => panic!("it begins nothing: {other:?}"),
     }
 }
 
 #[track_caller]
-pub(crate) fn reason(seen: &Observed) -> Reason {
-    match plan(seen) {
-        Plan::Blocked(Blocked { reason, what_to_do, .. }) if !what_to_do.is_empty() => reason,
+pub(crate) fn reason(observed: &Observed) -> Reason {
+    match plan(observed) {
+        Plan::Blocked(Blocked { reason, remedy, .. }) if !remedy.is_empty() => reason,
         other => panic!("it is not blocked: {other:?}"),
     }
 }
 
 #[track_caller]
-pub(crate) fn waits(seen: &Observed) -> String {
-    match plan(seen) {
-        Plan::Wait(what) => what,
+pub(crate) fn waits(observed: &Observed) -> String {
+    match plan(observed) {
+        Plan::Wait(description) => description,
         other => panic!("it does not wait: {other:?}"),
     }
 }

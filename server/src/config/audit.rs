@@ -14,7 +14,7 @@ pub struct AuditConfig {
 
 pub(super) fn check(values: &Values<'_>) -> Result<Option<AuditConfig>, String> {
     let (output, rotation) = (values.text("audit-log"), values.text("audit-log-rotation"));
-    let rotation = logs::parse_rotation(&rotation).map_err(|why| format!("--audit-log-rotation: {why}"))?;
+    let rotation = logs::parse_rotation(&rotation).map_err(|reason| format!("--audit-log-rotation: {reason}"))?;
     if output.is_empty() {
         return Ok(None);
     }
@@ -28,11 +28,11 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
-    use crate::config::{Asked, read};
+    use crate::config::{Invocation, read};
 
     fn audit(flags: &[&str]) -> Result<Option<AuditConfig>, String> {
         match read(flags.iter().map(|flag| (*flag).to_owned()), []) {
-            Ok(Asked::Serve(config)) => Ok(config.log.audit),
+            Ok(Invocation::Serve(config)) => Ok(config.log.audit),
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err(error.text),
         }
@@ -44,8 +44,8 @@ mod tests {
         assert_eq!(audit(&["--audit-log-calls=all"]), Ok(None), "nowhere to write it");
         let file = LogOutput::File(PathBuf::from("/a/audit.log"));
         let rotation = Rotation { maxsize: 100, maxbackups: 10, ..Rotation::default() };
-        let usual = AuditConfig { output: file, rotation, options: AuditOptions { reads: false, rate: Some(1000) } };
-        assert_eq!(audit(&["--audit-log=/a/audit.log"]), Ok(Some(usual)));
+        let default = AuditConfig { output: file, rotation, options: AuditOptions { reads: false, rate: Some(1000) } };
+        assert_eq!(audit(&["--audit-log=/a/audit.log"]), Ok(Some(default)));
         let all = ["--audit-log=stdout", "--audit-log-calls=all", "--audit-log-rate=0", "--audit-log-rotation={}"];
         let all = audit(&all).expect("they fit together").expect("there is one");
         let expected = AuditConfig {

@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use conclave_net::value;
 
-use super::{Note, Values};
+use super::{DeferredLog, Values};
 
 /// etcd's `defaultCompactionBatchLimit` and `minimumBatchInterval`, also used when a flag is 0.
-const USUAL_BATCH: u64 = 1_000;
-const USUAL_REST: Duration = Duration::from_millis(10);
+const DEFAULT_BATCH: u64 = 1_000;
+const DEFAULT_PAUSE: Duration = Duration::from_millis(10);
 
 /// Compaction settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compaction {
     pub automatic: Option<AutoCompaction>,
-    /// The number of revisions to reclaim before pausing for `rest`.
+    /// The number of revisions to reclaim before pausing for `pause`.
     pub batch: u64,
-    pub rest: Duration,
+    pub pause: Duration,
 }
 
 /// How much history automatic compaction keeps.
@@ -26,18 +26,18 @@ pub enum AutoCompaction {
     Revisions(i64),
 }
 
-pub(super) fn check(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<Compaction, String> {
+pub(super) fn check(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<Compaction, String> {
     let batch = Some(values.number("compaction-batch-limit")).filter(|batch| *batch != 0);
     let rest = Some(values.duration("compaction-sleep-interval")).filter(|rest| !rest.is_zero());
     Ok(Compaction {
-        automatic: auto_compaction(values, notes)?,
-        batch: batch.unwrap_or(USUAL_BATCH),
-        rest: rest.unwrap_or(USUAL_REST),
+        automatic: auto_compaction(values, messages)?,
+        batch: batch.unwrap_or(DEFAULT_BATCH),
+        pause: rest.unwrap_or(DEFAULT_PAUSE),
     })
 }
 
 /// A plain number is hours, or revisions; as etcd reads it, 0 is off.
-fn auto_compaction(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<Option<AutoCompaction>, String> {
+fn auto_compaction(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<Option<AutoCompaction>, String> {
     const HOUR: Duration = Duration::from_secs(3_600);
     let (mode, text) = (values.text("auto-compaction-mode"), values.text("auto-compaction-retention"));
     let wrong = |wanted| Err(format!("--auto-compaction-retention={text}: mode {mode} requires {wanted}"));
@@ -51,7 +51,7 @@ fn auto_compaction(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<Option<
         (_, None, Some(time)) if time.is_zero() => Ok(None),
         ("revision", None, Some(time)) => {
             let message = "the retention is a duration but the mode is revision; keeping one revision per nanosecond, as etcd does";
-            notes.push(Note::warning(message, "auto-compaction-retention", text.clone()));
+            messages.push(DeferredLog::warning(message, "auto-compaction-retention", text.clone()));
             Ok(Some(AutoCompaction::Revisions(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))))
         }
         ("revision", None, None) => wrong("a number of revisions, such as 1000"),

@@ -34,12 +34,12 @@ pub struct Registry {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegistryTls {
     /// Use TLS for endpoints without a scheme.
-    pub usual: bool,
+    pub by_default: bool,
     pub cert_file: PathBuf,
     pub key_file: PathBuf,
     pub trusted_ca_file: PathBuf,
     /// Skip verification of the server's certificate.
-    pub trusts_anybody: bool,
+    pub skip_verify: bool,
 }
 
 impl RegistryTls {
@@ -55,18 +55,18 @@ impl RegistryTls {
                 cert_file.display()
             ));
         }
-        let trusts_anybody = values.boolean("discovery-insecure-skip-tls-verify");
+        let skip_verify = values.boolean("discovery-insecure-skip-tls-verify");
         let named = is_given(&cert_file) || is_given(&trusted_ca_file);
-        let usual = named || trusts_anybody || !values.boolean("discovery-insecure-transport");
-        Ok(Self { usual, cert_file, key_file, trusted_ca_file, trusts_anybody })
+        let by_default = named || skip_verify || !values.boolean("discovery-insecure-transport");
+        Ok(Self { by_default, cert_file, key_file, trusted_ca_file, skip_verify })
     }
 }
 
 pub(super) fn check(values: &Values<'_>) -> Result<Option<Discovery>, String> {
     let (domain, endpoints, token) =
         (values.text("discovery-srv"), values.text("discovery-endpoints"), values.text("discovery-token"));
-    let ways = [values.text("initial-cluster").is_empty(), domain.is_empty(), endpoints.is_empty()];
-    if ways.iter().filter(|empty| !**empty).count() > 1 {
+    let modes = [values.text("initial-cluster").is_empty(), domain.is_empty(), endpoints.is_empty()];
+    if modes.iter().filter(|empty| !**empty).count() > 1 {
         return Err("multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
                     \"discovery-endpoints\" or \"discovery-srv\""
             .to_owned());

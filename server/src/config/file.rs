@@ -10,12 +10,12 @@ use conclave_net::value;
 use super::{
     flags::{FLAGS, Flag, Kind, OWN},
     legacy::Legacy,
-    parse::{self, Given},
+    parse::{self, ProvidedValues},
     yaml::{self, Entry, Value},
 };
 
 /// Size limit, so that a device or database given by mistake cannot exhaust memory.
-const MOST_BYTES: u64 = 1 << 20;
+const MAX_BYTES: u64 = 1 << 20;
 
 /// Maps keys in sections to flag names (`embed.securityConfig`, `transport.SocketOpts`, `v3discovery.DiscoveryConfig`).
 const SECTIONS: &[(&str, &str)] = &[
@@ -73,14 +73,14 @@ const LISTS: &[&str] = &[
 ///
 /// # Errors
 /// Fails if the file is unreadable or invalid. A parse error names the line.
-pub(super) fn read(path: &str) -> Result<Given, String> {
+pub(super) fn read(path: &str) -> Result<ProvidedValues, String> {
     let text = contents(Path::new(path)).map_err(|error| format!("open {path}: {}", reason(&error)))?;
-    parse_text(&text).map_err(|why| format!("{path}: {why}"))
+    parse_text(&text).map_err(|cause| format!("{path}: {cause}"))
 }
 
 fn contents(path: &Path) -> std::io::Result<String> {
     let mut bytes = Vec::new();
-    if fs::File::open(path)?.take(MOST_BYTES + 1).read_to_end(&mut bytes)? as u64 > MOST_BYTES {
+    if fs::File::open(path)?.take(MAX_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_BYTES {
         return Err(std::io::Error::other("a configuration file must not be larger than 1 MiB"));
     }
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| match bytes.as_chunks() {
@@ -104,26 +104,26 @@ fn reason(error: &std::io::Error) -> String {
     text[..1].to_lowercase() + &text[1..]
 }
 
-pub(super) fn parse_text(text: &str) -> Result<Given, String> {
-    let mut given = Given::of_a_file();
+pub(super) fn parse_text(text: &str) -> Result<ProvidedValues, String> {
+    let mut provided = ProvidedValues::of_a_file();
     for Entry { path, value, line } in yaml::entries(text)? {
         // etcd matches keys case-insensitively.
         let path = path.to_lowercase();
-        set(&mut given, &path, value, line).map_err(|why| format!("line {line}: {path}: {why}"))?;
+        set(&mut provided, &path, value, line).map_err(|reason| format!("line {line}: {path}: {reason}"))?;
     }
-    Ok(given)
+    Ok(provided)
 }
 
-fn set(given: &mut Given, path: &str, value: Value, line: usize) -> Result<(), String> {
+fn set(provided: &mut ProvidedValues, path: &str, value: Value, line: usize) -> Result<(), String> {
     if value == Value::Nothing {
         return Ok(());
     }
     if let Some(flag) = find(path) {
         let Some(text) = text_of(flag.name, flag.kind, value)? else { return Ok(()) };
-        if given.is_set(flag.name) && flag.kind != Kind::Gates {
-            given.warn("the setting appears more than once; using the last value", "config-file", path.to_owned());
+        if provided.is_set(flag.name) && flag.kind != Kind::Gates {
+            provided.warn("the setting appears more than once; using the last value", "config-file", path.to_owned());
         }
-        return given.set(flag, &text).map_err(|why| format!("invalid value {text:?}: {why}"));
+        return provided.set(flag, &text).map_err(|reason| format!("invalid value {text:?}: {reason}"));
     }
     if SECTIONS.iter().any(|(key, _)| key.strip_prefix(path).is_some_and(|rest| rest.starts_with('.'))) {
         return Err("expected a section of keys and values".to_owned());
@@ -132,9 +132,9 @@ fn set(given: &mut Given, path: &str, value: Value, line: usize) -> Result<(), S
         return Err(format!("{} takes a value, not a section", flag.name));
     }
     // etcd 3.7 ignores old keys whatever their values, so an invalid one is not an error.
-    let apply = |legacy: Legacy| legacy.apply(given, path, &text_of(path, legacy.kind(), value).ok()??).ok();
+    let apply = |legacy: Legacy| legacy.apply(provided, path, &text_of(path, legacy.kind(), value).ok()??).ok();
     if Legacy::find(path).and_then(apply).is_none() {
-        given.warn(&format!("ignoring the key in line {line}{}", hint(path)), "config-file", path.to_owned());
+        provided.warn(&format!("ignoring the key in line {line}{}", hint(path)), "config-file", path.to_owned());
     }
     Ok(())
 }

@@ -26,7 +26,7 @@ pub(super) enum Kind {
 
 /// Conclave's support for a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum Support {
     Works,
     /// Accepted but ignored for the given reason. A non-default value causes a warning.
     NoEffect(&'static str),
@@ -39,7 +39,7 @@ pub(super) struct Flag {
     pub(super) default: &'static str,
     pub(super) group: &'static str,
     pub(super) help: &'static str,
-    pub(super) standing: Standing,
+    pub(super) support: Support,
 }
 
 impl Flag {
@@ -56,12 +56,12 @@ pub(super) const OWN: &str = "Conclave";
 const STORE: &str = "the store is not bbolt and has no such setting";
 
 use Kind::{Bool, Choice, Duration, Gates, Number, Origins, Signed, Text, Urls, Word};
-use Standing::{NoEffect, Works};
+use Support::{NoEffect, Works};
 
 macro_rules! flags {
     ($($group:literal { $($name:literal $kind:expr, $default:literal, $standing:expr, $help:literal;)* })*) => {
         pub(super) const FLAGS: &[Flag] = &[$($(
-            Flag { name: $name, kind: $kind, default: $default, group: $group, help: $help, standing: $standing },
+            Flag { name: $name, kind: $kind, default: $default, group: $group, help: $help, support: $standing },
         )*)*];
     };
 }

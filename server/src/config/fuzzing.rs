@@ -7,19 +7,19 @@ use conclave_net::{
     value,
 };
 
-use super::{Asked, check, file, read};
+use super::{Invocation, check, file, read};
 
 /// The first byte selects how the rest is interpreted.
 pub(crate) fn config(input: &[u8]) {
-    let Some((&what, rest)) = input.split_first() else { return };
+    let Some((&description, rest)) = input.split_first() else { return };
     let Ok(text) = std::str::from_utf8(rest) else { return };
-    match what % 4 {
+    match description % 4 {
         0 => drop(file::parse_text(text).and_then(check)),
         1 => {
             // This target must not read files.
             let words = text.lines().filter(|line| !line.contains("config-file")).map(str::to_owned);
-            if let Ok(Asked::Help(what)) = read(words, []) {
-                drop(super::help(&what));
+            if let Ok(Invocation::Help(description)) = read(words, []) {
+                drop(super::help(&description));
             }
         }
         2 => {

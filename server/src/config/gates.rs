@@ -7,7 +7,7 @@ use conclave_net::{
     value,
 };
 
-use super::{Note, Values, flags::Standing};
+use super::{DeferredLog, Values, flags::Support};
 
 /// Settings that only feature gates control.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,7 +21,11 @@ pub struct GateConfig {
 }
 
 /// `advertised` holds this member's advertised peer URLs.
-pub(super) fn check(values: &Values<'_>, advertised: &[Endpoint], notes: &mut Vec<Note>) -> Result<GateConfig, String> {
+pub(super) fn check(
+    values: &Values<'_>,
+    advertised: &[Endpoint],
+    messages: &mut Vec<DeferredLog>,
+) -> Result<GateConfig, String> {
     let gates = Gates::parse(&values.text("feature-gates"))?;
     if gates.on("LeaseCheckpointPersist") && !gates.on("LeaseCheckpoint") {
         return Err(
@@ -32,12 +36,12 @@ pub(super) fn check(values: &Values<'_>, advertised: &[Endpoint], notes: &mut Ve
     let local_address =
         gates.on("SetMemberLocalAddr").then(|| advertised.iter().filter_map(Endpoint::network).find_map(own));
     if local_address == Some(None) {
-        notes.push(Note {
+        messages.push(DeferredLog {
             warning: true,
             message: "no source address for peer connections: --initial-advertise-peer-urls has only host names and \
                  loopback addresses"
                 .to_owned(),
-            about: ("feature-gates", "SetMemberLocalAddr".to_owned()),
+            field: ("feature-gates", "SetMemberLocalAddr".to_owned()),
         });
     }
     let all = GATES.map(|gate| (gate.name, if gate.on { "BETA" } else { "ALPHA" }, gates.on(gate.name))).into();
@@ -54,16 +58,16 @@ pub(super) struct Gate {
     pub(super) name: &'static str,
     /// Enabled by default. `AllBeta` sets these gates, and `AllAlpha` the others.
     pub(super) on: bool,
-    pub(super) standing: Standing,
+    pub(super) support: Support,
 }
 
 const fn acts(name: &'static str) -> Gate {
-    Gate { name, on: false, standing: Standing::Works }
+    Gate { name, on: false, support: Support::Works }
 }
 
 /// A gate whose non-default setting requests behaviour that Conclave always has.
 const fn always(name: &'static str, on: bool) -> Gate {
-    Gate { name, on, standing: Standing::Works }
+    Gate { name, on, support: Support::Works }
 }
 
 pub(super) const GATES: [Gate; 9] = [
@@ -71,18 +75,14 @@ pub(super) const GATES: [Gate; 9] = [
     // Off: a renewal waits until the leader has applied what was committed before it (`replica::lease`).
     always("FastLeaseKeepAlive", true),
     acts("InitialCorruptCheck"),
-    // On: what is left of a lease outlives its leader, and restarts (docs/decisions/leases-and-locks.md).
+    // On: a lease's remaining TTL survives leader changes and restarts (docs/decisions/leases-and-locks.md).
     always("LeaseCheckpoint", false),
     always("LeaseCheckpointPersist", false),
     // On: revoking expired leases takes priority over other requests.
     always("PriorityRequest", false),
     acts("SetMemberLocalAddr"),
     acts("StopGRPCServiceOnDefrag"),
-    Gate {
-        name: "TxnModeWriteWithSharedBuffer",
-        on: true,
-        standing: Standing::NoEffect("the store has no such buffer"),
-    },
+    Gate { name: "TxnModeWriteWithSharedBuffer", on: true, support: Support::NoEffect("the store has no such buffer") },
 ];
 
 /// The explicitly set gates.
@@ -95,7 +95,7 @@ impl Gates {
     /// # Errors
     /// Returns etcd's message for an unknown gate or an invalid value.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let mut given = BTreeMap::new();
+        let mut provided = BTreeMap::new();
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let (name, value) =
                 part.split_once('=').ok_or_else(|| format!("missing bool value for {}", part.trim()))?;
@@ -104,16 +104,16 @@ impl Gates {
                 value::boolean(value).ok_or_else(|| format!("invalid value of {name}={value}, err: not a boolean"))?;
             let names = GATES.iter().map(|gate| gate.name).chain(["AllAlpha", "AllBeta"]);
             let known = names.into_iter().find(|known| *known == name);
-            given.insert(known.ok_or_else(|| format!("unrecognized feature gate: {name}"))?, on);
+            provided.insert(known.ok_or_else(|| format!("unrecognized feature gate: {name}"))?, on);
         }
-        Ok(Self(given))
+        Ok(Self(provided))
     }
 
     /// Returns a gate's value: its own setting, else that of `AllAlpha` or `AllBeta`, else its default.
     pub(super) fn on(&self, name: &str) -> bool {
-        let by_itself = GATES.iter().any(|gate| gate.name == name && gate.on);
-        let all = if by_itself { "AllBeta" } else { "AllAlpha" };
-        *self.0.get(name).or_else(|| self.0.get(all)).unwrap_or(&by_itself)
+        let automatic = GATES.iter().any(|gate| gate.name == name && gate.on);
+        let all = if automatic { "AllBeta" } else { "AllAlpha" };
+        *self.0.get(name).or_else(|| self.0.get(all)).unwrap_or(&automatic)
     }
 
     /// Returns the gates explicitly set to a non-default value.
@@ -125,11 +125,11 @@ impl Gates {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Asked, Config, read};
+    use crate::config::{Config, Invocation, read};
 
     fn config(flags: &[&str]) -> Config {
         match read(flags.iter().map(|flag| (*flag).to_owned()), []) {
-            Ok(Asked::Serve(config)) => *config,
+            Ok(Invocation::Serve(config)) => *config,
             other => panic!("{flags:?}: {other:?}"),
         }
     }
@@ -141,9 +141,9 @@ mod tests {
         let all = config(&["--name=default", "--feature-gates=AllAlpha=true", urls]);
         let address = Some("10.0.0.7".parse().expect("an address"));
         assert_eq!((all.gates.stop_on_defragment, all.gates.local_address), (true, address));
-        assert!(all.notes.is_empty(), "{:?}", all.notes);
+        assert!(all.deferred_logs.is_empty(), "{:?}", all.deferred_logs);
         let alone = config(&["--name=a", "--feature-gates=SetMemberLocalAddr=true,FastLeaseKeepAlive=false"]);
-        let [note] = &alone.notes[..] else { panic!("{:?}", alone.notes) };
-        assert!(alone.gates.local_address.is_none() && note.message.starts_with("no source address"));
+        let [log] = &alone.deferred_logs[..] else { panic!("{:?}", alone.deferred_logs) };
+        assert!(alone.gates.local_address.is_none() && log.message.starts_with("no source address"));
     }
 }

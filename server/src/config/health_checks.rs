@@ -54,11 +54,11 @@ pub(super) fn check(values: &Values<'_>) -> Result<Vec<Targets>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Asked, read};
+    use crate::config::{Invocation, read};
 
     fn checks(targets: &str) -> Result<Vec<Targets>, String> {
         match read([format!("--health-checks-targets={targets}")], []) {
-            Ok(Asked::Serve(config)) => Ok(config.health_checks),
+            Ok(Invocation::Serve(config)) => Ok(config.health_checks),
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err(error.text),
         }
@@ -74,10 +74,10 @@ mod tests {
         assert!(allowed("10.0.0.0/8", "10.255.0.1:1") && !allowed("10.0.0.0/8", "11.0.0.1:1"));
         assert!(allowed("10.0.0.0/8:80,::/0:443", "[fd00::1]:443") && !allowed("10.0.0.0/8:80", "10.0.0.1:81"));
         assert!(allowed("0.0.0.0/0", "1.2.3.4:5") && !allowed("0.0.0.0/0", "[::1]:5"));
-        assert!(allowed("127.0.0.1/32", "[::ffff:127.0.0.1]:5"), "an address is what it stands for");
+        assert!(allowed("127.0.0.1/32", "[::ffff:127.0.0.1]:5"), "equivalent forms of an address are treated alike");
         assert!(allowed("fd00::/8", "[fdff::1]:5") && !allowed("fd00::/8", "[fe00::1]:5"));
         for wrong in ["10.0.0.0", "10.0.0.0/33", "a/8", "10.0.0.0/8:99999", "10.0.0.0/8,,x"] {
-            assert!(checks(wrong).is_err_and(|why| why.contains("ADDRESS/BITS")), "{wrong}");
+            assert!(checks(wrong).is_err_and(|reason| reason.contains("ADDRESS/BITS")), "{wrong}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use super::{
-    flags::{FLAGS, Flag, Kind, OWN, Standing},
+    flags::{FLAGS, Flag, Kind, OWN, Support},
     program,
 };
 
@@ -37,12 +37,12 @@ pub fn usage() -> String {
     )
 }
 
-/// Returns the help for `what`: `all` lists every flag, and any other word searches the flags. An empty `what` gives
+/// Returns the help for `description`: `all` lists every flag, and any other word searches the flags. An empty `description` gives
 /// the short help, or the full help if the program is invoked as `etcd`.
 #[must_use]
-pub fn help(what: &str) -> String {
+pub fn help(description: &str) -> String {
     let program = program();
-    match what {
+    match description {
         "" if program != "etcd" => first_screen(&program),
         "" | "all" => first_screen(&program) + &details(|_| true),
         word => {
@@ -80,7 +80,7 @@ Common flags:
         // The first clause summarizes the flag. The rest appears only in the detailed help.
         let short = flag.help.split(". ").next().and_then(|text| text.split([':', ';']).next()).unwrap_or(flag.help);
         let short = short.trim_end_matches('.');
-        let default = match shown_default(flag) {
+        let default = match display_default(flag) {
             default if matches!(&*default, "" | "0") || default.len() > 24 => String::new(),
             default => format!(" [{default}]"),
         };
@@ -111,18 +111,18 @@ fn details(wanted: impl Fn(&Flag) -> bool) -> String {
     for flag in FLAGS.iter().filter(|flag| wanted(flag)) {
         if flag.group != group {
             group = flag.group;
-            let whose = if group == OWN { ", not in etcd" } else { "" };
-            line(&mut text, format_args!("\n{group}{whose}:"));
+            let owner_of = if group == OWN { ", not in etcd" } else { "" };
+            line(&mut text, format_args!("\n{group}{owner_of}:"));
         }
-        let default = match shown_default(flag) {
+        let default = match display_default(flag) {
             default if default.is_empty() => String::new(),
             default => format!("   [{default}]"),
         };
         line(&mut text, format_args!("  --{} {}{default}", flag.name, placeholder(flag)));
         wrapped(&mut text, "      ", flag.help, "      ");
-        match flag.standing {
-            Standing::Works => {}
-            Standing::NoEffect(why) => wrapped(&mut text, "      No effect here, because ", why, "      "),
+        match flag.support {
+            Support::Works => {}
+            Support::NoEffect(reason) => wrapped(&mut text, "      No effect here, because ", reason, "      "),
         }
     }
     text
@@ -147,7 +147,7 @@ pub(super) fn placeholder(flag: &Flag) -> String {
     }
 }
 
-fn shown_default(flag: &Flag) -> String {
+fn display_default(flag: &Flag) -> String {
     match flag.name {
         "data-dir" => "${name}.etcd".to_owned(),
         _ => flag.default.to_owned(),
@@ -161,18 +161,18 @@ fn line(text: &mut String, line: std::fmt::Arguments<'_>) {
 /// Wraps `words` at [`WIDTH`], prefixing the first line with `first` and the others with `next`.
 fn wrapped(text: &mut String, first: &str, words: &str, next: &str) {
     let mut now = first.to_owned();
-    let mut begun = false;
+    let mut started = false;
     for word in words.split(' ') {
-        if begun && now.trim_start_matches('\n').chars().count() + 1 + word.chars().count() > WIDTH {
+        if started && now.trim_start_matches('\n').chars().count() + 1 + word.chars().count() > WIDTH {
             line(text, format_args!("{now}"));
             next.clone_into(&mut now);
-            begun = false;
+            started = false;
         }
-        if begun {
+        if started {
             now.push(' ');
         }
         now.push_str(word);
-        begun = true;
+        started = true;
     }
     line(text, format_args!("{now}"));
 }

@@ -4,7 +4,7 @@ use conclave_net::value;
 
 use super::{
     flags::{Flag, Kind, OWN},
-    parse::{self, Given},
+    parse::{self, ProvidedValues},
 };
 
 /// Old and current names, where the change was more than dropping `experimental-`.
@@ -57,7 +57,7 @@ pub(super) const OBSOLETE_SWITCHES: &[&str] = &[
     "vv",
 ];
 
-/// What an old flag means today.
+/// The current meaning of an old flag.
 #[derive(Clone, Copy)]
 pub(super) enum Legacy {
     Renamed(&'static Flag),
@@ -71,14 +71,14 @@ pub(super) enum Legacy {
 
 impl Legacy {
     pub(super) fn find(name: &str) -> Option<Self> {
-        let look_up = |table: &[(&str, &'static str)]| table.iter().find(|(old, _)| *old == name).map(|(_, new)| *new);
-        let current = look_up(RENAMED).or(name.strip_prefix("experimental-")).and_then(parse::find);
+        let lookup = |table: &[(&str, &'static str)]| table.iter().find(|(old, _)| *old == name).map(|(_, new)| *new);
+        let current = lookup(RENAMED).or(name.strip_prefix("experimental-")).and_then(parse::find);
         let is_boolean = OBSOLETE_SWITCHES.contains(&name);
         match current {
             Some(flag) if ![OWN, "Unsafe", "Start"].contains(&flag.group) => Some(Self::Renamed(flag)),
             _ if name == "debug" => Some(Self::Debug),
             _ if is_boolean || OBSOLETE.contains(&name) => Some(Self::Obsolete { is_boolean }),
-            _ => look_up(GATES).map(Self::Gate),
+            _ => lookup(GATES).map(Self::Gate),
         }
     }
 
@@ -95,32 +95,32 @@ impl Legacy {
     }
 
     /// Applies the old flag `name` and records one warning. A setting under its current name takes precedence.
-    pub(super) fn apply(self, given: &mut Given, name: &str, text: &str) -> Result<(), String> {
+    pub(super) fn apply(self, provided: &mut ProvidedValues, name: &str, text: &str) -> Result<(), String> {
         let flag = |name| parse::find(name).expect("the flag is in the flag table");
         let enabled = || value::boolean(text).ok_or("parse error");
         let advice = match self {
             Self::Obsolete { .. } => "it has no effect".to_owned(),
             Self::Renamed(current) => {
-                if !given.is_set(current.name) {
-                    given.set(current, text)?;
+                if !provided.is_set(current.name) {
+                    provided.set(current, text)?;
                 }
                 format!("use --{}", current.name)
             }
             Self::Gate(gate) => {
                 let setting = format!("{gate}={}", enabled()?);
-                if !given.get("feature-gates").is_some_and(|gates| gates.contains(&format!("{gate}="))) {
-                    given.set(flag("feature-gates"), &setting)?;
+                if !provided.get("feature-gates").is_some_and(|gates| gates.contains(&format!("{gate}="))) {
+                    provided.set(flag("feature-gates"), &setting)?;
                 }
                 format!("use --feature-gates={setting}")
             }
             Self::Debug => {
-                if enabled()? && !given.is_set("log-level") {
-                    given.set(flag("log-level"), "debug")?;
+                if enabled()? && !provided.is_set("log-level") {
+                    provided.set(flag("log-level"), "debug")?;
                 }
                 "use --log-level".to_owned()
             }
         };
-        given.warn(&format!("--{name} is deprecated; {advice}"), "flag", format!("--{name}"));
+        provided.warn(&format!("--{name} is deprecated; {advice}"), "flag", format!("--{name}"));
         Ok(())
     }
 }

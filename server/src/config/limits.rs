@@ -15,7 +15,7 @@ pub struct LimitsConfig {
     /// Maximum client connections, in total and per address.
     pub connections: usize,
     /// The operator set `connections`; otherwise it shrinks to the open file limit without a warning.
-    pub connections_given: bool,
+    pub connections_explicit: bool,
     pub connections_per_address: usize,
     /// Maximum calls on a connection that are cancelled before they start.
     pub pending_resets: usize,
@@ -44,9 +44,9 @@ pub struct LimitsConfig {
 }
 
 /// The minimum size of the HTTP/1 read buffer. Browsers also need 8 KiB for headers.
-const LEAST_HEADER_BYTES: u64 = 8 * 1024;
+const MIN_HEADER_BYTES: u64 = 8 * 1024;
 /// About a thousand 16 KiB HTTP/2 frames, far more than any legitimate headers.
-const MOST_HEADER_BYTES: u64 = 16 * 1024 * 1024;
+const MAX_HEADER_BYTES: u64 = 16 * 1024 * 1024;
 
 pub(super) fn check(values: &Values<'_>) -> Result<LimitsConfig, String> {
     let time = |name: &str| match values.duration(name) {
@@ -58,11 +58,9 @@ pub(super) fn check(values: &Values<'_>) -> Result<LimitsConfig, String> {
         count => Ok(count),
     };
     let header_bytes = match values.number("max-header-bytes") {
-        bytes @ LEAST_HEADER_BYTES..=MOST_HEADER_BYTES => u32::try_from(bytes).expect("the value was range-checked"),
+        bytes @ MIN_HEADER_BYTES..=MAX_HEADER_BYTES => u32::try_from(bytes).expect("the value was range-checked"),
         bytes => {
-            return Err(format!(
-                "--max-header-bytes[{bytes}] must be from {LEAST_HEADER_BYTES} to {MOST_HEADER_BYTES}"
-            ));
+            return Err(format!("--max-header-bytes[{bytes}] must be from {MIN_HEADER_BYTES} to {MAX_HEADER_BYTES}"));
         }
     };
     let mut txn_all_ops = count("max-txn-all-ops")?;
@@ -75,7 +73,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<LimitsConfig, String> {
         headers: time("request-header-timeout")?,
         header_bytes,
         connections: count("max-connections")?,
-        connections_given: values.0.is_set("max-connections"),
+        connections_explicit: values.0.is_set("max-connections"),
         connections_per_address: count("max-connections-per-address")?,
         pending_resets: count("max-pending-resets")?,
         error_resets: count("max-error-resets")?,

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::{AuditConfig, Values, audit, traces};
 
 /// etcd's `DefaultWarningUnaryRequestDuration`.
-const USUAL_SLOW_CALL: Duration = Duration::from_millis(300);
+const DEFAULT_SLOW_CALL: Duration = Duration::from_millis(300);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogConfig {
@@ -79,7 +79,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<LogConfig, String> {
         json,
         outputs,
         rotation,
-        slow_call: slow_call.unwrap_or(USUAL_SLOW_CALL),
+        slow_call: slow_call.unwrap_or(DEFAULT_SLOW_CALL),
         slow_apply: values.duration("warning-apply-duration"),
         audit: audit::check(values)?,
         traces: traces::check(values)?,
@@ -119,7 +119,7 @@ fn rotation(values: &Values<'_>, outputs: &[LogOutput]) -> Result<Rotation, Stri
 pub(super) fn parse_rotation(json: &str) -> Result<Rotation, String> {
     // Go matches JSON keys in any case, and no value that is used here is a string.
     serde_json::from_str(&json.to_lowercase()).map_err(|error| {
-        let what = if error.is_data() { "invalid" } else { "improperly formatted" };
-        format!("{what} log rotation config: {error}")
+        let description = if error.is_data() { "invalid" } else { "improperly formatted" };
+        format!("{description} log rotation config: {error}")
     })
 }

@@ -56,9 +56,9 @@ use conclave_api::JwtConfig;
 use conclave_net::url::Endpoint;
 
 use addresses::Addresses;
-use flags::{Flag, Standing};
+use flags::{Flag, Support};
 use gates::Gates;
-use parse::Given;
+use parse::ProvidedValues;
 
 pub use audit::AuditConfig;
 pub use compaction::{AutoCompaction, Compaction};
@@ -69,7 +69,7 @@ pub use health_checks::Targets;
 pub use help::{help, usage, version};
 pub use limits::LimitsConfig;
 pub use logs::{LogConfig, LogOutput, Rotation};
-pub use parse::Note;
+pub use parse::DeferredLog;
 pub use throttle::ThrottleConfig;
 pub use tls::TlsConfig;
 
@@ -102,7 +102,7 @@ pub struct Config {
     /// matters only when there is a member to be made of it: etcd looks at it only then.
     pub initial_cluster: Result<BTreeMap<String, Vec<Endpoint>>, String>,
     pub initial_cluster_token: String,
-    /// Who names the members of a new cluster instead.
+    /// The discovery service that supplies the initial members instead.
     pub discovery: Option<Discovery>,
     /// Whom the leader may ask whether it is well.
     pub health_checks: Vec<Targets>,
@@ -111,7 +111,7 @@ pub struct Config {
     pub mode: Mode,
     /// How long another member may be silent.
     pub raft_read_timeout: Duration,
-    /// How long what is sent to another member may go without a sign that it arrived.
+    /// How long data sent to another member may remain unacknowledged.
     pub raft_write_timeout: Duration,
     pub termination_log: PathBuf,
     pub bootstrap_delay: Duration,
@@ -156,11 +156,11 @@ pub struct Config {
     /// How long a simple token is good after its last use.
     pub token_ttl: Duration,
     pub bcrypt_cost: u32,
-    /// What to log once there is a log.
-    pub notes: Vec<Note>,
+    /// Messages to log once logging is initialized.
+    pub deferred_logs: Vec<DeferredLog>,
 }
 
-/// What a member does only for who insists on it.
+/// Unsafe operations that must be requested explicitly.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ForcedConfig {
     /// It leaves its cluster behind and is a new one's only member.
@@ -179,13 +179,13 @@ pub struct HttpConfig {
     pub hosts: BTreeSet<String>,
     /// The JSON gateway is served.
     pub gateway: bool,
-    /// Profiles are served to whoever reaches the clients' port.
+    /// Serves profiles on the client port.
     pub profiles: bool,
     /// How long calls take is counted for `/metrics`.
     pub extensive_metrics: bool,
 }
 
-/// What the data directory is to hold.
+/// The expected contents of the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// etcd's way: a member, or nothing, which becomes a member of a new cluster.
@@ -227,11 +227,11 @@ pub struct RaftLogConfig {
     pub flush_entries: Option<u64>,
 }
 
-/// What a start line asks for.
+/// The action that a command line requests.
 #[derive(Debug)]
-pub enum Asked {
+pub enum Invocation {
     Serve(Box<Config>),
-    /// Of nothing in particular, of `all`, or of what has this word.
+    /// General help, help for `all` flags, or help for the flags that match this word.
     Help(String),
     Version,
 }
@@ -240,7 +240,7 @@ pub enum Asked {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartError {
     pub text: String,
-    /// The start line itself could not be read: show how it is written, and end with 2 as Go programs do.
+    /// The command line could not be parsed: print the usage and exit with code 2, as Go programs do.
     pub usage: bool,
 }
 
@@ -249,7 +249,7 @@ impl StartError {
         Self { text, usage: true }
     }
 
-    fn refused(text: String) -> Self {
+    fn rejected(text: String) -> Self {
         Self { text, usage: false }
     }
 }
@@ -280,25 +280,25 @@ pub fn program() -> String {
     name.map_or_else(|| "conclave".to_owned(), |name| name.to_string_lossy().into_owned())
 }
 
-/// Reads a start line (without the program's name) and the environment.
+/// Parses a command line (without the program's name) and the environment.
 pub fn read(
     arguments: impl IntoIterator<Item = String>,
     environment: impl IntoIterator<Item = (String, String)>,
-) -> Result<Asked, StartError> {
-    let given = parse::parse(arguments, environment)?;
-    if let Some(what) = given.help {
-        return Ok(Asked::Help(what));
+) -> Result<Invocation, StartError> {
+    let provided = parse::parse(arguments, environment)?;
+    if let Some(description) = provided.help {
+        return Ok(Invocation::Help(description));
     }
-    if given.get("version").and_then(conclave_net::value::boolean) == Some(true) {
-        return Ok(Asked::Version);
+    if provided.get("version").and_then(conclave_net::value::boolean) == Some(true) {
+        return Ok(Invocation::Version);
     }
-    check(given).map(|config| Asked::Serve(Box::new(config))).map_err(StartError::refused)
+    check(provided).map(|config| Invocation::Serve(Box::new(config))).map_err(StartError::rejected)
 }
 
-fn check(mut given: Given) -> Result<Config, String> {
-    let mut notes = std::mem::take(&mut given.notes);
-    standing(&given, &mut notes)?;
-    let values = Values(&given);
+fn check(mut provided: ProvidedValues) -> Result<Config, String> {
+    let mut deferred_logs = std::mem::take(&mut provided.deferred_logs);
+    warn_about_unsupported(&provided, &mut deferred_logs)?;
+    let values = Values(&provided);
     let name = values.text("name");
     let data_dir =
         Some(values.text("data-dir")).filter(|dir| !dir.is_empty()).unwrap_or_else(|| format!("{name}.etcd"));
@@ -308,8 +308,8 @@ fn check(mut given: Given) -> Result<Config, String> {
     let (block_cache_bytes, memtable_bytes) = store_memory(&values)?;
     let keepalive_min_time = Some(values.duration("grpc-keepalive-min-time")).filter(|time| !time.is_zero());
     Ok(Config {
-        tls: tls::check(&values, &urls, &mut notes)?,
-        gates: gates::check(&values, &urls.advertise_peer, &mut notes)?,
+        tls: tls::check(&values, &urls, &mut deferred_logs)?,
+        gates: gates::check(&values, &urls.advertise_peer, &mut deferred_logs)?,
         name,
         data_dir: PathBuf::from(data_dir),
         log_dir: Some(values.text("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from),
@@ -334,7 +334,7 @@ fn check(mut given: Given) -> Result<Config, String> {
         early_election: values.boolean("initial-election-tick-advance"),
         pre_vote: values.boolean("pre-vote"),
         max_txn_ops: values.size("max-txn-ops")?,
-        max_request_bytes: request_bytes(&values, &mut notes)?,
+        max_request_bytes: request_bytes(&values, &mut deferred_logs)?,
         max_concurrent_streams: streams(&values),
         http2: Http2::from_str(&values.text("http2"), false).expect("the flag has the same choices"),
         keepalive_min_time: keepalive_min_time.unwrap_or(GRPC_MIN_TIME),
@@ -342,7 +342,7 @@ fn check(mut given: Given) -> Result<Config, String> {
         keepalive_timeout: values.duration("grpc-keepalive-timeout"),
         reuse_port: values.boolean("socket-reuse-port"),
         quota_bytes: Some(values.signed("quota-backend-bytes")).filter(|quota| *quota != 0).unwrap_or(DEFAULT_QUOTA),
-        compaction: compaction::check(&values, &mut notes)?,
+        compaction: compaction::check(&values, &mut deferred_logs)?,
         throttle: throttle::check(&values)?,
         checks: checks(&values)?,
         downgrade_check: values.duration("downgrade-check-time"),
@@ -359,10 +359,10 @@ fn check(mut given: Given) -> Result<Config, String> {
         watch_outbox_bytes: values.size("watch-outbox-bytes")?.max(64 * 1024),
         strict_reconfiguration: values.boolean("strict-reconfig-check"),
         max_learners: learners(&values)?,
-        jwt: tokens::parse(&values.text("auth-token"), &mut notes)?,
+        jwt: tokens::parse(&values.text("auth-token"), &mut deferred_logs)?,
         token_ttl: token_ttl(&values),
-        bcrypt_cost: bcrypt_cost(&values, &mut notes),
-        notes,
+        bcrypt_cost: bcrypt_cost(&values, &mut deferred_logs),
+        deferred_logs,
     })
 }
 
@@ -389,73 +389,73 @@ fn token_ttl(values: &Values<'_>) -> Duration {
 }
 
 /// As in etcd, a cost that bcrypt does not have is taken for the default, with a warning.
-fn bcrypt_cost(values: &Values<'_>, notes: &mut Vec<Note>) -> u32 {
-    let given = values.number("bcrypt-cost");
-    let cost = u32::try_from(given).ok().filter(|cost| (4..=31).contains(cost));
+fn bcrypt_cost(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> u32 {
+    let provided = values.number("bcrypt-cost");
+    let cost = u32::try_from(provided).ok().filter(|cost| (4..=31).contains(cost));
     cost.unwrap_or_else(|| {
-        notes.push(Note {
+        messages.push(DeferredLog {
             warning: true,
             message: "--bcrypt-cost must be from 4 to 31; using the default".to_owned(),
-            about: ("given", given.to_string()),
+            field: ("given", provided.to_string()),
         });
         10
     })
 }
 
 /// Warns about settings that have no effect.
-fn standing(given: &Given, notes: &mut Vec<Note>) -> Result<(), String> {
-    for (flag, value) in given.all() {
+fn warn_about_unsupported(provided: &ProvidedValues, messages: &mut Vec<DeferredLog>) -> Result<(), String> {
+    for (flag, value) in provided.all() {
         if is_default(flag, value) {
             continue;
         }
-        warn_if_ineffective(flag.standing, format!("--{}={value}", flag.name), notes);
+        warn_if_ineffective(flag.support, format!("--{}={value}", flag.name), messages);
     }
-    let gates = Gates::parse(given.get("feature-gates").unwrap_or_default())?;
+    let gates = Gates::parse(provided.get("feature-gates").unwrap_or_default())?;
     for gate in gates.changed() {
-        warn_if_ineffective(gate.standing, format!("--feature-gates={}={}", gate.name, !gate.on), notes);
+        warn_if_ineffective(gate.support, format!("--feature-gates={}={}", gate.name, !gate.on), messages);
     }
-    if !given.is_set("name")
-        && ["initial-cluster", "discovery-srv", "discovery-token"].iter().any(|flag| given.is_set(flag))
+    if !provided.is_set("name")
+        && ["initial-cluster", "discovery-srv", "discovery-token"].iter().any(|flag| provided.is_set(flag))
     {
-        notes.push(Note {
+        messages.push(DeferredLog {
             warning: true,
             message: "the default name is in use; give each member a --name of its own".to_owned(),
-            about: ("name", "default".to_owned()),
+            field: ("name", "default".to_owned()),
         });
     }
     Ok(())
 }
 
-fn warn_if_ineffective(standing: Standing, flag: String, notes: &mut Vec<Note>) {
-    if let Standing::NoEffect(why) = standing {
-        notes.push(Note::warning(&format!("accepted, no effect here, because {why}"), "flag", flag));
+fn warn_if_ineffective(support: Support, flag: String, messages: &mut Vec<DeferredLog>) {
+    if let Support::NoEffect(reason) = support {
+        messages.push(DeferredLog::warning(&format!("accepted, no effect here, because {reason}"), "flag", flag));
     }
 }
 
-fn is_default(flag: &Flag, given: &str) -> bool {
+fn is_default(flag: &Flag, provided: &str) -> bool {
     use flags::Kind;
     match flag.kind {
-        Kind::Bool => conclave_net::value::boolean(given) == conclave_net::value::boolean(flag.default),
-        Kind::Number => conclave_net::value::number(given) == conclave_net::value::number(flag.default),
-        Kind::Signed => conclave_net::value::signed(given) == conclave_net::value::signed(flag.default),
-        Kind::Duration => conclave_net::value::duration(given) == conclave_net::value::duration(flag.default),
+        Kind::Bool => conclave_net::value::boolean(provided) == conclave_net::value::boolean(flag.default),
+        Kind::Number => conclave_net::value::number(provided) == conclave_net::value::number(flag.default),
+        Kind::Signed => conclave_net::value::signed(provided) == conclave_net::value::signed(flag.default),
+        Kind::Duration => conclave_net::value::duration(provided) == conclave_net::value::duration(flag.default),
         // Gates are checked individually.
         Kind::Gates => true,
         Kind::Text | Kind::Origins | Kind::Urls | Kind::Choice(_) | Kind::Word(_) => {
-            given == flag.default || given.is_empty()
+            provided == flag.default || provided.is_empty()
         }
     }
 }
 
-/// Conclave's own modes exclude each other and say for certain what etcd's flags leave to what the disk holds.
+/// Conclave's own modes are mutually exclusive. They are explicit where etcd's flags depend on the disk's contents.
 fn mode(values: &Values<'_>) -> Result<Mode, String> {
     let join = values.endpoints("join")?;
     let (bootstrap, resume) = (values.boolean("bootstrap"), values.boolean("resume"));
     let existing = values.text("initial-cluster-state") == "existing";
     let modes = [("--bootstrap", bootstrap), ("--join", !join.is_empty()), ("--resume", resume)];
-    let asked: Vec<_> = modes.into_iter().filter(|(_, asked)| *asked).map(|(name, _)| name).collect();
-    if asked.len() > 1 {
-        return Err(format!("{} are mutually exclusive", asked.join(" and ")));
+    let requested: Vec<_> = modes.into_iter().filter(|(_, requested)| *requested).map(|(name, _)| name).collect();
+    if requested.len() > 1 {
+        return Err(format!("{} are mutually exclusive", requested.join(" and ")));
     }
     if existing && bootstrap {
         return Err(
@@ -531,7 +531,7 @@ fn http(values: &Values<'_>) -> HttpConfig {
     }
 }
 
-/// For blocks of the store, and for what of it holds memtables.
+/// Memory for the block cache, and the part of it for memtables.
 fn store_memory(values: &Values<'_>) -> Result<(usize, usize), String> {
     let (blocks, memtables) = (values.size("block-cache-bytes")?, values.size("memtable-bytes")?);
     if memtables > blocks {
@@ -542,15 +542,19 @@ fn store_memory(values: &Values<'_>) -> Result<(usize, usize), String> {
     Ok((blocks, memtables))
 }
 
-fn request_bytes(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<usize, String> {
+fn request_bytes(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<usize, String> {
     // A log entry holds a whole request and its header.
-    const MOST: usize = conclave_storage::types::MAX_ENTRY_BYTES - (1 << 20);
+    const MAX_ALLOWED_BYTES: usize = conclave_storage::types::MAX_ENTRY_BYTES - (1 << 20);
     match values.size("max-request-bytes")? {
-        0 => Err(format!("--max-request-bytes[0] must be from 1 to {MOST}")),
-        bytes @ 1..=MOST => Ok(bytes),
+        0 => Err(format!("--max-request-bytes[0] must be from 1 to {MAX_ALLOWED_BYTES}")),
+        bytes @ 1..=MAX_ALLOWED_BYTES => Ok(bytes),
         bytes => {
-            notes.push(Note::warning("requests are limited to 512 MiB", "max-request-bytes", bytes.to_string()));
-            Ok(MOST)
+            messages.push(DeferredLog::warning(
+                "requests are limited to 512 MiB",
+                "max-request-bytes",
+                bytes.to_string(),
+            ));
+            Ok(MAX_ALLOWED_BYTES)
         }
     }
 }
@@ -566,19 +570,19 @@ fn open_files(values: &Values<'_>) -> Result<Option<u32>, String> {
     }
 }
 
-fn threads(values: &Values<'_>, name: &str, least: u64) -> Result<usize, String> {
+fn threads(values: &Values<'_>, name: &str, min: u64) -> Result<usize, String> {
     // A larger value exceeds any machine's core count and is probably a typo.
-    const MOST: u64 = 1024;
+    const MAX_THREADS: u64 = 1024;
     match values.number(name) {
-        threads if (least..=MOST).contains(&threads) => {
+        threads if (min..=MAX_THREADS).contains(&threads) => {
             Ok(usize::try_from(threads).expect("the value was range-checked"))
         }
-        threads => Err(format!("--{name}[{threads}] must be from {least} to {MOST}")),
+        threads => Err(format!("--{name}[{threads}] must be from {min} to {MAX_THREADS}")),
     }
 }
 
 /// Values by name, each of the kind that the table says and that parsing has checked.
-struct Values<'a>(&'a Given);
+struct Values<'a>(&'a ProvidedValues);
 
 impl Values<'_> {
     fn text(&self, name: &str) -> String {

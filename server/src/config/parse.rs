@@ -24,10 +24,10 @@ const SIGNED_COUNTS: &[&str] = &["backend-batch-limit", "compaction-batch-limit"
 
 /// The values that were set, and messages to log once logging is initialized.
 #[derive(Debug, Default)]
-pub(super) struct Given {
+pub(super) struct ProvidedValues {
     values: BTreeMap<&'static str, String>,
     on_command_line: BTreeSet<&'static str>,
-    pub(super) notes: Vec<Note>,
+    pub(super) deferred_logs: Vec<DeferredLog>,
     /// The requested help topic: empty, `all` or a search word.
     pub(super) help: Option<String>,
     /// The values come from a configuration file, where some defaults differ from the command line's.
@@ -38,20 +38,20 @@ pub(super) struct Given {
 
 /// A message to log once logging is initialized.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Note {
+pub struct DeferredLog {
     pub warning: bool,
     pub message: String,
     /// A field of the line: name and value.
-    pub about: (&'static str, String),
+    pub field: (&'static str, String),
 }
 
-impl Note {
+impl DeferredLog {
     pub(super) fn warning(message: &str, field: &'static str, value: String) -> Self {
-        Self { warning: true, message: message.to_owned(), about: (field, value) }
+        Self { warning: true, message: message.to_owned(), field: (field, value) }
     }
 }
 
-impl Given {
+impl ProvidedValues {
     /// Creates an empty set of values for a configuration file.
     pub(super) fn of_a_file() -> Self {
         Self { from_file: true, ..Self::default() }
@@ -84,11 +84,11 @@ impl Given {
     }
 
     pub(super) fn warn(&mut self, message: &str, name: &'static str, value: String) {
-        self.notes.push(Note::warning(message, name, value));
+        self.deferred_logs.push(DeferredLog::warning(message, name, value));
     }
 
     fn info(&mut self, message: &str, name: &'static str, value: String) {
-        self.notes.push(Note { warning: false, message: message.to_owned(), about: (name, value) });
+        self.deferred_logs.push(DeferredLog { warning: false, message: message.to_owned(), field: (name, value) });
     }
 }
 
@@ -96,22 +96,23 @@ impl Given {
 pub(super) fn parse(
     arguments: impl IntoIterator<Item = String>,
     environment: impl IntoIterator<Item = (String, String)>,
-) -> Result<Given, StartError> {
-    let mut given = Given::default();
-    from_arguments(&mut given, arguments)?;
-    if given.help.is_some() || given.get("version").and_then(value::boolean) == Some(true) {
-        return Ok(given);
+) -> Result<ProvidedValues, StartError> {
+    let mut provided = ProvidedValues::default();
+    from_arguments(&mut provided, arguments)?;
+    if provided.help.is_some() || provided.get("version").and_then(value::boolean) == Some(true) {
+        return Ok(provided);
     }
     let environment: Vec<(String, String)> = environment.into_iter().collect();
     let by_variable = environment.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE").map(|(_, value)| &**value);
-    let file = given.get("config-file").filter(|path| !path.is_empty()).or(by_variable).filter(|path| !path.is_empty());
+    let file =
+        provided.get("config-file").filter(|path| !path.is_empty()).or(by_variable).filter(|path| !path.is_empty());
     let Some(path) = file.map(str::to_owned) else {
-        from_environment(&mut given, environment)?;
-        return Ok(given);
+        from_environment(&mut provided, environment)?;
+        return Ok(provided);
     };
-    let mut read = file::read(&path).map_err(StartError::refused)?;
+    let mut read = file::read(&path).map_err(StartError::rejected)?;
     read.info("loaded the configuration file; flags and environment variables are ignored", "path", path);
-    for (flag, _) in given.all().filter(|(flag, _)| flag.name != "config-file") {
+    for (flag, _) in provided.all().filter(|(flag, _)| flag.name != "config-file") {
         read.warn("ignored: the configuration comes from a file", "flag", format!("--{}", flag.name));
     }
     let counted = |(name, _): &&(String, String)| name != "ETCD_CONFIG_FILE" && is_ours(name);
@@ -125,18 +126,21 @@ fn is_ours(variable: &str) -> bool {
     variable.starts_with("ETCD_") || variable.starts_with("CONCLAVE_")
 }
 
-fn from_arguments(given: &mut Given, arguments: impl IntoIterator<Item = String>) -> Result<(), StartError> {
+fn from_arguments(
+    provided: &mut ProvidedValues,
+    arguments: impl IntoIterator<Item = String>,
+) -> Result<(), StartError> {
     let mut arguments = arguments.into_iter();
     while let Some(argument) = arguments.next() {
         // One and two dashes are equivalent. Bare dashes or a non-flag argument end the flags.
         let Some(body) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) else {
-            return Err(StartError::refused(format!("{argument:?} is not a valid flag")));
+            return Err(StartError::rejected(format!("{argument:?} is not a valid flag")));
         };
         if body.is_empty() {
             return match (argument.as_str(), arguments.next()) {
                 ("--", None) => Ok(()),
-                ("--", Some(rest)) => Err(StartError::refused(format!("{rest:?} is not a valid flag"))),
-                _ => Err(StartError::refused(format!("{argument:?} is not a valid flag"))),
+                ("--", Some(rest)) => Err(StartError::rejected(format!("{rest:?} is not a valid flag"))),
+                _ => Err(StartError::rejected(format!("{argument:?} is not a valid flag"))),
             };
         }
         if body.starts_with(['-', '=']) {
@@ -144,7 +148,7 @@ fn from_arguments(given: &mut Given, arguments: impl IntoIterator<Item = String>
         }
         let (name, value) = body.split_once('=').map_or((body, None), |(name, value)| (name, Some(value)));
         if matches!(name, "help" | "h") {
-            given.help = Some(value.unwrap_or_default().to_owned());
+            provided.help = Some(value.unwrap_or_default().to_owned());
             return Ok(());
         }
         let Some(flag) = find(name) else {
@@ -153,20 +157,22 @@ fn from_arguments(given: &mut Given, arguments: impl IntoIterator<Item = String>
             let value = take_value(name, value, legacy.is_boolean(), &mut arguments)?;
             if name == "proxy" && !matches!(&*value, "off" | "") {
                 // Ignoring the flag would start a member where the operator expects a proxy.
-                return Err(StartError::refused(
+                return Err(StartError::rejected(
                     "--proxy: the v2 proxy is not supported; use `grpc-proxy` or `gateway`".to_owned(),
                 ));
             }
-            given.v2_discovery |= name == "discovery" && !value.is_empty();
-            let invalid = |why| StartError::usage(format!("invalid value {value:?} for flag -{name}: {why}"));
-            legacy.apply(given, name, &value).map_err(invalid)?;
+            provided.v2_discovery |= name == "discovery" && !value.is_empty();
+            let invalid = |reason| StartError::usage(format!("invalid value {value:?} for flag -{name}: {reason}"));
+            legacy.apply(provided, name, &value).map_err(invalid)?;
             continue;
         };
         let value = take_value(name, value, flag.kind == Kind::Bool, &mut arguments)?;
-        given.on_command_line.insert(flag.name);
-        let what = if flag.kind == Kind::Bool { "invalid boolean value" } else { "invalid value" };
+        provided.on_command_line.insert(flag.name);
+        let description = if flag.kind == Kind::Bool { "invalid boolean value" } else { "invalid value" };
         let joint = if flag.kind == Kind::Bool { "for" } else { "for flag" };
-        given.set(flag, &value).map_err(|why| StartError::usage(format!("{what} {value:?} {joint} -{name}: {why}")))?;
+        provided
+            .set(flag, &value)
+            .map_err(|reason| StartError::usage(format!("{description} {value:?} {joint} -{name}: {reason}")))?;
     }
     Ok(())
 }
@@ -183,7 +189,7 @@ fn take_value(
 }
 
 fn from_environment(
-    given: &mut Given,
+    provided: &mut ProvidedValues,
     environment: impl IntoIterator<Item = (String, String)>,
 ) -> Result<(), StartError> {
     for (variable, value) in environment {
@@ -192,19 +198,19 @@ fn from_environment(
         }
         if variable == "ETCD_VERSION" {
             // Container images set this to their version. As a flag, it would print the version and exit.
-            given.warn("cannot set special environment variable", VARIABLE, variable);
+            provided.warn("cannot set special environment variable", VARIABLE, variable);
             continue;
         }
         let Some(flag) = FLAGS.iter().find(|flag| flag.variable() == variable) else {
             let name = variable.strip_prefix("ETCD_").unwrap_or_default().to_lowercase().replace('_', "-");
-            if Legacy::find(&name).is_none_or(|legacy| legacy.apply(given, &name, &value).is_err()) {
+            if Legacy::find(&name).is_none_or(|legacy| legacy.apply(provided, &name, &value).is_err()) {
                 // Never log the value: Bitnami's chart keeps the root password in such a variable.
-                given.warn("unrecognized environment variable", VARIABLE, variable);
+                provided.warn("unrecognized environment variable", VARIABLE, variable);
             }
             continue;
         };
-        if given.on_command_line.contains(flag.name) {
-            return Err(StartError::refused(format!(
+        if provided.on_command_line.contains(flag.name) {
+            return Err(StartError::rejected(format!(
                 "conflicting environment variable is shadowed by corresponding command-line flag \
                  (either unset environment variable or disable flag)): {variable}"
             )));
@@ -212,10 +218,10 @@ fn from_environment(
         if value.is_empty() {
             continue;
         }
-        given
+        provided
             .set(flag, &value)
-            .map_err(|why| StartError::refused(format!("invalid value {value:?} for {variable}: {why}")))?;
-        given.info("recognized and used environment variable", VARIABLE, variable);
+            .map_err(|reason| StartError::rejected(format!("invalid value {value:?} for {variable}: {reason}")))?;
+        provided.info("recognized and used environment variable", VARIABLE, variable);
     }
     Ok(())
 }

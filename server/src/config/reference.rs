@@ -1,7 +1,7 @@
 //! Generates `docs/reference/flags.md` from the flag table, and checks that the page is current.
 
 use super::{
-    flags::{FLAGS, Standing},
+    flags::{FLAGS, Support},
     help::placeholder,
     legacy,
 };
@@ -37,8 +37,8 @@ fn page() -> String {
         for flag in group {
             let default = if flag.default.is_empty() { String::new() } else { format!("`{}`", flag.default) };
             let mut help = flag.help.replace('*', "\\*").replace('_', "\\_");
-            if let Standing::NoEffect(why) = flag.standing {
-                help = format!("{help} No effect, because {why}.");
+            if let Support::NoEffect(reason) = flag.support {
+                help = format!("{help} No effect, because {reason}.");
             }
             lines.push(format!("| `--{}={}` | {default} | {help} |", flag.name, placeholder(flag).replace('|', "\\|")));
         }

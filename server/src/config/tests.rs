@@ -5,13 +5,13 @@ use std::time::Duration;
 use conclave_net::{tls::TlsVersions, value};
 
 use super::{
-    Asked, AutoCompaction, Checks, Compaction, Config, Discovery, LogOutput, Mode, RaftLogConfig, Rotation, SrvDomain,
-    StartError, completion, file,
-    flags::{FLAGS, Flag, Kind, Standing},
+    AutoCompaction, Checks, Compaction, Config, Discovery, Invocation, LogOutput, Mode, RaftLogConfig, Rotation,
+    SrvDomain, StartError, completion, file,
+    flags::{FLAGS, Flag, Kind, Support},
     help, program, read, version,
 };
 
-fn ask(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Asked, StartError> {
+fn parse_args(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Invocation, StartError> {
     read(
         arguments.iter().map(|argument| (*argument).to_owned()),
         environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())),
@@ -19,19 +19,19 @@ fn ask(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Asked, StartE
 }
 
 fn config(arguments: &[&str]) -> Config {
-    match ask(arguments, &[]) {
-        Ok(Asked::Serve(config)) => *config,
+    match parse_args(arguments, &[]) {
+        Ok(Invocation::Serve(config)) => *config,
         other => panic!("{arguments:?}: {other:?}"),
     }
 }
 
-fn refusal(arguments: &[&str]) -> (String, bool) {
-    let error = ask(arguments, &[]).unwrap_err();
+fn rejection(arguments: &[&str]) -> (String, bool) {
+    let error = parse_args(arguments, &[]).unwrap_err();
     (error.text, error.usage)
 }
 
 fn warnings(config: &Config) -> Vec<&str> {
-    config.notes.iter().filter(|note| note.warning).map(|note| note.about.1.as_str()).collect()
+    config.deferred_logs.iter().filter(|log| log.warning).map(|log| log.field.1.as_str()).collect()
 }
 
 /// Every flag that etcd 3.7.1 defines, from its `config.go`.
@@ -72,7 +72,12 @@ fn every_etcd_flag_is_defined() {
 fn defaults_parse_without_warnings() {
     for flag in FLAGS.iter().filter(|flag| !matches!(flag.name, "version" | "listen-client-urls")) {
         let config = config(&["--name=a", &format!("--{}={}", flag.name, flag.default)][..]);
-        assert!(warnings(&config).len() <= usize::from(flag.name == "name"), "{}: {:?}", flag.name, config.notes);
+        assert!(
+            warnings(&config).len() <= usize::from(flag.name == "name"),
+            "{}: {:?}",
+            flag.name,
+            config.deferred_logs
+        );
     }
 }
 
@@ -99,19 +104,21 @@ fn corruption_check_flags_are_parsed() {
     assert_eq!(gates("CompactHashCheck=true,LeaseCheckpoint=true").compacted, minute);
     assert_eq!(config(&["--corrupt-check-time=5m"]).checks.periodic, Duration::from_secs(300));
     assert_eq!(
-        refusal(&["--feature-gates=Foo=true"]),
+        rejection(&["--feature-gates=Foo=true"]),
         ("invalid value \"Foo=true\" for flag -feature-gates: unrecognized feature gate: Foo".to_owned(), true)
     );
-    assert!(refusal(&["--feature-gates=CompactHashCheck"]).0.ends_with("missing bool value for CompactHashCheck"));
-    assert!(refusal(&["--feature-gates=CompactHashCheck=x"]).0.contains("invalid value of CompactHashCheck=x, err: "));
+    assert!(rejection(&["--feature-gates=CompactHashCheck"]).0.ends_with("missing bool value for CompactHashCheck"));
     assert!(
-        refusal(&["--feature-gates=LeaseCheckpointPersist=true"])
+        rejection(&["--feature-gates=CompactHashCheck=x"]).0.contains("invalid value of CompactHashCheck=x, err: ")
+    );
+    assert!(
+        rejection(&["--feature-gates=LeaseCheckpointPersist=true"])
             .0
             .contains("requires enabling feature gate LeaseCheckpoint")
     );
     let fixed = config(&["--name=a", "--feature-gates=TxnModeWriteWithSharedBuffer=false,AllBeta=true"]);
     assert_eq!(warnings(&fixed), ["--feature-gates=TxnModeWriteWithSharedBuffer=false"]);
-    assert!(refusal(&["--compact-hash-check-time=0s"]).0.contains("must be >0"));
+    assert!(rejection(&["--compact-hash-check-time=0s"]).0.contains("must be >0"));
 }
 
 #[test]
@@ -129,13 +136,13 @@ fn quota_and_compaction_flags_are_parsed() {
     for off in ["0", "0s"] {
         assert_eq!(found("periodic", off), None);
     }
-    assert!(refusal(&["--auto-compaction-retention=-1"]).0.contains("a number of hours"));
+    assert!(rejection(&["--auto-compaction-retention=-1"]).0.contains("a number of hours"));
     let revisions = &["--auto-compaction-mode=revision", "--auto-compaction-retention=many"];
-    assert!(refusal(revisions).0.contains("a number of revisions"));
-    let pace = |batch: &str, rest: &str| {
-        let flags = [format!("--compaction-batch-limit={batch}"), format!("--compaction-sleep-interval={rest}")];
-        let Compaction { batch, rest, .. } = config(&flags.each_ref().map(String::as_str)[..]).compaction;
-        (batch, rest.as_millis())
+    assert!(rejection(revisions).0.contains("a number of revisions"));
+    let pace = |batch: &str, pause: &str| {
+        let flags = [format!("--compaction-batch-limit={batch}"), format!("--compaction-sleep-interval={pause}")];
+        let Compaction { batch, pause, .. } = config(&flags.each_ref().map(String::as_str)[..]).compaction;
+        (batch, pause.as_millis())
     };
     assert_eq!((pace("0", "0s"), pace("50", "1s")), ((1_000, 10), (50, 1_000)));
 }
@@ -155,27 +162,27 @@ fn all_go_flag_syntaxes_are_accepted() {
 
 #[test]
 fn malformed_command_lines_are_rejected() {
-    assert_eq!(refusal(&["--foo"]), ("flag provided but not defined: -foo".to_owned(), true));
+    assert_eq!(rejection(&["--foo"]), ("flag provided but not defined: -foo".to_owned(), true));
     assert_eq!(
-        refusal(&["--data-dri=x"]),
+        rejection(&["--data-dri=x"]),
         ("flag provided but not defined: -data-dri (did you mean -data-dir?)".to_owned(), true)
     );
-    assert_eq!(refusal(&["--name"]), ("flag needs an argument: -name".to_owned(), true));
+    assert_eq!(rejection(&["--name"]), ("flag needs an argument: -name".to_owned(), true));
     assert_eq!(
-        refusal(&["--max-txn-ops=x"]),
+        rejection(&["--max-txn-ops=x"]),
         ("invalid value \"x\" for flag -max-txn-ops: parse error".to_owned(), true)
     );
-    assert_eq!(refusal(&["---name"]), ("bad flag syntax: ---name".to_owned(), true));
-    assert_eq!(refusal(&["bar"]), ("\"bar\" is not a valid flag".to_owned(), false));
+    assert_eq!(rejection(&["---name"]), ("bad flag syntax: ---name".to_owned(), true));
+    assert_eq!(rejection(&["bar"]), ("\"bar\" is not a valid flag".to_owned(), false));
     // A boolean takes no separate value.
-    assert_eq!(refusal(&["--pre-vote", "false"]), ("\"false\" is not a valid flag".to_owned(), false));
-    assert_eq!(refusal(&["--", "x"]), ("\"x\" is not a valid flag".to_owned(), false));
+    assert_eq!(rejection(&["--pre-vote", "false"]), ("\"false\" is not a valid flag".to_owned(), false));
+    assert_eq!(rejection(&["--", "x"]), ("\"x\" is not a valid flag".to_owned(), false));
     assert_eq!(
-        refusal(&["--pre-vote=maybe"]),
+        rejection(&["--pre-vote=maybe"]),
         ("invalid boolean value \"maybe\" for -pre-vote: parse error".to_owned(), true)
     );
     assert!(
-        refusal(&["--initial-cluster-state=x"])
+        rejection(&["--initial-cluster-state=x"])
             .0
             .starts_with("invalid value \"x\" for flag -initial-cluster-state: invalid value")
     );
@@ -190,8 +197,8 @@ fn unknown_enum_values_fail_without_usage() {
         ("--logger=foo", "unknown logger option \"foo\""),
         ("--auto-compaction-mode=x", "unknown auto-compaction-mode \"x\""),
     ] {
-        let (refused, usage) = refusal(&[argument]);
-        assert!(refused.ends_with(text) && !usage, "{argument}: {refused}");
+        let (rejected, usage) = rejection(&[argument]);
+        assert!(rejected.ends_with(text) && !usage, "{argument}: {rejected}");
     }
 }
 
@@ -205,16 +212,16 @@ fn log_output_flags_are_parsed() {
         [LogOutput::File("/var/log/x".into()), LogOutput::Stderr, LogOutput::Stdout]
     );
     assert_eq!(outputs("systemd/journal"), [LogOutput::Journal]);
-    assert_eq!(refusal(&["--log-outputs=default,x"]).0, "multi logoutput for \"default\" is not supported yet");
+    assert_eq!(rejection(&["--log-outputs=default,x"]).0, "multi logoutput for \"default\" is not supported yet");
     let rotating = |flags: &[&str]| {
         let flags: Vec<_> = ["--enable-log-rotation"].iter().chain(flags).copied().collect();
-        ask(&flags, &[]).map(|asked| match asked {
-            Asked::Serve(config) => config.log.rotation,
+        parse_args(&flags, &[]).map(|invocation| match invocation {
+            Invocation::Serve(config) => config.log.rotation,
             _ => None,
         })
     };
-    let usual = Rotation { maxsize: 100, ..Rotation::default() };
-    assert_eq!(rotating(&["--log-outputs=x,stderr"]).unwrap(), Some(usual));
+    let default = Rotation { maxsize: 100, ..Rotation::default() };
+    assert_eq!(rotating(&["--log-outputs=x,stderr"]).unwrap(), Some(default));
     let json = "--log-rotation-config-json={\"maxsize\": 5, \"compress\": true}";
     let own = Rotation { maxsize: 5, compress: true, ..Rotation::default() };
     assert_eq!(rotating(&["--log-outputs=x", json]).unwrap(), Some(own));
@@ -233,8 +240,8 @@ fn log_output_flags_are_parsed() {
 /// A realistic file, including obsolete keys from etcd's sample.
 #[test]
 fn a_realistic_config_file_is_loaded() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("etcd.conf.yml");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("etcd.conf.yml");
     std::fs::write(
         &path,
         "# etcd.conf\nname: 'infra1'\ndata-dir:\nmax-txn-ops: 0x200\nStrict-Reconfig-Check: no\nproxy: 'off'\n\
@@ -246,9 +253,11 @@ fn a_realistic_config_file_is_loaded() {
     .unwrap();
     let path = path.to_str().unwrap();
     let argument = format!("--config-file={path}");
-    let asked =
-        ask(&[&argument, "--name=b"], &[("ETCD_MAX_TXN_OPS", "7"), ("ETCD_CONFIG_FILE", "/none"), ("HOME", "/")]);
-    let Ok(Asked::Serve(config)) = asked else { panic!("{asked:?}") };
+    let invocation = parse_args(
+        &[&argument, "--name=b"],
+        &[("ETCD_MAX_TXN_OPS", "7"), ("ETCD_CONFIG_FILE", "/none"), ("HOME", "/")],
+    );
+    let Ok(Invocation::Serve(config)) = invocation else { panic!("{invocation:?}") };
     assert_eq!((config.name.as_str(), config.max_txn_ops, config.reuse_port), ("infra1", 512, true));
     assert!(!config.strict_reconfiguration && config.checks.initial);
     assert_eq!(config.watch_progress_interval, Duration::from_secs(5));
@@ -259,24 +268,24 @@ fn a_realistic_config_file_is_loaded() {
         warnings(&config),
         ["--proxy", "--name", "ETCD_MAX_TXN_OPS", "--discovery-fallback=proxy", "http://1.2.3.4:5"]
     );
-    let by_variable = ask(&[], &[("ETCD_CONFIG_FILE", path)]);
-    assert!(matches!(by_variable, Ok(Asked::Serve(config)) if config.name == "infra1"));
-    assert_eq!(refusal(&["--config-file=/none"]).0, "open /none: no such file or directory");
+    let by_variable = parse_args(&[], &[("ETCD_CONFIG_FILE", path)]);
+    assert!(matches!(by_variable, Ok(Invocation::Serve(config)) if config.name == "infra1"));
+    assert_eq!(rejection(&["--config-file=/none"]).0, "open /none: no such file or directory");
 }
 
 #[test]
 fn invalid_config_files_are_rejected() {
-    let says = |text: &str, expected: &str| {
-        let why = file::parse_text(text).unwrap_err();
-        assert_eq!(why, expected, "{text}");
+    let contains = |text: &str, expected: &str| {
+        let reason = file::parse_text(text).unwrap_err();
+        assert_eq!(reason, expected, "{text}");
     };
-    says("peer-transport-security: 3", "line 1: peer-transport-security: expected a section of keys and values");
-    says("max-txn-ops: x", "line 1: max-txn-ops: invalid value \"x\": parse error");
-    says("max-txn-ops: -1", "line 1: max-txn-ops: invalid value \"-1\": parse error");
-    says("name: [a]", "line 1: name: one value is expected, not a list");
-    says("name: {a: b}", "line 1: name.a: name takes a value, not a section");
-    says("- a", "line 1: the file must be made of lines like \"name: value\"");
-    says("a: &a [*a]", "line 1: an alias refers to itself");
+    contains("peer-transport-security: 3", "line 1: peer-transport-security: expected a section of keys and values");
+    contains("max-txn-ops: x", "line 1: max-txn-ops: invalid value \"x\": parse error");
+    contains("max-txn-ops: -1", "line 1: max-txn-ops: invalid value \"-1\": parse error");
+    contains("name: [a]", "line 1: name: one value is expected, not a list");
+    contains("name: {a: b}", "line 1: name.a: name takes a value, not a section");
+    contains("- a", "line 1: the file must be made of lines like \"name: value\"");
+    contains("a: &a [*a]", "line 1: an alias refers to itself");
     let unclosed = file::parse_text("{\"name\": \"a\"").unwrap_err();
     assert!(unclosed.starts_with("line "), "{unclosed}");
     assert!(file::parse_text(&"a: {".repeat(100)).unwrap_err().contains("too many nested sections"));
@@ -292,7 +301,7 @@ fn invalid_config_files_are_rejected() {
 fn random_config_files_do_not_panic() {
     use rand::{RngExt, SeedableRng};
     use rand_chacha::ChaCha8Rng;
-    let pieces = [
+    let chunks = [
         "name",
         "max-txn-ops",
         ":",
@@ -327,19 +336,19 @@ fn random_config_files_do_not_panic() {
         "~",
     ];
     let mut random = ChaCha8Rng::seed_from_u64(7);
-    let (mut read, mut refused) = (0, 0);
+    let (mut read, mut rejected) = (0, 0);
     for _ in 0..20_000 {
         let length = random.random_range(0..24);
-        let text: String = (0..length).map(|_| pieces[random.random_range(0..pieces.len())]).collect();
+        let text: String = (0..length).map(|_| chunks[random.random_range(0..chunks.len())]).collect();
         match file::parse_text(&text) {
             Ok(_) => read += 1,
-            Err(why) => {
-                assert!(!why.is_empty());
-                refused += 1;
+            Err(reason) => {
+                assert!(!reason.is_empty());
+                rejected += 1;
             }
         }
     }
-    assert!(read > 100 && refused > 100, "{read} read, {refused} refused");
+    assert!(read > 100 && rejected > 100, "{read} read, {rejected} refused");
 }
 
 /// etcd accepts and ignores some legacy flags.
@@ -351,44 +360,44 @@ fn legacy_flags_are_ignored_with_a_warning() {
 
 #[test]
 fn invalid_values_are_rejected() {
-    let says = |argument: &str, text: &str| {
-        let (refused, usage) = refusal(&[argument]);
-        assert!(refused.contains(text), "{argument}: {refused}");
-        assert!(!usage || refused.starts_with("invalid value"), "{argument}: {refused}");
+    let contains = |argument: &str, text: &str| {
+        let (rejected, usage) = rejection(&[argument]);
+        assert!(rejected.contains(text), "{argument}: {rejected}");
+        assert!(!usage || rejected.starts_with("invalid value"), "{argument}: {rejected}");
     };
-    says("--auth-token=paseto", "the token type must be simple or jwt");
-    says("--auth-token=jwt,ttl", "each option must be name=value");
-    says("--auth-token=jwt,ttl=1m,ttl=2m", "ttl is given twice");
-    says("--auth-token=jwt,ttl=soon", "ttl is not a duration");
-    says("--listen-client-urls=http://127.0.0.1:1", "--advertise-client-urls is required");
-    says("--listen-peer-urls=http://example.com:1", "expected IP in URL for binding (http://example.com:1)");
-    says("--listen-peer-urls=http://:1", "expected IP in URL for binding");
-    says("--listen-peer-urls=http://1.2.3.4", "does not have the form \"host:port\"");
-    says("--listen-peer-urls=http://1.2.3.4:1/x", "must not contain a path");
-    says("--listen-peer-urls=1.2.3.4:1", "URL scheme must be");
-    says("--listen-peer-urls=https://1.2.3.4:1", "KeyFile and CertFile are not presented");
-    says("--advertise-client-urls=http://:1", "unexpected empty host");
-    says("--heartbeat-interval=0", "--heartbeat-interval must be >0");
-    says("--election-timeout=499", "at least as 5 times");
-    says("--election-timeout=50001", "too long");
-    says("--max-request-bytes=0", "must be from 1");
-    says("--reader-threads=0", "must be from 1 to 1024");
-    says("--memtable-bytes=999999999999", "must not be larger");
-    says("--discovery-token=x", "both --discovery-token and --discovery-endpoints must be set");
-    says("--cors=foo", "URL scheme must be http, https, unix, or unixs: foo");
+    contains("--auth-token=paseto", "the token type must be simple or jwt");
+    contains("--auth-token=jwt,ttl", "each option must be name=value");
+    contains("--auth-token=jwt,ttl=1m,ttl=2m", "ttl is given twice");
+    contains("--auth-token=jwt,ttl=soon", "ttl is not a duration");
+    contains("--listen-client-urls=http://127.0.0.1:1", "--advertise-client-urls is required");
+    contains("--listen-peer-urls=http://example.com:1", "expected IP in URL for binding (http://example.com:1)");
+    contains("--listen-peer-urls=http://:1", "expected IP in URL for binding");
+    contains("--listen-peer-urls=http://1.2.3.4", "does not have the form \"host:port\"");
+    contains("--listen-peer-urls=http://1.2.3.4:1/x", "must not contain a path");
+    contains("--listen-peer-urls=1.2.3.4:1", "URL scheme must be");
+    contains("--listen-peer-urls=https://1.2.3.4:1", "KeyFile and CertFile are not presented");
+    contains("--advertise-client-urls=http://:1", "unexpected empty host");
+    contains("--heartbeat-interval=0", "--heartbeat-interval must be >0");
+    contains("--election-timeout=499", "at least as 5 times");
+    contains("--election-timeout=50001", "too long");
+    contains("--max-request-bytes=0", "must be from 1");
+    contains("--reader-threads=0", "must be from 1 to 1024");
+    contains("--memtable-bytes=999999999999", "must not be larger");
+    contains("--discovery-token=x", "both --discovery-token and --discovery-endpoints must be set");
+    contains("--cors=foo", "URL scheme must be http, https, unix, or unixs: foo");
 }
 
 /// etcd looks at the initial cluster only when there is no member in the data directory.
 #[test]
 fn initial_cluster_errors_are_deferred() {
-    let says = |argument: &str, text: &str| {
-        let refused = config(&["--name=default", argument]).initial_cluster.unwrap_err();
-        assert!(refused.contains(text), "{argument}: {refused}");
+    let contains = |argument: &str, text: &str| {
+        let rejected = config(&["--name=default", argument]).initial_cluster.unwrap_err();
+        assert!(rejected.contains(text), "{argument}: {rejected}");
     };
-    says("--initial-cluster=a=http://a:1", "couldn't find local name \"default\"");
-    says("--initial-cluster=default=http://a:1", "--initial-advertise-peer-urls is http://localhost:2380");
-    says("--initial-cluster=default", "not of the form name=URL");
-    says(
+    contains("--initial-cluster=a=http://a:1", "couldn't find local name \"default\"");
+    contains("--initial-cluster=default=http://a:1", "--initial-advertise-peer-urls is http://localhost:2380");
+    contains("--initial-cluster=default", "not of the form name=URL");
+    contains(
         "--initial-cluster=default=https://localhost:2380",
         "but --initial-advertise-peer-urls is http://localhost:2380",
     );
@@ -412,21 +421,21 @@ fn flags_select_the_start_mode() {
         Mode::Resume { cluster: Some(0xcdf8_1819_4e3a_8c32), member: Some(0x8e9e_05c5_2164_694d) }
     );
     assert!(matches!(mode(&["--join=http://a:1,http://b:2"]), Mode::Join(urls) if urls.len() == 2));
-    let says = |arguments: &[&str], text: &str| {
-        let (refused, _) = refusal(arguments);
-        assert!(refused.contains(text), "{arguments:?}: {refused}");
+    let contains = |arguments: &[&str], text: &str| {
+        let (rejected, _) = rejection(arguments);
+        assert!(rejected.contains(text), "{arguments:?}: {rejected}");
     };
-    says(&["--bootstrap", "--resume"], "--bootstrap and --resume are mutually exclusive");
-    says(
+    contains(&["--bootstrap", "--resume"], "--bootstrap and --resume are mutually exclusive");
+    contains(
         &["--bootstrap", "--resume", "--join=http://a:1"],
         "--bootstrap and --join and --resume are mutually exclusive",
     );
-    says(&["--bootstrap", "--initial-cluster-state=existing"], "--bootstrap creates a new cluster");
-    says(&["--expect-member-id=1"], "require --resume");
-    says(&["--resume", "--expect-member-id=xyz"], "not a hexadecimal ID");
-    says(&["--resume", "--expect-cluster-id=0"], "not a hexadecimal ID");
-    says(&["--join=a:1"], "URL scheme must be");
-    says(&["--join=http://:1"], "unexpected empty host");
+    contains(&["--bootstrap", "--initial-cluster-state=existing"], "--bootstrap creates a new cluster");
+    contains(&["--expect-member-id=1"], "require --resume");
+    contains(&["--resume", "--expect-member-id=xyz"], "not a hexadecimal ID");
+    contains(&["--resume", "--expect-cluster-id=0"], "not a hexadecimal ID");
+    contains(&["--join=a:1"], "URL scheme must be");
+    contains(&["--join=http://:1"], "unexpected empty host");
 }
 
 #[test]
@@ -463,11 +472,11 @@ fn other(flag: &Flag) -> String {
 #[test]
 fn no_effect_warnings_give_a_reason() {
     for flag in FLAGS {
-        let Standing::NoEffect(why) = flag.standing else { continue };
+        let Support::NoEffect(reason) = flag.support else { continue };
         let argument = format!("--{}={}", flag.name, other(flag));
         let config = config(&["--name=a", &argument]);
-        let [note] = &config.notes[..] else { panic!("{argument}: {:?}", config.notes) };
-        assert_eq!((&note.message, &note.about.1), (&format!("accepted, no effect here, because {why}"), &argument));
+        let [log] = &config.deferred_logs[..] else { panic!("{argument}: {:?}", config.deferred_logs) };
+        assert_eq!((&log.message, &log.field.1), (&format!("accepted, no effect here, because {reason}"), &argument));
     }
 }
 
@@ -481,10 +490,10 @@ fn environment_variables_set_flags() {
         ("CONCLAVE_MAX_CONNECTIONS", "7"),
         ("HOME", "/"),
     ];
-    let Ok(Asked::Serve(config)) = ask(&[], &environment) else { panic!("it serves") };
+    let Ok(Invocation::Serve(config)) = parse_args(&[], &environment) else { panic!("it serves") };
     assert_eq!((config.name.as_str(), config.max_txn_ops, config.limits.connections), ("e", 128, 7));
     assert_eq!(warnings(&config), ["ETCD_ON_K8S", "ETCD_VERSION"]);
-    let bad = ask(&[], &[("ETCD_MAX_TXN_OPS", "x")]).unwrap_err();
+    let bad = parse_args(&[], &[("ETCD_MAX_TXN_OPS", "x")]).unwrap_err();
     assert_eq!(bad.text, "invalid value \"x\" for ETCD_MAX_TXN_OPS: parse error");
 }
 
@@ -494,22 +503,22 @@ fn client_limits_are_validated() {
     assert_eq!((chosen.header_bytes, chosen.watchers, chosen.handshake), (8_192, 3, Duration::from_secs(1)));
     // Zero is rejected, except where it has a special meaning.
     for flag in FLAGS.iter().filter(|flag| flag.variable().starts_with("CONCLAVE_MAX_")) {
-        let refused = ask(&[&format!("--{}=0", flag.name)], &[]).is_err();
+        let rejected = parse_args(&[&format!("--{}=0", flag.name)], &[]).is_err();
         assert_eq!(
-            refused,
+            rejected,
             !["max-client-memory-bytes", "max-open-files", "max-requests-per-user"].contains(&flag.name),
             "{}",
             flag.name
         );
     }
     for bad in ["--tls-handshake-timeout=0s", "--request-header-timeout=0s", "--max-header-bytes=100"] {
-        assert!(refusal(&[bad]).0.contains("must be"), "{bad}");
+        assert!(rejection(&[bad]).0.contains("must be"), "{bad}");
     }
 }
 
 #[test]
 fn a_flag_conflicts_with_its_variable() {
-    let error = ask(&["--name=a"], &[("ETCD_NAME", "a")]).unwrap_err();
+    let error = parse_args(&["--name=a"], &[("ETCD_NAME", "a")]).unwrap_err();
     assert!(error.text.starts_with("conflicting environment variable is shadowed by corresponding command-line flag"));
     assert!(!error.usage);
 }
@@ -537,10 +546,10 @@ fn kubeadm_flags_are_accepted() {
 
 #[test]
 fn log_retention_flags_are_parsed() {
-    let usual = config(&[]).raft_log;
+    let default = config(&[]).raft_log;
     let expected =
         RaftLogConfig { segment_bytes: 64 << 20, keep_bytes: 256 << 20, keep_entries: None, flush_entries: None };
-    assert_eq!(usual, expected);
+    assert_eq!(default, expected);
     let chosen = config(&[
         "--snapshot-count=500",
         "--snapshot-catchup-entries=100",
@@ -550,9 +559,9 @@ fn log_retention_flags_are_parsed() {
     let expected =
         RaftLogConfig { segment_bytes: 65_536, keep_bytes: 1 << 20, keep_entries: Some(100), flush_entries: Some(500) };
     assert_eq!(chosen.raft_log, expected);
-    assert!(chosen.notes.iter().all(|note| note.about.0 != "flag"), "{:?}", chosen.notes);
+    assert!(chosen.deferred_logs.iter().all(|log| log.field.0 != "flag"), "{:?}", chosen.deferred_logs);
     for bad in ["8192", "65537", "2147483648"] {
-        assert!(ask(&[&format!("--log-segment-bytes={bad}")], &[]).is_err(), "{bad}");
+        assert!(parse_args(&[&format!("--log-segment-bytes={bad}")], &[]).is_err(), "{bad}");
     }
 }
 
@@ -591,8 +600,8 @@ fn help_and_completions_cover_all_flags() {
     assert!(all.starts_with(&first));
     for flag in FLAGS {
         assert!(all.contains(&format!("\n  --{} ", flag.name)), "{}", flag.name);
-        if let Standing::NoEffect(why) = flag.standing {
-            assert!(joined.contains(why), "{why}");
+        if let Support::NoEffect(reason) = flag.support {
+            assert!(joined.contains(reason), "{reason}");
         }
     }
     assert!(help("raft").contains("--raft-read-timeout") && !help("raft").contains("--cors"));
@@ -619,21 +628,24 @@ fn discovery_flags_are_validated() {
     assert_eq!(srv, Some(Discovery::Srv(domain)));
     let registry = ["--discovery-token=t", "--discovery-endpoints=a:1, b:2", "--discovery-user=u:p"];
     let Some(Discovery::Registry(registry)) = config(&registry).discovery else { panic!("a registry") };
-    assert!(!registry.tls.usual);
+    assert!(!registry.tls.by_default);
     assert_eq!(
         (registry.endpoints, registry.user, registry.password),
         (vec!["a:1".into(), "b:2".into()], "u".into(), "p".into())
     );
-    let says = |arguments: &[&str], text: &str| {
-        let (refused, _) = refusal(arguments);
-        assert!(refused.contains(text), "{arguments:?}: {refused}");
+    let contains = |arguments: &[&str], text: &str| {
+        let (rejected, _) = rejection(arguments);
+        assert!(rejected.contains(text), "{arguments:?}: {rejected}");
     };
-    says(
+    contains(
         &["--discovery-srv=x", "--initial-cluster=a=http://b:1"],
         "multiple discovery or bootstrap flags are set. Choose one of",
     );
-    says(&["--discovery-token=t", "--discovery-endpoints=a:1,"], "must not contain empty endpoints");
-    says(&["--discovery-token=t", "--discovery-endpoints=a:1", "--discovery-key=k"], "must both be present[key: k,");
+    contains(&["--discovery-token=t", "--discovery-endpoints=a:1,"], "must not contain empty endpoints");
+    contains(
+        &["--discovery-token=t", "--discovery-endpoints=a:1", "--discovery-key=k"],
+        "must both be present[key: k,",
+    );
 }
 
 #[test]
@@ -645,16 +657,17 @@ fn public_listeners_without_tls_are_flagged() {
     assert!(about(&["--listen-client-urls=http://127.0.0.1:1,http://[::1]:1,http://localhost:2"]).is_empty());
     assert_eq!(about(&["--listen-client-urls=http://0.0.0.0:1"]), ["http://0.0.0.0:1"]);
     assert_eq!(about(&["--listen-metrics-urls=http://10.0.0.1:1"]), ["http://10.0.0.1:1"]);
-    let refused = |flags: &[&str], text: &str| {
-        let (refused, _) = refusal(&[&["--secure-by-default", "--advertise-client-urls=http://a:1"], flags].concat());
-        assert!(refused.contains(text), "{flags:?}: {refused}");
+    let rejected = |flags: &[&str], text: &str| {
+        let (rejected, _) =
+            rejection(&[&["--secure-by-default", "--advertise-client-urls=http://a:1"], flags].concat());
+        assert!(rejected.contains(text), "{flags:?}: {rejected}");
     };
-    refused(&["--listen-client-urls=http://0.0.0.0:1"], "use https and give --cert-file and --key-file");
-    refused(&["--listen-peer-urls=http://10.0.0.1:1"], "give --peer-cert-file and --peer-key-file");
+    rejected(&["--listen-client-urls=http://0.0.0.0:1"], "use https and give --cert-file and --key-file");
+    rejected(&["--listen-peer-urls=http://10.0.0.1:1"], "give --peer-cert-file and --peer-key-file");
     let peers = ["--listen-peer-urls=https://10.0.0.1:1", "--peer-cert-file=a", "--peer-key-file=b"];
-    refused(&peers, "give --peer-client-cert-auth and --peer-trusted-ca-file");
+    rejected(&peers, "give --peer-client-cert-auth and --peer-trusted-ca-file");
     let secure = config(&[&["--secure-by-default", "--peer-client-cert-auth"], &peers[..]].concat());
-    assert!(secure.tls.peer.asks() && !secure.tls.client.asks());
+    assert!(secure.tls.peer.requires_client_cert() && !secure.tls.client.requires_client_cert());
 }
 
 #[test]
@@ -669,16 +682,16 @@ fn peers_default_to_tls_1_3() {
 
 #[test]
 fn conflicting_tls_flags_are_rejected() {
-    let says = |flags: &[&str], text: &str| {
-        let (refused, _) = refusal(flags);
-        assert!(refused.contains(text), "{flags:?}: {refused}");
+    let contains = |flags: &[&str], text: &str| {
+        let (rejected, _) = rejection(flags);
+        assert!(rejected.contains(text), "{flags:?}: {rejected}");
     };
-    says(&["--client-cert-allowed-cn=a", "--client-cert-allowed-hostname=b"], "mutually exclusive");
-    says(&["--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"], "mutually exclusive");
-    says(&["--peer-auto-tls", "--peer-client-cert-auth"], "generates self-signed certificates");
-    says(&["--listen-metrics-urls=https://127.0.0.1:1"], "must be provided for metrics secure url");
-    let given = config(&["--name=a", "--auto-tls", "--cert-file=a", "--key-file=b"]);
-    assert!(!given.tls.client.auto);
+    contains(&["--client-cert-allowed-cn=a", "--client-cert-allowed-hostname=b"], "mutually exclusive");
+    contains(&["--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"], "mutually exclusive");
+    contains(&["--peer-auto-tls", "--peer-client-cert-auth"], "generates self-signed certificates");
+    contains(&["--listen-metrics-urls=https://127.0.0.1:1"], "must be provided for metrics secure url");
+    let provided = config(&["--name=a", "--auto-tls", "--cert-file=a", "--key-file=b"]);
+    assert!(!provided.tls.client.auto);
     let ignored = ["--auto-tls", "http://localhost:2379"];
-    assert_eq!(warnings(&given), ignored, "what is given is not made, and http has no use for it");
+    assert_eq!(warnings(&provided), ignored, "no certificate is generated if one is given or the URL is http");
 }

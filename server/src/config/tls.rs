@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use conclave_net::{
-    tls::{Allowed, TlsFlags, TlsVersions},
+    tls::{AllowedNames, TlsFlags, TlsVersions},
     url::Endpoint,
 };
 
-use super::{Addresses, Note, Values};
+use super::{Addresses, DeferredLog, Values};
 
 /// TLS settings for client and peer connections.
 #[derive(Clone, Debug)]
@@ -17,10 +17,10 @@ pub struct TlsConfig {
 }
 
 /// An explicit certificate overrides automatic TLS.
-fn check_auto(tls: &mut TlsFlags, flag: &'static str, notes: &mut Vec<Note>) -> Result<(), String> {
+fn check_auto(tls: &mut TlsFlags, flag: &'static str, messages: &mut Vec<DeferredLog>) -> Result<(), String> {
     if tls.auto && !tls.is_empty() {
         let message = "ignoring auto TLS since certs given".to_owned();
-        notes.push(Note { warning: true, message, about: ("flag", flag.to_owned()) });
+        messages.push(DeferredLog { warning: true, message, field: ("flag", flag.to_owned()) });
         tls.auto = false;
     }
     if tls.auto && tls.self_signed_years == 0 {
@@ -30,20 +30,24 @@ fn check_auto(tls: &mut TlsFlags, flag: &'static str, notes: &mut Vec<Note>) -> 
 }
 
 /// Validates the flags and checks the listeners against them.
-pub(super) fn check(values: &Values<'_>, urls: &Addresses, notes: &mut Vec<Note>) -> Result<TlsConfig, String> {
-    let tls = flags(values, notes)?;
+pub(super) fn check(
+    values: &Values<'_>,
+    urls: &Addresses,
+    messages: &mut Vec<DeferredLog>,
+) -> Result<TlsConfig, String> {
+    let tls = flags(values, messages)?;
     for (flag, urls, tls) in [
         ("listen-client-urls", &urls.listen_client, &tls.client),
         ("listen-peer-urls", &urls.listen_peer, &tls.peer),
         ("listen-metrics-urls", &urls.listen_metrics, &tls.client),
         ("listen-client-http-urls", &urls.listen_client_http, &tls.client),
     ] {
-        Listeners { flag, urls, tls }.check(values.boolean("secure-by-default"), notes)?;
+        Listeners { flag, urls, tls }.check(values.boolean("secure-by-default"), messages)?;
     }
     Ok(tls)
 }
 
-fn flags(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<TlsConfig, String> {
+fn flags(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<TlsConfig, String> {
     let (versions, cipher_suites) = (versions(values)?, list(values, "cipher-suites"));
     if versions == TlsVersions::Only13 && values.text("tls-min-version") == "TLS1.3" && !cipher_suites.is_empty() {
         return Err("cipher suites cannot be configured when only TLS1.3 is enabled".to_owned());
@@ -82,9 +86,9 @@ fn flags(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<TlsConfig, String
         versions: if versions == TlsVersions::Both { TlsVersions::Only13 } else { versions },
         cipher_suites,
     };
-    check_auto(&mut client, "--auto-tls", notes)?;
-    check_auto(&mut peer, "--peer-auto-tls", notes)?;
-    if peer.auto && peer.asks() {
+    check_auto(&mut client, "--auto-tls", messages)?;
+    check_auto(&mut peer, "--peer-auto-tls", messages)?;
+    if peer.auto && peer.requires_client_cert() {
         return Err("--peer-auto-tls generates self-signed certificates, which --peer-client-cert-auth and --peer-trusted-ca-file \
                     cannot verify: remove those two flags, or set --peer-cert-file and --peer-key-file"
             .to_owned());
@@ -93,15 +97,15 @@ fn flags(values: &Values<'_>, notes: &mut Vec<Note>) -> Result<TlsConfig, String
 }
 
 /// `side`: client or peer.
-fn allowed(values: &Values<'_>, side: &str) -> Result<Allowed, String> {
+fn allowed(values: &Values<'_>, side: &str) -> Result<AllowedNames, String> {
     let names = |of: &str| list(values, &format!("{side}-cert-allowed-{of}"));
     match (names("cn"), names("hostname")) {
         (cns, hostnames) if !cns.is_empty() && !hostnames.is_empty() => Err(format!(
             "AllowedCNs and AllowedHostnames are mutually exclusive (cns={cns:?}, hostnames={hostnames:?})"
         )),
-        (cns, _) if !cns.is_empty() => Ok(Allowed::CommonNames(cns)),
-        (_, hostnames) if !hostnames.is_empty() => Ok(Allowed::Hostnames(hostnames)),
-        _ => Ok(Allowed::Anybody),
+        (cns, _) if !cns.is_empty() => Ok(AllowedNames::CommonNames(cns)),
+        (_, hostnames) if !hostnames.is_empty() => Ok(AllowedNames::Hostnames(hostnames)),
+        _ => Ok(AllowedNames::Any),
     }
 }
 
@@ -129,17 +133,22 @@ struct Listeners<'a> {
 impl Listeners<'_> {
     /// TLS URLs require a certificate. Plaintext URLs beyond loopback cause a warning, or an error with
     /// `secure_by_default`.
-    fn check(&self, secure_by_default: bool, notes: &mut Vec<Note>) -> Result<(), String> {
+    fn check(&self, secure_by_default: bool, messages: &mut Vec<DeferredLog>) -> Result<(), String> {
         let Self { flag, urls, tls } = *self;
         for url in urls {
             let mut warn = |message: &str| {
-                notes.push(Note { warning: true, message: message.to_owned(), about: (flag, url.to_string()) });
+                messages.push(DeferredLog {
+                    warning: true,
+                    message: message.to_owned(),
+                    field: (flag, url.to_string()),
+                });
             };
             if url.tls() {
                 if !tls.can_serve() {
                     return Err(without_certificate(flag, url));
                 }
-                if secure_by_default && flag == "listen-peer-urls" && !url.is_loopback() && !tls.asks() {
+                if secure_by_default && flag == "listen-peer-urls" && !url.is_loopback() && !tls.requires_client_cert()
+                {
                     return Err(format!(
                         "--{flag}={url}: any host could connect as a member, and --secure-by-default refuses that: \
                          give --peer-client-cert-auth and --peer-trusted-ca-file"

@@ -5,45 +5,50 @@ use std::{path::PathBuf, time::Duration};
 use conclave_api::JwtConfig;
 use conclave_net::value;
 
-use super::Note;
+use super::DeferredLog;
 
 /// etcd's `auth.DefaultTTL`.
 const DEFAULT_TTL: Duration = Duration::from_secs(300);
 
 /// Returns `None` for simple tokens.
-pub(super) fn parse(text: &str, notes: &mut Vec<Note>) -> Result<Option<JwtConfig>, String> {
-    let refused = |why: &str| Err(format!("--auth-token: auth: invalid auth options: {why}"));
+pub(super) fn parse(text: &str, messages: &mut Vec<DeferredLog>) -> Result<Option<JwtConfig>, String> {
+    let rejected = |reason: &str| Err(format!("--auth-token: auth: invalid auth options: {reason}"));
     let mut parts = text.split(',');
     let kind = parts.next().unwrap_or_default();
     let mut options: Vec<(&str, &str)> = Vec::new();
     for part in parts {
         let Some((name, value)) = part.split_once('=').filter(|(_, value)| !value.contains('=')) else {
-            return refused("each option must be name=value");
+            return rejected("each option must be name=value");
         };
-        if options.iter().any(|(given, _)| *given == name) {
-            return refused(&format!("{name} is given twice"));
+        if options.iter().any(|(provided, _)| *provided == name) {
+            return rejected(&format!("{name} is given twice"));
         }
         options.push((name, value));
     }
     match kind {
         "simple" => return Ok(None),
         "" => {
-            notes.push(Note::warning("no token type is set; using simple tokens", "flag", "--auth-token".to_owned()));
+            messages.push(DeferredLog::warning(
+                "no token type is set; using simple tokens",
+                "flag",
+                "--auth-token".to_owned(),
+            ));
             return Ok(None);
         }
         "jwt" => {}
-        _ => return refused("the token type must be simple or jwt"),
+        _ => return rejected("the token type must be simple or jwt"),
     }
     for (name, _) in options.iter().filter(|(name, _)| !KNOWN.contains(name)) {
-        notes.push(Note::warning("unknown JWT options", "auth-token", (*name).to_owned()));
+        messages.push(DeferredLog::warning("unknown JWT options", "auth-token", (*name).to_owned()));
     }
-    let option =
-        |name: &str| options.iter().find(|(given, value)| *given == name && !value.is_empty()).map(|(_, value)| *value);
+    let option = |name: &str| {
+        options.iter().find(|(provided, value)| *provided == name && !value.is_empty()).map(|(_, value)| *value)
+    };
     let ttl = match option("ttl").map(value::duration) {
         None => DEFAULT_TTL,
         // Tokens state their expiry in whole seconds.
         Some(Some(ttl)) => ttl.max(Duration::from_secs(1)),
-        Some(None) => return refused("ttl is not a duration, such as 10m"),
+        Some(None) => return rejected("ttl is not a duration, such as 10m"),
     };
     Ok(Some(JwtConfig {
         sign_method: option("sign-method").unwrap_or_default().to_owned(),

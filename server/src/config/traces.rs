@@ -31,11 +31,11 @@ pub(super) fn check(values: &Values<'_>) -> Result<Option<TracesConfig>, String>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Asked, read};
+    use crate::config::{Invocation, read};
 
     fn traces(flags: &[&str]) -> Result<Option<TracesConfig>, String> {
         match read(flags.iter().map(|flag| (*flag).to_owned()), []) {
-            Ok(Asked::Serve(config)) => Ok(config.log.traces),
+            Ok(Invocation::Serve(config)) => Ok(config.log.traces),
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err(error.text),
         }
@@ -43,17 +43,17 @@ mod tests {
 
     #[test]
     fn tracing_flags_are_validated() {
-        assert_eq!(traces(&["--distributed-tracing-sampling-rate=5"]), Ok(None), "nobody enabled them");
-        let usual = TracesConfig {
+        assert_eq!(traces(&["--distributed-tracing-sampling-rate=5"]), Ok(None), "tracing is not enabled");
+        let default = TracesConfig {
             address: "localhost:4317".to_owned(),
             service_name: "etcd".to_owned(),
             instance_id: String::new(),
             per_million: 0,
         };
-        assert_eq!(traces(&["--enable-distributed-tracing"]), Ok(Some(usual)));
+        assert_eq!(traces(&["--enable-distributed-tracing"]), Ok(Some(default)));
         for wrong in ["--distributed-tracing-sampling-rate=1000001", "--distributed-tracing-address=collector"] {
-            let refused = traces(&["--enable-distributed-tracing", wrong]).expect_err("it cannot work");
-            assert!(refused.contains(wrong.split('=').next().expect("a name")), "{refused}");
+            let rejected = traces(&["--enable-distributed-tracing", wrong]).expect_err("it cannot work");
+            assert!(rejected.contains(wrong.split('=').next().expect("a name")), "{rejected}");
         }
     }
 }

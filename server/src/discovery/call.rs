@@ -3,7 +3,7 @@
 use std::{io, path::Path, sync::Arc};
 
 use conclave_net::{
-    tls::{File, Pair, TlsFlags, Trusting, client_config},
+    tls::{File, Pair, TlsFlags, TrustPolicy, client_config},
     unary,
 };
 use prost::Message;
@@ -49,24 +49,24 @@ impl<'a> Service<'a> {
 fn address<'a>(registry: &Registry, endpoint: &'a str) -> (bool, &'a str) {
     match endpoint.split_once("://") {
         Some((scheme, address)) => (scheme == "https", address),
-        None => (registry.tls.usual, endpoint),
+        None => (registry.tls.by_default, endpoint),
     }
 }
 
 fn connector(flags: &RegistryTls) -> Result<TlsConnector, String> {
     let is_given = |path: &Path| !path.as_os_str().is_empty();
-    let trusting = if flags.trusts_anybody {
-        Trusting::Anybody
+    let trust_policy = if flags.skip_verify {
+        TrustPolicy::Any
     } else if is_given(&flags.trusted_ca_file) {
-        Trusting::File(File::new("--discovery-cacert", &flags.trusted_ca_file))
+        TrustPolicy::File(File::new("--discovery-cacert", &flags.trusted_ca_file))
     } else {
-        Trusting::System
+        TrustPolicy::System
     };
-    let shown = is_given(&flags.cert_file).then(|| Pair {
+    let cert = is_given(&flags.cert_file).then(|| Pair {
         certificate: File::new("--discovery-cert", &flags.cert_file),
         key: File::new("--discovery-key", &flags.key_file),
     });
-    let mut config = client_config(&TlsFlags::default(), &trusting, shown.as_ref())?;
+    let mut config = client_config(&TlsFlags::default(), &trust_policy, cert.as_ref())?;
     // Go's gRPC servers require ALPN.
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(TlsConnector::from(Arc::new(config)))
@@ -83,10 +83,11 @@ pub(super) async fn call<Reply: Message + Default + 'static>(
     for endpoint in &registry.endpoints {
         let (secure, address) = address(registry, endpoint);
         let server = format!("{}://{address}", if secure { "https" } else { "http" });
-        let asked = unary::call(service.connect(secure, address), registry.dial_timeout, &server, token, path, request);
-        match timeout(registry.request_timeout + registry.dial_timeout, asked).await {
+        let requested =
+            unary::call(service.connect(secure, address), registry.dial_timeout, &server, token, path, request);
+        match timeout(registry.request_timeout + registry.dial_timeout, requested).await {
             Ok(Ok(reply)) => return Ok(reply),
-            Ok(Err(why)) => last = format!("{endpoint}: {why}"),
+            Ok(Err(reason)) => last = format!("{endpoint}: {reason}"),
             Err(_) => last = format!("{endpoint}: context deadline exceeded"),
         }
     }

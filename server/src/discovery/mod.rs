@@ -27,8 +27,8 @@ use crate::config::{Config, Discovery};
 ///
 /// # Errors
 /// Fails if discovery fails, with etcd's message where one exists.
-pub async fn members(config: &Config, how: &Discovery) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
-    match how {
+pub async fn members(config: &Config, discovery: &Discovery) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
+    match discovery {
         Discovery::Srv(domain) => srv::members(config, domain).await,
         Discovery::Registry(registry) => registry::members(config, registry).await,
     }

@@ -11,8 +11,8 @@ use super::call::{Service, call};
 use crate::config::{Config, Registry};
 
 /// The poll interval, and the initial retry delay, which doubles with each failure.
-const LOOK: Duration = Duration::from_millis(500);
-const MOST_DOUBLINGS: u32 = 8;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_DOUBLINGS: u32 = 8;
 
 /// The registered members, in order of registration.
 struct Registered(Vec<(String, String)>);
@@ -24,27 +24,27 @@ pub(super) async fn members(config: &Config, registry: &Registry) -> Result<BTre
     let own: Vec<String> = urls.iter().map(|url| format!("{}={url}", config.name)).collect();
     let service = Service::new(registry)?;
     let token = authenticate(registry, &service).await?;
-    let door = Door { service, token };
-    let size = door.size(&format!("{prefix}/_config/size")).await?;
+    let client = RegistryClient { service, token };
+    let size = client.size(&format!("{prefix}/_config/size")).await?;
     let members = format!("{prefix}/members");
-    door.registered(&members).await.place_for(&own_key, size)?;
+    client.registered(&members).await.check_capacity_for(&own_key, size)?;
     let put = pb::PutRequest { key: own_key.clone().into(), value: own.join(",").into(), ..pb::PutRequest::default() };
-    let _: pb::PutResponse = door.insist("/etcdserverpb.KV/Put", &put).await;
+    let _: pb::PutResponse = client.retry("/etcdserverpb.KV/Put", &put).await;
     tracing::info!(key = own_key, "register member itself successfully");
-    let mut said = 0;
+    let mut logged = 0;
     loop {
-        let found = door.registered(&members).await;
-        found.place_for(&own_key, size)?;
+        let found = client.registered(&members).await;
+        found.check_capacity_for(&own_key, size)?;
         if found.0.len() >= size {
             let all: Vec<_> = found.0.into_iter().take(size).map(|(_, value)| value).collect();
             tracing::info!(cluster = all.join(","), "discovery joined cluster successfully");
             return named_members(&all.join(","));
         }
-        if said != found.0.len() {
-            said = found.0.len();
-            tracing::info!(cluster_size = size, found_peers = said, "waiting for peers from discovery service");
+        if logged != found.0.len() {
+            logged = found.0.len();
+            tracing::info!(cluster_size = size, found_peers = logged, "waiting for peers from discovery service");
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -60,20 +60,20 @@ async fn authenticate(registry: &Registry, service: &Service<'_>) -> Result<Stri
 
 impl Registered {
     /// Fails if `size` other members registered first.
-    fn place_for(&self, own_key: &str, size: usize) -> Result<(), String> {
+    fn check_capacity_for(&self, own_key: &str, size: usize) -> Result<(), String> {
         let ahead = self.0.iter().take_while(|(key, _)| key != own_key).count();
         if ahead >= size { Err("discovery: cluster is full".to_owned()) } else { Ok(()) }
     }
 }
 
-struct Door<'a> {
+struct RegistryClient<'a> {
     service: Service<'a>,
     token: String,
 }
 
-impl Door<'_> {
+impl RegistryClient<'_> {
     /// Retries indefinitely, as etcd does, because members and the registry may start together.
-    async fn insist<Reply: prost::Message + Default + 'static>(
+    async fn retry<Reply: prost::Message + Default + 'static>(
         &self,
         path: &str,
         request: &(impl prost::Message + Clone + 'static),
@@ -82,10 +82,10 @@ impl Door<'_> {
         loop {
             match call(&self.service, &self.token, path, request).await {
                 Ok(reply) => return reply,
-                Err(why) => {
-                    tracing::warn!(why, "retry connecting to discovery service");
-                    tokio::time::sleep(LOOK * 2_u32.pow(failures)).await;
-                    failures = (failures + 1).min(MOST_DOUBLINGS);
+                Err(reason) => {
+                    tracing::warn!(reason, "retry connecting to discovery service");
+                    tokio::time::sleep(POLL_INTERVAL * 2_u32.pow(failures)).await;
+                    failures = (failures + 1).min(MAX_DOUBLINGS);
                 }
             }
         }
@@ -94,7 +94,7 @@ impl Door<'_> {
     async fn range(&self, key: &str, range_end: Vec<u8>) -> Vec<conclave_proto::mvccpb::KeyValue> {
         let request =
             pb::RangeRequest { key: key.to_owned().into(), range_end: range_end.into(), ..pb::RangeRequest::default() };
-        self.insist::<pb::RangeResponse>("/etcdserverpb.KV/Range", &request).await.kvs
+        self.retry::<pb::RangeResponse>("/etcdserverpb.KV/Range", &request).await.kvs
     }
 
     async fn size(&self, key: &str) -> Result<usize, String> {

@@ -11,14 +11,14 @@ use crate::config::{Config, SrvDomain};
 
 pub(super) async fn members(config: &Config, domain: &SrvDomain) -> Result<BTreeMap<String, Vec<Endpoint>>, String> {
     let own = addresses(&config.advertise_peer).await?;
-    let resolver = Resolver::of_the_system()?;
+    let resolver = Resolver::from_system()?;
     let suffix = if domain.service.is_empty() { String::new() } else { format!("-{}", domain.service) };
     let (mut members, mut failed) = (BTreeMap::new(), Vec::new());
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let service = format!("{service}{suffix}");
         let found = match resolver.srv(&format!("_{service}._tcp.{}", domain.domain)).await {
             Ok(records) => named(&config.name, scheme, records, &own).await,
-            Err(why) => Err(why),
+            Err(reason) => Err(reason),
         };
         match found {
             Ok(found) => {
@@ -27,7 +27,7 @@ pub(super) async fn members(config: &Config, domain: &SrvDomain) -> Result<BTree
                     members.entry(name).or_insert_with(Vec::new).push(url.into());
                 }
             }
-            Err(why) => failed.push(format!("error querying DNS SRV records for _{service} {why}")),
+            Err(reason) => failed.push(format!("error querying DNS SRV records for _{service} {reason}")),
         }
     }
     if members.is_empty() {
@@ -69,7 +69,7 @@ async fn named(
                     if addresses.iter().any(|one| own.contains(one)) { name.to_owned() } else { number.to_string() };
                 found.push((name, Url::parse(&format!("{scheme}://{host}:{}", record.port))?));
             }
-            Err(why) => failed = why,
+            Err(reason) => failed = reason,
         }
     }
     if found.is_empty() { Err(failed) } else { Ok(found) }

@@ -18,19 +18,19 @@ pub(crate) fn gateway(input: &[u8]) {
     let values = values(body, body.len().max(1));
     assert_eq!(values, super::fuzzing::values(body, 1), "byte by byte");
     for value in values {
-        let Ok(framed) = json::read(&value, &route.asked) else { continue };
+        let Ok(framed) = json::read(&value, &route.request_type) else { continue };
         // The message must round-trip through JSON, unless it is nested too deeply to decode.
-        let Ok(written) = json::write(framed.slice(PREFIX..), &route.asked, false) else { continue };
-        assert_eq!(json::read(&written, &route.asked).map_err(|Status { text, .. }| text), Ok(framed));
+        let Ok(written) = json::write(framed.slice(PREFIX..), &route.request_type, false) else { continue };
+        assert_eq!(json::read(&written, &route.request_type).map_err(|Status { text, .. }| text), Ok(framed));
     }
     // Also treat the body as an encoded response.
-    let _ = json::write(body.to_vec().into(), &route.answered, true);
+    let _ = json::write(body.to_vec().into(), &route.response_type, true);
 }
 
-fn values(body: &[u8], piece: usize) -> Vec<BytesMut> {
+fn values(body: &[u8], chunk_size: usize) -> Vec<BytesMut> {
     let (mut scan, mut rest, mut values) = (Scan::default(), BytesMut::new(), Vec::new());
-    for piece in body.chunks(piece) {
-        rest.extend_from_slice(piece);
+    for chunk_size in body.chunks(chunk_size) {
+        rest.extend_from_slice(chunk_size);
         while let Some(end) = scan.end(&rest) {
             values.push(rest.split_to(end));
         }

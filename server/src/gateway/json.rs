@@ -52,7 +52,7 @@ pub(super) fn write(message: Bytes, of: &MessageDescriptor, streamed: bool) -> R
 }
 
 /// Formats an error status as JSON.
-pub(super) fn refusal(status: &Status, streamed: bool) -> String {
-    let refusal = json!({ "code": status.code as u8, "message": status.text });
-    if streamed { format!("{}\n", json!({ "error": refusal })) } else { refusal.to_string() }
+pub(super) fn rejection(status: &Status, streamed: bool) -> String {
+    let rejection = json!({ "code": status.code as u8, "message": status.text });
+    if streamed { format!("{}\n", json!({ "error": rejection })) } else { rejection.to_string() }
 }

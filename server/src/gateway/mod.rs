@@ -38,7 +38,7 @@ mod tests;
 use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
-use conclave_api::{Api, Appetite, Readers, Shape, Status};
+use conclave_api::{Api, InFlightWrites, Readers, Shape, Status};
 use conclave_net::tls;
 use conclave_state::{
     error::Code,
@@ -58,7 +58,7 @@ pub use self::{routes::Routes, websocket::Upgrade};
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// The header in which etcd's gateway reports the underlying gRPC content type.
-const BEHIND: (HeaderName, HeaderValue) =
+const GRPC_CONTENT_TYPE_HEADER: (HeaderName, HeaderValue) =
     (HeaderName::from_static("grpc-metadata-content-type"), HeaderValue::from_static("application/grpc"));
 
 /// The gateway of one runtime.
@@ -77,8 +77,8 @@ pub fn is_path(path: &str) -> bool {
 
 /// Builds the response for a member that cannot serve.
 #[must_use]
-pub fn unavailable(why: &str) -> Response<Body> {
-    refuse(&Status::with(Code::Unavailable, format!("conclave: {why}")), false)
+pub fn unavailable(reason: &str) -> Response<Body> {
+    reject(&Status::with(Code::Unavailable, format!("conclave: {reason}")), false)
 }
 
 impl Gateway {
@@ -97,24 +97,24 @@ impl Gateway {
     where
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
     {
-        let user = parts.extensions.get().and_then(tls::Shown::user).unwrap_or_default();
+        let user = parts.extensions.get().and_then(tls::PresentedCertificate::user).unwrap_or_default();
         if !user.is_empty() && self.api.is_guarded() {
-            return turn_away();
+            return reject_certificate_user();
         }
-        if websocket::is_wanted(&parts.headers) {
+        if websocket::is_requested(&parts.headers) {
             return websocket::begin(self, parts);
         }
-        self.answer(parts, body).await
+        self.respond(parts, body).await
     }
 
-    async fn answer<B>(&self, parts: &Parts, body: B) -> Response<Body>
+    async fn respond<B>(&self, parts: &Parts, body: B) -> Response<Body>
     where
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
     {
-        self.ask(parts, body).await.unwrap_or_else(|status| refuse(&status, false))
+        self.dispatch(parts, body).await.unwrap_or_else(|status| reject(&status, false))
     }
 
-    async fn ask<B>(&self, parts: &Parts, body: B) -> Result<Response<Body>, Status>
+    async fn dispatch<B>(&self, parts: &Parts, body: B) -> Result<Response<Body>, Status>
     where
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
     {
@@ -123,22 +123,22 @@ impl Gateway {
             return Err(Status::new(Code::Unimplemented, "Method Not Allowed"));
         }
         let backlog: Backlog = parts.extensions.get().cloned().unwrap_or_default();
-        let (connection, readers) = (Appetite::new(backlog.clone()), Arc::clone(&self.readers));
-        let mut asked = Requests::new(
+        let (connection, readers) = (InFlightWrites::new(backlog.clone()), Arc::clone(&self.readers));
+        let mut requested = Requests::new(
             body,
-            self.longest_request(),
+            self.max_request_bytes(),
             self.memory().clone(),
             backlog.clone(),
-            route.asked.clone(),
+            route.request_type.clone(),
             readers,
         );
-        let first = asked.next().await?;
+        let first = requested.next().await?;
         // For a single-message request, keep the rest of the body until the response is ready. Dropping a partly read
         // body closes its connection.
         let (messages, _rest) = if route.method.shape() == Shape::BidiStream {
-            (Body::other(Stream::new(first, asked)), None)
+            (Body::other(Stream::new(first, requested)), None)
         } else {
-            (Body::whole(first.unwrap_or_else(|| framed(&()))), Some(asked))
+            (Body::full(first.unwrap_or_else(|| framed(&()))), Some(requested))
         };
         let response = transport::serve(Rc::clone(&self.api), request(route, parts, messages), connection).await;
         if response.status() == StatusCode::BAD_REQUEST {
@@ -148,38 +148,38 @@ impl Gateway {
             return Err(Status::with(Code::InvalidArgument, text));
         }
         let streamed = route.method.shape() != Shape::Unary;
-        let mut replies = Replies::new(response, route.answered.clone(), streamed, self.memory().clone(), backlog);
+        let mut replies = Replies::new(response, route.response_type.clone(), streamed, self.memory().clone(), backlog);
         match replies.next().await {
             Ok(Some(line)) if streamed || replies.is_inside_message() => {
-                Ok(answer(Body::other(Lines::new(line, replies))))
+                Ok(respond(Body::other(Lines::new(line, replies))))
             }
-            Ok(whole) => Ok(answer(Body::whole(whole.unwrap_or_default()))),
-            Err(status) => Ok(refuse(&status, streamed)),
+            Ok(whole) => Ok(respond(Body::full(whole.unwrap_or_default()))),
+            Err(status) => Ok(reject(&status, streamed)),
         }
     }
 
     /// Returns the maximum request size in bytes, allowing for JSON's overhead.
-    fn longest_request(&self) -> usize {
+    fn max_request_bytes(&self) -> usize {
         self.api.max_message_bytes().saturating_mul(2)
     }
 }
 
 /// Runs `work` inline if `bytes` is small, and on the reader pool otherwise.
-async fn aside<T: Send + 'static>(
+async fn offload<T: Send + 'static>(
     readers: &Readers,
     bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
     /// Converting this many bytes takes less than a millisecond.
-    const FEW: usize = 64 * 1024;
-    if bytes <= FEW { Ok(work()) } else { Ok(readers.run(work).await?) }
+    const INLINE_BYTES: usize = 64 * 1024;
+    if bytes <= INLINE_BYTES { Ok(work()) } else { Ok(readers.run(work).await?) }
 }
 
 /// Builds the equivalent gRPC request.
 fn request(route: &Route, Parts { headers, extensions, .. }: &Parts, messages: Body) -> Request<Incoming> {
     let mut request = Request::new(messages.into());
     request.extensions_mut().clone_from(extensions);
-    request.extensions_mut().remove::<tls::Shown>();
+    request.extensions_mut().remove::<tls::PresentedCertificate>();
     *request.method_mut() = Method::POST;
     *request.uri_mut() = route.uri.clone();
     let metadata = request.headers_mut();
@@ -199,9 +199,9 @@ fn request(route: &Route, Parts { headers, extensions, .. }: &Parts, messages: B
     request
 }
 
-fn answer(body: Body) -> Response<Body> {
+fn respond(body: Body) -> Response<Body> {
     let mut response = reply(StatusCode::OK, body);
-    response.headers_mut().insert(BEHIND.0, BEHIND.1);
+    response.headers_mut().insert(GRPC_CONTENT_TYPE_HEADER.0, GRPC_CONTENT_TYPE_HEADER.1);
     response
 }
 
@@ -213,8 +213,8 @@ fn reply(status: StatusCode, body: Body) -> Response<Body> {
 }
 
 /// A status in JSON, with the HTTP status that goes with it.
-fn refuse(status: &Status, streamed: bool) -> Response<Body> {
-    let mut response = reply(http_status(status.code), Body::whole(json::refusal(status, streamed)));
+fn reject(status: &Status, streamed: bool) -> Response<Body> {
+    let mut response = reply(http_status(status.code), Body::full(json::rejection(status, streamed)));
     status.write_limit(response.headers_mut());
     if status.code == Code::Unauthenticated
         && let Ok(text) = HeaderValue::from_str(&status.text)
@@ -225,9 +225,9 @@ fn refuse(status: &Status, streamed: bool) -> Response<Body> {
 }
 
 /// Rejects a client certificate that names a user, with etcd's message.
-fn turn_away() -> Response<Body> {
+fn reject_certificate_user() -> Response<Body> {
     let text = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
-    let mut response = reply(StatusCode::BAD_REQUEST, Body::whole(text));
+    let mut response = reply(StatusCode::BAD_REQUEST, Body::full(text));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     response
 }

@@ -19,8 +19,8 @@ use super::{
 };
 use crate::transport::Body;
 
-/// Converted in about a millisecond. Other calls run between two pieces.
-const PIECE_BYTES: usize = 32 << 10;
+/// Converted in about a millisecond. Other calls run between two chunks.
+const CHUNK_BYTES: usize = 32 << 10;
 
 /// The replies of one call.
 pub(super) struct Replies {
@@ -44,7 +44,7 @@ impl Replies {
         backlog: Backlog,
     ) -> Self {
         let (head, body) = response.into_parts();
-        let (status, transcoder) = (Status::read(&head.headers), Transcoder::new(of, streamed, PIECE_BYTES));
+        let (status, transcoder) = (Status::read(&head.headers), Transcoder::new(of, streamed, CHUNK_BYTES));
         Self { body, status, frame: Bytes::new(), input: BytesMut::new(), transcoder, memory, backlog }
     }
 
@@ -52,13 +52,13 @@ impl Replies {
         self.transcoder.is_inside_message()
     }
 
-    /// The next message in JSON, or the next piece of a large one. None once the call has succeeded.
+    /// The next message in JSON, or the next chunk of a large one. None once the call has succeeded.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         if self.is_inside_message() {
             tokio::task::yield_now().await;
         }
         let mut json = Vec::new();
-        while json.len() < PIECE_BYTES {
+        while json.len() < CHUNK_BYTES {
             match self.transcoder.step(&mut self.input, &mut json)? {
                 Step::MessageEnded => break,
                 Step::NeedsInput if !self.read().await => return self.status.take().map_or(Ok(None), Err),
@@ -88,7 +88,7 @@ impl Replies {
                 Err(frame) => self.frame = frame.into_data().unwrap_or_default(),
             }
         }
-        self.input.extend_from_slice(&self.frame.split_to(self.frame.len().min(PIECE_BYTES)));
+        self.input.extend_from_slice(&self.frame.split_to(self.frame.len().min(CHUNK_BYTES)));
         true
     }
 }
@@ -126,7 +126,7 @@ impl http_body::Body for Lines {
             // An error gets a line of its own, also after half a message.
             let newline = if replies.is_inside_message() { "\n" } else { "" };
             self.next = matches!(outcome, Ok(Some(_))).then(|| -> Next { Box::pin(next(replies)) });
-            line = outcome.unwrap_or_else(|status| Some(format!("{newline}{}", json::refusal(&status, true)).into()));
+            line = outcome.unwrap_or_else(|status| Some(format!("{newline}{}", json::rejection(&status, true)).into()));
         }
         Poll::Ready(line.map(|line| Ok(Frame::data(line))))
     }

@@ -16,7 +16,7 @@ use conclave_state::{
 use http_body::Frame;
 use prost_reflect::MessageDescriptor;
 
-use super::{aside, json};
+use super::{json, offload};
 
 /// The requests of one call.
 ///
@@ -31,7 +31,7 @@ pub(super) struct Requests<B> {
     memory: Budget,
     backlog: Backlog,
     /// Maximum size of a value in bytes.
-    most: usize,
+    max_bytes: usize,
     of: MessageDescriptor,
     readers: Arc<Readers>,
 }
@@ -39,7 +39,7 @@ pub(super) struct Requests<B> {
 impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
     pub(super) fn new(
         body: B,
-        most: usize,
+        max_bytes: usize,
         memory: Budget,
         backlog: Backlog,
         of: MessageDescriptor,
@@ -54,7 +54,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
             held,
             memory,
             backlog,
-            most,
+            max_bytes,
             of,
             readers,
         }
@@ -69,7 +69,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
         }
         let Some(value) = value else { return Ok(None) };
         let of = self.of.clone();
-        aside(&self.readers, value.len(), move || json::read(&value, &of)).await?.map(Some)
+        offload(&self.readers, value.len(), move || json::read(&value, &of)).await?.map(Some)
     }
 
     async fn value(&mut self) -> Result<Option<BytesMut>, Status> {
@@ -81,7 +81,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
                 let rest = self.read.split();
                 return Ok((!rest.trim_ascii().is_empty()).then_some(rest));
             };
-            if self.read.len() + data.len() > self.most {
+            if self.read.len() + data.len() > self.max_bytes {
                 return Err(self.too_long().await);
             }
             self.held.grow_to(self.read.len() + data.len())?;
@@ -106,17 +106,17 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
         Ok(None)
     }
 
-    /// Discards about `most` further bytes before returning the error, because a client that is still writing would
+    /// Discards about `max` further bytes before returning the error, because a client that is still writing would
     /// miss the response.
     async fn too_long(&mut self) -> Status {
         let mut forgotten = 0;
-        while forgotten <= self.most
+        while forgotten <= self.max_bytes
             && let Ok(Some(data)) = self.data().await
         {
             forgotten += data.len();
         }
-        let most = self.most;
-        let text = format!("conclave: the body is larger than {most} bytes; send less or raise --max-request-bytes");
+        let max = self.max_bytes;
+        let text = format!("conclave: the body is larger than {max} bytes; send less or raise --max-request-bytes");
         Status::with(Code::ResourceExhausted, text)
     }
 }
@@ -125,7 +125,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Requests<B> {
 #[derive(Debug, Default)]
 pub(super) struct Scan {
     seen: usize,
-    begun: bool,
+    started: bool,
     depth: usize,
     quoted: bool,
     escaped: bool,
@@ -140,7 +140,7 @@ impl Scan {
             if self.is_last(byte) {
                 return Some(std::mem::take(self).seen);
             }
-            self.begun |= !byte.is_ascii_whitespace();
+            self.started |= !byte.is_ascii_whitespace();
         }
         None
     }
@@ -160,7 +160,7 @@ impl Scan {
                 return self.depth == 0;
             }
             // A number or a literal such as `null`.
-            _ => return self.begun && self.depth == 0 && byte.is_ascii_whitespace(),
+            _ => return self.started && self.depth == 0 && byte.is_ascii_whitespace(),
         }
         false
     }
@@ -220,8 +220,8 @@ mod tests {
             // As a whole and byte by byte.
             for step in [body.len(), 1] {
                 let (mut scan, mut rest, mut found) = (Scan::default(), BytesMut::new(), Vec::new());
-                for piece in body.as_bytes().chunks(step) {
-                    rest.extend_from_slice(piece);
+                for chunk in body.as_bytes().chunks(step) {
+                    rest.extend_from_slice(chunk);
                     while let Some(end) = scan.end(&rest) {
                         found.push(String::from_utf8(rest.split_to(end).to_vec()).expect("it was text"));
                     }

@@ -75,9 +75,9 @@ pub(super) struct Route {
     pub(super) method: Method,
     /// The method's gRPC path.
     pub(super) uri: Uri,
-    /// The request type. `answered` is the response type.
-    pub(super) asked: MessageDescriptor,
-    pub(super) answered: MessageDescriptor,
+    /// The request type. `response_type` is the response type.
+    pub(super) request_type: MessageDescriptor,
+    pub(super) response_type: MessageDescriptor,
 }
 
 impl Routes {
@@ -95,8 +95,8 @@ impl Routes {
                 path,
                 method: *method,
                 uri: uri.parse().expect("method names are valid in a URI"),
-                asked: described.input(),
-                answered: described.output(),
+                request_type: described.input(),
+                response_type: described.output(),
             }
         };
         Self(PATHS.iter().map(route).collect())

@@ -22,16 +22,16 @@ use crate::transport::framed;
 fn types(path: &str) -> (MessageDescriptor, MessageDescriptor) {
     static ROUTES: LazyLock<Routes> = LazyLock::new(Routes::load);
     let route = ROUTES.find(path).unwrap();
-    (route.asked.clone(), route.answered.clone())
+    (route.request_type.clone(), route.response_type.clone())
 }
 
-/// Reads a body with values of at most `most` bytes. Returns the messages and any error that followed them.
-fn messages(path: &str, body: &[u8], most: usize) -> (Vec<Bytes>, Result<(), Status>) {
+/// Reads a body with values of at most `max` bytes. Returns the messages and any error that followed them.
+fn messages(path: &str, body: &[u8], max: usize) -> (Vec<Bytes>, Result<(), Status>) {
     static READERS: LazyLock<Arc<Readers>> = LazyLock::new(|| Arc::new(Readers::start(1).unwrap()));
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let readers = Arc::clone(&READERS);
-    let body = Body::whole(body.to_vec());
-    let mut requests = Requests::new(body, most, Budget::unlimited(), Backlog::default(), types(path).0, readers);
+    let body = Body::full(body.to_vec());
+    let mut requests = Requests::new(body, max, Budget::unlimited(), Backlog::default(), types(path).0, readers);
     let mut messages = Vec::new();
     loop {
         match runtime.block_on(requests.next()) {
@@ -100,12 +100,12 @@ fn concatenated_json_values_form_a_stream() {
     for empty in ["", " \r\n"] {
         assert_eq!(messages(path, empty.as_bytes(), 100), (vec![], Ok(())));
     }
-    let (read, refused) = messages(path, b"{} {\"ID\": {}}", 100);
-    let refused = refused.unwrap_err();
-    assert_eq!((read, refused.code), (vec![renew(0)], Code::InvalidArgument));
-    assert!(refused.text.starts_with("etcdserverpb.LeaseKeepAliveRequest: ") && refused.text.contains("column"));
-    let (read, refused) = messages(path, b"{\"ID\": 1}", 8);
-    assert_eq!((read, refused.unwrap_err().code), (vec![], Code::ResourceExhausted));
+    let (read, rejected) = messages(path, b"{} {\"ID\": {}}", 100);
+    let rejected = rejected.unwrap_err();
+    assert_eq!((read, rejected.code), (vec![renew(0)], Code::InvalidArgument));
+    assert!(rejected.text.starts_with("etcdserverpb.LeaseKeepAliveRequest: ") && rejected.text.contains("column"));
+    let (read, rejected) = messages(path, b"{\"ID\": 1}", 8);
+    assert_eq!((read, rejected.unwrap_err().code), (vec![], Code::ResourceExhausted));
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn mutated_bodies_are_parsed_or_rejected() {
         ("/v3/cluster/member/add", r#"{"peerURLs": ["http://a:1"], "isLearner": true}"#),
     ];
     let mut random = ChaCha8Rng::seed_from_u64(7);
-    let (mut taken, mut refused) = (0, 0);
+    let (mut taken, mut rejected) = (0, 0);
     for (path, body) in bodies {
         for _ in 0..5000 {
             let mut body = body.as_bytes().to_vec();
@@ -169,12 +169,12 @@ fn mutated_bodies_are_parsed_or_rejected() {
                 Ok(()) => taken += 1,
                 Err(status) => {
                     assert_eq!(status.code, Code::InvalidArgument);
-                    refused += 1;
+                    rejected += 1;
                 }
             }
         }
     }
-    assert!(taken > 1000 && refused > 1000, "{taken} taken, {refused} refused");
+    assert!(taken > 1000 && rejected > 1000, "{taken} taken, {rejected} refused");
     let wide = format!("{{\"success\":[{}{{}}]}}", "{},".repeat(200_000));
     assert_eq!(read("/v3/kv/txn", &wide).unwrap_err().code, Code::ResourceExhausted);
     let deep = "{\"success\":[{\"request_txn\":".repeat(100_000);

@@ -26,7 +26,7 @@ pub(super) struct Transcoder {
 
 struct Object {
     of: MessageDescriptor,
-    left: usize,
+    remaining: usize,
     /// The number of the field that was written last, and whether its array is open.
     last: Option<(u32, bool)>,
 }
@@ -53,7 +53,7 @@ impl Transcoder {
             return Ok(self.byte_string(input, out));
         }
         let Some(object) = self.open.last_mut() else { return self.begin(input, out) };
-        if object.left == 0 {
+        if object.remaining == 0 {
             out.extend_from_slice(if matches!(object.last, Some((_, true))) { b"]}" } else { b"}" });
             self.open.pop();
             if self.open.is_empty() && self.streamed {
@@ -61,16 +61,16 @@ impl Transcoder {
             }
             return Ok(if self.open.is_empty() { Step::MessageEnded } else { Step::Continues });
         }
-        let available = &input[..input.len().min(object.left)];
+        let available = &input[..input.len().min(object.remaining)];
         let Some((number, head, mut length)) = field_at(available) else { return Ok(Step::NeedsInput) };
-        let field = object.of.get_field(number).filter(|_| length <= object.left).ok_or_else(malformed)?;
+        let field = object.of.get_field(number).filter(|_| length <= object.remaining).ok_or_else(malformed)?;
         if length - head > self.batch_bytes && matches!(field.kind(), Kind::Message(_) | Kind::Bytes) {
             object.begin_value(&field, out);
-            object.left -= length;
+            object.remaining -= length;
             input.advance(head);
             if let Kind::Message(of) = field.kind() {
                 out.push(b'{');
-                self.open.push(Object { of, left: length - head, last: None });
+                self.open.push(Object { of, remaining: length - head, last: None });
             } else {
                 out.push(b'"');
                 self.bytes_left = length - head;
@@ -86,7 +86,7 @@ impl Transcoder {
         {
             length += more;
         }
-        object.left -= length;
+        object.remaining -= length;
         // This gives `{"name":VALUE}`, `{"name":[VALUES]}`, or `{}` for a default value.
         let alone = json::write(input.split_to(length).freeze(), &object.of, false)?;
         let brackets = usize::from(field.is_list());
@@ -107,7 +107,7 @@ impl Transcoder {
                 out.extend_from_slice(json::RESULT_BEGIN.as_bytes());
             }
             out.push(b'{');
-            self.open.push(Object { of: self.of.clone(), left: length, last: None });
+            self.open.push(Object { of: self.of.clone(), remaining: length, last: None });
             return Ok(Step::Continues);
         }
         if input.len() < PREFIX + length {
@@ -119,9 +119,9 @@ impl Transcoder {
     }
 
     fn byte_string(&mut self, input: &mut BytesMut, out: &mut Vec<u8>) -> Step {
-        let most = input.len().min(self.batch_bytes);
+        let max = input.len().min(self.batch_bytes);
         // Only the last part may need padding.
-        let length = if self.bytes_left <= most { self.bytes_left } else { most - most % 3 };
+        let length = if self.bytes_left <= max { self.bytes_left } else { max - max % 3 };
         out.extend_from_slice(BASE64_STANDARD.encode(input.split_to(length)).as_bytes());
         self.bytes_left -= length;
         if self.bytes_left == 0 {
@@ -192,14 +192,14 @@ mod tests {
         let inner =
             txn(vec![Response::ResponsePut(pb::PutResponse::default()), Response::ResponseRange(range.clone())]);
         let message = framed(&txn(vec![Response::ResponseRange(range), Response::ResponseTxn(inner)]));
-        let of = Routes::load().find("/v3/kv/txn").expect("a route").answered.clone();
-        for (batch, piece, streamed) in
+        let of = Routes::load().find("/v3/kv/txn").expect("a route").response_type.clone();
+        for (batch, chunk, streamed) in
             [(3, 1, true), (10, 7, false), (100, 999, true), (2000, 1, false), (9999, 5, true)]
         {
             let mut transcoder = Transcoder::new(of.clone(), streamed, batch);
             let (mut input, mut out) = (BytesMut::new(), Vec::new());
-            for piece in message.repeat(2).chunks(piece) {
-                input.extend_from_slice(piece);
+            for chunk in message.repeat(2).chunks(chunk) {
+                input.extend_from_slice(chunk);
                 while transcoder.step(&mut input, &mut out).expect("valid") != Step::NeedsInput {}
                 assert!(input.len() < batch + 16);
             }

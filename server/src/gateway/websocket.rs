@@ -44,8 +44,8 @@ pub struct Upgrade(Arc<Mutex<Option<DuplexStream>>>);
 
 impl Upgrade {
     fn begin(&self) -> DuplexStream {
-        let (here, there) = tokio::io::duplex(BUFFER);
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(there);
+        let (here, remote) = tokio::io::duplex(BUFFER);
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(remote);
         here
     }
 
@@ -57,7 +57,7 @@ impl Upgrade {
 }
 
 /// Whether a request asks for a WebSocket.
-pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
+pub(super) fn is_requested(headers: &HeaderMap) -> bool {
     let has = |name: header::HeaderName, token: &str| {
         let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
         values.flat_map(|value| value.split(',')).any(|one| one.trim().eq_ignore_ascii_case(token))
@@ -67,11 +67,11 @@ pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
 
 /// Responds to the upgrade request and spawns the WebSocket task.
 pub(super) fn begin(gateway: &Gateway, parts: &Parts) -> Response<Body> {
-    let asked = Request::from_parts(parts.clone(), ());
+    let request = Request::from_parts(parts.clone(), ());
     let (Ok(mut response), Some(upgrade)) =
-        (create_response_with_body(&asked, Body::empty), parts.extensions.get::<Upgrade>())
+        (create_response_with_body(&request, Body::empty), parts.extensions.get::<Upgrade>())
     else {
-        return refuse(&parts.method);
+        return reject(&parts.method);
     };
     let mut head = parts.clone();
     head.method = Method::POST;
@@ -87,9 +87,9 @@ pub(super) fn begin(gateway: &Gateway, parts: &Parts) -> Response<Body> {
 }
 
 /// Rejects an invalid upgrade as etcd does.
-fn refuse(method: &Method) -> Response<Body> {
+fn reject(method: &Method) -> Response<Body> {
     let status = if method == Method::GET { StatusCode::BAD_REQUEST } else { StatusCode::METHOD_NOT_ALLOWED };
-    let mut response = Response::new(Body::whole(format!("{}\n", status.canonical_reason().unwrap_or_default())));
+    let mut response = Response::new(Body::full(format!("{}\n", status.canonical_reason().unwrap_or_default())));
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
@@ -99,18 +99,18 @@ fn refuse(method: &Method) -> Response<Body> {
 
 /// Serves the WebSocket until the call ends or the client disconnects.
 async fn serve(gateway: Gateway, head: Parts, stream: DuplexStream) {
-    let most = Some(gateway.longest_request());
+    let max = Some(gateway.max_request_bytes());
     let config = WebSocketConfig::default().read_buffer_size(BUFFER).write_buffer_size(0);
-    let config = config.max_message_size(most).max_frame_size(most);
+    let config = config.max_message_size(max).max_frame_size(max);
     let mut socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await;
-    let (asking, asked) = mpsc::channel(1);
-    let (answering, mut answered) = mpsc::channel(1);
-    let mut call = pin!(call(&gateway, &head, Pieces { from: asked, ends_line: false }, answering));
-    let (mut is_under_way, mut waits) = (true, None);
+    let (request, request_rx) = mpsc::channel(1);
+    let (response_tx, mut response_rx) = mpsc::channel(1);
+    let mut call = pin!(call(&gateway, &head, Chunks { from: request_rx, ends_line: false }, response_tx));
+    let (mut is_in_progress, mut waits) = (true, None);
     loop {
         tokio::select! {
-            () = &mut call, if is_under_way => is_under_way = false,
-            line = answered.recv() => match line {
+            () = &mut call, if is_in_progress => is_in_progress = false,
+            line = response_rx.recv() => match line {
                 Some(line) => if socket.send(Message::Frame(line)).await.is_err() { return },
                 None => break,
             },
@@ -121,8 +121,8 @@ async fn serve(gateway: Gateway, head: Parts, stream: DuplexStream) {
                 Some(Err(_)) | None => return,
             },
             // The receiver is dropped once the call needs no more input.
-            room = asking.reserve(), if waits.is_some() => if let (Ok(room), Some(piece)) = (room, waits.take()) {
-                room.send(piece);
+            capacity = request.reserve(), if waits.is_some() => if let (Ok(capacity), Some(chunk)) = (capacity, waits.take()) {
+                capacity.send(chunk);
             },
         }
     }
@@ -130,32 +130,32 @@ async fn serve(gateway: Gateway, head: Parts, stream: DuplexStream) {
 }
 
 /// Sends each line of the response as one message, a large one in fragments.
-async fn call(gateway: &Gateway, head: &Parts, pieces: Pieces, answering: mpsc::Sender<Fragment>) {
-    let mut body = gateway.answer(head, pieces).await.into_body();
+async fn call(gateway: &Gateway, head: &Parts, chunks: Chunks, response_tx: mpsc::Sender<Fragment>) {
+    let mut body = gateway.respond(head, chunks).await.into_body();
     let mut kind = Data::Text;
     while let Some(Ok(frame)) = std::future::poll_fn(|cx| http_body::Body::poll_frame(Pin::new(&mut body), cx)).await {
-        let Ok(piece) = frame.into_data() else { continue };
-        let ends_line = piece.ends_with(b"\n");
+        let Ok(chunk) = frame.into_data() else { continue };
+        let ends_line = chunk.ends_with(b"\n");
         let is_final = ends_line || http_body::Body::is_end_stream(&body);
         let fragment =
-            Fragment::message(piece.slice(..piece.len() - usize::from(ends_line)), OpCode::Data(kind), is_final);
+            Fragment::message(chunk.slice(..chunk.len() - usize::from(ends_line)), OpCode::Data(kind), is_final);
         kind = if is_final { Data::Text } else { Data::Continue };
-        if answering.send(fragment).await.is_err() {
+        if response_tx.send(fragment).await.is_err() {
             return;
         }
     }
     if kind == Data::Continue {
-        let _ = answering.send(Fragment::message(Bytes::new(), OpCode::Data(kind), true)).await;
+        let _ = response_tx.send(Fragment::message(Bytes::new(), OpCode::Data(kind), true)).await;
     }
 }
 
 /// The client's messages as a request body, one per line.
-struct Pieces {
+struct Chunks {
     from: mpsc::Receiver<Bytes>,
     ends_line: bool,
 }
 
-impl http_body::Body for Pieces {
+impl http_body::Body for Chunks {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -163,8 +163,8 @@ impl http_body::Body for Pieces {
         if std::mem::take(&mut self.ends_line) {
             return Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(b"\n")))));
         }
-        let piece = std::task::ready!(self.from.poll_recv(cx));
-        self.ends_line = piece.is_some();
-        Poll::Ready(piece.map(|piece| Ok(Frame::data(piece))))
+        let chunk = std::task::ready!(self.from.poll_recv(cx));
+        self.ends_line = chunk.is_some();
+        Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))
     }
 }

@@ -19,24 +19,28 @@ pub struct Access {
 }
 
 impl Access {
-    /// Runs `answer` only if the request is allowed, and adds the CORS headers.
-    pub async fn give<T: From<Bytes>>(&self, parts: &Parts, answer: impl Future<Output = Response<T>>) -> Response<T> {
-        let mut answer = match self.answer(parts) {
-            Some(refused) if refused.status() == StatusCode::MISDIRECTED_REQUEST => return refused.map(T::from),
+    /// Runs `response` only if the request is allowed, and adds the CORS headers.
+    pub async fn serve<T: From<Bytes>>(
+        &self,
+        parts: &Parts,
+        response: impl Future<Output = Response<T>>,
+    ) -> Response<T> {
+        let mut response = match self.respond(parts) {
+            Some(rejected) if rejected.status() == StatusCode::MISDIRECTED_REQUEST => return rejected.map(T::from),
             Some(instead) => instead.map(T::from),
-            None => answer.await,
+            None => response.await,
         };
-        self.mark(parts.headers.get(header::ORIGIN), answer.headers_mut());
-        answer
+        self.add_cors_headers(parts.headers.get(header::ORIGIN), response.headers_mut());
+        response
     }
 
     /// Returns the response for a rejected or preflight request.
-    fn answer(&self, Parts { method, uri, headers, extensions, .. }: &Parts) -> Option<Response<Bytes>> {
+    fn respond(&self, Parts { method, uri, headers, extensions, .. }: &Parts) -> Option<Response<Bytes>> {
         let host = headers.get(header::HOST).map(|host| String::from_utf8_lossy(host.as_bytes()).into_owned());
         let host = host.or_else(|| uri.authority().map(ToString::to_string)).unwrap_or_default();
         let host = without_port(&host);
         // With TLS, the certificate already restricts the host names.
-        let plain_text = extensions.get::<tls::Shown>().is_none();
+        let plain_text = extensions.get::<tls::PresentedCertificate>().is_none();
         if plain_text && !self.hosts.is_empty() && !self.hosts.contains(host) {
             tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
             return Some(plain(StatusCode::MISDIRECTED_REQUEST, unknown_host(host)));
@@ -57,17 +61,17 @@ impl Access {
     }
 
     /// Adds the CORS headers if the origin is allowed.
-    fn mark(&self, origin: Option<&HeaderValue>, answer: &mut HeaderMap) {
+    fn add_cors_headers(&self, origin: Option<&HeaderValue>, response: &mut HeaderMap) {
         let origin = match origin {
             _ if self.origins.is_empty() => HeaderValue::from_static("*"),
             Some(origin) if self.lists(origin) => origin.clone(),
             _ => return,
         };
-        answer.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        response.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
-        answer.insert(header::ACCESS_CONTROL_ALLOW_METHODS, methods);
+        response.insert(header::ACCESS_CONTROL_ALLOW_METHODS, methods);
         let headers = HeaderValue::from_static("accept, content-type, authorization");
-        answer.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, headers);
+        response.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, headers);
     }
 }
 

@@ -90,7 +90,7 @@ fn calls(text: &mut Text, shared: &Shared) {
 
 /// Only with `--metrics=extensive`, as in etcd: a dozen series for each method.
 fn handling(text: &mut Text, shared: &Shared) {
-    let mut begun = false;
+    let mut started = false;
     for (number, method) in shared.methods.iter().enumerate() {
         let mut total = ([0; HANDLING_MS.len() + 1], 0);
         for (counts, sum_us) in shared.calls.iter().filter_map(|calls| calls.read_times(number)) {
@@ -101,7 +101,7 @@ fn handling(text: &mut Text, shared: &Shared) {
         if total.0.iter().all(|count| *count == 0) {
             continue;
         }
-        if !std::mem::replace(&mut begun, true) {
+        if !std::mem::replace(&mut started, true) {
             let help = "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server.";
             text.family("grpc_server_handling_seconds", Kind::Histogram, help);
         }

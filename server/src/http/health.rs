@@ -75,7 +75,7 @@ impl Http {
             let counts = &self.shared.health.probes[number];
             let obstacle = self.handle.readiness().get().obstacle().filter(|_| probe.kind == "readyz");
             let checked = match (obstacle, probe.check) {
-                (Some(why), Check::SerializableRead | Check::LinearizableRead) => Err(why.to_owned()),
+                (Some(reason), Check::SerializableRead | Check::LinearizableRead) => Err(reason.to_owned()),
                 _ => self.check(probe.check).await,
             };
             match checked {
@@ -84,11 +84,11 @@ impl Http {
                     counts.healthy.store(1, Relaxed);
                     report.push_str(&format!("[+]{} ok\n", probe.name));
                 }
-                Err(why) => {
+                Err(reason) => {
                     counts.error.fetch_add(1, Relaxed);
                     counts.healthy.store(0, Relaxed);
                     failed = true;
-                    report.push_str(&format!("[-]{} failed: {why}\n", probe.name));
+                    report.push_str(&format!("[-]{} failed: {reason}\n", probe.name));
                 }
             }
         }
@@ -136,9 +136,9 @@ impl Http {
             Some(alarm)
         } else if !serializable && self.handle.status().leader.is_none() {
             Some("RAFT NO LEADER".to_owned())
-        } else if let Some(why) = self.handle.readiness().get().obstacle().filter(|_| !serializable) {
+        } else if let Some(cause) = self.handle.readiness().get().obstacle().filter(|_| !serializable) {
             // The serializable form is used as a liveness probe.
-            Some(why.to_owned())
+            Some(cause.to_owned())
         } else {
             self.read(serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
         };

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use conclave_net::tls::{Certificates, Loaded};
 use conclave_node::{
     handle::Handle,
-    metrics::{self, Audited, Checked, Kind, Missing, Text},
+    metrics::{self, AuditCounters, CheckCounters, DropReason, Kind, Text},
     runtime::stats::{BUCKETS_US, ROUND_TRIPS_US, Traffic},
 };
 use conclave_replica::throttle::WorkClass;
@@ -77,7 +77,7 @@ fn member(text: &mut Text, handle: &Handle) {
     text.family("etcd_server_version", Kind::Gauge, "Which version is running. 1 for 'server_version' label.");
     text.sample(&[("server_version", &version::ETCD.to_string())], 1);
     text.family("etcd_cluster_version", Kind::Gauge, "Which version is running. 1 for 'cluster_version' label.");
-    let agreed = handle.agreed();
+    let agreed = handle.agreed_versions();
     if let Some(Version { major, minor, .. }) = agreed.cluster {
         text.sample(&[("cluster_version", &format!("{major}.{minor}"))], 1);
     }
@@ -103,7 +103,7 @@ fn integrity(text: &mut Text, handle: &Handle) {
     one("conclave_scrubs_total", Kind::Counter, "Checksum scans of the log and the store.", &stats.scrubs);
     one("conclave_data_damaged", Kind::Gauge, "1 if the last scrub found unrepaired corruption.", &stats.damaged);
     let help = "Leadership transfers that this member made because its disk was slow.";
-    one("conclave_slow_disk_hand_overs_total", Kind::Counter, help, &stats.slow_disk_hand_overs);
+    one("conclave_slow_disk_hand_overs_total", Kind::Counter, help, &stats.slow_disk_transfers);
 }
 
 fn throttle(text: &mut Text, handle: &Handle) {
@@ -138,7 +138,7 @@ fn consensus(text: &mut Text, handle: &Handle) {
         "The total number of leader heartbeat send failures (likely overloaded from slow disk).",
         &stats.late_heartbeats,
     );
-    counter("conclave_peer_messages_refused_total", "Invalid messages received from peers.", &stats.messages_refused);
+    counter("conclave_peer_messages_refused_total", "Invalid messages received from peers.", &stats.messages_rejected);
     counter(
         "conclave_peer_messages_dropped_total",
         "Messages for other members that were dropped before they were sent.",
@@ -147,7 +147,7 @@ fn consensus(text: &mut Text, handle: &Handle) {
     counter(
         "conclave_archives_installed_total",
         "Snapshots received from a leader and installed.",
-        &stats.archives_installed,
+        &stats.snapshots_installed,
     );
     counter("etcd_debugging_server_lease_expired_total", "The total number of expired leases.", &stats.leases_expired);
     let pending = handle.proposals_pending();
@@ -260,7 +260,7 @@ fn store(text: &mut Text, handle: &Handle, shared: &Shared) {
         shared.memory.total() as u64,
     );
     gauge("conclave_disk_free_bytes", "Free bytes on the data directory's file system.", space.free);
-    gauge("conclave_disk_scarce", "Whether this member is low on disk space (1) or not (0).", space.scarce.into());
+    gauge("conclave_disk_scarce", "Whether this member is low on disk space (1) or not (0).", space.is_low.into());
     gauge("conclave_disk_total_bytes", "Size of the file system of the data directory.", space.total);
     text.single(
         "etcd_debugging_mvcc_current_revision",
@@ -322,27 +322,27 @@ fn health(text: &mut Text, checks: &Checks) {
 
 /// Writes the expiry of the certificates that this member presents. CA expiry is left to the CA's owner.
 fn certificates(text: &mut Text, certificates: &Certificates) {
-    let shown: Vec<_> = certificates.loaded().into_iter().filter(|one| !one.certificate.is_authority).collect();
-    if shown.is_empty() {
+    let cert: Vec<_> = certificates.loaded().into_iter().filter(|one| !one.certificate.is_ca).collect();
+    if cert.is_empty() {
         return;
     }
     let help = "Expiry of the certificate in use, in Unix seconds. The door label names the listener.";
     text.family("conclave_tls_certificate_not_after_seconds", Kind::Gauge, help);
-    for Loaded { door, certificate, .. } in shown {
-        text.sample(&[("door", door)], certificate.not_after);
+    for Loaded { listener, certificate, .. } in cert {
+        text.sample(&[("door", listener)], certificate.not_after);
     }
 }
 
-fn audited(text: &mut Text, counts: &Audited) {
+fn audited(text: &mut Text, counts: &AuditCounters) {
     let help = "Lines written to the audit log.";
     text.single("conclave_audit_lines_total", Kind::Counter, help, counts.read_written());
     text.family("conclave_audit_lines_missing_total", Kind::Counter, "Audit log lines dropped, by reason.");
-    for ((_, why), count) in Missing::ALL.iter().zip(counts.read_missing()) {
-        text.sample(&[("reason", why)], count);
+    for ((_, reason), count) in DropReason::ALL.iter().zip(counts.read_missing()) {
+        text.sample(&[("reason", reason)], count);
     }
 }
 
-fn checked(text: &mut Text, counts: &Checked) {
+fn checked(text: &mut Text, counts: &CheckCounters) {
     let [running, passed, failed] = counts.read();
     text.single("conclave_health_checks", Kind::Gauge, "Service instances that this member probes.", running);
     let help = "Probes of service instances, by result.";

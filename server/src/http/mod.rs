@@ -34,7 +34,7 @@ use bytes::Bytes;
 use conclave_net::tls::Certificates;
 use conclave_node::{
     handle::Handle,
-    metrics::{Audited, Calls, Checked},
+    metrics::{AuditCounters, Calls, CheckCounters},
 };
 use conclave_state::{error::Error, mvcc, version};
 use conclave_storage::types::Revision;
@@ -63,9 +63,9 @@ pub struct Shared {
     /// Held while computing a hash for another member.
     pub hashing: tokio::sync::Mutex<()>,
     /// The audit log's counters, if it is enabled.
-    pub audited: Option<Arc<Audited>>,
+    pub audited: Option<Arc<AuditCounters>>,
     /// The counters of service health checks, if they are enabled.
-    pub checked: Option<Arc<Checked>>,
+    pub checked: Option<Arc<CheckCounters>>,
 }
 
 /// Results of health checks, for `/metrics`.
@@ -84,7 +84,7 @@ pub struct Http {
 
 /// Which endpoints a listener has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Face {
+pub enum EndpointSet {
     /// The client port, subject to the origin and host checks.
     Client,
     /// A client port without HTTP endpoints, used when HTTP has its own port.
@@ -101,10 +101,10 @@ impl Http {
     }
 
     /// Handles a request, ignoring its body.
-    pub async fn call<B>(&self, face: Face, request: Request<B>) -> Response<Bytes> {
+    pub async fn call<B>(&self, endpoint_set: EndpointSet, request: Request<B>) -> Response<Bytes> {
         let (parts, _) = request.into_parts();
-        let answer = self.answer(face, &parts);
-        if face == Face::Client { self.access().give(&parts, answer).await } else { answer.await }
+        let response = self.respond(endpoint_set, &parts);
+        if endpoint_set == EndpointSet::Client { self.access().serve(&parts, response).await } else { response.await }
     }
 
     /// Returns the origin and host checks for all HTTP on the client port.
@@ -113,10 +113,10 @@ impl Http {
         &self.shared.access
     }
 
-    async fn answer(&self, face: Face, parts: &Parts) -> Response<Bytes> {
+    async fn respond(&self, endpoint_set: EndpointSet, parts: &Parts) -> Response<Bytes> {
         let path = parts.uri.path();
         let query = parts.uri.query().unwrap_or("");
-        let Some(page) = pages::find(face, path, self.shared.profiles) else { return not_found() };
+        let Some(page) = pages::find(endpoint_set, path, self.shared.profiles) else { return not_found() };
         if parts.method != Method::GET {
             return not_allowed();
         }
@@ -135,13 +135,13 @@ impl Http {
     }
 
     fn version(&self) -> Response<Bytes> {
-        let decided = self.handle.agreed().cluster.map(|version| version.to_string());
-        let shown = |otherwise| decided.as_deref().unwrap_or(otherwise);
+        let decided = self.handle.agreed_versions().cluster.map(|version| version.to_string());
+        let displayed = |otherwise| decided.as_deref().unwrap_or(otherwise);
         let body = format!(
             "{{\"etcdserver\":\"{}\",\"etcdcluster\":\"{}\",\"storage\":\"{}\"}}",
             version::ETCD,
-            shown("not_decided"),
-            shown("unknown"),
+            displayed("not_decided"),
+            displayed("unknown"),
         );
         reply(StatusCode::OK, "application/json", body)
     }

@@ -3,7 +3,7 @@
 //! Routing uses only this table, so no endpoint is exposed by accident. `docs/etcd-compatibility.md` has a row for each
 //! (`tests::every_page_is_documented`).
 
-use super::{Face, health::Selection, profile};
+use super::{EndpointSet, health::Selection, profile};
 
 /// An endpoint's access rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,7 +11,7 @@ enum Open {
     /// No authentication: probes, scrapers and peers have no user identity.
     ToAll,
     /// The same, but only with `--enable-pprof`.
-    IfAsked,
+    IfEnabled,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,34 +30,34 @@ pub(super) struct Page {
     pub(super) kind: Kind,
     /// The path, or the prefix if the endpoint has subpaths.
     pub(super) path: &'static str,
-    faces: &'static [Face],
+    endpoint_sets: &'static [EndpointSet],
     open: Open,
 }
 
-const CLIENTS: &[Face] = &[Face::Client, Face::Metrics];
+const CLIENTS: &[EndpointSet] = &[EndpointSet::Client, EndpointSet::Metrics];
 
 pub(super) const PAGES: [Page; 8] = [
-    page(Kind::Version, "/version", &[Face::Client, Face::Metrics, Face::Peer]),
+    page(Kind::Version, "/version", &[EndpointSet::Client, EndpointSet::Metrics, EndpointSet::Peer]),
     page(Kind::Health, "/health", CLIENTS),
     page(Kind::Probe, "/livez", CLIENTS),
     page(Kind::Probe, "/readyz", CLIENTS),
     page(Kind::Metrics, "/metrics", CLIENTS),
-    page(Kind::Variables, "/debug/vars", &[Face::Client]),
-    page(Kind::HashKv, "/members/hashkv", &[Face::Peer]),
-    Page { open: Open::IfAsked, ..page(Kind::Profile, profile::PREFIX, &[Face::Client]) },
+    page(Kind::Variables, "/debug/vars", &[EndpointSet::Client]),
+    page(Kind::HashKv, "/members/hashkv", &[EndpointSet::Peer]),
+    Page { open: Open::IfEnabled, ..page(Kind::Profile, profile::PREFIX, &[EndpointSet::Client]) },
 ];
 
-const fn page(kind: Kind, path: &'static str, faces: &'static [Face]) -> Page {
-    Page { kind, path, faces, open: Open::ToAll }
+const fn page(kind: Kind, path: &'static str, endpoint_sets: &'static [EndpointSet]) -> Page {
+    Page { kind, path, endpoint_sets, open: Open::ToAll }
 }
 
 /// Returns the endpoint at `path`, if this listener serves it.
-pub(super) fn find(face: Face, path: &str, profiles: bool) -> Option<&'static Page> {
-    let is_there = |page: &&Page| match page.kind {
+pub(super) fn find(endpoint_set: EndpointSet, path: &str, profiles: bool) -> Option<&'static Page> {
+    let is_present = |page: &&Page| match page.kind {
         Kind::Probe => path.starts_with(page.path) && Selection::parse(&path[1..]).is_some(),
         Kind::Profile => path.starts_with(page.path),
         _ => path == page.path,
     };
-    let is_open = |page: &&Page| page.faces.contains(&face) && (page.open == Open::ToAll || profiles);
-    PAGES.iter().filter(is_there).find(is_open)
+    let is_open = |page: &&Page| page.endpoint_sets.contains(&endpoint_set) && (page.open == Open::ToAll || profiles);
+    PAGES.iter().filter(is_present).find(is_open)
 }

@@ -16,13 +16,13 @@ use flate2::{Compression, write::GzEncoder};
 use http::{Response, StatusCode};
 use prost::Message;
 
-use super::{health, not_found, plain, reply, variables::start_line};
+use super::{health, not_found, plain, reply, variables::command_line};
 
 pub(super) const PREFIX: &str = "/debug/pprof/";
 
 /// The default duration, as in Go, and a generous maximum.
-const USUAL_SECONDS: u64 = 30;
-const MOST_SECONDS: u64 = 3_600;
+const DEFAULT_SECONDS: u64 = 30;
+const MAX_SECONDS: u64 = 3_600;
 
 pub(super) async fn profile(path: &str, query: &str) -> Response<Bytes> {
     match path.strip_prefix(PREFIX) {
@@ -32,7 +32,7 @@ pub(super) async fn profile(path: &str, query: &str) -> Response<Bytes> {
              pprof\n/debug/pprof/threads              total CPU time of each \
              thread\n/debug/pprof/cmdline              the command line\n",
         ),
-        Some("cmdline") => plain(StatusCode::OK, start_line().join("\0")),
+        Some("cmdline") => plain(StatusCode::OK, command_line().join("\0")),
         Some("threads") => {
             let mut threads: Vec<_> = cpu_by_thread().into_iter().collect();
             threads.sort_by_key(|(_, spent)| std::cmp::Reverse(*spent));
@@ -42,11 +42,11 @@ pub(super) async fn profile(path: &str, query: &str) -> Response<Bytes> {
         }
         Some("profile") => {
             let seconds = match health::values(query, "seconds").next() {
-                None => Some(USUAL_SECONDS),
-                Some(text) => text.parse().ok().filter(|seconds| (1..=MOST_SECONDS).contains(seconds)),
+                None => Some(DEFAULT_SECONDS),
+                Some(text) => text.parse().ok().filter(|seconds| (1..=MAX_SECONDS).contains(seconds)),
             };
             let Some(seconds) = seconds else {
-                return plain(StatusCode::BAD_REQUEST, format!("seconds must be from 1 to {MOST_SECONDS}\n"));
+                return plain(StatusCode::BAD_REQUEST, format!("seconds must be from 1 to {MAX_SECONDS}\n"));
             };
             let before = cpu_by_thread();
             tokio::time::sleep(Duration::from_secs(seconds)).await;
@@ -153,9 +153,9 @@ fn encode(spent: &BTreeMap<String, Duration>, over: Duration) -> Vec<u8> {
         ..proto::Profile::default()
     };
     for (id, (name, spent)) in (1..).zip(spent) {
-        let place = i64::try_from(profile.string_table.len()).expect("there are few threads");
+        let index = i64::try_from(profile.string_table.len()).expect("there are few threads");
         profile.string_table.push(name.clone());
-        profile.function.push(proto::Function { id, name: place });
+        profile.function.push(proto::Function { id, name: index });
         profile.location.push(proto::Location { id, line: vec![proto::Line { function_id: id }] });
         profile.sample.push(proto::Sample { location_id: vec![id], value: vec![nanoseconds(*spent)] });
     }
@@ -175,8 +175,8 @@ mod tests {
     fn a_busy_thread_appears_in_the_profile() {
         let before = cpu_by_thread();
         let worked = std::thread::Builder::new().name("busy-bee".to_owned()).spawn(|| {
-            let begun = std::time::Instant::now();
-            while begun.elapsed() < Duration::from_millis(50) {}
+            let started = std::time::Instant::now();
+            while started.elapsed() < Duration::from_millis(50) {}
             cpu_by_thread()
         });
         let after = worked.unwrap().join().unwrap();

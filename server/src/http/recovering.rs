@@ -11,7 +11,7 @@ use conclave_node::{
 use conclave_state::version;
 use http::{Method, Request, Response, StatusCode};
 
-use super::{Face, health::Selection, not_allowed, not_found, plain, reply};
+use super::{EndpointSet, health::Selection, not_allowed, not_found, plain, reply};
 
 /// The HTTP handler of a recovering member.
 #[derive(Clone)]
@@ -26,12 +26,12 @@ impl Recovering {
     }
 
     #[must_use]
-    pub fn call<B>(&self, face: Face, request: &Request<B>) -> Response<Bytes> {
+    pub fn call<B>(&self, endpoint_set: EndpointSet, request: &Request<B>) -> Response<Bytes> {
         let path = request.uri().path();
         let probe = path.strip_prefix('/').unwrap_or("");
         let selection = Selection::parse(probe);
         let for_clients = selection.is_some() || matches!(path, "/health" | "/metrics");
-        if path != "/version" && !(for_clients && face == Face::Client) {
+        if path != "/version" && !(for_clients && endpoint_set == EndpointSet::Client) {
             return not_found();
         }
         if request.method() != Method::GET {

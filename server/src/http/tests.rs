@@ -9,7 +9,7 @@ use conclave_node::{
 use conclave_storage::engine::EngineOptions;
 use http::{Method, Request, Response, StatusCode};
 
-use super::{Access, Checks, Face, Http, MethodLabels, Shared, health::Selection};
+use super::{Access, Checks, EndpointSet, Http, MethodLabels, Shared, health::Selection};
 
 #[test]
 fn probe_paths_are_parsed() {
@@ -49,7 +49,7 @@ fn on_a_member(test: impl AsyncFnOnce(&Http)) {
         let http = Http::new(node.handle(), Arc::new(shared));
         // A linearizable read waits until there is a leader.
         http.read(false).await.unwrap();
-        while http.handle.agreed().cluster.is_none() {
+        while http.handle.agreed_versions().cluster.is_none() {
             tokio::task::yield_now().await;
         }
         test(&http).await;
@@ -58,12 +58,12 @@ fn on_a_member(test: impl AsyncFnOnce(&Http)) {
     node.stop();
 }
 
-async fn ask(http: &Http, method: Method, face: Face, path: &str) -> Response<Bytes> {
-    http.call(face, Request::builder().method(method).uri(path).body(()).unwrap()).await
+async fn send_request(http: &Http, method: Method, endpoint_set: EndpointSet, path: &str) -> Response<Bytes> {
+    http.call(endpoint_set, Request::builder().method(method).uri(path).body(()).unwrap()).await
 }
 
 async fn get(http: &Http, path: &str) -> (u16, String) {
-    let response = ask(http, Method::GET, Face::Client, path).await;
+    let response = send_request(http, Method::GET, EndpointSet::Client, path).await;
     (response.status().as_u16(), String::from_utf8(response.into_body().to_vec()).unwrap())
 }
 
@@ -85,7 +85,7 @@ fn response_bodies_match_etcd() {
         assert_eq!(get(http, but_one).await, ok("[+]data_corruption ok\n[+]serializable_read ok\nok\n"));
         assert_eq!(get(http, "/readyz/foo").await, (404, "404 page not found\n".to_owned()));
         assert_eq!(get(http, "/v3/kv/range").await.0, 404);
-        assert_eq!(get(http, "/debug/pprof/cmdline").await.0, 404, "nobody asked for profiles");
+        assert_eq!(get(http, "/debug/pprof/cmdline").await.0, 404, "profiling is not enabled");
         let (status, variables) = get(http, "/debug/vars").await;
         let variables: serde_json::Value = serde_json::from_str(&variables).unwrap();
         assert_eq!((status, &variables["raft.status"]["raftState"]), (200, &"StateLeader".into()), "{variables}");
@@ -104,29 +104,29 @@ fn every_page_is_documented() {
 fn only_get_is_allowed() {
     on_a_member(async |http| {
         for path in ["/version", "/health", "/livez", "/readyz/non_learner", "/metrics", "/debug/vars"] {
-            let response = ask(http, Method::POST, Face::Client, path).await;
+            let response = send_request(http, Method::POST, EndpointSet::Client, path).await;
             assert_eq!(response.status(), StatusCode::METHOD_NOT_ALLOWED, "{path}");
             assert_eq!(response.headers()["allow"], "GET");
         }
         // The peer port serves the version but no health checks.
-        assert_eq!(ask(http, Method::GET, Face::Peer, "/version").await.status(), StatusCode::OK);
-        assert_eq!(ask(http, Method::GET, Face::Peer, "/health").await.status(), StatusCode::NOT_FOUND);
+        assert_eq!(send_request(http, Method::GET, EndpointSet::Peer, "/version").await.status(), StatusCode::OK);
+        assert_eq!(send_request(http, Method::GET, EndpointSet::Peer, "/health").await.status(), StatusCode::NOT_FOUND);
     });
 }
 
 #[test]
 fn host_and_origin_allowlists_are_enforced() {
     on_a_member(async |http| {
-        let ask = async |http: &Http, method, host: &str, origin: &str, face| {
+        let send = async |http: &Http, method, host: &str, origin: &str, endpoint_set| {
             let request =
                 Request::builder().method(method).uri("/version").header("host", host).header("origin", origin);
-            let answer = http.call(face, request.body(()).unwrap()).await;
-            let allowed = answer.headers().get("access-control-allow-origin");
-            (answer.status().as_u16(), allowed.map(|origin| origin.to_str().unwrap().to_owned()))
+            let response = http.call(endpoint_set, request.body(()).unwrap()).await;
+            let allowed = response.headers().get("access-control-allow-origin");
+            (response.status().as_u16(), allowed.map(|origin| origin.to_str().unwrap().to_owned()))
         };
         let any = Some("*".to_owned());
-        assert_eq!(ask(http, Method::GET, "a:1", "http://b", Face::Client).await, (200, any.clone()));
-        assert_eq!(ask(http, Method::OPTIONS, "a:1", "http://b", Face::Client).await, (200, any));
+        assert_eq!(send(http, Method::GET, "a:1", "http://b", EndpointSet::Client).await, (200, any.clone()));
+        assert_eq!(send(http, Method::OPTIONS, "a:1", "http://b", EndpointSet::Client).await, (200, any));
         let set = |text: &str| [text.to_owned()].into();
         let shared = Shared {
             memory: conclave_state::memory::Budget::unlimited(),
@@ -143,21 +143,24 @@ fn host_and_origin_allowlists_are_enforced() {
             checked: None,
         };
         let http = Http::new(http.handle.clone(), Arc::new(shared));
-        assert_eq!(ask(&http, Method::GET, "a:1", "http://b", Face::Client).await, (200, Some("http://b".to_owned())));
-        assert_eq!(ask(&http, Method::GET, "a", "http://c", Face::Client).await, (200, None));
-        assert_eq!(ask(&http, Method::GET, "evil:1", "http://b", Face::Client).await, (421, None));
-        assert_eq!(ask(&http, Method::GET, "evil:1", "http://b", Face::Metrics).await, (200, None));
+        assert_eq!(
+            send(&http, Method::GET, "a:1", "http://b", EndpointSet::Client).await,
+            (200, Some("http://b".to_owned()))
+        );
+        assert_eq!(send(&http, Method::GET, "a", "http://c", EndpointSet::Client).await, (200, None));
+        assert_eq!(send(&http, Method::GET, "evil:1", "http://b", EndpointSet::Client).await, (421, None));
+        assert_eq!(send(&http, Method::GET, "evil:1", "http://b", EndpointSet::Metrics).await, (200, None));
     });
 }
 
 #[test]
 fn peers_can_request_the_kv_hash() {
     on_a_member(async |http| {
-        let ask = async |path| {
-            let response = ask(http, Method::GET, Face::Peer, path).await;
+        let send = async |path| {
+            let response = send_request(http, Method::GET, EndpointSet::Peer, path).await;
             (response.status().as_u16(), String::from_utf8(response.into_body().to_vec()).unwrap())
         };
-        let (status, body) = ask("/members/hashkv?revision=1").await;
+        let (status, body) = send("/members/hashkv?revision=1").await;
         let found: serde_json::Value = serde_json::from_str(&body).unwrap();
         assert_eq!(
             (status, found["hash_revision"].as_i64(), found["compact_revision"].as_i64()),
@@ -165,10 +168,10 @@ fn peers_can_request_the_kv_hash() {
         );
         assert_eq!(found["member_id"].as_str(), Some(format!("{:x}", http.handle.status().member.0).as_str()));
         let text = "etcdserver: mvcc: required revision is a future revision\n".to_owned();
-        assert_eq!(ask("/members/hashkv?revision=9").await, (400, text));
-        assert_eq!(ask("/members/hashkv").await.0, 400);
+        assert_eq!(send("/members/hashkv?revision=9").await, (400, text));
+        assert_eq!(send("/members/hashkv").await.0, 400);
         let _held = http.shared.hashing.lock().await;
-        assert_eq!(ask("/members/hashkv?revision=1").await.0, 503);
+        assert_eq!(send("/members/hashkv?revision=1").await.0, 503);
         assert_eq!(get(http, "/members/hashkv?revision=1").await.0, 404, "clients have HashKV");
     });
 }

@@ -12,7 +12,7 @@ impl Http {
     pub(super) fn variables(&self) -> Response<Bytes> {
         let status = self.handle.status();
         let id = |member: MemberId| format!("{:x}", member.0);
-        let leads = status.leader == Some(status.member);
+        let is_leader = status.leader == Some(status.member);
         // Only the leader tracks replication progress.
         let members = self.handle.progress().map(|progress| progress.members).unwrap_or_default();
         let progress: Map<_, _> =
@@ -22,12 +22,12 @@ impl Http {
             "term": status.term.0,
             "commit": status.committed.0,
             "lead": status.leader.map_or_else(|| "0".to_owned(), id),
-            "raftState": if leads { "StateLeader" } else { "StateFollower" },
+            "raftState": if is_leader { "StateLeader" } else { "StateFollower" },
             "applied": status.applied.0,
             "progress": progress,
         });
         let body = json!({
-            "cmdline": start_line(),
+            "cmdline": command_line(),
             "file_descriptor_limit": getrlimit(Resource::Nofile).current,
             "raft.status": raft,
         });
@@ -36,14 +36,14 @@ impl Http {
 }
 
 /// Returns the command line with passwords redacted.
-pub(super) fn start_line() -> Vec<String> {
+pub(super) fn command_line() -> Vec<String> {
     without_secrets(std::env::args())
 }
 
 fn without_secrets(arguments: impl Iterator<Item = String>) -> Vec<String> {
     // A Go-style flag takes its value after `=` or as the next argument.
     let mut is_value = false;
-    let shown = |argument: String| {
+    let displayed = |argument: String| {
         if std::mem::take(&mut is_value) {
             return "...".to_owned();
         }
@@ -55,7 +55,7 @@ fn without_secrets(arguments: impl Iterator<Item = String>) -> Vec<String> {
         is_value = value.is_none();
         if is_value { argument } else { format!("{flag}=...") }
     };
-    arguments.map(shown).collect()
+    arguments.map(displayed).collect()
 }
 
 #[cfg(test)]
@@ -65,9 +65,9 @@ mod tests {
     #[test]
     fn command_line_passwords_are_redacted() {
         let line = "conclave --name=a --discovery-password=p -discovery-password p --discovery-user u:p --discovery-user=u:p -b";
-        let shown = without_secrets(line.split(' ').map(str::to_owned)).join(" ");
+        let displayed = without_secrets(line.split(' ').map(str::to_owned)).join(" ");
         let expected = "conclave --name=a --discovery-password=... -discovery-password ... --discovery-user ... \
                         --discovery-user=... -b";
-        assert_eq!(shown, expected);
+        assert_eq!(displayed, expected);
     }
 }

@@ -3,36 +3,36 @@
 use std::{io, rc::Rc, time::Instant};
 
 use bytes::BytesMut;
-use conclave_net::connection_limits::Place;
+use conclave_net::connection_limits::ConnectionSlot;
 use conclave_node::{
     peers::{
         admission::Admitted,
-        handshake::{self, Purpose, Refusal},
+        handshake::{self, Purpose, Rejection},
     },
     runtime::stats::Stats,
-    startup::join::JoinAnswer,
+    startup::join::JoinResponse,
 };
 use conclave_proto::conclave::peer::v1::{self as pb, frame};
 use conclave_replica::raft::message::{Message, PEER_PROTOCOL as PROTOCOL};
 use tokio::{net::TcpStream, sync::mpsc, time::MissedTickBehavior};
 
 use super::{
-    convert::{self, may_come_from},
+    convert::{self, is_valid_route},
     join,
-    listener::{Arrived, Wire},
+    listener::{PeerConnection, Wire},
     snapshot,
-    start::{GREET_TIMEOUT, LOOK, Shell},
+    start::{HANDSHAKE_TIMEOUT, POLL_INTERVAL, Shell},
     stream::{self, ReadEnd, WriteEnd},
     wire::{self, MAGIC, Reader, WireError},
 };
 
 /// Serves connections from the listener until it closes.
-pub(super) async fn serve_all(shell: Rc<Shell>, mut arrived: mpsc::Receiver<Arrived>) {
-    while let Some(Arrived { wire, stranger }) = arrived.recv().await {
+pub(super) async fn serve_all(shell: Rc<Shell>, mut arrived: mpsc::Receiver<PeerConnection>) {
+    while let Some(PeerConnection { wire, slot }) = arrived.recv().await {
         let shell = Rc::clone(&shell);
         tokio::task::spawn_local(async move {
             let served = match Inbound::new(wire) {
-                Ok(inbound) => serve(inbound, &shell, stranger).await,
+                Ok(inbound) => serve(inbound, &shell, slot).await,
                 Err(error) => Err(error.into()),
             };
             if let Err(error) = served {
@@ -42,21 +42,21 @@ pub(super) async fn serve_all(shell: Rc<Shell>, mut arrived: mpsc::Receiver<Arri
     }
 }
 
-async fn serve(mut inbound: Inbound, shell: &Shell, stranger: Place) -> Result<(), WireError> {
-    let let_in = tokio::time::timeout(GREET_TIMEOUT, inbound.greet(shell));
-    let Some((admitted, purpose)) = let_in.await.map_err(|_| WireError::Silence)?? else { return Ok(()) };
+async fn serve(mut inbound: Inbound, shell: &Shell, slot: ConnectionSlot) -> Result<(), WireError> {
+    let grant = tokio::time::timeout(HANDSHAKE_TIMEOUT, inbound.handshake(shell));
+    let Some((admitted, purpose)) = grant.await.map_err(|_| WireError::TimedOut)?? else { return Ok(()) };
     // The connection is now bounded differently: only the newest per member and purpose is kept.
-    drop(stranger);
+    drop(slot);
     let outcome = {
         // A member may reconnect before this end has noticed that the old connection is dead.
-        let turn = shell.turns.take(admitted.member(), purpose);
+        let active = shell.connections.take(admitted.member(), purpose);
         tokio::select! {
             outcome = inbound.receive(shell, admitted, purpose) => outcome,
-            () = turn.over() => Ok(()),
+            () = active.superseded() => Ok(()),
         }
     };
     let traffic = &shell.transport.outbox(admitted.member()).traffic;
-    if !matches!(outcome, Ok(()) | Err(WireError::Closed | WireError::Io(_) | WireError::Silence)) {
+    if !matches!(outcome, Ok(()) | Err(WireError::Closed | WireError::Io(_) | WireError::TimedOut)) {
         Stats::add(&traffic.receive_failures, 1);
         let member = format_args!("{:x}", admitted.member().0);
         tracing::warn!(target: "conclave", %member, error = ?outcome, "closed peer connection after invalid input");
@@ -80,71 +80,71 @@ impl Inbound {
             Wire::Secure(mut stream, first) => {
                 stream::adopt(stream.get_mut().0)?;
                 let (read, write) = stream::secure(*stream);
-                (Reader::begun(read, first), write)
+                (Reader::with_buffered(read, first), write)
             }
         };
         Ok(Self { reader, write })
     }
 
     /// Reads the hello and replies. Returns `None` if the connection was not admitted.
-    async fn greet(&mut self, shell: &Shell) -> Result<Option<(Admitted, Purpose)>, WireError> {
+    async fn handshake(&mut self, shell: &Shell) -> Result<Option<(Admitted, Purpose)>, WireError> {
         self.reader.magic().await?;
         let hello: pb::Hello = self.reader.hello().await?;
         if hello.purpose() == pb::Purpose::Join {
-            self.answer_newcomer(shell, &hello).await?;
+            self.handle_join(shell, &hello).await?;
             return Ok(None);
         }
-        let judged = match shell.gate.judge(&hello, shell.transport.last()) {
-            Ok(judged) => judged,
+        let decision = match shell.gate.validate_hello(&hello, shell.transport.last()) {
+            Ok(decision) => decision,
             Err(error) => {
                 tracing::error!(target: "conclave", %error, "rejected peer because its incarnation cannot be saved");
                 return Ok(None);
             }
         };
         let mut out = BytesMut::from(&MAGIC[..]);
-        wire::put(&mut out, &judged.reply);
+        wire::put(&mut out, &decision.reply);
         self.write.send(&out).await?;
-        match judged.met {
+        match decision.admitted {
             Ok((admitted, purpose, last)) => {
                 shell.transport.offers(admitted.member(), last);
-                if judged.moved {
+                if decision.moved {
                     shell.moved.notify_one();
                 }
                 // The member is up, so dial it without waiting for the backoff.
                 shell.kick(admitted.member());
                 Ok(Some((admitted, purpose)))
             }
-            Err((member, refusal)) => {
-                shell.say_refused(member, refusal);
+            Err((member, rejection)) => {
+                shell.log_rejection(member, rejection);
                 Ok(None)
             }
         }
     }
 
     /// Responds to a join request. The cluster decides on it, and no connection is admitted until the new member runs.
-    async fn answer_newcomer(&mut self, shell: &Shell, hello: &pb::Hello) -> Result<(), WireError> {
-        let judged = if hello.protocol == PROTOCOL { Ok(()) } else { Err(Refusal::Protocol) };
-        let answer = match (judged, hello.join.clone().and_then(join::ask_in), shell.newcomers.get()) {
-            (Ok(()), Some(ask), Some(answer)) => answer(ask).await,
-            _ => JoinAnswer::Unavailable,
+    async fn handle_join(&mut self, shell: &Shell, hello: &pb::Hello) -> Result<(), WireError> {
+        let decision = if hello.protocol == PROTOCOL { Ok(()) } else { Err(Rejection::Protocol) };
+        let response = match (decision, hello.join.clone().and_then(join::request_in), shell.join_handler.get()) {
+            (Ok(()), Some(request), Some(response)) => response(request).await,
+            _ => JoinResponse::Unavailable,
         };
-        let me = shell.gate.me();
+        let local = shell.gate.identity();
         let mut out = BytesMut::from(&MAGIC[..]);
-        let reply = handshake::reply(me, shell.transport.last(), judged, None);
-        wire::put(&mut out, &pb::HelloReply { join: Some(join::answer_out(answer)), ..reply });
+        let reply = handshake::reply(local, shell.transport.last(), decision, None);
+        wire::put(&mut out, &pb::HelloReply { join: Some(join::response_out(response)), ..reply });
         self.write.send(&out).await?;
         Ok(())
     }
 
     /// Forwards incoming messages until the connection ends.
     async fn receive(&mut self, shell: &Shell, from: Admitted, purpose: Purpose) -> Result<(), WireError> {
-        if purpose == Purpose::Archive {
+        if purpose == Purpose::Snapshot {
             return snapshot::take(shell, from, &mut self.reader, &mut self.write).await;
         }
         let outbox = shell.transport.outbox(from.member());
-        let mut looks = tokio::time::interval(LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut heard = Instant::now();
+        let mut ticker = tokio::time::interval(POLL_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last_received = Instant::now();
         let mut messages = Vec::new();
         loop {
             tokio::select! {
@@ -161,15 +161,15 @@ impl Inbound {
                         shell.transport.deliver(std::mem::take(&mut messages));
                     }
                 }
-                _ = looks.tick() => {
+                _ = ticker.tick() => {
                     let received = self.reader.received();
                     if received > 0 {
-                        heard = Instant::now();
+                        last_received = Instant::now();
                         Stats::add(&outbox.traffic.received_bytes, received);
                         // On a slow network a ping may queue behind megabytes, so treat any data as a ping.
                         self.pong(0)?;
-                    } else if heard.elapsed() > shell.timing.receive_silence() {
-                        return Err(WireError::Silence);
+                    } else if last_received.elapsed() > shell.timing.receive_idle_timeout() {
+                        return Err(WireError::TimedOut);
                     }
                 }
             }
@@ -187,7 +187,7 @@ impl Inbound {
             frame::Kind::Messages(batch) => {
                 for message in batch.messages {
                     let message = convert::message_in(message).ok_or(WireError::Unexpected("unknown message type"))?;
-                    if !may_come_from(&message, from.member(), shell.gate.me().member) {
+                    if !is_valid_route(&message, from.member(), shell.gate.identity().member) {
                         return Err(WireError::Unexpected("wrong sender or recipient"));
                     }
                     messages.push(message);

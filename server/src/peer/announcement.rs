@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use conclave_net::{connection_limits::Places, tls::Dialer};
+use conclave_net::{connection_limits::ConnectionLimits, tls::Dialer};
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
     net::TcpStream,
@@ -17,9 +17,9 @@ use tokio::{
 };
 
 use super::{
-    MAX_STRANGERS, dial,
+    MAX_UNAUTHENTICATED, dial,
     listener::{self, Listener},
-    start::{HELLO_TIMEOUT, HandOver, Inside},
+    start::{HELLO_TIMEOUT, HttpHandler, Inside},
 };
 
 const REQUEST: &str = "GET /conclave/announcement HTTP/1.0\r\n\r\n";
@@ -28,8 +28,8 @@ const MAX_RESPONSE_BYTES: u64 = 4096;
 
 /// Serves the current value of `line` until `work` completes. Connections that speak the peer protocol are closed.
 pub async fn serve<T>(listeners: Vec<Listener>, line: watch::Receiver<String>, work: impl Future<Output = T>) -> T {
-    let limit = Places::new(MAX_STRANGERS, MAX_STRANGERS);
-    let handler: HandOver = Box::new(move |connection| {
+    let limit = ConnectionLimits::new(MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED);
+    let handler: HttpHandler = Box::new(move |connection| {
         let (Ok(slot), line) = (limit.take(None), line.borrow().clone()) else { return };
         tokio::task::spawn_local(timeout(HELLO_TIMEOUT, async move {
             let _slot = slot;

@@ -5,12 +5,13 @@ use conclave_replica::{
     log::{EntryKind, LogEntry},
     raft::{
         message::{
-            Aside, Forward, LeaseAnswer, LeaseAsk, LeaseTime, LeaseWish, Message, MessageKind, Recover, RecoverState,
+            Extension, Forward, LeaseOp, LeaseQuery, LeaseQueryResponse, LeaseTime, Message, MessageKind, Recover,
+            RecoverState,
         },
-        request::Ticket,
+        request::RequestToken,
     },
 };
-use conclave_state::snapshot::{ArchiveMeta, Chunk, Refusal, ToReceiver, ToSender};
+use conclave_state::snapshot::{Chunk, Rejection, SnapshotMeta, ToReceiver, ToSender};
 use conclave_storage::types::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term};
 
 const KINDS: [(MessageKind, pb::Kind); 21] = [
@@ -27,18 +28,18 @@ const KINDS: [(MessageKind, pb::Kind); 21] = [
     (MessageKind::ReadIndex, pb::Kind::ReadIndex),
     (MessageKind::ReadIndexResponse, pb::Kind::ReadIndexResponse),
     (MessageKind::Snapshot, pb::Kind::Snapshot),
-    (MessageKind::ProposeRefused, pb::Kind::ProposeRefused),
-    (MessageKind::LeaseAsk, pb::Kind::LeaseAsk),
-    (MessageKind::LeaseAnswer, pb::Kind::LeaseAnswer),
-    (MessageKind::RecoverAsk, pb::Kind::RecoverAsk),
-    (MessageKind::RecoverAnswer, pb::Kind::RecoverAnswer),
+    (MessageKind::ProposeRejected, pb::Kind::ProposeRefused),
+    (MessageKind::LeaseQuery, pb::Kind::LeaseAsk),
+    (MessageKind::LeaseQueryResponse, pb::Kind::LeaseAnswer),
+    (MessageKind::RecoverRequest, pb::Kind::RecoverAsk),
+    (MessageKind::RecoverResponse, pb::Kind::RecoverAnswer),
     (MessageKind::Recovered, pb::Kind::Recovered),
-    (MessageKind::CompareAsk, pb::Kind::CompareAsk),
-    (MessageKind::CompareAnswer, pb::Kind::CompareAnswer),
+    (MessageKind::CompareRequest, pb::Kind::CompareAsk),
+    (MessageKind::CompareResponse, pb::Kind::CompareAnswer),
 ];
 
 const RECOVER_STATES: [(RecoverState, pb::recover::State); 5] = [
-    (RecoverState::Asks, pb::recover::State::Unspecified),
+    (RecoverState::Requesting, pb::recover::State::Unspecified),
     (RecoverState::Follows, pb::recover::State::Follows),
     (RecoverState::Recovers, pb::recover::State::Recovers),
     (RecoverState::Confirms, pb::recover::State::Confirms),
@@ -70,12 +71,12 @@ pub fn message_out(message: Message) -> pb::Message {
         request_snapshot: message.request_snapshot.0,
         context: message.context,
         priority: message.priority,
-        archive: message.archive.map(archive_out),
-        aside: message.aside.map(|aside| aside_out(*aside)),
+        archive: message.snapshot.map(snapshot_meta_out),
+        aside: message.extension.map(|extension| extension_out(*extension)),
     }
 }
 
-fn archive_out(meta: ArchiveMeta) -> pb::ArchiveMeta {
+fn snapshot_meta_out(meta: SnapshotMeta) -> pb::ArchiveMeta {
     pb::ArchiveMeta {
         cluster: meta.cluster.0,
         index: meta.index.0,
@@ -85,39 +86,39 @@ fn archive_out(meta: ArchiveMeta) -> pb::ArchiveMeta {
     }
 }
 
-fn aside_out(aside: Aside) -> pb::message::Aside {
-    match aside {
-        Aside::Forward(Forward { life, number }) => pb::message::Aside::Forward(pb::Forward { life, number }),
-        Aside::Stretch { after, sum } => pb::message::Aside::Stretch(pb::Stretch { after: after.0, sum }),
-        Aside::Installing => pb::message::Aside::Installing(pb::Installing {}),
-        Aside::MayRest => pb::message::Aside::MayRest(pb::MayRest {}),
-        Aside::Asks(asks) => {
-            pb::message::Aside::LeaseAsks(pb::LeaseAsks { asks: asks.into_iter().map(ask_out).collect() })
+fn extension_out(extension: Extension) -> pb::message::Aside {
+    match extension {
+        Extension::Forward(Forward { boot, number }) => pb::message::Aside::Forward(pb::Forward { life: boot, number }),
+        Extension::DigestRange { after, sum } => pb::message::Aside::Stretch(pb::Stretch { after: after.0, sum }),
+        Extension::Installing => pb::message::Aside::Installing(pb::Installing {}),
+        Extension::MayRest => pb::message::Aside::MayRest(pb::MayRest {}),
+        Extension::LeaseQueries(queries) => {
+            pb::message::Aside::LeaseAsks(pb::LeaseAsks { asks: queries.into_iter().map(request_out).collect() })
         }
-        Aside::Answers(answers) => {
-            let answers = answers.into_iter().map(answer_out).collect();
+        Extension::LeaseResponses(answers) => {
+            let answers = answers.into_iter().map(response_out).collect();
             pb::message::Aside::LeaseAnswers(pb::LeaseAnswers { answers })
         }
-        Aside::Recover(Recover { question, state }) => {
+        Extension::Recover(Recover { nonce, state }) => {
             let (_, state) =
-                RECOVER_STATES.into_iter().find(|(mine, _)| *mine == state).expect("the table has every state");
-            pb::message::Aside::Recover(pb::Recover { question, state: state.into() })
+                RECOVER_STATES.into_iter().find(|(own, _)| *own == state).expect("the table has every state");
+            pb::message::Aside::Recover(pb::Recover { question: nonce, state: state.into() })
         }
     }
 }
 
-fn ask_out(ask: LeaseAsk) -> pb::LeaseAsk {
-    let (stream, left_ms) = match ask.wish {
-        LeaseWish::Nothing => (0, 0),
-        LeaseWish::Renew { stream } => (stream, 0),
-        LeaseWish::Hasten { stream, left_ms } => (stream, left_ms),
+fn request_out(query: LeaseQuery) -> pb::LeaseAsk {
+    let (stream, remaining_ms) = match query.op {
+        LeaseOp::Nothing => (0, 0),
+        LeaseOp::Renew { stream } => (stream, 0),
+        LeaseOp::Shorten { stream, remaining_ms } => (stream, remaining_ms),
     };
-    pb::LeaseAsk { ticket: ask.ticket.0, lease: ask.id.0, renew: ask.wish.renews(), stream, left_ms }
+    pb::LeaseAsk { ticket: query.token.0, lease: query.id.0, renew: query.op.renews(), stream, left_ms: remaining_ms }
 }
 
-fn answer_out(answer: LeaseAnswer) -> pb::LeaseAnswer {
-    let LeaseTime { remaining_ms, granted_ms } = answer.lease.unwrap_or(LeaseTime { remaining_ms: 0, granted_ms: 0 });
-    pb::LeaseAnswer { ticket: answer.ticket.0, lives: answer.lease.is_some(), remaining_ms, granted_ms }
+fn response_out(response: LeaseQueryResponse) -> pb::LeaseAnswer {
+    let LeaseTime { remaining_ms, granted_ms } = response.lease.unwrap_or(LeaseTime { remaining_ms: 0, granted_ms: 0 });
+    pb::LeaseAnswer { ticket: response.token.0, lives: response.lease.is_some(), remaining_ms, granted_ms }
 }
 
 fn entry_out(entry: LogEntry) -> pb::Entry {
@@ -145,31 +146,35 @@ pub fn message_in(message: pb::Message) -> Option<Message> {
         request_snapshot: LogIndex(message.request_snapshot),
         context: message.context,
         priority: message.priority,
-        archive: message.archive.map(archive_in),
-        aside: match message.aside {
-            Some(aside) => Some(Box::new(aside_in(aside)?)),
+        snapshot: message.archive.map(snapshot_meta_in),
+        extension: match message.aside {
+            Some(extension) => Some(Box::new(extension_in(extension)?)),
             None => None,
         },
     })
 }
 
-fn aside_in(aside: pb::message::Aside) -> Option<Aside> {
-    Some(match aside {
-        pb::message::Aside::Forward(pb::Forward { life, number }) => Aside::Forward(Forward { life, number }),
-        pb::message::Aside::Stretch(pb::Stretch { after, sum }) => Aside::Stretch { after: LogIndex(after), sum },
-        pb::message::Aside::Installing(_) => Aside::Installing,
-        pb::message::Aside::MayRest(_) => Aside::MayRest,
-        pb::message::Aside::LeaseAsks(all) => Aside::Asks(all.asks.into_iter().map(ask_in).collect()),
-        pb::message::Aside::LeaseAnswers(all) => Aside::Answers(all.answers.into_iter().map(answer_in).collect()),
+fn extension_in(extension: pb::message::Aside) -> Option<Extension> {
+    Some(match extension {
+        pb::message::Aside::Forward(pb::Forward { life: boot, number }) => Extension::Forward(Forward { boot, number }),
+        pb::message::Aside::Stretch(pb::Stretch { after, sum }) => {
+            Extension::DigestRange { after: LogIndex(after), sum }
+        }
+        pb::message::Aside::Installing(_) => Extension::Installing,
+        pb::message::Aside::MayRest(_) => Extension::MayRest,
+        pb::message::Aside::LeaseAsks(all) => Extension::LeaseQueries(all.asks.into_iter().map(request_in).collect()),
+        pb::message::Aside::LeaseAnswers(all) => {
+            Extension::LeaseResponses(all.answers.into_iter().map(response_in).collect())
+        }
         pb::message::Aside::Recover(recover) => {
             let (state, _) = RECOVER_STATES.into_iter().find(|(_, state)| i32::from(*state) == recover.state)?;
-            Aside::Recover(Recover { question: recover.question, state })
+            Extension::Recover(Recover { nonce: recover.question, state })
         }
     })
 }
 
-fn archive_in(meta: pb::ArchiveMeta) -> ArchiveMeta {
-    ArchiveMeta {
+fn snapshot_meta_in(meta: pb::ArchiveMeta) -> SnapshotMeta {
+    SnapshotMeta {
         cluster: ClusterId(meta.cluster),
         index: LogIndex(meta.index),
         term: Term(meta.term),
@@ -178,19 +183,19 @@ fn archive_in(meta: pb::ArchiveMeta) -> ArchiveMeta {
     }
 }
 
-fn ask_in(ask: pb::LeaseAsk) -> LeaseAsk {
-    let pb::LeaseAsk { ticket, lease, renew, stream, left_ms } = ask;
-    let wish = match (renew, stream) {
-        (true, stream) => LeaseWish::Renew { stream },
-        (false, 0) => LeaseWish::Nothing,
-        (false, stream) => LeaseWish::Hasten { stream, left_ms },
+fn request_in(query: pb::LeaseAsk) -> LeaseQuery {
+    let pb::LeaseAsk { ticket, lease, renew, stream, left_ms: remaining_ms } = query;
+    let op = match (renew, stream) {
+        (true, stream) => LeaseOp::Renew { stream },
+        (false, 0) => LeaseOp::Nothing,
+        (false, stream) => LeaseOp::Shorten { stream, remaining_ms },
     };
-    LeaseAsk { ticket: Ticket(ticket), id: LeaseId(lease), wish }
+    LeaseQuery { token: RequestToken(ticket), id: LeaseId(lease), op }
 }
 
-fn answer_in(answer: pb::LeaseAnswer) -> LeaseAnswer {
-    let pb::LeaseAnswer { ticket, lives, remaining_ms, granted_ms } = answer;
-    LeaseAnswer { ticket: Ticket(ticket), lease: lives.then_some(LeaseTime { remaining_ms, granted_ms }) }
+fn response_in(response: pb::LeaseAnswer) -> LeaseQueryResponse {
+    let pb::LeaseAnswer { ticket, lives, remaining_ms, granted_ms } = response;
+    LeaseQueryResponse { token: RequestToken(ticket), lease: lives.then_some(LeaseTime { remaining_ms, granted_ms }) }
 }
 
 fn entry_in(entry: pb::Entry) -> Option<LogEntry> {
@@ -199,15 +204,15 @@ fn entry_in(entry: pb::Entry) -> Option<LogEntry> {
 }
 
 /// Returns whether the message is from the connected peer and addressed to this member.
-pub(super) fn may_come_from(message: &Message, speaker: MemberId, me: MemberId) -> bool {
-    message.to == me && message.from == speaker
+pub(super) fn is_valid_route(message: &Message, implementation: MemberId, local_id: MemberId) -> bool {
+    message.to == local_id && message.from == implementation
 }
 
 /// Converts a snapshot sender's frame to its wire form.
 pub(super) fn to_receiver_out(frame: ToReceiver) -> frame::Kind {
     match frame {
         ToReceiver::Begin { meta, term } => {
-            frame::Kind::ArchiveBegin(pb::ArchiveBegin { meta: Some(archive_out(meta)), term: term.0 })
+            frame::Kind::ArchiveBegin(pb::ArchiveBegin { meta: Some(snapshot_meta_out(meta)), term: term.0 })
         }
         ToReceiver::Chunk(Chunk { number, bytes, last }) => {
             frame::Kind::ArchiveChunk(pb::ArchiveChunk { number, last, data: bytes })
@@ -219,7 +224,7 @@ pub(super) fn to_receiver_out(frame: ToReceiver) -> frame::Kind {
 pub(super) fn to_receiver_in(frame: frame::Kind) -> Option<ToReceiver> {
     match frame {
         frame::Kind::ArchiveBegin(pb::ArchiveBegin { meta, term }) => {
-            meta.map(|meta| ToReceiver::Begin { meta: archive_in(meta), term: Term(term) })
+            meta.map(|meta| ToReceiver::Begin { meta: snapshot_meta_in(meta), term: Term(term) })
         }
         frame::Kind::ArchiveChunk(pb::ArchiveChunk { number, last, data: bytes }) => {
             Some(ToReceiver::Chunk(Chunk { number, bytes, last }))
@@ -229,26 +234,26 @@ pub(super) fn to_receiver_in(frame: frame::Kind) -> Option<ToReceiver> {
 }
 
 /// Converts a snapshot receiver's response to its wire form.
-pub(super) fn to_sender_out(answer: ToSender) -> frame::Kind {
-    let (state, have) = match answer {
+pub(super) fn to_sender_out(response: ToSender) -> frame::Kind {
+    let (state, have) = match response {
         ToSender::Have(have) => (State::Have, have),
         ToSender::Staged => (State::Staged, 0),
-        ToSender::Refused(Refusal::Busy) => (State::Busy, 0),
-        ToSender::Refused(Refusal::Unwanted) => (State::Unwanted, 0),
-        ToSender::Refused(Refusal::NoSpace) => (State::NoSpace, 0),
-        ToSender::Refused(Refusal::Broken) => (State::Broken, 0),
+        ToSender::Rejected(Rejection::Busy) => (State::Busy, 0),
+        ToSender::Rejected(Rejection::Unwanted) => (State::Unwanted, 0),
+        ToSender::Rejected(Rejection::NoSpace) => (State::NoSpace, 0),
+        ToSender::Rejected(Rejection::Broken) => (State::Broken, 0),
     };
     frame::Kind::ArchiveAnswer(pb::ArchiveAnswer { state: state.into(), have })
 }
 
 /// Returns `None` for an unknown state.
-pub(super) fn to_sender_in(answer: &pb::ArchiveAnswer) -> Option<ToSender> {
-    Some(match State::try_from(answer.state).ok()? {
-        State::Have => ToSender::Have(answer.have),
+pub(super) fn to_sender_in(response: &pb::ArchiveAnswer) -> Option<ToSender> {
+    Some(match State::try_from(response.state).ok()? {
+        State::Have => ToSender::Have(response.have),
         State::Staged => ToSender::Staged,
-        State::Busy => ToSender::Refused(Refusal::Busy),
-        State::Unwanted => ToSender::Refused(Refusal::Unwanted),
-        State::NoSpace => ToSender::Refused(Refusal::NoSpace),
-        State::Broken => ToSender::Refused(Refusal::Broken),
+        State::Busy => ToSender::Rejected(Rejection::Busy),
+        State::Unwanted => ToSender::Rejected(Rejection::Unwanted),
+        State::NoSpace => ToSender::Rejected(Rejection::NoSpace),
+        State::Broken => ToSender::Rejected(Rejection::Broken),
     })
 }

@@ -13,8 +13,8 @@ use bytes::BytesMut;
 use conclave_net::{tls::Dialer, url::Endpoint};
 use conclave_node::{
     peers::{
-        admission::{Admitted, Unmet},
-        handshake::{Purpose, Refusal},
+        admission::{Admitted, HandshakeFailure},
+        handshake::{Purpose, Rejection},
         transport::{Lane, Outbox},
     },
     runtime::stats::Stats,
@@ -29,14 +29,14 @@ use tokio::{
 
 use super::{
     BATCH_BYTES,
-    start::{HELLO_TIMEOUT, LOOK, Shell},
+    start::{HELLO_TIMEOUT, POLL_INTERVAL, Shell},
     stream::{self, ReadEnd, WriteEnd},
     wire::{self, MAGIC, Reader, WireError},
 };
 
 /// Minimum and maximum reconnect backoff. A member that returns is dialed within one election timeout (a second).
-const LEAST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const MIN_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// A connection that lasts this long resets the backoff.
 const GOOD: Duration = Duration::from_secs(5);
 /// The operating system's connect timeout is several minutes.
@@ -68,9 +68,9 @@ pub(super) enum DialError {
     #[error("the connection closed during the handshake: {0}")]
     HungUp(WireError),
     #[error("the peer rejected this member: {}", .0.text())]
-    RefusedUs(Refusal),
+    RejectedByPeer(Rejection),
     #[error("this member rejected the peer: {}", .0.text())]
-    Refused(Refusal),
+    Rejected(Rejection),
     #[error("cannot save the peer's incarnation: {0}")]
     Disk(std::io::Error),
     #[error(transparent)]
@@ -85,7 +85,7 @@ impl DialError {
     }
 
     /// Returns whether the connection was refused, or closed without a response as by a proxy with no backend.
-    fn nobody_listens(&self) -> bool {
+    fn is_connection_refused(&self) -> bool {
         match self {
             Self::Connect { source, .. } => source.kind() == ErrorKind::ConnectionRefused,
             Self::HungUp(_) => true,
@@ -97,16 +97,16 @@ impl DialError {
 /// Keeps one lane to a member connected for as long as the future is polled.
 pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
     let outbox = shell.transport.outbox(target.member);
-    let mut pause = LEAST_PAUSE;
-    let mut said = String::new();
+    let mut pause = MIN_PAUSE;
+    let mut message = String::new();
     for attempt in 0_usize.. {
-        let began = Instant::now();
+        let started = Instant::now();
         let outcome = match target.url(attempt) {
-            Some(url) => connect_and_send(&shell, &target, &url, lane, &outbox, &mut said).await,
+            Some(url) => connect_and_send(&shell, &target, &url, lane, &outbox, &mut message).await,
             None => Err(DialError::Address("the peer has no known address".to_owned())),
         };
         let Err(error) = outcome else { continue };
-        if error.nobody_listens() {
+        if error.is_connection_refused() {
             shell.transport.missed(target.member);
         }
         // Log only when the error changes: a member may be down for days.
@@ -115,19 +115,19 @@ pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
             // Go's wording, which runbooks search for.
             text = format!("remote error: tls: bad certificate ({text})");
         }
-        if text != said {
+        if text != message {
             let member = format_args!("{:x}", target.member.0);
             tracing::warn!(target: "conclave", %member, ?lane, error = text, "cannot connect to peer");
-            if matches!(error, DialError::RefusedUs(Refusal::Cluster)) {
+            if matches!(error, DialError::RejectedByPeer(Rejection::Cluster)) {
                 tracing::error!(
                     target: "conclave", %member,
                     "a peer's address belongs to another cluster; if that cluster was recovered or restored from this \
                      one, stop this member now, or clients will see two histories"
                 );
             }
-            said = text;
+            message = text;
         }
-        pause = if began.elapsed() > GOOD { LEAST_PAUSE } else { (pause * 2).min(LONGEST_PAUSE) };
+        pause = if started.elapsed() > GOOD { MIN_PAUSE } else { (pause * 2).min(MAX_PAUSE) };
         // Add jitter so that members do not reconnect simultaneously.
         let pause = pause.mul_f64(rand::rng().random_range(0.5..1.0));
         tokio::select! {
@@ -143,7 +143,7 @@ async fn connect_and_send(
     url: &str,
     lane: Lane,
     outbox: &Arc<Outbox>,
-    said: &mut String,
+    message: &mut String,
 ) -> Result<(), DialError> {
     let purpose = match lane {
         Lane::Control => Purpose::Control,
@@ -152,7 +152,7 @@ async fn connect_and_send(
     let (peer, mut reader, mut write) = open(shell, target, url, purpose).await?;
     let member = format_args!("{:x}", target.member.0);
     tracing::info!(target: "conclave", %member, url, ?lane, "connected to peer");
-    said.clear();
+    message.clear();
     outbox.open(lane);
     let open = Open { shell, peer, outbox, lane };
     let pinged = Cell::new((0, Instant::now()));
@@ -172,8 +172,8 @@ pub(super) async fn open(
 ) -> Result<(Admitted, Reader<ReadEnd>, WriteEnd), DialError> {
     let (read, mut write) = connect(&shell.tls, url).await?;
     let mut reader = Reader::new(read);
-    let greeting = greet(shell, target, purpose, &mut reader, &mut write);
-    let peer = tokio::time::timeout(HELLO_TIMEOUT, greeting).await.map_err(|_| WireError::Silence)??;
+    let identity = handshake(shell, target, purpose, &mut reader, &mut write);
+    let peer = tokio::time::timeout(HELLO_TIMEOUT, identity).await.map_err(|_| WireError::TimedOut)??;
     Ok((peer, reader, write))
 }
 
@@ -222,8 +222,8 @@ pub(super) async fn connect(tls: &Dialer, url: &str) -> Result<(ReadEnd, WriteEn
         return Ok(stream::plain(stream));
     }
     let host = parsed.server_name();
-    let greeted = tokio::time::timeout(HELLO_TIMEOUT, tls.connect(&host, stream));
-    match greeted.await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
+    let handshake = tokio::time::timeout(HELLO_TIMEOUT, tls.connect(&host, stream));
+    match handshake.await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
         Ok(stream) => Ok(stream::secure(stream)),
         Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => {
             Err(DialError::HungUp(error.into()))
@@ -233,7 +233,7 @@ pub(super) async fn connect(tls: &Dialer, url: &str) -> Result<(ReadEnd, WriteEn
 }
 
 /// Sends a hello and validates the reply.
-async fn greet(
+async fn handshake(
     shell: &Shell,
     target: &Target,
     purpose: Purpose,
@@ -248,18 +248,18 @@ async fn greet(
         error => error.into(),
     })?;
     let reply: pb::HelloReply = reader.hello().await?;
-    let (admitted, last) = shell.gate.hear(target.member, &reply).map_err(|unmet| match unmet {
-        Unmet::Refused(refusal) => DialError::Refused(refusal),
-        Unmet::RefusedUs(refusal) => DialError::RefusedUs(refusal),
-        Unmet::Emptied { known } => {
+    let (admitted, last) = shell.gate.validate_reply(target.member, &reply).map_err(|unmet| match unmet {
+        HandshakeFailure::Rejected(rejection) => DialError::Rejected(rejection),
+        HandshakeFailure::RejectedByPeer(rejection) => DialError::RejectedByPeer(rejection),
+        HandshakeFailure::Emptied { known } => {
             shell.emptied(target.member, known);
-            DialError::RefusedUs(Refusal::Incarnation)
+            DialError::RejectedByPeer(Rejection::Incarnation)
         }
-        Unmet::Removed => {
+        HandshakeFailure::Removed => {
             shell.removed(target.member);
-            DialError::RefusedUs(Refusal::Removed)
+            DialError::RejectedByPeer(Rejection::Removed)
         }
-        Unmet::Disk(error) => DialError::Disk(error),
+        HandshakeFailure::Disk(error) => DialError::Disk(error),
     })?;
     shell.accepted(admitted.member());
     shell.transport.offers(admitted.member(), last);
@@ -268,20 +268,20 @@ async fn greet(
 
 /// Writes the lane's messages and pings until a write fails or the handshake must be repeated.
 async fn write_all(open: &Open<'_>, write: &mut WriteEnd, pinged: &Cell<(u64, Instant)>) -> Result<(), WireError> {
-    let mut looks = tokio::time::interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut messages = Vec::new();
     let mut out = BytesMut::with_capacity(BATCH_BYTES);
     loop {
         tokio::select! {
             () = open.outbox.arrived(open.lane) => {}
-            _ = looks.tick() => {}
+            _ = ticker.tick() => {}
         }
-        while open.outbox.take(open.lane, BATCH_BYTES, &mut messages) || pinged.get().1.elapsed() >= LOOK {
+        while open.outbox.take(open.lane, BATCH_BYTES, &mut messages) || pinged.get().1.elapsed() >= POLL_INTERVAL {
             if !open.shell.gate.is_current(open.peer) {
                 return Ok(());
             }
-            if pinged.get().1.elapsed() >= LOOK {
+            if pinged.get().1.elapsed() >= POLL_INTERVAL {
                 let number = pinged.get().0 + 1;
                 pinged.set((number, Instant::now()));
                 wire::put_kind(&mut out, frame::Kind::Ping(pb::Ping { number }));
@@ -300,10 +300,10 @@ async fn write_all(open: &Open<'_>, write: &mut WriteEnd, pinged: &Cell<(u64, In
 
 /// Reads pongs, and fails if none arrives in time.
 async fn listen(open: &Open<'_>, reader: &mut Reader<ReadEnd>, pinged: &Cell<(u64, Instant)>) -> Result<(), WireError> {
-    let silence = open.shell.timing.send_silence(open.lane);
-    let mut looks = tokio::time::interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut heard = Instant::now();
+    let timed_out = open.shell.timing.send_idle_timeout(open.lane);
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut last_received = Instant::now();
     loop {
         tokio::select! {
             frame = reader.frame() => match frame? {
@@ -315,11 +315,11 @@ async fn listen(open: &Open<'_>, reader: &mut Reader<ReadEnd>, pinged: &Cell<(u6
                 }
                 _ => return Err(WireError::Unexpected("expected a pong frame")),
             },
-            _ = looks.tick() => {
+            _ = ticker.tick() => {
                 if reader.received() > 0 {
-                    heard = Instant::now();
-                } else if heard.elapsed() > silence {
-                    return Err(WireError::Silence);
+                    last_received = Instant::now();
+                } else if last_received.elapsed() > timed_out {
+                    return Err(WireError::TimedOut);
                 }
             }
         }

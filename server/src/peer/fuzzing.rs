@@ -1,7 +1,7 @@
 //! Fuzzes the hellos and frames of peer connections.
 
 use bytes::{Bytes, BytesMut};
-use conclave_node::peers::handshake::{self, Belongs, Me};
+use conclave_node::peers::handshake::{self, Belongs, LocalIdentity};
 use conclave_proto::conclave::peer::v1::{self as pb, frame};
 use conclave_replica::{raft::driver::Input, tests::group::Group};
 use conclave_storage::types::{ClusterId, MemberId};
@@ -18,21 +18,21 @@ pub(crate) fn frames(mut input: &[u8]) {
     while let Some((length, rest)) = input.split_first_chunk()
         && let Some((payload, rest)) = rest.split_at_checked(usize::from(u16::from_le_bytes(*length)))
     {
-        greeted(payload);
+        validate_handshake(payload);
         stream.extend_from_slice(&u32::from(u16::from_le_bytes(*length)).to_le_bytes());
         stream.extend_from_slice(&crc32c::crc32c(payload).to_le_bytes());
         stream.extend_from_slice(payload);
         input = rest;
     }
     stream.extend_from_slice(input);
-    let mut reader = Reader::begun(tokio::io::empty(), stream);
+    let mut reader = Reader::with_buffered(tokio::io::empty(), stream);
     while let Ok(Some(frame)) = reader.ready_frame() {
-        same_again(frame);
+        assert_round_trip(frame);
     }
 }
 
 /// Checks that a decoded frame survives a round trip.
-fn same_again(frame: frame::Kind) {
+fn assert_round_trip(frame: frame::Kind) {
     match frame {
         frame::Kind::Messages(messages) => {
             for message in messages.messages.into_iter().filter_map(message_in) {
@@ -41,17 +41,17 @@ fn same_again(frame: frame::Kind) {
                     &mut sent,
                     frame::Kind::Messages(pb::Messages { messages: vec![message_out(message.clone())] }),
                 );
-                let mut reader = Reader::begun(tokio::io::empty(), sent);
+                let mut reader = Reader::with_buffered(tokio::io::empty(), sent);
                 let Ok(Some(frame::Kind::Messages(mut again))) = reader.ready_frame() else {
                     panic!("{message:?} cannot be read")
                 };
                 assert_eq!(again.messages.pop().and_then(message_in), Some(message));
             }
         }
-        frame::Kind::ArchiveAnswer(answer) => {
-            if let Some(answer) = to_sender_in(&answer) {
-                let frame::Kind::ArchiveAnswer(again) = to_sender_out(answer) else { panic!("{answer:?}") };
-                assert_eq!(to_sender_in(&again), Some(answer));
+        frame::Kind::ArchiveAnswer(response) => {
+            if let Some(response) = to_sender_in(&response) {
+                let frame::Kind::ArchiveAnswer(again) = to_sender_out(response) else { panic!("{response:?}") };
+                assert_eq!(to_sender_in(&again), Some(response));
             }
         }
         other => {
@@ -63,16 +63,16 @@ fn same_again(frame: frame::Kind) {
 }
 
 /// Validates the payload both as a hello and as a reply.
-fn greeted(payload: &[u8]) {
-    let me = Me { cluster: ClusterId(1), member: MemberId(2), incarnation: 3, level: 1 };
+fn validate_handshake(payload: &[u8]) {
+    let local_id = LocalIdentity { cluster: ClusterId(1), member: MemberId(2), incarnation: 3, level: 1 };
     let payload = Bytes::copy_from_slice(payload);
     let hello = pb::Hello::decode(payload.clone()).map(|hello| handshake::read_hello(&hello).0);
-    let reply = pb::HelloReply::decode(payload).map(|reply| handshake::read_reply(&reply, me.member).0);
-    for greeting in [hello, reply].into_iter().flatten() {
-        let judged = conclave_node::peers::handshake::judge(&me, &greeting, Belongs::Now, Some(4));
-        assert!(judged.is_err() || (greeting.cluster, greeting.incarnation) == (me.cluster, 4));
-        let answer = handshake::reply(&me, greeting.last, judged, Some(4));
-        assert_eq!(handshake::read_reply(&answer, greeting.member).1, judged.err());
+    let reply = pb::HelloReply::decode(payload).map(|reply| handshake::read_reply(&reply, local_id.member).0);
+    for peer in [hello, reply].into_iter().flatten() {
+        let decision = conclave_node::peers::handshake::validate(&local_id, &peer, Belongs::Now, Some(4));
+        assert!(decision.is_err() || (peer.cluster, peer.incarnation) == (local_id.cluster, 4));
+        let response = handshake::reply(&local_id, peer.last, decision, Some(4));
+        assert_eq!(handshake::read_reply(&response, peer.member).1, decision.err());
     }
 }
 
@@ -80,18 +80,18 @@ fn greeted(payload: &[u8]) {
 ///
 /// The first byte selects the receiving member. Messages follow, each with a two-byte length prefix.
 pub(crate) fn messages(input: &[u8]) {
-    let Some((&who, mut rest)) = input.split_first() else { return };
-    let (mut group, me) = (Group::led(), 1 + u64::from(who % 3));
+    let Some((&member, mut rest)) = input.split_first() else { return };
+    let (mut group, local) = (Group::with_leader(), 1 + u64::from(member % 3));
     while let Some((length, after)) = rest.split_first_chunk() {
         let (message, after) = after.split_at(after.len().min(usize::from(u16::from_le_bytes(*length))));
         rest = after;
         let Some(message) = pb::Message::decode(message).ok().and_then(message_in) else { continue };
-        group.drive(me, vec![Input::Message(message)]);
-        group.persist(me, usize::MAX);
-        group.apply(me, usize::MAX);
+        group.drive(local, vec![Input::Message(message)]);
+        group.persist(local, usize::MAX);
+        group.apply(local, usize::MAX);
         group.now_ms += 10;
         group.network.clear();
     }
-    group.tick(me, 30);
-    group.propose(me, &["mine"]);
+    group.tick(local, 30);
+    group.propose(local, &["mine"]);
 }

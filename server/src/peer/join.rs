@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use conclave_net::tls::Dialer;
 use conclave_node::{
     peers::handshake,
-    startup::join::{JoinAnswer, JoinAsk, LetIn},
+    startup::join::{JoinGrant, JoinRequest, JoinResponse},
 };
 use conclave_proto::conclave::peer::v1 as pb;
 use conclave_replica::raft::message::PEER_PROTOCOL as PROTOCOL;
@@ -14,23 +14,23 @@ use conclave_storage::types::{ClusterId, MemberId};
 
 use super::{
     dial::{self, DialError},
-    start::GREET_TIMEOUT,
+    start::HANDSHAKE_TIMEOUT,
     wire::{self, MAGIC, Reader, WireError},
 };
 
 /// The responder's usual wait for a leader, plus a margin for the network.
-const ANSWER_TIMEOUT: Duration = GREET_TIMEOUT.saturating_add(Duration::from_secs(2));
+const RESPONSE_TIMEOUT: Duration = HANDSHAKE_TIMEOUT.saturating_add(Duration::from_secs(2));
 
 /// Sends a join request to the member at `url`.
 ///
 /// # Errors
 /// Returns the reason why no response was obtained.
-pub async fn ask(tls: &Dialer, url: &str, ask: &JoinAsk) -> Result<(ClusterId, JoinAnswer), String> {
-    let asking = async {
+pub async fn request_join(tls: &Dialer, url: &str, request: &JoinRequest) -> Result<(ClusterId, JoinResponse), String> {
+    let requesting = async {
         let (read, mut write) = dial::connect(tls, url).await?;
         let mut reader = Reader::new(read);
-        let (member, incarnation) = ask.claim.unwrap_or((MemberId(0), 0));
-        let join = pb::JoinAsk { peer_urls: ask.peer_urls.clone(), member: member.0, incarnation };
+        let (member, incarnation) = request.claim.unwrap_or((MemberId(0), 0));
+        let join = pb::JoinAsk { peer_urls: request.peer_urls.clone(), member: member.0, incarnation };
         let hello = pb::Hello {
             protocol: PROTOCOL,
             purpose: pb::Purpose::Join.into(),
@@ -44,30 +44,30 @@ pub async fn ask(tls: &Dialer, url: &str, ask: &JoinAsk) -> Result<(ClusterId, J
         let reply: pb::HelloReply = reader.hello().await?;
         Ok::<_, DialError>(reply)
     };
-    let reply = tokio::time::timeout(ANSWER_TIMEOUT, asking)
+    let reply = tokio::time::timeout(RESPONSE_TIMEOUT, requesting)
         .await
         .map_err(|_| format!("{url} does not respond"))?
         .map_err(|error| format!("{url}: {error}"))?;
-    let (greeting, refused) = handshake::read_reply(&reply, MemberId(0));
-    if let Some(refusal) = refused {
-        return Err(format!("{url} rejected the request: {}", refusal.text()));
+    let (peer, rejected) = handshake::read_reply(&reply, MemberId(0));
+    if let Some(rejection) = rejected {
+        return Err(format!("{url} rejected the request: {}", rejection.text()));
     }
-    let answer = reply.join.map_or(JoinAnswer::Unavailable, answer_in);
-    Ok((greeting.cluster, answer))
+    let response = reply.join.map_or(JoinResponse::Unavailable, response_in);
+    Ok((peer.cluster, response))
 }
 
 /// Returns `None` if the request has an incomplete claim or no address.
-pub(super) fn ask_in(ask: pb::JoinAsk) -> Option<JoinAsk> {
-    let pb::JoinAsk { peer_urls, member, incarnation } = ask;
+pub(super) fn request_in(request: pb::JoinAsk) -> Option<JoinRequest> {
+    let pb::JoinAsk { peer_urls, member, incarnation } = request;
     let claim = match (member, incarnation) {
         (0, 0) => None,
         (0, _) | (_, 0) => return None,
         (member, incarnation) => Some((MemberId(member), incarnation)),
     };
-    (!peer_urls.is_empty()).then_some(JoinAsk { peer_urls, claim })
+    (!peer_urls.is_empty()).then_some(JoinRequest { peer_urls, claim })
 }
 
-pub(super) fn answer_out(answer: JoinAnswer) -> pb::JoinAnswer {
+pub(super) fn response_out(response: JoinResponse) -> pb::JoinAnswer {
     use pb::join_answer::State;
     let addresses = |all: Vec<(MemberId, Vec<String>)>| {
         all.into_iter().map(|(member, peer_urls)| pb::Address { member: member.0, peer_urls }).collect()
@@ -77,18 +77,18 @@ pub(super) fn answer_out(answer: JoinAnswer) -> pb::JoinAnswer {
         member: member.0,
         ..pb::JoinAnswer::default()
     };
-    match answer {
-        JoinAnswer::Unavailable => of(State::Unavailable, MemberId(0)),
-        JoinAnswer::Taken(member) => of(State::Taken, member),
-        JoinAnswer::Unknown(members) => {
+    match response {
+        JoinResponse::Unavailable => of(State::Unavailable, MemberId(0)),
+        JoinResponse::AlreadyClaimed(member) => of(State::Taken, member),
+        JoinResponse::Unknown(members) => {
             pb::JoinAnswer { members: addresses(members), ..of(State::Unknown, MemberId(0)) }
         }
-        JoinAnswer::Expected { member, let_in } => {
+        JoinResponse::Expected { member, join_grant } => {
             // After `Expected`, a member of the first release would start without the handshake.
-            let state = if let_in.is_initial(member) { State::Initial } else { State::Expected };
+            let state = if join_grant.is_initial(member) { State::Initial } else { State::Expected };
             pb::JoinAnswer {
-                founders: addresses(let_in.founders),
-                members: addresses(let_in.members),
+                founders: addresses(join_grant.initial_members),
+                members: addresses(join_grant.members),
                 ..of(state, member)
             }
         }
@@ -96,18 +96,21 @@ pub(super) fn answer_out(answer: JoinAnswer) -> pb::JoinAnswer {
 }
 
 /// Treats an unknown state from a later version as `Unavailable`.
-pub(super) fn answer_in(answer: pb::JoinAnswer) -> JoinAnswer {
+pub(super) fn response_in(response: pb::JoinAnswer) -> JoinResponse {
     use pb::join_answer::State;
-    let state = State::try_from(answer.state).unwrap_or(State::Unavailable);
+    let state = State::try_from(response.state).unwrap_or(State::Unavailable);
     let addresses = |all: Vec<pb::Address>| all.into_iter().map(|one| (MemberId(one.member), one.peer_urls)).collect();
-    let member = MemberId(answer.member);
+    let member = MemberId(response.member);
     match state {
-        State::Unavailable => JoinAnswer::Unavailable,
-        State::Taken => JoinAnswer::Taken(member),
-        State::Unknown => JoinAnswer::Unknown(addresses(answer.members)),
-        State::Expected | State::Initial => JoinAnswer::Expected {
+        State::Unavailable => JoinResponse::Unavailable,
+        State::Taken => JoinResponse::AlreadyClaimed(member),
+        State::Unknown => JoinResponse::Unknown(addresses(response.members)),
+        State::Expected | State::Initial => JoinResponse::Expected {
             member,
-            let_in: LetIn { founders: addresses(answer.founders), members: addresses(answer.members) },
+            join_grant: JoinGrant {
+                initial_members: addresses(response.founders),
+                members: addresses(response.members),
+            },
         },
     }
 }

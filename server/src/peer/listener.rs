@@ -17,7 +17,7 @@ use std::{
 
 use bytes::BytesMut;
 use conclave_net::{
-    connection_limits::{Place, Places},
+    connection_limits::{ConnectionLimits, ConnectionSlot},
     tls,
 };
 use tokio::{
@@ -28,17 +28,17 @@ use tokio::{
 };
 
 use super::{
-    MAX_STRANGERS,
+    MAX_UNAUTHENTICATED,
     socket::{Acceptor, ListenSocket},
-    start::{HELLO_TIMEOUT, HandOver, Inside},
+    start::{HELLO_TIMEOUT, HttpHandler, Inside},
     wire::{MAGIC, WireError},
 };
 
-/// One address's share of [`MAX_STRANGERS`]. Enough for twenty members starting at once.
-const MAX_OF_ONE: usize = MAX_STRANGERS / 4;
+/// One address's share of [`MAX_UNAUTHENTICATED`]. Enough for twenty members starting at once.
+const MAX_PER_ADDRESS: usize = MAX_UNAUTHENTICATED / 4;
 
 /// Pause after `accept` runs out of descriptors or memory, to avoid spinning.
-const REST: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Capacity of the pipe to the HTTP server in each direction, similar to a socket buffer.
 const PIPE_BYTES: usize = 64 << 10;
@@ -47,10 +47,10 @@ const PIPE_BYTES: usize = 64 << 10;
 pub(super) type Listener = (ListenSocket, Option<Arc<tls::Server>>);
 
 /// A connection that uses the peer protocol.
-pub(super) struct Arrived {
+pub(super) struct PeerConnection {
     pub(super) wire: Wire,
     /// The connection's slot until it is admitted.
-    pub(super) stranger: Place,
+    pub(super) slot: ConnectionSlot,
 }
 
 /// A stream from another thread. It must be registered with the receiving runtime.
@@ -61,23 +61,24 @@ pub(super) enum Wire {
 }
 
 /// The destinations for accepted connections.
-struct Ways {
-    members: mpsc::Sender<Arrived>,
-    http: Arc<OnceLock<HandOver>>,
+struct Routes {
+    members: mpsc::Sender<PeerConnection>,
+    http: Arc<OnceLock<HttpHandler>>,
 }
 
 /// Accepts connections until shutdown.
 pub(super) async fn open(
     listeners: Vec<Listener>,
-    members: mpsc::Sender<Arrived>,
-    http: Arc<OnceLock<HandOver>>,
+    members: mpsc::Sender<PeerConnection>,
+    http: Arc<OnceLock<HttpHandler>>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    let (ways, strangers) = (Rc::new(Ways { members, http }), Places::new(MAX_STRANGERS, MAX_OF_ONE));
+    let (routes, unauthenticated) =
+        (Rc::new(Routes { members, http }), ConnectionLimits::new(MAX_UNAUTHENTICATED, MAX_PER_ADDRESS));
     for (listener, tls) in listeners {
         match Acceptor::new(listener) {
             Ok(listener) => {
-                tokio::task::spawn_local(accept(listener, tls, Rc::clone(&ways), Arc::clone(&strangers)));
+                tokio::task::spawn_local(accept(listener, tls, Rc::clone(&routes), Arc::clone(&unauthenticated)));
             }
             Err(error) => tracing::error!(target: "conclave", %error, "cannot listen for peers"),
         }
@@ -86,19 +87,24 @@ pub(super) async fn open(
     let _ = stopped.wait_for(|stop| *stop).await;
 }
 
-async fn accept(listener: Acceptor, tls: Option<Arc<tls::Server>>, ways: Rc<Ways>, strangers: Arc<Places>) {
+async fn accept(
+    listener: Acceptor,
+    tls: Option<Arc<tls::Server>>,
+    routes: Rc<Routes>,
+    unauthenticated: Arc<ConnectionLimits>,
+) {
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
                 // Close connections over the limit immediately.
-                let Ok(stranger) = strangers.take(from) else { continue };
-                let (ways, tls) = (Rc::clone(&ways), tls.clone());
+                let Ok(slot) = unauthenticated.take(from) else { continue };
+                let (routes, tls) = (Rc::clone(&routes), tls.clone());
                 tokio::task::spawn_local(async move {
-                    let met = match tls {
-                        None => ways.meet(stream, stranger).await,
-                        Some(tls) => ways.meet_securely(stream, from, &tls, stranger).await,
+                    let result = match tls {
+                        None => routes.route(stream, slot).await,
+                        Some(tls) => routes.route_tls(stream, from, &tls, slot).await,
                     };
-                    if let Err(error) = met {
+                    if let Err(error) = result {
                         tracing::debug!(target: "conclave", ?from, %error, "a connection on the peer port ended");
                     }
                 });
@@ -106,48 +112,48 @@ async fn accept(listener: Acceptor, tls: Option<Arc<tls::Server>>, ways: Rc<Ways
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(error) => {
                 tracing::warn!(target: "conclave", %error, "cannot accept a connection");
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
-impl Ways {
-    async fn meet(&self, stream: TcpStream, stranger: Place) -> Result<(), WireError> {
+impl Routes {
+    async fn route(&self, stream: TcpStream, slot: ConnectionSlot) -> Result<(), WireError> {
         let mut first = [0];
-        let seen = timeout(HELLO_TIMEOUT, stream.peek(&mut first)).await.map_err(|_| WireError::Silence)??;
+        let seen = timeout(HELLO_TIMEOUT, stream.peek(&mut first)).await.map_err(|_| WireError::TimedOut)??;
         if seen == 0 {
             return Err(WireError::Closed);
         }
         if first[0] == MAGIC[0] {
-            self.arrived(Wire::Plain(stream.into_std()?), stranger);
+            self.arrived(Wire::Plain(stream.into_std()?), slot);
         } else if let Some(hand_over) = self.http.get() {
             hand_over(Inside::Plain(stream.into_std()?));
         }
         Ok(())
     }
 
-    async fn meet_securely(
+    async fn route_tls(
         &self,
         stream: TcpStream,
         from: Option<IpAddr>,
         tls: &tls::Server,
-        stranger: Place,
+        slot: ConnectionSlot,
     ) -> Result<(), WireError> {
-        let refused = |refused| WireError::Io(io::Error::other(refused));
-        let (mut stream, _) = tls.accept(stream, from).await.map_err(refused)?;
+        let rejected = |rejected| WireError::Io(io::Error::other(rejected));
+        let (mut stream, _) = tls.accept(stream, from).await.map_err(rejected)?;
         let mut first = BytesMut::with_capacity(512);
-        let seen = timeout(HELLO_TIMEOUT, stream.read_buf(&mut first)).await.map_err(|_| WireError::Silence)??;
+        let seen = timeout(HELLO_TIMEOUT, stream.read_buf(&mut first)).await.map_err(|_| WireError::TimedOut)??;
         if seen == 0 {
             return Err(WireError::Closed);
         }
         if first[0] == MAGIC[0] {
-            self.arrived(Wire::Secure(Box::new(stream), first), stranger);
+            self.arrived(Wire::Secure(Box::new(stream), first), slot);
             return Ok(());
         }
         let Some(hand_over) = self.http.get() else { return Ok(()) };
         // The HTTP server counts the connection against its own limit and closes it.
-        drop(stranger);
+        drop(slot);
         let (mut ours, theirs) = tokio::io::duplex(PIPE_BYTES);
         hand_over(Inside::Tls(theirs));
         ours.write_all(&first).await?;
@@ -155,9 +161,9 @@ impl Ways {
         Ok(())
     }
 
-    fn arrived(&self, wire: Wire, stranger: Place) {
+    fn arrived(&self, wire: Wire, slot: ConnectionSlot) {
         // The channel holds all possible unadmitted connections, so this fails only at shutdown.
-        let _ = self.members.try_send(Arrived { wire, stranger });
+        let _ = self.members.try_send(PeerConnection { wire, slot });
     }
 }
 
@@ -167,16 +173,16 @@ mod tests {
 
     #[test]
     fn one_address_cannot_take_all_handshake_slots() {
-        let strangers = Places::new(MAX_STRANGERS, MAX_OF_ONE);
+        let unauthenticated = ConnectionLimits::new(MAX_UNAUTHENTICATED, MAX_PER_ADDRESS);
         let from = |last| IpAddr::from([10, 0, 0, last]);
         let mut held = Vec::new();
         for last in 1..=6 {
-            held.extend((0..MAX_STRANGERS).map_while(|_| strangers.take(Some(from(last))).ok()));
-            assert_eq!(held.len(), MAX_STRANGERS.min(usize::from(last) * MAX_OF_ONE));
+            held.extend((0..MAX_UNAUTHENTICATED).map_while(|_| unauthenticated.take(Some(from(last))).ok()));
+            assert_eq!(held.len(), MAX_UNAUTHENTICATED.min(usize::from(last) * MAX_PER_ADDRESS));
         }
-        held.truncate(MAX_OF_ONE - 1);
-        assert!(strangers.take(Some(from(1))).is_ok() && strangers.take(Some(from(7))).is_ok());
+        held.truncate(MAX_PER_ADDRESS - 1);
+        assert!(unauthenticated.take(Some(from(1))).is_ok() && unauthenticated.take(Some(from(7))).is_ok());
         held.clear();
-        assert!(strangers.are_free(), "nothing is remembered");
+        assert!(unauthenticated.are_free(), "nothing is remembered");
     }
 }

@@ -18,7 +18,7 @@
 //!   admitted and dialed until the table lists them (`an_unknown_member_needs_an_address_to_be_admitted`).
 //! - *Invalid input closes the connection and never panics.* Length and checksum are checked before decoding, and each
 //!   message's sender must be the admitted peer (`tests::frames`, random and crafted bytes).
-//! - *All resources are bounded*: connections by [`MAX_STRANGERS`] plus one per member and purpose, frames by
+//! - *All resources are bounded*: connections by [`MAX_UNAUTHENTICATED`] plus one per member and purpose, frames by
 //!   [`MAX_FRAME`], queues by the lanes of `Transport`, and idle time by [`Timing`].
 //! - *Other work cannot starve peer traffic.* It has its own thread and runtime, and TLS handshakes run on another
 //!   ([`listener`]; process test `a_handshake_flood_does_not_disturb_replication`).
@@ -75,14 +75,14 @@ mod tests;
 pub use self::{
     convert::{message_in, message_out},
     dial::reach,
-    join::ask,
+    join::request_join,
     socket::{ListenSocket, connect},
     start::{Inside, Peers, PeersConfig, Timing},
     wire::{MAX_FRAME, WireError},
 };
 
 /// Maximum inbound connections that are not yet admitted. Admitted ones are limited to one per member and purpose.
-const MAX_STRANGERS: usize = 256;
+const MAX_UNAUTHENTICATED: usize = 256;
 /// Maximum bytes per write, unless a single message is larger. Enough to saturate a fast network without timing out on
 /// a slow one.
 const BATCH_BYTES: usize = 256 << 10;

@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use conclave_node::{
     peers::{admission::Admitted, handshake::Purpose, transport::Lane},
     runtime::stats::Stats,
-    snapshot::pipe::Taking,
+    snapshot::pipe::ReceiverEnd,
 };
 use conclave_proto::conclave::peer::v1::{self as pb, frame};
 use tokio::{sync::mpsc, time::MissedTickBehavior};
@@ -17,20 +17,20 @@ use tokio::{sync::mpsc, time::MissedTickBehavior};
 use super::{
     convert,
     dial::{self, Target},
-    start::{LOOK, Shell},
+    start::{POLL_INTERVAL, Shell},
     stream::{ReadEnd, WriteEnd},
     wire::{self, Reader, WireError},
 };
 
 /// Connects the pipes that node opens, each in a task of its own.
-pub(super) async fn connect_all(shell: Rc<Shell>, mut opened: mpsc::Receiver<Taking>) {
+pub(super) async fn connect_all(shell: Rc<Shell>, mut opened: mpsc::Receiver<ReceiverEnd>) {
     while let Some(pipe) = opened.recv().await {
         let shell = Rc::clone(&shell);
         tokio::task::spawn_local(async move {
             let Some(target) = shell.target(pipe.member()) else { return };
             let member = format_args!("{:x}", target.member.0);
             // Dropping the pipe notifies `node`, which opens another if needed.
-            if let Err(error) = give(&shell, &target, pipe).await {
+            if let Err(error) = run_sender(&shell, &target, pipe).await {
                 tracing::warn!(target: "conclave", %member, %error, "snapshot connection closed");
             }
         });
@@ -38,11 +38,11 @@ pub(super) async fn connect_all(shell: Rc<Shell>, mut opened: mpsc::Receiver<Tak
 }
 
 /// Runs the sending side of a snapshot transfer.
-async fn give(shell: &Shell, target: &Target, pipe: Taking) -> Result<(), dial::DialError> {
+async fn run_sender(shell: &Shell, target: &Target, pipe: ReceiverEnd) -> Result<(), dial::DialError> {
     let mut last = None;
     let urls = target.urls.borrow().clone();
     for url in urls {
-        match dial::open(shell, target, &url, Purpose::Archive).await {
+        match dial::open(shell, target, &url, Purpose::Snapshot).await {
             Ok((_, reader, write)) => return Ok(send(shell, target, reader, write, pipe).await?),
             Err(error) => last = Some(error),
         }
@@ -55,14 +55,14 @@ async fn send(
     target: &Target,
     mut reader: Reader<ReadEnd>,
     mut write: WriteEnd,
-    mut pipe: Taking,
+    mut pipe: ReceiverEnd,
 ) -> Result<(), WireError> {
     let outbox = shell.transport.outbox(target.member);
-    let (answers, frames) = pipe.split();
+    let (responses, frames) = pipe.split();
     // Both loops end with the connection, and one of them with the pipe.
     let writing = async {
-        let mut looks = tokio::time::interval(LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = tokio::time::interval(POLL_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut out = BytesMut::new();
         let mut number = 0;
         loop {
@@ -71,7 +71,7 @@ async fn send(
                     Some(frame) => wire::put_kind(&mut out, convert::to_receiver_out(frame)),
                     None => return Ok(()),
                 },
-                _ = looks.tick() => {
+                _ = ticker.tick() => {
                     number += 1;
                     wire::put_kind(&mut out, frame::Kind::Ping(pb::Ping { number }));
                 }
@@ -82,27 +82,27 @@ async fn send(
         }
     };
     let reading = async {
-        let silence = shell.timing.send_silence(Lane::Append);
-        let mut looks = tokio::time::interval(LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut heard = Instant::now();
+        let timed_out = shell.timing.send_idle_timeout(Lane::Append);
+        let mut ticker = tokio::time::interval(POLL_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last_received = Instant::now();
         loop {
             tokio::select! {
                 frame = reader.frame() => match frame? {
                     frame::Kind::Pong(_) => {}
-                    frame::Kind::ArchiveAnswer(answer) => {
-                        let answer = convert::to_sender_in(&answer).ok_or(WireError::Unexpected("unknown response"))?;
-                        if answers.try_send(answer).is_err() {
+                    frame::Kind::ArchiveAnswer(response) => {
+                        let response = convert::to_sender_in(&response).ok_or(WireError::Unexpected("unknown response"))?;
+                        if responses.try_send(response).is_err() {
                             return Err(WireError::Unexpected("more responses than chunks"));
                         }
                     }
                     _ => return Err(WireError::Unexpected("expected a response frame")),
                 },
-                _ = looks.tick() => {
+                _ = ticker.tick() => {
                     if reader.received() > 0 {
-                        heard = Instant::now();
-                    } else if heard.elapsed() > silence {
-                        return Err(WireError::Silence);
+                        last_received = Instant::now();
+                    } else if last_received.elapsed() > timed_out {
+                        return Err(WireError::TimedOut);
                     }
                 }
             }
@@ -124,10 +124,10 @@ pub(super) async fn take(
     // If `node` does not accept the pipe, close the connection. The sender retries later.
     let Some(mut pipe) = shell.transport.accept_pipe(from.member()) else { return Ok(()) };
     let outbox = shell.transport.outbox(from.member());
-    let (frames, answers) = pipe.split();
-    let mut looks = tokio::time::interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut heard = Instant::now();
+    let (frames, responses) = pipe.split();
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut last_received = Instant::now();
     let mut out = BytesMut::new();
     loop {
         tokio::select! {
@@ -143,8 +143,8 @@ pub(super) async fn take(
                         }
                         Err(mpsc::error::TrySendError::Closed(_)) => {
                             // `node` has closed the pipe. Send its remaining responses.
-                            while let Ok(answer) = answers.try_recv() {
-                                wire::put_kind(&mut out, convert::to_sender_out(answer));
+                            while let Ok(response) = responses.try_recv() {
+                                wire::put_kind(&mut out, convert::to_sender_out(response));
                             }
                             write.send(&out).await?;
                             return Ok(());
@@ -152,18 +152,18 @@ pub(super) async fn take(
                     }
                 }
             },
-            answer = answers.recv() => match answer {
-                Some(answer) => wire::put_kind(&mut out, convert::to_sender_out(answer)),
+            response = responses.recv() => match response {
+                Some(response) => wire::put_kind(&mut out, convert::to_sender_out(response)),
                 None => return Ok(()),
             },
-            _ = looks.tick() => {
+            _ = ticker.tick() => {
                 let received = reader.received();
                 if received > 0 {
-                    heard = Instant::now();
+                    last_received = Instant::now();
                     Stats::add(&outbox.traffic.received_bytes, received);
                     wire::put_kind(&mut out, frame::Kind::Pong(pb::Pong { number: 0 }));
-                } else if heard.elapsed() > shell.timing.receive_silence() {
-                    return Err(WireError::Silence);
+                } else if last_received.elapsed() > shell.timing.receive_idle_timeout() {
+                    return Err(WireError::TimedOut);
                 }
             }
         }

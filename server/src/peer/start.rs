@@ -16,15 +16,15 @@ use conclave_net::tls;
 use conclave_node::{
     datadir::KnownPeers,
     peers::{
-        admission::{Gate, Greeted, Greetings},
-        handshake::{Me, Purpose, Refusal},
-        membership::Roster,
+        admission::{Gate, HandshakeStatus, Handshakes},
+        handshake::{LocalIdentity, Purpose, Rejection},
+        membership::MemberList,
         transport::{Lane, Transport},
     },
     runtime::thread::spawn,
     startup::{
         bootstrap::StartRole,
-        join::{JoinAnswer, JoinAsk},
+        join::{JoinRequest, JoinResponse},
     },
 };
 use conclave_storage::{fs::RealIo, types::MemberId};
@@ -36,7 +36,7 @@ use tokio::{
 };
 
 use super::{
-    MAX_STRANGERS, accept,
+    MAX_UNAUTHENTICATED, accept,
     dial::{self, Target},
     listener::{self, Listener},
     snapshot,
@@ -45,11 +45,11 @@ use super::{
 /// Handshake timeout.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a handshake that may be a join request, which waits for a leader like any other request.
-pub(super) const GREET_TIMEOUT: Duration = Duration::from_secs(12);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(12);
 /// Interval between pings and idle checks. Several fit in the shortest idle timeout.
-pub(super) const LOOK: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum idle timeout, regardless of the election timeout. A busy machine can stall this long.
-const LEAST_SILENCE: Duration = Duration::from_secs(1);
+const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Configurable timeouts.
 #[derive(Clone, Copy, Debug)]
@@ -62,15 +62,15 @@ pub struct Timing {
 }
 
 impl Timing {
-    pub(super) fn receive_silence(&self) -> Duration {
+    pub(super) fn receive_idle_timeout(&self) -> Duration {
         self.read
     }
 
     /// Returns a lane's idle timeout. The control lane uses two election timeouts, after which Raft has given up on the
     /// member. A new connection then recovers faster than one whose retransmissions have backed off.
-    pub(super) fn send_silence(&self, lane: Lane) -> Duration {
+    pub(super) fn send_idle_timeout(&self, lane: Lane) -> Duration {
         match lane {
-            Lane::Control => (2 * self.election).max(LEAST_SILENCE).min(self.write),
+            Lane::Control => (2 * self.election).max(MIN_IDLE_TIMEOUT).min(self.write),
             Lane::Append => self.write,
         }
     }
@@ -78,7 +78,7 @@ impl Timing {
 
 /// Configuration of the peer transport.
 pub struct PeersConfig {
-    pub me: Me,
+    pub identity: LocalIdentity,
     pub role: StartRole,
     /// The members and their addresses. May include this member.
     pub members: BTreeMap<MemberId, Vec<String>>,
@@ -98,9 +98,10 @@ pub enum Inside {
 }
 
 /// A handler for HTTP connections.
-pub(super) type HandOver = Box<dyn Fn(Inside) + Send + Sync>;
+pub(super) type HttpHandler = Box<dyn Fn(Inside) + Send + Sync>;
 /// A handler for join requests.
-pub(super) type Newcomers = Box<dyn Fn(JoinAsk) -> Pin<Box<dyn Future<Output = JoinAnswer> + Send>> + Send + Sync>;
+pub(super) type JoinHandler =
+    Box<dyn Fn(JoinRequest) -> Pin<Box<dyn Future<Output = JoinResponse> + Send>> + Send + Sync>;
 
 /// State shared by the tasks of the peer thread.
 pub(super) struct Shell {
@@ -108,15 +109,15 @@ pub(super) struct Shell {
     pub(super) transport: Transport,
     pub(super) timing: Timing,
     pub(super) tls: Arc<tls::Dialer>,
-    pub(super) newcomers: Arc<OnceLock<Newcomers>>,
-    pub(super) turns: Turns,
+    pub(super) join_handler: Arc<OnceLock<JoinHandler>>,
+    pub(super) connections: ActiveConnections,
     /// Notified when a peer advertises new addresses.
     pub(super) moved: Notify,
-    greetings: RefCell<Greetings>,
-    greeted: watch::Sender<Greeted>,
+    handshakes: RefCell<Handshakes>,
+    handshake_status: watch::Sender<HandshakeStatus>,
     dialled: RefCell<BTreeMap<MemberId, Dialled>>,
     /// The last rejection logged for each member, to suppress repeats.
-    said: RefCell<BTreeMap<MemberId, Refusal>>,
+    logged_rejections: RefCell<BTreeMap<MemberId, Rejection>>,
 }
 
 /// A member that is dialled.
@@ -127,30 +128,30 @@ struct Dialled {
 }
 
 /// Maximum rejected members tracked. Unauthenticated peers can claim any ID.
-const MAX_SAID: usize = 64;
+const MAX_LOGGED_REJECTIONS: usize = 64;
 
 impl Shell {
     /// Records that a peer admitted this member.
     pub(super) fn accepted(&self, by: MemberId) {
-        self.greetings.borrow_mut().accepted(by);
-        self.tell();
+        self.handshakes.borrow_mut().accepted(by);
+        self.publish_status();
     }
 
     /// Records that a peer knows a different incarnation of this member.
     pub(super) fn emptied(&self, by: MemberId, known: u64) {
-        self.greetings.borrow_mut().emptied(by, known);
-        self.tell();
+        self.handshakes.borrow_mut().emptied(by, known);
+        self.publish_status();
     }
 
     /// Records that a peer reported this member as removed.
     pub(super) fn removed(&self, by: MemberId) {
-        self.greetings.borrow_mut().removed(by);
-        self.tell();
+        self.handshakes.borrow_mut().removed(by);
+        self.publish_status();
     }
 
-    fn tell(&self) {
-        let now = self.greetings.borrow().state().clone();
-        self.greeted.send_if_modified(|before| {
+    fn publish_status(&self) {
+        let now = self.handshakes.borrow().state().clone();
+        self.handshake_status.send_if_modified(|before| {
             let changed = *before != now;
             *before = now;
             changed
@@ -180,7 +181,7 @@ impl Shell {
     /// Starts and stops dialers to match the current membership.
     fn follow(self: &Rc<Self>) {
         let mut wanted = self.gate.addresses();
-        wanted.remove(&self.gate.me().member);
+        wanted.remove(&self.gate.identity().member);
         let mut dialled = self.dialled.borrow_mut();
         let all_gone: Vec<_> = dialled.keys().copied().filter(|member| !wanted.contains_key(member)).collect();
         for gone in all_gone {
@@ -188,7 +189,7 @@ impl Shell {
             // Aborting the task drops its connection, which closes its lane.
             lanes.iter().for_each(TaskHandle::abort);
             self.transport.forget(gone);
-            self.turns.end(gone);
+            self.connections.end(gone);
             tracing::info!(target: "conclave", member = %format_args!("{:x}", gone.0), "peer is no longer a member");
         }
         for (member, urls) in wanted {
@@ -203,46 +204,48 @@ impl Shell {
         }
     }
 
-    pub(super) fn say_refused(&self, member: MemberId, refusal: Refusal) {
-        let mut said = self.said.borrow_mut();
-        if said.get(&member) == Some(&refusal) || (said.len() >= MAX_SAID && !said.contains_key(&member)) {
+    pub(super) fn log_rejection(&self, member: MemberId, rejection: Rejection) {
+        let mut message = self.logged_rejections.borrow_mut();
+        if message.get(&member) == Some(&rejection)
+            || (message.len() >= MAX_LOGGED_REJECTIONS && !message.contains_key(&member))
+        {
             return;
         }
-        said.insert(member, refusal);
+        message.insert(member, rejection);
         let member = format_args!("{:x}", member.0);
-        tracing::warn!(target: "conclave", %member, why = refusal.text(), "rejected peer connection");
+        tracing::warn!(target: "conclave", %member, why = rejection.text(), "rejected peer connection");
     }
 }
 
 /// Keeps only the newest connection per member and purpose.
 #[derive(Default)]
-pub(super) struct Turns(RefCell<BTreeMap<(MemberId, Purpose), Rc<Notify>>>);
+pub(super) struct ActiveConnections(RefCell<BTreeMap<(MemberId, Purpose), Rc<Notify>>>);
 
 /// A connection's slot, held until a newer connection replaces it.
-pub(super) struct Turn(Rc<Notify>);
+pub(super) struct ActiveConnection(Rc<Notify>);
 
-impl Turns {
-    pub(super) fn take(&self, member: MemberId, purpose: Purpose) -> Turn {
-        let mine = Rc::new(Notify::new());
-        if let Some(before) = self.0.borrow_mut().insert((member, purpose), Rc::clone(&mine)) {
+impl ActiveConnections {
+    pub(super) fn take(&self, member: MemberId, purpose: Purpose) -> ActiveConnection {
+        let own = Rc::new(Notify::new());
+        if let Some(before) = self.0.borrow_mut().insert((member, purpose), Rc::clone(&own)) {
             before.notify_one();
         }
-        Turn(mine)
+        ActiveConnection(own)
     }
 
     /// Ends all connections of a member.
     pub(super) fn end(&self, member: MemberId) {
-        self.0.borrow_mut().retain(|(of, _), turn| {
+        self.0.borrow_mut().retain(|(of, _), active| {
             if *of == member {
-                turn.notify_one();
+                active.notify_one();
             }
             *of != member
         });
     }
 }
 
-impl Turn {
-    pub(super) async fn over(&self) {
+impl ActiveConnection {
+    pub(super) async fn superseded(&self) {
         self.0.notified().await;
     }
 }
@@ -252,9 +255,9 @@ pub struct Peers {
     gate: Arc<Gate<RealIo>>,
     threads: [JoinHandle<()>; 2],
     stop: watch::Sender<bool>,
-    greeted: watch::Receiver<Greeted>,
-    http: Arc<OnceLock<HandOver>>,
-    newcomers: Arc<OnceLock<Newcomers>>,
+    handshake_status: watch::Receiver<HandshakeStatus>,
+    http: Arc<OnceLock<HttpHandler>>,
+    join_handler: Arc<OnceLock<JoinHandler>>,
 }
 
 impl Peers {
@@ -269,36 +272,36 @@ impl Peers {
         known: KnownPeers<RealIo>,
     ) -> io::Result<Self> {
         let runtime = || runtime::Builder::new_current_thread().enable_all().build();
-        let (runtime, at_the_door) = (runtime()?, runtime()?);
-        let me = config.me.member;
-        let others: BTreeSet<_> = config.members.keys().copied().filter(|member| *member != me).collect();
-        let greetings = Greetings::new(others);
+        let (runtime, accept_runtime) = (runtime()?, runtime()?);
+        let local = config.identity.member;
+        let others: BTreeSet<_> = config.members.keys().copied().filter(|member| *member != local).collect();
+        let handshakes = Handshakes::new(others);
         // Subscribe before anything can change the membership, so that no change is missed.
-        let mut roster = transport.roster();
-        let begin_with = Roster { members: config.members, ..roster.borrow_and_update().clone() };
-        let (greeted, watching) = watch::channel(greetings.state().clone());
+        let mut member_list = transport.member_list();
+        let begin_with = MemberList { members: config.members, ..member_list.borrow_and_update().clone() };
+        let (handshake_status, watching) = watch::channel(handshakes.state().clone());
         let (stop, mut stopped) = watch::channel(false);
-        let (http, newcomers) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
-        let (members, arrived) = mpsc::channel(MAX_STRANGERS);
+        let (http, join_handler) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
+        let (members, arrived) = mpsc::channel(MAX_UNAUTHENTICATED);
         let (handed_on, until) = (Arc::clone(&http), stop.subscribe());
-        let door = spawn("peer-door", move || {
-            LocalSet::new().block_on(&at_the_door, listener::open(listeners, members, handed_on, until));
+        let listener = spawn("peer-door", move || {
+            LocalSet::new().block_on(&accept_runtime, listener::open(listeners, members, handed_on, until));
         })?;
-        let gate = Arc::new(Gate::new(config.me, config.role, begin_with, config.named, known));
-        let (asked, shared_gate) = (Arc::clone(&newcomers), Arc::clone(&gate));
+        let gate = Arc::new(Gate::new(config.identity, config.role, begin_with, config.named, known));
+        let (request, shared_gate) = (Arc::clone(&join_handler), Arc::clone(&gate));
         let thread = spawn("peer", move || {
             let shell = Rc::new(Shell {
                 gate: shared_gate,
                 transport,
                 timing: config.timing,
                 tls: config.tls,
-                newcomers: asked,
-                turns: Turns::default(),
+                join_handler: request,
+                connections: ActiveConnections::default(),
                 moved: Notify::new(),
-                greetings: RefCell::new(greetings),
-                greeted,
+                handshakes: RefCell::new(handshakes),
+                handshake_status,
                 dialled: RefCell::default(),
-                said: RefCell::default(),
+                logged_rejections: RefCell::default(),
             });
             LocalSet::new().block_on(&runtime, async move {
                 tokio::task::spawn_local(accept::serve_all(Rc::clone(&shell), arrived));
@@ -310,8 +313,8 @@ impl Peers {
                     tokio::select! {
                         // An error means that all senders were dropped.
                         _ = stopped.wait_for(|stop| *stop) => break,
-                        Ok(()) = roster.changed() => {
-                            shell.gate.follow(roster.borrow_and_update().clone());
+                        Ok(()) = member_list.changed() => {
+                            shell.gate.follow(member_list.borrow_and_update().clone());
                             shell.follow();
                         }
                         () = shell.moved.notified() => shell.follow(),
@@ -319,13 +322,13 @@ impl Peers {
                 }
             });
         })?;
-        Ok(Self { gate, threads: [door, thread], stop, greeted: watching, http, newcomers })
+        Ok(Self { gate, threads: [listener, thread], stop, handshake_status: watching, http, join_handler })
     }
 
     /// Returns the local member's ID.
     #[must_use]
     pub fn member(&self) -> MemberId {
-        self.gate.me().member
+        self.gate.identity().member
     }
 
     /// See [`Gate::try_start`].
@@ -338,8 +341,8 @@ impl Peers {
 
     /// Subscribes to whether the other members have accepted this member's data directory.
     #[must_use]
-    pub fn greeted(&self) -> watch::Receiver<Greeted> {
-        self.greeted.clone()
+    pub fn handshake_status(&self) -> watch::Receiver<HandshakeStatus> {
+        self.handshake_status.clone()
     }
 
     /// Sets the handler for HTTP connections on the peer port. Until then, they are closed.
@@ -349,12 +352,12 @@ impl Peers {
     }
 
     /// Sets the handler for join requests. Until then, they get `Unavailable`.
-    pub fn serve_newcomers<Answer>(&self, answer: impl Fn(JoinAsk) -> Answer + Send + Sync + 'static)
+    pub fn set_join_handler<Answer>(&self, response: impl Fn(JoinRequest) -> Answer + Send + Sync + 'static)
     where
-        Answer: Future<Output = JoinAnswer> + Send + 'static,
+        Answer: Future<Output = JoinResponse> + Send + 'static,
     {
         // Later calls are ignored.
-        let _ = self.newcomers.set(Box::new(move |ask| Box::pin(answer(ask))));
+        let _ = self.join_handler.set(Box::new(move |request| Box::pin(response(request))));
     }
 
     /// Closes all connections and drops queued messages.

@@ -47,7 +47,7 @@ pub enum WireError {
     #[error("protocol violation: {0}")]
     Unexpected(&'static str),
     #[error("timed out waiting for data")]
-    Silence,
+    TimedOut,
 }
 
 /// Splits a byte stream into frames.
@@ -59,11 +59,11 @@ pub(super) struct Reader<R> {
 
 impl<R: AsyncRead + Unpin> Reader<R> {
     pub(super) fn new(from: R) -> Self {
-        Self::begun(from, BytesMut::new())
+        Self::with_buffered(from, BytesMut::new())
     }
 
     /// Creates a reader with bytes that were already read.
-    pub(super) fn begun(from: R, buffer: BytesMut) -> Self {
+    pub(super) fn with_buffered(from: R, buffer: BytesMut) -> Self {
         Self { from, received: buffer.len() as u64, buffer }
     }
 
@@ -75,7 +75,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// Reads the next frame's payload. Cancel safe.
     pub(super) async fn payload(&mut self, max: usize) -> Result<Bytes, WireError> {
         loop {
-            if let Some(payload) = self.whole(max)? {
+            if let Some(payload) = self.buffered_payload(max)? {
                 return Ok(payload);
             }
             self.more().await?;
@@ -83,7 +83,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// Returns the next payload if it is fully buffered.
-    pub(super) fn whole(&mut self, max: usize) -> Result<Option<Bytes>, WireError> {
+    pub(super) fn buffered_payload(&mut self, max: usize) -> Result<Option<Bytes>, WireError> {
         if self.buffer.len() < HEAD {
             return Ok(None);
         }
@@ -113,8 +113,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
     async fn more(&mut self) -> Result<(), WireError> {
         // Grow with the bytes received, not with the declared length.
-        let room = READ_BYTES.max(self.buffer.len());
-        self.buffer.reserve(room);
+        let capacity = READ_BYTES.max(self.buffer.len());
+        self.buffer.reserve(capacity);
         match self.from.read_buf(&mut self.buffer).await? {
             0 => Err(WireError::Closed),
             read => {
@@ -146,7 +146,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
     /// Like [`Reader::frame`], but returns only a buffered frame.
     pub(super) fn ready_frame(&mut self) -> Result<Option<frame::Kind>, WireError> {
-        self.whole(MAX_FRAME)?.map(kind).transpose()
+        self.buffered_payload(MAX_FRAME)?.map(kind).transpose()
     }
 }
 

@@ -1,7 +1,7 @@
 //! A short-lived cache for serializable reads.
 //!
 //! A serializable read may be stale, and a response reused within [`FRESH`] lags no more than a follower might. A
-//! cached response is not used if it is older than the connection's [`Seen`] revision, or than an overlapping write
+//! cached response is not used if it is older than the connection's [`HighestRevision`] revision, or than an overlapping write
 //! through this proxy.
 
 use std::{
@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use quick_cache::{Weighter, unsync::Cache};
 
-use super::{caller::Who, calls::Seen};
+use super::{caller::CallerKey, calls::HighestRevision};
 
 /// Cache lifetime: as long as a follower may lag unnoticed.
 const FRESH: Duration = Duration::from_millis(500);
@@ -25,7 +25,7 @@ const BYTES: u64 = 64 << 20;
 const WRITES: usize = 1_024;
 
 /// The caller, and the request with `serializable` set.
-type Key = (Who, Bytes);
+type Key = (CallerKey, Bytes);
 
 /// A key range as in requests. An empty end means a single key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl Range {
         }
     }
 
-    fn meets(&self, other: &Self) -> bool {
+    fn intersects(&self, other: &Self) -> bool {
         self.reaches(&other.0) || other.reaches(&self.0)
     }
 }
@@ -52,7 +52,7 @@ struct Write {
 }
 
 #[derive(Clone)]
-struct Answer {
+struct CachedResponse {
     range: Range,
     message: Bytes,
     revision: i64,
@@ -62,47 +62,50 @@ struct Answer {
 #[derive(Clone, Copy)]
 struct Size;
 
-impl Weighter<Key, Answer> for Size {
-    fn weight(&self, key: &Key, answer: &Answer) -> u64 {
+impl Weighter<Key, CachedResponse> for Size {
+    fn weight(&self, key: &Key, response: &CachedResponse) -> u64 {
         /// Size of an entry, excluding its data.
         const OVERHEAD: usize = 512;
-        (key.1.len() + answer.message.len() + OVERHEAD) as u64
+        (key.1.len() + response.message.len() + OVERHEAD) as u64
     }
 }
 
-pub(super) struct Answers {
-    cache: RefCell<Cache<Key, Answer, Size>>,
+pub(super) struct ResponseCache {
+    cache: RefCell<Cache<Key, CachedResponse, Size>>,
     writes: RefCell<VecDeque<Write>>,
     pub(super) hits: Cell<u64>,
     pub(super) misses: Cell<u64>,
 }
 
-impl Default for Answers {
+impl Default for ResponseCache {
     fn default() -> Self {
         let cache = RefCell::new(Cache::with_weighter(ENTRIES, BYTES, Size));
         Self { cache, writes: RefCell::default(), hits: Cell::new(0), misses: Cell::new(0) }
     }
 }
 
-impl Answers {
-    pub(super) fn get(&self, key: &Key, seen: &Seen) -> Option<Bytes> {
+impl ResponseCache {
+    pub(super) fn get(&self, key: &Key, seen: &HighestRevision) -> Option<Bytes> {
         let found = self.cache.borrow().get(key).cloned();
-        let is_good = |answer: &Answer| answer.at.elapsed() < FRESH && answer.revision >= seen.revision();
-        let good = found.filter(|answer| is_good(answer) && !self.is_overwritten(answer));
+        let is_good = |response: &CachedResponse| response.at.elapsed() < FRESH && response.revision >= seen.revision();
+        let good = found.filter(|response| is_good(response) && !self.is_overwritten(response));
         let count = if good.is_some() { &self.hits } else { &self.misses };
         count.set(count.get() + 1);
-        good.inspect(|answer| seen.see(answer.revision)).map(|answer| answer.message)
+        good.inspect(|response| seen.observe(response.revision)).map(|response| response.message)
     }
 
-    fn is_overwritten(&self, answer: &Answer) -> bool {
-        self.writes.borrow().iter().any(|write| write.revision > answer.revision && write.range.meets(&answer.range))
+    fn is_overwritten(&self, response: &CachedResponse) -> bool {
+        self.writes
+            .borrow()
+            .iter()
+            .any(|write| write.revision > response.revision && write.range.intersects(&response.range))
     }
 
     pub(super) fn put(&self, key: Key, range: Range, message: Bytes, revision: i64) {
-        let answer = Answer { range, message, revision, at: Instant::now() };
+        let response = CachedResponse { range, message, revision, at: Instant::now() };
         // It would outlive the record of the write that replaced it.
-        if !self.is_overwritten(&answer) {
-            self.cache.borrow_mut().insert(key, answer);
+        if !self.is_overwritten(&response) {
+            self.cache.borrow_mut().insert(key, response);
         }
     }
 
@@ -130,47 +133,47 @@ impl Answers {
 mod tests {
     use super::*;
 
-    fn cache(answers: &Answers, name: &'static str, revision: i64) -> Key {
-        let key = (Who::default(), Bytes::from(name));
+    fn cache(responses: &ResponseCache, name: &'static str, revision: i64) -> Key {
+        let key = (CallerKey::default(), Bytes::from(name));
         // A time in the future keeps the entry fresh however slowly the test runs.
         let at = Instant::now() + Duration::from_secs(3_600);
-        let answer = Answer { range: Range(name.into(), Bytes::new()), message: name.into(), revision, at };
-        answers.cache.borrow_mut().insert(key.clone(), answer);
+        let response = CachedResponse { range: Range(name.into(), Bytes::new()), message: name.into(), revision, at };
+        responses.cache.borrow_mut().insert(key.clone(), response);
         key
     }
 
     #[test]
     fn a_cache_hit_is_not_followed_by_an_older_one() {
-        let (answers, seen) = (Answers::default(), Seen::default());
-        let (old, new) = (cache(&answers, "old", 5), cache(&answers, "new", 9));
-        assert!(answers.get(&old, &seen).is_some() && answers.get(&new, &seen).is_some());
-        assert_eq!(answers.get(&old, &seen), None);
+        let (responses, seen) = (ResponseCache::default(), HighestRevision::default());
+        let (old, new) = (cache(&responses, "old", 5), cache(&responses, "new", 9));
+        assert!(responses.get(&old, &seen).is_some() && responses.get(&new, &seen).is_some());
+        assert_eq!(responses.get(&old, &seen), None);
     }
 
     #[test]
     fn a_response_that_a_write_overtook_is_not_cached() {
-        let (answers, range) = (Answers::default(), Range("a".into(), Bytes::new()));
-        answers.written(vec![range.clone()], Some(8));
-        answers.put((Who::default(), Bytes::new()), range, Bytes::new(), 7);
-        assert_eq!(answers.count(), 0);
+        let (responses, range) = (ResponseCache::default(), Range("a".into(), Bytes::new()));
+        responses.written(vec![range.clone()], Some(8));
+        responses.put((CallerKey::default(), Bytes::new()), range, Bytes::new(), 7);
+        assert_eq!(responses.count(), 0);
     }
 
     #[test]
     fn the_cache_never_returns_an_older_revision_to_a_client() {
-        let answers = Answers::default();
-        let key = || (Who::default(), Bytes::from_static(b"range"));
-        let (one, other) = (Seen::default(), Seen::default());
-        assert_eq!(answers.get(&key(), &one), None);
+        let responses = ResponseCache::default();
+        let key = || (CallerKey::default(), Bytes::from_static(b"range"));
+        let (one, other) = (HighestRevision::default(), HighestRevision::default());
+        assert_eq!(responses.get(&key(), &one), None);
         let range = |key: &'static str, end: &'static str| Range(key.into(), end.into());
-        answers.put(key(), range("a", "c"), Bytes::from_static(b"as of 7"), 7);
-        one.see(8);
-        assert_eq!(answers.get(&key(), &one), None, "it has written, or read, at 8");
-        assert!(answers.get(&key(), &other).is_some());
-        answers.written(vec![range("b", "")], Some(7));
-        answers.written(vec![range("c", "\0"), range("", "a")], Some(8));
-        assert!(answers.get(&key(), &other).is_some(), "older, or beside it");
-        answers.written(vec![range("b", "")], Some(8));
-        assert_eq!(answers.get(&key(), &other), None, "somebody has written");
-        assert_eq!((answers.hits.get(), answers.misses.get(), answers.count()), (2, 3, 1));
+        responses.put(key(), range("a", "c"), Bytes::from_static(b"as of 7"), 7);
+        one.observe(8);
+        assert_eq!(responses.get(&key(), &one), None, "it has written, or read, at 8");
+        assert!(responses.get(&key(), &other).is_some());
+        responses.written(vec![range("b", "")], Some(7));
+        responses.written(vec![range("c", "\0"), range("", "a")], Some(8));
+        assert!(responses.get(&key(), &other).is_some(), "older, or beside it");
+        responses.written(vec![range("b", "")], Some(8));
+        assert_eq!(responses.get(&key(), &other), None, "a write invalidates the cache");
+        assert_eq!((responses.hits.get(), responses.misses.get(), responses.count()), (2, 3, 1));
     }
 }

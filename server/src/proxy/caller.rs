@@ -4,7 +4,7 @@ use http::{HeaderMap, HeaderValue};
 
 /// The caller's headers that affect a response.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Who {
+pub(super) struct CallerKey {
     token: Option<HeaderValue>,
     authorization: Option<HeaderValue>,
     /// If `true`, the call fails instead of waiting when there is no leader.
@@ -15,7 +15,7 @@ const TOKEN: &str = "token";
 const AUTHORIZATION: &str = "authorization";
 const HAS_LEADER: &str = "hasleader";
 
-impl Who {
+impl CallerKey {
     pub(super) fn of(headers: &HeaderMap) -> Self {
         let one = |name: &str| headers.get(name).cloned();
         Self { token: one(TOKEN), authorization: one(AUTHORIZATION), has_leader: one(HAS_LEADER) }

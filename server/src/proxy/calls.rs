@@ -10,14 +10,14 @@ use http::{HeaderMap, Request, Response, request::Parts};
 use prost::Message;
 
 use super::{
-    cache::{Answers, Range},
-    caller::Who,
+    cache::{Range, ResponseCache},
+    caller::CallerKey,
     feeds::{self, Feeds},
     namespace::Namespace,
     registry::Registry,
-    renewals::{self, Renewals, Renewing},
-    stream::Watching,
-    upstream::{Outward, Passed, Upstream},
+    renewals::{self, KeepAliveBody, Renewals},
+    stream::WatchBody,
+    upstream::{Upstream, UpstreamBody, UpstreamResponse},
 };
 use crate::transport::{self, Body, Incoming, Messages};
 
@@ -39,27 +39,27 @@ pub struct Options {
 
 /// The highest revision that a connection has seen.
 #[derive(Clone, Debug, Default)]
-pub struct Seen(Rc<Cell<i64>>);
+pub struct HighestRevision(Rc<Cell<i64>>);
 
-impl Seen {
+impl HighestRevision {
     pub(super) fn revision(&self) -> i64 {
         self.0.get()
     }
 
-    pub(super) fn see(&self, revision: i64) {
+    pub(super) fn observe(&self, revision: i64) {
         self.0.set(self.0.get().max(revision));
     }
 }
 
 /// Decodes only the header of a KV response.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Headed {
+struct HeaderOnly {
     #[prost(message, optional, tag = "1")]
     header: Option<pb::ResponseHeader>,
 }
 
 fn revision_of(message: &Bytes) -> i64 {
-    Headed::decode(message.clone()).ok().and_then(|headed| headed.header).map_or(0, |header| header.revision)
+    HeaderOnly::decode(message.clone()).ok().and_then(|headed| headed.header).map_or(0, |header| header.revision)
 }
 
 /// A single-threaded gRPC proxy.
@@ -67,7 +67,7 @@ pub struct Proxy {
     pub(super) options: Options,
     pub(super) upstream: Rc<Upstream>,
     pub(super) namespace: Namespace,
-    pub(super) answers: Answers,
+    pub(super) cache: ResponseCache,
     pub(super) feeds: Rc<Feeds>,
     pub(super) renewals: Renewals,
     pub(super) registry: Option<Registry>,
@@ -90,8 +90,8 @@ impl Proxy {
         let feeds = Rc::new(Feeds::new(Rc::clone(&upstream), namespace.clone()));
         let renewals = Renewals::new(Rc::clone(&upstream));
         let registry = options.registry.clone().map(|(prefix, ttl)| Registry::new(prefix, ttl, &options.advertised));
-        let answers = Answers::default();
-        Rc::new(Self { options, upstream, namespace, answers, feeds, renewals, registry })
+        let cache = ResponseCache::default();
+        Rc::new(Self { options, upstream, namespace, cache, feeds, renewals, registry })
     }
 
     /// Ends watch streams, which would otherwise stay open forever.
@@ -100,35 +100,35 @@ impl Proxy {
     }
 
     /// Handles a gRPC call. `seen` belongs to its connection.
-    pub async fn call(self: Rc<Self>, request: Request<Incoming>, seen: Seen) -> Response<Body> {
+    pub async fn call(self: Rc<Self>, request: Request<Incoming>, seen: HighestRevision) -> Response<Body> {
         let path = request.uri().path();
         let by_keys = matches!(path, RANGE | PUT | DELETE_RANGE | TXN);
         let by_namespace = !self.namespace.is_none() && matches!(path, TIME_TO_LIVE | RANGE_STREAM);
         if path == feeds::PATH {
             let (parts, body) = request.into_parts();
             let (feeds, namespace) = (Rc::clone(&self.feeds), self.namespace.clone());
-            return transport::stream(Body::other(Watching::new(
+            return transport::stream(Body::other(WatchBody::new(
                 feeds,
                 namespace,
-                Who::of(&parts.headers),
+                CallerKey::of(&parts.headers),
                 body,
                 transport::encoding(&parts.headers),
             )));
         }
         if path == renewals::PATH {
             let (parts, body) = request.into_parts();
-            return transport::stream(Body::other(Renewing::new(
+            return transport::stream(Body::other(KeepAliveBody::new(
                 body,
                 transport::encoding(&parts.headers),
-                self.renewals.line(&Who::of(&parts.headers)),
+                self.renewals.stream_for(&CallerKey::of(&parts.headers)),
             )));
         }
         if path == MEMBER_LIST && !self.options.advertised.is_empty() {
-            return answer(self.members().await);
+            return respond(self.members().await);
         }
         if by_keys || by_namespace {
             let (parts, body) = request.into_parts();
-            return answer(self.look_into(&parts, body, &seen).await);
+            return respond(self.intercept(&parts, body, &seen).await);
         }
         self.pass(request).await
     }
@@ -136,13 +136,13 @@ impl Proxy {
     /// Forwards the request and response unchanged.
     async fn pass(&self, request: Request<Incoming>) -> Response<Body> {
         let (parts, body) = request.into_parts();
-        match self.upstream.send(parts.uri.path(), &parts.headers, Outward::Passed(body)).await {
-            Ok(response) => response.map(Passed::body),
-            Err(status) => transport::refusal(&status),
+        match self.upstream.send(parts.uri.path(), &parts.headers, UpstreamBody::Passed(body)).await {
+            Ok(response) => response.map(UpstreamResponse::body),
+            Err(status) => transport::rejection(&status),
         }
     }
 
-    async fn look_into(&self, parts: &Parts, body: Incoming, seen: &Seen) -> Result<Bytes, Status> {
+    async fn intercept(&self, parts: &Parts, body: Incoming, seen: &HighestRevision) -> Result<Bytes, Status> {
         let encoding = transport::encoding(&parts.headers);
         let mut messages = Messages::new(body, self.options.max_send_bytes, encoding, false);
         let message = messages.next().await?.ok_or(Status::new(Code::Unknown, "EOF"))?;
@@ -154,31 +154,37 @@ impl Proxy {
                 Err(Status::new(Code::Unimplemented, text))
             }
             _ => {
-                let message = self.inward(path, message)?;
+                let message = self.add_namespace(path, message)?;
                 let written = written(path, &message)?;
                 let reply = if path == TXN && written.is_empty() {
                     self.read(path, &parts.headers, message, seen).await
                 } else {
-                    self.ask(path, &parts.headers, message).await
+                    self.send_request(path, &parts.headers, message).await
                 };
                 let revision = reply.as_ref().ok().map(revision_of);
-                self.answers.written(written, revision);
-                seen.see(revision.unwrap_or_default());
-                self.outward(path, reply?)
+                self.cache.written(written, revision);
+                seen.observe(revision.unwrap_or_default());
+                self.strip_namespace(path, reply?)
             }
         }
     }
 
-    async fn ask(&self, path: &str, headers: &HeaderMap, message: Bytes) -> Result<Bytes, Status> {
-        self.upstream.ask(path, headers, message, self.options.max_receive_bytes).await
+    async fn send_request(&self, path: &str, headers: &HeaderMap, message: Bytes) -> Result<Bytes, Status> {
+        self.upstream.unary(path, headers, message, self.options.max_receive_bytes).await
     }
 
     /// Makes a read-only call. With ordering, its response is no older than any that the connection had when it began.
-    async fn read(&self, path: &str, headers: &HeaderMap, message: Bytes, seen: &Seen) -> Result<Bytes, Status> {
+    async fn read(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+        message: Bytes,
+        seen: &HighestRevision,
+    ) -> Result<Bytes, Status> {
         let min_revision = seen.revision();
         // Members are chosen round-robin, so each retry goes to another one.
         for _ in 0..self.upstream.count().max(1) {
-            let reply = self.ask(path, headers, message.clone()).await?;
+            let reply = self.send_request(path, headers, message.clone()).await?;
             if !self.options.ordered || revision_of(&reply) >= min_revision {
                 return Ok(reply);
             }
@@ -186,25 +192,30 @@ impl Proxy {
         Err(Status::new(Code::Unavailable, "conclave: no member has reached the revision that this client has seen"))
     }
 
-    async fn range(&self, headers: &HeaderMap, mut request: pb::RangeRequest, seen: &Seen) -> Result<Bytes, Status> {
+    async fn range(
+        &self,
+        headers: &HeaderMap,
+        mut request: pb::RangeRequest,
+        seen: &HighestRevision,
+    ) -> Result<Bytes, Status> {
         self.namespace.range(&mut request.key, &mut request.range_end);
         let message = Bytes::from(request.encode_to_vec());
         let serializable = std::mem::replace(&mut request.serializable, true);
-        let key = (Who::of(headers), Bytes::from(request.encode_to_vec()));
+        let key = (CallerKey::of(headers), Bytes::from(request.encode_to_vec()));
         let range = Range(request.key, request.range_end);
-        if serializable && let Some(answer) = self.answers.get(&key, seen) {
-            return Ok(answer);
+        if serializable && let Some(response) = self.cache.get(&key, seen) {
+            return Ok(response);
         }
         let reply = self.read(RANGE, headers, message, seen).await?;
         let revision = revision_of(&reply);
-        seen.see(revision);
-        let reply = self.outward(RANGE, reply)?;
-        self.answers.put(key, range, reply.clone(), revision);
+        seen.observe(revision);
+        let reply = self.strip_namespace(RANGE, reply)?;
+        self.cache.put(key, range, reply.clone(), revision);
         Ok(reply)
     }
 
     /// Adds the namespace to a request.
-    fn inward(&self, path: &str, message: Bytes) -> Result<Bytes, Status> {
+    fn add_namespace(&self, path: &str, message: Bytes) -> Result<Bytes, Status> {
         if self.namespace.is_none() {
             return Ok(message);
         }
@@ -219,7 +230,7 @@ impl Proxy {
     }
 
     /// Strips the namespace from a response.
-    fn outward(&self, path: &str, message: Bytes) -> Result<Bytes, Status> {
+    fn strip_namespace(&self, path: &str, message: Bytes) -> Result<Bytes, Status> {
         if self.namespace.is_none() {
             return Ok(message);
         }
@@ -272,9 +283,9 @@ fn with<M: Message + Default>(message: Bytes, change: impl FnOnce(&mut M)) -> Re
     Ok(decoded.encode_to_vec().into())
 }
 
-fn answer(outcome: Result<Bytes, Status>) -> Response<Body> {
+fn respond(outcome: Result<Bytes, Status>) -> Response<Body> {
     match outcome {
-        Ok(message) => transport::answer(&message),
-        Err(status) => transport::refusal(&status),
+        Ok(message) => transport::respond(&message),
+        Err(status) => transport::rejection(&status),
     }
 }

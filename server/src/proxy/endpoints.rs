@@ -11,9 +11,9 @@ use conclave_net::url::Url;
 #[derive(Debug)]
 pub struct Endpoints {
     all: Vec<Endpoint>,
-    turn: Cell<usize>,
+    next_index: Cell<usize>,
     /// How long a failed endpoint is tried last.
-    rest: Duration,
+    cooldown: Duration,
 }
 
 #[derive(Debug)]
@@ -26,9 +26,9 @@ struct Endpoint {
 
 impl Endpoints {
     #[must_use]
-    pub fn new(found: impl IntoIterator<Item = (u16, Url)>, rest: Duration) -> Self {
+    pub fn new(found: impl IntoIterator<Item = (u16, Url)>, cooldown: Duration) -> Self {
         let one = |(priority, url)| Endpoint { url, priority, failed: Cell::new(None) };
-        Self { all: found.into_iter().map(one).collect(), turn: Cell::new(0), rest }
+        Self { all: found.into_iter().map(one).collect(), next_index: Cell::new(0), cooldown }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -37,11 +37,11 @@ impl Endpoints {
 
     /// Returns all endpoint indexes in the order in which to try them.
     pub(super) fn order(&self) -> Vec<usize> {
-        let first = self.turn.replace(self.turn.get().wrapping_add(1));
+        let first = self.next_index.replace(self.next_index.get().wrapping_add(1));
         let mut order: Vec<_> = (0..self.count()).map(|n| (first % self.count() + n) % self.count()).collect();
         order.sort_by_key(|n| {
             let one = &self.all[*n];
-            (one.failed.get().is_some_and(|at| at.elapsed() < self.rest), one.priority)
+            (one.failed.get().is_some_and(|at| at.elapsed() < self.cooldown), one.priority)
         });
         order
     }
@@ -50,10 +50,10 @@ impl Endpoints {
         &self.all[number].url
     }
 
-    pub(super) fn failed(&self, number: usize, why: &str) {
+    pub(super) fn failed(&self, number: usize, reason: &str) {
         let one = &self.all[number];
-        if one.failed.replace(Some(Instant::now())).is_none_or(|before| before.elapsed() >= self.rest) {
-            tracing::warn!(target: "conclave", endpoint = %one.url, error = why, rest = ?self.rest, "deactivated endpoint");
+        if one.failed.replace(Some(Instant::now())).is_none_or(|before| before.elapsed() >= self.cooldown) {
+            tracing::warn!(target: "conclave", endpoint = %one.url, error = reason, rest = ?self.cooldown, "deactivated endpoint");
         }
     }
 

@@ -30,29 +30,29 @@ use tokio::{
 };
 
 use super::{
-    caller::Who,
+    caller::CallerKey,
     namespace::Namespace,
     stream::Stream,
-    upstream::{Outward, Passed, Upstream},
+    upstream::{Upstream, UpstreamBody, UpstreamResponse},
 };
 use crate::transport::{self, Messages};
 
 pub(super) const PATH: &str = "/etcdserverpb.Watch/Watch";
 /// Maximum response size. A revision is never split, and a transaction may hold many values.
-const MOST_BYTES: usize = 1 << 30;
+const MAX_BYTES: usize = 1 << 30;
 /// Maximum watchers across all clients.
-const MOST_WATCHERS: usize = 1_000_000;
+const MAX_WATCHERS: usize = 1_000_000;
 /// Maximum concurrent non-main feeds; others wait. By default, a member allows 10,000 watchers per connection.
-const BEGINNINGS: usize = 1_024;
+const MAX_CATCH_UP_FEEDS: usize = 1_024;
 /// Intervals between progress requests, for non-main and main feeds respectively.
-const LOOK: Duration = Duration::from_millis(500);
-const SELDOM: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Backoff after a member was unreachable or rejected a feed.
 const PAUSES: std::ops::RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(1);
 
 /// The options that must match for watchers to share a feed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Wanted {
+pub(super) struct FeedOptions {
     pub(super) key: Bytes,
     pub(super) end: Bytes,
     pub(super) prev_kv: bool,
@@ -63,20 +63,20 @@ pub(super) struct Wanted {
 /// A watcher of a client.
 pub(super) struct Watcher {
     pub(super) id: i64,
-    pub(super) wanted: Wanted,
-    pub(super) who: Who,
+    pub(super) options: FeedOptions,
+    pub(super) caller: CallerKey,
     pub(super) progress_notify: bool,
     pub(super) stream: Rc<Stream>,
     /// The first undelivered revision, or 0 until a member supplies it.
     pub(super) next: Cell<i64>,
     /// The `created` response was sent.
     pub(super) created: Cell<bool>,
-    pub(super) gone: Cell<bool>,
+    pub(super) closed: Cell<bool>,
     pub(super) feed: RefCell<Weak<Feed>>,
 }
 
 pub(super) struct Feed {
-    wanted: Wanted,
+    options: FeedOptions,
     next: Cell<i64>,
     /// The revision that the member last reported.
     known: Cell<i64>,
@@ -85,7 +85,7 @@ pub(super) struct Feed {
     watchers: RefCell<Vec<Rc<Watcher>>>,
     /// The number of active watchers.
     alive: Cell<usize>,
-    asks: RefCell<Option<mpsc::Sender<Bytes>>>,
+    requests: RefCell<Option<mpsc::Sender<Bytes>>>,
     /// The number of progress notifications received, and the last one's revision.
     progress: watch::Sender<(u64, i64)>,
     task: RefCell<Option<AbortHandle>>,
@@ -102,8 +102,8 @@ enum Ended {
 pub(super) struct Feeds {
     upstream: Rc<Upstream>,
     namespace: Namespace,
-    main: RefCell<HashMap<Wanted, Rc<Feed>>>,
-    beginnings: Semaphore,
+    main: RefCell<HashMap<FeedOptions, Rc<Feed>>>,
+    catch_up_permits: Semaphore,
     watchers: Cell<usize>,
     /// The number of upstream responses saved by coalescing.
     pub(super) shared_events: Cell<u64>,
@@ -111,8 +111,8 @@ pub(super) struct Feeds {
 
 impl Feeds {
     pub(super) fn new(upstream: Rc<Upstream>, namespace: Namespace) -> Self {
-        let (main, beginnings) = (RefCell::default(), Semaphore::new(BEGINNINGS));
-        Self { upstream, namespace, main, beginnings, watchers: Cell::new(0), shared_events: Cell::new(0) }
+        let (main, catch_up_permits) = (RefCell::default(), Semaphore::new(MAX_CATCH_UP_FEEDS));
+        Self { upstream, namespace, main, catch_up_permits, watchers: Cell::new(0), shared_events: Cell::new(0) }
     }
 
     /// Returns the number of watchers served by another watcher's feed.
@@ -123,7 +123,7 @@ impl Feeds {
     /// # Errors
     /// Fails if there are too many watchers.
     pub(super) fn begin(self: &Rc<Self>, watcher: Rc<Watcher>) -> Result<(), Error> {
-        if self.watchers.get() >= MOST_WATCHERS {
+        if self.watchers.get() >= MAX_WATCHERS {
             return Err(Error::RequestTooManyRequests);
         }
         self.watchers.set(self.watchers.get() + 1);
@@ -134,13 +134,13 @@ impl Feeds {
     /// Gives the watcher a feed of its own.
     pub(super) fn follow(self: &Rc<Self>, watcher: Rc<Watcher>) {
         let feed = Rc::new(Feed {
-            wanted: watcher.wanted.clone(),
+            options: watcher.options.clone(),
             next: Cell::new(watcher.next.get()),
             known: Cell::new(0),
             synced: Cell::new(false),
             watchers: RefCell::default(),
             alive: Cell::new(0),
-            asks: RefCell::default(),
+            requests: RefCell::default(),
             progress: watch::Sender::new((0, 0)),
             task: RefCell::default(),
         });
@@ -158,16 +158,16 @@ impl Feeds {
 
     /// Cancels a watcher.
     pub(super) fn end(&self, watcher: &Watcher) {
-        if !watcher.gone.replace(true) {
+        if !watcher.closed.replace(true) {
             self.watchers.set(self.watchers.get() - 1);
             if let Some(feed) = watcher.feed.borrow().upgrade() {
-                self.let_go(&feed);
+                self.release(&feed);
             }
         }
     }
 
     /// Records that a watcher has left the feed.
-    fn let_go(&self, feed: &Rc<Feed>) {
+    fn release(&self, feed: &Rc<Feed>) {
         feed.alive.set(feed.alive.get() - 1);
         if feed.alive.get() == 0 {
             self.forget(feed);
@@ -175,33 +175,33 @@ impl Feeds {
                 task.abort();
             }
         } else if feed.watchers.borrow().len() > 2 * feed.alive.get() {
-            feed.watchers.borrow_mut().retain(|watcher| feed.tells(watcher));
+            feed.watchers.borrow_mut().retain(|watcher| feed.delivers_to(watcher));
         }
     }
 
     fn forget(&self, feed: &Rc<Feed>) {
         let mut main = self.main.borrow_mut();
-        if main.get(&feed.wanted).is_some_and(|main| Rc::ptr_eq(main, feed)) {
-            main.remove(&feed.wanted);
+        if main.get(&feed.options).is_some_and(|main| Rc::ptr_eq(main, feed)) {
+            main.remove(&feed.options);
         }
     }
 
     async fn run(self: Rc<Self>, feed: Rc<Feed>) {
-        let (mut pause, mut turn) = (*PAUSES.start(), self.beginnings.acquire().await.ok());
+        let (mut pause, mut permit) = (*PAUSES.start(), self.catch_up_permits.acquire().await.ok());
         while let Some(first) = feed.first() {
             // Boxed to keep tasks small while they wait for a permit.
-            match Box::pin(self.listen(&feed, &first.who, &mut turn)).await {
+            match Box::pin(self.listen(&feed, &first.caller, &mut permit)).await {
                 Ended::Joined => return,
                 // The member may still count watchers that the proxy has just canceled.
                 Ended::Canceled(response) if response.cancel_reason == Error::RequestTooManyRequests.text() => {
                     sleep(pause).await;
                 }
                 Ended::Canceled(response) => self.canceled(&feed, &first, &response),
-                Ended::Broken(Some(status)) if is_about_the_caller(&status) => {
+                Ended::Broken(Some(status)) if is_caller_error(&status) => {
                     first.stream.fail(&status);
                     self.end(&first);
                 }
-                Ended::Broken(Some(status)) if feed.wanted.require_leader && status == Error::NoLeader.into() => {
+                Ended::Broken(Some(status)) if feed.options.require_leader && status == Error::NoLeader.into() => {
                     let watchers = feed.watchers.take();
                     watchers.iter().for_each(|watcher| watcher.stream.fail(&status));
                     break;
@@ -219,55 +219,60 @@ impl Feeds {
     /// cause cancels only the watcher whose credentials were used.
     fn canceled(&self, feed: &Rc<Feed>, first: &Rc<Watcher>, response: &pb::WatchResponse) {
         let compacted = response.compact_revision;
-        let concerned = |watcher: &Rc<Watcher>| match compacted {
+        let affected = |watcher: &Rc<Watcher>| match compacted {
             0 => Rc::ptr_eq(watcher, first),
             _ => watcher.next.get().max(feed.next.get()) < compacted,
         };
         let over: Vec<_> =
-            feed.watchers.borrow().iter().filter(|one| feed.tells(one) && concerned(one)).cloned().collect();
+            feed.watchers.borrow().iter().filter(|one| feed.delivers_to(one) && affected(one)).cloned().collect();
         for watcher in over {
             let created = !watcher.created.replace(true);
-            watcher.stream.say(watcher.id, &pb::WatchResponse { watch_id: 0, created, ..response.clone() });
+            watcher.stream.queue_response(watcher.id, &pb::WatchResponse { watch_id: 0, created, ..response.clone() });
             watcher.stream.forget(watcher.id);
             self.end(&watcher);
         }
         feed.next.set(feed.next.get().max(compacted));
     }
 
-    async fn listen<'a>(&'a self, feed: &Rc<Feed>, who: &Who, turn: &mut Option<SemaphorePermit<'a>>) -> Ended {
-        let (asks, asked) = mpsc::channel(4);
+    async fn listen<'a>(
+        &'a self,
+        feed: &Rc<Feed>,
+        caller: &CallerKey,
+        permit: &mut Option<SemaphorePermit<'a>>,
+    ) -> Ended {
+        let (requests, request_rx) = mpsc::channel(4);
         let create = pb::WatchCreateRequest {
-            key: feed.wanted.key.clone(),
-            range_end: feed.wanted.end.clone(),
+            key: feed.options.key.clone(),
+            range_end: feed.options.end.clone(),
             start_revision: feed.next.get(),
             progress_notify: true,
-            filters: feed.wanted.filters.clone(),
-            prev_kv: feed.wanted.prev_kv,
+            filters: feed.options.filters.clone(),
+            prev_kv: feed.options.prev_kv,
             ..Default::default()
         };
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        let _ = asks.try_send(transport::framed(&request));
-        *feed.asks.borrow_mut() = Some(asks);
-        let response = match self.upstream.send(PATH, &who.headers(), Outward::Asked(asked)).await {
+        let _ = requests.try_send(transport::framed(&request));
+        *feed.requests.borrow_mut() = Some(requests);
+        let response = match self.upstream.send(PATH, &caller.headers(), UpstreamBody::Streaming(request_rx)).await {
             Ok(response) => response,
             Err(status) => return Ended::Broken(Some(status)),
         };
         if let Some(status) = Status::read(response.headers()) {
             return Ended::Broken(Some(status));
         }
-        let mut messages = Messages::new(Passed::body(response.into_body()), MOST_BYTES, None, true);
-        let (mut looks, mut seldom) = (interval(LOOK), interval(SELDOM));
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        seldom.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut messages = Messages::new(UpstreamResponse::body(response.into_body()), MAX_BYTES, None, true);
+        let (mut ticker, mut slow_ticker) = (interval(POLL_INTERVAL), interval(SLOW_POLL_INTERVAL));
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        slow_ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let is_main = self.main.borrow().get(&feed.wanted).is_some_and(|main| Rc::ptr_eq(main, feed));
+            let is_main = self.main.borrow().get(&feed.options).is_some_and(|main| Rc::ptr_eq(main, feed));
             if is_main {
-                turn.take();
+                permit.take();
             }
             let message = tokio::select! {
                 message = messages.next() => message,
-                _ = looks.tick(), if !is_main => { feed.ask_progress(); continue }
-                _ = seldom.tick(), if is_main => { feed.ask_progress(); continue }
+                _ = ticker.tick(), if !is_main => { feed.request_progress(); continue }
+                _ = slow_ticker.tick(), if is_main => { feed.request_progress(); continue }
             };
             let response = match message {
                 Ok(Some(message)) => pb::WatchResponse::decode(message),
@@ -278,14 +283,14 @@ impl Feeds {
             if response.canceled {
                 return Ended::Canceled(response);
             }
-            self.tell(feed, response);
+            self.deliver(feed, response);
             if self.join(feed) {
                 return Ended::Joined;
             }
         }
     }
 
-    fn tell(&self, feed: &Rc<Feed>, mut response: pb::WatchResponse) {
+    fn deliver(&self, feed: &Rc<Feed>, mut response: pb::WatchResponse) {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         feed.known.set(revision);
         if response.created {
@@ -295,7 +300,7 @@ impl Feeds {
             for watcher in feed.all().into_iter().filter(|watcher| !watcher.created.get()) {
                 watcher.created.set(true);
                 watcher.next.set(feed.next.get());
-                watcher.stream.say(watcher.id, &pb::WatchResponse { watch_id: 0, ..response.clone() });
+                watcher.stream.queue_response(watcher.id, &pb::WatchResponse { watch_id: 0, ..response.clone() });
             }
         } else if response.events.is_empty() {
             feed.synced.set(true);
@@ -312,11 +317,11 @@ impl Feeds {
         } else {
             self.namespace.strip_events(&mut response.events);
             response.watch_id = 0;
-            self.tell_events(feed, &response);
+            self.deliver_events(feed, &response);
         }
     }
 
-    fn tell_events(&self, feed: &Rc<Feed>, response: &pb::WatchResponse) {
+    fn deliver_events(&self, feed: &Rc<Feed>, response: &pb::WatchResponse) {
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let first = response.events.first().map_or(0, revision);
         let whole = Bytes::from(response.encode_to_vec());
@@ -338,7 +343,7 @@ impl Feeds {
                 watcher.next.set(next.max(feed.next.get()));
                 *watcher.feed.borrow_mut() = Weak::new();
                 watcher.stream.hold(Rc::clone(&watcher));
-                self.let_go(feed);
+                self.release(feed);
             }
         }
         feed.next.set(response.events.last().map_or(0, revision) + 1);
@@ -349,11 +354,11 @@ impl Feeds {
         if !feed.synced.get() || feed.alive.get() == 0 {
             return false;
         }
-        let main = self.main.borrow().get(&feed.wanted).cloned();
+        let main = self.main.borrow().get(&feed.options).cloned();
         match main {
             // A main feed that starts at a future revision would keep others from joining.
             None if feed.next.get() > feed.known.get() + 1 => {}
-            None => drop(self.main.borrow_mut().insert(feed.wanted.clone(), Rc::clone(feed))),
+            None => drop(self.main.borrow_mut().insert(feed.options.clone(), Rc::clone(feed))),
             Some(main) if !Rc::ptr_eq(&main, feed) && main.next.get() <= feed.next.get() => {
                 for watcher in feed.all() {
                     watcher.next.set(watcher.next.get().max(feed.next.get()));
@@ -369,7 +374,7 @@ impl Feeds {
 }
 
 /// Returns whether the error concerns the caller, so that any member would return it.
-fn is_about_the_caller(status: &Status) -> bool {
+fn is_caller_error(status: &Status) -> bool {
     matches!(status.code, Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument)
 }
 
@@ -380,33 +385,33 @@ impl Feed {
         self.watchers.borrow_mut().push(watcher);
     }
 
-    fn tells(self: &Rc<Self>, watcher: &Watcher) -> bool {
-        !watcher.gone.get() && watcher.feed.borrow().as_ptr() == Rc::as_ptr(self)
+    fn delivers_to(self: &Rc<Self>, watcher: &Watcher) -> bool {
+        !watcher.closed.get() && watcher.feed.borrow().as_ptr() == Rc::as_ptr(self)
     }
 
     fn all(self: &Rc<Self>) -> Vec<Rc<Watcher>> {
-        self.watchers.borrow().iter().filter(|watcher| self.tells(watcher)).cloned().collect()
+        self.watchers.borrow().iter().filter(|watcher| self.delivers_to(watcher)).cloned().collect()
     }
 
     fn first(self: &Rc<Self>) -> Option<Rc<Watcher>> {
-        self.watchers.borrow().iter().find(|watcher| self.tells(watcher)).cloned()
+        self.watchers.borrow().iter().find(|watcher| self.delivers_to(watcher)).cloned()
     }
 
-    fn ask_progress(&self) {
+    fn request_progress(&self) {
         let request =
             pb::WatchRequest { request_union: Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})) };
-        if let Some(asks) = &*self.asks.borrow() {
+        if let Some(requests) = &*self.requests.borrow() {
             // If the channel is full, a progress request is already queued.
-            let _ = asks.try_send(transport::framed(&request));
+            let _ = requests.try_send(transport::framed(&request));
         }
     }
 
     /// Requests progress and returns a revision up to which all events were delivered. Never completes if another feed
     /// takes over.
-    pub(super) async fn told_up_to(&self) -> i64 {
+    pub(super) async fn delivered_up_to(&self) -> i64 {
         let mut progress = self.progress.subscribe();
         progress.mark_unchanged();
-        self.ask_progress();
+        self.request_progress();
         // The sender lives as long as this feed.
         let _ = progress.changed().await;
         let (_, revision) = *progress.borrow();

@@ -214,11 +214,11 @@ impl ProxyFlags {
     /// # Errors
     /// Returns etcd's error for conflicting flags.
     pub fn check(&self) -> Result<(), String> {
-        let (named, lasts) = (!self.resolver_prefix.is_empty(), self.resolver_ttl > 0);
-        if named && !lasts {
+        let (named, duration) = (!self.resolver_prefix.is_empty(), self.resolver_ttl > 0);
+        if named && !duration {
             return Err(format!("invalid resolver-ttl {}", self.resolver_ttl));
         }
-        if lasts && !named {
+        if duration && !named {
             return Err(format!("invalid resolver-prefix {:?}", self.resolver_prefix));
         }
         if named && self.advertise_client_url.is_empty() {

@@ -31,7 +31,7 @@ mod renewals;
 mod stream;
 mod upstream;
 
-pub use calls::{Options, Proxy, Seen};
+pub use calls::{HighestRevision, Options, Proxy};
 pub use endpoints::Endpoints;
 pub use flags::{Command, Discover, GatewayFlags, ProxyFlags, Start};
 pub use relay::relay;

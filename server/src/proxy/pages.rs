@@ -8,11 +8,11 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use prost::Message;
 use tokio::time::timeout;
 
-use super::{Proxy, upstream::Passed};
+use super::{Proxy, upstream::UpstreamResponse};
 use crate::transport::Body;
 
 /// Health check timeout, as in etcd's proxy.
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(1);
+const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
 impl Proxy {
     /// Handles a non-gRPC request.
@@ -29,7 +29,7 @@ impl Proxy {
         }
         match path {
             "/metrics" => match self.upstream.get(path).await {
-                Ok(response) => response.map(Passed::body),
+                Ok(response) => response.map(UpstreamResponse::body),
                 Err(_) => {
                     text(StatusCode::INTERNAL_SERVER_ERROR, "text/plain; charset=utf-8", "Internal server error\n")
                 }
@@ -44,17 +44,17 @@ impl Proxy {
         let range = pb::RangeRequest { key: "a".into(), ..Default::default() }.encode_to_vec();
         let no_headers = HeaderMap::new();
         let read =
-            self.upstream.ask("/etcdserverpb.KV/Range", &no_headers, range.into(), self.options.max_receive_bytes);
-        let why = match timeout(PATIENCE, read).await {
+            self.upstream.unary("/etcdserverpb.KV/Range", &no_headers, range.into(), self.options.max_receive_bytes);
+        let cause = match timeout(TIMEOUT, read).await {
             Ok(Ok(_)) => None,
             // The member is up, but rejects anonymous reads.
             Ok(Err(status)) if matches!(status.code, Code::PermissionDenied | Code::InvalidArgument) => None,
             Ok(Err(status)) => Some(status.text.into_owned()),
             Err(_) => Some("context deadline exceeded".to_owned()),
         };
-        let status = if why.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-        let reason = why.as_ref().map_or(String::new(), |why| format!("GET ERROR:{why}"));
-        let body = serde_json::json!({ "health": why.is_none().to_string(), "reason": reason });
+        let status = if cause.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        let reason = cause.as_ref().map_or(String::new(), |cause| format!("GET ERROR:{cause}"));
+        let body = serde_json::json!({ "health": cause.is_none().to_string(), "reason": reason });
         text(status, "application/json", body.to_string())
     }
 
@@ -77,14 +77,14 @@ impl Proxy {
                 "etcd_grpc_proxy_cache_keys_total",
                 Kind::Gauge,
                 "Total number of keys/ranges cached",
-                self.answers.count() as u64,
+                self.cache.count() as u64,
             ),
-            ("etcd_grpc_proxy_cache_hits_total", Kind::Gauge, "Total number of cache hits", self.answers.hits.get()),
+            ("etcd_grpc_proxy_cache_hits_total", Kind::Gauge, "Total number of cache hits", self.cache.hits.get()),
             (
                 "etcd_grpc_proxy_cache_misses_total",
                 Kind::Gauge,
                 "Total number of cache misses",
-                self.answers.misses.get(),
+                self.cache.misses.get(),
             ),
         ] {
             text.single(name, kind, help, value);
@@ -95,7 +95,7 @@ impl Proxy {
 }
 
 fn text(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Body> {
-    let mut response = Response::new(Body::whole(body));
+    let mut response = Response::new(Body::full(body));
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     response

@@ -11,10 +11,10 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::{Proxy, caller::Who};
+use super::{Proxy, caller::CallerKey};
 
 /// Timeout for upstream requests (etcd's request timeout).
-const PATIENCE: Duration = Duration::from_secs(7);
+const TIMEOUT: Duration = Duration::from_secs(7);
 /// Delay before retrying registration.
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -31,7 +31,7 @@ struct Entry {
 }
 
 #[derive(Serialize, Deserialize, Default)]
-struct About {
+struct EndpointMetadata {
     name: String,
 }
 
@@ -73,28 +73,28 @@ impl Proxy {
             (Bytes::from(format!("{}/", registry.prefix)), Bytes::from(format!("{}0", registry.prefix)));
         self.namespace.range(&mut key, &mut range_end);
         let request = pb::RangeRequest { key, range_end, serializable: true, ..Default::default() };
-        let reply: pb::RangeResponse = self.ask_for_itself("/etcdserverpb.KV/Range", &request).await?;
+        let reply: pb::RangeResponse = self.request_anonymously("/etcdserverpb.KV/Range", &request).await?;
         let member = |value: &Bytes| {
             let entry: Entry = serde_json::from_slice(value).ok()?;
-            let about: About = serde_json::from_str(entry.metadata.as_deref()?).ok()?;
+            let about: EndpointMetadata = serde_json::from_str(entry.metadata.as_deref()?).ok()?;
             Some(pb::Member { name: about.name, client_ur_ls: vec![entry.addr], ..Default::default() })
         };
         Ok(reply.kvs.iter().filter_map(|kv| member(&kv.value)).collect())
     }
 
     /// Sends a request without credentials, as etcd's proxy does.
-    async fn ask_for_itself<M: Message + Default>(&self, path: &str, request: &impl Message) -> Result<M, Status> {
+    async fn request_anonymously<M: Message + Default>(&self, path: &str, request: &impl Message) -> Result<M, Status> {
         let message = request.encode_to_vec().into();
         let no_headers = HeaderMap::new();
-        let asking = self.upstream.ask(path, &no_headers, message, self.options.max_receive_bytes);
-        conclave_api::decode(timeout(PATIENCE, asking).await.unwrap_or_else(|_| Err(Error::Timeout.into()))?)
+        let requesting = self.upstream.unary(path, &no_headers, message, self.options.max_receive_bytes);
+        conclave_api::decode(timeout(TIMEOUT, requesting).await.unwrap_or_else(|_| Err(Error::Timeout.into()))?)
     }
 
     /// Keeps this proxy registered while it runs.
     pub async fn register(self: Rc<Self>) {
         let Some(registry) = &self.registry else { return };
         loop {
-            if let Err(status) = self.stay(registry).await {
+            if let Err(status) = self.keep_registered(registry).await {
                 tracing::warn!(target: "conclave", error = %status.text, "cannot register this proxy; retrying");
             }
             sleep(PAUSE).await;
@@ -102,22 +102,23 @@ impl Proxy {
     }
 
     /// Registers the proxy and renews its lease. Returns when the lease is lost.
-    async fn stay(&self, registry: &Registry) -> Result<(), Status> {
+    async fn keep_registered(&self, registry: &Registry) -> Result<(), Status> {
         let grant = pb::LeaseGrantRequest { ttl: registry.ttl, id: 0 };
         let pb::LeaseGrantResponse { id, ttl, .. } =
-            self.ask_for_itself("/etcdserverpb.Lease/LeaseGrant", &grant).await?;
-        let about = serde_json::to_string(&About { name: host() }).expect("a string serializes to JSON");
+            self.request_anonymously("/etcdserverpb.Lease/LeaseGrant", &grant).await?;
+        let about = serde_json::to_string(&EndpointMetadata { name: host() }).expect("a string serializes to JSON");
         let entry = Entry { op: 0, addr: self.options.advertised.clone(), metadata: Some(about) };
         let mut put = pb::PutRequest { key: registry.key.clone(), lease: id, ..Default::default() };
         put.value = serde_json::to_vec(&entry).expect("strings serialize to JSON").into();
         self.namespace.put(&mut put);
-        let _: pb::PutResponse = self.ask_for_itself("/etcdserverpb.KV/Put", &put).await?;
+        let _: pb::PutResponse = self.request_anonymously("/etcdserverpb.KV/Put", &put).await?;
         tracing::info!(target: "conclave", addr = self.options.advertised, lease_ttl = ttl, "registered session with lease");
-        let (line, third) = (self.renewals.line(&Who::default()), Duration::from_secs(ttl.max(1).unsigned_abs()) / 3);
+        let (line, third) =
+            (self.renewals.stream_for(&CallerKey::default()), Duration::from_secs(ttl.max(1).unsigned_abs()) / 3);
         loop {
             sleep(third).await;
-            let Some(answer) = line.renew(id) else { return Ok(()) };
-            let renewed = answer.await.ok().and_then(|answer| pb::LeaseKeepAliveResponse::decode(answer).ok());
+            let Some(response) = line.renew(id) else { return Ok(()) };
+            let renewed = response.await.ok().and_then(|response| pb::LeaseKeepAliveResponse::decode(response).ok());
             if renewed.is_none_or(|renewed| renewed.ttl <= 0) {
                 return Ok(());
             }

@@ -7,7 +7,7 @@ use tokio::{io::copy_bidirectional, net::TcpStream, time::timeout};
 use super::Endpoints;
 
 /// Connect timeout. A slower member is retried later.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Relays both directions until they close. Disconnects the client if no member is reachable.
 ///
@@ -16,7 +16,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 pub async fn relay(mut client: TcpStream, endpoints: &Endpoints) -> io::Result<()> {
     for number in endpoints.order() {
         let url = endpoints.url(number);
-        match timeout(PATIENCE, TcpStream::connect((url.host.as_str(), url.port))).await {
+        match timeout(CONNECT_TIMEOUT, TcpStream::connect((url.host.as_str(), url.port))).await {
             Ok(Ok(mut member)) => {
                 endpoints.works(number);
                 client.set_nodelay(true)?;

@@ -22,27 +22,27 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    caller::Who,
-    upstream::{Outward, Passed, Upstream},
+    caller::CallerKey,
+    upstream::{Upstream, UpstreamBody, UpstreamResponse},
 };
 use crate::transport::{self, Incoming, Messages};
 
 pub(super) const PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 /// Maximum pending renewals across all clients with the same credentials.
-const UNDER_WAY: usize = 16_384;
+const MAX_IN_FLIGHT: usize = 16_384;
 /// Maximum pending renewals per client stream. Reading pauses at this limit.
 const OF_A_STREAM: usize = 256;
 /// Maximum message size. A request holds only a lease ID.
-const MOST_BYTES: usize = 4_096;
+const MAX_BYTES: usize = 4_096;
 
 pub(super) struct Renewals {
     upstream: Rc<Upstream>,
-    lines: RefCell<HashMap<Who, Weak<Line>>>,
+    lines: RefCell<HashMap<CallerKey, Weak<RenewalStream>>>,
 }
 
 /// One stream to a member.
-pub(super) struct Line {
-    asks: mpsc::Sender<Bytes>,
+pub(super) struct RenewalStream {
+    requests: mpsc::Sender<Bytes>,
     waiting: RefCell<BTreeMap<i64, Waiting>>,
     broken: Cell<bool>,
 }
@@ -51,7 +51,7 @@ pub(super) struct Line {
 #[derive(Default)]
 struct Waiting {
     for_this: Vec<oneshot::Sender<Bytes>>,
-    for_the_next: Vec<oneshot::Sender<Bytes>>,
+    next_batch: Vec<oneshot::Sender<Bytes>>,
 }
 
 impl Renewals {
@@ -59,89 +59,94 @@ impl Renewals {
         Self { upstream, lines: RefCell::default() }
     }
 
-    pub(super) fn line(&self, who: &Who) -> Rc<Line> {
+    pub(super) fn stream_for(&self, caller: &CallerKey) -> Rc<RenewalStream> {
         let mut lines = self.lines.borrow_mut();
-        if let Some(line) = lines.get(who).and_then(Weak::upgrade).filter(|line| !line.broken.get()) {
-            return line;
+        if let Some(stream) = lines.get(caller).and_then(Weak::upgrade).filter(|stream| !stream.broken.get()) {
+            return stream;
         }
-        lines.retain(|_, line| line.strong_count() > 0);
-        let (asks, asked) = mpsc::channel(UNDER_WAY);
-        let line = Rc::new(Line { asks, waiting: RefCell::default(), broken: Cell::new(false) });
-        lines.insert(who.clone(), Rc::downgrade(&line));
-        tokio::task::spawn_local(listen(Rc::clone(&self.upstream), who.clone(), asked, Rc::downgrade(&line)));
-        line
+        lines.retain(|_, stream| stream.strong_count() > 0);
+        let (requests, request_rx) = mpsc::channel(MAX_IN_FLIGHT);
+        let stream = Rc::new(RenewalStream { requests, waiting: RefCell::default(), broken: Cell::new(false) });
+        lines.insert(caller.clone(), Rc::downgrade(&stream));
+        tokio::task::spawn_local(listen(Rc::clone(&self.upstream), caller.clone(), request_rx, Rc::downgrade(&stream)));
+        stream
     }
 }
 
 /// Dispatches responses to waiters until the stream ends or is unused.
-async fn listen(upstream: Rc<Upstream>, who: Who, asked: mpsc::Receiver<Bytes>, line: Weak<Line>) {
-    if let Ok(response) = upstream.send(PATH, &who.headers(), Outward::Asked(asked)).await {
-        let mut messages = Messages::new(Passed::body(response.into_body()), MOST_BYTES, None, true);
+async fn listen(
+    upstream: Rc<Upstream>,
+    caller: CallerKey,
+    request_rx: mpsc::Receiver<Bytes>,
+    stream: Weak<RenewalStream>,
+) {
+    if let Ok(response) = upstream.send(PATH, &caller.headers(), UpstreamBody::Streaming(request_rx)).await {
+        let mut messages = Messages::new(UpstreamResponse::body(response.into_body()), MAX_BYTES, None, true);
         while let Ok(Some(message)) = messages.next().await {
-            let Some(line) = line.upgrade() else { return };
-            line.answer(message);
+            let Some(stream) = stream.upgrade() else { return };
+            stream.handle_response(message);
         }
     }
-    if let Some(line) = line.upgrade() {
-        line.broken.set(true);
+    if let Some(stream) = stream.upgrade() {
+        stream.broken.set(true);
         // Dropping the waiters ends their clients' streams, and the clients reconnect.
-        line.waiting.borrow_mut().clear();
+        stream.waiting.borrow_mut().clear();
     }
 }
 
-impl Line {
+impl RenewalStream {
     /// Requests a renewal. Returns `None` if too many are pending or the stream is broken.
     pub(super) fn renew(&self, id: i64) -> Option<oneshot::Receiver<Bytes>> {
         let mut waiting = self.waiting.borrow_mut();
-        let (answer, answered) = oneshot::channel();
+        let (response, response_rx) = oneshot::channel();
         if let Some(lease) = waiting.get_mut(&id) {
-            lease.for_the_next.push(answer);
-            return Some(answered);
+            lease.next_batch.push(response);
+            return Some(response_rx);
         }
-        if self.broken.get() || !self.ask(id) {
+        if self.broken.get() || !self.send_renewal(id) {
             return None;
         }
-        waiting.insert(id, Waiting { for_this: vec![answer], for_the_next: Vec::new() });
-        Some(answered)
+        waiting.insert(id, Waiting { for_this: vec![response], next_batch: Vec::new() });
+        Some(response_rx)
     }
 
-    fn ask(&self, id: i64) -> bool {
-        self.asks.try_send(transport::framed(&pb::LeaseKeepAliveRequest { id })).is_ok()
+    fn send_renewal(&self, id: i64) -> bool {
+        self.requests.try_send(transport::framed(&pb::LeaseKeepAliveRequest { id })).is_ok()
     }
 
-    fn answer(&self, message: Bytes) {
+    fn handle_response(&self, message: Bytes) {
         let Ok(pb::LeaseKeepAliveResponse { id, .. }) = pb::LeaseKeepAliveResponse::decode(message.clone()) else {
             return;
         };
         let mut waiting = self.waiting.borrow_mut();
         let Some(lease) = waiting.remove(&id) else { return };
-        for answer in lease.for_this {
+        for response in lease.for_this {
             // The caller may have left.
-            let _ = answer.send(message.clone());
+            let _ = response.send(message.clone());
         }
-        if !lease.for_the_next.is_empty() && self.ask(id) {
-            waiting.insert(id, Waiting { for_this: lease.for_the_next, for_the_next: Vec::new() });
+        if !lease.next_batch.is_empty() && self.send_renewal(id) {
+            waiting.insert(id, Waiting { for_this: lease.next_batch, next_batch: Vec::new() });
         }
     }
 }
 
 /// The response body of a client's keep-alive stream.
-pub(super) struct Renewing {
+pub(super) struct KeepAliveBody {
     messages: Messages,
-    line: Rc<Line>,
+    stream: Rc<RenewalStream>,
     waits: FuturesUnordered<oneshot::Receiver<Bytes>>,
     listening: bool,
-    over: bool,
+    finished: bool,
 }
 
-impl Renewing {
-    pub(super) fn new(body: Incoming, encoding: Option<String>, line: Rc<Line>) -> Self {
-        let messages = Messages::new(body, MOST_BYTES, encoding, true);
-        Self { messages, line, waits: FuturesUnordered::new(), listening: true, over: false }
+impl KeepAliveBody {
+    pub(super) fn new(body: Incoming, encoding: Option<String>, stream: Rc<RenewalStream>) -> Self {
+        let messages = Messages::new(body, MAX_BYTES, encoding, true);
+        Self { messages, stream, waits: FuturesUnordered::new(), listening: true, finished: false }
     }
 
     fn end(&mut self, outcome: Result<(), Status>) -> Frame<Bytes> {
-        self.over = true;
+        self.finished = true;
         Frame::trailers(outcome.map_or_else(|status| status.trailers(), |()| conclave_api::ok_trailers()))
     }
 
@@ -150,7 +155,7 @@ impl Renewing {
             match self.messages.poll_next(cx)? {
                 Poll::Ready(Some(message)) => {
                     let request = conclave_api::decode_streamed::<pb::LeaseKeepAliveRequest>(message)?;
-                    self.waits.push(self.line.renew(request.id).ok_or_else(gone)?);
+                    self.waits.push(self.stream.renew(request.id).ok_or_else(stream_closed)?);
                 }
                 Poll::Ready(None) => self.listening = false,
                 Poll::Pending => break,
@@ -160,16 +165,16 @@ impl Renewing {
     }
 }
 
-fn gone() -> Status {
+fn stream_closed() -> Status {
     Status::new(Code::Unavailable, "conclave: lost the lease keep-alive stream to the member")
 }
 
-impl Body for Renewing {
+impl Body for KeepAliveBody {
     type Data = Bytes;
     type Error = std::convert::Infallible;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        if self.over {
+        if self.finished {
             return Poll::Ready(None);
         }
         if let Err(status) = self.poll_requests(cx) {
@@ -177,7 +182,7 @@ impl Body for Renewing {
         }
         match self.waits.poll_next_unpin(cx) {
             Poll::Ready(Some(Ok(message))) => Poll::Ready(Some(Ok(Frame::data(transport::in_frame(&message))))),
-            Poll::Ready(Some(Err(_))) => Poll::Ready(Some(Ok(self.end(Err(gone()))))),
+            Poll::Ready(Some(Err(_))) => Poll::Ready(Some(Ok(self.end(Err(stream_closed()))))),
             // Nothing is pending, and the client has closed its side.
             Poll::Ready(None) if !self.listening => Poll::Ready(Some(Ok(self.end(Ok(()))))),
             Poll::Ready(None) | Poll::Pending => Poll::Pending,

@@ -16,14 +16,14 @@ use conclave_api::Status;
 use conclave_proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use conclave_state::{
     error::Error,
-    watch::{Frame, Outbox, Taken},
+    watch::{DrainState, Frame, Outbox},
 };
 use prost::Message;
 use tokio::time::timeout;
 
 use super::{
-    caller::Who,
-    feeds::{Feeds, Wanted, Watcher},
+    caller::CallerKey,
+    feeds::{FeedOptions, Feeds, Watcher},
     namespace::Namespace,
 };
 use crate::transport::{self, Incoming, Messages};
@@ -31,9 +31,9 @@ use crate::transport::{self, Incoming, Messages};
 /// Bytes that a client may leave unread before its watchers lag.
 const OUTBOX_BYTES: usize = 1 << 20;
 /// Maximum request size. A request holds one key range.
-const MOST_BYTES: usize = 2 << 20;
+const MAX_BYTES: usize = 2 << 20;
 /// How long to wait for a progress response before retrying with the current feeds.
-const PATIENCE: Duration = Duration::from_secs(1);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// etcd's watch ID for responses that belong to no watcher.
 const NONE: i64 = -1;
 const DUPLICATE: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -45,10 +45,10 @@ pub(super) struct Stream {
     /// Watchers paused until the outbox has space.
     held: RefCell<Vec<Rc<Watcher>>>,
     /// Responses waiting for outbox space. Bounded by the requests read before it filled.
-    owed: RefCell<VecDeque<Frame>>,
+    pending: RefCell<VecDeque<Frame>>,
     failed: RefCell<Option<Status>>,
     /// A progress request is in flight.
-    asking: Cell<bool>,
+    progress_request: Cell<bool>,
 }
 
 impl Stream {
@@ -57,22 +57,22 @@ impl Stream {
             outbox: Outbox::new(OUTBOX_BYTES),
             watchers: RefCell::default(),
             held: RefCell::default(),
-            owed: RefCell::default(),
+            pending: RefCell::default(),
             failed: RefCell::default(),
-            asking: Cell::new(false),
+            progress_request: Cell::new(false),
         }
     }
 
     /// Queues a response. Returns false if the outbox is full or earlier responses are waiting.
     pub(super) fn push(&self, watch_id: i64, body: Bytes) -> bool {
-        self.owed.borrow().is_empty() && self.outbox.push(Frame::new(watch_id, body))
+        self.pending.borrow().is_empty() && self.outbox.push(Frame::new(watch_id, body))
     }
 
     /// Queues a response that must not be dropped.
-    pub(super) fn say(&self, watch_id: i64, response: &pb::WatchResponse) {
+    pub(super) fn queue_response(&self, watch_id: i64, response: &pb::WatchResponse) {
         let body = Bytes::from(response.encode_to_vec());
         if !self.push(watch_id, body.clone()) {
-            self.owed.borrow_mut().push_back(Frame::new(watch_id, body));
+            self.pending.borrow_mut().push_back(Frame::new(watch_id, body));
         }
     }
 
@@ -91,82 +91,92 @@ impl Stream {
     }
 
     /// Resumes waiting responses and watchers after the client has drained the outbox.
-    fn go_on(&self, feeds: &Rc<Feeds>) {
+    fn resume(&self, feeds: &Rc<Feeds>) {
         self.outbox.release();
-        if self.pay() {
+        if self.flush_pending() {
             self.held
                 .take()
                 .into_iter()
-                .filter(|watcher| !watcher.gone.get())
+                .filter(|watcher| !watcher.closed.get())
                 .for_each(|watcher| feeds.follow(watcher));
         }
     }
 
     /// Moves waiting responses to the outbox. Returns whether all fit.
-    fn pay(&self) -> bool {
-        let mut owed = self.owed.borrow_mut();
-        while owed.front().is_some_and(|frame| self.outbox.push(frame.clone())) {
-            owed.pop_front();
+    fn flush_pending(&self) -> bool {
+        let mut pending = self.pending.borrow_mut();
+        while pending.front().is_some_and(|frame| self.outbox.push(frame.clone())) {
+            pending.pop_front();
         }
-        owed.is_empty()
+        pending.is_empty()
     }
 
     /// Sends the client the revision that all its watchers have reached.
-    async fn tell_progress(self: Rc<Self>) {
-        let mut told = None;
-        while told.is_none() && !self.watchers.borrow().is_empty() {
+    async fn send_progress(self: Rc<Self>) {
+        let mut reported = None;
+        while reported.is_none() && !self.watchers.borrow().is_empty() {
             // Retry if a feed lags or was merged in the meantime.
-            told = timeout(PATIENCE, self.told_up_to()).await.ok().flatten();
+            reported = timeout(PROGRESS_TIMEOUT, self.delivered_up_to()).await.ok().flatten();
         }
-        self.asking.set(false);
-        if let Some(revision) = told.filter(|_| self.held.borrow().is_empty()) {
+        self.progress_request.set(false);
+        if let Some(revision) = reported.filter(|_| self.held.borrow().is_empty()) {
             let header = Some(pb::ResponseHeader { revision, ..Default::default() });
-            self.say(NONE, &pb::WatchResponse { header, ..Default::default() });
+            self.queue_response(NONE, &pb::WatchResponse { header, ..Default::default() });
         }
     }
 
-    async fn told_up_to(&self) -> Option<i64> {
+    async fn delivered_up_to(&self) -> Option<i64> {
         let feeds: Vec<_> = self.watchers.borrow().values().map(|watcher| watcher.feed.borrow().clone()).collect();
         let mut seen: Vec<*const _> = Vec::new();
-        let mut least = None;
+        let mut min = None;
         for feed in feeds {
             if seen.contains(&feed.as_ptr()) {
                 continue;
             }
             seen.push(feed.as_ptr());
             let Some(feed) = Weak::upgrade(&feed) else { continue };
-            let told = feed.told_up_to().await;
-            least = Some(least.map_or(told, |least: i64| least.min(told)));
+            let reported = feed.delivered_up_to().await;
+            min = Some(min.map_or(reported, |min: i64| min.min(reported)));
         }
-        least
+        min
     }
 }
 
 /// The response body of a watch stream. Reads requests, and writes responses as fast as the client reads them.
-pub(super) struct Watching {
+pub(super) struct WatchBody {
     feeds: Rc<Feeds>,
     namespace: Namespace,
     stream: Rc<Stream>,
-    who: Who,
+    caller: CallerKey,
     messages: Messages,
     frames: Vec<Frame>,
     /// The next automatically assigned watch ID.
     next_id: i64,
     listening: bool,
-    over: bool,
+    finished: bool,
 }
 
-impl Watching {
+impl WatchBody {
     pub(super) fn new(
         feeds: Rc<Feeds>,
         namespace: Namespace,
-        who: Who,
+        caller: CallerKey,
         body: Incoming,
         encoding: Option<String>,
     ) -> Self {
         let stream = Rc::new(Stream::new());
-        let messages = Messages::new(body, MOST_BYTES, encoding, true);
-        Self { feeds, namespace, stream, who, messages, frames: Vec::new(), next_id: 0, listening: true, over: false }
+        let messages = Messages::new(body, MAX_BYTES, encoding, true);
+        Self {
+            feeds,
+            namespace,
+            stream,
+            caller,
+            messages,
+            frames: Vec::new(),
+            next_id: 0,
+            listening: true,
+            finished: false,
+        }
     }
 
     fn request(&mut self, message: Bytes) -> Result<(), Status> {
@@ -177,12 +187,13 @@ impl Watching {
                 if let Some(watcher) = canceled {
                     self.feeds.end(&watcher);
                     let header = Some(pb::ResponseHeader { revision: watcher.next.get() - 1, ..Default::default() });
-                    self.stream.say(watch_id, &pb::WatchResponse { header, canceled: true, ..Default::default() });
+                    self.stream
+                        .queue_response(watch_id, &pb::WatchResponse { header, canceled: true, ..Default::default() });
                 }
             }
             // Concurrent progress requests share one response.
-            Some(RequestUnion::ProgressRequest(_)) if !self.stream.asking.replace(true) => {
-                tokio::task::spawn_local(Rc::clone(&self.stream).tell_progress());
+            Some(RequestUnion::ProgressRequest(_)) if !self.stream.progress_request.replace(true) => {
+                tokio::task::spawn_local(Rc::clone(&self.stream).send_progress());
             }
             Some(RequestUnion::ProgressRequest(_)) | None => {}
         }
@@ -204,33 +215,39 @@ impl Watching {
             self.next_id += 1;
         }
         if self.stream.watchers.borrow().contains_key(&id) {
-            return self.refuse(DUPLICATE);
+            return self.reject(DUPLICATE);
         }
         let watcher = Rc::new(Watcher {
             id,
-            wanted: Wanted { key, end: range_end, prev_kv, filters, require_leader: self.who.requires_leader() },
-            who: self.who.clone(),
+            options: FeedOptions {
+                key,
+                end: range_end,
+                prev_kv,
+                filters,
+                require_leader: self.caller.requires_leader(),
+            },
+            caller: self.caller.clone(),
             progress_notify: create.progress_notify,
             stream: Rc::clone(&self.stream),
             next: Cell::new(create.start_revision),
             created: Cell::new(false),
-            gone: Cell::new(false),
+            closed: Cell::new(false),
             feed: RefCell::default(),
         });
         match self.feeds.begin(Rc::clone(&watcher)) {
             Ok(()) => drop(self.stream.watchers.borrow_mut().insert(id, watcher)),
-            Err(error) => self.refuse(error.text()),
+            Err(error) => self.reject(error.text()),
         }
     }
 
-    fn refuse(&self, why: &str) {
-        let cancel_reason = why.to_owned();
+    fn reject(&self, reason: &str) {
+        let cancel_reason = reason.to_owned();
         let response = pb::WatchResponse { created: true, canceled: true, cancel_reason, ..Default::default() };
-        self.stream.say(NONE, &response);
+        self.stream.queue_response(NONE, &response);
     }
 
     fn end(&mut self, status: &Status) -> http_body::Frame<Bytes> {
-        self.over = true;
+        self.finished = true;
         http_body::Frame::trailers(status.trailers())
     }
 
@@ -245,7 +262,7 @@ impl Watching {
     }
 }
 
-impl http_body::Body for Watching {
+impl http_body::Body for WatchBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -253,10 +270,10 @@ impl http_body::Body for Watching {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Bytes>, Infallible>>> {
-        while !self.over {
+        while !self.finished {
             // Stop reading requests while the client is not reading, because their responses could not be queued.
             if self.listening && !self.stream.outbox.is_held() {
-                let heard = match self.messages.poll_next(cx) {
+                let received = match self.messages.poll_next(cx) {
                     Poll::Ready(Ok(Some(message))) => Some(self.request(message)),
                     Poll::Ready(Ok(None)) => {
                         self.listening = false;
@@ -265,7 +282,7 @@ impl http_body::Body for Watching {
                     Poll::Ready(Err(status)) => Some(Err(status)),
                     Poll::Pending => None,
                 };
-                match heard {
+                match received {
                     Some(Ok(())) => continue,
                     Some(Err(status)) => return Poll::Ready(Some(Ok(self.end(&status)))),
                     None => {}
@@ -275,12 +292,12 @@ impl http_body::Body for Watching {
             let Poll::Ready(taken) = this.stream.outbox.poll_take(cx, &mut this.frames) else { return Poll::Pending };
             let chunk = this.chunk();
             match taken {
-                Taken::AllSendDrained => this.stream.go_on(&this.feeds),
-                Taken::Closed if chunk.is_empty() => {
+                DrainState::AllSendDrained => this.stream.resume(&this.feeds),
+                DrainState::Closed if chunk.is_empty() => {
                     let status = this.stream.failed.borrow_mut().take().unwrap_or_else(|| Error::Stopped.into());
                     return Poll::Ready(Some(Ok(this.end(&status))));
                 }
-                Taken::All | Taken::Closed => {}
+                DrainState::All | DrainState::Closed => {}
             }
             if !chunk.is_empty() {
                 return Poll::Ready(Some(Ok(http_body::Frame::data(chunk))));
@@ -290,7 +307,7 @@ impl http_body::Body for Watching {
     }
 }
 
-impl Drop for Watching {
+impl Drop for WatchBody {
     fn drop(&mut self) {
         self.stream.held.take();
         self.stream.watchers.take().values().for_each(|watcher| self.feeds.end(watcher));
@@ -305,15 +322,15 @@ mod tests {
 
     #[test]
     fn responses_that_overflow_the_outbox_arrive_in_order() {
-        let (stream, mut told) = (Stream::new(), Vec::new());
-        let answer = pb::WatchResponse { cancel_reason: "x".repeat(OUTBOX_BYTES / 3), ..Default::default() };
-        (0..12).for_each(|id| stream.say(id, &answer));
+        let (stream, mut reported) = (Stream::new(), Vec::new());
+        let response = pb::WatchResponse { cancel_reason: "x".repeat(OUTBOX_BYTES / 3), ..Default::default() };
+        (0..12).for_each(|id| stream.queue_response(id, &response));
         let paid = [(); 12].map(|()| {
-            let _ = stream.outbox.poll_take(&mut Context::from_waker(Waker::noop()), &mut told);
+            let _ = stream.outbox.poll_take(&mut Context::from_waker(Waker::noop()), &mut reported);
             stream.outbox.release();
-            stream.pay()
+            stream.flush_pending()
         });
         assert!(!paid[0] && paid[11]);
-        assert!(told.iter().map(|frame| frame.watch_id).eq(0..12));
+        assert!(reported.iter().map(|frame| frame.watch_id).eq(0..12));
     }
 }

@@ -32,37 +32,39 @@ use super::Endpoints;
 use crate::transport::{self, Messages};
 
 /// Connect timeout, as in etcd's proxy.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Flow control window: one maximum-size message or many small ones.
 const STREAM_WINDOW: u32 = 2 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// The body of an upstream request.
-pub(super) enum Outward {
-    Whole(Option<Bytes>),
+pub(super) enum UpstreamBody {
+    Complete(Option<Bytes>),
     /// The client's body, unchanged.
     Passed(transport::Incoming),
     /// A stream of messages that ends when all senders are dropped.
-    Asked(mpsc::Receiver<Bytes>),
+    Streaming(mpsc::Receiver<Bytes>),
 }
 
-impl Body for Outward {
+impl Body for UpstreamBody {
     type Data = Bytes;
     type Error = conclave_http2::Cancelled;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         match &mut *self {
-            Self::Whole(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
+            Self::Complete(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
             Self::Passed(body) => Pin::new(body).poll_frame(cx),
-            Self::Asked(messages) => messages.poll_recv(cx).map(|message| message.map(|bytes| Ok(Frame::data(bytes)))),
+            Self::Streaming(messages) => {
+                messages.poll_recv(cx).map(|message| message.map(|bytes| Ok(Frame::data(bytes))))
+            }
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Self::Whole(bytes) => bytes.is_none(),
+            Self::Complete(bytes) => bytes.is_none(),
             Self::Passed(body) => body.is_end_stream(),
-            Self::Asked(_) => false,
+            Self::Streaming(_) => false,
         }
     }
 }
@@ -76,13 +78,13 @@ pub struct Upstream {
     connections: Vec<Mutex<Option<Connection>>>,
 }
 
-type Connection = http2::SendRequest<Outward>;
+type Connection = http2::SendRequest<UpstreamBody>;
 
 /// Keepalive settings for detecting unresponsive members.
 #[derive(Clone, Copy, Debug)]
 pub struct Pings {
     pub interval: Duration,
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Also ping when no call is active.
     pub when_idle: bool,
 }
@@ -92,16 +94,16 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 /// An executor that keeps connection tasks on this thread.
 #[derive(Clone, Copy)]
-struct Here;
+struct LocalExecutor;
 
-impl<F: Future<Output: 'static> + 'static> hyper::rt::Executor<F> for Here {
+impl<F: Future<Output: 'static> + 'static> hyper::rt::Executor<F> for LocalExecutor {
     fn execute(&self, future: F) {
         tokio::task::spawn_local(future);
     }
 }
 
-fn unavailable(why: &str) -> Status {
-    Status::with(Code::Unavailable, format!("conclave: no member can be reached: {why}"))
+fn unavailable(reason: &str) -> Status {
+    Status::with(Code::Unavailable, format!("conclave: no member can be reached: {reason}"))
 }
 
 impl Upstream {
@@ -127,32 +129,32 @@ impl Upstream {
     }
 
     async fn connected(&self, number: usize) -> Result<Connection, String> {
-        let asked = Instant::now();
-        let mut there = self.connections[number].lock().await;
-        if let Some(there) = there.as_ref().filter(|there| !there.is_closed()) {
-            return Ok(there.clone());
+        let requested_at = Instant::now();
+        let mut existing = self.connections[number].lock().await;
+        if let Some(existing) = existing.as_ref().filter(|existing| !existing.is_closed()) {
+            return Ok(existing.clone());
         }
-        if self.endpoints.failed_since(number, asked) {
+        if self.endpoints.failed_since(number, requested_at) {
             return Err("the last connection attempt failed".to_owned());
         }
-        let mut builder = http2::Builder::new(Here);
+        let mut builder = http2::Builder::new(LocalExecutor);
         builder.timer(TokioTimer::new()).initial_stream_window_size(STREAM_WINDOW);
         builder.initial_connection_window_size(CONNECTION_WINDOW);
-        if let Some(Pings { interval, patience, when_idle }) = self.pings {
-            builder.keep_alive_interval(interval).keep_alive_timeout(patience).keep_alive_while_idle(when_idle);
+        if let Some(Pings { interval, timeout: time_limit, when_idle }) = self.pings {
+            builder.keep_alive_interval(interval).keep_alive_timeout(time_limit).keep_alive_while_idle(when_idle);
         }
         let connecting = async {
             let stream = self.connect(self.endpoints.url(number), "h2").await.map_err(|error| error.to_string())?;
             builder.handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())
         };
         let (sender, connection) =
-            timeout(PATIENCE, connecting).await.map_err(|_| "connection timed out".to_owned())??;
+            timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| "connection timed out".to_owned())??;
         tokio::task::spawn_local(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(target: "conclave", %error, "connection to member closed");
             }
         });
-        *there = Some(sender.clone());
+        *existing = Some(sender.clone());
         Ok(sender)
     }
 
@@ -164,50 +166,56 @@ impl Upstream {
         &self,
         path: &str,
         headers: &HeaderMap,
-        body: Outward,
+        body: UpstreamBody,
     ) -> Result<Response<Incoming>, Status> {
-        let (mut body, mut why) = (body, "no endpoints are configured".to_owned());
+        let (mut body, mut reason) = (body, "no endpoints are configured".to_owned());
         // Try each twice, because a cached connection may have closed unnoticed.
         for number in self.endpoints.order().into_iter().flat_map(|number| [number, number]) {
             let mut connection = match self.connected(number).await {
                 Ok(connection) => connection,
                 Err(error) => {
                     self.endpoints.failed(number, &error);
-                    why = error;
+                    reason = error;
                     continue;
                 }
             };
             let uri = format!("{}{path}", self.endpoints.url(number));
             let uri = uri.parse::<Uri>().map_err(|error| unavailable(&error.to_string()))?;
             let mut request = Request::post(uri).body(body).expect("the method and URI are valid");
-            *request.headers_mut() = onward(headers);
+            *request.headers_mut() = forwarded_headers(headers);
             match connection.try_send_request(request).await {
                 Ok(response) => {
                     self.endpoints.works(number);
                     return Ok(response);
                 }
                 Err(mut error) => {
-                    why = error.error().to_string();
-                    let Some(unsent) = error.take_message() else { return Err(unavailable(&why)) };
+                    reason = error.error().to_string();
+                    let Some(unsent) = error.take_message() else { return Err(unavailable(&reason)) };
                     body = unsent.into_body();
                     self.connections[number].lock().await.take();
                 }
             }
         }
-        Err(unavailable(&why))
+        Err(unavailable(&reason))
     }
 
-    /// Makes a unary call and returns a response of up to `most` bytes.
+    /// Makes a unary call and returns a response of up to `max` bytes.
     ///
     /// # Errors
     /// Returns the member's error or that of [`Upstream::send`].
-    pub(super) async fn ask(&self, path: &str, who: &HeaderMap, message: Bytes, most: usize) -> Result<Bytes, Status> {
+    pub(super) async fn unary(
+        &self,
+        path: &str,
+        caller: &HeaderMap,
+        message: Bytes,
+        max: usize,
+    ) -> Result<Bytes, Status> {
         let framed = transport::in_frame(&message);
-        let response = self.send(path, who, Outward::Whole(Some(framed))).await?;
+        let response = self.send(path, caller, UpstreamBody::Complete(Some(framed))).await?;
         if let Some(status) = Status::read(response.headers()) {
             return Err(status);
         }
-        let mut messages = Messages::new(Passed::body(response.into_body()), most, None, true);
+        let mut messages = Messages::new(UpstreamResponse::body(response.into_body()), max, None, true);
         let message = messages.next().await;
         if message.is_ok() {
             // The status follows the message, in the trailers.
@@ -224,67 +232,67 @@ impl Upstream {
     /// # Errors
     /// Fails if no member is reachable.
     pub(super) async fn get(&self, path: &str) -> Result<Response<Incoming>, String> {
-        let mut why = "no endpoints are configured".to_owned();
+        let mut reason = "no endpoints are configured".to_owned();
         for number in self.endpoints.order() {
             let url = self.endpoints.url(number);
-            let asking = async {
+            let requesting = async {
                 let stream = self.connect(url, "http/1.1").await.map_err(|error| error.to_string())?;
-                let made = http1::handshake(TokioIo::new(stream)).await;
-                let (mut sender, connection) = made.map_err(|error| error.to_string())?;
+                let created = http1::handshake(TokioIo::new(stream)).await;
+                let (mut sender, connection) = created.map_err(|error| error.to_string())?;
                 tokio::task::spawn_local(connection);
                 let host = format!("{}:{}", url.host, url.port);
-                let request = Request::get(path).header(header::HOST, host).body(Outward::Whole(None));
+                let request = Request::get(path).header(header::HOST, host).body(UpstreamBody::Complete(None));
                 let request = request.map_err(|error| error.to_string())?;
                 sender.send_request(request).await.map_err(|error| error.to_string())
             };
-            match timeout(PATIENCE, asking).await {
+            match timeout(CONNECT_TIMEOUT, requesting).await {
                 Ok(Ok(response)) => return Ok(response),
-                Ok(Err(error)) => why = error,
-                Err(_) => "connection timed out".clone_into(&mut why),
+                Ok(Err(error)) => reason = error,
+                Err(_) => "connection timed out".clone_into(&mut reason),
             }
         }
-        Err(why)
+        Err(reason)
     }
 }
 
 /// Returns the headers to forward, without hop-by-hop headers.
-fn onward(headers: &HeaderMap) -> HeaderMap {
-    let mut onward = headers.clone();
+fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
+    let mut forwarded = headers.clone();
     for name in [header::HOST, header::CONNECTION, header::TRANSFER_ENCODING, header::CONTENT_LENGTH] {
-        onward.remove(name);
+        forwarded.remove(name);
     }
-    onward.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    onward.insert(header::TE, HeaderValue::from_static("trailers"));
-    onward
+    forwarded.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    forwarded.insert(header::TE, HeaderValue::from_static("trailers"));
+    forwarded
 }
 
 /// A member's streamed response. Ends with an error status if the connection fails.
-pub(super) struct Passed {
+pub(super) struct UpstreamResponse {
     body: Incoming,
-    over: bool,
+    finished: bool,
 }
 
-impl Passed {
+impl UpstreamResponse {
     pub(super) fn body(body: Incoming) -> transport::Body {
-        transport::Body::other(Self { body, over: false })
+        transport::Body::other(Self { body, finished: false })
     }
 }
 
-impl Body for Passed {
+impl Body for UpstreamResponse {
     type Data = Bytes;
     type Error = std::convert::Infallible;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        if self.over {
+        if self.finished {
             return Poll::Ready(None);
         }
         Poll::Ready(match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
             Some(Ok(frame)) => {
-                self.over = frame.is_trailers();
+                self.finished = frame.is_trailers();
                 Some(Ok(frame))
             }
             Some(Err(error)) => {
-                self.over = true;
+                self.finished = true;
                 Some(Ok(Frame::trailers(unavailable(&error.to_string()).trailers())))
             }
             None => None,
@@ -292,6 +300,6 @@ impl Body for Passed {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.over || self.body.is_end_stream()
+        self.finished || self.body.is_end_stream()
     }
 }

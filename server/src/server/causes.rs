@@ -34,12 +34,12 @@ pub(super) fn unless_removed(failure: Failure) -> Result<Option<Failure>, Failur
 }
 
 /// The member's configuration conflicts with existing state.
-pub(super) fn refused(text: String) -> Failure {
+pub(super) fn rejected(text: String) -> Failure {
     Failure { code: EXIT_IDENTITY, cause: "identity-mismatch", text }
 }
 
 /// A joining member's ID has already run with a different data directory.
-pub(super) fn taken(member: MemberId) -> Failure {
+pub(super) fn already_claimed(member: MemberId) -> Failure {
     let text = format!(
         "member {:x}, which has these peer URLs, has run before with another data directory. Starting with an \
          empty one would lose its votes and log. Restore that directory, or remove the member and add it again",

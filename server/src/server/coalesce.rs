@@ -1,7 +1,7 @@
 //! Coalesces the output of one connection poll into one write.
 //!
 //! hyper writes each message over 256 bytes separately, and a socket write costs more than the rest of a get. Output is
-//! therefore buffered during the poll and sent afterwards ([`Gathered::send`]). This adds no latency, because the
+//! therefore buffered during the poll and sent afterwards ([`BufferedConnection::send`]). This adds no latency, because the
 //! thread does nothing else in between.
 
 use std::{
@@ -15,62 +15,68 @@ use std::{
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Buffer capacity. Beyond it, data is written immediately and the writer waits for the client.
-const ROOM: usize = 64 * 1024;
+const BUFFER_BYTES: usize = 64 * 1024;
 
 /// Largest buffer kept between polls. Small, because there are many idle connections.
-const KEPT: usize = 4 * 1024;
+const RETAINED_BYTES: usize = 4 * 1024;
 
 /// A buffered connection, shared by the protocol code and the loop that flushes it.
-pub(super) struct Gathered<S>(Rc<RefCell<Line<S>>>);
+pub(super) struct BufferedConnection<S>(Rc<RefCell<WriteBuffer<S>>>);
 
-struct Line<S> {
+struct WriteBuffer<S> {
     stream: S,
     waiting: Vec<u8>,
     /// Bytes of `waiting` already written.
-    taken: usize,
+    written: usize,
     /// The stream may still buffer written data, as TLS does.
     unflushed: bool,
     /// An error from `send`, reported by the next operation.
     failure: Option<io::Error>,
 }
 
-impl<S> Clone for Gathered<S> {
+impl<S> Clone for BufferedConnection<S> {
     fn clone(&self) -> Self {
         Self(Rc::clone(&self.0))
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Gathered<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> BufferedConnection<S> {
     pub(super) fn new(stream: S) -> Self {
-        Self(Rc::new(RefCell::new(Line { stream, waiting: Vec::new(), taken: 0, unflushed: false, failure: None })))
+        Self(Rc::new(RefCell::new(WriteBuffer {
+            stream,
+            waiting: Vec::new(),
+            written: 0,
+            unflushed: false,
+            failure: None,
+        })))
     }
 
     /// Sends the data buffered by the last poll. If the stream blocks, the task is woken when it is writable.
     pub(super) fn send(&self, cx: &mut Context<'_>) {
-        let line = &mut *self.0.borrow_mut();
-        if let Poll::Ready(Err(failure)) = line.poll_send(cx) {
-            line.failure = Some(failure);
+        let buffer = &mut *self.0.borrow_mut();
+        if let Poll::Ready(Err(failure)) = buffer.poll_send(cx) {
+            buffer.failure = Some(failure);
             // The next poll reports the error.
             cx.waker().wake_by_ref();
         }
     }
 }
 
-impl<S: AsyncWrite + Unpin> Line<S> {
-    fn told(&mut self) -> io::Result<()> {
+impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
+    fn result(&mut self) -> io::Result<()> {
         self.failure.take().map_or(Ok(()), Err)
     }
 
     fn poll_empty(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.taken < self.waiting.len() {
-            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.waiting[self.taken..]))? {
+        while self.written < self.waiting.len() {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.waiting[self.written..]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => self.taken += written,
+                written => self.written += written,
             }
             self.unflushed = true;
         }
         self.waiting.clear();
-        self.taken = 0;
+        self.written = 0;
         Poll::Ready(Ok(()))
     }
 
@@ -79,7 +85,7 @@ impl<S: AsyncWrite + Unpin> Line<S> {
         if self.unflushed {
             ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
             self.unflushed = false;
-            if self.waiting.capacity() > KEPT {
+            if self.waiting.capacity() > RETAINED_BYTES {
                 self.waiting = Vec::new();
             }
         }
@@ -87,15 +93,15 @@ impl<S: AsyncWrite + Unpin> Line<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Gathered<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for BufferedConnection<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let line = &mut *self.0.borrow_mut();
-        line.told()?;
+        line.result()?;
         Pin::new(&mut line.stream).poll_read(cx, buffer)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedConnection<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
@@ -105,17 +111,17 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let line = &mut *self.0.borrow_mut();
-        line.told()?;
+        let buffer = &mut *self.0.borrow_mut();
+        buffer.result()?;
         let length = slices.iter().map(|slice| slice.len()).sum();
-        if line.waiting.len() + length > ROOM {
-            ready!(line.poll_empty(cx))?;
-            if length > ROOM {
-                line.unflushed = true;
-                return Pin::new(&mut line.stream).poll_write_vectored(cx, slices);
+        if buffer.waiting.len() + length > BUFFER_BYTES {
+            ready!(buffer.poll_empty(cx))?;
+            if length > BUFFER_BYTES {
+                buffer.unflushed = true;
+                return Pin::new(&mut buffer.stream).poll_write_vectored(cx, slices);
             }
         }
-        slices.iter().for_each(|slice| line.waiting.extend_from_slice(slice));
+        slices.iter().for_each(|slice| buffer.waiting.extend_from_slice(slice));
         Poll::Ready(Ok(length))
     }
 
@@ -125,12 +131,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gathered<S> {
 
     /// Only reports errors. Data is flushed after the poll.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(self.0.borrow_mut().told())
+        Poll::Ready(self.0.borrow_mut().result())
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let line = &mut *self.0.borrow_mut();
-        ready!(line.poll_send(cx))?;
-        Pin::new(&mut line.stream).poll_shutdown(cx)
+        let buffer = &mut *self.0.borrow_mut();
+        ready!(buffer.poll_send(cx))?;
+        Pin::new(&mut buffer.stream).poll_shutdown(cx)
     }
 }

@@ -15,7 +15,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use conclave_api::{Api, Origin};
 use conclave_http2::{AnyAuthority, PREFACE};
 use conclave_net::tls;
-use conclave_state::watch::Crowd;
+use conclave_state::watch::WatcherCount;
 use futures::FutureExt;
 use http::{Method, Request, Response, Version};
 use hyper::{
@@ -31,14 +31,14 @@ use tokio::{
 };
 
 use super::{
-    coalesce::Gathered,
-    pings::{UnderWay, Watched},
+    coalesce::BufferedConnection,
+    pings::{ActiveCalls, Watched},
     socket::Stream,
 };
 use crate::{
     config::Http2,
     gateway::{self, Gateway, Upgrade},
-    http::{Face, Http},
+    http::{EndpointSet, Http},
     transport::{self, Body, Incoming},
 };
 
@@ -51,7 +51,7 @@ const CONNECTION_WINDOW: u32 = 4 * 1024 * 1024;
 const SEND_BUFFER: usize = 128 * 1024;
 
 /// How long a client may take to close its end after a graceful shutdown.
-const GOODBYE: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Connection settings.
 #[derive(Clone, Copy, Debug)]
@@ -79,7 +79,7 @@ pub(super) struct Service {
     /// `None` if the gateway is disabled or HTTP is served on another port.
     pub(super) gateway: Option<Gateway>,
     pub(super) http: Http,
-    pub(super) face: Face,
+    pub(super) endpoint_set: EndpointSet,
 }
 
 impl Service {
@@ -99,20 +99,20 @@ impl Service {
         self: Rc<Self>,
         mut request: Request<Incoming>,
         origin: Option<Origin>,
-        appetite: conclave_api::Appetite,
+        in_flight_writes: conclave_api::InFlightWrites,
     ) -> Response<Body> {
         if let Some(origin) = origin {
             request.extensions_mut().insert(origin);
         }
         // Box the rare cases to keep the common future small.
         match (&self.api, &self.gateway) {
-            (Some(api), _) if for_grpc(&request) => transport::serve(Rc::clone(api), request, appetite).await,
+            (Some(api), _) if for_grpc(&request) => transport::serve(Rc::clone(api), request, in_flight_writes).await,
             (_, Some(gateway)) if gateway::is_path(request.uri().path()) => {
-                request.extensions_mut().insert(appetite.backlog().clone());
+                request.extensions_mut().insert(in_flight_writes.backlog().clone());
                 let (parts, body) = request.into_parts();
-                Box::pin(self.http.access().give(&parts, gateway.call(&parts, body))).await
+                Box::pin(self.http.access().serve(&parts, gateway.call(&parts, body))).await
             }
-            _ => Box::pin(self.http.call(self.face, request)).await.map(Body::whole),
+            _ => Box::pin(self.http.call(self.endpoint_set, request)).await.map(Body::full),
         }
     }
 }
@@ -144,9 +144,9 @@ trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 impl Wire {
-    /// Serves the connection until it closes. `call` handles each request, which has a [`tls::Shown`] extension if TLS
+    /// Serves the connection until it closes. `call` handles each request, which has a [`tls::PresentedCertificate`] extension if TLS
     /// is used.
-    pub(super) async fn serve<F, R>(self, call: F, settings: Settings, ending: Ending) -> Ended
+    pub(super) async fn serve<F, R>(self, call: F, settings: Settings, shutdown: ShutdownSignal) -> Ended
     where
         F: Fn(Request<Incoming>) -> R + Unpin,
         R: Future<Output = Response<Body>> + 'static,
@@ -159,32 +159,32 @@ impl Wire {
             },
             wire => wire,
         };
-        let (inside, shown): (Box<dyn Duplex>, _) = match wire {
+        let (inside, presented): (Box<dyn Duplex>, _) = match wire {
             Self::Either(..) => unreachable!("the protocol was detected above"),
-            Self::Plain(Stream::Network(stream)) => return serve(arrived(stream)?, call, settings, ending).await,
+            Self::Plain(Stream::Network(stream)) => return serve(arrived(stream)?, call, settings, shutdown).await,
             Self::Plain(Stream::File(stream)) => (Box::new(UnixStream::from_std(stream)?), None),
-            Self::Inside(stream) => (Box::new(stream), Some(tls::Shown(None))),
+            Self::Inside(stream) => (Box::new(stream), Some(tls::PresentedCertificate(None))),
             Self::Tls(Stream::Network(stream), tls) => {
                 let from = stream.peer_addr()?.ip();
                 let (stream, caller) = tls.accept(arrived(stream)?, Some(from)).await?;
-                (Box::new(stream), Some(tls::Shown(caller)))
+                (Box::new(stream), Some(tls::PresentedCertificate(caller)))
             }
             Self::Tls(Stream::File(stream), tls) => {
                 let (stream, caller) = tls.accept(UnixStream::from_std(stream)?, None).await?;
-                (Box::new(stream), Some(tls::Shown(caller)))
+                (Box::new(stream), Some(tls::PresentedCertificate(caller)))
             }
         };
         let call = move |mut request: Request<Incoming>| {
-            if let Some(shown) = &shown {
-                request.extensions_mut().insert(shown.clone());
+            if let Some(presented) = &presented {
+                request.extensions_mut().insert(presented.clone());
             }
             call(request)
         };
-        serve(inside, call, settings, ending).await
+        serve(inside, call, settings, shutdown).await
     }
 }
 
-async fn serve<S, F, R>(mut stream: S, call: F, settings: Settings, ending: Ending) -> Ended
+async fn serve<S, F, R>(mut stream: S, call: F, settings: Settings, shutdown: ShutdownSignal) -> Ended
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
     F: Fn(Request<Incoming>) -> R + Unpin,
@@ -192,33 +192,33 @@ where
 {
     let (first, is_http2) = tokio::time::timeout(settings.headers, first_bytes(&mut stream)).await??;
     let stream = Resumed { first, stream };
-    let crowd = Crowd::default();
+    let watcher_count = WatcherCount::default();
     // Box the future here to avoid moving it and reserving its space twice.
     let call = move |mut request: Request<Incoming>| {
         // Only calls that can watch need this extension.
         if conclave_api::is_watch(&request) || gateway::is_path(request.uri().path()) {
-            request.extensions_mut().insert(crowd.clone());
+            request.extensions_mut().insert(watcher_count.clone());
         }
         Box::pin(call(request))
     };
     // Box hyper's futures, or every connection would be as large as the largest of the three.
     if !is_http2 {
-        return Box::pin(speak_http1(stream, call, settings, ending)).await;
+        return Box::pin(serve_http1(stream, call, settings, shutdown)).await;
     }
-    let calls = UnderWay::default();
+    let calls = ActiveCalls::default();
     let stream = Watched::new(stream, settings.min_ping_time, settings.headers, calls.clone());
     match settings.http2 {
-        Http2::Own => speak_http2(stream, calls, call, settings, ending).await,
-        Http2::Hyper => Box::pin(speak_http2_by_hyper(stream, calls, call, settings, ending)).await,
+        Http2::Own => serve_http2(stream, calls, call, settings, shutdown).await,
+        Http2::Hyper => Box::pin(serve_http2_with_hyper(stream, calls, call, settings, shutdown)).await,
     }
 }
 
-async fn speak_http2<S, R>(
+async fn serve_http2<S, R>(
     stream: Watched<Resumed<S>>,
-    calls: UnderWay,
+    calls: ActiveCalls,
     call: impl Fn(Request<Incoming>) -> R,
     settings: Settings,
-    ending: Ending,
+    shutdown: ShutdownSignal,
 ) -> Ended
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -235,21 +235,21 @@ where
         keepalive_timeout: settings.keepalive_timeout,
     };
     let call = |request: Request<_>| call(request.map(Incoming::Own));
-    Ok(conclave_http2::serve(stream, limits, call, calls.count(), ending.begins_aside()).await?)
+    Ok(conclave_http2::serve(stream, limits, call, calls.count(), shutdown.wait_in_task()).await?)
 }
 
-async fn speak_http2_by_hyper<S, R>(
+async fn serve_http2_with_hyper<S, R>(
     stream: Watched<Resumed<S>>,
-    calls: UnderWay,
+    calls: ActiveCalls,
     call: impl Fn(Request<Incoming>) -> R,
     settings: Settings,
-    ending: Ending,
+    shutdown: ShutdownSignal,
 ) -> Ended
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
     R: Future<Output = Response<Body>> + 'static,
 {
-    let stream = Gathered::new(AnyAuthority::new(stream));
+    let stream = BufferedConnection::new(AnyAuthority::new(stream));
     let mut builder = http2::Builder::new(LocalExecutor(calls));
     builder
         .timer(TokioTimer::new())
@@ -265,86 +265,91 @@ where
         .auto_date_header(false);
     let respond = service_fn(move |request: Request<_>| call(request.map(Incoming::Hyper)).map(Ok::<_, Infallible>));
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream.clone()), respond));
-    let turn =
+    let step =
         |connection: &mut Pin<&mut http2::Connection<_, _, _>>, cx: &mut Context<'_>| connection.as_mut().poll(cx);
-    run(&mut connection, turn, |connection| connection.as_mut().graceful_shutdown(), &stream, ending).await?;
+    run(&mut connection, step, |connection| connection.as_mut().graceful_shutdown(), &stream, shutdown).await?;
     Ok(())
 }
 
-async fn speak_http1<S, R>(
+async fn serve_http1<S, R>(
     stream: Resumed<S>,
     call: impl Fn(Request<Incoming>) -> R + Unpin,
     settings: Settings,
-    ending: Ending,
+    shutdown: ShutdownSignal,
 ) -> Ended
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
     R: Future<Output = Response<Body>> + Unpin + 'static,
 {
     let upgrade = Upgrade::default();
-    let begun = upgrade.clone();
+    let started = upgrade.clone();
     let respond = service_fn(move |request: Request<_>| {
         let mut request = request.map(Incoming::Hyper);
         if gateway::is_path(request.uri().path()) {
-            request.extensions_mut().insert(begun.clone());
+            request.extensions_mut().insert(started.clone());
         }
         call(request).map(Ok::<_, Infallible>)
     });
     let mut builder = http1::Builder::new();
-    let most = usize::try_from(settings.header_bytes).expect("usize has 32 bits at least");
+    let max = usize::try_from(settings.header_bytes).expect("usize has 32 bits at least");
     builder.timer(TokioTimer::new()).header_read_timeout(settings.headers);
-    builder.max_buf_size(most).title_case_headers(true);
-    let stream = Gathered::new(stream);
+    builder.max_buf_size(max).title_case_headers(true);
+    let stream = BufferedConnection::new(stream);
     let mut connection = builder.serve_connection(TokioIo::new(stream.clone()), respond);
-    let (mut end, mut is_over, mut inside) = (stream.clone(), false, None);
-    let turn = |connection: &mut http1::Connection<_, _>, cx: &mut Context<'_>| -> Poll<Ended> {
-        if !is_over {
+    let (mut end, mut is_finished, mut inside) = (stream.clone(), false, None);
+    let step = |connection: &mut http1::Connection<_, _>, cx: &mut Context<'_>| -> Poll<Ended> {
+        if !is_finished {
             ready!(connection.poll_without_shutdown(cx))?;
-            (is_over, inside) = (true, upgrade.take());
+            (is_finished, inside) = (true, upgrade.take());
         }
         if inside.is_some() { Poll::Ready(Ok(())) } else { Pin::new(&mut end).poll_shutdown(cx).map_err(Into::into) }
     };
     let finish = |connection: &mut http1::Connection<_, _>| Pin::new(connection).graceful_shutdown();
-    run(&mut connection, turn, finish, &stream, ending.clone()).await?;
+    run(&mut connection, step, finish, &stream, shutdown.clone()).await?;
     if let Some(inside) = inside {
-        relay(&stream, &connection.into_parts().read_buf, inside, ending).await?;
+        relay(&stream, &connection.into_parts().read_buf, inside, shutdown).await?;
     }
     Ok(())
 }
 
 /// Relays an upgraded connection both ways until the inner side closes. `first` holds bytes already read.
-async fn relay<S>(stream: &Gathered<S>, first: &[u8], inside: DuplexStream, ending: Ending) -> io::Result<()>
+async fn relay<S>(
+    stream: &BufferedConnection<S>,
+    first: &[u8],
+    inside: DuplexStream,
+    shutdown: ShutdownSignal,
+) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (mut answers, mut requests) = tokio::io::split(inside);
-    let (mut heard, mut said) = (stream.clone(), stream.clone());
-    let inward = async {
+    let (mut responses, mut requests) = tokio::io::split(inside);
+    let (mut received, mut writer) = (stream.clone(), stream.clone());
+    let recv = async {
         // Ignore errors: the inner side's output must still be sent after it stops reading.
         let _ = requests.write_all(first).await;
-        let _ = tokio::io::copy(&mut heard, &mut requests).await;
+        let _ = tokio::io::copy(&mut received, &mut requests).await;
         let _ = requests.shutdown().await;
         std::future::pending().await
     };
     let outward = async {
-        tokio::io::copy(&mut answers, &mut said).await?;
-        said.shutdown().await
+        tokio::io::copy(&mut responses, &mut writer).await?;
+        writer.shutdown().await
     };
     let mut both = pin!(async {
-        tokio::select! { ended = outward => ended, ended = inward => ended }
+        tokio::select! { ended = outward => ended, ended = recv => ended }
     });
-    run(&mut both, |both, cx| both.as_mut().poll(cx), |_| {}, stream, ending).await
+    run(&mut both, |both, cx| both.as_mut().poll(cx), |_| {}, stream, shutdown).await
 }
 
 /// Signals that close connections gracefully.
 #[derive(Clone)]
-pub(super) struct Ending {
+pub(super) struct ShutdownSignal {
     pub(super) stopping: Receiver<bool>,
     /// Disconnects existing clients. Connections opened during a drain stay, so that an operator can cancel it.
     pub(super) draining: Receiver<bool>,
 }
 
-impl Ending {
+impl ShutdownSignal {
     /// For connections that are never drained.
     pub(super) fn only(stopping: Receiver<bool>) -> Self {
         Self { draining: stopping.clone(), stopping }
@@ -352,10 +357,10 @@ impl Ending {
 
     /// Waits in a separate task, because polling a watch channel takes a lock shared by all connections, and a
     /// connection is polled for every call.
-    async fn begins_aside(self) {
-        let mut aside = JoinSet::new();
-        aside.spawn_local(self.begins());
-        aside.join_next().await;
+    async fn wait_in_task(self) {
+        let mut background = JoinSet::new();
+        background.spawn_local(self.begins());
+        background.join_next().await;
     }
 
     async fn begins(mut self) {
@@ -377,22 +382,22 @@ async fn run<C, T, S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut C,
     mut poll: impl FnMut(&mut C, &mut Context<'_>) -> Poll<T>,
     finish: impl FnOnce(&mut C),
-    stream: &Gathered<S>,
-    ending: Ending,
+    stream: &BufferedConnection<S>,
+    shutdown: ShutdownSignal,
 ) -> T {
-    let mut turn = |connection: &mut C, cx: &mut Context<'_>| {
+    let mut step = |connection: &mut C, cx: &mut Context<'_>| {
         let outcome = poll(connection, cx);
         stream.send(cx);
         outcome
     };
     tokio::select! {
         biased;
-        outcome = poll_fn(|cx| turn(connection, cx)) => return outcome,
-        () = ending.begins_aside() => {}
+        outcome = poll_fn(|cx| step(connection, cx)) => return outcome,
+        () = shutdown.wait_in_task() => {}
     }
     finish(connection);
-    let outcome = poll_fn(|cx| turn(connection, cx)).await;
-    _ = tokio::time::timeout(GOODBYE, tokio::io::copy(&mut stream.clone(), &mut tokio::io::sink())).await;
+    let outcome = poll_fn(|cx| step(connection, cx)).await;
+    _ = tokio::time::timeout(CLOSE_TIMEOUT, tokio::io::copy(&mut stream.clone(), &mut tokio::io::sink())).await;
     outcome
 }
 
@@ -416,7 +421,7 @@ async fn first_bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(Bytes
 
 /// An executor that keeps each call's task on its connection's thread.
 #[derive(Clone)]
-struct LocalExecutor(UnderWay);
+struct LocalExecutor(ActiveCalls);
 
 impl<F: Future<Output: 'static> + 'static> hyper::rt::Executor<F> for LocalExecutor {
     fn execute(&self, future: F) {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use conclave_net::url::Endpoint;
 use conclave_node::{
-    datadir::{Building, Conversion, has_etcd_data, has_member, read_identity},
+    datadir::{Conversion, RestoreDir, has_etcd_data, has_member, read_identity},
     startup::{error::EXIT_IDENTITY, survivors::ensure_cluster_is_dead},
 };
 use conclave_offline::restore::{EtcdDir, Stage};
@@ -19,7 +19,7 @@ use conclave_storage::{failure::Failure, fs::RealIo};
 use super::{
     Ends,
     services::node_config,
-    tls_setup::{self, Secured},
+    tls_setup::{self, TlsSetup},
 };
 use crate::{
     config::{Config, Mode},
@@ -42,9 +42,11 @@ pub(super) async fn run(
         result = take_over(&mut config, listeners) => result,
         _ = ends.next() => return Ok(None),
     };
-    result.map_err(|why| {
-        let text =
-            format!("cannot convert the etcd data in {}: {why}. etcd's files are unchanged", config.data_dir.display());
+    result.map_err(|reason| {
+        let text = format!(
+            "cannot convert the etcd data in {}: {reason}. etcd's files are unchanged",
+            config.data_dir.display()
+        );
         Failure { code: EXIT_IDENTITY, cause: "foreign-data", text }
     })?;
     Ok(Some(config))
@@ -53,18 +55,18 @@ pub(super) async fn run(
 async fn take_over(config: &mut Config, listeners: &[(ListenSocket, bool)]) -> Result<(), String> {
     let dir = config.data_dir.clone();
     let current = Conversion::new(&dir)?;
-    let begun = Conversion::read(&dir)?.filter(|begun| begun.fingerprint == current.fingerprint);
+    let started = Conversion::read(&dir)?.filter(|started| started.fingerprint == current.fingerprint);
     let wal_dir = config.log_dir.take();
     config.log_dir = wal_dir.as_ref().map(|wal_dir| wal_dir.join(format!("conclave-{}", current.fingerprint)));
     // An interrupted conversion may have written the identity already.
-    let has_identity = has_member(&dir) && Building::may_begin(&dir).is_err();
-    if has_identity && begun.is_none() {
+    let has_identity = has_member(&dir) && RestoreDir::may_begin(&dir).is_err();
+    if has_identity && started.is_none() {
         return Err("the directory also holds Conclave data, and etcd has run or been restored here since. To keep Conclave's data, \
                     move `member` away. To convert etcd's data, move everything else away, on all members"
             .to_owned());
     }
     // The usual start reports an unreadable identity.
-    let is_joining = matches!(read_identity(&RealIo::to_look(&dir)), Ok(Some(found)) if !found.initialised && found.origin.is_none());
+    let is_joining = matches!(read_identity(&RealIo::read_only(&dir)), Ok(Some(found)) if !found.initialised && found.origin.is_none());
     if has_identity && !is_joining {
         return Ok(());
     }
@@ -73,7 +75,7 @@ async fn take_over(config: &mut Config, listeners: &[(ListenSocket, bool)]) -> R
     if has_identity {
         return join(config, &etcd);
     }
-    let conversion = begun.unwrap_or(current);
+    let conversion = started.unwrap_or(current);
     conversion.write(&dir)?;
     let (cluster, own) = etcd.wal.ids();
     if !etcd.membership.members.iter().any(|member| member.id == own) {
@@ -88,7 +90,7 @@ async fn take_over(config: &mut Config, listeners: &[(ListenSocket, bool)]) -> R
         // The others may be joining too, and would let a request time out.
         etcd.membership.members.sort_by_key(|member| member.id != running);
         // Clears what an interrupted attempt as the source left.
-        Building::begin(&dir).map_err(|error| error.to_string())?.abandon();
+        RestoreDir::begin(&dir).map_err(|error| error.to_string())?.abandon();
         return join(config, &etcd);
     }
     tracing::info!("converting the etcd data directory");
@@ -107,7 +109,7 @@ async fn elect(
 ) -> Result<Outcome, String> {
     let mut config = config.clone();
     tls_setup::make_certificates(&mut config)?;
-    let Secured { peer, dialer, .. } = Secured::load(&config)?;
+    let TlsSetup { peer, dialer, .. } = TlsSetup::load(&config)?;
     let listeners = listeners.iter().map(|(socket, tls)| Ok((socket.try_clone()?, peer.clone().filter(|_| *tls))));
     let listeners = listeners.collect::<std::io::Result<_>>().map_err(|error| error.to_string())?;
     election::run(etcd, &config.data_dir, conversion, listeners, &dialer).await

@@ -28,14 +28,14 @@ use tokio::{
 };
 
 use crate::{config::Config, peer::connect};
-use decision::{Sample, Verdict, judge};
+use decision::{Decision, Sample, decide};
 
 /// Timeout for a hash request. Hashing ten million keys takes about as long as etcd's 7 s request timeout.
-const ASK_TIMEOUT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the start-up check (etcd's request timeout). Slower members are skipped.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(7);
 /// Maximum response size. Real responses are far smaller.
-const MAX_ANSWER: u64 = 4_096;
+const MAX_RESPONSE_BYTES: u64 = 4_096;
 
 /// Compares this member with the others before it serves clients.
 ///
@@ -45,17 +45,17 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
     if !config.checks.initial {
         return Ok(());
     }
-    let Some((revision, verdict)) = compare(handle, tls, Revision(0), FIRST_TIMEOUT).await else { return Ok(()) };
-    tracing::info!(?verdict, revision = revision.0, "compared the key space with the other members");
-    let me = handle.status().member;
-    match verdict {
-        Verdict::Same => {
+    let Some((revision, result)) = compare(handle, tls, Revision(0), FIRST_TIMEOUT).await else { return Ok(()) };
+    tracing::info!(?result, revision = revision.0, "compared the key space with the other members");
+    let local = handle.status().member;
+    match result {
+        Decision::Same => {
             tracing::info!("initial corruption checking passed; no corruption");
             Ok(())
         }
-        Verdict::Partly | Verdict::TooFew => Ok(()),
-        Verdict::Corrupt(members) if !members.contains(&me) => Ok(()),
-        Verdict::Corrupt(_) | Verdict::Unclear => Err(Failure {
+        Decision::Partly | Decision::TooFew => Ok(()),
+        Decision::Corrupt(members) if !members.contains(&local) => Ok(()),
+        Decision::Corrupt(_) | Decision::NoMajority => Err(Failure {
             code: EXIT_IDENTITY,
             cause: "data-corrupt",
             text: format!(
@@ -71,24 +71,27 @@ pub(super) async fn before_serving(handle: &Handle, tls: &Arc<Dialer>, config: &
 pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
     fence::start(handle, tls, config);
     if !config.checks.periodic.is_zero() {
-        let (handle, tls, every) = (handle.clone(), Arc::clone(tls), config.checks.periodic);
+        let (handle, tls, interval) = (handle.clone(), Arc::clone(tls), config.checks.periodic);
         tokio::task::spawn_local(async move {
             loop {
-                tokio::time::sleep(every).await;
-                if leads(&handle) && look(&handle, &tls, Revision(0)).await {
+                tokio::time::sleep(interval).await;
+                if is_leader(&handle) && compare_members(&handle, &tls, Revision(0)).await {
                     tracing::info!("finished peer corruption check");
                 }
             }
         });
     }
-    if let Some(every) = config.checks.compacted {
+    if let Some(interval) = config.checks.compacted {
         let (handle, tls) = (handle.clone(), Arc::clone(tls));
         tokio::task::spawn_local(async move {
             let mut checked = Revision::NEVER;
             loop {
-                tokio::time::sleep(every).await;
+                tokio::time::sleep(interval).await;
                 let compacted = handle.read_view().position.compacted;
-                if leads(&handle) && compacted > checked.max(Revision(0)) && look(&handle, &tls, compacted).await {
+                if is_leader(&handle)
+                    && compacted > checked.max(Revision(0))
+                    && compare_members(&handle, &tls, compacted).await
+                {
                     tracing::info!(revision = compacted.0, "finished compaction hash check");
                     checked = compacted;
                 }
@@ -97,25 +100,25 @@ pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
     }
 }
 
-fn leads(handle: &Handle) -> bool {
+fn is_leader(handle: &Handle) -> bool {
     let status = handle.status();
     status.leader == Some(status.member)
 }
 
 /// True if all members could be compared.
-async fn look(handle: &Handle, tls: &Arc<Dialer>, revision: Revision) -> bool {
+async fn compare_members(handle: &Handle, tls: &Arc<Dialer>, revision: Revision) -> bool {
     // A member clears its alarm when it exits to repair itself, which may happen during the comparison.
     let known = handle.alarms();
-    let Some((revision, verdict)) = compare(handle, tls, revision, ASK_TIMEOUT).await else { return false };
-    let corrupt = match verdict {
-        Verdict::Same => return true,
-        Verdict::Partly | Verdict::TooFew => {
+    let Some((revision, result)) = compare(handle, tls, revision, REQUEST_TIMEOUT).await else { return false };
+    let corrupt = match result {
+        Decision::Same => return true,
+        Decision::Partly | Decision::TooFew => {
             tracing::warn!(revision = revision.0, "not all members could be compared");
             return false;
         }
-        Verdict::Corrupt(members) => members,
+        Decision::Corrupt(members) => members,
         // There is no majority. ID 0 raises the alarm for the entire cluster.
-        Verdict::Unclear => vec![MemberId(0)],
+        Decision::NoMajority => vec![MemberId(0)],
     };
     for member in corrupt.into_iter().filter(|&member| !known.contains(&Alarm { kind: Kind::CORRUPT, member })) {
         let id = format_args!("{:x}", member.0);
@@ -134,37 +137,38 @@ async fn compare(
     tls: &Arc<Dialer>,
     revision: Revision,
     timeout: Duration,
-) -> Option<(Revision, Verdict)> {
-    let (me, cluster) = (handle.status().member, handle.status().cluster.0);
-    let others: Vec<_> = members::all(&handle.read_view().view).into_iter().filter(|member| member.id != me).collect();
+) -> Option<(Revision, Decision)> {
+    let (local, cluster) = (handle.status().member, handle.status().cluster.0);
+    let others: Vec<_> =
+        members::all(&handle.read_view().view).into_iter().filter(|member| member.id != local).collect();
     if others.is_empty() {
         return None;
     }
     let published = handle.published().clone();
     let own = spawn_blocking(move || mvcc::hash_published(&published, revision)).await.ok()?;
     let (own, _) = own.ok()?;
-    let mut asked = JoinSet::new();
+    let mut calls = JoinSet::new();
     for member in &others {
         let (id, urls, tls) = (member.id, member.peer_urls.clone(), Arc::clone(tls));
-        asked.spawn(async move {
-            let found = tokio::time::timeout(timeout, ask(&tls, urls, cluster, id, own.revision)).await;
+        calls.spawn(async move {
+            let found = tokio::time::timeout(timeout, fetch_hash(&tls, urls, cluster, id, own.revision)).await;
             (id, found.unwrap_or_else(|_| Err("request timed out".to_owned())))
         });
     }
     let mut samples = Vec::new();
-    while let Some(answered) = asked.join_next().await {
-        let (id, answer) = answered.ok()?;
-        if let Err(why) = &answer {
-            tracing::warn!(member = %format_args!("{:x}", id.0), why, "a member could not be compared");
+    while let Some(responded) = calls.join_next().await {
+        let (id, response) = responded.ok()?;
+        if let Err(reason) = &response {
+            tracing::warn!(member = %format_args!("{:x}", id.0), reason, "a member could not be compared");
         }
-        samples.push((id, answer.ok()));
+        samples.push((id, response.ok()));
     }
     debug_assert_eq!(samples.iter().map(|(id, _)| id).collect::<BTreeSet<_>>().len(), others.len());
-    Some((own.revision, judge((me, Sample { hash: own.hash, compacted: own.compacted }), &samples)))
+    Some((own.revision, decide((local, Sample { hash: own.hash, compacted: own.compacted }), &samples)))
 }
 
 /// Fetches a member's hash from the first address at which that member responds.
-async fn ask(
+async fn fetch_hash(
     tls: &Dialer,
     urls: Vec<String>,
     cluster: u64,
@@ -173,7 +177,7 @@ async fn ask(
 ) -> Result<Sample, String> {
     let mut last = "the member has no address".to_owned();
     for url in urls {
-        match get(tls, &url, revision).await.and_then(|answer| read(&answer, cluster, member, revision)) {
+        match get(tls, &url, revision).await.and_then(|response| read(&response, cluster, member, revision)) {
             Ok(sample) => return Ok(sample),
             Err(error) => last = format!("{url}: {error}"),
         }
@@ -186,7 +190,7 @@ async fn get(tls: &Dialer, url: &str, revision: Revision) -> Result<String, Stri
     let (secure, host) = (endpoint.tls(), endpoint.server_name());
     let request =
         format!("GET /members/hashkv?revision={revision} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
-    let asked = async {
+    let requested = async {
         let stream = connect(tls.local(), &endpoint).await?;
         if secure {
             exchange(tls.connect(&host, stream).await?, &request).await
@@ -194,19 +198,19 @@ async fn get(tls: &Dialer, url: &str, revision: Revision) -> Result<String, Stri
             exchange(stream, &request).await
         }
     };
-    asked.await.map_err(|error| error.to_string())
+    requested.await.map_err(|error| error.to_string())
 }
 
 async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str) -> std::io::Result<String> {
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
-    let mut answer = String::new();
-    stream.take(MAX_ANSWER).read_to_string(&mut answer).await?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.take(MAX_RESPONSE_BYTES).read_to_string(&mut response).await?;
+    Ok(response)
 }
 
-fn read(answer: &str, cluster: u64, member: MemberId, revision: Revision) -> Result<Sample, String> {
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or("invalid HTTP response")?;
+fn read(response: &str, cluster: u64, member: MemberId, revision: Revision) -> Result<Sample, String> {
+    let (head, body) = response.split_once("\r\n\r\n").ok_or("invalid HTTP response")?;
     if !head.starts_with("HTTP/1.1 200") {
         return Err(body.trim().to_owned());
     }
@@ -231,7 +235,7 @@ mod tests {
 
     #[test]
     fn hash_responses_are_validated() {
-        let answer = |status: &str, body: &str| {
+        let response = |status: &str, body: &str| {
             read(&format!("HTTP/1.1 {status}\r\ncontent-type: x\r\n\r\n{body}"), 0xab, MemberId(0xcd), Revision(7))
         };
         let body = |member: &str, revision: i64| {
@@ -239,10 +243,10 @@ mod tests {
                 "{{\"cluster_id\":\"ab\",\"member_id\":\"{member}\",\"hash\":5,\"compact_revision\":-1,\"hash_revision\":{revision}}}"
             )
         };
-        assert_eq!(answer("200 OK", &body("cd", 7)), Ok(Sample { hash: 5, compacted: Revision(-1) }));
-        assert_eq!(answer("200 OK", &body("ce", 7)), Err("a different member responded".to_owned()));
-        assert_eq!(answer("200 OK", &body("cd", 8)), Err("the hash is for a different revision".to_owned()));
-        assert_eq!(answer("400 Bad Request", "it is a future revision\n"), Err("it is a future revision".to_owned()));
-        assert!(answer("200 OK", "{}").is_err() && read("nonsense", 1, MemberId(1), Revision(1)).is_err());
+        assert_eq!(response("200 OK", &body("cd", 7)), Ok(Sample { hash: 5, compacted: Revision(-1) }));
+        assert_eq!(response("200 OK", &body("ce", 7)), Err("a different member responded".to_owned()));
+        assert_eq!(response("200 OK", &body("cd", 8)), Err("the hash is for a different revision".to_owned()));
+        assert_eq!(response("400 Bad Request", "it is a future revision\n"), Err("it is a future revision".to_owned()));
+        assert!(response("200 OK", "{}").is_err() && read("nonsense", 1, MemberId(1), Revision(1)).is_err());
     }
 }

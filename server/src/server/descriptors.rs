@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use conclave_net::connection_limits::Places;
+use conclave_net::connection_limits::ConnectionLimits;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::config::Config;
@@ -17,26 +17,30 @@ const OTHERS: u64 = 1024;
 ///
 /// First raises the soft limit to the hard limit. Go does this automatically, so etcd operators never had to, and the
 /// usual 1,024 is too few for a thousand clients.
-pub(super) fn places_of_clients(config: &Config) -> Arc<Places> {
+pub(super) fn client_limits(config: &Config) -> Arc<ConnectionLimits> {
     let all = take_all();
     let wanted = config.limits.connections;
-    let left = usize::try_from(left(all, config.max_open_files)).unwrap_or(usize::MAX);
-    if left < wanted && config.limits.connections_given {
+    let remaining = usize::try_from(available(all, config.max_open_files)).unwrap_or(usize::MAX);
+    if remaining < wanted && config.limits.connections_explicit {
         tracing::warn!(
             descriptors = all,
-            connections = left,
+            connections = remaining,
             "there are too few file descriptors for --max-connections={wanted}: raise the limit (ulimit -n, LimitNOFILE)"
         );
-    } else if left < wanted {
-        tracing::info!(descriptors = all, connections = left, "fitted the connection limit to the open file limit");
+    } else if remaining < wanted {
+        tracing::info!(
+            descriptors = all,
+            connections = remaining,
+            "fitted the connection limit to the open file limit"
+        );
     }
-    Places::new(wanted.min(left), config.limits.connections_per_address)
+    ConnectionLimits::new(wanted.min(remaining), config.limits.connections_per_address)
 }
 
 /// Returns limits for proxied connections, which need two descriptors each.
-pub(super) fn places_of_pairs() -> Arc<Places> {
-    let most = usize::try_from(left(take_all(), Some(0)) / 2).unwrap_or(usize::MAX);
-    Places::new(most, most)
+pub(super) fn proxy_limits() -> Arc<ConnectionLimits> {
+    let max = usize::try_from(available(take_all(), Some(0)) / 2).unwrap_or(usize::MAX);
+    ConnectionLimits::new(max, max)
 }
 
 /// Raises the descriptor limit as far as allowed and returns it.
@@ -48,7 +52,7 @@ fn take_all() -> u64 {
 }
 
 /// Returns the descriptors available to clients: at least a quarter, so that some can always be served.
-fn left(all: u64, store: Option<u32>) -> u64 {
+fn available(all: u64, store: Option<u32>) -> u64 {
     let store = store.map_or(all / 2, u64::from);
     all.saturating_sub(store.saturating_add(OTHERS)).max(all / 4)
 }
@@ -59,9 +63,9 @@ mod tests {
 
     #[test]
     fn clients_get_the_unreserved_descriptors() {
-        assert_eq!(left(1 << 20, Some(1024)), (1 << 20) - 2048);
-        assert_eq!(left(1024, Some(1024)), 256);
-        assert_eq!(left(10_000, None), 3_976);
-        assert!(left(u64::MAX, Some(u32::MAX)) > 1 << 60);
+        assert_eq!(available(1 << 20, Some(1024)), (1 << 20) - 2048);
+        assert_eq!(available(1024, Some(1024)), 256);
+        assert_eq!(available(10_000, None), 3_976);
+        assert!(available(u64::MAX, Some(u32::MAX)) > 1 << 60);
     }
 }

@@ -23,16 +23,16 @@ pub(super) fn new_cluster(config: &Config) -> Result<(), Failure> {
         Err(error) => return Err(error.to_string().into()),
     };
     let old = recovery.identity().clone();
-    if !recovery.is_begun() && recovery.members().iter().all(|member| member.id == old.member) {
+    if !recovery.is_resumed() && recovery.members().iter().all(|member| member.id == old.member) {
         tracing::warn!("--force-new-cluster has no effect because this is the only member; remove the flag");
         return Ok(());
     }
-    let made = recovery.run(BUMP).map_err(|error| format!("--force-new-cluster: {error}"))?;
+    let created = recovery.run(BUMP).map_err(|error| format!("--force-new-cluster: {error}"))?;
     tracing::warn!(
         old_cluster = format_args!("{:x}", old.cluster.0),
-        cluster = format_args!("{:x}", made.cluster.0),
-        member = format_args!("{:x}", made.member.0),
-        revision = made.origin.began.0,
+        cluster = format_args!("{:x}", created.cluster.0),
+        member = format_args!("{:x}", created.member.0),
+        revision = created.origin.began.0,
         "--force-new-cluster: created a new cluster of one. Remove the flag, then add members with empty data \
          directories. Never start the old members with their data again"
     );

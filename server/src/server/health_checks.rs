@@ -17,7 +17,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::CHECKS_PREFIX;
-use conclave_node::{handle::Handle, metrics::Checked};
+use conclave_node::{handle::Handle, metrics::CheckCounters};
 use conclave_proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
 use conclave_state::state;
 use conclave_storage::types::{LeaseId, Revision};
@@ -30,7 +30,7 @@ use publish::Publication;
 /// Maximum number of checks. Beyond it, only the first in key order run.
 const MAX_CHECKS: i64 = 10_000;
 /// Polling interval for added and removed checks.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A running check.
 struct Running {
@@ -46,7 +46,7 @@ impl Drop for Running {
 }
 
 /// Starts the health checks. Must be called within a `LocalSet`.
-pub(super) fn start(handle: &Handle, allowed: &[Targets], counts: &Arc<Checked>) {
+pub(super) fn start(handle: &Handle, allowed: &[Targets], counts: &Arc<CheckCounters>) {
     let (handle, allowed, counts) = (handle.clone(), Rc::from(allowed), Arc::clone(counts));
     tokio::task::spawn_local(async move {
         let (mut running, mut seen) = (BTreeMap::new(), Revision(0));
@@ -56,11 +56,11 @@ pub(super) fn start(handle: &Handle, allowed: &[Targets], counts: &Arc<Checked>)
                 (running, seen) = (BTreeMap::new(), Revision(0));
             } else if position.revision != seen {
                 seen = position.revision;
-                let asked = asked(&handle);
+                let request = check_definitions(&handle);
                 running.retain(|key: &Bytes, check: &mut Running| {
-                    asked.get(key).is_some_and(|kv| kv.mod_revision == check.revision)
+                    request.get(key).is_some_and(|kv| kv.mod_revision == check.revision)
                 });
-                for (key, kv) in asked {
+                for (key, kv) in request {
                     let revision = kv.mod_revision;
                     running.entry(key).or_insert_with(|| {
                         let check = keep(handle.clone(), Rc::clone(&allowed), kv, Arc::clone(&counts));
@@ -68,15 +68,15 @@ pub(super) fn start(handle: &Handle, allowed: &[Targets], counts: &Arc<Checked>)
                     });
                 }
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
 }
 
 /// Returns the keys that define checks, from the local view.
-fn asked(handle: &Handle) -> BTreeMap<Bytes, KeyValue> {
+fn check_definitions(handle: &Handle) -> BTreeMap<Bytes, KeyValue> {
     let view = handle.read_view();
-    let (key, range_end) = (Bytes::from_static(CHECKS_PREFIX), state::behind(CHECKS_PREFIX));
+    let (key, range_end) = (Bytes::from_static(CHECKS_PREFIX), state::prefix_end(CHECKS_PREFIX));
     let range = RangeRequest { key, range_end, limit: MAX_CHECKS, ..Default::default() };
     let found = state::query(&range).and_then(|query| state::range_reply(&view.view, view.position, &query));
     let found = found.expect("the present state can be read");
@@ -91,29 +91,29 @@ fn asked(handle: &Handle) -> BTreeMap<Bytes, KeyValue> {
 }
 
 /// Probes repeatedly until the check's key is removed.
-async fn keep(handle: Handle, allowed: Rc<[Targets]>, kv: KeyValue, counts: Arc<Checked>) {
+async fn keep(handle: Handle, allowed: Rc<[Targets]>, kv: KeyValue, counts: Arc<CheckCounters>) {
     let key = kv.key.escape_ascii().to_string();
     let (probe, publication) = match Probe::parse(&kv.value).and_then(|probe| Ok((probe, Publication::parse(&kv)?))) {
         Ok(check) => check,
-        Err(why) => {
-            tracing::warn!(key, why, "cannot run health check");
+        Err(reason) => {
+            tracing::warn!(key, reason, "cannot run health check");
             return;
         }
     };
     let _counted = counts.begin();
-    let (mut was, mut last_error, mut failing_for, mut probed) = (None, None, Duration::ZERO, Instant::now());
+    let (mut previous, mut last_error, mut failing_for, mut probed) = (None, None, Duration::ZERO, Instant::now());
     loop {
-        let outcome = probe.ask(&allowed).await;
-        if was != Some(outcome.is_ok()) {
+        let outcome = probe.check(&allowed).await;
+        if previous != Some(outcome.is_ok()) {
             match &outcome {
                 Ok(()) => tracing::info!(key, "health check passed"),
-                Err(why) => tracing::warn!(key, why, "health check failed"),
+                Err(reason) => tracing::warn!(key, reason, "health check failed"),
             }
-            was = Some(outcome.is_ok());
+            previous = Some(outcome.is_ok());
         }
         counts.ended(outcome.is_ok());
         // Time in which this member did not probe does not count against the instance.
-        let round = std::mem::replace(&mut probed, Instant::now()).elapsed().min(probe.longest_round());
+        let round = std::mem::replace(&mut probed, Instant::now()).elapsed().min(probe.max_round_time());
         failing_for = if outcome.is_ok() { Duration::ZERO } else { failing_for + round };
         let applied = match (&publication, outcome) {
             (Some(publication), Ok(())) => publication.passed(&handle).await,
@@ -125,6 +125,6 @@ async fn keep(handle: Handle, allowed: Rc<[Targets]>, kv: KeyValue, counts: Arc<
             tracing::warn!(key, %error, "cannot apply the result of a health check");
         }
         last_error = applied.err();
-        tokio::time::sleep(probe.every()).await;
+        tokio::time::sleep(probe.interval()).await;
     }
 }

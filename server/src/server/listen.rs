@@ -8,11 +8,11 @@ use std::{
     time::Duration,
 };
 
-use conclave_net::{connection_limits::Places, tls};
+use conclave_net::{connection_limits::ConnectionLimits, tls};
 use tokio::{sync::watch::Receiver, task::JoinSet};
 
 use super::{
-    connection::{Ending, Settings, Wire},
+    connection::{Settings, ShutdownSignal, Wire},
     socket::{BACKLOG, Socket, Stream},
     worker::{DRAIN, Workers},
 };
@@ -22,15 +22,15 @@ use crate::transport::{Body, Incoming};
 const OTHER_CONNECTIONS: usize = 1024;
 
 /// Pause after `accept` runs out of descriptors or memory, to avoid spinning.
-const REST: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Returns the limits for non-client connections. One address may use half.
-pub(super) fn places_of_others() -> Arc<Places> {
-    Places::new(OTHER_CONNECTIONS, OTHER_CONNECTIONS / 2)
+pub(super) fn non_client_limits() -> Arc<ConnectionLimits> {
+    ConnectionLimits::new(OTHER_CONNECTIONS, OTHER_CONNECTIONS / 2)
 }
 
 /// Returns the key for per-address limits. IPv6 uses the /64 network, which one host may own (RFC 4291, 2.5.1).
-pub(super) fn household(address: IpAddr) -> IpAddr {
+pub(super) fn address_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address => address,
@@ -65,15 +65,15 @@ impl Listener {
 pub(super) async fn accept(
     listener: Listener,
     workers: Arc<Workers>,
-    places: Arc<Places>,
+    limits: Arc<ConnectionLimits>,
     mut closing: Receiver<bool>,
 ) -> io::Result<()> {
     let socket = listener.socket.accepting()?;
     let mut refusing = None;
-    let mut let_in = |stream, from: Option<IpAddr>| match places.take(from.map(household)) {
-        Ok(place) => {
+    let mut grant = |stream, from: Option<IpAddr>| match limits.take(from.map(address_key)) {
+        Ok(slot) => {
             refusing = None;
-            workers.hand_over(listener.wire(stream), place);
+            workers.dispatch(listener.wire(stream), slot);
         }
         Err(full) => {
             // Log only the first of consecutive rejections.
@@ -88,12 +88,12 @@ pub(super) async fn accept(
             _ = closing.wait_for(|closing| *closing) => break,
         };
         match accepted {
-            Ok((stream, from)) => let_in(stream, from),
+            Ok((stream, from)) => grant(stream, from),
             // The client disconnected before it was accepted.
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(error) => {
                 tracing::warn!(error = %error, "cannot accept a connection");
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -101,41 +101,41 @@ pub(super) async fn accept(
     // Accept them and close them gracefully.
     for _ in 0..BACKLOG {
         let Ok((stream, from)) = listener.socket.accept_waiting() else { break };
-        let_in(stream, from);
+        grant(stream, from);
     }
     Ok(())
 }
 
-/// Accepts and serves on this thread until `over` is set. `answer` creates each connection's request handler.
-pub(super) async fn serve_here<F, R>(
+/// Accepts and serves on this thread until `stop` is set. `response` creates each connection's request handler.
+pub(super) async fn serve_on_this_thread<F, R>(
     listener: Listener,
     settings: Settings,
-    places: Arc<Places>,
-    mut over: Receiver<bool>,
-    answer: impl Fn() -> F,
+    limits: Arc<ConnectionLimits>,
+    mut stop: Receiver<bool>,
+    response: impl Fn() -> F,
 ) where
     F: Fn(http::Request<Incoming>) -> R + Unpin + 'static,
     R: Future<Output = http::Response<Body>> + 'static,
 {
     let Ok(socket) = listener.socket.accepting() else { return };
-    let (mut connections, ending) = (JoinSet::new(), Ending::only(over.clone()));
+    let (mut connections, shutdown) = (JoinSet::new(), ShutdownSignal::only(stop.clone()));
     loop {
         let accepted = tokio::select! {
             accepted = socket.accept() => accepted,
             Some(_) = connections.join_next() => continue,
-            _ = over.wait_for(|over| *over) => break,
+            _ = stop.wait_for(|stop| *stop) => break,
         };
         let Ok((stream, from)) = accepted else {
             // Running out of descriptors is transient.
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
             continue;
         };
-        let Ok(place) = places.take(from.map(household)) else { continue };
-        let (wire, answer, ending) = (listener.wire(stream), answer(), ending.clone());
+        let Ok(slot) = limits.take(from.map(address_key)) else { continue };
+        let (wire, response, shutdown) = (listener.wire(stream), response(), shutdown.clone());
         connections.spawn_local(async move {
-            let _place = place;
+            let _slot = slot;
             // Client connection errors need no action.
-            let _ = wire.serve(answer, settings, ending).await;
+            let _ = wire.serve(response, settings, shutdown).await;
         });
     }
     let _ = tokio::time::timeout(DRAIN, async { while connections.join_next().await.is_some() {} }).await;
@@ -150,19 +150,19 @@ mod tests {
 
     #[test]
     fn connections_are_limited_per_address_and_in_total() {
-        let places = Places::new(3, 2);
-        let take = |from: &str| places.take(Some(household(from.parse().unwrap())));
+        let limits = ConnectionLimits::new(3, 2);
+        let take = |from: &str| limits.take(Some(address_key(from.parse().unwrap())));
         let held = [take("10.0.0.1").unwrap(), take("::ffff:10.0.0.1").unwrap()];
         assert_eq!(take("10.0.0.1").err(), Some(Full::Address));
         let other = take("2001:db8::1").unwrap();
-        assert_eq!(take("10.0.0.2").err(), Some(Full::InAll));
+        assert_eq!(take("10.0.0.2").err(), Some(Full::Total));
         drop(held);
         let same_network = take("2001:db8::ffff:1").unwrap();
         assert_eq!(take("2001:db8::2").err(), Some(Full::Address));
         drop((other, same_network));
-        let inside = [(); 3].map(|()| places.take(None).unwrap());
-        assert_eq!(places.take(None).err(), Some(Full::InAll));
+        let inside = [(); 3].map(|()| limits.take(None).unwrap());
+        assert_eq!(limits.take(None).err(), Some(Full::Total));
         drop(inside);
-        assert!(places.are_free(), "nothing is remembered");
+        assert!(limits.are_free(), "nothing is remembered");
     }
 }

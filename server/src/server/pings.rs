@@ -20,13 +20,13 @@ use tokio::{
 };
 
 /// Early pings that are tolerated (grpc-go's `maxPingStrikes`).
-const FORGIVEN: u32 = 2;
+const MAX_PING_STRIKES: u32 = 2;
 
 /// Minimum ping interval while no call is active (grpc-go's `defaultPingTimeout`).
 const WITHOUT_CALLS: Duration = Duration::from_secs(2 * 60 * 60);
 
 /// How long a client has to read the GOAWAY before the connection is closed.
-const LAST_WORD: Duration = Duration::from_secs(1);
+const GOAWAY_GRACE: Duration = Duration::from_secs(1);
 
 /// Size of a frame header: length, type, flags and stream (RFC 9113, 4.1).
 const HEAD: usize = 9;
@@ -45,12 +45,12 @@ const WORDS: &[u8] = b"too_many_pings";
 
 /// The number of active calls on a connection.
 #[derive(Clone, Default)]
-pub(super) struct UnderWay(Rc<Cell<usize>>);
+pub(super) struct ActiveCalls(Rc<Cell<usize>>);
 
 /// A guard that counts one active call.
 pub(super) struct Call(Rc<Cell<usize>>);
 
-impl UnderWay {
+impl ActiveCalls {
     /// Returns the counter, for callers that update it directly.
     pub(super) fn count(&self) -> &Cell<usize> {
         &self.0
@@ -73,7 +73,7 @@ struct Frames {
     head: [u8; HEAD],
     known: usize,
     /// Payload bytes remaining in the current frame.
-    left: usize,
+    remaining: usize,
 }
 
 struct Head {
@@ -83,15 +83,15 @@ struct Head {
 }
 
 impl Frames {
-    fn behind(bytes: usize) -> Self {
-        Self { head: [0; HEAD], known: 0, left: bytes }
+    fn after(bytes: usize) -> Self {
+        Self { head: [0; HEAD], known: 0, remaining: bytes }
     }
 
     /// Advances past the next frame header, or to the end of `bytes`.
     fn next(&mut self, bytes: &mut &[u8]) -> Option<Head> {
-        let passed = self.left.min(bytes.len());
+        let passed = self.remaining.min(bytes.len());
         *bytes = &bytes[passed..];
-        self.left -= passed;
+        self.remaining -= passed;
         let taken = (HEAD - self.known).min(bytes.len());
         self.head[self.known..self.known + taken].copy_from_slice(&bytes[..taken]);
         *bytes = &bytes[taken..];
@@ -101,20 +101,20 @@ impl Frames {
         }
         let [a, b, c, kind, flags, stream @ ..] = self.head;
         self.known = 0;
-        self.left = u32::from_be_bytes([0, a, b, c]) as usize;
+        self.remaining = u32::from_be_bytes([0, a, b, c]) as usize;
         Some(Head { kind, flags, stream: u32::from_be_bytes(stream) & (u32::MAX >> 1) })
     }
 
     /// Returns the bytes known to remain in the current frame, or 0 at a frame boundary.
     fn missing(&self) -> usize {
-        if self.known > 0 { HEAD - self.known } else { self.left }
+        if self.known > 0 { HEAD - self.known } else { self.remaining }
     }
 }
 
 /// grpc-go's `keepalive.EnforcementPolicy`, with pings disallowed while no call is active.
 struct Policy {
     min_time: Duration,
-    calls: UnderWay,
+    calls: ActiveCalls,
     last: Option<Instant>,
     strikes: u32,
     /// Data or headers were sent since the last ping, so the next ping is allowed.
@@ -133,47 +133,47 @@ impl Policy {
         if last.is_some_and(|last| now.duration_since(last) < due) {
             self.strikes += 1;
         }
-        self.strikes <= FORGIVEN
+        self.strikes <= MAX_PING_STRIKES
     }
 }
 
 enum State {
     Open,
     /// The unsent part of the GOAWAY frame.
-    Parting(Vec<u8>),
+    SendingGoAway(Vec<u8>),
     /// GOAWAY was sent, and the client has time to read it. Closing with unread input would reset the connection and
     /// discard it.
-    Parted(Pin<Box<Sleep>>),
+    GoAwaySent(Pin<Box<Sleep>>),
 }
 
 /// Tracks an incomplete header block and its deadline.
 struct Headers {
-    patience: Duration,
+    timeout: Duration,
     /// The last frame was HEADERS or CONTINUATION.
     last: bool,
     /// A CONTINUATION frame must follow.
-    unended: bool,
+    unfinished: bool,
     until: Option<Pin<Box<Sleep>>>,
 }
 
 impl Headers {
     /// Records a new frame, which implies that the previous one is complete.
     fn next(&mut self, head: &Head) {
-        if !self.unended {
+        if !self.unfinished {
             self.until = None;
         }
         self.last = matches!(head.kind, HEADERS | CONTINUATION);
-        self.unended = self.last && head.flags & END_HEADERS == 0;
+        self.unfinished = self.last && head.flags & END_HEADERS == 0;
     }
 
     /// Called when no input is available. Fails once incomplete headers time out.
     fn poll(&mut self, incoming: &Frames, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if incoming.known == 0 && !self.unended && !(self.last && incoming.left > 0) {
+        if incoming.known == 0 && !self.unfinished && !(self.last && incoming.remaining > 0) {
             self.until = None;
             return Poll::Pending;
         }
-        let patience = self.patience;
-        let until = self.until.get_or_insert_with(|| Box::pin(tokio::time::sleep(patience)));
+        let timeout = self.timeout;
+        let until = self.until.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
         ready!(until.as_mut().poll(cx));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
@@ -191,12 +191,12 @@ pub(super) struct Watched<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
-    /// Wraps a connection whose preface is still unread. `min_time` is the minimum ping interval, and `patience` the
+    /// Wraps a connection whose preface is still unread. `min_time` is the minimum ping interval, and `timeout` the
     /// header timeout.
-    pub(super) fn new(stream: S, min_time: Duration, patience: Duration, calls: UnderWay) -> Self {
+    pub(super) fn new(stream: S, min_time: Duration, timeout: Duration, calls: ActiveCalls) -> Self {
         let policy = Policy { min_time, calls, last: None, strikes: 0, excused: false };
-        let headers = Headers { patience, last: false, unended: false, until: None };
-        let (incoming, outgoing) = (Frames::behind(PREFACE), Frames::behind(0));
+        let headers = Headers { timeout, last: false, unfinished: false, until: None };
+        let (incoming, outgoing) = (Frames::after(PREFACE), Frames::after(0));
         Self { stream, incoming, outgoing, newest_call: 0, policy, headers, state: State::Open }
     }
 
@@ -207,7 +207,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
                 self.newest_call = self.newest_call.max(head.stream);
             }
             if head.kind == PING && head.flags & ACK == 0 && !self.policy.admits(Instant::now()) {
-                self.state = State::Parting(goaway(self.newest_call));
+                self.state = State::SendingGoAway(goaway(self.newest_call));
                 return;
             }
         }
@@ -221,7 +221,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
 
     /// Sends GOAWAY if the output is at a frame boundary.
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while let State::Parting(words) = &mut self.state {
+        while let State::SendingGoAway(words) = &mut self.state {
             if self.outgoing.missing() > 0 {
                 // The writer finishes its frame and then calls this again.
                 return Poll::Pending;
@@ -229,7 +229,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
             let written = ready!(Pin::new(&mut self.stream).poll_write(cx, words))?;
             words.drain(..written);
             if words.is_empty() {
-                self.state = State::Parted(Box::pin(tokio::time::sleep(LAST_WORD)));
+                self.state = State::GoAwaySent(Box::pin(tokio::time::sleep(GOAWAY_GRACE)));
             }
         }
         Poll::Ready(Ok(()))
@@ -237,7 +237,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
 
     /// Discards input until the client closes its side or times out.
     fn poll_leave(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let State::Parted(until) = &mut self.state else { return Poll::Ready(Ok(())) };
+        let State::GoAwaySent(until) = &mut self.state else { return Poll::Ready(Ok(())) };
         if until.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Ok(()));
         }
@@ -285,8 +285,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         let bytes = match self.state {
             State::Open => bytes,
             // Finish the current frame and drop later ones.
-            State::Parting(_) if missing > 0 => &bytes[..missing.min(bytes.len())],
-            State::Parting(_) | State::Parted(_) => {
+            State::SendingGoAway(_) if missing > 0 => &bytes[..missing.min(bytes.len())],
+            State::SendingGoAway(_) | State::GoAwaySent(_) => {
                 ready!(self.poll_part(cx))?;
                 return Poll::Ready(Ok(bytes.len()));
             }
@@ -314,11 +314,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
             return self.poll_write(cx, first);
         }
         let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, slices))?;
-        let mut left = written;
+        let mut remaining = written;
         for slice in slices {
-            let passed = left.min(slice.len());
+            let passed = remaining.min(slice.len());
             self.sent(&slice[..passed]);
-            left -= passed;
+            remaining -= passed;
         }
         Poll::Ready(Ok(written))
     }
@@ -351,31 +351,31 @@ mod tests {
     }
 
     /// Whether a policy admits each of the pings at these seconds.
-    fn judged(policy: &mut Policy, seconds: &[u64]) -> Vec<bool> {
+    fn admitted(policy: &mut Policy, seconds: &[u64]) -> Vec<bool> {
         let zero = Instant::now();
         seconds.iter().map(|second| policy.admits(zero + Duration::from_secs(*second))).collect()
     }
 
     fn policy() -> Policy {
-        Policy { min_time: MIN, calls: UnderWay::default(), last: None, strikes: 0, excused: false }
+        Policy { min_time: MIN, calls: ActiveCalls::default(), last: None, strikes: 0, excused: false }
     }
 
     #[test]
     fn ping_enforcement_matches_grpc_go() {
         // With no active call, one ping is allowed every two hours.
-        assert_eq!(judged(&mut policy(), &[0, 60, 120, 180]), [true, true, true, false]);
-        assert_eq!(judged(&mut policy(), &[0, 7_200, 14_400, 21_600, 28_800]), [true; 5]);
+        assert_eq!(admitted(&mut policy(), &[0, 60, 120, 180]), [true, true, true, false]);
+        assert_eq!(admitted(&mut policy(), &[0, 7_200, 14_400, 21_600, 28_800]), [true; 5]);
         // With an active call, `min_time` applies.
         let mut busy = policy();
         let call = busy.calls.begin();
-        assert_eq!(judged(&mut busy, &[0, 5, 10, 15, 20]), [true; 5]);
-        assert_eq!(judged(&mut busy, &[21, 22, 23]), [true, true, false]);
+        assert_eq!(admitted(&mut busy, &[0, 5, 10, 15, 20]), [true; 5]);
+        assert_eq!(admitted(&mut busy, &[21, 22, 23]), [true, true, false]);
         drop(call);
         // Sending data allows the next ping and resets the strikes.
         let mut excused = policy();
-        assert_eq!(judged(&mut excused, &[0, 1, 2]), [true; 3]);
+        assert_eq!(admitted(&mut excused, &[0, 1, 2]), [true; 3]);
         excused.excused = true;
-        assert_eq!(judged(&mut excused, &[3, 4, 5, 6]), [true, true, true, false]);
+        assert_eq!(admitted(&mut excused, &[3, 4, 5, 6]), [true, true, true, false]);
     }
 
     #[test]
@@ -383,10 +383,10 @@ mod tests {
         let frames = [frame(HEADERS, 4, 5, &[1; 30]), ping(), frame(DATA, 1, 5, &[]), frame(DATA, 0, 7, &[2; 300])];
         let bytes = [&[0; PREFACE][..], &frames.concat()].concat();
         for size in 1..bytes.len() {
-            let mut seen = Frames::behind(PREFACE);
+            let mut seen = Frames::after(PREFACE);
             let mut heads = Vec::new();
-            for mut piece in bytes.chunks(size) {
-                while let Some(head) = seen.next(&mut piece) {
+            for mut chunk in bytes.chunks(size) {
+                while let Some(head) = seen.next(&mut chunk) {
                     heads.push((head.kind, head.flags, head.stream));
                 }
             }
@@ -398,7 +398,7 @@ mod tests {
     fn watched() -> (DuplexStream, Watched<DuplexStream>) {
         // Small, so that a frame does not fit.
         let (client, server) = duplex(64);
-        (client, Watched::new(server, MIN, Duration::from_millis(50), UnderWay::default()))
+        (client, Watched::new(server, MIN, Duration::from_millis(50), ActiveCalls::default()))
     }
 
     /// Headers may be long or fragmented but must complete in time. Other frames have no deadline.
@@ -410,16 +410,16 @@ mod tests {
         for bytes in [&half[..], &half[..3], &unended, &more] {
             let (mut client, mut server) = watched();
             client.write_all(&[&[0; PREFACE][..], bytes].concat()).await.unwrap();
-            let mut heard = Vec::new();
-            let ended = server.read_to_end(&mut heard).await.unwrap_err();
-            assert_eq!((ended.kind(), heard.len()), (io::ErrorKind::TimedOut, PREFACE + bytes.len()));
+            let mut received = Vec::new();
+            let ended = server.read_to_end(&mut received).await.unwrap_err();
+            assert_eq!((ended.kind(), received.len()), (io::ErrorKind::TimedOut, PREFACE + bytes.len()));
         }
         let (mut client, mut server) = watched();
         let whole = [more, frame(CONTINUATION, END_HEADERS, 1, &[1]), frame(DATA, 0, 1, &[1; 9])[..10].to_vec()];
         client.write_all(&[&[0; PREFACE][..], &whole.concat()].concat()).await.unwrap();
-        let mut heard = Vec::new();
-        let silence = tokio::time::timeout(Duration::from_millis(200), server.read_to_end(&mut heard)).await;
-        assert!(silence.is_err(), "data may take its time: {silence:?}");
+        let mut received = Vec::new();
+        let timed_out = tokio::time::timeout(Duration::from_millis(200), server.read_to_end(&mut received)).await;
+        assert!(timed_out.is_err(), "data may take its time: {timed_out:?}");
     }
 
     /// GOAWAY follows the frame in progress, and nothing follows GOAWAY.
@@ -428,19 +428,19 @@ mod tests {
         let (mut client, mut server) = watched();
         let long = frame(DATA, 0, 1, &[9; 200]);
         let (mut reader, mut writer) = (vec![0; 64], &long[..]);
-        let begun = server.write(writer).await.unwrap();
-        assert!(begun < long.len());
-        writer = &writer[begun..];
+        let started = server.write(writer).await.unwrap();
+        assert!(started < long.len());
+        writer = &writer[started..];
         // The data excuses the first ping; then three are too many.
         let client = tokio::spawn(async move {
-            let mut heard = vec![0; begun];
-            client.read_exact(&mut heard).await.unwrap();
+            let mut received = vec![0; started];
+            client.read_exact(&mut received).await.unwrap();
             client.write_all(&[0; PREFACE]).await.unwrap();
             for _ in 0..5 {
                 client.write_all(&ping()).await.unwrap();
             }
-            client.read_to_end(&mut heard).await.unwrap();
-            heard
+            client.read_to_end(&mut received).await.unwrap();
+            received
         });
         while matches!(server.state, State::Open) {
             assert!(server.read(&mut reader).await.unwrap() > 0);

@@ -6,7 +6,7 @@ use std::{
 
 use clap::Parser;
 use conclave_net::{
-    tls::{self, TlsFlags, TlsVersions, Trusting},
+    tls::{self, TlsFlags, TlsVersions, TrustPolicy},
     url::{Endpoint, Url},
 };
 use http::{Request, Response};
@@ -15,32 +15,33 @@ use tokio::{sync::watch, task::LocalSet, time::timeout};
 use tokio_rustls::TlsConnector;
 
 use super::{
-    Front,
+    MainRuntime,
     connection::{Settings, for_grpc},
     descriptors,
-    listen::{Listener, household, serve_here},
+    listen::{Listener, address_key, serve_on_this_thread},
     logging, notify,
     socket::{self, Socket},
 };
 use crate::{
     config::{LogConfig, LogOutput},
     proxy::{
-        Command, Discover, Endpoints, GatewayFlags, Options, Pings, Proxy, ProxyFlags, Seen, Start, Upstream, relay,
+        Command, Discover, Endpoints, GatewayFlags, HighestRevision, Options, Pings, Proxy, ProxyFlags, Start,
+        Upstream, relay,
     },
     transport::{Body, Incoming},
 };
 
 /// How long an unreachable member is tried last.
-const REST: Duration = Duration::from_secs(1);
+const ENDPOINT_COOLDOWN: Duration = Duration::from_secs(1);
 /// TLS handshake timeout for validating a member found through DNS.
-const PATIENCE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The defaults of a member's listeners.
 const HEADERS: Duration = Duration::from_secs(10);
 const HEADER_BYTES: u32 = 16 << 10;
 const PENDING_RESETS: usize = 65_536;
 const ERROR_RESETS: usize = 1_024;
 /// Limits calls per connection, which use memory here as on a member.
-const MOST_STREAMS: u32 = 65_536;
+const MAX_STREAMS: u32 = 65_536;
 
 /// Runs a proxy command. `arguments` excludes the program name.
 pub(super) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
@@ -57,8 +58,8 @@ pub(super) fn run(arguments: impl Iterator<Item = String>) -> ExitCode {
     };
     match ran {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("conclave: {why}");
+        Err(reason) => {
+            eprintln!("conclave: {reason}");
             ExitCode::FAILURE
         }
     }
@@ -78,19 +79,19 @@ fn start_log(debug: bool) -> Result<(), String> {
 }
 
 fn gateway(flags: &GatewayFlags) -> Result<(), String> {
-    let Front { runtime, mut ends } = Front::new().map_err(|failure| failure.text)?;
+    let MainRuntime { runtime, mut ends } = MainRuntime::new().map_err(|failure| failure.text)?;
     start_log(false)?;
     let listener = listen(&flags.listen_addr)?;
-    let places = descriptors::places_of_pairs();
+    let limits = descriptors::proxy_limits();
     runtime.block_on(LocalSet::new().run_until(async {
         let found = members(&flags.discover, false).await?;
         let found = match flags.discover {
             Discover { ref discovery_srv, insecure_discovery: false, .. } if !discovery_srv.is_empty() => {
-                vouched_for(found, discovery_srv, &flags.trusted_ca_file).await?
+                verified_members(found, discovery_srv, &flags.trusted_ca_file).await?
             }
             _ => found,
         };
-        refuse_itself(&listener, &found).await?;
+        reject_self_loop(&listener, &found).await?;
         let names: Vec<_> = found.iter().map(|(_, url)| url.to_string()).collect();
         let endpoints = Rc::new(Endpoints::new(found, flags.retry_delay));
         let listener = tokio::net::TcpListener::from_std(listener).map_err(|error| error.to_string())?;
@@ -106,13 +107,13 @@ fn gateway(flags: &GatewayFlags) -> Result<(), String> {
             };
             let Ok((client, from)) = accepted else {
                 // Running out of descriptors is transient.
-                tokio::time::sleep(super::READY_LOOK).await;
+                tokio::time::sleep(super::READY_POLL_INTERVAL).await;
                 continue;
             };
-            let Ok(place) = places.take(Some(household(from.ip()))) else { continue };
+            let Ok(slot) = limits.take(Some(address_key(from.ip()))) else { continue };
             let endpoints = Rc::clone(&endpoints);
             tokio::task::spawn_local(async move {
-                let _place = place;
+                let _slot = slot;
                 if let Err(error) = relay(client, &endpoints).await {
                     tracing::debug!(%error, "a connection ended");
                 }
@@ -150,17 +151,17 @@ async fn members(discover: &Discover, tls: bool) -> Result<Vec<(u16, Url)>, Stri
 }
 
 /// Keeps the discovered members that present a valid certificate for the domain.
-async fn vouched_for(found: Vec<(u16, Url)>, domain: &str, authorities: &Path) -> Result<Vec<(u16, Url)>, String> {
-    let trusting = trusting(authorities, "--trusted-ca-file", false);
-    let tls = TlsConnector::from(Arc::new(tls::client_config(&TlsFlags::default(), &trusting, None)?));
+async fn verified_members(found: Vec<(u16, Url)>, domain: &str, ca_file: &Path) -> Result<Vec<(u16, Url)>, String> {
+    let policy = trust_policy(ca_file, "--trusted-ca-file", false);
+    let tls = TlsConnector::from(Arc::new(tls::client_config(&TlsFlags::default(), &policy, None)?));
     let name = ServerName::try_from(domain.to_owned()).map_err(|error| format!("{domain}: {error}"))?;
     let mut good = Vec::new();
     for (priority, url) in found {
-        let shown = timeout(PATIENCE, async {
+        let presented = timeout(HANDSHAKE_TIMEOUT, async {
             let stream = tokio::net::TcpStream::connect((url.host.as_str(), url.port)).await?;
             tls.connect(name.clone(), stream).await
         });
-        match shown.await {
+        match presented.await {
             Ok(Ok(_)) => good.push((priority, url)),
             Ok(Err(error)) => tracing::warn!(endpoint = %url, %error, "failed to validate a discovered endpoint"),
             Err(_) => tracing::warn!(endpoint = %url, "a discovered endpoint does not respond"),
@@ -169,16 +170,16 @@ async fn vouched_for(found: Vec<(u16, Url)>, domain: &str, authorities: &Path) -
     if good.is_empty() { Err("no endpoints found".to_owned()) } else { Ok(good) }
 }
 
-fn trusting(authorities: &Path, flag: &str, anybody: bool) -> Trusting {
+fn trust_policy(ca_file: &Path, flag: &str, skip_verify: bool) -> TrustPolicy {
     match () {
-        () if anybody => Trusting::Anybody,
-        () if authorities.as_os_str().is_empty() => Trusting::System,
-        () => Trusting::File(tls::File::new(flag, authorities)),
+        () if skip_verify => TrustPolicy::Any,
+        () if ca_file.as_os_str().is_empty() => TrustPolicy::System,
+        () => TrustPolicy::File(tls::File::new(flag, ca_file)),
     }
 }
 
 /// Rejects endpoints that resolve to the listener, which would relay in an endless loop.
-async fn refuse_itself(listener: &TcpListener, found: &[(u16, Url)]) -> Result<(), String> {
+async fn reject_self_loop(listener: &TcpListener, found: &[(u16, Url)]) -> Result<(), String> {
     let own = listener.local_addr().map_err(|error| error.to_string())?;
     for (_, url) in found {
         let addresses = tokio::net::lookup_host((url.host.as_str(), url.port)).await;
@@ -194,7 +195,7 @@ async fn refuse_itself(listener: &TcpListener, found: &[(u16, Url)]) -> Result<(
 }
 
 fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
-    let Front { runtime, mut ends } = Front::new().map_err(|failure| failure.text)?;
+    let MainRuntime { runtime, mut ends } = MainRuntime::new().map_err(|failure| failure.text)?;
     start_log(flags.debug)?;
     for (name, given) in [
         ("endpoints-auto-sync-interval", !flags.others.endpoints_auto_sync_interval.is_zero()),
@@ -212,26 +213,32 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
         let tls = listeners[0].tls.clone().filter(|_| endpoint.tls());
         listeners.push(Listener { socket: socket::bind(&endpoint, "metrics-addr", false)?, tls, tls_optional: false });
     }
-    let places = descriptors::places_of_pairs();
+    let limits = descriptors::proxy_limits();
     runtime.block_on(LocalSet::new().run_until(async {
         let tls = for_members(flags)?;
         let found = members(&flags.discover, tls.is_some()).await?;
         let pings = Some(flags.pings.dial_keepalive_time).filter(|interval| !interval.is_zero());
         let pings = pings.map(|interval| Pings {
             interval,
-            patience: flags.pings.dial_keepalive_timeout,
+            timeout: flags.pings.dial_keepalive_timeout,
             when_idle: flags.pings.permit_without_stream,
         });
-        let tls = tls.map_or_else(|| tls::client_config(&TlsFlags::default(), &Trusting::System, None), Ok).ok();
-        let proxy = Proxy::new(Upstream::new(Endpoints::new(found, REST), tls, pings), options(flags));
+        let tls = tls.map_or_else(|| tls::client_config(&TlsFlags::default(), &TrustPolicy::System, None), Ok).ok();
+        let proxy = Proxy::new(Upstream::new(Endpoints::new(found, ENDPOINT_COOLDOWN), tls, pings), options(flags));
         tokio::task::spawn_local(Rc::clone(&proxy).register());
-        let (stop, over) = watch::channel(false);
-        let mut doors = tokio::task::JoinSet::new();
+        let (stop, shutdown) = watch::channel(false);
+        let mut groups = tokio::task::JoinSet::new();
         // Only the first listener serves gRPC: the metrics listener may lack its client certificate check.
         for (listener, serves_grpc) in listeners.into_iter().zip([true, false]) {
             let proxy = Rc::clone(&proxy);
-            let answer = move || responder(&proxy, serves_grpc);
-            doors.spawn_local(serve_here(listener, settings(flags), Arc::clone(&places), over.clone(), answer));
+            let response = move || responder(&proxy, serves_grpc);
+            groups.spawn_local(serve_on_this_thread(
+                listener,
+                settings(flags),
+                Arc::clone(&limits),
+                shutdown.clone(),
+                response,
+            ));
         }
         tracing::info!(address = flags.listen_addr, "started gRPC proxy");
         notify::ready();
@@ -240,18 +247,18 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
         stop.send_replace(true);
         proxy.stop();
         tokio::select! {
-            () = async { while doors.join_next().await.is_some() {} } => {}
+            () = async { while groups.join_next().await.is_some() {} } => {}
             _ = ends.next() => {}
         }
         Ok(())
     }))
 }
 
-type Answer = Pin<Box<dyn Future<Output = Response<Body>>>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>>>>;
 
-/// What answers the requests of one connection.
-fn responder(proxy: &Rc<Proxy>, serves_grpc: bool) -> impl Fn(Request<Incoming>) -> Answer + Unpin + use<> {
-    let (proxy, seen) = (Rc::clone(proxy), Seen::default());
+/// Handles the requests of one connection.
+fn responder(proxy: &Rc<Proxy>, serves_grpc: bool) -> impl Fn(Request<Incoming>) -> ResponseFuture + Unpin + use<> {
+    let (proxy, seen) = (Rc::clone(proxy), HighestRevision::default());
     move |request| {
         let proxy = Rc::clone(&proxy);
         if serves_grpc && for_grpc(&request) {
@@ -276,7 +283,7 @@ fn options(flags: &ProxyFlags) -> Options {
 fn settings(flags: &ProxyFlags) -> Settings {
     Settings {
         http2: flags.http2,
-        max_concurrent_streams: flags.max_concurrent_streams.min(MOST_STREAMS),
+        max_concurrent_streams: flags.max_concurrent_streams.min(MAX_STREAMS),
         min_ping_time: flags.pings.grpc_keepalive_min_time,
         keepalive_interval: Some(flags.pings.grpc_keepalive_interval).filter(|interval| !interval.is_zero()),
         keepalive_timeout: flags.pings.grpc_keepalive_timeout,
@@ -305,8 +312,8 @@ fn for_clients(flags: &ProxyFlags) -> Result<Option<Arc<tls::Server>>, String> {
     };
     if tls.is_empty() && given.auto_tls {
         let host = Url::parse(&format!("https://{}", flags.listen_addr))?.host;
-        let folder = given.data_dir.join("fixtures").join("proxy");
-        (tls.cert_file, tls.key_file) = tls::make_self_signed(&folder, vec![host], given.self_signed_cert_validity)?;
+        let dir = given.data_dir.join("fixtures").join("proxy");
+        (tls.cert_file, tls.key_file) = tls::make_self_signed(&dir, vec![host], given.self_signed_cert_validity)?;
     }
     if tls.is_empty() && tls.trusted_ca_file.as_os_str().is_empty() {
         return Ok(None);
@@ -317,19 +324,19 @@ fn for_clients(flags: &ProxyFlags) -> Result<Option<Arc<tls::Server>>, String> {
 /// Returns the TLS configuration for members. With `None`, only `https` endpoints use TLS.
 fn for_members(flags: &ProxyFlags) -> Result<Option<ClientConfig>, String> {
     let given = &flags.members;
-    let shown = (!given.cert.as_os_str().is_empty() || !given.key.as_os_str().is_empty()).then(|| tls::Pair {
+    let cert = (!given.cert.as_os_str().is_empty() || !given.key.as_os_str().is_empty()).then(|| tls::Pair {
         certificate: tls::File::new("--cert", &given.cert),
         key: tls::File::new("--key", &given.key),
     });
-    if let Some(name) = shown.as_ref().map(|pair| pair.certificate.common_name()).transpose()?.flatten() {
+    if let Some(name) = cert.as_ref().map(|pair| pair.certificate.common_name()).transpose()?.flatten() {
         return Err(format!(
             "--cert {}: cert has non empty Common Name ({name}): every client of the proxy would be that user",
             given.cert.display()
         ));
     }
-    if shown.is_none() && given.cacert.as_os_str().is_empty() && !given.insecure_skip_tls_verify {
+    if cert.is_none() && given.cacert.as_os_str().is_empty() && !given.insecure_skip_tls_verify {
         return Ok(None);
     }
-    let trusting = trusting(&given.cacert, "--cacert", given.insecure_skip_tls_verify);
-    tls::client_config(&TlsFlags::default(), &trusting, shown.as_ref()).map(Some)
+    let policy = trust_policy(&given.cacert, "--cacert", given.insecure_skip_tls_verify);
+    tls::client_config(&TlsFlags::default(), &policy, cert.as_ref()).map(Some)
 }

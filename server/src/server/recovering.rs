@@ -15,11 +15,11 @@ use tokio::{sync::watch, task::LocalSet};
 use super::{
     Ends, Sockets,
     connection::{Settings, for_grpc},
-    listen::{places_of_others, serve_here},
+    listen::{non_client_limits, serve_on_this_thread},
 };
 use crate::{
     gateway,
-    http::{Face, Recovering},
+    http::{EndpointSet, Recovering},
     peer::Peers,
     transport::{self, Body, Incoming},
 };
@@ -41,7 +41,7 @@ impl Service {
         if gateway::is_path(request.uri().path()) {
             return gateway::unavailable(&self.recovery.text());
         }
-        self.http.call(Face::Client, request).map(Body::whole)
+        self.http.call(EndpointSet::Client, request).map(Body::full)
     }
 }
 
@@ -56,21 +56,27 @@ pub(super) async fn recover(
     let Some(recovery) = prepared.recovery() else { return Ok(Some(prepared)) };
     let http = Recovering::new(Arc::clone(&recovery));
     let stop = Arc::new(AtomicBool::new(false));
-    let (done, over) = watch::channel(false);
+    let (done, shutdown) = watch::channel(false);
     let stopping = Arc::clone(&stop);
     let work = tokio::task::spawn_blocking(move || prepared.recover(&stopping));
     let local = LocalSet::new();
     for (listeners, grpc) in [(&sockets.client, true), (&sockets.http, false), (&sockets.metrics, false)] {
-        let places = places_of_others();
+        let limits = non_client_limits();
         for listener in listeners {
             // The member reuses these sockets after recovery.
             let listener = listener.try_clone().map_err(|error| format!("cannot share a socket: {error}"))?;
             let service = Service { recovery: Arc::clone(&recovery), http: http.clone(), grpc };
-            let answer = move || {
+            let response = move || {
                 let service = service.clone();
                 move |request: http::Request<Incoming>| std::future::ready(service.call(&request))
             };
-            local.spawn_local(serve_here(listener, settings, Arc::clone(&places), over.clone(), answer));
+            local.spawn_local(serve_on_this_thread(
+                listener,
+                settings,
+                Arc::clone(&limits),
+                shutdown.clone(),
+                response,
+            ));
         }
     }
     let outcome = local
@@ -79,7 +85,7 @@ pub(super) async fn recover(
             loop {
                 tokio::select! {
                     outcome = &mut work => break outcome,
-                    failure = super::members::cast_out(peers) => return Err(failure),
+                    failure = super::members::expel(peers) => return Err(failure),
                     signal = ends.next() => {
                         tracing::info!(signal, "stopping before the member has recovered");
                         stop.store(true, Release);

@@ -3,12 +3,13 @@
 use std::{rc::Rc, sync::Arc};
 
 use conclave_api::{
-    Api, Audit, Busy, Common, Jwt, Limits, Method, Passwords, Readers, Shares, Signals, seats, traces::Traces,
+    Api, Audit, Busy, Common, Jwt, Limits, Method, Passwords, Readers, Signals, UserRateLimiter, traces::Traces,
+    waiter_permits,
 };
 use conclave_net::{tls::Certificates, url::Endpoint};
 use conclave_node::{
-    maintenance::{history::HistoryPace, integrity::Care},
-    metrics::{Audited, Calls, Checked},
+    maintenance::{history::ReclaimThrottle, integrity::IntegrityOptions},
+    metrics::{AuditCounters, Calls, CheckCounters},
     stages::reclaim::KeepLog,
     startup::{InitialMember, Mode, NodeConfig},
 };
@@ -28,7 +29,7 @@ use super::{connection::Service, logging, thread_failed, worker::MakeService};
 use crate::{
     config::{self, AuditConfig, Config, RaftLogConfig},
     gateway::{Gateway, Routes},
-    http::{Access, Checks, Face, Http, MethodLabels, Shared},
+    http::{Access, Checks, EndpointSet, Http, MethodLabels, Shared},
 };
 
 /// Creates the memory budget that the node and the services share.
@@ -56,7 +57,7 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
             members.iter().map(|(name, urls)| InitialMember { name: name.clone(), peer_urls: texts(urls) }).collect()
         }),
         token: config.initial_cluster_token.clone(),
-        let_in: None,
+        join_grant: None,
         bootstrap_delay: config.bootstrap_delay,
         host: Host::default(),
         engine: EngineOptions {
@@ -67,17 +68,20 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
         log_segment_bytes: config.raft_log.segment_bytes,
         hold_ballast: true,
         keep_log: keep_log(config.raft_log),
-        history_pace: HistoryPace { batch: config.compaction.batch, rest_ms: milliseconds(config.compaction.rest) },
+        reclaim_throttle: ReclaimThrottle {
+            batch: config.compaction.batch,
+            pause_ms: milliseconds(config.compaction.pause),
+        },
         throttle: ThrottleRates {
             recovery_bytes: config.throttle.recovery_bytes,
             background_bytes: config.throttle.background_bytes,
             expired_leases: config.throttle.expired_leases,
         },
-        care: Care { scrub: config.checks.scrub, heals: config.checks.heals },
+        integrity: IntegrityOptions { scrub: config.checks.scrub, heals: config.checks.heals },
         watch_progress_interval_ms: milliseconds(config.watch_progress_interval),
         memory: memory.clone(),
         max_watchers: MaxWatchers {
-            in_all: config.limits.watchers,
+            total: config.limits.watchers,
             per_connection: config.limits.watchers_per_connection,
         },
         heartbeat_ms: milliseconds(config.heartbeat),
@@ -108,7 +112,7 @@ fn mode(mode: &config::Mode) -> Mode {
         config::Mode::Resume { cluster, member } => Mode::Resume {
             cluster: cluster.map(ClusterId),
             member: member.map(MemberId),
-            on_nothing: "--resume requires an existing member: restore the directory, or remove the member from its \
+            missing_hint: "--resume requires an existing member: restore the directory, or remove the member from its \
                  cluster and add a new one",
         },
     }
@@ -130,8 +134,8 @@ fn milliseconds(duration: std::time::Duration) -> u64 {
 }
 
 /// Starts the audit log on its configured output.
-fn start_audit(config: &AuditConfig, counts: &Arc<Audited>) -> Result<Arc<Audit>, String> {
-    let write = logging::open(&config.output, config.rotation).map_err(|why| format!("--audit-log: {why}"))?;
+fn start_audit(config: &AuditConfig, counts: &Arc<AuditCounters>) -> Result<Arc<Audit>, String> {
+    let write = logging::open(&config.output, config.rotation).map_err(|reason| format!("--audit-log: {reason}"))?;
     Audit::start(&config.options, Arc::clone(counts), write).map(Arc::new).map_err(thread_failed)
 }
 
@@ -140,12 +144,12 @@ pub(super) struct Services {
     common: Common,
     calls: Vec<Arc<Calls>>,
     /// Call metrics of the gateway on a separate HTTP port.
-    apart: Arc<Calls>,
+    separate_metrics: Arc<Calls>,
     /// `None` with `--enable-grpc-gateway=false`.
     routes: Option<Arc<Routes>>,
     http: Arc<Shared>,
     /// The HTTP endpoints served on the client port.
-    face: Face,
+    endpoint_set: EndpointSet,
 }
 
 impl Services {
@@ -157,7 +161,7 @@ impl Services {
     ) -> Result<Self, String> {
         let counts = || Calls::new(Method::ALL.len()).timed(config.log.slow_call, config.http.extensive_metrics);
         let calls: Vec<_> = (0..super::api_threads(config)).map(|_| Arc::new(counts())).collect();
-        let apart = Arc::new(counts());
+        let separate_metrics = Arc::new(counts());
         let labels = |method: &Method| MethodLabels {
             service: method.service(),
             name: method.name(),
@@ -166,7 +170,7 @@ impl Services {
         let http = Shared {
             memory: memory.clone(),
             methods: Method::ALL.iter().map(labels).collect(),
-            calls: calls.iter().chain([&apart]).cloned().collect(),
+            calls: calls.iter().chain([&separate_metrics]).cloned().collect(),
             quota_bytes: config.quota_bytes,
             access: Access { origins: config.http.origins.clone(), hosts: config.http.hosts.clone() },
             feature_gates: config.gates.all.clone(),
@@ -202,61 +206,61 @@ impl Services {
             memory,
             passwords,
             data_dir: config.data_dir.clone(),
-            shares: Arc::new(Shares::new(config.limits.requests_per_user)),
+            rate_limiter: Arc::new(UserRateLimiter::new(config.limits.requests_per_user)),
             rates: Arc::default(),
             jwt,
             audit,
             traces,
             signals,
             busy: Busy::new(config.gates.stop_on_defragment),
-            seats: seats(),
+            waiter_permits: waiter_permits(),
             followers: Arc::default(),
             certificates,
         };
-        let face = if config.listen_client_http.is_empty() { Face::Client } else { Face::Grpc };
+        let endpoint_set = if config.listen_client_http.is_empty() { EndpointSet::Client } else { EndpointSet::Grpc };
         let routes = config.http.gateway.then(|| Arc::new(Routes::load()));
-        Ok(Self { common, calls, apart, routes, http: Arc::new(http), face })
+        Ok(Self { common, calls, separate_metrics, routes, http: Arc::new(http), endpoint_set })
     }
 
     /// Returns the health check counters, if checks are enabled.
-    pub(super) fn checked(&self) -> Option<Arc<Checked>> {
+    pub(super) fn checked(&self) -> Option<Arc<CheckCounters>> {
         self.http.checked.clone()
     }
 
     /// Returns gRPC and HTTP services, one per API thread.
     pub(super) fn for_clients(&self) -> Vec<MakeService> {
-        self.calls.iter().map(|calls| self.with_calls(calls, self.face, true)).collect()
+        self.calls.iter().map(|calls| self.with_calls(calls, self.endpoint_set, true)).collect()
     }
 
     /// Returns the service for the separate HTTP port.
     pub(super) fn for_http(&self) -> Vec<MakeService> {
-        vec![self.with_calls(&self.apart, Face::Client, false)]
+        vec![self.with_calls(&self.separate_metrics, EndpointSet::Client, false)]
     }
 
-    /// Serves the JSON gateway if `face` includes it, and gRPC if `grpc` is set.
-    fn with_calls(&self, calls: &Arc<Calls>, face: Face, grpc: bool) -> MakeService {
+    /// Serves the JSON gateway if `endpoint_set` includes it, and gRPC if `grpc` is set.
+    fn with_calls(&self, calls: &Arc<Calls>, endpoint_set: EndpointSet, grpc: bool) -> MakeService {
         let (common, calls, http) = (self.common.clone(), Arc::clone(calls), Arc::clone(&self.http));
-        let routes = self.routes.clone().filter(|_| face == Face::Client);
+        let routes = self.routes.clone().filter(|_| endpoint_set == EndpointSet::Client);
         Box::new(move |handle| {
             let readers = Arc::clone(&common.readers);
             let api = Rc::new(Api::new(handle.clone(), common, calls));
             let gateway = routes.map(|routes| Gateway::new(Rc::clone(&api), routes, readers));
-            Service { api: grpc.then_some(api), gateway, http: Http::new(handle, http), face }
+            Service { api: grpc.then_some(api), gateway, http: Http::new(handle, http), endpoint_set }
         })
     }
 
     /// Metrics and health checks.
     pub(super) fn for_metrics(&self) -> Vec<MakeService> {
-        self.http_only(Face::Metrics)
+        self.http_only(EndpointSet::Metrics)
     }
 
     /// Returns the HTTP service for the peer port.
     pub(super) fn for_peers(&self) -> Vec<MakeService> {
-        self.http_only(Face::Peer)
+        self.http_only(EndpointSet::Peer)
     }
 
-    fn http_only(&self, face: Face) -> Vec<MakeService> {
+    fn http_only(&self, endpoint_set: EndpointSet) -> Vec<MakeService> {
         let http = Arc::clone(&self.http);
-        vec![Box::new(move |handle| Service { api: None, gateway: None, http: Http::new(handle, http), face })]
+        vec![Box::new(move |handle| Service { api: None, gateway: None, http: Http::new(handle, http), endpoint_set })]
     }
 }

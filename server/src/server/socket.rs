@@ -42,7 +42,7 @@ impl Drop for File {
 }
 
 /// A listening socket registered with a runtime.
-pub(super) enum Accepting {
+pub(super) enum AsyncListener {
     Network(tokio::net::TcpListener),
     File(tokio::net::UnixListener),
 }
@@ -201,14 +201,16 @@ impl Socket {
     }
 
     /// Registers the socket with the current runtime.
-    pub(super) fn accepting(&self) -> io::Result<Accepting> {
+    pub(super) fn accepting(&self) -> io::Result<AsyncListener> {
         Ok(match self {
-            Self::Network(listener) => Accepting::Network(tokio::net::TcpListener::from_std(listener.try_clone()?)?),
-            Self::File(listener, _) => Accepting::File(tokio::net::UnixListener::from_std(listener.try_clone()?)?),
+            Self::Network(listener) => {
+                AsyncListener::Network(tokio::net::TcpListener::from_std(listener.try_clone()?)?)
+            }
+            Self::File(listener, _) => AsyncListener::File(tokio::net::UnixListener::from_std(listener.try_clone()?)?),
         })
     }
 
-    /// Like [`Accepting::accept`], but fails if no connection is pending.
+    /// Like [`AsyncListener::accept`], but fails if no connection is pending.
     pub(super) fn accept_waiting(&self) -> io::Result<(Stream, Option<IpAddr>)> {
         match self {
             Self::Network(listener) => {
@@ -225,7 +227,7 @@ impl Socket {
     }
 }
 
-impl Accepting {
+impl AsyncListener {
     /// Returns the next connection and, for TCP, its source address.
     pub(super) async fn accept(&self) -> io::Result<(Stream, Option<IpAddr>)> {
         match self {
@@ -255,15 +257,15 @@ mod tests {
 
     #[test]
     fn only_stale_socket_files_are_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("s");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("s");
         let endpoint = Endpoint::parse(&format!("unix://{}", path.display())).unwrap();
-        let refused = || bind(&endpoint, "x", false).err().unwrap();
+        let rejected = || bind(&endpoint, "x", false).err().unwrap();
         fs::write(&path, "mine").unwrap();
-        assert!(refused().contains("is not a socket"), "{}", refused());
+        assert!(rejected().contains("is not a socket"), "{}", rejected());
         fs::remove_file(&path).unwrap();
         let socket = bind(&endpoint, "x", false).unwrap();
-        assert!(refused().contains("(--x)"), "somebody listens: {}", refused());
+        assert!(rejected().contains("(--x)"), "the socket is in use: {}", rejected());
         let same = socket.try_clone().unwrap();
         drop(socket);
         assert!(path.exists());

@@ -11,14 +11,14 @@ use conclave_node::datadir::CERTIFICATES;
 use crate::config::{Config, TlsConfig};
 
 /// The listeners' TLS acceptors and the peer dialer.
-pub(super) struct Secured {
+pub(super) struct TlsSetup {
     pub(super) client: Option<Arc<Server>>,
     pub(super) peer: Option<Arc<Server>>,
     pub(super) metrics: Option<Arc<Server>>,
     pub(super) dialer: Arc<Dialer>,
 }
 
-impl Secured {
+impl TlsSetup {
     /// Returns the certificates for inspection at run time.
     pub(super) fn certificates(&self) -> Arc<Certificates> {
         let servers = [&self.client, &self.peer, &self.metrics].into_iter().flatten().cloned().collect();
@@ -28,8 +28,8 @@ impl Secured {
     /// Reads all files named by the flags. Self-signed certificates must already be generated.
     pub(super) fn load(config: &Config) -> Result<Self, String> {
         let TlsConfig { client, peer } = &config.tls;
-        let server = |wanted: bool, door, flags, hosts_count| {
-            wanted.then(|| Server::new(door, flags, hosts_count, config.limits.handshake).map(Arc::new)).transpose()
+        let server = |wanted: bool, listener, flags, hosts_count| {
+            wanted.then(|| Server::new(listener, flags, hosts_count, config.limits.handshake).map(Arc::new)).transpose()
         };
         let mut for_clients = config.listen_client.iter().chain(&config.listen_client_http);
         let for_members = config.listen_peer.iter().any(Endpoint::tls);
@@ -45,16 +45,15 @@ impl Secured {
 /// Generates the requested self-signed certificates in the data directory, which must already be verified as this
 /// member's.
 pub(super) fn make_certificates(config: &mut Config) -> Result<(), String> {
-    let folder = config.data_dir.join(CERTIFICATES);
+    let dir = config.data_dir.join(CERTIFICATES);
     let for_clients = config.listen_client.iter().chain(&config.listen_client_http).chain(&config.listen_metrics);
     let client = for_clients.map(Endpoint::server_name).collect();
     let peer = config.listen_peer.iter().map(Endpoint::server_name).collect();
     let TlsConfig { client: for_clients, peer: for_peers } = &mut config.tls;
-    for (flags, folder, hosts) in [(for_clients, folder.join("client"), client), (for_peers, folder.join("peer"), peer)]
-    {
+    for (flags, dir, hosts) in [(for_clients, dir.join("client"), client), (for_peers, dir.join("peer"), peer)] {
         if flags.auto {
-            let made: (PathBuf, PathBuf) = tls::make_self_signed(&folder, hosts, flags.self_signed_years)?;
-            (flags.cert_file, flags.key_file) = made;
+            let created: (PathBuf, PathBuf) = tls::make_self_signed(&dir, hosts, flags.self_signed_years)?;
+            (flags.cert_file, flags.key_file) = created;
         }
     }
     Ok(())

@@ -11,8 +11,8 @@ use std::{
     time::Duration,
 };
 
-use conclave_api::Appetite;
-use conclave_net::connection_limits::{Place, Places};
+use conclave_api::InFlightWrites;
+use conclave_net::connection_limits::{ConnectionLimits, ConnectionSlot};
 use conclave_node::{handle::Handle, startup::Node};
 use tokio::{
     runtime,
@@ -20,11 +20,11 @@ use tokio::{
     task::{JoinSet, LocalSet},
 };
 
-use super::connection::{Ending, Service, Settings, Wire};
+use super::connection::{Service, Settings, ShutdownSignal, Wire};
 use crate::gateway::Gateway;
 
 /// Maximum connections queued for a worker. A worker that lags further is stuck, so new connections are closed.
-const HANDED_OVER: usize = 1024;
+const MAX_QUEUED_CONNECTIONS: usize = 1024;
 
 /// How long active calls may take to finish at shutdown, as in etcd.
 pub(super) const DRAIN: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ pub(super) struct Workers {
 }
 
 struct Worker {
-    connections: mpsc::Sender<(Wire, Place)>,
+    connections: mpsc::Sender<(Wire, ConnectionSlot)>,
     open: Arc<AtomicUsize>,
 }
 
@@ -54,7 +54,7 @@ impl Workers {
         let mut workers = Vec::new();
         let mut threads = Vec::new();
         for (number, make) in makers.into_iter().enumerate() {
-            let (connections, handed_over) = mpsc::channel(HANDED_OVER);
+            let (connections, handed_over) = mpsc::channel(MAX_QUEUED_CONNECTIONS);
             let open = Arc::new(AtomicUsize::new(0));
             workers.push(Worker { connections, open: Arc::clone(&open) });
             let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
@@ -63,11 +63,11 @@ impl Workers {
                 let _worker = runtime.enter();
                 node.handle()
             };
-            let ending = Ending { stopping: stopping.clone(), draining: handle.draining() };
+            let shutdown = ShutdownSignal { stopping: stopping.clone(), draining: handle.draining() };
             let thread = thread::Builder::new().name(format!("{name}-{number}")).spawn(move || {
                 LocalSet::new().block_on(&runtime, async move {
                     let service = Rc::new(make(handle));
-                    work(handed_over, service, settings, ending, open).await;
+                    work(handed_over, service, settings, shutdown, open).await;
                 });
             })?;
             threads.push(thread);
@@ -76,47 +76,47 @@ impl Workers {
     }
 
     /// Takes a connection accepted elsewhere, or closes it if the limit is reached.
-    pub(super) fn take_in(&self, wire: Wire, places: &Arc<Places>) {
-        if let Ok(place) = places.take(None) {
-            self.hand_over(wire, place);
+    pub(super) fn take_in(&self, wire: Wire, limits: &Arc<ConnectionLimits>) {
+        if let Ok(slot) = limits.take(None) {
+            self.dispatch(wire, slot);
         }
     }
 
     /// Passes a connection to the worker with the fewest connections.
-    pub(super) fn hand_over(&self, wire: Wire, place: Place) {
+    pub(super) fn dispatch(&self, wire: Wire, slot: ConnectionSlot) {
         let worker =
             self.workers.iter().min_by_key(|worker| worker.open.load(Relaxed)).expect("there is at least one worker");
         worker.open.fetch_add(1, Relaxed);
-        if worker.connections.try_send((wire, place)).is_err() {
+        if worker.connections.try_send((wire, slot)).is_err() {
             worker.open.fetch_sub(1, Relaxed);
         }
     }
 }
 
 async fn work(
-    mut handed_over: mpsc::Receiver<(Wire, Place)>,
+    mut handed_over: mpsc::Receiver<(Wire, ConnectionSlot)>,
     service: Rc<Service>,
     settings: Settings,
-    ending: Ending,
+    shutdown: ShutdownSignal,
     open: Arc<AtomicUsize>,
 ) {
     let mut connections = JoinSet::new();
-    let mut stop = ending.stopping.clone();
-    let serve = |connections: &mut JoinSet<()>, (wire, place): (Wire, Place)| {
-        let (service, ending, open) = (Rc::clone(&service), ending.clone(), Arc::clone(&open));
+    let mut stop = shutdown.stopping.clone();
+    let serve = |connections: &mut JoinSet<()>, (wire, slot): (Wire, ConnectionSlot)| {
+        let (service, shutdown, open) = (Rc::clone(&service), shutdown.clone(), Arc::clone(&open));
         connections.spawn_local(async move {
-            let _place = place;
-            let (origin, appetite) = (service.origin(&wire), Appetite::default());
+            let _slot = slot;
+            let (origin, in_flight_writes) = (service.origin(&wire), InFlightWrites::default());
             let mut stalled = JoinSet::new();
             if let Some(memory) =
                 service.api.as_ref().map(|api| api.memory()).or(service.gateway.as_ref().map(Gateway::memory))
             {
-                stalled.spawn_local(conclave_api::stalled(appetite.backlog().clone(), memory.clone()));
+                stalled.spawn_local(conclave_api::stalled(in_flight_writes.backlog().clone(), memory.clone()));
             }
-            let call = move |request| Rc::clone(&service).call(request, origin, appetite.clone());
+            let call = move |request| Rc::clone(&service).call(request, origin, in_flight_writes.clone());
             let ended = tokio::select! {
                 biased;
-                ended = wire.serve(call, settings, ending) => ended,
+                ended = wire.serve(call, settings, shutdown) => ended,
                 Some(_) = stalled.join_next() => Ok(()),
             };
             if let Err(error) = ended {

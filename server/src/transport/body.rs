@@ -25,7 +25,7 @@ pub struct Body(Inner);
 
 enum Inner {
     /// Plain HTTP, or no body at all.
-    Whole(Bytes),
+    Complete(Bytes),
     /// A streaming body produced by another module.
     Other(Pin<Box<dyn http_body::Body<Data = Bytes, Error = Infallible>>>),
     Tonic(tonic::body::Body, Bypass),
@@ -35,11 +35,11 @@ enum Inner {
 
 impl Body {
     pub fn empty() -> Self {
-        Self::whole(Bytes::new())
+        Self::full(Bytes::new())
     }
 
-    pub fn whole(bytes: impl Into<Bytes>) -> Self {
-        Self(Inner::Whole(bytes.into()))
+    pub fn full(bytes: impl Into<Bytes>) -> Self {
+        Self(Inner::Complete(bytes.into()))
     }
 
     pub fn other(body: impl http_body::Body<Data = Bytes, Error = Infallible> + 'static) -> Self {
@@ -53,7 +53,7 @@ impl Body {
 
 impl From<Bytes> for Body {
     fn from(whole: Bytes) -> Self {
-        Self::whole(whole)
+        Self::full(whole)
     }
 }
 
@@ -63,8 +63,8 @@ impl http_body::Body for Body {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let frame = match &mut self.0 {
-            Inner::Whole(bytes) if bytes.is_empty() => return Poll::Ready(None),
-            Inner::Whole(bytes) => Frame::data(std::mem::take(bytes)),
+            Inner::Complete(bytes) if bytes.is_empty() => return Poll::Ready(None),
+            Inner::Complete(bytes) => Frame::data(std::mem::take(bytes)),
             Inner::Other(body) => return body.as_mut().poll_frame(cx),
             Inner::Tonic(body, bypass) => match Pin::new(body).poll_frame(cx) {
                 Poll::Ready(Some(Ok(mut frame))) => {
@@ -94,7 +94,7 @@ impl http_body::Body for Body {
 
     fn is_end_stream(&self) -> bool {
         match &self.0 {
-            Inner::Whole(bytes) => bytes.is_empty(),
+            Inner::Complete(bytes) => bytes.is_empty(),
             Inner::Other(body) => body.is_end_stream(),
             Inner::Tonic(body, _) => body.is_end_stream(),
             Inner::Direct(_) => false,
@@ -103,7 +103,7 @@ impl http_body::Body for Body {
 
     fn size_hint(&self) -> SizeHint {
         match &self.0 {
-            Inner::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Inner::Complete(bytes) => SizeHint::with_exact(bytes.len() as u64),
             // No exact size: hyper would add a content-length, which gRPC responses do not carry.
             Inner::Other(_) | Inner::Tonic(..) | Inner::Direct(_) => SizeHint::default(),
         }

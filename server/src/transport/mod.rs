@@ -34,7 +34,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_api::{Api, Appetite, Call, Method, Shape, Status};
+use conclave_api::{Api, Call, InFlightWrites, Method, Shape, Status};
 use conclave_state::error::Code;
 use futures::future::Either;
 use http::{HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE};
@@ -49,11 +49,15 @@ pub use reader::encoding;
 /// Handles any request routed to gRPC, valid or not.
 ///
 /// Every call allocates the returned future, so it holds no request headers and none of tonic's state.
-pub fn serve(api: Rc<Api>, request: Request<Incoming>, connection: Appetite) -> impl Future<Output = Response<Body>> {
+pub fn serve(
+    api: Rc<Api>,
+    request: Request<Incoming>,
+    connection: InFlightWrites,
+) -> impl Future<Output = Response<Body>> {
     let (parts, body) = request.into_parts();
     let (method, deadline) = match conclave_api::admit(&parts) {
         Ok(admitted) => admitted,
-        Err((http, status)) => return boxed(async move { refuse(http, &status) }),
+        Err((http, status)) => return boxed(async move { reject(http, &status) }),
     };
     let is_hot = matches!(body, Incoming::Own(_))
         && matches!(method, Method::Range | Method::Put | Method::Txn | Method::DeleteRange);
@@ -70,14 +74,14 @@ pub fn serve(api: Rc<Api>, request: Request<Incoming>, connection: Appetite) -> 
                 });
                 conclave_api::within(deadline, work).await
             };
-            outcome.inspect_err(|status| call.fail(status)).unwrap_or_else(|status| refusal(&status))
+            outcome.inspect_err(|status| call.fail(status)).unwrap_or_else(|status| rejection(&status))
         }),
         Ok(call) => boxed(services::streaming(call, reader, deadline)),
         Err(status) => boxed(async move {
             if method.shape() == Shape::Unary {
                 reader.drain().await;
             }
-            refusal(&status)
+            rejection(&status)
         }),
     }
 }
@@ -90,19 +94,19 @@ fn boxed<F>(response: impl Future<Output = Response<Body>> + 'static) -> Either<
 
 /// Builds an `Unavailable` response, which makes the client try another member.
 #[must_use]
-pub fn unavailable(why: &str) -> Response<Body> {
-    refusal(&Status::with(Code::Unavailable, format!("conclave: {why}")))
+pub fn unavailable(reason: &str) -> Response<Body> {
+    rejection(&Status::with(Code::Unavailable, format!("conclave: {reason}")))
 }
 
 /// Builds the response for a failed call.
 #[must_use]
-pub fn refusal(status: &Status) -> Response<Body> {
-    refuse(StatusCode::OK, status)
+pub fn rejection(status: &Status) -> Response<Body> {
+    reject(StatusCode::OK, status)
 }
 
 /// Builds a unary response from an encoded message.
 #[must_use]
-pub fn answer(message: &Bytes) -> Response<Body> {
+pub fn respond(message: &Bytes) -> Response<Body> {
     stream(Body::direct(message.clone().into()))
 }
 
@@ -116,7 +120,7 @@ pub fn stream(body: Body) -> Response<Body> {
 }
 
 /// Builds a trailers-only response, whose status is in its headers.
-fn refuse(http: StatusCode, status: &Status) -> Response<Body> {
+fn reject(http: StatusCode, status: &Status) -> Response<Body> {
     let mut response = stream(Body::empty());
     *response.status_mut() = http;
     status.write(response.headers_mut());

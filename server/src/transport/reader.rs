@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-use conclave_api::{Api, Appetite, RequestCharge, Shape, Status, no_decompressor};
+use conclave_api::{Api, InFlightWrites, RequestCharge, Shape, Status, no_decompressor};
 use conclave_state::{
     error::Code,
     memory::{self, Pending, UNCHARGED_BYTES},
@@ -34,7 +34,7 @@ pub(super) struct Reader {
     prefix: [u8; PREFIX_BYTES],
     state: State,
     /// The budget and the connection that messages are charged to.
-    payer: Option<(Rc<Api>, Appetite)>,
+    account: Option<(Rc<Api>, InFlightWrites)>,
     charge: Option<RequestCharge>,
     pub(super) trailers: Option<Box<HeaderMap>>,
     pub(super) failure: Option<Status>,
@@ -65,7 +65,7 @@ impl Reader {
             chunk: Bytes::new(),
             prefix: [0; PREFIX_BYTES],
             state: State::Prefix { received: 0 },
-            payer: None,
+            account: None,
             charge: None,
             trailers: None,
             failure: None,
@@ -73,8 +73,8 @@ impl Reader {
     }
 
     /// Charges each message to the memory budget, from its first byte until it is dropped.
-    pub(super) fn charge_to(&mut self, api: &Rc<Api>, connection: &Appetite) {
-        self.payer = Some((Rc::clone(api), connection.clone()));
+    pub(super) fn charge_to(&mut self, api: &Rc<Api>, connection: &InFlightWrites) {
+        self.account = Some((Rc::clone(api), connection.clone()));
     }
 
     /// Returns the message, without a copy, if the first DATA frame is exactly one message. Otherwise consumes nothing.
@@ -113,7 +113,7 @@ impl Reader {
                 State::Payload { remaining } => {
                     let bytes = self.take(remaining);
                     self.state = State::Payload { remaining: remaining - bytes.len() };
-                    if let Some((_, connection)) = self.payer.as_ref().filter(|_| self.charge.is_some()) {
+                    if let Some((_, connection)) = self.account.as_ref().filter(|_| self.charge.is_some()) {
                         connection.backlog().record_transfer(bytes.len());
                     }
                     return Poll::Ready(Ok(Some(bytes)));
@@ -170,7 +170,7 @@ impl Reader {
             }
         };
         // Only the client can free the message while the call waits here.
-        if let (State::Draining { message_bytes, pending }, Some((_, connection))) = (&mut self.state, &self.payer) {
+        if let (State::Draining { message_bytes, pending }, Some((_, connection))) = (&mut self.state, &self.account) {
             *pending = drained.is_pending().then(|| connection.backlog().add(*message_bytes));
         }
         drained
@@ -198,7 +198,7 @@ impl Reader {
     }
 
     fn hold(&mut self, bytes: usize) -> Result<(), Status> {
-        if let Some((api, connection)) = self.payer.as_ref().filter(|_| bytes > UNCHARGED_BYTES) {
+        if let Some((api, connection)) = self.account.as_ref().filter(|_| bytes > UNCHARGED_BYTES) {
             self.charge.get_or_insert_with(|| RequestCharge::new(api.memory(), connection.backlog())).grow_to(bytes)?;
         }
         Ok(())

@@ -9,15 +9,15 @@ use conclave_state::error::Code;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::{Body, Messages, body::Bypass, codec::to_tonic, fuzzing::Pieces};
+use super::{Body, Messages, body::Bypass, codec::to_tonic, fuzzing::Chunks};
 
 fn run<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
 }
 
-fn messages(pieces: &[&[u8]], streaming: bool) -> Messages {
-    let pieces = pieces.iter().map(|piece| Bytes::copy_from_slice(piece)).collect();
-    Messages::new(Body::other(Pieces(pieces)), 100, None, streaming)
+fn messages(chunks: &[&[u8]], streaming: bool) -> Messages {
+    let chunks = chunks.iter().map(|chunk| Bytes::copy_from_slice(chunk)).collect();
+    Messages::new(Body::other(Chunks(chunks)), 100, None, streaming)
 }
 
 fn framed(payload: &[u8]) -> Vec<u8> {
@@ -27,8 +27,8 @@ fn framed(payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn only(pieces: &[&[u8]]) -> Result<Bytes, (Code, String)> {
-    let mut messages = messages(pieces, false);
+fn only(chunks: &[&[u8]]) -> Result<Bytes, (Code, String)> {
+    let mut messages = messages(chunks, false);
     let message = run(messages.next()).map_err(plain)?.unwrap();
     assert_eq!(run(messages.next()), Ok(None));
     Ok(message)
@@ -53,8 +53,8 @@ fn a_message_decodes_wherever_it_is_split() {
     let whole = framed(b"hello world");
     for first in 0..=whole.len() {
         for second in first..=whole.len() {
-            let pieces = [&whole[..first], &whole[first..second], &whole[second..]];
-            assert_eq!(only(&pieces), Ok(Bytes::from_static(b"hello world")), "cut at {first} and {second}");
+            let chunks = [&whole[..first], &whole[first..second], &whole[second..]];
+            assert_eq!(only(&chunks), Ok(Bytes::from_static(b"hello world")), "cut at {first} and {second}");
         }
     }
 }
@@ -67,13 +67,13 @@ fn randomly_split_streams_decode() {
             .map(|_| (0..random.random_range(0..=100)).map(|_| random.random()).collect())
             .collect();
         let mut wire: Vec<u8> = sent.iter().flat_map(|payload| framed(payload)).collect();
-        let mut pieces = VecDeque::new();
+        let mut chunks = VecDeque::new();
         while !wire.is_empty() {
             let rest = wire.split_off(random.random_range(0..=wire.len().min(90)));
-            pieces.push_back(Bytes::from(wire));
+            chunks.push_back(Bytes::from(wire));
             wire = rest;
         }
-        let mut messages = Messages::new(Body::other(Pieces(pieces)), 100, None, true);
+        let mut messages = Messages::new(Body::other(Chunks(chunks)), 100, None, true);
         let mut got = Vec::new();
         while let Some(message) = run(messages.next()).unwrap() {
             got.push(message.to_vec());
@@ -113,7 +113,7 @@ fn data_after_a_unary_message_is_ignored() {
 fn unsupported_compression_is_rejected() {
     let text = "grpc: compressed flag set with identity or empty encoding";
     assert_eq!(only(&[&[1, 0, 0, 0, 1, 7]]), failed(Code::Internal, text));
-    let body = Pieces(VecDeque::from([Bytes::from_static(&[1, 0, 0, 0, 1, 7])]));
+    let body = Chunks(VecDeque::from([Bytes::from_static(&[1, 0, 0, 0, 1, 7])]));
     let outcome = run(Messages::new(Body::other(body), 100, Some("snappy".to_owned()), false).next()).unwrap_err();
     let text = "grpc: Decompressor is not installed for grpc-encoding \"snappy\"";
     assert_eq!(plain(outcome), (Code::Unimplemented, text.to_owned()));
@@ -124,10 +124,10 @@ fn unsupported_compression_is_rejected() {
 fn random_bytes_do_not_panic() {
     let mut random = ChaCha8Rng::seed_from_u64(2);
     for _ in 0..2000 {
-        let pieces: VecDeque<Bytes> = (0..random.random_range(0..5))
+        let chunks: VecDeque<Bytes> = (0..random.random_range(0..5))
             .map(|_| (0..random.random_range(0..40)).map(|_| random.random_range(0..8_u8)).collect::<Vec<u8>>().into())
             .collect();
-        let mut messages = Messages::new(Body::other(Pieces(pieces)), 100, None, true);
+        let mut messages = Messages::new(Body::other(Chunks(chunks)), 100, None, true);
         while let Ok(Some(message)) = run(messages.next()) {
             // Decoding may fail but must not panic.
             let _ = conclave_api::decode::<pb::TxnRequest>(message);
@@ -144,7 +144,7 @@ fn gzip_messages_are_inflated_up_to_the_limit() {
     };
     let read = |payload: &[u8]| {
         let framed = [&[1], &framed(payload)[1..]].concat();
-        run(Messages::new(Body::whole(framed), 1000, Some("gzip".into()), true).next()).map_err(|status| status.code)
+        run(Messages::new(Body::full(framed), 1000, Some("gzip".into()), true).next()).map_err(|status| status.code)
     };
     assert_eq!(read(&gzip(1000)), Ok(Some(vec![7; 1000].into())));
     assert_eq!(read(&gzip(1001)), Err(Code::ResourceExhausted));
@@ -155,7 +155,7 @@ fn gzip_messages_are_inflated_up_to_the_limit() {
 #[test]
 fn an_idle_stream_does_not_keep_the_buffer_of_a_large_message() {
     let wire = [framed(&vec![7; 100_000]), framed(b"next")].concat();
-    let mut messages = Messages::new(Body::whole(wire), usize::MAX, None, true);
+    let mut messages = Messages::new(Body::full(wire), usize::MAX, None, true);
     assert!(run(messages.next()).unwrap().unwrap().is_unique());
     assert_eq!(run(messages.next()), Ok(Some(Bytes::from_static(b"next"))));
 }

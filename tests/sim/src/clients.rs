@@ -4,13 +4,13 @@
 use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
-use conclave_node::startup::join::JoinAsk;
+use conclave_node::startup::join::JoinRequest;
 use conclave_proto::{
     conclave::raft::v1::{Caller, command::Kind},
     etcdserverpb::{self as pb, request_op::Request},
     mvccpb::KeyValue,
 };
-use conclave_replica::raft::message::LeaseWish;
+use conclave_replica::raft::message::LeaseOp;
 use conclave_state::{
     error::Error,
     mvcc::{self, KeyRange, ReadView},
@@ -21,8 +21,8 @@ use rand::RngExt;
 
 use super::{
     commands,
-    observation::{Answer, Call, Op, PastRead, Renewed, Seen, Watch},
-    oracle::{collect, everything, hashed},
+    observation::{Call, ClientResponse, Observation, Op, PastRead, Renewed, Watch},
+    oracle::{all_keys, collect, hashed},
     schedule::{Task, Thread},
     trace::kind,
     watcher::Watcher,
@@ -32,16 +32,16 @@ use super::{
 /// Delay before trying another member.
 const RECONNECT_US: u64 = 50_000;
 /// Mean poll interval of watchers and historical readers.
-const LOOK_US: u64 = 60_000;
+const POLL_INTERVAL_US: u64 = 60_000;
 
 pub(super) struct Client {
     /// Index of the current member.
     member: usize,
     pub(super) busy: bool,
     /// A write with unknown outcome, to be retried.
-    again: Option<Write>,
+    retry: Option<Write>,
     /// Requests that must still succeed after healing.
-    pub(super) owed: u32,
+    pub(super) required: u32,
     /// The identity from the last authentication.
     pub(super) token: Option<Caller>,
 }
@@ -58,7 +58,7 @@ pub(super) struct Write {
 }
 
 #[derive(Clone)]
-pub(super) enum Asked {
+pub(super) enum ClientRequest {
     Write(Write),
     Read {
         op: Op,
@@ -71,7 +71,7 @@ pub(super) enum Asked {
     /// Renews or shortens a lease.
     Lease {
         lease: LeaseId,
-        wish: LeaseWish,
+        op: LeaseOp,
         called: Vec<(MemberId, u64)>,
     },
     /// Lists the members.
@@ -79,29 +79,29 @@ pub(super) enum Asked {
         op: Op,
     },
     /// A new member's join request. A successful claim is recorded in the log.
-    Who(JoinAsk),
+    Join(JoinRequest),
 }
 
 /// The requester that waits for a response.
 #[derive(Clone, Copy)]
-pub(super) enum Asker {
+pub(super) enum Requester {
     Client(usize),
     Operator(usize),
-    Newcomer {
-        place: usize,
-        life: u64,
+    NewMember {
+        index: usize,
+        boot: u64,
     },
     /// A lock client, in one of its sessions.
     Holder {
         at: usize,
-        life: u64,
+        generation: u64,
     },
     /// The member that serves a lock client's stream.
     Stream {
         at: usize,
-        life: u64,
+        generation: u64,
         stream: u64,
-        asked_ms: u64,
+        requested_ms: u64,
     },
     Tenant {
         session: i64,
@@ -110,12 +110,12 @@ pub(super) enum Asker {
     Nobody,
 }
 
-impl fmt::Display for Asker {
+impl fmt::Display for Requester {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Client(client) => write!(f, "c{client}"),
             Self::Operator(operator) => write!(f, "operator {operator}"),
-            Self::Newcomer { place, .. } => write!(f, "newcomer m{}", place + 1),
+            Self::NewMember { index, .. } => write!(f, "newcomer m{}", index + 1),
             Self::Holder { at, .. } => write!(f, "holder {at}"),
             Self::Stream { at, stream, .. } => write!(f, "stream {stream} of holder {at}"),
             Self::Tenant { session, .. } => write!(f, "tenant {session:x}"),
@@ -126,26 +126,26 @@ impl fmt::Display for Asker {
 
 /// One attempt in flight.
 pub(super) struct Pending {
-    pub(super) by: Asker,
+    pub(super) by: Requester,
     pub(super) member: usize,
-    pub(super) asked: Asked,
+    pub(super) query: ClientRequest,
 }
 
 impl Pending {
     pub(super) fn is_write(&self) -> bool {
-        matches!(self.asked, Asked::Write(_))
+        matches!(self.query, ClientRequest::Write(_))
     }
 
     pub(super) fn is_change(&self) -> bool {
-        match &self.asked {
-            Asked::Write(write) => state::changes_membership(&write.command),
-            Asked::Who(ask) => ask.claim.is_some(),
+        match &self.query {
+            ClientRequest::Write(write) => state::changes_membership(&write.command),
+            ClientRequest::Join(request) => request.claim.is_some(),
             _ => false,
         }
     }
 
-    pub(super) fn is_of_newcomer(&self) -> bool {
-        matches!(self.by, Asker::Newcomer { .. })
+    pub(super) fn is_join(&self) -> bool {
+        matches!(self.by, Requester::NewMember { .. })
     }
 }
 
@@ -158,11 +158,11 @@ pub(super) struct SlowReader {
 
 impl Client {
     pub(super) fn new(member: usize) -> Self {
-        Self { member, busy: false, again: None, owed: 0, token: None }
+        Self { member, busy: false, retry: None, required: 0, token: None }
     }
 
     pub(super) fn is_done(&self) -> bool {
-        !self.busy && self.again.is_none() && self.owed == 0
+        !self.busy && self.retry.is_none() && self.required == 0
     }
 }
 
@@ -181,13 +181,13 @@ impl World {
             self.schedule.after(RECONNECT_US, Task::Client(client));
             return;
         }
-        if let Some(again) = self.clients[client].again.take() {
+        if let Some(again) = self.clients[client].retry.take() {
             self.counts.repeated += 1;
-            return self.write(Asker::Client(client), member, again);
+            return self.write(Requester::Client(client), member, again);
         }
         if self.healing {
             // A write and a read that must be answered.
-            return if self.clients[client].owed > 1 {
+            return if self.clients[client].required > 1 {
                 self.last_write(client, member)
             } else {
                 self.read(client, member)
@@ -204,7 +204,7 @@ impl World {
 
     fn new_write(&mut self, client: usize, member: usize) {
         let op = self.number();
-        let revision = self.judge.truth().position().revision;
+        let revision = self.checker.committed().position().revision;
         let command = commands::random(&mut self.rng, &mut self.leases, op, revision);
         let repeats = matches!(command, Kind::Put(_) | Kind::PutNumbered(_)) && self.rng.random_bool(0.5);
         let idempotency = if repeats { Bytes::from(format!("request {op}")) } else { Bytes::new() };
@@ -225,132 +225,140 @@ impl World {
 
     fn call_write(&mut self, client: usize, member: usize, write: Write) {
         let unique = writes_value(&write.command).then(|| Bytes::from(write.op.to_string()));
-        self.see(&Seen::Called(write.op, Call::Write { unique }));
-        self.write(Asker::Client(client), member, write);
+        self.observe(&Observation::Called(write.op, Call::Write { unique }));
+        self.write(Requester::Client(client), member, write);
     }
 
     /// Proposes a command for a requester other than a regular client.
-    pub(super) fn propose_as(&mut self, by: Asker, member: usize, op: Op, command: Kind) {
+    pub(super) fn propose_as(&mut self, by: Requester, member: usize, op: Op, command: Kind) {
         self.write(by, member, Write { op, command, idempotency: Bytes::new(), caller: None, attempts: 0 });
     }
 
     fn any_machine(&mut self) -> usize {
-        let here = self.here();
+        let here = self.active_machines();
         here[self.rng.random_range(0..here.len())]
     }
 
-    fn write(&mut self, by: Asker, member: usize, mut write: Write) {
+    fn write(&mut self, by: Requester, member: usize, mut write: Write) {
         write.attempts += 1;
-        self.note(format_args!("{by} asks m{}: {}", member + 1, show(&write)));
+        self.trace(format_args!("{by} asks m{}: {}", member + 1, show(&write)));
         // An idempotency key belongs to one user, so a retry may have a new token but keeps its user.
         write.caller = match (write.caller.take(), self.caller(by, member)) {
             (Some(first), Some(token)) => Some(Caller { user: first.user, ..token }),
             (_, token) => token,
         };
-        self.submit(Pending { by, member, asked: Asked::Write(write) });
+        self.submit(Pending { by, member, query: ClientRequest::Write(write) });
     }
 
     fn read(&mut self, client: usize, member: usize) {
         let op = self.number();
         let range = KeyRange::parse(&commands::key(&mut self.rng), &commands::range_end(&mut self.rng));
-        self.see(&Seen::Called(op, Call::Read { range: range.clone(), linearizable: true }));
-        self.submit(Pending { by: Asker::Client(client), member, asked: Asked::Read { op, range } });
+        self.observe(&Observation::Called(op, Call::Read { range: range.clone(), linearizable: true }));
+        self.submit(Pending { by: Requester::Client(client), member, query: ClientRequest::Read { op, range } });
     }
 
     pub(super) fn read_during_start(&mut self, member: usize) {
         let op = self.number();
-        self.see(&Seen::Called(op, Call::Read { range: everything(), linearizable: false }));
-        self.submit(Pending { by: Asker::Nobody, member, asked: Asked::EarlyRead { op } });
+        self.observe(&Observation::Called(op, Call::Read { range: all_keys(), linearizable: false }));
+        self.submit(Pending { by: Requester::Nobody, member, query: ClientRequest::EarlyRead { op } });
     }
 
     fn renew(&mut self, client: usize, member: usize) {
-        let (lease, wish) = (self.leases.any(&mut self.rng), LeaseWish::Renew { stream: 0 });
-        let asked = Asked::Lease { lease, wish, called: self.clocks() };
-        self.submit(Pending { by: Asker::Client(client), member, asked });
+        let (lease, op) = (self.leases.any(&mut self.rng), LeaseOp::Renew { stream: 0 });
+        let query = ClientRequest::Lease { lease, op, called: self.clocks() };
+        self.submit(Pending { by: Requester::Client(client), member, query });
     }
 
     pub(super) fn renewed(
         &mut self,
-        by: Asker,
+        by: Requester,
         lease: LeaseId,
-        wish: LeaseWish,
+        op: LeaseOp,
         ttl_ms: Option<i64>,
         called: Vec<(MemberId, u64)>,
     ) {
-        let is_told = wish.renews() && self.session_told(by, ttl_ms);
-        if let Some(ttl_ms) = ttl_ms.filter(|_| is_told) {
+        let is_handled = op.renews() && self.handle_session_renewal(by, ttl_ms);
+        if let Some(ttl_ms) = ttl_ms.filter(|_| is_handled) {
             self.counts.leases_renewed += 1;
-            self.note(format_args!("{by} renewed lease {lease}"));
-            self.see(&Seen::Renewed(Renewed { lease, ttl_ms, called }));
+            self.trace(format_args!("{by} renewed lease {lease}"));
+            self.observe(&Observation::Renewed(Renewed { lease, ttl_ms, called }));
         }
-        self.go_on(by, true);
+        self.advance(by, true);
     }
 
-    pub(super) fn answer(&mut self, by: Asker, op: Op, answer: Answer) {
-        match &answer {
-            Answer::Write { reply: Ok(_), .. } => self.counts.acknowledged += 1,
-            Answer::Write { reply: Err(error), .. } => self.refused_rights(by, *error),
+    pub(super) fn response(&mut self, by: Requester, op: Op, response: ClientResponse) {
+        match &response {
+            ClientResponse::Write { reply: Ok(_), .. } => self.counts.acknowledged += 1,
+            ClientResponse::Write { reply: Err(error), .. } => self.handle_auth_error(by, *error),
             _ => {}
         }
         match by {
-            Asker::Holder { at, life } => self.holder_answered(at, life, Some(&answer)),
-            Asker::Tenant { session, call } => self.tenant_answered(session, call, Some(&answer)),
+            Requester::Holder { at, generation } => self.handle_holder_response(at, generation, Some(&response)),
+            Requester::Tenant { session, call } => self.handle_tenant_response(session, call, Some(&response)),
             _ => {}
         }
-        self.see(&Seen::Answered(op, answer));
-        self.go_on(by, true);
+        self.observe(&Observation::Responded(op, response));
+        self.advance(by, true);
     }
 
     pub(super) fn rejected(&mut self, pending: Pending, error: Error) {
-        self.note(format_args!("m{} fails the request of {}: {error}", pending.member + 1, pending.by));
-        let surely = matches!(error, Error::RequestTooManyRequests | Error::ContextDeadlineExceeded | Error::NoSpace);
-        match pending.asked {
-            Asked::Write(write) if surely && write.attempts == 1 => {
-                self.counts.refused += 1;
-                self.see(&Seen::Refused(write.op));
-                self.go_on(pending.by, false);
+        self.trace(format_args!("m{} fails the request of {}: {error}", pending.member + 1, pending.by));
+        let definite = matches!(error, Error::RequestTooManyRequests | Error::ContextDeadlineExceeded | Error::NoSpace);
+        match pending.query {
+            ClientRequest::Write(write) if definite && write.attempts == 1 => {
+                self.counts.rejected += 1;
+                self.observe(&Observation::Rejected(write.op));
+                self.advance(pending.by, false);
             }
-            asked => self.unknown(Pending { asked, ..pending }),
+            query => self.unknown(Pending { query, ..pending }),
         }
     }
 
     /// Records an unknown outcome, or schedules a retry with the idempotency key.
     pub(super) fn unknown(&mut self, pending: Pending) {
         self.counts.unknown += 1;
-        match pending.asked {
-            Asked::Write(write) if write.idempotency.is_empty() => self.see(&Seen::Lost(write.op)),
-            Asked::Write(write) => match pending.by {
-                Asker::Client(client) => self.clients[client].again = Some(write),
+        match pending.query {
+            ClientRequest::Write(write) if write.idempotency.is_empty() => self.observe(&Observation::Lost(write.op)),
+            ClientRequest::Write(write) => match pending.by {
+                Requester::Client(client) => self.clients[client].retry = Some(write),
                 _ => unreachable!("only clients repeat requests"),
             },
-            Asked::Read { op, .. } | Asked::EarlyRead { op } | Asked::Members { op } => self.see(&Seen::Lost(op)),
-            Asked::Lease { .. } | Asked::Who(_) => {}
+            ClientRequest::Read { op, .. } | ClientRequest::EarlyRead { op } | ClientRequest::Members { op } => {
+                self.observe(&Observation::Lost(op))
+            }
+            ClientRequest::Lease { .. } | ClientRequest::Join(_) => {}
         }
-        self.go_on(pending.by, false);
+        self.advance(pending.by, false);
     }
 
     /// Disconnects all clients of a crashed member.
-    pub(super) fn cut_off(&mut self, member: usize) {
+    pub(super) fn disconnect_clients(&mut self, member: usize) {
         let lost: Vec<_> = self.requests.extract_if(.., |_, request| request.pending.member == member).collect();
         lost.into_iter().for_each(|(_, request)| self.unknown(request.pending));
-        self.watchers.iter_mut().filter(|watcher| watcher.member == Some(member)).for_each(Watcher::cut_off);
-        self.cut_holders(member);
+        self.watchers.iter_mut().filter(|watcher| watcher.member == Some(member)).for_each(Watcher::disconnect);
+        self.disconnect_holders(member);
         self.slow = self.slow.take().filter(|slow| slow.member != member);
     }
 
-    pub(super) fn go_on(&mut self, by: Asker, well: bool) {
+    pub(super) fn advance(&mut self, by: Requester, healthy: bool) {
         let client = match by {
-            Asker::Client(client) => client,
-            Asker::Operator(operator) => return self.operators.busy[operator] = false,
-            Asker::Newcomer { place, life } => return self.ask_again(place, life),
-            Asker::Holder { at, life } if !well => return self.holder_answered(at, life, None),
-            Asker::Stream { at, life, stream, .. } if !well => return self.not_renewed(at, (life, stream)),
-            Asker::Tenant { session, call } if !well => return self.tenant_answered(session, call, None),
-            Asker::Holder { .. } | Asker::Stream { .. } | Asker::Tenant { .. } | Asker::Nobody => return,
+            Requester::Client(client) => client,
+            Requester::Operator(operator) => return self.operators.busy[operator] = false,
+            Requester::NewMember { index, boot } => return self.retry_join(index, boot),
+            Requester::Holder { at, generation: boot } if !healthy => {
+                return self.handle_holder_response(at, boot, None);
+            }
+            Requester::Stream { at, generation: boot, stream, .. } if !healthy => {
+                return self.not_renewed(at, (boot, stream));
+            }
+            Requester::Tenant { session, call } if !healthy => return self.handle_tenant_response(session, call, None),
+            Requester::Holder { .. } | Requester::Stream { .. } | Requester::Tenant { .. } | Requester::Nobody => {
+                return;
+            }
         };
         self.clients[client].busy = false;
-        if well {
-            self.clients[client].owed = self.clients[client].owed.saturating_sub(1);
+        if healthy {
+            self.clients[client].required = self.clients[client].required.saturating_sub(1);
         } else {
             self.clients[client].member = self.any_machine();
         }
@@ -361,37 +369,37 @@ impl World {
     fn serializable_read(&mut self, client: usize, member: usize) {
         let op = self.number();
         let range = KeyRange::parse(&commands::key(&mut self.rng), &commands::range_end(&mut self.rng));
-        self.see(&Seen::Called(op, Call::Read { range: range.clone(), linearizable: false }));
+        self.observe(&Observation::Called(op, Call::Read { range: range.clone(), linearizable: false }));
         let running = self.machines[member].member.as_ref().expect("it serves");
         let view = running.state().published().load_full();
         self.counts.serializable_reads += 1;
-        self.show(Asker::Client(client), member, op, &view, range);
+        self.show(Requester::Client(client), member, op, &view, range);
     }
 
     /// Serves a read from `view` if its permissions allow the caller.
-    pub(super) fn show(&mut self, by: Asker, member: usize, op: Op, view: &ReadView, range: KeyRange) {
-        self.see(&Seen::Served(self.machines[member].id, view.applied));
+    pub(super) fn show(&mut self, by: Requester, member: usize, op: Op, view: &ReadView, range: KeyRange) {
+        self.observe(&Observation::Served(self.machines[member].id, view.applied));
         let caller = self.caller(by, member);
         if self.may_read(by, view, &range, caller.as_ref()) {
             let (revision, kvs) = found(view, range);
-            self.shown(view, caller, &kvs);
-            self.see(&Seen::Answered(op, Answer::Read { revision, kvs }));
+            self.observe_returned_keys(view, caller, &kvs);
+            self.observe(&Observation::Responded(op, ClientResponse::Read { revision, kvs }));
         } else {
-            self.see(&Seen::Refused(op));
+            self.observe(&Observation::Rejected(op));
         }
-        self.go_on(by, true);
+        self.advance(by, true);
     }
 
     fn hash(&mut self, client: usize, member: usize) {
         let running = self.machines[member].member.as_ref().expect("it serves");
         let hashed = hashed(self.machines[member].id, running.state());
         self.counts.hashes += 1;
-        self.see(&hashed);
-        self.go_on(Asker::Client(client), true);
+        self.observe(&hashed);
+        self.advance(Requester::Client(client), true);
     }
 
     pub(super) fn past_read(&mut self) {
-        let delay = self.rng.random_range(0..LOOK_US * 2);
+        let delay = self.rng.random_range(0..POLL_INTERVAL_US * 2);
         self.schedule.after(delay, Task::PastRead);
         let Some(slow) = self.slow.take() else {
             let serving = self.serving();
@@ -414,13 +422,13 @@ impl World {
         let compacted = published.load().position.compacted;
         match &found {
             Ok(_) => self.counts.past_reads += 1,
-            Err(_) => self.counts.past_reads_refused += 1,
+            Err(_) => self.counts.past_reads_rejected += 1,
         }
-        self.see(&Seen::Past(PastRead { range, revision: slow.revision, compacted, found }));
+        self.observe(&Observation::Past(PastRead { range, revision: slow.revision, compacted, found }));
     }
 
     pub(super) fn watcher(&mut self, watcher: usize) {
-        let delay = self.rng.random_range(0..LOOK_US * 2);
+        let delay = self.rng.random_range(0..POLL_INTERVAL_US * 2);
         self.schedule.after(delay, Task::Watcher(watcher));
         let serving = self.serving();
         let Some(member) = self.watchers[watcher].member else {
@@ -431,31 +439,31 @@ impl World {
             return;
         };
         let Some(running) = &self.machines[member].member else { return };
-        let told = self.watchers[watcher].take(running.handle.watch_inbox());
+        let reported = self.watchers[watcher].take(running.handle.watch_inbox());
         match self.rng.random_range(0..100) {
-            0..5 => self.watchers[watcher].ask_progress(running.handle.watch_inbox()),
+            0..5 => self.watchers[watcher].request_progress(running.handle.watch_inbox()),
             5..7 if !self.healing => self.watchers[watcher].close(running.handle.watch_inbox()),
             _ => {}
         }
-        for watch in told {
+        for watch in reported {
             match &watch {
-                Watch::Told { events, .. } => {
-                    let wish = &self.watchers[watcher].wish;
+                Watch::Delivered { events, .. } => {
+                    let options = &self.watchers[watcher].options;
                     self.counts.watch_events += events.len() as u64;
-                    self.counts.watch_filtered += u64::from(wish.no_put || wish.no_delete);
+                    self.counts.watch_filtered += u64::from(options.no_put || options.no_delete);
                 }
                 Watch::Progress { .. } => self.counts.watch_progress += 1,
                 Watch::Compacted { .. } => self.counts.watchers_compacted += 1,
                 _ => {}
             }
-            self.see(&Seen::Watch(watcher, watch));
+            self.observe(&Observation::Watch(watcher, watch));
         }
         self.wake_thread(member, Thread::Watch);
     }
 
     fn open(&mut self, watcher: usize, member: usize) {
         if !self.healing && self.rng.random_ratio(1, 8) {
-            let ahead = self.judge.truth().position().revision.0 + self.rng.random_range(2..10);
+            let ahead = self.checker.committed().position().revision.0 + self.rng.random_range(2..10);
             self.watchers[watcher].skip_to(Revision(ahead));
         }
         let running = self.machines[member].member.as_ref().expect("it serves");
@@ -464,7 +472,7 @@ impl World {
             self.counts.watch_resumed += u64::from(start.0 > 0);
             self.counts.watch_future += u64::from(*start > running.state().read_view().position.revision.next());
         }
-        self.see(&Seen::Watch(watcher, opened));
+        self.observe(&Observation::Watch(watcher, opened));
         self.wake_thread(member, Thread::Watch);
     }
 }
@@ -484,6 +492,6 @@ fn writes_value(command: &Kind) -> bool {
 
 fn show(write: &Write) -> String {
     let again = if write.attempts > 1 { format!(" (attempt {})", write.attempts) } else { String::new() };
-    let what = kind(&write.command);
-    format!("op {} {what}{again}", write.op)
+    let description = kind(&write.command);
+    format!("op {} {description}{again}", write.op)
 }

@@ -43,7 +43,7 @@ impl Leases {
     }
 
     /// With ID reuse, often revokes and regrants a lease, to race with its expiry.
-    fn again(&mut self, rng: &mut impl Rng) -> Option<Kind> {
+    fn regrant(&mut self, rng: &mut impl Rng) -> Option<Kind> {
         if !self.reuse || !rng.random_ratio(1, 5) {
             return None;
         }
@@ -58,9 +58,9 @@ impl Leases {
     }
 
     fn next_id(&mut self, rng: &mut impl Rng, unique: u64) -> i64 {
-        let place = rng.random_range(0..LEASES);
-        self.known[place] = if self.reuse { place as i64 + 1 } else { i64::try_from(unique).expect("a small number") };
-        self.known[place]
+        let index = rng.random_range(0..LEASES);
+        self.known[index] = if self.reuse { index as i64 + 1 } else { i64::try_from(unique).expect("a small number") };
+        self.known[index]
     }
 }
 
@@ -102,7 +102,7 @@ fn txn(rng: &mut impl Rng, leases: &Leases, unique: u64, revision: Revision) -> 
 
 /// `unique` goes into the values that are written; `revision` is what the client last saw.
 pub(super) fn random(rng: &mut impl Rng, leases: &mut Leases, unique: u64, revision: Revision) -> Kind {
-    if let Some(again) = leases.again(rng) {
+    if let Some(again) = leases.regrant(rng) {
         return again;
     }
     match rng.random_range(0..100) {

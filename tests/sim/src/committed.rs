@@ -17,8 +17,8 @@ use prost::Message as _;
 
 use super::{
     model::{Expected, Model},
-    observation::{Decided, Slot, Wish},
-    permissions::Rights,
+    observation::{Decided, Slot, WatchOptions},
+    permissions::AuthModel,
     table::{Config, Table},
 };
 
@@ -38,7 +38,7 @@ pub struct True {
     /// Type and member of each active alarm.
     pub alarms: BTreeSet<(i32, u64)>,
     /// The permissions after the entry.
-    pub rights: Arc<Rights>,
+    pub auth: Arc<AuthModel>,
 }
 
 impl True {
@@ -53,7 +53,7 @@ impl True {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Truth {
+pub struct CommittedHistory {
     log: Vec<True>,
     model: Model,
     changes: BTreeMap<Revision, Vec<Change>>,
@@ -61,15 +61,15 @@ pub struct Truth {
     configs: Vec<(LogIndex, Config)>,
 }
 
-impl Truth {
+impl CommittedHistory {
     #[must_use]
     pub fn new() -> Self {
         Self { model: Model::new(), ..Self::default() }
     }
 
     /// Records the initial members.
-    pub fn found(&mut self, founders: &[Member]) {
-        self.model.found(founders);
+    pub fn found(&mut self, initial_members: &[Member]) {
+        self.model.found(initial_members);
         self.configs = vec![(LogIndex(0), self.model.table().config.clone())];
     }
 
@@ -84,7 +84,13 @@ impl Truth {
             data => Some(entry::Entry::decode(data.clone()).map_err(|error| error.to_string())?),
         };
         let attached = self.attached(&decided.ended());
-        let nothing = |reply, revision| Expected { reply, changes: Vec::new(), revision, made: false, repeated: false };
+        let nothing = |reply, revision| Expected {
+            reply,
+            changes: Vec::new(),
+            revision,
+            created_revision: false,
+            repeated: false,
+        };
         let expected = match &entry {
             Some(entry) => self.model.apply(entry, decided.slot),
             None if decided.slot.change => {
@@ -100,8 +106,8 @@ impl Truth {
         if self.configs.last().is_some_and(|(_, last)| *last != self.model.table().config) {
             self.configs.push((decided.slot.index, self.model.table().config.clone()));
         }
-        let (table, alarms, rights) = (self.model.table(), self.model.alarms(), self.model.rights());
-        self.log.push(True { slot: decided.slot, entry, expected, position, leases, attached, table, alarms, rights });
+        let (table, alarms, auth) = (self.model.table(), self.model.alarms(), self.model.auth_model());
+        self.log.push(True { slot: decided.slot, entry, expected, position, leases, attached, table, alarms, auth });
         Ok(())
     }
 
@@ -109,8 +115,8 @@ impl Truth {
         if leases.is_empty() {
             return Vec::new();
         }
-        let everything = KeyRange::From(Bytes::from_static(b"\0"));
-        let now = self.model.read(&everything, self.model.position().revision);
+        let all_keys = KeyRange::From(Bytes::from_static(b"\0"));
+        let now = self.model.read(&all_keys, self.model.position().revision);
         now.into_iter().filter(|kv| leases.contains(&LeaseId(kv.lease))).map(|kv| kv.key).collect()
     }
 
@@ -143,8 +149,8 @@ impl Truth {
 
     /// Returns the current permissions.
     #[must_use]
-    pub fn rights(&self) -> Arc<Rights> {
-        self.model.rights()
+    pub fn auth(&self) -> Arc<AuthModel> {
+        self.model.auth_model()
     }
 
     /// Returns the configuration after an entry, and the previous one. The entry commits under one of them, because a
@@ -154,7 +160,8 @@ impl Truth {
     /// If no cluster was bootstrapped.
     #[must_use]
     pub fn configs(&self, index: LogIndex) -> (&Config, &Config) {
-        let upto = self.configs.iter().rposition(|(made, _)| *made <= index).expect("the cluster was bootstrapped");
+        let upto =
+            self.configs.iter().rposition(|(created, _)| *created <= index).expect("the cluster was bootstrapped");
         (&self.configs[upto].1, &self.configs[upto.saturating_sub(1)].1)
     }
 
@@ -165,9 +172,13 @@ impl Truth {
     }
 
     /// Returns the changes that a watcher must receive, starting at `from`.
-    pub fn owed<'a>(&'a self, wish: &'a Wish, from: Revision) -> impl Iterator<Item = (Revision, Vec<&'a Change>)> {
+    pub fn expected_events<'a>(
+        &'a self,
+        options: &'a WatchOptions,
+        from: Revision,
+    ) -> impl Iterator<Item = (Revision, Vec<&'a Change>)> {
         self.changes.range(from..).filter_map(move |(revision, changes)| {
-            let wanted: Vec<_> = changes.iter().filter(|change| wish.is_for(change)).collect();
+            let wanted: Vec<_> = changes.iter().filter(|change| options.is_for(change)).collect();
             (!wanted.is_empty()).then_some((*revision, wanted))
         })
     }

@@ -21,7 +21,7 @@ pub const SECTOR: usize = 512;
 /// A fault injected into one call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The process dies in the middle of the call: a write is under way, a sync has not finished. Every later call
+    /// The process dies during the call, leaving a write or sync incomplete. Every later call
     /// fails until [`SimDisk::power_off`] or [`SimDisk::kill`].
     Crash,
     /// The call fails with EIO; later ones work.
@@ -51,7 +51,7 @@ pub struct SimDisk {
 
 /// One directory of the disk.
 #[derive(Clone)]
-pub struct SimFolder {
+pub struct SimDir {
     disk: SimDisk,
     name: String,
 }
@@ -60,14 +60,14 @@ pub struct SimFolder {
 #[derive(Debug)]
 pub struct SimFile {
     inode: usize,
-    life: u64,
+    boot: u64,
 }
 
 #[derive(Clone, Default)]
 struct State {
     inodes: Vec<Inode>,
-    folders: BTreeMap<String, Folder>,
-    life: u64,
+    dirs: BTreeMap<String, Directory>,
+    boot: u64,
     dead: bool,
     /// No file can grow.
     full: bool,
@@ -88,7 +88,7 @@ struct Inode {
 }
 
 #[derive(Clone, Default)]
-struct Folder {
+struct Directory {
     names: BTreeMap<String, usize>,
     durable: BTreeMap<String, usize>,
     pending: Vec<NameChange>,
@@ -109,9 +109,9 @@ impl SimDisk {
 
     /// Returns a directory, creating it durably if needed.
     #[must_use]
-    pub fn folder(&self, name: &str) -> SimFolder {
-        self.state().folders.entry(name.to_owned()).or_default();
-        SimFolder { disk: self.clone(), name: name.to_owned() }
+    pub fn dir(&self, name: &str) -> SimDir {
+        self.state().dirs.entry(name.to_owned()).or_default();
+        SimDir { disk: self.clone(), name: name.to_owned() }
     }
 
     /// An independent copy, to try several outcomes from one point.
@@ -119,14 +119,14 @@ impl SimDisk {
     pub fn fork(&self) -> Self {
         let state = self.state();
         // Replace unreachable files with empty ones; a long run has many.
-        let alive: BTreeSet<_> = state.folders.values().flat_map(Folder::inodes).collect();
+        let alive: BTreeSet<_> = state.dirs.values().flat_map(Directory::inodes).collect();
         let inode = |(number, inode): (usize, &Inode)| match alive.contains(&number) {
             true => inode.clone(),
             false => Inode::default(),
         };
         let fork = State {
             inodes: state.inodes.iter().enumerate().map(inode).collect(),
-            folders: state.folders.clone(),
+            dirs: state.dirs.clone(),
             dies_in_sync: state.dies_in_sync.clone(),
             ..*state
         };
@@ -159,8 +159,8 @@ impl SimDisk {
     }
 
     /// Plans a crash in the directory's next file sync, before the data is durable.
-    pub fn die_in_next_sync(&self, folder: &str) {
-        self.state().dies_in_sync = Some(folder.to_owned());
+    pub fn die_in_next_sync(&self, dir: &str) {
+        self.state().dies_in_sync = Some(dir.to_owned());
     }
 
     /// Returns whether the process died in a call. All calls fail until the crash is handled.
@@ -177,7 +177,7 @@ impl SimDisk {
     /// Kills only the process. Writes stay visible, and unsynced ones can still be lost later.
     pub fn kill(&self) {
         let mut state = self.state();
-        state.life += 1;
+        state.boot += 1;
         state.dead = false;
         state.plan = None;
         state.dies_in_sync = None;
@@ -193,7 +193,7 @@ impl SimDisk {
     /// Simulates a power loss. `pick(n)` chooses below `n`; 0 always means "lost".
     pub fn power_off(&self, pick: &mut dyn FnMut(usize) -> usize) {
         let mut state = self.state();
-        state.life += 1;
+        state.boot += 1;
         state.dead = false;
         state.plan = None;
         state.dies_in_sync = None;
@@ -203,8 +203,8 @@ impl SimDisk {
             lossy |= lost > 0;
             torn |= lost > 0 && kept > 0;
         }
-        for folder in state.folders.values_mut() {
-            names_lost |= folder.power_off(pick);
+        for dir in state.dirs.values_mut() {
+            names_lost |= dir.power_off(pick);
         }
         let counts = &mut state.counts;
         counts.power_losses += 1;
@@ -215,10 +215,10 @@ impl SimDisk {
 
     /// Simulates a power loss that keeps this directory's names, and its unsynced sectors whose offset satisfies
     /// `stays`. Returns whether any sector was kept, and whether any was lost.
-    pub fn power_off_but(&self, folder: &str, stays: impl Fn(usize) -> bool) -> (bool, bool) {
+    pub fn power_off_except(&self, dir: &str, stays: impl Fn(usize) -> bool) -> (bool, bool) {
         let mut state = self.state();
         let (mut kept, mut lost) = (false, false);
-        let inodes: Vec<_> = state.folders[folder].names.values().copied().collect();
+        let inodes: Vec<_> = state.dirs[dir].names.values().copied().collect();
         for inode in inodes {
             let inode = &mut state.inodes[inode];
             let newest: Vec<_> = inode.dirty.keys().copied().filter(|sector| stays(sector * SECTOR)).collect();
@@ -231,7 +231,7 @@ impl SimDisk {
                 inode.dirty.remove(&sector);
             }
         }
-        let one = state.folders.get_mut(folder).expect("checked above");
+        let one = state.dirs.get_mut(dir).expect("checked above");
         one.durable.clone_from(&one.names);
         one.pending.clear();
         drop(state);
@@ -243,9 +243,9 @@ impl SimDisk {
     ///
     /// # Panics
     /// If the file is missing or too short.
-    pub fn flip(&self, folder: &str, name: &str, byte: usize, bit: u8) {
+    pub fn flip(&self, dir: &str, name: &str, byte: usize, bit: u8) {
         let mut state = self.state();
-        let inode = state.folders[folder].names[name];
+        let inode = state.dirs[dir].names[name];
         Arc::make_mut(&mut state.inodes[inode].bytes)[byte] ^= 1 << bit;
         Arc::make_mut(&mut state.inodes[inode].durable)[byte] ^= 1 << bit;
         state.counts.flips += 1;
@@ -255,9 +255,9 @@ impl SimDisk {
     ///
     /// # Panics
     /// If the file is missing or too short.
-    pub fn misdirect(&self, folder: &str, name: &str, at: usize, stray: &[u8]) {
+    pub fn misdirect(&self, dir: &str, name: &str, at: usize, stray: &[u8]) {
         let mut state = self.state();
-        let inode = state.folders[folder].names[name];
+        let inode = state.dirs[dir].names[name];
         let Inode { bytes, durable, .. } = &mut state.inodes[inode];
         [bytes, durable]
             .into_iter()
@@ -269,9 +269,9 @@ impl SimDisk {
     ///
     /// # Panics
     /// If the file is missing.
-    pub fn erase(&self, folder: &str, name: &str, from: usize) {
+    pub fn erase(&self, dir: &str, name: &str, from: usize) {
         let mut state = self.state();
-        let inode = state.folders[folder].names[name];
+        let inode = state.dirs[dir].names[name];
         Arc::make_mut(&mut state.inodes[inode].bytes)[from..].fill(0);
         let durable = Arc::make_mut(&mut state.inodes[inode].durable);
         let from = from.min(durable.len());
@@ -281,18 +281,18 @@ impl SimDisk {
 
     /// Returns the visible contents of a directory's files, or none if it does not exist.
     #[must_use]
-    pub fn files(&self, folder: &str) -> BTreeMap<String, Vec<u8>> {
+    pub fn files(&self, dir: &str) -> BTreeMap<String, Vec<u8>> {
         let state = self.state();
-        let names = state.folders.get(folder).map(|folder| &folder.names).into_iter().flatten();
+        let names = state.dirs.get(dir).map(|dir| &dir.names).into_iter().flatten();
         names.map(|(name, inode)| (name.clone(), state.inodes[*inode].bytes.to_vec())).collect()
     }
 
     /// Removes a file durably: a disk that lost one.
-    pub fn lose_file(&self, folder: &str, name: &str) {
+    pub fn lose_file(&self, dir: &str, name: &str) {
         let mut state = self.state();
-        let folder = state.folders.get_mut(folder).expect("a known directory");
-        folder.names.remove(name);
-        folder.durable.remove(name);
+        let dir = state.dirs.get_mut(dir).expect("a known directory");
+        dir.names.remove(name);
+        dir.durable.remove(name);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -351,7 +351,7 @@ impl Inode {
     }
 }
 
-impl Folder {
+impl Directory {
     fn inodes(&self) -> impl Iterator<Item = usize> + '_ {
         let named = self.names.values().chain(self.durable.values()).copied();
         named.chain(self.pending.iter().filter_map(|change| match change {
@@ -388,7 +388,7 @@ impl Folder {
     }
 }
 
-impl SimFolder {
+impl SimDir {
     fn alive(&self) -> io::Result<MutexGuard<'_, State>> {
         let state = self.disk.state();
         if state.dead { Err(io::Error::other("the machine is off")) } else { Ok(state) }
@@ -408,7 +408,7 @@ impl SimFolder {
     }
 
     fn inode<'s>(state: &'s mut State, file: &SimFile) -> &'s mut Inode {
-        assert_eq!(file.life, state.life, "a file of a dead process is used");
+        assert_eq!(file.boot, state.boot, "a file of a dead process is used");
         &mut state.inodes[file.inode]
     }
 }
@@ -423,55 +423,55 @@ fn outcome<T>(done: T, fault: Option<Fault>) -> io::Result<T> {
     }
 }
 
-impl LogIo for SimFolder {
+impl LogIo for SimDir {
     type File = SimFile;
 
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.alive()?.folders[&self.name].names.keys().cloned().collect())
+        Ok(self.alive()?.dirs[&self.name].names.keys().cloned().collect())
     }
 
     fn create(&self, name: &str) -> io::Result<SimFile> {
         let (mut state, fault) = self.change()?;
-        if state.folders[&self.name].names.contains_key(name) {
+        if state.dirs[&self.name].names.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         let inode = state.inodes.len();
         state.inodes.push(Inode::default());
-        let folder = state.folders.get_mut(&self.name).expect("made with the handle");
-        folder.names.insert(name.to_owned(), inode);
-        folder.pending.push(NameChange::Create(name.to_owned(), inode));
-        outcome(SimFile { inode, life: state.life }, fault)
+        let dir = state.dirs.get_mut(&self.name).expect("made with the handle");
+        dir.names.insert(name.to_owned(), inode);
+        dir.pending.push(NameChange::Create(name.to_owned(), inode));
+        outcome(SimFile { inode, boot: state.boot }, fault)
     }
 
     fn open(&self, name: &str) -> io::Result<SimFile> {
         let state = self.alive()?;
-        let inode = *state.folders[&self.name].names.get(name).ok_or(io::ErrorKind::NotFound)?;
-        Ok(SimFile { inode, life: state.life })
+        let inode = *state.dirs[&self.name].names.get(name).ok_or(io::ErrorKind::NotFound)?;
+        Ok(SimFile { inode, boot: state.boot })
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let (mut state, fault) = self.change()?;
-        let folder = state.folders.get_mut(&self.name).expect("made with the handle");
-        let inode = folder.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
-        folder.names.insert(to.to_owned(), inode);
-        folder.pending.push(NameChange::Rename(from.to_owned(), to.to_owned(), inode));
+        let dir = state.dirs.get_mut(&self.name).expect("made with the handle");
+        let inode = dir.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
+        dir.names.insert(to.to_owned(), inode);
+        dir.pending.push(NameChange::Rename(from.to_owned(), to.to_owned(), inode));
         outcome((), fault)
     }
 
     fn unlink(&self, name: &str) -> io::Result<()> {
         let (mut state, fault) = self.change()?;
-        let folder = state.folders.get_mut(&self.name).expect("made with the handle");
-        folder.names.remove(name).ok_or(io::ErrorKind::NotFound)?;
-        folder.pending.push(NameChange::Unlink(name.to_owned()));
+        let dir = state.dirs.get_mut(&self.name).expect("made with the handle");
+        dir.names.remove(name).ok_or(io::ErrorKind::NotFound)?;
+        dir.pending.push(NameChange::Unlink(name.to_owned()));
         outcome((), fault)
     }
 
     fn sync_dir(&self) -> io::Result<()> {
         let (mut state, fault) = self.change()?;
         if fault.is_none() {
-            let folder = state.folders.get_mut(&self.name).expect("made with the handle");
-            folder.durable.clone_from(&folder.names);
-            folder.pending.clear();
+            let dir = state.dirs.get_mut(&self.name).expect("made with the handle");
+            dir.durable.clone_from(&dir.names);
+            dir.pending.clear();
         }
         outcome((), fault)
     }

@@ -12,11 +12,11 @@ use conclave_proto::{
     },
     etcdserverpb as pb,
 };
-use conclave_replica::raft::message::LeaseWish;
+use conclave_replica::raft::message::LeaseOp;
 use conclave_state::{
     mvcc::KeyRange,
     session::{
-        Hold, Patience, Rule, Terms, Turn, Turns,
+        Hold, Rule, Terms, WaitMode, WaitOutcome, Waiters,
         requests::{Enter, created_at, leave, ops},
         suffix,
     },
@@ -25,8 +25,8 @@ use conclave_storage::types::{LeaseId, Revision};
 use rand::RngExt;
 
 use super::{
-    clients::{Asked, Asker, Pending},
-    observation::{Answer, Call, Seen},
+    clients::{ClientRequest, Pending, Requester},
+    observation::{Call, ClientResponse, Observation},
     schedule::Task,
     world::World,
 };
@@ -34,18 +34,18 @@ use super::{
 pub(super) const HOLDERS: usize = 3;
 
 /// Key prefix of the wait queue.
-const LINE: &str = "lock/";
+const QUEUE_PREFIX: &str = "lock/";
 /// The protected key, where the holder writes its fencing token.
 pub(super) const RESOURCE: &[u8] = b"resource";
 /// A prefix unique to the protected key's values.
 pub(super) const TOKEN: &str = "token ";
-const BEAT_US: u64 = 100_000;
+const HEARTBEAT_US: u64 = 100_000;
 /// The first session ID, above all other lease IDs.
 const FIRST_SESSION: u64 = 1 << 40;
 
 /// Returns the key range of the wait queue.
-pub(super) fn line() -> KeyRange {
-    KeyRange::parse(&Bytes::from_static(LINE.as_bytes()), &Bytes::from_static(b"lock0"))
+pub(super) fn queue_range() -> KeyRange {
+    KeyRange::parse(&Bytes::from_static(QUEUE_PREFIX.as_bytes()), &Bytes::from_static(b"lock0"))
 }
 
 fn terms() -> Terms {
@@ -69,65 +69,79 @@ enum Lock {
 /// A client, and the member's end of its stream.
 pub(super) struct Holder {
     /// Session counter, used to ignore events of earlier sessions.
-    life: u64,
+    generation: u64,
     member: usize,
     session: Option<LeaseId>,
     stream: u64,
     /// Start time of the pending request, on the member's clock.
-    asked_ms: u64,
+    requested_ms: u64,
     /// A renewal is in flight to the leader.
     renewing: bool,
     hold: Option<Hold>,
-    pulse: Heartbeat,
+    heartbeat: Heartbeat,
     lock: Lock,
     /// Sequence number of the waiter key.
-    place: u64,
+    waiter_id: u64,
     /// A write is in flight.
     busy: bool,
     /// Acquisitions still required after healing.
-    owed: u32,
+    required: u32,
 }
 
 impl Holder {
     pub(super) fn new() -> Self {
-        let (life, member, session, stream, asked_ms, renewing) = Default::default();
-        let (hold, pulse, lock, place, busy, owed) = (None, Heartbeat::default(), Lock::Nothing, 1, false, 0);
-        Self { life, member, session, stream, asked_ms, renewing, hold, pulse, lock, place, busy, owed }
+        let (generation, member, session, stream, requested_ms, renewing) = Default::default();
+        let (hold, heartbeat, lock, waiter_id, busy, required) =
+            (None, Heartbeat::default(), Lock::Nothing, 1, false, 0);
+        Self {
+            generation,
+            member,
+            session,
+            stream,
+            requested_ms,
+            renewing,
+            hold,
+            heartbeat,
+            lock,
+            waiter_id,
+            busy,
+            required,
+        }
     }
 
-    pub(super) fn owe(&mut self) {
-        self.owed = 1;
+    pub(super) fn require_progress(&mut self) {
+        self.required = 1;
     }
 
     /// Returns whether the client has no session or work left.
     pub(super) fn is_done(&self) -> bool {
-        self.owed == 0 && self.session.is_none() && !self.busy
+        self.required == 0 && self.session.is_none() && !self.busy
     }
 
     /// Returns the session ID and its safe-until time.
     pub(super) fn promise(&self) -> Option<(i64, u64)> {
-        Some((self.session?.0, self.pulse.safe_until_ms()))
+        Some((self.session?.0, self.heartbeat.safe_until_ms()))
     }
 
     /// Returns the token if the client believes that it holds the lock.
-    fn believes(&self, now_ms: u64) -> Option<Revision> {
+    fn believed_token(&self, now_ms: u64) -> Option<Revision> {
         match self.lock {
-            Lock::Held { token, .. } if self.pulse.state(now_ms) == State::Alive => Some(token),
+            Lock::Held { token, .. } if self.heartbeat.state(now_ms) == State::Alive => Some(token),
             _ => None,
         }
     }
 
     fn key(&self) -> Bytes {
         let session = self.session.map_or(0, |session| session.0);
-        Bytes::from(format!("{LINE}{session:x}{}", suffix(self.place, Rule::Holders(1))))
+        Bytes::from(format!("{QUEUE_PREFIX}{session:x}{}", suffix(self.waiter_id, Rule::Holders(1))))
     }
 
-    /// Builds a transaction that joins the queue and releases `left`.
-    fn enter(&self, left: &[ReleaseRequest]) -> Kind {
+    /// Builds a transaction that joins the queue and releases `releases`.
+    fn enter(&self, releases: &[ReleaseRequest]) -> Kind {
         let lease = self.session.map_or(0, |session| session.0);
         let put = pb::PutRequest { key: self.key(), lease, ..Default::default() };
-        let prefix = &Bytes::from_static(LINE.as_bytes());
-        Kind::Txn(Enter { prefix, put, again: true, look: left.is_empty(), left }.request())
+        let prefix = &Bytes::from_static(QUEUE_PREFIX.as_bytes());
+        Kind::Txn(Enter { prefix, put, is_retry: true, check_empty: releases.is_empty(), releases }.request())
     }
 }
 
@@ -138,13 +152,13 @@ impl World {
 
     /// Runs a holder's next step.
     pub(super) fn holder(&mut self, at: usize) {
-        let later = self.rng.random_range(BEAT_US / 2..=BEAT_US * 3 / 2);
+        let later = self.rng.random_range(HEARTBEAT_US / 2..=HEARTBEAT_US * 3 / 2);
         self.schedule.after(later, Task::Holder(at));
-        if self.healing && self.holders[at].owed == 0 && self.tenants.are_done() {
+        if self.healing && self.holders[at].required == 0 && self.tenants.are_done() {
             return self.abandon(at);
         }
         let (now_ms, holder) = (self.true_ms(), &self.holders[at]);
-        let is_silent = holder.pulse.silent_ms(now_ms) > 2_000;
+        let is_silent = holder.heartbeat.silent_ms(now_ms) > 2_000;
         match (holder.session, &holder.hold) {
             (None, _) if holder.busy => {}
             (None, _) => self.begin_session(at),
@@ -154,11 +168,11 @@ impl World {
             // Its link is cut.
             (Some(_), Some(_)) if !self.healing && self.rng.random_ratio(1, 50) => self.break_stream(at),
             (Some(_), Some(_)) => {
-                self.beat(at);
-                self.take_turns(at);
+                self.send_heartbeat(at);
+                self.run_steps(at);
             }
         }
-        self.judge_holders();
+        self.check_holders();
     }
 
     fn begin_session(&mut self, at: usize) {
@@ -167,32 +181,38 @@ impl World {
             return;
         }
         let (member, id) = (serving[self.rng.random_range(0..serving.len())], FIRST_SESSION + self.number());
-        let (now_ms, asked_ms) = (self.true_ms(), self.local_ms(member));
+        let (now_ms, requested_ms) = (self.true_ms(), self.local_ms(member));
         let holder = &mut self.holders[at];
-        *holder = Holder { life: holder.life + 1, member, asked_ms, owed: holder.owed, ..Holder::new() };
-        holder.pulse.open(now_ms);
+        *holder = Holder {
+            generation: holder.generation + 1,
+            member,
+            requested_ms,
+            required: holder.required,
+            ..Holder::new()
+        };
+        holder.heartbeat.open(now_ms);
         let id = i64::try_from(id).expect("a small number");
         self.write_as_holder(at, Kind::LeaseGrant(LeaseGrant { id, ttl_ms: terms().lease_ttl_ms() }));
     }
 
     fn write_as_holder(&mut self, at: usize, command: Kind) {
-        let (life, member) = (self.holders[at].life, self.holders[at].member);
+        let (generation, member) = (self.holders[at].generation, self.holders[at].member);
         if !self.serving().contains(&member) {
             return;
         }
         self.holders[at].busy = true;
         let op = self.number();
-        self.see(&Seen::Called(op, Call::Write { unique: None }));
-        self.propose_as(Asker::Holder { at, life }, member, op, command);
+        self.observe(&Observation::Called(op, Call::Write { unique: None }));
+        self.propose_as(Requester::Holder { at, generation }, member, op, command);
     }
 
     /// Handles the result of a holder's write. `None` means an unknown outcome.
-    pub(super) fn holder_answered(&mut self, at: usize, life: u64, answer: Option<&Answer>) {
-        if self.holders[at].life != life {
+    pub(super) fn handle_holder_response(&mut self, at: usize, generation: u64, response: Option<&ClientResponse>) {
+        if self.holders[at].generation != generation {
             return;
         }
         self.holders[at].busy = false;
-        let Some(Answer::Write { reply: Ok(reply), revision, .. }) = answer else {
+        let Some(ClientResponse::Write { reply: Ok(reply), revision, .. }) = response else {
             // A grant, queue entry or release may have taken effect. Session expiry cleans up.
             return self.abandon(at);
         };
@@ -206,7 +226,7 @@ impl World {
                 let holder = &mut self.holders[at];
                 holder.session = Some(LeaseId(grant.id));
                 holder.stream = 1;
-                holder.hold = Some(Hold::granted(terms(), holder.asked_ms));
+                holder.hold = Some(Hold::granted(terms(), holder.requested_ms));
                 self.counts.sessions += 1;
                 self.promise(at, 0);
             }
@@ -216,28 +236,30 @@ impl World {
     }
 
     /// Sends a heartbeat to the member.
-    fn beat(&mut self, at: usize) {
+    fn send_heartbeat(&mut self, at: usize) {
         let now_ms = self.true_ms();
         let holder = &mut self.holders[at];
-        let (number, life, stream) = (holder.pulse.beat(now_ms), holder.life, holder.stream);
+        let (number, generation, stream) = (holder.heartbeat.beat(now_ms), holder.generation, holder.stream);
         let delay = self.stream_us();
-        self.schedule.after(delay, Task::Beat { at, life, stream, number });
+        self.schedule.after(delay, Task::Heartbeat { at, generation, stream, number });
     }
 
     /// Returns a one-way stream delay, with occasional retransmission.
     fn stream_us(&mut self) -> u64 {
-        let usual = self.options.network_us;
-        if self.options.loss && self.rng.random_ratio(1, 20) { 200_000 } else { self.rng.random_range(0..=usual * 2) }
+        let default = self.options.network_us;
+        if self.options.loss && self.rng.random_ratio(1, 20) { 200_000 } else { self.rng.random_range(0..=default * 2) }
     }
 
     /// The member responds to a heartbeat, and renews the lease when due.
-    pub(super) fn beat_arrives(&mut self, at: usize, life: u64, stream: u64, number: u64) {
+    pub(super) fn heartbeat_arrives(&mut self, at: usize, generation: u64, stream: u64, number: u64) {
         let member = self.holders[at].member;
         if self.is_paused(member) {
-            return self.put_off(member, Task::Beat { at, life, stream, number });
+            return self.postpone(member, Task::Heartbeat { at, generation, stream, number });
         }
         let holder = &self.holders[at];
-        let Some(hold) = holder.hold.filter(|_| (holder.life, holder.stream) == (life, stream)) else { return };
+        let Some(hold) = holder.hold.filter(|_| (holder.generation, holder.stream) == (generation, stream)) else {
+            return;
+        };
         self.promise(at, number);
         if self.local_ms(member) >= hold.renew_ms() && !self.holders[at].renewing {
             self.renew_session(at);
@@ -246,40 +268,42 @@ impl World {
 
     fn promise(&mut self, at: usize, number: u64) {
         let holder = &self.holders[at];
-        let (life, stream, member) = (holder.life, holder.stream, holder.member);
+        let (generation, stream, member) = (holder.generation, holder.stream, holder.member);
         let Some(hold) = holder.hold else { return };
         let safe_ms = hold.safe_ms(self.local_ms(member));
         let delay = self.stream_us();
-        self.schedule.after(delay, Task::Promise { at, life, stream, number, safe_ms });
+        self.schedule.after(delay, Task::Promise { at, generation, stream, number, safe_ms });
     }
 
     /// Delivers a heartbeat response, unless its stream was replaced.
     pub(super) fn promise_arrives(&mut self, at: usize, by: (u64, u64), number: u64, safe_ms: u64) {
-        if (self.holders[at].life, self.holders[at].stream) == by {
-            self.holders[at].pulse.acknowledge(number, safe_ms);
-            self.judge_holders();
+        if (self.holders[at].generation, self.holders[at].stream) == by {
+            self.holders[at].heartbeat.acknowledge(number, safe_ms);
+            self.check_holders();
         }
     }
 
     fn renew_session(&mut self, at: usize) {
         let holder = &self.holders[at];
-        let (life, member, stream, Some(lease)) = (holder.life, holder.member, holder.stream, holder.session) else {
+        let (generation, member, stream, Some(lease)) =
+            (holder.generation, holder.member, holder.stream, holder.session)
+        else {
             return;
         };
         if !self.serving().contains(&member) {
             return;
         }
         self.holders[at].renewing = true;
-        let by = Asker::Stream { at, life, stream, asked_ms: self.local_ms(member) };
-        let (wish, called) = (LeaseWish::Renew { stream }, self.clocks());
-        self.submit(Pending { by, member, asked: Asked::Lease { lease, wish, called } });
+        let by = Requester::Stream { at, generation, stream, requested_ms: self.local_ms(member) };
+        let (op, called) = (LeaseOp::Renew { stream }, self.clocks());
+        self.submit(Pending { by, member, query: ClientRequest::Lease { lease, op, called } });
     }
 
     /// Handles the leader's renewal response. `None` means that the session has ended.
-    pub(super) fn session_told(&mut self, by: Asker, ttl_ms: Option<i64>) -> bool {
-        let Asker::Stream { at, life, stream, asked_ms } = by else { return true };
+    pub(super) fn handle_session_renewal(&mut self, by: Requester, ttl_ms: Option<i64>) -> bool {
+        let Requester::Stream { at, generation, stream, requested_ms } = by else { return true };
         let holder = &mut self.holders[at];
-        if (holder.life, holder.stream) != (life, stream) {
+        if (holder.generation, holder.stream) != (generation, stream) {
             // The stream's handler is gone, so the client is not notified.
             return false;
         }
@@ -290,7 +314,7 @@ impl World {
             return true;
         };
         let is_new = holder.hold.is_none();
-        holder.hold = Some(Hold::renewed(terms(), asked_ms, ttl_ms));
+        holder.hold = Some(Hold::renewed(terms(), requested_ms, ttl_ms));
         if is_new {
             self.counts.sessions_moved += 1;
             self.promise(at, 0);
@@ -301,7 +325,7 @@ impl World {
     /// Handles a failed renewal. The next heartbeat retries it.
     pub(super) fn not_renewed(&mut self, at: usize, by: (u64, u64)) {
         let holder = &mut self.holders[at];
-        if (holder.life, holder.stream) == by {
+        if (holder.generation, holder.stream) == by {
             holder.renewing = false;
         }
     }
@@ -315,7 +339,7 @@ impl World {
         let member = serving[self.rng.random_range(0..serving.len())];
         let holder = &mut self.holders[at];
         (holder.member, holder.stream, holder.renewing) = (member, holder.stream + 1, false);
-        holder.pulse.open(now_ms);
+        holder.heartbeat.open(now_ms);
         self.renew_session(at);
     }
 
@@ -326,8 +350,8 @@ impl World {
         // Discard the old stream's pending responses.
         (holder.stream, holder.renewing) = (stream + 1, false);
         if let (Some(_), Some(lease)) = (holder.hold.take(), holder.session) {
-            let (life, delay) = (self.machines[member].life, self.stream_us());
-            self.schedule.after(delay, Task::StreamBroke { member, life, lease, stream });
+            let (generation, delay) = (self.machines[member].boot, self.stream_us());
+            self.schedule.after(delay, Task::StreamBroke { member, generation, lease, stream });
         }
     }
 
@@ -335,19 +359,19 @@ impl World {
         if !self.serving().contains(&member) {
             return;
         }
-        let (left_ms, called) = (terms().left_when_broken_ms(), self.clocks());
+        let (remaining_ms, called) = (terms().remaining_after_break_ms(), self.clocks());
         self.counts.streams_broken += 1;
-        self.note(format_args!("m{} reports that stream {stream} of lease {lease} broke", member + 1));
-        self.see(&Seen::Hastened { lease, left_ms, called: called.clone() });
-        let wish = LeaseWish::Hasten { stream, left_ms };
-        self.submit(Pending { by: Asker::Nobody, member, asked: Asked::Lease { lease, wish, called } });
+        self.trace(format_args!("m{} reports that stream {stream} of lease {lease} broke", member + 1));
+        self.observe(&Observation::Shortened { lease, remaining_ms, called: called.clone() });
+        let op = LeaseOp::Shorten { stream, remaining_ms };
+        self.submit(Pending { by: Requester::Nobody, member, query: ClientRequest::Lease { lease, op, called } });
     }
 
     /// Simulates a client that crashes or abandons its session.
     fn abandon(&mut self, at: usize) {
         self.break_stream(at);
         let holder = &mut self.holders[at];
-        *holder = Holder { life: holder.life + 1, owed: holder.owed, ..Holder::new() };
+        *holder = Holder { generation: holder.generation + 1, required: holder.required, ..Holder::new() };
     }
 
     pub(super) fn abandon_session(&mut self, session: i64) {
@@ -357,12 +381,12 @@ impl World {
     }
 
     /// Drops the streams of a crashed member.
-    pub(super) fn cut_holders(&mut self, member: usize) {
+    pub(super) fn disconnect_holders(&mut self, member: usize) {
         self.released.retain(|(by, ..)| *by != member);
         self.holders.iter_mut().filter(|holder| holder.member == member).for_each(|holder| holder.hold = None);
     }
 
-    fn take_turns(&mut self, at: usize) {
+    fn run_steps(&mut self, at: usize) {
         let (now_us, holder) = (self.schedule.now_us(), &self.holders[at]);
         let (lock, key) = (holder.lock, holder.key());
         if holder.busy {
@@ -374,19 +398,19 @@ impl World {
                 self.holders[at].lock = Lock::Enters;
                 self.write_as_holder(at, enter);
             }
-            Lock::Waits(token) => match self.turn_of(at, token) {
-                Some((Turn::Now, revision, early)) => {
+            Lock::Waits(token) => match self.wait_outcome(at, token) {
+                Some((WaitOutcome::Now, revision, early)) => {
                     self.counts.locks_early += u64::from(early);
-                    self.see(&Seen::Turned { key: key.clone(), token, revision });
+                    self.observe(&Observation::Acquired { key: key.clone(), token, revision });
                     let until_us = now_us + self.rng.random_range(0..1_000_000);
                     self.holders[at].lock = Lock::Held { token, until_us };
-                    self.holders[at].owed = 0;
+                    self.holders[at].required = 0;
                     self.counts.locks_held += 1;
-                    self.judge_holders();
+                    self.check_holders();
                     self.write_as_holder(at, write_fenced(&key, token));
                 }
-                Some((Turn::Never, ..)) => self.abandon(at),
-                Some((Turn::NotYet, ..)) | None => {}
+                Some((WaitOutcome::Never, ..)) => self.abandon(at),
+                Some((WaitOutcome::NotYet, ..)) | None => {}
             },
             Lock::Held { until_us, .. } if now_us < until_us => {}
             // All its writes were acknowledged.
@@ -394,16 +418,16 @@ impl World {
                 let member = self.holders[at].member;
                 if self.serving().contains(&member) {
                     self.released.insert((member, token, key.clone()));
-                    self.see(&Seen::Released(token));
+                    self.observe(&Observation::Released(token));
                 }
-                let left = ReleaseRequest { key, token: token.0, answered: true };
+                let release = ReleaseRequest { key, token: token.0, answered: true };
                 let holder = &mut self.holders[at];
                 let write = if self.rng.random() {
                     holder.lock = Lock::Nothing;
-                    Kind::Txn(leave(&left))
+                    Kind::Txn(leave(&release))
                 } else {
-                    (holder.lock, holder.place) = (Lock::Enters, holder.place + 1);
-                    holder.enter(&[left])
+                    (holder.lock, holder.waiter_id) = (Lock::Enters, holder.waiter_id + 1);
+                    holder.enter(&[release])
                 };
                 self.write_as_holder(at, write);
             }
@@ -411,28 +435,28 @@ impl World {
     }
 
     /// Returns the member's decision for this waiter, its revision, and whether earlier waiter keys remain.
-    fn turn_of(&self, at: usize, token: Revision) -> Option<(Turn, Revision, bool)> {
+    fn wait_outcome(&self, at: usize, token: Revision) -> Option<(WaitOutcome, Revision, bool)> {
         let holder = &self.holders[at];
         let running = self.machines[holder.member].member.as_ref()?;
         let view = running.state().published().load_full();
-        let keys =
-            super::oracle::collect(&view.view, view.position, line(), Revision(0)).expect("the current revision");
+        let keys = super::oracle::collect(&view.view, view.position, queue_range(), Revision(0))
+            .expect("the current revision");
         let early = keys.iter().any(|kv| kv.create_revision < token.0);
-        let mut turns = Turns::default();
-        turns.read(keys.into_iter().map(|kv| (kv.key, Revision(kv.create_revision))), view.position.revision);
+        let mut waiters = Waiters::default();
+        waiters.read(keys.into_iter().map(|kv| (kv.key, Revision(kv.create_revision))), view.position.revision);
         for (_, created, key) in self.released.iter().filter(|(member, ..)| *member == holder.member) {
-            assert!(turns.release(key, *created).is_empty(), "there are no waiters yet");
+            assert!(waiters.release(key, *created).is_empty(), "there are no waiters yet");
         }
-        let (_, told) = turns.wait((holder.key(), token), Rule::Holders(1), Patience::WhileThere, ());
-        told.first().map(|((), turn)| (*turn, view.position.revision, early))
+        let (_, reported) = waiters.wait((holder.key(), token), Rule::Holders(1), WaitMode::WhileKeyExists, ());
+        reported.first().map(|((), outcome)| (*outcome, view.position.revision, early))
     }
 
     /// Reports to the checker which clients believe that they hold the lock.
-    fn judge_holders(&mut self) {
+    fn check_holders(&mut self) {
         let now_ms = self.true_ms();
-        let believers: Vec<_> = self.holders.iter().filter_map(|holder| holder.believes(now_ms)).collect();
+        let believers: Vec<_> = self.holders.iter().filter_map(|holder| holder.believed_token(now_ms)).collect();
         if !believers.is_empty() {
-            self.see(&Seen::Held(believers));
+            self.observe(&Observation::Held(believers));
         }
     }
 }

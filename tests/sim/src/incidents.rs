@@ -5,18 +5,18 @@ use conclave_state::members::{self, Member};
 use conclave_storage::types::MemberId;
 use rand::RngExt;
 
-use super::{nemesis::Trouble, oracle, schedule::Task, world::World};
+use super::{nemesis::ActiveFault, oracle, schedule::Task, world::World};
 
 impl World {
     /// The member applies nothing for a while, and usually restarts meanwhile. The next process is stalled too, as
     /// by a slow replay.
-    pub(super) fn stall_apply(&mut self, place: usize) {
+    pub(super) fn stall_apply(&mut self, index: usize) {
         let stall_us = self.rng.random_range(500_000..15_000_000);
         self.counts.apply_stalls += 1;
-        self.note(format_args!("m{} applies nothing for {} ms", place + 1, stall_us / 1_000));
-        self.machines[place].apply_stalled_until_us = self.schedule.now_us() + stall_us;
+        self.trace(format_args!("m{} applies nothing for {} ms", index + 1, stall_us / 1_000));
+        self.machines[index].apply_stalled_until_us = self.schedule.now_us() + stall_us;
         if self.rng.random_ratio(2, 3) {
-            self.schedule.after(self.rng.random_range(0..stall_us), Task::Crash(place));
+            self.schedule.after(self.rng.random_range(0..stall_us), Task::Crash(index));
         }
     }
 
@@ -25,29 +25,29 @@ impl World {
         if self.has_full_disk() {
             return;
         }
-        let place = (self.seed % self.first.len() as u64) as usize;
+        let index = (self.seed % self.first.len() as u64) as usize;
         let (number, full_us) = (self.number(), self.rng.random_range(500_000..10_000_000));
         self.counts.full_disks += 1;
-        self.note(format_args!("the disk of m{} is full for {} ms", place + 1, full_us / 1_000));
-        self.machines[place].disk.set_full(true);
-        self.troubles.insert(number, Trouble::FullDisk(place));
-        self.schedule.after(full_us, Task::Relief(number));
+        self.trace(format_args!("the disk of m{} is full for {} ms", index + 1, full_us / 1_000));
+        self.machines[index].disk.set_full(true);
+        self.active_faults.insert(number, ActiveFault::FullDisk(index));
+        self.schedule.after(full_us, Task::ClearFault(number));
     }
 
     pub(super) fn has_full_disk(&self) -> bool {
-        self.troubles.values().any(|trouble| matches!(trouble, Trouble::FullDisk(_)))
+        self.active_faults.values().any(|fault| matches!(fault, ActiveFault::FullDisk(_)))
     }
 
     /// An operator restarts a member with `--force-new-cluster`. The server's check must reject this if the member
     /// knows the current voters and can reach a quorum of them.
     ///
-    /// Only the check is simulated, because the judge follows a single cluster. The member then restarts without the flag.
-    pub(super) fn force_recovery(&mut self, place: usize) {
-        let (id, table) = (self.machines[place].id, self.judge.truth().table());
-        let Some(state) = self.machines[place].member.as_ref().map(|member| member.state()) else { return };
+    /// Only the check is simulated, because the checker follows a single cluster. The member then restarts without the flag.
+    pub(super) fn force_recovery(&mut self, index: usize) {
+        let (id, table) = (self.machines[index].id, self.checker.committed().table());
+        let Some(state) = self.machines[index].member.as_ref().map(|member| member.state()) else { return };
         let survives = |other: MemberId| {
             let is_cut = self.network.cuts((id, other)) || self.network.cuts((other, id));
-            other != id && !is_cut && self.machines[Self::place(other)].is_up()
+            other != id && !is_cut && self.machines[Self::index_of(other)].is_up()
         };
         let probe = |member: &Member| {
             let listening = survives(member.id).then(|| PeerState::Listening(member.peer_urls[0].clone()));
@@ -62,6 +62,6 @@ impl World {
             assert!(is_rejected, "seed {}: m{id} may create a new cluster beside a live quorum", self.seed);
             self.counts.forced_recoveries_rejected += 1;
         }
-        self.crash(place, "is stopped for a forced recovery");
+        self.crash(index, "is stopped for a forced recovery");
     }
 }

@@ -8,7 +8,7 @@
 //! always member `n`. A removed member keeps its machine for a while, so that it can be started by mistake.
 //!
 //! # Checks
-//! Every event is reported as a [`observation::Seen`]. The [`invariants`] check it against the committed history: the entries that
+//! Every event is reported as a [`observation::Observation`]. The [`invariants`] check it against the committed history: the entries that
 //! any member has applied, their effects according to an independent [`model`] (with [`table`] for members and [`permissions`]
 //! for users), and their effects on a state machine that never crashes (`oracle`).
 //!

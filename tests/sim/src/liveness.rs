@@ -18,74 +18,76 @@ use super::{
     clients::Pending,
     holders::Holder,
     machine::Machine,
-    observation::{PastRead, Seen},
-    oracle::{ORACLE, collect, contents, everything},
+    observation::{Observation, PastRead},
+    oracle::{ORACLE, all_keys, collect, contents},
     schedule::Task,
     world::World,
 };
 
 /// Virtual time for a healed cluster to settle. Covers the client timeout (7 s), elections, and a 2 s lease restarted
 /// by a new leader, with slow disks and clocks.
-const REST_US: u64 = 60_000_000;
+const SETTLE_US: u64 = 60_000_000;
 /// Deadline for leases to expire: a full 2 s TTL or the 3 s retry of a lost expiry, on the slowest clock, plus 1 s.
 const LATE_US: u64 = 3_000_000 * 5 / 4 + 1_000_000;
 /// Requests of each client that must be answered: a write and a read.
-const OWED: u32 = 2;
+const REQUIRED_RESPONSES: u32 = 2;
 
 impl World {
     pub(super) fn heal(&mut self) {
-        self.note(format_args!("heal"));
+        self.trace(format_args!("heal"));
         self.healing = true;
         self.options = self.options.healed();
-        let troubles: Vec<_> = self.troubles.keys().copied().collect();
-        troubles.into_iter().for_each(|trouble| self.relieve(trouble));
-        for place in 0..self.machines.len() {
-            let machine = &mut self.machines[place];
+        let faults: Vec<_> = self.active_faults.keys().copied().collect();
+        faults.into_iter().for_each(|fault| self.clear_fault(fault));
+        for index in 0..self.machines.len() {
+            let machine = &mut self.machines[index];
             machine.disk.forget_plan();
             machine.slow_until_us = 0;
             machine.apply_stalled_until_us = 0;
             machine.paused_until_us = 0;
-            machine.place.scarce_until_us = 0;
-            self.schedule.after(0, Task::Start(place));
+            machine.lifecycle.low_space_until_us = 0;
+            self.schedule.after(0, Task::Start(index));
         }
         if self.options.alarms {
             self.schedule.after(0, Task::Operate(0));
         }
         for client in 0..self.clients.len() {
-            self.clients[client].owed = OWED;
+            self.clients[client].required = REQUIRED_RESPONSES;
             let delay = self.rng.random_range(0..1_000_000);
             self.schedule.after(delay, Task::Client(client));
         }
-        self.holders.iter_mut().for_each(Holder::owe);
-        let end_us = self.schedule.now_us() + REST_US;
+        self.holders.iter_mut().for_each(Holder::require_progress);
+        let end_us = self.schedule.now_us() + SETTLE_US;
         let mut calm = None;
         while !self.is_quiet() {
             let now_us = self.schedule.now_us();
-            assert!(now_us < end_us, "seed {}: R12 (liveness) is broken: {}", self.seed, self.unrest());
-            calm = self.led_by().map(|leader| calm.filter(|(before, _)| *before == leader).unwrap_or((leader, now_us)));
+            assert!(now_us < end_us, "seed {}: R12 (liveness) is broken: {}", self.seed, self.describe_unsettled());
+            calm = self
+                .agreed_leader()
+                .map(|leader| calm.filter(|(before, _)| *before == leader).unwrap_or((leader, now_us)));
             let late = calm.is_some_and(|(_, since_us)| now_us > since_us + LATE_US) && self.leases() > 0;
             assert!(!late, "seed {}: L3 (never late) is broken: {} leases should have ended", self.seed, self.leases());
             let task = self.schedule.next().expect("clock ticks never end");
-            self.carry_out(task);
+            self.execute(task);
         }
         self.settle();
     }
 
     fn is_quiet(&self) -> bool {
-        let truth = self.judge.truth();
-        let (applied, table) = (truth.applied(), truth.table());
-        let there = self.voters_there();
+        let committed = self.checker.committed();
+        let (applied, table) = (committed.applied(), committed.table());
+        let existing = self.available_voters();
         // A member that was never added keeps trying to join. A removed member must have learned of its removal.
-        self.pending().all(Pending::is_of_newcomer)
-            && truth.last().is_none_or(|last| last.alarms.is_empty())
+        self.pending().all(Pending::is_join)
+            && committed.last().is_none_or(|last| last.alarms.is_empty())
             && table.config.outgoing.is_empty()
-            && !self.machines.iter().any(|machine| table.removed.contains(&machine.id) && machine.can_learn(&there))
+            && !self.machines.iter().any(|machine| table.removed.contains(&machine.id) && machine.can_learn(&existing))
             && self.clients.iter().all(super::clients::Client::is_done)
             && self.holders.iter().all(Holder::is_done)
             && self.tenants.are_done()
             && self.members().all(|machine| {
                 machine.member.as_ref().is_some_and(|member| {
-                    member.standing.leader.is_some()
+                    member.raft_status.leader.is_some()
                         && member.serves()
                         && member.node.queued().log == 0
                         && member.node.queued().apply == 0
@@ -96,18 +98,18 @@ impl World {
             && self.watchers.iter().all(|watcher| {
                 watcher.member.is_some()
                     && watcher.next > Revision(0)
-                    && self.judge.truth().owed(&watcher.wish, watcher.next).next().is_none()
+                    && self.checker.committed().expected_events(&watcher.options, watcher.next).next().is_none()
             })
     }
 
     /// Returns the leader that all members follow, once all clients are done.
-    fn led_by(&self) -> Option<MemberId> {
+    fn agreed_leader(&self) -> Option<MemberId> {
         if !self.clients.iter().all(super::clients::Client::is_done) || !self.holders.iter().all(Holder::is_done) {
             return None;
         }
-        let mut leaders = self.members().map(|machine| machine.member.as_ref()?.standing.leader);
+        let mut leaders = self.members().map(|machine| machine.member.as_ref()?.raft_status.leader);
         let first = leaders.next()??;
-        let tells_time = self.machines[Self::place(first)].clock_runs(self.schedule.now_us());
+        let tells_time = self.machines[Self::index_of(first)].clock_runs(self.schedule.now_us());
         (tells_time && leaders.all(|leader| leader == Some(first))).then_some(first)
     }
 
@@ -122,26 +124,27 @@ impl World {
 
     /// The machines that belong to the cluster and can take part.
     fn members(&self) -> impl Iterator<Item = &Machine> {
-        let table = self.judge.truth().table();
+        let table = self.checker.committed().table();
         self.machines.iter().filter(move |machine| !machine.is_out() && table.members.contains_key(&machine.id))
     }
 
     /// Returns the voters that can take part.
-    pub(super) fn voters_there(&self) -> BTreeSet<MemberId> {
-        let voters = &self.judge.truth().table().config.voters;
+    pub(super) fn available_voters(&self) -> BTreeSet<MemberId> {
+        let voters = &self.checker.committed().table().config.voters;
         self.members().map(|machine| machine.id).filter(|member| voters.contains(member)).collect()
     }
 
-    fn unrest(&self) -> String {
+    fn describe_unsettled(&self) -> String {
         let behind = self.watchers.iter().filter(|watcher| {
-            self.judge.truth().owed(&watcher.wish, watcher.next).next().is_some() || watcher.member.is_none()
+            self.checker.committed().expected_events(&watcher.options, watcher.next).next().is_some()
+                || watcher.member.is_none()
         });
         format!("not settled: {} requests pending, {} watchers behind", self.requests.len(), behind.count())
     }
 
     /// Checks that all stores are equal, including uncompacted history.
     fn settle(&mut self) {
-        self.note(format_args!("settled"));
+        self.trace(format_args!("settled"));
         let hashed = |state: &conclave_state::state::State| {
             mvcc::hash_published(&state.published(), Revision(0)).expect("the current revision").0
         };
@@ -151,19 +154,19 @@ impl World {
             all.push((machine.id, contents(machine.id, state), hashed(state)));
         }
         for (member, contents, hash) in all {
-            self.see(&Seen::Restored(contents.clone()));
-            self.see(&Seen::Settled(contents));
+            self.observe(&Observation::Restored(contents.clone()));
+            self.observe(&Observation::Settled(contents));
             let mvcc::HashKv { hash, compacted, revision } = hash;
-            self.see(&Seen::Hashed { member, revision, compacted, hash });
+            self.observe(&Observation::Hashed { member, revision, compacted, hash });
         }
-        let members: Vec<_> = self.members().map(|machine| Self::place(machine.id)).collect();
-        for place in members {
-            let view = self.machines[place].member.as_ref().expect("the member is not running").state().read_view();
+        let members: Vec<_> = self.members().map(|machine| Self::index_of(machine.id)).collect();
+        for index in members {
+            let view = self.machines[index].member.as_ref().expect("the member is not running").state().read_view();
             let compacted = view.position.compacted;
             for revision in compacted.max(Revision::FIRST).0..=view.position.revision.0 {
                 let revision = Revision(revision);
-                let found = collect(&view.view, view.position, everything(), revision);
-                self.see(&Seen::Past(PastRead { range: everything(), revision, compacted, found }));
+                let found = collect(&view.view, view.position, all_keys(), revision);
+                self.observe(&Observation::Past(PastRead { range: all_keys(), revision, compacted, found }));
             }
         }
     }

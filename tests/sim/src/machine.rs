@@ -3,7 +3,7 @@
 use std::{cell::Cell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 
 use conclave_node::{
-    datadir::noted_members,
+    datadir::saved_members,
     startup::{Opening, Prepared, recovery::RecoveryLoop},
 };
 use conclave_replica::{
@@ -20,9 +20,9 @@ use conclave_storage::{
 };
 
 use super::{
-    disk::{SimDisk, SimFolder},
-    member::{ARCHIVES, FOLDER, Member, SEGMENT_BYTES},
-    peers::Doors,
+    disk::{SimDir, SimDisk},
+    member::{DIR, Member, SEGMENT_BYTES, SNAPSHOTS},
+    peers::PeerLinks,
     probe::Probe,
     schedule::Thread,
     snapshots::LastChunk,
@@ -31,24 +31,24 @@ use super::{
 
 /// A machine's origin and lifecycle state.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Place {
+pub(super) struct Lifecycle {
     /// Added to a running cluster, so an empty data directory must request its ID.
-    pub(super) newcomer: bool,
+    pub(super) is_new_member: bool,
     /// The URLs that it listens on. The member table may differ.
     pub(super) listens: Vec<String>,
     /// Has learned of its removal and is about to exit.
     pub(super) leaves: bool,
     /// Exited after removal. Only an operator's mistake restarts it.
-    pub(super) left: bool,
+    pub(super) exited: bool,
     /// Decommissioned by the operator.
     pub(super) retired: bool,
     /// Disk space is low until this time.
-    pub(super) scarce_until_us: u64,
+    pub(super) low_space_until_us: u64,
 }
 
 pub(super) struct Machine {
     pub(super) id: MemberId,
-    pub(super) place: Place,
+    pub(super) lifecycle: Lifecycle,
     cluster: ClusterId,
     pub(super) disk: SimDisk,
     pub(super) engine: MemoryEngine,
@@ -59,15 +59,15 @@ pub(super) struct Machine {
     /// Of the current or the last process.
     pub(super) probe: Arc<Probe>,
     /// Boot counter, used to discard events for a dead process.
-    pub(super) life: u64,
+    pub(super) boot: u64,
     /// The process waits for the cluster to confirm its ID.
     pub(super) joining: Option<Opening<SimVolume>>,
     /// The process is waiting to be admitted by its peers.
     pub(super) prepared: Option<Prepared<SimVolume>>,
-    pub(super) recovery: Option<RecoveryLoop<SimFolder>>,
+    pub(super) recovery: Option<RecoveryLoop<SimDir>>,
     pub(super) member: Option<Member>,
     /// Present while a process runs.
-    pub(super) doors: Option<Doors>,
+    pub(super) peer_links: Option<PeerLinks>,
     pub(super) scheduled: [bool; Thread::COUNT],
     /// Its clock's rate in thousandths.
     rate: u64,
@@ -81,13 +81,13 @@ pub(super) struct Machine {
     /// When its process began to listen for peers: in virtual time, and by its own clock.
     pub(super) listening_since_us: (u64, u64),
     /// Refuses to start, for example because its log is corrupt.
-    pub(super) refuses: bool,
+    pub(super) disk_failing: bool,
     /// Its disk was exchanged for an empty one.
     pub(super) wiped: bool,
     /// The disk before it was corrupted or wiped. Earlier acknowledgements are checked against it.
     pub(super) before_loss: Option<Before>,
     /// Number of corruptions. After too many, the member does not recover.
-    pub(super) rots: usize,
+    pub(super) corruptions: usize,
     pub(super) last_chunk: Option<LastChunk>,
     /// The highest index that it ever applied: its log matches every leader's up to there.
     pub(super) applied_to: LogIndex,
@@ -105,7 +105,7 @@ impl Machine {
     pub(super) fn new(id: MemberId, cluster: ClusterId, engine: MemoryEngine, rate: u64) -> Self {
         Self {
             id,
-            place: Place { listens: vec![format!("http://m{id}:2380")], ..Place::default() },
+            lifecycle: Lifecycle { listens: vec![format!("http://m{id}:2380")], ..Lifecycle::default() },
             cluster,
             disk: SimDisk::new(),
             engine,
@@ -113,12 +113,12 @@ impl Machine {
             initialised: false,
             store_health: Rc::default(),
             probe: Arc::new(Probe::new(0)),
-            life: 0,
+            boot: 0,
             joining: None,
             prepared: None,
             recovery: None,
             member: None,
-            doors: None,
+            peer_links: None,
             scheduled: [false; Thread::COUNT],
             rate,
             clock_from_us: (0, 0),
@@ -127,10 +127,10 @@ impl Machine {
             slow_until_us: 0,
             apply_stalled_until_us: 0,
             listening_since_us: (0, 0),
-            refuses: false,
+            disk_failing: false,
             wiped: false,
             before_loss: None,
-            rots: 0,
+            corruptions: 0,
             last_chunk: None,
             applied_to: LogIndex(0),
         }
@@ -144,7 +144,7 @@ impl Machine {
     pub(super) fn knows_a_peer(&self) -> bool {
         let mut known = members::all(&Engine::from(self.engine.clone()).view());
         if known.is_empty() {
-            known = noted_members(&self.disk.folder(ROOT), self.cluster).unwrap_or_default();
+            known = saved_members(&self.disk.dir(ROOT), self.cluster).unwrap_or_default();
         }
         known.iter().any(|member| member.id != self.id)
     }
@@ -155,20 +155,20 @@ impl Machine {
 
     /// It will not take part any more.
     pub(super) fn is_out(&self) -> bool {
-        self.refuses || self.wiped || self.is_gone()
+        self.disk_failing || self.wiped || self.has_left()
     }
 
     /// Returns whether the machine has left the cluster.
-    pub(super) fn is_gone(&self) -> bool {
-        self.place.left || self.place.retired
+    pub(super) fn has_left(&self) -> bool {
+        self.lifecycle.exited || self.lifecycle.retired
     }
 
     /// Ends the process. Returns whether Raft was running.
     pub(super) fn stop(&mut self) -> bool {
         (self.joining, self.prepared, self.recovery) = (None, None, None);
-        self.place.leaves = false;
-        self.doors = None;
-        self.life += 1;
+        self.lifecycle.leaves = false;
+        self.peer_links = None;
+        self.boot += 1;
         self.member.take().is_some()
     }
 
@@ -198,10 +198,10 @@ impl Machine {
     }
 
     /// Returns whether a log was quarantined for every corruption.
-    pub(super) fn has_begun_anew(&self) -> bool {
-        let files = self.disk.files(FOLDER);
+    pub(super) fn has_reset_log(&self) -> bool {
+        let files = self.disk.files(DIR);
         let epochs = files.keys().filter_map(|name| name.split_once(".aside-").map(|(_, epoch)| epoch));
-        epochs.collect::<BTreeSet<_>>().len() == self.rots && !self.wiped
+        epochs.collect::<BTreeSet<_>>().len() == self.corruptions && !self.wiped
     }
 
     /// Returns whether the entry would survive losing all unsynced data, in the log or, if truncated, in the store. For
@@ -215,10 +215,10 @@ impl Machine {
         disk.set_full(false);
         disk.power_off(&mut |_| 0);
         let options = LogOptions { log_id, segment_bytes: SEGMENT_BYTES, must_exist: self.initialised };
-        let Ok((log, recovered)) = LogStore::open(disk.folder(FOLDER), options) else { return false };
+        let Ok((log, recovered)) = LogStore::open(disk.dir(DIR), options) else { return false };
         if index <= recovered.base.0 {
             // The entry is in the store, or in an accepted snapshot that awaits installation.
-            let staging = Staging::open(disk.folder(ARCHIVES), self.cluster);
+            let staging = Staging::open(disk.dir(SNAPSHOTS), self.cluster);
             let staged = staging.ok().and_then(|staging| staging.staged().map(|meta| meta.index));
             return State::persisted(&engine.clone().into()).0 >= index || staged >= Some(index);
         }

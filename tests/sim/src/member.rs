@@ -12,17 +12,17 @@ use conclave_node::{
 };
 use conclave_replica::{
     log::{EntryKind, LogEntry},
-    raft::core::Standing,
+    raft::core::RaftStatus,
 };
 use conclave_state::state::State;
 
 use super::{
-    disk::SimFolder,
+    disk::SimDir,
     observation::{Slot, digest},
 };
 
-pub(super) const FOLDER: &str = "log";
-pub(super) const ARCHIVES: &str = "archive";
+pub(super) const DIR: &str = "log";
+pub(super) const SNAPSHOTS: &str = "archive";
 /// Small enough that a short run fills several segments and deletes some.
 pub(super) const SEGMENT_BYTES: u64 = 32 << 10;
 /// The ID of the handle's dispatch task. Request IDs start at 1.
@@ -30,10 +30,10 @@ const DISPATCH: u64 = 0;
 
 /// A member between a start and a crash.
 pub(super) struct Member {
-    pub(super) node: Stepped<SimFolder>,
+    pub(super) node: Stepped<SimDir>,
     pub(super) handle: Handle,
-    /// Raft's status as the judge last saw it.
-    pub(super) standing: Standing,
+    /// Raft's status as the checker last saw it.
+    pub(super) raft_status: RaftStatus,
     /// The virtual time of the next scheduled Raft timer.
     pub(super) timer_us: Option<u64>,
     dispatch: Pin<Box<dyn Future<Output = ()>>>,
@@ -54,12 +54,12 @@ impl Wake for TaskWaker {
 }
 
 impl Member {
-    pub(super) fn new(replica: Replica<SimFolder>) -> Self {
+    pub(super) fn new(replica: Replica<SimDir>) -> Self {
         let node = Stepped::new(replica);
         let (handle, dispatch) = node.handle().expect("this is the first handle");
         let (wakes, woken) = mpsc::channel();
         let dispatch = Box::pin(dispatch);
-        let member = Self { node, handle, standing: Standing::default(), timer_us: None, dispatch, wakes, woken };
+        let member = Self { node, handle, raft_status: RaftStatus::default(), timer_us: None, dispatch, wakes, woken };
         member.waker(DISPATCH).wake();
         member
     }

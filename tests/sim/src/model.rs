@@ -21,10 +21,10 @@ use conclave_state::{
 };
 use conclave_storage::types::{LeaseId, Revision, Sub};
 
-use super::{observation::Slot, permissions::Rights, table::Table};
+use super::{observation::Slot, permissions::AuthModel, table::Table};
 
 /// Leases live at least a second.
-const LEAST_TTL_MS: i64 = 1_000;
+const MIN_TTL_MS: i64 = 1_000;
 
 /// A command's expected outcome.
 #[derive(Clone, Debug, PartialEq)]
@@ -33,7 +33,7 @@ pub struct Expected {
     pub changes: Vec<Change>,
     pub revision: Revision,
     /// Whether the request (or its first execution, if repeated) created `revision`.
-    pub made: bool,
+    pub created_revision: bool,
     /// It was applied before, under the same idempotency key.
     pub repeated: bool,
 }
@@ -47,11 +47,11 @@ pub struct Model {
     /// Every version of each key; `None` is a deletion.
     past: BTreeMap<Bytes, Vec<(i64, Option<KeyValue>)>>,
     leases: BTreeMap<i64, Grant>,
-    answered: BTreeMap<Bytes, Expected>,
+    responses: BTreeMap<Bytes, Expected>,
     /// Type and member.
     alarms: BTreeSet<(i32, u64)>,
     table: Arc<Table>,
-    rights: Arc<Rights>,
+    auth: Arc<AuthModel>,
     /// The current command's changes.
     changes: Vec<Change>,
 }
@@ -72,16 +72,16 @@ impl Model {
         self.leases.iter().map(|(id, grant)| (LeaseId(*id), *grant)).collect()
     }
 
-    pub(super) fn found(&mut self, founders: &[Member]) {
-        self.table = Arc::new(Table::of(founders));
+    pub(super) fn found(&mut self, initial_members: &[Member]) {
+        self.table = Arc::new(Table::of(initial_members));
     }
 
     pub(super) fn table(&self) -> Arc<Table> {
         Arc::clone(&self.table)
     }
 
-    pub(super) fn rights(&self) -> Arc<Rights> {
-        Arc::clone(&self.rights)
+    pub(super) fn auth_model(&self) -> Arc<AuthModel> {
+        Arc::clone(&self.auth)
     }
 
     pub(super) fn alarms(&self) -> BTreeSet<(i32, u64)> {
@@ -97,7 +97,7 @@ impl Model {
     #[must_use]
     pub fn read(&self, range: &KeyRange, revision: Revision) -> Vec<KeyValue> {
         let at = |versions: &Vec<(i64, Option<KeyValue>)>| {
-            versions.iter().rev().find(|(made, _)| *made <= revision.0).and_then(|(_, kv)| kv.clone())
+            versions.iter().rev().find(|(created, _)| *created <= revision.0).and_then(|(_, kv)| kv.clone())
         };
         self.past.iter().filter(|(key, _)| range.contains(key)).filter_map(|(_, versions)| at(versions)).collect()
     }
@@ -108,37 +108,38 @@ impl Model {
         let command = entry.command.as_ref().and_then(|command| command.kind.as_ref()).expect("an entry has a command");
         let key = header.idempotency_key;
         let on_lease = |id| self.matching(|kv| kv.lease == id).into_iter().map(|kv| kv.key).collect();
-        if let Err(error) = self.rights.judge(header.caller.as_ref(), command, on_lease) {
-            return self.refused(error);
+        if let Err(error) = self.auth.authorize(header.caller.as_ref(), command, on_lease) {
+            return self.rejected(error);
         }
         if !key.is_empty()
-            && let Some(first) = self.answered.get(&key)
+            && let Some(first) = self.responses.get(&key)
         {
-            return Expected { reply: retold(first), changes: Vec::new(), repeated: true, ..first.clone() };
+            return Expected { reply: repeated_reply(first), changes: Vec::new(), repeated: true, ..first.clone() };
         }
         self.changes.clear();
-        if let Err(error) = self.refuse(command) {
-            return self.refused(error);
+        if let Err(error) = self.check_alarms(command) {
+            return self.rejected(error);
         }
         let reply = self.execute(command, slot, header.proposer_term == slot.term.0);
         let changes = std::mem::take(&mut self.changes);
-        let made = !changes.is_empty();
-        self.revision += i64::from(made);
-        let expected = Expected { reply, changes, revision: Revision(self.revision), made, repeated: false };
+        let created_revision = !changes.is_empty();
+        self.revision += i64::from(created_revision);
+        let expected =
+            Expected { reply, changes, revision: Revision(self.revision), created_revision, repeated: false };
         if !key.is_empty() {
-            self.answered.insert(key, expected.clone());
+            self.responses.insert(key, expected.clone());
         }
         expected
     }
 
-    fn refused(&self, error: Error) -> Expected {
+    fn rejected(&self, error: Error) -> Expected {
         let (reply, revision) = (Err(error), Revision(self.revision));
-        Expected { reply, changes: Vec::new(), revision, made: false, repeated: false }
+        Expected { reply, changes: Vec::new(), revision, created_revision: false, repeated: false }
     }
 
     /// Rejects commands that an active alarm forbids: 1 is NOSPACE, 2 is CORRUPT.
-    fn refuse(&self, command: &Kind) -> Result<(), Error> {
-        let stands = |wanted| self.alarms.iter().any(|(kind, _)| *kind == wanted);
+    fn check_alarms(&self, command: &Kind) -> Result<(), Error> {
+        let is_active = |wanted| self.alarms.iter().any(|(kind, _)| *kind == wanted);
         let (changes, adds) = match command {
             Kind::Put(_) | Kind::PutNumbered(_) | Kind::LeaseGrant(_) => (true, true),
             Kind::Txn(txn) => (true, may_put(txn)),
@@ -146,8 +147,8 @@ impl Model {
             _ => (false, false),
         };
         match () {
-            () if changes && stands(2) => Err(Error::Corrupt),
-            () if adds && stands(1) => Err(Error::NoSpace),
+            () if changes && is_active(2) => Err(Error::Corrupt),
+            () if adds && is_active(1) => Err(Error::NoSpace),
             () => Ok(()),
         }
     }
@@ -188,7 +189,7 @@ impl Model {
             }
             Kind::LeaseGrant(grant) if self.leases.contains_key(&grant.id) => Err(Error::LeaseExist),
             Kind::LeaseGrant(grant) => {
-                let ttl_ms = grant.ttl_ms.max(LEAST_TTL_MS);
+                let ttl_ms = grant.ttl_ms.max(MIN_TTL_MS);
                 self.leases.insert(grant.id, Grant { ttl_ms, index: slot.index });
                 let (header, ttl) = (self.header(), ttl_ms / 1_000);
                 Ok(Reply::LeaseGrant(pb::LeaseGrantResponse { header, id: grant.id, ttl, error: String::new() }))
@@ -221,7 +222,7 @@ impl Model {
             | Kind::UserRevokeRole(_)
             | Kind::RoleAdd(_)
             | Kind::RoleGrantPermission(_)
-            | Kind::RoleRevokePermission(_) => Arc::make_mut(&mut self.rights).change(command),
+            | Kind::RoleRevokePermission(_) => Arc::make_mut(&mut self.auth).change(command),
             Kind::Authenticate(_)
             | Kind::AuthDisable(_)
             | Kind::UserDelete(_)
@@ -233,9 +234,9 @@ impl Model {
 
     /// Expires leases, except those granted again under the same ID.
     fn expire(&mut self, expire: &entry::LeaseExpire) -> Vec<LeaseId> {
-        let stands =
+        let is_active =
             |end: &&entry::LeaseEnd| self.leases.get(&end.id).is_some_and(|grant| grant.index.0 == end.granted_index);
-        let ended: BTreeSet<_> = expire.leases.iter().filter(stands).map(|end| LeaseId(end.id)).collect();
+        let ended: BTreeSet<_> = expire.leases.iter().filter(is_active).map(|end| LeaseId(end.id)).collect();
         for id in &ended {
             self.leases.remove(&id.0);
             self.matching(|kv| kv.lease == id.0).into_iter().for_each(|kv| self.remove(kv));
@@ -265,18 +266,18 @@ impl Model {
     fn put(&mut self, put: &pb::PutRequest) -> pb::PutResponse {
         let before = self.now.get(&put.key).cloned();
         let old = before.clone().unwrap_or_default();
-        let made = self.revision + 1;
+        let created = self.revision + 1;
         let kv = KeyValue {
             key: put.key.clone(),
-            create_revision: if before.is_some() { old.create_revision } else { made },
-            mod_revision: made,
+            create_revision: if before.is_some() { old.create_revision } else { created },
+            mod_revision: created,
             version: old.version + 1,
             value: if put.ignore_value { old.value } else { put.value.clone() },
             lease: if put.ignore_lease { old.lease } else { put.lease },
         };
         self.now.insert(put.key.clone(), kv.clone());
-        self.past.entry(put.key.clone()).or_default().push((made, Some(kv.clone())));
-        self.note(ChangeKind::Put, kv, before.clone());
+        self.past.entry(put.key.clone()).or_default().push((created, Some(kv.clone())));
+        self.record(ChangeKind::Put, kv, before.clone());
         pb::PutResponse { header: self.header(), prev_kv: before.filter(|_| put.prev_kv) }
     }
 
@@ -294,14 +295,14 @@ impl Model {
     }
 
     fn remove(&mut self, before: KeyValue) {
-        let made = self.revision + 1;
+        let created = self.revision + 1;
         self.now.remove(&before.key);
-        self.past.entry(before.key.clone()).or_default().push((made, None));
-        let kv = KeyValue { key: before.key.clone(), mod_revision: made, ..KeyValue::default() };
-        self.note(ChangeKind::Delete, kv, Some(before));
+        self.past.entry(before.key.clone()).or_default().push((created, None));
+        let kv = KeyValue { key: before.key.clone(), mod_revision: created, ..KeyValue::default() };
+        self.record(ChangeKind::Delete, kv, Some(before));
     }
 
-    fn note(&mut self, kind: ChangeKind, kv: KeyValue, prev: Option<KeyValue>) {
+    fn record(&mut self, kind: ChangeKind, kv: KeyValue, prev: Option<KeyValue>) {
         let sub = Sub(u32::try_from(self.changes.len()).expect("few changes"));
         self.changes.push(Change { kind, sub, kv, prev });
     }
@@ -309,7 +310,7 @@ impl Model {
     fn txn(&mut self, txn: &pb::TxnRequest) -> Result<Reply, Error> {
         let mut chosen = VecDeque::new();
         self.choose(txn, &mut chosen)?;
-        let mut reply = self.carry_out(txn, &mut chosen);
+        let mut reply = self.execute_txn(txn, &mut chosen);
         reply.header = self.header();
         Ok(Reply::Txn(reply))
     }
@@ -332,14 +333,14 @@ impl Model {
         Ok(())
     }
 
-    fn carry_out(&mut self, txn: &pb::TxnRequest, chosen: &mut VecDeque<bool>) -> pb::TxnResponse {
+    fn execute_txn(&mut self, txn: &pb::TxnRequest, chosen: &mut VecDeque<bool>) -> pb::TxnResponse {
         let succeeded = chosen.pop_front().expect("each was chosen");
         let run = |op: &pb::RequestOp| {
             let response = match op.request.as_ref().expect("an operation") {
                 Request::RequestPut(put) => Response::ResponsePut(self.put(put)),
                 Request::RequestDeleteRange(delete) => Response::ResponseDeleteRange(self.delete(delete)),
                 Request::RequestRange(range) => Response::ResponseRange(self.range(range)),
-                Request::RequestTxn(nested) => Response::ResponseTxn(self.carry_out(nested, chosen)),
+                Request::RequestTxn(nested) => Response::ResponseTxn(self.execute_txn(nested, chosen)),
             };
             pb::ResponseOp { response: Some(response) }
         };
@@ -409,7 +410,7 @@ fn holds_for(kv: &KeyValue, compare: &pb::Compare) -> bool {
 }
 
 /// Returns the reply to a repeated request: the original without its key-values.
-fn retold(first: &Expected) -> Result<Reply, Error> {
+fn repeated_reply(first: &Expected) -> Result<Reply, Error> {
     match first.reply.clone()? {
         Reply::Put(put) => Ok(Reply::Put(pb::PutResponse { prev_kv: None, ..put })),
         _ => unimplemented!("simulated clients give keys to puts only"),

@@ -10,7 +10,7 @@ use rand_chacha::ChaCha8Rng;
 use super::{
     disk::Fault,
     machine::{Before, Machine},
-    member::FOLDER,
+    member::DIR,
     network::Link,
     schedule::Task,
     volume::StoreHealth,
@@ -21,7 +21,7 @@ use super::{
 const LAST_BATCH_US: u64 = 2_000_000;
 
 /// A fault that lasts until it is cleared.
-pub(super) enum Trouble {
+pub(super) enum ActiveFault {
     Cut(BTreeSet<Link>),
     FullDisk(usize),
     /// All members lose power during their next sync, and restart together.
@@ -31,9 +31,9 @@ pub(super) enum Trouble {
 /// Per-member outcomes of a cluster-wide power loss during a sync.
 #[derive(Default)]
 pub(super) struct LastBatch {
-    doomed: BTreeSet<usize>,
+    victims: BTreeSet<usize>,
     lost: BTreeSet<usize>,
-    kept_marks: bool,
+    keeps_watermarks: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -53,7 +53,7 @@ enum Kind {
     /// A member that was removed is started again.
     Return,
     /// Low disk space.
-    Scarce,
+    LowSpace,
     Clock,
     /// A restart with a binary of another feature level.
     Level,
@@ -63,17 +63,17 @@ enum Kind {
 }
 
 impl World {
-    pub(super) fn misfortune(&mut self) {
+    pub(super) fn inject_fault(&mut self) {
         if self.healing {
             return;
         }
         // Each fault has its own RNG stream, so omitting others does not change it (`shrink`).
-        self.misfortunes += 1;
+        self.faults_due += 1;
         let others = std::mem::replace(&mut self.rng, ChaCha8Rng::seed_from_u64(self.seed));
-        self.rng.set_stream(self.misfortunes);
-        let delay = self.calm_us();
-        self.schedule.after(delay, Task::Misfortune);
-        if self.only.as_ref().is_none_or(|only| only.contains(&self.misfortunes)) {
+        self.rng.set_stream(self.faults_due);
+        let delay = self.fault_interval_us();
+        self.schedule.after(delay, Task::Fault);
+        if self.only.as_ref().is_none_or(|only| only.contains(&self.faults_due)) {
             self.choose();
         }
         self.rng = others;
@@ -96,8 +96,8 @@ impl World {
             (Kind::Partial, options.partial && options.members > 2),
             (Kind::Transfer, options.transfers && several),
             (Kind::Return, options.changes),
-            (Kind::Scarce, options.alarms),
-            (Kind::Clock, options.drift && options.leaps),
+            (Kind::LowSpace, options.alarms),
+            (Kind::Clock, options.drift && options.clock_jumps),
             (Kind::Level, options.levels),
             (Kind::ApplyStall, options.apply_stalls),
             (Kind::FullDisk, options.full_disks),
@@ -106,84 +106,84 @@ impl World {
         let on: Vec<_> = kinds.into_iter().filter(|(_, on)| *on).map(|(kind, _)| kind).collect();
         if !on.is_empty() {
             let kind = on[self.rng.random_range(0..on.len())];
-            self.befall(kind);
+            self.inject(kind);
         }
     }
 
-    fn befall(&mut self, kind: Kind) {
-        let (member, number) = (self.victim(), self.misfortunes);
-        self.note(format_args!("misfortune {number}: {kind:?}"));
+    fn inject(&mut self, kind: Kind) {
+        let (member, number) = (self.victim(), self.faults_due);
+        self.trace(format_args!("misfortune {number}: {kind:?}"));
         match kind {
             Kind::ApplyStall => self.stall_apply(member),
             Kind::FullDisk => self.fill_disk(),
             Kind::ForcedRecovery => self.force_recovery(member),
-            Kind::Clock => self.upset_clock(member),
+            Kind::Clock => self.skew_clock(member),
             Kind::Level => self.exchange_program(member),
             Kind::Crash => self.crash(member, "crashes"),
             Kind::Blackout => {
                 self.counts.blackouts += 1;
                 (0..self.machines.len()).for_each(|member| self.crash(member, "loses power with all others"));
             }
-            Kind::LastBatch => self.doom_all(),
+            Kind::LastBatch => self.cut_all_power(),
             Kind::Wipe => self.wipe(member),
             Kind::TornCall => self.plan(member, Fault::Crash),
             Kind::DiskError => self.plan(member, Fault::Error),
             Kind::SlowDisk => {
                 self.counts.slow_disks += 1;
                 let until = self.schedule.now_us() + self.rng.random_range(500_000..10_000_000);
-                self.note(format_args!("the disk of m{} is slow", member + 1));
+                self.trace(format_args!("the disk of m{} is slow", member + 1));
                 self.machines[member].slow_until_us = until;
             }
             Kind::Pause => {
                 self.counts.pauses += 1;
                 let long = if self.rng.random_ratio(1, 3) { 10_000_000 } else { 1_500_000 };
                 let pause = self.rng.random_range(10_000..long);
-                self.note(format_args!("m{} is paused for {} ms", member + 1, pause / 1_000));
+                self.trace(format_args!("m{} is paused for {} ms", member + 1, pause / 1_000));
                 self.machines[member].paused_until_us = self.schedule.now_us() + pause;
             }
             Kind::Partition => self.partition(),
             Kind::OneWay => self.cut_one_way(member),
             Kind::Partial => self.cut_partially(member),
             Kind::Transfer => self.transfer(),
-            Kind::Return => self.start_a_removed_one(),
-            Kind::Scarce => {
+            Kind::Return => self.start_removed_member(),
+            Kind::LowSpace => {
                 let until = self.schedule.now_us() + self.rng.random_range(500_000..5_000_000);
-                self.note(format_args!("the disk of m{} is nearly full", member + 1));
-                self.machines[member].place.scarce_until_us = until;
+                self.trace(format_args!("the disk of m{} is nearly full", member + 1));
+                self.machines[member].lifecycle.low_space_until_us = until;
             }
         }
     }
 
-    fn upset_clock(&mut self, member: usize) {
+    fn skew_clock(&mut self, member: usize) {
         let (now_us, by_us) = (self.schedule.now_us(), self.rng.random_range(10_000..10_000_000));
         if self.rng.random() {
             self.counts.clock_jumps += 1;
-            self.note(format_args!("the clock of m{} jumps by {} ms", member + 1, by_us / 1_000));
+            self.trace(format_args!("the clock of m{} jumps by {} ms", member + 1, by_us / 1_000));
             self.machines[member].set_clock(now_us, by_us, 0);
         } else {
             self.counts.clock_freezes += 1;
-            self.note(format_args!("the clock of m{} freezes for {} ms", member + 1, by_us / 1_000));
+            self.trace(format_args!("the clock of m{} freezes for {} ms", member + 1, by_us / 1_000));
             self.machines[member].set_clock(now_us, 0, by_us);
         }
     }
 
     /// Upgrades by one level, or rolls back to the agreed level.
     fn exchange_program(&mut self, member: usize) {
-        let agreed = self.judge.truth().table().agreed.level;
+        let agreed = self.checker.committed().table().agreed.level;
         let level = &mut self.machines[member].level;
         let is_back = *level > agreed && self.rng.random();
         *level = agreed + u32::from(!is_back);
         *(if is_back { &mut self.counts.rollbacks } else { &mut self.counts.upgrades }) += 1;
-        let why = format!("stops, to restart at level {level}");
-        self.crash(member, &why);
+        let reason = format!("stops, to restart at level {level}");
+        self.crash(member, &reason);
     }
 
     /// Any member, the leader more often than others.
     fn victim(&mut self) -> usize {
         match self.leader {
-            Some(leader) if self.rng.random_bool(0.4) => Self::place(leader),
+            Some(leader) if self.rng.random_bool(0.4) => Self::index_of(leader),
             _ => {
-                let here = self.here();
+                let here = self.active_machines();
                 here[self.rng.random_range(0..here.len())]
             }
         }
@@ -201,26 +201,26 @@ impl World {
         self.crash(member, "dies in a disk call");
     }
 
-    pub(super) fn crash(&mut self, member: usize, why: &str) {
+    pub(super) fn crash(&mut self, member: usize, reason: &str) {
         let healing = self.healing;
-        if self.machines[member].is_gone() {
+        if self.machines[member].has_left() {
             return;
         }
-        let leads = self.leader == Some(self.machines[member].id);
-        self.counts.changes_cut += u64::from(leads && self.changes_are_under_way());
+        let is_leader = self.leader == Some(self.machines[member].id);
+        self.counts.changes_cut += u64::from(is_leader && self.changes_are_in_progress());
         let machine = &mut self.machines[member];
         let ran = machine.stop();
         let id = machine.id;
-        if let Some((number, mut last)) = self.is_doomed(member) {
-            let (kept, lost) = self.machines[member].disk.power_off_but(FOLDER, super::corruption::is_mark);
-            last.kept_marks |= kept;
+        if let Some((number, mut last)) = self.take_last_batch_fault(member) {
+            let (kept, lost) = self.machines[member].disk.power_off_except(DIR, super::corruption::is_watermark);
+            last.keeps_watermarks |= kept;
             last.lost.extend(lost.then_some(member));
-            self.troubles.insert(number, Trouble::LastBatch(last));
+            self.active_faults.insert(number, ActiveFault::LastBatch(last));
         } else if self.rng.random_bool(0.7) {
             let machine = &mut self.machines[member];
             let rng = &mut self.rng;
             machine.disk.power_off(&mut |below| rng.random_range(0..below));
-            self.rot(member);
+            self.corrupt(member);
         } else {
             self.machines[member].disk.kill();
             let noticed = self.rng.random_range(10_000..100_000);
@@ -231,22 +231,22 @@ impl World {
         machine.paused_until_us = 0;
         if ran {
             self.counts.crashes += 1;
-            self.see(&super::observation::Seen::Died(id));
+            self.observe(&super::observation::Observation::Died(id));
         }
-        self.note(format_args!("m{id} {why}"));
+        self.trace(format_args!("m{id} {reason}"));
         if self.leader == Some(id) {
             self.leader = None;
         }
-        self.cut_off(member);
+        self.disconnect_clients(member);
         let long = if self.rng.random_ratio(1, 10) { 30_000_000 } else { 3_000_000 };
         let down = if healing { 0 } else { self.rng.random_range(0..long) };
         self.schedule.after(down, Task::Start(member));
     }
 
     /// May corrupt the log or store after a power loss. Limited to a minority, so that acknowledged data survives.
-    fn rot(&mut self, member: usize) {
-        let spent = self.machines[member].rots >= log::MAX_ASIDE;
-        if !self.options.rot || spent || !self.may_lose_a_disk(member) || !self.rng.random_ratio(1, 3) {
+    fn corrupt(&mut self, member: usize) {
+        let spent = self.machines[member].corruptions >= log::MAX_QUARANTINED;
+        if !self.options.corruption || spent || !self.may_lose_a_disk(member) || !self.rng.random_ratio(1, 3) {
             return;
         }
         let machine = &mut self.machines[member];
@@ -256,16 +256,16 @@ impl World {
             machine.store_health.set(StoreHealth::Corrupt);
             (Some(std::mem::replace(&mut machine.engine, MemoryEngine::new(self.rng.random()))), "store")
         } else if super::corruption::damage(&machine.disk, &mut self.rng) {
-            self.counts.rotten += 1;
+            self.counts.logs_corrupted += 1;
             (None, "log")
         } else {
             return;
         };
         machine.before_loss = Some(Before { disk, incarnation: machine.incarnation, engine });
-        machine.rots += 1;
+        machine.corruptions += 1;
         let id = machine.id;
-        self.note(format_args!("the {part} of m{id} is corrupted"));
-        self.see(&super::observation::Seen::Damaged(id));
+        self.trace(format_args!("the {part} of m{id} is corrupted"));
+        self.observe(&super::observation::Observation::Damaged(id));
     }
 
     /// Only a minority may lose disks, and only after all initial members have completed their first start. Before
@@ -276,14 +276,14 @@ impl World {
     }
 
     pub(super) fn initial_members_have_run(&self) -> bool {
-        let mut initial = self.machines.iter().filter(|machine| !machine.place.newcomer);
-        initial.all(|machine| machine.initialised || machine.wiped || machine.is_gone())
+        let mut initial = self.machines.iter().filter(|machine| !machine.lifecycle.is_new_member);
+        initial.all(|machine| machine.initialised || machine.wiped || machine.has_left())
     }
 
     /// The machine comes back with an empty disk, and is started as it always is.
     fn wipe(&mut self, member: usize) {
         // A new member that never ran has nothing to lose, and would just join normally.
-        let ran = self.machines[member].initialised || !self.machines[member].place.newcomer;
+        let ran = self.machines[member].initialised || !self.machines[member].lifecycle.is_new_member;
         if !ran || !self.may_lose_a_disk(member) {
             return;
         }
@@ -299,32 +299,33 @@ impl World {
         machine.wiped = true;
         machine.initialised = false;
         machine.incarnation = 0;
-        self.see(&super::observation::Seen::Damaged(id));
+        self.observe(&super::observation::Observation::Damaged(id));
     }
 
     /// Cuts all members' power mid-batch, keeping sync watermarks but losing records.
-    fn doom_all(&mut self) {
-        let on = |trouble: &Trouble| matches!(trouble, Trouble::LastBatch(_));
-        if self.troubles.values().any(on) {
+    fn cut_all_power(&mut self) {
+        let on = |fault: &ActiveFault| matches!(fault, ActiveFault::LastBatch(_));
+        if self.active_faults.values().any(on) {
             return;
         }
         let number = self.number();
         let has_a_log = |machine: &Machine| machine.is_up() && machine.joining.is_none();
-        let up = (0..self.machines.len()).filter(|place| has_a_log(&self.machines[*place]));
-        let doomed: BTreeSet<_> = up.collect();
-        doomed.iter().for_each(|place| self.machines[*place].disk.die_in_next_sync(FOLDER));
-        self.note(format_args!("all are about to lose power in the middle of a batch"));
-        self.troubles.insert(number, Trouble::LastBatch(LastBatch { doomed, ..LastBatch::default() }));
-        self.schedule.after(LAST_BATCH_US, Task::Relief(number));
+        let up = (0..self.machines.len()).filter(|index| has_a_log(&self.machines[*index]));
+        let victims: BTreeSet<_> = up.collect();
+        victims.iter().for_each(|index| self.machines[*index].disk.die_in_next_sync(DIR));
+        self.trace(format_args!("all are about to lose power in the middle of a batch"));
+        self.active_faults.insert(number, ActiveFault::LastBatch(LastBatch { victims, ..LastBatch::default() }));
+        self.schedule.after(LAST_BATCH_US, Task::ClearFault(number));
     }
 
     /// Removes and returns the `LastBatch` fault that targets this member. The caller must reinsert it.
-    fn is_doomed(&mut self, member: usize) -> Option<(u64, LastBatch)> {
-        let doomed = |trouble: &Trouble| matches!(trouble, Trouble::LastBatch(last) if last.doomed.contains(&member));
-        let number = self.troubles.iter().find(|(_, trouble)| doomed(trouble)).map(|(number, _)| *number)?;
-        match self.troubles.remove(&number) {
-            Some(Trouble::LastBatch(mut last)) => {
-                last.doomed.remove(&member);
+    fn take_last_batch_fault(&mut self, member: usize) -> Option<(u64, LastBatch)> {
+        let victims =
+            |fault: &ActiveFault| matches!(fault, ActiveFault::LastBatch(last) if last.victims.contains(&member));
+        let number = self.active_faults.iter().find(|(_, fault)| victims(fault)).map(|(number, _)| *number)?;
+        match self.active_faults.remove(&number) {
+            Some(ActiveFault::LastBatch(mut last)) => {
+                last.victims.remove(&member);
                 Some((number, last))
             }
             _ => unreachable!("just found"),
@@ -332,11 +333,11 @@ impl World {
     }
 
     /// Crashes the members that have not yet died in a sync.
-    fn all_are_dark(&mut self, last: LastBatch) {
-        last.doomed.iter().for_each(|place| self.crash(*place, "loses power with all others"));
-        let everybody = last.lost.len() == self.here().len();
-        self.counts.last_batches_lost += u64::from(everybody && last.kept_marks);
-        self.note(format_args!("{} members lost their last batch", last.lost.len()));
+    fn crash_remaining(&mut self, last: LastBatch) {
+        last.victims.iter().for_each(|index| self.crash(*index, "loses power with all others"));
+        let all_clients = last.lost.len() == self.active_machines().len();
+        self.counts.last_batches_lost += u64::from(all_clients && last.keeps_watermarks);
+        self.trace(format_args!("{} members lost their last batch", last.lost.len()));
     }
 
     /// May crash the member while it installs a snapshot.
@@ -351,7 +352,7 @@ impl World {
     }
 
     pub(super) fn ids(&self) -> Vec<MemberId> {
-        self.here().into_iter().map(|place| self.machines[place].id).collect()
+        self.active_machines().into_iter().map(|index| self.machines[index].id).collect()
     }
 
     /// Splits the cluster in two.
@@ -397,25 +398,25 @@ impl World {
         self.cut("partial partition", BTreeSet::from([(one, other), (other, one)]));
     }
 
-    fn cut(&mut self, what: &str, links: BTreeSet<Link>) {
+    fn cut(&mut self, description: &str, links: BTreeSet<Link>) {
         let long = if self.rng.random_ratio(1, 5) { 200_000 } else { 10_000_000 };
-        let lasts = self.rng.random_range(10_000..long);
+        let duration = self.rng.random_range(10_000..long);
         let number = self.number();
         let named: Vec<_> = links.iter().map(|(from, to)| format!("m{from}→m{to}")).collect();
-        self.note(format_args!("{what} {number} for {} ms: {}", lasts / 1_000, named.join(" ")));
+        self.trace(format_args!("{description} {number} for {} ms: {}", duration / 1_000, named.join(" ")));
         self.network.cut(&links);
-        self.troubles.insert(number, Trouble::Cut(links));
-        self.schedule.after(lasts, Task::Relief(number));
+        self.active_faults.insert(number, ActiveFault::Cut(links));
+        self.schedule.after(duration, Task::ClearFault(number));
     }
 
-    pub(super) fn relieve(&mut self, number: u64) {
-        match self.troubles.remove(&number) {
-            Some(Trouble::Cut(links)) => {
-                self.note(format_args!("partition {number} ends"));
-                self.network.mend(&links);
+    pub(super) fn clear_fault(&mut self, number: u64) {
+        match self.active_faults.remove(&number) {
+            Some(ActiveFault::Cut(links)) => {
+                self.trace(format_args!("partition {number} ends"));
+                self.network.heal(&links);
             }
-            Some(Trouble::FullDisk(place)) => self.machines[place].disk.set_full(false),
-            Some(Trouble::LastBatch(last)) => self.all_are_dark(last),
+            Some(ActiveFault::FullDisk(index)) => self.machines[index].disk.set_full(false),
+            Some(ActiveFault::LastBatch(last)) => self.crash_remaining(last),
             None => {}
         }
     }
@@ -424,20 +425,20 @@ impl World {
         let Some(leader) = self.leader else { return };
         let ids = self.ids();
         let to = ids[self.rng.random_range(0..ids.len())];
-        let place = Self::place(leader);
+        let index = Self::index_of(leader);
         if to != leader
-            && let Some(member) = &mut self.machines[place].member
+            && let Some(member) = &mut self.machines[index].member
         {
             self.counts.transfers += 1;
             member.node.transfer_leadership(self.rng.random::<bool>().then_some(to));
-            self.note(format_args!("m{leader} transfers leadership, possibly to m{to}"));
-            self.wake(place);
+            self.trace(format_args!("m{leader} transfers leadership, possibly to m{to}"));
+            self.wake(index);
         }
     }
 }
 
 impl World {
-    fn changes_are_under_way(&self) -> bool {
+    fn changes_are_in_progress(&self) -> bool {
         let waits = |pending: &super::clients::Pending| pending.is_change();
         self.pending().any(waits)
     }

@@ -16,7 +16,7 @@ pub(super) type Link = (MemberId, MemberId);
 const LOST_ONE_IN: u32 = 50;
 /// Inverse probability that a loss starts a burst.
 const BURST_ONE_IN: u32 = 4;
-const LONGEST_BURST: u32 = 8;
+const MAX_BURST: u32 = 8;
 const DOUBLED_ONE_IN: u32 = 30;
 /// Inverse probability of a long delay, when reordering is enabled.
 const LATE_ONE_IN: u32 = 20;
@@ -38,7 +38,7 @@ impl Network {
         }
     }
 
-    pub(super) fn mend(&mut self, links: &BTreeSet<Link>) {
+    pub(super) fn heal(&mut self, links: &BTreeSet<Link>) {
         for link in links {
             let cuts = self.cut.get_mut(link).expect("it was cut");
             *cuts -= 1;
@@ -61,14 +61,14 @@ impl Network {
     }
 
     fn loses(&mut self, link: Link, rng: &mut impl Rng) -> bool {
-        let left = self.burst.entry(link).or_default();
-        if *left > 0 {
-            *left -= 1;
+        let remaining = self.burst.entry(link).or_default();
+        if *remaining > 0 {
+            *remaining -= 1;
             return true;
         }
         let lost = rng.random_ratio(1, LOST_ONE_IN);
         if lost && rng.random_ratio(1, BURST_ONE_IN) {
-            *left = rng.random_range(1..=LONGEST_BURST);
+            *remaining = rng.random_range(1..=MAX_BURST);
         }
         lost
     }
@@ -91,16 +91,16 @@ impl Network {
         let link = (message.from, message.to);
         (0..=u32::from(doubled))
             .map(|_| {
-                let usual = options.network_us;
-                let mut delay = rng.random_range(usual / 2..=usual * 2);
+                let default = options.network_us;
+                let mut delay = rng.random_range(default / 2..=default * 2);
                 if options.reorder && rng.random_ratio(1, LATE_ONE_IN) {
-                    delay += rng.random_range(0..usual * 100);
+                    delay += rng.random_range(0..default * 100);
                 }
                 let last = self.last.entry(link).or_default();
                 let mut at = now_us + delay;
                 if at < *last {
                     if options.reorder {
-                        counts.messages_overtaken += 1;
+                        counts.messages_reordered += 1;
                     } else {
                         at = *last;
                     }

@@ -8,21 +8,21 @@ use conclave_proto::{
     conclave::raft::v1::{self as entry, Caller, command::Kind},
     mvccpb,
 };
-use conclave_replica::raft::{core::Standing, message::Message};
+use conclave_replica::raft::{core::RaftStatus, message::Message};
 use conclave_state::{
     error::Error,
     lease::Grant,
     members::Member,
     mvcc::{Change, KeyRange, Kind as ChangeKind, Position},
     state::Reply,
-    version::Agreed,
+    version::AgreedVersions,
 };
 use conclave_storage::types::{LeaseId, LogIndex, MemberId, Revision, Term};
 use prost::Message as _;
 
 use super::table::Config;
 
-/// Digests of what applying an entry did.
+/// Digests of the effects of applying an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outcome {
     pub rest: u32,
@@ -32,9 +32,9 @@ pub struct Outcome {
 
 /// One observation.
 #[derive(Clone, Debug)]
-pub enum Seen {
+pub enum Observation {
     /// A cluster was bootstrapped with these members.
-    Founded(Vec<Member>),
+    Bootstrapped(Vec<Member>),
     /// A process started with this state on disk.
     Started(Started),
     /// A store's contents at start-up, unless an entry is partly applied.
@@ -45,7 +45,7 @@ pub enum Seen {
     /// The member recovered its data from a confirmed leader and started Raft.
     Recovered(MemberId),
     /// A member's Raft status changed.
-    Standing(MemberId, Standing),
+    RaftStatus(MemberId, RaftStatus),
     /// A message left its member.
     Sent(Message),
     /// Entries were appended but not yet synced. They replace the log from their first index.
@@ -66,13 +66,13 @@ pub enum Seen {
     /// A client's request began.
     Called(Op, Call),
     /// A client received a response.
-    Answered(Op, Answer),
+    Responded(Op, ClientResponse),
     /// A member responded to a client while its state was at this index.
     Served(MemberId, LogIndex),
     /// A request's outcome is unknown.
     Lost(Op),
     /// A request was rejected without effect.
-    Refused(Op),
+    Rejected(Op),
     /// A read of the past was answered, or refused as compacted.
     Past(PastRead),
     Hashed {
@@ -83,10 +83,10 @@ pub enum Seen {
     },
     /// A lease renewal was acknowledged.
     Renewed(Renewed),
-    /// A session's stream broke, so its lease may expire after `left_ms`.
-    Hastened {
+    /// A session's stream broke, so its lease may expire after `remaining_ms`.
+    Shortened {
         lease: LeaseId,
-        left_ms: u64,
+        remaining_ms: u64,
         /// Each member's clock when the leader was notified.
         called: Vec<(MemberId, u64)>,
     },
@@ -95,14 +95,14 @@ pub enum Seen {
     /// The holder of this token released the lock, with no writes in flight.
     Released(Revision),
     /// A waiter was granted the lock as of `revision`.
-    Turned {
+    Acquired {
         key: Bytes,
         token: Revision,
         revision: Revision,
     },
     Watch(WatcherId, Watch),
     /// A member returned keys to a user with authentication on.
-    Shown(Shown),
+    KeysReturned(ReturnedKeys),
     /// A member's contents after the cluster healed and settled.
     Settled(Restored),
     /// A member exited after learning of its removal.
@@ -146,7 +146,7 @@ pub struct Restored {
     pub members: Vec<Member>,
     pub removed: BTreeSet<MemberId>,
     pub config: Config,
-    pub agreed: Agreed,
+    pub agreed: AgreedVersions,
     /// Type and member.
     pub alarms: BTreeSet<(i32, u64)>,
     /// Whether authentication is on, and the auth revision.
@@ -204,7 +204,7 @@ pub enum Call {
 }
 
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum ClientResponse {
     /// The result of the entry at `index`.
     Write {
         index: LogIndex,
@@ -240,7 +240,7 @@ pub struct Renewed {
 }
 
 #[derive(Clone, Debug)]
-pub struct Shown {
+pub struct ReturnedKeys {
     pub caller: Caller,
     /// The applied index of the read.
     pub applied: LogIndex,
@@ -249,14 +249,14 @@ pub struct Shown {
 
 /// A watcher's options.
 #[derive(Clone, Debug)]
-pub struct Wish {
+pub struct WatchOptions {
     pub range: KeyRange,
     pub no_put: bool,
     pub no_delete: bool,
     pub prev_kv: bool,
 }
 
-impl Wish {
+impl WatchOptions {
     #[must_use]
     pub fn is_for(&self, change: &Change) -> bool {
         let unwanted = if change.kind == ChangeKind::Delete { self.no_delete } else { self.no_put };
@@ -268,13 +268,13 @@ impl Wish {
 pub enum Watch {
     /// A stream is opened for the changes from `start` on; 0: from now on.
     Opened {
-        wish: Wish,
+        options: WatchOptions,
         start: Revision,
     },
     Created {
         revision: Revision,
     },
-    Told {
+    Delivered {
         revision: Revision,
         events: Vec<mvccpb::Event>,
     },

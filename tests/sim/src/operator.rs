@@ -10,16 +10,16 @@ use conclave_storage::{engine::MemoryEngine, types::MemberId};
 use rand::RngExt;
 
 use super::{
-    clients::{Asked, Asker, Pending},
-    machine::{Machine, Place},
-    observation::{Call, Seen},
+    clients::{ClientRequest, Pending, Requester},
+    machine::{Lifecycle, Machine},
+    observation::{Call, Observation},
     schedule::Task,
     world::World,
 };
 
 pub(super) const OPERATORS: usize = 2;
 /// Maximum cluster size, because checking all disks dominates the run time.
-const MOST: usize = 7;
+const MAX_MEMBERS: usize = 7;
 /// The members' `--max-learners`.
 const MAX_LEARNERS: u32 = 2;
 
@@ -46,35 +46,35 @@ impl World {
         }
         let command = match () {
             () if self.healing => self.clear_an_alarm(),
-            () if self.options.users && self.rng.random() => Some(self.change_rights()),
-            () => self.what_to_change(),
+            () if self.options.users && self.rng.random() => Some(self.change_permissions()),
+            () => self.pick_change(),
         };
         let Some(command) = command else { return };
         let op = self.number();
-        self.see(&Seen::Called(op, Call::Write { unique: None }));
+        self.observe(&Observation::Called(op, Call::Write { unique: None }));
         self.operators.busy[operator] = true;
-        self.propose_as(Asker::Operator(operator), member, op, command);
+        self.propose_as(Requester::Operator(operator), member, op, command);
     }
 
     fn list_members(&mut self, operator: usize, member: usize) {
         let op = self.number();
-        self.see(&Seen::Called(op, Call::Members));
+        self.observe(&Observation::Called(op, Call::Members));
         self.operators.busy[operator] = true;
-        self.submit(Pending { by: Asker::Operator(operator), member, asked: Asked::Members { op } });
+        self.submit(Pending { by: Requester::Operator(operator), member, query: ClientRequest::Members { op } });
     }
 
     fn clear_an_alarm(&mut self) -> Option<Kind> {
-        let (kind, member) = *self.judge.truth().last()?.alarms.first()?;
+        let (kind, member) = *self.checker.committed().last()?.alarms.first()?;
         Some(Kind::Alarm(entry::Alarm { r#type: kind, member, raised: false }))
     }
 
-    fn what_to_change(&mut self) -> Option<Kind> {
+    fn pick_change(&mut self) -> Option<Kind> {
         // A late member would need other flags after a change, and machines keep theirs.
         if !self.options.changes || !self.initial_members_have_run() || self.rng.random_ratio(1, 10) {
             return self.alarm_or_version();
         }
-        let members = self.judge.truth().table().list();
-        let full = members.len() >= MOST;
+        let members = self.checker.committed().table().list();
+        let full = members.len() >= MAX_MEMBERS;
         match self.rng.random_range(0..100) {
             0..25 if !full => Some(self.add(true)),
             0..40 if !full => Some(self.add(false)),
@@ -92,7 +92,7 @@ impl World {
         if !self.options.alarms {
             return None;
         }
-        let alarms = self.judge.truth().last().map(|last| last.alarms.clone()).unwrap_or_default();
+        let alarms = self.checker.committed().last().map(|last| last.alarms.clone()).unwrap_or_default();
         Some(match self.rng.random_range(0..10) {
             0 => Kind::Downgrade(entry::Downgrade { enabled: true, major: 3, minor: self.rng.random_range(5..8) }),
             1..3 => Kind::Downgrade(entry::Downgrade::default()),
@@ -115,9 +115,9 @@ impl World {
 
     fn add(&mut self, learner: bool) -> Kind {
         let again = self.rng.random_ratio(1, 20);
-        let place = if again { self.rng.random_range(0..self.machines.len()) } else { self.new_machine() };
-        let machine = &self.machines[place];
-        let peer_urls = machine.place.listens.clone();
+        let index = if again { self.rng.random_range(0..self.machines.len()) } else { self.new_machine() };
+        let machine = &self.machines[index];
+        let peer_urls = machine.lifecycle.listens.clone();
         Kind::MemberAdd(entry::MemberAdd {
             id: machine.id.0,
             peer_urls,
@@ -129,23 +129,23 @@ impl World {
 
     /// Returns an empty machine that starts after a random delay.
     fn new_machine(&mut self) -> usize {
-        let table = self.judge.truth().table();
+        let table = self.checker.committed().table();
         let is_free = |machine: &Machine| {
             let known = table.members.contains_key(&machine.id) || table.removed.contains(&machine.id);
-            machine.place.newcomer && !known && !machine.is_out()
+            machine.lifecycle.is_new_member && !known && !machine.is_out()
         };
         if let Some(free) = self.machines.iter().position(is_free) {
             return free;
         }
-        let place = self.machines.len();
+        let index = self.machines.len();
         let rate = if self.options.drift { self.rng.random_range(800..=1_200) } else { 1_000 };
         let engine = MemoryEngine::new(self.rng.random());
-        let mut machine = Machine::new(MemberId(place as u64 + 1), self.cluster, engine, rate);
-        machine.place = Place { newcomer: true, ..machine.place };
+        let mut machine = Machine::new(MemberId(index as u64 + 1), self.cluster, engine, rate);
+        machine.lifecycle = Lifecycle { is_new_member: true, ..machine.lifecycle };
         self.machines.push(machine);
         let delay = self.rng.random_range(0..5_000_000);
-        self.schedule.after(delay, Task::Start(place));
-        place
+        self.schedule.after(delay, Task::Start(index));
+        index
     }
 
     fn remove(&mut self, members: &[Member]) -> Option<Kind> {
@@ -175,7 +175,7 @@ impl World {
     fn update(&mut self, members: &[Member]) -> Option<Kind> {
         let id = self.one_of(members, |_| true)?;
         let number = self.number();
-        let listens = &mut self.machines[Self::place(id)].place.listens;
+        let listens = &mut self.machines[Self::index_of(id)].lifecycle.listens;
         let url = format!("http://m{id}.{number}:2380");
         // A member that has not joined is identified by its URLs, so keep them.
         let joined = members.iter().any(|member| member.id == id && member.has_started());
@@ -194,7 +194,7 @@ impl World {
     /// Returns how many members may lose data, assuming that `also` and all pending removals leave. `None` means no
     /// voter would remain.
     pub(super) fn spare(&mut self, also: Option<MemberId>) -> Option<usize> {
-        let table = self.judge.truth().table();
+        let table = self.checker.committed().table();
         self.operators.leaving.retain(|id| table.members.contains_key(id));
         let goes = |id: &MemberId| also == Some(*id) || self.operators.leaving.contains(id);
         let stay = table.config.voters.iter().filter(|id| !goes(id)).count();
@@ -203,8 +203,8 @@ impl World {
 
     /// Counts the members that have lost data.
     pub(super) fn lost(&self, but: Option<MemberId>) -> usize {
-        let table = self.judge.truth().table();
-        let lost = |machine: &&Machine| machine.before_loss.is_some() || machine.refuses;
+        let table = self.checker.committed().table();
+        let lost = |machine: &&Machine| machine.before_loss.is_some() || machine.disk_failing;
         let members = self.machines.iter().filter(|machine| table.members.contains_key(&machine.id));
         members.filter(lost).filter(|machine| but != Some(machine.id)).count()
     }

@@ -13,10 +13,10 @@ pub const BACKGROUND: [&str; 11] =
 pub struct Options {
     pub members: usize,
     pub clients: usize,
-    /// Mean time between an answer and the client's next request.
+    /// Mean time between a response and the client's next request.
     pub think_ms: u64,
     /// Mean time between faults.
-    pub calm_ms: u64,
+    pub fault_interval_ms: u64,
     pub crashes: bool,
     /// All members lose power at once.
     pub blackouts: bool,
@@ -41,12 +41,12 @@ pub struct Options {
     pub reorder: bool,
     pub drift: bool,
     /// Drifting clocks also jump ahead and freeze.
-    pub leaps: bool,
+    pub clock_jumps: bool,
     /// Members are started again with programs of higher and lower feature levels.
     pub levels: bool,
     pub transfers: bool,
-    /// The logs or stores of a minority lose what was synced.
-    pub rot: bool,
+    /// The logs or stores of a minority lose synced data.
+    pub corruption: bool,
     /// Disks of a minority are exchanged for empty ones.
     pub wipes: bool,
     /// All members lose power mid-batch, and only its sync watermarks survive.
@@ -55,9 +55,9 @@ pub struct Options {
     pub late_members: bool,
     pub log_cuts: bool,
     /// Logs are truncated past lagging followers, which then need snapshots.
-    pub archives: bool,
+    pub snapshots: bool,
     /// Applied entries leave memory at once, and are read again a few at a time.
-    pub forgetful: bool,
+    pub evict_applied: bool,
     /// Ids of leases that are gone are granted again.
     pub reused_leases: bool,
     /// The membership changes.
@@ -73,13 +73,13 @@ pub struct Options {
     /// Snapshot chunk size. Small chunks split even a small state.
     pub chunk_bytes: usize,
     /// Typical delay of a snapshot frame.
-    pub archive_us: u64,
+    pub snapshot_us: u64,
     /// Typical message delay.
     pub network_us: u64,
     /// Usual time of a sync.
     pub sync_us: u64,
     /// Usual time until a thread that has work runs.
-    pub turn_us: u64,
+    pub step_delay_us: u64,
 }
 
 impl Options {
@@ -108,26 +108,26 @@ impl Options {
             reorder: on(0.5),
             drift: on(0.6),
             transfers: on(0.5),
-            rot: on(0.3),
+            corruption: on(0.3),
             log_cuts: on(0.8),
-            archives: on(0.7),
+            snapshots: on(0.7),
             reused_leases: on(0.5),
             clients: rng.random_range(2..=8),
             think_ms: rng.random_range(30..=500),
-            calm_ms: rng.random_range(300..=4_000),
+            fault_interval_ms: rng.random_range(300..=4_000),
             network_us: [100, 500, 2_000, 20_000][rng.random_range(0..4)],
             sync_us: [100, 1_000, 5_000, 20_000][rng.random_range(0..4)],
-            turn_us: [20, 100, 1_000][rng.random_range(0..3)],
+            step_delay_us: [20, 100, 1_000][rng.random_range(0..3)],
             wipes: rng.random_bool(0.2),
             last_batches: rng.random_bool(0.4),
             chunk_bytes: [1 << 10, 2 << 10, 8 << 10, CHUNK_BYTES][rng.random_range(0..4)],
-            archive_us: [1_000, 20_000, 100_000][rng.random_range(0..3)],
+            snapshot_us: [1_000, 20_000, 100_000][rng.random_range(0..3)],
             changes: rng.random_bool(0.5),
             alarms: rng.random_bool(0.3),
             change_ms: rng.random_range(300..=8_000),
-            forgetful: rng.random_bool(0.5),
+            evict_applied: rng.random_bool(0.5),
             users: rng.random_bool(0.3),
-            leaps: rng.random_bool(0.4),
+            clock_jumps: rng.random_bool(0.4),
             levels: rng.random_bool(0.25),
             apply_stalls: rng.random_bool(0.4),
             full_disks: rng.random_bool(0.3),
@@ -143,11 +143,22 @@ impl Options {
     }
 
     /// Disables one of [`BACKGROUND`].
-    pub(super) fn turn_off(&mut self, name: &str) {
+    pub(super) fn disable(&mut self, name: &str) {
         let Self {
-            users, alarms, changes, stalls, loss, duplicates, reorder, rot, archives, log_cuts, recipes, ..
+            users,
+            alarms,
+            changes,
+            stalls,
+            loss,
+            duplicates,
+            reorder,
+            corruption,
+            snapshots,
+            log_cuts,
+            recipes,
+            ..
         } = self;
-        let all = [users, alarms, changes, stalls, loss, duplicates, reorder, rot, archives, log_cuts, recipes];
+        let all = [users, alarms, changes, stalls, loss, duplicates, reorder, corruption, snapshots, log_cuts, recipes];
         BACKGROUND.into_iter().zip(all).for_each(|(one, is_on)| *is_on &= one != name);
     }
 
@@ -171,14 +182,14 @@ impl Options {
             loss: false,
             duplicates: false,
             reorder: false,
-            leaps: false,
+            clock_jumps: false,
             levels: false,
             transfers: false,
-            rot: false,
+            corruption: false,
             wipes: false,
             late_members: false,
             last_batches: false,
-            archive_us: 1_000,
+            snapshot_us: 1_000,
             changes: false,
             change_ms: 300,
             ..self

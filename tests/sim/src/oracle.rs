@@ -20,7 +20,7 @@ use conclave_storage::{
 use prost::Message as _;
 
 use super::{
-    observation::{Decided, Outcome, Restored, Seen, digest},
+    observation::{Decided, Observation, Outcome, Restored, digest},
     table::Config,
 };
 
@@ -44,17 +44,17 @@ impl Oracle {
     }
 
     /// Describes the last applied entry for the checker. Combines a member's outcome with the changes from the oracle
-    /// (`twin`), which always collects them.
+    /// (`memory`), which always collects them.
     pub fn decided(
         &self,
         entry: &LogEntry,
         applied: &Applied,
-        twin: &Applied,
+        memory: &Applied,
         clocks: Vec<(MemberId, u64)>,
     ) -> Decided {
         let slot = super::member::slot(entry);
         let ours = || unwrap_change(&entry.data).expect("it was applied").unwrap_or_default();
-        let changes = match &twin.effects.events {
+        let changes = match &memory.effects.events {
             Events::None => Vec::new(),
             Events::Changes(changes) => changes.to_vec(),
             Events::TooMany => panic!("checked requests are small"),
@@ -97,13 +97,13 @@ pub fn outcome(applied: &Applied) -> Outcome {
     out.extend(format!("{} {:?} {:?}", effects.members_changed, effects.reconfigured, effects.issued).as_bytes());
     let changes = match &applied.effects.events {
         Events::None => Some(digest(&[])),
-        Events::Changes(changes) => Some(told(changes)),
+        Events::Changes(changes) => Some(changes_digest(changes)),
         Events::TooMany => None,
     };
     Outcome { rest: digest(&out), changes }
 }
 
-fn told(changes: &[Change]) -> u32 {
+fn changes_digest(changes: &[Change]) -> u32 {
     let mut out = Vec::new();
     for change in changes {
         out.extend(change.sub.0.to_le_bytes());
@@ -116,7 +116,7 @@ fn told(changes: &[Change]) -> u32 {
     digest(&out)
 }
 
-pub fn everything() -> KeyRange {
+pub fn all_keys() -> KeyRange {
     KeyRange::From(Bytes::from_static(b"\0"))
 }
 
@@ -124,7 +124,7 @@ pub fn everything() -> KeyRange {
 pub fn contents(member: MemberId, state: &State) -> Restored {
     let view = state.read_view();
     let auth = auth::status(&view.view);
-    let kvs = collect(&view.view, view.position, everything(), Revision(0)).expect("the current revision");
+    let kvs = collect(&view.view, view.position, all_keys(), Revision(0)).expect("the current revision");
     Restored {
         member,
         applied: view.applied,
@@ -144,10 +144,10 @@ pub fn contents(member: MemberId, state: &State) -> Restored {
 ///
 /// # Panics
 /// If any of it is missing.
-pub(super) fn hashed(member: MemberId, state: &State) -> Seen {
+pub(super) fn hashed(member: MemberId, state: &State) -> Observation {
     let hash = mvcc::hash_published(&state.published(), Revision(0));
     let (HashKv { hash, compacted, revision }, _) = hash.expect("nothing is compacted meanwhile");
-    Seen::Hashed { member, revision, compacted, hash }
+    Observation::Hashed { member, revision, compacted, hash }
 }
 
 /// Decodes a stored Raft configuration.

@@ -23,20 +23,20 @@ pub struct User {
 
 /// Users, roles and permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rights {
+pub struct AuthModel {
     pub enabled: bool,
     pub revision: u64,
     pub users: BTreeMap<String, User>,
     pub roles: BTreeMap<String, BTreeMap<(Bytes, Bytes), i32>>,
 }
 
-impl Default for Rights {
+impl Default for AuthModel {
     fn default() -> Self {
         Self { enabled: false, revision: 1, users: BTreeMap::new(), roles: BTreeMap::new() }
     }
 }
 
-impl Rights {
+impl AuthModel {
     /// Returns whether the user may access this key. Assumes that authentication is on.
     #[must_use]
     pub fn may(&self, user: &str, key: &[u8], access: Access) -> bool {
@@ -64,7 +64,7 @@ impl Rights {
     }
 
     /// Authorizes a command. `keys` returns a lease's attached keys.
-    pub(super) fn judge(
+    pub(super) fn authorize(
         &self,
         caller: Option<&Caller>,
         kind: &Kind,
@@ -80,23 +80,23 @@ impl Rights {
                 | Kind::LeaseExpire(_)
                 | Kind::LeaseCheckpoint(_)
         );
-        let by_itself = match kind {
+        let automatic = match kind {
             Kind::Compact(r) => r.automatic,
             Kind::Alarm(r) => r.raised && caller.is_none(),
             _ => by_members,
         };
-        if !self.enabled || by_itself {
+        if !self.enabled || automatic {
             return Ok(());
         }
-        let one = One { rights: self, caller: caller.ok_or(Error::UserEmpty)?, keys: &keys };
+        let one = CallerChecks { auth: self, caller: caller.ok_or(Error::UserEmpty)?, keys: &keys };
         match kind {
             Kind::Put(r) => one.put(r),
             Kind::PutNumbered(r) => {
                 let put = r.put.as_ref().expect("clients give one");
                 // Check the full prefix. Simulated keys end in a letter or digit, so this cannot overflow.
-                let mut behind = put.key.to_vec();
-                *behind.last_mut().expect("missing key") += 1;
-                one.range(&put.key, &behind.into(), Access::Write)?;
+                let mut end = put.key.to_vec();
+                *end.last_mut().expect("missing key") += 1;
+                one.range(&put.key, &end.into(), Access::Write)?;
                 one.lease(put.lease)
             }
             Kind::DeleteRange(r) => one.delete(r),
@@ -156,15 +156,15 @@ impl Rights {
 }
 
 /// Authorization checks for one caller.
-struct One<'a, K> {
-    rights: &'a Rights,
+struct CallerChecks<'a, K> {
+    auth: &'a AuthModel,
     caller: &'a Caller,
     keys: &'a K,
 }
 
-impl<K: Fn(i64) -> Vec<Bytes>> One<'_, K> {
+impl<K: Fn(i64) -> Vec<Bytes>> CallerChecks<'_, K> {
     fn root(&self) -> Result<(), Error> {
-        match self.rights.users.get(&self.caller.user) {
+        match self.auth.users.get(&self.caller.user) {
             None => Err(Error::UserNotFound),
             Some(user) if self.caller.auth_revision < user.since => Err(Error::AuthOldRevision),
             Some(user) if user.roles.contains(ROOT) => Ok(()),
@@ -173,10 +173,10 @@ impl<K: Fn(i64) -> Vec<Bytes>> One<'_, K> {
     }
 
     fn range(&self, key: &Bytes, range_end: &Bytes, access: Access) -> Result<(), Error> {
-        if self.caller.auth_revision < self.rights.revision {
+        if self.caller.auth_revision < self.auth.revision {
             return Err(Error::AuthOldRevision);
         }
-        let may = self.rights.may_all(&self.caller.user, key, range_end, access);
+        let may = self.auth.may_all(&self.caller.user, key, range_end, access);
         may.then_some(()).ok_or(Error::PermissionDenied)
     }
 

@@ -9,7 +9,7 @@ use std::{
 use conclave_replica::{
     host::Simulator,
     log::LogEntry,
-    raft::{core::Standing, driver::Effects},
+    raft::{core::RaftStatus, driver::Effects},
 };
 use conclave_state::state::Applied;
 use conclave_storage::types::{LogIndex, Term};
@@ -34,7 +34,7 @@ pub(super) struct ProbeState {
     pub(super) raft: RaftStep,
     /// Committed entries that are not applied yet.
     pub(super) unapplied: VecDeque<LogEntry>,
-    /// Applied entries that the judge has not seen yet.
+    /// Applied entries that the checker has not seen yet.
     pub(super) applied: Vec<(LogEntry, Applied)>,
     rng: ChaCha8Rng,
 }
@@ -42,7 +42,7 @@ pub(super) struct ProbeState {
 /// The last step of Raft.
 #[derive(Debug, Default)]
 pub(super) struct RaftStep {
-    pub(super) standing: Standing,
+    pub(super) raft_status: RaftStatus,
     /// The log restarts after this entry.
     pub(super) log_reset: Option<(LogIndex, Term)>,
     pub(super) logged: Vec<Slot>,
@@ -80,10 +80,10 @@ impl Simulator for Probe {
         let mut state = self.lock();
         state.unapplied.extend(effects.committed.iter().cloned());
         state.raft = RaftStep {
-            standing: effects.standing,
+            raft_status: effects.raft_status,
             log_reset: batch.and_then(|batch| batch.reset),
             logged: batch.iter().flat_map(|batch| &batch.entries).map(slot).collect(),
-            reads_confirmed: effects.reads.as_ref().map_or(0, |reads| reads.tickets.len()),
+            reads_confirmed: effects.reads.as_ref().map_or(0, |reads| reads.tokens.len()),
         };
     }
 

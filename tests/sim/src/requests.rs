@@ -6,17 +6,17 @@ use std::{
     task::{Context, Poll},
 };
 
-use conclave_node::{handle::Handle, startup::join::JoinAnswer};
+use conclave_node::{handle::Handle, startup::join::JoinResponse};
 use conclave_proto::conclave::raft::v1::Entry;
-use conclave_replica::raft::message::LeaseWish;
+use conclave_replica::raft::message::LeaseOp;
 use conclave_state::{error::Error, members, mvcc::ReadView, state::Applied};
 use conclave_storage::types::{LogIndex, Revision};
 use rand::RngExt;
 
 use super::{
-    clients::{Asked, Asker, Pending},
-    observation::{Answer, Seen},
-    oracle::everything,
+    clients::{ClientRequest, Pending, Requester},
+    observation::{ClientResponse, Observation},
+    oracle::all_keys,
     schedule::Task,
     world::World,
 };
@@ -25,11 +25,11 @@ use super::{
 const CLIENT_TIMEOUT_US: u64 = 7_300_000;
 
 enum Response {
-    Write(conclave_node::Answer),
+    Write(conclave_node::ProposalResult),
     View(Arc<ReadView>),
     /// The TTL in milliseconds, if the lease exists.
     Lease(Option<i64>),
-    Join(JoinAnswer),
+    Join(JoinResponse),
 }
 
 pub(super) struct Request {
@@ -39,34 +39,34 @@ pub(super) struct Request {
     applied: Option<(LogIndex, Revision, Option<Error>)>,
 }
 
-async fn handle(handle: Handle, asked: Asked) -> Result<Response, Error> {
-    Ok(match asked {
-        Asked::Write(write) => {
+async fn handle(handle: Handle, request: ClientRequest) -> Result<Response, Error> {
+    Ok(match request {
+        ClientRequest::Write(write) => {
             Response::Write(handle.propose_for(write.caller, write.command, write.idempotency).await?)
         }
-        Asked::Read { .. } | Asked::Members { .. } => Response::View(handle.linearizable().await?),
-        Asked::EarlyRead { .. } => {
+        ClientRequest::Read { .. } | ClientRequest::Members { .. } => Response::View(handle.linearizable().await?),
+        ClientRequest::EarlyRead { .. } => {
             handle.readiness().wait_for(|readiness| readiness.obstacle().is_none()).await;
             Response::View(handle.read_view())
         }
-        Asked::Lease { lease, wish, .. } => Response::Lease(match wish {
-            LeaseWish::Renew { stream } => handle.session_renew(lease, stream).await?,
-            LeaseWish::Hasten { stream, left_ms } => {
-                handle.session_broke(lease, stream, left_ms).await.map(|()| None)?
+        ClientRequest::Lease { lease, op, .. } => Response::Lease(match op {
+            LeaseOp::Renew { stream } => handle.session_renew(lease, stream).await?,
+            LeaseOp::Shorten { stream, remaining_ms } => {
+                handle.session_broke(lease, stream, remaining_ms).await.map(|()| None)?
             }
-            LeaseWish::Nothing => handle.lease_remaining(lease).await?.map(|time| time.granted_ms),
+            LeaseOp::Nothing => handle.lease_remaining(lease).await?.map(|time| time.granted_ms),
         }),
-        Asked::Who(ask) => Response::Join(handle.answer_newcomer(ask).await),
+        ClientRequest::Join(query) => Response::Join(handle.handle_join(query).await),
     })
 }
 
 impl World {
     pub(super) fn submit(&mut self, pending: Pending) {
-        if let Asker::Client(client) = pending.by {
+        if let Requester::Client(client) = pending.by {
             self.clients[client].busy = true;
         }
         let member = self.machines[pending.member].member.as_ref().expect("it serves");
-        let handler = Box::pin(handle(member.handle.clone(), pending.asked.clone()));
+        let handler = Box::pin(handle(member.handle.clone(), pending.query.clone()));
         let id = self.number();
         self.requests.insert(id, Request { pending, handler, applied: None });
         self.schedule.after(CLIENT_TIMEOUT_US, Task::TimeOut(id));
@@ -78,20 +78,20 @@ impl World {
     }
 
     /// Schedules a handler that was woken.
-    pub(super) fn poll_soon(&mut self, id: u64) {
-        let usual = self.options.turn_us;
+    pub(super) fn schedule_poll(&mut self, id: u64) {
+        let default = self.options.step_delay_us;
         let late = self.options.stalls && self.rng.random_ratio(1, 50);
-        let delay = self.rng.random_range(0..=if late { usual * 100 } else { usual });
+        let delay = self.rng.random_range(0..=if late { default * 100 } else { default });
         self.schedule.after(delay, Task::Poll(id));
     }
 
     pub(super) fn poll(&mut self, id: u64) {
-        let Some(place) = self.requests.get(&id).map(|request| request.pending.member) else { return };
-        if self.is_paused(place) {
-            return self.put_off(place, Task::Poll(id));
+        let Some(index) = self.requests.get(&id).map(|request| request.pending.member) else { return };
+        if self.is_paused(index) {
+            return self.postpone(index, Task::Poll(id));
         }
-        self.sync_clock(place);
-        let (machine, mut request) = (&self.machines[place], self.requests.remove(&id).expect("found above"));
+        self.sync_clock(index);
+        let (machine, mut request) = (&self.machines[index], self.requests.remove(&id).expect("found above"));
         let waker = machine.member.as_ref().expect("a crash ends its requests").waker(id);
         machine.probe.lock().request = id;
         let polled = request.handler.as_mut().poll(&mut Context::from_waker(&waker));
@@ -100,57 +100,66 @@ impl World {
             Poll::Ready(result) => self.respond(request, result),
             Poll::Pending => drop(self.requests.insert(id, request)),
         }
-        self.wake(place);
+        self.wake(index);
     }
 
     /// Links an applied entry to the write that caused it, if that write waits at this member.
-    pub(super) fn link_entry(&mut self, place: usize, entry: Entry, applied: &Applied) {
+    pub(super) fn link_entry(&mut self, index: usize, entry: Entry, applied: &Applied) {
         let id = entry.header.map_or(0, |header| header.wall_clock_ms.cast_unsigned());
         let kind = entry.command.and_then(|command| command.kind);
-        if let Some(request) = self.requests.get_mut(&id).filter(|request| request.pending.member == place)
-            && matches!(&request.pending.asked, Asked::Write(write) if kind.as_ref() == Some(&write.command))
+        if let Some(request) = self.requests.get_mut(&id).filter(|request| request.pending.member == index)
+            && matches!(&request.pending.query, ClientRequest::Write(write) if kind.as_ref() == Some(&write.command))
         {
             request.applied.get_or_insert((applied.index, applied.revision, applied.reply.as_ref().err().copied()));
         }
     }
 
     fn respond(&mut self, Request { pending, applied, .. }: Request, result: Result<Response, Error>) {
-        let Pending { by, member, asked } = pending;
-        match (asked, result, applied) {
-            (Asked::Write(write), Ok(Response::Write(answer)), _) => {
+        let Pending { by, member, query } = pending;
+        match (query, result, applied) {
+            (ClientRequest::Write(write), Ok(Response::Write(response)), _) => {
                 let Some((index, ..)) = applied else {
                     panic!("seed {}: m{} acknowledges op {} without having applied it", self.seed, member + 1, write.op)
                 };
                 let machine = &self.machines[member];
-                self.see(&Seen::Served(machine.id, machine.member.as_ref().expect("it responds").state().applied().0));
+                self.observe(&Observation::Served(
+                    machine.id,
+                    machine.member.as_ref().expect("it responds").state().applied().0,
+                ));
                 self.counts.writes_beside_full_disk += u64::from(self.has_full_disk());
-                self.answer(by, write.op, Answer::Write { index, reply: Ok(answer.reply), revision: answer.revision });
+                self.response(
+                    by,
+                    write.op,
+                    ClientResponse::Write { index, reply: Ok(response.reply), revision: response.revision },
+                );
             }
-            (Asked::Write(write), Err(error), Some((index, revision, failed))) if failed == Some(error) => {
-                self.answer(by, write.op, Answer::Write { index, reply: Err(error), revision });
+            (ClientRequest::Write(write), Err(error), Some((index, revision, failed))) if failed == Some(error) => {
+                self.response(by, write.op, ClientResponse::Write { index, reply: Err(error), revision });
             }
-            (asked, Err(error), _) => self.rejected(Pending { by, member, asked }, error),
-            (Asked::Read { op, range }, Ok(Response::View(view)), _) => {
+            (query, Err(error), _) => self.rejected(Pending { by, member, query }, error),
+            (ClientRequest::Read { op, range }, Ok(Response::View(view)), _) => {
                 self.counts.reads += 1;
-                self.note(format_args!("{by} reads at m{}", member + 1));
+                self.trace(format_args!("{by} reads at m{}", member + 1));
                 self.show(by, member, op, &view, range);
             }
-            (Asked::EarlyRead { op }, Ok(Response::View(view)), _) => {
+            (ClientRequest::EarlyRead { op }, Ok(Response::View(view)), _) => {
                 self.counts.startup_reads += 1;
-                self.show(by, member, op, &view, everything());
+                self.show(by, member, op, &view, all_keys());
             }
-            (Asked::Members { op }, Ok(Response::View(view)), _) => {
+            (ClientRequest::Members { op }, Ok(Response::View(view)), _) => {
                 let (applied, members) = (view.applied, members::all(&view.view));
                 self.counts.members_listed += 1;
-                self.see(&Seen::Answered(op, Answer::Members { applied, members }));
-                self.go_on(by, true);
+                self.observe(&Observation::Responded(op, ClientResponse::Members { applied, members }));
+                self.advance(by, true);
             }
-            (Asked::Lease { lease, wish, called }, Ok(Response::Lease(ttl_ms)), _) => {
-                self.renewed(by, lease, wish, ttl_ms, called);
+            (ClientRequest::Lease { lease, op: options, called }, Ok(Response::Lease(ttl_ms)), _) => {
+                self.renewed(by, lease, options, ttl_ms, called);
             }
-            (Asked::Who(ask), Ok(Response::Join(answer)), _) => {
-                let Asker::Newcomer { place, life } = by else { unreachable!("only new members ask to join") };
-                self.newcomer_told(place, life, ask.claim.is_some(), answer);
+            (ClientRequest::Join(request), Ok(Response::Join(response)), _) => {
+                let Requester::NewMember { index: slot, boot } = by else {
+                    unreachable!("only new members ask to join")
+                };
+                self.handle_join_response(slot, boot, request.claim.is_some(), response);
             }
             _ => unreachable!("each kind of request has one kind of response"),
         }
@@ -158,7 +167,7 @@ impl World {
 
     pub(super) fn time_out(&mut self, id: u64) {
         if let Some(Request { pending, .. }) = self.requests.remove(&id) {
-            self.note(format_args!("{} times out at m{}", pending.by, pending.member + 1));
+            self.trace(format_args!("{} times out at m{}", pending.by, pending.member + 1));
             self.unknown(pending);
         }
     }

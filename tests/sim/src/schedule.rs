@@ -11,11 +11,11 @@ pub(super) enum Thread {
     Raft,
     Log,
     /// The idle log thread, which writes the sync watermark.
-    Mark,
+    Watermark,
     Apply,
     Watch,
     Reclaim,
-    Feeder,
+    CatchUp,
 }
 
 impl Thread {
@@ -29,11 +29,11 @@ pub(super) enum Task {
     Crash(usize),
     Tick {
         member: usize,
-        life: u64,
+        boot: u64,
     },
-    Turn {
+    Step {
         member: usize,
-        life: u64,
+        boot: u64,
         thread: Thread,
     },
     /// The others notice that the process of this member has ended.
@@ -45,22 +45,22 @@ pub(super) enum Task {
     /// The next step of a start-up that waits for other members.
     ContinueStart {
         member: usize,
-        life: u64,
+        boot: u64,
     },
     /// A new member sends a join request.
     Join {
         member: usize,
-        life: u64,
+        boot: u64,
     },
     /// A process dials its disconnected peers.
     Dial {
         member: usize,
-        life: u64,
+        boot: u64,
     },
     /// A removed member exits after its grace period.
     Leave {
         member: usize,
-        life: u64,
+        boot: u64,
     },
     /// An operator does the next thing.
     Operate(usize),
@@ -76,16 +76,16 @@ pub(super) enum Task {
     /// Polls the recipe clients.
     Tenants,
     /// A session heartbeat reaches the member.
-    Beat {
+    Heartbeat {
         at: usize,
-        life: u64,
+        generation: u64,
         stream: u64,
         number: u64,
     },
     /// A heartbeat response reaches the client: its locks are safe for `safe_ms`.
     Promise {
         at: usize,
-        life: u64,
+        generation: u64,
         stream: u64,
         number: u64,
         safe_ms: u64,
@@ -93,16 +93,16 @@ pub(super) enum Task {
     /// The member notices that a stream of a session is closed.
     StreamBroke {
         member: usize,
-        life: u64,
+        generation: u64,
         lease: LeaseId,
         stream: u64,
     },
     /// Advances a snapshot transfer.
-    Archive(u64),
+    Snapshot(u64),
     PastRead,
-    Misfortune,
+    Fault,
     /// Clears the fault with this number.
-    Relief(u64),
+    ClearFault(u64),
 }
 
 #[derive(Debug, Default)]

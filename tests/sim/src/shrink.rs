@@ -13,7 +13,7 @@ use std::{
 use super::{options::BACKGROUND, world::World};
 
 /// Runs that are spent on one failure: a few minutes.
-const MOST_RUNS: usize = 300;
+const MAX_RUNS: usize = 300;
 
 /// The inputs that determine a run. Displays as the arguments for `sim`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,7 +37,7 @@ struct Failure {
     /// Time of the failure, rounded up.
     seconds: u64,
     /// Number of faults due before the failure.
-    misfortunes: u64,
+    faults_due: u64,
 }
 
 impl Case {
@@ -46,7 +46,7 @@ impl Case {
     pub fn world(&self, trace: bool) -> World {
         let mut world = World::new(self.seed, self.members, trace);
         world.only.clone_from(&self.only);
-        self.without.iter().for_each(|name| world.options.turn_off(name));
+        self.without.iter().for_each(|name| world.options.disable(name));
         world
     }
 
@@ -56,59 +56,59 @@ impl Case {
     pub fn shrink(&self) -> Self {
         let hook = panic::take_hook();
         panic::set_hook(Box::new(|_| ()));
-        let least = self.shrink_by(Self::failure);
+        let min = self.shrink_by(Self::failure);
         panic::set_hook(hook);
-        least
+        min
     }
 
     fn failure(&self) -> Option<Failure> {
         let mut world = self.world(false);
-        let panic = panic::catch_unwind(AssertUnwindSafe(|| world.go(self.seconds * 1_000))).err()?;
+        let panic = panic::catch_unwind(AssertUnwindSafe(|| world.run_for(self.seconds * 1_000))).err()?;
         let words = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
         let words = words.unwrap_or_default();
         let kind = match words.split_once(" is broken") {
             Some((invariant, _)) => invariant.to_owned(),
             None => words.chars().filter(|sign| !sign.is_ascii_digit()).take(60).collect(),
         };
-        Some(Failure { kind, seconds: world.schedule.now_us() / 1_000_000 + 1, misfortunes: world.misfortunes })
+        Some(Failure { kind, seconds: world.schedule.now_us() / 1_000_000 + 1, faults_due: world.faults_due })
     }
 
     fn shrink_by(&self, run: impl Fn(&Self) -> Option<Failure>) -> Self {
         let Some(first) = run(self) else { return self.clone() };
-        let (mut least, mut runs) = (self.clone().up_to(&first), 0..MOST_RUNS);
+        let (mut min, mut runs) = (self.clone().up_to(&first), 0..MAX_RUNS);
         let mut fails = |case: Self| {
             let failure = runs.next().and_then(|_| run(&case)).filter(|failure| failure.kind == first.kind)?;
             Some(case.up_to(&failure))
         };
         loop {
-            let before = least.clone();
-            let mut piece = least.misfortunes().len();
-            while piece > 0 {
+            let before = min.clone();
+            let mut chunk = min.faults().len();
+            while chunk > 0 {
                 // Start from the end, because the run is unchanged up to the first omitted fault.
-                for gone in least.misfortunes().to_vec().rchunks(piece) {
-                    let only = least.misfortunes().iter().copied().filter(|number| !gone.contains(number)).collect();
-                    least = fails(Self { only: Some(only), ..least.clone() }).unwrap_or(least);
+                for gone in min.faults().to_vec().rchunks(chunk) {
+                    let only = min.faults().iter().copied().filter(|number| !gone.contains(number)).collect();
+                    min = fails(Self { only: Some(only), ..min.clone() }).unwrap_or(min);
                 }
-                piece = piece.min(least.misfortunes().len()) / 2;
+                chunk = chunk.min(min.faults().len()) / 2;
             }
             for name in BACKGROUND.map(str::to_owned).into_iter().filter(|name| !before.without.contains(name)) {
-                let without = [least.without.clone(), vec![name]].concat();
-                least = fails(Self { without, ..least.clone() }).unwrap_or(least);
+                let without = [min.without.clone(), vec![name]].concat();
+                min = fails(Self { without, ..min.clone() }).unwrap_or(min);
             }
-            if least == before {
-                return least;
+            if min == before {
+                return min;
             }
         }
     }
 
-    fn misfortunes(&self) -> &[u64] {
+    fn faults(&self) -> &[u64] {
         self.only.as_deref().unwrap_or_default()
     }
 
     /// Drops everything after the failure.
     fn up_to(self, failure: &Failure) -> Self {
         let happens = |number: &u64| self.only.as_ref().is_none_or(|only| only.contains(number));
-        let only = Some((1..=failure.misfortunes).filter(happens).collect());
+        let only = Some((1..=failure.faults_due).filter(happens).collect());
         Self { only, seconds: self.seconds.min(failure.seconds), ..self }
     }
 }
@@ -134,11 +134,11 @@ mod tests {
             let has = |number| case.only.as_ref().is_none_or(|only| only.contains(&number));
             let kind = if has(17) { "R1" } else { "K2" }.to_owned();
             let fails = has(90) && !case.without.iter().any(|name| name == "loss");
-            fails.then_some(Failure { kind, seconds: 200, misfortunes: 100 })
+            fails.then_some(Failure { kind, seconds: 200, faults_due: 100 })
         };
-        let least = Case { seed: 5, seconds: 600, ..Case::default() }.shrink_by(run);
-        assert!(least.to_string().starts_with("--seed 5 --seconds 200 --only 17,90 --without "), "{least}");
-        assert_eq!(least.without.len(), BACKGROUND.len() - 1);
+        let min = Case { seed: 5, seconds: 600, ..Case::default() }.shrink_by(run);
+        assert!(min.to_string().starts_with("--seed 5 --seconds 200 --only 17,90 --without "), "{min}");
+        assert_eq!(min.without.len(), BACKGROUND.len() - 1);
     }
 
     #[test]

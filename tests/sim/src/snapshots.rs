@@ -3,7 +3,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use conclave_node::snapshot::sessions::{Heard, Incoming, Outgoing};
+use conclave_node::snapshot::sessions::{Incoming, Outgoing, TransferProgress};
 use conclave_state::snapshot::{ToReceiver, ToSender};
 use conclave_storage::types::MemberId;
 use rand::RngExt;
@@ -19,7 +19,7 @@ const DIES_ONE_IN: u32 = 30;
 /// A snapshot transfer and its connection.
 pub(super) struct Transfer {
     from: usize,
-    life: u64,
+    boot: u64,
     outgoing: Outgoing,
     link: Option<Pipe>,
     /// A connection closed only by the sender. The receiver still reads its buffered frames.
@@ -28,11 +28,11 @@ pub(super) struct Transfer {
 
 struct Pipe {
     /// The receiver's boot number.
-    life: u64,
+    boot: u64,
     from: MemberId,
     incoming: Incoming,
     frames: VecDeque<ToReceiver>,
-    answers: VecDeque<ToSender>,
+    responses: VecDeque<ToSender>,
     chunks: u64,
     /// The receiver accepts no more frames; its final response is in flight.
     closed: bool,
@@ -43,7 +43,7 @@ struct Pipe {
 pub(super) struct LastChunk {
     from: MemberId,
     /// The receiver's boot number.
-    life: u64,
+    boot: u64,
 }
 
 /// The outcome of delivering a frame.
@@ -54,49 +54,49 @@ enum Moved {
 
 impl World {
     /// Starts a snapshot transfer.
-    pub(super) fn archive_goes(&mut self, place: usize, outgoing: Outgoing) {
-        let (number, life) = (self.number(), self.machines[place].life);
-        self.note(format_args!("m{} sends m{} a snapshot", place + 1, outgoing.to));
-        self.transfers.insert(number, Transfer { from: place, life, outgoing, link: None, late: None });
-        self.schedule.after(self.options.archive_us, Task::Archive(number));
+    pub(super) fn start_snapshot_transfer(&mut self, index: usize, outgoing: Outgoing) {
+        let (number, boot) = (self.number(), self.machines[index].boot);
+        self.trace(format_args!("m{} sends m{} a snapshot", index + 1, outgoing.to));
+        self.transfers.insert(number, Transfer { from: index, boot, outgoing, link: None, late: None });
+        self.schedule.after(self.options.snapshot_us, Task::Snapshot(number));
     }
 
     /// Advances a snapshot transfer by one step.
-    pub(super) fn carry_archive(&mut self, number: u64) {
+    pub(super) fn step_snapshot_transfer(&mut self, number: u64) {
         let Some(mut transfer) = self.transfers.remove(&number) else { return };
-        let (from, to) = (transfer.from, Self::place(transfer.outgoing.to));
-        if self.machines[from].life != transfer.life {
+        let (from, to) = (transfer.from, Self::index_of(transfer.outgoing.to));
+        if self.machines[from].boot != transfer.boot {
             return self.sender_is_gone(transfer, to);
         }
         if self.is_paused(from) || self.is_paused(to) {
-            return self.carry_later(number, transfer, PAUSE_US);
+            return self.schedule_transfer(number, transfer, PAUSE_US);
         }
         if transfer.late.is_some() && self.rng.random() {
             let late = transfer.late.take().expect("just seen");
             self.read_on(late, to);
         }
         let link = (self.machines[from].id, self.machines[to].id);
-        let gone = transfer.link.as_ref().is_some_and(|pipe| pipe.life != self.machines[to].life);
+        let gone = transfer.link.as_ref().is_some_and(|pipe| pipe.boot != self.machines[to].boot);
         let cut = self.network.cuts(link) || self.network.cuts((link.1, link.0));
         if gone || cut || (!self.healing && self.rng.random_ratio(1, CUT_ONE_IN)) {
             if let Some(pipe) = transfer.link.take() {
-                self.counts.archives_cut += u64::from(pipe.chunks > 0);
+                self.counts.snapshots_cut += u64::from(pipe.chunks > 0);
                 transfer.late = (!gone).then_some(pipe);
             }
-            return self.carry_later(number, transfer, PAUSE_US);
+            return self.schedule_transfer(number, transfer, PAUSE_US);
         }
         let Some(pipe) = &mut transfer.link else {
             return self.open_pipe(number, transfer, to);
         };
-        let forth = pipe.answers.is_empty() || (!pipe.frames.is_empty() && self.rng.random());
+        let forth = pipe.responses.is_empty() || (!pipe.frames.is_empty() && self.rng.random());
         if !forth {
-            let answer = pipe.answers.pop_front().expect("checked above");
-            return self.answer_arrives(number, transfer, answer);
+            let response = pipe.responses.pop_front().expect("checked above");
+            return self.response_arrives(number, transfer, response);
         }
         let Some(frame) = pipe.frames.pop_front() else {
             // Nothing is in flight, so the receiver has closed the connection.
             transfer.link = None;
-            return self.carry_later(number, transfer, PAUSE_US);
+            return self.schedule_transfer(number, transfer, PAUSE_US);
         };
         let chunk = matches!(frame, ToReceiver::Chunk(_));
         match self.frame_arrives(pipe, to, frame) {
@@ -106,22 +106,22 @@ impl World {
                 self.died(to);
             }
         }
-        self.carry_later(number, transfer, self.options.archive_us);
+        self.schedule_transfer(number, transfer, self.options.snapshot_us);
         if chunk && self.options.crashes && !self.healing && self.rng.random_ratio(1, DIES_ONE_IN) {
             if self.rng.random() {
-                self.counts.archive_senders_died += 1;
+                self.counts.snapshot_senders_died += 1;
                 self.crash(from, "crashes while sending a snapshot");
             } else {
-                self.counts.archive_receivers_died += 1;
+                self.counts.snapshot_receivers_died += 1;
                 self.crash(to, "crashes while receiving a snapshot");
             }
         }
     }
 
-    fn carry_later(&mut self, number: u64, transfer: Transfer, usual_us: u64) {
+    fn schedule_transfer(&mut self, number: u64, transfer: Transfer, typical_us: u64) {
         self.transfers.insert(number, transfer);
-        let delay = self.rng.random_range(usual_us / 2..=usual_us);
-        self.schedule.after(delay, Task::Archive(number));
+        let delay = self.rng.random_range(typical_us / 2..=typical_us);
+        self.schedule.after(delay, Task::Snapshot(number));
     }
 
     /// Connects if the snapshot is still open, like `carry_out`.
@@ -130,33 +130,33 @@ impl World {
         if !sender.node.snapshots().is_open(&transfer.outgoing) {
             return;
         }
-        let (me, them) = (self.machines[transfer.from].id, self.machines[to].id);
+        let (local, them) = (self.machines[transfer.from].id, self.machines[to].id);
         // Only a running or recovering member accepts snapshots.
         let takes = |machine: &Machine| machine.member.is_some() || machine.recovery.is_some();
-        if !takes(&self.machines[to]) || !self.reaches(me, them) || !takes(&self.machines[to]) {
-            return self.carry_later(number, transfer, PAUSE_US);
+        if !takes(&self.machines[to]) || !self.reaches(local, them) || !takes(&self.machines[to]) {
+            return self.schedule_transfer(number, transfer, PAUSE_US);
         }
-        if self.machines[transfer.from].life != transfer.life {
+        if self.machines[transfer.from].boot != transfer.boot {
             return;
         }
         transfer.link = Some(Pipe {
-            life: self.machines[to].life,
-            from: me,
+            boot: self.machines[to].boot,
+            from: local,
             incoming: Incoming::default(),
             frames: VecDeque::from([transfer.outgoing.begin()]),
-            answers: VecDeque::new(),
+            responses: VecDeque::new(),
             chunks: 0,
             closed: false,
         });
-        self.carry_later(number, transfer, self.options.archive_us);
+        self.schedule_transfer(number, transfer, self.options.snapshot_us);
     }
 
-    fn answer_arrives(&mut self, number: u64, mut transfer: Transfer, answer: ToSender) {
+    fn response_arrives(&mut self, number: u64, mut transfer: Transfer, response: ToSender) {
         let (from, to) = (transfer.from, transfer.outgoing.to);
         self.sync_clock(from);
         let member = self.machines[from].member.as_mut().expect("the member is running");
-        match member.node.snapshots().handle_response(&mut transfer.outgoing, answer) {
-            Heard::GoesOn => {
+        match member.node.snapshots().handle_response(&mut transfer.outgoing, response) {
+            TransferProgress::InProgress => {
                 let frames = &mut transfer.link.as_mut().expect("a response arrived").frames;
                 let mut pause = Duration::ZERO;
                 while let Some((chunk, delay)) = member.node.snapshots().next_chunk(&mut transfer.outgoing) {
@@ -165,12 +165,12 @@ impl World {
                     pause = delay;
                 }
                 self.counts.throttle_pauses += u64::from(!pause.is_zero());
-                self.carry_later(number, transfer, self.options.archive_us + pause.as_micros() as u64);
+                self.schedule_transfer(number, transfer, self.options.snapshot_us + pause.as_micros() as u64);
             }
-            Heard::Closed => {}
-            Heard::Over(ok) => {
-                self.counts.archives_sent += u64::from(ok);
-                self.note(format_args!("m{} finishes the snapshot for m{to}: {answer:?}", from + 1));
+            TransferProgress::Closed => {}
+            TransferProgress::Finished(ok) => {
+                self.counts.snapshots_sent += u64::from(ok);
+                self.trace(format_args!("m{} finishes the snapshot for m{to}: {response:?}", from + 1));
                 self.wake(from);
             }
         }
@@ -179,7 +179,7 @@ impl World {
     fn frame_arrives(&mut self, pipe: &mut Pipe, to: usize, frame: ToReceiver) -> Moved {
         let chunk = matches!(frame, ToReceiver::Chunk(_));
         let machine = &mut self.machines[to];
-        if machine.life != pipe.life || pipe.closed {
+        if machine.boot != pipe.boot || pipe.closed {
             return Moved::On;
         }
         let taken = match (&machine.member, &machine.recovery) {
@@ -187,28 +187,28 @@ impl World {
             (None, Some(recovery)) => recovery.frame_handler()(&mut pipe.incoming, frame),
             (None, None) => return Moved::On,
         };
-        let Ok(answer) = taken else { return Moved::Died };
-        let answer = answer.expect("the sender follows the protocol");
+        let Ok(response) = taken else { return Moved::Died };
+        let response = response.expect("the sender follows the protocol");
         self.wake(to);
         let machine = &mut self.machines[to];
-        let now = LastChunk { from: pipe.from, life: machine.life };
-        if let ToSender::Have(have @ 1..) = answer
+        let now = LastChunk { from: pipe.from, boot: machine.boot };
+        if let ToSender::Have(have @ 1..) = response
             && !chunk
         {
             let before = machine.last_chunk.unwrap_or(now);
-            self.counts.archives_resumed += 1;
-            self.counts.archives_passed_on += u64::from(before.from != now.from);
-            self.counts.archives_after_crash += u64::from(before.life != now.life);
-            self.note(format_args!("m{} resumes the snapshot from m{} at chunk {have}", to + 1, now.from));
+            self.counts.snapshots_resumed += 1;
+            self.counts.snapshots_passed_on += u64::from(before.from != now.from);
+            self.counts.snapshots_after_crash += u64::from(before.boot != now.boot);
+            self.trace(format_args!("m{} resumes the snapshot from m{} at chunk {have}", to + 1, now.from));
         }
         let machine = &mut self.machines[to];
-        if chunk && matches!(answer, ToSender::Have(_) | ToSender::Staged) {
+        if chunk && matches!(response, ToSender::Have(_) | ToSender::Staged) {
             pipe.chunks += 1;
             machine.last_chunk = Some(now);
-            self.counts.archive_chunks += 1;
+            self.counts.snapshot_chunks += 1;
         }
-        pipe.answers.push_back(answer);
-        pipe.closed = !matches!(answer, ToSender::Have(_));
+        pipe.responses.push_back(response);
+        pipe.closed = !matches!(response, ToSender::Have(_));
         Moved::On
     }
 

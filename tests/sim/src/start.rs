@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use conclave_node::{
-    maintenance::integrity::Care,
+    maintenance::integrity::IntegrityOptions,
     stages::reclaim::KeepLog,
     startup::{InitialMember, Mode, NodeConfig, Opening, error::StartError},
 };
@@ -19,10 +19,10 @@ use rand::RngExt;
 
 use super::{
     member::{Member, SEGMENT_BYTES, slot},
-    observation::{Seen, Started},
+    observation::{Observation, Started},
     options::Options,
     oracle::{contents, hashed},
-    peers::{Doors, LONGEST_PAUSE_US},
+    peers::{MAX_PAUSE_US, PeerLinks},
     probe::Probe,
     schedule::{Task, Thread},
     volume::{ROOT, SimVolume, StoreHealth},
@@ -35,7 +35,8 @@ const POLL_INTERVAL_US: u64 = 50_000;
 const LATE_START_US: u64 = 10_000_000;
 const LONG_REPLAY_ENTRIES: usize = 50;
 /// So little log that a follower which is briefly away needs a snapshot.
-const KEEP_LITTLE: KeepLog = KeepLog { entries: 10, follower_entries: 30, bytes: 16 << 10, flush_entries: u64::MAX };
+const SHORT_RETENTION: KeepLog =
+    KeepLog { entries: 10, follower_entries: 30, bytes: 16 << 10, flush_entries: u64::MAX };
 /// Low enough to delay work on the simulator's small states.
 const LOW_RATES: ThrottleRates =
     ThrottleRates { recovery_bytes: 128 << 10, background_bytes: 64 << 10, expired_leases: 40 };
@@ -48,16 +49,16 @@ fn member_id(peer_urls: &[String], _token: &str) -> MemberId {
 
 impl World {
     /// The flags of a machine's process. They are the same at every start.
-    fn config(&self, place: usize) -> NodeConfig {
-        let machine = &self.machines[place];
+    fn config(&self, index: usize) -> NodeConfig {
+        let machine = &self.machines[index];
         let name = format!("m{}", machine.id);
         let client_url = format!("http://{name}:2379");
         let initial = self
             .first
             .iter()
             .map(|member| InitialMember { name: format!("m{}", member.id), peer_urls: member.peer_urls.clone() });
-        let joins = machine.place.newcomer || (self.options.is_late(place) && self.seed.is_multiple_of(2));
-        let forgetful = FeedConfig { keep_bytes: 0, piece_entries: 4 };
+        let joins = machine.lifecycle.is_new_member || (self.options.is_late(index) && self.seed.is_multiple_of(2));
+        let forgetful = FeedConfig { keep_bytes: 0, batch_entries: 4 };
         NodeConfig {
             mode: if joins { Mode::Join } else { Mode::Found },
             initial: Ok(initial.collect()),
@@ -65,147 +66,147 @@ impl World {
             max_request_bytes: SEGMENT_BYTES as usize / 2,
             keep_log: match self.options {
                 Options { log_cuts: false, .. } => KeepLog { entries: u64::MAX, ..KeepLog::DEFAULT },
-                Options { archives: false, .. } => KeepLog { entries: 500, ..KeepLog::DEFAULT },
-                _ => KEEP_LITTLE,
+                Options { snapshots: false, .. } => KeepLog { entries: 500, ..KeepLog::DEFAULT },
+                _ => SHORT_RETENTION,
             },
             throttle: if self.seed % 4 == 3 { LOW_RATES } else { ThrottleRates::default() },
-            care: Care { scrub: Duration::ZERO, heals: true },
+            integrity: IntegrityOptions { scrub: Duration::ZERO, heals: true },
             host: Host {
                 simulator: Some(machine.probe.clone()),
                 level: machine.level,
                 member_id,
-                feed: if self.options.forgetful { forgetful } else { FeedConfig::default() },
+                feed: if self.options.evict_applied { forgetful } else { FeedConfig::default() },
                 snapshot_chunk_bytes: self.options.chunk_bytes,
                 watch_buffer_bytes: 3_000,
             },
-            ..NodeConfig::sole(ROOT.into(), &name, &machine.place.listens[0], &client_url, EngineOptions::default())
+            ..NodeConfig::sole(ROOT.into(), &name, &machine.lifecycle.listens[0], &client_url, EngineOptions::default())
         }
     }
 
     /// Starts a process, unless one is running.
-    pub(super) fn start(&mut self, place: usize) {
-        let machine = &mut self.machines[place];
-        if machine.is_up() || machine.refuses || machine.is_gone() {
+    pub(super) fn start(&mut self, index: usize) {
+        let machine = &mut self.machines[index];
+        if machine.is_up() || machine.disk_failing || machine.has_left() {
             return;
         }
-        if self.options.is_late(place) && self.schedule.now_us() < LATE_START_US {
-            return self.schedule.at(LATE_START_US + self.rng.random_range(0..LATE_START_US), Task::Start(place));
+        if self.options.is_late(index) && self.schedule.now_us() < LATE_START_US {
+            return self.schedule.at(LATE_START_US + self.rng.random_range(0..LATE_START_US), Task::Start(index));
         }
-        machine.life += 1;
+        machine.boot += 1;
         machine.scheduled = Default::default();
         machine.probe = Arc::new(Probe::new(self.rng.random()));
         let mounted = SimVolume::mount(machine).map_err(StartError::from);
-        self.opened(place, mounted.and_then(|mounted| Opening::new(self.config(place), mounted)));
+        self.opened(index, mounted.and_then(|mounted| Opening::new(self.config(index), mounted)));
     }
 
     /// Continues with a locked directory. A new member must join the cluster first.
-    pub(super) fn opened(&mut self, place: usize, opening: Result<Opening<SimVolume>, StartError>) {
+    pub(super) fn opened(&mut self, index: usize, opening: Result<Opening<SimVolume>, StartError>) {
         match opening {
             Ok(opening) if opening.claim().is_some() => {
-                self.machines[place].joining = Some(opening);
-                self.join(place);
+                self.machines[index].joining = Some(opening);
+                self.join(index);
             }
-            Ok(opening) => self.prepare(place, opening),
-            Err(error) => self.start_failed(place, &error),
+            Ok(opening) => self.prepare(index, opening),
+            Err(error) => self.start_failed(index, &error),
         }
     }
 
     /// Opens the log and the store, and starts to dial the other members.
-    pub(super) fn prepare(&mut self, place: usize, opening: Opening<SimVolume>) {
-        self.sync_clock(place);
-        let machine = &mut self.machines[place];
+    pub(super) fn prepare(&mut self, index: usize, opening: Opening<SimVolume>) {
+        self.sync_clock(index);
+        let machine = &mut self.machines[index];
         let (flushed, _) = State::persisted(&machine.engine.clone().into());
-        let opened = opening.prepare().and_then(|prepared| Ok((Doors::new(&prepared, machine.level)?, prepared)));
-        let (doors, prepared) = match opened {
+        let opened = opening.prepare().and_then(|prepared| Ok((PeerLinks::new(&prepared, machine.level)?, prepared)));
+        let (links, prepared) = match opened {
             Ok(opened) => opened,
-            Err(error) => return self.start_failed(place, &error),
+            Err(error) => return self.start_failed(index, &error),
         };
-        self.counts.archives_redone += u64::from(prepared.opened_log().is_some_and(|log| log.base.0 > flushed));
+        self.counts.snapshots_redone += u64::from(prepared.opened_log().is_some_and(|log| log.base.0 > flushed));
         (machine.incarnation, machine.initialised) = (prepared.identity().incarnation, prepared.identity().initialised);
-        let (id, life, recovery) = (machine.id, machine.life, prepared.recovery());
+        let (id, boot, recovery) = (machine.id, machine.boot, prepared.recovery());
         machine.listening_since_us = (self.schedule.now_us(), machine.local_us(self.schedule.now_us()));
-        if recovery.is_none() && machine.store_health.get() == StoreHealth::Quarantined && !machine.has_begun_anew() {
+        if recovery.is_none() && machine.store_health.get() == StoreHealth::Quarantined && !machine.has_reset_log() {
             // A staged snapshot has rebuilt the store, so the intact log is not replaced.
-            machine.rots -= 1;
+            machine.corruptions -= 1;
         }
         machine.recovery = prepared.begin_recovery();
-        (machine.doors, machine.prepared) = (Some(doors), Some(prepared));
-        if let Some(why) = recovery.as_ref().map(|recovery| recovery.why()) {
-            assert!(machine.before_loss.is_some(), "m{id} lost data although its disk is intact: {why}");
+        (machine.peer_links, machine.prepared) = (Some(links), Some(prepared));
+        if let Some(reason) = recovery.as_ref().map(|recovery| recovery.reason()) {
+            assert!(machine.before_loss.is_some(), "m{id} lost data although its disk is intact: {reason}");
             self.counts.recovering += 1;
-            self.note(format_args!("m{id} has lost synced data and starts a recovery"));
+            self.trace(format_args!("m{id} has lost synced data and starts a recovery"));
         }
-        self.schedule.after(0, Task::Dial { member: place, life });
-        self.continue_start(place);
+        self.schedule.after(0, Task::Dial { member: index, boot });
+        self.continue_start(index);
     }
 
     /// Steps a start-up that may have to wait for the other members.
-    pub(super) fn continue_start(&mut self, place: usize) {
-        self.sync_clock(place);
-        let machine = &mut self.machines[place];
+    pub(super) fn continue_start(&mut self, index: usize) {
+        self.sync_clock(index);
+        let machine = &mut self.machines[index];
         let listened = Duration::from_micros(machine.local_us(self.schedule.now_us()) - machine.listening_since_us.1);
-        let (Some(prepared), Some(doors)) = (&mut machine.prepared, &machine.doors) else { return };
+        let (Some(prepared), Some(links)) = (&mut machine.prepared, &machine.peer_links) else { return };
         if let Some(begin) = machine.recovery.as_mut().and_then(|recovery| recovery.step(Duration::ZERO))
             && let Err(error) = prepared.finish_recovery(machine.recovery.take().expect("it just stepped"), begin)
         {
-            return self.start_failed(place, &error);
+            return self.start_failed(index, &error);
         }
-        let greets = match prepared.must_greet().then(|| doors.gate().try_start(listened)) {
+        let greets = match prepared.needs_handshake().then(|| links.gate().try_start(listened)) {
             None | Some(Ok(true)) => false,
             Some(Ok(false)) => true,
-            Some(Err(_)) => return self.died(place),
+            Some(Err(_)) => return self.died(index),
         };
         let delay = prepared.bootstrap_delay();
         if machine.recovery.is_some() || greets || delay.is_some_and(|delay| listened < delay) {
-            self.schedule.after(POLL_INTERVAL_US, Task::ContinueStart { member: place, life: machine.life });
-            return self.transmit(place);
+            self.schedule.after(POLL_INTERVAL_US, Task::ContinueStart { member: index, boot: machine.boot });
+            return self.transmit(index);
         }
         if let Some(peer) = delay.and_then(|_| prepared.former_peer()) {
-            return self.ends_emptied(place, peer);
+            return self.ends_emptied(index, peer);
         }
         // A documented limit: no wait protects against former peers that are unreachable. The start is excused only if
         // it gave them time to dial, unless its clock may have jumped.
-        let waited = self.schedule.now_us() - machine.listening_since_us.0 > LONGEST_PAUSE_US;
-        if machine.wiped && doors.gate().addresses().len() == 1 && (waited || self.counts.clock_jumps > 0) {
-            self.counts.emptied_founders_unreached += 1;
-            machine.refuses = self.healing;
-            return self.crash(place, "is stopped before it creates its cluster again");
+        let waited = self.schedule.now_us() - machine.listening_since_us.0 > MAX_PAUSE_US;
+        if machine.wiped && links.gate().addresses().len() == 1 && (waited || self.counts.clock_jumps > 0) {
+            self.counts.emptied_initial_members_unreached += 1;
+            machine.disk_failing = self.healing;
+            return self.crash(index, "is stopped before it creates its cluster again");
         }
-        self.run_raft(place);
+        self.run_raft(index);
     }
 
-    fn run_raft(&mut self, place: usize) {
-        let machine = &mut self.machines[place];
+    fn run_raft(&mut self, index: usize) {
+        let machine = &mut self.machines[index];
         let prepared = machine.prepared.take().expect("start-up is in progress");
         let log = prepared.opened_log().expect("recovery is complete").clone();
-        // The member counts whole milliseconds from this instant. Align them with those that the judge reads.
+        // The member counts whole milliseconds from this instant. Align them with those that the checker reads.
         machine.probe.lock().clock_us = machine.local_ms(self.schedule.now_us()) * 1_000;
         let member = match prepared.assemble() {
             Ok((replica, _)) => Member::new(replica),
-            Err(error) => return self.start_failed(place, &error),
+            Err(error) => return self.start_failed(index, &error),
         };
-        let is_late = self.options.is_late(place) && !machine.initialised && self.counts.acknowledged > 0;
+        let is_late = self.options.is_late(index) && !machine.initialised && self.counts.acknowledged > 0;
         self.counts.late_starts += u64::from(is_late);
         self.counts.first_starts += u64::from(!std::mem::replace(&mut machine.initialised, true));
-        self.see_start(place, &member, &log);
-        let machine = &mut self.machines[place];
+        self.observe_start(index, &member, &log);
+        let machine = &mut self.machines[index];
         machine.member = Some(member);
         // An earlier process may have completed the recovery and died before it started Raft.
-        if machine.before_loss.is_some() && machine.has_begun_anew() {
+        if machine.before_loss.is_some() && machine.has_reset_log() {
             self.counts.recovered += 1;
             machine.before_loss = None;
             let id = machine.id;
-            self.see(&Seen::Recovered(id));
+            self.observe(&Observation::Recovered(id));
         }
-        self.wake_thread(place, Thread::Raft);
-        self.wake_thread(place, Thread::Reclaim);
-        self.read_during_start(place);
-        self.follow_roster(place);
+        self.wake_thread(index, Thread::Raft);
+        self.wake_thread(index, Thread::Reclaim);
+        self.read_during_start(index);
+        self.follow_member_list(index);
     }
 
-    /// Shows the judge what the member found on its disk.
-    fn see_start(&mut self, place: usize, member: &Member, opened: &Recovered) {
-        let (id, incarnation, state) = (self.machines[place].id, self.machines[place].incarnation, member.state());
+    /// Reports the member's on-disk state to the checker.
+    fn observe_start(&mut self, index: usize, member: &Member, opened: &Recovered) {
+        let (id, incarnation, state) = (self.machines[index].id, self.machines[index].incarnation, member.state());
         let Recovered { hard_state: HardState { term, vote, .. }, base, first, last, .. } = *opened;
         let read = || member.node.log().read(first, last.next(), u64::MAX).expect("the log was just opened");
         let log: Vec<_> = if first <= last { read().iter().map(slot).collect() } else { Vec::new() };
@@ -215,33 +216,33 @@ impl World {
         self.counts.replays_with_changes += u64::from(unapplied().filter(|slot| slot.change).count() > 1);
         self.counts.torn_tails += u64::from(opened.torn.is_some());
         let torn = if opened.torn.is_some() { ", incomplete write truncated" } else { "" };
-        self.note(format_args!(
+        self.trace(format_args!(
             "m{id} starts: term {term}, log after {} up to {last}, applied {applied}{torn}",
             base.0
         ));
-        self.see(&Seen::Started(Started { member: id, incarnation, term, vote, base, log, applied }));
+        self.observe(&Observation::Started(Started { member: id, incarnation, term, vote, base, log, applied }));
         if state.unfinished().is_none() {
-            self.see(&Seen::Restored(contents(id, state)));
-            self.see(&hashed(id, state));
+            self.observe(&Observation::Restored(contents(id, state)));
+            self.observe(&hashed(id, state));
         }
     }
 
     /// Only an outdated binary, an injected disk fault, or data loss with no known peer to recover from may prevent a start.
-    fn start_failed(&mut self, place: usize, error: &StartError) {
-        let machine = &mut self.machines[place];
+    fn start_failed(&mut self, index: usize, error: &StartError) {
+        let machine = &mut self.machines[index];
         if let StartError::Level { agreed, .. } = *error {
             machine.level = agreed;
             self.counts.old_binaries_rejected += 1;
-            return self.crash(place, "exits because its feature level is too low, and is upgraded");
+            return self.crash(index, "exits because its feature level is too low, and is upgraded");
         }
         let is_data_loss = machine.before_loss.is_some() && error.exit().1.starts_with("data-");
         if is_data_loss && machine.prepared.is_none() && !machine.disk.is_off() && !machine.knows_a_peer() {
-            machine.refuses = true;
-            return self.crash(place, "exits because it knows no member to recover from");
+            machine.disk_failing = true;
+            return self.crash(index, "exits because it knows no member to recover from");
         }
         let is_injected = machine.disk.is_off() || error.exit().1.starts_with("disk-");
         assert!(is_injected, "seed {}: m{} cannot start: {error}", self.seed, machine.id);
         self.counts.full_disk_exits += u64::from(error.exit().1 == "disk-full");
-        self.died(place);
+        self.died(index);
     }
 }

@@ -8,7 +8,7 @@ use conclave_state::{
     error::Error,
     members::{Joined, Member},
     state::Reply,
-    version::{Agreed, Version},
+    version::{AgreedVersions, Version},
 };
 use conclave_storage::types::MemberId;
 
@@ -24,18 +24,18 @@ pub struct Config {
 impl Config {
     /// Whether these are enough to elect and to commit.
     pub fn is_quorum(&self, of: impl Fn(&MemberId) -> bool) -> bool {
-        let most = |set: &BTreeSet<MemberId>| set.iter().filter(|one| of(one)).count() > set.len() / 2;
-        most(&self.voters) && (self.outgoing.is_empty() || most(&self.outgoing))
+        let max = |set: &BTreeSet<MemberId>| set.iter().filter(|one| of(one)).count() > set.len() / 2;
+        max(&self.voters) && (self.outgoing.is_empty() || max(&self.outgoing))
     }
 
     /// Checks exhaustively that every quorum of `self` intersects every quorum of `other`.
     #[must_use]
-    pub fn meets(&self, other: &Self) -> bool {
+    pub fn intersects(&self, other: &Self) -> bool {
         let sets = [&self.voters, &self.outgoing, &other.voters, &other.outgoing];
         let all: Vec<_> = sets.into_iter().flatten().collect::<BTreeSet<_>>().into_iter().collect();
-        let place = |one: &MemberId| all.binary_search(&one).expect("the member is in the list");
+        let index = |one: &MemberId| all.binary_search(&one).expect("the member is in the list");
         (0_u32..1 << all.len()).all(|some| {
-            let is_in = |one: &MemberId| some & 1 << place(one) != 0;
+            let is_in = |one: &MemberId| some & 1 << index(one) != 0;
             !(self.is_quorum(is_in) && other.is_quorum(|one| !is_in(one)))
         })
     }
@@ -47,7 +47,7 @@ pub struct Table {
     pub members: BTreeMap<MemberId, Member>,
     pub removed: BTreeSet<MemberId>,
     pub config: Config,
-    pub agreed: Agreed,
+    pub agreed: AgreedVersions,
     /// Each member's last reported feature level.
     levels: BTreeMap<MemberId, u32>,
 }
@@ -58,7 +58,7 @@ impl Default for Table {
             members: BTreeMap::new(),
             removed: BTreeSet::new(),
             config: Config::default(),
-            agreed: Agreed::FIRST,
+            agreed: AgreedVersions::FIRST,
             levels: BTreeMap::new(),
         }
     }
@@ -66,8 +66,8 @@ impl Default for Table {
 
 impl Table {
     #[must_use]
-    pub fn of(founders: &[Member]) -> Self {
-        let members: BTreeMap<_, _> = founders.iter().map(|member| (member.id, member.clone())).collect();
+    pub fn of(initial_members: &[Member]) -> Self {
+        let members: BTreeMap<_, _> = initial_members.iter().map(|member| (member.id, member.clone())).collect();
         let config = Config { voters: members.keys().copied().collect(), ..Config::default() };
         Self { members, config, ..Self::default() }
     }
@@ -103,12 +103,12 @@ impl Table {
             }
             Kind::MemberJoin(r) if !r.voter => {
                 let id = self.find(r.id)?.id;
-                if self.is_news(id, r)? {
+                if self.is_first_join(id, r)? {
                     self.members.get_mut(&id).expect("found").joined = Joined::As(r.incarnation);
                 }
                 self.listed()
             }
-            Kind::ClusterVersion(_) | Kind::AgreedLevel(_) | Kind::Downgrade(_) => self.agree(kind, own_term),
+            Kind::ClusterVersion(_) | Kind::AgreedLevel(_) | Kind::Downgrade(_) => self.apply_version(kind, own_term),
             _ if !of_raft => Err(Error::NotCapable),
             Kind::MemberAdd(r) => self.add(r),
             Kind::MemberJoin(r) => self.join(r),
@@ -172,17 +172,18 @@ impl Table {
         }
         self.single()?;
         self.config.learners.insert(id);
-        let member = Member { learner: r.learner, joined: Joined::Awaited, ..Member::founder(id, r.peer_urls.clone()) };
+        let member =
+            Member { learner: r.learner, joined: Joined::Unclaimed, ..Member::initial(id, r.peer_urls.clone()) };
         self.members.insert(id, member);
         self.listed()
     }
 
     /// Validates a join and returns whether it is the member's first.
-    fn is_news(&self, id: MemberId, r: &entry::MemberJoin) -> Result<bool, Error> {
+    fn is_first_join(&self, id: MemberId, r: &entry::MemberJoin) -> Result<bool, Error> {
         let member = &self.members[&id];
         match member.joined {
-            Joined::Awaited if member.learner == r.voter => Err(Error::Unhealthy),
-            Joined::Awaited if r.incarnation != 0 => Ok(true),
+            Joined::Unclaimed if member.learner == r.voter => Err(Error::Unhealthy),
+            Joined::Unclaimed if r.incarnation != 0 => Ok(true),
             Joined::As(known) if known == r.incarnation => Ok(false),
             _ => Err(Error::MemberExist),
         }
@@ -190,7 +191,7 @@ impl Table {
 
     fn join(&mut self, r: &entry::MemberJoin) -> Result<Reply, Error> {
         let id = self.find(r.id)?.id;
-        if self.is_news(id, r)? {
+        if self.is_first_join(id, r)? {
             self.gets_a_vote(id)?;
             self.members.get_mut(&id).expect("found").joined = Joined::As(r.incarnation);
         }
@@ -260,7 +261,7 @@ impl Table {
         self.listed()
     }
 
-    fn agree(&mut self, kind: &Kind, own_term: bool) -> Result<Reply, Error> {
+    fn apply_version(&mut self, kind: &Kind, own_term: bool) -> Result<Reply, Error> {
         let version = |major, minor| Version { major, minor, patch: 0 };
         match kind {
             Kind::ClusterVersion(r) if own_term => self.agreed.cluster = Some(version(r.major, r.minor)),
@@ -302,10 +303,16 @@ mod tests {
     #[test]
     fn quorums_overlap_when_one_voter_differs() {
         let three = config(&[1, 2, 3], &[]);
-        assert!(three.meets(&three) && three.meets(&config(&[1, 2, 3, 4], &[])) && three.meets(&config(&[1, 2], &[])));
-        assert!(!three.meets(&config(&[1, 2, 3, 4, 5], &[])) && !three.meets(&config(&[1], &[])));
+        assert!(
+            three.intersects(&three)
+                && three.intersects(&config(&[1, 2, 3, 4], &[]))
+                && three.intersects(&config(&[1, 2], &[]))
+        );
+        assert!(!three.intersects(&config(&[1, 2, 3, 4, 5], &[])) && !three.intersects(&config(&[1], &[])));
         let (joint, after) = (config(&[1, 2, 4], &[1, 2, 3]), config(&[1, 2, 4], &[]));
-        assert!(three.meets(&joint) && joint.meets(&after) && config(&[1], &[2]).meets(&config(&[2], &[])));
-        assert!(!config(&[1], &[]).meets(&config(&[2], &[])));
+        assert!(
+            three.intersects(&joint) && joint.intersects(&after) && config(&[1], &[2]).intersects(&config(&[2], &[]))
+        );
+        assert!(!config(&[1], &[]).intersects(&config(&[2], &[])));
     }
 }

@@ -19,13 +19,13 @@ const LEGEND: &str = "L leads, - follows, ? knows no leader; l ~ x the same with
     z is paused, . is down, ! lost data, r recovers, w waits to be let in";
 
 #[derive(Default)]
-pub(super) struct Picture {
+pub(super) struct Timeline {
     columns: usize,
     /// Each machine's symbols, and its loss count at the last column.
     rows: Vec<(String, u64)>,
 }
 
-impl Picture {
+impl Timeline {
     /// The last `halves` half minutes.
     pub(super) fn show(&self, halves: usize) -> String {
         let (mut out, all) = (String::new(), self.columns.div_ceil(COLUMNS));
@@ -46,29 +46,29 @@ impl Picture {
 impl World {
     /// Draws the columns up to the current time.
     pub(super) fn draw(&mut self) {
-        while self.picture.columns as u64 * COLUMN_US <= self.schedule.now_us() {
-            self.picture.rows.resize_with(self.machines.len(), || (" ".repeat(self.picture.columns), 0));
-            for (place, machine) in self.machines.iter().enumerate() {
-                let (sign, counts) = (self.sign(place), machine.disk.counts());
+        while self.timeline.columns as u64 * COLUMN_US <= self.schedule.now_us() {
+            self.timeline.rows.resize_with(self.machines.len(), || (" ".repeat(self.timeline.columns), 0));
+            for (index, machine) in self.machines.iter().enumerate() {
+                let (sign, counts) = (self.sign(index), machine.disk.counts());
                 let losses = counts.lossy + counts.flips + u64::from(machine.wiped);
-                let (row, before) = &mut self.picture.rows[place];
+                let (row, before) = &mut self.timeline.rows[index];
                 row.push(if std::mem::replace(before, losses) == losses { sign } else { '!' });
             }
-            self.picture.columns += 1;
+            self.timeline.columns += 1;
         }
     }
 
-    fn sign(&self, place: usize) -> char {
-        let machine = &self.machines[place];
+    fn sign(&self, index: usize) -> char {
+        let machine = &self.machines[index];
         let is_cut = self.network.all_cut().any(|link| link.0 == machine.id || link.1 == machine.id);
         match &machine.member {
-            None if machine.is_gone() => ' ',
+            None if machine.has_left() => ' ',
             None if !machine.is_up() => '.',
-            _ if self.is_paused(place) => 'z',
+            _ if self.is_paused(index) => 'z',
             None if machine.recovery.is_some() => 'r',
             None => 'w',
-            Some(member) if member.standing.leading => ['L', 'l'][usize::from(is_cut)],
-            Some(member) if member.standing.leader.is_some() => ['-', '~'][usize::from(is_cut)],
+            Some(member) if member.raft_status.leading => ['L', 'l'][usize::from(is_cut)],
+            Some(member) if member.raft_status.leader.is_some() => ['-', '~'][usize::from(is_cut)],
             Some(_) => ['?', 'x'][usize::from(is_cut)],
         }
     }

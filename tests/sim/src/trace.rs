@@ -8,7 +8,7 @@ use conclave_proto::{
     etcdserverpb::request_op::Request,
 };
 use conclave_replica::raft::{
-    core::Standing,
+    core::RaftStatus,
     message::{Message, MessageKind},
 };
 use conclave_storage::types::MemberId;
@@ -53,13 +53,13 @@ impl Trace {
         self.last_lines.push_back(line);
     }
 
-    /// Records a message and its outcome (`fate`).
-    pub(super) fn message(&mut self, now_us: u64, message: &Message, fate: &str) {
+    /// Records a message and its outcome (`outcome`).
+    pub(super) fn message(&mut self, now_us: u64, message: &Message, outcome: &str) {
         for part in [message.from.0, message.to.0, message.term.0, message.index.0, message.entries.len() as u64] {
             self.hash = crc32c::crc32c_append(self.hash, &part.to_le_bytes());
         }
         if self.print {
-            println!("{:>6}.{:06}     {}{fate}", now_us / 1_000_000, now_us % 1_000_000, describe(message));
+            println!("{:>6}.{:06}     {}{outcome}", now_us / 1_000_000, now_us % 1_000_000, describe(message));
         }
     }
 
@@ -72,7 +72,7 @@ impl Trace {
 fn describe(message: &Message) -> String {
     let Message { kind, from, to, term, index, log_term, commit, reject, reject_hint, entries, .. } = message;
     let behind = format!("behind {index}@{log_term}");
-    let what = match (kind, reject) {
+    let description = match (kind, reject) {
         (MessageKind::Append, _) if entries.is_empty() => format!("append: nothing {behind}, commit {commit}"),
         (MessageKind::Append, _) => format!("append: {} entries {behind}, commit {commit}", entries.len()),
         (MessageKind::AppendResponse, false) => format!("accepts entries up to {index}"),
@@ -83,11 +83,13 @@ fn describe(message: &Message) -> String {
         (MessageKind::RequestVoteResponse, false) => "grants the vote".to_owned(),
         (MessageKind::RequestVoteResponse, true) => "rejects the vote".to_owned(),
         (MessageKind::Propose, _) => format!("forwards {} proposals", entries.len()),
-        (MessageKind::RecoverAsk, _) => format!("recovery request, applied {index}"),
-        (MessageKind::RecoverAnswer, _) => format!("answers {:?}, {index}", message.recover().map(|told| told.state)),
+        (MessageKind::RecoverRequest, _) => format!("recovery request, applied {index}"),
+        (MessageKind::RecoverResponse, _) => {
+            format!("answers {:?}, {index}", message.recover().map(|reported| reported.state))
+        }
         _ => format!("{kind:?}{}", if *reject { ", rejected" } else { "" }),
     };
-    format!("m{from}→m{to} term {term}: {what}")
+    format!("m{from}→m{to} term {term}: {description}")
 }
 
 /// Describes an entry's command.
@@ -126,12 +128,12 @@ pub(super) fn kind(kind: &Kind) -> String {
 
 impl World {
     /// One line of the trace.
-    pub(super) fn note(&mut self, line: std::fmt::Arguments<'_>) {
+    pub(super) fn trace(&mut self, line: std::fmt::Arguments<'_>) {
         self.trace.line(self.schedule.now_us(), line);
     }
 
     /// Records a change of term or leader.
-    pub(super) fn note_standing(&mut self, id: MemberId, before: Standing, now: Standing) {
+    pub(super) fn record_raft_status(&mut self, id: MemberId, before: RaftStatus, now: RaftStatus) {
         let same = (before.term, before.leader, before.leading) == (now.term, now.leader, now.leading);
         if same {
             return;
@@ -141,22 +143,22 @@ impl World {
             Some(leader) => format!("follows m{leader}"),
             None => "knows no leader".to_owned(),
         };
-        self.note(format_args!("m{id} {role} in term {}, commit {}", now.term, now.commit));
+        self.trace(format_args!("m{id} {role} in term {}, commit {}", now.term, now.commit));
     }
 
     /// Describes every member's status.
-    pub(super) fn standing(&self) -> String {
+    pub(super) fn describe_members(&self) -> String {
         let mut out = String::new();
-        for (place, machine) in self.machines.iter().enumerate() {
+        for (index, machine) in self.machines.iter().enumerate() {
             let state = match &machine.member {
                 None if machine.recovery.is_some() => "recovers".to_owned(),
                 None if machine.prepared.is_some() => "waits for admission".to_owned(),
                 None if machine.joining.is_some() => "requests its member ID".to_owned(),
-                None if machine.is_gone() => "has left".to_owned(),
-                None if machine.refuses => "refuses to start".to_owned(),
+                None if machine.has_left() => "has left".to_owned(),
+                None if machine.disk_failing => "refuses to start".to_owned(),
                 None => "is down".to_owned(),
                 Some(member) => {
-                    let Standing { term, leader, leading, commit, .. } = member.standing;
+                    let RaftStatus { term, leader, leading, commit, .. } = member.raft_status;
                     let role =
                         leader.map_or_else(|| "knows no leader".to_owned(), |leader| format!("follows m{leader}"));
                     let role = if leading { "leads".to_owned() } else { role };
@@ -167,7 +169,7 @@ impl World {
                     )
                 }
             };
-            let paused = if self.is_paused(place) { ", paused" } else { "" };
+            let paused = if self.is_paused(index) { ", paused" } else { "" };
             let lost = if machine.wiped { ", its disk was emptied" } else { "" };
             let _ = writeln!(out, "m{} {state}{paused}{lost}", machine.id);
         }
@@ -175,7 +177,7 @@ impl World {
         if !cut.is_empty() {
             let _ = writeln!(out, "cut: {}", cut.join(" "));
         }
-        let _ = write!(out, "committed up to {}", self.judge.truth().applied());
+        let _ = write!(out, "committed up to {}", self.checker.committed().applied());
         out
     }
 }
@@ -184,11 +186,11 @@ impl Drop for World {
     /// Prints diagnostics for a failed or traced run.
     fn drop(&mut self) {
         if self.trace.is_printed() {
-            println!("{}\n{}", self.picture.show(usize::MAX), self.standing());
+            println!("{}\n{}", self.timeline.show(usize::MAX), self.describe_members());
         } else if std::thread::panicking() {
             println!("{:?}", self.options);
             self.trace.print_last();
-            println!("{}\n{}", self.picture.show(2), self.standing());
+            println!("{}\n{}", self.timeline.show(2), self.describe_members());
         }
     }
 }

@@ -16,10 +16,10 @@ use conclave_state::{
 use rand::RngExt;
 
 use super::{
-    clients::Asker,
+    clients::Requester,
     commands,
-    observation::{Seen, Shown},
-    permissions::{ROOT, Rights},
+    observation::{Observation, ReturnedKeys},
+    permissions::{AuthModel, ROOT},
     world::World,
 };
 
@@ -30,11 +30,11 @@ const ROLES: [&str; 2] = ["r1", "r2"];
 impl World {
     /// Returns the caller for a request. A client uses its cached token or authenticates again. All other requesters
     /// act as root, with a token that is never stale.
-    pub(super) fn caller(&mut self, by: Asker, member: usize) -> Option<Caller> {
+    pub(super) fn caller(&mut self, by: Requester, member: usize) -> Option<Caller> {
         if !self.options.users {
             return None;
         }
-        let Asker::Client(client) = by else {
+        let Requester::Client(client) = by else {
             return Some(Caller { user: ROOT.to_owned(), auth_revision: u64::MAX });
         };
         if self.clients[client].token.is_none() || self.rng.random_ratio(1, 4) {
@@ -47,8 +47,14 @@ impl World {
         self.clients[client].token.clone()
     }
 
-    /// Authorizes a read, like `Door::judge`.
-    pub(super) fn may_read(&mut self, by: Asker, view: &ReadView, range: &KeyRange, caller: Option<&Caller>) -> bool {
+    /// Authorizes a read, like the API does.
+    pub(super) fn may_read(
+        &mut self,
+        by: Requester,
+        view: &ReadView,
+        range: &KeyRange,
+        caller: Option<&Caller>,
+    ) -> bool {
         let (key, range_end): (&[u8], &[u8]) = match range {
             KeyRange::One(key) => (key, &[]),
             KeyRange::From(key) => (key, &[0]),
@@ -57,26 +63,31 @@ impl World {
         match state::authorize(&view.view, caller, &Request::Range { key, range_end }) {
             Ok(()) => true,
             Err(error) => {
-                self.refused_rights(by, error);
+                self.handle_auth_error(by, error);
                 false
             }
         }
     }
 
     /// Reports the keys returned to a user to the checker.
-    pub(super) fn shown(&mut self, view: &ReadView, caller: Option<Caller>, kvs: &[conclave_proto::mvccpb::KeyValue]) {
+    pub(super) fn observe_returned_keys(
+        &mut self,
+        view: &ReadView,
+        caller: Option<Caller>,
+        kvs: &[conclave_proto::mvccpb::KeyValue],
+    ) {
         if let Some(caller) = caller.filter(|_| view.guarded) {
             self.counts.guarded_reads += 1;
             let keys = kvs.iter().map(|kv| kv.key.clone()).collect();
-            self.see(&Seen::Shown(Shown { caller, applied: view.applied, keys }));
+            self.observe(&Observation::KeysReturned(ReturnedKeys { caller, applied: view.applied, keys }));
         }
     }
 
     /// Counts an auth error, and makes the client authenticate again.
-    pub(super) fn refused_rights(&mut self, by: Asker, error: Error) {
+    pub(super) fn handle_auth_error(&mut self, by: Requester, error: Error) {
         self.counts.denied += u64::from(error == Error::PermissionDenied);
         self.counts.outdated += u64::from(error == Error::AuthOldRevision);
-        if let Asker::Client(client) = by
+        if let Requester::Client(client) = by
             && matches!(error, Error::AuthOldRevision | Error::PermissionDenied)
         {
             self.clients[client].token = None;
@@ -84,10 +95,10 @@ impl World {
     }
 
     /// Returns an operator's next auth command: first the steps to enable it, then random changes.
-    pub(super) fn change_rights(&mut self) -> Kind {
-        let rights = self.judge.truth().rights();
-        if !rights.enabled {
-            return turn_on(&rights);
+    pub(super) fn change_permissions(&mut self) -> Kind {
+        let auth = self.checker.committed().auth();
+        if !auth.enabled {
+            return enable_auth(&auth);
         }
         let rng = &mut self.rng;
         let role = ROLES[rng.random_range(0..ROLES.len())].to_owned();
@@ -103,7 +114,7 @@ impl World {
                 Kind::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: role, perm })
             }
             _ => {
-                let given: Vec<_> = rights.roles[&role].keys().cloned().collect();
+                let given: Vec<_> = auth.roles[&role].keys().cloned().collect();
                 let any = (!given.is_empty()).then(|| given[rng.random_range(0..given.len())].clone());
                 let (key, range_end) = any.unwrap_or_default();
                 Kind::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest { role, key, range_end })
@@ -113,15 +124,15 @@ impl World {
 }
 
 /// Returns the next step towards enabling authentication.
-fn turn_on(rights: &Rights) -> Kind {
+fn enable_auth(auth: &AuthModel) -> Kind {
     let root = || ROOT.to_owned();
-    if let Some(name) = USERS.iter().find(|name| !rights.users.contains_key(**name)) {
+    if let Some(name) = USERS.iter().find(|name| !auth.users.contains_key(**name)) {
         return Kind::UserAdd(entry::UserAdd { name: (*name).to_owned(), ..Default::default() });
     }
-    if let Some(name) = ROLES.iter().find(|name| !rights.roles.contains_key(**name)) {
+    if let Some(name) = ROLES.iter().find(|name| !auth.roles.contains_key(**name)) {
         return Kind::RoleAdd(pb::AuthRoleAddRequest { name: (*name).to_owned() });
     }
-    if !rights.users[ROOT].roles.contains(ROOT) {
+    if !auth.users[ROOT].roles.contains(ROOT) {
         return Kind::UserGrantRole(pb::AuthUserGrantRoleRequest { user: root(), role: root() });
     }
     Kind::AuthEnable(pb::AuthEnableRequest {})

@@ -19,9 +19,9 @@ use conclave_storage::{
 };
 
 use super::{
-    disk::{SimDisk, SimFolder},
+    disk::{SimDir, SimDisk},
     machine::Machine,
-    member::{ARCHIVES, FOLDER},
+    member::{DIR, SNAPSHOTS},
 };
 
 /// The directory with the identity, the known peers and the member list.
@@ -54,7 +54,7 @@ fn in_root(error: IdentityError) -> DataDirError {
 
 impl SimVolume {
     pub(super) fn mount(machine: &Machine) -> Result<Mounted<Self>, DataDirError> {
-        let root = machine.disk.folder(ROOT);
+        let root = machine.disk.dir(ROOT);
         let health = Rc::clone(&machine.store_health);
         let devices = Devices { disk: machine.disk.clone(), engine: machine.engine.clone(), health };
         let Some(identity) = read_identity(&root).map_err(in_root)? else { return Ok(Mounted::Empty(devices)) };
@@ -65,11 +65,11 @@ impl SimVolume {
 }
 
 impl Volume for SimVolume {
-    type Io = SimFolder;
+    type Io = SimDir;
     type Empty = Devices;
 
     fn create(devices: Devices, identity: Identity) -> Result<Self, DataDirError> {
-        write_identity(&devices.disk.folder(ROOT), &identity).map_err(in_root)?;
+        write_identity(&devices.disk.dir(ROOT), &identity).map_err(in_root)?;
         Ok(Self { devices, identity })
     }
 
@@ -81,18 +81,18 @@ impl Volume for SimVolume {
         if std::mem::replace(&mut self.identity.initialised, true) {
             return Ok(());
         }
-        write_identity(&self.devices.disk.folder(ROOT), &self.identity).map_err(in_root)
+        write_identity(&self.devices.disk.dir(ROOT), &self.identity).map_err(in_root)
     }
 
-    fn files(&self, area: Area, _: &NodeConfig) -> SimFolder {
+    fn files(&self, area: Area, _: &NodeConfig) -> SimDir {
         self.files_read_only(area)
     }
 
-    fn files_read_only(&self, area: Area) -> SimFolder {
-        self.devices.disk.folder(match area {
+    fn files_read_only(&self, area: Area) -> SimDir {
+        self.devices.disk.dir(match area {
             Area::Root => ROOT,
-            Area::Log => FOLDER,
-            Area::Snapshots => ARCHIVES,
+            Area::Log => DIR,
+            Area::Snapshots => SNAPSHOTS,
         })
     }
 

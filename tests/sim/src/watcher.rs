@@ -10,7 +10,7 @@ use bytes::Bytes;
 use conclave_proto::etcdserverpb::WatchResponse;
 use conclave_state::{
     mvcc::KeyRange,
-    watch::{Create, Frame, Inbox, Input, Outbox, StreamId, Taken},
+    watch::{Create, DrainState, Frame, Inbox, Input, Outbox, StreamId},
 };
 use conclave_storage::types::Revision;
 use prost::Message as _;
@@ -18,14 +18,14 @@ use rand::{Rng, RngExt};
 
 use super::{
     commands, holders,
-    observation::{Watch, Wish, event_revision},
+    observation::{Watch, WatchOptions, event_revision},
 };
 
 /// Small, so that most watchers lag now and then.
 const OUTBOX_BYTES: usize = 2_000;
 
 pub(super) struct Watcher {
-    pub(super) wish: Wish,
+    pub(super) options: WatchOptions,
     /// The first undelivered revision; 0 before the first response.
     pub(super) next: Revision,
     /// The member that serves the stream.
@@ -35,9 +35,9 @@ pub(super) struct Watcher {
 
 impl Watcher {
     /// Creates a watcher of the lock's wait queue.
-    pub(super) fn of_the_lock() -> Self {
-        let wish = Wish { range: holders::line(), no_put: false, no_delete: false, prev_kv: false };
-        Self { wish, next: Revision(0), member: None, stream: None }
+    pub(super) fn for_lock() -> Self {
+        let options = WatchOptions { range: holders::queue_range(), no_put: false, no_delete: false, prev_kv: false };
+        Self { options, next: Revision(0), member: None, stream: None }
     }
 
     pub(super) fn random(rng: &mut impl Rng) -> Self {
@@ -49,12 +49,12 @@ impl Watcher {
         let range = KeyRange::parse(&from, &to);
         let (no_put, no_delete) =
             [(false, false), (false, false), (true, false), (false, true)][rng.random_range(0..4)];
-        let wish = Wish { range, no_put, no_delete, prev_kv: rng.random() };
-        Self { wish, next: Revision(0), member: None, stream: None }
+        let options = WatchOptions { range, no_put, no_delete, prev_kv: rng.random() };
+        Self { options, next: Revision(0), member: None, stream: None }
     }
 
     /// Drops the stream and its queued responses after a crash or disconnect.
-    pub(super) fn cut_off(&mut self) {
+    pub(super) fn disconnect(&mut self) {
         self.stream = None;
         self.member = None;
     }
@@ -65,12 +65,12 @@ impl Watcher {
         let outbox = Outbox::new(OUTBOX_BYTES);
         let create = Create {
             watch_id: 0,
-            ranges: vec![self.wish.range.clone()],
+            ranges: vec![self.options.range.clone()],
             start: self.next,
             progress_notify: false,
-            no_put: self.wish.no_put,
-            no_delete: self.wish.no_delete,
-            prev_kv: self.wish.prev_kv,
+            no_put: self.options.no_put,
+            no_delete: self.options.no_delete,
+            prev_kv: self.options.prev_kv,
             fragment: false,
             keys_only: false,
         };
@@ -78,7 +78,7 @@ impl Watcher {
         self.member = Some(member);
         let sent = inbox.send(Input::Open { stream, outbox }) && inbox.send(Input::Create { stream, create });
         assert!(sent, "a few watchers do not fill the inbox");
-        Watch::Opened { wish: self.wish.clone(), start: self.next }
+        Watch::Opened { options: self.options.clone(), start: self.next }
     }
 
     pub(super) fn close(&mut self, inbox: &Inbox) {
@@ -90,12 +90,12 @@ impl Watcher {
 
     /// Moves the resume point to a future revision.
     pub(super) fn skip_to(&mut self, revision: Revision) {
-        if self.wish.range != holders::line() {
+        if self.options.range != holders::queue_range() {
             self.next = self.next.max(revision);
         }
     }
 
-    pub(super) fn ask_progress(&self, inbox: &Inbox) {
+    pub(super) fn request_progress(&self, inbox: &Inbox) {
         if let Some((stream, _)) = self.stream {
             assert!(inbox.send(Input::Progress { stream }), "a few watchers do not fill the inbox");
         }
@@ -106,20 +106,20 @@ impl Watcher {
         let Some((stream, outbox)) = self.stream.clone() else { return Vec::new() };
         let mut frames: Vec<Frame> = Vec::new();
         let taken = outbox.poll_take(&mut Context::from_waker(Waker::noop()), &mut frames);
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for frame in frames {
             let mut bytes = Vec::new();
             frame.write(&mut bytes);
             let response = WatchResponse::decode(bytes.as_slice()).expect("the hub writes messages");
-            told.push(self.told(response, inbox));
+            reported.push(self.handle_response(response, inbox));
         }
-        if taken == Poll::Ready(Taken::AllSendDrained) {
+        if taken == Poll::Ready(DrainState::AllSendDrained) {
             assert!(inbox.send(Input::Drained { stream }), "the inbox always accepts a drain notice");
         }
-        told
+        reported
     }
 
-    fn told(&mut self, response: WatchResponse, inbox: &Inbox) -> Watch {
+    fn handle_response(&mut self, response: WatchResponse, inbox: &Inbox) -> Watch {
         let revision = Revision(response.header.as_ref().expect("missing header").revision);
         if response.canceled {
             assert_eq!(response.cancel_reason, "", "nothing but a compaction ends a watcher here");
@@ -138,7 +138,7 @@ impl Watcher {
             None => Watch::Progress { revision },
             Some(last) => {
                 self.next = last.next();
-                Watch::Told { revision, events: response.events }
+                Watch::Delivered { revision, events: response.events }
             }
         }
     }

@@ -17,11 +17,11 @@ use super::{
     commands::Leases,
     counts::Counts,
     holders::{HOLDERS, Holder},
-    invariants::Judge,
+    invariants::Checker,
     machine::Machine,
-    nemesis::Trouble,
+    nemesis::ActiveFault,
     network::Network,
-    observation::Seen,
+    observation::Observation,
     operator::{OPERATORS, Operators},
     options::Options,
     oracle::Oracle,
@@ -29,7 +29,7 @@ use super::{
     schedule::{Schedule, Task, Thread},
     snapshots::Transfer,
     tenants::Tenants,
-    timeline::Picture,
+    timeline::Timeline,
     trace::Trace,
     watcher::Watcher,
 };
@@ -47,7 +47,7 @@ pub struct World {
     pub(super) cluster: ClusterId,
     pub(super) machines: Vec<Machine>,
     pub(super) oracle: Oracle,
-    pub(super) judge: Judge,
+    pub(super) checker: Checker,
     pub(super) clients: Vec<Client>,
     pub(super) requests: BTreeMap<u64, Request>,
     pub(super) watchers: Vec<Watcher>,
@@ -57,7 +57,7 @@ pub struct World {
     /// Released waiter keys, with the member that handled each release.
     pub(super) released: BTreeSet<(usize, Revision, Bytes)>,
     pub(super) slow: Option<SlowReader>,
-    pub(super) troubles: BTreeMap<u64, Trouble>,
+    pub(super) active_faults: BTreeMap<u64, ActiveFault>,
     pub(super) transfers: BTreeMap<u64, Transfer>,
     pub(super) operators: Operators,
     /// ID counter for operations, attempts and faults.
@@ -67,11 +67,11 @@ pub struct World {
     pub(super) healing: bool,
     pub(super) counts: Counts,
     pub(super) trace: Trace,
-    pub(super) picture: Picture,
+    pub(super) timeline: Timeline,
     /// Number of faults due so far. `only` optionally selects those to inject.
-    pub(super) misfortunes: u64,
+    pub(super) faults_due: u64,
     pub(super) only: Option<Vec<u64>>,
-    recorded: Option<Vec<Seen>>,
+    recorded: Option<Vec<Observation>>,
 }
 
 impl World {
@@ -93,14 +93,14 @@ impl World {
 
     fn with(seed: u64, options: Options, mut rng: ChaCha8Rng, trace: bool) -> Self {
         let ids: Vec<_> = (1..=options.members as u64).map(MemberId).collect();
-        let record = |id: &MemberId| MemberRecord::founder(*id, vec![format!("http://m{id}:2380")]);
+        let record = |id: &MemberId| MemberRecord::initial(*id, vec![format!("http://m{id}:2380")]);
         let first: Vec<_> = ids.iter().map(record).collect();
         let machines = ids.iter().map(|id| {
             let rate = if options.drift { rng.random_range(800..=1_200) } else { 1_000 };
             Machine::new(*id, members::cluster_id(&ids), MemoryEngine::new(rng.random()), rate)
         });
         let machines = machines.collect();
-        let watchers = (1..WATCHERS).map(|_| Watcher::random(&mut rng)).chain([Watcher::of_the_lock()]).collect();
+        let watchers = (1..WATCHERS).map(|_| Watcher::random(&mut rng)).chain([Watcher::for_lock()]).collect();
         let clients = (0..options.clients).map(|_| Client::new(rng.random_range(0..options.members))).collect();
         let mut world = Self {
             seed,
@@ -112,7 +112,7 @@ impl World {
             network: Network::default(),
             first,
             machines,
-            judge: Judge::new(),
+            checker: Checker::new(),
             clients,
             requests: BTreeMap::new(),
             watchers,
@@ -121,7 +121,7 @@ impl World {
             tenants: Tenants::default(),
             released: BTreeSet::new(),
             slow: None,
-            troubles: BTreeMap::new(),
+            active_faults: BTreeMap::new(),
             transfers: BTreeMap::new(),
             operators: Operators::default(),
             sequence: 0,
@@ -130,12 +130,12 @@ impl World {
             healing: false,
             counts: Counts::default(),
             trace: Trace::new(trace),
-            picture: Picture::default(),
-            misfortunes: 0,
+            timeline: Timeline::default(),
+            faults_due: 0,
             only: None,
             recorded: None,
         };
-        world.note(format_args!("seed {seed}: {options:?}"));
+        world.trace(format_args!("seed {seed}: {options:?}"));
         world
     }
 
@@ -151,20 +151,20 @@ impl World {
     /// # Panics
     /// If an invariant is violated.
     pub fn run(mut self, run_ms: u64) -> (Counts, u32) {
-        self.go(run_ms);
+        self.run_for(run_ms);
         (self.counts, self.trace.hash())
     }
 
-    pub(super) fn go(&mut self, run_ms: u64) {
+    pub(super) fn run_for(&mut self, run_ms: u64) {
         self.begin();
         let end_us = run_ms * 1_000;
         while self.schedule.now_us() < end_us {
             let task = self.schedule.next().expect("clients and clocks always schedule more work");
-            self.carry_out(task);
+            self.execute(task);
         }
         self.heal();
-        self.close_books();
-        self.sum_up();
+        self.run_final_checks();
+        self.summarize();
     }
 
     /// Like [`World::run`], but returns all observations.
@@ -172,15 +172,15 @@ impl World {
     /// # Panics
     /// If an invariant is violated.
     #[must_use]
-    pub fn record(mut self, run_ms: u64) -> Vec<Seen> {
+    pub fn record(mut self, run_ms: u64) -> Vec<Observation> {
         self.recorded = Some(Vec::new());
-        self.go(run_ms);
+        self.run_for(run_ms);
         self.recorded.take().expect("it was just begun")
     }
 
     fn begin(&mut self) {
         let first = self.first.clone();
-        self.see(&Seen::Founded(first));
+        self.observe(&Observation::Bootstrapped(first));
         for member in 0..self.machines.len() {
             let delay = self.rng.random_range(0..200_000);
             self.schedule.after(delay, Task::Start(member));
@@ -204,27 +204,27 @@ impl World {
                 self.schedule.after(5_000_000, Task::Operate(operator));
             }
         }
-        let delay = self.calm_us();
-        self.schedule.after(delay, Task::Misfortune);
+        let delay = self.fault_interval_us();
+        self.schedule.after(delay, Task::Fault);
     }
 
-    pub(super) fn carry_out(&mut self, task: Task) {
+    pub(super) fn execute(&mut self, task: Task) {
         self.counts.events += 1;
         self.draw();
         match task {
             Task::Start(member) => self.start(member),
             Task::Crash(_) if self.healing => {}
             Task::Crash(member) => self.crash(member, "crashes"),
-            Task::Tick { member, life }
-            | Task::Turn { member, life, .. }
-            | Task::ContinueStart { member, life }
-            | Task::Join { member, life }
-            | Task::Dial { member, life }
-            | Task::Leave { member, life }
-            | Task::StreamBroke { member, life, .. }
-                if self.machines[member].life != life => {}
+            Task::Tick { member, boot }
+            | Task::Step { member, boot, .. }
+            | Task::ContinueStart { member, boot }
+            | Task::Join { member, boot }
+            | Task::Dial { member, boot }
+            | Task::Leave { member, boot }
+            | Task::StreamBroke { member, generation: boot, .. }
+                if self.machines[member].boot != boot => {}
             Task::Tick { member, .. }
-            | Task::Turn { member, .. }
+            | Task::Step { member, .. }
             | Task::ContinueStart { member, .. }
             | Task::Join { member, .. }
             | Task::Dial { member, .. }
@@ -232,7 +232,7 @@ impl World {
             | Task::StreamBroke { member, .. }
                 if self.is_paused(member) =>
             {
-                self.put_off(member, task)
+                self.postpone(member, task)
             }
             Task::ContinueStart { member, .. } => self.continue_start(member),
             Task::Redial(from, to) => drop(self.reaches(from, to)),
@@ -241,29 +241,31 @@ impl World {
             Task::Leave { member, .. } => self.leave(member),
             Task::Operate(operator) => self.operate(operator),
             Task::Tick { member, .. } => self.tick(member),
-            Task::Turn { member, thread, .. } => self.turn(member, thread),
+            Task::Step { member, thread, .. } => self.step_machine(member, thread),
             Task::Deliver(message, incarnation) => self.deliver(message, incarnation),
             Task::Missed(gone) => self.missed(gone),
             Task::Client(client) => self.client(client),
             Task::Poll(request) => self.poll(request),
-            Task::TimeOut(ticket) => self.time_out(ticket),
-            Task::Archive(transfer) => self.carry_archive(transfer),
+            Task::TimeOut(token) => self.time_out(token),
+            Task::Snapshot(transfer) => self.step_snapshot_transfer(transfer),
             Task::Watcher(watcher) => self.watcher(watcher),
             Task::Holder(holder) => self.holder(holder),
             Task::Tenants => self.tenants(),
-            Task::Beat { at, life, stream, number } => self.beat_arrives(at, life, stream, number),
-            Task::Promise { at, life, stream, number, safe_ms } => {
-                self.promise_arrives(at, (life, stream), number, safe_ms);
+            Task::Heartbeat { at, generation: boot, stream, number } => {
+                self.heartbeat_arrives(at, boot, stream, number)
+            }
+            Task::Promise { at, generation: boot, stream, number, safe_ms } => {
+                self.promise_arrives(at, (boot, stream), number, safe_ms);
             }
             Task::StreamBroke { member, lease, stream, .. } => self.stream_broke(member, lease, stream),
             Task::PastRead => self.past_read(),
-            Task::Misfortune => self.misfortune(),
-            Task::Relief(trouble) => self.relieve(trouble),
+            Task::Fault => self.inject_fault(),
+            Task::ClearFault(fault) => self.clear_fault(fault),
         }
     }
 
     /// Defers a paused process's task until it resumes.
-    pub(super) fn put_off(&mut self, member: usize, task: Task) {
+    pub(super) fn postpone(&mut self, member: usize, task: Task) {
         let until = self.machines[member].paused_until_us;
         self.schedule.at(until, task);
     }
@@ -273,7 +275,7 @@ impl World {
     }
 
     /// Converts a member ID (from 1) to a machine index.
-    pub(super) fn place(id: MemberId) -> usize {
+    pub(super) fn index_of(id: MemberId) -> usize {
         usize::try_from(id.0 - 1).expect("a small id")
     }
 
@@ -302,26 +304,26 @@ impl World {
         self.rng.random_range(0..=self.options.think_ms * 2_000)
     }
 
-    pub(super) fn calm_us(&mut self) -> u64 {
-        self.rng.random_range(0..=self.options.calm_ms * 2_000)
+    pub(super) fn fault_interval_us(&mut self) -> u64 {
+        self.rng.random_range(0..=self.options.fault_interval_ms * 2_000)
     }
 
     /// Returns the members that accept client requests.
     pub(super) fn serving(&self) -> Vec<usize> {
         let serves = |machine: &Machine| machine.member.as_ref().is_some_and(|member| member.serves());
-        (0..self.machines.len()).filter(|place| serves(&self.machines[*place])).collect()
+        (0..self.machines.len()).filter(|index| serves(&self.machines[*index])).collect()
     }
 
     /// Schedules each thread that has work.
     pub(super) fn wake(&mut self, member: usize) {
         let Some(running) = &mut self.machines[member].member else { return };
         let (woken, queued) = (running.dispatch(), running.node.queued());
-        woken.into_iter().for_each(|request| self.poll_soon(request));
+        woken.into_iter().for_each(|request| self.schedule_poll(request));
         let due = [
             (Thread::Raft, queued.raft > 0),
             (Thread::Log, queued.log > 0),
             (Thread::Apply, queued.apply > 0),
-            (Thread::Feeder, queued.feeder > 0),
+            (Thread::CatchUp, queued.catch_up_reader > 0),
         ];
         for (thread, _) in due.into_iter().filter(|(_, due)| *due) {
             self.wake_thread(member, thread);
@@ -333,29 +335,29 @@ impl World {
         if machine.member.is_none() || std::mem::replace(&mut machine.scheduled[thread as usize], true) {
             return;
         }
-        let life = machine.life;
+        let boot = machine.boot;
         let delay = self.delay_us(member, thread);
-        self.schedule.after(delay, Task::Turn { member, life, thread });
+        self.schedule.after(delay, Task::Step { member, boot, thread });
     }
 
     /// Returns the delay until a thread's next step.
     fn delay_us(&mut self, member: usize, thread: Thread) -> u64 {
-        let Options { turn_us, sync_us, stalls, .. } = self.options;
+        let Options { step_delay_us, sync_us, stalls, .. } = self.options;
         let slow = self.machines[member].slow_until_us > self.schedule.now_us();
         let stalled = self.machines[member].apply_stalled_until_us > self.schedule.now_us();
         let rng = &mut self.rng;
-        let usual = match thread {
+        let default = match thread {
             Thread::Apply if stalled => return 100_000,
-            Thread::Raft | Thread::Apply | Thread::Watch => turn_us,
+            Thread::Raft | Thread::Apply | Thread::Watch => step_delay_us,
             Thread::Log if slow => return rng.random_range(50_000..600_000),
-            Thread::Log | Thread::Feeder => sync_us,
-            Thread::Mark => return 100_000,
+            Thread::Log | Thread::CatchUp => sync_us,
+            Thread::Watermark => return 100_000,
             Thread::Reclaim => return rng.random_range(100_000..1_000_000),
         };
         if stalls && rng.random_ratio(1, 100) {
-            return rng.random_range(usual..=usual * 100);
+            return rng.random_range(default..=default * 100);
         }
-        rng.random_range(usual / 2..=usual * 2)
+        rng.random_range(default / 2..=default * 2)
     }
 
     /// Reports an observation to the checker.
@@ -363,23 +365,23 @@ impl World {
     /// # Panics
     /// If an invariant is violated.
     #[track_caller]
-    pub(super) fn see(&mut self, seen: &Seen) {
-        self.tenants.see(seen);
+    pub(super) fn observe(&mut self, observation: &Observation) {
+        self.tenants.observe(observation);
         if let Some(recorded) = &mut self.recorded {
-            recorded.push(seen.clone());
+            recorded.push(observation.clone());
         }
-        if let Err(why) = self.judge.see(seen) {
-            self.note(format_args!("{why}"));
-            panic!("seed {}: {why}", self.seed);
+        if let Err(reason) = self.checker.observe(observation) {
+            self.trace(format_args!("{reason}"));
+            panic!("seed {}: {reason}", self.seed);
         }
     }
 
-    fn sum_up(&mut self) {
+    fn summarize(&mut self) {
         self.counts.runs = 1;
         self.counts.levels_agreed =
-            u64::from(self.judge.truth().table().agreed.level.saturating_sub(conclave_state::state::LEVEL));
+            u64::from(self.checker.committed().table().agreed.level.saturating_sub(conclave_state::state::LEVEL));
         self.counts.virtual_ms = self.schedule.now_us() / 1_000;
-        self.counts.decided = self.judge.truth().applied().0;
+        self.counts.decided = self.checker.committed().applied().0;
         for machine in &self.machines {
             let (disk, engine) = (machine.disk.counts(), machine.engine.counts());
             self.counts.unsynced_lost += disk.lossy;

@@ -40,7 +40,7 @@ fn a_cluster_recovers_when_all_members_lose_their_last_batch() {
     let mut all = Counts::default();
     for seed in 1..=6 {
         let quiet = World::new(seed, Some(3), false).options().healed();
-        let options = Options { last_batches: true, calm_ms: 400, think_ms: 30, clients: 6, ..quiet };
+        let options = Options { last_batches: true, fault_interval_ms: 400, think_ms: 30, clients: 6, ..quiet };
         all.add(&World::of(seed, options, false).run(RUN_MS).0);
     }
     assert!(all.last_batches_lost >= 10, "all members lost their last batch in {} power losses", all.last_batches_lost);
@@ -50,7 +50,7 @@ fn a_cluster_recovers_when_all_members_lose_their_last_batch() {
 /// Runs one seed with only the faults that `enable` turns on.
 fn seed_with_faults(seed: u64, members: usize, enable: fn(Options) -> Options) -> Counts {
     let quiet = World::new(seed, Some(members), false).options().healed();
-    let options = Options { calm_ms: 3_000, think_ms: 200, clients: 4, alarms: false, users: false, ..quiet };
+    let options = Options { fault_interval_ms: 3_000, think_ms: 200, clients: 4, alarms: false, users: false, ..quiet };
     World::of(seed, enable(options), false).run(RUN_MS).0
 }
 
@@ -72,11 +72,12 @@ fn members_restart_with_long_unapplied_logs_while_clients_read() {
 
 #[test]
 fn an_emptied_member_with_its_original_flags_is_rejected() {
-    assert!(with_faults(3, |quiet| Options { wipes: true, ..quiet }).emptied_refused > 0);
+    assert!(with_faults(3, |quiet| Options { wipes: true, ..quiet }).emptied_rejected > 0);
     // Only some seeds grow the cluster and then empty the first member's disk before any other. Every run must be clean.
-    let grown =
-        |seed: u64| seed_with_faults(seed, 1, |quiet| Options { wipes: true, changes: true, calm_ms: 100, ..quiet });
-    assert!((1..=60).any(|seed| grown(seed).emptied_founders_rejected > 0));
+    let grown = |seed: u64| {
+        seed_with_faults(seed, 1, |quiet| Options { wipes: true, changes: true, fault_interval_ms: 100, ..quiet })
+    };
+    assert!((1..=60).any(|seed| grown(seed).emptied_initial_members_rejected > 0));
 }
 
 #[test]
@@ -87,10 +88,10 @@ fn a_majority_starts_the_cluster_and_late_members_join_once() {
             wipes: true,
             crashes: true,
             partitions: true,
-            calm_ms: 1_500,
+            fault_interval_ms: 1_500,
             ..quiet
         });
-        assert!(all.late_starts > 0 && all.emptied_refused > 0);
+        assert!(all.late_starts > 0 && all.emptied_rejected > 0);
     }
 }
 
@@ -98,7 +99,7 @@ fn a_majority_starts_the_cluster_and_late_members_join_once() {
 fn one_full_disk_does_not_stop_writes() {
     let all = with_faults(3, |quiet| Options { full_disks: true, ..quiet });
     assert!(all.full_disk_exits > 0 && all.writes_beside_full_disk > 100);
-    assert_eq!((all.alarms_raised, all.refused_by_alarms), (0, 0));
+    assert_eq!((all.alarms_raised, all.rejected_by_alarms), (0, 0));
 }
 
 #[test]
@@ -108,9 +109,9 @@ fn forced_recovery_is_rejected_beside_a_live_quorum() {
 
 #[test]
 fn members_recover_from_corrupt_logs_and_stores() {
-    let all = with_faults(3, |quiet| Options { crashes: true, rot: true, calm_ms: 1_500, ..quiet });
-    assert!(all.rotten > 0 && all.stores_corrupted > 0);
-    assert_eq!(all.recovered, all.rotten + all.stores_corrupted);
+    let all = with_faults(3, |quiet| Options { crashes: true, corruption: true, fault_interval_ms: 1_500, ..quiet });
+    assert!(all.logs_corrupted > 0 && all.stores_corrupted > 0);
+    assert_eq!(all.recovered, all.logs_corrupted + all.stores_corrupted);
 }
 
 fn with_recipes(seeds: std::ops::Range<u64>) {
@@ -123,8 +124,8 @@ fn with_recipes(seeds: std::ops::Range<u64>) {
         all.add(&counts);
     }
     print!("{}", all.report());
-    let Counts { jobs_again, records_again, shards_gained, fenced, commits_recovered, times_run, .. } = all;
-    assert!(![jobs_again, records_again, shards_gained, fenced, commits_recovered, times_run].contains(&0));
+    let Counts { jobs_repeated, records_repeated, shards_gained, fenced, commits_recovered, times_run, .. } = all;
+    assert!(![jobs_repeated, records_repeated, shards_gained, fenced, commits_recovered, times_run].contains(&0));
 }
 
 #[test]

@@ -22,7 +22,7 @@ use super::cpu::seconds_of;
 use crate::{
     client,
     cluster::{Cluster, eventually},
-    control_plane::{ControlPlane, looks},
+    control_plane::{ControlPlane, consistency_checks},
     process::{Kind, Kubernetes, metric, peak_memory_mb},
 };
 
@@ -42,14 +42,14 @@ const STREAMS: &str =
 /// Objects per page.
 const PAGE: u32 = 500;
 /// How long to retry a call while the store has no leader.
-const INSIST: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Results for one kind of store.
 #[derive(Debug)]
-struct Seen {
+struct StoreResults {
     kubernetes: Kubernetes,
     kind: Kind,
-    took: Duration,
+    elapsed: Duration,
     /// Latency of each write, including retries.
     writes: Vec<Duration>,
     cpu_s: f64,
@@ -62,7 +62,7 @@ struct Seen {
 }
 
 /// Write latencies and error counts, shared by the workers.
-type Notes = Mutex<(Vec<Duration>, BTreeMap<String, usize>)>;
+type WriteStats = Mutex<(Vec<Duration>, BTreeMap<String, usize>)>;
 /// Names and versions.
 type Mirror = Arc<Mutex<BTreeMap<String, String>>>;
 
@@ -89,20 +89,20 @@ fn named(version: Kubernetes) -> String {
     version.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
-async fn store_in(kind: Kind, version: Kubernetes, plan: &Plan) -> Result<Seen> {
+async fn store_in(kind: Kind, version: Kubernetes, plan: &Plan) -> Result<StoreResults> {
     let mut store = Cluster::unproxied(kind, 3, Vec::new())?;
     let (mut plane, client) = ControlPlane::start(version, &store.urls()).await?;
     let maps: Api<ConfigMap> = Api::default_namespaced(client.clone());
     let from = eventually("namespace", async || Ok(maps.list(&ListParams::default().limit(1)).await?)).await?;
-    let (notes, mirror, began) = (Notes::default(), Mirror::default(), Instant::now());
+    let (stats, mirror, started) = (WriteStats::default(), Mirror::default(), Instant::now());
     let from = from.metadata.resource_version.context("a list has a version")?;
     let watching = tokio::spawn(watch(maps.clone(), from, Arc::clone(&mirror)));
     let each = plan.objects / plan.workers;
-    let workers = try_join_all((0..plan.workers).map(|worker| work(&maps, worker, each, &notes)));
-    let (left, mut cpu_s) = tokio::try_join!(workers, kill_leader(&mut store, &notes, plan.objects))?;
-    let took = began.elapsed();
+    let workers = try_join_all((0..plan.workers).map(|worker| work(&maps, worker, each, &stats)));
+    let (remaining, mut cpu_s) = tokio::try_join!(workers, kill_leader(&mut store, &stats, plan.objects))?;
+    let elapsed = started.elapsed();
 
-    let expected: BTreeSet<String> = left.into_iter().flatten().collect();
+    let expected: BTreeSet<String> = remaining.into_iter().flatten().collect();
     let listed = list(&maps).await?;
     let names: BTreeSet<_> = listed.keys().filter(|name| name.starts_with(PREFIX)).cloned().collect();
     ensure!(names == expected, "{} objects exist, expected {}", names.len(), expected.len());
@@ -110,15 +110,15 @@ async fn store_in(kind: Kind, version: Kubernetes, plan: &Plan) -> Result<Seen> 
         ensure!(*mirror.lock().expect(UNHARMED) == listed, "the watcher's state differs from the list");
         Ok(())
     };
-    let told = eventually("last change", same).await;
+    let reported = eventually("last change", same).await;
     if watching.is_finished() {
         watching.await??;
         bail!("the watch has ended");
     }
     watching.abort();
-    told?;
-    let checks = eventually("cache consistency check", async || looks(&client).await).await?;
-    plane.still_runs()?;
+    reported?;
+    let checks = eventually("cache consistency check", async || consistency_checks(&client).await).await?;
+    plane.check_running()?;
     eventually("compaction", async || compacted(&store).await).await?;
     let (mut memory_mb, mut streams) = (0, 0.0);
     for server in store.members.iter().filter_map(|member| member.server.as_ref()) {
@@ -127,15 +127,15 @@ async fn store_in(kind: Kind, version: Kubernetes, plan: &Plan) -> Result<Seen> 
         memory_mb = memory_mb.max(peak_memory_mb(server.pid())?);
     }
     ensure!(version == Kubernetes::V36 || streams > 0.0, "the API server did not use RangeStream");
-    let (writes, errors) = notes.into_inner().expect(UNHARMED);
-    Ok(Seen { kubernetes: version, kind, took, writes, cpu_s, memory_mb, checks, streams, errors })
+    let (writes, errors) = stats.into_inner().expect(UNHARMED);
+    Ok(StoreResults { kubernetes: version, kind, elapsed, writes, cpu_s, memory_mb, checks, streams, errors })
 }
 
 /// Kills and restarts the leader after `after` writes. Returns its CPU time in seconds.
-async fn kill_leader(store: &mut Cluster, notes: &Notes, after: usize) -> Result<f64> {
-    let mut looks = tokio::time::interval(Duration::from_millis(50));
-    while notes.lock().expect(UNHARMED).0.len() < after {
-        looks.tick().await;
+async fn kill_leader(store: &mut Cluster, stats: &WriteStats, after: usize) -> Result<f64> {
+    let mut ticker = tokio::time::interval(Duration::from_millis(50));
+    while stats.lock().expect(UNHARMED).0.len() < after {
+        ticker.tick().await;
     }
     let leader = store.leader().await?;
     let taken = seconds_of(store.members[leader].server.as_ref().context("the member is not running")?.pid())?;
@@ -146,8 +146,8 @@ async fn kill_leader(store: &mut Cluster, notes: &Notes, after: usize) -> Result
 }
 
 /// Creates and updates objects, and deletes every second one. Returns the remaining names.
-async fn work(maps: &Api<ConfigMap>, worker: usize, count: usize, notes: &Notes) -> Result<Vec<String>> {
-    let mut left = Vec::new();
+async fn work(maps: &Api<ConfigMap>, worker: usize, count: usize, stats: &WriteStats) -> Result<Vec<String>> {
+    let mut remaining = Vec::new();
     for number in 0..count {
         let name = format!("{PREFIX}{worker}-{number}");
         let with = |text: &str| -> Result<ConfigMap> {
@@ -155,23 +155,23 @@ async fn work(maps: &Api<ConfigMap>, worker: usize, count: usize, notes: &Notes)
             Ok(serde_json::from_value(data)?)
         };
         let (first, second) = (with("first")?, with("second")?);
-        insist(notes, async || maps.create(&PostParams::default(), &first).await.map(drop)).await?;
-        insist(notes, async || maps.replace(&name, &PostParams::default(), &second).await.map(drop)).await?;
+        retry(stats, async || maps.create(&PostParams::default(), &first).await.map(drop)).await?;
+        retry(stats, async || maps.replace(&name, &PostParams::default(), &second).await.map(drop)).await?;
         if number % 2 == 0 {
-            insist(notes, async || maps.delete(&name, &DeleteParams::default()).await.map(drop)).await?;
+            retry(stats, async || maps.delete(&name, &DeleteParams::default()).await.map(drop)).await?;
         } else {
-            left.push(name);
+            remaining.push(name);
         }
         if number % 100 == 0 {
             list(maps).await?;
         }
     }
-    Ok(left)
+    Ok(remaining)
 }
 
 /// Retries a write until it succeeds. A failed attempt may already have taken effect.
-async fn insist(notes: &Notes, write: impl AsyncFn() -> kube::Result<()>) -> Result<()> {
-    let (began, mut has_failed) = (Instant::now(), false);
+async fn retry(stats: &WriteStats, write: impl AsyncFn() -> kube::Result<()>) -> Result<()> {
+    let (started, mut has_failed) = (Instant::now(), false);
     let mut attempts = tokio::time::interval(Duration::from_millis(50));
     loop {
         attempts.tick().await;
@@ -180,23 +180,23 @@ async fn insist(notes: &Notes, write: impl AsyncFn() -> kube::Result<()>) -> Res
             Err(kube::Error::Api(status)) if has_failed && matches!(status.code, 404 | 409) => break,
             Err(error) => error,
         };
-        ensure!(began.elapsed() < INSIST, "{error}");
+        ensure!(started.elapsed() < RETRY_TIMEOUT, "{error}");
         let text = error.to_string();
-        *notes.lock().expect(UNHARMED).1.entry(text).or_default() += 1;
+        *stats.lock().expect(UNHARMED).1.entry(text).or_default() += 1;
         has_failed = true;
     }
-    notes.lock().expect(UNHARMED).0.push(began.elapsed());
+    stats.lock().expect(UNHARMED).0.push(started.elapsed());
     Ok(())
 }
 
 /// Lists the names and versions of all objects. A page may fail while the store has no leader.
 async fn list(maps: &Api<ConfigMap>) -> Result<BTreeMap<String, String>> {
-    let (mut all, mut asked) = (BTreeMap::new(), ListParams::default().limit(PAGE));
+    let (mut all, mut request) = (BTreeMap::new(), ListParams::default().limit(PAGE));
     loop {
-        let page = eventually("page", async || Ok(maps.list(&asked).await?)).await?;
+        let page = eventually("page", async || Ok(maps.list(&request).await?)).await?;
         all.extend(page.items.iter().map(|map| (map.name_any(), map.resource_version().unwrap_or_default())));
         match page.metadata.continue_.filter(|token| !token.is_empty()) {
-            Some(token) => asked = asked.continue_token(&token),
+            Some(token) => request = request.continue_token(&token),
             None => return Ok(all),
         }
     }
@@ -227,22 +227,22 @@ async fn watch(maps: Api<ConfigMap>, mut from: String, mirror: Mirror) -> Result
 /// Checks that the API server compacted the store during the run.
 async fn compacted(store: &Cluster) -> Result<()> {
     let mut client = client::Client::connect(&store.urls()[0]).await?;
-    let asked = pb::RangeRequest { key: "/".into(), revision: 2, ..Default::default() };
-    let answer = client.kv.range(asked).await;
-    let is_gone = answer.as_ref().is_err_and(|status| status.message().contains("compacted"));
-    ensure!(is_gone, "the store was not compacted: {answer:?}");
+    let request = pb::RangeRequest { key: "/".into(), revision: 2, ..Default::default() };
+    let response = client.kv.range(request).await;
+    let is_gone = response.as_ref().is_err_and(|status| status.message().contains("compacted"));
+    ensure!(is_gone, "the store was not compacted: {response:?}");
     Ok(())
 }
 
-fn percentile_ms(seen: &Seen, percent: usize) -> f64 {
+fn percentile_ms(seen: &StoreResults, percent: usize) -> f64 {
     let mut sorted = seen.writes.clone();
     sorted.sort_unstable();
     sorted.get(sorted.len() * percent / 100).copied().unwrap_or_default().as_secs_f64() * 1e3
 }
 
-fn object(seen: &Seen) -> Value {
+fn object(seen: &StoreResults) -> Value {
     json!({
-        "kubernetes": named(seen.kubernetes), "store": seen.kind.name(), "seconds": seen.took.as_secs_f64(), "writes": seen.writes.len(),
+        "kubernetes": named(seen.kubernetes), "store": seen.kind.name(), "seconds": seen.elapsed.as_secs_f64(), "writes": seen.writes.len(),
         "p50_ms": percentile_ms(seen, 50), "p99_ms": percentile_ms(seen, 99), "cpu_s": seen.cpu_s, "memory_mb": seen.memory_mb,
         "checks": seen.checks, "streams": seen.streams, "errors": seen.errors,
     })

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::{
-    background::{Generator, OPEN, fill, lasting},
+    background::{Generator, OPEN, fill, wait_one_period},
     changes::moves,
     rank,
     sample::{Target, measure},
@@ -59,9 +59,9 @@ pub struct Plan {
 /// An event, its measurement and the target limit.
 struct Row {
     event: &'static str,
-    what: &'static str,
+    description: &'static str,
     measured: f64,
-    most: f64,
+    max: f64,
 }
 
 /// Runs the plan and returns the results as JSON.
@@ -77,14 +77,14 @@ pub fn run(plan: &Plan) -> Result<Value> {
             let moved = moves(Kind::Conclave, plan.times).await?["gap_p99_ms"].as_f64().context("a gap")?;
             rows.push(Row {
                 event: "leadership is transferred",
-                what: "write gap, p99, ms",
+                description: "write gap, p99, ms",
                 measured: moved,
-                most: 300.0,
+                max: 300.0,
             });
             rows.extend([followers_killed(plan).await?, all_killed(plan).await?]);
         }
         if chosen("degraded") {
-            rows.extend(ailing(plan).await?);
+            rows.extend(with_disk_faults(plan).await?);
         }
         if chosen("storms") {
             rows.extend(storms(plan).await?);
@@ -93,7 +93,7 @@ pub fn run(plan: &Plan) -> Result<Value> {
     })?;
     let rows: Vec<_> = rows
         .iter()
-        .map(|row| json!({ "event": row.event, "measure": row.what, "measured": row.measured, "most": row.most }))
+        .map(|row| json!({ "event": row.event, "measure": row.description, "measured": row.measured, "most": row.max }))
         .collect();
     Ok(json!({
         "times": plan.times, "seconds": plan.seconds, "state_mb": plan.state_mb,
@@ -103,8 +103,8 @@ pub fn run(plan: &Plan) -> Result<Value> {
 
 async fn leaders_killed(plan: &Plan) -> Result<Vec<Row>> {
     let mut cluster = Cluster::unproxied(Kind::Conclave, 3, Vec::new())?;
-    let rest = Duration::from_secs(1).mul_f64(f64::from(WRITERS) / RATE);
-    let writers = Writers::paced(cluster.urls(), WRITERS as usize, "w", rest);
+    let pause = Duration::from_secs(1).mul_f64(f64::from(WRITERS) / RATE);
+    let writers = Writers::throttled(cluster.urls(), WRITERS as usize, "w", pause);
     let mut gaps = Vec::new();
     for _ in 0..plan.times {
         writers.more(STEADY).await?;
@@ -125,8 +125,8 @@ async fn leaders_killed(plan: &Plan) -> Result<Vec<Row>> {
     eprintln!("{} leaders killed: gap p50 {half:.0} ms, p99 {p99:.0} ms", gaps.len());
     let event = "the leader is killed (SIGKILL)";
     Ok(vec![
-        Row { event, what: "write gap, median, ms", measured: half, most: 1_300.0 },
-        Row { event, what: "write gap, p99, ms", measured: p99, most: 2_000.0 },
+        Row { event, description: "write gap, median, ms", measured: half, max: 1_300.0 },
+        Row { event, description: "write gap, p99, ms", measured: p99, max: 2_000.0 },
     ])
 }
 
@@ -178,60 +178,61 @@ async fn followers_killed(plan: &Plan) -> Result<Row> {
     }
     let (done, failed) = (reads.done.load(Relaxed), reads.failed.load(Relaxed));
     eprintln!("{} followers killed: {failed} of {done} linearizable reads failed twice", plan.times);
-    let what = "linearizable reads that fail twice";
-    Ok(Row { event: "a follower is killed", what, measured: failed as f64, most: 0.0 })
+    let description = "linearizable reads that fail twice";
+    Ok(Row { event: "a follower is killed", description, measured: failed as f64, max: 0.0 })
 }
 
 async fn term(url: &str) -> Result<u64> {
     Ok(Client::connect(url).await?.maintenance.status(pb::StatusRequest {}).await?.into_inner().raft_term)
 }
 
-/// Returns the p99 of puts to all members except `ailing`, in ms.
-fn p99_without(cluster: &Cluster, ailing: usize, plan: &Plan) -> Result<f64> {
-    let well = cluster.members.iter().enumerate().filter(|(n, _)| *n != ailing);
-    let servers: Vec<_> = well.filter_map(|(_, member)| member.server.as_ref()).collect();
+/// Returns the p99 of puts to all members except `faulty`, in ms.
+fn p99_without(cluster: &Cluster, faulty: usize, plan: &Plan) -> Result<f64> {
+    let healthy = cluster.members.iter().enumerate().filter(|(n, _)| *n != faulty);
+    let servers: Vec<_> = healthy.filter_map(|(_, member)| member.server.as_ref()).collect();
     let endpoints = servers.iter().map(|server| server.url()).collect();
     Ok(measure(&Target { servers, endpoints }, OPEN, Some(RATE), plan.seconds)?.p99_ms)
 }
 
 /// Faults: name, whether it hits the leader, and sync delay in ms. With no delay, the member can send but not receive.
-const AILMENTS: [(&str, bool, Option<u64>); 4] = [
+const DISK_FAULTS: [(&str, bool, Option<u64>); 4] = [
     ("a follower receives no messages", false, None),
     ("a follower's disk takes 100 ms for each sync", false, Some(100)),
     ("a follower's disk takes 500 ms for each sync", false, Some(500)),
     ("the leader's disk takes 500 ms for each sync", true, Some(500)),
 ];
 
-async fn ailing(plan: &Plan) -> Result<Vec<Row>> {
+async fn with_disk_faults(plan: &Plan) -> Result<Vec<Row>> {
     let (cluster, mut rows) = (Cluster::start(Kind::Conclave, 3, 1)?, Vec::new());
-    for (event, leads, sync_ms) in AILMENTS {
+    for (event, is_leader, sync_ms) in DISK_FAULTS {
         let leader = cluster.leader().await?;
-        let ailing = if leads { leader } else { (leader + 1) % 3 };
-        let (member, observer) = (&cluster.members[ailing], cluster.members[(ailing + 1) % 3].url());
+        let faulty = if is_leader { leader } else { (leader + 1) % 3 };
+        let (member, observer) = (&cluster.members[faulty], cluster.members[(faulty + 1) % 3].url());
         // The baseline also targets the leader and one follower.
         let (quiet, before) = (p99_without(&cluster, (leader + 1) % 3, plan)?, term(&observer).await?);
         let server = member.server.as_ref().context("the member is not running")?;
         let disk = sync_ms.map(|ms| SlowDisk::of(server, Duration::from_millis(ms))).transpose()?;
         member.proxy.faults.black_hole.store(disk.is_none(), SeqCst);
-        if leads {
-            let (began, writers) = (Instant::now(), Writers::paced(cluster.urls(), 6, "w", Duration::from_millis(6)));
+        if is_leader {
+            let (started, writers) =
+                (Instant::now(), Writers::throttled(cluster.urls(), 6, "w", Duration::from_millis(6)));
             eventually("other leader", async || (cluster.leader().await? != leader).then_some(()).context("the same"))
                 .await?;
             rows.push(Row {
                 event,
-                what: "time to a new leader, s",
-                measured: began.elapsed().as_secs_f64(),
-                most: 5.0,
+                description: "time to a new leader, s",
+                measured: started.elapsed().as_secs_f64(),
+                max: 5.0,
             });
             writers.stop()?;
         }
-        let busy = p99_without(&cluster, ailing, plan)?;
+        let busy = p99_without(&cluster, faulty, plan)?;
         let changes = term(&observer).await? - before;
         member.proxy.faults.heal();
         drop(disk);
         eprintln!("{event}: p99 {busy:.1} ms, {quiet:.1} ms before; {changes} elections");
-        rows.push(Row { event, what: "put p99 on other members / baseline", measured: busy / quiet, most: 1.2 });
-        rows.push(Row { event, what: "elections", measured: changes as f64, most: 1.0 });
+        rows.push(Row { event, description: "put p99 on other members / baseline", measured: busy / quiet, max: 1.2 });
+        rows.push(Row { event, description: "elections", measured: changes as f64, max: 1.0 });
         cluster.caught_up().await?;
     }
     Ok(rows)
@@ -248,19 +249,19 @@ async fn storms(plan: &Plan) -> Result<Vec<Row>> {
         let p99 = async || {
             let generator = Generator::start(&urls, RATE)?;
             generator.warm().await;
-            lasting(plan.seconds).await;
+            wait_one_period(plan.seconds).await;
             generator.finish()?["p99_ms"].as_f64().context("a p99")
         };
         let quiet = p99().await?;
         let busy = tokio::select! {
-            busy = async { lasting(STORM_RISES).await; p99().await } => busy?,
-            Err(error) = storm.rage(urls[leader].clone()) => return Err(error.context(event)),
+            busy = async { wait_one_period(STORM_RISES).await; p99().await } => busy?,
+            Err(error) = storm.run(urls[leader].clone()) => return Err(error.context(event)),
         };
         let memory =
             peak_memory_mb(cluster.members[leader].server.as_ref().context("the member is not running")?.pid())?;
         eprintln!("{event}: p99 {busy:.1} ms, {quiet:.1} ms before; {memory} MB");
-        rows.push(Row { event, what: "put p99 of other clients / baseline", measured: busy / quiet, most: 2.0 });
-        rows.push(Row { event, what: "peak memory of the leader, MB", measured: memory as f64, most: 400.0 });
+        rows.push(Row { event, description: "put p99 of other clients / baseline", measured: busy / quiet, max: 2.0 });
+        rows.push(Row { event, description: "peak memory of the leader, MB", measured: memory as f64, max: 400.0 });
     }
     Ok(rows)
 }
@@ -282,12 +283,12 @@ async fn all_killed(plan: &Plan) -> Result<Row> {
         Ok(())
     })
     .await?;
-    let took = started.elapsed().as_secs_f64();
-    eprintln!("all killed with {} MB: a write is answered after {took:.1} s", plan.state_mb);
+    let elapsed = started.elapsed().as_secs_f64();
+    eprintln!("all killed with {} MB: a write succeeds after {elapsed:.1} s", plan.state_mb);
     Ok(Row {
         event: "all members are killed and restarted",
-        what: "time to the first write, s",
-        measured: took,
-        most: 5.0,
+        description: "time to the first write, s",
+        measured: elapsed,
+        max: 5.0,
     })
 }

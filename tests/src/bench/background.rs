@@ -21,13 +21,13 @@ use crate::{client::Client, process::peers};
 pub(super) const PEAK: Load = PUT;
 pub(super) const OPEN: Load = Load { clients: 256, ..PUT };
 /// Retry interval.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The error returned when apply lags the log. As in etcd, its code is `Unknown`.
 const TRAILS: &str = "etcdserver: too many requests";
 /// Requests in flight while filling the store.
 const WRITERS: u64 = 256;
 /// A timeout longer than any measurement.
-pub(super) const PATIENCE: Duration = Duration::from_secs(600);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Sends `count` puts at full speed, retrying those rejected because apply lags.
 pub(super) async fn fill(urls: &[String], prefix: &str, count: u64, bytes: usize) -> Result<()> {
@@ -48,9 +48,9 @@ pub(super) async fn fill(urls: &[String], prefix: &str, count: u64, bytes: usize
                 }
                 let (key, value) = (format!("{prefix}/{number:08}").into(), value(number, bytes).into());
                 let put = pb::PutRequest { key, value, ..Default::default() };
-                let (until, mut again) = (Instant::now() + PATIENCE, tokio::time::interval(LOOK));
-                while let Err(refused) = kv.put(put.clone()).await {
-                    ensure!(refused.message() == TRAILS && Instant::now() < until, refused);
+                let (until, mut again) = (Instant::now() + TIMEOUT, tokio::time::interval(POLL_INTERVAL));
+                while let Err(rejected) = kv.put(put.clone()).await {
+                    ensure!(rejected.message() == TRAILS && Instant::now() < until, rejected);
                     again.tick().await;
                 }
             }
@@ -89,7 +89,7 @@ impl Generator {
         command.args(["-endpoint", &endpoints.join(","), "-load", load.load, "-until-eof"]);
         command.args(["-clients", &load.clients.to_string(), "-keys", &load.keys.to_string()]);
         command.args(["-value", &load.value.to_string(), "-rate", &format!("{rate:.0}")]);
-        command.args(["-warmup", "1s", "-duration", &format!("{}s", PATIENCE.as_secs())]);
+        command.args(["-warmup", "1s", "-duration", &format!("{}s", TIMEOUT.as_secs())]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         Ok(Self { child: command.spawn().context("the load generator")? })
     }
@@ -121,6 +121,6 @@ pub(super) async fn forget(url: &str) -> Result<()> {
 }
 
 /// Sleeps for one measurement period.
-pub(super) async fn lasting(seconds: u32) {
+pub(super) async fn wait_one_period(seconds: u32) {
     tokio::time::sleep_until((Instant::now() + Duration::from_secs(seconds.into())).into()).await;
 }

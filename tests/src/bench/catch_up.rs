@@ -2,7 +2,7 @@
 //!
 //! A follower is killed, misses many entries, and restarts while puts arrive at a quarter of peak throughput. The
 //! result is the median ratio, over several rounds, of the p99 during catch-up to the baseline p99. The follower
-//! catches up from the log ([`Case::Log`]) or from a snapshot ([`Case::Archive`]); its metrics confirm which.
+//! catches up from the log ([`Case::Log`]) or from a snapshot ([`Case::Snapshot`]); its metrics confirm which.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use conclave_proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 
 use super::{
-    background::{Generator, OPEN, PATIENCE, PEAK, fill, forget, median},
+    background::{Generator, OPEN, PEAK, TIMEOUT, fill, forget, median},
     sample::{Target, measure},
 };
 use crate::{
@@ -29,7 +29,7 @@ const PEAK_S: u32 = 20;
 /// Duration of the baseline. At least as long as catch-up, so that it includes as many flushes.
 const QUIET_S: u32 = 45;
 /// Poll interval for the follower's progress.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Benchmark parameters.
 #[derive(Clone, Debug)]
@@ -46,14 +46,14 @@ pub struct Plan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Case {
     Log,
-    Archive,
+    Snapshot,
 }
 
 impl Case {
     fn name(self) -> &'static str {
         match self {
             Self::Log => "from the log",
-            Self::Archive => "from a snapshot",
+            Self::Snapshot => "from a snapshot",
         }
     }
 
@@ -67,7 +67,7 @@ impl Case {
                 ]
             }
             // Retain fewer entries than are missed, in segments small enough to be deleted.
-            Self::Archive => vec![
+            Self::Snapshot => vec![
                 format!("--snapshot-catchup-entries={}", plan.entries / 20 + 1),
                 format!("--snapshot-count={}", plan.entries / 20 + 1),
                 "--log-segment-bytes=4194304".to_owned(),
@@ -95,7 +95,7 @@ pub fn run(plan: &Plan) -> Result<Value> {
 async fn one_case(plan: &Plan, case: Case) -> Result<Value> {
     let mut cluster = Cluster::unproxied(Kind::Conclave, 3, case.flags(plan))?;
     cluster.leader().await?;
-    if case == Case::Archive {
+    if case == Case::Snapshot {
         fill(&cluster.urls(), "state", plan.state_mb * 1_024, LARGE).await?;
         cluster.caught_up().await?;
     }
@@ -127,25 +127,25 @@ async fn one_round(plan: &Plan, case: Case, cluster: &mut Cluster, rate: f64) ->
     let generator = Generator::start(&survivors, rate)?;
     // Exclude the generator's start-up from the measurement.
     generator.warm().await;
-    let began = Instant::now();
+    let started = Instant::now();
     let behind = raft_index(&survivors[0]).await? - had;
     cluster.spawn(victim)?;
     caught_up(&cluster.members[victim].url(), &survivors).await?;
-    let took = began.elapsed();
+    let elapsed = started.elapsed();
     let busy = generator.finish()?;
 
     let installed = metric(cluster.members[victim].client, "conclave_archives_installed_total")?;
-    ensure!((installed > 0.0) == (case == Case::Archive), "{installed} snapshots were installed");
+    ensure!((installed > 0.0) == (case == Case::Snapshot), "{installed} snapshots were installed");
     cluster.leader().await?;
     cluster.caught_up().await?;
-    cluster.agree().await?;
+    cluster.wait_converged().await?;
     let number = |value: &Value, name: &str| value[name].as_f64().with_context(|| format!("no {name}"));
     let p99 = number(&busy, "p99_ms")?;
     Ok(json!({
         "quiet_p50_ms": quiet.p50_ms, "quiet_p99_ms": quiet.p99_ms,
         "busy_p50_ms": number(&busy, "p50_ms")?, "busy_p99_ms": p99, "busy_max_ms": number(&busy, "max_ms")?,
         "ratio": p99 / quiet.p99_ms, "errors": number(&busy, "errors")?,
-        "took_s": took.as_secs_f64(), "entries_behind": behind, "archives": installed,
+        "took_s": elapsed.as_secs_f64(), "entries_behind": behind, "archives": installed,
     }))
 }
 
@@ -166,14 +166,14 @@ async fn raft_index(url: &str) -> Result<u64> {
 async fn caught_up(url: &str, survivors: &[String]) -> Result<()> {
     /// About 100 ms of writes at a quarter of peak throughput.
     const NEAR: u64 = 1_000;
-    let until = Instant::now() + PATIENCE;
-    let mut looks = tokio::time::interval(LOOK);
+    let until = Instant::now() + TIMEOUT;
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
     let (mut last, mut near) = (0, 0);
     while near < 3 {
-        looks.tick().await;
+        ticker.tick().await;
         ensure!(Instant::now() < until, "the follower did not catch up: {last} applied");
-        let Ok(Ok(there)) = tokio::time::timeout(Duration::from_secs(5), status(url)).await else { continue };
-        last = there.raft_applied_index;
+        let Ok(Ok(existing)) = tokio::time::timeout(Duration::from_secs(5), status(url)).await else { continue };
+        last = existing.raft_applied_index;
         let behind = raft_index(&survivors[0]).await?.saturating_sub(last);
         near = if behind < NEAR { near + 1 } else { 0 };
     }

@@ -21,14 +21,14 @@ use conclave_proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 
 use super::{
-    ROOMY,
-    background::{Generator, OPEN, PATIENCE, PEAK, fill, forget, lasting, median},
+    LARGE_QUOTA,
+    background::{Generator, OPEN, PEAK, TIMEOUT, fill, forget, median, wait_one_period},
     cpu, rank,
     sample::{Load, Target, measure},
 };
 use crate::{
     cluster::Cluster,
-    growing::Growing,
+    dynamic_cluster::DynamicCluster,
     process::{Kind, Options, Server, conclavectl, metric},
     writers::Writers,
 };
@@ -100,15 +100,15 @@ pub(super) async fn moves(kind: Kind, times: usize) -> Result<Value> {
         ids.push(status.into_inner().header.context("a header")?.member_id);
     }
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
-    let (mut gaps, mut took) = (Vec::new(), Vec::new());
+    let (mut gaps, mut elapsed) = (Vec::new(), Vec::new());
     for _ in 0..times {
         writers.more(BETWEEN).await?;
         let leader = cluster.leader().await?;
         let mut client = crate::client::Client::connect(&cluster.members[leader].url()).await?;
         let _ = writers.gap();
-        let began = Instant::now();
+        let started = Instant::now();
         client.maintenance.move_leader(pb::MoveLeaderRequest { target_id: ids[(leader + 1) % 3] }).await?;
-        took.push(began.elapsed().as_secs_f64() * 1e3);
+        elapsed.push(started.elapsed().as_secs_f64() * 1e3);
         writers.more(WRITERS).await?;
         gaps.push(writers.gap().as_secs_f64() * 1e3);
     }
@@ -122,12 +122,12 @@ pub(super) async fn moves(kind: Kind, times: usize) -> Result<Value> {
     Ok(json!({
         "moves": gaps.len(), "writes": acknowledged.values.len(), "failures": acknowledged.failures,
         "gap_p50_ms": p50, "gap_p99_ms": p99, "gap_max_ms": max,
-        "answer_p50_ms": rank(&mut took, 0.5), "answer_max_ms": rank(&mut took, 1.0), "gaps_ms": gaps,
+        "answer_p50_ms": rank(&mut elapsed, 0.5), "answer_max_ms": rank(&mut elapsed, 1.0), "gaps_ms": gaps,
     }))
 }
 
 async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
-    let mut cluster = Growing::found(plan.kind, 3, &[ROOMY]).await?;
+    let mut cluster = DynamicCluster::found(plan.kind, 3, &[LARGE_QUOTA]).await?;
     fill(&cluster.urls(), "state", plan.state_mb * 1_024, VALUE).await?;
     let peak = measure(&all(&cluster), PEAK, None, PEAK_SECONDS)?.ops_per_s;
     let rate = if plan.mixed { MIXED.0 } else { peak / 4.0 };
@@ -159,7 +159,7 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
             let before = cpu::Ticks::now()?;
             let elsewhere = tempfile::tempdir_in(&plan.backup_to)
                 .with_context(|| format!("cannot create a directory in {}", plan.backup_to.display()))?;
-            let took = work(&mut cluster, plan, name, &elsewhere.path().join("copy")).await?;
+            let elapsed = work(&mut cluster, plan, name, &elsewhere.path().join("copy")).await?;
             let stolen = before.stolen_since()?;
             let busy = generator.finish()?;
             let number = |field: &str| busy[field].as_f64().with_context(|| format!("no {field}"));
@@ -167,7 +167,7 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
             let mut round = json!({
                 "quiet_p50_ms": quiet.p50_ms, "quiet_p99_ms": quiet.p99_ms, "busy_p50_ms": number("p50_ms")?,
                 "busy_p99_ms": p99, "busy_max_ms": number("max_ms")?, "errors": number("errors")?,
-                "ratio": p99 / quiet.p99_ms, "took_s": took, "stolen": stolen, "quiet_stolen": quiet_stolen,
+                "ratio": p99 / quiet.p99_ms, "took_s": elapsed, "stolen": stolen, "quiet_stolen": quiet_stolen,
                 "quiet_cores": (quiet.server_cpu_us + quiet.client_cpu_us) * quiet.ops_per_s / 1e6,
             });
             if name == "add-member" {
@@ -176,7 +176,7 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
             }
             round["gets"] = json!(readers.map(Generator::finish).transpose()?);
             if ["add-member", "add-isolated"].contains(&name) {
-                go(&mut cluster).await?;
+                remove_member(&mut cluster).await?;
             }
             eprintln!("{name:<9} {round}");
             rounds.push(round);
@@ -189,26 +189,26 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
     Ok(cases)
 }
 
-fn all(cluster: &Growing) -> Target<'_> {
+fn all(cluster: &DynamicCluster) -> Target<'_> {
     let servers = cluster.members.iter().filter_map(|member| member.server.as_ref()).collect();
     Target { servers, endpoints: cluster.urls() }
 }
 
 /// Command prefix for a server that emulates another machine.
-fn last_in_line() -> Vec<String> {
+fn low_priority_wrapper() -> Vec<String> {
     vec!["nice".into(), "-19".into()]
 }
 
 /// Adds a member and returns the seconds until it votes and serves. `apart` is its data directory if it emulates
 /// another machine.
-pub(super) async fn come(cluster: &mut Growing, apart: Option<&Path>) -> Result<f64> {
-    let began = Instant::now();
+pub(super) async fn add_member(cluster: &mut DynamicCluster, apart: Option<&Path>) -> Result<f64> {
+    let started = Instant::now();
     let leader = cluster.leader().await?;
     let n = cluster.plan_added(leader, true).await?;
-    if let Some(folder) = apart {
+    if let Some(dir) = apart {
         let member = &mut cluster.members[n];
-        folder.clone_into(&mut member.data_dir);
-        (member.options.data_dir, member.options.under) = (Some(folder.to_owned()), last_in_line());
+        dir.clone_into(&mut member.data_dir);
+        (member.options.data_dir, member.options.under) = (Some(dir.to_owned()), low_priority_wrapper());
     }
     cluster.spawn(n)?;
     let id = cluster.table(leader).await?.iter().find(|member| member.is_learner).context("the learner")?.id;
@@ -219,24 +219,24 @@ pub(super) async fn come(cluster: &mut Growing, apart: Option<&Path>) -> Result<
         let promoted = cluster.client(leader).await?.cluster.member_promote(pb::MemberPromoteRequest { id }).await;
         match promoted {
             Ok(_) => break,
-            Err(status) => ensure!(began.elapsed() < PATIENCE, "the learner was not promoted: {status}"),
+            Err(status) => ensure!(started.elapsed() < TIMEOUT, "the learner was not promoted: {status}"),
         }
     }
     // The member serves once it has applied the backlog and its promotion.
     while cluster.client(n).await?.kv.range(pb::RangeRequest { key: "-".into(), ..Default::default() }).await.is_err() {
-        ensure!(began.elapsed() < PATIENCE, "the new member does not serve");
+        ensure!(started.elapsed() < TIMEOUT, "the new member does not serve");
         tries.tick().await;
     }
-    let took = began.elapsed().as_secs_f64();
+    let elapsed = started.elapsed().as_secs_f64();
     if cluster.members[n].server.as_ref().is_some_and(|server| server.kind == Kind::Conclave) {
         let installed = metric(cluster.members[n].client, "conclave_archives_installed_total")?;
-        eprintln!("voter after {took:.1} s, {installed} snapshots installed");
+        eprintln!("voter after {elapsed:.1} s, {installed} snapshots installed");
     }
-    Ok(took)
+    Ok(elapsed)
 }
 
 /// Removes the newest member.
-pub(super) async fn go(cluster: &mut Growing) -> Result<()> {
+pub(super) async fn remove_member(cluster: &mut DynamicCluster) -> Result<()> {
     let n = cluster.members.len() - 1;
     let id = cluster.id(0, &cluster.members[n].name).await?;
     cluster.remove(0, id).await?;
@@ -247,25 +247,25 @@ pub(super) async fn go(cluster: &mut Growing) -> Result<()> {
 }
 
 /// Runs one of the [`CASES`] and returns its duration in seconds. `to` receives data meant for another machine.
-async fn work(cluster: &mut Growing, plan: &Plan, name: &str, to: &Path) -> Result<f64> {
+async fn work(cluster: &mut DynamicCluster, plan: &Plan, name: &str, to: &Path) -> Result<f64> {
     let follower = cluster.members[(cluster.leader().await? + 1) % 3].client.to_string();
     let mut command = Command::new(conclavectl()?);
     command.args(["--endpoints", &follower, "--command-timeout", "600s"]);
     let destination;
     match name {
         "add-member" | "add-isolated" => {
-            let took = come(cluster, (name == "add-isolated").then_some(to)).await?;
-            let mut newcomer = cluster.client(cluster.members.len() - 1).await?;
-            let status = newcomer.maintenance.status(pb::StatusRequest {}).await?.into_inner();
-            return plan.was_copied(status.db_size.try_into()?).map(|()| took);
+            let elapsed = add_member(cluster, (name == "add-isolated").then_some(to)).await?;
+            let mut new_member = cluster.client(cluster.members.len() - 1).await?;
+            let status = new_member.maintenance.status(pb::StatusRequest {}).await?.into_inner();
+            return plan.was_copied(status.db_size.try_into()?).map(|()| elapsed);
         }
         "compaction" => {
-            let (url, began) = (cluster.urls().remove(0), Instant::now());
-            let answered = async { forget(&url).await.map(|()| began.elapsed().as_secs_f64()) };
-            return tokio::join!(answered, lasting(plan.seconds)).0;
+            let (url, started) = (cluster.urls().remove(0), Instant::now());
+            let responded = async { forget(&url).await.map(|()| started.elapsed().as_secs_f64()) };
+            return tokio::join!(responded, wait_one_period(plan.seconds)).0;
         }
         "mirror" => {
-            let (under, flags) = (last_in_line(), vec![ROOMY.into()]);
+            let (under, flags) = (low_priority_wrapper(), vec![LARGE_QUOTA.into()]);
             destination = Server::start(
                 Kind::Conclave,
                 &Options { data_dir: Some(to.to_owned()), under, flags, ..Options::default() },
@@ -274,12 +274,12 @@ async fn work(cluster: &mut Growing, plan: &Plan, name: &str, to: &Path) -> Resu
         }
         _ => command.args(["snapshot", "save"]).args((name == "backup").then_some("--archive")).arg(to),
     };
-    let began = Instant::now();
+    let started = Instant::now();
     let output = tokio::task::spawn_blocking(move || command.output()).await??;
     ensure!(output.status.success(), "conclavectl: {}", String::from_utf8_lossy(&output.stderr));
-    let took = began.elapsed().as_secs_f64();
+    let elapsed = started.elapsed().as_secs_f64();
     if name != "mirror" {
         plan.was_copied(to.metadata()?.len())?;
     }
-    Ok(took)
+    Ok(elapsed)
 }

@@ -45,13 +45,14 @@ impl<'a> Flame<'a> {
             let width = share * WIDTH;
             if width >= NARROWEST {
                 // Keep the end of the path, which is the most specific part.
-                let shown: String =
+                let displayed: String =
                     name.chars().skip(name.len().saturating_sub((width / LETTER) as usize - 1)).collect();
-                let [name, shown] = [name, shown.as_str()].map(|text| text.replace('&', "&amp;").replace('<', "&lt;"));
+                let [name, displayed] =
+                    [name, displayed.as_str()].map(|text| text.replace('&', "&amp;").replace('<', "&lt;"));
                 let _ = writeln!(
                     out,
                     "<g><title>{name}: {:.1} %</title><rect x='{x:.0}' y='-{y}' width='{:.0}' height='14' fill='{}'/>\
-                     <text x='{:.0}' y='-{}'>{shown}</text></g>",
+                     <text x='{:.0}' y='-{}'>{displayed}</text></g>",
                     share * 100.0,
                     width - 1.0,
                     called.colour,

@@ -2,11 +2,11 @@
 
 use anyhow::Result;
 
-use super::{ROOMY, sample::Target};
+use super::{LARGE_QUOTA, sample::Target};
 use crate::{
     etcdctl::Bare,
     process::{Kind, Options, Server},
-    secured::{Ctl, Papers, secure},
+    secured::{Ctl, TestCerts, secure},
 };
 
 /// The credentials that a server requires.
@@ -26,23 +26,23 @@ pub(super) struct Guarded {
 }
 
 impl Guarded {
-    fn new(server: Server, endpoint: String, shown: Vec<String>) -> Result<Self> {
+    fn new(server: Server, endpoint: String, displayed: Vec<String>) -> Result<Self> {
         let flags = Target { servers: vec![&server], endpoints: vec![endpoint] }.flags()?;
-        Ok(Self { flags: [flags, shown].concat(), _server: server })
+        Ok(Self { flags: [flags, displayed].concat(), _server: server })
     }
 }
 
 impl Wants {
-    pub(super) fn start(self, kind: Kind, papers: &Papers) -> Result<Guarded> {
+    pub(super) fn start(self, kind: Kind, certs: &TestCerts) -> Result<Guarded> {
         if self == Self::Certificate {
-            let server = secure(kind, papers.flags("", &papers.good, true))?;
+            let server = secure(kind, certs.flags("", &certs.good, true))?;
             // Skip the endpoint: the generator has its own flag for it.
-            let shown = Ctl::new(server.client, papers, Some(&papers.good)).flags.split_off(1);
+            let cert = Ctl::new(server.client, certs, Some(&certs.good)).flags.split_off(1);
             let endpoint = format!("https://{}", server.client);
-            return Guarded::new(server, endpoint, shown);
+            return Guarded::new(server, endpoint, cert);
         }
-        let server = Server::start(kind, &Options { flags: vec![ROOMY.to_owned()], ..Options::default() })?;
-        let mut shown = Vec::new();
+        let server = Server::start(kind, &Options { flags: vec![LARGE_QUOTA.to_owned()], ..Options::default() })?;
+        let mut cert = Vec::new();
         if self == Self::User {
             let ctl = Ctl { bare: Bare::new(server.client), flags: Vec::new() };
             ctl.all(&[
@@ -54,9 +54,9 @@ impl Wants {
                 "user grant-role bench bench",
                 "auth enable",
             ])?;
-            shown.push("--user=bench:of-bench".to_owned());
+            cert.push("--user=bench:of-bench".to_owned());
         }
         let endpoint = server.url();
-        Guarded::new(server, endpoint, shown)
+        Guarded::new(server, endpoint, cert)
     }
 }

@@ -51,7 +51,7 @@ const QUIET: Duration = Duration::from_secs(10);
 /// A member flushes its memtables within this time before a mass expiry. That cost is also reported.
 const BEFORE: Duration = Duration::from_secs(3);
 /// Timeout for a lease to expire.
-const LONGEST: Duration = Duration::from_secs(1_800);
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// Measures `times` expiries and returns the results as JSON.
 ///
@@ -68,20 +68,20 @@ pub async fn run(kind: Kind, times: u32, plan: &Plan) -> Result<Value> {
 }
 
 async fn round(kind: Kind, plan: &Plan) -> Result<Value> {
-    let folder = tempfile::tempdir()?;
-    let data_dir = Some(folder.path().join("data"));
+    let dir = tempfile::tempdir()?;
+    let data_dir = Some(dir.path().join("data"));
     let options = Options { data_dir, addresses: Some(free_ports()?), ..Options::default() };
     let mut server = Server::start(kind, &options)?;
-    let began = Instant::now();
+    let started = Instant::now();
     grant(&Client::connect(&server.url()).await?, plan).await?;
-    let granting = began.elapsed();
+    let granting = started.elapsed();
     server.stop()?;
     // A lease checkpointed at half its TTL would expire before the others.
-    let lived = began.elapsed();
+    let lived = started.elapsed();
     ensure!(lived.as_secs() < plan.ttl.unsigned_abs() / 2, "granting and stopping took {lived:?}: give a longer --ttl");
     let server = Server::start(kind, &options)?;
     let client = Client::connect(&server.url()).await?;
-    ensure!(left(&client).await? == plan.leases, "leases are gone already");
+    ensure!(remaining(&client).await? == plan.leases, "leases are gone already");
 
     measure(&client, kind, plan, granting).await
 }
@@ -94,13 +94,13 @@ async fn measure(client: &Client, kind: Kind, plan: &Plan, granting: Duration) -
     let ticks = Ticks::now()?;
     tokio::time::sleep_until((calm + QUIET).into()).await;
     let quiet_stolen = ticks.stolen_since()?;
-    let first = seen(async || {
-        let asked = Instant::now();
-        Ok((!is_there(client, plan, 1).await?).then_some(asked))
+    let first = poll_until(async || {
+        let requested_at = Instant::now();
+        Ok((!exists(client, plan, 1).await?).then_some(requested_at))
     })
     .await?;
     let ticks = Ticks::now()?;
-    let last = seen(async || all_gone(client, plan).await).await?;
+    let last = poll_until(async || all_gone(client, plan).await).await?;
     let (stolen, puts) = (ticks.stolen_since()?, puts.stop().await?);
     ensure!(first - BEFORE >= calm + QUIET, "leases expired before the baseline was measured: give a longer --ttl");
     let [quiet, before, during] =
@@ -138,13 +138,13 @@ async fn grant(client: &Client, plan: &Plan) -> Result<()> {
 }
 
 /// Returns whether the lease's key exists.
-async fn is_there(client: &Client, plan: &Plan, id: i64) -> Result<bool> {
+async fn exists(client: &Client, plan: &Plan, id: i64) -> Result<bool> {
     // There is only one member, and etcd would delay a linearizable read until its backlog is applied.
     let request = pb::RangeRequest { key: plan.key(id).into(), serializable: true, ..Default::default() };
     Ok(client.kv.clone().range(request).await?.into_inner().count > 0)
 }
 
-async fn left(client: &Client) -> Result<i64> {
+async fn remaining(client: &Client) -> Result<i64> {
     let range =
         pb::RangeRequest { key: "leased/".into(), range_end: "leased0".into(), count_only: true, ..Default::default() };
     Ok(client.kv.clone().range(range).await?.into_inner().count)
@@ -153,23 +153,23 @@ async fn left(client: &Client) -> Result<i64> {
 /// Returns the current time if all leases are gone. They expire in ID order, so polling the last one is enough.
 /// Counting would add load to the measurement.
 async fn all_gone(client: &Client, plan: &Plan) -> Result<Option<Instant>> {
-    if is_there(client, plan, plan.leases).await? {
+    if exists(client, plan, plan.leases).await? {
         return Ok(None);
     }
     // Exclude the confirming count: it scans all deleted keys and can itself delay puts.
     let gone = Instant::now();
-    Ok((left(client).await? == 0).then_some(gone))
+    Ok((remaining(client).await? == 0).then_some(gone))
 }
 
-/// Polls `look` until it returns a time.
-async fn seen(look: impl AsyncFn() -> Result<Option<Instant>>) -> Result<Instant> {
-    let (until, mut looks) = (Instant::now() + LONGEST, tokio::time::interval(Duration::from_millis(20)));
-    while looks.tick().await.into_std() < until {
-        if let Some(when) = look().await? {
+/// Polls `check` until it returns a time.
+async fn poll_until(check: impl AsyncFn() -> Result<Option<Instant>>) -> Result<Instant> {
+    let (until, mut ticker) = (Instant::now() + EXPIRY_TIMEOUT, tokio::time::interval(Duration::from_millis(20)));
+    while ticker.tick().await.into_std() < until {
+        if let Some(when) = check().await? {
             return Ok(when);
         }
     }
-    bail!("leases are still there after {LONGEST:?}")
+    bail!("leases are still there after {EXPIRY_TIMEOUT:?}")
 }
 
 /// Each put's scheduled time, latency and whether it failed. etcd rejects writes when apply lags too far.
@@ -178,13 +178,13 @@ struct Latencies(Vec<(Instant, Duration, bool)>);
 
 impl Latencies {
     fn p99(&self) -> Duration {
-        let mut sorted: Vec<_> = self.0.iter().map(|(_, took, _)| *took).collect();
+        let mut sorted: Vec<_> = self.0.iter().map(|(_, elapsed, _)| *elapsed).collect();
         sorted.sort_unstable();
         sorted.get(sorted.len() * 99 / 100).copied().unwrap_or_default()
     }
 
     fn max(&self) -> Duration {
-        self.0.iter().map(|(_, took, _)| *took).max().unwrap_or_default()
+        self.0.iter().map(|(_, elapsed, _)| *elapsed).max().unwrap_or_default()
     }
 
     fn failed(&self) -> usize {
@@ -198,15 +198,15 @@ impl Latencies {
 
 struct Puts {
     stop: Arc<AtomicBool>,
-    seen: Arc<Mutex<Latencies>>,
+    latencies: Arc<Mutex<Latencies>>,
     task: tokio::task::JoinHandle<Result<()>>,
 }
 
 impl Puts {
     /// Starts an open-loop put load. Failures are tolerated only from etcd.
     fn start(client: &Client, kind: Kind, rate: u64) -> Self {
-        let (stop, seen) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Latencies>>::default());
-        let (stopping, noting, client) = (Arc::clone(&stop), Arc::clone(&seen), client.clone());
+        let (stop, latencies) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Latencies>>::default());
+        let (stopping, noting, client) = (Arc::clone(&stop), Arc::clone(&latencies), client.clone());
         let task = tokio::spawn(async move {
             let mut clock = tokio::time::interval(Duration::from_secs(1) / u32::try_from(rate)?);
             let (mut tasks, mut n) = (JoinSet::new(), 0_u64);
@@ -226,12 +226,12 @@ impl Puts {
             }
             Ok(())
         });
-        Self { stop, seen, task }
+        Self { stop, latencies, task }
     }
 
     async fn stop(self) -> Result<Latencies> {
         self.stop.store(true, SeqCst);
         self.task.await??;
-        Ok(std::mem::take(&mut *self.seen.lock().expect("the lock is not poisoned")))
+        Ok(std::mem::take(&mut *self.latencies.lock().expect("the lock is not poisoned")))
     }
 }

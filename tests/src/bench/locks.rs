@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use conclave_client::{Options as Reach, Session, SessionOptions};
+use conclave_client::{Options as ClientOptions, Session, SessionOptions};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -50,8 +50,8 @@ pub fn run(plan: &Plan) -> Result<Value> {
         for _ in 0..plan.rounds {
             let mutex = load("mutex", contenders, 1, 0);
             theirs.push(measure(&target, mutex, None, plan.seconds)?.ops_per_s);
-            ours.push(runtime.block_on(turns(&conclave.url(), contenders, plan.seconds))?);
-            ours.push(runtime.block_on(turns(&conclave.url(), contenders, plan.seconds))?);
+            ours.push(runtime.block_on(acquisition_rate(&conclave.url(), contenders, plan.seconds))?);
+            ours.push(runtime.block_on(acquisition_rate(&conclave.url(), contenders, plan.seconds))?);
             theirs.push(measure(&target, mutex, None, plan.seconds)?.ops_per_s);
         }
         let (theirs, ours) = (rank(&mut theirs, 0.5), rank(&mut ours, 0.5));
@@ -62,7 +62,7 @@ pub fn run(plan: &Plan) -> Result<Value> {
     }
     let mut lines = Vec::new();
     for waiters in plan.waiters {
-        let us = runtime.block_on(crowd(&conclave, waiters))?;
+        let us = runtime.block_on(handoff_cpu_us(&conclave, waiters))?;
         eprintln!("{waiters} waiters: {us:.0} µs of server CPU per handoff");
         lines.push(json!({ "waiters": waiters, "cpu_us_per_hand_over": us }));
     }
@@ -76,11 +76,11 @@ pub fn run(plan: &Plan) -> Result<Value> {
 }
 
 /// Returns acquisitions per second. Each contender has its own session and connection.
-async fn turns(url: &str, contenders: u32, seconds: u32) -> Result<f64> {
+async fn acquisition_rate(url: &str, contenders: u32, seconds: u32) -> Result<f64> {
     let (stop, held) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
     let mut tasks = JoinSet::new();
     for _ in 0..contenders {
-        let session = Session::begin(&Reach::new([url]).connect().await?, SessionOptions::default()).await?;
+        let session = Session::begin(&ClientOptions::new([url]).connect().await?, SessionOptions::default()).await?;
         let (stop, held) = (Arc::clone(&stop), Arc::clone(&held));
         tasks.spawn(async move {
             let mutex = session.mutex(LOCK);
@@ -94,9 +94,9 @@ async fn turns(url: &str, contenders: u32, seconds: u32) -> Result<f64> {
     }
     let begin = tokio::time::Instant::now() + Duration::from_secs(1);
     tokio::time::sleep_until(begin).await;
-    let (began, before) = (Instant::now(), held.load(Relaxed));
+    let (started, before) = (Instant::now(), held.load(Relaxed));
     tokio::time::sleep_until(begin + Duration::from_secs(seconds.into())).await;
-    let per_s = (held.load(Relaxed) - before) as f64 / began.elapsed().as_secs_f64();
+    let per_s = (held.load(Relaxed) - before) as f64 / started.elapsed().as_secs_f64();
     stop.store(true, Relaxed);
     while let Some(done) = tasks.join_next().await {
         done??;
@@ -105,9 +105,10 @@ async fn turns(url: &str, contenders: u32, seconds: u32) -> Result<f64> {
 }
 
 /// Returns the server's CPU microseconds per lock handoff with `waiters` queued.
-async fn crowd(server: &Server, waiters: u32) -> Result<f64> {
-    const HAND_OVERS: u32 = 1_000;
-    let session = Session::begin(&Reach::new([server.url()]).connect().await?, SessionOptions::default()).await?;
+async fn handoff_cpu_us(server: &Server, waiters: u32) -> Result<f64> {
+    const HANDOFFS: u32 = 1_000;
+    let session =
+        Session::begin(&ClientOptions::new([server.url()]).connect().await?, SessionOptions::default()).await?;
     let first = session.mutex("crowd").lock().await?;
     let (stop, held) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
     let mut tasks = JoinSet::new();
@@ -125,9 +126,9 @@ async fn crowd(server: &Server, waiters: u32) -> Result<f64> {
     waiting(server, waiters + 1).await?;
     let before = super::cpu::seconds_of(server.pid())?;
     drop(first);
-    let mut looks = tokio::time::interval(Duration::from_millis(1));
-    while held.load(Relaxed) < HAND_OVERS.into() {
-        looks.tick().await;
+    let mut ticker = tokio::time::interval(Duration::from_millis(1));
+    while held.load(Relaxed) < HANDOFFS.into() {
+        ticker.tick().await;
     }
     let spent = super::cpu::seconds_of(server.pid())? - before;
     let handed = held.load(Relaxed);
@@ -157,7 +158,7 @@ async fn waiting(server: &Server, wanted: u32) -> Result<()> {
 
 /// Milliseconds from when a holder is killed until the next one has the lock.
 async fn kills(url: &str, kills: u32) -> Result<Vec<f64>> {
-    let session = Session::begin(&Reach::new([url]).connect().await?, SessionOptions::default()).await?;
+    let session = Session::begin(&ClientOptions::new([url]).connect().await?, SessionOptions::default()).await?;
     let mut gaps = Vec::new();
     for _ in 0..kills {
         let holder = Holder::start(&std::env::current_exe()?, url, LOCK)?;

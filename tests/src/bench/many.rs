@@ -11,9 +11,9 @@ use anyhow::{Context, Result};
 use conclave_proto::etcdserverpb as pb;
 
 use super::{
-    Plan, ROOMY,
-    background::PATIENCE,
-    page::{Page, in_turns},
+    LARGE_QUOTA, Plan,
+    background::TIMEOUT,
+    page::{Page, interleaved},
     sample::{Target, load, measure},
 };
 use crate::{
@@ -25,11 +25,11 @@ const SIZES: [(&str, u32); 2] = [("1 M", 1_000_000), ("10 M", 10_000_000)];
 const VALUE: u32 = 256;
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
-    let (mut page, folder) = (Page::against_etcd()?, tempfile::tempdir()?);
+    let (mut page, dir) = (Page::against_etcd()?, tempfile::tempdir()?);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let start = |kind: Kind| {
-        let (data_dir, addresses) = (Some(folder.path().join(kind.name())), Some(free_ports()?));
-        let options = Options { data_dir, addresses, flags: vec![ROOMY.to_owned()], ..Options::default() };
+        let (data_dir, addresses) = (Some(dir.path().join(kind.name())), Some(free_ports()?));
+        let options = Options { data_dir, addresses, flags: vec![LARGE_QUOTA.to_owned()], ..Options::default() };
         anyhow::Ok((Server::start(kind, &options)?, options))
     };
     let mut sides = [start(Kind::Conclave)?, start(Kind::Etcd)?];
@@ -37,13 +37,13 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
         let sample = |side: usize, load| measure(&Target::of(&sides[side].0), load, None, plan.seconds);
         let once = |load| anyhow::Ok([vec![sample(0, load)?], vec![sample(1, load)?]]);
         page.row(&format!("growing to {size} keys"), &[], once(load("grow", 1_000, keys, VALUE))?)?;
-        let gets = in_turns(plan.rounds, |side| sample(side, load("get", 64, keys, VALUE)))?;
+        let gets = interleaved(plan.rounds, |side| sample(side, load("get", 64, keys, VALUE)))?;
         page.row(&format!("random get from {size} keys, 64 clients"), &[], gets)?;
         let each = |figure: fn(&Server) -> Result<u64>| {
             anyhow::Ok([vec![figure(&sides[0].0)? as f64], vec![figure(&sides[1].0)? as f64]])
         };
-        page.figure(&format!("{size} keys: peak memory, MB"), each(|server| Target::of(server).memory())?);
-        page.figure(&format!("{size} keys: on disk, MB"), each(|server| Ok(on_disk(&server.data_dir)? >> 20))?);
+        page.measurement(&format!("{size} keys: peak memory, MB"), each(|server| Target::of(server).memory())?);
+        page.measurement(&format!("{size} keys: on disk, MB"), each(|server| Ok(on_disk(&server.data_dir)? >> 20))?);
         if keys == SIZES[0].1 {
             page.row(
                 "1,000 watchers catch up from 1 M revisions back",
@@ -52,7 +52,7 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
             )?;
         }
         let [ours, theirs] = sides.each_mut().map(|(server, options)| runtime.block_on(restart(server, options)));
-        page.figure(&format!("{size} keys: restart after SIGKILL, s"), [vec![ours?], vec![theirs?]]);
+        page.measurement(&format!("{size} keys: restart after SIGKILL, s"), [vec![ours?], vec![theirs?]]);
     }
     Ok(page)
 }
@@ -60,27 +60,27 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
 /// Kills and restarts the server. Returns the seconds until it serves a read.
 async fn restart(server: &mut Server, options: &Options) -> Result<f64> {
     server.kill()?;
-    let began = Instant::now();
+    let started = Instant::now();
     *server = Server::spawn(server.kind, options)?;
-    let answered = async {
-        let mut looks = tokio::time::interval(Duration::from_millis(5));
+    let responded = async {
+        let mut ticker = tokio::time::interval(Duration::from_millis(5));
         loop {
-            looks.tick().await;
+            ticker.tick().await;
             let Ok(mut client) = Client::connect(&server.url()).await else { continue };
             let first = pb::RangeRequest { key: "bench/00000000".into(), ..Default::default() };
             if client.kv.range(first).await.is_ok_and(|found| found.get_ref().count == 1) {
-                return began.elapsed().as_secs_f64();
+                return started.elapsed().as_secs_f64();
             }
         }
     };
-    tokio::time::timeout(PATIENCE, answered).await.with_context(|| server.log())
+    tokio::time::timeout(TIMEOUT, responded).await.with_context(|| server.log())
 }
 
 /// Returns a directory's disk usage in bytes, ignoring files deleted during the scan.
-fn on_disk(folder: &Path) -> Result<u64> {
+fn on_disk(dir: &Path) -> Result<u64> {
     let of = |entry: fs::DirEntry| match entry.metadata() {
         Ok(found) if found.is_dir() => on_disk(&entry.path()),
         found => Ok(found.map_or(0, |found| found.blocks() * 512)),
     };
-    fs::read_dir(folder)?.flatten().map(of).sum()
+    fs::read_dir(dir)?.flatten().map(of).sum()
 }

@@ -53,7 +53,7 @@ pub const PAGES: [(&str, Measure); 4] =
 type Measure = fn(&Plan) -> Result<Page>;
 
 /// A quota that no load here reaches.
-const ROOMY: &str = "--quota-backend-bytes=17179869184";
+const LARGE_QUOTA: &str = "--quota-backend-bytes=17179869184";
 
 /// Checks the build profile. Servers are built with this program's profile unless `CONCLAVE_BIN` is set.
 ///
@@ -91,8 +91,8 @@ fn machine() -> String {
 /// Returns the nearest-rank quantile `part`.
 fn rank(values: &mut [f64], part: f64) -> f64 {
     values.sort_by(f64::total_cmp);
-    let place = (values.len() as f64 * part).ceil() as usize;
-    values.get(place.max(1) - 1).copied().unwrap_or(f64::NAN)
+    let index = (values.len() as f64 * part).ceil() as usize;
+    values.get(index.max(1) - 1).copied().unwrap_or(f64::NAN)
 }
 
 /// Sorts the values and returns their median.

@@ -7,11 +7,11 @@ use super::{
     guarded::Wants,
     page::{
         Goal::{self, CpuAtMost, P99AtMost, RateAtLeast, WrittenAtMost},
-        Page, in_turns,
+        Page, interleaved,
     },
     sample::{Load, generate, load},
 };
-use crate::{process::Kind, secured::Papers};
+use crate::{process::Kind, secured::TestCerts};
 
 /// Name, load, requests a second if it is an open loop, goals.
 type Row = (&'static str, Load, Option<f64>, &'static [Goal]);
@@ -108,15 +108,15 @@ const GROUPS: [(&[Row], Kind, Wants); 12] = [
 ];
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
-    let (mut page, papers) = (Page::against_etcd()?, Papers::new()?);
+    let (mut page, certs) = (Page::against_etcd()?, TestCerts::new()?);
     for (rows, peer, wants) in GROUPS {
         let rows: Vec<_> = rows.iter().filter(|(name, ..)| plan.has(name)).collect();
         if rows.is_empty() {
             continue;
         }
-        let servers = [wants.start(Kind::Conclave, &papers)?, wants.start(peer, &papers)?];
+        let servers = [wants.start(Kind::Conclave, &certs)?, wants.start(peer, &certs)?];
         for &(name, load, rate, goals) in rows {
-            let samples = in_turns(plan.rounds, |side| generate(&servers[side].flags, load, rate, plan.seconds))?;
+            let samples = interleaved(plan.rounds, |side| generate(&servers[side].flags, load, rate, plan.seconds))?;
             page.row(name, goals, samples)?;
         }
     }

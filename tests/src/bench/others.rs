@@ -12,8 +12,8 @@ use anyhow::{Context, Result, ensure};
 use super::{
     Plan,
     one::{GET, PUT},
-    page::{Page, first_line, in_turns},
-    sample::{Load, Target, aim, generate, measure},
+    page::{Page, first_line, interleaved},
+    sample::{Load, Target, generate, measure, target_flags},
 };
 use crate::{
     cluster::eventually,
@@ -47,13 +47,13 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
     let mut page = Page::default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     for (name, start) in [("ZooKeeper", zookeeper as Start), ("Consul", consul)] {
-        let folder = tempfile::tempdir()?;
-        let Some(other) = start(folder.path())? else {
+        let dir = tempfile::tempdir()?;
+        let Some(other) = start(dir.path())? else {
             skip(&format!("no {name}"));
             continue;
         };
         page.versions.push(other.version.clone());
-        let mut flags = aim(std::slice::from_ref(&other.endpoint), &[other.child.id()], folder.path())?;
+        let mut flags = target_flags(std::slice::from_ref(&other.endpoint), &[other.child.id()], dir.path())?;
         flags.push(format!("-system={}", name.to_lowercase()));
         runtime.block_on(eventually(name, async || {
             TcpStream::connect(&other.endpoint)?;
@@ -62,7 +62,7 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
         let ours = Server::start(Kind::Conclave, &Options::default())?;
         for (row, load) in ROWS.into_iter().filter(|(row, _)| plan.has(row)) {
             generate(&flags, load, None, WARM)?;
-            let samples = in_turns(plan.rounds, |side| match side {
+            let samples = interleaved(plan.rounds, |side| match side {
                 0 => measure(&Target::of(&ours), load, None, plan.seconds),
                 _ => generate(&flags, load, None, plan.seconds),
             });
@@ -81,7 +81,7 @@ fn quietly(command: &mut Command) -> Result<Child> {
         .with_context(|| format!("{command:?}"))
 }
 
-fn zookeeper(folder: &Path) -> Result<Option<Other>> {
+fn zookeeper(dir: &Path) -> Result<Option<Other>> {
     if !Path::new(ZOOKEEPER).exists() {
         return Ok(None);
     }
@@ -90,9 +90,9 @@ fn zookeeper(folder: &Path) -> Result<Option<Other>> {
         java.args(["-cp", ZOOKEEPER, &format!("org.apache.zookeeper.{class}")]);
         java
     };
-    let (address, settings) = (free_ports()?.0, folder.join("zoo.cfg"));
-    let (folder, port) = (folder.display(), address.port());
-    let lines = format!("dataDir={folder}\nclientPortAddress=127.0.0.1\nclientPort={port}\nadmin.enableServer=false\n");
+    let (address, settings) = (free_ports()?.0, dir.join("zoo.cfg"));
+    let (dir, port) = (dir.display(), address.port());
+    let lines = format!("dataDir={dir}\nclientPortAddress=127.0.0.1\nclientPort={port}\nadmin.enableServer=false\n");
     fs::write(&settings, lines)?;
     let version = first_line(&mut java("version.VersionInfoMain"))?;
     ensure!(!version.is_empty(), "{ZOOKEEPER} does not run");
@@ -100,7 +100,7 @@ fn zookeeper(folder: &Path) -> Result<Option<Other>> {
     Ok(Some(Other { child, endpoint: address.to_string(), version }))
 }
 
-fn consul(folder: &Path) -> Result<Option<Other>> {
+fn consul(dir: &Path) -> Result<Option<Other>> {
     let Ok(version) = first_line(Command::new("consul").arg("version")) else { return Ok(None) };
     let ((http, server), (gossip, _)) = (free_ports()?, free_ports()?);
     let ports = format!(
@@ -120,6 +120,6 @@ fn consul(folder: &Path) -> Result<Option<Other>> {
         "-hcl",
         "disable_update_check=true",
     ]);
-    let child = quietly(agent.arg("-data-dir").arg(folder))?;
+    let child = quietly(agent.arg("-data-dir").arg(dir))?;
     Ok(Some(Other { child, endpoint: http.to_string(), version }))
 }

@@ -14,7 +14,7 @@ pub struct Page {
     /// Versions of the compared systems.
     pub(super) versions: Vec<String>,
     pub(super) rows: Vec<Row>,
-    pub(super) figures: Vec<Figure>,
+    pub(super) figures: Vec<Measurement>,
 }
 
 /// One load. Samples with the same index were taken consecutively.
@@ -27,7 +27,7 @@ pub(super) struct Row {
 
 /// A standalone measurement; lower is better.
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) struct Figure {
+pub(super) struct Measurement {
     pub name: String,
     pub values: [Vec<f64>; 2],
 }
@@ -59,14 +59,14 @@ impl Page {
         Ok(())
     }
 
-    pub(super) fn figure(&mut self, name: &str, values: [Vec<f64>; 2]) {
+    pub(super) fn measurement(&mut self, name: &str, values: [Vec<f64>; 2]) {
         eprintln!("{name:<64} {values:.2?}");
-        self.figures.push(Figure { name: name.to_owned(), values });
+        self.figures.push(Measurement { name: name.to_owned(), values });
     }
 }
 
 /// Measures in A B B A order, so that machine noise affects both sides equally.
-pub(super) fn in_turns<T>(rounds: u32, mut measure: impl FnMut(usize) -> Result<T>) -> Result<[Vec<T>; 2]> {
+pub(super) fn interleaved<T>(rounds: u32, mut measure: impl FnMut(usize) -> Result<T>) -> Result<[Vec<T>; 2]> {
     let mut sides = [Vec::new(), Vec::new()];
     for side in (0..rounds).flat_map(|_| [0, 1, 1, 0]) {
         sides[side].push(measure(side)?);

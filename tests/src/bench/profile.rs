@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use super::{
-    ROOMY,
+    LARGE_QUOTA,
     flame::Flame,
     floors,
     one::{ECHO, FAN_OUT, GET, PUT},
@@ -90,8 +90,8 @@ fn fold(script: &str) -> (BTreeMap<&'static str, f64>, Flame<'_>) {
         let functions: Vec<_> = lines.filter_map(|line| Some(line.split_once(' ')?.1)).collect();
         let known = functions.iter().find_map(|function| part(function));
         *shares.entry(known.map_or(UNKNOWN, |(name, _)| name)).or_default() += 1.0 / samples.len() as f64;
-        let shown = functions.iter().rev().filter(|function| !is_plumbing(function));
-        let coloured = shown.scan("#eee", |colour, function| {
+        let displayed = functions.iter().rev().filter(|function| !is_noise(function));
+        let coloured = displayed.scan("#eee", |colour, function| {
             *colour = part(function).map_or(*colour, |(_, own)| own);
             Some((*function, *colour))
         });
@@ -101,7 +101,7 @@ fn fold(script: &str) -> (BTreeMap<&'static str, f64>, Flame<'_>) {
 }
 
 /// Returns whether a frame only adds noise to the flame graph.
-fn is_plumbing(function: &str) -> bool {
+fn is_noise(function: &str) -> bool {
     ["std::", "core::", "<core::", "[unknown]", "start_thread", "__clone", "clone3"]
         .iter()
         .any(|start| function.starts_with(start))
@@ -124,13 +124,13 @@ fn floors_of([alone, many]: &[Sample; 2], put: &Sample) -> Result<Value> {
 /// Fails if a member or `perf` fails.
 pub fn run(seconds: u32, graph_dir: Option<&Path>) -> Result<Value> {
     let mut columns = Vec::new();
-    for (head, picture, members, load) in COLUMNS {
-        let cluster = Cluster::unproxied(Kind::Conclave, members, vec![ROOMY.to_owned()])?;
+    for (head, report, members, load) in COLUMNS {
+        let cluster = Cluster::unproxied(Kind::Conclave, members, vec![LARGE_QUOTA.to_owned()])?;
         let servers = cluster.members.iter().filter_map(|member| member.server.as_ref()).collect();
         let target = Target { servers, endpoints: cluster.urls() };
         let (sample, script) = (measure(&target, load, None, seconds)?, record(&target, load, seconds)?);
         let (shares, flame) = fold(&script);
-        if let Some((dir, name)) = graph_dir.zip(picture) {
+        if let Some((dir, name)) = graph_dir.zip(report) {
             fs::write(dir.join(format!("flame-{name}.svg")), flame.svg(head))?;
         }
         eprintln!("{head}: {} µs", digits(sample.server_cpu_us));

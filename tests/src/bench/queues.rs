@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use conclave_client::{
-    Client, Error, Options as Reach, Session, SessionOptions,
+    Client, Error, Options as ClientOptions, Session, SessionOptions,
     placement::{Assigner, Member},
     queue::{Job, Length, Queue, QueueOptions},
     topic::{Record, Topic, TopicOptions},
@@ -17,18 +17,18 @@ use conclave_client::{
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 
-use super::{background::lasting, cpu::seconds_of, rank};
+use super::{background::wait_one_period, cpu::seconds_of, rank};
 use crate::process::{Kind, Options, Server};
 
 const WORKERS: usize = 4;
 const BODY_BYTES: usize = 100;
 const SHARDS: usize = 64;
-const HAND_OVERS: usize = 10;
+const HANDOFFS: usize = 10;
 /// Timeout for progress.
 const STUCK: Duration = Duration::from_secs(120);
 
 async fn begin(url: &str) -> Result<(Client, Session)> {
-    let client = Reach::new([url]).connect().await?;
+    let client = ClientOptions::new([url]).connect().await?;
     let session = Session::begin(&client, SessionOptions { ttl: Duration::from_secs(2), ..Default::default() }).await?;
     Ok((client, session))
 }
@@ -52,13 +52,13 @@ pub async fn work(url: &str, batch: usize) -> Result<()> {
     let queue = Queue::open(&client, "jobs").await?;
     let mut worker = queue.worker(&session);
     loop {
-        let (claims, began_us) = (worker.claim(batch).await?, now_us());
+        let (claims, started_us) = (worker.claim(batch).await?, now_us());
         ensure!(claims[0].is_protected(), "its session is in jeopardy");
         let jobs: Vec<_> = claims.iter().map(|claim| String::from_utf8_lossy(claim.body.trim_ascii())).collect();
-        println!("{began_us} {} {}", claims[0].token(), jobs.join(" "));
+        println!("{started_us} {} {}", claims[0].token(), jobs.join(" "));
         tokio::task::yield_now().await;
         let ended_us = now_us();
-        println!("{}", if claims[0].is_protected() { ended_us } else { began_us });
+        println!("{}", if claims[0].is_protected() { ended_us } else { started_us });
         queue.done(&claims).await?;
     }
 }
@@ -97,14 +97,14 @@ impl Drop for Worker {
 }
 
 async fn produce(queue: &Queue, jobs: usize, batch: usize) -> Result<()> {
-    let mut beats = tokio::time::interval(Duration::from_millis(20));
+    let mut heartbeats = tokio::time::interval(Duration::from_millis(20));
     for first in (0..jobs).step_by(batch) {
         let some: Vec<_> = (first..jobs).take(batch).map(|job| Job::new(format!("{job:BODY_BYTES$}"))).collect();
-        let began = Instant::now();
+        let started = Instant::now();
         while let Err(error) = queue.put(&some).await {
-            ensure!(matches!(error, Error::Full { .. }) && began.elapsed() < STUCK, error);
-            beats.reset();
-            beats.tick().await;
+            ensure!(matches!(error, Error::Full { .. }) && started.elapsed() < STUCK, error);
+            heartbeats.reset();
+            heartbeats.tick().await;
         }
     }
     Ok(())
@@ -115,18 +115,18 @@ async fn produce(queue: &Queue, jobs: usize, batch: usize) -> Result<()> {
 /// # Errors
 /// Fails if a job never ran, or ran on two workers at once.
 pub async fn jobs(kind: Kind, jobs: usize, batch: usize) -> Result<Value> {
-    let (server, folder) = (Server::start(kind, &Options::default())?, tempfile::tempdir()?);
+    let (server, dir) = (Server::start(kind, &Options::default())?, tempfile::tempdir()?);
     let options = QueueOptions { max_jobs: 10_000, max_attempts: 100, ..Default::default() };
-    let queue = Queue::declare(&Reach::new([server.url()]).connect().await?, "jobs", options).await?;
-    let start = |n: usize| Worker::start(&server.url(), batch, &folder.path().join(n.to_string()));
+    let queue = Queue::declare(&ClientOptions::new([server.url()]).connect().await?, "jobs", options).await?;
+    let start = |n: usize| Worker::start(&server.url(), batch, &dir.path().join(n.to_string()));
     let (mut workers, mut runs, mut kills) = ((0..WORKERS).map(start).collect::<Result<Vec<_>>>()?, Vec::new(), 0);
-    let (began, cpu_before) = (Instant::now(), seconds_of(server.pid())?);
+    let (started, cpu_before) = (Instant::now(), seconds_of(server.pid())?);
     let mut all = std::pin::pin!(async {
         produce(&queue, jobs, batch).await?;
-        let (mut beats, put) = (tokio::time::interval(Duration::from_millis(100)), Instant::now());
+        let (mut heartbeats, put) = (tokio::time::interval(Duration::from_millis(100)), Instant::now());
         while queue.length().await? != Length::default() {
             ensure!(put.elapsed() < STUCK, "jobs are left");
-            beats.tick().await;
+            heartbeats.tick().await;
         }
         Ok(())
     });
@@ -140,7 +140,7 @@ pub async fn jobs(kind: Kind, jobs: usize, batch: usize) -> Result<Value> {
         workers[n].kill(&mut runs)?;
         (workers[n], kills) = (start(n)?, kills + 1);
     }
-    let (seconds, cpu_after) = (began.elapsed().as_secs_f64(), seconds_of(server.pid())?);
+    let (seconds, cpu_after) = (started.elapsed().as_secs_f64(), seconds_of(server.pid())?);
     workers.iter_mut().try_for_each(|worker| worker.kill(&mut runs))?;
     runs.sort_unstable();
     for pair in runs.windows(2).filter(|pair| pair[0][0] == pair[1][0]) {
@@ -160,9 +160,9 @@ async fn idle(server: &Server) -> Result<Value> {
     let (client, session) = begin(&server.url()).await?;
     let queue = Queue::declare(&client, "idle", QueueOptions::default()).await?;
     let measure = async || {
-        lasting(1).await;
+        wait_one_period(1).await;
         let before = seconds_of(server.pid())?;
-        lasting(4).await;
+        wait_one_period(4).await;
         anyhow::Ok((seconds_of(server.pid())? - before) * 250.0)
     };
     let without = measure().await?;
@@ -176,17 +176,17 @@ async fn records(server: &Server) -> Result<Value> {
     const BATCHES: usize = 200;
     let (client, session) = begin(&server.url()).await?;
     let topic = Topic::declare(&client, "topic", TopicOptions::default()).await?;
-    let (batch, all, began) =
+    let (batch, all, started) =
         (vec![Record::new("", vec![b'x'; BODY_BYTES]); 64], (16 * BATCHES * 64) as f64, Instant::now());
     for _ in 0..BATCHES {
         try_join_all((0..16).map(|partition| topic.append(partition, &batch))).await?;
     }
-    let (appended, mut consumer) = (began.elapsed(), topic.consumer(&session, "group", "one").await?);
+    let (appended, mut consumer) = (started.elapsed(), topic.consumer(&session, "group", "one").await?);
     for _ in 0..16 * BATCHES {
         consumer.poll(64).await?.commit().await?;
     }
     Ok(
-        json!({ "appended_per_s": all / appended.as_secs_f64(), "consumed_per_s": all / (began.elapsed() - appended).as_secs_f64() }),
+        json!({ "appended_per_s": all / appended.as_secs_f64(), "consumed_per_s": all / (started.elapsed() - appended).as_secs_f64() }),
     )
 }
 
@@ -198,22 +198,22 @@ async fn owns(member: &mut Member, shards: usize) -> Result<()> {
 }
 
 /// Times rebalancing: until a new member has half the shards, and until it has all after the other is killed.
-async fn hand_overs(server: &Server) -> Result<Value> {
+async fn measure_rebalancing(server: &Server) -> Result<Value> {
     let (client, session) = begin(&server.url()).await?;
     let (assigner, mut joins, mut deaths) =
         (Assigner::declare(&client, "shards", SHARDS as u32).await?, vec![], vec![]);
-    for _ in 0..HAND_OVERS {
+    for _ in 0..HANDOFFS {
         let (child, started) = (Worker::start(&server.url(), 0, "/dev/null".as_ref())?, Instant::now());
         while !assigner.owners().await?.iter().all(|owner| owner.as_ref().is_some_and(|owner| owner.name == "child")) {
             ensure!(started.elapsed() < STUCK, "the child takes no shards");
         }
-        let (began, mut member) = (Instant::now(), assigner.join(&session, "parent", 1).await?);
+        let (started_at, mut member) = (Instant::now(), assigner.join(&session, "parent", 1).await?);
         owns(&mut member, SHARDS / 2).await?;
-        let joined = began.elapsed();
+        let joined = started_at.elapsed();
         drop(child);
         owns(&mut member, SHARDS).await?;
         joins.push(joined.as_secs_f64() * 1e3);
-        deaths.push((began.elapsed() - joined).as_secs_f64() * 1e3);
+        deaths.push((started_at.elapsed() - joined).as_secs_f64() * 1e3);
     }
     Ok(json!({ "join_ms": rank(&mut joins, 0.5), "death_ms": rank(&mut deaths, 0.5) }))
 }
@@ -227,7 +227,8 @@ pub async fn run(count: usize) -> Result<Value> {
     for (kind, count) in [(Kind::Conclave, count), (Kind::Etcd, count / 10)] {
         let (batched, single) = (jobs(kind, count, 64).await?, jobs(kind, 5_000, 1).await?);
         let server = Server::start(kind, &Options::default())?;
-        let (idle, shards, topic) = (idle(&server).await?, hand_overs(&server).await?, records(&server).await?);
+        let (idle, shards, topic) =
+            (idle(&server).await?, measure_rebalancing(&server).await?, records(&server).await?);
         result[kind.name()] =
             json!({ "batched": batched, "single": single, "idle": idle, "shards": shards, "topic": topic });
         eprintln!("{}: {}", kind.name(), result[kind.name()]);

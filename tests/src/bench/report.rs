@@ -21,22 +21,22 @@ const WRITTEN: Field = |sample| sample.written_per_op;
 #[derive(Debug, PartialEq)]
 struct Ratio {
     median: f64,
-    least: f64,
-    most: f64,
+    min: f64,
+    max: f64,
 }
 
 impl Ratio {
     fn of([ours, theirs]: &[Vec<f64>; 2]) -> Self {
         let mut ratios: Vec<_> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
         let median = middle(&mut ratios);
-        Self { median, least: ratios[0], most: ratios[ratios.len() - 1] }
+        Self { median, min: ratios[0], max: ratios[ratios.len() - 1] }
     }
 }
 
 impl std::fmt::Display for Ratio {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(out, "**{:.2}**", self.median)?;
-        if self.least < self.most { write!(out, " ({:.2}–{:.2})", self.least, self.most) } else { Ok(()) }
+        if self.min < self.max { write!(out, " ({:.2}–{:.2})", self.min, self.max) } else { Ok(()) }
     }
 }
 
@@ -67,8 +67,8 @@ impl Row {
 
 /// Formats three digits, or the full integer part if that is longer.
 pub(super) fn digits(value: f64) -> String {
-    let places = [100.0, 10.0].iter().take_while(|bound| value < **bound).count();
-    if value > 0.0 { format!("{value:.places$}") } else { "–".to_owned() }
+    let decimals = [100.0, 10.0].iter().take_while(|bound| value < **bound).count();
+    if value > 0.0 { format!("{value:.decimals$}") } else { "–".to_owned() }
 }
 
 fn pair(values: [Vec<f64>; 2]) -> String {
@@ -97,7 +97,7 @@ pub(super) fn markdown(page: &Page) -> String {
 }
 
 /// Draws throughput and CPU efficiency ratios for each load, on a log2 scale.
-pub(super) fn picture(page: &Page) -> String {
+pub(super) fn draw_chart(page: &Page) -> String {
     const LINE: usize = 26;
     const DOUBLINGS: std::ops::RangeInclusive<i32> = -3..=5;
     const BARS: [(&str, &str); 2] = [("operations per second", "#0072b2"), ("operations per CPU second", "#e69f00")];
@@ -124,12 +124,12 @@ pub(super) fn picture(page: &Page) -> String {
         for ((y, ratio), (_, colour)) in
             [(y + 8, row.ratio(RATE)), (y + 18, Ratio::of(&[theirs, ours]))].iter().zip(BARS)
         {
-            let [one, median, least, most] = [1.0, ratio.median, ratio.least, ratio.most].map(x);
+            let [one, median, min, max] = [1.0, ratio.median, ratio.min, ratio.max].map(x);
             let _ = writeln!(
                 out,
-                "<path d='M{one} {y}H{median:.0}' stroke='{colour}' stroke-width='9'/><path d='M{least:.0} {y}H{most:.0}' stroke='black'/>\
+                "<path d='M{one} {y}H{median:.0}' stroke='{colour}' stroke-width='9'/><path d='M{min:.0} {y}H{max:.0}' stroke='black'/>\
                  <text x='{:.0}' y='{}' font-size='10'>{:.1}</text>",
-                most.max(one) + 4.0,
+                max.max(one) + 4.0,
                 y + 4,
                 ratio.median
             );
@@ -147,7 +147,7 @@ mod tests {
         let side = |costs: [f64; 3]| costs.map(|server_cpu_us| Sample { server_cpu_us, ..Sample::default() }).to_vec();
         let row =
             Row { name: String::new(), goals: Vec::new(), samples: [side([1.0, 6.0, 30.0]), side([4.0, 8.0, 60.0])] };
-        assert_eq!(row.ratio(CPU), Ratio { median: 0.5, least: 0.25, most: 0.75 });
+        assert_eq!(row.ratio(CPU), Ratio { median: 0.5, min: 0.25, max: 0.75 });
         assert_eq!([0.49, 0.5].map(|bound| row.missed(Goal::CpuAtMost(bound)).is_none()), [false, true]);
     }
 }

@@ -82,5 +82,5 @@ pub fn generate() -> Result<[(&'static str, String); 2]> {
         page += &format!("{START}{name} -->\n{}\n{END}{prose}", section(name)?);
     }
     let charted = Page::deserialize(load("many-keys")?.context("many-keys.json is missing")?)?;
-    Ok([(path, page), ("docs/benchmarks/many-keys.svg", report::picture(&charted))])
+    Ok([(path, page), ("docs/benchmarks/many-keys.svg", report::draw_chart(&charted))])
 }

@@ -42,7 +42,7 @@ impl<'a> Target<'a> {
     /// Returns the generator flags for this target.
     pub(super) fn flags(&self) -> Result<Vec<String>> {
         let pids: Vec<_> = self.servers.iter().map(|server| server.pid()).collect();
-        aim(&self.endpoints, &pids, &self.servers[0].data_dir)
+        target_flags(&self.endpoints, &pids, &self.servers[0].data_dir)
     }
 
     /// Peak memory of all servers, in megabytes.
@@ -55,8 +55,8 @@ impl<'a> Target<'a> {
 ///
 /// Uses the device's write counter, because `/proc/PID/io` charges a full large page (up to 1 MB) for a small change.
 /// Other processes share the disk, so the result is an upper bound.
-pub(super) fn aim(endpoints: &[String], pids: &[u32], folder: &Path) -> Result<Vec<String>> {
-    let device = fs::metadata(folder)?.dev();
+pub(super) fn target_flags(endpoints: &[String], pids: &[u32], dir: &Path) -> Result<Vec<String>> {
+    let device = fs::metadata(dir)?.dev();
     let stats: Vec<_> = pids.iter().map(|pid| format!("/proc/{pid}/stat")).collect();
     Ok(vec![
         format!("-endpoint={}", endpoints.join(",")),
@@ -86,7 +86,7 @@ pub(super) fn measure(target: &Target<'_>, load: Load, rate: Option<f64>, second
     generate(&target.flags()?, load, rate, seconds)
 }
 
-/// Takes one sample, with flags from [`aim`].
+/// Takes one sample, with flags from [`target_flags`].
 pub(super) fn generate(flags: &[String], load: Load, rate: Option<f64>, seconds: u32) -> Result<Sample> {
     let mut command = Command::new(peers()?.join("loadgen"));
     command.args(flags).args(["-load", load.load, "-warmup", "500ms"]);

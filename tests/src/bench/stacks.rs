@@ -5,9 +5,9 @@ use std::fmt::Write;
 use anyhow::{Result, ensure};
 
 use super::{
-    Plan, ROOMY, middle,
+    LARGE_QUOTA, Plan, middle,
     one::{GET, PUT},
-    page::in_turns,
+    page::interleaved,
     sample::{Target, measure},
 };
 use crate::process::{Kind, Options, Server};
@@ -18,13 +18,13 @@ use crate::process::{Kind, Options, Server};
 /// Fails if a server or the load generator fails, or if any call does.
 pub fn run(plan: &Plan) -> Result<String> {
     let start = |flag: &str| {
-        Server::start(Kind::Conclave, &Options { flags: vec![ROOMY.into(), flag.into()], ..Options::default() })
+        Server::start(Kind::Conclave, &Options { flags: vec![LARGE_QUOTA.into(), flag.into()], ..Options::default() })
     };
     let mut table = "| Server CPU per call, µs | own | tonic on hyper | own saves |\n|---|--:|--:|--:|\n".to_owned();
     for load in [PUT, GET].into_iter().filter(|load| plan.has(load.load)) {
         // New servers, so that compactions after the puts are not charged to the gets.
         let servers = [start("--http2=own")?, start("--http2=hyper")?];
-        let mut samples = in_turns(plan.rounds, |side| {
+        let mut samples = interleaved(plan.rounds, |side| {
             let sample = measure(&Target::of(&servers[side]), load, None, plan.seconds)?;
             ensure!(sample.errors == 0.0, "{} calls failed", sample.errors);
             Ok(sample.server_cpu_us)

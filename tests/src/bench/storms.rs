@@ -11,8 +11,8 @@ use tonic::transport::Channel;
 use crate::client::{Client, WatchResponses};
 
 /// Ten actions per tick, or 1,000 per second.
-const BEAT: Duration = Duration::from_millis(10);
-const DEEDS: i64 = 10;
+const TICK: Duration = Duration::from_millis(10);
+const ACTIONS_PER_TICK: i64 = 10;
 /// Connections that a flood keeps open; and streams that do not read.
 const HELD: usize = 5_000;
 const STALLED: i64 = 1_000;
@@ -33,23 +33,23 @@ impl Storm {
         (Self::Connections, "1,000 connections per second are opened, 5,000 held"),
     ];
 
-    pub(super) async fn rage(self, url: String) -> Result<Infallible> {
+    pub(super) async fn run(self, url: String) -> Result<Infallible> {
         let client = Client::connect(&url).await?;
-        let (mut beats, mut grants) = (tokio::time::interval(BEAT), JoinSet::new());
-        beats.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let (mut heartbeats, mut grants) = (tokio::time::interval(TICK), JoinSet::new());
+        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let (requests, mut responses) = client.watch_stream();
         let mut held = std::collections::VecDeque::<Box<dyn Any + Send>>::new();
         let mut number = 0;
         loop {
             number += 1;
-            if number % DEEDS == 0 {
-                beats.tick().await;
+            if number % ACTIONS_PER_TICK == 0 {
+                heartbeats.tick().await;
             }
             match self {
                 Self::SlowReaders if number <= STALLED => {
                     // Use HTTP/2's default window, so that unread data stays on the server.
                     let endpoint = Channel::from_shared(url.clone())?.initial_stream_window_size(65_535);
-                    let (requests, mut responses) = Client::over(endpoint.connect().await?).watch_stream();
+                    let (requests, mut responses) = Client::from_channel(endpoint.connect().await?).watch_stream();
                     watch(&requests, &mut responses, "\0", number).await?;
                     held.push_back(Box::new((requests, responses)));
                 }

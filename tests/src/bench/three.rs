@@ -5,7 +5,7 @@ use anyhow::Result;
 use super::{
     Plan, failover,
     one::{GET, PUT},
-    page::{Goal, Page, in_turns},
+    page::{Goal, Page, interleaved},
     sample::{Load, Target, measure},
 };
 use crate::{cluster::Cluster, process::Kind};
@@ -36,16 +36,16 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
     let mut clusters = [start(Kind::Conclave)?, start(Kind::Etcd)?];
     for (name, load, all, goals) in ROWS.into_iter().filter(|(name, ..)| plan.has(name)) {
         let sample = |side: usize| measure(&runtime.block_on(target(&clusters[side], all))?, load, None, plan.seconds);
-        page.row(name, goals, in_turns(plan.rounds, sample)?)?;
+        page.row(name, goals, interleaved(plan.rounds, sample)?)?;
     }
     let memory = |side: usize| anyhow::Ok(vec![runtime.block_on(target(&clusters[side], true))?.memory()? as f64]);
-    page.figure("peak memory of all members, MB", [memory(0)?, memory(1)?]);
+    page.measurement("peak memory of all members, MB", [memory(0)?, memory(1)?]);
     if plan.has(GAP) {
         let kill = |side: usize| runtime.block_on(failover::measure_one(&mut clusters[side], plan.seconds));
         let [(gaps, rejoins), (their_gaps, their_rejoins)] =
-            in_turns(2 * plan.rounds, kill)?.map(|side| side.into_iter().unzip());
-        page.figure(GAP, [gaps, their_gaps]);
-        page.figure("restart and catch-up of the killed member, ms", [rejoins, their_rejoins]);
+            interleaved(2 * plan.rounds, kill)?.map(|side| side.into_iter().unzip());
+        page.measurement(GAP, [gaps, their_gaps]);
+        page.measurement("restart and catch-up of the killed member, ms", [rejoins, their_rejoins]);
     }
     Ok(page)
 }

@@ -12,9 +12,9 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 fn main() -> Result<ExitCode> {
     let listener = UnixListener::bind(std::env::var_os("COUNTS_SOCKET").context("no COUNTS_SOCKET")?)?;
     std::thread::spawn(move || {
-        for mut asker in listener.incoming().flatten() {
+        for mut client in listener.incoming().flatten() {
             let counts = ALLOCATOR.stats();
-            let _ = write!(asker, "{} {}", counts.allocations + counts.reallocations, counts.bytes_allocated);
+            let _ = write!(client, "{} {}", counts.allocations + counts.reallocations, counts.bytes_allocated);
         }
     });
     Ok(conclave_server::server::main())

@@ -51,44 +51,44 @@ fn main() -> Result<ExitCode> {
     let (mut died, mut tests, mut killed) = (Vec::new(), Vec::new(), 0);
     for mutant in &mutants {
         let name = format!("{mutant:?}");
-        let place = if mutant.is_in_raft() { "raft::" } else { "" };
-        let (tried, why) = match mutant.found_by() {
+        let index = if mutant.is_in_raft() { "raft::" } else { "" };
+        let (tried, reason) = match mutant.found_by() {
             Finder::Simulator => {
-                let (seeds, why) = hunt(&options, Some(&name))?;
-                died.extend(why.is_some().then_some(seeds));
-                (format!("seed {seeds:>3} of {}", options.seeds), why)
+                let (seeds, reason) = find_failure(&options, Some(&name))?;
+                died.extend(reason.is_some().then_some(seeds));
+                (format!("seed {seeds:>3} of {}", options.seeds), reason)
             }
             Finder::Test(test) => {
                 tests.push(test);
                 (format!("test {test}"), fails(&options, test, Some(&name))?)
             }
         };
-        killed += usize::from(why.is_some());
-        match why {
-            Some(why) => println!("{:<22} killed by {tried}: {why}", format!("{place}{name}")),
-            None => println!("{:<22} survives {tried}", format!("{place}{name}")),
+        killed += usize::from(reason.is_some());
+        match reason {
+            Some(reason) => println!("{:<22} killed by {tried}: {reason}", format!("{index}{name}")),
+            None => println!("{:<22} survives {tried}", format!("{index}{name}")),
         }
     }
     died.sort_unstable();
-    let longest = died.last().copied().unwrap_or(0);
-    let (_, mut dirty) = hunt(&Options { seeds: longest, only: None, built_with: None, ..options }, None)?;
+    let max = died.last().copied().unwrap_or(0);
+    let (_, mut dirty) = find_failure(&Options { seeds: max, only: None, built_with: None, ..options }, None)?;
     tests.dedup();
     for test in tests {
         dirty = dirty.or(fails(&options, test, None)?);
     }
     match &dirty {
-        Some(why) => println!("the same {longest} seeds and tests fail without a mutant: {why}"),
-        None => println!("the same {longest} seeds and tests pass without a mutant"),
+        Some(reason) => println!("the same {max} seeds and tests fail without a mutant: {reason}"),
+        None => println!("the same {max} seeds and tests pass without a mutant"),
     }
     if let Some(median) = died.get(died.len() / 2) {
-        println!("the simulator needed {median} seeds at the median, and {longest} at most");
+        println!("the simulator needed {median} seeds at the median, and {max} at most");
     }
     println!("{killed} of {} killed", mutants.len());
     Ok(if killed == mutants.len() && dirty.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Returns the number of seeds run and the failure message, if any.
-fn hunt(options: &Options, mutant: Option<&str>) -> Result<(u64, Option<String>)> {
+fn find_failure(options: &Options, mutant: Option<&str>) -> Result<(u64, Option<String>)> {
     let arguments = [("--from", options.from), ("--seeds", options.seeds), ("--seconds", options.seconds)];
     let mut child = as_mutant(Command::new(env::current_exe()?), mutant)
         .args(arguments.iter().flat_map(|(name, value)| [(*name).to_owned(), value.to_string()]))
@@ -102,8 +102,8 @@ fn hunt(options: &Options, mutant: Option<&str>) -> Result<(u64, Option<String>)
     let output = BufReader::new(child.stdout.take().context("stdout is not piped")?);
     let clean = output.lines().map_while(Result::ok).filter(|line| line.starts_with("clean ")).count() as u64;
     let status = child.wait()?;
-    let why = errors.join().unwrap_or_default();
-    Ok(if status.success() { (clean, None) } else { (clean + 1, Some(why)) })
+    let cause = errors.join().unwrap_or_default();
+    Ok(if status.success() { (clean, None) } else { (clean + 1, Some(cause)) })
 }
 
 /// Runs a test and returns its failure message, if any.
@@ -116,9 +116,9 @@ fn fails(options: &Options, test: &str, mutant: Option<&str>) -> Result<Option<S
         .args(["--features", "conclave-tests/mutants", "--", "--exact", test])
         .output()
         .context("starting cargo")?;
-    let said = String::from_utf8_lossy(&output.stdout);
-    ensure!(said.contains("running 1 test"), "{test} did not run: {}", String::from_utf8_lossy(&output.stderr));
-    Ok((!output.status.success()).then(|| reason(said.lines().map(str::to_owned))))
+    let text = String::from_utf8_lossy(&output.stdout);
+    ensure!(text.contains("running 1 test"), "{test} did not run: {}", String::from_utf8_lossy(&output.stderr));
+    Ok((!output.status.success()).then(|| reason(text.lines().map(str::to_owned))))
 }
 
 fn as_mutant(mut command: Command, mutant: Option<&str>) -> Command {
@@ -133,9 +133,9 @@ fn as_mutant(mut command: Command, mutant: Option<&str>) -> Command {
 /// Returns the panic message, or else the last line of output.
 fn reason(lines: impl Iterator<Item = String>) -> String {
     let lines: Vec<_> = lines.filter(|line| !line.is_empty()).collect();
-    let place = lines.iter().position(|line| line.contains("panicked at")).map(|place| place + 1);
-    let why = place.and_then(|place| lines.get(place)).or(lines.last());
-    why.map(|why| why.chars().take(160).collect()).unwrap_or_default()
+    let index = lines.iter().position(|line| line.contains("panicked at")).map(|index| index + 1);
+    let reason = index.and_then(|index| lines.get(index)).or(lines.last());
+    reason.map(|reason| reason.chars().take(160).collect()).unwrap_or_default()
 }
 
 fn run(options: &Options) {

@@ -51,8 +51,8 @@ struct Args {
 
 fn main() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    if let Some(folder) = guest::inside() {
-        return runtime.block_on(guest::live(&folder));
+    if let Some(dir) = guest::inside() {
+        return runtime.block_on(guest::live(&dir));
     }
     let args = Args::parse();
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs();
@@ -60,9 +60,9 @@ fn main() -> Result<()> {
     if args.guest {
         return kill_guests(&args, first);
     }
-    let Some(folder) = inside() else {
-        if let Err(why) = possible() {
-            eprintln!("{why:#}");
+    let Some(dir) = inside() else {
+        if let Err(reason) = possible() {
+            eprintln!("{reason:#}");
             skip("no loop devices: power loss on real file systems is not tested");
             return Ok(());
         }
@@ -71,7 +71,7 @@ fn main() -> Result<()> {
         std::process::exit(run_inside()?.code().unwrap_or(1));
     };
     if let Some(scenario) = &args.scenario {
-        return runtime.block_on(play(scenario, &folder, first));
+        return runtime.block_on(play(scenario, &dir, first));
     }
     let mut all = Report::default();
     for n in 0..args.rounds {
@@ -89,10 +89,10 @@ fn main() -> Result<()> {
             Some(other) => bail!("unknown file system {other}"),
         };
         let size = args.members.unwrap_or(if n % 3 == 2 { 1 } else { 3 });
-        let folder = folder.join(format!("{seed}"));
-        std::fs::create_dir(&folder)?;
+        let dir = dir.join(format!("{seed}"));
+        std::fs::create_dir(&dir)?;
         let bound = Duration::from_secs(args.bound);
-        let plan = Plan { size, seed, cuts: args.cuts, load, file_system, bound, folder };
+        let plan = Plan { size, seed, cuts: args.cuts, load, file_system, bound, dir };
         let report = runtime.block_on(round(&plan)).with_context(|| format!("{plan:?}"))?;
         println!("seed {seed}, {size} members, {load:?} on {file_system:?}: {report:?}");
         all.add(report);
@@ -106,8 +106,8 @@ fn main() -> Result<()> {
 }
 
 fn kill_guests(args: &Args, seed: u64) -> Result<()> {
-    if let Err(why) = guest::possible() {
-        eprintln!("{why:#}");
+    if let Err(reason) = guest::possible() {
+        eprintln!("{reason:#}");
         skip("no user-mode Linux: kernel crashes are not tested");
         return Ok(());
     }
@@ -119,12 +119,12 @@ fn kill_guests(args: &Args, seed: u64) -> Result<()> {
     Ok(())
 }
 
-async fn play(scenario: &str, folder: &Path, seed: u64) -> Result<()> {
+async fn play(scenario: &str, dir: &Path, seed: u64) -> Result<()> {
     let acknowledged = match scenario {
-        "full-one" => full::full(folder, seed, &[0]).await?,
-        "full-all" => full::full(folder, seed, &[0, 1, 2]).await?,
+        "full-one" => full::full(dir, seed, &[0]).await?,
+        "full-all" => full::full(dir, seed, &[0, 1, 2]).await?,
         "hard" => {
-            let (acknowledged, stopped) = full::hard(folder, seed).await?;
+            let (acknowledged, stopped) = full::hard(dir, seed).await?;
             println!("the member {}", if stopped { "stopped" } else { "lived" });
             acknowledged
         }
@@ -132,8 +132,8 @@ async fn play(scenario: &str, folder: &Path, seed: u64) -> Result<()> {
             skip("no xfs_io: disks that reject writes are not tested");
             return Ok(());
         }
-        "failing-one" => full::failing(folder, seed, &[1]).await?,
-        "failing-all" => full::failing(folder, seed, &[0, 1, 2]).await?,
+        "failing-one" => full::failing(dir, seed, &[1]).await?,
+        "failing-all" => full::failing(dir, seed, &[0, 1, 2]).await?,
         other => bail!("unknown scenario {other}"),
     };
     println!("{scenario}: {acknowledged} writes were acknowledged, and all of them are there");

@@ -27,11 +27,11 @@ use tonic::{Code, Status};
 
 use crate::{
     client::Client,
-    history::{Answer, Call, Op, Outcome, Time, Txn},
+    history::{Call, Op, OpResult, Outcome, Time, Txn},
 };
 
 /// Longer than an election takes, so that some requests outlive a change of leaders and others do not.
-const PATIENCE: Duration = Duration::from_millis(1_500);
+const TIMEOUT: Duration = Duration::from_millis(1_500);
 const CONNECT: Duration = Duration::from_millis(500);
 /// Interval between a client's requests, which leaves CPU for the members.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -70,7 +70,7 @@ impl Clients {
                 for id in 0..clients {
                     let rng = ChaCha8Rng::seed_from_u64(seed ^ (id as u64 + 1) << 32);
                     let progress = Arc::clone(&shared);
-                    let one = One {
+                    let one = ChaosClient {
                         id,
                         at: id % urls.len(),
                         urls: urls.clone(),
@@ -99,7 +99,7 @@ impl Clients {
     }
 }
 
-struct One {
+struct ChaosClient {
     id: usize,
     /// Index of the current member.
     at: usize,
@@ -124,7 +124,7 @@ fn key(n: usize) -> Bytes {
     format!("k{:02}", n % KEYS).into()
 }
 
-impl One {
+impl ChaosClient {
     async fn work(mut self, stop: Arc<AtomicBool>) -> Vec<Op> {
         let mut client: Option<Client> = None;
         let mut pause = tokio::time::interval(PAUSE);
@@ -141,14 +141,14 @@ impl One {
             };
             let call = self.call();
             let called = now(self.zero);
-            let outcome = match tokio::time::timeout(PATIENCE, ask(connected, &call)).await {
-                Ok(Ok((revision, answer))) => Outcome::Done { returned: now(self.zero), revision, answer },
-                Ok(Err(error)) => refusal(&error),
+            let outcome = match tokio::time::timeout(TIMEOUT, send_request(connected, &call)).await {
+                Ok(Ok((revision, response))) => Outcome::Done { returned: now(self.zero), revision, response },
+                Ok(Err(error)) => rejection(&error),
                 Err(_) => Outcome::Unknown,
             };
             self.learn(&outcome);
             if matches!(outcome, Outcome::Unknown)
-                || (matches!(outcome, Outcome::Refused) && self.rng.random_ratio(1, 10))
+                || (matches!(outcome, Outcome::Rejected) && self.rng.random_ratio(1, 10))
             {
                 client = None;
                 self.move_on();
@@ -166,14 +166,14 @@ impl One {
     }
 
     fn learn(&mut self, outcome: &Outcome) {
-        let Outcome::Done { revision, answer, .. } = outcome else {
+        let Outcome::Done { revision, response, .. } = outcome else {
             return;
         };
         self.progress.done.fetch_add(1, SeqCst);
         self.last = self.last.max(*revision);
-        let found = match answer {
-            Answer::Read { kvs } => kvs.as_slice(),
-            Answer::Txn { found: Some(kv), .. } => std::slice::from_ref(kv),
+        let found = match response {
+            OpResult::Read { kvs } => kvs.as_slice(),
+            OpResult::Txn { found: Some(kv), .. } => std::slice::from_ref(kv),
             _ => &[],
         };
         self.known.extend(found.iter().map(|kv| (kv.key.clone(), kv.mod_revision)));
@@ -208,15 +208,15 @@ impl One {
 }
 
 /// Classifies an error. Only rejections before proposal and failed connects are known to have no effect.
-fn refusal(status: &Status) -> Outcome {
+fn rejection(status: &Status) -> Outcome {
     // Only historical reads can fail with "compacted".
     if status.code() == Code::OutOfRange && status.message().contains("compacted") {
-        return Outcome::Refused;
+        return Outcome::Rejected;
     }
     let texts = ["too many requests", "database space exceeded", "tcp connect error"];
     let before = texts.iter().any(|text| status.message().contains(text));
     if before && matches!(status.code(), Code::Unknown | Code::ResourceExhausted | Code::Unavailable) {
-        return Outcome::Refused;
+        return Outcome::Rejected;
     }
     Outcome::Unknown
 }
@@ -225,37 +225,37 @@ fn refusal(status: &Status) -> Outcome {
 ///
 /// # Errors
 /// Returns the server's error.
-pub async fn ask(client: &mut Client, call: &Call) -> Result<(i64, Answer), Status> {
+pub async fn send_request(client: &mut Client, call: &Call) -> Result<(i64, OpResult), Status> {
     let revision = |header: Option<pb::ResponseHeader>| header.map_or(0, |header| header.revision);
     match call {
         Call::Put { key, value } => {
             let put = pb::PutRequest { prev_kv: true, ..put(key, value) };
-            let answer = client.kv.put(put).await?.into_inner();
-            Ok((revision(answer.header), Answer::Put { prev: answer.prev_kv }))
+            let response = client.kv.put(put).await?.into_inner();
+            Ok((revision(response.header), OpResult::Put { prev: response.prev_kv }))
         }
         Call::Delete { key } => {
             let delete = pb::DeleteRangeRequest { key: key.clone(), prev_kv: true, ..Default::default() };
-            let answer = client.kv.delete_range(delete).await?.into_inner();
-            let prev = only(answer.prev_kvs).map_err(wrong)?;
-            if answer.deleted != i64::from(prev.is_some()) {
-                return Err(wrong(anyhow::anyhow!("deleted {} but returned {prev:?}", answer.deleted)));
+            let response = client.kv.delete_range(delete).await?.into_inner();
+            let prev = only(response.prev_kvs).map_err(wrong)?;
+            if response.deleted != i64::from(prev.is_some()) {
+                return Err(wrong(anyhow::anyhow!("deleted {} but returned {prev:?}", response.deleted)));
             }
-            Ok((revision(answer.header), Answer::Delete { prev }))
+            Ok((revision(response.header), OpResult::Delete { prev }))
         }
         Call::Txn(txn) => {
-            let answer = client.kv.txn(request(txn)).await?.into_inner();
-            let found = match answer.responses.into_iter().next().and_then(|op| op.response) {
+            let response = client.kv.txn(request(txn)).await?.into_inner();
+            let found = match response.responses.into_iter().next().and_then(|op| op.response) {
                 Some(Response::ResponseRange(range)) => only(range.kvs).map_err(wrong)?,
                 _ => None,
             };
-            Ok((revision(answer.header), Answer::Txn { succeeded: answer.succeeded, found }))
+            Ok((revision(response.header), OpResult::Txn { succeeded: response.succeeded, found }))
         }
         Call::Read { from, to, linearizable, at } => {
             let (key, range_end) = (from.clone(), to.clone());
             let range =
                 pb::RangeRequest { key, range_end, serializable: !linearizable, revision: *at, ..Default::default() };
-            let answer = client.kv.range(range).await?.into_inner();
-            Ok((revision(answer.header), Answer::Read { kvs: answer.kvs }))
+            let response = client.kv.range(range).await?.into_inner();
+            Ok((revision(response.header), OpResult::Read { kvs: response.kvs }))
         }
     }
 }

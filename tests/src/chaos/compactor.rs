@@ -20,13 +20,13 @@ use crate::client::Client;
 
 /// Compaction interval. Allows several per round but leaves history to read.
 const PAUSE: Duration = Duration::from_millis(1_500);
-const PATIENCE: Duration = Duration::from_millis(1_500);
+const TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// A running compactor.
 #[derive(Debug)]
 pub struct Compactor {
     stop: Arc<AtomicBool>,
-    asked: Arc<AtomicI64>,
+    requested: Arc<AtomicI64>,
     done: Arc<AtomicUsize>,
     thread: JoinHandle<()>,
 }
@@ -35,9 +35,9 @@ impl Compactor {
     /// Starts sending compactions to the members, round-robin.
     #[must_use]
     pub fn start(urls: Vec<String>, slowest: Slowest) -> Self {
-        let (stop, asked, done) =
+        let (stop, requested, done) =
             (Arc::<AtomicBool>::default(), Arc::<AtomicI64>::default(), Arc::<AtomicUsize>::default());
-        let (stopping, of_asked, of_done) = (Arc::clone(&stop), Arc::clone(&asked), Arc::clone(&done));
+        let (stopping, of_asked, of_done) = (Arc::clone(&stop), Arc::clone(&requested), Arc::clone(&done));
         let thread = thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.expect("a runtime").block_on(async move {
@@ -48,7 +48,7 @@ impl Compactor {
                     if stopping.load(SeqCst) {
                         return;
                     }
-                    let revision = slowest.seen();
+                    let revision = slowest.revision();
                     if revision <= of_asked.load(SeqCst) {
                         continue;
                     }
@@ -59,13 +59,13 @@ impl Compactor {
                         Client::connect(url).await?.kv.compact(request).await?;
                         Ok::<_, anyhow::Error>(())
                     };
-                    if let Ok(Ok(())) = tokio::time::timeout(PATIENCE, compaction).await {
+                    if let Ok(Ok(())) = tokio::time::timeout(TIMEOUT, compaction).await {
                         of_done.fetch_add(1, SeqCst);
                     }
                 }
             });
         });
-        Self { stop, asked, done, thread }
+        Self { stop, requested, done, thread }
     }
 
     /// Stops the compactor. Returns the highest requested revision and the number of acknowledged compactions.
@@ -75,6 +75,6 @@ impl Compactor {
     pub fn stop(self) -> Result<(i64, usize)> {
         self.stop.store(true, SeqCst);
         self.thread.join().ok().context("the compactor panicked")?;
-        Ok((self.asked.load(SeqCst), self.done.load(SeqCst)))
+        Ok((self.requested.load(SeqCst), self.done.load(SeqCst)))
     }
 }

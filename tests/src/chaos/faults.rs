@@ -9,7 +9,7 @@ use rand::{
     seq::{IndexedRandom, SliceRandom},
 };
 
-use super::{clocks::STEPS, disks::Ailment, network::Rule};
+use super::{clocks::STEPS, disks::DiskFault, network::Rule};
 
 /// A fault, active until undone. Members are identified by index.
 #[derive(Clone, Debug)]
@@ -19,7 +19,7 @@ pub enum Fault {
     /// SIGKILL, with loss of unsynced data.
     PowerCut(Vec<usize>),
     /// SIGKILL, then enough writes to truncate the log past the member.
-    Away(usize),
+    LongOutage(usize),
     /// SIGTERM, and a drain.
     Stop(usize),
     /// SIGSTOP.
@@ -28,14 +28,14 @@ pub enum Fault {
     Links(Rule, Vec<(usize, usize)>),
     /// Nothing comes in through this member's proxy.
     Swallow(Vec<usize>),
-    Disk(usize, Ailment),
+    Disk(usize, DiskFault),
     /// Offsets the wall clock by this many seconds until the next step.
     Clock(usize, i64),
     /// Leadership is handed to these, one after the other.
     Transfers(Vec<usize>),
     /// Starts a member replacement that continues during later faults.
     Replace {
-        place: usize,
+        index: usize,
         joint: bool,
     },
     /// Rolling restart. Each member switches binary if two are configured.
@@ -44,7 +44,7 @@ pub enum Fault {
 
 /// The faults available on this machine and server kind, besides signals.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Means {
+pub struct FaultSupport {
     /// Members have their own addresses, so packets can be dropped and new members have free ports.
     pub namespaces: bool,
     /// Packets can be delayed and duplicated.
@@ -57,51 +57,51 @@ pub struct Means {
 
 /// The faults not yet dealt.
 #[derive(Debug, Default)]
-pub struct Deck(Vec<usize>);
+pub struct FaultPool(Vec<usize>);
 
-impl Deck {
+impl FaultPool {
     /// Picks the next fault without injecting it.
-    pub fn deal(&mut self, means: Means, size: usize, leader: Option<usize>, rng: &mut impl Rng) -> Fault {
+    pub fn pick(&mut self, support: FaultSupport, size: usize, leader: Option<usize>, rng: &mut impl Rng) -> Fault {
         let mut members: Vec<_> = (0..size).collect();
         members.shuffle(rng);
         let leader = leader.unwrap_or(members[0]);
-        let mut cards = [of_members(means, &members, leader, rng), of_links(means, &members, leader)].concat();
+        let mut faults = [of_members(support, &members, leader, rng), of_links(support, &members, leader)].concat();
         if self.0.is_empty() {
-            self.0 = (0..cards.len()).collect();
+            self.0 = (0..faults.len()).collect();
             self.0.shuffle(rng);
         }
-        cards.swap_remove(self.0.pop().expect("it was just filled"))
+        faults.swap_remove(self.0.pop().expect("it was just filled"))
     }
 }
 
 /// Returns the member faults. `all` is in random order.
-fn of_members(means: Means, all: &[usize], leader: usize, rng: &mut impl Rng) -> Vec<Fault> {
-    let (any, most) = (all[0], &all[..=all.len() / 2]);
-    let groups = [vec![any], vec![leader], all.to_vec(), most.to_vec()];
-    let mut cards = vec![Fault::Away(any), Fault::Away(any), Fault::Roll(all.to_vec())];
-    cards.extend(groups.iter().cloned().flat_map(|group| [Fault::Kill(group.clone()), Fault::Kill(group)]));
-    cards.extend(groups.iter().cloned().map(Fault::Pause));
-    cards.extend(groups.iter().cloned().map(Fault::PowerCut));
+fn of_members(support: FaultSupport, all: &[usize], leader: usize, rng: &mut impl Rng) -> Vec<Fault> {
+    let (any, max) = (all[0], &all[..=all.len() / 2]);
+    let groups = [vec![any], vec![leader], all.to_vec(), max.to_vec()];
+    let mut faults = vec![Fault::LongOutage(any), Fault::LongOutage(any), Fault::Roll(all.to_vec())];
+    faults.extend(groups.iter().cloned().flat_map(|group| [Fault::Kill(group.clone()), Fault::Kill(group)]));
+    faults.extend(groups.iter().cloned().map(Fault::Pause));
+    faults.extend(groups.iter().cloned().map(Fault::PowerCut));
     for one in [any, leader] {
-        cards.extend([Fault::Stop(one), Fault::PowerCut(all.to_vec())]);
-        cards.extend([6, 12].map(|times| Fault::Transfers(all.iter().copied().cycle().take(times).collect())));
-        if means.namespaces {
-            cards.push(Fault::Replace { place: one, joint: means.joint && rng.random() });
+        faults.extend([Fault::Stop(one), Fault::PowerCut(all.to_vec())]);
+        faults.extend([6, 12].map(|times| Fault::Transfers(all.iter().copied().cycle().take(times).collect())));
+        if support.namespaces {
+            faults.push(Fault::Replace { index: one, joint: support.joint && rng.random() });
         }
-        if means.disks {
-            let slow = Ailment::Slow(Duration::from_millis(rng.random_range(20..600)));
-            let ailments = [slow, Ailment::Failing { after: rng.random_range(1..20) }, Ailment::Full];
-            cards.extend(ailments.map(|ailment| Fault::Disk(one, ailment)));
+        if support.disks {
+            let slow = DiskFault::Slow(Duration::from_millis(rng.random_range(20..600)));
+            let disk_faults = [slow, DiskFault::Failing { after: rng.random_range(1..20) }, DiskFault::Full];
+            faults.extend(disk_faults.map(|fault| Fault::Disk(one, fault)));
         }
-        if means.clocks {
-            cards.push(Fault::Clock(one, *STEPS.choose(rng).expect("the list is not empty")));
+        if support.clocks {
+            faults.push(Fault::Clock(one, *STEPS.choose(rng).expect("the list is not empty")));
         }
     }
-    cards
+    faults
 }
 
-fn of_links(means: Means, all: &[usize], leader: usize) -> Vec<Fault> {
-    if !means.namespaces {
+fn of_links(support: FaultSupport, all: &[usize], leader: usize) -> Vec<Fault> {
+    if !support.namespaces {
         let groups = [vec![all[0]], vec![leader], all.to_vec()];
         return groups.into_iter().cycle().take(9).map(Fault::Swallow).collect();
     }
@@ -122,17 +122,17 @@ fn of_links(means: Means, all: &[usize], leader: usize) -> Vec<Fault> {
         links(&|from, to| two.contains(&from) && two.contains(&to)),
         everywhere.clone(),
     ];
-    let mut cards = cuts.map(|cut| Fault::Links(Rule::Drop, cut)).to_vec();
-    cards.push(Fault::Links(Rule::Lossy, everywhere.clone()));
-    if means.shaping {
-        cards.push(Fault::Links(Rule::Delay, apart(&[leader])));
-        cards.extend([Rule::Delay, Rule::Double].map(|rule| Fault::Links(rule, everywhere.clone())));
+    let mut faults = cuts.map(|cut| Fault::Links(Rule::Drop, cut)).to_vec();
+    faults.push(Fault::Links(Rule::Lossy, everywhere.clone()));
+    if support.shaping {
+        faults.push(Fault::Links(Rule::Delay, apart(&[leader])));
+        faults.extend([Rule::Delay, Rule::Double].map(|rule| Fault::Links(rule, everywhere.clone())));
     }
-    cards
+    faults
 }
 
 /// Picks a fault's duration: usually under an election timeout, sometimes long enough for all members to notice.
 pub fn duration(election: Duration, rng: &mut impl Rng) -> Duration {
-    let most = if rng.random_range(0..4) == 0 { election * 4 } else { election * 3 / 2 };
-    rng.random_range(Duration::from_millis(20)..most)
+    let max = if rng.random_range(0..4) == 0 { election * 4 } else { election * 3 / 2 };
+    rng.random_range(Duration::from_millis(20)..max)
 }

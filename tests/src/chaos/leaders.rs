@@ -11,8 +11,8 @@ use conclave_proto::etcdserverpb as pb;
 use crate::client::Client;
 
 /// Shorter than any election.
-const LOOK: Duration = Duration::from_millis(50);
-const PATIENCE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The leaders observed so far.
 #[derive(Debug, Default)]
@@ -35,10 +35,10 @@ pub struct Leaders {
 impl Leaders {
     /// Starts polling. Must be called within a runtime.
     #[must_use]
-    pub fn look(urls: Vec<String>) -> Self {
+    pub fn start(urls: Vec<String>) -> Self {
         let found = Arc::<Mutex<Found>>::default();
         let tasks = urls.into_iter().enumerate();
-        let tasks = tasks.map(|(n, url)| tokio::spawn(look(n, url, Arc::clone(&found)))).collect();
+        let tasks = tasks.map(|(n, url)| tokio::spawn(poll(n, url, Arc::clone(&found)))).collect();
         Self { found, tasks }
     }
 
@@ -64,34 +64,34 @@ impl Drop for Leaders {
     }
 }
 
-async fn look(n: usize, url: String, found: Arc<Mutex<Found>>) {
-    let (mut looks, mut client, mut before) = (tokio::time::interval(LOOK), None, None);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+async fn poll(n: usize, url: String, found: Arc<Mutex<Found>>) {
+    let (mut ticker, mut client, mut before) = (tokio::time::interval(POLL_INTERVAL), None, None);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
-        looks.tick().await;
+        ticker.tick().await;
         let status = async {
             if client.is_none() {
                 client = Some(Client::connect(&url).await.ok()?);
             }
             Some(client.as_mut()?.maintenance.status(pb::StatusRequest {}).await.ok()?.into_inner())
         };
-        let Ok(Some(status)) = tokio::time::timeout(PATIENCE, status).await else {
+        let Ok(Some(status)) = tokio::time::timeout(TIMEOUT, status).await else {
             (client, before) = (None, None);
             continue;
         };
         let own = status.header.map_or(0, |header| header.member_id);
-        let leads = (status.leader == own).then_some(status.raft_term);
+        let is_leader = (status.leader == own).then_some(status.raft_term);
         // Term and leader are not read atomically, so require two equal responses.
-        if let Some(term) = leads
-            && before == leads
+        if let Some(term) = is_leader
+            && before == is_leader
         {
-            note(&mut found.lock().expect("the lock is not poisoned"), term, own, n);
+            record(&mut found.lock().expect("the lock is not poisoned"), term, own, n);
         }
-        before = leads;
+        before = is_leader;
     }
 }
 
-fn note(found: &mut Found, term: u64, id: u64, n: usize) {
+fn record(found: &mut Found, term: u64, id: u64, n: usize) {
     let (first, _) = *found.terms.entry(term).or_insert((id, n));
     if first != id {
         found.violation = Some(format!("members {first:x} and {id:x} both led term {term}"));

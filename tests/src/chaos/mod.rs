@@ -5,11 +5,11 @@
 //! 1. Three or five members start with TLS on all ports. Each has a disk ([`disks`]), a wall clock ([`clocks`]) and, if
 //!    possible, a network namespace ([`network`]). With [`Plan::short_logs`], even a short outage requires a snapshot.
 //! 2. Clients write, compare and read continuously and record the results ([`clients`]). Other tasks watch across
-//!    members ([`watchers`]), use leases ([`lessors`]), compact ([`compactor`]) and track the leader ([`leaders`]).
+//!    members ([`watchers`]), use leases ([`lease_clients`]), compact ([`compactor`]) and track the leader ([`leaders`]).
 //! 3. A seed picks [`faults`], and the [`nemesis`] injects one or two at a time. An [`operator`] replaces members and
 //!    transfers leadership. The seed reproduces the faults but not the timing.
 //! 4. All faults are healed. Every member must respond within two election timeouts plus start-up time. Then the checks
-//!    run ([`verdict`]): the history is strictly serializable ([`crate::history`]; without revisions, [`windows`]),
+//!    run ([`final_checks`]): the history is strictly serializable ([`crate::history`]; without revisions, [`windows`]),
 //!    each watcher's events since revision 1 match a new watch on every member, lease guarantees held, all members have
 //!    the same keys and hash, no term had two leaders, and no member exited unexpectedly.
 //! 5. The members stop. If an untruncated log remains, the simulator's invariants check all logs, responses and watch
@@ -22,15 +22,15 @@ pub mod clocks;
 pub mod compactor;
 pub mod disks;
 pub mod faults;
+pub mod final_checks;
 pub mod leaders;
-pub mod lessors;
+pub mod lease_clients;
 pub mod nemesis;
 pub mod network;
 pub mod operator;
 pub mod recorded;
 pub mod report;
 pub mod shaper;
-pub mod verdict;
 pub mod watchers;
 
 use std::{
@@ -49,17 +49,17 @@ use crate::{
     client::Client,
     cluster::{Cluster, Layout, eventually},
     history::windows,
-    pki::{Authority, Wish},
+    pki::{CertOptions, CertificateAuthority},
     process::Kind,
 };
 use clients::Clients;
 use compactor::Compactor;
-use faults::{Deck, Fault, Means};
+use faults::{Fault, FaultPool, FaultSupport};
 use leaders::Leaders;
-use lessors::Lessors;
+use lease_clients::Lessors;
 use nemesis::Nemesis;
 use network::Network;
-use report::{Report, Strokes};
+use report::{FaultCounts, Report};
 use watchers::Watchers;
 
 /// Half the defaults, in the same proportion: more elections in the same time.
@@ -72,18 +72,18 @@ const HEALED: Duration = START.saturating_add(ELECTION.saturating_mul(2));
 /// Clients of a round.
 const CLIENTS: usize = 12;
 /// Steps per round, about one deck of faults. Longer rounds only enlarge the history.
-const TURNS: usize = 40;
+const STEPS_PER_ROUND: usize = 40;
 /// Clients that hold leases.
 const LESSORS: usize = 3;
 /// Responses to wait for while a member is down. About half are writes, of a few hundred log bytes each.
-const AWAY: usize = 1_000;
+const OUTAGE_RESPONSES: usize = 1_000;
 /// Flags for short logs. etcd supports the first two. A segment holds about 80 entries.
 const SHORT: [&str; 2] = ["--snapshot-count=100", "--snapshot-catchup-entries=50"];
 const SHORT_SEGMENTS: [&str; 2] = ["--log-segment-bytes=32768", "--max-request-bytes=16384"];
 /// The message logged after a snapshot is installed.
 const INSTALLED: &str = "installed snapshot";
 /// Responses to wait for after a fault, so that the history contains successes.
-const BREATH: usize = 40;
+const RESPONSES_BETWEEN_FAULTS: usize = 40;
 
 /// A round to be run.
 #[derive(Clone, Debug)]
@@ -91,7 +91,7 @@ pub struct Plan {
     pub kind: Kind,
     pub size: usize,
     pub seed: u64,
-    pub means: Means,
+    pub fault_support: FaultSupport,
     /// Truncate logs early, so that a returning member needs a snapshot.
     pub short_logs: bool,
     /// Whether the [`disks`] use FUSE.
@@ -101,7 +101,7 @@ pub struct Plan {
     /// End the round early after this many kills.
     pub kills: usize,
     /// Directory for data and logs.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
 }
 
 /// One round.
@@ -109,13 +109,13 @@ pub struct Plan {
 /// # Errors
 /// A violation, or a member that does not come back.
 pub async fn round(plan: &Plan, network: &Network) -> Result<Report> {
-    let mut nemesis = Nemesis::new(lay_out(plan, network)?, network, plan)?;
+    let mut nemesis = Nemesis::new(configure(plan, network)?, network, plan)?;
     let mut report = play(plan, &mut nemesis).await.inspect_err(|_| nemesis.keep())?;
-    report.strokes.overtaken = network.take_overtaken();
+    report.fault_counts.overtaken = network.take_reordered();
     Ok(report)
 }
 
-fn lay_out(plan: &Plan, network: &Network) -> Result<Cluster> {
+fn configure(plan: &Plan, network: &Network) -> Result<Cluster> {
     let mut flags = vec![
         format!("--heartbeat-interval={HEARTBEAT_MS}"),
         format!("--election-timeout={}", ELECTION.as_millis()),
@@ -126,72 +126,74 @@ fn lay_out(plan: &Plan, network: &Network) -> Result<Cluster> {
         flags.extend(SHORT.map(str::to_owned));
         flags.extend(SHORT_SEGMENTS.iter().filter(|_| plan.kind == Kind::Conclave).map(|flag| (*flag).to_owned()));
     }
-    let (folder, places) = (Some(plan.folder.clone()), network.places());
+    let (dir, addresses) = (Some(plan.dir.clone()), network.addresses());
     let mut cluster =
-        Cluster::lay_out(&Layout { kind: plan.kind, size: plan.size, seed: plan.seed, flags, folder, places })?;
+        Cluster::configure(&Layout { kind: plan.kind, size: plan.size, seed: plan.seed, flags, dir, addresses })?;
     // Valid under every clock offset.
-    let days = (-clocks::MOST_DAYS - 1, clocks::MOST_DAYS + 1);
-    let authority = Authority::new(&plan.folder, "authority", days)?;
+    let days = (-clocks::MAX_DAYS - 1, clocks::MAX_DAYS + 1);
+    let ca = CertificateAuthority::new(&plan.dir, "authority", days)?;
     let hosts = network::ADDRESSES.into_iter().chain(["127.0.0.1"]).collect();
-    cluster.secure(&authority, &authority.issue("members", &Wish { hosts, days, ..Wish::default() })?);
+    cluster.secure(&ca, &ca.issue("members", &CertOptions { hosts, days, ..CertOptions::default() })?);
     Ok(cluster)
 }
 
 async fn play(plan: &Plan, nemesis: &mut Nemesis<'_>) -> Result<Report> {
     nemesis.cluster.start_members(&(0..plan.size).collect::<Vec<_>>())?;
     let urls = nemesis.cluster.urls();
-    let founders =
+    let initial_members =
         eventually("members", async || operator::members(&mut Client::connect(&urls[0]).await?).await).await?;
-    let leaders = Leaders::look(urls.clone());
+    let leaders = Leaders::start(urls.clone());
     let clients = Clients::start(urls.clone(), CLIENTS, plan.seed);
     let lessors = Lessors::start(urls.clone(), LESSORS, CLIENTS + 1, clients.zero, plan.seed);
     let watchers = Watchers::start(urls.clone(), plan.seed);
     let compactor = Compactor::start(urls, watchers.slowest());
     let mut rng = ChaCha8Rng::seed_from_u64(plan.seed);
-    strike(plan, nemesis, &leaders, &clients, &mut rng).await?;
+    inject_faults(plan, nemesis, &leaders, &clients, &mut rng).await?;
 
     let slowest_heal = nemesis.heal(HEALED).await?;
     if plan.short_logs {
-        send_away(nemesis, &leaders, &clients, &mut rng).await?;
+        force_snapshot(nemesis, &leaders, &clients, &mut rng).await?;
     }
     let zero = clients.zero;
     let mut ops = clients.stop()?;
-    let windows = windows::judge(&ops).map_err(|why| anyhow::anyhow!("without revisions: {why}"))?;
+    let windows = windows::check(&ops).map_err(|reason| anyhow::anyhow!("without revisions: {reason}"))?;
     let (puts, mut leases) = tokio::task::spawn_blocking(move || lessors.stop()).await??;
     ops.extend(puts);
     let (compacted, compactions) = tokio::task::spawn_blocking(move || compactor.stop()).await??;
     nemesis.reap()?;
     let cluster = &nemesis.cluster;
-    lessors::gone(cluster).await?;
-    let (op, last) = verdict::last_write(cluster, zero, CLIENTS).await?;
+    lease_clients::wait_until_expired(cluster).await?;
+    let (op, last) = final_checks::last_write(cluster, zero, CLIENTS).await?;
     ops.push(op);
     let (seen, resumed) = tokio::task::spawn_blocking(move || watchers.stop(last)).await??;
-    let history = verdict::judge(cluster, &mut ops, &seen, compacted, last).await?;
-    leases.expired = lessors::deletes(&seen[0], 0).len().saturating_sub(leases.revoked);
+    let history = final_checks::verify(cluster, &mut ops, &seen, compacted, last).await?;
+    leases.expired = lease_clients::deletes(&seen[0], 0).len().saturating_sub(leases.revoked);
     let leader_changes = leaders.terms().map_err(anyhow::Error::msg)?.saturating_sub(1);
-    let (archives, misdated) = (archives(cluster)?, logged(cluster, clocks::is_misdated)?);
-    let mut strokes = Strokes { leader_changes, resumed, archives, misdated, compactions, windows, ..nemesis.strokes };
+    let (archives, misdated) = (count_snapshots(cluster)?, logged(cluster, clocks::is_misdated)?);
+    let mut fault_counts =
+        FaultCounts { leader_changes, resumed, archives, misdated, compactions, windows, ..nemesis.fault_counts };
 
     nemesis.reap()?;
     if plan.kind == Kind::Conclave {
         (0..plan.size).try_for_each(|n| nemesis.cluster.kill(n))?;
-        let folders: Vec<_> = nemesis.cluster.members.iter().map(|member| member.data_dir.clone()).collect();
-        strokes.entries = recorded::judge(&founders, &folders, &ops, &seen).context("checking the members' logs")?;
+        let dirs: Vec<_> = nemesis.cluster.members.iter().map(|member| member.data_dir.clone()).collect();
+        fault_counts.entries =
+            recorded::check(&initial_members, &dirs, &ops, &seen).context("checking the members' logs")?;
     }
-    Ok(Report { rounds: 1, short_rounds: usize::from(plan.short_logs), strokes, leases, slowest_heal, history })
+    Ok(Report { rounds: 1, short_rounds: usize::from(plan.short_logs), fault_counts, leases, slowest_heal, history })
 }
 
 /// Forces a snapshot by keeping a follower down, in case none was needed yet (as on a slow machine).
-async fn send_away(
+async fn force_snapshot(
     nemesis: &mut Nemesis<'_>,
     leaders: &Leaders,
     clients: &Clients,
     rng: &mut ChaCha8Rng,
 ) -> Result<()> {
     for n in 0..nemesis.cluster.members.len() {
-        if archives(&nemesis.cluster)? == 0 && leaders.current() != Some(n) {
-            nemesis.inflict(&Fault::Away(n), leaders.current(), rng).await?;
-            breathe(nemesis, clients, 2 * AWAY, 6 * START).await?;
+        if count_snapshots(&nemesis.cluster)? == 0 && leaders.current() != Some(n) {
+            nemesis.inflict(&Fault::LongOutage(n), leaders.current(), rng).await?;
+            wait_for_responses(nemesis, clients, 2 * OUTAGE_RESPONSES, 6 * START).await?;
             nemesis.heal(HEALED).await?;
         }
     }
@@ -199,36 +201,36 @@ async fn send_away(
 }
 
 /// Counts installed snapshots.
-fn archives(cluster: &Cluster) -> Result<usize> {
+fn count_snapshots(cluster: &Cluster) -> Result<usize> {
     logged(cluster, |line| line.contains(INSTALLED))
 }
 
 /// Counts matching lines in the members' logs.
-fn logged(cluster: &Cluster, is_such: fn(&str) -> bool) -> Result<usize> {
+fn logged(cluster: &Cluster, predicate: fn(&str) -> bool) -> Result<usize> {
     let logs = cluster.members.iter().filter_map(|member| member.log.as_ref());
-    logs.map(|log| Ok(fs::read_to_string(log)?.lines().filter(|line| is_such(line)).count())).sum()
+    logs.map(|log| Ok(fs::read_to_string(log)?.lines().filter(|line| predicate(line)).count())).sum()
 }
 
 /// Injects the round's faults, and records their start and end in `nemesis.log`.
-async fn strike(
+async fn inject_faults(
     plan: &Plan,
     nemesis: &mut Nemesis<'_>,
     leaders: &Leaders,
     clients: &Clients,
     rng: &mut ChaCha8Rng,
 ) -> Result<()> {
-    let (mut deck, mut log) = (Deck::default(), File::create(plan.folder.join("nemesis.log"))?);
-    for turn in 1..=TURNS {
+    let (mut pool, mut log) = (FaultPool::default(), File::create(plan.dir.join("nemesis.log"))?);
+    for step in 1..=STEPS_PER_ROUND {
         let mut faults = Vec::new();
         for _ in 0..if rng.random_range(0..3) == 0 { 2 } else { 1 } {
             let leader = leaders.current();
-            let fault = deck.deal(plan.means, plan.size, leader, rng);
-            writeln!(log, "{:?} step {turn}, leader {leader:?}: {fault:?}", chrono::Utc::now())?;
+            let fault = pool.pick(plan.fault_support, plan.size, leader, rng);
+            writeln!(log, "{:?} step {step}, leader {leader:?}: {fault:?}", chrono::Utc::now())?;
             // Use a separate RNG: power loss draws once per sector, which must not affect later faults.
             let mut chance = ChaCha8Rng::from_rng(rng);
-            nemesis.inflict(&fault, leader, &mut chance).await.with_context(|| format!("turn {turn}, {fault:?}"))?;
-            if plan.short_logs && matches!(fault, Fault::Away(_)) {
-                breathe(nemesis, clients, AWAY, START).await?;
+            nemesis.inflict(&fault, leader, &mut chance).await.with_context(|| format!("turn {step}, {fault:?}"))?;
+            if plan.short_logs && matches!(fault, Fault::LongOutage(_)) {
+                wait_for_responses(nemesis, clients, OUTAGE_RESPONSES, START).await?;
             }
             faults.push(fault);
             nemesis.hold(faults::duration(ELECTION, rng)).await?;
@@ -237,15 +239,15 @@ async fn strike(
             faults.reverse();
         }
         for fault in faults {
-            nemesis.undo(&fault).with_context(|| format!("step {turn}, undoing {fault:?}"))?;
+            nemesis.undo(&fault).with_context(|| format!("step {step}, undoing {fault:?}"))?;
         }
-        writeln!(log, "{:?} step {turn} undone", chrono::Utc::now())?;
-        nemesis.tend().await.with_context(|| format!("turn {turn}"))?;
-        if nemesis.strokes.kills >= plan.kills {
+        writeln!(log, "{:?} step {step} undone", chrono::Utc::now())?;
+        nemesis.repair_members().await.with_context(|| format!("turn {step}"))?;
+        if nemesis.fault_counts.kills >= plan.kills {
             break;
         }
         if rng.random_range(0..3) > 0 {
-            breathe(nemesis, clients, BREATH, START).await?;
+            wait_for_responses(nemesis, clients, RESPONSES_BETWEEN_FAULTS, START).await?;
         } else {
             nemesis.hold(faults::duration(ELECTION, rng)).await?;
         }
@@ -253,9 +255,14 @@ async fn strike(
     Ok(())
 }
 
-/// Waits for `answers` responses or a timeout. Liveness is checked at the end of the round.
-async fn breathe(nemesis: &mut Nemesis<'_>, clients: &Clients, answers: usize, most: Duration) -> Result<()> {
-    let (enough, until) = (clients.progress.done.load(SeqCst) + answers, Instant::now() + most);
+/// Waits for `responses` responses or a timeout. Liveness is checked at the end of the round.
+async fn wait_for_responses(
+    nemesis: &mut Nemesis<'_>,
+    clients: &Clients,
+    responses: usize,
+    max: Duration,
+) -> Result<()> {
+    let (enough, until) = (clients.progress.done.load(SeqCst) + responses, Instant::now() + max);
     while clients.progress.done.load(SeqCst) < enough && Instant::now() < until {
         nemesis.hold(Duration::from_millis(50)).await?;
     }

@@ -14,14 +14,14 @@ use rustix::process::Signal;
 use super::{
     Plan,
     clocks::Clock,
-    disks::{Ailment, Disk},
+    disks::{Disk, DiskFault},
     faults::Fault,
+    final_checks,
     network::{Network, Rule},
     operator::{self, Replacement, Step},
-    report::Strokes,
-    verdict,
+    report::FaultCounts,
 };
-use crate::{client::PATIENCE, cluster::Cluster, process::Kind};
+use crate::{client::TIMEOUT, cluster::Cluster, process::Kind};
 
 /// Exit codes for engine and log disk errors, and for a removed member (`docs/reference/exit-codes.md`).
 const OF_DISKS: [i32; 2] = [74, 75];
@@ -36,16 +36,16 @@ struct Machine {
     disk: Disk,
     clock: Clock,
     /// The disk currently returns errors.
-    refuses: bool,
+    disk_failing: bool,
     /// The disk has been faulty since the process started.
-    refused: bool,
+    disk_failed: bool,
 }
 
 /// The fault injector and its cluster.
 pub struct Nemesis<'a> {
     /// Declared before `machines`, so that processes exit before their disks are dropped.
     pub cluster: Cluster,
-    pub strokes: Strokes,
+    pub fault_counts: FaultCounts,
     network: &'a Network,
     machines: Vec<Machine>,
     previous: Option<PathBuf>,
@@ -64,14 +64,14 @@ impl<'a> Nemesis<'a> {
             let clock = Clock::make(&member.data_dir.with_extension("clock"))?;
             member.data_dir = disk.path().join(&member.name);
             member.program.clone_from(&plan.previous);
-            if plan.means.clocks {
+            if plan.fault_support.clocks {
                 member.under.extend(clock.under()?);
             }
-            machines.push(Machine { disk, clock, refuses: false, refused: false });
+            machines.push(Machine { disk, clock, disk_failing: false, disk_failed: false });
         }
         network.heal(&cluster)?;
-        let (strokes, previous) = (Strokes::default(), plan.previous.clone());
-        Ok(Self { cluster, strokes, network, machines, previous, replacement: None })
+        let (fault_counts, previous) = (FaultCounts::default(), plan.previous.clone());
+        Ok(Self { cluster, fault_counts, network, machines, previous, replacement: None })
     }
 
     /// Injects a fault, skipping members that are not running.
@@ -84,34 +84,34 @@ impl<'a> Nemesis<'a> {
             Fault::Kill(victims) => self.kill(victims, leader)?,
             Fault::PowerCut(victims) => {
                 self.pause(victims, true)?;
-                victims.iter().try_for_each(|n| self.ail(*n, Ailment::Off))?;
+                victims.iter().try_for_each(|n| self.inject_disk_fault(*n, DiskFault::Off))?;
                 self.kill(victims, leader)?;
-                self.strokes.power_cuts +=
+                self.fault_counts.power_cuts +=
                     victims.iter().filter(|n| self.machines[**n].disk.lose_power(rng) > 0).count();
             }
-            Fault::Away(n) => {
+            Fault::LongOutage(n) => {
                 self.kill(&[*n], leader)?;
-                self.strokes.away += 1;
+                self.fault_counts.away += 1;
             }
             Fault::Stop(n) => self.stop(*n)?,
             Fault::Pause(victims) => {
                 let paused = self.pause(victims, true)?;
-                self.strokes.pauses += paused.len();
-                self.strokes.leaders_paused += usize::from(leader.is_some_and(|leader| paused.contains(&leader)));
+                self.fault_counts.pauses += paused.len();
+                self.fault_counts.leaders_paused += usize::from(leader.is_some_and(|leader| paused.contains(&leader)));
             }
-            Fault::Links(rule, pairs) => self.spoil(*rule, pairs, leader)?,
+            Fault::Links(rule, pairs) => self.degrade_links(*rule, pairs, leader)?,
             Fault::Swallow(victims) => {
                 victims.iter().for_each(|n| Network::swallow(&self.cluster, *n, true));
-                self.strokes.partitions += 1;
+                self.fault_counts.partitions += 1;
             }
-            Fault::Disk(n, ailment) => self.ail(*n, *ailment)?,
+            Fault::Disk(n, disk_fault) => self.inject_disk_fault(*n, *disk_fault)?,
             Fault::Clock(n, seconds) => {
                 self.machines[*n].clock.set(*seconds)?;
-                self.strokes.clock_steps += 1;
+                self.fault_counts.clock_steps += 1;
             }
-            Fault::Transfers(heirs) => self.transfer(heirs, leader).await,
-            Fault::Replace { place, joint } => {
-                self.replacement.get_or_insert_with(|| Replacement::of(&self.cluster, *place, *joint));
+            Fault::Transfers(successors) => self.transfer(successors, leader).await,
+            Fault::Replace { index, joint } => {
+                self.replacement.get_or_insert_with(|| Replacement::of(&self.cluster, *index, *joint));
             }
             Fault::Roll(order) => self.roll(order).await?,
         }
@@ -125,13 +125,13 @@ impl<'a> Nemesis<'a> {
     pub fn undo(&mut self, fault: &Fault) -> Result<()> {
         match fault {
             Fault::Kill(victims) | Fault::PowerCut(victims) => victims.iter().try_for_each(|n| self.start(*n))?,
-            Fault::Stop(n) | Fault::Away(n) => self.start(*n)?,
+            Fault::Stop(n) | Fault::LongOutage(n) => self.start(*n)?,
             Fault::Pause(victims) => drop(self.pause(victims, false)?),
             Fault::Links(rule, pairs) => self.network.rule(*rule, pairs, false)?,
             Fault::Swallow(victims) => victims.iter().for_each(|n| Network::swallow(&self.cluster, *n, false)),
             Fault::Disk(n, _) => {
-                self.machines[*n].disk.cure();
-                self.machines[*n].refuses = false;
+                self.machines[*n].disk.clear_fault();
+                self.machines[*n].disk_failing = false;
             }
             Fault::Clock(..) | Fault::Transfers(_) | Fault::Replace { .. } | Fault::Roll(_) => {}
         }
@@ -144,8 +144,8 @@ impl<'a> Nemesis<'a> {
     /// Fails if the new member cannot be started.
     pub async fn hold(&mut self, time: Duration) -> Result<()> {
         let until = Instant::now() + time;
-        while let Some(left) = until.checked_duration_since(Instant::now()) {
-            let _ = tokio::time::timeout(left.min(STEP), std::future::pending::<()>()).await;
+        while let Some(remaining) = until.checked_duration_since(Instant::now()) {
+            let _ = tokio::time::timeout(remaining.min(STEP), std::future::pending::<()>()).await;
             self.replace(Duration::ZERO).await?;
         }
         Ok(())
@@ -155,12 +155,12 @@ impl<'a> Nemesis<'a> {
     ///
     /// # Errors
     /// Fails if a member exited unexpectedly.
-    pub async fn tend(&mut self) -> Result<()> {
+    pub async fn repair_members(&mut self) -> Result<()> {
         self.reap()?;
         (0..self.machines.len()).try_for_each(|n| self.start(n))?;
-        if self.strokes.full_disks > 0 {
+        if self.fault_counts.full_disks > 0 {
             let any = rand::random_range(0..self.machines.len());
-            self.strokes.alarms += operator::disarm(&self.cluster, any).await.unwrap_or(0);
+            self.fault_counts.alarms += operator::disarm(&self.cluster, any).await.unwrap_or(0);
         }
         Ok(())
     }
@@ -171,24 +171,24 @@ impl<'a> Nemesis<'a> {
     /// # Errors
     /// Fails if that time exceeds `bound`, or the replacement stalls.
     pub async fn heal(&mut self, bound: Duration) -> Result<Duration> {
-        let (until, mut steps) = (Instant::now() + PATIENCE, tokio::time::interval(STEP));
+        let (until, mut steps) = (Instant::now() + TIMEOUT, tokio::time::interval(STEP));
         while self.replacement.is_some() {
             steps.tick().await;
-            self.tend().await?;
-            let refused = self.replace(bound).await?;
-            ensure!(Instant::now() < until, "{:?} makes no progress: {refused:?}", self.replacement);
+            self.repair_members().await?;
+            let rejected = self.replace(bound).await?;
+            ensure!(Instant::now() < until, "{:?} makes no progress: {rejected:?}", self.replacement);
         }
         // A background I/O error can stop the member at any later write, so restart it now.
         for n in 0..self.machines.len() {
-            if self.machines[n].refused {
+            if self.machines[n].disk_failed {
                 self.stop(n)?;
             }
         }
-        self.tend().await?;
-        let took = verdict::lives(&self.cluster, bound).await?;
+        self.repair_members().await?;
+        let elapsed = final_checks::check_liveness(&self.cluster, bound).await?;
         let cleared = crate::cluster::eventually("cleared alarms", async || operator::disarm(&self.cluster, 0).await);
-        self.strokes.alarms += cleared.await?;
-        Ok(took)
+        self.fault_counts.alarms += cleared.await?;
+        Ok(elapsed)
     }
 
     /// Reaps exited members.
@@ -201,7 +201,7 @@ impl<'a> Nemesis<'a> {
             let Some(status) = server.ended()? else { continue };
             let log = server.log();
             ensure!(
-                self.had_reason(n, status),
+                self.is_expected_exit(n, status),
                 "{} exited unexpectedly ({status})\n{log}",
                 self.cluster.members[n].name
             );
@@ -216,16 +216,16 @@ impl<'a> Nemesis<'a> {
         self.machines.iter().for_each(|machine| machine.disk.keep());
     }
 
-    fn had_reason(&mut self, n: usize, status: ExitStatus) -> bool {
-        let of_disk = self.machines[n].refused && status.code().is_some_and(|code| OF_DISKS.contains(&code));
-        self.strokes.stopped_by_disks += usize::from(of_disk);
-        let leaves = self.replacement.as_ref().is_some_and(|one| one.place == n && one.is_leaving(&self.cluster));
+    fn is_expected_exit(&mut self, n: usize, status: ExitStatus) -> bool {
+        let of_disk = self.machines[n].disk_failed && status.code().is_some_and(|code| OF_DISKS.contains(&code));
+        self.fault_counts.stopped_by_disks += usize::from(of_disk);
+        let leaves = self.replacement.as_ref().is_some_and(|one| one.index == n && one.is_leaving(&self.cluster));
         of_disk || (leaves && (status.code() == Some(REMOVED) || self.cluster.kind == Kind::Etcd))
     }
 
     fn start(&mut self, n: usize) -> Result<()> {
         if self.cluster.members[n].server.is_none() {
-            self.machines[n].refused = self.machines[n].refuses;
+            self.machines[n].disk_failed = self.machines[n].disk_failing;
             self.cluster.spawn(n)?;
         }
         Ok(())
@@ -241,9 +241,9 @@ impl<'a> Nemesis<'a> {
         // Pause all first, so that no victim observes another's death.
         let victims = self.pause(victims, true)?;
         victims.iter().try_for_each(|n| self.cluster.kill(*n))?;
-        self.strokes.kills += victims.len();
-        self.strokes.leaders_killed += usize::from(leader.is_some_and(|leader| victims.contains(&leader)));
-        self.strokes.all_killed += usize::from(victims.len() == self.machines.len());
+        self.fault_counts.kills += victims.len();
+        self.fault_counts.leaders_killed += usize::from(leader.is_some_and(|leader| victims.contains(&leader)));
+        self.fault_counts.all_killed += usize::from(victims.len() == self.machines.len());
         Ok(())
     }
 
@@ -259,53 +259,53 @@ impl<'a> Nemesis<'a> {
         // etcd exits by the signal. So does Conclave until it installs its handlers, which it does before its first log
         // line.
         let may_die = server.kind == Kind::Etcd || server.log().is_empty();
-        let as_asked = status.success() || (may_die && status.signal() == Some(Signal::TERM.as_raw()));
+        let as_expected = status.success() || (may_die && status.signal() == Some(Signal::TERM.as_raw()));
         ensure!(
-            as_asked || self.had_reason(n, status),
+            as_expected || self.is_expected_exit(n, status),
             "{name} exited with {status} on a stop request\n{}",
             server.log()
         );
-        self.strokes.stops += 1;
+        self.fault_counts.stops += 1;
         Ok(())
     }
 
-    fn spoil(&mut self, rule: Rule, pairs: &[(usize, usize)], leader: Option<usize>) -> Result<()> {
+    fn degrade_links(&mut self, rule: Rule, pairs: &[(usize, usize)], leader: Option<usize>) -> Result<()> {
         match rule {
             Rule::Drop => {
-                self.strokes.partitions += 1;
-                self.strokes.one_way += usize::from(pairs.iter().any(|(from, to)| !pairs.contains(&(*to, *from))));
+                self.fault_counts.partitions += 1;
+                self.fault_counts.one_way += usize::from(pairs.iter().any(|(from, to)| !pairs.contains(&(*to, *from))));
                 let reaches = |n: usize| (0..self.machines.len()).any(|to| to != n && !pairs.contains(&(n, to)));
-                self.strokes.leaders_cut_off += usize::from(leader.is_some_and(|leader| !reaches(leader)));
+                self.fault_counts.leaders_cut_off += usize::from(leader.is_some_and(|leader| !reaches(leader)));
             }
-            Rule::Lossy => self.strokes.lossy += 1,
-            Rule::Double => self.strokes.doubling += 1,
+            Rule::Lossy => self.fault_counts.lossy += 1,
+            Rule::Double => self.fault_counts.doubling += 1,
             // The shaper counts reordered packets.
             Rule::Delay => {}
         }
         self.network.rule(rule, pairs, true)
     }
 
-    fn ail(&mut self, n: usize, ailment: Ailment) -> Result<()> {
+    fn inject_disk_fault(&mut self, n: usize, fault: DiskFault) -> Result<()> {
         let (Some(server), machine) = (&self.cluster.members[n].server, &mut self.machines[n]) else { return Ok(()) };
-        machine.refuses = matches!(ailment, Ailment::Failing { .. } | Ailment::Full);
-        machine.refused |= machine.refuses;
-        match ailment {
-            Ailment::Slow(_) => self.strokes.slow_disks += 1,
-            Ailment::Failing { .. } => self.strokes.failing_disks += 1,
-            Ailment::Full => self.strokes.full_disks += 1,
-            Ailment::Off => {}
+        machine.disk_failing = matches!(fault, DiskFault::Failing { .. } | DiskFault::Full);
+        machine.disk_failed |= machine.disk_failing;
+        match fault {
+            DiskFault::Slow(_) => self.fault_counts.slow_disks += 1,
+            DiskFault::Failing { .. } => self.fault_counts.failing_disks += 1,
+            DiskFault::Full => self.fault_counts.full_disks += 1,
+            DiskFault::Off => {}
         }
-        machine.disk.ail(ailment, server.pid())
+        machine.disk.inject(fault, server.pid())
     }
 
-    /// Transfers leadership to each of `heirs`, until a transfer fails.
-    async fn transfer(&mut self, heirs: &[usize], leader: Option<usize>) {
+    /// Transfers leadership to each of `successors`, until a transfer fails.
+    async fn transfer(&mut self, successors: &[usize], leader: Option<usize>) {
         let Some(mut leader) = leader else { return };
-        for heir in heirs {
-            if *heir != leader {
-                let Ok(()) = operator::transfer(&self.cluster, leader, *heir).await else { return };
-                self.strokes.transfers += 1;
-                leader = *heir;
+        for successor in successors {
+            if *successor != leader {
+                let Ok(()) = operator::transfer(&self.cluster, leader, *successor).await else { return };
+                self.fault_counts.transfers += 1;
+                leader = *successor;
             }
         }
     }
@@ -315,29 +315,29 @@ impl<'a> Nemesis<'a> {
             self.stop(*n)?;
             let program = &mut self.cluster.members[*n].program;
             *program = if program.is_some() { None } else { self.previous.clone() };
-            self.strokes.upgrades += usize::from(self.previous.is_some());
+            self.fault_counts.upgrades += usize::from(self.previous.is_some());
             self.start(*n)?;
-            let _ = tokio::time::timeout(ROLL, verdict::answers(&self.cluster.members[*n].url())).await;
+            let _ = tokio::time::timeout(ROLL, final_checks::wait_serving(&self.cluster.members[*n].url())).await;
         }
-        self.strokes.rolls += 1;
+        self.fault_counts.rolls += 1;
         Ok(())
     }
 
     /// Advances any replacement by one step. Returns the step's error, if any.
-    async fn replace(&mut self, patience: Duration) -> Result<Option<anyhow::Error>> {
+    async fn replace(&mut self, timeout: Duration) -> Result<Option<anyhow::Error>> {
         let Some(replacement) = &mut self.replacement else { return Ok(None) };
-        let place = replacement.place;
-        match replacement.step(&mut self.cluster, patience).await {
-            Ok(Step::Again) => {}
+        let index = replacement.index;
+        match replacement.step(&mut self.cluster, timeout).await {
+            Ok(Step::Continue) => {}
             Ok(Step::Moved) => {
-                self.cluster.members[place].server = None;
-                self.start(place)?;
+                self.cluster.members[index].server = None;
+                self.start(index)?;
             }
             Ok(Step::Done(changes)) => {
-                self.strokes.member_changes += changes;
+                self.fault_counts.member_changes += changes;
                 self.replacement = None;
             }
-            Err(refused) => return Ok(Some(refused)),
+            Err(rejected) => return Ok(Some(rejected)),
         }
         Ok(None)
     }

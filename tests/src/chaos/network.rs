@@ -21,12 +21,12 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 
 use super::shaper::{self, Shaper};
-use crate::cluster::{Cluster, Place};
+use crate::cluster::{Cluster, MemberAddresses};
 
 /// Namespaces that are made: enough for the largest cluster.
-pub const MOST_MEMBERS: usize = 5;
+pub const MAX_MEMBERS: usize = 5;
 /// These addresses are private to the namespaces, so runs cannot conflict.
-pub(super) const ADDRESSES: [&str; MOST_MEMBERS] = ["10.97.1.2", "10.97.2.2", "10.97.3.2", "10.97.4.2", "10.97.5.2"];
+pub(super) const ADDRESSES: [&str; MAX_MEMBERS] = ["10.97.1.2", "10.97.2.2", "10.97.3.2", "10.97.4.2", "10.97.5.2"];
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 /// Set to the namespace name prefix when the program runs in the hub.
@@ -79,32 +79,32 @@ impl Network {
         matches!(self, Self::Namespaces { shaper: Some(_), .. }) && is_taken(Rule::Delay) && is_taken(Rule::Double)
     }
 
-    pub(super) fn take_overtaken(&self) -> usize {
-        if let Self::Namespaces { shaper: Some(shaper), .. } = self { shaper.take_overtaken() } else { 0 }
+    pub(super) fn take_reordered(&self) -> usize {
+        if let Self::Namespaces { shaper: Some(shaper), .. } = self { shaper.take_reordered() } else { 0 }
     }
 
     /// For [`crate::cluster::Layout`].
     #[must_use]
-    pub fn places(&self) -> Vec<Place> {
+    pub fn addresses(&self) -> Vec<MemberAddresses> {
         let Self::Namespaces { names, .. } = self else { return Vec::new() };
-        let place = |n: usize| {
+        let addresses = |n: usize| {
             let at = |port: u16| -> SocketAddr { format!("{}:{port}", ADDRESSES[n]).parse().expect("an address") };
             let under = format!("ip netns exec {names}m{}", n + 1);
             let under = under.split(' ').map(str::to_owned).collect();
-            Place { client: at(CLIENT_PORT), peer: at(PEER_PORT), under }
+            MemberAddresses { client: at(CLIENT_PORT), peer: at(PEER_PORT), under }
         };
-        (0..MOST_MEMBERS).map(place).collect()
+        (0..MAX_MEMBERS).map(addresses).collect()
     }
 
     /// Adds or removes a rule on these links atomically.
     ///
     /// # Errors
     /// Fails if the kernel rejects the rule.
-    pub fn rule(&self, rule: Rule, ways: &[(usize, usize)], on: bool) -> Result<()> {
+    pub fn rule(&self, rule: Rule, links: &[(usize, usize)], on: bool) -> Result<()> {
         let Self::Namespaces { .. } = self else { bail!("packet rules need network namespaces") };
         let line = |(from, to): &(usize, usize)| {
             let (from, to, odds) = (ADDRESSES[*from], ADDRESSES[*to], "-m statistic --mode random --probability");
-            let fate = match rule {
+            let outcome = match rule {
                 Rule::Drop => "-j DROP".to_owned(),
                 Rule::Lossy => format!("{odds} 0.2 -j DROP"),
                 Rule::Delay => format!("-j NFQUEUE --queue-num {}", shaper::QUEUE),
@@ -113,14 +113,14 @@ impl Network {
             // Insert drops first, so that no earlier rule accepts the packet.
             let action = if !on {
                 "-D"
-            } else if fate.ends_with("DROP") {
+            } else if outcome.ends_with("DROP") {
                 "-I"
             } else {
                 "-A"
             };
-            format!("{action} FORWARD -s {from} -d {to} {fate}\n")
+            format!("{action} FORWARD -s {from} -d {to} {outcome}\n")
         };
-        let table = format!("*filter\n{}COMMIT\n", ways.iter().map(line).collect::<String>());
+        let table = format!("*filter\n{}COMMIT\n", links.iter().map(line).collect::<String>());
         let mut restore = command("iptables-restore -w --noflush").stdin(Stdio::piped()).spawn()?;
         restore.stdin.take().expect("piped").write_all(table.as_bytes())?;
         ensure!(restore.wait()?.success(), "the kernel rejected these rules:\n{table}");
@@ -176,12 +176,12 @@ impl Namespaces {
     /// If the machine does not allow it.
     pub fn make(members: usize) -> Result<Self> {
         sweep()?;
-        let made = Self { names: format!("{NAMES}{}-", std::process::id()) };
-        let hub = format!("{}hub", made.names);
+        let created = Self { names: format!("{NAMES}{}-", std::process::id()) };
+        let hub = format!("{}hub", created.names);
         run(&format!("ip netns add {hub}"))?;
         run(&format!("ip -n {hub} link set lo up"))?;
         for (n, address) in ADDRESSES[..members].iter().enumerate() {
-            let (member, link) = (format!("{}m{}", made.names, n + 1), format!("m{}", n + 1));
+            let (member, link) = (format!("{}m{}", created.names, n + 1), format!("m{}", n + 1));
             let gateway = format!("10.97.{}.1", n + 1);
             for line in [
                 format!("ip netns add {member}"),
@@ -196,7 +196,7 @@ impl Namespaces {
                 run(&line)?;
             }
         }
-        Ok(made)
+        Ok(created)
     }
 
     /// Runs this program again, with the same arguments, in the hub.

@@ -9,25 +9,25 @@ use tokio::time::timeout;
 use crate::{client::Client, cluster::Cluster};
 
 /// Longer than a change takes in a healthy cluster. The nemesis blocks meanwhile.
-const PATIENCE: Duration = Duration::from_millis(600);
+const TIMEOUT: Duration = Duration::from_millis(600);
 
 /// A member replacement in progress. The new member keeps the index and client address, but has a new peer address.
 #[derive(Debug)]
 pub struct Replacement {
-    pub place: usize,
+    pub index: usize,
     /// The old one keeps its vote until the new one takes it; otherwise it is removed first.
     joint: bool,
     old: SocketAddr,
     new: SocketAddr,
     /// Round-robin counter for choosing the member to contact.
-    asked: usize,
+    attempts: usize,
 }
 
 /// The outcome of a replacement step.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
     /// More steps are needed.
-    Again,
+    Continue,
     /// The new member now has the index. The caller must kill the old process and start the new one.
     Moved,
     /// Finished after this many membership changes.
@@ -36,30 +36,30 @@ pub enum Step {
 
 impl Replacement {
     #[must_use]
-    pub fn of(cluster: &Cluster, place: usize, joint: bool) -> Self {
-        let old = cluster.members[place].peer;
-        Self { place, joint, old, new: SocketAddr::new(old.ip(), old.port() + 1), asked: 0 }
+    pub fn of(cluster: &Cluster, index: usize, joint: bool) -> Self {
+        let old = cluster.members[index].peer;
+        Self { index, joint, old, new: SocketAddr::new(old.ip(), old.port() + 1), attempts: 0 }
     }
 
     /// Returns whether the old member still has the index. It exits when it learns of its removal.
     #[must_use]
     pub fn is_leaving(&self, cluster: &Cluster) -> bool {
-        cluster.members[self.place].peer == self.old
+        cluster.members[self.index].peer == self.old
     }
 
     /// Takes the next step, based only on the current membership.
     ///
     /// # Errors
     /// Fails on a rejection or timeout. The step can be retried.
-    pub async fn step(&mut self, cluster: &mut Cluster, patience: Duration) -> Result<Step> {
-        self.asked += 1;
-        timeout(patience.max(PATIENCE), self.look_and_ask(cluster)).await?
+    pub async fn step(&mut self, cluster: &mut Cluster, time_limit: Duration) -> Result<Step> {
+        self.attempts += 1;
+        timeout(time_limit.max(TIMEOUT), self.try_step(cluster)).await?
     }
 
-    async fn look_and_ask(&self, cluster: &mut Cluster) -> Result<Step> {
-        let mut client = Client::connect(&cluster.members[self.asked % cluster.members.len()].url()).await?;
+    async fn try_step(&self, cluster: &mut Cluster) -> Result<Step> {
+        let mut client = Client::connect(&cluster.members[self.attempts % cluster.members.len()].url()).await?;
         let table = members(&mut client).await?;
-        let url = |address| format!("{}://{address}", cluster.members[self.place].scheme);
+        let url = |address| format!("{}://{address}", cluster.members[self.index].scheme);
         let at = |address| table.iter().find(|member| member.peer_ur_ls == [url(address)]);
         match (at(self.old), at(self.new)) {
             (Some(old), _) if !self.joint => {
@@ -81,12 +81,12 @@ impl Replacement {
             }
             (None, Some(_)) => return Ok(Step::Done(if self.joint { 2 } else { 3 })),
         }
-        Ok(Step::Again)
+        Ok(Step::Continue)
     }
 
     fn move_in(&self, cluster: &mut Cluster, table: &[pb::Member], id: u64) {
-        let member = &mut cluster.members[self.place];
-        member.name = format!("m{}-{}", self.place + 1, self.new.port());
+        let member = &mut cluster.members[self.index];
+        member.name = format!("m{}-{}", self.index + 1, self.new.port());
         member.data_dir.set_file_name(&member.name);
         (member.peer, member.advertise) = (self.new, self.new);
         let entry = |one: &pb::Member| {
@@ -111,7 +111,7 @@ pub async fn members(client: &mut Client) -> Result<Vec<pb::Member>> {
 /// # Errors
 /// Fails unless the transfer is acknowledged.
 pub async fn transfer(cluster: &Cluster, from: usize, to: usize) -> Result<()> {
-    timeout(PATIENCE, async {
+    timeout(TIMEOUT, async {
         let status =
             Client::connect(&cluster.members[to].url()).await?.maintenance.status(pb::StatusRequest {}).await?;
         let target_id = status.into_inner().header.context("missing header")?.member_id;
@@ -125,10 +125,10 @@ pub async fn transfer(cluster: &Cluster, from: usize, to: usize) -> Result<()> {
 /// Clears only the NOSPACE alarms and returns their number.
 ///
 /// # Errors
-/// Fails if member `place` does not respond.
-pub async fn disarm(cluster: &Cluster, place: usize) -> Result<usize> {
-    timeout(PATIENCE, async {
-        let mut client = Client::connect(&cluster.members[place].url()).await?;
+/// Fails if member `index` does not respond.
+pub async fn disarm(cluster: &Cluster, index: usize) -> Result<usize> {
+    timeout(TIMEOUT, async {
+        let mut client = Client::connect(&cluster.members[index].url()).await?;
         let alarm = pb::AlarmType::Nospace.into();
         let raised =
             client.maintenance.alarm(pb::AlarmRequest { alarm, ..Default::default() }).await?.into_inner().alarms;

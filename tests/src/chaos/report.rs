@@ -2,24 +2,24 @@
 
 use std::{fmt, time::Duration};
 
-use super::{faults::Means, lessors::Leases};
+use super::{faults::FaultSupport, lease_clients::Leases};
 use crate::history::Summary;
 
-macro_rules! strokes {
+macro_rules! fault_counts {
     ($($name:ident: $text:literal $(if $means:ident)? $(, $optional:ident)?;)*) => {
         /// Counts of faults and their effects.
         #[derive(Clone, Copy, Debug, Default)]
-        pub struct Strokes {
+        pub struct FaultCounts {
             $(#[doc = $text] pub $name: usize,)*
         }
 
-        impl Strokes {
+        impl FaultCounts {
             fn add(&mut self, other: &Self) {
                 $(self.$name += other.$name;)*
             }
 
             /// Returns each event's description, count and whether it is required.
-            fn rows(&self, means: Means) -> Vec<(&'static str, usize, bool)> {
+            fn rows(&self, means: FaultSupport) -> Vec<(&'static str, usize, bool)> {
                 vec![$(($text, self.$name, [$(means.$means,)? $(!$optional,)? true][0])),*]
             }
         }
@@ -29,7 +29,7 @@ macro_rules! strokes {
 /// Marks events that need rare timing or a second binary.
 const OPTIONAL: bool = true;
 
-strokes! {
+fault_counts! {
     kills: "processes killed";
     leaders_killed: "leaders killed";
     all_killed: "full-cluster kills";
@@ -68,7 +68,7 @@ strokes! {
 pub struct Report {
     pub rounds: usize,
     pub short_rounds: usize,
-    pub strokes: Strokes,
+    pub fault_counts: FaultCounts,
     pub leases: Leases,
     /// Longest time from healing until all members responded.
     pub slowest_heal: Duration,
@@ -79,13 +79,13 @@ impl Report {
     pub fn add(&mut self, other: &Self) {
         self.rounds += other.rounds;
         self.short_rounds += other.short_rounds;
-        self.strokes.add(&other.strokes);
+        self.fault_counts.add(&other.fault_counts);
         self.leases.add(other.leases);
         self.slowest_heal = self.slowest_heal.max(other.slowest_heal);
         self.history.add(other.history);
     }
 
-    fn rows(&self, means: Means) -> impl Iterator<Item = (&'static str, usize, bool)> {
+    fn rows(&self, support: FaultSupport) -> impl Iterator<Item = (&'static str, usize, bool)> {
         let Self { leases, history, .. } = self;
         let of_clients = [
             ("lease renewals", leases.renewed),
@@ -97,22 +97,22 @@ impl Report {
             ("requests without a response that took effect", history.unknown_effective),
             ("transactions that failed", history.txns_failed),
             ("reads", history.reads),
-            ("stale serializable reads", history.reads_behind),
+            ("stale serializable reads", history.stale_reads),
         ];
-        self.strokes.rows(means).into_iter().chain(of_clients.map(|(text, times)| (text, times, true)))
+        self.fault_counts.rows(support).into_iter().chain(of_clients.map(|(text, times)| (text, times, true)))
     }
 
     /// Returns the required events that never occurred.
     #[must_use]
-    pub fn missing(&self, means: Means) -> Vec<&'static str> {
-        let rows = self.rows(means).chain([("archives", self.strokes.archives, self.short_rounds > 0)]);
+    pub fn missing(&self, support: FaultSupport) -> Vec<&'static str> {
+        let rows = self.rows(support).chain([("archives", self.fault_counts.archives, self.short_rounds > 0)]);
         rows.filter(|(_, times, is_due)| *is_due && *times == 0).map(|(text, ..)| text).collect()
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.rows(Means::default()).try_for_each(|(text, times, _)| writeln!(f, "{times:>10} {text}"))?;
+        self.rows(FaultSupport::default()).try_for_each(|(text, times, _)| writeln!(f, "{times:>10} {text}"))?;
         write!(f, "{:>10} rounds; all members responded within {:.1?} after each", self.rounds, self.slowest_heal)
     }
 }

@@ -20,10 +20,10 @@ use conclave_proto::{
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::client::{Client, PATIENCE};
+use crate::client::{Client, TIMEOUT};
 
 /// Idle time after which a watcher reconnects.
-const SILENCE: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECT: Duration = Duration::from_millis(500);
 
 /// Running watchers.
@@ -48,7 +48,7 @@ pub struct Slowest(Arc<Shared>);
 
 impl Slowest {
     #[must_use]
-    pub fn seen(&self) -> i64 {
+    pub fn revision(&self) -> i64 {
         self.0.seen.iter().map(|seen| seen.load(SeqCst)).min().unwrap_or(0)
     }
 }
@@ -99,19 +99,23 @@ async fn live(urls: Vec<String>, n: usize, mut rng: ChaCha8Rng, shared: Arc<Shar
     let (mut at, mut seen) = (n, Vec::new());
     let note = |revision| shared.seen[n].store(revision, SeqCst);
     // Once the final revision is known, the cluster is healthy, so a deadline applies.
-    let mut late = tokio::time::interval(SILENCE);
-    let mut left = PATIENCE.as_secs();
+    let mut late = tokio::time::interval(IDLE_TIMEOUT);
+    let mut remaining = TIMEOUT.as_secs();
     while last(&seen) < shared.until.load(SeqCst) {
         let connecting = tokio::time::timeout(CONNECT, Client::connect(&urls[at])).await;
         if let Ok(Ok(client)) = connecting {
-            follow(&client, &mut seen, 1, SILENCE, &shared.until, &note).await.with_context(|| urls[at].clone())?;
+            follow(&client, &mut seen, 1, IDLE_TIMEOUT, &shared.until, &note)
+                .await
+                .with_context(|| urls[at].clone())?;
         }
         if last(&seen) < shared.until.load(SeqCst) {
             shared.resumed.fetch_add(1, SeqCst);
             at = rng.random_range(0..urls.len());
             late.tick().await;
             if shared.until.load(SeqCst) < i64::MAX {
-                left = left.checked_sub(SILENCE.as_secs()).context("a watcher did not reach the last revision")?;
+                remaining = remaining
+                    .checked_sub(IDLE_TIMEOUT.as_secs())
+                    .context("a watcher did not reach the last revision")?;
             }
         }
     }
@@ -128,7 +132,7 @@ async fn follow(
     client: &Client,
     seen: &mut Vec<Event>,
     first: i64,
-    silence: Duration,
+    timed_out: Duration,
     until: &AtomicI64,
     note: &impl Fn(i64),
 ) -> Result<()> {
@@ -142,17 +146,20 @@ async fn follow(
     };
     requests.send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await?;
     while last(seen) < until.load(SeqCst) {
-        let Ok(Ok(Some(response))) = tokio::time::timeout(silence, responses.message()).await else { return Ok(()) };
+        let Ok(Ok(Some(response))) = tokio::time::timeout(timed_out, responses.message()).await else { return Ok(()) };
         if response.canceled {
             // Leader loss only cancels watches that require a leader, and these do not.
             bail!("a watch was cancelled: {response:?}");
         }
         let revision = response.header.context("missing header")?.revision;
         for (n, event) in response.events.into_iter().enumerate() {
-            let made = event.kv.as_ref().context("event without a key-value")?.mod_revision;
+            let created = event.kv.as_ref().context("event without a key-value")?.mod_revision;
             let (before, split) = (last(seen), n == 0);
-            ensure!(made > before || (made == before && !split), "revision {made} came after {before}, or was split");
-            ensure!(made <= revision, "an event at revision {made} has header revision {revision}");
+            ensure!(
+                created > before || (created == before && !split),
+                "revision {created} came after {before}, or was split"
+            );
+            ensure!(created <= revision, "an event at revision {created} has header revision {revision}");
             seen.push(event);
         }
         note(last(seen));
@@ -164,9 +171,9 @@ async fn follow(
 ///
 /// # Errors
 /// Fails if they do not all arrive in time.
-pub async fn everything(url: &str, first: i64, revision: i64) -> Result<Vec<Event>> {
+pub async fn all_events(url: &str, first: i64, revision: i64) -> Result<Vec<Event>> {
     let (mut seen, until) = (Vec::new(), AtomicI64::new(revision));
-    follow(&Client::connect(url).await?, &mut seen, first, PATIENCE, &until, &|_| ()).await?;
+    follow(&Client::connect(url).await?, &mut seen, first, TIMEOUT, &until, &|_| ()).await?;
     ensure!(last(&seen) == revision, "{url} reported revision {}, expected {revision}", last(&seen));
     Ok(seen)
 }

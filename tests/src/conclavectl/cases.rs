@@ -18,14 +18,14 @@ pub(super) struct Case {
     pub forms: Forms,
     pub stdin: &'static str,
     /// Sizes, times and ids may differ between two servers: numbers are left out.
-    pub loose: bool,
+    pub ignores_numbers: bool,
     /// The reason for an expected difference, if any.
     pub differs: Option<&'static str>,
 }
 
 impl Case {
     const fn new(line: &'static str) -> Self {
-        Self { line, forms: Forms::Default, stdin: "", loose: false, differs: None }
+        Self { line, forms: Forms::Default, stdin: "", ignores_numbers: false, differs: None }
     }
 
     const fn all(self) -> Self {
@@ -40,12 +40,12 @@ impl Case {
         Self { stdin, ..self }
     }
 
-    const fn loose(self) -> Self {
-        Self { loose: true, ..self }
+    const fn ignoring_numbers(self) -> Self {
+        Self { ignores_numbers: true, ..self }
     }
 
-    const fn differs(self, why: &'static str) -> Self {
-        Self { differs: Some(why), ..self }
+    const fn differs(self, reason: &'static str) -> Self {
+        Self { differs: Some(reason), ..self }
     }
 }
 
@@ -130,13 +130,13 @@ pub(super) const CASES: &[Case] = &[
     Case::new("txn").stdin("lease(\"a\") = \"0\"\n\n\nget a\n\n").differs("etcdctl panics"),
     Case::new("txn").stdin("mod(\"a\") == \"0\"\n\n\n\n").differs("etcdctl panics"),
     // Leases
-    Case::new("lease grant 600").loose(),
+    Case::new("lease grant 600").ignoring_numbers(),
     Case::new("put k1 v --lease=LEASE").all(),
     Case::new("get k1 --hex").text(),
-    Case::new("lease timetolive LEASE").text().loose(),
-    Case::new("lease timetolive LEASE --keys").text().loose(),
-    Case::new("lease list").text().loose(),
-    Case::new("lease list --hex").text().loose(),
+    Case::new("lease timetolive LEASE").text().ignoring_numbers(),
+    Case::new("lease timetolive LEASE --keys").text().ignoring_numbers(),
+    Case::new("lease list").text().ignoring_numbers(),
+    Case::new("lease list --hex").text().ignoring_numbers(),
     Case::new("lease keep-alive --once LEASE").text(),
     Case::new("lease keep-alive --once 123"),
     Case::new("lease timetolive 123").text(),
@@ -175,16 +175,16 @@ pub(super) const CASES: &[Case] = &[
     Case::new("member remove 123"),
     Case::new("member update 123"),
     Case::new("member promote 123"),
-    Case::new("endpoint health").text().loose(),
-    Case::new("endpoint health --cluster").text().loose(),
-    Case::new("endpoint status").text().loose(),
-    Case::new("endpoint status --cluster").loose(),
-    Case::new("endpoint hashkv").text().loose(),
-    Case::new("endpoint hashkv --rev=2").loose(),
+    Case::new("endpoint health").text().ignoring_numbers(),
+    Case::new("endpoint health --cluster").text().ignoring_numbers(),
+    Case::new("endpoint status").text().ignoring_numbers(),
+    Case::new("endpoint status --cluster").ignoring_numbers(),
+    Case::new("endpoint hashkv").text().ignoring_numbers(),
+    Case::new("endpoint hashkv --rev=2").ignoring_numbers(),
     Case::new("endpoint hashkv --rev=99999"),
     Case::new("endpoint health --write-out=protobuf"),
     Case::new("endpoint status --endpoints=127.0.0.1:1 --command-timeout=1s"),
-    Case::new("endpoint health --endpoints=127.0.0.1:1 --command-timeout=1s").loose(),
+    Case::new("endpoint health --endpoints=127.0.0.1:1 --command-timeout=1s").ignoring_numbers(),
     Case::new("endpoint hashkv --endpoints=127.0.0.1:1 --command-timeout=1s"),
     Case::new("move-leader"),
     Case::new("move-leader zz"),
@@ -192,7 +192,7 @@ pub(super) const CASES: &[Case] = &[
     Case::new("alarm list").text(),
     Case::new("alarm disarm").text(),
     Case::new("alarm list x"),
-    Case::new("defrag").loose(),
+    Case::new("defrag").ignoring_numbers(),
     Case::new("downgrade validate"),
     Case::new("downgrade enable a b"),
     // Locks and elections
@@ -293,5 +293,5 @@ pub(super) const CASES: &[Case] = &[
     Case::new("snapshot save /nowhere --endpoints=a:1,b:2"),
     Case::new("completion"),
     Case::new("completion tcsh"),
-    Case::new("version").loose(),
+    Case::new("version").ignoring_numbers(),
 ];

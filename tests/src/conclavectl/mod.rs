@@ -70,11 +70,11 @@ impl Pair {
     fn run(&mut self, case: &'static Case) -> Result<Outcome> {
         let mut outcome = Outcome::Same;
         for form in case.forms.names() {
-            let mut shown = Vec::new();
+            let mut displayed = Vec::new();
             for tool in 0..2 {
-                shown.push(self.one(tool, case, form)?);
+                displayed.push(self.one(tool, case, form)?);
             }
-            let [theirs, ours] = [0, 1].map(|tool| describe(case, &shown[tool]));
+            let [theirs, ours] = [0, 1].map(|tool| describe(case, &displayed[tool]));
             if theirs != ours {
                 outcome = case.differs.map_or(Outcome::Broken { form, theirs, ours }, Outcome::Differs);
                 if matches!(outcome, Outcome::Broken { .. }) {
@@ -121,12 +121,12 @@ fn words(line: &str) -> Vec<String> {
 fn describe(case: &Case, printed: &Printed) -> String {
     let name = |text: &str| text.replace("conclavectl", "etcdctl");
     let out = name(&printed.out);
-    let out = if case.loose { without_words_of_digits(&without_numbers(&out)) } else { out };
+    let out = if case.ignores_numbers { mask_hex_ids(&without_numbers(&out)) } else { out };
     format!("exit code {:?}, {out:?}, {:?}", printed.code, printed.errors.iter().map(|e| name(e)).collect::<Vec<_>>())
 }
 
 /// Masks the hex letters that remain of random IDs after digits are masked.
-fn without_words_of_digits(text: &str) -> String {
+fn mask_hex_ids(text: &str) -> String {
     let hex = |word: &str| word.contains('#') && word.chars().all(|c| "#abcdef".contains(c));
     let parts = text.split_inclusive(|c: char| !(c.is_alphanumeric() || c == '#'));
     parts

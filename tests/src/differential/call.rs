@@ -215,8 +215,8 @@ async fn short_lease(client: &mut Client, ttl: i64, key: bytes::Bytes) -> Reply 
     let granted = reply!(LeaseGrant, client.lease.lease_grant(pb::LeaseGrantRequest { ttl, id }));
     let put = pb::PutRequest { key: key.clone(), value: "leased".into(), lease: id, ..Default::default() };
     let put = reply!(Put, client.kv.put(put));
-    let left = time_to_live(client, pb::LeaseTimeToLiveRequest { id, keys: true }).await;
+    let remaining = time_to_live(client, pb::LeaseTimeToLiveRequest { id, keys: true }).await;
     let deleted = reply!(LeaseRevoke, client.lease.lease_revoke(pb::LeaseRevokeRequest { id }));
     let gone = reply!(Range, client.kv.range(pb::RangeRequest { key, ..Default::default() }));
-    Reply::Steps(vec![Reply::LeaseGrant(any), revoked, granted, put, left, deleted, gone])
+    Reply::Steps(vec![Reply::LeaseGrant(any), revoked, granted, put, remaining, deleted, gone])
 }

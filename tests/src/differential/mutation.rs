@@ -72,12 +72,12 @@ impl Mutation {
 
 /// The mutation of a run: planted once, at the first reply that it fits, after the start-up phase.
 #[derive(Debug)]
-pub(super) struct Planted {
+pub(super) struct InjectedMutation {
     waiting: Option<Mutation>,
     armed: bool,
 }
 
-impl Planted {
+impl InjectedMutation {
     pub(super) fn new(mutation: Option<Mutation>) -> Self {
         Self { waiting: mutation, armed: false }
     }
@@ -86,7 +86,7 @@ impl Planted {
         self.armed = true;
     }
 
-    fn plant(&mut self, change: impl FnOnce(Mutation) -> bool) {
+    fn inject(&mut self, change: impl FnOnce(Mutation) -> bool) {
         if let (true, Some(mutation)) = (self.armed, self.waiting)
             && change(mutation)
         {
@@ -95,15 +95,15 @@ impl Planted {
     }
 
     pub(super) fn reply(&mut self, reply: &mut Reply) {
-        self.plant(|mutation| in_reply(mutation, reply).is_some());
+        self.inject(|mutation| in_reply(mutation, reply).is_some());
     }
 
     pub(super) fn events(&mut self, events: &mut Vec<mvccpb::Event>) {
-        self.plant(|mutation| in_events(mutation, events).is_some());
+        self.inject(|mutation| in_events(mutation, events).is_some());
     }
 
     pub(super) fn control(&mut self, response: &mut pb::WatchResponse) {
-        self.plant(|mutation| match mutation {
+        self.inject(|mutation| match mutation {
             Mutation::WatchId => {
                 response.watch_id += 1;
                 true
@@ -123,7 +123,9 @@ fn in_reply(mutation: Mutation, reply: &mut Reply) -> Option<()> {
         (Mutation::HeaderRevision, Reply::Put(r)) => r.header.as_mut()?.revision -= 1,
         (Mutation::HeaderMember, Reply::Put(r)) => r.header.as_mut()?.member_id = 0,
         (Mutation::LostKey, Reply::Range(r)) => drop(r.kvs.pop()?),
-        (Mutation::SwappedKeys, Reply::Range(r)) if r.kvs.len() > 1 && unlike(&r.kvs[0], &r.kvs[1]) => r.kvs.swap(0, 1),
+        (Mutation::SwappedKeys, Reply::Range(r)) if r.kvs.len() > 1 && all_distinct(&r.kvs[0], &r.kvs[1]) => {
+            r.kvs.swap(0, 1)
+        }
         (Mutation::WrongValue, Reply::Range(r)) => r.kvs.first_mut()?.value = Bytes::from_static(b"wrong"),
         (Mutation::WrongVersion, Reply::Range(r)) => r.kvs.first_mut()?.version += 1,
         (Mutation::WrongLease, Reply::Range(r)) => r.kvs.first_mut()?.lease += 1,
@@ -146,7 +148,7 @@ fn in_reply(mutation: Mutation, reply: &mut Reply) -> Option<()> {
 }
 
 /// Returns whether the keys differ in every sort target, so that their order is deterministic.
-fn unlike(a: &mvccpb::KeyValue, b: &mvccpb::KeyValue) -> bool {
+fn all_distinct(a: &mvccpb::KeyValue, b: &mvccpb::KeyValue) -> bool {
     a.version != b.version
         && a.create_revision != b.create_revision
         && a.mod_revision != b.mod_revision

@@ -12,7 +12,7 @@ use conclave_proto::{etcdserverpb as pb, mvccpb};
 use super::{
     call::{Reply, call},
     coverage::Coverage,
-    mutation::{Mutation, Planted},
+    mutation::{InjectedMutation, Mutation},
     script::{Op, Script},
     ties::ordered,
     watch::Streams,
@@ -24,7 +24,7 @@ pub const FLAGS: [&str; 1] = ["--watch-progress-notify-interval=300ms"];
 /// Operations that a difference is reported with.
 const HISTORY: usize = 25;
 /// Maximum characters per operation in a report.
-const SHOWN: usize = 600;
+const MAX_DISPLAY_CHARS: usize = 600;
 /// Hashes that etcd keeps (`hashStorageMaxSize`).
 const HASHES: usize = 10;
 
@@ -54,20 +54,20 @@ pub struct Summary {
 
 /// Two replies that should be equal and are not.
 #[derive(Debug, thiserror::Error)]
-#[error("{what} differ\n  first:  {first}\n  second: {second}")]
+#[error("{description} differ\n  first:  {first}\n  second: {second}")]
 pub(super) struct Difference {
-    what: String,
+    description: String,
     first: String,
     second: String,
 }
 
 impl Difference {
-    pub(super) fn check<T: PartialEq + Debug>(what: &str, first: &T, second: &T) -> Result<(), Self> {
+    pub(super) fn check<T: PartialEq + Debug>(description: &str, first: &T, second: &T) -> Result<(), Self> {
         if first == second {
             return Ok(());
         }
-        let [first, second] = [first, second].map(|reply| shortened(&format!("{reply:?}"), 4 * SHOWN));
-        Err(Self { what: what.to_owned(), first, second })
+        let [first, second] = [first, second].map(|reply| shortened(&format!("{reply:?}"), 4 * MAX_DISPLAY_CHARS));
+        Err(Self { description: description.to_owned(), first, second })
     }
 
     /// Shows the first event that differs, not all of them.
@@ -81,12 +81,12 @@ impl Difference {
             return Ok(());
         }
         let at = first.iter().zip(second).take_while(|(a, b)| a == b).count();
-        let shown = |events: &[mvccpb::Event]| {
-            let rest = shortened(&format!("{:?}", events.get(at)), 2 * SHOWN);
+        let displayed = |events: &[mvccpb::Event]| {
+            let rest = shortened(&format!("{:?}", events.get(at)), 2 * MAX_DISPLAY_CHARS);
             format!("{} events, number {at}: {rest}", events.len())
         };
-        let what = format!("the events of watch {id} ({request:?})");
-        Err(Self { what, first: shown(first), second: shown(second) })
+        let description = format!("the events of watch {id} ({request:?})");
+        Err(Self { description, first: displayed(first), second: displayed(second) })
     }
 }
 
@@ -100,7 +100,7 @@ pub(super) struct Pair {
     /// Revisions whose hash etcd keeps: those of its last compactions.
     hashed: BTreeSet<i64>,
     pub(super) coverage: Coverage,
-    pub(super) planted: Planted,
+    pub(super) planted: InjectedMutation,
     history: VecDeque<String>,
     calls: u64,
 }
@@ -116,29 +116,29 @@ impl Pair {
             compacted: at.compact_revision,
             hashed: Some(at.compact_revision).filter(|revision| *revision >= 0).into_iter().collect(),
             coverage: Coverage::default(),
-            planted: Planted::new(config.mutation),
+            planted: InjectedMutation::new(config.mutation),
             history: VecDeque::with_capacity(HISTORY),
             calls: 0,
         })
     }
 
     /// Records an operation for failure reports.
-    pub(super) fn note(&mut self, what: String) {
+    pub(super) fn record(&mut self, description: String) {
         if self.history.len() == HISTORY {
             self.history.pop_front();
         }
-        self.history.push_back(shortened(&what, SHOWN));
+        self.history.push_back(shortened(&description, MAX_DISPLAY_CHARS));
     }
 
     /// Sends one operation to both and compares.
     pub(super) async fn call(&mut self, op: &Op) -> Result<Reply> {
         self.calls += 1;
-        self.note(format!("{op:?}"));
+        self.record(format!("{op:?}"));
         let [a, b] = &mut self.clients;
         let both = async { tokio::join!(call(a, op), call(b, op)) };
         let (first, mut second) = in_time("reply", both).await?;
-        if let Reply::Broken(why) = &first {
-            bail!("the first server broke a rule: {why}");
+        if let Reply::Broken(reason) = &first {
+            bail!("the first server broke a rule: {reason}");
         }
         self.planted.reply(&mut second);
         if first != second {
@@ -160,8 +160,8 @@ impl Pair {
     }
 }
 
-fn shortened(text: &str, most: usize) -> String {
-    match text.char_indices().nth(most) {
+fn shortened(text: &str, max: usize) -> String {
+    match text.char_indices().nth(max) {
         Some((at, _)) => format!("{}… ({} bytes)", &text[..at], text.len()),
         None => text.to_owned(),
     }

@@ -23,26 +23,26 @@ const STABLE: i64 = 12;
 pub(super) fn ordered(op: &Op, reply: &Reply) -> Reply {
     let mut reply = reply.clone();
     match (op, &mut reply) {
-        (Op::Range(asked), Reply::Range(found)) => order(asked, found),
-        (Op::Txn(asked), Reply::Txn(done)) => order_txn(asked, done),
+        (Op::Range(request), Reply::Range(found)) => order(request, found),
+        (Op::Txn(request), Reply::Txn(done)) => order_txn(request, done),
         _ => {}
     }
     reply
 }
 
-fn order_txn(asked: &pb::TxnRequest, done: &mut pb::TxnResponse) {
-    let branch = if done.succeeded { &asked.success } else { &asked.failure };
-    for (asked, done) in branch.iter().zip(&mut done.responses) {
-        match (&asked.request, &mut done.response) {
-            (Some(Request::RequestRange(asked)), Some(Response::ResponseRange(found))) => order(asked, found),
-            (Some(Request::RequestTxn(asked)), Some(Response::ResponseTxn(done))) => order_txn(asked, done),
+fn order_txn(request: &pb::TxnRequest, done: &mut pb::TxnResponse) {
+    let branch = if done.succeeded { &request.success } else { &request.failure };
+    for (request, done) in branch.iter().zip(&mut done.responses) {
+        match (&request.request, &mut done.response) {
+            (Some(Request::RequestRange(request)), Some(Response::ResponseRange(found))) => order(request, found),
+            (Some(Request::RequestTxn(request)), Some(Response::ResponseTxn(done))) => order_txn(request, done),
             _ => {}
         }
     }
 }
 
-fn order(asked: &pb::RangeRequest, found: &mut pb::RangeResponse) {
-    let target = asked.sort_target();
+fn order(request: &pb::RangeRequest, found: &mut pb::RangeResponse) {
+    let target = request.sort_target();
     // The count ignores filters, so it is an upper bound on the sorted length. Keys never tie.
     if target == SortTarget::Key || found.count <= STABLE {
         return;
@@ -53,12 +53,13 @@ fn order(asked: &pb::RangeRequest, found: &mut pb::RangeResponse) {
         SortTarget::Create => a.create_revision == b.create_revision,
         SortTarget::Mod => a.mod_revision == b.mod_revision,
         // Without values, ties cannot be identified.
-        SortTarget::Value => asked.keys_only || a.value == b.value,
+        SortTarget::Value => request.keys_only || a.value == b.value,
     };
     // Without an order and without a bound on revisions, the limit is applied to keys in their own order, before they are
     // sorted.
-    let bounds = [asked.min_mod_revision, asked.max_mod_revision, asked.min_create_revision, asked.max_create_revision];
-    let cut = found.more && (asked.sort_order() != SortOrder::None || bounds != [0; 4]);
+    let bounds =
+        [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision];
+    let cut = found.more && (request.sort_order() != SortOrder::None || bounds != [0; 4]);
     let mut runs = found.kvs.chunk_by_mut(equal).peekable();
     while let Some(run) = runs.next() {
         run.sort_by(|a, b| a.key.cmp(&b.key));

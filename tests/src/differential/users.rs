@@ -30,7 +30,7 @@ const PERMISSIONS: [(&str, &str); 7] =
 const ENDS: [&str; 7] = ["", "", "b", "c", "e", "f", "\0"];
 
 /// A reply as text, without ids and terms.
-type Told = Result<String, (tonic::Code, String)>;
+type ReplyText = Result<String, (tonic::Code, String)>;
 
 struct Side {
     client: Client,
@@ -40,7 +40,7 @@ struct Side {
 
 /// A call and its caller.
 struct Step {
-    who: &'static str,
+    actor: &'static str,
     call: Call,
 }
 
@@ -80,83 +80,83 @@ impl Side {
         Ok(Self { client: Client::connect(url).await?, tokens: BTreeMap::new() })
     }
 
-    fn request<T>(&self, who: &str, message: T) -> Request<T> {
+    fn request<T>(&self, user: &str, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        let token = if who == "garbage" { Some("garbage") } else { self.tokens.get(who).map(String::as_str) };
+        let token = if user == "garbage" { Some("garbage") } else { self.tokens.get(user).map(String::as_str) };
         if let Some(token) = token {
             request.metadata_mut().insert("token", token.parse().expect("tokens are ASCII"));
         }
         request
     }
 
-    async fn call(&mut self, step: &Step) -> Told {
-        macro_rules! told {
+    async fn call(&mut self, step: &Step) -> ReplyText {
+        macro_rules! call_as_text {
             ($client:ident.$method:ident, $message:expr) => {{
-                let request = self.request(step.who, $message);
-                told(self.client.$client.$method(request).await, |response| neutral(&mut response.header))
+                let request = self.request(step.actor, $message);
+                reply_text(self.client.$client.$method(request).await, |response| neutral(&mut response.header))
             }};
         }
         match step.call.clone() {
             Call::Login(r) => self.login(r).await,
-            Call::Enable => told!(auth.auth_enable, pb::AuthEnableRequest {}),
-            Call::Disable => told!(auth.auth_disable, pb::AuthDisableRequest {}),
-            Call::Status => told!(auth.auth_status, pb::AuthStatusRequest {}),
-            Call::UserAdd(r) => told!(auth.user_add, r),
-            Call::UserDelete(r) => told!(auth.user_delete, r),
-            Call::UserGet(r) => told!(auth.user_get, r),
-            Call::UserList => told!(auth.user_list, pb::AuthUserListRequest {}),
-            Call::Password(r) => told!(auth.user_change_password, r),
-            Call::GrantRole(r) => told!(auth.user_grant_role, r),
-            Call::RevokeRole(r) => told!(auth.user_revoke_role, r),
-            Call::RoleAdd(r) => told!(auth.role_add, r),
-            Call::RoleDelete(r) => told!(auth.role_delete, r),
-            Call::RoleGet(r) => told!(auth.role_get, r),
-            Call::RoleList => told!(auth.role_list, pb::AuthRoleListRequest {}),
-            Call::Permit(r) => told!(auth.role_grant_permission, r),
-            Call::Forbid(r) => told!(auth.role_revoke_permission, r),
-            Call::Range(r) => told!(kv.range, r),
-            Call::Put(r) => told!(kv.put, r),
-            Call::Delete(r) => told!(kv.delete_range, r),
-            Call::Txn(r) => told!(kv.txn, r),
-            Call::Grant(r) => told!(lease.lease_grant, r),
-            Call::Revoke(r) => told!(lease.lease_revoke, r),
+            Call::Enable => call_as_text!(auth.auth_enable, pb::AuthEnableRequest {}),
+            Call::Disable => call_as_text!(auth.auth_disable, pb::AuthDisableRequest {}),
+            Call::Status => call_as_text!(auth.auth_status, pb::AuthStatusRequest {}),
+            Call::UserAdd(r) => call_as_text!(auth.user_add, r),
+            Call::UserDelete(r) => call_as_text!(auth.user_delete, r),
+            Call::UserGet(r) => call_as_text!(auth.user_get, r),
+            Call::UserList => call_as_text!(auth.user_list, pb::AuthUserListRequest {}),
+            Call::Password(r) => call_as_text!(auth.user_change_password, r),
+            Call::GrantRole(r) => call_as_text!(auth.user_grant_role, r),
+            Call::RevokeRole(r) => call_as_text!(auth.user_revoke_role, r),
+            Call::RoleAdd(r) => call_as_text!(auth.role_add, r),
+            Call::RoleDelete(r) => call_as_text!(auth.role_delete, r),
+            Call::RoleGet(r) => call_as_text!(auth.role_get, r),
+            Call::RoleList => call_as_text!(auth.role_list, pb::AuthRoleListRequest {}),
+            Call::Permit(r) => call_as_text!(auth.role_grant_permission, r),
+            Call::Forbid(r) => call_as_text!(auth.role_revoke_permission, r),
+            Call::Range(r) => call_as_text!(kv.range, r),
+            Call::Put(r) => call_as_text!(kv.put, r),
+            Call::Delete(r) => call_as_text!(kv.delete_range, r),
+            Call::Txn(r) => call_as_text!(kv.txn, r),
+            Call::Grant(r) => call_as_text!(lease.lease_grant, r),
+            Call::Revoke(r) => call_as_text!(lease.lease_revoke, r),
             Call::TimeToLive(r) => {
-                let request = self.request(step.who, r);
-                told(self.client.lease.lease_time_to_live(request).await, |response| {
+                let request = self.request(step.actor, r);
+                reply_text(self.client.lease.lease_time_to_live(request).await, |response| {
                     neutral(&mut response.header);
                     response.ttl = response.ttl.signum();
                     response.keys.sort();
                 })
             }
-            Call::Leases => told!(lease.lease_leases, pb::LeaseLeasesRequest {}),
+            Call::Leases => call_as_text!(lease.lease_leases, pb::LeaseLeasesRequest {}),
             Call::Members => {
-                let request = self.request(step.who, pb::MemberListRequest { linearizable: true });
-                told(self.client.cluster.member_list(request).await, |response| {
+                let request = self.request(step.actor, pb::MemberListRequest { linearizable: true });
+                reply_text(self.client.cluster.member_list(request).await, |response| {
                     neutral(&mut response.header);
                     response.members.clear();
                 })
             }
-            Call::Alarms(r) => told!(maintenance.alarm, r),
+            Call::Alarms(r) => call_as_text!(maintenance.alarm, r),
         }
     }
 
     /// Logs in and stores the token. Its value is server-specific and is not compared.
-    async fn login(&mut self, request: pb::AuthenticateRequest) -> Told {
+    async fn login(&mut self, request: pb::AuthenticateRequest) -> ReplyText {
         let who = USERS.into_iter().find(|user| *user == request.name);
         let mut token = String::new();
-        let told = told(self.client.auth.authenticate(request).await, |response| {
+        let reported = reply_text(self.client.auth.authenticate(request).await, |response| {
             neutral(&mut response.header);
             token = std::mem::take(&mut response.token);
         });
         if let Some(who) = who.filter(|_| !token.is_empty()) {
             self.tokens.insert(who, token);
         }
-        told
+        reported
     }
 }
 
-fn told<T: Debug>(answer: Result<Response<T>, Status>, make_neutral: impl FnOnce(&mut T)) -> Told {
-    match answer.map(Response::into_inner) {
+fn reply_text<T: Debug>(reply: Result<Response<T>, Status>, make_neutral: impl FnOnce(&mut T)) -> ReplyText {
+    match reply.map(Response::into_inner) {
         Ok(mut response) => {
             make_neutral(&mut response);
             Ok(format!("{response:?}"))
@@ -185,17 +185,17 @@ impl Script {
 
     fn next(&mut self) -> Step {
         // Root makes most management calls, or nothing would change with authentication on.
-        let who = match self.0.random_range(0..20) {
+        let actor = match self.0.random_range(0..20) {
             0 => "nobody",
             1 => "garbage",
             _ => self.one(&USERS),
         };
-        let manager = if self.0.random_bool(0.8) { "root" } else { who };
+        let manager = if self.0.random_bool(0.8) { "root" } else { actor };
         match self.0.random_range(0..100) {
-            0..12 => Step { who: "nobody", call: self.login() },
-            12..40 => Step { who: manager, call: self.management() },
-            40..48 => Step { who, call: self.look() },
-            _ => Step { who, call: self.work() },
+            0..12 => Step { actor: "nobody", call: self.login() },
+            12..40 => Step { actor: manager, call: self.management() },
+            40..48 => Step { actor, call: self.observe() },
+            _ => Step { actor, call: self.work() },
         }
     }
 
@@ -231,7 +231,7 @@ impl Script {
         }
     }
 
-    fn look(&mut self) -> Call {
+    fn observe(&mut self) -> Call {
         let (name, role) = (self.one(&USERS).to_owned(), self.one(&ROLES).to_owned());
         match self.0.random_range(0..5) {
             0 => Call::Status,
@@ -302,7 +302,7 @@ pub async fn run_users(urls: &[String; 2], seed: u64, steps: u64) -> Result<BTre
     let (mut counts, mut history) = (BTreeMap::new(), Vec::new());
     for n in 0..steps {
         let step = script.next();
-        history.push(format!("{}: {:?}", step.who, step.call));
+        history.push(format!("{}: {:?}", step.actor, step.call));
         let [first, second] = &mut sides;
         let first = in_time("reply of the first server", first.call(&step)).await?;
         let second = in_time("reply of the second server", second.call(&step)).await?;

@@ -82,10 +82,10 @@ impl Side {
     }
 
     /// Reads until the condition holds.
-    async fn read_until(&mut self, what: &str, done: impl Fn(&Self) -> bool) -> Result<()> {
+    async fn read_until(&mut self, description: &str, done: impl Fn(&Self) -> bool) -> Result<()> {
         while !done(self) {
-            let response = in_time(what, self.responses.message()).await??;
-            let Some(response) = response else { bail!("the stream ended while {what} was awaited") };
+            let response = in_time(description, self.responses.message()).await??;
+            let Some(response) = response else { bail!("the stream ended while {description} was awaited") };
             self.take(response)?;
         }
         Ok(())
@@ -185,18 +185,18 @@ impl Stream {
         Ok(())
     }
 
-    async fn read_until(&mut self, what: &str, done: impl Fn(&Side) -> bool) -> Result<()> {
+    async fn read_until(&mut self, description: &str, done: impl Fn(&Side) -> bool) -> Result<()> {
         let [a, b] = &mut self.sides;
-        a.read_until(what, &done).await.map_err(|e| e.context("first server"))?;
-        b.read_until(what, &done).await.map_err(|e| e.context("second server"))
+        a.read_until(description, &done).await.map_err(|e| e.context("first server"))?;
+        b.read_until(description, &done).await.map_err(|e| e.context("second server"))
     }
 
     async fn create(&mut self, pair: &mut Pair, request: pb::WatchCreateRequest) -> Result<Option<i64>> {
-        pair.note(format!("watch create {request:?}"));
-        let answers = self.sides[0].created.len() + 1;
+        pair.record(format!("watch create {request:?}"));
+        let responses = self.sides[0].created.len() + 1;
         self.send(RequestUnion::CreateRequest(request.clone())).await?;
-        self.read_until("created response", |side| side.created.len() >= answers).await?;
-        let [a, mut b] = [0, 1].map(|side| self.sides[side].created[answers - 1].clone());
+        self.read_until("created response", |side| side.created.len() >= responses).await?;
+        let [a, mut b] = [0, 1].map(|side| self.sides[side].created[responses - 1].clone());
         pair.planted.control(&mut b);
         Difference::check("watch created", &a, &b)?;
         pair.coverage.watch_created(&request, &a, pair.revision);
@@ -244,13 +244,13 @@ impl Stream {
 
     /// Once all are settled, progress is answered at once, by the current revision.
     async fn progress(&mut self, pair: &mut Pair) -> Result<()> {
-        let answered = !self.live.is_empty() && self.live.values().all(|r| r.start_revision <= pair.revision);
-        if !answered || !self.compacted.is_empty() {
+        let responded = !self.live.is_empty() && self.live.values().all(|r| r.start_revision <= pair.revision);
+        if !responded || !self.compacted.is_empty() {
             return Ok(());
         }
-        let answers = self.sides[0].progress.len() + 1;
+        let responses = self.sides[0].progress.len() + 1;
         self.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await?;
-        self.read_until("progress", |side| side.progress.len() >= answers).await?;
+        self.read_until("progress", |side| side.progress.len() >= responses).await?;
         Difference::check("watch progress", &self.sides[0].progress, &self.sides[1].progress)?;
         pair.coverage.count("watch.progress");
         Ok(())
@@ -261,7 +261,7 @@ impl Stream {
             // etcd would acknowledge a watch that it already canceled, which no client relies on.
             return Ok(());
         }
-        pair.note(format!("watch cancel {id}"));
+        pair.record(format!("watch cancel {id}"));
         self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id })).await?;
         if self.live.remove(&id).is_none() {
             pair.coverage.count("watch.cancel_unknown");
@@ -294,11 +294,11 @@ fn log_of(side: &mut Side, id: i64) -> &mut Log {
 /// The last event that settling makes for this watcher; none if it is never sent any.
 fn target(request: &pb::WatchCreateRequest, markers: &BTreeMap<Bytes, (i64, i64)>) -> Option<i64> {
     let hides = |filter: FilterType| request.filters.contains(&filter.into());
-    let mine = markers.iter().filter(|(key, _)| contains(request, key)).map(|(_, revisions)| revisions);
+    let own = markers.iter().filter(|(key, _)| contains(request, key)).map(|(_, revisions)| revisions);
     let target = match (hides(FilterType::Noput), hides(FilterType::Nodelete)) {
         (true, true) => return None,
-        (_, false) => mine.map(|(_, delete)| *delete).max()?,
-        (false, true) => mine.map(|(put, _)| *put).max()?,
+        (_, false) => own.map(|(_, delete)| *delete).max()?,
+        (false, true) => own.map(|(put, _)| *put).max()?,
     };
     (request.start_revision <= target).then_some(target)
 }
@@ -341,7 +341,7 @@ impl Streams {
             }
             WatchOp::Progress { stream } => self.unanswered_progress(pair, *stream).await,
             WatchOp::Close { stream } => {
-                pair.note(format!("watch stream {stream} closed"));
+                pair.record(format!("watch stream {stream} closed"));
                 self.open[*stream] = None;
                 pair.coverage.count("watch.close");
                 Ok(())

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Call, LEASED, Op, Outcome, Time,
-    truth::{After, Truth, must},
+    committed::{After, CommittedHistory, must},
 };
 
 /// The request that made each revision from 2 on, as far as it is known.
@@ -15,18 +15,18 @@ pub(super) struct Authors {
     of: Vec<Option<usize>>,
 }
 
-fn place(revision: i64) -> Option<usize> {
+fn index_of(revision: i64) -> Option<usize> {
     usize::try_from(revision - 2).ok()
 }
 
 impl Authors {
-    pub(super) fn new(truth: &Truth) -> Self {
-        Self { of: vec![None; place(truth.last() + 1).unwrap_or(0)] }
+    pub(super) fn new(committed: &CommittedHistory) -> Self {
+        Self { of: vec![None; index_of(committed.last() + 1).unwrap_or(0)] }
     }
 
     /// Request `n` made this revision.
     pub(super) fn claim(&mut self, revision: i64, n: usize) -> Result<(), String> {
-        let slot = place(revision).and_then(|place| self.of.get_mut(place));
+        let slot = index_of(revision).and_then(|index| self.of.get_mut(index));
         let slot = slot.ok_or_else(|| format!("revision {revision} does not exist"))?;
         match slot.replace(n) {
             None => Ok(()),
@@ -39,7 +39,7 @@ impl Authors {
     /// early enough for all later ones, so greedy matching suffices.
     ///
     /// Only lease expiry can delete several keys in an unclaimed revision.
-    pub(super) fn attribute_lost_deletes(&mut self, ops: &[Op], truth: &Truth) -> Result<(), String> {
+    pub(super) fn attribute_lost_deletes(&mut self, ops: &[Op], committed: &CommittedHistory) -> Result<(), String> {
         let seen = first_seen(ops, self.of.len());
         let mut lost: BTreeMap<&Bytes, Vec<(Time, usize)>> = BTreeMap::new();
         for (n, op) in ops.iter().enumerate() {
@@ -49,30 +49,30 @@ impl Authors {
         }
         // Sort descending, so that the earliest is popped first.
         lost.values_mut().for_each(|calls| calls.sort_unstable_by(|a, b| b.cmp(a)));
-        for (place, revision) in (0..self.of.len()).zip(2..) {
-            if self.of[place].is_some() {
+        for (index, revision) in (0..self.of.len()).zip(2..) {
+            if self.of[index].is_some() {
                 continue;
             }
-            let changes = truth.changes(revision);
+            let changes = committed.changes(revision);
             let deletes = changes.iter().all(|(_, after)| after.is_none());
             must(deletes && (changes.len() == 1 || changes.iter().all(is_leased)), || {
                 format!("no request explains revision {revision}: {changes:?}")
             })?;
             for (key, _) in changes {
-                let candidate = lost.get_mut(key).and_then(|calls| calls.pop_if(|(called, _)| *called <= seen[place]));
+                let candidate = lost.get_mut(key).and_then(|calls| calls.pop_if(|(called, _)| *called <= seen[index]));
                 let Some((_, n)) = candidate else {
                     return Err(format!("no request can have made revision {revision}, a delete of {key:?}"));
                 };
-                self.of[place] = Some(n);
+                self.of[index] = Some(n);
             }
         }
         Ok(())
     }
 
     /// Returns the request for each revision, checking that none is missing or repeated.
-    pub(super) fn finish(self, truth: &Truth) -> Result<Vec<usize>, String> {
+    pub(super) fn finish(self, committed: &CommittedHistory) -> Result<Vec<usize>, String> {
         let authors: Option<Vec<_>> = self.of.into_iter().collect();
-        let authors = authors.ok_or_else(|| format!("a revision up to {} has no author", truth.last()))?;
+        let authors = authors.ok_or_else(|| format!("a revision up to {} has no author", committed.last()))?;
         let mut sorted = authors.clone();
         sorted.sort_unstable();
         let twice = sorted.windows(2).find(|pair| pair[0] == pair[1]);
@@ -90,7 +90,7 @@ fn first_seen(ops: &[Op], revisions: usize) -> Vec<Time> {
     let mut seen = vec![Time::MAX; revisions];
     for op in ops {
         if let Outcome::Done { returned, revision, .. } = op.outcome
-            && let Some(seen) = place(revision).and_then(|place| seen.get_mut(place))
+            && let Some(seen) = index_of(revision).and_then(|index| seen.get_mut(index))
         {
             *seen = returned.min(*seen);
         }

@@ -3,7 +3,7 @@
 use super::{Call, Op, Outcome, Time};
 
 /// Checks real-time order and returns the number of stale serializable reads.
-pub(super) fn judge(ops: &[Op], authors: &[usize]) -> Result<usize, String> {
+pub(super) fn check(ops: &[Op], authors: &[usize]) -> Result<usize, String> {
     let floors = floors(ops);
     for (n, revision) in authors.iter().zip(2..) {
         let (op, floor) = (&ops[*n], floors[*n]);
@@ -21,8 +21,8 @@ pub(super) fn judge(ops: &[Op], authors: &[usize]) -> Result<usize, String> {
             }
             behind += 1;
         }
-        let place = usize::try_from(revision - 2).ok();
-        if place.is_some_and(|place| known[place] > returned) {
+        let index = usize::try_from(revision - 2).ok();
+        if index.is_some_and(|index| known[index] > returned) {
             return Err(format!("it returned before all requests up to revision {revision} were sent: {op:?}"));
         }
     }
@@ -47,11 +47,11 @@ fn floors(ops: &[Op]) -> Vec<i64> {
         }
     }
     moments.sort_unstable();
-    let (mut floors, mut answered) = (vec![0; ops.len()], 0);
+    let (mut floors, mut responded) = (vec![0; ops.len()], 0);
     for (_, revision, n) in moments {
         match revision {
-            None => floors[n] = answered,
-            Some(revision) => answered = answered.max(revision),
+            None => floors[n] = responded,
+            Some(revision) => responded = responded.max(revision),
         }
     }
     floors

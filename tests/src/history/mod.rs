@@ -3,14 +3,14 @@
 //! The general problem is exponential. Here every response carries its revision, so the write order is known and only
 //! needs checking. The inputs are:
 //!
-//! - The committed history: all events since revision 1, from one watch. [`Truth::new`] rejects missing or split
+//! - The committed history: all events since revision 1, from one watch. [`CommittedHistory::new`] rejects missing or split
 //!   revisions, and inconsistent versions or create revisions.
 //! - The client history: each request's call time, return time and response, or an unknown outcome.
 //!
 //! *Invariants* that [`check`] enforces:
 //!
 //! - Each response matches the state at its revision; a write's response matches its effect on the previous state
-//!   (`answers`).
+//!   (`responses`).
 //! - Exactly one request created each revision, and no request created two. Unique values prove this; a delete with
 //!   unknown outcome may explain at most one revision (`authors`).
 //! - A rejected request created no revision. A request with unknown outcome created at most one.
@@ -24,23 +24,23 @@
 //! [`crate::chaos`] produces the histories. The simulator instead checks against the log itself, in
 //! [`conclave_sim::invariants`].
 
-mod answers;
 mod authors;
 mod clocks;
-mod truth;
+mod committed;
+mod responses;
 pub mod windows;
 
 #[cfg(test)]
-mod bends;
-#[cfg(test)]
 mod model;
+#[cfg(test)]
+mod mutations;
 #[cfg(test)]
 mod tests;
 
 use bytes::Bytes;
 use conclave_proto::mvccpb::KeyValue;
 
-pub use truth::Truth;
+pub use committed::CommittedHistory;
 
 /// Only keys with this prefix may be attached to leases.
 pub const LEASED: &str = "l/";
@@ -96,16 +96,16 @@ pub enum Outcome {
         returned: Time,
         /// The header's revision.
         revision: i64,
-        answer: Answer,
+        response: OpResult,
     },
     /// The request is known to have had no effect.
-    Refused,
+    Rejected,
     /// The request may take effect at most once, at any later time.
     Unknown,
 }
 
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum OpResult {
     Put {
         prev: Option<KeyValue>,
     },
@@ -126,7 +126,7 @@ pub enum Answer {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     pub done: usize,
-    pub refused: usize,
+    pub rejected: usize,
     pub unknown: usize,
     /// Requests with unknown outcome that took effect.
     pub unknown_effective: usize,
@@ -134,19 +134,19 @@ pub struct Summary {
     pub txns_failed: usize,
     pub reads: usize,
     /// Stale serializable reads.
-    pub reads_behind: usize,
+    pub stale_reads: usize,
 }
 
 impl Summary {
     pub fn add(&mut self, other: Self) {
         self.done += other.done;
-        self.refused += other.refused;
+        self.rejected += other.rejected;
         self.unknown += other.unknown;
         self.unknown_effective += other.unknown_effective;
         self.writes += other.writes;
         self.txns_failed += other.txns_failed;
         self.reads += other.reads;
-        self.reads_behind += other.reads_behind;
+        self.stale_reads += other.stale_reads;
     }
 }
 
@@ -154,26 +154,26 @@ impl Summary {
 ///
 /// # Errors
 /// Describes the first violation.
-pub fn check(ops: &[Op], truth: &Truth) -> Result<Summary, String> {
-    let mut authors = authors::Authors::new(truth);
+pub fn check(ops: &[Op], committed: &CommittedHistory) -> Result<Summary, String> {
+    let mut authors = authors::Authors::new(committed);
     for (n, op) in ops.iter().enumerate() {
-        answers::judge(n, op, truth, &mut authors).map_err(|why| format!("{why}\n  in {op:?}"))?;
+        responses::check(n, op, committed, &mut authors).map_err(|reason| format!("{reason}\n  in {op:?}"))?;
     }
-    authors.attribute_lost_deletes(ops, truth)?;
-    let authors = authors.finish(truth)?;
-    let reads_behind = clocks::judge(ops, &authors)?;
+    authors.attribute_lost_deletes(ops, committed)?;
+    let authors = authors.finish(committed)?;
+    let stale_reads = clocks::check(ops, &authors)?;
     let count = |of: &dyn Fn(&Op) -> bool| ops.iter().filter(|op| of(op)).count();
     let unknown = |op: &Op| matches!(op.outcome, Outcome::Unknown);
     Ok(Summary {
         done: count(&|op| matches!(op.outcome, Outcome::Done { .. })),
-        refused: count(&|op| matches!(op.outcome, Outcome::Refused)),
+        rejected: count(&|op| matches!(op.outcome, Outcome::Rejected)),
         unknown: count(&unknown),
         unknown_effective: authors.iter().filter(|&&n| unknown(&ops[n])).count(),
         writes: authors.len(),
         txns_failed: count(&|op| {
-            matches!(op.outcome, Outcome::Done { answer: Answer::Txn { succeeded: false, .. }, .. })
+            matches!(op.outcome, Outcome::Done { response: OpResult::Txn { succeeded: false, .. }, .. })
         }),
-        reads: count(&|op| matches!(op.outcome, Outcome::Done { answer: Answer::Read { .. }, .. })),
-        reads_behind,
+        reads: count(&|op| matches!(op.outcome, Outcome::Done { response: OpResult::Read { .. }, .. })),
+        stale_reads,
     })
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use conclave_proto::mvccpb::{Event, KeyValue, event::EventType};
 use rand::{Rng, RngExt};
 
-use super::{Answer, Call, Op, Outcome, Time, Txn};
+use super::{Call, Op, OpResult, Outcome, Time, Txn};
 
 /// A history and the events that go with it.
 #[derive(Clone, Debug, Default)]
@@ -37,36 +37,36 @@ impl Store {
 
     /// Applies puts and an optional delete as one revision.
     fn change(&mut self, puts: &[(Bytes, Bytes)], delete: Option<&Bytes>) {
-        let (made, mut state) = (self.revision() + 1, self.now().clone());
+        let (revision, mut state) = (self.revision() + 1, self.now().clone());
         for (key, value) in puts {
             let prev_kv = state.get(key).cloned();
             let (create_revision, version) =
-                prev_kv.as_ref().map_or((made, 1), |prev| (prev.create_revision, prev.version + 1));
+                prev_kv.as_ref().map_or((revision, 1), |prev| (prev.create_revision, prev.version + 1));
             let (key, value) = (key.clone(), value.clone());
-            let kv = KeyValue { key: key.clone(), value, create_revision, mod_revision: made, version, lease: 0 };
+            let kv = KeyValue { key: key.clone(), value, create_revision, mod_revision: revision, version, lease: 0 };
             state.insert(key, kv.clone());
             self.events.push(Event { r#type: EventType::Put.into(), kv: Some(kv), prev_kv });
         }
         if let Some(prev) = delete.and_then(|key| state.remove(key)) {
-            let kv = KeyValue { key: prev.key.clone(), mod_revision: made, ..KeyValue::default() };
+            let kv = KeyValue { key: prev.key.clone(), mod_revision: revision, ..KeyValue::default() };
             self.events.push(Event { r#type: EventType::Delete.into(), kv: Some(kv), prev_kv: Some(prev) });
         }
         self.states.push(state);
     }
 
-    fn execute(&mut self, call: &Call, rng: &mut impl Rng) -> (i64, Answer) {
+    fn execute(&mut self, call: &Call, rng: &mut impl Rng) -> (i64, OpResult) {
         match call {
             Call::Put { key, value } => {
                 let prev = self.now().get(key).cloned();
                 self.change(&[(key.clone(), value.clone())], None);
-                (self.revision(), Answer::Put { prev })
+                (self.revision(), OpResult::Put { prev })
             }
             Call::Delete { key } => {
                 let prev = self.now().get(key).cloned();
                 if prev.is_some() {
                     self.change(&[], Some(key));
                 }
-                (self.revision(), Answer::Delete { prev })
+                (self.revision(), OpResult::Delete { prev })
             }
             Call::Txn(txn) => {
                 let found = self.now().get(&txn.key).cloned();
@@ -74,7 +74,7 @@ impl Store {
                 if succeeded {
                     self.change(&txn.puts, txn.delete.as_ref());
                 }
-                (self.revision(), Answer::Txn { succeeded, found: found.filter(|_| !succeeded) })
+                (self.revision(), OpResult::Txn { succeeded, found: found.filter(|_| !succeeded) })
             }
             Call::Read { from, to, linearizable, at } => {
                 let last = self.revision();
@@ -83,7 +83,7 @@ impl Store {
                 let state = &self.states[usize::try_from(at - 1).expect("positive")];
                 let inside =
                     |kv: &&KeyValue| if to.is_empty() { kv.key == from } else { kv.key >= from && kv.key < to };
-                (revision.max(at), Answer::Read { kvs: state.values().filter(inside).cloned().collect() })
+                (revision.max(at), OpResult::Read { kvs: state.values().filter(inside).cloned().collect() })
             }
         }
     }
@@ -124,7 +124,7 @@ pub(super) fn valid(requests: usize, rng: &mut impl Rng) -> Valid {
         let call = store.call(n, rng);
         let called = now - rng.random_range(1..10_000);
         let outcome = match rng.random_range(0..12) {
-            0 => Outcome::Refused,
+            0 => Outcome::Rejected,
             1 => Outcome::Unknown,
             2 => {
                 store.execute(&call, rng);
@@ -135,8 +135,8 @@ pub(super) fn valid(requests: usize, rng: &mut impl Rng) -> Valid {
                 Outcome::Unknown
             }
             _ => {
-                let (revision, answer) = store.execute(&call, rng);
-                Outcome::Done { returned: now + rng.random_range(1..10_000), revision, answer }
+                let (revision, response) = store.execute(&call, rng);
+                Outcome::Done { returned: now + rng.random_range(1..10_000), revision, response }
             }
         };
         ops.push(Op { client: n, member: n % 3, called, call, outcome });

@@ -6,45 +6,44 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
-    Answer, Call, LEASED, Op, Outcome, Summary, Truth,
-    bends::BENDS,
-    check,
+    Call, CommittedHistory, LEASED, Op, OpResult, Outcome, Summary, check,
     model::{Valid, valid},
+    mutations::MUTATIONS,
 };
 
 /// Valid histories that must be accepted.
 const HISTORIES: u64 = 10_000;
 /// One in this many histories gets every mutation.
-const BENT_ONE_IN: u64 = 10;
+const MUTATED_ONE_IN: u64 = 10;
 
-fn judge(history: &Valid) -> Result<Summary, String> {
-    check(&history.ops, &Truth::new(&history.events)?)
+fn verify(history: &Valid) -> Result<Summary, String> {
+    check(&history.ops, &CommittedHistory::new(&history.events)?)
 }
 
 #[test]
 fn valid_histories_pass_and_falsified_ones_fail() {
-    let (mut all, mut bent) = (Summary::default(), BTreeMap::<&str, usize>::new());
+    let (mut all, mut mutated) = (Summary::default(), BTreeMap::<&str, usize>::new());
     for seed in 0..HISTORIES {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let requests = rng.random_range(20..80);
         let history = valid(requests, &mut rng);
-        all.add(judge(&history).unwrap_or_else(|why| panic!("seed {seed}: {why}\n{history:#?}")));
-        if seed % BENT_ONE_IN != 0 || history.events.is_empty() {
+        all.add(verify(&history).unwrap_or_else(|reason| panic!("seed {seed}: {reason}\n{history:#?}")));
+        if seed % MUTATED_ONE_IN != 0 || history.events.is_empty() {
             continue;
         }
-        for (name, bend) in BENDS {
+        for (name, mutate) in MUTATIONS {
             let mut lie = history.clone();
-            if bend(&mut lie, &mut rng).is_some() {
-                assert!(judge(&lie).is_err(), "seed {seed}: {name} was accepted\n{lie:#?}");
-                *bent.entry(name).or_default() += 1;
+            if mutate(&mut lie, &mut rng).is_some() {
+                assert!(verify(&lie).is_err(), "seed {seed}: {name} was accepted\n{lie:#?}");
+                *mutated.entry(name).or_default() += 1;
             }
         }
     }
-    println!("{all:?}\n{bent:#?}");
-    assert!(BENDS.iter().all(|(name, _)| bent.get(name).is_some_and(|times| *times >= 100)), "{bent:#?}");
-    let Summary { done, refused, unknown, unknown_effective, writes, txns_failed, reads, reads_behind } = all;
+    println!("{all:?}\n{mutated:#?}");
+    assert!(MUTATIONS.iter().all(|(name, _)| mutated.get(name).is_some_and(|times| *times >= 100)), "{mutated:#?}");
+    let Summary { done, rejected, unknown, unknown_effective, writes, txns_failed, reads, stale_reads } = all;
     let rare =
-        [done, refused, unknown - unknown_effective, unknown_effective, writes, txns_failed, reads, reads_behind];
+        [done, rejected, unknown - unknown_effective, unknown_effective, writes, txns_failed, reads, stale_reads];
     assert!(rare.iter().all(|times| *times > 1_000), "{all:?}");
 }
 
@@ -52,11 +51,11 @@ fn valid_histories_pass_and_falsified_ones_fail() {
 fn a_long_valid_history_is_accepted() {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     let history = valid(20_000, &mut rng);
-    judge(&history).expect("it is valid");
+    verify(&history).expect("it is valid");
 }
 
 /// Builds a history where two keys are deleted in one unclaimed revision.
-fn gone_together(prefix: &str) -> Valid {
+fn deleted_together(prefix: &str) -> Valid {
     let (mut events, mut ops) = (Vec::new(), Vec::new());
     for (n, revision) in (2..4).enumerate() {
         let (key, value) = (Bytes::from(format!("{prefix}{n}")), Bytes::from(format!("v{n}")));
@@ -72,7 +71,7 @@ fn gone_together(prefix: &str) -> Valid {
         events.insert(n, Event { r#type: EventType::Put.into(), kv: Some(put), prev_kv: None });
         events.push(Event { r#type: EventType::Delete.into(), kv: Some(deleted), prev_kv: None });
         let called = 10 * n as u64;
-        let outcome = Outcome::Done { returned: called + 5, revision, answer: Answer::Put { prev: None } };
+        let outcome = Outcome::Done { returned: called + 5, revision, response: OpResult::Put { prev: None } };
         ops.push(Op { client: 0, member: 0, called, call: Call::Put { key: key.clone(), value }, outcome });
         let call = Call::Delete { key };
         ops.push(Op { client: 1, member: 0, called: 0, call, outcome: Outcome::Unknown });
@@ -82,7 +81,7 @@ fn gone_together(prefix: &str) -> Valid {
 
 #[test]
 fn only_leased_keys_may_vanish_without_a_request() {
-    judge(&gone_together(LEASED)).expect("two leases expired");
-    let why = judge(&gone_together("k/")).expect_err("no request deletes both keys");
-    assert!(why.starts_with("no request explains revision 4"), "{why}");
+    verify(&deleted_together(LEASED)).expect("two leases expired");
+    let reason = verify(&deleted_together("k/")).expect_err("no request deletes both keys");
+    assert!(reason.starts_with("no request explains revision 4"), "{reason}");
 }

@@ -12,14 +12,14 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use super::{Subject, subject::BOUND, trials::reads};
+use super::{TestCluster, scenarios::reads, test_cluster::BOUND};
 use crate::client::Client as Etcd;
 
 /// The revision bump of a restore.
 const BUMP: i64 = 1_000_000_000;
 
 /// Creates a volume claim for backups.
-async fn disk(subject: &Subject, name: &str) -> Result<()> {
+async fn disk(subject: &TestCluster, name: &str) -> Result<()> {
     let claim: PersistentVolumeClaim = serde_json::from_value(json!({
         "metadata": { "name": name },
         "spec": { "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Gi" } } },
@@ -29,14 +29,14 @@ async fn disk(subject: &Subject, name: &str) -> Result<()> {
 }
 
 /// Requests a backup and waits for it to succeed.
-async fn take(subject: &Subject, backups: &Api<ConclaveBackup>, meta: &Value) -> Result<BackupStatus> {
+async fn take(subject: &TestCluster, backups: &Api<ConclaveBackup>, meta: &Value) -> Result<BackupStatus> {
     let spec = json!({ "cluster": subject.name, "place": { "claim": "backups" } });
-    let asked: ConclaveBackup = serde_json::from_value(json!({
+    let request: ConclaveBackup = serde_json::from_value(json!({
         "apiVersion": "conclave.dev/v1alpha1", "kind": "ConclaveBackup", "metadata": meta, "spec": spec,
     }))?;
-    backups.create(&PostParams::default(), &asked).await?;
-    let name = asked.metadata.name.context("the backup has no name")?;
-    let status = async || backups.get(&name).await.ok()?.status.filter(|status| status.phase.is_over());
+    backups.create(&PostParams::default(), &request).await?;
+    let name = request.metadata.name.context("the backup has no name")?;
+    let status = async || backups.get(&name).await.ok()?.status.filter(|status| status.phase.is_finished());
     subject.until("to be backed up", BOUND, async |_| status().await.map(drop)).await?;
     let status = status().await.context("the backup has not finished")?;
     ensure!(status.phase == BackupPhase::Succeeded, "{status:?}");
@@ -47,8 +47,8 @@ async fn take(subject: &Subject, backups: &Api<ConclaveBackup>, meta: &Value) ->
 ///
 /// # Errors
 /// Fails on timeout.
-pub(super) async fn schedule(client: &Client, namespace: &str, subject: &Subject) -> Result<()> {
-    let began = Instant::now();
+pub(super) async fn schedule(client: &Client, namespace: &str, subject: &TestCluster) -> Result<()> {
+    let started = Instant::now();
     disk(subject, "backups").await?;
     let backups: Api<ConclaveBackup> = Api::namespaced(client.clone(), namespace);
     let labels = json!({ "conclave.dev/schedule": "minutely" });
@@ -65,17 +65,17 @@ pub(super) async fn schedule(client: &Client, namespace: &str, subject: &Subject
     schedules.create(&PostParams::default(), &schedule).await?;
     subject
         .until("to be backed up by a schedule", BOUND, async |_| {
-            let there = backups.list(&ListParams::default()).await.ok()?.items;
-            let is_there = |name: &str| there.iter().any(|backup| backup.metadata.name.as_deref() == Some(name));
+            let existing = backups.list(&ListParams::default()).await.ok()?.items;
+            let is_present = |name: &str| existing.iter().any(|backup| backup.metadata.name.as_deref() == Some(name));
             let is_done = |backup: &ConclaveBackup| {
                 backup.spec.keep.is_some()
                     && backup.status.as_ref().is_some_and(|status| status.phase == BackupPhase::Succeeded)
             };
-            (!is_there("older") && there.iter().any(is_done)).then_some(())
+            (!is_present("older") && existing.iter().any(is_done)).then_some(())
         })
         .await?;
     schedules.delete("minutely", &DeleteParams::default()).await?;
-    println!("{:>6.1} s  two manual backups and a scheduled one", began.elapsed().as_secs_f32());
+    println!("{:>6.1} s  two manual backups and a scheduled one", started.elapsed().as_secs_f32());
     Ok(())
 }
 
@@ -90,24 +90,24 @@ pub async fn restore(client: &Client, namespace: &str) -> Result<()> {
         spec.as_object_mut().expect("the spec is an object").extend(more.as_object().cloned().unwrap_or_default());
         spec
     };
-    let old = Subject::new(client, namespace, "ledger");
+    let old = TestCluster::new(client, namespace, "ledger");
     old.create(spec(json!({ "storage": { "whenDeleted": "Delete" } }))).await?;
     old.settled(BOUND).await?;
     let put = pb::PutRequest { key: "kept".into(), value: "by all".into(), ..Default::default() };
     let put = Etcd::connect(&old.url().await?).await?.kv.put(put).await?.into_inner();
     let revision = put.header.context("missing header")?.revision;
 
-    let began = Instant::now();
+    let started = Instant::now();
     disk(&old, "backups").await?;
     let backups: Api<ConclaveBackup> = Api::namespaced(client.clone(), namespace);
     let taken = take(&old, &backups, &json!({ "name": "last" })).await?;
     ensure!(taken.revision >= Some(revision), "{taken:?} lacks revision {revision}");
-    println!("{:>6.1} s  a backup of three members", began.elapsed().as_secs_f32());
+    println!("{:>6.1} s  a backup of three members", started.elapsed().as_secs_f32());
 
     old.clusters.delete(&old.name, &DeleteParams::default()).await?;
     let disks = ListParams::default().labels("conclave.dev/cluster=ledger");
-    let new = Subject::new(client, namespace, "journal");
-    let began = Instant::now();
+    let new = TestCluster::new(client, namespace, "journal");
+    let started = Instant::now();
     let from = |claim: &str| json!({ "restore": { "place": { "claim": claim } } });
     new.create(spec(json!({ "bootstrap": from("backups") }))).await?;
     new.settled(BOUND).await?;
@@ -117,18 +117,18 @@ pub async fn restore(client: &Client, namespace: &str) -> Result<()> {
     .await?;
     reads(&new.url().await?, false).await?;
     let range = pb::RangeRequest { key: "kept".into(), ..Default::default() };
-    let answer = Etcd::connect(&new.url().await?).await?.kv.range(range).await?.into_inner();
-    let now = answer.header.context("missing header")?.revision;
+    let response = Etcd::connect(&new.url().await?).await?.kv.range(range).await?.into_inner();
+    let now = response.header.context("missing header")?.revision;
     ensure!(now >= revision + BUMP, "revision {now} could collide with a revision of the old cluster");
-    println!("{:>6.1} s  three new members restored from it", began.elapsed().as_secs_f32());
+    println!("{:>6.1} s  three new members restored from it", started.elapsed().as_secs_f32());
 
     disk(&old, "nothing").await?;
-    let empty = Subject::new(client, namespace, "empty");
+    let empty = TestCluster::new(client, namespace, "empty");
     empty.create(spec(json!({ "bootstrap": from("nothing") }))).await?;
     empty
         .until("to report the missing backup", BOUND, async |cluster| {
-            let said = &cluster.status.as_ref()?.conditions;
-            let failed = said.iter().find(|one| one.type_ == "Available" && one.reason == "BootstrapFailed")?;
+            let conditions = &cluster.status.as_ref()?.conditions;
+            let failed = conditions.iter().find(|one| one.type_ == "Available" && one.reason == "BootstrapFailed")?;
             failed.message.contains("holds no backup").then_some(())
         })
         .await?;

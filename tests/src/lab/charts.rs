@@ -23,7 +23,7 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use super::{Subject, backups, users};
+use super::{TestCluster, backups, users};
 use crate::process::root;
 
 const BOUND: Duration = Duration::from_secs(300);
@@ -32,7 +32,7 @@ const OPERATOR: &str = "conclave-system";
 const RENEWALS: usize = 8;
 
 /// Group, resource and verb.
-type Right = (String, String, String);
+type Permission = (String, String, String);
 
 pub(super) fn helm(arguments: &[&str]) -> Result<()> {
     let status = Command::new("helm").args(arguments).current_dir(root().join("charts")).status()?;
@@ -48,20 +48,20 @@ pub async fn install(client: &Client, state: &Path) -> Result<()> {
     for namespace in [OPERATOR, "shop"] {
         restricted(client, namespace).await?;
     }
-    let began = Instant::now();
+    let started = Instant::now();
     helm(&["install", "conclave", "conclave-operator", "--namespace", OPERATOR, "--wait"])?;
     let settings = ["--wait", "--set=storage.whenDeleted=Delete", "--set=pod.resources.requests.cpu=50m"];
     helm(&[&["install", "books", "conclave-cluster", "--namespace", "shop"], &settings[..]].concat())?;
-    let subject = Subject::new(client, "shop", "books");
+    let subject = TestCluster::new(client, "shop", "books");
     subject.settled(BOUND).await?;
-    println!("{:>6.1} s  from two `helm install` to three members", began.elapsed().as_secs_f32());
+    println!("{:>6.1} s  from two `helm install` to three members", started.elapsed().as_secs_f32());
     helm(&["test", "books", "--namespace", "shop"])?;
 
     let before = log(state)?;
-    let mut looks = tokio::time::interval(Duration::from_millis(200));
+    let mut ticker = tokio::time::interval(Duration::from_millis(200));
     while renewals(&log(state)?) < renewals(&before) + RENEWALS {
-        ensure!(began.elapsed() < BOUND, "the operator does not renew its lease");
-        looks.tick().await;
+        ensure!(started.elapsed() < BOUND, "the operator does not renew its lease");
+        ticker.tick().await;
     }
     let since = writes(&log(state)?).split_off(writes(&before).len());
     ensure!(since.is_empty(), "writes for an idle cluster: {since:?}");
@@ -72,14 +72,14 @@ pub async fn install(client: &Client, state: &Path) -> Result<()> {
     helm(&["test", "books", "--namespace", "shop"])?;
     let needless = subject.recover("nobody-is-lost", "books-1").await?;
     ensure!(needless == Phase::Rejected, "a majority is available, but the recovery is {needless:?}");
-    subject.ask("forget", Task::Compact(Compact { revision: None }), Some(0)).await?;
+    subject.send_request("forget", Task::Compact(Compact { revision: None }), Some(0)).await?;
     subject
         .until("to delete finished operations", BOUND, async |_| {
             subject.operations.get_opt("forget").await.ok()?.is_none().then_some(())
         })
         .await?;
     resize(&subject).await?;
-    users::come_and_go(client, "shop", &subject).await?;
+    users::check_user_lifecycle(client, "shop", &subject).await?;
     // Authentication is now on, so backups need permissions too.
     backups::schedule(client, "shop", &subject).await?;
     subject.change(json!({ "replicas": 1, "storage": { "size": "9Gi" } })).await?;
@@ -97,15 +97,15 @@ pub async fn install(client: &Client, state: &Path) -> Result<()> {
     helm(&["uninstall", "books", "--namespace", "shop"])?;
     let disks = ListParams::default().labels("conclave.dev/cluster=books");
     while !subject.claims.list(&disks).await?.items.is_empty() {
-        ensure!(began.elapsed() < 2 * BOUND, "the disks were not deleted");
-        looks.tick().await;
+        ensure!(started.elapsed() < 2 * BOUND, "the disks were not deleted");
+        ticker.tick().await;
     }
-    rights(client, state).await?;
+    check_permissions(client, state).await?;
     helm(&["uninstall", "conclave", "--namespace", OPERATOR])
 }
 
 /// Changes the members' resources and checks that no Pod is replaced.
-async fn resize(subject: &Subject) -> Result<()> {
+async fn resize(subject: &TestCluster) -> Result<()> {
     let pods = async || {
         let pods = subject.members().await?.into_iter();
         anyhow::Ok(
@@ -138,7 +138,7 @@ fn log(state: &Path) -> Result<Vec<Value>> {
     text.lines().map(|line| Ok(serde_json::from_str(line)?)).collect()
 }
 
-fn right(call: &Value) -> Option<Right> {
+fn right(call: &Value) -> Option<Permission> {
     let object = &call["objectRef"];
     let (resource, sub) = (object["resource"].as_str()?, object["subresource"].as_str());
     let resource = sub.map_or_else(|| resource.to_owned(), |sub| format!("{resource}/{sub}"));
@@ -150,43 +150,43 @@ fn renewals(log: &[Value]) -> usize {
 }
 
 /// Returns all writes except lease renewals.
-fn writes(log: &[Value]) -> Vec<Right> {
+fn writes(log: &[Value]) -> Vec<Permission> {
     let writes = ["create", "update", "patch", "delete"];
     let calls = log.iter().filter_map(right);
     calls.filter(|(_, resource, verb)| resource != "leases" && writes.contains(&verb.as_str())).collect()
 }
 
 /// Checks that no request was denied and every permission was used.
-async fn rights(client: &Client, state: &Path) -> Result<()> {
+async fn check_permissions(client: &Client, state: &Path) -> Result<()> {
     let log = log(state)?;
-    let refused: BTreeSet<_> =
+    let rejected: BTreeSet<_> =
         log.iter().filter(|call| call["responseStatus"]["code"] == 403).filter_map(right).collect();
-    ensure!(refused.is_empty(), "refused: {refused:?}");
+    ensure!(rejected.is_empty(), "refused: {rejected:?}");
     let mut used: BTreeSet<_> = log.iter().filter_map(right).collect();
     // Applying a new object needs both `patch` and `create`.
-    let made = log.iter().filter(|call| call["verb"] == "patch" && call["responseStatus"]["code"] == 201);
-    used.extend(made.filter_map(right).map(|(group, resource, _)| (group, resource, "create".to_owned())));
+    let created = log.iter().filter(|call| call["verb"] == "patch" && call["responseStatus"]["code"] == 201);
+    used.extend(created.filter_map(right).map(|(group, resource, _)| (group, resource, "create".to_owned())));
     let mut granted = BTreeSet::new();
     let clusterwide: Api<ClusterRole> = Api::all(client.clone());
     for name in ["conclave-operator", "conclave-operator-nodes"] {
-        granted.extend(spelled_out(clusterwide.get(name).await?.rules)?);
+        granted.extend(expand_rules(clusterwide.get(name).await?.rules)?);
     }
     let lease: Api<Role> = Api::namespaced(client.clone(), OPERATOR);
-    granted.extend(spelled_out(lease.get("conclave-operator-lease").await?.rules)?);
+    granted.extend(expand_rules(lease.get("conclave-operator-lease").await?.rules)?);
     let unused: Vec<_> = granted.difference(&used).collect();
     ensure!(unused.is_empty(), "permissions granted but never used: {unused:?}");
     println!("        {} permissions, all used", granted.len());
     Ok(())
 }
 
-fn spelled_out(rules: Option<Vec<PolicyRule>>) -> Result<BTreeSet<Right>> {
-    let mut rights = BTreeSet::new();
+fn expand_rules(rules: Option<Vec<PolicyRule>>) -> Result<BTreeSet<Permission>> {
+    let mut permissions = BTreeSet::new();
     for rule in rules.context("the role has no rules")? {
         for group in rule.api_groups.iter().flatten() {
             for resource in rule.resources.iter().flatten() {
-                rights.extend(rule.verbs.iter().map(|verb| (group.clone(), resource.clone(), verb.clone())));
+                permissions.extend(rule.verbs.iter().map(|verb| (group.clone(), resource.clone(), verb.clone())));
             }
         }
     }
-    Ok(rights)
+    Ok(permissions)
 }

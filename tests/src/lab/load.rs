@@ -12,7 +12,7 @@ use crate::{
     },
     client::Client,
     cluster::eventually,
-    history::{Answer, Call, Op, Outcome, Summary, Truth, check},
+    history::{Call, CommittedHistory, Op, OpResult, Outcome, Summary, check},
 };
 
 const CLIENTS: usize = 6;
@@ -28,11 +28,11 @@ pub struct Load {
 
 /// The results of a load.
 #[derive(Debug)]
-pub struct Seen {
+pub struct LoadResults {
     pub history: Summary,
     zero: Instant,
     /// Sorted response times, in nanoseconds since `zero`.
-    answers: Vec<u64>,
+    responses: Vec<u64>,
 }
 
 impl Load {
@@ -48,7 +48,7 @@ impl Load {
     ///
     /// # Errors
     /// Returns the first violation.
-    pub async fn judge(self) -> Result<Seen> {
+    pub async fn check(self) -> Result<LoadResults> {
         let zero = self.clients.zero;
         let mut ops = self.clients.stop()?;
         let (last_op, last) = last_write(&self.url, zero).await?;
@@ -57,14 +57,14 @@ impl Load {
         let (seen, _) = tokio::task::spawn_blocking(move || watchers.stop(last)).await??;
         let events = &seen[0];
         ensure!(seen.iter().all(|seen| seen == events), "two watchers saw different events");
-        let told: Vec<Event> = watchers::everything(&self.url, 1, last).await?;
-        ensure!(told == *events, "the cluster's history differs from the events that the watchers saw");
-        let truth = Truth::new(events).map_err(|why| anyhow::anyhow!("the watcher: {why}"))?;
-        let history = check(&ops, &truth).map_err(|why| anyhow::anyhow!("the history: {why}"))?;
+        let delivered: Vec<Event> = watchers::all_events(&self.url, 1, last).await?;
+        ensure!(delivered == *events, "the cluster's history differs from the events that the watchers saw");
+        let committed = CommittedHistory::new(events).map_err(|reason| anyhow::anyhow!("the watcher: {reason}"))?;
+        let history = check(&ops, &committed).map_err(|reason| anyhow::anyhow!("the history: {reason}"))?;
         ensure!(history.writes > 0 && history.reads > 0, "nothing happened: {history:?}");
-        let mut answers: Vec<_> = ops.iter().filter_map(returned).collect();
-        answers.sort_unstable();
-        Ok(Seen { history, zero, answers })
+        let mut responses: Vec<_> = ops.iter().filter_map(returned).collect();
+        responses.sort_unstable();
+        Ok(LoadResults { history, zero, responses })
     }
 }
 
@@ -81,25 +81,25 @@ async fn last_write(url: &str, zero: Instant) -> Result<(Op, i64)> {
     eventually("response to the last write", async || {
         let called = clients::now(zero);
         let call = Call::Put { key: "last".into(), value: format!("at {called}").into() };
-        let (revision, answer) = clients::ask(&mut Client::connect(url).await?, &call).await?;
-        ensure!(matches!(answer, Answer::Put { prev: None }), "an earlier attempt was applied: {answer:?}");
-        let outcome = Outcome::Done { returned: clients::now(zero), revision, answer };
+        let (revision, response) = clients::send_request(&mut Client::connect(url).await?, &call).await?;
+        ensure!(matches!(response, OpResult::Put { prev: None }), "an earlier attempt was applied: {response:?}");
+        let outcome = Outcome::Done { returned: clients::now(zero), revision, response };
         Ok((Op { client: CLIENTS, member: 0, called, call, outcome }, revision))
     })
     .await
 }
 
-impl Seen {
+impl LoadResults {
     /// Returns the longest gap between responses in an interval. Clients send hundreds of requests per second.
     ///
     /// # Errors
     /// Never fails: without responses, the gap is the full interval.
-    pub fn longest_silence(&self, from: Instant, to: Instant) -> Result<Duration> {
+    pub fn longest_gap(&self, from: Instant, to: Instant) -> Result<Duration> {
         let nanos = |at: Instant| u64::try_from(at.saturating_duration_since(self.zero).as_nanos()).unwrap_or(u64::MAX);
         let (from, to) = (nanos(from), nanos(to));
-        let within = self.answers.iter().copied().filter(|at| (from..to).contains(at));
+        let within = self.responses.iter().copied().filter(|at| (from..to).contains(at));
         let times: Vec<_> = std::iter::once(from).chain(within).chain(std::iter::once(to)).collect();
-        let longest = times.windows(2).map(|pair| pair[1] - pair[0]).max().context("fewer than two samples")?;
-        Ok(Duration::from_nanos(longest))
+        let max = times.windows(2).map(|pair| pair[1] - pair[0]).max().context("fewer than two samples")?;
+        Ok(Duration::from_nanos(max))
     }
 }

@@ -22,7 +22,7 @@ use kube::{
 };
 use serde_json::json;
 
-use super::{operator::Writes, process, subject::is_settled};
+use super::{operator::Writes, process, test_cluster::is_settled};
 use crate::process::peak_memory_mb;
 
 const NAMESPACE: &str = "many";
@@ -34,15 +34,15 @@ const DISK: u64 = 512 << 20;
 /// Timeout for all clusters to start, on two cores.
 const BOUND: Duration = Duration::from_secs(900);
 /// Six reconciliations of each cluster.
-const REST: Duration = Duration::from_secs(60);
+const IDLE_PERIOD: Duration = Duration::from_secs(60);
 /// The operator's memory limit in the chart.
-const MOST_MEMORY_MB: u64 = 256;
+const MAX_MEMORY_MB: u64 = 256;
 
 /// Starts `count` clusters. `state` is the lab's directory.
 ///
 /// # Errors
 /// Fails if a cluster does not start, or the operator exceeds its memory limit or writes while idle.
-pub async fn look_after(client: &Client, state: &Path, count: usize) -> Result<()> {
+pub async fn manage_clusters(client: &Client, state: &Path, count: usize) -> Result<()> {
     let namespace = serde_json::from_value::<Namespace>(json!({ "metadata": { "name": NAMESPACE } }))?;
     Api::all(client.clone()).create(&PostParams::default(), &namespace).await?;
     let network = format!("{}.{}.0.0/16", NETWORK[0], NETWORK[1]);
@@ -57,35 +57,35 @@ pub async fn look_after(client: &Client, state: &Path, count: usize) -> Result<(
         let cluster = ConclaveCluster::new(&format!("number-{number}"), serde_json::from_value(spec)?);
         clusters.create(&PostParams::default(), &cluster).await?;
     }
-    let (began, mut players) = (Instant::now(), StandIns::new(client, state, count)?);
-    let mut looks = tokio::time::interval(Duration::from_millis(200));
+    let (started, mut stand_ins) = (Instant::now(), StandIns::new(client, state, count)?);
+    let mut ticker = tokio::time::interval(Duration::from_millis(200));
     loop {
-        looks.tick().await;
-        players.play().await?;
+        ticker.tick().await;
+        stand_ins.play().await?;
         let all = clusters.list(&ListParams::default()).await?.items;
         let settled = all.iter().filter(|cluster| is_settled(cluster)).count();
         if settled == count {
             break;
         }
-        ensure!(began.elapsed() < BOUND, "{settled} of {count} clusters are settled");
+        ensure!(started.elapsed() < BOUND, "{settled} of {count} clusters are settled");
     }
-    println!("{:>6.1} s  {count} clusters, whose Pods are played by stand-ins", began.elapsed().as_secs_f32());
+    println!("{:>6.1} s  {count} clusters, whose Pods are played by stand-ins", started.elapsed().as_secs_f32());
 
     let mut writes = Writes::from_now(state)?;
-    tokio::time::sleep_until((Instant::now() + REST).into()).await;
+    tokio::time::sleep_until((Instant::now() + IDLE_PERIOD).into()).await;
     let written = writes.new_ones()?;
     let operator = process(|arguments| arguments.starts_with(&[b"conclave-operator", b"run"]))?;
     let memory = peak_memory_mb(operator)?;
-    println!("        the operator has {memory} MB, and wrote {written} times within {REST:?} of rest");
+    println!("        the operator has {memory} MB, and wrote {written} times within {IDLE_PERIOD:?} of rest");
     ensure!(written == 0, "the operator wrote although nothing changed");
-    ensure!(memory <= MOST_MEMORY_MB, "more than {MOST_MEMORY_MB} MB");
+    ensure!(memory <= MAX_MEMORY_MB, "more than {MAX_MEMORY_MB} MB");
     Ok(())
 }
 
 /// Stand-in processes by Pod UID, killed on drop.
 struct StandIns {
     pods: Api<Pod>,
-    folder: PathBuf,
+    dir: PathBuf,
     running: BTreeMap<String, Child>,
     /// Total number started.
     count: u16,
@@ -94,10 +94,10 @@ struct StandIns {
 impl StandIns {
     fn new(client: &Client, state: &Path, count: usize) -> Result<Self> {
         let pods = Api::namespaced(client.clone(), NAMESPACE);
-        let folder = state.join("stand-ins");
-        fs::create_dir(&folder)?;
-        mount(&state.join("stand-ins.img"), &folder, DISK * count as u64)?;
-        Ok(Self { pods, folder, running: BTreeMap::new(), count: 0 })
+        let dir = state.join("stand-ins");
+        fs::create_dir(&dir)?;
+        mount(&state.join("stand-ins.img"), &dir, DISK * count as u64)?;
+        Ok(Self { pods, dir, running: BTreeMap::new(), count: 0 })
     }
 
     /// Starts processes for new Pods and kills those of deleted Pods.
@@ -105,14 +105,14 @@ impl StandIns {
         let pods = self.pods.list(&ListParams::default()).await?.items;
         let uids: Vec<_> = pods.iter().filter_map(ResourceExt::uid).collect();
         let gone: Vec<_> = self.running.keys().filter(|uid| !uids.contains(uid)).cloned().collect();
-        for mut player in gone.iter().filter_map(|uid| self.running.remove(uid)) {
-            end(&mut player)?;
+        for mut stand_in in gone.iter().filter_map(|uid| self.running.remove(uid)) {
+            end(&mut stand_in)?;
         }
         for pod in pods {
             let uid = pod.uid().context("no cluster settings")?;
             if !self.running.contains_key(&uid) {
-                let player = self.begin(&pod).await?;
-                self.running.insert(uid, player);
+                let stand_in = self.begin(&pod).await?;
+                self.running.insert(uid, stand_in);
             }
         }
         Ok(())
@@ -124,14 +124,14 @@ impl StandIns {
         let address = Ipv4Addr::new(NETWORK[0], NETWORK[1], high, low).to_string();
         let container =
             pod.spec.as_ref().and_then(|spec| spec.containers.first()).context("the Pod has no container")?;
-        let folder = self.folder.join(pod.name_any());
-        fs::create_dir_all(&folder)?;
+        let dir = self.dir.join(pod.name_any());
+        fs::create_dir_all(&dir)?;
         let arguments = container.args.iter().flatten().map(|argument| match argument.strip_prefix(DATA_DIR) {
-            Some(_) => format!("{DATA_DIR}{}/data", folder.display()),
+            Some(_) => format!("{DATA_DIR}{}/data", dir.display()),
             None => argument.replace("0.0.0.0", &address),
         });
-        let log = fs::File::create(folder.join("log"))?;
-        let player = Command::new("conclave")
+        let log = fs::File::create(dir.join("log"))?;
+        let stand_in = Command::new("conclave")
             .args(arguments)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -142,28 +142,28 @@ impl StandIns {
         let status = json!({ "phase": "Running", "podIP": address, "podIPs": [{ "ip": address }], "containerStatuses": [server] });
         let status = Patch::Merge(json!({ "status": status }));
         self.pods.patch_status(&pod.name_any(), &PatchParams::default(), &status).await?;
-        Ok(player)
+        Ok(stand_in)
     }
 }
 
 /// Mounts a file system backed by a sparse file. The mount ends with the lab's namespace.
 fn mount(image: &Path, at: &Path, bytes: u64) -> Result<()> {
     fs::File::create(image)?.set_len(bytes)?;
-    let made = Command::new("mkfs.ext4").args(["-q", "-F", "-T", "largefile"]).arg(image).status()?;
+    let created = Command::new("mkfs.ext4").args(["-q", "-F", "-T", "largefile"]).arg(image).status()?;
     let mounted = Command::new("mount").args(["-o", "loop"]).args([image, at]).status()?;
-    ensure!(made.success() && mounted.success(), "no disk for stand-ins");
+    ensure!(created.success() && mounted.success(), "no disk for stand-ins");
     Ok(())
 }
 
-fn end(player: &mut Child) -> Result<()> {
-    player.kill()?;
-    player.wait()?;
+fn end(stand_in: &mut Child) -> Result<()> {
+    stand_in.kill()?;
+    stand_in.wait()?;
     Ok(())
 }
 
 impl Drop for StandIns {
     fn drop(&mut self) {
         // A process may have exited already.
-        self.running.values_mut().for_each(|player| drop(end(player)));
+        self.running.values_mut().for_each(|stand_in| drop(end(stand_in)));
     }
 }

@@ -19,7 +19,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 /// Poll interval for the audit log.
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Runs the operator until dropped, optionally killing and restarting it repeatedly.
 #[derive(Debug)]
@@ -39,10 +39,13 @@ impl Operator {
     pub fn start(state: &Path, kills: Option<u64>) -> Result<Self> {
         let ((runs, until), count) = (channel(), Arc::<AtomicUsize>::default());
         let log = state.join("logs/operator.log");
-        let life =
-            Life { output: File::create(&log)?, config: state.join("operator.conf"), writes: Writes::from_now(state)? };
-        let (killed, first) = (Arc::clone(&count), life.begin()?);
-        let thread = thread::spawn(move || life.go_on(first, kills, &until, &killed));
+        let run = OperatorRun {
+            output: File::create(&log)?,
+            config: state.join("operator.conf"),
+            writes: Writes::from_now(state)?,
+        };
+        let (killed, first) = (Arc::clone(&count), run.begin()?);
+        let thread = thread::spawn(move || run.advance(first, kills, &until, &killed));
         Ok(Self { runs: Some(runs), kills: count, thread: Some(thread), log })
     }
 
@@ -73,13 +76,13 @@ impl Drop for Operator {
 }
 
 /// State kept across operator restarts.
-struct Life {
+struct OperatorRun {
     output: File,
     config: PathBuf,
     writes: Writes,
 }
 
-impl Life {
+impl OperatorRun {
     fn begin(&self) -> Result<Child> {
         // Reuse the name, so that the next process already holds the lease.
         let mut command = Command::new("conclave-operator");
@@ -90,20 +93,26 @@ impl Life {
 
     /// Kills the operator after a random number of writes or a random delay, so that it eventually crashes between
     /// every pair of writes.
-    fn go_on(mut self, mut child: Child, kills: Option<u64>, until: &Receiver<()>, killed: &AtomicUsize) -> Result<()> {
+    fn advance(
+        mut self,
+        mut child: Child,
+        kills: Option<u64>,
+        until: &Receiver<()>,
+        killed: &AtomicUsize,
+    ) -> Result<()> {
         let mut rng = kills.map(ChaCha8Rng::seed_from_u64);
-        let mut fate = || rng.as_mut().map(|rng| (rng.random_range(1..=6), rng.random_range(100..4_000)));
-        let (mut end, mut begun) = (fate(), Instant::now());
-        while until.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
+        let mut outcome = || rng.as_mut().map(|rng| (rng.random_range(1..=6), rng.random_range(100..4_000)));
+        let (mut end, mut started) = (outcome(), Instant::now());
+        while until.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             ensure!(child.try_wait()?.is_none(), "the operator exited unexpectedly");
             let Some((writes, ms)) = &mut end else { continue };
             *writes -= self.writes.new_ones()?.min(*writes);
-            if *writes == 0 || begun.elapsed() > Duration::from_millis(*ms) {
+            if *writes == 0 || started.elapsed() > Duration::from_millis(*ms) {
                 child.kill()?;
                 child.wait()?;
                 killed.fetch_add(1, SeqCst);
                 child = self.begin()?;
-                (end, begun) = (fate(), Instant::now());
+                (end, started) = (outcome(), Instant::now());
             }
         }
         child.kill()?;

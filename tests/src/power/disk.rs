@@ -4,7 +4,7 @@
 //! NAME/          the member's file system, mounted from
 //! NAME.cache/image   a file on a second file system, whose page cache is the cache of the device: a flush of the member's
 //!                file system syncs the image, and what was not flushed lies in memory. Mounted from
-//! NAME.medium    the medium: what is in here has reached the device for good
+//! NAME.medium    the medium: data that has durably reached the device
 //! ```
 //!
 //! A power cut captures the medium. As on a disk with a write cache, unwritten and unflushed data is lost, except for
@@ -30,7 +30,7 @@ use anyhow::{Context, Result, bail, ensure};
 /// Set to the working directory when the program runs in its mount namespace.
 const INSIDE: &str = "CONCLAVE_POWER_INSIDE";
 /// Limit on the total space used by the sparse images.
-const SHELF_BYTES: u64 = 24 << 30;
+const IMAGE_STORE_BYTES: u64 = 24 << 30;
 /// Longer than any mount lasts, so that only syncs commit the journal.
 const COMMIT_SECONDS: u32 = 600;
 
@@ -74,8 +74,8 @@ pub(super) fn run(line: &str) -> Result<()> {
 /// Returns the reason if they cannot.
 pub fn possible() -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "not root");
-    let folder = tempfile::tempdir()?;
-    let (image, at) = (folder.path().join("image"), folder.path().join("at"));
+    let dir = tempfile::tempdir()?;
+    let (image, at) = (dir.path().join("image"), dir.path().join("at"));
     make_image(&image, 16 << 20)?;
     FileSystem::Ext4.make(&image)?;
     fs::create_dir(&at)?;
@@ -102,16 +102,16 @@ pub fn inside() -> Option<PathBuf> {
 /// # Errors
 /// Fails if it cannot be started.
 pub fn run_inside() -> Result<ExitStatus> {
-    let folder = tempfile::Builder::new().prefix("conclave-power-").tempdir()?;
+    let dir = tempfile::Builder::new().prefix("conclave-power-").tempdir()?;
     let status = Command::new("unshare")
         .args(["--mount", "--propagation", "private"])
         .arg(env::current_exe()?)
         .args(env::args_os().skip(1))
-        .env(INSIDE, folder.path())
+        .env(INSIDE, dir.path())
         .status()
         .context("unshare")?;
     if !status.success() {
-        eprintln!("kept: {}", folder.keep().display());
+        eprintln!("kept: {}", dir.keep().display());
     }
     Ok(status)
 }
@@ -122,37 +122,37 @@ pub(super) fn make_image(path: &Path, bytes: u64) -> Result<()> {
 
 /// The file system that stores the disk images.
 #[derive(Debug)]
-pub struct Shelf {
+pub struct ImageStore {
     at: PathBuf,
-    moments: bool,
+    atomic_clones: bool,
 }
 
-impl Shelf {
+impl ImageStore {
     /// Creates image storage, with reflinks if possible. Call inside the mount namespace.
     ///
     /// # Errors
     /// Fails if it cannot be mounted.
-    pub fn make(folder: &Path) -> Result<Self> {
-        let (image, at) = (folder.join("shelf.img"), folder.join("shelf"));
+    pub fn make(dir: &Path) -> Result<Self> {
+        let (image, at) = (dir.join("shelf.img"), dir.join("shelf"));
         fs::create_dir(&at)?;
-        make_image(&image, SHELF_BYTES)?;
-        let moments = run(&format!("mkfs.xfs -q -m reflink=1 {}", image.display())).is_ok();
-        if moments {
+        make_image(&image, IMAGE_STORE_BYTES)?;
+        let atomic_clones = run(&format!("mkfs.xfs -q -m reflink=1 {}", image.display())).is_ok();
+        if atomic_clones {
             run(&format!("mount -o loop,discard {} {}", image.display(), at.display()))?;
         }
-        Ok(Self { at, moments })
+        Ok(Self { at, atomic_clones })
     }
 
     /// Returns whether an image can be cloned atomically while in use.
     #[must_use]
-    pub fn takes_moments(&self) -> bool {
-        self.moments
+    pub fn supports_atomic_clone(&self) -> bool {
+        self.atomic_clones
     }
 }
 
-impl Drop for Shelf {
+impl Drop for ImageStore {
     fn drop(&mut self) {
-        if self.moments {
+        if self.atomic_clones {
             // A busy mount is released with the namespace.
             let _ = run(&format!("umount {}", self.at.display()));
         }
@@ -185,7 +185,7 @@ impl Lost {
 pub struct Disk {
     medium: PathBuf,
     /// The medium as captured at a power cut.
-    left: PathBuf,
+    captured: PathBuf,
     cache: PathBuf,
     at: PathBuf,
     file_system: FileSystem,
@@ -200,10 +200,10 @@ impl Disk {
     ///
     /// # Errors
     /// Fails if either step fails.
-    pub fn make(shelf: &Shelf, name: &str, file_system: FileSystem, bytes: u64) -> Result<Self> {
-        let on_shelf = |suffix: &str| shelf.at.join(format!("{name}{suffix}"));
-        let (medium, left) = (on_shelf(".medium"), on_shelf(".left"));
-        let disk = Self { medium, left, cache: on_shelf(".cache"), at: on_shelf(""), file_system, cuts: 0 };
+    pub fn make(images: &ImageStore, name: &str, file_system: FileSystem, bytes: u64) -> Result<Self> {
+        let image_path = |suffix: &str| images.at.join(format!("{name}{suffix}"));
+        let (medium, captured) = (image_path(".medium"), image_path(".left"));
+        let disk = Self { medium, captured, cache: image_path(".cache"), at: image_path(""), file_system, cuts: 0 };
         // An eighth more for the cache's own tables and journal.
         make_image(&disk.medium, bytes + bytes / 8 + (64 << 20))?;
         FileSystem::Ext4.make(&disk.medium)?;
@@ -254,7 +254,7 @@ impl Disk {
     ///
     /// # Errors
     /// Fails if it cannot be mounted.
-    pub fn mount_again(&self) -> Result<()> {
+    pub fn remount(&self) -> Result<()> {
         unmount(&self.at)?;
         unmount(&self.cache)?;
         mount(FileSystem::Ext4, &self.medium, &self.cache)?;
@@ -266,8 +266,8 @@ impl Disk {
     /// # Errors
     /// Fails if the shelf does not support reflinks.
     pub fn take_medium(&self) -> Result<()> {
-        let (medium, left) = (File::open(&self.medium)?, File::create(&self.left)?);
-        Ok(rustix::fs::ioctl_ficlone(&left, &medium)?)
+        let (medium, captured) = (File::open(&self.medium)?, File::create(&self.captured)?);
+        Ok(rustix::fs::ioctl_ficlone(&captured, &medium)?)
     }
 
     /// Copies the medium. No process may be writing to it.
@@ -275,18 +275,18 @@ impl Disk {
     /// # Errors
     /// Fails if there is not enough space.
     pub fn copy_medium(&self) -> Result<()> {
-        run(&format!("cp --sparse=always {} {}", self.medium.display(), self.left.display()))
+        run(&format!("cp --sparse=always {} {}", self.medium.display(), self.captured.display()))
     }
 
     /// Replaces the disk with the captured medium. The disk must not be in use.
     ///
     /// # Errors
     /// Fails if the capture cannot be mounted or lacks synced data.
-    pub fn go_back(&mut self) -> Result<Lost> {
+    pub fn restore(&mut self) -> Result<Lost> {
         let (cache, at) = (self.cache.with_extension("cache-left"), self.at.with_extension("at-left"));
         fs::create_dir(&cache)?;
         fs::create_dir(&at)?;
-        mount(FileSystem::Ext4, &self.left, &cache)?;
+        mount(FileSystem::Ext4, &self.captured, &cache)?;
         mount(self.file_system, &cache.join(IMAGE), &at)?;
         let marker = |name: &str| fs::read_to_string(at.join(name)).ok().and_then(|text| text.parse().ok());
         let (synced, unsynced): (Option<usize>, Option<usize>) = (marker("synced"), marker("unsynced"));
@@ -301,7 +301,7 @@ impl Disk {
         }
         fs::remove_dir(&at)?;
         fs::remove_dir(&cache)?;
-        fs::rename(&self.left, &self.medium)?;
+        fs::rename(&self.captured, &self.medium)?;
         mount(FileSystem::Ext4, &self.medium, &self.cache)?;
         mount(self.file_system, &self.cache.join(IMAGE), &self.at)?;
         Ok(lost)
@@ -324,10 +324,10 @@ fn unmount(at: &Path) -> Result<()> {
     run(&format!("umount {}", at.display()))
 }
 
-/// Files of `was` that are not the same in `is`.
-fn lost_files(was: &Path, is: &Path) -> Result<usize> {
+/// Files of `previous` that are not the same in `is`.
+fn lost_files(previous: &Path, is: &Path) -> Result<usize> {
     let mut lost = 0;
-    let Ok(entries) = fs::read_dir(was) else { return Ok(0) };
+    let Ok(entries) = fs::read_dir(previous) else { return Ok(0) };
     for entry in entries {
         let entry = entry?;
         if entry.file_type()?.is_file() && !same(&entry.path(), &is.join(entry.file_name()))? {

@@ -57,7 +57,7 @@ impl Flood {
     ///
     /// # Errors
     /// Fails if a member lacks one of them, or hashes differ.
-    pub async fn judge(self, cluster: &Cluster) -> Result<usize> {
+    pub async fn check(self, cluster: &Cluster) -> Result<usize> {
         self.stop.store(true, SeqCst);
         self.large.join().ok().context("it panicked")?;
         let acknowledged = self.writers.stop()?;
@@ -65,7 +65,7 @@ impl Flood {
         for url in cluster.urls() {
             acknowledged.check(&url, PREFIX).await?;
         }
-        cluster.agree().await?;
+        cluster.wait_converged().await?;
         Ok(acknowledged.values.len())
     }
 }
@@ -93,9 +93,9 @@ async fn large(client: &mut Option<Client>, url: &str, n: usize) -> Result<()> {
     let key = format!("large/{}", n % LARGE_KEYS);
     // Vary the bytes, so that compression does not shrink the value.
     let value: Bytes = (0..LARGE).map(|at| (at.wrapping_mul(2_654_435_761).wrapping_add(n) >> 7) as u8).collect();
-    let answer = client.kv.put(pb::PutRequest { key: key.into(), value, ..Default::default() }).await?.into_inner();
+    let response = client.kv.put(pb::PutRequest { key: key.into(), value, ..Default::default() }).await?.into_inner();
     if n.is_multiple_of(COMPACT_EVERY) {
-        let revision = answer.header.context("missing header")?.revision;
+        let revision = response.header.context("missing header")?.revision;
         client.kv.compact(pb::CompactionRequest { revision, physical: false }).await?;
     }
     Ok(())

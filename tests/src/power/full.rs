@@ -19,11 +19,11 @@ use anyhow::{Context, Result, bail, ensure};
 use conclave_proto::etcdserverpb as pb;
 
 use super::{
-    disk::{Disk, FileSystem, Shelf},
-    lay_out,
+    configure,
+    disk::{Disk, FileSystem, ImageStore},
 };
 use crate::{
-    chaos::verdict,
+    chaos::final_checks,
     client::{Client, in_time},
     cluster::{Cluster, eventually},
     process::metric,
@@ -47,22 +47,22 @@ struct World {
     disks: Vec<Disk>,
     cluster: Cluster,
     /// Dropped last, because it holds the disks.
-    _shelf: Shelf,
+    _image_store: ImageStore,
 }
 
 impl World {
-    async fn start(folder: &Path, seed: u64) -> Result<Self> {
-        let shelf = Shelf::make(folder)?;
+    async fn start(dir: &Path, seed: u64) -> Result<Self> {
+        let images = ImageStore::make(dir)?;
         let mut disks = Vec::new();
         for n in 0..3 {
-            disks.push(Disk::make(&shelf, &format!("m{}", n + 1), FileSystem::Ext4, DISK_BYTES)?);
+            disks.push(Disk::make(&images, &format!("m{}", n + 1), FileSystem::Ext4, DISK_BYTES)?);
         }
         // Little memory, so that the engine writes files.
         let flags = vec!["--memtable-bytes=4194304".to_owned()];
-        let mut cluster = lay_out(3, seed, folder, &disks, flags)?;
+        let mut cluster = configure(3, seed, dir, &disks, flags)?;
         cluster.start_members(&[0, 1, 2])?;
-        verdict::lives(&cluster, BOUND).await?;
-        Ok(Self { disks, cluster, _shelf: shelf })
+        final_checks::check_liveness(&cluster, BOUND).await?;
+        Ok(Self { disks, cluster, _image_store: images })
     }
 
     async fn holds_ballast(&self, n: usize, held: bool) -> Result<()> {
@@ -75,10 +75,10 @@ impl World {
     }
 
     /// A member that was behind by megabytes may take a while.
-    async fn answers(&self) -> Result<()> {
+    async fn wait_serving(&self) -> Result<()> {
         let mut last = Ok(());
         for _ in 0..4 {
-            last = verdict::lives(&self.cluster, BOUND).await.map(drop);
+            last = final_checks::check_liveness(&self.cluster, BOUND).await.map(drop);
             if last.is_ok() {
                 break;
             }
@@ -129,8 +129,8 @@ impl World {
         }
         eventually("rejected put", async || {
             let mut client = self.client(n).await?;
-            let Err(refused) = client.kv.put(put("grow", "x")).await else { bail!("a put was accepted") };
-            ensure!(refused.message() == NO_SPACE, "{refused:?}");
+            let Err(rejected) = client.kv.put(put("grow", "x")).await else { bail!("a put was accepted") };
+            ensure!(rejected.message() == NO_SPACE, "{rejected:?}");
             Ok(())
         })
         .await
@@ -148,7 +148,7 @@ impl World {
         let compaction = pb::CompactionRequest { revision, physical: false };
         match in_time("compaction response", client.kv.compact(compaction)).await? {
             // This revision may already be compacted.
-            Err(refused) if !refused.message().contains("has been compacted") => bail!("{refused:?}"),
+            Err(rejected) if !rejected.message().contains("has been compacted") => bail!("{rejected:?}"),
             _ => {}
         }
         let one = pb::RangeRequest { key: first.key.clone(), serializable: true, ..Default::default() };
@@ -181,14 +181,14 @@ impl World {
         .await
     }
 
-    async fn judge(self, writers: Writers) -> Result<usize> {
+    async fn check(self, writers: Writers) -> Result<usize> {
         let acknowledged = writers.stop()?;
-        self.answers().await?;
+        self.wait_serving().await?;
         self.cluster.caught_up().await?;
         for url in self.cluster.urls() {
             acknowledged.check(&url, PREFIX).await?;
         }
-        self.cluster.agree().await?;
+        self.cluster.wait_converged().await?;
         Ok(acknowledged.values.len())
     }
 }
@@ -206,8 +206,8 @@ async fn hold(time: Duration) {
 ///
 /// # Errors
 /// Returns the first failed check.
-pub async fn full(folder: &Path, seed: u64, which: &[usize]) -> Result<usize> {
-    let mut world = World::start(folder, seed).await?;
+pub async fn full(dir: &Path, seed: u64, which: &[usize]) -> Result<usize> {
+    let mut world = World::start(dir, seed).await?;
     let writers = Writers::start(world.cluster.urls(), WRITERS, PREFIX);
     writers.more(200).await?;
     for &n in which {
@@ -243,7 +243,7 @@ pub async fn full(folder: &Path, seed: u64, which: &[usize]) -> Result<usize> {
         world.holds_ballast(n, true).await?;
     }
     writers.more(100).await?;
-    world.judge(writers).await
+    world.check(writers).await
 }
 
 /// Fills one member's disk, including its ballast, while the others write. Returns the number of acknowledged writes
@@ -251,8 +251,8 @@ pub async fn full(folder: &Path, seed: u64, which: &[usize]) -> Result<usize> {
 ///
 /// # Errors
 /// Returns the first failed check.
-pub async fn hard(folder: &Path, seed: u64) -> Result<(usize, bool)> {
-    let mut world = World::start(folder, seed).await?;
+pub async fn hard(dir: &Path, seed: u64) -> Result<(usize, bool)> {
+    let mut world = World::start(dir, seed).await?;
     let urls = world.cluster.urls();
     let writers = Writers::start(urls[..2].to_vec(), WRITERS, PREFIX);
     writers.more(200).await?;
@@ -280,39 +280,39 @@ pub async fn hard(folder: &Path, seed: u64) -> Result<(usize, bool)> {
     }
     world.free(2)?;
     world.cluster.start_members(&[2])?;
-    world.answers().await?;
+    world.wait_serving().await?;
     world.recovers(2).await?;
-    Ok((world.judge(writers).await?, stopped.is_some()))
+    Ok((world.check(writers).await?, stopped.is_some()))
 }
 
 /// Shuts down these members' file systems. Returns the number of acknowledged writes.
 ///
 /// # Errors
 /// Returns the first failed check.
-pub async fn failing(folder: &Path, seed: u64, which: &[usize]) -> Result<usize> {
-    let mut world = World::start(folder, seed).await?;
+pub async fn failing(dir: &Path, seed: u64, which: &[usize]) -> Result<usize> {
+    let mut world = World::start(dir, seed).await?;
     let writers = Writers::start(world.cluster.urls(), WRITERS, PREFIX);
     writers.more(200).await?;
     for &n in which {
         world.disks[n].fail()?;
     }
-    let mut left = which.to_vec();
+    let mut remaining = which.to_vec();
     // Without a quorum there are no more syncs, so the last member may not notice.
     for _ in 0..which.len().min(2) {
-        let (n, status) = world.one_ends(&left).await?;
-        left.retain(|other| *other != n);
+        let (n, status) = world.one_ends(&remaining).await?;
+        remaining.retain(|other| *other != n);
         let log = world.cluster.members[n].server.as_ref().context("the member was not started")?.log();
         ensure!(status.code().is_some_and(|code| EXITS.contains(&code)), "{status}\n{log}");
         ensure!(log.contains("\"cause\":\"disk-failed\""), "the log does not report the disk failure\n{log}");
         world.cluster.members[n].server = None;
     }
-    for n in left {
+    for n in remaining {
         world.cluster.kill(n)?;
     }
     for &n in which {
-        world.disks[n].mount_again()?;
+        world.disks[n].remount()?;
     }
     world.cluster.start_members(which)?;
     writers.more(100).await?;
-    world.judge(writers).await
+    world.check(writers).await
 }

@@ -36,13 +36,13 @@ use crate::{
 /// Set to the host's directory when the program runs in the guest.
 const GUEST: &str = "CONCLAVE_GUEST";
 /// The file with each writer's count of acknowledged writes.
-const OWED: &str = "owed";
+const ACKNOWLEDGED_FILE: &str = "owed";
 /// Prefixes of the guest's console messages.
 const ACKNOWLEDGED: &str = "acknowledged ";
 const MARKER_LOST: &str = "what was not synced is gone";
 const WRITERS: usize = 8;
 /// Acknowledgements per boot.
-const LIFE: std::ops::Range<usize> = 1..800;
+const ACKS_PER_BOOT: std::ops::Range<usize> = 1..800;
 /// Flags that cause several segment rotations and engine flushes per boot.
 const FLAGS: [&str; 4] = [
     "--log-segment-bytes=131072",
@@ -51,7 +51,7 @@ const FLAGS: [&str; 4] = [
     "--snapshot-catchup-entries=50",
 ];
 /// Timeout per console line. The guest kernel traces every system call, and the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A kernel that sees this machine's files, and cannot change them.
 fn kernel(init: &Path) -> Command {
@@ -66,33 +66,33 @@ fn kernel(init: &Path) -> Command {
 /// # Errors
 /// Returns the reason if it does not.
 pub fn possible() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let mut echo = kernel("/bin/echo".as_ref());
-    echo.arg(format!("uml_dir={}", folder.path().display())).args(["--", "it", "runs"]);
+    echo.arg(format!("uml_dir={}", dir.path().display())).args(["--", "it", "runs"]);
     until(echo, |line| line.starts_with("it runs"))
 }
 
-/// Runs a guest and kills it when `hears` returns true. `hears` also receives lines printed during the kill.
-fn until(mut kernel: Command, mut hears: impl FnMut(&str) -> bool) -> Result<()> {
+/// Runs a guest and kills it when `on_line` returns true. `on_line` also receives lines printed during the kill.
+fn until(mut kernel: Command, mut on_line: impl FnMut(&str) -> bool) -> Result<()> {
     let mut guest = kernel.stdout(Stdio::piped()).spawn().context("linux.uml")?;
-    let (mut console, (tell, lines)) = (BufReader::new(guest.stdout.take().expect("piped")), mpsc::channel());
+    let (mut console, (sender, lines)) = (BufReader::new(guest.stdout.take().expect("piped")), mpsc::channel());
     thread::spawn(move || {
         let mut line = String::new();
         // Ignore an incomplete line.
-        while console.read_line(&mut line).is_ok() && line.ends_with('\n') && tell.send(line.clone()).is_ok() {
+        while console.read_line(&mut line).is_ok() && line.ends_with('\n') && sender.send(line.clone()).is_ok() {
             line.clear();
         }
     });
-    let mut heard = std::iter::from_fn(|| lines.recv_timeout(PATIENCE).ok());
-    let mut said = String::new();
-    let is_enough = heard.any(|line| {
-        said += if line.starts_with(ACKNOWLEDGED) { "" } else { &line };
-        hears(&line)
+    let mut received = std::iter::from_fn(|| lines.recv_timeout(TIMEOUT).ok());
+    let mut message = String::new();
+    let is_enough = received.any(|line| {
+        message += if line.starts_with(ACKNOWLEDGED) { "" } else { &line };
+        on_line(&line)
     });
     kill_process_group(Pid::from_child(&guest), Signal::KILL)?;
     guest.wait()?;
-    heard.for_each(|line| _ = hears(&line));
-    ensure!(is_enough, "the guest exited or stopped printing:\n{said}");
+    received.for_each(|line| _ = on_line(&line));
+    ensure!(is_enough, "the guest exited or stopped printing:\n{message}");
     Ok(())
 }
 
@@ -101,14 +101,14 @@ fn until(mut kernel: Command, mut hears: impl FnMut(&str) -> bool) -> Result<()>
 /// # Errors
 /// Fails if an acknowledged write is lost, or no kill lost unsynced data.
 pub fn campaign(kills: usize, seed: u64) -> Result<Report> {
-    let (folder, mut rng) = (tempfile::tempdir()?, ChaCha8Rng::seed_from_u64(seed));
-    let (at, image) = (folder.path().display(), folder.path().join("image"));
+    let (dir, mut rng) = (tempfile::tempdir()?, ChaCha8Rng::seed_from_u64(seed));
+    let (at, image) = (dir.path().display(), dir.path().join("image"));
     make_image(&image, 1 << 30)?;
     FileSystem::Ext4.make(&image)?;
-    fs::create_dir(folder.path().join("disk"))?;
-    let (mut report, mut owed) = (Report { rounds: 1, all: kills, ..Report::default() }, [0; WRITERS]);
-    for life in 0..=kills {
-        fs::write(folder.path().join(OWED), serde_json::to_vec(&(life, owed))?)?;
+    fs::create_dir(dir.path().join("disk"))?;
+    let (mut report, mut pending) = (Report { rounds: 1, all: kills, ..Report::default() }, [0; WRITERS]);
+    for boot in 0..=kills {
+        fs::write(dir.path().join(ACKNOWLEDGED_FILE), serde_json::to_vec(&(boot, pending))?)?;
         let mut guest = kernel(&env::current_exe()?);
         // The kernel passes unknown parameters to init as environment variables.
         guest.args([format!("ubda={at}/image"), format!("uml_dir={at}"), format!("{GUEST}={at}")]);
@@ -116,16 +116,16 @@ pub fn campaign(kills: usize, seed: u64) -> Result<Report> {
             .arg("PATH=/usr/sbin:/usr/bin:/sbin:/bin")
             .arg(format!("CONCLAVE_BIN={}", Kind::Conclave.program()?.display()));
         // Writes of the last boot are never verified, so do not count them.
-        report.flooded = owed.iter().sum();
-        let enough = report.flooded + if life < kills { rng.random_range(LIFE) } else { 1 };
-        let hears = |line: &str| {
+        report.flooded = pending.iter().sum();
+        let enough = report.flooded + if boot < kills { rng.random_range(ACKS_PER_BOOT) } else { 1 };
+        let on_line = |line: &str| {
             report.lost.markers += usize::from(line.starts_with(MARKER_LOST));
             if let Some(Ok([writer, n])) = line.strip_prefix(ACKNOWLEDGED).map(serde_json::from_str::<[usize; 2]>) {
-                owed[writer] = n + 1;
+                pending[writer] = n + 1;
             }
-            owed.iter().sum::<usize>() >= enough
+            pending.iter().sum::<usize>() >= enough
         };
-        until(guest, hears).with_context(|| format!("seed {seed}, after {life} kills"))?;
+        until(guest, on_line).with_context(|| format!("seed {seed}, after {boot} kills"))?;
     }
     ensure!(report.lost.markers > 0, "no unsynced file was lost: no kernel was killed");
     Ok(report)
@@ -141,12 +141,12 @@ pub fn inside() -> Option<PathBuf> {
 ///
 /// # Errors
 /// Fails if it stops for any other reason.
-pub async fn live(folder: &Path) -> Result<()> {
-    let disk = folder.join("disk");
+pub async fn live(dir: &Path) -> Result<()> {
+    let disk = dir.join("disk");
     let mount = format!("mount /dev/ubda {}", disk.display());
     ["mount -t proc proc /proc", "ip link set lo up", &mount].into_iter().try_for_each(run)?;
-    let (life, owed): (usize, [usize; WRITERS]) = serde_json::from_reader(File::open(folder.join(OWED))?)?;
-    if life > 0 && !fs::read(disk.join(format!("marker-{}", life - 1))).is_ok_and(|text| text == b"unsynced") {
+    let (boot, pending): (usize, [usize; WRITERS]) = serde_json::from_reader(File::open(dir.join(ACKNOWLEDGED_FILE))?)?;
+    if boot > 0 && !fs::read(disk.join(format!("marker-{}", boot - 1))).is_ok_and(|text| text == b"unsynced") {
         println!("{MARKER_LOST}");
     }
     let addresses = Some(("127.0.0.1:2379".parse()?, "127.0.0.1:2380".parse()?));
@@ -156,12 +156,12 @@ pub async fn live(folder: &Path) -> Result<()> {
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let found = client.kv.range(all).await?.into_inner().kvs;
     let found: BTreeMap<_, _> = found.into_iter().map(|kv| (kv.key, kv.value)).collect();
-    for write in (0..WRITERS).flat_map(|writer| (0..owed[writer]).map(move |n| put(writer, n))) {
+    for write in (0..WRITERS).flat_map(|writer| (0..pending[writer]).map(move |n| put(writer, n))) {
         ensure!(found.get(&write.key) == Some(&write.value), "{:?} was acknowledged, and is lost", write.key);
     }
-    fs::write(disk.join(format!("marker-{life}")), "unsynced")?;
+    fs::write(disk.join(format!("marker-{boot}")), "unsynced")?;
     let writers = (0..WRITERS).map(async |writer| {
-        for n in owed[writer].. {
+        for n in pending[writer].. {
             client.kv.clone().put(put(writer, n)).await?;
             println!("{ACKNOWLEDGED}[{writer}, {n}]");
         }

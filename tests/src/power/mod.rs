@@ -39,12 +39,12 @@ use rand::{RngExt, SeedableRng, seq::SliceRandom};
 use rand_chacha::ChaCha8Rng;
 
 use crate::{
-    chaos::{clients::Clients, verdict, watchers::Watchers},
+    chaos::{clients::Clients, final_checks, watchers::Watchers},
     cluster::{Cluster, Layout},
     history::Summary,
     process::Kind,
 };
-use disk::{Disk, FileSystem, Lost, Shelf};
+use disk::{Disk, FileSystem, ImageStore, Lost};
 use flood::Flood;
 
 /// Half the defaults, in the same proportion.
@@ -55,9 +55,9 @@ const CLIENTS: usize = 64;
 /// Three times the space for the log segments (active, prepared, retained) and a short run's engine.
 const DISK_BYTES: u64 = 2 << 30;
 /// Responses between cuts. An immediate cut hits a newly opened log.
-const BREATH: std::ops::Range<usize> = 1..600;
+const RESPONSES_BETWEEN_FAULTS: std::ops::Range<usize> = 1..600;
 /// Timeout for those responses. Liveness is checked elsewhere.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The client workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +77,7 @@ pub struct Plan {
     /// How long members may take from their start after a cut until each of them answers.
     pub bound: Duration,
     /// Directory for images and logs, in a private mount namespace.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
 }
 
 /// Results of one or more rounds.
@@ -126,12 +126,12 @@ impl Report {
     }
 }
 
-enum Clientele {
+enum Workload {
     Histories(Box<Clients>, Watchers),
     Floods(Flood),
 }
 
-impl Clientele {
+impl Workload {
     fn done(&self) -> usize {
         match self {
             Self::Histories(clients, _) => clients.progress.done.load(SeqCst),
@@ -145,47 +145,47 @@ impl Clientele {
 /// # Errors
 /// A violation, or a member that does not come back.
 pub async fn round(plan: &Plan) -> Result<Report> {
-    let shelf = Shelf::make(&plan.folder)?;
+    let images = ImageStore::make(&plan.dir)?;
     let mut disks = Vec::new();
     for n in 0..plan.size {
-        disks.push(Disk::make(&shelf, &format!("m{}", n + 1), plan.file_system, DISK_BYTES)?);
+        disks.push(Disk::make(&images, &format!("m{}", n + 1), plan.file_system, DISK_BYTES)?);
     }
-    let mut cluster = lay_out(plan.size, plan.seed, &plan.folder, &disks, Vec::new())?;
+    let mut cluster = configure(plan.size, plan.seed, &plan.dir, &disks, Vec::new())?;
     let everyone: Vec<_> = (0..plan.size).collect();
     cluster.start_members(&everyone)?;
     let urls = cluster.urls();
-    let clientele = match plan.load {
-        Load::Histories => Clientele::Histories(
+    let workload = match plan.load {
+        Load::Histories => Workload::Histories(
             Box::new(Clients::start(urls.clone(), CLIENTS, plan.seed)),
             Watchers::start(urls, plan.seed),
         ),
-        Load::Floods => Clientele::Floods(Flood::start(&urls, CLIENTS)),
+        Load::Floods => Workload::Floods(Flood::start(&urls, CLIENTS)),
     };
     let mut report = Report { rounds: 1, ..Report::default() };
     let mut rng = ChaCha8Rng::seed_from_u64(plan.seed);
-    for turn in 0..plan.cuts {
-        let hit = whom(plan.size, turn, &mut rng);
-        let enough = clientele.done() + rng.random_range(BREATH);
-        progress(&clientele, enough).await;
+    for step in 0..plan.cuts {
+        let hit = pick_victims(plan.size, step, &mut rng);
+        let enough = workload.done() + rng.random_range(RESPONSES_BETWEEN_FAULTS);
+        progress(&workload, enough).await;
         hold(Duration::from_micros(rng.random_range(0..50_000))).await;
         *(if hit.len() == plan.size { &mut report.all } else { &mut report.some }) += 1;
-        report.lost.add(cut(&shelf, &mut cluster, &mut disks, &hit).with_context(|| format!("cut {turn}"))?);
+        report.lost.add(cut_power(&images, &mut cluster, &mut disks, &hit).with_context(|| format!("cut {step}"))?);
         if hit.len() * 2 < plan.size {
-            progress(&clientele, clientele.done() + rng.random_range(BREATH)).await;
+            progress(&workload, workload.done() + rng.random_range(RESPONSES_BETWEEN_FAULTS)).await;
         }
-        cluster.start_members(&hit).with_context(|| format!("starting after power loss {turn} of {hit:?}"))?;
-        let took = verdict::lives(&cluster, plan.bound)
+        cluster.start_members(&hit).with_context(|| format!("starting after power loss {step} of {hit:?}"))?;
+        let elapsed = final_checks::check_liveness(&cluster, plan.bound)
             .await
-            .with_context(|| format!("after power loss {turn} of {hit:?}"))?;
-        report.slowest = report.slowest.max(took);
+            .with_context(|| format!("after power loss {step} of {hit:?}"))?;
+        report.slowest = report.slowest.max(elapsed);
     }
     // An engine sync just before a cut can persist the marker, but not at every cut.
     ensure!(plan.cuts == 0 || report.lost.markers > 0, "no unsynced file was lost, so the power loss had no effect");
-    match clientele {
-        Clientele::Histories(clients, watchers) => {
-            report.history = judge(&cluster, *clients, watchers).await?;
+    match workload {
+        Workload::Histories(clients, watchers) => {
+            report.history = check(&cluster, *clients, watchers).await?;
         }
-        Clientele::Floods(flood) => report.flooded = flood.judge(&cluster).await?,
+        Workload::Floods(flood) => report.flooded = flood.check(&cluster).await?,
     }
     for member in &cluster.members {
         let log = std::fs::read_to_string(member.log.as_ref().context("no log file")?)?;
@@ -195,17 +195,11 @@ pub async fn round(plan: &Plan) -> Result<Report> {
 }
 
 /// Configures members on these disks without starting them.
-pub(crate) fn lay_out(
-    size: usize,
-    seed: u64,
-    folder: &Path,
-    disks: &[Disk],
-    mut flags: Vec<String>,
-) -> Result<Cluster> {
+pub(crate) fn configure(size: usize, seed: u64, dir: &Path, disks: &[Disk], mut flags: Vec<String>) -> Result<Cluster> {
     flags.extend([format!("--heartbeat-interval={HEARTBEAT_MS}"), format!("--election-timeout={ELECTION_MS}")]);
-    let folder = Some(folder.to_owned());
+    let dir = Some(dir.to_owned());
     let mut cluster =
-        Cluster::lay_out(&Layout { kind: Kind::Conclave, size, seed, flags, folder, places: Vec::new() })?;
+        Cluster::configure(&Layout { kind: Kind::Conclave, size, seed, flags, dir, addresses: Vec::new() })?;
     for (member, disk) in cluster.members.iter_mut().zip(disks) {
         member.data_dir = disk.path().join("data");
     }
@@ -213,9 +207,9 @@ pub(crate) fn lay_out(
 }
 
 /// Picks the members to cut. Every second cut hits all, the case that other tests cannot cover.
-fn whom(size: usize, turn: usize, rng: &mut ChaCha8Rng) -> Vec<usize> {
+fn pick_victims(size: usize, step: usize, rng: &mut ChaCha8Rng) -> Vec<usize> {
     let mut all: Vec<_> = (0..size).collect();
-    if size > 1 && turn % 2 == 1 {
+    if size > 1 && step % 2 == 1 {
         all.shuffle(rng);
         all.truncate(rng.random_range(1..size));
         all.sort_unstable();
@@ -224,14 +218,14 @@ fn whom(size: usize, turn: usize, rng: &mut ChaCha8Rng) -> Vec<usize> {
 }
 
 /// Cuts these members' power and remounts their disks.
-fn cut(shelf: &Shelf, cluster: &mut Cluster, disks: &mut [Disk], hit: &[usize]) -> Result<Lost> {
+fn cut_power(images: &ImageStore, cluster: &mut Cluster, disks: &mut [Disk], hit: &[usize]) -> Result<Lost> {
     for &n in hit {
         disks[n].write_markers()?;
     }
     for &n in hit {
         cluster.members[n].server.as_ref().context("the member is not running")?.pause(true)?;
     }
-    if shelf.takes_moments() {
+    if images.supports_atomic_clone() {
         for &n in hit {
             disks[n].take_medium()?;
         }
@@ -239,34 +233,34 @@ fn cut(shelf: &Shelf, cluster: &mut Cluster, disks: &mut [Disk], hit: &[usize]) 
     for &n in hit {
         cluster.kill(n)?;
     }
-    if !shelf.takes_moments() {
+    if !images.supports_atomic_clone() {
         for &n in hit {
             disks[n].copy_medium()?;
         }
     }
     let mut lost = Lost::default();
     for &n in hit {
-        lost.add(disks[n].go_back().with_context(|| format!("the disk of {}", cluster.members[n].name))?);
+        lost.add(disks[n].restore().with_context(|| format!("the disk of {}", cluster.members[n].name))?);
     }
     Ok(lost)
 }
 
-async fn judge(cluster: &Cluster, clients: Clients, watchers: Watchers) -> Result<Summary> {
+async fn check(cluster: &Cluster, clients: Clients, watchers: Watchers) -> Result<Summary> {
     let zero = clients.zero;
     let mut ops = clients.stop()?;
-    let (op, last) = verdict::last_write(cluster, zero, CLIENTS).await?;
+    let (op, last) = final_checks::last_write(cluster, zero, CLIENTS).await?;
     ops.push(op);
     let (seen, _) = tokio::task::spawn_blocking(move || watchers.stop(last)).await??;
     // This load never compacts.
-    verdict::judge(cluster, &mut ops, &seen, 0, last).await
+    final_checks::verify(cluster, &mut ops, &seen, 0, last).await
 }
 
 /// Waits for `enough` responses or a timeout.
-async fn progress(clientele: &Clientele, enough: usize) {
-    let mut looks = tokio::time::interval(Duration::from_millis(5));
-    let _ = tokio::time::timeout(PATIENCE, async {
-        while clientele.done() < enough {
-            looks.tick().await;
+async fn progress(workload: &Workload, enough: usize) {
+    let mut ticker = tokio::time::interval(Duration::from_millis(5));
+    let _ = tokio::time::timeout(TIMEOUT, async {
+        while workload.done() < enough {
+            ticker.tick().await;
         }
     })
     .await;

@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
+    dynamic_cluster::DynamicCluster,
     etcdctl::Bare,
-    growing::Growing,
     process::{Kind, Options, Server, root},
 };
 use tonic::{Request, Status};
@@ -22,10 +22,10 @@ fn run(ctl: &Bare, line: &str) -> Result<String> {
     Ok(printed.out)
 }
 
-fn refused(ctl: &Bare, line: &str, why: &str) -> Result<()> {
+fn assert_rejected(ctl: &Bare, line: &str, reason: &str) -> Result<()> {
     let words: Vec<_> = line.split(' ').collect();
     let printed = ctl.run(&words, "")?;
-    ensure!(!printed.success && printed.errors.iter().any(|error| error.contains(why)), "{line}: {printed:?}");
+    ensure!(!printed.success && printed.errors.iter().any(|error| error.contains(reason)), "{line}: {printed:?}");
     Ok(())
 }
 
@@ -54,7 +54,7 @@ async fn get(client: &mut Client, key: &str, token: &str) -> Result<i64, Status>
 
 #[tokio::test]
 async fn a_token_is_valid_on_every_member() -> Result<()> {
-    let cluster = Growing::found(Kind::Conclave, 3, &["--bcrypt-cost=4"]).await?;
+    let cluster = DynamicCluster::found(Kind::Conclave, 3, &["--bcrypt-cost=4"]).await?;
     let leader = cluster.leader().await?;
     let ctls: Vec<_> = (0..3).map(|n| Bare::new(cluster.members[(leader + n) % 3].client)).collect();
     users(&ctls[1])?;
@@ -69,8 +69,8 @@ async fn a_token_is_valid_on_every_member() -> Result<()> {
         get(&mut clients[to], "a", &alice)
             .await
             .with_context(|| format!("token {alice} from member {from}, used on member {to}"))?;
-        let refusal = get(&mut clients[to], "b", &alice).await.expect_err("alice has no access to this key");
-        ensure!(refusal.message() == "etcdserver: permission denied", "{refusal:?}");
+        let rejection = get(&mut clients[to], "b", &alice).await.expect_err("alice has no access to this key");
+        ensure!(rejection.message() == "etcdserver: permission denied", "{rejection:?}");
     }
     let root = format!("--user=root:{CANARY}");
     for round in 0..10 {
@@ -84,8 +84,8 @@ async fn a_token_is_valid_on_every_member() -> Result<()> {
     run(&ctls[0], &format!("user delete alice {root}"))?;
     run(&ctls[0], &format!("user add alice:other {root}"))?;
     for client in &mut clients {
-        let refusal = get(client, "a", &alice).await.expect_err("the token belongs to the deleted user");
-        ensure!(refusal.message() == "etcdserver: invalid auth token", "{refusal:?}");
+        let rejection = get(client, "a", &alice).await.expect_err("the token belongs to the deleted user");
+        ensure!(rejection.message() == "etcdserver: invalid auth token", "{rejection:?}");
     }
     Ok(())
 }
@@ -93,11 +93,11 @@ async fn a_token_is_valid_on_every_member() -> Result<()> {
 /// Permissions survive a crash and a restore. Passwords and tokens never appear in the data directory, log or metrics.
 #[tokio::test]
 async fn permissions_survive_crashes_and_secrets_never_leak() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let log = folder.path().join("log");
+    let dir = tempfile::tempdir()?;
+    let log = dir.path().join("log");
     let options = Options {
         flags: vec!["--bcrypt-cost=4".into(), "--log-level=debug".into()],
-        data_dir: Some(folder.path().join("data")),
+        data_dir: Some(dir.path().join("data")),
         log: Some(log.clone()),
         ..Options::default()
     };
@@ -107,7 +107,7 @@ async fn permissions_survive_crashes_and_secrets_never_leak() -> Result<()> {
     let alice = token(&mut client, "alice", "wonder").await?;
     get(&mut client, "a", &alice).await?;
     let root = format!("--user=root:{CANARY}");
-    let saved = folder.path().join("saved");
+    let saved = dir.path().join("saved");
     run(&Bare::new(server.client), &format!("snapshot save {} {root}", saved.display()))?;
     let metrics = http_get(&server, "/metrics")?;
     server.kill()?;
@@ -115,26 +115,26 @@ async fn permissions_survive_crashes_and_secrets_never_leak() -> Result<()> {
 
     let server = Server::start(Kind::Conclave, &options)?;
     let ctl = Bare::new(server.client);
-    refused(&ctl, "get a", "user name is empty")?;
-    refused(&ctl, "get b --user=alice:wonder", "permission denied")?;
+    assert_rejected(&ctl, "get a", "user name is empty")?;
+    assert_rejected(&ctl, "get b --user=alice:wonder", "permission denied")?;
     run(&ctl, "get a --user=alice:wonder")?;
     // The token's idle time is unknown after a restart.
     let mut client = Client::connect(&server.url()).await?;
-    let refusal = get(&mut client, "a", &alice).await.expect_err("tokens must not survive a restart");
-    ensure!(refusal.message() == "etcdserver: invalid auth token", "{refusal:?}");
+    let rejection = get(&mut client, "a", &alice).await.expect_err("tokens must not survive a restart");
+    ensure!(rejection.message() == "etcdserver: invalid auth token", "{rejection:?}");
     drop(server);
 
     let random = alice.split('.').next().context("malformed token")?;
     for secret in [CANARY, random] {
         ensure!(!metrics.contains(secret), "{secret} is in the metrics");
-        let found = Command::new("grep").args(["-rlaF", secret]).arg(folder.path()).output()?;
+        let found = Command::new("grep").args(["-rlaF", secret]).arg(dir.path()).output()?;
         ensure!(found.stdout.is_empty(), "{secret} is in {}", String::from_utf8_lossy(&found.stdout));
     }
-    ensure!(fs::metadata(&log)?.len() > 0 && is_archive(&saved)?, "the log is empty or the snapshot is invalid");
+    ensure!(fs::metadata(&log)?.len() > 0 && is_snapshot(&saved)?, "the log is empty or the snapshot is invalid");
     Ok(())
 }
 
-fn is_archive(path: &Path) -> Result<bool> {
+fn is_snapshot(path: &Path) -> Result<bool> {
     Ok(fs::metadata(path)?.len() > 100)
 }
 
@@ -154,14 +154,15 @@ async fn an_unused_token_expires() -> Result<()> {
     let server = Server::start(Kind::Conclave, &options)?;
     users(&Bare::new(server.client))?;
     let mut client = Client::connect(&server.url()).await?;
-    let (used, left) = (token(&mut client, "alice", "wonder").await?, token(&mut client, "alice", "wonder").await?);
-    let began = std::time::Instant::now();
+    let (used, remaining) =
+        (token(&mut client, "alice", "wonder").await?, token(&mut client, "alice", "wonder").await?);
+    let started = std::time::Instant::now();
     // A token in continuous use outlives its TTL.
-    while began.elapsed().as_secs() < 4 {
+    while started.elapsed().as_secs() < 4 {
         get(&mut client, "a", &used).await?;
     }
-    let refusal = get(&mut client, "a", &left).await.expect_err("the unused token must have expired");
-    ensure!(refusal.message() == "etcdserver: invalid auth token", "{refusal:?}");
+    let rejection = get(&mut client, "a", &remaining).await.expect_err("the unused token must have expired");
+    ensure!(rejection.message() == "etcdserver: invalid auth token", "{rejection:?}");
     Ok(())
 }
 
@@ -198,8 +199,8 @@ async fn jwt_tokens_are_interchangeable_with_etcd() -> Result<()> {
         for client in &mut clients {
             for (token, signer) in tokens.iter().zip(["conclave", "etcd"]) {
                 get(client, "a", token).await.with_context(|| format!("{method} token signed by {signer}"))?;
-                let refusal = get(client, "b", token).await.expect_err("alice has no access to this key");
-                ensure!(refusal.message() == "etcdserver: permission denied", "{method}: {refusal:?}");
+                let rejection = get(client, "b", token).await.expect_err("alice has no access to this key");
+                ensure!(rejection.message() == "etcdserver: permission denied", "{method}: {rejection:?}");
             }
         }
     }
@@ -209,17 +210,17 @@ async fn jwt_tokens_are_interchangeable_with_etcd() -> Result<()> {
 /// The log records the user, call, keys, address and result, but no values.
 #[tokio::test]
 async fn the_audit_log_records_users_and_calls() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let path = folder.path().join("logs/audit.log");
+    let dir = tempfile::tempdir()?;
+    let path = dir.path().join("logs/audit.log");
     let audit = [format!("--audit-log={}", path.display()), "--audit-log-calls=all".into()];
     let options = Options { flags: [&audit[..], &["--bcrypt-cost=4".into()]].concat(), ..Options::default() };
     let mut server = Server::start(Kind::Conclave, &options)?;
     let ctl = Bare::new(server.client);
     users(&ctl)?;
     run(&ctl, &format!("put a1 {CANARY} --user=alice:wonder"))?;
-    refused(&ctl, "put b1 x --user=alice:wonder", "permission denied")?;
-    refused(&ctl, "get a1 --user=alice:guessed", "authentication failed")?;
-    refused(&ctl, "watch b --prefix --user=alice:wonder", "watch is canceled by the server")?;
+    assert_rejected(&ctl, "put b1 x --user=alice:wonder", "permission denied")?;
+    assert_rejected(&ctl, "get a1 --user=alice:guessed", "authentication failed")?;
+    assert_rejected(&ctl, "watch b --prefix --user=alice:wonder", "watch is canceled by the server")?;
     let mut client = Client::connect(&server.url()).await?;
     let alice = token(&mut client, "alice", "wonder").await?;
     let set = |key: &'static str| {
@@ -241,14 +242,16 @@ async fn the_audit_log_records_users_and_calls() -> Result<()> {
         ensure!(!text.contains(secret), "{secret} is in {text}");
     }
     let lines = text.lines().map(serde_json::from_str).collect::<Result<Vec<serde_json::Value>, _>>()?;
-    let has = |call: &str, user: &str, what: &str, code: &str| -> Result<()> {
-        let what: serde_json::Value = serde_json::from_str(what)?;
+    let has = |call: &str, user: &str, description: &str, code: &str| -> Result<()> {
+        let description: serde_json::Value = serde_json::from_str(description)?;
         let fits = |line: &&serde_json::Value| {
             let from = line["from"].as_str().is_some_and(|from| from.starts_with("127.0.0.1:"));
-            from && line["call"] == call && line["user"].as_str().unwrap_or_default() == user && line["what"] == what
+            from && line["call"] == call
+                && line["user"].as_str().unwrap_or_default() == user
+                && line["what"] == description
         };
         let found = lines.iter().filter(fits).find(|line| line["code"] == code);
-        ensure!(found.is_some(), "{call} of {user:?}, {what}, {code} is not in\n{text}");
+        ensure!(found.is_some(), "{call} of {user:?}, {description}, {code} is not in\n{text}");
         Ok(())
     };
     has("etcdserverpb.Auth/UserGrantRole", "", r#"[{"user":"alice","role":"front"}]"#, "OK")?;

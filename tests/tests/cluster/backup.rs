@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     etcdctl::Bare,
-    process::{Ended, Kind, Options, Server, conclavectl, run_to_end, wait_for_end},
+    process::{CommandOutput, Kind, Options, Server, conclavectl, run_to_end, wait_for_end},
     stores::{Cloud, Store},
 };
 
@@ -28,7 +28,7 @@ impl Setup {
     /// Returns `None` if the store is unavailable on this machine.
     fn new(cloud: Cloud, large: usize) -> Result<Option<Self>> {
         let Some(store) = Store::start(cloud)? else { return Ok(None) };
-        if cloud == Cloud::Folder {
+        if cloud == Cloud::Directory {
             std::fs::create_dir_all(store.objects().join("bucket/prod"))?;
         }
         let server = Server::start(Kind::Conclave, &Options::default())?;
@@ -50,7 +50,7 @@ impl Setup {
         format!("--from={}", self.store.url("bucket", "prod"))
     }
 
-    fn create(&self) -> Result<Ended> {
+    fn create(&self) -> Result<CommandOutput> {
         self.store.run(&["create", &self.to(), &self.endpoint])
     }
 
@@ -67,24 +67,25 @@ impl Setup {
     }
 }
 
-fn ok(ended: Ended) -> Result<String> {
+fn ok(ended: CommandOutput) -> Result<String> {
     ensure!(ended.status.success(), "{ended:?}");
     Ok(ended.stdout)
 }
 
 /// Checks for exit code 1, an error line and a hint.
-fn refused(ended: Ended, part: &str) -> Result<()> {
-    let told = ended.stderr.starts_with("Error: ") && ended.stderr.contains("\nHint:  ") && ended.stderr.contains(part);
-    ensure!(ended.status.code() == Some(1) && told, "expected {part:?}: {ended:?}");
+fn assert_rejected(ended: CommandOutput, part: &str) -> Result<()> {
+    let reported =
+        ended.stderr.starts_with("Error: ") && ended.stderr.contains("\nHint:  ") && ended.stderr.contains(part);
+    ensure!(ended.status.code() == Some(1) && reported, "expected {part:?}: {ended:?}");
     Ok(())
 }
 
 /// Creates, lists, verifies, fetches and prunes backups.
-fn life(cloud: Cloud) -> Result<()> {
+fn run_lifecycle(cloud: Cloud) -> Result<()> {
     let Some(setup) = Setup::new(cloud, LARGE)? else { return Ok(()) };
     let (store, from) = (&setup.store, setup.from());
     ensure!(setup.counts()? == (0, 0, 0));
-    refused(store.run(&["verify", &from])?, "no backup")?;
+    assert_rejected(store.run(&["verify", &from])?, "no backup")?;
     let text = ok(setup.create()?)?;
     let revision = LARGE + 2;
     ensure!(text.contains(&format!(": revision {revision}, {} keys, ", LARGE + 1)), "{text}");
@@ -98,20 +99,20 @@ fn life(cloud: Cloud) -> Result<()> {
         ok(store.run(&["verify", &from, "--all"])?)?.lines().filter(|line| line.contains(" is sound: ")).count() == 2
     );
 
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("got");
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("got");
     let file = file.to_str().context("path is not UTF-8")?;
     ok(store.run(&["fetch", &from, file])?)?;
-    let mut judge = Command::new(conclavectl()?);
-    judge.args(["snapshot", "verify", file]);
-    ensure!(ok(run_to_end(judge)?)?.contains(&format!("revision {revision} of cluster")));
-    refused(store.run(&["fetch", &from, file])?, "exists")?;
+    let mut checker = Command::new(conclavectl()?);
+    checker.args(["snapshot", "verify", file]);
+    ensure!(ok(run_to_end(checker)?)?.contains(&format!("revision {revision} of cluster")));
+    assert_rejected(store.run(&["fetch", &from, file])?, "exists")?;
 
-    let data_dir = format!("--data-dir={}", folder.path().join("member").display());
+    let data_dir = format!("--data-dir={}", dir.path().join("member").display());
     ensure!(ok(store.run(&["restore", &from, &data_dir])?)?.contains("Restored "));
-    refused(store.run(&["restore", &from, &data_dir])?, "already contains a member")?;
+    assert_rejected(store.run(&["restore", &from, &data_dir])?, "already contains a member")?;
     ensure!(ok(store.run(&["restore", &from, &data_dir, "--once"])?)?.contains("nothing was restored"));
-    ensure!(std::fs::read_dir(folder.path())?.count() == 2, "only the data directory should be new");
+    ensure!(std::fs::read_dir(dir.path())?.count() == 2, "only the data directory should be new");
 
     let dry = ok(store.run(&["prune", &from, "--keep-last=1", "--dry-run"])?)?;
     ensure!(dry.contains("would delete ") && dry.contains("the newest good one"), "{dry}");
@@ -124,17 +125,17 @@ fn life(cloud: Cloud) -> Result<()> {
 }
 
 /// Checks that denied access and a missing bucket fail immediately with a hint.
-fn refusals(cloud: Cloud) -> Result<()> {
+fn check_rejections(cloud: Cloud) -> Result<()> {
     let Some(setup) = Setup::new(cloud, 0)? else { return Ok(()) };
     let store = &setup.store;
     let elsewhere = store.url("nowhere", "prod");
-    let missing = if cloud == Cloud::Folder { "is not a directory" } else { "here is no such bucket" };
-    refused(store.run(&["create", &format!("--to={elsewhere}"), &setup.endpoint])?, missing)?;
-    refused(store.run(&["list", &format!("--from={elsewhere}")])?, missing)?;
+    let missing = if cloud == Cloud::Directory { "is not a directory" } else { "here is no such bucket" };
+    assert_rejected(store.run(&["create", &format!("--to={elsewhere}"), &setup.endpoint])?, missing)?;
+    assert_rejected(store.run(&["list", &format!("--from={elsewhere}")])?, missing)?;
     if let Some(wrong) = store.wrong_credentials() {
         let mut create = store.command(&["create", &setup.to(), &setup.endpoint])?;
         create.envs([wrong]);
-        refused(run_to_end(create)?, "Credentials come from")?;
+        assert_rejected(run_to_end(create)?, "Credentials come from")?;
     }
     let nobody = store.run(&["create", &setup.to(), "--endpoints=127.0.0.1:1", "--command-timeout=500ms"])?;
     ensure!(nobody.status.code() == Some(5) && nobody.stderr.contains("--consistency=s"), "{nobody:?}");
@@ -148,14 +149,14 @@ fn torn(cloud: Cloud) -> Result<()> {
     let Some(mut setup) = Setup::new(cloud, MANY)? else { return Ok(()) };
     for torn in ["kill", "stop", "store"] {
         // A directory has no process to kill, and Azurite persists a new container only after several seconds.
-        if torn == "store" && matches!(cloud, Cloud::Folder | Cloud::Azure) {
+        if torn == "store" && matches!(cloud, Cloud::Directory | Cloud::Azure) {
             continue;
         }
-        let before = setup.store.taken()?;
+        let before = setup.store.disk_bytes()?;
         let mut create = setup.store.command(&["create", &setup.to(), &setup.endpoint])?;
         let mut child = create.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         // Wait for two of the ten parts.
-        while setup.store.taken()? < before + (16 << 20) && child.try_wait()?.is_none() {
+        while setup.store.disk_bytes()? < before + (16 << 20) && child.try_wait()?.is_none() {
             std::thread::yield_now();
         }
         match torn {
@@ -183,46 +184,46 @@ fn torn(cloud: Cloud) -> Result<()> {
 
 #[test]
 fn directory_backups_are_created_fetched_and_pruned() -> Result<()> {
-    life(Cloud::Folder)
+    run_lifecycle(Cloud::Directory)
 }
 
 #[test]
 fn directory_backup_errors_include_a_hint() -> Result<()> {
-    refusals(Cloud::Folder)
+    check_rejections(Cloud::Directory)
 }
 
 #[test]
 fn interrupted_directory_backups_do_not_count() -> Result<()> {
-    torn(Cloud::Folder)
+    torn(Cloud::Directory)
 }
 
 #[test]
 #[ignore = "long: builds an S3 server once"]
 fn backups_in_s3_work_end_to_end() -> Result<()> {
-    life(Cloud::S3)?;
-    refusals(Cloud::S3)?;
+    run_lifecycle(Cloud::S3)?;
+    check_rejections(Cloud::S3)?;
     torn(Cloud::S3)
 }
 
 #[test]
 #[ignore = "long: builds a GCS emulator once"]
 fn backups_in_gcs_work_end_to_end() -> Result<()> {
-    life(Cloud::Gcs)?;
-    refusals(Cloud::Gcs)
+    run_lifecycle(Cloud::Gcs)?;
+    check_rejections(Cloud::Gcs)
 }
 
 #[test]
 #[ignore = "long: gets Azurite from npm once"]
 fn backups_in_azure_work_end_to_end() -> Result<()> {
-    life(Cloud::Azure)?;
-    refusals(Cloud::Azure)?;
+    run_lifecycle(Cloud::Azure)?;
+    check_rejections(Cloud::Azure)?;
     torn(Cloud::Azure)
 }
 
 /// A schedule backs up, prunes, writes its status file, counts missed backups and stops on request.
 #[test]
 fn a_schedule_runs_until_stopped() -> Result<()> {
-    let Some(mut setup) = Setup::new(Cloud::Folder, 0)? else { return Ok(()) };
+    let Some(mut setup) = Setup::new(Cloud::Directory, 0)? else { return Ok(()) };
     let status = setup.store.objects().join("status.prom");
     let status_flag = format!("--status-file={}", status.display());
     let to = setup.to();

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use conclave_tests::{
     drop_in::Program,
     etcdctl::Bare,
-    pki::{Authority, Wish},
+    pki::{CertOptions, CertificateAuthority},
     process::{Kind, Options, Server, free_ports},
 };
 
@@ -14,21 +14,21 @@ const READY: &str = "ready to serve client requests";
 
 #[test]
 fn members_discover_each_other_over_tls() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let authority = Authority::new(folder.path(), "authority", (-1, 30))?;
-    let stranger = Authority::new(folder.path(), "stranger", (-1, 30))?;
-    let issued = authority.issue("both", &Wish::default())?;
+    let dir = tempfile::tempdir()?;
+    let ca = CertificateAuthority::new(dir.path(), "authority", (-1, 30))?;
+    let untrusted = CertificateAuthority::new(dir.path(), "stranger", (-1, 30))?;
+    let issued = ca.issue("both", &CertOptions::default())?;
     let (certificate, key) = (issued.certificate.display(), issued.key.display());
     let pair = [format!("--discovery-cert={certificate}"), format!("--discovery-key={key}")];
-    let trusting = |one: &Authority| format!("--discovery-cacert={}", one.file.display());
-    let good = trusting(&authority);
+    let trust_policy = |one: &CertificateAuthority| format!("--discovery-cacert={}", one.file.display());
+    let good = trust_policy(&ca);
     // Each case has the endpoint scheme, the TLS flags and the expected log line.
     let cases: [(&str, &str, &str); 5] = [
         ("", &good, READY),
         ("https://", &good, READY),
         ("", "--discovery-insecure-skip-tls-verify", READY),
         ("https://", "--discovery-insecure-transport=false", "UnknownIssuer"),
-        ("https://", &trusting(&stranger), "UnknownIssuer"),
+        ("https://", &trust_policy(&untrusted), "UnknownIssuer"),
     ];
     for kind in [Kind::Etcd, Kind::Conclave] {
         let ((client, peer), (secure, _)) = (free_ports()?, free_ports()?);
@@ -36,7 +36,7 @@ fn members_discover_each_other_over_tls() -> Result<()> {
             format!("--listen-client-urls=http://{client},https://{secure}"),
             format!("--cert-file={certificate}"),
             format!("--key-file={key}"),
-            format!("--trusted-ca-file={}", authority.file.display()),
+            format!("--trusted-ca-file={}", ca.file.display()),
             "--client-cert-auth".to_owned(),
         ];
         let options = Options { flags, addresses: Some((client, peer)), ..Options::default() };
@@ -68,8 +68,8 @@ fn members_discover_each_other_over_tls() -> Result<()> {
 /// The error names the flag.
 #[test]
 fn unreadable_tls_files_stop_the_start() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let empty = folder.path().join("empty");
+    let dir = tempfile::tempdir()?;
+    let empty = dir.path().join("empty");
     fs::write(&empty, "")?;
     let program = Program::new(Kind::Conclave)?;
     let cacert = format!("--discovery-cacert={}", empty.display());

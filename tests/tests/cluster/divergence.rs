@@ -3,20 +3,20 @@
 use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 use conclave_tests::{
-    cluster::{agree, eventually},
-    growing::Growing,
+    cluster::{eventually, wait_converged},
+    corruption::tamper,
+    dynamic_cluster::DynamicCluster,
     process::Kind,
-    rot::tamper,
 };
 
 /// Three members. Member 1 is stopped and holds a wrong value for the key `k`.
-async fn tampered(flags: &[&str]) -> Result<Growing> {
-    let mut cluster = Growing::found(Kind::Conclave, 3, flags).await?;
+async fn tampered(flags: &[&str]) -> Result<DynamicCluster> {
+    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, flags).await?;
     cluster.ctl(0, &["put", "k", "right"])?;
     cluster.ctl(0, &["put", "other", "v"])?;
     // After a compaction the hash covers the current value instead of its history.
     cluster.ctl(1, &["compaction", "3"])?;
-    agree(&cluster.urls()).await?;
+    wait_converged(&cluster.urls()).await?;
     let mut server = cluster.members[1].server.take().context("the member is not running")?;
     tokio::task::spawn_blocking(move || server.stop()).await??;
     tamper(&cluster.members[1].data_dir, b"k")?;
@@ -24,7 +24,7 @@ async fn tampered(flags: &[&str]) -> Result<Growing> {
     Ok(cluster)
 }
 
-async fn raise_corrupt(cluster: &Growing, name: &str) -> Result<u64> {
+async fn raise_corrupt(cluster: &DynamicCluster, name: &str) -> Result<u64> {
     let member_id = cluster.id(0, name).await?;
     let alarm =
         pb::AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm: pb::AlarmType::Corrupt.into() };
@@ -32,7 +32,7 @@ async fn raise_corrupt(cluster: &Growing, name: &str) -> Result<u64> {
     Ok(member_id)
 }
 
-async fn is_fenced(cluster: &Growing) -> Result<()> {
+async fn is_fenced(cluster: &DynamicCluster) -> Result<()> {
     let get = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
     let read = eventually("connection", async || cluster.client(1).await).await?.kv.range(get).await;
     ensure!(read.as_ref().is_err_and(|error| error.message().contains("differs from the majority")), "{read:?}");
@@ -80,7 +80,8 @@ async fn the_continuous_comparison_fences_too() -> Result<()> {
 
 #[tokio::test]
 async fn a_false_alarm_discards_nothing_and_is_cleared_with_its_member() -> Result<()> {
-    let cluster = Growing::found(Kind::Conclave, 3, &["--strict-reconfig-check=false", "--bcrypt-cost=4"]).await?;
+    let cluster =
+        DynamicCluster::found(Kind::Conclave, 3, &["--strict-reconfig-check=false", "--bcrypt-cost=4"]).await?;
     cluster.ctl(0, &["put", "k", "right"])?;
     let id = raise_corrupt(&cluster, "m3").await?;
     cluster.wait_for_log(2, "keys match the majority").await?;

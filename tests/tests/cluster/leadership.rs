@@ -29,8 +29,8 @@ async fn id(cluster: &Cluster, n: usize) -> Result<u64> {
     Ok(status(cluster, n).await?.header.context("missing header")?.member_id)
 }
 
-fn told<T>(answer: Result<T, Status>) -> (Code, String) {
-    match answer {
+fn code_and_message<T>(response: Result<T, Status>) -> (Code, String) {
+    match response {
         Ok(_) => (Code::Ok, String::new()),
         Err(status) => (status.code(), status.message().to_owned()),
     }
@@ -51,7 +51,7 @@ fn needs_leader<T>(message: T) -> Request<T> {
 }
 
 async fn move_leader(cluster: &Cluster, at: usize, target_id: u64) -> Result<(Code, String)> {
-    Ok(told(client(cluster, at).await?.maintenance.move_leader(pb::MoveLeaderRequest { target_id }).await))
+    Ok(code_and_message(client(cluster, at).await?.maintenance.move_leader(pb::MoveLeaderRequest { target_id }).await))
 }
 
 async fn moves(kind: Kind) -> Result<()> {
@@ -85,7 +85,7 @@ async fn leadership_moves_to_the_requested_member() -> Result<()> {
 #[tokio::test]
 async fn a_stopping_leader_transfers_leadership() -> Result<()> {
     let mut cluster = Cluster::start(Kind::Conclave, 3, 22)?;
-    let mut longest = (Duration::ZERO, Duration::ZERO);
+    let mut max = (Duration::ZERO, Duration::ZERO);
     for _ in 0..3 {
         let leader = cluster.leader().await?;
         let others = (0..3).filter(|n| *n != leader).map(|n| cluster.members[n].url());
@@ -93,7 +93,7 @@ async fn a_stopping_leader_transfers_leadership() -> Result<()> {
         writers.more(200).await?;
         let term = status(&cluster, leader).await?.raft_term;
         let mut server = cluster.members[leader].server.take().context("the member is not running")?;
-        let began = Instant::now();
+        let started = Instant::now();
         let stopping = std::thread::spawn(move || server.stop());
         eventually("leader in the next term", async || {
             let status = status(&cluster, (leader + 1) % 3).await?;
@@ -101,18 +101,18 @@ async fn a_stopping_leader_transfers_leadership() -> Result<()> {
             Ok(())
         })
         .await?;
-        let elected = began.elapsed();
+        let elected = started.elapsed();
         let ended = stopping.join().expect("stopping does not panic")?;
         assert!(ended.success(), "{ended}");
-        let end = began.elapsed();
+        let end = started.elapsed();
         assert!(elected < NEW_LEADER && end < END, "new leader after {elected:?}, exit after {end:?}");
         assert_eq!(status(&cluster, (leader + 1) % 3).await?.raft_term, term + 1, "expected exactly one election");
-        longest = (longest.0.max(elected), longest.1.max(end));
+        max = (max.0.max(elected), max.1.max(end));
         writers.more(200).await?;
         let acknowledged = writers.stop()?;
         println!("new leader after {elected:?}, exit after {end:?}, longest gap {:?}", acknowledged.longest_gap);
         cluster.start_members(&[leader])?;
-        cluster.agree().await?;
+        cluster.wait_converged().await?;
         acknowledged.check(&cluster.members[leader].url(), "w/").await?;
     }
     Ok(())
@@ -135,13 +135,13 @@ async fn leases_outlive_leaders() -> Result<()> {
     let renewed = at.keep_alive(7).await?;
     assert_eq!((renewed.id, renewed.ttl), (7, TTL));
     assert_eq!(at.keep_alive(9).await?.ttl, 0, "there is no such lease");
-    let asked = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
-    let left = at.lease.lease_time_to_live(asked).await?.into_inner();
+    let request = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
+    let remaining = at.lease.lease_time_to_live(request).await?.into_inner();
     let min_ttl = TTL - 1 - i64::try_from(renewed_at.elapsed().as_secs())?;
-    assert!((min_ttl..=TTL).contains(&left.ttl) && left.granted_ttl == TTL, "{left:?}");
-    assert_eq!(left.keys, ["leased-7"]);
+    assert!((min_ttl..=TTL).contains(&remaining.ttl) && remaining.granted_ttl == TTL, "{remaining:?}");
+    assert_eq!(remaining.keys, ["leased-7"]);
     cluster.kill(leader)?;
-    let began = Instant::now();
+    let started = Instant::now();
     let exists = async |client: &mut Client, key: &str| -> Result<bool> {
         let get = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };
         Ok(client.kv.range(get).await?.into_inner().count == 1)
@@ -149,10 +149,10 @@ async fn leases_outlive_leaders() -> Result<()> {
     let mut gone = None;
     // Renew periodically, as a client would.
     let mut renewals = tokio::time::interval(Duration::from_millis(200));
-    while began.elapsed() < Duration::from_secs(3 * TTL as u64 + 4) {
-        assert_eq!(at.keep_alive(7).await?.ttl, TTL, "{:?}", began.elapsed());
+    while started.elapsed() < Duration::from_secs(3 * TTL as u64 + 4) {
+        assert_eq!(at.keep_alive(7).await?.ttl, TTL, "{:?}", started.elapsed());
         if gone.is_none() && !exists(&mut at, "leased-8").await? {
-            gone = Some(began.elapsed());
+            gone = Some(started.elapsed());
         }
         renewals.tick().await;
     }
@@ -163,7 +163,7 @@ async fn leases_outlive_leaders() -> Result<()> {
 }
 
 /// Returns the responses of a member that has lost its quorum.
-async fn told_alone(kind: Kind) -> Result<Vec<(&'static str, Code, String)>> {
+async fn responses_without_quorum(kind: Kind) -> Result<Vec<(&'static str, Code, String)>> {
     let mut cluster = Cluster::start(kind, 3, 24)?;
     let leader = cluster.leader().await?;
     let alone = (leader + 1) % 3;
@@ -178,22 +178,22 @@ async fn told_alone(kind: Kind) -> Result<Vec<(&'static str, Code, String)>> {
     let at = client(&cluster, alone).await?;
     let (mut one, mut two, mut three, mut four) = (at.clone(), at.clone(), at.clone(), at.clone());
     let mut all = Vec::new();
-    let mut add = |what, (code, text)| all.push((what, code, text));
-    add("a serializable read", told(one.kv.range(get(true)).await));
-    add("a write that needs a leader", told(one.kv.put(needs_leader(put("a"))).await));
-    add("a read that needs a leader", told(one.kv.range(needs_leader(get(true))).await));
-    let (write, read, renewal, left, grant) = tokio::join!(
+    let mut add = |description, (code, text)| all.push((description, code, text));
+    add("a serializable read", code_and_message(one.kv.range(get(true)).await));
+    add("a write that needs a leader", code_and_message(one.kv.put(needs_leader(put("a"))).await));
+    add("a read that needs a leader", code_and_message(one.kv.range(needs_leader(get(true))).await));
+    let (write, read, renewal, remaining, grant) = tokio::join!(
         one.kv.put(put("a")),
         two.kv.range(get(false)),
         at.keep_alive(7),
         three.lease.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 7, keys: false }),
         four.lease.lease_grant(pb::LeaseGrantRequest { id: 0, ttl: 60 }),
     );
-    add("a write", told(write));
-    add("a read", told(read));
-    add("lease renewal", told(renewal));
-    add("a lease's time", told(left));
-    add("a grant", told(grant));
+    add("a write", code_and_message(write));
+    add("a read", code_and_message(read));
+    add("lease renewal", code_and_message(renewal));
+    add("a lease's time", code_and_message(remaining));
+    add("a grant", code_and_message(grant));
     let errors = status(&cluster, alone).await?.errors;
     add("the status", (Code::Ok, errors.join(", ")));
     Ok(all)
@@ -201,12 +201,12 @@ async fn told_alone(kind: Kind) -> Result<Vec<(&'static str, Code, String)>> {
 
 #[tokio::test]
 async fn errors_without_a_leader_match_etcd() -> Result<()> {
-    let conclave = told_alone(Kind::Conclave).await?;
+    let conclave = responses_without_quorum(Kind::Conclave).await?;
     println!("{conclave:#?}");
     if peers().is_err() {
         skip("no etcd");
         return Ok(());
     }
-    assert_eq!(conclave, told_alone(Kind::Etcd).await?);
+    assert_eq!(conclave, responses_without_quorum(Kind::Etcd).await?);
     Ok(())
 }

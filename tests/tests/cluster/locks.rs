@@ -13,7 +13,7 @@ use conclave_proto::{
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, eventually},
-    contenders::{Contenders, judge},
+    contenders::{Contenders, check},
     etcdctl::Bare,
     process::{Kind, Options, Server, conclavectl},
 };
@@ -33,12 +33,12 @@ fn bytes(text: &str) -> Bytes {
 struct Script {
     kind: Kind,
     client: Client,
-    answers: Vec<String>,
+    responses: Vec<String>,
 }
 
 /// Formats a response without server-specific fields.
-fn shown<T: std::fmt::Debug>(answer: Result<Response<T>, Status>) -> String {
-    match answer {
+fn display<T: std::fmt::Debug>(reply: Result<Response<T>, Status>) -> String {
+    match reply {
         Ok(response) => {
             let text = format!("{:?}", response.into_inner());
             let own = ["cluster_id: ", "member_id: ", "raft_term: "];
@@ -54,11 +54,11 @@ fn shown<T: std::fmt::Debug>(answer: Result<Response<T>, Status>) -> String {
 
 impl Script {
     async fn new(server: &Server) -> Result<Self> {
-        Ok(Self { kind: server.kind, client: Client::connect(&server.url()).await?, answers: Vec::new() })
+        Ok(Self { kind: server.kind, client: Client::connect(&server.url()).await?, responses: Vec::new() })
     }
 
-    fn say<T: std::fmt::Debug>(&mut self, what: &str, answer: Result<Response<T>, Status>) {
-        self.answers.push(format!("{what}: {}", shown(answer)));
+    fn record<T: std::fmt::Debug>(&mut self, description: &str, response: Result<Response<T>, Status>) {
+        self.responses.push(format!("{description}: {}", display(response)));
     }
 
     async fn grant(&mut self, id: i64, ttl: i64) -> Result<()> {
@@ -72,13 +72,13 @@ impl Script {
     }
 
     async fn lock(&mut self, name: &str, lease: i64) {
-        let answer = self.client.lock.lock(LockRequest { name: bytes(name), lease }).await;
-        self.say(&format!("lock {name} {lease:x}"), answer);
+        let response = self.client.lock.lock(LockRequest { name: bytes(name), lease }).await;
+        self.record(&format!("lock {name} {lease:x}"), response);
     }
 
     async fn unlock(&mut self, key: &str) {
-        let answer = self.client.lock.unlock(UnlockRequest { key: bytes(key) }).await;
-        self.say(&format!("unlock {key}"), answer);
+        let response = self.client.lock.unlock(UnlockRequest { key: bytes(key) }).await;
+        self.record(&format!("unlock {key}"), response);
     }
 
     /// Starts a lock call in the background and returns once it is queued.
@@ -109,30 +109,30 @@ impl Script {
 
     async fn campaign(&mut self, name: &str, lease: i64, value: &str) {
         let request = CampaignRequest { name: bytes(name), lease, value: bytes(value) };
-        let answer = self.client.election.campaign(request).await;
-        self.say(&format!("campaign {name} {lease:x} {value}"), answer);
+        let response = self.client.election.campaign(request).await;
+        self.record(&format!("campaign {name} {lease:x} {value}"), response);
     }
 
     async fn leader(&mut self, name: &str) {
-        let answer = self.client.election.leader(LeaderRequest { name: bytes(name) }).await;
-        self.say(&format!("leader {name}"), answer);
+        let response = self.client.election.leader(LeaderRequest { name: bytes(name) }).await;
+        self.record(&format!("leader {name}"), response);
     }
 
     async fn proclaim(&mut self, leader: Option<LeaderKey>, value: &str) {
-        let answer = self.client.election.proclaim(ProclaimRequest { leader, value: bytes(value) }).await;
-        self.say(&format!("proclaim {value}"), answer);
+        let response = self.client.election.proclaim(ProclaimRequest { leader, value: bytes(value) }).await;
+        self.record(&format!("proclaim {value}"), response);
     }
 
     /// Records the next message without its header, whose revision depends on timing.
     async fn observed(&mut self, stream: &mut Streaming<LeaderResponse>) -> Result<()> {
         let seen = in_time("leader to observe", stream.message()).await??.context("the stream ended")?;
-        self.say("observed", Ok(Response::new(seen.kv)));
+        self.record("observed", Ok(Response::new(seen.kv)));
         Ok(())
     }
 
     async fn resign(&mut self, leader: Option<LeaderKey>) {
-        let answer = self.client.election.resign(ResignRequest { leader }).await;
-        self.say("resign", answer);
+        let response = self.client.election.resign(ResignRequest { leader }).await;
+        self.record("resign", response);
     }
 }
 
@@ -146,8 +146,8 @@ async fn same(script: impl AsyncFn(&mut Script) -> Result<()>) -> Result<Vec<Str
         let mut run = Script::new(&server).await?;
         in_time("end of the script", script(&mut run))
             .await?
-            .with_context(|| format!("{kind:?} {:#?}", run.answers))?;
-        all.push(run.answers);
+            .with_context(|| format!("{kind:?} {:#?}", run.responses))?;
+        all.push(run.responses);
     }
     let [etcd, conclave] = all.try_into().expect("there are two servers");
     for (theirs, ours) in etcd.iter().zip(&conclave) {
@@ -159,7 +159,7 @@ async fn same(script: impl AsyncFn(&mut Script) -> Result<()>) -> Result<Vec<Str
 
 #[tokio::test]
 async fn lock_responses_match_etcd() -> Result<()> {
-    let answers = same(async |run| {
+    let responses = same(async |run| {
         for id in [0x11, 0x22, 0x33, 0x44] {
             run.grant(id, LONG).await?;
         }
@@ -177,8 +177,8 @@ async fn lock_responses_match_etcd() -> Result<()> {
         let second = run.wait_for_lock("a", 0x22).await?;
         let third = run.wait_for_lock("a", 0x33).await?;
         run.unlock("a/11").await;
-        let answer = second.await?;
-        run.say("the second", answer);
+        let response = second.await?;
+        run.record("the second", response);
         // Compact past the waiter's start revision. On etcd, compact only earlier revisions, because a queued waiter
         // that is not yet watching would fail.
         let revision = run.client.kv.put(pb::PutRequest { key: bytes("x"), ..Default::default() }).await?;
@@ -189,20 +189,20 @@ async fn lock_responses_match_etcd() -> Result<()> {
         // A waiter whose lease ends is notified only when it reaches the front.
         run.revoke(0x33).await?;
         run.unlock("a/22").await;
-        let answer = third.await?;
-        run.say("the third", answer);
-        let answer = fourth.await?;
-        run.say("the fourth", answer);
+        let response = third.await?;
+        run.record("the third", response);
+        let response = fourth.await?;
+        run.record("the fourth", response);
         // The lease of the holder ends.
         run.grant(0x55, LONG).await?;
         let fifth = run.wait_for_lock("a", 0x55).await?;
         run.revoke(0x44).await?;
-        let answer = fifth.await?;
-        run.say("the fifth", answer);
+        let response = fifth.await?;
+        run.record("the fifth", response);
         Ok(())
     })
     .await?;
-    ensure!(answers.iter().any(|answer| answer.contains("mutex: session is expired")), "{answers:#?}");
+    ensure!(responses.iter().any(|response| response.contains("mutex: session is expired")), "{responses:#?}");
     Ok(())
 }
 
@@ -227,7 +227,7 @@ fn key_of(name: &str, lease: i64, rev: i64) -> Option<LeaderKey> {
 
 #[tokio::test]
 async fn election_responses_match_etcd() -> Result<()> {
-    let answers = same(async |run| {
+    let responses = same(async |run| {
         for id in [0x11, 0x22, 0x33] {
             run.grant(id, LONG).await?;
         }
@@ -261,8 +261,8 @@ async fn election_responses_match_etcd() -> Result<()> {
         run.present("e/22", true).await?;
         run.resign(key_of("e", 0x11, rev + 1)).await;
         run.resign(key_of("e", 0x11, rev)).await;
-        let answer = second.await?;
-        run.say("elected", answer);
+        let response = second.await?;
+        run.record("elected", response);
         run.observed(&mut observed).await?;
         run.resign(key_of("e", 0x11, rev)).await;
         run.resign(Some(LeaderKey::default())).await;
@@ -274,13 +274,13 @@ async fn election_responses_match_etcd() -> Result<()> {
         run.present("e/33", true).await?;
         run.revoke(0x33).await?;
         run.revoke(0x22).await?;
-        let answer = third.await?;
-        run.say("elected without a key", answer);
+        let response = third.await?;
+        run.record("elected without a key", response);
         run.leader("e").await;
         Ok(())
     })
     .await?;
-    ensure!(answers.iter().any(|answer| answer.contains("election: no leader")), "{answers:#?}");
+    ensure!(responses.iter().any(|response| response.contains("election: no leader")), "{responses:#?}");
     Ok(())
 }
 
@@ -304,8 +304,8 @@ async fn a_cancelled_waiter_leaves_no_key() -> Result<()> {
     run.present("a/22", false).await?;
     ensure!(!stays.is_finished(), "the remaining waiter must keep waiting");
     run.unlock("a/11").await;
-    let answer = in_time("turn", stays).await???;
-    ensure!(answer.into_inner().key == "a/33", "the wrong waiter got the lock");
+    let response = in_time("turn", stays).await???;
+    ensure!(response.into_inner().key == "a/33", "the wrong waiter got the lock");
     Ok(())
 }
 
@@ -320,7 +320,7 @@ async fn etcdctl_shares_the_wait_queue() -> Result<()> {
     let waits = ctl.follow(&["lock", "a"])?;
     let line = async |name: &str, count: i64| -> Result<()> {
         eventually("wait queue of the expected length", async || {
-            let found = server_range(&server, in_line(name)).await?;
+            let found = server_range(&server, queue_range(name)).await?;
             ensure!(found == count, "{found} keys are queued");
             Ok(())
         })
@@ -333,14 +333,14 @@ async fn etcdctl_shares_the_wait_queue() -> Result<()> {
     ensure!(key.starts_with("a/"), "{key}");
     // Killing etcdctl lets its lease expire, and the next waiter gets the lock.
     drop(waits);
-    let answer =
+    let response =
         in_time("lock after the holder's death", run.client.lock.lock(LockRequest { name: bytes("a"), lease: 0x11 }));
-    ensure!(answer.await??.into_inner().key == "a/11", "the wrong waiter got the lock");
+    ensure!(response.await??.into_inner().key == "a/11", "the wrong waiter got the lock");
 
     let elected = ctl.follow(&["elect", "e", "me"])?;
     elected.until("me")?;
     run.leader("e").await;
-    ensure!(run.answers.last().is_some_and(|answer| answer.contains("value: b\"me\"")), "{:#?}", run.answers);
+    ensure!(run.responses.last().is_some_and(|response| response.contains("value: b\"me\"")), "{:#?}", run.responses);
     let run_under_lock = ctl.run(&["lock", "b", "echo", "done"], "")?;
     ensure!(run_under_lock.success && run_under_lock.out == "done\n", "{run_under_lock:?}");
     line("b", 0).await
@@ -354,27 +354,27 @@ async fn a_stop_signal_releases_the_lock() -> Result<()> {
     run.grant(0x11, LONG).await?;
     let ours = Bare::new(server.client).by(conclavectl()?);
     for ctl in [Bare::new(server.client), ours] {
-        for (line, shown) in [(["lock", "a", "--ttl=600"], ""), (["elect", "a", "me"], "me")] {
+        for (line, displayed) in [(["lock", "a", "--ttl=600"], ""), (["elect", "a", "me"], "me")] {
             let holds = ctl.follow(&line)?;
-            holds.until(shown)?;
+            holds.until(displayed)?;
             ensure!(holds.stop()? == Some(0), "{line:?}");
             // The next caller is not blocked.
             in_time("lock", run.lock("a", 0x11)).await?;
             let waits = ctl.follow(&line)?;
             eventually("second waiter", async || {
-                ensure!(server_range(&server, in_line("a")).await? == 2, "none found");
+                ensure!(server_range(&server, queue_range("a")).await? == 2, "none found");
                 Ok(())
             })
             .await?;
             ensure!(waits.stop()? == Some(1), "{line:?}");
-            ensure!(server_range(&server, in_line("a")).await? == 1, "{line:?}");
+            ensure!(server_range(&server, queue_range("a")).await? == 1, "{line:?}");
             run.unlock("a/11").await;
         }
     }
     Ok(())
 }
 
-fn in_line(name: &str) -> pb::RangeRequest {
+fn queue_range(name: &str) -> pb::RangeRequest {
     pb::RangeRequest { key: bytes(&format!("{name}/")), range_end: bytes(&format!("{name}0")), ..Default::default() }
 }
 
@@ -383,12 +383,12 @@ async fn server_range(server: &Server, request: pb::RangeRequest) -> Result<i64>
 }
 
 /// Runs contenders of the given kinds on three members while repeatedly killing the leader.
-async fn contended(ways: &str) -> Result<()> {
+async fn contended(modes: &str) -> Result<()> {
     const CONTENDERS: u32 = 9;
     const HOLDS: u32 = 12;
     let mut cluster = Cluster::start(Kind::Conclave, 3, 1)?;
     let all = (CONTENDERS * HOLDS) as usize;
-    let mut contenders = Contenders::start(&cluster.urls(), ways, CONTENDERS, HOLDS)?;
+    let mut contenders = Contenders::start(&cluster.urls(), modes, CONTENDERS, HOLDS)?;
     for part in 1..=2 {
         contenders.until(part * all / 4)?;
         let leader = cluster.leader().await?;
@@ -396,9 +396,9 @@ async fn contended(ways: &str) -> Result<()> {
         cluster.start_members(&[leader])?;
     }
     let holds = contenders.finish(all)?;
-    judge(&holds)?;
-    for way in ways.split(',') {
-        ensure!(holds.iter().any(|hold| hold.way == way), "no contender acquired through {way}");
+    check(&holds)?;
+    for path in modes.split(',') {
+        ensure!(holds.iter().any(|hold| hold.way == path), "no contender acquired through {path}");
     }
     Ok(())
 }
@@ -428,7 +428,10 @@ async fn a_stopping_member_fails_its_waiters() -> Result<()> {
     let waits = run.wait_for_lock("a", 0x22).await?;
     let stopped = cluster.members[(leader + 1) % 3].server.as_mut().context("the member is not running")?.stop()?;
     ensure!(stopped.success(), "{stopped}");
-    let told = waits.await?.expect_err("the waiter must not get the lock");
-    ensure!(told.code() == tonic::Code::Unavailable && told.message() == "etcdserver: server stopped", "{told:?}");
+    let reported = waits.await?.expect_err("the waiter must not get the lock");
+    ensure!(
+        reported.code() == tonic::Code::Unavailable && reported.message() == "etcdserver: server stopped",
+        "{reported:?}"
+    );
     other.present("a/22", false).await
 }

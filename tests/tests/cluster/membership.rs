@@ -4,14 +4,14 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_net::tls::Dialer;
-use conclave_node::startup::join::{JoinAnswer, JoinAsk};
+use conclave_node::startup::join::{JoinRequest, JoinResponse};
 use conclave_proto::{conclave::admin::v1::LogRequest, etcdserverpb as pb};
 use conclave_server::peer;
 use conclave_tests::{
     client::in_time,
-    cluster::{agree, eventually},
+    cluster::{eventually, wait_converged},
+    dynamic_cluster::DynamicCluster,
     etcdctl::Bare,
-    growing::Growing,
     process::{Kind, free_ports, metric},
     writers::Writers,
 };
@@ -20,7 +20,7 @@ use tonic::Code;
 /// One member becomes three, then five, then three, then one, under writes, with kills in between.
 #[tokio::test]
 async fn a_cluster_grows_and_shrinks_under_writes() -> Result<()> {
-    let mut cluster = Growing::begin(Kind::Conclave, &[])?;
+    let mut cluster = DynamicCluster::begin(Kind::Conclave, &[])?;
     let outcome = async {
         grow(&mut cluster).await?;
         shrink(&mut cluster).await
@@ -33,7 +33,7 @@ async fn a_cluster_grows_and_shrinks_under_writes() -> Result<()> {
 }
 
 /// Grows to five members. The newest is killed at a random point of the change and restarted.
-async fn grow(cluster: &mut Growing) -> Result<()> {
+async fn grow(cluster: &mut DynamicCluster) -> Result<()> {
     let writers = Writers::start(cluster.urls(), 16, "grow");
     writers.more(100).await?;
     for n in 1..5 {
@@ -48,7 +48,7 @@ async fn grow(cluster: &mut Growing) -> Result<()> {
         }
     }
     let acknowledged = writers.stop()?;
-    agree(&cluster.urls()).await?;
+    wait_converged(&cluster.urls()).await?;
     for url in cluster.urls() {
         acknowledged.check(&url, "grow/").await?;
     }
@@ -57,7 +57,7 @@ async fn grow(cluster: &mut Growing) -> Result<()> {
 }
 
 /// Shrinks to one member. Removed members keep their data.
-async fn shrink(cluster: &mut Growing) -> Result<()> {
+async fn shrink(cluster: &mut DynamicCluster) -> Result<()> {
     let writers = Writers::start(cluster.urls(), 16, "shrink");
     for n in (1..5).rev() {
         writers.more(50).await?;
@@ -78,7 +78,7 @@ async fn shrink(cluster: &mut Growing) -> Result<()> {
 /// A member removed while it was down is rejected on every restart.
 #[tokio::test]
 async fn a_removed_member_cannot_rejoin() -> Result<()> {
-    let mut cluster = Growing::begin(Kind::Conclave, &[])?;
+    let mut cluster = DynamicCluster::begin(Kind::Conclave, &[])?;
     for n in 1..3 {
         cluster.add(0, false).await?;
         cluster.has_started(0, n).await?;
@@ -108,7 +108,7 @@ async fn a_removed_member_cannot_rejoin() -> Result<()> {
 /// An emptied member is rejected in every start mode, as is a member that was never added.
 #[tokio::test]
 async fn an_emptied_member_does_not_join_again() -> Result<()> {
-    let mut cluster = Growing::begin(Kind::Conclave, &[])?;
+    let mut cluster = DynamicCluster::begin(Kind::Conclave, &[])?;
     cluster.add(0, true).await?;
     cluster.has_started(0, 1).await?;
     cluster.members[1].server.take().context("the member is not running")?.kill()?;
@@ -121,9 +121,9 @@ async fn an_emptied_member_does_not_join_again() -> Result<()> {
         assert_eq!(status.code(), Some(78), "{log}");
         assert!(log.contains("\"cause\":\"disk-emptied\""), "{log}");
     }
-    let (client, stranger) = free_ports()?;
+    let (client, untrusted) = free_ports()?;
     let join = format!("--join={peer}");
-    cluster.plan("m9", client, stranger, &format!("m9=http://{stranger}"), &[&join]);
+    cluster.plan("m9", client, untrusted, &format!("m9=http://{untrusted}"), &[&join]);
     cluster.spawn(2)?;
     let (status, log) = cluster.ended(2).await?;
     assert_eq!(status.code(), Some(78), "{log}");
@@ -136,29 +136,31 @@ async fn an_emptied_member_does_not_join_again() -> Result<()> {
 /// cannot start without that response (test `growth`, seed 6).
 #[tokio::test]
 async fn a_repeated_join_request_is_admitted() -> Result<()> {
-    let mut cluster = Growing::begin(Kind::Conclave, &[])?;
+    let mut cluster = DynamicCluster::begin(Kind::Conclave, &[])?;
     let n = cluster.plan_added(0, false).await?;
     let (m1, peer_urls) =
         (format!("http://{}", cluster.members[0].peer), vec![format!("http://{}", cluster.members[n].peer)]);
-    let ask = async |claim| {
-        let question = JoinAsk { peer_urls: peer_urls.clone(), claim };
-        in_time("answer", peer::ask(&Dialer::default(), &m1, &question)).await?.map_err(anyhow::Error::msg)
+    let send = async |claim| {
+        let request = JoinRequest { peer_urls: peer_urls.clone(), claim };
+        in_time("answer", peer::request_join(&Dialer::default(), &m1, &request)).await?.map_err(anyhow::Error::msg)
     };
-    let (_, JoinAnswer::Expected { member, .. }) = ask(None).await? else { bail!("the added member is not expected") };
+    let (_, JoinResponse::Expected { member, .. }) = send(None).await? else {
+        bail!("the added member is not expected")
+    };
     let claim = Some((member, 77));
-    ensure!(matches!(ask(claim).await?.1, JoinAnswer::Expected { .. }), "the join was rejected");
+    ensure!(matches!(send(claim).await?.1, JoinResponse::Expected { .. }), "the join was rejected");
     cluster.kill(0)?;
     cluster.spawn(0)?;
     // The claim is committed, and applied again.
     eventually("join response without a quorum", async || {
         let before = Instant::now();
-        let answer = ask(claim).await?.1;
-        ensure!(matches!(answer, JoinAnswer::Expected { .. }), "{answer:?} after {:?}", before.elapsed());
+        let response = send(claim).await?.1;
+        ensure!(matches!(response, JoinResponse::Expected { .. }), "{response:?} after {:?}", before.elapsed());
         Ok(())
     })
     .await?;
-    let other = ask(Some((member, 78))).await?.1;
-    ensure!(!matches!(other, JoinAnswer::Expected { .. }), "a second data directory was admitted under the same ID");
+    let other = send(Some((member, 78))).await?.1;
+    ensure!(!matches!(other, JoinResponse::Expected { .. }), "a second data directory was admitted under the same ID");
     Ok(())
 }
 
@@ -166,7 +168,7 @@ async fn a_repeated_join_request_is_admitted() -> Result<()> {
 /// removed.
 #[tokio::test]
 async fn a_learner_becomes_the_leader() -> Result<()> {
-    let mut cluster = Growing::begin(Kind::Conclave, &[])?;
+    let mut cluster = DynamicCluster::begin(Kind::Conclave, &[])?;
     cluster.ctl(0, &["put", "a", "1"])?;
     let n = cluster.plan_added(0, true).await?;
     let join = format!("--join=http://{}", cluster.members[0].peer);
@@ -179,8 +181,8 @@ async fn a_learner_becomes_the_leader() -> Result<()> {
         Ok(())
     })
     .await?;
-    let refused = cluster.refused(1, &["put", "b", "2"])?;
-    assert!(refused.contains("rpc not supported for learner"), "{refused}");
+    let rejected = cluster.rejected(1, &["put", "b", "2"])?;
+    assert!(rejected.contains("rpc not supported for learner"), "{rejected}");
     eventually("promotion", async || cluster.ctl(0, &["member", "promote", &format!("{id:x}")])).await?;
     cluster.ctl(0, &["put", "b", "2"])?;
     let first = cluster.id(0, "m1").await?;
@@ -203,7 +205,7 @@ async fn a_learner_is_promoted_only_after_its_snapshot_is_installed() -> Result<
         "--log-segment-bytes=4194304",
         "--recovery-bytes-per-second=4194304",
     ];
-    let mut cluster = Growing::begin(Kind::Conclave, &short)?;
+    let mut cluster = DynamicCluster::begin(Kind::Conclave, &short)?;
     let mut client = cluster.client(0).await?;
     for key in 0..96 {
         let (key, value) = (format!("k{key}").into(), vec![7; 128 << 10].into());
@@ -226,49 +228,49 @@ async fn a_learner_is_promoted_only_after_its_snapshot_is_installed() -> Result<
 /// Compares single-member clusters, ignoring IDs and addresses.
 #[tokio::test]
 async fn membership_errors_match_etcd() -> Result<()> {
-    let mut said = Vec::new();
+    let mut messages = Vec::new();
     for kind in [Kind::Conclave, Kind::Etcd] {
-        let mut cluster = Growing::begin(kind, &[])?;
+        let mut cluster = DynamicCluster::begin(kind, &[])?;
         let own = cluster.members[0].peer;
         let id = format!("{:x}", cluster.id(0, "m1").await?);
         let own_url = format!("--peer-urls=http://{own}");
         let mut words = Vec::new();
-        let mut ask = |args: &[&str]| -> Result<()> {
+        let mut send = |args: &[&str]| -> Result<()> {
             let printed = Bare::new(cluster.members[0].client).run(args, "")?;
             let mut text = if printed.success { printed.out } else { printed.errors.join("\n") };
             text = text.replace(&id, "ID").replace(&own.to_string(), "OWN");
             words.push(format!("{}: {}", args[..2].join(" "), error_of(&text)));
             Ok(())
         };
-        ask(&["member", "add", "x", &own_url])?;
-        ask(&["member", "add", "x", "--peer-urls=http://nowhere"])?;
-        ask(&["member", "remove", "abc"])?;
-        ask(&["member", "remove", &id])?;
-        ask(&["member", "promote", "abc"])?;
-        ask(&["member", "promote", &id])?;
-        ask(&["member", "update", "abc", "--peer-urls=http://127.0.0.1:1"])?;
-        ask(&["member", "add", "l1", "--peer-urls=http://127.0.0.1:1", "--learner"])?;
-        ask(&["member", "add", "l2", "--peer-urls=http://127.0.0.1:2", "--learner"])?;
+        send(&["member", "add", "x", &own_url])?;
+        send(&["member", "add", "x", "--peer-urls=http://nowhere"])?;
+        send(&["member", "remove", "abc"])?;
+        send(&["member", "remove", &id])?;
+        send(&["member", "promote", "abc"])?;
+        send(&["member", "promote", &id])?;
+        send(&["member", "update", "abc", "--peer-urls=http://127.0.0.1:1"])?;
+        send(&["member", "add", "l1", "--peer-urls=http://127.0.0.1:1", "--learner"])?;
+        send(&["member", "add", "l2", "--peer-urls=http://127.0.0.1:2", "--learner"])?;
         let learner = format!("{:x}", table_without_name(&cluster).await?);
-        let mut ask = |args: &[&str]| -> Result<()> {
+        let mut send = |args: &[&str]| -> Result<()> {
             let printed = Bare::new(cluster.members[0].client).run(args, "")?;
             let text = if printed.success { printed.out } else { printed.errors.join("\n") };
             words.push(format!("{}: {}", args[..2].join(" "), error_of(&text)));
             Ok(())
         };
-        ask(&["member", "promote", &learner])?;
-        ask(&["member", "update", &learner, &own_url])?;
-        ask(&["member", "remove", &learner])?;
-        ask(&["member", "remove", &learner])?;
-        ask(&["member", "promote", &learner])?;
+        send(&["member", "promote", &learner])?;
+        send(&["member", "update", &learner, &own_url])?;
+        send(&["member", "remove", &learner])?;
+        send(&["member", "remove", &learner])?;
+        send(&["member", "promote", &learner])?;
         cluster.members.clear();
-        said.push(words);
+        messages.push(words);
     }
-    assert_eq!(said[0], said[1]);
+    assert_eq!(messages[0], messages[1]);
     Ok(())
 }
 
-async fn table_without_name(cluster: &Growing) -> Result<u64> {
+async fn table_without_name(cluster: &DynamicCluster) -> Result<u64> {
     Ok(cluster.table(0).await?.into_iter().find(|member| member.name.is_empty()).context("no learner")?.id)
 }
 

@@ -3,12 +3,12 @@
 use anyhow::{Context, Result, bail, ensure};
 use conclave_operator::{
     manifest::{self, Start},
-    members::{self, Silences},
+    members::{self, UnreachableSince},
     plan::{ClusterId, MemberId, Serial},
     resource::{ClusterSpec, ConclaveCluster},
 };
-use conclave_server::config::{self, Asked};
-use conclave_tests::{cluster::eventually, growing::Growing, process::Kind};
+use conclave_server::config::{self, Invocation};
+use conclave_tests::{cluster::eventually, dynamic_cluster::DynamicCluster, process::Kind};
 use serde_json::json;
 
 #[test]
@@ -31,7 +31,7 @@ fn the_server_accepts_all_generated_flags() -> Result<()> {
             let arguments =
                 pod.spec.into_iter().flat_map(|spec| spec.containers).flat_map(|one| one.args.unwrap_or_default());
             match config::read(arguments, []) {
-                Ok(Asked::Serve(config)) => ensure!(config.name == "orders-2", "{start:?}"),
+                Ok(Invocation::Serve(config)) => ensure!(config.name == "orders-2", "{start:?}"),
                 other => bail!("{start:?} with history {history}: {other:?}"),
             }
         }
@@ -42,44 +42,53 @@ fn the_server_accepts_all_generated_flags() -> Result<()> {
 /// Checks the reported status as the cluster drops from three live members to two, then one.
 #[tokio::test]
 async fn members_report_their_health() -> Result<()> {
-    let mut cluster = Growing::found(Kind::Conclave, 3, &[]).await?;
+    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, &[]).await?;
     let all: Vec<_> = cluster.members.iter().map(|member| format!("http://{}", member.client)).collect();
     let leader = cluster.leader().await?;
-    let mut silences = Silences::default();
-    let answers = eventually("healthy cluster", async || {
-        let answers = members::ask(all.clone(), None).await;
-        let led = answers.led.as_ref().context("no leader")?;
-        ensure!((led.members.len(), led.progress.len(), answers.clusters.len()) == (3, 3, 1), "{led:?}");
-        ensure!(led.verdicts.values().all(|said| said.stop.is_ok() && said.remove.is_ok()), "{led:?}");
-        Ok(answers)
+    let mut unreachable = UnreachableSince::default();
+    let responses = eventually("healthy cluster", async || {
+        let responses = members::query_members(all.clone(), None).await;
+        let leader_view = responses.leader_view.as_ref().context("no leader")?;
+        ensure!(
+            (leader_view.members.len(), leader_view.progress.len(), responses.clusters.len()) == (3, 3, 1),
+            "{leader_view:?}"
+        );
+        ensure!(
+            leader_view.quorum_checks.values().all(|message| message.stop.is_ok() && message.remove.is_ok()),
+            "{leader_view:?}"
+        );
+        Ok(responses)
     })
     .await?;
-    silences.note(100, &answers);
-    ensure!(silences.nobody_leads_s().is_none());
+    unreachable.record(100, &responses);
+    ensure!(unreachable.leaderless_since_s().is_none());
 
     let follower = (leader + 1) % 3;
     let id = MemberId(cluster.has_started(leader, follower).await?);
     cluster.kill(follower)?;
-    let answers = eventually("report of the dead member", async || {
-        let answers = members::ask(all.clone(), None).await;
-        ensure!(answers.led.as_ref().is_some_and(|led| !led.progress[&id].alive), "{answers:?}");
-        Ok(answers)
+    let responses = eventually("report of the dead member", async || {
+        let responses = members::query_members(all.clone(), None).await;
+        ensure!(
+            responses.leader_view.as_ref().is_some_and(|leader_view| !leader_view.progress[&id].alive),
+            "{responses:?}"
+        );
+        Ok(responses)
     })
     .await?;
-    silences.note(200, &answers);
-    let led = answers.led.context("no leader")?;
-    let others = led.verdicts.iter().filter(|(member, _)| **member != id);
-    ensure!(others.clone().count() == 2 && others.clone().all(|(_, said)| said.stop.is_err()), "{led:?}");
+    unreachable.record(200, &responses);
+    let leader_view = responses.leader_view.context("no leader")?;
+    let others = leader_view.quorum_checks.iter().filter(|(member, _)| **member != id);
+    ensure!(others.clone().count() == 2 && others.clone().all(|(_, message)| message.stop.is_err()), "{leader_view:?}");
 
     cluster.kill(leader)?;
-    let answers = eventually("report of lost quorum", async || {
-        let answers = members::ask(all.clone(), None).await;
-        ensure!(answers.led.is_none() && answers.clusters.len() == 1, "{answers:?}");
-        Ok(answers)
+    let responses = eventually("report of lost quorum", async || {
+        let responses = members::query_members(all.clone(), None).await;
+        ensure!(responses.leader_view.is_none() && responses.clusters.len() == 1, "{responses:?}");
+        Ok(responses)
     })
     .await?;
-    silences.note(300, &answers);
-    ensure!(silences.nobody_leads_s() == Some(300));
-    ensure!(silences.silent_since_s(id) == Some(200), "losing the leader must not reset the unreachable time");
+    unreachable.record(300, &responses);
+    ensure!(unreachable.leaderless_since_s() == Some(300));
+    ensure!(unreachable.silent_since_s(id) == Some(200), "losing the leader must not reset the unreachable time");
     Ok(())
 }

@@ -112,20 +112,20 @@ fn log_files(data: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
 }
 
 /// Returns the quarantined log files by their original names.
-fn aside(data: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
+fn quarantined_files(data: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     let files = log_files(data)?.into_iter();
     Ok(files.filter_map(|(name, bytes)| Some((name.split_once(".aside-")?.0.to_owned(), bytes))).collect())
 }
 
 /// Starts three members, retrying with new ports if one is taken before the bind.
-fn three(folder: &Path, seed: u64) -> Result<Cluster> {
+fn three(dir: &Path, seed: u64) -> Result<Cluster> {
     let mut last = None;
     for attempt in 0..3 {
-        let folder = folder.join(attempt.to_string());
-        fs::create_dir(&folder)?;
-        let (flags, places) = Default::default();
-        let layout = Layout { kind: Kind::Conclave, size: 3, seed, flags, folder: Some(folder), places };
-        let mut cluster = Cluster::lay_out(&layout)?;
+        let dir = dir.join(attempt.to_string());
+        fs::create_dir(&dir)?;
+        let (flags, addresses) = Default::default();
+        let layout = Layout { kind: Kind::Conclave, size: 3, seed, flags, dir: Some(dir), addresses };
+        let mut cluster = Cluster::configure(&layout)?;
         match cluster.start_members(&[0, 1, 2]) {
             Ok(()) => return Ok(cluster),
             Err(error) => last = Some(error),
@@ -134,16 +134,16 @@ fn three(folder: &Path, seed: u64) -> Result<Cluster> {
     Err(last.expect("each failed attempt stored its error"))
 }
 
-fn said(cluster: &Cluster, n: usize) -> Result<String> {
+fn log_of(cluster: &Cluster, n: usize) -> Result<String> {
     Ok(fs::read_to_string(cluster.members[n].log.as_ref().context("no log file")?)?)
 }
 
 fn http_get(address: SocketAddr, path: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
     stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").as_bytes())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 async fn get(url: &str) -> Result<pb::RangeResponse, tonic::Status> {
@@ -159,28 +159,28 @@ async fn leader_at(url: &str) -> Result<u64> {
 
 #[tokio::test]
 async fn lost_data_is_recovered_from_peers() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut cluster = three(folder.path(), 40)?;
+    let dir = tempfile::tempdir()?;
+    let mut cluster = three(dir.path(), 40)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
     writers.more(300).await?;
     cluster.caught_up().await?;
     let logs = [Damage::Flipped, Damage::Erased, Damage::Truncated, Damage::Removed];
     let damages = logs.into_iter().chain([Damage::StateGone, Damage::StateBroken]);
-    for (round, what) in damages.enumerate() {
+    for (round, description) in damages.enumerate() {
         // Include the leader, which forces an election.
         let victim = if round == 0 { cluster.leader().await? } else { round % 3 };
         let data = cluster.members[victim].data_dir.clone();
         cluster.kill(victim)?;
-        damage(&data, what)?;
+        damage(&data, description)?;
         let found = log_files(&data)?;
         writers.more(100).await?;
-        let before = said(&cluster, victim)?.len();
-        cluster.start_members(&[victim]).with_context(|| format!("{what:?}"))?;
-        let text = said(&cluster, victim)?.split_off(before);
-        assert!(text.contains("synced data was lost;") && text.contains("has recovered"), "{what:?}: {text}");
-        let took = text.split("\"took-ms\":").nth(1).and_then(|rest| rest.split([',', '}']).next()).unwrap_or("?");
-        println!("{what:?}: recovered in {took} ms");
-        let kept = aside(&data)?;
+        let before = log_of(&cluster, victim)?.len();
+        cluster.start_members(&[victim]).with_context(|| format!("{description:?}"))?;
+        let text = log_of(&cluster, victim)?.split_off(before);
+        assert!(text.contains("synced data was lost;") && text.contains("has recovered"), "{description:?}: {text}");
+        let elapsed = text.split("\"took-ms\":").nth(1).and_then(|rest| rest.split([',', '}']).next()).unwrap_or("?");
+        println!("{description:?}: recovered in {elapsed} ms");
+        let kept = quarantined_files(&data)?;
         let oldest = oldest_generation(&found["hard-state"])?;
         let held = |name: &str, bytes: &[u8]| {
             let spare = !bytes.starts_with(b"CNCLVLOG") || number(bytes, GENERATION) < oldest;
@@ -188,13 +188,13 @@ async fn lost_data_is_recovered_from_peers() -> Result<()> {
         };
         for (name, bytes) in found.iter().filter(|(name, bytes)| held(name, bytes)) {
             // An intact log is opened before the damage to the state is detected.
-            let opened = matches!(what, Damage::StateGone | Damage::StateBroken) && kept.contains_key(name);
-            assert!(opened || kept.get(name) == Some(bytes), "{what:?}: {name} was not preserved");
+            let opened = matches!(description, Damage::StateGone | Damage::StateBroken) && kept.contains_key(name);
+            assert!(opened || kept.get(name) == Some(bytes), "{description:?}: {name} was not preserved");
         }
-        assert!(kept.contains_key("hard-state"), "{what:?}: {:?}", kept.keys());
+        assert!(kept.contains_key("hard-state"), "{description:?}: {:?}", kept.keys());
         assert_eq!(
             text.contains("kv.aside"),
-            matches!(what, Damage::StateBroken),
+            matches!(description, Damage::StateBroken),
             "only an unreadable store is quarantined"
         );
         assert!(!data.join("kv.aside").exists(), "the quarantined store must be deleted after recovery");
@@ -202,7 +202,7 @@ async fn lost_data_is_recovered_from_peers() -> Result<()> {
         cluster.caught_up().await?;
     }
     let acknowledged = writers.stop()?;
-    cluster.agree().await?;
+    cluster.wait_converged().await?;
     for url in cluster.urls() {
         acknowledged.check(&url, "w/").await?;
     }
@@ -213,7 +213,7 @@ async fn lost_data_is_recovered_from_peers() -> Result<()> {
     let read = pb::RangeRequest { key: "w/".into(), ..Default::default() };
     let url = cluster.members[0].url();
     eventually("linearizable read", async || Ok(Client::connect(&url).await?.kv.range(read.clone()).await?)).await?;
-    cluster.agree().await?;
+    cluster.wait_converged().await?;
     for url in cluster.urls() {
         acknowledged.check(&url, "w/").await?;
     }
@@ -223,8 +223,8 @@ async fn lost_data_is_recovered_from_peers() -> Result<()> {
 /// Two of three are not a quorum if one of them has lost acknowledged entries.
 #[tokio::test]
 async fn a_recovering_member_reports_its_state_and_never_votes() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut cluster = three(folder.path(), 41)?;
+    let dir = tempfile::tempdir()?;
+    let mut cluster = three(dir.path(), 41)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
     writers.more(300).await?;
     cluster.caught_up().await?;
@@ -248,9 +248,9 @@ async fn a_recovering_member_reports_its_state_and_never_votes() -> Result<()> {
     let health = http_get(client, "/health")?;
     assert!(health.starts_with("HTTP/1.1 503") && health.contains("\"health\":\"false\""), "{health}");
     assert!(http_get(client, "/metrics")?.contains("conclave_server_recovering 1"));
-    let refused = get(&url).await.expect_err("a recovering member must not serve");
-    assert_eq!(refused.code(), tonic::Code::Unavailable, "{refused:?}");
-    assert!(refused.message().contains("the member is recovering"), "{refused:?}");
+    let rejected = get(&url).await.expect_err("a recovering member must not serve");
+    assert_eq!(rejected.code(), tonic::Code::Unavailable, "{rejected:?}");
+    assert!(rejected.message().contains("the member is recovering"), "{rejected:?}");
     // Its vote would elect the third member, which has the longest log.
     let whole = cluster.members[leader].url();
     eventually("step-down of the isolated leader", async || {
@@ -259,7 +259,7 @@ async fn a_recovering_member_reports_its_state_and_never_votes() -> Result<()> {
     })
     .await?;
     // Several elections run, and each requests the recovering member's vote.
-    let log = said(&cluster, victim)?;
+    let log = log_of(&cluster, victim)?;
     assert!(!log.contains("starting Raft node") || log.rfind("starting Raft node") < log.rfind("synced data was lost"));
     assert_eq!(leader_at(&whole).await?, 0);
     cluster.start_members(&[other])?;
@@ -268,7 +268,7 @@ async fn a_recovering_member_reports_its_state_and_never_votes() -> Result<()> {
         Ok(())
     })
     .await?;
-    cluster.agree().await?;
+    cluster.wait_converged().await?;
     for url in cluster.urls() {
         acknowledged.check(&url, "w/").await?;
     }
@@ -280,8 +280,8 @@ async fn a_recovering_member_reports_its_state_and_never_votes() -> Result<()> {
 /// Without a majority of intact logs, members wait, change no data and report the cause. Restoring one log is enough.
 #[tokio::test]
 async fn two_damaged_members_wait_until_one_log_is_restored() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut cluster = three(folder.path(), 42)?;
+    let dir = tempfile::tempdir()?;
+    let mut cluster = three(dir.path(), 42)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
     writers.more(300).await?;
     cluster.caught_up().await?;
@@ -319,7 +319,7 @@ async fn two_damaged_members_wait_until_one_log_is_restored() -> Result<()> {
         .await
         .with_context(|| cluster.logs())?;
     }
-    cluster.agree().await?;
+    cluster.wait_converged().await?;
     for url in cluster.urls() {
         acknowledged.check(&url, "w/").await?;
     }
@@ -329,8 +329,8 @@ async fn two_damaged_members_wait_until_one_log_is_restored() -> Result<()> {
 /// Peers cannot restore a member's vote.
 #[tokio::test]
 async fn a_lost_vote_is_not_repaired() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut cluster = three(folder.path(), 43)?;
+    let dir = tempfile::tempdir()?;
+    let mut cluster = three(dir.path(), 43)?;
     let writers = Writers::start(cluster.urls(), WRITERS, "w");
     writers.more(100).await?;
     let path = cluster.members[2].data_dir.join("log/hard-state");
@@ -352,11 +352,11 @@ async fn a_lost_vote_is_not_repaired() -> Result<()> {
             ended.stderr
         );
         assert_eq!(fs::read(&path)?, bytes, "the file must be unchanged");
-        assert!(aside(&cluster.members[2].data_dir)?.is_empty());
+        assert!(quarantined_files(&cluster.members[2].data_dir)?.is_empty());
     }
     writers.more(100).await?;
     let acknowledged = writers.stop()?;
-    cluster.agree().await?;
+    cluster.wait_converged().await?;
     acknowledged.check(&cluster.members[0].url(), "w/").await?;
     Ok(())
 }

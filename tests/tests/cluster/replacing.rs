@@ -6,8 +6,8 @@ use anyhow::{Context, Result, ensure};
 use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
 use conclave_tests::{
     client::Client,
-    cluster::{agree, eventually},
-    growing::Growing,
+    cluster::{eventually, wait_converged},
+    dynamic_cluster::DynamicCluster,
     process::Kind,
     writers::Writers,
 };
@@ -15,19 +15,19 @@ use tonic::{Code, Status};
 
 const WRITERS: usize = 16;
 /// Pause between a client's writes.
-const REST: Duration = Duration::from_millis(5);
+const PAUSE: Duration = Duration::from_millis(5);
 /// Writes resume within two election timeouts, tripled for a busy machine.
 const GAP: Duration = Duration::from_secs(3 * 2);
 /// A rejection waits for no timer, so half an election timeout is enough even on a busy machine.
-const AT_ONCE: Duration = Duration::from_millis(500);
+const CONCURRENCY: Duration = Duration::from_millis(500);
 
-async fn progress(cluster: &Growing) -> Result<admin::ProgressResponse> {
+async fn progress(cluster: &DynamicCluster) -> Result<admin::ProgressResponse> {
     let leader = cluster.leader().await?;
     Ok(cluster.client(leader).await?.admin.progress(admin::ProgressRequest {}).await?.into_inner())
 }
 
 /// Adds a learner and waits until it is ready for promotion.
-async fn learner(cluster: &mut Growing, through: usize) -> Result<(usize, u64)> {
+async fn learner(cluster: &mut DynamicCluster, through: usize) -> Result<(usize, u64)> {
     let n = cluster.add(through, true).await?;
     let id = cluster.has_started(through, n).await?;
     eventually("caught-up learner", async || {
@@ -39,7 +39,7 @@ async fn learner(cluster: &mut Growing, through: usize) -> Result<(usize, u64)> 
     Ok((n, id))
 }
 
-async fn replace(cluster: &Growing, through: usize, old_id: u64, new_id: u64) -> Result<()> {
+async fn replace(cluster: &DynamicCluster, through: usize, old_id: u64, new_id: u64) -> Result<()> {
     eventually("member replacement", async || {
         let replaced = async {
             let request = admin::ReplaceRequest { old_id, new_id };
@@ -56,21 +56,21 @@ async fn replace(cluster: &Growing, through: usize, old_id: u64, new_id: u64) ->
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Who {
+enum Victim {
     Dead,
     Follower,
     Leader,
 }
 
-async fn one_for_another(who: Who) -> Result<()> {
-    let mut cluster = Growing::found(Kind::Conclave, 3, &[]).await?;
+async fn replace_member(victim: Victim) -> Result<()> {
+    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, &[]).await?;
     let leader = cluster.leader().await?;
-    let old = if who == Who::Leader { leader } else { (leader + 1) % 3 };
+    let old = if victim == Victim::Leader { leader } else { (leader + 1) % 3 };
     let through = (leader + 2) % 3;
     let old_id = cluster.has_started(through, old).await?;
-    let writers = Writers::paced(cluster.urls(), WRITERS, "w", REST);
+    let writers = Writers::throttled(cluster.urls(), WRITERS, "w", PAUSE);
     writers.more(100).await?;
-    if who == Who::Dead {
+    if victim == Victim::Dead {
         cluster.kill(old)?;
     }
     let (new, new_id) = learner(&mut cluster, through).await?;
@@ -79,54 +79,54 @@ async fn one_for_another(who: Who) -> Result<()> {
     replace(&cluster, through, old_id, new_id).await?;
     writers.more(100).await?;
     let gap = writers.gap();
-    if who != Who::Dead {
+    if victim != Victim::Dead {
         let (status, log) = cluster.ended(old).await?;
         assert_eq!(status.code(), Some(79), "{log}");
     }
     writers.more(100).await?;
     let acknowledged = writers.stop()?;
-    println!("{who:?}: {} writes, gap during the change {gap:?}", acknowledged.values.len());
+    println!("{victim:?}: {} writes, gap during the change {gap:?}", acknowledged.values.len());
     assert!(gap < GAP, "{gap:?} without a write");
     assert_eq!(cluster.table(through).await?.len(), 3);
-    agree(&cluster.urls()).await?;
+    wait_converged(&cluster.urls()).await?;
     acknowledged.check(&format!("http://{}", cluster.members[new].client), "w/").await
 }
 
 #[tokio::test]
 async fn a_dead_member_is_replaced() -> Result<()> {
-    one_for_another(Who::Dead).await
+    replace_member(Victim::Dead).await
 }
 
 #[tokio::test]
 async fn a_live_follower_is_replaced() -> Result<()> {
-    one_for_another(Who::Follower).await
+    replace_member(Victim::Follower).await
 }
 
 #[tokio::test]
 async fn the_leader_is_replaced() -> Result<()> {
-    one_for_another(Who::Leader).await
+    replace_member(Victim::Leader).await
 }
 
 /// The new member dies before it learns that it is the only voter, and returns after every timeout has passed. The
 /// removed member must wait, even across a restart, to give it the vote that it still needs.
 #[tokio::test]
 async fn the_only_member_is_replaced() -> Result<()> {
-    let mut cluster = Growing::begin(Kind::Conclave, &[])?;
+    let mut cluster = DynamicCluster::begin(Kind::Conclave, &[])?;
     let old_id = cluster.id(0, "m1").await?;
     cluster.ctl(0, &["put", "a", "1"])?;
     let (new, new_id) = learner(&mut cluster, 0).await?;
     replace(&cluster, 0, old_id, new_id).await?;
     cluster.kill(new)?;
     // Three times a removed member's usual wait.
-    let mut looks = tokio::time::interval(Duration::from_millis(100));
+    let mut ticker = tokio::time::interval(Duration::from_millis(100));
     let until = Instant::now() + Duration::from_secs(3);
-    let mut goes_on = true;
-    while goes_on && Instant::now() < until {
-        looks.tick().await;
+    let mut continues = true;
+    while continues && Instant::now() < until {
+        ticker.tick().await;
         // It exits if the new member had already confirmed the change.
-        goes_on = cluster.members[0].server.as_mut().context("the member is not running")?.ended()?.is_none();
+        continues = cluster.members[0].server.as_mut().context("the member is not running")?.ended()?.is_none();
     }
-    if goes_on {
+    if continues {
         cluster.kill(0)?;
         cluster.spawn(0)?;
     }
@@ -146,10 +146,10 @@ async fn the_only_member_is_replaced() -> Result<()> {
 /// change, because no peer is left to report it.
 #[tokio::test]
 async fn the_remaining_member_remembers_a_removal_after_a_crash() -> Result<()> {
-    for leads in [true, false] {
-        let mut cluster = Growing::found(Kind::Conclave, 2, &["--strict-reconfig-check=false"]).await?;
+    for is_leader in [true, false] {
+        let mut cluster = DynamicCluster::found(Kind::Conclave, 2, &["--strict-reconfig-check=false"]).await?;
         let leader = cluster.leader().await?;
-        let (stays, goes) = if leads { (leader, 1 - leader) } else { (1 - leader, leader) };
+        let (stays, goes) = if is_leader { (leader, 1 - leader) } else { (1 - leader, leader) };
         let id = cluster.has_started(stays, goes).await?;
         let mut client = cluster.client(stays).await?;
         client.cluster.member_remove(pb::MemberRemoveRequest { id }).await?;
@@ -162,33 +162,33 @@ async fn the_remaining_member_remembers_a_removal_after_a_crash() -> Result<()> 
     Ok(())
 }
 
-async fn advice(cluster: &Growing, id: u64, stop: bool) -> Result<admin::Verdict> {
+async fn quorum_check(cluster: &DynamicCluster, id: u64, stop: bool) -> Result<admin::Verdict> {
     let leader = cluster.leader().await?;
     let mut client = cluster.client(leader).await?;
-    let answer = if stop {
+    let response = if stop {
         client.admin.can_stop(admin::CanStopRequest { id }).await?
     } else {
         client.admin.can_remove(admin::CanRemoveRequest { id }).await?
     };
-    Ok(answer.into_inner())
+    Ok(response.into_inner())
 }
 
 #[tokio::test]
 async fn dry_runs_predict_the_outcome() -> Result<()> {
-    let mut cluster = Growing::found(Kind::Conclave, 3, &[]).await?;
+    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, &[]).await?;
     let leader = cluster.leader().await?;
     let (one, two) = ((leader + 1) % 3, (leader + 2) % 3);
     let mut ids = Vec::new();
     for n in 0..3 {
         ids.push(cluster.has_started(leader, n).await?);
     }
-    let writers = Writers::paced(cluster.urls(), WRITERS, "w", REST);
+    let writers = Writers::throttled(cluster.urls(), WRITERS, "w", PAUSE);
     writers.more(100).await?;
     for id in &ids {
         eventually("approval for all three members", async || {
             for stop in [true, false] {
-                let verdict = advice(&cluster, *id, stop).await?;
-                ensure!(verdict.allowed && (verdict.healthy, verdict.needed) == (2, 2), "{verdict:?}");
+                let result = quorum_check(&cluster, *id, stop).await?;
+                ensure!(result.allowed && (result.healthy, result.needed) == (2, 2), "{result:?}");
             }
             Ok(())
         })
@@ -199,18 +199,19 @@ async fn dry_runs_predict_the_outcome() -> Result<()> {
     writers.more(200).await?;
     assert!(writers.gap() < GAP, "writes stalled after an approved stop");
     eventually("rejection for the remaining members", async || {
-        let verdicts = [advice(&cluster, ids[two], true).await?, advice(&cluster, ids[leader], true).await?];
-        ensure!(verdicts.iter().all(|verdict| !verdict.allowed && verdict.needed == 2), "{verdicts:?}");
-        let [again, gone] = [advice(&cluster, ids[one], true).await?, advice(&cluster, ids[one], false).await?];
+        let checks = [quorum_check(&cluster, ids[two], true).await?, quorum_check(&cluster, ids[leader], true).await?];
+        ensure!(checks.iter().all(|result| !result.allowed && result.needed == 2), "{checks:?}");
+        let [again, gone] =
+            [quorum_check(&cluster, ids[one], true).await?, quorum_check(&cluster, ids[one], false).await?];
         ensure!(again.allowed && gone.allowed, "{again:?} {gone:?}");
-        let verdict = advice(&cluster, ids[two], false).await?;
-        ensure!(!verdict.allowed && verdict.reason.contains("1 of 2 voters"), "{verdict:?}");
+        let result = quorum_check(&cluster, ids[two], false).await?;
+        ensure!(!result.allowed && result.reason.contains("1 of 2 voters"), "{result:?}");
         Ok(())
     })
     .await?;
     // The dry run predicted that this stops writes.
     cluster.members[two].server.as_ref().context("the member is not running")?.pause(true)?;
-    let answered = tokio::time::timeout(Duration::from_secs(3), async {
+    let responded = tokio::time::timeout(Duration::from_secs(3), async {
         // Either member may still acknowledge in-flight writes.
         loop {
             let before = writers.count();
@@ -219,7 +220,7 @@ async fn dry_runs_predict_the_outcome() -> Result<()> {
             }
         }
     });
-    answered.await.context("writes continued without a quorum")?;
+    responded.await.context("writes continued without a quorum")?;
     cluster.members[two].server.as_ref().context("the member is not running")?.pause(false)?;
     writers.more(100).await?;
     // The stopped member may be removed, after which neither of the others may stop.
@@ -229,30 +230,31 @@ async fn dry_runs_predict_the_outcome() -> Result<()> {
     assert!(writers.gap() < GAP, "writes stalled after an approved stop");
     eventually("rejection for both members", async || {
         for id in [ids[leader], ids[two]] {
-            let verdict = advice(&cluster, id, true).await?;
-            ensure!(!verdict.allowed && (verdict.healthy, verdict.needed) == (1, 2), "{verdict:?}");
+            let result = quorum_check(&cluster, id, true).await?;
+            ensure!(!result.allowed && (result.healthy, result.needed) == (1, 2), "{result:?}");
         }
         Ok(())
     })
     .await?;
     writers.stop()?;
-    agree(&cluster.urls()).await.map(drop)
+    wait_converged(&cluster.urls()).await.map(drop)
 }
 
 /// Drains and stops each member in turn, leader first. Clients move to another member immediately.
 #[tokio::test]
 async fn draining_a_member_fails_no_accepted_request() -> Result<()> {
-    let mut cluster = Growing::found(Kind::Conclave, 3, &[]).await?;
+    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, &[]).await?;
     for round in 0..3 {
         let leader = cluster.leader().await?;
-        let who = if round == 1 { (leader + 1) % 3 } else { leader };
-        let writers = Writers::paced(cluster.urls(), WRITERS, &format!("w{round}"), REST);
+        let victim = if round == 1 { (leader + 1) % 3 } else { leader };
+        let writers = Writers::throttled(cluster.urls(), WRITERS, &format!("w{round}"), PAUSE);
         writers.more(200).await?;
         let _ = writers.gap();
-        let drained = cluster.client(who).await?.admin.drain(admin::DrainRequest { undo: false }).await?.into_inner();
+        let drained =
+            cluster.client(victim).await?.admin.drain(admin::DrainRequest { undo: false }).await?.into_inner();
         assert_ne!(drained.leader, 0, "another member must lead when the drain returns");
         assert_ne!(drained.leader, drained.header.context("missing header")?.member_id);
-        let mut server = cluster.members[who].server.take().context("the member is not running")?;
+        let mut server = cluster.members[victim].server.take().context("the member is not running")?;
         let stopping = std::thread::spawn(move || server.stop());
         eventually("exit of the drained member", async || {
             ensure!(stopping.is_finished());
@@ -279,45 +281,45 @@ async fn draining_a_member_fails_no_accepted_request() -> Result<()> {
             let harmless = words.iter().any(|word| failure.contains(word));
             assert!(harmless, "{:#?}", acknowledged.failures);
         }
-        cluster.start(who)?;
+        cluster.start(victim)?;
         eventually("replication of all writes", async || {
-            let url = format!("http://{}", cluster.members[who].client);
+            let url = format!("http://{}", cluster.members[victim].client);
             acknowledged.check(&url, &format!("w{round}/")).await
         })
         .await?;
-        agree(&cluster.urls()).await?;
+        wait_converged(&cluster.urls()).await?;
     }
     Ok(())
 }
 
-async fn move_leader(cluster: &Growing, at: usize, target_id: u64) -> Result<(Duration, Result<(), Status>)> {
+async fn move_leader(cluster: &DynamicCluster, at: usize, target_id: u64) -> Result<(Duration, Result<(), Status>)> {
     let mut client = cluster.client(at).await?;
-    let began = Instant::now();
-    let answer = client.maintenance.move_leader(pb::MoveLeaderRequest { target_id }).await;
-    Ok((began.elapsed(), answer.map(drop)))
+    let started = Instant::now();
+    let response = client.maintenance.move_leader(pb::MoveLeaderRequest { target_id }).await;
+    Ok((started.elapsed(), response.map(drop)))
 }
 
-fn refused(answer: Result<(), Status>, code: Code, text: &str) {
-    let status = answer.expect_err("it must be rejected");
+fn assert_rejected(response: Result<(), Status>, code: Code, text: &str) {
+    let status = response.expect_err("it must be rejected");
     assert_eq!((status.code(), status.message()), (code, text));
 }
 
 /// The transfer fails immediately and does not stall writes.
 #[tokio::test]
 async fn a_transfer_to_an_unavailable_member_is_rejected() -> Result<()> {
-    let mut cluster = Growing::found(Kind::Conclave, 3, &["--strict-reconfig-check=false"]).await?;
+    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, &["--strict-reconfig-check=false"]).await?;
     let leader = cluster.leader().await?;
     let away = (leader + 1) % 3;
     let away_id = cluster.has_started(leader, away).await?;
-    let writers = Writers::paced(cluster.urls(), WRITERS, "w", REST);
+    let writers = Writers::throttled(cluster.urls(), WRITERS, "w", PAUSE);
     writers.more(100).await?;
     // Added as a voter, and never started.
     let n = cluster.plan_added(leader, false).await?;
     let table = cluster.table(leader).await?;
     let new = table.iter().find(|member| member.name.is_empty()).context("the new member is not listed")?.id;
-    let (took, answer) = move_leader(&cluster, leader, new).await?;
-    refused(answer, Code::FailedPrecondition, "etcdserver: bad leader transferee");
-    assert!(took < AT_ONCE, "{took:?}");
+    let (elapsed, response) = move_leader(&cluster, leader, new).await?;
+    assert_rejected(response, Code::FailedPrecondition, "etcdserver: bad leader transferee");
+    assert!(elapsed < CONCURRENCY, "{elapsed:?}");
     // A voter that has been down for an election timeout.
     cluster.kill(away)?;
     eventually("report of the dead member", async || {
@@ -328,17 +330,17 @@ async fn a_transfer_to_an_unavailable_member_is_rejected() -> Result<()> {
     .await?;
     let leader = cluster.leader().await?;
     let _ = writers.gap();
-    let (took, answer) = move_leader(&cluster, leader, away_id).await?;
-    refused(answer, Code::Unavailable, "etcdserver: unhealthy cluster");
-    assert!(took < AT_ONCE, "{took:?}");
+    let (elapsed, response) = move_leader(&cluster, leader, away_id).await?;
+    assert_rejected(response, Code::Unavailable, "etcdserver: unhealthy cluster");
+    assert!(elapsed < CONCURRENCY, "{elapsed:?}");
     writers.more(50).await?;
     let gap = writers.gap();
-    assert!(gap < AT_ONCE * 2, "{gap:?} without a write");
+    assert!(gap < CONCURRENCY * 2, "{gap:?} without a write");
     // A newly promoted learner takes over, even if it has not yet applied its promotion.
     cluster.spawn(away)?;
     cluster.spawn(n)?;
     let id = cluster.has_started(leader, n).await?;
-    let (_, answer) = eventually("transfer to the new member", async || {
+    let (_, response) = eventually("transfer to the new member", async || {
         let leader = cluster.leader().await?;
         let moved = move_leader(&cluster, leader, id).await?;
         if let Err(status) = &moved.1 {
@@ -349,35 +351,35 @@ async fn a_transfer_to_an_unavailable_member_is_rejected() -> Result<()> {
         Ok(moved)
     })
     .await?;
-    answer?;
+    response?;
     writers.more(50).await?;
     let acknowledged = writers.stop()?;
     cluster.leader().await?;
-    agree(&cluster.urls()).await?;
+    wait_converged(&cluster.urls()).await?;
     acknowledged.check(&format!("http://{}", cluster.members[n].client), "w/").await
 }
 
 /// A transfer directly after promotion does not wait for a timer.
 #[tokio::test]
 async fn a_new_voter_leads_at_once() -> Result<()> {
-    let mut cluster = Growing::found(Kind::Conclave, 1, &["--strict-reconfig-check=false"]).await?;
+    let mut cluster = DynamicCluster::found(Kind::Conclave, 1, &["--strict-reconfig-check=false"]).await?;
     let mut times = Vec::new();
     for _ in 0..4 {
         let leader = cluster.leader().await?;
         let (_, id) = learner(&mut cluster, leader).await?;
-        let writers = Writers::paced(cluster.urls(), WRITERS, &format!("w{}", times.len()), REST);
+        let writers = Writers::throttled(cluster.urls(), WRITERS, &format!("w{}", times.len()), PAUSE);
         writers.more(100).await?;
         let mut client: Client = cluster.client(leader).await?;
-        let mut began = Instant::now();
+        let mut started = Instant::now();
         // On a busy machine it may lag again, because a tenth of a short log is only a few entries.
         let mut again = tokio::time::interval(Duration::from_millis(10));
         while let Err(status) = client.cluster.member_promote(pb::MemberPromoteRequest { id }).await {
             ensure!(status.message().ends_with("in sync with leader"), "{status}");
             again.tick().await;
-            began = Instant::now();
+            started = Instant::now();
         }
         client.maintenance.move_leader(pb::MoveLeaderRequest { target_id: id }).await?;
-        times.push(began.elapsed());
+        times.push(started.elapsed());
         writers.more(100).await?;
         writers.stop()?;
         assert_ne!(cluster.leader().await?, leader);

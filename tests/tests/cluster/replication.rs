@@ -15,7 +15,7 @@ use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, eventually},
     etcdctl::Bare,
-    process::{Ended, Kind, run_to_end, wait_for_end},
+    process::{CommandOutput, Kind, run_to_end, wait_for_end},
     writers::Writers,
 };
 
@@ -31,8 +31,8 @@ fn ctl(cluster: &Cluster, n: usize, args: &[&str], stdin: &str) -> Result<String
 async fn put(url: &str, key: &str, value: &str) -> Result<i64> {
     let put = pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
     let mut client = Client::connect(url).await?;
-    let answer = in_time("put response", client.kv.put(put)).await??.into_inner();
-    Ok(answer.header.context("missing header")?.revision)
+    let response = in_time("put response", client.kv.put(put)).await??.into_inner();
+    Ok(response.header.context("missing header")?.revision)
 }
 
 #[tokio::test]
@@ -71,7 +71,7 @@ async fn etcdctl_works_through_every_member() -> Result<()> {
     let leader = Client::connect(&cluster.urls()[0]).await?.maintenance.status(pb::StatusRequest {}).await?;
     let leader = format!("\"leader\":{}", leader.into_inner().leader);
     assert_eq!(status.matches(&leader).count(), 3, "{status}");
-    cluster.agree().await?;
+    cluster.wait_converged().await?;
     Ok(())
 }
 
@@ -89,7 +89,7 @@ async fn acknowledged_writes_survive_leader_crashes() -> Result<()> {
     }
     writers.more(300).await?;
     let acknowledged = writers.stop()?;
-    let revision = cluster.agree().await?;
+    let revision = cluster.wait_converged().await?;
     for url in cluster.urls() {
         acknowledged.check(&url, "w/").await?;
     }
@@ -111,7 +111,7 @@ async fn acknowledged_writes_survive_a_crash_of_all_members() -> Result<()> {
     cluster.start_members(&[0, 1, 2])?;
     writers.more(100).await?;
     let acknowledged = writers.stop()?;
-    cluster.agree().await?;
+    cluster.wait_converged().await?;
     for url in cluster.urls() {
         acknowledged.check(&url, "w/").await?;
     }
@@ -128,7 +128,10 @@ impl Drop for Started {
     }
 }
 
-fn refused(mut command: Command, termination_log: &std::path::Path) -> Result<(Ended, serde_json::Value)> {
+fn assert_rejected(
+    mut command: Command,
+    termination_log: &std::path::Path,
+) -> Result<(CommandOutput, serde_json::Value)> {
     fs::write(termination_log, "")?;
     command.arg(format!("--termination-log={}", termination_log.display()));
     let ended = run_to_end(command)?;
@@ -142,8 +145,8 @@ async fn a_wiped_data_directory_is_rejected() -> Result<()> {
     let mut cluster = Cluster::start(Kind::Conclave, 3, 4)?;
     put(&cluster.members[0].url(), "before", "x").await?;
     cluster.leader().await?;
-    let folder = tempfile::tempdir()?;
-    let log = folder.path().join("termination-log");
+    let dir = tempfile::tempdir()?;
+    let log = dir.path().join("termination-log");
     // The second member is down, so the wiped member's vote would complete a majority.
     cluster.kill(2)?;
     cluster.kill(1)?;
@@ -159,9 +162,9 @@ async fn a_wiped_data_directory_is_rejected() -> Result<()> {
     })
     .await?;
     for _ in 0..2 {
-        let (ended, told) = refused(cluster.command(2)?, &log)?;
-        assert_eq!((ended.status.code(), told["exit"].as_i64()), (Some(78), Some(78)), "{}", ended.stderr);
-        assert_eq!(told["cause"], "disk-emptied", "{told}");
+        let (ended, reported) = assert_rejected(cluster.command(2)?, &log)?;
+        assert_eq!((ended.status.code(), reported["exit"].as_i64()), (Some(78), Some(78)), "{}", ended.stderr);
+        assert_eq!(reported["cause"], "disk-emptied", "{reported}");
         assert!(!ended.stderr.contains("starting Raft node"), "Raft must not start: {}", ended.stderr);
         let identity = fs::read_to_string(cluster.members[2].data_dir.join("identity"))?;
         assert!(identity.contains("\"initialised\": false"), "{identity}");
@@ -171,7 +174,7 @@ async fn a_wiped_data_directory_is_rejected() -> Result<()> {
     cluster.leader().await?;
     put(&cluster.members[0].url(), "after", "x").await?;
     assert_eq!(ctl(&cluster, 1, &["get", "before", "--print-value-only"], "")?, "x\n");
-    let (ended, _) = refused(cluster.command(2)?, &log)?;
+    let (ended, _) = assert_rejected(cluster.command(2)?, &log)?;
     assert_eq!(ended.status.code(), Some(78));
     Ok(())
 }
@@ -218,13 +221,13 @@ async fn start_modes_validate_the_data_directory() -> Result<()> {
     let list = client.cluster.member_list(pb::MemberListRequest { linearizable: true }).await?.into_inner();
     let header = list.header.context("missing header")?;
     cluster.kill(0)?;
-    let folder = tempfile::tempdir()?;
-    let log = folder.path().join("termination-log");
+    let dir = tempfile::tempdir()?;
+    let log = dir.path().join("termination-log");
     let with = |flags: &[String]| -> Result<(Option<i32>, String)> {
         let mut command = cluster.command(0)?;
         command.args(flags);
-        let (ended, told) = refused(command, &log)?;
-        Ok((ended.status.code(), told["cause"].as_str().context("missing cause")?.to_owned()))
+        let (ended, reported) = assert_rejected(command, &log)?;
+        Ok((ended.status.code(), reported["cause"].as_str().context("missing cause")?.to_owned()))
     };
     let expect = |cluster: u64, member: u64| {
         ["--resume".to_owned(), format!("--expect-cluster-id={cluster:x}"), format!("--expect-member-id={member:x}")]
@@ -234,27 +237,27 @@ async fn start_modes_validate_the_data_directory() -> Result<()> {
     assert_eq!(with(&expect(header.cluster_id + 1, header.member_id))?, mismatch);
     assert_eq!(with(&["--bootstrap".to_owned(), "--initial-cluster-token=another".to_owned()])?, mismatch);
     let empty = (Some(78), "empty-data".to_owned());
-    let nowhere = format!("--data-dir={}", folder.path().join("nowhere").display());
+    let nowhere = format!("--data-dir={}", dir.path().join("nowhere").display());
     assert_eq!(with(&[nowhere.clone(), "--resume".to_owned()])?, empty);
-    assert!(!folder.path().join("nowhere").exists(), "--resume made something");
+    assert!(!dir.path().join("nowhere").exists(), "--resume made something");
     // The peers know this member with a different data directory.
     let emptied = (Some(78), "disk-emptied".to_owned());
     for mode in [format!("--join=http://{}", cluster.members[1].peer), "--initial-cluster-state=existing".to_owned()] {
         assert_eq!(with(&[nowhere.clone(), mode.clone()])?, emptied, "{mode}");
     }
     // With an existing member, every mode resumes, even with an invalid initial cluster.
-    let goes_on = [
+    let continues = [
         expect(header.cluster_id, header.member_id).to_vec(),
         vec!["--bootstrap".to_owned()],
         vec!["--join=http://127.0.0.1:1".to_owned()],
         vec!["--initial-cluster-state=existing".to_owned(), "--initial-cluster=x=http://127.0.0.1:1".to_owned()],
     ];
-    for flags in goes_on {
+    for flags in continues {
         let child = Started(cluster.command(0)?.args(&flags).stderr(std::process::Stdio::null()).spawn()?);
         let url = cluster.members[0].url();
-        let began = eventually("resumed member", async || put(&url, "a", "b").await).await;
+        let started = eventually("resumed member", async || put(&url, "a", "b").await).await;
         drop(child);
-        began.with_context(|| flags.join(" "))?;
+        started.with_context(|| flags.join(" "))?;
     }
     Ok(())
 }
@@ -290,7 +293,7 @@ async fn writes_survive_network_faults() -> Result<()> {
         cluster.caught_up().await?;
     }
     let acknowledged = writers.stop()?;
-    cluster.agree().await?;
+    cluster.wait_converged().await?;
     for url in cluster.urls() {
         acknowledged.check(&url, "w/").await?;
     }
@@ -315,9 +318,9 @@ async fn writes_survive_network_faults() -> Result<()> {
 fn http_get(address: std::net::SocketAddr, path: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
     stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").as_bytes())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 #[tokio::test]
@@ -358,13 +361,13 @@ async fn garbage_on_the_peer_port_closes_only_its_connection() -> Result<()> {
             // It may be closed before all is written.
             let _ = stream.write_all(case);
             let _ = stream.shutdown(std::net::Shutdown::Write);
-            let mut answer = Vec::new();
-            let _ = stream.read_to_end(&mut answer);
-            assert!(answer.is_empty() || answer.starts_with(magic), "{case:?} got {answer:?}");
+            let mut response = Vec::new();
+            let _ = stream.read_to_end(&mut response);
+            assert!(response.is_empty() || response.starts_with(magic), "{case:?} got {response:?}");
         }
         // HTTP still works on the same port.
-        let answer = http_get(member.peer, "/version")?;
-        assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("\"etcdserver\":\"3.7"), "{answer}");
+        let response = http_get(member.peer, "/version")?;
+        assert!(response.starts_with("HTTP/1.1 200") && response.contains("\"etcdserver\":\"3.7"), "{response}");
         put(&member.url(), "a", "b").await?;
     }
     Ok(())

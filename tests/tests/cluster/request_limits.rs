@@ -32,8 +32,8 @@ async fn requests_at_one_members_limits_replay_on_all() -> Result<()> {
     cluster.wait_for_feature_level(2).await?;
     let mut client = Client::connect(&cluster.members[0].url()).await?;
     client.kv.txn(nested(48)).await?;
-    let refused = client.kv.txn(nested(49)).await.err().context("too deep for an entry")?;
-    ensure!(refused.message().contains("too many operations"), "{refused}");
+    let rejected = client.kv.txn(nested(49)).await.err().context("too deep for an entry")?;
+    ensure!(rejected.message().contains("too many operations"), "{rejected}");
     client
         .kv
         .put(pb::PutRequest { key: "large".into(), value: vec![7; 41 << 20].into(), ..Default::default() })
@@ -48,7 +48,7 @@ async fn requests_at_one_members_limits_replay_on_all() -> Result<()> {
     (0..3).try_for_each(|member| cluster.kill(member))?;
     cluster.start_members(&[0, 1, 2])?;
     Client::connect(&cluster.members[1].url()).await?.kv.txn(nested(0)).await?;
-    ensure!(cluster.agree().await? == 5);
+    ensure!(cluster.wait_converged().await? == 5);
     Ok(())
 }
 

@@ -6,12 +6,12 @@ use anyhow::{Context, Result, ensure};
 use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
 use conclave_tests::{
     client::{Client, in_time},
-    cluster::{Cluster, agree, eventually},
-    growing::Growing,
+    cluster::{Cluster, eventually, wait_converged},
+    dynamic_cluster::DynamicCluster,
     process::Kind,
 };
 
-fn http_status(cluster: &Growing, n: usize, path: &str) -> Result<u16> {
+fn http_status(cluster: &DynamicCluster, n: usize, path: &str) -> Result<u16> {
     let (mut stream, mut page) = (std::net::TcpStream::connect(cluster.members[n].client)?, String::new());
     stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").as_bytes())?;
     stream.read_to_string(&mut page)?;
@@ -20,7 +20,7 @@ fn http_status(cluster: &Growing, n: usize, path: &str) -> Result<u16> {
 
 #[tokio::test]
 async fn a_crashed_member_without_quorum_serves_only_diagnostics() -> Result<()> {
-    let mut cluster = Growing::found(Kind::Conclave, 2, &[]).await?;
+    let mut cluster = DynamicCluster::found(Kind::Conclave, 2, &[]).await?;
     cluster.ctl(0, &["put", "k", "v"])?;
     let n = cluster.leader().await?;
     // The leader appends an entry that cannot commit. After the restart it cannot tell whether it had applied it.
@@ -65,7 +65,7 @@ async fn a_crashed_member_without_quorum_serves_only_diagnostics() -> Result<()>
 
 #[tokio::test]
 async fn an_emptied_first_member_does_not_create_its_cluster_again() -> Result<()> {
-    let mut cluster = Growing::begin(Kind::Conclave, &[])?;
+    let mut cluster = DynamicCluster::begin(Kind::Conclave, &[])?;
     let added = cluster.add(0, false).await?;
     cluster.has_started(0, added).await?;
     cluster.kill(0)?;
@@ -82,7 +82,7 @@ async fn an_emptied_first_member_does_not_create_its_cluster_again() -> Result<(
 
 #[tokio::test]
 async fn force_new_cluster_is_refused_beside_a_live_cluster() -> Result<()> {
-    let mut cluster = Growing::found(Kind::Conclave, 3, &[]).await?;
+    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, &[]).await?;
     cluster.ctl(0, &["put", "k", "v"])?;
     cluster.kill(0)?;
     cluster.members[0].options.flags.push("--force-new-cluster".to_owned());
@@ -91,7 +91,7 @@ async fn force_new_cluster_is_refused_beside_a_live_cluster() -> Result<()> {
     ensure!(!status.success() && log.contains("3 of its 3 voters"), "{log}");
     cluster.members[0].options.flags.pop();
     cluster.start(0)?;
-    agree(&cluster.urls()).await?;
+    wait_converged(&cluster.urls()).await?;
 
     (0..3).try_for_each(|n| cluster.kill(n))?;
     cluster.members[0].options.flags.push("--force-new-cluster".to_owned());

@@ -5,10 +5,10 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     etcdctl::Bare,
-    process::{Ended, Kind, Options, Server, conclavectl, run_to_end},
+    process::{CommandOutput, Kind, Options, Server, conclavectl, run_to_end},
 };
 
-fn backup(args: &[&str]) -> Result<Ended> {
+fn backup(args: &[&str]) -> Result<CommandOutput> {
     let mut command = Command::new(conclavectl()?);
     command.arg("backup").args(args);
     run_to_end(command)

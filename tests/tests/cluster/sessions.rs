@@ -3,7 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use anyhow::{Result, ensure};
-use conclave_client::{Client, Error, Keys, Options as Reach, Session, SessionOptions, State};
+use conclave_client::{Client, Error, Keys, Options as ClientOptions, Session, SessionOptions, State};
 use conclave_tests::{
     client::in_time,
     cluster::{Cluster, eventually},
@@ -19,10 +19,10 @@ const LONG: SessionOptions =
     SessionOptions { ttl: Duration::from_secs(600), grace: Duration::from_millis(600), delay: Duration::ZERO };
 
 async fn session(url: &str, options: SessionOptions) -> Result<Session> {
-    Ok(Session::begin(&Reach::new([url]).connect().await?, options).await?)
+    Ok(Session::begin(&ClientOptions::new([url]).connect().await?, options).await?)
 }
 
-async fn stand(client: &Client, lock: &str, wanted: usize) -> Result<()> {
+async fn wait_for_waiters(client: &Client, lock: &str, wanted: usize) -> Result<()> {
     eventually("wait queue of the expected length", async || {
         let found = client.list(&Keys::prefix(format!("{lock}/"))).await?.kvs.len();
         ensure!(found == wanted, "{found} keys are queued");
@@ -34,14 +34,14 @@ async fn stand(client: &Client, lock: &str, wanted: usize) -> Result<()> {
 #[tokio::test]
 async fn a_killed_holder_is_noticed() -> Result<()> {
     let cluster = Cluster::unproxied(Kind::Conclave, 3, Vec::new())?;
-    let client = Reach::new(cluster.urls()).connect().await?;
+    let client = ClientOptions::new(cluster.urls()).connect().await?;
     let mut next = Session::begin(&client, LONG).await?;
     for member in &cluster.members {
         // Each member detects its own broken streams.
         let holder = Holder::start(Path::new(PROGRAM), &member.url(), "a")?;
         let token = holder.token;
         let waits = tokio::spawn(async move { (next.mutex("a").lock().await, next) });
-        stand(&client, "a", 2).await?;
+        wait_for_waiters(&client, "a", 2).await?;
         holder.kill()?;
         let (guard, session) = in_time("lock for the next waiter", waits).await??;
         let guard = guard?;
@@ -96,7 +96,7 @@ async fn a_paused_holder_is_fenced() -> Result<()> {
     ensure!(guard.token() > sleeps.token, "{guard:?}");
     sleeps.pause(false)?;
     ensure!(sleeps.write("owner")? == "refused", "it wrote without the lock");
-    let owner = Reach::new([server.url()]).connect().await?.get("owner").await?.expect("written before");
+    let owner = ClientOptions::new([server.url()]).connect().await?.get("owner").await?.expect("written before");
     ensure!(owner.value == sleeps.token.to_string(), "{owner:?}");
     Ok(())
 }
@@ -104,16 +104,16 @@ async fn a_paused_holder_is_fenced() -> Result<()> {
 /// Runs the same checks with Conclave's extensions or the plain etcd API.
 async fn shared_locks(kind: Kind) -> Result<()> {
     let server = Server::start(kind, &Options::default())?;
-    let client = Reach::new([server.url()]).connect().await?;
+    let client = ClientOptions::new([server.url()]).connect().await?;
     let (one, other) = (Session::begin(&client, LONG).await?, Session::begin(&client, LONG).await?);
 
     let reads = [one.rw_lock("rw").read().await?, other.rw_lock("rw").read().await?];
     let writer = one.clone();
     let writes = tokio::spawn(async move { writer.rw_lock("rw").write().await });
-    stand(&client, "rw", 3).await?;
+    wait_for_waiters(&client, "rw", 3).await?;
     let reader = other.clone();
     let late = tokio::spawn(async move { reader.rw_lock("rw").read().await });
-    stand(&client, "rw", 4).await?;
+    wait_for_waiters(&client, "rw", 4).await?;
     for guard in reads {
         ensure!(!writes.is_finished() && !late.is_finished(), "a waiter jumped the queue");
         guard.release().await?;
@@ -127,10 +127,10 @@ async fn shared_locks(kind: Kind) -> Result<()> {
     let two = one.semaphore("two", 2);
     let (first, _second) = (two.acquire().await?, two.acquire().await?);
     ensure!(matches!(other.semaphore("two", 2).try_acquire().await, Err(Error::Held)), "a third permit was granted");
-    stand(&client, "two", 2).await?;
+    wait_for_waiters(&client, "two", 2).await?;
     let waits = other.semaphore("two", 2);
     let waits = tokio::spawn(async move { waits.acquire().await });
-    stand(&client, "two", 3).await?;
+    wait_for_waiters(&client, "two", 3).await?;
     first.release().await?;
     let _third = in_time("third permit", waits).await???;
 
@@ -138,9 +138,9 @@ async fn shared_locks(kind: Kind) -> Result<()> {
     let held = one.mutex("a").lock().await?;
     let gives_up = other.clone();
     let gives_up = tokio::spawn(async move { gives_up.mutex("a").lock().await });
-    stand(&client, "a", 2).await?;
+    wait_for_waiters(&client, "a", 2).await?;
     gives_up.abort();
-    stand(&client, "a", 1).await?;
+    wait_for_waiters(&client, "a", 1).await?;
     // Closing a session releases all its locks.
     one.close().await;
     ensure!(!held.is_protected(), "still protected after the session closed");
@@ -163,7 +163,7 @@ async fn shared_locks_work_on_etcd() -> Result<()> {
 async fn elections_pass_leadership_in_order() -> Result<()> {
     for kind in [Kind::Conclave, Kind::Etcd] {
         let server = Server::start(kind, &Options::default())?;
-        let client = Reach::new([server.url()]).connect().await?;
+        let client = ClientOptions::new([server.url()]).connect().await?;
         let (one, other) = (Session::begin(&client, LONG).await?, Session::begin(&client, LONG).await?);
         let first = one.election("office").campaign("one").await?;
         let mut observer = other.election("office").observe();
@@ -172,7 +172,7 @@ async fn elections_pass_leadership_in_order() -> Result<()> {
         ensure!(in_time("proclaimed value", observer.next()).await?? == "one, still", "proclaimed value");
         let candidate = other.clone();
         let second = tokio::spawn(async move { candidate.election("office").campaign("other").await });
-        stand(&client, "office", 2).await?;
+        wait_for_waiters(&client, "office", 2).await?;
         // Its work is cancelled before another candidate leads.
         let work = first.run(std::future::pending::<()>());
         let (worked, ()) = tokio::join!(work, one.clone().close());
@@ -187,22 +187,22 @@ async fn elections_pass_leadership_in_order() -> Result<()> {
 #[tokio::test]
 async fn invalid_options_return_clear_errors() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
-    ensure!(matches!(Reach::new(Vec::<String>::new()).connect().await, Err(Error::NoEndpoint)), "no endpoint");
-    ensure!(matches!(Reach::new(["ftp://a:1"]).connect().await, Err(Error::BadEndpoint(_))), "a bad endpoint");
-    let silent = Reach::new(["http://127.0.0.1:1"]).deadline(Duration::from_millis(200)).connect().await;
+    ensure!(matches!(ClientOptions::new(Vec::<String>::new()).connect().await, Err(Error::NoEndpoint)), "no endpoint");
+    ensure!(matches!(ClientOptions::new(["ftp://a:1"]).connect().await, Err(Error::BadEndpoint(_))), "a bad endpoint");
+    let silent = ClientOptions::new(["http://127.0.0.1:1"]).deadline(Duration::from_millis(200)).connect().await;
     ensure!(matches!(silent, Err(Error::Unreachable { .. } | Error::Deadline)), "{silent:?}");
     // One reachable endpoint is enough.
-    let client = Reach::new(["http://127.0.0.1:1".to_owned(), server.url()]).connect().await?;
+    let client = ClientOptions::new(["http://127.0.0.1:1".to_owned(), server.url()]).connect().await?;
     let second = Duration::from_secs(1);
-    for (options, says) in [
+    for (options, expected) in [
         (SessionOptions { ttl: second / 2, ..LONG }, "ttl_ms"),
         (SessionOptions { ttl: second * 90_000, ..LONG }, "ttl_ms"),
         (SessionOptions { grace: second * 601, ..LONG }, "grace_ms"),
         (SessionOptions { grace: second / 100, ..LONG }, "grace_ms"),
     ] {
         match Session::begin(&client, options).await {
-            Err(Error::Refused { text, .. }) if text.contains(says) => {}
-            answer => anyhow::bail!("{options:?}: {:?}", answer.map(|session| session.id())),
+            Err(Error::Refused { text, .. }) if text.contains(expected) => {}
+            response => anyhow::bail!("{options:?}: {:?}", response.map(|session| session.id())),
         }
     }
     let session = Session::begin(&client, LONG).await?;

@@ -16,7 +16,7 @@ use conclave_tests::{
 };
 
 /// Attaches a key that does not exist to lease 1, so that revoking the lease panics.
-fn plant_defect(data_dir: &Path) -> Result<()> {
+fn inject_defect(data_dir: &Path) -> Result<()> {
     let engine = conclave_disk::open(&data_dir.join("kv"), &EngineOptions::default())?;
     let mut batch = Batch::new(engine.view());
     lease::attach(&mut batch, LeaseId(1), b"missing");
@@ -46,7 +46,7 @@ async fn an_entry_that_stops_every_member_is_named_and_can_be_skipped() -> Resul
     for member in &mut cluster.members {
         let mut server = member.server.take().context("the member is not running")?;
         tokio::task::spawn_blocking(move || server.stop()).await??;
-        plant_defect(&member.data_dir)?;
+        inject_defect(&member.data_dir)?;
     }
 
     // The third member stays down and never receives the entry.
@@ -56,7 +56,7 @@ async fn an_entry_that_stops_every_member_is_named_and_can_be_skipped() -> Resul
     let put = pb::PutRequest { key: "kept".into(), lease: 1, ..Default::default() };
     client.kv.put(put.clone()).await?;
     ensure!(client.lease.lease_revoke(pb::LeaseRevokeRequest { id: 1 }).await.is_err());
-    let log = cluster.members[leader].server.take().context("the member was not started")?.last_words()?;
+    let log = cluster.members[leader].server.take().context("the member was not started")?.final_log()?;
     cluster.members[1 - leader].server = None;
     let flags = log.split_once("debug skip-entry ").and_then(|(_, rest)| rest.split_once(" DATA_DIR"));
     let (flags, _) = flags.with_context(|| format!("the entry is not named: {log}"))?;
@@ -71,6 +71,6 @@ async fn an_entry_that_stops_every_member_is_named_and_can_be_skipped() -> Resul
     let mut client = Client::connect(&cluster.members[2].url()).await?;
     let before = client.kv.put(pb::PutRequest { prev_kv: true, ..put }).await?.into_inner().prev_kv;
     ensure!(before.is_some_and(|kv| kv.lease == 1), "the write before the entry is kept");
-    ensure!(cluster.agree().await? == 3);
+    ensure!(cluster.wait_converged().await? == 3);
     Ok(())
 }

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
-    drop_in::{Started, get, soon},
+    drop_in::{Started, get, retry_until_ok},
     etcdctl::Bare,
     process::{Kind, Options, Server, free_ports, root, run_to_end},
 };
@@ -29,7 +29,7 @@ fn ctl(server: &Server, arguments: &[&str]) -> Result<String> {
 }
 
 fn await_status(address: SocketAddr, path: &str, status: &str) -> Result<()> {
-    soon(|| {
+    retry_until_ok(|| {
         let (head, body) = get(address, path)?;
         ensure!(head.split(' ').nth(1) == Some(status), "{path}: {head}\n{body}");
         Ok(())

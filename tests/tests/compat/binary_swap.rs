@@ -5,10 +5,10 @@ use std::{fs, os::unix::fs::FileExt, path::Path, process::Command};
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     cluster::Cluster,
-    drop_in::{Started, soon},
+    drop_in::{Started, retry_until_ok},
     etcdctl::Bare,
     process::{Kind, peers, run_to_end},
-    secured::Papers,
+    secured::TestCerts,
 };
 use serde_json::Value;
 
@@ -78,7 +78,7 @@ fn checksums(data_dir: &Path) -> Result<String> {
     Ok(run_to_end(find)?.stdout)
 }
 
-fn assert_refused(cluster: &Cluster, reason: &str) -> Result<()> {
+fn assert_rejected(cluster: &Cluster, reason: &str) -> Result<()> {
     let ended = run_to_end(cluster.command(0)?)?;
     ensure!(ended.status.code() == Some(78) && ended.stderr.contains(reason), "{ended:?}");
     Ok(())
@@ -86,8 +86,8 @@ fn assert_refused(cluster: &Cluster, reason: &str) -> Result<()> {
 
 #[test]
 fn three_members_keep_their_data_and_ids() -> Result<()> {
-    let (mut cluster, papers) = (etcd_cluster(3)?, Papers::new()?);
-    cluster.secure(&papers.authority, &papers.good);
+    let (mut cluster, certs) = (etcd_cluster(3)?, TestCerts::new()?);
+    cluster.secure(&certs.ca, &certs.good);
     cluster.start_members(&ALL)?;
     populate(&cluster)?;
     let before = ALL.map(|n| observe(&cluster, n));
@@ -96,12 +96,12 @@ fn three_members_keep_their_data_and_ids() -> Result<()> {
     cluster.kind = Kind::Conclave;
     cluster.start_members(&ALL)?;
     for (n, (before, files)) in before.into_iter().zip(files).enumerate() {
-        assert_eq!(soon(|| observe(&cluster, n))?, before?);
+        assert_eq!(retry_until_ok(|| observe(&cluster, n))?, before?);
         assert_eq!(checksums(&cluster.members[n].data_dir)?, files?);
     }
     for n in ALL {
         stop(&mut cluster, n)?;
-        soon(|| ctl(&cluster, (n + 1) % 3, "put after 1"))?;
+        retry_until_ok(|| ctl(&cluster, (n + 1) % 3, "put after 1"))?;
         cluster.start_members(&[n])?;
     }
     Ok(())
@@ -118,13 +118,13 @@ fn a_lagging_member_waits_for_a_majority_and_loses_no_write() -> Result<()> {
     ctl(&cluster, 1, "put late 1")?;
     [1, 2].into_iter().try_for_each(|n| cluster.kill(n))?;
     cluster.kind = Kind::Conclave;
-    assert_refused(&cluster, "set the --wal-dir that etcd used")?;
+    assert_rejected(&cluster, "set the --wal-dir that etcd used")?;
     let mut alone = cluster.command(0)?;
     alone.args(&cluster.members[0].flags);
     Started::new(alone)?.until("waiting for the other etcd members")?;
     for (start, read) in [(&ALL[..2], 0), (&ALL[2..], 2)] {
         cluster.start_members(start)?;
-        assert_eq!(soon(|| ctl(&cluster, read, "get late"))?, "late\n1\n");
+        assert_eq!(retry_until_ok(|| ctl(&cluster, read, "get late"))?, "late\n1\n");
     }
     Ok(())
 }
@@ -152,7 +152,7 @@ fn the_wal_tail_is_replayed_across_kills_and_etcd_remains_a_way_back() -> Result
     let mut intact = [0; 16];
     wal.read_exact_at(&mut intact, 1024)?;
     wal.write_all_at(&[0xff; 16], 1024)?;
-    assert_refused(&cluster, "fails its checksum")?;
+    assert_rejected(&cluster, "fails its checksum")?;
     wal.write_all_at(&intact, 1024)?;
     // The kernel kills the process when a file outgrows the limit: first in the store, then in the Raft log.
     for bytes in [2_000, 1_000_000] {
@@ -168,7 +168,7 @@ fn the_wal_tail_is_replayed_across_kills_and_etcd_remains_a_way_back() -> Result
         stop(&mut cluster, 0)?;
     }
     cluster.kind = Kind::Conclave;
-    assert_refused(&cluster, "etcd has run or been restored here since")
+    assert_rejected(&cluster, "etcd has run or been restored here since")
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn three_members_start_after_etcdutl_restore() -> Result<()> {
     }
     cluster.start_members(&ALL)?;
     for n in ALL {
-        let range: Value = serde_json::from_str(&soon(|| ctl(&cluster, n, "get a -w json"))?)?;
+        let range: Value = serde_json::from_str(&retry_until_ok(|| ctl(&cluster, n, "get a -w json"))?)?;
         assert!(range["header"]["revision"] == 1002 && range["kvs"][0]["mod_revision"] == 2, "{range}");
     }
     Ok(())
@@ -226,7 +226,7 @@ fn killed_clusters_of_older_releases_convert_under_their_old_flags() -> Result<(
         cluster.kind = Kind::Conclave;
         cluster.members.iter_mut().for_each(|member| member.program = None);
         cluster.start_members(&ALL)?;
-        assert_eq!(soon(|| observe(&cluster, 0))?, before, "{release}");
+        assert_eq!(retry_until_ok(|| observe(&cluster, 0))?, before, "{release}");
     }
     Ok(())
 }
@@ -249,7 +249,7 @@ fn a_transaction_that_only_older_releases_permit_is_not_dropped() -> Result<()> 
     cluster.kill(0)?;
     fs::write(&database, before)?;
     cluster.kind = Kind::Conclave;
-    assert_refused(&cluster, "some etcd releases permit and others deny")?;
+    assert_rejected(&cluster, "some etcd releases permit and others deny")?;
 
     cluster.start_members(&[0])?;
     ctl(&cluster, 0, "put any 1")?;

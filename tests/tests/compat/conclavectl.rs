@@ -4,8 +4,8 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     cluster::eventually,
     conclavectl::compare,
+    dynamic_cluster::DynamicCluster,
     etcdctl::Bare,
-    growing::Growing,
     names::Names,
     process::{Kind, Options, Server, conclavectl, peers, run_to_end},
 };
@@ -28,9 +28,9 @@ fn snapshots_are_saved_and_verified() -> Result<()> {
         let value: String = (0..40_000_u64).map(|n| char::from(b'a' + (n * n % 23) as u8)).collect();
         ensure!(ours.run(&["put", key, &value], "")?.success);
     }
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     for (tool, name) in [(&theirs, "theirs"), (&ours, "ours")] {
-        let path = folder.path().join(name);
+        let path = dir.path().join(name);
         let path = path.to_str().context("path is not UTF-8")?;
         let saved = tool.run(&["snapshot", "save", path], "")?;
         ensure!(saved.success && saved.out.starts_with("Snapshot saved at "), "{name}: {saved:?}");
@@ -38,20 +38,20 @@ fn snapshots_are_saved_and_verified() -> Result<()> {
         ensure!(verified.success && verified.out.contains(" 3 keys"), "{name}: {verified:?}");
         ensure!(ours.run(&["snapshot", "status", path], "")?.out.contains(", 4, 3, "), "{name}: revision and keys");
     }
-    let path = folder.path().join("ours");
+    let path = dir.path().join("ours");
     let mut bytes = std::fs::read(&path)?;
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&path, &bytes)?;
-    let refused = ours.run(&["snapshot", "verify", path.to_str().context("path is not UTF-8")?], "")?;
-    ensure!(refused.code == Some(1) && refused.errors.len() == 1, "{refused:?}");
+    let rejected = ours.run(&["snapshot", "verify", path.to_str().context("path is not UTF-8")?], "")?;
+    ensure!(rejected.code == Some(1) && rejected.errors.len() == 1, "{rejected:?}");
     Ok(())
 }
 
 /// Each step is first checked with a dry run.
 #[tokio::test]
 async fn a_dead_member_is_replaced_from_the_command_line() -> Result<()> {
-    let mut cluster = Growing::found(Kind::Conclave, 3, &[]).await?;
+    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, &[]).await?;
     let leader = cluster.leader().await?;
     let (old, through) = ((leader + 1) % 3, (leader + 2) % 3);
     let ours = Bare::new(cluster.members[through].client).by(conclavectl()?);
@@ -66,8 +66,8 @@ async fn a_dead_member_is_replaced_from_the_command_line() -> Result<()> {
 
     cluster.kill(old)?;
     eventually("unreachable member", async || {
-        let shown = ours.run(&["cluster", "progress"], "")?;
-        ensure!(shown.success && shown.out.contains("SILENT"), "{shown:?}");
+        let displayed = ours.run(&["cluster", "progress"], "")?;
+        ensure!(displayed.success && displayed.out.contains("SILENT"), "{displayed:?}");
         Ok(())
     })
     .await?;
@@ -76,8 +76,8 @@ async fn a_dead_member_is_replaced_from_the_command_line() -> Result<()> {
     let new = cluster.add(leader, true).await?;
     let new_id = format!("{:x}", cluster.has_started(leader, new).await?);
     eventually("ready learner", async || {
-        let shown = ours.run(&["cluster", "progress"], "")?;
-        ensure!(shown.out.lines().any(|line| line.contains(&new_id) && line.contains("ready")), "{shown:?}");
+        let displayed = ours.run(&["cluster", "progress"], "")?;
+        ensure!(displayed.out.lines().any(|line| line.contains(&new_id) && line.contains("ready")), "{displayed:?}");
         Ok(())
     })
     .await?;
@@ -135,17 +135,17 @@ async fn a_mirror_copies_keys_and_follows_changes() -> Result<()> {
 fn endpoints_are_discovered_through_dns() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let Some(names) = Names::serve(&[("_etcd-client-open", server.client.port())])? else { return Ok(()) };
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     for program in [peers()?.join("etcdctl"), conclavectl()?] {
-        let asked = |more: &str| {
-            let mut command = names.asked_from(&folder.path().join("resolv.conf"), &program)?;
+        let request = |more: &str| {
+            let mut command = names.wrapper_for(&dir.path().join("resolv.conf"), &program)?;
             command.args(["--discovery-srv=c.test", "--discovery-srv-name=open", more, "put", "a", "1"]);
             run_to_end(command)
         };
-        let found = asked("--debug=false")?;
+        let found = request("--debug=false")?;
         ensure!(found.status.success() && found.stdout == "OK\n", "{found:?}");
-        let refused = asked("--insecure-discovery=false")?;
-        ensure!(refused.stderr.contains("ignoring discovered insecure endpoint"), "{refused:?}");
+        let rejected = request("--insecure-discovery=false")?;
+        ensure!(rejected.stderr.contains("ignoring discovered insecure endpoint"), "{rejected:?}");
     }
     Ok(())
 }

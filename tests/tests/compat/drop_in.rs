@@ -11,13 +11,13 @@ use std::{
 use anyhow::{Result, ensure};
 use conclave_tests::{
     cluster::Cluster,
-    drop_in::{Program, Started, Stream, ask, file_with, get, soon},
+    command_lines::{BITNAMI_ONLY_VARIABLES, Kubeadm, bitnami},
+    drop_in::{Program, Started, Stream, file_with, get, retry_until_ok, send_request},
     etcdctl::Bare,
     names::Names,
     pki,
     process::{Kind, basic_flags, free_ports, root, run_to_end},
-    secured::{Ctl, Papers},
-    start_lines::{Kubeadm, STRANGERS_OF_BITNAMI, bitnami},
+    secured::{Ctl, TestCerts},
 };
 
 const BOTH: [Kind; 2] = [Kind::Etcd, Kind::Conclave];
@@ -55,9 +55,9 @@ fn kubeadm_flags_and_probes_work() -> Result<()> {
             assert!(head.starts_with("HTTP/1.1 200"), "{}: {path}: {head}\n{body}", kind.name());
         }
         for client in node.clients {
-            let ctl = Ctl::new(client, &node.papers, Some(&node.health));
-            ctl.says(&["put", "a", "1"], "OK\n")?;
-            ctl.says(&["get", "a"], "a\n1\n")?;
+            let ctl = Ctl::new(client, &node.certs, Some(&node.health));
+            ctl.assert_prints(&["put", "a", "1"], "OK\n")?;
+            ctl.assert_prints(&["get", "a"], "a\n1\n")?;
             let (version, _) = pki::get(client, "/version", Some(&node.health))?;
             assert!(version.contains("{\"etcdserver\":\"3.7.1\""), "{version}");
             assert!(
@@ -76,17 +76,17 @@ fn kubeadm_flags_and_probes_work() -> Result<()> {
 #[test]
 fn the_bitnami_environment_works() -> Result<()> {
     for kind in BOTH {
-        let (program, papers, (client, peer)) = (Program::new(kind)?, Papers::new()?, free_ports()?);
-        let mut server = program.start(&[], bitnami(&program.at("data"), &papers, client, peer))?;
+        let (program, certs, (client, peer)) = (Program::new(kind)?, TestCerts::new()?, free_ports()?);
+        let mut server = program.start(&[], bitnami(&program.at("data"), &certs, client, peer))?;
         server.until(READY)?;
-        let ctl = Ctl::new(client, &papers, Some(&papers.good));
+        let ctl = Ctl::new(client, &certs, Some(&certs.good));
         ctl.all(&["user add root:s3cret-of-root", "user grant-role root root", "auth enable"])?;
         let root = "--user=root:s3cret-of-root";
-        ctl.says(&["put", "a", "1", root], "OK\n")?;
-        ctl.says(&["get", "a", root], "a\n1\n")?;
+        ctl.assert_prints(&["put", "a", "1", root], "OK\n")?;
+        ctl.assert_prints(&["get", "a", root], "a\n1\n")?;
         assert!(!ctl.run(&["get", "a"])?.success, "{}: the certificate names no user", kind.name());
         let log = stop(server)?.log();
-        for (name, _) in STRANGERS_OF_BITNAMI {
+        for (name, _) in BITNAMI_ONLY_VARIABLES {
             let warned = |line: &str| {
                 line.contains("\"warn\"") && line.contains("unrecognized environment variable") && line.contains(name)
             };
@@ -163,7 +163,7 @@ fn log_flags_select_outputs_format_and_level() -> Result<()> {
 
         args.push("--log-level=error".to_owned());
         let mut server = program.start(&args, [])?;
-        soon(|| get(client, "/health"))?;
+        retry_until_ok(|| get(client, "/health"))?;
         server.stop()?;
         assert!(!server.log().contains("info"), "{}: {}", kind.name(), server.log());
     }
@@ -176,8 +176,8 @@ fn a_full_log_file_is_rotated() -> Result<()> {
     for kind in BOTH {
         let program = Program::new(kind)?;
         let (client, peer) = free_ports()?;
-        let (folder, log) = (program.at("log"), program.at("log/etcd.log"));
-        fs::create_dir(&folder)?;
+        let (dir, log) = (program.at("log"), program.at("log/etcd.log"));
+        fs::create_dir(&dir)?;
         fs::write(&log, vec![b'x'; (1 << 20) - 100])?;
         let mut args = basic_flags(&program.at("data"), client, peer);
         args.extend([
@@ -188,7 +188,7 @@ fn a_full_log_file_is_rotated() -> Result<()> {
         let server = program.start(&args, [])?;
         file_with(&log, READY)?;
         drop(server);
-        let mut names: Vec<_> = fs::read_dir(&folder)?.map(|entry| Ok(entry?.file_name())).collect::<Result<_>>()?;
+        let mut names: Vec<_> = fs::read_dir(&dir)?.map(|entry| Ok(entry?.file_name())).collect::<Result<_>>()?;
         names.sort();
         assert_eq!(names.len(), 2, "{}: {names:?}", kind.name());
         let old = names[0].to_string_lossy().into_owned();
@@ -218,8 +218,8 @@ fn slow_requests_are_logged() -> Result<()> {
             assert_eq!(page.contains(wanted), metrics == "extensive", "{}", kind.name());
             let log = stop(server)?.log();
             for text in ["apply request took too long", "request stats"] {
-                let told = log.lines().any(|line| line.contains("\"warn\"") && line.contains(text));
-                assert_eq!(told, metrics == "extensive", "{}: {text}\n{log}", kind.name());
+                let reported = log.lines().any(|line| line.contains("\"warn\"") && line.contains(text));
+                assert_eq!(reported, metrics == "extensive", "{}: {text}\n{log}", kind.name());
             }
         }
     }
@@ -260,20 +260,20 @@ fn force_new_cluster_keeps_the_survivors_data() -> Result<()> {
         serves(cluster.members[0].client)?;
         // etcd discards entries that it does not know to be committed, and persists the commit index only with the next
         // entry.
-        let left = cluster.members[1].client;
-        assert_eq!(Bare::new(left).run(&["get", "a"], "")?.out, "a\n1\n");
+        let remaining = cluster.members[1].client;
+        assert_eq!(Bare::new(remaining).run(&["get", "a"], "")?.out, "a\n1\n");
         assert!(Bare::new(cluster.members[0].client).run(&["put", "b", "2"], "")?.success);
-        assert_eq!(Bare::new(left).run(&["get", "b"], "")?.out, "b\n2\n");
+        assert_eq!(Bare::new(remaining).run(&["get", "b"], "")?.out, "b\n2\n");
         (0..3).try_for_each(|n| cluster.kill(n))?;
         for _ in 0..2 {
             let mut command = cluster.command(1)?;
             command.arg("--force-new-cluster");
             let mut server = Started::new(command)?;
             server.until(READY)?;
-            let ctl = Bare::new(left);
+            let ctl = Bare::new(remaining);
             assert_eq!(ctl.run(&["get", "a"], "")?.out, "a\n1\n", "{}", kind.name());
             assert_eq!(ctl.run(&["member", "list"], "")?.out.lines().count(), 1, "{}", kind.name());
-            serves(left)?;
+            serves(remaining)?;
             stop(server)?;
         }
     }
@@ -338,7 +338,7 @@ fn cors_and_host_checks_match_etcd() -> Result<()> {
         ] {
             let request =
                 format!("{method} {path} HTTP/1.1\r\nHost: {host}\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n");
-            let (head, _) = ask(TcpStream::connect(client)?, &request)?;
+            let (head, _) = send_request(TcpStream::connect(client)?, &request)?;
             let mut lines = head.lines();
             let status = lines.next().unwrap_or_default().to_owned();
             let mut fields: Vec<_> =
@@ -415,7 +415,7 @@ fn profiling_is_off_unless_enabled() -> Result<()> {
 
 #[test]
 fn request_limits_match_etcd() -> Result<()> {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for kind in BOTH {
         let program = Program::new(kind)?;
         let (client, peer) = free_ports()?;
@@ -441,9 +441,9 @@ fn request_limits_match_etcd() -> Result<()> {
             "{}: {of_this:?}",
             kind.name()
         );
-        answers.push(of_this);
+        responses.push(of_this);
     }
-    assert_eq!(answers[0], answers[1]);
+    assert_eq!(responses[0], responses[1]);
     Ok(())
 }
 
@@ -474,7 +474,7 @@ fn dns_discovery_matches_etcd() -> Result<()> {
     let mut lists = Vec::new();
     for kind in BOTH {
         let program = Program::new(kind)?;
-        let mut command = names.asked_by(&program)?;
+        let mut command = names.wrapper(&program)?;
         command.args([
             "--name=m0".to_owned(),
             format!("--data-dir={}", program.at("data").display()),
@@ -520,11 +520,11 @@ fn http_can_use_a_separate_port() -> Result<()> {
         let mut server = program.start(&args, [])?;
         server.until(READY)?;
         serves(client)?;
-        let (head, body) = soon(|| get(http, "/health"))?;
+        let (head, body) = retry_until_ok(|| get(http, "/health"))?;
         assert!(head.starts_with("HTTP/1.1 200") && body.contains("true"), "{}: {head}", kind.name());
         // etcd closes HTTP connections on the gRPC port.
-        let answer = get(client, "/health").map(|(head, _)| head);
-        assert!(!answer.is_ok_and(|head| head.starts_with("HTTP/1.1 200")), "{}", kind.name());
+        let response = get(client, "/health").map(|(head, _)| head);
+        assert!(!response.is_ok_and(|head| head.starts_with("HTTP/1.1 200")), "{}", kind.name());
         let put = Bare::new(http).run(&["put", "a", "2", "--command-timeout=1s"], "")?;
         assert!(!put.success, "{}: {put:?}", kind.name());
     }

@@ -15,7 +15,7 @@ use conclave_tests::{
 use tonic::{Response, Status, metadata::AsciiMetadataValue};
 
 /// Errors that need several members or elapsed time, each with a file that tests it.
-const ELSEWHERE: &[(Error, &str)] = &[
+const TESTED_ELSEWHERE: &[(Error, &str)] = &[
     (Error::MemberExist, "crates/state/src/state/testscripts/members"),
     (Error::MemberNotEnoughStarted, "crates/state/src/state/testscripts/members"),
     (Error::NotLeader, "tests/tests/cluster/leadership.rs"),
@@ -112,8 +112,8 @@ macro_rules! fails {
     };
 }
 
-fn failed<T>(answer: Result<Response<T>, Status>) -> Result<Status> {
-    answer.err().context("it did not fail")
+fn failed<T>(response: Result<Response<T>, Status>) -> Result<Status> {
+    response.err().context("it did not fail")
 }
 
 fn put(key: &str) -> pb::PutRequest {
@@ -201,7 +201,7 @@ async fn downgrades(client: &mut Client, errors: &mut Vec<Status>) -> Result<()>
     Ok(())
 }
 
-/// Errors that one member can return are compared here. All others must be in `ELSEWHERE` or `NEVER`.
+/// Errors that one member can return are compared here. All others must be in `TESTED_ELSEWHERE` or `NEVER`.
 #[tokio::test]
 async fn each_error_is_triggered_or_explained() -> Result<()> {
     let mut all = Vec::new();
@@ -216,9 +216,9 @@ async fn each_error_is_triggered_or_explained() -> Result<()> {
     }
     for theirs in table()? {
         let is = |(error, _): &&(Error, &str)| error.text() == theirs.text;
-        let (elsewhere, never) = (ELSEWHERE.iter().find(is), NEVER.iter().find(is));
-        let places = usize::from(met.contains(&theirs.text)) + elsewhere.iter().count() + never.iter().count();
-        ensure!(places == 1, "{} is accounted for {places} times", theirs.name);
+        let (elsewhere, never) = (TESTED_ELSEWHERE.iter().find(is), NEVER.iter().find(is));
+        let count = usize::from(met.contains(&theirs.text)) + elsewhere.iter().count() + never.iter().count();
+        ensure!(count == 1, "{} is accounted for {count} times", theirs.name);
         if let Some((error, path)) = elsewhere {
             let file = fs::read_to_string(root().join(path))?;
             let short = theirs.text.trim_start_matches("etcdserver: ");

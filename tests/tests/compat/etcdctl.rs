@@ -60,7 +60,7 @@ const COMMANDS: &[&str] = &[
 ];
 
 /// Commands that print sizes, times or indexes. Their numbers are not compared.
-const LOOSE: &[&str] = &["endpoint status", "endpoint health", "endpoint status --cluster", "version"];
+const VOLATILE_OUTPUT: &[&str] = &["endpoint status", "endpoint health", "endpoint status --cluster", "version"];
 
 const TXNS: &[(&str, &str)] = &[
     ("taken", "value(\"greeting\") = \"moin\"\n\nput txn yes\nget txn\n\nput txn no\n\n"),
@@ -87,7 +87,7 @@ impl Pair {
         Ok(a.out)
     }
 
-    fn alike(&self, args: &[&str]) -> Result<()> {
+    fn assert_same(&self, args: &[&str]) -> Result<()> {
         let [mut a, mut b] = [self.ctls[0].run(args, "")?, self.ctls[1].run(args, "")?];
         for printed in [&mut a, &mut b] {
             printed.out = without_numbers(&printed.out);
@@ -112,14 +112,15 @@ async fn commands(pair: &Pair) -> Result<()> {
             }
         }
     }
-    for (what, script) in TXNS {
+    for (description, script) in TXNS {
         for format in FORMATS {
-            pair.same(&["txn", &format!("--write-out={format}")], script).with_context(|| format!("txn: {what}"))?;
+            pair.same(&["txn", &format!("--write-out={format}")], script)
+                .with_context(|| format!("txn: {description}"))?;
         }
     }
-    for command in LOOSE {
+    for command in VOLATILE_OUTPUT {
         for format in FORMATS.iter().filter(|format| **format != "protobuf") {
-            pair.alike(&split(command, &format!("--write-out={format}")))?;
+            pair.assert_same(&split(command, &format!("--write-out={format}")))?;
         }
     }
     pair.same(&["put", "from-stdin"], "many\nlines\n")?;
@@ -134,19 +135,19 @@ async fn leases(pair: &mut Pair) -> Result<()> {
         let granted = ctl.run(&["lease", "grant", "600"], "")?;
         let id = granted.out.split(' ').nth(1).context("missing ID")?.to_owned();
         ctl.name_lease(i64::from_str_radix(&id, 16)?);
-        let mut shown = vec![granted, ctl.run(&["put", "leased", "x", &format!("--lease={id}")], "")?];
+        let mut displayed = vec![granted, ctl.run(&["put", "leased", "x", &format!("--lease={id}")], "")?];
         for format in FORMATS.iter().filter(|format| **format != "protobuf") {
             let format = format!("--write-out={format}");
             for command in ["timetolive ID", "timetolive ID --keys", "list", "keep-alive --once ID", "grant 7"] {
                 let command = format!("lease {command}").replace("ID", &id);
-                shown.push(ctl.run(&split(&command, &format), "")?);
+                displayed.push(ctl.run(&split(&command, &format), "")?);
             }
         }
         for command in ["revoke", "revoke", "timetolive", "keep-alive --once"] {
-            shown.push(ctl.run(&split(&format!("lease {command} {id}"), "--write-out=simple"), "")?);
+            displayed.push(ctl.run(&split(&format!("lease {command} {id}"), "--write-out=simple"), "")?);
         }
-        shown.push(ctl.run(&["get", "leased"], "")?);
-        both.push(shown.iter().map(|p| without_ids(&without_numbers(&format!("{p:?}")))).collect::<Vec<_>>());
+        displayed.push(ctl.run(&["get", "leased"], "")?);
+        both.push(displayed.iter().map(|p| without_ids(&without_numbers(&format!("{p:?}")))).collect::<Vec<_>>());
     }
     for (a, b) in both[0].iter().zip(&both[1]) {
         ensure!(a == b, "leases\nfirst:  {a}\nsecond: {b}");

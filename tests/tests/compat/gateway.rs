@@ -9,9 +9,9 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use conclave_tests::{
-    drop_in::soon,
-    json::{Answer, ask, post},
-    pki::{self, Authority, Wish},
+    drop_in::retry_until_ok,
+    json::{HttpResponse, post, send_request},
+    pki::{self, CertOptions, CertificateAuthority},
     process::{Kind, Options, Server, free_ports, peers, root},
 };
 use futures::{SinkExt, StreamExt};
@@ -24,7 +24,7 @@ use tokio_tungstenite::{
 const BOTH: [Kind; 2] = [Kind::Etcd, Kind::Conclave];
 
 /// Fields that differ between equivalent members.
-const BY_NATURE: &[&str] = &[
+const VOLATILE_FIELDS: &[&str] = &[
     "cluster_id",
     "member_id",
     "raft_term",
@@ -73,18 +73,18 @@ impl Pair {
     }
 
     /// Compares the status, relevant headers and body, ignoring the fields in `but`.
-    fn alike_but(&self, but: &[&str], path: &str, headers: &[[&str; 2]; 2], body: &str) -> Result<Vec<Value>> {
-        let mut answers = Vec::new();
+    fn assert_same_except(&self, but: &[&str], path: &str, headers: &[[&str; 2]; 2], body: &str) -> Result<Vec<Value>> {
+        let mut responses = Vec::new();
         for (server, [name, value]) in self.0.iter().zip(headers) {
             let headers: &[(&str, &str)] = if name.is_empty() { &[] } else { &[(*name, *value)] };
-            let answer = post(server.client, path, headers, body)?;
-            let (status, head) = (answer.status, telling(&answer));
-            let text = answer.text()?;
+            let response = post(server.client, path, headers, body)?;
+            let (status, head) = (response.status, content_headers(&response));
+            let text = response.text()?;
             let values = serde_json::Deserializer::from_str(&text).into_iter().collect::<Result<Vec<Value>, _>>();
             let values = values.with_context(|| format!("{} to {path} {body}: {text:?}", server.kind.name()))?;
-            answers.push((status, head, values));
+            responses.push((status, head, values));
         }
-        let [theirs, ours] = answers.as_slice() else { unreachable!("a pair") };
+        let [theirs, ours] = responses.as_slice() else { unreachable!("a pair") };
         let compared = |values: &[Value]| plain(Value::from(values.to_vec()), but);
         ensure!(
             (theirs.0, &theirs.1, compared(&theirs.2)) == (ours.0, &ours.1, compared(&ours.2)),
@@ -93,18 +93,18 @@ impl Pair {
         Ok(ours.2.clone())
     }
 
-    fn alike(&self, path: &str, body: &str) -> Result<Value> {
-        let values = self.alike_but(BY_NATURE, path, &[["", ""]; 2], body)?;
+    fn assert_same(&self, path: &str, body: &str) -> Result<Value> {
+        let values = self.assert_same_except(VOLATILE_FIELDS, path, &[["", ""]; 2], body)?;
         values.into_iter().next().with_context(|| format!("{path} returned no value"))
     }
 }
 
 /// Returns the headers that describe the body.
-fn telling<S>(answer: &Answer<S>) -> Vec<String> {
-    let tells = |line: &&String| {
+fn content_headers<S>(response: &HttpResponse<S>) -> Vec<String> {
+    let is_relevant = |line: &&String| {
         ["content-type:", "www-authenticate:", "grpc-", "trailer"].iter().any(|start| line.starts_with(start))
     };
-    let mut lines: Vec<_> = answer.head.iter().filter(tells).cloned().collect();
+    let mut lines: Vec<_> = response.head.iter().filter(is_relevant).cloned().collect();
     lines.sort();
     lines
 }
@@ -132,12 +132,12 @@ fn every_route_matches_etcd() -> Result<()> {
     let routes = String::from_utf8(printed.stdout)?;
     ensure!(fs::read_to_string(root().join("server/src/gateway/golden/routes"))? == routes, "etcd has:\n{routes}");
     let pair = Pair::start(&[])?;
-    let but = [BY_NATURE, CHOSEN].concat();
+    let but = [VOLATILE_FIELDS, CHOSEN].concat();
     for line in routes.lines() {
         let (path, _) = line.split_once(' ').context("expected a path and a method")?;
         if !ENDLESS.contains(&path) {
             let body = BODIES.iter().find(|(of, _)| *of == path).map_or("{}", |(_, body)| body);
-            pair.alike_but(&but, path, &[["", ""]; 2], body)?;
+            pair.assert_same_except(&but, path, &[["", ""]; 2], body)?;
         }
     }
     Ok(())
@@ -179,8 +179,9 @@ fn key_and_lease_responses_match_etcd() -> Result<()> {
         ("/v3/maintenance/status", "{}"),
     ] {
         // The remaining TTLs may differ by a second.
-        let but = if path.ends_with("timetolive") { [BY_NATURE, &["TTL"]].concat() } else { BY_NATURE.to_vec() };
-        pair.alike_but(&but, path, &[["", ""]; 2], body)?;
+        let but =
+            if path.ends_with("timetolive") { [VOLATILE_FIELDS, &["TTL"]].concat() } else { VOLATILE_FIELDS.to_vec() };
+        pair.assert_same_except(&but, path, &[["", ""]; 2], body)?;
     }
     Ok(())
 }
@@ -212,9 +213,9 @@ fn bad_requests_fail_as_in_etcd() -> Result<()> {
         r#"{"key": "YQ==", "sort_order": {}}"#,
         "{\"key\": \"YQ==\", \"\u{1}\": 1}",
     ] {
-        let unread = [&["message"][..], BY_NATURE].concat();
-        let answer = pair.alike_but(&unread, "/v3/kv/range", &nothing, body)?;
-        ensure!(answer[0]["code"] == 3, "{body}: {answer:?}");
+        let unread = [&["message"][..], VOLATILE_FIELDS].concat();
+        let response = pair.assert_same_except(&unread, "/v3/kv/range", &nothing, body)?;
+        ensure!(response[0]["code"] == 3, "{body}: {response:?}");
     }
     for body in [
         "",
@@ -226,20 +227,20 @@ fn bad_requests_fail_as_in_etcd() -> Result<()> {
         r#"{"key": "YQ"} and what follows"#,
         r#"{"key": "YQ==", "sort_target": 99}"#,
     ] {
-        pair.alike("/v3/kv/range", body)?;
+        pair.assert_same("/v3/kv/range", body)?;
     }
     for path in ["/v3/", "/v3/kv", "/v3/kv/range/", "/v3/kv/Range", "/v3/kv/rangestream", "/v3/etcdserverpb.KV/Range"] {
-        pair.alike(path, "{}")?;
+        pair.assert_same(path, "{}")?;
     }
     for method in ["GET", "PUT", "DELETE", "PATCH"] {
-        let answer = |server: &Server| -> Result<_> {
-            let answer = ask(TcpStream::connect(server.client)?, method, "/v3/kv/range", &[], "{}")?;
-            Ok((answer.status, telling(&answer), answer.value()?))
+        let response = |server: &Server| -> Result<_> {
+            let response = send_request(TcpStream::connect(server.client)?, method, "/v3/kv/range", &[], "{}")?;
+            Ok((response.status, content_headers(&response), response.value()?))
         };
-        assert_eq!(answer(&pair.0[0])?, answer(&pair.0[1])?, "{method}");
+        assert_eq!(response(&pair.0[0])?, response(&pair.0[1])?, "{method}");
     }
     for header in [["Grpc-Timeout", "soon"], ["Grpc-Timeout", "5"], ["Grpc-Timeout", "10S"]] {
-        pair.alike_but(BY_NATURE, "/v3/kv/range", &[header; 2], r#"{"key": "YQ=="}"#)?;
+        pair.assert_same_except(VOLATILE_FIELDS, "/v3/kv/range", &[header; 2], r#"{"key": "YQ=="}"#)?;
     }
     Ok(())
 }
@@ -250,19 +251,19 @@ fn size_limits_match_etcd() -> Result<()> {
     let pair = Pair::start(&["--max-request-bytes=100000"])?;
     for size in [99_000, 100_000, 700_000] {
         let body = format!(r#"{{"key": "YQ==", "value": "{}"}}"#, STANDARD.encode(vec![b'x'; size]));
-        pair.alike("/v3/kv/put", &body)?;
+        pair.assert_same("/v3/kv/put", &body)?;
     }
-    let unread = [&["message"][..], BY_NATURE].concat();
+    let unread = [&["message"][..], VOLATILE_FIELDS].concat();
     let body = format!(r#"{{"key": "YQ==", "value": "{}"}}"#, STANDARD.encode(vec![b'x'; 2_000_000]));
-    pair.alike_but(&unread, "/v3/kv/put", &[["", ""]; 2], &body)?;
-    pair.alike("/v3/kv/range", r#"{"key": "YQ==", "keys_only": true}"#)?;
+    pair.assert_same_except(&unread, "/v3/kv/put", &[["", ""]; 2], &body)?;
+    pair.assert_same("/v3/kv/range", r#"{"key": "YQ==", "keys_only": true}"#)?;
     Ok(())
 }
 
 fn token(server: &Server, user: &str) -> Result<String> {
     let body = format!(r#"{{"name": "{user}", "password": "pw"}}"#);
-    let answer = post(server.client, "/v3/auth/authenticate", &[], &body)?.value()?;
-    Ok(answer["token"].as_str().with_context(|| format!("no token in {answer}"))?.to_owned())
+    let response = post(server.client, "/v3/auth/authenticate", &[], &body)?.value()?;
+    Ok(response["token"].as_str().with_context(|| format!("no token in {response}"))?.to_owned())
 }
 
 /// Root, and a user who may write one key. The last step turns authentication on.
@@ -281,7 +282,7 @@ const USERS: [(&str, &str); 8] = [
 fn authentication_matches_etcd() -> Result<()> {
     let pair = Pair::start(&["--bcrypt-cost=4"])?;
     for (path, body) in USERS {
-        pair.alike(path, body)?;
+        pair.assert_same(path, body)?;
     }
     let tokens = |user| -> Result<[String; 2]> { Ok([token(&pair.0[0], user)?, token(&pair.0[1], user)?]) };
     let (root, alice) = (tokens("root")?, tokens("alice")?);
@@ -306,12 +307,12 @@ fn authentication_matches_etcd() -> Result<()> {
             ("/v3/auth/user/list", "{}"),
             ("/v3/auth/status", "{}"),
         ] {
-            pair.alike_but(&[BY_NATURE, &["ID"]].concat(), path, &headers, body).context(header)?;
+            pair.assert_same_except(&[VOLATILE_FIELDS, &["ID"]].concat(), path, &headers, body).context(header)?;
         }
     }
     // A stream rejected at the start has an error status, with the reason in its first line.
-    pair.alike("/v3/maintenance/snapshot", "{}")?;
-    pair.alike("/v3/lease/keepalive", r#"{"ID": 5}"#)?;
+    pair.assert_same("/v3/maintenance/snapshot", "{}")?;
+    pair.assert_same("/v3/lease/keepalive", r#"{"ID": 5}"#)?;
     Ok(())
 }
 
@@ -327,7 +328,7 @@ fn streams_match_etcd() -> Result<()> {
         let create = r#"{"create_request": {"key": "YQ==", "range_end": "Yg=="}}
             {"create_request": {"key": "YQ==", "prev_kv": true, "watch_id": "7"}}"#;
         let mut watch = post(server.client, "/v3/watch", &[], create)?;
-        lines.push(json!([watch.status, telling(&watch)]));
+        lines.push(json!([watch.status, content_headers(&watch)]));
         lines.extend([watch.line()?.context("created")?, watch.line()?.context("created")?]);
         for (path, body) in [
             ("/v3/kv/put", r#"{"key": "YQ==", "value": "MQ=="}"#),
@@ -336,9 +337,9 @@ fn streams_match_etcd() -> Result<()> {
         ] {
             call(path, body)?;
             // The watchers receive a change in any order.
-            let heard = if body.contains("YWI=") { 1 } else { 2 };
+            let received = if body.contains("YWI=") { 1 } else { 2 };
             let mut events = Vec::new();
-            for _ in 0..heard {
+            for _ in 0..received {
                 events.push(watch.line()?.context("watch event")?);
             }
             events.sort_by_key(|event| event["result"]["watch_id"].to_string());
@@ -352,7 +353,7 @@ fn streams_match_etcd() -> Result<()> {
         let first = snapshot.line()?.context("no chunk")?;
         ensure!(first["result"]["blob"].as_str().is_some_and(|blob| blob.len() > 100), "{first}");
         while snapshot.line()?.is_some() {}
-        all.push(lines.into_iter().map(|line| plain(line, BY_NATURE)).collect::<Vec<_>>());
+        all.push(lines.into_iter().map(|line| plain(line, VOLATILE_FIELDS)).collect::<Vec<_>>());
     }
     assert_eq!(all[0], all[1]);
     Ok(())
@@ -369,7 +370,7 @@ async fn socket(server: &Server, path: &str, headers: &[(&'static str, &str)]) -
 }
 
 /// Returns the next message, or `None` at the end.
-async fn hear(socket: &mut Socket) -> Result<Option<Value>> {
+async fn receive(socket: &mut Socket) -> Result<Option<Value>> {
     match socket.next().await {
         Some(Ok(Message::Text(text))) => Ok(Some(serde_json::from_str(&text)?)),
         // etcd sends no close frame.
@@ -384,33 +385,35 @@ async fn web_sockets_match_etcd() -> Result<()> {
     let mut all = Vec::new();
     for kind in BOTH {
         let server = Server::start(kind, &Options::default())?;
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         let mut watch = socket(&server, "/v3/watch", &[]).await?;
-        for (said, put) in [
+        for (message, put) in [
             (r#"{"create_request": {"key": "YQ=="}}"#, true),
             // One request split over two messages.
             (r#"{"create_request": "#, false),
             (r#"{"key": "Yg==", "watch_id": "7"}}"#, false),
             (r#"{"cancel_request": {"watch_id": "7"}}"#, true),
         ] {
-            watch.send(Message::text(said)).await?;
-            if said.ends_with("}}") {
-                heard.push(hear(&mut watch).await?);
+            watch.send(Message::text(message)).await?;
+            if message.ends_with("}}") {
+                received.push(receive(&mut watch).await?);
             }
             if put {
                 post(server.client, "/v3/kv/put", &[], r#"{"key": "YQ==", "value": "MQ=="}"#)?.value()?;
-                heard.push(hear(&mut watch).await?);
+                received.push(receive(&mut watch).await?);
             }
         }
         watch.close(None).await?;
         let mut renewed = socket(&server, "/v3/lease/keepalive", &[]).await?;
         for id in [5, 6] {
             renewed.send(Message::binary(format!(r#"{{"ID": {id}}}"#))).await?;
-            heard.push(hear(&mut renewed).await?);
+            received.push(receive(&mut renewed).await?);
         }
         let mut nothing = socket(&server, "/v3/nothing", &[]).await?;
-        heard.extend([hear(&mut nothing).await?, hear(&mut nothing).await?]);
-        all.push(heard.into_iter().map(|value| value.map(|value| plain(value, BY_NATURE))).collect::<Vec<_>>());
+        received.extend([receive(&mut nothing).await?, receive(&mut nothing).await?]);
+        all.push(
+            received.into_iter().map(|value| value.map(|value| plain(value, VOLATILE_FIELDS))).collect::<Vec<_>>(),
+        );
     }
     assert_eq!(all[0], all[1]);
     Ok(())
@@ -432,14 +435,14 @@ async fn web_sockets_check_tokens_and_origins() -> Result<()> {
         (&[("cookie", cookie.as_str())], "YQ==", false),
         (&[], "YQ==", false),
     ] {
-        let mut asked = socket(&server, "/v3/kv/range", headers).await?;
-        asked.send(Message::text(format!(r#"{{"key": "{key}"}}"#))).await?;
-        let (answer, end) = (hear(&mut asked).await?.context("no response")?, hear(&mut asked).await?);
+        let mut request = socket(&server, "/v3/kv/range", headers).await?;
+        request.send(Message::text(format!(r#"{{"key": "{key}"}}"#))).await?;
+        let (response, end) = (receive(&mut request).await?.context("no response")?, receive(&mut request).await?);
         ensure!(end.is_none(), "{end:?}");
-        ensure!(answer["code"].is_null() == is_allowed, "{headers:?} {key}: {answer}");
+        ensure!(response["code"].is_null() == is_allowed, "{headers:?} {key}: {response}");
     }
-    let refused = socket(&server, "/v3/kv/range", &[("origin", "https://elsewhere")]).await;
-    ensure!(refused.is_err_and(|error| format!("{error:#}").contains("403")), "a foreign origin was accepted");
+    let rejected = socket(&server, "/v3/kv/range", &[("origin", "https://elsewhere")]).await;
+    ensure!(rejected.is_err_and(|error| format!("{error:#}").contains("403")), "a foreign origin was accepted");
     Ok(())
 }
 
@@ -452,8 +455,8 @@ fn cross_origin_posts_are_rejected() -> Result<()> {
     for (origin, status, count) in
         [("https://elsewhere", 403, None), ("null", 403, None), ("https://here", 200, Some("1"))]
     {
-        let answer = post(server.client, "/v3/kv/put", &[form, ("origin", origin)], r#"{"key": "YQ=="}"#)?;
-        ensure!(answer.status == status, "{origin}: {}", answer.status);
+        let response = post(server.client, "/v3/kv/put", &[form, ("origin", origin)], r#"{"key": "YQ=="}"#)?;
+        ensure!(response.status == status, "{origin}: {}", response.status);
         // Non-browser clients send no Origin header.
         let found = post(server.client, "/v3/kv/range", &[], r#"{"key": "YQ=="}"#)?.value()?;
         ensure!(found["count"].as_str() == count, "{origin}: {found}");
@@ -474,12 +477,12 @@ fn invalid_web_socket_handshakes_fail_as_in_etcd() -> Result<()> {
         ("GET", &[("Sec-WebSocket-Key", "short"), version]),
         ("POST", &[key, version]),
     ] {
-        let answer = |server: &Server| -> Result<_> {
+        let response = |server: &Server| -> Result<_> {
             let headers = [&wanted[..], more].concat();
-            let answer = ask(TcpStream::connect(server.client)?, method, "/v3/watch", &headers, "")?;
-            Ok((answer.status, telling(&answer), answer.text()?))
+            let response = send_request(TcpStream::connect(server.client)?, method, "/v3/watch", &headers, "")?;
+            Ok((response.status, content_headers(&response), response.text()?))
         };
-        assert_eq!(answer(&pair.0[0])?, answer(&pair.0[1])?, "{method} {more:?}");
+        assert_eq!(response(&pair.0[0])?, response(&pair.0[1])?, "{method} {more:?}");
     }
     Ok(())
 }
@@ -488,40 +491,41 @@ fn invalid_web_socket_handshakes_fail_as_in_etcd() -> Result<()> {
 /// rejected, regardless of that user's permissions.
 #[test]
 fn certificates_do_not_authenticate_gateway_calls() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let authority = Authority::new(folder.path(), "authority", (-1, 30))?;
-    let root = authority.issue("root", &Wish { common_name: "root", ..Wish::default() })?;
-    let nameless = authority.issue("nameless", &Wish { common_name: "", ..Wish::default() })?;
+    let dir = tempfile::tempdir()?;
+    let ca = CertificateAuthority::new(dir.path(), "authority", (-1, 30))?;
+    let root = ca.issue("root", &CertOptions { common_name: "root", ..CertOptions::default() })?;
+    let nameless = ca.issue("nameless", &CertOptions { common_name: "", ..CertOptions::default() })?;
     let mut all = Vec::new();
     for kind in BOTH {
         let (client, peer) = free_ports()?;
         let mut flags = vec!["--client-cert-auth".to_owned(), "--bcrypt-cost=4".to_owned()];
-        flags.extend(["listen", "advertise"].map(|what| format!("--{what}-client-urls=https://{client}")));
+        flags
+            .extend(["listen", "advertise"].map(|description| format!("--{description}-client-urls=https://{client}")));
         flags.push(format!("--cert-file={}", root.certificate.display()));
         flags.push(format!("--key-file={}", root.key.display()));
-        flags.push(format!("--trusted-ca-file={}", authority.file.display()));
+        flags.push(format!("--trusted-ca-file={}", ca.file.display()));
         let options = Options { flags, addresses: Some((client, peer)), ..Options::default() };
         let _server = Server::start(kind, &options)?;
-        let call_with = |headers: &[(&str, &str)], path: &str, body: &str, shown| -> Result<(u16, String)> {
-            let answer = ask(pki::open(client, Some(shown))?, "POST", path, headers, body)?;
-            Ok((answer.status, answer.text()?))
+        let call_with = |headers: &[(&str, &str)], path: &str, body: &str, displayed| -> Result<(u16, String)> {
+            let response = send_request(pki::open(client, Some(displayed))?, "POST", path, headers, body)?;
+            Ok((response.status, response.text()?))
         };
         // etcd recognizes gateway calls by the Accept header. Without it, etcd uses the server certificate's user, here
         // root.
-        let call = |path: &str, body: &str, shown| call_with(&[("Accept", "*/*")], path, body, shown);
+        let call = |path: &str, body: &str, displayed| call_with(&[("Accept", "*/*")], path, body, displayed);
         for (path, body) in USERS {
-            let (status, answer) = call(path, body, &root)?;
-            ensure!(status == 200, "{path}: {answer}");
+            let (status, response) = call(path, body, &root)?;
+            ensure!(status == 200, "{path}: {response}");
         }
         let put = r#"{"key": "YQ==", "value": "YQ=="}"#;
-        let refused = [call("/v3/kv/put", put, &root)?, call("/v3/kv/put", put, &nameless)?];
+        let rejected = [call("/v3/kv/put", put, &root)?, call("/v3/kv/put", put, &nameless)?];
         if kind == Kind::Conclave {
             ensure!(
-                call_with(&[], "/v3/kv/put", put, &nameless)? == refused[1],
+                call_with(&[], "/v3/kv/put", put, &nameless)? == rejected[1],
                 "a request without Accept must also be anonymous"
             );
         }
-        all.push(refused.map(|(status, text)| (status, text.replace(' ', ""))));
+        all.push(rejected.map(|(status, text)| (status, text.replace(' ', ""))));
     }
     assert_eq!(all[0], all[1]);
     ensure!(all[1][0].0 == 400 && all[1][1].1.contains("usernameisempty"), "{all:?}");
@@ -529,15 +533,20 @@ fn certificates_do_not_authenticate_gateway_calls() -> Result<()> {
 }
 
 fn health(address: SocketAddr) -> Result<u16> {
-    Ok(ask(TcpStream::connect(address)?, "GET", "/health", &[], "")?.status)
+    Ok(send_request(TcpStream::connect(address)?, "GET", "/health", &[], "")?.status)
 }
 
 #[test]
 fn a_disabled_gateway_returns_404() -> Result<()> {
     let pair = Pair::start(&["--enable-grpc-gateway=false"])?;
     for server in &pair.0 {
-        let answer = post(server.client, "/v3/kv/range", &[], r#"{"key": "YQ=="}"#)?;
-        assert_eq!((answer.status, answer.text()?), (404, "404 page not found\n".to_owned()), "{}", server.kind.name());
+        let response = post(server.client, "/v3/kv/range", &[], r#"{"key": "YQ=="}"#)?;
+        assert_eq!(
+            (response.status, response.text()?),
+            (404, "404 page not found\n".to_owned()),
+            "{}",
+            server.kind.name()
+        );
         assert_eq!(health(server.client)?, 200);
     }
     Ok(())
@@ -550,18 +559,18 @@ fn the_gateway_follows_the_separate_http_port() -> Result<()> {
         let (http, _) = free_ports()?;
         let flags = vec![format!("--listen-client-http-urls=http://{http}")];
         let server = Server::start(kind, &Options { flags, ..Options::default() })?;
-        soon(|| health(http))?;
+        retry_until_ok(|| health(http))?;
         let put = r#"{"key": "YQ==", "value": "MQ=="}"#;
         assert_eq!(post(http, "/v3/kv/put", &[], put)?.status, 200, "{}", kind.name());
         let read = post(http, "/v3/kv/range", &[], r#"{"key": "YQ=="}"#)?.value()?;
         assert_eq!(read["kvs"][0]["value"], "MQ==", "{}", kind.name());
-        let answer = post(server.client, "/v3/kv/put", &[], put);
+        let response = post(server.client, "/v3/kv/put", &[], put);
         ensure!(
-            !answer.is_ok_and(|answer| answer.status == 200),
+            !response.is_ok_and(|response| response.status == 200),
             "{}: the gateway is served on the gRPC port",
             kind.name()
         );
-        let metrics = ask(TcpStream::connect(http)?, "GET", "/metrics", &[], "")?.text()?;
+        let metrics = send_request(TcpStream::connect(http)?, "GET", "/metrics", &[], "")?.text()?;
         let counted = metrics.lines().any(|line| {
             line.starts_with("grpc_server_handled_total{") && line.contains("\"Put\"") && line.ends_with("} 1")
         });

@@ -9,7 +9,7 @@ use conclave_tests::{
     http2::{Connection, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, RST_STREAM},
     pki,
     process::{Kind, Options, Server, basic_flags, free_ports},
-    secured::{Ctl, Papers},
+    secured::{Ctl, TestCerts},
 };
 
 const READY: &str = "ready to serve client requests";
@@ -20,16 +20,15 @@ fn field(name: &str, value: &str) -> Vec<u8> {
 }
 
 /// Makes a unary and a streaming call. The second refers to the first one's `:authority` in the dynamic table.
-fn call(server: SocketAddr, authority: &str, more: &[u8]) -> Result<()> {
+fn call(server: SocketAddr, ca: &str, more: &[u8]) -> Result<()> {
     const POST_OVER_HTTP: &[u8] = &[0x83, 0x86];
-    let indexed = [&[0x41, authority.len() as u8], authority.as_bytes()].concat();
+    let indexed = [&[0x41, ca.len() as u8], ca.as_bytes()].concat();
     let mut connection = Connection::open(server)?;
-    for (stream, path, authority, request, flags) in [
+    for (stream, path, ca, request, flags) in [
         (1, "/etcdserverpb.KV/Range", &indexed[..], &b"\0\0\0\0\x03\x0a\x01k"[..], END_STREAM),
         (3, "/etcdserverpb.Watch/Watch", &[0xbe], b"\0\0\0\0\x05\x0a\x03\x0a\x01k", 0),
     ] {
-        let block =
-            [POST_OVER_HTTP, &field(":path", path), authority, &field("content-type", "application/grpc"), more];
+        let block = [POST_OVER_HTTP, &field(":path", path), ca, &field("content-type", "application/grpc"), more];
         connection.send(HEADERS, END_HEADERS, stream, &block.concat())?;
         connection.send(DATA, flags, stream, request)?;
         loop {
@@ -48,9 +47,8 @@ fn grpc_accepts_any_authority() -> Result<()> {
     for (kind, flag) in [(Kind::Etcd, "--pre-vote"), (Kind::Conclave, "--http2=own"), (Kind::Conclave, "--http2=hyper")]
     {
         let server = Server::start(kind, &Options { flags: vec![flag.to_owned()], ..Options::default() })?;
-        for authority in ["a:1", "#initially=[http://a:1;b:2]", "http://a:1", "run%2Fetcd.sock", "a:1,b:2", "/tmp/é s"]
-        {
-            call(server.client, authority, &[]).with_context(|| format!("{flag}: {authority}"))?;
+        for ca in ["a:1", "#initially=[http://a:1;b:2]", "http://a:1", "run%2Fetcd.sock", "a:1,b:2", "/tmp/é s"] {
+            call(server.client, ca, &[]).with_context(|| format!("{flag}: {ca}"))?;
         }
         if flag != "--http2=hyper" {
             call(server.client, "", &[field("te", "trailers, gzip"), field("keep-alive", "1")].concat())?;
@@ -62,14 +60,14 @@ fn grpc_accepts_any_authority() -> Result<()> {
 
 #[test]
 fn a_port_serves_plain_clients_only_if_both_schemes_are_listed() -> Result<()> {
-    let (program, papers) = (Program::new(Kind::Conclave)?, Papers::new()?);
+    let (program, certs) = (Program::new(Kind::Conclave)?, TestCerts::new()?);
     let ((shared, peer), (secure, _)) = (free_ports()?, free_ports()?);
-    let mut flags = [basic_flags(&program.at("data"), shared, peer), papers.flags("", &papers.good, false)].concat();
+    let mut flags = [basic_flags(&program.at("data"), shared, peer), certs.flags("", &certs.good, false)].concat();
     flags.push(format!("--listen-client-urls=http://{shared},https://{shared},https://{secure}"));
     let mut server = program.start(&flags, [])?;
     server.until(READY)?;
     assert_eq!(Bare::new(shared).run(&["put", "a", "1"], "")?.out, "OK\n");
-    Ctl::new(shared, &papers, None).says(&["get", "a"], "a\n1\n")?;
+    Ctl::new(shared, &certs, None).assert_prints(&["get", "a"], "a\n1\n")?;
     assert!(get(shared, "/version")?.1.contains("etcdserver"));
     assert!(pki::get(shared, "/version", None)?.0.contains("etcdserver"));
     assert!(!get(secure, "/version").is_ok_and(|(_, body)| body.contains("etcdserver")));

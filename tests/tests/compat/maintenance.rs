@@ -12,9 +12,9 @@ use conclave_proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, Layout, eventually},
+    corruption::tamper,
     etcdctl::{Ctl, FORMATS, Printed},
     process::{Kind, Options, Server, run_to_end},
-    rot::tamper,
 };
 
 const NO_SPACE: i32 = 1;
@@ -60,15 +60,16 @@ impl Pair {
     }
 
     async fn alarm(&mut self, action: AlarmAction, kind: i32, own: bool) -> Result<()> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for ctl in &mut self.ctls {
             let id = ctl.client.cluster.member_list(pb::MemberListRequest { linearizable: true }).await?.into_inner();
             let member_id = if own { id.members[0].id } else { 0 };
             let request = pb::AlarmRequest { action: action.into(), member_id, alarm: kind };
-            let answer = ctl.client.maintenance.alarm(request).await?.into_inner();
-            answers.push(answer.alarms.iter().map(|one| (one.member_id == member_id, one.alarm)).collect::<Vec<_>>());
+            let response = ctl.client.maintenance.alarm(request).await?.into_inner();
+            responses
+                .push(response.alarms.iter().map(|one| (one.member_id == member_id, one.alarm)).collect::<Vec<_>>());
         }
-        ensure!(answers[0] == answers[1], "{action:?} {kind}: {answers:?}");
+        ensure!(responses[0] == responses[1], "{action:?} {kind}: {responses:?}");
         Ok(())
     }
 
@@ -104,9 +105,9 @@ fn without_spaces(text: &str) -> String {
 fn get(address: SocketAddr, path: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
     write!(stream, "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let (head, body) = answer.split_once("\r\n\r\n").context("malformed HTTP response")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").context("malformed HTTP response")?;
     Ok(format!("{}\n{body}", head.lines().next().unwrap_or_default()))
 }
 
@@ -187,14 +188,15 @@ async fn downgrades_match_etcd() -> Result<()> {
     pair.same_page("/version")?;
     pair.same_status().await?;
     for target in ["3.5.0", "3.7.0", "3.8", "4.6", "x", "", "3.6.0.0", "3.6-rc", "3.6", "3.6.5"] {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for ctl in &mut pair.ctls {
             let request = pb::DowngradeRequest { action: 0, version: target.to_owned() };
-            let answer = ctl.client.maintenance.downgrade(request).await;
-            answers
-                .push(answer.map(|answer| answer.into_inner().version).map_err(|e| (e.code(), e.message().to_owned())));
+            let response = ctl.client.maintenance.downgrade(request).await;
+            responses.push(
+                response.map(|response| response.into_inner().version).map_err(|e| (e.code(), e.message().to_owned())),
+            );
         }
-        ensure!(answers[0] == answers[1], "{target}: {answers:?}");
+        ensure!(responses[0] == responses[1], "{target}: {responses:?}");
     }
     pair.same("downgrade cancel")?;
     for command in ["downgrade validate 3.6.0", "downgrade enable 3.6.0"] {
@@ -202,8 +204,8 @@ async fn downgrades_match_etcd() -> Result<()> {
     }
     eventually("downgrade on both servers", async || {
         for server in 0..2 {
-            let shown = version_of(&pair, server)?;
-            ensure!(shown.contains("\"etcdcluster\":\"3.6.0\",\"storage\":\"3.6.0\""), "{shown}");
+            let displayed = version_of(&pair, server)?;
+            ensure!(displayed.contains("\"etcdcluster\":\"3.6.0\",\"storage\":\"3.6.0\""), "{displayed}");
         }
         Ok(())
     })
@@ -216,8 +218,8 @@ async fn downgrades_match_etcd() -> Result<()> {
     }
     eventually("restored version on both servers", async || {
         for server in 0..2 {
-            let shown = version_of(&pair, server)?;
-            ensure!(shown.contains("\"etcdcluster\":\"3.7.0\""), "{shown}");
+            let displayed = version_of(&pair, server)?;
+            ensure!(displayed.contains("\"etcdcluster\":\"3.7.0\""), "{displayed}");
         }
         Ok(())
     })
@@ -253,7 +255,7 @@ async fn fill(client: &mut Client, from: u64) -> Result<u64> {
 }
 
 /// Follows etcd's procedure for a full quota: delete, compact, defragment, disarm.
-async fn make_room(client: &mut Client, each: &mut [Client]) -> Result<()> {
+async fn free_space(client: &mut Client, each: &mut [Client]) -> Result<()> {
     let delete = pb::DeleteRangeRequest { key: "fill/".into(), range_end: "fill0".into(), ..Default::default() };
     let deleted = client.kv.delete_range(delete).await.context("delete failed")?.into_inner();
     ensure!(deleted.deleted > 0, "nothing was deleted");
@@ -295,7 +297,7 @@ async fn etcds_procedure_recovers_from_a_full_quota() -> Result<()> {
         ensure!(put(&mut client, "again".to_owned(), 1).await.is_err(), "{}: a put exceeded the quota", kind.name());
         ensure!(client.maintenance.alarm(pb::AlarmRequest::default()).await?.into_inner().alarms.len() == 1);
         let mut each = [Client::connect(&server.url()).await?];
-        make_room(&mut client, &mut each).await?;
+        free_space(&mut client, &mut each).await?;
         ensure!(
             put(&mut client, "early".to_owned(), 1).await.is_err(),
             "{}: a put succeeded during the alarm",
@@ -316,10 +318,10 @@ async fn a_full_member_stops_all_writes_until_space_is_freed() -> Result<()> {
         size: 3,
         seed: 11,
         flags: vec!["--quota-backend-bytes=16777216".to_owned()],
-        folder: None,
-        places: Vec::new(),
+        dir: None,
+        addresses: Vec::new(),
     };
-    let mut cluster = Cluster::lay_out(&layout)?;
+    let mut cluster = Cluster::configure(&layout)?;
     cluster.start_members(&[0, 1, 2])?;
     let mut clients = Vec::new();
     for url in cluster.urls() {
@@ -336,8 +338,8 @@ async fn a_full_member_stops_all_writes_until_space_is_freed() -> Result<()> {
         })
         .await?;
         let small = pb::PutRequest { key: "small".into(), ..Default::default() };
-        let refused = client.kv.put(small).await.err().context("it must be rejected")?;
-        ensure!(refused.message() == "etcdserver: mvcc: database space exceeded", "{refused:?}");
+        let rejected = client.kv.put(small).await.err().context("it must be rejected")?;
+        ensure!(rejected.message() == "etcdserver: mvcc: database space exceeded", "{rejected:?}");
         let page = get(cluster.members[n].client, "/health")?;
         ensure!(page.contains("{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}"), "{page}");
         ensure!(get(cluster.members[n].client, "/readyz")?.contains("200"), "the member must stay ready for reads");
@@ -351,15 +353,15 @@ async fn a_full_member_stops_all_writes_until_space_is_freed() -> Result<()> {
     cluster.members[1].server.as_ref().context("the member is not running")?;
     eventually("restarted member", async || {
         let mut client = Client::connect(&cluster.members[1].url()).await?;
-        let refused = put(&mut client, "small".to_owned(), 1).await;
-        ensure!(refused.is_err_and(|status| status.message() == "etcdserver: mvcc: database space exceeded"));
+        let rejected = put(&mut client, "small".to_owned(), 1).await;
+        ensure!(rejected.is_err_and(|status| status.message() == "etcdserver: mvcc: database space exceeded"));
         Ok(())
     })
     .await?;
     each[0] = Client::connect(&cluster.members[1].url()).await?;
     let own = Client::connect(&cluster.members[0].url()).await?;
     each.push(own);
-    make_room(&mut client, &mut each).await?;
+    free_space(&mut client, &mut each).await?;
     let alarms = client.maintenance.alarm(pb::AlarmRequest::default()).await?.into_inner().alarms;
     ensure!(!alarms.is_empty(), "the alarm must stay until it is disarmed");
     for alarm in alarms {
@@ -368,7 +370,7 @@ async fn a_full_member_stops_all_writes_until_space_is_freed() -> Result<()> {
     }
     let second = fill(&mut client, 10_000).await?;
     ensure!(second * 10 >= first * 8, "too little space was reclaimed: {first}, {second}");
-    cluster.agree().await.map(drop)
+    cluster.wait_converged().await.map(drop)
 }
 
 #[tokio::test]
@@ -384,8 +386,8 @@ async fn history_is_compacted_automatically() -> Result<()> {
         eventually("automatic compaction", async || {
             let mut client = Client::connect(&server.url()).await?;
             let past = pb::RangeRequest { key: "k".into(), revision: 5, ..Default::default() };
-            let refused = client.kv.range(past).await.err().context("it is still there")?;
-            ensure!(refused.message() == "etcdserver: mvcc: required revision has been compacted", "{refused:?}");
+            let rejected = client.kv.range(past).await.err().context("it is still there")?;
+            ensure!(rejected.message() == "etcdserver: mvcc: required revision has been compacted", "{rejected:?}");
             let now = pb::RangeRequest { key: "k".into(), ..Default::default() };
             ensure!(client.kv.range(now).await?.into_inner().count == 1);
             Ok(())
@@ -403,10 +405,10 @@ async fn a_diverged_member_is_detected() -> Result<()> {
         size: 3,
         seed: 12,
         flags: vec!["--corrupt-check-time=1s".to_owned(), "--self-heal=false".to_owned()],
-        folder: None,
-        places: Vec::new(),
+        dir: None,
+        addresses: Vec::new(),
     };
-    let mut cluster = Cluster::lay_out(&layout)?;
+    let mut cluster = Cluster::configure(&layout)?;
     cluster.start_members(&[0, 1, 2])?;
     let mut client = Client::connect(&cluster.members[0].url()).await?;
     for number in 0..10 {
@@ -437,10 +439,10 @@ async fn a_diverged_member_is_detected() -> Result<()> {
         Ok(())
     })
     .await?;
-    let refused = put(&mut client, "more".to_owned(), 1).await.err().context("it must be rejected")?;
+    let rejected = put(&mut client, "more".to_owned(), 1).await.err().context("it must be rejected")?;
     ensure!(
-        (refused.code(), refused.message()) == (tonic::Code::DataLoss, "etcdserver: corrupt cluster"),
-        "{refused:?}"
+        (rejected.code(), rejected.message()) == (tonic::Code::DataLoss, "etcdserver: corrupt cluster"),
+        "{rejected:?}"
     );
     let page = get(cluster.members[0].client, "/readyz")?;
     ensure!(page.contains("[-]data_corruption failed: alarm activated: CORRUPT"), "{page}");

@@ -7,7 +7,7 @@ use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
-    json::ask,
+    json::send_request,
     process::{Kind, root},
 };
 
@@ -36,7 +36,7 @@ fn families(text: &str) -> Families {
 }
 
 /// Returns the leader's metrics after some requests.
-async fn shown(kind: Kind) -> Result<Families> {
+async fn scrape_leader(kind: Kind) -> Result<Families> {
     let cluster = Cluster::unproxied(kind, 3, Vec::new())?;
     let leader = &cluster.members[cluster.leader().await?];
     let mut client = Client::connect(&leader.url()).await?;
@@ -45,7 +45,7 @@ async fn shown(kind: Kind) -> Result<Families> {
     let alarm = |action| pb::AlarmRequest { action, member_id: 1, alarm: pb::AlarmType::Nospace.into() };
     client.maintenance.alarm(alarm(pb::alarm_request::AlarmAction::Activate.into())).await?;
     eventually("peer round trip", async || {
-        let page = |path| ask(TcpStream::connect(leader.client)?, "GET", path, &[], "")?.text();
+        let page = |path| send_request(TcpStream::connect(leader.client)?, "GET", path, &[], "")?.text();
         ["/health", "/livez", "/readyz"].into_iter().try_for_each(|probe| page(probe).map(|_| ()))?;
         let text = page("/metrics")?;
         ensure!(text.contains("etcd_network_peer_round_trip_time_seconds_bucket"), "none yet");
@@ -77,7 +77,7 @@ fn is_go(name: &str) -> bool {
 
 #[tokio::test]
 async fn every_metric_is_in_the_table() -> Result<()> {
-    let (theirs, ours, table) = (shown(Kind::Etcd).await?, shown(Kind::Conclave).await?, table()?);
+    let (theirs, ours, table) = (scrape_leader(Kind::Etcd).await?, scrape_leader(Kind::Conclave).await?, table()?);
     ensure!(theirs.len() > 100 && ours.len() > 50, "{} {}", theirs.len(), ours.len());
     let mut wrong = Vec::new();
     for (name, of_etcd) in theirs.iter().filter(|(name, _)| !is_go(name)) {

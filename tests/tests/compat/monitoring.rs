@@ -7,9 +7,9 @@ use conclave_tests::{
     cluster::Cluster,
     drop_in::{Program, Started},
     etcdctl::Bare,
-    json::ask,
+    json::send_request,
     process::{Kind, basic_flags, free_ports},
-    secured::Papers,
+    secured::TestCerts,
 };
 
 /// Prefixes of the samples that must be equal.
@@ -52,7 +52,7 @@ fn samples_after_work(kind: Kind) -> Result<Vec<String>> {
     );
     script.split(", ").chain(["put e 5", "role add r", "compact 7"]).try_for_each(|command| run(command).map(drop))?;
     server.until("finished scheduled compaction")?;
-    let page = ask(TcpStream::connect(client)?, "GET", "/metrics", &[], "")?.text()?;
+    let page = send_request(TcpStream::connect(client)?, "GET", "/metrics", &[], "")?.text()?;
     let value = |prefix: &str| page.lines().find(|line| line.starts_with(prefix))?.rsplit(' ').next();
     SAMPLES.iter().map(|prefix| Ok(format!("{prefix} {}", value(prefix).context(*prefix)?))).collect()
 }
@@ -65,8 +65,8 @@ fn counters_agree_with_etcd() -> Result<()> {
 
 #[test]
 fn both_sides_log_a_rejected_peer_certificate() -> Result<()> {
-    let (mut cluster, papers) = (Cluster::plan(Kind::Conclave, 2, 1)?, Papers::new()?);
-    cluster.secure(&papers.authority, &papers.good);
+    let (mut cluster, certs) = (Cluster::plan(Kind::Conclave, 2, 1)?, TestCerts::new()?);
+    cluster.secure(&certs.ca, &certs.good);
     let mut strict = cluster.command(0)?;
     strict.arg("--peer-cert-allowed-cn=another");
     let (mut strict, mut rejected) = (Started::new(strict)?, Started::new(cluster.command(1)?)?);

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use conclave_tests::{
     etcdctl::{Bare, Printed, without_numbers},
     process::{Kind, Server, peers, root, run_to_end, skip},
-    secured::{Ctl, Papers, secure},
+    secured::{Ctl, TestCerts, secure},
 };
 
 /// alice can access `a/` and the prefix that one client uses for locks.
@@ -30,11 +30,11 @@ const USERS: &[&str] = &[
 /// Returns the program's path, or `None` if it cannot be installed.
 fn foreign(client: &str) -> Result<Option<PathBuf>> {
     let output = Command::new(root().join("scripts/foreign.sh")).arg(client).output()?;
-    let said = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+    let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     match output.status.code() {
-        Some(0) => Ok(Some(said.into())),
+        Some(0) => Ok(Some(text.into())),
         Some(69) => {
-            skip(&format!("no {said}: the client {client} is not tested"));
+            skip(&format!("no {text}: the client {client} is not tested"));
             Ok(None)
         }
         _ => bail!("scripts/foreign.sh {client}: {}", String::from_utf8_lossy(&output.stderr)),
@@ -42,29 +42,29 @@ fn foreign(client: &str) -> Result<Option<PathBuf>> {
 }
 
 /// A server of each kind with the same certificates and users.
-fn servers(papers: &Papers) -> Result<[Server; 2]> {
-    let as_root = papers.of_user("root")?;
+fn servers(certs: &TestCerts) -> Result<[Server; 2]> {
+    let as_root = certs.of_user("root")?;
     let server = |kind| -> Result<Server> {
-        let mut flags = papers.flags("", &papers.good, true);
+        let mut flags = certs.flags("", &certs.good, true);
         flags.push("--bcrypt-cost=4".to_owned());
         let server = secure(kind, flags)?;
-        Ctl::new(server.client, papers, Some(&as_root)).all(USERS)?;
+        Ctl::new(server.client, certs, Some(&as_root)).all(USERS)?;
         Ok(server)
     };
     Ok([server(Kind::Etcd)?, server(Kind::Conclave)?])
 }
 
-fn sees_the_same(program: &Path) -> Result<()> {
-    let papers = Papers::new()?;
+fn assert_same_results(program: &Path) -> Result<()> {
+    let certs = TestCerts::new()?;
     let visit = |server: &Server| -> Result<String> {
         let mut command = Command::new(program);
         command.args([server.client.ip().to_string(), server.client.port().to_string()]);
-        command.args([&papers.authority.file, &papers.good.certificate, &papers.good.key]).args(["alice", "wonder"]);
+        command.args([&certs.ca.file, &certs.good.certificate, &certs.good.key]).args(["alice", "wonder"]);
         let ended = run_to_end(command)?;
         ensure!(ended.status.success(), "{}: {ended:#?}\n{}", server.kind.name(), server.log());
         Ok(ended.stdout)
     };
-    let [etcd, conclave] = servers(&papers)?.each_ref().map(visit);
+    let [etcd, conclave] = servers(&certs)?.each_ref().map(visit);
     let (etcd, conclave) = (etcd?, conclave?);
     // Check that the program finished and produced meaningful output.
     ensure!(etcd.ends_with("done\n") && etcd.contains("permission denied") && etcd.lines().count() > 12, "{etcd}");
@@ -77,44 +77,44 @@ fn sees_the_same(program: &Path) -> Result<()> {
 
 #[test]
 fn the_go_client_sees_no_difference() -> Result<()> {
-    sees_the_same(&peers()?.join("visit"))
+    assert_same_results(&peers()?.join("visit"))
 }
 
 #[test]
 fn the_python_client_sees_no_difference() -> Result<()> {
-    foreign("python")?.map_or(Ok(()), |program| sees_the_same(&program))
+    foreign("python")?.map_or(Ok(()), |program| assert_same_results(&program))
 }
 
 #[test]
 fn the_node_client_sees_no_difference() -> Result<()> {
-    foreign("node")?.map_or(Ok(()), |program| sees_the_same(&program))
+    foreign("node")?.map_or(Ok(()), |program| assert_same_results(&program))
 }
 
 #[test]
 fn the_rust_client_sees_no_difference() -> Result<()> {
-    foreign("rust")?.map_or(Ok(()), |program| sees_the_same(&program))
+    foreign("rust")?.map_or(Ok(()), |program| assert_same_results(&program))
 }
 
 /// Checks that a language's guide contains these files and their output. The first file is shared code.
 fn guide(language: &str, files: [&str; 4]) -> Result<()> {
-    let folder = root().join("docs/clients");
-    let page = fs::read_to_string(folder.join(language).with_extension("md"))?;
+    let dir = root().join("docs/clients");
+    let page = fs::read_to_string(dir.join(language).with_extension("md"))?;
     for file in files {
-        let text = fs::read_to_string(folder.join(language).join(file))?;
+        let text = fs::read_to_string(dir.join(language).join(file))?;
         ensure!(
             page.contains(&format!("\n{text}```\n")),
             "docs/clients/{language}.md does not contain the current {file}"
         );
     }
     let Some(program) = foreign(&format!("guide-{language}"))? else { return Ok(()) };
-    let papers = Papers::new()?;
+    let certs = TestCerts::new()?;
     for kind in [Kind::Etcd, Kind::Conclave] {
-        let server = secure(kind, papers.flags("", &papers.good, true))?;
+        let server = secure(kind, certs.flags("", &certs.good, true))?;
         for file in &files[1..] {
             let mut command = Command::new(&program);
             command.arg(file).env("ETCDCTL_ENDPOINTS", format!("https://{}", server.client));
-            command.env("ETCDCTL_CACERT", &papers.authority.file);
-            command.env("ETCDCTL_CERT", &papers.good.certificate).env("ETCDCTL_KEY", &papers.good.key);
+            command.env("ETCDCTL_CACERT", &certs.ca.file);
+            command.env("ETCDCTL_CERT", &certs.good.certificate).env("ETCDCTL_KEY", &certs.good.key);
             let ended = run_to_end(command)?;
             let promised = page.contains(&format!("```\n{}```\n", ended.stdout));
             ensure!(ended.status.success() && promised, "{file} of {}: {ended:#?}\n{}", kind.name(), server.log());
@@ -174,8 +174,8 @@ const COMMANDS: &[(&str, &str)] = &[
 ];
 
 /// Everything that one etcdctl prints of one server.
-fn printed_of(server: &Server, papers: &Papers, program: Option<&Path>) -> Result<Vec<(String, Printed)>> {
-    let mut ctl = Ctl::new(server.client, papers, Some(&papers.good));
+fn printed_of(server: &Server, certs: &TestCerts, program: Option<&Path>) -> Result<Vec<(String, Printed)>> {
+    let mut ctl = Ctl::new(server.client, certs, Some(&certs.good));
     if let Some(program) = program {
         ctl.bare = Bare::new(server.client).by(program.to_owned());
     }
@@ -206,29 +206,29 @@ fn printed_of(server: &Server, papers: &Papers, program: Option<&Path>) -> Resul
     Ok(all)
 }
 
-fn prints_the_same(version: &str, program: Option<&Path>) -> Result<()> {
-    let papers = Papers::new()?;
-    let [etcd, conclave] = servers(&papers)?.each_ref().map(|server| printed_of(server, &papers, program));
+fn assert_same_output(version: &str, program: Option<&Path>) -> Result<()> {
+    let certs = TestCerts::new()?;
+    let [etcd, conclave] = servers(&certs)?.each_ref().map(|server| printed_of(server, &certs, program));
     let (etcd, conclave) = (etcd?, conclave?);
     for (etcd, conclave) in etcd.iter().zip(&conclave) {
         assert_eq!(etcd, conclave, "etcdctl {version} output differs between etcd and Conclave");
     }
-    let well = etcd.iter().filter(|(_, printed)| printed.success).count();
-    assert!(well > 15 && well < etcd.len() - 5, "expected both successes and failures: {etcd:#?}");
+    let healthy = etcd.iter().filter(|(_, printed)| printed.success).count();
+    assert!(healthy > 15 && healthy < etcd.len() - 5, "expected both successes and failures: {etcd:#?}");
     Ok(())
 }
 
 #[test]
 fn etcdctl_3_4_sees_no_difference() -> Result<()> {
-    foreign("etcdctl-3.4")?.map_or(Ok(()), |program| prints_the_same("3.4", Some(&program)))
+    foreign("etcdctl-3.4")?.map_or(Ok(()), |program| assert_same_output("3.4", Some(&program)))
 }
 
 #[test]
 fn etcdctl_3_5_sees_no_difference() -> Result<()> {
-    foreign("etcdctl-3.5")?.map_or(Ok(()), |program| prints_the_same("3.5", Some(&program)))
+    foreign("etcdctl-3.5")?.map_or(Ok(()), |program| assert_same_output("3.5", Some(&program)))
 }
 
 #[test]
 fn etcdctl_3_7_sees_no_difference() -> Result<()> {
-    prints_the_same("3.7", None)
+    assert_same_output("3.7", None)
 }

@@ -1,4 +1,4 @@
-//! Corrupts each kind of file a few times. `make rot` tries thousands of cases (`conclave_tests::rot`).
+//! Corrupts each kind of file a few times. `make rot` tries thousands of cases (`conclave_tests::corruption`).
 
 use std::fs;
 
@@ -6,20 +6,24 @@ use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
+    corruption::{Outcome, Report, SHORT_LOG, fill_log},
     process::{Kind, Options, Server},
-    rot::{Fate, Report, SHORT_LOG, fill_log},
 };
 
-async fn no_answer_is_wrong(seed: u64) -> Result<()> {
+async fn no_response_is_wrong(seed: u64) -> Result<()> {
     let mut report = Report::default();
     report.round(seed, 40).await?;
     ensure!(report.violations.is_empty(), "{report}");
     for kind in [".seg", ".sst", "backup"] {
-        let [refused, stopped] = [Fate::Refused, Fate::Stopped].map(|fate| report.fates[kind][fate as usize]);
-        ensure!(refused + stopped > 0, "no corruption of {kind} was detected\n{report}");
+        let [rejected, stopped] =
+            [Outcome::Rejected, Outcome::Stopped].map(|outcome| report.outcomes[kind][outcome as usize]);
+        ensure!(rejected + stopped > 0, "no corruption of {kind} was detected\n{report}");
     }
     for kind in ["identity", "known-peers"] {
-        ensure!(report.fates[kind][Fate::Harmless as usize] > 0, "{kind} was never repaired from its copy\n{report}");
+        ensure!(
+            report.outcomes[kind][Outcome::Harmless as usize] > 0,
+            "{kind} was never repaired from its copy\n{report}"
+        );
     }
     Ok(())
 }
@@ -27,28 +31,28 @@ async fn no_answer_is_wrong(seed: u64) -> Result<()> {
 #[tokio::test]
 async fn a_member_repairs_corruption_from_its_peers() -> Result<()> {
     let mut report = Report::default();
-    report.round_among_others(3, 20).await?;
+    report.cluster_round(3, 20).await?;
     ensure!(report.violations.is_empty() && report.unhealed() == 0, "{report}");
-    ensure!(report.fates[".sst"][Fate::Healed as usize] > 0, "{report}");
+    ensure!(report.outcomes[".sst"][Outcome::Healed as usize] > 0, "{report}");
     Ok(())
 }
 
 #[tokio::test]
 async fn corruption_before_a_flush_never_gives_wrong_responses() -> Result<()> {
-    no_answer_is_wrong(1).await
+    no_response_is_wrong(1).await
 }
 
 #[tokio::test]
 async fn corruption_after_a_flush_never_gives_wrong_responses() -> Result<()> {
-    no_answer_is_wrong(2).await
+    no_response_is_wrong(2).await
 }
 
 /// Regression test: RocksDB rolled back to the previous flush and deleted the newer tables. The member then refused to
 /// start because its log was too short, but reported that nothing had changed.
 #[tokio::test]
 async fn a_truncated_manifest_deletes_no_table() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let (data, flags) = (folder.path().join("data"), SHORT_LOG.map(str::to_owned).to_vec());
+    let dir = tempfile::tempdir()?;
+    let (data, flags) = (dir.path().join("data"), SHORT_LOG.map(str::to_owned).to_vec());
     let options = Options { data_dir: Some(data.clone()), flags, ..Options::default() };
     let mut server = Server::start(Kind::Conclave, &options)?;
     let manifest = data.join("kv").join(fs::read_to_string(data.join("kv/CURRENT"))?.trim());
@@ -65,8 +69,9 @@ async fn a_truncated_manifest_deletes_no_table() -> Result<()> {
     let whole = fs::read(&manifest)?;
     fs::write(&manifest, early)?;
     tables.iter().filter(|(_, table)| !table.exists()).try_for_each(|(bytes, table)| fs::write(table, bytes))?;
-    let refused = Server::start(Kind::Conclave, &options).err().context("the server started unexpectedly")?.to_string();
-    ensure!(refused.contains("data-damaged") && refused.contains("the raft log begins at"), "{refused}");
+    let rejected =
+        Server::start(Kind::Conclave, &options).err().context("the server started unexpectedly")?.to_string();
+    ensure!(rejected.contains("data-damaged") && rejected.contains("the raft log begins at"), "{rejected}");
     fs::write(&manifest, whole)?;
     let server = Server::start(Kind::Conclave, &options)?;
     let get = pb::RangeRequest { key: "a".into(), ..Default::default() };

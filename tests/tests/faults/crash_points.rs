@@ -95,8 +95,8 @@ fn under(data: &Path, n: usize, count: &Path) -> Result<Vec<String>> {
 
 /// Kills the server at call `n` (0: SIGTERM after the script) and checks the restart. Returns the number of calls seen.
 async fn crash_at(n: usize) -> Result<usize> {
-    let folder = tempfile::tempdir()?;
-    let (data, count) = (folder.path().join("data"), folder.path().join("count"));
+    let dir = tempfile::tempdir()?;
+    let (data, count) = (dir.path().join("data"), dir.path().join("count"));
     let again = Options { data_dir: Some(data.clone()), addresses: Some(free_ports()?), ..Options::default() };
     let options = Options { under: under(&data, n, &count)?, ..again.clone() };
     let mut acknowledged = 0;
@@ -118,13 +118,13 @@ async fn crash_at(n: usize) -> Result<usize> {
     if acknowledged < STEPS {
         apply(&mut one_more, acknowledged);
     }
-    let shown =
+    let displayed =
         |keys: &Keys| keys.iter().map(|(k, v)| format!("{k:?}={} bytes", v.len())).collect::<Vec<_>>().join(" ");
     ensure!(
         found == known || found == one_more,
         "after {acknowledged} acknowledged steps\nfound {}\nknown {}",
-        shown(&found),
-        shown(&known)
+        displayed(&found),
+        displayed(&known)
     );
     // The server must accept writes again.
     in_time("response", client.kv.put(put(1))).await??;
@@ -152,8 +152,8 @@ async fn crash_points(sample: Option<usize>, seed: u64) -> Result<()> {
 /// A sample chosen by `CONCLAVE_SEED`.
 #[tokio::test]
 async fn acknowledged_writes_survive_a_kill_at_any_file_call() -> Result<()> {
-    let asked = std::env::var("CONCLAVE_CRASH_POINTS").ok();
-    let sample = match asked.as_deref() {
+    let requested = std::env::var("CONCLAVE_CRASH_POINTS").ok();
+    let sample = match requested.as_deref() {
         Some("all") => None,
         Some(number) => Some(number.parse()?),
         None => Some(SAMPLE),

@@ -10,7 +10,7 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
-    client::PATIENCE,
+    client::TIMEOUT,
     cluster::{Cluster, Layout},
     process::{Kind, peers},
     writers::Writers,
@@ -26,12 +26,12 @@ const SAMPLE: usize = 4;
 
 /// Kills the member at call `n` (0: stops it after the writes) and restarts it. Returns the number of calls seen.
 async fn crash_at(n: usize) -> Result<usize> {
-    let folder = tempfile::tempdir()?;
-    let places = Vec::new();
-    let kept = Some(folder.path().to_owned());
-    let layout = Layout { kind: Kind::Conclave, size: 3, seed: n as u64, flags: Vec::new(), folder: kept, places };
-    let mut cluster = Cluster::lay_out(&layout)?;
-    let (victim, count) = (n % 3, folder.path().join("count"));
+    let dir = tempfile::tempdir()?;
+    let addresses = Vec::new();
+    let kept = Some(dir.path().to_owned());
+    let layout = Layout { kind: Kind::Conclave, size: 3, seed: n as u64, flags: Vec::new(), dir: kept, addresses };
+    let mut cluster = Cluster::configure(&layout)?;
+    let (victim, count) = (n % 3, dir.path().join("count"));
     let data = cluster.members[victim].data_dir.display().to_string();
     let killat = peers()?.join("killat").display().to_string();
     let under = [&killat, "-n", &n.to_string(), "-under", &data, "-count", &count.display().to_string(), "--"];
@@ -58,7 +58,7 @@ async fn crash_at(n: usize) -> Result<usize> {
     writers.more(WRITES / 3).await?;
     cluster.caught_up().await?;
     let acknowledged = writers.stop()?;
-    cluster.agree().await?;
+    cluster.wait_converged().await?;
     for url in cluster.urls() {
         acknowledged.check(&url, "w/").await?;
     }
@@ -67,15 +67,15 @@ async fn crash_at(n: usize) -> Result<usize> {
 
 async fn ends(cluster: &mut Cluster, n: usize) -> Result<()> {
     let server = cluster.members[n].server.as_mut().context("the member was not started")?;
-    let mut looks = tokio::time::interval(Duration::from_millis(10));
+    let mut ticker = tokio::time::interval(Duration::from_millis(10));
     let end = async {
         while server.ended()?.is_none() {
-            looks.tick().await;
+            ticker.tick().await;
         }
         Ok(())
     };
     // A member under killat is several times slower.
-    let ended = tokio::time::timeout(4 * PATIENCE, end).await;
+    let ended = tokio::time::timeout(4 * TIMEOUT, end).await;
     ended.with_context(|| format!("the member did not exit\n{}", cluster.logs()))?
 }
 

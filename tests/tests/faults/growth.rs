@@ -13,7 +13,7 @@ use conclave_tests::{
     chaos::leaders::Leaders,
     client::Client,
     cluster::eventually,
-    growing::Growing,
+    dynamic_cluster::DynamicCluster,
     process::{Kind, free_ports},
     writers::Writers,
 };
@@ -23,12 +23,12 @@ use tokio::time::timeout;
 
 const WRITERS: usize = 64;
 /// Pause between a client's writes. This gives a few thousand keys per round, all verified at the end.
-const REST: Duration = Duration::from_millis(40);
+const PAUSE: Duration = Duration::from_millis(40);
 /// Timeouts for one request and for all attempts of a change. A killed member returns within seconds.
-const ANSWER: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const CHANGE: Duration = Duration::from_secs(120);
 /// The initial member, one replacement, and four that join and leave.
-const PLACES: usize = 6;
+const MEMBER_SLOTS: usize = 6;
 /// Number of rounds in the long test.
 const ROUNDS: u64 = 6;
 
@@ -43,7 +43,7 @@ enum Change {
 
 impl Change {
     /// Returns whether the member list reflects the change.
-    fn is_made(&self, members: &[pb::Member]) -> bool {
+    fn is_applied(&self, members: &[pb::Member]) -> bool {
         let find = |id: u64| members.iter().find(|member| member.id == id);
         match self {
             Self::Add { peer, .. } => members.iter().any(|member| member.peer_ur_ls.contains(peer)),
@@ -53,7 +53,7 @@ impl Change {
         }
     }
 
-    async fn ask(&self, client: &mut Client) -> Result<()> {
+    async fn send_request(&self, client: &mut Client) -> Result<()> {
         match self.clone() {
             Self::Add { peer, learner } => {
                 let request = pb::MemberAddRequest { peer_ur_ls: vec![peer], is_learner: learner };
@@ -70,7 +70,7 @@ impl Change {
 
     /// Tries each member in turn until the member list reflects the change.
     async fn make(self, urls: Vec<String>) -> Result<()> {
-        let (mut at, mut said) = (0, BTreeMap::new());
+        let (mut at, mut message) = (0, BTreeMap::new());
         let mut tries = tokio::time::interval(Duration::from_millis(50));
         tries.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let all = async {
@@ -80,24 +80,24 @@ impl Change {
                 let url = &urls[at % urls.len()];
                 let once = async {
                     let mut client = Client::connect(url).await?;
-                    if !self.is_made(&table(&mut client).await?) {
-                        self.ask(&mut client).await?;
+                    if !self.is_applied(&table(&mut client).await?) {
+                        self.send_request(&mut client).await?;
                         ensure!(
-                            self.is_made(&table(&mut client).await?),
+                            self.is_applied(&table(&mut client).await?),
                             "the change was acknowledged but not applied"
                         );
                     }
                     Ok::<_, anyhow::Error>(())
                 };
-                match timeout(ANSWER, once).await {
+                match timeout(REQUEST_TIMEOUT, once).await {
                     Ok(Ok(())) => return,
-                    Ok(Err(error)) => *said.entry(format!("{error:#}")).or_insert(0) += 1,
-                    Err(_) => *said.entry("no response".to_owned()).or_insert(0) += 1,
+                    Ok(Err(error)) => *message.entry(format!("{error:#}")).or_insert(0) += 1,
+                    Err(_) => *message.entry("no response".to_owned()).or_insert(0) += 1,
                 }
             }
         };
         if timeout(CHANGE, all).await.is_err() {
-            bail!("{self:?} did not complete: {said:#?}");
+            bail!("{self:?} did not complete: {message:#?}");
         }
         Ok(())
     }
@@ -114,12 +114,12 @@ struct Done {
     changes: usize,
     kills: usize,
     leaders: usize,
-    newcomers: usize,
-    leavers: usize,
+    new_members: usize,
+    removed_members: usize,
 }
 
 struct Round {
-    cluster: Growing,
+    cluster: DynamicCluster,
     /// Indexes of the current members, in join order.
     members: Vec<usize>,
     next: usize,
@@ -135,15 +135,15 @@ impl Round {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         // Without the strict check, changes do not wait for five seconds of stable connections.
         let strict = format!("--strict-reconfig-check={}", rng.random_range(0..3) == 0);
-        let mut cluster = Growing::begin(Kind::Conclave, &[&strict])?;
-        for n in 1..PLACES {
+        let mut cluster = DynamicCluster::begin(Kind::Conclave, &[&strict])?;
+        for n in 1..MEMBER_SLOTS {
             let (client, peer) = free_ports()?;
             let name = format!("m{}", n + 1);
             // The peers to contact are set when it joins.
             cluster.plan(&name, client, peer, &format!("{name}=http://{peer}"), &[&strict]);
         }
         let urls: Vec<_> = cluster.members.iter().map(|member| format!("http://{}", member.client)).collect();
-        let leaders = Leaders::look(urls.clone());
+        let leaders = Leaders::start(urls.clone());
         Ok(Self { cluster, members: vec![0], next: 1, urls, leaders, rng, done: Done::default() })
     }
 
@@ -156,9 +156,9 @@ impl Round {
         let peer = self.peer(n);
         let find = async || {
             let mut last = anyhow::anyhow!("no member to query");
-            for place in &self.members {
-                let ask = async { table(&mut self.cluster.client(*place).await?).await };
-                match timeout(ANSWER, ask).await.unwrap_or_else(|_| Err(anyhow::anyhow!("no response"))) {
+            for index in &self.members {
+                let request = async { table(&mut self.cluster.client(*index).await?).await };
+                match timeout(REQUEST_TIMEOUT, request).await.unwrap_or_else(|_| Err(anyhow::anyhow!("no response"))) {
                     Ok(all) => {
                         let found = all.iter().find(|member| member.peer_ur_ls.contains(&peer));
                         return Ok(found.with_context(|| format!("{peer} is not in {all:?}"))?.id);
@@ -174,16 +174,16 @@ impl Round {
     /// Makes a change to member `subject` while members are being killed.
     async fn change(&mut self, change: Change, subject: usize, leaves: bool) -> Result<()> {
         let urls = self.members.iter().map(|n| self.urls[*n].clone()).collect();
-        let what = format!("{change:?}");
+        let description = format!("{change:?}");
         let making = tokio::spawn(change.make(urls));
-        self.strike(subject, leaves).await?;
-        making.await?.context(what)?;
+        self.inject_faults(subject, leaves).await?;
+        making.await?.context(description)?;
         self.done.changes += 1;
         Ok(())
     }
 
     /// Kills up to two members at random times, restarting each after a random delay.
-    async fn strike(&mut self, subject: usize, leaves: bool) -> Result<()> {
+    async fn inject_faults(&mut self, subject: usize, leaves: bool) -> Result<()> {
         for _ in 0..self.rng.random_range(0..3) {
             hold(self.rng.random_range(0..250)).await;
             let leader = self.leaders.current();
@@ -200,8 +200,8 @@ impl Round {
             self.done.kills += 1;
             self.done.leaders += usize::from(Some(victim) == leader);
             let is_new = !leaves && !self.members.contains(&victim);
-            self.done.newcomers += usize::from(is_new);
-            self.done.leavers += usize::from(leaves && victim == subject);
+            self.done.new_members += usize::from(is_new);
+            self.done.removed_members += usize::from(leaves && victim == subject);
             hold(self.rng.random_range(0..800)).await;
             self.cluster.spawn(victim)?;
         }
@@ -213,10 +213,10 @@ impl Round {
         let n = self.next;
         self.next += 1;
         self.change(Change::Add { peer: self.peer(n), learner }, self.members[0], false).await?;
-        let peers: Vec<_> = self.members.iter().map(|place| self.peer(*place)).collect();
+        let peers: Vec<_> = self.members.iter().map(|index| self.peer(*index)).collect();
         self.cluster.members[n].options.flags.push(format!("--join={}", peers.join(",")));
         self.cluster.spawn(n)?;
-        self.strike(n, false).await?;
+        self.inject_faults(n, false).await?;
         let peer = self.peer(n);
         let through = self.members[0];
         eventually("published name of the new member", async || {
@@ -238,7 +238,7 @@ impl Round {
     async fn remove(&mut self) -> Result<()> {
         let n = self.members[self.rng.random_range(0..self.members.len())];
         let id = self.id(n).await?;
-        let stay: Vec<_> = self.members.iter().copied().filter(|place| *place != n).collect();
+        let stay: Vec<_> = self.members.iter().copied().filter(|index| *index != n).collect();
         // Use the remaining members, because the removed one may exit without responding.
         self.members.clone_from(&stay);
         self.change(Change::Remove(id), n, true).await?;
@@ -249,7 +249,7 @@ impl Round {
         let new = self.add(true, false).await?;
         let old = self.members[self.rng.random_range(0..self.members.len() - 1)];
         let change = Change::Replace { old: self.id(old).await?, new: self.id(new).await? };
-        self.members.retain(|place| *place != old);
+        self.members.retain(|index| *index != old);
         let subject = if self.rng.random() { old } else { new };
         self.change(change, subject, subject == old).await?;
         self.has_left(old).await
@@ -266,7 +266,7 @@ impl Round {
     }
 
     /// Checks, while clients write, that all members run and agree at a common revision.
-    async fn agree(&mut self) -> Result<()> {
+    async fn check_converged(&mut self) -> Result<()> {
         for n in &self.members {
             let member = &mut self.cluster.members[*n];
             let server = member.server.as_mut().with_context(|| format!("{} is not running", member.name))?;
@@ -275,21 +275,21 @@ impl Round {
             }
         }
         eventually("equal hash on all members", async || {
-            let ask = async |n: usize, revision: i64| -> Result<(i64, u32, i64)> {
+            let send = async |n: usize, revision: i64| -> Result<(i64, u32, i64)> {
                 let mut client = self.cluster.client(n).await?;
                 let hash = client.maintenance.hash_kv(pb::HashKvRequest { revision }).await?.into_inner();
                 Ok((hash.header.context("missing header")?.revision, hash.hash, hash.compact_revision))
             };
-            let mut least = i64::MAX;
+            let mut min = i64::MAX;
             for n in &self.members {
-                least = least.min(ask(*n, 0).await?.0);
+                min = min.min(send(*n, 0).await?.0);
             }
             let mut found = Vec::new();
             for n in &self.members {
-                let (_, hash, compacted) = ask(*n, least).await?;
+                let (_, hash, compacted) = send(*n, min).await?;
                 found.push((hash, compacted));
             }
-            ensure!(found.windows(2).all(|pair| pair[0] == pair[1]), "at {least}: {found:?}");
+            ensure!(found.windows(2).all(|pair| pair[0] == pair[1]), "at {min}: {found:?}");
             Ok(())
         })
         .await
@@ -310,7 +310,7 @@ impl Round {
                 self.remove().await.with_context(|| format!("shrinking to {size}"))?;
                 writers.more(WRITERS).await?;
             }
-            self.agree().await.with_context(|| format!("as {size}"))?;
+            self.check_converged().await.with_context(|| format!("as {size}"))?;
         }
         Ok(())
     }
@@ -323,22 +323,22 @@ async fn hold(ms: u64) {
 
 async fn round(seed: u64) -> Result<Done> {
     let mut round = Round::begin(seed)?;
-    let writers = Writers::paced(round.urls.clone(), WRITERS, "w", REST);
+    let writers = Writers::throttled(round.urls.clone(), WRITERS, "w", PAUSE);
     let outcome = async {
         writers.more(WRITERS).await?;
         round.work(&writers).await
     };
     let outcome = outcome.await;
     let acknowledged = writers.stop()?;
-    let judged = async {
+    let checked = async {
         outcome?;
         acknowledged.check(&round.urls[round.members[0]], "w/").await?;
         round.leaders.terms().map_err(anyhow::Error::msg)
     };
-    let judged = judged.await;
+    let checked = checked.await;
     let Round { cluster, done, leaders, .. } = round;
     drop(leaders);
-    let terms = match judged {
+    let terms = match checked {
         Ok(terms) => terms,
         Err(error) => {
             let kept = cluster.keep();
@@ -368,11 +368,11 @@ async fn resizing_survives_random_kills_over_many_seeds() -> Result<()> {
         all.changes += done.changes;
         all.kills += done.kills;
         all.leaders += done.leaders;
-        all.newcomers += done.newcomers;
-        all.leavers += done.leavers;
+        all.new_members += done.new_members;
+        all.removed_members += done.removed_members;
     }
     // Every kind of victim must have been killed at least once.
-    let all_happened = all.leaders > 0 && all.newcomers > 0 && all.leavers > 0;
+    let all_happened = all.leaders > 0 && all.new_members > 0 && all.removed_members > 0;
     ensure!(all_happened, "{all:?}");
     Ok(())
 }

@@ -1,6 +1,5 @@
 //! Crashes, power loss, full disks and corrupt files.
 
-mod archive_torture;
 mod corruption;
 mod crash_points;
 mod crash_points_cluster;
@@ -9,3 +8,4 @@ mod growth;
 mod log_torture;
 mod power_loss;
 mod restore;
+mod snapshot_torture;

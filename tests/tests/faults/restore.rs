@@ -9,9 +9,9 @@ use conclave_node::datadir::{DataDir, DataDirError, Opened};
 use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::{Client, in_time},
-    cluster::{Cluster, Layout, Place, eventually},
+    cluster::{Cluster, Layout, MemberAddresses, eventually},
     etcdctl::Bare,
-    process::{Ended, Kind, conclavectl, free_ports, peers, run_to_end},
+    process::{CommandOutput, Kind, conclavectl, free_ports, peers, run_to_end},
 };
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -20,7 +20,7 @@ const BUMP: i64 = 1_000_000_000;
 /// Default number of crash points. Set `CONCLAVE_CRASH_POINTS` to a number or `all` for more.
 const SAMPLE: usize = 5;
 
-fn ctl(args: &[&str]) -> Result<Ended> {
+fn ctl(args: &[&str]) -> Result<CommandOutput> {
     let mut command = Command::new(conclavectl()?);
     command.args(args);
     run_to_end(command)
@@ -32,18 +32,18 @@ fn done(args: &[&str]) -> Result<String> {
     Ok(ended.stdout)
 }
 
-fn refused(args: &[&str]) -> Result<String> {
+fn assert_rejected(args: &[&str]) -> Result<String> {
     let ended = ctl(args)?;
     ensure!(!ended.status.success(), "{args:?} succeeded: {}", ended.stdout);
     Ok(ended.stderr)
 }
 
 /// Uses persistent directories and no proxies, so that a port is open only while its member runs.
-fn lay_out(folder: &Path, size: usize, seed: u64) -> Result<Cluster> {
-    let place = |_| free_ports().map(|(client, peer)| Place { client, peer, under: Vec::new() });
-    let places = (0..size).map(place).collect::<Result<_>>()?;
-    let (flags, folder) = (Vec::new(), Some(folder.to_owned()));
-    Cluster::lay_out(&Layout { kind: Kind::Conclave, size, seed, flags, folder, places })
+fn configure(dir: &Path, size: usize, seed: u64) -> Result<Cluster> {
+    let addresses = |_| free_ports().map(|(client, peer)| MemberAddresses { client, peer, under: Vec::new() });
+    let places = (0..size).map(addresses).collect::<Result<_>>()?;
+    let (flags, dir) = (Vec::new(), Some(dir.to_owned()));
+    Cluster::configure(&Layout { kind: Kind::Conclave, size, seed, flags, dir, addresses: places })
 }
 
 fn all_of(cluster: &Cluster) -> Vec<usize> {
@@ -83,8 +83,8 @@ fn words(args: &[String]) -> Vec<&str> {
 async fn put(client: &mut Client, key: &str, value: &str, lease: i64) -> Result<i64> {
     let request =
         pb::PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), lease, ..Default::default() };
-    let answer = in_time("put response", client.kv.put(request)).await??;
-    Ok(answer.into_inner().header.context("missing header")?.revision)
+    let response = in_time("put response", client.kv.put(request)).await??;
+    Ok(response.into_inner().header.context("missing header")?.revision)
 }
 
 async fn range(client: &mut Client, revision: i64) -> Result<pb::RangeResponse, tonic::Status> {
@@ -118,9 +118,9 @@ async fn check(url: &str, before: &pb::RangeResponse) -> Result<()> {
     let past = range(&mut client, old.revision).await.err().context("a read at an old revision succeeded")?;
     ensure!(past.message() == "etcdserver: mvcc: required revision has been compacted", "{past}");
 
-    let began = old.revision + BUMP;
-    for (from, told) in [(old.revision + 1, began), (began, 0)] {
-        let (requests, mut answers) = client.watch_stream();
+    let start_revision = old.revision + BUMP;
+    for (from, reported) in [(old.revision + 1, start_revision), (start_revision, 0)] {
+        let (requests, mut responses) = client.watch_stream();
         let create = pb::WatchCreateRequest {
             key: vec![0].into(),
             range_end: vec![0].into(),
@@ -129,39 +129,40 @@ async fn check(url: &str, before: &pb::RangeResponse) -> Result<()> {
         };
         let request = pb::watch_request::RequestUnion::CreateRequest(create);
         requests.send(pb::WatchRequest { request_union: Some(request) }).await?;
-        let created = in_time("response", answers.message()).await??.context("no response")?;
+        let created = in_time("response", responses.message()).await??.context("no response")?;
         ensure!(created.created, "{created:?}");
-        if told > 0 {
-            let canceled = in_time("watch cancellation", answers.message()).await??.context("no response")?;
-            ensure!(canceled.canceled && canceled.compact_revision == told, "{canceled:?}");
+        if reported > 0 {
+            let canceled = in_time("watch cancellation", responses.message()).await??.context("no response")?;
+            ensure!(canceled.canceled && canceled.compact_revision == reported, "{canceled:?}");
         } else {
             let revision = put(&mut client, "after", "x", 0).await?;
             ensure!(revision == header.revision + 1, "revision {revision}");
-            let event = in_time("watch event", answers.message()).await??.context("no response")?;
+            let event = in_time("watch event", responses.message()).await??.context("no response")?;
             let first = event.events.first().and_then(|event| event.kv.clone()).context("watch event")?;
-            ensure!(first.mod_revision == began + 1, "{first:?}");
+            ensure!(first.mod_revision == start_revision + 1, "{first:?}");
         }
     }
-    let left = client.lease.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 77, keys: true }).await?.into_inner();
-    ensure!(left.ttl > 3_500 && left.keys == ["leased"], "{left:?}");
+    let remaining =
+        client.lease.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 77, keys: true }).await?.into_inner();
+    ensure!(remaining.ttl > 3_500 && remaining.keys == ["leased"], "{remaining:?}");
     Ok(())
 }
 
 #[tokio::test]
 async fn one_member_is_restored_from_a_backup() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut cluster = lay_out(folder.path(), 1, 1)?;
+    let dir = tempfile::tempdir()?;
+    let mut cluster = configure(dir.path(), 1, 1)?;
     cluster.start_members(&[0])?;
     let before = fill(&cluster.members[0].url()).await?;
-    let backup = folder.path().join("backup");
+    let backup = dir.path().join("backup");
     // etcdctl can save the snapshot too.
     let saved = Bare::new(cluster.members[0].client).run(&["snapshot", "save", &backup.display().to_string()], "")?;
     ensure!(saved.success, "{saved:?}");
     let args = restore(&cluster, 0, &backup.display().to_string(), "t");
-    let text = refused(&words(&args))?;
+    let text = assert_rejected(&words(&args))?;
     ensure!(text.contains("already in use"), "{text}");
     kill_all(&mut cluster)?;
-    let text = refused(&words(&args))?;
+    let text = assert_rejected(&words(&args))?;
     ensure!(text.contains("already contains a member"), "{text}");
     fs::remove_dir_all(&cluster.members[0].data_dir)?;
     let text = done(&words(&args))?;
@@ -179,11 +180,11 @@ async fn one_member_is_restored_from_a_backup() -> Result<()> {
 
 #[tokio::test]
 async fn three_members_are_restored_from_a_backup() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut cluster = lay_out(folder.path(), 3, 2)?;
+    let dir = tempfile::tempdir()?;
+    let mut cluster = configure(dir.path(), 3, 2)?;
     cluster.start_members(&[0, 1, 2])?;
     let before = fill(&cluster.members[0].url()).await?;
-    let backup = folder.path().join("backup").display().to_string();
+    let backup = dir.path().join("backup").display().to_string();
     cluster.caught_up().await?;
     done(&["snapshot", "save", "--archive", &backup, &format!("--endpoints={}", cluster.members[1].client)])?;
     kill_all(&mut cluster)?;
@@ -193,7 +194,7 @@ async fn three_members_are_restored_from_a_backup() -> Result<()> {
     }
     cluster.start_members(&[0, 1, 2])?;
     check(&cluster.members[0].url(), &before).await?;
-    cluster.agree().await?;
+    cluster.wait_converged().await?;
 
     // A member that restores again after losing its disk must not rejoin the cluster.
     cluster.kill(2)?;
@@ -207,21 +208,21 @@ async fn three_members_are_restored_from_a_backup() -> Result<()> {
     cluster.spawn(2)?;
     let mut client = Client::connect(&cluster.members[0].url()).await?;
     put(&mut client, "still", "here", 0).await?;
-    says(&cluster, 2, "it belongs to another cluster").await?;
-    says(&cluster, 2, "first start is waiting for more initial members").await
+    assert_logged(&cluster, 2, "it belongs to another cluster").await?;
+    assert_logged(&cluster, 2, "first start is waiting for more initial members").await
 }
 
-async fn says(cluster: &Cluster, n: usize, text: &str) -> Result<()> {
+async fn assert_logged(cluster: &Cluster, n: usize, text: &str) -> Result<()> {
     cluster.members[n].server.as_ref().context("the member is not running")?.wait_for_log(text).await
 }
 
 async fn ends_with(cluster: &mut Cluster, n: usize, code: i32) -> Result<()> {
     let server = cluster.members[n].server.as_mut().context("the member was not started")?;
     let mut status = None;
-    let mut looks = tokio::time::interval(std::time::Duration::from_millis(20));
+    let mut ticker = tokio::time::interval(std::time::Duration::from_millis(20));
     let end = async {
         while status.is_none() {
-            looks.tick().await;
+            ticker.tick().await;
             status = server.ended()?;
         }
         Ok::<_, anyhow::Error>(())
@@ -235,12 +236,12 @@ async fn ends_with(cluster: &mut Cluster, n: usize, code: i32) -> Result<()> {
 
 #[tokio::test]
 async fn the_last_member_becomes_a_cluster() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut cluster = lay_out(folder.path(), 3, 3)?;
+    let dir = tempfile::tempdir()?;
+    let mut cluster = configure(dir.path(), 3, 3)?;
     cluster.start_members(&[0, 1, 2])?;
     let before = fill(&cluster.members[0].url()).await?;
     cluster.caught_up().await?;
-    only_when_nobody_is_left(&mut cluster).await?;
+    check_rejected_with_survivors(&mut cluster).await?;
     let data = format!("--data-dir={}", cluster.members[2].data_dir.display());
     let anyway = ["recover", "--new-cluster", &data, "--yes-the-others-are-gone"];
     fs::remove_dir_all(&cluster.members[0].data_dir)?;
@@ -254,7 +255,7 @@ async fn the_last_member_becomes_a_cluster() -> Result<()> {
 
     // One of the old members comes back.
     cluster.spawn(1)?;
-    says(&cluster, 1, "it belongs to another cluster").await?;
+    assert_logged(&cluster, 1, "it belongs to another cluster").await?;
     put(&mut client, "and", "on", 0).await?;
     let old = Client::connect(&cluster.members[1].url()).await;
     if let Ok(mut old) = old {
@@ -263,19 +264,19 @@ async fn the_last_member_becomes_a_cluster() -> Result<()> {
     }
     cluster.kill(1)?;
 
-    grows(&mut cluster, folder.path(), before.count + 2).await
+    grows(&mut cluster, dir.path(), before.count + 2).await
 }
 
 /// Checks that recovery is rejected, without side effects, while the other members could form a majority.
-async fn only_when_nobody_is_left(cluster: &mut Cluster) -> Result<()> {
+async fn check_rejected_with_survivors(cluster: &mut Cluster) -> Result<()> {
     let data = format!("--data-dir={}", cluster.members[2].data_dir.display());
     let recover = ["recover", "--new-cluster", &data];
     let anyway = ["recover", "--new-cluster", &data, "--yes-the-others-are-gone"];
-    let text = refused(&anyway)?;
+    let text = assert_rejected(&anyway)?;
     ensure!(text.contains("already in use") && text.contains("Stop the member first"), "{text}");
     cluster.kill(2)?;
     cluster.leader().await?;
-    let text = refused(&anyway)?;
+    let text = assert_rejected(&anyway)?;
     ensure!(text.contains("it has a leader"), "{text}");
     cluster.kill(1)?;
     eventually("report of a lost leader", async || {
@@ -284,10 +285,10 @@ async fn only_when_nobody_is_left(cluster: &mut Cluster) -> Result<()> {
         Ok(())
     })
     .await?;
-    let text = refused(&anyway)?;
+    let text = assert_rejected(&anyway)?;
     ensure!(text.contains("can elect a leader: 2 of its 3 voters"), "{text}");
     cluster.kill(0)?;
-    let text = refused(&recover)?;
+    let text = assert_rejected(&recover)?;
     ensure!(text.contains("--yes-the-others-are-gone"), "{text}");
     // Nothing of this changed the member.
     cluster.start_members(&[1, 2])?;
@@ -296,7 +297,7 @@ async fn only_when_nobody_is_left(cluster: &mut Cluster) -> Result<()> {
 }
 
 /// Adds the lost machine to the new cluster.
-async fn grows(cluster: &mut Cluster, folder: &Path, keys: i64) -> Result<()> {
+async fn grows(cluster: &mut Cluster, dir: &Path, keys: i64) -> Result<()> {
     fs::remove_dir_all(&cluster.members[1].data_dir)?;
     let url = format!("http://{}", cluster.members[1].advertise);
     done(&[
@@ -318,7 +319,7 @@ async fn grows(cluster: &mut Cluster, folder: &Path, keys: i64) -> Result<()> {
         format!("--initial-cluster=m2={url},m3=http://{}", m3.advertise),
         "--initial-cluster-state=existing".to_owned(),
     ]);
-    let log = fs::File::create(folder.join("joined.log"))?;
+    let log = fs::File::create(dir.join("joined.log"))?;
     let mut child = command.stdout(log.try_clone()?).stderr(log).spawn()?;
     let joined = eventually("joined member", async || {
         let mut client = Client::connect(&cluster.members[1].url()).await?;
@@ -329,7 +330,7 @@ async fn grows(cluster: &mut Cluster, folder: &Path, keys: i64) -> Result<()> {
     .await;
     child.kill()?;
     child.wait()?;
-    joined.with_context(|| fs::read_to_string(folder.join("joined.log")).unwrap_or_default())
+    joined.with_context(|| fs::read_to_string(dir.join("joined.log")).unwrap_or_default())
 }
 
 /// Kills the command at its n-th call that changes a file under `under`, and returns the calls seen. It may finish
@@ -375,11 +376,11 @@ fn starts(path: &Path) -> Result<bool> {
 
 #[tokio::test]
 async fn a_restore_killed_at_any_call_can_be_repeated() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut cluster = lay_out(folder.path(), 1, 4)?;
+    let dir = tempfile::tempdir()?;
+    let mut cluster = configure(dir.path(), 1, 4)?;
     cluster.start_members(&[0])?;
     let before = fill(&cluster.members[0].url()).await?;
-    let backup = folder.path().join("backup").display().to_string();
+    let backup = dir.path().join("backup").display().to_string();
     done(&["snapshot", "save", "--archive", &backup, &format!("--endpoints={}", cluster.members[0].client)])?;
     kill_all(&mut cluster)?;
     let data = cluster.members[0].data_dir.clone();
@@ -409,12 +410,12 @@ async fn a_restore_killed_at_any_call_can_be_repeated() -> Result<()> {
 
 #[tokio::test]
 async fn a_recovery_killed_at_any_call_can_be_repeated() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut cluster = lay_out(folder.path(), 1, 5)?;
+    let dir = tempfile::tempdir()?;
+    let mut cluster = configure(dir.path(), 1, 5)?;
     cluster.start_members(&[0])?;
     let before = fill(&cluster.members[0].url()).await?;
     kill_all(&mut cluster)?;
-    let (data, kept) = (cluster.members[0].data_dir.clone(), folder.path().join("kept"));
+    let (data, kept) = (cluster.members[0].data_dir.clone(), dir.path().join("kept"));
     copy(&data, &kept)?;
     let argument = format!("--data-dir={}", data.display());
     let args = ["recover", "--new-cluster", &argument];
@@ -424,11 +425,14 @@ async fn a_recovery_killed_at_any_call_can_be_repeated() -> Result<()> {
         fs::remove_dir_all(&data)?;
         copy(&kept, &data)?;
         killed_at(n, &data, &args)?;
-        let begun = !starts(&data)?;
+        let started = !starts(&data)?;
         // The directory belongs to the old member before recovery starts, and to the new one after it ends.
         let new = fs::read_to_string(data.join("identity"))?.contains("\"recovered\"");
-        ensure!(begun || new || n < total / 2, "a kill at call {n} of {total} left neither the old nor the new member");
-        if begun || !new {
+        ensure!(
+            started || new || n < total / 2,
+            "a kill at call {n} of {total} left neither the old nor the new member"
+        );
+        if started || !new {
             done(&args).with_context(|| format!("after a kill at call {n}"))?;
         }
         cluster.start_members(&[0]).with_context(|| format!("after a kill at call {n}"))?;

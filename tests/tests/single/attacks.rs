@@ -14,10 +14,10 @@ use std::{
 use anyhow::{Context, Result, anyhow, ensure};
 use conclave_proto::etcdserverpb::{self as pb, request_op::Request, watch_request::RequestUnion};
 use conclave_tests::{
-    client::{Client, PATIENCE},
+    client::{Client, TIMEOUT},
     cluster::{Cluster, eventually},
     http2::{self, Connection, END_HEADERS},
-    pki::{Authority, Wish},
+    pki::{CertOptions, CertificateAuthority},
     process::{Kind, Options, Server, free_ports},
 };
 use prost::Message;
@@ -30,21 +30,21 @@ use tokio::{
 const SLOW: Duration = Duration::from_secs(3);
 
 /// Long enough for one-second limits to expire, but not the ten-second defaults.
-const SOON: Duration = Duration::from_secs(8);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Protocol-level tests run against both HTTP/2 implementations.
-const SPEAKERS: [&str; 2] = ["--http2=own", "--http2=hyper"];
+const HTTP2_IMPLEMENTATIONS: [&str; 2] = ["--http2=own", "--http2=hyper"];
 
 /// A server with a listener of each kind, and one for the well-behaved client.
-struct Doors {
+struct Fixture {
     server: Server,
     all: [(&'static str, SocketAddr); 4],
-    _papers: tempfile::TempDir,
+    _certs: tempfile::TempDir,
 }
 
-impl Doors {
+impl Fixture {
     fn open(scheme: &str, flags: &[&str]) -> Result<Self> {
-        let papers = tempfile::tempdir()?;
+        let certs = tempfile::tempdir()?;
         let ((client, peer), (clients, http), (metrics, _)) = (free_ports()?, free_ports()?, free_ports()?);
         let mut all = vec![
             format!("--listen-client-urls=http://{client},{scheme}://{clients}"),
@@ -55,17 +55,17 @@ impl Doors {
             format!("--initial-cluster=default={scheme}://{peer}"),
         ];
         if scheme == "https" {
-            all.extend(certificates(papers.path())?);
+            all.extend(certificates(certs.path())?);
         }
         all.extend(flags.iter().map(|flag| (*flag).to_owned()));
         let options = Options { flags: all, addresses: Some((client, peer)), ..Options::default() };
         let all = [("clients", clients), ("http", http), ("metrics", metrics), ("members", peer)];
-        Ok(Self { server: Server::start(Kind::Conclave, &options)?, all, _papers: papers })
+        Ok(Self { server: Server::start(Kind::Conclave, &options)?, all, _certs: certs })
     }
 }
 
-fn certificates(folder: &Path) -> Result<Vec<String>> {
-    let issued = Authority::new(folder, "authority", (-1, 30))?.issue("server", &Wish::default())?;
+fn certificates(dir: &Path) -> Result<Vec<String>> {
+    let issued = CertificateAuthority::new(dir, "authority", (-1, 30))?.issue("server", &CertOptions::default())?;
     let pair = |prefix: &str| {
         let (certificate, key) = (issued.certificate.display(), issued.key.display());
         [format!("--{prefix}cert-file={certificate}"), format!("--{prefix}key-file={key}")]
@@ -78,20 +78,20 @@ struct Regular(Receiver<Result<Duration>>);
 
 impl Regular {
     fn start(server: &Server) -> Self {
-        let (told, puts) = mpsc::channel();
+        let (receiver, puts) = mpsc::channel();
         let url = server.url();
         thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
             runtime.block_on(async move {
                 let mut client = match Client::connect(&url).await {
                     Ok(client) => client,
-                    Err(error) => return drop(told.send(Err(error))),
+                    Err(error) => return drop(receiver.send(Err(error))),
                 };
                 // The loop ends when the receiver is dropped.
                 loop {
-                    let began = Instant::now();
+                    let started = Instant::now();
                     let put = client.kv.put(pb::PutRequest { key: "regular".into(), ..Default::default() }).await;
-                    if told.send(put.map(|_| began.elapsed()).map_err(Into::into)).is_err() {
+                    if receiver.send(put.map(|_| started.elapsed()).map_err(Into::into)).is_err() {
                         return;
                     }
                 }
@@ -101,12 +101,12 @@ impl Regular {
     }
 
     /// Checks that all puts since the last call, and the next few, succeed promptly.
-    fn goes_on(&self) -> Result<()> {
+    fn assert_progress(&self) -> Result<()> {
         let before: Vec<_> = self.0.try_iter().collect();
-        let next = (0..20).map(|_| self.0.recv_timeout(PATIENCE).unwrap_or_else(|_| Err(anyhow!("no more puts"))));
+        let next = (0..20).map(|_| self.0.recv_timeout(TIMEOUT).unwrap_or_else(|_| Err(anyhow!("no more puts"))));
         for put in before.into_iter().chain(next) {
-            let took = put?;
-            ensure!(took < SLOW, "a put took {took:?}");
+            let elapsed = put?;
+            ensure!(elapsed < SLOW, "a put took {elapsed:?}");
         }
         Ok(())
     }
@@ -115,8 +115,8 @@ impl Regular {
 /// Waits until the server closes the connection, periodically sending `more`.
 fn until_ended(stream: &mut TcpStream, more: &[u8]) -> Result<()> {
     stream.set_read_timeout(Some(Duration::from_millis(100)))?;
-    let began = Instant::now();
-    while began.elapsed() < SOON {
+    let started = Instant::now();
+    while started.elapsed() < SHORT_TIMEOUT {
         match stream.read(&mut [0; 1024]) {
             Ok(0) => return Ok(()),
             Ok(_) => {}
@@ -133,23 +133,23 @@ fn until_ended(stream: &mut TcpStream, more: &[u8]) -> Result<()> {
 
 #[test]
 fn incomplete_handshakes_time_out() -> Result<()> {
-    let doors = Doors::open("https", &["--tls-handshake-timeout=1s"])?;
-    let regular = Regular::start(&doors.server);
+    let fixture = Fixture::open("https", &["--tls-handshake-timeout=1s"])?;
+    let regular = Regular::start(&fixture.server);
     // The header of a record with a 512-byte ClientHello, and only its first bytes.
     let half = [0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3];
-    for (name, address) in doors.all {
+    for (name, address) in fixture.all {
         let open = |n: usize| -> Result<TcpStream> {
             let mut stream = TcpStream::connect(address)?;
             stream.write_all(&half[..n % half.len()])?;
             Ok(stream)
         };
         let mut silent = (0..200).map(open).collect::<Result<Vec<_>>>()?;
-        let began = Instant::now();
+        let started = Instant::now();
         for stream in &mut silent {
             until_ended(stream, &[]).with_context(|| name)?;
         }
-        ensure!(began.elapsed() < SOON, "{name}: {:?}", began.elapsed());
-        regular.goes_on().with_context(|| name)?;
+        ensure!(started.elapsed() < SHORT_TIMEOUT, "{name}: {:?}", started.elapsed());
+        regular.assert_progress().with_context(|| name)?;
     }
     Ok(())
 }
@@ -157,8 +157,8 @@ fn incomplete_handshakes_time_out() -> Result<()> {
 /// Sends headers slowly over HTTP/1 and HTTP/2.
 #[test]
 fn incomplete_headers_time_out_on_every_listener() -> Result<()> {
-    let doors = Doors::open("http", &["--request-header-timeout=1s"])?;
-    let regular = Regular::start(&doors.server);
+    let fixture = Fixture::open("http", &["--request-header-timeout=1s"])?;
+    let regular = Regular::start(&fixture.server);
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let hello = [&preface[..], &http2::frame(http2::SETTINGS, 0, 0, &[])].concat();
     let half = &http2::frame(http2::HEADERS, END_HEADERS, 1, &[0; 500])[..20];
@@ -172,21 +172,21 @@ fn incomplete_headers_time_out_on_every_listener() -> Result<()> {
     ];
     thread::scope(|scope| {
         let mut attacks = Vec::new();
-        for (name, address) in doors.all {
-            for (what, beginning) in &beginnings {
+        for (name, address) in fixture.all {
+            for (description, beginning) in &beginnings {
                 let attack = move || -> Result<()> {
                     let mut stream = TcpStream::connect(address)?;
                     stream.write_all(beginning)?;
                     // Any frame other than a continuation would fail immediately.
-                    let more: &[u8] = if what.ends_with("end") { &[] } else { b"a" };
-                    until_ended(&mut stream, more).with_context(|| format!("{what}, {name}"))
+                    let more: &[u8] = if description.ends_with("end") { &[] } else { b"a" };
+                    until_ended(&mut stream, more).with_context(|| format!("{description}, {name}"))
                 };
                 attacks.push(scope.spawn(attack));
             }
         }
         attacks.into_iter().try_for_each(|attack| attack.join().expect("an attack does not panic"))
     })?;
-    regular.goes_on()
+    regular.assert_progress()
 }
 
 /// Connects from a loopback address and keeps the connection after a response. Returns `None` if it is rejected.
@@ -196,10 +196,10 @@ async fn served(from: [u8; 4], to: SocketAddr) -> Result<Option<tokio::net::TcpS
     let mut stream = socket.connect(to).await?;
     // A rejection may only show up here.
     let _ = stream.write_all(b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n").await;
-    let mut answer = [0; 9];
-    match stream.read_exact(&mut answer).await {
+    let mut response = [0; 9];
+    match stream.read_exact(&mut response).await {
         Ok(_) => {
-            ensure!(&answer == b"HTTP/1.1 ", "{answer:?}");
+            ensure!(&response == b"HTTP/1.1 ", "{response:?}");
             Ok(Some(stream))
         }
         Err(_) => Ok(None),
@@ -209,42 +209,46 @@ async fn served(from: [u8; 4], to: SocketAddr) -> Result<Option<tokio::net::TcpS
 #[tokio::test]
 async fn connection_limits_are_enforced() -> Result<()> {
     let limits = ["--max-connections=60", "--max-connections-per-address=25", "--request-header-timeout=100s"];
-    let doors = Doors::open("http", &limits)?;
-    let regular = Regular::start(&doors.server);
-    regular.goes_on()?;
+    let fixture = Fixture::open("http", &limits)?;
+    let regular = Regular::start(&fixture.server);
+    regular.assert_progress()?;
     let mut held = Vec::new();
     // The listeners for clients share their limit.
-    let ([(_, clients), (_, http), ..], mine) = (doors.all, [127, 0, 0, 1]);
+    let ([(_, clients), (_, http), ..], own) = (fixture.all, [127, 0, 0, 1]);
     for (from, to, expected) in [(2, clients, 25), (3, http, 25), (4, clients, 60 - 1 - 50), (5, http, 0)] {
         let before = held.len();
         for _ in 0..200 {
             held.extend(served([127, 0, 0, from], to).await?);
         }
         ensure!(held.len() - before == expected, "from {from}: got {}, expected {expected}", held.len() - before);
-        regular.goes_on()?;
+        regular.assert_progress()?;
     }
-    ensure!(served(mine, clients).await?.is_none(), "a connection beyond the limit was served");
+    ensure!(served(own, clients).await?.is_none(), "a connection beyond the limit was served");
     // Probes and peers have separate limits.
-    for (name, address) in &doors.all[2..] {
-        ensure!(served(mine, *address).await?.is_some(), "{name}");
+    for (name, address) in &fixture.all[2..] {
+        ensure!(served(own, *address).await?.is_some(), "{name}");
     }
     drop(held);
-    eventually("free connection slot", async || served(mine, clients).await?.context("refused")).await?;
-    regular.goes_on()
+    eventually("free connection slot", async || served(own, clients).await?.context("refused")).await?;
+    regular.assert_progress()
 }
 
 /// CVE-2023-44487 (rapid reset), CVE-2025-8671 (the server is made to reset), CVE-2024-27316 (continuations), and pings.
 #[test]
 fn frame_floods_do_not_disturb_other_clients() -> Result<()> {
-    SPEAKERS.into_iter().try_for_each(|speaker| cost_only_the_server(speaker).context(speaker))
+    HTTP2_IMPLEMENTATIONS
+        .into_iter()
+        .try_for_each(|implementation| cost_only_the_server(implementation).context(implementation))
 }
 
-fn cost_only_the_server(speaker: &str) -> Result<()> {
+fn cost_only_the_server(implementation: &str) -> Result<()> {
     const ENHANCE_YOUR_CALM: u32 = 11;
-    let resets = ["--max-pending-resets=5", "--max-error-resets=5", speaker];
-    let doors =
-        Doors::open("http", &[&resets[..], &["--max-concurrent-streams=20", "--grpc-keepalive-min-time=1h"]].concat())?;
-    let regular = Regular::start(&doors.server);
+    let resets = ["--max-pending-resets=5", "--max-error-resets=5", implementation];
+    let fixture = Fixture::open(
+        "http",
+        &[&resets[..], &["--max-concurrent-streams=20", "--grpc-keepalive-min-time=1h"]].concat(),
+    )?;
+    let regular = Regular::start(&fixture.server);
     let call = |id: u32| http2::frame(http2::HEADERS, END_HEADERS, id, &http2::headers("/etcdserverpb.KV/Range"));
     let each =
         |then: &dyn Fn(u32) -> Vec<u8>| (0..30).flat_map(|n| [call(2 * n + 1), then(2 * n + 1)].concat()).collect();
@@ -261,8 +265,8 @@ fn cost_only_the_server(speaker: &str) -> Result<()> {
         ("too many concurrent calls", each(&|_| Vec::new())),
         ("pings", http2::frame(http2::PING, 0, 0, &[7; 8]).repeat(30)),
     ];
-    for (name, address) in doors.all {
-        for (what, frames) in &attacks {
+    for (name, address) in fixture.all {
+        for (description, frames) in &attacks {
             let attack = || -> Result<()> {
                 let mut connection = Connection::open(address)?;
                 connection.write(frames)?;
@@ -270,10 +274,10 @@ fn cost_only_the_server(speaker: &str) -> Result<()> {
                 ensure!(last.code == ENHANCE_YOUR_CALM, "{last:?}");
                 Ok(())
             };
-            attack().with_context(|| format!("{what}, {name}"))?;
+            attack().with_context(|| format!("{description}, {name}"))?;
         }
     }
-    regular.goes_on()
+    regular.assert_progress()
 }
 
 fn resident_bytes(server: &Server) -> Result<u64> {
@@ -285,22 +289,24 @@ fn resident_bytes(server: &Server) -> Result<u64> {
 /// Each frame needs an acknowledgement. The server stops reading from a client that reads none.
 #[test]
 fn unread_settings_acks_use_bounded_memory() -> Result<()> {
-    SPEAKERS.into_iter().try_for_each(|speaker| answers_nobody_reads(speaker).context(speaker))
+    HTTP2_IMPLEMENTATIONS
+        .into_iter()
+        .try_for_each(|implementation| unread_responses(implementation).context(implementation))
 }
 
-fn answers_nobody_reads(speaker: &str) -> Result<()> {
-    let doors = Doors::open("http", &[speaker])?;
-    let regular = Regular::start(&doors.server);
-    regular.goes_on()?;
-    let before = resident_bytes(&doors.server)?;
+fn unread_responses(implementation: &str) -> Result<()> {
+    let fixture = Fixture::open("http", &[implementation])?;
+    let regular = Regular::start(&fixture.server);
+    regular.assert_progress()?;
+    let before = resident_bytes(&fixture.server)?;
     let frames = http2::frame(http2::SETTINGS, 0, 0, &[]).repeat(2_000_000);
-    for (name, address) in doors.all {
+    for (name, address) in fixture.all {
         let mut connection = Connection::open(address)?;
-        connection.set_patience(Duration::from_secs(1))?;
+        connection.set_timeout(Duration::from_secs(1))?;
         // The server may read all frames or stop reading.
         let _ = connection.write(&frames);
-        regular.goes_on().with_context(|| name)?;
-        let grown = resident_bytes(&doors.server)?.saturating_sub(before);
+        regular.assert_progress().with_context(|| name)?;
+        let grown = resident_bytes(&fixture.server)?.saturating_sub(before);
         ensure!(grown < 64 << 20, "{name}: memory grew by {grown} bytes");
     }
     Ok(())
@@ -308,46 +314,46 @@ fn answers_nobody_reads(speaker: &str) -> Result<()> {
 
 #[tokio::test]
 async fn oversized_headers_are_rejected() -> Result<()> {
-    let doors = Doors::open("http", &["--max-header-bytes=8192"])?;
-    for (name, address) in doors.all {
+    let fixture = Fixture::open("http", &["--max-header-bytes=8192"])?;
+    for (name, address) in fixture.all {
         let mut stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         // Use one write, because the server responds and closes before the request ends.
         let request = format!("GET /version HTTP/1.1\r\nhost: x\r\nx: {}\r\n\r\n", "a".repeat(8_200));
         stream.write_all(request.as_bytes())?;
-        let mut answer = [0; 12];
-        stream.read_exact(&mut answer).with_context(|| name)?;
-        ensure!(&answer == b"HTTP/1.1 431", "{name}: {}", String::from_utf8_lossy(&answer));
+        let mut response = [0; 12];
+        stream.read_exact(&mut response).with_context(|| name)?;
+        ensure!(&response == b"HTTP/1.1 431", "{name}: {}", String::from_utf8_lossy(&response));
     }
-    let mut client = Client::connect(&doors.server.url()).await?;
+    let mut client = Client::connect(&fixture.server.url()).await?;
     for (bytes, taken) in [(7_000, true), (8_200, false), (100, true)] {
         let mut request = tonic::Request::new(pb::RangeRequest { key: "a".into(), ..Default::default() });
         request.metadata_mut().insert("x", "a".repeat(bytes).parse()?);
-        let answer = client.kv.range(request).await;
-        ensure!(answer.is_ok() == taken, "{bytes}: {answer:?}");
+        let response = client.kv.range(request).await;
+        ensure!(response.is_ok() == taken, "{bytes}: {response:?}");
     }
     Ok(())
 }
 
 #[tokio::test]
 async fn watcher_limits_are_enforced() -> Result<()> {
-    let doors = Doors::open("http", &["--max-watchers=5", "--max-watchers-per-connection=3"])?;
-    let (mut told, mut open) = (Vec::new(), Vec::new());
+    let fixture = Fixture::open("http", &["--max-watchers=5", "--max-watchers-per-connection=3"])?;
+    let (mut reported, mut open) = (Vec::new(), Vec::new());
     for _ in 0..2 {
-        let client = Client::connect(&doors.server.url()).await?;
+        let client = Client::connect(&fixture.server.url()).await?;
         for _ in 0..2 {
             let (requests, mut responses) = client.watch_stream();
             for _ in 0..2 {
                 let create = pb::WatchCreateRequest { key: "a".into(), ..Default::default() };
                 requests.send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await?;
-                told.push(responses.message().await?.context("no response")?.cancel_reason);
+                reported.push(responses.message().await?.context("no response")?.cancel_reason);
             }
             open.push((requests, responses));
         }
     }
     let connection = "conclave: too many watchers on one connection";
     let member = "conclave: too many watchers on this member";
-    ensure!(told == ["", "", "", connection, "", "", member, member], "{told:?}");
+    ensure!(reported == ["", "", "", connection, "", "", member, member], "{reported:?}");
     Ok(())
 }
 
@@ -383,17 +389,17 @@ async fn the_lease_limit_is_enforced() -> Result<()> {
 #[tokio::test]
 async fn stalled_watchers_use_bounded_memory() -> Result<()> {
     const WATCHERS: usize = 50;
-    let doors = Doors::open("http", &["--watch-outbox-bytes=100000"])?;
-    let regular = Regular::start(&doors.server);
-    regular.goes_on()?;
-    let before = resident_bytes(&doors.server)?;
+    let fixture = Fixture::open("http", &["--watch-outbox-bytes=100000"])?;
+    let regular = Regular::start(&fixture.server);
+    regular.assert_progress()?;
+    let before = resident_bytes(&fixture.server)?;
     let key = |n: usize| format!("a{n:02}");
     let mut silent = Vec::new();
     for n in 0..WATCHERS {
         let (key, range_end) = (key(0).into(), key(n + 1).into());
         let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
         let message = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }.encode_to_vec();
-        let mut connection = Connection::open(doors.server.client)?;
+        let mut connection = Connection::open(fixture.server.client)?;
         connection.send(http2::HEADERS, END_HEADERS, 1, &http2::headers("/etcdserverpb.Watch/Watch"))?;
         connection.send(http2::DATA, 0, 1, &prefixed(message.len(), &message)?)?;
         connection.until(http2::DATA)?;
@@ -403,20 +409,20 @@ async fn stalled_watchers_use_bounded_memory() -> Result<()> {
         let put = pb::PutRequest { key: key(n).into(), value: vec![b'x'; 4_000].into(), ..Default::default() };
         pb::RequestOp { request: Some(Request::RequestPut(put)) }
     };
-    let mut client = Client::connect(&doors.server.url()).await?;
+    let mut client = Client::connect(&fixture.server.url()).await?;
     for _ in 0..200 {
         client.kv.txn(pb::TxnRequest { success: (0..WATCHERS).map(put).collect(), ..Default::default() }).await?;
     }
-    regular.goes_on()?;
-    let grown = resident_bytes(&doors.server)?.saturating_sub(before);
+    regular.assert_progress()?;
+    let grown = resident_bytes(&fixture.server)?.saturating_sub(before);
     ensure!(grown < 300 << 20, "memory grew by {grown} bytes");
     Ok(())
 }
 
 #[tokio::test]
 async fn transaction_nesting_limits_are_enforced() -> Result<()> {
-    let doors = Doors::open("http", &["--max-txn-all-ops=50", "--max-txn-depth=2"])?;
-    let mut client = Client::connect(&doors.server.url()).await?;
+    let fixture = Fixture::open("http", &["--max-txn-all-ops=50", "--max-txn-depth=2"])?;
+    let mut client = Client::connect(&fixture.server.url()).await?;
     let get = || Request::RequestRange(pb::RangeRequest { key: "a".into(), ..Default::default() });
     let txn = |ops: usize, op: Request| pb::TxnRequest {
         success: vec![pb::RequestOp { request: Some(op) }; ops],
@@ -425,10 +431,10 @@ async fn transaction_nesting_limits_are_enforced() -> Result<()> {
     let nested = |ops: usize, depth: usize| (0..depth).fold(get(), |op, _| Request::RequestTxn(txn(ops, op)));
     // 6 + 6 * 6 = 42 and 7 + 7 * 7 = 56.
     for (ops, depth, taken) in [(6, 1, true), (7, 1, false), (1, 2, true), (1, 3, false)] {
-        let answer = client.kv.txn(txn(ops, nested(ops, depth))).await;
-        let told = answer.as_ref().err().map(tonic::Status::message);
+        let response = client.kv.txn(txn(ops, nested(ops, depth))).await;
+        let reported = response.as_ref().err().map(tonic::Status::message);
         let expected = (!taken).then_some("etcdserver: too many operations in txn request");
-        ensure!(told == expected, "{ops} {depth}: {answer:?}");
+        ensure!(reported == expected, "{ops} {depth}: {response:?}");
     }
     Ok(())
 }
@@ -436,9 +442,9 @@ async fn transaction_nesting_limits_are_enforced() -> Result<()> {
 /// Password hashing is slow by design.
 #[tokio::test]
 async fn a_password_flood_does_not_delay_other_clients() -> Result<()> {
-    let doors = Doors::open("http", &["--password-threads=1"])?;
-    let regular = Regular::start(&doors.server);
-    let client = Client::connect(&doors.server.url()).await?;
+    let fixture = Fixture::open("http", &["--password-threads=1"])?;
+    let regular = Regular::start(&fixture.server);
+    let client = Client::connect(&fixture.server.url()).await?;
     let mut users = tokio::task::JoinSet::new();
     for n in 0..40 {
         let mut auth = client.auth.clone();
@@ -449,7 +455,7 @@ async fn a_password_flood_does_not_delay_other_clients() -> Result<()> {
     while let Some(added) = users.join_next().await {
         added??;
     }
-    regular.goes_on()
+    regular.assert_progress()
 }
 
 /// Returns the CPU time of the password threads in nanoseconds.
@@ -468,8 +474,8 @@ fn spent_on_passwords(server: &Server) -> Result<u64> {
 /// Neither the error text nor the timing may reveal whether a user exists.
 #[tokio::test]
 async fn failed_logins_do_not_reveal_user_names() -> Result<()> {
-    let doors = Doors::open("http", &["--bcrypt-cost=8"])?;
-    let mut client = Client::connect(&doors.server.url()).await?;
+    let fixture = Fixture::open("http", &["--bcrypt-cost=8"])?;
+    let mut client = Client::connect(&fixture.server.url()).await?;
     let root = pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
     client.auth.user_add(root).await?;
     client.auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }).await?;
@@ -479,12 +485,12 @@ async fn failed_logins_do_not_reveal_user_names() -> Result<()> {
     for round in 0..30 {
         for (name, spent) in ["root", "nobody"].into_iter().zip(&mut spent) {
             let login = pb::AuthenticateRequest { name: name.into(), password: "guess".into() };
-            let before = spent_on_passwords(&doors.server)?;
-            let refused = client.auth.authenticate(login).await.expect_err("the password is wrong");
+            let before = spent_on_passwords(&fixture.server)?;
+            let rejected = client.auth.authenticate(login).await.expect_err("the password is wrong");
             // The first unknown name after a start costs more.
-            *spent += if round == 0 { 0 } else { spent_on_passwords(&doors.server)? - before };
+            *spent += if round == 0 { 0 } else { spent_on_passwords(&fixture.server)? - before };
             let text = "etcdserver: authentication failed, invalid user ID or password";
-            ensure!(refused.message() == text, "{name}: {refused:?}");
+            ensure!(rejected.message() == text, "{name}: {rejected:?}");
         }
     }
     let [known, unknown] = spent;
@@ -494,15 +500,15 @@ async fn failed_logins_do_not_reveal_user_names() -> Result<()> {
 
 #[tokio::test]
 async fn excess_writes_are_rejected_but_renewals_succeed() -> Result<()> {
-    let doors = Doors::open("http", &["--max-writes=10"])?;
-    let mut client = Client::connect(&doors.server.url()).await?;
+    let fixture = Fixture::open("http", &["--max-writes=10"])?;
+    let mut client = Client::connect(&fixture.server.url()).await?;
     let lease = client.lease.lease_grant(pb::LeaseGrantRequest { ttl: 60, id: 0 }).await?.into_inner().id;
     let flood = async || -> Result<()> {
         let put = async || client.clone().kv.put(pb::PutRequest { key: "a".into(), ..Default::default() }).await;
-        let answers = futures::future::join_all((0..1000).map(|_| put())).await;
-        let refused: Vec<_> = answers.iter().filter_map(|answer| answer.as_ref().err()).collect();
-        ensure!(refused.iter().all(|why| why.message() == "etcdserver: too many requests"), "{refused:?}");
-        ensure!((1..1000).contains(&refused.len()), "{} of 1000 were rejected", refused.len());
+        let responses = futures::future::join_all((0..1000).map(|_| put())).await;
+        let rejected: Vec<_> = responses.iter().filter_map(|response| response.as_ref().err()).collect();
+        ensure!(rejected.iter().all(|reason| reason.message() == "etcdserver: too many requests"), "{rejected:?}");
+        ensure!((1..1000).contains(&rejected.len()), "{} of 1000 were rejected", rejected.len());
         Ok(())
     };
     let renew = async || -> Result<()> {
@@ -531,23 +537,23 @@ fn call(connection: &mut Connection, id: u32, path: &str, bytes: usize, message:
 /// A request is charged its declared size from its first frame, without starving other clients.
 #[tokio::test]
 async fn incomplete_requests_have_a_memory_limit() -> Result<()> {
-    let doors = Doors::open("http", &["--max-incomplete-bytes=3000000"])?;
-    let regular = Regular::start(&doors.server);
-    let mut client = Client::connect(&doors.server.url()).await?;
+    let fixture = Fixture::open("http", &["--max-incomplete-bytes=3000000"])?;
+    let regular = Regular::start(&fixture.server);
+    let mut client = Client::connect(&fixture.server.url()).await?;
     let large = || pb::PutRequest { key: "a".into(), value: vec![0; 1_000_000].into(), ..Default::default() };
     client.kv.put(large()).await?;
-    let mut silent = Connection::open(doors.server.client)?;
+    let mut silent = Connection::open(fixture.server.client)?;
     for id in [1, 3, 5] {
         call(&mut silent, id, "/etcdserverpb.KV/Put", 1_200_000, b"begun")?;
     }
     // The ping acknowledgement shows that the frames arrived.
     silent.ping()?;
-    let refused = async || client.clone().kv.put(large()).await.err().context("the request was accepted");
-    let refused = eventually("refusal", refused).await?;
-    ensure!(refused.message() == "etcdserver: too many requests", "{refused:?}");
-    let limit = refused.metadata().get("conclave-limit").context("no limit is named")?;
+    let rejected = async || client.clone().kv.put(large()).await.err().context("the request was accepted");
+    let rejected = eventually("refusal", rejected).await?;
+    ensure!(rejected.message() == "etcdserver: too many requests", "{rejected:?}");
+    let limit = rejected.metadata().get("conclave-limit").context("no limit is named")?;
     assert_eq!(limit.to_str()?, "--max-incomplete-bytes=3000000");
-    regular.goes_on()?;
+    regular.assert_progress()?;
     drop(silent);
     eventually("room", async || Ok(client.clone().kv.put(large()).await?)).await?;
     Ok(())
@@ -556,14 +562,14 @@ async fn incomplete_requests_have_a_memory_limit() -> Result<()> {
 /// An unread list holds only one chunk, so other clients still get theirs.
 #[tokio::test]
 async fn unread_range_responses_do_not_block_other_readers() -> Result<()> {
-    let doors = Doors::open("http", &["--max-reply-bytes=4000000"])?;
-    let mut client = Client::connect(&doors.server.url()).await?;
+    let fixture = Fixture::open("http", &["--max-reply-bytes=4000000"])?;
+    let mut client = Client::connect(&fixture.server.url()).await?;
     for n in 0..8 {
         let (key, value) = (format!("l/{n}").into(), vec![b'x'; 1_000_000].into());
         client.kv.put(pb::PutRequest { key, value, ..Default::default() }).await?;
     }
     let list = pb::RangeRequest { key: "l/".into(), range_end: "l0".into(), ..Default::default() };
-    let mut silent = Connection::open(doors.server.client)?;
+    let mut silent = Connection::open(fixture.server.client)?;
     let message = list.encode_to_vec();
     call(&mut silent, 1, "/etcdserverpb.KV/Range", message.len(), &message)?;
     silent.until(http2::DATA)?;
@@ -575,8 +581,8 @@ async fn unread_range_responses_do_not_block_other_readers() -> Result<()> {
 /// Other users and lease renewals are unaffected.
 #[tokio::test]
 async fn a_user_is_rate_limited() -> Result<()> {
-    let doors = Doors::open("http", &["--max-requests-per-user=10", "--bcrypt-cost=4"])?;
-    let mut client = Client::connect(&doors.server.url()).await?;
+    let fixture = Fixture::open("http", &["--max-requests-per-user=10", "--bcrypt-cost=4"])?;
+    let mut client = Client::connect(&fixture.server.url()).await?;
     for name in ["root", "greedy"] {
         let user = pb::AuthUserAddRequest { name: name.into(), password: "pw".into(), ..Default::default() };
         client.auth.user_add(user).await?;
@@ -594,10 +600,10 @@ async fn a_user_is_rate_limited() -> Result<()> {
         request.metadata_mut().insert("token", token.parse()?);
         Ok(client.clone().kv.range(request).await.err().map(|status| status.message().to_owned()))
     };
-    let told = futures::future::try_join_all((0..200).map(|_| get(&tokens[1]))).await?;
-    let refused: Vec<_> = told.iter().flatten().collect();
-    ensure!(refused.len() > 100 && refused.len() < 200, "{} of 200 were rejected", refused.len());
-    ensure!(refused.iter().all(|text| *text == "etcdserver: too many requests"), "{refused:?}");
+    let reported = futures::future::try_join_all((0..200).map(|_| get(&tokens[1]))).await?;
+    let rejected: Vec<_> = reported.iter().flatten().collect();
+    ensure!(rejected.len() > 100 && rejected.len() < 200, "{} of 200 were rejected", rejected.len());
+    ensure!(rejected.iter().all(|text| *text == "etcdserver: too many requests"), "{rejected:?}");
     ensure!(get(&tokens[0]).await?.is_none(), "another user was rejected");
     let alive = pb::LeaseKeepAliveRequest { id: lease };
     let mut request = tonic::Request::new(tokio_stream::once(alive));

@@ -16,11 +16,11 @@ use bytes::Bytes;
 use conclave_proto::etcdserverpb::{self as pb, request_op::Request};
 use conclave_tests::{
     client::Client,
-    process::{Ended, Kind, Options, Server, basic_flags, free_ports, run_to_end},
+    process::{CommandOutput, Kind, Options, Server, basic_flags, free_ports, run_to_end},
 };
 
 /// Runs a server with these flags after the basic ones; it must refuse to start.
-fn refuse(kind: Kind, data_dir: &Path, flags: &[&str], env: &[(&str, &str)]) -> Result<Ended> {
+fn assert_start_fails(kind: Kind, data_dir: &Path, flags: &[&str], env: &[(&str, &str)]) -> Result<CommandOutput> {
     let (client, peer) = free_ports()?;
     let mut command = Command::new(kind.program()?);
     command.args(basic_flags(data_dir, client, peer)).args(flags).envs(env.iter().copied());
@@ -30,28 +30,28 @@ fn refuse(kind: Kind, data_dir: &Path, flags: &[&str], env: &[(&str, &str)]) -> 
 }
 
 #[track_caller]
-fn says(ended: &Ended, words: &[&str]) {
-    let said = ended.stderr.to_lowercase();
+fn assert_prints(ended: &CommandOutput, words: &[&str]) {
+    let output = ended.stderr.to_lowercase();
     for word in words {
-        assert!(said.contains(&word.to_lowercase()), "no {word:?} in:\n{}{}", ended.stderr, ended.stdout);
+        assert!(output.contains(&word.to_lowercase()), "no {word:?} in:\n{}{}", ended.stderr, ended.stdout);
     }
 }
 
 #[test]
 fn an_unknown_flag_exits_with_2() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     for kind in [Kind::Etcd, Kind::Conclave] {
-        let ended = refuse(kind, folder.path(), &["--no-such-flag=1"], &[])?;
+        let ended = assert_start_fails(kind, dir.path(), &["--no-such-flag=1"], &[])?;
         assert_eq!(ended.status.code(), Some(2), "{}", ended.stderr);
-        says(&ended, &["flag provided but not defined: -no-such-flag"]);
+        assert_prints(&ended, &["flag provided but not defined: -no-such-flag"]);
     }
     Ok(())
 }
 
 #[test]
 fn bad_urls_and_values_create_no_data_directory() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let data = folder.path().join("data");
+    let dir = tempfile::tempdir()?;
+    let data = dir.path().join("data");
     let cases: [(&str, &str); 6] = [
         ("--listen-client-urls=127.0.0.1:2379", "listen-client-urls"),
         ("--listen-client-urls=http://127.0.0.1", "listen-client-urls"),
@@ -61,8 +61,8 @@ fn bad_urls_and_values_create_no_data_directory() -> Result<()> {
         ("--max-txn-ops=-3", "max-txn-ops"),
     ];
     for (flag, word) in cases {
-        let ended = refuse(Kind::Conclave, &data, &[flag], &[])?;
-        says(&ended, &[word]);
+        let ended = assert_start_fails(Kind::Conclave, &data, &[flag], &[])?;
+        assert_prints(&ended, &[word]);
         assert!(!data.exists(), "{flag} left a data directory behind");
     }
     Ok(())
@@ -70,15 +70,15 @@ fn bad_urls_and_values_create_no_data_directory() -> Result<()> {
 
 #[test]
 fn a_conflicting_variable_is_rejected() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     for kind in [Kind::Etcd, Kind::Conclave] {
-        let ended = refuse(
+        let ended = assert_start_fails(
             kind,
-            folder.path(),
+            dir.path(),
             &["--name=one", "--initial-cluster=one=http://127.0.0.1:1"],
             &[("ETCD_NAME", "two")],
         )?;
-        says(
+        assert_prints(
             &ended,
             &[
                 "conflicting environment variable",
@@ -91,31 +91,31 @@ fn a_conflicting_variable_is_rejected() -> Result<()> {
 
 #[test]
 fn a_foreign_data_directory_is_left_untouched() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let precious = folder.path().join("archive");
-    fs::write(&precious, "years of work")?;
-    let ended = refuse(Kind::Conclave, folder.path(), &[], &[])?;
-    says(&ended, &["not a Conclave data directory", "archive"]);
-    assert_eq!(fs::read_to_string(&precious)?, "years of work");
-    assert_eq!(fs::read_dir(folder.path())?.count(), 1, "files were added to the directory");
+    let dir = tempfile::tempdir()?;
+    let existing = dir.path().join("archive");
+    fs::write(&existing, "years of work")?;
+    let ended = assert_start_fails(Kind::Conclave, dir.path(), &[], &[])?;
+    assert_prints(&ended, &["not a Conclave data directory", "archive"]);
+    assert_eq!(fs::read_to_string(&existing)?, "years of work");
+    assert_eq!(fs::read_dir(dir.path())?.count(), 1, "files were added to the directory");
 
     let file = tempfile::NamedTempFile::new()?;
-    says(&refuse(Kind::Conclave, file.path(), &[], &[])?, &["is not a directory"]);
+    assert_prints(&assert_start_fails(Kind::Conclave, file.path(), &[], &[])?, &["is not a directory"]);
 
     let etcd = tempfile::tempdir()?;
     fs::create_dir_all(etcd.path().join("member/wal"))?;
-    says(&refuse(Kind::Conclave, etcd.path(), &[], &[])?, &["cannot read member/snap/db"]);
+    assert_prints(&assert_start_fails(Kind::Conclave, etcd.path(), &[], &[])?, &["cannot read member/snap/db"]);
     Ok(())
 }
 
 /// Root can read everything, so this runs a world-executable copy of the binary as another user.
 #[test]
 fn an_unreadable_data_directory_is_reported() -> Result<()> {
-    let folder = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o755)).tempdir()?;
-    let binary = folder.path().join("conclave");
+    let dir = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o755)).tempdir()?;
+    let binary = dir.path().join("conclave");
     // Copy in another process. A child of another test could inherit the open file, and exec would fail with ETXTBSY.
     ensure!(Command::new("install").arg(Kind::Conclave.program()?).arg(&binary).status()?.success());
-    let data = folder.path().join("data");
+    let data = dir.path().join("data");
     fs::create_dir(&data)?;
     fs::set_permissions(&data, fs::Permissions::from_mode(0o000))?;
     let (client, peer) = free_ports()?;
@@ -127,14 +127,14 @@ fn an_unreadable_data_directory_is_reported() -> Result<()> {
     command.args(basic_flags(&data, client, peer));
     let ended = run_to_end(command)?;
     assert!(!ended.status.success());
-    says(&ended, &["data directory", "denied"]);
+    assert_prints(&ended, &["data directory", "denied"]);
     Ok(())
 }
 
 #[test]
 fn a_stop_during_startup_is_clean() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let options = Options { data_dir: Some(folder.path().join("data")), ..Options::default() };
+    let dir = tempfile::tempdir()?;
+    let options = Options { data_dir: Some(dir.path().join("data")), ..Options::default() };
     let until = Instant::now() + Duration::from_secs(60);
     for lines in 1..=4 {
         let mut server = Server::spawn(Kind::Conclave, &options)?;
@@ -155,18 +155,21 @@ fn a_stop_during_startup_is_clean() -> Result<()> {
 
 #[test]
 fn a_locked_or_newer_data_directory_is_rejected() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let data = folder.path().join("data");
+    let dir = tempfile::tempdir()?;
+    let data = dir.path().join("data");
     let options = Options { data_dir: Some(data.clone()), ..Options::default() };
     let mut server = Server::start(Kind::Conclave, &options)?;
-    says(&refuse(Kind::Conclave, &data, &[], &[])?, &["already in use by another process"]);
+    assert_prints(&assert_start_fails(Kind::Conclave, &data, &[], &[])?, &["already in use by another process"]);
     ensure!(server.stop()?.success(), "{}", server.log());
 
     let identity = data.join("identity");
     let text = fs::read_to_string(&identity)?;
     let rest = text.strip_prefix("conclave-data 1 ").expect("the first format");
     fs::write(&identity, format!("conclave-data 2 {rest}"))?;
-    says(&refuse(Kind::Conclave, &data, &[], &[])?, &["has format 2", "this version reads up to 1"]);
+    assert_prints(
+        &assert_start_fails(Kind::Conclave, &data, &[], &[])?,
+        &["has format 2", "this version reads up to 1"],
+    );
     fs::write(&identity, &text)?;
     Server::start(Kind::Conclave, &options)?;
     Ok(())
@@ -175,11 +178,11 @@ fn a_locked_or_newer_data_directory_is_rejected() -> Result<()> {
 #[test]
 fn a_port_in_use_is_reported() -> Result<()> {
     let taken = TcpListener::bind("127.0.0.1:0")?;
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let flag = format!("--listen-client-urls=http://{}", taken.local_addr()?);
     for kind in [Kind::Etcd, Kind::Conclave] {
-        let ended = refuse(kind, &folder.path().join(kind.name()), &[&flag], &[])?;
-        says(&ended, &["address already in use", &taken.local_addr()?.to_string()]);
+        let ended = assert_start_fails(kind, &dir.path().join(kind.name()), &[&flag], &[])?;
+        assert_prints(&ended, &["address already in use", &taken.local_addr()?.to_string()]);
     }
     Ok(())
 }
@@ -235,8 +238,8 @@ async fn garbage_on_the_client_port_does_no_harm() -> Result<()> {
         // The server may close before all of it is written.
         let _ = stream.write_all(case);
         let _ = stream.shutdown(std::net::Shutdown::Write);
-        let mut answer = Vec::new();
-        let _ = Read::take(&mut stream, 1 << 20).read_to_end(&mut answer);
+        let mut response = Vec::new();
+        let _ = Read::take(&mut stream, 1 << 20).read_to_end(&mut response);
     }
     let mut client = Client::connect(&server.url()).await?;
     client.kv.put(pb::PutRequest { key: "still".into(), value: "there".into(), ..Default::default() }).await?;

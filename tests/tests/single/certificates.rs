@@ -8,18 +8,18 @@ use conclave_tests::{
     client::Client,
     drop_in::Program,
     etcdctl::Bare,
-    pki::{Authority, Wish, get},
+    pki::{CertOptions, CertificateAuthority, get},
     process::{Kind, Options, Server, conclavectl, free_ports},
 };
 use ring::digest::{SHA256, digest};
 
 /// Returns the fingerprint of the certificate presented in a new handshake.
-fn shown(secure: SocketAddr) -> Result<Vec<u8>> {
+fn presented_fingerprint(secure: SocketAddr) -> Result<Vec<u8>> {
     Ok(digest(&SHA256, &get(secure, "/health", None)?.1).as_ref().to_vec())
 }
 
 /// Returns the client listener's certificate as the member reports it.
-async fn told(server: &Server) -> Result<admin::Certificate> {
+async fn reported_certificate(server: &Server) -> Result<admin::Certificate> {
     let mut client = Client::connect(&server.url()).await?;
     let all = client.admin.certificates(admin::CertificatesRequest {}).await?.into_inner().certificates;
     all.into_iter().find(|one| one.door == "client" && !one.authority).context("no certificate for the client listener")
@@ -27,9 +27,9 @@ async fn told(server: &Server) -> Result<admin::Certificate> {
 
 #[tokio::test]
 async fn the_reported_certificate_is_the_presented_one() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let authority = Authority::new(folder.path(), "authority", (-1, 30))?;
-    let issue = |days| authority.issue("served", &Wish { common_name: "served", days, ..Wish::default() });
+    let dir = tempfile::tempdir()?;
+    let ca = CertificateAuthority::new(dir.path(), "authority", (-1, 30))?;
+    let issue = |days| ca.issue("served", &CertOptions { common_name: "served", days, ..CertOptions::default() });
     let served = issue((-1, 30))?;
     let ((client, peer), (secure, _)) = (free_ports()?, free_ports()?);
     let flags = vec![
@@ -38,28 +38,31 @@ async fn the_reported_certificate_is_the_presented_one() -> Result<()> {
         format!("--key-file={}", served.key.display()),
         format!("--peer-cert-file={}", served.certificate.display()),
         format!("--peer-key-file={}", served.key.display()),
-        format!("--peer-trusted-ca-file={}", authority.file.display()),
+        format!("--peer-trusted-ca-file={}", ca.file.display()),
     ];
     let server =
         Server::start(Kind::Conclave, &Options { flags, addresses: Some((client, peer)), ..Options::default() })?;
-    let first = told(&server).await?;
-    ensure!(first.sha256 == shown(secure)? && first.subject == "CN=served" && first.trouble.is_empty(), "{first:?}");
+    let first = reported_certificate(&server).await?;
+    ensure!(
+        first.sha256 == presented_fingerprint(secure)? && first.subject == "CN=served" && first.trouble.is_empty(),
+        "{first:?}"
+    );
 
     // A new certificate without its key is not used, and the member reports the reason.
     let key = fs::read(&served.key)?;
     issue((-1, 60))?;
     let new_key = fs::read(&served.key)?;
     fs::write(&served.key, key)?;
-    let half = told(&server).await?;
+    let half = reported_certificate(&server).await?;
     ensure!(half.sha256 == first.sha256 && half.trouble.contains("the key does not match --cert-file"), "{half:?}");
     let ctl = Bare::new(client).by(conclavectl()?);
     let printed = ctl.run(&["cluster", "certificates"], "")?;
     ensure!(printed.out.contains("cannot load the current certificate files: --key-file"), "{printed:?}");
 
     fs::write(&served.key, new_key)?;
-    let second = told(&server).await?;
+    let second = reported_certificate(&server).await?;
     ensure!(
-        second.sha256 == shown(secure)? && second.sha256 != first.sha256 && second.trouble.is_empty(),
+        second.sha256 == presented_fingerprint(secure)? && second.sha256 != first.sha256 && second.trouble.is_empty(),
         "{second:?}"
     );
     ensure!(second.not_after - first.not_after > 29 * 86_400, "{first:?} {second:?}");
@@ -82,10 +85,10 @@ async fn the_reported_certificate_is_the_presented_one() -> Result<()> {
 /// etcd supports this setting only in its configuration file.
 #[test]
 fn a_config_file_restricts_client_common_names() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let authority = Authority::new(folder.path(), "authority", (-1, 30))?;
-    let named = |name| authority.issue(name, &Wish { common_name: name, ..Wish::default() });
-    let (friend, stranger) = (named("friend")?, named("stranger")?);
+    let dir = tempfile::tempdir()?;
+    let ca = CertificateAuthority::new(dir.path(), "authority", (-1, 30))?;
+    let named = |name| ca.issue(name, &CertOptions { common_name: name, ..CertOptions::default() });
+    let (trusted, untrusted) = (named("friend")?, named("stranger")?);
     for kind in [Kind::Etcd, Kind::Conclave] {
         let program = Program::new(kind)?;
         let (client, peer) = free_ports()?;
@@ -96,15 +99,15 @@ fn a_config_file_restricts_client_common_names() -> Result<()> {
              client-transport-security:\n  cert-file: {}\n  key-file: {}\n  trusted-ca-file: {}\n  client-cert-auth: true\n  \
              allowed-cn: [nobody, friend]\n",
             program.at("data").display(),
-            friend.certificate.display(),
-            friend.key.display(),
-            authority.file.display(),
+            trusted.certificate.display(),
+            trusted.key.display(),
+            ca.file.display(),
         );
         fs::write(&file, text)?;
         let mut server = program.start(&[format!("--config-file={}", file.display())], [])?;
         server.until("ready to serve client requests")?;
-        get(client, "/health", Some(&friend)).with_context(|| kind.name())?;
-        ensure!(get(client, "/health", Some(&stranger)).is_err(), "{} accepted an unlisted name", kind.name());
+        get(client, "/health", Some(&trusted)).with_context(|| kind.name())?;
+        ensure!(get(client, "/health", Some(&untrusted)).is_err(), "{} accepted an unlisted name", kind.name());
     }
     Ok(())
 }

@@ -3,8 +3,8 @@
 use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 
 use anyhow::{Result, ensure};
-use conclave_client::{Check, Code, Discovery, Error, Keys, Options as Reach, Record};
-use conclave_net::tls::{self, File, TlsFlags, Trusting};
+use conclave_client::{Check, Code, Discovery, Error, Keys, Options as ClientOptions, Record};
+use conclave_net::tls::{self, File, TlsFlags, TrustPolicy};
 use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::{Client as Stubs, in_time},
@@ -12,7 +12,7 @@ use conclave_tests::{
     etcdctl::Bare,
     process::{Kind, Options, Server, conclavectl},
     proxy::Proxy,
-    secured::{Papers, secure},
+    secured::{TestCerts, secure},
 };
 use tokio::task::JoinSet;
 
@@ -35,8 +35,9 @@ async fn a_watch_survives_token_expiry() -> Result<()> {
         guard(&server).await?;
         let proxy = Proxy::start(1)?;
         proxy.set_target(server.client);
-        let through = Reach::new([format!("http://{}", proxy.address)]).user("root", "secret").connect().await?;
-        let direct = Reach::new([server.url()]).user("root", "secret").connect().await?;
+        let through =
+            ClientOptions::new([format!("http://{}", proxy.address)]).user("root", "secret").connect().await?;
+        let direct = ClientOptions::new([server.url()]).user("root", "secret").connect().await?;
         let mut watcher = through.watch(Keys::prefix("a/"), 1);
         direct.put("a/1", "1").await?;
         ensure!(in_time("first change", watcher.next()).await??.events.len() == 1, "expected one change");
@@ -51,7 +52,7 @@ async fn a_watch_survives_token_expiry() -> Result<()> {
         proxy.faults.heal();
         let changes = in_time("change after reconnecting", next).await??;
         ensure!(changes.events.len() == 1, "{changes:?}");
-        let wrong = Reach::new([server.url()]).user("root", "wrong").connect().await;
+        let wrong = ClientOptions::new([server.url()]).user("root", "wrong").connect().await;
         ensure!(matches!(wrong, Err(Error::Login(_))), "{wrong:?}");
     }
     Ok(())
@@ -59,16 +60,16 @@ async fn a_watch_survives_token_expiry() -> Result<()> {
 
 #[tokio::test]
 async fn a_wrong_certificate_is_named() -> Result<()> {
-    let (papers, others) = (Papers::new()?, Papers::new()?);
-    let server = secure(Kind::Conclave, papers.flags("", &papers.good, false))?;
+    let (certs, others) = (TestCerts::new()?, TestCerts::new()?);
+    let server = secure(Kind::Conclave, certs.flags("", &certs.good, false))?;
     let url = format!("https://{}", server.client);
-    let trusting = |papers: &Papers| {
-        let trusting = Trusting::File(File::new("--cacert", &papers.authority.file));
-        tls::client_config(&TlsFlags::default(), &trusting, None).map_err(anyhow::Error::msg)
+    let trust_policy = |certs: &TestCerts| {
+        let trust_policy = TrustPolicy::File(File::new("--cacert", &certs.ca.file));
+        tls::client_config(&TlsFlags::default(), &trust_policy, None).map_err(anyhow::Error::msg)
     };
-    let reach = || Reach::new([url.clone()]).deadline(Duration::from_millis(500));
-    reach().tls(trusting(&papers)?).connect().await?.put("a", "1").await?;
-    match reach().tls(trusting(&others)?).connect().await {
+    let reach = || ClientOptions::new([url.clone()]).deadline(Duration::from_millis(500));
+    reach().tls(trust_policy(&certs)?).connect().await?.put("a", "1").await?;
+    match reach().tls(trust_policy(&others)?).connect().await {
         Err(Error::Unreachable { why, .. }) if why.contains("certificate") => {}
         other => anyhow::bail!("{other:?}"),
     }
@@ -80,19 +81,19 @@ async fn a_wrong_certificate_is_named() -> Result<()> {
 
 #[tokio::test]
 async fn tls_is_configured_from_pem_files() -> Result<()> {
-    let papers = Papers::new()?;
-    let server = secure(Kind::Conclave, papers.flags("", &papers.good, true))?;
-    let (options, ca) = (Reach::new([format!("https://{}", server.client)]), papers.file("windows.pem"));
-    std::fs::write(&ca, format!("\u{feff}{}", std::fs::read_to_string(&papers.authority.file)?.replace('\n', "\r\n")))?;
+    let certs = TestCerts::new()?;
+    let server = secure(Kind::Conclave, certs.flags("", &certs.good, true))?;
+    let (options, ca) = (ClientOptions::new([format!("https://{}", server.client)]), certs.file("windows.pem"));
+    std::fs::write(&ca, format!("\u{feff}{}", std::fs::read_to_string(&certs.ca.file)?.replace('\n', "\r\n")))?;
     options
         .clone()
-        .mutual_tls_from_pem(&ca, &papers.good.certificate, &papers.good.key)?
+        .mutual_tls_from_pem(&ca, &certs.good.certificate, &certs.good.key)?
         .connect()
         .await?
         .put("a", "1")
         .await?;
     ensure!(
-        options.tls_from_pem(&papers.good.key).is_err_and(|error| error.to_string().contains("no certificate found"))
+        options.tls_from_pem(&certs.good.key).is_err_and(|error| error.to_string().contains("no certificate found"))
     );
     Ok(())
 }
@@ -112,7 +113,7 @@ async fn a_health_check_publishes_only_keys_its_user_may_write() -> Result<()> {
         ensure!(ctl.run(&line.split(' ').collect::<Vec<_>>(), "")?.success, "{line}");
     }
     guard(&server).await?;
-    let client = Reach::new([server.url()]).user("a", "b").connect().await?;
+    let client = ClientOptions::new([server.url()]).user("a", "b").connect().await?;
     let check = Check::Tcp(server.client.to_string());
     client.register_checked("web", &Record::new("a:1"), &check, Duration::from_secs(10)).await?;
     let definition = client.list(&Keys::prefix("conclave/checks/")).await?.kvs.remove(0).value;
@@ -149,7 +150,7 @@ const INSTANCES: usize = 10;
 #[tokio::test]
 async fn many_services_are_followed() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
-    let client = Reach::new([server.url()]).connect().await?;
+    let client = ClientOptions::new([server.url()]).connect().await?;
     let register = |service: usize, instance: usize| {
         let (client, record) = (client.clone(), Record::new(format!("10.0.{instance}.1:{}", service + 1)));
         async move { client.put(format!("services/{service}/{}", record.address), record.encode()).await }
@@ -166,7 +167,7 @@ async fn many_services_are_followed() -> Result<()> {
     for service in 0..SERVICES {
         let url = server.url();
         following.spawn(async move {
-            let client = Reach::new([url]).deadline(Duration::from_secs(60)).connect().await?;
+            let client = ClientOptions::new([url]).deadline(Duration::from_secs(60)).connect().await?;
             Ok::<_, Error>((service, Discovery::begin(&client, &format!("services/{service}")).await?))
         });
     }

@@ -25,22 +25,22 @@ const LEEWAY: f64 = 0.1;
 
 struct Meter {
     socket: PathBuf,
-    beyond: Vec<String>,
+    exceeded: Vec<String>,
 }
 
 impl Meter {
-    fn so_far(&self) -> Result<[u64; 2]> {
-        let said = std::io::read_to_string(UnixStream::connect(&self.socket)?)?;
-        let (times, bytes) = said.split_once(' ').context("expected two numbers")?;
+    fn totals(&self) -> Result<[u64; 2]> {
+        let output = std::io::read_to_string(UnixStream::connect(&self.socket)?)?;
+        let (times, bytes) = output.split_once(' ').context("expected two numbers")?;
         Ok([times.parse()?, bytes.parse()?])
     }
 
     /// Compares the lower quartile, because background timers can only add allocations.
-    async fn judge(&mut self, name: &str, figures: [u64; 2], mut call: impl AsyncFnMut() -> Result<()>) -> Result<()> {
-        let (mut before, mut costs) = (self.so_far()?, Vec::new());
+    async fn check(&mut self, name: &str, figures: [u64; 2], mut call: impl AsyncFnMut() -> Result<()>) -> Result<()> {
+        let (mut before, mut costs) = (self.totals()?, Vec::new());
         for _ in 0..400 {
             call().await?;
-            let after = self.so_far()?;
+            let after = self.totals()?;
             costs.push([0, 1].map(|n| after[n] - before[n]));
             before = after;
         }
@@ -50,7 +50,7 @@ impl Meter {
         });
         println!("{name}: {cost:?}");
         if (0..2).any(|n| cost[n].abs_diff(figures[n]) as f64 > LEEWAY * figures[n] as f64) {
-            self.beyond.push(format!("{name} costs {cost:?}, expected {figures:?}"));
+            self.exceeded.push(format!("{name} costs {cost:?}, expected {figures:?}"));
         }
         Ok(())
     }
@@ -73,8 +73,8 @@ fn update(seen: i64) -> pb::TxnRequest {
 
 #[tokio::test]
 async fn hot_path_allocations_match_their_baselines() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut meter = Meter { socket: folder.path().join("counts"), beyond: Vec::new() };
+    let dir = tempfile::tempdir()?;
+    let mut meter = Meter { socket: dir.path().join("counts"), exceeded: Vec::new() };
     let env = vec![("COUNTS_SOCKET".to_owned(), meter.socket.display().to_string())];
     let options = Options { program: Some(env!("CARGO_BIN_EXE_counted").into()), env, ..Options::default() };
     let server = Server::start(Kind::Conclave, &options)?;
@@ -82,37 +82,37 @@ async fn hot_path_allocations_match_their_baselines() -> Result<()> {
     for number in 0..500 {
         kv.put(put(number)).await?;
     }
-    meter.judge("a put", PUT, async || Ok(kv.put(put(0)).await.map(drop)?)).await?;
+    meter.check("a put", PUT, async || Ok(kv.put(put(0)).await.map(drop)?)).await?;
     let mut seen = kv.put(put(0)).await?.into_inner().header.context("missing header")?.revision;
     let updating = async || {
         ensure!(kv.txn(update(seen)).await?.into_inner().succeeded);
         seen += 1;
         Ok(())
     };
-    meter.judge("an update", UPDATE, updating).await?;
+    meter.check("an update", UPDATE, updating).await?;
     for (name, figures, range_end, limit) in [("a get", GET, "", 1), ("a list", LIST_OF_500, "key0", 500)] {
         let range = pb::RangeRequest { key: put(0).key, range_end: range_end.into(), limit, ..Default::default() };
         let reading = async || {
             ensure!(kv.range(range.clone()).await?.into_inner().kvs.len() as i64 == limit);
             Ok(())
         };
-        meter.judge(name, figures, reading).await?;
+        meter.check(name, figures, reading).await?;
     }
     let create = RequestUnion::CreateRequest(pb::WatchCreateRequest { key: put(0).key, ..Default::default() });
     let creates = tokio_stream::iter(vec![pb::WatchRequest { request_union: Some(create) }; 100]);
-    let mut told = watch.watch(creates.chain(tokio_stream::pending())).await?.into_inner();
-    let mut hear_all = async |events: usize| {
+    let mut reported = watch.watch(creates.chain(tokio_stream::pending())).await?.into_inner();
+    let mut receive_all = async |events: usize| {
         for _ in 0..100 {
-            ensure!(told.message().await?.context("the stream ended")?.events.len() == events);
+            ensure!(reported.message().await?.context("the stream ended")?.events.len() == events);
         }
         Ok(())
     };
-    hear_all(0).await?;
+    receive_all(0).await?;
     let watched = async || {
         kv.put(put(0)).await?;
-        hear_all(1).await
+        receive_all(1).await
     };
-    meter.judge("a put that is watched", PUT_FOR_100_WATCHERS, watched).await?;
-    ensure!(meter.beyond.is_empty(), "allocations and bytes: {:#?}", meter.beyond);
+    meter.check("a put that is watched", PUT_FOR_100_WATCHERS, watched).await?;
+    ensure!(meter.exceeded.is_empty(), "allocations and bytes: {:#?}", meter.exceeded);
     Ok(())
 }

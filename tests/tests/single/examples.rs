@@ -14,7 +14,7 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::process::{Kind, Options, Server, free_ports};
 
 /// A generous timeout for each wait.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Cargo builds examples beside the tests.
 fn example(name: &str) -> Result<PathBuf> {
@@ -50,7 +50,7 @@ impl Example {
     }
 
     fn line(&self) -> Result<String> {
-        Ok(self.lines.recv_timeout(PATIENCE)?)
+        Ok(self.lines.recv_timeout(TIMEOUT)?)
     }
 }
 
@@ -72,12 +72,12 @@ fn the_worker_example_makes_each_report_once() -> Result<()> {
     let url = server.url();
     let start = |name: &'static str| Ok::<_, anyhow::Error>((name, Example::start("worker", &server, &[&url, name])?));
     let mut workers = ["anna", "bert", "carl"].into_iter().map(start).collect::<Result<BTreeMap<_, _>>>()?;
-    let (mut reports, until) = (Vec::new(), Instant::now() + PATIENCE);
+    let (mut reports, until) = (Vec::new(), Instant::now() + TIMEOUT);
     let mut killed = 0;
     while killed < 5 {
         ensure!(Instant::now() < until, "only {reports:?}");
-        let heard = workers.iter().find_map(|(name, worker)| Some((*name, worker.lines.try_recv().ok()?)));
-        let Some((name, line)) = heard else {
+        let received = workers.iter().find_map(|(name, worker)| Some((*name, worker.lines.try_recv().ok()?)));
+        let Some((name, line)) = received else {
             thread::yield_now();
             continue;
         };
@@ -154,13 +154,13 @@ fn the_jobs_example_finishes_each_job_once() -> Result<()> {
 
 #[test]
 fn the_transfer_example_preserves_the_total() -> Result<()> {
-    let (server, folder) = (Server::start(Kind::Conclave, &Options::default())?, tempfile::tempdir()?);
+    let (server, dir) = (Server::start(Kind::Conclave, &Options::default())?, tempfile::tempdir()?);
     let mut lines = Vec::new();
     for tenths in 0..10 {
-        let banks = Example::start("transfer", &server, &[&folder.path().to_string_lossy()])?;
-        let (first, began, second) = (banks.line()?, Instant::now(), banks.line()?);
+        let banks = Example::start("transfer", &server, &[&dir.path().to_string_lossy()])?;
+        let (first, started, second) = (banks.line()?, Instant::now(), banks.line()?);
         // Kill it during the third transfer.
-        lines.extend([first, second].into_iter().chain(banks.lines.recv_timeout(began.elapsed() * tenths / 10)));
+        lines.extend([first, second].into_iter().chain(banks.lines.recv_timeout(started.elapsed() * tenths / 10)));
     }
     ensure!(lines.iter().all(|line| line.ends_with("= 200")) && lines.concat().contains("Committed"), "{lines:#?}");
     Ok(())
@@ -171,11 +171,11 @@ fn the_shards_example_repeats_no_count() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
     let mut lines = Vec::new();
     let mut counts = |instance: &Example, shards: usize| {
-        let (mut heard, until) = (std::collections::BTreeSet::new(), Instant::now() + PATIENCE);
-        while heard.len() < shards {
-            ensure!(Instant::now() < until, "only {heard:?}");
+        let (mut received, until) = (std::collections::BTreeSet::new(), Instant::now() + TIMEOUT);
+        while received.len() < shards {
+            ensure!(Instant::now() < until, "only {received:?}");
             let line = instance.line()?;
-            heard.insert(line[.."shard 0".len()].to_owned());
+            received.insert(line[.."shard 0".len()].to_owned());
             lines.push(line);
         }
         Ok(())

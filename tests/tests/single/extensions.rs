@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use conclave_client::{Check, Client, Error, Keys, Options as Reach, Record, Session, SessionOptions};
+use conclave_client::{Check, Client, Error, Keys, Options as ClientOptions, Record, Session, SessionOptions};
 use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
 use conclave_tests::{
     client::in_time,
@@ -17,7 +17,7 @@ use tokio::{
 };
 
 async fn client(server: &Server) -> Result<Client> {
-    Ok(Reach::new([server.url()]).connect().await?)
+    Ok(ClientOptions::new([server.url()]).connect().await?)
 }
 
 #[tokio::test]
@@ -90,7 +90,7 @@ async fn set_quota(url: String, prefix: &'static str, max_keys: u64, max_writes:
 #[tokio::test]
 async fn quotas_hold_on_every_member() -> Result<()> {
     let cluster = Cluster::unproxied(Kind::Conclave, 3, Vec::new())?;
-    let client = Reach::new(cluster.urls()).connect().await?;
+    let client = ClientOptions::new(cluster.urls()).connect().await?;
     for n in 0..20 {
         client.put(format!("team/{n}"), "x").await?;
     }
@@ -98,7 +98,7 @@ async fn quotas_hold_on_every_member() -> Result<()> {
     ensure!((quota.keys, quota.counting) == (20, false), "{quota:?}");
     client.put("team/20", "the last one").await?;
     for member in &cluster.members {
-        let client = Reach::new([member.url()]).connect().await?;
+        let client = ClientOptions::new([member.url()]).connect().await?;
         match client.put("team/21", "too much").await {
             Err(Error::Refused { text, .. }) if text.contains("a quota is used up") => {}
             other => bail!("{other:?}"),
@@ -107,7 +107,7 @@ async fn quotas_hold_on_every_member() -> Result<()> {
         client.put("others/21", "elsewhere").await?;
     }
     client.delete(&Keys::one("team/3")).await?;
-    client.put("team/21", "there is room").await?;
+    client.put("team/21", "the queue has capacity").await?;
 
     // Each member enforces the write rate locally, before the log.
     set_quota(cluster.members[0].url(), "busy/", 0, 5).await?;
@@ -125,12 +125,12 @@ async fn quotas_hold_on_every_member() -> Result<()> {
 }
 
 /// Starts an HTTP instance whose health the test controls.
-async fn instance(is_well: watch::Receiver<bool>) -> Result<String> {
+async fn instance(is_healthy: watch::Receiver<bool>) -> Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let status = if *is_well.borrow() { "204 No Content" } else { "500 Internal Server Error" };
+            let status = if *is_healthy.borrow() { "204 No Content" } else { "500 Internal Server Error" };
             let mut request = [0; 1024];
             // A TCP-only probe has already disconnected.
             if stream.read(&mut request).await.is_ok_and(|read| read > 0) {
@@ -146,8 +146,8 @@ async fn health_checks_withdraw_unhealthy_instances() -> Result<()> {
     let allowed = vec!["--health-checks-targets=127.0.0.0/8".to_owned()];
     let mut cluster = Cluster::unproxied(Kind::Conclave, 3, allowed)?;
     cluster.wait_for_feature_level(2).await?;
-    let client = Reach::new(cluster.urls()).connect().await?;
-    let (well, seen) = watch::channel(true);
+    let client = ClientOptions::new(cluster.urls()).connect().await?;
+    let (healthy, seen) = watch::channel(true);
     let address = instance(seen).await?;
     let second = Duration::from_secs(2);
     let record = Record::new(address.clone());
@@ -164,7 +164,7 @@ async fn health_checks_withdraw_unhealthy_instances() -> Result<()> {
     for service in ["web/", "tcp/", "member/"] {
         ensure!(client.list(&Keys::prefix(service)).await?.kvs.len() == 1, "{service} is gone");
     }
-    well.send(false)?;
+    healthy.send(false)?;
     eventually("withdrawal of the unhealthy instance", async || {
         ensure!(client.list(&Keys::prefix("web/")).await?.kvs.is_empty(), "not found");
         Ok(())
@@ -172,18 +172,18 @@ async fn health_checks_withdraw_unhealthy_instances() -> Result<()> {
     .await?;
     ensure!(client.list(&Keys::prefix("tcp/")).await?.kvs.len() == 1, "the TCP check should still pass");
     client.unregister_checked(tcp).await?;
-    let left = client.list(&Keys::prefix("conclave/checks/")).await?.kvs;
-    ensure!(left.len() == 2 && client.list(&Keys::prefix("tcp/")).await?.kvs.is_empty(), "{left:?}");
-    let refused = client.register_checked("web", &record, &http, second).await;
-    ensure!(matches!(refused, Err(Error::SessionLost)), "{refused:?}");
-    well.send(true)?;
+    let remaining = client.list(&Keys::prefix("conclave/checks/")).await?.kvs;
+    ensure!(remaining.len() == 2 && client.list(&Keys::prefix("tcp/")).await?.kvs.is_empty(), "{remaining:?}");
+    let rejected = client.register_checked("web", &record, &http, second).await;
+    ensure!(matches!(rejected, Err(Error::SessionLost)), "{rejected:?}");
+    healthy.send(true)?;
     eventually("a recovered instance", async || {
         ensure!(client.list(&Keys::prefix("web/")).await?.kvs.len() == 1, "it is not published");
         Ok(())
     })
     .await?;
     let lease = client.register_checked_with("web", &record, &http, second, Some(second / 2)).await?;
-    well.send(false)?;
+    healthy.send(false)?;
     eventually("the removal of a failed instance", async || {
         ensure!(client.lease_time_to_live(lease).await?.is_none(), "it is registered");
         Ok(())

@@ -50,18 +50,18 @@ async fn messages_are_limited_in_two_steps() -> Result<()> {
     for kind in BOTH {
         let server = start(kind, &["--max-request-bytes=100000"])?;
         let mut client = Client::connect(&server.url()).await?;
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for size in [99_000, 100_000, 620_000, 630_000] {
             let put = pb::PutRequest { key: "a".into(), value: vec![0; size].into(), ..Default::default() };
-            answers.push(match client.kv.put(put).await {
+            responses.push(match client.kv.put(put).await {
                 Ok(_) => "taken".to_owned(),
                 Err(status) => format!("{:?}: {}", status.code(), status.message()),
             });
         }
-        all.push(answers);
+        all.push(responses);
     }
     ensure!(all[0] == all[1], "{all:#?}");
-    ensure!(all[0].iter().any(|answer| answer.contains("received message larger than max")), "{all:#?}");
+    ensure!(all[0].iter().any(|response| response.contains("received message larger than max")), "{all:#?}");
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb::{self as pb, request_op::Request, watch_request::RequestUnion};
 use conclave_tests::{
-    client::{Client, PATIENCE},
+    client::{Client, TIMEOUT},
     http2::{self, Connection},
     process::{Kind, Options, Server, peak_memory_mb},
 };
@@ -98,7 +98,7 @@ async fn a_response_that_cannot_be_streamed_names_its_limit() -> Result<()> {
 async fn the_gateway_returns_more_than_the_budget() -> Result<()> {
     let (server, _client) = member(&["--max-reply-bytes=4000000"], 17, 1_000_002).await?;
     let (mut socket, mut response) = (std::net::TcpStream::connect(server.client)?, String::new());
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     let body = r#"{"key":"AA==","range_end":"AA=="}"#;
     write!(socket, "POST /v3/kv/range HTTP/1.0\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}", body.len())?;
     socket.read_to_string(&mut response)?;
@@ -135,7 +135,7 @@ async fn watchers_with_long_keys_leave_the_memory_for_requests_free() -> Result<
     let flag = "--max-client-memory-bytes=8000000";
     let (_server, mut client) = member(&[flag], 0, 0).await?;
     let (requests, mut responses) = client.watch_stream();
-    let mut ask = async |request: RequestUnion| -> Result<pb::WatchResponse> {
+    let mut send = async |request: RequestUnion| -> Result<pb::WatchResponse> {
         requests.send(pb::WatchRequest { request_union: Some(request) }).await?;
         responses.message().await?.context("a response")
     };
@@ -144,13 +144,13 @@ async fn watchers_with_long_keys_leave_the_memory_for_requests_free() -> Result<
         RequestUnion::CreateRequest(pb::WatchCreateRequest { key, watch_id: n.into(), ..Default::default() })
     };
     for n in 1..=3 {
-        ensure!(!ask(create(n)).await?.canceled);
+        ensure!(!send(create(n)).await?.canceled);
     }
-    let refused = ask(create(4)).await?;
-    ensure!(refused.canceled && refused.cancel_reason.contains(flag), "{refused:?}");
+    let rejected = send(create(4)).await?;
+    ensure!(rejected.canceled && rejected.cancel_reason.contains(flag), "{rejected:?}");
     client.kv.put(put(0, 1_000_000)).await?;
-    ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 })).await?;
-    ensure!(!ask(create(4)).await?.canceled, "a cancelled watcher keeps its memory");
+    send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 })).await?;
+    ensure!(!send(create(4)).await?.canceled, "a cancelled watcher keeps its memory");
     Ok(())
 }
 
@@ -177,7 +177,7 @@ async fn serve_beside_stalled_clients(server: &Server, client: &mut Client, keys
         use_member(client.clone()).await?;
         assert_eq!(events.message().await?.context("watch event")?.events.len(), 1);
         for connection in connections {
-            connection.set_patience(20 * PATIENCE)?;
+            connection.set_timeout(20 * TIMEOUT)?;
             connection.until(http2::HEADERS)?;
         }
     }

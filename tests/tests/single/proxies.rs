@@ -10,23 +10,23 @@ use conclave_tests::{
     drop_in::{Program, Started, get},
     etcdctl::Bare,
     names::Names,
-    pki::Wish,
+    pki::CertOptions,
     process::{Kind, Options, Server, free_ports, peers, run_to_end},
-    secured::{Ctl, Papers, secure},
+    secured::{Ctl, TestCerts, secure},
 };
 use tokio::sync::mpsc;
 
 const READY_GATEWAY: &str = "ready to proxy client requests";
 const READY_PROXY: &str = "started gRPC proxy";
 
-struct Between {
+struct ProxyProcess {
     /// Killed when this is dropped.
     process: Started,
     address: SocketAddr,
     _program: Program,
 }
 
-fn start(kind: Kind, command: &str, endpoints: &str, more: &[&str]) -> Result<Between> {
+fn start(kind: Kind, command: &str, endpoints: &str, more: &[&str]) -> Result<ProxyProcess> {
     let program = Program::new(kind)?;
     let line = program.command();
     let endpoints = format!("--endpoints={endpoints}");
@@ -34,7 +34,7 @@ fn start(kind: Kind, command: &str, endpoints: &str, more: &[&str]) -> Result<Be
 }
 
 /// Starts a proxy, using `line` as the base command.
-fn run(program: Program, mut line: Command, command: &str, flags: &[&str]) -> Result<Between> {
+fn run(program: Program, mut line: Command, command: &str, flags: &[&str]) -> Result<ProxyProcess> {
     let (address, _) = free_ports()?;
     line.args([command, "start"]).arg(format!("--listen-addr={address}")).args(flags);
     if command == "grpc-proxy" {
@@ -42,7 +42,7 @@ fn run(program: Program, mut line: Command, command: &str, flags: &[&str]) -> Re
     }
     let mut process = Started::new(line)?;
     process.until(if command == "gateway" { READY_GATEWAY } else { READY_PROXY })?;
-    Ok(Between { process, address, _program: program })
+    Ok(ProxyProcess { process, address, _program: program })
 }
 
 #[tokio::test]
@@ -109,16 +109,16 @@ async fn the_proxy_is_transparent_to_go_client_helpers() -> Result<()> {
         cluster.leader().await?;
         let members = cluster.urls().join(",");
         let between = start(kind, "grpc-proxy", &members, &[])?;
-        for (way, endpoints) in [("directly", members), ("through a proxy", between.address.to_string())] {
+        for (path, endpoints) in [("directly", members), ("through a proxy", between.address.to_string())] {
             let mut helpers = Command::new(peers()?.join("helpers"));
             helpers.arg(format!("-endpoints={endpoints}"));
             let ended = run_to_end(helpers)?;
-            ensure!(ended.status.success() && ended.stdout.ends_with("\ndone\n"), "{kind:?} {way}: {ended:?}");
-            seen.push((kind, way, ended.stdout));
+            ensure!(ended.status.success() && ended.stdout.ends_with("\ndone\n"), "{kind:?} {path}: {ended:?}");
+            seen.push((kind, path, ended.stdout));
         }
     }
-    for (kind, way, printed) in &seen[1..] {
-        assert_eq!(*printed, seen[0].2, "{kind:?} {way}");
+    for (kind, path, printed) in &seen[1..] {
+        assert_eq!(*printed, seen[0].2, "{kind:?} {path}");
     }
     Ok(())
 }
@@ -126,60 +126,59 @@ async fn the_proxy_is_transparent_to_go_client_helpers() -> Result<()> {
 /// Clients authenticate to the proxy, and the proxy authenticates to members.
 #[test]
 fn the_proxy_uses_tls_on_both_sides() -> Result<()> {
-    let papers = Papers::new()?;
+    let certs = TestCerts::new()?;
     // A proxy's certificate must not name a user.
-    let nameless = papers.authority.issue("nameless", &Wish { common_name: "", ..Wish::default() })?;
-    let authority = papers.authority.file.display().to_string();
+    let nameless = certs.ca.issue("nameless", &CertOptions { common_name: "", ..CertOptions::default() })?;
+    let ca = certs.ca.file.display().to_string();
     for kind in [Kind::Etcd, Kind::Conclave] {
-        let member = secure(kind, papers.flags("", &papers.good, true))?;
+        let member = secure(kind, certs.flags("", &certs.good, true))?;
         let flags = [
             format!("--cert={}", nameless.certificate.display()),
             format!("--key={}", nameless.key.display()),
-            format!("--cacert={authority}"),
-            format!("--cert-file={}", papers.good.certificate.display()),
-            format!("--key-file={}", papers.good.key.display()),
-            format!("--trusted-ca-file={authority}"),
+            format!("--cacert={ca}"),
+            format!("--cert-file={}", certs.good.certificate.display()),
+            format!("--key-file={}", certs.good.key.display()),
+            format!("--trusted-ca-file={ca}"),
         ];
         let flags = flags.each_ref().map(String::as_str);
         let between = start(kind, "grpc-proxy", &format!("https://{}", member.client), &flags)?;
-        let known = Ctl::new(between.address, &papers, Some(&papers.good));
-        known.says(&["put", "a", "1"], "OK\n")?;
-        known.says(&["get", "a"], "a\n1\n")?;
-        let stranger = Ctl::new(between.address, &papers, None).run(&["get", "a", "--command-timeout=2s"])?;
-        ensure!(!stranger.success, "{kind:?}: {stranger:?}");
+        let known = Ctl::new(between.address, &certs, Some(&certs.good));
+        known.assert_prints(&["put", "a", "1"], "OK\n")?;
+        known.assert_prints(&["get", "a"], "a\n1\n")?;
+        let untrusted = Ctl::new(between.address, &certs, None).run(&["get", "a", "--command-timeout=2s"])?;
+        ensure!(!untrusted.success, "{kind:?}: {untrusted:?}");
     }
     Ok(())
 }
 
 #[test]
 fn proxies_discover_members_through_dns() -> Result<()> {
-    let papers = Papers::new()?;
+    let certs = TestCerts::new()?;
     let hosts = vec!["c.test", "m0.c.test", "127.0.0.1"];
-    let named = papers.authority.issue("named", &Wish { common_name: "", hosts, ..Wish::default() })?;
+    let named = certs.ca.issue("named", &CertOptions { common_name: "", hosts, ..CertOptions::default() })?;
     let (certificate, key) = (named.certificate.display(), named.key.display());
-    let authority = papers.authority.file.display();
+    let ca = certs.ca.file.display();
     let found_openly = vec!["--discovery-srv-name=open".to_owned(), "--insecure-discovery".to_owned()];
     // etcd's proxy uses its CA only if it also has a client certificate.
-    let shown = [format!("--cacert={authority}"), format!("--cert={certificate}"), format!("--key={key}")];
+    let cert = [format!("--cacert={ca}"), format!("--cert={certificate}"), format!("--key={key}")];
     let cases = [
         ("gateway", found_openly.clone()),
-        ("gateway", vec![format!("--trusted-ca-file={authority}")]),
+        ("gateway", vec![format!("--trusted-ca-file={ca}")]),
         ("grpc-proxy", found_openly),
-        ("grpc-proxy", shown.to_vec()),
+        ("grpc-proxy", cert.to_vec()),
     ];
     for kind in [Kind::Etcd, Kind::Conclave] {
-        let (open, closed) =
-            (Server::start(kind, &Options::default())?, secure(kind, papers.flags("", &named, false))?);
+        let (open, closed) = (Server::start(kind, &Options::default())?, secure(kind, certs.flags("", &named, false))?);
         let services = [("_etcd-client-open", open.client.port()), ("_etcd-client-ssl", closed.client.port())];
         let Some(names) = Names::serve(&services)? else { return Ok(()) };
         for (command, flags) in &cases {
             let program = Program::new(kind)?;
-            let line = names.asked_by(&program)?;
+            let line = names.wrapper(&program)?;
             let flags = flags.iter().map(String::as_str).chain(["--discovery-srv=c.test"]).collect::<Vec<_>>();
             let between = run(program, line, command, &flags)?;
             // A gateway leaves TLS to its clients.
             let printed = if flags[0].starts_with("--trusted") {
-                Ctl::new(between.address, &papers, None).run(&["put", "a", "1"])?
+                Ctl::new(between.address, &certs, None).run(&["put", "a", "1"])?
             } else {
                 Bare::new(between.address).run(&["put", "a", "1"], "")?
             };
@@ -225,7 +224,7 @@ async fn watch(client: &Client, start_revision: i64) -> Result<Watcher> {
 }
 
 /// Returns the revisions of all events up to the final key.
-async fn told((_requests, responses): &mut Watcher) -> Result<Vec<i64>> {
+async fn event_revisions((_requests, responses): &mut Watcher) -> Result<Vec<i64>> {
     let mut revisions = Vec::new();
     loop {
         let response = in_time("events", responses.message()).await??.context("the stream ended")?;
@@ -277,14 +276,19 @@ async fn watchers_share_a_feed_and_miss_nothing() -> Result<()> {
     }
     put(&client, "k/last", 1).await?;
     let direct = Client::connect(&cluster.members[0].url()).await?;
-    let expected = told(&mut watch(&direct, 1).await?).await?;
+    let expected = event_revisions(&mut watch(&direct, 1).await?).await?;
     for watcher in &mut from_the_first {
-        ensure!(told(watcher).await? == expected);
+        ensure!(event_revisions(watcher).await? == expected);
     }
     for watcher in &mut from_now {
-        let told = told(watcher).await?;
-        let (first, last) = (told.first(), told.last());
-        ensure!(told == expected[1..], "{} of {} events, {first:?} to {last:?}", told.len(), expected.len() - 1);
+        let reported = event_revisions(watcher).await?;
+        let (first, last) = (reported.first(), reported.last());
+        ensure!(
+            reported == expected[1..],
+            "{} of {} events, {first:?} to {last:?}",
+            reported.len(),
+            expected.len() - 1
+        );
     }
     eventually("single shared upstream watch", async || {
         let (_, metrics) = get(between.address, "/proxy/metrics")?;
@@ -306,16 +310,16 @@ async fn a_slow_watcher_catches_up() -> Result<()> {
         put(&quick, &format!("k/{n}"), 64 << 10).await?;
     }
     put(&quick, "k/last", 1).await?;
-    let expected = told(&mut prompt).await?;
+    let expected = event_revisions(&mut prompt).await?;
     ensure!(expected.len() == 201, "{}", expected.len());
-    ensure!(told(&mut late).await? == expected);
+    ensure!(event_revisions(&mut late).await? == expected);
     Ok(())
 }
 
 /// etcd speaks the protocol that ALPN selected, so the proxy must not offer HTTP/2 for an HTTP/1.1 request.
 #[test]
 fn metrics_are_fetched_from_a_member_over_tls() -> Result<()> {
-    let certificates = Papers::new()?;
+    let certificates = TestCerts::new()?;
     for kind in [Kind::Etcd, Kind::Conclave] {
         let server = secure(kind, certificates.flags("", &certificates.good, false))?;
         let flags = Ctl::new(server.client, &certificates, None).flags;

@@ -21,7 +21,7 @@ use conclave_tests::{
     json,
     pki::{self, connect},
     process::{Kind, Options, Server, conclavectl, free_ports, run_to_end},
-    secured::Papers,
+    secured::TestCerts,
 };
 use tonic::Request;
 
@@ -47,7 +47,7 @@ fn forms(secret: &str) -> Vec<String> {
     forms
 }
 
-fn shows(text: &str, secret: &str) -> bool {
+fn reveals(text: &str, secret: &str) -> bool {
     forms(secret).iter().any(|form| text.contains(form))
 }
 
@@ -58,9 +58,9 @@ fn collector() -> Result<(SocketAddr, Arc<Mutex<Vec<u8>>>)> {
     let received = Arc::clone(&all);
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let mut piece = [0; 4096];
-            while let Ok(length @ 1..) = stream.read(&mut piece) {
-                received.lock().expect("the lock is not poisoned").extend(&piece[..length]);
+            let mut chunk = [0; 4096];
+            while let Ok(length @ 1..) = stream.read(&mut chunk) {
+                received.lock().expect("the lock is not poisoned").extend(&chunk[..length]);
             }
         }
     });
@@ -74,8 +74,8 @@ fn with<T>(token: &str, message: T) -> Result<Request<T>> {
 }
 
 /// Sends each secret in valid and invalid requests. Returns a token.
-async fn use_secrets(server: &Server, papers: &Papers) -> Result<String> {
-    let mut client = Client::over(connect(server.client, Some(&papers.good)).await?);
+async fn use_secrets(server: &Server, certs: &TestCerts) -> Result<String> {
+    let mut client = Client::from_channel(connect(server.client, Some(&certs.good)).await?);
     let login = |name: &str, password: &str| pb::AuthenticateRequest { name: name.into(), password: password.into() };
     let root = pb::AuthUserAddRequest { name: "root".into(), password: PASSWORD.into(), ..Default::default() };
     client.auth.user_add(root).await?;
@@ -98,19 +98,19 @@ async fn use_secrets(server: &Server, papers: &Papers) -> Result<String> {
         ("/v3/auth/authenticate", format!(r#"{{"name": 1, "password": "{PASSWORD}""#)),
         ("/v3/kv/put", format!(r#"{{"key": "YQ==", "value": "{VALUE}"}}"#)),
     ] {
-        json::ask(pki::open(server.client, None)?, "POST", path, &[("authorization", token.as_str())], &body)?
+        json::send_request(pki::open(server.client, None)?, "POST", path, &[("authorization", token.as_str())], &body)?
             .text()?;
     }
     Ok(token)
 }
 
 /// Returns conclavectl's output, regardless of its exit code.
-fn printed_by_conclavectl(server: &Server, papers: &Papers) -> Result<String> {
+fn printed_by_conclavectl(server: &Server, certs: &TestCerts) -> Result<String> {
     let mut all = String::new();
     for line in ["put b c", "status", "doctor", "user list"] {
         let mut command = Command::new(conclavectl()?);
         command.args([format!("--endpoints=https://{}", server.client), format!("--user=root:{PASSWORD}")]);
-        command.arg(format!("--cacert={}", papers.authority.file.display()));
+        command.arg(format!("--cacert={}", certs.ca.file.display()));
         command.arg("--debug").args(line.split(' '));
         let ended = run_to_end(command)?;
         ensure!(ended.stdout.len() + ended.stderr.len() > 0, "{line} printed nothing");
@@ -124,8 +124,8 @@ fn damage(log: &Path) -> Result<()> {
     for entry in fs::read_dir(log)? {
         let path = entry?.path();
         let mut bytes = fs::read(&path)?;
-        if let Some(place) = bytes.windows(VALUE.len()).position(|piece| piece == VALUE.as_bytes()) {
-            bytes[place] ^= 1;
+        if let Some(index) = bytes.windows(VALUE.len()).position(|chunk| chunk == VALUE.as_bytes()) {
+            bytes[index] ^= 1;
             return Ok(fs::write(path, bytes)?);
         }
     }
@@ -134,9 +134,9 @@ fn damage(log: &Path) -> Result<()> {
 
 #[tokio::test]
 async fn no_output_contains_a_secret() -> Result<()> {
-    let papers = Papers::new()?;
+    let certs = TestCerts::new()?;
     let (addresses, (traces, spans)) = (free_ports()?, collector()?);
-    let (signer, log, audit) = (papers.file("signer"), papers.file("log"), papers.file("audit"));
+    let (signer, log, audit) = (certs.file("signer"), certs.file("log"), certs.file("audit"));
     fs::write(&signer, SIGNER)?;
     let more = [
         format!("--listen-client-urls=https://{}", addresses.0),
@@ -146,23 +146,23 @@ async fn no_output_contains_a_secret() -> Result<()> {
         format!("--distributed-tracing-address={traces}"),
         format!("--discovery-user=somebody:{REGISTRY}"),
     ];
-    let talkative = "--bcrypt-cost=4 --log-level=debug --warning-apply-duration=1ns --audit-log-calls=all --enable-pprof \
+    let verbose = "--bcrypt-cost=4 --log-level=debug --warning-apply-duration=1ns --audit-log-calls=all --enable-pprof \
                      --enable-distributed-tracing --distributed-tracing-sampling-rate=1000000 --discovery-password";
-    let talkative = talkative.split(' ').map(str::to_owned).chain([REGISTRY.to_owned()]);
-    let flags = papers.flags("", &papers.good, false).into_iter().chain(more).chain(talkative).collect();
-    let data_dir = Some(papers.file("data"));
+    let verbose = verbose.split(' ').map(str::to_owned).chain([REGISTRY.to_owned()]);
+    let flags = certs.flags("", &certs.good, false).into_iter().chain(more).chain(verbose).collect();
+    let data_dir = Some(certs.file("data"));
     let options = Options { flags, data_dir, addresses: Some(addresses), log: Some(log.clone()), ..Options::default() };
     let mut server = Server::start(Kind::Conclave, &options)?;
-    let token = use_secrets(&server, &papers).await?;
+    let token = use_secrets(&server, &certs).await?;
 
-    let mut said = vec![("conclavectl", printed_by_conclavectl(&server, &papers)?, "OK")];
+    let mut output = vec![("conclavectl", printed_by_conclavectl(&server, &certs)?, "OK")];
     for (page, known) in [
         ("/metrics", "grpc_server_handled_total"),
         ("/debug/vars", "--discovery-password"),
         ("/debug/pprof/cmdline", "--discovery-password"),
         ("/health", "true"),
     ] {
-        said.push((page, pki::get(server.client, page, None)?.0, known));
+        output.push((page, pki::get(server.client, page, None)?.0, known));
     }
     let stopped = server.stop()?;
     ensure!(stopped.success(), "{}", server.log());
@@ -171,23 +171,23 @@ async fn no_output_contains_a_secret() -> Result<()> {
         ensure!(text.contains("etcdserverpb.KV"), "{} bytes", text.len());
         Ok::<_, anyhow::Error>(text)
     };
-    said.push(("traces", eventually("spans of calls", traced).await?, "etcdserverpb.Auth"));
+    output.push(("traces", eventually("spans of calls", traced).await?, "etcdserverpb.Auth"));
     // Include the error for a corrupt log.
     damage(&server.data_dir.join("log"))?;
-    let refused = Server::start(Kind::Conclave, &options).err().context("the server started with a damaged log")?;
-    said.push(("a refusal to start", format!("{refused:#}"), "before it was ready"));
-    said.push(("log", fs::read_to_string(log)?, "apply request took too long"));
-    said.push(("audit log", fs::read_to_string(audit)?, "etcdserverpb.KV/Put"));
+    let rejected = Server::start(Kind::Conclave, &options).err().context("the server started with a damaged log")?;
+    output.push(("a refusal to start", format!("{rejected:#}"), "before it was ready"));
+    output.push(("log", fs::read_to_string(log)?, "apply request took too long"));
+    output.push(("audit log", fs::read_to_string(audit)?, "etcdserverpb.KV/Put"));
 
-    let key = fs::read_to_string(&papers.good.key)?;
+    let key = fs::read_to_string(&certs.good.key)?;
     let key = key.lines().nth(1).context("the PEM file has no body")?;
     let signature = token.rsplit('.').next().context("malformed token")?;
     let mut found = Vec::new();
-    for (whose, text, known) in said {
-        ensure!(text.contains(known), "the output of {whose} was not captured: {text}");
+    for (owner_of, text, known) in output {
+        ensure!(text.contains(known), "the output of {owner_of} was not captured: {text}");
         let secrets = [PASSWORD, GUESS, REGISTRY, SIGNER, STOLEN, VALUE, key, signature];
-        let shown = secrets.into_iter().filter(|secret| shows(&text, secret));
-        found.extend(shown.map(|secret| format!("{secret} appears in the output of {whose}")));
+        let displayed = secrets.into_iter().filter(|secret| reveals(&text, secret));
+        found.extend(displayed.map(|secret| format!("{secret} appears in the output of {owner_of}")));
     }
     ensure!(found.is_empty(), "{found:#?}");
     Ok(())
@@ -197,29 +197,29 @@ async fn no_output_contains_a_secret() -> Result<()> {
 fn a_secret_is_found_in_all_its_forms() {
     let value = format!("12{VALUE}3");
     for text in [value.clone(), STANDARD.encode(&value), format!("{:?}", value.as_bytes())] {
-        assert!(shows(&text, VALUE) && !shows(&text, PASSWORD), "{text}");
+        assert!(reveals(&text, VALUE) && !reveals(&text, PASSWORD), "{text}");
     }
 }
 
 /// In a world-readable directory, file permissions are the only protection.
 #[tokio::test]
 async fn data_files_are_private_to_their_owner() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755))?;
-    let options = Options { data_dir: Some(folder.path().into()), ..Options::default() };
+    let dir = tempfile::tempdir()?;
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
+    let options = Options { data_dir: Some(dir.path().into()), ..Options::default() };
     let mut server = Server::start(Kind::Conclave, &options)?;
     let mut client = Client::connect(&server.url()).await?;
     client.kv.put(pb::PutRequest { key: "a".into(), value: VALUE.into(), ..Default::default() }).await?;
     ensure!(server.stop()?.success(), "{}", server.log());
-    let mut folders = vec![folder.path().to_owned()];
+    let mut dirs = vec![dir.path().to_owned()];
     let mut files = 0;
-    while let Some(next) = folders.pop() {
+    while let Some(next) = dirs.pop() {
         for entry in fs::read_dir(next)? {
             let (path, found) = entry.map(|entry| (entry.path(), entry.metadata()))?;
             let (found, mode) = (found?.file_type(), fs::metadata(&path)?.permissions().mode());
             ensure!(mode & 0o077 == 0, "{}: {mode:o}", path.display());
             files += usize::from(found.is_file());
-            folders.extend(found.is_dir().then_some(path));
+            dirs.extend(found.is_dir().then_some(path));
         }
     }
     ensure!(files > 5, "{files} files");

@@ -8,21 +8,21 @@ use std::{
 
 use anyhow::{Result, ensure};
 use conclave_tests::{
-    client::PATIENCE,
+    client::TIMEOUT,
     etcdctl::Bare,
-    pki::{Authority, Wish},
+    pki::{CertOptions, CertificateAuthority},
     process::{Kind, Options, Server, conclavectl, free_ports},
 };
 
 /// Covers both servers, with and without TLS. The certificate names the socket file.
 #[test]
 fn both_clis_work_over_a_unix_socket() -> Result<()> {
-    let papers = tempfile::tempdir()?;
-    let authority = Authority::new(papers.path(), "authority", (-1, 30))?;
-    let issued = authority.issue("server", &Wish { hosts: vec!["secure.sock"], ..Wish::default() })?;
+    let certs = tempfile::tempdir()?;
+    let ca = CertificateAuthority::new(certs.path(), "authority", (-1, 30))?;
+    let issued = ca.issue("server", &CertOptions { hosts: vec!["secure.sock"], ..CertOptions::default() })?;
     for kind in [Kind::Etcd, Kind::Conclave] {
-        let folder = tempfile::tempdir()?;
-        let at = |name: &str| folder.path().join(name).display().to_string();
+        let dir = tempfile::tempdir()?;
+        let at = |name: &str| dir.path().join(name).display().to_string();
         let (plain, secure) = (format!("unix://{}", at("plain.sock")), format!("unixs://{}", at("secure.sock")));
         let (client, peer) = free_ports()?;
         // A stale socket file from a killed member must not block startup.
@@ -35,10 +35,10 @@ fn both_clis_work_over_a_unix_socket() -> Result<()> {
         ];
         let options = Options { flags, addresses: Some((client, peer)), ..Options::default() };
         let mut server = Server::start(kind, &options)?;
-        let trusting = format!("--cacert={}", authority.file.display());
+        let trust_policy = format!("--cacert={}", ca.file.display());
         for program in [None, Some(conclavectl()?)] {
             let ctl = program.into_iter().fold(Bare::new(client), Bare::by);
-            for (endpoint, flags) in [(&plain, &[][..]), (&secure, &[trusting.as_str()][..])] {
+            for (endpoint, flags) in [(&plain, &[][..]), (&secure, &[trust_policy.as_str()][..])] {
                 let endpoint = format!("--endpoints={endpoint}");
                 let run = |args: &[&str]| ctl.run(&[&[endpoint.as_str()][..], flags, args].concat(), "");
                 for (args, expected) in [(&["put", "a", "1"][..], "OK\n"), (&["get", "a"][..], "a\n1\n")] {
@@ -50,16 +50,16 @@ fn both_clis_work_over_a_unix_socket() -> Result<()> {
             }
         }
         server.stop()?;
-        let left = fs::exists(at("plain.sock"))? || fs::exists(at("secure.sock"))?;
-        ensure!(!left || kind == Kind::Etcd, "files are left behind");
+        let remaining = fs::exists(at("plain.sock"))? || fs::exists(at("secure.sock"))?;
+        ensure!(!remaining || kind == Kind::Etcd, "files are left behind");
     }
     Ok(())
 }
 
 #[test]
 fn metrics_and_http_work_over_a_unix_socket() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let at = |name: &str| folder.path().join(name);
+    let dir = tempfile::tempdir()?;
+    let at = |name: &str| dir.path().join(name);
     let flags = vec![
         format!("--listen-metrics-urls=unix://{}", at("metrics").display()),
         format!("--listen-client-http-urls=unix:{}", at("http").display()),
@@ -67,11 +67,11 @@ fn metrics_and_http_work_over_a_unix_socket() -> Result<()> {
     let _server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
     for (name, path, expected) in [("metrics", "/metrics", "etcd_server_has_leader 1"), ("http", "/version", "3.7")] {
         let mut stream = UnixStream::connect(at(name))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        ensure!(answer.starts_with("HTTP/1.1 200") && answer.contains(expected), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        ensure!(response.starts_with("HTTP/1.1 200") && response.contains(expected), "{response}");
     }
     Ok(())
 }

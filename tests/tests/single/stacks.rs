@@ -3,7 +3,7 @@
 use anyhow::{Context, Result};
 use conclave_proto::etcdserverpb::{self as pb, watch_client::WatchClient, watch_request::RequestUnion};
 use conclave_tests::{
-    client::{Client, PATIENCE},
+    client::{Client, TIMEOUT},
     process::{Kind, Options, Server},
 };
 use tokio::time::timeout;
@@ -25,7 +25,7 @@ async fn small_and_large_messages_arrive_intact_and_in_order() -> Result<()> {
         let requests =
             futures::stream::iter([pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }]);
         let mut watch = WatchClient::connect(server.url()).await?.watch(requests).await?.into_inner();
-        assert!(timeout(PATIENCE, watch.message()).await??.context("the watch ended")?.created);
+        assert!(timeout(TIMEOUT, watch.message()).await??.context("the watch ended")?.created);
         for bytes in VALUE_BYTES {
             client.kv.put(put(bytes)).await?;
             let found = client.kv.range(pb::RangeRequest { key: "key".into(), ..Default::default() }).await?;
@@ -33,7 +33,7 @@ async fn small_and_large_messages_arrive_intact_and_in_order() -> Result<()> {
         }
         let mut values = Vec::new();
         while values.len() < VALUE_BYTES.len() {
-            let response = timeout(PATIENCE, watch.message()).await??.context("the watch ended")?;
+            let response = timeout(TIMEOUT, watch.message()).await??.context("the watch ended")?;
             assert_eq!(response.watch_id, 7);
             values.extend(response.events.into_iter().filter_map(|event| event.kv).map(|kv| kv.value));
         }

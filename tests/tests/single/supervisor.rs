@@ -21,7 +21,7 @@ use conclave_tests::{
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 /// Leaves an orphan in another session that ignores signals, and records the IDs of the watchdog and the orphan.
-const STUBBORN: &str =
+const IGNORES_SIGNALS: &str =
     r#"(setsid sh -c 'trap "" TERM HUP INT USR1; echo $0 $$ > new; mv new pids; exec sleep 120' $PPID &); sleep 120"#;
 
 struct Running {
@@ -54,7 +54,7 @@ impl Running {
         Ok(Self { child: command.spawn()?, dir })
     }
 
-    /// Waits for the next run of [`STUBBORN`].
+    /// Waits for the next run of [`IGNORES_SIGNALS`].
     async fn watchdog_and_orphan(&self) -> Result<(Pid, Pid)> {
         let file = self.dir.path().join("pids");
         let text = eventually("the program", async || Ok(fs::read_to_string(&file)?)).await?;
@@ -91,7 +91,7 @@ async fn start() -> Result<(Server, Client, Bare)> {
 async fn no_process_outlives_the_lock() -> Result<()> {
     let (server, client, _) = start().await?;
     for cause in ["term", "int", "usr1", "kill", "kill-group", "kill-watchdog", "delete", "revoke"] {
-        let mut holder = Running::start(&server, &["lock", cause, "--ttl=600"], STUBBORN)?;
+        let mut holder = Running::start(&server, &["lock", cause, "--ttl=600"], IGNORES_SIGNALS)?;
         let ((watchdog, orphan), pid) = (holder.watchdog_and_orphan().await?, Pid::from_child(&holder.child));
         let key = client.leader(cause).await?.context("the lock key")?;
         match cause {
@@ -143,7 +143,7 @@ async fn workers_stop_their_program_and_rejoin() -> Result<()> {
         (["queue", "work", "q"], "q/worker", "q/claimed/"),
         (["cron", "c", "* * * * * *"], "c/office/worker", "c/office/owner/"),
     ] {
-        let worker = Running::start(&server, &args, STUBBORN)?;
+        let worker = Running::start(&server, &args, IGNORES_SIGNALS)?;
         let (_, first) = worker.watchdog_and_orphan().await?;
         client.revoke_lease(client.leader(leased).await?.context("the worker's key")?.lease).await?;
         let (_, second) = worker.watchdog_and_orphan().await?;
@@ -189,11 +189,13 @@ async fn programs_without_a_lock_end_with_the_command() -> Result<()> {
     let (server, client, _) = start().await?;
     client.put("k", "v").await?;
     let mut orphans = Vec::new();
-    for args in
-        [&["watch", "k", "--rev=1", "--", "sh", "-c", STUBBORN][..], &["edit", "k"], &["--context=c", "get", "k"]]
-    {
+    for args in [
+        &["watch", "k", "--rev=1", "--", "sh", "-c", IGNORES_SIGNALS][..],
+        &["edit", "k"],
+        &["--context=c", "get", "k"],
+    ] {
         for signal in [Signal::TERM, Signal::KILL] {
-            let mut command = Running::spawn(&server, args, STUBBORN)?;
+            let mut command = Running::spawn(&server, args, IGNORES_SIGNALS)?;
             orphans.push((args[0], command.watchdog_and_orphan().await?.1));
             kill_process(Pid::from_child(&command.child), signal)?;
             command.exit_code()?;

@@ -48,7 +48,7 @@ fn probe_calls_decide_whether_it_closes() {
     assert_eq!(open_for(&mut breaker, later + SECOND), Some(4 * SECOND), "no third one");
     breaker.record(first, true, later);
     breaker.record(second, false, later + SECOND);
-    assert_eq!(open_for(&mut breaker, later + SECOND), Some(5 * SECOND), "one failed: open anew");
+    assert_eq!(open_for(&mut breaker, later + SECOND), Some(5 * SECOND), "a failed probe reopens the breaker");
     calls(&mut breaker, later + 6 * SECOND, &[true, true, false, true]);
     calls(&mut breaker, later + 6 * SECOND, &[false]);
     assert!(open_for(&mut breaker, later + 6 * SECOND).is_some(), "closed meanwhile, with a clean window");
@@ -60,10 +60,10 @@ fn results_from_an_earlier_state_are_ignored() {
     let mut breaker = breaker(1, 1, 1);
     let (slow, slower) = (breaker.admit(now).expect("closed"), breaker.admit(now).expect("closed"));
     calls(&mut breaker, now, &[false]);
-    let trial = breaker.admit(now + 5 * SECOND).expect("a trial");
+    let probe = breaker.admit(now + 5 * SECOND).expect("a trial");
     breaker.record(slow, true, now + 5 * SECOND);
     assert!(open_for(&mut breaker, now + 5 * SECOND).is_some(), "an old success closes nothing");
-    breaker.record(trial, true, now + 5 * SECOND);
+    breaker.record(probe, true, now + 5 * SECOND);
     breaker.record(slower, false, now + 5 * SECOND);
     assert_eq!(open_for(&mut breaker, now + 5 * SECOND), None, "an old failure opens nothing");
 }
@@ -75,8 +75,8 @@ fn an_unfinished_probe_call_times_out() {
     calls(&mut breaker, now, &[false]);
     let lost = breaker.admit(now + 5 * SECOND).expect("a trial");
     assert_eq!(open_for(&mut breaker, now + 9 * SECOND), Some(SECOND));
-    let trial = breaker.admit(now + 10 * SECOND).expect("another trial");
+    let probe = breaker.admit(now + 10 * SECOND).expect("another trial");
     breaker.record(lost, false, now + 10 * SECOND);
-    breaker.record(trial, true, now + 10 * SECOND);
+    breaker.record(probe, true, now + 10 * SECOND);
     assert_eq!(open_for(&mut breaker, now + 10 * SECOND), None);
 }

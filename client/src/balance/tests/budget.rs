@@ -54,7 +54,7 @@ fn no_window_has_too_many_retries() {
                 };
                 let allowed = 20.0 + 0.1 * within(&calls, 10 * SECOND);
                 let used = within(&retries, 9 * SECOND) / allowed;
-                assert!(used <= 1.0, "seed {seed}: {used} of what is allowed");
+                assert!(used <= 1.0, "seed {seed}: used {used} of the budget");
                 fullest = fullest.max(used);
             }
         }

@@ -1,6 +1,6 @@
 use std::collections::BTreeMap;
 
-use super::{alike, balancer, fits, owner, weighted};
+use super::{balancer, equal_instances, fits, owner, weighted};
 use crate::{
     balance::{Balancer, Instance, Method},
     hash::{fraction, ln, xxh64},
@@ -62,18 +62,18 @@ fn owners(balancer: &mut Balancer) -> Vec<String> {
 /// Returns the mean and maximum ratio of moved keys to the ideal, as each of 20 instances joins and leaves a set of
 /// ten.
 fn movement(method: Method) -> (f64, f64) {
-    let mut balancer = balancer(method, 0, alike(10));
+    let mut balancer = balancer(method, 0, equal_instances(10));
     let before = owners(&mut balancer);
     let moved = (0..20).map(|n| {
-        let newcomer = format!("newcomer-{n}");
-        let mut set = alike(10);
-        set.push(Instance::new(&*newcomer));
-        balancer.update(set).expect("a sound set");
+        let new_member = format!("newcomer-{n}");
+        let mut set = equal_instances(10);
+        set.push(Instance::new(&*new_member));
+        balancer.update(set).expect("a valid set");
         let joined = owners(&mut balancer);
-        balancer.update(alike(10)).expect("a sound set");
+        balancer.update(equal_instances(10)).expect("a valid set");
         assert!(owners(&mut balancer) == before, "all is as it was");
         let moved = before.iter().zip(&joined).filter(|(before, joined)| before != joined);
-        let moved = moved.map(|(_, joined)| assert_eq!(*joined, newcomer, "a key moved between others")).count();
+        let moved = moved.map(|(_, joined)| assert_eq!(*joined, new_member, "a key moved between others")).count();
         moved as f64 / (KEYS as f64 / 11.0)
     });
     let moved = moved.collect::<Vec<_>>();
@@ -83,9 +83,9 @@ fn movement(method: Method) -> (f64, f64) {
 #[test]
 fn only_keys_of_added_or_removed_instances_move() {
     for method in [Method::Ring, Method::Rendezvous] {
-        let (mean, most) = movement(method);
-        println!("{method:?}: {mean:.3} times the ideal, at most {most:.3}");
-        assert!(mean <= 1.03 && most <= 1.1, "{method:?}: {mean} times the ideal, at most {most}");
+        let (mean, max) = movement(method);
+        println!("{method:?}: {mean:.3} times the ideal, at most {max:.3}");
+        assert!(mean <= 1.03 && max <= 1.1, "{method:?}: {mean} times the ideal, at most {max}");
     }
 }
 
@@ -135,7 +135,7 @@ fn the_load_bound_is_never_exceeded() {
                 continue;
             }
             let key = if chance & 128 == 0 { 0 } else { chance };
-            calls.push(balancer.pick(Some(&key.to_le_bytes())).expect("there is always room"));
+            calls.push(balancer.pick(Some(&key.to_le_bytes())).expect("an instance always has capacity"));
             let picked = calls.last().expect("just picked").id();
             let load = calls.iter().filter(|call| call.id() == picked).count() as f64;
             let own = set.iter().find(|instance| instance.id == picked).expect("of the set").weight;
@@ -143,6 +143,6 @@ fn the_load_bound_is_never_exceeded() {
             assert!(load <= bound, "{picked} has {load} calls, and may have {bound}");
             at_bound += usize::from(load == bound);
         }
-        assert!(calls.len() > 300 && at_bound > 150, "with {epsilon} the bound was felt {at_bound} times");
+        assert!(calls.len() > 300 && at_bound > 150, "with {epsilon} the bound was reached {at_bound} times");
     }
 }

@@ -27,8 +27,8 @@ fn follows_the_quantile_of_the_latest_calls() {
             let mut latest = latencies[latencies.len().saturating_sub(1_024)..].to_vec();
             latest.sort();
             let exact = latest[(quantile * latest.len() as f64).ceil() as usize - 1];
-            let most = exact.mul_f64(1.0 + 1.0 / 16.0) + Duration::from_micros(1);
-            assert!(delay.delay() >= exact && delay.delay() <= most, "{:?} for {exact:?}", delay.delay());
+            let max = exact.mul_f64(1.0 + 1.0 / 16.0) + Duration::from_micros(1);
+            assert!(delay.delay() >= exact && delay.delay() <= max, "{:?} for {exact:?}", delay.delay());
         }
     }
 }

@@ -1,11 +1,11 @@
 mod breaker;
 mod budget;
-mod chance;
 mod hashing;
 mod hedging;
 mod outliers;
+mod random_choice;
+mod round_robin;
 mod set;
-mod turns;
 mod zones;
 
 use std::collections::BTreeMap;
@@ -17,19 +17,19 @@ fn weighted(weights: &[(&str, u32)]) -> Vec<Instance> {
 }
 
 /// Returns instances of weight 1 whose IDs sort numerically.
-fn alike(count: usize) -> Vec<Instance> {
+fn equal_instances(count: usize) -> Vec<Instance> {
     (0..count).map(|n| Instance::new(format!("{n:05}"))).collect()
 }
 
 fn balancer(method: Method, seed: u64, instances: Vec<Instance>) -> Balancer {
     let mut balancer = Balancer::new(method, seed).expect("settings in range");
-    balancer.update(instances).expect("a sound set");
+    balancer.update(instances).expect("a valid set");
     balancer
 }
 
 /// Picks an instance for a call that completes immediately.
 fn next(balancer: &mut Balancer) -> String {
-    balancer.pick(None).expect("somebody is there").id().to_owned()
+    balancer.pick(None).expect("an instance is available").id().to_owned()
 }
 
 /// One letter for each call.
@@ -44,7 +44,7 @@ fn counts(balancer: &mut Balancer, calls: usize) -> BTreeMap<String, usize> {
 }
 
 fn owner(balancer: &mut Balancer, key: usize) -> String {
-    balancer.pick(Some(format!("key-{key}").as_bytes())).expect("somebody is there").id().to_owned()
+    balancer.pick(Some(format!("key-{key}").as_bytes())).expect("an instance is available").id().to_owned()
 }
 
 /// Tests whether `counts` match the weights, using Pearson's chi-square at p = 0.001 (Wilson-Hilferty approximation).

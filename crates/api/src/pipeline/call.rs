@@ -22,7 +22,7 @@ use super::{
     streams::{Outgoing, Requests, Responses},
 };
 use crate::{
-    Api, Appetite, Method,
+    Api, InFlightWrites, Method,
     policy::audit::{Origin, Record},
     services::{
         admin, alarm, auth, cluster, downgrade, election, fenced_lock, health, kv, lease, lineage, lock, maintenance,
@@ -42,7 +42,7 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
 }
 
 /// Returns whether a request opens a watch stream. Watchers are counted per connection, so the caller must add the
-/// connection's [`conclave_state::watch::Crowd`] counter to the request's extensions.
+/// connection's [`conclave_state::watch::WatcherCount`] counter to the request's extensions.
 #[must_use]
 pub fn is_watch<B>(request: &Request<B>) -> bool {
     matches!(request.uri().path(), "/etcdserverpb.Watch/Watch" | "/conclave.v1.Watch/Watch")
@@ -50,14 +50,14 @@ pub fn is_watch<B>(request: &Request<B>) -> bool {
 
 /// The response to a unary call.
 pub(crate) enum Reply {
-    Whole(Encoded),
+    Complete(Encoded),
     /// One message that is read from the store while it is sent.
     Large(Box<LargeRange>),
 }
 
 impl From<Bytes> for Reply {
     fn from(message: Bytes) -> Self {
-        Self::Whole(message.into())
+        Self::Complete(message.into())
     }
 }
 
@@ -66,7 +66,7 @@ pub struct Call {
     api: Rc<Api>,
     method: Method,
     metadata: Metadata,
-    connection: Appetite,
+    connection: InFlightWrites,
     /// `None` once a streamed response has taken it over.
     tally: Option<Tally>,
 }
@@ -76,7 +76,7 @@ impl Call {
     ///
     /// # Errors
     /// Fails if the metadata is invalid, or if this member cannot serve the method now.
-    pub fn start(api: Rc<Api>, method: Method, parts: &Parts, connection: Appetite) -> Result<Self, Status> {
+    pub fn start(api: Rc<Api>, method: Method, parts: &Parts, connection: InFlightWrites) -> Result<Self, Status> {
         let record = Record::begin(&api, method, parts);
         let span = api
             .traces
@@ -84,8 +84,8 @@ impl Call {
             .and_then(|traces| traces.begin((method.service(), method.name()), &parts.headers, Origin::of(parts)));
         metrics::record_start(&api.calls, method, &parts.headers);
         let mut tally = Tally::start(&api.calls, method, record.clone(), span);
-        let mut metadata = api.welcome(method, parts, record).inspect_err(|status| tally.end(Err(status)))?;
-        metadata.appetite = Some(connection.clone());
+        let mut metadata = api.check_call(method, parts, record).inspect_err(|status| tally.end(Err(status)))?;
+        metadata.in_flight_writes = Some(connection.clone());
         Ok(Self { api, method, metadata, connection, tally: Some(tally) })
     }
 
@@ -102,16 +102,16 @@ impl Call {
         let (api, mut metadata) = (&self.api, std::mem::take(&mut self.metadata));
         metrics::record_request(&api.calls, self.method, message.len());
         if let Some(record) = &metadata.record {
-            record.heard(&message);
+            record.record_request(&message);
         }
         api.enter(self.method, &mut metadata).await?;
         match self.method {
             Method::Range => range::range(api, message, metadata).await,
             Method::Put => kv::put(api, message, metadata).await.map(Reply::from),
             Method::DeleteRange => kv::delete_range(api, message, metadata).await.map(Reply::from),
-            Method::Txn => kv::txn(api, message, metadata).await.map(Reply::Whole),
-            Method::LeaseTimeToLive => Box::pin(lease::time_to_live(api, message, metadata)).await.map(Reply::Whole),
-            Method::LeaseLeases => Box::pin(lease::leases(api, message, metadata)).await.map(Reply::Whole),
+            Method::Txn => kv::txn(api, message, metadata).await.map(Reply::Complete),
+            Method::LeaseTimeToLive => Box::pin(lease::time_to_live(api, message, metadata)).await.map(Reply::Complete),
+            Method::LeaseLeases => Box::pin(lease::leases(api, message, metadata)).await.map(Reply::Complete),
             // Boxed, so that rare methods do not enlarge the future of frequent ones.
             rare => Box::pin(api.rare(rare, message, metadata)).await.map(Reply::from),
         }
@@ -120,7 +120,7 @@ impl Call {
     fn respond(&mut self, reply: Reply) -> Result<Responses, Status> {
         let out = || Outgoing::new(&self.api.memory, self.connection.backlog());
         let reply = match reply {
-            Reply::Whole(reply) => self.api.charge_reply(self.method, reply, self.connection.backlog())?,
+            Reply::Complete(reply) => self.api.charge_reply(self.method, reply, self.connection.backlog())?,
             Reply::Large(range) => {
                 let api = Rc::clone(&self.api);
                 return Ok(Responses::run(self.tally.take(), out(), |out| async move { range.send(&api, &out).await }));
@@ -181,12 +181,12 @@ impl Call {
 
 impl Api {
     /// Runs the checks that etcd's interceptors make before a handler.
-    fn welcome(&self, method: Method, parts: &Parts, record: Option<Rc<Record>>) -> Result<Metadata, Status> {
-        let certified = parts.extensions.get().and_then(tls::Shown::user).map(str::to_owned);
-        let crowd = parts.extensions.get().cloned();
-        let metadata = Metadata { certified, crowd, record, ..Metadata::read(&parts.headers)? };
+    fn check_call(&self, method: Method, parts: &Parts, record: Option<Rc<Record>>) -> Result<Metadata, Status> {
+        let certified = parts.extensions.get().and_then(tls::PresentedCertificate::user).map(str::to_owned);
+        let watcher_count = parts.extensions.get().cloned();
+        let metadata = Metadata { certified, watcher_count, record, ..Metadata::read(&parts.headers)? };
         if let Some(record) = &metadata.record {
-            record.shown(&metadata);
+            record.record_credentials(&metadata);
         }
         if let Some(encoding) = parts.headers.get("grpc-encoding")
             && !matches!(encoding.as_bytes(), b"" | b"identity" | b"gzip")
@@ -269,7 +269,7 @@ impl Api {
             Method::SessionHold => session::hold(self, messages, &metadata, out).await,
             Method::RangeStream => range_stream::range_stream(self, messages, &metadata, out).await,
             Method::Snapshot => snapshot::stream(self, BackupFormat::Etcd, messages, out).await,
-            Method::AdminArchive => snapshot::stream(self, BackupFormat::Archive, messages, out).await,
+            Method::AdminArchive => snapshot::stream(self, BackupFormat::Snapshot, messages, out).await,
             Method::Observe => election::observe(self, messages, &metadata, out).await,
             Method::Reflection | Method::ReflectionAlpha => crate::services::reflection::serve(messages, out).await,
             Method::HealthWatch => health::watch(self, messages, out).await,
@@ -321,8 +321,8 @@ pub fn admit(parts: &Parts) -> Result<(Method, Option<Duration>), (StatusCode, S
         None => None,
         Some(value) => {
             let value = String::from_utf8_lossy(value.as_bytes());
-            Some(metadata::timeout(&value).map_err(|why| {
-                (StatusCode::BAD_REQUEST, Status::with(Code::Internal, format!("malformed grpc-timeout: {why}")))
+            Some(metadata::timeout(&value).map_err(|reason| {
+                (StatusCode::BAD_REQUEST, Status::with(Code::Internal, format!("malformed grpc-timeout: {reason}")))
             })?)
         }
     };

@@ -36,7 +36,7 @@ pub(crate) struct Encoded {
     /// `None` once all chunks are taken.
     next: Option<Bytes>,
     rest: std::vec::IntoIter<Bytes>,
-    /// None for a small message. It leaves with the last piece.
+    /// None for a small message. It is released with the last chunk.
     held: Option<Box<Held>>,
 }
 
@@ -50,7 +50,7 @@ impl Encoded {
         Self { next: Some(first), rest: rest.into_iter(), held: None }
     }
 
-    /// Keeps the charge until the transport has dropped the last piece.
+    /// Keeps the charge until the transport has dropped the last chunk.
     pub(crate) fn with(self, charge: Option<Charge>) -> Self {
         Self { held: charge.map(|charge| Box::new(Held { charge, pending: None })), ..self }
     }
@@ -73,17 +73,17 @@ impl Encoded {
         if is_small { Ok(self.next.unwrap_or_default()) } else { Err(self) }
     }
 
-    pub(crate) fn next_piece(&mut self) -> Option<Bytes> {
-        let piece = match &mut self.next {
+    pub(crate) fn next_chunk(&mut self) -> Option<Bytes> {
+        let chunk = match &mut self.next {
             Some(next) if next.len() > SLICE_BYTES => next.split_to(SLICE_BYTES),
             next => std::mem::replace(next, self.rest.next())?,
         };
         if let Some(pending) = self.held.as_ref().and_then(|held| held.pending.as_ref()) {
-            pending.backlog().record_transfer(piece.len());
+            pending.backlog().record_transfer(chunk.len());
         }
         Some(match self.held.take_if(|_| self.next.is_none()) {
-            Some(held) => memory::attach(piece, held),
-            None => piece,
+            Some(held) => memory::attach(chunk, held),
+            None => chunk,
         })
     }
 

@@ -13,7 +13,7 @@ use conclave_proto::conclave::raft::v1::Caller;
 use conclave_state::{
     error::{Code, Error},
     state,
-    watch::Crowd,
+    watch::WatcherCount,
 };
 use http::{HeaderMap, HeaderValue};
 
@@ -22,7 +22,7 @@ use crate::{
     Api, Method, Shape,
     policy::{
         audit::Record,
-        fairness::{Appetite, Portion},
+        fairness::{InFlightWrites, Portion},
     },
     traces::Span,
 };
@@ -43,9 +43,9 @@ pub(crate) struct Metadata {
     /// The user named by the client certificate, with `--client-cert-auth`.
     pub(crate) certified: Option<String>,
     /// For a Watch call, the connection's watcher count.
-    pub(crate) crowd: Option<Crowd>,
+    pub(crate) watcher_count: Option<WatcherCount>,
     /// The connection's in-flight writes.
-    pub(crate) appetite: Option<Appetite>,
+    pub(crate) in_flight_writes: Option<InFlightWrites>,
     /// The call's audit record, if auditing is enabled.
     pub(crate) record: Option<Rc<Record>>,
 }
@@ -84,15 +84,18 @@ impl Metadata {
             }),
             caller: None,
             certified: None,
-            crowd: None,
-            appetite: None,
+            watcher_count: None,
+            in_flight_writes: None,
             record: None,
         })
     }
 
     /// Charges a write of `bytes` to the connection until the returned guard is dropped.
     pub(crate) fn portion(&self, api: &Api, bytes: usize) -> Result<Option<Portion>, Error> {
-        self.appetite.as_ref().map(|appetite| appetite.take(bytes, api.handle.room_for_writes())).transpose()
+        self.in_flight_writes
+            .as_ref()
+            .map(|in_flight_writes| in_flight_writes.take(bytes, api.handle.write_capacity()))
+            .transpose()
     }
 }
 
@@ -121,7 +124,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 
 /// `grpc-timeout`: up to eight digits and a unit. The error is grpc-go's.
 pub(crate) fn timeout(value: &str) -> Result<Duration, String> {
-    let bad = |why: &str| Err(format!("transport: timeout {why}: {value:?}"));
+    let bad = |reason: &str| Err(format!("transport: timeout {reason}: {value:?}"));
     if value.len() < 2 {
         return bad("string is too short");
     }
@@ -149,7 +152,7 @@ pub(crate) fn timeout(value: &str) -> Result<Duration, String> {
 pub(crate) struct Tally {
     calls: Arc<Calls>,
     method: Method,
-    began: Instant,
+    started: Instant,
     open: bool,
     record: Option<Rc<Record>>,
     span: Option<Span>,
@@ -158,7 +161,7 @@ pub(crate) struct Tally {
 impl Tally {
     pub(crate) fn start(calls: &Arc<Calls>, method: Method, record: Option<Rc<Record>>, span: Option<Span>) -> Self {
         calls.started(method as usize);
-        Self { calls: Arc::clone(calls), method, began: Instant::now(), open: true, record, span }
+        Self { calls: Arc::clone(calls), method, started: Instant::now(), open: true, record, span }
     }
 
     /// Counts a response message.
@@ -182,20 +185,20 @@ impl Tally {
                 span.end(code, outcome.err().map_or("", |status| &status.text));
             }
             self.calls.handled(self.method as usize, code);
-            let took = self.began.elapsed();
-            metrics::record_end(&self.calls, self.method, code == Code::Ok, took);
-            let slow = self.calls.took(self.method as usize, took);
+            let elapsed = self.started.elapsed();
+            metrics::record_end(&self.calls, self.method, code == Code::Ok, elapsed);
+            let slow = self.calls.record_duration(self.method as usize, elapsed);
             if self.method.shape() == Shape::Unary && (slow || tracing::enabled!(tracing::Level::DEBUG)) {
-                self.tell(took, slow, code);
+                self.log(elapsed, slow, code);
             }
         }
     }
 
     /// Logs a slow call, or any call at debug level, as etcd does. Keys and values are omitted.
     #[cold]
-    fn tell(&self, took: Duration, slow: bool, code: Code) {
+    fn log(&self, elapsed: Duration, slow: bool, code: Code) {
         let (time_spent, response_type) =
-            (format!("{took:?}"), format!("/{}/{}", self.method.service(), self.method.name()));
+            (format!("{elapsed:?}"), format!("/{}/{}", self.method.service(), self.method.name()));
         if slow {
             tracing::warn!("time spent" = time_spent, "response type" = response_type, ?code, "request stats");
         } else {

@@ -23,19 +23,19 @@ pub(crate) fn record_start(calls: &Calls, method: Method, headers: &HeaderMap) {
     calls.by_api_version[usize::from(method.shape() != Shape::Unary)][version].add(1);
 }
 
-pub(crate) fn record_end(calls: &Calls, method: Method, succeeded: bool, took: Duration) {
+pub(crate) fn record_end(calls: &Calls, method: Method, succeeded: bool, elapsed: Duration) {
     let counts = &calls.methods[method as usize];
     if method.shape() == Shape::Unary {
-        counts.durations[usize::from(succeeded)].observe(took);
+        counts.durations[usize::from(succeeded)].observe(elapsed);
     }
     match method {
         Method::Range | Method::RangeStream => {
             calls.reads.add(succeeded.into());
-            calls.ranges[usize::from(succeeded)].observe(took);
+            calls.ranges[usize::from(succeeded)].observe(elapsed);
         }
-        Method::Hash if succeeded => calls.hashes.observe(took),
-        Method::HashKv if succeeded => calls.kv_hashes.observe(took),
-        Method::Snapshot if succeeded => calls.snapshots.observe(took),
+        Method::Hash if succeeded => calls.hashes.observe(elapsed),
+        Method::HashKv if succeeded => calls.kv_hashes.observe(elapsed),
+        Method::Snapshot if succeeded => calls.snapshots.observe(elapsed),
         _ => {}
     }
 }

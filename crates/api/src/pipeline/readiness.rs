@@ -40,6 +40,6 @@ impl Api {
             Ok(_) = stopping.wait_for(|stopping| *stopping) => return Err(Error::Stopped.into()),
         }
         obstacle(gate.get(), method)
-            .map_or(Ok(()), |why| Err(Status::with(Code::Unavailable, format!("conclave: {why}"))))
+            .map_or(Ok(()), |reason| Err(Status::with(Code::Unavailable, format!("conclave: {reason}"))))
     }
 }

@@ -45,16 +45,16 @@ impl Status {
     /// Parses the status from a response's headers or trailers. Returns `None` if it is OK or absent.
     #[must_use]
     pub fn read(headers: &HeaderMap) -> Option<Self> {
-        let said = headers.get(GRPC_STATUS)?;
-        let code = Code::ALL.iter().copied().find(|code| code_value(*code) == *said)?;
+        let message = headers.get(GRPC_STATUS)?;
+        let code = Code::ALL.iter().copied().find(|code| code_value(*code) == *message)?;
         let text = percent_decode(headers.get(GRPC_MESSAGE).map_or(b"", HeaderValue::as_bytes)).decode_utf8_lossy();
         let limit = headers.get(LIMIT).cloned().map(Box::new);
         (code != Code::Ok).then(|| Self { limit, ..Self::with(code, text.into_owned()) })
     }
 
     /// Returns the status for a method that is not implemented.
-    pub(crate) fn not_built(what: &str) -> Self {
-        Self::with(Code::Unimplemented, format!("conclave: {what} is not available in this version"))
+    pub(crate) fn not_built(description: &str) -> Self {
+        Self::with(Code::Unimplemented, format!("conclave: {description} is not available in this version"))
     }
 
     /// Encodes this status as trailers.

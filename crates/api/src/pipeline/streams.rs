@@ -171,7 +171,7 @@ impl Outgoing {
 
     /// Continues a message with chunks that carry their own charge.
     pub(crate) async fn send_chunks(&self, mut chunks: Encoded) {
-        while let Some(chunk) = chunks.next_piece() {
+        while let Some(chunk) = chunks.next_chunk() {
             if !chunk.is_empty() {
                 self.push(Part::Chunk(chunk)).await;
             }

@@ -19,10 +19,10 @@ pub(crate) fn check_txn(message: &[u8], max_ops: usize) -> Result<(), Error> {
     if message.len() <= UNCOUNTED_BYTES {
         return Ok(());
     }
-    let (mut txns, mut left) = (vec![message], max_ops);
+    let (mut txns, mut remaining) = (vec![message], max_ops);
     while let Some(txn) = txns.pop() {
         for (number, op) in delimited_fields(txn).filter(|(number, _)| *number <= TXN_FAILURE) {
-            left = left.checked_sub(1).ok_or(Error::TooManyOps)?;
+            remaining = remaining.checked_sub(1).ok_or(Error::TooManyOps)?;
             if number != TXN_COMPARE {
                 txns.extend(delimited_fields(op).filter(|(number, _)| *number == OP_TXN).map(|(_, nested)| nested));
             }

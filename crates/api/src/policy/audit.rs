@@ -41,8 +41,8 @@ use crate::{
     Api, Method, Shape,
     pipeline::{metadata::Metadata, status::Status},
 };
-use describe::{Escaped, What};
-use writer::Sort;
+use describe::{Escaped, Operations};
+use writer::LineKind;
 
 pub use writer::{Audit, AuditOptions};
 
@@ -65,19 +65,19 @@ pub(crate) struct Record {
     member: MemberId,
     method: Method,
     origin: Option<SocketAddr>,
-    told: RefCell<Told>,
+    details: RefCell<Details>,
 }
 
 /// The details collected so far.
 #[derive(Default)]
-struct Told {
+struct Details {
     user: Option<String>,
     /// The kind of credential presented, whether or not it was valid.
     by: Option<&'static str>,
     /// The request of a unary call.
     message: Bytes,
     /// Whether the last authorization check of a unary call denied it.
-    refused: bool,
+    denied: bool,
     /// Which branch a transaction took.
     succeeded: Option<bool>,
 }
@@ -97,13 +97,13 @@ impl Record {
     pub(crate) fn begin(api: &Api, method: Method, parts: &Parts) -> Option<Rc<Self>> {
         let audit = Arc::clone(api.audit.as_ref()?);
         let (member, origin) = (api.member, Origin::of(parts));
-        Some(Rc::new(Self { audit, member, method, origin, told: RefCell::default() }))
+        Some(Rc::new(Self { audit, member, method, origin, details: RefCell::default() }))
     }
 
     /// Records the presented credentials. Authorization resolves a token's user later.
-    pub(crate) fn shown(&self, metadata: &Metadata) {
-        let mut told = self.told.borrow_mut();
-        (told.by, told.user) = match (&metadata.token, &metadata.certified) {
+    pub(crate) fn record_credentials(&self, metadata: &Metadata) {
+        let mut details = self.details.borrow_mut();
+        (details.by, details.user) = match (&metadata.token, &metadata.certified) {
             (Some(_), _) => (Some("token"), None),
             (None, Some(user)) => (Some("certificate"), Some(user.clone())),
             (None, None) => (None, None),
@@ -111,42 +111,42 @@ impl Record {
     }
 
     /// Records the request of a unary call.
-    pub(crate) fn heard(&self, message: &Bytes) {
-        self.told.borrow_mut().message = message.clone();
+    pub(crate) fn record_request(&self, message: &Bytes) {
+        self.details.borrow_mut().message = message.clone();
     }
 
     pub(crate) fn known(&self, caller: Option<&Caller>) {
         if let Some(caller) = caller {
-            self.told.borrow_mut().user = Some(caller.user.clone());
+            self.details.borrow_mut().user = Some(caller.user.clone());
         }
     }
 
     pub(crate) fn succeeded(&self, succeeded: bool) {
-        self.told.borrow_mut().succeeded = Some(succeeded);
+        self.details.borrow_mut().succeeded = Some(succeeded);
     }
 
     /// Records the result of an authorization check.
-    pub(crate) fn asked(&self, request: &Request<'_>, refusal: Option<Error>) {
-        let refused = refusal.is_some_and(is_refusal);
+    pub(crate) fn record_authorization(&self, request: &Request<'_>, rejection: Option<Error>) {
+        let rejected = rejection.is_some_and(is_denial);
         if self.method.shape() == Shape::Unary {
-            self.told.borrow_mut().refused = refused;
+            self.details.borrow_mut().denied = rejected;
             return;
         }
-        let sort = Sort::of(refused, describe::only_looks(self.method, &Bytes::new()));
-        if self.audit.takes(sort) {
-            let outcome = refusal.map_or(Ok(()), |error| Err((error.code(), Some(error.text()))));
-            self.audit.send(self.line(&now(), &self.told.borrow(), Some("open"), &What::of(request), outcome));
+        let sort = LineKind::of(rejected, describe::is_read(self.method, &Bytes::new()));
+        if self.audit.accepts(sort) {
+            let outcome = rejection.map_or(Ok(()), |error| Err((error.code(), Some(error.text()))));
+            self.audit.send(self.line(&now(), &self.details.borrow(), Some("open"), &Operations::of(request), outcome));
         }
     }
 
     /// Logs the end of the call.
     pub(crate) fn end(&self, outcome: Result<(), &Status>) {
-        let told = self.told.take();
-        let refused = outcome.is_err_and(|status| {
-            told.refused || status.code == Code::PermissionDenied || self.method == Method::Authenticate
+        let details = self.details.take();
+        let rejected = outcome.is_err_and(|status| {
+            details.denied || status.code == Code::PermissionDenied || self.method == Method::Authenticate
         });
-        let sort = Sort::of(refused, describe::only_looks(self.method, &told.message));
-        if !self.audit.takes(sort) {
+        let sort = LineKind::of(rejected, describe::is_read(self.method, &details.message));
+        if !self.audit.accepts(sort) {
             return;
         }
         let outcome = outcome.map_err(|status| match &status.text {
@@ -155,11 +155,22 @@ impl Record {
             _ => (status.code, None),
         });
         let is_stream = self.method.shape() != Shape::Unary;
-        let what = if is_stream { What::default() } else { What::of_message(self.method, told.message.clone()) };
-        self.audit.send(self.line(&now(), &told, is_stream.then_some("end"), &what, outcome));
+        let kind = if is_stream {
+            Operations::default()
+        } else {
+            Operations::of_message(self.method, details.message.clone())
+        };
+        self.audit.send(self.line(&now(), &details, is_stream.then_some("end"), &kind, outcome));
     }
 
-    fn line(&self, now: &str, told: &Told, stream: Option<&str>, what: &What, outcome: Outcome<'_>) -> String {
+    fn line(
+        &self,
+        now: &str,
+        details: &Details,
+        stream: Option<&str>,
+        kind: &Operations,
+        outcome: Outcome<'_>,
+    ) -> String {
         let mut line = format!("{{\"v\":{VERSION},\"ts\":\"{now}\",\"member\":\"{:x}\"", self.member.0);
         let mut field = |name, value: &dyn fmt::Display| {
             write!(line, ",\"{name}\":{value}").expect("writing to a String cannot fail");
@@ -167,23 +178,23 @@ impl Record {
         if let Some(origin) = self.origin {
             field("from", &format_args!("\"{origin}\""));
         }
-        if let Some(user) = &told.user {
+        if let Some(user) = &details.user {
             field("user", &format_args!("\"{}\"", Escaped(user.as_bytes())));
         }
-        if let Some(by) = told.by {
+        if let Some(by) = details.by {
             field("by", &format_args!("\"{by}\""));
         }
         field("call", &format_args!("\"{}/{}\"", self.method.service(), self.method.name()));
         if let Some(stream) = stream {
             field("stream", &format_args!("\"{stream}\""));
         }
-        if !what.items.is_empty() {
-            field("what", &format_args!("[{}]", what.items));
+        if !kind.items.is_empty() {
+            field("what", &format_args!("[{}]", kind.items));
         }
-        if what.more > 0 {
-            field("more", &what.more);
+        if kind.more > 0 {
+            field("more", &kind.more);
         }
-        if let Some(succeeded) = told.succeeded {
+        if let Some(succeeded) = details.succeeded {
             field("succeeded", &succeeded);
         }
         match outcome {
@@ -205,7 +216,7 @@ fn now() -> String {
 }
 
 /// Returns whether `error` is a denial, as opposed to a failure to run the check.
-fn is_refusal(error: Error) -> bool {
+fn is_denial(error: Error) -> bool {
     matches!(
         error,
         Error::UserEmpty

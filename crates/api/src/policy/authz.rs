@@ -1,6 +1,6 @@
 //! Authenticates and authorizes API calls, using `state::authorize`.
 //!
-//! [`need`] gives each method's requirement in an exhaustive match. If that depends on the request, the handler checks
+//! [`requirement`] gives each method's requirement in an exhaustive match. If that depends on the request, the handler checks
 //! it after decoding. Reads use [`Api::reading`], which returns a view only to an authorized caller. Other calls use
 //! [`Api::permit`], whose result is proposed with the command.
 //!
@@ -27,29 +27,29 @@ use crate::{
 
 /// The authorization that a method requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum Requirement {
     /// Credentials are ignored.
     Nothing,
     /// Credentials are optional, but a presented token must be valid.
-    Honesty,
+    OptionalToken,
     AnyUser,
     Root,
     /// Depends on the request, so the handler checks it.
     ByMessage,
 }
 
-pub(crate) fn need(method: Method) -> Need {
+pub(crate) fn requirement(method: Method) -> Requirement {
     match method {
-        Method::Reflection | Method::ReflectionAlpha => Need::Nothing,
-        Method::Authenticate | Method::HealthCheck | Method::HealthWatch | Method::HealthList => Need::Nothing,
-        Method::AuthStatus => Need::Honesty,
+        Method::Reflection | Method::ReflectionAlpha => Requirement::Nothing,
+        Method::Authenticate | Method::HealthCheck | Method::HealthWatch | Method::HealthList => Requirement::Nothing,
+        Method::AuthStatus => Requirement::OptionalToken,
         Method::Status
         | Method::MemberList
         | Method::LeaseGrant
         | Method::AdminProgress
         | Method::AdminCanRemove
         | Method::AdminCanStop
-        | Method::AdminInfo => Need::AnyUser,
+        | Method::AdminInfo => Requirement::AnyUser,
         Method::Range
         | Method::Put
         | Method::Txn
@@ -74,7 +74,7 @@ pub(crate) fn need(method: Method) -> Need {
         | Method::Proclaim
         | Method::Leader
         | Method::Observe
-        | Method::Resign => Need::ByMessage,
+        | Method::Resign => Requirement::ByMessage,
         Method::Compact
         | Method::HashKv
         | Method::Hash
@@ -105,7 +105,7 @@ pub(crate) fn need(method: Method) -> Need {
         | Method::RoleList
         | Method::RoleDelete
         | Method::RoleGrantPermission
-        | Method::RoleRevokePermission => Need::Root,
+        | Method::RoleRevokePermission => Requirement::Root,
     }
 }
 
@@ -121,11 +121,11 @@ impl Api {
         if !self.handle.readiness().is_open() {
             Box::pin(self.wait_until_ready(method)).await?;
         }
-        let request = match need(method) {
-            Need::Nothing | Need::ByMessage => return Ok(()),
-            Need::Honesty => Request::Open,
-            Need::AnyUser => Request::AnyUser,
-            Need::Root => Request::Root,
+        let request = match requirement(method) {
+            Requirement::Nothing | Requirement::ByMessage => return Ok(()),
+            Requirement::OptionalToken => Request::Open,
+            Requirement::AnyUser => Request::AnyUser,
+            Requirement::Root => Request::Root,
         };
         metadata.caller = self.permit(metadata, &request).await?;
         Ok(())
@@ -144,29 +144,29 @@ impl Api {
             Ok(caller)
         });
         if let Some(record) = &metadata.record {
-            record.asked(request, caller.as_ref().err().copied());
+            record.record_authorization(request, caller.as_ref().err().copied());
         }
         caller
     }
 
     async fn permit_guarded(&self, metadata: &Metadata, request: &Request<'_>) -> Result<Option<Caller>, Error> {
-        let refusal = match self.judge(&self.handle.read_view(), metadata, request) {
+        let rejection = match self.authorize_in_view(&self.handle.read_view(), metadata, request) {
             Ok(caller) => return self.counted(caller, request),
-            Err(refusal) => refusal,
+            Err(rejection) => rejection,
         };
         // Without a leader, no fresher view is available.
         if self.handle.status().leader.is_none() {
-            return Err(refusal);
+            return Err(rejection);
         }
-        let view = self.handle.linearizable().await.map_err(|_| refusal)?;
-        let caller = self.judge(&view, metadata, request)?;
+        let view = self.handle.linearizable().await.map_err(|_| rejection)?;
+        let caller = self.authorize_in_view(&view, metadata, request)?;
         self.counted(caller, request)
     }
 
     /// Charges a permitted request to its user's rate limit.
     fn counted(&self, caller: Option<Caller>, request: &Request<'_>) -> Result<Option<Caller>, Error> {
         if let Some(caller) = caller.as_ref().filter(|_| !matches!(request, Request::WriteLease(_))) {
-            self.shares.take(&caller.user, Instant::now())?;
+            self.rate_limiter.take(&caller.user, Instant::now())?;
         }
         Ok(caller)
     }
@@ -187,7 +187,7 @@ impl Api {
     ) -> Result<Arc<ReadView>, Error> {
         let view = self.readable(metadata, serializable, request).await;
         if let Some(record) = &metadata.record {
-            record.asked(request, view.as_ref().err().copied());
+            record.record_authorization(request, view.as_ref().err().copied());
         }
         view
     }
@@ -202,18 +202,18 @@ impl Api {
         if !view.guarded {
             return Ok(view);
         }
-        if let Ok(caller) = self.judge(&view, metadata, request) {
+        if let Ok(caller) = self.authorize_in_view(&view, metadata, request) {
             self.counted(caller, request)?;
             return Ok(view);
         }
         let view = if serializable { self.handle.linearizable().await? } else { view };
-        let caller = self.judge(&view, metadata, request)?;
+        let caller = self.authorize_in_view(&view, metadata, request)?;
         self.counted(caller, request)?;
         Ok(view)
     }
 
     /// Authorizes a request against `view`.
-    pub(crate) fn judge(
+    pub(crate) fn authorize_in_view(
         &self,
         view: &ReadView,
         metadata: &Metadata,

@@ -88,8 +88,11 @@ impl Api {
                     Ok(Ok(Err(BuildError::Memory(exhausted)))) if exhausted.permanent => return Err(exhausted.into()),
                     Ok(Ok(Err(BuildError::Memory(exhausted)))) => {
                         // Doubling keeps the work of all failed attempts proportional to the result.
-                        needed =
-                            exhausted.wanted.saturating_mul(2).min(largest_guess(&self.memory)).max(exhausted.wanted);
+                        needed = exhausted
+                            .requested
+                            .saturating_mul(2)
+                            .min(largest_guess(&self.memory))
+                            .max(exhausted.requested);
                         exhausted.into()
                     }
                     Ok(Err(exhausted)) => exhausted.into(),

@@ -13,7 +13,7 @@ const TIMES_FREE: usize = 4;
 
 /// One connection's in-flight writes and backlog. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Appetite(Rc<Usage>);
+pub struct InFlightWrites(Rc<Usage>);
 
 #[derive(Debug, Default)]
 struct Usage {
@@ -23,11 +23,11 @@ struct Usage {
 
 /// Counts one in-flight write until dropped.
 pub(crate) struct Portion {
-    of: Appetite,
+    of: InFlightWrites,
     bytes: usize,
 }
 
-impl Appetite {
+impl InFlightWrites {
     #[must_use]
     pub fn new(backlog: Backlog) -> Self {
         Self(Rc::new(Usage { writes: Cell::default(), backlog }))
@@ -62,13 +62,13 @@ mod tests {
     #[test]
     fn flooding_connections_leave_capacity_for_others() {
         for (floods, bytes, each) in [(1, 1, 80), (6, 1, 16), (1, 100, 8)] {
-            let (all, mut held) = (Vec::from_iter((0..floods).map(|_| Appetite::default())), Vec::new());
+            let (all, mut held) = (Vec::from_iter((0..floods).map(|_| InFlightWrites::default())), Vec::new());
             let free = |held: usize| Load { writes: 100 - held, bytes: 1_000 - held * bytes };
             for one in all.iter().cycle().take(1_000) {
                 held.extend(one.take(bytes, free(held.len())));
             }
             assert!(all.iter().all(|one| one.0.writes.get().writes == each), "{all:?}");
-            assert!(Appetite::default().take(bytes, free(held.len())).is_ok());
+            assert!(InFlightWrites::default().take(bytes, free(held.len())).is_ok());
             held.clear();
             assert_eq!(all[0].0.writes.get(), Load::default());
         }

@@ -21,7 +21,7 @@ pub struct Passwords {
     threads: Readers,
     cost: u32,
     /// A dummy hash, verified when the user does not exist.
-    nobody: std::sync::Arc<OnceLock<String>>,
+    dummy_hash: std::sync::Arc<OnceLock<String>>,
 }
 
 impl Passwords {
@@ -31,7 +31,7 @@ impl Passwords {
     /// # Errors
     /// Fails if a thread cannot be spawned.
     pub fn start(cost: u32, threads: usize) -> io::Result<Self> {
-        Ok(Self { threads: Readers::start_named("password", threads)?, cost, nobody: std::sync::Arc::default() })
+        Ok(Self { threads: Readers::start_named("password", threads)?, cost, dummy_hash: std::sync::Arc::default() })
     }
 
     /// The hash of a new password.
@@ -48,16 +48,16 @@ impl Passwords {
 
     /// Whether the password is the user's.
     pub(crate) async fn fits(&self, user: Option<User>, password: String) -> Result<bool, Error> {
-        let (cost, nobody) = (self.cost, std::sync::Arc::clone(&self.nobody));
+        let (cost, nobody) = (self.cost, std::sync::Arc::clone(&self.dummy_hash));
         let work = move || {
-            let nobodys = || nobody.get_or_init(|| bcrypt::hash("", cost).unwrap_or_default()).clone();
-            let is_somebody = user.is_some();
+            let dummy_hash = || nobody.get_or_init(|| bcrypt::hash("", cost).unwrap_or_default()).clone();
+            let is_authenticated = user.is_some();
             let hash = match user {
                 Some(user) => String::from_utf8(user.password_hash.to_vec()).unwrap_or_default(),
-                None => nobodys(),
+                None => dummy_hash(),
             };
             // A malformed hash matches no password.
-            password.len() <= MAX_BYTES && bcrypt::verify(password, &hash).unwrap_or(false) && is_somebody
+            password.len() <= MAX_BYTES && bcrypt::verify(password, &hash).unwrap_or(false) && is_authenticated
         };
         self.threads.run(work).await
     }

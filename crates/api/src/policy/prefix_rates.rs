@@ -17,14 +17,14 @@ use conclave_state::{error::Error, mvcc::ReadView, quotas, state::Request};
 
 use super::user_rates::Bucket;
 
-const LOOK_MS: u64 = 1_000;
+const POLL_INTERVAL_MS: u64 = 1_000;
 
 /// A member's per-prefix rate limiters.
 #[derive(Debug)]
 pub struct Rates {
-    began: Instant,
-    /// The time of the next reload, in milliseconds since `began`.
-    look_ms: AtomicU64,
+    started: Instant,
+    /// The time of the next reload, in milliseconds since `started`.
+    next_poll_ms: AtomicU64,
     /// Whether any prefix has a write quota.
     any: AtomicBool,
     buckets: Mutex<BTreeMap<Bytes, (u32, Bucket)>>,
@@ -32,8 +32,8 @@ pub struct Rates {
 
 impl Default for Rates {
     fn default() -> Self {
-        let (look_ms, any, buckets) = (AtomicU64::new(0), AtomicBool::new(false), Mutex::default());
-        Self { began: Instant::now(), look_ms, any, buckets }
+        let (next_poll_ms, any, buckets) = (AtomicU64::new(0), AtomicBool::new(false), Mutex::default());
+        Self { started: Instant::now(), next_poll_ms, any, buckets }
     }
 }
 
@@ -48,10 +48,10 @@ impl Rates {
         request: &Request<'_>,
         now: Instant,
     ) -> Result<(), Error> {
-        let ms = u64::try_from(now.saturating_duration_since(self.began).as_millis()).unwrap_or(u64::MAX);
-        let due = self.look_ms.load(Relaxed);
-        if ms >= due && self.look_ms.compare_exchange(due, ms + LOOK_MS, Relaxed, Relaxed).is_ok() {
-            self.look(&view(), now);
+        let ms = u64::try_from(now.saturating_duration_since(self.started).as_millis()).unwrap_or(u64::MAX);
+        let due = self.next_poll_ms.load(Relaxed);
+        if ms >= due && self.next_poll_ms.compare_exchange(due, ms + POLL_INTERVAL_MS, Relaxed, Relaxed).is_ok() {
+            self.reload(&view(), now);
         }
         if !self.any.load(Relaxed) {
             return Ok(());
@@ -73,7 +73,7 @@ impl Rates {
         Ok(())
     }
 
-    fn look(&self, view: &ReadView, now: Instant) {
+    fn reload(&self, view: &ReadView, now: Instant) {
         let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         let rated = quotas::all(&view.view).into_iter().filter(|(_, quota)| quota.limits.writes > 0);
         let found = rated.map(|(prefix, quota)| {

@@ -40,15 +40,15 @@ impl Readers {
     /// # Errors
     /// Fails if the queue is full or the member is stopping.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
-        let (answer, answered) = oneshot::channel();
+        let (response, response_rx) = oneshot::channel();
         let job: Job = Box::new(move || {
-            if !answer.is_closed() {
+            if !response.is_closed() {
                 // The caller may be cancelled while the work runs.
-                let _ = answer.send(work());
+                let _ = response.send(work());
             }
         });
         match self.queue.try_send(job) {
-            Ok(()) => answered.await.map_err(|_| Error::Stopped),
+            Ok(()) => response_rx.await.map_err(|_| Error::Stopped),
             Err(TrySendError::Full(_)) => Err(Error::RequestTooManyRequests),
             Err(TrySendError::Disconnected(_)) => Err(Error::Stopped),
         }

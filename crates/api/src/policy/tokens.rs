@@ -21,7 +21,7 @@ pub(crate) fn draw() -> (String, TokenHash) {
 }
 
 /// Formats the token for the entry at `index`.
-pub(crate) fn whole(random: &str, index: LogIndex) -> String {
+pub(crate) fn format_token(random: &str, index: LogIndex) -> String {
     format!("{random}.{}", index.0)
 }
 
@@ -45,7 +45,7 @@ mod tests {
     fn a_token_parses_to_its_hash_and_index() {
         let (random, hash) = draw();
         assert_eq!((random.len(), random == draw().0), (LENGTH, false));
-        assert_eq!(parse(whole(&random, LogIndex(17)).as_bytes()), Some((hash, LogIndex(17))));
+        assert_eq!(parse(format_token(&random, LogIndex(17)).as_bytes()), Some((hash, LogIndex(17))));
         for bad in ["", ".", "abc", "abc.", "abc.x", "abc.+1", "abc.1.2", "abc.99999999999999999999", "abc. 1"] {
             assert_eq!(parse(bad.as_bytes()), None, "{bad}");
         }

@@ -15,7 +15,7 @@ const MANY: usize = 10_000;
 
 /// A member's per-user rate limiters.
 #[derive(Debug)]
-pub struct Shares {
+pub struct UserRateLimiter {
     /// `None` means unlimited.
     per_second: Option<f64>,
     buckets: Mutex<HashMap<String, Bucket>>,
@@ -24,30 +24,30 @@ pub struct Shares {
 /// A token bucket.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bucket {
-    left: f64,
+    remaining: f64,
     at: Instant,
 }
 
 impl Bucket {
     pub(crate) fn full(now: Instant, per_second: f64) -> Self {
-        Self { left: per_second, at: now }
+        Self { remaining: per_second, at: now }
     }
 
     pub(crate) fn has_some(self) -> bool {
-        self.left >= 1.0
+        self.remaining >= 1.0
     }
 
     pub(crate) fn take(&mut self) {
-        self.left -= 1.0;
+        self.remaining -= 1.0;
     }
 
     pub(crate) fn filled(self, now: Instant, per_second: f64) -> Self {
         let gained = now.saturating_duration_since(self.at).as_secs_f64() * per_second;
-        Self { left: (self.left + gained).min(per_second), at: now }
+        Self { remaining: (self.remaining + gained).min(per_second), at: now }
     }
 }
 
-impl Shares {
+impl UserRateLimiter {
     /// A rate of 0 means unlimited.
     #[must_use]
     pub fn new(per_second: u32) -> Self {
@@ -62,7 +62,7 @@ impl Shares {
         let Some(per_second) = self.per_second else { return Ok(()) };
         let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         if buckets.len() >= MANY && !buckets.contains_key(user) {
-            buckets.retain(|_, bucket| bucket.filled(now, per_second).left < per_second);
+            buckets.retain(|_, bucket| bucket.filled(now, per_second).remaining < per_second);
         }
         let found = buckets.get(user).copied().unwrap_or_else(|| Bucket::full(now, per_second));
         let mut bucket = found.filled(now, per_second);
@@ -83,21 +83,21 @@ mod tests {
 
     #[test]
     fn each_user_has_a_separate_rate_limit() {
-        let (shares, began) = (Shares::new(3), Instant::now());
-        let take = |user, ms| shares.take(user, began + Duration::from_millis(ms)).is_ok();
+        let (limiter, started) = (UserRateLimiter::new(3), Instant::now());
+        let take = |user, ms| limiter.take(user, started + Duration::from_millis(ms)).is_ok();
         assert_eq!([take("a", 0), take("a", 0), take("a", 0), take("a", 0)], [true, true, true, false]);
         assert!(take("b", 0), "another one");
         assert!(!take("a", 300) && take("a", 400) && !take("a", 400), "a third of a second is one more");
         assert_eq!([0; 4].map(|_| take("a", 60_000)), [true, true, true, false], "what was not asked is not saved up");
-        assert!((0..100).all(|_| Shares::new(0).take("a", began).is_ok()));
+        assert!((0..100).all(|_| UserRateLimiter::new(0).take("a", started).is_ok()));
     }
 
     #[test]
     fn idle_users_are_evicted() {
-        let (shares, began) = (Shares::new(1), Instant::now());
+        let (limiter, started) = (UserRateLimiter::new(1), Instant::now());
         for n in 0..3 * MANY {
-            assert!(shares.take(&n.to_string(), began + Duration::from_millis(n as u64)).is_ok());
+            assert!(limiter.take(&n.to_string(), started + Duration::from_millis(n as u64)).is_ok());
         }
-        assert!(shares.buckets.lock().expect("nobody panicked").len() <= MANY);
+        assert!(limiter.buckets.lock().expect("the lock is not poisoned").len() <= MANY);
     }
 }

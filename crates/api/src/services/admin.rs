@@ -14,7 +14,7 @@ use conclave_proto::conclave::{
 };
 use conclave_replica::raft::{
     message::PEER_PROTOCOL,
-    quorum_check::{Advice, MemberProgress},
+    quorum_check::{MemberProgress, QuorumCheck},
 };
 use conclave_state::{error::Error, members, state, version};
 use conclave_storage::types::MemberId;
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Poll interval while a replaced voter is removed. A commit takes about this long.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(crate) fn progress(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let _: pb::ProgressRequest = codec::decode(message)?;
@@ -51,15 +51,15 @@ pub(crate) fn progress(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 
 pub(crate) fn can_remove(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let request: pb::CanRemoveRequest = codec::decode(message)?;
-    Ok(verdict(api, api.handle.progress()?.can_remove(MemberId(request.id))))
+    Ok(encode_quorum_check(api, api.handle.progress()?.can_remove(MemberId(request.id))))
 }
 
 pub(crate) fn can_stop(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let request: pb::CanStopRequest = codec::decode(message)?;
-    Ok(verdict(api, api.handle.progress()?.can_stop(MemberId(request.id))))
+    Ok(encode_quorum_check(api, api.handle.progress()?.can_stop(MemberId(request.id))))
 }
 
-fn verdict(api: &Api, advice: Advice) -> Bytes {
+fn encode_quorum_check(api: &Api, advice: QuorumCheck) -> Bytes {
     let count = |count| u32::try_from(count).unwrap_or(u32::MAX);
     codec::encode(&pb::Verdict {
         header: Some(api.current_header()),
@@ -75,14 +75,14 @@ pub(crate) async fn replace(api: &Api, message: Bytes, metadata: Metadata) -> Re
     let request: pb::ReplaceRequest = codec::decode(message)?;
     let command = MemberReplace { old: request.old_id, new: request.new_id, not_ready: false };
     cluster::changed(api, metadata, Kind::MemberReplace(command)).await?;
-    let mut left = api.limits.election_timeout.as_millis() * 10 / LOOK.as_millis();
+    let mut remaining = api.limits.election_timeout.as_millis() * 10 / POLL_INTERVAL.as_millis();
     let members = loop {
         let view = api.handle.read_view();
         if members::is_removed(&view.view, MemberId(request.old_id)) {
             break members::all(&view.view);
         }
-        left = left.checked_sub(1).ok_or(Error::Timeout)?;
-        tokio::time::sleep(LOOK).await;
+        remaining = remaining.checked_sub(1).ok_or(Error::Timeout)?;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     let response = pb::ReplaceResponse { header: Some(api.current_header()), members: cluster::listed(members) };
     Ok(codec::encode(&response))
@@ -122,13 +122,13 @@ pub(crate) async fn drain(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 pub(crate) fn certificates(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let _: pb::CertificatesRequest = codec::decode(message)?;
     let one = |loaded: Loaded| pb::Certificate {
-        door: loaded.door.to_owned(),
+        door: loaded.listener.to_owned(),
         file: loaded.certificate.file.display().to_string(),
         sha256: loaded.certificate.fingerprint.to_vec().into(),
         subject: loaded.certificate.subject,
         not_after: loaded.certificate.not_after,
-        authority: loaded.certificate.is_authority,
-        trouble: loaded.trouble,
+        authority: loaded.certificate.is_ca,
+        trouble: loaded.error,
     };
     let certificates = api.certificates.loaded().into_iter().map(one).collect();
     Ok(codec::encode(&pb::CertificatesResponse { header: Some(api.current_header()), certificates }))

@@ -12,7 +12,7 @@ use conclave_state::{
 };
 use conclave_storage::types::MemberId;
 
-use super::kv::answered;
+use super::kv::expect_reply;
 use crate::{
     Api,
     pipeline::{codec, metadata::Metadata, status::Status},
@@ -29,8 +29,8 @@ pub(crate) async fn alarm(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     };
     let command = entry::Alarm { r#type: request.alarm, member: request.member_id, raised };
     let caller = api.permit(&metadata, &Request::Root).await?;
-    let answer = api.handle.propose_for(caller, command::Kind::Alarm(command), Bytes::new()).await?;
-    Ok(answered!(api, answer, Alarm))
+    let response = api.handle.propose_for(caller, command::Kind::Alarm(command), Bytes::new()).await?;
+    Ok(expect_reply!(api, response, Alarm))
 }
 
 /// Lists the alarms of one type, or all. As in etcd, the request's member ID is ignored. The read is linearizable, so a

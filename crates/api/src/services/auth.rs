@@ -5,7 +5,7 @@
 
 use base64::Engine as _;
 use bytes::Bytes;
-use conclave_node::Answer;
+use conclave_node::ProposalResult;
 use conclave_proto::{
     authpb::{Permission, permission},
     conclave::raft::v1::{Authenticate, UserAdd, UserPassword, command::Kind},
@@ -66,7 +66,7 @@ pub(crate) async fn call(api: &Api, method: Method, message: Bytes, metadata: Me
 }
 
 async fn propose(api: &Api, metadata: Metadata, command: Kind) -> Result<pb::ResponseHeader, Status> {
-    let Answer { revision, term, .. } = api.handle.propose_for(metadata.caller, command, Bytes::new()).await?;
+    let ProposalResult { revision, term, .. } = api.handle.propose_for(metadata.caller, command, Bytes::new()).await?;
     Ok(api.header(revision, term))
 }
 
@@ -159,9 +159,12 @@ async fn authenticate(api: &Api, message: Bytes) -> Result<Bytes, Status> {
             auth_revision: status.revision,
         };
         match api.handle.propose(Kind::Authenticate(command), Bytes::new()).await {
-            Ok(Answer { reply: Reply::Authenticated(index), revision, term }) => {
+            Ok(ProposalResult { reply: Reply::Authenticated(index), revision, term }) => {
                 let header = Some(api.header(revision, term));
-                return Ok(codec::encode(&pb::AuthenticateResponse { header, token: tokens::whole(&random, index) }));
+                return Ok(codec::encode(&pb::AuthenticateResponse {
+                    header,
+                    token: tokens::format_token(&random, index),
+                }));
             }
             Ok(_) => unreachable!("applying Authenticate returns a token index"),
             Err(Error::AuthOldRevision) => {}

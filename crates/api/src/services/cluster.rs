@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use conclave_net::url::Endpoint;
-use conclave_node::Answer;
+use conclave_node::ProposalResult;
 use conclave_proto::{
     conclave::raft::v1::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate, command::Kind},
     etcdserverpb as pb,
@@ -96,8 +96,8 @@ pub(crate) async fn member_promote(api: &Api, message: Bytes, metadata: Metadata
 
 /// Proposes a membership change and returns the resulting members.
 pub(crate) async fn changed(api: &Api, metadata: Metadata, command: Kind) -> Result<(Term, Vec<pb::Member>), Status> {
-    let answer = api.handle.propose_for(metadata.caller, command, Bytes::new()).await?;
-    let Answer { reply: Reply::Members(members), term, .. } = answer else {
+    let response = api.handle.propose_for(metadata.caller, command, Bytes::new()).await?;
+    let ProposalResult { reply: Reply::Members(members), term, .. } = response else {
         unreachable!("applying a membership change returns the member list");
     };
     Ok((term, listed(members)))

@@ -31,7 +31,7 @@ pub(crate) async fn downgrade(api: &Api, message: Bytes, metadata: Metadata) -> 
         Ok(DowngradeAction::Cancel) => cancel(api, metadata).await?,
         Err(_) => return Err(Status::new(Code::Unknown, "etcdserver: unknown method")),
     }
-    let Version { major, minor, .. } = api.handle.agreed().cluster.ok_or(Error::ClusterVersionUnavailable)?;
+    let Version { major, minor, .. } = api.handle.agreed_versions().cluster.ok_or(Error::ClusterVersionUnavailable)?;
     // etcd omits the patch version here.
     let version = format!("{major}.{minor}");
     let response = pb::DowngradeResponse { header: Some(api.current_header()), version };

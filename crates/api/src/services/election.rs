@@ -23,84 +23,97 @@ use crate::{
         streams::{Outgoing, Requests},
     },
     wait_queue::{
-        acquire::{self, For, Wish},
-        waiter_key::{self, Place, patiently, raw},
-        watcher::{Lookout, Of},
+        acquire::{self, AcquireKind, AcquireOptions},
+        waiter_key::{self, WaiterKey, raw, retry_transient},
+        watcher::{EventFilter, InternalWatcher},
     },
 };
 
 /// As in etcd, success does not imply that the key still exists. A candidate whose lease expired while waiting finds
 /// out when it proclaims.
-pub(crate) async fn campaign(api: &Rc<Api>, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
+pub(crate) async fn campaign(api: &Rc<Api>, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let CampaignRequest { name, lease, value } = codec::decode(message)?;
-    let who = waiter_key::begin(api, who, &name).await.map_err(raw)?;
-    let wish = Wish { name: name.clone(), lease, value, of: For::Office, left: Vec::new(), client_cleans_up: false };
-    let turn = acquire::stand(api, who, wish).await?;
-    let Place { key, revision, lease, .. } = turn.place;
+    let metadata = waiter_key::begin(api, metadata, &name).await.map_err(raw)?;
+    let options = AcquireOptions {
+        name: name.clone(),
+        lease,
+        value,
+        kind: AcquireKind::Proclaim,
+        releases: Vec::new(),
+        client_cleans_up: false,
+    };
+    let acquisition = acquire::enter_and_wait(api, metadata, options).await?;
+    let WaiterKey { key, revision, lease, .. } = acquisition.waiter;
     let leader = LeaderKey { name, key, rev: revision.0, lease };
-    Ok(codec::encode(&CampaignResponse { header: Some(turn.entered), leader: Some(leader) }))
+    Ok(codec::encode(&CampaignResponse { header: Some(acquisition.entered), leader: Some(leader) }))
 }
 
-pub(crate) async fn proclaim(api: &Api, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
+pub(crate) async fn proclaim(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: ProclaimRequest = codec::decode(message)?;
     let leader = request.leader.ok_or(Error::LeaderNotGiven)?;
-    let place = Place::resumed(api, &who, leader).await?;
-    let header = place.proclaim(api, &who, request.value).await.map_err(raw)?;
+    let waiter = WaiterKey::resumed(api, &metadata, leader).await?;
+    let header = waiter.proclaim(api, &metadata, request.value).await.map_err(raw)?;
     Ok(codec::encode(&ProclaimResponse { header: Some(header) }))
 }
 
 /// Succeeds even if the caller is no longer the leader.
-pub(crate) async fn resign(api: &Api, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
+pub(crate) async fn resign(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: ResignRequest = codec::decode(message)?;
     let leader = request.leader.ok_or(Error::LeaderNotGiven)?;
-    let header = waiter_key::resign(api, &who, &leader.key, Revision(leader.rev)).await.map_err(raw)?;
+    let header = waiter_key::resign(api, &metadata, &leader.key, Revision(leader.rev)).await.map_err(raw)?;
     Ok(codec::encode(&ResignResponse { header: Some(header) }))
 }
 
-pub(crate) async fn leader(api: &Api, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
+pub(crate) async fn leader(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: LeaderRequest = codec::decode(message)?;
     let view = api.handle.linearizable().await.map_err(raw)?;
     let header = api.header(view.position.revision, api.handle.status().term);
-    let kv = waiter_key::head(api, &who, view, &request.name).await.map_err(raw)?.ok_or(Error::ElectionNoLeader)?;
+    let kv =
+        waiter_key::head(api, &metadata, view, &request.name).await.map_err(raw)?.ok_or(Error::ElectionNoLeader)?;
     Ok(codec::encode(&LeaderResponse { header: Some(header), kv: Some(kv) }))
 }
 
 /// Streams each leader and its proclamations in order. A slow client may miss superseded values, but never the newest.
-pub(crate) async fn observe(api: &Api, mut messages: Requests, who: &Metadata, out: &Outgoing) -> Result<(), Status> {
+pub(crate) async fn observe(
+    api: &Api,
+    mut messages: Requests,
+    metadata: &Metadata,
+    out: &Outgoing,
+) -> Result<(), Status> {
     let message = messages.next().await?.ok_or(Status::new(conclave_state::error::Code::Internal, "EOF"))?;
     let request: LeaderRequest = codec::decode_streamed(message)?;
-    let who = &waiter_key::begin(api, who.clone(), &request.name).await.map_err(raw)?;
+    let metadata = &waiter_key::begin(api, metadata.clone(), &request.name).await.map_err(raw)?;
     loop {
-        let (header, kv) = elected(api, who, &request.name).await.map_err(raw)?;
+        let (header, kv) = elected(api, metadata, &request.name).await.map_err(raw)?;
         let (key, seen) = (kv.key.clone(), Revision(header.revision));
-        tell(out, header, kv).await;
-        let mut lookout = Lookout::open(api, KeyRange::One(key), seen, Of::Both).map_err(raw)?;
-        while let Some((header, event)) = lookout.next().await.map_err(raw)? {
+        send_leader(out, header, kv).await;
+        let mut watcher = InternalWatcher::open(api, KeyRange::One(key), seen, EventFilter::Both).map_err(raw)?;
+        while let Some((header, event)) = watcher.next().await.map_err(raw)? {
             match event.kv {
-                Some(kv) if event.r#type == EventType::Put as i32 => tell(out, header, kv).await,
+                Some(kv) if event.r#type == EventType::Put as i32 => send_leader(out, header, kv).await,
                 _ => break,
             }
         }
     }
 }
 
-async fn tell(out: &Outgoing, header: ResponseHeader, kv: KeyValue) {
+async fn send_leader(out: &Outgoing, header: ResponseHeader, kv: KeyValue) {
     out.send(codec::encode(&LeaderResponse { header: Some(header), kv: Some(kv) })).await;
 }
 
 /// Returns the current leader, or waits for the first one.
-async fn elected(api: &Api, who: &Metadata, name: &Bytes) -> Result<(ResponseHeader, KeyValue), Error> {
+async fn elected(api: &Api, metadata: &Metadata, name: &Bytes) -> Result<(ResponseHeader, KeyValue), Error> {
     loop {
-        let look = async || {
+        let check = async || {
             let view = api.handle.linearizable().await?;
-            Ok((view.position.revision, waiter_key::head(api, who, view, name).await?))
+            Ok((view.position.revision, waiter_key::head(api, metadata, view, name).await?))
         };
-        let (seen, head) = patiently(look).await?;
+        let (seen, head) = retry_transient(check).await?;
         if let Some(kv) = head {
             return Ok((api.header(seen, api.handle.status().term), kv));
         }
-        let mut lookout = Lookout::open(api, waiter_key::line(name), seen, Of::Puts)?;
-        if let Some((header, event)) = lookout.next().await?
+        let mut watcher = InternalWatcher::open(api, waiter_key::queue_range(name), seen, EventFilter::Puts)?;
+        if let Some((header, event)) = watcher.next().await?
             && let Some(kv) = event.kv
         {
             return Ok((ResponseHeader { revision: kv.mod_revision, ..header }, kv));

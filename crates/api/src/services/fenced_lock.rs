@@ -6,44 +6,45 @@ use bytes::Bytes;
 use conclave_proto::conclave::v1::{AcquireRequest, AcquireResponse, ReleaseRequest, ReleaseResponse};
 use conclave_state::{
     error::Error,
-    session::{Patience, Rule},
+    session::{Rule, WaitMode},
 };
 
 use crate::{
     Api,
     pipeline::{codec, metadata::Metadata, status::Status},
     wait_queue::{
-        acquire::{self, For, Wish},
+        acquire::{self, AcquireKind, AcquireOptions},
         waiter_key,
     },
 };
 
-pub(crate) async fn acquire(api: &Rc<Api>, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
-    let AcquireRequest { name, session, place: number, value, holders, shared, now, left } = codec::decode(message)?;
+pub(crate) async fn acquire(api: &Rc<Api>, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let AcquireRequest { name, session, place: number, value, holders, shared, now, left: releases } =
+        codec::decode(message)?;
     if session == 0 {
         return Err(Error::LeaseNotFound.into());
     }
     if number == 0 {
         return Err(Error::NotAPlace.into());
     }
-    let who = waiter_key::begin(api, who, &name).await?;
+    let metadata = waiter_key::begin(api, metadata, &name).await?;
     let rule = if shared { Rule::Shared } else { Rule::Holders(holders.max(1) as usize) };
-    let patience = if now { Patience::None } else { Patience::WhileThere };
-    let wish = Wish {
+    let wait_mode = if now { WaitMode::None } else { WaitMode::WhileKeyExists };
+    let options = AcquireOptions {
         name,
         lease: session,
         value,
-        of: For::Place { number, rule, patience },
-        left,
-        client_cleans_up: who.client_cleans_up,
+        kind: AcquireKind::WaiterKey { number, rule, wait_mode },
+        releases,
+        client_cleans_up: metadata.client_cleans_up,
     };
-    let turn = acquire::stand(api, who, wish).await?;
-    let token = turn.place.revision.0;
-    Ok(codec::encode(&AcquireResponse { header: Some(turn.reached), key: turn.place.key, token }))
+    let acquisition = acquire::enter_and_wait(api, metadata, options).await?;
+    let token = acquisition.waiter.revision.0;
+    Ok(codec::encode(&AcquireResponse { header: Some(acquisition.reached), key: acquisition.waiter.key, token }))
 }
 
-pub(crate) async fn release(api: &Api, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
-    let left: ReleaseRequest = codec::decode(message)?;
-    let reply = waiter_key::release(api, &who, &left).await?;
+pub(crate) async fn release(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let release: ReleaseRequest = codec::decode(message)?;
+    let reply = waiter_key::release(api, &metadata, &release).await?;
     Ok(codec::encode(&ReleaseResponse { header: reply.header, released: reply.succeeded }))
 }

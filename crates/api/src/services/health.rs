@@ -25,18 +25,18 @@ use crate::{
 pub struct Busy(Option<Arc<Sender<usize>>>);
 
 /// Marks the server as not serving until dropped.
-pub(crate) struct Away(Arc<Sender<usize>>);
+pub(crate) struct NotServingGuard(Arc<Sender<usize>>);
 
 impl Busy {
     #[must_use]
-    pub fn new(told: bool) -> Self {
-        Self(told.then(|| Arc::new(Sender::new(0))))
+    pub fn new(reported: bool) -> Self {
+        Self(reported.then(|| Arc::new(Sender::new(0))))
     }
 
-    pub(crate) fn begin(&self) -> Option<Away> {
+    pub(crate) fn begin(&self) -> Option<NotServingGuard> {
         let busy = self.0.as_ref()?;
         busy.send_modify(|calls| *calls += 1);
-        Some(Away(Arc::clone(busy)))
+        Some(NotServingGuard(Arc::clone(busy)))
     }
 
     fn status(&self) -> ServingStatus {
@@ -45,7 +45,7 @@ impl Busy {
     }
 }
 
-impl Drop for Away {
+impl Drop for NotServingGuard {
     fn drop(&mut self) {
         self.0.send_modify(|calls| *calls -= 1);
     }
@@ -75,10 +75,10 @@ pub(crate) async fn watch(api: &Api, mut messages: Requests, out: &Outgoing) -> 
     };
     let mut changes = busy.subscribe();
     loop {
-        let told = api.busy.status();
-        out.send(response(told)).await;
+        let reported = api.busy.status();
+        out.send(response(reported)).await;
         // The sender lives as long as this member's services.
-        while api.busy.status() == told && changes.changed().await.is_ok() {}
+        while api.busy.status() == reported && changes.changed().await.is_ok() {}
     }
 }
 

@@ -16,7 +16,7 @@ use conclave_state::{
 };
 use conclave_storage::types::Revision;
 
-use super::range::Effort;
+use super::range::ReadCost;
 use crate::{
     Api,
     pipeline::{
@@ -32,8 +32,11 @@ const INLINE_TXN_BYTES: usize = 1 << 20;
 /// Extracts a response from apply and completes its header with this member's details.
 macro_rules! headed {
     ($api:expr, $answer:expr, $variant:ident) => {{
-        let conclave_node::Answer { reply: conclave_state::state::Reply::$variant(mut response), revision, term } =
-            $answer
+        let conclave_node::ProposalResult {
+            reply: conclave_state::state::Reply::$variant(mut response),
+            revision,
+            term,
+        } = $answer
         else {
             unreachable!(concat!("apply must return this reply type: ", stringify!($variant)));
         };
@@ -45,12 +48,12 @@ macro_rules! headed {
 }
 pub(crate) use headed;
 
-macro_rules! answered {
+macro_rules! expect_reply {
     ($api:expr, $answer:expr, $variant:ident) => {
         $crate::pipeline::codec::encode(&$crate::services::kv::headed!($api, $answer, $variant))
     };
 }
-pub(crate) use answered;
+pub(crate) use expect_reply;
 
 pub(crate) async fn put(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let size = message.len();
@@ -59,8 +62,8 @@ pub(crate) async fn put(api: &Api, message: Bytes, metadata: Metadata) -> Result
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::Put(&request)).await?;
     let _portion = metadata.portion(api, size)?;
-    let answer = api.handle.propose_for(caller, command::Kind::Put(request), metadata.idempotency).await?;
-    Ok(answered!(api, answer, Put))
+    let response = api.handle.propose_for(caller, command::Kind::Put(request), metadata.idempotency).await?;
+    Ok(expect_reply!(api, response, Put))
 }
 
 pub(crate) async fn put_numbered(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
@@ -85,8 +88,8 @@ pub(crate) async fn delete_range(api: &Api, message: Bytes, metadata: Metadata) 
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::DeleteRange(&request)).await?;
     let _portion = metadata.portion(api, size)?;
-    let answer = api.handle.propose_for(caller, command::Kind::DeleteRange(request), metadata.idempotency).await?;
-    Ok(answered!(api, answer, DeleteRange))
+    let response = api.handle.propose_for(caller, command::Kind::DeleteRange(request), metadata.idempotency).await?;
+    Ok(expect_reply!(api, response, DeleteRange))
 }
 
 pub(crate) async fn txn(api: &Api, message: Bytes, metadata: Metadata) -> Result<Encoded, Status> {
@@ -101,8 +104,8 @@ pub(crate) async fn txn(api: &Api, message: Bytes, metadata: Metadata) -> Result
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::Txn(&request)).await?;
     let _portion = metadata.portion(api, size)?;
-    let answer = api.handle.propose_for(caller, command::Kind::Txn(request), metadata.idempotency).await?;
-    let response = headed!(api, answer, Txn);
+    let reply = api.handle.propose_for(caller, command::Kind::Txn(request), metadata.idempotency).await?;
+    let response = headed!(api, reply, Txn);
     if let Some(record) = &metadata.record {
         record.succeeded(response.succeeded);
     }
@@ -115,7 +118,7 @@ async fn read_only(api: &Api, request: pb::TxnRequest, metadata: &Metadata) -> R
     let header = Some(api.header(view.position.revision, term));
     let encode = move |response| Encoded::from(codec::encode(&pb::TxnResponse { header, ..response }));
     let read = |view: &ReadView| state::read_txn(api.handle.published(), view, &request, INLINE_TXN_BYTES);
-    match effort(&request, &view).at_once(&view, read) {
+    match read_cost(&request, &view).at_once(&view, read) {
         None | Some(Err(Error::TxnReplyTooLarge)) => {}
         Some(response) => {
             let reply = encode(response?);
@@ -154,14 +157,14 @@ fn ranges(request: &pb::TxnRequest) -> impl Iterator<Item = &pb::RangeRequest> {
     })
 }
 
-fn effort(request: &pb::TxnRequest, view: &ReadView) -> Effort {
+fn read_cost(request: &pb::TxnRequest, view: &ReadView) -> ReadCost {
     // A compare over a range reads every key in it.
     if request.compare.iter().any(|compare| !compare.range_end.is_empty()) {
-        return Effort::Long;
+        return ReadCost::Long;
     }
-    let efforts =
-        ranges(request).map(|range| state::query(range).map_or(Effort::Long, |query| Effort::of(&query, view)));
-    efforts.max().unwrap_or(Effort::Lookup)
+    let costs =
+        ranges(request).map(|range| state::query(range).map_or(ReadCost::Long, |query| ReadCost::of(&query, view)));
+    costs.max().unwrap_or(ReadCost::Lookup)
 }
 
 /// Responds once the compaction is applied, even if it is `physical`, for which etcd waits until the space is freed.
@@ -169,6 +172,6 @@ fn effort(request: &pb::TxnRequest, view: &ReadView) -> Effort {
 pub(crate) async fn compact(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::CompactionRequest = codec::decode(message)?;
     let command = command::Kind::Compact(Compact { revision: request.revision, automatic: false });
-    let answer = api.handle.propose_for(metadata.caller, command, metadata.idempotency).await?;
-    Ok(answered!(api, answer, Compact))
+    let response = api.handle.propose_for(metadata.caller, command, metadata.idempotency).await?;
+    Ok(expect_reply!(api, response, Compact))
 }

@@ -44,14 +44,14 @@ pub(crate) async fn grant(api: &Api, message: Bytes, metadata: Metadata) -> Resu
 }
 
 /// Grants a lease for a client that supplied none.
-pub(crate) async fn grant_any(api: &Api, who: &Metadata, ttl: i64) -> Result<i64, Error> {
-    let caller = api.permit(who, &Request::AnyUser).await?;
+pub(crate) async fn grant_any(api: &Api, metadata: &Metadata, ttl: i64) -> Result<i64, Error> {
+    let caller = api.permit(metadata, &Request::AnyUser).await?;
     Ok(granted(api, pb::LeaseGrantRequest { ttl, id: 0 }, caller, Bytes::new()).await?.id)
 }
 
 /// Grants the lease of a new session.
-pub(crate) async fn begin(api: &Api, who: &Metadata, ttl_ms: i64) -> Result<LeaseId, Error> {
-    let caller = api.permit(who, &Request::AnyUser).await?;
+pub(crate) async fn begin(api: &Api, metadata: &Metadata, ttl_ms: i64) -> Result<LeaseId, Error> {
+    let caller = api.permit(metadata, &Request::AnyUser).await?;
     Ok(LeaseId(grant_ms(api, 0, ttl_ms, caller, Bytes::new()).await?.id))
 }
 
@@ -83,8 +83,8 @@ async fn grant_ms(
         id => id,
     };
     let command = command::Kind::LeaseGrant(LeaseGrant { id, ttl_ms });
-    let answer = api.handle.propose_for(caller, command, idempotency).await?;
-    Ok(headed!(api, answer, LeaseGrant))
+    let response = api.handle.propose_for(caller, command, idempotency).await?;
+    Ok(headed!(api, response, LeaseGrant))
 }
 
 fn choose_id() -> i64 {
@@ -102,21 +102,21 @@ pub(crate) async fn revoke(api: &Api, message: Bytes, metadata: Metadata) -> Res
 }
 
 /// Revokes a lease and deletes its keys.
-pub(crate) async fn end(api: &Api, who: &Metadata, id: LeaseId) -> Result<pb::LeaseRevokeResponse, Error> {
-    let caller = api.permit(who, &Request::WriteLease(id)).await?;
+pub(crate) async fn end(api: &Api, metadata: &Metadata, id: LeaseId) -> Result<pb::LeaseRevokeResponse, Error> {
+    let caller = api.permit(metadata, &Request::WriteLease(id)).await?;
     let command = command::Kind::LeaseRevoke(LeaseRevoke { id: id.0 });
-    let answer = api.handle.propose_for(caller, command, who.idempotency.clone()).await?;
-    Ok(headed!(api, answer, LeaseRevoke))
+    let response = api.handle.propose_for(caller, command, metadata.idempotency.clone()).await?;
+    Ok(headed!(api, response, LeaseRevoke))
 }
 
 pub(crate) async fn time_to_live(api: &Api, message: Bytes, metadata: Metadata) -> Result<Encoded, Status> {
     let request: pb::LeaseTimeToLiveRequest = codec::decode(message)?;
     let id = LeaseId(request.id);
-    let asked = if request.keys { Request::ReadLease(id) } else { Request::AnyUser };
-    api.permit(&metadata, &asked).await?;
+    let requested = if request.keys { Request::ReadLease(id) } else { Request::AnyUser };
+    api.permit(&metadata, &requested).await?;
     let lease = api.handle.lease_remaining(id).await?;
     // This member may have to catch up with the leader to see the lease's keys. More keys may be attached by then.
-    let view = api.reading(&metadata, !request.keys, &asked).await?;
+    let view = api.reading(&metadata, !request.keys, &requested).await?;
     let mut response = pb::LeaseTimeToLiveResponse {
         header: Some(api.header(view.position.revision, api.handle.status().term)),
         id: request.id,
@@ -162,8 +162,8 @@ pub(crate) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Res
     if view.guarded {
         let view = Arc::clone(&view);
         // This check reads the keys of all leases.
-        let judged = move || state::authorize(&view.view, caller.as_ref(), &Request::ReadLeases);
-        api.readers.run(judged).await??;
+        let checked = move || state::authorize(&view.view, caller.as_ref(), &Request::ReadLeases);
+        api.readers.run(checked).await??;
     }
     let (handle, header) = (api.handle.clone(), Some(api.current_header()));
     // All lists are made on the reader thread, so that a waiting call holds none.
@@ -180,11 +180,11 @@ pub(crate) async fn leases(api: &Api, message: Bytes, metadata: Metadata) -> Res
     .await
 }
 
-/// Orders the leases in `there` by `by_time`. The view decides which leases exist, because the leader's lease timers
+/// Orders the leases in `existing` by `by_time`. The view decides which leases exist, because the leader's lease timers
 /// see grants and revocations slightly later than readers and watchers do.
-fn in_order(by_time: Vec<LeaseId>, mut there: BTreeSet<LeaseId>) -> Vec<LeaseId> {
-    let mut ids: Vec<_> = by_time.into_iter().filter(|id| there.remove(id)).collect();
-    ids.extend(there);
+fn in_order(by_time: Vec<LeaseId>, mut existing: BTreeSet<LeaseId>) -> Vec<LeaseId> {
+    let mut ids: Vec<_> = by_time.into_iter().filter(|id| existing.remove(id)).collect();
+    ids.extend(existing);
     ids
 }
 
@@ -224,7 +224,7 @@ pub(crate) async fn keep_alive(
         // revoked.
         let header = api.current_header();
         let renewals = ids.iter().map(|id| Box::pin(api.handle.lease_renew(LeaseId(*id)))).collect();
-        for (id, ttl_ms) in ids.into_iter().zip(together(renewals).await) {
+        for (id, ttl_ms) in ids.into_iter().zip(join_all(renewals).await) {
             api.calls.renewals.add(matches!(ttl_ms, Ok(Some(_))).into());
             // A TTL of 0 means that the lease does not exist.
             let ttl = ttl_ms?.map_or(0, |ms| ms / 1000);
@@ -241,7 +241,7 @@ fn requested(message: Bytes) -> Result<i64, Status> {
 }
 
 /// Runs the futures concurrently and returns their outputs in order.
-async fn together<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::Output> {
+async fn join_all<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::Output> {
     let mut outcomes: Vec<Option<F::Output>> = futures.iter().map(|_| None).collect();
     poll_fn(|cx| {
         for (future, outcome) in futures.iter_mut().zip(&mut outcomes) {
@@ -265,7 +265,7 @@ mod tests {
     #[test]
     fn only_leases_in_the_read_view_are_listed() {
         let ids = |ids: &[i64]| ids.iter().copied().map(LeaseId).collect::<Vec<_>>();
-        let there = ids(&[1, 2, 3]).into_iter().collect();
-        assert_eq!(in_order(ids(&[3, 100, 1]), there), ids(&[3, 1, 2]));
+        let existing = ids(&[1, 2, 3]).into_iter().collect();
+        assert_eq!(in_order(ids(&[3, 100, 1]), existing), ids(&[3, 1, 2]));
     }
 }

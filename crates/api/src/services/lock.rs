@@ -15,33 +15,33 @@ use crate::{
     Api,
     pipeline::{codec, metadata::Metadata, status::Status},
     wait_queue::{
-        acquire::{self, For, Wish},
+        acquire::{self, AcquireKind, AcquireOptions},
         waiter_key::{self, raw},
     },
 };
 
-pub(crate) async fn lock(api: &Rc<Api>, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
+pub(crate) async fn lock(api: &Rc<Api>, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: LockRequest = codec::decode(message)?;
-    let who = waiter_key::begin(api, who, &request.name).await.map_err(raw)?;
-    let wish = Wish {
+    let metadata = waiter_key::begin(api, metadata, &request.name).await.map_err(raw)?;
+    let options = AcquireOptions {
         name: request.name,
         lease: request.lease,
         value: Bytes::new(),
-        of: For::Lock,
-        left: Vec::new(),
+        kind: AcquireKind::Lock,
+        releases: Vec::new(),
         client_cleans_up: false,
     };
-    let turn = acquire::stand(api, who, wish).await?;
-    Ok(codec::encode(&LockResponse { header: Some(turn.reached), key: turn.place.key }))
+    let acquisition = acquire::enter_and_wait(api, metadata, options).await?;
+    Ok(codec::encode(&LockResponse { header: Some(acquisition.reached), key: acquisition.waiter.key }))
 }
 
 /// Deletes the key without checking its holder or that it is a lock, as etcd does.
-pub(crate) async fn unlock(api: &Api, message: Bytes, who: Metadata) -> Result<Bytes, Status> {
+pub(crate) async fn unlock(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: UnlockRequest = codec::decode(message)?;
     let delete = pb::DeleteRangeRequest { key: request.key, ..Default::default() };
     state::check_delete_range(&delete).map_err(raw)?;
-    let caller = api.permit(&who, &Request::DeleteRange(&delete)).await.map_err(raw)?;
+    let caller = api.permit(&metadata, &Request::DeleteRange(&delete)).await.map_err(raw)?;
     let command = command::Kind::DeleteRange(delete);
-    let answer = api.handle.propose_for(caller, command, Bytes::new()).await.map_err(raw)?;
-    Ok(codec::encode(&UnlockResponse { header: headed!(api, answer, DeleteRange).header }))
+    let response = api.handle.propose_for(caller, command, Bytes::new()).await.map_err(raw)?;
+    Ok(codec::encode(&UnlockResponse { header: headed!(api, response, DeleteRange).header }))
 }

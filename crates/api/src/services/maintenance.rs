@@ -21,8 +21,8 @@ pub(crate) fn status(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     }
     errors.extend(api.handle.alarms().into_iter().map(alarm::text));
     errors.extend(api.handle.readiness().get().obstacle().map(str::to_owned));
-    errors.extend(api.handle.space().scarce.then(|| "disk space is low".to_owned()));
-    let agreed = api.handle.agreed();
+    errors.extend(api.handle.space().is_low.then(|| "disk space is low".to_owned()));
+    let agreed = api.handle.agreed_versions();
     let response = pb::StatusResponse {
         header: Some(api.current_header()),
         version: version::ETCD.to_string(),

@@ -45,16 +45,16 @@ pub(crate) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     if status.learner && !request.serializable {
         return Err(Error::NotSupportedForLearner.into());
     }
-    let asked = Request::Range { key: &request.key, range_end: &request.range_end };
-    let view = api.reading(&metadata, request.serializable, &asked).await?;
+    let requested = Request::Range { key: &request.key, range_end: &request.range_end };
+    let view = api.reading(&metadata, request.serializable, &requested).await?;
     let query = state::query(&request)?;
     let header = api.header(view.position.revision, status.term);
     let inline = |view: &ReadView| {
         let reply = RangeReply::new(&api.memory, INLINE_BYTES.min(max_buffered_bytes(api)));
         read(api.handle.published(), view, &query, &header, reply)
     };
-    match Effort::of(&query, &view).at_once(&view, inline) {
-        Some(Ok(reply)) => Ok(Reply::Whole(reply)),
+    match ReadCost::of(&query, &view).at_once(&view, inline) {
+        Some(Ok(reply)) => Ok(Reply::Complete(reply)),
         Some(Err(BuildError::Failed(status))) => Err(status),
         Some(Err(BuildError::Memory(_))) | None => Box::pin(read_long(api, view, query, header)).await,
     }
@@ -76,7 +76,7 @@ async fn read_long(api: &Api, view: Arc<ReadView>, query: Query, header: pb::Res
         })
     };
     Ok(match whole.await? {
-        Some(reply) => Reply::Whole(reply),
+        Some(reply) => Reply::Complete(reply),
         None => Reply::Large(Box::new(LargeRange::measure(api, view, query, header).await?)),
     })
 }
@@ -95,7 +95,7 @@ impl LargeRange {
         let (start, guard) = RangeCursor::new(api.handle.published(), view, query);
         let (mut cursor, mut length) = (start.clone(), 0);
         let Summary { count, more } = loop {
-            let _turn = api.measuring.acquire().await;
+            let _acquisition = api.measuring.acquire().await;
             let slice = api.build(0, move |_| {
                 let mut bytes = 0;
                 let next = cursor.advance(|version| {
@@ -148,7 +148,7 @@ impl LargeRange {
 
 /// The cost of a read, relative to handing it to a thread.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Effort {
+pub(crate) enum ReadCost {
     /// No more than the hand-off.
     Lookup,
     /// No more than the hand-off, unless the range has many recently deleted keys: skipping 100,000 takes 20 ms.
@@ -156,7 +156,7 @@ pub(crate) enum Effort {
     Long,
 }
 
-impl Effort {
+impl ReadCost {
     pub(crate) fn of(query: &Query, view: &ReadView) -> Self {
         let current = query.revision.0 == 0 || query.revision == view.position.revision;
         let few = query.count_only || (1..=INLINE_LIMIT).contains(&query.limit);
@@ -172,7 +172,7 @@ impl Effort {
     pub(crate) fn at_once<T>(self, view: &ReadView, read: impl FnOnce(&ReadView) -> T) -> Option<T> {
         match self {
             Self::Lookup => Some(read(view)),
-            Self::Scan => view.view.hastily(|hasty| read(&ReadView { view: hasty, ..*view })),
+            Self::Scan => view.view.with_bounded_scans(|bounded| read(&ReadView { view: bounded, ..*view })),
             Self::Long => None,
         }
     }

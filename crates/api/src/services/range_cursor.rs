@@ -63,7 +63,7 @@ impl RangeCursor {
         });
         mvcc::read_past(&self.published, &view, query.revision, |view| {
             let (mut keys, mut visited) = (0, self.visited);
-            let next = mvcc::piece_while(&view.view, view.position, &query, &mut |version| {
+            let next = mvcc::read_chunk_while(&view.view, view.position, &query, &mut |version| {
                 visit(version)?;
                 (keys, visited) = (keys + 1, visited + 1);
                 ControlFlow::Continue(())

@@ -20,7 +20,7 @@ use crate::pipeline::{
 
 /// Approximate chunk size in bytes: small enough to allocate and grow cheaply, large enough to fill several DATA
 /// frames.
-const PIECE: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Bytes for the header's four integers, one key's integers, `count` and `more`.
 const NUMBERS: usize = 128;
@@ -120,19 +120,19 @@ impl<'m> RangeReply<'m> {
         header.encode_raw(&mut self.buffer);
     }
 
-    /// Makes space for `bytes` in a row, in this piece or a new one.
+    /// Makes space for `bytes` contiguous bytes, in this chunk or a new one.
     fn grow(&mut self, bytes: usize) -> ControlFlow<()> {
         let (needed, capacity) = (self.buffer.len() + bytes + NUMBERS / 2, self.buffer.capacity());
         if needed <= capacity {
             return ControlFlow::Continue(());
         }
-        if needed <= PIECE || self.keys == 0 {
-            // Most replies are short, so the first piece begins small and doubles.
+        if needed <= CHUNK_BYTES || self.keys == 0 {
+            // Most replies are short, so the first chunk starts small and doubles.
             self.charge_for(needed.max(2 * capacity))?;
             self.buffer.reserve(needed - self.buffer.len());
             return ControlFlow::Continue(());
         }
-        let next = bytes.max(PIECE) + NUMBERS;
+        let next = bytes.max(CHUNK_BYTES) + NUMBERS;
         self.charge_for(capacity + next)?;
         let full = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(next));
         self.full_bytes += full.len();
@@ -144,7 +144,7 @@ impl<'m> RangeReply<'m> {
         ControlFlow::Continue(())
     }
 
-    /// Charges the full pieces, the sort and `open_bytes`.
+    /// Charges the full chunks, the sort and `open_bytes`.
     fn charge_for(&mut self, open_bytes: usize) -> ControlFlow<()> {
         let bytes = self.full_capacity + self.sort_bytes + open_bytes;
         if bytes > UNCHARGED_BYTES {
@@ -198,14 +198,14 @@ impl<'m> RangeReply<'m> {
         if let Some(charge) = &mut self.charge {
             charge.set(self.full_capacity + self.buffer.capacity());
         }
-        let pieces = match self.first {
+        let chunks = match self.first {
             None => Encoded::from(self.buffer.freeze()),
             Some(first) => {
                 self.full.push(self.buffer.freeze());
                 Encoded::new(first.freeze(), self.full)
             }
         };
-        pieces.with(self.charge)
+        chunks.with(self.charge)
     }
 
     fn check_size(&self) -> Result<usize, Status> {

@@ -35,8 +35,8 @@ pub(crate) async fn range_stream(
 ) -> Result<(), Status> {
     let request: pb::RangeRequest = codec::decode_streamed(messages.only().await?)?;
     state::check_range_stream(&request)?;
-    let asked = Request::Range { key: &request.key, range_end: &request.range_end };
-    let view = api.reading(metadata, request.serializable, &asked).await?;
+    let requested = Request::Range { key: &request.key, range_end: &request.range_end };
+    let view = api.reading(metadata, request.serializable, &requested).await?;
     let header = api.header(view.position.revision, api.handle.status().term);
     let (query, published, max_bytes) = (state::query(&request)?, api.handle.published().clone(), api.chunk_bytes());
     if query.sort.is_some() || query.count_only {
@@ -98,9 +98,9 @@ impl<'m> Chunks<'m> {
         let read = |view: &ReadView| mvcc::range_into(&view.view, view.position, query, &mut self);
         let Some(summary) = mvcc::read_past(published, view, query.revision, read)? else {
             // The chunks take about as much as the sort.
-            let wanted = 2 * self.sort.bytes();
-            let permanent = wanted > self.memory.largest(Pool::Replies);
-            return Err(self.exhausted.unwrap_or(Exhausted { wanted, permanent, ..self.open.exhausted() }).into());
+            let requested = 2 * self.sort.bytes();
+            let permanent = requested > self.memory.largest(Pool::Replies);
+            return Err(self.exhausted.unwrap_or(Exhausted { requested, permanent, ..self.open.exhausted() }).into());
         };
         self.open.header(header);
         self.open.summary(summary);

@@ -26,9 +26,9 @@ pub(crate) async fn stream(
     let _: pb::SnapshotRequest = codec::decode_streamed(messages.only().await?)?;
     let mut backup = api.handle.backup(format)?;
     // The storage version, as an etcd version number.
-    let version = api.handle.agreed().cluster.map_or(String::new(), |version| version.to_string());
+    let version = api.handle.agreed_versions().cluster.map_or(String::new(), |version| version.to_string());
     let mut header = Some(api.header(backup.revision, api.handle.status().term));
-    while let Some((blob, remaining_bytes)) = backup.pieces.recv().await {
+    while let Some((blob, remaining_bytes)) = backup.chunks.recv().await {
         let response = pb::SnapshotResponse { header: header.take(), remaining_bytes, blob, version: version.clone() };
         out.send(codec::encode(&response)).await;
     }

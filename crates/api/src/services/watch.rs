@@ -16,7 +16,7 @@ use conclave_state::{
     memory::{self, Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
     mvcc::KeyRange,
     state::Request,
-    watch::{Create, EventCursor, Frame, Inbox, Input, Outbox, StoredEvents, StreamId, Taken},
+    watch::{Create, DrainState, EventCursor, Frame, Inbox, Input, Outbox, StoredEvents, StreamId},
 };
 use conclave_storage::{
     mutants::{self, Mutant},
@@ -63,10 +63,10 @@ impl Drop for Stream<'_> {
 }
 
 /// A request from either Watch service.
-pub(crate) enum Asked {
+pub(crate) enum WatchCommand {
     Create {
         watch: pb::WatchCreateRequest,
-        also: Vec<WatchRange>,
+        extra_ranges: Vec<WatchRange>,
         keys_only: bool,
     },
     Cancel(i64),
@@ -75,30 +75,32 @@ pub(crate) enum Asked {
     Nothing,
 }
 
-pub(crate) fn of_etcd(message: Bytes) -> Result<Asked, Status> {
+pub(crate) fn of_etcd(message: Bytes) -> Result<WatchCommand, Status> {
     let request: pb::WatchRequest = codec::decode_streamed(message)?;
     Ok(match request.request_union {
-        Some(RequestUnion::CreateRequest(watch)) => Asked::Create { watch, also: Vec::new(), keys_only: false },
-        Some(RequestUnion::CancelRequest(cancel)) => Asked::Cancel(cancel.watch_id),
-        Some(RequestUnion::ProgressRequest(_)) => Asked::Progress,
-        None => Asked::Nothing,
+        Some(RequestUnion::CreateRequest(watch)) => {
+            WatchCommand::Create { watch, extra_ranges: Vec::new(), keys_only: false }
+        }
+        Some(RequestUnion::CancelRequest(cancel)) => WatchCommand::Cancel(cancel.watch_id),
+        Some(RequestUnion::ProgressRequest(_)) => WatchCommand::Progress,
+        None => WatchCommand::Nothing,
     })
 }
 
-pub(crate) fn of_many(message: Bytes) -> Result<Asked, Status> {
+pub(crate) fn of_many(message: Bytes) -> Result<WatchCommand, Status> {
     let request: WatchRequest = codec::decode_streamed(message)?;
     Ok(match request.request {
-        Some(watch_request::Request::Create(WatchCreate { watch, also, keys_only })) => {
-            Asked::Create { watch: watch.unwrap_or_default(), also, keys_only }
+        Some(watch_request::Request::Create(WatchCreate { watch, also: extra_ranges, keys_only })) => {
+            WatchCommand::Create { watch: watch.unwrap_or_default(), extra_ranges, keys_only }
         }
-        Some(watch_request::Request::Cancel(cancel)) => Asked::Cancel(cancel.watch_id),
-        Some(watch_request::Request::Progress(_)) => Asked::Progress,
-        None => Asked::Nothing,
+        Some(watch_request::Request::Cancel(cancel)) => WatchCommand::Cancel(cancel.watch_id),
+        Some(watch_request::Request::Progress(_)) => WatchCommand::Progress,
+        None => WatchCommand::Nothing,
     })
 }
 
 enum Step {
-    Frames(Taken),
+    Frames(DrainState),
     Request(Bytes),
     /// The client closed its side. As with etcd, its watchers stay.
     HalfClosed,
@@ -109,11 +111,11 @@ pub(crate) async fn watch(
     mut messages: Requests,
     metadata: &Metadata,
     out: &Outgoing,
-    read: fn(Bytes) -> Result<Asked, Status>,
+    read: fn(Bytes) -> Result<WatchCommand, Status>,
 ) -> Result<(), Status> {
-    let outbox = Outbox::among(
+    let outbox = Outbox::for_connection(
         api.limits.watch_outbox_bytes,
-        metadata.crowd.clone().unwrap_or_default(),
+        metadata.watcher_count.clone().unwrap_or_default(),
         &api.memory,
         &out.backlog,
     );
@@ -141,39 +143,39 @@ pub(crate) async fn watch(
             Step::Frames(taken) => {
                 send(api, &stream.outbox, &mut frames, out).await?;
                 match taken {
-                    Taken::All => {}
-                    Taken::AllSendDrained => stream.send(Input::Drained { stream: stream.id })?,
-                    Taken::Closed => return Err(Error::RequestTooManyRequests.into()),
+                    DrainState::All => {}
+                    DrainState::AllSendDrained => stream.send(Input::Drained { stream: stream.id })?,
+                    DrainState::Closed => return Err(Error::RequestTooManyRequests.into()),
                 }
             }
         }
     }
 }
 
-async fn request(api: &Api, metadata: &Metadata, stream: &Stream<'_>, asked: Asked) -> Result<(), Error> {
+async fn request(api: &Api, metadata: &Metadata, stream: &Stream<'_>, request: WatchCommand) -> Result<(), Error> {
     let id = stream.id;
-    match asked {
-        Asked::Create { watch, also, keys_only } => {
+    match request {
+        WatchCommand::Create { watch, extra_ranges, keys_only } => {
             let first = WatchRange { key: watch.key.clone(), range_end: watch.range_end.clone() };
-            let ranges: Vec<_> = [first].into_iter().chain(also).collect();
-            let admitted = match refusal(api, metadata, watch.start_revision, &ranges).await {
+            let ranges: Vec<_> = [first].into_iter().chain(extra_ranges).collect();
+            let admitted = match rejection(api, metadata, watch.start_revision, &ranges).await {
                 Some(reason) => Err(reason),
                 None => charge_ranges(&api.memory, &ranges).map_err(|full| Status::from(full).text.into_owned()),
             };
             stream.send(match admitted {
                 Ok(charge) => Input::Create { stream: id, create: parse(&watch, ranges, keys_only, charge.as_ref()) },
-                Err(reason) => Input::Refuse { stream: id, reason },
+                Err(reason) => Input::Reject { stream: id, reason },
             })
         }
-        Asked::Cancel(watch_id) => stream.send(Input::Cancel { stream: id, watch_id }),
-        Asked::Progress => stream.send(Input::Progress { stream: id }),
-        Asked::Nothing => Ok(()),
+        WatchCommand::Cancel(watch_id) => stream.send(Input::Cancel { stream: id, watch_id }),
+        WatchCommand::Progress => stream.send(Input::Progress { stream: id }),
+        WatchCommand::Nothing => Ok(()),
     }
 }
 
 /// Returns the reason to reject a watch, in the format that etcd clients expect. Ranges are authorized as the client
 /// sent them.
-async fn refusal(api: &Api, metadata: &Metadata, start_revision: i64, ranges: &[WatchRange]) -> Option<String> {
+async fn rejection(api: &Api, metadata: &Metadata, start_revision: i64, ranges: &[WatchRange]) -> Option<String> {
     // Of two mistakes etcd names this one.
     if start_revision < 0 {
         return Some(Error::Compacted.text().to_owned());
@@ -184,8 +186,8 @@ async fn refusal(api: &Api, metadata: &Metadata, start_revision: i64, ranges: &[
     for range in ranges {
         let is_open = *range.range_end == [0];
         let range_end = if is_open && mutants::is(Mutant::FromKeyUnasked) { &[] } else { &range.range_end[..] };
-        let asked = Request::Range { key: from(&range.key), range_end };
-        if let Err(error) = api.permit(metadata, &asked).await {
+        let request = Request::Range { key: from(&range.key), range_end };
+        if let Err(error) = api.permit(metadata, &request).await {
             return Some(format!("rpc error: code = {:?} desc = {}", error.code(), error.text()));
         }
     }

@@ -47,10 +47,10 @@ struct Lock {
     name: String,
 }
 
-async fn until(what: &str, condition: impl Fn() -> bool) {
+async fn until(description: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
         std::thread::yield_now();
         yield_now().await;
     }
@@ -131,7 +131,7 @@ impl Lock {
     }
 
     fn running(&self) -> usize {
-        MAX_WAITING - self.client.api.seats.available_permits()
+        MAX_WAITING - self.client.api.waiter_permits.available_permits()
     }
 
     /// Takes every permit, so that session 4 has to wait.

@@ -75,14 +75,14 @@ fn reads_are_omitted_when_disabled() {
         let large = pb::PutRequest { key: Bytes::from(vec![b'k'; 2000]), ..put("") };
         client.unary::<pb::PutResponse>("/etcdserverpb.KV/Put", &large).await.unwrap();
     });
-    let told: Vec<_> = lines.iter().map(|line| (line["what"].clone(), line["code"].as_str().unwrap())).collect();
+    let reported: Vec<_> = lines.iter().map(|line| (line["what"].clone(), line["code"].as_str().unwrap())).collect();
     let expected = [
         (json!([{"op": "put", "key": "a%25%C3%A9"}]), "OK"),
         (json!([{"op": "range", "in": "success", "key": "a"}, {"op": "put", "in": "success", "key": "b"}]), "OK"),
         (json!([{"user": "alice"}]), "FailedPrecondition"),
         (json!([{"op": "put", "key": "k".repeat(1024), "key_bytes": 2000}]), "OK"),
     ];
-    assert_eq!(told, expected);
+    assert_eq!(reported, expected);
     assert_eq!(lines[1]["succeeded"], true);
     assert_eq!(lines[2]["error"], "etcdserver: authentication is not enabled");
 }

@@ -38,8 +38,8 @@ fn change(message: &mut Vec<u8>, rng: &mut ChaCha8Rng) {
             3 => message.insert(at, rng.random()),
             _ => {
                 let end = rng.random_range(at..=message.len());
-                let piece = message[at..end].to_vec();
-                message.splice(at..at, piece);
+                let chunk = message[at..end].to_vec();
+                message.splice(at..at, chunk);
             }
         }
     }
@@ -47,14 +47,14 @@ fn change(message: &mut Vec<u8>, rng: &mut ChaCha8Rng) {
 
 /// Sends `message` and expects a valid status in time.
 async fn send(client: &Client, path: &str, message: Vec<u8>) {
-    let shown = format!("{path} {message:02x?}");
+    let displayed = format!("{path} {message:02x?}");
     // The deadline ends calls that would wait for a lock or a leader.
     let call = client.raw(path, &message, &[("grpc-timeout", "50m")]);
-    let mut replies = tokio::time::timeout(Duration::from_secs(20), call).await.expect(&shown);
+    let mut replies = tokio::time::timeout(Duration::from_secs(20), call).await.expect(&displayed);
     // `()` decodes any message type.
     while replies.next::<()>().await.is_some() {}
     let (code, _) = replies.status().await;
-    assert!(code.parse::<u8>().is_ok_and(|code| code <= 16), "{shown}: {code:?}");
+    assert!(code.parse::<u8>().is_ok_and(|code| code <= 16), "{displayed}: {code:?}");
 }
 
 #[test]

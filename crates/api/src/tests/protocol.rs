@@ -35,9 +35,9 @@ fn every_method_is_found_at_its_path() {
 
 #[test]
 fn unknown_paths_return_unimplemented() {
-    let refusal = |path| method::lookup(path).unwrap_err();
-    let text = |path| refusal(path).text.into_owned();
-    assert_eq!(refusal("/etcdserverpb.KV/Rangex").code, Code::Unimplemented);
+    let rejection = |path| method::lookup(path).unwrap_err();
+    let text = |path| rejection(path).text.into_owned();
+    assert_eq!(rejection("/etcdserverpb.KV/Rangex").code, Code::Unimplemented);
     assert_eq!(text("/etcdserverpb.KV/Rangex"), "unknown method Rangex for service etcdserverpb.KV");
     assert_eq!(text("/etcdserverpb.KVV/Range"), "unknown service etcdserverpb.KVV");
     assert_eq!(text("/a/b/c"), "unknown service a/b");
@@ -181,23 +181,23 @@ fn range_reply_encoding_matches_prost() {
         reply.summary(summary);
         let expected = pb::RangeResponse { header: Some(header), kvs, more: summary.more, count: summary.count };
         if case % 2 == 0 {
-            let encoded = gather(reply.finish().unwrap());
+            let encoded = collect(reply.finish().unwrap());
             assert_eq!(pb::RangeResponse::decode(encoded).unwrap(), expected);
         } else {
-            let encoded = gather(reply.finish_streamed().unwrap());
+            let encoded = collect(reply.finish_streamed().unwrap());
             let streamed = pb::RangeStreamResponse::decode(encoded).unwrap();
             assert_eq!(streamed.range_response.unwrap(), expected);
         }
     }
 }
 
-fn gather(mut encoded: Encoded) -> BytesMut {
+fn collect(mut encoded: Encoded) -> BytesMut {
     let length = encoded.len();
-    let mut gathered = BytesMut::new();
-    while let Some(piece) = encoded.next_piece() {
-        assert!(!piece.is_empty(), "an empty piece would be an empty DATA frame");
-        gathered.extend_from_slice(&piece);
+    let mut buffered = BytesMut::new();
+    while let Some(chunk) = encoded.next_chunk() {
+        assert!(!chunk.is_empty(), "an empty chunk would be an empty DATA frame");
+        buffered.extend_from_slice(&chunk);
     }
-    assert_eq!(gathered.len(), length);
-    gathered
+    assert_eq!(buffered.len(), length);
+    buffered
 }

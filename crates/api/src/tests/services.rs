@@ -23,8 +23,8 @@ use tokio::{
 };
 
 use super::super::{
-    Api, Appetite, Audit, Busy, Call, Common, Limits, Method, Part, Passwords, Readers, Responses, Shape, Shares,
-    Signals, Status, admit, seats, within,
+    Api, Audit, Busy, Call, Common, InFlightWrites, Limits, Method, Part, Passwords, Readers, Responses, Shape,
+    Signals, Status, UserRateLimiter, admit, waiter_permits, within,
 };
 use crate::traces::Traces;
 
@@ -98,7 +98,7 @@ impl Client {
         }
         let (parts, ()) = request.body(()).unwrap().into_parts();
         let (method, deadline) = admit(&parts).map_err(|(_, status)| status)?;
-        let mut call = Call::start(Rc::clone(&self.api), method, &parts, Appetite::default())?;
+        let mut call = Call::start(Rc::clone(&self.api), method, &parts, InFlightWrites::default())?;
         if method.shape() != Shape::Unary {
             return Ok(call.stream(Box::pin(stream::poll_fn(move |cx| requests.poll_recv(cx)).map(Ok)), deadline));
         }
@@ -192,14 +192,14 @@ pub(super) fn on_a_watched_member<F: Future>(
             memory,
             passwords,
             data_dir: std::path::PathBuf::new(),
-            shares: Arc::new(Shares::new(0)),
+            rate_limiter: Arc::new(UserRateLimiter::new(0)),
             rates: Arc::default(),
             jwt: None,
             audit,
             traces,
             signals,
             busy: Busy::new(true),
-            seats: seats(),
+            waiter_permits: waiter_permits(),
             followers: Arc::default(),
             certificates: Arc::default(),
         };
@@ -238,27 +238,27 @@ fn kv_calls_return_keys_and_headers() {
 #[test]
 fn invalid_requests_return_etcd_errors() {
     on_a_member(|client| async move {
-        let refused = client.unary::<pb::PutResponse>("/etcdserverpb.KV/Put", &pb::PutRequest::default()).await;
-        assert_eq!(refused.unwrap_err(), "etcdserver: key is not provided");
+        let rejected = client.unary::<pb::PutResponse>("/etcdserverpb.KV/Put", &pb::PutRequest::default()).await;
+        assert_eq!(rejected.unwrap_err(), "etcdserver: key is not provided");
         let value = Bytes::from(vec![b'x'; 1_572_864]);
         let large = pb::PutRequest { key: bytes("a"), value, ..Default::default() };
-        let refused = client.unary::<pb::PutResponse>("/etcdserverpb.KV/Put", &large).await;
-        assert_eq!(refused.unwrap_err(), "etcdserver: request is too large");
+        let rejected = client.unary::<pb::PutResponse>("/etcdserverpb.KV/Put", &large).await;
+        assert_eq!(rejected.unwrap_err(), "etcdserver: request is too large");
         let leased = pb::PutRequest { key: bytes("a"), lease: 7, ..Default::default() };
-        let refused = client.unary::<pb::PutResponse>("/etcdserverpb.KV/Put", &leased).await;
-        assert_eq!(refused.unwrap_err(), "etcdserver: requested lease not found");
-        let refused = client.range(&pb::RangeRequest { revision: 9, ..key("a") }).await;
-        assert_eq!(refused.unwrap_err(), "etcdserver: mvcc: required revision is a future revision");
+        let rejected = client.unary::<pb::PutResponse>("/etcdserverpb.KV/Put", &leased).await;
+        assert_eq!(rejected.unwrap_err(), "etcdserver: requested lease not found");
+        let rejected = client.range(&pb::RangeRequest { revision: 9, ..key("a") }).await;
+        assert_eq!(rejected.unwrap_err(), "etcdserver: mvcc: required revision is a future revision");
         client.put("a", "1").await;
         client.put("a", "2").await;
         let compact = pb::CompactionRequest { revision: 3, physical: true };
         client.unary::<pb::CompactionResponse>("/etcdserverpb.KV/Compact", &compact).await.unwrap();
         for request in [pb::RangeRequest { revision: 2, ..key("a") }, pb::RangeRequest { revision: 2, ..all() }] {
-            let refused = client.range(&request).await.unwrap_err();
-            assert_eq!(refused, "etcdserver: mvcc: required revision has been compacted");
+            let rejected = client.range(&request).await.unwrap_err();
+            assert_eq!(rejected, "etcdserver: mvcc: required revision has been compacted");
         }
-        let refused = client.unary::<pb::AuthEnableResponse>("/etcdserverpb.Auth/AuthEnable", &key("")).await;
-        assert_eq!(refused.unwrap_err(), "etcdserver: root user does not exist");
+        let rejected = client.unary::<pb::AuthEnableResponse>("/etcdserverpb.Auth/AuthEnable", &key("")).await;
+        assert_eq!(rejected.unwrap_err(), "etcdserver: root user does not exist");
     });
 }
 
@@ -290,8 +290,8 @@ fn transactions_branch_and_enforce_limits() {
         assert!(third.succeeded && header.revision == 2 && header.member_id != 0);
         assert_eq!(third.responses.len(), 2);
         let many = pb::TxnRequest { success: vec![get("a"); 129], ..Default::default() };
-        let refused = client.unary::<pb::TxnResponse>(path, &many).await.unwrap_err();
-        assert_eq!(refused, "etcdserver: too many operations in txn request");
+        let rejected = client.unary::<pb::TxnResponse>(path, &many).await.unwrap_err();
+        assert_eq!(rejected, "etcdserver: too many operations in txn request");
     });
 }
 
@@ -310,12 +310,12 @@ fn a_read_only_txn_validates_only_the_branch_taken() {
         };
         let path = "/etcdserverpb.KV/Txn";
         let other = pb::TxnRequest { success: vec![at(3)], failure: vec![at(2)], ..Default::default() };
-        let answered: pb::TxnResponse = client.unary(path, &other).await.unwrap();
-        assert!(answered.succeeded && answered.responses.len() == 1);
+        let response: pb::TxnResponse = client.unary(path, &other).await.unwrap();
+        assert!(response.succeeded && response.responses.len() == 1);
         for revision in [2, -1] {
-            let refused = pb::TxnRequest { success: vec![at(3), at(revision)], ..Default::default() };
-            let refused = client.unary::<pb::TxnResponse>(path, &refused).await.unwrap_err();
-            assert_eq!(refused, "etcdserver: mvcc: required revision has been compacted");
+            let rejected = pb::TxnRequest { success: vec![at(3), at(revision)], ..Default::default() };
+            let rejected = client.unary::<pb::TxnResponse>(path, &rejected).await.unwrap_err();
+            assert_eq!(rejected, "etcdserver: mvcc: required revision has been compacted");
         }
     });
 }
@@ -450,10 +450,10 @@ fn a_watch_needs_permission_for_its_entire_range() {
         let reader: pb::AuthenticateResponse = client.unary("/etcdserverpb.Auth/Authenticate", &login).await.unwrap();
 
         let (requests, mut replies) = client.open("/etcdserverpb.Watch/Watch", &[("token", &reader.token)]).await;
-        for (range_end, is_refused) in [("", false), ("\0", true), ("l", true)] {
+        for (range_end, is_rejected) in [("", false), ("\0", true), ("l", true)] {
             requests.send(&create("k", range_end, 0));
             let created: pb::WatchResponse = replies.next().await.unwrap();
-            assert_eq!((created.created, created.canceled), (true, is_refused), "k..{range_end:?}");
+            assert_eq!((created.created, created.canceled), (true, is_rejected), "k..{range_end:?}");
         }
     });
 }
@@ -500,11 +500,11 @@ fn lease_calls_cover_the_lease_lifecycle() {
         assert_eq!(replies.status().await.0, "0");
 
         let path = "/etcdserverpb.Lease/LeaseTimeToLive";
-        let ask = |id| pb::LeaseTimeToLiveRequest { id, keys: true };
-        let left: pb::LeaseTimeToLiveResponse = client.unary(path, &ask(granted.id)).await.unwrap();
-        assert_eq!((left.granted_ttl, left.keys), (2, vec![bytes("a")]));
-        assert!((0..=2).contains(&left.ttl));
-        let missing: pb::LeaseTimeToLiveResponse = client.unary(path, &ask(4711)).await.unwrap();
+        let send = |id| pb::LeaseTimeToLiveRequest { id, keys: true };
+        let remaining: pb::LeaseTimeToLiveResponse = client.unary(path, &send(granted.id)).await.unwrap();
+        assert_eq!((remaining.granted_ttl, remaining.keys), (2, vec![bytes("a")]));
+        assert!((0..=2).contains(&remaining.ttl));
+        let missing: pb::LeaseTimeToLiveResponse = client.unary(path, &send(4711)).await.unwrap();
         assert_eq!((missing.ttl, missing.granted_ttl), (-1, 0));
 
         let revoke = pb::LeaseRevokeRequest { id: granted.id };
@@ -515,8 +515,8 @@ fn lease_calls_cover_the_lease_lifecycle() {
             client.unary("/etcdserverpb.Lease/LeaseLeases", &pb::LeaseLeasesRequest {}).await.unwrap();
         assert!(list.leases.is_empty());
         let huge = pb::LeaseGrantRequest { id: 0, ttl: 9_000_000_001 };
-        let refused = client.unary::<pb::LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", &huge).await;
-        assert_eq!(refused.unwrap_err(), "etcdserver: too large lease TTL");
+        let rejected = client.unary::<pb::LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", &huge).await;
+        assert_eq!(rejected.unwrap_err(), "etcdserver: too large lease TTL");
     });
 }
 
@@ -537,11 +537,11 @@ fn alarms_block_writes_until_disarmed() {
         };
         let (get, raise, lower) = (0, 1, 2);
         assert!(alarm(get, 0).await.unwrap().alarms.is_empty());
-        for (kind, name, refused) in
+        for (kind, name, rejected) in
             [(1, "NOSPACE", "etcdserver: mvcc: database space exceeded"), (2, "CORRUPT", "etcdserver: corrupt cluster")]
         {
             assert_eq!(alarm(raise, kind).await.unwrap().alarms.len(), 1);
-            assert_eq!(put("a").await, Err(refused.to_owned()));
+            assert_eq!(put("a").await, Err(rejected.to_owned()));
             assert_eq!(client.range(&key("a")).await.unwrap().count, 0, "reads go on");
             assert_eq!(status().await, [format!("memberID:9 alarm:{name}")]);
             assert_eq!(
@@ -580,7 +580,7 @@ fn status_and_member_list_describe_the_member() {
     on_a_member(|client| async move {
         client.put("a", "1").await;
         // A new cluster decides its version a moment after it has a leader.
-        while client.api.handle.agreed().cluster.is_none() {
+        while client.api.handle.agreed_versions().cluster.is_none() {
             tokio::task::yield_now().await;
         }
         let status: pb::StatusResponse =
@@ -632,10 +632,10 @@ fn streams_end_with_the_right_status() {
 #[test]
 fn health_is_not_serving_during_defragmentation() {
     on_a_member(|client| async move {
-        let (requests, mut told) = client.open("/grpc.health.v1.Health/Watch", &[]).await;
+        let (requests, mut reported) = client.open("/grpc.health.v1.Health/Watch", &[]).await;
         requests.send(&HealthCheckRequest::default());
         drop(requests);
-        let mut next = async || told.next::<HealthCheckResponse>().await.unwrap().status();
+        let mut next = async || reported.next::<HealthCheckResponse>().await.unwrap().status();
         assert_eq!(next().await, ServingStatus::Serving);
         let request = pb::DefragmentRequest::default();
         let defragment = client.unary::<pb::DefragmentResponse>("/etcdserverpb.Maintenance/Defragment", &request);

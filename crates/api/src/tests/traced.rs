@@ -70,7 +70,7 @@ fn collector() -> (String, Receiver<ExportTraceServiceRequest>) {
         stream.set_nonblocking(true).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         LocalSet::new().block_on(&runtime, async move {
-            let answer = service_fn(move |request| {
+            let response = service_fn(move |request| {
                 let sender = sender.clone();
                 async move {
                     sender.send(take(request).await).unwrap();
@@ -80,18 +80,18 @@ fn collector() -> (String, Receiver<ExportTraceServiceRequest>) {
             });
             let io = TokioIo::new(tokio::net::TcpStream::from_std(stream).unwrap());
             // The client disconnects after its response.
-            let _ = http2::Builder::new(Local).serve_connection(io, answer).await;
+            let _ = http2::Builder::new(Local).serve_connection(io, response).await;
         });
     });
     (address, received)
 }
 
 fn attributes(attributes: &[KeyValue]) -> Vec<String> {
-    let shown = |attribute: &KeyValue| match attribute.value.as_ref().unwrap().value.as_ref().unwrap() {
+    let displayed = |attribute: &KeyValue| match attribute.value.as_ref().unwrap().value.as_ref().unwrap() {
         Value::StringValue(text) => format!("{}={text}", attribute.key),
         Value::IntValue(number) => format!("{}={number}", attribute.key),
     };
-    attributes.iter().map(shown).collect()
+    attributes.iter().map(displayed).collect()
 }
 
 #[test]
@@ -116,8 +116,8 @@ fn a_call_joins_its_callers_trace() {
     let [of_member] = &request.resource_spans[..] else { panic!("{request:?}") };
     let resource = attributes(&of_member.resource.as_ref().unwrap().attributes);
     assert_eq!(resource, ["service.name=things", "service.instance.id=m1"]);
-    let [first, refused] = &of_member.scope_spans[0].spans[..] else { panic!("{request:?}") };
-    for (span, code, state) in [(first, 0, "a=b"), (refused, 3, "")] {
+    let [first, rejected] = &of_member.scope_spans[0].spans[..] else { panic!("{request:?}") };
+    for (span, code, state) in [(first, 0, "a=b"), (rejected, 3, "")] {
         let Span { trace_id, parent_span_id, name, kind, .. } = span;
         assert_eq!(trace_id[..], 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c_u128.to_be_bytes());
         assert_eq!(parent_span_id[..], 0xb7ad_6b71_6920_3331_u64.to_be_bytes());
@@ -127,5 +127,5 @@ fn a_call_joins_its_callers_trace() {
         assert_eq!(attributes(&span.attributes), [&expected[..], &[code]].concat());
         assert!(span.start_time_unix_nano <= span.end_time_unix_nano && span.status.is_none());
     }
-    assert_ne!(first.span_id, refused.span_id);
+    assert_ne!(first.span_id, rejected.span_id);
 }

@@ -5,11 +5,11 @@ use http::HeaderMap;
 /// The caller's trace is being recorded.
 pub(super) const SAMPLED: u32 = 1;
 /// OTLP's additional flags: whether the parent is remote is known, and the parent is remote.
-pub(super) const KNOWS_REMOTE: u32 = 1 << 8;
+pub(super) const HAS_IS_REMOTE: u32 = 1 << 8;
 pub(super) const IS_REMOTE: u32 = 1 << 9;
 
 /// The longest `tracestate` that every participant has to pass on.
-const MOST_STATE: usize = 512;
+const MAX_TRACESTATE_BYTES: usize = 512;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Context {
@@ -34,7 +34,8 @@ impl Context {
         if version == 0xff || version == 0 && parts.next().is_some() {
             return None;
         }
-        let state = headers.get("tracestate").and_then(|state| state.to_str().ok()).filter(|s| s.len() <= MOST_STATE);
+        let state =
+            headers.get("tracestate").and_then(|state| state.to_str().ok()).filter(|s| s.len() <= MAX_TRACESTATE_BYTES);
         Some(Self {
             trace_id,
             span_id: span_id.to_vec(),

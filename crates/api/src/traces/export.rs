@@ -25,7 +25,7 @@ const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export"
 
 /// Maximum batch size and delay (`OTEL_BSP_MAX_EXPORT_BATCH_SIZE`, `OTEL_BSP_SCHEDULE_DELAY`).
 const BATCH: usize = 512;
-const GATHER: Duration = Duration::from_secs(5);
+const BATCH_DELAY: Duration = Duration::from_secs(5);
 
 /// Timeouts for a call (`OTEL_EXPORTER_OTLP_TIMEOUT`) and for connecting.
 const CALL: Duration = Duration::from_secs(10);
@@ -33,8 +33,8 @@ const CONNECT: Duration = Duration::from_secs(2);
 
 /// Initial and maximum retry backoff. After a minute, a batch is dropped in favor of newer spans.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-const GIVE_UP: Duration = Duration::from_secs(60);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time allowed for the final export at shutdown.
 const LAST_CALL: Duration = Duration::from_secs(2);
@@ -44,7 +44,7 @@ pub(super) struct Exporter {
     resource: Resource,
     dropped: Arc<AtomicU64>,
     /// The number of dropped spans already logged.
-    told: u64,
+    reported: u64,
     ends: watch::Receiver<bool>,
     failing: bool,
 }
@@ -56,14 +56,14 @@ impl Exporter {
             attributes.push(text("service.instance.id", &config.instance_id));
         }
         let resource = Resource { attributes };
-        Self { address: config.address.clone(), resource, dropped, told: 0, ends, failing: false }
+        Self { address: config.address.clone(), resource, dropped, reported: 0, ends, failing: false }
     }
 
     /// Runs until the member stops.
     pub(super) async fn run(mut self, mut spans: mpsc::Receiver<Span>) {
         loop {
             let mut batch = Vec::new();
-            let more = gather(&mut spans, &mut batch).await;
+            let more = next_batch(&mut spans, &mut batch).await;
             if !batch.is_empty() {
                 self.export(batch).await;
             }
@@ -79,24 +79,24 @@ impl Exporter {
         let scope_spans = vec![ScopeSpans { scope: Some(scope), spans }];
         let resource_spans = vec![ResourceSpans { resource: Some(self.resource.clone()), scope_spans }];
         let request = ExportTraceServiceRequest { resource_spans };
-        let (began, mut pause) = (Instant::now(), FIRST_PAUSE);
+        let (started, mut pause) = (Instant::now(), FIRST_PAUSE);
         loop {
             let connecting = TcpStream::connect(&self.address);
             let server = format!("http://{}", self.address);
             let call = timeout(CALL, unary::call(connecting, CONNECT, &server, "", PATH, &request));
-            let answer = tokio::select! {
-                answer = call => answer.unwrap_or_else(|_| Err("request timed out".to_owned())),
+            let response = tokio::select! {
+                response = call => response.unwrap_or_else(|_| Err("request timed out".to_owned())),
                 () = out_of_time(self.ends.clone()) => Err("no response before shutdown".to_owned()),
             };
-            let why = match answer {
+            let reason = match response {
                 Ok(reply) => return self.sent(&reply),
-                Err(why) => why,
+                Err(reason) => reason,
             };
-            let ending = *self.ends.borrow();
+            let shutdown = *self.ends.borrow();
             if !std::mem::replace(&mut self.failing, true) {
-                tracing::warn!(collector = self.address, why, "cannot send traces; they are kept for a minute");
+                tracing::warn!(collector = self.address, reason, "cannot send traces; they are kept for a minute");
             }
-            if ending || began.elapsed() + pause > GIVE_UP {
+            if shutdown || started.elapsed() + pause > EXPORT_TIMEOUT {
                 self.dropped.fetch_add(count, Relaxed);
                 return;
             }
@@ -105,7 +105,7 @@ impl Exporter {
                 // A dropped sender also means shutdown.
                 _ = self.ends.wait_for(|ends| *ends) => {}
             }
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            pause = (pause * 2).min(MAX_PAUSE);
         }
     }
 
@@ -113,9 +113,9 @@ impl Exporter {
         let rejected = reply.partial_success.as_ref().map_or(0, |partial| partial.rejected_spans);
         let dropped = self.dropped.fetch_add(u64::try_from(rejected).unwrap_or(0), Relaxed);
         let dropped = dropped + u64::try_from(rejected).unwrap_or(0);
-        if dropped > self.told {
-            tracing::warn!(collector = self.address, spans = dropped - self.told, "dropped trace spans");
-            self.told = dropped;
+        if dropped > self.reported {
+            tracing::warn!(collector = self.address, spans = dropped - self.reported, "dropped trace spans");
+            self.reported = dropped;
         }
         if std::mem::take(&mut self.failing) {
             tracing::info!(collector = self.address, "trace export resumed");
@@ -131,11 +131,11 @@ async fn out_of_time(mut ends: watch::Receiver<bool>) {
 }
 
 /// Waits for a span, then for a full batch or the batch delay. Returns false if the channel is closed.
-async fn gather(spans: &mut mpsc::Receiver<Span>, batch: &mut Vec<Span>) -> bool {
+async fn next_batch(spans: &mut mpsc::Receiver<Span>, batch: &mut Vec<Span>) -> bool {
     if spans.recv_many(batch, BATCH).await == 0 {
         return false;
     }
-    let until = Instant::now() + GATHER;
+    let until = Instant::now() + BATCH_DELAY;
     while batch.len() < BATCH {
         match timeout_at(until, spans.recv_many(batch, BATCH - batch.len())).await {
             Ok(0) => return false,

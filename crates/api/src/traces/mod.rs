@@ -70,7 +70,7 @@ pub struct Traces {
     /// `None` only during drop.
     queue: Option<mpsc::Sender<otlp::Span>>,
     dropped: Arc<AtomicU64>,
-    ending: watch::Sender<bool>,
+    shutdown: watch::Sender<bool>,
     exporter: Option<JoinHandle<()>>,
 }
 
@@ -85,7 +85,7 @@ impl Traces {
     /// If the thread cannot be started.
     pub fn start(config: &TracesConfig) -> io::Result<Self> {
         let (queue, spans) = mpsc::channel(QUEUE);
-        let (ending, ends) = watch::channel(false);
+        let (shutdown, ends) = watch::channel(false);
         let dropped = Arc::new(AtomicU64::new(0));
         let exporter = Exporter::new(config, Arc::clone(&dropped), ends);
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
@@ -94,7 +94,7 @@ impl Traces {
         })?;
         // As in etcd's library, sampling uses 63 bits of the ID's last 8 bytes.
         let bound = u64::try_from((u128::from(config.per_million) << 63) / MILLION).unwrap_or(u64::MAX);
-        Ok(Self { bound, queue: Some(queue), dropped, ending, exporter: Some(exporter) })
+        Ok(Self { bound, queue: Some(queue), dropped, shutdown, exporter: Some(exporter) })
     }
 
     /// Starts a span for a call. Returns `None` if it is not sampled.
@@ -115,7 +115,7 @@ impl Traces {
             attributes.push(text("network.peer.address", &origin.ip().to_string()));
             attributes.push(number("network.peer.port", origin.port().into()));
         }
-        let flags = context::SAMPLED | context::KNOWS_REMOTE | if parent.is_some() { context::IS_REMOTE } else { 0 };
+        let flags = context::SAMPLED | context::HAS_IS_REMOTE | if parent.is_some() { context::IS_REMOTE } else { 0 };
         let parent = parent.unwrap_or_default();
         let span = otlp::Span {
             trace_id: trace_id.to_vec().into(),
@@ -140,7 +140,7 @@ impl Traces {
 
 impl Drop for Traces {
     fn drop(&mut self) {
-        self.ending.send_replace(true);
+        self.shutdown.send_replace(true);
         self.queue = None;
         if let Some(exporter) = self.exporter.take() {
             // A panic has already been reported.
@@ -154,7 +154,7 @@ impl Span {
     pub fn end(mut self, code: Code, text: &str) {
         self.span.end_time_unix_nano = now();
         self.span.attributes.push(number("rpc.grpc.status_code", i64::from(code as u8)));
-        if is_servers_fault(code) {
+        if is_server_error(code) {
             self.span.status = Some(otlp::Status { message: text.to_owned(), code: status::Code::Error.into() });
         }
         if self.traces.queue.as_ref().is_none_or(|queue| queue.try_send(*self.span).is_err()) {
@@ -164,7 +164,7 @@ impl Span {
 }
 
 /// By OpenTelemetry's conventions, client errors do not mark a server span as failed.
-fn is_servers_fault(code: Code) -> bool {
+fn is_server_error(code: Code) -> bool {
     matches!(
         code,
         Code::Unknown

@@ -31,7 +31,7 @@ fn traceparent_headers_are_validated() {
     }
 }
 
-fn to_nobody(per_million: u32) -> Arc<Traces> {
+fn without_collector(per_million: u32) -> Arc<Traces> {
     // A port that was just free, so nothing listens on it.
     let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let config = TracesConfig { address, service_name: "c".into(), instance_id: String::new(), per_million };
@@ -41,7 +41,7 @@ fn to_nobody(per_million: u32) -> Arc<Traces> {
 #[test]
 fn sampling_follows_the_configured_rate() {
     let traced = |per_million| {
-        let traces = to_nobody(per_million);
+        let traces = without_collector(per_million);
         (0..10_000).filter(|_| traces.begin(("s", "m"), &HeaderMap::new(), None).is_some()).count()
     };
     assert_eq!((traced(0), traced(1_000_000)), (0, 10_000));
@@ -52,14 +52,14 @@ fn sampling_follows_the_configured_rate() {
 /// An unreachable collector never blocks calls, and delays shutdown only briefly.
 #[test]
 fn an_unreachable_collector_blocks_no_call() {
-    let traces = to_nobody(1_000_000);
+    let traces = without_collector(1_000_000);
     let dropped = Arc::clone(&traces.dropped);
-    let began = Instant::now();
+    let started = Instant::now();
     let spans = 2 * QUEUE as u64;
     for _ in 0..spans {
         traces.begin(("s", "m"), &HeaderMap::new(), None).unwrap().end(Code::Unavailable, "gone");
     }
     drop(traces);
-    assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
     assert_eq!(dropped.load(Relaxed), spans);
 }

@@ -16,7 +16,7 @@ use conclave_proto::{conclave::v1::ReleaseRequest, etcdserverpb as pb};
 use conclave_state::{
     error::Error,
     lease,
-    session::{Patience, Rule, Turn as Told, suffix},
+    session::{Rule, WaitMode, WaitOutcome, suffix},
 };
 use conclave_storage::{
     mutants::{self, Mutant},
@@ -24,7 +24,7 @@ use conclave_storage::{
 };
 use tokio::sync::{Semaphore, oneshot};
 
-use super::waiter_key::{self, Entered, Entry, Place, is_unknown, lease_or_new, raw};
+use super::waiter_key::{self, Entered, Entry, WaiterKey, is_unknown, lease_or_new, raw};
 use crate::{
     Api,
     pipeline::{metadata::Metadata, status::Status},
@@ -35,130 +35,134 @@ pub(crate) const MAX_WAITING: usize = 10_000;
 
 /// Creates the semaphore that limits waiters across a member's runtimes.
 #[must_use]
-pub fn seats() -> Arc<Semaphore> {
+pub fn waiter_permits() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(MAX_WAITING))
 }
 
 /// A request to enter a wait queue.
-pub(crate) struct Wish {
+pub(crate) struct AcquireOptions {
     pub(crate) name: Bytes,
     /// If 0, the server grants a lease.
     pub(crate) lease: i64,
     /// The value of the waiter's key.
     pub(crate) value: Bytes,
-    pub(crate) of: For,
+    pub(crate) kind: AcquireKind,
     /// Waiter keys to release in the same request.
-    pub(crate) left: Vec<ReleaseRequest>,
+    pub(crate) releases: Vec<ReleaseRequest>,
     /// The client releases the key if it abandons the acquisition. All attempts of one acquisition agree on this.
     pub(crate) client_cleans_up: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum For {
+pub(crate) enum AcquireKind {
     /// One of a session's numbered keys in the queue.
-    Place { number: u64, rule: Rule, patience: Patience },
+    WaiterKey { number: u64, rule: Rule, wait_mode: WaitMode },
     /// An etcd lock, which is acquired only if the key still exists.
     Lock,
     /// A place that was there is given the new value. As in etcd, a candidate whose lease has ended is still answered.
-    Office,
+    Proclaim,
 }
 
-impl For {
+impl AcquireKind {
     pub(crate) fn rule(self) -> Rule {
-        if let Self::Place { rule, .. } = self { rule } else { Rule::Holders(1) }
+        if let Self::WaiterKey { rule, .. } = self { rule } else { Rule::Holders(1) }
     }
 
     /// Returns the part of the waiter key after the lease ID.
     pub(crate) fn suffix(self) -> String {
-        if let Self::Place { number, rule, .. } = self { suffix(number, rule) } else { String::new() }
+        if let Self::WaiterKey { number, rule, .. } = self { suffix(number, rule) } else { String::new() }
     }
 
     /// Converts an error in the style of the calling service, etcd's or Conclave's.
     fn status(self, error: Error) -> Status {
-        if matches!(self, Self::Place { .. }) { error.into() } else { raw(error) }
+        if matches!(self, Self::WaiterKey { .. }) { error.into() } else { raw(error) }
     }
 
-    fn patience(self) -> Patience {
-        if let Self::Place { patience, .. } = self { patience } else { Patience::Endless }
+    fn wait_mode(self) -> WaitMode {
+        if let Self::WaiterKey { wait_mode, .. } = self { wait_mode } else { WaitMode::Endless }
     }
 }
 
 /// A successful acquisition.
-pub(crate) struct Turn {
-    pub(crate) place: Place,
+pub(crate) struct Acquisition {
+    pub(crate) waiter: WaiterKey,
     /// The header from when the key entered the queue.
     pub(crate) entered: pb::ResponseHeader,
     /// The header from the time of acquisition.
     pub(crate) reached: pb::ResponseHeader,
 }
 
-type Answer = oneshot::Sender<Result<Turn, Status>>;
+type AcquireResult = oneshot::Sender<Result<Acquisition, Status>>;
 
 /// Enters the queue and waits for the acquisition.
 ///
 /// The work runs in its own task, so that it can release the key if the call is cancelled.
-pub(crate) async fn stand(api: &Rc<Api>, who: Metadata, wish: Wish) -> Result<Turn, Status> {
-    let Ok(seat) = Arc::clone(&api.seats).try_acquire_owned() else {
+pub(crate) async fn enter_and_wait(
+    api: &Rc<Api>,
+    metadata: Metadata,
+    options: AcquireOptions,
+) -> Result<Acquisition, Status> {
+    let Ok(waiter_id) = Arc::clone(&api.waiter_permits).try_acquire_owned() else {
         // Release these keys anyway, because the current waiters may be blocked on them.
-        for left in &wish.left {
-            waiter_key::release(api, &who, left).await?;
+        for releases in &options.releases {
+            waiter_key::release(api, &metadata, releases).await?;
         }
-        return Err(wish.of.status(Error::RequestTooManyRequests));
+        return Err(options.kind.status(Error::RequestTooManyRequests));
     };
-    let (answer, answered) = oneshot::channel();
+    let (response, response_rx) = oneshot::channel();
     let api = Rc::clone(api);
     tokio::task::spawn_local(async move {
-        attend(&api, &who, wish, answer).await;
-        drop(seat);
+        run_acquisition(&api, &metadata, options, response).await;
+        drop(waiter_id);
     });
-    answered.await.unwrap_or(Err(Error::Stopped.into()))
+    response_rx.await.unwrap_or(Err(Error::Stopped.into()))
 }
 
 /// Runs an acquisition. A failure to deliver the result matters only on success, when the key must be cleaned up.
-async fn attend(api: &Rc<Api>, who: &Metadata, mut wish: Wish, mut answer: Answer) {
-    let lease = match lease_or_new(api, who, wish.lease).await {
+async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: AcquireOptions, mut response: AcquireResult) {
+    let lease = match lease_or_new(api, metadata, options.lease).await {
         Ok(lease) => lease,
-        Err(status) => return drop(answer.send(Err(status))),
+        Err(status) => return drop(response.send(Err(status))),
     };
     loop {
         // If the queue is already watched, there is no need to read it.
-        let look = !api.lines.is_followed(&wish.name);
-        let entry = Entry::new(&wish, lease, look);
-        let mut entered = match entry.ask(api, who).await {
+        let check_empty = !api.wait_queues.is_followed(&options.name);
+        let entry = Entry::new(&options, lease, check_empty);
+        let mut entered = match entry.try_enter(api, metadata).await {
             Ok(entered) => entered,
             Err(error) => {
-                let _ = answer.send(Err(wish.of.status(error)));
+                let _ = response.send(Err(options.kind.status(error)));
                 if is_unknown(error) {
-                    entry.take_back(api, who, &wish).await;
+                    entry.take_back(api, metadata, &options).await;
                 }
                 return;
             }
         };
-        wish.left.clear();
-        let outcome = match claim(api, who, &wish, &mut entered).await {
+        options.releases.clear();
+        let outcome = match claim(api, metadata, &options, &mut entered).await {
             Ok(true) => tokio::select! {
                 biased;
-                outcome = turn(api, who, &wish, &entered) => outcome,
-                () = answer.closed() => Err(Error::Canceled.into()),
-                () = sent_away(api) => Err(Error::Stopped.into()),
+                outcome = wait_for_grant(api, metadata, &options, &entered) => outcome,
+                () = response.closed() => Err(Error::Canceled.into()),
+                () = stopping_or_draining(api) => Err(Error::Stopped.into()),
             },
             Ok(false) => Ok(None),
-            Err(error) => Err(wish.of.status(error)),
+            Err(error) => Err(options.kind.status(error)),
         };
-        let place = entered.place;
+        let waiter = entered.waiter;
         match outcome {
-            Ok(Some(turn)) => {
-                if answer.send(Ok(turn)).is_err() {
-                    place.clean_up(api, who, &wish).await;
-                } else if matches!(wish.of, For::Lock | For::Office) {
-                    api.followers.grants.insert(place.revision);
+            Ok(Some(acquisition)) => {
+                if response.send(Ok(acquisition)).is_err() {
+                    waiter.clean_up(api, metadata, &options).await;
+                } else if matches!(options.kind, AcquireKind::Lock | AcquireKind::Proclaim) {
+                    api.followers.grants.insert(waiter.revision);
                 }
             }
-            Ok(None) if answer.is_closed() => {}
+            Ok(None) if response.is_closed() => {}
             Ok(None) => continue,
             Err(status) => {
-                place.clean_up(api, who, &wish).await;
-                let _ = answer.send(Err(status));
+                waiter.clean_up(api, metadata, &options).await;
+                let _ = response.send(Err(status));
             }
         }
         return;
@@ -166,17 +170,17 @@ async fn attend(api: &Rc<Api>, who: &Metadata, mut wish: Wish, mut answer: Answe
 }
 
 /// Takes over a key that a call of etcd's services found in the queue. Returns `false` if it was deleted in between.
-async fn claim(api: &Api, who: &Metadata, wish: &Wish, entered: &mut Entered) -> Result<bool, Error> {
-    let (None, Some(found)) = (entered.place.written, &entered.found) else { return Ok(true) };
-    let value = if wish.of == For::Office { &wish.value } else { found };
-    if value == found && api.followers.grants.contains(entered.place.revision) {
+async fn claim(api: &Api, metadata: &Metadata, options: &AcquireOptions, entered: &mut Entered) -> Result<bool, Error> {
+    let (None, Some(found)) = (entered.waiter.written, &entered.found) else { return Ok(true) };
+    let value = if options.kind == AcquireKind::Proclaim { &options.value } else { found };
+    if value == found && api.followers.grants.contains(entered.waiter.revision) {
         return Ok(true);
     }
-    entered.place.take_over(api, who, value.clone()).await
+    entered.waiter.take_over(api, metadata, value.clone()).await
 }
 
 /// Completes when this member stops or drains, so that waiters can move to another member.
-async fn sent_away(api: &Api) {
+async fn stopping_or_draining(api: &Api) {
     let (mut stopping, mut draining) = (api.signals.stopping.clone(), api.handle.draining());
     // A dropped sender means that the member has stopped.
     tokio::select! {
@@ -186,38 +190,45 @@ async fn sent_away(api: &Api) {
 }
 
 /// Waits until the key is granted. Returns `None` if another attempt's clean-up removed it, so that this one must enter again.
-async fn turn(api: &Rc<Api>, who: &Metadata, wish: &Wish, entered: &Entered) -> Result<Option<Turn>, Status> {
-    let Entered { place, header, alone, .. } = entered;
-    let granted = |reached| Ok(Some(Turn { place: place.clone(), entered: *header, reached }));
-    if *alone {
+async fn wait_for_grant(
+    api: &Rc<Api>,
+    metadata: &Metadata,
+    options: &AcquireOptions,
+    entered: &Entered,
+) -> Result<Option<Acquisition>, Status> {
+    let Entered { waiter, header, queue_was_empty, .. } = entered;
+    let granted = |reached| Ok(Some(Acquisition { waiter: waiter.clone(), entered: *header, reached }));
+    if *queue_was_empty {
         return granted(*header);
     }
-    let status = |error| wish.of.status(error);
-    let has_lease = || lease::get(&api.handle.read_view().view, LeaseId(place.lease)).is_some();
-    let is_etcd = wish.of.patience() == Patience::Endless;
-    let patience = if is_etcd { Patience::WhileThere } else { wish.of.patience() };
-    let mut told = api.lines.wait(api, place, wish, patience).await.map_err(status)?;
-    let is_held = place.is_held(&api.handle.read_view());
+    let status = |error| options.kind.status(error);
+    let has_lease = || lease::get(&api.handle.read_view().view, LeaseId(waiter.lease)).is_some();
+    let is_etcd = options.kind.wait_mode() == WaitMode::Endless;
+    let wait_mode = if is_etcd { WaitMode::WhileKeyExists } else { options.kind.wait_mode() };
+    let mut reported = api.wait_queues.wait(api, waiter, options, wait_mode).await.map_err(status)?;
+    let is_held = waiter.is_held(&api.handle.read_view());
     if !is_held
-        && !wish.client_cleans_up
+        && !options.client_cleans_up
         && has_lease()
-        && place.was_cleaned_up(api, wish.of.rule()).await.map_err(status)?
+        && waiter.was_cleaned_up(api, options.kind.rule()).await.map_err(status)?
     {
         return Ok(None);
     }
-    if is_etcd && told == Told::Never {
+    if is_etcd && reported == WaitOutcome::Never {
         // etcd reports a lost key only when its turn would have come.
-        told = api.lines.wait(api, place, wish, Patience::Endless).await.map_err(status)?;
+        reported = api.wait_queues.wait(api, waiter, options, WaitMode::Endless).await.map_err(status)?;
     }
     let view = api.handle.read_view();
-    place.check_rights(api, who, &view).map_err(status)?;
-    match told {
-        Told::NotYet => return Err(Error::LockHeld.into()),
-        Told::Now if place.is_held(&view) || mutants::is(Mutant::LockOfTheDead) => {}
-        Told::Now if wish.of == For::Office && has_lease() => return Err(raw(Error::ElectionNotLeader)),
-        Told::Now if wish.of == For::Office => {}
-        Told::Now if wish.of == For::Lock => return Err(Error::SessionExpired.into()),
-        Told::Now | Told::Never => return Err(Error::PlaceLost.into()),
+    waiter.check_permissions(api, metadata, &view).map_err(status)?;
+    match reported {
+        WaitOutcome::NotYet => return Err(Error::LockHeld.into()),
+        WaitOutcome::Now if waiter.is_held(&view) || mutants::is(Mutant::LockOfTheDead) => {}
+        WaitOutcome::Now if options.kind == AcquireKind::Proclaim && has_lease() => {
+            return Err(raw(Error::ElectionNotLeader));
+        }
+        WaitOutcome::Now if options.kind == AcquireKind::Proclaim => {}
+        WaitOutcome::Now if options.kind == AcquireKind::Lock => return Err(Error::SessionExpired.into()),
+        WaitOutcome::Now | WaitOutcome::Never => return Err(Error::PlaceLost.into()),
     }
     granted(api.header(view.position.revision, api.handle.status().term))
 }

@@ -10,7 +10,7 @@
 //! 3. Any other attempt deletes the key in a transaction that also checks that older keys still block it.
 //!
 //! Rule 3 needs the blocking keys to be deleted before the grant. A waiter is therefore granted a lock ahead of the logged
-//! release only if its client cleans up by itself (`Wish::client_cleans_up`), which turns rule 3 off.
+//! release only if its client cleans up by itself (`AcquireOptions::client_cleans_up`), which turns rule 3 off.
 //!
 //! An acquisition that is sent once costs no additional write.
 
@@ -45,9 +45,9 @@ use conclave_storage::{
 use prost::Message as _;
 
 use super::{
-    acquire::Wish,
-    waiter_key::{self, Place, patiently},
-    watcher::{Lookout, Of},
+    acquire::AcquireOptions,
+    waiter_key::{self, WaiterKey, retry_transient},
+    watcher::{EventFilter, InternalWatcher},
 };
 use crate::{Api, pipeline::metadata::Metadata, services::kv::headed};
 
@@ -73,14 +73,15 @@ impl RecentGrants {
     }
 }
 
-impl Place {
+impl WaiterKey {
     /// Writes a key that another attempt created (rule 1). Returns `false` if the key is gone.
-    pub(crate) async fn take_over(&mut self, api: &Api, who: &Metadata, value: Bytes) -> Result<bool, Error> {
+    pub(crate) async fn take_over(&mut self, api: &Api, metadata: &Metadata, value: Bytes) -> Result<bool, Error> {
         let put = pb::PutRequest { key: self.key.clone(), value, lease: self.lease, ..Default::default() };
         let compare = vec![created_at(&self.key, self.revision)];
         let txn = pb::TxnRequest { compare, success: ops([Request::RequestPut(put)]), failure: Vec::new() };
         let idempotency_key = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
-        let reply = patiently(async || propose(api, who, txn.clone(), idempotency_key.clone()).await).await?;
+        let reply =
+            retry_transient(async || propose(api, metadata, txn.clone(), idempotency_key.clone()).await).await?;
         self.written = reply.header.filter(|_| reply.succeeded).map(|header| Revision(header.revision));
         Ok(reply.succeeded)
     }
@@ -88,19 +89,19 @@ impl Place {
     /// Removes the key of an attempt that was not granted, unless another attempt may have been.
     ///
     /// Retries through outages: the lease may live on, and the key would block every later waiter.
-    pub(crate) async fn clean_up(&self, api: &Api, who: &Metadata, wish: &Wish) {
-        if let Err(error) = patiently(async || self.try_clean_up(api, who, wish).await).await {
+    pub(crate) async fn clean_up(&self, api: &Api, metadata: &Metadata, options: &AcquireOptions) {
+        if let Err(error) = retry_transient(async || self.try_clean_up(api, metadata, options).await).await {
             tracing::debug!(%error, "cannot remove the key of a cancelled waiter; it stays until its lease ends");
         }
     }
 
-    async fn try_clean_up(&self, api: &Api, who: &Metadata, wish: &Wish) -> Result<(), Error> {
+    async fn try_clean_up(&self, api: &Api, metadata: &Metadata, options: &AcquireOptions) -> Result<(), Error> {
         let Some(written) = self.written else { return Ok(()) };
         let unchanged = is(&self.key, CompareTarget::Mod, TargetUnion::ModRevision(written.0));
         if self.is_creator || mutants::is(Mutant::CleanupDeletesGrantedKey) {
-            return propose(api, who, delete_if(&self.key, vec![unchanged]), Bytes::new()).await.map(drop);
+            return propose(api, metadata, delete_if(&self.key, vec![unchanged]), Bytes::new()).await.map(drop);
         }
-        if wish.client_cleans_up {
+        if options.client_cleans_up {
             return Ok(());
         }
         // A round is repeated only if an older key was deleted, and no older key can be added.
@@ -109,16 +110,17 @@ impl Place {
             let Some(current) = current.filter(|kv| kv.mod_revision == written.0) else { return Ok(()) };
             let older =
                 waiter_key::older_keys(api, &self.prefix, Revision(current.create_revision), Revision(0)).await?;
-            let Some(blockers) = wish.of.rule().blockers(&older) else { return Ok(()) };
+            let Some(blockers) = options.kind.rule().blockers(&older) else { return Ok(()) };
             let blocked = blockers.iter().map(|(key, created)| created_at(key, *created));
-            propose(api, who, delete_if(&self.key, blocked.chain([unchanged.clone()]).collect()), Bytes::new()).await?;
+            propose(api, metadata, delete_if(&self.key, blocked.chain([unchanged.clone()]).collect()), Bytes::new())
+                .await?;
         }
     }
 
     /// Whether this deleted key was taken over by another attempt and removed while it was blocked, as rule 3 does.
     pub(crate) async fn was_cleaned_up(&self, api: &Api, rule: Rule) -> Result<bool, Error> {
         let Some(written) = self.written else { return Ok(false) };
-        let mut history = Lookout::open(api, KeyRange::One(self.key.clone()), written, Of::Both)?;
+        let mut history = InternalWatcher::open(api, KeyRange::One(self.key.clone()), written, EventFilter::Both)?;
         let mut taken_over = false;
         while let Some((_, event)) = history.next().await? {
             if event.r#type() == EventType::Put {
@@ -140,16 +142,22 @@ pub(crate) async fn deleted(api: &Api, key: &Bytes, created: Revision) -> Result
         if mvcc::get(&view.view, key).is_none_or(|kv| kv.create_revision != created.0) {
             return Ok(());
         }
-        let mut deletions = Lookout::open(api, KeyRange::One(key.clone()), view.position.revision, Of::Deletes)?;
+        let mut deletions =
+            InternalWatcher::open(api, KeyRange::One(key.clone()), view.position.revision, EventFilter::Deletes)?;
         drop(view);
         deletions.next().await?;
     }
 }
 
 /// `--max-txn-ops` does not apply: the clean-up of a semaphore's waiter compares one key for each permit.
-async fn propose(api: &Api, who: &Metadata, txn: pb::TxnRequest, idempotency: Bytes) -> Result<pb::TxnResponse, Error> {
+async fn propose(
+    api: &Api,
+    metadata: &Metadata,
+    txn: pb::TxnRequest,
+    idempotency: Bytes,
+) -> Result<pb::TxnResponse, Error> {
     api.check_size(txn.encoded_len())?;
-    let caller = api.permit(who, &state::Request::Txn(&txn)).await?;
-    let answer = api.handle.propose_for(caller, command::Kind::Txn(txn), idempotency).await?;
-    Ok(headed!(api, answer, Txn))
+    let caller = api.permit(metadata, &state::Request::Txn(&txn)).await?;
+    let response = api.handle.propose_for(caller, command::Kind::Txn(txn), idempotency).await?;
+    Ok(headed!(api, response, Txn))
 }

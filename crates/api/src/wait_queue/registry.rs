@@ -19,7 +19,7 @@ use bytes::Bytes;
 use conclave_proto::mvccpb::{Event, event::EventType};
 use conclave_state::{
     error::Error,
-    session::{Patience, Seat, Turn, Turns, line_of},
+    session::{WaitMode, WaitOutcome, WaiterId, Waiters, queue_prefix},
 };
 use conclave_storage::types::Revision;
 use tokio::{
@@ -28,10 +28,10 @@ use tokio::{
 };
 
 use super::{
-    acquire::Wish,
+    acquire::AcquireOptions,
     attempt::{self, RecentGrants},
-    waiter_key::{self, Place, patiently},
-    watcher::{Lookout, Of},
+    waiter_key::{self, WaiterKey, retry_transient},
+    watcher::{EventFilter, InternalWatcher},
 };
 use crate::Api;
 
@@ -44,22 +44,22 @@ const LINGER: Duration = Duration::from_secs(2);
 
 /// The number of waiters on one runtime from which a queue does not run empty during batching, and the batching delay
 /// (`docs/decisions/leases-and-locks.md`).
-const CROWD: usize = 3;
-const GATHER: Duration = Duration::from_millis(1);
+const LONG_QUEUE_WAITERS: usize = 3;
+const BATCH_DELAY: Duration = Duration::from_millis(1);
 
 /// The wait queues watched by one runtime.
 #[derive(Default)]
-pub(crate) struct Lines {
-    followed: RefCell<BTreeMap<Bytes, Rc<Followed>>>,
+pub(crate) struct WaitQueues {
+    followed: RefCell<BTreeMap<Bytes, Rc<WatchedQueue>>>,
     keys: Cell<usize>,
     /// The end of the current batching window, if any.
-    gathering: Cell<Option<Instant>>,
+    batch_deadline: Cell<Option<Instant>>,
 }
 
-type Tell = oneshot::Sender<Result<Turn, Error>>;
+type Notifier = oneshot::Sender<Result<WaitOutcome, Error>>;
 
 #[derive(Default)]
-struct Followed(RefCell<Turns<Tell>>);
+struct WatchedQueue(RefCell<Waiters<Notifier>>);
 
 /// A released key and its create revision.
 type Released = (Bytes, Revision);
@@ -77,9 +77,9 @@ impl Followers {
     }
 
     fn join(&self, prefix: &Bytes) -> mpsc::Receiver<Released> {
-        let (tell, told) = mpsc::channel(MAX_RELEASED);
-        self.lock().entry(prefix.clone()).or_default().push(tell);
-        told
+        let (sender, receiver) = mpsc::channel(MAX_RELEASED);
+        self.lock().entry(prefix.clone()).or_default().push(sender);
+        receiver
     }
 
     /// Must be called after one of the queue's receivers is dropped.
@@ -95,70 +95,70 @@ impl Followers {
 
     /// Announces a release, best effort. A watcher that misses it sees the deletion later.
     pub(crate) fn release(&self, key: &Bytes, created: Revision) {
-        let Some(prefix) = line_of(key) else { return };
+        let Some(prefix) = queue_prefix(key) else { return };
         for follower in self.lock().get(prefix).into_iter().flatten() {
             let _ = follower.try_send((key.clone(), created));
         }
     }
 }
 
-fn tell(told: Vec<(Tell, Turn)>) {
-    for (who, turn) in told {
+fn notify(notifications: Vec<(Notifier, WaitOutcome)>) {
+    for (waiter, acquisition) in notifications {
         // A dropped receiver means that the waiter gave up.
-        let _ = who.send(Ok(turn));
+        let _ = waiter.send(Ok(acquisition));
     }
 }
 
-impl Lines {
-    /// Waits until the queue's rule admits `place`.
+impl WaitQueues {
+    /// Waits until the queue's rule admits `waiter`.
     ///
     /// # Errors
     /// Returns `RequestTooManyRequests` if the key or watcher limit is reached.
     pub(crate) async fn wait(
         &self,
         api: &Rc<Api>,
-        place: &Place,
-        wish: &Wish,
-        patience: Patience,
-    ) -> Result<Turn, Error> {
-        let followed = self.follow(api, &place.prefix);
-        let (who, told) = oneshot::channel();
-        let (seat, at_once) =
-            followed.0.borrow_mut().wait((place.key.clone(), place.revision), wish.of.rule(), patience, who);
-        tell(at_once);
-        let _here = Here { followed: &followed, seat };
-        let turn = told.await.unwrap_or(Err(Error::Stopped))?;
-        if turn == Turn::Now && !wish.client_cleans_up {
+        waiter: &WaiterKey,
+        options: &AcquireOptions,
+        wait_mode: WaitMode,
+    ) -> Result<WaitOutcome, Error> {
+        let followed = self.follow(api, &waiter.prefix);
+        let (who, receiver) = oneshot::channel();
+        let (waiter_id, at_once) =
+            followed.0.borrow_mut().wait((waiter.key.clone(), waiter.revision), options.kind.rule(), wait_mode, who);
+        notify(at_once);
+        let _guard = WaiterGuard { followed: &followed, waiter_id };
+        let acquisition = receiver.await.unwrap_or(Err(Error::Stopped))?;
+        if acquisition == WaitOutcome::Now && !options.client_cleans_up {
             // While these keys exist, another attempt's clean-up takes this waiter for blocked and may delete its key.
-            let released = followed.0.borrow().released_before(place.revision);
+            let released = followed.0.borrow().released_before(waiter.revision);
             for (key, created) in released {
                 attempt::deleted(api, &key, created).await?;
             }
         }
-        Ok(turn)
+        Ok(acquisition)
     }
 
     /// Briefly delays a client that released a lock and rejoins a long queue. Such entries then share one log write,
     /// and no write delays the next holder.
-    pub(crate) async fn gather(&self, prefix: &[u8]) {
-        if self.followed.borrow().get(prefix).is_some_and(|line| line.0.borrow().waiters() >= CROWD) {
-            let until = self.gathering.get().unwrap_or_else(|| Instant::now() + GATHER);
-            self.gathering.set(Some(until));
+    pub(crate) async fn batch_delay(&self, prefix: &[u8]) {
+        if self.followed.borrow().get(prefix).is_some_and(|line| line.0.borrow().waiters() >= LONG_QUEUE_WAITERS) {
+            let until = self.batch_deadline.get().unwrap_or_else(|| Instant::now() + BATCH_DELAY);
+            self.batch_deadline.set(Some(until));
             tokio::time::sleep_until(until).await;
-            self.gathering.set(None);
+            self.batch_deadline.set(None);
         }
     }
 
     /// Returns whether the queue of `name` is watched.
     pub(crate) fn is_followed(&self, name: &[u8]) -> bool {
-        self.followed.borrow().contains_key(&waiter_key::line_of(name))
+        self.followed.borrow().contains_key(&waiter_key::queue_prefix(name))
     }
 
-    fn follow(&self, api: &Rc<Api>, prefix: &Bytes) -> Rc<Followed> {
+    fn follow(&self, api: &Rc<Api>, prefix: &Bytes) -> Rc<WatchedQueue> {
         if let Some(followed) = self.followed.borrow().get(prefix) {
             return Rc::clone(followed);
         }
-        let followed = Rc::<Followed>::default();
+        let followed = Rc::<WatchedQueue>::default();
         self.followed.borrow_mut().insert(prefix.clone(), Rc::clone(&followed));
         let (api, prefix, line) = (Rc::clone(api), prefix.clone(), Rc::clone(&followed));
         tokio::task::spawn_local(async move {
@@ -166,11 +166,11 @@ impl Lines {
             let outcome = line.keep_up(&api, &prefix, released).await;
             api.followers.leave(&prefix);
             // No waiter can join in between, because there is no await before the removal.
-            api.lines.followed.borrow_mut().remove(&prefix);
-            api.lines.count(line.0.borrow().places(), 0);
+            api.wait_queues.followed.borrow_mut().remove(&prefix);
+            api.wait_queues.count(line.0.borrow().key_count(), 0);
             let error = outcome.err().unwrap_or(Error::Stopped);
-            line.0.borrow_mut().dissolve().for_each(|who| {
-                let _ = who.send(Err(error));
+            line.0.borrow_mut().drain().for_each(|waiter| {
+                let _ = waiter.send(Err(error));
             });
         });
         followed
@@ -182,35 +182,35 @@ impl Lines {
 }
 
 /// Deregisters a waiter when dropped.
-struct Here<'f> {
-    followed: &'f Followed,
-    seat: Seat,
+struct WaiterGuard<'f> {
+    followed: &'f WatchedQueue,
+    waiter_id: WaiterId,
 }
 
-impl Drop for Here<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
-        self.followed.0.borrow_mut().give_up(self.seat);
+        self.followed.0.borrow_mut().cancel(self.waiter_id);
     }
 }
 
-impl Followed {
+impl WatchedQueue {
     /// Keeps the queue up to date until it has been idle for `LINGER`.
     async fn keep_up(&self, api: &Api, prefix: &Bytes, mut released: mpsc::Receiver<Released>) -> Result<(), Error> {
         loop {
             let view = api.handle.read_view();
             let at = view.position.revision;
-            let mut lookout = Lookout::open(api, waiter_key::all_below(prefix), at, Of::Both)?;
-            let keys = patiently(async || waiter_key::keys(api, view.clone(), prefix, MAX_KEYS).await).await?;
-            self.change(&api.lines, |turns| turns.read(keys, at))?;
+            let mut watcher = InternalWatcher::open(api, waiter_key::all_below(prefix), at, EventFilter::Both)?;
+            let keys = retry_transient(async || waiter_key::keys(api, view.clone(), prefix, MAX_KEYS).await).await?;
+            self.change(&api.wait_queues, |waiters| waiters.read(keys, at))?;
             loop {
                 tokio::select! {
-                    seen = lookout.next() => match seen? {
-                        Some((_, event)) => self.change(&api.lines, |turns| see(turns, event))?,
+                    seen = watcher.next() => match seen? {
+                        Some((_, event)) => self.change(&api.wait_queues, |waiters| observe(waiters, event))?,
                         // Events were missed, so reload the queue.
                         None => break,
                     },
                     Some((key, created)) = released.recv() => {
-                        self.change(&api.lines, |turns| turns.release(&key, created))?;
+                        self.change(&api.wait_queues, |waiters| waiters.release(&key, created))?;
                     }
                     () = tokio::time::sleep(LINGER) => if self.0.borrow().is_idle() {
                         return Ok(());
@@ -220,23 +220,27 @@ impl Followed {
         }
     }
 
-    fn change(&self, lines: &Lines, change: impl FnOnce(&mut Turns<Tell>) -> Vec<(Tell, Turn)>) -> Result<(), Error> {
-        let mut turns = self.0.borrow_mut();
-        let before = turns.places();
-        let told = change(&mut turns);
-        lines.count(before, turns.places());
-        drop(turns);
-        tell(told);
+    fn change(
+        &self,
+        lines: &WaitQueues,
+        change: impl FnOnce(&mut Waiters<Notifier>) -> Vec<(Notifier, WaitOutcome)>,
+    ) -> Result<(), Error> {
+        let mut waiters = self.0.borrow_mut();
+        let before = waiters.key_count();
+        let notifications = change(&mut waiters);
+        lines.count(before, waiters.key_count());
+        drop(waiters);
+        notify(notifications);
         if lines.keys.get() > MAX_KEYS { Err(Error::RequestTooManyRequests) } else { Ok(()) }
     }
 }
 
-fn see(turns: &mut Turns<Tell>, event: Event) -> Vec<(Tell, Turn)> {
+fn observe(waiters: &mut Waiters<Notifier>, event: Event) -> Vec<(Notifier, WaitOutcome)> {
     let Some(kv) = event.kv else { return Vec::new() };
     let at = Revision(kv.mod_revision);
     if event.r#type == EventType::Put as i32 {
-        turns.put(kv.key, Revision(kv.create_revision), at)
+        waiters.put(kv.key, Revision(kv.create_revision), at)
     } else {
-        turns.delete(&kv.key, at)
+        waiters.delete(&kv.key, at)
     }
 }

@@ -29,7 +29,7 @@ use conclave_state::{
 use conclave_storage::types::Revision;
 use prost::Message as _;
 
-use super::{acquire::Wish, registry::MAX_KEYS};
+use super::{acquire::AcquireOptions, registry::MAX_KEYS};
 use crate::{
     Api,
     pipeline::{metadata::Metadata, status::Status},
@@ -40,11 +40,11 @@ use crate::{
 const OWN_LEASE_TTL: i64 = 60;
 
 /// Retry delay after a transient error.
-const REST: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A waiter's key in a queue.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct WaiterKey {
     /// The prefix of all keys in the queue.
     pub(crate) prefix: Bytes,
     pub(crate) key: Bytes,
@@ -59,10 +59,10 @@ pub(crate) struct Place {
 
 /// A waiter key that was just created or found.
 pub(crate) struct Entered {
-    pub(crate) place: Place,
+    pub(crate) waiter: WaiterKey,
     pub(crate) header: pb::ResponseHeader,
     /// The queue had no other key. If false, the holder is not known yet.
-    pub(crate) alone: bool,
+    pub(crate) queue_was_empty: bool,
     /// The key's value, if it already existed.
     pub(crate) found: Option<Bytes>,
 }
@@ -72,59 +72,62 @@ pub(crate) struct Entry {
     prefix: Bytes,
     key: Bytes,
     lease: i64,
-    is_one_of_several: bool,
+    has_suffix: bool,
     txn: pb::TxnRequest,
     /// The keys that the request releases.
-    left: Vec<ReleaseRequest>,
+    releases: Vec<ReleaseRequest>,
     /// The idempotency key.
     once: Bytes,
 }
 
 impl Entry {
     /// Builds the request for the lease's key. With a suffix, the key is one of several, and a client may take it over
-    /// from its own lost call. `look` also checks for other waiters.
-    pub(crate) fn new(wish: &Wish, lease: i64, look: bool) -> Self {
-        let (prefix, suffix) = (line_of(&wish.name), wish.of.suffix());
+    /// from its own lost call. `check_empty` also checks for other waiters.
+    pub(crate) fn new(options: &AcquireOptions, lease: i64, check_empty: bool) -> Self {
+        let (prefix, suffix) = (queue_prefix(&options.name), options.kind.suffix());
         let key = Bytes::from([&prefix[..], hexadecimal(lease).as_bytes(), suffix.as_bytes()].concat());
-        let put = pb::PutRequest { key: key.clone(), value: wish.value.clone(), lease, ..Default::default() };
-        let is_one_of_several = !suffix.is_empty();
-        let txn = Enter { prefix: &prefix, put, again: is_one_of_several, look, left: &wish.left }.request();
+        let put = pb::PutRequest { key: key.clone(), value: options.value.clone(), lease, ..Default::default() };
+        let has_suffix = !suffix.is_empty();
+        let txn =
+            Enter { prefix: &prefix, put, is_retry: has_suffix, check_empty, releases: &options.releases }.request();
         let once = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
-        Self { prefix, key, lease, is_one_of_several, txn, left: wish.left.clone(), once }
+        Self { prefix, key, lease, has_suffix, txn, releases: options.releases.clone(), once }
     }
 
-    pub(crate) async fn ask(&self, api: &Api, who: &Metadata) -> Result<Entered, Error> {
-        let caller = hand_on(api, who, &self.txn, &self.left).await?;
-        if !self.left.is_empty() && self.left.iter().all(|left| left.answered && left.key.starts_with(&self.prefix)) {
-            api.lines.gather(&self.prefix).await;
+    pub(crate) async fn try_enter(&self, api: &Api, metadata: &Metadata) -> Result<Entered, Error> {
+        let caller = authorize_txn(api, metadata, &self.txn, &self.releases).await?;
+        if !self.releases.is_empty()
+            && self.releases.iter().all(|remaining| remaining.answered && remaining.key.starts_with(&self.prefix))
+        {
+            api.wait_queues.batch_delay(&self.prefix).await;
         }
-        let answer = api.handle.propose_for(caller, command::Kind::Txn(self.txn.clone()), self.once.clone()).await?;
-        let reply = headed!(api, answer, Txn);
+        let response = api.handle.propose_for(caller, command::Kind::Txn(self.txn.clone()), self.once.clone()).await?;
+        let reply = headed!(api, response, Txn);
         let header = reply.header.unwrap_or_default();
-        let alone = Enter::was_alone(&reply);
+        let queue_was_empty = Enter::was_alone(&reply);
         let found = reply.responses.into_iter().find_map(ranged).and_then(|range| range.kvs.into_iter().next());
         let revision = Revision(found.as_ref().map_or(header.revision, |kv| kv.create_revision));
         let is_creator = reply.succeeded;
-        let written = (is_creator || self.is_one_of_several).then_some(Revision(header.revision));
+        let written = (is_creator || self.has_suffix).then_some(Revision(header.revision));
         let (prefix, key) = (self.prefix.clone(), self.key.clone());
-        let place = Place { prefix, key, revision, lease: self.lease, written, is_creator };
-        Ok(Entered { place, header, alone, found: found.map(|kv| kv.value) })
+        let waiter = WaiterKey { prefix, key, revision, lease: self.lease, written, is_creator };
+        Ok(Entered { waiter, header, queue_was_empty, found: found.map(|kv| kv.value) })
     }
 
     /// Resolves an attempt with an unknown outcome, and releases any key that it created.
-    pub(crate) async fn take_back(&self, api: &Api, who: &Metadata, wish: &Wish) {
+    pub(crate) async fn take_back(&self, api: &Api, metadata: &Metadata, options: &AcquireOptions) {
         // A permanent error means that nothing was written. A deduplicated response contains no read results.
-        if let Ok(Entered { place, .. }) = patiently(async || self.ask(api, who).await).await {
-            place.clean_up(api, who, wish).await;
+        if let Ok(Entered { waiter, .. }) = retry_transient(async || self.try_enter(api, metadata).await).await {
+            waiter.clean_up(api, metadata, options).await;
         }
     }
 }
 
-impl Place {
+impl WaiterKey {
     /// Builds the waiter key that a client claims to hold.
-    pub(crate) async fn resumed(api: &Api, who: &Metadata, leader: LeaderKey) -> Result<Self, Status> {
-        let lease = lease_or_new(api, who, leader.lease).await?;
-        let (prefix, revision) = (line_of(&leader.name), Revision(leader.rev));
+    pub(crate) async fn resumed(api: &Api, metadata: &Metadata, leader: LeaderKey) -> Result<Self, Status> {
+        let lease = lease_or_new(api, metadata, leader.lease).await?;
+        let (prefix, revision) = (queue_prefix(&leader.name), Revision(leader.rev));
         Ok(Self { prefix, key: leader.key, revision, lease, written: None, is_creator: false })
     }
 
@@ -133,20 +136,26 @@ impl Place {
     }
 
     /// Checks that the caller may still read the queue.
-    pub(crate) fn check_rights(&self, api: &Api, who: &Metadata, view: &ReadView) -> Result<(), Error> {
-        let line = whole(&self.prefix);
-        api.judge(view, who, &state::Request::Range { key: &line.key, range_end: &line.range_end }).map(|_| ())
+    pub(crate) fn check_permissions(&self, api: &Api, metadata: &Metadata, view: &ReadView) -> Result<(), Error> {
+        let line = prefix_range(&self.prefix);
+        api.authorize_in_view(view, metadata, &state::Request::Range { key: &line.key, range_end: &line.range_end })
+            .map(|_| ())
     }
 
     /// Updates the key's value, if it is still held.
-    pub(crate) async fn proclaim(&self, api: &Api, who: &Metadata, value: Bytes) -> Result<pb::ResponseHeader, Error> {
+    pub(crate) async fn proclaim(
+        &self,
+        api: &Api,
+        metadata: &Metadata,
+        value: Bytes,
+    ) -> Result<pb::ResponseHeader, Error> {
         let put = pb::PutRequest { key: self.key.clone(), value, lease: self.lease, ..Default::default() };
         let txn = pb::TxnRequest {
             compare: vec![created_at(&self.key, self.revision)],
             success: ops([Request::RequestPut(put)]),
             failure: Vec::new(),
         };
-        let reply = commit(api, who, txn, &[]).await?;
+        let reply = commit(api, metadata, txn, &[]).await?;
         if reply.succeeded { Ok(reply.header.unwrap_or_default()) } else { Err(Error::ElectionNotLeader) }
     }
 }
@@ -154,43 +163,47 @@ impl Place {
 /// Deletes the key if its create revision is still `revision`, and returns the response header.
 pub(crate) async fn resign(
     api: &Api,
-    who: &Metadata,
+    metadata: &Metadata,
     key: &Bytes,
     revision: Revision,
 ) -> Result<pb::ResponseHeader, Error> {
     let txn = delete_if(key, vec![created_at(key, revision)]);
-    Ok(commit(api, who, txn, &[]).await?.header.unwrap_or_default())
+    Ok(commit(api, metadata, txn, &[]).await?.header.unwrap_or_default())
 }
 
 /// Releases a waiter key. The response's `succeeded` is true if the key still existed.
-pub(crate) async fn release(api: &Api, who: &Metadata, left: &ReleaseRequest) -> Result<pb::TxnResponse, Error> {
-    commit(api, who, leave(left), slice::from_ref(left)).await
+pub(crate) async fn release(
+    api: &Api,
+    metadata: &Metadata,
+    release: &ReleaseRequest,
+) -> Result<pb::TxnResponse, Error> {
+    commit(api, metadata, leave(release), slice::from_ref(release)).await
 }
 
 /// Returns the oldest key in the queue of `name`.
 pub(crate) async fn head(
     api: &Api,
-    who: &Metadata,
+    metadata: &Metadata,
     view: Arc<ReadView>,
     name: &[u8],
 ) -> Result<Option<KeyValue>, Error> {
-    let oldest = oldest(&line_of(name));
-    api.judge(&view, who, &state::Request::Range { key: &oldest.key, range_end: &oldest.range_end })?;
+    let oldest = oldest(&queue_prefix(name));
+    api.authorize_in_view(&view, metadata, &state::Request::Range { key: &oldest.key, range_end: &oldest.range_end })?;
     Ok(read(api, view, oldest).await?.kvs.into_iter().next())
 }
 
 /// Returns a queue's keys in `view`, with their create revisions.
 ///
 /// # Errors
-/// Returns `RequestTooManyRequests` if there are more than `most`.
+/// Returns `RequestTooManyRequests` if there are more than `max`.
 pub(crate) async fn keys(
     api: &Api,
     view: Arc<ReadView>,
     prefix: &Bytes,
-    most: usize,
+    max: usize,
 ) -> Result<Vec<(Bytes, Revision)>, Error> {
-    let limit = i64::try_from(most).unwrap_or(i64::MAX);
-    let found = read(api, view, pb::RangeRequest { limit, keys_only: true, ..whole(prefix) }).await?;
+    let limit = i64::try_from(max).unwrap_or(i64::MAX);
+    let found = read(api, view, pb::RangeRequest { limit, keys_only: true, ..prefix_range(prefix) }).await?;
     if found.more {
         return Err(Error::RequestTooManyRequests);
     }
@@ -204,8 +217,9 @@ pub(crate) async fn older_keys(
     created: Revision,
     at: Revision,
 ) -> Result<Vec<(Bytes, Revision)>, Error> {
-    let request = pb::RangeRequest { revision: at.0, limit: MAX_KEYS as i64, keys_only: true, ..whole(prefix) };
-    let found = patiently(async || read(api, api.handle.read_view(), request.clone()).await).await?.kvs.into_iter();
+    let request = pb::RangeRequest { revision: at.0, limit: MAX_KEYS as i64, keys_only: true, ..prefix_range(prefix) };
+    let found =
+        retry_transient(async || read(api, api.handle.read_view(), request.clone()).await).await?.kvs.into_iter();
     let mut older: Vec<_> =
         found.map(|kv| (kv.key, Revision(kv.create_revision))).filter(|key| key.1 < created).collect();
     older.sort_unstable_by_key(|key| std::cmp::Reverse(key.1));
@@ -213,19 +227,19 @@ pub(crate) async fn older_keys(
 }
 
 /// Identifies the caller and checks that it may read the queue of `name`.
-pub(crate) async fn begin(api: &Api, who: Metadata, name: &[u8]) -> Result<Metadata, Error> {
-    let line = whole(&line_of(name));
-    let asked = state::Request::Range { key: &line.key, range_end: &line.range_end };
-    api.begin(who, &asked).await
+pub(crate) async fn begin(api: &Api, metadata: Metadata, name: &[u8]) -> Result<Metadata, Error> {
+    let line = prefix_range(&queue_prefix(name));
+    let request = state::Request::Range { key: &line.key, range_end: &line.range_end };
+    api.begin(metadata, &request).await
 }
 
 /// Returns the key range of the queue of `name`.
-pub(crate) fn line(name: &[u8]) -> KeyRange {
-    all_below(&line_of(name))
+pub(crate) fn queue_range(name: &[u8]) -> KeyRange {
+    all_below(&queue_prefix(name))
 }
 
 pub(crate) fn all_below(prefix: &Bytes) -> KeyRange {
-    let range = whole(prefix);
+    let range = prefix_range(prefix);
     KeyRange::Between { from: range.key, to: range.range_end }
 }
 
@@ -238,45 +252,45 @@ async fn read(api: &Api, view: Arc<ReadView>, request: pb::RangeRequest) -> Resu
     Ok(reply.responses.into_iter().find_map(ranged).unwrap_or_default())
 }
 
-pub(crate) async fn lease_or_new(api: &Api, who: &Metadata, lease: i64) -> Result<i64, Status> {
-    if lease == 0 { lease::grant_any(api, who, OWN_LEASE_TTL).await.map_err(raw) } else { Ok(lease) }
+pub(crate) async fn lease_or_new(api: &Api, metadata: &Metadata, lease: i64) -> Result<i64, Status> {
+    if lease == 0 { lease::grant_any(api, metadata, OWN_LEASE_TTL).await.map_err(raw) } else { Ok(lease) }
 }
 
-/// Proposes `txn`, whose effects include releasing the keys in `left`.
+/// Proposes `txn`, whose effects include releasing the keys in `releases`.
 async fn commit(
     api: &Api,
-    who: &Metadata,
+    metadata: &Metadata,
     txn: pb::TxnRequest,
-    left: &[ReleaseRequest],
+    releases: &[ReleaseRequest],
 ) -> Result<pb::TxnResponse, Error> {
-    let caller = hand_on(api, who, &txn, left).await?;
-    let answer = api.handle.propose_for(caller, command::Kind::Txn(txn), Bytes::new()).await?;
-    Ok(headed!(api, answer, Txn))
+    let caller = authorize_txn(api, metadata, &txn, releases).await?;
+    let response = api.handle.propose_for(caller, command::Kind::Txn(txn), Bytes::new()).await?;
+    Ok(headed!(api, response, Txn))
 }
 
 /// Validates and authorizes `txn`, and returns the caller. If all of a releasing holder's writes got a response, this
 /// member's waiters may proceed before the release commits.
-async fn hand_on(
+async fn authorize_txn(
     api: &Api,
-    who: &Metadata,
+    metadata: &Metadata,
     txn: &pb::TxnRequest,
-    left: &[ReleaseRequest],
+    releases: &[ReleaseRequest],
 ) -> Result<Option<Caller>, Error> {
     state::check_txn(txn, api.limits.max_txn_ops)?;
     api.check_size(txn.encoded_len())?;
-    let caller = api.permit(who, &state::Request::Txn(txn)).await?;
-    for left in left.iter().filter(|left| left.answered) {
-        api.followers.release(&left.key, Revision(left.token));
+    let caller = api.permit(metadata, &state::Request::Txn(txn)).await?;
+    for releases in releases.iter().filter(|releases| releases.answered) {
+        api.followers.release(&releases.key, Revision(releases.token));
     }
     Ok(caller)
 }
 
 /// Retries transient errors indefinitely, because a waiter has no time limit here.
-pub(crate) async fn patiently<T>(mut ask: impl AsyncFnMut() -> Result<T, Error>) -> Result<T, Error> {
+pub(crate) async fn retry_transient<T>(mut send: impl AsyncFnMut() -> Result<T, Error>) -> Result<T, Error> {
     loop {
-        match ask().await {
+        match send().await {
             Err(error) if is_unknown(error) || error == Error::RequestTooManyRequests => {
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             outcome => return outcome,
         }
@@ -298,18 +312,18 @@ pub(crate) fn raw(error: Error) -> Status {
 }
 
 /// Returns the key prefix of the queue of `name`.
-pub(crate) fn line_of(name: &[u8]) -> Bytes {
+pub(crate) fn queue_prefix(name: &[u8]) -> Bytes {
     Bytes::from([name, b"/"].concat())
 }
 
 /// All keys that begin with a prefix.
-fn whole(prefix: &Bytes) -> pb::RangeRequest {
-    pb::RangeRequest { key: prefix.clone(), range_end: state::behind(prefix), ..Default::default() }
+fn prefix_range(prefix: &Bytes) -> pb::RangeRequest {
+    pb::RangeRequest { key: prefix.clone(), range_end: state::prefix_end(prefix), ..Default::default() }
 }
 
 fn oldest(prefix: &Bytes) -> pb::RangeRequest {
     let (sort_order, sort_target) = (SortOrder::Ascend.into(), SortTarget::Create.into());
-    pb::RangeRequest { limit: 1, sort_order, sort_target, ..whole(prefix) }
+    pb::RangeRequest { limit: 1, sort_order, sort_target, ..prefix_range(prefix) }
 }
 
 fn ranged(op: pb::ResponseOp) -> Option<pb::RangeResponse> {

@@ -9,7 +9,7 @@ use conclave_proto::{etcdserverpb as pb, mvccpb::Event};
 use conclave_state::{
     error::Error,
     mvcc::KeyRange,
-    watch::{Create, Frame, Input, Outbox, Taken},
+    watch::{Create, DrainState, Frame, Input, Outbox},
 };
 use conclave_storage::types::Revision;
 use prost::Message as _;
@@ -18,7 +18,7 @@ use crate::{Api, services::watch::Stream};
 
 /// The event types to watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Of {
+pub(crate) enum EventFilter {
     Puts,
     Deletes,
     Both,
@@ -26,38 +26,38 @@ pub(crate) enum Of {
 
 /// An event with its response header. `None` means that events may have been missed, and the caller must reread the
 /// state.
-type Seen = Option<(pb::ResponseHeader, Event)>;
+type WatchedEvent = Option<(pb::ResponseHeader, Event)>;
 
-pub(crate) struct Lookout<'a> {
+pub(crate) struct InternalWatcher<'a> {
     stream: Stream<'a>,
     frames: Vec<Frame>,
-    seen: VecDeque<Seen>,
+    events: VecDeque<WatchedEvent>,
 }
 
-impl<'a> Lookout<'a> {
+impl<'a> InternalWatcher<'a> {
     /// Watches `range` for changes after revision `after`.
-    pub(crate) fn open(api: &'a Api, range: KeyRange, after: Revision, of: Of) -> Result<Self, Error> {
+    pub(crate) fn open(api: &'a Api, range: KeyRange, after: Revision, of: EventFilter) -> Result<Self, Error> {
         let stream = Stream::open(api.handle.watch_inbox(), Outbox::new(api.limits.watch_outbox_bytes))?;
         let create = Create {
             watch_id: 0,
             ranges: vec![range],
             start: after.next(),
             progress_notify: false,
-            no_put: of == Of::Deletes,
-            no_delete: of == Of::Puts,
+            no_put: of == EventFilter::Deletes,
+            no_delete: of == EventFilter::Puts,
             prev_kv: false,
             fragment: false,
             keys_only: false,
         };
         stream.send(Input::Create { stream: stream.id, create })?;
-        Ok(Self { stream, frames: Vec::new(), seen: VecDeque::new() })
+        Ok(Self { stream, frames: Vec::new(), events: VecDeque::new() })
     }
 
     /// # Errors
     /// Returns `RequestTooManyRequests` if the member's watcher limit is reached.
-    pub(crate) async fn next(&mut self) -> Result<Seen, Error> {
+    pub(crate) async fn next(&mut self) -> Result<WatchedEvent, Error> {
         loop {
-            if let Some(seen) = self.seen.pop_front() {
+            if let Some(seen) = self.events.pop_front() {
                 return Ok(seen);
             }
             let taken = poll_fn(|cx| self.stream.outbox.poll_take(cx, &mut self.frames)).await;
@@ -65,9 +65,9 @@ impl<'a> Lookout<'a> {
                 self.take_in(frame)?;
             }
             match taken {
-                Taken::All => {}
-                Taken::AllSendDrained => self.stream.send(Input::Drained { stream: self.stream.id })?,
-                Taken::Closed => return Err(Error::RequestTooManyRequests),
+                DrainState::All => {}
+                DrainState::AllSendDrained => self.stream.send(Input::Drained { stream: self.stream.id })?,
+                DrainState::Closed => return Err(Error::RequestTooManyRequests),
             }
         }
     }
@@ -79,10 +79,10 @@ impl<'a> Lookout<'a> {
             return Err(Error::RequestTooManyRequests);
         }
         if response.canceled || frame.stored.is_some() {
-            self.seen.push_back(None);
+            self.events.push_back(None);
         }
         let header = response.header.unwrap_or_default();
-        self.seen.extend(response.events.into_iter().map(|event| Some((header, event))));
+        self.events.extend(response.events.into_iter().map(|event| Some((header, event))));
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Tests that a scan in `View::hastily` matches a normal scan or reports that it gave up.
+//! Tests that a scan in `View::with_bounded_scans` matches a normal scan or reports that it gave up.
 
 use bytes::Bytes;
 use conclave_storage::engine::{Batch, EngineOptions, Family, Key, Read, View};
@@ -24,7 +24,7 @@ fn a_bounded_scan_aborts_only_on_a_long_tombstone_run() {
     engine.write(batch);
     let view = engine.view();
     // It gives up while stepping and on the first seek, but not on a short run of tombstones.
-    let hasty = [0, 10, 3_000].map(|from| view.hastily(|view| keys(&view, from)));
-    assert_eq!(hasty, [None, None, Some(1_900)]);
+    let bounded = [0, 10, 3_000].map(|from| view.with_bounded_scans(|view| keys(&view, from)));
+    assert_eq!(bounded, [None, None, Some(1_900)]);
     assert_eq!([0, 10, 3_000].map(|from| keys(&view, from)), [1_910, 1_900, 1_900]);
 }

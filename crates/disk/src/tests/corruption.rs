@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng};
 use super::*;
 
 /// Offsets corrupted per file. The test's tables have few blocks, so many offsets hit data.
-const PLACES: usize = 16;
+const OFFSETS_PER_FILE: usize = 16;
 
 type Content = Vec<(Family, Vec<u8>, Vec<u8>)>;
 
@@ -29,7 +29,7 @@ fn write_store(path: &Path) -> Vec<Content> {
         }
         batch.put(&Key::Meta(MetaKey::Applied), round.to_string().into());
         if round == 2 {
-            engine.pieces().iter().for_each(|piece| engine.compact(piece));
+            engine.compaction_ranges().iter().for_each(|chunk| engine.compact(chunk));
         }
         engine.write(batch);
         engine.flush();
@@ -73,55 +73,55 @@ fn files(path: &Path, wanted: impl Fn(&str) -> bool) -> Vec<String> {
 #[derive(Debug, PartialEq)]
 enum Outcome {
     /// Opening failed, or a read stopped the process (a panic in tests).
-    Refused,
+    Rejected,
     Same,
 }
 
-fn outcome(path: &Path, sound: &Content) -> Outcome {
-    let Ok(engine) = crate::open(path, &small()) else { return Outcome::Refused };
-    let Some(content) = catch_stop(|| read_all(&engine)) else { return Outcome::Refused };
-    assert!(content == *sound, "a damaged store gave a wrong answer");
+fn outcome(path: &Path, intact: &Content) -> Outcome {
+    let Ok(engine) = crate::open(path, &small()) else { return Outcome::Rejected };
+    let Some(content) = catch_stop(|| read_all(&engine)) else { return Outcome::Rejected };
+    assert!(content == *intact, "a damaged store returned a wrong result");
     Outcome::Same
 }
 
 #[test]
 fn a_flipped_bit_in_a_table_is_never_served() {
-    let folder = tempfile::tempdir().unwrap();
-    let sound_path = folder.path().join("sound");
-    let sound = write_store(&sound_path).pop().unwrap();
-    let tables = files(&sound_path, |name| name.ends_with(".sst"));
+    let dir = tempfile::tempdir().unwrap();
+    let intact_path = dir.path().join("sound");
+    let intact = write_store(&intact_path).pop().unwrap();
+    let tables = files(&intact_path, |name| name.ends_with(".sst"));
     assert!(tables.len() >= 4, "the store must have tables: {tables:?}");
     let mut rng = ChaCha8Rng::seed_from_u64(12);
-    let mut refused = 0;
+    let mut rejected = 0;
     for table in &tables {
-        for place in 0..PLACES {
-            let path = folder.path().join(format!("{table}.{place}"));
-            copy(&sound_path, &path);
+        for index in 0..OFFSETS_PER_FILE {
+            let path = dir.path().join(format!("{table}.{index}"));
+            copy(&intact_path, &path);
             let mut bytes = fs::read(path.join(table)).unwrap();
             let at = rng.random_range(0..bytes.len());
             bytes[at] ^= 1 << rng.random_range(0..8);
             fs::write(path.join(table), bytes).unwrap();
-            refused += usize::from(outcome(&path, &sound) == Outcome::Refused);
+            rejected += usize::from(outcome(&path, &intact) == Outcome::Rejected);
             fs::remove_dir_all(path).unwrap();
         }
     }
-    let all = tables.len() * PLACES;
-    assert!(refused * 2 > all, "most places hold data: {refused} of {all} refused");
+    let all = tables.len() * OFFSETS_PER_FILE;
+    assert!(rejected * 2 > all, "most places hold data: {rejected} of {all} refused");
 }
 
 /// Only corruption of the last record counts as an interrupted write. All families then roll back to the previous
 /// flush, and the log is replayed from there, or `replica::startup::reconcile` detects the gap.
 #[test]
 fn a_manifest_bit_flip_is_rejected_or_rolls_back_to_a_flush() {
-    let folder = tempfile::tempdir().unwrap();
-    let sound_path = folder.path().join("sound");
-    let flushed = write_store(&sound_path);
-    let manifest = files(&sound_path, |name| name.starts_with("MANIFEST")).pop().unwrap();
-    let bytes = fs::read(sound_path.join(&manifest)).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let intact_path = dir.path().join("sound");
+    let flushed = write_store(&intact_path);
+    let manifest = files(&intact_path, |name| name.starts_with("MANIFEST")).pop().unwrap();
+    let bytes = fs::read(intact_path.join(&manifest)).unwrap();
     let mut taken = 0;
     for at in (0..bytes.len()).step_by(23) {
-        let path = folder.path().join(at.to_string());
-        copy(&sound_path, &path);
+        let path = dir.path().join(at.to_string());
+        copy(&intact_path, &path);
         let mut bytes = bytes.clone();
         bytes[at] ^= 1 << (at % 8);
         fs::write(path.join(&manifest), bytes).unwrap();
@@ -140,41 +140,41 @@ fn a_manifest_bit_flip_is_rejected_or_rolls_back_to_a_flush() {
 /// RocksDB's reader loops forever on such a record.
 #[test]
 fn a_recycled_record_type_in_the_manifest_is_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    write_store(folder.path());
-    let manifest = folder.path().join(files(folder.path(), |name| name.starts_with("MANIFEST")).pop().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    write_store(dir.path());
+    let manifest = dir.path().join(files(dir.path(), |name| name.starts_with("MANIFEST")).pop().unwrap());
     let mut bytes = fs::read(&manifest).unwrap();
     // The second record: the first one decides what kind of log this is.
     let at = 7 + usize::from(u16::from_le_bytes([bytes[4], bytes[5]]));
     assert_eq!(bytes[at + 6], 1, "a whole record");
     bytes[at + 6] = 5;
     fs::write(&manifest, bytes).unwrap();
-    let error = crate::open(folder.path(), &small()).err().expect("the list of files is damaged");
+    let error = crate::open(dir.path(), &small()).err().expect("the list of files is damaged");
     assert!(matches!(&error, OpenError::Corrupt(text) if text.contains("damaged")), "{error}");
 }
 
 /// This must count as corruption, because an I/O error would not trigger recovery from other members.
 #[test]
 fn an_empty_current_file_is_corruption() {
-    let folder = tempfile::tempdir().unwrap();
-    write_store(folder.path());
-    fs::write(folder.path().join("CURRENT"), "").unwrap();
-    let error = crate::open(folder.path(), &small()).err().expect("nothing names the list of files");
+    let dir = tempfile::tempdir().unwrap();
+    write_store(dir.path());
+    fs::write(dir.path().join("CURRENT"), "").unwrap();
+    let error = crate::open(dir.path(), &small()).err().expect("nothing names the list of files");
     assert!(matches!(&error, OpenError::Corrupt(_)), "{error}");
 }
 
 /// After any truncated manifest write, the store opens at an earlier flush.
 #[test]
 fn a_truncated_manifest_opens_at_an_earlier_flush() {
-    let folder = tempfile::tempdir().unwrap();
-    let sound_path = folder.path().join("sound");
-    let flushed = write_store(&sound_path);
-    let manifest = files(&sound_path, |name| name.starts_with("MANIFEST")).pop().unwrap();
-    let bytes = fs::read(sound_path.join(&manifest)).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let intact_path = dir.path().join("sound");
+    let flushed = write_store(&intact_path);
+    let manifest = files(&intact_path, |name| name.starts_with("MANIFEST")).pop().unwrap();
+    let bytes = fs::read(intact_path.join(&manifest)).unwrap();
     let end = bytes.len();
     for cut in [end - 1, end - 10, end - 90] {
-        let path = folder.path().join(cut.to_string());
-        copy(&sound_path, &path);
+        let path = dir.path().join(cut.to_string());
+        copy(&intact_path, &path);
         fs::write(path.join(&manifest), &bytes[..cut]).unwrap();
         let engine = crate::open(&path, &small()).unwrap_or_else(|error| panic!("cut at {cut} of {end}: {error}"));
         assert!(flushed.contains(&read_all(&engine)));
@@ -183,64 +183,64 @@ fn a_truncated_manifest_opens_at_an_earlier_flush() {
 
 #[test]
 fn a_truncated_or_missing_table_is_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let sound_path = folder.path().join("sound");
-    let sound = write_store(&sound_path).pop().unwrap();
-    for (number, table) in files(&sound_path, |name| name.ends_with(".sst")).iter().enumerate() {
-        let path = folder.path().join(number.to_string());
-        copy(&sound_path, &path);
+    let dir = tempfile::tempdir().unwrap();
+    let intact_path = dir.path().join("sound");
+    let intact = write_store(&intact_path).pop().unwrap();
+    for (number, table) in files(&intact_path, |name| name.ends_with(".sst")).iter().enumerate() {
+        let path = dir.path().join(number.to_string());
+        copy(&intact_path, &path);
         if number % 2 == 0 {
             fs::remove_file(path.join(table)).unwrap();
         } else {
             let bytes = fs::read(path.join(table)).unwrap();
             fs::write(path.join(table), &bytes[..bytes.len() - 1]).unwrap();
         }
-        assert_eq!(outcome(&path, &sound), Outcome::Refused, "{table}");
+        assert_eq!(outcome(&path, &intact), Outcome::Rejected, "{table}");
     }
 }
 
 #[test]
 fn tables_are_kept_when_the_current_file_is_missing() {
-    let folder = tempfile::tempdir().unwrap();
-    write_store(folder.path());
-    fs::remove_file(folder.path().join("CURRENT")).unwrap();
-    let before = files(folder.path(), |name| name.ends_with(".sst"));
-    let error = crate::open(folder.path(), &small()).err().expect("this is no new store");
+    let dir = tempfile::tempdir().unwrap();
+    write_store(dir.path());
+    fs::remove_file(dir.path().join("CURRENT")).unwrap();
+    let before = files(dir.path(), |name| name.ends_with(".sst"));
+    let error = crate::open(dir.path(), &small()).err().expect("this is no new store");
     assert!(matches!(&error, OpenError::Corrupt(text) if text.contains("CURRENT")), "{error}");
-    assert_eq!(files(folder.path(), |name| name.ends_with(".sst")), before);
+    assert_eq!(files(dir.path(), |name| name.ends_with(".sst")), before);
 }
 
 #[test]
 fn a_store_from_a_newer_version_is_rejected() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut options = rocksdb::Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
-    drop(rocksdb::DB::open_cf(&options, folder.path(), ["cur", "unheard of"]).unwrap());
-    let error = crate::open(folder.path(), &small()).err().expect("it holds what this version does not know");
+    drop(rocksdb::DB::open_cf(&options, dir.path(), ["cur", "unheard of"]).unwrap());
+    let error = crate::open(dir.path(), &small()).err().expect("the store has data unknown to this version");
     assert!(matches!(&error, OpenError::Corrupt(text) if text.contains("newer version")), "{error}");
 }
 
 #[test]
 fn a_directory_creation_error_names_the_path() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("file");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("file");
     fs::write(&file, b"").unwrap();
-    let error = crate::open(&file.join("kv"), &small()).err().expect("a file is no folder");
+    let error = crate::open(&file.join("kv"), &small()).err().expect("a file is not a directory");
     assert!(matches!(&error, OpenError::Io(text) if text.contains("file/kv")), "{error}");
 }
 
 #[test]
 fn a_missing_table_is_detected_before_it_is_read() {
-    let folder = tempfile::tempdir().unwrap();
-    write_store(folder.path());
-    let table = folder.path().join(files(folder.path(), |name| name.ends_with(".sst")).pop().unwrap());
-    let looked = crate::open_read_only(folder.path(), &small(), Path::new("")).unwrap();
-    let unlisted = looked.unlisted_tables().unwrap();
-    fs::copy(&table, folder.path().join("999999.sst")).unwrap();
-    assert_eq!(looked.unlisted_tables().unwrap(), unlisted + 1);
+    let dir = tempfile::tempdir().unwrap();
+    write_store(dir.path());
+    let table = dir.path().join(files(dir.path(), |name| name.ends_with(".sst")).pop().unwrap());
+    let inspected = crate::open_read_only(dir.path(), &small(), Path::new("")).unwrap();
+    let unlisted = inspected.unlisted_tables().unwrap();
+    fs::copy(&table, dir.path().join("999999.sst")).unwrap();
+    assert_eq!(inspected.unlisted_tables().unwrap(), unlisted + 1);
     fs::write(&table, "short").unwrap();
-    assert!(matches!(looked.unlisted_tables(), Err(OpenError::Corrupt(_))));
+    assert!(matches!(inspected.unlisted_tables(), Err(OpenError::Corrupt(_))));
     fs::remove_file(&table).unwrap();
-    assert!(matches!(looked.unlisted_tables(), Err(OpenError::Corrupt(_))));
+    assert!(matches!(inspected.unlisted_tables(), Err(OpenError::Corrupt(_))));
 }

@@ -57,8 +57,8 @@ fn defragmentation_removes_only_garbage() {
     engine.write(batch);
     let before = contents(&engine);
     let live: usize = before.iter().map(|(_, key, value)| key.len() + value.len()).sum();
-    for piece in engine.pieces() {
-        engine.compact(&piece);
+    for chunk in engine.compaction_ranges() {
+        engine.compact(&chunk);
     }
     assert_eq!(contents(&engine), before);
     let size = engine.size();

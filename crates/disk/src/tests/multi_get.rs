@@ -9,7 +9,7 @@ use super::small;
 
 const KEYS: u32 = 6_000;
 
-/// Stores each key's number, then deletes keys before and after a flush, including a run too long for `View::hastily`.
+/// Stores each key's number, then deletes keys before and after a flush, including a run too long for `View::with_bounded_scans`.
 fn fill(engine: &Engine) {
     let mut batch = Batch::new(engine.view());
     (0..KEYS).map(u32::to_be_bytes).for_each(|key| batch.put(&Key::Cur(&key), Bytes::copy_from_slice(&key)));

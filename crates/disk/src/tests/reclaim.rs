@@ -46,8 +46,8 @@ fn first_and_count(engine: &Engine, family: Family) -> (i64, i64) {
 #[test]
 fn file_deletion_and_rewriting_reclaim_history() {
     const NEWEST: i64 = 30_000;
-    let folder = tempfile::tempdir().unwrap();
-    let engine = crate::open(folder.path(), &small()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = crate::open(dir.path(), &small()).unwrap();
     write_revisions(&engine, 1..=NEWEST, 1_000, 400);
     engine.flush();
     let full = engine.size().on_disk;
@@ -61,14 +61,14 @@ fn file_deletion_and_rewriting_reclaim_history() {
     engine.rewrite_history(Revision(29_000));
     assert_eq!(first_and_count(&engine, Family::Log), (29_000, NEWEST - 29_000 + 1));
     assert_eq!(first_and_count(&engine, Family::Idx), (29_001, NEWEST - 29_000));
-    let left = engine.size().on_disk;
-    assert!(left * 4 < full, "the space came back: {left} of {full}");
+    let remaining = engine.size().on_disk;
+    assert!(remaining * 4 < full, "the space came back: {remaining} of {full}");
 }
 
 #[test]
 fn small_floor_increases_do_not_trigger_a_rewrite() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = crate::open(folder.path(), &small()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = crate::open(dir.path(), &small()).unwrap();
     write_revisions(&engine, 1..=1_000, 10, 10);
     engine.flush();
     engine.drop_history(Revision(100));
@@ -79,14 +79,18 @@ fn small_floor_increases_do_not_trigger_a_rewrite() {
     assert_eq!(first_and_count(&engine, Family::Idx).0, 301);
     engine.drop_history(Revision(400));
     engine.rewrite_history(Revision(400));
-    assert_eq!(first_and_count(&engine, Family::Idx).0, 301, "a seventh of what is left is not worth it");
+    assert_eq!(
+        first_and_count(&engine, Family::Idx).0,
+        301,
+        "a seventh of the remaining data does not justify a rewrite"
+    );
 }
 
 /// History that is in memtables when the floor rises is dropped after it is flushed.
 #[test]
 fn unflushed_history_is_dropped_after_a_flush() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = crate::open(folder.path(), &small()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = crate::open(dir.path(), &small()).unwrap();
     write_revisions(&engine, 1..=1_000, 10, 10);
     engine.drop_history(Revision(900));
     assert_eq!(first_and_count(&engine, Family::Log), (1, 1_000), "nothing was in files yet");
@@ -111,31 +115,31 @@ fn on_cpu() -> Duration {
 #[ignore = "a minute of work; run it alone, since it measures the process"]
 fn a_million_keys_meet_the_memory_and_reclaim_targets() {
     const MILLION: i64 = 1_000_000;
-    let folder = tempfile::tempdir().unwrap();
-    let engine = crate::open(folder.path(), &EngineOptions::default()).unwrap();
-    let began = on_cpu();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = crate::open(dir.path(), &EngineOptions::default()).unwrap();
+    let started = on_cpu();
     write_revisions(&engine, 1..=2 * MILLION, MILLION, 256);
     engine.flush();
-    println!("2 M puts in {:?} of CPU, {} MB resident, {:?}", on_cpu() - began, resident_mb(), engine.size());
+    println!("2 M puts in {:?} of CPU, {} MB resident, {:?}", on_cpu() - started, resident_mb(), engine.size());
     let view = engine.view();
-    let began = on_cpu();
+    let started = on_cpu();
     let mut rng = ChaCha8Rng::seed_from_u64(22);
     for _ in 0..200_000 {
         let key = format!("/registry/things/{:08}", rng.random_range(0..MILLION));
         assert!(view.get(&Key::Cur(key.as_bytes())).is_some());
     }
-    println!("{:?} of CPU a random get, {} MB resident", (on_cpu() - began) / 200_000, resident_mb());
-    let began = Instant::now();
+    println!("{:?} of CPU a random get, {} MB resident", (on_cpu() - started) / 200_000, resident_mb());
+    let started = Instant::now();
     let (_, count) = first_and_count(&engine, Family::Log);
     assert_eq!(count, 2 * MILLION);
-    println!("2 M changes scanned in {:?}, {} MB resident", began.elapsed(), resident_mb());
+    println!("2 M changes scanned in {:?}, {} MB resident", started.elapsed(), resident_mb());
     drop(view);
-    let began = Instant::now();
+    let started = Instant::now();
     engine.drop_history(Revision(MILLION));
-    println!("dropped in {:?}, {:?}", began.elapsed(), engine.size());
+    println!("dropped in {:?}, {:?}", started.elapsed(), engine.size());
     engine.rewrite_history(Revision(MILLION));
-    println!("rewritten in {:?}, {} MB resident, {:?}", began.elapsed(), resident_mb(), engine.size());
-    assert!(began.elapsed() < Duration::from_secs(60));
+    println!("rewritten in {:?}, {} MB resident, {:?}", started.elapsed(), resident_mb(), engine.size());
+    assert!(started.elapsed() < Duration::from_secs(60));
     assert_eq!(first_and_count(&engine, Family::Log).0, MILLION);
     assert!(resident_mb() < 400, "{} MB resident", resident_mb());
 }

@@ -34,8 +34,8 @@ fn fresh(engine: &Engine, before: &Model) -> (Replacement, Model) {
 
 #[test]
 fn replacement_is_atomic_and_preserves_open_views() {
-    let folder = tempfile::tempdir().unwrap();
-    for (seed, engine) in [Engine::memory(), crate::open(folder.path(), &small()).unwrap()].into_iter().enumerate() {
+    let dir = tempfile::tempdir().unwrap();
+    for (seed, engine) in [Engine::memory(), crate::open(dir.path(), &small()).unwrap()].into_iter().enumerate() {
         let mut rng = ChaCha8Rng::seed_from_u64(seed as u64);
         let mut expected = filled(&engine, &mut rng);
         for _ in 0..3 {
@@ -43,7 +43,7 @@ fn replacement_is_atomic_and_preserves_open_views() {
             let (replacement, after) = fresh(&engine, &before);
             assert!(same(&engine.view(), &before), "nothing changes before");
             engine.replace(replacement);
-            assert!(same(&view, &before), "a view keeps what it saw");
+            assert!(same(&view, &before), "an open view is unchanged");
             assert!(same(&engine.view(), &after));
             // The new store accepts writes.
             let mut batch = Batch::new(engine.view());
@@ -63,22 +63,22 @@ fn replacement_is_atomic_and_preserves_open_views() {
 fn a_crash_leaves_the_old_or_the_new_store() {
     for seed in 0..60 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let twin = MemoryEngine::new(seed);
-        let engine = Engine::from(twin.clone());
+        let memory = MemoryEngine::new(seed);
+        let engine = Engine::from(memory.clone());
         let before = filled(&engine, &mut rng);
         engine.flush();
         let (replacement, after) = fresh(&engine, &before);
-        assert!(same(&Engine::from(twin.crash(&mut rng)).view(), &before), "seed {seed}");
+        assert!(same(&Engine::from(memory.crash(&mut rng)).view(), &before), "seed {seed}");
         engine.replace(replacement);
-        assert!(same(&Engine::from(twin.crash(&mut rng)).view(), &after), "seed {seed}");
+        assert!(same(&Engine::from(memory.crash(&mut rng)).view(), &after), "seed {seed}");
     }
 }
 
 /// Reopens the directory as a crash at each step of the replacement would leave it.
 #[test]
 fn rocksdb_reopens_after_a_crash_at_each_step() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("store");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("store");
     let mut rng = ChaCha8Rng::seed_from_u64(9);
     let engine = crate::open(&path, &small()).unwrap();
     let before = filled(&engine, &mut rng);

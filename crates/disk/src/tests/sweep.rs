@@ -15,14 +15,14 @@ fn write(engine: &Engine, keys: &[Vec<u8>], byte: u8) {
 
 #[test]
 fn a_sweep_ignores_concurrent_writes() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     // Each key is the immediate successor of the previous one.
     let keys: Vec<_> = (1..5 * RENEWED_BYTES / VALUE / 2).map(|length| vec![0; length]).collect();
-    for engine in [Engine::memory(), crate::open(folder.path(), &small()).unwrap()] {
+    for engine in [Engine::memory(), crate::open(dir.path(), &small()).unwrap()] {
         write(&engine, &keys, 1);
         let mut sweep = Sweep::new(engine.view(), Family::Cur, &keys[1]);
         write(&engine, &keys, 2);
-        engine.pieces().iter().for_each(|piece| engine.compact(piece));
+        engine.compaction_ranges().iter().for_each(|chunk| engine.compact(chunk));
         for key in &keys[1..] {
             assert!(sweep.entry() == Some((key, &[1; VALUE])), "at the key of {} bytes", key.len());
             sweep.advance();

@@ -23,9 +23,9 @@ pub struct Caller {
 
 /// A request extension for TLS connections. Holds the client's identity if client certificates are required.
 #[derive(Clone, Debug)]
-pub struct Shown(pub Option<Arc<Caller>>);
+pub struct PresentedCertificate(pub Option<Arc<Caller>>);
 
-impl Shown {
+impl PresentedCertificate {
     /// Returns the user name, if the certificate authenticates a user.
     #[must_use]
     pub fn user(&self) -> Option<&str> {
@@ -35,7 +35,7 @@ impl Shown {
 
 /// A parsed certificate.
 #[derive(Clone, Debug)]
-pub(super) struct Facts {
+pub(super) struct CertificateInfo {
     pub(super) caller: Caller,
     /// Without leading zeros.
     pub(super) serial: Vec<u8>,
@@ -43,14 +43,14 @@ pub(super) struct Facts {
     valid: (i64, i64),
     /// The validity period, for messages.
     valid_text: (String, String),
-    pub(super) is_authority: bool,
+    pub(super) is_ca: bool,
     pub(super) has_weak_key: bool,
     pub(super) for_servers: bool,
     pub(super) for_clients: bool,
     pub(super) subject: String,
 }
 
-impl Facts {
+impl CertificateInfo {
     pub(super) fn read(certificate: &CertificateDer<'_>) -> Result<Self, String> {
         let (_, read) =
             X509Certificate::from_der(certificate).map_err(|error| format!("not a certificate: {error}"))?;
@@ -82,7 +82,7 @@ impl Facts {
             valid: (validity.not_before.timestamp(), validity.not_after.timestamp()),
             valid_text: (validity.not_before.to_string(), validity.not_after.to_string()),
             // Old CAs use version 1, which has no extension to mark them.
-            is_authority: (read.is_ca() || read.version().0 == 0)
+            is_ca: (read.is_ca() || read.version().0 == 0)
                 && read.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign())),
             has_weak_key: matches!(read.public_key().parsed(), Ok(PublicKey::RSA(key)) if key.modulus.len() < 256),
             for_servers,

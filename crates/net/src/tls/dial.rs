@@ -13,44 +13,48 @@ use tokio_rustls::TlsConnector;
 use super::{
     Stream,
     files::{File, Pair},
-    loaded::{self, Loaded, Made},
+    loaded::{self, BuiltConfig, Loaded},
     reload::Live,
-    server::shown_to_servers,
+    server::client_identity,
     suites,
     trust::{Servers, Trust},
-    verify::Judge,
+    verify::CertificateRules,
 };
 use crate::tls::TlsFlags;
 
 /// Which servers are trusted.
 #[derive(Clone, Debug)]
-pub enum Trusting {
+pub enum TrustPolicy {
     /// Servers certified by a CA in this file.
     File(File),
     /// Servers certified by a system CA.
     System,
     /// Any server. A man in the middle can read and modify all traffic.
-    Anybody,
+    Any,
 }
 
-/// Builds a client configuration that presents the certificate `shown`, if any.
+/// Builds a client configuration that presents the certificate `presented`, if any.
 ///
 /// # Errors
 /// Fails if a file is unusable, naming the flag, the file and the cause.
-pub fn client_config(flags: &TlsFlags, trusting: &Trusting, shown: Option<&Pair>) -> Result<ClientConfig, String> {
+pub fn client_config(
+    flags: &TlsFlags,
+    trust_policy: &TrustPolicy,
+    presented: Option<&Pair>,
+) -> Result<ClientConfig, String> {
     let provider = suites::provider(flags)?;
     let trust = |file| Trust::load(file, Arc::clone(&provider)).map(Servers::Trusted);
-    let servers: Arc<dyn ServerCertVerifier> = Arc::new(match trusting {
-        Trusting::File(file) => trust(Some(file))?,
-        Trusting::System => trust(None)?,
-        Trusting::Anybody => Servers::Anybody(Arc::clone(&provider)),
+    let servers: Arc<dyn ServerCertVerifier> = Arc::new(match trust_policy {
+        TrustPolicy::File(file) => trust(Some(file))?,
+        TrustPolicy::System => trust(None)?,
+        TrustPolicy::Any => Servers::Any(Arc::clone(&provider)),
     });
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&suites::versions(flags))
         .map_err(|error| format!("TLS: {error}"))?
         .dangerous()
         .with_custom_certificate_verifier(servers);
-    let mut config = match shown {
+    let mut config = match presented {
         Some(pair) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair.load(&provider)?))),
         None => builder.with_no_client_auth(),
     };
@@ -80,21 +84,21 @@ pub struct Dialer {
     /// The source address, or `None` to let the system choose.
     local: Option<IpAddr>,
     /// Built lazily, because the default loads all system CAs.
-    made: OnceLock<Result<Ready, String>>,
+    config: OnceLock<Result<Ready, String>>,
 }
 
 struct Ready {
-    config: Live<Made<ClientConfig>>,
-    judge: Judge,
+    config: Live<BuiltConfig<ClientConfig>>,
+    rules: CertificateRules,
 }
 
 impl Dialer {
     /// # Errors
     /// Fails if a file is unusable, naming the flag, the file and the cause.
     pub fn new(flags: &TlsFlags, local: Option<IpAddr>) -> Result<Self, String> {
-        let dialer = Self { flags: flags.clone(), local, made: OnceLock::new() };
+        let dialer = Self { flags: flags.clone(), local, config: OnceLock::new() };
         if !flags.is_empty() || !flags.trusted_ca_file.as_os_str().is_empty() {
-            dialer.made().map_err(Clone::clone)?;
+            dialer.client_config().map_err(Clone::clone)?;
         }
         Ok(dialer)
     }
@@ -105,13 +109,13 @@ impl Dialer {
         self.local
     }
 
-    fn made(&self) -> Result<&Ready, &String> {
-        self.made.get_or_init(|| Ready::new(&self.flags)).as_ref()
+    fn client_config(&self) -> Result<&Ready, &String> {
+        self.config.get_or_init(|| Ready::new(&self.flags)).as_ref()
     }
 
     /// Returns the certificates in use. Empty until the configuration is built.
     pub(super) fn loaded(&self) -> Vec<Loaded> {
-        match self.made.get() {
+        match self.config.get() {
             Some(Ok(ready)) => loaded::at("members", &ready.config.now()),
             _ => Vec::new(),
         }
@@ -122,14 +126,14 @@ impl Dialer {
     /// # Errors
     /// Fails if the handshake or certificate verification fails.
     pub async fn connect(&self, host: &str, stream: TcpStream) -> io::Result<Stream> {
-        let made = self.made().map_err(|why| io::Error::other(why.clone()))?;
+        let created = self.client_config().map_err(|reason| io::Error::other(reason.clone()))?;
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let config = Arc::clone(&made.config.now().value.config);
+        let config = Arc::clone(&created.config.now().value.config);
         let stream = TlsConnector::from(config).connect(name, stream).await?;
         // Auto-TLS trusts any server, so the name and revocation rules do not apply.
         if !self.flags.auto {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-            made.judge.judge(chain).map_err(io::Error::other)?;
+            created.rules.check(chain).map_err(io::Error::other)?;
         }
         Ok(stream.into())
     }
@@ -137,29 +141,29 @@ impl Dialer {
 
 impl Ready {
     fn new(flags: &TlsFlags) -> Result<Self, String> {
-        let shown = shown_to_servers(flags)?;
-        let mut files: Vec<_> = shown.iter().flat_map(Pair::paths).collect();
-        let trusting = if flags.auto {
-            Trusting::Anybody
+        let presented = client_identity(flags)?;
+        let mut files: Vec<_> = presented.iter().flat_map(Pair::paths).collect();
+        let trust_policy = if flags.auto {
+            TrustPolicy::Any
         } else if flags.trusted_ca_file.as_os_str().is_empty() {
-            Trusting::System
+            TrustPolicy::System
         } else {
             files.push(flags.trusted_ca_file.clone());
-            Trusting::File(File::new(&format!("--{}trusted-ca-file", flags.prefix), &flags.trusted_ca_file))
+            TrustPolicy::File(File::new(&format!("--{}trusted-ca-file", flags.prefix), &flags.trusted_ca_file))
         };
-        let judge = Judge::new(flags)?;
+        let rules = CertificateRules::new(flags)?;
         let flags = flags.clone();
         let config = Live::new(files, move || {
-            let config = Arc::new(client_config(&flags, &trusting, shown.as_ref())?);
+            let config = Arc::new(client_config(&flags, &trust_policy, presented.as_ref())?);
             let mut certificates = Vec::new();
-            if let Some(pair) = &shown {
+            if let Some(pair) = &presented {
                 certificates.extend(pair.certificate.described(false)?);
             }
-            if let Trusting::File(authorities) = &trusting {
-                certificates.extend(authorities.described(true)?);
+            if let TrustPolicy::File(cas) = &trust_policy {
+                certificates.extend(cas.described(true)?);
             }
-            Ok(Made { config, certificates })
+            Ok(BuiltConfig { config, certificates })
         })?;
-        Ok(Self { config, judge })
+        Ok(Self { config, rules })
     }
 }

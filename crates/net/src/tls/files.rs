@@ -14,7 +14,7 @@ use rustls::{
     sign::{CertifiedKey, SigningKey},
 };
 
-use super::{certificate::Facts, der, ecdsa, leaf::Leaf, loaded::Certificate};
+use super::{certificate::CertificateInfo, der, ecdsa, leaf::Leaf, loaded::Certificate};
 
 /// Maximum file size. A CRL may have a hundred thousand 40-byte entries.
 const MAX_BYTES: u64 = 16 << 20;
@@ -40,8 +40,8 @@ impl File {
         Self { flag: flag.to_owned(), path: path.to_owned() }
     }
 
-    pub(super) fn fail(&self, why: impl std::fmt::Display) -> String {
-        format!("{} {}: {why}", self.flag, self.path.display())
+    pub(super) fn fail(&self, reason: impl std::fmt::Display) -> String {
+        format!("{} {}: {reason}", self.flag, self.path.display())
     }
 
     pub(super) fn read(&self) -> Result<Vec<u8>, String> {
@@ -80,30 +80,34 @@ impl File {
     /// # Errors
     /// Fails if the file holds no valid certificate.
     pub fn common_name(&self) -> Result<Option<String>, String> {
-        let facts = Facts::read(&self.certificates()?[0]).map_err(|why| self.fail(why))?;
-        Ok(Some(facts.caller.common_name).filter(|name| !name.is_empty()))
+        let info = CertificateInfo::read(&self.certificates()?[0]).map_err(|reason| self.fail(reason))?;
+        Ok(Some(info.caller.common_name).filter(|name| !name.is_empty()))
     }
 
     /// Describes the certificates in use: the leaf of a chain, or all those in a CA file.
-    pub(super) fn described(&self, authorities: bool) -> Result<Vec<Certificate>, String> {
+    pub(super) fn described(&self, is_ca: bool) -> Result<Vec<Certificate>, String> {
         let found = self.certificates()?;
-        let shown = if authorities { &found[..] } else { &found[..1] };
-        let read = |one| Certificate::read(self.path.clone(), one, authorities).map_err(|why| self.fail(why));
-        shown.iter().map(read).collect()
+        let presented = if is_ca { &found[..] } else { &found[..1] };
+        let read = |one| Certificate::read(self.path.clone(), one, is_ca).map_err(|reason| self.fail(reason));
+        presented.iter().map(read).collect()
     }
 
     /// The trusted certificates. One that is not a CA is trusted only for itself.
-    pub(super) fn authorities(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+    pub(super) fn ca_certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let found = self.certificates()?;
-        let facts = found.iter().map(Facts::read).collect::<Result<Vec<_>, _>>().map_err(|why| self.fail(why))?;
-        if !facts.iter().any(|one| one.is_authority) {
+        let info = found
+            .iter()
+            .map(CertificateInfo::read)
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|reason| self.fail(reason))?;
+        if !info.iter().any(|one| one.is_ca) {
             let file = self.path.display();
             tracing::warn!(target: "conclave", %file, "trusted file has no CA; only the certificates in it are accepted");
         }
-        facts.iter().filter(|one| one.has_weak_key).for_each(Facts::warn_of_weak_key);
+        info.iter().filter(|one| one.has_weak_key).for_each(CertificateInfo::warn_of_weak_key);
         let now = UnixTime::now();
-        match facts[0].check_time(now) {
-            Err(why) if facts.iter().all(|one| one.check_time(now).is_err()) => Err(self.fail(why)),
+        match info[0].check_time(now) {
+            Err(reason) if info.iter().all(|one| one.check_time(now).is_err()) => Err(self.fail(reason)),
             _ => Ok(found),
         }
     }
@@ -113,8 +117,8 @@ impl Pair {
     /// Loads the pair, checking that the certificate is currently valid and matches the key.
     pub(super) fn load(&self, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, String> {
         let certificates = self.certificate.certificates()?;
-        let facts = Facts::read(&certificates[0]).map_err(|why| self.certificate.fail(why))?;
-        facts.check_time(UnixTime::now()).map_err(|why| self.certificate.fail(why))?;
+        let info = CertificateInfo::read(&certificates[0]).map_err(|reason| self.certificate.fail(reason))?;
+        info.check_time(UnixTime::now()).map_err(|reason| self.certificate.fail(reason))?;
         let key = self.key.private_key(provider)?;
         let leaf = Leaf::new(&certificates[0]).map_err(|error| self.certificate.fail(error))?.der;
         CertifiedKey::new(vec![leaf], Arc::clone(&key)).keys_match().map_err(|error| match error {

@@ -6,28 +6,28 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustls::pki_types::CertificateDer;
 
-use super::{certificate::Facts, files::File, revoked::Revoked};
+use super::{certificate::CertificateInfo, files::File, revoked::Revoked};
 
 /// The first byte selects whether the rest is a complete file or the content of a PEM block.
 pub fn certificates(input: &[u8]) {
-    let Some((&what, rest)) = input.split_first() else { return };
-    let file = match what % 3 {
+    let Some((&description, rest)) = input.split_first() else { return };
+    let file = match description % 3 {
         0 => rest.to_vec(),
-        1 => armoured("CERTIFICATE", rest),
-        _ => armoured("X509 CRL", rest),
+        1 => pem_encode("CERTIFICATE", rest),
+        _ => pem_encode("X509 CRL", rest),
     };
     let memory = memfd_create("certificates", MemfdFlags::CLOEXEC).expect("a file in memory");
     rustix::io::write(&memory, &file).expect("memory takes it");
     let file = File::new("--file", &PathBuf::from(format!("/proc/self/fd/{}", memory.as_raw_fd())));
     let chain = file.certificates().unwrap_or_else(|_| vec![CertificateDer::from(rest)]);
-    let readable = chain.iter().all(|one| Facts::read(one).is_ok());
+    let readable = chain.iter().all(|one| CertificateInfo::read(one).is_ok());
     assert_eq!(file.described(true).is_ok(), readable && file.certificates().is_ok());
-    let _ = (super::leaf::Leaf::new(rest), super::der::integer_pair(rest), file.authorities(), file.common_name());
+    let _ = (super::leaf::Leaf::new(rest), super::der::integer_pair(rest), file.ca_certificates(), file.common_name());
     if let Ok(revoked) = Revoked::load(&file) {
         let _ = revoked.check(&chain);
     }
 }
 
-fn armoured(label: &str, der: &[u8]) -> Vec<u8> {
+fn pem_encode(label: &str, der: &[u8]) -> Vec<u8> {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(der)).into_bytes()
 }

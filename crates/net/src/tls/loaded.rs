@@ -5,7 +5,7 @@ use std::{path::PathBuf, sync::Arc};
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::CertificateDer;
 
-use super::{Dialer, Server, certificate::Facts, reload::State};
+use super::{Dialer, Server, certificate::CertificateInfo, reload::State};
 
 /// A certificate loaded from a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,30 +17,30 @@ pub struct Certificate {
     /// The expiry time in Unix seconds.
     pub not_after: i64,
     /// Whether it is a trusted CA rather than a presented certificate.
-    pub is_authority: bool,
+    pub is_ca: bool,
 }
 
 /// A certificate and where it is used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loaded {
     /// The kind of port, or `members` for connections that this member opens to others.
-    pub door: &'static str,
+    pub listener: &'static str,
     pub certificate: Certificate,
     /// Why the current files could not be loaded. Empty if they are in use.
-    pub trouble: String,
+    pub error: String,
 }
 
 /// A TLS configuration and its certificates.
-pub(super) struct Made<Config> {
+pub(super) struct BuiltConfig<Config> {
     pub(super) config: Arc<Config>,
     pub(super) certificates: Vec<Certificate>,
 }
 
 impl Certificate {
-    pub(super) fn read(file: PathBuf, certificate: &CertificateDer<'_>, is_authority: bool) -> Result<Self, String> {
-        let facts = Facts::read(certificate)?;
+    pub(super) fn read(file: PathBuf, certificate: &CertificateDer<'_>, is_ca: bool) -> Result<Self, String> {
+        let info = CertificateInfo::read(certificate)?;
         let fingerprint = digest(&SHA256, certificate).as_ref().try_into().expect("SHA-256 has 32 bytes");
-        Ok(Self { file, fingerprint, subject: facts.subject.clone(), not_after: facts.not_after(), is_authority })
+        Ok(Self { file, fingerprint, subject: info.subject.clone(), not_after: info.not_after(), is_ca })
     }
 }
 
@@ -61,8 +61,8 @@ impl Certificates {
     }
 }
 
-pub(super) fn at<Config>(door: &'static str, state: &State<Made<Config>>) -> Vec<Loaded> {
-    let trouble = state.trouble.clone().unwrap_or_default();
-    let one = |certificate: &Certificate| Loaded { door, certificate: certificate.clone(), trouble: trouble.clone() };
+pub(super) fn at<Config>(listener: &'static str, state: &State<BuiltConfig<Config>>) -> Vec<Loaded> {
+    let error = state.error.clone().unwrap_or_default();
+    let one = |certificate: &Certificate| Loaded { listener, certificate: certificate.clone(), error: error.clone() };
     state.value.certificates.iter().map(one).collect()
 }

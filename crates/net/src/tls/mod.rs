@@ -19,7 +19,7 @@
 //! 1. [`reload`] checks the files for changes. Its few system calls take a thousandth of the handshake's time.
 //! 2. rustls performs the handshake, and [`trust`] builds a chain to a currently valid CA.
 //! 3. The certificate is parsed ([`certificate`]) and checked, and the client's identity is attached to the connection
-//!    ([`Shown`]).
+//!    ([`PresentedCertificate`]).
 //!
 //! # Out of scope
 //!
@@ -50,14 +50,14 @@ mod server;
 mod verify;
 
 pub use self::{
-    certificate::{Caller, Shown},
-    dial::{Dialer, Trusting, client_config, is_certificate_alert},
+    certificate::{Caller, PresentedCertificate},
+    dial::{Dialer, TrustPolicy, client_config, is_certificate_alert},
     files::{File, Pair},
     loaded::{Certificate, Certificates, Loaded},
     self_signed::make as make_self_signed,
-    server::{Refused, Server},
+    server::{HandshakeError, Server},
 };
-pub use options::{Allowed, TlsFlags, TlsVersions};
+pub use options::{AllowedNames, TlsFlags, TlsVersions};
 
 /// A client or server TLS stream.
 pub type Stream<Wire = tokio::net::TcpStream> = tokio_rustls::TlsStream<Wire>;

@@ -16,7 +16,7 @@ pub struct TlsFlags {
     pub crl_file: PathBuf,
     /// Require client certificates even without a CA file, in which case the system's CAs apply.
     pub client_cert_auth: bool,
-    pub allowed: Allowed,
+    pub allowed: AllowedNames,
     /// Use a generated, self-signed certificate.
     pub auto: bool,
     pub self_signed_years: u64,
@@ -28,9 +28,9 @@ pub struct TlsFlags {
 
 /// Restricts which CA-verified certificates are accepted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Allowed {
+pub enum AllowedNames {
     #[default]
-    Anybody,
+    Any,
     CommonNames(Vec<String>),
     Hostnames(Vec<String>),
 }
@@ -52,7 +52,7 @@ impl TlsFlags {
 
     /// Returns whether incoming connections must present a certificate.
     #[must_use]
-    pub fn asks(&self) -> bool {
+    pub fn requires_client_cert(&self) -> bool {
         self.client_cert_auth || !self.trusted_ca_file.as_os_str().is_empty()
     }
 

@@ -12,7 +12,7 @@ use arc_swap::ArcSwap;
 
 /// A file changed this recently may change again with the same timestamp. Timestamp resolution is milliseconds, or
 /// seconds on network file systems.
-const YOUNG_SECS: i64 = 2;
+const RECENT_SECS: i64 = 2;
 
 /// A value loaded from files, and its loader.
 pub(super) struct Live<T> {
@@ -28,7 +28,7 @@ pub(super) struct State<T> {
     /// The last successfully loaded value.
     pub(super) value: Arc<T>,
     /// Why the current files could not be loaded.
-    pub(super) trouble: Option<String>,
+    pub(super) error: Option<String>,
 }
 
 /// Metadata that changes with a file's content. Uses ctime, which tools cannot set.
@@ -47,17 +47,17 @@ impl Stamp {
         Some(Self { device: meta.dev(), inode: meta.ino(), length: meta.len(), changed })
     }
 
-    fn is_young(&self) -> bool {
+    fn is_recent(&self) -> bool {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        now.saturating_sub(self.changed.0) <= YOUNG_SECS
+        now.saturating_sub(self.changed.0) <= RECENT_SECS
     }
 }
 
 /// Call before reading the files, so that later changes are detected next time.
 fn stamps(files: &[PathBuf]) -> Option<Vec<Option<Stamp>>> {
     let found: Vec<_> = files.iter().map(|file| Stamp::of(file)).collect();
-    (!found.iter().flatten().any(Stamp::is_young)).then_some(found)
+    (!found.iter().flatten().any(Stamp::is_recent)).then_some(found)
 }
 
 impl<T> Live<T> {
@@ -69,7 +69,7 @@ impl<T> Live<T> {
     ) -> Result<Self, String> {
         let stamps = stamps(&files);
         let value = Arc::new(make()?);
-        let state = ArcSwap::from_pointee(State { stamps, value, trouble: None });
+        let state = ArcSwap::from_pointee(State { stamps, value, error: None });
         Ok(Self { files, make: Box::new(make), state })
     }
 
@@ -80,13 +80,13 @@ impl<T> Live<T> {
         if found.is_some() && known.stamps == found {
             return known;
         }
-        let (value, trouble) = match (self.make)() {
+        let (value, error) = match (self.make)() {
             Ok(value) => (Arc::new(value), None),
-            Err(why) => (Arc::clone(&known.value), Some(why)),
+            Err(reason) => (Arc::clone(&known.value), Some(reason)),
         };
-        match (&known.trouble, &trouble) {
-            (before, Some(why)) if before.as_ref() != Some(why) => {
-                tracing::warn!(target: "conclave", why, "failed to reload TLS files");
+        match (&known.error, &error) {
+            (before, Some(reason)) if before.as_ref() != Some(reason) => {
+                tracing::warn!(target: "conclave", reason, "failed to reload TLS files");
             }
             (Some(_), None) => {
                 tracing::info!(target: "conclave", files = ?self.files, "TLS files are valid again")
@@ -96,7 +96,7 @@ impl<T> Live<T> {
             }
             _ => {}
         }
-        let now = Arc::new(State { stamps: found, value, trouble });
+        let now = Arc::new(State { stamps: found, value, error });
         self.state.store(Arc::clone(&now));
         now
     }
@@ -116,8 +116,8 @@ mod tests {
 
     #[test]
     fn valid_changes_reload_and_invalid_ones_keep_the_old_value() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("n");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("n");
         fs::write(&file, "1").unwrap();
         let live = number(&file);
         // These writes have the same length and possibly the same timestamp.
@@ -126,11 +126,11 @@ mod tests {
             assert_eq!(*live.now().value, n);
         }
         fs::write(&file, "x").unwrap();
-        assert_eq!((*live.now().value, live.now().trouble.as_deref()), (8, Some("no number")));
+        assert_eq!((*live.now().value, live.now().error.as_deref()), (8, Some("no number")));
         fs::remove_file(&file).unwrap();
-        assert!(live.now().trouble.as_ref().unwrap().contains("No such file"));
+        assert!(live.now().error.as_ref().unwrap().contains("No such file"));
         fs::write(&file, "9").unwrap();
-        assert_eq!((*live.now().value, live.now().trouble.is_none()), (9, true));
+        assert_eq!((*live.now().value, live.now().error.is_none()), (9, true));
     }
 
     #[test]

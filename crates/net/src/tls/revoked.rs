@@ -7,7 +7,7 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemOb
 use x509_parser::{prelude::FromDer, revocation_list::CertificateRevocationList};
 
 use super::{
-    certificate::{Facts, trimmed},
+    certificate::{CertificateInfo, trimmed},
     files::File,
 };
 
@@ -37,9 +37,9 @@ impl Revoked {
     /// Fails if any certificate in the chain is revoked.
     pub(super) fn check(&self, chain: &[CertificateDer<'_>]) -> Result<(), String> {
         for certificate in chain {
-            let facts = Facts::read(certificate)?;
-            if self.0.contains(&facts.serial) {
-                return Err(format!("the certificate of {} is revoked", facts.subject));
+            let info = CertificateInfo::read(certificate)?;
+            if self.0.contains(&info.serial) {
+                return Err(format!("the certificate of {} is revoked", info.subject));
             }
         }
         Ok(())

@@ -11,28 +11,30 @@ use std::{
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose};
 use rustls::pki_types::UnixTime;
 
-use super::{certificate::Facts, files::File};
+use super::{certificate::CertificateInfo, files::File};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Upper bound on the validity period.
-const MOST_YEARS: u64 = 1000;
+const MAX_YEARS: u64 = 1000;
 
 /// Returns the certificate and key paths in a directory, generating both if they are missing or expired.
 ///
 /// # Errors
 /// Fails if they cannot be generated or written.
-pub fn make(folder: &Path, hosts: Vec<String>, years: u64) -> Result<(PathBuf, PathBuf), String> {
-    let (certificate, key) = (folder.join("cert.pem"), folder.join("key.pem"));
-    let made = File::new("--auto-tls", &certificate);
-    let is_valid = |made: &File| Facts::read(made.certificates().ok()?.first()?).ok()?.check_time(UnixTime::now()).ok();
-    if key.exists() && is_valid(&made).is_some() {
+pub fn make(dir: &Path, hosts: Vec<String>, years: u64) -> Result<(PathBuf, PathBuf), String> {
+    let (certificate, key) = (dir.join("cert.pem"), dir.join("key.pem"));
+    let created = File::new("--auto-tls", &certificate);
+    let is_valid = |created: &File| {
+        CertificateInfo::read(created.certificates().ok()?.first()?).ok()?.check_time(UnixTime::now()).ok()
+    };
+    if key.exists() && is_valid(&created).is_some() {
         return Ok((certificate, key));
     }
     let failed = |path: &Path| {
         let path = path.display().to_string();
         move |error: std::io::Error| format!("cannot write {path}: {error}")
     };
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed(folder))?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed(dir))?;
     let (pem, secret) = signed(hosts, years).map_err(|error| format!("cannot generate a certificate: {error}"))?;
     // Write the key first. After a crash in between, the next start finds no valid certificate and regenerates both.
     write(&key, &secret).map_err(failed(&key))?;
@@ -46,7 +48,7 @@ fn signed(hosts: Vec<String>, years: u64) -> Result<(String, String), rcgen::Err
     let now = SystemTime::now();
     // Backdate to tolerate clock skew.
     params.not_before = (now - Duration::from_secs(60)).into();
-    params.not_after = (now + YEAR * u32::try_from(years.min(MOST_YEARS)).expect("the value was range-checked")).into();
+    params.not_after = (now + YEAR * u32::try_from(years.min(MAX_YEARS)).expect("the value was range-checked")).into();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "conclave");
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

@@ -15,29 +15,29 @@ use rustls::{
 use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, KeyUsage, anchor_from_trusted_cert};
 
 use super::{
-    certificate::Facts,
+    certificate::CertificateInfo,
     files::File,
     leaf::{Leaf, OverOriginal},
-    verify::Judge,
+    verify::CertificateRules,
 };
 
 /// A set of trusted certificates.
 #[derive(Debug)]
 pub(super) struct Trust {
-    anchors: Vec<(TrustAnchor<'static>, Facts)>,
-    itself: BTreeSet<Vec<u8>>,
+    anchors: Vec<(TrustAnchor<'static>, CertificateInfo)>,
+    pinned: BTreeSet<Vec<u8>>,
     names: Vec<DistinguishedName>,
     provider: Arc<CryptoProvider>,
 }
 
 /// The role in which a certificate is presented.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Shown {
+pub(super) enum CertificateRole {
     ByServer,
     ByClient,
 }
 
-impl ExtendedKeyUsageValidator for Shown {
+impl ExtendedKeyUsageValidator for CertificateRole {
     fn validate(&self, usages: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
         const ANY_USAGE: [usize; 5] = [2, 5, 29, 37, 0];
         let required = if *self == Self::ByServer { KeyUsage::server_auth() } else { KeyUsage::client_auth() };
@@ -56,22 +56,22 @@ impl Trust {
     /// Loads the CAs from `file`, or else from the system.
     pub(super) fn load(file: Option<&File>, provider: Arc<CryptoProvider>) -> Result<Self, String> {
         let certificates = match file {
-            Some(file) => file.authorities()?,
+            Some(file) => file.ca_certificates()?,
             None => rustls_native_certs::load_native_certs().certs,
         };
         let mut anchors = Vec::new();
         for certificate in &certificates {
             // Skip invalid system certificates, as is customary.
             let read = anchor_from_trusted_cert(certificate).map_err(|error| error.to_string());
-            match (read.and_then(|anchor| Ok((anchor.to_owned(), Facts::read(certificate)?))), file) {
+            match (read.and_then(|anchor| Ok((anchor.to_owned(), CertificateInfo::read(certificate)?))), file) {
                 (Ok(anchor), _) => anchors.push(anchor),
-                (Err(why), Some(file)) => return Err(file.fail(why)),
+                (Err(reason), Some(file)) => return Err(file.fail(reason)),
                 (Err(_), None) => {}
             }
         }
         let names = anchors.iter().map(|(anchor, _)| DistinguishedName::in_sequence(&anchor.subject)).collect();
-        let itself = certificates.iter().map(|one| one.to_vec()).collect();
-        Ok(Self { anchors, itself, names, provider })
+        let pinned = certificates.iter().map(|one| one.to_vec()).collect();
+        Ok(Self { anchors, pinned, names, provider })
     }
 
     fn check(
@@ -79,29 +79,29 @@ impl Trust {
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-        shown: Shown,
+        presented: CertificateRole,
     ) -> Result<(), rustls::Error> {
-        if self.itself.contains(&certificate[..]) {
-            let facts = Facts::read(certificate).map_err(other)?;
-            facts.check_time(now).map_err(other)?;
-            let fits = if shown == Shown::ByServer { facts.for_servers } else { facts.for_clients };
+        if self.pinned.contains(&certificate[..]) {
+            let info = CertificateInfo::read(certificate).map_err(other)?;
+            info.check_time(now).map_err(other)?;
+            let fits = if presented == CertificateRole::ByServer { info.for_servers } else { info.for_clients };
             return if fits { Ok(()) } else { Err(CertificateError::InvalidPurpose.into()) };
         }
         // A trusted certificate that is not a CA stands only for itself.
-        let valid = self.anchors.iter().filter(|(_, facts)| facts.is_authority && facts.check_time(now).is_ok());
+        let valid = self.anchors.iter().filter(|(_, info)| info.is_ca && info.check_time(now).is_ok());
         let anchors: Vec<_> = valid.map(|(anchor, _)| anchor.clone()).collect();
         let leaf = Leaf::new(certificate)?;
         let algorithms = self.provider.signature_verification_algorithms.all.iter();
         let algorithms: Vec<_> = algorithms.map(|algorithm| OverOriginal(&leaf, *algorithm)).collect();
         let algorithms: Vec<_> = algorithms.iter().map(|algorithm| algorithm as _).collect();
         let end = EndEntityCert::try_from(&leaf.der).map_err(translated)?;
-        end.verify_for_usage(&algorithms, &anchors, intermediates, now, shown, None, None).map_err(translated)?;
+        end.verify_for_usage(&algorithms, &anchors, intermediates, now, presented, None, None).map_err(translated)?;
         Ok(())
     }
 }
 
-fn other(why: String) -> rustls::Error {
-    CertificateError::Other(OtherError(Arc::from(Box::<dyn std::error::Error + Send + Sync>::from(why)))).into()
+fn other(reason: String) -> rustls::Error {
+    CertificateError::Other(OtherError(Arc::from(Box::<dyn std::error::Error + Send + Sync>::from(reason)))).into()
 }
 
 /// Maps the error so that the peer receives a specific alert.
@@ -118,7 +118,7 @@ fn translated(error: webpki::Error) -> rustls::Error {
 }
 
 /// Verifies clients. The name and revocation rules run inside the handshake, so that a rejected client receives an alert.
-pub(super) struct Clients(pub(super) Trust, pub(super) Arc<Judge>);
+pub(super) struct Clients(pub(super) Trust, pub(super) Arc<CertificateRules>);
 
 impl std::fmt::Debug for Clients {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -137,8 +137,8 @@ impl ClientCertVerifier for Clients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.0.check(certificate, intermediates, now, Shown::ByClient)?;
-        self.1.judge(&[std::slice::from_ref(certificate), intermediates].concat()).map_err(other)?;
+        self.0.check(certificate, intermediates, now, CertificateRole::ByClient)?;
+        self.1.check(&[std::slice::from_ref(certificate), intermediates].concat()).map_err(other)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -180,14 +180,14 @@ impl ClientCertVerifier for Clients {
 pub(super) enum Servers {
     Trusted(Trust),
     /// Accepts any certificate, but still verifies that the server holds its key.
-    Anybody(Arc<CryptoProvider>),
+    Any(Arc<CryptoProvider>),
 }
 
 impl Servers {
     fn provider(&self) -> &CryptoProvider {
         match self {
             Self::Trusted(trust) => &trust.provider,
-            Self::Anybody(provider) => provider,
+            Self::Any(provider) => provider,
         }
     }
 }
@@ -202,7 +202,7 @@ impl ServerCertVerifier for Servers {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         if let Self::Trusted(trust) = self {
-            trust.check(certificate, intermediates, now, Shown::ByServer)?;
+            trust.check(certificate, intermediates, now, CertificateRole::ByServer)?;
             let leaf = Leaf::new(certificate)?;
             let end = EndEntityCert::try_from(&leaf.der).map_err(translated)?;
             end.verify_is_valid_for_subject_name(name).map_err(translated)?;

@@ -9,23 +9,23 @@ use rustls::pki_types::{CertificateDer, DnsName, ServerName};
 use webpki::EndEntityCert;
 
 use super::{
-    certificate::{Caller, Facts},
+    certificate::{Caller, CertificateInfo},
     files::File,
     leaf::Leaf,
     reload::Live,
     revoked::Revoked,
 };
-use crate::tls::{Allowed, TlsFlags};
+use crate::tls::{AllowedNames, TlsFlags};
 
 /// The rules of one kind of connection.
-pub(super) struct Judge {
-    allowed: Allowed,
+pub(super) struct CertificateRules {
+    allowed: AllowedNames,
     revoked: Option<Live<Revoked>>,
     is_user: bool,
     weak_key_warning: Once,
 }
 
-impl Judge {
+impl CertificateRules {
     /// # Errors
     /// Fails if the CRL cannot be read.
     pub(super) fn new(flags: &TlsFlags) -> Result<Self, String> {
@@ -47,17 +47,17 @@ impl Judge {
     }
 
     /// Checks the allowed names and revocation, and returns the chain's identity.
-    pub(super) fn judge(&self, chain: &[CertificateDer<'_>]) -> Result<Caller, String> {
+    pub(super) fn check(&self, chain: &[CertificateDer<'_>]) -> Result<Caller, String> {
         let first = chain.first().ok_or("empty certificate chain")?;
-        let facts = Facts::read(first)?;
-        if facts.has_weak_key {
-            self.weak_key_warning.call_once(|| facts.warn_of_weak_key());
+        let info = CertificateInfo::read(first)?;
+        if info.has_weak_key {
+            self.weak_key_warning.call_once(|| info.warn_of_weak_key());
         }
-        let caller = Caller { is_user: self.is_user, ..facts.caller };
+        let caller = Caller { is_user: self.is_user, ..info.caller };
         let allowed = match &self.allowed {
-            Allowed::Anybody => true,
-            Allowed::CommonNames(names) => names.contains(&caller.common_name),
-            Allowed::Hostnames(names) => names.iter().any(|name| is_for(first, name)),
+            AllowedNames::Any => true,
+            AllowedNames::CommonNames(names) => names.contains(&caller.common_name),
+            AllowedNames::Hostnames(names) => names.iter().any(|name| is_for(first, name)),
         };
         if !allowed {
             return Err(format!("client certificate authentication failed: {:?} is not allowed", caller.common_name));
@@ -65,8 +65,8 @@ impl Judge {
         if let Some(revoked) = &self.revoked {
             let now = revoked.now();
             // Fail closed: the current revocations are unknown.
-            if let Some(trouble) = &now.trouble {
-                return Err(trouble.clone());
+            if let Some(error) = &now.error {
+                return Err(error.clone());
             }
             now.value.check(chain)?;
         }
@@ -82,11 +82,11 @@ fn is_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
 
 /// Checks that a certificate that names hosts is used from one of them, which limits the use of a stolen one. As in
 /// etcd, both reverse and forward DNS are tried, because a wildcard can match only a reverse lookup.
-pub(super) async fn comes_from(caller: &Caller, from: IpAddr) -> Result<(), String> {
+pub(super) async fn check_source_address(caller: &Caller, from: IpAddr) -> Result<(), String> {
     if caller.addresses.contains(&from) || (caller.addresses.is_empty() && caller.dns_names.is_empty()) {
         return Ok(());
     }
-    let refused = || Err(format!("tls: \"{from}\" does not match any of DNSNames {:?}", caller.dns_names));
+    let rejected = || Err(format!("tls: \"{from}\" does not match any of DNSNames {:?}", caller.dns_names));
     if caller.dns_names.is_empty() {
         return Err(format!("x509: certificate is valid for {:?}, not {from}", caller.addresses));
     }
@@ -103,7 +103,7 @@ pub(super) async fn comes_from(caller: &Caller, from: IpAddr) -> Result<(), Stri
             return Ok(());
         }
     }
-    refused()
+    rejected()
 }
 
 /// As in etcd, a wildcard matches any number of labels.
@@ -145,9 +145,11 @@ mod tests {
             addresses: addresses.iter().copied().map(IpAddr::from).collect(),
             ..Caller::default()
         };
-        assert!(comes_from(&caller(&[], &[]), from).await.is_ok());
-        assert!(comes_from(&caller(&[], &[[127, 0, 0, 1]]), from).await.is_ok());
-        assert!(comes_from(&caller(&["localhost"], &[[10, 0, 0, 1]]), from).await.is_ok());
-        assert!(comes_from(&caller(&[], &[[10, 0, 0, 1]]), from).await.unwrap_err().contains("not 127.0.0.1"));
+        assert!(check_source_address(&caller(&[], &[]), from).await.is_ok());
+        assert!(check_source_address(&caller(&[], &[[127, 0, 0, 1]]), from).await.is_ok());
+        assert!(check_source_address(&caller(&["localhost"], &[[10, 0, 0, 1]]), from).await.is_ok());
+        assert!(
+            check_source_address(&caller(&[], &[[10, 0, 0, 1]]), from).await.unwrap_err().contains("not 127.0.0.1")
+        );
     }
 }

@@ -14,13 +14,13 @@ use conclave_storage::{
 use serde::{Deserialize, Serialize};
 
 use super::sealed::{Sealed, from_hex};
-use crate::peers::membership::Roster;
+use crate::peers::membership::MemberList;
 
 const FILE: Sealed = Sealed {
     name: "members",
     new_name: "members.new",
     copy: None,
-    word: "conclave-members",
+    keyword: "conclave-members",
     format: 1,
     max_bytes: 1 << 20,
 };
@@ -43,11 +43,11 @@ struct Address {
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub fn note_members(io: &impl LogIo, cluster: ClusterId, roster: &Roster) -> io::Result<()> {
-    let members = roster.members.iter().map(|(id, urls)| Address {
+pub fn save_members(io: &impl LogIo, cluster: ClusterId, member_list: &MemberList) -> io::Result<()> {
+    let members = member_list.members.iter().map(|(id, urls)| Address {
         id: format!("{:x}", id.0),
         peer_urls: urls.clone(),
-        learner: roster.learners.contains(id),
+        learner: member_list.learners.contains(id),
     });
     let now = Stored { cluster_id: format!("{:x}", cluster.0), members: members.collect() };
     match FILE.read::<Stored>(io) {
@@ -59,10 +59,10 @@ pub fn note_members(io: &impl LogIo, cluster: ClusterId, roster: &Roster) -> io:
 
 /// Returns the cached members, if the file is valid and belongs to `cluster`.
 #[must_use]
-pub fn noted_members(io: &impl LogIo, cluster: ClusterId) -> Option<Vec<Member>> {
+pub fn saved_members(io: &impl LogIo, cluster: ClusterId) -> Option<Vec<Member>> {
     let stored = FILE.read::<Stored>(io).ok()??;
     let member = |Address { id, peer_urls, learner }| {
-        Some(Member { learner, ..Member::founder(MemberId(from_hex(&id).ok()?), peer_urls) })
+        Some(Member { learner, ..Member::initial(MemberId(from_hex(&id).ok()?), peer_urls) })
     };
     (from_hex(&stored.cluster_id).ok()? == cluster.0).then(|| stored.members.into_iter().map(member).collect())?
 }

@@ -11,28 +11,28 @@ use std::{
 use conclave_storage::fs::RealIo;
 
 use super::{
-    ARCHIVE, DataDir, DataDirError, Folder, Identity, KV, LOG, MODE, identity, known, read_identity,
+    DataDir, DataDirError, Identity, KV, LOG, LockedDir, MODE, SNAPSHOT_DIR, identity, known, read_identity,
     unfinished::{Successor, Unfinished},
     write_identity,
 };
 
 /// Name prefix of the old log after a rebootstrap. An operator may delete it.
-const LOG_ASIDE: &str = "log.aside-";
+const LOG_QUARANTINED: &str = "log.aside-";
 /// Name of the replacement log until it is complete.
 const LOG_NEW: &str = "log.new";
 /// The known-peers file, which a rebootstrap renames.
 const KNOWN: &str = known::FILE.name;
-const KNOWN_ASIDE: &str = "known-peers.aside-";
+const KNOWN_QUARANTINED: &str = "known-peers.aside-";
 
 /// A locked directory into which a snapshot is being restored.
 #[derive(Debug)]
-pub struct Building {
-    folder: Folder,
+pub struct RestoreDir {
+    dir: LockedDir,
     /// Whether this restore created the directory.
-    made: bool,
+    created: bool,
 }
 
-impl Building {
+impl RestoreDir {
     /// Checks, without changing anything, that a data directory can be created at `path`.
     ///
     /// # Errors
@@ -41,36 +41,36 @@ impl Building {
         if fs::symlink_metadata(path).is_err() {
             return Ok(());
         }
-        Self::may_take(&Folder::open(path)?)
+        Self::may_take(&LockedDir::open(path)?)
     }
 
-    fn may_take(folder: &Folder) -> Result<(), DataDirError> {
-        match Unfinished::read(&folder.io).map_err(|error| error.at(&folder.path))? {
+    fn may_take(dir: &LockedDir) -> Result<(), DataDirError> {
+        match Unfinished::read(&dir.io).map_err(|error| error.at(&dir.path))? {
             Some(Unfinished::Restore) => Ok(()),
-            Some(other) => Err(DataDirError::Unfinished { path: folder.path.clone(), command: other.command() }),
-            None if folder.has(identity::FILE.name)? => Err(DataDirError::Occupied(folder.path.clone())),
-            None => folder.must_be_empty(),
+            Some(other) => Err(DataDirError::Unfinished { path: dir.path.clone(), command: other.command() }),
+            None if dir.has(identity::FILE.name)? => Err(DataDirError::Occupied(dir.path.clone())),
+            None => dir.must_be_empty(),
         }
     }
 
     /// Creates the directory if needed, locks it and clears any unfinished attempt. No member can start in it until
-    /// [`Building::finish`].
+    /// [`RestoreDir::finish`].
     ///
     /// # Errors
-    /// Fails as [`Building::may_begin`] does, or if the directory cannot be written.
+    /// Fails as [`RestoreDir::may_begin`] does, or if the directory cannot be written.
     pub fn begin(path: &Path) -> Result<Self, DataDirError> {
-        let made = fs::symlink_metadata(path).is_err();
-        let building = Self { folder: Folder::open(path)?, made };
-        let folder = &building.folder;
-        Self::may_take(folder)?;
-        let failed = |error| folder.failed("start the restore", error);
-        folder.sync_above()?;
-        Unfinished::Restore.write(&folder.io).map_err(failed)?;
+        let created = fs::symlink_metadata(path).is_err();
+        let building = Self { dir: LockedDir::open(path)?, created };
+        let dir = &building.dir;
+        Self::may_take(dir)?;
+        let failed = |error| dir.failed("start the restore", error);
+        dir.sync_above()?;
+        Unfinished::Restore.write(&dir.io).map_err(failed)?;
         building.clear()?;
-        for name in [LOG, KV, ARCHIVE] {
-            DirBuilder::new().mode(MODE).create(folder.path.join(name)).map_err(failed)?;
+        for name in [LOG, KV, SNAPSHOT_DIR] {
+            DirBuilder::new().mode(MODE).create(dir.path.join(name)).map_err(failed)?;
         }
-        folder.sync()?;
+        dir.sync()?;
         Ok(building)
     }
 
@@ -79,30 +79,30 @@ impl Building {
     /// # Errors
     /// If the directory or the link to it cannot be created.
     pub fn link_log(&self, log_at: &Path) -> Result<(), DataDirError> {
-        remove(&self.folder, LOG)?;
+        remove(&self.dir, LOG)?;
         if log_at.exists() {
-            fs::remove_dir_all(log_at).map_err(|error| self.folder.failed("clear its log directory", error))?;
+            fs::remove_dir_all(log_at).map_err(|error| self.dir.failed("clear its log directory", error))?;
         }
-        self.folder.link_log(log_at)?;
-        self.folder.sync()
+        self.dir.link_log(log_at)?;
+        self.dir.sync()
     }
 
     /// Removes only the files that a restore may have created.
     fn clear(&self) -> Result<(), DataDirError> {
-        for name in identity::FILE.names().chain([identity::FILE.new_name, LOG, KV, ARCHIVE]) {
-            remove(&self.folder, name)?;
+        for name in identity::FILE.names().chain([identity::FILE.new_name, LOG, KV, SNAPSHOT_DIR]) {
+            remove(&self.dir, name)?;
         }
         Ok(())
     }
 
     #[must_use]
     pub fn log_dir(&self) -> PathBuf {
-        self.folder.path.join(LOG)
+        self.dir.path.join(LOG)
     }
 
     #[must_use]
     pub fn kv_dir(&self) -> PathBuf {
-        self.folder.path.join(KV)
+        self.dir.path.join(KV)
     }
 
     /// Completes the restore by writing the identity. The log and state must be complete and durable.
@@ -110,19 +110,19 @@ impl Building {
     /// # Errors
     /// Fails if a file cannot be written. The directory then stays unfinished.
     pub fn finish(self, identity: &Identity) -> Result<(), DataDirError> {
-        let folder = &self.folder;
-        for name in [LOG, KV, ARCHIVE] {
-            sync_folder(folder, name)?;
+        let dir = &self.dir;
+        for name in [LOG, KV, SNAPSHOT_DIR] {
+            sync_dir(dir, name)?;
         }
-        write_identity(&folder.io, identity).map_err(|error| error.at(&folder.path))?;
-        Unfinished::remove(&folder.io).map_err(|error| folder.failed("finalize it", error))
+        write_identity(&dir.io, identity).map_err(|error| error.at(&dir.path))?;
+        Unfinished::remove(&dir.io).map_err(|error| dir.failed("finalize it", error))
     }
 
     /// Removes everything that the restore created. If that fails, the directory stays unfinished.
     pub fn abandon(self) {
-        let gone = self.clear().is_ok() && Unfinished::remove(&self.folder.io).is_ok();
-        if gone && self.made {
-            let _ = fs::remove_dir(&self.folder.path);
+        let gone = self.clear().is_ok() && Unfinished::remove(&self.dir.io).is_ok();
+        if gone && self.created {
+            let _ = fs::remove_dir(&self.dir.path);
         }
     }
 }
@@ -136,18 +136,18 @@ impl DataDir {
     pub fn open_to_recover(path: &Path) -> Result<(Self, Option<Successor>), DataDirError> {
         let failed = |source| DataDirError::Failed { path: path.to_owned(), action: "inspect it", source };
         fs::metadata(path).map_err(failed)?;
-        let folder = Folder::open(path)?;
-        let successor = match Unfinished::read(&folder.io).map_err(|error| error.at(path))? {
+        let dir = LockedDir::open(path)?;
+        let successor = match Unfinished::read(&dir.io).map_err(|error| error.at(path))? {
             None => None,
             Some(Unfinished::Recover(successor)) => Some(successor),
             Some(other) => {
                 return Err(DataDirError::Unfinished { path: path.to_owned(), command: other.command() });
             }
         };
-        match read_identity(&folder.io).map_err(|error| error.at(path))? {
-            Some(identity) => Ok((Self { folder, identity }, successor)),
+        match read_identity(&dir.io).map_err(|error| error.at(path))? {
+            Some(identity) => Ok((Self { dir, identity }, successor)),
             None => {
-                folder.must_be_empty()?;
+                dir.must_be_empty()?;
                 Err(failed(std::io::Error::other("it is empty: no member was ever started in it")))
             }
         }
@@ -158,16 +158,16 @@ impl DataDir {
     /// # Errors
     /// Fails if the marker cannot be written. Recovery has then not begun.
     pub fn begin_recovery(&self, successor: Successor) -> Result<(), DataDirError> {
-        let folder = &self.folder;
-        Unfinished::Recover(successor).write(&folder.io).map_err(|error| folder.failed("start the restore", error))
+        let dir = &self.dir;
+        Unfinished::Recover(successor).write(&dir.io).map_err(|error| dir.failed("start the restore", error))
     }
 
     /// Returns whether the replacement log still has to be created.
     #[must_use]
     pub fn needs_successor_log(&self) -> bool {
-        let there = |name: &str| self.folder.path.join(name).is_dir();
+        let exists = |name: &str| self.dir.path.join(name).is_dir();
         // The old log is renamed only once the new one is complete.
-        !there(&self.aside(LOG_ASIDE))
+        !exists(&self.quarantine_name(LOG_QUARANTINED))
     }
 
     /// Creates an empty directory for the replacement log.
@@ -175,9 +175,9 @@ impl DataDir {
     /// # Errors
     /// Fails if it cannot be created.
     pub fn make_successor_log(&self) -> Result<PathBuf, DataDirError> {
-        remove(&self.folder, LOG_NEW)?;
-        let path = self.folder.path.join(LOG_NEW);
-        DirBuilder::new().mode(MODE).create(&path).map_err(|error| self.folder.failed("create its new log", error))?;
+        remove(&self.dir, LOG_NEW)?;
+        let path = self.dir.path.join(LOG_NEW);
+        DirBuilder::new().mode(MODE).create(&path).map_err(|error| self.dir.failed("create its new log", error))?;
         Ok(path)
     }
 
@@ -189,47 +189,48 @@ impl DataDir {
     /// # Errors
     /// Fails if a file cannot be written. The directory then stays unfinished.
     pub fn succeed(self, identity: &Identity) -> Result<(), DataDirError> {
-        let folder = &self.folder;
+        let dir = &self.dir;
         if self.identity.incarnation != identity.incarnation {
-            let failed = |error| folder.failed("replace its log", error);
-            let (log, new) = (self.log_dir(), folder.path.join(LOG_NEW));
+            let failed = |error| dir.failed("replace its log", error);
+            let (log, new) = (self.log_dir(), dir.path.join(LOG_NEW));
             if self.needs_successor_log() {
-                sync_folder(folder, LOG_NEW)?;
-                fs::rename(&log, folder.path.join(self.aside(LOG_ASIDE))).map_err(failed)?;
-                folder.sync()?;
+                sync_dir(dir, LOG_NEW)?;
+                fs::rename(&log, dir.path.join(self.quarantine_name(LOG_QUARANTINED))).map_err(failed)?;
+                dir.sync()?;
             }
             if new.is_dir() {
                 fs::rename(&new, &log).map_err(failed)?;
             }
-            if folder.has(KNOWN)? {
-                fs::rename(folder.path.join(KNOWN), folder.path.join(self.aside(KNOWN_ASIDE))).map_err(failed)?;
+            if dir.has(KNOWN)? {
+                fs::rename(dir.path.join(KNOWN), dir.path.join(self.quarantine_name(KNOWN_QUARANTINED)))
+                    .map_err(failed)?;
             }
-            known::FILE.names().try_for_each(|name| remove(folder, name))?;
+            known::FILE.names().try_for_each(|name| remove(dir, name))?;
             // Any staged snapshot belongs to the old cluster.
-            remove(folder, ARCHIVE)?;
-            DirBuilder::new().mode(MODE).create(self.archive_dir()).map_err(failed)?;
-            folder.sync()?;
-            write_identity(&folder.io, identity).map_err(|error| error.at(&folder.path))?;
+            remove(dir, SNAPSHOT_DIR)?;
+            DirBuilder::new().mode(MODE).create(self.snapshot_dir()).map_err(failed)?;
+            dir.sync()?;
+            write_identity(&dir.io, identity).map_err(|error| error.at(&dir.path))?;
         }
-        Unfinished::remove(&folder.io).map_err(|error| folder.failed("finalize it", error))
+        Unfinished::remove(&dir.io).map_err(|error| dir.failed("finalize it", error))
     }
 
-    fn aside(&self, name: &str) -> String {
+    fn quarantine_name(&self, name: &str) -> String {
         format!("{name}{:x}", self.identity.incarnation)
     }
 }
 
-pub(super) fn remove(folder: &Folder, name: &str) -> Result<(), DataDirError> {
-    let path = folder.path.join(name);
+pub(super) fn remove(dir: &LockedDir, name: &str) -> Result<(), DataDirError> {
+    let path = dir.path.join(name);
     let removed = match fs::symlink_metadata(&path) {
         Ok(meta) if meta.is_dir() => fs::remove_dir_all(&path),
         Ok(_) => fs::remove_file(&path),
         Err(_) => return Ok(()),
     };
-    removed.map_err(|error| folder.failed("clear it", error))
+    removed.map_err(|error| dir.failed("clear it", error))
 }
 
-fn sync_folder(folder: &Folder, name: &str) -> Result<(), DataDirError> {
+fn sync_dir(dir: &LockedDir, name: &str) -> Result<(), DataDirError> {
     use conclave_storage::fs::LogIo;
-    RealIo::new(&folder.path.join(name)).sync_dir().map_err(|error| folder.failed("sync its subdirectories", error))
+    RealIo::new(&dir.path.join(name)).sync_dir().map_err(|error| dir.failed("sync its subdirectories", error))
 }

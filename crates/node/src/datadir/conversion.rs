@@ -9,7 +9,7 @@ use std::{
 use conclave_storage::fs::RealIo;
 use serde::{Deserialize, Serialize};
 
-use super::sealed::{Sealed, Unsealed};
+use super::sealed::{SealError, Sealed};
 
 pub const ETCD_DATABASE: &str = "member/snap/db";
 pub const ETCD_WAL: &str = "member/wal";
@@ -18,7 +18,7 @@ pub(super) const FILE: Sealed = Sealed {
     name: "etcd-conversion",
     new_name: "etcd-conversion.new",
     copy: None,
-    word: "conclave-etcd-conversion",
+    keyword: "conclave-etcd-conversion",
     format: 1,
     max_bytes: 4096,
 };
@@ -57,9 +57,9 @@ impl Conversion {
     /// If the file exists and cannot be read.
     pub fn read(dir: &Path) -> Result<Option<Self>, String> {
         FILE.read(&RealIo::new(dir)).map_err(|error| match error {
-            Unsealed::Failed(error) => format!("cannot read {}: {error}", FILE.name),
-            Unsealed::Newer(format) => format!("{} has the unknown format {format}", FILE.name),
-            Unsealed::Corrupt(detail) => format!("{} is corrupt: {detail}", FILE.name),
+            SealError::Failed(error) => format!("cannot read {}: {error}", FILE.name),
+            SealError::Newer(format) => format!("{} has the unknown format {format}", FILE.name),
+            SealError::Corrupt(detail) => format!("{} is corrupt: {detail}", FILE.name),
         })
     }
 

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     DataDirError, Origin,
-    sealed::{Sealed, Unsealed, from_hex},
+    sealed::{SealError, Sealed, from_hex},
 };
 
 /// The data directory format that this version reads and writes. There is no earlier one.
@@ -23,7 +23,7 @@ pub(super) const FILE: Sealed = Sealed {
     name: "identity",
     new_name: "identity.new",
     copy: Some("identity.copy"),
-    word: "conclave-data",
+    keyword: "conclave-data",
     format: FORMAT,
     max_bytes: 64 * 1024,
 };
@@ -102,9 +102,9 @@ impl IdentityError {
 pub fn read_identity(io: &impl LogIo) -> Result<Option<Identity>, IdentityError> {
     let read = FILE.read::<Stored>(io).and_then(|stored| stored.map(Stored::identity).transpose());
     read.map_err(|error| match error {
-        Unsealed::Failed(source) => IdentityError::Failed("read its identity file", source),
-        Unsealed::Newer(format) => IdentityError::Newer(format),
-        Unsealed::Corrupt(detail) => IdentityError::Corrupt(detail),
+        SealError::Failed(source) => IdentityError::Failed("read its identity file", source),
+        SealError::Newer(format) => IdentityError::Newer(format),
+        SealError::Corrupt(detail) => IdentityError::Corrupt(detail),
     })
 }
 
@@ -129,7 +129,7 @@ impl Stored {
         }
     }
 
-    fn identity(self) -> Result<Identity, Unsealed> {
+    fn identity(self) -> Result<Identity, SealError> {
         Ok(Identity {
             cluster: ClusterId(from_hex(&self.cluster_id)?),
             member: MemberId(from_hex(&self.member_id)?),

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     IdentityError,
-    sealed::{Sealed, Unsealed, from_hex},
+    sealed::{SealError, Sealed, from_hex},
 };
 
 /// Maximum peers recorded, far more than Raft can serve. Further ones are rejected.
@@ -21,7 +21,7 @@ pub(super) const FILE: Sealed = Sealed {
     name: "known-peers",
     new_name: "known-peers.new",
     copy: Some("known-peers.copy"),
-    word: "conclave-known-peers",
+    keyword: "conclave-known-peers",
     format: 1,
     // A peer takes about 50 bytes.
     max_bytes: 256 * 1024,
@@ -63,9 +63,9 @@ impl<Io: LogIo> KnownPeers<Io> {
         let read =
             FILE.read::<Stored>(&io).and_then(|stored| stored.map_or_else(|| Ok(Content::default()), Stored::content));
         let content = read.map_err(|error| match error {
-            Unsealed::Failed(source) => IdentityError::Failed("read its `known-peers` file", source),
-            Unsealed::Newer(format) => IdentityError::Newer(format),
-            Unsealed::Corrupt(detail) => IdentityError::CorruptPeers(detail),
+            SealError::Failed(source) => IdentityError::Failed("read its `known-peers` file", source),
+            SealError::Newer(format) => IdentityError::Newer(format),
+            SealError::Corrupt(detail) => IdentityError::CorruptPeers(detail),
         })?;
         Ok(Self { io, content })
     }
@@ -153,8 +153,8 @@ impl Stored {
         }
     }
 
-    fn content(self) -> Result<Content, Unsealed> {
-        let parse = |map: BTreeMap<String, String>| -> Result<BTreeMap<MemberId, u64>, Unsealed> {
+    fn content(self) -> Result<Content, SealError> {
+        let parse = |map: BTreeMap<String, String>| -> Result<BTreeMap<MemberId, u64>, SealError> {
             map.iter().map(|(member, known)| Ok((MemberId(from_hex(member)?), from_hex(known)?))).collect()
         };
         Ok(Content { peers: parse(self.incarnations)?, cohort: parse(self.cohort)?, seen_cluster: self.seen_cluster })

@@ -1,16 +1,16 @@
 //! Manages the data directory: its identity, layout and exclusive lock.
 //!
 //! ```text
-//! DATA/identity    who this member is; written first, before anything else is made
+//! DATA/identity    the member's identity, written before any other file
 //! DATA/known-peers under which incarnation it knows the other members
 //! DATA/*.copy      of those two, for when one rots
 //! DATA/members     where the others are, for when the state is lost
-//! DATA/unfinished  somebody else works on the folder: no member starts in it
-//! DATA/log/        the raft log (room `log`), or a link to where `--wal-dir` had it made
-//! DATA/kv/         the state (room `engine`)
+//! DATA/unfinished  marks an offline operation in progress, which prevents start-up
+//! DATA/log/        the Raft log, or a link to it under `--wal-dir`
+//! DATA/kv/         the store
 //! DATA/archive/    a state on its way here (`Staging`)
 //! DATA/ballast     room that is held back, without meaning (`maintenance::space`)
-//! DATA/fixtures/   certificates that were made for `--auto-tls` and `--peer-auto-tls` (room `tls`), where etcd has them
+//! DATA/fixtures/   certificates generated for `--auto-tls` and `--peer-auto-tls`, at the same path as in etcd
 //! ```
 //!
 //! Other modules own the contents of `log/` and `kv/`. `node` checks the identity against the configured cluster.
@@ -62,21 +62,21 @@ use rustix::fs::{Access, FlockOperation};
 
 use unfinished::Unfinished;
 
-pub use addresses::{note_members, noted_members};
-pub use building::Building;
+pub use addresses::{save_members, saved_members};
+pub use building::RestoreDir;
 pub use conversion::{Conversion, ETCD_DATABASE, ETCD_WAL, has_etcd_data};
 pub use identity::{FORMAT, Identity, IdentityError, read_identity, write_identity};
 pub use known::{Cohort, KnownPeers};
-pub use origin::{How, Origin};
+pub use origin::{Origin, OriginKind};
 pub use unfinished::Successor;
 
 /// Owner-only access, since the directory holds all client data and password hashes.
 const MODE: u32 = 0o700;
 const LOG: &str = "log";
 const KV: &str = "kv";
-const ARCHIVE: &str = "archive";
+const SNAPSHOT_DIR: &str = "archive";
 /// A quarantined state that could not be opened. Used only if other members have a copy.
-const KV_ASIDE: &str = "kv.aside";
+const KV_QUARANTINED: &str = "kv.aside";
 /// Sync errors of a directory in which this program cannot have created a subdirectory.
 const NOT_OURS_TO_SYNC: [io::ErrorKind; 4] = [
     io::ErrorKind::PermissionDenied,
@@ -90,8 +90,8 @@ const RESERVED: &[&str] = &[
     "log.new",
     "log.aside-",
     KV,
-    KV_ASIDE,
-    ARCHIVE,
+    KV_QUARANTINED,
+    SNAPSHOT_DIR,
     "ballast",
     "members",
     "identity.copy",
@@ -109,9 +109,9 @@ pub enum DataDirError {
     #[error("data directory {path}: cannot {action}: {source}")]
     Failed { path: PathBuf, action: &'static str, source: io::Error },
     #[error("log directory {0} is not empty. Nothing was changed. Set --wal-dir to an empty directory")]
-    LogFolderTaken(PathBuf),
+    LogDirTaken(PathBuf),
     #[error("data directory {0} is not a directory")]
-    NotAFolder(PathBuf),
+    NotADir(PathBuf),
     #[error("data directory {0} is already in use by another process")]
     Locked(PathBuf),
     #[error(
@@ -173,24 +173,24 @@ pub enum Opened {
 /// A locked, empty directory.
 #[derive(Debug)]
 pub struct FreshDir {
-    folder: Folder,
+    dir: LockedDir,
 }
 
 /// A member's locked data directory.
 #[derive(Debug)]
 pub struct DataDir {
-    folder: Folder,
+    dir: LockedDir,
     identity: Identity,
 }
 
 #[derive(Debug)]
-struct Folder {
+struct LockedDir {
     path: PathBuf,
     io: RealIo,
     /// Where to create the log, if outside the directory.
     log_at: Option<PathBuf>,
     /// The permission bits, if users other than the owner have access.
-    loose: Option<u32>,
+    loose_permissions: Option<u32>,
     /// The open directory, which holds the lock.
     lock: File,
 }
@@ -215,21 +215,21 @@ impl DataDir {
     /// # Errors
     /// See [`DataDirError`].
     pub fn open_with_log(path: &Path, log_at: Option<&Path>) -> Result<Opened, DataDirError> {
-        let mut folder = Folder::open(path)?;
-        folder.log_at = log_at.map(Path::to_owned);
-        if let Some(unfinished) = Unfinished::read(&folder.io).map_err(|error| error.at(path))? {
+        let mut temp_dir = LockedDir::open(path)?;
+        temp_dir.log_at = log_at.map(Path::to_owned);
+        if let Some(unfinished) = Unfinished::read(&temp_dir.io).map_err(|error| error.at(path))? {
             return Err(DataDirError::Unfinished { path: path.to_owned(), command: unfinished.command() });
         }
-        match read_identity(&folder.io).map_err(|error| error.at(path))? {
+        match read_identity(&temp_dir.io).map_err(|error| error.at(path))? {
             Some(identity) => {
-                let dir = Self { folder, identity };
+                let dir = Self { dir: temp_dir, identity };
                 dir.make_parts()?;
-                dir.mend();
+                dir.repair();
                 Ok(Opened::Existing(dir))
             }
             None => {
-                folder.must_be_empty()?;
-                Ok(Opened::Fresh(FreshDir { folder }))
+                temp_dir.must_be_empty()?;
+                Ok(Opened::Fresh(FreshDir { dir: temp_dir }))
             }
         }
     }
@@ -238,14 +238,14 @@ impl DataDir {
     ///
     /// # Errors
     /// See [`DataDirError`].
-    pub fn open_to_look(path: &Path) -> Result<Self, DataDirError> {
+    pub fn open_read_only(path: &Path) -> Result<Self, DataDirError> {
         let failed = |source| DataDirError::Failed { path: path.to_owned(), action: "inspect it", source };
         std::fs::metadata(path).map_err(failed)?;
-        let folder = Folder::open(path)?;
-        match read_identity(&RealIo::to_look(path)).map_err(|error| error.at(path))? {
-            Some(identity) => Ok(Self { folder, identity }),
+        let dir = LockedDir::open(path)?;
+        match read_identity(&RealIo::read_only(path)).map_err(|error| error.at(path))? {
+            Some(identity) => Ok(Self { dir, identity }),
             None => {
-                folder.must_be_empty()?;
+                dir.must_be_empty()?;
                 Err(failed(io::Error::other("it is empty: no member was ever started in it")))
             }
         }
@@ -258,22 +258,22 @@ impl DataDir {
 
     #[must_use]
     pub fn path(&self) -> &Path {
-        &self.folder.path
+        &self.dir.path
     }
 
     #[must_use]
     pub fn log_dir(&self) -> PathBuf {
-        self.folder.path.join(LOG)
+        self.dir.path.join(LOG)
     }
 
     #[must_use]
     pub fn kv_dir(&self) -> PathBuf {
-        self.folder.path.join(KV)
+        self.dir.path.join(KV)
     }
 
     #[must_use]
-    pub fn archive_dir(&self) -> PathBuf {
-        self.folder.path.join(ARCHIVE)
+    pub fn snapshot_dir(&self) -> PathBuf {
+        self.dir.path.join(SNAPSHOT_DIR)
     }
 
     /// Returns the options for this member's Raft log, with the default segment size.
@@ -286,7 +286,7 @@ impl DataDir {
     /// container volumes have group permissions that a member cannot change.
     #[must_use]
     pub fn loose_permissions(&self) -> Option<u32> {
-        self.folder.loose
+        self.dir.loose_permissions
     }
 
     /// Loads the recorded incarnations of peers.
@@ -294,7 +294,7 @@ impl DataDir {
     /// # Errors
     /// Fails if the file is unreadable or invalid.
     pub fn known_peers(&self) -> Result<KnownPeers<RealIo>, DataDirError> {
-        KnownPeers::open(RealIo::new(&self.folder.path)).map_err(|error| error.at(&self.folder.path))
+        KnownPeers::open(RealIo::new(&self.dir.path)).map_err(|error| error.at(&self.dir.path))
     }
 
     /// Durably records that the log and state exist, so that their absence now means data loss. Idempotent.
@@ -306,11 +306,11 @@ impl DataDir {
             return Ok(());
         }
         self.identity.initialised = true;
-        write_identity(&self.folder.io, &self.identity).map_err(|error| error.at(&self.folder.path))
+        write_identity(&self.dir.io, &self.identity).map_err(|error| error.at(&self.dir.path))
     }
 
-    fn state_aside(&self) -> PathBuf {
-        self.folder.path.join(KV_ASIDE)
+    fn quarantined_state_dir(&self) -> PathBuf {
+        self.dir.path.join(KV_QUARANTINED)
     }
 
     /// Quarantines the state and creates an empty directory in its place. Use only if other members have a copy.
@@ -319,29 +319,29 @@ impl DataDir {
     ///
     /// # Errors
     /// [`DataDirError::Failed`]. The next start resumes the operation.
-    pub fn put_state_aside(&self) -> Result<Option<PathBuf>, DataDirError> {
-        let aside = self.state_aside();
-        if aside.exists() {
+    pub fn quarantine_state(&self) -> Result<Option<PathBuf>, DataDirError> {
+        let quarantined = self.quarantined_state_dir();
+        if quarantined.exists() {
             return Ok(None);
         }
-        std::fs::rename(self.kv_dir(), &aside).map_err(|error| self.folder.failed("quarantine its store", error))?;
-        self.folder.sync()?;
+        std::fs::rename(self.kv_dir(), &quarantined).map_err(|error| self.dir.failed("quarantine its store", error))?;
+        self.dir.sync()?;
         self.make_parts()?;
-        Ok(Some(aside))
+        Ok(Some(quarantined))
     }
 
     /// Deletes the quarantined state, once the member has an intact one again.
     ///
     /// # Errors
     /// [`DataDirError::Failed`].
-    pub fn remove_state_aside(&self) -> Result<(), DataDirError> {
-        building::remove(&self.folder, KV_ASIDE)
+    pub fn remove_quarantined_state(&self) -> Result<(), DataDirError> {
+        building::remove(&self.dir, KV_QUARANTINED)
     }
 
     /// Repairs damaged file copies. One intact copy suffices to start, so a failure such as a full disk is only logged.
-    fn mend(&self) {
+    fn repair(&self) {
         for file in [identity::FILE, known::FILE] {
-            match file.mend(&self.folder.io) {
+            match file.repair(&self.dir.io) {
                 Ok(false) => {}
                 Ok(true) => {
                     tracing::warn!(target: "conclave", file = file.name, "repaired a metadata file from its second copy")
@@ -360,29 +360,26 @@ impl DataDir {
                 continue;
             }
             // The state was just quarantined, so its directory must be recreated.
-            let aside = name == KV && self.state_aside().exists();
-            if (self.identity.initialised || self.identity.origin.is_some()) && !aside {
-                return Err(DataDirError::Incomplete { path: self.folder.path.clone(), missing: name });
+            let quarantined = name == KV && self.quarantined_state_dir().exists();
+            if (self.identity.initialised || self.identity.origin.is_some()) && !quarantined {
+                return Err(DataDirError::Incomplete { path: self.dir.path.clone(), missing: name });
             }
-            match self.folder.log_at.as_ref().filter(|_| name == LOG) {
-                Some(log_at) => self.folder.link_log(log_at)?,
+            match self.dir.log_at.as_ref().filter(|_| name == LOG) {
+                Some(log_at) => self.dir.link_log(log_at)?,
                 None => {
                     DirBuilder::new()
                         .mode(MODE)
                         .create(&path)
-                        .map_err(|e| self.folder.failed("create its subdirectories", e))?;
+                        .map_err(|e| self.dir.failed("create its subdirectories", e))?;
                 }
             }
         }
         // Usually empty, and safe to recreate: its contents matter only if the log refers to them.
-        if !self.archive_dir().is_dir() {
-            let path = self.archive_dir();
-            DirBuilder::new()
-                .mode(MODE)
-                .create(&path)
-                .map_err(|e| self.folder.failed("create its subdirectories", e))?;
+        if !self.snapshot_dir().is_dir() {
+            let path = self.snapshot_dir();
+            DirBuilder::new().mode(MODE).create(&path).map_err(|e| self.dir.failed("create its subdirectories", e))?;
         }
-        self.folder.sync()
+        self.dir.sync()
     }
 }
 
@@ -392,22 +389,22 @@ impl FreshDir {
     /// # Errors
     /// [`DataDirError::Failed`] if a file or directory cannot be created.
     pub fn found(self, identity: Identity) -> Result<DataDir, DataDirError> {
-        self.folder.sync_above()?;
-        if let Some(log_at) = &self.folder.log_at {
-            self.folder.free_for_log(log_at)?;
+        self.dir.sync_above()?;
+        if let Some(log_at) = &self.dir.log_at {
+            self.dir.free_for_log(log_at)?;
         }
-        write_identity(&self.folder.io, &identity).map_err(|error| error.at(&self.folder.path))?;
-        let dir = DataDir { folder: self.folder, identity };
+        write_identity(&self.dir.io, &identity).map_err(|error| error.at(&self.dir.path))?;
+        let dir = DataDir { dir: self.dir, identity };
         dir.make_parts()?;
         Ok(dir)
     }
 }
 
-impl Folder {
+impl LockedDir {
     fn open(path: &Path) -> Result<Self, DataDirError> {
         let failed = |action| move |source| DataDirError::Failed { path: path.to_owned(), action, source };
         match std::fs::metadata(path) {
-            Ok(meta) if !meta.is_dir() => return Err(DataDirError::NotAFolder(path.to_owned())),
+            Ok(meta) if !meta.is_dir() => return Err(DataDirError::NotADir(path.to_owned())),
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 DirBuilder::new().recursive(true).mode(MODE).create(path).map_err(failed("create it"))?;
@@ -423,8 +420,8 @@ impl Folder {
             Err(errno) => return Err(failed("lock it")(errno.into())),
         }
         let mode = lock.metadata().map_err(failed("inspect it"))?.permissions().mode() & 0o777;
-        let loose = (mode & 0o077 != 0).then_some(mode);
-        Ok(Self { path: path.to_owned(), io: RealIo::new(path), log_at: None, loose, lock })
+        let loose_permissions = (mode & 0o077 != 0).then_some(mode);
+        Ok(Self { path: path.to_owned(), io: RealIo::new(path), log_at: None, loose_permissions, lock })
     }
 
     /// Creates an external log directory and the link to it. If a crash leaves only one, the next start creates the
@@ -448,7 +445,7 @@ impl Folder {
         let names = entries
             .map(|entry| entry.map_or_else(|_| String::new(), |entry| entry.file_name().to_string_lossy().into()));
         match names.into_iter().find(|name: &String| name != IGNORED && !name.starts_with('.')) {
-            Some(_) => Err(DataDirError::LogFolderTaken(log_at.to_owned())),
+            Some(_) => Err(DataDirError::LogDirTaken(log_at.to_owned())),
             None => Ok(()),
         }
     }

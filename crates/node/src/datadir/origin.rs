@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Stored", into = "Stored")]
 pub struct Origin {
-    pub how: How,
+    pub how: OriginKind,
     /// The source cluster. The next fields give the source's position.
     pub cluster: ClusterId,
     pub index: LogIndex,
@@ -25,9 +25,9 @@ pub struct Origin {
 
 /// The operation that created the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum How {
+pub enum OriginKind {
     /// Restored from a snapshot file with this hexadecimal SHA-256.
-    Restored { archive: String },
+    Restored { snapshot: String },
     /// Recovered in place from one member after the others were lost.
     Recovered,
 }
@@ -41,8 +41,8 @@ impl Origin {
     pub fn token(&self, token: &str) -> String {
         let Self { how, began, compacted, .. } = self;
         match how {
-            How::Restored { archive } => format!("{token}/{archive}/{began}/{compacted}"),
-            How::Recovered => token.to_owned(),
+            OriginKind::Restored { snapshot } => format!("{token}/{snapshot}/{began}/{compacted}"),
+            OriginKind::Recovered => token.to_owned(),
         }
     }
 }
@@ -64,12 +64,12 @@ struct Stored {
 
 impl From<Origin> for Stored {
     fn from(origin: Origin) -> Self {
-        let (how, archive_sha256) = match origin.how {
-            How::Restored { archive } => ("restored", Some(archive)),
-            How::Recovered => ("recovered", None),
+        let (kind, archive_sha256) = match origin.how {
+            OriginKind::Restored { snapshot } => ("restored", Some(snapshot)),
+            OriginKind::Recovered => ("recovered", None),
         };
         Self {
-            how: how.to_owned(),
+            how: kind.to_owned(),
             archive_sha256,
             cluster_id: format!("{:x}", origin.cluster.0),
             index: origin.index.0,
@@ -88,8 +88,8 @@ impl TryFrom<Stored> for Origin {
 
     fn try_from(stored: Stored) -> Result<Self, String> {
         let how = match (&stored.how[..], stored.archive_sha256) {
-            ("restored", Some(archive)) => How::Restored { archive },
-            ("recovered", None) => How::Recovered,
+            ("restored", Some(snapshot)) => OriginKind::Restored { snapshot },
+            ("recovered", None) => OriginKind::Recovered,
             (other, _) => return Err(format!("unknown data origin: {other:?}")),
         };
         let cluster = u64::from_str_radix(&stored.cluster_id, 16).map_err(|_| "an id is not hexadecimal")?;

@@ -21,7 +21,7 @@ pub(super) struct Sealed {
     /// Temporary name during a write. A crash may leave it, but it is never read.
     pub(super) new_name: &'static str,
     pub(super) copy: Option<&'static str>,
-    pub(super) word: &'static str,
+    pub(super) keyword: &'static str,
     /// The format that this version reads and writes. There is no earlier one.
     pub(super) format: u32,
     /// Size limit. A longer file is treated as corrupt.
@@ -30,14 +30,14 @@ pub(super) struct Sealed {
 
 /// Why a file is unreadable or invalid.
 #[derive(Debug)]
-pub(super) enum Unsealed {
+pub(super) enum SealError {
     Failed(io::Error),
     /// A later version wrote it, in this format.
     Newer(u32),
     Corrupt(String),
 }
 
-impl From<io::Error> for Unsealed {
+impl From<io::Error> for SealError {
     fn from(source: io::Error) -> Self {
         Self::Failed(source)
     }
@@ -45,37 +45,37 @@ impl From<io::Error> for Unsealed {
 
 impl Sealed {
     /// Reads the file, or returns `None` if it does not exist.
-    pub(super) fn read<T: DeserializeOwned>(&self, io: &impl LogIo) -> Result<Option<T>, Unsealed> {
-        self.sound(io)?.map(|bytes| self.decode(&bytes)).transpose()
+    pub(super) fn read<T: DeserializeOwned>(&self, io: &impl LogIo) -> Result<Option<T>, SealError> {
+        self.read_valid(io)?.map(|bytes| self.decode(&bytes)).transpose()
     }
 
     /// Repairs the file or its copy from the intact one. Returns whether a repair was made.
-    pub(super) fn mend(&self, io: &impl LogIo) -> io::Result<bool> {
-        let Ok(Some(sound)) = self.sound(io) else { return Ok(false) };
-        let differs = |name: &&str| self.bytes(io, name).ok().flatten().as_ref() != Some(&sound);
-        self.names().find(differs).map_or(Ok(false), |name| self.replace(io, name, &sound).map(|()| true))
+    pub(super) fn repair(&self, io: &impl LogIo) -> io::Result<bool> {
+        let Ok(Some(intact)) = self.read_valid(io) else { return Ok(false) };
+        let differs = |name: &&str| self.bytes(io, name).ok().flatten().as_ref() != Some(&intact);
+        self.names().find(differs).map_or(Ok(false), |name| self.replace(io, name, &intact).map(|()| true))
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &'static str> {
         [self.name].into_iter().chain(self.copy)
     }
 
-    fn sound(&self, io: &impl LogIo) -> Result<Option<Vec<u8>>, Unsealed> {
+    fn read_valid(&self, io: &impl LogIo) -> Result<Option<Vec<u8>>, SealError> {
         match (self.bytes(io, self.name), self.copy) {
             (Ok(None), Some(copy)) => self.bytes(io, copy),
-            (Err(why @ Unsealed::Corrupt(_)), Some(copy)) => self.bytes(io, copy)?.ok_or(why).map(Some),
+            (Err(reason @ SealError::Corrupt(_)), Some(copy)) => self.bytes(io, copy)?.ok_or(reason).map(Some),
             (read, _) => read,
         }
     }
 
-    fn bytes(&self, io: &impl LogIo, name: &str) -> Result<Option<Vec<u8>>, Unsealed> {
+    fn bytes(&self, io: &impl LogIo, name: &str) -> Result<Option<Vec<u8>>, SealError> {
         if !io.list()?.iter().any(|listed| listed == name) {
             return Ok(None);
         }
         let file = io.open(name)?;
         let len = io.len(&file)?;
         if len > self.max_bytes {
-            return Err(Unsealed::Corrupt(format!("the file is too large: {len} bytes")));
+            return Err(SealError::Corrupt(format!("the file is too large: {len} bytes")));
         }
         let mut bytes = vec![0; usize::try_from(len).expect("checked above")];
         io.read_at(&file, 0, &mut bytes)?;
@@ -105,22 +105,22 @@ impl Sealed {
     fn encode(&self, content: &impl Serialize) -> Vec<u8> {
         let mut body = serde_json::to_string_pretty(content).expect("strings, numbers and booleans serialize to JSON");
         body.push('\n');
-        let head = format!("{} {}", self.word, self.format);
+        let head = format!("{} {}", self.keyword, self.format);
         format!("{head} {:08x}\n{body}", checksum(&head, &body)).into_bytes()
     }
 
-    fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, Unsealed> {
-        let corrupt = |detail: &str| Unsealed::Corrupt(detail.to_owned());
+    fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, SealError> {
+        let corrupt = |detail: &str| SealError::Corrupt(detail.to_owned());
         let text = std::str::from_utf8(bytes).map_err(|_| corrupt("the file is not text"))?;
         let (line, body) = text.split_once('\n').ok_or_else(|| corrupt("the file has only one line"))?;
         let words: Vec<_> = line.split(' ').collect();
         let &[word, format, crc] = &words[..] else { return Err(corrupt("unrecognized header line")) };
-        if word != self.word {
+        if word != self.keyword {
             return Err(corrupt("unrecognized header line"));
         }
         let number: u32 = format.parse().map_err(|_| corrupt("the format version is not a number"))?;
         if number > self.format {
-            return Err(Unsealed::Newer(number));
+            return Err(SealError::Newer(number));
         }
         if crc != format!("{:08x}", checksum(&format!("{word} {format}"), body)) {
             return Err(corrupt("checksum mismatch; the file must not be edited by hand"));
@@ -130,8 +130,8 @@ impl Sealed {
 }
 
 /// Parses a stored hexadecimal ID.
-pub(super) fn from_hex(text: &str) -> Result<u64, Unsealed> {
-    u64::from_str_radix(text, 16).map_err(|_| Unsealed::Corrupt("an id is not hexadecimal".to_owned()))
+pub(super) fn from_hex(text: &str) -> Result<u64, SealError> {
+    u64::from_str_radix(text, 16).map_err(|_| SealError::Corrupt("an id is not hexadecimal".to_owned()))
 }
 
 fn checksum(head: &str, body: &str) -> u32 {

@@ -15,7 +15,7 @@ fn identity() -> Identity {
 fn found(path: &Path) -> DataDir {
     match DataDir::open(path).unwrap() {
         Opened::Fresh(fresh) => fresh.found(identity()).unwrap(),
-        Opened::Existing(dir) => panic!("somebody's already: {dir:?}"),
+        Opened::Existing(dir) => panic!("already initialized: {dir:?}"),
     }
 }
 
@@ -26,10 +26,10 @@ fn existing(path: &Path) -> DataDir {
     }
 }
 
-fn refusal(path: &Path) -> String {
+fn rejection(path: &Path) -> String {
     let before = names(path);
     let text = DataDir::open(path).unwrap_err().to_string();
-    assert_eq!(names(path), before, "a refused folder was changed");
+    assert_eq!(names(path), before, "a rejected directory was modified");
     text
 }
 
@@ -59,14 +59,14 @@ fn identity_survives_reopening() {
     assert_eq!((dir.log_options().must_exist, dir.log_options().log_id), (true, identity().incarnation));
     drop(dir);
     fs::remove_dir(path.join("log")).unwrap();
-    assert!(refusal(&path).contains("`log` is missing although this member has already run"));
+    assert!(rejection(&path).contains("`log` is missing although this member has already run"));
 }
 
 #[test]
 fn a_second_process_is_refused() {
     let temp = tempfile::tempdir().unwrap();
     let dir = found(temp.path());
-    assert!(refusal(temp.path()).ends_with("is already in use by another process"));
+    assert!(rejection(temp.path()).ends_with("is already in use by another process"));
     drop(dir);
     drop(existing(temp.path()));
 }
@@ -80,10 +80,10 @@ fn a_foreign_directory_is_left_untouched() {
     fs::write(temp.path().join("thesis.tex"), "years of work").unwrap();
     assert!(matches!(DataDir::open(temp.path()).unwrap(), Opened::Fresh(_)), "unrelated files are ignored");
     fs::create_dir(temp.path().join("kv")).unwrap();
-    assert!(refusal(temp.path()).contains("it holds `kv`"));
+    assert!(rejection(temp.path()).contains("it holds `kv`"));
     fs::create_dir_all(temp.path().join("member/wal")).unwrap();
-    assert!(refusal(temp.path()).contains("belongs to an etcd member"));
-    assert!(refusal(&temp.path().join("thesis.tex")).ends_with("is not a directory"));
+    assert!(rejection(temp.path()).contains("belongs to an etcd member"));
+    assert!(rejection(&temp.path().join("thesis.tex")).ends_with("is not a directory"));
 }
 
 #[test]
@@ -100,19 +100,19 @@ fn a_damaged_identity_is_rejected() {
     fs::remove_file(temp.path().join("identity.copy")).unwrap();
     let file = temp.path().join("identity");
     let good = fs::read(&file).unwrap();
-    for place in 0..good.len() {
+    for index in 0..good.len() {
         let mut bad = good.clone();
-        bad[place] ^= 1 << (place % 8);
+        bad[index] ^= 1 << (index % 8);
         fs::write(&file, &bad).unwrap();
-        let text = refusal(temp.path());
-        assert!(text.contains("identity file is damaged") || text.contains("has format"), "{place}: {text}");
+        let text = rejection(temp.path());
+        assert!(text.contains("identity file is damaged") || text.contains("has format"), "{index}: {text}");
     }
     for len in [0, 1, 20, good.len() - 1] {
         fs::write(&file, &good[..len]).unwrap();
-        assert!(refusal(temp.path()).contains("identity file is damaged"));
+        assert!(rejection(temp.path()).contains("identity file is damaged"));
     }
     fs::write(&file, "conclave-data 2 00000000\nsomething else").unwrap();
-    assert!(refusal(temp.path()).contains("has format 2; this version reads up to 1"));
+    assert!(rejection(temp.path()).contains("has format 2; this version reads up to 1"));
 }
 
 /// Files written by version 0.1 must always stay readable.
@@ -163,12 +163,12 @@ fn a_damaged_known_peers_file_is_rejected() {
     fs::remove_file(temp.path().join("known-peers.copy")).unwrap();
     let file = temp.path().join("known-peers");
     let good = fs::read(&file).unwrap();
-    for place in 0..good.len() {
+    for index in 0..good.len() {
         let mut bad = good.clone();
-        bad[place] ^= 1 << (place % 8);
+        bad[index] ^= 1 << (index % 8);
         fs::write(&file, &bad).unwrap();
         let text = dir.known_peers().unwrap_err().to_string();
-        assert!(text.contains("`known-peers` is damaged") || text.contains("has format"), "{place}: {text}");
+        assert!(text.contains("`known-peers` is damaged") || text.contains("has format"), "{index}: {text}");
     }
 }
 
@@ -193,15 +193,15 @@ fn the_unfinished_marker_round_trips_or_is_rejected() {
     let file = temp.path().join("unfinished");
     let good = fs::read(&file).unwrap();
     assert_eq!(good, fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("src/datadir/golden/unfinished")).unwrap());
-    for place in 0..good.len() {
+    for index in 0..good.len() {
         let mut bad = good.clone();
-        bad[place] ^= 1 << (place % 8);
+        bad[index] ^= 1 << (index % 8);
         fs::write(&file, &bad).unwrap();
-        let text = refusal(temp.path());
-        assert!(text.contains("interrupted operation, is damaged") || text.contains("has format"), "{place}: {text}");
+        let text = rejection(temp.path());
+        assert!(text.contains("interrupted operation, is damaged") || text.contains("has format"), "{index}: {text}");
     }
     fs::write(&file, good).unwrap();
-    assert!(refusal(temp.path()).contains("conclavectl recover --new-cluster"));
+    assert!(rejection(temp.path()).contains("conclavectl recover --new-cluster"));
     assert!(!io.list().unwrap().iter().any(|name| name == "identity"));
 }
 
@@ -225,7 +225,7 @@ fn the_log_can_use_a_separate_directory() {
     assert!(names(&other).is_empty(), "nothing was made");
     // A missing log disk is data loss, not a first start.
     fs::rename(&log, temp.path().join("gone")).unwrap();
-    assert!(refusal(&data).contains("`log` is missing"), "{}", refusal(&data));
+    assert!(rejection(&data).contains("`log` is missing"), "{}", rejection(&data));
 }
 
 #[test]
@@ -247,10 +247,11 @@ fn one_copy_repairs_the_other() {
 fn members_file_format_is_stable() {
     let temp = tempfile::tempdir().unwrap();
     let members = [10, 11].map(|id| (MemberId(id), vec![format!("http://m{id}:2380")])).into();
-    let roster = crate::peers::membership::Roster { members, learners: [MemberId(11)].into(), ..Default::default() };
-    note_members(&RealIo::new(temp.path()), ClusterId(0xc1), &roster).unwrap();
+    let member_list =
+        crate::peers::membership::MemberList { members, learners: [MemberId(11)].into(), ..Default::default() };
+    save_members(&RealIo::new(temp.path()), ClusterId(0xc1), &member_list).unwrap();
     assert_eq!(fs::read_to_string(temp.path().join("members")).unwrap(), include_str!("golden/members"));
-    let noted = noted_members(&RealIo::new(temp.path()), ClusterId(0xc1)).unwrap();
-    assert_eq!(noted.iter().map(|one| (one.id.0, one.learner)).collect::<Vec<_>>(), [(10, false), (11, true)]);
-    assert_eq!(noted_members(&RealIo::new(temp.path()), ClusterId(0xc2)), None);
+    let recorded = saved_members(&RealIo::new(temp.path()), ClusterId(0xc1)).unwrap();
+    assert_eq!(recorded.iter().map(|one| (one.id.0, one.learner)).collect::<Vec<_>>(), [(10, false), (11, true)]);
+    assert_eq!(saved_members(&RealIo::new(temp.path()), ClusterId(0xc2)), None);
 }

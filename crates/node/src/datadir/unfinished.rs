@@ -14,14 +14,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     IdentityError,
-    sealed::{Sealed, Unsealed, from_hex},
+    sealed::{SealError, Sealed, from_hex},
 };
 
 pub(super) const FILE: Sealed = Sealed {
     name: "unfinished",
     new_name: "unfinished.new",
     copy: None,
-    word: "conclave-unfinished",
+    keyword: "conclave-unfinished",
     format: 1,
     max_bytes: 64 * 1024,
 };
@@ -67,9 +67,9 @@ impl Unfinished {
     pub(super) fn read(io: &impl LogIo) -> Result<Option<Self>, IdentityError> {
         let read = FILE.read::<Stored>(io).and_then(|stored| stored.map(Stored::unfinished).transpose());
         read.map_err(|error| match error {
-            Unsealed::Failed(source) => IdentityError::Failed("read its file `unfinished`", source),
-            Unsealed::Newer(format) => IdentityError::Newer(format),
-            Unsealed::Corrupt(detail) => IdentityError::CorruptUnfinished(detail),
+            SealError::Failed(source) => IdentityError::Failed("read its file `unfinished`", source),
+            SealError::Newer(format) => IdentityError::Newer(format),
+            SealError::Corrupt(detail) => IdentityError::CorruptUnfinished(detail),
         })
     }
 
@@ -99,7 +99,7 @@ impl Stored {
         }
     }
 
-    fn unfinished(self) -> Result<Unfinished, Unsealed> {
+    fn unfinished(self) -> Result<Unfinished, SealError> {
         match self {
             Self::Restore => Ok(Unfinished::Restore),
             Self::Recover { cluster_id, member_id, incarnation, bump_revision, unix_seconds } => {

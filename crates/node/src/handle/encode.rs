@@ -4,7 +4,7 @@ use std::{sync::LazyLock, time::Instant};
 
 use bytes::Bytes;
 use conclave_proto::conclave::raft::v1 as entry;
-use conclave_replica::raft::request::Ticket;
+use conclave_replica::raft::request::RequestToken;
 use conclave_state::{
     error::Error,
     state::{self, Recipients},
@@ -15,7 +15,7 @@ use crate::runtime::shared::Identity;
 
 /// The largest entry that members at feature level 1 accept from their leader.
 pub(crate) const LEVEL_1_ENTRY_BYTES: usize = 32 << 20;
-/// What the sequence number adds to an entry after it was measured, at most.
+/// Maximum bytes that the sequence number adds to an entry after it was measured.
 const SEQUENCE_BYTES: usize = 16;
 
 impl Identity {
@@ -57,11 +57,11 @@ pub(crate) fn required_level(_command: &entry::command::Kind) -> u32 {
     1
 }
 
-/// Builds the entry for `command`, on behalf of the request identified by `ticket`.
+/// Builds the entry for `command`, on behalf of the request identified by `token`.
 #[must_use]
 pub fn entry(
     identity: Identity,
-    ticket: Ticket,
+    token: RequestToken,
     term: Term,
     idempotency: Bytes,
     command: entry::command::Kind,
@@ -69,7 +69,7 @@ pub fn entry(
     entry::Entry {
         header: Some(entry::Header {
             required_level: required_level(&command),
-            request_id: Some(entry::RequestId { member: identity.member.0, boot: identity.boot, sequence: ticket.0 }),
+            request_id: Some(entry::RequestId { member: identity.member.0, boot: identity.boot, sequence: token.0 }),
             idempotency_key: idempotency,
             caller: None,
             proposer_term: term.0,

@@ -1,13 +1,13 @@
 //! Passes requests and results between API handlers and the member's threads, with batched wake-ups.
 //!
-//! Each API runtime has one mailbox. Its waiter table (`Desk`) holds the handlers' slots and outgoing requests. It
-//! belongs to the runtime's thread, so its lock is contended only by reads of its counts. Its inbox (`Tray`) receives
+//! Each API runtime has one mailbox. Its waiter table (`WaiterTable`) holds the handlers' slots and outgoing requests. It
+//! belongs to the runtime's thread, so its lock is contended only by reads of its counts. Its inbox (`OutcomeQueue`) receives
 //! results from the apply and Raft threads.
 //!
-//! A dispatch task, [`Carrier`], runs after all currently ready handlers and passes their requests to the Raft thread
+//! A dispatch task, [`Dispatcher`], runs after all currently ready handlers and passes their requests to the Raft thread
 //! in one batch. When results arrive, waking it once releases all their handlers.
 //!
-//! A request token ([`Ticket`]) identifies a runtime, slot and slot generation. It is the sequence number of the
+//! A request token ([`RequestToken`]) identifies a runtime, slot and slot generation. It is the sequence number of the
 //! entry's request ID, so the entry alone identifies its waiter. A result with no waiter (timed out, cancelled, or from
 //! another boot) is dropped.
 //!
@@ -30,8 +30,8 @@ use std::{
 use bytes::Bytes;
 use conclave_replica::raft::{
     driver::Proposal,
-    message::{LeaseAsk, LeaseTime, LeaseWish},
-    request::{MAX_IN_FLIGHT_BYTES, Ticket},
+    message::{LeaseOp, LeaseQuery, LeaseTime},
+    request::{MAX_IN_FLIGHT_BYTES, RequestToken},
 };
 use conclave_state::error::Error;
 use conclave_storage::{
@@ -39,7 +39,7 @@ use conclave_storage::{
     types::LeaseId,
 };
 
-use crate::{Answer, runtime::queue::Queue, stages::raft::Event};
+use crate::{ProposalResult, runtime::queue::Queue, stages::raft::Event};
 
 /// Maximum waiting handlers per runtime. More than twice the proposal limit, because reads wait too.
 const SLOTS: usize = 1 << 14;
@@ -66,7 +66,7 @@ pub struct Load {
 /// The result delivered to a waiter.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    Answer(Result<Answer, Error>),
+    Response(Result<ProposalResult, Error>),
     /// On success, the published view includes every write acknowledged before the read began.
     Read(Result<(), Error>),
     /// None: no such lease.
@@ -84,7 +84,7 @@ enum Kind {
 impl Kind {
     fn failed(self, error: Error) -> Outcome {
         match self {
-            Self::Proposal => Outcome::Answer(Err(error)),
+            Self::Proposal => Outcome::Response(Err(error)),
             Self::Read => Outcome::Read(Err(error)),
             Self::Lease => Outcome::Lease(Err(error)),
         }
@@ -95,14 +95,14 @@ impl Kind {
 #[derive(Debug)]
 pub(crate) struct InFlight {
     /// Maximum number of proposals.
-    most: usize,
+    max: usize,
     proposals: AtomicUsize,
     bytes: AtomicUsize,
 }
 
 impl InFlight {
-    pub(crate) fn new(most: usize) -> Self {
-        Self { most, proposals: AtomicUsize::new(0), bytes: AtomicUsize::new(0) }
+    pub(crate) fn new(max: usize) -> Self {
+        Self { max, proposals: AtomicUsize::new(0), bytes: AtomicUsize::new(0) }
     }
 
     pub(crate) fn proposals(&self) -> usize {
@@ -112,7 +112,7 @@ impl InFlight {
     pub(crate) fn free(&self, urgency: Urgency) -> Load {
         let more = if urgency == Urgency::Urgent { RESERVE } else { Load::default() };
         Load {
-            writes: self.most.saturating_add(more.writes).saturating_sub(self.proposals()),
+            writes: self.max.saturating_add(more.writes).saturating_sub(self.proposals()),
             bytes: (MAX_IN_FLIGHT_BYTES + more.bytes).saturating_sub(self.bytes.load(Relaxed)),
         }
     }
@@ -156,27 +156,27 @@ struct Slot {
 }
 
 #[derive(Debug, Default)]
-struct Desk {
+struct WaiterTable {
     slots: Vec<Slot>,
     free: Vec<u16>,
     proposals: Vec<Proposal>,
-    reads: Vec<Ticket>,
-    asks: Vec<LeaseAsk>,
-    carrier: Option<Waker>,
+    reads: Vec<RequestToken>,
+    lease_queries: Vec<LeaseQuery>,
+    dispatcher: Option<Waker>,
 }
 
 #[derive(Debug, Default)]
-struct Tray {
-    outcomes: Vec<(Ticket, Outcome)>,
-    carrier: Option<Waker>,
+struct OutcomeQueue {
+    outcomes: Vec<(RequestToken, Outcome)>,
+    dispatcher: Option<Waker>,
 }
 
 /// One runtime's waiting requests and their results.
 #[derive(Debug)]
 pub(crate) struct Mailbox {
     runtime: u8,
-    desk: Mutex<Desk>,
-    tray: Mutex<Tray>,
+    waiters: Mutex<WaiterTable>,
+    outcomes: Mutex<OutcomeQueue>,
     sweep: AtomicBool,
     in_flight: Arc<InFlight>,
 }
@@ -187,88 +187,95 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Mailbox {
     pub(crate) fn new(runtime: u8, in_flight: Arc<InFlight>) -> Self {
-        Self { runtime, desk: Mutex::default(), tray: Mutex::default(), sweep: AtomicBool::new(false), in_flight }
+        Self {
+            runtime,
+            waiters: Mutex::default(),
+            outcomes: Mutex::default(),
+            sweep: AtomicBool::new(false),
+            in_flight,
+        }
     }
 
-    /// Queues a proposal; `encode` makes its bytes for the ticket.
+    /// Queues a proposal. `encode` builds its bytes from the request token.
     pub(crate) fn propose(
         self: &Arc<Self>,
         size: usize,
         urgency: Urgency,
         deadline_ms: u64,
-        encode: impl FnOnce(Ticket) -> Bytes,
+        encode: impl FnOnce(RequestToken) -> Bytes,
     ) -> Result<Waiting, Error> {
         if !self.in_flight.admit(size, urgency) {
             return Err(Error::RequestTooManyRequests);
         }
-        let mut desk = lock(&self.desk);
-        let Some(ticket) = desk.open(self.runtime, Kind::Proposal, urgency, size, deadline_ms) else {
+        let mut waiters = lock(&self.waiters);
+        let Some(token) = waiters.open(self.runtime, Kind::Proposal, urgency, size, deadline_ms) else {
             self.in_flight.release(1, size);
             return Err(Error::RequestTooManyRequests);
         };
-        let data = encode(ticket);
-        desk.proposals.push(Proposal { ticket, data });
-        desk.call_carrier();
-        Ok(Waiting { mailbox: Arc::clone(self), ticket })
+        let data = encode(token);
+        waiters.proposals.push(Proposal { token, data });
+        waiters.wake_dispatcher();
+        Ok(Waiting { mailbox: Arc::clone(self), token })
     }
 
     /// Queues a read that needs a round.
     pub(crate) fn read(self: &Arc<Self>, deadline_ms: u64) -> Result<Waiting, Error> {
-        let mut desk = lock(&self.desk);
-        let ticket =
-            desk.open(self.runtime, Kind::Read, Urgency::Bulk, 0, deadline_ms).ok_or(Error::RequestTooManyRequests)?;
-        desk.reads.push(ticket);
-        desk.call_carrier();
-        Ok(Waiting { mailbox: Arc::clone(self), ticket })
+        let mut waiters = lock(&self.waiters);
+        let token = waiters
+            .open(self.runtime, Kind::Read, Urgency::Bulk, 0, deadline_ms)
+            .ok_or(Error::RequestTooManyRequests)?;
+        waiters.reads.push(token);
+        waiters.wake_dispatcher();
+        Ok(Waiting { mailbox: Arc::clone(self), token })
     }
 
     /// Queues a lease query.
-    pub(crate) fn ask(self: &Arc<Self>, id: LeaseId, wish: LeaseWish, deadline_ms: u64) -> Result<Waiting, Error> {
-        let mut desk = lock(&self.desk);
-        let urgency = if wish == LeaseWish::Nothing { Urgency::Bulk } else { Urgency::Urgent };
-        let ticket =
-            desk.open(self.runtime, Kind::Lease, urgency, 0, deadline_ms).ok_or(Error::RequestTooManyRequests)?;
-        desk.asks.push(LeaseAsk { ticket, id, wish });
-        desk.call_carrier();
-        Ok(Waiting { mailbox: Arc::clone(self), ticket })
+    pub(crate) fn query_lease(self: &Arc<Self>, id: LeaseId, op: LeaseOp, deadline_ms: u64) -> Result<Waiting, Error> {
+        let mut waiters = lock(&self.waiters);
+        let urgency = if op == LeaseOp::Nothing { Urgency::Bulk } else { Urgency::Urgent };
+        let token =
+            waiters.open(self.runtime, Kind::Lease, urgency, 0, deadline_ms).ok_or(Error::RequestTooManyRequests)?;
+        waiters.lease_queries.push(LeaseQuery { token, id, op });
+        waiters.wake_dispatcher();
+        Ok(Waiting { mailbox: Arc::clone(self), token })
     }
 
     /// Delivers results from a member thread with a single wake-up. Leaves `outcomes` empty.
-    pub(crate) fn deliver(&self, outcomes: &mut Vec<(Ticket, Outcome)>) {
+    pub(crate) fn deliver(&self, outcomes: &mut Vec<(RequestToken, Outcome)>) {
         if outcomes.is_empty() {
             return;
         }
-        let mut tray = lock(&self.tray);
-        if tray.outcomes.is_empty() {
-            std::mem::swap(&mut tray.outcomes, outcomes);
+        let mut queue = lock(&self.outcomes);
+        if queue.outcomes.is_empty() {
+            std::mem::swap(&mut queue.outcomes, outcomes);
         } else {
-            tray.outcomes.append(outcomes);
+            queue.outcomes.append(outcomes);
         }
-        let carrier = tray.carrier.take();
-        drop(tray);
-        if let Some(carrier) = carrier {
-            carrier.wake();
+        let dispatcher = queue.dispatcher.take();
+        drop(queue);
+        if let Some(dispatcher) = dispatcher {
+            dispatcher.wake();
         }
     }
 
     /// Makes the dispatch task time out overdue waiters.
     pub(crate) fn sweep(&self) {
-        if lock(&self.desk).waiting() == 0 {
+        if lock(&self.waiters).waiting() == 0 {
             return;
         }
         self.sweep.store(true, Relaxed);
-        let carrier = lock(&self.tray).carrier.take();
-        if let Some(carrier) = carrier {
-            carrier.wake();
+        let dispatcher = lock(&self.outcomes).dispatcher.take();
+        if let Some(dispatcher) = dispatcher {
+            dispatcher.wake();
         }
     }
 
     /// Fails every pending request with `error`.
     pub(crate) fn fail_all(&self, error: Error) {
-        let mut desk = lock(&self.desk);
-        let all: Vec<_> = (0..desk.slots.len()).filter(|slot| desk.slots[*slot].is_open()).collect();
-        let wakers = desk.fail(&all, error, &self.in_flight);
-        drop(desk);
+        let mut waiters = lock(&self.waiters);
+        let all: Vec<_> = (0..waiters.slots.len()).filter(|slot| waiters.slots[*slot].is_open()).collect();
+        let wakers = waiters.fail(&all, error, &self.in_flight);
+        drop(waiters);
         wakers.into_iter().for_each(Waker::wake);
     }
 }
@@ -280,8 +287,15 @@ impl Slot {
     }
 }
 
-impl Desk {
-    fn open(&mut self, runtime: u8, kind: Kind, urgency: Urgency, size: usize, deadline_ms: u64) -> Option<Ticket> {
+impl WaiterTable {
+    fn open(
+        &mut self,
+        runtime: u8,
+        kind: Kind,
+        urgency: Urgency,
+        size: usize,
+        deadline_ms: u64,
+    ) -> Option<RequestToken> {
         if urgency == Urgency::Bulk && self.waiting() >= SLOTS - RESERVED_SLOTS {
             return None;
         }
@@ -294,20 +308,20 @@ impl Desk {
             }
             None => return None,
         };
-        let place = &mut self.slots[usize::from(slot)];
-        place.generation += 1;
-        place.wait = Wait::Waiting(None);
-        place.kind = kind;
-        place.bytes = u32::try_from(size).unwrap_or(u32::MAX);
-        place.deadline_ms = deadline_ms;
-        Some(Ticket::new(place.generation, slot, runtime))
+        let entry = &mut self.slots[usize::from(slot)];
+        entry.generation += 1;
+        entry.wait = Wait::Waiting(None);
+        entry.kind = kind;
+        entry.bytes = u32::try_from(size).unwrap_or(u32::MAX);
+        entry.deadline_ms = deadline_ms;
+        Some(RequestToken::new(entry.generation, slot, runtime))
     }
 
-    fn call_carrier(&self) {
-        if self.proposals.len() + self.reads.len() + self.asks.len() == 1
-            && let Some(carrier) = &self.carrier
+    fn wake_dispatcher(&self) {
+        if self.proposals.len() + self.reads.len() + self.lease_queries.len() == 1
+            && let Some(dispatcher) = &self.dispatcher
         {
-            carrier.wake_by_ref();
+            dispatcher.wake_by_ref();
         }
     }
 
@@ -322,19 +336,19 @@ impl Desk {
 
     /// Stores a result in its slot. A late or duplicate result is ignored, because the slot is closed or has another
     /// generation.
-    fn settle(&mut self, ticket: Ticket, outcome: Outcome, freed: &mut (usize, usize)) -> Option<Waker> {
-        let place = self.slots.get_mut(ticket.slot())?;
-        if place.generation != ticket.generation() || !place.is_open() {
+    fn settle(&mut self, token: RequestToken, outcome: Outcome, freed: &mut (usize, usize)) -> Option<Waker> {
+        let slot = self.slots.get_mut(token.slot())?;
+        if slot.generation != token.generation() || !slot.is_open() {
             return None;
         }
-        if place.kind == Kind::Proposal {
+        if slot.kind == Kind::Proposal {
             freed.0 += 1;
-            freed.1 += place.bytes as usize;
+            freed.1 += slot.bytes as usize;
         }
-        match std::mem::replace(&mut place.wait, Wait::Ready(outcome)) {
+        match std::mem::replace(&mut slot.wait, Wait::Ready(outcome)) {
             Wait::Waiting(waker) => waker,
             _ => {
-                self.close(ticket.slot());
+                self.close(token.slot());
                 None
             }
         }
@@ -344,10 +358,10 @@ impl Desk {
         let mut freed = (0, 0);
         let mut wakers = Vec::with_capacity(slots.len());
         for &slot in slots {
-            let place = &self.slots[slot];
-            let ticket = Ticket::new(place.generation, u16::try_from(slot).expect("SLOTS fits 16 bits"), 0);
-            let outcome = place.kind.failed(error);
-            wakers.extend(self.settle(ticket, outcome, &mut freed));
+            let entry = &self.slots[slot];
+            let token = RequestToken::new(entry.generation, u16::try_from(slot).expect("SLOTS fits 16 bits"), 0);
+            let outcome = entry.kind.failed(error);
+            wakers.extend(self.settle(token, outcome, &mut freed));
         }
         in_flight.release(freed.0, freed.1);
         wakers
@@ -358,28 +372,28 @@ impl Desk {
 #[derive(Debug)]
 pub(crate) struct Waiting {
     mailbox: Arc<Mailbox>,
-    ticket: Ticket,
+    token: RequestToken,
 }
 
 impl Future for Waiting {
     type Output = Outcome;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
-        let mut desk = lock(&self.mailbox.desk);
-        let slot = self.ticket.slot();
-        let place = &mut desk.slots[slot];
-        assert_eq!(place.generation, self.ticket.generation(), "a slot is not reused while its handler waits");
-        match std::mem::replace(&mut place.wait, Wait::Free) {
+        let mut waiters = lock(&self.mailbox.waiters);
+        let slot = self.token.slot();
+        let entry = &mut waiters.slots[slot];
+        assert_eq!(entry.generation, self.token.generation(), "a slot is not reused while its handler waits");
+        match std::mem::replace(&mut entry.wait, Wait::Free) {
             Wait::Ready(outcome) => {
-                desk.close(slot);
+                waiters.close(slot);
                 Poll::Ready(outcome)
             }
             Wait::Waiting(Some(waker)) if waker.will_wake(cx.waker()) => {
-                place.wait = Wait::Waiting(Some(waker));
+                entry.wait = Wait::Waiting(Some(waker));
                 Poll::Pending
             }
             _ => {
-                place.wait = Wait::Waiting(Some(cx.waker().clone()));
+                entry.wait = Wait::Waiting(Some(cx.waker().clone()));
                 Poll::Pending
             }
         }
@@ -388,31 +402,31 @@ impl Future for Waiting {
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        let mut desk = lock(&self.mailbox.desk);
-        let slot = self.ticket.slot();
-        let place = &mut desk.slots[slot];
-        if place.generation != self.ticket.generation() {
+        let mut waiters = lock(&self.mailbox.waiters);
+        let slot = self.token.slot();
+        let entry = &mut waiters.slots[slot];
+        if entry.generation != self.token.generation() {
             return;
         }
-        match place.wait {
-            Wait::Waiting(_) => place.wait = Wait::Abandoned,
-            Wait::Ready(_) => desk.close(slot),
+        match entry.wait {
+            Wait::Waiting(_) => entry.wait = Wait::Abandoned,
+            Wait::Ready(_) => waiters.close(slot),
             Wait::Free | Wait::Abandoned => {}
         }
     }
 }
 
 /// The dispatch task of one runtime. See the module documentation.
-pub(crate) struct Carrier {
+pub(crate) struct Dispatcher {
     mailbox: Arc<Mailbox>,
     raft: Arc<Queue<Event>>,
     now_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// Reused.
-    outcomes: Vec<(Ticket, Outcome)>,
+    outcomes: Vec<(RequestToken, Outcome)>,
     wakers: Vec<Waker>,
 }
 
-impl Carrier {
+impl Dispatcher {
     pub(crate) fn new(
         mailbox: Arc<Mailbox>,
         raft: Arc<Queue<Event>>,
@@ -423,45 +437,45 @@ impl Carrier {
 
     /// Takes the delivered results. Registers the waker first, so that no delivery is missed.
     fn take_outcomes(&mut self, cx: &Context<'_>) {
-        let mut tray = lock(&self.mailbox.tray);
-        if !tray.carrier.as_ref().is_some_and(|known| known.will_wake(cx.waker())) {
-            tray.carrier = Some(cx.waker().clone());
+        let mut outcomes = lock(&self.mailbox.outcomes);
+        if !outcomes.dispatcher.as_ref().is_some_and(|known| known.will_wake(cx.waker())) {
+            outcomes.dispatcher = Some(cx.waker().clone());
         }
-        std::mem::swap(&mut tray.outcomes, &mut self.outcomes);
+        std::mem::swap(&mut outcomes.outcomes, &mut self.outcomes);
     }
 
     fn settle_and_send(&mut self, cx: &Context<'_>) -> bool {
-        let mut desk = lock(&self.mailbox.desk);
-        if !desk.carrier.as_ref().is_some_and(|known| known.will_wake(cx.waker())) {
-            desk.carrier = Some(cx.waker().clone());
+        let mut waiters = lock(&self.mailbox.waiters);
+        if !waiters.dispatcher.as_ref().is_some_and(|known| known.will_wake(cx.waker())) {
+            waiters.dispatcher = Some(cx.waker().clone());
         }
         let mut freed = (0, 0);
-        for (ticket, outcome) in self.outcomes.drain(..) {
-            self.wakers.extend(desk.settle(ticket, outcome, &mut freed));
+        for (token, outcome) in self.outcomes.drain(..) {
+            self.wakers.extend(waiters.settle(token, outcome, &mut freed));
         }
         self.mailbox.in_flight.release(freed.0, freed.1);
         if self.mailbox.sweep.swap(false, Relaxed) {
             let now_ms = (self.now_ms)();
             let late = |slot: &Slot| slot.is_open() && slot.deadline_ms <= now_ms;
-            let slots: Vec<_> = (0..desk.slots.len()).filter(|slot| late(&desk.slots[*slot])).collect();
-            self.wakers.extend(desk.fail(&slots, Error::Timeout, &self.mailbox.in_flight));
+            let slots: Vec<_> = (0..waiters.slots.len()).filter(|slot| late(&waiters.slots[*slot])).collect();
+            self.wakers.extend(waiters.fail(&slots, Error::Timeout, &self.mailbox.in_flight));
         }
-        let proposals = std::mem::take(&mut desk.proposals);
-        let reads = std::mem::take(&mut desk.reads);
-        let asks = std::mem::take(&mut desk.asks);
-        drop(desk);
+        let proposals = std::mem::take(&mut waiters.proposals);
+        let reads = std::mem::take(&mut waiters.reads);
+        let queries = std::mem::take(&mut waiters.lease_queries);
+        drop(waiters);
         self.wakers.drain(..).for_each(Waker::wake);
         let events = [
             (!proposals.is_empty()).then_some(Event::Propose(proposals)),
             (!reads.is_empty()).then_some(Event::Read(reads)),
-            (!asks.is_empty()).then_some(Event::AskLeases(asks)),
+            (!queries.is_empty()).then_some(Event::LeaseQueries(queries)),
         ];
         events.iter().all(Option::is_none)
-            || self.raft.attend(|| events.into_iter().flatten().all(|event| self.raft.push(event)))
+            || self.raft.run_attended(|| events.into_iter().flatten().all(|event| self.raft.push(event)))
     }
 }
 
-impl Future for Carrier {
+impl Future for Dispatcher {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {

@@ -39,7 +39,7 @@ use conclave_replica::{
     log::{LogEntry, ReadError},
     raft::{
         driver::TICK_MS,
-        message::{LeaseTime, LeaseWish},
+        message::{LeaseOp, LeaseTime},
         quorum_check::Survey,
     },
 };
@@ -59,9 +59,9 @@ use conclave_storage::{
 use prost::Message as _;
 use tokio::sync::{oneshot, watch};
 
-use self::mailbox::{Carrier, Load, Mailbox, Outcome, Urgency};
+use self::mailbox::{Dispatcher, Load, Mailbox, Outcome, Urgency};
 use crate::{
-    Answer, Status,
+    ProposalResult, Status,
     maintenance::{
         backup::{Backup, BackupFormat},
         space::Space,
@@ -115,11 +115,11 @@ impl Handle {
         engine: &Engine,
         log: ReadLog,
         limits: Limits,
-    ) -> Option<(Self, Carrier)> {
+    ) -> Option<(Self, Dispatcher)> {
         let mailbox = shared.open_mailbox()?;
         let clock = Arc::clone(shared);
         let now_ms = Arc::new(move || clock.now_ms());
-        let carrier = Carrier::new(Arc::clone(&mailbox), Arc::clone(events), now_ms);
+        let dispatcher = Dispatcher::new(Arc::clone(&mailbox), Arc::clone(events), now_ms);
         let handle = Self {
             mailbox,
             shared: Arc::clone(shared),
@@ -130,14 +130,14 @@ impl Handle {
             at_newest_level: Arc::default(),
             level_deadline_ms: Arc::default(),
         };
-        Some((handle, carrier))
+        Some((handle, dispatcher))
     }
 
     fn agreed_level(&self) -> u32 {
         if self.at_newest_level.load(Relaxed) {
             return state::LEVEL;
         }
-        let level = self.agreed().level;
+        let level = self.agreed_versions().level;
         self.at_newest_level.store(level >= state::LEVEL, Relaxed);
         level
     }
@@ -152,7 +152,7 @@ impl Handle {
     /// Returns the command's error. `NoSpace`, `NotCapable`, `RequestTooLarge`, `RequestTooManyRequests`,
     /// `ContextDeadlineExceeded` and `Stopped` mean that nothing was proposed. After a timeout error the outcome is
     /// unknown.
-    pub async fn propose(&self, command: command::Kind, idempotency: Bytes) -> Result<Answer, Error> {
+    pub async fn propose(&self, command: command::Kind, idempotency: Bytes) -> Result<ProposalResult, Error> {
         self.propose_for(None, command, idempotency).await
     }
 
@@ -166,7 +166,7 @@ impl Handle {
         caller: Option<Caller>,
         command: command::Kind,
         idempotency: Bytes,
-    ) -> Result<Answer, Error> {
+    ) -> Result<ProposalResult, Error> {
         let level = encode::required_level(&command);
         if level > 1 && level > self.agreed_level() {
             return Err(Error::NotCapable);
@@ -189,7 +189,7 @@ impl Handle {
             return;
         }
         let until_ms = *self.level_deadline_ms.get_or_init(|| shared.now_ms() + FIRST_LEVEL_WAIT_MS);
-        while shared.now_ms() < until_ms && self.agreed() == version::Agreed::FIRST {
+        while shared.now_ms() < until_ms && self.agreed_versions() == version::AgreedVersions::FIRST {
             tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
         }
     }
@@ -199,7 +199,7 @@ impl Handle {
     async fn check_quota(&self, cost: u64) -> Result<(), Error> {
         let shared = &self.shared;
         // With other voters, the leader decides whether too many disks are full.
-        let disks_full = shared.space.is_scarce() && shared.is_sole();
+        let disks_full = shared.space.is_low() && shared.is_sole();
         if cost == 0 || (!disks_full && shared.quota.admits(cost, || self.engine.logical_bytes())) {
             return Ok(());
         }
@@ -210,8 +210,8 @@ impl Handle {
 
     /// Raises the NOSPACE alarm. Ignores failure, since the request is rejected either way.
     async fn raise_no_space(&self, disks_full: bool) {
-        let mine = Alarm { kind: alarm::Kind::NO_SPACE, member: self.shared.identity.member };
-        let alarm = if disks_full { Alarm::DISKS_FULL } else { mine };
+        let own = Alarm { kind: alarm::Kind::NO_SPACE, member: self.shared.identity.member };
+        let alarm = if disks_full { Alarm::DISKS_FULL } else { own };
         if !self.alarms().contains(&alarm) {
             let _ = self.propose_unchecked(None, proposer::raise(alarm), Bytes::new()).await;
         }
@@ -222,7 +222,7 @@ impl Handle {
         caller: Option<Caller>,
         command: command::Kind,
         idempotency: Bytes,
-    ) -> Result<Answer, Error> {
+    ) -> Result<ProposalResult, Error> {
         let shared = &self.shared;
         if shared.is_stopping() {
             return Err(Error::Stopped);
@@ -242,18 +242,18 @@ impl Handle {
             size = entry.encoded_len();
         }
         encode::fit_to_cluster(&mut entry, size, || self.agreed_level())?;
-        let began_ms = shared.coarse_ms();
-        let waiting = self.mailbox.propose(size, urgency, self.deadline_ms() + DISCARD_GRACE_MS, |ticket| {
+        let started_ms = shared.coarse_ms();
+        let waiting = self.mailbox.propose(size, urgency, self.deadline_ms() + DISCARD_GRACE_MS, |token| {
             let header = entry.header.as_mut().expect("encode::entry makes a header");
-            header.request_id.as_mut().expect("encode::entry makes a request id").sequence = ticket.0;
+            header.request_id.as_mut().expect("encode::entry makes a request id").sequence = token.0;
             Bytes::from(entry.encode_to_vec())
         })?;
         match waiting.await {
-            Outcome::Answer(Err(Error::Timeout)) => {
+            Outcome::Response(Err(Error::Timeout)) => {
                 Stats::add(&shared.stats.proposals_failed, 1);
-                Err(shared.why_late(began_ms, self.limits.election_ms))
+                Err(shared.timeout_error(started_ms, self.limits.election_ms))
             }
-            Outcome::Answer(answer) => answer,
+            Outcome::Response(response) => response,
             Outcome::Read(_) | Outcome::Lease(_) => unreachable!("a proposal slot receives a proposal result"),
         }
     }
@@ -284,7 +284,7 @@ impl Handle {
         }
         match self.mailbox.read(self.deadline_ms())?.await {
             Outcome::Read(outcome) => outcome,
-            Outcome::Answer(_) | Outcome::Lease(_) => unreachable!("a read slot receives only a read result"),
+            Outcome::Response(_) | Outcome::Lease(_) => unreachable!("a read slot receives only a read result"),
         }
     }
 
@@ -315,7 +315,7 @@ impl Handle {
     pub fn entries(&self, first: LogIndex, last: LogIndex) -> Option<Vec<LogEntry>> {
         let read = |from, to| match (self.log)(from, to) {
             Ok(entries) => Some(entries),
-            Err(ReadError::Cut | ReadError::Unavailable) => None,
+            Err(ReadError::Truncated | ReadError::Unavailable) => None,
             Err(failed) => stop_process(failed),
         };
         // Read the first entry separately. The caller already has it and must make progress however large it is.
@@ -367,7 +367,7 @@ impl Handle {
     /// Returns the remaining capacity for client proposals.
     #[must_use]
     #[inline]
-    pub fn room_for_writes(&self) -> Load {
+    pub fn write_capacity(&self) -> Load {
         self.shared.in_flight.free(Urgency::Bulk)
     }
 
@@ -416,7 +416,7 @@ impl Handle {
             return;
         }
         if self.shared.leading() && !self.shared.is_sole() {
-            self.events.push(Event::Abdicate);
+            self.events.push(Event::StepDown);
             let until_ms = self.shared.now_ms() + 2 * self.limits.election_ms;
             while (self.shared.leading() || !self.shared.has_leader()) && self.shared.now_ms() < until_ms {
                 tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
@@ -464,7 +464,7 @@ impl Handle {
     /// Returns the cluster's agreed version and feature level, as of this member's applied index.
     #[must_use]
     #[inline]
-    pub fn agreed(&self) -> version::Agreed {
+    pub fn agreed_versions(&self) -> version::AgreedVersions {
         version::cluster(&self.read_view().view)
     }
 
@@ -478,9 +478,9 @@ impl Handle {
         if shared.is_stopping() {
             return Err(Error::Stopped);
         }
-        let asked = shared.reclaim.squeeze();
+        let request = shared.reclaim.request_full_compaction();
         let until = tokio::time::Instant::now() + DEFRAGMENT_WAIT;
-        while !shared.reclaim.is_done(asked) && tokio::time::Instant::now() < until {
+        while !shared.reclaim.is_done(request) && tokio::time::Instant::now() < until {
             tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
         }
         Ok(())
@@ -507,20 +507,20 @@ impl Handle {
             return Err(Error::NotLeader);
         }
         let target = members::get(&self.read_view().view, to);
-        if target.is_none_or(|member| member.learner || member.joined == Joined::Awaited) {
+        if target.is_none_or(|member| member.learner || member.joined == Joined::Unclaimed) {
             return Err(Error::BadLeaderTransferee);
         }
         if to == status.member {
             return Ok(());
         }
-        let began_ms = self.shared.now_ms();
+        let started_ms = self.shared.now_ms();
         loop {
-            let (answer, answered) = oneshot::channel();
-            self.events.push(Event::TransferLeader(to, answer));
-            match answered.await.map_err(|_| Error::Stopped)? {
+            let (response, response_rx) = oneshot::channel();
+            self.events.push(Event::TransferLeader(to, response));
+            match response_rx.await.map_err(|_| Error::Stopped)? {
                 Ok(()) => break,
                 // The table lists it as a voter, and Raft is about to receive that change.
-                Err(Error::BadLeaderTransferee) if self.shared.now_ms() < began_ms + self.limits.election_ms => {
+                Err(Error::BadLeaderTransferee) if self.shared.now_ms() < started_ms + self.limits.election_ms => {
                     tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
                 }
                 Err(error) => return Err(error),
@@ -550,15 +550,15 @@ impl Handle {
     /// # Errors
     /// As for [`Handle::lease_renew`].
     pub async fn session_renew(&self, id: LeaseId, stream: u64) -> Result<Option<i64>, Error> {
-        Ok(self.lease(id, LeaseWish::Renew { stream }).await?.map(|lease| lease.granted_ms))
+        Ok(self.lease(id, LeaseOp::Renew { stream }).await?.map(|lease| lease.granted_ms))
     }
 
-    /// Reports that a session's stream broke. The holder has `left_ms` to renew on another stream.
+    /// Reports that a session's stream broke. The holder has `remaining_ms` to renew on another stream.
     ///
     /// # Errors
     /// As for [`Handle::lease_renew`]. The session then lasts until its lease expires.
-    pub async fn session_broke(&self, id: LeaseId, stream: u64, left_ms: u64) -> Result<(), Error> {
-        self.lease(id, LeaseWish::Hasten { stream, left_ms }).await.map(|_| ())
+    pub async fn session_broke(&self, id: LeaseId, stream: u64, remaining_ms: u64) -> Result<(), Error> {
+        self.lease(id, LeaseOp::Shorten { stream, remaining_ms }).await.map(|_| ())
     }
 
     /// Returns a lease's remaining and granted time, or `None` if it does not exist.
@@ -566,37 +566,37 @@ impl Handle {
     /// # Errors
     /// As for [`Handle::lease_renew`].
     pub async fn lease_remaining(&self, id: LeaseId) -> Result<Option<LeaseTime>, Error> {
-        self.lease(id, LeaseWish::Nothing).await
+        self.lease(id, LeaseOp::Nothing).await
     }
 
     /// Returns the leases ordered by remaining time, or `None` if this member is not the leader.
     #[must_use]
     #[inline]
     pub fn leases_by_time(&self) -> Option<Vec<LeaseId>> {
-        self.shared.keeper.with(self.shared.term(), |expiry| expiry.list()).ok()
+        self.shared.lessor.with(self.shared.term(), |expiry| expiry.list()).ok()
     }
 
-    async fn lease(&self, id: LeaseId, wish: LeaseWish) -> Result<Option<LeaseTime>, Error> {
+    async fn lease(&self, id: LeaseId, op: LeaseOp) -> Result<Option<LeaseTime>, Error> {
         let shared = &self.shared;
         if shared.is_stopping() {
             return Err(Error::Stopped);
         }
         // A sole member need not confirm its leadership.
         if shared.reads_are_local() {
-            let (now_ms, renew) = (shared.now_ms(), wish.renews());
-            let found = shared.keeper.with(shared.term(), |expiry| {
-                wish.carry_out(expiry, id, now_ms);
+            let (now_ms, renew) = (shared.now_ms(), op.renews());
+            let found = shared.lessor.with(shared.term(), |expiry| {
+                op.execute(expiry, id, now_ms);
                 // Otherwise the renewal is queued until the lease's checkpoint is cleared.
-                (!renew || expiry.is_settled(id)).then(|| pending_queries::look(expiry, id, renew, now_ms))
+                (!renew || expiry.is_settled(id)).then(|| pending_queries::lease_times(expiry, id, renew, now_ms))
             });
             if let Ok(Some(lease)) = found {
                 return Ok(lease);
             }
         }
-        match self.mailbox.ask(id, wish, self.deadline_ms())?.await {
+        match self.mailbox.query_lease(id, op, self.deadline_ms())?.await {
             Outcome::Lease(Err(Error::Timeout)) if !shared.has_leader() => Err(Error::NoLeader),
             Outcome::Lease(outcome) => outcome,
-            Outcome::Answer(_) | Outcome::Read(_) => unreachable!("a lease query slot receives a lease status"),
+            Outcome::Response(_) | Outcome::Read(_) => unreachable!("a lease query slot receives a lease status"),
         }
     }
 }

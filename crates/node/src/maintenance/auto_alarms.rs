@@ -34,18 +34,18 @@ impl Handle {
 impl<Io: LogIo> RaftThread<Io> {
     /// Proposes at most one change. Proposing it again before it is applied is harmless.
     pub(crate) fn update_alarms(&mut self, now_ms: u64) -> Option<Input> {
-        self.driver.set_low_on_space(self.shared.space.is_scarce());
-        if !self.driver.has_applied_what_was_left() {
+        self.driver.set_low_on_space(self.shared.space.is_low());
+        if !self.driver.has_applied_earlier_terms() {
             return None;
         }
-        let (view, roster) = (self.shared.published.load_full(), self.transport.roster());
+        let (view, member_list) = (self.shared.published.load_full(), self.transport.member_list());
         let alarms = alarm::all(&view.view);
         let (command, caller) = match (self.driver.quorum_has_space(now_ms), alarms.contains(&Alarm::DISKS_FULL)) {
             (Some(false), false) => (proposer::raise(Alarm::DISKS_FULL), None),
             (Some(true), true) => clear(Alarm::DISKS_FULL, &view),
-            _ => clear(alarms.into_iter().find(|alarm| roster.borrow().removed.contains(&alarm.member))?, &view),
+            _ => clear(alarms.into_iter().find(|alarm| member_list.borrow().removed.contains(&alarm.member))?, &view),
         };
-        let mut entry = self.shared.entry(self.driver.standing().term, Default::default(), command);
+        let mut entry = self.shared.entry(self.driver.raft_status().term, Default::default(), command);
         entry.header.get_or_insert_default().caller = caller;
         Some(Input::ProposeAsLeader(vec![entry.encode_to_vec().into()]))
     }

@@ -9,24 +9,24 @@ use bytes::Bytes;
 use conclave_replica::throttle::{QUANTUM_BYTES, WorkClass};
 use conclave_state::{
     etcd_file::Export,
-    snapshot::{Archive, ArchiveMeta, Saving},
+    snapshot::{SnapshotMeta, SnapshotWriter, TrailerBuilder},
     state::Point,
 };
 use conclave_storage::{engine::View, types::Revision};
 use tokio::sync::mpsc;
 
-use crate::runtime::{shared::Shared, thread::spawn_behind};
+use crate::runtime::{shared::Shared, thread::spawn_background};
 
 /// Response metadata of `Admin.Archive`: comma-separated fingerprints of incarnations.
 pub const LINEAGE_HEADER: &str = "conclave-lineage";
 
 /// Bytes per message. Other clients of the same thread wait while one is sent.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupFormat {
     /// Conclave's snapshot format (`snapshot`).
-    Archive,
+    Snapshot,
     /// etcd's snapshot format (`etcd_file`).
     Etcd,
 }
@@ -35,61 +35,65 @@ pub enum BackupFormat {
 pub struct Backup {
     pub revision: Revision,
     /// Chunks, each with the bytes remaining before the digest. For Conclave's format this is an estimate.
-    pub pieces: mpsc::Receiver<(Bytes, u64)>,
+    pub chunks: mpsc::Receiver<(Bytes, u64)>,
 }
 
 impl Backup {
     /// Starts a backup of a store of about `estimate` bytes. Returns `None` if too many are running.
     pub(crate) fn begin(shared: &Arc<Shared>, format: BackupFormat, estimate: u64) -> Option<Self> {
-        let (view, point, pin) = shared.archives.backup(&shared.published)?;
-        let (to, pieces) = mpsc::channel(1);
+        let (view, point, pin) = shared.snapshots.backup(&shared.published)?;
+        let (to, chunks) = mpsc::channel(1);
         let (shared, revision) = (Arc::clone(shared), point.revision);
-        let outlet = Outlet { to, left: estimate, uncharged: 0, shared };
+        let sender = BackupSender { to, remaining: estimate, uncharged: 0, shared };
         let work = move || {
             let _pin = pin;
             match format {
-                BackupFormat::Archive => outlet.archive(view, point),
-                BackupFormat::Etcd => outlet.etcd(view, point),
+                BackupFormat::Snapshot => sender.write_snapshot(view, point),
+                BackupFormat::Etcd => sender.etcd(view, point),
             }
         };
-        spawn_behind("backup", work).ok().map(|_| Self { revision, pieces })
+        spawn_background("backup", work).ok().map(|_| Self { revision, chunks })
     }
 }
 
 /// The sending side of a backup. Writes fail once the reader is gone.
-struct Outlet {
+struct BackupSender {
     to: mpsc::Sender<(Bytes, u64)>,
-    left: u64,
+    remaining: u64,
     /// Bytes not yet charged to the throttle.
     uncharged: u64,
     shared: Arc<Shared>,
 }
 
-impl Outlet {
-    fn archive(mut self, view: View, Point { index, term, revision, compacted, conf_state }: Point) -> io::Result<()> {
-        let meta = ArchiveMeta { cluster: self.shared.identity.cluster, index, term, revision, conf_state };
-        let (mut archive, mut saving) = (Archive::new(view, meta, compacted), Saving::new());
+impl BackupSender {
+    fn write_snapshot(
+        mut self,
+        view: View,
+        Point { index, term, revision, compacted, conf_state }: Point,
+    ) -> io::Result<()> {
+        let meta = SnapshotMeta { cluster: self.shared.identity.cluster, index, term, revision, conf_state };
+        let (mut writer, mut saving) = (SnapshotWriter::new(view, meta, compacted), TrailerBuilder::new());
         for number in 0.. {
-            let Some(chunk) = archive.chunk(number) else { break };
-            self.left = self.left.max(chunk.bytes.len() as u64 + 1);
-            for piece in chunk.bytes.chunks(PIECE_BYTES) {
-                saving.pass(piece);
-                self.send(chunk.bytes.slice_ref(piece))?;
+            let Some(chunk) = writer.chunk(number) else { break };
+            self.remaining = self.remaining.max(chunk.bytes.len() as u64 + 1);
+            for part in chunk.bytes.chunks(CHUNK_BYTES) {
+                saving.pass(part);
+                self.send(chunk.bytes.slice_ref(part))?;
             }
         }
-        self.left = 0;
+        self.remaining = 0;
         self.send(saving.end().into())
     }
 
     fn etcd(mut self, view: View, point: Point) -> io::Result<()> {
         let export = Export::measure(view, point, &mut |bytes| self.throttle(bytes));
-        export.write(&mut BufWriter::with_capacity(PIECE_BYTES, Self { left: export.bytes(), ..self }))
+        export.write(&mut BufWriter::with_capacity(CHUNK_BYTES, Self { remaining: export.bytes(), ..self }))
     }
 
-    fn send(&mut self, piece: Bytes) -> io::Result<()> {
-        self.left = self.left.saturating_sub(piece.len() as u64);
-        self.throttle(piece.len());
-        self.to.blocking_send((piece, self.left)).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    fn send(&mut self, chunk: Bytes) -> io::Result<()> {
+        self.remaining = self.remaining.saturating_sub(chunk.len() as u64);
+        self.throttle(chunk.len());
+        self.to.blocking_send((chunk, self.remaining)).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
     /// Does not pause once the reader is gone, to free the backup slot sooner.
@@ -102,10 +106,10 @@ impl Outlet {
     }
 }
 
-impl Write for Outlet {
+impl Write for BackupSender {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = &bytes[..bytes.len().min(PIECE_BYTES)];
-        self.send(Bytes::copy_from_slice(piece)).map(|()| piece.len())
+        let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
+        self.send(Bytes::copy_from_slice(chunk)).map(|()| chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

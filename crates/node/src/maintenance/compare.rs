@@ -1,7 +1,7 @@
 //! Continuously compares the results of apply between members.
 //!
 //! Applying an entry yields a digest of the data written and replaced (`state::Applied::digest`). Each member keeps
-//! running sums ([`Digests`]) and requests its peers' sums for the range not yet compared ([`Comparing`]). Range sums
+//! running sums ([`Digests`]) and requests its peers' sums for the range not yet compared ([`DigestComparison`]). Range sums
 //! need no common origin, so nothing is persisted, and a member can take part right after a restart or snapshot.
 //!
 //! A member checks only itself, and has diverged only if a majority of voters agree on a different sum. A majority
@@ -9,18 +9,18 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use conclave_replica::raft::message::{Aside, Message, MessageKind};
+use conclave_replica::raft::message::{Extension, Message, MessageKind};
 use conclave_storage::types::{LogIndex, MemberId, Term};
 
-use crate::peers::membership::Roster;
+use crate::peers::membership::MemberList;
 
 /// Number of sums kept: 2 MiB, or a few seconds at full load.
-const KEPT: usize = 1 << 18;
-const ASK_MS: u64 = 250;
+const MAX_SUMS: usize = 1 << 18;
+const REQUEST_INTERVAL_MS: u64 = 250;
 /// How long a round waits for responses.
-const PATIENCE_MS: u64 = 5_000;
+const ROUND_TIMEOUT_MS: u64 = 5_000;
 /// A peer that responded within this time is considered healthy.
-const LATELY_MS: u64 = 4 * ASK_MS;
+const HEALTHY_WINDOW_MS: u64 = 4 * REQUEST_INTERVAL_MS;
 
 /// Running sums of the digests of the last entries.
 #[derive(Debug)]
@@ -31,14 +31,14 @@ pub(crate) struct Digests {
 }
 
 impl Digests {
-    pub(crate) fn behind(last: LogIndex) -> Self {
+    pub(crate) fn after(last: LogIndex) -> Self {
         Self { last, sums: [0].into() }
     }
 
     /// Adds an entry's digest. A gap or a missing digest resets the sums.
     pub(crate) fn add(&mut self, index: LogIndex, digest: Option<u32>) {
-        let Some(digest) = digest.filter(|_| index == self.last.next()) else { return *self = Self::behind(index) };
-        if self.sums.len() == KEPT {
+        let Some(digest) = digest.filter(|_| index == self.last.next()) else { return *self = Self::after(index) };
+        if self.sums.len() == MAX_SUMS {
             self.sums.pop_front();
         }
         self.sums.push_back(self.sums[self.sums.len() - 1].wrapping_add(digest.into()));
@@ -55,11 +55,11 @@ impl Digests {
     }
 
     /// Builds the response, or returns `None` if the range is not applied yet. The requester retries.
-    pub(crate) fn answer(&self, ask: &Message) -> Option<Message> {
-        let (after, _) = ask.stretch().filter(|_| ask.index <= self.last)?;
-        let sum = self.sum(after, ask.index);
-        let answer = Message::new(MessageKind::CompareAnswer, ask.to, ask.from, ask.term);
-        Some(Message { index: ask.index, ..answer }.with(Aside::Stretch { after, sum }))
+    pub(crate) fn respond(&self, request: &Message) -> Option<Message> {
+        let (after, _) = request.digest_range().filter(|_| request.index <= self.last)?;
+        let sum = self.sum(after, request.index);
+        let response = Message::new(MessageKind::CompareResponse, request.to, request.from, request.term);
+        Some(Message { index: request.index, ..response }.with(Extension::DigestRange { after, sum }))
     }
 }
 
@@ -87,55 +87,69 @@ struct Round {
 
 /// Runs one member's comparison rounds.
 #[derive(Debug)]
-pub(crate) struct Comparing {
-    me: MemberId,
+pub(crate) struct DigestComparison {
+    local_id: MemberId,
     done: LogIndex,
     round: Option<Round>,
     next_ms: u64,
-    heard_ms: BTreeMap<MemberId, u64>,
+    last_contact_ms: BTreeMap<MemberId, u64>,
 }
 
-impl Comparing {
-    pub(crate) fn new(me: MemberId) -> Self {
-        Self { me, done: LogIndex(0), round: None, next_ms: 0, heard_ms: BTreeMap::new() }
+impl DigestComparison {
+    pub(crate) fn new(local_id: MemberId) -> Self {
+        Self { local_id, done: LogIndex(0), round: None, next_ms: 0, last_contact_ms: BTreeMap::new() }
     }
 
     /// Returns the requests that are due. They are sent even for an empty range, because responses show which peers are
     /// healthy.
-    pub(crate) fn ask(&mut self, now_ms: u64, term: Term, digests: &Digests, roster: &Roster) -> Vec<Message> {
+    pub(crate) fn due_requests(
+        &mut self,
+        now_ms: u64,
+        term: Term,
+        digests: &Digests,
+        member_list: &MemberList,
+    ) -> Vec<Message> {
         if now_ms < self.next_ms {
             return Vec::new();
         }
-        self.next_ms = now_ms + ASK_MS;
-        self.heard_ms.retain(|_, heard_ms| now_ms < *heard_ms + LATELY_MS);
-        let (me, after, last) = (self.me, self.done.max(digests.first()), digests.last);
-        let begin = || Round { after, last, since_ms: now_ms, sums: [(me, digests.sum(after, last))].into() };
+        self.next_ms = now_ms + REQUEST_INTERVAL_MS;
+        self.last_contact_ms.retain(|_, last_contact_ms| now_ms < *last_contact_ms + HEALTHY_WINDOW_MS);
+        let (local, after, last) = (self.local_id, self.done.max(digests.first()), digests.last);
+        let begin = || Round { after, last, since_ms: now_ms, sums: [(local, digests.sum(after, last))].into() };
         let Round { after, last, .. } = *self.round.get_or_insert_with(begin);
-        let ask = |to| Message { index: last, ..Message::new(MessageKind::CompareAsk, me, to, term) };
-        roster.voters().filter(|to| *to != me).map(|to| ask(to).with(Aside::Stretch { after, sum: None })).collect()
+        let send = |to| Message { index: last, ..Message::new(MessageKind::CompareRequest, local, to, term) };
+        member_list
+            .voters()
+            .filter(|to| *to != local)
+            .map(|to| send(to).with(Extension::DigestRange { after, sum: None }))
+            .collect()
     }
 
-    pub(crate) fn hear(&mut self, now_ms: u64, answer: &Message) {
-        let Some((after, sum)) = answer.stretch().filter(|_| answer.from != self.me) else { return };
-        self.heard_ms.insert(answer.from, now_ms);
-        if let Some(round) = self.round.as_mut().filter(|round| (round.after, round.last) == (after, answer.index)) {
-            round.sums.insert(answer.from, sum);
+    pub(crate) fn handle_response(&mut self, now_ms: u64, response: &Message) {
+        let Some((after, sum)) = response.digest_range().filter(|_| response.from != self.local_id) else { return };
+        self.last_contact_ms.insert(response.from, now_ms);
+        if let Some(round) = self.round.as_mut().filter(|round| (round.after, round.last) == (after, response.index)) {
+            round.sums.insert(response.from, sum);
         }
     }
 
     /// Ends the round if its result is known. Returns the range (exclusive start, inclusive end) and the result.
-    pub(crate) fn judge(&mut self, now_ms: u64, roster: &Roster) -> Option<(LogIndex, LogIndex, Found)> {
+    pub(crate) fn finish_round(
+        &mut self,
+        now_ms: u64,
+        member_list: &MemberList,
+    ) -> Option<(LogIndex, LogIndex, Found)> {
         let round = self.round.as_ref()?;
-        let mine = round.sums[&self.me];
-        let sums: Vec<_> = roster.voters().filter_map(|voter| *round.sums.get(&voter)?).collect();
-        let agreed = sums.iter().find(|sum| sums.iter().filter(|other| other == sum).count() >= roster.majority());
-        let is_over =
-            roster.voters().all(|voter| round.sums.contains_key(&voter)) || now_ms >= round.since_ms + PATIENCE_MS;
+        let own = round.sums[&self.local_id];
+        let sums: Vec<_> = member_list.voters().filter_map(|voter| *round.sums.get(&voter)?).collect();
+        let agreed = sums.iter().find(|sum| sums.iter().filter(|other| other == sum).count() >= member_list.majority());
+        let is_finished = member_list.voters().all(|voter| round.sums.contains_key(&voter))
+            || now_ms >= round.since_ms + ROUND_TIMEOUT_MS;
         let found = match agreed {
-            Some(sum) if Some(*sum) == mine => Found::Same,
+            Some(sum) if Some(*sum) == own => Found::Same,
             Some(_) => Found::Outvoted,
-            None if !is_over => return None,
-            None if sums.iter().all(|sum| Some(*sum) == mine) => Found::Unknown,
+            None if !is_finished => return None,
+            None if sums.iter().all(|sum| Some(*sum) == own) => Found::Unknown,
             None => Found::Disputed,
         };
         self.done = round.last;
@@ -143,8 +157,8 @@ impl Comparing {
     }
 
     /// Returns whether a majority is healthy without this member.
-    pub(crate) fn can_be_spared(&self, roster: &Roster) -> bool {
-        roster.voters().filter(|voter| self.heard_ms.contains_key(voter)).count() >= roster.majority()
+    pub(crate) fn has_quorum_without_self(&self, member_list: &MemberList) -> bool {
+        member_list.voters().filter(|voter| self.last_contact_ms.contains_key(voter)).count() >= member_list.majority()
     }
 }
 
@@ -154,7 +168,7 @@ mod tests {
 
     /// Builds digests for the entries after `behind` up to `last`. Entry 7 has the digest `seventh`.
     fn digests(behind: u64, last: u64, seventh: u32) -> Digests {
-        let mut digests = Digests::behind(LogIndex(behind));
+        let mut digests = Digests::after(LogIndex(behind));
         (behind + 1..=last).for_each(|index| digests.add(LogIndex(index), Some(if index == 7 { seventh } else { 5 })));
         digests
     }
@@ -162,13 +176,16 @@ mod tests {
     /// Returns the result for the first of three members, immediately and after the timeout, and whether it can be
     /// spared.
     fn found(others: [Digests; 2]) -> (Option<Found>, Option<Found>, bool) {
-        let roster = Roster { members: (0..3).map(|id| (MemberId(id), Vec::new())).collect(), ..Roster::default() };
-        let mut comparing = Comparing::new(MemberId(0));
-        for (ask, other) in comparing.ask(0, Term(1), &digests(4, 9, 1), &roster).iter().zip(&others) {
-            other.answer(ask).inspect(|answer| comparing.hear(1, answer));
+        let member_list =
+            MemberList { members: (0..3).map(|id| (MemberId(id), Vec::new())).collect(), ..MemberList::default() };
+        let mut comparing = DigestComparison::new(MemberId(0));
+        for (request, other) in comparing.due_requests(0, Term(1), &digests(4, 9, 1), &member_list).iter().zip(&others)
+        {
+            other.respond(request).inspect(|response| comparing.handle_response(1, response));
         }
-        let [at_once, later] = [2, PATIENCE_MS].map(|ms| comparing.judge(ms, &roster).map(|(.., found)| found));
-        (at_once, later, comparing.can_be_spared(&roster))
+        let [at_once, later] =
+            [2, ROUND_TIMEOUT_MS].map(|ms| comparing.finish_round(ms, &member_list).map(|(.., found)| found));
+        (at_once, later, comparing.has_quorum_without_self(&member_list))
     }
 
     #[test]
@@ -185,7 +202,7 @@ mod tests {
 
     #[test]
     fn sums_cover_only_locally_applied_entries() {
-        let mut all = digests(0, KEPT as u64 + 9, 5);
+        let mut all = digests(0, MAX_SUMS as u64 + 9, 5);
         assert_eq!([9, 10].map(|after| all.sum(LogIndex(after), LogIndex(12))), [None, Some(10)]);
         for (step, digest) in [(1, None), (2, Some(5))] {
             let before = all.last;

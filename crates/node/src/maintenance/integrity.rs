@@ -26,7 +26,7 @@ use crate::{
 
 /// Data integrity options.
 #[derive(Clone, Copy, Debug)]
-pub struct Care {
+pub struct IntegrityOptions {
     /// Interval between scrubs of all files. Zero disables scrubbing.
     pub scrub: Duration,
     /// Whether to repair damage instead of only reporting it.
@@ -41,7 +41,7 @@ pub(crate) struct Findings {
 
 impl Findings {
     pub(crate) fn new(applied: LogIndex) -> Self {
-        Self { digests: Mutex::new(Digests::behind(applied)), damage: Mutex::default() }
+        Self { digests: Mutex::new(Digests::after(applied)), damage: Mutex::default() }
     }
 
     pub(crate) fn digests(&self) -> MutexGuard<'_, Digests> {
@@ -59,23 +59,25 @@ impl<Io: LogIo> RaftThread<Io> {
     pub(crate) fn unless_compared(&mut self, now_ms: u64, message: Message) -> Option<Message> {
         let findings = &self.shared.findings;
         match message.kind {
-            MessageKind::CompareAsk if findings.damage().is_some() || self.shared.readiness.has_diverged() => {}
-            MessageKind::CompareAsk => self.transport.send(findings.digests().answer(&message).into_iter().collect()),
-            MessageKind::CompareAnswer => self.comparing.hear(now_ms, &message),
+            MessageKind::CompareRequest if findings.damage().is_some() || self.shared.readiness.has_diverged() => {}
+            MessageKind::CompareRequest => {
+                self.transport.send(findings.digests().respond(&message).into_iter().collect())
+            }
+            MessageKind::CompareResponse => self.comparing.handle_response(now_ms, &message),
             _ => return Some(message),
         }
         None
     }
 
-    pub(crate) fn look_after_integrity(&mut self, now_ms: u64) {
-        let (shared, roster) = (&self.shared, self.transport.roster());
-        let roster = roster.borrow();
-        match self.comparing.judge(now_ms, &roster) {
+    pub(crate) fn poll_integrity(&mut self, now_ms: u64) {
+        let (shared, member_list) = (&self.shared, self.transport.member_list());
+        let member_list = member_list.borrow();
+        match self.comparing.finish_round(now_ms, &member_list) {
             // Raising the alarm again would stop the healthy majority for nothing.
             _ if shared.readiness.has_diverged() => self.driver.fence(),
             None | Some((.., Found::Unknown)) => {}
             Some((after, last, Found::Same)) => Stats::add(&shared.stats.entries_compared, last.0 - after.0),
-            Some((after, last, Found::Outvoted)) if self.heals => engine::condemn(&format!(
+            Some((after, last, Found::Outvoted)) if self.heals => engine::exit_on_corruption(&format!(
                 "the results of entries {} to {last} differ from the majority's",
                 after.next()
             )),
@@ -86,15 +88,21 @@ impl<Io: LogIo> RaftThread<Io> {
                     shared.readiness.set_integrity(Integrity::Diverged);
                 }
                 // As in etcd, use ID 0 if the diverged member is unknown.
-                self.chores.found_corrupt(if found == Found::Outvoted { shared.identity.member } else { MemberId(0) });
+                self.housekeeping.found_corrupt(if found == Found::Outvoted {
+                    shared.identity.member
+                } else {
+                    MemberId(0)
+                });
             }
         }
-        let asks = self.comparing.ask(now_ms, shared.term(), &shared.findings.digests(), &roster);
-        self.transport.send(asks);
+        let queries = self.comparing.due_requests(now_ms, shared.term(), &shared.findings.digests(), &member_list);
+        self.transport.send(queries);
         let damage = shared.findings.damage();
         shared.stats.damaged.store(damage.is_some().into(), Relaxed);
-        if let Some(damage) = damage.as_ref().filter(|_| self.heals && self.comparing.can_be_spared(&roster)) {
-            engine::condemn(damage);
+        if let Some(damage) =
+            damage.as_ref().filter(|_| self.heals && self.comparing.has_quorum_without_self(&member_list))
+        {
+            engine::exit_on_corruption(damage);
         }
     }
 }

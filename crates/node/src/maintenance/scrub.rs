@@ -17,7 +17,7 @@ use conclave_replica::{
 };
 use conclave_storage::{engine::backend::Scrub, fs::LogIo, types::LogIndex};
 
-use crate::runtime::{shared::Shared, stats::Stats, thread::spawn_behind};
+use crate::runtime::{shared::Shared, stats::Stats, thread::spawn_background};
 
 /// Maximum delay before the first scrub, so that members restarted daily still run one.
 const FIRST: Duration = Duration::from_secs(3_600);
@@ -34,9 +34,9 @@ struct Scrubber<Io: LogIo> {
 }
 
 /// The thread, if there is one.
-pub(crate) struct Scrubbing(Option<(mpsc::SyncSender<Infallible>, JoinHandle<Option<Infallible>>)>);
+pub(crate) struct ScrubThread(Option<(mpsc::SyncSender<Infallible>, JoinHandle<Option<Infallible>>)>);
 
-impl Scrubbing {
+impl ScrubThread {
     /// Stops the thread and waits until it has released the store.
     pub(crate) fn stop(self) {
         if let Some((alive, thread)) = self.0 {
@@ -51,26 +51,26 @@ pub(crate) fn start<Io: LogIo>(
     shared: Arc<Shared>,
     store: Option<Box<dyn Scrub>>,
     log: LogReader<Io>,
-    every: Duration,
+    interval: Duration,
     seed: u64,
-) -> std::io::Result<Scrubbing> {
-    let Some(store) = store.filter(|_| !every.is_zero()) else { return Ok(Scrubbing(None)) };
+) -> std::io::Result<ScrubThread> {
+    let Some(store) = store.filter(|_| !interval.is_zero()) else { return Ok(ScrubThread(None)) };
     let (alive, end) = mpsc::sync_channel(0);
-    let first = every.min(FIRST).mul_f32(0.5 + f32::from(seed as u8) / 512.0);
-    let thread = spawn_behind("scrub", move || Scrubber { shared, store, log, end }.run(first, every))?;
-    Ok(Scrubbing(Some((alive, thread))))
+    let first = interval.min(FIRST).mul_f32(0.5 + f32::from(seed as u8) / 512.0);
+    let thread = spawn_background("scrub", move || Scrubber { shared, store, log, end }.run(first, interval))?;
+    Ok(ScrubThread(Some((alive, thread))))
 }
 
 /// These methods return `None` when the member is stopping.
 impl<Io: LogIo> Scrubber<Io> {
-    fn run(self, first: Duration, every: Duration) -> Option<Infallible> {
-        self.rest(first)?;
+    fn run(self, first: Duration, interval: Duration) -> Option<Infallible> {
+        self.pause(first)?;
         loop {
-            let began = Instant::now();
+            let started = Instant::now();
             let damage = self.read_log()?.and(self.read_store()?).err();
             match &damage {
                 None => {
-                    tracing::info!(target: "conclave", took = ?began.elapsed(), "scrub found no corruption")
+                    tracing::info!(target: "conclave", took = ?started.elapsed(), "scrub found no corruption")
                 }
                 Some(damage) => tracing::error!(
                     target: "conclave",
@@ -82,16 +82,16 @@ impl<Io: LogIo> Scrubber<Io> {
             }
             *self.shared.findings.damage() = damage;
             Stats::add(&self.shared.stats.scrubs, 1);
-            self.rest(every.saturating_sub(began.elapsed()))?;
+            self.pause(interval.saturating_sub(started.elapsed()))?;
         }
     }
 
-    fn rest(&self, time: Duration) -> Option<()> {
+    fn pause(&self, time: Duration) -> Option<()> {
         (self.end.recv_timeout(time) == Err(RecvTimeoutError::Timeout)).then_some(())
     }
 
     fn throttle(&self, bytes: usize) -> Option<()> {
-        self.rest(self.shared.throttle.charge(WorkClass::Background, bytes as u64))
+        self.pause(self.shared.throttle.charge(WorkClass::Background, bytes as u64))
     }
 
     fn read_log(&self) -> Option<Result<(), String>> {
@@ -102,7 +102,7 @@ impl<Io: LogIo> Scrubber<Io> {
                     self.throttle(entries.iter().map(|entry| entry.data.len()).sum())?;
                     entries.last().map_or(end, |entry| entry.index.next())
                 }
-                Err(ReadError::Cut) => self.log.first_index(),
+                Err(ReadError::Truncated) => self.log.first_index(),
                 Err(ReadError::Unavailable) => end,
                 Err(damage) => return Some(Err(damage.to_string())),
             };
@@ -123,7 +123,7 @@ impl<Io: LogIo> Scrubber<Io> {
             if met.len() == CONFIRMED {
                 return met.pop().map(Err);
             }
-            self.rest(PAUSE)?;
+            self.pause(PAUSE)?;
         }
         Some(Ok(()))
     }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Why an audit log line was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Missing {
+pub enum DropReason {
     /// Its kind exceeded the rate limit.
     Rate,
     /// The output is too slow.
@@ -13,25 +13,25 @@ pub enum Missing {
     Write,
 }
 
-impl Missing {
+impl DropReason {
     /// All variants in discriminant order, with their names in logs and labels.
     pub const ALL: [(Self, &str); 3] = [(Self::Rate, "rate"), (Self::Queue, "queue"), (Self::Write, "write")];
 }
 
 /// Counters shared by all threads. Updating one costs far less than writing a line.
 #[derive(Debug, Default)]
-pub struct Audited {
+pub struct AuditCounters {
     written: AtomicU64,
-    missing: [AtomicU64; Missing::ALL.len()],
+    missing: [AtomicU64; DropReason::ALL.len()],
 }
 
-impl Audited {
+impl AuditCounters {
     pub fn written(&self) {
         self.written.fetch_add(1, Relaxed);
     }
 
-    pub fn missing(&self, why: Missing) {
-        self.missing[why as usize].fetch_add(1, Relaxed);
+    pub fn missing(&self, reason: DropReason) {
+        self.missing[reason as usize].fetch_add(1, Relaxed);
     }
 
     #[must_use]
@@ -39,9 +39,9 @@ impl Audited {
         self.written.load(Relaxed)
     }
 
-    /// In the order of [`Missing::ALL`].
+    /// In the order of [`DropReason::ALL`].
     #[must_use]
-    pub fn read_missing(&self) -> [u64; Missing::ALL.len()] {
+    pub fn read_missing(&self) -> [u64; DropReason::ALL.len()] {
         self.missing.each_ref().map(|count| count.load(Relaxed))
     }
 }

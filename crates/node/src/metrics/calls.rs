@@ -74,7 +74,7 @@ impl Calls {
     }
 
     /// Records a call's duration and returns whether it was slow. Call only from the owning runtime's thread.
-    pub fn took(&self, method: usize, time: Duration) -> bool {
+    pub fn record_duration(&self, method: usize, time: Duration) -> bool {
         if let Some(times) = self.times.get(method) {
             let bucket = HANDLING_MS.iter().position(|bound| time.as_secs_f64() * 1e3 <= *bound);
             times.buckets[bucket.unwrap_or(HANDLING_MS.len())].add(1);

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 #[derive(Debug, Default)]
-pub struct Checked {
+pub struct CheckCounters {
     running: AtomicU64,
     passed: AtomicU64,
     failed: AtomicU64,
@@ -11,22 +11,22 @@ pub struct Checked {
 
 /// Counts a periodic check as running until dropped.
 #[derive(Debug)]
-pub struct Counted<'c>(&'c Checked);
+pub struct CheckGuard<'c>(&'c CheckCounters);
 
-impl Drop for Counted<'_> {
+impl Drop for CheckGuard<'_> {
     fn drop(&mut self) {
         self.0.running.fetch_sub(1, Relaxed);
     }
 }
 
-impl Checked {
-    pub fn begin(&self) -> Counted<'_> {
+impl CheckCounters {
+    pub fn begin(&self) -> CheckGuard<'_> {
         self.running.fetch_add(1, Relaxed);
-        Counted(self)
+        CheckGuard(self)
     }
 
-    pub fn ended(&self, well: bool) {
-        if well { &self.passed } else { &self.failed }.fetch_add(1, Relaxed);
+    pub fn ended(&self, healthy: bool) {
+        if healthy { &self.passed } else { &self.failed }.fetch_add(1, Relaxed);
     }
 
     /// Returns the numbers of running, passed and failed checks.

@@ -22,9 +22,9 @@ mod text;
 #[allow(clippy::unwrap_used)]
 mod tests;
 
-pub use audit::{Audited, Missing};
+pub use audit::{AuditCounters, DropReason};
 pub use calls::{API_VERSIONS, Calls, HANDLING_MS, MethodCounts};
-pub use checked::{Checked, Counted};
+pub use checked::{CheckCounters, CheckGuard};
 pub use local::{Counter, Durations};
 pub use process::process;
 pub use text::{Kind, Text};

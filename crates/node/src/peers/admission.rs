@@ -17,11 +17,11 @@ use conclave_storage::{
 
 use super::{
     bootstrap::{self, Bootstrap},
-    handshake::{self, Belongs, Greeting, Me, Purpose, Refusal, judge},
+    handshake::{self, Belongs, LocalIdentity, PeerIdentity, Purpose, Rejection, validate},
 };
 use crate::{
     datadir::{Cohort, KnownPeers},
-    peers::membership::Roster,
+    peers::membership::MemberList,
     startup::bootstrap::StartRole,
 };
 
@@ -31,7 +31,7 @@ const MAX_GUESTS: usize = 64;
 /// Validates peers and records their incarnations.
 #[derive(Debug)]
 pub struct Gate<Io: LogIo> {
-    me: Me,
+    identity: LocalIdentity,
     role: StartRole,
     /// The other members according to the join response. Empty if this process did not ask to join.
     joined_with: BTreeSet<MemberId>,
@@ -40,10 +40,10 @@ pub struct Gate<Io: LogIo> {
 
 #[derive(Debug)]
 struct Inner<Io: LogIo> {
-    roster: Roster,
+    member_list: MemberList,
     /// Addresses that members advertised. Some members are not in the table yet: a lagging member must be able to
     /// respond to a leader that was added in the meantime.
-    said: BTreeMap<MemberId, Vec<String>>,
+    advertised: BTreeMap<MemberId, Vec<String>>,
     known: KnownPeers<Io>,
     /// The directories that accepted a hello of this process.
     accepted: BTreeMap<MemberId, u64>,
@@ -52,13 +52,13 @@ struct Inner<Io: LogIo> {
 impl<Io: LogIo> Inner<Io> {
     /// Classifies a peer. A removed member keeps voting until it is notified, so only a voter may notify it: the other
     /// voters may not know of the removal yet, and learn of it only from voters.
-    fn belongs(&self, me: MemberId, member: MemberId, may_be_new: bool) -> Belongs {
-        let Roster { members, learners, removed } = &self.roster;
+    fn belongs(&self, local_id: MemberId, member: MemberId, may_be_new: bool) -> Belongs {
+        let MemberList { members, learners, removed } = &self.member_list;
         if removed.contains(&member) && !mutants::is(Mutant::RemovedIsLetIn) {
-            return if learners.contains(&me) { Belongs::Unknown } else { Belongs::Once };
+            return if learners.contains(&local_id) { Belongs::Unknown } else { Belongs::Once };
         }
-        let guests = || self.said.keys().filter(|member| !members.contains_key(member)).count();
-        let known = members.contains_key(&member) || self.said.contains_key(&member);
+        let guests = || self.advertised.keys().filter(|member| !members.contains_key(member)).count();
+        let known = members.contains_key(&member) || self.advertised.contains_key(&member);
         if known || (may_be_new && guests() < MAX_GUESTS) { Belongs::Now } else { Belongs::Unknown }
     }
 }
@@ -81,9 +81,9 @@ impl Admitted {
 
 /// Why a peer was not admitted.
 #[derive(Debug)]
-pub enum Closed {
-    Refused {
-        refusal: Refusal,
+pub enum AdmissionError {
+    Rejected {
+        rejection: Rejection,
         /// The peer's recorded incarnation.
         known: Option<u64>,
     },
@@ -94,21 +94,21 @@ pub enum Closed {
 
 /// The result of validating a hello.
 #[derive(Debug)]
-pub struct Judged {
+pub struct HelloDecision {
     pub reply: pb::HelloReply,
     /// The admitted member, the connection's purpose and the member's last log index.
-    pub met: Result<(Admitted, Purpose, LogIndex), (MemberId, Refusal)>,
+    pub admitted: Result<(Admitted, Purpose, LogIndex), (MemberId, Rejection)>,
     /// The peer advertised new addresses.
     pub moved: bool,
 }
 
 /// Why the reply to this member's hello did not establish a connection.
 #[derive(Debug)]
-pub enum Unmet {
+pub enum HandshakeFailure {
     /// This member rejected the peer.
-    Refused(Refusal),
+    Rejected(Rejection),
     /// The peer rejected this member.
-    RefusedUs(Refusal),
+    RejectedByPeer(Rejection),
     /// The peer reports that this member was removed.
     Removed,
     /// The peer has recorded a different incarnation for this member.
@@ -118,22 +118,22 @@ pub enum Unmet {
 }
 
 impl<Io: LogIo> Gate<Io> {
-    /// `roster` holds the members, their addresses and the removed IDs, which must survive a restart. `named` holds
+    /// `member_list` holds the members, their addresses and the removed IDs, which must survive a restart. `named` holds
     /// members that are not in the local table yet.
     #[must_use]
     pub fn new(
-        me: Me,
+        identity: LocalIdentity,
         role: StartRole,
-        roster: Roster,
+        member_list: MemberList,
         named: BTreeMap<MemberId, Vec<String>>,
         known: KnownPeers<Io>,
     ) -> Self {
-        let joined_with = named.keys().copied().filter(|member| *member != me.member).collect();
+        let joined_with = named.keys().copied().filter(|member| *member != identity.member).collect();
         Self {
-            me,
+            identity,
             role,
             joined_with,
-            inner: Mutex::new(Inner { roster, said: named, known, accepted: BTreeMap::new() }),
+            inner: Mutex::new(Inner { member_list, advertised: named, known, accepted: BTreeMap::new() }),
         }
     }
 
@@ -142,18 +142,18 @@ impl<Io: LogIo> Gate<Io> {
     }
 
     /// Updates the membership.
-    pub fn follow(&self, roster: Roster) {
+    pub fn follow(&self, member_list: MemberList) {
         let mut inner = self.lock();
-        inner.said.retain(|member, _| !roster.removed.contains(member));
-        inner.roster = roster;
+        inner.advertised.retain(|member, _| !member_list.removed.contains(member));
+        inner.member_list = member_list;
     }
 
     /// Returns the addresses of all members, including this one, from the table and from hellos.
     #[must_use]
     pub fn addresses(&self) -> BTreeMap<MemberId, Vec<String>> {
         let inner = self.lock();
-        let mut all = inner.roster.members.clone();
-        for (member, urls) in &inner.said {
+        let mut all = inner.member_list.members.clone();
+        for (member, urls) in &inner.advertised {
             let known = all.entry(*member).or_default();
             let more: Vec<_> = urls.iter().filter(|url| !known.contains(url)).cloned().collect();
             known.extend(more);
@@ -165,51 +165,62 @@ impl<Io: LogIo> Gate<Io> {
     #[must_use]
     pub fn my_urls(&self) -> Vec<String> {
         let inner = self.lock();
-        inner.roster.members.get(&self.me.member).or(inner.said.get(&self.me.member)).cloned().unwrap_or_default()
+        inner
+            .member_list
+            .members
+            .get(&self.identity.member)
+            .or(inner.advertised.get(&self.identity.member))
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Records the addresses that an admitted member advertised. Returns true if they are new.
-    pub fn said(&self, admitted: Admitted, urls: Vec<String>) -> bool {
+    pub fn record_advertised(&self, admitted: Admitted, urls: Vec<String>) -> bool {
         let mut inner = self.lock();
-        if urls.is_empty() || inner.roster.members.get(&admitted.member) == Some(&urls) {
+        if urls.is_empty() || inner.member_list.members.get(&admitted.member) == Some(&urls) {
             return false;
         }
-        inner.said.insert(admitted.member, urls.clone()) != Some(urls)
+        inner.advertised.insert(admitted.member, urls.clone()) != Some(urls)
     }
 
     #[must_use]
-    pub fn me(&self) -> &Me {
-        &self.me
+    pub fn identity(&self) -> &LocalIdentity {
+        &self.identity
     }
 
     /// Admits the peer. `may_be_new` means that it advertised an address, so it can be dialed even if it is not in the
     /// local table yet.
     ///
     /// # Errors
-    /// See [`Closed`].
-    pub fn admit(&self, other: &Greeting, theirs: &Bootstrap, may_be_new: bool) -> Result<Admitted, Closed> {
+    /// See [`AdmissionError`].
+    pub fn admit(
+        &self,
+        other: &PeerIdentity,
+        theirs: &Bootstrap,
+        may_be_new: bool,
+    ) -> Result<Admitted, AdmissionError> {
         let mut inner = self.lock();
-        let Greeting { member, incarnation, .. } = *other;
-        let conflicts = theirs.conflicts(&self.me, self.role, &inner.known);
+        let PeerIdentity { member, incarnation, .. } = *other;
+        let conflicts = theirs.conflicts(&self.identity, self.role, &inner.known);
         let adopts = !conflicts && inner.known.cohort().is_empty() && !theirs.cohort.is_empty();
         let cohort = if adopts { &theirs.cohort } else { inner.known.cohort() };
         let admitted = Admitted { member, incarnation, provisional: theirs.undecided && cohort.is_empty() };
         let known = cohort.get(&member).copied().or(inner.known.get(member));
-        judge(&self.me, other, inner.belongs(self.me.member, member, may_be_new), known)
-            .map_err(|refusal| Closed::Refused { refusal, known })?;
+        validate(&self.identity, other, inner.belongs(self.identity.member, member, may_be_new), known)
+            .map_err(|rejection| AdmissionError::Rejected { rejection, known })?;
         if mutants::is(Mutant::EmptiedComesBack) && (conflicts || known.is_some_and(|known| known != incarnation)) {
             return Ok(admitted);
         }
         if adopts {
-            inner.known.set_cohort(theirs.cohort.clone()).map_err(Closed::Disk)?;
+            inner.known.set_cohort(theirs.cohort.clone()).map_err(AdmissionError::Disk)?;
             inner.accepted.retain(|member, met| theirs.cohort.get(member).is_none_or(|listed| listed == met));
         } else if !theirs.undecided {
-            self.saw_cluster(&mut inner).map_err(Closed::Disk)?;
+            self.saw_cluster(&mut inner).map_err(AdmissionError::Disk)?;
         }
         if conflicts {
-            return Err(Closed::Refused { refusal: Refusal::History, known });
+            return Err(AdmissionError::Rejected { rejection: Rejection::History, known });
         }
-        inner.known.remember(member, incarnation).map_err(Closed::Disk)?;
+        inner.known.remember(member, incarnation).map_err(AdmissionError::Disk)?;
         Ok(admitted)
     }
 
@@ -235,19 +246,19 @@ impl<Io: LogIo> Gate<Io> {
     /// # Errors
     /// Fails if the decision cannot be stored.
     pub fn try_start(&self, waited: Duration) -> io::Result<bool> {
-        let Inner { roster, known, accepted, .. } = &mut *self.lock();
+        let Inner { member_list, known, accepted, .. } = &mut *self.lock();
         // Initial members may have left. No current member has heard from an earlier directory.
         if !self.joined_with.is_empty() && self.joined_with.iter().all(|member| accepted.contains_key(member)) {
             return Ok(true);
         }
-        let accepted = accepted.keys().copied().filter(|member| roster.members.contains_key(member)).collect();
-        bootstrap::try_start(&self.me, self.role, known, &accepted, roster.members.len(), waited)
+        let accepted = accepted.keys().copied().filter(|member| member_list.members.contains_key(member)).collect();
+        bootstrap::try_start(&self.identity, self.role, known, &accepted, member_list.members.len(), waited)
     }
 
     /// Builds a hello for a member. `last` is the local last log index.
     #[must_use]
     pub fn hello(&self, to: MemberId, purpose: Purpose, last: LogIndex) -> pb::Hello {
-        let hello = handshake::hello(&self.me, to, purpose, last, self.my_urls());
+        let hello = handshake::hello(&self.identity, to, purpose, last, self.my_urls());
         pb::Hello { bootstrap: Some(self.bootstrap().encode()), ..hello }
     }
 
@@ -255,23 +266,23 @@ impl<Io: LogIo> Gate<Io> {
     ///
     /// # Errors
     /// Fails if the peer cannot be recorded. No reply is sent in that case.
-    pub fn judge(&self, hello: &pb::Hello, last: LogIndex) -> io::Result<Judged> {
-        let (greeting, purpose) = handshake::read_hello(hello);
+    pub fn validate_hello(&self, hello: &pb::Hello, last: LogIndex) -> io::Result<HelloDecision> {
+        let (peer, purpose) = handshake::read_hello(hello);
         let urls = reachable(&hello.peer_urls);
         let theirs = Bootstrap::decode(hello.bootstrap.as_ref());
-        let refused = |refusal| Err((greeting.member, refusal));
-        let (met, known) = match purpose.map(|purpose| (self.admit(&greeting, &theirs, !urls.is_empty()), purpose)) {
-            Some((Ok(admitted), purpose)) => (Ok((admitted, purpose, greeting.last)), Some(greeting.incarnation)),
-            Some((Err(Closed::Refused { refusal, known }), _)) => (refused(refusal), known),
-            Some((Err(Closed::Disk(error)), _)) => return Err(error),
-            None => (refused(Refusal::Malformed), None),
+        let rejected = |rejection| Err((peer.member, rejection));
+        let (met, known) = match purpose.map(|purpose| (self.admit(&peer, &theirs, !urls.is_empty()), purpose)) {
+            Some((Ok(admitted), purpose)) => (Ok((admitted, purpose, peer.last)), Some(peer.incarnation)),
+            Some((Err(AdmissionError::Rejected { rejection, known }), _)) => (rejected(rejection), known),
+            Some((Err(AdmissionError::Disk(error)), _)) => return Err(error),
+            None => (rejected(Rejection::Malformed), None),
         };
-        let moved = met.as_ref().is_ok_and(|(admitted, ..)| self.said(*admitted, urls));
-        let judged = met.as_ref().map(|_| ()).map_err(|(_, refusal)| *refusal);
+        let moved = met.as_ref().is_ok_and(|(admitted, ..)| self.record_advertised(*admitted, urls));
+        let decision = met.as_ref().map(|_| ()).map_err(|(_, rejection)| *rejection);
         let bootstrap = met.is_ok().then(|| self.bootstrap().encode());
-        Ok(Judged {
-            reply: pb::HelloReply { bootstrap, ..handshake::reply(&self.me, last, judged, known) },
-            met,
+        Ok(HelloDecision {
+            reply: pb::HelloReply { bootstrap, ..handshake::reply(&self.identity, last, decision, known) },
+            admitted: met,
             moved,
         })
     }
@@ -279,38 +290,42 @@ impl<Io: LogIo> Gate<Io> {
     /// Validates the reply to a hello sent to `target`. Returns the admitted member and its last log index.
     ///
     /// # Errors
-    /// See [`Unmet`].
-    pub fn hear(&self, target: MemberId, reply: &pb::HelloReply) -> Result<(Admitted, LogIndex), Unmet> {
-        let (greeting, refused) = handshake::read_reply(reply, self.me.member);
-        let ours = greeting.cluster == self.me.cluster;
+    /// See [`HandshakeFailure`].
+    pub fn validate_reply(
+        &self,
+        target: MemberId,
+        reply: &pb::HelloReply,
+    ) -> Result<(Admitted, LogIndex), HandshakeFailure> {
+        let (peer, rejected) = handshake::read_reply(reply, self.identity.member);
+        let ours = peer.cluster == self.identity.cluster;
         // A different member has this address; its reply must not be attributed to `target`.
-        if greeting.member != target && ours {
-            return Err(Unmet::Refused(Refusal::Addressee));
+        if peer.member != target && ours {
+            return Err(HandshakeFailure::Rejected(Rejection::Addressee));
         }
-        if ours && matches!(refused, Some(Refusal::Incarnation | Refusal::Removed)) {
-            self.saw_cluster(&mut self.lock()).map_err(Unmet::Disk)?;
+        if ours && matches!(rejected, Some(Rejection::Incarnation | Rejection::Removed)) {
+            self.saw_cluster(&mut self.lock()).map_err(HandshakeFailure::Disk)?;
         }
         let theirs = Bootstrap::decode(reply.bootstrap.as_ref());
-        match refused {
-            Some(Refusal::Incarnation) if ours && reply.known_incarnation != self.me.incarnation => {
-                Err(Unmet::Emptied { known: reply.known_incarnation })
+        match rejected {
+            Some(Rejection::Incarnation) if ours && reply.known_incarnation != self.identity.incarnation => {
+                Err(HandshakeFailure::Emptied { known: reply.known_incarnation })
             }
-            Some(Refusal::Removed) if ours => Err(Unmet::Removed),
+            Some(Rejection::Removed) if ours => Err(HandshakeFailure::Removed),
             // An emptied peer cannot accept the cohort either. Report the more precise cause.
-            Some(Refusal::History)
+            Some(Rejection::History)
                 if self.bootstrap().cohort.get(&target).is_some_and(|known| *known != reply.incarnation) =>
             {
-                Err(Unmet::Refused(Refusal::Incarnation))
+                Err(HandshakeFailure::Rejected(Rejection::Incarnation))
             }
-            Some(refusal) => Err(Unmet::RefusedUs(refusal)),
-            None => match self.admit(&greeting, &theirs, false) {
+            Some(rejection) => Err(HandshakeFailure::RejectedByPeer(rejection)),
+            None => match self.admit(&peer, &theirs, false) {
                 Ok(admitted) => {
-                    self.lock().accepted.insert(target, greeting.incarnation);
+                    self.lock().accepted.insert(target, peer.incarnation);
                     // This member may have chosen its cohort after it sent the hello.
-                    Ok((Admitted { provisional: theirs.undecided, ..admitted }, greeting.last))
+                    Ok((Admitted { provisional: theirs.undecided, ..admitted }, peer.last))
                 }
-                Err(Closed::Refused { refusal, .. }) => Err(Unmet::Refused(refusal)),
-                Err(Closed::Disk(error)) => Err(Unmet::Disk(error)),
+                Err(AdmissionError::Rejected { rejection, .. }) => Err(HandshakeFailure::Rejected(rejection)),
+                Err(AdmissionError::Disk(error)) => Err(HandshakeFailure::Disk(error)),
             },
         }
     }
@@ -327,7 +342,7 @@ fn reachable(urls: &[String]) -> Vec<String> {
 
 /// Whether the other members have accepted this member's data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Greeted {
+pub enum HandshakeStatus {
     /// These members have not replied yet.
     Waiting(BTreeSet<MemberId>),
     /// All have replied, and none has recorded a different incarnation.
@@ -341,41 +356,41 @@ pub enum Greeted {
 
 /// Collects handshake replies. Does no I/O, so the simulator can use it too.
 #[derive(Clone, Debug)]
-pub struct Greetings(Greeted);
+pub struct Handshakes(HandshakeStatus);
 
-impl Greetings {
+impl Handshakes {
     /// `others` are the members that must reply.
     #[must_use]
     pub fn new(others: BTreeSet<MemberId>) -> Self {
-        Self(if others.is_empty() { Greeted::All } else { Greeted::Waiting(others) })
+        Self(if others.is_empty() { HandshakeStatus::All } else { HandshakeStatus::Waiting(others) })
     }
 
     #[must_use]
-    pub fn state(&self) -> &Greeted {
+    pub fn state(&self) -> &HandshakeStatus {
         &self.0
     }
 
     /// Records that a peer admitted this member. This stays valid, because the peer has persisted the incarnation.
     pub fn accepted(&mut self, by: MemberId) {
-        if let Greeted::Waiting(others) = &mut self.0 {
+        if let HandshakeStatus::Waiting(others) = &mut self.0 {
             others.remove(&by);
             if others.is_empty() {
-                self.0 = Greeted::All;
+                self.0 = HandshakeStatus::All;
             }
         }
     }
 
     /// Records that a peer knows a different incarnation of this member. Later replies cannot undo this.
     pub fn emptied(&mut self, by: MemberId, known: u64) {
-        if !matches!(self.0, Greeted::Emptied { .. } | Greeted::Removed { .. }) {
-            self.0 = Greeted::Emptied { by, known };
+        if !matches!(self.0, HandshakeStatus::Emptied { .. } | HandshakeStatus::Removed { .. }) {
+            self.0 = HandshakeStatus::Emptied { by, known };
         }
     }
 
     /// Records that a peer reported this member as removed.
     pub fn removed(&mut self, by: MemberId) {
-        if !matches!(self.0, Greeted::Emptied { .. } | Greeted::Removed { .. }) {
-            self.0 = Greeted::Removed { by };
+        if !matches!(self.0, HandshakeStatus::Emptied { .. } | HandshakeStatus::Removed { .. }) {
+            self.0 = HandshakeStatus::Removed { by };
         }
     }
 }

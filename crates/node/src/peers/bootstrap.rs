@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, io, time::Duration};
 use conclave_proto::conclave::peer::v1 as pb;
 use conclave_storage::{fs::LogIo, types::MemberId};
 
-use super::handshake::Me;
+use super::handshake::LocalIdentity;
 use crate::{
     datadir::{Cohort, KnownPeers},
     startup::bootstrap::StartRole,
@@ -47,9 +47,9 @@ impl Bootstrap {
     }
 
     /// Returns whether the peer's cluster was created with a directory that this member's history excludes.
-    pub(crate) fn conflicts(&self, me: &Me, role: StartRole, known: &KnownPeers<impl LogIo>) -> bool {
+    pub(crate) fn conflicts(&self, local: &LocalIdentity, role: StartRole, known: &KnownPeers<impl LogIo>) -> bool {
         let ours = |member: MemberId| match known.cohort() {
-            _ if member == me.member => Some(me.incarnation),
+            _ if member == local.member => Some(local.incarnation),
             // A cluster of the first release has no cohort, but all its initial members have met.
             cohort if cohort.is_empty() && role == StartRole::Established => known.get(member),
             cohort => cohort.get(&member).copied(),
@@ -65,7 +65,7 @@ pub(crate) fn is_undecided(role: StartRole, known: &KnownPeers<impl LogIo>) -> b
 /// Returns whether Raft may start, once the decision is durable. `accepted` holds the other initial members that have
 /// recorded this directory, and `size` counts all initial members.
 pub(crate) fn try_start(
-    me: &Me,
+    local: &LocalIdentity,
     role: StartRole,
     known: &mut KnownPeers<impl LogIo>,
     accepted: &BTreeSet<MemberId>,
@@ -81,11 +81,11 @@ pub(crate) fn try_start(
         is_undecided(role, known) && accepted.len() + 1 >= majority
     } else {
         // A late member does not count itself, so its majority includes a witness of any earlier directory.
-        known.cohort().contains_key(&me.member) || accepted.len() >= majority
+        known.cohort().contains_key(&local.member) || accepted.len() >= majority
     };
     if may_start && known.cohort().is_empty() {
         let others = accepted.iter().filter_map(|member| Some((*member, known.get(*member)?)));
-        let cohort = others.chain([(me.member, me.incarnation)]).collect();
+        let cohort = others.chain([(local.member, local.incarnation)]).collect();
         known.set_cohort(cohort)?;
     }
     Ok(may_start)

@@ -12,14 +12,14 @@ use conclave_storage::{
 pub enum Purpose {
     Control,
     Append,
-    Archive,
+    Snapshot,
     /// A new member's join request.
     Join,
 }
 
 /// The local member's identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Me {
+pub struct LocalIdentity {
     pub cluster: ClusterId,
     pub member: MemberId,
     pub incarnation: u64,
@@ -28,7 +28,7 @@ pub struct Me {
 
 /// The peer's claimed identity, from a hello or a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Greeting {
+pub struct PeerIdentity {
     pub protocol: u32,
     pub cluster: ClusterId,
     pub member: MemberId,
@@ -41,13 +41,13 @@ pub struct Greeting {
 
 /// Why a peer is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Refusal {
+pub enum Rejection {
     Protocol,
     Cluster,
     Addressee,
     /// The peer claims the local member's ID.
-    Itself,
-    Stranger,
+    SameId,
+    UnknownMember,
     /// The peer's incarnation differs from the recorded one: its data directory was replaced.
     Incarnation,
     Malformed,
@@ -67,13 +67,13 @@ pub enum Belongs {
     Unknown,
 }
 
-impl Refusal {
+impl Rejection {
     pub const ALL: [(Self, pb::Refusal); 9] = [
         (Self::Protocol, pb::Refusal::Protocol),
         (Self::Cluster, pb::Refusal::Cluster),
         (Self::Addressee, pb::Refusal::Addressee),
-        (Self::Itself, pb::Refusal::Self_),
-        (Self::Stranger, pb::Refusal::Stranger),
+        (Self::SameId, pb::Refusal::Self_),
+        (Self::UnknownMember, pb::Refusal::Stranger),
         (Self::Incarnation, pb::Refusal::Incarnation),
         (Self::Malformed, pb::Refusal::Malformed),
         (Self::Removed, pb::Refusal::Removed),
@@ -87,8 +87,8 @@ impl Refusal {
             Self::Protocol => "unsupported peer protocol version",
             Self::Cluster => "it belongs to another cluster",
             Self::Addressee => "the address belongs to a different member",
-            Self::Itself => "both ends have the same member ID",
-            Self::Stranger => "not a known member of the cluster",
+            Self::SameId => "both ends have the same member ID",
+            Self::UnknownMember => "not a known member of the cluster",
             Self::Incarnation => "its data directory was emptied or replaced",
             Self::Malformed => "invalid handshake",
             Self::History => "the cluster was created twice, and the two members have different histories",
@@ -104,49 +104,60 @@ impl Refusal {
 ///
 /// # Errors
 /// Returns the reason for rejection.
-pub fn judge(me: &Me, other: &Greeting, belongs: Belongs, known: Option<u64>) -> Result<(), Refusal> {
+pub fn validate(
+    local: &LocalIdentity,
+    other: &PeerIdentity,
+    belongs: Belongs,
+    known: Option<u64>,
+) -> Result<(), Rejection> {
     if other.protocol != PROTOCOL {
-        return Err(Refusal::Protocol);
+        return Err(Rejection::Protocol);
     }
-    if other.cluster != me.cluster {
-        return Err(Refusal::Cluster);
+    if other.cluster != local.cluster {
+        return Err(Rejection::Cluster);
     }
-    if other.to != me.member {
-        return Err(Refusal::Addressee);
+    if other.to != local.member {
+        return Err(Rejection::Addressee);
     }
-    if other.member == me.member {
-        return Err(Refusal::Itself);
+    if other.member == local.member {
+        return Err(Rejection::SameId);
     }
     match belongs {
         Belongs::Now => {}
-        Belongs::Once => return Err(Refusal::Removed),
-        Belongs::Unknown => return Err(Refusal::Stranger),
+        Belongs::Once => return Err(Rejection::Removed),
+        Belongs::Unknown => return Err(Rejection::UnknownMember),
     }
     // 0 means that the field was omitted. Real incarnations are drawn from 2^64 values.
     if other.incarnation == 0 || other.level == 0 {
-        return Err(Refusal::Malformed);
+        return Err(Rejection::Malformed);
     }
     match known {
         Some(known) if known != other.incarnation && !mutants::is(Mutant::EmptiedComesBack) => {
-            Err(Refusal::Incarnation)
+            Err(Rejection::Incarnation)
         }
         _ => Ok(()),
     }
 }
 
 /// Builds this member's hello.
-pub fn hello(me: &Me, to: MemberId, purpose: Purpose, last: LogIndex, peer_urls: Vec<String>) -> pb::Hello {
+pub fn hello(
+    local: &LocalIdentity,
+    to: MemberId,
+    purpose: Purpose,
+    last: LogIndex,
+    peer_urls: Vec<String>,
+) -> pb::Hello {
     pb::Hello {
         protocol: PROTOCOL,
-        cluster: me.cluster.0,
-        member: me.member.0,
-        incarnation: me.incarnation,
+        cluster: local.cluster.0,
+        member: local.member.0,
+        incarnation: local.incarnation,
         to: to.0,
-        level: me.level,
+        level: local.level,
         purpose: match purpose {
             Purpose::Control => pb::Purpose::Control,
             Purpose::Append => pb::Purpose::Append,
-            Purpose::Archive => pb::Purpose::Archive,
+            Purpose::Snapshot => pb::Purpose::Archive,
             Purpose::Join => pb::Purpose::Join,
         }
         .into(),
@@ -158,15 +169,15 @@ pub fn hello(me: &Me, to: MemberId, purpose: Purpose, last: LogIndex, peer_urls:
 }
 
 /// Parses a hello. The purpose is `None` if unknown.
-pub fn read_hello(hello: &pb::Hello) -> (Greeting, Option<Purpose>) {
+pub fn read_hello(hello: &pb::Hello) -> (PeerIdentity, Option<Purpose>) {
     let purpose = match hello.purpose() {
         pb::Purpose::Unspecified => None,
         pb::Purpose::Control => Some(Purpose::Control),
         pb::Purpose::Append => Some(Purpose::Append),
-        pb::Purpose::Archive => Some(Purpose::Archive),
+        pb::Purpose::Archive => Some(Purpose::Snapshot),
         pb::Purpose::Join => Some(Purpose::Join),
     };
-    let greeting = Greeting {
+    let peer = PeerIdentity {
         protocol: hello.protocol,
         cluster: ClusterId(hello.cluster),
         member: MemberId(hello.member),
@@ -175,25 +186,34 @@ pub fn read_hello(hello: &pb::Hello) -> (Greeting, Option<Purpose>) {
         level: hello.level,
         last: LogIndex(hello.last_index),
     };
-    (greeting, purpose)
+    (peer, purpose)
 }
 
 /// Builds this member's reply. `known` is the peer's recorded incarnation.
-pub fn reply(me: &Me, last: LogIndex, judged: Result<(), Refusal>, known: Option<u64>) -> pb::HelloReply {
-    let refusal = match judged {
+pub fn reply(
+    local: &LocalIdentity,
+    last: LogIndex,
+    decision: Result<(), Rejection>,
+    known: Option<u64>,
+) -> pb::HelloReply {
+    let rejection = match decision {
         Ok(()) => pb::Refusal::None,
-        Err(refusal) => {
-            Refusal::ALL.into_iter().find(|(mine, _)| *mine == refusal).expect("the table has every rejection reason").1
+        Err(rejection) => {
+            Rejection::ALL
+                .into_iter()
+                .find(|(own, _)| *own == rejection)
+                .expect("the table has every rejection reason")
+                .1
         }
     };
     pb::HelloReply {
         protocol: PROTOCOL,
-        cluster: me.cluster.0,
-        member: me.member.0,
-        incarnation: me.incarnation,
-        level: me.level,
+        cluster: local.cluster.0,
+        member: local.member.0,
+        incarnation: local.incarnation,
+        level: local.level,
         last_index: last.0,
-        refusal: refusal.into(),
+        refusal: rejection.into(),
         known_incarnation: known.unwrap_or(0),
         join: None,
         bootstrap: None,
@@ -201,22 +221,25 @@ pub fn reply(me: &Me, last: LogIndex, judged: Result<(), Refusal>, known: Option
 }
 
 /// Parses a reply into the peer's identity and its reason for rejecting this member, if any.
-pub fn read_reply(reply: &pb::HelloReply, me: MemberId) -> (Greeting, Option<Refusal>) {
-    let refused = match reply.refusal() {
+pub fn read_reply(reply: &pb::HelloReply, local_id: MemberId) -> (PeerIdentity, Option<Rejection>) {
+    let rejected = match reply.refusal() {
         // Only 0 means accepted. An unknown value from a later version is a rejection.
         pb::Refusal::None if reply.refusal == 0 => None,
         other => Some(
-            Refusal::ALL.into_iter().find(|(_, theirs)| *theirs == other).map_or(Refusal::Malformed, |(mine, _)| mine),
+            Rejection::ALL
+                .into_iter()
+                .find(|(_, theirs)| *theirs == other)
+                .map_or(Rejection::Malformed, |(own, _)| own),
         ),
     };
-    let greeting = Greeting {
+    let peer = PeerIdentity {
         protocol: reply.protocol,
         cluster: ClusterId(reply.cluster),
         member: MemberId(reply.member),
         incarnation: reply.incarnation,
-        to: me,
+        to: local_id,
         level: reply.level,
         last: LogIndex(reply.last_index),
     };
-    (greeting, refused)
+    (peer, rejected)
 }

@@ -1,4 +1,4 @@
-//! Publishes the membership (roster) for peer connections. Apply updates it whenever the table changes.
+//! Publishes the member list for peer connections. Apply updates it whenever the table changes.
 //!
 //! A lagging member has an outdated table, so an unlisted peer may still be a member. Removals are permanent, because
 //! IDs are never reused.
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 /// A summary of the membership table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Roster {
+pub struct MemberList {
     /// The peer URLs of each member, including this one.
     pub members: BTreeMap<MemberId, Vec<String>>,
     /// The members without a vote.
@@ -19,7 +19,7 @@ pub struct Roster {
     pub removed: BTreeSet<MemberId>,
 }
 
-impl Roster {
+impl MemberList {
     #[must_use]
     pub fn of(view: &View) -> Self {
         let all = members::all(view);
@@ -39,18 +39,18 @@ impl Roster {
 
 /// Broadcasts the latest membership to subscribers.
 #[derive(Debug)]
-pub(crate) struct Rosters(watch::Sender<Roster>);
+pub(crate) struct MemberListPublisher(watch::Sender<MemberList>);
 
-impl Rosters {
-    pub(crate) fn new(roster: Roster) -> Self {
-        Self(watch::Sender::new(roster))
+impl MemberListPublisher {
+    pub(crate) fn new(member_list: MemberList) -> Self {
+        Self(watch::Sender::new(member_list))
     }
 
     pub(crate) fn publish(&self, view: &View) {
-        self.set(Roster::of(view));
+        self.set(MemberList::of(view));
     }
 
-    pub(crate) fn set(&self, now: Roster) {
+    pub(crate) fn set(&self, now: MemberList) {
         self.0.send_if_modified(|before| {
             let changed = *before != now;
             *before = now;
@@ -58,7 +58,7 @@ impl Rosters {
         });
     }
 
-    pub(crate) fn follow(&self) -> watch::Receiver<Roster> {
+    pub(crate) fn follow(&self) -> watch::Receiver<MemberList> {
         self.0.subscribe()
     }
 }

@@ -35,13 +35,13 @@ use conclave_storage::{
 };
 use tokio::sync::{Notify, mpsc, watch};
 
-use super::membership::{Roster, Rosters};
+use super::membership::{MemberList, MemberListPublisher};
 use crate::{
     runtime::{
         queue::Queue,
         stats::{Stats, Traffic},
     },
-    snapshot::pipe::{Giving, Taking, WAITING_PIPES, pipe},
+    snapshot::pipe::{ReceiverEnd, SenderEnd, WAITING_PIPES, pipe},
     stages::raft::{Event, MAX_MESSAGES},
 };
 
@@ -69,7 +69,7 @@ impl Lane {
 
     fn of(kind: MessageKind) -> Self {
         match kind {
-            MessageKind::Append | MessageKind::Propose | MessageKind::ProposeRefused => Self::Append,
+            MessageKind::Append | MessageKind::Propose | MessageKind::ProposeRejected => Self::Append,
             _ => Self::Control,
         }
     }
@@ -95,7 +95,7 @@ struct LaneQueue {
     messages: VecDeque<Message>,
     bytes: usize,
     /// Raft has been notified of a loss, and nothing has been sent since.
-    told: bool,
+    loss_reported: bool,
 }
 
 impl LaneQueue {
@@ -109,7 +109,7 @@ impl LaneQueue {
 #[derive(Debug, Default)]
 struct Lost {
     messages: usize,
-    tell: bool,
+    notify: bool,
     proposals: Vec<Message>,
 }
 
@@ -149,7 +149,7 @@ impl Outbox {
         let mut queue = self.queue(lane);
         assert!(!queue.open, "a lane has one connection at a time");
         queue.open = true;
-        queue.told = false;
+        queue.loss_reported = false;
         self.traffic.connected.fetch_add(1, Relaxed);
         if lane == Lane::Control {
             self.traffic.set_connected(true);
@@ -178,7 +178,7 @@ impl Outbox {
                 queue.messages.push_back(message);
             }
         }
-        lost.tell = lost.messages > 0 && !std::mem::replace(&mut queue.told, true);
+        lost.notify = lost.messages > 0 && !std::mem::replace(&mut queue.loss_reported, true);
         drop(queue);
         self.lane(lane).arrived.notify_one();
         lost
@@ -195,7 +195,7 @@ impl Outbox {
         }
         queue.bytes -= taken;
         if taken > 0 {
-            queue.told = false;
+            queue.loss_reported = false;
         }
         taken > 0
     }
@@ -213,11 +213,11 @@ struct Inner {
     outboxes: RwLock<BTreeMap<MemberId, Arc<Outbox>>>,
     running: AtomicBool,
     last: AtomicU64,
-    rosters: Arc<Rosters>,
+    member_lists: Arc<MemberListPublisher>,
     /// To other members: from node to `peer`.
-    outgoing: Pipes<Taking>,
+    outgoing: Pipes<ReceiverEnd>,
     /// From other members: from `peer` to node.
-    incoming: Pipes<Taking>,
+    incoming: Pipes<ReceiverEnd>,
 }
 
 /// A channel that passes pipes between `node` and `peer`.
@@ -234,11 +234,11 @@ impl<End> Pipes<End> {
         Self { put, take: Mutex::new(Some(take)) }
     }
 
-    fn give_back(&self, receiver: mpsc::Receiver<End>) {
+    fn put_back(&self, receiver: mpsc::Receiver<End>) {
         *lock(&self.take) = Some(receiver);
     }
 
-    fn taker(&self) -> Option<mpsc::Receiver<End>> {
+    fn take_receiver(&self) -> Option<mpsc::Receiver<End>> {
         lock(&self.take).take()
     }
 }
@@ -248,14 +248,14 @@ impl<End> Pipes<End> {
 pub struct Transport(Arc<Inner>);
 
 impl Transport {
-    pub(crate) fn new(last: LogIndex, roster: Roster) -> Self {
+    pub(crate) fn new(last: LogIndex, member_list: MemberList) -> Self {
         Self(Arc::new(Inner {
             stats: Arc::default(),
             events: Arc::new(Queue::new()),
             outboxes: RwLock::default(),
             running: AtomicBool::new(false),
             last: AtomicU64::new(last.0),
-            rosters: Arc::new(Rosters::new(roster)),
+            member_lists: Arc::new(MemberListPublisher::new(member_list)),
             outgoing: Pipes::new(),
             incoming: Pipes::new(),
         }))
@@ -269,14 +269,14 @@ impl Transport {
         &self.0.events
     }
 
-    pub(crate) fn rosters(&self) -> &Arc<Rosters> {
-        &self.0.rosters
+    pub(crate) fn member_lists(&self) -> &Arc<MemberListPublisher> {
+        &self.0.member_lists
     }
 
     /// Subscribes to the current membership and its changes.
     #[must_use]
-    pub fn roster(&self) -> watch::Receiver<Roster> {
-        self.0.rosters.follow()
+    pub fn member_list(&self) -> watch::Receiver<MemberList> {
+        self.0.member_lists.follow()
     }
 
     /// Removes the outbox of a member that is no longer dialed.
@@ -310,8 +310,8 @@ impl Transport {
     #[must_use]
     pub fn outbox(&self, member: MemberId) -> Arc<Outbox> {
         let mut outboxes = self.0.outboxes.write().unwrap_or_else(PoisonError::into_inner);
-        let made = || Arc::new(Outbox::new(member, self.0.stats.traffic_with(member)));
-        Arc::clone(outboxes.entry(member).or_insert_with(made))
+        let make = || Arc::new(Outbox::new(member, self.0.stats.traffic_with(member)));
+        Arc::clone(outboxes.entry(member).or_insert_with(make))
     }
 
     pub(crate) fn send(&self, messages: Vec<Message>) {
@@ -336,7 +336,7 @@ impl Transport {
             let mut queue = outbox.queue(lane);
             assert!(queue.open, "only an open lane is closed");
             queue.open = false;
-            let mut lost = Lost { tell: !std::mem::replace(&mut queue.told, true), ..Lost::default() };
+            let mut lost = Lost { notify: !std::mem::replace(&mut queue.loss_reported, true), ..Lost::default() };
             queue.clear().into_iter().for_each(|message| lost.add(message));
             lost
         };
@@ -353,7 +353,7 @@ impl Transport {
             Stats::add(&self.0.stats.messages_dropped, lost.messages as u64);
             Stats::add(&outbox.traffic.send_failures, lost.messages as u64);
         }
-        if lost.tell && self.0.running.load(Acquire) {
+        if lost.notify && self.0.running.load(Acquire) {
             self.0.events.offer(Event::Unreachable(outbox.member), MAX_MESSAGES);
         }
         for message in lost.proposals {
@@ -366,7 +366,7 @@ impl Transport {
         let all = messages.len();
         let taken = if self.0.running.load(Acquire) {
             let events = &self.0.events;
-            events.attend(|| events.offer_all(messages.into_iter().map(Event::Message), MAX_MESSAGES))
+            events.run_attended(|| events.offer_all(messages.into_iter().map(Event::Message), MAX_MESSAGES))
         } else {
             0
         };
@@ -392,34 +392,34 @@ impl Transport {
     /// Opens a pipe on which `node` sends a snapshot to a member. Connection failures appear only on use. Returns
     /// `None` if too many pipes are pending.
     #[must_use]
-    pub fn open_pipe(&self, to: MemberId) -> Option<Giving> {
-        let (mine, theirs) = pipe(to);
-        self.0.outgoing.put.try_send(theirs).ok().map(|()| mine)
+    pub fn open_pipe(&self, to: MemberId) -> Option<SenderEnd> {
+        let (own, theirs) = pipe(to);
+        self.0.outgoing.put.try_send(theirs).ok().map(|()| own)
     }
 
     /// Gives `peer` the pipes that `node` opens. Only the first caller gets the receiver.
     #[must_use]
-    pub fn opened_pipes(&self) -> Option<mpsc::Receiver<Taking>> {
-        self.0.outgoing.taker()
+    pub fn opened_pipes(&self) -> Option<mpsc::Receiver<ReceiverEnd>> {
+        self.0.outgoing.take_receiver()
     }
 
     /// Creates a pipe for an admitted member that connected to send a snapshot. Returns `None` if `node` cannot accept
     /// it.
     #[must_use]
-    pub fn accept_pipe(&self, from: MemberId) -> Option<Giving> {
-        let (mine, theirs) = pipe(from);
-        (self.0.running.load(Acquire) && self.0.incoming.put.try_send(theirs).is_ok()).then_some(mine)
+    pub fn accept_pipe(&self, from: MemberId) -> Option<SenderEnd> {
+        let (own, theirs) = pipe(from);
+        (self.0.running.load(Acquire) && self.0.incoming.put.try_send(theirs).is_ok()).then_some(own)
     }
 
     /// Gives `node` the pipes of incoming snapshots. Only the first caller gets the receiver.
     #[must_use]
-    pub fn accepted_pipes(&self) -> Option<mpsc::Receiver<Taking>> {
-        self.0.incoming.taker()
+    pub fn accepted_pipes(&self) -> Option<mpsc::Receiver<ReceiverEnd>> {
+        self.0.incoming.take_receiver()
     }
 
     /// Hands the receiver back for the next caller of `accepted_pipes`.
-    pub(crate) fn give_back_pipes(&self, pipes: mpsc::Receiver<Taking>) {
-        self.0.incoming.give_back(pipes);
+    pub(crate) fn return_pipes(&self, pipes: mpsc::Receiver<ReceiverEnd>) {
+        self.0.incoming.put_back(pipes);
     }
 }
 
@@ -427,7 +427,7 @@ impl Transport {
 #[cfg(any(test, feature = "testing"))]
 impl Transport {
     pub fn in_test(last: LogIndex) -> Self {
-        let transport = Self::new(last, Roster::default());
+        let transport = Self::new(last, MemberList::default());
         transport.set_running();
         transport
     }
@@ -437,7 +437,7 @@ impl Transport {
     }
 
     /// Drains the received events and returns them as text.
-    pub fn came(&self) -> Vec<String> {
+    pub fn drain_events(&self) -> Vec<String> {
         let mut events = Vec::new();
         let _ = self.0.events.take(&mut events, Some(std::time::Duration::from_millis(5)));
         let word = |event| match event {

@@ -7,8 +7,8 @@ use std::{
 };
 
 use conclave_replica::{
-    housekeeping::{proposer::Chores, publish::Publisher},
-    lease::lessor::Keeper,
+    housekeeping::{proposer::Housekeeping, publish::Publisher},
+    lease::lessor::Lessor,
     log::LogStore,
     raft::{
         core::{Fetch, RaftStart},
@@ -36,16 +36,16 @@ use super::{
 };
 use crate::{
     handle::{Handle, Limits, ReadLog},
-    maintenance::{compare::Comparing, scrub, space::SpaceWatch},
+    maintenance::{compare::DigestComparison, scrub, space::SpaceMonitor},
     peers::transport::Transport,
     snapshot::{
-        sessions::{ArchiveDoor, Outgoing},
+        sessions::{Outgoing, SnapshotEndpoint},
         transfer,
     },
     stages::{
         apply::ApplyThread,
-        catch_up::Feeder,
-        log::{CutBelow, LogThread},
+        catch_up::CatchUpReader,
+        log::{LogThread, TruncationIndex},
         raft::{Clock, Event, RaftThread},
         reclaim::Reclaim,
         watch::WatchThread,
@@ -63,11 +63,11 @@ const SHIPPED_BYTES: u64 = 2 << 20;
 /// How long a clean stop waits for in-flight proposals. Equals the default request timeout.
 const DRAIN: Duration = Duration::from_secs(7);
 /// The same wait in a cluster with other voters. They either respond quickly or not at all, and keep serving.
-const DRAIN_AMONG_OTHERS: Duration = Duration::from_secs(1);
+const DRAIN_WITH_PEERS: Duration = Duration::from_secs(1);
 /// How long a stop waits for a leadership transfer. Raft aborts one after an election timeout.
-const HAND_OVER: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Poll interval during a clean stop, about the duration of a sync.
-const DRAIN_LOOK: Duration = Duration::from_millis(5);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The components from which a [`Replica`] is assembled.
 pub(crate) struct Parts<Io: LogIo> {
@@ -91,8 +91,8 @@ pub struct Replica<Io: LogIo> {
     pub(crate) apply: ApplyThread<Io>,
     pub(crate) watch: WatchThread,
     pub(crate) reclaim: Reclaim<Io>,
-    pub(crate) feeder: Feeder<Io>,
-    pub(crate) snapshots: Arc<ArchiveDoor<Io>>,
+    pub(crate) catch_up_reader: CatchUpReader<Io>,
+    pub(crate) snapshots: Arc<SnapshotEndpoint<Io>>,
     pub(crate) shared: Arc<Shared>,
     pub(crate) engine: Engine,
     pub(crate) read_log: ReadLog,
@@ -116,12 +116,12 @@ pub(crate) struct Running {
     watch: JoinHandle<()>,
     reclaim: JoinHandle<()>,
     space: JoinHandle<()>,
-    scrub: scrub::Scrubbing,
+    scrub: scrub::ScrubThread,
     applies: Arc<Queue<crate::stages::apply::ApplyItem>>,
-    carrier: Arc<Queue<Outgoing>>,
+    snapshot_sender: Arc<Queue<Outgoing>>,
     /// The threads that transfer snapshots hold only weak references.
-    _snapshots: Arc<ArchiveDoor>,
-    feeder: Arc<Queue<Fetch>>,
+    _snapshots: Arc<SnapshotEndpoint>,
+    catch_up_reader: Arc<Queue<Fetch>>,
 }
 
 fn driver_config(config: &NodeConfig, identity: Identity, proposal_timeout_ms: u64) -> DriverConfig {
@@ -158,9 +158,9 @@ fn hub_options(config: &NodeConfig, identity: Identity) -> HubOptions {
 fn shared<Io: LogIo>(parts: &Parts<Io>) -> Shared {
     let config = &parts.config;
     let inbox = Arc::new(Inbox::new(MAX_WATCH_INPUTS, MAX_PUBLISH_BYTES.min(config.host.watch_buffer_bytes)));
-    let (keeper, bounds) = (Keeper::new(config.election_ms), (config.quota_bytes, config.max_writes));
+    let (lessor, bounds) = (Lessor::new(config.election_ms), (config.quota_bytes, config.max_writes));
     let tokens = (Tokens::new(config.token_ttl_ms), parts.log.reader().last_index());
-    Shared::new(parts.identity, parts.state.published(), inbox, keeper, &parts.transport, bounds, tokens)
+    Shared::new(parts.identity, parts.state.published(), inbox, lessor, &parts.transport, bounds, tokens)
         .with_host(config.host.clone(), config.throttle)
 }
 
@@ -171,10 +171,11 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, Strin
     let (limits, reader, host) = (limits(&config), log.reader(), &config.host);
     let driver = Driver::new(driver_config(&config, identity, limits.proposal_timeout_ms), &start, reader.clone())?;
     let publisher = Publisher::new(identity.member, config.name.clone(), config.client_urls.clone());
-    let chores = Chores::new(identity.member, host.level, publisher, config.auto_compaction, config.downgrade_check_ms);
+    let housekeeping =
+        Housekeeping::new(identity.member, host.level, publisher, config.auto_compaction, config.downgrade_check_ms);
     let events = Arc::clone(transport.events());
     let (applies, batches, fetches) = (Arc::new(Queue::new()), Arc::new(Queue::new()), Arc::new(Queue::new()));
-    let cut_below = Arc::new(CutBelow::default());
+    let truncate_below = Arc::new(TruncationIndex::default());
     transport.set_running();
 
     let raft = RaftThread {
@@ -184,11 +185,11 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, Strin
         log: Arc::clone(&batches),
         apply: Arc::clone(&applies),
         transport: transport.clone(),
-        carrier: Arc::new(Queue::new()),
-        chores,
-        comparing: Comparing::new(identity.member),
-        heals: config.care.heals,
-        feeder: Arc::clone(&fetches),
+        snapshot_sender: Arc::new(Queue::new()),
+        housekeeping,
+        comparing: DigestComparison::new(identity.member),
+        heals: config.integrity.heals,
+        catch_up_reader: Arc::clone(&fetches),
         sorted: Sorted::default(),
         clock: Clock::new(host.now(), start.applied, config.heartbeat_ms, config.election_ms),
     };
@@ -199,24 +200,24 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, Strin
         apply: Arc::clone(&applies),
         transport,
         shared: Arc::clone(&shared),
-        cut_below: Arc::clone(&cut_below),
-        cut: LogIndex(0),
+        truncate_below: Arc::clone(&truncate_below),
+        truncated_below: LogIndex(0),
     };
-    let (keep, pace) = (config.keep_log, config.history_pace);
+    let (keep, throttle) = (config.keep_log, config.reclaim_throttle);
     Ok(Replica {
         raft,
         log,
         consistent_from: state.unfinished().unwrap_or_default(),
         apply: ApplyThread::new(state, Arc::clone(&staging), Arc::clone(&shared), applies, config.slow_apply_ms),
         watch: WatchThread::new(Arc::clone(&shared), hub_options(&config, identity)),
-        reclaim: Reclaim::new(Arc::clone(&shared), engine.clone(), reader.clone(), cut_below, keep, pace),
-        feeder: Feeder {
+        reclaim: Reclaim::new(Arc::clone(&shared), engine.clone(), reader.clone(), truncate_below, keep, throttle),
+        catch_up_reader: CatchUpReader {
             reader: reader.clone(),
             fetches,
             raft: Arc::clone(&events),
             throttle: Arc::clone(&shared.throttle),
         },
-        snapshots: Arc::new(ArchiveDoor::new(staging, Arc::clone(&shared), events)),
+        snapshots: Arc::new(SnapshotEndpoint::new(staging, Arc::clone(&shared), events)),
         read_log: Arc::new(move |from, to| reader.read(from, to, SHIPPED_BYTES)),
         shared,
         engine,
@@ -227,21 +228,21 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, Strin
 
 /// Starts the threads. Returns when the store is consistent.
 pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
-    let Replica { raft, log, apply, watch, reclaim, feeder, shared, engine, config, .. } = replica;
+    let Replica { raft, log, apply, watch, reclaim, catch_up_reader, shared, engine, config, .. } = replica;
     let ballast = config.hold_ballast.then(|| Ballast::of(&config.data_dir));
-    let space = SpaceWatch::begun(config.data_dir, ballast, Arc::clone(&shared.space));
-    let (reader, seed) = (feeder.reader.clone(), config.host.random());
+    let space = SpaceMonitor::measured(config.data_dir, ballast, Arc::clone(&shared.space));
+    let (reader, seed) = (catch_up_reader.reader.clone(), config.host.random());
     let throttle = Arc::clone(&shared.throttle);
     removal::set_throttle(move |bytes| throttle.pause(throttle.charge(WorkClass::Background, bytes)));
     // Never joined: it ends with its queue, and by then Raft needs no more entries.
-    spawn("feeder", move || feeder.run())?;
+    spawn("feeder", move || catch_up_reader.run())?;
     let running = Running {
         transport: raft.transport.clone(),
         events: Arc::clone(&raft.events),
         applies: Arc::clone(&raft.apply),
-        carrier: Arc::clone(&raft.carrier),
-        feeder: Arc::clone(&raft.feeder),
-        scrub: scrub::start(Arc::clone(&shared), engine.scrub(), reader, config.care.scrub, seed)?,
+        snapshot_sender: Arc::clone(&raft.snapshot_sender),
+        catch_up_reader: Arc::clone(&raft.catch_up_reader),
+        scrub: scrub::start(Arc::clone(&shared), engine.scrub(), reader, config.integrity.scrub, seed)?,
         apply: spawn("apply", move || apply.run())?,
         watch: spawn("watch", move || watch.run())?,
         reclaim: spawn("reclaim", move || reclaim.run())?,
@@ -255,55 +256,55 @@ pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
         _snapshots: Arc::clone(&replica.snapshots),
     };
     running.wait_applied(replica.consistent_from);
-    transfer::start(&replica.snapshots, &running.carrier, &running.transport)?;
+    transfer::start(&replica.snapshots, &running.snapshot_sender, &running.transport)?;
     Ok(running)
 }
 
 impl Running {
     /// A handle for the runtime that calls, and the task that must run on it.
-    pub(crate) fn handle(&self) -> Option<(Handle, crate::handle::mailbox::Carrier)> {
+    pub(crate) fn handle(&self) -> Option<(Handle, crate::handle::mailbox::Dispatcher)> {
         Handle::open(&self.shared, &self.events, &self.engine, Arc::clone(&self.read_log), self.limits)
     }
 
     /// Blocks until the entry is applied. It must be committed and in the log.
     fn wait_applied(&self, index: LogIndex) {
         while self.shared.applied() < index {
-            std::thread::park_timeout(DRAIN_LOOK);
+            std::thread::park_timeout(DRAIN_POLL_INTERVAL);
         }
     }
 
     /// Transfers leadership, if this member leads other voters, and blocks until that succeeds or times out. Clients
     /// are still served, and their proposals go to the new leader.
-    pub(crate) fn hand_over(&self) {
+    pub(crate) fn transfer_leadership(&self) {
         let shared = &self.shared;
         if !shared.leading() || shared.is_sole() {
             return;
         }
-        let (began, term) = (Instant::now(), shared.term());
-        self.events.push(Event::Abdicate);
+        let (started, term) = (Instant::now(), shared.term());
+        self.events.push(Event::StepDown);
         // The new leader is known once its first message arrives.
-        while began.elapsed() < HAND_OVER && !(shared.term() > term && shared.has_leader()) {
-            std::thread::park_timeout(DRAIN_LOOK);
+        while started.elapsed() < TRANSFER_TIMEOUT && !(shared.term() > term && shared.has_leader()) {
+            std::thread::park_timeout(DRAIN_POLL_INTERVAL);
         }
-        let took_ms = began.elapsed().as_millis();
+        let elapsed_ms = started.elapsed().as_millis();
         let handed_over = shared.term() > term && !shared.leading();
-        tracing::info!(target: "conclave", handed_over, took_ms, "transferred leadership before stopping");
+        tracing::info!(target: "conclave", handed_over, took_ms = elapsed_ms, "transferred leadership before stopping");
     }
 
     /// Rejects new requests, completes those in flight, and makes everything durable.
     pub(crate) fn stop(self) {
         self.shared.set_stopping();
         self.shared.throttle.stop();
-        let until = Instant::now() + if self.shared.is_sole() { DRAIN } else { DRAIN_AMONG_OTHERS };
+        let until = Instant::now() + if self.shared.is_sole() { DRAIN } else { DRAIN_WITH_PEERS };
         while self.shared.in_flight.proposals() > 0 && Instant::now() < until {
-            std::thread::park_timeout(DRAIN_LOOK);
+            std::thread::park_timeout(DRAIN_POLL_INTERVAL);
         }
         // Stop the threads in pipeline order, so that each drains its input.
         self.events.close();
         join(self.raft);
         join(self.log);
-        self.carrier.close();
-        self.feeder.close();
+        self.snapshot_sender.close();
+        self.catch_up_reader.close();
         self.applies.close();
         join(self.apply);
         self.shared.inbox.stop();

@@ -5,7 +5,7 @@
 //! committed entries, and [`Queue::offer`] for messages.
 //!
 //! Waking a thread costs more latency and CPU than a Raft step. So while the consumer sleeps, a producer may run its
-//! step inline ([`Queue::attend`]). Only one thread steps at a time, and items are processed in order
+//! step inline ([`Queue::run_attended`]). Only one thread steps at a time, and items are processed in order
 //! (`tests::schedules`). Under load the consumer stays awake as a pipeline stage.
 
 use std::{
@@ -24,7 +24,7 @@ struct Inner<T> {
     /// The consumer is waiting and has not been woken.
     sleeping: bool,
     /// A producer is stepping inline. It wakes the consumer afterwards if necessary.
-    lent: bool,
+    stepping_inline: bool,
     closed: bool,
 }
 
@@ -43,7 +43,7 @@ pub(crate) trait Step<T>: Send + Sync {
 
 /// The result of [`Queue::take`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Taken {
+pub(crate) enum TakeResult {
     Some,
     /// The wait timed out, or an inline step woke the consumer.
     Nothing,
@@ -53,11 +53,11 @@ pub(crate) enum Taken {
 
 impl<T> Queue<T> {
     pub(crate) fn new() -> Self {
-        let inner = Inner { items: Vec::new(), sleeping: false, lent: false, closed: false };
+        let inner = Inner { items: Vec::new(), sleeping: false, stepping_inline: false, closed: false };
         Self { inner: Mutex::new(inner), arrived: Condvar::new(), step: OnceLock::new() }
     }
 
-    /// Enables inline steps. Once the consumer receives [`Taken::Closed`], no other thread holds `step`.
+    /// Enables inline steps. Once the consumer receives [`TakeResult::Closed`], no other thread holds `step`.
     pub(crate) fn allow(&self, step: &Arc<impl Step<T> + 'static>) {
         let step: Weak<_> = Arc::downgrade(step);
         assert!(self.step.set(step).is_ok(), "a queue has one thread");
@@ -65,8 +65,8 @@ impl<T> Queue<T> {
 
     /// Runs `hand_over`. If the consumer is asleep, items pushed meanwhile are processed on this thread instead of
     /// waking it.
-    pub(crate) fn attend<R>(&self, hand_over: impl FnOnce() -> R) -> R {
-        let Some(step) = self.borrow_turn() else { return hand_over() };
+    pub(crate) fn run_attended<R>(&self, hand_over: impl FnOnce() -> R) -> R {
+        let Some(step) = self.try_claim_step() else { return hand_over() };
         let outcome = hand_over();
         let (mut inner, mut more) = (self.lock(), false);
         for _ in 0..STEPS {
@@ -79,7 +79,7 @@ impl<T> Queue<T> {
             inner = self.lock();
         }
         drop(step);
-        inner.lent = false;
+        inner.stepping_inline = false;
         inner.sleeping &= !more && inner.items.is_empty();
         let wake = !inner.sleeping;
         drop(inner);
@@ -89,10 +89,10 @@ impl<T> Queue<T> {
         outcome
     }
 
-    fn borrow_turn(&self) -> Option<Arc<dyn Step<T>>> {
+    fn try_claim_step(&self) -> Option<Arc<dyn Step<T>>> {
         let mut inner = self.lock();
-        let step = self.step.get().filter(|_| inner.sleeping && !inner.lent)?.upgrade()?;
-        inner.lent = true;
+        let step = self.step.get().filter(|_| inner.sleeping && !inner.stepping_inline)?.upgrade()?;
+        inner.stepping_inline = true;
         Some(step)
     }
 
@@ -134,7 +134,7 @@ impl<T> Queue<T> {
         let before = inner.items.len();
         inner.items.extend(items.into_iter().take(bound.saturating_sub(before)));
         let taken = inner.items.len() - before;
-        let wake = taken > 0 && !inner.lent && std::mem::take(&mut inner.sleeping);
+        let wake = taken > 0 && !inner.stepping_inline && std::mem::take(&mut inner.sleeping);
         drop(inner);
         if wake {
             self.arrived.notify_one();
@@ -143,7 +143,7 @@ impl<T> Queue<T> {
     }
 
     /// Moves all queued items to `into`, waiting up to `timeout` (indefinitely if `None`) for the first.
-    pub(crate) fn take(&self, into: &mut Vec<T>, timeout: Option<Duration>) -> Taken {
+    pub(crate) fn take(&self, into: &mut Vec<T>, timeout: Option<Duration>) -> TakeResult {
         let mut inner = self.lock();
         if inner.items.is_empty() && !inner.closed && timeout != Some(Duration::ZERO) {
             inner.sleeping = true;
@@ -155,17 +155,18 @@ impl<T> Queue<T> {
                 None => self.arrived.wait_while(inner, idle).unwrap_or_else(PoisonError::into_inner),
             };
             inner.sleeping = false;
-            inner = self.arrived.wait_while(inner, |inner| inner.lent).unwrap_or_else(PoisonError::into_inner);
+            inner =
+                self.arrived.wait_while(inner, |inner| inner.stepping_inline).unwrap_or_else(PoisonError::into_inner);
         }
         if inner.items.is_empty() {
-            return if inner.closed { Taken::Closed } else { Taken::Nothing };
+            return if inner.closed { TakeResult::Closed } else { TakeResult::Nothing };
         }
         if into.is_empty() {
             std::mem::swap(into, &mut inner.items);
         } else {
             into.append(&mut inner.items);
         }
-        Taken::Some
+        TakeResult::Some
     }
 
     /// Rejects further pushes. Queued items can still be taken.

@@ -9,7 +9,7 @@ use conclave_replica::raft::driver::Replay;
 use conclave_storage::mutants::{self, Mutant};
 use tokio::sync::watch;
 
-/// What is known about whether this member's state equals the majority's.
+/// Whether this member's state is known to equal the majority's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Integrity {
     #[default]

@@ -17,14 +17,14 @@ use conclave_replica::{
     host::Host,
     housekeeping::quota::Quota,
     lease::{
-        lessor::Keeper,
-        pending_queries::{LeaseDesk, Told},
+        lessor::Lessor,
+        pending_queries::{AddressedResponse, PendingLeaseQueries},
     },
     raft::{
-        core::Standing,
+        core::RaftStatus,
         driver::ConfirmedReads,
         quorum_check::Survey,
-        request::{DESK, Ticket},
+        request::{LEASE_QUERY_RUNTIME, RequestToken},
     },
     throttle::{Throttle, ThrottleRates},
 };
@@ -46,11 +46,11 @@ use crate::{
     handle::{
         encode,
         mailbox::{InFlight, Mailbox, Outcome},
-        timeout_error::{LeaderTimes, why_late},
+        timeout_error::{LeaderTimes, timeout_error},
     },
-    maintenance::{integrity::Findings, space::SpaceFacts},
-    peers::{membership::Rosters, transport::Transport},
-    snapshot::sessions::Archives,
+    maintenance::{integrity::Findings, space::SpaceStatus},
+    peers::{membership::MemberListPublisher, transport::Transport},
+    snapshot::sessions::OpenSnapshots,
     stages::raft::Event,
 };
 
@@ -77,19 +77,19 @@ pub(crate) struct Shared {
     pub(crate) published: Published,
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) stats: Arc<Stats>,
-    pub(crate) keeper: Keeper,
-    pub(crate) desk: LeaseDesk,
+    pub(crate) lessor: Lessor,
+    pub(crate) pending_queries: PendingLeaseQueries,
     pub(crate) events: Arc<Queue<Event>>,
     pub(crate) in_flight: Arc<InFlight>,
-    pub(crate) reclaim: Nudges,
+    pub(crate) reclaim: ReclaimSignals,
     pub(crate) compaction_hashes: Arc<crate::maintenance::compaction_hashes::CompactionHashes>,
-    pub(crate) archives: Arc<Archives>,
-    pub(crate) space: Arc<SpaceFacts>,
+    pub(crate) snapshots: Arc<OpenSnapshots>,
+    pub(crate) space: Arc<SpaceStatus>,
     pub(crate) throttle: Arc<Throttle>,
     pub(crate) quota: Quota,
     pub(crate) findings: Findings,
     pub(crate) readiness: ReadinessGate,
-    pub(crate) roster: Arc<Rosters>,
+    pub(crate) member_list: Arc<MemberListPublisher>,
     /// Clients' authentication tokens. Locked only while authentication is enabled.
     tokens: Mutex<Tokens>,
     /// Tokens from entries up to this index are ignored. They date from an earlier boot and may have expired.
@@ -130,7 +130,7 @@ impl Shared {
         identity: Identity,
         published: Published,
         inbox: Arc<Inbox>,
-        keeper: Keeper,
+        lessor: Lessor,
         transport: &Transport,
         (quota_bytes, max_writes): (Option<u64>, usize),
         (tokens, tokens_above): (Tokens, LogIndex),
@@ -141,19 +141,19 @@ impl Shared {
             published,
             inbox,
             stats: Arc::clone(transport.stats()),
-            keeper,
-            desk: LeaseDesk::default(),
+            lessor,
+            pending_queries: PendingLeaseQueries::default(),
             events: Arc::clone(transport.events()),
             in_flight: Arc::new(InFlight::new(max_writes)),
-            reclaim: Nudges::default(),
+            reclaim: ReclaimSignals::default(),
             compaction_hashes: Arc::default(),
-            archives: Arc::default(),
+            snapshots: Arc::default(),
             space: Arc::default(),
             throttle: Arc::default(),
             quota: Quota::new(quota_bytes),
             findings: Findings::new(applied),
             readiness: ReadinessGate::default(),
-            roster: Arc::clone(transport.rosters()),
+            member_list: Arc::clone(transport.member_lists()),
             tokens: Mutex::new(tokens),
             tokens_above,
             needed_from: AtomicU64::new(0),
@@ -183,14 +183,14 @@ impl Shared {
     }
 
     pub(crate) fn with_host(self, host: Host, rates: ThrottleRates) -> Self {
-        let archives = Arc::new(Archives::in_chunks_of(host.snapshot_chunk_bytes));
+        let snapshots = Arc::new(OpenSnapshots::in_chunks_of(host.snapshot_chunk_bytes));
         let throttle = Arc::new(Throttle::new(rates, host.clone()));
-        Self { started: host.now(), archives, throttle, host, ..self }
+        Self { started: host.now(), snapshots, throttle, host, ..self }
     }
 
-    /// A timestamped entry that this member proposes. It has no ticket yet.
+    /// A timestamped entry that this member proposes. It has no request token yet.
     pub(crate) fn entry(&self, term: Term, idempotency: Bytes, command: command::Kind) -> Entry {
-        let mut entry = encode::entry(self.identity, Ticket(0), term, idempotency, command);
+        let mut entry = encode::entry(self.identity, RequestToken(0), term, idempotency, command);
         entry.header.get_or_insert_default().wall_clock_ms = self.host.wall_clock_ms();
         entry
     }
@@ -206,7 +206,7 @@ impl Shared {
     /// Looks up a token. Returns `None` if it is unknown or expired.
     pub(crate) fn use_token(&self, hash: &TokenHash, index: LogIndex) -> Option<Issued> {
         let now_ms = self.now_ms();
-        lock(&self.tokens).look_up(hash, index, now_ms)
+        lock(&self.tokens).lookup(hash, index, now_ms)
     }
 
     /// Milliseconds since this member started; never goes back.
@@ -228,14 +228,14 @@ impl Shared {
     }
 
     /// Publishes the Raft status. The Raft thread calls this before sending the step's messages.
-    pub(crate) fn publish_standing(&self, standing: Standing, local_reads_from: Option<LogIndex>) {
+    pub(crate) fn publish_raft_status(&self, status: RaftStatus, local_reads_from: Option<LogIndex>) {
         self.local_reads_from.store(local_reads_from.map_or(CLOSED, |index| index.0), SeqCst);
-        self.leading.store(standing.leading, Release);
-        self.voter.store(standing.voter, Relaxed);
-        self.sole.store(standing.sole, Relaxed);
-        self.leader.store(standing.leader.map_or(0, |leader| leader.0), Relaxed);
-        self.term.store(standing.term.0, Relaxed);
-        self.committed.store(standing.commit.0, Relaxed);
+        self.leading.store(status.leading, Release);
+        self.voter.store(status.voter, Relaxed);
+        self.sole.store(status.sole, Relaxed);
+        self.leader.store(status.leader.map_or(0, |leader| leader.0), Relaxed);
+        self.term.store(status.term.0, Relaxed);
+        self.committed.store(status.commit.0, Relaxed);
     }
 
     pub(crate) fn status(&self) -> Status {
@@ -280,15 +280,15 @@ impl Shared {
         self.connected_since_ms.store(since_ms.unwrap_or(NEVER), Relaxed);
     }
 
-    /// Returns the error for a proposal that began at `began_ms` and timed out.
-    pub(crate) fn why_late(&self, began_ms: u64, election_ms: u64) -> Error {
+    /// Returns the error for a proposal that began at `started_ms` and timed out.
+    pub(crate) fn timeout_error(&self, started_ms: u64, election_ms: u64) -> Error {
         let time = |time: &AtomicU64| Some(time.load(Relaxed)).filter(|ms| *ms != NEVER);
         let times = LeaderTimes {
             elected_ms: time(&self.elected_ms),
             lost_ms: time(&self.lost_ms),
             connected_since_ms: time(&self.connected_since_ms),
         };
-        why_late(began_ms, election_ms, times)
+        timeout_error(started_ms, election_ms, times)
     }
 
     pub(crate) fn applied(&self) -> LogIndex {
@@ -355,7 +355,7 @@ impl Shared {
     /// Adds a mailbox for another runtime. Returns `None` if a token cannot address any more.
     pub(crate) fn open_mailbox(&self) -> Option<Arc<Mailbox>> {
         let mut all = self.mailboxes.write().unwrap_or_else(PoisonError::into_inner);
-        let runtime = u8::try_from(all.len()).ok().filter(|runtime| usize::from(*runtime) != DESK)?;
+        let runtime = u8::try_from(all.len()).ok().filter(|runtime| usize::from(*runtime) != LEASE_QUERY_RUNTIME)?;
         let mailbox = Arc::new(Mailbox::new(runtime, Arc::clone(&self.in_flight)));
         all.push(Arc::clone(&mailbox));
         Some(mailbox)
@@ -363,38 +363,38 @@ impl Shared {
 
     /// Delivers results with one wake-up per runtime. Confirmed rounds of lease queries complete those queries, whose
     /// responses go to the Raft thread. `sorted` is scratch space.
-    pub(crate) fn deliver(&self, outcomes: impl IntoIterator<Item = (Ticket, Outcome)>, sorted: &mut Sorted) {
+    pub(crate) fn deliver(&self, outcomes: impl IntoIterator<Item = (RequestToken, Outcome)>, sorted: &mut Sorted) {
         let mut rounds = Vec::new();
         let mailboxes = self.mailboxes.read().unwrap_or_else(PoisonError::into_inner);
-        for (ticket, outcome) in outcomes {
-            let runtime = ticket.runtime();
-            if ticket.is_of_desk() {
-                rounds.push(ticket);
+        for (token, outcome) in outcomes {
+            let runtime = token.runtime();
+            if token.is_lease_query() {
+                rounds.push(token);
                 continue;
             }
             // No request is waiting, as for a housekeeping proposal.
-            if ticket.0 == 0 || runtime >= mailboxes.len() {
+            if token.0 == 0 || runtime >= mailboxes.len() {
                 continue;
             }
             if sorted.0.len() <= runtime {
                 sorted.0.resize_with(runtime + 1, Vec::new);
             }
-            sorted.0[runtime].push((ticket, outcome));
+            sorted.0[runtime].push((token, outcome));
         }
         for (mailbox, outcomes) in mailboxes.iter().zip(&mut sorted.0) {
             mailbox.deliver(outcomes);
         }
         drop(mailboxes);
         if !rounds.is_empty() {
-            self.tell(self.desk.confirmed(&self.keeper, self.now_ms(), rounds));
+            self.send_lease_responses(self.pending_queries.confirmed(&self.lessor, self.now_ms(), rounds));
         }
     }
 
     /// Passes lease responses to the Raft thread.
-    pub(crate) fn tell(&self, told: Vec<Told>) {
-        if !told.is_empty() {
+    pub(crate) fn send_lease_responses(&self, responses: Vec<AddressedResponse>) {
+        if !responses.is_empty() {
             // This fails only once the Raft thread has exited. The requester then retries with another leader.
-            self.events.push(Event::Told(told));
+            self.events.push(Event::LeaseResponses(responses));
         }
     }
 
@@ -414,7 +414,7 @@ impl Shared {
 
     /// Releases confirmed reads now, or once their index is applied. Called by the Raft thread.
     pub(crate) fn confirm_reads(&self, reads: ConfirmedReads, sorted: &mut Sorted) {
-        Stats::add(&self.stats.reads_confirmed, reads.tickets.len() as u64);
+        Stats::add(&self.stats.reads_confirmed, reads.tokens.len() as u64);
         {
             let mut waits = self.read_waits();
             // Check under the lock that apply takes after advancing the index, so that no wake-up is missed.
@@ -423,17 +423,17 @@ impl Shared {
                 return;
             }
         }
-        self.deliver(reads.tickets.into_iter().map(|ticket| (ticket, Outcome::Read(Ok(())))), sorted);
+        self.deliver(reads.tokens.into_iter().map(|token| (token, Outcome::Read(Ok(())))), sorted);
     }
 
     /// Advances the applied index and releases waiting reads. The apply thread calls this after publishing the view.
-    pub(crate) fn set_applied(&self, index: LogIndex, ready: &mut Vec<(Ticket, Outcome)>) {
+    pub(crate) fn set_applied(&self, index: LogIndex, ready: &mut Vec<(RequestToken, Outcome)>) {
         self.applied.store(index.0, SeqCst);
         let mut waits = self.read_waits();
         waits.retain_mut(|reads| {
             let waits = reads.index > index;
             if !waits {
-                ready.extend(reads.tickets.drain(..).map(|ticket| (ticket, Outcome::Read(Ok(())))));
+                ready.extend(reads.tokens.drain(..).map(|token| (token, Outcome::Read(Ok(())))));
             }
             waits
         });
@@ -442,31 +442,31 @@ impl Shared {
 
 /// Outcomes by runtime; kept by each delivering thread for reuse.
 #[derive(Debug, Default)]
-pub(crate) struct Sorted(Vec<Vec<(Ticket, Outcome)>>);
+pub(crate) struct Sorted(Vec<Vec<(RequestToken, Outcome)>>);
 
 /// Signals that wake the reclaim thread early.
 #[derive(Debug, Default)]
-pub(crate) struct Nudges {
-    state: Mutex<Nudge>,
+pub(crate) struct ReclaimSignals {
+    state: Mutex<ReclaimSignal>,
     changed: Condvar,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Nudge {
+pub(crate) struct ReclaimSignal {
     /// The newest compaction that was applied.
     pub(crate) compacted: Option<Revision>,
     /// Number of full compactions requested. `done` counts the completed requests.
-    pub(crate) asked: u64,
+    pub(crate) requested: u64,
     pub(crate) done: u64,
     pub(crate) stop: bool,
 }
 
-impl Nudges {
-    fn lock(&self) -> MutexGuard<'_, Nudge> {
+impl ReclaimSignals {
+    fn lock(&self) -> MutexGuard<'_, ReclaimSignal> {
         lock(&self.state)
     }
 
-    pub(crate) fn read(&self) -> Nudge {
+    pub(crate) fn read(&self) -> ReclaimSignal {
         *self.lock()
     }
 
@@ -475,21 +475,21 @@ impl Nudges {
         self.changed.notify_one();
     }
 
-    /// Requests a full compaction. Returns a number for [`Nudges::is_done`].
-    pub(crate) fn squeeze(&self) -> u64 {
-        let mut nudge = self.lock();
-        nudge.asked += 1;
+    /// Requests a full compaction. Returns a number for [`ReclaimSignals::is_done`].
+    pub(crate) fn request_full_compaction(&self) -> u64 {
+        let mut signal = self.lock();
+        signal.requested += 1;
         self.changed.notify_one();
-        nudge.asked
+        signal.requested
     }
 
-    pub(crate) fn is_done(&self, asked: u64) -> bool {
-        self.lock().done >= asked
+    pub(crate) fn is_done(&self, requested: u64) -> bool {
+        self.lock().done >= requested
     }
 
-    /// Marks the requests up to `asked` as complete. Called by the reclaim thread.
-    pub(crate) fn squeezed(&self, asked: u64) {
-        self.lock().done = asked;
+    /// Marks the requests up to `requested` as complete. Called by the reclaim thread.
+    pub(crate) fn finish_full_compaction(&self, requested: u64) {
+        self.lock().done = requested;
     }
 
     pub(crate) fn stop(&self) {
@@ -498,8 +498,9 @@ impl Nudges {
     }
 
     /// Waits for a compaction, a request, a stop or the timeout.
-    pub(crate) fn wait(&self, timeout: std::time::Duration, known: Option<Revision>, asked: u64) -> Nudge {
-        let idle = |nudge: &mut Nudge| !nudge.stop && nudge.compacted == known && nudge.asked == asked;
+    pub(crate) fn wait(&self, timeout: std::time::Duration, known: Option<Revision>, requested: u64) -> ReclaimSignal {
+        let idle =
+            |signal: &mut ReclaimSignal| !signal.stop && signal.compacted == known && signal.requested == requested;
         let waited = self.changed.wait_timeout_while(self.lock(), timeout, idle);
         *waited.unwrap_or_else(PoisonError::into_inner).0
     }

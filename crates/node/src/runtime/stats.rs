@@ -15,10 +15,10 @@ use conclave_storage::{sync::lock, types::MemberId};
 /// Upper bounds of the buckets, in microseconds: etcd's for its sync and commit histograms, 1 ms doubled 13 times.
 pub const BUCKETS_US: [u64; 14] = {
     let mut bounds = [1_000; 14];
-    let mut place = 1;
-    while place < bounds.len() {
-        bounds[place] = bounds[place - 1] * 2;
-        place += 1;
+    let mut index = 1;
+    while index < bounds.len() {
+        bounds[index] = bounds[index - 1] * 2;
+        index += 1;
     }
     bounds
 };
@@ -32,8 +32,8 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    pub(crate) fn record(&self, took: Duration) {
-        let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    pub(crate) fn record(&self, elapsed: Duration) {
+        let us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         self.counts[BUCKETS_US.partition_point(|bound| *bound < us)].fetch_add(1, Relaxed);
         self.sum_us.fetch_add(us, Relaxed);
     }
@@ -41,7 +41,7 @@ impl Histogram {
     /// Counts by bucket (the last above all bounds), not cumulative, and the sum in microseconds.
     #[must_use]
     pub fn read(&self) -> ([u64; BUCKETS_US.len() + 1], u64) {
-        (std::array::from_fn(|place| self.counts[place].load(Relaxed)), self.sum_us.load(Relaxed))
+        (std::array::from_fn(|index| self.counts[index].load(Relaxed)), self.sum_us.load(Relaxed))
     }
 }
 
@@ -60,13 +60,13 @@ pub struct Stats {
     pub applied: crate::stages::apply_stats::ApplyStats,
     pub slow_applies: AtomicU64,
     /// Snapshots installed.
-    pub archives_installed: AtomicU64,
+    pub snapshots_installed: AtomicU64,
     /// Entries whose apply results matched a majority's.
     pub entries_compared: AtomicU64,
     pub scrubs: AtomicU64,
     /// 1 if the last scrub found damage.
     pub damaged: AtomicU64,
-    pub slow_disk_hand_overs: AtomicU64,
+    pub slow_disk_transfers: AtomicU64,
     pub reads_confirmed: AtomicU64,
     pub flushes: Histogram,
     /// Current number of leases.
@@ -75,7 +75,7 @@ pub struct Stats {
     pub messages_dropped: AtomicU64,
     traffic: RwLock<BTreeMap<MemberId, Arc<Traffic>>>,
     /// Peer messages rejected as invalid.
-    pub messages_refused: AtomicU64,
+    pub messages_rejected: AtomicU64,
     /// Times that reads timed out waiting for a leader's confirmation.
     pub slow_reads: AtomicU64,
     pub late_heartbeats: AtomicU64,
@@ -86,10 +86,10 @@ pub struct Stats {
 /// Upper bounds of the buckets of round trips, in microseconds: etcd's, 0.1 ms doubled 15 times.
 pub const ROUND_TRIPS_US: [u64; 16] = {
     let mut bounds = [100; 16];
-    let mut place = 1;
-    while place < bounds.len() {
-        bounds[place] = bounds[place - 1] * 2;
-        place += 1;
+    let mut index = 1;
+    while index < bounds.len() {
+        bounds[index] = bounds[index - 1] * 2;
+        index += 1;
     }
     bounds
 };
@@ -125,8 +125,8 @@ impl Traffic {
     }
 
     /// Records a ping's round-trip time.
-    pub fn round_trip(&self, took: Duration) {
-        let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    pub fn round_trip(&self, elapsed: Duration) {
+        let us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         self.round_trips[ROUND_TRIPS_US.partition_point(|bound| *bound < us)].fetch_add(1, Relaxed);
         self.round_trips_us.fetch_add(us, Relaxed);
     }
@@ -134,7 +134,7 @@ impl Traffic {
     /// As [`Histogram::read`].
     #[must_use]
     pub fn round_trips(&self) -> ([u64; ROUND_TRIPS_US.len() + 1], u64) {
-        (std::array::from_fn(|place| self.round_trips[place].load(Relaxed)), self.round_trips_us.load(Relaxed))
+        (std::array::from_fn(|index| self.round_trips[index].load(Relaxed)), self.round_trips_us.load(Relaxed))
     }
 }
 

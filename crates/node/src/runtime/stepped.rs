@@ -14,7 +14,7 @@ use super::member::Replica;
 use crate::{
     handle::Handle,
     maintenance::space::Space,
-    snapshot::sessions::{ArchiveDoor, Outgoing},
+    snapshot::sessions::{Outgoing, SnapshotEndpoint},
     stages::{apply::ApplyItem, raft::Event},
 };
 
@@ -25,7 +25,7 @@ pub struct Queued {
     pub log: usize,
     /// Includes a snapshot that is being installed.
     pub apply: usize,
-    pub feeder: usize,
+    pub catch_up_reader: usize,
 }
 
 /// A member that runs only when it is stepped. A step that returns an error would have ended the server's process.
@@ -56,7 +56,7 @@ impl<Io: LogIo> Stepped<Io> {
             raft: raft.events.len(),
             log: raft.log.len(),
             apply: raft.apply.len() + self.deferred.len() + usize::from(self.is_installing()),
-            feeder: raft.feeder.len(),
+            catch_up_reader: raft.catch_up_reader.len(),
         }
     }
 
@@ -83,10 +83,10 @@ impl<Io: LogIo> Stepped<Io> {
     }
 
     /// Serves the oldest request for entries that a follower needs from disk. Returns the throttle's delay.
-    pub fn step_feeder(&mut self) -> Result<Duration, Failure> {
-        let feeder = &self.replica.feeder;
-        let Some(fetch) = feeder.fetches.take_first(1).pop() else { return Ok(Duration::ZERO) };
-        Ok(feeder.step(fetch)?)
+    pub fn step_catch_up(&mut self) -> Result<Duration, Failure> {
+        let catch_up_reader = &self.replica.catch_up_reader;
+        let Some(fetch) = catch_up_reader.fetches.take_first(1).pop() else { return Ok(Duration::ZERO) };
+        Ok(catch_up_reader.step(fetch)?)
     }
 
     /// Returns whether another step is due at once.
@@ -116,18 +116,18 @@ impl<Io: LogIo> Stepped<Io> {
 
     #[must_use]
     pub fn log(&self) -> &LogReader<Io> {
-        &self.replica.feeder.reader
+        &self.replica.catch_up_reader.reader
     }
 
     #[must_use]
-    pub fn snapshots(&self) -> &ArchiveDoor<Io> {
+    pub fn snapshots(&self) -> &SnapshotEndpoint<Io> {
         &self.replica.snapshots
     }
 
     /// Takes the snapshots that wait to be sent.
     #[must_use]
     pub fn take_outgoing_snapshots(&self) -> Vec<Outgoing> {
-        self.replica.raft.carrier.take_first(usize::MAX)
+        self.replica.raft.snapshot_sender.take_first(usize::MAX)
     }
 
     /// Reports the free space of the disk, as the server's `space` thread does.
@@ -137,7 +137,7 @@ impl<Io: LogIo> Stepped<Io> {
 
     /// Requests a leadership transfer without waiting for it. `None` lets the leader choose its successor.
     pub fn transfer_leadership(&self, to: Option<MemberId>) {
-        let event = to.map_or(Event::Abdicate, |to| Event::TransferLeader(to, oneshot::channel().0));
+        let event = to.map_or(Event::StepDown, |to| Event::TransferLeader(to, oneshot::channel().0));
         self.replica.shared.events.push(event);
     }
 }

@@ -1,17 +1,17 @@
 //! Coordinates snapshots on the Raft thread. It handles only metadata; other threads read and write the data.
 
 use conclave_replica::raft::{
-    catch_up::Verdict,
+    catch_up::SnapshotDecision,
     driver::{Effects, Input},
     message::MessageKind,
 };
-use conclave_state::{mvcc::Published, snapshot::ArchiveMeta};
+use conclave_state::{mvcc::Published, snapshot::SnapshotMeta};
 use conclave_storage::{
     fs::LogIo,
     types::{ClusterId, MemberId},
 };
 
-use super::sessions::{Archives, Outgoing};
+use super::sessions::{OpenSnapshots, Outgoing};
 use crate::stages::{
     apply::ApplyItem,
     raft::{Event, RaftThread},
@@ -19,95 +19,97 @@ use crate::stages::{
 
 /// The snapshot actions requested by one driver step.
 #[derive(Default)]
-pub(crate) struct ArchiveDuty {
+pub(crate) struct SnapshotActions {
     /// A snapshot for the apply thread to install. Must be queued first, before later committed entries and before any
     /// promotion that depends on it.
-    pub install: Option<ArchiveMeta>,
+    pub install: Option<SnapshotMeta>,
     /// A staged snapshot for the apply thread to discard.
-    pub discard: Option<ArchiveMeta>,
-    /// Newly opened snapshots, to report to the driver ([`Input::ArchiveOffered`]).
-    pub opened: Vec<(MemberId, ArchiveMeta)>,
+    pub discard: Option<SnapshotMeta>,
+    /// Newly opened snapshots, to report to the driver ([`Input::SnapshotOffered`]).
+    pub opened: Vec<(MemberId, SnapshotMeta)>,
     /// Snapshots to transfer to followers.
     pub outgoing: Vec<Outgoing>,
     /// Snapshots to transfer to recovering members.
-    pub rescues: Vec<Outgoing>,
-    /// Members whose requested or in-flight snapshot is no longer open ([`Input::ArchiveSent`]).
+    pub recoveries: Vec<Outgoing>,
+    /// Members whose requested or in-flight snapshot is no longer open ([`Input::SnapshotSent`]).
     pub closed: Vec<MemberId>,
 }
 
-impl ArchiveDuty {
+impl SnapshotActions {
     /// Extracts the snapshot actions from a step's effects.
     #[must_use]
     pub(crate) fn of(
         effects: &mut Effects,
-        archives: &Archives,
+        snapshots: &OpenSnapshots,
         cluster: ClusterId,
         published: &Published,
         now_ms: u64,
     ) -> Self {
-        let mut duty = Self { install: effects.install.take(), ..Self::default() };
-        if let Some(Verdict::Ignored(archive)) = effects.archive.take() {
-            duty.discard = Some(archive);
+        let mut actions = Self { install: effects.install.take(), ..Self::default() };
+        if let Some(SnapshotDecision::Ignored(snapshot)) = effects.snapshot.take() {
+            actions.discard = Some(snapshot);
         }
-        for to in effects.wants_archive.drain(..) {
-            duty.opened.extend(archives.open(to, cluster, published, now_ms).map(|archive| (to, archive)));
+        for to in effects.wants_snapshot.drain(..) {
+            actions.opened.extend(snapshots.open(to, cluster, published, now_ms).map(|snapshot| (to, snapshot)));
         }
-        for rescue in effects.rescues.drain(..) {
-            let (outgoing, closed) = archives.rescue(rescue, effects.standing.term, cluster, published, now_ms);
-            duty.closed.extend(closed.then_some(rescue.to));
-            duty.rescues.extend(outgoing);
+        for recovery in effects.recoveries.drain(..) {
+            let (outgoing, closed) =
+                snapshots.open_for_recovery(recovery, effects.raft_status.term, cluster, published, now_ms);
+            actions.closed.extend(closed.then_some(recovery.to));
+            actions.recoveries.extend(outgoing);
         }
         for message in effects.send.extract_if(.., |message| message.kind == MessageKind::Snapshot) {
-            match archives.send(&message) {
-                Some(outgoing) => duty.outgoing.push(outgoing),
-                None => duty.closed.push(message.to),
+            match snapshots.send(&message) {
+                Some(outgoing) => actions.outgoing.push(outgoing),
+                None => actions.closed.push(message.to),
             }
         }
-        duty
+        actions
     }
 }
 
 impl<Io: LogIo> RaftThread<Io> {
-    /// Executes the snapshot actions. Must run before all other effects: see [`ArchiveDuty::install`].
-    pub(crate) fn carry_out_archives(&mut self, now_ms: u64, effects: &mut Effects) {
+    /// Executes the snapshot actions. Must run before all other effects: see [`SnapshotActions::install`].
+    pub(crate) fn execute_snapshot_actions(&mut self, now_ms: u64, effects: &mut Effects) {
         let shared = &self.shared;
         if shared.readiness.has_diverged() {
             // A snapshot would spread the wrong state.
-            effects.wants_archive.clear();
-            effects.rescues.clear();
+            effects.wants_snapshot.clear();
+            effects.recoveries.clear();
         }
-        let duty = ArchiveDuty::of(effects, &shared.archives, shared.identity.cluster, &shared.published, now_ms);
-        if let Some(archive) = duty.install {
-            tracing::info!(target: "conclave", index = archive.index.0, "installing snapshot");
-            self.apply.push(ApplyItem::Install(archive));
+        let actions =
+            SnapshotActions::of(effects, &shared.snapshots, shared.identity.cluster, &shared.published, now_ms);
+        if let Some(snapshot) = actions.install {
+            tracing::info!(target: "conclave", index = snapshot.index.0, "installing snapshot");
+            self.apply.push(ApplyItem::Install(snapshot));
         }
-        if let Some(archive) = duty.discard {
-            self.apply.push(ApplyItem::Discard(archive));
+        if let Some(snapshot) = actions.discard {
+            self.apply.push(ApplyItem::Discard(snapshot));
         }
-        for (to, archive) in duty.opened {
-            let index = archive.index.0;
+        for (to, snapshot) in actions.opened {
+            let index = snapshot.index.0;
             tracing::info!(target: "conclave", to = %format_args!("{:x}", to.0), index, "follower needs a snapshot");
-            self.events.push(Event::ArchiveOffered { to, archive });
+            self.events.push(Event::SnapshotOffered { to, snapshot });
         }
-        for outgoing in duty.rescues {
+        for outgoing in actions.recoveries {
             let (to, index) = (format_args!("{:x}", outgoing.to.0), outgoing.meta().index.0);
             tracing::info!(target: "conclave", %to, index, "sending snapshot to a recovering member");
-            self.carrier.push(outgoing);
+            self.snapshot_sender.push(outgoing);
         }
-        for outgoing in duty.outgoing {
-            self.carrier.push(outgoing);
+        for outgoing in actions.outgoing {
+            self.snapshot_sender.push(outgoing);
         }
-        for to in duty.closed {
-            self.events.push(Event::ArchiveSent { to, ok: false });
+        for to in actions.closed {
+            self.events.push(Event::SnapshotSent { to, ok: false });
         }
     }
 
     /// Closes stalled transfers and reports the needed entries to the reclaim thread. Called periodically.
-    pub(crate) fn look_after_archives(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
-        let (standing, followers) = (self.driver.standing(), self.driver.followers(now_ms));
-        for to in self.shared.archives.look(&standing, &followers, now_ms) {
+    pub(crate) fn poll_snapshots(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
+        let (status, followers) = (self.driver.raft_status(), self.driver.followers(now_ms));
+        for to in self.shared.snapshots.close_stalled(&status, &followers, now_ms) {
             tracing::warn!(target: "conclave", to = %format_args!("{:x}", to.0), "abandoned snapshot transfer");
-            inputs.push(Input::ArchiveSent { to, ok: false });
+            inputs.push(Input::SnapshotSent { to, ok: false });
         }
         self.shared.set_needed_from(self.driver.needed_from(now_ms));
         self.shared.set_progress(self.driver.progress(now_ms));

@@ -33,16 +33,16 @@ pub struct Pipe<Out, In> {
 }
 
 /// The snapshot sender's end. On the receiving member, `peer` holds it.
-pub type Giving = Pipe<ToReceiver, ToSender>;
+pub type SenderEnd = Pipe<ToReceiver, ToSender>;
 /// The snapshot receiver's end. On the sending member, `peer` holds it.
-pub type Taking = Pipe<ToSender, ToReceiver>;
+pub type ReceiverEnd = Pipe<ToSender, ToReceiver>;
 
 /// Both ends of a connection with a member.
 #[must_use]
-pub fn pipe(member: MemberId) -> (Giving, Taking) {
+pub fn pipe(member: MemberId) -> (SenderEnd, ReceiverEnd) {
     let (out, taken) = mpsc::channel(WAITING);
-    let (answers, back) = mpsc::channel(WAITING);
-    (Pipe { member, out, back }, Pipe { member, out: answers, back: taken })
+    let (responses, back) = mpsc::channel(WAITING);
+    (Pipe { member, out, back }, Pipe { member, out: responses, back: taken })
 }
 
 impl<Out, In> Pipe<Out, In> {
@@ -66,8 +66,8 @@ impl<Out, In> Pipe<Out, In> {
             if let Poll::Ready(frame) = self.back.poll_recv(&mut Context::from_waker(&waker)) {
                 return frame;
             }
-            let left = until.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())?;
-            thread::park_timeout(left);
+            let remaining = until.checked_duration_since(Instant::now()).filter(|remaining| !remaining.is_zero())?;
+            thread::park_timeout(remaining);
         }
     }
 
@@ -93,26 +93,26 @@ mod tests {
 
     #[test]
     fn pipe_operations_never_block_indefinitely() {
-        let (mut giving, taking) = pipe(MemberId(2));
-        let began = Instant::now();
-        assert_eq!(giving.receive(Duration::from_millis(20)), None, "nothing came");
-        assert!(began.elapsed() >= Duration::from_millis(20));
+        let (mut sender, receiver) = pipe(MemberId(2));
+        let started = Instant::now();
+        assert_eq!(sender.receive(Duration::from_millis(20)), None, "nothing came");
+        assert!(started.elapsed() >= Duration::from_millis(20));
         let sends = thread::spawn(move || {
             thread::park_timeout(Duration::from_millis(5));
-            assert!(taking.send(ToSender::Staged));
-            taking
+            assert!(receiver.send(ToSender::Staged));
+            receiver
         });
         let long = Duration::from_secs(60);
-        assert_eq!(giving.receive(long), Some(ToSender::Staged));
-        let taking = sends.join().expect("its assert holds");
+        assert_eq!(sender.receive(long), Some(ToSender::Staged));
+        let receiver = sends.join().expect("its assert holds");
         for n in 0..WAITING as u64 {
-            assert!(taking.send(ToSender::Have(n)));
+            assert!(receiver.send(ToSender::Have(n)));
         }
-        assert!(!taking.send(ToSender::Staged), "full");
-        drop(taking);
+        assert!(!receiver.send(ToSender::Staged), "full");
+        drop(receiver);
         for n in 0..WAITING as u64 {
-            assert_eq!(giving.receive(long), Some(ToSender::Have(n)));
+            assert_eq!(sender.receive(long), Some(ToSender::Have(n)));
         }
-        assert_eq!(giving.receive(long), None, "the other end is gone");
+        assert_eq!(sender.receive(long), None, "the other end is gone");
     }
 }

@@ -1,4 +1,4 @@
-//! Manages the snapshots (archives) open for followers, and receives incoming ones.
+//! Manages the snapshots open for followers, and receives incoming ones.
 //!
 //! A snapshot is opened from the published view when Raft requests it. It is closed when the follower has it, after
 //! [`STALL_MS`] without progress, or when this member loses leadership.
@@ -23,8 +23,8 @@ use std::{
 
 use conclave_replica::{
     raft::{
-        core::Standing,
-        driver::Rescue,
+        core::RaftStatus,
+        driver::RecoveryTarget,
         message::{Message, MessageKind},
     },
     snapshot::staging::{Session, Staging, StagingFailed},
@@ -32,7 +32,7 @@ use conclave_replica::{
 };
 use conclave_state::{
     mvcc::Published,
-    snapshot::{Archive, ArchiveMeta, CHUNK_BYTES, Sender, ToReceiver, ToSender, Verdict},
+    snapshot::{CHUNK_BYTES, Sender, SnapshotMeta, SnapshotWriter, ToReceiver, ToSender, TransferState},
     state::Point,
 };
 use conclave_storage::{
@@ -42,7 +42,7 @@ use conclave_storage::{
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
 
-use super::pipe::{Giving, Taking};
+use super::pipe::{ReceiverEnd, SenderEnd};
 use crate::{
     runtime::{queue::Queue, shared::Shared},
     stages::raft::Event,
@@ -58,17 +58,17 @@ const STALL_MS: u64 = 60_000;
 
 /// Receive timeout. A connected peer that is silent this long has a hung disk or thread, so the transfer releases its
 /// pin.
-const PATIENCE: Duration = Duration::from_millis(STALL_MS);
+const RECEIVE_TIMEOUT: Duration = Duration::from_millis(STALL_MS);
 
 /// The registry of open snapshots. The lock is held only for lookups.
-pub struct Archives {
+pub struct OpenSnapshots {
     inner: Mutex<Inner>,
     /// Set when the pinned log is so long that it may be truncated before the snapshot arrives, wasting the transfer.
     pressed: AtomicBool,
     chunk_bytes: usize,
 }
 
-impl Default for Archives {
+impl Default for OpenSnapshots {
     fn default() -> Self {
         Self::in_chunks_of(CHUNK_BYTES)
     }
@@ -106,10 +106,10 @@ pub struct Outgoing {
 
 /// The state of a transfer after a response from the follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Heard {
-    GoesOn,
+pub enum TransferProgress {
+    InProgress,
     /// The transfer succeeded (`true`) or failed. The snapshot is closed, and Raft must be notified.
-    Over(bool),
+    Finished(bool),
     /// The snapshot was already closed, and Raft was notified then.
     Closed,
 }
@@ -121,7 +121,7 @@ impl Outgoing {
     }
 
     #[must_use]
-    pub fn meta(&self) -> &ArchiveMeta {
+    pub fn meta(&self) -> &SnapshotMeta {
         self.sender.meta()
     }
 }
@@ -131,11 +131,11 @@ struct Delivered {
     /// The follower has everything up to here.
     has: LogIndex,
     /// Time of the delivery, or when the follower was last seen alive.
-    heard_ms: u64,
+    last_contact_ms: u64,
 }
 
 struct Open {
-    meta: ArchiveMeta,
+    meta: SnapshotMeta,
     moved_ms: u64,
     /// Distinguishes it from an earlier one for the same follower.
     number: u64,
@@ -143,7 +143,7 @@ struct Open {
     idle: Option<(Sender, Arc<Pin>)>,
 }
 
-impl Archives {
+impl OpenSnapshots {
     /// Overrides `snapshot::CHUNK_BYTES`, for the simulator. Receivers must use the same size.
     #[must_use]
     pub fn in_chunks_of(chunk_bytes: usize) -> Self {
@@ -156,16 +156,16 @@ impl Archives {
 
     /// Opens a snapshot of the published view. Returns `None` if one is open for this follower, too many are open, or
     /// the state cannot be exported.
-    pub fn open(&self, to: MemberId, cluster: ClusterId, published: &Published, now_ms: u64) -> Option<ArchiveMeta> {
+    pub fn open(&self, to: MemberId, cluster: ClusterId, published: &Published, now_ms: u64) -> Option<SnapshotMeta> {
         let mut inner = self.lock();
         if inner.open.contains_key(&to) || inner.live().count() >= MAX_OPEN {
             return None;
         }
         let view = published.load();
         let Point { index, term, revision, compacted, conf_state } = Point::of_view(&view.view)?;
-        let meta = ArchiveMeta { cluster, index, term, revision, conf_state };
+        let meta = SnapshotMeta { cluster, index, term, revision, conf_state };
         let sender =
-            Sender::new(Archive::new(view.view.clone(), meta.clone(), compacted).in_chunks_of(self.chunk_bytes));
+            Sender::new(SnapshotWriter::new(view.view.clone(), meta.clone(), compacted).in_chunks_of(self.chunk_bytes));
         let pin = Arc::new(Pin { index, compacted });
         inner.pins.retain(|pin| pin.strong_count() > 0);
         inner.pins.push(Arc::downgrade(&pin));
@@ -180,9 +180,9 @@ impl Archives {
     ///
     /// Returns the snapshot to transfer, if any, and whether Raft must be notified that its own snapshot was closed.
     #[must_use]
-    pub fn rescue(
+    pub fn open_for_recovery(
         &self,
-        rescue: Rescue,
+        recovery: RecoveryTarget,
         term: Term,
         cluster: ClusterId,
         published: &Published,
@@ -191,12 +191,12 @@ impl Archives {
         let mut closed = false;
         let due = {
             let mut inner = self.lock();
-            match inner.open.get(&rescue.to) {
-                Some(open) if open.meta.index >= rescue.least => open.idle.is_some(),
+            match inner.open.get(&recovery.to) {
+                Some(open) if open.meta.index >= recovery.min_index => open.idle.is_some(),
                 // Keep any old snapshot until a recent enough state exists.
-                _ if published.load().applied < rescue.least => false,
+                _ if published.load().applied < recovery.min_index => false,
                 Some(_) => {
-                    inner.open.remove(&rescue.to);
+                    inner.open.remove(&recovery.to);
                     closed = true;
                     true
                 }
@@ -206,12 +206,12 @@ impl Archives {
         if !due {
             return (None, closed);
         }
-        let _ = self.open(rescue.to, cluster, published, now_ms);
+        let _ = self.open(recovery.to, cluster, published, now_ms);
         let mut inner = self.lock();
-        let Some(open) = inner.open.get_mut(&rescue.to) else { return (None, closed) };
+        let Some(open) = inner.open.get_mut(&recovery.to) else { return (None, closed) };
         let idle = open.idle.take();
         let outgoing =
-            idle.map(|(sender, pin)| Outgoing { to: rescue.to, term, sender, _pin: pin, number: open.number });
+            idle.map(|(sender, pin)| Outgoing { to: recovery.to, term, sender, _pin: pin, number: open.number });
         (outgoing, closed)
     }
 
@@ -233,7 +233,7 @@ impl Archives {
     #[must_use]
     pub fn send(&self, message: &Message) -> Option<Outgoing> {
         let mut inner = self.lock();
-        let named = |open: &&mut Open| Some(&open.meta) == message.archive.as_ref();
+        let named = |open: &&mut Open| Some(&open.meta) == message.snapshot.as_ref();
         let open = inner.open.get_mut(&message.to).filter(named)?;
         let (sender, pin) = open.idle.take()?;
         Some(Outgoing { to: message.to, term: message.term, sender, _pin: pin, number: open.number })
@@ -248,12 +248,14 @@ impl Archives {
 
     /// Handles a response from the follower.
     #[must_use]
-    pub fn hear(&self, outgoing: &mut Outgoing, answer: ToSender, now_ms: u64) -> Heard {
-        match outgoing.sender.hear(answer) {
-            Verdict::GoesOn if self.moved(outgoing, now_ms) => Heard::GoesOn,
-            Verdict::GoesOn => Heard::Closed,
-            over if self.close(outgoing, over == Verdict::Done, now_ms) => Heard::Over(over == Verdict::Done),
-            _ => Heard::Closed,
+    pub fn handle_response(&self, outgoing: &mut Outgoing, response: ToSender, now_ms: u64) -> TransferProgress {
+        match outgoing.sender.handle_response(response) {
+            TransferState::InProgress if self.moved(outgoing, now_ms) => TransferProgress::InProgress,
+            TransferState::InProgress => TransferProgress::Closed,
+            over if self.close(outgoing, over == TransferState::Done, now_ms) => {
+                TransferProgress::Finished(over == TransferState::Done)
+            }
+            _ => TransferProgress::Closed,
         }
     }
 
@@ -268,7 +270,7 @@ impl Archives {
         let mut inner = self.lock();
         let same = inner.open.get(&outgoing.to).is_some_and(|open| open.number == outgoing.number);
         if same && delivered {
-            let delivered = Delivered { has: outgoing.meta().index, heard_ms: now_ms };
+            let delivered = Delivered { has: outgoing.meta().index, last_contact_ms: now_ms };
             inner.delivered.insert(outgoing.to, delivered);
         }
         same && inner.open.remove(&outgoing.to).is_some()
@@ -280,14 +282,14 @@ impl Archives {
     /// `followers` lists the recently active followers and their match indexes. Call this periodically: a follower has
     /// caught up once it reaches the commit index of the previous call.
     #[must_use]
-    pub fn look(&self, standing: &Standing, followers: &[(MemberId, LogIndex)], now_ms: u64) -> Vec<MemberId> {
+    pub fn close_stalled(&self, status: &RaftStatus, followers: &[(MemberId, LogIndex)], now_ms: u64) -> Vec<MemberId> {
         let mut inner = self.lock();
-        let (leading, level) = (standing.leading, std::mem::replace(&mut inner.committed, standing.commit));
+        let (leading, level) = (status.leading, std::mem::replace(&mut inner.committed, status.commit));
         inner.delivered.retain(|member, delivered| {
             if let Some((_, matched)) = followers.iter().find(|(follower, _)| follower == member) {
-                *delivered = Delivered { has: delivered.has.max(*matched), heard_ms: now_ms };
+                *delivered = Delivered { has: delivered.has.max(*matched), last_contact_ms: now_ms };
             }
-            leading && delivered.has < level && now_ms < delivered.heard_ms + STALL_MS
+            leading && delivered.has < level && now_ms < delivered.last_contact_ms + STALL_MS
         });
         let over = |open: &Open| !leading || now_ms >= open.moved_ms + STALL_MS;
         let closed: Vec<_> = inner.open.iter().filter(|(_, open)| over(open)).map(|(to, _)| *to).collect();
@@ -328,42 +330,42 @@ impl Inner {
 }
 
 /// The entry point for outgoing and incoming snapshot connections.
-pub struct ArchiveDoor<I: LogIo = RealIo> {
+pub struct SnapshotEndpoint<I: LogIo = RealIo> {
     staging: Arc<Mutex<Staging<I>>>,
     shared: Arc<Shared>,
     events: Arc<Queue<Event>>,
 }
 
-impl<I: LogIo> fmt::Debug for ArchiveDoor<I> {
+impl<I: LogIo> fmt::Debug for SnapshotEndpoint<I> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ArchiveDoor").finish_non_exhaustive()
+        f.debug_struct("SnapshotEndpoint").finish_non_exhaustive()
     }
 }
 
-impl<I: LogIo> ArchiveDoor<I> {
+impl<I: LogIo> SnapshotEndpoint<I> {
     pub(crate) fn new(staging: Arc<Mutex<Staging<I>>>, shared: Arc<Shared>, events: Arc<Queue<Event>>) -> Self {
         Self { staging, shared, events }
     }
 
     /// Sends a snapshot over one connection. Returns `true` if the transfer is over, or `false` if the connection broke
     /// and the caller should reconnect.
-    pub fn give(&self, outgoing: &mut Outgoing, pipe: &mut Giving) -> bool {
-        let archives = &self.shared.archives;
+    pub fn send(&self, outgoing: &mut Outgoing, pipe: &mut SenderEnd) -> bool {
+        let snapshots = &self.shared.snapshots;
         if !pipe.send(outgoing.begin()) {
-            return !archives.is_open(outgoing);
+            return !snapshots.is_open(outgoing);
         }
-        while let Some(answer) = pipe.receive(PATIENCE) {
-            if self.handle_response(outgoing, answer) != Heard::GoesOn {
+        while let Some(response) = pipe.receive(RECEIVE_TIMEOUT) {
+            if self.handle_response(outgoing, response) != TransferProgress::InProgress {
                 return true;
             }
             while let Some((chunk, delay)) = self.next_chunk(outgoing) {
                 if !pipe.send(chunk) {
-                    return !archives.is_open(outgoing);
+                    return !snapshots.is_open(outgoing);
                 }
                 self.shared.throttle.pause(delay);
             }
         }
-        !archives.is_open(outgoing)
+        !snapshots.is_open(outgoing)
     }
 
     /// Returns the next chunk and the delay to observe after it, or `None` until the next response.
@@ -371,29 +373,29 @@ impl<I: LogIo> ArchiveDoor<I> {
     /// The throttle is bypassed when the log after the snapshot is close to being truncated.
     pub fn next_chunk(&self, outgoing: &mut Outgoing) -> Option<(ToReceiver, Duration)> {
         let chunk = outgoing.sender.next_chunk()?;
-        let cost = if self.shared.archives.is_pressed() { 0 } else { chunk.bytes.len() as u64 };
+        let cost = if self.shared.snapshots.is_pressed() { 0 } else { chunk.bytes.len() as u64 };
         Some((ToReceiver::Chunk(chunk), self.shared.throttle.charge(WorkClass::Recovery, cost)))
     }
 
     /// Handles a response of the follower, and notifies Raft when the transfer ends.
-    pub fn handle_response(&self, outgoing: &mut Outgoing, response: ToSender) -> Heard {
-        let heard = self.shared.archives.hear(outgoing, response, self.shared.now_ms());
-        if let Heard::Over(ok) = heard {
-            self.events.push(Event::ArchiveSent { to: outgoing.to, ok });
+    pub fn handle_response(&self, outgoing: &mut Outgoing, response: ToSender) -> TransferProgress {
+        let progress = self.shared.snapshots.handle_response(outgoing, response, self.shared.now_ms());
+        if let TransferProgress::Finished(ok) = progress {
+            self.events.push(Event::SnapshotSent { to: outgoing.to, ok });
         }
-        heard
+        progress
     }
 
     #[must_use]
     pub fn is_open(&self, outgoing: &Outgoing) -> bool {
-        self.shared.archives.is_open(outgoing)
+        self.shared.snapshots.is_open(outgoing)
     }
 
     /// Receives a snapshot until the connection ends or no more data is needed.
     ///
     /// # Errors
     /// Any error is fatal to the member.
-    pub fn take(&self, pipe: &mut Taking) -> Result<(), StagingFailed> {
+    pub fn take(&self, pipe: &mut ReceiverEnd) -> Result<(), StagingFailed> {
         let from = pipe.member();
         receive(pipe, |incoming, frame| self.handle_frame(from, incoming, frame), || self.shared.is_stopping())
     }
@@ -409,12 +411,12 @@ impl<I: LogIo> ArchiveDoor<I> {
         frame: ToReceiver,
     ) -> Result<Option<ToSender>, StagingFailed> {
         let begin =
-            |staging: &mut Staging<I>, meta: &ArchiveMeta, term| staging.begin(meta, term, self.shared.applied());
+            |staging: &mut Staging<I>, meta: &SnapshotMeta, term| staging.begin(meta, term, self.shared.applied());
         let response = incoming.take(&mut lock(&self.staging), frame, begin)?;
         if response == Some(ToSender::Staged)
-            && let Some((meta, term)) = incoming.archive()
+            && let Some((meta, term)) = incoming.snapshot()
         {
-            self.events.push(Event::ArchiveStaged(snapshot_message(from, self.shared.identity.member, term, &meta)));
+            self.events.push(Event::SnapshotStaged(snapshot_message(from, self.shared.identity.member, term, &meta)));
         }
         Ok(response)
     }
@@ -422,15 +424,15 @@ impl<I: LogIo> ArchiveDoor<I> {
 
 /// Responds to the frames of one connection until it ends, or until the snapshot is staged or rejected.
 pub(crate) fn receive(
-    pipe: &mut Taking,
+    pipe: &mut ReceiverEnd,
     handle_frame: impl Fn(&mut Incoming, ToReceiver) -> Result<Option<ToSender>, StagingFailed>,
     stopping: impl Fn() -> bool,
 ) -> Result<(), StagingFailed> {
     let mut incoming = Incoming::default();
     while !stopping() {
-        let Some(frame) = pipe.receive(PATIENCE) else { break };
+        let Some(frame) = pipe.receive(RECEIVE_TIMEOUT) else { break };
         match handle_frame(&mut incoming, frame)? {
-            Some(answer) if pipe.send(answer) && matches!(answer, ToSender::Have(_)) => {}
+            Some(response) if pipe.send(response) && matches!(response, ToSender::Have(_)) => {}
             _ => break,
         }
     }
@@ -440,14 +442,14 @@ pub(crate) fn receive(
 /// The state of one incoming snapshot connection.
 #[derive(Default)]
 pub struct Incoming {
-    begun: Option<(Session, Term, ArchiveMeta)>,
+    started: Option<(Session, Term, SnapshotMeta)>,
 }
 
 impl Incoming {
     /// Handles a frame and returns the response. `begin` decides whether to accept the snapshot.
     ///
     /// Returns `None` for an out-of-order frame, after which the connection is unusable. On [`ToSender::Staged`], the
-    /// caller must act on [`Incoming::archive`] before responding.
+    /// caller must act on [`Incoming::snapshot`] before responding.
     ///
     /// # Errors
     /// Any error is fatal to the member.
@@ -455,13 +457,13 @@ impl Incoming {
         &mut self,
         staging: &mut Staging<I>,
         frame: ToReceiver,
-        begin: impl FnOnce(&mut Staging<I>, &ArchiveMeta, Term) -> Result<(Session, ToSender), StagingFailed>,
+        begin: impl FnOnce(&mut Staging<I>, &SnapshotMeta, Term) -> Result<(Session, ToSender), StagingFailed>,
     ) -> Result<Option<ToSender>, StagingFailed> {
-        Ok(match (frame, &self.begun) {
+        Ok(match (frame, &self.started) {
             (ToReceiver::Begin { meta, term }, None) => {
-                let (session, answer) = begin(staging, &meta, term)?;
-                self.begun = Some((session, term, meta));
-                Some(answer)
+                let (session, response) = begin(staging, &meta, term)?;
+                self.started = Some((session, term, meta));
+                Some(response)
             }
             (ToReceiver::Chunk(chunk), Some((session, ..))) => Some(staging.chunk(*session, &chunk)?),
             (ToReceiver::Begin { .. }, Some(_)) | (ToReceiver::Chunk(_), None) => None,
@@ -470,14 +472,14 @@ impl Incoming {
 
     /// Returns the incoming snapshot's metadata and the sending leader's term.
     #[must_use]
-    pub fn archive(&self) -> Option<(ArchiveMeta, Term)> {
-        self.begun.as_ref().map(|(_, term, meta)| (meta.clone(), *term))
+    pub fn snapshot(&self) -> Option<(SnapshotMeta, Term)> {
+        self.started.as_ref().map(|(_, term, meta)| (meta.clone(), *term))
     }
 }
 
 /// Builds the Raft message for a staged snapshot, as if sent by the leader of `term`.
 #[must_use]
-pub fn snapshot_message(from: MemberId, to: MemberId, term: Term, archive: &ArchiveMeta) -> Message {
+pub fn snapshot_message(from: MemberId, to: MemberId, term: Term, snapshot: &SnapshotMeta) -> Message {
     let message = Message::new(MessageKind::Snapshot, from, to, term);
-    Message { archive: Some(archive.clone()), ..message }
+    Message { snapshot: Some(snapshot.clone()), ..message }
 }

@@ -1,5 +1,5 @@
 //! Runs each snapshot transfer on its own thread, since it blocks on disk and on the peer. The logic is in
-//! [`ArchiveDoor`].
+//! [`SnapshotEndpoint`].
 //!
 //! Outgoing transfers are bounded by the limit on open snapshots, and incoming ones by [`MAX_INCOMING`].
 
@@ -12,8 +12,8 @@ use std::{
 use tokio::sync::Semaphore;
 
 use super::{
-    pipe::Taking,
-    sessions::{ArchiveDoor, Outgoing},
+    pipe::ReceiverEnd,
+    sessions::{Outgoing, SnapshotEndpoint},
 };
 use crate::{
     peers::transport::Transport,
@@ -31,32 +31,36 @@ const MAX_INCOMING: usize = 3;
 
 /// Starts one dispatcher thread per direction. They exit when the queue closes and the transport is dropped,
 /// respectively. While idle they hold only weak references, so a stopped member releases its store immediately.
-pub(crate) fn start(door: &Arc<ArchiveDoor>, outgoing: &Arc<Queue<Outgoing>>, transport: &Transport) -> io::Result<()> {
-    let (out_door, queue, out) = (Arc::downgrade(door), Arc::clone(outgoing), transport.clone());
+pub(crate) fn start(
+    endpoint: &Arc<SnapshotEndpoint>,
+    outgoing: &Arc<Queue<Outgoing>>,
+    transport: &Transport,
+) -> io::Result<()> {
+    let (sender_endpoint, queue, out) = (Arc::downgrade(endpoint), Arc::clone(outgoing), transport.clone());
     spawn("archives-out", move || {
         let mut all = Vec::new();
         // Without a timeout, this returns no items only at shutdown.
-        while queue.take(&mut all, None) == crate::runtime::queue::Taken::Some {
+        while queue.take(&mut all, None) == crate::runtime::queue::TakeResult::Some {
             for outgoing in all.drain(..) {
-                let (door, transport) = (Weak::clone(&out_door), out.clone());
-                let carried = spawn("archive-out", move || {
-                    if let Some(door) = door.upgrade() {
-                        carry_out(&door, outgoing, &transport);
+                let (endpoint, transport) = (Weak::clone(&sender_endpoint), out.clone());
+                let sender_thread = spawn("archive-out", move || {
+                    if let Some(endpoint) = endpoint.upgrade() {
+                        send_snapshot(&endpoint, outgoing, &transport);
                     }
                 });
-                if let Err(error) = carried {
+                if let Err(error) = sender_thread {
                     tracing::error!(target: "conclave", %error, "cannot start the snapshot sender thread; the transfer will time out");
                 }
             }
         }
     })?;
     let Some(mut incoming) = transport.accepted_pipes() else { return Ok(()) };
-    let (door, slots) = (Arc::downgrade(door), Arc::new(Semaphore::new(MAX_INCOMING)));
+    let (endpoint, slots) = (Arc::downgrade(endpoint), Arc::new(Semaphore::new(MAX_INCOMING)));
     spawn("archives-in", move || {
         while let Some(pipe) = incoming.blocking_recv() {
-            let Some(door) = door.upgrade() else { continue };
+            let Some(endpoint) = endpoint.upgrade() else { continue };
             // Drop excess connections; the sender retries.
-            let Some(job) = with_slot(&slots, move || carry_in(&door, pipe)) else { continue };
+            let Some(job) = with_slot(&slots, move || receive_snapshot(&endpoint, pipe)) else { continue };
             if let Err(error) = spawn("archive-in", job) {
                 tracing::error!(target: "conclave", %error, "cannot start the snapshot receiver thread");
             }
@@ -74,10 +78,10 @@ fn with_slot<F: FnOnce()>(slots: &Arc<Semaphore>, job: F) -> Option<impl FnOnce(
     })
 }
 
-fn carry_out(door: &ArchiveDoor, mut outgoing: Outgoing, transport: &Transport) {
-    while door.is_open(&outgoing) {
+fn send_snapshot(endpoint: &SnapshotEndpoint, mut outgoing: Outgoing, transport: &Transport) {
+    while endpoint.is_open(&outgoing) {
         if let Some(mut pipe) = transport.open_pipe(outgoing.to)
-            && door.give(&mut outgoing, &mut pipe)
+            && endpoint.send(&mut outgoing, &mut pipe)
         {
             return;
         }
@@ -85,8 +89,8 @@ fn carry_out(door: &ArchiveDoor, mut outgoing: Outgoing, transport: &Transport) 
     }
 }
 
-fn carry_in(door: &ArchiveDoor, mut pipe: Taking) {
-    if let Err(failed) = door.take(&mut pipe) {
+fn receive_snapshot(endpoint: &SnapshotEndpoint, mut pipe: ReceiverEnd) {
+    if let Err(failed) = endpoint.take(&mut pipe) {
         stop_process(failed);
     }
 }

@@ -18,14 +18,14 @@ use std::{
 use conclave_proto::conclave::raft::v1::command::Kind;
 use conclave_replica::{
     log::{EntryKind, LogEntry},
-    raft::{core::unwrap_change, request::Ticket},
+    raft::{core::unwrap_change, request::RequestToken},
     snapshot::{install::Install, staging::Staging},
     throttle::WorkClass,
 };
 use conclave_state::{
     lease,
     mvcc::Position,
-    snapshot::ArchiveMeta,
+    snapshot::SnapshotMeta,
     state::{Applied, Committed, Events, LeaseEffect, State},
     watch,
 };
@@ -39,14 +39,14 @@ use conclave_storage::{
 
 use super::raft::Event;
 use crate::{
-    Answer,
+    ProposalResult,
     handle::mailbox::Outcome,
     maintenance::compaction_hashes,
     runtime::{
-        queue::{Queue, Step, Taken},
+        queue::{Queue, Step, TakeResult},
         shared::{Shared, Sorted},
         stats::Stats,
-        thread::{in_place_of, stop_process},
+        thread::{run_as, stop_process},
     },
 };
 
@@ -61,17 +61,17 @@ pub(crate) enum ApplyItem {
     Promoted(Term),
     Demoted,
     /// Replaces the state with the staged snapshot. Earlier committed entries precede it in the queue.
-    Install(ArchiveMeta),
+    Install(SnapshotMeta),
     /// Deletes a staged snapshot that is not needed.
-    Discard(ArchiveMeta),
+    Discard(SnapshotMeta),
 }
 
 /// A snapshot that is being installed.
 struct Installation {
     install: Install,
-    archive: ArchiveMeta,
+    snapshot: SnapshotMeta,
     before: Position,
-    began: Instant,
+    started: Instant,
 }
 
 pub(crate) struct ApplyThread<Io: LogIo> {
@@ -83,14 +83,14 @@ pub(crate) struct ApplyThread<Io: LogIo> {
     /// A batch that takes longer is counted and logged as slow.
     slow_ms: u64,
     /// Reused between batches.
-    outcomes: Vec<(Ticket, Outcome)>,
+    outcomes: Vec<(RequestToken, Outcome)>,
     operations: Vec<usize>,
     sorted: Sorted,
 }
 
 impl<Io: LogIo> Step<ApplyItem> for Mutex<ApplyThread<Io>> {
     fn step(&self, items: &mut Vec<ApplyItem>) -> bool {
-        in_place_of("apply", || lock(self).drain(items));
+        run_as("apply", || lock(self).drain(items));
         false
     }
 }
@@ -128,7 +128,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         let (queue, apply) = (Arc::clone(&self.items), Arc::new(Mutex::new(self)));
         queue.allow(&apply);
         let mut items = Vec::new();
-        while queue.take(&mut items, None) != Taken::Closed {
+        while queue.take(&mut items, None) != TakeResult::Closed {
             lock(&apply).drain(&mut items);
         }
     }
@@ -165,7 +165,7 @@ impl<Io: LogIo> ApplyThread<Io> {
                 ApplyItem::Entries(entries) => {
                     for entry in entries {
                         let (bytes, entry) = (entry.data.len(), decode(entry));
-                        if is_chore(&entry) || is_compaction(&entry) {
+                        if is_housekeeping(&entry) || is_compaction(&entry) {
                             // Do not make earlier requests wait for housekeeping. A compaction's hash needs the view before it.
                             self.apply(&mut batch)?;
                         }
@@ -177,20 +177,20 @@ impl<Io: LogIo> ApplyThread<Io> {
                 }
                 ApplyItem::Promoted(term) => {
                     self.apply(&mut batch)?;
-                    self.shared.keeper.promote(term, &self.state.read_view(), self.shared.now_ms());
+                    self.shared.lessor.promote(term, &self.state.read_view(), self.shared.now_ms());
                 }
                 ApplyItem::Demoted => {
                     self.apply(&mut batch)?;
-                    self.shared.keeper.demote();
+                    self.shared.lessor.demote();
                 }
-                ApplyItem::Install(archive) => {
+                ApplyItem::Install(snapshot_meta) => {
                     self.apply(&mut batch)?;
-                    let install = Install::new(&mut lock(&self.staging), &archive);
-                    let (before, began) = (self.state.read_view().position, self.shared.host.now());
+                    let install = Install::new(&mut lock(&self.staging), &snapshot_meta);
+                    let (before, started) = (self.state.read_view().position, self.shared.host.now());
                     self.shared.stats.applied.installing.store(1, Relaxed);
-                    self.installing = Some(Installation { install, archive, before, began });
+                    self.installing = Some(Installation { install, snapshot: snapshot_meta, before, started });
                 }
-                ApplyItem::Discard(archive) => lock(&self.staging).discard(&archive)?,
+                ApplyItem::Discard(snapshot_meta) => lock(&self.staging).discard(&snapshot_meta)?,
             }
         }
         self.apply(&mut batch)
@@ -206,29 +206,29 @@ impl<Io: LogIo> ApplyThread<Io> {
         self.operations.clear();
         self.operations.extend(entries.iter().map(super::apply_stats::operation));
         self.state.set_watched(self.shared.inbox.is_watched());
-        let began = self.shared.host.now();
+        let started = self.shared.host.now();
         let is_hashed = is_compaction(&entries[0]) && self.state.logical_bytes() <= compaction_hashes::MAX_STORE_BYTES;
         let recorder = is_hashed.then(|| self.shared.compaction_hashes.begin(self.state.read_view()));
         let applied = self.state.apply(entries)?;
         if let Some((recorder, revision)) = recorder.zip(applied.first().and_then(|first| first.effects.compacted)) {
             recorder.record(revision);
         }
-        let took = self.shared.host.now() - began;
+        let elapsed = self.shared.host.now() - started;
         if let Some(simulator) = &self.shared.host.simulator {
             simulator.applied(&applied);
         }
-        if took > Duration::from_millis(self.slow_ms) {
+        if elapsed > Duration::from_millis(self.slow_ms) {
             Stats::add(&self.shared.stats.slow_applies, 1);
             let expected_duration = format!("{}ms", self.slow_ms);
-            tracing::warn!(target: "conclave", ?took, expected_duration, entries = count, "apply request took too long");
+            tracing::warn!(target: "conclave", took = ?elapsed, expected_duration, entries = count, "apply request took too long");
         }
-        self.shared.stats.applies.record(took);
-        self.shared.stats.applied.record(&self.operations, &applied, took);
+        self.shared.stats.applies.record(elapsed);
+        self.shared.stats.applied.record(&self.operations, &applied, elapsed);
         Stats::add(&self.shared.stats.applied_entries, count as u64);
         let mut digests = self.shared.findings.digests();
         applied.iter().for_each(|one| digests.add(one.index, one.digest));
         drop(digests);
-        self.tell(applied);
+        self.notify(applied);
         Ok(())
     }
 
@@ -247,7 +247,7 @@ impl<Io: LogIo> ApplyThread<Io> {
 
     /// Publishes an installed snapshot in the same order as a batch: view, watchers, waiters. This member's proposals
     /// that the snapshot covers get no response and time out.
-    fn installed(&mut self, Installation { archive, before, began, .. }: Installation) {
+    fn installed(&mut self, Installation { snapshot, before, started, .. }: Installation) {
         let now = self.state.read_view().position;
         if now.revision > before.revision {
             // The skipped revisions produced no events. Watchers read them from the new change log, or get a compaction
@@ -258,17 +258,17 @@ impl<Io: LogIo> ApplyThread<Io> {
             self.shared.reclaim.compacted(now.compacted);
         }
         self.shared.stats.applied.installing.store(0, Relaxed);
-        Stats::add(&self.shared.stats.archives_installed, 1);
-        let took_ms = (self.shared.host.now() - began).as_millis();
-        let (index, revision) = (archive.index.0, now.revision.0);
-        tracing::info!(target: "conclave", index, revision, took_ms, "installed snapshot");
-        self.shared.roster.publish(&self.state.read_view().view);
+        Stats::add(&self.shared.stats.snapshots_installed, 1);
+        let elapsed_ms = (self.shared.host.now() - started).as_millis();
+        let (index, revision) = (snapshot.index.0, now.revision.0);
+        tracing::info!(target: "conclave", index, revision, took_ms = elapsed_ms, "installed snapshot");
+        self.shared.member_list.publish(&self.state.read_view().view);
         self.count_leases();
-        self.shared.findings.digests().add(archive.index, None);
-        self.tell(Vec::new());
+        self.shared.findings.digests().add(snapshot.index, None);
+        self.notify(Vec::new());
     }
 
-    fn tell(&mut self, applied: Vec<Applied>) {
+    fn notify(&mut self, applied: Vec<Applied>) {
         let mut leases = Vec::new();
         let term = self.shared.term();
         let (mut members_changed, mut more_ran_out) = (false, false);
@@ -296,32 +296,32 @@ impl<Io: LogIo> ApplyThread<Io> {
             let Some(request) = one.request else { continue };
             let same_boot = request.boot == identity.boot || mutants::is(Mutant::ReplyFromEarlierBoot);
             if request.member == identity.member.0 && same_boot && request.sequence != 0 {
-                let answer = one.reply.map(|reply| Answer { reply, revision: one.revision, term });
-                self.outcomes.push((Ticket(request.sequence), Outcome::Answer(answer)));
+                let response = one.reply.map(|reply| ProposalResult { reply, revision: one.revision, term });
+                self.outcomes.push((RequestToken(request.sequence), Outcome::Response(response)));
             }
         }
         if members_changed {
-            self.shared.roster.publish(&self.state.read_view().view);
+            self.shared.member_list.publish(&self.state.read_view().view);
         }
         if !leases.is_empty() {
             let (shared, now_ms) = (&self.shared, self.shared.now_ms());
             let count = leases.iter().fold(shared.stats.leases.load(Relaxed), |count, effect| match effect {
                 LeaseEffect::Granted { .. } => count + 1,
                 LeaseEffect::Revoked { .. } => count.saturating_sub(1),
-                LeaseEffect::Noted { .. } => count,
+                LeaseEffect::Checkpointed { .. } => count,
             });
             shared.stats.leases.store(count, Relaxed);
-            let noted = leases.iter().any(|effect| matches!(effect, LeaseEffect::Noted { .. }));
-            more_ran_out = shared.keeper.follow(leases.into_iter(), now_ms);
-            if noted {
-                shared.tell(shared.desk.settled(&shared.keeper, now_ms));
+            let checkpointed = leases.iter().any(|effect| matches!(effect, LeaseEffect::Checkpointed { .. }));
+            more_ran_out = shared.lessor.follow(leases.into_iter(), now_ms);
+            if checkpointed {
+                shared.send_lease_responses(shared.pending_queries.settled(&shared.lessor, now_ms));
             }
         }
         let (index, _) = self.state.applied();
         self.shared.set_applied(index, &mut self.outcomes);
         self.shared.deliver(self.outcomes.drain(..), &mut self.sorted);
         if more_ran_out {
-            self.shared.events.attend(|| self.shared.events.push(Event::MoreRanOut));
+            self.shared.events.run_attended(|| self.shared.events.push(Event::MoreRanOut));
         }
     }
 }
@@ -344,7 +344,7 @@ impl Batch {
 }
 
 /// Returns whether this is a housekeeping proposal, such as a lease expiry or checkpoint, which no client waits for.
-fn is_chore(committed: &Committed) -> bool {
+fn is_housekeeping(committed: &Committed) -> bool {
     let header = committed.entry.as_ref().and_then(|entry| entry.header.as_ref());
     header.and_then(|header| header.request_id.as_ref()).is_some_and(|request| request.sequence == 0)
 }

@@ -46,10 +46,10 @@ pub struct ApplyStats {
 }
 
 impl ApplyStats {
-    /// Counts a batch that took `took`. `operations` may start with entries that were skipped as already applied.
-    pub(crate) fn record(&self, operations: &[usize], applied: &[Applied], took: Duration) {
+    /// Counts a batch that took `elapsed`. `operations` may start with entries that were skipped as already applied.
+    pub(crate) fn record(&self, operations: &[usize], applied: &[Applied], elapsed: Duration) {
         // The batch is one write to the store, so its entries share the time.
-        let each = took / u32::try_from(applied.len().max(1)).unwrap_or(u32::MAX);
+        let each = elapsed / u32::try_from(applied.len().max(1)).unwrap_or(u32::MAX);
         for (operation, Applied { reply, effects, .. }) in
             operations[operations.len() - applied.len()..].iter().zip(applied)
         {
@@ -70,7 +70,7 @@ impl ApplyStats {
                 self.revoked.add(matches!(lease, LeaseEffect::Revoked { .. }).into());
             }
             if let Some(revision) = effects.compacted {
-                tracing::info!(target: "conclave", compact_revision = revision.0, ?took, "finished scheduled compaction");
+                tracing::info!(target: "conclave", compact_revision = revision.0, took = ?elapsed, "finished scheduled compaction");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The catch-up reader (feeder) thread, which reads old log entries for lagging followers in the background.
+//! The catch-up reader thread, which reads old log entries for lagging followers in the background.
 //!
 //! [`conclave_replica::raft::core`] decides which batches to read and when. This thread reads them at the recovery rate.
 //!
@@ -15,22 +15,22 @@ use conclave_storage::fs::LogIo;
 
 use super::raft::Event;
 use crate::runtime::{
-    queue::{Queue, Taken},
+    queue::{Queue, TakeResult},
     thread::stop_process,
 };
 
-pub(crate) struct Feeder<Io: LogIo> {
+pub(crate) struct CatchUpReader<Io: LogIo> {
     pub(crate) reader: LogReader<Io>,
     pub(crate) fetches: Arc<Queue<Fetch>>,
     pub(crate) raft: Arc<Queue<Event>>,
     pub(crate) throttle: Arc<Throttle>,
 }
 
-impl<Io: LogIo> Feeder<Io> {
+impl<Io: LogIo> CatchUpReader<Io> {
     /// Runs until the queue is closed and empty.
     pub(crate) fn run(self) {
         let mut waiting = Vec::new();
-        while self.fetches.take(&mut waiting, None) == Taken::Some {
+        while self.fetches.take(&mut waiting, None) == TakeResult::Some {
             for fetch in waiting.drain(..) {
                 self.throttle.pause(self.step(fetch).unwrap_or_else(|failed| stop_process(failed)));
             }

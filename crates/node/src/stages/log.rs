@@ -22,7 +22,7 @@ use super::{apply::ApplyItem, raft::Event};
 use crate::{
     peers::transport::Transport,
     runtime::{
-        queue::{Queue, Taken},
+        queue::{Queue, TakeResult},
         shared::Shared,
         stats::Stats,
         thread::stop_process,
@@ -35,9 +35,9 @@ const IDLE: Duration = Duration::from_millis(100);
 
 /// The index below which the log may be truncated. Set by the reclaim thread, and never decreases.
 #[derive(Debug, Default)]
-pub(crate) struct CutBelow(AtomicU64);
+pub(crate) struct TruncationIndex(AtomicU64);
 
-impl CutBelow {
+impl TruncationIndex {
     pub(crate) fn set(&self, index: LogIndex) {
         self.0.fetch_max(index.0, Relaxed);
     }
@@ -53,9 +53,9 @@ pub(crate) struct LogThread<Io: LogIo> {
     pub(crate) apply: Arc<Queue<ApplyItem>>,
     pub(crate) transport: Transport,
     pub(crate) shared: Arc<Shared>,
-    pub(crate) cut_below: Arc<CutBelow>,
-    /// The last value of `cut_below` that was carried out.
-    pub(crate) cut: LogIndex,
+    pub(crate) truncate_below: Arc<TruncationIndex>,
+    /// The last value of `truncate_below` that was carried out.
+    pub(crate) truncated_below: LogIndex,
 }
 
 impl<Io: LogIo> LogThread<Io> {
@@ -68,27 +68,27 @@ impl<Io: LogIo> LogThread<Io> {
 
     fn work(&mut self) -> Result<(), LogFailed> {
         let mut waiting: Vec<Persist> = Vec::new();
-        while self.batches.take(&mut waiting, Some(self.idle_timeout())) != Taken::Closed {
+        while self.batches.take(&mut waiting, Some(self.idle_timeout())) != TakeResult::Closed {
             self.step(&mut waiting)?;
         }
-        self.store.write_mark()
+        self.store.write_watermark()
     }
 
     /// How long to wait for a batch before stepping without one.
     fn idle_timeout(&self) -> Duration {
-        if self.store.wants_mark() { IDLE } else { Duration::from_secs(1) }
+        if self.store.needs_watermark() { IDLE } else { Duration::from_secs(1) }
     }
 
     /// Syncs the batches, or writes the sync watermark if there are none. Then truncates the log if that is due.
     pub(crate) fn step(&mut self, waiting: &mut Vec<Persist>) -> Result<(), LogFailed> {
         if !waiting.is_empty() {
             self.persist(waiting)?;
-        } else if self.store.wants_mark() {
-            self.store.write_mark()?;
+        } else if self.store.needs_watermark() {
+            self.store.write_watermark()?;
         }
-        if self.cut_below.get() > self.cut {
-            self.cut = self.cut_below.get();
-            self.store.cut_below(self.cut)?;
+        if self.truncate_below.get() > self.truncated_below {
+            self.truncated_below = self.truncate_below.get();
+            self.store.truncate_below(self.truncated_below)?;
         }
         Ok(())
     }
@@ -101,9 +101,9 @@ impl<Io: LogIo> LogThread<Io> {
             all.held.merge(later.held);
         }
         let bytes: usize = all.batch.entries.iter().map(|entry| entry.data.len()).sum();
-        let began = self.shared.host.now();
+        let started = self.shared.host.now();
         let persisted: Persisted = self.store.persist(&all.batch)?;
-        self.shared.stats.log_syncs.record(self.shared.host.now() - began);
+        self.shared.stats.log_syncs.record(self.shared.host.now() - started);
         Stats::add(&self.shared.stats.log_entries, all.batch.entries.len() as u64);
         Stats::add(&self.shared.stats.log_bytes, bytes as u64);
         self.transport.set_last(persisted.last_index());
@@ -111,15 +111,15 @@ impl<Io: LogIo> LogThread<Io> {
         // Notify Raft before sending. Otherwise a response could arrive first, and raft-rs panics if a candidate wins
         // with an unpersisted log. The push fails only once the Raft thread has exited.
         let report = || {
-            self.raft.attend(|| {
+            self.raft.run_attended(|| {
                 self.raft.push(Event::Persisted(persisted));
                 self.transport.send(released);
             });
         };
         // Apply on this thread only if no peer or client is waiting for the log, since applying may be slow. During a
         // mass lease expiry, the next client would always find this thread busy.
-        if self.shared.is_sole() && self.batches.is_empty() && !self.shared.keeper.has_backlog() {
-            self.apply.attend(report)
+        if self.shared.is_sole() && self.batches.is_empty() && !self.shared.lessor.has_backlog() {
+            self.apply.run_attended(report)
         } else {
             report()
         }

@@ -13,17 +13,17 @@ use std::{
 
 use conclave_proto::conclave::raft::v1::command::Kind;
 use conclave_replica::{
-    housekeeping::proposer::Chores,
-    lease::{lessor::Keeper, pending_queries::Told},
+    housekeeping::proposer::Housekeeping,
+    lease::{lessor::Lessor, pending_queries::AddressedResponse},
     log::{LogEntry, Persisted},
     raft::{
         core::Fetch,
         driver::{Driver, Effects, Input, Persist, Proposal, TICK_MS},
-        message::{LeaseAsk, Message, MessageKind},
-        request::Ticket,
+        message::{LeaseQuery, Message, MessageKind},
+        request::RequestToken,
     },
 };
-use conclave_state::{error::Error, snapshot::ArchiveMeta, state::Reconfigured};
+use conclave_state::{error::Error, snapshot::SnapshotMeta, state::Reconfigured};
 use conclave_storage::{
     fs::LogIo,
     sync::lock,
@@ -35,13 +35,13 @@ use tokio::sync::oneshot;
 use super::apply::ApplyItem;
 use crate::{
     handle::mailbox::Outcome,
-    maintenance::compare::Comparing,
+    maintenance::compare::DigestComparison,
     peers::transport::Transport,
     runtime::{
-        queue::{Queue, Step, Taken},
+        queue::{Queue, Step, TakeResult},
         shared::{Shared, Sorted},
         stats::Stats,
-        thread::in_place_of,
+        thread::run_as,
     },
     snapshot::sessions::Outgoing,
 };
@@ -58,10 +58,10 @@ const MAX_TICKS: u64 = 5;
 const LATE_HEARTBEATS: u64 = 2;
 
 /// Minimum interval between logs about invalid messages.
-const REFUSED_LOG_MS: u64 = 1_000;
+const REJECTED_LOG_MS: u64 = 1_000;
 
 /// Poll interval for housekeeping proposals, integrity checks and snapshots.
-const LOOK_MS: u64 = 100;
+const POLL_INTERVAL_MS: u64 = 100;
 
 /// Interval between scans for timed-out waiters. Small relative to the 7 s request timeout.
 const SWEEP_MS: u64 = 500;
@@ -70,25 +70,25 @@ const SWEEP_MS: u64 = 500;
 #[derive(Debug)]
 pub(crate) enum Event {
     Propose(Vec<Proposal>),
-    Read(Vec<Ticket>),
+    Read(Vec<RequestToken>),
     Persisted(Persisted),
     Message(Message),
-    AskLeases(Vec<LeaseAsk>),
-    Told(Vec<Told>),
+    LeaseQueries(Vec<LeaseQuery>),
+    LeaseResponses(Vec<AddressedResponse>),
     /// Leases were revoked, and more have expired.
     MoreRanOut,
     /// Requests a leadership transfer. The channel reports whether it started.
     TransferLeader(MemberId, oneshot::Sender<Result<(), Error>>),
-    Abdicate,
+    StepDown,
     Unreachable(MemberId),
     Missed(MemberId),
     Unsent(Message),
-    ArchiveStaged(Message),
-    ArchiveOffered {
+    SnapshotStaged(Message),
+    SnapshotOffered {
         to: MemberId,
-        archive: ArchiveMeta,
+        snapshot: SnapshotMeta,
     },
-    ArchiveSent {
+    SnapshotSent {
         to: MemberId,
         ok: bool,
     },
@@ -114,13 +114,13 @@ pub(crate) struct RaftThread<Io: LogIo> {
     pub(crate) apply: Arc<Queue<ApplyItem>>,
     pub(crate) transport: Transport,
     /// Snapshots to transfer to followers.
-    pub(crate) carrier: Arc<Queue<Outgoing>>,
-    pub(crate) chores: Chores,
-    pub(crate) comparing: Comparing,
-    /// See [`crate::maintenance::integrity::Care`].
+    pub(crate) snapshot_sender: Arc<Queue<Outgoing>>,
+    pub(crate) housekeeping: Housekeeping,
+    pub(crate) comparing: DigestComparison,
+    /// See [`crate::maintenance::integrity::IntegrityOptions`].
     pub(crate) heals: bool,
     /// Reads old entries for followers.
-    pub(crate) feeder: Arc<Queue<Fetch>>,
+    pub(crate) catch_up_reader: Arc<Queue<Fetch>>,
     pub(crate) sorted: Sorted,
     pub(crate) clock: Clock,
 }
@@ -131,12 +131,12 @@ pub(crate) struct Clock {
     next_tick: Instant,
     /// When the thread wakes next without an event.
     wakes: Instant,
-    next_look_ms: u64,
+    next_poll_ms: u64,
     next_sweep_ms: u64,
-    next_refused_log_ms: u64,
+    next_rejected_log_ms: u64,
     heartbeat_ms: u64,
     /// When this leader last sent heartbeats.
-    beat_ms: Option<u64>,
+    last_heartbeat_ms: Option<u64>,
     max_ticks: u64,
     applied: LogIndex,
     was_leading: bool,
@@ -148,11 +148,11 @@ impl Clock {
         Self {
             next_tick: now + Duration::from_millis(TICK_MS),
             wakes: now,
-            next_look_ms: 0,
+            next_poll_ms: 0,
             next_sweep_ms: 0,
-            next_refused_log_ms: 0,
+            next_rejected_log_ms: 0,
             heartbeat_ms,
-            beat_ms: None,
+            last_heartbeat_ms: None,
             max_ticks: (election_ms / TICK_MS / 4).clamp(1, MAX_TICKS),
             applied,
             was_leading: false,
@@ -177,7 +177,7 @@ impl Clock {
 
 impl<Io: LogIo> Step<Event> for Mutex<RaftThread<Io>> {
     fn step(&self, events: &mut Vec<Event>) -> bool {
-        in_place_of("raft", || {
+        run_as("raft", || {
             let mut raft = lock(self);
             let again = raft.step(events, false);
             again.is_some_and(|again| again < raft.clock.wakes)
@@ -191,7 +191,7 @@ impl<Io: LogIo> RaftThread<Io> {
         let (queue, raft) = (Arc::clone(&self.events), Arc::new(Mutex::new(self)));
         queue.allow(&raft);
         let (mut events, mut wait) = (Vec::new(), Duration::ZERO);
-        while queue.take(&mut events, Some(wait)) != Taken::Closed {
+        while queue.take(&mut events, Some(wait)) != TakeResult::Closed {
             wait = lock(&raft).step_with_timers(&mut events);
         }
         lock(&raft).log.close();
@@ -215,8 +215,8 @@ impl<Io: LogIo> RaftThread<Io> {
             inputs.extend(self.input(now_ms, event));
         }
         if more_ran_out {
-            self.mind_leases(&mut inputs, |keeper, term| {
-                keeper.ends(term, &self.shared.throttle, now_ms).into_iter().collect()
+            self.propose_lease_commands(&mut inputs, |lessor, term| {
+                lessor.ends(term, &self.shared.throttle, now_ms).into_iter().collect()
             });
         }
         if periodic {
@@ -231,9 +231,9 @@ impl<Io: LogIo> RaftThread<Io> {
         if let Some(simulator) = &self.shared.host.simulator {
             simulator.raft_stepped(&effects);
         }
-        let again_ms = if effects.more { Some(now_ms) } else { effects.again_ms };
-        self.carry_out_archives(now_ms, &mut effects);
-        self.carry_out(now_ms, effects);
+        let again_ms = if effects.more { Some(now_ms) } else { effects.next_step_ms };
+        self.execute_snapshot_actions(now_ms, &mut effects);
+        self.execute(now_ms, effects);
         again_ms.map(|ms| self.shared.instant(ms))
     }
 
@@ -241,33 +241,33 @@ impl<Io: LogIo> RaftThread<Io> {
     fn input(&mut self, now_ms: u64, event: Event) -> Option<Input> {
         Some(match event {
             Event::Propose(proposals) => Input::Propose(proposals),
-            Event::Read(tickets) => Input::Read(tickets),
+            Event::Read(tokens) => Input::Read(tokens),
             Event::Persisted(persisted) => Input::Persisted(persisted),
             Event::Message(message) => Input::Message(self.unless_compared(now_ms, message)?),
-            Event::AskLeases(asks) => Input::AskLeases(asks),
-            Event::Told(told) => Input::Told(told),
+            Event::LeaseQueries(queries) => Input::LeaseQueries(queries),
+            Event::LeaseResponses(reported) => Input::LeaseResponses(reported),
             Event::MoreRanOut => return None,
-            Event::TransferLeader(to, answer) => return self.may_transfer(now_ms, to, answer),
-            Event::Abdicate => Input::Abdicate,
+            Event::TransferLeader(to, response) => return self.may_transfer(now_ms, to, response),
+            Event::StepDown => Input::StepDown,
             Event::Unreachable(member) => Input::Unreachable(member),
             Event::Missed(member) => Input::Missed(member),
             Event::Unsent(message) => Input::Unsent(message),
-            Event::ArchiveStaged(message) => Input::ArchiveStaged(message),
-            Event::ArchiveOffered { to, archive } => Input::ArchiveOffered { to, archive },
-            Event::ArchiveSent { to, ok } => Input::ArchiveSent { to, ok },
+            Event::SnapshotStaged(message) => Input::SnapshotStaged(message),
+            Event::SnapshotOffered { to, snapshot } => Input::SnapshotOffered { to, snapshot },
+            Event::SnapshotSent { to, ok } => Input::SnapshotSent { to, ok },
             Event::PeerOffers { member, last } => Input::PeerOffers { member, last },
             Event::Fetched { fetch, entries } => Input::Fetched { fetch, entries },
             Event::Reconfigured { index, effect } => Input::Reconfigured { index, effect },
         })
     }
 
-    fn may_transfer(&self, now_ms: u64, to: MemberId, answer: oneshot::Sender<Result<(), Error>>) -> Option<Input> {
+    fn may_transfer(&self, now_ms: u64, to: MemberId, response: oneshot::Sender<Result<(), Error>>) -> Option<Input> {
         let survey = self.driver.progress(now_ms).ok_or(Error::NotLeader);
         let may = survey.and_then(|survey| survey.may_lead(to));
-        let begun = may.is_ok().then_some(Input::TransferLeader(to));
+        let started = may.is_ok().then_some(Input::TransferLeader(to));
         // The transfer proceeds even if the requester is gone.
-        let _ = answer.send(may);
-        begun
+        let _ = response.send(may);
+        started
     }
 
     fn periodic(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
@@ -277,13 +277,13 @@ impl<Io: LogIo> RaftThread<Io> {
         }
         inputs.extend((0..ticks).map(|_| Input::Tick));
         self.shared.set_coarse_ms(now_ms);
-        self.mind_leases(inputs, |keeper, term| keeper.due(term, &self.shared.throttle, now_ms));
-        if now_ms >= self.clock.next_look_ms {
-            self.clock.next_look_ms = now_ms + LOOK_MS;
-            self.look_after_integrity(now_ms);
+        self.propose_lease_commands(inputs, |lessor, term| lessor.due(term, &self.shared.throttle, now_ms));
+        if now_ms >= self.clock.next_poll_ms {
+            self.clock.next_poll_ms = now_ms + POLL_INTERVAL_MS;
+            self.poll_integrity(now_ms);
             self.own_proposals(now_ms, inputs);
             inputs.extend(self.update_alarms(now_ms));
-            self.look_after_archives(now_ms, inputs);
+            self.poll_snapshots(now_ms, inputs);
         }
         if now_ms >= self.clock.next_sweep_ms {
             self.clock.next_sweep_ms = now_ms + SWEEP_MS;
@@ -293,12 +293,12 @@ impl<Io: LogIo> RaftThread<Io> {
 
     /// Proposes the due lease commands. Runs on each tick and after revocations, so a mass expiry proceeds in small
     /// consecutive batches.
-    fn mind_leases(&self, inputs: &mut Vec<Input>, due: impl FnOnce(&Keeper, Term) -> Vec<Kind>) {
-        let term = self.driver.standing().term;
-        if !self.driver.has_applied_what_was_left() {
+    fn propose_lease_commands(&self, inputs: &mut Vec<Input>, due: impl FnOnce(&Lessor, Term) -> Vec<Kind>) {
+        let term = self.driver.raft_status().term;
+        if !self.driver.has_applied_earlier_terms() {
             return;
         }
-        let due = due(&self.shared.keeper, term);
+        let due = due(&self.shared.lessor, term);
         if due.is_empty() {
             return;
         }
@@ -313,20 +313,22 @@ impl<Io: LogIo> RaftThread<Io> {
 
     /// Adds the due housekeeping proposals.
     fn own_proposals(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
-        let term = self.driver.standing().term;
+        let term = self.driver.raft_status().term;
         let encode = |command| self.shared.entry(term, Default::default(), command).encode_to_vec().into();
         let published = &self.shared.published;
-        let leading = self.driver.standing().leading;
-        let decided = self.chores.of_leader(now_ms, published, leading);
+        let leading = self.driver.raft_status().leading;
+        let decided = self.housekeeping.of_leader(now_ms, published, leading);
         if !decided.is_empty() {
             inputs.push(Input::ProposeAsLeader(decided.into_iter().map(encode).collect()));
         }
-        if self.driver.standing().leader.is_some()
+        if self.driver.raft_status().leader.is_some()
             && self.shared.readiness.get().replay != conclave_replica::raft::driver::Replay::Running
         {
-            let said = self.chores.of_member(now_ms, published);
-            let proposals: Vec<_> =
-                said.into_iter().map(|command| Proposal { ticket: Ticket(0), data: encode(command) }).collect();
+            let commands = self.housekeeping.of_member(now_ms, published);
+            let proposals: Vec<_> = commands
+                .into_iter()
+                .map(|command| Proposal { token: RequestToken(0), data: encode(command) })
+                .collect();
             if !proposals.is_empty() {
                 inputs.push(Input::Propose(proposals));
             }
@@ -334,22 +336,27 @@ impl<Io: LogIo> RaftThread<Io> {
     }
 
     /// Executes the effects in the order that `drive` requires.
-    fn carry_out(&mut self, now_ms: u64, effects: Effects) {
+    fn execute(&mut self, now_ms: u64, effects: Effects) {
         self.follow_leadership(now_ms, &effects);
-        if !effects.asked.is_empty() {
-            self.shared.desk.take(&self.shared.keeper, effects.standing.term, now_ms, effects.asked);
+        if !effects.lease_queries.is_empty() {
+            self.shared.pending_queries.take(
+                &self.shared.lessor,
+                effects.raft_status.term,
+                now_ms,
+                effects.lease_queries,
+            );
         }
         if effects.too_slow {
-            Stats::add(&self.shared.stats.slow_disk_hand_overs, 1);
+            Stats::add(&self.shared.stats.slow_disk_transfers, 1);
             tracing::warn!(target: "conclave", "transferring leadership because this member's disk is much slower than its peers'");
         }
-        self.mind_heartbeats(now_ms, &effects.send);
+        self.track_heartbeats(now_ms, &effects.send);
         self.transport.send(effects.send);
         if let Some(persist) = effects.persist {
             self.log.push(persist);
         }
         for fetch in effects.fetch {
-            self.feeder.push(fetch);
+            self.catch_up_reader.push(fetch);
         }
         if !effects.committed.is_empty() {
             self.apply.push(ApplyItem::Entries(effects.committed));
@@ -357,56 +364,56 @@ impl<Io: LogIo> RaftThread<Io> {
         if let Some(reads) = effects.reads {
             self.shared.confirm_reads(reads, &mut self.sorted);
         }
-        if !effects.lapsed.is_empty() {
+        if !effects.expired_reads.is_empty() {
             Stats::add(&self.shared.stats.slow_reads, 1);
-            self.shared.desk.forget(effects.lapsed);
+            self.shared.pending_queries.forget(effects.expired_reads);
         }
         if !effects.rejected.is_empty() {
             Stats::add(&self.shared.stats.proposals_failed, effects.rejected.len() as u64);
-            let outcomes = effects.rejected.into_iter().map(|(ticket, error)| (ticket, Outcome::Answer(Err(error))));
+            let outcomes = effects.rejected.into_iter().map(|(token, error)| (token, Outcome::Response(Err(error))));
             self.shared.deliver(outcomes, &mut self.sorted);
         }
-        if !effects.told.is_empty() {
-            let outcomes = effects.told.into_iter().map(|(ticket, lease)| (ticket, Outcome::Lease(Ok(lease))));
+        if !effects.lease_responses.is_empty() {
+            let outcomes = effects.lease_responses.into_iter().map(|(token, lease)| (token, Outcome::Lease(Ok(lease))));
             self.shared.deliver(outcomes, &mut self.sorted);
         }
-        if let Some((from, why)) = effects.refused.first() {
-            Stats::add(&self.shared.stats.messages_refused, effects.refused.len() as u64);
-            if now_ms >= self.clock.next_refused_log_ms {
-                self.clock.next_refused_log_ms = now_ms + REFUSED_LOG_MS;
-                tracing::warn!(target: "conclave", from = %format_args!("{:x}", from.0), why, "rejected a Raft message");
+        if let Some((from, reason)) = effects.invalid_messages.first() {
+            Stats::add(&self.shared.stats.messages_rejected, effects.invalid_messages.len() as u64);
+            if now_ms >= self.clock.next_rejected_log_ms {
+                self.clock.next_rejected_log_ms = now_ms + REJECTED_LOG_MS;
+                tracing::warn!(target: "conclave", from = %format_args!("{:x}", from.0), reason, "rejected a Raft message");
             }
         }
     }
 
     fn follow_leadership(&mut self, now_ms: u64, effects: &Effects) {
-        let standing = effects.standing;
-        self.shared.publish_standing(standing, effects.local_reads_from);
+        let status = effects.raft_status;
+        self.shared.publish_raft_status(status, effects.local_reads_from);
         self.shared.set_connected_since(effects.connected_since_ms);
         self.shared.readiness.set_replay(effects.replay);
-        if standing.leader != self.clock.leader {
-            self.clock.leader = standing.leader;
-            self.shared.leader_changed(now_ms, standing.leader.is_some());
-            if let Some(leader) = standing.leader {
+        if status.leader != self.clock.leader {
+            self.clock.leader = status.leader;
+            self.shared.leader_changed(now_ms, status.leader.is_some());
+            if let Some(leader) = status.leader {
                 Stats::add(&self.shared.stats.leader_changes, 1);
-                tracing::info!(target: "conclave", term = standing.term.0, leader = %format_args!("{:x}", leader.0), "leader");
+                tracing::info!(target: "conclave", term = status.term.0, leader = %format_args!("{:x}", leader.0), "leader");
             } else {
-                tracing::warn!(target: "conclave", term = standing.term.0, "no leader");
+                tracing::warn!(target: "conclave", term = status.term.0, "no leader");
             }
         }
-        if standing.leading != self.clock.was_leading {
-            self.clock.was_leading = standing.leading;
+        if status.leading != self.clock.was_leading {
+            self.clock.was_leading = status.leading;
             // Queued before the new term's committed entries, which arrive in a later step.
-            let item = if standing.leading { ApplyItem::Promoted(standing.term) } else { ApplyItem::Demoted };
+            let item = if status.leading { ApplyItem::Promoted(status.term) } else { ApplyItem::Demoted };
             self.apply.push(item);
         }
     }
 
-    fn mind_heartbeats(&mut self, now_ms: u64, send: &[Message]) {
+    fn track_heartbeats(&mut self, now_ms: u64, send: &[Message]) {
         if !self.clock.was_leading {
-            self.clock.beat_ms = None;
+            self.clock.last_heartbeat_ms = None;
         } else if send.iter().any(|message| message.kind == MessageKind::Heartbeat) {
-            let since_ms = now_ms - self.clock.beat_ms.replace(now_ms).unwrap_or(now_ms);
+            let since_ms = now_ms - self.clock.last_heartbeat_ms.replace(now_ms).unwrap_or(now_ms);
             if since_ms > LATE_HEARTBEATS * self.clock.heartbeat_ms {
                 Stats::add(&self.shared.stats.late_heartbeats, 1);
                 tracing::warn!(target: "conclave", since_ms, "this leader sent heartbeats late; it is overloaded");

@@ -22,15 +22,15 @@ use std::{
 use conclave_replica::log::{LogOptions, LogReader};
 use conclave_state::state::{Point, State};
 use conclave_storage::{
-    engine::{Engine, Piece},
+    engine::{CompactionRange, Engine},
     fs::LogIo,
     mutants::{self, Mutant},
     types::{LogIndex, Revision},
 };
 
-use super::log::CutBelow;
+use super::log::TruncationIndex;
 use crate::{
-    maintenance::history::{GivingBack, HistoryPace},
+    maintenance::history::{ReclaimThrottle, ReclaimWork},
     runtime::shared::Shared,
 };
 
@@ -40,7 +40,7 @@ const FLUSH_LOG_BYTES: u64 = 64 << 20;
 /// `SnapshotCatchUpEntries`.
 const KEEP_ENTRIES: u64 = 5_000;
 /// Poll interval for the log's length.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before flushing after a compaction, so that nearby compactions share a flush. As in etcd, space must be freed
 /// within a minute.
 const AFTER_COMPACTION: Duration = Duration::from_secs(2);
@@ -49,32 +49,32 @@ pub(crate) struct Reclaim<Io: LogIo> {
     shared: Arc<Shared>,
     engine: Engine,
     reader: LogReader<Io>,
-    cut_below: Arc<CutBelow>,
+    truncate_below: Arc<TruncationIndex>,
     keep: KeepLog,
-    history: GivingBack,
+    history: ReclaimWork,
     /// The newest compaction that is known, and when the first one since the last flush was seen.
     compacted: Option<Revision>,
     pending_since: Option<Instant>,
     /// History below this is dropped.
     dropped: Revision,
     /// Whether disk space was low at the last poll.
-    was_scarce: bool,
+    was_low_on_space: bool,
     /// Whether many leases were about to expire at the last poll.
-    many_were_to_end: bool,
-    squeeze: Squeeze,
+    mass_expiry_was_due: bool,
+    full_compaction: FullCompaction,
 }
 
 /// The state of full-store compaction.
 #[derive(Debug, Default)]
-struct Squeeze {
+struct FullCompaction {
     /// Number of the latest request.
-    asked: u64,
+    requested: u64,
     /// The running compaction's remaining chunks, and the last request that it satisfies.
-    under_way: Option<(Vec<Piece>, u64)>,
+    in_progress: Option<(Vec<CompactionRange>, u64)>,
     /// Done for the requests up to this number.
     done: u64,
     /// The store's size after the last full compaction.
-    left: u64,
+    size_after: u64,
     /// Whether history was compacted since the last full compaction began.
     compacted: bool,
 }
@@ -84,23 +84,23 @@ impl<Io: LogIo> Reclaim<Io> {
         shared: Arc<Shared>,
         engine: Engine,
         reader: LogReader<Io>,
-        cut_below: Arc<CutBelow>,
+        truncate_below: Arc<TruncationIndex>,
         keep: KeepLog,
-        pace: HistoryPace,
+        throttle: ReclaimThrottle,
     ) -> Self {
         Self {
-            history: GivingBack::new(&engine, pace),
+            history: ReclaimWork::new(&engine, throttle),
             shared,
             engine,
             reader,
-            cut_below,
+            truncate_below,
             keep,
             compacted: None,
             pending_since: None,
             dropped: Revision::NEVER,
-            was_scarce: false,
-            many_were_to_end: false,
-            squeeze: Squeeze::default(),
+            was_low_on_space: false,
+            mass_expiry_was_due: false,
+            full_compaction: FullCompaction::default(),
         }
     }
 
@@ -108,9 +108,10 @@ impl<Io: LogIo> Reclaim<Io> {
     pub(crate) fn run(mut self) {
         self.resume();
         loop {
-            let history = self.history.wait(self.shared.host.now()).unwrap_or(LOOK);
-            let wait = if self.squeeze.under_way.is_some() { Duration::ZERO } else { history.min(LOOK) };
-            if self.shared.reclaim.wait(wait, self.compacted, self.squeeze.asked).stop {
+            let history = self.history.wait(self.shared.host.now()).unwrap_or(POLL_INTERVAL);
+            let wait =
+                if self.full_compaction.in_progress.is_some() { Duration::ZERO } else { history.min(POLL_INTERVAL) };
+            if self.shared.reclaim.wait(wait, self.compacted, self.full_compaction.requested).stop {
                 return;
             }
             self.step();
@@ -124,85 +125,85 @@ impl<Io: LogIo> Reclaim<Io> {
 
     /// Flushes if that is due, and does one bounded part of the remaining work.
     pub(crate) fn step(&mut self) {
-        let (nudge, now) = (self.shared.reclaim.read(), self.shared.host.now());
-        self.squeeze.asked = nudge.asked;
-        if nudge.compacted != self.compacted {
-            self.compacted = nudge.compacted;
-            self.squeeze.compacted = true;
+        let (signal, now) = (self.shared.reclaim.read(), self.shared.host.now());
+        self.full_compaction.requested = signal.requested;
+        if signal.compacted != self.compacted {
+            self.compacted = signal.compacted;
+            self.full_compaction.compacted = true;
             self.pending_since.get_or_insert(now);
         }
         let (flushed, _) = State::persisted(&self.engine);
         let compaction_due = self.pending_since.is_some_and(|since| now - since >= AFTER_COMPACTION);
-        let scarce = self.shared.space.is_scarce();
+        let low = self.shared.space.is_low();
         // Flush once when space becomes low. That allows log truncation, and reduces the space that a later flush
         // needs.
-        let scarce_now = !std::mem::replace(&mut self.was_scarce, scarce) && scarce;
-        let many_end = self.shared.keeper.many_end_soon(self.shared.now_ms());
-        let room_wanted = !std::mem::replace(&mut self.many_were_to_end, many_end) && many_end && !scarce;
+        let became_low = !std::mem::replace(&mut self.was_low_on_space, low) && low;
+        let many_end = self.shared.lessor.many_expire_soon(self.shared.now_ms());
+        let needs_space = !std::mem::replace(&mut self.mass_expiry_was_due, many_end) && many_end && !low;
         let unflushed = self.shared.applied().0.saturating_sub(flushed.0);
         let log_is_long = self.reader.bytes_from(flushed.next()) >= FLUSH_LOG_BYTES;
-        if compaction_due || scarce_now || room_wanted || log_is_long || unflushed >= self.keep.flush_entries {
+        if compaction_due || became_low || needs_space || log_is_long || unflushed >= self.keep.flush_entries {
             self.pending_since = None;
-            let began = self.shared.host.now();
+            let started = self.shared.host.now();
             self.engine.flush();
-            self.shared.stats.flushes.record(self.shared.host.now() - began);
+            self.shared.stats.flushes.record(self.shared.host.now() - started);
         }
-        let hurry = self.was_scarce || self.shared.quota.is_tight();
+        let hurry = self.was_low_on_space || self.shared.quota.is_tight();
         self.history.step(&self.engine, &self.shared.throttle, self.shared.host.now(), hurry);
         // The engine flushes by itself too, when its buffers are full.
         self.after_flush();
-        self.squeeze();
+        self.step_full_compaction();
         self.shared.quota.set_measured(self.engine.logical_bytes());
     }
 
     /// Starts a full compaction if one is due, or runs its next chunk.
-    fn squeeze(&mut self) {
-        if let Some((pieces, asked)) = &mut self.squeeze.under_way {
-            if let Some(piece) = pieces.pop() {
-                self.engine.compact(&piece);
+    fn step_full_compaction(&mut self) {
+        if let Some((chunks, request)) = &mut self.full_compaction.in_progress {
+            if let Some(chunk) = chunks.pop() {
+                self.engine.compact(&chunk);
                 return;
             }
-            self.squeeze.done = *asked;
-            self.squeeze.under_way = None;
-            self.squeeze.left = self.engine.logical_bytes();
-            self.shared.quota.set_measured(self.squeeze.left);
-            self.shared.reclaim.squeezed(self.squeeze.done);
-            tracing::info!(target: "conclave", bytes = self.squeeze.left, "compacted the whole store");
+            self.full_compaction.done = *request;
+            self.full_compaction.in_progress = None;
+            self.full_compaction.size_after = self.engine.logical_bytes();
+            self.shared.quota.set_measured(self.full_compaction.size_after);
+            self.shared.reclaim.finish_full_compaction(self.full_compaction.done);
+            tracing::info!(target: "conclave", bytes = self.full_compaction.size_after, "compacted the whole store");
         }
         let quota = &self.shared.quota;
-        let grown = || self.engine.logical_bytes() >= self.squeeze.left.saturating_add(quota.step());
+        let grown = || self.engine.logical_bytes() >= self.full_compaction.size_after.saturating_add(quota.step());
         // Compaction uses space before it frees any, so with low disk space it runs only on request.
-        let by_itself = quota.is_tight() && !self.was_scarce && (self.squeeze.compacted || grown());
-        let due = self.squeeze.asked > self.squeeze.done || by_itself;
+        let automatic = quota.is_tight() && !self.was_low_on_space && (self.full_compaction.compacted || grown());
+        let due = self.full_compaction.requested > self.full_compaction.done || automatic;
         if due {
-            self.squeeze.compacted = false;
-            let pieces = self.engine.pieces();
+            self.full_compaction.compacted = false;
+            let chunks = self.engine.compaction_ranges();
             // Delete obsolete history files first, so that the chunks need not read them.
             self.after_flush();
             self.history.forget();
-            self.squeeze.under_way = Some((pieces, self.squeeze.asked));
+            self.full_compaction.in_progress = Some((chunks, self.full_compaction.requested));
         }
     }
 
     fn after_flush(&mut self) {
-        let keep = if self.was_scarce { self.keep.on_a_full_disk() } else { self.keep };
-        let archives = &self.shared.archives;
+        let keep = if self.was_low_on_space { self.keep.on_a_full_disk() } else { self.keep };
+        let snapshots = &self.shared.snapshots;
         let rest = |floor| self.history.dropped(&self.engine, floor);
         let floor = |compacted| {
             self.shared.compaction_hashes.compute_all();
-            archives.floor(compacted)
+            snapshots.floor(compacted)
         };
         let flushed = drop_history(&self.engine, &floor, &mut self.dropped, rest);
-        let needed = Needed { follower: self.shared.needed_from(), archive: archives.lowest() };
+        let needed = NeededEntries { follower: self.shared.needed_from(), snapshot: snapshots.lowest() };
         let bytes_from = |index| self.reader.bytes_from(index);
-        archives.press(keep.is_pressing(flushed, needed.archive, bytes_from));
-        self.cut_below.set(keep.from(flushed, needed, bytes_from));
+        snapshots.press(keep.is_near_limit(flushed, needed.snapshot, bytes_from));
+        self.truncate_below.set(keep.from(flushed, needed, bytes_from));
     }
 }
 
 /// Drops history up to the flushed compacted revision, unless `dropped` has reached it. Returns the index below which
 /// the log may be truncated: `keep_entries` below the flushed index.
-pub fn give_back(engine: &Engine, keep_entries: u64, dropped: &mut Revision) -> LogIndex {
+pub fn reclaim_history(engine: &Engine, keep_entries: u64, dropped: &mut Revision) -> LogIndex {
     let flushed = drop_history(engine, &|compacted| compacted, dropped, |floor| engine.rewrite_history(floor));
     LogIndex(flushed.0.saturating_sub(keep_entries))
 }
@@ -227,12 +228,12 @@ fn drop_history(
 
 /// The log entries that peers still need.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Needed {
+pub struct NeededEntries {
     /// The oldest entry that a live follower needs.
     pub follower: Option<LogIndex>,
     /// The lowest index among open snapshots and followers still catching up after one. The entries after it are
     /// needed.
-    pub archive: Option<LogIndex>,
+    pub snapshot: Option<LogIndex>,
 }
 
 /// Log retention below the flushed index, and the flush threshold.
@@ -263,18 +264,24 @@ impl KeepLog {
 
     /// Returns whether the log after a snapshot has used half the byte limit. The snapshot must arrive before it uses
     /// all.
-    fn is_pressing(&self, flushed: LogIndex, archive: Option<LogIndex>, bytes_from: impl Fn(LogIndex) -> u64) -> bool {
-        let behind = |archive: LogIndex| bytes_from(archive.next()).saturating_sub(bytes_from(flushed.next()));
-        archive.is_some_and(|archive| behind(archive) > self.bytes / 2)
+    fn is_near_limit(
+        &self,
+        flushed: LogIndex,
+        snapshot_index: Option<LogIndex>,
+        bytes_from: impl Fn(LogIndex) -> u64,
+    ) -> bool {
+        let behind =
+            |snapshot_index: LogIndex| bytes_from(snapshot_index.next()).saturating_sub(bytes_from(flushed.next()));
+        snapshot_index.is_some_and(|snapshot_index| behind(snapshot_index) > self.bytes / 2)
     }
 
     /// Returns the index below which the log may be truncated. `bytes_from` must decrease as the index rises.
     #[must_use]
-    pub fn from(&self, flushed: LogIndex, needed: Needed, bytes_from: impl Fn(LogIndex) -> u64) -> LogIndex {
+    pub fn from(&self, flushed: LogIndex, needed: NeededEntries, bytes_from: impl Fn(LogIndex) -> u64) -> LogIndex {
         let back = |entries: u64| LogIndex(flushed.0.saturating_sub(entries));
         let follower = needed.follower.map(|index| index.max(back(self.follower_entries)));
-        let archive = needed.archive.map(LogIndex::next);
-        let wanted = [follower, archive].into_iter().flatten().fold(back(self.entries), LogIndex::min);
+        let snapshot_index = needed.snapshot.map(LogIndex::next);
+        let wanted = [follower, snapshot_index].into_iter().flatten().fold(back(self.entries), LogIndex::min);
         let above = bytes_from(flushed.next());
         // The lowest index from which the bytes fit.
         let (mut low, mut high) = (wanted.0, flushed.next().0);
@@ -297,17 +304,17 @@ mod tests {
     const KEEP: KeepLog = KeepLog { entries: 10, follower_entries: 100, bytes: 5_000, flush_entries: u64::MAX };
 
     /// A log of 500 entries of 20 bytes.
-    fn from(flushed: u64, follower: Option<u64>, archive: Option<u64>) -> u64 {
+    fn from(flushed: u64, follower: Option<u64>, snapshot: Option<u64>) -> u64 {
         let bytes_from = |index: LogIndex| 20 * (501 - index.0.min(501));
-        let needed = Needed { follower: follower.map(LogIndex), archive: archive.map(LogIndex) };
+        let needed = NeededEntries { follower: follower.map(LogIndex), snapshot: snapshot.map(LogIndex) };
         KEEP.from(LogIndex(flushed), needed, bytes_from).0
     }
 
     #[test]
     fn a_snapshot_becomes_urgent_before_log_truncation_overtakes_it() {
         let bytes_from = |index: LogIndex| 20 * (501 - index.0.min(501));
-        let pressing = |archive: Option<u64>| KEEP.is_pressing(LogIndex(400), archive.map(LogIndex), bytes_from);
-        assert!(!pressing(None) && !pressing(Some(450)) && !pressing(Some(275)) && pressing(Some(274)));
+        let near_limit = |snapshot: Option<u64>| KEEP.is_near_limit(LogIndex(400), snapshot.map(LogIndex), bytes_from);
+        assert!(!near_limit(None) && !near_limit(Some(450)) && !near_limit(Some(275)) && near_limit(Some(274)));
     }
 
     #[test]
@@ -316,11 +323,15 @@ mod tests {
         assert_eq!(from(400, Some(398), None), 390, "a follower that is nearly there");
         assert_eq!(from(400, Some(330), None), 330, "one that trails");
         assert_eq!(from(400, Some(3), None), 300, "one that trails too far");
-        assert_eq!(from(400, Some(330), Some(250)), 251, "who installs an archive goes on behind it");
+        assert_eq!(
+            from(400, Some(330), Some(250)),
+            251,
+            "a follower that installs a snapshot needs the entries after it"
+        );
         assert_eq!(from(400, None, Some(399)), 390);
         assert_eq!(from(400, None, Some(50)), 151, "bytes win: 250 entries of 20");
         assert_eq!((from(0, None, None), from(5, Some(1), None)), (0, 0));
         let large = |index: LogIndex| 20_000 * (501 - index.0.min(501));
-        assert_eq!(KEEP.from(LogIndex(400), Needed::default(), large).0, 400, "over large entries too");
+        assert_eq!(KEEP.from(LogIndex(400), NeededEntries::default(), large).0, 400, "over large entries too");
     }
 }

@@ -34,7 +34,7 @@ impl<V: Volume> Prepared<V> {
         let has_data = self.identity().initialised && self.opened_log().is_none_or(|log| log.last.0 > 0);
         match self.config.mode {
             _ if has_data => StartRole::Established,
-            _ if !self.must_greet() || self.config.let_in.is_some() => StartRole::Joining,
+            _ if !self.needs_handshake() || self.config.join_grant.is_some() => StartRole::Joining,
             // A restored member is an initial member with either `--initial-cluster-state`.
             Mode::Found | Mode::Join => StartRole::Initial,
             Mode::FoundThis | Mode::Resume { .. } => StartRole::StrictInitial,
@@ -44,7 +44,7 @@ impl<V: Volume> Prepared<V> {
     /// How long to listen for former peers, if this start would create a cluster of one.
     #[must_use]
     pub fn bootstrap_delay(&self) -> Option<Duration> {
-        let creates = !self.identity().initialised && self.config.let_in.is_none() && !self.must_greet();
+        let creates = !self.identity().initialised && self.config.join_grant.is_none() && !self.needs_handshake();
         (creates && !mutants::is(Mutant::BootstrapsAgain)).then_some(self.config.bootstrap_delay)
     }
 

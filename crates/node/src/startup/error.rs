@@ -20,10 +20,10 @@ pub enum StartError {
     NotInitial(String),
     #[error("{0}")]
     Initial(String),
-    #[error("data directory {path}: {found}. {on_nothing}")]
-    Nothing { path: PathBuf, found: &'static str, on_nothing: &'static str },
-    #[error("data directory {path} holds {what} {found:x}, but {expected:x} was expected. Nothing was changed")]
-    Unexpected { path: PathBuf, what: &'static str, found: u64, expected: u64 },
+    #[error("data directory {path}: {found}. {missing_hint}")]
+    Nothing { path: PathBuf, found: &'static str, missing_hint: &'static str },
+    #[error("data directory {path} holds {description} {found:x}, but {expected:x} was expected. Nothing was changed")]
+    Unexpected { path: PathBuf, description: &'static str, found: u64, expected: u64 },
     #[error(
         "the cluster uses feature level {agreed}, but this version supports levels up to {ours}. Nothing was \
          changed. Start the version that the other members run, or a later one"
@@ -74,7 +74,7 @@ impl StartError {
             Self::DataDir(DataDirError::Failed { source, .. }) => source,
             Self::Log(log::OpenError::Failed(failed)) => &failed.source,
             Self::Staging(failed) | Self::Install(InstallFailed::Failed(failed)) => &failed.source,
-            Self::Log(log::OpenError::Rotten(_))
+            Self::Log(log::OpenError::Corrupt(_))
             | Self::Install(InstallFailed::Damaged(_))
             | Self::Mismatch(Mismatch::LogShort { .. } | Mismatch::Hole { .. }) => {
                 return Some((log::EXIT_LOG, "data-damaged"));

@@ -8,12 +8,12 @@ use crate::datadir::Origin;
 
 /// The initial members of a cluster.
 #[derive(Clone, Debug)]
-pub struct First {
+pub struct InitialMembers {
     pub all: Vec<Member>,
     pub this: MemberId,
 }
 
-impl First {
+impl InitialMembers {
     /// Derives the members' IDs for a cluster that starts from `origin`.
     ///
     /// # Errors
@@ -31,7 +31,7 @@ impl First {
 
 /// The members that the configuration names, with the ids that etcd would give them. Names are published by the members
 /// themselves.
-pub(crate) fn first_members(config: &NodeConfig, origin: Option<&Origin>) -> Result<First, StartError> {
+pub(crate) fn first_members(config: &NodeConfig, origin: Option<&Origin>) -> Result<InitialMembers, StartError> {
     let initial = config.initial.as_ref().map_err(|error| StartError::Initial(error.clone()))?;
     first_of(initial, &config.name, &config.token, origin, config.host.member_id)
 }
@@ -42,14 +42,14 @@ fn first_of(
     token: &str,
     origin: Option<&Origin>,
     member_id: fn(&[String], &str) -> MemberId,
-) -> Result<First, StartError> {
+) -> Result<InitialMembers, StartError> {
     let token = origin.map_or_else(|| token.to_owned(), |origin| origin.token(token));
     let mut named = initial.iter().filter(|member| member.name == name);
     let (Some(this), None) = (named.next(), named.next()) else {
         return Err(StartError::NotInitial(name.to_owned()));
     };
     let id = |member: &InitialMember| member_id(&member.peer_urls, &token);
-    let member = |member: &InitialMember| Member::founder(id(member), member.peer_urls.clone());
+    let member = |member: &InitialMember| Member::initial(id(member), member.peer_urls.clone());
     let all: Vec<_> = initial.iter().map(member).collect();
     let mut ids: Vec<_> = all.iter().map(|member| member.id).collect();
     ids.sort_unstable();
@@ -57,5 +57,5 @@ fn first_of(
     if ids.len() < all.len() {
         return Err(StartError::SameUrls);
     }
-    Ok(First { all, this: id(this) })
+    Ok(InitialMembers { all, this: id(this) })
 }

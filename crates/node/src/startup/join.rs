@@ -10,14 +10,14 @@
 //! from local state, because once a second voter has claimed, the quorum needs that member, which is waiting for this
 //! response.
 //!
-//! The response lists the initial members, on which the log builds ([`members::founders`]), and the current ones,
+//! The response lists the initial members, on which the log builds ([`members::initial_members`]), and the current ones,
 //! because the new member's table lags until it has replayed the log.
 
 use bytes::Bytes;
 use conclave_proto::conclave::raft::v1::{MemberJoin, command::Kind};
 use conclave_state::{
     error::Error,
-    members::{self, Founder, Joined, Member},
+    members::{self, BootstrapMember, Joined, Member},
 };
 use conclave_storage::{
     engine::View,
@@ -37,7 +37,7 @@ pub enum Claim {
 
 /// A join request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct JoinAsk {
+pub struct JoinRequest {
     pub peer_urls: Vec<String>,
     /// The ID and incarnation to claim, or `None` to only look up the ID.
     pub claim: Option<(MemberId, u64)>,
@@ -45,57 +45,57 @@ pub struct JoinAsk {
 
 /// A response to a join request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum JoinAnswer {
+pub enum JoinResponse {
     /// The requester is expected or has been admitted under this ID.
-    Expected { member: MemberId, let_in: LetIn },
+    Expected { member: MemberId, join_grant: JoinGrant },
     /// No member has these peer URLs.
-    Unknown(Vec<Founder>),
+    Unknown(Vec<BootstrapMember>),
     /// The member with these peer URLs has already run with another data directory.
-    Taken(MemberId),
+    AlreadyClaimed(MemberId),
     /// The request cannot be decided now.
     Unavailable,
 }
 
 /// The membership with which a new member starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LetIn {
-    pub founders: Vec<Founder>,
+pub struct JoinGrant {
+    pub initial_members: Vec<BootstrapMember>,
     /// All members, with their peer URLs.
-    pub members: Vec<Founder>,
+    pub members: Vec<BootstrapMember>,
 }
 
-impl LetIn {
+impl JoinGrant {
     /// Returns whether `member` is one of several initial members. It claims nothing through the log: the others record
     /// its incarnation in the handshake.
     #[must_use]
     pub fn is_initial(&self, member: MemberId) -> bool {
-        self.founders.len() > 1 && self.founders.iter().any(|(id, _)| *id == member)
+        self.initial_members.len() > 1 && self.initial_members.iter().any(|(id, _)| *id == member)
     }
 }
 
 impl Handle {
     /// Handles a join request. The response is linearizable, except that a completed claim is permanent and is
     /// confirmed from local state.
-    pub async fn answer_newcomer(&self, ask: JoinAsk) -> JoinAnswer {
-        match self.judge_newcomer(ask).await {
-            Ok(answer) => answer,
+    pub async fn handle_join(&self, request: JoinRequest) -> JoinResponse {
+        match self.decide_join(request).await {
+            Ok(response) => response,
             Err(error) => {
                 tracing::info!(target: "conclave", %error, "cannot handle a join request now");
-                JoinAnswer::Unavailable
+                JoinResponse::Unavailable
             }
         }
     }
 
-    async fn judge_newcomer(&self, ask: JoinAsk) -> Result<JoinAnswer, Error> {
-        if let Some(answer) = ask.has_claimed(&self.read_view().view) {
-            return Ok(answer);
+    async fn decide_join(&self, request: JoinRequest) -> Result<JoinResponse, Error> {
+        if let Some(response) = request.has_claimed(&self.read_view().view) {
+            return Ok(response);
         }
         let view = self.linearizable().await?;
-        match ask.judge(&view.view) {
-            Judged::Told(answer) => Ok(answer),
-            Judged::Claims { command, let_in } => {
+        match request.decide(&view.view) {
+            JoinDecision::Respond(response) => Ok(response),
+            JoinDecision::Claims { command, join_grant } => {
                 let outcome = self.propose(command, Bytes::new()).await.map(drop);
-                let_in.when_claimed(outcome)
+                join_grant.when_claimed(outcome)
             }
         }
     }
@@ -103,12 +103,12 @@ impl Handle {
 
 /// The decision on a join request.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Judged {
-    Told(JoinAnswer),
+pub enum JoinDecision {
+    Respond(JoinResponse),
     /// Propose `command`, and pass its result to [`Claims::when_claimed`].
     Claims {
         command: Kind,
-        let_in: Claims,
+        join_grant: Claims,
     },
 }
 
@@ -116,42 +116,46 @@ pub enum Judged {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claims {
     member: MemberId,
-    let_in: LetIn,
+    join_grant: JoinGrant,
 }
 
-impl JoinAsk {
+impl JoinRequest {
     /// Returns the response if this directory has already claimed the ID. The view may be stale: a member removed since
     /// then finds out in the handshake.
     #[must_use]
-    pub fn has_claimed(&self, view: &View) -> Option<JoinAnswer> {
+    pub fn has_claimed(&self, view: &View) -> Option<JoinResponse> {
         let (claimed, incarnation) = self.claim?;
         let all = members::all(view);
-        let is_it = |member: &&Member| member.id == claimed && member.joined == Joined::As(incarnation);
-        let member = all.iter().find(is_it).filter(|member| same(&member.peer_urls, &self.peer_urls))?.id;
-        Some(JoinAnswer::Expected { member, let_in: let_in(view, &all) })
+        let predicate = |member: &&Member| member.id == claimed && member.joined == Joined::As(incarnation);
+        let member = all.iter().find(predicate).filter(|member| same(&member.peer_urls, &self.peer_urls))?.id;
+        Some(JoinResponse::Expected { member, join_grant: join_grant(view, &all) })
     }
 
     /// Decides on the request. `view` must be linearizable.
     #[must_use]
-    pub fn judge(&self, view: &View) -> Judged {
+    pub fn decide(&self, view: &View) -> JoinDecision {
         let all = members::all(view);
         let Some(member) = all.iter().find(|member| same(&member.peer_urls, &self.peer_urls)) else {
-            return Judged::Told(JoinAnswer::Unknown(all.iter().map(Member::address).collect()));
+            return JoinDecision::Respond(JoinResponse::Unknown(all.iter().map(Member::address).collect()));
         };
         let id = member.id;
-        let let_in = let_in(view, &all);
+        let grant = join_grant(view, &all);
         match (self.claim, member.joined) {
-            (None, Joined::Awaited) => Judged::Told(JoinAnswer::Expected { member: id, let_in }),
-            (Some((claimed, incarnation)), Joined::Awaited | Joined::As(_)) if claimed == id => Judged::Claims {
-                command: Kind::MemberJoin(MemberJoin { id: id.0, incarnation, voter: !member.learner }),
-                let_in: Claims { member: id, let_in },
-            },
-            (claim, Joined::Founder)
-                if !member.has_started() && let_in.is_initial(id) && claim.is_none_or(|(claimed, _)| claimed == id) =>
-            {
-                Judged::Told(JoinAnswer::Expected { member: id, let_in })
+            (None, Joined::Unclaimed) => {
+                JoinDecision::Respond(JoinResponse::Expected { member: id, join_grant: grant })
             }
-            _ => Judged::Told(JoinAnswer::Taken(id)),
+            (Some((claimed, incarnation)), Joined::Unclaimed | Joined::As(_)) if claimed == id => {
+                JoinDecision::Claims {
+                    command: Kind::MemberJoin(MemberJoin { id: id.0, incarnation, voter: !member.learner }),
+                    join_grant: Claims { member: id, join_grant: grant },
+                }
+            }
+            (claim, Joined::Initial)
+                if !member.has_started() && grant.is_initial(id) && claim.is_none_or(|(claimed, _)| claimed == id) =>
+            {
+                JoinDecision::Respond(JoinResponse::Expected { member: id, join_grant: grant })
+            }
+            _ => JoinDecision::Respond(JoinResponse::AlreadyClaimed(id)),
         }
     }
 }
@@ -159,18 +163,18 @@ impl JoinAsk {
 impl Claims {
     /// # Errors
     /// Fails if the claim's outcome cannot be determined now.
-    pub fn when_claimed(self, outcome: Result<(), Error>) -> Result<JoinAnswer, Error> {
-        let Self { member, let_in } = self;
+    pub fn when_claimed(self, outcome: Result<(), Error>) -> Result<JoinResponse, Error> {
+        let Self { member, join_grant } = self;
         match outcome {
-            Ok(()) => Ok(JoinAnswer::Expected { member, let_in }),
-            Err(Error::MemberExist | Error::MemberNotFound) => Ok(JoinAnswer::Taken(member)),
+            Ok(()) => Ok(JoinResponse::Expected { member, join_grant }),
+            Err(Error::MemberExist | Error::MemberNotFound) => Ok(JoinResponse::AlreadyClaimed(member)),
             Err(other) => Err(other),
         }
     }
 }
 
-fn let_in(view: &View, all: &[Member]) -> LetIn {
-    LetIn { founders: members::founders(view), members: all.iter().map(Member::address).collect() }
+fn join_grant(view: &View, all: &[Member]) -> JoinGrant {
+    JoinGrant { initial_members: members::initial_members(view), members: all.iter().map(Member::address).collect() }
 }
 
 fn same(ours: &[String], theirs: &[String]) -> bool {

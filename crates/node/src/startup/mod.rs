@@ -32,7 +32,7 @@ use conclave_replica::{
     log::{LogOptions, LogStore, Recovered},
     raft::{core, driver::Elections, request::MAX_IN_FLIGHT},
     snapshot::{install::Install, staging::Staging},
-    startup::reconcile::{self, StateFacts},
+    startup::reconcile::{self, StatePosition},
     throttle::ThrottleRates,
 };
 use conclave_state::{
@@ -52,16 +52,16 @@ use conclave_storage::{
 use self::{
     error::StartError,
     initial_members::first_members,
-    join::{Claim, LetIn},
-    recovery::Ill,
+    join::{Claim, JoinGrant},
+    recovery::DamagedMember,
     volume::{Area, LocalVolume, Mounted, Volume},
 };
 use crate::{
     Status,
-    datadir::{DataDir, Identity as Stored, KnownPeers, Opened, noted_members},
+    datadir::{DataDir, Identity as Stored, KnownPeers, Opened, saved_members},
     handle::Handle,
-    maintenance::{history::HistoryPace, integrity::Care},
-    peers::{membership::Roster, transport::Transport},
+    maintenance::{history::ReclaimThrottle, integrity::IntegrityOptions},
+    peers::{membership::MemberList, transport::Transport},
     runtime::{
         member::{self, Parts, Replica, Running},
         shared::Identity,
@@ -91,7 +91,7 @@ pub enum Mode {
         cluster: Option<ClusterId>,
         member: Option<MemberId>,
         /// Advice to include in the error if there is no such member.
-        on_nothing: &'static str,
+        missing_hint: &'static str,
     },
 }
 
@@ -111,8 +111,8 @@ pub struct NodeConfig {
     /// only then.
     pub initial: Result<Vec<InitialMember>, String>,
     pub token: String,
-    /// The membership received when joining. See [`Opening::let_in`].
-    pub let_in: Option<LetIn>,
+    /// The membership received when joining. See [`Opening::record_admission`].
+    pub join_grant: Option<JoinGrant>,
     /// How long the only initial member listens for former peers before its first start.
     pub bootstrap_delay: Duration,
     pub host: Host,
@@ -121,9 +121,9 @@ pub struct NodeConfig {
     /// Whether to reserve disk space with a ballast file.
     pub hold_ballast: bool,
     pub keep_log: KeepLog,
-    pub history_pace: HistoryPace,
+    pub reclaim_throttle: ReclaimThrottle,
     pub throttle: ThrottleRates,
-    pub care: Care,
+    pub integrity: IntegrityOptions,
     pub watch_progress_interval_ms: u64,
     pub max_watchers: MaxWatchers,
     /// The memory budget of all clients.
@@ -161,18 +161,18 @@ impl NodeConfig {
             mode: Mode::Found,
             initial: Ok(vec![this]),
             token: "etcd-cluster".to_owned(),
-            let_in: None,
+            join_grant: None,
             bootstrap_delay: self::bootstrap::BOOTSTRAP_DELAY,
             host: Host::default(),
             engine,
             log_segment_bytes: LogOptions::SEGMENT_BYTES,
             hold_ballast: false,
             keep_log: KeepLog::DEFAULT,
-            history_pace: HistoryPace::DEFAULT,
+            reclaim_throttle: ReclaimThrottle::DEFAULT,
             throttle: ThrottleRates::default(),
-            care: Care { scrub: Duration::ZERO, heals: false },
+            integrity: IntegrityOptions { scrub: Duration::ZERO, heals: false },
             watch_progress_interval_ms: 600_000,
-            max_watchers: MaxWatchers::USUAL,
+            max_watchers: MaxWatchers::DEFAULT,
             memory: Budget::unlimited(),
             heartbeat_ms: 100,
             election_ms: 1_000,
@@ -211,13 +211,13 @@ pub struct Prepared<V: Volume = LocalVolume> {
 
 /// The condition of the data found on disk.
 pub(super) enum Found<Io: LogIo> {
-    Whole(Box<Whole<Io>>),
+    Intact(Box<ConsistentLog<Io>>),
     /// The member must first recover from its peers ([`Prepared::recover`]).
-    Ill(Box<Ill>),
+    NeedsRecovery(Box<DamagedMember>),
 }
 
 /// A log that is consistent with the state.
-pub(super) struct Whole<Io: LogIo> {
+pub(super) struct ConsistentLog<Io: LogIo> {
     pub(super) log: LogStore<Io>,
     pub(super) recovered: Recovered,
     /// The initial members to bootstrap with, or `None` if a state exists.
@@ -229,7 +229,7 @@ pub(super) struct Whole<Io: LogIo> {
 /// A locked data directory whose contents are not yet open.
 pub struct Opening<V: Volume = LocalVolume> {
     config: NodeConfig,
-    folder: Mounted<V>,
+    dir: Mounted<V>,
 }
 
 impl<V: Volume> Opening<V> {
@@ -237,31 +237,31 @@ impl<V: Volume> Opening<V> {
     ///
     /// # Errors
     /// See [`StartError`].
-    pub fn new(config: NodeConfig, folder: Mounted<V>) -> Result<Self, StartError> {
-        match (&folder, &config.mode) {
+    pub fn new(config: NodeConfig, temp_dir: Mounted<V>) -> Result<Self, StartError> {
+        match (&temp_dir, &config.mode) {
             (Mounted::Member(dir), _) => expected(&config, dir.identity())?,
             (Mounted::Empty(_), Mode::Join) => {}
-            (Mounted::Empty(_), &Mode::Resume { on_nothing, .. }) => {
-                return Err(StartError::Nothing { path: config.data_dir, found: "it is empty", on_nothing });
+            (Mounted::Empty(_), &Mode::Resume { missing_hint, .. }) => {
+                return Err(StartError::Nothing { path: config.data_dir, found: "it is empty", missing_hint });
             }
             (Mounted::Empty(_), Mode::Found | Mode::FoundThis) => {
                 let first = first_members(&config, None)?;
-                return Self { config, folder }.found(first.cluster(), first.this);
+                return Self { config, dir: temp_dir }.found(first.cluster(), first.this);
             }
         }
-        Ok(Self { config, folder })
+        Ok(Self { config, dir: temp_dir })
     }
 
     /// Wraps a data directory that the caller has already locked.
     #[must_use]
     pub fn of(dir: V, config: NodeConfig) -> Self {
-        Self { config, folder: Mounted::Member(dir) }
+        Self { config, dir: Mounted::Member(dir) }
     }
 
     /// Returns the claim to send to the cluster before this directory may be used, if one is needed.
     #[must_use]
     pub fn claim(&self) -> Option<Claim> {
-        match &self.folder {
+        match &self.dir {
             _ if self.config.mode != Mode::Join => None,
             Mounted::Empty(_) => Some(Claim::Unknown),
             Mounted::Member(dir) => {
@@ -277,15 +277,15 @@ impl<V: Volume> Opening<V> {
     /// # Errors
     /// Fails if its files cannot be written.
     pub fn found(self, cluster: ClusterId, member: MemberId) -> Result<Self, StartError> {
-        let Mounted::Empty(fresh) = self.folder else { return Ok(self) };
+        let Mounted::Empty(fresh) = self.dir else { return Ok(self) };
         let dir = V::create(fresh, Stored::new(cluster, member, self.config.host.random()))?;
-        Ok(Self { folder: Mounted::Member(dir), ..self })
+        Ok(Self { dir: Mounted::Member(dir), ..self })
     }
 
     /// Records that the cluster admitted this member.
     #[must_use]
-    pub fn let_in(mut self, let_in: LetIn) -> Self {
-        self.config.let_in = Some(let_in);
+    pub fn record_admission(mut self, grant: JoinGrant) -> Self {
+        self.config.join_grant = Some(grant);
         self
     }
 
@@ -294,10 +294,10 @@ impl<V: Volume> Opening<V> {
     /// # Errors
     /// See [`StartError`].
     pub fn prepare(self) -> Result<Prepared<V>, StartError> {
-        let Self { config, folder } = self;
-        let Mounted::Member(dir) = folder else {
-            let on_nothing = "This member has not requested to join a cluster";
-            return Err(StartError::Nothing { path: config.data_dir, found: "it is empty", on_nothing });
+        let Self { config, dir: temp_dir } = self;
+        let Mounted::Member(dir) = temp_dir else {
+            let missing_hint = "This member has not requested to join a cluster";
+            return Err(StartError::Nothing { path: config.data_dir, found: "it is empty", missing_hint });
         };
         dir.release_ballast_if_full();
         let engine = recovery::open_state(&config, &dir)?;
@@ -306,20 +306,20 @@ impl<V: Volume> Opening<V> {
         let mut staging = Staging::open(dir.files(Area::Snapshots, &config), dir.identity().cluster)?
             .in_chunks_of(config.host.snapshot_chunk_bytes);
         let found = match take_up(&config, &dir, &mut state, &mut staging) {
-            Ok(whole) => Found::Whole(Box::new(whole)),
-            Err(error) => Found::Ill(Box::new(recovery::diagnose(error, &config, &dir, &state, &engine)?)),
+            Ok(consistent) => Found::Intact(Box::new(consistent)),
+            Err(error) => Found::NeedsRecovery(Box::new(recovery::diagnose(error, &config, &dir, &state, &engine)?)),
         };
         let view = engine.view();
         // A recovering member reports an empty log, since it may have lost any entry.
         let (last, known) = match &found {
-            Found::Whole(whole) => (whole.recovered.last, whole.first.as_ref()),
-            Found::Ill(ill) => (LogIndex(0), Some(&ill.members)),
+            Found::Intact(consistent) => (consistent.recovered.last, consistent.first.as_ref()),
+            Found::NeedsRecovery(damaged) => (LogIndex(0), Some(&damaged.members)),
         };
-        let roster = match known {
-            Some(all) => Roster { members: all.iter().map(Member::address).collect(), ..Roster::default() },
-            None => Roster::of(&view),
+        let member_list = match known {
+            Some(all) => MemberList { members: all.iter().map(Member::address).collect(), ..MemberList::default() },
+            None => MemberList::of(&view),
         };
-        let transport = Transport::new(last, roster);
+        let transport = Transport::new(last, member_list);
         let staging = Arc::new(Mutex::new(staging));
         Ok(Prepared { config, dir, engine, state, staging, found, transport })
     }
@@ -336,25 +336,25 @@ impl<V: Volume> Prepared<V> {
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
         match &self.found {
-            Found::Ill(ill) => ill.members.clone(),
-            Found::Whole(whole) => whole.first.clone().unwrap_or_else(|| members::all(&self.engine.view())),
+            Found::NeedsRecovery(damaged) => damaged.members.clone(),
+            Found::Intact(consistent) => consistent.first.clone().unwrap_or_else(|| members::all(&self.engine.view())),
         }
     }
 
     /// Returns whether a handshake with peers must precede Raft. This directory has never run, and an earlier one with
     /// the same ID may have voted or acknowledged entries.
     #[must_use]
-    pub fn must_greet(&self) -> bool {
+    pub fn needs_handshake(&self) -> bool {
         let Stored { member, initialised, .. } = *self.dir.identity();
         !initialised
-            && self.config.let_in.as_ref().is_none_or(|let_in| let_in.is_initial(member))
+            && self.config.join_grant.as_ref().is_none_or(|grant| grant.is_initial(member))
             && self.members().len() > 1
     }
 
     /// Returns the members listed in the join response, which is newer than this member's table.
     #[must_use]
     pub fn named(&self) -> BTreeMap<MemberId, Vec<String>> {
-        self.config.let_in.as_ref().map(|let_in| let_in.members.iter().cloned().collect()).unwrap_or_default()
+        self.config.join_grant.as_ref().map(|grant| grant.members.iter().cloned().collect()).unwrap_or_default()
     }
 
     /// Returns the queues between this member and the `peer` module.
@@ -376,8 +376,8 @@ impl<V: Volume> Prepared<V> {
     #[must_use]
     pub fn opened_log(&self) -> Option<&Recovered> {
         match &self.found {
-            Found::Whole(whole) => Some(&whole.recovered),
-            Found::Ill(_) => None,
+            Found::Intact(consistent) => Some(&consistent.recovered),
+            Found::NeedsRecovery(_) => None,
         }
     }
 
@@ -388,9 +388,9 @@ impl<V: Volume> Prepared<V> {
     pub fn assemble(self) -> Result<(Replica<V::Io>, V), StartError> {
         let members = self.members();
         let Self { config, mut dir, engine, mut state, staging, found, transport } = self;
-        let Whole { log, recovered, first, healed } = match found {
-            Found::Whole(whole) => *whole,
-            Found::Ill(ill) => return Err(StartError::Recovering(ill.recovery.why().to_owned())),
+        let ConsistentLog { log, recovered, first, healed } = match found {
+            Found::Intact(consistent) => *consistent,
+            Found::NeedsRecovery(damaged) => return Err(StartError::Recovering(damaged.recovery.reason().to_owned())),
         };
         if let Some(all) = first {
             let voters: Vec<_> = all.iter().map(|member| member.id).collect();
@@ -400,7 +400,7 @@ impl<V: Volume> Prepared<V> {
         dir.remove_quarantined_store()?;
         let stored = dir.identity();
         let reader = log.reader();
-        let start = reconcile::fit(&recovered, |index| reader.term(index), facts(&state))?;
+        let start = reconcile::fit(&recovered, |index| reader.term(index), state_position(&state))?;
         let identity = Identity { cluster: stored.cluster, member: stored.member, boot: config.host.random() };
         // The simulator catches panics itself, and compares the full responses of all members.
         if config.host.simulator.is_none() {
@@ -417,7 +417,7 @@ impl<V: Volume> Prepared<V> {
             "starting Raft node"
         );
         // Recovery may have replaced the member list.
-        transport.rosters().publish(&state.read_view().view);
+        transport.member_lists().publish(&state.read_view().view);
         let parts = Parts { identity, start, state, engine, log, staging, transport: transport.clone(), config };
         let replica = member::assemble(parts).map_err(StartError::Raft)?;
         if healed {
@@ -462,10 +462,10 @@ impl Node {
     /// # Errors
     /// See [`StartError`].
     pub fn open(config: NodeConfig, opener: &'static dyn Opener) -> Result<Opening, StartError> {
-        let folder = open_dir(&config, opener)?;
-        let opening = Opening::new(config, folder)?;
-        if let Mounted::Member(LocalVolume { dir, .. }) = &opening.folder {
-            say_where_the_log_is(&opening.config, dir);
+        let temp_dir = open_dir(&config, opener)?;
+        let opening = Opening::new(config, temp_dir)?;
+        if let Mounted::Member(LocalVolume { dir, .. }) = &opening.dir {
+            warn_if_wal_dir_differs(&opening.config, dir);
             if let Some(mode) = dir.loose_permissions() {
                 tracing::warn!(target: "conclave", mode = format_args!("{mode:o}"), "the data directory is accessible to other users");
             }
@@ -480,8 +480,8 @@ impl Node {
     /// Panics outside a tokio runtime, or if 255 handles have already been created.
     #[must_use]
     pub fn handle(&self) -> Handle {
-        let (handle, carrier) = self.running.handle().expect("there are fewer than 256 runtimes: one per core");
-        tokio::spawn(carrier);
+        let (handle, dispatcher) = self.running.handle().expect("there are fewer than 256 runtimes: one per core");
+        tokio::spawn(dispatcher);
         handle
     }
 
@@ -503,8 +503,8 @@ impl Node {
 
     /// If this member leads other voters, transfers leadership to the most up-to-date one. Blocks for at most a second,
     /// during which clients are still served.
-    pub fn hand_over(&self) {
-        self.running.hand_over();
+    pub fn transfer_leadership(&self) {
+        self.running.transfer_leadership();
     }
 
     /// Rejects new requests, waits for those in flight (up to 7 s, or 1 s with other voters), makes everything durable
@@ -521,28 +521,30 @@ pub(super) fn take_up<V: Volume>(
     dir: &V,
     state: &mut State,
     staging: &mut Staging<V::Io>,
-) -> Result<Whole<V::Io>, StartError> {
+) -> Result<ConsistentLog<V::Io>, StartError> {
     let stored = dir.identity();
     let options = stored.log_options(config.log_segment_bytes);
     let (log, recovered) = LogStore::open(dir.files(Area::Log, config), options)?;
     if let Some(torn) = &recovered.torn {
         tracing::info!(target: "conclave", ?torn, "truncated incomplete write at end of Raft log");
     }
-    if reconcile::install_due(&recovered, &facts(state), staging.staged()) && !mutants::is(Mutant::StartSkipsSnapshot) {
-        let archive = staging.staged().expect("a snapshot that is due for installation is staged").clone();
-        tracing::info!(target: "conclave", index = archive.index.0, "installing staged snapshot");
-        Install::new(staging, &archive).finish(staging, state)?;
+    if reconcile::install_due(&recovered, &state_position(state), staging.staged())
+        && !mutants::is(Mutant::StartSkipsSnapshot)
+    {
+        let snapshot = staging.staged().expect("a snapshot that is due for installation is staged").clone();
+        tracing::info!(target: "conclave", index = snapshot.index.0, "installing staged snapshot");
+        Install::new(staging, &snapshot).finish(staging, state)?;
         check_level(config, state)?;
     }
     staging.discard_applied(state.applied().0)?;
-    let first = if reconcile::may_bootstrap(stored.initialised, &recovered, &facts(state))? {
+    let first = if reconcile::may_bootstrap(stored.initialised, &recovered, &state_position(state))? {
         Some(begin_with(config, stored)?)
     } else {
         let reader = log.reader();
-        reconcile::fit(&recovered, |index| reader.term(index), facts(state))?;
+        reconcile::fit(&recovered, |index| reader.term(index), state_position(state))?;
         None
     };
-    Ok(Whole { log, recovered, first, healed: false })
+    Ok(ConsistentLog { log, recovered, first, healed: false })
 }
 
 /// Returns the members when no state is available: from the `members` file, or else from the command line if it yields
@@ -550,16 +552,16 @@ pub(super) fn take_up<V: Volume>(
 pub(super) fn remembered(config: &NodeConfig, dir: &impl Volume) -> Vec<Member> {
     let stored = dir.identity();
     let first = || first_members(config, stored.origin.as_ref()).ok().filter(|first| first.cluster() == stored.cluster);
-    noted_members(&dir.files_read_only(Area::Root), stored.cluster).or_else(|| Some(first()?.all)).unwrap_or_default()
+    saved_members(&dir.files_read_only(Area::Root), stored.cluster).or_else(|| Some(first()?.all)).unwrap_or_default()
 }
 
 /// Locks the data directory.
 fn open_dir(config: &NodeConfig, opener: &'static dyn Opener) -> Result<Mounted<LocalVolume>, StartError> {
-    if let Mode::Resume { on_nothing, .. } = config.mode
+    if let Mode::Resume { missing_hint, .. } = config.mode
         && std::fs::metadata(&config.data_dir).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
     {
         // Fail without creating the directory.
-        return Err(StartError::Nothing { path: config.data_dir.clone(), found: "it does not exist", on_nothing });
+        return Err(StartError::Nothing { path: config.data_dir.clone(), found: "it does not exist", missing_hint });
     }
     Ok(match DataDir::open_with_log(&config.data_dir, config.log_dir.as_deref())? {
         Opened::Existing(dir) => Mounted::Member(LocalVolume { dir, opener }),
@@ -568,7 +570,7 @@ fn open_dir(config: &NodeConfig, opener: &'static dyn Opener) -> Result<Mounted<
 }
 
 /// Warns if `--wal-dir` differs from the log's location. Start-up never moves a log.
-fn say_where_the_log_is(config: &NodeConfig, dir: &DataDir) {
+fn warn_if_wal_dir_differs(config: &NodeConfig, dir: &DataDir) {
     let Some(wanted) = &config.log_dir else { return };
     let is = dir.log_dir().canonicalize().ok();
     if is.is_some() && is != wanted.canonicalize().ok() {
@@ -579,8 +581,8 @@ fn say_where_the_log_is(config: &NodeConfig, dir: &DataDir) {
 
 /// Returns the initial members for a first start. They appear in no log entry.
 fn begin_with(config: &NodeConfig, stored: &Stored) -> Result<Vec<Member>, StartError> {
-    if let Some(let_in) = &config.let_in {
-        return Ok(let_in.founders.iter().map(|(id, urls)| Member::founder(*id, urls.clone())).collect());
+    if let Some(grant) = &config.join_grant {
+        return Ok(grant.initial_members.iter().map(|(id, urls)| Member::initial(*id, urls.clone())).collect());
     }
     let mut first = first_members(config, stored.origin.as_ref())?;
     if first.this != stored.member {
@@ -599,9 +601,9 @@ fn expected(config: &NodeConfig, found: &Stored) -> Result<(), StartError> {
             let first = first_members(config, found.origin.as_ref())?;
             (Some(first.cluster()), Some(first.this))
         }
-        Mode::Resume { on_nothing, .. } if !found.initialised && found.origin.is_none() => {
+        Mode::Resume { missing_hint, .. } if !found.initialised && found.origin.is_none() => {
             let path = config.data_dir.clone();
-            return Err(StartError::Nothing { path, found: "its member has never run", on_nothing });
+            return Err(StartError::Nothing { path, found: "its member has never run", missing_hint });
         }
         Mode::Resume { cluster, member, .. } => (cluster, member),
     };
@@ -609,9 +611,9 @@ fn expected(config: &NodeConfig, found: &Stored) -> Result<(), StartError> {
         ("cluster", found.cluster.0, cluster.map(|cluster| cluster.0)),
         ("member", found.member.0, member.map(|member| member.0)),
     ];
-    for (what, found, expected) in pairs {
+    for (description, found, expected) in pairs {
         if let Some(expected) = expected.filter(|expected| *expected != found) {
-            return Err(StartError::Unexpected { path: config.data_dir.clone(), what, found, expected });
+            return Err(StartError::Unexpected { path: config.data_dir.clone(), description, found, expected });
         }
     }
     Ok(())
@@ -625,6 +627,6 @@ fn check_level(config: &NodeConfig, state: &State) -> Result<(), StartError> {
     if agreed > ours { Err(StartError::Level { agreed, ours }) } else { Ok(()) }
 }
 
-pub(super) fn facts(state: &State) -> StateFacts {
-    StateFacts { applied: state.applied(), unfinished: state.unfinished(), conf_state: state.conf_state().to_vec() }
+pub(super) fn state_position(state: &State) -> StatePosition {
+    StatePosition { applied: state.applied(), unfinished: state.unfinished(), conf_state: state.conf_state().to_vec() }
 }

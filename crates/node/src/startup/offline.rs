@@ -10,11 +10,11 @@ use conclave_storage::{
     types::{LogIndex, Term},
 };
 
-use super::{Found, Prepared, error::StartError, facts};
+use super::{Found, Prepared, error::StartError, state_position};
 use crate::datadir::DataDir;
 
 /// An opened, offline member.
-pub struct Halted {
+pub struct OfflineMember {
     pub dir: DataDir,
     pub state: State,
     pub log: LogReader<RealIo>,
@@ -32,17 +32,17 @@ impl Prepared {
     ///
     /// # Errors
     /// Fails if the log or state is damaged.
-    pub fn halt(self) -> Result<Halted, StartError> {
+    pub fn halt(self) -> Result<OfflineMember, StartError> {
         let Self { dir, state, found, .. } = self;
         match found {
-            Found::Ill(ill) => Err(StartError::Recovering(ill.recovery.why().to_owned())),
-            Found::Whole(whole) => {
+            Found::NeedsRecovery(damaged) => Err(StartError::Recovering(damaged.recovery.reason().to_owned())),
+            Found::Intact(consistent) => {
                 // Apply the same checks as start-up.
-                let reader = whole.log.reader();
-                let start = reconcile::fit(&whole.recovered, |index| reader.term(index), facts(&state))?;
+                let reader = consistent.log.reader();
+                let start = reconcile::fit(&consistent.recovered, |index| reader.term(index), state_position(&state))?;
                 let (commit, term) = (start.hard_state.commit, start.hard_state.term);
-                let Recovered { last, last_term, .. } = whole.recovered;
-                Ok(Halted { dir: dir.dir, state, log: reader, last: (last, last_term), commit, term })
+                let Recovered { last, last_term, .. } = consistent.recovered;
+                Ok(OfflineMember { dir: dir.dir, state, log: reader, last: (last, last_term), commit, term })
             }
         }
     }

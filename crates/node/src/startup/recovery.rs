@@ -26,7 +26,7 @@
 //!    After a crash at any point, the member either recovers again or has recovered.
 //!
 //! Messages are bounded by the transport's queue, incoming snapshots by [`MAX_INCOMING`], and quarantined logs by
-//! [`log::MAX_ASIDE`]. The process waits for its peers without a time limit.
+//! [`log::MAX_QUARANTINED`]. The process waits for its peers without a time limit.
 
 use std::{
     sync::{
@@ -41,17 +41,17 @@ use std::{
 
 use conclave_replica::{
     host::Host,
-    log::{self, OpenError, Ruin},
+    log::{self, DamagedLog, OpenError},
     raft::message::{Message, MessageKind},
     snapshot::staging::{Staging, StagingFailed},
     startup::{
         reconcile::Mismatch,
-        recovery::{Begin, Progress, Recovering, Remains},
+        recovery::{Begin, Progress, Recovering, SurvivingState},
     },
 };
 use conclave_state::{
     members::{self, Member},
-    snapshot::{Refusal, ToReceiver, ToSender},
+    snapshot::{Rejection, ToReceiver, ToSender},
     state::State,
 };
 use conclave_storage::{
@@ -70,7 +70,7 @@ use crate::{
     peers::transport::Transport,
     runtime::thread::{spawn, stop_process},
     snapshot::{
-        pipe::Taking,
+        pipe::ReceiverEnd,
         sessions::{Incoming, receive},
     },
     stages::raft::Event,
@@ -78,15 +78,15 @@ use crate::{
 };
 
 /// Poll interval for timers and snapshots. Messages wake the loop immediately.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between progress logs while nothing changes.
-const SAY: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum incoming snapshot connections: the active one and its replacement.
 const MAX_INCOMING: usize = 2;
 
 /// A member that needs recovery before it can start.
-pub(crate) struct Ill {
-    remains: Remains,
+pub(crate) struct DamagedMember {
+    surviving: SurvivingState,
     pub(crate) members: Vec<Member>,
     pub(crate) recovery: Arc<Recovery>,
 }
@@ -94,7 +94,7 @@ pub(crate) struct Ill {
 /// The externally visible status of a recovery.
 #[derive(Debug)]
 pub struct Recovery {
-    why: String,
+    reason: String,
     phase: Mutex<Phase>,
 }
 
@@ -102,14 +102,14 @@ pub struct Recovery {
 enum Phase {
     Asks(Progress),
     /// The log, and the state if necessary, are being replaced.
-    PutsIn(LogIndex),
+    Installs(LogIndex),
 }
 
 impl Recovery {
     /// Returns the damage found at start-up.
     #[must_use]
-    pub fn why(&self) -> &str {
-        &self.why
+    pub fn reason(&self) -> &str {
+        &self.reason
     }
 
     /// Describes the progress and any action that would help.
@@ -120,12 +120,12 @@ impl Recovery {
         };
         let phase = lock(&self.phase).clone();
         let now = match phase {
-            Phase::Asks(Progress::Alone) => "no other member responds".to_owned(),
-            Phase::Asks(Progress::NoLeader { recovering, answered, of }) if recovering.is_empty() => {
-                format!("{answered} of {of} other members respond, but none is the leader")
+            Phase::Asks(Progress::NoPeers) => "no other member responds".to_owned(),
+            Phase::Asks(Progress::NoLeader { recovering, responded, of }) if recovering.is_empty() => {
+                format!("{responded} of {of} other members respond, but none is the leader")
             }
-            Phase::Asks(Progress::NoLeader { recovering, answered, of }) => format!(
-                "{answered} of {of} other members respond, none is the leader, and these are also recovering: {}. \
+            Phase::Asks(Progress::NoLeader { recovering, responded, of }) => format!(
+                "{responded} of {of} other members respond, none is the leader, and these are also recovering: {}. \
                  Recovery needs a majority of members with intact logs. Start the members that are down; if too many \
                  have lost their logs, restore their log directories, or restore a backup",
                 names(&recovering)
@@ -136,7 +136,7 @@ impl Recovery {
             Phase::Asks(Progress::Awaiting { leader, index }) => {
                 format!("waiting for a snapshot from member {:x} at index {index} or later", leader.0)
             }
-            Phase::PutsIn(index) => format!("installing the snapshot at index {index}"),
+            Phase::Installs(index) => format!("installing the snapshot at index {index}"),
         };
         format!("the member is recovering: {now}")
     }
@@ -144,9 +144,9 @@ impl Recovery {
     /// Sets the phase and returns whether it changed.
     fn set(&self, phase: Phase) -> bool {
         let mut now = lock(&self.phase);
-        let news = *now != phase;
+        let changes = *now != phase;
         *now = phase;
-        news
+        changes
     }
 }
 
@@ -160,16 +160,16 @@ pub(crate) fn diagnose(
     dir: &impl Volume,
     state: &State,
     engine: &Engine,
-) -> Result<Ill, StartError> {
+) -> Result<DamagedMember, StartError> {
     let stateless = matches!(error, StartError::Mismatch(Mismatch::StateLost));
-    let curable = stateless
+    let recoverable = stateless
         || matches!(
             error,
-            StartError::Log(OpenError::Rotten(_))
+            StartError::Log(OpenError::Corrupt(_))
                 | StartError::Mismatch(Mismatch::LogShort { .. } | Mismatch::Hole { .. })
         );
     let identity = dir.identity();
-    if !curable || !identity.initialised {
+    if !recoverable || !identity.initialised {
         return Err(error);
     }
     let members = if state.conf_state().is_empty() { startup::remembered(config, dir) } else { table(engine) };
@@ -177,40 +177,40 @@ pub(crate) fn diagnose(
     if others.is_empty() {
         return Err(error);
     }
-    let ruin = Ruin::look(dir.files(Area::Log, config), identity.incarnation)?;
-    let remains = Remains::of(identity.member, others, ruin.hard_state, state, stateless)?;
-    let recovery = Recovery { why: error.to_string(), phase: Mutex::new(Phase::Asks(Progress::Alone)) };
-    Ok(Ill { remains, members, recovery: Arc::new(recovery) })
+    let damaged_log = DamagedLog::inspect(dir.files(Area::Log, config), identity.incarnation)?;
+    let surviving = SurvivingState::of(identity.member, others, damaged_log.hard_state, state, stateless)?;
+    let recovery = Recovery { reason: error.to_string(), phase: Mutex::new(Phase::Asks(Progress::NoPeers)) };
+    Ok(DamagedMember { surviving, members, recovery: Arc::new(recovery) })
 }
 
 /// Opens the store. If it is damaged and peers have a copy, replaces it with an empty one, which start-up then treats
 /// as a lost state.
 pub(crate) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engine, StartError> {
     let open = || dir.open_store(&config.engine);
-    if config.care.heals {
+    if config.integrity.heals {
         if let Some(found) = dir.damage_report() {
             // If there is no majority without this member, a damaged store that opens is better than waiting forever.
             let voters: Vec<_> =
                 startup::remembered(config, dir).into_iter().filter(|member| !member.learner).collect();
             let others = voters.iter().filter(|member| member.id != dir.identity().member).count();
-            if others <= voters.len() / 2 || !put_aside(config, dir, &found)? {
+            if others <= voters.len() / 2 || !quarantine(config, dir, &found)? {
                 tracing::error!(target: "conclave", found, "the store is corrupt and the other members cannot form a quorum to repair it: restore a backup");
             }
         }
         dir.reset_damage_report();
     }
     // Ignore errors here. The real open reports them.
-    let looked = dir.open_store_read_only(&config.engine).ok();
-    let unlisted = looked.as_ref().map_or(Ok(0), Engine::unlisted_tables);
-    if let (Some(looked), Ok(1..)) = (looked, &unlisted) {
-        spare_the_only_copy(config, dir, &looked)?;
+    let inspected = dir.open_store_read_only(&config.engine).ok();
+    let unlisted = inspected.as_ref().map_or(Ok(0), Engine::unlisted_tables);
+    if let (Some(inspected), Ok(1..)) = (inspected, &unlisted) {
+        protect_sole_copy(config, dir, &inspected)?;
     }
     let error = match unlisted.and_then(|_| open()) {
         Err(error @ engine::OpenError::Corrupt(_)) => error,
         opened => return Ok(opened?),
     };
     let others = startup::remembered(config, dir).iter().any(|member| member.id != dir.identity().member);
-    if others && config.care.heals && put_aside(config, dir, &error.to_string())? {
+    if others && config.integrity.heals && quarantine(config, dir, &error.to_string())? {
         Ok(open()?)
     } else {
         Err(error.into())
@@ -218,14 +218,14 @@ pub(crate) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engin
 }
 
 /// Quarantines the store. Returns `false` and keeps it if that would not help, as when the member's votes are lost.
-fn put_aside(config: &NodeConfig, dir: &impl Volume, found: &str) -> Result<bool, StartError> {
+fn quarantine(config: &NodeConfig, dir: &impl Volume, found: &str) -> Result<bool, StartError> {
     let identity = dir.identity();
-    if !identity.initialised || Ruin::look(dir.files(Area::Log, config), identity.incarnation).is_err() {
+    if !identity.initialised || DamagedLog::inspect(dir.files(Area::Log, config), identity.incarnation).is_err() {
         return Ok(false);
     }
-    let Some(aside) = dir.quarantine_store()? else { return Ok(false) };
-    let aside = aside.display();
-    tracing::error!(target: "conclave", found, %aside, "quarantined the corrupt store; recovering from another member's snapshot");
+    let Some(quarantined) = dir.quarantine_store()? else { return Ok(false) };
+    let quarantined = quarantined.display();
+    tracing::error!(target: "conclave", found, %quarantined, "quarantined the corrupt store; recovering from another member's snapshot");
     Ok(true)
 }
 
@@ -234,7 +234,7 @@ fn put_aside(config: &NodeConfig, dir: &impl Volume, found: &str) -> Result<bool
 /// A manifest that lost its last record looks like a crash during a flush: the store reverts to the previous flush and
 /// deletes the newer tables. Only the log shows that it was truncated after that flush, so that those tables are the
 /// only copy.
-fn spare_the_only_copy(config: &NodeConfig, dir: &impl Volume, engine: &Engine) -> Result<(), Mismatch> {
+fn protect_sole_copy(config: &NodeConfig, dir: &impl Volume, engine: &Engine) -> Result<(), Mismatch> {
     let (identity, known) = (dir.identity(), table(engine));
     let members = if known.is_empty() { startup::remembered(config, dir) } else { known.clone() };
     // A log may also start after a snapshot. A member that received one has peers, regardless of its table.
@@ -243,7 +243,7 @@ fn spare_the_only_copy(config: &NodeConfig, dir: &impl Volume, engine: &Engine) 
         return Ok(());
     }
     let (applied, _) = State::persisted(engine);
-    match log::examine(&Arc::new(dir.files_read_only(Area::Log)), identity.incarnation) {
+    match log::inspect(&Arc::new(dir.files_read_only(Area::Log)), identity.incarnation) {
         _ if known.is_empty() => Err(Mismatch::StateLost),
         Ok(log) if log.base.0 > applied => Err(Mismatch::Hole { first: log.base.0.next(), applied }),
         _ => Ok(()),
@@ -259,8 +259,8 @@ impl<V: Volume> Prepared<V> {
     #[must_use]
     pub fn recovery(&self) -> Option<Arc<Recovery>> {
         match &self.found {
-            Found::Ill(ill) => Some(Arc::clone(&ill.recovery)),
-            Found::Whole(_) => None,
+            Found::NeedsRecovery(damaged) => Some(Arc::clone(&damaged.recovery)),
+            Found::Intact(_) => None,
         }
     }
 
@@ -279,23 +279,23 @@ impl<V: Volume> Prepared<V> {
     /// Starts to accept messages for a recovery. Returns `None` if the member needs none.
     #[must_use]
     pub fn begin_recovery(&self) -> Option<RecoveryLoop<V::Io>> {
-        let Found::Ill(ill) = &self.found else { return None };
-        let recovery = Arc::clone(&ill.recovery);
+        let Found::NeedsRecovery(damaged) = &self.found else { return None };
+        let recovery = Arc::clone(&damaged.recovery);
         tracing::error!(
             target: "conclave",
-            found = recovery.why(),
+            found = recovery.reason(),
             "synced data was lost; not voting or serving until it is recovered from the other members"
         );
         let host = self.config.host.clone();
         self.transport.set_running();
         Some(RecoveryLoop {
-            recovering: Arc::new(Mutex::new(Recovering::new(ill.remains.clone(), host.random()))),
-            applied: ill.remains.applied.map_or(LogIndex(0), |(index, _)| index),
+            recovering: Arc::new(Mutex::new(Recovering::new(damaged.surviving.clone(), host.random()))),
+            applied: damaged.surviving.applied.map_or(LogIndex(0), |(index, _)| index),
             transport: self.transport.clone(),
             staging: Arc::clone(&self.staging),
             recovery,
             incoming: Arc::default(),
-            began: host.now(),
+            started: host.now(),
             logged: host.now(),
             host,
         })
@@ -307,32 +307,34 @@ impl<V: Volume> Prepared<V> {
     /// See [`StartError`].
     pub fn finish_recovery(&mut self, waiting: RecoveryLoop<V::Io>, begin: Begin) -> Result<(), StartError> {
         self.transport.pause();
-        waiting.recovery.set(Phase::PutsIn(begin.base.0));
+        waiting.recovery.set(Phase::Installs(begin.base.0));
         let options = self.dir.identity().log_options(self.config.log_segment_bytes);
-        let aside = log::renew(self.dir.files(Area::Log, &self.config), options, begin.base, begin.term)?;
-        let mut whole = startup::take_up(&self.config, &self.dir, &mut self.state, &mut lock(&self.staging))?;
-        self.transport.set_last(whole.recovered.last);
+        let quarantined = log::renew(self.dir.files(Area::Log, &self.config), options, begin.base, begin.term)?;
+        let mut consistent = startup::take_up(&self.config, &self.dir, &mut self.state, &mut lock(&self.staging))?;
+        self.transport.set_last(consistent.recovered.last);
         tracing::warn!(
             target: "conclave",
             index = begin.base.0.0,
             own_state = !begin.staged,
             took_ms = waiting.elapsed_ms(),
             data_dir = %self.config.data_dir.display(),
-            aside = aside.join(","),
+            aside = quarantined.join(","),
             "the member has recovered; its quarantined log files (*.aside-*) can be removed"
         );
-        whole.healed = true;
-        self.found = Found::Whole(Box::new(whole));
+        consistent.healed = true;
+        self.found = Found::Intact(Box::new(consistent));
         Ok(())
     }
 }
 
 /// Builds the messages that notify the leader that this member's log is intact again.
 #[must_use]
-pub fn recovered(members: &[Member], me: MemberId, whole: &log::Recovered) -> Vec<Message> {
-    let others = members.iter().map(|member| member.id).filter(|id| *id != me);
-    let term = whole.hard_state.term.max(conclave_storage::types::Term(1));
-    others.map(|to| Message { index: whole.last, ..Message::new(MessageKind::Recovered, me, to, term) }).collect()
+pub fn recovered(members: &[Member], local_id: MemberId, consistent: &log::Recovered) -> Vec<Message> {
+    let others = members.iter().map(|member| member.id).filter(|id| *id != local_id);
+    let term = consistent.hard_state.term.max(conclave_storage::types::Term(1));
+    others
+        .map(|to| Message { index: consistent.last, ..Message::new(MessageKind::Recovered, local_id, to, term) })
+        .collect()
 }
 
 /// The event loop of a member that is recovering. Raft does not run meanwhile.
@@ -344,7 +346,7 @@ pub struct RecoveryLoop<Io: LogIo> {
     recovery: Arc<Recovery>,
     incoming: Arc<AtomicUsize>,
     host: Host,
-    began: Instant,
+    started: Instant,
     /// When progress was last logged.
     logged: Instant,
 }
@@ -358,9 +360,9 @@ impl<Io: LogIo> RecoveryLoop<Io> {
             while let Ok(pipe) = pipes.try_recv() {
                 self.receive(pipe);
             }
-            begin = self.step(LOOK);
+            begin = self.step(POLL_INTERVAL);
         }
-        self.transport.give_back_pipes(pipes);
+        self.transport.return_pipes(pipes);
         begin
     }
 
@@ -372,17 +374,17 @@ impl<Io: LogIo> RecoveryLoop<Io> {
         let now_ms = self.elapsed_ms();
         let progress = {
             let mut recovering = lock(&self.recovering);
-            let answers = events.into_iter().filter_map(|event| match event {
-                Event::Message(message) => recovering.hear(now_ms, &message),
+            let responses = events.into_iter().filter_map(|event| match event {
+                Event::Message(message) => recovering.handle_message(now_ms, &message),
                 // The other events concern Raft.
                 _ => None,
             });
-            let mut send: Vec<_> = answers.collect();
+            let mut send: Vec<_> = responses.collect();
             send.extend(recovering.due(now_ms));
             self.transport.send(send);
             recovering.progress(now_ms)
         };
-        if self.recovery.set(Phase::Asks(progress)) || self.host.now() - self.logged >= SAY {
+        if self.recovery.set(Phase::Asks(progress)) || self.host.now() - self.logged >= LOG_INTERVAL {
             self.logged = self.host.now();
             tracing::warn!(target: "conclave", "{}", self.recovery.text());
         }
@@ -399,14 +401,14 @@ impl<Io: LogIo> RecoveryLoop<Io> {
                 if lock(&recovering).wants(meta) {
                     staging.begin(meta, term, applied)
                 } else {
-                    Ok(staging.refuse(Refusal::Busy))
+                    Ok(staging.reject(Rejection::Busy))
                 }
             })
         }
     }
 
     fn elapsed_ms(&self) -> u64 {
-        u64::try_from((self.host.now() - self.began).as_millis()).unwrap_or(u64::MAX)
+        u64::try_from((self.host.now() - self.started).as_millis()).unwrap_or(u64::MAX)
     }
 
     fn begin(&self) -> Option<Begin> {
@@ -421,19 +423,19 @@ impl<Io: LogIo> RecoveryLoop<Io> {
 
     /// Receives a snapshot on a new thread, since that blocks on the peer and the disk. Excess connections are dropped,
     /// and their senders retry.
-    fn receive(&self, mut pipe: Taking) {
+    fn receive(&self, mut pipe: ReceiverEnd) {
         if self.incoming.load(Relaxed) >= MAX_INCOMING {
             return;
         }
         self.incoming.fetch_add(1, Relaxed);
         let (handle_frame, incoming) = (self.frame_handler(), Arc::clone(&self.incoming));
-        let carried = spawn("archive-in", move || {
+        let sender_thread = spawn("archive-in", move || {
             if let Err(failed) = receive(&mut pipe, handle_frame, || false) {
                 stop_process(failed);
             }
             incoming.fetch_sub(1, Relaxed);
         });
-        if let Err(error) = carried {
+        if let Err(error) = sender_thread {
             self.incoming.fetch_sub(1, Relaxed);
             tracing::error!(target: "conclave", %error, "cannot start the snapshot receiver thread");
         }

@@ -20,7 +20,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A member waits for the caller to speak first. A proxy without a backend closes the connection within this time.
 const HANG_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is known about another member of the old cluster.
+/// The known state of another member of the old cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerState {
     /// It answered a status request.
@@ -57,12 +57,12 @@ impl fmt::Display for OldPeer {
 /// The old cluster has a leader, or could elect one.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{why} ({}). Recovery would create a second cluster with the same data, so nothing was changed. Start this \
+    "{reason} ({}). Recovery would create a second cluster with the same data, so nothing was changed. Start this \
      member normally, or stop the other members first",
     .peers.iter().map(OldPeer::to_string).collect::<Vec<_>>().join("; ")
 )]
 pub struct ClusterAlive {
-    why: String,
+    reason: String,
     peers: Vec<OldPeer>,
 }
 
@@ -77,8 +77,8 @@ pub fn ensure_cluster_is_dead(
     known: &BTreeMap<MemberId, PeerState>,
 ) -> Result<Vec<OldPeer>, ClusterAlive> {
     let peers = probe(members.iter().filter(|member| member.id != own), known);
-    match sign_of_life(&peers, cluster) {
-        Some(why) => Err(ClusterAlive { why, peers }),
+    match liveness_evidence(&peers, cluster) {
+        Some(reason) => Err(ClusterAlive { reason, peers }),
         None => Ok(peers),
     }
 }
@@ -111,7 +111,7 @@ fn listens(url: &str) -> bool {
 }
 
 /// Why the old cluster must not be abandoned, if it has a leader or could elect one together with this member.
-fn sign_of_life(peers: &[OldPeer], cluster: ClusterId) -> Option<String> {
+fn liveness_evidence(peers: &[OldPeer], cluster: ClusterId) -> Option<String> {
     let serving = |has_leader| PeerState::Serving { cluster, has_leader };
     if peers.iter().any(|peer| peer.state == serving(true)) {
         return Some(format!("cluster {:x} is alive: it has a leader", cluster.0));
@@ -120,7 +120,7 @@ fn sign_of_life(peers: &[OldPeer], cluster: ClusterId) -> Option<String> {
     let listening = |peer: &OldPeer| {
         matches!(peer.state, PeerState::Listening(_)) && !mutants::is(Mutant::RecoversBesideLiveCluster)
     };
-    let others = || peers.iter().filter(|peer| !peer.member.learner && peer.member.joined != Joined::Awaited);
+    let others = || peers.iter().filter(|peer| !peer.member.learner && peer.member.joined != Joined::Unclaimed);
     let voters = 1 + others().count();
     let up = 1 + others().filter(|peer| peer.state == serving(false) || listening(peer)).count();
     (up > 1 && up > voters / 2).then(|| {
@@ -154,17 +154,17 @@ mod tests {
             (vec![Unreachable, Unreachable], false),
             (vec![], false),
         ] {
-            let peer = |(id, state)| OldPeer { member: Member::founder(MemberId(id), Vec::new()), state };
+            let peer = |(id, state)| OldPeer { member: Member::initial(MemberId(id), Vec::new()), state };
             let peers: Vec<_> = (2..).zip(states).map(peer).collect();
-            assert_eq!(sign_of_life(&peers, CLUSTER).is_some(), alive, "{peers:?}");
+            assert_eq!(liveness_evidence(&peers, CLUSTER).is_some(), alive, "{peers:?}");
         }
     }
 
     #[test]
     fn an_open_peer_port_blocks_recovery_unless_it_hangs_up() {
         let check = |listener: &TcpListener| {
-            let member = Member::founder(MemberId(2), vec![format!("http://{}", listener.local_addr().unwrap())]);
-            sign_of_life(&probe([&member].into_iter(), &BTreeMap::new()), CLUSTER)
+            let member = Member::initial(MemberId(2), vec![format!("http://{}", listener.local_addr().unwrap())]);
+            liveness_evidence(&probe([&member].into_iter(), &BTreeMap::new()), CLUSTER)
         };
         let [member, proxy] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         assert!(check(&member).is_some());

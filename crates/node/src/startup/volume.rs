@@ -62,7 +62,7 @@ fn path_of(dir: &DataDir, area: Area) -> PathBuf {
     match area {
         Area::Root => dir.path().to_owned(),
         Area::Log => dir.log_dir(),
-        Area::Snapshots => dir.archive_dir(),
+        Area::Snapshots => dir.snapshot_dir(),
     }
 }
 
@@ -98,11 +98,11 @@ impl Volume for LocalVolume {
     }
 
     fn files_read_only(&self, area: Area) -> RealIo {
-        RealIo::to_look(&path_of(&self.dir, area))
+        RealIo::read_only(&path_of(&self.dir, area))
     }
 
     fn release_ballast_if_full(&self) {
-        space::make_room_for_start(self.dir.path());
+        space::free_space_for_start(self.dir.path());
     }
 
     fn open_store(&self, options: &EngineOptions) -> Result<Engine, engine::OpenError> {
@@ -114,18 +114,18 @@ impl Volume for LocalVolume {
     }
 
     fn damage_report(&self) -> Option<String> {
-        engine::condemned(&self.dir.kv_dir())
+        engine::corruption_report(&self.dir.kv_dir())
     }
 
     fn reset_damage_report(&self) {
-        engine::note_damage_in(&self.dir.kv_dir());
+        engine::set_report_dir(&self.dir.kv_dir());
     }
 
     fn quarantine_store(&self) -> Result<Option<PathBuf>, DataDirError> {
-        self.dir.put_state_aside()
+        self.dir.quarantine_state()
     }
 
     fn remove_quarantined_store(&self) -> Result<(), DataDirError> {
-        self.dir.remove_state_aside()
+        self.dir.remove_quarantined_state()
     }
 }

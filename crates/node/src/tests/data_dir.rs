@@ -14,7 +14,7 @@ use conclave_proto::{
 use conclave_state::{
     alarm, lease, members, mvcc,
     state::Reply,
-    version::{self, Agreed, ETCD},
+    version::{self, AgreedVersions, ETCD},
 };
 use conclave_storage::{
     engine::{Batch, EngineOptions},
@@ -30,15 +30,14 @@ const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/golden/data-folde
 /// The HashKV value when the directory was created.
 const HASH: u32 = 1_790_079_051;
 
-fn config(folder: &Path) -> NodeConfig {
+fn config(dir: &Path) -> NodeConfig {
     let engine = EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 4 << 20, max_open_files: 64 };
-    let config =
-        NodeConfig::sole(folder.to_owned(), "golden", "http://127.0.0.1:2380", "http://127.0.0.1:2379", engine);
+    let config = NodeConfig::sole(dir.to_owned(), "golden", "http://127.0.0.1:2380", "http://127.0.0.1:2379", engine);
     NodeConfig { log_segment_bytes: 128 << 10, max_request_bytes: 32 << 10, ..config }
 }
 
-fn tar(args: &[&str], folder: &Path) {
-    let status = Command::new("tar").args(args).arg("-C").arg(folder).args(["-f", GOLDEN, "data"]).status();
+fn tar(args: &[&str], dir: &Path) {
+    let status = Command::new("tar").args(args).arg("-C").arg(dir).args(["-f", GOLDEN, "data"]).status();
     assert!(status.expect("tar is there").success());
 }
 
@@ -55,28 +54,28 @@ fn put(key: &str, value: String, lease: i64) -> Kind {
 #[ignore = "makes a golden folder, for a new format"]
 fn generate_the_golden_directory_if_missing() {
     if Path::new(GOLDEN).exists() {
-        println!("{GOLDEN} is never made anew");
+        println!("{GOLDEN} must never be regenerated");
         return;
     }
     let temp = tempfile::tempdir().unwrap();
     let node = Node::start(config(&temp.path().join("data")), &RocksDb).unwrap();
     on_runtime(&node, async |handle| {
-        let ask = async |command: Kind, key: &'static str| {
+        let send = async |command: Kind, key: &'static str| {
             handle.propose(command, Bytes::from_static(key.as_bytes())).await.unwrap().reply
         };
-        ask(Kind::LeaseGrant(LeaseGrant { id: 77, ttl_ms: 1_000_000_000 }), "").await;
+        send(Kind::LeaseGrant(LeaseGrant { id: 77, ttl_ms: 1_000_000_000 }), "").await;
         for number in 0..200 {
-            ask(put(&format!("key{:02}", number % 50), format!("value {number}"), 0), "").await;
+            send(put(&format!("key{:02}", number % 50), format!("value {number}"), 0), "").await;
         }
-        ask(put("leased", "with a lease".to_owned(), 77), "once").await;
+        send(put("leased", "with a lease".to_owned(), 77), "once").await;
         let delete = DeleteRangeRequest { key: "key1".into(), range_end: "key2".into(), prev_kv: false };
-        ask(Kind::DeleteRange(delete), "").await;
-        ask(Kind::Compact(Compact { revision: 150, automatic: false }), "").await;
+        send(Kind::DeleteRange(delete), "").await;
+        send(Kind::Compact(Compact { revision: 150, automatic: false }), "").await;
         // Writes after this flush are replayed from the log.
         handle.defragment().await.unwrap();
-        ask(put("last", "from the log".to_owned(), 0), "").await;
-        ask(Kind::Downgrade(Downgrade { enabled: true, major: 3, minor: 6 }), "").await;
-        ask(Kind::Alarm(Alarm { r#type: 1, member: 5, raised: true }), "").await;
+        send(put("last", "from the log".to_owned(), 0), "").await;
+        send(Kind::Downgrade(Downgrade { enabled: true, major: 3, minor: 6 }), "").await;
+        send(Kind::Alarm(Alarm { r#type: 1, member: 5, raised: true }), "").await;
         let view = handle.read_view();
         println!("HASH {}", mvcc::hash_kv(&view.view, view.position, Revision(0)).unwrap().hash);
     });
@@ -95,7 +94,7 @@ fn unpacked() -> tempfile::TempDir {
 fn the_golden_directory_opens_with_its_data() {
     let temp = unpacked();
     let config = NodeConfig {
-        mode: Mode::Resume { cluster: None, member: None, on_nothing: "" },
+        mode: Mode::Resume { cluster: None, member: None, missing_hint: "" },
         ..config(&temp.path().join("data"))
     };
     let node = Node::start(config, &RocksDb).unwrap();
@@ -113,15 +112,17 @@ fn the_golden_directory_opens_with_its_data() {
         assert_eq!((member.name.as_str(), member.peer_urls.len()), ("golden", 1));
         let alarm = alarm::Alarm { kind: alarm::Kind::NO_SPACE, member: MemberId(5) };
         assert_eq!(alarm::all(&view.view), [alarm]);
-        assert_eq!(version::member(&view.view, member.id).map(|able| able.serves), Some(ETCD));
+        assert_eq!(version::member(&view.view, member.id).map(|capabilities| capabilities.serves), Some(ETCD));
         // The member accepts writes, and idempotency records have survived.
         let off = Kind::Alarm(Alarm { r#type: 1, member: 5, raised: false });
         handle.propose(off, Bytes::new()).await.unwrap();
         let again = put("leased", "with a lease".to_owned(), 77);
-        let answer = handle.propose(again, Bytes::from_static(b"once")).await.unwrap();
-        assert!(matches!(&answer.reply, Reply::Put(reply) if reply.header.as_ref().is_some_and(|h| h.revision == 202)));
-        let answer = handle.propose(put("key00", "new".to_owned(), 0), Bytes::new()).await.unwrap();
-        assert_eq!(answer.revision, Revision(205));
+        let response = handle.propose(again, Bytes::from_static(b"once")).await.unwrap();
+        assert!(
+            matches!(&response.reply, Reply::Put(reply) if reply.header.as_ref().is_some_and(|h| h.revision == 202))
+        );
+        let response = handle.propose(put("key00", "new".to_owned(), 0), Bytes::new()).await.unwrap();
+        assert_eq!(response.revision, Revision(205));
     });
     node.stop();
 }
@@ -132,14 +133,14 @@ fn a_directory_from_a_later_version_is_rejected() {
     let data = temp.path().join("data");
     let engine = conclave_disk::open(&data.join("kv"), &config(&data).engine).unwrap();
     let mut batch = Batch::new(engine.view());
-    version::put_cluster(&mut batch, &Agreed { level: 99, ..version::cluster(&engine.view()) });
+    version::put_cluster(&mut batch, &AgreedVersions { level: 99, ..version::cluster(&engine.view()) });
     engine.write(batch);
     engine.flush();
     drop(engine);
-    let Err(refused) = Node::start(config(&data), &RocksDb) else { panic!("it starts") };
-    assert!(matches!(refused, StartError::Level { agreed: 99, .. }), "{refused}");
-    assert_eq!(refused.exit(), (crate::startup::error::EXIT_IDENTITY, "newer-data"));
-    assert!(refused.to_string().contains("feature level 99"), "{refused}");
+    let Err(rejected) = Node::start(config(&data), &RocksDb) else { panic!("it starts") };
+    assert!(matches!(rejected, StartError::Level { agreed: 99, .. }), "{rejected}");
+    assert_eq!(rejected.exit(), (crate::startup::error::EXIT_IDENTITY, "newer-data"));
+    assert!(rejected.to_string().contains("feature level 99"), "{rejected}");
 
     let identity = data.join("identity");
     let text = std::fs::read_to_string(&identity).unwrap();
@@ -147,7 +148,7 @@ fn a_directory_from_a_later_version_is_rejected() {
     assert!(first.starts_with("conclave-data 1 "), "{first}");
     let checksum = crc32c::crc32c_append(crc32c::crc32c(b"conclave-data 2"), rest.as_bytes());
     std::fs::write(&identity, format!("conclave-data 2 {checksum:08x}\n{rest}")).unwrap();
-    let Err(refused) = Node::start(config(&data), &RocksDb) else { panic!("it starts") };
-    let text = refused.to_string();
+    let Err(rejected) = Node::start(config(&data), &RocksDb) else { panic!("it starts") };
+    let text = rejected.to_string();
     assert!(text.contains("newer") || text.contains("later"), "{text}");
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use conclave_replica::{
     log::{EntryKind, LogEntry},
-    raft::message::{Aside, Forward, Message, MessageKind},
+    raft::message::{Extension, Forward, Message, MessageKind},
 };
 use conclave_storage::types::{LogIndex, MemberId, Term};
 
 use crate::{
     peers::{
-        membership::Roster,
+        membership::MemberList,
         transport::{Lane, Transport},
     },
     stages::raft::Event,
@@ -21,11 +21,11 @@ fn message(kind: MessageKind, number: u64) -> Message {
     let data = Bytes::from_static(b"proposal");
     let entry = LogEntry { index: LogIndex(0), term: Term(0), kind: EntryKind::Normal, data };
     let message = Message::new(kind, MemberId(1), MemberId(2), Term(7));
-    Message { entries: vec![entry], ..message }.with(Aside::Forward(Forward { life: 1, number }))
+    Message { entries: vec![entry], ..message }.with(Extension::Forward(Forward { boot: 1, number }))
 }
 
 /// Returns the numbers of the proposals reported as unsent.
-fn came_back(transport: &Transport) -> Vec<u64> {
+fn unsent(transport: &Transport) -> Vec<u64> {
     let mut events = Vec::new();
     transport.events().take(&mut events, Some(Duration::ZERO));
     let number = |event| match event {
@@ -42,20 +42,20 @@ fn came_back(transport: &Transport) -> Vec<u64> {
 
 #[test]
 fn unsent_proposals_are_returned() {
-    let transport = Transport::new(LogIndex(0), Roster::default());
+    let transport = Transport::new(LogIndex(0), MemberList::default());
     let outbox = transport.outbox(MemberId(2));
     let propose = |number| transport.send(vec![message(MessageKind::Propose, number)]);
     propose(1);
-    assert_eq!(came_back(&transport), [1], "nobody is connected");
+    assert_eq!(unsent(&transport), [1], "no peer is connected");
     outbox.open(Lane::Append);
     propose(2);
     propose(3);
-    assert!(came_back(&transport).is_empty());
+    assert!(unsent(&transport).is_empty());
     let mut taken = Vec::new();
     assert!(outbox.take(Lane::Append, 1, &mut taken));
     assert_eq!(taken.len(), 1);
     transport.send(vec![message(MessageKind::Append, 0)]);
     transport.close(&outbox, Lane::Append);
     // The first may have reached the leader, so it must not be proposed again.
-    assert_eq!(came_back(&transport), [3]);
+    assert_eq!(unsent(&transport), [3]);
 }

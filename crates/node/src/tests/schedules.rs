@@ -12,26 +12,26 @@ use conclave_storage::types::{Revision, Term};
 use shuttle::{future, thread};
 
 use crate::{
-    Answer,
-    handle::mailbox::{Carrier, InFlight, Mailbox, Outcome, Urgency},
-    runtime::queue::{Queue, Step, Taken},
+    ProposalResult,
+    handle::mailbox::{Dispatcher, InFlight, Mailbox, Outcome, Urgency},
+    runtime::queue::{Queue, Step, TakeResult},
     stages::raft::Event,
 };
 
 const ORDERS: usize = 20_000;
 const HANDLERS: usize = 3;
 
-fn answer() -> Outcome {
-    Outcome::Answer(Ok(Answer { reply: Reply::Done, revision: Revision(1), term: Term(1) }))
+fn outcome() -> Outcome {
+    Outcome::Response(Ok(ProposalResult { reply: Reply::Done, revision: Revision(1), term: Term(1) }))
 }
 
 /// Responds to each proposal until the queue closes.
 fn serve(raft: &Queue<Event>, mailbox: &Mailbox) {
     let mut events = Vec::new();
-    while raft.take(&mut events, None) != Taken::Closed {
+    while raft.take(&mut events, None) != TakeResult::Closed {
         for event in events.drain(..) {
             let Event::Propose(proposals) = event else { panic!("{event:?}") };
-            let mut outcomes = proposals.into_iter().map(|proposal| (proposal.ticket, answer())).collect();
+            let mut outcomes = proposals.into_iter().map(|proposal| (proposal.token, outcome())).collect();
             mailbox.deliver(&mut outcomes);
         }
     }
@@ -47,16 +47,16 @@ fn every_handler_gets_a_response() {
             let (raft, mailbox) = (Arc::clone(&raft), Arc::clone(&mailbox));
             move || serve(&raft, &mailbox)
         });
-        let carrier = future::spawn(Carrier::new(Arc::clone(&mailbox), Arc::clone(&raft), Arc::new(|| 0)));
-        let ask = || mailbox.propose(1, Urgency::Bulk, 100, |_| Bytes::new()).expect("there is room");
+        let dispatcher = future::spawn(Dispatcher::new(Arc::clone(&mailbox), Arc::clone(&raft), Arc::new(|| 0)));
+        let send = || mailbox.propose(1, Urgency::Bulk, 100, |_| Bytes::new()).expect("the queue has capacity");
         // One handler cancels immediately, so its result has no waiter.
-        drop(ask());
-        let handlers: Vec<_> = (0..HANDLERS).map(|_| future::spawn(ask())).collect();
+        drop(send());
+        let handlers: Vec<_> = (0..HANDLERS).map(|_| future::spawn(send())).collect();
         for handler in handlers {
             let outcome = future::block_on(handler).expect("it is not aborted");
-            assert!(matches!(outcome, Outcome::Answer(Ok(_))), "{outcome:?}");
+            assert!(matches!(outcome, Outcome::Response(Ok(_))), "{outcome:?}");
         }
-        carrier.abort();
+        dispatcher.abort();
         raft.close();
         member.join().expect("it does not panic");
     };
@@ -81,16 +81,16 @@ impl Step<u8> for Done {
 
 #[test]
 fn items_run_once_and_in_order_on_any_thread() {
-    static STOOD_IN: AtomicBool = AtomicBool::new(false);
+    static RAN_INLINE: AtomicBool = AtomicBool::new(false);
     let run = || {
         let (queue, done) = (Arc::new(Queue::new()), Arc::new(Done::default()));
         queue.allow(&done);
         let pushers = [0, 10].map(|first| {
             let queue = Arc::clone(&queue);
             thread::spawn(move || {
-                queue.attend(|| queue.push(first));
+                queue.run_attended(|| queue.push(first));
                 queue.push(first + 1);
-                queue.attend(|| queue.push(first + 2));
+                queue.run_attended(|| queue.push(first + 2));
             })
         });
         let closer = thread::spawn({
@@ -105,20 +105,20 @@ fn items_run_once_and_in_order_on_any_thread() {
             }
         });
         let (mut items, mut own) = (Vec::new(), 0);
-        while queue.take(&mut items, None) != Taken::Closed {
+        while queue.take(&mut items, None) != TakeResult::Closed {
             own += items.len();
             done.step(&mut items);
-            if done.0.lock().expect("nobody panics").last() == Some(&u8::MAX) {
+            if done.0.lock().expect("no thread panics").last() == Some(&u8::MAX) {
                 queue.close();
             }
         }
         closer.join().expect("it does not panic");
         let done =
-            Arc::into_inner(done).expect("nobody holds it behind the end").0.into_inner().expect("nobody panics");
+            Arc::into_inner(done).expect("no reference outlives shutdown").0.into_inner().expect("no thread panics");
         let of = |first| done.iter().copied().filter(|item| (first..first + 10).contains(item)).collect::<Vec<_>>();
         assert_eq!([of(0), of(10)], [[0, 1, 2], [10, 11, 12]]);
-        STOOD_IN.fetch_or(own < done.len(), Relaxed);
+        RAN_INLINE.fetch_or(own < done.len(), Relaxed);
     };
     shuttle::check_random(run, ORDERS);
-    assert!(STOOD_IN.load(Relaxed), "nobody ever stood in");
+    assert!(RAN_INLINE.load(Relaxed), "no step ever ran inline");
 }

@@ -1,21 +1,21 @@
-//! Tests staging and the driver with late, duplicate, competing and invalid snapshots. `archive_torture` in the test
+//! Tests staging and the driver with late, duplicate, competing and invalid snapshots. `snapshot_torture` in the test
 //! crate covers crashes.
 
 use bytes::Bytes;
 use conclave_proto::conclave::raft::v1::{MemberAdd, MemberRemove, command::Kind};
 use conclave_replica::{
     raft::{
-        catch_up::Verdict,
-        core::{self, Standing},
+        catch_up::SnapshotDecision,
+        core::{self, RaftStatus},
         driver::Input,
         message::MessageKind,
-        request::Ticket,
+        request::RequestToken,
     },
     snapshot::staging::Staging,
     tests::group::{Group, MemoryIo},
 };
 use conclave_state::{
-    snapshot::{Archive, ArchiveMeta, CHUNK_BYTES, Chunk, Refusal, ToSender},
+    snapshot::{CHUNK_BYTES, Chunk, Rejection, SnapshotMeta, SnapshotWriter, ToSender},
     state::{Committed, Point, State},
 };
 use conclave_storage::{
@@ -24,12 +24,12 @@ use conclave_storage::{
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
 
-use crate::snapshot::sessions::{Archives, Heard, snapshot_message};
+use crate::snapshot::sessions::{OpenSnapshots, TransferProgress, snapshot_message};
 
 const CLUSTER: ClusterId = ClusterId(0xc);
 
 /// Builds a snapshot of a few chunks at applied index `entries`.
-fn archive(entries: u64) -> Archive {
+fn snapshot(entries: u64) -> SnapshotWriter {
     let engine = Engine::memory();
     let mut state = State::open(engine.clone());
     state.bootstrap(&[], core::first_conf_state(&[MemberId(1), MemberId(2), MemberId(3)]));
@@ -42,11 +42,11 @@ fn archive(entries: u64) -> Archive {
     engine.write(batch);
     let view = engine.view();
     let Point { index, term, revision, compacted, conf_state } = Point::of_view(&view).unwrap();
-    Archive::new(view, ArchiveMeta { cluster: CLUSTER, index, term, revision, conf_state }, compacted)
+    SnapshotWriter::new(view, SnapshotMeta { cluster: CLUSTER, index, term, revision, conf_state }, compacted)
 }
 
-fn chunks(archive: &mut Archive) -> Vec<Chunk> {
-    (0..).map_while(|number| archive.chunk(number)).collect()
+fn chunks(writer: &mut SnapshotWriter) -> Vec<Chunk> {
+    (0..).map_while(|number| writer.chunk(number)).collect()
 }
 
 fn names(io: &MemoryIo) -> Vec<String> {
@@ -57,31 +57,31 @@ fn names(io: &MemoryIo) -> Vec<String> {
 fn a_staged_snapshot_persists_until_discarded() {
     let io = MemoryIo::default();
     let mut staging = Staging::open(io.clone(), CLUSTER).unwrap();
-    let mut archive = archive(10);
-    let meta = archive.meta().clone();
-    let (session, answer) = staging.begin(&meta, Term(3), LogIndex(4)).unwrap();
-    assert_eq!(answer, ToSender::Have(0));
-    let chunks = chunks(&mut archive);
+    let mut writer = snapshot(10);
+    let meta = writer.meta().clone();
+    let (session, response) = staging.begin(&meta, Term(3), LogIndex(4)).unwrap();
+    assert_eq!(response, ToSender::Have(0));
+    let chunks = chunks(&mut writer);
     assert!(chunks.len() > 3);
     for chunk in &chunks {
-        let answer = staging.chunk(session, chunk).unwrap();
+        let response = staging.chunk(session, chunk).unwrap();
         let expected = if chunk.last { ToSender::Staged } else { ToSender::Have(chunk.number + 1) };
-        assert_eq!(answer, expected);
+        assert_eq!(response, expected);
         assert_eq!(staging.staged().is_some(), chunk.last);
     }
     assert_eq!(names(&io), ["staged"]);
     // Raft has claimed it, so it cannot be replaced.
-    let (_, busy) = staging.begin(super::snapshots::archive(11).meta(), Term(9), LogIndex(4)).unwrap();
-    assert_eq!(busy, ToSender::Refused(Refusal::Busy));
-    staging.discard(super::snapshots::archive(11).meta()).unwrap();
-    assert_eq!(staging.staged(), Some(&meta), "another archive's end is none of its business");
+    let (_, busy) = staging.begin(super::snapshots::snapshot(11).meta(), Term(9), LogIndex(4)).unwrap();
+    assert_eq!(busy, ToSender::Rejected(Rejection::Busy));
+    staging.discard(super::snapshots::snapshot(11).meta()).unwrap();
+    assert_eq!(staging.staged(), Some(&meta), "the end of another snapshot is ignored");
     // After a restart it is still staged, and may be offered again or replaced.
     let mut again = Staging::open(io.clone(), CLUSTER).unwrap();
     again.discard_applied(LogIndex(9)).unwrap();
     assert_eq!(again.staged(), Some(&meta));
     assert_eq!(again.begin(&meta, Term(3), LogIndex(4)).unwrap().1, ToSender::Staged);
     let mut again = Staging::open(io.clone(), CLUSTER).unwrap();
-    assert_eq!(again.begin(super::snapshots::archive(12).meta(), Term(3), LogIndex(4)).unwrap().1, ToSender::Have(0));
+    assert_eq!(again.begin(super::snapshots::snapshot(12).meta(), Term(3), LogIndex(4)).unwrap().1, ToSender::Have(0));
     assert_eq!(names(&io), ["partial"]);
     staging = Staging::open(io.clone(), ClusterId(7)).unwrap();
     assert_eq!(staging.staged(), None);
@@ -89,10 +89,10 @@ fn a_staged_snapshot_persists_until_discarded() {
 
 #[test]
 fn startup_removes_an_installed_snapshot() {
-    let (io, mut archive) = (MemoryIo::default(), archive(10));
+    let (io, mut writer) = (MemoryIo::default(), snapshot(10));
     let mut staging = Staging::open(io.clone(), CLUSTER).unwrap();
-    let (session, _) = staging.begin(archive.meta(), Term(3), LogIndex(4)).unwrap();
-    for chunk in chunks(&mut archive) {
+    let (session, _) = staging.begin(writer.meta(), Term(3), LogIndex(4)).unwrap();
+    for chunk in chunks(&mut writer) {
         staging.chunk(session, &chunk).unwrap();
     }
     Staging::open(io.clone(), CLUSTER).unwrap().discard_applied(LogIndex(10)).unwrap();
@@ -102,32 +102,36 @@ fn startup_removes_an_installed_snapshot() {
 #[test]
 fn the_sender_with_the_newer_term_wins() {
     let mut staging = Staging::open(MemoryIo::default(), CLUSTER).unwrap();
-    let (mut first, mut second) = (archive(10), archive(9));
+    let (mut first, mut second) = (snapshot(10), snapshot(9));
     let (older, _) = staging.begin(first.meta(), Term(5), LogIndex(4)).unwrap();
     assert_eq!(staging.chunk(older, &first.chunk(0).unwrap()).unwrap(), ToSender::Have(1));
-    let (_, refused) = staging.begin(second.meta(), Term(4), LogIndex(4)).unwrap();
-    assert_eq!(refused, ToSender::Refused(Refusal::Busy), "a leader of an older term");
-    let (newer, answer) = staging.begin(second.meta(), Term(6), LogIndex(4)).unwrap();
-    assert_eq!(answer, ToSender::Have(0));
-    assert_eq!(staging.chunk(older, &first.chunk(1).unwrap()).unwrap(), ToSender::Refused(Refusal::Busy));
+    let (_, rejected) = staging.begin(second.meta(), Term(4), LogIndex(4)).unwrap();
+    assert_eq!(rejected, ToSender::Rejected(Rejection::Busy), "a leader of an older term");
+    let (newer, response) = staging.begin(second.meta(), Term(6), LogIndex(4)).unwrap();
+    assert_eq!(response, ToSender::Have(0));
+    assert_eq!(staging.chunk(older, &first.chunk(1).unwrap()).unwrap(), ToSender::Rejected(Rejection::Busy));
     assert_eq!(staging.chunk(newer, &second.chunk(0).unwrap()).unwrap(), ToSender::Have(1));
     // The same leader resumes on a new connection.
-    let (third, answer) = staging.begin(second.meta(), Term(6), LogIndex(4)).unwrap();
-    assert_eq!(answer, ToSender::Have(1));
-    assert_eq!(staging.chunk(third, &second.chunk(0).unwrap()).unwrap(), ToSender::Have(1), "what it has already");
+    let (third, response) = staging.begin(second.meta(), Term(6), LogIndex(4)).unwrap();
+    assert_eq!(response, ToSender::Have(1));
+    assert_eq!(
+        staging.chunk(third, &second.chunk(0).unwrap()).unwrap(),
+        ToSender::Have(1),
+        "it already has this state"
+    );
 }
 
 #[test]
 fn a_stale_begin_does_not_interrupt_a_transfer() {
-    let (mut staging, mut current) = (Staging::open(MemoryIo::default(), CLUSTER).unwrap(), archive(10));
+    let (mut staging, mut current) = (Staging::open(MemoryIo::default(), CLUSTER).unwrap(), snapshot(10));
     let (session, _) = staging.begin(current.meta(), Term(5), LogIndex(4)).unwrap();
-    let stale = [(11, 4, Refusal::Busy), (9, 5, Refusal::Busy), (4, 6, Refusal::Unwanted)];
+    let stale = [(11, 4, Rejection::Busy), (9, 5, Rejection::Busy), (4, 6, Rejection::Unwanted)];
     for chunk in chunks(&mut current) {
         for (index, term, reason) in stale {
-            let meta = ArchiveMeta { index: LogIndex(index), ..current.meta().clone() };
+            let meta = SnapshotMeta { index: LogIndex(index), ..current.meta().clone() };
             let (rejected, response) = staging.begin(&meta, Term(term), LogIndex(4)).unwrap();
-            assert_eq!(response, ToSender::Refused(reason));
-            assert_eq!(staging.chunk(rejected, &chunk).unwrap(), ToSender::Refused(Refusal::Busy));
+            assert_eq!(response, ToSender::Rejected(reason));
+            assert_eq!(staging.chunk(rejected, &chunk).unwrap(), ToSender::Rejected(Rejection::Busy));
         }
         staging.chunk(session, &chunk).unwrap();
     }
@@ -138,32 +142,32 @@ fn a_stale_begin_does_not_interrupt_a_transfer() {
 fn unneeded_or_invalid_snapshots_are_rejected() {
     let io = MemoryIo::default();
     let mut staging = Staging::open(io.clone(), CLUSTER).unwrap();
-    let mut sound = archive(10);
-    let meta = sound.meta().clone();
-    let refusal = |staging: &mut Staging<MemoryIo>, meta: &ArchiveMeta, applied| {
+    let mut intact = snapshot(10);
+    let meta = intact.meta().clone();
+    let rejection = |staging: &mut Staging<MemoryIo>, meta: &SnapshotMeta, applied| {
         staging.begin(meta, Term(3), LogIndex(applied)).unwrap().1
     };
-    assert_eq!(refusal(&mut staging, &meta, 10), ToSender::Refused(Refusal::Unwanted), "the state is as far");
-    let other = ArchiveMeta { cluster: ClusterId(1), ..meta.clone() };
-    assert_eq!(refusal(&mut staging, &other, 4), ToSender::Refused(Refusal::Unwanted));
+    assert_eq!(rejection(&mut staging, &meta, 10), ToSender::Rejected(Rejection::Unwanted), "the state is as far");
+    let other = SnapshotMeta { cluster: ClusterId(1), ..meta.clone() };
+    assert_eq!(rejection(&mut staging, &other, 4), ToSender::Rejected(Rejection::Unwanted));
     assert!(names(&io).is_empty());
     // The header does not match the contents.
-    let lies = ArchiveMeta { revision: Revision(77), ..meta.clone() };
-    let mut lying = Archive::new(Engine::memory().view(), lies.clone(), Revision::NEVER);
+    let lies = SnapshotMeta { revision: Revision(77), ..meta.clone() };
+    let mut lying = SnapshotWriter::new(Engine::memory().view(), lies.clone(), Revision::NEVER);
     let (session, _) = staging.begin(&lies, Term(3), LogIndex(4)).unwrap();
-    assert_eq!(staging.chunk(session, &lying.chunk(0).unwrap()).unwrap(), ToSender::Refused(Refusal::Broken));
+    assert_eq!(staging.chunk(session, &lying.chunk(0).unwrap()).unwrap(), ToSender::Rejected(Rejection::Broken));
     assert!(names(&io).is_empty(), "nothing of it is kept");
     // A bit flipped in transit restarts the transfer.
     let (session, _) = staging.begin(&meta, Term(3), LogIndex(4)).unwrap();
-    let mut chunk = sound.chunk(0).unwrap();
+    let mut chunk = intact.chunk(0).unwrap();
     let mut bytes = chunk.bytes.to_vec();
     bytes[CHUNK_BYTES / 2] ^= 1;
     chunk.bytes = bytes.into();
-    let mut answer = staging.chunk(session, &chunk).unwrap();
-    if answer == ToSender::Have(1) {
-        answer = staging.chunk(session, &sound.chunk(1).unwrap()).unwrap();
+    let mut response = staging.chunk(session, &chunk).unwrap();
+    if response == ToSender::Have(1) {
+        response = staging.chunk(session, &intact.chunk(1).unwrap()).unwrap();
     }
-    assert_eq!(answer, ToSender::Refused(Refusal::Broken), "seen when its block is complete");
+    assert_eq!(response, ToSender::Rejected(Rejection::Broken), "seen when its block is complete");
     assert_eq!(staging.begin(&meta, Term(3), LogIndex(4)).unwrap().1, ToSender::Have(0));
 }
 
@@ -173,36 +177,36 @@ fn group() -> Group {
     (1..=3).for_each(|id| drop(group.start(id)));
     group.tick(1, 250);
     group.settle();
-    assert!(group.running(1).driver.standing().leading, "the first member leads");
+    assert!(group.running(1).driver.raft_status().leading, "the first member leads");
     group
 }
 
-fn meta(index: u64, term: Term) -> ArchiveMeta {
+fn meta(index: u64, term: Term) -> SnapshotMeta {
     let conf_state = Bytes::from(core::first_conf_state(&[MemberId(1), MemberId(2), MemberId(3)]));
-    ArchiveMeta { cluster: CLUSTER, index: LogIndex(index), term, revision: Revision(9), conf_state }
+    SnapshotMeta { cluster: CLUSTER, index: LogIndex(index), term, revision: Revision(9), conf_state }
 }
 
 #[test]
 fn a_snapshot_is_accepted_once_and_installed_after_the_log_reset() {
     let mut group = group();
     let now_ms = group.now_ms;
-    let term = group.running(3).driver.standing().term;
-    let commit = group.running(3).driver.standing().commit;
-    let staged = |index| Input::ArchiveStaged(snapshot_message(MemberId(1), MemberId(3), term, &meta(index, term)));
+    let term = group.running(3).driver.raft_status().term;
+    let commit = group.running(3).driver.raft_status().commit;
+    let staged = |index| Input::SnapshotStaged(snapshot_message(MemberId(1), MemberId(3), term, &meta(index, term)));
 
     let effects = group.running(3).driver.drive(now_ms, [staged(commit.0)]);
-    assert_eq!(effects.archive, Some(Verdict::Ignored(meta(commit.0, term))), "the log knows the entry");
+    assert_eq!(effects.snapshot, Some(SnapshotDecision::Ignored(meta(commit.0, term))), "the log knows the entry");
     assert!(effects.persist.is_none_or(|persist| persist.batch.reset.is_none()));
 
     // The plain message, before anything is staged.
     let message = snapshot_message(MemberId(1), MemberId(3), term, &meta(50, term));
     let effects = group.running(3).driver.drive(now_ms, [Input::Message(message)]);
-    assert!(effects.archive.is_none() && effects.persist.is_none(), "raft does not hear of it");
+    assert!(effects.snapshot.is_none() && effects.persist.is_none(), "raft does not hear of it");
 
     let mut effects = group.running(3).driver.drive(now_ms, [staged(50)]);
-    assert_eq!(effects.archive, Some(Verdict::Accepted(meta(50, term))));
+    assert_eq!(effects.snapshot, Some(SnapshotDecision::Accepted(meta(50, term))));
     assert!(effects.install.is_none() && effects.send.is_empty());
-    let mut persist = effects.persist.take().expect("the log begins anew");
+    let mut persist = effects.persist.take().expect("the log restarts");
     assert_eq!(persist.batch.reset, Some((LogIndex(50), term)));
     assert!(!persist.held.is_empty(), "the acknowledgement waits for it");
 
@@ -210,7 +214,7 @@ fn a_snapshot_is_accepted_once_and_installed_after_the_log_reset() {
     let mut inputs: Vec<Input> = (0..400).map(|_| Input::Tick).collect();
     inputs.push(staged(60));
     let effects = group.running(3).driver.drive(now_ms, inputs);
-    assert_eq!(effects.archive, Some(Verdict::Ignored(meta(60, term))), "one at a time");
+    assert_eq!(effects.snapshot, Some(SnapshotDecision::Ignored(meta(60, term))), "one at a time");
     assert!(effects.send.is_empty() && effects.install.is_none() && effects.committed.is_empty());
     if let Some(later) = effects.persist {
         persist.batch.merge(later.batch);
@@ -230,7 +234,7 @@ fn a_snapshot_is_accepted_once_and_installed_after_the_log_reset() {
     let effects = group.running(3).driver.drive(now_ms + 4_000, inputs);
     assert!(!effects.send.is_empty(), "it asks for votes");
     let effects = group.running(3).driver.drive(now_ms + 4_000, [staged(70)]);
-    assert_eq!(effects.archive, Some(Verdict::Ignored(meta(70, term))), "not before the first one is in");
+    assert_eq!(effects.snapshot, Some(SnapshotDecision::Ignored(meta(70, term))), "not before the first one is in");
     let effects = group.running(3).driver.drive(now_ms + 4_000, [Input::Applied(LogIndex(50))]);
     assert!(effects.install.is_none());
 }
@@ -239,16 +243,16 @@ fn a_snapshot_is_accepted_once_and_installed_after_the_log_reset() {
 fn a_snapshot_with_invalid_membership_is_ignored() {
     let mut group = group();
     let now_ms = group.now_ms;
-    let term = group.running(3).driver.standing().term;
+    let term = group.running(3).driver.raft_status().term;
     // Garbage, no voters, a duplicate voter, a learner that also votes, member ID 0, and `auto_leave` outside a joint
     // configuration.
     let bad: [&[u8]; 6] =
         [b"\xff\xff", b"", b"\x08\x03\x08\x01\x08\x03", b"\x08\x03\x10\x03", b"\x08\x03\x08\x00", b"\x08\x03\x28\x01"];
     for conf_state in bad {
-        let meta = ArchiveMeta { conf_state: Bytes::copy_from_slice(conf_state), ..meta(50, term) };
+        let meta = SnapshotMeta { conf_state: Bytes::copy_from_slice(conf_state), ..meta(50, term) };
         let message = snapshot_message(MemberId(1), MemberId(3), term, &meta);
-        let effects = group.running(3).driver.drive(now_ms, [Input::ArchiveStaged(message)]);
-        assert_eq!(effects.archive, Some(Verdict::Ignored(meta)), "{conf_state:?}");
+        let effects = group.running(3).driver.drive(now_ms, [Input::SnapshotStaged(message)]);
+        assert_eq!(effects.snapshot, Some(SnapshotDecision::Ignored(meta)), "{conf_state:?}");
     }
 }
 
@@ -259,37 +263,37 @@ fn the_log_after_a_snapshot_is_kept_until_the_follower_catches_up() {
     state.bootstrap(&[], core::first_conf_state(&[MemberId(1), MemberId(2), MemberId(3)]));
     let entry = |index| Committed { index: LogIndex(index), term: Term(2), entry: None, membership: false };
     state.apply((1..=10).map(entry).collect()).unwrap();
-    let leads = |commit| Standing { leading: true, commit: LogIndex(commit), ..Standing::default() };
+    let is_leader = |commit| RaftStatus { leading: true, commit: LogIndex(commit), ..RaftStatus::default() };
     let delivered = || {
-        let archives = Archives::default();
-        let meta = archives.open(MemberId(3), CLUSTER, &state.published(), 0).unwrap();
-        assert_eq!(archives.open(MemberId(3), CLUSTER, &state.published(), 0), None, "it has one");
-        let mut outgoing = archives.send(&snapshot_message(MemberId(1), MemberId(3), Term(2), &meta)).unwrap();
-        assert!(archives.look(&leads(20), &[], 50).is_empty());
-        assert_eq!(archives.hear(&mut outgoing, ToSender::Staged, 100), Heard::Over(true));
+        let snapshots = OpenSnapshots::default();
+        let meta = snapshots.open(MemberId(3), CLUSTER, &state.published(), 0).unwrap();
+        assert_eq!(snapshots.open(MemberId(3), CLUSTER, &state.published(), 0), None, "it has one");
+        let mut outgoing = snapshots.send(&snapshot_message(MemberId(1), MemberId(3), Term(2), &meta)).unwrap();
+        assert!(snapshots.close_stalled(&is_leader(20), &[], 50).is_empty());
+        assert_eq!(snapshots.handle_response(&mut outgoing, ToSender::Staged, 100), TransferProgress::Finished(true));
         drop(outgoing);
-        assert_eq!(archives.lowest(), Some(LogIndex(10)));
-        archives
+        assert_eq!(snapshots.lowest(), Some(LogIndex(10)));
+        snapshots
     };
-    let archives = delivered();
-    let look = |commit, matched, now_ms| {
-        assert!(archives.look(&leads(commit), &[(MemberId(3), LogIndex(matched))], now_ms).is_empty());
-        archives.lowest().map(|index| index.0)
+    let snapshots = delivered();
+    let check = |commit, matched, now_ms| {
+        assert!(snapshots.close_stalled(&is_leader(commit), &[(MemberId(3), LogIndex(matched))], now_ms).is_empty());
+        snapshots.lowest().map(|index| index.0)
     };
-    assert_eq!(look(1_000, 4, 200), Some(10), "of the time before");
-    assert_eq!(look(2_000, 500, 90_000), Some(500));
-    assert_eq!(look(3_000, 1_999, 180_000), Some(1_999), "it comes closer");
-    assert_eq!(look(3_100, 3_000, 180_100), None, "it has what was committed at the look before");
+    assert_eq!(check(1_000, 4, 200), Some(10), "of the time before");
+    assert_eq!(check(2_000, 500, 90_000), Some(500));
+    assert_eq!(check(3_000, 1_999, 180_000), Some(1_999), "it comes closer");
+    assert_eq!(check(3_100, 3_000, 180_100), None, "it has the entries committed at the previous poll");
 
-    let archives = delivered();
-    assert!(archives.look(&leads(1_000), &[], 60_099).is_empty());
-    assert_eq!(archives.lowest(), Some(LogIndex(10)), "it may be putting it in");
-    assert!(archives.look(&leads(1_000), &[], 60_100).is_empty());
-    assert_eq!(archives.lowest(), None, "it is gone");
+    let snapshots = delivered();
+    assert!(snapshots.close_stalled(&is_leader(1_000), &[], 60_099).is_empty());
+    assert_eq!(snapshots.lowest(), Some(LogIndex(10)), "it may be putting it in");
+    assert!(snapshots.close_stalled(&is_leader(1_000), &[], 60_100).is_empty());
+    assert_eq!(snapshots.lowest(), None, "it is gone");
 
-    let archives = delivered();
-    assert!(archives.look(&Standing::default(), &[(MemberId(3), LogIndex(11))], 200).is_empty());
-    assert_eq!(archives.lowest(), None, "only a leader sends it entries");
+    let snapshots = delivered();
+    assert!(snapshots.close_stalled(&RaftStatus::default(), &[(MemberId(3), LogIndex(11))], 200).is_empty());
+    assert_eq!(snapshots.lowest(), None, "only a leader sends it entries");
 }
 
 #[test]
@@ -301,19 +305,19 @@ fn a_change_superseded_by_a_snapshot_is_not_passed_to_raft() {
         (1..=3).for_each(|id| drop(group.persist(id, usize::MAX)));
     }
     assert_eq!(group.running(3).to_apply.len(), 1);
-    let term = group.running(3).driver.standing().term;
+    let term = group.running(3).driver.raft_status().term;
     let conf_state = core::first_conf_state(&[1, 3, 4].map(MemberId)).into();
-    let message = snapshot_message(MemberId(1), MemberId(3), term, &ArchiveMeta { conf_state, ..meta(50, term) });
-    let effects = group.running(3).driver.drive(0, [Input::ArchiveStaged(message)]);
-    assert!(matches!(effects.archive, Some(Verdict::Accepted(_))));
+    let message = snapshot_message(MemberId(1), MemberId(3), term, &SnapshotMeta { conf_state, ..meta(50, term) });
+    let effects = group.running(3).driver.drive(0, [Input::SnapshotStaged(message)]);
+    assert!(matches!(effects.snapshot, Some(SnapshotDecision::Accepted(_))));
     // The driver asserts that raft and the state agree upon each change that it passes on.
     group.apply(3, 1);
 }
 
 /// Returns a group whose learner n4 has received nothing yet.
 fn with_learner() -> Group {
-    let mut group = Group::led();
-    group.newcomer();
+    let mut group = Group::with_leader();
+    group.add_new_member();
     group.change(1, Kind::MemberAdd(MemberAdd { id: 4, learner: true, ..MemberAdd::default() }));
     group.settle();
     group.start(4);
@@ -321,11 +325,11 @@ fn with_learner() -> Group {
 }
 
 /// Makes n4 accept and acknowledge a snapshot of n1's state. Returns its index.
-fn learner_takes_an_archive(group: &mut Group) -> LogIndex {
-    let Standing { term, commit, .. } = group.running(1).driver.standing();
+fn learner_accepts_snapshot(group: &mut Group) -> LogIndex {
+    let RaftStatus { term, commit, .. } = group.running(1).driver.raft_status();
     let conf_state = [&core::first_conf_state(&[1, 2, 3].map(MemberId))[..], b"\x10\x04"].concat().into();
-    let meta = ArchiveMeta { conf_state, ..meta(commit.0, term) };
-    group.drive(4, vec![Input::ArchiveStaged(snapshot_message(MemberId(1), MemberId(4), term, &meta))]);
+    let meta = SnapshotMeta { conf_state, ..meta(commit.0, term) };
+    group.drive(4, vec![Input::SnapshotStaged(snapshot_message(MemberId(1), MemberId(4), term, &meta))]);
     group.settle();
     commit
 }
@@ -333,15 +337,15 @@ fn learner_takes_an_archive(group: &mut Group) -> LogIndex {
 #[test]
 fn a_learner_is_not_ready_until_its_snapshot_is_installed() {
     let mut group = with_learner();
-    let index = learner_takes_an_archive(&mut group);
+    let index = learner_accepts_snapshot(&mut group);
     let learner = |group: &mut Group| {
         let member = group.running(1).driver.progress(0).unwrap().members[3];
         assert_ne!(member.installing, member.ready);
         (member.matched, member.ready)
     };
-    assert_eq!(learner(&mut group), (index, false), "its acknowledgement says so");
+    assert_eq!(learner(&mut group), (index, false), "its acknowledgement reports it");
     group.wait(200);
-    assert_eq!(learner(&mut group), (index, false), "and its answers to heartbeats");
+    assert_eq!(learner(&mut group), (index, false), "so do its heartbeat responses");
     group.drive(4, vec![Input::Applied(index)]);
     group.wait(200);
     assert_eq!(learner(&mut group), (index, true));
@@ -351,8 +355,8 @@ fn a_learner_is_not_ready_until_its_snapshot_is_installed() {
 fn learners_do_not_confirm_reads() {
     let mut group = with_learner();
     for reader in [1, 2] {
-        let said = group.drive(reader, vec![Input::Read(vec![Ticket(7)])]) + &group.settle();
-        assert!(said.contains("n3") && !said.contains("n4"), "{said}");
+        let effects = group.drive(reader, vec![Input::Read(vec![RequestToken(7)])]) + &group.settle();
+        assert!(effects.contains("n3") && !effects.contains("n4"), "{effects}");
         assert!(group.reads_confirmed().contains("[7]"));
     }
     group.tick(1, 10);

@@ -49,7 +49,7 @@ fn start(dir: &Path) -> Node {
 }
 
 /// Returns the polling interval for time-dependent conditions.
-fn looks() -> Interval {
+fn poll_interval() -> Interval {
     tokio::time::interval(Duration::from_millis(5))
 }
 
@@ -72,13 +72,13 @@ async fn put_many(handle: Handle, runtime: u64) {
             let mut last = Revision(0);
             for n in (client..PUTS).step_by(CLIENTS as usize) {
                 let key = format!("{runtime}/{n:05}");
-                let answer = handle.propose(put(&key, &format!("value of {key}")), Bytes::new()).await.unwrap();
-                assert!(matches!(answer.reply, Reply::Put(_)));
-                assert!(answer.revision > last, "one client's writes are in order");
-                last = answer.revision;
+                let response = handle.propose(put(&key, &format!("value of {key}")), Bytes::new()).await.unwrap();
+                assert!(matches!(response.reply, Reply::Put(_)));
+                assert!(response.revision > last, "one client's writes are in order");
+                last = response.revision;
                 // An acknowledged write is readable.
                 let view = handle.linearizable().await.unwrap();
-                assert!(view.position.revision >= answer.revision);
+                assert!(view.position.revision >= response.revision);
                 assert!(mvcc::get(&view.view, key.as_bytes()).is_some());
             }
         });
@@ -151,15 +151,15 @@ fn acknowledged_writes_are_durable() {
     node.stop();
 
     // Start twice: the second start finds a store flushed before the end of the log, or no store.
-    for life in 1..=2_u32 {
+    for boot in 1..=2_u32 {
         let node = start(crashed.path());
         on_runtime(&node, async |handle: Handle| {
             let view = handle.linearizable().await.unwrap();
-            assert_eq!(view.position.revision, Revision(1 + i64::from(100 * life)));
-            for n in 0..100 * life {
+            assert_eq!(view.position.revision, Revision(1 + i64::from(100 * boot)));
+            for n in 0..100 * boot {
                 assert!(mvcc::get(&view.view, format!("{n}").as_bytes()).is_some(), "key {n} is lost");
             }
-            puts(handle, 100 * life..100 * (life + 1)).await;
+            puts(handle, 100 * boot..100 * (boot + 1)).await;
         });
         node.stop();
     }
@@ -171,14 +171,14 @@ fn a_member_publishes_itself() {
     let node = start(dir.path());
     let status = node.status();
     on_runtime(&node, async |handle: Handle| {
-        let mut look = looks();
+        let mut check = poll_interval();
         loop {
             let known = members::get(&handle.read_view().view, status.member).unwrap();
             if known.name == "one" {
                 assert_eq!(known.client_urls, ["http://127.0.0.1:2379"]);
                 return;
             }
-            look.tick().await;
+            check.tick().await;
         }
     });
     node.stop();
@@ -211,18 +211,18 @@ fn a_member_that_is_not_in_the_initial_cluster_is_refused() {
 fn resume_rejects_a_missing_or_different_member() {
     let dir = tempfile::tempdir().unwrap();
     let resume = |cluster, member| NodeConfig {
-        mode: Mode::Resume { cluster, member, on_nothing: "restore it" },
+        mode: Mode::Resume { cluster, member, missing_hint: "restore it" },
         ..config(dir.path())
     };
-    let refused = |config: NodeConfig| Node::start(config, &RocksDb).map(|_| ()).unwrap_err();
-    assert!(matches!(refused(resume(None, None)), StartError::Nothing { found: "it does not exist", .. }));
+    let rejected = |config: NodeConfig| Node::start(config, &RocksDb).map(|_| ()).unwrap_err();
+    assert!(matches!(rejected(resume(None, None)), StartError::Nothing { found: "it does not exist", .. }));
     assert!(!dir.path().join("data").exists(), "a refused start makes nothing");
     std::fs::create_dir(dir.path().join("data")).unwrap();
-    let empty = refused(resume(None, None));
+    let empty = rejected(resume(None, None));
     assert!(matches!(empty, StartError::Nothing { found: "it is empty", .. }));
     assert_eq!(empty.exit(), (EXIT_IDENTITY, "empty-data"));
     drop(Node::prepare(config(dir.path()), &RocksDb).unwrap());
-    assert!(matches!(refused(resume(None, None)), StartError::Nothing { found: "its member has never run", .. }));
+    assert!(matches!(rejected(resume(None, None)), StartError::Nothing { found: "its member has never run", .. }));
 
     let node = Node::start(NodeConfig { mode: Mode::FoundThis, ..config(dir.path()) }, &RocksDb).unwrap();
     let status = node.status();
@@ -235,22 +235,22 @@ fn resume_rejects_a_missing_or_different_member() {
         Node::start(right, &RocksDb).unwrap().stop();
     }
     let other = ClusterId(status.cluster.0 + 1);
-    let wrong = refused(resume(Some(other), Some(status.member)));
-    assert!(matches!(wrong, StartError::Unexpected { what: "cluster", .. }));
+    let wrong = rejected(resume(Some(other), Some(status.member)));
+    assert!(matches!(wrong, StartError::Unexpected { description: "cluster", .. }));
     assert_eq!(wrong.exit(), (EXIT_IDENTITY, "identity-mismatch"));
-    assert!(matches!(refused(resume(None, Some(MemberId(1)))), StartError::Unexpected { what: "member", .. }));
+    assert!(matches!(rejected(resume(None, Some(MemberId(1)))), StartError::Unexpected { description: "member", .. }));
     let another = NodeConfig { mode: Mode::FoundThis, token: "another".to_owned(), ..config(dir.path()) };
-    assert!(matches!(refused(another), StartError::Unexpected { .. }));
+    assert!(matches!(rejected(another), StartError::Unexpected { .. }));
 }
 
 /// A restart may use a different token, for example after the operator has lost the first Pod.
 #[test]
 fn a_sole_initial_member_keeps_its_ids() {
     let dir = tempfile::tempdir().unwrap();
-    let begun = Node::prepare(config(dir.path()), &RocksDb).unwrap().identity().clone();
+    let started = Node::prepare(config(dir.path()), &RocksDb).unwrap().identity().clone();
     let again = Node::start(NodeConfig { token: "another".to_owned(), ..config(dir.path()) }, &RocksDb).unwrap();
     let status = again.status();
-    assert_eq!((status.cluster, status.member), (begun.cluster, begun.member));
+    assert_eq!((status.cluster, status.member), (started.cluster, started.member));
     on_runtime(&again, async |handle: Handle| {
         let grant = command::Kind::LeaseGrant(LeaseGrant { id: 7, ttl_ms: 60_000 });
         handle.propose(grant, Bytes::new()).await.expect("it has its own vote");
@@ -266,13 +266,14 @@ fn leases_expire_by_the_leaders_clock() {
         for (id, ttl_ms) in [(7, 300), (8, 60_000)] {
             handle.propose(command::Kind::LeaseGrant(LeaseGrant { id, ttl_ms }), Bytes::new()).await.unwrap();
         }
-        let LeaseTime { remaining_ms: left, granted_ms } = handle.lease_remaining(LeaseId(8)).await.unwrap().unwrap();
-        assert!(left <= 60_000 && left > 50_000 && granted_ms == 60_000);
+        let LeaseTime { remaining_ms: remaining, granted_ms } =
+            handle.lease_remaining(LeaseId(8)).await.unwrap().unwrap();
+        assert!(remaining <= 60_000 && remaining > 50_000 && granted_ms == 60_000);
         assert_eq!(handle.lease_renew(LeaseId(8)).await.unwrap(), Some(60_000));
         assert_eq!(handle.lease_renew(LeaseId(9)).await.unwrap(), None);
-        let mut look = looks();
+        let mut check = poll_interval();
         while lease::get(&handle.read_view().view, LeaseId(7)).is_some() {
-            look.tick().await;
+            check.tick().await;
         }
         assert_eq!(handle.leases_by_time().unwrap(), [LeaseId(8)]);
         let revoke = |id| command::Kind::LeaseRevoke(LeaseRevoke { id });
@@ -318,9 +319,9 @@ fn watchers_get_events_and_compaction_flushes() {
         handle.propose(compact, Bytes::new()).await.unwrap();
         assert_eq!(handle.read_view().position.compacted, Revision(3));
         // A flush soon makes the compaction durable; space is reclaimed afterwards.
-        let mut look = looks();
+        let mut check = poll_interval();
         while node.stats().flushes.read().0.iter().sum::<u64>() == 0 {
-            look.tick().await;
+            check.tick().await;
         }
     });
     node.stop();
@@ -332,8 +333,8 @@ fn a_request_that_is_too_large_is_refused() {
     let node = start(dir.path());
     on_runtime(&node, async |handle: Handle| {
         let large = "x".repeat(1_572_864 + 200);
-        let refused = handle.propose(put("a", &large), Bytes::new()).await;
-        assert_eq!(refused.map(|_| ()), Err(Error::RequestTooLarge));
+        let rejected = handle.propose(put("a", &large), Bytes::new()).await;
+        assert_eq!(rejected.map(|_| ()), Err(Error::RequestTooLarge));
         assert_eq!(handle.proposals_pending(), 0);
         let fits = "x".repeat(1_500_000);
         handle.propose(put("a", &fits), Bytes::new()).await.unwrap();

@@ -1,23 +1,23 @@
 //! Inspects the data directory of a stopped member.
 //!
 //! Inspection does not write, create, rename or truncate any file. It reports damage with the same errors as start-up.
-//! The only operation here that modifies the directory is [`Stopped::skip_entry`].
+//! The only operation here that modifies the directory is [`StoppedMember::skip_entry`].
 //!
-//! [`Stopped::open`] locks the directory and reads the identity. The log and the state are opened separately on demand,
+//! [`StoppedMember::open`] locks the directory and reads the identity. The log and the state are opened separately on demand,
 //! since one may be intact when the other is not. `conclavectl debug` formats the output.
 //!
 //! # Invariants
 //!
-//! - The directory of a running member cannot be inspected, because [`Stopped::open`] takes the same lock
+//! - The directory of a running member cannot be inspected, because [`StoppedMember::open`] takes the same lock
 //!   (`tests::a_directory_in_use_is_rejected`).
 //! - Nothing is written (`tests::inspection_does_not_modify_the_directory` compares every byte).
-//! - Data is decoded by the same code as at start-up (`log::examine`, `conclave_disk::open_read_only`).
+//! - Data is decoded by the same code as at start-up (`log::inspect`, `conclave_disk::open_read_only`).
 
 use std::{path::Path, sync::Arc};
 
 use bytes::Bytes;
 use conclave_node::datadir::{DataDir, DataDirError, Identity};
-use conclave_replica::log::{self, EntryKind, Examined, LogEntry, ReadError};
+use conclave_replica::log::{self, EntryKind, InspectedLog, LogEntry, ReadError};
 use conclave_state::{etcd_file::Export, state::Point};
 use conclave_storage::{
     engine::{Engine, EngineOptions, Family, Key, OpenError, Read},
@@ -32,18 +32,18 @@ mod tests;
 pub use skip::SkipError;
 
 /// Size in bytes of the batches in which entries are read.
-const PIECE: u64 = 1 << 20;
+const BATCH_BYTES: u64 = 1 << 20;
 
 /// The locked data directory of a stopped member.
-pub struct Stopped {
+pub struct StoppedMember {
     dir: DataDir,
 }
 
-impl Stopped {
+impl StoppedMember {
     /// # Errors
     /// Fails if `path` is not a data directory, or if the member is running.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
-        Ok(Self { dir: DataDir::open_to_look(path)? })
+        Ok(Self { dir: DataDir::open_read_only(path)? })
     }
 
     #[must_use]
@@ -53,17 +53,17 @@ impl Stopped {
 
     /// # Errors
     /// Returns the error that would stop start-up.
-    pub fn log(&self) -> Result<Examined<RealIo>, log::OpenError> {
-        let io = Arc::new(RealIo::to_look(&self.dir.log_dir()));
-        log::examine(&io, self.dir.identity().incarnation)
+    pub fn log(&self) -> Result<InspectedLog<RealIo>, log::OpenError> {
+        let io = Arc::new(RealIo::read_only(&self.dir.log_dir()));
+        log::inspect(&io, self.dir.identity().incarnation)
     }
 
-    /// Opens the state as of its last flush. The database writes its info log to `notes`.
+    /// Opens the state as of its last flush. The database writes its info log to `log_dir`.
     ///
     /// # Errors
     /// Returns the error that would stop start-up.
-    pub fn state(&self, notes: &Path) -> Result<State, OpenError> {
-        conclave_disk::open_read_only(&self.dir.kv_dir(), &EngineOptions::default(), notes).map(State)
+    pub fn state(&self, log_dir: &Path) -> Result<State, OpenError> {
+        conclave_disk::open_read_only(&self.dir.kv_dir(), &EngineOptions::default(), log_dir).map(State)
     }
 }
 
@@ -72,7 +72,7 @@ impl Stopped {
 /// # Errors
 /// Fails if an entry cannot be read.
 pub fn entries<I: LogIo>(
-    log: &Examined<I>,
+    log: &InspectedLog<I>,
     from: LogIndex,
     to: LogIndex,
     each: &mut dyn FnMut(&LogEntry) -> bool,
@@ -80,7 +80,7 @@ pub fn entries<I: LogIo>(
     let end = log.last.0.next();
     let (mut next, to) = (from.max(log.base.0.next()), to.min(end));
     while next < to {
-        for entry in log.entries.read(next, to, PIECE)? {
+        for entry in log.entries.read(next, to, BATCH_BYTES)? {
             next = entry.index.next();
             if !each(&entry) {
                 return Ok(());

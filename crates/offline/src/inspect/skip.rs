@@ -8,7 +8,7 @@ use conclave_storage::{
     types::{LogIndex, Term},
 };
 
-use super::{State, Stopped};
+use super::{State, StoppedMember};
 
 /// Why an entry was not skipped. The data directory is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -31,8 +31,8 @@ pub enum SkipError {
     Write(#[from] LogFailed),
 }
 
-impl Stopped {
-    /// Makes this member treat an entry as an empty one from now on. `state` is [`Stopped::state`].
+impl StoppedMember {
+    /// Makes this member treat an entry as an empty one from now on. `state` is [`StoppedMember::state`].
     ///
     /// # Errors
     /// See [`SkipError`].
@@ -40,10 +40,10 @@ impl Stopped {
         let view = state.0.view();
         let point = view.get(&Key::Meta(MetaKey::Applied)).and_then(|value| Point::of_value(&value));
         let applied = point.ok_or(SkipError::UnreadableState)?.index;
-        let begun = if view.get(&Key::Meta(MetaKey::Resume)).is_some() { applied.next() } else { applied };
+        let started = if view.get(&Key::Meta(MetaKey::Resume)).is_some() { applied.next() } else { applied };
         let log = self.log()?;
         // A log that starts above the applied index belongs to a snapshot, which the next start installs.
-        if index <= begun.max(log.base.0) {
+        if index <= started.max(log.base.0) {
             return Err(SkipError::Applied(index));
         }
         if log.entries.term(index) != Some(term) {

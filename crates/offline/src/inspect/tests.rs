@@ -14,9 +14,9 @@ use prost::Message;
 use super::*;
 
 /// Creates a stopped member's data directory with three log entries and two state records.
-fn folder() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().unwrap();
-    let Opened::Fresh(fresh) = DataDir::open(&folder.path().join("data")).unwrap() else { panic!("it is empty") };
+fn make_data_dir() -> tempfile::TempDir {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let Opened::Fresh(fresh) = DataDir::open(&temp_dir.path().join("data")).unwrap() else { panic!("it is empty") };
     let mut dir = fresh.found(Identity::new(ClusterId(0xc1), MemberId(0xa), 7)).unwrap();
     let (mut log, _) = LogStore::open(RealIo::new(&dir.log_dir()), dir.log_options()).unwrap();
     let entry = |index: u64| LogEntry {
@@ -42,17 +42,17 @@ fn folder() -> tempfile::TempDir {
     engine.flush();
     drop(engine);
     dir.mark_initialised().unwrap();
-    folder
+    temp_dir
 }
 
 /// Returns every file and its contents.
-fn everything(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
-    for entry in std::fs::read_dir(folder).unwrap() {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             found.insert(path.clone(), Vec::new());
-            found.extend(everything(&path));
+            found.extend(all_files(&path));
         } else {
             found.insert(path.clone(), std::fs::read(&path).unwrap());
         }
@@ -62,10 +62,10 @@ fn everything(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 #[test]
 fn inspection_does_not_modify_the_directory() {
-    let folder = folder();
-    let before = everything(folder.path());
-    let notes = tempfile::tempdir().unwrap();
-    let stopped = Stopped::open(&folder.path().join("data")).unwrap();
+    let dir = make_data_dir();
+    let before = all_files(dir.path());
+    let log_dir = tempfile::tempdir().unwrap();
+    let stopped = StoppedMember::open(&dir.path().join("data")).unwrap();
     assert_eq!(stopped.identity().member, MemberId(0xa));
     let log = stopped.log().unwrap();
     assert_eq!((log.hard_state.term, log.last.0, log.base.0), (Term(2), LogIndex(3), LogIndex(0)));
@@ -76,7 +76,7 @@ fn inspection_does_not_modify_the_directory() {
     })
     .unwrap();
     assert_eq!(seen.iter().map(|(index, _)| *index).collect::<Vec<_>>(), [2, 3]);
-    let state = stopped.state(notes.path()).unwrap();
+    let state = stopped.state(log_dir.path()).unwrap();
     let mut keys = Vec::new();
     state.records(Family::Cur, &mut |bytes, _| {
         keys.push(key(Family::Cur, bytes));
@@ -84,25 +84,25 @@ fn inspection_does_not_modify_the_directory() {
     });
     assert_eq!(keys.len(), 1);
     drop(state);
-    assert!(everything(folder.path()) == before, "looking wrote something");
+    assert!(all_files(dir.path()) == before, "looking wrote something");
 }
 
 #[test]
 fn a_directory_in_use_is_rejected() {
-    let folder = folder();
-    let path = folder.path().join("data");
+    let dir = make_data_dir();
+    let path = dir.path().join("data");
     let running = DataDir::open(&path).unwrap();
-    assert!(matches!(Stopped::open(&path), Err(DataDirError::Locked(_))));
+    assert!(matches!(StoppedMember::open(&path), Err(DataDirError::Locked(_))));
     drop(running);
-    assert!(Stopped::open(&path).is_ok());
+    assert!(StoppedMember::open(&path).is_ok());
 }
 
 #[test]
 fn a_missing_or_empty_directory_is_not_initialized() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("nothing");
-    assert!(Stopped::open(&path).is_err());
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("nothing");
+    assert!(StoppedMember::open(&path).is_err());
     assert!(!path.exists());
-    assert!(Stopped::open(folder.path()).is_err(), "an empty folder is nobody's");
-    assert_eq!(everything(folder.path()).len(), 0);
+    assert!(StoppedMember::open(dir.path()).is_err(), "an empty directory belongs to no member");
+    assert_eq!(all_files(dir.path()).len(), 0);
 }

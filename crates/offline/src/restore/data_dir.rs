@@ -6,14 +6,14 @@ use std::{
 };
 
 use conclave_node::{
-    datadir::{Building, DataDirError, How, Identity, Origin},
-    startup::{InitialMember, error::StartError, initial_members::First},
+    datadir::{DataDirError, Identity, Origin, OriginKind, RestoreDir},
+    startup::{InitialMember, error::StartError, initial_members::InitialMembers},
 };
 use conclave_replica::log::{self, HardState, LogBatch, LogFailed, LogOptions, LogStore};
 use conclave_state::{
     members::Member,
     mvcc::Position,
-    state::{Founding, Point},
+    state::{BootstrapParams, Point},
 };
 use conclave_storage::{
     engine::{EngineOptions, OpenError},
@@ -46,7 +46,7 @@ pub enum RestoreFailed {
     #[error(transparent)]
     File(#[from] BadFile),
     #[error(transparent)]
-    Folder(#[from] DataDirError),
+    Directory(#[from] DataDirError),
     #[error(transparent)]
     Members(#[from] StartError),
     #[error("adding {bump} to revision {revision} exceeds the largest revision; lower --bump-revision")]
@@ -86,7 +86,7 @@ impl Restore {
     /// A failure leaves nothing behind. After a crash, no member can start in the directory, and the restore can be
     /// repeated.
     pub fn run(&self, progress: &mut dyn FnMut(Stage, u64, u64)) -> Result<Restored, RestoreFailed> {
-        Building::may_begin(&self.data_dir)?;
+        RestoreDir::may_begin(&self.data_dir)?;
         let source = Source::check(&self.file, self.bare, &mut |at, total| progress(Stage::Checking, at, total))?;
         self.make(source, progress)
     }
@@ -98,12 +98,12 @@ impl Restore {
     pub fn make(&self, source: Source, progress: &mut dyn FnMut(Stage, u64, u64)) -> Result<Restored, RestoreFailed> {
         self.increments.iter().try_for_each(|increments| increments.check(&source.held.meta))?;
         self.cluster(&source.held, &source.held.point)?;
-        let (building, incarnation) = (Building::begin(&self.data_dir)?, rand::random());
+        let (building, incarnation) = (RestoreDir::begin(&self.data_dir)?, rand::random());
         match self.fill(&building, source, incarnation, progress) {
-            Ok(made) => {
-                let origin = Some(made.origin.clone());
-                building.finish(&Identity { origin, ..Identity::new(made.cluster, made.member, incarnation) })?;
-                Ok(made)
+            Ok(created) => {
+                let origin = Some(created.origin.clone());
+                building.finish(&Identity { origin, ..Identity::new(created.cluster, created.member, incarnation) })?;
+                Ok(created)
             }
             Err(error) => {
                 building.abandon();
@@ -115,7 +115,7 @@ impl Restore {
     /// Writes the log and state durably.
     fn fill(
         &self,
-        building: &Building,
+        building: &RestoreDir,
         mut source: Source,
         log_id: u64,
         progress: &mut dyn FnMut(Stage, u64, u64),
@@ -132,21 +132,21 @@ impl Restore {
                 (conclave_state::mvcc::count_all(view), conclave_state::lease::count(view));
         }
         let (origin, first) = self.cluster(&source.held, &point)?;
-        state.refound(&Founding { members: first.all.clone(), bump: self.bump });
+        state.rebootstrap(&BootstrapParams { members: first.all.clone(), bump: self.bump });
         drop(state);
         make_log(&building.log_dir(), log_id, (point.index, point.term), point.term)?;
         Ok(Restored { cluster: first.cluster(), member: first.this, members: first.all, origin, held: source.held })
     }
 
     /// Derives the new cluster from the file's state, advanced to `point`.
-    fn cluster(&self, held: &Held, point: &Point) -> Result<(Origin, First), RestoreFailed> {
+    fn cluster(&self, held: &Held, point: &Point) -> Result<(Origin, InitialMembers), RestoreFailed> {
         let Point { index, term, revision, compacted, .. } = *point;
-        let after = Founding { members: Vec::new(), bump: self.bump }.position(Position { revision, compacted });
+        let after = BootstrapParams { members: Vec::new(), bump: self.bump }.position(Position { revision, compacted });
         let after = after.ok_or(RestoreFailed::Revision { revision, bump: self.bump })?;
         // Include the index, because entries can change the state without creating a revision.
-        let archive = if index == held.point.index { held.digest.clone() } else { format!("{}+{index}", held.digest) };
+        let snapshot = if index == held.point.index { held.digest.clone() } else { format!("{}+{index}", held.digest) };
         let origin = Origin {
-            how: How::Restored { archive },
+            how: OriginKind::Restored { snapshot },
             cluster: held.meta.cluster,
             index,
             term,
@@ -156,7 +156,7 @@ impl Restore {
             unix_seconds: now(),
             by: env!("CARGO_PKG_VERSION").to_owned(),
         };
-        let first = First::of(&self.initial, &self.name, &self.token, &origin)?;
+        let first = InitialMembers::of(&self.initial, &self.name, &self.token, &origin)?;
         Ok((origin, first))
     }
 }
@@ -166,12 +166,12 @@ pub(super) fn now() -> u64 {
 }
 
 /// Creates an empty log that starts after `base` and has no vote.
-pub(super) fn make_log(folder: &Path, log_id: u64, base: (LogIndex, Term), term: Term) -> Result<(), RestoreFailed> {
+pub(super) fn make_log(dir: &Path, log_id: u64, base: (LogIndex, Term), term: Term) -> Result<(), RestoreFailed> {
     let options = LogOptions { segment_bytes: LogOptions::SEGMENT_BYTES, log_id, must_exist: false };
-    let (mut log, _) = LogStore::open(RealIo::new(folder), options)?;
+    let (mut log, _) = LogStore::open(RealIo::new(dir), options)?;
     let hard_state = HardState { term: term.max(base.1), vote: None, commit: base.0 };
     let batch = LogBatch { ready: 1, reset: Some(base), hard_state: Some(hard_state), ..LogBatch::default() };
     let _ = log.persist(&batch)?;
-    log.write_mark()?;
+    log.write_watermark()?;
     Ok(())
 }

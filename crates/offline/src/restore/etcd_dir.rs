@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use conclave_node::datadir::{Building, ETCD_DATABASE, ETCD_WAL, How, Identity, Origin};
+use conclave_node::datadir::{ETCD_DATABASE, ETCD_WAL, Identity, Origin, OriginKind, RestoreDir};
 use conclave_state::{
     alarm,
     etcd_file::{Contents, EtcdFile, Membership, Wal, replay},
@@ -69,7 +69,7 @@ impl EtcdDir {
         log_dir: Option<&Path>,
         progress: &mut dyn FnMut(Stage, u64),
     ) -> Result<usize, Box<dyn Error>> {
-        let building = Building::begin(&self.path)?;
+        let building = RestoreDir::begin(&self.path)?;
         log_dir.map_or(Ok(()), |log_dir| building.link_log(log_dir))?;
         let engine = conclave_disk::open(&building.kv_dir(), options)?;
         self.database.load(&engine, &mut |bytes| progress(Stage::Writing, bytes))?;
@@ -84,7 +84,7 @@ impl EtcdDir {
 
         let ((cluster, member), incarnation) = (self.wal.ids(), rand::random());
         make_log(&building.log_dir(), incarnation, (index, term), term)?;
-        let (how, by) = (How::Restored { archive: self.contents.digest }, env!("CARGO_PKG_VERSION").to_owned());
+        let (how, by) = (OriginKind::Restored { snapshot: self.contents.digest }, env!("CARGO_PKG_VERSION").to_owned());
         let origin =
             Origin { how, cluster, index, term, revision, began: revision, compacted, unix_seconds: now(), by };
         // The first voter greets no other member: they cannot start before it has admitted them.
@@ -103,9 +103,9 @@ impl EtcdDir {
         for member in &self.membership.members {
             if member.id == own {
                 members::put(&mut batch, &Member { learner: false, ..member.clone() });
-                members::put_founders(&mut batch, &[member.address()]);
+                members::put_initial_members(&mut batch, &[member.address()]);
             } else {
-                members::put(&mut batch, &Member { joined: Joined::Awaited, ..member.clone() });
+                members::put(&mut batch, &Member { joined: Joined::Unclaimed, ..member.clone() });
                 configuration = configuration.after(Change::Learner(member.id)).ok_or("a member is listed twice")?;
             }
         }

@@ -9,44 +9,44 @@ use std::{
 use bytes::Bytes;
 use conclave_state::{
     alarm::{self, Alarm},
-    etcd_file::Unfit,
-    snapshot::{ArchiveMeta, Broken, Checker, Records, SAVED_TAIL_BYTES, Saved},
+    etcd_file::InvalidFile,
+    snapshot::{Checker, InvalidSnapshot, Records, SAVED_TAIL_BYTES, SavedValidator, SnapshotMeta},
     state::{self, LEVEL, Point},
 };
 use conclave_storage::engine::{Key, MetaKey};
 use ring::digest::{Context, SHA256};
 
 /// Bytes per read. A block exceeds this by at most one request.
-const PIECE: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Why a file cannot be restored. Nothing was written.
 #[derive(Debug, thiserror::Error)]
 pub enum BadFile {
     #[error("cannot read {path}: {source}")]
     Unread { path: PathBuf, source: std::io::Error },
-    #[error("{path}: {why}")]
-    Broken { path: PathBuf, why: Broken },
+    #[error("{path}: {reason}")]
+    Broken { path: PathBuf, reason: InvalidSnapshot },
     #[error(
-        "{path}: the snapshot contains {what}, which this version does not support: restore it with the version that \
+        "{path}: the snapshot contains {description}, which this version does not support: restore it with the version that \
          wrote it, or a later one"
     )]
-    Newer { path: PathBuf, what: String },
-    #[error("{path}: {why}")]
-    Etcd { path: PathBuf, why: Unfit },
-    #[error("{path}: the snapshot is inconsistent ({what})")]
-    Inconsistent { path: PathBuf, what: &'static str },
+    Newer { path: PathBuf, description: String },
+    #[error("{path}: {reason}")]
+    Etcd { path: PathBuf, reason: InvalidFile },
+    #[error("{path}: the snapshot is inconsistent ({description})")]
+    Inconsistent { path: PathBuf, description: &'static str },
 }
 
 impl BadFile {
     /// Returns whether the file is neither a Conclave nor an etcd snapshot.
     #[must_use]
-    pub fn is_no_archive(&self) -> bool {
-        matches!(self, Self::Broken { why: Broken::NotOne, .. })
+    pub fn is_unknown_format(&self) -> bool {
+        matches!(self, Self::Broken { reason: InvalidSnapshot::NotOne, .. })
     }
 }
 
 /// A snapshot file.
-pub(super) struct ArchiveFile {
+pub(super) struct SnapshotFile {
     path: PathBuf,
     file: File,
     /// The file size.
@@ -59,7 +59,7 @@ pub(super) struct ArchiveFile {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
     /// The cluster ID is 0 for an etcd snapshot, which does not record it.
-    pub meta: ArchiveMeta,
+    pub meta: SnapshotMeta,
     pub point: Point,
     /// Hexadecimal SHA-256 of the snapshot, excluding any trailer.
     pub digest: String,
@@ -74,7 +74,7 @@ pub struct Held {
     pub bytes: u64,
 }
 
-impl ArchiveFile {
+impl SnapshotFile {
     /// Opens a snapshot file. With `bare`, the trailer (length and SHA-256) is optional, but the snapshot's internal
     /// checks still apply.
     ///
@@ -98,20 +98,20 @@ impl ArchiveFile {
         BadFile::Unread { path: self.path.clone(), source }
     }
 
-    fn broken(&self, why: Broken) -> BadFile {
-        BadFile::Broken { path: self.path.clone(), why }
+    fn broken(&self, reason: InvalidSnapshot) -> BadFile {
+        BadFile::Broken { path: self.path.clone(), reason }
     }
 
     /// Creates a validator from the file's trailer.
-    fn begin(&mut self) -> Result<Result<Saved, Broken>, BadFile> {
+    fn begin(&mut self) -> Result<Result<SavedValidator, InvalidSnapshot>, BadFile> {
         let mut tail = [0; SAVED_TAIL_BYTES];
         if self.bytes < tail.len() as u64 {
-            return Ok(Err(Broken::Short));
+            return Ok(Err(InvalidSnapshot::Short));
         }
         let end = -(i64::try_from(tail.len()).expect("the length fits in memory"));
         let read = self.file.seek(SeekFrom::End(end)).and_then(|_| self.file.read_exact(&mut tail));
         read.map_err(|source| self.unread(source))?;
-        Ok(Saved::new(self.bytes, &tail))
+        Ok(SavedValidator::new(self.bytes, &tail))
     }
 
     /// Reads the entire file and passes each block to `each`. The blocks are valid only if this returns `Ok`.
@@ -123,59 +123,61 @@ impl ArchiveFile {
         progress: &mut dyn FnMut(u64),
         each: &mut dyn FnMut(Records) -> Result<(), BadFile>,
     ) -> Result<Held, BadFile> {
-        let mut judge = if self.saved {
-            Judge::Saved(Box::new(self.begin()?.map_err(|why| self.broken(why))?))
+        let mut validator = if self.saved {
+            FileValidator::Saved(Box::new(self.begin()?.map_err(|reason| self.broken(reason))?))
         } else {
-            Judge::Bare(Box::default())
+            FileValidator::Bare(Box::default())
         };
-        let archive_bytes = match &judge {
-            Judge::Saved(saved) => saved.archive_bytes(),
-            Judge::Bare(_) => self.bytes,
+        let snapshot_bytes = match &validator {
+            FileValidator::Saved(saved) => saved.snapshot_bytes(),
+            FileValidator::Bare(_) => self.bytes,
         };
         self.file.rewind().map_err(|source| self.unread(source))?;
         let mut sum = Summary::new(self.path.clone());
-        let (mut piece, mut at, mut sha) = (vec![0; PIECE], 0, Context::new(&SHA256));
+        let (mut chunk, mut at, mut sha) = (vec![0; CHUNK_BYTES], 0, Context::new(&SHA256));
         loop {
-            let read = self.file.read(&mut piece).map_err(|source| self.unread(source))?;
+            let read = self.file.read(&mut chunk).map_err(|source| self.unread(source))?;
             if read == 0 {
                 break;
             }
-            let of_archive = usize::try_from((archive_bytes - at.min(archive_bytes)).min(read as u64))
+            let of_snapshot = usize::try_from((snapshot_bytes - at.min(snapshot_bytes)).min(read as u64))
                 .expect("the chunk size is bounded");
-            sha.update(&piece[..of_archive]);
+            sha.update(&chunk[..of_snapshot]);
             at += read as u64;
             let mut blocks = Vec::new();
-            judge.push(&piece[..read], &mut |records| blocks.push(records)).map_err(|why| self.broken(why))?;
+            validator
+                .push(&chunk[..read], &mut |records| blocks.push(records))
+                .map_err(|reason| self.broken(reason))?;
             for block in blocks {
                 sum.add(&block)?;
                 each(block)?;
             }
             progress(at);
         }
-        let meta = judge.finish().map_err(|why| self.broken(why))?;
+        let meta = validator.finish().map_err(|reason| self.broken(reason))?;
         let digest = sha.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
         sum.finish(meta, digest, self.bytes)
     }
 }
 
-enum Judge {
-    Saved(Box<Saved>),
+enum FileValidator {
+    Saved(Box<SavedValidator>),
     Bare(Box<Checker>),
 }
 
-impl Judge {
-    fn push(&mut self, bytes: &[u8], each: &mut dyn FnMut(Records)) -> Result<(), Broken> {
+impl FileValidator {
+    fn push(&mut self, bytes: &[u8], each: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
         match self {
             Self::Saved(saved) => saved.push(bytes, each),
             Self::Bare(checker) => checker.push(bytes, each),
         }
     }
 
-    fn finish(self) -> Result<ArchiveMeta, Broken> {
+    fn finish(self) -> Result<SnapshotMeta, InvalidSnapshot> {
         match self {
             Self::Saved(saved) => saved.finish(),
-            Self::Bare(checker) if checker.is_whole() => checker.meta().cloned().ok_or(Broken::Short),
-            Self::Bare(_) => Err(Broken::Short),
+            Self::Bare(checker) if checker.is_complete() => checker.meta().cloned().ok_or(InvalidSnapshot::Short),
+            Self::Bare(_) => Err(InvalidSnapshot::Short),
         }
     }
 }
@@ -194,8 +196,8 @@ impl Summary {
         Self { path, applied: None, keys: 0, leases: 0, alarms: Vec::new() }
     }
 
-    fn newer(&self, what: impl Into<String>) -> BadFile {
-        BadFile::Newer { path: self.path.clone(), what: what.into() }
+    fn newer(&self, description: impl Into<String>) -> BadFile {
+        BadFile::Newer { path: self.path.clone(), description: description.into() }
     }
 
     fn add(&mut self, block: &Records) -> Result<(), BadFile> {
@@ -218,12 +220,12 @@ impl Summary {
         Ok(())
     }
 
-    fn finish(self, meta: ArchiveMeta, digest: String, bytes: u64) -> Result<Held, BadFile> {
-        let wrong = |what| BadFile::Inconsistent { path: self.path.clone(), what };
+    fn finish(self, meta: SnapshotMeta, digest: String, bytes: u64) -> Result<Held, BadFile> {
+        let wrong = |description| BadFile::Inconsistent { path: self.path.clone(), description };
         let applied = self.applied.as_ref().ok_or_else(|| wrong("the applied index is missing"))?;
         let point = Point::of_value(applied).ok_or_else(|| self.newer("an applied index format"))?;
-        let says = (point.index, point.term, point.revision, &point.conf_state);
-        if says != (meta.index, meta.term, meta.revision, &meta.conf_state) || meta.index.0 == 0 {
+        let declared = (point.index, point.term, point.revision, &point.conf_state);
+        if declared != (meta.index, meta.term, meta.revision, &meta.conf_state) || meta.index.0 == 0 {
             return Err(wrong("the header does not match the records"));
         }
         let hash = u32::from_str_radix(&digest[..8], 16).expect("a digest is hexadecimal");

@@ -17,7 +17,7 @@ use bytes::{Buf, BufMut};
 use conclave_proto::conclave::{admin::v1 as admin, raft::v1::Entry};
 use conclave_replica::raft::core::unwrap_change;
 use conclave_state::{
-    snapshot::ArchiveMeta,
+    snapshot::SnapshotMeta,
     state::{Committed, LEVEL, Recipients, State, decode_entry},
 };
 use conclave_storage::types::{LogIndex, Revision, Term};
@@ -65,11 +65,11 @@ pub struct Increments {
 
 /// Encodes a member's response as a stored increment.
 #[must_use]
-pub fn encode_increment(answer: &admin::LogResponse) -> Vec<u8> {
+pub fn encode_increment(response: &admin::LogResponse) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
     bytes.put_u32_le(VERSION);
-    bytes.put_u32_le(u32::try_from(answer.encoded_len()).expect("it came in one message"));
-    bytes.extend(answer.encode_to_vec());
+    bytes.put_u32_le(u32::try_from(response.encoded_len()).expect("it came in one message"));
+    bytes.extend(response.encode_to_vec());
     bytes.extend(digest(&SHA256, &bytes).as_ref());
     bytes
 }
@@ -118,16 +118,16 @@ type Each<'e> = dyn FnMut(Vec<Committed>, Option<Revision>) -> Result<ControlFlo
 
 impl Increments {
     /// Validates the entire file.
-    pub(super) fn check(&self, archive: &ArchiveMeta) -> Result<(), BadIncrement> {
-        self.read(archive, &mut |_, _| Ok(ControlFlow::Continue(())))
+    pub(super) fn check(&self, snapshot: &SnapshotMeta) -> Result<(), BadIncrement> {
+        self.read(snapshot, &mut |_, _| Ok(ControlFlow::Continue(())))
     }
 
     /// Replays the increments onto the snapshot's state, using the normal apply code.
-    pub(super) fn apply(&self, archive: &ArchiveMeta, state: &mut State) -> Result<(), BadIncrement> {
+    pub(super) fn apply(&self, snapshot: &SnapshotMeta, state: &mut State) -> Result<(), BadIncrement> {
         state.set_watched(false);
         state.set_recipients(Recipients::None);
         let revision = |state: &State| state.read_view().position.revision;
-        self.read(archive, &mut |mut entries, ends_at| {
+        self.read(snapshot, &mut |mut entries, ends_at| {
             while !entries.is_empty() {
                 let due = self.due(&entries, revision(state));
                 if due == 0 {
@@ -136,7 +136,7 @@ impl Increments {
                 state.apply(entries.drain(..due).collect()).map_err(|_| BadIncrement::Newer)?;
             }
             match ends_at {
-                Some(said) if said != revision(state) => Err(BadIncrement::Foreign(state.applied().0)),
+                Some(response) if response != revision(state) => Err(BadIncrement::Foreign(state.applied().0)),
                 _ => Ok(ControlFlow::Continue(())),
             }
         })?;
@@ -157,14 +157,14 @@ impl Increments {
         }
     }
 
-    fn read(&self, archive: &ArchiveMeta, each: &mut Each<'_>) -> Result<(), BadIncrement> {
+    fn read(&self, snapshot: &SnapshotMeta, each: &mut Each<'_>) -> Result<(), BadIncrement> {
         let mut file = BufReader::new(File::open(&self.file)?);
-        let mut last = (archive.index.0, archive.term.0);
+        let mut last = (snapshot.index.0, snapshot.term.0);
         while !file.fill_buf()?.is_empty() {
             let increment = decode_increment(&mut file)?;
             let (header, mut new) = (increment.header.unwrap_or_default(), Vec::new());
             for entry in increment.entries {
-                if header.cluster_id != archive.cluster.0 || (entry.index == last.0 && entry.term != last.1) {
+                if header.cluster_id != snapshot.cluster.0 || (entry.index == last.0 && entry.term != last.1) {
                     return Err(BadIncrement::Foreign(LogIndex(entry.index)));
                 }
                 if entry.index > last.0 + 1 {

@@ -14,7 +14,7 @@
 //! - *Only members restored from the same inputs form a cluster.* IDs derive from the initial cluster, the token, the
 //!   snapshot's bytes and the starting revision ([`Origin::token`](conclave_node::datadir::Origin::token);
 //!   `tests::ids_depend_on_all_restore_inputs`).
-//! - *Every record is explicitly kept, dropped or replaced*, by an exhaustive match (`state::fate`).
+//! - *Every record is explicitly kept, dropped or replaced*, by an exhaustive match (`record_action`).
 //! - *Recovery loses none of this member's data.* It applies the entire log, including possibly uncommitted entries.
 //! - *There is one decoder.* `snapshot` reads the file, `state::install` installs it, and the start-up code creates the
 //!   log and directory.

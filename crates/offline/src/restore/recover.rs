@@ -3,12 +3,12 @@
 use std::{collections::BTreeMap, path::Path};
 
 use conclave_node::{
-    datadir::{DataDir, DataDirError, How, Identity, Origin, Successor},
+    datadir::{DataDir, DataDirError, Identity, Origin, OriginKind, Successor},
     stages::apply::decode,
     startup::{
         NodeConfig, Opening,
         error::StartError,
-        offline::Halted,
+        offline::OfflineMember,
         survivors::{self, OldPeer, PeerState},
         volume::LocalVolume,
     },
@@ -17,7 +17,7 @@ use conclave_replica::log::ReadError;
 use conclave_state::{
     members::{self, Member},
     mvcc::Position,
-    state::{Founding, State, Stop},
+    state::{BootstrapParams, State, Stop},
 };
 use conclave_storage::{
     engine::EngineOptions,
@@ -27,13 +27,13 @@ use conclave_storage::{
 use super::data_dir::{RestoreFailed, make_log, now};
 
 /// Log bytes read and applied per batch.
-const PIECE_BYTES: u64 = 4 << 20;
+const BATCH_BYTES: u64 = 4 << 20;
 
 /// Why a recovery failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverFailed {
     #[error(transparent)]
-    Folder(#[from] DataDirError),
+    Directory(#[from] DataDirError),
     #[error(transparent)]
     Start(#[from] StartError),
     #[error("the member never had any data: there is nothing to recover. Start a new cluster instead")]
@@ -59,9 +59,9 @@ pub struct Recovery {
 
 enum Work {
     /// Recovery has not started.
-    Fresh(Box<Halted>),
+    Fresh(Box<OfflineMember>),
     /// An attempt was interrupted before the new log was installed.
-    Begun(Box<Halted>, Successor),
+    Interrupted(Box<OfflineMember>, Successor),
     /// Only the new identity remains to be written.
     Last(Box<DataDir>, Successor),
 }
@@ -92,18 +92,19 @@ impl Recovery {
             return Err(RecoverFailed::Empty);
         }
         let config = NodeConfig::sole(path.to_owned(), "", "", "", EngineOptions::default());
-        let mut halted = Opening::of(LocalVolume { dir, opener: &conclave_disk::RocksDb }, config).prepare()?.halt()?;
-        halted.state.set_watched(false);
-        let commit = halted.commit;
-        apply_to(&mut halted, commit)?;
-        if halted.state.conf_state().is_empty() {
+        let mut offline =
+            Opening::of(LocalVolume { dir, opener: &conclave_disk::RocksDb }, config).prepare()?.halt()?;
+        offline.state.set_watched(false);
+        let commit = offline.commit;
+        apply_to(&mut offline, commit)?;
+        if offline.state.conf_state().is_empty() {
             return Err(RecoverFailed::Empty);
         }
-        let members = members::all(&halted.state.read_view().view);
-        let halted = Box::new(halted);
+        let members = members::all(&offline.state.read_view().view);
+        let offline = Box::new(offline);
         let work = match successor {
-            None => Work::Fresh(halted),
-            Some(successor) => Work::Begun(halted, successor),
+            None => Work::Fresh(offline),
+            Some(successor) => Work::Interrupted(offline, successor),
         };
         Ok(Self { work, members, old, checked: successor.is_some() })
     }
@@ -116,7 +117,7 @@ impl Recovery {
 
     /// Returns whether this resumes an interrupted attempt, whose decisions are kept.
     #[must_use]
-    pub fn is_begun(&self) -> bool {
+    pub fn is_resumed(&self) -> bool {
         !matches!(self.work, Work::Fresh(_))
     }
 
@@ -128,9 +129,9 @@ impl Recovery {
 
     /// Returns the last log index and the applied index.
     #[must_use]
-    pub fn standing(&self) -> Option<(LogIndex, LogIndex)> {
+    pub fn indexes(&self) -> Option<(LogIndex, LogIndex)> {
         match &self.work {
-            Work::Fresh(halted) | Work::Begun(halted, _) => Some((halted.last.0, halted.state.applied().0)),
+            Work::Fresh(offline) | Work::Interrupted(offline, _) => Some((offline.last.0, offline.state.applied().0)),
             Work::Last(..) => None,
         }
     }
@@ -156,28 +157,28 @@ impl Recovery {
             self.check_peers(&BTreeMap::new())?;
         }
         let drawn = self.successor(bump);
-        let (mut halted, successor) = match self.work {
+        let (mut offline, successor) = match self.work {
             Work::Last(dir, successor) => return finish(*dir, successor, &self.old, None),
-            Work::Begun(halted, successor) => (*halted, successor),
-            Work::Fresh(halted) => {
+            Work::Interrupted(offline, successor) => (*offline, successor),
+            Work::Fresh(offline) => {
                 let successor = drawn;
-                let at = halted.state.read_view().position;
-                let room = Founding { members: Vec::new(), bump }.position(at);
-                room.ok_or(RestoreFailed::Revision { revision: at.revision, bump })?;
-                halted.dir.begin_recovery(successor)?;
-                (*halted, successor)
+                let at = offline.state.read_view().position;
+                let capacity = BootstrapParams { members: Vec::new(), bump }.position(at);
+                capacity.ok_or(RestoreFailed::Revision { revision: at.revision, bump })?;
+                offline.dir.begin_recovery(successor)?;
+                (*offline, successor)
             }
         };
-        let last = halted.last.0;
-        apply_to(&mut halted, last)?;
+        let last = offline.last.0;
+        apply_to(&mut offline, last)?;
         let urls = urls_of(&self.members, &[self.old.member, successor.member]);
-        let founding = Founding { members: vec![Member::founder(successor.member, urls)], bump: successor.bump };
-        halted.state.refound(&founding);
-        let (base, at) = (halted.state.applied(), halted.state.read_view().position);
-        let Halted { dir, state, log, term, .. } = halted;
+        let params = BootstrapParams { members: vec![Member::initial(successor.member, urls)], bump: successor.bump };
+        offline.state.rebootstrap(&params);
+        let (base, at) = (offline.state.applied(), offline.state.read_view().position);
+        let OfflineMember { dir, state, log, term, .. } = offline;
         drop((state, log));
-        let folder = dir.make_successor_log()?;
-        make_log(&folder, successor.incarnation, base, term)?;
+        let temp_dir = dir.make_successor_log()?;
+        make_log(&temp_dir, successor.incarnation, base, term)?;
         finish(dir, successor, &self.old, Some((base, at)))
     }
 
@@ -196,13 +197,13 @@ fn urls_of(members: &[Member], ids: &[MemberId]) -> Vec<String> {
 }
 
 /// Applies unapplied log entries up to `last`.
-fn apply_to(halted: &mut Halted, last: LogIndex) -> Result<(), RecoverFailed> {
+fn apply_to(offline: &mut OfflineMember, last: LogIndex) -> Result<(), RecoverFailed> {
     let end = last.next();
-    let mut next = halted.state.applied().0.next();
+    let mut next = offline.state.applied().0.next();
     while next < end {
-        let entries = halted.log.read(next, end, PIECE_BYTES)?;
+        let entries = offline.log.read(next, end, BATCH_BYTES)?;
         let last = entries.last().expect("the log contains its last entry").index;
-        halted.state.apply(entries.into_iter().map(decode).collect())?;
+        offline.state.apply(entries.into_iter().map(decode).collect())?;
         next = last.next();
     }
     Ok(())
@@ -213,7 +214,7 @@ fn finish(
     dir: DataDir,
     successor: Successor,
     old: &Identity,
-    stands: Option<((LogIndex, Term), Position)>,
+    position: Option<((LogIndex, Term), Position)>,
 ) -> Result<Recovered, RecoverFailed> {
     let mut identity =
         Identity { initialised: true, ..Identity::new(successor.cluster, successor.member, successor.incarnation) };
@@ -221,8 +222,8 @@ fn finish(
         // Only the marker file remains to be removed.
         identity.clone_from(old);
     } else {
-        let (base, at) = match stands {
-            Some(stands) => stands,
+        let (base, at) = match position {
+            Some(position) => position,
             None => {
                 let state = State::open(
                     conclave_disk::open(&dir.kv_dir(), &EngineOptions::default()).map_err(RestoreFailed::Store)?,
@@ -232,7 +233,7 @@ fn finish(
         };
         let before = i64::try_from(successor.bump).map_or(at.revision.0, |bump| at.revision.0 - bump);
         identity.origin = Some(Origin {
-            how: How::Recovered,
+            how: OriginKind::Recovered,
             cluster: old.cluster,
             index: base.0,
             term: base.1,

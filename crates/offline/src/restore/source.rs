@@ -7,10 +7,10 @@ use std::{
 };
 
 use conclave_state::{
-    etcd_file::{Contents, EtcdFile, begins_as_one},
+    etcd_file::{Contents, EtcdFile, has_bolt_header},
     members::Member,
-    snapshot::ArchiveMeta,
-    state::{Fate, Point, State, fate},
+    snapshot::SnapshotMeta,
+    state::{Point, RecordAction, State, record_action},
 };
 use conclave_storage::{
     engine::{Engine, Key},
@@ -18,7 +18,7 @@ use conclave_storage::{
 };
 use rustix::fs::{FlockOperation, flock};
 
-use super::file::{ArchiveFile, BadFile, Held};
+use super::file::{BadFile, Held, SnapshotFile};
 
 /// A fully validated snapshot file of either format.
 pub struct Source {
@@ -30,7 +30,7 @@ pub struct Source {
 }
 
 enum Kind {
-    Archive(ArchiveFile),
+    Snapshot(SnapshotFile),
     Etcd(Box<EtcdFile<File>>),
 }
 
@@ -42,29 +42,29 @@ impl Source {
     /// See [`BadFile`].
     pub fn check(path: &Path, bare: bool, progress: &mut dyn FnMut(u64, u64)) -> Result<Self, BadFile> {
         let unread = |source| BadFile::Unread { path: path.to_owned(), source };
-        let mut archive = ArchiveFile::open(path, bare)?;
-        let (file, total, mut first) = (File::open(path).map_err(unread)?, archive.bytes, Vec::new());
+        let mut writer = SnapshotFile::open(path, bare)?;
+        let (file, total, mut first) = (File::open(path).map_err(unread)?, writer.bytes, Vec::new());
         let progress = &mut |at| progress(at, total);
         (&file).take(64).read_to_end(&mut first).map_err(unread)?;
-        if !begins_as_one(&first) {
-            let held = archive.read(progress, &mut |_| Ok(()))?;
-            return Ok(Self { held, members: Vec::new(), path: path.to_owned(), file: Kind::Archive(archive) });
+        if !has_bolt_header(&first) {
+            let held = writer.read(progress, &mut |_| Ok(()))?;
+            return Ok(Self { held, members: Vec::new(), path: path.to_owned(), file: Kind::Snapshot(writer) });
         }
         if flock(&file, FlockOperation::NonBlockingLockShared) == Err(rustix::io::Errno::WOULDBLOCK) {
             return Err(unread(std::io::Error::other(
                 "etcd is still running on it. Stop etcd first, or take a snapshot",
             )));
         }
-        let unfit = |why| BadFile::Etcd { path: path.to_owned(), why };
-        let mut file = EtcdFile::open(file, bare).map_err(unfit)?;
+        let invalid = |reason| BadFile::Etcd { path: path.to_owned(), reason };
+        let mut file = EtcdFile::open(file, bare).map_err(invalid)?;
         let Contents { point, digest, hash, bytes, version, keys, leases, alarms } =
-            file.check(progress).map_err(unfit)?;
+            file.check(progress).map_err(invalid)?;
         let Point { index, term, revision, conf_state, .. } = point.clone();
-        let meta = ArchiveMeta { cluster: ClusterId(0), index, term, revision, conf_state };
+        let meta = SnapshotMeta { cluster: ClusterId(0), index, term, revision, conf_state };
         let held = Held { meta, point, digest, hash, version, keys, leases, alarms, bytes };
         Ok(Self {
             held,
-            members: file.members().map_err(unfit)?,
+            members: file.members().map_err(invalid)?,
             path: path.to_owned(),
             file: Kind::Etcd(Box::new(file)),
         })
@@ -78,26 +78,28 @@ impl Source {
         progress: &mut dyn FnMut(u64),
     ) -> Result<State, BadFile> {
         let file = match &mut self.file {
-            Kind::Archive(file) => file,
+            Kind::Snapshot(file) => file,
             Kind::Etcd(file) => {
-                file.load(&engine, progress).map_err(|why| BadFile::Etcd { path: self.path.clone(), why })?;
+                file.load(&engine, progress).map_err(|reason| BadFile::Etcd { path: self.path.clone(), reason })?;
                 return Ok(State::open(engine));
             }
         };
         let mut state = State::open(engine);
         state.install_begin(self.held.meta.index, self.held.meta.term);
         let again = file.read(progress, &mut |block| {
-            let is_history =
-                |key| fate(&Key::decode(block.family, key).expect("the source was validated")) == Fate::History;
+            let is_history = |key| {
+                record_action(&Key::decode(block.family, key).expect("the source was validated"))
+                    == RecordAction::History
+            };
             let wanted = block.records.iter().filter(|(key, _)| history || !is_history(key));
-            state.install_piece(wanted.map(|(key, value)| (block.family, &key[..], value.clone())));
+            state.install_batch(wanted.map(|(key, value)| (block.family, &key[..], value.clone())));
             Ok(())
         })?;
         // The installed bytes must be exactly those that were validated.
         if again != self.held {
             return Err(BadFile::Inconsistent {
                 path: self.path.clone(),
-                what: "the file changed while it was being read",
+                description: "the file changed while it was being read",
             });
         }
         state.install_end();

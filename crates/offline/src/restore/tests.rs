@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use conclave_disk::RocksDb;
 use conclave_node::{
-    datadir::{DataDir, DataDirError, How, Identity, Opened, read_identity},
+    datadir::{DataDir, DataDirError, Identity, Opened, OriginKind, read_identity},
     startup::{InitialMember, Mode, Node, NodeConfig, error::StartError},
 };
 use conclave_proto::{
@@ -26,9 +26,9 @@ use conclave_state::{
     lease,
     members::{self, Configuration, Member},
     mvcc,
-    snapshot::{Archive, ArchiveMeta, Saving},
-    state::{Committed, Fate, State, fate},
-    version::{self, Agreed, Version},
+    snapshot::{SnapshotMeta, SnapshotWriter, TrailerBuilder},
+    state::{Committed, RecordAction, State, record_action},
+    version::{self, AgreedVersions, Version},
 };
 use conclave_storage::{
     engine::{Engine, EngineOptions, Family, Read},
@@ -76,16 +76,16 @@ fn commands() -> Vec<Kind> {
     all
 }
 
-fn founders() -> Vec<Member> {
+fn initial_members() -> Vec<Member> {
     vec![
-        Member::founder(MemberId(0xa), vec![URL.to_owned()]),
-        Member::founder(MemberId(0xb), vec!["http://b:1".to_owned()]),
+        Member::initial(MemberId(0xa), vec![URL.to_owned()]),
+        Member::initial(MemberId(0xb), vec!["http://b:1".to_owned()]),
     ]
 }
 
 fn bootstrap(state: &mut State) {
-    let voters: Vec<_> = founders().iter().map(|member| member.id).collect();
-    state.bootstrap(&founders(), Configuration::of_voters(&voters).encode().to_vec());
+    let voters: Vec<_> = initial_members().iter().map(|member| member.id).collect();
+    state.bootstrap(&initial_members(), Configuration::of_voters(&voters).encode().to_vec());
 }
 
 /// The old cluster's state.
@@ -98,22 +98,22 @@ fn old_state() -> State {
         assert!(applied[0].reply.is_ok(), "{:?}", applied[0].reply);
     }
     let mut batch = conclave_storage::engine::Batch::new(engine.view());
-    let standing = lease::standing(&engine.view(), LeaseId(7)).unwrap();
-    lease::note(&mut batch, LeaseId(7), lease::Standing { left_ms: Some(1), ..standing });
+    let stored = lease::get_stored(&engine.view(), LeaseId(7)).unwrap();
+    lease::put_checkpoint(&mut batch, LeaseId(7), lease::StoredLease { remaining_ms: Some(1), ..stored });
     let downgrade = Some(Version { major: 3, minor: 6, patch: 0 });
-    version::put_cluster(&mut batch, &Agreed { level: 1, cluster: Some(version::ETCD.minor()), downgrade });
+    version::put_cluster(&mut batch, &AgreedVersions { level: 1, cluster: Some(version::ETCD.minor()), downgrade });
     engine.write(batch);
     State::open(engine)
 }
 
-fn archive_of(state: &State) -> (Vec<u8>, Vec<u8>) {
+fn snapshot_of(state: &State) -> (Vec<u8>, Vec<u8>) {
     let view = state.read_view();
     let (index, term) = state.applied();
     let conf_state = Bytes::copy_from_slice(state.conf_state());
-    let meta = ArchiveMeta { cluster: OLD, index, term, revision: view.position.revision, conf_state };
-    let mut archive = Archive::new(view.view.clone(), meta, view.position.compacted);
-    let (mut bytes, mut saving, mut number) = (Vec::new(), Saving::new(), 0);
-    while let Some(chunk) = archive.chunk(number) {
+    let meta = SnapshotMeta { cluster: OLD, index, term, revision: view.position.revision, conf_state };
+    let mut writer = SnapshotWriter::new(view.view.clone(), meta, view.position.compacted);
+    let (mut bytes, mut saving, mut number) = (Vec::new(), TrailerBuilder::new(), 0);
+    while let Some(chunk) = writer.chunk(number) {
         saving.pass(&chunk.bytes);
         bytes.extend_from_slice(&chunk.bytes);
         number += 1;
@@ -123,21 +123,21 @@ fn archive_of(state: &State) -> (Vec<u8>, Vec<u8>) {
 }
 
 struct Bench {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     bare: Vec<u8>,
     saved: Vec<u8>,
 }
 
 impl Bench {
     fn new() -> Self {
-        let (bare, saved) = archive_of(&old_state());
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join("backup"), &saved).unwrap();
-        Self { folder, bare, saved }
+        let (bare, saved) = snapshot_of(&old_state());
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("backup"), &saved).unwrap();
+        Self { dir, bare, saved }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     fn restore(&self, data: &str) -> Restore {
@@ -161,8 +161,8 @@ fn run(restore: &Restore) -> Result<Restored, RestoreFailed> {
     restore.run(&mut |_, _, _| {})
 }
 
-fn state_in(folder: &Path) -> State {
-    State::open(conclave_disk::open(&folder.join("kv"), &EngineOptions::default()).unwrap())
+fn state_in(dir: &Path) -> State {
+    State::open(conclave_disk::open(&dir.join("kv"), &EngineOptions::default()).unwrap())
 }
 
 /// Returns every key with its value, lease, modification revision and version.
@@ -192,27 +192,27 @@ fn restore_creates_a_new_cluster_with_the_same_keys() {
     let all = bench.saved.len() as u64;
     assert!(stages.contains(&(Stage::Checking, all, all)) && stages.contains(&(Stage::Writing, all, all)));
     assert_eq!((restored.held.keys, restored.held.leases, restored.held.alarms.len()), (keys(&old).len() as u64, 1, 1));
-    let DataDirError::Failed { .. } = DataDir::open_to_look(&bench.path("nothing")).unwrap_err() else { panic!() };
+    let DataDirError::Failed { .. } = DataDir::open_read_only(&bench.path("nothing")).unwrap_err() else { panic!() };
 
     let state = state_in(&bench.path("data"));
     let (position, before) = (state.read_view().position, old.read_view().position);
     assert_eq!(keys(&state), keys(&old));
     assert_eq!((position.revision, position.compacted), (Revision(before.revision.0 + 1_000), position.revision));
     let view = &state.read_view().view;
-    assert_eq!(lease::standing(view, LeaseId(7)).unwrap().left_ms, None, "the lease begins anew");
+    assert_eq!(lease::get_stored(view, LeaseId(7)).unwrap().remaining_ms, None, "the lease restarts with its full TTL");
     assert_eq!(lease::keys(view, LeaseId(7)), ["leased"]);
     assert_eq!(members::all(view).len(), 2);
     assert!(members::get(view, MemberId(0xa)).is_none() && alarm::all(view) == Vec::<Alarm>::new());
-    assert_eq!(version::cluster(view), Agreed::FIRST);
+    assert_eq!(version::cluster(view), AgreedVersions::FIRST);
     assert_eq!(state.applied(), old.applied());
     drop(state);
 
-    let dir = DataDir::open_to_look(&bench.path("data")).unwrap();
+    let dir = DataDir::open_read_only(&bench.path("data")).unwrap();
     let identity = dir.identity();
     assert_eq!((identity.cluster, identity.member, identity.initialised), (restored.cluster, restored.member, false));
     let origin = identity.origin.as_ref().unwrap();
     assert_eq!((origin.cluster, origin.revision, origin.began), (OLD, before.revision, position.revision));
-    assert!(matches!(&origin.how, How::Restored { archive } if archive.len() == 64));
+    assert!(matches!(&origin.how, OriginKind::Restored { snapshot } if snapshot.len() == 64));
     let (log, recovered) = LogStore::open(RealIo::new(&dir.log_dir()), dir.log_options()).unwrap();
     assert_eq!((recovered.base, recovered.last), (old.applied(), old.applied().0));
     assert_eq!((recovered.hard_state.term, recovered.hard_state.vote), (Term(3), None));
@@ -225,14 +225,14 @@ fn revisions_of_the_old_cluster_are_compacted() {
     let bench = Bench::new();
     let restored = run(&bench.restore("data")).unwrap();
     let mut state = state_in(&bench.path("data"));
-    let began = restored.origin.began;
+    let start_revision = restored.origin.began;
     let feed = |state: &State, from| mvcc::feed(&state.read_view().view, state.read_view().position, from, 1 << 20);
-    assert_eq!(feed(&state, Revision(began.0 - 1)).unwrap_err(), conclave_state::error::Error::Compacted);
-    assert!(feed(&state, began).unwrap().changes.is_empty());
+    assert_eq!(feed(&state, Revision(start_revision.0 - 1)).unwrap_err(), conclave_state::error::Error::Compacted);
+    assert!(feed(&state, start_revision).unwrap().changes.is_empty());
     state.apply(vec![committed(state.applied().0.next().0, put("after", "x", 0))]).unwrap();
-    for from in [began, began.next()] {
+    for from in [start_revision, start_revision.next()] {
         let changes = feed(&state, from).unwrap().changes;
-        assert_eq!(changes.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [began.next()], "from {from}");
+        assert_eq!(changes.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [start_revision.next()], "from {from}");
     }
 }
 
@@ -268,7 +268,7 @@ fn ids_depend_on_all_restore_inputs() {
     let mut later = old_state();
     let next = later.applied().0.next();
     later.apply(vec![committed(next.0, put("one", "more", 0))]).unwrap();
-    fs::write(bench.path("later"), archive_of(&later).1).unwrap();
+    fs::write(bench.path("later"), snapshot_of(&later).1).unwrap();
     let others = [
         Restore { token: "u".to_owned(), ..restore.clone() },
         Restore { bump: 1_001, ..restore.clone() },
@@ -293,12 +293,12 @@ fn a_restored_directory_opens_in_every_start_mode() {
         token: token.to_owned(),
         ..NodeConfig::sole(restore.data_dir.clone(), "m1", URL, "http://10.0.0.1:2379", EngineOptions::default())
     };
-    let resume = |cluster| Mode::Resume { cluster, member: None, on_nothing: "" };
+    let resume = |cluster| Mode::Resume { cluster, member: None, missing_hint: "" };
     for mode in [Mode::Found, Mode::FoundThis, Mode::Join, resume(None), resume(Some(restored.cluster))] {
         let opening = Node::open(config(mode, "t"), &RocksDb).unwrap();
         assert!(opening.claim().is_none(), "it has a cluster");
         let prepared = opening.prepare().unwrap();
-        assert!(prepared.must_greet() && prepared.members().len() == 2);
+        assert!(prepared.needs_handshake() && prepared.members().len() == 2);
     }
     for mode in [Mode::FoundThis, resume(Some(OLD))] {
         assert!(matches!(Node::open(config(mode, "another"), &RocksDb), Err(StartError::Unexpected { .. })));
@@ -316,30 +316,30 @@ fn a_restored_directory_opens_in_every_start_mode() {
 fn a_damaged_file_is_refused_before_anything_is_written() {
     let bench = Bench::new();
     let mut rng = ChaCha8Rng::seed_from_u64(11);
-    let refused = |bytes: &[u8], bare: bool, what: &str| {
+    let rejected = |bytes: &[u8], bare: bool, description: &str| {
         fs::write(bench.path("damaged"), bytes).unwrap();
         let restore = Restore { file: bench.path("damaged"), bare, ..bench.restore("data") };
-        assert!(matches!(run(&restore), Err(RestoreFailed::File(_))), "{what}");
-        assert!(!bench.path("data").exists(), "{what}");
+        assert!(matches!(run(&restore), Err(RestoreFailed::File(_))), "{description}");
+        assert!(!bench.path("data").exists(), "{description}");
     };
     for (bytes, bare) in [(&bench.saved, false), (&bench.bare, true)] {
         let mut cuts: Vec<usize> = (0..bytes.len()).step_by(bytes.len() / 40).collect();
         cuts.extend([1, 8, 47, 48, bytes.len() - 1, bytes.len() - 32, bytes.len() - 48, bytes.len() - 49]);
         for cut in cuts {
-            refused(&bytes[..cut], bare, &format!("cut at {cut}, bare: {bare}"));
+            rejected(&bytes[..cut], bare, &format!("cut at {cut}, bare: {bare}"));
         }
         for _ in 0..60 {
             let (at, bit) = (rng.random_range(0..bytes.len()), rng.random_range(0..8));
             let mut damaged = bytes.clone();
             damaged[at] ^= 1 << bit;
-            refused(&damaged, bare, &format!("bit {bit} of byte {at}, bare: {bare}"));
+            rejected(&damaged, bare, &format!("bit {bit} of byte {at}, bare: {bare}"));
         }
         let mut longer = bytes.clone();
         longer.push(0);
-        refused(&longer, bare, "a byte more");
+        rejected(&longer, bare, "a byte more");
     }
     // A file without a trailer is accepted only with `bare`.
-    refused(&bench.bare, false, "no end");
+    rejected(&bench.bare, false, "no end");
     run(&bench.restore("data")).unwrap();
 }
 
@@ -351,9 +351,9 @@ fn a_newer_feature_level_is_rejected() {
     bootstrap(&mut state);
     state.apply(vec![committed(1, put("k", "v", 0))]).unwrap();
     let mut batch = conclave_storage::engine::Batch::new(engine.view());
-    version::put_cluster(&mut batch, &Agreed { level: 99, ..Agreed::FIRST });
+    version::put_cluster(&mut batch, &AgreedVersions { level: 99, ..AgreedVersions::FIRST });
     engine.write(batch);
-    fs::write(bench.path("newer"), archive_of(&State::open(engine)).1).unwrap();
+    fs::write(bench.path("newer"), snapshot_of(&State::open(engine)).1).unwrap();
     let error = run(&Restore { file: bench.path("newer"), ..bench.restore("data") }).unwrap_err();
     assert!(error.to_string().contains("feature level 99"), "{error}");
     assert!(!bench.path("data").exists());
@@ -365,12 +365,12 @@ fn a_non_empty_directory_is_left_untouched() {
     run(&bench.restore("data")).unwrap();
     let identity = fs::read(bench.path("data/identity")).unwrap();
     let error = run(&bench.restore("data")).unwrap_err();
-    assert!(matches!(error, RestoreFailed::Folder(DataDirError::Occupied(_))), "{error}");
+    assert!(matches!(error, RestoreFailed::Directory(DataDirError::Occupied(_))), "{error}");
     assert_eq!(fs::read(bench.path("data/identity")).unwrap(), identity);
     fs::create_dir(bench.path("foreign")).unwrap();
     fs::write(bench.path("foreign/archive"), "x").unwrap();
     let error = run(&bench.restore("foreign")).unwrap_err();
-    assert!(matches!(error, RestoreFailed::Folder(DataDirError::NotOurs { .. })), "{error}");
+    assert!(matches!(error, RestoreFailed::Directory(DataDirError::NotOurs { .. })), "{error}");
     // An existing empty directory, such as a volume root, is accepted.
     fs::create_dir_all(bench.path("empty/lost+found")).unwrap();
     run(&bench.restore("empty")).unwrap();
@@ -383,10 +383,10 @@ fn a_non_empty_directory_is_left_untouched() {
 
 #[test]
 fn an_unfinished_restore_cannot_start_and_can_be_redone() {
-    use conclave_node::datadir::Building;
+    use conclave_node::datadir::RestoreDir;
     let bench = Bench::new();
     let data = bench.path("data");
-    let building = Building::begin(&data).unwrap();
+    let building = RestoreDir::begin(&data).unwrap();
     fs::write(building.kv_dir().join("half"), "x").unwrap();
     drop(building);
     for _ in 0..2 {
@@ -394,7 +394,7 @@ fn an_unfinished_restore_cannot_start_and_can_be_redone() {
         assert!(error.to_string().contains("conclavectl snapshot restore"), "{error}");
     }
     let error = Recovery::open(&data).err().unwrap();
-    assert!(matches!(error, RecoverFailed::Folder(DataDirError::Unfinished { .. })), "{error}");
+    assert!(matches!(error, RecoverFailed::Directory(DataDirError::Unfinished { .. })), "{error}");
     run(&bench.restore("data")).unwrap();
     assert!(!data.join("kv/half").exists());
     assert!(matches!(DataDir::open(&data).unwrap(), Opened::Existing(_)));
@@ -435,8 +435,8 @@ fn golden(name: &str) -> PathBuf {
 
 #[test]
 fn recovery_bootstraps_a_cluster_from_the_survivors_data() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("data");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("data");
     let old = stopped(&path);
     let mut recovery = Recovery::open(&path).unwrap();
     let gone = recovery
@@ -445,9 +445,9 @@ fn recovery_bootstraps_a_cluster_from_the_survivors_data() {
         .map(|member| (member.id, conclave_node::startup::survivors::PeerState::Unreachable))
         .collect();
     recovery.check_peers(&gone).unwrap();
-    let (last, applied) = recovery.standing().unwrap();
-    assert!(!recovery.is_begun() && last > applied && recovery.members().len() == 2);
-    assert!(matches!(Recovery::open(&path), Err(RecoverFailed::Folder(DataDirError::Locked(_)))));
+    let (last, applied) = recovery.indexes().unwrap();
+    assert!(!recovery.is_resumed() && last > applied && recovery.members().len() == 2);
+    assert!(matches!(Recovery::open(&path), Err(RecoverFailed::Directory(DataDirError::Locked(_)))));
     let recovered = recovery.run(500).unwrap();
     assert!(recovered.cluster != OLD && recovered.member != old.member);
     assert_eq!(recovered.origin.began.0, recovered.origin.revision.0 + 500);
@@ -457,27 +457,27 @@ fn recovery_bootstraps_a_cluster_from_the_survivors_data() {
     assert_eq!(mvcc::get(&view.view, b"tail").unwrap().value, "2", "the end of the log is in it");
     assert_eq!((view.position.revision, view.position.compacted), (recovered.origin.began, recovered.origin.began));
     let this = members::all(&view.view);
-    assert_eq!(this, [Member::founder(recovered.member, vec![URL.to_owned()])]);
+    assert_eq!(this, [Member::initial(recovered.member, vec![URL.to_owned()])]);
     let base = state.applied();
     assert_eq!(base.0, last);
     drop((view, state));
-    let dir = DataDir::open_to_look(&path).unwrap();
+    let dir = DataDir::open_read_only(&path).unwrap();
     assert!(dir.identity().initialised && dir.identity().incarnation != old.incarnation);
-    assert_eq!(dir.identity().origin.as_ref().unwrap().how, How::Recovered);
+    assert_eq!(dir.identity().origin.as_ref().unwrap().how, OriginKind::Recovered);
     assert!(!path.join("known-peers").exists() && path.join("known-peers.aside-4d").exists());
     assert!(path.join("log.aside-4d/hard-state").exists());
     let (_, recovered) = LogStore::open(RealIo::new(&dir.log_dir()), dir.log_options()).unwrap();
     assert_eq!((recovered.base, recovered.hard_state.term), (base, Term(4)));
-    assert_eq!(recovered.hard_state.vote, None, "what was voted for is of the old cluster");
+    assert_eq!(recovered.hard_state.vote, None, "the vote belongs to the old cluster");
 }
 
 #[test]
 fn a_member_that_never_ran_is_not_recovered() {
-    let folder = tempfile::tempdir().unwrap();
-    for path in [folder.path().join("none"), folder.path().to_owned()] {
-        assert!(matches!(Recovery::open(&path), Err(RecoverFailed::Folder(DataDirError::Failed { .. }))));
+    let dir = tempfile::tempdir().unwrap();
+    for path in [dir.path().join("none"), dir.path().to_owned()] {
+        assert!(matches!(Recovery::open(&path), Err(RecoverFailed::Directory(DataDirError::Failed { .. }))));
     }
-    let path = folder.path().join("data");
+    let path = dir.path().join("data");
     let Opened::Fresh(fresh) = DataDir::open(&path).unwrap() else { panic!("it is empty") };
     fresh.found(Identity::new(OLD, MemberId(0xa), 7)).unwrap();
     assert!(matches!(Recovery::open(&path), Err(RecoverFailed::Empty)));
@@ -492,11 +492,15 @@ fn every_record_has_a_restore_action() {
     for family in Family::ALL {
         let mut cursor = view.view.scan(family, &[], None);
         while cursor.valid() {
-            let fate = fate(&conclave_storage::engine::Key::decode(family, cursor.key()).unwrap());
-            seen.insert((family, format!("{fate:?}")));
+            let outcome = record_action(&conclave_storage::engine::Key::decode(family, cursor.key()).unwrap());
+            seen.insert((family, format!("{outcome:?}")));
             let small = matches!(family, Family::Members | Family::Meta);
-            assert_eq!(matches!(fate, Fate::Dropped | Fate::Replaced), small, "{family:?}");
-            assert_eq!(fate == Fate::History, matches!(family, Family::Log | Family::Idx | Family::Gone), "{family:?}");
+            assert_eq!(matches!(outcome, RecordAction::Dropped | RecordAction::Replaced), small, "{family:?}");
+            assert_eq!(
+                outcome == RecordAction::History,
+                matches!(family, Family::Log | Family::Idx | Family::Gone),
+                "{family:?}"
+            );
             cursor.next();
         }
     }
@@ -506,15 +510,15 @@ fn every_record_has_a_restore_action() {
 /// The format is stable: every later version must read this file.
 #[test]
 fn restored_identity_format_is_stable() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let bytes = fs::read(golden("identity-restored")).unwrap();
-    fs::write(folder.path().join("identity"), &bytes).unwrap();
-    let identity = read_identity(&RealIo::new(folder.path())).ok().flatten().unwrap();
+    fs::write(dir.path().join("identity"), &bytes).unwrap();
+    let identity = read_identity(&RealIo::new(dir.path())).ok().flatten().unwrap();
     let origin = identity.origin.clone().unwrap();
     assert_eq!((identity.cluster, identity.member, origin.cluster), (ClusterId(0xc2), MemberId(0xa3), OLD));
     assert_eq!((origin.revision, origin.began, origin.compacted), (Revision(52), Revision(1_052), Revision(1_052)));
-    conclave_node::datadir::write_identity(&RealIo::new(folder.path()), &identity).ok().unwrap();
-    assert_eq!(fs::read(folder.path().join("identity")).unwrap(), bytes);
+    conclave_node::datadir::write_identity(&RealIo::new(dir.path()), &identity).ok().unwrap();
+    assert_eq!(fs::read(dir.path().join("identity")).unwrap(), bytes);
 }
 
 fn increment(revision: i64, entries: Vec<admin::LogEntry>) -> admin::LogResponse {
@@ -525,9 +529,9 @@ fn increment(revision: i64, entries: Vec<admin::LogEntry>) -> admin::LogResponse
 #[test]
 fn increment_format_is_stable() {
     let golden = include_bytes!("golden/increment");
-    let said = increment(7, vec![admin::LogEntry { index: 9, term: 3, membership: true, data: "x".into() }]);
-    assert_eq!(encode_increment(&said), golden);
-    assert_eq!(decode_increment(&mut &golden[..]).unwrap(), said);
+    let response = increment(7, vec![admin::LogEntry { index: 9, term: 3, membership: true, data: "x".into() }]);
+    assert_eq!(encode_increment(&response), golden);
+    assert_eq!(decode_increment(&mut &golden[..]).unwrap(), response);
     for at in 0..golden.len() {
         let mut altered = *golden;
         altered[at] ^= 2;
@@ -545,26 +549,26 @@ fn increments_must_continue_from_their_snapshot() {
         let data = entry::Entry { header, ..entry(put("refused", "", 0)) }.encode_to_vec().into();
         vec![admin::LogEntry { index, term, membership: false, data }]
     };
-    let restore = |said: &admin::LogResponse, until| {
-        fs::write(bench.path("increments"), encode_increment(said)).unwrap();
+    let restore = |response: &admin::LogResponse, until| {
+        fs::write(bench.path("increments"), encode_increment(response)).unwrap();
         run(&Restore {
             increments: Some(Increments { file: bench.path("increments"), until }),
             ..bench.restore("data")
         })
     };
-    let sound = increment(revision, one(last + 1, 3, 1));
-    for (said, until, why) in [
+    let intact = increment(revision, one(last + 1, 3, 1));
+    for (response, until, reason) in [
         (&increment(revision, one(last + 2, 3, 1)), Until::End, "lack entry"),
         (&increment(revision, one(last, 4, 1)), Until::End, "diverge from"),
         (&increment(revision + 1, one(last + 1, 3, 1)), Until::End, "diverge from"),
-        (&admin::LogResponse { header: None, ..sound.clone() }, Until::End, "diverge from"),
+        (&admin::LogResponse { header: None, ..intact.clone() }, Until::End, "diverge from"),
         (&increment(revision, one(last + 1, 3, 99)), Until::End, "later version"),
-        (&sound, Until::Revision(Revision(revision + 1)), "end at revision"),
+        (&intact, Until::Revision(Revision(revision + 1)), "end at revision"),
     ] {
-        let refusal = restore(said, until).unwrap_err().to_string();
-        assert!(refusal.contains(why) && !bench.path("data").exists(), "{refusal}");
+        let rejection = restore(response, until).unwrap_err().to_string();
+        assert!(rejection.contains(reason) && !bench.path("data").exists(), "{rejection}");
     }
-    let restored = restore(&sound, Until::End).unwrap();
+    let restored = restore(&intact, Until::End).unwrap();
     assert_eq!((restored.origin.index.0, restored.origin.revision.0), (last + 1, revision));
     assert_ne!(restored.cluster, run(&bench.restore("without")).unwrap().cluster);
 }

@@ -15,7 +15,7 @@ use conclave_state::mvcc::Position;
 use conclave_storage::types::Revision;
 
 /// etcd's `retryDivisor`.
-const NOTES: u64 = 10;
+const SAMPLES: u64 = 10;
 const HOUR_MS: u64 = 3_600_000;
 /// etcd's `revInterval`.
 const REVISIONS_MS: u64 = 300_000;
@@ -33,7 +33,7 @@ pub enum AutoCompaction {
 pub(crate) struct Compactor {
     mode: AutoCompaction,
     /// Revision samples covering one retention, oldest first.
-    noted: VecDeque<Revision>,
+    samples: VecDeque<Revision>,
     next_ms: Option<u64>,
     /// Time of the last compaction or, initially, of the first sample.
     done_ms: u64,
@@ -46,15 +46,23 @@ pub(crate) struct Compactor {
 
 impl Compactor {
     pub(crate) fn new(mode: AutoCompaction) -> Self {
-        Self { mode, noted: VecDeque::new(), next_ms: None, done_ms: 0, done: Revision(0), first: true, proposed: None }
+        Self {
+            mode,
+            samples: VecDeque::new(),
+            next_ms: None,
+            done_ms: 0,
+            done: Revision(0),
+            first: true,
+            proposed: None,
+        }
     }
 
     /// Returns the revision to compact to, if this member leads and a compaction is due. Call frequently.
-    pub(crate) fn look(&mut self, now_ms: u64, at: Position, leading: bool) -> Option<Revision> {
+    pub(crate) fn poll(&mut self, now_ms: u64, at: Position, leading: bool) -> Option<Revision> {
         let next_ms = *self.next_ms.get_or_insert_with(|| {
             self.done_ms = now_ms;
             if matches!(self.mode, AutoCompaction::Periodic { .. }) {
-                self.noted.push_back(at.revision);
+                self.samples.push_back(at.revision);
             }
             now_ms + interval_ms(self.mode)
         });
@@ -77,12 +85,12 @@ impl Compactor {
     }
 
     fn by_time(&mut self, now_ms: u64, retention_ms: u64, revision: Revision) -> Option<Revision> {
-        let oldest = self.noted.front().copied();
+        let oldest = self.samples.front().copied();
         let wait_ms = if self.first { retention_ms } else { retention_ms.min(HOUR_MS) };
-        self.noted.push_back(revision);
+        self.samples.push_back(revision);
         let kept = retention_ms / interval_ms(self.mode) + 1;
-        while self.noted.len() as u64 > kept {
-            self.noted.pop_front();
+        while self.samples.len() as u64 > kept {
+            self.samples.pop_front();
         }
         oldest.filter(|_| now_ms - self.done_ms >= wait_ms)
     }
@@ -90,7 +98,7 @@ impl Compactor {
 
 fn interval_ms(mode: AutoCompaction) -> u64 {
     match mode {
-        AutoCompaction::Periodic { retention_ms } => (retention_ms.min(HOUR_MS) / NOTES).max(1),
+        AutoCompaction::Periodic { retention_ms } => (retention_ms.min(HOUR_MS) / SAMPLES).max(1),
         AutoCompaction::Revisions { .. } => REVISIONS_MS,
     }
 }
@@ -106,7 +114,7 @@ mod tests {
         let mut found = Vec::new();
         for second in 0..=seconds {
             let at = Position { revision: Revision(second.cast_signed() + 1), compacted };
-            if let Some(revision) = compactor.look(second * 1_000, at, leading(second)) {
+            if let Some(revision) = compactor.poll(second * 1_000, at, leading(second)) {
                 compacted = revision;
                 found.push((second, revision.0));
             }
@@ -130,7 +138,7 @@ mod tests {
     fn a_new_leader_uses_samples_taken_as_a_follower() {
         let minutes = |n: u64| AutoCompaction::Periodic { retention_ms: n * 60_000 };
         let found = run(minutes(10), 1_000, |second| second > 700);
-        assert_eq!(found, [(720, 61)], "to what was noted ten minutes before");
+        assert_eq!(found, [(720, 61)], "to the revision sampled ten minutes earlier");
     }
 
     #[test]
@@ -144,10 +152,10 @@ mod tests {
     fn a_failed_compaction_is_retried() {
         let mut compactor = Compactor::new(AutoCompaction::Periodic { retention_ms: 10_000 });
         let at = |revision| Position { revision: Revision(revision), compacted: Revision::NEVER };
-        let found: Vec<_> = (0..14).filter_map(|s| compactor.look(s * 1_000, at(s.cast_signed() + 1), true)).collect();
+        let found: Vec<_> = (0..14).filter_map(|s| compactor.poll(s * 1_000, at(s.cast_signed() + 1), true)).collect();
         assert_eq!(found, [Revision(1), Revision(1), Revision(2), Revision(3)]);
         // A manual compaction went further, so nothing is due.
         let at = Position { revision: Revision(15), compacted: Revision(15) };
-        assert_eq!(compactor.look(14_000, at, true), None);
+        assert_eq!(compactor.poll(14_000, at, true), None);
     }
 }

@@ -24,7 +24,7 @@ use super::{
 const ALARM_MS: u64 = 1_000;
 
 /// Decides which housekeeping proposals are due.
-pub struct Chores {
+pub struct Housekeeping {
     publisher: Publisher,
     versions: Versions,
     compactor: Option<Compactor>,
@@ -33,7 +33,7 @@ pub struct Chores {
     corrupt: Option<Alarm>,
 }
 
-impl Chores {
+impl Housekeeping {
     /// `level` is the highest feature level that this binary supports.
     #[must_use]
     pub fn new(
@@ -51,36 +51,36 @@ impl Chores {
         self.corrupt = Some(Alarm { kind: alarm::Kind::CORRUPT, member });
     }
 
-    /// What this member says of itself.
+    /// Returns the proposals in which this member publishes its own state.
     pub fn of_member(&mut self, now_ms: u64, published: &Published) -> Vec<Kind> {
-        let mut said: Vec<_> = self.publisher.due(now_ms, published).into_iter().collect();
+        let mut messages: Vec<_> = self.publisher.due(now_ms, published).into_iter().collect();
         let view = published.load_full();
-        said.extend(self.versions.publish(now_ms, &view.view));
-        let is_news = |alarm: &Alarm| !alarm::all(&view.view).contains(alarm);
-        self.corrupt = self.corrupt.filter(is_news);
+        messages.extend(self.versions.publish(now_ms, &view.view));
+        let is_new = |alarm: &Alarm| !alarm::all(&view.view).contains(alarm);
+        self.corrupt = self.corrupt.filter(is_new);
         if let Some(alarm) = self.corrupt.filter(|_| now_ms >= self.alarm_ms) {
             self.alarm_ms = now_ms + ALARM_MS;
-            said.push(raise(alarm));
+            messages.push(raise(alarm));
         }
-        said
+        messages
     }
 
     /// Returns the proposals due as leader. Followers must call this too, to record the history that they will need as
     /// leader.
     pub fn of_leader(&mut self, now_ms: u64, published: &Published, leading: bool) -> Vec<Kind> {
         let view = published.load_full();
-        let due = self.compactor.as_mut().and_then(|compactor| compactor.look(now_ms, view.position, leading));
-        let mut said = Vec::new();
+        let due = self.compactor.as_mut().and_then(|compactor| compactor.poll(now_ms, view.position, leading));
+        let mut messages = Vec::new();
         if let Some(revision) = due {
             tracing::info!(target: "conclave", revision = revision.0, "starting automatic compaction");
-            said.push(Kind::Compact(entry::Compact { revision: revision.0, automatic: true }));
+            messages.push(Kind::Compact(entry::Compact { revision: revision.0, automatic: true }));
         }
         if leading {
-            said.extend(self.versions.decide(now_ms, &view.view));
+            messages.extend(self.versions.decide(now_ms, &view.view));
         } else {
             self.versions.follow();
         }
-        said
+        messages
     }
 }
 

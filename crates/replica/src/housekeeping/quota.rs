@@ -76,13 +76,13 @@ mod tests {
         let quota = Quota::new(Some(1_000));
         assert!(!quota.is_tight() && !quota.admits(1, || 2_000), "a store may be over its quota at the start");
         quota.set_measured(0);
-        assert!(quota.admits(999, || unreachable!("there is room")));
-        assert!(!quota.admits(1, || 999), "as etcd, which refuses what would fill it");
+        assert!(quota.admits(999, || unreachable!("the queue has capacity")));
+        assert!(!quota.admits(1, || 999), "like etcd, reject a write that would fill the quota");
         assert!(quota.admits(1, || 998));
         assert!(!quota.admits(1, || 999) && quota.admits(0, || unreachable!("it costs nothing")));
         quota.set_measured(100);
         assert!(quota.admits(400, || unreachable!()) && !quota.admits(500, || 600));
-        assert!(quota.admits(500, || 100), "measured anew, there is room");
+        assert!(quota.admits(500, || 100), "the new measurement shows free space");
         quota.set_measured(0);
         assert!(!quota.admits(u64::MAX, || 0));
         assert!(Quota::new(None).admits(u64::MAX, || unreachable!("nothing is measured")));

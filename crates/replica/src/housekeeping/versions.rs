@@ -4,21 +4,21 @@
 use conclave_proto::conclave::raft::v1::{AgreedLevel, ClusterVersion, Downgrade, MemberVersion, command::Kind};
 use conclave_state::{
     members,
-    version::{self, Able, Decision, ETCD, Version, decide},
+    version::{self, Capabilities, Decision, ETCD, Version, decide},
 };
 use conclave_storage::{engine::View, types::MemberId};
 
 /// Retry interval for a proposal, which may be lost in a leader change.
 const RETRY_MS: u64 = 1_000;
 /// The leader's polling interval when there is nothing to decide (etcd's `monitorVersionInterval`).
-const LOOK_MS: u64 = 5_000;
+const POLL_INTERVAL_MS: u64 = 5_000;
 /// How long a new cluster waits for all members to publish their capabilities before setting its first version.
 const FIRST_MS: u64 = 5_000;
 
 #[derive(Debug)]
 pub(crate) struct Versions {
     member: MemberId,
-    able: Able,
+    capabilities: Capabilities,
     published: bool,
     publish_ms: u64,
     decide_ms: u64,
@@ -35,7 +35,7 @@ impl Versions {
     pub(crate) fn new(member: MemberId, level: u32, downgrade_check_ms: u64) -> Self {
         Self {
             member,
-            able: Able { level, serves: ETCD },
+            capabilities: Capabilities { level, serves: ETCD },
             published: false,
             publish_ms: 0,
             decide_ms: 0,
@@ -53,13 +53,19 @@ impl Versions {
         }
         // The proposal would be ignored until this member has been added.
         members::get(view, self.member)?;
-        if version::member(view, self.member) == Some(self.able) {
+        if version::member(view, self.member) == Some(self.capabilities) {
             self.published = true;
             return None;
         }
         self.publish_ms = now_ms + RETRY_MS;
-        let Version { major, minor, patch } = self.able.serves;
-        Some(Kind::MemberVersion(MemberVersion { member: self.member.0, level: self.able.level, major, minor, patch }))
+        let Version { major, minor, patch } = self.capabilities.serves;
+        Some(Kind::MemberVersion(MemberVersion {
+            member: self.member.0,
+            level: self.capabilities.level,
+            major,
+            minor,
+            patch,
+        }))
     }
 
     /// Resets the leader's timers while this member is not the leader.
@@ -76,9 +82,10 @@ impl Versions {
         }
         let agreed = version::cluster(view);
         // This member knows its own capabilities without the table.
-        let able = |id| if id == self.member { Some(self.able) } else { version::member(view, id) };
-        let parties: Vec<_> = members::all(view).iter().map(|member| (!member.learner, able(member.id))).collect();
-        if agreed.cluster.is_none() && parties.iter().any(|(_, able)| able.is_none()) {
+        let capabilities = |id| if id == self.member { Some(self.capabilities) } else { version::member(view, id) };
+        let parties: Vec<_> =
+            members::all(view).iter().map(|member| (!member.learner, capabilities(member.id))).collect();
+        if agreed.cluster.is_none() && parties.iter().any(|(_, capabilities)| capabilities.is_none()) {
             let since_ms = *self.waits_since_ms.get_or_insert(now_ms);
             if now_ms - since_ms < FIRST_MS {
                 return None;
@@ -91,7 +98,7 @@ impl Versions {
             }
             self.end_downgrade_ms = now_ms + self.downgrade_check_ms;
         }
-        self.decide_ms = now_ms + if decision.is_some() { RETRY_MS } else { LOOK_MS };
+        self.decide_ms = now_ms + if decision.is_some() { RETRY_MS } else { POLL_INTERVAL_MS };
         Some(match decision? {
             Decision::Cluster(Version { major, minor, .. }) => Kind::ClusterVersion(ClusterVersion { major, minor }),
             Decision::Level(level) => {

@@ -1,4 +1,4 @@
-//! The leader's lessor (keeper): the deadlines from `lease` under a lock, updated by apply and polled by the Raft
+//! The leader's lessor: the deadlines from `lease` under a lock, updated by apply and polled by the Raft
 //! thread.
 //!
 //! Only the apply thread promotes and updates it, in log order, so it mirrors the table at the applied index. A lease
@@ -13,7 +13,7 @@ use std::sync::{
 use conclave_proto::conclave::raft::v1::{LeaseCheckpoint, LeaseEnd, LeaseExpire, LeaseLeft, command};
 use conclave_state::{
     error::Error,
-    lease::{self, EXPIRY_BATCH, Expiry, Note},
+    lease::{self, EXPIRY_BATCH, Expiry, TtlCheckpoint},
     mvcc::ReadView,
     state::LeaseEffect,
 };
@@ -26,14 +26,14 @@ use super::forward::fresh_ms;
 use crate::throttle::{Throttle, WorkClass};
 
 /// Maximum checkpoint clears, which clients wait for, per poll. They fill an entry of about 10 KiB.
-const MAX_AWAITED_A_LOOK: usize = 500;
+const MAX_CLEARS_PER_POLL: usize = 500;
 /// Maximum other checkpoints per poll (5,000 per second). More would delay writes, and a late checkpoint only extends
 /// the lease under the next leader.
-const MAX_NOTES_A_LOOK: usize = 50;
+const MAX_CHECKPOINTS_PER_POLL: usize = 50;
 
-fn left(note: Note) -> LeaseLeft {
-    let Note { id, granted, left_ms, number } = note;
-    LeaseLeft { id: id.0, left_ms: left_ms.unwrap_or(0), granted_index: granted.0, number }
+fn remaining(checkpoint: TtlCheckpoint) -> LeaseLeft {
+    let TtlCheckpoint { id, granted, remaining_ms, number } = checkpoint;
+    LeaseLeft { id: id.0, left_ms: remaining_ms.unwrap_or(0), granted_index: granted.0, number }
 }
 
 #[derive(Debug, Default)]
@@ -46,17 +46,17 @@ struct Inner {
 
 #[derive(Debug)]
 /// Tracks lease deadlines while this member leads.
-pub struct Keeper {
+pub struct Lessor {
     inner: Mutex<Inner>,
     /// Time that a new leader adds to each lease, since clients could not renew without a leader.
     extend_ms: u64,
     /// Time added to every TTL: the maximum age of a response when the client starts counting.
     grace_ms: u64,
-    /// See [`Keeper::has_backlog`].
+    /// See [`Lessor::has_backlog`].
     backlog: AtomicBool,
 }
 
-impl Keeper {
+impl Lessor {
     /// Creates a lessor that extends each lease by `election_ms` on promotion.
     #[must_use]
     pub fn new(election_ms: u64) -> Self {
@@ -70,7 +70,7 @@ impl Keeper {
 
     /// Starts tracking the leases in `view`, as leader of `term`.
     pub fn promote(&self, term: Term, view: &ReadView, now_ms: u64) {
-        let leases = lease::standings(&view.view);
+        let leases = lease::all_stored(&view.view);
         let mut inner = self.lock();
         inner.expiry.promote(leases.into_iter(), now_ms, self.extend_ms, self.grace_ms);
         inner.term = Some(term);
@@ -90,8 +90,8 @@ impl Keeper {
         let mut revoked = false;
         for effect in effects {
             match effect {
-                LeaseEffect::Noted { id, noted, term, number } => {
-                    inner.expiry.noted(id, noted, (own == Some(term)).then_some(number), now_ms);
+                LeaseEffect::Checkpointed { id, checkpointed, term, number } => {
+                    inner.expiry.checkpoint_applied(id, checkpointed, (own == Some(term)).then_some(number), now_ms);
                 }
                 LeaseEffect::Granted { id, grant, term } => {
                     inner.expiry.granted(id, grant, now_ms);
@@ -108,26 +108,27 @@ impl Keeper {
         revoked && inner.expiry.has_due(now_ms)
     }
 
-    /// Calls `look` with the deadlines, if this member is the leader of `term`.
+    /// Calls `check` with the deadlines, if this member is the leader of `term`.
     ///
     /// # Errors
     /// `NotLeader`.
-    pub fn with<R>(&self, term: Term, look: impl FnOnce(&mut Expiry) -> R) -> Result<R, Error> {
+    pub fn with<R>(&self, term: Term, check: impl FnOnce(&mut Expiry) -> R) -> Result<R, Error> {
         let mut inner = self.lock();
         if inner.term != Some(term) {
             return Err(Error::NotLeader);
         }
-        Ok(look(&mut inner.expiry))
+        Ok(check(&mut inner.expiry))
     }
 
     /// Returns the expiry and checkpoint commands due at this tick. Both are bounded, and the rest waits for the next
     /// tick.
     pub fn due(&self, term: Term, throttle: &Throttle, now_ms: u64) -> Vec<command::Kind> {
         let ends = self.ends(term, throttle, now_ms);
-        let notes = self.with(term, |expiry| expiry.take_notes(now_ms, MAX_AWAITED_A_LOOK, MAX_NOTES_A_LOOK));
-        let leases: Vec<_> = notes.unwrap_or_default().into_iter().map(left).collect();
-        let notes = (!leases.is_empty()).then_some(command::Kind::LeaseCheckpoint(LeaseCheckpoint { leases }));
-        ends.into_iter().chain(notes).collect()
+        let checkpoints =
+            self.with(term, |expiry| expiry.take_checkpoints(now_ms, MAX_CLEARS_PER_POLL, MAX_CHECKPOINTS_PER_POLL));
+        let leases: Vec<_> = checkpoints.unwrap_or_default().into_iter().map(remaining).collect();
+        let checkpoints = (!leases.is_empty()).then_some(command::Kind::LeaseCheckpoint(LeaseCheckpoint { leases }));
+        ends.into_iter().chain(checkpoints).collect()
     }
 
     /// Returns only the expiry command, so that it can follow the previous one without waiting for a tick.
@@ -152,9 +153,9 @@ impl Keeper {
         self.backlog.load(Relaxed)
     }
 
-    /// See [`Expiry::many_end_soon`].
+    /// See [`Expiry::many_expire_soon`].
     #[must_use]
-    pub fn many_end_soon(&self, now_ms: u64) -> bool {
-        self.lock().expiry.many_end_soon(now_ms)
+    pub fn many_expire_soon(&self, now_ms: u64) -> bool {
+        self.lock().expiry.many_expire_soon(now_ms)
     }
 }

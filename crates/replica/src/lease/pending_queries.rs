@@ -2,12 +2,12 @@
 //!
 //! A renewal takes these steps, in order:
 //!
-//! 1. [`LeaseDesk::take`] extends the deadline, if the lessor is active for this term.
+//! 1. [`PendingLeaseQueries::take`] extends the deadline, if the lessor is active for this term.
 //! 2. A ReadIndex round *started afterwards* confirms leadership, and its index is applied. Its tokens belong to no
 //!    mailbox, so they are routed back here.
-//! 3. [`LeaseDesk::confirmed`] checks that the lessor is still active for that term and whether the lease still exists,
+//! 3. [`PendingLeaseQueries::confirmed`] checks that the lessor is still active for that term and whether the lease still exists,
 //!    then responds.
-//! 4. If the lease has a checkpoint, the response waits until that is cleared ([`LeaseDesk::settled`]). Otherwise the
+//! 4. If the lease has a checkpoint, the response waits until that is cleared ([`PendingLeaseQueries::settled`]). Otherwise the
 //!    next leader would count from before the renewal.
 //!
 //! A member that applies sooner than the leader may grant and renew a session before the leader tracks it. Step 1 then
@@ -35,10 +35,10 @@ use conclave_storage::{
     types::{LeaseId, MemberId, Term},
 };
 
-use super::lessor::Keeper;
+use super::lessor::Lessor;
 use crate::raft::{
-    message::{LeaseAnswer, LeaseAsk, LeaseTime, LeaseWish},
-    request::Ticket,
+    message::{LeaseOp, LeaseQuery, LeaseQueryResponse, LeaseTime},
+    request::RequestToken,
 };
 
 /// Maximum pending queries from all members: four times one runtime's limit.
@@ -46,97 +46,104 @@ const MAX_PENDING: usize = 1 << 16;
 
 /// A lease query received by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct ReceivedQuery {
     pub by: MemberId,
-    pub ask: LeaseAsk,
+    pub query: LeaseQuery,
 }
 
 /// A response addressed to the requesting member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct AddressedResponse {
     pub to: MemberId,
-    pub answer: LeaseAnswer,
+    pub response: LeaseQueryResponse,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Pending {
-    asked: Asked,
+    query: ReceivedQuery,
     term: Term,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
     /// Queries by the token of their ReadIndex round.
-    rounds: BTreeMap<Ticket, Pending>,
+    rounds: BTreeMap<RequestToken, Pending>,
     /// Confirmed renewals waiting for a checkpoint to be cleared.
     unsettled: Vec<Pending>,
 }
 
 /// The leader's pending lease queries.
 #[derive(Debug, Default)]
-pub struct LeaseDesk {
+pub struct PendingLeaseQueries {
     inner: Mutex<Inner>,
 }
 
-impl LeaseDesk {
+impl PendingLeaseQueries {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         lock(&self.inner)
     }
 
     /// Updates deadlines and queues the queries. Drops them if the lessor is not yet active for `term`.
-    pub fn take(&self, keeper: &Keeper, term: Term, now_ms: u64, asked: Vec<(Ticket, Asked)>) {
+    pub fn take(&self, lessor: &Lessor, term: Term, now_ms: u64, query: Vec<(RequestToken, ReceivedQuery)>) {
         let mut inner = self.lock();
-        for (ticket, asked) in asked {
-            let taken = keeper.with(term, |expiry| {
-                asked.ask.wish.carry_out(expiry, asked.ask.id, now_ms);
+        for (token, query) in query {
+            let taken = lessor.with(term, |expiry| {
+                query.query.op.execute(expiry, query.query.id, now_ms);
             });
             if taken.is_ok() && inner.rounds.len() < MAX_PENDING {
-                inner.rounds.insert(ticket, Pending { asked, term });
+                inner.rounds.insert(token, Pending { query, term });
             }
         }
     }
 
     /// Responds to the queries whose rounds are confirmed and applied.
-    pub fn confirmed(&self, keeper: &Keeper, now_ms: u64, tickets: impl IntoIterator<Item = Ticket>) -> Vec<Told> {
+    pub fn confirmed(
+        &self,
+        lessor: &Lessor,
+        now_ms: u64,
+        tokens: impl IntoIterator<Item = RequestToken>,
+    ) -> Vec<AddressedResponse> {
         let mut inner = self.lock();
-        let mut told = Vec::new();
-        for ticket in tickets {
-            let Some(pending) = inner.rounds.remove(&ticket) else { continue };
-            if !answer(keeper, now_ms, pending, &mut told) && inner.unsettled.len() < MAX_PENDING {
+        let mut responses = Vec::new();
+        for token in tokens {
+            let Some(pending) = inner.rounds.remove(&token) else { continue };
+            if !respond(lessor, now_ms, pending, &mut responses) && inner.unsettled.len() < MAX_PENDING {
                 inner.unsettled.push(pending);
             }
         }
-        told
+        responses
     }
 
     /// Responds to the renewals whose checkpoints are now cleared.
-    pub fn settled(&self, keeper: &Keeper, now_ms: u64) -> Vec<Told> {
-        let mut told = Vec::new();
-        self.lock().unsettled.retain(|pending| !answer(keeper, now_ms, *pending, &mut told));
-        told
+    pub fn settled(&self, lessor: &Lessor, now_ms: u64) -> Vec<AddressedResponse> {
+        let mut responses = Vec::new();
+        self.lock().unsettled.retain(|pending| !respond(lessor, now_ms, *pending, &mut responses));
+        responses
     }
 
     /// Drops the queries whose rounds failed.
-    pub fn forget(&self, tickets: impl IntoIterator<Item = Ticket>) {
+    pub fn forget(&self, tokens: impl IntoIterator<Item = RequestToken>) {
         let mut inner = self.lock();
-        for ticket in tickets {
-            inner.rounds.remove(&ticket);
+        for token in tokens {
+            inner.rounds.remove(&token);
         }
     }
 }
 
-/// Adds the response to `told`, or returns `false` if it must wait. Drops the query if leadership was lost.
-fn answer(keeper: &Keeper, now_ms: u64, pending: Pending, told: &mut Vec<Told>) -> bool {
-    let LeaseAsk { ticket, id, wish } = pending.asked.ask;
-    let renew = wish.renews();
-    let found = keeper.with(pending.term, |expiry| {
-        if matches!(wish, LeaseWish::Renew { stream } if expiry.has_missed(id, stream)) {
-            wish.carry_out(expiry, id, now_ms);
+/// Adds the response to `responses`, or returns `false` if it must wait. Drops the query if leadership was lost.
+fn respond(lessor: &Lessor, now_ms: u64, pending: Pending, responses: &mut Vec<AddressedResponse>) -> bool {
+    let LeaseQuery { token, id, op } = pending.query.query;
+    let renew = op.renews();
+    let found = lessor.with(pending.term, |expiry| {
+        if matches!(op, LeaseOp::Renew { stream } if expiry.has_missed(id, stream)) {
+            op.execute(expiry, id, now_ms);
         }
-        (!renew || expiry.is_settled(id)).then(|| look(expiry, id, renew, now_ms))
+        (!renew || expiry.is_settled(id)).then(|| lease_times(expiry, id, renew, now_ms))
     });
     match found {
-        Ok(Some(lease)) => told.push(Told { to: pending.asked.by, answer: LeaseAnswer { ticket, lease } }),
+        Ok(Some(lease)) => {
+            responses.push(AddressedResponse { to: pending.query.by, response: LeaseQueryResponse { token, lease } })
+        }
         Ok(None) => return false,
         Err(_) => {}
     }
@@ -144,7 +151,7 @@ fn answer(keeper: &Keeper, now_ms: u64, pending: Pending, told: &mut Vec<Told>) 
 }
 
 /// Returns a lease's times. An expired lease is missing for a renewal, and has zero time left for other queries.
-pub fn look(expiry: &conclave_state::lease::Expiry, id: LeaseId, renew: bool, now_ms: u64) -> Option<LeaseTime> {
+pub fn lease_times(expiry: &conclave_state::lease::Expiry, id: LeaseId, renew: bool, now_ms: u64) -> Option<LeaseTime> {
     let (remaining_ms, granted_ms) = expiry.remaining(id, now_ms)?;
     (!renew || remaining_ms > 0).then_some(LeaseTime { remaining_ms, granted_ms })
 }

@@ -64,8 +64,8 @@ impl LogBatch {
             self.reset = later.reset;
             self.entries.clear();
         }
-        if let (Some(first), Some(mine)) = (later.entries.first(), self.entries.first()) {
-            let keep = first.index.0.saturating_sub(mine.index.0);
+        if let (Some(first), Some(own)) = (later.entries.first(), self.entries.first()) {
+            let keep = first.index.0.saturating_sub(own.index.0);
             assert!(keep <= self.entries.len() as u64, "no gap between merged batches");
             self.entries.truncate(usize::try_from(keep).expect("not above the length of a vector"));
         }

@@ -56,7 +56,7 @@ pub enum OpenError {
     #[error(transparent)]
     Failed(#[from] LogFailed),
     #[error("{0}")]
-    Rotten(Box<Rotten>),
+    Corrupt(Box<Corruption>),
     #[error(
         "raft log: {file} cannot be trusted ({detail}), so the votes of this member are lost. All files were kept. \
          Remove the member from its cluster and add it again under a new id, or restore a backup; a member that \
@@ -76,7 +76,7 @@ pub enum OpenError {
         "raft log: synced data was lost again, and {0} damaged logs are already quarantined (`*.aside-*` in the log \
          directory). The disk is probably failing: replace it, or remove those files to allow another recovery"
     )]
-    TooManyAside(usize),
+    TooManyQuarantined(usize),
     #[error("raft log: segment size {0} is too small or not a multiple of 4096")]
     SegmentSize(u64),
 }
@@ -84,7 +84,7 @@ pub enum OpenError {
 /// Corruption: synced records are damaged or missing. Never repaired by truncation, because the member may have
 /// acknowledged them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rotten {
+pub struct Corruption {
     pub file: String,
     /// Where the damage begins.
     pub offset: u64,
@@ -107,9 +107,9 @@ pub enum Damage {
     Order,
 }
 
-impl fmt::Display for Rotten {
+impl fmt::Display for Corruption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let what = match self.damage {
+        let description = match self.damage {
             Damage::Record => "a damaged record",
             Damage::Segment => "a missing or unreadable segment",
             Damage::Marks => "unreadable sync watermarks",
@@ -117,7 +117,7 @@ impl fmt::Display for Rotten {
         };
         write!(
             f,
-            "raft log: {what} in {} at byte {}: readable up to index {}, but synced at least up to index {}. The \
+            "raft log: {description} in {} at byte {}: readable up to index {}, but synced at least up to index {}. The \
              disk lost or changed synced data; nothing was truncated and all files were kept. Save a copy of the \
              data directory, then restore a backup (single member), or remove this member and add it again under a \
              new id",
@@ -131,7 +131,7 @@ impl fmt::Display for Rotten {
 pub enum ReadError {
     /// Below the first index: a follower that needs it gets a snapshot.
     #[error("raft log: the entry was compacted")]
-    Cut,
+    Truncated,
     /// Above the last index on disk.
     #[error("raft log: the entry is not on disk")]
     Unavailable,
@@ -139,7 +139,7 @@ pub enum ReadError {
     #[error(transparent)]
     Failed(#[from] LogFailed),
     #[error("{0}")]
-    Rotten(Box<Rotten>),
+    Corrupt(Box<Corruption>),
 }
 
 impl From<ReadError> for Failure {

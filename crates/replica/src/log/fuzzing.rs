@@ -15,21 +15,21 @@ const SEGMENTS: u64 = 3;
 /// The first byte selects the checksums to fix up. Writes follow, each with a file, offset, length and data.
 pub fn log(input: &[u8]) {
     let Some((&sealed, mut rest)) = input.split_first() else { return };
-    let folder = MemoryIo::default();
+    let dir = MemoryIo::default();
     while let Some(([file, low, high, length], after)) = rest.split_first_chunk() {
         let (bytes, after) = after.split_at(after.len().min(usize::from(*length)));
         let (slot, at) = (u64::from(*file) % (SEGMENTS + 1), u64::from(u16::from_le_bytes([*low, *high]) >> 2));
         let name = if slot == SEGMENTS { hard_state::FILE.to_owned() } else { segment::file_name(slot) };
-        let file = folder.create(&name).expect("memory takes it");
+        let file = dir.create(&name).expect("memory takes it");
         if slot < SEGMENTS {
-            folder.write_at(&file, LogOptions::MIN_SEGMENT_BYTES, &[]).expect("memory takes it");
+            dir.write_at(&file, LogOptions::MIN_SEGMENT_BYTES, &[]).expect("memory takes it");
         }
-        folder.write_at(&file, at, bytes).expect("memory takes it");
+        dir.write_at(&file, at, bytes).expect("memory takes it");
         rest = after;
     }
-    seal(&folder, sealed);
-    let Some((found, entries)) = open(&folder) else { return };
-    let (again, same) = open(&folder).expect("it opened before");
+    seal(&dir, sealed);
+    let Some((found, entries)) = open(&dir) else { return };
+    let (again, same) = open(&dir).expect("it opened before");
     assert_eq!(
         Recovered { epoch: found.epoch, torn: None, repaired_hard_state: false, ..again },
         Recovered { torn: None, repaired_hard_state: false, ..found }
@@ -38,8 +38,8 @@ pub fn log(input: &[u8]) {
 }
 
 /// Returns the log's contents, if it opens.
-fn open(folder: &MemoryIo) -> Option<(Recovered, Vec<LogEntry>)> {
-    let (store, found) = LogStore::open(folder.clone(), OPTIONS).ok()?;
+fn open(dir: &MemoryIo) -> Option<(Recovered, Vec<LogEntry>)> {
+    let (store, found) = LogStore::open(dir.clone(), OPTIONS).ok()?;
     let reader = store.reader();
     let entries = reader.read(found.first, found.last.next(), u64::MAX).expect("it was read when it was opened");
     let indexes = entries.iter().map(|entry| entry.index);
@@ -50,15 +50,15 @@ fn open(folder: &MemoryIo) -> Option<(Recovered, Vec<LogEntry>)> {
 
 /// Fixes up checksums. The bits of `which` select the HardState slots, segment headers, watermarks, a watermark
 /// covering all records, and the record chain.
-fn seal(folder: &MemoryIo, which: u8) {
+fn seal(dir: &MemoryIo, which: u8) {
     let put = |file: &mut [u8], at: usize, length: usize, bit: u8| {
         if which & bit != 0 && file.len() >= at + length + 4 {
             let crc = crc32c::crc32c(&file[at..at + length]);
             file[at + length..at + length + 4].copy_from_slice(&crc.to_le_bytes());
         }
     };
-    for (name, file) in folder.0.lock().expect("nobody else has it").iter() {
-        let mut file = file.lock().expect("nobody else has it");
+    for (name, file) in dir.0.lock().expect("no other reference exists").iter() {
+        let mut file = file.lock().expect("no other reference exists");
         if name == hard_state::FILE {
             [0, 4096].into_iter().for_each(|at| put(&mut file, at, 80, 1));
             continue;
@@ -67,9 +67,9 @@ fn seal(folder: &MemoryIo, which: u8) {
         let HeaderRead::Header(header) = Header::decode(&file) else { continue };
         let (end, chain) = if which & 16 == 0 { (RECORDS, header.seed()) } else { chain(&mut file, &header) };
         if which & 8 != 0 {
-            let mark = segment::Mark { end, chain, ..header.first_mark(u64::from(which)) };
-            let at = usize::try_from(mark.place()).expect("within the head");
-            file[at..at + 48].copy_from_slice(&mark.encode());
+            let watermark = segment::SyncWatermark { end, chain, ..header.first_watermark(u64::from(which)) };
+            let at = usize::try_from(watermark.offset()).expect("within the head");
+            file[at..at + 48].copy_from_slice(&watermark.encode());
         }
         [4096, 8192].into_iter().for_each(|at| put(&mut file, at, 44, 4));
     }

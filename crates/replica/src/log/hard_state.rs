@@ -30,7 +30,7 @@ const MAGIC: &[u8; 8] = b"CNCLVHST";
 const VERSION: u32 = 1;
 const SLOT_LEN: usize = 84;
 /// A page apart, so that a torn write reaches only one of them.
-const PLACES: [u64; 2] = [0, 4096];
+const SLOT_OFFSETS: [u64; 2] = [0, 4096];
 
 /// The contents of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,8 +68,8 @@ impl Slot {
             self.active_generation,
             self.epoch,
         ];
-        for (place, number) in out[16..80].chunks_exact_mut(8).zip(numbers) {
-            place.copy_from_slice(&number.to_le_bytes());
+        for (slot, number) in out[16..80].chunks_exact_mut(8).zip(numbers) {
+            slot.copy_from_slice(&number.to_le_bytes());
         }
         let crc = crc32c::crc32c(&out[..80]);
         out[80..].copy_from_slice(&crc.to_le_bytes());
@@ -113,7 +113,7 @@ pub(super) struct HardStateFile<I: LogIo> {
     io: Arc<I>,
     file: I::File,
     now: Slot,
-    /// Which of [`PLACES`] holds the newest slot.
+    /// Which of [`SLOT_OFFSETS`] holds the newest slot.
     newest: usize,
     /// One slot was unreadable at open. The next save repairs it.
     damaged: bool,
@@ -124,8 +124,8 @@ impl<I: LogIo> HardStateFile<I> {
     pub(super) fn create(io: &I, slot: Slot) -> Result<(), LogFailed> {
         let fail = |action| move |source| LogFailed::new(action, NEW_FILE, source);
         let file = io.create(NEW_FILE).map_err(fail("create"))?;
-        for (place, counter) in PLACES.into_iter().zip(slot.counter..) {
-            io.write_at(&file, place, &Slot { counter, ..slot }.encode()).map_err(fail("write"))?;
+        for (offset, counter) in SLOT_OFFSETS.into_iter().zip(slot.counter..) {
+            io.write_at(&file, offset, &Slot { counter, ..slot }.encode()).map_err(fail("write"))?;
         }
         io.sync_data(&file).map_err(fail("sync"))?;
         io.rename(NEW_FILE, FILE).map_err(fail("rename"))?;
@@ -137,10 +137,10 @@ impl<I: LogIo> HardStateFile<I> {
         let file = io.open(FILE).map_err(fail("open"))?;
         let len = io.len(&file).map_err(fail("measure"))?;
         let mut slots = Vec::new();
-        for (number, place) in PLACES.into_iter().enumerate() {
+        for (number, offset) in SLOT_OFFSETS.into_iter().enumerate() {
             let mut buf = [0; SLOT_LEN];
-            if place + SLOT_LEN as u64 <= len {
-                io.read_at(&file, place, &mut buf).map_err(fail("read"))?;
+            if offset + SLOT_LEN as u64 <= len {
+                io.read_at(&file, offset, &mut buf).map_err(fail("read"))?;
             }
             match Slot::decode(&buf) {
                 SlotRead::Slot(slot) => slots.push((number, slot)),
@@ -150,7 +150,7 @@ impl<I: LogIo> HardStateFile<I> {
                 SlotRead::Bad => {}
             }
         }
-        let damaged = slots.len() < PLACES.len();
+        let damaged = slots.len() < SLOT_OFFSETS.len();
         let Some((newest, now)) = slots.into_iter().max_by_key(|(_, slot)| slot.counter) else {
             return Err(OpenError::HardStateLost { file: FILE, detail: "both of its copies are damaged".to_owned() });
         };
@@ -176,9 +176,9 @@ impl<I: LogIo> HardStateFile<I> {
         assert!(self.now.hard_state.term >= before.hard_state.term, "the term never decreases");
         assert!(self.now.first_generation <= self.now.active_generation, "the log has at least one segment");
         // Write the older or damaged slot first, so that the other stays valid meanwhile.
-        for place in [PLACES[1 - self.newest], PLACES[self.newest]] {
+        for offset in [SLOT_OFFSETS[1 - self.newest], SLOT_OFFSETS[self.newest]] {
             self.now.counter += 1;
-            let write = self.io.write_at(&self.file, place, &self.now.encode());
+            let write = self.io.write_at(&self.file, offset, &self.now.encode());
             write.map_err(|source| LogFailed::new("write", FILE, source))?;
             self.io.sync_data(&self.file).map_err(|source| LogFailed::new("sync", FILE, source))?;
         }

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use conclave_storage::types::{LogIndex, Term};
 
-use super::failure::Rotten;
+use super::failure::Corruption;
 
 /// An extent is closed at this size. Trades the bytes read to find one entry against memory: 48 bytes per extent, or 3
 /// MiB per GiB of log.
@@ -36,7 +36,7 @@ pub(super) struct Extent {
 
 /// An entries record and its location.
 #[derive(Clone, Debug)]
-pub(super) struct Placed {
+pub(super) struct LocatedRecord {
     pub(super) generation: u64,
     pub(super) offset: u64,
     pub(super) bytes: u32,
@@ -105,8 +105,8 @@ impl<F> Index<F> {
     }
 
     pub(super) fn add_file(&mut self, generation: u64, file: Arc<SegmentFile<F>>) {
-        let was = self.files.insert(generation, file);
-        assert!(was.is_none(), "a generation is used once");
+        let previous = self.files.insert(generation, file);
+        assert!(previous.is_none(), "a generation is used once");
     }
 
     pub(super) fn generations(&self) -> impl DoubleEndedIterator<Item = u64> + '_ {
@@ -118,7 +118,7 @@ impl<F> Index<F> {
     }
 
     /// Indexes a durable record, replacing any existing entries from its first index on.
-    pub(super) fn append(&mut self, record: &Placed) -> Result<(), OutOfOrder> {
+    pub(super) fn append(&mut self, record: &LocatedRecord) -> Result<(), OutOfOrder> {
         if record.first > self.last.next() {
             return Err(OutOfOrder);
         }
@@ -135,7 +135,7 @@ impl<F> Index<F> {
         if record.prev_term != self.last_term() || record.terms.iter().any(|(term, _)| *term < self.last_term()) {
             return Err(OutOfOrder);
         }
-        self.place(record, replaces);
+        self.add_record(record, replaces);
         for (term, count) in &record.terms {
             if *term != self.last_term() || self.terms.is_empty() {
                 self.terms.push((self.last.next(), *term));
@@ -152,7 +152,7 @@ impl<F> Index<F> {
     }
 
     /// Adds a record to an extent. A replacing record starts a new one, since its indexes are not consecutive.
-    fn place(&mut self, record: &Placed, replaces: bool) {
+    fn add_record(&mut self, record: &LocatedRecord, replaces: bool) {
         let open = self.extents.last_mut().filter(|extent| {
             !replaces
                 && extent.generation == record.generation
@@ -177,16 +177,16 @@ impl<F> Index<F> {
         if index <= self.base.0 || index > self.last {
             return None;
         }
-        let behind = self.extents.partition_point(|extent| extent.first <= index);
-        let extent = self.extents[behind - 1];
-        let end = self.extents.get(behind).map_or(self.last.next(), |next| next.first);
+        let after = self.extents.partition_point(|extent| extent.first <= index);
+        let extent = self.extents[after - 1];
+        let end = self.extents.get(after).map_or(self.last.next(), |next| next.first);
         Some(Found { extent, file: Arc::clone(&self.files[&extent.generation]), end })
     }
 
     /// Bytes of log written since the record that holds `index`.
     pub(super) fn bytes_from(&self, index: LogIndex) -> u64 {
-        let behind = self.extents.partition_point(|extent| extent.first <= index);
-        let extent = if behind == 0 { self.extents.first() } else { self.extents.get(behind - 1) };
+        let after = self.extents.partition_point(|extent| extent.first <= index);
+        let extent = if after == 0 { self.extents.first() } else { self.extents.get(after - 1) };
         extent.filter(|_| index <= self.last).map_or(0, |extent| self.written - extent.at)
     }
 
@@ -195,8 +195,8 @@ impl<F> Index<F> {
     pub(super) fn keep_from(&self, index: LogIndex) -> u64 {
         let newest = *self.files.keys().next_back().expect("the log has at least one segment");
         // Keep the extent that contains `index` and all later ones.
-        let behind = self.extents.partition_point(|extent| extent.first <= index);
-        match self.extents.get(behind.saturating_sub(1)) {
+        let after = self.extents.partition_point(|extent| extent.first <= index);
+        match self.extents.get(after.saturating_sub(1)) {
             Some(extent) if index <= self.last => extent.generation,
             _ => newest,
         }
@@ -223,8 +223,8 @@ impl<F> Index<F> {
         dropped.into_values().collect()
     }
 
-    pub(super) fn rotten(&self, extent: &Extent, damage: super::failure::Damage) -> Rotten {
-        Rotten {
+    pub(super) fn corruption(&self, extent: &Extent, damage: super::failure::Damage) -> Corruption {
+        Corruption {
             file: self.files.get(&extent.generation).map(|file| file.name.clone()).unwrap_or_default(),
             offset: extent.offset,
             damage,

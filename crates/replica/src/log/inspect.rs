@@ -15,7 +15,7 @@ use super::{
 };
 
 /// The contents of an inspected log.
-pub struct Examined<I: LogIo> {
+pub struct InspectedLog<I: LogIo> {
     pub hard_state: HardState,
     /// How often the log was opened.
     pub epoch: u64,
@@ -37,18 +37,18 @@ pub struct Examined<I: LogIo> {
 ///
 /// # Errors
 /// Fails if the log cannot be read or has lost synced data.
-pub fn examine<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<Examined<I>, OpenError> {
-    let judged = recover::judge(io, log_id)?;
-    let slot = *judged.hard.now();
-    Ok(Examined {
+pub fn inspect<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<InspectedLog<I>, OpenError> {
+    let validated = recover::validate(io, log_id)?;
+    let slot = *validated.hard.now();
+    Ok(InspectedLog {
         hard_state: slot.hard_state,
         epoch: slot.epoch,
-        damaged_copy: judged.hard.was_damaged(),
-        base: judged.index.base(),
-        last: (judged.index.last(), judged.index.last_term()),
-        marked: judged.mark.last,
-        commit: judged.commit,
-        torn: judged.torn,
-        entries: LogReader::new(Arc::new(Shared::new(Arc::clone(io), judged.index, judged.skipped))),
+        damaged_copy: validated.hard.was_damaged(),
+        base: validated.index.base(),
+        last: (validated.index.last(), validated.index.last_term()),
+        marked: validated.watermark.last,
+        commit: validated.commit,
+        torn: validated.torn,
+        entries: LogReader::new(Arc::new(Shared::new(Arc::clone(io), validated.index, validated.skipped))),
     })
 }

@@ -11,7 +11,7 @@
 //! generation.
 //!
 //! The log is append-only. Entries that replace a conflicting tail (Raft paper, section 5.3) are written after it, and
-//! the later record wins. Synced data is thus never overwritten, and the sync watermark (`Mark`) never moves back.
+//! the later record wins. Synced data is thus never overwritten, and the sync watermark (`SyncWatermark`) never moves back.
 //!
 //! # Interrupted writes and corruption
 //!
@@ -19,7 +19,7 @@
 //! watermark shows that more was synced.
 //!
 //! The watermark, in the segment's head, records an end that was already durable. It is written with the next batch
-//! (same file and sync), or alone if none follows ([`LogStore::write_mark`]). An invalid record at or below it is
+//! (same file and sync), or alone if none follows ([`LogStore::write_watermark`]). An invalid record at or below it is
 //! corruption: the log is neither opened nor truncated, since the lost entries may have been acknowledged. By design,
 //! loss of a batch above the watermark goes undetected.
 //!
@@ -37,7 +37,7 @@
 //! - No entry has a later term than the HardState, which is synced first (assertion).
 //! - A failed write or sync stops the process with [`EXIT_LOG`] (assertion in `guarded`; `failed_sync_is_final`). It is
 //!   never retried, since the kernel may have dropped the pages and would report success.
-//! - Readers see only durable entries, and verify them again (`index_mut` follows the sync in `append_here`).
+//! - Readers see only durable entries, and verify them again (`index_mut` follows the sync in `append_to_active`).
 //! - Memory use is 48 bytes per 16 KiB of log, plus one pair per term change.
 //!
 //! # The path of a batch
@@ -82,10 +82,10 @@ pub mod fuzzing;
 mod tests;
 
 pub use entry::{EntryKind, HardState, LogBatch, LogEntry, Persisted};
-pub use failure::{Damage, EXIT_LOG, LogFailed, OpenError, ReadError, Rotten};
-pub use inspect::{Examined, examine};
+pub use failure::{Corruption, Damage, EXIT_LOG, LogFailed, OpenError, ReadError};
+pub use inspect::{InspectedLog, inspect};
 pub use reader::LogReader;
 pub use recover::TornTail;
-pub use reset::{MAX_ASIDE, Ruin, renew};
+pub use reset::{DamagedLog, MAX_QUARANTINED, renew};
 pub use skip::mark_skipped;
 pub use store::{LogOptions, LogStore, Recovered};

@@ -84,7 +84,7 @@ impl<I: LogIo> LogReader<I> {
     /// Reads entries in `from..to`, up to `max_bytes` of data but at least one entry.
     ///
     /// # Errors
-    /// [`ReadError::Cut`] or [`ReadError::Unavailable`] if the log lacks part of the range. Other errors are fatal.
+    /// [`ReadError::Truncated`] or [`ReadError::Unavailable`] if the log lacks part of the range. Other errors are fatal.
     pub fn read(&self, from: LogIndex, to: LogIndex, max_bytes: u64) -> Result<Vec<LogEntry>, ReadError> {
         let mut out: Vec<LogEntry> = Vec::new();
         let mut bytes = 0;
@@ -115,7 +115,7 @@ impl<I: LogIo> LogReader<I> {
     fn find(&self, next: LogIndex, to: LogIndex) -> Result<Found<I::File>, ReadError> {
         let index = self.shared.index();
         if next < index.first() {
-            return Err(ReadError::Cut);
+            return Err(ReadError::Truncated);
         }
         if to > index.last().next() {
             return Err(ReadError::Unavailable);
@@ -130,15 +130,15 @@ impl<I: LogIo> LogReader<I> {
         let mut buf = vec![0; extent.bytes as usize];
         if let Err(source) = self.shared.io.read_at(&found.file.file, extent.offset, &mut buf) {
             // A file being deleted shrinks even for readers that have it open.
-            return self.unless_gone(found, |_| LogFailed::new("read", &found.file.name, source).into());
+            return self.unless_truncated(found, |_| LogFailed::new("read", &found.file.name, source).into());
         }
         let buf = Bytes::from(buf);
         let (mut entries, mut at, mut chain) = (Vec::new(), 0, extent.chain);
         while at < buf.len() {
             let rest = &buf[at..];
             let Parsed::Record(record) = record::parse(rest, segment::tag(extent.generation), rest.len(), chain) else {
-                let rotten = |index: &Index<_>| ReadError::Rotten(Box::new(index.rotten(extent, Damage::Record)));
-                return self.unless_gone(found, rotten);
+                let corrupt = |index: &Index<_>| ReadError::Corrupt(Box::new(index.corruption(extent, Damage::Record)));
+                return self.unless_truncated(found, corrupt);
             };
             entries.extend(record.entries(&buf, at));
             chain = record.chain;
@@ -151,7 +151,7 @@ impl<I: LogIo> LogReader<I> {
     }
 
     /// Returns the error only if the extent is still part of the log.
-    fn unless_gone(
+    fn unless_truncated(
         &self,
         found: &Found<I::File>,
         error: impl FnOnce(&Index<I::File>) -> ReadError,
@@ -173,9 +173,9 @@ mod tests {
 
     #[test]
     fn a_shrunken_file_fails_only_while_it_is_part_of_the_log() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a directory");
         let options = LogOptions { segment_bytes: LogOptions::MIN_SEGMENT_BYTES, log_id: 1, must_exist: false };
-        let (mut store, _) = LogStore::open(RealIo::new(folder.path()), options).expect("a log");
+        let (mut store, _) = LogStore::open(RealIo::new(dir.path()), options).expect("a log");
         let entry =
             LogEntry { index: LogIndex(1), term: Term(1), kind: EntryKind::Normal, data: Bytes::from_static(b"data") };
         let hard_state = Some(HardState { term: Term(1), ..HardState::default() });
@@ -185,7 +185,7 @@ mod tests {
         let found = reader.find(LogIndex(1), LogIndex(2)).expect("it is there");
         found.file.file.set_len(0).expect("shorter");
         assert!(matches!(reader.load(&found), Err(ReadError::Failed(_))));
-        store.reset(LogIndex(5), Term(1)).expect("begun anew");
+        store.reset(LogIndex(5), Term(1)).expect("the log was restarted");
         assert!(matches!(reader.load(&found), Ok(None)));
     }
 }

@@ -69,20 +69,20 @@ pub(super) enum Parsed<'a> {
     Broken,
 }
 
-/// Appends one record with as many of `entries` as fit into `room` bytes, and returns how many those are and the new
+/// Appends one record with as many of `entries` as fit into `capacity` bytes, and returns how many those are and the new
 /// chain; 0 entries leave `out` unchanged.
 pub(super) fn write_entries(
     out: &mut Vec<u8>,
     meta: Meta,
     entries: &[LogEntry],
-    room: usize,
+    capacity: usize,
     chain: u32,
 ) -> (usize, u32) {
     let mut count = 0;
     let mut body = 0;
     for entry in entries {
         let len = ENTRY_HEADER + entry.data.len();
-        if HEADER + body + len > room || (count > 0 && body + len > BODY_TARGET) {
+        if HEADER + body + len > capacity || (count > 0 && body + len > BODY_TARGET) {
             break;
         }
         body += len;
@@ -138,9 +138,9 @@ fn chained(previous: u32, header: &[u8], body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(crc, header), body)
 }
 
-/// Parses the record at the start of `buf`. `room` is the number of bytes left in the segment.
-pub(super) fn parse(buf: &[u8], generation: u32, room: usize, previous: u32) -> Parsed<'_> {
-    if room < HEADER {
+/// Parses the record at the start of `buf`. `capacity` is the number of bytes left in the segment.
+pub(super) fn parse(buf: &[u8], generation: u32, capacity: usize, previous: u32) -> Parsed<'_> {
+    if capacity < HEADER {
         return Parsed::Blank;
     }
     if buf.len() < HEADER {
@@ -151,7 +151,7 @@ pub(super) fn parse(buf: &[u8], generation: u32, room: usize, previous: u32) -> 
         return Parsed::Blank;
     }
     let len = HEADER + u32_at(buf, 0) as usize;
-    if len > room {
+    if len > capacity {
         return Parsed::Broken;
     }
     if buf.len() < len {
@@ -175,12 +175,12 @@ pub(super) fn parse(buf: &[u8], generation: u32, room: usize, previous: u32) -> 
         commit: LogIndex(u64_at(buf, 32)),
     };
     let record = Record { meta, content, chain, len, body };
-    if record.is_whole() { Parsed::Record(record) } else { Parsed::Broken }
+    if record.is_valid() { Parsed::Record(record) } else { Parsed::Broken }
 }
 
 impl Record<'_> {
     /// Checks that the numbers are in range and the entries fill the body exactly. The accessors below rely on this.
-    fn is_whole(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let Meta { first, prev_term, commit, .. } = self.meta;
         if [first.0, prev_term.0, commit.0].into_iter().any(|number| number >= NUMBER_END) {
             return false;
@@ -206,12 +206,12 @@ impl Record<'_> {
 
     /// Terms of the entries, in order.
     pub(super) fn terms(&self) -> impl Iterator<Item = Term> + '_ {
-        self.places().map(|(_, term, _)| term)
+        self.positions().map(|(_, term, _)| term)
     }
 
     /// Returns the entries as slices of `buffer`, in which the record begins at `start`.
     pub(super) fn entries<'b>(&'b self, buffer: &'b Bytes, start: usize) -> impl Iterator<Item = LogEntry> + 'b {
-        self.places().zip(self.meta.first.0..).map(move |((kind, term, range), index)| LogEntry {
+        self.positions().zip(self.meta.first.0..).map(move |((kind, term, range), index)| LogEntry {
             index: LogIndex(index),
             term,
             kind,
@@ -219,7 +219,7 @@ impl Record<'_> {
         })
     }
 
-    fn places(&self) -> impl Iterator<Item = (EntryKind, Term, std::ops::Range<usize>)> + '_ {
+    fn positions(&self) -> impl Iterator<Item = (EntryKind, Term, std::ops::Range<usize>)> + '_ {
         let count = match self.content {
             Content::Entries { count } => count,
             Content::Opened { .. } => 0,

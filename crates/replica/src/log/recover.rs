@@ -11,11 +11,11 @@ use conclave_storage::{
 };
 
 use super::{
-    failure::{Damage, LogFailed, OpenError, Rotten},
+    failure::{Corruption, Damage, LogFailed, OpenError},
     hard_state::{self, HardStateFile, Slot},
-    index::{Index, Placed, SegmentFile},
+    index::{Index, LocatedRecord, SegmentFile},
     record::{self, Content, Parsed, Record},
-    segment::{self, Header, HeaderRead, Mark, RECORDS},
+    segment::{self, Header, HeaderRead, RECORDS, SyncWatermark},
     skip,
     spare::Spares,
 };
@@ -31,13 +31,13 @@ pub struct TornTail {
 }
 
 /// The result of validating a log, before anything is written.
-pub(super) struct Judged<I: LogIo> {
+pub(super) struct ValidatedLog<I: LogIo> {
     pub(super) hard: HardStateFile<I>,
     pub(super) index: Index<I::File>,
     pub(super) active: Header,
     pub(super) end: u64,
     pub(super) chain: u32,
-    pub(super) mark: Mark,
+    pub(super) watermark: SyncWatermark,
     pub(super) commit: LogIndex,
     pub(super) torn: Option<TornTail>,
     /// Files that no segment of the log uses.
@@ -100,14 +100,14 @@ pub(super) fn list<I: LogIo>(io: &Arc<I>) -> Result<Vec<String>, LogFailed> {
 }
 
 fn holds_records<I: LogIo>(io: &Arc<I>, name: &str) -> Result<bool, OpenError> {
-    let found = look(io, name)?;
+    let found = inspect_segment(io, name)?;
     let Some(header) = found.header else { return Ok(false) };
     let mut first = 0;
     scan(io.as_ref(), &found.file, &header, header.size, |_, _, _| first += 1)?;
     Ok(first > 0)
 }
 
-pub(super) fn look<I: LogIo>(io: &Arc<I>, name: &str) -> Result<Found<I::File>, OpenError> {
+pub(super) fn inspect_segment<I: LogIo>(io: &Arc<I>, name: &str) -> Result<Found<I::File>, OpenError> {
     let file = io.open(name).map_err(|source| LogFailed::new("open", name, source))?;
     let len = io.len(&file).map_err(|source| LogFailed::new("measure", name, source))?;
     let mut header = None;
@@ -127,7 +127,7 @@ pub(super) fn look<I: LogIo>(io: &Arc<I>, name: &str) -> Result<Found<I::File>, 
     Ok(Found { file: Arc::new(SegmentFile { file, name: name.to_owned() }), header })
 }
 
-pub(super) fn judge<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<Judged<I>, OpenError> {
+pub(super) fn validate<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<ValidatedLog<I>, OpenError> {
     let hard = HardStateFile::open(Arc::clone(io), log_id)?;
     let mut segments = BTreeMap::new();
     let mut free = Vec::new();
@@ -137,7 +137,7 @@ pub(super) fn judge<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<Judged<I>, Ope
         skipped.extend(skip::marked_by(&name));
         let Some(slot) = segment::slot_of(&name) else { continue };
         next_slot = next_slot.max(slot + 1);
-        let found = look(io, &name)?;
+        let found = inspect_segment(io, &name)?;
         let Some(header) = found.header else {
             free.push(found.file);
             continue;
@@ -153,24 +153,24 @@ pub(super) fn judge<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<Judged<I>, Ope
             return Err(OpenError::Foreign { file: name });
         }
     }
-    let chosen = line_up(hard.now(), &mut segments)?;
+    let chosen = order_segments(hard.now(), &mut segments)?;
     free.extend(segments.into_values().map(|(_, file)| file));
     let first = chosen.first().expect("the active segment at least").0;
-    let mut reading = Reading { io, index: Index::new((first.prev_index, first.prev_term)), commit: LogIndex(0) };
+    let mut reading = IndexBuilder { io, index: Index::new((first.prev_index, first.prev_term)), commit: LogIndex(0) };
     for pair in chosen.windows(2) {
         reading.closed(&pair[0].0, &pair[0].1, &pair[1].0)?;
     }
     let (active, file) = chosen.last().expect("the active segment at least");
-    let (end, chain, mark, torn) = reading.open_end(active, file)?;
-    let commit = reading.commit.max(mark.commit).max(hard.now().hard_state.commit);
-    let Reading { index, .. } = reading;
-    Ok(Judged {
+    let (end, chain, watermark, torn) = reading.open_end(active, file)?;
+    let commit = reading.commit.max(watermark.commit).max(hard.now().hard_state.commit);
+    let IndexBuilder { index, .. } = reading;
+    Ok(ValidatedLog {
         hard,
         index,
         active: *active,
         end,
         chain,
-        mark,
+        watermark,
         commit,
         torn,
         free,
@@ -184,13 +184,13 @@ pub(super) fn judge<I: LogIo>(io: &Arc<I>, log_id: u64) -> Result<Judged<I>, Ope
 type Segment<F> = (Header, Arc<SegmentFile<F>>);
 
 /// The segments of the log, oldest first, by the links from each to the one before it.
-fn line_up<F>(slot: &Slot, segments: &mut BTreeMap<u64, Segment<F>>) -> Result<Vec<Segment<F>>, OpenError> {
+fn order_segments<F>(slot: &Slot, segments: &mut BTreeMap<u64, Segment<F>>) -> Result<Vec<Segment<F>>, OpenError> {
     let mut chosen = Vec::new();
     let mut wanted = slot.active_generation;
     loop {
         let Some((header, file)) = segments.remove(&wanted) else {
             let known = chosen.last().map(|(header, _): &(Header, _)| header.prev_index);
-            return Err(OpenError::Rotten(Box::new(Rotten {
+            return Err(OpenError::Corrupt(Box::new(Corruption {
                 file: format!("segment number {wanted}"),
                 offset: 0,
                 damage: Damage::Segment,
@@ -209,13 +209,13 @@ fn line_up<F>(slot: &Slot, segments: &mut BTreeMap<u64, Segment<F>>) -> Result<V
 }
 
 /// Builds the index while the segments are read in order.
-struct Reading<'a, I: LogIo> {
+struct IndexBuilder<'a, I: LogIo> {
     io: &'a Arc<I>,
     index: Index<I::File>,
     commit: LogIndex,
 }
 
-impl<I: LogIo> Reading<'_, I> {
+impl<I: LogIo> IndexBuilder<'_, I> {
     /// Reads a closed segment. It was synced before the next header recorded its end.
     fn closed(&mut self, header: &Header, file: &Arc<SegmentFile<I::File>>, next: &Header) -> Result<(), OpenError> {
         let (end, chain, _) = self.read(header, file, next.prev_end, None)?;
@@ -226,7 +226,7 @@ impl<I: LogIo> Reading<'_, I> {
         } else {
             return Ok(());
         };
-        Err(self.rotten(file, end, damage, next.prev_index))
+        Err(self.corruption(file, end, damage, next.prev_index))
     }
 
     /// Reads the active segment. Data up to its watermark must be intact, and anything may follow.
@@ -234,15 +234,15 @@ impl<I: LogIo> Reading<'_, I> {
         &mut self,
         header: &Header,
         file: &Arc<SegmentFile<I::File>>,
-    ) -> Result<(u64, u32, Mark, Option<TornTail>), OpenError> {
+    ) -> Result<(u64, u32, SyncWatermark, Option<TornTail>), OpenError> {
         let mut head = vec![0; usize::try_from(RECORDS).expect("three pages")];
         self.io.read_at(&file.file, 0, &mut head).map_err(|source| LogFailed::new("read", &file.name, source))?;
-        let Some(mark) = header.read_marks(&head) else {
-            return Err(self.rotten(file, 0, Damage::Marks, header.prev_index));
+        let Some(watermark) = header.read_marks(&head) else {
+            return Err(self.corruption(file, 0, Damage::Marks, header.prev_index));
         };
-        let (end, chain, torn) = self.read(header, file, header.size, Some(&mark))?;
+        let (end, chain, torn) = self.read(header, file, header.size, Some(&watermark))?;
         let torn = torn.then(|| TornTail { file: file.name.clone(), offset: end });
-        Ok((end, chain, mark, torn))
+        Ok((end, chain, watermark, torn))
     }
 
     /// Reads a segment up to its first invalid record. Returns that offset, the chain there, and whether the record is
@@ -252,39 +252,48 @@ impl<I: LogIo> Reading<'_, I> {
         header: &Header,
         file: &Arc<SegmentFile<I::File>>,
         limit: u64,
-        mark: Option<&Mark>,
+        watermark: Option<&SyncWatermark>,
     ) -> Result<(u64, u32, bool), OpenError> {
         self.index.add_file(header.generation, Arc::clone(file));
-        let mut at_mark = mark.is_none_or(|mark| mark.end == RECORDS && mark.chain == header.seed());
+        let mut at_mark =
+            watermark.is_none_or(|watermark| watermark.end == RECORDS && watermark.chain == header.seed());
         let mut out_of_order = None;
         let (index, commit) = (&mut self.index, &mut self.commit);
         let scanned = scan(self.io.as_ref(), file, header, limit, |offset, before, record| {
             *commit = (*commit).max(record.meta.commit);
-            at_mark |= mark.is_some_and(|mark| mark.end == offset + record.len as u64 && mark.chain == record.chain);
+            at_mark |= watermark.is_some_and(|watermark| {
+                watermark.end == offset + record.len as u64 && watermark.chain == record.chain
+            });
             let Some(placed) = placed(header.generation, offset, before, record) else { return };
             if out_of_order.is_none() && index.append(&placed).is_err() {
                 out_of_order = Some(offset);
             }
         })?;
-        let durable_to = mark.map_or(self.index.last(), |mark| mark.last);
+        let durable_to = watermark.map_or(self.index.last(), |watermark| watermark.last);
         if let Some(offset) = out_of_order {
-            return Err(self.rotten(file, offset, Damage::Order, durable_to));
+            return Err(self.corruption(file, offset, Damage::Order, durable_to));
         }
         let trusted = mutants::is(if scanned.torn { Mutant::CutAtRot } else { Mutant::TrustShortLog });
         if !at_mark && !trusted {
-            return Err(self.rotten(file, scanned.end, Damage::Record, durable_to));
+            return Err(self.corruption(file, scanned.end, Damage::Record, durable_to));
         }
         Ok((scanned.end, scanned.chain, scanned.torn))
     }
 
-    fn rotten(&self, file: &Arc<SegmentFile<I::File>>, offset: u64, damage: Damage, durable_to: LogIndex) -> OpenError {
+    fn corruption(
+        &self,
+        file: &Arc<SegmentFile<I::File>>,
+        offset: u64,
+        damage: Damage,
+        durable_to: LogIndex,
+    ) -> OpenError {
         let readable_to = self.index.last();
-        OpenError::Rotten(Box::new(Rotten { file: file.name.clone(), offset, damage, readable_to, durable_to }))
+        OpenError::Corrupt(Box::new(Corruption { file: file.name.clone(), offset, damage, readable_to, durable_to }))
     }
 }
 
-fn placed(generation: u64, offset: u64, chain: u32, record: &Record<'_>) -> Option<Placed> {
-    matches!(record.content, Content::Entries { .. }).then(|| Placed {
+fn placed(generation: u64, offset: u64, chain: u32, record: &Record<'_>) -> Option<LocatedRecord> {
+    matches!(record.content, Content::Entries { .. }).then(|| LocatedRecord {
         generation,
         offset,
         bytes: u32::try_from(record.len).expect("a record fits a segment"),
@@ -326,14 +335,14 @@ fn scan<I: LogIo>(
     let (mut window, mut window_at, mut wanted) = (Vec::new(), offset, record::HEADER as u64);
     // Terminates because each iteration advances `offset`, enlarges the window to fit the current record, or returns.
     loop {
-        let room = limit.saturating_sub(offset);
-        if window_at + (window.len() as u64) < offset + wanted.min(room) {
-            window.resize(usize::try_from(WINDOW.max(wanted).min(room)).expect("fits memory"), 0);
+        let capacity = limit.saturating_sub(offset);
+        if window_at + (window.len() as u64) < offset + wanted.min(capacity) {
+            window.resize(usize::try_from(WINDOW.max(wanted).min(capacity)).expect("fits memory"), 0);
             window_at = offset;
             io.read_at(&file.file, offset, &mut window).map_err(|source| LogFailed::new("read", &file.name, source))?;
         }
         let buf = &window[usize::try_from(offset - window_at).expect("within the window")..];
-        match record::parse(buf, header.tag(), usize::try_from(room).expect("fits memory"), chain) {
+        match record::parse(buf, header.tag(), usize::try_from(capacity).expect("fits memory"), chain) {
             Parsed::Record(record) => {
                 visit(offset, chain, &record);
                 offset += record.len as u64;

@@ -2,7 +2,7 @@
 //! The intact HardState, with its votes, is kept.
 //!
 //! The old files are quarantined as `NNNNNNNN.seg.aside-EPOCH` and `hard-state.aside-EPOCH`, with the epoch of the last
-//! open. They are never overwritten, and only an operator deletes them. At most [`MAX_ASIDE`] logs are quarantined,
+//! open. They are never overwritten, and only an operator deletes them. At most [`MAX_QUARANTINED`] logs are quarantined,
 //! since a disk that keeps losing data cannot be trusted.
 //!
 //! # Crash safety
@@ -30,40 +30,40 @@ use super::{
 };
 
 /// Maximum quarantined logs. Each typically takes a few hundred MiB.
-pub const MAX_ASIDE: usize = 3;
+pub const MAX_QUARANTINED: usize = 3;
 
 /// Between a file's name and the epoch.
-const ASIDE: &str = ".aside-";
+const QUARANTINE_INFIX: &str = ".aside-";
 /// Temporary file names. Such files are discarded if left by a crash.
 const NEW_SEGMENT: &str = "segment.new";
-const NEW_ASIDE: &str = "aside.new";
+const NEW_QUARANTINED: &str = "aside.new";
 /// Bytes written at a time when creating a segment, as in [`super::spare`].
 const CHUNK: u64 = 1 << 20;
 
 /// The surviving metadata of a damaged log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ruin {
+pub struct DamagedLog {
     pub hard_state: super::HardState,
     /// The epoch used to name the quarantined files.
     pub epoch: u64,
 }
 
-impl Ruin {
+impl DamagedLog {
     /// Checks that the log can be replaced.
     ///
     /// # Errors
     /// Fails if the HardState is lost, which requires a new member ID, or if too many logs are quarantined.
-    pub fn look<I: LogIo>(io: I, log_id: u64) -> Result<Self, OpenError> {
+    pub fn inspect<I: LogIo>(io: I, log_id: u64) -> Result<Self, OpenError> {
         let io = Arc::new(io);
         if !recover::list(&io)?.iter().any(|name| name == hard_state::FILE) {
             return Err(OpenError::Missing);
         }
         let hard = HardStateFile::open(Arc::clone(&io), log_id)?;
         let Slot { hard_state, epoch, .. } = *hard.now();
-        let mut aside: BTreeSet<_> = recover::list(&io)?.iter().filter_map(|name| epoch_of(name)).collect();
-        aside.remove(&epoch);
-        if aside.len() >= MAX_ASIDE {
-            return Err(OpenError::TooManyAside(aside.len()));
+        let mut quarantined: BTreeSet<_> = recover::list(&io)?.iter().filter_map(|name| epoch_of(name)).collect();
+        quarantined.remove(&epoch);
+        if quarantined.len() >= MAX_QUARANTINED {
+            return Err(OpenError::TooManyQuarantined(quarantined.len()));
         }
         Ok(Self { hard_state, epoch })
     }
@@ -87,7 +87,7 @@ pub fn renew<I: LogIo>(
     let io = Arc::new(io);
     let mut hard = HardStateFile::open(Arc::clone(&io), options.log_id)?;
     let before = *hard.now();
-    let seen = put_aside(&io, &before)?;
+    let seen = quarantine(&io, &before)?;
     let header = Header {
         log_id: options.log_id,
         generation: seen.generation + 1,
@@ -115,27 +115,29 @@ pub fn renew<I: LogIo>(
 
 /// Returns the epoch in a quarantined file's name.
 fn epoch_of(name: &str) -> Option<u64> {
-    name.split_once(ASIDE)?.1.parse().ok()
+    name.split_once(QUARANTINE_INFIX)?.1.parse().ok()
 }
 
 /// The highest numbers that were used.
-struct Seen {
+struct HighestNumbers {
     slot: u64,
     generation: u64,
 }
 
-fn put_aside<I: LogIo>(io: &Arc<I>, slot: &Slot) -> Result<Seen, OpenError> {
+fn quarantine<I: LogIo>(io: &Arc<I>, slot: &Slot) -> Result<HighestNumbers, OpenError> {
     let names = recover::list(io)?;
-    let aside = |name: &str| format!("{name}{ASIDE}{}", slot.epoch);
-    let of_segment = |name: &String| segment::slot_of(name.split_once(ASIDE).map_or(name, |(name, _)| name));
-    let mut seen =
-        Seen { slot: names.iter().filter_map(of_segment).max().unwrap_or(0), generation: slot.active_generation };
-    for name in names.iter().filter(|name| [NEW_SEGMENT, NEW_ASIDE].contains(&name.as_str())) {
+    let quarantined = |name: &str| format!("{name}{QUARANTINE_INFIX}{}", slot.epoch);
+    let of_segment = |name: &String| segment::slot_of(name.split_once(QUARANTINE_INFIX).map_or(name, |(name, _)| name));
+    let mut seen = HighestNumbers {
+        slot: names.iter().filter_map(of_segment).max().unwrap_or(0),
+        generation: slot.active_generation,
+    };
+    for name in names.iter().filter(|name| [NEW_SEGMENT, NEW_QUARANTINED].contains(&name.as_str())) {
         remove(io, name)?;
     }
-    copy_hard_state(io, &names, &aside(hard_state::FILE))?;
+    copy_hard_state(io, &names, &quarantined(hard_state::FILE))?;
     for name in names.iter().filter(|name| segment::slot_of(name).is_some()) {
-        let header = recover::look(io, name)?.header;
+        let header = recover::inspect_segment(io, name)?.header;
         if header.is_some_and(|header| header.log_id != slot.log_id) {
             return Err(OpenError::Foreign { file: name.clone() });
         }
@@ -149,10 +151,10 @@ fn put_aside<I: LogIo>(io: &Arc<I>, slot: &Slot) -> Result<Seen, OpenError> {
             _ => {
                 let failed = |source| LogFailed::new("quarantine", name, source);
                 // A renaming would silently replace it.
-                if names.contains(&aside(name)) {
+                if names.contains(&quarantined(name)) {
                     return Err(failed(std::io::ErrorKind::AlreadyExists.into()).into());
                 }
-                io.rename(name, &aside(name)).map_err(failed)?;
+                io.rename(name, &quarantined(name)).map_err(failed)?;
             }
         }
     }
@@ -170,11 +172,11 @@ fn copy_hard_state<I: LogIo>(io: &Arc<I>, names: &[String], to: &str) -> Result<
     let length = io.len(&from).map_err(failed("measure"))?;
     let mut bytes = vec![0; usize::try_from(length.min(CHUNK)).expect("bounded")];
     io.read_at(&from, 0, &mut bytes).map_err(failed("read"))?;
-    let failed = |action| move |source| LogFailed::new(action, NEW_ASIDE, source);
-    let copy = io.create(NEW_ASIDE).map_err(failed("create"))?;
+    let failed = |action| move |source| LogFailed::new(action, NEW_QUARANTINED, source);
+    let copy = io.create(NEW_QUARANTINED).map_err(failed("create"))?;
     io.write_at(&copy, 0, &bytes).map_err(failed("write"))?;
     io.sync_data(&copy).map_err(failed("sync"))?;
-    io.rename(NEW_ASIDE, to).map_err(failed("rename"))
+    io.rename(NEW_QUARANTINED, to).map_err(failed("rename"))
 }
 
 fn make<I: LogIo>(io: &Arc<I>, header: &Header, name: &str) -> Result<(), LogFailed> {
@@ -185,7 +187,7 @@ fn make<I: LogIo>(io: &Arc<I>, header: &Header, name: &str) -> Result<(), LogFai
         let chunk = CHUNK.min(header.size - at);
         let zeros = vec![0; usize::try_from(chunk).expect("a chunk fits memory")];
         match io.write_at(&file, at, &zeros).map_err(failed("fill")) {
-            Err(full) if full.is_full() && io.make_room() => continue,
+            Err(full) if full.is_full() && io.free_space() => continue,
             filled => filled?,
         }
         io.sync_data(&file).map_err(failed("sync"))?;

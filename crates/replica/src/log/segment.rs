@@ -21,7 +21,7 @@ pub(super) const PAGE: usize = 4096;
 /// Where records begin.
 pub(super) const RECORDS: u64 = 3 * PAGE as u64;
 const HEADER_LEN: usize = 80;
-const MARK_LEN: usize = 48;
+const WATERMARK_LEN: usize = 48;
 
 /// A segment's header. It also describes the previous segment, which was complete and synced before this was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub(super) struct Header {
 
 /// A sync watermark: everything before `end` was synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Mark {
+pub(super) struct SyncWatermark {
     pub(super) generation: u64,
     /// Of two valid watermarks, the one with the higher counter is current.
     pub(super) counter: u64,
@@ -66,8 +66,8 @@ impl Header {
         out[8..12].copy_from_slice(&VERSION.to_le_bytes());
         let numbers =
             [self.log_id, self.generation, self.size, self.prev_generation, self.prev_index.0, self.prev_term.0];
-        for (place, number) in out[16..64].chunks_exact_mut(8).zip(numbers) {
-            place.copy_from_slice(&number.to_le_bytes());
+        for (slot, number) in out[16..64].chunks_exact_mut(8).zip(numbers) {
+            slot.copy_from_slice(&number.to_le_bytes());
         }
         out[64..72].copy_from_slice(&self.prev_end.to_le_bytes());
         out[72..76].copy_from_slice(&self.prev_chain.to_le_bytes());
@@ -116,16 +116,16 @@ impl Header {
         let mut out = vec![0; 3 * PAGE];
         out[..HEADER_LEN].copy_from_slice(&self.encode());
         for counter in 1..=2 {
-            let mark = self.first_mark(counter);
-            let at = usize::try_from(mark.place()).expect("the offset is within the header");
-            out[at..at + MARK_LEN].copy_from_slice(&mark.encode());
+            let watermark = self.first_watermark(counter);
+            let at = usize::try_from(watermark.offset()).expect("the offset is within the header");
+            out[at..at + WATERMARK_LEN].copy_from_slice(&watermark.encode());
         }
         out
     }
 
     /// Returns a watermark that covers no records.
-    pub(super) fn first_mark(&self, counter: u64) -> Mark {
-        Mark {
+    pub(super) fn first_watermark(&self, counter: u64) -> SyncWatermark {
+        SyncWatermark {
             generation: self.generation,
             counter,
             end: RECORDS,
@@ -136,9 +136,9 @@ impl Header {
     }
 
     /// Returns the latest valid watermark, or `None` if both are unreadable.
-    pub(super) fn read_marks(&self, head: &[u8]) -> Option<Mark> {
-        let marks = [PAGE, 2 * PAGE].map(|at| Mark::decode(&head[at..at + MARK_LEN], self.generation));
-        marks.into_iter().flatten().max_by_key(|mark| mark.counter)
+    pub(super) fn read_marks(&self, head: &[u8]) -> Option<SyncWatermark> {
+        let marks = [PAGE, 2 * PAGE].map(|at| SyncWatermark::decode(&head[at..at + WATERMARK_LEN], self.generation));
+        marks.into_iter().flatten().max_by_key(|watermark| watermark.counter)
     }
 }
 
@@ -148,17 +148,17 @@ pub(super) fn tag(generation: u64) -> u32 {
     if low == 0 { u32::MAX } else { low }
 }
 
-impl Mark {
+impl SyncWatermark {
     /// Returns the watermark's offset, which alternates between the two slots.
-    pub(super) fn place(&self) -> u64 {
+    pub(super) fn offset(&self) -> u64 {
         PAGE as u64 * (1 + self.counter % 2)
     }
 
-    pub(super) fn encode(&self) -> [u8; MARK_LEN] {
-        let mut out = [0; MARK_LEN];
+    pub(super) fn encode(&self) -> [u8; WATERMARK_LEN] {
+        let mut out = [0; WATERMARK_LEN];
         let numbers = [self.generation, self.counter, self.end, self.last.0, self.commit.0];
-        for (place, number) in out[..40].chunks_exact_mut(8).zip(numbers) {
-            place.copy_from_slice(&number.to_le_bytes());
+        for (slot, number) in out[..40].chunks_exact_mut(8).zip(numbers) {
+            slot.copy_from_slice(&number.to_le_bytes());
         }
         out[40..44].copy_from_slice(&self.chain.to_le_bytes());
         let crc = crc32c::crc32c(&out[..44]);
@@ -167,10 +167,10 @@ impl Mark {
     }
 
     fn decode(buf: &[u8], generation: u64) -> Option<Self> {
-        let sound = crc32c::crc32c(&buf[..44]) == u32_at(buf, 44)
+        let intact = crc32c::crc32c(&buf[..44]) == u32_at(buf, 44)
             && u64_at(buf, 0) == generation
             && (8..40).step_by(8).all(|at| u64_at(buf, at) < NUMBER_END);
-        sound.then(|| Self {
+        intact.then(|| Self {
             generation,
             counter: u64_at(buf, 8),
             end: u64_at(buf, 16),

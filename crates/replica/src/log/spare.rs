@@ -4,7 +4,7 @@
 //! ready as is. A new one is zero-filled in chunks while the current segment fills, so no batch waits for all of it.
 //!
 //! A full disk during zero-filling stops the log only when the file is needed and no ballast is left
-//! ([`LogIo::make_room`]). A *sync* that fails for lack of space is as fatal as any other, because data was written
+//! ([`LogIo::free_space`]). A *sync* that fails for lack of space is as fatal as any other, because data was written
 //! before it.
 
 use std::{collections::VecDeque, sync::Arc};
@@ -25,24 +25,24 @@ pub(super) struct Spares<I: LogIo> {
     io: Arc<I>,
     size: u64,
     /// Oldest first; each has at least `size` bytes.
-    whole: VecDeque<Arc<SegmentFile<I::File>>>,
+    ready: VecDeque<Arc<SegmentFile<I::File>>>,
     /// The file being zero-filled, and its length so far.
     partial: Option<(SegmentFile<I::File>, u64)>,
     next_slot: u64,
     /// Bytes appended to the log that are not yet matched by zeros.
-    owed: u64,
+    unzeroed_bytes: u64,
 }
 
 impl<I: LogIo> Spares<I> {
     pub(super) fn new(io: Arc<I>, size: u64, next_slot: u64) -> Self {
-        Self { io, size, whole: VecDeque::new(), partial: None, next_slot, owed: 0 }
+        Self { io, size, ready: VecDeque::new(), partial: None, next_slot, unzeroed_bytes: 0 }
     }
 
     /// Keeps an unused segment file as a spare, or deletes it.
-    pub(super) fn give(&mut self, file: Arc<SegmentFile<I::File>>) -> Result<(), LogFailed> {
+    pub(super) fn recycle(&mut self, file: Arc<SegmentFile<I::File>>) -> Result<(), LogFailed> {
         let len = self.io.len(&file.file).map_err(|source| LogFailed::new("measure", &file.name, source))?;
-        if len == self.size && self.whole.len() < KEEP {
-            self.whole.push_back(file);
+        if len == self.size && self.ready.len() < KEEP {
+            self.ready.push_back(file);
             return Ok(());
         }
         // The deletion need not be durable: after a crash the file, possibly shorter, would still be unused.
@@ -50,20 +50,20 @@ impl<I: LogIo> Spares<I> {
     }
 
     /// Records bytes appended to the log.
-    pub(super) fn owe(&mut self, bytes: u64) {
-        if self.whole.is_empty() {
-            self.owed += bytes;
+    pub(super) fn record_appended(&mut self, bytes: u64) {
+        if self.ready.is_empty() {
+            self.unzeroed_bytes += bytes;
         }
     }
 
     /// Writes one chunk of zeros if it is due. Ignores a full disk, since nothing needs the spare yet.
     pub(super) fn prepare(&mut self) -> Result<(), LogFailed> {
-        if !self.whole.is_empty() {
-            self.owed = 0;
+        if !self.ready.is_empty() {
+            self.unzeroed_bytes = 0;
             return Ok(());
         }
-        if self.owed >= CHUNK.min(self.size) {
-            self.owed -= CHUNK.min(self.size);
+        if self.unzeroed_bytes >= CHUNK.min(self.size) {
+            self.unzeroed_bytes -= CHUNK.min(self.size);
             match self.fill() {
                 Err(failed) if failed.is_full() => {}
                 filled => filled?,
@@ -74,14 +74,14 @@ impl<I: LogIo> Spares<I> {
 
     /// Returns a full-size file, zero-filling it now if necessary.
     pub(super) fn take(&mut self) -> Result<Arc<SegmentFile<I::File>>, LogFailed> {
-        while self.whole.is_empty() {
+        while self.ready.is_empty() {
             match self.fill() {
-                Err(failed) if failed.is_full() && self.io.make_room() => {}
+                Err(failed) if failed.is_full() && self.io.free_space() => {}
                 filled => filled?,
             }
         }
-        self.owed = 0;
-        Ok(self.whole.pop_front().expect("the loop above ended"))
+        self.unzeroed_bytes = 0;
+        Ok(self.ready.pop_front().expect("the loop above ended"))
     }
 
     /// As [`Spares::take`], extended to `size` bytes if that is more than the usual size.
@@ -93,7 +93,7 @@ impl<I: LogIo> Spares<I> {
             let written = self.io.write_at(&file.file, filled, &zeros);
             match written.map_err(|source| LogFailed::new("fill", &file.name, source)) {
                 Ok(()) => filled += zeros.len() as u64,
-                Err(failed) if failed.is_full() && self.io.make_room() => {}
+                Err(failed) if failed.is_full() && self.io.free_space() => {}
                 Err(failed) => return Err(failed),
             }
         }
@@ -120,7 +120,7 @@ impl<I: LogIo> Spares<I> {
         // Sync each chunk. One sync of the whole file would stall the log's own syncs.
         self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
         if filled + chunk == self.size {
-            self.whole.push_back(Arc::new(file));
+            self.ready.push_back(Arc::new(file));
         } else {
             self.partial = Some((file, filled + chunk));
         }

@@ -12,11 +12,11 @@ use super::{
     entry::{HardState, LogBatch, LogEntry, Persisted},
     failure::{LogFailed, OpenError},
     hard_state::{self, HardStateFile},
-    index::{Index, Placed, SegmentFile},
+    index::{Index, LocatedRecord, SegmentFile},
     reader::{LogReader, Shared},
     record::{self, Meta},
-    recover::{self, Judged, TornTail},
-    segment::{Header, Mark, PAGE, RECORDS},
+    recover::{self, TornTail, ValidatedLog},
+    segment::{Header, PAGE, RECORDS, SyncWatermark},
     spare::Spares,
 };
 
@@ -84,7 +84,7 @@ struct Active<I: LogIo> {
     end: u64,
     chain: u32,
     /// The latest sync watermark.
-    mark: Mark,
+    watermark: SyncWatermark,
 }
 
 impl<I: LogIo> LogStore<I> {
@@ -104,14 +104,26 @@ impl<I: LogIo> LogStore<I> {
             }
             recover::create(&io, options.log_id, size)?;
         }
-        let judged = recover::judge(&io, options.log_id)?;
-        Ok(Self::take_over(io, size, judged)?)
+        let validated = recover::validate(&io, options.log_id)?;
+        Ok(Self::begin_epoch(io, size, validated)?)
     }
 
     /// Performs the first writes of this boot: a new epoch, and a record that invalidates any stale data after the end.
-    fn take_over(io: Arc<I>, segment_bytes: u64, judged: Judged<I>) -> Result<(Self, Recovered), LogFailed> {
-        let Judged { hard, index, active, end, chain, mark, commit, torn, free, next_slot, next_generation, skipped } =
-            judged;
+    fn begin_epoch(io: Arc<I>, segment_bytes: u64, validated: ValidatedLog<I>) -> Result<(Self, Recovered), LogFailed> {
+        let ValidatedLog {
+            hard,
+            index,
+            active,
+            end,
+            chain,
+            watermark,
+            commit,
+            torn,
+            free,
+            next_slot,
+            next_generation,
+            skipped,
+        } = validated;
         let file = Arc::clone(index.file(active.generation));
         let mut store = Self {
             spares: Spares::new(Arc::clone(&io), segment_bytes, next_slot),
@@ -119,7 +131,7 @@ impl<I: LogIo> LogStore<I> {
             io,
             segment_bytes,
             hard,
-            active: Active { header: active, file, end, chain, mark },
+            active: Active { header: active, file, end, chain, watermark },
             next_generation,
             commit,
             buffer: Vec::new(),
@@ -128,21 +140,21 @@ impl<I: LogIo> LogStore<I> {
         let repaired_hard_state = store.hard.was_damaged();
         store.hard.save(|slot| slot.epoch += 1)?;
         for file in free {
-            store.spares.give(file)?;
+            store.spares.recycle(file)?;
         }
         // After a process crash, the data just read may exist only in the page cache. Make it and the file names
         // durable before a watermark covers it.
         store.io.sync_dir().map_err(|source| LogFailed::new("sync", "the log directory", source))?;
-        store.write_again()?;
+        store.rewrite()?;
         store.io.sync_data(&store.active.file.file).map_err(|source| store.active.failed("sync", source))?;
-        if store.room() < record::OPENED_LEN {
+        if store.remaining_capacity() < record::OPENED_LEN {
             store.roll(record::OPENED_LEN)?;
         }
         let (meta, epoch) = (store.meta(store.last().next(), store.last_term()), store.hard.now().epoch);
         let mut buffer = Vec::with_capacity(record::OPENED_LEN);
         let chain = record::write_opened(&mut buffer, meta, epoch, store.active.chain);
         store.write(&mut buffer, chain)?;
-        store.write_mark()?;
+        store.write_watermark()?;
         let index = store.shared.index();
         let recovered = Recovered {
             hard_state: HardState { commit, ..store.hard.now().hard_state },
@@ -163,11 +175,11 @@ impl<I: LogIo> LogStore<I> {
     /// A failed sync in an earlier run leaves its pages readable and *clean*, so the next sync succeeds without writing
     /// them (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020). Data below the watermark is
     /// trusted, since it was synced before the watermark was written.
-    fn write_again(&self) -> Result<(), LogFailed> {
+    fn rewrite(&self) -> Result<(), LogFailed> {
         // Large enough to be fast, with negligible memory use.
         const CHUNK: u64 = 1 << 20;
         let active = &self.active;
-        let unproven = active.mark.end.clamp(RECORDS, active.end)..active.end;
+        let unproven = active.watermark.end.clamp(RECORDS, active.end)..active.end;
         let mut buffer = Vec::new();
         for part in [0..RECORDS, unproven] {
             let mut at = part.start;
@@ -206,7 +218,7 @@ impl<I: LogIo> LogStore<I> {
                 store.keep(state)?;
             }
             if let Some((index, term)) = batch.reset {
-                store.begin_behind(index, term)?;
+                store.restart_after(index, term)?;
             }
             store.check(&batch.entries);
             let commit = batch.hard_state.map_or(store.commit, |state| state.commit.max(store.commit));
@@ -227,20 +239,20 @@ impl<I: LogIo> LogStore<I> {
     ///
     /// # Errors
     /// Any error is fatal to the process.
-    pub fn write_mark(&mut self) -> Result<(), LogFailed> {
-        if !self.wants_mark() {
+    pub fn write_watermark(&mut self) -> Result<(), LogFailed> {
+        if !self.needs_watermark() {
             return Ok(());
         }
         self.guarded(|store| {
-            store.send_mark()?;
+            store.write_watermark_unsynced()?;
             store.io.sync_data(&store.active.file.file).map_err(|source| store.active.failed("sync", source))
         })
     }
 
     /// Returns whether the last batch is above the sync watermark.
     #[must_use]
-    pub fn wants_mark(&self) -> bool {
-        self.active.mark.end < self.active.end
+    pub fn needs_watermark(&self) -> bool {
+        self.active.watermark.end < self.active.end
     }
 
     /// Zero-fills up to 1 MiB of the next segment per MiB appended. Call after acknowledging a batch. Without it the
@@ -257,7 +269,7 @@ impl<I: LogIo> LogStore<I> {
     ///
     /// # Errors
     /// Any error is fatal to the process.
-    pub fn cut_below(&mut self, index: LogIndex) -> Result<(), LogFailed> {
+    pub fn truncate_below(&mut self, index: LogIndex) -> Result<(), LogFailed> {
         let keep = self.shared.index().keep_from(index);
         if self.shared.index().generations().next() == Some(keep) {
             return Ok(());
@@ -273,11 +285,11 @@ impl<I: LogIo> LogStore<I> {
     /// # Panics
     /// Panics if the log already starts after `index`, or if `term` is later than the HardState's.
     pub fn reset(&mut self, index: LogIndex, term: Term) -> Result<(), LogFailed> {
-        self.guarded(|store| store.begin_behind(index, term))
+        self.guarded(|store| store.restart_after(index, term))
     }
 
     /// Restarts the log atomically: the old one stays intact until the HardState lists the new segment.
-    fn begin_behind(&mut self, index: LogIndex, term: Term) -> Result<(), LogFailed> {
+    fn restart_after(&mut self, index: LogIndex, term: Term) -> Result<(), LogFailed> {
         assert!(index > self.shared.index().base().0, "the log cannot move back to entry {index}");
         assert!(term <= self.hard.now().hard_state.term, "the snapshot's term exceeds the HardState's");
         let header = Header { prev_generation: 0, prev_index: index, prev_term: term, ..self.next_header() };
@@ -296,7 +308,7 @@ impl<I: LogIo> LogStore<I> {
             std::mem::replace(&mut *shared, index).drop_before(u64::MAX)
         };
         self.active = active;
-        dropped.into_iter().try_for_each(|file| self.spares.give(file))
+        dropped.into_iter().try_for_each(|file| self.spares.recycle(file))
     }
 
     /// Runs `work` and makes any failure permanent. A failed call's effect is unknown, and a later successful sync
@@ -337,7 +349,7 @@ impl<I: LogIo> LogStore<I> {
     fn append(&mut self, entries: &[LogEntry], commit: LogIndex) -> Result<(), LogFailed> {
         let mut rest = entries;
         while !rest.is_empty() {
-            let written = self.append_here(rest, commit)?;
+            let written = self.append_to_active(rest, commit)?;
             rest = &rest[written..];
             if !rest.is_empty() {
                 self.roll(record::HEADER + record::ENTRY_HEADER + rest[0].data.len())?;
@@ -366,7 +378,7 @@ impl<I: LogIo> LogStore<I> {
     }
 
     /// Writes as many entries as fit in the active segment, and returns their number.
-    fn append_here(&mut self, entries: &[LogEntry], commit: LogIndex) -> Result<usize, LogFailed> {
+    fn append_to_active(&mut self, entries: &[LogEntry], commit: LogIndex) -> Result<usize, LogFailed> {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
         let (mut chain, mut taken) = (self.active.chain, 0);
@@ -379,11 +391,12 @@ impl<I: LogIo> LogStore<I> {
             let rest = &entries[taken..];
             let start = buffer.len();
             let meta = Meta { commit, ..self.meta(rest[0].index, prev_term) };
-            let (count, after) = record::write_entries(&mut buffer, meta, rest, self.room() - start, chain);
+            let (count, after) =
+                record::write_entries(&mut buffer, meta, rest, self.remaining_capacity() - start, chain);
             if count == 0 {
                 break;
             }
-            records.push(Placed {
+            records.push(LocatedRecord {
                 generation: self.active.header.generation,
                 offset: self.active.end + start as u64,
                 bytes: u32::try_from(buffer.len() - start).expect("fits a segment"),
@@ -405,7 +418,7 @@ impl<I: LogIo> LogStore<I> {
             }
         }
         self.buffer = buffer;
-        self.buffer.shrink_to(BUFFER_KEPT);
+        self.buffer.shrink_to(RETAINED_BUFFER_BYTES);
         Ok(taken)
     }
 
@@ -414,8 +427,8 @@ impl<I: LogIo> LogStore<I> {
     /// A newly started page is padded with zeros. A partial write to an uncached page would make the kernel read it
     /// first while clients wait, and recycled files are often uncached.
     fn write(&mut self, records: &mut Vec<u8>, chain: u32) -> Result<(), LogFailed> {
-        if self.wants_mark() {
-            self.send_mark()?;
+        if self.needs_watermark() {
+            self.write_watermark_unsynced()?;
         }
         let active = &mut self.active;
         let (length, left_of_page) = (records.len(), (active.end.wrapping_neg() % PAGE as u64) as usize);
@@ -431,25 +444,25 @@ impl<I: LogIo> LogStore<I> {
         }
         active.end += length as u64;
         active.chain = chain;
-        self.spares.owe(length as u64);
+        self.spares.record_appended(length as u64);
         Ok(())
     }
 
     /// Writes the watermark without syncing. Call before indexing the next batch, so that `last` matches `end`.
-    fn send_mark(&mut self) -> Result<(), LogFailed> {
+    fn write_watermark_unsynced(&mut self) -> Result<(), LogFailed> {
         let last = self.last();
         let active = &mut self.active;
-        let mark = Mark {
+        let watermark = SyncWatermark {
             generation: active.header.generation,
-            counter: active.mark.counter + 1,
+            counter: active.watermark.counter + 1,
             end: active.end,
             last,
             commit: self.commit,
             chain: active.chain,
         };
-        let write = self.io.write_at(&active.file.file, mark.place(), &mark.encode());
+        let write = self.io.write_at(&active.file.file, watermark.offset(), &watermark.encode());
         write.map_err(|source| active.failed("write the sync watermark of", source))?;
-        active.mark = mark;
+        active.watermark = watermark;
         Ok(())
     }
 
@@ -470,7 +483,7 @@ impl<I: LogIo> LogStore<I> {
         })?;
         self.shared.index_mut().add_file(header.generation, Arc::clone(&active.file));
         self.active = active;
-        assert!(record_bytes <= self.room(), "a new segment holds its first record");
+        assert!(record_bytes <= self.remaining_capacity(), "a new segment holds its first record");
         Ok(())
     }
 
@@ -494,7 +507,7 @@ impl<I: LogIo> LogStore<I> {
         let write = self.io.write_at(&file.file, 0, &header.head());
         write.map_err(|source| LogFailed::new("write the header of", &file.name, source))?;
         self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
-        Ok(Active { file, end: RECORDS, chain: header.seed(), mark: header.first_mark(2), header })
+        Ok(Active { file, end: RECORDS, chain: header.seed(), watermark: header.first_watermark(2), header })
     }
 
     fn drop_before(&mut self, generation: u64) -> Result<(), LogFailed> {
@@ -505,14 +518,14 @@ impl<I: LogIo> LogStore<I> {
             slot.hard_state.commit = commit;
         })?;
         let dropped = self.shared.index_mut().drop_before(generation);
-        dropped.into_iter().try_for_each(|file| self.spares.give(file))
+        dropped.into_iter().try_for_each(|file| self.spares.recycle(file))
     }
 
     fn meta(&self, first: LogIndex, prev_term: Term) -> Meta {
         Meta { generation: self.active.header.tag(), first, prev_term, commit: self.commit }
     }
 
-    fn room(&self) -> usize {
+    fn remaining_capacity(&self) -> usize {
         usize::try_from(self.active.header.size.saturating_sub(self.active.end)).expect("a segment fits memory")
     }
 
@@ -526,7 +539,7 @@ impl<I: LogIo> LogStore<I> {
 }
 
 /// Write buffer capacity kept between batches, which are rarely larger.
-const BUFFER_KEPT: usize = 1024 * 1024;
+const RETAINED_BUFFER_BYTES: usize = 1024 * 1024;
 
 impl<I: LogIo> Active<I> {
     fn failed(&self, action: &'static str, source: std::io::Error) -> LogFailed {

@@ -13,7 +13,7 @@ use super::*;
 const SMALL: LogOptions = LogOptions { segment_bytes: 16 * 1024, log_id: 7, must_exist: false };
 
 fn open(dir: &std::path::Path) -> (LogStore<RealIo>, Recovered) {
-    LogStore::open(RealIo::new(dir), SMALL).expect("a sound log")
+    LogStore::open(RealIo::new(dir), SMALL).expect("an intact log")
 }
 
 fn entry(index: u64, term: u64, len: usize) -> LogEntry {
@@ -72,7 +72,7 @@ fn a_conflicting_tail_is_replaced() {
     let _ = store.persist(&batch(3, state(3, 0, 30), third.clone())).unwrap();
     let expected: Vec<_> = first[..30].iter().chain(&second[..5]).chain(&third).cloned().collect();
     assert_eq!(store.reader().read(LogIndex(1), LogIndex(61), u64::MAX).unwrap(), expected);
-    store.cut_below(LogIndex(33)).unwrap();
+    store.truncate_below(LogIndex(33)).unwrap();
     let kept = store.reader().first_index();
     assert!(kept > LogIndex(1) && kept <= LogIndex(33), "{kept}");
     drop(store);
@@ -80,7 +80,7 @@ fn a_conflicting_tail_is_replaced() {
     assert_eq!((recovered.first, recovered.last), (kept, LogIndex(60)));
     let from = usize::try_from(kept.0).unwrap() - 1;
     assert_eq!(store.reader().read(kept, LogIndex(61), u64::MAX).unwrap(), expected[from..]);
-    assert!(matches!(store.reader().read(LogIndex(1), LogIndex(61), 1), Err(ReadError::Cut)));
+    assert!(matches!(store.reader().read(LogIndex(1), LogIndex(61), 1), Err(ReadError::Truncated)));
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn segments_are_reused() {
     for n in 1..=500 {
         let _ = store.persist(&batch(n, state(1, 0, n - 1), vec![entry(n, 1, 200)])).unwrap();
         store.prepare().unwrap();
-        store.cut_below(LogIndex(n.saturating_sub(10).max(1))).unwrap();
+        store.truncate_below(LogIndex(n.saturating_sub(10).max(1))).unwrap();
     }
     let files = std::fs::read_dir(dir.path()).unwrap().count();
     assert!(files <= 6, "500 records fit about 33 segments, of which {files} files may stay");
@@ -172,7 +172,7 @@ fn golden_files_are_read() {
         }
         let at: usize = words[0].parse().unwrap();
         let bytes = words[1..].iter().map(|byte| u8::from_str_radix(byte, 16).unwrap());
-        bytes.zip(&mut files.last_mut().unwrap().1[at..]).for_each(|(byte, place)| *place = byte);
+        bytes.zip(&mut files.last_mut().unwrap().1[at..]).for_each(|(byte, offset)| *offset = byte);
     }
     for (name, bytes) in files {
         std::fs::write(dir.path().join(name), bytes).unwrap();
@@ -197,7 +197,7 @@ fn watermark_slots_alternate() {
     for n in 1..10 {
         let before = counters();
         let _ = store.persist(&batch(n, state(1, 0, 0), vec![entry(n, 1, 9)])).unwrap();
-        store.write_mark().unwrap();
+        store.write_watermark().unwrap();
         let after = counters();
         assert_eq!(after.iter().max(), before.iter().max().map(|counter| counter + 1).as_ref());
         assert_eq!(after.iter().min(), before.iter().max());
@@ -205,10 +205,10 @@ fn watermark_slots_alternate() {
 }
 
 /// Creates a log with three entries below the sync watermark, then corrupts the second.
-fn rotten(dir: &std::path::Path) -> LogStore<RealIo> {
+fn corrupt_log(dir: &std::path::Path) -> LogStore<RealIo> {
     let (mut store, _) = open(dir);
     let _ = store.persist(&batch(1, state(1, 3, 0), (1..=3).map(|n| entry(n, 1, 100)).collect())).unwrap();
-    store.write_mark().unwrap();
+    store.write_watermark().unwrap();
     for file in std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path()) {
         let mut bytes = std::fs::read(&file).unwrap();
         if let Some(at) = bytes.windows(100).position(|data| data == [2; 100]) {
@@ -222,19 +222,19 @@ fn rotten(dir: &std::path::Path) -> LogStore<RealIo> {
 #[test]
 fn both_read_and_open_report_corruption() {
     let dir = tempfile::tempdir().unwrap();
-    let read = rotten(dir.path()).reader().read(LogIndex(1), LogIndex(4), u64::MAX);
-    assert!(matches!(read, Err(ReadError::Rotten(_))), "{read:?}");
-    assert!(matches!(LogStore::open(RealIo::new(dir.path()), SMALL), Err(OpenError::Rotten(_))));
+    let read = corrupt_log(dir.path()).reader().read(LogIndex(1), LogIndex(4), u64::MAX);
+    assert!(matches!(read, Err(ReadError::Corrupt(_))), "{read:?}");
+    assert!(matches!(LogStore::open(RealIo::new(dir.path()), SMALL), Err(OpenError::Corrupt(_))));
 }
 
 #[test]
 fn quarantined_files_are_unmodified() {
     let dir = tempfile::tempdir().unwrap();
-    drop(rotten(dir.path()));
+    drop(corrupt_log(dir.path()));
     let read = |name: &String| std::fs::read(dir.path().join(name)).unwrap();
     let found: Vec<_> = RealIo::new(dir.path()).list().unwrap().iter().map(read).collect();
-    let aside = renew(RealIo::new(dir.path()), SMALL, (LogIndex(9), Term(1)), Term(1)).unwrap();
-    assert!(aside.len() >= 2 && aside.iter().all(|name| found.contains(&read(name))), "{aside:?}");
+    let quarantined = renew(RealIo::new(dir.path()), SMALL, (LogIndex(9), Term(1)), Term(1)).unwrap();
+    assert!(quarantined.len() >= 2 && quarantined.iter().all(|name| found.contains(&read(name))), "{quarantined:?}");
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn entries_larger_than_a_segment_are_stored() {
     }
     let (mut store, _) = open(dir.path());
     assert!(store.reader().read(LogIndex(1), LogIndex(9), u64::MAX).unwrap() == all);
-    store.cut_below(LogIndex(8)).unwrap();
+    store.truncate_below(LogIndex(8)).unwrap();
     let largest = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).max();
     assert!(largest < Some(1 << 20), "enlarged segments are not kept for reuse");
 }

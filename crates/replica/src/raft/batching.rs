@@ -1,7 +1,7 @@
 //! Briefly delays proposals so that they share one write, sync, message and acknowledgement per member.
 //!
 //! A leader with a batch in flight collects proposals until that batch is applied, and a follower until its current
-//! sync finishes. The delay is at most [`GATHER_MS`], so batches are still pipelined on a slower network or disk. A
+//! sync finishes. The delay is at most [`MAX_BATCH_DELAY_MS`], so batches are still pipelined on a slower network or disk. A
 //! sole voter does not wait, since its log batches writes anyway.
 //!
 //! `make bench` with three members measures the gain (`docs/decisions/replication.md`).
@@ -11,11 +11,11 @@ use conclave_storage::types::LogIndex;
 use super::{message::Message, proposals::MAX_MESSAGE_BYTES};
 
 /// Maximum batching delay: a quarter of a slow disk's sync time.
-const GATHER_MS: u64 = 3;
+const MAX_BATCH_DELAY_MS: u64 = 3;
 
 /// The delayed proposals and the step that they wait for.
 #[derive(Default)]
-pub(crate) struct Gather {
+pub(crate) struct ProposalBatcher {
     /// Forwarded proposals. Local ones are parked with those waiting for a leader.
     theirs: Vec<Message>,
     /// When the last step went to the log thread, and the last entry that such a step had.
@@ -31,7 +31,7 @@ pub(crate) struct Progress {
     pub(crate) applied: LogIndex,
 }
 
-impl Gather {
+impl ProposalBatcher {
     /// Records that a step was sent to the log thread.
     pub(crate) fn submitted(&mut self, now_ms: u64, last: Option<LogIndex>) {
         self.submitted_ms = now_ms;
@@ -50,7 +50,7 @@ impl Gather {
     /// Returns the time to wait until, or `None` to propose now.
     pub(crate) fn until_ms(&self, now_ms: u64, at: &Progress) -> Option<u64> {
         let busy = if at.leading { self.submitted > at.applied } else { at.syncing };
-        let until_ms = self.submitted_ms + GATHER_MS;
+        let until_ms = self.submitted_ms + MAX_BATCH_DELAY_MS;
         // Add one byte each, so that empty messages and entries are bounded too.
         let size = |message: &Message| 1 + message.entries.iter().map(|entry| entry.data.len() + 1).sum::<usize>();
         let fits = self.theirs.iter().map(size).sum::<usize>() < MAX_MESSAGE_BYTES;
@@ -86,35 +86,35 @@ mod tests {
 
     #[test]
     fn a_leader_batches_until_apply_or_timeout() {
-        let mut gather = Gather::default();
-        assert_eq!(gather.until_ms(100, &leader(0)), None, "nothing is on its way");
-        gather.submitted(100, Some(LogIndex(7)));
-        gather.submitted(101, None);
-        assert_eq!(gather.until_ms(101, &leader(6)), Some(104));
-        assert_eq!(gather.until_ms(101, &leader(7)), None, "it is applied");
-        assert_eq!(gather.until_ms(104, &leader(6)), None, "that takes too long");
+        let mut batcher = ProposalBatcher::default();
+        assert_eq!(batcher.until_ms(100, &leader(0)), None, "nothing is on its way");
+        batcher.submitted(100, Some(LogIndex(7)));
+        batcher.submitted(101, None);
+        assert_eq!(batcher.until_ms(101, &leader(6)), Some(104));
+        assert_eq!(batcher.until_ms(101, &leader(7)), None, "it is applied");
+        assert_eq!(batcher.until_ms(104, &leader(6)), None, "that takes too long");
     }
 
     #[test]
     fn a_follower_batches_only_while_syncing() {
-        let mut gather = Gather::default();
-        gather.submitted(100, Some(LogIndex(7)));
+        let mut batcher = ProposalBatcher::default();
+        batcher.submitted(100, Some(LogIndex(7)));
         for syncing in [false, true] {
             let at = Progress { leading: false, syncing, applied: LogIndex(6) };
-            assert_eq!(gather.until_ms(101, &at), syncing.then_some(103));
+            assert_eq!(batcher.until_ms(101, &at), syncing.then_some(103));
         }
     }
 
     #[test]
     fn batched_bytes_are_bounded() {
-        let mut gather = Gather::default();
-        gather.submitted(100, Some(LogIndex(7)));
-        gather.add(vec![forward(MAX_MESSAGE_BYTES / 2)]);
-        assert_eq!(gather.until_ms(100, &leader(6)), Some(103));
-        gather.add(vec![forward(MAX_MESSAGE_BYTES / 2)]);
-        assert_eq!(gather.until_ms(100, &leader(6)), None);
-        assert_eq!(gather.take().len(), 2);
-        assert!(gather.is_empty());
-        assert_eq!(gather.until_ms(100, &leader(6)), Some(103));
+        let mut batcher = ProposalBatcher::default();
+        batcher.submitted(100, Some(LogIndex(7)));
+        batcher.add(vec![forward(MAX_MESSAGE_BYTES / 2)]);
+        assert_eq!(batcher.until_ms(100, &leader(6)), Some(103));
+        batcher.add(vec![forward(MAX_MESSAGE_BYTES / 2)]);
+        assert_eq!(batcher.until_ms(100, &leader(6)), None);
+        assert_eq!(batcher.take().len(), 2);
+        assert!(batcher.is_empty());
+        assert_eq!(batcher.until_ms(100, &leader(6)), Some(103));
     }
 }

@@ -2,18 +2,18 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use conclave_state::snapshot::ArchiveMeta;
+use conclave_state::snapshot::SnapshotMeta;
 use conclave_storage::types::{LogIndex, MemberId};
 
 use super::message::Message;
 
 /// Raft's decision on a staged snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum SnapshotDecision {
     /// It will appear in [`super::driver::Effects::install`] once the log restarted after it is durable.
-    Accepted(ArchiveMeta),
+    Accepted(SnapshotMeta),
     /// It is not needed and can be deleted.
-    Ignored(ArchiveMeta),
+    Ignored(SnapshotMeta),
 }
 
 /// Install progress of the last snapshot that Raft accepted.
@@ -22,20 +22,20 @@ pub(crate) enum Accepted {
     #[default]
     None,
     /// Step `number`, which restarts the log, is not yet durable.
-    Pending { number: u64, archive: ArchiveMeta },
+    Pending { number: u64, snapshot: SnapshotMeta },
     /// The log now starts after the snapshot. The apply thread must be notified.
-    Durable { archive: ArchiveMeta },
+    Durable { snapshot: SnapshotMeta },
     /// The apply thread is installing it, or has finished.
     Installing { up_to: LogIndex },
 }
 
 impl Accepted {
-    pub(crate) fn begin(&mut self, number: u64, archive: ArchiveMeta) {
+    pub(crate) fn begin(&mut self, number: u64, snapshot: SnapshotMeta) {
         assert!(
             !matches!(self, Self::Pending { .. } | Self::Durable { .. }),
             "only one snapshot is installed at a time"
         );
-        *self = Self::Pending { number, archive };
+        *self = Self::Pending { number, snapshot };
     }
 
     pub(crate) fn is_pending(&self) -> bool {
@@ -43,7 +43,7 @@ impl Accepted {
     }
 
     /// Returns whether an accepted snapshot is not yet installed, given the applied index.
-    pub(crate) fn is_under_way(&self, applied: LogIndex) -> bool {
+    pub(crate) fn is_in_progress(&self, applied: LogIndex) -> bool {
         match self {
             Self::None => false,
             Self::Pending { .. } | Self::Durable { .. } => true,
@@ -55,27 +55,27 @@ impl Accepted {
     pub(crate) fn up_to(&self) -> LogIndex {
         match self {
             Self::None => LogIndex(0),
-            Self::Pending { archive, .. } | Self::Durable { archive } => archive.index,
+            Self::Pending { snapshot, .. } | Self::Durable { snapshot } => snapshot.index,
             Self::Installing { up_to } => *up_to,
         }
     }
 
     /// Records that steps up to `durable` are durable. Returns the snapshot's index if its step just became durable.
     pub(crate) fn persisted(&mut self, durable: u64) -> Option<LogIndex> {
-        let Self::Pending { number, archive } = self else { return None };
+        let Self::Pending { number, snapshot } = self else { return None };
         if durable < *number {
             return None;
         }
-        let (index, archive) = (archive.index, archive.clone());
-        *self = Self::Durable { archive };
+        let (index, snapshot) = (snapshot.index, snapshot.clone());
+        *self = Self::Durable { snapshot };
         Some(index)
     }
 
-    pub(crate) fn take_install(&mut self) -> Option<ArchiveMeta> {
-        let Self::Durable { archive } = self else { return None };
-        let archive = archive.clone();
-        *self = Self::Installing { up_to: archive.index };
-        Some(archive)
+    pub(crate) fn take_install(&mut self) -> Option<SnapshotMeta> {
+        let Self::Durable { snapshot } = self else { return None };
+        let snapshot = snapshot.clone();
+        *self = Self::Installing { up_to: snapshot.index };
+        Some(snapshot)
     }
 }
 
@@ -123,15 +123,15 @@ impl Backlog {
 /// member.
 const ALIVE_MS: u64 = 120_000;
 /// Maximum senders tracked, more than any cluster has. A flood of unknown senders can only shorten log retention.
-const MAX_HEARD: usize = 64;
+const MAX_TRACKED_SENDERS: usize = 64;
 
 /// When each peer last sent a message.
 #[derive(Debug, Default)]
 pub struct Followers(BTreeMap<MemberId, u64>);
 
 impl Followers {
-    pub fn heard(&mut self, member: MemberId, now_ms: u64) {
-        if self.0.len() < MAX_HEARD || self.0.contains_key(&member) {
+    pub fn record_contact(&mut self, member: MemberId, now_ms: u64) {
+        if self.0.len() < MAX_TRACKED_SENDERS || self.0.contains_key(&member) {
             self.0.insert(member, now_ms);
         }
     }
@@ -146,7 +146,8 @@ impl Followers {
         matched: impl Iterator<Item = (MemberId, LogIndex)>,
         now_ms: u64,
     ) -> impl Iterator<Item = (MemberId, LogIndex)> {
-        let alive = move |member| self.0.get(&member).is_some_and(|heard_ms| now_ms < heard_ms + ALIVE_MS);
+        let alive =
+            move |member| self.0.get(&member).is_some_and(|last_contact_ms| now_ms < last_contact_ms + ALIVE_MS);
         // A match index of 0 means that the follower's position is not known yet.
         matched.filter(move |(member, matched)| alive(*member) && *matched > LogIndex(0))
     }

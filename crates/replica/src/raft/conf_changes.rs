@@ -17,7 +17,7 @@ use prost::{
 };
 
 use super::driver::Proposal;
-use crate::raft::request::Ticket;
+use crate::raft::request::RequestToken;
 
 /// Maximum queued changes. They come from operators and their tools, so more indicate a mistake.
 const MAX_WAITING: usize = 64;
@@ -44,33 +44,33 @@ impl Changes {
         self.waiting.is_empty()
     }
 
-    pub fn add(&mut self, now_ms: u64, proposal: Proposal, rejected: &mut Vec<(Ticket, Error)>) {
+    pub fn add(&mut self, now_ms: u64, proposal: Proposal, rejected: &mut Vec<(RequestToken, Error)>) {
         if self.waiting.len() >= MAX_WAITING {
-            rejected.push((proposal.ticket, Error::RequestTooManyRequests));
+            rejected.push((proposal.token, Error::RequestTooManyRequests));
         } else {
             self.waiting.push_back(Waiting { proposal, since_ms: now_ms });
         }
     }
 
     /// Returns the next change without removing it. Rejects those that have timed out.
-    pub fn next(&mut self, now_ms: u64, rejected: &mut Vec<(Ticket, Error)>) -> Option<Proposal> {
+    pub fn next(&mut self, now_ms: u64, rejected: &mut Vec<(RequestToken, Error)>) -> Option<Proposal> {
         while let Some(Waiting { proposal, since_ms }) = self.waiting.front() {
             if now_ms < since_ms + self.timeout_ms {
                 return Some(proposal.clone());
             }
-            rejected.push((proposal.ticket, Error::ContextDeadlineExceeded));
+            rejected.push((proposal.token, Error::ContextDeadlineExceeded));
             self.waiting.pop_front();
         }
         None
     }
 
     /// Removes the next change after Raft accepted it.
-    pub(crate) fn taken(&mut self) {
+    pub(crate) fn pop_accepted(&mut self) {
         self.waiting.pop_front();
     }
 
     /// Drains the queue after leadership is lost.
-    pub(crate) fn give_back(&mut self) -> Vec<Proposal> {
+    pub(crate) fn drain(&mut self) -> Vec<Proposal> {
         self.waiting.drain(..).map(|waiting| waiting.proposal).collect()
     }
 }

@@ -3,8 +3,8 @@
 //! The Raft thread and the simulator are the only callers, and all calls to [`super::core`] are in this module. A
 //! step's effects must be executed in this order:
 //!
-//! 1. Publish [`Effects::standing`]. This disables local reads before sending a vote that could elect another leader.
-//! 2. Pass [`Effects::asked`] to the pending lease queries (the desk). This extends deadlines before sending the round
+//! 1. Publish [`Effects::raft_status`]. This disables local reads before sending a vote that could elect another leader.
+//! 2. Pass [`Effects::lease_queries`] to the pending lease queries. This extends deadlines before sending the round
 //!    that confirms leadership.
 //! 3. Send [`Effects::send`] immediately. It holds a leader's entries, which need not wait for its own sync (Raft
 //!    thesis 10.2.1), and messages that depend on no durable state.
@@ -26,7 +26,7 @@ mod withheld;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use conclave_state::{error::Error, snapshot::ArchiveMeta, state::Reconfigured};
+use conclave_state::{error::Error, snapshot::SnapshotMeta, state::Reconfigured};
 use conclave_storage::{
     fs::LogIo,
     mutants::{self, Mutant},
@@ -34,29 +34,29 @@ use conclave_storage::{
 };
 
 use self::{
-    disk_space::DiskSpace, output::Ballot, recovery::Rescues, replay::ReplayTarget, slow_disk::SlowDisk,
+    disk_space::DiskSpace, output::Ballot, recovery::RecoveryRequests, replay::ReplayTarget, slow_disk::SlowDisk,
     transfer::Transfer, withheld::Withheld,
 };
 use super::{
-    batching::Gather,
-    catch_up::{Accepted, Backlog, Followers, Verdict},
+    batching::ProposalBatcher,
+    catch_up::{Accepted, Backlog, Followers, SnapshotDecision},
     conf_changes::Changes,
-    core::{Core, CoreConfig, FeedConfig, Fetch, RaftStart, Standing},
+    core::{Core, CoreConfig, FeedConfig, Fetch, RaftStart, RaftStatus},
     links::Links,
-    message::{Aside, LeaseAnswer, LeaseAsk, LeaseTime, Message, MessageKind},
+    message::{Extension, LeaseQuery, LeaseQueryResponse, LeaseTime, Message, MessageKind},
     proposals::Proposals,
     reads::Reads,
-    request::Ticket,
+    request::RequestToken,
 };
 use crate::{
     lease::{
-        forward::{Asks, fresh_ms},
-        pending_queries::{Asked, Told},
+        forward::{LeaseQueries, fresh_ms},
+        pending_queries::{AddressedResponse, ReceivedQuery},
     },
     log::{HardState, LogBatch, LogEntry, LogReader, Persisted},
 };
 
-pub use self::{recovery::Rescue, replay::Replay};
+pub use self::{recovery::RecoveryTarget, replay::Replay};
 
 /// Interval between [`Input::Tick`] events.
 pub const TICK_MS: u64 = 10;
@@ -101,7 +101,7 @@ pub struct DriverConfig {
 /// An encoded entry, with the token of any request waiting for it.
 #[derive(Clone, Debug)]
 pub struct Proposal {
-    pub ticket: Ticket,
+    pub token: RequestToken,
     pub data: Bytes,
 }
 
@@ -115,11 +115,11 @@ pub enum Input {
     /// Proposals valid only in the current term, such as expiries. Dropped unless this member leads.
     ProposeAsLeader(Vec<Bytes>),
     /// Requests waiting for a linearizable read.
-    Read(Vec<Ticket>),
+    Read(Vec<RequestToken>),
     /// Lease queries from local handlers.
-    AskLeases(Vec<LeaseAsk>),
+    LeaseQueries(Vec<LeaseQuery>),
     /// This leader's responses to lease queries.
-    Told(Vec<Told>),
+    LeaseResponses(Vec<AddressedResponse>),
     Persisted(Persisted),
     Applied(LogIndex),
     /// The apply result of a configuration change. Arrives for each change in order, and Raft's applied index stays
@@ -131,7 +131,7 @@ pub enum Input {
     /// Transfers leadership to the member, if this one leads.
     TransferLeader(MemberId),
     /// Transfers leadership to the best voter, if this member leads.
-    Abdicate,
+    StepDown,
     /// Recent messages to the member may be lost.
     Unreachable(MemberId),
     /// Nothing is listening at the member's address, so its process has probably exited.
@@ -149,14 +149,14 @@ pub enum Input {
         entries: Vec<LogEntry>,
     },
     /// The snapshot for this message has been staged locally.
-    ArchiveStaged(Message),
+    SnapshotStaged(Message),
     /// A snapshot was opened for a follower.
-    ArchiveOffered {
+    SnapshotOffered {
         to: MemberId,
-        archive: ArchiveMeta,
+        snapshot: SnapshotMeta,
     },
     /// A snapshot transfer succeeded or failed, and the snapshot is closed.
-    ArchiveSent {
+    SnapshotSent {
         to: MemberId,
         ok: bool,
     },
@@ -203,39 +203,39 @@ pub struct Persist {
 #[derive(Debug)]
 pub struct ConfirmedReads {
     pub index: LogIndex,
-    pub tickets: Vec<Ticket>,
+    pub tokens: Vec<RequestToken>,
 }
 
 /// The actions requested by a step, to be executed in field order.
 #[derive(Debug, Default)]
 pub struct Effects {
-    pub standing: Standing,
+    pub raft_status: RaftStatus,
     pub replay: Replay,
     /// Set if the leader is the only member. Reads need no round once this index is applied.
     pub local_reads_from: Option<LogIndex>,
     /// Lease queries for this leader to execute. Each is later confirmed through `reads`.
-    pub asked: Vec<(Ticket, Asked)>,
+    pub lease_queries: Vec<(RequestToken, ReceivedQuery)>,
     pub send: Vec<Message>,
     pub persist: Option<Persist>,
     /// Raft's decision on the staged snapshot.
-    pub archive: Option<Verdict>,
+    pub snapshot: Option<SnapshotDecision>,
     /// The staged snapshot, to install before applying `committed`.
-    pub install: Option<ArchiveMeta>,
+    pub install: Option<SnapshotMeta>,
     pub committed: Vec<LogEntry>,
     /// Followers that need a snapshot opened. Repeated until one is.
-    pub wants_archive: Vec<MemberId>,
+    pub wants_snapshot: Vec<MemberId>,
     /// Recovering members that need a snapshot, with its minimum index. Repeated while they need it.
-    pub rescues: Vec<Rescue>,
+    pub recoveries: Vec<RecoveryTarget>,
     /// Entries on disk that followers need. Each of these is to be answered with [`Input::Fetched`], in any order.
     pub fetch: Vec<Fetch>,
     pub reads: Option<ConfirmedReads>,
     /// Reads that timed out without a read index.
-    pub lapsed: Vec<Ticket>,
-    pub rejected: Vec<(Ticket, Error)>,
+    pub expired_reads: Vec<RequestToken>,
+    pub rejected: Vec<(RequestToken, Error)>,
     /// Responses to local handlers' lease queries.
-    pub told: Vec<(Ticket, Option<LeaseTime>)>,
+    pub lease_responses: Vec<(RequestToken, Option<LeaseTime>)>,
     /// Senders of rejected invalid messages, with the reasons.
-    pub refused: Vec<(MemberId, &'static str)>,
+    pub invalid_messages: Vec<(MemberId, &'static str)>,
     /// Since when this member has been continuously connected to its leader or, as leader, to a quorum. `None` if it is
     /// not.
     pub connected_since_ms: Option<u64>,
@@ -244,7 +244,7 @@ pub struct Effects {
     /// There is more to do: call again at once, even without input.
     pub more: bool,
     /// Call again by this time, even without input.
-    pub again_ms: Option<u64>,
+    pub next_step_ms: Option<u64>,
 }
 
 /// Drives one member's Raft instance.
@@ -252,20 +252,20 @@ pub struct Driver<Io: LogIo> {
     core: Core<Io>,
     reads: Reads,
     proposals: Proposals,
-    asks: Asks,
+    lease_queries: LeaseQueries,
     links: Links,
     member: MemberId,
-    standing: Standing,
+    raft_status: RaftStatus,
     /// The Raft status changed after the last step processed its reads.
     changed_late: bool,
     connected_since_ms: Option<u64>,
     /// The last token issued for a lease query or recovery round.
-    desk_ticket: u64,
+    last_query_token: u64,
     /// First index of the term in which this member leads.
     term_begins: LogIndex,
     applied: LogIndex,
     /// The applied index last reported to Raft.
-    told: LogIndex,
+    reported_applied: LogIndex,
     /// Membership changes waiting to be proposed. `reconfiguring` holds the committed ones being applied.
     changes: Changes,
     reconfiguring: VecDeque<LogIndex>,
@@ -275,8 +275,8 @@ pub struct Driver<Io: LogIo> {
     accepted: Accepted,
     backlog: Backlog,
     followers: Followers,
-    rescues: Rescues,
-    gather: Gather,
+    recoveries: RecoveryRequests,
+    batcher: ProposalBatcher,
     disk: SlowDisk,
     space: DiskSpace,
     transfer: Transfer,
@@ -292,7 +292,7 @@ pub struct Driver<Io: LogIo> {
 
 /// The local and forwarded proposals among a step's inputs.
 #[derive(Default)]
-struct Brought {
+struct StepProposals {
     ours: Vec<Proposal>,
     theirs: Vec<Message>,
 }
@@ -314,26 +314,26 @@ impl<Io: LogIo> Driver<Io> {
         };
         let mut core = Core::new(core_config, start, reader)?;
         let last = (core.last_index(), core.term_at(core.last_index()));
-        if core.standing().sole {
+        if core.raft_status().sole {
             core.campaign();
         } else if config.elections.early && config.elections.pre_vote {
-            core.come_early();
+            core.shorten_first_election();
         }
         let DriverConfig { member, boot, proposal_timeout_ms: timeout_ms, election_ms, heartbeat_ms, .. } = config;
         Ok(Self {
             core,
             reads: Reads::new(member, boot, timeout_ms, fresh_ms(election_ms)),
-            proposals: Proposals::new(member, boot, start.life, timeout_ms),
-            asks: Asks::new(timeout_ms, fresh_ms(election_ms)),
+            proposals: Proposals::new(member, boot, start.boot, timeout_ms),
+            lease_queries: LeaseQueries::new(timeout_ms, fresh_ms(election_ms)),
             links: Links::new(election_ms, heartbeat_ms),
             member,
-            standing: Standing::default(),
+            raft_status: RaftStatus::default(),
             changed_late: false,
             connected_since_ms: None,
-            desk_ticket: 0,
+            last_query_token: 0,
             term_begins: LogIndex(0),
             applied: start.applied,
-            told: start.applied,
+            reported_applied: start.applied,
             changes: Changes::new(timeout_ms),
             reconfiguring: VecDeque::new(),
             withheld: Withheld::default(),
@@ -341,8 +341,8 @@ impl<Io: LogIo> Driver<Io> {
             accepted: Accepted::default(),
             backlog: Backlog::default(),
             followers: Followers::default(),
-            rescues: Rescues::new(timeout_ms),
-            gather: Gather::default(),
+            recoveries: RecoveryRequests::new(timeout_ms),
+            batcher: ProposalBatcher::default(),
             disk: SlowDisk::new(heartbeat_ms, election_ms),
             space: DiskSpace::new(election_ms),
             transfer: Transfer::new(heartbeat_ms, election_ms),
@@ -357,16 +357,16 @@ impl<Io: LogIo> Driver<Io> {
     /// Runs one step and returns its effects. `now_ms` must not decrease.
     pub fn drive(&mut self, now_ms: u64, inputs: impl IntoIterator<Item = Input>) -> Effects {
         let mut effects = Effects::default();
-        let mut brought = Brought::default();
+        let mut proposals = StepProposals::default();
         for input in inputs {
             match input {
-                Input::Propose(batch) if brought.ours.is_empty() => brought.ours = batch,
-                Input::Propose(batch) => brought.ours.extend(batch),
+                Input::Propose(batch) if proposals.ours.is_empty() => proposals.ours = batch,
+                Input::Propose(batch) => proposals.ours.extend(batch),
                 Input::ProposeAsLeader(commands) if mutants::is(Mutant::StaleExpiry) => {
-                    brought.ours.extend(commands.into_iter().map(|data| Proposal { ticket: Ticket(0), data }));
+                    proposals.ours.extend(commands.into_iter().map(|data| Proposal { token: RequestToken(0), data }));
                 }
-                Input::Message(message) => self.message(now_ms, message, &mut brought, &mut effects),
-                Input::ArchiveStaged(message) => effects.archive = self.staged(message),
+                Input::Message(message) => self.message(now_ms, message, &mut proposals, &mut effects),
+                Input::SnapshotStaged(message) => effects.snapshot = self.staged(message),
                 other => self.step(now_ms, other, &mut effects),
             }
         }
@@ -378,11 +378,11 @@ impl<Io: LogIo> Driver<Io> {
                 _ => {}
             }
         }
-        self.propose(now_ms, brought, &mut effects);
+        self.propose(now_ms, proposals, &mut effects);
         self.change(now_ms, &mut effects);
-        self.ask(now_ms, &mut effects);
-        let changed = self.look(&mut effects) | std::mem::take(&mut self.changed_late);
-        if let Some(context) = self.reads.begin(now_ms, changed, &mut effects.lapsed) {
+        self.send_lease_queries(now_ms, &mut effects);
+        let changed = self.record_status(&mut effects) | std::mem::take(&mut self.changed_late);
+        if let Some(context) = self.reads.begin(now_ms, changed, &mut effects.expired_reads) {
             self.core.read_index(context);
         }
         if let Some(taken) = self.core.take() {
@@ -391,11 +391,11 @@ impl<Io: LogIo> Driver<Io> {
         effects.committed = self.withheld.release(self.durable);
         let resubmit = self.proposals.committed(now_ms, &effects.committed, &mut effects.rejected);
         // `take` may have advanced the commit index, so refresh the published status.
-        self.changed_late = self.look(&mut effects);
-        effects.too_slow = self.is_too_slow(now_ms) && self.hand_over(now_ms);
+        self.changed_late = self.record_status(&mut effects);
+        effects.too_slow = self.is_too_slow(now_ms) && self.transfer_leadership(now_ms);
         effects.replay = self.replay(now_ms);
         effects.install = self.accepted.take_install();
-        effects.wants_archive = self.core.take_wanted_archives();
+        effects.wants_snapshot = self.core.take_snapshot_requests();
         effects.fetch = self.core.take_fetches();
         effects.connected_since_ms = self.connected_since_ms;
         effects.more = self.core.has_more() || self.changed_late || resubmit;
@@ -409,34 +409,34 @@ impl<Io: LogIo> Driver<Io> {
                 self.supervise_transfer(now_ms);
                 // Until the log restarts after a snapshot, which takes one sync, Raft must not campaign: it would read
                 // discarded entries. raft-rs also panics if a sole voter campaigns with unsynced entries.
-                let unsynced = !self.standing.leading && self.standing.sole && self.durable < self.submitted;
+                let unsynced = !self.raft_status.leading && self.raft_status.sole && self.durable < self.submitted;
                 if !self.accepted.is_pending() && !unsynced {
-                    self.mourn(now_ms);
+                    self.handle_leader_exit(now_ms);
                     self.core.tick();
                 }
             }
             Input::ProposeAsLeader(commands) => {
-                if self.core.standing().leading && !commands.is_empty() {
+                if self.core.raft_status().leading && !commands.is_empty() {
                     // A rejection is harmless, because the proposer retries.
                     let _ = self.core.propose(commands.into_iter());
                 }
             }
-            Input::Read(tickets) => self.reads.add(now_ms, tickets),
-            Input::AskLeases(asks) => self.asks.add(now_ms, asks),
-            Input::Told(told) => self.tell(now_ms, told, effects),
+            Input::Read(tokens) => self.reads.add(now_ms, tokens),
+            Input::LeaseQueries(queries) => self.lease_queries.add(now_ms, queries),
+            Input::LeaseResponses(responses) => self.route_lease_responses(now_ms, responses, effects),
             Input::Persisted(persisted) => self.persisted(&persisted),
             Input::Applied(index) => {
                 assert!(index >= self.applied, "the applied index never decreases");
                 self.applied = index;
-                self.tell_applied();
+                self.report_applied();
             }
             Input::Reconfigured { index, effect } => self.reconfigured(now_ms, index, effect, effects),
             Input::TransferLeader(to) => {
                 self.transfer.cancel();
                 self.core.transfer_leader(to);
             }
-            Input::Abdicate => {
-                self.hand_over(now_ms);
+            Input::StepDown => {
+                self.transfer_leadership(now_ms);
             }
             Input::Unreachable(member) => {
                 self.links.disconnected(member);
@@ -444,52 +444,54 @@ impl<Io: LogIo> Driver<Io> {
             }
             Input::Missed(member) => self.links.missed(member, now_ms),
             Input::Unsent(message) => {
-                let term = self.core.standing().term;
-                self.proposals.came_back(now_ms, message, term, &mut effects.rejected);
+                let term = self.core.raft_status().term;
+                self.proposals.handle_returned(now_ms, message, term, &mut effects.rejected);
             }
             Input::PeerOffers { member, last } => self.core.peer_offers(member, last),
             Input::Fetched { fetch, entries } => self.core.fetched(fetch, entries),
-            Input::ArchiveOffered { to, archive } => self.core.offer_archive(to, Some(archive)),
-            Input::ArchiveSent { to, ok } => {
-                self.core.offer_archive(to, None);
-                self.core.archive_sent(to, ok);
+            Input::SnapshotOffered { to, snapshot } => self.core.offer_snapshot(to, Some(snapshot)),
+            Input::SnapshotSent { to, ok } => {
+                self.core.offer_snapshot(to, None);
+                self.core.snapshot_sent(to, ok);
             }
-            Input::Propose(_) | Input::Message(_) | Input::ArchiveStaged(_) => {
+            Input::Propose(_) | Input::Message(_) | Input::SnapshotStaged(_) => {
                 unreachable!("the driver handles these events itself")
             }
         }
     }
 
     /// Handles a peer message, passing Raft messages to Raft.
-    fn message(&mut self, now_ms: u64, message: Message, brought: &mut Brought, effects: &mut Effects) {
-        if let Err(why) = self.core.admit(&message) {
-            effects.refused.push((message.from, why));
+    fn message(&mut self, now_ms: u64, message: Message, proposals: &mut StepProposals, effects: &mut Effects) {
+        if let Err(reason) = self.core.admit(&message) {
+            effects.invalid_messages.push((message.from, reason));
             return;
         }
-        if matches!(message.kind, MessageKind::RecoverAsk | MessageKind::RecoverAnswer | MessageKind::Recovered) {
-            return self.rescue(now_ms, &message, effects);
+        if matches!(message.kind, MessageKind::RecoverRequest | MessageKind::RecoverResponse | MessageKind::Recovered) {
+            return self.handle_recovery(now_ms, &message, effects);
         }
-        if self.core.knows(message.from) {
-            self.links.heard(message.from, now_ms);
-            self.followers.heard(message.from, now_ms);
+        if self.core.has_member(message.from) {
+            self.links.record_contact(message.from, now_ms);
+            self.followers.record_contact(message.from, now_ms);
         }
         match message.kind {
             MessageKind::Append if !self.backlog.is_empty() || self.is_behind() => self.backlog.put(message),
-            MessageKind::Propose => brought.theirs.push(message),
-            MessageKind::ProposeRefused => {
-                let term = self.core.standing().term;
-                self.proposals.came_back(now_ms, message, term, &mut effects.rejected);
+            MessageKind::Propose => proposals.theirs.push(message),
+            MessageKind::ProposeRejected => {
+                let term = self.core.raft_status().term;
+                self.proposals.handle_returned(now_ms, message, term, &mut effects.rejected);
             }
-            MessageKind::LeaseAsk => {
-                let standing = self.core.standing();
+            MessageKind::LeaseQuery => {
+                let status = self.core.raft_status();
                 // Otherwise drop it. The requester retries with the current leader.
-                if standing.leading && standing.term == message.term && self.reads.len() < MAX_READS {
-                    self.give_to_desk(now_ms, message.from, message.asks(), effects);
+                if status.leading && status.term == message.term && self.reads.len() < MAX_READS {
+                    self.queue_lease_queries(now_ms, message.from, message.lease_queries(), effects);
                 }
             }
-            MessageKind::LeaseAnswer => self.asks.answered(now_ms, message.answers(), &mut effects.told),
+            MessageKind::LeaseQueryResponse => {
+                self.lease_queries.handle_responses(now_ms, message.lease_responses(), &mut effects.lease_responses)
+            }
             // The Raft thread handles these directly.
-            MessageKind::CompareAsk | MessageKind::CompareAnswer => {}
+            MessageKind::CompareRequest | MessageKind::CompareResponse => {}
             // Raft sees a snapshot only once it is staged, and then no messages until the log restarts after it. Peers
             // resend them.
             MessageKind::Snapshot => {}
@@ -498,82 +500,82 @@ impl<Io: LogIo> Driver<Io> {
                 let from = message.from;
                 self.space.reported(&message);
                 self.core.step(message);
-                self.remind(from, effects);
+                self.resend_timeout_now(from, effects);
             }
             _ => self.core.step(message),
         }
     }
 
     /// Queues lease queries on this leader. They are answered after the next ReadIndex round.
-    fn give_to_desk(&mut self, now_ms: u64, by: MemberId, asks: &[LeaseAsk], effects: &mut Effects) {
-        let mut tickets = Vec::with_capacity(asks.len());
-        for &ask in asks {
-            let ticket = self.next_desk_ticket();
-            tickets.push(ticket);
-            effects.asked.push((ticket, Asked { by, ask }));
+    fn queue_lease_queries(&mut self, now_ms: u64, by: MemberId, queries: &[LeaseQuery], effects: &mut Effects) {
+        let mut tokens = Vec::with_capacity(queries.len());
+        for &query in queries {
+            let token = self.next_query_token();
+            tokens.push(token);
+            effects.lease_queries.push((token, ReceivedQuery { by, query }));
         }
-        self.reads.add(now_ms, tickets);
+        self.reads.add(now_ms, tokens);
     }
 
-    fn next_desk_ticket(&mut self) -> Ticket {
-        self.desk_ticket += 1;
-        Ticket::of_desk(self.desk_ticket)
+    fn next_query_token(&mut self) -> RequestToken {
+        self.last_query_token += 1;
+        RequestToken::for_lease_query(self.last_query_token)
     }
 
     /// Sends pending lease queries to the leader.
-    fn ask(&mut self, now_ms: u64, effects: &mut Effects) {
-        let standing = self.core.standing();
+    fn send_lease_queries(&mut self, now_ms: u64, effects: &mut Effects) {
+        let status = self.core.raft_status();
         // Before the term's first commit, rounds are not answered and the lessor tracks no deadlines.
-        let leader = standing.leader.filter(|_| standing.term_committed).map(|leader| (leader, standing.term));
-        while let Some((to, asks)) = self.asks.due(now_ms, leader) {
+        let leader = status.leader.filter(|_| status.term_committed).map(|leader| (leader, status.term));
+        while let Some((to, queries)) = self.lease_queries.due(now_ms, leader) {
             if to == self.member {
-                self.give_to_desk(now_ms, to, &asks, effects);
+                self.queue_lease_queries(now_ms, to, &queries, effects);
             } else {
-                let message = Message::new(MessageKind::LeaseAsk, self.member, to, standing.term);
-                effects.send.push(message.with(Aside::Asks(asks)));
+                let message = Message::new(MessageKind::LeaseQuery, self.member, to, status.term);
+                effects.send.push(message.with(Extension::LeaseQueries(queries)));
             }
         }
     }
 
     /// Routes lease responses to local handlers or, batched per member, to peers.
-    fn tell(&mut self, now_ms: u64, mut told: Vec<Told>, effects: &mut Effects) {
-        told.sort_by_key(|one| one.to);
-        let term = self.core.standing().term;
-        for group in told.chunk_by(|one, next| one.to == next.to) {
-            for part in group.chunks(super::core::MAX_ASKS) {
-                let answers: Vec<LeaseAnswer> = part.iter().map(|one| one.answer).collect();
+    fn route_lease_responses(&mut self, now_ms: u64, mut responses: Vec<AddressedResponse>, effects: &mut Effects) {
+        responses.sort_by_key(|one| one.to);
+        let term = self.core.raft_status().term;
+        for group in responses.chunk_by(|one, next| one.to == next.to) {
+            for part in group.chunks(super::core::MAX_LEASE_QUERIES) {
+                let replies: Vec<LeaseQueryResponse> = part.iter().map(|one| one.response).collect();
                 let to = part[0].to;
                 if to == self.member {
-                    self.asks.answered(now_ms, &answers, &mut effects.told);
+                    self.lease_queries.handle_responses(now_ms, &replies, &mut effects.lease_responses);
                 } else {
-                    let message = Message::new(MessageKind::LeaseAnswer, self.member, to, term);
-                    effects.send.push(message.with(Aside::Answers(answers)));
+                    let message = Message::new(MessageKind::LeaseQueryResponse, self.member, to, term);
+                    effects.send.push(message.with(Extension::LeaseResponses(replies)));
                 }
             }
         }
     }
 
     fn connected_since(&self, now_ms: u64) -> Option<u64> {
-        let standing = self.core.standing();
-        if standing.leading {
+        let status = self.core.raft_status();
+        if status.leading {
             let voters = self.core.peers().filter(|(_, votes)| *votes).map(|(member, _)| member);
             return self.links.quorum_since_ms(voters, now_ms);
         }
-        self.links.since_ms(standing.leader?, now_ms)
+        self.links.since_ms(status.leader?, now_ms)
     }
 
     /// Skips the election timeout if the leader's process has exited.
-    fn mourn(&mut self, now_ms: u64) {
-        let standing = self.core.standing();
-        let Some(leader) = standing.leader.filter(|_| !standing.leading) else { return };
-        if self.links.is_gone(leader, now_ms) {
-            self.core.leader_is_gone();
+    fn handle_leader_exit(&mut self, now_ms: u64) {
+        let status = self.core.raft_status();
+        let Some(leader) = status.leader.filter(|_| !status.leading) else { return };
+        if self.links.is_down(leader, now_ms) {
+            self.core.forget_leader();
         }
     }
 
     /// Returns whether this follower has too much left to apply.
     fn is_behind(&self) -> bool {
-        let now = self.core.standing();
+        let now = self.core.raft_status();
         !now.leading
             && (now.commit.0.saturating_sub(self.applied.0) > MAX_UNAPPLIED
                 || (now.commit > self.applied && self.core.memory_bytes() > MAX_UNAPPLIED_BYTES))
@@ -591,33 +593,33 @@ impl<Io: LogIo> Driver<Io> {
         if let Some(index) = self.accepted.persisted(self.durable) {
             // Report the snapshot's index as applied, so that Raft never reads discarded entries. If this member
             // becomes leader, its new entries wait for the install.
-            self.told = index;
+            self.reported_applied = index;
             self.core.applied(index);
         }
     }
 
     /// Offers a staged snapshot to Raft, which ignores it if it has already committed or stored that index.
-    fn staged(&mut self, message: Message) -> Option<Verdict> {
-        let archive = message.archive.clone()?;
-        let first = !self.accepted.is_under_way(self.applied) && !self.core.has_taken_archive();
+    fn staged(&mut self, message: Message) -> Option<SnapshotDecision> {
+        let snapshot = message.snapshot.clone()?;
+        let first = !self.accepted.is_in_progress(self.applied) && !self.core.has_accepted_snapshot();
         if first && message.kind == MessageKind::Snapshot && self.core.admit(&message).is_ok() {
             self.core.step(message);
         }
-        let taken = first && self.core.has_taken_archive();
-        Some(if taken { Verdict::Accepted(archive) } else { Verdict::Ignored(archive) })
+        let taken = first && self.core.has_accepted_snapshot();
+        Some(if taken { SnapshotDecision::Accepted(snapshot) } else { SnapshotDecision::Ignored(snapshot) })
     }
 
     /// Records the Raft status in `effects`. Returns whether previously dropped reads should be retried.
-    fn look(&mut self, effects: &mut Effects) -> bool {
-        let now = self.core.standing();
-        let before = std::mem::replace(&mut self.standing, now);
+    fn record_status(&mut self, effects: &mut Effects) -> bool {
+        let now = self.core.raft_status();
+        let before = std::mem::replace(&mut self.raft_status, now);
         if now.leading && (!before.leading || before.term != now.term) {
             // At election, the leader's first entry is the last in its log, and this step's proposals come after it.
             // Any index in its own term is recent enough for reads.
             self.term_begins = self.core.last_index();
             self.space.elected();
         }
-        effects.standing = now;
+        effects.raft_status = now;
         // A learner that has applied further may already have responded to a client, as may a voter added by an entry
         // not yet applied here. So a sole voter reads locally only if it has no peers at all.
         let alone = now.sole && self.core.peers().next().is_none();
@@ -629,13 +631,13 @@ impl<Io: LogIo> Driver<Io> {
     /// Returns whether this member leads and has applied all entries of earlier terms. Only then may it expire leases,
     /// since those entries may record a renewal.
     #[must_use]
-    pub fn has_applied_what_was_left(&self) -> bool {
-        self.standing.leading && self.standing.term_committed && self.applied >= self.term_begins
+    pub fn has_applied_earlier_terms(&self) -> bool {
+        self.raft_status.leading && self.raft_status.term_committed && self.applied >= self.term_begins
     }
 
     /// Returns the Raft status after the last step.
     #[must_use]
-    pub fn standing(&self) -> Standing {
-        self.standing
+    pub fn raft_status(&self) -> RaftStatus {
+        self.raft_status
     }
 }

@@ -19,9 +19,9 @@
 //! # Sequence numbers
 //!
 //! Numbers increase within one boot of the proposer. Boots are counted on disk, by openings of the Raft log. Messages
-//! from an earlier boot than the latest seen are dropped, so one [`Seen`] per member suffices.
+//! from an earlier boot than the latest seen are dropped, so one [`ReplayWindow`] per member suffices.
 //!
-//! [`Seen`] covers the last [`WINDOW`] numbers. An older message is dropped like a duplicate, and its client times out
+//! [`ReplayWindow`] covers the last [`WINDOW`] numbers. An older message is dropped like a duplicate, and its client times out
 //! with an unknown outcome.
 
 use std::collections::BTreeMap;
@@ -40,14 +40,14 @@ const WORDS: usize = (WINDOW / 64) as usize;
 
 /// A sliding window of received numbers, as in IPsec's replay protection (RFC 6479).
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct ReplayWindow {
     /// The highest number received, or 0 if none. Numbers start at 1.
     newest: u64,
     /// Bit `number % WINDOW` of those in `newest - WINDOW < number <= newest`.
     bits: [u64; WORDS],
 }
 
-impl Seen {
+impl ReplayWindow {
     /// Marks a number as received. Returns `false` if it is a duplicate or older than the window.
     pub(crate) fn mark(&mut self, number: u64) -> bool {
         if number == 0 {
@@ -64,34 +64,34 @@ impl Seen {
         } else if self.newest - number >= WINDOW || self.is_set(number) {
             return false;
         }
-        let (word, bit) = place(number);
+        let (word, bit) = bit_position(number);
         self.bits[word] |= bit;
         true
     }
 
     fn is_set(&self, number: u64) -> bool {
-        let (word, bit) = place(number);
+        let (word, bit) = bit_position(number);
         self.bits[word] & bit != 0
     }
 
     fn clear(&mut self, number: u64) {
-        let (word, bit) = place(number);
+        let (word, bit) = bit_position(number);
         self.bits[word] &= !bit;
     }
 }
 
-fn place(number: u64) -> (usize, u64) {
+fn bit_position(number: u64) -> (usize, u64) {
     let within = number % WINDOW;
     ((within / 64) as usize, 1 << (within % 64))
 }
 
 /// The action to take on a message of forwarded proposals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum ForwardAction {
     /// Append or reject it now. No later copy will be accepted.
     Take,
     /// Reject it: the addressed leadership has ended, and nothing was appended.
-    Refuse,
+    Reject,
     /// Drop it silently, since another copy may have been appended. It is a duplicate, or for a term of which this
     /// member has no record.
     Drop,
@@ -103,7 +103,7 @@ pub(crate) struct Intake {
     /// The last term in which this member led.
     term: Term,
     /// For each proposing member, its latest boot and the numbers received from it.
-    seen: BTreeMap<MemberId, (u64, Seen)>,
+    seen: BTreeMap<MemberId, (u64, ReplayWindow)>,
 }
 
 impl Intake {
@@ -115,19 +115,19 @@ impl Intake {
         }
     }
 
-    /// Decides the action for a message to the leader of `term`. `leads` is whether this member still leads that term.
-    pub(crate) fn judge(&mut self, from: MemberId, term: Term, forward: Forward, leads: bool) -> Fate {
+    /// Decides the action for a message to the leader of `term`. `is_leader` is whether this member still leads that term.
+    pub(crate) fn decide(&mut self, from: MemberId, term: Term, forward: Forward, is_leader: bool) -> ForwardAction {
         if term != self.term || term == Term(0) {
-            return Fate::Drop;
+            return ForwardAction::Drop;
         }
-        let (life, seen) = self.seen.entry(from).or_default();
-        if forward.life > *life {
-            (*life, *seen) = (forward.life, Seen::default());
+        let (boot, seen) = self.seen.entry(from).or_default();
+        if forward.boot > *boot {
+            (*boot, *seen) = (forward.boot, ReplayWindow::default());
         }
-        if forward.life < *life || (!seen.mark(forward.number) && !mutants::is(Mutant::DuplicateForward)) {
-            return Fate::Drop;
+        if forward.boot < *boot || (!seen.mark(forward.number) && !mutants::is(Mutant::DuplicateForward)) {
+            return ForwardAction::Drop;
         }
-        if leads { Fate::Take } else { Fate::Refuse }
+        if is_leader { ForwardAction::Take } else { ForwardAction::Reject }
     }
 }
 
@@ -144,7 +144,7 @@ mod tests {
     fn each_sequence_number_is_accepted_once() {
         for seed in 0..50 {
             let mut rng = ChaCha8Rng::seed_from_u64(seed);
-            let (mut seen, mut model, mut top, mut fresh) = (Seen::default(), BTreeSet::new(), 0_u64, 0);
+            let (mut seen, mut model, mut top, mut fresh) = (ReplayWindow::default(), BTreeSet::new(), 0_u64, 0);
             for _ in 0..5_000 {
                 let back = if rng.random_bool(0.1) { 3 * WINDOW } else { 40 };
                 let number = (top + rng.random_range(0..30)).saturating_sub(rng.random_range(0..back));
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn deduplication_holds_at_the_window_boundaries() {
-        let mut seen = Seen::default();
+        let mut seen = ReplayWindow::default();
         assert!(!seen.mark(0));
         assert!(seen.mark(1) && !seen.mark(1));
         assert!(seen.mark(WINDOW) && seen.mark(2));
@@ -172,24 +172,24 @@ mod tests {
     #[test]
     fn only_the_terms_leader_accepts_a_proposal_and_only_once() {
         let (from, mut intake) = (MemberId(2), Intake::default());
-        let forward = |life, number| Forward { life, number };
-        assert_eq!(intake.judge(from, Term(0), forward(1, 1), true), Fate::Drop);
-        assert_eq!(intake.judge(from, Term(5), forward(1, 1), false), Fate::Drop, "it never led in 5");
+        let forward = |boot, number| Forward { boot, number };
+        assert_eq!(intake.decide(from, Term(0), forward(1, 1), true), ForwardAction::Drop);
+        assert_eq!(intake.decide(from, Term(5), forward(1, 1), false), ForwardAction::Drop, "it never led in 5");
         intake.lead(Term(5));
-        assert_eq!(intake.judge(from, Term(5), forward(1, 1), true), Fate::Take);
-        assert_eq!(intake.judge(from, Term(5), forward(1, 1), true), Fate::Drop);
-        assert_eq!(intake.judge(MemberId(3), Term(5), forward(1, 1), true), Fate::Take);
-        assert_eq!(intake.judge(from, Term(4), forward(1, 2), true), Fate::Drop, "for a leader before");
-        assert_eq!(intake.judge(from, Term(6), forward(1, 2), true), Fate::Drop, "for a leader after");
+        assert_eq!(intake.decide(from, Term(5), forward(1, 1), true), ForwardAction::Take);
+        assert_eq!(intake.decide(from, Term(5), forward(1, 1), true), ForwardAction::Drop);
+        assert_eq!(intake.decide(MemberId(3), Term(5), forward(1, 1), true), ForwardAction::Take);
+        assert_eq!(intake.decide(from, Term(4), forward(1, 2), true), ForwardAction::Drop, "for a leader before");
+        assert_eq!(intake.decide(from, Term(6), forward(1, 2), true), ForwardAction::Drop, "for a leader after");
         // After losing leadership, it still remembers the accepted messages.
-        assert_eq!(intake.judge(from, Term(5), forward(1, 1), false), Fate::Drop);
-        assert_eq!(intake.judge(from, Term(5), forward(1, 2), false), Fate::Refuse);
-        assert_eq!(intake.judge(from, Term(5), forward(1, 2), false), Fate::Drop);
+        assert_eq!(intake.decide(from, Term(5), forward(1, 1), false), ForwardAction::Drop);
+        assert_eq!(intake.decide(from, Term(5), forward(1, 2), false), ForwardAction::Reject);
+        assert_eq!(intake.decide(from, Term(5), forward(1, 2), false), ForwardAction::Drop);
         // The proposer restarted, so messages from its earlier boot are dropped.
-        assert_eq!(intake.judge(from, Term(5), forward(2, 1), true), Fate::Take);
-        assert_eq!(intake.judge(from, Term(5), forward(1, 3), true), Fate::Drop);
+        assert_eq!(intake.decide(from, Term(5), forward(2, 1), true), ForwardAction::Take);
+        assert_eq!(intake.decide(from, Term(5), forward(1, 3), true), ForwardAction::Drop);
         intake.lead(Term(7));
-        assert_eq!(intake.judge(from, Term(5), forward(2, 2), false), Fate::Drop);
-        assert_eq!(intake.judge(from, Term(7), forward(2, 2), true), Fate::Take);
+        assert_eq!(intake.decide(from, Term(5), forward(2, 2), false), ForwardAction::Drop);
+        assert_eq!(intake.decide(from, Term(7), forward(2, 2), true), ForwardAction::Take);
     }
 }

@@ -12,7 +12,7 @@ use conclave_storage::{
 };
 
 #[derive(Clone, Copy, Debug)]
-struct Heard {
+struct LinkActivity {
     since_ms: u64,
     last_ms: u64,
     /// A connection to the member has failed since then.
@@ -25,8 +25,8 @@ pub(crate) struct Links {
     /// A longer silence counts as a disconnection.
     break_ms: u64,
     /// A live leader sends a message within this time.
-    beat_ms: u64,
-    heard: BTreeMap<MemberId, Heard>,
+    max_silence_ms: u64,
+    activity: BTreeMap<MemberId, LinkActivity>,
     /// A member that refused a connection at this time and has been silent since.
     missed: Option<(MemberId, u64)>,
 }
@@ -34,20 +34,21 @@ pub(crate) struct Links {
 impl Links {
     pub(crate) fn new(election_ms: u64, heartbeat_ms: u64) -> Self {
         // Half an interval more, for a heartbeat that is late.
-        let beat_ms = heartbeat_ms + heartbeat_ms / 2;
-        Self { break_ms: election_ms, beat_ms, heard: BTreeMap::new(), missed: None }
+        let max_silence_ms = heartbeat_ms + heartbeat_ms / 2;
+        Self { break_ms: election_ms, max_silence_ms, activity: BTreeMap::new(), missed: None }
     }
 
     /// A connection to the member closed, or dropped messages.
     pub(crate) fn disconnected(&mut self, member: MemberId) {
-        if let Some(heard) = self.heard.get_mut(&member) {
-            heard.disconnected = !mutants::is(Mutant::TransferToStopped);
+        if let Some(activity) = self.activity.get_mut(&member) {
+            activity.disconnected = !mutants::is(Mutant::TransferToStopped);
         }
     }
 
     /// Whether the member sent a message recently, and no connection to it has failed since.
     pub(crate) fn is_alive(&self, member: MemberId, now_ms: u64) -> bool {
-        self.since_ms(member, now_ms).is_some() && self.heard.get(&member).is_some_and(|heard| !heard.disconnected)
+        self.since_ms(member, now_ms).is_some()
+            && self.activity.get(&member).is_some_and(|activity| !activity.disconnected)
     }
 
     /// Records that nothing is listening at the member's address.
@@ -58,26 +59,30 @@ impl Links {
         }
     }
 
-    /// Returns whether the leader refused a connection and has since been silent for longer than `beat_ms`. Returns
+    /// Returns whether the leader refused a connection and has since been silent for longer than `max_silence_ms`. Returns
     /// `true` once per such event.
-    pub(crate) fn is_gone(&mut self, leader: MemberId, now_ms: u64) -> bool {
-        self.missed.take_if(|(missed, at_ms)| *missed == leader && now_ms > *at_ms + self.beat_ms).is_some()
+    pub(crate) fn is_down(&mut self, leader: MemberId, now_ms: u64) -> bool {
+        self.missed.take_if(|(missed, at_ms)| *missed == leader && now_ms > *at_ms + self.max_silence_ms).is_some()
     }
 
-    pub(crate) fn heard(&mut self, from: MemberId, now_ms: u64) {
+    pub(crate) fn record_contact(&mut self, from: MemberId, now_ms: u64) {
         self.missed.take_if(|(missed, _)| *missed == from);
-        let heard = self.heard.entry(from).or_insert(Heard { since_ms: now_ms, last_ms: now_ms, disconnected: false });
-        if now_ms > heard.last_ms + self.break_ms {
-            heard.since_ms = now_ms;
+        let activity = self.activity.entry(from).or_insert(LinkActivity {
+            since_ms: now_ms,
+            last_ms: now_ms,
+            disconnected: false,
+        });
+        if now_ms > activity.last_ms + self.break_ms {
+            activity.since_ms = now_ms;
         }
-        heard.last_ms = now_ms;
-        heard.disconnected = false;
+        activity.last_ms = now_ms;
+        activity.disconnected = false;
     }
 
     /// Returns since when the member has been connected, or `None` if it has sent nothing recently.
     pub(crate) fn since_ms(&self, member: MemberId, now_ms: u64) -> Option<u64> {
-        let heard = self.heard.get(&member)?;
-        (now_ms <= heard.last_ms + self.break_ms).then_some(heard.since_ms)
+        let activity = self.activity.get(&member)?;
+        (now_ms <= activity.last_ms + self.break_ms).then_some(activity.since_ms)
     }
 
     /// Since when a quorum of the voters, this one included, has been connected. `others`: the other voters.
@@ -103,11 +108,11 @@ mod tests {
         let member = MemberId(2);
         assert_eq!(links.since_ms(member, 0), None);
         for now_ms in (100..3_000).step_by(100) {
-            links.heard(member, now_ms);
+            links.record_contact(member, now_ms);
         }
         assert_eq!(links.since_ms(member, 3_900), Some(100));
         assert_eq!(links.since_ms(member, 3_901), None);
-        links.heard(member, 3_901);
+        links.record_contact(member, 3_901);
         assert_eq!(links.since_ms(member, 3_901), Some(3_901));
     }
 
@@ -115,11 +120,11 @@ mod tests {
     fn a_quorum_dates_from_its_newest_required_link() {
         let mut links = Links::new(1_000, 100);
         let others = || [2, 3, 4, 5].map(MemberId).into_iter();
-        links.heard(MemberId(3), 10);
+        links.record_contact(MemberId(3), 10);
         assert_eq!(links.quorum_since_ms(others(), 20), None);
-        links.heard(MemberId(2), 30);
+        links.record_contact(MemberId(2), 30);
         assert_eq!(links.quorum_since_ms(others(), 40), Some(30));
-        links.heard(MemberId(5), 50);
+        links.record_contact(MemberId(5), 50);
         assert_eq!(links.quorum_since_ms(others(), 60), Some(30));
         assert_eq!(links.quorum_since_ms(std::iter::empty(), 9_000), Some(0), "a sole voter is its own quorum");
     }
@@ -128,16 +133,16 @@ mod tests {
     fn a_peer_is_down_once_unreachable_and_silent() {
         let mut links = Links::new(1_000, 100);
         let (leader, other) = (MemberId(2), MemberId(3));
-        links.heard(leader, 10);
-        assert!(!links.is_gone(leader, 900), "nobody looked for it");
+        links.record_contact(leader, 10);
+        assert!(!links.is_down(leader, 900), "no connection was attempted");
         links.missed(leader, 1_000);
         links.missed(leader, 1_100);
-        assert!(!links.is_gone(leader, 1_150), "a heartbeat may be late");
-        assert!(!links.is_gone(other, 1_151), "it is another one");
-        assert!(links.is_gone(leader, 1_151));
-        assert!(!links.is_gone(leader, 1_152), "once is enough");
+        assert!(!links.is_down(leader, 1_150), "a heartbeat may be late");
+        assert!(!links.is_down(other, 1_151), "it is another one");
+        assert!(links.is_down(leader, 1_151));
+        assert!(!links.is_down(leader, 1_152), "once is enough");
         links.missed(leader, 2_000);
-        links.heard(leader, 2_100);
-        assert!(!links.is_gone(leader, 9_000), "it was heard of");
+        links.record_contact(leader, 2_100);
+        assert!(!links.is_down(leader, 9_000), "a message arrived from it");
     }
 }

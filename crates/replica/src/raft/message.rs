@@ -1,10 +1,10 @@
 //! Peer messages as plain data. Only [`super::core`] uses raft-rs's own types.
 
 use bytes::Bytes;
-use conclave_state::{lease::Expiry, snapshot::ArchiveMeta};
+use conclave_state::{lease::Expiry, snapshot::SnapshotMeta};
 use conclave_storage::types::{LeaseId, LogIndex, MemberId, Term};
 
-use super::request::Ticket;
+use super::request::RequestToken;
 use crate::log::LogEntry;
 
 /// Version of the peer protocol. An incompatible change must increment it and support both versions for a while.
@@ -32,19 +32,19 @@ pub enum MessageKind {
     /// Proposals of the sender's clients, for the leader of the message's term and for no other (`forward`).
     Propose,
     /// Returned proposals, which the addressed leader has not accepted and never will.
-    ProposeRefused,
-    /// Lease queries for the leader of the message's term (`asks`).
-    LeaseAsk,
-    LeaseAnswer,
+    ProposeRejected,
+    /// Lease queries for the leader of the message's term (`lease_queries`).
+    LeaseQuery,
+    LeaseQueryResponse,
     /// A member that lost synced data requests the index it must reach (`recovering`). `index` is its applied index, or
     /// 0 if its state is incomplete.
-    RecoverAsk,
-    RecoverAnswer,
+    RecoverRequest,
+    RecoverResponse,
     /// The sender has recovered, and its log ends at `index`.
     Recovered,
     /// Requests the digest sum for a range of entries that ends at `index` (`compare`).
-    CompareAsk,
-    CompareAnswer,
+    CompareRequest,
+    CompareResponse,
 }
 
 /// One message. Fields that a kind does not use are zero or empty.
@@ -58,7 +58,7 @@ pub struct Message {
     /// Term of the entry at `index`.
     pub log_term: Term,
     pub index: LogIndex,
-    /// The entries of `Append`. Also holds, without index and term, the proposals of `Propose` and `ProposeRefused`,
+    /// The entries of `Append`. Also holds, without index and term, the proposals of `Propose` and `ProposeRejected`,
     /// and the context of `ReadIndex` and its response.
     pub entries: Vec<LogEntry>,
     pub commit: LogIndex,
@@ -71,17 +71,17 @@ pub struct Message {
     pub context: Bytes,
     pub priority: i64,
     /// For `Snapshot`, the snapshot's metadata.
-    pub archive: Option<ArchiveMeta>,
+    pub snapshot: Option<SnapshotMeta>,
     /// Extension data that Raft does not use.
-    pub aside: Option<Box<Aside>>,
+    pub extension: Option<Box<Extension>>,
 }
 
 impl Message {
     /// Clones everything except the entries.
     #[must_use]
     pub fn clone_head(&self) -> Self {
-        let (entries, context, archive) = (Vec::new(), self.context.clone(), self.archive.clone());
-        Self { entries, context, archive, aside: self.aside.clone(), ..*self }
+        let (entries, context, snapshot) = (Vec::new(), self.context.clone(), self.snapshot.clone());
+        Self { entries, context, snapshot, extension: self.extension.clone(), ..*self }
     }
 
     /// Creates a message with all other fields zero or empty.
@@ -102,55 +102,55 @@ impl Message {
             request_snapshot: LogIndex(0),
             context: Bytes::new(),
             priority: 0,
-            archive: None,
-            aside: None,
+            snapshot: None,
+            extension: None,
         }
     }
 
-    pub fn with(self, aside: Aside) -> Self {
-        Self { aside: Some(Box::new(aside)), ..self }
+    pub fn with(self, quarantined: Extension) -> Self {
+        Self { extension: Some(Box::new(quarantined)), ..self }
     }
 
-    /// Returns the ID of a `Propose` or `ProposeRefused`.
+    /// Returns the ID of a `Propose` or `ProposeRejected`.
     #[must_use]
     pub fn forward(&self) -> Option<Forward> {
-        match self.aside.as_deref() {
-            Some(Aside::Forward(forward)) => Some(*forward),
+        match self.extension.as_deref() {
+            Some(Extension::Forward(forward)) => Some(*forward),
             _ => None,
         }
     }
 
-    /// Returns the queries of a `LeaseAsk`.
+    /// Returns the queries of a `LeaseQuery`.
     #[must_use]
-    pub fn asks(&self) -> &[LeaseAsk] {
-        match self.aside.as_deref() {
-            Some(Aside::Asks(asks)) => asks,
+    pub fn lease_queries(&self) -> &[LeaseQuery] {
+        match self.extension.as_deref() {
+            Some(Extension::LeaseQueries(queries)) => queries,
             _ => &[],
         }
     }
 
-    /// Returns the responses of a `LeaseAnswer`.
+    /// Returns the responses of a `LeaseQueryResponse`.
     #[must_use]
-    pub fn answers(&self) -> &[LeaseAnswer] {
-        match self.aside.as_deref() {
-            Some(Aside::Answers(answers)) => answers,
+    pub fn lease_responses(&self) -> &[LeaseQueryResponse] {
+        match self.extension.as_deref() {
+            Some(Extension::LeaseResponses(responses)) => responses,
             _ => &[],
         }
     }
 
-    /// Returns the payload of a `RecoverAsk` or `RecoverAnswer`.
+    /// Returns the payload of a `RecoverRequest` or `RecoverResponse`.
     #[must_use]
     pub fn recover(&self) -> Option<Recover> {
-        match self.aside.as_deref() {
-            Some(Aside::Recover(recover)) => Some(*recover),
+        match self.extension.as_deref() {
+            Some(Extension::Recover(recover)) => Some(*recover),
             _ => None,
         }
     }
 
-    /// Returns the range start and sum of a `CompareAsk` or `CompareAnswer`.
-    pub fn stretch(&self) -> Option<(LogIndex, Option<u64>)> {
-        match self.aside.as_deref() {
-            Some(Aside::Stretch { after, sum }) => Some((*after, *sum)),
+    /// Returns the range start and sum of a `CompareRequest` or `CompareResponse`.
+    pub fn digest_range(&self) -> Option<(LogIndex, Option<u64>)> {
+        match self.extension.as_deref() {
+            Some(Extension::DigestRange { after, sum }) => Some((*after, *sum)),
             _ => None,
         }
     }
@@ -168,17 +168,17 @@ impl Message {
 
 /// A message extension: data for which Raft's messages have no field.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Aside {
-    /// For `Propose` and `ProposeRefused`: the message's ID.
+pub enum Extension {
+    /// For `Propose` and `ProposeRejected`: the message's ID.
     Forward(Forward),
-    /// For `LeaseAsk`: the queries.
-    Asks(Vec<LeaseAsk>),
-    /// For `LeaseAnswer`: the responses.
-    Answers(Vec<LeaseAnswer>),
-    /// For `RecoverAsk` and `RecoverAnswer`.
+    /// For `LeaseQuery`: the queries.
+    LeaseQueries(Vec<LeaseQuery>),
+    /// For `LeaseQueryResponse`: the responses.
+    LeaseResponses(Vec<LeaseQueryResponse>),
+    /// For `RecoverRequest` and `RecoverResponse`.
     Recover(Recover),
-    /// For `CompareAsk` and `CompareAnswer`: the range's exclusive start, and the sum if known.
-    Stretch { after: LogIndex, sum: Option<u64> },
+    /// For `CompareRequest` and `CompareResponse`: the range's exclusive start, and the sum if known.
+    DigestRange { after: LogIndex, sum: Option<u64> },
     /// For `AppendResponse` and `HeartbeatResponse`: the sender is installing a snapshot.
     Installing,
     /// For `Heartbeat`: sent only by older leaders, and ignored.
@@ -189,13 +189,13 @@ pub enum Aside {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Recover {
     /// Chosen at random on each boot of the requester, so that responses to earlier boots are ignored.
-    pub question: u64,
+    pub nonce: u64,
     pub state: RecoverState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecoverState {
-    Asks,
+    Requesting,
     /// The responder is not the leader.
     Follows,
     /// The responder is also recovering.
@@ -206,60 +206,60 @@ pub enum RecoverState {
     Target,
 }
 
-/// Identifies a message of forwarded proposals. `number` is unique within one boot, and `life` orders boots.
+/// Identifies a message of forwarded proposals. `number` is unique within one boot, and `boot` orders boots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Forward {
     /// Counts the openings of the proposer's raft log.
-    pub life: u64,
+    pub boot: u64,
     pub number: u64,
 }
 
 /// A lease query, with the requesting handler's token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaseAsk {
-    pub ticket: Ticket,
+pub struct LeaseQuery {
+    pub token: RequestToken,
     pub id: LeaseId,
-    pub wish: LeaseWish,
+    pub op: LeaseOp,
 }
 
 /// The operation to perform on a lease before reporting its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseWish {
+pub enum LeaseOp {
     Nothing,
     /// Renews the lease. `stream` is a session's stream number, or 0 for other leases.
     Renew {
         stream: u64,
     },
     /// Shortens a session because its stream broke.
-    Hasten {
+    Shorten {
         stream: u64,
-        left_ms: u64,
+        remaining_ms: u64,
     },
 }
 
-impl LeaseWish {
+impl LeaseOp {
     #[must_use]
     pub fn renews(self) -> bool {
         matches!(self, Self::Renew { .. })
     }
 
     /// Performs the operation. Safe to repeat.
-    pub fn carry_out(self, expiry: &mut Expiry, id: LeaseId, now_ms: u64) {
+    pub fn execute(self, expiry: &mut Expiry, id: LeaseId, now_ms: u64) {
         match self {
             Self::Nothing => {}
             Self::Renew { stream } => {
                 expiry.renew(id, now_ms);
                 expiry.held(id, stream);
             }
-            Self::Hasten { stream, left_ms } => expiry.hasten(id, stream, left_ms, now_ms),
+            Self::Shorten { stream, remaining_ms } => expiry.shorten(id, stream, remaining_ms, now_ms),
         }
     }
 }
 
 /// The response to the query with the same token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaseAnswer {
-    pub ticket: Ticket,
+pub struct LeaseQueryResponse {
+    pub token: RequestToken,
     /// `None` if the lease does not exist or has expired.
     pub lease: Option<LeaseTime>,
 }

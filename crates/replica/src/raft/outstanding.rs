@@ -19,7 +19,7 @@ use conclave_storage::{
 };
 use prost::Message as _;
 
-use super::{conf_changes, core::unwrap_change, driver::Proposal, request::Ticket};
+use super::{conf_changes, core::unwrap_change, driver::Proposal, request::RequestToken};
 use crate::log::{EntryKind, LogEntry};
 
 const SWEEP_INTERVAL_MS: u64 = 250;
@@ -49,7 +49,7 @@ pub(crate) struct Outstanding {
     member: MemberId,
     boot: u64,
     timeout_ms: u64,
-    submitted: BTreeMap<Ticket, Submitted>,
+    submitted: BTreeMap<RequestToken, Submitted>,
     committed_term: Term,
     next_sweep_ms: u64,
 }
@@ -59,26 +59,26 @@ impl Outstanding {
         Self { member, boot, timeout_ms, submitted: BTreeMap::new(), committed_term: Term(0), next_sweep_ms: 0 }
     }
 
-    /// The ticket of an encoded entry, if this process proposed it.
-    pub(crate) fn ticket_of(&self, data: &[u8]) -> Option<Ticket> {
+    /// The request token of an encoded entry, if this process proposed it.
+    pub(crate) fn token_of(&self, data: &[u8]) -> Option<RequestToken> {
         let id = EntryId::decode(data).ok()?.header?.request_id?;
-        (id.member == self.member.0 && id.boot == self.boot).then_some(Ticket(id.sequence))
+        (id.member == self.member.0 && id.boot == self.boot).then_some(RequestToken(id.sequence))
     }
 
-    /// Proposals without a ticket are housekeeping, which has its own retries.
+    /// Proposals without a token are housekeeping, which has its own retries.
     pub(crate) fn add(&mut self, now_ms: u64, term: Term, proposal: Proposal) {
-        if proposal.ticket != Ticket(0) {
-            self.submitted.insert(proposal.ticket, Submitted { proposal, term, deadline_ms: now_ms + self.timeout_ms });
+        if proposal.token != RequestToken(0) {
+            self.submitted.insert(proposal.token, Submitted { proposal, term, deadline_ms: now_ms + self.timeout_ms });
         }
     }
 
     /// The leader of `term` did not take the proposal. Returns false if it has been resubmitted or given up since.
-    pub(crate) fn withdraw(&mut self, ticket: Ticket, term: Term) -> bool {
-        let current = self.submitted.get(&ticket).is_some_and(|one| one.term == term);
+    pub(crate) fn withdraw(&mut self, token: RequestToken, term: Term) -> bool {
+        let current = self.submitted.get(&token).is_some_and(|one| one.term == term);
         if current {
-            self.submitted.remove(&ticket);
+            self.submitted.remove(&token);
         }
-        current || ticket == Ticket(0)
+        current || token == RequestToken(0)
     }
 
     /// Takes all committed entries, in order. Returns the proposals that can no longer commit.
@@ -87,12 +87,12 @@ impl Outstanding {
             if self.submitted.is_empty() {
                 break;
             }
-            let ticket = match entry.kind {
-                EntryKind::Normal => self.ticket_of(&entry.data),
-                _ => unwrap_change(&entry.data).ok().flatten().and_then(|data| self.ticket_of(&data)),
+            let token = match entry.kind {
+                EntryKind::Normal => self.token_of(&entry.data),
+                _ => unwrap_change(&entry.data).ok().flatten().and_then(|data| self.token_of(&data)),
             };
-            if let Some(ticket) = ticket {
-                self.submitted.remove(&ticket);
+            if let Some(token) = token {
+                self.submitted.remove(&token);
             }
         }
         let term = entries.last().map_or(self.committed_term, |last| last.term);
@@ -116,18 +116,18 @@ impl Outstanding {
     }
 
     /// Raft accepted a snapshot whose last entry has this term.
-    pub(crate) fn snapshot(&mut self, term: Term, failed: &mut Vec<(Ticket, Error)>) {
+    pub(crate) fn snapshot(&mut self, term: Term, failed: &mut Vec<(RequestToken, Error)>) {
         let covered = self.submitted.extract_if(.., |_, one| one.term <= term);
-        failed.extend(covered.map(|(ticket, _)| (ticket, Error::TimeoutDueToConnectionLost)));
+        failed.extend(covered.map(|(token, _)| (token, Error::TimeoutDueToConnectionLost)));
     }
 
     /// Fails membership changes whose grace period is over, and forgets requests that the mailbox has timed out.
-    pub(crate) fn expire(&mut self, now_ms: u64, failed: &mut Vec<(Ticket, Error)>) {
+    pub(crate) fn expire(&mut self, now_ms: u64, failed: &mut Vec<(RequestToken, Error)>) {
         if now_ms >= self.next_sweep_ms {
             self.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;
             let expired = self.submitted.extract_if(.., |_, one| now_ms >= one.deadline_ms);
             let changes = expired.filter(|(_, one)| one.term < self.committed_term);
-            failed.extend(changes.map(|(ticket, _)| (ticket, Error::TimeoutDueToLeaderFail)));
+            failed.extend(changes.map(|(token, _)| (token, Error::TimeoutDueToLeaderFail)));
         }
     }
 }

@@ -18,10 +18,10 @@ use prost::Message as _;
 
 use super::{
     driver::Proposal,
-    forward::{Fate, Intake, Seen},
-    message::{Aside, Forward, Message, MessageKind},
+    forward::{ForwardAction, Intake, ReplayWindow},
+    message::{Extension, Forward, Message, MessageKind},
     outstanding::Outstanding,
-    request::{MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES, Ticket},
+    request::{MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES, RequestToken},
 };
 use crate::log::{EntryKind, LogEntry};
 
@@ -41,7 +41,7 @@ struct Parked {
 #[derive(Debug)]
 pub(crate) struct Proposals {
     member: MemberId,
-    life: u64,
+    boot: u64,
     timeout_ms: u64,
     parked: VecDeque<Parked>,
     parked_bytes: usize,
@@ -50,35 +50,35 @@ pub(crate) struct Proposals {
     /// Number of the last proposal message sent in this boot.
     number: u64,
     /// Numbers of the messages that were rejected or unsent.
-    returned: Seen,
+    returned: ReplayWindow,
     intake: Intake,
     pub(crate) outstanding: Outstanding,
 }
 
 /// Where proposals can go now.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Road {
+pub(crate) enum Route {
     /// No leader can take them now.
     None,
     /// This member, as leader.
-    Here,
+    Local,
     /// The leader of the term.
     To(MemberId, Term),
 }
 
-type Rejected = Vec<(Ticket, Error)>;
+type Rejected = Vec<(RequestToken, Error)>;
 
 impl Proposals {
     pub(crate) fn new(member: MemberId, boot: u64, life: u64, timeout_ms: u64) -> Self {
         Self {
             member,
-            life,
+            boot: life,
             timeout_ms,
             parked: VecDeque::new(),
             parked_bytes: 0,
             held: None,
             number: 0,
-            returned: Seen::default(),
+            returned: ReplayWindow::default(),
             intake: Intake::default(),
             outstanding: Outstanding::new(member, boot, timeout_ms),
         }
@@ -93,7 +93,7 @@ impl Proposals {
     pub(crate) fn ready(
         &mut self,
         now_ms: u64,
-        road: Road,
+        route: Route,
         term: Term,
         fresh: Vec<Proposal>,
         rejected: &mut Rejected,
@@ -101,8 +101,8 @@ impl Proposals {
         if self.held.is_some_and(|(held, until_ms)| held != term || now_ms >= until_ms) {
             self.held = None;
         }
-        self.give_up(now_ms, rejected);
-        if matches!(road, Road::None) || self.held.is_some() {
+        self.expire_parked(now_ms, rejected);
+        if matches!(route, Route::None) || self.held.is_some() {
             self.park(now_ms, fresh, rejected);
             return Vec::new();
         }
@@ -114,12 +114,12 @@ impl Proposals {
     }
 
     /// Rejects the proposals that have been parked for the whole request timeout.
-    fn give_up(&mut self, now_ms: u64, rejected: &mut Rejected) {
+    fn expire_parked(&mut self, now_ms: u64, rejected: &mut Rejected) {
         while let Some(parked) = self.parked.front()
             && now_ms >= parked.since_ms + self.timeout_ms
         {
             self.parked_bytes -= parked.proposal.data.len();
-            rejected.push((parked.proposal.ticket, Error::ContextDeadlineExceeded));
+            rejected.push((parked.proposal.token, Error::ContextDeadlineExceeded));
             self.parked.pop_front();
         }
     }
@@ -144,7 +144,7 @@ impl Proposals {
                 self.parked_bytes += proposal.data.len();
                 self.parked.push_back(Parked { proposal, since_ms: now_ms });
             } else {
-                rejected.push((proposal.ticket, Error::RequestTooManyRequests));
+                rejected.push((proposal.token, Error::RequestTooManyRequests));
             }
         }
     }
@@ -177,39 +177,39 @@ impl Proposals {
 
     fn message(&mut self, to: MemberId, term: Term, entries: Vec<LogEntry>) -> Message {
         self.number += 1;
-        let forward = Forward { life: self.life, number: self.number };
+        let forward = Forward { boot: self.boot, number: self.number };
         let message = Message::new(MessageKind::Propose, self.member, to, term);
-        Message { entries, ..message }.with(Aside::Forward(forward))
+        Message { entries, ..message }.with(Extension::Forward(forward))
     }
 
-    /// Decides the action for forwarded proposals. `leads_in` is the term in which this member leads, if any.
-    pub(crate) fn judge(&mut self, message: &Message, leads_in: Option<Term>) -> Fate {
+    /// Decides the action for forwarded proposals. `leader_term` is the term in which this member leads, if any.
+    pub(crate) fn decide_forwarded(&mut self, message: &Message, leader_term: Option<Term>) -> ForwardAction {
         // An undecodable entry would stop every member that applies it.
         let readable = |entry: &LogEntry| {
             entry::Entry::decode(entry.data.clone())
                 .is_ok_and(|entry| entry.header.is_some() && entry.command.is_some())
         };
         if !message.entries.iter().all(readable) {
-            return Fate::Drop;
+            return ForwardAction::Drop;
         }
-        let Some(forward) = message.forward() else { return Fate::Drop };
-        self.intake.judge(message.from, message.term, forward, leads_in == Some(message.term))
+        let Some(forward) = message.forward() else { return ForwardAction::Drop };
+        self.intake.decide(message.from, message.term, forward, leader_term == Some(message.term))
     }
 
     /// Handles local proposals that were rejected or never sent. Parks each outstanding one for a retry, or fails it if
     /// the leader was overloaded (`reject`). Ignores duplicates.
-    pub(crate) fn came_back(&mut self, now_ms: u64, message: Message, term: Term, rejected: &mut Rejected) {
-        let Some(Forward { life, number }) = message.forward() else { return };
-        if life != self.life || number > self.number || !self.returned.mark(number) {
+    pub(crate) fn handle_returned(&mut self, now_ms: u64, message: Message, term: Term, rejected: &mut Rejected) {
+        let Some(Forward { boot, number }) = message.forward() else { return };
+        if boot != self.boot || number > self.number || !self.returned.mark(number) {
             return;
         }
         let ours = |entry: LogEntry| {
-            let ticket = self.outstanding.ticket_of(&entry.data)?;
-            self.outstanding.withdraw(ticket, message.term).then_some(Proposal { ticket, data: entry.data })
+            let token = self.outstanding.token_of(&entry.data)?;
+            self.outstanding.withdraw(token, message.term).then_some(Proposal { token, data: entry.data })
         };
         let proposals: Vec<_> = message.entries.into_iter().filter_map(ours).collect();
         if message.reject {
-            rejected.extend(proposals.into_iter().map(|one| (one.ticket, Error::RequestTooManyRequests)));
+            rejected.extend(proposals.into_iter().map(|one| (one.token, Error::RequestTooManyRequests)));
             return;
         }
         if message.term == term {
@@ -220,12 +220,12 @@ impl Proposals {
 }
 
 /// Builds the rejection of a proposal message. `overloaded` marks overload as the cause.
-pub(crate) fn refusal(message: Message, overloaded: bool) -> Message {
+pub(crate) fn rejection(message: Message, overloaded: bool) -> Message {
     Message {
         entries: message.entries,
-        aside: message.aside,
+        extension: message.extension,
         reject: overloaded,
-        ..Message::new(MessageKind::ProposeRefused, message.to, message.from, message.term)
+        ..Message::new(MessageKind::ProposeRejected, message.to, message.from, message.term)
     }
 }
 

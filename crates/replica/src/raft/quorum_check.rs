@@ -40,7 +40,7 @@ pub struct Survey {
 
 /// The result of a quorum check, with the counts used.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Advice {
+pub struct QuorumCheck {
     pub healthy: usize,
     pub needed: usize,
     /// Why the operation is unsafe, or `None` if it is safe.
@@ -63,24 +63,24 @@ impl Survey {
     /// snapshot.
     pub fn may_lead(&self, id: MemberId) -> Result<(), Error> {
         let voter = self.voters().find(|voter| voter.id == id).ok_or(Error::BadLeaderTransferee)?;
-        let is_there = voter.alive && !voter.installing && voter.matched.0 + NEAR >= self.last.0;
-        if is_there { Ok(()) } else { Err(Error::Unhealthy) }
+        let is_present = voter.alive && !voter.installing && voter.matched.0 + NEAR >= self.last.0;
+        if is_present { Ok(()) } else { Err(Error::Unhealthy) }
     }
 
     /// Checks whether the member can be removed safely.
     #[must_use]
-    pub fn can_remove(&self, id: MemberId) -> Advice {
-        self.advise(id, self.voters().filter(|voter| voter.id != id).count(), "removed")
+    pub fn can_remove(&self, id: MemberId) -> QuorumCheck {
+        self.check_quorum(id, self.voters().filter(|voter| voter.id != id).count(), "removed")
     }
 
     /// Checks whether the member can be stopped temporarily.
     #[must_use]
-    pub fn can_stop(&self, id: MemberId) -> Advice {
-        self.advise(id, self.voters().count(), "stopped")
+    pub fn can_stop(&self, id: MemberId) -> QuorumCheck {
+        self.check_quorum(id, self.voters().count(), "stopped")
     }
 
     /// `voters` is the number of voters after the operation.
-    fn advise(&self, id: MemberId, voters: usize, how: &str) -> Advice {
+    fn check_quorum(&self, id: MemberId, voters: usize, mode: &str) -> QuorumCheck {
         let healthy = self.voters().filter(|voter| voter.id != id && self.is_healthy(voter)).count();
         let needed = voters / 2 + 1;
         let against = match self.members.iter().find(|member| member.id == id) {
@@ -90,13 +90,13 @@ impl Survey {
             }
             Some(member) if !member.voter => None,
             Some(_) if voters == 0 || healthy < needed => Some(format!(
-                "with member {:x} {how}, {healthy} of {voters} voters would be active and up to date, and {needed} \
+                "with member {:x} {mode}, {healthy} of {voters} voters would be active and up to date, and {needed} \
                  are needed",
                 id.0
             )),
             Some(_) => None,
         };
-        Advice { healthy, needed, against }
+        QuorumCheck { healthy, needed, against }
     }
 }
 
@@ -125,14 +125,14 @@ mod tests {
         let three = progress(vec![member(1, 5_000, true), member(2, 5_000, true), member(3, 4_500, true)]);
         for id in [1, 2, 3] {
             assert_eq!(three.can_remove(MemberId(id)).against, None);
-            assert_eq!(three.can_stop(MemberId(id)), Advice { healthy: 2, needed: 2, against: None });
+            assert_eq!(three.can_stop(MemberId(id)), QuorumCheck { healthy: 2, needed: 2, against: None });
         }
         assert!(three.can_stop(MemberId(4)).against.expect("unknown").contains("not in the cluster"));
         // One member is down, lagging or installing a snapshot. Only it may be removed or stopped.
         let installing = MemberProgress { installing: true, ..member(3, 5_000, true) };
         for third in [member(3, 5_000, false), member(3, 3_000, true), installing] {
             let weak = progress(vec![member(1, 5_000, true), member(2, 5_000, true), third]);
-            assert_eq!(weak.can_remove(MemberId(3)), Advice { healthy: 2, needed: 2, against: None });
+            assert_eq!(weak.can_remove(MemberId(3)), QuorumCheck { healthy: 2, needed: 2, against: None });
             assert_eq!(weak.can_stop(MemberId(3)).against, None);
             assert!(weak.can_stop(MemberId(2)).against.expect("no quorum").contains("1 of 3 voters"));
             assert!(weak.can_remove(MemberId(2)).against.is_some());
@@ -143,9 +143,9 @@ mod tests {
     fn only_a_healthy_caught_up_voter_may_lead() {
         let (learner, behind) = (MemberProgress { voter: false, ..member(4, 5_000, true) }, member(3, 4_000, true));
         let survey = progress(vec![member(1, 5_000, true), member(2, 5_000, false), behind, learner]);
-        let asked = [1, 2, 3, 4, 5].map(|id| survey.may_lead(MemberId(id)));
+        let request = [1, 2, 3, 4, 5].map(|id| survey.may_lead(MemberId(id)));
         let no = Err(Error::BadLeaderTransferee);
-        assert_eq!(asked, [Ok(()), Err(Error::Unhealthy), Ok(()), no, no]);
+        assert_eq!(request, [Ok(()), Err(Error::Unhealthy), Ok(()), no, no]);
         let far = Survey { last: LogIndex(4_001 + NEAR), ..survey };
         assert_eq!(far.may_lead(MemberId(3)), Err(Error::Unhealthy));
         let installing = progress(vec![MemberProgress { installing: true, ..member(3, 5_000, true) }]);

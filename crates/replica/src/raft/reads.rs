@@ -17,7 +17,7 @@ use conclave_storage::{
     types::{LogIndex, MemberId},
 };
 
-use super::request::Ticket;
+use super::request::RequestToken;
 
 /// etcd's interval (`readIndexRetryTime`): long enough not to add to an overload, short against the 7 s a client waits.
 const RETRY_MS: u64 = 500;
@@ -28,13 +28,13 @@ struct Group {
     since_ms: u64,
     /// The first round that began after these reads arrived. It and all later rounds can confirm them.
     first_round: u64,
-    tickets: Vec<Ticket>,
+    tokens: Vec<RequestToken>,
 }
 
 #[derive(Debug)]
 struct Round {
     sequence: u64,
-    began_ms: u64,
+    started_ms: u64,
 }
 
 /// This member's reads that are waiting for a read index. Bounded by the mailbox slots, since a read that times out
@@ -60,17 +60,15 @@ impl Reads {
         Self { member, boot, timeout_ms, last_sequence: 0, fresh_ms, waiting, rounds, len: 0 }
     }
 
-    pub fn add(&mut self, now_ms: u64, tickets: Vec<Ticket>) {
-        if tickets.is_empty() {
+    pub fn add(&mut self, now_ms: u64, tokens: Vec<RequestToken>) {
+        if tokens.is_empty() {
             return;
         }
-        self.len += tickets.len();
+        self.len += tokens.len();
         let first_round = self.last_sequence + 1;
         match self.waiting.back_mut() {
-            Some(group) if (group.since_ms, group.first_round) == (now_ms, first_round) => {
-                group.tickets.extend(tickets)
-            }
-            _ => self.waiting.push_back(Group { since_ms: now_ms, first_round, tickets }),
+            Some(group) if (group.since_ms, group.first_round) == (now_ms, first_round) => group.tokens.extend(tokens),
+            _ => self.waiting.push_back(Group { since_ms: now_ms, first_round, tokens }),
         }
     }
 
@@ -81,17 +79,17 @@ impl Reads {
 
     /// Returns the context for a new round, if one should start now. `again` abandons all rounds because they may
     /// have been dropped (a new leader, or its first commit).
-    pub fn begin(&mut self, now_ms: u64, again: bool, lapsed: &mut Vec<Ticket>) -> Option<Vec<u8>> {
-        if !again && self.rounds.back().is_some_and(|round| now_ms < round.began_ms + RETRY_MS) {
+    pub fn begin(&mut self, now_ms: u64, again: bool, expired: &mut Vec<RequestToken>) -> Option<Vec<u8>> {
+        if !again && self.rounds.back().is_some_and(|round| now_ms < round.started_ms + RETRY_MS) {
             return None;
         }
         self.last_sequence -= u64::from(!self.rounds.is_empty() && mutants::is(Mutant::RoundNamedAgain));
-        self.rounds.retain(|round| !again && now_ms < round.began_ms + self.timeout_ms);
+        self.rounds.retain(|round| !again && now_ms < round.started_ms + self.timeout_ms);
         while let Some(group) = self.waiting.front_mut()
             && now_ms >= group.since_ms + self.timeout_ms
         {
-            self.len -= group.tickets.len();
-            lapsed.append(&mut group.tickets);
+            self.len -= group.tokens.len();
+            expired.append(&mut group.tokens);
             self.waiting.pop_front();
         }
         if self.waiting.is_empty() {
@@ -99,27 +97,32 @@ impl Reads {
         }
         self.last_sequence += 1;
         let sequence = self.last_sequence;
-        self.rounds.push_back(Round { sequence, began_ms: now_ms });
+        self.rounds.push_back(Round { sequence, started_ms: now_ms });
         Some(self.context(sequence))
     }
 
     /// Completes the round with `context` and returns its reads, to be served once `index` is applied. Returns `None`
     /// if it confirms none.
-    pub fn confirmed(&mut self, now_ms: u64, context: &Bytes, index: LogIndex) -> Option<(LogIndex, Vec<Ticket>)> {
+    pub fn confirmed(
+        &mut self,
+        now_ms: u64,
+        context: &Bytes,
+        index: LogIndex,
+    ) -> Option<(LogIndex, Vec<RequestToken>)> {
         let at = self.rounds.iter().position(|round| context[..] == encode(self.member, self.boot, round.sequence))?;
         let round = self.rounds.drain(..=at).next_back()?;
-        let (is_fresh, mut tickets) = (now_ms < round.began_ms + self.fresh_ms, Vec::new());
+        let (is_fresh, mut tokens) = (now_ms < round.started_ms + self.fresh_ms, Vec::new());
         for group in self.waiting.iter_mut().take_while(|group| group.first_round <= round.sequence) {
-            if is_fresh && tickets.is_empty() {
+            if is_fresh && tokens.is_empty() {
                 // The common case needs no allocation.
-                tickets = std::mem::take(&mut group.tickets);
+                tokens = std::mem::take(&mut group.tokens);
             } else {
-                tickets.extend(group.tickets.extract_if(.., |ticket| is_fresh || !ticket.is_of_desk()));
+                tokens.extend(group.tokens.extract_if(.., |token| is_fresh || !token.is_lease_query()));
             }
         }
-        self.waiting.retain(|group| !group.tickets.is_empty());
-        self.len -= tickets.len();
-        (!tickets.is_empty()).then_some((index, tickets))
+        self.waiting.retain(|group| !group.tokens.is_empty());
+        self.len -= tokens.len();
+        (!tokens.is_empty()).then_some((index, tokens))
     }
 
     fn context(&self, sequence: u64) -> Vec<u8> {

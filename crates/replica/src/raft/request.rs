@@ -5,10 +5,10 @@
 /// There is one runtime per core. The last runtime number, which has no slots, is reserved for the leader's lease
 /// queries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub u64);
+pub struct RequestToken(pub u64);
 
 /// The runtime number reserved for the leader's lease queries.
-pub const DESK: usize = 0xff;
+pub const LEASE_QUERY_RUNTIME: usize = 0xff;
 
 /// Default limit on in-flight proposals: etcd's `maxGapBetweenApplyAndCommitIndex`.
 pub const MAX_IN_FLIGHT: usize = 5_000;
@@ -16,20 +16,20 @@ pub const MAX_IN_FLIGHT: usize = 5_000;
 /// Maximum bytes of in-flight proposals. Each is held about three times (entry, log buffer, batch).
 pub const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
 
-impl Ticket {
+impl RequestToken {
     #[inline]
     pub fn new(generation: u64, slot: u16, runtime: u8) -> Self {
         Self(generation << 24 | u64::from(slot) << 8 | u64::from(runtime))
     }
 
     #[inline]
-    pub fn of_desk(number: u64) -> Self {
-        Self(number << 8 | DESK as u64)
+    pub fn for_lease_query(number: u64) -> Self {
+        Self(number << 8 | LEASE_QUERY_RUNTIME as u64)
     }
 
     #[inline]
-    pub fn is_of_desk(self) -> bool {
-        self.runtime() == DESK
+    pub fn is_lease_query(self) -> bool {
+        self.runtime() == LEASE_QUERY_RUNTIME
     }
 
     #[inline]

@@ -1,7 +1,7 @@
 //! Installs the staged snapshot as the state, in bounded steps. Used by the apply thread, start-up and the simulator.
 
 use conclave_state::{
-    snapshot::{ArchiveMeta, Broken, Checker, Records},
+    snapshot::{Checker, InvalidSnapshot, Records, SnapshotMeta},
     state::State,
 };
 use conclave_storage::{
@@ -22,7 +22,7 @@ pub enum InstallFailed {
     #[error(transparent)]
     Failed(#[from] StagingFailed),
     #[error("the staged snapshot is corrupt on disk ({0}). Restart this member to receive a new one")]
-    Damaged(Broken),
+    Damaged(InvalidSnapshot),
 }
 
 impl From<InstallFailed> for Failure {
@@ -36,10 +36,10 @@ impl From<InstallFailed> for Failure {
 
 /// An install in progress. If dropped early, it must start over.
 pub struct Install {
-    meta: ArchiveMeta,
+    meta: SnapshotMeta,
     checker: Checker,
     at: u64,
-    begun: bool,
+    started: bool,
 }
 
 impl Install {
@@ -48,10 +48,10 @@ impl Install {
     /// # Panics
     /// Panics if `meta` is not staged. A snapshot stays staged once Raft has accepted it or the log starts after it.
     #[must_use]
-    pub fn new<I: LogIo>(staging: &mut Staging<I>, meta: &ArchiveMeta) -> Self {
+    pub fn new<I: LogIo>(staging: &mut Staging<I>, meta: &SnapshotMeta) -> Self {
         assert_eq!(staging.staged(), Some(meta), "the snapshot to install is staged");
         staging.claim();
-        Self { meta: meta.clone(), checker: Checker::new(), at: 0, begun: false }
+        Self { meta: meta.clone(), checker: Checker::new(), at: 0, started: false }
     }
 
     /// Runs one bounded step. Returns `true` once the new state is durable and published, and the file is deleted.
@@ -59,25 +59,25 @@ impl Install {
     /// # Errors
     /// Any error is fatal to the member. The next start repeats the install.
     pub fn step<I: LogIo>(&mut self, staging: &mut Staging<I>, state: &mut State) -> Result<bool, InstallFailed> {
-        if !self.begun {
-            self.begun = true;
+        if !self.started {
+            self.started = true;
             state.install_begin(self.meta.index, self.meta.term);
             return Ok(false);
         }
-        if self.checker.is_whole() {
+        if self.checker.is_complete() {
             state.install_end();
             staging.discard(&self.meta)?;
             return Ok(true);
         }
         let bytes = staging.read_staged(self.at, STEP_BYTES as u64)?;
         if bytes.is_empty() {
-            return Err(InstallFailed::Damaged(Broken::Short));
+            return Err(InstallFailed::Damaged(InvalidSnapshot::Short));
         }
         self.at += bytes.len() as u64;
         let mut blocks: Vec<Records> = Vec::new();
         self.checker.push(&bytes, &mut |block| blocks.push(block)).map_err(InstallFailed::Damaged)?;
         let lost = usize::from(mutants::is(Mutant::HalfArchive) && blocks.len() > 1);
-        state.install_piece(
+        state.install_batch(
             blocks
                 .iter()
                 .skip(lost)

@@ -1,8 +1,8 @@
 //! Stages an incoming snapshot: writes it to a file, verifies and syncs it, and keeps it until it is installed.
 //!
 //! ```text
-//! DATA/archive/partial   chunks as they come; nothing relies on it
-//! DATA/archive/staged    whole and synced before it got this name
+//! DATA/archive/partial   chunks received so far; safe to delete
+//! DATA/archive/staged    a complete snapshot, synced before the rename
 //! ```
 //!
 //! There is one snapshot at a time. After a crash `partial` may hold anything. Its valid prefix is found by reading and
@@ -15,14 +15,16 @@
 //! # Invariants
 //!
 //! - A staged snapshot is complete and durable. The rename follows verification and the sync, and is durable before it
-//!   is reported (`archive_torture` in the test crate crashes at every call).
+//!   is reported (`snapshot_torture` in the test crate crashes at every call).
 //! - A snapshot that Raft accepted is not replaced or removed until the installed state is flushed (assertions).
 //! - Every response stays true after a crash, except [`ToSender::Have`], which only gives a resume point.
 
 use std::{io, sync::Arc};
 
 use conclave_state::{
-    snapshot::{ArchiveMeta, Broken, CHUNK_BYTES, Checker, Chunk, Judged, Receiver, Refusal, ToSender},
+    snapshot::{
+        CHUNK_BYTES, Checker, Chunk, ChunkAction, InvalidSnapshot, Receiver, Rejection, SnapshotMeta, ToSender,
+    },
     state::Point,
 };
 use conclave_storage::{
@@ -90,7 +92,7 @@ enum Slot<F> {
     },
     Staged {
         file: F,
-        meta: ArchiveMeta,
+        meta: SnapshotMeta,
         claim: Claim,
     },
 }
@@ -119,7 +121,7 @@ impl<I: LogIo> Staging<I> {
             // failure must not undo the rename.
             staging.io.sync_dir().map_err(failed("sync the directory of", STAGED))?;
             let file = staging.io.open(STAGED).map_err(failed("open", STAGED))?;
-            match staging.look_through(&file)? {
+            match staging.verify_file(&file)? {
                 Ok(meta) => staging.slot = Slot::Staged { file, meta, claim: Claim::None },
                 Err(broken) => {
                     tracing::error!(target: "conclave", %broken, "removed a corrupt staged snapshot");
@@ -142,12 +144,12 @@ impl<I: LogIo> Staging<I> {
         Self { chunk_bytes: bytes as u64, ..self }
     }
 
-    fn receiver(&self, meta: &ArchiveMeta) -> Receiver {
+    fn receiver(&self, meta: &SnapshotMeta) -> Receiver {
         Receiver::new(meta.clone())
             .in_chunks_of(usize::try_from(self.chunk_bytes).expect("the variant was checked above"))
     }
 
-    fn look_through(&self, file: &I::File) -> Result<Result<ArchiveMeta, Broken>, StagingFailed> {
+    fn verify_file(&self, file: &I::File) -> Result<Result<SnapshotMeta, InvalidSnapshot>, StagingFailed> {
         let (mut checker, mut at) = (Checker::new(), 0);
         let length = self.io.len(file).map_err(failed("measure", STAGED))?;
         while at < length {
@@ -157,12 +159,12 @@ impl<I: LogIo> Staging<I> {
             }
             at += bytes.len() as u64;
         }
-        if !checker.is_whole() {
-            return Ok(Err(Broken::Short));
+        if !checker.is_complete() {
+            return Ok(Err(InvalidSnapshot::Short));
         }
         let meta = checker.meta().expect("a complete snapshot has a header").clone();
         let fits = meta.cluster == self.cluster && fits(&meta, checker.applied());
-        Ok(if fits { Ok(meta) } else { Err(Broken::Another) })
+        Ok(if fits { Ok(meta) } else { Err(InvalidSnapshot::Another) })
     }
 
     fn read(&self, file: &I::File, name: &'static str, at: u64, length: u64) -> Result<Vec<u8>, StagingFailed> {
@@ -178,7 +180,7 @@ impl<I: LogIo> Staging<I> {
 
     /// Returns the complete, durable snapshot, if any.
     #[must_use]
-    pub fn staged(&self) -> Option<&ArchiveMeta> {
+    pub fn staged(&self) -> Option<&SnapshotMeta> {
         match &self.slot {
             Slot::Staged { meta, .. } => Some(meta),
             _ => None,
@@ -186,8 +188,8 @@ impl<I: LogIo> Staging<I> {
     }
 
     /// Rejects a snapshot without examining it.
-    pub fn refuse(&self, why: Refusal) -> (Session, ToSender) {
-        (REJECTED, ToSender::Refused(why))
+    pub fn reject(&self, reason: Rejection) -> (Session, ToSender) {
+        (REJECTED, ToSender::Rejected(reason))
     }
 
     /// Starts receiving a snapshot from the leader of `term`. `applied` is this member's applied index.
@@ -199,15 +201,15 @@ impl<I: LogIo> Staging<I> {
     /// Any error is fatal to the member.
     pub fn begin(
         &mut self,
-        meta: &ArchiveMeta,
+        meta: &SnapshotMeta,
         term: Term,
         applied: LogIndex,
     ) -> Result<(Session, ToSender), StagingFailed> {
         if meta.cluster != self.cluster || meta.index <= applied {
-            return Ok(self.refuse(Refusal::Unwanted));
+            return Ok(self.reject(Rejection::Unwanted));
         }
         let response = match &mut self.slot {
-            Slot::Staged { claim: Claim::Held, .. } => return Ok(self.refuse(Refusal::Busy)),
+            Slot::Staged { claim: Claim::Held, .. } => return Ok(self.reject(Rejection::Busy)),
             Slot::Staged { meta: staged, claim, .. } if staged == meta => {
                 *claim = Claim::Held;
                 ToSender::Staged
@@ -215,7 +217,7 @@ impl<I: LogIo> Staging<I> {
             // The latest leader wins, since an older one may have died mid-transfer. Within a term, the index of its
             // snapshots never falls.
             Slot::Partial { receiver, term: current, .. } if (term, meta.index) < (*current, receiver.meta().index) => {
-                return Ok(self.refuse(Refusal::Busy));
+                return Ok(self.reject(Rejection::Busy));
             }
             Slot::Partial { receiver, term: current, .. } if receiver.meta() == meta => {
                 *current = term;
@@ -230,10 +232,10 @@ impl<I: LogIo> Staging<I> {
     }
 
     /// Assigns the slot to this snapshot, reusing any matching chunks from an earlier boot.
-    fn take_up(&mut self, meta: &ArchiveMeta, term: Term) -> Result<u64, StagingFailed> {
+    fn take_up(&mut self, meta: &SnapshotMeta, term: Term) -> Result<u64, StagingFailed> {
         match std::mem::replace(&mut self.slot, Slot::Empty) {
             Slot::Left(file) => {
-                let receiver = self.what_is_left(&file, meta)?;
+                let receiver = self.recover_partial(&file, meta)?;
                 if receiver.have() > 0 {
                     let have = receiver.have();
                     self.slot = Slot::Partial { file, receiver: Box::new(receiver), term };
@@ -252,7 +254,7 @@ impl<I: LogIo> Staging<I> {
     }
 
     /// Rewrites the file's leading chunks that belong to this snapshot, and returns a receiver positioned after them.
-    fn what_is_left(&self, file: &I::File, meta: &ArchiveMeta) -> Result<Receiver, StagingFailed> {
+    fn recover_partial(&self, file: &I::File, meta: &SnapshotMeta) -> Result<Receiver, StagingFailed> {
         let length = self.io.len(file).map_err(failed("measure", PARTIAL))?;
         let mut whole = length / self.chunk_bytes;
         let chunk = |number: u64| -> Result<Chunk, StagingFailed> {
@@ -286,22 +288,22 @@ impl<I: LogIo> Staging<I> {
     /// # Errors
     /// Any error is fatal to the member.
     pub fn chunk(&mut self, session: Session, chunk: &Chunk) -> Result<ToSender, StagingFailed> {
-        let busy = Ok(ToSender::Refused(Refusal::Busy));
+        let busy = Ok(ToSender::Rejected(Rejection::Busy));
         if session.0 != self.session {
             return busy;
         }
         let Slot::Partial { file, receiver, .. } = &mut self.slot else { return busy };
         let (offset, last) = match receiver.chunk(chunk) {
-            Ok(Judged::Again) => return Ok(ToSender::Have(receiver.have())),
-            Ok(Judged::Write { offset }) => (offset, false),
-            Ok(Judged::Last { offset }) if fits(receiver.meta(), receiver.applied()) => (offset, true),
-            Ok(Judged::Last { .. }) => return self.give_up(&Broken::Another, Refusal::Broken),
-            Err(broken) => return self.give_up(&broken, Refusal::Broken),
+            Ok(ChunkAction::Duplicate) => return Ok(ToSender::Have(receiver.have())),
+            Ok(ChunkAction::Write { offset }) => (offset, false),
+            Ok(ChunkAction::Last { offset }) if fits(receiver.meta(), receiver.applied()) => (offset, true),
+            Ok(ChunkAction::Last { .. }) => return self.abort(&InvalidSnapshot::Another, Rejection::Broken),
+            Err(broken) => return self.abort(&broken, Rejection::Broken),
         };
         match self.io.write_at(file, offset, &chunk.bytes) {
             // A full disk loses no acknowledged data here, so keep serving without this snapshot.
             Err(error) if failure::is_full(error.kind()) => {
-                return self.give_up(&error, Refusal::NoSpace);
+                return self.abort(&error, Rejection::NoSpace);
             }
             written => written.map_err(failed("write", PARTIAL))?,
         }
@@ -328,18 +330,18 @@ impl<I: LogIo> Staging<I> {
         Ok(())
     }
 
-    fn give_up(&mut self, why: &dyn std::fmt::Display, refusal: Refusal) -> Result<ToSender, StagingFailed> {
-        tracing::warn!(target: "conclave", %why, "aborted receiving a snapshot");
+    fn abort(&mut self, reason: &dyn std::fmt::Display, rejection: Rejection) -> Result<ToSender, StagingFailed> {
+        tracing::warn!(target: "conclave", %reason, "aborted receiving a snapshot");
         self.slot = Slot::Empty;
         self.remove(PARTIAL)?;
-        Ok(ToSender::Refused(refusal))
+        Ok(ToSender::Rejected(rejection))
     }
 
     /// Deletes the staged snapshot, after Raft ignored it or its state was installed and flushed.
     ///
     /// # Errors
     /// Any error is fatal to the member.
-    pub fn discard(&mut self, meta: &ArchiveMeta) -> Result<(), StagingFailed> {
+    pub fn discard(&mut self, meta: &SnapshotMeta) -> Result<(), StagingFailed> {
         match &self.slot {
             Slot::Staged { meta: staged, .. } if staged == meta => {
                 self.slot = Slot::Empty;
@@ -367,8 +369,8 @@ impl<I: LogIo> Staging<I> {
         }
     }
 
-    /// Reads up to `most` bytes of the staged snapshot at offset `at`. Empty at the end.
-    pub(crate) fn read_staged(&self, at: u64, most: u64) -> Result<Vec<u8>, StagingFailed> {
+    /// Reads up to `max` bytes of the staged snapshot at offset `at`. Empty at the end.
+    pub(crate) fn read_staged(&self, at: u64, max: u64) -> Result<Vec<u8>, StagingFailed> {
         let Slot::Staged { file, claim: Claim::Held, .. } = &self.slot else {
             panic!("only a staged and claimed snapshot is read")
         };
@@ -376,12 +378,12 @@ impl<I: LogIo> Staging<I> {
         if at.is_multiple_of(LARGEST_PAGE) {
             self.io.uncache(file, at.saturating_sub(LARGEST_PAGE)..at);
         }
-        self.read(file, STAGED, at, most.min(length.saturating_sub(at)))
+        self.read(file, STAGED, at, max.min(length.saturating_sub(at)))
     }
 }
 
 /// Returns whether the snapshot's contents match its header.
-fn fits(meta: &ArchiveMeta, applied: Option<&bytes::Bytes>) -> bool {
+fn fits(meta: &SnapshotMeta, applied: Option<&bytes::Bytes>) -> bool {
     applied.and_then(Point::of_value).is_some_and(|point| {
         (point.index, point.term, point.revision) == (meta.index, meta.term, meta.revision)
             && point.conf_state == meta.conf_state

@@ -7,14 +7,14 @@
 //! Any other mismatch means that the log or the state was lost or replaced. The member then refuses to start and keeps
 //! every file, since it could contradict its earlier votes and acknowledgements.
 
-use conclave_state::snapshot::ArchiveMeta;
+use conclave_state::snapshot::SnapshotMeta;
 use conclave_storage::types::{LogIndex, Term};
 
 use crate::{log::Recovered, raft::core::RaftStart};
 
 /// The state machine's position on disk.
 #[derive(Clone, Debug)]
-pub struct StateFacts {
+pub struct StatePosition {
     pub applied: (LogIndex, Term),
     /// An entry that a crash left partly applied, and that is therefore committed.
     pub unfinished: Option<LogIndex>,
@@ -60,7 +60,7 @@ pub enum Mismatch {
 /// Returns whether the staged snapshot must be installed first, because a crash came after the log restarted for it but
 /// before the install. A snapshot that Raft never accepted has no effect.
 #[must_use]
-pub fn install_due(log: &Recovered, state: &StateFacts, staged: Option<&ArchiveMeta>) -> bool {
+pub fn install_due(log: &Recovered, state: &StatePosition, staged: Option<&SnapshotMeta>) -> bool {
     log.base.0 > state.applied.0 && staged.map(|meta| (meta.index, meta.term)) == Some(log.base)
 }
 
@@ -69,7 +69,7 @@ pub fn install_due(log: &Recovered, state: &StateFacts, staged: Option<&ArchiveM
 ///
 /// # Errors
 /// Fails if the state existed and has been lost.
-pub fn may_bootstrap(initialised: bool, log: &Recovered, state: &StateFacts) -> Result<bool, Mismatch> {
+pub fn may_bootstrap(initialised: bool, log: &Recovered, state: &StatePosition) -> Result<bool, Mismatch> {
     if !state.conf_state.is_empty() {
         return Ok(false);
     }
@@ -87,7 +87,7 @@ pub fn may_bootstrap(initialised: bool, log: &Recovered, state: &StateFacts) -> 
 pub fn fit(
     log: &Recovered,
     term_at: impl Fn(LogIndex) -> Option<Term>,
-    state: StateFacts,
+    state: StatePosition,
 ) -> Result<RaftStart, Mismatch> {
     let (applied, in_state) = state.applied;
     let committed = state.unfinished.map_or(applied, |index| index.max(applied));
@@ -104,5 +104,5 @@ pub fn fit(
     }
     let mut hard_state = log.hard_state;
     hard_state.commit = hard_state.commit.max(committed).min(log.last);
-    Ok(RaftStart { hard_state, applied, life: log.epoch, conf_state: state.conf_state })
+    Ok(RaftStart { hard_state, applied, boot: log.epoch, conf_state: state.conf_state })
 }

@@ -42,7 +42,7 @@
 //!
 //! # Usage
 //!
-//! 1. Call [`Recovering::due`] periodically and [`Recovering::hear`] for each message, and send the messages they
+//! 1. Call [`Recovering::due`] periodically and [`Recovering::handle_message`] for each message, and send the messages they
 //!    return.
 //! 2. Call [`Recovering::wants`] before accepting a snapshot.
 //! 3. Call [`Recovering::begin`] with the staged snapshot to learn where the new log starts.
@@ -52,7 +52,7 @@
 
 use std::collections::BTreeMap;
 
-use conclave_state::{snapshot::ArchiveMeta, state::State};
+use conclave_state::{snapshot::SnapshotMeta, state::State};
 use conclave_storage::{
     mutants::{self, Mutant},
     types::{LogIndex, MemberId, Term},
@@ -61,20 +61,20 @@ use conclave_storage::{
 use super::reconcile::Mismatch;
 use crate::{
     log::HardState,
-    raft::message::{Aside, Message, MessageKind, Recover, RecoverState},
+    raft::message::{Extension, Message, MessageKind, Recover, RecoverState},
 };
 
 /// Interval between requests. Equals the ReadIndex retry interval, since a response needs a round.
-const ASK_MS: u64 = 500;
+const REQUEST_INTERVAL_MS: u64 = 500;
 /// How long a response counts as current: a few request intervals.
 const FRESH_MS: u64 = 3_000;
 
 /// Maximum peers contacted, more than Raft can serve.
-const MAX_ASKED: usize = 64;
+const MAX_CONTACTED_PEERS: usize = 64;
 
 /// The member's surviving state.
 #[derive(Clone, Debug)]
-pub struct Remains {
+pub struct SurvivingState {
     pub member: MemberId,
     pub others: Vec<MemberId>,
     pub hard_state: HardState,
@@ -82,7 +82,7 @@ pub struct Remains {
     pub applied: Option<(LogIndex, Term)>,
 }
 
-impl Remains {
+impl SurvivingState {
     /// Collects the surviving state when the log, and with `stateless` the store too, is unusable. `hard_state` must be
     /// intact.
     ///
@@ -126,9 +126,9 @@ pub struct Begin {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
     /// No peer responds.
-    Alone,
+    NoPeers,
     /// Peers respond, but none is the leader. Those listed are also recovering.
-    NoLeader { recovering: Vec<MemberId>, answered: usize, of: usize },
+    NoLeader { recovering: Vec<MemberId>, responded: usize, of: usize },
     /// The leader has yet to confirm its leadership.
     Confirming(MemberId),
     /// The leader gave the target, and its snapshot is awaited.
@@ -138,55 +138,56 @@ pub enum Progress {
 /// The state machine of a recovering member.
 #[derive(Debug)]
 pub struct Recovering {
-    remains: Remains,
-    question: u64,
+    surviving: SurvivingState,
+    nonce: u64,
     target: Option<Target>,
-    next_ask_ms: u64,
-    heard: BTreeMap<MemberId, (RecoverState, u64)>,
+    next_request_ms: u64,
+    responses: BTreeMap<MemberId, (RecoverState, u64)>,
 }
 
 impl Recovering {
-    /// Starts a recovery. `question` is a random request ID.
+    /// Starts a recovery. `nonce` is a random request ID.
     #[must_use]
-    pub fn new(remains: Remains, question: u64) -> Self {
-        Self { remains, question, target: None, next_ask_ms: 0, heard: BTreeMap::new() }
+    pub fn new(surviving: SurvivingState, nonce: u64) -> Self {
+        Self { surviving, nonce, target: None, next_request_ms: 0, responses: BTreeMap::new() }
     }
 
     /// Returns the requests that are due.
     pub fn due(&mut self, now_ms: u64) -> Vec<Message> {
-        if now_ms < self.next_ask_ms {
+        if now_ms < self.next_request_ms {
             return Vec::new();
         }
-        self.next_ask_ms = now_ms + ASK_MS;
-        let ask = |to: &MemberId| {
-            let index = self.remains.applied.map_or(LogIndex(0), |(index, _)| index);
-            let recover = Recover { question: self.question, state: RecoverState::Asks };
-            let message = Message::new(MessageKind::RecoverAsk, self.remains.member, *to, self.term());
-            Message { index, ..message }.with(Aside::Recover(recover))
+        self.next_request_ms = now_ms + REQUEST_INTERVAL_MS;
+        let send = |to: &MemberId| {
+            let index = self.surviving.applied.map_or(LogIndex(0), |(index, _)| index);
+            let recover = Recover { nonce: self.nonce, state: RecoverState::Requesting };
+            let message = Message::new(MessageKind::RecoverRequest, self.surviving.member, *to, self.term());
+            Message { index, ..message }.with(Extension::Recover(recover))
         };
-        self.remains.others.iter().map(ask).collect()
+        self.surviving.others.iter().map(send).collect()
     }
 
     /// Handles a peer's message and returns any response. Raft messages serve only to discover the leader.
     #[must_use]
-    pub fn hear(&mut self, now_ms: u64, message: &Message) -> Option<Message> {
+    pub fn handle_message(&mut self, now_ms: u64, message: &Message) -> Option<Message> {
         let Some(recover) = message.recover() else {
-            self.meet(message);
+            self.add_peer(message);
             return None;
         };
-        let known = message.to == self.remains.member && self.remains.others.contains(&message.from);
+        let known = message.to == self.surviving.member && self.surviving.others.contains(&message.from);
         match message.kind {
-            MessageKind::RecoverAsk if known => {
+            MessageKind::RecoverRequest if known => {
                 let recover = Recover { state: RecoverState::Recovers, ..recover };
-                let answer = Message::new(MessageKind::RecoverAnswer, self.remains.member, message.from, self.term());
-                Some(answer.with(Aside::Recover(recover)))
+                let response =
+                    Message::new(MessageKind::RecoverResponse, self.surviving.member, message.from, self.term());
+                Some(response.with(Extension::Recover(recover)))
             }
-            MessageKind::RecoverAnswer if known && recover.question == self.question => {
-                self.heard.insert(message.from, (recover.state, now_ms));
+            MessageKind::RecoverResponse if known && recover.nonce == self.nonce => {
+                self.responses.insert(message.from, (recover.state, now_ms));
                 let (leader, term, index) = (message.from, message.term, message.index);
                 let newest = self.target.is_none_or(|target| (target.term, target.index) < (term, index));
                 // A leader of an earlier term does not know of later acknowledgements (see the safety argument).
-                if recover.state == RecoverState::Target && term >= self.remains.hard_state.term && newest {
+                if recover.state == RecoverState::Target && term >= self.surviving.hard_state.term && newest {
                     self.target = Some(Target { leader, term, index });
                 }
                 None
@@ -196,38 +197,38 @@ impl Recovering {
     }
 
     /// Adds a sender that acts as leader but joined after this member's table was written.
-    fn meet(&mut self, message: &Message) {
-        let Remains { member, others, hard_state, .. } = &mut self.remains;
-        let leads = matches!(message.kind, MessageKind::Heartbeat | MessageKind::Append | MessageKind::Snapshot);
-        let is_new = message.from != *member && !others.contains(&message.from) && others.len() < MAX_ASKED;
-        if leads && is_new && message.to == *member && message.term >= hard_state.term {
+    fn add_peer(&mut self, message: &Message) {
+        let SurvivingState { member, others, hard_state, .. } = &mut self.surviving;
+        let is_leader = matches!(message.kind, MessageKind::Heartbeat | MessageKind::Append | MessageKind::Snapshot);
+        let is_new = message.from != *member && !others.contains(&message.from) && others.len() < MAX_CONTACTED_PEERS;
+        if is_leader && is_new && message.to == *member && message.term >= hard_state.term {
             others.push(message.from);
-            self.next_ask_ms = 0;
+            self.next_request_ms = 0;
         }
     }
 
     /// Returns whether this snapshot would complete the recovery.
     #[must_use]
-    pub fn wants(&self, archive: &ArchiveMeta) -> bool {
-        self.target.is_some_and(|target| archive.index >= target.index)
+    pub fn wants(&self, snapshot: &SnapshotMeta) -> bool {
+        self.target.is_some_and(|target| snapshot.index >= target.index)
     }
 
     /// Returns where the new log starts, once the member has reached the target. `staged` is the complete, durable
     /// snapshot, if any.
     #[must_use]
-    pub fn begin(&self, staged: Option<&ArchiveMeta>) -> Option<Begin> {
-        if let Some(own) = self.remains.applied
+    pub fn begin(&self, staged: Option<&SnapshotMeta>) -> Option<Begin> {
+        if let Some(own) = self.surviving.applied
             && mutants::is(Mutant::RecoversAlone)
         {
-            return Some(Begin { base: own, term: self.remains.hard_state.term.max(own.1), staged: false });
+            return Some(Begin { base: own, term: self.surviving.hard_state.term.max(own.1), staged: false });
         }
         let target = self.target?;
-        let term = self.remains.hard_state.term.max(target.term);
+        let term = self.surviving.hard_state.term.max(target.term);
         let begin = |base: (LogIndex, Term), staged| Begin { base, term: term.max(base.1), staged };
-        if let Some(own) = self.remains.applied.filter(|(index, _)| *index >= target.index) {
+        if let Some(own) = self.surviving.applied.filter(|(index, _)| *index >= target.index) {
             return Some(begin(own, false));
         }
-        let staged = staged.filter(|archive| self.wants(archive))?;
+        let staged = staged.filter(|snapshot| self.wants(snapshot))?;
         Some(begin((staged.index, staged.term), true))
     }
 
@@ -237,21 +238,21 @@ impl Recovering {
         if let Some(Target { leader, index, .. }) = self.target {
             return Progress::Awaiting { leader, index };
         }
-        let fresh = || self.heard.iter().filter(|(_, (_, at_ms))| now_ms < at_ms + FRESH_MS);
+        let fresh = || self.responses.iter().filter(|(_, (_, at_ms))| now_ms < at_ms + FRESH_MS);
         if let Some((leader, _)) = fresh().find(|(_, (state, _))| *state == RecoverState::Confirms) {
             return Progress::Confirming(*leader);
         }
         let recovers = |(_, (state, _)): &(&MemberId, &(RecoverState, u64))| *state == RecoverState::Recovers;
         let recovering = fresh().filter(recovers).map(|(member, _)| *member).collect();
         match fresh().count() {
-            0 => Progress::Alone,
-            answered => Progress::NoLeader { recovering, answered, of: self.remains.others.len() },
+            0 => Progress::NoPeers,
+            responded => Progress::NoLeader { recovering, responded, of: self.surviving.others.len() },
         }
     }
 
     /// Returns the term for outgoing messages, which must not be 0.
     fn term(&self) -> Term {
-        self.remains.hard_state.term.max(Term(1))
+        self.surviving.hard_state.term.max(Term(1))
     }
 }
 
@@ -260,104 +261,106 @@ mod tests {
     use super::*;
     use conclave_storage::types::{ClusterId, Revision};
 
-    const ME: MemberId = MemberId(1);
+    const LOCAL: MemberId = MemberId(1);
 
-    fn remains(term: u64, applied: Option<(u64, u64)>) -> Remains {
+    fn surviving_state(term: u64, applied: Option<(u64, u64)>) -> SurvivingState {
         let hard_state = HardState { term: Term(term), vote: Some(MemberId(3)), commit: LogIndex(0) };
         let applied = applied.map(|(index, term)| (LogIndex(index), Term(term)));
-        Remains { member: ME, others: vec![MemberId(2), MemberId(3)], hard_state, applied }
+        SurvivingState { member: LOCAL, others: vec![MemberId(2), MemberId(3)], hard_state, applied }
     }
 
-    fn answer(from: u64, question: u64, state: RecoverState, term: u64, index: u64) -> Message {
-        let message = Message::new(MessageKind::RecoverAnswer, MemberId(from), ME, Term(term));
-        Message { index: LogIndex(index), ..message }.with(Aside::Recover(Recover { question, state }))
+    fn response(from: u64, nonce: u64, state: RecoverState, term: u64, index: u64) -> Message {
+        let message = Message::new(MessageKind::RecoverResponse, MemberId(from), LOCAL, Term(term));
+        Message { index: LogIndex(index), ..message }.with(Extension::Recover(Recover { nonce, state }))
     }
 
-    fn archive(index: u64, term: u64) -> ArchiveMeta {
+    fn snapshot(index: u64, term: u64) -> SnapshotMeta {
         let (index, term) = (LogIndex(index), Term(term));
-        ArchiveMeta { cluster: ClusterId(1), index, term, revision: Revision(1), conf_state: Default::default() }
+        SnapshotMeta { cluster: ClusterId(1), index, term, revision: Revision(1), conf_state: Default::default() }
     }
 
     #[test]
     fn recovery_requests_are_repeated_to_all_peers() {
-        let mut recovering = Recovering::new(remains(0, Some((8, 1))), 77);
-        let asked = recovering.due(0);
+        let mut recovering = Recovering::new(surviving_state(0, Some((8, 1))), 77);
+        let request = recovering.due(0);
         let sent: Vec<_> =
-            asked.iter().map(|one| (one.to.0, one.term.0, one.index.0, one.recover().expect("it asks"))).collect();
-        let recover = Recover { question: 77, state: RecoverState::Asks };
+            request.iter().map(|one| (one.to.0, one.term.0, one.index.0, one.recover().expect("it asks"))).collect();
+        let recover = Recover { nonce: 77, state: RecoverState::Requesting };
         assert_eq!(sent, [(2, 1, 8, recover), (3, 1, 8, recover)]);
-        assert!(recovering.due(ASK_MS - 1).is_empty());
-        assert_eq!(recovering.due(ASK_MS).len(), 2);
+        assert!(recovering.due(REQUEST_INTERVAL_MS - 1).is_empty());
+        assert_eq!(recovering.due(REQUEST_INTERVAL_MS).len(), 2);
     }
 
     #[test]
     fn responses_from_an_old_boot_or_term_are_ignored() {
-        let mut recovering = Recovering::new(remains(5, None), 77);
+        let mut recovering = Recovering::new(surviving_state(5, None), 77);
         for wrong in [
-            answer(2, 76, RecoverState::Target, 5, 100),
-            answer(2, 77, RecoverState::Target, 4, 100),
-            answer(9, 77, RecoverState::Target, 5, 100),
-            answer(2, 77, RecoverState::Confirms, 5, 100),
+            response(2, 76, RecoverState::Target, 5, 100),
+            response(2, 77, RecoverState::Target, 4, 100),
+            response(9, 77, RecoverState::Target, 5, 100),
+            response(2, 77, RecoverState::Confirms, 5, 100),
         ] {
-            assert_eq!(recovering.hear(0, &wrong), None);
-            assert!(!recovering.wants(&archive(1_000, 5)), "{wrong:?}");
-            assert_eq!(recovering.begin(Some(&archive(1_000, 5))), None, "{wrong:?}");
+            assert_eq!(recovering.handle_message(0, &wrong), None);
+            assert!(!recovering.wants(&snapshot(1_000, 5)), "{wrong:?}");
+            assert_eq!(recovering.begin(Some(&snapshot(1_000, 5))), None, "{wrong:?}");
         }
         assert_eq!(recovering.progress(0), Progress::Confirming(MemberId(2)));
-        assert_eq!(recovering.hear(1, &answer(2, 77, RecoverState::Target, 5, 100)), None);
+        assert_eq!(recovering.handle_message(1, &response(2, 77, RecoverState::Target, 5, 100)), None);
         assert_eq!(recovering.progress(1), Progress::Awaiting { leader: MemberId(2), index: LogIndex(100) });
-        assert!(!recovering.wants(&archive(99, 5)));
-        assert_eq!(recovering.begin(Some(&archive(99, 5))), None);
-        let begin = recovering.begin(Some(&archive(100, 4)));
+        assert!(!recovering.wants(&snapshot(99, 5)));
+        assert_eq!(recovering.begin(Some(&snapshot(99, 5))), None);
+        let begin = recovering.begin(Some(&snapshot(100, 4)));
         assert_eq!(begin, Some(Begin { base: (LogIndex(100), Term(4)), term: Term(5), staged: true }));
     }
 
     #[test]
     fn a_newly_seen_leader_is_also_queried() {
-        let mut recovering = Recovering::new(remains(5, None), 77);
+        let mut recovering = Recovering::new(surviving_state(5, None), 77);
         assert_eq!(recovering.due(0).len(), 2);
-        let said = |kind, from, term| Message::new(kind, MemberId(from), ME, Term(term));
-        for nobody in [said(MessageKind::Heartbeat, 9, 4), said(MessageKind::AppendResponse, 9, 5)] {
-            assert_eq!(recovering.hear(1, &nobody), None);
+        let message = |kind, from, term| Message::new(kind, MemberId(from), LOCAL, Term(term));
+        for nobody in [message(MessageKind::Heartbeat, 9, 4), message(MessageKind::AppendResponse, 9, 5)] {
+            assert_eq!(recovering.handle_message(1, &nobody), None);
             assert!(recovering.due(1).is_empty(), "{nobody:?}");
         }
-        assert_eq!(recovering.hear(1, &said(MessageKind::Heartbeat, 9, 5)), None);
-        assert!(recovering.due(1).iter().any(|ask| ask.to == MemberId(9)), "at once");
-        assert_eq!(recovering.hear(2, &answer(9, 77, RecoverState::Target, 5, 100)), None);
+        assert_eq!(recovering.handle_message(1, &message(MessageKind::Heartbeat, 9, 5)), None);
+        assert!(recovering.due(1).iter().any(|request| request.to == MemberId(9)), "at once");
+        assert_eq!(recovering.handle_message(2, &response(9, 77, RecoverState::Target, 5, 100)), None);
         assert_eq!(recovering.progress(2), Progress::Awaiting { leader: MemberId(9), index: LogIndex(100) });
-        (10..1_000).for_each(|from| assert_eq!(recovering.hear(3, &said(MessageKind::Heartbeat, from, 5)), None));
-        assert_eq!(recovering.due(1_000).len(), MAX_ASKED);
+        (10..1_000)
+            .for_each(|from| assert_eq!(recovering.handle_message(3, &message(MessageKind::Heartbeat, from, 5)), None));
+        assert_eq!(recovering.due(1_000).len(), MAX_CONTACTED_PEERS);
     }
 
     #[test]
     fn local_state_suffices_when_it_reaches_the_target() {
-        let mut recovering = Recovering::new(remains(5, Some((100, 4))), 77);
-        let _ = recovering.hear(0, &answer(3, 77, RecoverState::Target, 7, 100));
+        let mut recovering = Recovering::new(surviving_state(5, Some((100, 4))), 77);
+        let _ = recovering.handle_message(0, &response(3, 77, RecoverState::Target, 7, 100));
         let begin = Begin { base: (LogIndex(100), Term(4)), term: Term(7), staged: false };
         assert_eq!(recovering.begin(None), Some(begin));
         // Another leader, elected meanwhile, has more.
-        let _ = recovering.hear(0, &answer(2, 77, RecoverState::Target, 8, 101));
+        let _ = recovering.handle_message(0, &response(2, 77, RecoverState::Target, 8, 101));
         assert_eq!(recovering.begin(None), None);
         // A delayed response from the earlier leader does not lower the target.
-        let _ = recovering.hear(0, &answer(3, 77, RecoverState::Target, 7, 100));
+        let _ = recovering.handle_message(0, &response(3, 77, RecoverState::Target, 7, 100));
         assert_eq!(recovering.begin(None), None);
         let begin = Begin { base: (LogIndex(120), Term(9)), term: Term(9), staged: true };
-        assert_eq!(recovering.begin(Some(&archive(120, 9))), Some(begin));
+        assert_eq!(recovering.begin(Some(&snapshot(120, 9))), Some(begin));
     }
 
     #[test]
     fn recovering_members_report_their_state_to_each_other() {
-        let (mut one, mut two) = (Recovering::new(remains(5, None), 1), {
-            let remains = Remains { member: MemberId(2), others: vec![ME, MemberId(3)], ..remains(6, None) };
-            Recovering::new(remains, 2)
+        let (mut one, mut two) = (Recovering::new(surviving_state(5, None), 1), {
+            let surviving =
+                SurvivingState { member: MemberId(2), others: vec![LOCAL, MemberId(3)], ..surviving_state(6, None) };
+            Recovering::new(surviving, 2)
         });
-        assert_eq!(one.progress(0), Progress::Alone);
-        let to_two = one.due(0).into_iter().find(|message| message.to == MemberId(2)).expect("all are asked");
-        let back = two.hear(0, &to_two).expect("an answer");
-        assert_eq!(one.hear(0, &back), None);
-        let nobody = Progress::NoLeader { recovering: vec![MemberId(2)], answered: 1, of: 2 };
+        assert_eq!(one.progress(0), Progress::NoPeers);
+        let to_two = one.due(0).into_iter().find(|message| message.to == MemberId(2)).expect("all peers are queried");
+        let back = two.handle_message(0, &to_two).expect("a response");
+        assert_eq!(one.handle_message(0, &back), None);
+        let nobody = Progress::NoLeader { recovering: vec![MemberId(2)], responded: 1, of: 2 };
         assert_eq!(one.progress(0), nobody);
-        assert_eq!(one.progress(FRESH_MS), Progress::Alone, "it was long ago");
-        assert_eq!(two.progress(0), Progress::Alone, "a question is no answer");
+        assert_eq!(one.progress(FRESH_MS), Progress::NoPeers, "it was long ago");
+        assert_eq!(two.progress(0), Progress::NoPeers, "a request is not a response");
     }
 }

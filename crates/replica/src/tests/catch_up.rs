@@ -13,7 +13,7 @@ use crate::raft::{
 fn third_is_behind(entries: usize) -> Group {
     let mut group = Group::new(3, 1);
     (1..=3).for_each(|id| drop(group.start(id)));
-    leads(&mut group, 1);
+    make_leader(&mut group, 1);
     group.stop(3);
     for n in (0..entries).step_by(500) {
         let keys: Vec<_> = (n..entries.min(n + 500)).map(|n| format!("k{n:05}")).collect();
@@ -26,20 +26,20 @@ fn third_is_behind(entries: usize) -> Group {
         group.stop(id);
         group.start(id);
     }
-    leads(&mut group, 1);
+    make_leader(&mut group, 1);
     group
 }
 
-fn leads(group: &mut Group, id: u64) {
+fn make_leader(group: &mut Group, id: u64) {
     for _ in 0..100 {
-        if group.running(id).driver.standing().leading && group.running(id).driver.standing().term_committed {
+        if group.running(id).driver.raft_status().leading && group.running(id).driver.raft_status().term_committed {
             return;
         }
         // Tick only this member.
         group.tick(id, 10);
         group.settle();
     }
-    panic!("nobody voted for n{id}\n{}", group.standings());
+    panic!("n{id} was not elected\n{}", group.raft_statuses());
 }
 
 fn appends(group: &Group, to: u64) -> Vec<&Message> {
@@ -51,7 +51,7 @@ fn appends(group: &Group, to: u64) -> Vec<&Message> {
 fn catch_up_keeps_at_most_two_batches_in_flight() {
     let mut group = third_is_behind(9_000);
     group.start(3);
-    let (mut pieces, mut largest, mut most) = (0, 0, 0);
+    let (mut chunks, mut largest, mut max) = (0, 0, 0);
     for _ in 0..1_000 {
         // Send occasional heartbeats, and process the results one step at a time.
         group.now_ms += 10;
@@ -62,10 +62,10 @@ fn catch_up_keeps_at_most_two_batches_in_flight() {
         }
         while !group.running(1).to_fetch.is_empty() {
             group.feed(1);
-            pieces += 1;
+            chunks += 1;
         }
         // The newest entries come from memory and follow the last batches.
-        most = most.max(appends(&group, 3).iter().filter(|message| message.entries.len() > 1).count());
+        max = max.max(appends(&group, 3).iter().filter(|message| message.entries.len() > 1).count());
         largest = largest.max(appends(&group, 3).iter().map(|message| message.entries.len()).max().unwrap_or(0));
         if !group.network.is_empty() {
             group.deliver(0);
@@ -79,28 +79,28 @@ fn catch_up_keeps_at_most_two_batches_in_flight() {
     let lines: Vec<_> = keys.lines().map(|line| line.split_once(": ").unwrap().1).collect();
     assert_eq!(lines[0].split(' ').count(), 9_000);
     assert_eq!(lines[0], lines[2], "the same in the same order");
-    assert!((17..=20).contains(&pieces), "{pieces} pieces: none of them was read twice");
-    assert!(largest == 500 && most == 2, "{most} messages under way, of {largest} entries");
+    assert!((17..=20).contains(&chunks), "{chunks} batches: none should be read twice");
+    assert!(largest == 500 && max == 2, "{max} messages in flight, of {largest} entries");
 }
 
 #[test]
 fn lost_batches_are_resent() {
     let mut group = third_is_behind(5_000);
     group.start(3);
-    let under_way = |group: &Group| appends(group, 3).iter().filter(|message| message.entries.len() > 1).count();
+    let in_progress = |group: &Group| appends(group, 3).iter().filter(|message| message.entries.len() > 1).count();
     for _ in 0..200 {
         group.now_ms += 10;
         group.tick(1, 1);
-        while !group.network.is_empty() && under_way(&group) < 2 {
+        while !group.network.is_empty() && in_progress(&group) < 2 {
             group.deliver(0);
             (1..=3).for_each(|id| drop(group.persist(id, usize::MAX)));
             group.feed(1);
         }
-        if under_way(&group) == 2 {
+        if in_progress(&group) == 2 {
             break;
         }
     }
-    assert_eq!(under_way(&group), 2, "the third is sent one piece behind the other");
+    assert_eq!(in_progress(&group), 2, "the third member receives one batch at a time");
     // Lose them silently, as with a closed connection or a full Raft queue.
     group.network.clear();
     group.wait(5_000);
@@ -152,17 +152,17 @@ fn truncation_during_a_fetch_triggers_a_snapshot() {
         group.persist(1, usize::MAX);
     }
     let last = group.running(1).store.reader().last_index();
-    group.running(1).store.cut_below(last).unwrap();
+    group.running(1).store.truncate_below(last).unwrap();
     assert!(group.running(1).store.reader().first_index() > LogIndex(100), "the cut took segments away");
     let out = group.feed(1);
-    assert!(out.contains("n1 needs an archive for n3"), "{out}");
+    assert!(out.contains("n1 needs a snapshot for n3"), "{out}");
 }
 
 #[test]
 fn appends_wait_while_apply_lags() {
     let mut group = Group::new(3, 2);
     (1..=3).for_each(|id| drop(group.start(id)));
-    leads(&mut group, 1);
+    make_leader(&mut group, 1);
     let mut rejected = 0;
     for n in 0..40 {
         let keys: Vec<_> = (0..500).map(|k| format!("k{n:02}{k:03}")).collect();

@@ -27,13 +27,13 @@ fn without_pre_vote_a_rejoining_member_deposes_the_leader() {
         (1..=3).for_each(|id| drop(group.start(id)));
         group.tick(1, 199);
         group.settle();
-        let term = group.running(1).driver.standing().term;
+        let term = group.running(1).driver.raft_status().term;
         group.cut.extend([(1, 3), (2, 3), (3, 1), (3, 2)]);
         group.wait(10_000);
-        assert_eq!(group.running(1).driver.standing().term, term, "nobody hears of it yet");
+        assert_eq!(group.running(1).driver.raft_status().term, term, "no message is sent yet");
         group.cut.clear();
         group.wait(10_000);
-        group.running(1).driver.standing().term.0 - term.0
+        group.running(1).driver.raft_status().term.0 - term.0
     };
     assert_eq!(term_after(true), 0);
     assert!(term_after(false) > 0);

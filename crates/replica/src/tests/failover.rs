@@ -10,12 +10,12 @@ use crate::{
     raft::{
         driver::{Input, Proposal},
         outstanding::Outstanding,
-        request::Ticket,
+        request::RequestToken,
     },
 };
 
 fn leader(group: &mut Group, seen_by: u64) -> Option<u64> {
-    group.running(seen_by).driver.standing().leader.map(|leader| leader.0)
+    group.running(seen_by).driver.raft_status().leader.map(|leader| leader.0)
 }
 
 fn five_members() -> Group {
@@ -35,7 +35,7 @@ fn quorum_has_space(group: &mut Group, leader: u64) -> Option<bool> {
 #[test]
 fn a_write_forwarded_to_a_dead_leader_commits_once_after_the_election() {
     for replicated in [false, true] {
-        let mut group = Group::led();
+        let mut group = Group::with_leader();
         group.wait(100);
         group.propose(2, &["d"]);
         let forwarded = group.network[0].clone();
@@ -54,7 +54,7 @@ fn a_write_forwarded_to_a_dead_leader_commits_once_after_the_election() {
 
 #[test]
 fn a_deposed_leader_resubmits_overwritten_writes() {
-    let mut group = Group::led();
+    let mut group = Group::with_leader();
     group.cut.extend([(1, 2), (1, 3), (2, 1), (3, 1)]);
     group.propose(1, &["d", "e"]);
     group.wait(3_000);
@@ -65,11 +65,11 @@ fn a_deposed_leader_resubmits_overwritten_writes() {
 
 #[test]
 fn a_lost_membership_change_fails_early() {
-    let mut group = Group::led();
+    let mut group = Group::with_leader();
     group.stop(1);
     group.change(2, Kind::MemberAdd(entry::MemberAdd { id: 4, ..Default::default() }));
     group.wait(4_500);
-    assert_eq!(group.rejected, [(Ticket(4), Error::TimeoutDueToLeaderFail)]);
+    assert_eq!(group.rejected, [(RequestToken(4), Error::TimeoutDueToLeaderFail)]);
     assert_eq!(group.membership(2), "n2: voters 1 2 3\n");
 }
 
@@ -78,13 +78,13 @@ fn a_write_that_a_snapshot_may_hold_fails_and_is_not_resubmitted() {
     let (mut outstanding, mut failed) = (Outstanding::new(MemberId(1), 1, 7_000), Vec::new());
     for sequence in [1, 2] {
         let data = put("k", entry::RequestId { member: 1, boot: 1, sequence });
-        outstanding.add(0, Term(sequence), Proposal { ticket: Ticket(sequence), data });
+        outstanding.add(0, Term(sequence), Proposal { token: RequestToken(sequence), data });
     }
     outstanding.snapshot(Term(1), &mut failed);
-    assert_eq!(failed, [(Ticket(1), Error::TimeoutDueToConnectionLost)]);
+    assert_eq!(failed, [(RequestToken(1), Error::TimeoutDueToConnectionLost)]);
     let later = LogEntry { index: LogIndex(9), term: Term(3), kind: EntryKind::Normal, data: Default::default() };
-    let lost: Vec<_> = outstanding.committed(1, &[later]).iter().map(|lost| lost.ticket).collect();
-    assert_eq!(lost, [Ticket(2)]);
+    let lost: Vec<_> = outstanding.committed(1, &[later]).iter().map(|lost| lost.token).collect();
+    assert_eq!(lost, [RequestToken(2)]);
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn a_closed_connection_rules_a_successor_out_at_once() {
         group.drive(1, vec![closed(MemberId(2))]);
         let now_ms = group.now_ms;
         assert_eq!(group.running(1).driver.progress(now_ms).unwrap().can_stop(MemberId(1)).healthy, 3);
-        group.drive(1, vec![Input::Abdicate]);
+        group.drive(1, vec![Input::StepDown]);
         group.settle();
         assert_eq!(leader(&mut group, 1), Some(3));
     }
@@ -106,7 +106,7 @@ fn successors_that_hang_are_skipped() {
     let mut group = five_members();
     group.stop(2);
     group.stop(3);
-    group.drive(1, vec![Input::Abdicate]);
+    group.drive(1, vec![Input::StepDown]);
     group.wait(650);
     assert_eq!(leader(&mut group, 1), Some(4));
 }
@@ -125,7 +125,7 @@ fn only_a_quorum_without_disk_space_stops_writes() {
 
 #[test]
 fn a_leader_without_disk_space_resigns_only_to_a_member_with_space() {
-    let mut group = Group::led();
+    let mut group = Group::with_leader();
     (1..=3).for_each(|id| group.running(id).driver.set_low_on_space(true));
     group.wait(1_000);
     assert_eq!(leader(&mut group, 1), Some(1));
@@ -136,7 +136,7 @@ fn a_leader_without_disk_space_resigns_only_to_a_member_with_space() {
 
 #[test]
 fn a_diverged_member_resigns_and_votes_but_never_leads() {
-    let mut group = Group::led();
+    let mut group = Group::with_leader();
     group.running(1).driver.fence();
     group.wait(300);
     assert_eq!(leader(&mut group, 1), Some(2));

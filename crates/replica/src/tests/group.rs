@@ -22,15 +22,15 @@ use conclave_storage::{
 use prost::Message as _;
 
 use crate::{
-    lease::{lessor::Keeper, pending_queries::LeaseDesk},
+    lease::{lessor::Lessor, pending_queries::PendingLeaseQueries},
     log::{EntryKind, HardState, LogBatch, LogEntry, LogOptions, LogStore},
     raft::{
         core::{self, FeedConfig, Fetch},
-        driver::{Driver, DriverConfig, Effects, Elections, Input, Persist, Proposal, Rescue, TICK_MS},
+        driver::{Driver, DriverConfig, Effects, Elections, Input, Persist, Proposal, RecoveryTarget, TICK_MS},
         message::{LeaseTime, Message},
-        request::Ticket,
+        request::RequestToken,
     },
-    startup::reconcile::{self, StateFacts},
+    startup::reconcile::{self, StatePosition},
 };
 
 type Files = BTreeMap<String, Arc<Mutex<Vec<u8>>>>;
@@ -109,12 +109,12 @@ pub struct Running {
     pub(crate) to_fetch: VecDeque<Fetch>,
     /// Highest index that was handed out as committed.
     committed: LogIndex,
-    pub(crate) keeper: Keeper,
-    desk: LeaseDesk,
+    pub(crate) lessor: Lessor,
+    pending_queries: PendingLeaseQueries,
     /// A pending promotion (with its term) or demotion, for the next apply.
     promotion: Option<Option<Term>>,
     /// Rounds of lease queries whose index is not yet applied.
-    rounds: Vec<(LogIndex, Vec<Ticket>)>,
+    rounds: Vec<(LogIndex, Vec<RequestToken>)>,
 }
 
 pub struct Group {
@@ -122,27 +122,27 @@ pub struct Group {
     voters: Vec<MemberId>,
     pub network: Vec<Message>,
     /// Messages with a long delay.
-    pub(crate) kept: Vec<Message>,
+    pub(crate) delayed: Vec<Message>,
     /// Links that lose everything: (from, to).
     pub(crate) cut: BTreeSet<(u64, u64)>,
     pub now_ms: u64,
-    pub(crate) confirmed: Vec<(MemberId, LogIndex, Vec<Ticket>)>,
-    pub(crate) rejected: Vec<(Ticket, conclave_state::error::Error)>,
+    pub(crate) confirmed: Vec<(MemberId, LogIndex, Vec<RequestToken>)>,
+    pub(crate) rejected: Vec<(RequestToken, conclave_state::error::Error)>,
     /// The lease responses that each member's handlers received.
-    pub(crate) told: Vec<(MemberId, Ticket, Option<LeaseTime>)>,
+    pub(crate) lease_responses: Vec<(MemberId, RequestToken, Option<LeaseTime>)>,
     /// Snapshots that leaders were asked to send to recovering members.
-    pub(crate) rescues: Vec<Rescue>,
+    pub(crate) recoveries: Vec<RecoveryTarget>,
     /// The table of leases that a new leader reads.
     pub(crate) leases: Engine,
     pub(crate) elections: Elections,
-    next_ticket: u64,
+    next_token: u64,
 }
 
 const LOG: LogOptions = LogOptions { segment_bytes: 64 << 10, log_id: 7, must_exist: false };
 
 impl Group {
     /// n1 leads n2 and n3 in term 1, with a few entries.
-    pub fn led() -> Self {
+    pub fn with_leader() -> Self {
         let mut group = Self::new(3, 1);
         (1..=3).for_each(|id| drop(group.start(id)));
         group.tick(1, 199);
@@ -170,16 +170,16 @@ impl Group {
             members,
             voters,
             network,
-            kept: Vec::new(),
+            delayed: Vec::new(),
             cut: BTreeSet::new(),
             now_ms: 0,
             confirmed,
             rejected,
-            told: Vec::new(),
-            rescues: Vec::new(),
+            lease_responses: Vec::new(),
+            recoveries: Vec::new(),
             leases: Engine::memory(),
             elections: Elections { early: false, pre_vote: true },
-            next_ticket: 0,
+            next_token: 0,
         }
     }
 
@@ -207,7 +207,7 @@ impl Group {
         let start = reconcile::fit(
             &recovered,
             |index| reader.term(index),
-            StateFacts { applied, unfinished: None, conf_state },
+            StatePosition { applied, unfinished: None, conf_state },
         )
         .unwrap();
         let config = DriverConfig {
@@ -230,8 +230,8 @@ impl Group {
             to_apply,
             to_fetch: VecDeque::new(),
             committed: applied.0,
-            keeper: Keeper::new(1_000),
-            desk: LeaseDesk::default(),
+            lessor: Lessor::new(1_000),
+            pending_queries: PendingLeaseQueries::default(),
             promotion: None,
             rounds: Vec::new(),
         });
@@ -247,15 +247,15 @@ impl Group {
     pub fn propose(&mut self, id: u64, data: &[&str]) -> String {
         let mut proposals = Vec::new();
         for text in data {
-            self.next_ticket += 1;
-            let request_id = entry::RequestId { member: id, boot: self.member(id).boots, sequence: self.next_ticket };
-            proposals.push(Proposal { ticket: Ticket(self.next_ticket), data: put(text, request_id) });
+            self.next_token += 1;
+            let request_id = entry::RequestId { member: id, boot: self.member(id).boots, sequence: self.next_token };
+            proposals.push(Proposal { token: RequestToken(self.next_token), data: put(text, request_id) });
         }
         self.drive(id, vec![Input::Propose(proposals)])
     }
 
     /// Adds a new member that has an empty disk and knows the initial members.
-    pub fn newcomer(&mut self) {
+    pub fn add_new_member(&mut self) {
         let id = MemberId(self.members.len() as u64 + 1);
         let member = Member {
             id,
@@ -288,11 +288,11 @@ impl Group {
 
     /// Proposes a membership change on a member, as a client would.
     pub fn change(&mut self, id: u64, kind: entry::command::Kind) -> String {
-        self.next_ticket += 1;
-        let request_id = entry::RequestId { member: id, boot: self.member(id).boots, sequence: self.next_ticket };
+        self.next_token += 1;
+        let request_id = entry::RequestId { member: id, boot: self.member(id).boots, sequence: self.next_token };
         let header = entry::Header { required_level: 1, request_id: Some(request_id), ..entry::Header::default() };
         let entry = entry::Entry { header: Some(header), command: Some(entry::Command { kind: Some(kind) }) };
-        let proposal = Proposal { ticket: Ticket(self.next_ticket), data: Bytes::from(entry.encode_to_vec()) };
+        let proposal = Proposal { token: RequestToken(self.next_token), data: Bytes::from(entry.encode_to_vec()) };
         self.drive(id, vec![Input::Propose(vec![proposal])])
     }
 
@@ -302,36 +302,37 @@ impl Group {
         let mut inputs = Some(inputs);
         loop {
             let now_ms = self.now_ms;
-            let before = self.running(id).driver.standing();
+            let before = self.running(id).driver.raft_status();
             let effects = self.running(id).driver.drive(now_ms, inputs.take().unwrap_or_default());
-            if effects.standing != before {
-                writeln!(out, "n{id} {}", standing(&effects)).unwrap();
+            if effects.raft_status != before {
+                writeln!(out, "n{id} {}", raft_status(&effects)).unwrap();
             }
-            if effects.standing.leading != before.leading {
-                self.running(id).promotion = Some(effects.standing.leading.then_some(effects.standing.term));
+            if effects.raft_status.leading != before.leading {
+                self.running(id).promotion = Some(effects.raft_status.leading.then_some(effects.raft_status.term));
             }
             let more = effects.more;
-            self.carry_out(id, effects, &mut out);
+            self.execute(id, effects, &mut out);
             if !more {
                 return out;
             }
         }
     }
 
-    fn carry_out(&mut self, id: u64, effects: Effects, out: &mut String) {
+    fn execute(&mut self, id: u64, effects: Effects, out: &mut String) {
         let now_ms = self.now_ms;
-        if !effects.asked.is_empty() {
-            let Running { desk, keeper, .. } = self.running(id);
-            desk.take(keeper, effects.standing.term, now_ms, effects.asked);
+        if !effects.lease_queries.is_empty() {
+            let Running { pending_queries, lessor, .. } = self.running(id);
+            pending_queries.take(lessor, effects.raft_status.term, now_ms, effects.lease_queries);
         }
-        self.told.extend(effects.told.into_iter().map(|(ticket, lease)| (MemberId(id), ticket, lease)));
-        self.rescues.extend(effects.rescues);
+        self.lease_responses
+            .extend(effects.lease_responses.into_iter().map(|(token, lease)| (MemberId(id), token, lease)));
+        self.recoveries.extend(effects.recoveries);
         for message in effects.send {
             writeln!(out, "{}", show(&message)).unwrap();
             self.network.push(message);
         }
-        for to in effects.wants_archive {
-            writeln!(out, "n{id} needs an archive for n{to}").unwrap();
+        for to in effects.wants_snapshot {
+            writeln!(out, "n{id} needs a snapshot for n{to}").unwrap();
         }
         for fetch in effects.fetch {
             writeln!(out, "n{id} fetches from {}", fetch.from).unwrap();
@@ -362,22 +363,22 @@ impl Group {
         }
         if let Some(reads) = effects.reads {
             let (rounds, reads_of_handlers): (Vec<_>, Vec<_>) =
-                reads.tickets.into_iter().partition(|ticket| ticket.is_of_desk());
+                reads.tokens.into_iter().partition(|token| token.is_lease_query());
             if !rounds.is_empty() {
                 self.running(id).rounds.push((reads.index, rounds));
             }
             if !reads_of_handlers.is_empty() {
-                let tickets: Vec<_> = reads_of_handlers.iter().map(|ticket| ticket.0).collect();
-                writeln!(out, "n{id} reads {tickets:?} wait for {}", reads.index).unwrap();
+                let tokens: Vec<_> = reads_of_handlers.iter().map(|token| token.0).collect();
+                writeln!(out, "n{id} reads {tokens:?} wait for {}", reads.index).unwrap();
                 self.confirmed.push((MemberId(id), reads.index, reads_of_handlers));
             }
         }
-        for (ticket, error) in effects.rejected {
-            writeln!(out, "n{id} rejects {}: {error}", ticket.0).unwrap();
-            self.rejected.push((ticket, error));
+        for (token, error) in effects.rejected {
+            writeln!(out, "n{id} rejects {}: {error}", token.0).unwrap();
+            self.rejected.push((token, error));
         }
-        for (from, why) in effects.refused {
-            writeln!(out, "n{id} does not listen to n{from}: {why}").unwrap();
+        for (from, reason) in effects.invalid_messages {
+            writeln!(out, "n{id} does not listen to n{from}: {reason}").unwrap();
         }
     }
 
@@ -399,7 +400,7 @@ impl Group {
         out + &self.drive(id, vec![Input::Persisted(persisted)])
     }
 
-    /// Acts as the feeder thread: serves the oldest fetch.
+    /// Acts as the catch-up reader: serves the oldest fetch.
     pub(crate) fn feed(&mut self, id: u64) -> String {
         let running = self.running(id);
         let Some(fetch) = running.to_fetch.pop_front() else { return String::new() };
@@ -416,31 +417,31 @@ impl Group {
             Some(Some(term)) => {
                 let position = Position { revision: Revision(1), compacted: Revision::NEVER };
                 let view = ReadView { applied: LogIndex(0), position, guarded: false, view: leases };
-                running.keeper.promote(term, &view, now_ms);
+                running.lessor.promote(term, &view, now_ms);
             }
-            Some(None) => running.keeper.demote(),
+            Some(None) => running.lessor.demote(),
             None => {}
         }
         let count = count.min(running.to_apply.len());
         let entries: Vec<_> = running.to_apply.drain(..count).collect();
-        running.keeper.follow(entries.iter().filter_map(super::leases::effect), now_ms);
+        running.lessor.follow(entries.iter().filter_map(super::leases::effect), now_ms);
         let before = Configuration::of_voters(&self.voters);
-        let answers: Vec<_> =
+        let responses: Vec<_> =
             entries.iter().filter_map(|entry| reconfigured(entry, &before, &mut member.memberships)).collect();
         member.applied.extend(entries);
         let index = member.applied.last().map_or(LogIndex(0), |last| last.index);
         let done: Vec<_> =
             running.rounds.extract_if(.., |(needs, _)| *needs <= index).flat_map(|(_, round)| round).collect();
-        let mut told = running.desk.confirmed(&running.keeper, now_ms, done);
-        told.extend(running.desk.settled(&running.keeper, now_ms));
+        let mut told = running.pending_queries.confirmed(&running.lessor, now_ms, done);
+        told.extend(running.pending_queries.settled(&running.lessor, now_ms));
         let mut inputs = Vec::new();
         if count > 0 {
             inputs.push(Input::Applied(index));
         }
         // Report membership results after the applied index, as the apply thread may.
-        inputs.extend(answers);
+        inputs.extend(responses);
         if !told.is_empty() {
-            inputs.push(Input::Told(told));
+            inputs.push(Input::LeaseResponses(told));
         }
         if inputs.is_empty() { String::new() } else { self.drive(id, inputs) }
     }
@@ -462,9 +463,9 @@ impl Group {
         self.start(id)
     }
 
-    /// Delivers the queued message at position `place`.
-    pub fn deliver(&mut self, place: usize) -> String {
-        let message = self.network.remove(place);
+    /// Delivers the queued message at position `index`.
+    pub fn deliver(&mut self, index: usize) -> String {
+        let message = self.network.remove(index);
         let to = message.to.0;
         if self.member(to).running.is_none() || self.cut.contains(&(message.from.0, to)) {
             return String::new();
@@ -487,25 +488,25 @@ impl Group {
             }
             self.settle();
         }
-        self.standings()
+        self.raft_statuses()
     }
 
     /// Returns the Raft status of each running member.
-    pub(crate) fn standings(&mut self) -> String {
+    pub(crate) fn raft_statuses(&mut self) -> String {
         let mut out = String::new();
         for member in &self.members {
             let Some(running) = &member.running else { continue };
-            let standing = running.driver.standing();
-            let leader = standing.leader.map_or_else(|| "nobody".to_owned(), |leader| format!("n{leader}"));
-            writeln!(out, "n{}: term={} leader={leader} commit={}", member.id, standing.term, standing.commit).unwrap();
+            let status = running.driver.raft_status();
+            let leader = status.leader.map_or_else(|| "nobody".to_owned(), |leader| format!("n{leader}"));
+            writeln!(out, "n{}: term={} leader={leader} commit={}", member.id, status.term, status.commit).unwrap();
         }
         out
     }
 
     pub fn reads_confirmed(&mut self) -> String {
-        let show = |(member, index, tickets): (MemberId, LogIndex, Vec<Ticket>)| {
-            let tickets: Vec<_> = tickets.iter().map(|ticket| ticket.0).collect();
-            format!("n{member} reads {tickets:?} wait for {index}\n")
+        let show = |(member, index, tokens): (MemberId, LogIndex, Vec<RequestToken>)| {
+            let tokens: Vec<_> = tokens.iter().map(|token| token.0).collect();
+            format!("n{member} reads {tokens:?} wait for {index}\n")
         };
         self.confirmed.drain(..).map(show).collect()
     }
@@ -567,12 +568,12 @@ fn reconfigured(
     let change = match core::unwrap_change(&entry.data) {
         Ok(None) => Some(Change::Leave),
         Ok(Some(data)) => command(&data).and_then(|command| {
-            let refused = match &command {
+            let rejected = match &command {
                 entry::command::Kind::MemberPromote(r) => r.not_ready,
                 entry::command::Kind::MemberReplace(r) => r.not_ready,
                 _ => false,
             };
-            core::asked(&command).filter(|_| !refused)
+            core::requested_change(&command).filter(|_| !rejected)
         }),
         Err(_) => None,
     };
@@ -585,12 +586,12 @@ fn reconfigured(
     Some(Input::Reconfigured { index: entry.index, effect })
 }
 
-fn standing(effects: &Effects) -> String {
-    let standing = effects.standing;
-    let role = if standing.leading { "leads" } else { "follows" };
-    let leader = standing.leader.map_or_else(|| "nobody".to_owned(), |leader| format!("n{leader}"));
+fn raft_status(effects: &Effects) -> String {
+    let status = effects.raft_status;
+    let role = if status.leading { "leads" } else { "follows" };
+    let leader = status.leader.map_or_else(|| "nobody".to_owned(), |leader| format!("n{leader}"));
     let local = effects.local_reads_from.map(|index| format!(" local reads from {index}")).unwrap_or_default();
-    format!("{role}: term={} leader={leader} commit={}{local}", standing.term, standing.commit)
+    format!("{role}: term={} leader={leader} commit={}{local}", status.term, status.commit)
 }
 
 /// A put of the key, as a member proposes it.
@@ -604,7 +605,7 @@ pub(crate) fn put(key: &str, request_id: entry::RequestId) -> Bytes {
 /// Returns a put's key and request ID, or a text form of other data.
 pub(crate) fn text(data: &Bytes) -> (String, Option<entry::RequestId>) {
     let inner = core::unwrap_change(data).ok().flatten();
-    let change = inner.as_ref().or(Some(data)).and_then(command).as_ref().and_then(core::asked);
+    let change = inner.as_ref().or(Some(data)).and_then(command).as_ref().and_then(core::requested_change);
     if let Some(change) = change {
         return (format!("{change:?}"), None);
     }

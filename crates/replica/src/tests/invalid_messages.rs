@@ -11,9 +11,10 @@ use crate::{
     raft::{
         driver::Input,
         message::{
-            Aside, Forward, LeaseAnswer, LeaseAsk, LeaseTime, LeaseWish, Message, MessageKind, Recover, RecoverState,
+            Extension, Forward, LeaseOp, LeaseQuery, LeaseQueryResponse, LeaseTime, Message, MessageKind, Recover,
+            RecoverState,
         },
-        request::Ticket,
+        request::RequestToken,
     },
 };
 
@@ -30,11 +31,11 @@ const KINDS: [MessageKind; 18] = [
     MessageKind::ReadIndex,
     MessageKind::ReadIndexResponse,
     MessageKind::Propose,
-    MessageKind::ProposeRefused,
-    MessageKind::LeaseAsk,
-    MessageKind::LeaseAnswer,
-    MessageKind::RecoverAsk,
-    MessageKind::RecoverAnswer,
+    MessageKind::ProposeRejected,
+    MessageKind::LeaseQuery,
+    MessageKind::LeaseQueryResponse,
+    MessageKind::RecoverRequest,
+    MessageKind::RecoverResponse,
     MessageKind::Recovered,
 ];
 
@@ -74,9 +75,9 @@ fn messages_that_would_panic_raft_are_rejected() {
     let proposal = |number, data| {
         let proposal =
             Message { entries: vec![LogEntry { data, ..entry(0, 0) }], ..message(MessageKind::Propose, 2, 1, 1) };
-        proposal.with(Aside::Forward(Forward { life: 1, number }))
+        proposal.with(Extension::Forward(Forward { boot: 1, number }))
     };
-    let refused = [
+    let rejected = [
         ("an end of proposals", proposal(u64::MAX, put("last", Default::default()))),
         ("an empty proposal", proposal(1, Bytes::new())),
         ("from itself", message(MessageKind::AppendResponse, 1, 1, 1)),
@@ -100,29 +101,29 @@ fn messages_that_would_panic_raft_are_rejected() {
         ("an order of no leader", message(MessageKind::TimeoutNow, 3, 2, 1)),
         ("a priority", Message { priority: -1, ..message(MessageKind::RequestPreVote, 3, 2, 2) }),
     ];
-    for (what, message) in refused {
-        let mut group = Group::led();
-        assert!(!listens(&mut group, message), "{what}");
+    for (description, message) in rejected {
+        let mut group = Group::with_leader();
+        assert!(!listens(&mut group, message), "{description}");
         group.propose(1, &["after"]);
         group.settle();
-        assert!(group.keys().lines().all(|line| line.ends_with("a b c after")), "{what}: {}", group.keys());
+        assert!(group.keys().lines().all(|line| line.ends_with("a b c after")), "{description}: {}", group.keys());
     }
 }
 
 #[test]
 fn a_commit_index_beyond_the_log_is_ignored() {
-    let mut group = Group::led();
+    let mut group = Group::with_leader();
     let heartbeat = Message { commit: LogIndex(50), ..message(MessageKind::Heartbeat, 1, 2, 1) };
     assert!(listens(&mut group, heartbeat), "the leader lives");
-    assert_eq!(group.running(2).driver.standing().commit, LogIndex(4));
+    assert_eq!(group.running(2).driver.raft_status().commit, LogIndex(4));
 }
 
 #[test]
 fn an_undecodable_proposal_is_dropped() {
-    let mut group = Group::led();
+    let mut group = Group::with_leader();
     let garbage = Message {
         entries: vec![LogEntry { index: LogIndex(0), term: Term(0), ..entry(0, 0) }],
-        aside: Some(Box::new(Aside::Forward(Forward { life: 1, number: 1 }))),
+        extension: Some(Box::new(Extension::Forward(Forward { boot: 1, number: 1 }))),
         ..message(MessageKind::Propose, 2, 1, 1)
     };
     listens(&mut group, garbage);
@@ -169,7 +170,7 @@ fn random_message(rng: &mut ChaCha8Rng, to: u64) -> Message {
         _ => number(rng),
     };
     let contexts: [&[u8]; 3] = [b"", b"CampaignTransfer", b"CampaignPreElection"];
-    let ticket = Ticket(rng.random_range(0..50));
+    let token = RequestToken(rng.random_range(0..50));
     let lease = LeaseTime { remaining_ms: 1, granted_ms: i64::MIN };
     Message {
         log_term: Term(if rng.random_bool(0.9) { u64::from(index != 0) } else { number(rng) }),
@@ -182,16 +183,16 @@ fn random_message(rng: &mut ChaCha8Rng, to: u64) -> Message {
         request_snapshot: LogIndex(if rng.random_bool(0.95) { 0 } else { number(rng) }),
         context: Bytes::from_static(contexts[rng.random_range(0..3)]),
         priority: if rng.random_bool(0.05) { -1 } else { 0 },
-        aside: match rng.random_range(0..9) {
-            8 => Some(Box::new(Aside::Recover(Recover { question: 1, state: RecoverState::Asks }))),
+        extension: match rng.random_range(0..9) {
+            8 => Some(Box::new(Extension::Recover(Recover { nonce: 1, state: RecoverState::Requesting }))),
             0 => None,
-            1 => Some(Box::new(Aside::Asks(vec![LeaseAsk {
-                ticket,
+            1 => Some(Box::new(Extension::LeaseQueries(vec![LeaseQuery {
+                token,
                 id: LeaseId(1),
-                wish: LeaseWish::Hasten { stream: rng.random(), left_ms: rng.random() },
+                op: LeaseOp::Shorten { stream: rng.random(), remaining_ms: rng.random() },
             }]))),
-            2 => Some(Box::new(Aside::Answers(vec![LeaseAnswer { ticket, lease: Some(lease) }]))),
-            _ => Some(Box::new(Aside::Forward(Forward { life: number(rng), number: number(rng) }))),
+            2 => Some(Box::new(Extension::LeaseResponses(vec![LeaseQueryResponse { token, lease: Some(lease) }]))),
+            _ => Some(Box::new(Extension::Forward(Forward { boot: number(rng), number: number(rng) }))),
         },
         ..message(
             kind,
@@ -204,10 +205,10 @@ fn random_message(rng: &mut ChaCha8Rng, to: u64) -> Message {
 
 #[test]
 fn random_messages_do_not_panic() {
-    let (mut listened, mut refused) = (0, 0);
+    let (mut listened, mut rejected) = (0, 0);
     for seed in 0..60 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let mut group = if seed % 6 == 0 { Group::new(1, seed) } else { Group::led() };
+        let mut group = if seed % 6 == 0 { Group::new(1, seed) } else { Group::with_leader() };
         let to = if seed % 6 == 0 { 1 } else { rng.random_range(1..=3) };
         if seed % 6 == 0 {
             group.start(1);
@@ -216,7 +217,7 @@ fn random_messages_do_not_panic() {
             match rng.random_range(0..20) {
                 0 => drop(group.tick(to, 30)),
                 1 => drop(group.propose(to, &["mine"])),
-                2 => drop(group.drive(to, vec![Input::Read(vec![Ticket(1 << 8)])])),
+                2 => drop(group.drive(to, vec![Input::Read(vec![RequestToken(1 << 8)])])),
                 3 => {
                     let (member, last) = (MemberId(rng.random_range(0..5)), LogIndex(number(&mut rng) >> 2));
                     group.drive(
@@ -225,16 +226,16 @@ fn random_messages_do_not_panic() {
                             Input::PeerOffers { member, last },
                             Input::Unreachable(member),
                             Input::Missed(member),
-                            Input::Abdicate,
+                            Input::StepDown,
                         ],
                     );
                 }
                 _ if listens_at(&mut group, to, random_message(&mut rng, to)) => listened += 1,
-                _ => refused += 1,
+                _ => rejected += 1,
             }
             group.now_ms += 10;
             group.network.clear();
         }
     }
-    assert!(listened > 10_000 && refused > 5_000, "{listened} looked at, {refused} not");
+    assert!(listened > 10_000 && rejected > 5_000, "{listened} looked at, {rejected} not");
 }

@@ -3,7 +3,7 @@
 use conclave_proto::conclave::raft::v1::{AgreedLevel, Downgrade, command::Kind};
 use conclave_state::{
     members::{self, Joined, Member},
-    version::{self, Able, Agreed, ETCD},
+    version::{self, AgreedVersions, Capabilities, ETCD},
 };
 use conclave_storage::{
     engine::{Batch, Engine},
@@ -16,13 +16,13 @@ use crate::{
     raft::{
         driver::{Input, Proposal},
         quorum_check::{MemberProgress, Survey},
-        request::Ticket,
+        request::RequestToken,
     },
 };
 
 #[test]
 fn the_log_is_kept_for_a_recently_active_follower() {
-    let mut group = Group::led();
+    let mut group = Group::with_leader();
     group.stop(3);
     group.propose(1, &["d", "e"]);
     group.settle();
@@ -32,42 +32,42 @@ fn the_log_is_kept_for_a_recently_active_follower() {
 
 #[test]
 fn heartbeats_carry_the_commit_index() {
-    let mut group = Group::led();
+    let mut group = Group::with_leader();
     group.propose(1, &["d"]);
-    while group.running(1).driver.standing().commit < LogIndex(5) {
+    while group.running(1).driver.raft_status().commit < LogIndex(5) {
         (0..group.network.len()).for_each(|_| drop(group.deliver(0)));
         (1..=3).for_each(|id| drop(group.persist(id, usize::MAX)));
     }
     group.network.clear();
-    assert_eq!(group.running(2).driver.standing().commit, LogIndex(4));
+    assert_eq!(group.running(2).driver.raft_status().commit, LogIndex(4));
     group.tick(1, 10);
     (0..group.network.len()).for_each(|_| drop(group.deliver(0)));
-    assert_eq!(group.running(2).driver.standing().commit, LogIndex(5));
+    assert_eq!(group.running(2).driver.raft_status().commit, LogIndex(5));
 }
 
 #[test]
 fn lease_expiry_waits_until_earlier_terms_are_applied() {
-    let mut group = Group::led();
+    let mut group = Group::with_leader();
     group.drive(1, vec![Input::TransferLeader(MemberId(2))]);
     while !group.network.is_empty() {
         group.deliver(0);
         (1..=3).for_each(|id| drop(group.persist(id, usize::MAX)));
     }
     let driver = &group.running(2).driver;
-    assert!(driver.standing().leading && driver.standing().term_committed && !driver.has_applied_what_was_left());
+    assert!(driver.raft_status().leading && driver.raft_status().term_committed && !driver.has_applied_earlier_terms());
     group.settle();
-    assert!(group.running(2).driver.has_applied_what_was_left());
+    assert!(group.running(2).driver.has_applied_earlier_terms());
 }
 
 #[test]
 fn a_batched_proposal_schedules_a_wakeup() {
-    let mut group = Group::led();
+    let mut group = Group::with_leader();
     group.propose(1, &["d"]);
-    let proposal = Proposal { ticket: Ticket(99), data: put("e", Default::default()) };
+    let proposal = Proposal { token: RequestToken(99), data: put("e", Default::default()) };
     let driver = &mut group.running(1).driver;
     let effects = driver.drive(0, [Input::Propose(vec![proposal])]);
     assert!(effects.persist.is_none());
-    assert!(driver.drive(effects.again_ms.unwrap(), []).persist.is_some());
+    assert!(driver.drive(effects.next_step_ms.unwrap(), []).persist.is_some());
 }
 
 #[test]
@@ -94,18 +94,18 @@ fn the_cluster_version_follows_published_capabilities() {
             let (name, peer_urls, client_urls) = Default::default();
             members::put(
                 &mut batch,
-                &Member { id, name, peer_urls, client_urls, learner: false, joined: Joined::Founder },
+                &Member { id, name, peer_urls, client_urls, learner: false, joined: Joined::Initial },
             );
         }
-        version::put_member(&mut batch, MemberId(2), Able { level, serves: ETCD });
-        version::put_cluster(&mut batch, &Agreed { level: 1, cluster: Some(ETCD.minor()), downgrade });
+        version::put_member(&mut batch, MemberId(2), Capabilities { level, serves: ETCD });
+        version::put_cluster(&mut batch, &AgreedVersions { level: 1, cluster: Some(ETCD.minor()), downgrade });
         engine.write(batch);
         Versions::new(MemberId(1), 3, downgrade_check_ms).decide(0, &engine.view())
     };
     assert_eq!(decided(1, None, 1), None);
     assert_eq!(decided(2, None, 1), Some(Kind::AgreedLevel(AgreedLevel { level: 2 })));
     assert_eq!(decided(1, Some(ETCD.minor()), 1), Some(Kind::Downgrade(Downgrade::default())));
-    assert_eq!(decided(1, Some(ETCD.minor()), 0), None, "nobody looks whether it is done");
+    assert_eq!(decided(1, Some(ETCD.minor()), 0), None, "completion is not checked");
 }
 
 #[test]
@@ -119,9 +119,9 @@ fn a_split_vote_after_leader_loss_resolves_early() {
         group.stop(1);
         [2, 3].into_iter().for_each(|id| drop(group.drive(id, vec![Input::Missed(MemberId(1))])));
         group.wait(900);
-        let standing = group.running(2).driver.standing();
-        assert!(standing.leader.is_some_and(|leader| leader != MemberId(1)), "seed {seed}: {standing:?}");
-        split += usize::from(standing.term.0 > 2);
+        let status = group.running(2).driver.raft_status();
+        assert!(status.leader.is_some_and(|leader| leader != MemberId(1)), "seed {seed}: {status:?}");
+        split += usize::from(status.term.0 > 2);
     }
     assert!(split > 0, "no vote was split");
 }

@@ -17,8 +17,8 @@ use crate::{
     log::LogEntry,
     raft::{
         driver::Input,
-        message::{LeaseAsk, LeaseWish, Message, MessageKind},
-        request::Ticket,
+        message::{LeaseOp, LeaseQuery, Message, MessageKind},
+        request::RequestToken,
     },
 };
 
@@ -29,52 +29,57 @@ const LEASES: i64 = 4;
 struct World {
     group: Group,
     rng: ChaCha8Rng,
-    tickets: u64,
+    tokens: u64,
     /// The lease and request time of each token.
-    asked: BTreeMap<u64, (i64, u64)>,
+    requests: BTreeMap<u64, (i64, u64)>,
     /// When each lease's last renewal was acknowledged.
     renewed: BTreeMap<i64, u64>,
     /// When each lease's revocation was first applied.
     expired: BTreeMap<i64, u64>,
     /// Number of entries checked so far in the longest applied log.
-    looked: usize,
-    answers: usize,
+    checked: usize,
+    responses: usize,
     forwarded: usize,
     stale_expiries: usize,
-    noted: usize,
-    taken_back: usize,
+    checkpointed: usize,
+    cleared: usize,
 }
 
 /// An entry's effect on a lease, if it is valid in its term.
-enum What {
+enum EntryEffect {
     Expired,
-    Noted { left_ms: Option<i64>, number: u64 },
+    Checkpointed { remaining_ms: Option<i64>, number: u64 },
 }
 
-fn note(term: Term, left: &LeaseLeft) -> String {
-    format!("note {} {term} {} {}", left.id, left.left_ms, left.number)
+fn checkpoint(term: Term, remaining: &LeaseLeft) -> String {
+    format!("note {} {term} {} {}", remaining.id, remaining.left_ms, remaining.number)
 }
 
 /// Parses a lease entry. The inner value is `None` if it was proposed in another term.
-fn parse(entry: &LogEntry) -> Option<(i64, Option<What>)> {
+fn parse(entry: &LogEntry) -> Option<(i64, Option<EntryEffect>)> {
     let key = text(&entry.data).0;
     let words: Vec<_> = key.split(' ').collect();
     let number = |at: usize| words[at].parse().unwrap();
-    let what = match words[0] {
-        "expire" => What::Expired,
-        "note" => What::Noted { left_ms: Some(number(3) as i64).filter(|left_ms| *left_ms > 0), number: number(4) },
+    let kind = match words[0] {
+        "expire" => EntryEffect::Expired,
+        "note" => EntryEffect::Checkpointed {
+            remaining_ms: Some(number(3) as i64).filter(|remaining_ms| *remaining_ms > 0),
+            number: number(4),
+        },
         _ => return None,
     };
-    Some((words[1].parse().unwrap(), (number(2) == entry.term.0).then_some(what)))
+    Some((words[1].parse().unwrap(), (number(2) == entry.term.0).then_some(kind)))
 }
 
 /// Returns the entry's effect for the applying member's lessor.
 pub(crate) fn effect(entry: &LogEntry) -> Option<LeaseEffect> {
-    let (id, what) = parse(entry)?;
+    let (id, description) = parse(entry)?;
     let (id, term) = (LeaseId(id), entry.term);
-    Some(match what? {
-        What::Expired => LeaseEffect::Revoked { id },
-        What::Noted { left_ms, number } => LeaseEffect::Noted { id, noted: left_ms.is_some(), term, number },
+    Some(match description? {
+        EntryEffect::Expired => LeaseEffect::Revoked { id },
+        EntryEffect::Checkpointed { remaining_ms, number } => {
+            LeaseEffect::Checkpointed { id, checkpointed: remaining_ms.is_some(), term, number }
+        }
     })
 }
 
@@ -89,16 +94,16 @@ impl World {
         Self {
             group,
             rng: ChaCha8Rng::seed_from_u64(seed),
-            tickets: 0,
-            asked: BTreeMap::new(),
+            tokens: 0,
+            requests: BTreeMap::new(),
             renewed: BTreeMap::new(),
             expired: BTreeMap::new(),
-            looked: 0,
-            answers: 0,
+            checked: 0,
+            responses: 0,
             forwarded: 0,
             stale_expiries: 0,
-            noted: 0,
-            taken_back: 0,
+            checkpointed: 0,
+            cleared: 0,
         }
     }
 
@@ -106,8 +111,8 @@ impl World {
         self.group.member(id).running.is_some()
     }
 
-    fn ask(&mut self, id: u64) {
-        self.tickets += 1;
+    fn request_rotation(&mut self, id: u64) {
+        self.tokens += 1;
         // Stop renewing the leases one by one, so that they expire.
         let first = 1 + (self.group.now_ms / 6_000) as i64;
         let lease = if first <= LEASES { self.rng.random_range(first..=LEASES) } else { LEASES };
@@ -115,29 +120,31 @@ impl World {
         if lease == LEASES && self.group.now_ms % 1_600 >= 100 {
             return;
         }
-        self.asked.insert(self.tickets, (lease, self.group.now_ms));
-        let ask =
-            LeaseAsk { ticket: Ticket(self.tickets << 8), id: LeaseId(lease), wish: LeaseWish::Renew { stream: 0 } };
-        self.group.drive(id, vec![Input::AskLeases(vec![ask])]);
+        self.requests.insert(self.tokens, (lease, self.group.now_ms));
+        let query =
+            LeaseQuery { token: RequestToken(self.tokens << 8), id: LeaseId(lease), op: LeaseOp::Renew { stream: 0 } };
+        self.group.drive(id, vec![Input::LeaseQueries(vec![query])]);
     }
 
     /// Polls for expired leases, as the Raft thread does.
     fn expire(&mut self, id: u64) {
         let now_ms = self.group.now_ms;
         let running = self.group.running(id);
-        let standing = running.driver.standing();
-        if !standing.leading {
+        let status = running.driver.raft_status();
+        if !status.leading {
             return;
         }
         let commands: Vec<_> = running
-            .keeper
-            .due(standing.term, &crate::throttle::Throttle::default(), now_ms)
+            .lessor
+            .due(status.term, &crate::throttle::Throttle::default(), now_ms)
             .into_iter()
             .flat_map(|command| match command {
                 Kind::LeaseExpire(ends) => {
-                    ends.leases.iter().map(|end| format!("expire {} {}", end.id, standing.term)).collect::<Vec<_>>()
+                    ends.leases.iter().map(|end| format!("expire {} {}", end.id, status.term)).collect::<Vec<_>>()
                 }
-                Kind::LeaseCheckpoint(notes) => notes.leases.iter().map(|left| note(standing.term, left)).collect(),
+                Kind::LeaseCheckpoint(checkpoints) => {
+                    checkpoints.leases.iter().map(|remaining| checkpoint(status.term, remaining)).collect()
+                }
                 other => panic!("{other:?}"),
             })
             .map(|text| super::group::put(&text, Default::default()))
@@ -146,56 +153,56 @@ impl World {
     }
 
     /// Checks the new responses and applied entries.
-    fn look(&mut self) {
+    fn observe(&mut self) {
         let now_ms = self.group.now_ms;
-        for (member, ticket, lease) in std::mem::take(&mut self.group.told) {
-            let (id, asked_ms) = self.asked[&(ticket.0 >> 8)];
-            self.answers += 1;
-            let leader = self.group.running(member.0).driver.standing().leader;
+        for (member, token, lease) in std::mem::take(&mut self.group.lease_responses) {
+            let (id, requested_ms) = self.requests[&(token.0 >> 8)];
+            self.responses += 1;
+            let leader = self.group.running(member.0).driver.raft_status().leader;
             self.forwarded += usize::from(leader != Some(member));
             match (lease, self.expired.get(&id)) {
                 (Some(_), None) => drop(self.renewed.insert(id, now_ms)),
                 (Some(_), Some(expired_ms)) => {
                     assert!(
-                        asked_ms < *expired_ms,
+                        requested_ms < *expired_ms,
                         "lease {id} was renewed at {now_ms} after it expired at {expired_ms}"
                     );
                 }
                 (None, _) => {}
             }
         }
-        let longest = self.group.members.iter().max_by_key(|member| member.applied.len()).expect("there are members");
-        for entry in longest.applied.iter().skip(self.looked).cloned().collect::<Vec<_>>() {
-            let Some((id, what)) = parse(&entry) else { continue };
+        let max = self.group.members.iter().max_by_key(|member| member.applied.len()).expect("there are members");
+        for entry in max.applied.iter().skip(self.checked).cloned().collect::<Vec<_>>() {
+            let Some((id, description)) = parse(&entry) else { continue };
             // The term check of `state::command`.
-            let Some(what) = what else {
+            let Some(description) = description else {
                 self.stale_expiries += 1;
                 continue;
             };
-            if let What::Noted { left_ms, .. } = what {
-                self.note(LeaseId(id), left_ms);
+            if let EntryEffect::Checkpointed { remaining_ms, .. } = description {
+                self.trace(LeaseId(id), remaining_ms);
                 continue;
             }
             if self.expired.contains_key(&id) {
                 continue;
             }
             let renewed_ms = self.renewed.get(&id).copied();
-            let least = renewed_ms.unwrap_or(0) + TTL_MS as u64;
-            assert!(now_ms >= least, "lease {id} ran out at {now_ms}, {renewed_ms:?} it was renewed");
+            let min = renewed_ms.unwrap_or(0) + TTL_MS as u64;
+            assert!(now_ms >= min, "lease {id} ran out at {now_ms}, {renewed_ms:?} it was renewed");
             self.expired.insert(id, now_ms);
             let mut batch = Batch::new(self.group.leases.view());
             lease::remove(&mut batch, LeaseId(id));
             self.group.leases.write(batch);
         }
-        self.looked = self.looked.max(longest_of(&self.group));
+        self.checked = self.checked.max(longest_of(&self.group));
     }
 
-    fn note(&mut self, id: LeaseId, left_ms: Option<i64>) {
+    fn trace(&mut self, id: LeaseId, remaining_ms: Option<i64>) {
         let mut batch = Batch::new(self.group.leases.view());
-        if let Some(standing) = lease::standing(&batch, id) {
-            self.noted += usize::from(left_ms.is_some());
-            self.taken_back += usize::from(left_ms.is_none());
-            lease::note(&mut batch, id, lease::Standing { left_ms, ..standing });
+        if let Some(stored) = lease::get_stored(&batch, id) {
+            self.checkpointed += usize::from(remaining_ms.is_some());
+            self.cleared += usize::from(remaining_ms.is_none());
+            lease::put_checkpoint(&mut batch, id, lease::StoredLease { remaining_ms, ..stored });
             self.group.leases.write(batch);
         }
     }
@@ -210,21 +217,21 @@ impl World {
             }
             2..=5 => self.group.cut.clear(),
             6..=16 if !self.runs(id) => drop(self.group.start(id)),
-            17 if self.runs(id) => drop(self.group.drive(id, vec![Input::Abdicate])),
-            19..=60 if self.runs(id) => self.ask(id),
+            17 if self.runs(id) => drop(self.group.drive(id, vec![Input::StepDown])),
+            19..=60 if self.runs(id) => self.request_rotation(id),
             61..=80 if self.runs(id) => self.expire(id),
             81..=140 if self.runs(id) => drop(self.group.persist(id, 2)),
             141..=200 if self.runs(id) => {
                 self.group.apply(id, 3);
-                self.look();
+                self.observe();
             }
             // Delay some responses for a long time.
             201..=204 => {
-                let late = |message: &mut Message| message.kind == MessageKind::LeaseAnswer;
+                let late = |message: &mut Message| message.kind == MessageKind::LeaseQueryResponse;
                 let kept: Vec<_> = self.group.network.extract_if(.., late).collect();
-                self.group.kept.extend(kept);
+                self.group.delayed.extend(kept);
             }
-            205 => self.group.network.append(&mut self.group.kept),
+            205 => self.group.network.append(&mut self.group.delayed),
             206..=240 => {
                 // Occasionally skip one member's tick, to simulate a pause.
                 self.group.now_ms += 10;
@@ -236,15 +243,15 @@ impl World {
                 }
             }
             _ if !self.group.network.is_empty() => {
-                let place = self.rng.random_range(0..self.group.network.len().min(8));
+                let index = self.rng.random_range(0..self.group.network.len().min(8));
                 if self.rng.random_bool(0.02) {
-                    self.group.network.push(self.group.network[place].clone());
+                    self.group.network.push(self.group.network[index].clone());
                 }
-                self.group.deliver(place);
+                self.group.deliver(index);
             }
             _ => {}
         }
-        self.look();
+        self.observe();
         if self.group.network.len() > 200 {
             self.group.network.remove(0);
         }
@@ -257,25 +264,26 @@ fn longest_of(group: &Group) -> usize {
 
 #[test]
 fn no_lease_expires_early_across_leader_changes() {
-    let (mut answers, mut forwarded, mut expired, mut terms, mut stale) = (0, 0, 0, 0, 0);
-    let (mut noted, mut taken_back) = (0, 0);
+    let (mut responses, mut forwarded, mut expired, mut terms, mut stale) = (0, 0, 0, 0, 0);
+    let (mut checkpointed, mut cleared) = (0, 0);
     for seed in 0..30 {
         let mut world = World::new(seed);
         for _ in 0..30_000 {
             world.step();
         }
-        answers += world.answers;
+        responses += world.responses;
         forwarded += world.forwarded;
         expired += world.expired.len();
         stale += world.stale_expiries;
-        noted += world.noted;
-        taken_back += world.taken_back;
-        let standings = (1..=3).filter_map(|id| Some(world.group.member(id).running.as_ref()?.driver.standing()));
-        terms += standings.map(|standing| standing.term.0).max().unwrap_or_default();
+        checkpointed += world.checkpointed;
+        cleared += world.cleared;
+        let stored = (1..=3).filter_map(|id| Some(world.group.member(id).running.as_ref()?.driver.raft_status()));
+        terms += stored.map(|status| status.term.0).max().unwrap_or_default();
     }
-    let what = format!("{answers} answers, {forwarded} forwarded, {expired} expired, {stale} stale, {terms} terms");
-    assert!(answers > 1_000 && forwarded > 500 && expired > 30 && terms > 90, "{what}");
-    assert!(noted > 100 && taken_back > 30, "{noted} noted, {taken_back} taken back");
+    let description =
+        format!("{responses} answers, {forwarded} forwarded, {expired} expired, {stale} stale, {terms} terms");
+    assert!(responses > 1_000 && forwarded > 500 && expired > 30 && terms > 90, "{description}");
+    assert!(checkpointed > 100 && cleared > 30, "{checkpointed} noted, {cleared} taken back");
 }
 
 /// An isolated leader extends the deadline but does not acknowledge the renewal. The next leader does.
@@ -288,39 +296,39 @@ fn an_isolated_leader_acknowledges_no_renewal() {
     for (a, b) in [(1, 2), (1, 3)] {
         group.cut.extend([(a, b), (b, a)]);
     }
-    let ask =
-        |ticket: u64| LeaseAsk { ticket: Ticket(ticket << 8), id: LeaseId(1), wish: LeaseWish::Renew { stream: 0 } };
-    group.drive(1, vec![Input::AskLeases(vec![ask(1)])]);
-    while group.running(2).driver.standing().leader.is_none_or(|leader| leader == MemberId(1)) {
+    let send =
+        |token: u64| LeaseQuery { token: RequestToken(token << 8), id: LeaseId(1), op: LeaseOp::Renew { stream: 0 } };
+    group.drive(1, vec![Input::LeaseQueries(vec![send(1)])]);
+    while group.running(2).driver.raft_status().leader.is_none_or(|leader| leader == MemberId(1)) {
         group.now_ms += 10;
         (1..=3).for_each(|id| drop(group.tick(id, 1)));
         group.settle();
         assert!(group.now_ms < 5_000, "the others elect a leader");
     }
-    assert_eq!(group.told, [], "nobody confirmed it");
+    assert_eq!(group.lease_responses, [], "no quorum confirmed it");
     group.cut.clear();
     for _ in 0..100 {
         group.now_ms += 10;
         (1..=3).for_each(|id| drop(group.tick(id, 1)));
         group.settle();
     }
-    let [(member, ticket, Some(lease))] = group.told[..] else { panic!("{:?}", group.told) };
-    assert_eq!((member, ticket, lease.granted_ms), (MemberId(1), Ticket(1 << 8), TTL_MS));
-    assert!(group.running(1).driver.standing().commit > LogIndex(1));
+    let [(member, token, Some(lease))] = group.lease_responses[..] else { panic!("{:?}", group.lease_responses) };
+    assert_eq!((member, token, lease.granted_ms), (MemberId(1), RequestToken(1 << 8), TTL_MS));
+    assert!(group.running(1).driver.raft_status().commit > LogIndex(1));
 }
 
 /// Otherwise the next leader would count from the checkpoint, which predates the renewal.
 #[test]
 fn a_renewal_waits_until_the_checkpoint_is_cleared() {
     let mut world = World::new(1);
-    world.note(LeaseId(1), Some(900));
+    world.trace(LeaseId(1), Some(900));
     world.group.tick(1, 199);
     world.group.settle();
-    let ask = LeaseAsk { ticket: Ticket(1 << 8), id: LeaseId(1), wish: LeaseWish::Renew { stream: 0 } };
-    world.group.drive(1, vec![Input::AskLeases(vec![ask])]);
+    let query = LeaseQuery { token: RequestToken(1 << 8), id: LeaseId(1), op: LeaseOp::Renew { stream: 0 } };
+    world.group.drive(1, vec![Input::LeaseQueries(vec![query])]);
     world.group.settle();
-    assert_eq!(world.group.told, []);
+    assert_eq!(world.group.lease_responses, []);
     world.expire(1);
     world.group.settle();
-    assert!(matches!(world.group.told[..], [(_, _, Some(_))]), "{:?}", world.group.told);
+    assert!(matches!(world.group.lease_responses[..], [(_, _, Some(_))]), "{:?}", world.group.lease_responses);
 }

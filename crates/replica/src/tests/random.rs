@@ -10,12 +10,12 @@ use rand_chacha::ChaCha8Rng;
 use super::group::{Group, text};
 use crate::{
     log::LogEntry,
-    raft::{driver::Input, request::Ticket},
+    raft::{driver::Input, request::RequestToken},
 };
 
 #[derive(Default)]
 struct Oracle {
-    truth: BTreeMap<LogIndex, LogEntry>,
+    committed: BTreeMap<LogIndex, LogEntry>,
     leaders: BTreeMap<u64, u64>,
     /// The highest index applied anywhere when each read began. Its read index must not be lower.
     reads: BTreeMap<u64, LogIndex>,
@@ -28,27 +28,27 @@ struct Oracle {
 
 impl Oracle {
     fn read(&mut self, group: &mut Group, id: u64) {
-        let ticket = self.reads.len() as u64 + 1;
-        let applied = self.truth.keys().next_back().copied().unwrap_or_default();
-        self.reads.insert(ticket, applied);
-        group.drive(id, vec![Input::Read(vec![Ticket(ticket)])]);
+        let token = self.reads.len() as u64 + 1;
+        let applied = self.committed.keys().next_back().copied().unwrap_or_default();
+        self.reads.insert(token, applied);
+        group.drive(id, vec![Input::Read(vec![RequestToken(token)])]);
     }
 
-    fn look(&mut self, group: &mut Group) {
-        for (member, index, tickets) in group.confirmed.drain(..) {
-            for ticket in tickets {
-                let least = self.reads[&ticket.0];
-                assert!(index >= least, "a read of {member} at {index} misses what was applied before, up to {least}");
+    fn observe(&mut self, group: &mut Group) {
+        for (member, index, tokens) in group.confirmed.drain(..) {
+            for token in tokens {
+                let min = self.reads[&token.0];
+                assert!(index >= min, "a read of {member} at {index} misses earlier entries, applied up to {min}");
                 self.reads_confirmed += 1;
             }
         }
         for member in &group.members {
             for entry in &member.applied {
-                if let Some(known) = self.truth.get(&entry.index) {
+                if let Some(known) = self.committed.get(&entry.index) {
                     assert_eq!(known, entry, "members applied different entries at {}", entry.index);
                     continue;
                 }
-                self.truth.insert(entry.index, entry.clone());
+                self.committed.insert(entry.index, entry.clone());
                 let (key, Some(id)) = text(&entry.data) else { continue };
                 let before = self.executed.insert((id.member, id.boot, id.sequence), entry.index);
                 assert_eq!(before, None, "{key} was executed twice, at {} too", entry.index);
@@ -56,10 +56,10 @@ impl Oracle {
                 self.forwarded += usize::from(proposer != Some(&id.member));
             }
             let Some(running) = &member.running else { continue };
-            let standing = running.driver.standing();
-            if standing.leading {
-                let known = *self.leaders.entry(standing.term.0).or_insert(member.id.0);
-                assert_eq!(known, member.id.0, "two leaders in term {}", standing.term);
+            let status = running.driver.raft_status();
+            if status.leading {
+                let known = *self.leaders.entry(status.term.0).or_insert(member.id.0);
+                assert_eq!(known, member.id.0, "two leaders in term {}", status.term);
             }
         }
     }
@@ -94,7 +94,7 @@ fn step(group: &mut Group, oracle: &mut Oracle, rng: &mut ChaCha8Rng, proposals:
         }
         44 => {
             let input = match rng.random_range(0..5) {
-                0 => Input::Abdicate,
+                0 => Input::StepDown,
                 1 => Input::TransferLeader(MemberId(rng.random_range(1..=group.members.len() as u64))),
                 2 => Input::Unreachable(MemberId(rng.random_range(1..=group.members.len() as u64))),
                 3 => Input::Missed(MemberId(rng.random_range(1..=group.members.len() as u64))),
@@ -111,11 +111,11 @@ fn step(group: &mut Group, oracle: &mut Oracle, rng: &mut ChaCha8Rng, proposals:
             group.tick(id, ticks);
         }
         kind if !group.network.is_empty() => {
-            let place = rng.random_range(0..group.network.len());
+            let index = rng.random_range(0..group.network.len());
             match kind {
-                56..=58 => drop(group.network.remove(place)),
-                59..=60 => group.network.push(group.network[place].clone()),
-                _ => drop(group.deliver(place)),
+                56..=58 => drop(group.network.remove(index)),
+                59..=60 => group.network.push(group.network[index].clone()),
+                _ => drop(group.deliver(index)),
             }
         }
         _ => {}
@@ -136,7 +136,7 @@ fn run(members: u64, seed: u64, steps: usize) -> (usize, usize, usize, usize, St
     }
     for _ in 0..steps {
         step(&mut group, &mut oracle, &mut rng, &mut proposals);
-        oracle.look(&mut group);
+        oracle.observe(&mut group);
     }
     // Restart all members and stop injecting faults. The group must make progress.
     for id in 1..=members {
@@ -144,7 +144,7 @@ fn run(members: u64, seed: u64, steps: usize) -> (usize, usize, usize, usize, St
             group.start(id);
         }
     }
-    let (before, reads) = (oracle.truth.len(), oracle.reads_confirmed);
+    let (before, reads) = (oracle.committed.len(), oracle.reads_confirmed);
     for round in 0..400 {
         group.now_ms += 10;
         for id in 1..=members {
@@ -157,13 +157,13 @@ fn run(members: u64, seed: u64, steps: usize) -> (usize, usize, usize, usize, St
         }
     }
     group.settle();
-    oracle.look(&mut group);
-    assert!(oracle.truth.len() > before, "seed {seed}: the group does not get on");
+    oracle.observe(&mut group);
+    assert!(oracle.committed.len() > before, "seed {seed}: the group does not get on");
     assert!(oracle.reads_confirmed >= reads + 4, "seed {seed}: reads wait for ever");
     let lengths: Vec<_> = group.members.iter().map(|member| member.applied.len()).collect();
     assert!(lengths.iter().all(|len| *len == lengths[0]), "seed {seed}: not all caught up: {lengths:?}");
-    let trace = format!("{:?}", oracle.truth.values().map(|entry| (&entry.term, &entry.data)).collect::<Vec<_>>());
-    (oracle.truth.len(), oracle.leaders.len(), oracle.reads_confirmed, oracle.forwarded, trace)
+    let trace = format!("{:?}", oracle.committed.values().map(|entry| (&entry.term, &entry.data)).collect::<Vec<_>>());
+    (oracle.committed.len(), oracle.leaders.len(), oracle.reads_confirmed, oracle.forwarded, trace)
 }
 
 #[test]
@@ -178,8 +178,8 @@ fn members_apply_the_same_entries_under_random_faults() {
         forwarded += more_forwarded;
     }
     // The schedules must not be so harsh that nothing is tested.
-    let what = format!("{entries} entries in {terms} terms, {reads} reads, {forwarded} forwarded");
-    assert!(entries > 2_000 && terms > 100 && reads > 500 && forwarded > 200, "{what}");
+    let description = format!("{entries} entries in {terms} terms, {reads} reads, {forwarded} forwarded");
+    assert!(entries > 2_000 && terms > 100 && reads > 500 && forwarded > 200, "{description}");
 }
 
 #[test]

@@ -9,8 +9,8 @@ use conclave_storage::{
 use crate::{
     log::{HardState, Recovered},
     startup::{
-        reconcile::{Mismatch, StateFacts, fit, may_bootstrap},
-        recovery::Remains,
+        reconcile::{Mismatch, StatePosition, fit, may_bootstrap},
+        recovery::SurvivingState,
     },
 };
 
@@ -28,8 +28,12 @@ fn log(first: u64, last: u64, commit: u64) -> Recovered {
     }
 }
 
-fn state(applied: u64) -> StateFacts {
-    StateFacts { applied: (LogIndex(applied), Term(u64::from(applied > 0))), unfinished: None, conf_state: vec![8, 1] }
+fn state(applied: u64) -> StatePosition {
+    StatePosition {
+        applied: (LogIndex(applied), Term(u64::from(applied > 0))),
+        unfinished: None,
+        conf_state: vec![8, 1],
+    }
 }
 
 fn term_one(index: LogIndex) -> Option<Term> {
@@ -44,9 +48,10 @@ fn commit(log: &Recovered, applied: u64) -> Result<u64, Mismatch> {
 fn intact_state_survives_the_loss_of_its_log() {
     let mut state = State::open(Engine::memory());
     state.bootstrap(&[], vec![8, 1]);
-    let left =
-        |stateless| Remains::of(MemberId(1), Vec::new(), HardState::default(), &state, stateless).unwrap().applied;
-    assert_eq!((left(false), left(true)), (Some(state.applied()), None));
+    let remaining = |stateless| {
+        SurvivingState::of(MemberId(1), Vec::new(), HardState::default(), &state, stateless).unwrap().applied
+    };
+    assert_eq!((remaining(false), remaining(true)), (Some(state.applied()), None));
 }
 
 #[test]
@@ -66,9 +71,9 @@ fn commit_beyond_the_log_is_lowered() {
 
 #[test]
 fn an_entry_that_was_being_applied_is_committed() {
-    let begun = |index| StateFacts { unfinished: Some(LogIndex(index)), ..state(5) };
-    assert_eq!(fit(&log(1, 9, 3), term_one, begun(6)).unwrap().hard_state.commit, LogIndex(6));
-    assert!(matches!(fit(&log(1, 5, 3), term_one, begun(6)), Err(Mismatch::LogShort { .. })));
+    let started = |index| StatePosition { unfinished: Some(LogIndex(index)), ..state(5) };
+    assert_eq!(fit(&log(1, 9, 3), term_one, started(6)).unwrap().hard_state.commit, LogIndex(6));
+    assert!(matches!(fit(&log(1, 5, 3), term_one, started(6)), Err(Mismatch::LogShort { .. })));
 }
 
 #[test]
@@ -86,7 +91,7 @@ fn mismatched_log_and_state_are_rejected() {
 
 #[test]
 fn only_a_member_without_raft_state_may_bootstrap() {
-    let empty = || StateFacts { applied: (LogIndex(0), Term(0)), unfinished: None, conf_state: Vec::new() };
+    let empty = || StatePosition { applied: (LogIndex(0), Term(0)), unfinished: None, conf_state: Vec::new() };
     assert_eq!(may_bootstrap(false, &log(1, 0, 0), &empty()), Ok(true));
     assert_eq!(may_bootstrap(false, &log(1, 9, 9), &state(5)), Ok(false));
     assert_eq!(may_bootstrap(false, &log(1, 9, 9), &empty()), Err(Mismatch::StateLost));

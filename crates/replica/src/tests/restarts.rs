@@ -1,4 +1,4 @@
-//! What a member may do between its start and the end of its log replay.
+//! Tests a member between its start and the end of its log replay.
 
 use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
 use conclave_storage::types::{MemberId, Term};
@@ -15,7 +15,7 @@ fn replay(group: &mut Group, id: u64) -> Replay {
 }
 
 fn add_learner(group: &mut Group) {
-    group.newcomer();
+    group.add_new_member();
     group.change(1, Kind::MemberAdd(entry::MemberAdd { id: 4, ..Default::default() }));
     group.settle();
 }
@@ -29,13 +29,13 @@ fn replicate_without_applying(group: &mut Group, id: u64) {
         }
         group.persist(id, usize::MAX);
     }
-    assert_eq!(group.running(id).driver.standing().commit, group.running(1).driver.standing().commit);
+    assert_eq!(group.running(id).driver.raft_status().commit, group.running(1).driver.raft_status().commit);
 }
 
 #[test]
 fn no_campaign_starts_before_a_configuration_change_is_applied() {
     for applied in [0, 2, 4] {
-        let mut group = Group::led();
+        let mut group = Group::with_leader();
         group.stop(2);
         add_learner(&mut group);
         group.start(2);
@@ -51,7 +51,7 @@ fn no_campaign_starts_before_a_configuration_change_is_applied() {
 
 #[test]
 fn a_restarted_member_never_serves_an_older_state() {
-    let mut group = Group::led();
+    let mut group = Group::with_leader();
     let exposed = group.member(2).applied.len();
     group.stop(2);
     group.start(2);
@@ -71,7 +71,7 @@ fn a_restarted_member_never_serves_an_older_state() {
 
 #[test]
 fn a_flushed_member_serves_without_a_leader() {
-    let mut group = Group::led();
+    let mut group = Group::with_leader();
     group.member(2).flushed = group.member(2).applied.len();
     (1..=3).for_each(|id| group.stop(id));
     group.start(2);
@@ -80,7 +80,7 @@ fn a_flushed_member_serves_without_a_leader() {
 
 #[test]
 fn replay_does_not_wait_for_entries_that_were_overwritten() {
-    let mut group = Group::led();
+    let mut group = Group::with_leader();
     group.propose(1, &["d", "e", "f", "g"]);
     group.persist(1, usize::MAX);
     group.network.clear();
@@ -93,7 +93,7 @@ fn replay_does_not_wait_for_entries_that_were_overwritten() {
 
 #[test]
 fn a_new_member_does_not_serve_the_past_of_its_cluster() {
-    let mut group = Group::led();
+    let mut group = Group::with_leader();
     add_learner(&mut group);
     group.start(4);
     replicate_without_applying(&mut group, 4);

@@ -12,7 +12,7 @@ use super::group::Group;
 use crate::raft::{
     driver::Input,
     message::{Message, MessageKind},
-    request::Ticket,
+    request::RequestToken,
 };
 
 struct Runner(Group);
@@ -57,11 +57,11 @@ impl goldenscript::Runner for Runner {
                 group.propose(id, &data)
             }
             "read" => {
-                let mut tickets = Vec::new();
-                while let Some(ticket) = args.next_pos() {
-                    tickets.push(Ticket(ticket.parse()?));
+                let mut tokens = Vec::new();
+                while let Some(token) = args.next_pos() {
+                    tokens.push(RequestToken(token.parse()?));
                 }
-                group.drive(id, vec![Input::Read(tickets)])
+                group.drive(id, vec![Input::Read(tokens)])
             }
             "persist" => {
                 let batches = number(&mut args, "batches")?.map_or(usize::MAX, |count| count as usize);
@@ -102,11 +102,11 @@ fn world(group: &mut Group, id: u64, name: &str, mut args: ArgumentConsumer<'_>)
         "keep" => {
             let link = (needed(&mut args, "from")?, needed(&mut args, "to")?);
             let kept = group.network.extract_if(.., |message| (message.from.0, message.to.0) == link);
-            group.kept.extend(kept);
+            group.delayed.extend(kept);
             String::new()
         }
         "let-go" => {
-            group.network.append(&mut group.kept);
+            group.network.append(&mut group.delayed);
             String::new()
         }
         // Makes a link drop all messages in one direction.
@@ -120,7 +120,7 @@ fn world(group: &mut Group, id: u64, name: &str, mut args: ArgumentConsumer<'_>)
         }
         "transfer" => group.drive(id, vec![Input::TransferLeader(MemberId(needed(&mut args, "to")?))]),
         "forget" => group.forget(id, needed(&mut args, "last")?),
-        "abdicate" => group.drive(id, vec![Input::Abdicate]),
+        "abdicate" => group.drive(id, vec![Input::StepDown]),
         "missed" => group.drive(id, vec![Input::Missed(MemberId(needed(&mut args, "member")?))]),
         "offers" => {
             let (member, last) = (MemberId(needed(&mut args, "from")?), LogIndex(needed(&mut args, "last")?));
@@ -154,7 +154,7 @@ fn membership(
 ) -> Result<String, Box<dyn Error>> {
     let out = match name {
         "newcomer" => {
-            group.newcomer();
+            group.add_new_member();
             String::new()
         }
         "membership" => group.membership(id),

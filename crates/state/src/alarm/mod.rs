@@ -1,7 +1,7 @@
 //! Stores the replicated alarms.
 //!
 //! A member that runs out of space or diverges from the others raises an alarm through the log. From that entry until
-//! the alarm is cleared, all members reject requests that would make the problem worse ([`Raised`]). This module does
+//! the alarm is cleared, all members reject requests that would make the problem worse ([`ActiveAlarms`]). This module does
 //! not check whether an alarm is justified. If an administrator clears one while space is still short, the member
 //! raises it again.
 //!
@@ -61,12 +61,12 @@ impl Alarm {
 
 /// The alarm types that are active on any member. Apply checks this before each entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Raised {
+pub struct ActiveAlarms {
     pub no_space: bool,
     pub corrupt: bool,
 }
 
-impl Raised {
+impl ActiveAlarms {
     /// Reads the active types from the table.
     #[must_use]
     pub fn read(read: &impl Read) -> Self {

@@ -10,7 +10,7 @@ pub const MAX_ALARMS: usize = 256;
 
 /// First byte of every value.
 const VERSION: u8 = 1;
-const STANDS: Bytes = Bytes::from_static(&[VERSION]);
+const ACTIVE: Bytes = Bytes::from_static(&[VERSION]);
 
 fn key(alarm: Alarm) -> Key<'static> {
     Key::Alarm { kind: alarm.kind.0, member: alarm.member }
@@ -24,17 +24,17 @@ pub fn raise(batch: &mut Batch, alarm: Alarm) -> bool {
     if all(batch).len() >= MAX_ALARMS {
         return false;
     }
-    batch.put(&key(alarm), STANDS);
+    batch.put(&key(alarm), ACTIVE);
     true
 }
 
 /// Clears an alarm, and returns whether it was active.
 pub fn lower(batch: &mut Batch, alarm: Alarm) -> bool {
-    let stood = batch.get(&key(alarm)).is_some();
-    if stood {
+    let was_active = batch.get(&key(alarm)).is_some();
+    if was_active {
         batch.delete(&key(alarm));
     }
-    stood
+    was_active
 }
 
 /// Returns all active alarms, ordered by type and member.
@@ -46,7 +46,7 @@ pub fn all(read: &impl Read) -> Vec<Alarm> {
         let Ok(Key::Alarm { kind, member }) = Key::decode(Family::Meta, cursor.key()) else {
             engine::fatal("reading the alarm table", "invalid alarm key")
         };
-        if cursor.value() != &STANDS[..] {
+        if cursor.value() != &ACTIVE[..] {
             engine::fatal("reading the alarm table", format!("cannot decode an alarm of member {:x}", member.0));
         }
         found.push(Alarm { kind: Kind(kind), member });

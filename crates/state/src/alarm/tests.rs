@@ -3,7 +3,7 @@ use conclave_storage::{
     types::MemberId,
 };
 
-use super::{Alarm, Kind, MAX_ALARMS, Raised, all, lower, raise};
+use super::{ActiveAlarms, Alarm, Kind, MAX_ALARMS, all, lower, raise};
 
 fn alarm(kind: Kind, member: u64) -> Alarm {
     Alarm { kind, member: MemberId(member) }
@@ -16,7 +16,7 @@ fn alarms_are_keyed_by_type_and_member() {
     // Neighbouring keys in the column family that are not alarms.
     batch.put(&Key::Meta(MetaKey::Applied), bytes::Bytes::from_static(b"\x01"));
     batch.put(&Key::MemberVersion(MemberId(1)), bytes::Bytes::from_static(b"\x01"));
-    assert_eq!((all(&batch), Raised::read(&batch)), (Vec::new(), Raised::default()));
+    assert_eq!((all(&batch), ActiveAlarms::read(&batch)), (Vec::new(), ActiveAlarms::default()));
     for _ in 0..2 {
         assert!(raise(&mut batch, alarm(Kind::CORRUPT, 0)));
         assert!(raise(&mut batch, alarm(Kind::NO_SPACE, u64::MAX)));
@@ -26,13 +26,13 @@ fn alarms_are_keyed_by_type_and_member() {
     let expected =
         [alarm(Kind(-5), 7), alarm(Kind::NO_SPACE, 7), alarm(Kind::NO_SPACE, u64::MAX), alarm(Kind::CORRUPT, 0)];
     assert_eq!(all(&batch), expected);
-    assert_eq!(Raised::read(&batch), Raised { no_space: true, corrupt: true });
+    assert_eq!(ActiveAlarms::read(&batch), ActiveAlarms { no_space: true, corrupt: true });
     engine.write(batch);
     let mut batch = Batch::new(engine.view());
     assert!(!lower(&mut batch, alarm(Kind::CORRUPT, 7)));
     assert!(lower(&mut batch, alarm(Kind::CORRUPT, 0)) && !lower(&mut batch, alarm(Kind::CORRUPT, 0)));
     assert!(lower(&mut batch, alarm(Kind::NO_SPACE, 7)));
-    assert_eq!(Raised::read(&batch), Raised { no_space: true, corrupt: false });
+    assert_eq!(ActiveAlarms::read(&batch), ActiveAlarms { no_space: true, corrupt: false });
     engine.write(batch);
     assert_eq!(all(&engine.view()), [alarm(Kind(-5), 7), alarm(Kind::NO_SPACE, u64::MAX)]);
 }
@@ -55,6 +55,6 @@ fn clients_cannot_fill_the_table() {
         assert!(raise(&mut batch, alarm(Kind(9), member)));
     }
     assert!(!raise(&mut batch, alarm(Kind::NO_SPACE, 1)) && all(&batch).len() == MAX_ALARMS);
-    assert!(raise(&mut batch, alarm(Kind(9), 3)), "what stands, stands");
+    assert!(raise(&mut batch, alarm(Kind(9), 3)), "an active alarm stays active");
     assert!(lower(&mut batch, alarm(Kind(9), 3)) && raise(&mut batch, alarm(Kind::NO_SPACE, 1)));
 }

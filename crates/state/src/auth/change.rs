@@ -83,8 +83,8 @@ pub fn grant_role(batch: &mut Batch, name: &str, granted: &str) -> Result<(), Er
     if granted != ROOT && role(batch, granted).is_none() {
         return Err(Error::RoleNotFound);
     }
-    if let Err(place) = user.roles.binary_search_by(|role| role.as_str().cmp(granted)) {
-        user.roles.insert(place, granted.to_owned());
+    if let Err(index) = user.roles.binary_search_by(|role| role.as_str().cmp(granted)) {
+        user.roles.insert(index, granted.to_owned());
         put_user(batch, name, &user);
         bump(batch);
     }
@@ -151,8 +151,8 @@ pub fn grant_permission(batch: &mut Batch, name: &str, permission: Option<&Permi
     if let Some(had) = permissions.iter_mut().find(same) {
         had.perm_type = permission.perm_type;
     } else {
-        let place = permissions.partition_point(|had| had.key <= permission.key);
-        permissions.insert(place, permission.clone());
+        let index = permissions.partition_point(|had| had.key <= permission.key);
+        permissions.insert(index, permission.clone());
     }
     put_role(batch, name, &permissions);
     bump(batch);

@@ -2,14 +2,14 @@
 
 use conclave_proto::authpb::{Permission, permission::Type};
 
-use super::{Access, Rights};
+use super::{Access, PermittedRanges};
 
 /// The alphabet size, small enough to try all keys.
 const LETTERS: u8 = 3;
 
 /// Interprets every three bytes as a grant or a query.
-pub fn rights(input: &[u8]) {
-    let mut rights = Rights::default();
+pub fn permissions(input: &[u8]) {
+    let mut permissions = PermittedRanges::default();
     let mut given = Vec::new();
     for range in input.chunks_exact(3).take(64) {
         let (key, end) = (key(range[0]), range_end(range[1]));
@@ -18,7 +18,7 @@ pub fn rights(input: &[u8]) {
             continue;
         }
         if range[2] % 2 == 0 {
-            rights.grant(
+            permissions.grant(
                 &Permission {
                     perm_type: Type::Readwrite.into(),
                     key: key.clone().into(),
@@ -30,13 +30,13 @@ pub fn rights(input: &[u8]) {
             continue;
         }
         // The smallest uncovered key is the end of a granted range or the start of the queried one.
-        let asked = |one: &[u8]| holds(&key, &end, one);
+        let request = |one: &[u8]| holds(&key, &end, one);
         let ends = given.iter().map(|(from, to)| if to.is_empty() { [from, &[0][..]].concat() } else { to.clone() });
         let covered = ends
             .chain([key.clone()])
-            .filter(|one| asked(one))
+            .filter(|one| request(one))
             .all(|one| given.iter().any(|(from, to)| holds(from, to, &one)));
-        assert_eq!(rights.cover(&key, &end), covered, "{key:?} to {end:?} in {given:?}");
+        assert_eq!(permissions.cover(&key, &end), covered, "{key:?} to {end:?} in {given:?}");
     }
 }
 

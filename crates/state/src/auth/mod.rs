@@ -32,7 +32,7 @@ mod tests;
 mod tokens;
 
 pub use change::*;
-pub use permissions::{Access, Rights};
+pub use permissions::{Access, PermittedRanges};
 pub use table::{Status, User, put_role, put_status, put_user, role, roles, status, user, users};
 pub use tokens::{Issued, TokenHash, Tokens};
 

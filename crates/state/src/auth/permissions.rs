@@ -15,7 +15,7 @@ pub enum Access {
 
 /// The ranges that a user may read, or write, with adjacent ranges merged.
 #[derive(Clone, Debug, Default)]
-pub struct Rights {
+pub struct PermittedRanges {
     spans: BTreeMap<Vec<u8>, End>,
 }
 
@@ -37,7 +37,7 @@ impl End {
         }
     }
 
-    fn is_behind(&self, key: &[u8]) -> bool {
+    fn is_after(&self, key: &[u8]) -> bool {
         match self {
             Self::Before(end) => end.as_slice() > key,
             Self::Open => true,
@@ -45,15 +45,15 @@ impl End {
     }
 }
 
-impl Rights {
+impl PermittedRanges {
     /// Collects the permissions of the user's roles, skipping deleted roles.
     #[must_use]
     pub fn of(read: &impl Read, user: &User, access: Access) -> Self {
-        let mut rights = Self::default();
+        let mut permissions = Self::default();
         for permission in user.roles.iter().filter_map(|name| role(read, name)).flatten() {
-            rights.grant(&permission, access);
+            permissions.grant(&permission, access);
         }
-        rights
+        permissions
     }
 
     pub(super) fn grant(&mut self, permission: &Permission, access: Access) {
@@ -89,22 +89,22 @@ impl Rights {
     /// As in etcd, an empty range (its end at or below its key) is permitted if its key is.
     #[must_use]
     pub fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
-        self.around(key).is_some_and(|end| *end >= End::parse(key, range_end))
+        self.span_end(key).is_some_and(|end| *end >= End::parse(key, range_end))
     }
 
     /// Returns the exclusive end of the permitted span containing `key`. `Some(None)` means no upper bound, and `None`
     /// that `key` is not permitted.
     #[must_use]
     pub fn reach(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        self.around(key).map(|end| match end {
+        self.span_end(key).map(|end| match end {
             End::Before(end) => Some(end.as_slice()),
             End::Open => None,
         })
     }
 
     /// The end of the span that a key is in.
-    fn around(&self, key: &[u8]) -> Option<&End> {
+    fn span_end(&self, key: &[u8]) -> Option<&End> {
         let mut below = self.spans.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
-        below.next_back().map(|(_, end)| end).filter(|end| end.is_behind(key))
+        below.next_back().map(|(_, end)| end).filter(|end| end.is_after(key))
     }
 }

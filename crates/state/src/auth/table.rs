@@ -109,8 +109,8 @@ pub fn put_role(batch: &mut Batch, name: &str, permissions: &[Permission]) {
     batch.put(&Key::Role(name.as_bytes()), encode_role(permissions));
 }
 
-fn unreadable(what: &str) -> ! {
-    engine::fatal("reading the table of users and roles", format!("the record of {what} cannot be read"))
+fn unreadable(description: &str) -> ! {
+    engine::fatal("reading the table of users and roles", format!("the record of {description} cannot be read"))
 }
 
 pub(super) fn encode_status(status: Status) -> Bytes {

@@ -8,7 +8,7 @@ use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
-    Access, Issued, Rights, Status, Tokens, User, add_role, grant_permission,
+    Access, Issued, PermittedRanges, Status, Tokens, User, add_role, grant_permission,
     table::{decode_role, decode_status, decode_user, encode_role, encode_status, encode_user},
 };
 
@@ -73,19 +73,19 @@ fn a_range_is_permitted_if_all_its_keys_are() {
             }
         }
         let user = User { roles: vec!["gone".into(), "r".into()], ..User::default() };
-        let rights = Rights::of(&batch, &user, Access::Read);
-        let writes = Rights::of(&batch, &user, Access::Write);
+        let permissions = PermittedRanges::of(&batch, &user, Access::Read);
+        let writes = PermittedRanges::of(&batch, &user, Access::Write);
         for _ in 0..20 {
             let (from, to) = (keys[rng.random_range(0..keys.len())].clone(), end(&mut rng));
             if !to.is_empty() && to != [0] && to <= from {
                 continue;
             }
             // A key just after each boundary represents the keys between the listed ones.
-            let behind = keys.iter().map(|key| [&key[..], &[0, 0, 7]].concat());
-            let all = keys.iter().cloned().chain(behind).chain([vec![0xff; 9]]);
+            let after = keys.iter().map(|key| [&key[..], &[0, 0, 7]].concat());
+            let all = keys.iter().cloned().chain(after).chain([vec![0xff; 9]]);
             let mut inside = all.filter(|key| holds(key, &from, &to));
             let expected = inside.all(|key| granted.iter().any(|(from, to)| holds(&key, from, to)));
-            assert_eq!(rights.cover(&from, &to), expected, "{granted:?} {from:?} {to:?}");
+            assert_eq!(permissions.cover(&from, &to), expected, "{granted:?} {from:?} {to:?}");
             assert!(!writes.cover(&from, &to));
             if expected { yes += 1 } else { no += 1 }
         }
@@ -100,11 +100,11 @@ fn using_a_token_extends_its_lifetime() {
     let mut tokens = Tokens::new(100);
     tokens.add(issued(1), 0);
     tokens.add(issued(2), 0);
-    assert_eq!(tokens.look_up(&[1; 32], LogIndex(9), 99), Some(issued(1)));
-    assert_eq!(tokens.look_up(&[2; 32], LogIndex(9), 100), None, "nobody used it");
-    assert_eq!(tokens.look_up(&[1; 32], LogIndex(8), 150), None, "another second half, and no use");
-    assert_eq!(tokens.look_up(&[1; 32], LogIndex(9), 198), Some(issued(1)));
-    assert_eq!(tokens.look_up(&[1; 32], LogIndex(9), 298), None);
+    assert_eq!(tokens.lookup(&[1; 32], LogIndex(9), 99), Some(issued(1)));
+    assert_eq!(tokens.lookup(&[2; 32], LogIndex(9), 100), None, "nobody used it");
+    assert_eq!(tokens.lookup(&[1; 32], LogIndex(8), 150), None, "another second half, and no use");
+    assert_eq!(tokens.lookup(&[1; 32], LogIndex(9), 198), Some(issued(1)));
+    assert_eq!(tokens.lookup(&[1; 32], LogIndex(9), 298), None);
 }
 
 #[test]

@@ -72,7 +72,7 @@ impl Tokens {
     }
 
     /// Looks up a token and restarts its TTL.
-    pub fn look_up(&mut self, hash: &TokenHash, index: LogIndex, now_ms: u64) -> Option<Issued> {
+    pub fn lookup(&mut self, hash: &TokenHash, index: LogIndex, now_ms: u64) -> Option<Issued> {
         self.forget_ended(now_ms);
         let end = self.next_end(now_ms);
         let entry = self.known.get_mut(hash).filter(|entry| entry.issued.index == index)?;

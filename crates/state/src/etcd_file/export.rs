@@ -16,9 +16,9 @@ use prost::Message as _;
 use ring::digest::{Context, SHA256};
 
 use super::{
-    Hashed,
+    HashingWriter,
     bolt::{Size, Writer},
-    schema::{self, encode_place},
+    schema::{self, encode_position},
 };
 use crate::{
     alarm, auth, lease, members,
@@ -84,7 +84,7 @@ impl Export {
     /// # Errors
     /// Fails if writing to `out` fails.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
-        let mut file = Writer::begin(Hashed { out, digest: Context::new(&SHA256) }, self.bytes)?;
+        let mut file = Writer::begin(HashingWriter { out, digest: Context::new(&SHA256) }, self.bytes)?;
         for (name, table) in TABLES {
             let mut records = table(self);
             records.sort_unstable();
@@ -98,7 +98,7 @@ impl Export {
         });
         written?;
         file.close_bucket(schema::KEY)?;
-        let Hashed { out, digest } = file.finish()?;
+        let HashingWriter { out, digest } = file.finish()?;
         out.flush()?;
         out.write_all(digest.finish().as_ref())?;
         out.flush()
@@ -106,12 +106,12 @@ impl Export {
 
     fn keys(&self, order: Order, each: &mut dyn FnMut(Vec<u8>, Vec<u8>) -> ControlFlow<()>) {
         let at = Position { revision: self.point.revision, compacted: self.point.compacted };
-        mvcc::retell(&self.view, at, order, &mut |mut change| {
-            let place = encode_place(Revision(change.kv.mod_revision), change.sub, change.kind);
+        mvcc::visit_records(&self.view, at, order, &mut |mut change| {
+            let position = encode_position(Revision(change.kv.mod_revision), change.sub, change.kind);
             if change.kind == Kind::Delete {
                 change.kv.mod_revision = 0;
             }
-            each(place, change.kv.encode_to_vec())
+            each(position, change.kv.encode_to_vec())
         });
     }
 
@@ -120,8 +120,8 @@ impl Export {
         let numbers = [(schema::INDEX, index.0), (schema::TERM, term.0)];
         let mut records = numbers.map(|(key, number)| (key.to_vec(), number.to_be_bytes().to_vec())).to_vec();
         if compacted != Revision::NEVER {
-            let place = || encode_place(compacted, Sub(0), Kind::Put);
-            records.extend([schema::COMPACTED, schema::COMPACTING].map(|key| (key.to_vec(), place())));
+            let position = || encode_position(compacted, Sub(0), Kind::Put);
+            records.extend([schema::COMPACTED, schema::COMPACTING].map(|key| (key.to_vec(), position())));
         }
         records
     }

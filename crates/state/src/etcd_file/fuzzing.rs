@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, io::Cursor};
 use conclave_storage::engine::Engine;
 
 use super::{
-    EtcdFile, Export, Unfit,
+    EtcdFile, Export, InvalidFile,
     bolt::{Size, Writer},
     schema::{ALARM, AUTH, KEY, LEASE, MEMBERS, META, QUOTAS, ROLES, USERS},
 };
@@ -19,16 +19,16 @@ type Buckets<'b> = &'b [(&'static [u8], Vec<(Vec<u8>, Vec<u8>)>)];
 /// value length adds the record that follows. A larger first byte corrupts the file at the offset in the other two.
 pub fn file(mut input: &[u8]) {
     let (mut buckets, mut damages) = (BUCKETS.map(|_| BTreeMap::new()), Vec::new());
-    while let Some((&[what, first, second], rest)) = input.split_first_chunk() {
+    while let Some((&[description, first, second], rest)) = input.split_first_chunk() {
         input = rest;
-        match buckets.get_mut(usize::from(what)) {
+        match buckets.get_mut(usize::from(description)) {
             Some(records) => {
                 let Some((key, value)) = input.split_off(..first.into()).zip(input.split_off(..second.into())) else {
                     break;
                 };
                 records.insert(key.to_vec(), value.to_vec());
             }
-            None => damages.push((usize::from(u16::from_be_bytes([first, second])), what ^ 0x80)),
+            None => damages.push((usize::from(u16::from_be_bytes([first, second])), description ^ 0x80)),
         }
     }
     let records = buckets.map(|records| records.into_iter().filter(|(key, _)| !key.is_empty()).collect());
@@ -56,10 +56,10 @@ pub(super) fn bolt(buckets: Buckets<'_>) -> Vec<u8> {
         }
         writer.finish()
     };
-    write().expect("it fits what was announced")
+    write().expect("the size matches the announced size")
 }
 
-pub(super) fn import(file: &[u8], bare: bool) -> Result<Engine, Unfit> {
+pub(super) fn import(file: &[u8], bare: bool) -> Result<Engine, InvalidFile> {
     let (mut file, engine) = (EtcdFile::open(Cursor::new(file), bare)?, Engine::memory());
     file.check(&mut |_| {})?;
     file.load(&engine, &mut |_| {}).map(|()| engine)

@@ -20,9 +20,9 @@ use prost::Message as _;
 use ring::digest::{Context, SHA256};
 
 use super::{
-    Hashed, Unfit,
+    HashingWriter, InvalidFile,
     bolt::Reader,
-    schema::{self, LARGEST, decode_number, decode_place},
+    schema::{self, LARGEST, decode_number, decode_position},
 };
 use crate::{
     alarm::{self, Alarm},
@@ -78,25 +78,25 @@ enum Item {
     Quota(QuotaSet),
 }
 
-fn unreadable(bucket: &[u8], key: &[u8]) -> Unfit {
+fn unreadable(bucket: &[u8], key: &[u8]) -> InvalidFile {
     let key = key[..key.len().min(64)].escape_ascii();
-    Unfit::Damaged(format!("the record \"{key}\" of the bucket `{}` cannot be read", bucket.escape_ascii()))
+    InvalidFile::Damaged(format!("the record \"{key}\" of the bucket `{}` cannot be read", bucket.escape_ascii()))
 }
 
 /// Computes the SHA-256 and checks it against the trailing digest, which `bare` makes optional.
-fn digest(source: &mut (impl Read + Seek), bare: bool) -> Result<String, Unfit> {
+fn digest(source: &mut (impl Read + Seek), bare: bool) -> Result<String, InvalidFile> {
     let length = source.seek(SeekFrom::End(0))?;
     let has_one = length % ALIGNMENT == DIGEST_BYTES;
     if !has_one && !bare {
-        return Err(Unfit::NoDigest);
+        return Err(InvalidFile::NoDigest);
     }
     source.rewind()?;
-    let (mut found, mut said) = (Hashed { out: io::sink(), digest: Context::new(&SHA256) }, Vec::new());
+    let (mut found, mut messages) = (HashingWriter { out: io::sink(), digest: Context::new(&SHA256) }, Vec::new());
     io::copy(&mut source.by_ref().take(if has_one { length - DIGEST_BYTES } else { length }), &mut found)?;
-    source.take(DIGEST_BYTES).read_to_end(&mut said)?;
+    source.take(DIGEST_BYTES).read_to_end(&mut messages)?;
     let found = found.digest.finish();
-    if has_one && found.as_ref() != said {
-        return Err(Unfit::Altered);
+    if has_one && found.as_ref() != messages {
+        return Err(InvalidFile::Altered);
     }
     Ok(found.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
 }
@@ -105,12 +105,12 @@ impl<R: Read + Seek> EtcdFile<R> {
     /// Opens a file and verifies its digest. `bare` allows a file without one; bbolt has no other data checksums.
     ///
     /// # Errors
-    /// See [`Unfit`].
-    pub fn open(source: R, bare: bool) -> Result<Self, Unfit> {
+    /// See [`InvalidFile`].
+    pub fn open(source: R, bare: bool) -> Result<Self, InvalidFile> {
         let mut bolt = Reader::open(source)?;
         let digest = digest(&mut bolt.source, bare)?;
         if ![schema::KEY, schema::META].iter().all(|name| bolt.buckets().iter().any(|bucket| bucket == name)) {
-            return Err(Unfit::Foreign);
+            return Err(InvalidFile::Foreign);
         }
         let (revision, compacted) = (Revision::FIRST, Revision::NEVER);
         let mut point = Point { index: LogIndex(1), term: Term(1), revision, compacted, conf_state: Bytes::new() };
@@ -126,7 +126,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                     schema::TERM => point.term = Term(number()?),
                     // Clients see a compaction from the moment it is scheduled.
                     schema::COMPACTED | schema::COMPACTING => {
-                        let (revision, ..) = decode_place(&value).ok_or_else(|| unreadable(bucket, &key))?;
+                        let (revision, ..) = decode_position(&value).ok_or_else(|| unreadable(bucket, &key))?;
                         point.compacted = point.compacted.max(revision);
                     }
                     schema::STORAGE_VERSION => version = known_version(&value)?,
@@ -143,20 +143,20 @@ impl<R: Read + Seek> EtcdFile<R> {
     /// Returns the members of the file's cluster.
     ///
     /// # Errors
-    /// See [`Unfit`].
-    pub fn members(&mut self) -> Result<Vec<Member>, Unfit> {
+    /// See [`InvalidFile`].
+    pub fn members(&mut self) -> Result<Vec<Member>, InvalidFile> {
         let mut all = Vec::new();
         self.bolt.walk(schema::MEMBERS, &mut |key, value| {
             let schema::Member { id, name, peer_urls, client_urls, learner } =
                 serde_json::from_slice(&value).map_err(|_| unreadable(schema::MEMBERS, &key))?;
-            all.push(Member { name, client_urls, learner, ..Member::founder(MemberId(id), peer_urls) });
+            all.push(Member { name, client_urls, learner, ..Member::initial(MemberId(id), peer_urls) });
             Ok(())
         })?;
         Ok(all)
     }
 
     /// The IDs of former members.
-    pub(super) fn removed_members(&mut self) -> Result<BTreeSet<MemberId>, Unfit> {
+    pub(super) fn removed_members(&mut self) -> Result<BTreeSet<MemberId>, InvalidFile> {
         let mut removed = BTreeSet::new();
         self.bolt.walk(schema::REMOVED, &mut |key, _| {
             let id = u64::from_str_radix(&String::from_utf8_lossy(&key), 16);
@@ -175,8 +175,8 @@ impl<R: Read + Seek> EtcdFile<R> {
     /// read.
     ///
     /// # Errors
-    /// See [`Unfit`].
-    pub fn check(&mut self, progress: &mut dyn FnMut(u64)) -> Result<Contents, Unfit> {
+    /// See [`InvalidFile`].
+    pub fn check(&mut self, progress: &mut dyn FnMut(u64)) -> Result<Contents, InvalidFile> {
         let (mut living, mut leases, mut alarms) = (BTreeSet::<[u8; 16]>::new(), 0, Vec::new());
         let compacted = self.point.compacted;
         let revision = self.items(progress, &mut |item| {
@@ -192,7 +192,9 @@ impl<R: Read + Seek> EtcdFile<R> {
                     if change.kind == Kind::Put {
                         living.insert(name);
                     } else if !living.remove(&name) && revision > compacted.0 {
-                        return Err(Unfit::Damaged(format!("revision {revision} deletes a key that does not exist")));
+                        return Err(InvalidFile::Damaged(format!(
+                            "revision {revision} deletes a key that does not exist"
+                        )));
                     }
                 }
                 Item::User(..) | Item::Role(..) | Item::Quota(_) => {}
@@ -204,7 +206,7 @@ impl<R: Read + Seek> EtcdFile<R> {
         Ok(Contents { point, digest, hash: self.hash()?, bytes: self.bolt.bytes(), version, keys, leases, alarms })
     }
 
-    fn hash(&mut self) -> Result<u32, Unfit> {
+    fn hash(&mut self) -> Result<u32, InvalidFile> {
         let mut hash = 0;
         for bucket in self.bolt.buckets() {
             hash = crc32c::crc32c_append(hash, &bucket);
@@ -216,11 +218,11 @@ impl<R: Read + Seek> EtcdFile<R> {
         Ok(hash)
     }
 
-    /// Loads a checked file into an empty store. The store is not flushed and has no members yet (`State::refound`).
+    /// Loads a checked file into an empty store. The store is not flushed and has no members yet (`State::rebootstrap`).
     ///
     /// # Errors
     /// Fails if the file has changed since it was opened. The store is then unusable.
-    pub fn load(&mut self, engine: &Engine, progress: &mut dyn FnMut(u64)) -> Result<(), Unfit> {
+    pub fn load(&mut self, engine: &Engine, progress: &mut dyn FnMut(u64)) -> Result<(), InvalidFile> {
         let (mut batch, mut keys) = (Batch::new(engine.view()), Adoption::new(self.point.compacted));
         let (index, since) = (self.point.index, self.auth.revision);
         let revision = self.items(progress, &mut |item| {
@@ -245,15 +247,15 @@ impl<R: Read + Seek> EtcdFile<R> {
         auth::put_status(&mut batch, self.auth);
         batch.put(&Key::Meta(MetaKey::Applied), Point { revision, ..self.point.clone() }.into_value());
         engine.write(batch);
-        if digest(&mut self.bolt.source, true)? == self.digest { Ok(()) } else { Err(Unfit::Altered) }
+        if digest(&mut self.bolt.source, true)? == self.digest { Ok(()) } else { Err(InvalidFile::Altered) }
     }
 
     /// Visits all records, and returns the final revision.
     fn items(
         &mut self,
         progress: &mut dyn FnMut(u64),
-        each: &mut dyn FnMut(Item) -> Result<(), Unfit>,
-    ) -> Result<Revision, Unfit> {
+        each: &mut dyn FnMut(Item) -> Result<(), InvalidFile>,
+    ) -> Result<Revision, InvalidFile> {
         let compacted = self.point.compacted;
         let (mut last, mut read) = ((compacted.max(Revision::FIRST), None), 0);
         for bucket in BUCKETS {
@@ -261,18 +263,21 @@ impl<R: Read + Seek> EtcdFile<R> {
                 read += (key.len() + value.len()) as u64;
                 progress(read);
                 // Skip the placeholder that `etcdutl snapshot restore --bump-revision` writes to raise the revision.
-                if bucket == schema::KEY && value.is_empty() && decode_place(&key).is_some_and(|at| at.0 <= compacted) {
+                if bucket == schema::KEY
+                    && value.is_empty()
+                    && decode_position(&key).is_some_and(|at| at.0 <= compacted)
+                {
                     return Ok(());
                 }
                 let item = decode(bucket, &key, value).ok_or_else(|| unreadable(bucket, &key))?;
                 if let Item::Change(change) = &item
                     && change.kv.mod_revision > compacted.0
                 {
-                    let place = (Revision(change.kv.mod_revision), Some(change.sub));
-                    if place != (last.0.next(), Some(Sub(0))) && place != (last.0, last.1.map(Sub::next)) {
-                        return Err(Unfit::Damaged(format!("changes are missing after revision {}", last.0)));
+                    let position = (Revision(change.kv.mod_revision), Some(change.sub));
+                    if position != (last.0.next(), Some(Sub(0))) && position != (last.0, last.1.map(Sub::next)) {
+                        return Err(InvalidFile::Damaged(format!("changes are missing after revision {}", last.0)));
                     }
-                    last = place;
+                    last = position;
                 }
                 each(item)
             })?;
@@ -281,18 +286,18 @@ impl<R: Read + Seek> EtcdFile<R> {
     }
 }
 
-fn known_version(value: &[u8]) -> Result<String, Unfit> {
+fn known_version(value: &[u8]) -> Result<String, InvalidFile> {
     let text = value[..value.len().min(64)].escape_ascii().to_string();
     let mut numbers = text.split('.').map_while(|number| number.parse().ok());
     let is_known = numbers.next().zip(numbers.next()).is_some_and(|version| version <= NEWEST);
-    if is_known { Ok(text) } else { Err(Unfit::Newer(format!("the schema of etcd {text}"))) }
+    if is_known { Ok(text) } else { Err(InvalidFile::Newer(format!("the schema of etcd {text}"))) }
 }
 
 fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
     let name = || String::from_utf8(key.to_vec()).ok();
     match bucket {
         schema::KEY => {
-            let (revision, sub, kind) = decode_place(key)?;
+            let (revision, sub, kind) = decode_position(key)?;
             let kv = KeyValue::decode(value).ok().filter(|kv| !kv.key.is_empty())?;
             let is_version = kv.mod_revision == revision.0
                 && (1..=revision.0).contains(&kv.create_revision)
@@ -330,9 +335,9 @@ fn adopt(batch: &mut Batch, keys: &mut Adoption, change: &Change) {
     }
 }
 
-fn set_quota(batch: &mut Batch, QuotaSet { prefix, keys, bytes, writes, .. }: QuotaSet) -> Result<(), Unfit> {
+fn set_quota(batch: &mut Batch, QuotaSet { prefix, keys, bytes, writes, .. }: QuotaSet) -> Result<(), InvalidFile> {
     let limits = quotas::Limits { keys, bytes, writes };
-    quotas::set(batch, &prefix, limits).map_err(|error| Unfit::Damaged(error.to_string()))?;
+    quotas::set(batch, &prefix, limits).map_err(|error| InvalidFile::Damaged(error.to_string()))?;
     while quotas::get(batch, &prefix).is_some_and(|quota| quota.counted_to.is_some()) {
         quotas::count(batch, &prefix);
     }

@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use conclave_storage::types::MemberId;
 
-use super::{EtcdFile, Unfit, Wal, schema, wal};
+use super::{EtcdFile, InvalidFile, Wal, schema, wal};
 use crate::members::{self, Member};
 
 const ADD_VOTER: i32 = 0;
@@ -38,7 +38,7 @@ pub struct Membership {
 impl Membership {
     /// # Errors
     /// If a member record or a membership change cannot be read.
-    pub fn read(database: &mut EtcdFile<impl Read + Seek>, wal: &Wal) -> Result<Self, Unfit> {
+    pub fn read(database: &mut EtcdFile<impl Read + Seek>, wal: &Wal) -> Result<Self, InvalidFile> {
         let mut this =
             Self { members: database.members()?, removed: database.removed_members()?, voter_sets: Vec::new() };
         if let Some(is_learner) = raft_roles(wal)? {
@@ -61,7 +61,7 @@ impl Membership {
     }
 
     /// Applies a change, unless etcd would reject it.
-    fn apply(&mut self, change: &ConfChange) -> Result<(), Unfit> {
+    fn apply(&mut self, change: &ConfChange) -> Result<(), InvalidFile> {
         let id = MemberId(change.member);
         let known = self.members.iter().position(|member| member.id == id);
         if change.kind == REMOVE {
@@ -69,16 +69,16 @@ impl Membership {
             return Ok(());
         }
         let schema::Member { name, peer_urls, .. } = serde_json::from_slice(&change.context)
-            .map_err(|error| Unfit::Damaged(format!("a membership change cannot be read: {error}")))?;
+            .map_err(|error| InvalidFile::Damaged(format!("a membership change cannot be read: {error}")))?;
         match (change.kind, known) {
-            _ if self.removed.contains(&id) || members::is_taken(&self.members, id, &peer_urls) => {}
+            _ if self.removed.contains(&id) || members::is_url_in_use(&self.members, id, &peer_urls) => {}
             (UPDATE, Some(at)) => self.members[at].peer_urls = peer_urls,
             (ADD_VOTER, Some(at)) if peer_urls.is_empty() => self.members[at].learner = false,
             (ADD_VOTER | ADD_LEARNER, None) if !peer_urls.is_empty() => {
                 self.members.push(Member {
                     name,
                     learner: change.kind == ADD_LEARNER,
-                    ..Member::founder(id, peer_urls)
+                    ..Member::initial(id, peer_urls)
                 });
             }
             _ => {}
@@ -90,7 +90,7 @@ impl Membership {
 /// Whether each member is a learner according to Raft, as of the database's index. `None` if the WAL does not say.
 ///
 /// Before 3.6, etcd read its members from the v2 store, and its database can list former members and promoted learners.
-fn raft_roles(wal: &Wal) -> Result<Option<BTreeMap<u64, bool>>, Unfit> {
+fn raft_roles(wal: &Wal) -> Result<Option<BTreeMap<u64, bool>>, InvalidFile> {
     let Some(snapshot) = wal.snapshot.as_ref().filter(|one| one.index == 0 || one.conf_state.is_some()) else {
         return Ok(None);
     };

@@ -35,7 +35,7 @@ use std::io::{self, Write};
 
 use ring::digest::Context;
 
-pub use bolt::is_bolt as begins_as_one;
+pub use bolt::is_bolt as has_bolt_header;
 pub use export::Export;
 pub use import::{Contents, EtcdFile};
 pub use membership::Membership;
@@ -44,7 +44,7 @@ pub use wal::Wal;
 
 /// The reason why a file is rejected.
 #[derive(Debug, thiserror::Error)]
-pub enum Unfit {
+pub enum InvalidFile {
     #[error("cannot read the file: {0}")]
     Unread(#[from] io::Error),
     #[error("not an etcd snapshot or database")]
@@ -68,12 +68,12 @@ pub enum Unfit {
 }
 
 /// A writer that hashes the bytes passing through it.
-struct Hashed<W> {
+struct HashingWriter<W> {
     out: W,
     digest: Context,
 }
 
-impl<W: Write> Write for Hashed<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.out.write(bytes).inspect(|taken| self.digest.update(&bytes[..*taken]))
     }

@@ -8,7 +8,7 @@ use conclave_proto::{
 };
 use conclave_storage::types::Term;
 
-use super::{Contents, Unfit, Wal, wal::decode};
+use super::{Contents, InvalidFile, Wal, wal::decode};
 use crate::state::{Committed, Request, State, authorize};
 
 /// Field 2 marks a request to the v2 store, both in `InternalRaftRequest` and in the older message that etcd 3.5 still writes.
@@ -84,14 +84,14 @@ enum Operation {
 ///
 /// # Errors
 /// If an entry cannot be decoded, or if its outcome in etcd is unknown. A request that fails is no error: it failed in etcd too.
-pub fn replay(state: &mut State, database: &Contents, wal: &Wal) -> Result<usize, Unfit> {
+pub fn replay(state: &mut State, database: &Contents, wal: &Wal) -> Result<usize, InvalidFile> {
     let term = Term(wal.hard_state.term).max(state.applied().1);
     let mut apply = |entry: Option<entry::Entry>| {
         if let Some(entry) = entry.as_ref().filter(|_| !database.version.starts_with("3.7.")) {
             check_outcome_is_known(state, entry)?;
         }
         let committed = Committed { index: state.applied().0.next(), term, entry, membership: false };
-        state.apply(vec![committed]).map(drop).map_err(|stop| Unfit::Damaged(stop.to_string()))
+        state.apply(vec![committed]).map(drop).map_err(|stop| InvalidFile::Damaged(stop.to_string()))
     };
     for alarm in &database.alarms {
         let kind = Kind::Alarm(entry::Alarm { r#type: alarm.kind.0, member: alarm.member.0, raised: true });
@@ -110,13 +110,13 @@ pub fn replay(state: &mut State, database: &Contents, wal: &Wal) -> Result<usize
 
 /// Patch releases before 3.7 differ in how much of a transaction they check, and the files do not name the patch release.
 /// A guess would either drop an acknowledged write or apply a forbidden one.
-fn check_outcome_is_known(state: &State, entry: &entry::Entry) -> Result<(), Unfit> {
+fn check_outcome_is_known(state: &State, entry: &entry::Entry) -> Result<(), InvalidFile> {
     let kind = entry.command.as_ref().and_then(|command| command.kind.as_ref());
     let caller = entry.header.as_ref().and_then(|header| header.caller.as_ref());
     let (Some(Kind::Txn(txn)), Some(caller)) = (kind, caller) else { return Ok(()) };
     let permits = |txn: &pb::TxnRequest| authorize(&state.read_view().view, Some(caller), &Request::Txn(txn)).is_ok();
     if !permits(txn) && permits(&always_checked(txn.clone())) {
-        return Err(Unfit::AmbiguousPermission(caller.user.clone()));
+        return Err(InvalidFile::AmbiguousPermission(caller.user.clone()));
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::mvcc::Kind;
 
-/// [`encode_place`] to `mvccpb.KeyValue`.
+/// [`encode_position`] to `mvccpb.KeyValue`.
 pub(super) const KEY: &[u8] = b"key";
 pub(super) const META: &[u8] = b"meta";
 /// Id to [`Lease`].
@@ -65,12 +65,12 @@ fn list_or_null<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Vec<String
 }
 
 /// Revision, `_`, sub, and `t` on a deletion.
-pub(super) fn encode_place(revision: Revision, sub: Sub, kind: Kind) -> Vec<u8> {
+pub(super) fn encode_position(revision: Revision, sub: Sub, kind: Kind) -> Vec<u8> {
     let mark: &[u8] = if kind == Kind::Delete { b"t" } else { b"" };
     [&revision.0.to_be_bytes()[..], b"_", &u64::from(sub.0).to_be_bytes(), mark].concat()
 }
 
-pub(super) fn decode_place(bytes: &[u8]) -> Option<(Revision, Sub, Kind)> {
+pub(super) fn decode_position(bytes: &[u8]) -> Option<(Revision, Sub, Kind)> {
     let (revision, rest) = bytes.split_first_chunk::<8>()?;
     let (sub, kind) = match rest.strip_prefix(b"_")?.split_first_chunk()? {
         (sub, []) => (sub, Kind::Put),

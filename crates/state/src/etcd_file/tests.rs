@@ -29,13 +29,13 @@ fn trees_fit_their_announced_size() {
     {
         let records: Vec<_> = (0..count).map(|n: u32| (n.to_be_bytes().repeat(key / 4), vec![7; value])).collect();
         let mut reader = Reader::open(Cursor::new(bolt(&[(b"b", records.clone())]))).unwrap();
-        let mut left = records.into_iter();
+        let mut remaining = records.into_iter();
         let same = &mut |key: bytes::Bytes, value: bytes::Bytes| {
-            assert!(left.next() == Some((key.into(), value.into())));
+            assert!(remaining.next() == Some((key.into(), value.into())));
             Ok(())
         };
         reader.walk(b"b", same).unwrap();
-        assert_eq!(left.len(), 0);
+        assert_eq!(remaining.len(), 0);
     }
 }
 
@@ -109,18 +109,18 @@ fn damage_never_panics() {
 fn invalid_contents_return_clear_errors() {
     let deletion = |revision| {
         vec![(
-            schema::encode_place(Revision(revision), conclave_storage::types::Sub(0), mvcc::Kind::Delete),
+            schema::encode_position(Revision(revision), conclave_storage::types::Sub(0), mvcc::Kind::Delete),
             b"\x0a\x01k".to_vec(),
         )]
     };
     let version = vec![(schema::STORAGE_VERSION.to_vec(), b"3.8.0".to_vec())];
-    for (buckets, says) in [
+    for (buckets, expected) in [
         ([(&b"logs"[..], vec![]), (schema::META, vec![])], "not an etcd snapshot"),
         ([(schema::KEY, vec![]), (schema::META, version)], "the schema of etcd 3.8.0"),
         ([(schema::KEY, deletion(3)), (schema::META, vec![])], "missing after revision 1"),
         ([(schema::KEY, deletion(2)), (schema::META, vec![])], "deletes a key that does not exist"),
     ] {
-        let refusal = import(&bolt(&buckets), true).err().unwrap().to_string();
-        assert!(refusal.contains(says), "{refusal}");
+        let rejection = import(&bolt(&buckets), true).err().unwrap().to_string();
+        assert!(rejection.contains(expected), "{rejection}");
     }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use conclave_storage::types::{ClusterId, MemberId};
 use prost::Message;
 
-use super::Unfit;
+use super::InvalidFile;
 
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
@@ -95,8 +95,8 @@ pub struct Wal {
     crc: Option<u32>,
 }
 
-pub(super) fn decode<M: Message + Default>(data: &Bytes) -> Result<M, Unfit> {
-    M::decode(data.clone()).map_err(|error| Unfit::Damaged(format!("a WAL record cannot be decoded: {error}")))
+pub(super) fn decode<M: Message + Default>(data: &Bytes) -> Result<M, InvalidFile> {
+    M::decode(data.clone()).map_err(|error| InvalidFile::Damaged(format!("a WAL record cannot be decoded: {error}")))
 }
 
 impl Wal {
@@ -126,7 +126,7 @@ impl Wal {
     ///
     /// # Errors
     /// If the segment is corrupt or does not continue the previous one, or if the complete log does not continue the database.
-    pub fn read_segment(&mut self, mut file: impl Read, is_last: bool) -> Result<(), Unfit> {
+    pub fn read_segment(&mut self, mut file: impl Read, is_last: bool) -> Result<(), InvalidFile> {
         let mut segment = Vec::new();
         file.read_to_end(&mut segment)?;
         let mut offset = 0;
@@ -135,13 +135,13 @@ impl Wal {
         }
         let is_clean = segment[offset..].chunks(SECTOR_BYTES).all(is_zero);
         if !(is_clean || is_last && is_torn(&segment, offset)) {
-            return Err(Unfit::Damaged(format!("the WAL record at offset {offset} fails its checksum")));
+            return Err(InvalidFile::Damaged(format!("the WAL record at offset {offset} fails its checksum")));
         }
         if is_last { self.check_complete() } else { Ok(()) }
     }
 
     /// Returns the offset after the frame, or `None` if no intact frame starts at `offset`.
-    fn read_frame(&mut self, segment: &[u8], offset: usize) -> Result<Option<usize>, Unfit> {
+    fn read_frame(&mut self, segment: &[u8], offset: usize) -> Result<Option<usize>, InvalidFile> {
         let Some((record, end)) = record_at(segment, offset) else { return Ok(None) };
         let expected = match record.kind {
             CRC => self.crc.unwrap_or(record.crc),
@@ -162,13 +162,13 @@ impl Wal {
                     self.snapshot = Some(snapshot);
                 }
             }
-            other => return Err(Unfit::Newer(format!("a WAL record of type {other}"))),
+            other => return Err(InvalidFile::Newer(format!("a WAL record of type {other}"))),
         }
         Ok(Some(end))
     }
 
     /// An entry replaces all earlier ones from its index on.
-    fn append(&mut self, entry: Entry) -> Result<(), Unfit> {
+    fn append(&mut self, entry: Entry) -> Result<(), InvalidFile> {
         self.entries.truncate(self.entries.partition_point(|kept| kept.index < entry.index));
         self.last = (entry.term, entry.index);
         if entry.kind != 0 || entry.index > self.applied {
@@ -176,18 +176,18 @@ impl Wal {
             self.entries.push(entry);
         }
         if self.entry_bytes > MAX_TAIL_BYTES {
-            return Err(Unfit::Damaged("the database lags more than 1 GiB behind the WAL".to_owned()));
+            return Err(InvalidFile::Damaged("the database lags more than 1 GiB behind the WAL".to_owned()));
         }
         Ok(())
     }
 
-    fn check_complete(&self) -> Result<(), Unfit> {
+    fn check_complete(&self) -> Result<(), InvalidFile> {
         let (applied, commit, end) = (self.applied, self.hard_state.commit, self.end().1);
         if self.metadata.member == 0 {
-            return Err(Unfit::Damaged("the WAL has no member ID".to_owned()));
+            return Err(InvalidFile::Damaged("the WAL has no member ID".to_owned()));
         }
         if end < commit.max(applied) || self.tail().count() as u64 != end - applied {
-            return Err(Unfit::Damaged(format!(
+            return Err(InvalidFile::Damaged(format!(
                 "WAL entries are missing: the database is at index {applied}, {commit} is committed, and the WAL ends at {end}"
             )));
         }
@@ -250,7 +250,7 @@ mod tests {
         out
     }
 
-    fn tail(applied: u64, segment: &[u8]) -> Result<Vec<(u64, u64)>, Unfit> {
+    fn tail(applied: u64, segment: &[u8]) -> Result<Vec<(u64, u64)>, InvalidFile> {
         let mut wal = Wal::new(applied);
         wal.read_segment(segment, true)?;
         Ok(wal.tail().map(|entry| (entry.term, entry.index)).collect())

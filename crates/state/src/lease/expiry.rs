@@ -7,7 +7,7 @@ use conclave_storage::{
     types::{LeaseId, LogIndex},
 };
 
-use super::{Grant, Standing};
+use super::{Grant, StoredLease};
 
 /// An expiry is proposed again if the lease still exists after this long, since the proposal may have been lost. etcd
 /// uses the same interval.
@@ -19,14 +19,14 @@ pub const EXPIRY_BATCH: usize = 128;
 /// Expiring this many leases with one key each fills a tenth of the default memtables.
 pub(super) const MANY: usize = 20_000;
 /// Lead time needed to detect a mass expiry and flush before it.
-const SOON_MS: u64 = 3_000;
+const LOOKAHEAD_MS: u64 = 3_000;
 
 /// Bounds on the checkpoint interval.
 ///
 /// A lease's remaining TTL is checkpointed each time half its TTL passes without a renewal. Live clients renew after a
 /// third, so they cause no checkpoints. The minimum is the resolution of etcd's API, and the maximum is etcd's
 /// interval.
-const NOTE_AFTER_MS: std::ops::RangeInclusive<u64> = 1_000..=300_000;
+const CHECKPOINT_INTERVAL_MS: std::ops::RangeInclusive<u64> = 1_000..=300_000;
 /// Clocks of two members drift apart by less than 1 part in this many, ten times the worst case for quartz.
 const DRIFT: u64 = 1_000;
 
@@ -44,9 +44,9 @@ struct Deadlines {
     /// Deadlines of the `leases` not yet taken for expiry.
     due: BTreeSet<(u64, LeaseId)>,
     /// Retry times of the leases already taken for expiry.
-    again: BTreeSet<(u64, LeaseId)>,
+    retries: BTreeSet<(u64, LeaseId)>,
     /// When each of `leases` next needs a checkpoint, unless it has been renewed.
-    notes: BTreeSet<(u64, LeaseId)>,
+    checkpoints: BTreeSet<(u64, LeaseId)>,
     /// Leases whose holder is waiting for the checkpoint to be cleared through the log.
     clears: BTreeSet<LeaseId>,
     /// Sequence number of the last checkpoint.
@@ -58,38 +58,38 @@ struct Lease {
     granted: LogIndex,
     ttl_ms: u64,
     deadline: u64,
-    /// Its time in `due` or `again`.
+    /// Its time in `due` or `retries`.
     due: u64,
-    /// Its time in `notes`.
-    note: u64,
+    /// Its time in `checkpoints`.
+    checkpoint_at: u64,
     /// Time of the last renewal or checkpoint.
     since: u64,
-    noted: Noted,
-    handed_out: bool,
+    checkpoint: CheckpointState,
+    expiring: bool,
     /// For a session, the latest stream on which it was renewed. See [`Expiry::held`].
     stream: u64,
     /// Until this time the holder may rely on a renewal by an earlier leader, on a stream unknown to this one.
-    relied_on: u64,
+    promised_until: u64,
 }
 
 /// Whether the log has a checkpoint of less than the lease's full TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Noted {
+enum CheckpointState {
     /// No checkpoint is stored or in flight.
     No,
     /// A checkpoint is stored or in flight.
     Yes,
-    /// The lease was renewed, and its checkpoint is being cleared by the [`Note`] with `number`, created at time `at`.
-    TakenBack { number: u64, at: u64 },
+    /// The lease was renewed, and its checkpoint is being cleared by the [`TtlCheckpoint`] with `number`, created at time `at`.
+    Clearing { number: u64, at: u64 },
 }
 
 /// A checkpoint of a lease's remaining TTL, to be proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Note {
+pub struct TtlCheckpoint {
     pub id: LeaseId,
     pub granted: LogIndex,
     /// `None` clears the checkpoint, restoring the full TTL.
-    pub left_ms: Option<i64>,
+    pub remaining_ms: Option<i64>,
     pub number: u64,
 }
 
@@ -106,21 +106,21 @@ impl Expiry {
     /// acknowledged. Leases may therefore gain time but never lose any. A renewal adds `grace_ms` to the TTL.
     pub fn promote(
         &mut self,
-        leases: impl Iterator<Item = (LeaseId, Standing)>,
+        leases: impl Iterator<Item = (LeaseId, StoredLease)>,
         now_ms: u64,
         extend_ms: u64,
         grace_ms: u64,
     ) {
         let latest = now_ms.saturating_add(extend_ms);
         let mut deadlines = Deadlines { grace_ms, ..Deadlines::default() };
-        for (id, Standing { grant, left_ms }) in leases {
+        for (id, StoredLease { grant, remaining_ms }) in leases {
             let ttl_ms = millis(grant.ttl_ms);
             let whole = if mutants::is(Mutant::LeaseEarly) { 0 } else { ttl_ms };
-            let left = left_ms.map_or(whole, millis).min(ttl_ms);
+            let remaining = remaining_ms.map_or(whole, millis).min(ttl_ms);
             // The elapsed time was measured on another member's clock.
-            let deadline = latest.saturating_add(left).saturating_add((ttl_ms - left) / DRIFT);
-            let noted = if left_ms.is_some() { Noted::Yes } else { Noted::No };
-            deadlines.begin(id, grant, deadline, now_ms, noted);
+            let deadline = latest.saturating_add(remaining).saturating_add((ttl_ms - remaining) / DRIFT);
+            let checkpointed = if remaining_ms.is_some() { CheckpointState::Yes } else { CheckpointState::No };
+            deadlines.begin(id, grant, deadline, now_ms, checkpointed);
             deadlines.inherited(id, now_ms);
         }
         self.0 = Some(deadlines);
@@ -133,14 +133,14 @@ impl Expiry {
 
     /// Returns whether this member tracks deadlines, that is, is the leader.
     #[must_use]
-    pub fn keeps_time(&self) -> bool {
+    pub fn tracks_deadlines(&self) -> bool {
         self.0.is_some()
     }
 
     pub fn granted(&mut self, id: LeaseId, grant: Grant, now_ms: u64) {
         if let Some(deadlines) = &mut self.0 {
             let deadline = now_ms.saturating_add(millis(grant.ttl_ms)).saturating_add(deadlines.grace_ms);
-            deadlines.begin(id, grant, deadline, now_ms, Noted::No);
+            deadlines.begin(id, grant, deadline, now_ms, CheckpointState::No);
         }
     }
 
@@ -157,7 +157,7 @@ impl Expiry {
         }
     }
 
-    /// Records that an applied entry set (`noted`) or cleared the lease's checkpoint.
+    /// Records that an applied entry set (`checkpointed`) or cleared the lease's checkpoint.
     ///
     /// `number` is present only if this leader proposed the entry. An earlier leader's checkpoint may be followed by
     /// others that this leader proposed or inherited with the table.
@@ -165,18 +165,20 @@ impl Expiry {
     /// A leader is promoted before it has applied all entries of earlier terms. If one of those clears a checkpoint,
     /// the earlier leader may have acknowledged a renewal that the table did not reflect at promotion. The lease then
     /// gets its full TTL from now.
-    pub fn noted(&mut self, id: LeaseId, noted: bool, number: Option<u64>, now_ms: u64) {
+    pub fn checkpoint_applied(&mut self, id: LeaseId, checkpointed: bool, number: Option<u64>, now_ms: u64) {
         let Some(deadlines) = &mut self.0 else { return };
         let Some(&lease) = deadlines.leases.get(&id) else { return };
-        if !noted && number.is_none() {
+        if !checkpointed && number.is_none() {
             let renewed = now_ms.saturating_add(lease.ttl_ms).saturating_add(deadlines.grace_ms);
             let deadline = lease.deadline.max(renewed);
-            deadlines.set(id, Lease { deadline, due: deadline, handed_out: false, ..lease });
+            deadlines.set(id, Lease { deadline, due: deadline, expiring: false, ..lease });
         }
         let Some(lease) = deadlines.leases.get_mut(&id) else { return };
-        match lease.noted {
-            Noted::No if noted => lease.noted = Noted::Yes,
-            Noted::TakenBack { number: last, .. } if !noted && number == Some(last) => lease.noted = Noted::No,
+        match lease.checkpoint {
+            CheckpointState::No if checkpointed => lease.checkpoint = CheckpointState::Yes,
+            CheckpointState::Clearing { number: last, .. } if !checkpointed && number == Some(last) => {
+                lease.checkpoint = CheckpointState::No
+            }
             _ => {}
         }
     }
@@ -185,7 +187,7 @@ impl Expiry {
     #[must_use]
     pub fn is_settled(&self, id: LeaseId) -> bool {
         let lease = self.0.as_ref().and_then(|deadlines| deadlines.leases.get(&id));
-        lease.is_none_or(|lease| lease.noted == Noted::No || mutants::is(Mutant::NoteStays))
+        lease.is_none_or(|lease| lease.checkpoint == CheckpointState::No || mutants::is(Mutant::NoteStays))
     }
 
     /// Renews a lease and returns its full TTL in milliseconds, or `None` if it is unknown or expired. The response
@@ -197,11 +199,11 @@ impl Expiry {
             // Its revocation may already be in the log, so an expired lease stays expired.
             return None;
         }
-        let take_back = match lease.noted {
-            Noted::Yes if mutants::is(Mutant::NoteStays) => false,
-            Noted::No => false,
-            Noted::Yes => true,
-            Noted::TakenBack { at, .. } => at.saturating_add(RETRY_MS) <= now_ms,
+        let take_back = match lease.checkpoint {
+            CheckpointState::Yes if mutants::is(Mutant::NoteStays) => false,
+            CheckpointState::No => false,
+            CheckpointState::Yes => true,
+            CheckpointState::Clearing { at, .. } => at.saturating_add(RETRY_MS) <= now_ms,
         };
         if take_back {
             deadlines.clears.insert(id);
@@ -226,14 +228,14 @@ impl Expiry {
         self.0.as_ref().and_then(|deadlines| deadlines.leases.get(&id)).is_some_and(|lease| lease.stream < stream)
     }
 
-    /// Shortens a session to at most `left_ms` after its stream broke. The holder can still renew on another stream.
+    /// Shortens a session to at most `remaining_ms` after its stream broke. The holder can still renew on another stream.
     ///
     /// Has no effect unless `stream` is the latest one that this leader has seen. A later stream known only to an
     /// earlier leader may be relied on for one TTL into this leader's term, so the deadline is never moved before that.
-    pub fn hasten(&mut self, id: LeaseId, stream: u64, left_ms: u64, now_ms: u64) {
+    pub fn shorten(&mut self, id: LeaseId, stream: u64, remaining_ms: u64, now_ms: u64) {
         let Some(deadlines) = &mut self.0 else { return };
         let Some(&lease) = deadlines.leases.get(&id) else { return };
-        let deadline = now_ms.saturating_add(left_ms).max(lease.relied_on);
+        let deadline = now_ms.saturating_add(remaining_ms).max(lease.promised_until);
         if stream > 0 && lease.stream == stream && deadline < lease.deadline {
             deadlines.set(id, Lease { deadline, due: deadline, ..lease });
         }
@@ -244,8 +246,8 @@ impl Expiry {
     pub fn remaining(&self, id: LeaseId, now_ms: u64) -> Option<(i64, i64)> {
         let lease = self.0.as_ref()?.leases.get(&id)?;
         // Cap at the granted TTL, even if a new leader extended the lease.
-        let left = lease.deadline.saturating_sub(now_ms).min(lease.ttl_ms);
-        Some((signed(left), signed(lease.ttl_ms)))
+        let remaining = lease.deadline.saturating_sub(now_ms).min(lease.ttl_ms);
+        Some((signed(remaining), signed(lease.ttl_ms)))
     }
 
     /// Takes up to `max` expired leases not taken within the last [`RETRY_MS`], oldest first, each with the log index
@@ -253,14 +255,14 @@ impl Expiry {
     /// the other is applied.
     pub fn take_expired(&mut self, now_ms: u64, max: usize) -> Vec<(LeaseId, LogIndex)> {
         let Some(deadlines) = &mut self.0 else { return Vec::new() };
-        let (mut taken, is_free) = (Vec::new(), deadlines.again.len() <= EXPIRY_BATCH);
+        let (mut taken, is_free) = (Vec::new(), deadlines.retries.len() <= EXPIRY_BATCH);
         while taken.len() < max
             && let Some((due, id)) = deadlines.next(is_free)
             && due <= now_ms
         {
             let lease = deadlines.leases[&id];
             assert!(lease.deadline <= due, "a lease is checked before its deadline");
-            deadlines.set(id, Lease { due: now_ms + RETRY_MS, handed_out: true, ..lease });
+            deadlines.set(id, Lease { due: now_ms + RETRY_MS, expiring: true, ..lease });
             taken.push((id, lease.granted));
         }
         taken
@@ -275,34 +277,35 @@ impl Expiry {
     /// Returns whether many leases are about to expire, judged by whether the last of them has gone half its TTL
     /// without renewal.
     #[must_use]
-    pub fn many_end_soon(&self, now_ms: u64) -> bool {
+    pub fn many_expire_soon(&self, now_ms: u64) -> bool {
         let Some(deadlines) = self.0.as_ref().filter(|deadlines| deadlines.due.len() >= MANY) else { return false };
-        let mut soon = deadlines.due.iter().take_while(|(due, _)| due.saturating_sub(now_ms) <= SOON_MS);
-        soon.nth(MANY - 1).is_some_and(|(due, id)| *due > now_ms && deadlines.leases[id].noted == Noted::Yes)
+        let mut soon = deadlines.due.iter().take_while(|(due, _)| due.saturating_sub(now_ms) <= LOOKAHEAD_MS);
+        soon.nth(MANY - 1)
+            .is_some_and(|(due, id)| *due > now_ms && deadlines.leases[id].checkpoint == CheckpointState::Yes)
     }
 
     /// Takes up to `awaited` checkpoint clears that renewals wait for, and up to `others` checkpoints that are due.
-    pub fn take_notes(&mut self, now_ms: u64, awaited: usize, others: usize) -> Vec<Note> {
+    pub fn take_checkpoints(&mut self, now_ms: u64, awaited: usize, others: usize) -> Vec<TtlCheckpoint> {
         let Some(deadlines) = &mut self.0 else { return Vec::new() };
-        let mut notes = Vec::new();
-        while notes.len() < awaited
+        let mut checkpoints = Vec::new();
+        while checkpoints.len() < awaited
             && let Some(id) = deadlines.clears.pop_first()
         {
-            notes.extend(deadlines.take_back(id, now_ms));
+            checkpoints.extend(deadlines.take_back(id, now_ms));
         }
         // Each iteration examines one lease and reschedules it, so `others` also bounds the work.
         for _ in 0..others {
-            let Some(&(_, id)) = deadlines.notes.first().filter(|(at, _)| *at <= now_ms) else { break };
-            notes.extend(deadlines.note(id, now_ms));
+            let Some(&(_, id)) = deadlines.checkpoints.first().filter(|(at, _)| *at <= now_ms) else { break };
+            checkpoints.extend(deadlines.checkpoint(id, now_ms));
         }
-        notes
+        checkpoints
     }
 
     /// Returns when the next lease is due, so that the caller can sleep until then.
     #[must_use]
     pub fn next_due_ms(&self) -> Option<u64> {
         let deadlines = self.0.as_ref()?;
-        [&deadlines.due, &deadlines.again].into_iter().filter_map(|set| set.first()).map(|(due, _)| *due).min()
+        [&deadlines.due, &deadlines.retries].into_iter().filter_map(|set| set.first()).map(|(due, _)| *due).min()
     }
 
     /// Ids by remaining time, least first.
@@ -316,26 +319,40 @@ impl Expiry {
 }
 
 impl Deadlines {
-    fn begin(&mut self, id: LeaseId, grant: Grant, deadline: u64, now_ms: u64, noted: Noted) {
+    fn begin(&mut self, id: LeaseId, grant: Grant, deadline: u64, now_ms: u64, checkpoint: CheckpointState) {
         let ttl_ms = millis(grant.ttl_ms);
-        let note = now_ms.saturating_add(note_after(ttl_ms));
-        let handed_out = false;
+        let checkpoint_at = now_ms.saturating_add(checkpoint_interval_ms(ttl_ms));
+        let expiring = false;
         self.remove(id);
         let granted = grant.index;
-        let (due, since, stream, relied_on) = (deadline, now_ms, 0, 0);
-        self.set(id, Lease { granted, ttl_ms, deadline, due, note, since, noted, handed_out, stream, relied_on });
+        let (due, since, stream, promised_until) = (deadline, now_ms, 0, 0);
+        self.set(
+            id,
+            Lease {
+                granted,
+                ttl_ms,
+                deadline,
+                due,
+                checkpoint_at,
+                since,
+                checkpoint,
+                expiring,
+                stream,
+                promised_until,
+            },
+        );
     }
 
     fn inherited(&mut self, id: LeaseId, now_ms: u64) {
         if let Some(lease) = self.leases.get_mut(&id) {
-            lease.relied_on = now_ms.saturating_add(lease.ttl_ms).saturating_add(lease.ttl_ms / DRIFT);
+            lease.promised_until = now_ms.saturating_add(lease.ttl_ms).saturating_add(lease.ttl_ms / DRIFT);
         }
     }
 
     /// Returns the next lease to take. A retry already counts as in flight, so it is exempt from the in-flight limit.
     fn next(&self, is_free: bool) -> Option<(u64, LeaseId)> {
         let waits = self.due.first().filter(|_| is_free);
-        [waits, self.again.first()].into_iter().flatten().min().copied()
+        [waits, self.retries.first()].into_iter().flatten().min().copied()
     }
 
     fn set(&mut self, id: LeaseId, lease: Lease) {
@@ -343,25 +360,25 @@ impl Deadlines {
         if let Some(before) = before {
             self.forget_due(id, before);
         }
-        if before.is_none_or(|before| before.note != lease.note) {
+        if before.is_none_or(|before| before.checkpoint_at != lease.checkpoint_at) {
             if let Some(before) = before {
-                self.notes.remove(&(before.note, id));
+                self.checkpoints.remove(&(before.checkpoint_at, id));
             }
-            self.notes.insert((lease.note, id));
+            self.checkpoints.insert((lease.checkpoint_at, id));
         }
-        let due = if lease.handed_out { &mut self.again } else { &mut self.due };
+        let due = if lease.expiring { &mut self.retries } else { &mut self.due };
         due.insert((lease.due, id));
     }
 
     fn forget_due(&mut self, id: LeaseId, lease: Lease) {
-        let due = if lease.handed_out { &mut self.again } else { &mut self.due };
+        let due = if lease.expiring { &mut self.retries } else { &mut self.due };
         due.remove(&(lease.due, id));
     }
 
     fn remove(&mut self, id: LeaseId) {
         if let Some(before) = self.leases.remove(&id) {
             self.forget_due(id, before);
-            self.notes.remove(&(before.note, id));
+            self.checkpoints.remove(&(before.checkpoint_at, id));
             self.clears.remove(&id);
         }
     }
@@ -372,34 +389,34 @@ impl Deadlines {
     }
 
     /// Creates the note that clears a renewed lease's checkpoint.
-    fn take_back(&mut self, id: LeaseId, now_ms: u64) -> Option<Note> {
+    fn take_back(&mut self, id: LeaseId, now_ms: u64) -> Option<TtlCheckpoint> {
         let lease = *self.leases.get(&id)?;
         let number = self.next_number();
-        self.set(id, Lease { noted: Noted::TakenBack { number, at: now_ms }, ..lease });
-        Some(Note { id, granted: lease.granted, left_ms: None, number })
+        self.set(id, Lease { checkpoint: CheckpointState::Clearing { number, at: now_ms }, ..lease });
+        Some(TtlCheckpoint { id, granted: lease.granted, remaining_ms: None, number })
     }
 
     /// Creates a checkpoint, unless the lease was renewed, has expired, or its checkpoint is being cleared.
-    fn note(&mut self, id: LeaseId, now_ms: u64) -> Option<Note> {
+    fn checkpoint(&mut self, id: LeaseId, now_ms: u64) -> Option<TtlCheckpoint> {
         let lease = self.leases[&id];
-        let after = note_after(lease.ttl_ms);
+        let after = checkpoint_interval_ms(lease.ttl_ms);
         let due = lease.since.saturating_add(after);
-        let left = lease.deadline.saturating_sub(now_ms);
-        let waits = self.clears.contains(&id) || matches!(lease.noted, Noted::TakenBack { .. });
-        if due > now_ms || left == 0 || left >= lease.ttl_ms || waits {
-            let note = if due > now_ms { due } else { now_ms.saturating_add(after) };
-            self.set(id, Lease { note, ..lease });
+        let remaining = lease.deadline.saturating_sub(now_ms);
+        let waits = self.clears.contains(&id) || matches!(lease.checkpoint, CheckpointState::Clearing { .. });
+        if due > now_ms || remaining == 0 || remaining >= lease.ttl_ms || waits {
+            let checkpoint_at = if due > now_ms { due } else { now_ms.saturating_add(after) };
+            self.set(id, Lease { checkpoint_at, ..lease });
             return None;
         }
         let number = self.next_number();
-        let note = now_ms.saturating_add(after);
-        self.set(id, Lease { note, since: now_ms, noted: Noted::Yes, ..lease });
-        Some(Note { id, granted: lease.granted, left_ms: Some(signed(left)), number })
+        let checkpoint_at = now_ms.saturating_add(after);
+        self.set(id, Lease { checkpoint_at, since: now_ms, checkpoint: CheckpointState::Yes, ..lease });
+        Some(TtlCheckpoint { id, granted: lease.granted, remaining_ms: Some(signed(remaining)), number })
     }
 }
 
-fn note_after(ttl_ms: u64) -> u64 {
-    (ttl_ms / 2).clamp(*NOTE_AFTER_MS.start(), *NOTE_AFTER_MS.end())
+fn checkpoint_interval_ms(ttl_ms: u64) -> u64 {
+    (ttl_ms / 2).clamp(*CHECKPOINT_INTERVAL_MS.start(), *CHECKPOINT_INTERVAL_MS.end())
 }
 
 fn millis(ttl_ms: i64) -> u64 {

@@ -34,6 +34,6 @@ mod table;
 mod tests;
 mod ttl;
 
-pub use expiry::{EXPIRY_BATCH, Expiry, Note};
+pub use expiry::{EXPIRY_BATCH, Expiry, TtlCheckpoint};
 pub use table::*;
 pub use ttl::{MAX_TTL_SECONDS, clamp_ttl};

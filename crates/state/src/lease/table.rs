@@ -13,7 +13,7 @@ use prost::encoding::{decode_varint, encode_varint};
 /// First byte of values in both column families, except checkpointed leases.
 const VERSION: u8 = 1;
 /// First byte of a checkpointed lease's value.
-const NOTED: u8 = 2;
+const CHECKPOINTED: u8 = 2;
 const ATTACHED: Bytes = Bytes::from_static(&[VERSION]);
 
 /// A lease as it was granted.
@@ -26,39 +26,39 @@ pub struct Grant {
 
 /// A lease as stored in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct StoredLease {
     pub grant: Grant,
     /// The checkpointed remaining TTL, unless the lease has been renewed since.
-    pub left_ms: Option<i64>,
+    pub remaining_ms: Option<i64>,
 }
 
 /// Returns the lease's grant and checkpoint, if the lease exists.
 #[must_use]
 pub fn get(read: &impl Read, id: LeaseId) -> Option<Grant> {
-    standing(read, id).map(|standing| standing.grant)
+    get_stored(read, id).map(|stored| stored.grant)
 }
 
 /// Returns the lease's grant and checkpoint, if the lease exists.
 #[must_use]
-pub fn standing(read: &impl Read, id: LeaseId) -> Option<Standing> {
-    read.get(&Key::Lease(id)).map(|value| read_standing(id, &value))
+pub fn get_stored(read: &impl Read, id: LeaseId) -> Option<StoredLease> {
+    read.get(&Key::Lease(id)).map(|value| read_stored(id, &value))
 }
 
-/// Like [`standing`], for each of `ids`.
+/// Like [`get_stored`], for each of `ids`.
 #[must_use]
-pub fn each_standing(batch: &Batch, ids: &[LeaseId]) -> Vec<Option<Standing>> {
+pub fn get_each_stored(batch: &Batch, ids: &[LeaseId]) -> Vec<Option<StoredLease>> {
     let keys: Vec<_> = ids.iter().copied().map(Key::Lease).collect();
     let values = batch.get_each(&keys, usize::MAX).into_iter().zip(ids);
-    values.map(|(value, id)| value.map(|value| read_standing(*id, &value))).collect()
+    values.map(|(value, id)| value.map(|value| read_stored(*id, &value))).collect()
 }
 
 pub fn grant(batch: &mut Batch, id: LeaseId, grant: Grant) {
-    note(batch, id, Standing { grant, left_ms: None });
+    put_checkpoint(batch, id, StoredLease { grant, remaining_ms: None });
 }
 
 /// Stores a lease's grant and checkpoint.
-pub fn note(batch: &mut Batch, id: LeaseId, standing: Standing) {
-    batch.put(&Key::Lease(id), encode(standing));
+pub fn put_checkpoint(batch: &mut Batch, id: LeaseId, stored: StoredLease) {
+    batch.put(&Key::Lease(id), encode(stored));
 }
 
 /// Deletes the lease record. Its keys must already be detached.
@@ -119,49 +119,50 @@ pub fn count(read: &impl Read) -> u64 {
 /// All leases, by id.
 #[must_use]
 pub fn all(read: &impl Read) -> Vec<(LeaseId, Grant)> {
-    standings(read).into_iter().map(|(id, standing)| (id, standing.grant)).collect()
+    all_stored(read).into_iter().map(|(id, stored)| (id, stored.grant)).collect()
 }
 
 /// Returns all leases with their checkpoints, ordered by ID.
 #[must_use]
-pub fn standings(read: &impl Read) -> Vec<(LeaseId, Standing)> {
+pub fn all_stored(read: &impl Read) -> Vec<(LeaseId, StoredLease)> {
     let mut found = Vec::new();
     let mut cursor = read.scan(Family::Leases, &[], None);
     while cursor.valid() {
         let Ok(Key::Lease(id)) = Key::decode(Family::Leases, cursor.key()) else {
             engine::fatal("reading the lease table", "invalid lease ID key")
         };
-        found.push((id, read_standing(id, cursor.value())));
+        found.push((id, read_stored(id, cursor.value())));
         cursor.next();
     }
     found
 }
 
-fn read_standing(id: LeaseId, value: &[u8]) -> Standing {
+fn read_stored(id: LeaseId, value: &[u8]) -> StoredLease {
     decode(value).unwrap_or_else(|| {
         engine::fatal("reading the lease table", format!("the value of lease {:x} cannot be read", id.0))
     })
 }
 
-pub(super) fn encode(standing: Standing) -> Bytes {
-    let Standing { grant, left_ms } = standing;
+pub(super) fn encode(stored: StoredLease) -> Bytes {
+    let StoredLease { grant, remaining_ms } = stored;
     let mut out = BytesMut::with_capacity(30);
-    out.put_u8(if left_ms.is_some() { NOTED } else { VERSION });
+    out.put_u8(if remaining_ms.is_some() { CHECKPOINTED } else { VERSION });
     encode_varint(u64::try_from(grant.ttl_ms).expect("a granted TTL is positive"), &mut out);
     encode_varint(grant.index.0, &mut out);
-    if let Some(left_ms) = left_ms {
-        encode_varint(u64::try_from(left_ms).expect("the remaining TTL is positive"), &mut out);
+    if let Some(remaining_ms) = remaining_ms {
+        encode_varint(u64::try_from(remaining_ms).expect("the remaining TTL is positive"), &mut out);
     }
     out.freeze()
 }
 
-pub(super) fn decode(value: &[u8]) -> Option<Standing> {
-    let (version @ (VERSION | NOTED), mut rest) = value.split_first().map(|(version, rest)| (*version, rest))? else {
+pub(super) fn decode(value: &[u8]) -> Option<StoredLease> {
+    let (version @ (VERSION | CHECKPOINTED), mut rest) = value.split_first().map(|(version, rest)| (*version, rest))?
+    else {
         return None;
     };
     let mut number = || decode_varint(&mut rest).ok();
     let ttl_ms = i64::try_from(number()?).ok()?;
     let index = LogIndex(number()?);
-    let left_ms = if version == NOTED { Some(i64::try_from(number()?).ok()?) } else { None };
-    rest.is_empty().then_some(Standing { grant: Grant { ttl_ms, index }, left_ms })
+    let remaining_ms = if version == CHECKPOINTED { Some(i64::try_from(number()?).ok()?) } else { None };
+    rest.is_empty().then_some(StoredLease { grant: Grant { ttl_ms, index }, remaining_ms })
 }

@@ -7,16 +7,18 @@ use conclave_storage::{
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::{EXPIRY_BATCH, Expiry, Grant, MAX_TTL_SECONDS, Note, Standing, clamp_ttl, expiry::RETRY_MS, table};
+use super::{
+    EXPIRY_BATCH, Expiry, Grant, MAX_TTL_SECONDS, StoredLease, TtlCheckpoint, clamp_ttl, expiry::RETRY_MS, table,
+};
 use crate::error::Error;
 
 /// Returns a grant whose index equals its TTL, so that tests can identify it.
-fn lasting(ttl_ms: i64) -> Grant {
+fn grant_with_ttl(ttl_ms: i64) -> Grant {
     Grant { ttl_ms, index: LogIndex(ttl_ms.unsigned_abs()) }
 }
 
-fn whole(ttl_ms: i64) -> Standing {
-    Standing { grant: lasting(ttl_ms), left_ms: None }
+fn with_full_ttl(ttl_ms: i64) -> StoredLease {
+    StoredLease { grant: grant_with_ttl(ttl_ms), remaining_ms: None }
 }
 
 #[test]
@@ -34,15 +36,15 @@ fn ttl_is_clamped_as_etcd_does() {
 #[test]
 fn lease_encoding_is_stable() {
     let grant = Grant { ttl_ms: 60_000, index: LogIndex(300) };
-    let (whole, half) = (Standing { grant, left_ms: None }, Standing { grant, left_ms: Some(30_000) });
+    let (whole, half) = (StoredLease { grant, remaining_ms: None }, StoredLease { grant, remaining_ms: Some(30_000) });
     assert_eq!(&table::encode(whole)[..], b"\x01\xe0\xd4\x03\xac\x02");
     assert_eq!(table::decode(b"\x01\xe0\xd4\x03\xac\x02"), Some(whole));
     assert_eq!(&table::encode(half)[..], b"\x02\xe0\xd4\x03\xac\x02\xb0\xea\x01");
     assert_eq!(table::decode(b"\x02\xe0\xd4\x03\xac\x02\xb0\xea\x01"), Some(half));
-    let rotten =
+    let corrupt =
         [b"".as_slice(), b"\x01", b"\x02\x01\x01", b"\x03\x01\x01\x01", b"\x01\xe0", b"\x01\x01", b"\x01\x01\x01\x00"];
-    for rot in rotten {
-        assert_eq!(table::decode(rot), None, "{rot:?}");
+    for corruption in corrupt {
+        assert_eq!(table::decode(corruption), None, "{corruption:?}");
     }
 }
 
@@ -51,7 +53,7 @@ fn adjacent_leases_keep_separate_keys() {
     let engine = Engine::memory();
     let mut batch = Batch::new(engine.view());
     for id in [i64::MIN, -1, 1, 2, i64::MAX] {
-        table::grant(&mut batch, LeaseId(id), lasting(id.unsigned_abs().min(1 << 40) as i64));
+        table::grant(&mut batch, LeaseId(id), grant_with_ttl(id.unsigned_abs().min(1 << 40) as i64));
         for key in [b"a".as_slice(), b"\0", b"\xff\xff", b"b"] {
             table::attach(&mut batch, LeaseId(id), key);
         }
@@ -70,12 +72,12 @@ fn adjacent_leases_keep_separate_keys() {
     let key = |id: i64, key: &[u8]| (id, key.to_vec());
     assert_eq!(held(&[2], b"a", 2), [key(2, b"a"), key(2, b"b")]);
     let several = [key(-1, b"b"), key(-1, b"\xff\xff"), key(2, b"\0"), key(2, b"a")];
-    assert_eq!(held(&[-1, 0, 2, 5], b"b", 4), several, "from one lease to the next, past those that are not asked for");
+    assert_eq!(held(&[-1, 0, 2, 5], b"b", 4), several, "the scan skips leases that were not requested");
     assert_eq!(held(&[1, 3, i64::MAX], b"", 99).len(), 7);
     assert_eq!(held(&[], b"", 99), []);
     let ids: Vec<i64> = table::all(&view).into_iter().map(|(id, _)| id.0).collect();
     assert_eq!(ids, [i64::MIN, -1, 1, 2, i64::MAX]);
-    assert_eq!(table::get(&view, LeaseId(2)), Some(lasting(2)));
+    assert_eq!(table::get(&view, LeaseId(2)), Some(grant_with_ttl(2)));
     assert_eq!(table::get(&view, LeaseId(9)), None);
 }
 
@@ -93,13 +95,13 @@ fn expiry_agrees_with_a_naive_model() {
         let (mut expiry, mut model, mut now) = (Expiry::new(), Model::default(), 1_000u64);
         let grace = rng.random_range(0..1_000);
         expiry.promote(std::iter::empty(), now, 0, grace);
-        let (mut expired, mut refused) = (0, 0);
+        let (mut expired, mut rejected) = (0, 0);
         for _ in 0..2_000 {
             let id = LeaseId(rng.random_range(1..20));
             match rng.random_range(0..100) {
                 0..15 => {
                     let ttl = rng.random_range(1..8_000u64);
-                    expiry.granted(id, lasting(ttl as i64), now);
+                    expiry.granted(id, grant_with_ttl(ttl as i64), now);
                     model.leases.insert(id, (ttl, now + ttl + grace, now + ttl + grace));
                 }
                 15..25 => {
@@ -112,7 +114,7 @@ fn expiry_agrees_with_a_naive_model() {
                         lease.2 = lease.1;
                         lease.0 as i64
                     });
-                    refused += u32::from(expected.is_none());
+                    rejected += u32::from(expected.is_none());
                     assert_eq!(expiry.renew(id, now), expected, "seed {seed}");
                 }
                 60..80 => {
@@ -130,7 +132,7 @@ fn expiry_agrees_with_a_naive_model() {
                     let extend = rng.random_range(0..3_000);
                     expiry.demote();
                     assert_eq!(expiry.renew(id, now), None);
-                    let leases = model.leases.iter().map(|(id, lease)| (*id, whole(lease.0 as i64)));
+                    let leases = model.leases.iter().map(|(id, lease)| (*id, with_full_ttl(lease.0 as i64)));
                     expiry.promote(leases, now, extend, grace);
                     for lease in model.leases.values_mut() {
                         lease.1 = now + extend + lease.0;
@@ -139,22 +141,22 @@ fn expiry_agrees_with_a_naive_model() {
                 }
                 _ => now += rng.random_range(0..2_000),
             }
-            let left =
+            let remaining =
                 model.leases.get(&id).map(|lease| (lease.1.saturating_sub(now).min(lease.0) as i64, lease.0 as i64));
-            assert_eq!(expiry.remaining(id, now), left, "seed {seed}");
+            assert_eq!(expiry.remaining(id, now), remaining, "seed {seed}");
             let mut order: Vec<_> = model.leases.iter().map(|(id, lease)| (lease.1, *id)).collect();
             order.sort_unstable();
             assert_eq!(expiry.list(), order.into_iter().map(|(_, id)| id).collect::<Vec<_>>(), "seed {seed}");
             assert_eq!(expiry.next_due_ms(), model.leases.values().map(|lease| lease.2).min(), "seed {seed}");
         }
-        assert!(expired > 0 && refused > 0, "seed {seed} tried nothing");
+        assert!(expired > 0 && rejected > 0, "seed {seed} tried nothing");
     }
 }
 
 #[test]
 fn in_flight_expiries_are_bounded() {
     let mut expiry = Expiry::new();
-    expiry.promote((1..=2_000).map(|id| (LeaseId(id), whole(5_000))), 0, 0, 0);
+    expiry.promote((1..=2_000).map(|id| (LeaseId(id), with_full_ttl(5_000))), 0, 0, 0);
     assert_eq!(expiry.take_expired(4_999, usize::MAX), []);
     let batches = [5_000, 5_001, 5_010].map(|now_ms| expiry.take_expired(now_ms, EXPIRY_BATCH));
     assert_eq!(batches.each_ref().map(Vec::len), [EXPIRY_BATCH, EXPIRY_BATCH, 0], "no more until they are revoked");
@@ -171,12 +173,12 @@ fn in_flight_expiries_are_bounded() {
 fn mass_expiry_is_predicted() {
     let foreseen = |leases: usize, renewed: bool| {
         let (mut expiry, ids) = (Expiry::new(), (1..=leases as i64).map(LeaseId));
-        expiry.promote(ids.clone().map(|id| (id, whole(4_000))), 0, 0, 0);
+        expiry.promote(ids.clone().map(|id| (id, with_full_ttl(4_000))), 0, 0, 0);
         if renewed {
             ids.for_each(|id| assert!(expiry.renew(id, 100).is_some()));
         }
-        let _ = expiry.take_notes(2_000, 0, leases);
-        [999, 2_000, 4_100].map(|now_ms| expiry.many_end_soon(now_ms))
+        let _ = expiry.take_checkpoints(2_000, 0, leases);
+        [999, 2_000, 4_100].map(|now_ms| expiry.many_expire_soon(now_ms))
     };
     assert_eq!(foreseen(super::expiry::MANY, false), [false, true, false]);
     assert_eq!(foreseen(super::expiry::MANY - 1, false), [false; 3]);
@@ -191,31 +193,34 @@ fn mass_expiry_is_predicted() {
 fn remaining_ttl_is_checkpointed() {
     let (id, ttl_ms) = (LeaseId(1), 100_000);
     let mut expiry = Expiry::new();
-    expiry.promote([(id, whole(ttl_ms))].into_iter(), 0, 0, 500);
-    assert_eq!(expiry.take_notes(49_999, 10, 10), [], "half of it is left");
-    let [note] = expiry.take_notes(50_000, 10, 10)[..] else { panic!("one note") };
+    expiry.promote([(id, with_full_ttl(ttl_ms))].into_iter(), 0, 0, 500);
+    assert_eq!(expiry.take_checkpoints(49_999, 10, 10), [], "half of it is left");
+    let [checkpoint] = expiry.take_checkpoints(50_000, 10, 10)[..] else { panic!("one note") };
     let granted = LogIndex(ttl_ms.unsigned_abs());
-    assert_eq!(note, Note { id, granted, left_ms: Some(50_000), number: 1 });
-    assert_eq!(expiry.take_notes(99_999, 10, 10), [], "as much has to go by again");
+    assert_eq!(checkpoint, TtlCheckpoint { id, granted, remaining_ms: Some(50_000), number: 1 });
+    assert_eq!(expiry.take_checkpoints(99_999, 10, 10), [], "as much has to go by again");
     let mut next = Expiry::new();
-    let standing = Standing { grant: lasting(ttl_ms), left_ms: note.left_ms };
-    next.promote([(id, standing)].into_iter(), 7_000, 1_000, 500);
+    let stored = StoredLease { grant: grant_with_ttl(ttl_ms), remaining_ms: checkpoint.remaining_ms };
+    next.promote([(id, stored)].into_iter(), 7_000, 1_000, 500);
     // 50 s, the extension, and 0.1% of the time measured on another clock.
     assert_eq!(next.next_due_ms(), Some(7_000 + 1_000 + 50_000 + 50));
     assert!(!next.is_settled(id));
     assert_eq!(next.renew(id, 8_000), Some(ttl_ms));
-    let [back] = next.take_notes(8_000, 10, 10)[..] else { panic!("it is taken back") };
-    assert_eq!((back.left_ms, next.is_settled(id)), (None, false));
-    next.noted(id, false, None, 8_000);
+    let [back] = next.take_checkpoints(8_000, 10, 10)[..] else { panic!("it is taken back") };
+    assert_eq!((back.remaining_ms, next.is_settled(id)), (None, false));
+    next.checkpoint_applied(id, false, None, 8_000);
     assert!(!next.is_settled(id), "an earlier leader's");
-    next.noted(id, false, Some(back.number), 8_000);
+    next.checkpoint_applied(id, false, Some(back.number), 8_000);
     assert!(next.is_settled(id));
     // The longest leases are checkpointed every five minutes, the shortest every second.
     for (ttl_ms, first) in [(10_000_000, 300_000), (1_500, 1_000)] {
         let mut expiry = Expiry::new();
         expiry.promote(std::iter::empty(), 0, 0, 0);
-        expiry.granted(id, lasting(ttl_ms), 0);
-        assert_eq!((expiry.take_notes(first - 1, 10, 10).len(), expiry.take_notes(first, 10, 10).len()), (0, 1));
+        expiry.granted(id, grant_with_ttl(ttl_ms), 0);
+        assert_eq!(
+            (expiry.take_checkpoints(first - 1, 10, 10).len(), expiry.take_checkpoints(first, 10, 10).len()),
+            (0, 1)
+        );
     }
 }
 
@@ -225,53 +230,58 @@ fn remaining_ttl_is_checkpointed() {
 fn a_checkpoint_cleared_by_an_earlier_leader_is_not_used() {
     let (id, ttl_ms) = (LeaseId(1), 2_000);
     let mut expiry = Expiry::new();
-    let standing = Standing { grant: lasting(ttl_ms), left_ms: Some(300) };
-    expiry.promote([(id, standing)].into_iter(), 0, 1_000, 500);
+    let stored = StoredLease { grant: grant_with_ttl(ttl_ms), remaining_ms: Some(300) };
+    expiry.promote([(id, stored)].into_iter(), 0, 1_000, 500);
     assert_eq!(expiry.next_due_ms(), Some(1_301));
-    expiry.noted(id, true, None, 5);
-    assert_eq!(expiry.next_due_ms(), Some(1_301), "what was noted is less than all");
-    expiry.noted(id, false, None, 10);
+    expiry.checkpoint_applied(id, true, None, 5);
+    assert_eq!(expiry.next_due_ms(), Some(1_301), "a checkpoint is less than the full TTL");
+    expiry.checkpoint_applied(id, false, None, 10);
     assert_eq!(expiry.next_due_ms(), Some(10 + 2_000 + 500));
     assert_eq!(expiry.take_expired(2_509, 10), []);
 }
 
 /// Models a log that may lose its tail at each leader change.
 #[derive(Default)]
-struct Noting {
+struct CheckpointModel {
     term: u64,
-    table: BTreeMap<LeaseId, Standing>,
-    log: Vec<(u64, Note)>,
+    table: BTreeMap<LeaseId, StoredLease>,
+    log: Vec<(u64, TtlCheckpoint)>,
     /// Renewals waiting to be acknowledged.
     waiting: Vec<(LeaseId, u64)>,
     /// Arrival time of the last acknowledged renewal, or of the grant.
-    told: BTreeMap<LeaseId, u64>,
+    acknowledged: BTreeMap<LeaseId, u64>,
     expired: usize,
-    taken_back: usize,
+    cleared: usize,
     counted_on: usize,
 }
 
-impl Noting {
+impl CheckpointModel {
     fn apply(&mut self, expiry: &mut Expiry, now: u64) {
         if self.log.is_empty() {
             return;
         }
-        let (term, note) = self.log.remove(0);
-        let Some(standing) = self.table.get_mut(&note.id) else { return };
-        standing.left_ms = note.left_ms;
-        self.taken_back += usize::from(note.left_ms.is_none());
-        expiry.noted(note.id, note.left_ms.is_some(), (term == self.term).then_some(note.number), now);
+        let (term, checkpoint) = self.log.remove(0);
+        let Some(stored) = self.table.get_mut(&checkpoint.id) else { return };
+        stored.remaining_ms = checkpoint.remaining_ms;
+        self.cleared += usize::from(checkpoint.remaining_ms.is_none());
+        expiry.checkpoint_applied(
+            checkpoint.id,
+            checkpoint.remaining_ms.is_some(),
+            (term == self.term).then_some(checkpoint.number),
+            now,
+        );
     }
 
     /// A leader responds only after applying all entries of earlier terms.
-    fn answer(&mut self, expiry: &Expiry) {
+    fn respond(&mut self, expiry: &Expiry) {
         if self.log.iter().any(|(term, _)| *term < self.term) {
             return;
         }
         for (id, at) in std::mem::take(&mut self.waiting) {
             if !expiry.is_settled(id) {
                 self.waiting.push((id, at));
-            } else if let Some(told) = self.told.get_mut(&id) {
-                *told = at.max(*told);
+            } else if let Some(reported) = self.acknowledged.get_mut(&id) {
+                *reported = at.max(*reported);
             }
         }
     }
@@ -280,27 +290,27 @@ impl Noting {
         self.term += 1;
         self.log.truncate(kept);
         self.waiting.clear();
-        self.counted_on += self.table.values().filter(|standing| standing.left_ms.is_some()).count();
+        self.counted_on += self.table.values().filter(|stored| stored.remaining_ms.is_some()).count();
         expiry.demote();
-        expiry.promote(self.table.iter().map(|(id, standing)| (*id, *standing)), now, 100, 50);
+        expiry.promote(self.table.iter().map(|(id, stored)| (*id, *stored)), now, 100, 50);
     }
 }
 
 #[test]
 fn checkpoints_never_cause_early_expiry() {
-    let (mut expired, mut taken_back, mut counted_on) = (0, 0, 0);
+    let (mut expired, mut cleared, mut counted_on) = (0, 0, 0);
     for seed in 0..60 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let (mut expiry, mut world, mut now) = (Expiry::new(), Noting::default(), 1_000);
+        let (mut expiry, mut world, mut now) = (Expiry::new(), CheckpointModel::default(), 1_000);
         world.change_leader(&mut expiry, now, 0);
         for _ in 0..4_000 {
             let id = LeaseId(rng.random_range(1..6));
             match rng.random_range(0..100) {
                 0..10 if !world.table.contains_key(&id) => {
                     let ttl_ms = rng.random_range(2_000..20_000);
-                    world.table.insert(id, whole(ttl_ms));
-                    world.told.insert(id, now);
-                    expiry.granted(id, lasting(ttl_ms), now);
+                    world.table.insert(id, with_full_ttl(ttl_ms));
+                    world.acknowledged.insert(id, now);
+                    expiry.granted(id, grant_with_ttl(ttl_ms), now);
                 }
                 10..25 => {
                     if expiry.renew(id, now).is_some() {
@@ -310,7 +320,9 @@ fn checkpoints_never_cause_early_expiry() {
                 25..45 => world.apply(&mut expiry, now),
                 45..60 => {
                     let term = world.term;
-                    world.log.extend(expiry.take_notes(now, 3, 3).into_iter().map(|note| (term, note)));
+                    world
+                        .log
+                        .extend(expiry.take_checkpoints(now, 3, 3).into_iter().map(|checkpoint| (term, checkpoint)));
                 }
                 60..63 => {
                     let kept = rng.random_range(0..=world.log.len());
@@ -319,32 +331,35 @@ fn checkpoints_never_cause_early_expiry() {
                 63..75 => {
                     for (id, _) in expiry.take_expired(now, 2) {
                         let ttl = world.table[&id].grant.ttl_ms.unsigned_abs();
-                        let told = world.told[&id];
-                        assert!(now >= told + ttl, "seed {seed}: lease {id} of {ttl} ms ran out at {now}, told {told}");
+                        let reported = world.acknowledged[&id];
+                        assert!(
+                            now >= reported + ttl,
+                            "seed {seed}: lease {id} of {ttl} ms expired at {now}, renewed {reported}"
+                        );
                         world.expired += 1;
                         world.table.remove(&id);
-                        world.log.retain(|(_, note)| note.id != id);
+                        world.log.retain(|(_, checkpoint)| checkpoint.id != id);
                         world.waiting.retain(|(waiting, _)| *waiting != id);
                         expiry.revoked(id);
                     }
                 }
                 _ => now += rng.random_range(0..600),
             }
-            world.answer(&expiry);
+            world.respond(&expiry);
         }
         expired += world.expired;
-        taken_back += world.taken_back;
+        cleared += world.cleared;
         counted_on += world.counted_on;
     }
-    assert!(expired > 200 && taken_back > 500 && counted_on > 500, "{expired} {taken_back} {counted_on}");
+    assert!(expired > 200 && cleared > 500 && counted_on > 500, "{expired} {cleared} {counted_on}");
 }
 
 #[test]
 fn a_follower_tracks_no_deadlines() {
     let mut expiry = Expiry::new();
-    expiry.granted(LeaseId(1), lasting(5_000), 0);
+    expiry.granted(LeaseId(1), grant_with_ttl(5_000), 0);
     expiry.revoked(LeaseId(1));
-    assert!(!expiry.keeps_time());
+    assert!(!expiry.tracks_deadlines());
     assert_eq!(expiry.renew(LeaseId(1), 0), None);
     assert_eq!(expiry.remaining(LeaseId(1), 0), None);
     assert_eq!(expiry.take_expired(u64::MAX, 10), []);
@@ -355,17 +370,17 @@ fn a_follower_tracks_no_deadlines() {
 fn a_broken_stream_shortens_only_its_own_session() {
     let (mut expiry, id) = (Expiry::new(), LeaseId(1));
     expiry.promote(std::iter::empty(), 0, 0, 0);
-    expiry.granted(id, lasting(5_000), 0);
+    expiry.granted(id, grant_with_ttl(5_000), 0);
     expiry.renew(id, 1_000);
     expiry.held(id, 2);
-    let remaining = |expiry: &Expiry, now_ms| expiry.remaining(id, now_ms).map(|(left_ms, _)| left_ms);
+    let remaining = |expiry: &Expiry, now_ms| expiry.remaining(id, now_ms).map(|(remaining_ms, _)| remaining_ms);
     for stream in [0, 1, 3] {
-        expiry.hasten(id, stream, 600, 1_000);
-        assert_eq!(remaining(&expiry, 1_000), Some(5_000), "it was last heard of by another stream than {stream}");
+        expiry.shorten(id, stream, 600, 1_000);
+        assert_eq!(remaining(&expiry, 1_000), Some(5_000), "its last renewal came from a stream other than {stream}");
     }
-    expiry.hasten(id, 2, 600, 1_000);
+    expiry.shorten(id, 2, 600, 1_000);
     assert_eq!(remaining(&expiry, 1_000), Some(600));
-    expiry.hasten(id, 2, 9_000, 1_000);
+    expiry.shorten(id, 2, 9_000, 1_000);
     assert_eq!(remaining(&expiry, 1_000), Some(600), "it is never given time by that");
     expiry.renew(id, 1_500);
     assert_eq!(remaining(&expiry, 1_500), Some(5_000), "its holder came by another stream");
@@ -375,11 +390,11 @@ fn a_broken_stream_shortens_only_its_own_session() {
 #[test]
 fn an_earlier_leaders_renewal_is_honoured() {
     let (mut expiry, id) = (Expiry::new(), LeaseId(1));
-    expiry.promote(std::iter::once((id, whole(5_000))), 10_000, 2_000, 0);
+    expiry.promote(std::iter::once((id, with_full_ttl(5_000))), 10_000, 2_000, 0);
     // A long-delayed renewal from the older stream.
     expiry.renew(id, 10_100);
     expiry.held(id, 2);
-    expiry.hasten(id, 2, 600, 10_200);
+    expiry.shorten(id, 2, 600, 10_200);
     assert_eq!(expiry.take_expired(15_004, 9), []);
     assert_eq!(expiry.take_expired(15_005, 9).len(), 1);
 }

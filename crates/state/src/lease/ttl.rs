@@ -13,6 +13,6 @@ pub fn clamp_ttl(seconds: i64, election_ms: u64) -> Result<i64, Error> {
     if seconds > MAX_TTL_SECONDS {
         return Err(Error::LeaseTTLTooLarge);
     }
-    let least = election_ms.saturating_mul(3).div_ceil(2).div_ceil(1000);
-    Ok(seconds.max(i64::try_from(least).unwrap_or(MAX_TTL_SECONDS).min(MAX_TTL_SECONDS)) * 1000)
+    let min = election_ms.saturating_mul(3).div_ceil(2).div_ceil(1000);
+    Ok(seconds.max(i64::try_from(min).unwrap_or(MAX_TTL_SECONDS).min(MAX_TTL_SECONDS)) * 1000)
 }

@@ -20,7 +20,7 @@ pub struct Configuration {
     /// Voters of the old configuration. While there are any, both majorities are required.
     outgoing: BTreeSet<MemberId>,
     /// Outgoing voters that stay as learners. Part of Raft's format, but never produced here.
-    staying: BTreeSet<MemberId>,
+    learners_next: BTreeSet<MemberId>,
     /// Whether the leader leaves the joint configuration automatically.
     auto_leave: bool,
 }
@@ -106,7 +106,7 @@ impl Configuration {
             }
             Change::Leave => {
                 next.outgoing.clear();
-                next.learners.append(&mut next.staying);
+                next.learners.append(&mut next.learners_next);
                 next.auto_leave = false;
             }
         }
@@ -116,7 +116,7 @@ impl Configuration {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
-        for (field, list) in [(1, &self.voters), (2, &self.learners), (3, &self.outgoing), (4, &self.staying)] {
+        for (field, list) in [(1, &self.voters), (2, &self.learners), (3, &self.outgoing), (4, &self.learners_next)] {
             for member in list {
                 encode_key(field, WireType::Varint, &mut out);
                 encode_varint(member.0, &mut out);
@@ -156,7 +156,7 @@ impl Configuration {
                 1 => &mut read.voters,
                 2 => &mut read.learners,
                 3 => &mut read.outgoing,
-                4 => &mut read.staying,
+                4 => &mut read.learners_next,
                 _ => {
                     read.auto_leave = numbers.last() == Some(&1);
                     continue;

@@ -4,7 +4,7 @@
 //! URLs and claims it for its data directory ([`Joined`]) before it runs Raft. It then publishes its name and client
 //! URLs through the log. Until then both are empty, and clients see the member as unstarted.
 //!
-//! The initial members are also stored ([`founders`]). They appear in no log entry, and a member that replays the whole
+//! The initial members are also stored ([`initial_members`]). They appear in no log entry, and a member that replays the whole
 //! log must start from them.
 //!
 //! Requests and authorization are in `state` and `api`, connections in `peer`, and raft-rs in `node`.
@@ -29,8 +29,8 @@ use conclave_storage::types::{ClusterId, MemberId};
 use sha1::{Digest, Sha1};
 
 pub use configuration::{Change, Configuration};
-pub use rules::{is_taken, may_add_voter, may_promote, may_remove_voter};
-pub use table::{Founder, all, founders, get, is_removed, put, put_founders, remove, removed};
+pub use rules::{is_url_in_use, may_add_voter, may_promote, may_remove_voter};
+pub use table::{BootstrapMember, all, get, initial_members, is_removed, put, put_initial_members, remove, removed};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
@@ -49,9 +49,9 @@ pub struct Member {
 pub enum Joined {
     /// An initial member, known to the others before the table existed.
     #[default]
-    Founder,
+    Initial,
     /// Added, but its ID has not been claimed yet.
-    Awaited,
+    Unclaimed,
     /// Claimed by the data directory with this incarnation.
     As(u64),
 }
@@ -59,9 +59,9 @@ pub enum Joined {
 impl Member {
     /// Creates an initial member that has not started.
     #[must_use]
-    pub fn founder(id: MemberId, peer_urls: Vec<String>) -> Self {
+    pub fn initial(id: MemberId, peer_urls: Vec<String>) -> Self {
         let (name, client_urls) = (String::new(), Vec::new());
-        Self { id, name, peer_urls, client_urls, learner: false, joined: Joined::Founder }
+        Self { id, name, peer_urls, client_urls, learner: false, joined: Joined::Initial }
     }
 
     /// Returns the member's ID and peer URLs.

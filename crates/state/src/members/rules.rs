@@ -11,7 +11,7 @@ fn voters(members: &[Member]) -> impl Iterator<Item = &Member> {
     members.iter().filter(|member| !member.learner)
 }
 
-fn enough(started: usize, voters: usize) -> bool {
+fn has_quorum(started: usize, voters: usize) -> bool {
     started > voters / 2
 }
 
@@ -20,26 +20,26 @@ fn enough(started: usize, voters: usize) -> bool {
 #[must_use]
 pub fn may_add_voter(members: &[Member]) -> bool {
     let (count, started) = (voters(members).count(), voters(members).filter(|member| member.has_started()).count());
-    (started == 1 && count == 1) || enough(started, count + 1)
+    (started == 1 && count == 1) || has_quorum(started, count + 1)
 }
 
 /// Returns whether a majority of the remaining voters has started.
 #[must_use]
 pub fn may_remove_voter(members: &[Member], id: MemberId) -> bool {
     let others = || voters(members).filter(|member| member.id != id);
-    enough(others().filter(|member| member.has_started()).count(), others().count())
+    has_quorum(others().filter(|member| member.has_started()).count(), others().count())
 }
 
 /// Whether a learner, which has started, may become a voter.
 #[must_use]
 pub fn may_promote(members: &[Member]) -> bool {
     let (count, started) = (voters(members).count(), voters(members).filter(|member| member.has_started()).count());
-    enough(started + 1, count + 1)
+    has_quorum(started + 1, count + 1)
 }
 
 /// Returns whether a member other than `but` uses one of these URLs.
 #[must_use]
-pub fn is_taken(members: &[Member], but: MemberId, peer_urls: &[String]) -> bool {
+pub fn is_url_in_use(members: &[Member], but: MemberId, peer_urls: &[String]) -> bool {
     members
         .iter()
         .filter(|member| member.id != but)

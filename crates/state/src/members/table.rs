@@ -21,11 +21,11 @@ use super::{Joined, Member};
 const VERSION: u8 = 1;
 const LEARNER: u8 = 1;
 const REMOVED: u8 = 2;
-const AWAITED: u8 = 4;
+const UNCLAIMED: u8 = 4;
 const JOINED: u8 = 8;
 
 /// The ID and peer URLs of an initial member.
-pub type Founder = (MemberId, Vec<String>);
+pub type BootstrapMember = (MemberId, Vec<String>);
 
 /// The record stored for an ID.
 #[derive(Debug, PartialEq, Eq)]
@@ -99,11 +99,11 @@ fn read_value(id: MemberId, value: &[u8]) -> Stored {
 }
 
 /// Stores the cluster's initial members.
-pub fn put_founders(batch: &mut Batch, founders: &[Founder]) {
+pub fn put_initial_members(batch: &mut Batch, initial_members: &[BootstrapMember]) {
     let mut out = BytesMut::new();
     out.put_u8(VERSION);
-    encode_varint(founders.len() as u64, &mut out);
-    for (id, peer_urls) in founders {
+    encode_varint(initial_members.len() as u64, &mut out);
+    for (id, peer_urls) in initial_members {
         out.put_u64(id.0);
         put_list(&mut out, peer_urls);
     }
@@ -112,29 +112,29 @@ pub fn put_founders(batch: &mut Batch, founders: &[Founder]) {
 
 /// Returns the initial members. Empty if the store never belonged to a cluster.
 #[must_use]
-pub fn founders(read: &impl Read) -> Vec<Founder> {
+pub fn initial_members(read: &impl Read) -> Vec<BootstrapMember> {
     let Some(value) = read.get(&Key::Meta(MetaKey::Founders)) else { return Vec::new() };
-    let decoded = decode_founders(&value);
+    let decoded = decode_initial_members(&value);
     decoded.unwrap_or_else(|| engine::fatal("reading the initial members", "cannot decode the value"))
 }
 
-pub(super) fn decode_founders(mut value: &[u8]) -> Option<Vec<Founder>> {
+pub(super) fn decode_initial_members(mut value: &[u8]) -> Option<Vec<BootstrapMember>> {
     if value.try_get_u8().ok()? != VERSION {
         return None;
     }
     let len = decode_varint(&mut value).ok()?;
     // As in `take_list`, decoding stops at the end of the value even if the count is corrupt.
-    let founder = |value: &mut &[u8]| Some((MemberId(value.try_get_u64().ok()?), take_list(value)?));
-    let founders = (0..len).map(|_| founder(&mut value)).collect::<Option<_>>()?;
-    value.is_empty().then_some(founders)
+    let initial_member = |value: &mut &[u8]| Some((MemberId(value.try_get_u64().ok()?), take_list(value)?));
+    let initial_members = (0..len).map(|_| initial_member(&mut value)).collect::<Option<_>>()?;
+    value.is_empty().then_some(initial_members)
 }
 
 pub(super) fn encode(member: &Member) -> Bytes {
     let mut out = BytesMut::new();
     out.put_u8(VERSION);
     let joined = match member.joined {
-        Joined::Founder => 0,
-        Joined::Awaited => AWAITED,
+        Joined::Initial => 0,
+        Joined::Unclaimed => UNCLAIMED,
         Joined::As(_) => JOINED,
     };
     out.put_u8(joined | if member.learner { LEARNER } else { 0 });
@@ -159,8 +159,8 @@ pub(super) fn decode(id: MemberId, mut value: &[u8]) -> Option<Stored> {
     let peer_urls = take_list(&mut value)?;
     let client_urls = take_list(&mut value)?;
     let joined = match flags & !LEARNER {
-        0 => Joined::Founder,
-        AWAITED => Joined::Awaited,
+        0 => Joined::Initial,
+        UNCLAIMED => Joined::Unclaimed,
         JOINED => Joined::As(value.try_get_u64().ok()?),
         _ => return None,
     };

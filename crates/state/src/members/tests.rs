@@ -4,8 +4,8 @@ use conclave_storage::{
 };
 
 use super::{
-    Change, Configuration, Joined, Member, added_id, all, cluster_id, founders, get, is_removed, is_taken,
-    may_add_voter, may_promote, may_remove_voter, member_id, put, put_founders, remove, removed, table,
+    Change, Configuration, Joined, Member, added_id, all, cluster_id, get, initial_members, is_removed, is_url_in_use,
+    may_add_voter, may_promote, may_remove_voter, member_id, put, put_initial_members, remove, removed, table,
 };
 
 fn urls(list: &[&str]) -> Vec<String> {
@@ -37,7 +37,7 @@ fn example() -> Member {
         peer_urls: urls(&["http://p:1", "http://q:1"]),
         client_urls: urls(&["http://c:1"]),
         learner: true,
-        joined: Joined::Founder,
+        joined: Joined::Initial,
     }
 }
 
@@ -50,12 +50,12 @@ fn member_encoding_is_stable() {
     let bytes = table::encode(&joined);
     assert_eq!(&bytes[..], b"\x01\x08\x02m1\x02\x0ahttp://p:1\x0ahttp://q:1\x00\0\0\0\0\0\0\x03\x04");
     assert_eq!(table::decode(joined.id, &bytes), Some(table::Stored::Member(joined)));
-    let awaited = Member { joined: Joined::Awaited, name: String::new(), client_urls: Vec::new(), ..example() };
+    let awaited = Member { joined: Joined::Unclaimed, name: String::new(), client_urls: Vec::new(), ..example() };
     let bytes = table::encode(&awaited);
     assert_eq!(&bytes[..], b"\x01\x05\x00\x02\x0ahttp://p:1\x0ahttp://q:1\x00");
     assert_eq!(table::decode(awaited.id, &bytes), Some(table::Stored::Member(awaited)));
     assert_eq!(table::decode(example().id, b"\x01\x02"), Some(table::Stored::Removed));
-    let first = table::decode_founders(b"\x01\x02\0\0\0\0\0\0\x01\x02\x01\x0ahttp://p:1\0\0\0\0\0\0\0\x05\0");
+    let first = table::decode_initial_members(b"\x01\x02\0\0\0\0\0\0\x01\x02\x01\x0ahttp://p:1\0\0\0\0\0\0\0\x05\0");
     assert_eq!(first, Some(vec![(MemberId(0x0102), urls(&["http://p:1"])), (MemberId(5), Vec::new())]));
 }
 
@@ -101,18 +101,18 @@ fn removed_ids_are_remembered() {
     let mut batch = Batch::new(engine.view());
     put(&mut batch, &example());
     remove(&mut batch, example().id);
-    put_founders(&mut batch, &[(MemberId(5), urls(&["http://p:1"]))]);
+    put_initial_members(&mut batch, &[(MemberId(5), urls(&["http://p:1"]))]);
     engine.write(batch);
     let view = engine.view();
     assert!(all(&view).is_empty() && get(&view, example().id).is_none() && is_removed(&view, example().id));
     assert_eq!(removed(&view).into_iter().collect::<Vec<_>>(), [example().id]);
     assert!(!is_removed(&view, MemberId(9)));
-    assert_eq!(founders(&view), [(MemberId(5), urls(&["http://p:1"]))]);
+    assert_eq!(initial_members(&view), [(MemberId(5), urls(&["http://p:1"]))]);
 }
 
 fn voter(id: u64, started: bool) -> Member {
     let name = if started { format!("m{id}") } else { String::new() };
-    Member { name, ..Member::founder(MemberId(id), urls(&[&format!("http://m{id}:1")])) }
+    Member { name, ..Member::initial(MemberId(id), urls(&[&format!("http://m{id}:1")])) }
 }
 
 /// Expected results of etcd's `IsReadyTo…` functions.
@@ -139,8 +139,8 @@ fn strict_reconfiguration_rules_match_etcd() {
     let mut members = all(&[true, true]);
     members[1].learner = true;
     assert!(may_add_voter(&members) && !may_remove_voter(&members, MemberId(1)), "learners do not count");
-    assert!(is_taken(&members, MemberId(3), &urls(&["http://x:1", "http://m2:1"])));
-    assert!(!is_taken(&members, MemberId(2), &urls(&["http://m2:1"])), "a member may keep its own");
+    assert!(is_url_in_use(&members, MemberId(3), &urls(&["http://x:1", "http://m2:1"])));
+    assert!(!is_url_in_use(&members, MemberId(2), &urls(&["http://m2:1"])), "a member may keep its own");
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn a_configuration_changes_one_step_at_a_time() {
     assert_eq!(joint.members(), [a, b, c].into());
     let after = joint.after(Change::Leave).expect("out of it");
     assert_eq!(after, Configuration::of_voters(&[b, c]));
-    assert_eq!(Configuration::of_voters(&[a]).after(Change::Remove(a)), None, "somebody has to vote");
+    assert_eq!(Configuration::of_voters(&[a]).after(Change::Remove(a)), None, "at least one voter is required");
     for stored in [one, with, joint, after] {
         assert_eq!(Configuration::decode(&stored.encode()), Some(stored));
     }

@@ -29,7 +29,7 @@ pub use system::default_budget;
 /// Buffers up to this size are not charged, which keeps the budget's lock off the path of ordinary puts and gets.
 pub const UNCHARGED_BYTES: usize = 4 << 10;
 
-/// What memory is used for.
+/// The purpose of a memory charge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pool {
     Requests,
@@ -44,7 +44,7 @@ pub struct Exhausted {
     pub flag: &'static str,
     pub limit: usize,
     /// The size that the charge would have had.
-    pub wanted: usize,
+    pub requested: usize,
     /// It would not fit on an idle member either.
     pub permanent: bool,
 }
@@ -134,27 +134,34 @@ impl Budget {
         self.admit(&mut self.usage(), pool, 0, bytes, false)
     }
 
-    fn admit(&self, usage: &mut Usage, pool: Pool, held: usize, wanted: usize, small: bool) -> Result<(), Exhausted> {
+    fn admit(
+        &self,
+        usage: &mut Usage,
+        pool: Pool,
+        held: usize,
+        requested: usize,
+        small: bool,
+    ) -> Result<(), Exhausted> {
         let (limit, used) = (self.0.pools[pool as usize], usage.pools[pool as usize]);
         let fits = |used: usize, limit| {
-            (used - held).saturating_add(wanted) <= if small { limit } else { without_reserve(limit) }
+            (used - held).saturating_add(requested) <= if small { limit } else { without_reserve(limit) }
         };
         // A request has its own size limit, so it may also grow while it is alone.
         let is_alone = used == 0 || (pool == Pool::Requests && used == held);
         if is_alone || (fits(used, limit) && fits(usage.pools.iter().sum(), self.0.total)) {
             return Ok(());
         }
-        let permanent = held > 0 && wanted > self.largest(pool);
+        let permanent = held > 0 && requested > self.largest(pool);
         usage.shortages += u64::from(!permanent);
         let (flag, limit) = if fits(used, limit) { self.total_flag() } else { self.flag(pool) };
-        Err(Exhausted { flag, limit, wanted, permanent })
+        Err(Exhausted { flag, limit, requested, permanent })
     }
 
     /// The error for something that needs more than [`Budget::largest`].
     #[must_use]
     pub fn too_large(&self, pool: Pool) -> Exhausted {
         let (flag, limit) = self.flag(pool);
-        Exhausted { flag, limit, wanted: self.largest(pool), permanent: true }
+        Exhausted { flag, limit, requested: self.largest(pool), permanent: true }
     }
 
     fn flag(&self, pool: Pool) -> (&'static str, usize) {

@@ -12,7 +12,7 @@ use conclave_storage::{
 use super::{
     count, past,
     query::{KeyRange, Span},
-    value::{New, Place, Record, Stored, encode_gone},
+    value::{ChangePosition, NewVersion, Record, Stored, encode_gone},
 };
 
 /// Maximum bytes deleted by one call of [`Changes::delete`]; the last key may exceed it. With the copies in `log`, the
@@ -48,7 +48,7 @@ pub struct Deleted {
 
 /// The changes of one revision, written into a batch as they are made.
 ///
-/// A revision too large for one batch is written in chunks. The caller stores [`Changes::made`] in a resume point,
+/// A revision too large for one batch is written in chunks. The caller stores [`Changes::count`] in a resume point,
 /// writes the batch, and continues with a new `Changes`. A large deletion continues with the last chunk's `rest`. After
 /// a crash between chunks, the entry is reapplied from the resume point: a partial deletion is requested in full and
 /// finds only the remaining keys.
@@ -59,21 +59,21 @@ pub struct Changes<'b> {
     batch: &'b mut Batch,
     revision: Revision,
     next: Sub,
-    told: bool,
+    collecting: bool,
     changes: Vec<Change>,
 }
 
 impl<'b> Changes<'b> {
     /// Starts or resumes `revision` (current + 1). `from` is the first free sub-revision: 0, or the previous chunk's
-    /// `made`.
+    /// `count`.
     pub fn new(batch: &'b mut Batch, revision: Revision, from: Sub) -> Self {
-        Self { batch, revision, next: from, told: true, changes: Vec::new() }
+        Self { batch, revision, next: from, collecting: true, changes: Vec::new() }
     }
 
     /// Sets whether changes are collected for [`Changes::take`]. Only watchers need them.
     #[must_use]
-    pub fn told(self, told: bool) -> Self {
-        Self { told, ..self }
+    pub fn collecting(self, collecting: bool) -> Self {
+        Self { collecting, ..self }
     }
 
     /// Returns the batch, whose reads see all changes so far.
@@ -84,7 +84,7 @@ impl<'b> Changes<'b> {
 
     /// Returns the number of changes so far, including earlier chunks.
     #[must_use]
-    pub fn made(&self) -> Sub {
+    pub fn count(&self) -> Sub {
         self.next
     }
 
@@ -98,7 +98,7 @@ impl<'b> Changes<'b> {
     pub fn put(&mut self, key: &Bytes, value: &Bytes, lease: LeaseId) -> Option<KeyValue> {
         let holder = self.batch.get(&Key::Cur(key));
         let before = holder.as_ref().map(|bytes| Stored::decode(bytes));
-        let new = New {
+        let new = NewVersion {
             create: before.map_or(self.revision, |before| before.create),
             version: before.map_or(1, |before| before.version + 1),
             lease,
@@ -114,7 +114,7 @@ impl<'b> Changes<'b> {
                 None
             }
         };
-        if self.told {
+        if self.collecting {
             let kv = KeyValue {
                 key: key.clone(),
                 create_revision: new.create.0,
@@ -123,7 +123,7 @@ impl<'b> Changes<'b> {
                 value: value.clone(),
                 lease: lease.0,
             };
-            self.tell(Kind::Put, sub, kv, prev.as_ref());
+            self.record(Kind::Put, sub, kv, prev.as_ref());
         }
         prev
     }
@@ -135,15 +135,15 @@ impl<'b> Changes<'b> {
 
     /// As [`Changes::delete`], but scans only `parts`: ascending subranges that hold all existing keys of the range.
     pub fn delete_parts(&mut self, range: &KeyRange, parts: impl Iterator<Item = KeyRange>) -> Deleted {
-        let (doomed, rest) = match range.span() {
+        let (victims, rest) = match range.span() {
             Span::Empty => return Deleted::default(),
             Span::One(key) => {
                 let found = self.batch.get(&Key::Cur(key)).map(|bytes| (Bytes::copy_from_slice(key), bytes));
                 (found.into_iter().collect(), None)
             }
-            Span::List { .. } => self.piece(range, parts),
+            Span::List { .. } => self.next_chunk(range, parts),
         };
-        let kvs: Vec<KeyValue> = doomed.into_iter().map(|(key, bytes)| self.delete_one(key, &bytes)).collect();
+        let kvs: Vec<KeyValue> = victims.into_iter().map(|(key, bytes)| self.delete_one(key, &bytes)).collect();
         count::deleted(self.batch, &kvs.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>());
         Deleted { kvs, rest }
     }
@@ -170,26 +170,26 @@ impl<'b> Changes<'b> {
     }
 
     /// Returns the next chunk of keys and values, and the remainder of the range.
-    fn piece(
+    fn next_chunk(
         &self,
         range: &KeyRange,
         parts: impl Iterator<Item = KeyRange>,
     ) -> (Vec<(Bytes, Bytes)>, Option<KeyRange>) {
-        let mut doomed = Vec::new();
+        let mut victims = Vec::new();
         let mut bytes = 0;
         for part in parts {
             let Span::List { from, to } = part.span() else { continue };
             let mut current = self.batch.scan(Family::Cur, from, to);
             while current.valid() {
                 if bytes >= DELETE_BYTES {
-                    return (doomed, Some(range.at_or_above(Bytes::copy_from_slice(current.key()))));
+                    return (victims, Some(range.at_or_above(Bytes::copy_from_slice(current.key()))));
                 }
                 bytes += current.key().len() + current.value().len() + DELETE_OVERHEAD;
-                doomed.push((Bytes::copy_from_slice(current.key()), Bytes::copy_from_slice(current.value())));
+                victims.push((Bytes::copy_from_slice(current.key()), Bytes::copy_from_slice(current.value())));
                 current.next();
             }
         }
-        (doomed, None)
+        (victims, None)
     }
 
     fn delete_one(&mut self, key: Bytes, holder: &Bytes) -> KeyValue {
@@ -198,9 +198,9 @@ impl<'b> Changes<'b> {
         self.batch.delete(&Key::Cur(&key));
         self.batch.put(&Key::Gone(&key), encode_gone(self.revision));
         let prev = before.key_value(key, holder);
-        if self.told {
+        if self.collecting {
             let kv = KeyValue { key: prev.key.clone(), mod_revision: self.revision.0, ..KeyValue::default() };
-            self.tell(Kind::Delete, sub, kv, Some(&prev));
+            self.record(Kind::Delete, sub, kv, Some(&prev));
         }
         prev
     }
@@ -217,7 +217,7 @@ impl<'b> Changes<'b> {
     ///
     /// Watchers see the version from before the revision, even if the revision already changed the key. A key created
     /// in this revision has no previous version, even if the revision deleted it first.
-    fn tell(&mut self, kind: Kind, sub: Sub, kv: KeyValue, just_before: Option<&KeyValue>) {
+    fn record(&mut self, kind: Kind, sub: Sub, kv: KeyValue, just_before: Option<&KeyValue>) {
         let prev = match just_before {
             Some(_) if kv.create_revision == self.revision.0 => None,
             Some(before) if before.mod_revision == self.revision.0 => self.before_revision(&kv.key),
@@ -240,7 +240,7 @@ impl<'b> Changes<'b> {
 }
 
 /// Writes a change to `log` and, if it is indexed, to `idx`.
-pub(super) fn log(batch: &mut Batch, (revision, sub): Place, record: Record<'_>) {
+pub(super) fn log(batch: &mut Batch, (revision, sub): ChangePosition, record: Record<'_>) {
     batch.put(&Key::Log { revision, sub }, record.encode());
     if past::is_indexed(&record) {
         batch.put(&Key::Idx { key: record.key.into(), revision, sub }, Bytes::new());

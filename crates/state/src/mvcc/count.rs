@@ -1,6 +1,6 @@
 //! Maintains an index for counting keys without scanning them.
 //!
-//! The key space is split into contiguous buckets (`Piece`), and `count` maps each bucket's end to its number of keys.
+//! The key space is split into contiguous buckets (`Bucket`), and `count` maps each bucket's end to its number of keys.
 //! The last bucket ends after all keys. Every other bucket ends just after a key that existed at the split (that key
 //! plus a zero byte), so its left neighbour has the greatest end at or below that key.
 //!
@@ -18,24 +18,24 @@ use super::{
 
 /// A bucket with more keys is split in half. Scanning half a bucket costs about as much as listing 500 keys, and
 /// summing the 2,000 buckets of a million keys takes under 0.5 ms.
-const MOST: u64 = 1000;
-/// Maximum size of a merged bucket. Below `MOST`, so that it is not soon split again.
+const MAX_BUCKET_KEYS: u64 = 1000;
+/// Maximum size of a merged bucket. Below `MAX_BUCKET_KEYS`, so that it is not soon split again.
 const JOINED: u64 = 750;
 /// A bucket this small is merged or refilled, unless it is the last.
 const SMALL: u64 = 192;
 
 /// First byte of an end that is a key and a zero byte.
-const BEHIND_KEY: u8 = 0;
+const AFTER_KEY: u8 = 0;
 /// The end of the last bucket. Its last byte is zero like that of other ends, so dropping it gives the preceding key.
-const BEHIND_ALL: [u8; 2] = [1, 0];
+const AFTER_ALL: [u8; 2] = [1, 0];
 
-struct Piece {
+struct Bucket {
     /// Its key in `count`.
     end: Vec<u8>,
     keys: u64,
 }
 
-impl Piece {
+impl Bucket {
     fn at(cursor: &Cursor<'_>) -> Option<Self> {
         cursor.valid().then(|| Self { end: cursor.key().to_vec(), keys: decode_count(cursor.value()) })
     }
@@ -47,12 +47,12 @@ impl Piece {
 
 /// Returns a bucket's end as a user key, or `None` for the last bucket.
 fn user_end(end: &[u8]) -> Option<&[u8]> {
-    end.strip_prefix(&[BEHIND_KEY])
+    end.strip_prefix(&[AFTER_KEY])
 }
 
 /// Returns the smallest possible end of a bucket that contains `key`.
-fn end_behind(key: &[u8]) -> Vec<u8> {
-    [&[BEHIND_KEY], key, &[0]].concat()
+fn end_after(key: &[u8]) -> Vec<u8> {
+    [&[AFTER_KEY], key, &[0]].concat()
 }
 
 /// How many keys exist now.
@@ -68,16 +68,16 @@ pub(super) fn count(read: &impl Read, range: &KeyRange) -> u64 {
         Span::One(key) => return u64::from(read.get(&Key::Cur(key)).is_some()),
         Span::List { from, to } => (from, to),
     };
-    let mut pieces = read.scan(Family::Count, &end_behind(from), None);
+    let mut buckets = read.scan(Family::Count, &end_after(from), None);
     let mut start = from.to_vec();
     // The bucket containing `from` is fully covered only if no key can sort below `from`.
     let mut starts_inside = from <= &[0][..];
     let mut total = 0;
-    while pieces.valid() {
-        let end = user_end(pieces.key());
+    while buckets.valid() {
+        let end = user_end(buckets.key());
         let ends_inside = to.is_none_or(|to| end.is_some_and(|end| end <= to));
         if starts_inside && ends_inside {
-            total += decode_count(pieces.value());
+            total += decode_count(buckets.value());
         } else {
             total += walk(read, &start, if ends_inside { end } else { to });
         }
@@ -85,7 +85,7 @@ pub(super) fn count(read: &impl Read, range: &KeyRange) -> u64 {
         start.clear();
         start.extend_from_slice(end);
         starts_inside = true;
-        pieces.next();
+        buckets.next();
     }
     total
 }
@@ -102,30 +102,30 @@ fn walk(read: &impl Read, from: &[u8], to: Option<&[u8]>) -> u64 {
 
 /// Counts a new key, which must already be in `cur`.
 pub(super) fn created(batch: &mut Batch, key: &[u8]) {
-    let Some(mut piece) = find(batch, key) else {
-        return put(batch, &BEHIND_ALL, 1);
+    let Some(mut bucket) = find(batch, key) else {
+        return put(batch, &AFTER_ALL, 1);
     };
-    piece.keys += 1;
-    if piece.keys <= MOST {
-        return put(batch, &piece.end, piece.keys);
+    bucket.keys += 1;
+    if bucket.keys <= MAX_BUCKET_KEYS {
+        return put(batch, &bucket.end, bucket.keys);
     }
-    let left_keys = piece.keys / 2;
-    let start = left_of(batch, &piece.end).and_then(|left| user_end(&left.end).map(<[u8]>::to_vec));
+    let left_keys = bucket.keys / 2;
+    let start = left_of(batch, &bucket.end).and_then(|left| user_end(&left.end).map(<[u8]>::to_vec));
     let last = key_number(batch, &start.unwrap_or_default(), left_keys);
-    put(batch, &end_behind(&last), left_keys);
-    put(batch, &piece.end, piece.keys - left_keys);
+    put(batch, &end_after(&last), left_keys);
+    put(batch, &bucket.end, bucket.keys - left_keys);
 }
 
 /// Subtracts deleted keys, which must be ascending and already removed from `cur`.
 pub(super) fn deleted(batch: &mut Batch, keys: &[&[u8]]) {
     let (mut rest, mut small) = (keys, Vec::new());
     while let Some(first) = rest.first() {
-        let piece = find(batch, first).expect("an existing key is counted in a bucket");
-        let here = rest.partition_point(|key| piece.holds(key));
-        let keys = piece.keys.checked_sub(here as u64).expect("a bucket counts all its keys");
-        put(batch, &piece.end, keys);
+        let bucket = find(batch, first).expect("an existing key is counted in a bucket");
+        let here = rest.partition_point(|key| bucket.holds(key));
+        let keys = bucket.keys.checked_sub(here as u64).expect("a bucket counts all its keys");
+        put(batch, &bucket.end, keys);
         if keys <= SMALL {
-            small.push(piece.end);
+            small.push(bucket.end);
         }
         rest = &rest[here..];
     }
@@ -139,18 +139,18 @@ pub(super) fn deleted(batch: &mut Batch, keys: &[&[u8]]) {
 /// of every deleted bucket.
 fn refill(batch: &mut Batch, end: &[u8]) {
     let Some(right_start) = user_end(end) else { return };
-    let (piece, right) = with_right(batch, end);
+    let (bucket, right) = with_right(batch, end);
     // The previous bucket has since been merged into it.
-    if piece.keys > SMALL {
+    if bucket.keys > SMALL {
         return;
     }
-    let both = piece.keys + right.keys;
+    let both = bucket.keys + right.keys;
     batch.delete(&Key::Count(end));
     if both <= JOINED {
         return put(batch, &right.end, both);
     }
-    let last = key_number(batch, right_start, both / 2 - piece.keys);
-    put(batch, &end_behind(&last), both / 2);
+    let last = key_number(batch, right_start, both / 2 - bucket.keys);
+    put(batch, &end_after(&last), both / 2);
     put(batch, &right.end, both - both / 2);
 }
 
@@ -159,24 +159,24 @@ fn put(batch: &mut Batch, end: &[u8], keys: u64) {
 }
 
 /// Returns the bucket for `key`, or `None` if nothing was ever written.
-fn find(batch: &Batch, key: &[u8]) -> Option<Piece> {
-    let (end, keys) = batch.first_from(Family::Count, &end_behind(key))?;
-    Some(Piece { end, keys: decode_count(&keys) })
+fn find(batch: &Batch, key: &[u8]) -> Option<Bucket> {
+    let (end, keys) = batch.first_from(Family::Count, &end_after(key))?;
+    Some(Bucket { end, keys: decode_count(&keys) })
 }
 
-fn left_of(read: &impl Read, end: &[u8]) -> Option<Piece> {
+fn left_of(read: &impl Read, end: &[u8]) -> Option<Bucket> {
     let (last, just_below) = end.split_last().expect("a bucket's end key is not empty");
     assert_eq!(*last, 0, "a bucket ends immediately after a key, or after all keys");
     let (end, keys) = read.last_at_or_below(Family::Count, just_below)?;
-    Some(Piece { end, keys: decode_count(&keys) })
+    Some(Bucket { end, keys: decode_count(&keys) })
 }
 
 /// Returns the bucket that ends at `end`, which must not be the last, and its successor.
-fn with_right(read: &impl Read, end: &[u8]) -> (Piece, Piece) {
-    let mut pieces = read.scan(Family::Count, end, None);
-    let piece = Piece::at(&pieces).filter(|piece| piece.end == end).expect("the bucket exists");
-    pieces.next();
-    (piece, Piece::at(&pieces).expect("the last bucket ends after all keys"))
+fn with_right(read: &impl Read, end: &[u8]) -> (Bucket, Bucket) {
+    let mut buckets = read.scan(Family::Count, end, None);
+    let bucket = Bucket::at(&buckets).filter(|bucket| bucket.end == end).expect("the bucket exists");
+    buckets.next();
+    (bucket, Bucket::at(&buckets).expect("the last bucket ends after all keys"))
 }
 
 /// The `number`th key, from 1, at or above `from`.

@@ -1,7 +1,7 @@
 //! Converts the key space to and from etcd's layout, a single list ordered by revision.
 //!
 //! The list holds the versions valid at the compacted revision, that revision's deletions, and every later change.
-//! [`retell`] exports it, and [`Adoption`] imports it.
+//! [`visit_records`] exports it, and [`Adoption`] imports it.
 
 use std::{collections::BinaryHeap, ops::ControlFlow};
 
@@ -14,12 +14,12 @@ use conclave_storage::{
 
 use super::{
     Change, KeyRange, Kind, Position, count, feed, lost_history,
-    past::{self, Vanished},
-    range::Moment,
-    value::{New, Place, Record, Stored, encode_gone},
+    past::{self, MissingHistory},
+    range::ReadRevision,
+    value::{ChangePosition, NewVersion, Record, Stored, encode_gone},
 };
 
-/// The order in which [`retell`] visits records.
+/// The order in which [`visit_records`] visits records.
 #[derive(Clone, Copy, Debug)]
 pub enum Order {
     /// The fastest order.
@@ -30,16 +30,16 @@ pub enum Order {
 
 type Visit<'v> = dyn FnMut(Change) -> ControlFlow<()> + 'v;
 /// The version is `None` for a deletion.
-type VisitOld<'v> = dyn FnMut(Place, &[u8], Option<Stored<'_>>) -> ControlFlow<()> + 'v;
+type VisitOld<'v> = dyn FnMut(ChangePosition, &[u8], Option<Stored<'_>>) -> ControlFlow<()> + 'v;
 /// A record's revision and sub-revision, deletion flag and key.
-type Named = (Place, bool, Box<[u8]>);
+type RecordId = (ChangePosition, bool, Box<[u8]>);
 
 /// Visits each record of the list. History readable at `at` must not be dropped meanwhile.
-pub fn retell(read: &impl Read, at: Position, order: Order, visit: &mut Visit<'_>) {
-    let mut told = || {
+pub fn visit_records(read: &impl Read, at: Position, order: Order, visit: &mut Visit<'_>) {
+    let mut reported = || {
         let flow = match order {
             _ if at.compacted <= Revision::FIRST => ControlFlow::Continue(()),
-            Order::Any => old(read, at, &mut |place, key, stored| visit(change(place, key, stored)))?,
+            Order::Any => old(read, at, &mut |position, key, stored| visit(change(position, key, stored)))?,
             Order::Revisions { memory } => old_in_order(read, at, memory, visit)?,
         };
         if flow.is_break() {
@@ -49,10 +49,10 @@ pub fn retell(read: &impl Read, at: Position, order: Order, visit: &mut Visit<'_
             visit(feed::change(revision, sub, &Bytes::copy_from_slice(encoded), false))
         })
     };
-    told().unwrap_or_else(|Vanished| lost_history(at, at.compacted));
+    reported().unwrap_or_else(|MissingHistory| lost_history(at, at.compacted));
 }
 
-fn change((revision, sub): Place, key: &[u8], stored: Option<Stored<'_>>) -> Change {
+fn change((revision, sub): ChangePosition, key: &[u8], stored: Option<Stored<'_>>) -> Change {
     let key = Bytes::copy_from_slice(key);
     let (kind, kv) = match stored {
         Some(stored) => (Kind::Put, stored.with_value(key, Bytes::copy_from_slice(stored.value))),
@@ -62,14 +62,14 @@ fn change((revision, sub): Place, key: &[u8], stored: Option<Stored<'_>>) -> Cha
 }
 
 /// Visits the records up to the compacted revision.
-fn old(read: &impl Read, at: Position, visit: &mut VisitOld<'_>) -> Result<ControlFlow<()>, Vanished> {
+fn old(read: &impl Read, at: Position, visit: &mut VisitOld<'_>) -> Result<ControlFlow<()>, MissingHistory> {
     let mut flow = ControlFlow::Continue(());
-    let moment = Moment::of(at, at.compacted).expect("the compacted revision can be read");
-    moment.walk(read, &KeyRange::From(Bytes::from_static(&[0])), &mut |key, stored| {
-        flow = visit(stored.made_by(), key, Some(stored));
+    let read_revision = ReadRevision::of(at, at.compacted).expect("the compacted revision can be read");
+    read_revision.walk(read, &KeyRange::From(Bytes::from_static(&[0])), &mut |key, stored| {
+        flow = visit(stored.to_change(), key, Some(stored));
         flow
     })?;
-    if flow.is_continue() && feed::changed_anything(read, at.compacted) {
+    if flow.is_continue() && feed::has_changes(read, at.compacted) {
         feed::walk(read, at.compacted, at.compacted, &mut |revision, sub, encoded| {
             let Record { key, new, .. } = Record::decode(encoded);
             if new.is_none() && version(read, key, revision) == Ok(None) {
@@ -81,10 +81,10 @@ fn old(read: &impl Read, at: Position, visit: &mut VisitOld<'_>) -> Result<Contr
     Ok(flow)
 }
 
-fn version(read: &impl Read, key: &[u8], revision: Revision) -> Result<Option<Change>, Vanished> {
+fn version(read: &impl Read, key: &[u8], revision: Revision) -> Result<Option<Change>, MissingHistory> {
     let mut found = None;
     past::walk_one(read, key, revision, &mut |key, stored| {
-        found = Some(change(stored.made_by(), key, Some(stored)));
+        found = Some(change(stored.to_change(), key, Some(stored)));
         ControlFlow::Continue(())
     })?;
     Ok(found)
@@ -95,27 +95,27 @@ fn old_in_order(
     at: Position,
     memory: usize,
     visit: &mut Visit<'_>,
-) -> Result<ControlFlow<()>, Vanished> {
-    let weight = |key: &[u8]| size_of::<Named>() + key.len();
+) -> Result<ControlFlow<()>, MissingHistory> {
+    let weight = |key: &[u8]| size_of::<RecordId>() + key.len();
     let mut next = Some(((Revision(0), Sub(0)), false));
     while let Some(from) = next.take() {
         // The max-heap evicts the latest records. The next pass starts at the earliest one evicted.
-        let (mut earliest, mut held) = (BinaryHeap::<Named>::new(), 0);
-        let _ = old(read, at, &mut |place, key, stored| {
-            let rank = (place, stored.is_none());
+        let (mut earliest, mut held) = (BinaryHeap::<RecordId>::new(), 0);
+        let _ = old(read, at, &mut |position, key, stored| {
+            let rank = (position, stored.is_none());
             if rank >= from && next.is_none_or(|next| rank < next) {
                 earliest.push((rank.0, rank.1, key.into()));
                 held += weight(key);
             }
             while held > memory && earliest.len() > 1 {
-                let (place, deleted, key) = earliest.pop().expect("the list is not empty");
-                (next, held) = (Some((place, deleted)), held - weight(&key));
+                let (position, deleted, key) = earliest.pop().expect("the list is not empty");
+                (next, held) = (Some((position, deleted)), held - weight(&key));
             }
             ControlFlow::Continue(())
         })?;
-        for (place, deleted, key) in earliest.into_sorted_vec() {
-            let found = if deleted { Some(change(place, &key, None)) } else { version(read, &key, at.compacted)? };
-            if visit(found.ok_or(Vanished)?).is_break() {
+        for (position, deleted, key) in earliest.into_sorted_vec() {
+            let found = if deleted { Some(change(position, &key, None)) } else { version(read, &key, at.compacted)? };
+            if visit(found.ok_or(MissingHistory)?).is_break() {
                 return Ok(ControlFlow::Break(()));
             }
         }
@@ -147,7 +147,7 @@ impl Adoption {
             (Revision(kv.create_revision), kv.version, LeaseId(kv.lease), &kv.value[..]);
         let holder = batch.get(&Key::Cur(key));
         let before = holder.as_deref().map(Stored::decode);
-        let new = (*kind == Kind::Put).then_some(New { create, version, lease, value });
+        let new = (*kind == Kind::Put).then_some(NewVersion { create, version, lease, value });
         if revision > self.compacted {
             super::change::log(batch, (revision, sub), Record { key, new, before });
         } else if revision == self.compacted {

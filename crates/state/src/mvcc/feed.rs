@@ -11,7 +11,7 @@ use conclave_storage::{
 
 use super::{
     Change, Position,
-    past::{self, Vanished},
+    past::{self, MissingHistory},
     value::{Record, corrupt, share},
 };
 use crate::error::Error;
@@ -49,7 +49,7 @@ pub fn feed_within(
     }
     // The first revision has no changes, nor does the starting revision of a cluster restored from a backup.
     let mut first = from.max(Revision::FIRST.next());
-    if first == at.compacted && !changed_anything(read, first) {
+    if first == at.compacted && !has_changes(read, first) {
         first = first.next();
     }
     let mut chunk = FeedChunk { changes: Vec::new(), next: first };
@@ -57,7 +57,7 @@ pub fn feed_within(
     walk(read, first, at.revision, &mut |revision, sub, encoded| {
         if chunk.next <= revision {
             if let Some((_, whole)) = chunk.changes.last_mut() {
-                tell_what_was_before(whole);
+                fill_prev_values(whole);
             }
             if bytes >= max_bytes && bytes > 0 {
                 return ControlFlow::Break(());
@@ -79,7 +79,7 @@ pub fn feed_within(
         ControlFlow::Continue(())
     })?;
     if let Some((_, whole)) = chunk.changes.last_mut() {
-        tell_what_was_before(whole);
+        fill_prev_values(whole);
     }
     chunk.next = chunk.next.max(from);
     Ok(chunk)
@@ -120,14 +120,14 @@ pub fn changes_of(
 }
 
 /// Returns whether the compacted revision has changes. Compaction keeps them, so `false` means that it never had any.
-pub(super) fn changed_anything(read: &impl Read, revision: Revision) -> bool {
+pub(super) fn has_changes(read: &impl Read, revision: Revision) -> bool {
     let bound = |revision| Key::Log { revision, sub: Sub(0) }.encode();
     read.scan(Family::Log, &bound(revision), Some(&bound(revision.next()))).valid()
 }
 
 /// For a key changed repeatedly in one revision, sets each `prev` to the version from before the revision, or to `None`
 /// for a creation.
-fn tell_what_was_before(changes: &mut [Change]) {
+fn fill_prev_values(changes: &mut [Change]) {
     let replaces_own =
         |change: &Change| change.prev.as_ref().is_some_and(|prev| prev.mod_revision == change.kv.mod_revision);
     if !changes.iter().any(replaces_own) {
@@ -166,7 +166,7 @@ pub(super) fn walk(
     from: Revision,
     to: Revision,
     visit: &mut VisitChange<'_>,
-) -> Result<(), Vanished> {
+) -> Result<(), MissingHistory> {
     if from > to {
         return Ok(());
     }
@@ -179,7 +179,7 @@ pub(super) fn walk(
         };
         let begins_next = expected.1 > Sub(0) && (revision, sub) == (expected.0.next(), Sub(0));
         if (revision, sub) != expected && !begins_next {
-            return Err(Vanished);
+            return Err(MissingHistory);
         }
         expected = (revision, sub.next());
         if visit(revision, sub, log.value()).is_break() {
@@ -188,5 +188,5 @@ pub(super) fn walk(
         log.next();
     }
     // The last revision must have been reached, and with it all before it.
-    if expected.0 == to && expected.1 > Sub(0) { Ok(()) } else { Err(Vanished) }
+    if expected.0 == to && expected.1 > Sub(0) { Ok(()) } else { Err(MissingHistory) }
 }

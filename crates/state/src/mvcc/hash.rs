@@ -27,10 +27,10 @@ use super::{
     Position, Published,
     combine::combine,
     feed::walk,
-    past::Vanished,
+    past::MissingHistory,
     query::KeyRange,
-    range::Moment,
-    value::{New, Record, Stored},
+    range::ReadRevision,
+    value::{NewVersion, Record, Stored},
 };
 use crate::error::Error;
 
@@ -74,19 +74,24 @@ pub fn hash_published(published: &Published, revision: Revision) -> Result<(Hash
     Err(Error::Compacted)
 }
 
-pub(super) fn hash_in_passes(read: &impl Read, at: Position, asked: Revision, pass: usize) -> Result<HashKv, Error> {
+pub(super) fn hash_in_passes(
+    read: &impl Read,
+    at: Position,
+    requested: Revision,
+    pass: usize,
+) -> Result<HashKv, Error> {
     let compacted = at.compacted;
-    if asked.0 > 0 && asked < compacted {
+    if requested.0 > 0 && requested < compacted {
         return Err(Error::Compacted);
     }
-    if asked > at.revision {
+    if requested > at.revision {
         return Err(Error::FutureRev);
     }
     // etcd accepts a negative revision and hashes no records for it.
-    if asked.0 < 0 {
-        return Ok(HashKv { hash: crc32c::crc32c(BUCKET), compacted, revision: asked });
+    if requested.0 < 0 {
+        return Ok(HashKv { hash: crc32c::crc32c(BUCKET), compacted, revision: requested });
     }
-    let revision = if asked.0 == 0 { at.revision } else { asked };
+    let revision = if requested.0 == 0 { at.revision } else { requested };
     let valid_at = if compacted > Revision(0) && !has_keys(read, at, revision)? { compacted } else { revision };
     hash_records(read, at, revision, valid_at, pass)
 }
@@ -108,7 +113,7 @@ fn hash_records(
 ) -> Result<HashKv, Error> {
     let (compacted, mut hash) = (at.compacted, crc32c::crc32c(BUCKET));
     if compacted > Revision(0) {
-        hash = append_versions(read, Moment::of(at, valid_at)?, compacted, pass, hash)?;
+        hash = append_versions(read, ReadRevision::of(at, valid_at)?, compacted, pass, hash)?;
     }
     let mut records = Records::default();
     walk(read, compacted.max(Revision::FIRST).next(), revision, &mut |revision, sub, encoded| {
@@ -118,13 +123,13 @@ fn hash_records(
     Ok(HashKv { hash, compacted, revision })
 }
 
-fn everything() -> KeyRange {
+fn all_keys() -> KeyRange {
     KeyRange::From(bytes::Bytes::from_static(&[0]))
 }
 
 fn has_keys(read: &impl Read, at: Position, revision: Revision) -> Result<bool, Error> {
     let mut found = false;
-    Moment::of(at, revision)?.walk(read, &everything(), &mut |_, _| {
+    ReadRevision::of(at, revision)?.walk(read, &all_keys(), &mut |_, _| {
         found = true;
         ControlFlow::Break(())
     })?;
@@ -134,36 +139,36 @@ fn has_keys(read: &impl Read, at: Position, revision: Revision) -> Result<bool, 
 /// A record's position in etcd's order, its CRC and its length.
 type Digest = ((Revision, Sub), u32, u32);
 
-/// Appends the versions that are valid at `moment` and were made up to `compacted`.
+/// Appends the versions that are valid at `read_revision` and were made up to `compacted`.
 fn append_versions(
     read: &impl Read,
-    moment: Moment,
+    read_revision: ReadRevision,
     compacted: Revision,
     pass: usize,
     mut hash: u32,
-) -> Result<u32, Vanished> {
+) -> Result<u32, MissingHistory> {
     let mut records = Records::default();
     let mut done = (Revision(0), Sub(0));
     loop {
         // The max-heap evicts its largest element to admit a smaller one.
         let mut smallest: BinaryHeap<Digest> = BinaryHeap::new();
-        moment.walk(read, &everything(), &mut |key, stored| {
-            let place = (stored.modified, stored.sub);
-            let wanted = place > done && stored.modified <= compacted;
+        read_revision.walk(read, &all_keys(), &mut |key, stored| {
+            let position = (stored.modified, stored.sub);
+            let wanted = position > done && stored.modified <= compacted;
             let full = smallest.len() == pass;
-            if wanted && (!full || smallest.peek().is_some_and(|(largest, ..)| place < *largest)) {
+            if wanted && (!full || smallest.peek().is_some_and(|(largest, ..)| position < *largest)) {
                 if full {
                     smallest.pop();
                 }
                 let (crc, len) = records.digest_version(key, &stored);
-                smallest.push((place, crc, len));
+                smallest.push((position, crc, len));
             }
             ControlFlow::Continue(())
         })?;
         let full = smallest.len() == pass;
-        for (place, crc, len) in smallest.into_sorted_vec() {
+        for (position, crc, len) in smallest.into_sorted_vec() {
             hash = combine(hash, crc, len);
-            done = place;
+            done = position;
         }
         if !full {
             return Ok(hash);
@@ -195,7 +200,7 @@ impl Records {
         let value = match &record.new {
             Some(new) => self.put(record.key, revision, sub, new),
             None => {
-                self.place(revision, sub);
+                self.position(revision, sub);
                 self.head.push(b't');
                 self.key(record.key);
                 &[]
@@ -206,15 +211,15 @@ impl Records {
 
     fn digest_version(&mut self, key: &[u8], stored: &Stored<'_>) -> (u32, u32) {
         let Stored { create, modified, sub, version, lease, value } = *stored;
-        self.put(key, modified, sub, &New { create, version, lease, value });
+        self.put(key, modified, sub, &NewVersion { create, version, lease, value });
         let crc = [&self.head, value, &self.tail].into_iter().fold(0, crc32c_append);
         let len = self.head.len() + value.len() + self.tail.len();
         (crc, u32::try_from(len).expect("a request is far smaller than 4 GiB"))
     }
 
     /// Returns the value, which lies between head and tail.
-    fn put<'v>(&mut self, key: &[u8], revision: Revision, sub: Sub, new: &New<'v>) -> &'v [u8] {
-        self.place(revision, sub);
+    fn put<'v>(&mut self, key: &[u8], revision: Revision, sub: Sub, new: &NewVersion<'v>) -> &'v [u8] {
+        self.position(revision, sub);
         self.key(key);
         number(&mut self.head, tag::CREATE_REVISION, new.create.0);
         number(&mut self.head, tag::MOD_REVISION, revision.0);
@@ -224,7 +229,7 @@ impl Records {
         new.value
     }
 
-    fn place(&mut self, revision: Revision, sub: Sub) {
+    fn position(&mut self, revision: Revision, sub: Sub) {
         self.head.clear();
         self.tail.clear();
         self.head.extend_from_slice(&revision.0.to_be_bytes());

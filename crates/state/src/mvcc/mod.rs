@@ -75,11 +75,11 @@ pub mod tests;
 pub use change::{Change, Changes, Deleted, Kind};
 pub use compact::{compact, forget_replaced};
 pub use count::count_all;
-pub use exchange::{Adoption, Order, retell};
+pub use exchange::{Adoption, Order, visit_records};
 pub use feed::{FeedChunk, changes_of, feed, feed_within};
 pub use hash::{HashKv, hash_compaction, hash_kv, hash_published};
 pub use query::{KeyRange, Query, Sort, SortTarget, Summary, Version, VersionRef};
-pub use range::{Measured, Sink, get, measure, piece, piece_while, range, range_into};
+pub use range::{Measured, Sink, get, measure, range, range_into, read_chunk, read_chunk_while};
 
 use conclave_storage::{
     engine::{View, fatal},
@@ -120,15 +120,15 @@ pub fn read_past<T>(
     revision: Revision,
     read: impl FnOnce(&ReadView) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let answer = read(view);
+    let response = read(view);
     if revision.0 > 0 && revision < published.load().position.compacted {
         return Err(Error::Compacted);
     }
-    match answer {
+    match response {
         Err(Error::Compacted) if revision.0 > 0 && revision >= view.position.compacted => {
             lost_history(view.position, revision)
         }
-        answer => answer,
+        response => response,
     }
 }
 
@@ -144,10 +144,10 @@ fn lost_history(at: Position, revision: Revision) -> ! {
     )
 }
 
-impl From<past::Vanished> for Error {
+impl From<past::MissingHistory> for Error {
     /// Assumes that the read raced with a compaction. [`read_past`] and [`hash_published`] verify this, since nothing
     /// else returns `Compacted` for a revision that the view has.
-    fn from(_: past::Vanished) -> Self {
+    fn from(_: past::MissingHistory) -> Self {
         Self::Compacted
     }
 }

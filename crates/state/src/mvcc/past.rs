@@ -8,7 +8,7 @@
 //! (`docs/decisions/storage.md`).
 //!
 //! A compaction applied after the view was taken can drop history during the read (see
-//! [`conclave_storage::engine::Engine::drop_history`]). The read may then find an `idx` entry without its change ([`Vanished`]),
+//! [`conclave_storage::engine::Engine::drop_history`]). The read may then find an `idx` entry without its change ([`MissingHistory`]),
 //! or silently miss an `idx` entry. [`super::read_past`] therefore validates each historical read afterwards.
 
 use std::ops::ControlFlow;
@@ -20,12 +20,12 @@ use conclave_storage::{
 
 use super::{
     query::{KeyRange, Span},
-    value::{Place, Record, Stored, corrupt, decode_gone},
+    value::{ChangePosition, Record, Stored, corrupt, decode_gone},
 };
 
 /// History referenced by `idx` is missing. Either it was dropped during the read, or this member has lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Vanished;
+pub(super) struct MissingHistory;
 
 /// Called with each key and version in key order. Returns `Break` to stop.
 pub(super) type Visit<'v> = dyn FnMut(&[u8], Stored<'_>) -> ControlFlow<()> + 'v;
@@ -39,7 +39,7 @@ pub(super) fn is_indexed(change: &Record<'_>) -> bool {
 }
 
 /// All revisions and subs of a change lie below this.
-const END: Place = (Revision(i64::MAX), Sub(u32::MAX));
+const END: ChangePosition = (Revision(i64::MAX), Sub(u32::MAX));
 
 /// Visits the keys of `range` as they were at `revision`.
 pub(super) fn walk(
@@ -47,7 +47,7 @@ pub(super) fn walk(
     range: &KeyRange,
     revision: Revision,
     visit: &mut Visit<'_>,
-) -> Result<(), Vanished> {
+) -> Result<(), MissingHistory> {
     let (from, to) = match range.span() {
         Span::Empty => return Ok(()),
         Span::One(key) => return walk_one(read, key, revision, visit),
@@ -64,7 +64,7 @@ pub(super) fn walk(
             let flow = if stored.modified <= revision {
                 visit(current.key(), stored)
             } else {
-                history.visit(current.key(), Some(stored.made_by()), revision, visit)?
+                history.visit(current.key(), Some(stored.to_change()), revision, visit)?
             };
             if flow.is_break() {
                 return Ok(());
@@ -89,7 +89,7 @@ pub(super) fn walk_one(
     key: &[u8],
     revision: Revision,
     visit: &mut Visit<'_>,
-) -> Result<(), Vanished> {
+) -> Result<(), MissingHistory> {
     let mut latest = None;
     if let Some(bytes) = read.get(&Key::Cur(key)) {
         let stored = Stored::decode(&bytes);
@@ -97,7 +97,7 @@ pub(super) fn walk_one(
             let _ = visit(key, stored);
             return Ok(());
         }
-        latest = Some(stored.made_by());
+        latest = Some(stored.to_change());
     }
     let changes = read.scan(Family::Idx, &idx_key(key, (revision.next(), Sub(0))), Some(&idx_key(key, END)));
     let _ = History { read, changes }.visit(key, latest, revision, visit)?;
@@ -140,20 +140,20 @@ impl<R: Read> History<'_, R> {
     fn visit(
         &mut self,
         key: &[u8],
-        latest: Option<Place>,
+        latest: Option<ChangePosition>,
         revision: Revision,
         visit: &mut Visit<'_>,
-    ) -> Result<ControlFlow<()>, Vanished> {
+    ) -> Result<ControlFlow<()>, MissingHistory> {
         self.changes.seek(&idx_key(key, (revision.next(), Sub(0))));
         let is_named = self.changes.valid() && self.changes.key() < idx_key(key, END).as_slice();
-        let mut place = if is_named { Some(superseded_by(self.changes.key())) } else { latest };
-        while let Some((by, sub)) = place {
-            let bytes = self.read.get(&Key::Log { revision: by, sub }).ok_or(Vanished)?;
+        let mut position = if is_named { Some(superseded_by(self.changes.key())) } else { latest };
+        while let Some((by, sub)) = position {
+            let bytes = self.read.get(&Key::Log { revision: by, sub }).ok_or(MissingHistory)?;
             let record = Record::decode(&bytes);
-            place = match record.before {
+            position = match record.before {
                 _ if record.key != key => corrupt("superseding change", &bytes),
                 Some(before) if before.modified <= revision => return Ok(visit(key, before)),
-                Some(before) if before.made_by() < (by, sub) => Some(before.made_by()),
+                Some(before) if before.to_change() < (by, sub) => Some(before.to_change()),
                 Some(_) => corrupt("superseding change", &bytes),
                 // Created after the revision that is read.
                 None => None,
@@ -163,11 +163,11 @@ impl<R: Read> History<'_, R> {
     }
 }
 
-fn idx_key(key: &[u8], (revision, sub): Place) -> Vec<u8> {
+fn idx_key(key: &[u8], (revision, sub): ChangePosition) -> Vec<u8> {
     Key::Idx { key: key.into(), revision, sub }.encode()
 }
 
-fn superseded_by(encoded: &[u8]) -> Place {
+fn superseded_by(encoded: &[u8]) -> ChangePosition {
     match Key::decode(Family::Idx, encoded) {
         Ok(Key::Idx { revision, sub, .. }) => (revision, sub),
         _ => corrupt("index key", encoded),

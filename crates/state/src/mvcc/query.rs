@@ -168,7 +168,7 @@ impl Query {
 
     /// Returns whether results include leases. Since 3.7, etcd serves keys-only queries from its key index, which has
     /// no leases, unless it sorts by value.
-    pub(super) fn shows_leases(&self) -> bool {
+    pub(super) fn includes_leases(&self) -> bool {
         self.reads_values()
     }
 

@@ -11,9 +11,9 @@ use conclave_storage::{
 
 use super::{
     Position, count,
-    past::{self, Vanished, Visit},
+    past::{self, MissingHistory, Visit},
     query::{KeyRange, Query, Sort, Span, Summary, Version, VersionRef},
-    select::Best,
+    select::TopN,
     value::Stored,
 };
 use crate::error::Error;
@@ -57,34 +57,34 @@ pub fn range_into(
     query: &Query,
     sink: &mut impl Sink,
 ) -> Result<Option<Summary>, Error> {
-    Ok(Moment::of(at, query.revision)?.range(read, query, sink)?)
+    Ok(ReadRevision::of(at, query.revision)?.range(read, query, sink)?)
 }
 
 /// Visits keys in ascending order up to the limit of `query`, and returns the next key, if any.
 ///
 /// The query must have no sort or revision bounds. Unlike [`range`], this does not count, so reading a long range in
 /// chunks costs one scan.
-pub fn piece(
+pub fn read_chunk(
     read: &impl Read,
     at: Position,
     query: &Query,
     visit: &mut dyn FnMut(VersionRef<'_>),
 ) -> Result<Option<Bytes>, Error> {
-    piece_while(read, at, query, &mut |version| {
+    read_chunk_while(read, at, query, &mut |version| {
         visit(version);
         ControlFlow::Continue(())
     })
 }
 
-/// As [`piece`], but also ends at a version that `visit` declines, and returns its key.
-pub fn piece_while(
+/// As [`read_chunk`], but also ends at a version that `visit` declines, and returns its key.
+pub fn read_chunk_while(
     read: &impl Read,
     at: Position,
     query: &Query,
     visit: &mut dyn FnMut(VersionRef<'_>) -> ControlFlow<()>,
 ) -> Result<Option<Bytes>, Error> {
     assert!(query.is_plain(), "only a plain range is read in chunks");
-    let (_, next) = Moment::of(at, query.revision)?.first(read, query, visit)?;
+    let (_, next) = ReadRevision::of(at, query.revision)?.first(read, query, visit)?;
     Ok(next)
 }
 
@@ -122,25 +122,25 @@ pub fn measure(read: &impl Read, prefix: &[u8], from: &[u8], max: usize) -> Meas
 
 /// A revision that may be read.
 #[derive(Clone, Copy)]
-pub(super) enum Moment {
+pub(super) enum ReadRevision {
     /// Needs only `cur`.
     Current,
     Past(Revision),
 }
 
-impl Moment {
-    pub(super) fn of(at: Position, asked: Revision) -> Result<Self, Error> {
-        if asked > at.revision {
+impl ReadRevision {
+    pub(super) fn of(at: Position, requested: Revision) -> Result<Self, Error> {
+        if requested > at.revision {
             return Err(Error::FutureRev);
         }
-        if asked.0 <= 0 || asked == at.revision {
+        if requested.0 <= 0 || requested == at.revision {
             return Ok(Self::Current);
         }
-        if asked < at.compacted { Err(Error::Compacted) } else { Ok(Self::Past(asked)) }
+        if requested < at.compacted { Err(Error::Compacted) } else { Ok(Self::Past(requested)) }
     }
 
     /// The keys of a range with their versions, ascending by key.
-    pub(super) fn walk(self, read: &impl Read, range: &KeyRange, visit: &mut Visit<'_>) -> Result<(), Vanished> {
+    pub(super) fn walk(self, read: &impl Read, range: &KeyRange, visit: &mut Visit<'_>) -> Result<(), MissingHistory> {
         match self {
             Self::Past(revision) => past::walk(read, range, revision, visit),
             Self::Current => {
@@ -150,7 +150,7 @@ impl Moment {
         }
     }
 
-    fn count(self, read: &impl Read, range: &KeyRange) -> Result<u64, Vanished> {
+    fn count(self, read: &impl Read, range: &KeyRange) -> Result<u64, MissingHistory> {
         let current = count::count(read, range);
         let Self::Past(revision) = self else { return Ok(current) };
         if let Some(keys) = past::count_by_undoing(read, range, revision, current) {
@@ -164,7 +164,7 @@ impl Moment {
         Ok(keys)
     }
 
-    fn range(self, read: &impl Read, query: &Query, sink: &mut impl Sink) -> Result<Option<Summary>, Vanished> {
+    fn range(self, read: &impl Read, query: &Query, sink: &mut impl Sink) -> Result<Option<Summary>, MissingHistory> {
         if query.count_only {
             return Ok(Some(summary(self.count(read, &query.range)?, false)));
         }
@@ -176,7 +176,7 @@ impl Moment {
     }
 
     /// The first keys, and a count of the rest.
-    fn page(self, read: &impl Read, query: &Query, sink: &mut impl Sink) -> Result<Option<Summary>, Vanished> {
+    fn page(self, read: &impl Read, query: &Query, sink: &mut impl Sink) -> Result<Option<Summary>, MissingHistory> {
         let (seen, next) = self.first(read, query, &mut |version| sink.push(version))?;
         let more = next.is_some();
         if more && (query.limit == 0 || seen < query.limit) {
@@ -185,7 +185,7 @@ impl Moment {
         Ok(Some(summary(seen as u64 + self.count_from(read, query, next)?, more)))
     }
 
-    fn count_from(self, read: &impl Read, query: &Query, from: Option<Bytes>) -> Result<u64, Vanished> {
+    fn count_from(self, read: &impl Read, query: &Query, from: Option<Bytes>) -> Result<u64, MissingHistory> {
         from.map_or(Ok(0), |from| self.count(read, &query.range.at_or_above(from)))
     }
 
@@ -195,11 +195,11 @@ impl Moment {
         read: &impl Read,
         query: &Query,
         visit: &mut (impl FnMut(VersionRef<'_>) -> ControlFlow<()> + ?Sized),
-    ) -> Result<(usize, Option<Bytes>), Vanished> {
+    ) -> Result<(usize, Option<Bytes>), MissingHistory> {
         let mut seen = 0;
         let mut next = None;
         self.walk(read, &query.range, &mut |key, stored| {
-            if (seen == query.limit && query.limit > 0) || visit(shown(query, key, stored)).is_break() {
+            if (seen == query.limit && query.limit > 0) || visit(project(query, key, stored)).is_break() {
                 next = Some(Bytes::copy_from_slice(key));
                 return ControlFlow::Break(());
             }
@@ -210,7 +210,12 @@ impl Moment {
     }
 
     /// The first keys within the revision bounds, and a count of all keys.
-    fn filtered(self, read: &impl Read, query: &Query, sink: &mut impl Sink) -> Result<Option<Summary>, Vanished> {
+    fn filtered(
+        self,
+        read: &impl Read,
+        query: &Query,
+        sink: &mut impl Sink,
+    ) -> Result<Option<Summary>, MissingHistory> {
         let (mut walked, mut taken, mut next, mut flow) = (0, 0, None, ControlFlow::Continue(()));
         self.walk(read, &query.range, &mut |key, stored| {
             if query.admits(stored.create, stored.modified) {
@@ -219,7 +224,7 @@ impl Moment {
                     return ControlFlow::Break(());
                 }
                 taken += 1;
-                flow = sink.push(shown(query, key, stored));
+                flow = sink.push(project(query, key, stored));
             }
             walked += 1;
             flow
@@ -236,10 +241,10 @@ impl Moment {
         query: &Query,
         sort: Sort,
         sink: &mut impl Sink,
-    ) -> Result<Option<Summary>, Vanished> {
+    ) -> Result<Option<Summary>, MissingHistory> {
         // Without a sort order, etcd takes one key more than the limit and sorts only those.
         let stops_early = sort.after_limit && !query.is_filtered() && query.limit > 0;
-        let mut best = Best::new(query, sort);
+        let mut best = TopN::new(query, sort);
         let (mut walked, mut next, mut flow) = (0, None, ControlFlow::Continue(()));
         self.walk(read, &query.range, &mut |key, stored| {
             if stops_early && walked > query.limit {
@@ -281,13 +286,13 @@ fn walk_current(read: &impl Read, range: &KeyRange, visit: &mut Visit<'_>) {
     }
 }
 
-fn shown<'a>(query: &Query, key: &'a [u8], stored: Stored<'a>) -> VersionRef<'a> {
+fn project<'a>(query: &Query, key: &'a [u8], stored: Stored<'a>) -> VersionRef<'a> {
     VersionRef {
         key,
         create: stored.create,
         modified: stored.modified,
         version: stored.version,
-        lease: if query.shows_leases() { stored.lease } else { LeaseId::NONE },
+        lease: if query.includes_leases() { stored.lease } else { LeaseId::NONE },
         value: if query.keys_only { &[] } else { stored.value },
     }
 }

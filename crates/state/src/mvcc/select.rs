@@ -12,7 +12,7 @@ use super::{
 
 /// Keeps the first `limit` versions in a sort order. Holds at most about twice that many, so finding the oldest of many
 /// keys needs little memory.
-pub(super) struct Best<'q> {
+pub(super) struct TopN<'q> {
     query: &'q Query,
     sort: Sort,
     bytes: usize,
@@ -54,7 +54,7 @@ impl Row {
     }
 }
 
-impl<'q> Best<'q> {
+impl<'q> TopN<'q> {
     /// Rows are discarded only once they take this much, so that a small limit does not cause a sort for every row.
     const SLACK_BYTES: usize = 8 << 10;
 
@@ -98,7 +98,7 @@ impl<'q> Best<'q> {
                 create: row.create,
                 modified: row.modified,
                 version: row.version,
-                lease: if self.query.shows_leases() { row.lease } else { LeaseId::NONE },
+                lease: if self.query.includes_leases() { row.lease } else { LeaseId::NONE },
                 value: if self.query.keys_only { &[] } else { row.value() },
             })?;
         }

@@ -24,7 +24,7 @@ fn key(number: u32) -> Bytes {
     format!("key/{number:06}").into()
 }
 
-fn everything() -> KeyRange {
+fn all_keys() -> KeyRange {
     KeyRange::parse(&Bytes::from_static(b"\0"), &Bytes::from_static(b"\0"))
 }
 
@@ -51,15 +51,15 @@ fn equals_the_model() {
 fn equals_the_model_across_crashes() {
     let mut dropped = 0;
     for seed in 0..5 {
-        let mut twin = MemoryEngine::new(seed);
-        let mut world = World::new(twin.clone().into(), seed);
+        let mut memory = MemoryEngine::new(seed);
+        let mut world = World::new(memory.clone().into(), seed);
         for _ in 0..6 {
             run(&mut world, 25);
-            twin = twin.crash(&mut world.rng);
-            world.crashed(twin.clone().into());
+            memory = memory.crash(&mut world.rng);
+            world.crashed(memory.clone().into());
             world.check();
         }
-        dropped += twin.counts().dropped;
+        dropped += memory.counts().dropped;
     }
     assert!(dropped > 100, "history must have been dropped: {dropped}");
 }
@@ -85,8 +85,8 @@ pub fn check_compacted_history_is_dropped(engine: Engine) {
         world.engine.drop_history(Revision(300));
         world.engine.rewrite_history(Revision(300));
     }
-    let left = dump(&world.engine);
-    let number = |family| left.iter().filter(|entry| entry.0 == family).count();
+    let remaining = dump(&world.engine);
+    let number = |family| remaining.iter().filter(|entry| entry.0 == family).count();
     assert_eq!((number(Family::Log), number(Family::Idx), number(Family::Gone)), (103, 51, 51));
     world.check();
 }
@@ -113,11 +113,11 @@ fn hashes_match_etcd() {
             assert_eq!(hash_kv(&world.engine.view(), world.at, Revision(*revision)), Ok(expected));
         }
     };
-    let refused = |world: &World, revision, error| {
+    let rejected = |world: &World, revision, error| {
         assert_eq!(hash_kv(&world.engine.view(), world.at, Revision(revision)), Err(error));
     };
     check(&world, &[(0, 1084519789), (1, 1084519789), (-3, 1084519789)]);
-    refused(&world, 2, Error::FutureRev);
+    rejected(&world, 2, Error::FutureRev);
     world.revision(&[put("a", "1", 0)]);
     world.revision(&[put("b", "22", 0)]);
     world.revision(&[put("a", "3", 7)]);
@@ -128,11 +128,11 @@ fn hashes_match_etcd() {
     world.revision(&[put("e", "tail", 0)]);
     check(&world, &[(0, 1406631458), (-3, 1084519789), (1, 1084519789), (2, 2587454935), (3, 2627027711)]);
     check(&world, &[(4, 1462960116), (5, 34611150), (6, 1254718082), (7, 2014421779), (8, 3921493355)]);
-    refused(&world, 10, Error::FutureRev);
+    rejected(&world, 10, Error::FutureRev);
     world.compact(4);
     check(&world, &[(0, 1475168421), (4, 2338497114), (5, 2646269424), (6, 133950923), (7, 1021791566)]);
     check(&world, &[(8, 3024225384), (9, 1475168421)]);
-    refused(&world, 3, Error::Compacted);
+    rejected(&world, 3, Error::Compacted);
     world.compact(6);
     check(&world, &[(0, 1517872454), (6, 1642530360), (7, 3043145648), (8, 3732782493)]);
     world.revision(&[delete("\0", "\0")]);
@@ -145,7 +145,7 @@ fn hashes_match_etcd() {
     check(&world, &[(0, 2771130574), (7, 3043145648), (8, 3732782493), (9, 1517872454), (10, 1136309608)]);
     world.compact(10);
     check(&world, &[(0, 974378710), (10, 1084519789)]);
-    refused(&world, 9, Error::Compacted);
+    rejected(&world, 9, Error::Compacted);
 }
 
 /// Uses thousands of keys, so that count buckets are split and merged constantly.
@@ -155,7 +155,7 @@ fn counts_match_a_full_scan() {
     let engine = Engine::memory();
     let mut keys: BTreeSet<Bytes> = BTreeSet::new();
     let mut revision = Revision::FIRST;
-    let mut most_pieces = 0;
+    let mut max_chunks = 0;
     for round in 0..60 {
         let mut batch = Batch::new(engine.view());
         revision = revision.next();
@@ -176,9 +176,9 @@ fn counts_match_a_full_scan() {
         }
         engine.write(batch);
         check_counts(&engine, &keys, &mut rng);
-        most_pieces = most_pieces.max(pieces(&engine).len());
+        max_chunks = max_chunks.max(buckets(&engine).len());
     }
-    assert!(most_pieces > 8, "pieces must be cut: {most_pieces}");
+    assert!(max_chunks > 8, "buckets must be split: {max_chunks}");
     assert!(keys.len() > 2000);
     // Delete keys singly, from both ends and at random. The index must shrink with them.
     let mut rest: Vec<Bytes> = keys.iter().cloned().collect();
@@ -205,7 +205,7 @@ fn counts_match_a_full_scan() {
 #[test]
 fn a_small_bucket_merges_with_or_borrows_from_the_next() {
     // In the last case the deletion extends into the next bucket.
-    for (keys, deleted, left) in [
+    for (keys, deleted, remaining) in [
         (1_510, 500..900, &[500, 610][..]),
         (2_000, 500..900, &[500, 550, 550]),
         (1_510, 1_000..1_500, &[500, 500, 10]),
@@ -219,7 +219,7 @@ fn a_small_bucket_merges_with_or_borrows_from_the_next() {
         }
         assert_eq!(changes.delete(&KeyRange::parse(&key(deleted.start), &key(deleted.end))).rest, None);
         engine.write(batch);
-        assert_eq!(pieces(&engine), left, "{keys} keys without {deleted:?}");
+        assert_eq!(buckets(&engine), remaining, "{keys} keys without {deleted:?}");
         let kept = (0..keys).filter(|number| !deleted.contains(number)).map(key).collect();
         check_counts(&engine, &kept, &mut ChaCha8Rng::seed_from_u64(1));
     }
@@ -227,13 +227,13 @@ fn a_small_bucket_merges_with_or_borrows_from_the_next() {
 
 fn check_counts(engine: &Engine, keys: &BTreeSet<Bytes>, rng: &mut ChaCha8Rng) {
     let view = engine.view();
-    assert_eq!(count(&view, &everything()), keys.len() as u64);
-    assert_eq!(pieces(engine).iter().sum::<u64>(), keys.len() as u64);
-    assert!(pieces(engine).iter().all(|keys| *keys <= 1000));
+    assert_eq!(count(&view, &all_keys()), keys.len() as u64);
+    assert_eq!(buckets(engine).iter().sum::<u64>(), keys.len() as u64);
+    assert!(buckets(engine).iter().all(|keys| *keys <= 1000));
     assert!(
-        pieces(engine).iter().rev().skip(1).all(|keys| *keys > 192),
+        buckets(engine).iter().rev().skip(1).all(|keys| *keys > 192),
         "only the last is small: {:?}",
-        pieces(engine)
+        buckets(engine)
     );
     for _ in 0..4 {
         let (from, to) = (rng.random_range(0..16000), rng.random_range(0..16000));
@@ -247,15 +247,15 @@ fn check_counts(engine: &Engine, keys: &BTreeSet<Bytes>, rng: &mut ChaCha8Rng) {
     }
 }
 
-fn pieces(engine: &Engine) -> Vec<u64> {
+fn buckets(engine: &Engine) -> Vec<u64> {
     let view = engine.view();
     let mut cursor = view.scan(Family::Count, &[], None);
-    let mut pieces = Vec::new();
+    let mut chunks = Vec::new();
     while cursor.valid() {
-        pieces.push(value::decode_count(cursor.value()));
+        chunks.push(value::decode_count(cursor.value()));
         cursor.next();
     }
-    pieces
+    chunks
 }
 
 /// Writes a put, a large deletion and a put as one revision in chunks. A crash after any chunk gives the same result.
@@ -274,33 +274,33 @@ fn a_chunked_revision_resumes_after_any_crash() {
         engine
     };
     let whole = filled();
-    let (pieces, _) = make_in_pieces(&whole, Sub(0), usize::MAX);
-    assert!(pieces > 5, "{pieces} pieces");
+    let (chunks, _) = apply_in_batches(&whole, Sub(0), usize::MAX);
+    assert!(chunks > 5, "{chunks} chunks");
     let whole_hash =
         hash_kv(&whole.view(), Position { revision: Revision(3), compacted: Revision::NEVER }, Revision(0));
-    for crash_after in 0..pieces {
+    for crash_after in 0..chunks {
         let engine = filled();
-        let (written, made) = make_in_pieces(&engine, Sub(0), crash_after);
+        let (written, created) = apply_in_batches(&engine, Sub(0), crash_after);
         assert_eq!(written, crash_after);
-        make_in_pieces(&engine, made, usize::MAX);
-        assert!(dump(&engine) == dump(&whole), "crashed after {crash_after} pieces");
+        apply_in_batches(&engine, created, usize::MAX);
+        assert!(dump(&engine) == dump(&whole), "crashed after {crash_after} batches");
         let at = Position { revision: Revision(3), compacted: Revision::NEVER };
         assert_eq!(hash_kv(&engine.view(), at, Revision(0)), whole_hash);
     }
 }
 
-/// Applies the entry of the test above from its start, writing after each chunk, and simulates a crash after `most`
+/// Applies the entry of the test above from its start, writing after each chunk, and simulates a crash after `max`
 /// chunks. Returns the number written and the resume point.
-fn make_in_pieces(engine: &Engine, from: Sub, most: usize) -> (usize, Sub) {
-    let (mut written, mut made) = (0, from);
+fn apply_in_batches(engine: &Engine, from: Sub, max: usize) -> (usize, Sub) {
+    let (mut written, mut created) = (0, from);
     let mut rest = Some(KeyRange::parse(&key(0), &key(1_000_000)));
     loop {
-        if written == most {
-            return (written, made);
+        if written == max {
+            return (written, created);
         }
         let mut batch = Batch::new(engine.view());
-        let mut changes = Changes::new(&mut batch, Revision(3), made);
-        if made == Sub(0) {
+        let mut changes = Changes::new(&mut batch, Revision(3), created);
+        if created == Sub(0) {
             changes.put(&"first".into(), &"new".into(), LeaseId(1));
         }
         match rest.take() {
@@ -308,11 +308,11 @@ fn make_in_pieces(engine: &Engine, from: Sub, most: usize) -> (usize, Sub) {
             None => assert_eq!(changes.put(&"last".into(), &"new".into(), LeaseId::NONE), None),
         }
         let done = engine_has(changes.batch(), b"last");
-        made = changes.made();
+        created = changes.count();
         engine.write(batch);
         written += 1;
         if done {
-            return (written, made);
+            return (written, created);
         }
     }
 }
@@ -331,7 +331,7 @@ fn a_deletion_chunk_has_a_key_limit() {
     }
     engine.write(batch);
     let mut batch = Batch::new(engine.view());
-    let deleted = Changes::new(&mut batch, Revision(3), Sub(0)).delete(&everything());
+    let deleted = Changes::new(&mut batch, Revision(3), Sub(0)).delete(&all_keys());
     assert!((5_000..10_000).contains(&deleted.kvs.len()), "{}", deleted.kvs.len());
     assert_eq!(deleted.rest, Some(KeyRange::From(key(deleted.kvs.len() as u32))));
 }
@@ -354,14 +354,14 @@ fn revisions_outside_of_history_are_refused() {
         world.revision(&[Op::Put("a".into(), value.into(), 0)]);
     }
     world.compact(3);
-    let ask = |revision| {
-        let query = Query { revision: Revision(revision), ..Query::all(everything()) };
+    let send = |revision| {
+        let query = Query { revision: Revision(revision), ..Query::all(all_keys()) };
         range(&world.engine.view(), world.at, &query, &mut |_| {}).map(|summary| summary.count)
     };
-    assert_eq!(ask(2), Err(Error::Compacted));
-    assert_eq!(ask(3), Ok(1));
-    assert_eq!(ask(4), Ok(1));
-    assert_eq!(ask(5), Err(Error::FutureRev));
+    assert_eq!(send(2), Err(Error::Compacted));
+    assert_eq!(send(3), Ok(1));
+    assert_eq!(send(4), Ok(1));
+    assert_eq!(send(5), Err(Error::FutureRev));
     assert_eq!(feed(&world.engine.view(), world.at, Revision(2), 1).map(|chunk| chunk.next), Err(Error::Compacted));
     let ahead = feed(&world.engine.view(), world.at, Revision(9), 1).expect("nothing is there yet");
     assert_eq!((ahead.changes.len(), ahead.next), (0, Revision(9)));
@@ -383,7 +383,7 @@ fn a_read_overtaken_by_compaction_returns_compacted() {
     let old = view(&world);
     let published: Published = Arc::new(ArcSwap::from_pointee(old.clone()));
     let read_at_2 = |view: &ReadView| {
-        let query = Query { revision: Revision(2), ..Query::all(everything()) };
+        let query = Query { revision: Revision(2), ..Query::all(all_keys()) };
         let mut values = Vec::new();
         let summary = range(&view.view, view.position, &query, &mut |version| values.push(owned(version).value))?;
         assert_eq!(summary.count, 2);
@@ -393,7 +393,7 @@ fn a_read_overtaken_by_compaction_returns_compacted() {
     world.compact(3);
     published.store(Arc::new(view(&world)));
     let late = read_past(&published, &old, Revision(2), |view| {
-        let query = Query { revision: Revision(2), ..Query::all(everything()) };
+        let query = Query { revision: Revision(2), ..Query::all(all_keys()) };
         range(&view.view, view.position, &query, &mut |_| {})
     });
     assert_eq!(late, Err(Error::Compacted));
@@ -419,7 +419,7 @@ fn history_that_is_missing_without_a_compaction_stops_the_member() {
     let stops = |read: &dyn Fn()| conclave_storage::engine::error::catch_stop(read).is_none();
     assert!(stops(&|| {
         let _ = read_past(&published, &view, Revision(2), |view| {
-            let query = Query { revision: Revision(2), ..Query::all(everything()) };
+            let query = Query { revision: Revision(2), ..Query::all(all_keys()) };
             range(&view.view, view.position, &query, &mut |_| {})
         });
     }));
@@ -470,7 +470,7 @@ fn a_sorted_range_with_a_limit_considers_all_keys() {
     }
     for descending in [false, true] {
         let sort = Some(Sort { target: SortTarget::Create, descending, after_limit: false });
-        let query = Query { limit: 3, sort, ..Query::all(everything()) };
+        let query = Query { limit: 3, sort, ..Query::all(all_keys()) };
         let mut found = Vec::new();
         let summary =
             range(&engine.view(), at, &query, &mut |version| found.push(owned(version).key)).expect("current");
@@ -491,10 +491,10 @@ fn a_walk_stops_on_break() {
         world.revision(&[Op::Put(key.into(), "1".into(), 0)]);
     }
     world.revision(&[Op::Delete(KeyRange::One("b".into()))]);
-    for moment in [range::Moment::Current, range::Moment::Past(Revision(4))] {
+    for read_revision in [range::ReadRevision::Current, range::ReadRevision::Past(Revision(4))] {
         let mut seen = 0;
-        moment
-            .walk(&world.engine.view(), &everything(), &mut |_, _| {
+        read_revision
+            .walk(&world.engine.view(), &all_keys(), &mut |_, _| {
                 seen += 1;
                 if seen == 2 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })
@@ -547,7 +547,7 @@ fn equals_the_model_after_export_and_import() {
         let other = Engine::memory();
         let (mut batch, mut adoption) = (Batch::new(other.view()), Adoption::new(world.at.compacted));
         let mut last = (0, Sub(0));
-        retell(&world.engine.view(), world.at, Order::Revisions { memory: seed as usize * 5 }, &mut |change| {
+        visit_records(&world.engine.view(), world.at, Order::Revisions { memory: seed as usize * 5 }, &mut |change| {
             assert!(std::mem::replace(&mut last, (change.kv.mod_revision, change.sub)) < last);
             adoption.add(&mut batch, &change);
             ControlFlow::Continue(())

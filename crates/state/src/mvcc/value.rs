@@ -23,7 +23,7 @@ const DELETED: u8 = 2;
 const DELETED_BARE: u8 = 3;
 
 /// The position of a change in `log`.
-pub(super) type Place = (Revision, Sub);
+pub(super) type ChangePosition = (Revision, Sub);
 
 /// One version of a key without the key, as `cur` and the pre-images of `log` hold it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,13 +42,13 @@ pub(super) struct Stored<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Record<'a> {
     pub(super) key: &'a [u8],
-    pub(super) new: Option<New<'a>>,
+    pub(super) new: Option<NewVersion<'a>>,
     pub(super) before: Option<Stored<'a>>,
 }
 
 /// The version written by a put. Its revision and sub-revision are in the record's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct New<'a> {
+pub(super) struct NewVersion<'a> {
     pub(super) create: Revision,
     pub(super) version: i64,
     pub(super) lease: LeaseId,
@@ -57,7 +57,7 @@ pub(super) struct New<'a> {
 
 impl<'a> Stored<'a> {
     /// The change that made this version.
-    pub(super) fn made_by(&self) -> Place {
+    pub(super) fn to_change(&self) -> ChangePosition {
         (self.modified, self.sub)
     }
 
@@ -167,7 +167,7 @@ impl<'a> Record<'a> {
             CREATED | OVERWRITTEN => {
                 let (create, version, lease) = (reader.revision()?, reader.number()?, reader.lease()?);
                 let len = usize::try_from(reader.varint()?).ok()?;
-                Some(New { create, version, lease, value: reader.take(len)? })
+                Some(NewVersion { create, version, lease, value: reader.take(len)? })
             }
             DELETED | DELETED_BARE => None,
             _ => return None,
@@ -302,9 +302,9 @@ impl<'a> Reader<'a> {
 
 /// Stops the member because stored data is corrupt.
 #[cold]
-pub(super) fn corrupt(what: &str, bytes: &[u8]) -> ! {
-    let shown = &bytes[..bytes.len().min(64)];
-    fatal(&format!("cannot decode {what}"), format_args!("{} bytes, {shown:02x?}", bytes.len()))
+pub(super) fn corrupt(description: &str, bytes: &[u8]) -> ! {
+    let displayed = &bytes[..bytes.len().min(64)];
+    fatal(&format!("cannot decode {description}"), format_args!("{} bytes, {displayed:02x?}", bytes.len()))
 }
 
 #[cfg(test)]
@@ -328,7 +328,7 @@ mod tests {
 
     #[test]
     fn change_encoding_is_stable() {
-        let new = New { create: Revision(2), version: 8, lease: LeaseId(5), value: b"new" };
+        let new = NewVersion { create: Revision(2), version: 8, lease: LeaseId(5), value: b"new" };
         let before = Stored { lease: LeaseId::NONE, ..stored(b"old") };
         let cases: [(Record<'_>, &[u8]); 4] = [
             (Record { key: b"k", new: None, before: None }, b"\x01\x03\x01k"),
@@ -367,7 +367,7 @@ mod tests {
 
     #[test]
     fn truncated_values_and_unknown_layouts_are_rejected() {
-        let new = New { create: Revision(2), version: 8, lease: LeaseId(5), value: b"" };
+        let new = NewVersion { create: Revision(2), version: 8, lease: LeaseId(5), value: b"" };
         let record = Record { key: b"key", new: Some(new), before: Some(stored(b"")) }.encode();
         for cut in 0..record.len() {
             assert_eq!(Record::try_decode(&record[..cut]), None, "cut at {cut}");

@@ -35,8 +35,8 @@ impl<'k> Demand<'k> {
         let fits = |(prefix, added): (&&[u8], &Added)| {
             let Quota { limits, used, counted_to } =
                 table::get(read, prefix).expect("a prefix is listed with its quota");
-            let fits = |used: u64, added: i64, most: u64| {
-                most == 0 || added <= 0 || used.saturating_add(added.unsigned_abs()) <= most
+            let fits = |used: u64, added: i64, max: u64| {
+                max == 0 || added <= 0 || used.saturating_add(added.unsigned_abs()) <= max
             };
             counted_to.is_some()
                 || fits(used.keys, added.keys, limits.keys) && fits(used.bytes, added.bytes, limits.bytes)

@@ -37,9 +37,9 @@ impl Prefixes {
                 continue;
             }
             let Used { keys, bytes } = quota.used;
-            let (was, is) = (before.unwrap_or(0) as u64, now.unwrap_or(0) as u64);
+            let (previous, is) = (before.unwrap_or(0) as u64, now.unwrap_or(0) as u64);
             let keys = keys + u64::from(now.is_some()) - u64::from(before.is_some());
-            quota.used = Used { keys, bytes: bytes + is - was };
+            quota.used = Used { keys, bytes: bytes + is - previous };
             table::put(batch, prefix, &quota);
         }
     }

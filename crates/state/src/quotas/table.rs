@@ -13,7 +13,7 @@ use crate::{error::Error, mvcc};
 /// Maximum number of quotas, more than would be configured by hand. Every write looks up its prefixes in memory.
 pub const MAX_QUOTAS: usize = 1_000;
 /// Keys counted per command, which takes a few milliseconds.
-const PIECE: usize = 10_000;
+const BATCH_KEYS: usize = 10_000;
 
 /// First byte of every value.
 const VERSION: u8 = 1;
@@ -59,10 +59,10 @@ pub fn remove(batch: &mut Batch, prefix: &[u8]) {
 pub fn count(batch: &mut Batch, prefix: &[u8]) {
     let Some(mut quota) = get(batch, prefix) else { return };
     let Some(from) = quota.counted_to.take() else { return };
-    let piece = mvcc::measure(batch, prefix, &from, PIECE);
-    quota.used.keys += piece.keys;
-    quota.used.bytes += piece.bytes;
-    quota.counted_to = piece.next;
+    let chunk = mvcc::measure(batch, prefix, &from, BATCH_KEYS);
+    quota.used.keys += chunk.keys;
+    quota.used.bytes += chunk.bytes;
+    quota.counted_to = chunk.next;
     put(batch, prefix, &quota);
 }
 

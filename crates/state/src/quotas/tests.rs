@@ -8,10 +8,10 @@ use super::{Limits, Quota, Used, table};
 fn quota_encoding_is_stable() {
     let limits = Limits { keys: 1_000, bytes: 1 << 40, writes: 7 };
     let whole = Quota { limits, used: Used { keys: 3, bytes: 300 }, counted_to: None };
-    let begun = Quota { counted_to: Some(Bytes::from_static(b"a/b")), ..whole.clone() };
+    let started = Quota { counted_to: Some(Bytes::from_static(b"a/b")), ..whole.clone() };
     for (quota, bytes) in [
         (&whole, &b"\x01\xe8\x07\x80\x80\x80\x80\x80\x20\x07\x03\xac\x02\0"[..]),
-        (&begun, b"\x01\xe8\x07\x80\x80\x80\x80\x80\x20\x07\x03\xac\x02\x01a/b"),
+        (&started, b"\x01\xe8\x07\x80\x80\x80\x80\x80\x20\x07\x03\xac\x02\x01a/b"),
     ] {
         assert_eq!(table::encode(quota), bytes);
         assert_eq!(table::decode(bytes).as_ref(), Some(quota));

@@ -39,7 +39,7 @@ impl Terms {
     pub fn new(ttl_ms: i64, grace_ms: i64, delay_ms: i64) -> Result<Self, TermsError> {
         let ttl_ms = if ttl_ms == 0 { DEFAULT_TTL_MS } else { ttl_ms };
         let grace_ms = if grace_ms == 0 { DEFAULT_GRACE_MS.min(ttl_ms) } else { grace_ms };
-        let within = |ms: i64, least: i64, most: i64| (least..=most).contains(&ms).then_some(ms.unsigned_abs());
+        let within = |ms: i64, min: i64, max: i64| (min..=max).contains(&ms).then_some(ms.unsigned_abs());
         Ok(Self {
             ttl_ms: within(ttl_ms, MIN_TTL_MS, MAX_TTL_MS).ok_or(TermsError::Ttl)?,
             grace_ms: within(grace_ms, MIN_GRACE_MS, ttl_ms).ok_or(TermsError::Grace)?,
@@ -56,7 +56,7 @@ impl Terms {
     /// Returns the lease time left after the stream breaks. It covers a guarantee made just before, as measured by the
     /// client's clock.
     #[must_use]
-    pub fn left_when_broken_ms(&self) -> u64 {
+    pub fn remaining_after_break_ms(&self) -> u64 {
         self.grace_ms + self.grace_ms / DRIFT + 1 + self.delay_ms
     }
 }
@@ -71,20 +71,20 @@ pub struct Hold {
 }
 
 impl Hold {
-    /// Creates a hold for a grant requested at `asked_ms`. The first renewal is due immediately, so that the leader
+    /// Creates a hold for a grant requested at `requested_ms`. The first renewal is due immediately, so that the leader
     /// learns of the stream.
     #[must_use]
-    pub fn granted(terms: Terms, asked_ms: u64) -> Self {
-        Self { renew_ms: asked_ms, ..Self::renewed(terms, asked_ms, terms.lease_ttl_ms()) }
+    pub fn granted(terms: Terms, requested_ms: u64) -> Self {
+        Self { renew_ms: requested_ms, ..Self::renewed(terms, requested_ms, terms.lease_ttl_ms()) }
     }
 
-    /// Creates a hold for a renewal to the full TTL, requested at `asked_ms`.
+    /// Creates a hold for a renewal to the full TTL, requested at `requested_ms`.
     #[must_use]
-    pub fn renewed(terms: Terms, asked_ms: u64, lease_ttl_ms: i64) -> Self {
+    pub fn renewed(terms: Terms, requested_ms: u64, lease_ttl_ms: i64) -> Self {
         // Use the lease's TTL, because the session may have been opened with other terms.
         let ttl_ms = u64::try_from(lease_ttl_ms).unwrap_or(0).saturating_sub(terms.delay_ms);
-        let until_ms = asked_ms + ttl_ms - ttl_ms / DRIFT;
-        Self { terms, until_ms, renew_ms: asked_ms + ttl_ms / 3 }
+        let until_ms = requested_ms + ttl_ms - ttl_ms / DRIFT;
+        Self { terms, until_ms, renew_ms: requested_ms + ttl_ms / 3 }
     }
 
     #[must_use]
@@ -140,6 +140,6 @@ mod tests {
         assert_eq!(hold.safe_ms(15_000), 0);
         let renewed = Hold::renewed(terms, 11_000, terms.lease_ttl_ms());
         assert_eq!((renewed.renew_ms(), renewed.safe_ms(15_000)), (12_666, 600));
-        assert!(terms.left_when_broken_ms() > 600 + 200);
+        assert!(terms.remaining_after_break_ms() > 600 + 200);
     }
 }

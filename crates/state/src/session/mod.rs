@@ -11,7 +11,7 @@
 //!
 //! - The leader never expires a session before the last guarantee to its holder ends, regardless of the member and
 //!   stream that gave it (`hold::tests`, simulator X2).
-//! - A broken stream shortens its session only if no later stream holds it (`lease::Expiry::hasten`).
+//! - A broken stream shortens its session only if no later stream holds it (`lease::Expiry::shorten`).
 //! - Locks are granted in queue order. A shared waiter waits only for older exclusive keys (`wait_queue::tests`).
 //! - A release takes effect as soon as the holder reports it, if all the holder's writes were acknowledged: the next
 //!   holder's writes follow them in the log (`waiters::tests`, simulator X3).
@@ -28,5 +28,5 @@ mod wait_queue;
 mod waiters;
 
 pub use hold::{Hold, Terms, TermsError};
-pub use wait_queue::{Rule, line_of, suffix};
-pub use waiters::{Patience, Seat, Turn, Turns};
+pub use wait_queue::{Rule, queue_prefix, suffix};
+pub use waiters::{WaitMode, WaitOutcome, WaiterId, Waiters};

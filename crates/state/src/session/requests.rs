@@ -19,49 +19,49 @@ pub struct Enter<'a> {
     pub prefix: &'a Bytes,
     pub put: pb::PutRequest,
     /// Take over the key if an earlier call created it.
-    pub again: bool,
+    pub is_retry: bool,
     /// Check whether the queue has other keys.
-    pub look: bool,
+    pub check_empty: bool,
     /// Keys to release in the same transaction.
-    pub left: &'a [ReleaseRequest],
+    pub releases: &'a [ReleaseRequest],
 }
 
 impl Enter<'_> {
     #[must_use]
     pub fn request(&self) -> pb::TxnRequest {
-        let Self { prefix, put, again, look, left } = self;
+        let Self { prefix, put, is_retry, check_empty, releases } = self;
         let get = pb::RangeRequest { key: put.key.clone(), ..Default::default() };
-        let enter = if *look {
+        let enter = if *check_empty {
             Request::RequestTxn(pb::TxnRequest {
-                compare: only_these(prefix, left),
+                compare: only_keys(prefix, releases),
                 success: ops([Request::RequestPut(put.clone())]),
                 failure: ops([Request::RequestPut(put.clone())]),
             })
         } else {
             Request::RequestPut(put.clone())
         };
-        let again = again.then(|| Request::RequestPut(put.clone()));
+        let is_retry = is_retry.then(|| Request::RequestPut(put.clone()));
         // Release after the put, so that a watcher that reaches this revision has already seen the new key.
-        let leave = || left.iter().map(|left| Request::RequestTxn(leave(left)));
+        let leave = || releases.iter().map(|releases| Request::RequestTxn(leave(releases)));
         pb::TxnRequest {
             compare: vec![created_at(&put.key, Revision(0))],
             success: ops([enter].into_iter().chain(leave())),
-            failure: ops(again.into_iter().chain([Request::RequestRange(get)]).chain(leave())),
+            failure: ops(is_retry.into_iter().chain([Request::RequestRange(get)]).chain(leave())),
         }
     }
 
-    /// Returns whether the queue had no other keys, given the response to a request with `look` set.
+    /// Returns whether the queue had no other keys, given the response to a request with `check_empty` set.
     #[must_use]
-    pub fn was_alone(answer: &pb::TxnResponse) -> bool {
-        let entered = answer.responses.first().and_then(|op| op.response.as_ref());
-        answer.succeeded && matches!(entered, Some(Response::ResponseTxn(enter)) if enter.succeeded)
+    pub fn was_alone(response: &pb::TxnResponse) -> bool {
+        let entered = response.responses.first().and_then(|op| op.response.as_ref());
+        response.succeeded && matches!(entered, Some(Response::ResponseTxn(enter)) if enter.succeeded)
     }
 }
 
 /// Deletes a waiter key if its token still matches. Token 0 matches any existing key.
 #[must_use]
-pub fn leave(left: &ReleaseRequest) -> pb::TxnRequest {
-    let ReleaseRequest { key, token, .. } = left;
+pub fn leave(release: &ReleaseRequest) -> pb::TxnRequest {
+    let ReleaseRequest { key, token, .. } = release;
     let mut held = created_at(key, Revision(*token));
     if *token == 0 {
         held.result = CompareResult::Greater.into();
@@ -91,39 +91,41 @@ pub fn ops(requests: impl IntoIterator<Item = Request>) -> Vec<pb::RequestOp> {
     requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect()
 }
 
-/// Builds comparisons that hold if the queue contains only the keys in `left`. Each stops at the first key that it
+/// Builds comparisons that hold if the queue contains only the keys in `releases`. Each stops at the first key that it
 /// finds, so apply does not scan a long queue for every new waiter.
-fn only_these(prefix: &Bytes, left: &[ReleaseRequest]) -> Vec<Compare> {
-    let mut left: Vec<_> = left.iter().filter(|left| left.key.starts_with(prefix)).collect();
-    left.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-    let there = left.iter().map(|left| created_at(&left.key, Revision(left.token)));
-    let from = [prefix.clone()].into_iter().chain(left.iter().map(|left| [&left.key[..], &[0]].concat().into()));
+fn only_keys(prefix: &Bytes, releases: &[ReleaseRequest]) -> Vec<Compare> {
+    let mut releases: Vec<_> = releases.iter().filter(|releases| releases.key.starts_with(prefix)).collect();
+    releases.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+    let existing = releases.iter().map(|releases| created_at(&releases.key, Revision(releases.token)));
+    let from =
+        [prefix.clone()].into_iter().chain(releases.iter().map(|releases| [&releases.key[..], &[0]].concat().into()));
     let name = prefix.strip_suffix(b"/").unwrap_or(prefix);
-    let to = left.iter().map(|left| left.key.clone()).chain([[name, b"0"].concat().into()]);
+    let to = releases.iter().map(|releases| releases.key.clone()).chain([[name, b"0"].concat().into()]);
     let between = from.zip(to).filter(|(from, to)| from < to);
     let between = between.map(|(from, range_end)| Compare { range_end, ..created_at(&from, Revision(0)) });
-    between.chain(there).collect()
+    between.chain(existing).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn left(key: &'static str, token: i64) -> ReleaseRequest {
+    fn release_request(key: &'static str, token: i64) -> ReleaseRequest {
         ReleaseRequest { key: Bytes::from_static(key.as_bytes()), token, answered: true }
     }
 
     #[test]
     fn the_empty_queue_check_excludes_released_keys() {
         let line = Bytes::from_static(b"a/");
-        let compares = only_these(&line, &[left("b/1", 9), left("a/3", 7), left("a/1", 5)]);
-        let made = |compare: &Compare| match compare.target_union {
+        let compares =
+            only_keys(&line, &[release_request("b/1", 9), release_request("a/3", 7), release_request("a/1", 5)]);
+        let created = |compare: &Compare| match compare.target_union {
             Some(TargetUnion::CreateRevision(revision)) => revision,
             _ => -1,
         };
-        let seen = compares.iter().map(|compare| (&compare.key[..], &compare.range_end[..], made(compare)));
+        let seen = compares.iter().map(|compare| (&compare.key[..], &compare.range_end[..], created(compare)));
         let between: [(&[u8], &[u8], i64); 3] = [(b"a/", b"a/1", 0), (b"a/1\0", b"a/3", 0), (b"a/3\0", b"a0", 0)];
-        let there: [(&[u8], &[u8], i64); 2] = [(b"a/1", b"", 5), (b"a/3", b"", 7)];
-        assert!(seen.eq(between.into_iter().chain(there)), "{compares:?}");
+        let existing: [(&[u8], &[u8], i64); 2] = [(b"a/1", b"", 5), (b"a/3", b"", 7)];
+        assert!(seen.eq(between.into_iter().chain(existing)), "{compares:?}");
     }
 }

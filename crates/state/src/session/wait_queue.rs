@@ -11,15 +11,15 @@ const SHARED: &str = "/shared";
 /// Returns the part of a waiter key after `NAME/LEASE`: `/PLACE` in hexadecimal, plus `/shared` for a shared lock. etcd
 /// clients use no suffix, and consider only the common prefix and the keys' age.
 #[must_use]
-pub fn suffix(place: u64, rule: Rule) -> String {
-    format!("/{place:x}{}", if rule == Rule::Shared { SHARED } else { "" })
+pub fn suffix(position: u64, rule: Rule) -> String {
+    format!("/{position:x}{}", if rule == Rule::Shared { SHARED } else { "" })
 }
 
 /// Returns the queue prefix of a key that has a [`suffix`].
 #[must_use]
-pub fn line_of(key: &[u8]) -> Option<&[u8]> {
-    let place = key.strip_suffix(SHARED.as_bytes()).unwrap_or(key);
-    let mut slashes = place.iter().enumerate().rev().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
+pub fn queue_prefix(key: &[u8]) -> Option<&[u8]> {
+    let waiter_id = key.strip_suffix(SHARED.as_bytes()).unwrap_or(key);
+    let mut slashes = waiter_id.iter().enumerate().rev().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
     slashes.nth(1).map(|at| &key[..=at])
 }
 
@@ -49,17 +49,17 @@ impl Rule {
 
 /// A wait queue, ordered by age.
 #[derive(Debug, Default)]
-pub(super) struct Line {
+pub(super) struct WaitQueue {
     /// Ordered by create revision. A transaction may create several keys.
-    places: BTreeSet<(Revision, Bytes)>,
+    keys: BTreeSet<(Revision, Bytes)>,
     by_key: BTreeMap<Bytes, Revision>,
     unshared: BTreeSet<(Revision, Bytes)>,
 }
 
-impl Line {
+impl WaitQueue {
     #[must_use]
     pub(super) fn len(&self) -> usize {
-        self.places.len()
+        self.keys.len()
     }
 
     /// Records a put of a key with this create revision.
@@ -71,16 +71,16 @@ impl Line {
         if !is_shared(&key) {
             self.unshared.insert((created, key.clone()));
         }
-        self.places.insert((created, key.clone()));
+        self.keys.insert((created, key.clone()));
         self.by_key.insert(key, created);
     }
 
     /// Removes a key and returns its create revision, if it was queued.
     pub(super) fn leave(&mut self, key: &[u8]) -> Option<Revision> {
         let (key, created) = self.by_key.remove_entry(key)?;
-        let place = (created, key);
-        self.places.remove(&place);
-        self.unshared.remove(&place);
+        let waiter_id = (created, key);
+        self.keys.remove(&waiter_id);
+        self.unshared.remove(&waiter_id);
         Some(created)
     }
 
@@ -93,7 +93,7 @@ impl Line {
     #[must_use]
     pub(super) fn admits(&self, created: Revision, rule: Rule) -> bool {
         match rule {
-            Rule::Holders(holders) => self.places.range(..(created, Bytes::new())).take(holders).count() < holders,
+            Rule::Holders(holders) => self.keys.range(..(created, Bytes::new())).take(holders).count() < holders,
             Rule::Shared => self.unshared.first().is_none_or(|(first, _)| *first >= created),
         }
     }
@@ -103,8 +103,8 @@ impl Line {
 mod tests {
     use super::*;
 
-    fn key(place: u64, rule: Rule) -> Bytes {
-        Bytes::from(format!("jobs/1f{}", suffix(place, rule)))
+    fn key(position: u64, rule: Rule) -> Bytes {
+        Bytes::from(format!("jobs/1f{}", suffix(position, rule)))
     }
 
     #[test]
@@ -112,46 +112,50 @@ mod tests {
         assert_eq!(&key(0xabc, Rule::Holders(1))[..], b"jobs/1f/abc");
         assert_eq!(&key(1, Rule::Shared)[..], b"jobs/1f/1/shared");
         for rule in [Rule::Shared, Rule::Holders(1)] {
-            assert_eq!(line_of(&key(1, rule)), Some(&b"jobs/"[..]));
+            assert_eq!(queue_prefix(&key(1, rule)), Some(&b"jobs/"[..]));
         }
-        assert_eq!((line_of(b"a/b/1f/2"), line_of(b"1f/2"), line_of(b"")), (Some(&b"a/b/"[..]), None, None));
+        assert_eq!(
+            (queue_prefix(b"a/b/1f/2"), queue_prefix(b"1f/2"), queue_prefix(b"")),
+            (Some(&b"a/b/"[..]), None, None)
+        );
     }
 
     #[test]
     fn waiters_are_admitted_oldest_first() {
-        let mut line = Line::default();
-        let all: Vec<Bytes> = (0..5).map(|place| key(place, Rule::Holders(1))).collect();
+        let mut queue = WaitQueue::default();
+        let all: Vec<Bytes> = (0..5).map(|waiter_id| key(waiter_id, Rule::Holders(1))).collect();
         for (revision, key) in (10..).zip(&all) {
-            line.enter(key.clone(), Revision(revision));
+            queue.enter(key.clone(), Revision(revision));
         }
-        let turns = |line: &Line, rule| (10..15).filter(|at| line.admits(Revision(*at), rule)).collect::<Vec<_>>();
-        assert_eq!(turns(&line, Rule::Holders(1)), [10]);
-        assert_eq!(turns(&line, Rule::Holders(3)), [10, 11, 12]);
-        line.leave(&all[2]);
-        assert_eq!(turns(&line, Rule::Holders(1)), [10], "who gives up in the middle changes nothing at the front");
-        line.leave(&all[0]);
-        line.leave(&all[0]);
-        assert_eq!(turns(&line, Rule::Holders(1)), [10, 11], "10 is gone, and nobody asks for it");
-        assert!(!line.has(&all[0], Revision(10)) && line.has(&all[1], Revision(11)) && line.len() == 3);
+        let admitted =
+            |queue: &WaitQueue, rule| (10..15).filter(|at| queue.admits(Revision(*at), rule)).collect::<Vec<_>>();
+        assert_eq!(admitted(&queue, Rule::Holders(1)), [10]);
+        assert_eq!(admitted(&queue, Rule::Holders(3)), [10, 11, 12]);
+        queue.leave(&all[2]);
+        assert_eq!(admitted(&queue, Rule::Holders(1)), [10], "cancelling in the middle does not affect the front");
+        queue.leave(&all[0]);
+        queue.leave(&all[0]);
+        assert_eq!(admitted(&queue, Rule::Holders(1)), [10, 11], "10 was deleted and has no waiter");
+        assert!(!queue.has(&all[0], Revision(10)) && queue.has(&all[1], Revision(11)) && queue.len() == 3);
         // An overwritten key keeps its position; a recreated key goes to the end.
-        line.enter(all[1].clone(), Revision(11));
-        assert!(line.admits(Revision(11), Rule::Holders(1)));
-        line.enter(all[1].clone(), Revision(20));
-        assert!(line.admits(Revision(13), Rule::Holders(1)) && !line.admits(Revision(20), Rule::Holders(1)));
+        queue.enter(all[1].clone(), Revision(11));
+        assert!(queue.admits(Revision(11), Rule::Holders(1)));
+        queue.enter(all[1].clone(), Revision(20));
+        assert!(queue.admits(Revision(13), Rule::Holders(1)) && !queue.admits(Revision(20), Rule::Holders(1)));
     }
 
     #[test]
     fn readers_wait_for_earlier_writers() {
-        let mut line = Line::default();
+        let mut queue = WaitQueue::default();
         let writer = key(3, Rule::Holders(1));
-        line.enter(key(1, Rule::Shared), Revision(1));
-        line.enter(key(2, Rule::Shared), Revision(2));
-        line.enter(writer.clone(), Revision(3));
-        line.enter(key(4, Rule::Shared), Revision(4));
-        assert!(line.admits(Revision(1), Rule::Shared) && line.admits(Revision(2), Rule::Shared));
-        assert!(!line.admits(Revision(3), Rule::Holders(1)), "readers are there");
-        assert!(!line.admits(Revision(4), Rule::Shared), "a writer came first");
-        line.leave(&writer);
-        assert!(line.admits(Revision(4), Rule::Shared));
+        queue.enter(key(1, Rule::Shared), Revision(1));
+        queue.enter(key(2, Rule::Shared), Revision(2));
+        queue.enter(writer.clone(), Revision(3));
+        queue.enter(key(4, Rule::Shared), Revision(4));
+        assert!(queue.admits(Revision(1), Rule::Shared) && queue.admits(Revision(2), Rule::Shared));
+        assert!(!queue.admits(Revision(3), Rule::Holders(1)), "readers are there");
+        assert!(!queue.admits(Revision(4), Rule::Shared), "a writer came first");
+        queue.leave(&writer);
+        assert!(queue.admits(Revision(4), Rule::Shared));
     }
 }

@@ -8,21 +8,21 @@ use std::{
 use bytes::Bytes;
 use conclave_storage::types::Revision;
 
-use super::wait_queue::{Line, Rule};
+use super::wait_queue::{Rule, WaitQueue};
 
 /// The wait mode: the outcomes that end a wait, other than acquiring the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Patience {
+pub enum WaitMode {
     /// None. As in etcd, a waiter learns that its key is gone only when it would acquire the lock.
     Endless,
     /// The waiter's key was deleted.
-    WhileThere,
+    WhileKeyExists,
     /// The lock is not immediately available.
     None,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turn {
+pub enum WaitOutcome {
     Now,
     NotYet,
     /// The waiter's key is gone.
@@ -31,7 +31,7 @@ pub enum Turn {
 
 /// A waiter ID, used to cancel. Within a rule, older waiters sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Seat {
+pub struct WaiterId {
     rule: Rule,
     created: Revision,
     number: u64,
@@ -39,43 +39,43 @@ pub struct Seat {
 
 struct Waiter<W> {
     key: Bytes,
-    patience: Patience,
-    who: W,
+    wait_mode: WaitMode,
+    handle: W,
 }
 
 /// A wait queue and its waiters on one runtime.
 ///
 /// A waiter gets no outcome until the queue has reached its key's create revision, so that all earlier keys are known.
-pub struct Turns<W> {
-    line: Line,
+pub struct Waiters<W> {
+    queue: WaitQueue,
     /// The last revision seen, or `None` until the queue is read.
     seen: Option<Revision>,
     /// Keys that were released but not yet deleted.
     released: BTreeMap<Bytes, Revision>,
-    waiting: BTreeMap<Seat, Waiter<W>>,
+    waiting: BTreeMap<WaiterId, Waiter<W>>,
     /// Try-locks that may still lack an outcome. Listed separately, so that finding them does not scan the queue.
-    try_locks: BTreeSet<Seat>,
-    seats: u64,
+    try_locks: BTreeSet<WaiterId>,
+    next_waiter: u64,
 }
 
-impl<W> Default for Turns<W> {
+impl<W> Default for Waiters<W> {
     fn default() -> Self {
         Self {
-            line: Line::default(),
+            queue: WaitQueue::default(),
             seen: None,
             released: BTreeMap::new(),
             waiting: BTreeMap::new(),
             try_locks: BTreeSet::new(),
-            seats: 0,
+            next_waiter: 0,
         }
     }
 }
 
-impl<W> Turns<W> {
+impl<W> Waiters<W> {
     /// Returns the number of keys in the queue.
     #[must_use]
-    pub fn places(&self) -> usize {
-        self.line.len()
+    pub fn key_count(&self) -> usize {
+        self.queue.len()
     }
 
     #[must_use]
@@ -96,61 +96,67 @@ impl<W> Turns<W> {
     }
 
     /// Replaces the queue with its keys and their create revisions as of `at`.
-    pub fn read(&mut self, places: impl IntoIterator<Item = (Bytes, Revision)>, at: Revision) -> Vec<(W, Turn)> {
-        self.line = Line::default();
+    pub fn read(&mut self, keys: impl IntoIterator<Item = (Bytes, Revision)>, at: Revision) -> Vec<(W, WaitOutcome)> {
+        self.queue = WaitQueue::default();
         let released = std::mem::take(&mut self.released);
-        for (key, created) in places {
+        for (key, created) in keys {
             if released.get(&key) == Some(&created) {
                 self.released.insert(key, created);
             } else {
-                self.line.enter(key, created);
+                self.queue.enter(key, created);
             }
         }
         self.seen = Some(at);
-        let gone = self.waiting.iter().filter(|(seat, waiter)| self.is_gone(**seat, waiter)).map(|(seat, _)| *seat);
+        let gone = self
+            .waiting
+            .iter()
+            .filter(|(waiter_id, waiter)| self.is_deleted(**waiter_id, waiter))
+            .map(|(waiter_id, _)| *waiter_id);
         let gone: Vec<_> = gone.collect();
-        let mut told = self.tell(gone, Turn::Never);
-        self.let_in(&mut told);
-        told
+        let mut notifications = self.notify(gone, WaitOutcome::Never);
+        self.grant_eligible(&mut notifications);
+        notifications
     }
 
     /// Records a put of a queue key.
-    pub fn put(&mut self, key: Bytes, created: Revision, at: Revision) -> Vec<(W, Turn)> {
+    pub fn put(&mut self, key: Bytes, created: Revision, at: Revision) -> Vec<(W, WaitOutcome)> {
         if self.released.get(&key) != Some(&created) {
-            self.line.enter(key, created);
+            self.queue.enter(key, created);
         }
         self.seen = Some(at);
-        let mut told = Vec::new();
-        self.let_in(&mut told);
-        told
+        let mut notifications = Vec::new();
+        self.grant_eligible(&mut notifications);
+        notifications
     }
 
     /// Releases a key whose holder has no pending writes. The next waiter need not wait for the delete to commit,
     /// because its writes follow all of the holder's.
-    pub fn release(&mut self, key: &Bytes, created: Revision) -> Vec<(W, Turn)> {
-        let mut told = Vec::new();
-        if self.line.has(key, created) {
-            self.line.leave(key);
+    pub fn release(&mut self, key: &Bytes, created: Revision) -> Vec<(W, WaitOutcome)> {
+        let mut notifications = Vec::new();
+        if self.queue.has(key, created) {
+            self.queue.leave(key);
             self.released.insert(key.clone(), created);
-            self.let_in(&mut told);
+            self.grant_eligible(&mut notifications);
         }
-        told
+        notifications
     }
 
-    pub fn delete(&mut self, key: &[u8], at: Revision) -> Vec<(W, Turn)> {
+    pub fn delete(&mut self, key: &[u8], at: Revision) -> Vec<(W, WaitOutcome)> {
         self.seen = Some(at);
         self.released.remove(key);
-        let mut told = Vec::new();
-        if let Some(created) = self.line.leave(key) {
+        let mut notifications = Vec::new();
+        if let Some(created) = self.queue.leave(key) {
             let gone = self.rules().into_iter().flat_map(|rule| {
-                let of = |number| Seat { rule, created, number };
-                self.waiting.range(of(0)..=of(u64::MAX)).filter(|(seat, waiter)| self.is_gone(**seat, waiter))
+                let of = |number| WaiterId { rule, created, number };
+                self.waiting
+                    .range(of(0)..=of(u64::MAX))
+                    .filter(|(waiter_id, waiter)| self.is_deleted(**waiter_id, waiter))
             });
-            let gone = gone.map(|(seat, _)| *seat).collect();
-            told = self.tell(gone, Turn::Never);
+            let gone = gone.map(|(waiter_id, _)| *waiter_id).collect();
+            notifications = self.notify(gone, WaitOutcome::Never);
         }
-        self.let_in(&mut told);
-        told
+        self.grant_eligible(&mut notifications);
+        notifications
     }
 
     /// Adds a waiter. Returns its ID and any immediate outcomes.
@@ -158,72 +164,76 @@ impl<W> Turns<W> {
         &mut self,
         (key, created): (Bytes, Revision),
         rule: Rule,
-        patience: Patience,
-        who: W,
-    ) -> (Seat, Vec<(W, Turn)>) {
-        self.seats += 1;
-        let seat = Seat { rule, created, number: self.seats };
-        let waiter = Waiter { key, patience, who };
-        let gone = self.is_gone(seat, &waiter);
-        self.waiting.insert(seat, waiter);
-        if patience == Patience::None {
-            self.try_locks.insert(seat);
+        wait_mode: WaitMode,
+        handle: W,
+    ) -> (WaiterId, Vec<(W, WaitOutcome)>) {
+        self.next_waiter += 1;
+        let waiter_id = WaiterId { rule, created, number: self.next_waiter };
+        let waiter = Waiter { key, wait_mode, handle };
+        let gone = self.is_deleted(waiter_id, &waiter);
+        self.waiting.insert(waiter_id, waiter);
+        if wait_mode == WaitMode::None {
+            self.try_locks.insert(waiter_id);
         }
-        let mut told = if gone { self.tell(vec![seat], Turn::Never) } else { Vec::new() };
-        self.let_in(&mut told);
-        (seat, told)
+        let mut notifications = if gone { self.notify(vec![waiter_id], WaitOutcome::Never) } else { Vec::new() };
+        self.grant_eligible(&mut notifications);
+        (waiter_id, notifications)
     }
 
     /// Removes a waiter, if it is still waiting.
-    pub fn give_up(&mut self, seat: Seat) {
-        self.waiting.remove(&seat);
-        self.try_locks.remove(&seat);
+    pub fn cancel(&mut self, waiter_id: WaiterId) {
+        self.waiting.remove(&waiter_id);
+        self.try_locks.remove(&waiter_id);
     }
 
     /// Removes and returns all waiters, for when the queue can no longer be watched.
-    pub fn dissolve(&mut self) -> impl Iterator<Item = W> + use<W> {
-        std::mem::take(&mut self.waiting).into_values().map(|waiter| waiter.who)
+    pub fn drain(&mut self) -> impl Iterator<Item = W> + use<W> {
+        std::mem::take(&mut self.waiting).into_values().map(|waiter| waiter.handle)
     }
 
-    fn is_gone(&self, seat: Seat, waiter: &Waiter<W>) -> bool {
-        waiter.patience != Patience::Endless
-            && self.seen.is_some_and(|seen| seen >= seat.created)
-            && !self.line.has(&waiter.key, seat.created)
+    fn is_deleted(&self, waiter_id: WaiterId, waiter: &Waiter<W>) -> bool {
+        waiter.wait_mode != WaitMode::Endless
+            && self.seen.is_some_and(|seen| seen >= waiter_id.created)
+            && !self.queue.has(&waiter.key, waiter_id.created)
     }
 
-    fn tell(&mut self, seats: Vec<Seat>, turn: Turn) -> Vec<(W, Turn)> {
-        seats.into_iter().filter_map(|seat| self.waiting.remove(&seat)).map(|waiter| (waiter.who, turn)).collect()
+    fn notify(&mut self, permits: Vec<WaiterId>, outcome: WaitOutcome) -> Vec<(W, WaitOutcome)> {
+        permits
+            .into_iter()
+            .filter_map(|waiter_id| self.waiting.remove(&waiter_id))
+            .map(|waiter| (waiter.handle, outcome))
+            .collect()
     }
 
     /// Returns the distinct rules in use, usually one.
     fn rules(&self) -> Vec<Rule> {
         let mut rules: Vec<Rule> = Vec::new();
         let mut next = self.waiting.first_key_value();
-        while let Some((Seat { rule, .. }, _)) = next {
+        while let Some((WaiterId { rule, .. }, _)) = next {
             rules.push(*rule);
-            let last = Seat { rule: *rule, created: Revision(i64::MAX), number: u64::MAX };
+            let last = WaiterId { rule: *rule, created: Revision(i64::MAX), number: u64::MAX };
             next = self.waiting.range((Excluded(last), Unbounded)).next();
         }
         rules
     }
 
     /// Grants the lock to eligible waiters, and reports `NotYet` to those that will not wait.
-    fn let_in(&mut self, told: &mut Vec<(W, Turn)>) {
+    fn grant_eligible(&mut self, notifications: &mut Vec<(W, WaitOutcome)>) {
         let Some(seen) = self.seen else { return };
         for rule in self.rules() {
-            let first = Seat { rule, created: Revision(i64::MIN), number: 0 };
+            let first = WaiterId { rule, created: Revision(i64::MIN), number: 0 };
             let mut from = first;
-            while let Some((&seat, _)) = self.waiting.range(from..).next()
-                && seat.rule == rule
-                && seat.created <= seen
-                && self.line.admits(seat.created, rule)
+            while let Some((&waiter_id, _)) = self.waiting.range(from..).next()
+                && waiter_id.rule == rule
+                && waiter_id.created <= seen
+                && self.queue.admits(waiter_id.created, rule)
             {
-                told.extend(self.tell(vec![seat], Turn::Now));
-                from = seat;
+                notifications.extend(self.notify(vec![waiter_id], WaitOutcome::Now));
+                from = waiter_id;
             }
         }
-        let blocked = self.try_locks.extract_if(.., |seat| seat.created <= seen).collect();
-        told.extend(self.tell(blocked, Turn::NotYet));
+        let blocked = self.try_locks.extract_if(.., |waiter_id| waiter_id.created <= seen).collect();
+        notifications.extend(self.notify(blocked, WaitOutcome::NotYet));
     }
 }
 
@@ -233,95 +243,103 @@ mod tests {
 
     const ONE: Rule = Rule::Holders(1);
 
-    fn place(number: i64) -> (Bytes, Revision) {
+    fn waiter_key(number: i64) -> (Bytes, Revision) {
         (Bytes::from(format!("a/1/{number:x}")), Revision(number))
     }
 
-    fn line(turns: &mut Turns<char>, places: std::ops::Range<i64>) {
-        let seen = Revision(places.end);
-        assert_eq!(turns.read(places.map(place), seen), []);
+    fn fill_queue(waiters: &mut Waiters<char>, keys: std::ops::Range<i64>) {
+        let seen = Revision(keys.end);
+        assert_eq!(waiters.read(keys.map(waiter_key), seen), []);
     }
 
     #[test]
     fn a_try_lock_behind_a_blocked_waiter_fails_at_once() {
         for rule in [ONE, Rule::Holders(2), Rule::Shared] {
-            let mut turns = Turns::default();
-            line(&mut turns, 1..5);
-            assert_eq!(turns.wait(place(3), rule, Patience::WhileThere, 'a').1, []);
-            assert_eq!(turns.wait(place(4), rule, Patience::None, 'b').1, [('b', Turn::NotYet)]);
-            assert_eq!(turns.wait(place(9), rule, Patience::None, 'c').1, [], "its key has not been seen");
-            assert_eq!(turns.put(place(9).0, Revision(9), Revision(9)), [('c', Turn::NotYet)]);
-            assert_eq!(turns.waiters(), 1);
+            let mut waiters = Waiters::default();
+            fill_queue(&mut waiters, 1..5);
+            assert_eq!(waiters.wait(waiter_key(3), rule, WaitMode::WhileKeyExists, 'a').1, []);
+            assert_eq!(waiters.wait(waiter_key(4), rule, WaitMode::None, 'b').1, [('b', WaitOutcome::NotYet)]);
+            assert_eq!(waiters.wait(waiter_key(9), rule, WaitMode::None, 'c').1, [], "its key has not been seen");
+            assert_eq!(waiters.put(waiter_key(9).0, Revision(9), Revision(9)), [('c', WaitOutcome::NotYet)]);
+            assert_eq!(waiters.waiters(), 1);
         }
     }
 
     #[test]
     fn a_waiter_is_admitted_after_all_predecessors_leave() {
-        let mut turns = Turns::default();
-        line(&mut turns, 1..4);
-        assert_eq!(turns.wait(place(3), ONE, Patience::WhileThere, 'c').1, []);
-        assert_eq!(turns.wait(place(2), ONE, Patience::WhileThere, 'b').1, []);
-        assert_eq!(turns.delete(&place(1).0, Revision(5)), [('b', Turn::Now)]);
-        assert_eq!(turns.delete(&place(2).0, Revision(6)), [('c', Turn::Now)]);
-        assert!(turns.is_idle());
+        let mut waiters = Waiters::default();
+        fill_queue(&mut waiters, 1..4);
+        assert_eq!(waiters.wait(waiter_key(3), ONE, WaitMode::WhileKeyExists, 'c').1, []);
+        assert_eq!(waiters.wait(waiter_key(2), ONE, WaitMode::WhileKeyExists, 'b').1, []);
+        assert_eq!(waiters.delete(&waiter_key(1).0, Revision(5)), [('b', WaitOutcome::Now)]);
+        assert_eq!(waiters.delete(&waiter_key(2).0, Revision(6)), [('c', WaitOutcome::Now)]);
+        assert!(waiters.is_idle());
     }
 
     #[test]
     fn a_released_key_blocks_no_waiter() {
-        let mut turns = Turns::default();
-        line(&mut turns, 1..5);
-        for (number, who) in [(2, 'b'), (3, 'c'), (4, 'd')] {
-            assert_eq!(turns.wait(place(number), ONE, Patience::WhileThere, who).1, []);
+        let mut waiters = Waiters::default();
+        fill_queue(&mut waiters, 1..5);
+        for (number, handle) in [(2, 'b'), (3, 'c'), (4, 'd')] {
+            assert_eq!(waiters.wait(waiter_key(number), ONE, WaitMode::WhileKeyExists, handle).1, []);
         }
-        assert_eq!(turns.release(&place(1).0, Revision(9)), [], "another one of that name");
-        assert_eq!(turns.release(&place(1).0, Revision(1)), [('b', Turn::Now)]);
-        assert_eq!(turns.release(&place(1).0, Revision(1)), [], "it was given back already");
+        assert_eq!(waiters.release(&waiter_key(1).0, Revision(9)), [], "another one of that name");
+        assert_eq!(waiters.release(&waiter_key(1).0, Revision(1)), [('b', WaitOutcome::Now)]);
+        assert_eq!(waiters.release(&waiter_key(1).0, Revision(1)), [], "it was given back already");
         // The release survives a late put and a reread of the queue.
-        assert_eq!(turns.put(place(1).0, Revision(1), Revision(6)), []);
-        assert_eq!(turns.read((1..5).map(place), Revision(7)), []);
-        assert_eq!(turns.release(&place(2).0, Revision(2)), [('c', Turn::Now)]);
-        assert_eq!(turns.delete(&place(1).0, Revision(8)), []);
+        assert_eq!(waiters.put(waiter_key(1).0, Revision(1), Revision(6)), []);
+        assert_eq!(waiters.read((1..5).map(waiter_key), Revision(7)), []);
+        assert_eq!(waiters.release(&waiter_key(2).0, Revision(2)), [('c', WaitOutcome::Now)]);
+        assert_eq!(waiters.delete(&waiter_key(1).0, Revision(8)), []);
         // A recreated key joins the queue again.
-        assert_eq!(turns.put(place(1).0, Revision(9), Revision(9)), []);
-        assert_eq!(turns.wait(place(1), ONE, Patience::None, 'a').1, [('a', Turn::Never)], "that is another place");
-        assert_eq!(turns.delete(&place(2).0, Revision(10)), []);
-        assert_eq!(turns.delete(&place(3).0, Revision(11)), [('d', Turn::Now)]);
+        assert_eq!(waiters.put(waiter_key(1).0, Revision(9), Revision(9)), []);
+        assert_eq!(
+            waiters.wait(waiter_key(1), ONE, WaitMode::None, 'a').1,
+            [('a', WaitOutcome::Never)],
+            "that is another place"
+        );
+        assert_eq!(waiters.delete(&waiter_key(2).0, Revision(10)), []);
+        assert_eq!(waiters.delete(&waiter_key(3).0, Revision(11)), [('d', WaitOutcome::Now)]);
     }
 
     #[test]
     fn admission_waits_until_the_queue_reaches_the_waiters_revision() {
-        let mut turns = Turns::default();
-        assert_eq!(turns.wait(place(9), ONE, Patience::WhileThere, 'a').1, [], "the line was not read yet");
-        assert_eq!(turns.read([], Revision(5)), [], "there may be others in front of it that were not seen");
-        assert_eq!(turns.put(place(8).0, Revision(8), Revision(8)), []);
-        assert_eq!(turns.put(place(9).0, Revision(9), Revision(9)), []);
-        assert_eq!(turns.delete(&place(8).0, Revision(10)), [('a', Turn::Now)]);
+        let mut waiters = Waiters::default();
+        assert_eq!(waiters.wait(waiter_key(9), ONE, WaitMode::WhileKeyExists, 'a').1, [], "the line was not read yet");
+        assert_eq!(waiters.read([], Revision(5)), [], "there may be others in front of it that were not seen");
+        assert_eq!(waiters.put(waiter_key(8).0, Revision(8), Revision(8)), []);
+        assert_eq!(waiters.put(waiter_key(9).0, Revision(9), Revision(9)), []);
+        assert_eq!(waiters.delete(&waiter_key(8).0, Revision(10)), [('a', WaitOutcome::Now)]);
     }
 
     #[test]
     fn a_deleted_key_ends_its_wait_according_to_the_mode() {
-        let mut turns = Turns::default();
-        line(&mut turns, 1..6);
-        turns.wait(place(2), ONE, Patience::WhileThere, 'b');
-        turns.wait(place(3), ONE, Patience::Endless, 'c');
-        assert_eq!(turns.delete(&place(3).0, Revision(6)), [], "etcd's clients learn it when it would be their turn");
-        assert_eq!(turns.delete(&place(2).0, Revision(7)), [('b', Turn::Never)]);
-        assert_eq!(turns.wait(place(2), ONE, Patience::WhileThere, 'b').1, [('b', Turn::Never)]);
-        assert_eq!(turns.delete(&place(1).0, Revision(8)), [('c', Turn::Now)]);
+        let mut waiters = Waiters::default();
+        fill_queue(&mut waiters, 1..6);
+        waiters.wait(waiter_key(2), ONE, WaitMode::WhileKeyExists, 'b');
+        waiters.wait(waiter_key(3), ONE, WaitMode::Endless, 'c');
+        assert_eq!(
+            waiters.delete(&waiter_key(3).0, Revision(6)),
+            [],
+            "etcd's clients learn it when it would be their turn"
+        );
+        assert_eq!(waiters.delete(&waiter_key(2).0, Revision(7)), [('b', WaitOutcome::Never)]);
+        assert_eq!(waiters.wait(waiter_key(2), ONE, WaitMode::WhileKeyExists, 'b').1, [('b', WaitOutcome::Never)]);
+        assert_eq!(waiters.delete(&waiter_key(1).0, Revision(8)), [('c', WaitOutcome::Now)]);
         // Rereading the queue detects missed deletes.
-        turns.wait(place(5), ONE, Patience::WhileThere, 'd');
-        turns.wait(place(5), Rule::Shared, Patience::WhileThere, 'e');
-        assert_eq!(turns.read([], Revision(20)), [('d', Turn::Never), ('e', Turn::Never)]);
+        waiters.wait(waiter_key(5), ONE, WaitMode::WhileKeyExists, 'd');
+        waiters.wait(waiter_key(5), Rule::Shared, WaitMode::WhileKeyExists, 'e');
+        assert_eq!(waiters.read([], Revision(20)), [('d', WaitOutcome::Never), ('e', WaitOutcome::Never)]);
     }
 
     #[test]
     fn a_non_blocking_acquire_returns_immediately() {
-        let mut turns = Turns::default();
-        line(&mut turns, 1..4);
-        assert_eq!(turns.wait(place(2), ONE, Patience::None, 'b').1, [('b', Turn::NotYet)]);
-        assert_eq!(turns.wait(place(1), ONE, Patience::None, 'a').1, [('a', Turn::Now)]);
-        let (seat, _) = turns.wait(place(3), Rule::Holders(2), Patience::WhileThere, 'c');
-        turns.give_up(seat);
-        assert_eq!(turns.delete(&place(1).0, Revision(9)), [], "it gave up");
+        let mut waiters = Waiters::default();
+        fill_queue(&mut waiters, 1..4);
+        assert_eq!(waiters.wait(waiter_key(2), ONE, WaitMode::None, 'b').1, [('b', WaitOutcome::NotYet)]);
+        assert_eq!(waiters.wait(waiter_key(1), ONE, WaitMode::None, 'a').1, [('a', WaitOutcome::Now)]);
+        let (waiter_id, _) = waiters.wait(waiter_key(3), Rule::Holders(2), WaitMode::WhileKeyExists, 'c');
+        waiters.cancel(waiter_id);
+        assert_eq!(waiters.delete(&waiter_key(1).0, Revision(9)), [], "it gave up");
     }
 }

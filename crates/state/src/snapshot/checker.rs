@@ -6,8 +6,8 @@ use bytes::{Bytes, BytesMut};
 use conclave_storage::engine::{Family, Key, MetaKey};
 
 use super::{
-    ArchiveMeta,
-    format::{self, Block, Broken, Digest},
+    SnapshotMeta,
+    format::{self, Block, Digest, InvalidSnapshot},
 };
 
 /// Records of one family, in order.
@@ -33,8 +33,8 @@ pub struct Checker {
 
 enum Next {
     Head,
-    Blocks(ArchiveMeta),
-    Nothing(ArchiveMeta),
+    Blocks(SnapshotMeta),
+    Nothing(SnapshotMeta),
 }
 
 impl Default for Checker {
@@ -59,7 +59,7 @@ impl Checker {
 
     /// Returns the header's metadata, once parsed.
     #[must_use]
-    pub fn meta(&self) -> Option<&ArchiveMeta> {
+    pub fn meta(&self) -> Option<&SnapshotMeta> {
         match &self.waits_for {
             Next::Head => None,
             Next::Blocks(meta) | Next::Nothing(meta) => Some(meta),
@@ -68,7 +68,7 @@ impl Checker {
 
     /// Returns whether the snapshot is complete and valid.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         matches!(self.waits_for, Next::Nothing(_))
     }
 
@@ -82,7 +82,7 @@ impl Checker {
     ///
     /// # Errors
     /// Fails if the snapshot is invalid. Earlier blocks must then be discarded too.
-    pub fn push(&mut self, bytes: &[u8], each: &mut dyn FnMut(Records)) -> Result<(), Broken> {
+    pub fn push(&mut self, bytes: &[u8], each: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
         self.pending.extend_from_slice(bytes);
         // Each iteration consumes bytes or returns.
         loop {
@@ -101,7 +101,7 @@ impl Checker {
                     self.block(length, each)?;
                 }
                 Next::Nothing(_) if self.pending.is_empty() => return Ok(()),
-                Next::Nothing(_) => return Err(Broken::End),
+                Next::Nothing(_) => return Err(InvalidSnapshot::End),
             }
         }
     }
@@ -113,14 +113,14 @@ impl Checker {
         taken
     }
 
-    fn block(&mut self, length: usize, each: &mut dyn FnMut(Records)) -> Result<(), Broken> {
+    fn block(&mut self, length: usize, each: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
         let (at, before) = (self.at, self.digest.clone());
         let block = self.take(length);
         match format::read_block(&block, at)? {
             Block::Records { family, count, body } => each(self.records(family, count, body, at)?),
             Block::End { counts, digest } => {
                 if counts != self.counts || digest != before.finish() || self.applied.is_none() {
-                    return Err(Broken::End);
+                    return Err(InvalidSnapshot::End);
                 }
                 let Next::Blocks(meta) = std::mem::replace(&mut self.waits_for, Next::Head) else {
                     unreachable!("only called while blocks are expected")
@@ -131,24 +131,24 @@ impl Checker {
         Ok(())
     }
 
-    fn records(&mut self, family: Family, count: u32, mut body: Bytes, at: u64) -> Result<Records, Broken> {
+    fn records(&mut self, family: Family, count: u32, mut body: Bytes, at: u64) -> Result<Records, InvalidSnapshot> {
         let mut records = Vec::new();
         for _ in 0..count {
-            let (key, value) = format::take_record(&mut body).ok_or(Broken::Block(at))?;
-            let decoded = Key::decode(family, &key).map_err(|_| Broken::Block(at))?;
+            let (key, value) = format::take_record(&mut body).ok_or(InvalidSnapshot::Block(at))?;
+            let decoded = Key::decode(family, &key).map_err(|_| InvalidSnapshot::Block(at))?;
             match decoded {
                 Key::Meta(MetaKey::Applied) => self.applied = Some(value.clone()),
-                Key::Meta(MetaKey::Resume) => return Err(Broken::Block(at)),
+                Key::Meta(MetaKey::Resume) => return Err(InvalidSnapshot::Block(at)),
                 _ => {}
             }
             let rises = self.last.as_ref().is_none_or(|(before, last)| (*before, last) < (family, &key));
             if !rises {
-                return Err(Broken::Order(at));
+                return Err(InvalidSnapshot::Order(at));
             }
             self.last = Some((family, key.clone()));
             self.counts[family as usize] += 1;
             records.push((key, value));
         }
-        if body.is_empty() { Ok(Records { family, records }) } else { Err(Broken::Block(at)) }
+        if body.is_empty() { Ok(Records { family, records }) } else { Err(InvalidSnapshot::Block(at)) }
     }
 }

@@ -21,7 +21,7 @@ use prost::encoding::{decode_varint, encode_varint};
 use sha1::{Digest as _, Sha1};
 use twox_hash::XxHash3_128;
 
-use super::ArchiveMeta;
+use super::SnapshotMeta;
 
 pub(super) const MAGIC: &[u8; 8] = b"CNCLVARC";
 /// The version written. All versions from 1 are readable, and differ only in their [`Digest`].
@@ -47,7 +47,7 @@ const COUNTS: usize = 8 * Family::ALL.len();
 
 /// Why a snapshot is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Broken {
+pub enum InvalidSnapshot {
     #[error("not a Conclave snapshot")]
     NotOne,
     #[error("the snapshot has format version {0}, but this program supports versions up to {VERSION}")]
@@ -125,7 +125,7 @@ fn family_of(code: u32) -> Option<Family> {
     Family::ALL.into_iter().find(|family| family_code(*family) == code)
 }
 
-pub(super) fn write_head(meta: &ArchiveMeta, out: &mut Vec<u8>) {
+pub(super) fn write_head(meta: &SnapshotMeta, out: &mut Vec<u8>) {
     let start = out.len();
     let length = u32::try_from(meta.conf_state.len()).expect("a ConfState is small");
     out.extend_from_slice(MAGIC);
@@ -141,33 +141,33 @@ pub(super) fn write_head(meta: &ArchiveMeta, out: &mut Vec<u8>) {
 }
 
 /// Parses the header and returns it with its length, or `None` if more bytes are needed.
-pub(super) fn read_head(bytes: &[u8]) -> Result<Option<(ArchiveMeta, usize)>, Broken> {
+pub(super) fn read_head(bytes: &[u8]) -> Result<Option<(SnapshotMeta, usize)>, InvalidSnapshot> {
     if !bytes.starts_with(&MAGIC[..bytes.len().min(8)]) {
-        return Err(Broken::NotOne);
+        return Err(InvalidSnapshot::NotOne);
     }
     if bytes.len() < HEAD_FIXED {
         return Ok(None);
     }
     let version = u32_at(bytes, 8);
     if !(1..=VERSION).contains(&version) {
-        return Err(Broken::Version(version));
+        return Err(InvalidSnapshot::Version(version));
     }
     let conf_state = u32_at(bytes, 12) as usize;
     if conf_state > MAX_CONF_STATE_BYTES {
-        return Err(Broken::NotOne);
+        return Err(InvalidSnapshot::NotOne);
     }
     let length = HEAD_FIXED + conf_state + 4;
     if bytes.len() < length {
         return Ok(None);
     }
     if crc32c::crc32c(&bytes[..length - 4]) != u32_at(bytes, length - 4) {
-        return Err(Broken::Checksum(0));
+        return Err(InvalidSnapshot::Checksum(0));
     }
-    let meta = ArchiveMeta {
+    let meta = SnapshotMeta {
         cluster: ClusterId(u64_at(bytes, 16)),
         index: LogIndex(u64_at(bytes, 24)),
         term: Term(u64_at(bytes, 32)),
-        revision: Revision(i64::try_from(u64_at(bytes, 40)).map_err(|_| Broken::NotOne)?),
+        revision: Revision(i64::try_from(u64_at(bytes, 40)).map_err(|_| InvalidSnapshot::NotOne)?),
         conf_state: Bytes::copy_from_slice(&bytes[HEAD_FIXED..length - 4]),
     };
     Ok(Some((meta, length)))
@@ -242,32 +242,32 @@ pub(super) enum Block {
 
 /// Returns the next block's length including its header, or `None` if more bytes are needed. `at` is the offset for
 /// errors.
-pub(super) fn block_length(bytes: &[u8], at: u64) -> Result<Option<usize>, Broken> {
+pub(super) fn block_length(bytes: &[u8], at: u64) -> Result<Option<usize>, InvalidSnapshot> {
     if bytes.len() < BLOCK_HEAD {
         return Ok(None);
     }
     let (length, code) = (u32_at(bytes, 0) as usize, u32_at(bytes, 4));
     let fits = if code == END { length == COUNTS + DIGEST } else { length <= MAX_BLOCK && family_of(code).is_some() };
-    if fits { Ok(Some(BLOCK_HEAD + length)) } else { Err(Broken::Block(at)) }
+    if fits { Ok(Some(BLOCK_HEAD + length)) } else { Err(InvalidSnapshot::Block(at)) }
 }
 
 /// Parses `bytes` as exactly one block.
-pub(super) fn read_block(bytes: &Bytes, at: u64) -> Result<Block, Broken> {
+pub(super) fn read_block(bytes: &Bytes, at: u64) -> Result<Block, InvalidSnapshot> {
     if checksum(bytes) != u32_at(bytes, 12) {
-        return Err(Broken::Checksum(at));
+        return Err(InvalidSnapshot::Checksum(at));
     }
     let (code, count) = (u32_at(bytes, 4), u32_at(bytes, 8));
     let body = bytes.slice(BLOCK_HEAD..);
     if code != END {
-        let family = family_of(code).ok_or(Broken::Block(at))?;
-        return if count > 0 { Ok(Block::Records { family, count, body }) } else { Err(Broken::Block(at)) };
+        let family = family_of(code).ok_or(InvalidSnapshot::Block(at))?;
+        return if count > 0 { Ok(Block::Records { family, count, body }) } else { Err(InvalidSnapshot::Block(at)) };
     }
     if count != 0 || body.len() != COUNTS + DIGEST {
-        return Err(Broken::Block(at));
+        return Err(InvalidSnapshot::Block(at));
     }
     let mut counts = [0; Family::ALL.len()];
-    for (place, count) in counts.iter_mut().enumerate() {
-        *count = u64_at(&body, 8 * place);
+    for (slot, count) in counts.iter_mut().enumerate() {
+        *count = u64_at(&body, 8 * slot);
     }
     let digest = body[COUNTS..].try_into().expect("its length was checked");
     Ok(Block::End { counts, digest })

@@ -6,19 +6,22 @@ use conclave_storage::{
     types::Revision,
 };
 
-use super::{Archive, ArchiveMeta, Broken, Checker, Passing, Records, SAVED_TAIL_BYTES, Saved, Saving, format};
+use super::{
+    Checker, InvalidSnapshot, Records, SAVED_TAIL_BYTES, SavedValidator, SnapshotMeta, SnapshotWriter, StreamValidator,
+    TrailerBuilder, format,
+};
 
-type Found = (Vec<Records>, Result<Option<ArchiveMeta>, Broken>);
+type Found = (Vec<Records>, Result<Option<SnapshotMeta>, InvalidSnapshot>);
 
 /// The first byte selects the chunk size and whether to fix the checksums.
-pub fn archive(input: &[u8]) {
-    let Some((&how, bytes)) = input.split_first() else { return };
+pub fn snapshot(input: &[u8]) {
+    let Some((&mode, bytes)) = input.split_first() else { return };
     let mut bytes = bytes.to_vec();
-    if how % 2 == 0 {
+    if mode % 2 == 0 {
         seal(&mut bytes);
     }
     let found = read(&bytes, bytes.len().max(1));
-    assert_eq!(read(&bytes, 1 + usize::from(how)), found, "in pieces");
+    assert_eq!(read(&bytes, 1 + usize::from(mode)), found, "in chunks");
     let whole = match &found.1 {
         Ok(Some(meta)) => {
             copy(meta, &found.0);
@@ -26,23 +29,24 @@ pub fn archive(input: &[u8]) {
         }
         _ => None,
     };
-    let mut saving = Saving::new();
+    let mut saving = TrailerBuilder::new();
     saving.pass(&bytes);
     let file = [bytes, saving.end()].concat();
     assert_eq!(saved(&file), whole);
-    assert_eq!(passing(&file, 1 + usize::from(how)), whole);
+    assert_eq!(validate_stream(&file, 1 + usize::from(mode)), whole);
 }
 
 /// Returns the records, and the metadata if the snapshot is complete.
-fn read(bytes: &[u8], piece: usize) -> Found {
+fn read(bytes: &[u8], chunk_size: usize) -> Found {
     let (mut checker, mut records) = (Checker::new(), Vec::new());
-    let judged = bytes.chunks(piece).try_for_each(|piece| checker.push(piece, &mut |block| records.push(block)));
-    let meta = checker.meta().cloned().filter(|_| checker.is_whole());
-    (records, judged.map(|()| meta))
+    let checked =
+        bytes.chunks(chunk_size).try_for_each(|chunk_size| checker.push(chunk_size, &mut |block| records.push(block)));
+    let meta = checker.meta().cloned().filter(|_| checker.is_complete());
+    (records, checked.map(|()| meta))
 }
 
 /// Checks that a store loaded from the snapshot exports the same records.
-fn copy(meta: &ArchiveMeta, records: &[Records]) {
+fn copy(meta: &SnapshotMeta, records: &[Records]) {
     let engine = Engine::memory();
     let mut batch = Batch::new(engine.view());
     let all = |blocks: &[Records]| -> Vec<(Family, Bytes, Bytes)> {
@@ -56,23 +60,23 @@ fn copy(meta: &ArchiveMeta, records: &[Records]) {
         batch.put(&Key::decode(family, &key).expect("the checker has read it"), value);
     }
     engine.write(batch);
-    let mut archive = Archive::new(engine.view(), meta.clone(), Revision::NEVER);
-    let chunks = (0..).map_while(|number| archive.chunk(number));
-    let (again, judged) = read(&chunks.flat_map(|chunk| chunk.bytes).collect::<Vec<_>>(), format::CHUNK_BYTES);
-    assert_eq!((all(&again), judged), (all(records), Ok(Some(meta.clone()))));
+    let mut writer = SnapshotWriter::new(engine.view(), meta.clone(), Revision::NEVER);
+    let chunks = (0..).map_while(|number| writer.chunk(number));
+    let (again, checked) = read(&chunks.flat_map(|chunk| chunk.bytes).collect::<Vec<_>>(), format::CHUNK_BYTES);
+    assert_eq!((all(&again), checked), (all(records), Ok(Some(meta.clone()))));
 }
 
-fn saved(file: &[u8]) -> Option<ArchiveMeta> {
+fn saved(file: &[u8]) -> Option<SnapshotMeta> {
     let tail: &[u8; SAVED_TAIL_BYTES] = file.last_chunk()?;
-    let mut saved = Saved::new(file.len() as u64, tail).ok()?;
+    let mut saved = SavedValidator::new(file.len() as u64, tail).ok()?;
     saved.push(file, &mut |_| {}).ok()?;
     saved.finish().ok()
 }
 
-fn passing(file: &[u8], piece: usize) -> Option<ArchiveMeta> {
-    let mut passing = Passing::new();
-    file.chunks(piece).try_for_each(|piece| passing.push(piece, &mut |_| {})).ok()?;
-    passing.finish(&mut |_| {}).ok()
+fn validate_stream(file: &[u8], chunk_size: usize) -> Option<SnapshotMeta> {
+    let mut validator = StreamValidator::new();
+    file.chunks(chunk_size).try_for_each(|chunk_size| validator.push(chunk_size, &mut |_| {})).ok()?;
+    validator.finish(&mut |_| {}).ok()
 }
 
 /// Fixes the checksums, counts and digest, so that fuzzing reaches the data they cover.
@@ -101,7 +105,7 @@ fn seal(bytes: &mut [u8]) {
             let mut digest = format::Digest::of_head(bytes);
             digest.update(&bytes[..at]);
             let body = counts.iter().flat_map(|count| count.to_le_bytes()).chain(digest.finish());
-            bytes[at + format::BLOCK_HEAD..end].iter_mut().zip(body).for_each(|(place, byte)| *place = byte);
+            bytes[at + format::BLOCK_HEAD..end].iter_mut().zip(body).for_each(|(slot, byte)| *slot = byte);
         }
         let crc = crc32c::crc32c(&bytes[at..at + 12]);
         let crc = crc32c::crc32c_append(crc, &bytes[at + format::BLOCK_HEAD..end]);

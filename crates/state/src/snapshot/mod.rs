@@ -13,13 +13,13 @@
 //!   digest (`every_bit_flip_is_detected`, `truncation_and_reordering_are_detected`).
 //! - *Peer input cannot cause a panic or unbounded allocation.* Memory is allocated only for bytes received
 //!   (`garbage_is_refused`).
-//! - *Files are fully validated.* [`Saved`] also checks a saved snapshot's padding and digest, as does [`Passing`] when
+//! - *Files are fully validated.* [`SavedValidator`] also checks a saved snapshot's padding and digest, as does [`StreamValidator`] when
 //!   the length is not known in advance (`file_corruption_is_always_detected`).
 //! - *Memory is bounded* by a chunk and a block when writing, and by a block when reading.
 //!
 //! # Transfer steps
 //!
-//! 1. The sender opens an [`Archive`] on a view and keeps both until the transfer ends. A view does not protect
+//! 1. The sender opens an [`SnapshotWriter`] on a view and keeps both until the transfer ends. A view does not protect
 //!    history, so `node` keeps it from being dropped meanwhile.
 //! 2. The sender announces the snapshot ([`ToReceiver::Begin`]). The receiver reports the chunks that it has
 //!    ([`ToSender::Have`]) or rejects it.
@@ -48,14 +48,14 @@ use bytes::Bytes;
 use conclave_storage::types::{ClusterId, LogIndex, Revision, Term};
 
 pub use checker::{Checker, Records};
-pub use format::{Broken, CHUNK_BYTES, MAX_CONF_STATE_BYTES};
-pub use saved::{Passing, SAVED_TAIL_BYTES, Saved, Saving};
-pub use transfer::{Judged, Receiver, Refusal, Sender, ToReceiver, ToSender, Verdict, WINDOW_CHUNKS};
-pub use writer::{Archive, Chunk};
+pub use format::{CHUNK_BYTES, InvalidSnapshot, MAX_CONF_STATE_BYTES};
+pub use saved::{SAVED_TAIL_BYTES, SavedValidator, StreamValidator, TrailerBuilder};
+pub use transfer::{ChunkAction, Receiver, Rejection, Sender, ToReceiver, ToSender, TransferState, WINDOW_CHUNKS};
+pub use writer::{Chunk, SnapshotWriter};
 
 /// Identifies the state in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ArchiveMeta {
+pub struct SnapshotMeta {
     pub cluster: ClusterId,
     /// The last included entry.
     pub index: LogIndex,

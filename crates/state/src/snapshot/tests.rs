@@ -13,8 +13,8 @@ use rand_chacha::ChaCha8Rng;
 
 use super::*;
 
-fn meta() -> ArchiveMeta {
-    ArchiveMeta {
+fn meta() -> SnapshotMeta {
+    SnapshotMeta {
         cluster: ClusterId(0xc1),
         index: LogIndex(700),
         term: Term(3),
@@ -55,19 +55,19 @@ fn fill(engine: &Engine, big: usize) {
     engine.flush();
 }
 
-fn archive(engine: &Engine) -> Archive {
-    Archive::new(engine.view(), meta(), COMPACTED)
+fn snapshot(engine: &Engine) -> SnapshotWriter {
+    SnapshotWriter::new(engine.view(), meta(), COMPACTED)
 }
 
-fn bytes_of(archive: &mut Archive) -> Vec<u8> {
+fn bytes_of(writer: &mut SnapshotWriter) -> Vec<u8> {
     let mut all = Vec::new();
     for number in 0.. {
-        let chunk = archive.chunk(number).expect("chunks go on up to the last one");
+        let chunk = writer.chunk(number).expect("chunks go on up to the last one");
         assert_eq!(chunk.number, number);
         assert!(chunk.last || chunk.bytes.len() == CHUNK_BYTES);
         all.extend_from_slice(&chunk.bytes);
         if chunk.last {
-            assert_eq!(archive.chunk(number + 1), None);
+            assert_eq!(writer.chunk(number + 1), None);
             break;
         }
     }
@@ -75,7 +75,7 @@ fn bytes_of(archive: &mut Archive) -> Vec<u8> {
 }
 
 /// Returns the records that a snapshot must contain.
-fn wanted(engine: &Engine) -> Dump {
+fn expected_records(engine: &Engine) -> Dump {
     let view = engine.view();
     let mut all = Vec::new();
     for family in Family::ALL {
@@ -92,29 +92,29 @@ fn wanted(engine: &Engine) -> Dump {
 }
 
 /// Returns all records of a complete snapshot.
-fn read(bytes: &[u8], piece: usize) -> Result<Dump, Broken> {
+fn read(bytes: &[u8], chunk_size: usize) -> Result<Dump, InvalidSnapshot> {
     let (mut checker, mut all) = (Checker::new(), Vec::new());
-    for piece in bytes.chunks(piece) {
-        checker.push(piece, &mut |block: Records| {
+    for chunk_size in bytes.chunks(chunk_size) {
+        checker.push(chunk_size, &mut |block: Records| {
             all.extend(block.records.into_iter().map(|(key, value)| (block.family, key.to_vec(), value.to_vec())));
         })?;
     }
     assert!(checker.meta().is_none_or(|read| *read == meta()), "a head that is believed is the one that was written");
-    if checker.is_whole() { Ok(all) } else { Err(Broken::Short) }
+    if checker.is_complete() { Ok(all) } else { Err(InvalidSnapshot::Short) }
 }
 
 /// Checks that an empty store on disk yields the same snapshot as one in memory. `conclave-disk` runs this.
 pub fn check_both_engines_write_the_same(rocks: Engine) {
-    let twin = Engine::memory();
-    fill(&twin, 300_000);
+    let memory = Engine::memory();
+    fill(&memory, 300_000);
     fill(&rocks, 300_000);
     // Only one engine drops its compacted history.
     rocks.rewrite_history(COMPACTED);
-    let (left, right) = (bytes_of(&mut archive(&twin)), bytes_of(&mut archive(&rocks)));
-    assert!(left == right, "{} and {} bytes", left.len(), right.len());
-    assert!(left.len() > 10 * CHUNK_BYTES);
-    for piece in [1_000, CHUNK_BYTES, usize::MAX] {
-        assert!(read(&left, piece).unwrap() == wanted(&twin));
+    let (remaining, right) = (bytes_of(&mut snapshot(&memory)), bytes_of(&mut snapshot(&rocks)));
+    assert!(remaining == right, "{} and {} bytes", remaining.len(), right.len());
+    assert!(remaining.len() > 10 * CHUNK_BYTES);
+    for chunk in [1_000, CHUNK_BYTES, usize::MAX] {
+        assert!(read(&remaining, chunk).unwrap() == expected_records(&memory));
     }
 }
 
@@ -122,17 +122,17 @@ pub fn check_both_engines_write_the_same(rocks: Engine) {
 fn any_chunk_can_be_reread() {
     let engine = Engine::memory();
     fill(&engine, 200_000);
-    let all = bytes_of(&mut archive(&engine));
+    let all = bytes_of(&mut snapshot(&engine));
     let chunks: Vec<&[u8]> = all.chunks(CHUNK_BYTES).collect();
-    let mut archive = archive(&engine);
+    let mut writer = snapshot(&engine);
     let mut rng = ChaCha8Rng::seed_from_u64(4);
     for _ in 0..300 {
         let number = rng.random_range(0..chunks.len() + 2);
-        let chunk = archive.chunk(number as u64);
+        let chunk = writer.chunk(number as u64);
         assert_eq!(chunk.as_ref().map(|chunk| &chunk.bytes[..]), chunks.get(number).copied(), "chunk {number}");
         assert_eq!(chunk.map(|chunk| chunk.last), (number < chunks.len()).then_some(number + 1 == chunks.len()));
     }
-    assert_eq!(archive.chunk(u64::MAX), None);
+    assert_eq!(writer.chunk(u64::MAX), None);
 }
 
 /// Concurrent writes do not affect a snapshot of a view.
@@ -140,8 +140,8 @@ fn any_chunk_can_be_reread() {
 fn concurrent_writes_are_excluded() {
     let engine = Engine::memory();
     fill(&engine, 50_000);
-    let mut open = archive(&engine);
-    let expected = bytes_of(&mut archive(&engine));
+    let mut open = snapshot(&engine);
+    let expected = bytes_of(&mut snapshot(&engine));
     let first = open.chunk(0).unwrap();
     engine.replace(engine.replacement());
     assert_eq!(first.bytes[..], expected[..CHUNK_BYTES]);
@@ -160,7 +160,7 @@ fn tiny() -> Vec<u8> {
         batch.put(&key, Bytes::copy_from_slice(value));
     }
     engine.write(batch);
-    bytes_of(&mut archive(&engine))
+    bytes_of(&mut snapshot(&engine))
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn snapshot_format_is_stable() {
         std::fs::write(path, &bytes).unwrap();
     }
     let golden = std::fs::read(path).unwrap();
-    assert_eq!(golden, bytes, "what is written changed: a new version is needed, and this one must stay readable");
+    assert_eq!(golden, bytes, "the format changed: add a new version, and keep this one readable");
     assert_eq!(read(&golden, usize::MAX).unwrap().len(), 4);
     assert_eq!(read(FIRST_VERSION, 7), read(&golden, 7));
 }
@@ -182,7 +182,7 @@ const FIRST_VERSION: &[u8] = include_bytes!("golden/archive-1");
 fn a_later_version_is_refused() {
     let mut bytes = tiny();
     bytes[8] += 1;
-    assert_eq!(read(&bytes, 64), Err(Broken::Version(3)));
+    assert_eq!(read(&bytes, 64), Err(InvalidSnapshot::Version(3)));
 }
 
 #[test]
@@ -193,16 +193,16 @@ fn the_digest_detects_damage_that_checksums_miss() {
         bytes[end - 1] ^= 1;
         let checksum = crc32c::crc32c(&[&bytes[first..first + 12], &bytes[first + 16..end]].concat());
         bytes[first + 12..first + 16].copy_from_slice(&checksum.to_le_bytes());
-        assert_eq!(read(&bytes, 64), Err(Broken::End));
+        assert_eq!(read(&bytes, 64), Err(InvalidSnapshot::End));
     }
 }
 
 #[test]
 fn every_bit_flip_is_detected() {
-    let sound = tiny();
-    for at in 0..sound.len() {
+    let intact = tiny();
+    for at in 0..intact.len() {
         for bit in 0..8 {
-            let mut bytes = sound.clone();
+            let mut bytes = intact.clone();
             bytes[at] ^= 1 << bit;
             assert!(read(&bytes, 100).is_err(), "bit {bit} of byte {at}");
         }
@@ -211,37 +211,37 @@ fn every_bit_flip_is_detected() {
 
 #[test]
 fn truncation_and_reordering_are_detected() {
-    let sound = tiny();
-    for end in 0..sound.len() {
-        assert_eq!(read(&sound[..end], 64), Err(Broken::Short), "{end}");
+    let intact = tiny();
+    for end in 0..intact.len() {
+        assert_eq!(read(&intact[..end], 64), Err(InvalidSnapshot::Short), "{end}");
     }
-    assert_eq!(read(&[&sound[..], &[0]].concat(), 64), Err(Broken::End));
+    assert_eq!(read(&[&intact[..], &[0]].concat(), 64), Err(InvalidSnapshot::End));
     // Individually valid blocks that are missing, reordered or repeated.
-    let block = |at: usize| at + 16 + u32::from_le_bytes(sound[at..at + 4].try_into().unwrap()) as usize;
+    let block = |at: usize| at + 16 + u32::from_le_bytes(intact[at..at + 4].try_into().unwrap()) as usize;
     let first = 48 + meta().conf_state.len() + 4;
     let (second, third) = (block(first), block(block(first)));
-    assert_eq!(read(&[&sound[..first], &sound[second..]].concat(), 64), Err(Broken::End));
-    let swapped = [&sound[..first], &sound[second..third], &sound[first..second], &sound[third..]].concat();
-    assert!(matches!(read(&swapped, 64), Err(Broken::Order(_))));
-    let twice = [&sound[..second], &sound[first..]].concat();
-    assert!(matches!(read(&twice, 64), Err(Broken::Order(_))));
+    assert_eq!(read(&[&intact[..first], &intact[second..]].concat(), 64), Err(InvalidSnapshot::End));
+    let swapped = [&intact[..first], &intact[second..third], &intact[first..second], &intact[third..]].concat();
+    assert!(matches!(read(&swapped, 64), Err(InvalidSnapshot::Order(_))));
+    let twice = [&intact[..second], &intact[first..]].concat();
+    assert!(matches!(read(&twice, 64), Err(InvalidSnapshot::Order(_))));
 }
 
 #[test]
 fn garbage_is_refused() {
     let mut rng = ChaCha8Rng::seed_from_u64(11);
-    let sound = tiny();
+    let intact = tiny();
     for round in 0..2_000 {
-        let keep = rng.random_range(0..=sound.len());
-        let mut bytes = sound[..keep].to_vec();
+        let keep = rng.random_range(0..=intact.len());
+        let mut bytes = intact[..keep].to_vec();
         bytes.extend((0..rng.random_range(1..200)).map(|_| rng.random::<u8>()));
         assert!(read(&bytes, rng.random_range(1..300)).is_err(), "round {round}");
     }
     // A declared length alone allocates no memory.
-    let mut huge = sound[..48 + meta().conf_state.len() + 4].to_vec();
+    let mut huge = intact[..48 + meta().conf_state.len() + 4].to_vec();
     huge.extend_from_slice(&(u32::MAX - 1).to_le_bytes());
     huge.extend_from_slice(&[1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
-    assert!(matches!(read(&huge, 64), Err(Broken::Block(_))));
+    assert!(matches!(read(&huge, 64), Err(InvalidSnapshot::Block(_))));
 }
 
 /// Uses an ordered link that loses in-flight data when it is cut.
@@ -249,35 +249,35 @@ fn garbage_is_refused() {
 fn transfers_complete_despite_disconnects() {
     let engine = Engine::memory();
     fill(&engine, 250_000);
-    let all = bytes_of(&mut archive(&engine));
+    let all = bytes_of(&mut snapshot(&engine));
     let (mut cuts, mut restarts, mut again) = (0, 0, 0);
     for seed in 0..30 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let mut sender = Sender::new(archive(&engine));
+        let mut sender = Sender::new(snapshot(&engine));
         let mut receiver = Receiver::new(meta());
         let mut disk = vec![0; all.len()];
         assert_eq!(sender.next_chunk(), None, "nothing before the receiver has spoken");
         assert_eq!(sender.begin(Term(9)), ToReceiver::Begin { meta: meta(), term: Term(9) });
-        let mut answers = vec![ToSender::Have(receiver.have())];
+        let mut responses = vec![ToSender::Have(receiver.have())];
         let mut link: Vec<Chunk> = Vec::new();
         'transfer: loop {
             match rng.random_range(0..20) {
                 0..8 => link.extend(sender.next_chunk()),
                 8..14 if !link.is_empty() => {
                     let chunk = link.remove(0);
-                    let judged = receiver.chunk(&chunk).unwrap();
-                    if let Judged::Write { offset } | Judged::Last { offset } = judged {
+                    let checked = receiver.chunk(&chunk).unwrap();
+                    if let ChunkAction::Write { offset } | ChunkAction::Last { offset } = checked {
                         let offset = usize::try_from(offset).unwrap();
                         disk[offset..offset + chunk.bytes.len()].copy_from_slice(&chunk.bytes);
                     }
-                    again += u32::from(judged == Judged::Again);
-                    let last = matches!(judged, Judged::Last { .. });
-                    answers.push(if last { ToSender::Staged } else { ToSender::Have(receiver.have()) });
+                    again += u32::from(checked == ChunkAction::Duplicate);
+                    let last = matches!(checked, ChunkAction::Last { .. });
+                    responses.push(if last { ToSender::Staged } else { ToSender::Have(receiver.have()) });
                 }
-                14..19 if !answers.is_empty() => match sender.hear(answers.remove(0)) {
-                    Verdict::GoesOn => {}
-                    Verdict::Done => break 'transfer,
-                    Verdict::Over => panic!("an honest answer"),
+                14..19 if !responses.is_empty() => match sender.handle_response(responses.remove(0)) {
+                    TransferState::InProgress => {}
+                    TransferState::Done => break 'transfer,
+                    TransferState::Finished => panic!("a valid response"),
                 },
                 19 => {
                     cuts += 1;
@@ -298,14 +298,14 @@ fn transfers_complete_despite_disconnects() {
                         }
                     } else if receiver.have() > 0 && rng.random_bool(0.5) {
                         // The new connection repeats a chunk that was already delivered.
-                        link.extend(Archive::new(engine.view(), meta(), COMPACTED).chunk(receiver.have() - 1));
+                        link.extend(SnapshotWriter::new(engine.view(), meta(), COMPACTED).chunk(receiver.have() - 1));
                     }
                     sender.begin(Term(9));
-                    answers = vec![ToSender::Have(receiver.have())];
+                    responses = vec![ToSender::Have(receiver.have())];
                 }
                 _ => {}
             }
-            assert!(link.len() as u64 <= WINDOW_CHUNKS + 1, "the window bounds what is under way");
+            assert!(link.len() as u64 <= WINDOW_CHUNKS + 1, "the window bounds the chunks in flight");
         }
         assert!(disk == all, "seed {seed}");
     }
@@ -316,19 +316,19 @@ fn transfers_complete_despite_disconnects() {
 fn mismatched_chunks_are_rejected() {
     let engine = Engine::memory();
     fill(&engine, 250_000);
-    let mut archive = archive(&engine);
-    let chunks: Vec<Chunk> = (0..3).map(|number| archive.chunk(number).unwrap()).collect();
-    let expect = |meta: ArchiveMeta, chunks: &[Chunk]| {
+    let mut writer = snapshot(&engine);
+    let chunks: Vec<Chunk> = (0..3).map(|number| writer.chunk(number).unwrap()).collect();
+    let expect = |meta: SnapshotMeta, chunks: &[Chunk]| {
         let mut receiver = Receiver::new(meta);
         chunks.iter().try_for_each(|chunk| receiver.chunk(chunk).map(drop))
     };
     assert_eq!(expect(meta(), &chunks), Ok(()));
-    assert_eq!(expect(ArchiveMeta { term: Term(4), ..meta() }, &chunks), Err(Broken::Another));
-    assert_eq!(expect(meta(), &chunks[1..]), Err(Broken::Short), "one is missing");
+    assert_eq!(expect(SnapshotMeta { term: Term(4), ..meta() }, &chunks), Err(InvalidSnapshot::Another));
+    assert_eq!(expect(meta(), &chunks[1..]), Err(InvalidSnapshot::Short), "one is missing");
     let short = Chunk { bytes: chunks[1].bytes.slice(1..), ..chunks[1].clone() };
-    assert_eq!(expect(meta(), &[chunks[0].clone(), short]), Err(Broken::Short));
+    assert_eq!(expect(meta(), &[chunks[0].clone(), short]), Err(InvalidSnapshot::Short));
     let ends = Chunk { last: true, ..chunks[1].clone() };
-    assert_eq!(expect(meta(), &[chunks[0].clone(), ends]), Err(Broken::Short));
+    assert_eq!(expect(meta(), &[chunks[0].clone(), ends]), Err(InvalidSnapshot::Short));
     let other = Chunk { number: 1, ..chunks[0].clone() };
     assert!(expect(meta(), &[chunks[0].clone(), other]).is_err());
 }
@@ -337,54 +337,58 @@ fn mismatched_chunks_are_rejected() {
 fn invalid_responses_end_the_transfer() {
     let engine = Engine::memory();
     fill(&engine, 250_000);
-    let mut sender = Sender::new(archive(&engine));
+    let mut sender = Sender::new(snapshot(&engine));
     sender.begin(Term(9));
-    assert_eq!(sender.hear(ToSender::Have(0)), Verdict::GoesOn);
+    assert_eq!(sender.handle_response(ToSender::Have(0)), TransferState::InProgress);
     while sender.next_chunk().is_some() {}
-    assert_eq!(sender.hear(ToSender::Have(WINDOW_CHUNKS + 1)), Verdict::Over, "more than was sent");
-    assert_eq!(sender.hear(ToSender::Have(3)), Verdict::GoesOn);
-    assert_eq!(sender.hear(ToSender::Have(2)), Verdict::Over, "fewer than before");
-    assert_eq!(sender.hear(ToSender::Refused(Refusal::Busy)), Verdict::Over);
-    assert_eq!(sender.hear(ToSender::Refused(Refusal::Unwanted)), Verdict::Done, "it has as much");
+    assert_eq!(
+        sender.handle_response(ToSender::Have(WINDOW_CHUNKS + 1)),
+        TransferState::Finished,
+        "more than was sent"
+    );
+    assert_eq!(sender.handle_response(ToSender::Have(3)), TransferState::InProgress);
+    assert_eq!(sender.handle_response(ToSender::Have(2)), TransferState::Finished, "fewer than before");
+    assert_eq!(sender.handle_response(ToSender::Rejected(Rejection::Busy)), TransferState::Finished);
+    assert_eq!(sender.handle_response(ToSender::Rejected(Rejection::Unwanted)), TransferState::Done, "it has as much");
     sender.begin(Term(9));
-    assert_eq!(sender.hear(ToSender::Have(u64::MAX)), Verdict::GoesOn);
+    assert_eq!(sender.handle_response(ToSender::Have(u64::MAX)), TransferState::InProgress);
     assert_eq!(sender.next_chunk(), None);
 }
 
 /// Returns the snapshot with its file trailer.
-fn saved(archive: &[u8]) -> Vec<u8> {
-    let mut saving = Saving::new();
-    archive.chunks(1000).for_each(|chunk| saving.pass(chunk));
-    let mut file = archive.to_vec();
+fn saved(snapshot: &[u8]) -> Vec<u8> {
+    let mut saving = TrailerBuilder::new();
+    snapshot.chunks(1000).for_each(|chunk| saving.pass(chunk));
+    let mut file = snapshot.to_vec();
     file.extend(saving.end());
     file
 }
 
 /// Validates a file in chunks of this size.
-fn judge_saved(file: &[u8], piece: usize) -> Result<ArchiveMeta, Broken> {
-    let tail = file.last_chunk().ok_or(Broken::Short)?;
-    let mut saved = Saved::new(file.len() as u64, tail)?;
-    file.chunks(piece).try_for_each(|piece| saved.push(piece, &mut |_| {}))?;
+fn validate_file(file: &[u8], chunk_size: usize) -> Result<SnapshotMeta, InvalidSnapshot> {
+    let tail = file.last_chunk().ok_or(InvalidSnapshot::Short)?;
+    let mut saved = SavedValidator::new(file.len() as u64, tail)?;
+    file.chunks(chunk_size).try_for_each(|chunk_size| saved.push(chunk_size, &mut |_| {}))?;
     saved.finish()
 }
 
 /// Validates a file as a stream of unknown length.
-fn judge_passing(file: &[u8], piece: usize) -> Result<ArchiveMeta, Broken> {
-    let mut passing = Passing::new();
-    file.chunks(piece).try_for_each(|piece| passing.push(piece, &mut |_| {}))?;
-    passing.finish(&mut |_| {})
+fn validate_stream(file: &[u8], chunk_size: usize) -> Result<SnapshotMeta, InvalidSnapshot> {
+    let mut validator = StreamValidator::new();
+    file.chunks(chunk_size).try_for_each(|chunk_size| validator.push(chunk_size, &mut |_| {}))?;
+    validator.finish(&mut |_| {})
 }
 
 #[test]
 fn a_file_reads_back_in_chunks_of_any_size() {
     let engine = Engine::memory();
     fill(&engine, 600);
-    let archive = bytes_of(&mut archive(&engine));
-    let file = saved(&archive);
+    let writer = bytes_of(&mut snapshot(&engine));
+    let file = saved(&writer);
     assert_eq!(file.len() % 512, 32, "as etcd's tools tell a snapshot with a digest");
-    for piece in [1, 7, 511, 512, 100_000] {
-        assert_eq!(judge_saved(&file, piece), Ok(meta()), "{piece}");
-        assert_eq!(judge_passing(&file, piece), Ok(meta()), "{piece}");
+    for chunk in [1, 7, 511, 512, 100_000] {
+        assert_eq!(validate_file(&file, chunk), Ok(meta()), "{chunk}");
+        assert_eq!(validate_stream(&file, chunk), Ok(meta()), "{chunk}");
     }
 }
 
@@ -392,23 +396,23 @@ fn a_file_reads_back_in_chunks_of_any_size() {
 fn file_corruption_is_always_detected() {
     let engine = Engine::memory();
     fill(&engine, 20);
-    let file = saved(&bytes_of(&mut archive(&engine)));
+    let file = saved(&bytes_of(&mut snapshot(&engine)));
     let mut rng = ChaCha8Rng::seed_from_u64(5);
     for round in 0..2_000 {
         let mut damaged = file.clone();
         // The padding and the end are short: half of the rounds hit them.
         let from = if round % 2 == 0 { 0 } else { file.len() - 600 };
-        let place = rng.random_range(from..file.len());
-        damaged[place] ^= 1 << rng.random_range(0..8_u32);
-        assert!(judge_saved(&damaged, 4096).is_err(), "byte {place} of {}", file.len());
-        assert!(judge_passing(&damaged, 4096).is_err(), "byte {place} of {}, passing", file.len());
+        let index = rng.random_range(from..file.len());
+        damaged[index] ^= 1 << rng.random_range(0..8_u32);
+        assert!(validate_file(&damaged, 4096).is_err(), "byte {index} of {}", file.len());
+        assert!(validate_stream(&damaged, 4096).is_err(), "byte {index} of {}, passing", file.len());
     }
     for length in (0..file.len()).step_by(97).chain(file.len() - 600..file.len()) {
-        assert!(judge_saved(&file[..length], 4096).is_err(), "cut at {length}");
-        assert!(judge_passing(&file[..length], 4096).is_err(), "cut at {length}, passing");
+        assert!(validate_file(&file[..length], 4096).is_err(), "cut at {length}");
+        assert!(validate_stream(&file[..length], 4096).is_err(), "cut at {length}, passing");
     }
     let mut longer = file.clone();
     longer.extend_from_slice(&file[file.len() - 512..]);
-    assert!(judge_saved(&longer, 4096).is_err());
-    assert!(judge_passing(&longer, 4096).is_err());
+    assert!(validate_file(&longer, 4096).is_err());
+    assert!(validate_stream(&longer, 4096).is_err());
 }

@@ -4,8 +4,8 @@
 use conclave_storage::types::Term;
 
 use super::{
-    Archive, ArchiveMeta, Checker, Chunk, Records,
-    format::{Broken, CHUNK_BYTES},
+    Checker, Chunk, Records, SnapshotMeta, SnapshotWriter,
+    format::{CHUNK_BYTES, InvalidSnapshot},
 };
 
 /// Maximum chunks in flight. At 256 KiB each, this uses 2 MiB per connection and fills a 1 Gbit/s link with 16 ms
@@ -17,7 +17,7 @@ pub const WINDOW_CHUNKS: u64 = 8;
 pub enum ToReceiver {
     /// The first message on every connection: the snapshot's metadata and the sending leader's term.
     Begin {
-        meta: ArchiveMeta,
+        meta: SnapshotMeta,
         term: Term,
     },
     Chunk(Chunk),
@@ -30,12 +30,12 @@ pub enum ToSender {
     Have(u64),
     /// The entire snapshot is on the receiver's disk.
     Staged,
-    Refused(Refusal),
+    Rejected(Rejection),
 }
 
 /// Why a snapshot was rejected. The sender stops, and Raft requests another if needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum Rejection {
     /// Another snapshot is being received or installed.
     Busy,
     /// The receiver's state is at least as new, or belongs to another cluster.
@@ -48,16 +48,16 @@ pub enum Refusal {
 
 /// The state of a transfer after a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    GoesOn,
+pub enum TransferState {
+    InProgress,
     Done,
     /// The response is a rejection or invalid, so the connection is unusable.
-    Over,
+    Finished,
 }
 
 /// Produces chunks as fast as the receiver acknowledges them.
 pub struct Sender {
-    archive: Archive,
+    snapshot: SnapshotWriter,
     /// The number of chunks that the receiver has. Reported before any chunk is sent.
     have: Option<u64>,
     next: u64,
@@ -66,19 +66,19 @@ pub struct Sender {
 
 impl Sender {
     #[must_use]
-    pub fn new(archive: Archive) -> Self {
-        Self { archive, have: None, next: 0, end: None }
+    pub fn new(snapshot: SnapshotWriter) -> Self {
+        Self { snapshot, have: None, next: 0, end: None }
     }
 
     #[must_use]
-    pub fn meta(&self) -> &ArchiveMeta {
-        self.archive.meta()
+    pub fn meta(&self) -> &SnapshotMeta {
+        self.snapshot.meta()
     }
 
     /// Returns the first message for a new connection, and forgets chunks in flight on the old one.
     pub fn begin(&mut self, term: Term) -> ToReceiver {
         self.have = None;
-        ToReceiver::Begin { meta: self.archive.meta().clone(), term }
+        ToReceiver::Begin { meta: self.snapshot.meta().clone(), term }
     }
 
     /// Returns the next chunk, or `None` before the receiver's first response, while the window is full, and at the
@@ -88,7 +88,7 @@ impl Sender {
             return None;
         }
         // `None` only if the receiver claims more chunks than exist, which its own checks will detect.
-        let chunk = self.archive.chunk(self.next)?;
+        let chunk = self.snapshot.chunk(self.next)?;
         self.next += 1;
         if chunk.last {
             self.end = Some(self.next);
@@ -96,27 +96,27 @@ impl Sender {
         Some(chunk)
     }
 
-    pub fn hear(&mut self, answer: ToSender) -> Verdict {
-        match (answer, self.have) {
+    pub fn handle_response(&mut self, response: ToSender) -> TransferState {
+        match (response, self.have) {
             (ToSender::Have(chunks), None) => {
                 self.have = Some(chunks);
                 self.next = chunks;
-                Verdict::GoesOn
+                TransferState::InProgress
             }
             (ToSender::Have(chunks), Some(have)) if (have..=self.next).contains(&chunks) => {
                 self.have = Some(chunks);
-                Verdict::GoesOn
+                TransferState::InProgress
             }
             // A receiver that installed the snapshot reports `Unwanted`, and its Raft response may have been lost.
-            (ToSender::Staged | ToSender::Refused(Refusal::Unwanted), _) => Verdict::Done,
-            (ToSender::Have(_) | ToSender::Refused(_), _) => Verdict::Over,
+            (ToSender::Staged | ToSender::Rejected(Rejection::Unwanted), _) => TransferState::Done,
+            (ToSender::Have(_) | ToSender::Rejected(_), _) => TransferState::Finished,
         }
     }
 }
 
 /// Validates chunks in order.
 pub struct Receiver {
-    meta: ArchiveMeta,
+    meta: SnapshotMeta,
     checker: Checker,
     /// The first chunk that is missing.
     next: u64,
@@ -125,29 +125,29 @@ pub struct Receiver {
 
 /// The action to take for a valid chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Judged {
+pub enum ChunkAction {
     /// Write it at this offset.
     Write { offset: u64 },
-    /// Like [`Judged::Write`], and the snapshot is then complete.
+    /// Like [`ChunkAction::Write`], and the snapshot is then complete.
     Last { offset: u64 },
     /// Ignore it: an earlier connection already delivered it.
-    Again,
+    Duplicate,
 }
 
 impl Receiver {
     #[must_use]
-    pub fn new(meta: ArchiveMeta) -> Self {
+    pub fn new(meta: SnapshotMeta) -> Self {
         Self { meta, checker: Checker::new(), next: 0, chunk_bytes: CHUNK_BYTES }
     }
 
-    /// See [`Archive::in_chunks_of`].
+    /// See [`SnapshotWriter::in_chunks_of`].
     #[must_use]
     pub fn in_chunks_of(self, bytes: usize) -> Self {
         Self { chunk_bytes: bytes, ..self }
     }
 
     #[must_use]
-    pub fn meta(&self) -> &ArchiveMeta {
+    pub fn meta(&self) -> &SnapshotMeta {
         &self.meta
     }
 
@@ -165,26 +165,26 @@ impl Receiver {
 
     /// # Errors
     /// Fails if the chunk does not belong to the announced snapshot. The receiver must then be discarded.
-    pub fn chunk(&mut self, chunk: &Chunk) -> Result<Judged, Broken> {
+    pub fn chunk(&mut self, chunk: &Chunk) -> Result<ChunkAction, InvalidSnapshot> {
         if chunk.number < self.next {
-            return Ok(Judged::Again);
+            return Ok(ChunkAction::Duplicate);
         }
         let whole = chunk.bytes.len() == self.chunk_bytes;
         let fits = if chunk.last { (1..=self.chunk_bytes).contains(&chunk.bytes.len()) } else { whole };
-        if chunk.number > self.next || !fits || self.checker.is_whole() {
-            return Err(Broken::Short);
+        if chunk.number > self.next || !fits || self.checker.is_complete() {
+            return Err(InvalidSnapshot::Short);
         }
         let offset = self.next * self.chunk_bytes as u64;
         self.checker.push(&chunk.bytes, &mut |_: Records| {})?;
         if self.checker.meta().is_some_and(|meta| *meta != self.meta) {
-            return Err(Broken::Another);
+            return Err(InvalidSnapshot::Another);
         }
         self.next += 1;
-        match (chunk.last, self.checker.is_whole()) {
-            (true, true) => Ok(Judged::Last { offset }),
-            (false, false) => Ok(Judged::Write { offset }),
-            (true, false) => Err(Broken::Short),
-            (false, true) => Err(Broken::End),
+        match (chunk.last, self.checker.is_complete()) {
+            (true, true) => Ok(ChunkAction::Last { offset }),
+            (false, false) => Ok(ChunkAction::Write { offset }),
+            (true, false) => Err(InvalidSnapshot::Short),
+            (false, true) => Err(InvalidSnapshot::End),
         }
     }
 }

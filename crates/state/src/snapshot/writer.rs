@@ -11,15 +11,15 @@ use conclave_storage::{
 };
 
 use super::{
-    ArchiveMeta,
+    SnapshotMeta,
     format::{self, BlockWriter, CHUNK_BYTES, Digest},
 };
 
 /// Maximum key bytes in checkpoints. Beyond it, every second checkpoint is dropped and the interval doubles, so a
 /// rewind costs at most a few thousandths of the snapshot.
-const MAX_NOTE_BYTES: usize = 4 << 20;
+const MAX_CHECKPOINT_BYTES: usize = 4 << 20;
 /// Maximum number of checkpoints, enforced the same way.
-const MAX_NOTES: usize = 1_024;
+const MAX_CHECKPOINTS: usize = 1_024;
 
 /// A numbered part of a snapshot. All but the last have the same size, which both ends know.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,12 +30,12 @@ pub struct Chunk {
 }
 
 /// A snapshot of a view.
-pub struct Archive {
+pub struct SnapshotWriter {
     view: View,
-    meta: ArchiveMeta,
+    meta: SnapshotMeta,
     /// Compacted history is omitted, even if this member still stores it.
     compacted: Revision,
-    next: Place,
+    next: NextPart,
     /// A cursor at `next`, kept between consecutive blocks.
     sweep: Option<Sweep>,
     digest: Digest,
@@ -44,14 +44,14 @@ pub struct Archive {
     ready: Vec<u8>,
     ready_from: u64,
     chunk_bytes: usize,
-    notes: Vec<Note>,
-    note_bytes: usize,
-    note_every: u64,
+    checkpoints: Vec<Checkpoint>,
+    checkpoint_bytes: usize,
+    checkpoint_interval: u64,
 }
 
 /// The next part to generate.
 #[derive(Clone)]
-enum Place {
+enum NextPart {
     Head,
     /// The records after key `after` in the family with this index.
     Records {
@@ -63,33 +63,33 @@ enum Place {
 }
 
 /// A checkpoint: the state needed to resume at an offset.
-struct Note {
+struct Checkpoint {
     offset: u64,
-    next: Place,
+    next: NextPart,
     digest: Digest,
     counts: [u64; Family::ALL.len()],
 }
 
-impl Archive {
+impl SnapshotWriter {
     /// `view` must show the state after the complete entry that `meta` names. `compacted` is its compacted revision.
     #[must_use]
-    pub fn new(view: View, meta: ArchiveMeta, compacted: Revision) -> Self {
+    pub fn new(view: View, meta: SnapshotMeta, compacted: Revision) -> Self {
         let counts = [0; Family::ALL.len()];
-        let start = Note { offset: 0, next: Place::Head, digest: Digest::new(), counts };
+        let start = Checkpoint { offset: 0, next: NextPart::Head, digest: Digest::new(), counts };
         Self {
             view,
             meta,
             compacted,
-            next: Place::Head,
+            next: NextPart::Head,
             sweep: None,
             digest: Digest::new(),
             counts,
             ready: Vec::new(),
             ready_from: 0,
             chunk_bytes: CHUNK_BYTES,
-            notes: vec![start],
-            note_bytes: 0,
-            note_every: CHUNK_BYTES as u64,
+            checkpoints: vec![start],
+            checkpoint_bytes: 0,
+            checkpoint_interval: CHUNK_BYTES as u64,
         }
     }
 
@@ -97,12 +97,12 @@ impl Archive {
     #[must_use]
     pub fn in_chunks_of(mut self, bytes: usize) -> Self {
         self.chunk_bytes = bytes;
-        self.note_every = bytes as u64;
+        self.checkpoint_interval = bytes as u64;
         self
     }
 
     #[must_use]
-    pub fn meta(&self) -> &ArchiveMeta {
+    pub fn meta(&self) -> &SnapshotMeta {
         &self.meta
     }
 
@@ -111,7 +111,7 @@ impl Archive {
     pub fn chunk(&mut self, number: u64) -> Option<Chunk> {
         let from = number.checked_mul(self.chunk_bytes as u64)?;
         if from < self.ready_from {
-            self.go_back(from);
+            self.rewind(from);
         }
         // Generate at least one extra byte to detect the last chunk.
         while self.ready_from + self.ready.len() as u64 <= from + self.chunk_bytes as u64 {
@@ -126,38 +126,38 @@ impl Archive {
         self.ready.drain(..start);
         self.ready_from = from;
         let length = self.ready.len().min(self.chunk_bytes);
-        let last = matches!(self.next, Place::Nothing) && length == self.ready.len();
+        let last = matches!(self.next, NextPart::Nothing) && length == self.ready.len();
         Some(Chunk { number, bytes: Bytes::copy_from_slice(&self.ready[..length]), last })
     }
 
-    fn go_back(&mut self, to: u64) {
-        let place = self.notes.partition_point(|note| note.offset <= to);
-        let note = &self.notes[place - 1];
-        self.next = note.next.clone();
+    fn rewind(&mut self, to: u64) {
+        let position = self.checkpoints.partition_point(|checkpoint| checkpoint.offset <= to);
+        let checkpoint = &self.checkpoints[position - 1];
+        self.next = checkpoint.next.clone();
         self.sweep = None;
-        self.digest = note.digest.clone();
-        self.counts = note.counts;
-        self.ready_from = note.offset;
+        self.digest = checkpoint.digest.clone();
+        self.counts = checkpoint.counts;
+        self.ready_from = checkpoint.offset;
         self.ready.clear();
     }
 
     /// Generates the header, a block or the footer, and drops data before `wanted`. Returns false at the end.
     fn make_more(&mut self, wanted: u64) -> bool {
         let made_to = self.ready_from + self.ready.len() as u64;
-        self.note(made_to);
-        let bytes = match std::mem::replace(&mut self.next, Place::Nothing) {
-            Place::Head => {
+        self.checkpoint(made_to);
+        let bytes = match std::mem::replace(&mut self.next, NextPart::Nothing) {
+            NextPart::Head => {
                 let mut head = Vec::new();
                 format::write_head(&self.meta, &mut head);
-                self.next = Place::Records { family: 0, after: None };
+                self.next = NextPart::Records { family: 0, after: None };
                 head
             }
-            Place::Records { family, after } => match self.block(family, after) {
+            NextPart::Records { family, after } => match self.block(family, after) {
                 Some(block) => block,
                 None => return true,
             },
-            Place::End => format::write_end(&self.counts, self.digest.clone()),
-            Place::Nothing => return false,
+            NextPart::End => format::write_end(&self.counts, self.digest.clone()),
+            NextPart::Nothing => return false,
         };
         self.digest.update(&bytes);
         if made_to <= wanted {
@@ -169,8 +169,8 @@ impl Archive {
     }
 
     /// Returns a family's next block, or `None` if it has no more records.
-    fn block(&mut self, place: usize, after: Option<Vec<u8>>) -> Option<Vec<u8>> {
-        let family = Family::ALL[place];
+    fn block(&mut self, position: usize, after: Option<Vec<u8>>) -> Option<Vec<u8>> {
+        let family = Family::ALL[position];
         // Resume after `after`, or at the start of the family. Skip the compacted part of the change log.
         let begin = || match family {
             Family::Log if self.compacted.0 > 0 => Key::Log { revision: self.compacted, sub: Sub(0) }.encode(),
@@ -190,42 +190,49 @@ impl Archive {
             }
             sweep.advance();
         }
-        self.counts[place] += u64::from(block.count());
+        self.counts[position] += u64::from(block.count());
         self.next = if sweep.entry().is_some() {
             self.sweep = Some(sweep);
-            Place::Records { family: place, after: last }
-        } else if place + 1 < Family::ALL.len() {
-            Place::Records { family: place + 1, after: None }
+            NextPart::Records { family: position, after: last }
+        } else if position + 1 < Family::ALL.len() {
+            NextPart::Records { family: position + 1, after: None }
         } else {
-            Place::End
+            NextPart::End
         };
         (block.count() > 0).then(|| block.finish())
     }
 
-    fn note(&mut self, offset: u64) {
-        let due = self.notes.last().is_none_or(|last| offset >= last.offset + self.note_every);
-        if !due || matches!(self.next, Place::Nothing) {
+    fn checkpoint(&mut self, offset: u64) {
+        let due = self.checkpoints.last().is_none_or(|last| offset >= last.offset + self.checkpoint_interval);
+        if !due || matches!(self.next, NextPart::Nothing) {
             return;
         }
-        self.notes.push(Note { offset, next: self.next.clone(), digest: self.digest.clone(), counts: self.counts });
-        self.note_bytes += self.notes.last().map_or(0, Note::bytes);
-        while self.notes.len() > 2 && (self.notes.len() > MAX_NOTES || self.note_bytes > MAX_NOTE_BYTES) {
+        self.checkpoints.push(Checkpoint {
+            offset,
+            next: self.next.clone(),
+            digest: self.digest.clone(),
+            counts: self.counts,
+        });
+        self.checkpoint_bytes += self.checkpoints.last().map_or(0, Checkpoint::bytes);
+        while self.checkpoints.len() > 2
+            && (self.checkpoints.len() > MAX_CHECKPOINTS || self.checkpoint_bytes > MAX_CHECKPOINT_BYTES)
+        {
             // Always keep the first checkpoint, at offset 0.
             let mut keep = false;
-            self.notes.retain(|_| {
+            self.checkpoints.retain(|_| {
                 keep = !keep;
                 keep
             });
-            self.note_bytes = self.notes.iter().map(Note::bytes).sum();
-            self.note_every *= 2;
+            self.checkpoint_bytes = self.checkpoints.iter().map(Checkpoint::bytes).sum();
+            self.checkpoint_interval *= 2;
         }
     }
 }
 
-impl Note {
+impl Checkpoint {
     fn bytes(&self) -> usize {
         match &self.next {
-            Place::Records { after: Some(after), .. } => after.len(),
+            NextPart::Records { after: Some(after), .. } => after.len(),
             _ => 0,
         }
     }

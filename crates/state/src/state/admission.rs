@@ -8,7 +8,7 @@ use conclave_proto::{
     etcdserverpb::{self as pb, request_op::Request},
 };
 
-use crate::{alarm::Raised, error::Error};
+use crate::{alarm::ActiveAlarms, error::Error};
 
 /// etcd's estimated overhead per key (`kvOverhead`).
 const KEY_COST: u64 = 256;
@@ -16,8 +16,8 @@ const KEY_COST: u64 = 256;
 const LEASE_COST: u64 = 64;
 
 /// Fails if an active alarm forbids the command.
-pub(super) fn refuse(raised: Raised, kind: &Kind) -> Result<(), Error> {
-    if raised == Raised::default() {
+pub(super) fn check_alarms(raised: ActiveAlarms, kind: &Kind) -> Result<(), Error> {
+    if raised == ActiveAlarms::default() {
         return Ok(());
     }
     let changes = match kind {

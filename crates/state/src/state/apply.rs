@@ -15,16 +15,16 @@ use super::{
     Applied, Committed, Decision, Effects, LEVEL, Reply, Request, Stop, admission, authorize,
     command::{self, Terms},
     guard::check_idempotency_key,
-    idempotency::{self, Fingerprint, Remembered, Slot, Told},
+    idempotency::{self, Fingerprint, Remembered, Slot, StoredResult},
     install::Installing,
     membership,
-    meta::{Mark, Settled},
+    meta::{ResumePoint, Settled},
     query::header,
     reply::{Recipients, ReplyBudget},
     work::{Limits, Work, Writer},
 };
 use crate::{
-    alarm::Raised,
+    alarm::ActiveAlarms,
     auth,
     error::Error,
     members::{self, Member},
@@ -41,11 +41,11 @@ pub struct State {
     limits: Limits,
     pub(super) settled: Settled,
     /// The resume point of an entry that a crash left partially written. That entry is applied next.
-    pub(super) mark: Option<Mark>,
+    pub(super) resume_point: Option<ResumePoint>,
     /// A snapshot being installed into a replacement store.
     pub(super) installing: Option<Installing>,
     /// The active alarms, cached to avoid a read per entry.
-    pub(super) raised: Raised,
+    pub(super) raised: ActiveAlarms,
     /// Whether authentication is enabled (cached).
     pub(super) guarded: bool,
     /// The prefixes that have a quota (cached).
@@ -69,12 +69,18 @@ impl State {
             Some(value) => decode_settled(&value),
             None => Settled::fresh(),
         };
-        let mark = view.get(&Key::Meta(MetaKey::Resume)).map(|value| {
-            Mark::decode(&value).filter(|mark| mark.index == settled.applied.next()).unwrap_or_else(|| {
-                engine::fatal("reading the resume point", "the value is corrupt or does not belong to the next entry")
-            })
+        let resume_point = view.get(&Key::Meta(MetaKey::Resume)).map(|value| {
+            ResumePoint::decode(&value)
+                .filter(|resume_point| resume_point.index == settled.applied.next())
+                .unwrap_or_else(|| {
+                    engine::fatal(
+                        "reading the resume point",
+                        "the value is corrupt or does not belong to the next entry",
+                    )
+                })
         });
-        let raised = if mutants::is(Mutant::AlarmForgotten) { Raised::default() } else { Raised::read(&view) };
+        let raised =
+            if mutants::is(Mutant::AlarmForgotten) { ActiveAlarms::default() } else { ActiveAlarms::read(&view) };
         let guarded = auth::status(&view).enabled;
         let prefixes = Arc::new(Prefixes::read(&view));
         let (applied, position) = (settled.applied, settled.position);
@@ -83,7 +89,7 @@ impl State {
             engine,
             limits,
             settled,
-            mark,
+            resume_point,
             installing: None,
             raised,
             guarded,
@@ -136,7 +142,7 @@ impl State {
     /// applied. It is committed, so it will be.
     #[must_use]
     pub fn unfinished(&self) -> Option<LogIndex> {
-        self.mark.as_ref().map(|mark| mark.index)
+        self.resume_point.as_ref().map(|resume_point| resume_point.index)
     }
 
     /// Returns the store's size as the quota counts it.
@@ -147,16 +153,16 @@ impl State {
 
     /// First start only: writes initial members and ConfState, and makes them durable.
     pub fn bootstrap(&mut self, initial: &[Member], conf_state: Vec<u8>) {
-        let fresh = self.settled == Settled::fresh() && self.mark.is_none() && self.installing.is_none();
+        let fresh = self.settled == Settled::fresh() && self.resume_point.is_none() && self.installing.is_none();
         assert!(fresh, "only a fresh store is bootstrapped");
         self.settled.conf_state = conf_state.into();
         let mut writer = self.writer();
         for member in initial {
             members::put(&mut writer.batch, member);
         }
-        let mut founders: Vec<_> = initial.iter().map(Member::address).collect();
-        founders.sort_unstable();
-        members::put_founders(&mut writer.batch, &founders);
+        let mut initial_members: Vec<_> = initial.iter().map(Member::address).collect();
+        initial_members.sort_unstable();
+        members::put_initial_members(&mut writer.batch, &initial_members);
         self.commit(&mut writer);
         self.engine.flush();
     }
@@ -216,7 +222,7 @@ impl State {
     fn apply_one(&mut self, writer: &mut Writer, committed: Committed) -> Result<Applied, Stop> {
         let Committed { index, term, entry, membership } = committed;
         let before = self.settled.position.revision;
-        let (is_whole, written_before) = (self.mark.is_none(), writer.digest());
+        let (is_complete, written_before) = (self.resume_point.is_none(), writer.digest());
         let mut applied = Applied {
             index,
             request: None,
@@ -252,8 +258,8 @@ impl State {
         let written =
             if applied.effects.compacted.is_some() { 0 } else { writer.digest().wrapping_sub(written_before) };
         let at = self.settled.position;
-        let stands = [index.0.to_le_bytes(), at.revision.0.to_le_bytes(), at.compacted.0.to_le_bytes()];
-        applied.digest = is_whole.then(|| crc32c::crc32c_append(written, stands.as_flattened()));
+        let position = [index.0.to_le_bytes(), at.revision.0.to_le_bytes(), at.compacted.0.to_le_bytes()];
+        applied.digest = is_complete.then(|| crc32c::crc32c_append(written, position.as_flattened()));
         Ok(applied)
     }
 
@@ -272,12 +278,12 @@ impl State {
             applied.reply = Err(error);
             return;
         }
-        let mark = self.mark.take();
+        let resume_point = self.resume_point.take();
         // Authorize before the idempotency lookup, which could leak another caller's response. A partially written
         // entry was authorized before its first write.
         if self.guarded
-            && mark.is_none()
-            && let Err(error) = judge(&writer.batch, header, kind)
+            && resume_point.is_none()
+            && let Err(error) = authorize_entry(&writer.batch, header, kind)
         {
             applied.reply = Err(error);
             return;
@@ -285,26 +291,26 @@ impl State {
         let free_key = match (!idempotency_key.is_empty()).then(|| idempotency::find(&writer.batch, header)) {
             Some(Slot::Used(remembered)) => {
                 applied.revision = remembered.revision;
-                applied.reply = retell(writer, &self.settled, remembered, command, terms);
+                applied.reply = rebuild_response(writer, &self.settled, remembered, command, terms);
                 return;
             }
             Some(Slot::Free(key)) => Some(key),
             None => None,
         };
         // Alarm rejections are not recorded in the idempotency window, so a retry can succeed.
-        if let Err(error) = admission::refuse(self.raised, kind) {
-            assert!(mark.is_none(), "a partly written entry was admitted");
+        if let Err(error) = admission::check_alarms(self.raised, kind) {
+            assert!(resume_point.is_none(), "a partly written entry was admitted");
             applied.reply = Err(error);
             return;
         }
-        let mut work = match mark {
-            Some(mark) => Work::resume(writer, &self.settled, mark),
+        let mut work = match resume_point {
+            Some(resume_point) => Work::resume(writer, &self.settled, resume_point),
             None => Work::begin(writer, &self.settled, applied.index).of_raft(of_raft),
         };
         applied.reply = command::apply(&mut work, kind, terms);
         assert!(applied.reply.is_ok() || !work.has_changed(), "a failed command changes nothing");
         if matches!(kind, entry::command::Kind::Alarm(_)) {
-            self.raised = Raised::read(work.read());
+            self.raised = ActiveAlarms::read(work.read());
         }
         if matches!(kind, entry::command::Kind::AuthEnable(_) | entry::command::Kind::AuthDisable(_)) {
             self.guarded = auth::status(work.read()).enabled;
@@ -322,7 +328,7 @@ impl State {
                 index: applied.index,
                 revision: applied.revision,
                 fingerprint: Fingerprint::of(header, command),
-                result: applied.reply.as_ref().map(|_| Told::Whole(done.outcome)).map_err(|error| *error),
+                result: applied.reply.as_ref().map(|_| StoredResult::Complete(done.outcome)).map_err(|error| *error),
             };
             self.settled.window.remember(&mut writer.batch, &key, &remembered, self.limits.window_keys);
         }
@@ -330,8 +336,8 @@ impl State {
 }
 
 /// Checks that the entry's caller is authorized in the current state.
-fn judge(read: &impl Read, header: &entry::Header, kind: &entry::command::Kind) -> Decision {
-    if mutants::is(Mutant::AlarmDropsAuth) && Raised::read(read) != Raised::default() {
+fn authorize_entry(read: &impl Read, header: &entry::Header, kind: &entry::command::Kind) -> Decision {
+    if mutants::is(Mutant::AlarmDropsAuth) && ActiveAlarms::read(read) != ActiveAlarms::default() {
         return Ok(());
     }
     let caller = header.caller.as_ref();
@@ -339,7 +345,7 @@ fn judge(read: &impl Read, header: &entry::Header, kind: &entry::command::Kind) 
 }
 
 /// Rebuilds the response to a request that was already applied. Changes nothing.
-fn retell(
+fn rebuild_response(
     writer: &mut Writer,
     settled: &Settled,
     remembered: Remembered,
@@ -350,12 +356,12 @@ fn retell(
         return Err(Error::IdempotencyKeyReused);
     }
     match remembered.result? {
-        Told::Whole(outcome) => {
-            let mut work = Work::retell(writer, settled, remembered.index, remembered.revision, outcome);
+        StoredResult::Complete(outcome) => {
+            let mut work = Work::rebuild_response(writer, settled, remembered.index, remembered.revision, outcome);
             let kind = command.kind.as_ref().expect("an entry is admitted only with a command");
             command::apply(&mut work, kind, terms)
         }
-        Told::Long(succeeded) => {
+        StoredResult::Long(succeeded) => {
             let header = header(remembered.revision);
             Ok(Reply::Txn(pb::TxnResponse { header, succeeded, responses: Vec::new() }))
         }

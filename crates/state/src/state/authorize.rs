@@ -22,9 +22,9 @@ use conclave_storage::{
     types::LeaseId,
 };
 
-use super::query::behind;
+use super::query::prefix_end;
 use crate::{
-    auth::{self, Access, Rights, Status, User},
+    auth::{self, Access, PermittedRanges, Status, User},
     error::Error,
     lease,
 };
@@ -120,10 +120,10 @@ pub fn authorize(read: &impl Read, caller: Option<&Caller>, request: &Request<'_
     let user = auth::user(read, &caller.user);
     let is_root = user.as_ref().is_some_and(User::is_root);
     let (reads, writes, checked_leases) = Default::default();
-    Judge { read, caller, user, is_root, status, reads, writes, checked_leases }.judge(request)
+    Authorizer { read, caller, user, is_root, status, reads, writes, checked_leases }.authorize(request)
 }
 
-struct Judge<'a, R> {
+struct Authorizer<'a, R> {
     read: &'a R,
     caller: &'a Caller,
     /// `None` if the user no longer exists.
@@ -131,14 +131,14 @@ struct Judge<'a, R> {
     is_root: bool,
     status: Status,
     /// Cached, because a transaction checks each of its operations.
-    reads: OnceCell<Rights>,
-    writes: OnceCell<Rights>,
+    reads: OnceCell<PermittedRanges>,
+    writes: OnceCell<PermittedRanges>,
     /// Leases that an earlier put of this request was checked for.
     checked_leases: RefCell<BTreeSet<i64>>,
 }
 
-impl<R: Read> Judge<'_, R> {
-    fn judge(&self, request: &Request<'_>) -> Decision {
+impl<R: Read> Authorizer<'_, R> {
+    fn authorize(&self, request: &Request<'_>) -> Decision {
         match *request {
             Request::Open | Request::AnyUser => Ok(()),
             Request::Root => self.root(),
@@ -150,10 +150,10 @@ impl<R: Read> Judge<'_, R> {
             Request::WriteLease(id) => self.lease(id, Access::Write),
             Request::ReadLease(id) => self.lease(id, Access::Read),
             Request::ReadLeases => self.leases(),
-            Request::User(name) => self.root().or_else(|why| self.allow(name == self.caller.user, why)),
+            Request::User(name) => self.root().or_else(|reason| self.allow(name == self.caller.user, reason)),
             Request::Role(name) => {
                 let has = self.user.as_ref().is_some_and(|user| user.roles.iter().any(|role| role == name));
-                self.root().or_else(|why| self.allow(has, why))
+                self.root().or_else(|reason| self.allow(has, reason))
             }
         }
     }
@@ -183,17 +183,17 @@ impl<R: Read> Judge<'_, R> {
         self.user.as_ref().ok_or(Error::PermissionDenied)
     }
 
-    fn rights(&self, user: &User, access: Access) -> &Rights {
-        let made = match access {
+    fn permissions(&self, user: &User, access: Access) -> &PermittedRanges {
+        let created = match access {
             Access::Read => &self.reads,
             Access::Write => &self.writes,
         };
-        made.get_or_init(|| Rights::of(self.read, user, access))
+        created.get_or_init(|| PermittedRanges::of(self.read, user, access))
     }
 
     fn range(&self, key: &[u8], range_end: &[u8], access: Access) -> Decision {
         let user = self.present()?;
-        if self.is_root || self.rights(user, access).cover(key, range_end) {
+        if self.is_root || self.permissions(user, access).cover(key, range_end) {
             return Ok(());
         }
         Err(Error::PermissionDenied)
@@ -209,7 +209,7 @@ impl<R: Read> Judge<'_, R> {
     }
 
     fn put_below(&self, r: &pb::PutRequest) -> Decision {
-        self.range(&r.key, &behind(&r.key), Access::Write)?;
+        self.range(&r.key, &prefix_end(&r.key), Access::Write)?;
         if r.lease == 0 { Ok(()) } else { self.lease(LeaseId(r.lease), Access::Write) }
     }
 
@@ -244,7 +244,7 @@ impl<R: Read> Judge<'_, R> {
     fn holds_keys(&self, id: LeaseId, access: Access) -> Result<bool, Error> {
         let mut from = Vec::new();
         while let Some((_, key)) = lease::held(self.read, &[id], &from, 1).pop() {
-            match self.rights(self.present()?, access).reach(&key) {
+            match self.permissions(self.present()?, access).reach(&key) {
                 None => return Ok(false),
                 Some(None) => return Ok(true),
                 Some(Some(end)) => from = end.to_vec(),

@@ -45,7 +45,7 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: Terms) -> Result<Re
         Kind::Put(r) => {
             if work.is_first() {
                 check_put(work.read(), r)?;
-                check_room(work, [r])?;
+                check_prefix_quotas(work, [r])?;
             }
             Ok(Reply::Put(put(work, r)))
         }
@@ -129,7 +129,10 @@ pub(super) fn check_put(read: &impl Read, r: &pb::PutRequest) -> Result<(), Erro
 }
 
 /// Checks that the puts fit their prefixes' quotas.
-pub(super) fn check_room<'r>(work: &Work<'_>, puts: impl IntoIterator<Item = &'r pb::PutRequest>) -> Result<(), Error> {
+pub(super) fn check_prefix_quotas<'r>(
+    work: &Work<'_>,
+    puts: impl IntoIterator<Item = &'r pb::PutRequest>,
+) -> Result<(), Error> {
     let mut demand = quotas::Demand::default();
     for r in puts.into_iter().filter(|r| !r.ignore_value) {
         demand.put(work.read(), work.prefixes(), &r.key, &r.value);
@@ -140,10 +143,10 @@ pub(super) fn check_room<'r>(work: &Work<'_>, puts: impl IntoIterator<Item = &'r
 /// Puts a key with a unique, increasing number as its suffix.
 fn put_numbered(work: &mut Work<'_>, r: &entry::PutNumbered) -> Result<Reply, Error> {
     let given = r.put.as_ref().ok_or(Error::EmptyKey)?;
-    let numbered = pb::PutRequest { key: numbered(&given.key, work.makes()), ..given.clone() };
+    let numbered = pb::PutRequest { key: numbered(&given.key, work.next_revision()), ..given.clone() };
     if work.is_first() {
         check_put(work.read(), &numbered)?;
-        check_room(work, [&numbered])?;
+        check_prefix_quotas(work, [&numbered])?;
         // A client wrote this key directly. A retry gets another key once the revision has advanced.
         if mvcc::get(work.read(), &numbered.key).is_some() {
             return Err(Error::DuplicateKey);
@@ -206,7 +209,7 @@ fn compact(work: &mut Work<'_>, revision: Revision) -> Result<Reply, Error> {
         let mut next = Some(Sub(0));
         while let Some(first) = next {
             next = mvcc::forget_replaced(work.batch(), compacted, first);
-            work.cut_if_full();
+            work.write_if_full();
         }
         work.compacted = Some(compacted);
     }
@@ -264,11 +267,11 @@ fn lease_expire(work: &mut Work<'_>, r: &entry::LeaseExpire, terms: Terms) -> Re
     let mut ended = Vec::new();
     if work.begin_op() {
         let ids: Vec<_> = r.leases.iter().map(|end| LeaseId(end.id)).collect();
-        let standings = lease::each_standing(work.read(), &ids);
-        let stands = |(end, lease): &(&entry::LeaseEnd, Option<lease::Standing>)| {
+        let stored = lease::get_each_stored(work.read(), &ids);
+        let position = |(end, lease): &(&entry::LeaseEnd, Option<lease::StoredLease>)| {
             lease.is_some_and(|lease| lease.grant.index.0 == end.granted_index || mutants::is(ExpiryOfAnother))
         };
-        ended.extend(r.leases.iter().zip(standings).filter(stands).map(|(end, _)| LeaseId(end.id)));
+        ended.extend(r.leases.iter().zip(stored).filter(position).map(|(end, _)| LeaseId(end.id)));
         ended.sort_unstable();
         ended.dedup();
         end_leases(work, &ended);
@@ -305,17 +308,17 @@ fn lease_checkpoint(work: &mut Work<'_>, r: &entry::LeaseCheckpoint, terms: Term
         return Reply::Done;
     }
     if work.begin_op() {
-        let ids: Vec<_> = r.leases.iter().map(|left| LeaseId(left.id)).collect();
-        let standings = lease::each_standing(work.read(), &ids);
-        for ((left, id), lease) in r.leases.iter().zip(ids).zip(standings) {
+        let ids: Vec<_> = r.leases.iter().map(|remaining| LeaseId(remaining.id)).collect();
+        let stored = lease::get_each_stored(work.read(), &ids);
+        for ((remaining, id), lease) in r.leases.iter().zip(ids).zip(stored) {
             let Some(lease) = lease else { continue };
-            if lease.grant.index.0 != left.granted_index {
+            if lease.grant.index.0 != remaining.granted_index {
                 continue;
             }
-            let left_ms = (left.left_ms > 0).then_some(left.left_ms.min(lease.grant.ttl_ms));
-            lease::note(work.batch(), id, lease::Standing { left_ms, ..lease });
-            let (noted, term) = (left_ms.is_some(), terms.committed);
-            work.leases.push(LeaseEffect::Noted { id, noted, term, number: left.number });
+            let remaining_ms = (remaining.left_ms > 0).then_some(remaining.left_ms.min(lease.grant.ttl_ms));
+            lease::put_checkpoint(work.batch(), id, lease::StoredLease { remaining_ms, ..lease });
+            let (checkpointed, term) = (remaining_ms.is_some(), terms.committed);
+            work.leases.push(LeaseEffect::Checkpointed { id, checkpointed, term, number: remaining.number });
         }
     }
     work.end_op();

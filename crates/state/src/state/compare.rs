@@ -74,7 +74,7 @@ fn holds_without_keys(compare: &Compare) -> bool {
 
 /// Visits the keys of a range until `visit` returns false.
 fn scan(read: &impl Read, at: Position, range: KeyRange, mut visit: impl FnMut(&VersionRef<'_>) -> bool) {
-    let scanned = mvcc::piece_while(read, at, &Query::all(range), &mut |version| {
+    let scanned = mvcc::read_chunk_while(read, at, &Query::all(range), &mut |version| {
         if visit(&version) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     scanned.expect("the current revision is always readable");

@@ -22,7 +22,7 @@ pub fn commands(mut input: &[u8]) {
         input = rest;
         if let Ok(entry) = decode_entry(bytes.to_vec().into())
             && let Some(kind) = entry.command.as_ref().and_then(|command| command.kind.as_ref())
-            && may_come(kind)
+            && can_be_proposed(kind)
         {
             let index = LogIndex(entries.len() as u64 + 1);
             entries.push(Committed { index, term: TERM, membership: changes_membership(kind), entry: Some(entry) });
@@ -52,7 +52,7 @@ fn fresh(limits: Limits) -> State {
         peer_urls: vec![format!("http://m{id}:1")],
         client_urls: Vec::new(),
         learner: false,
-        joined: Joined::Founder,
+        joined: Joined::Initial,
     };
     let members = [1, 2, 3].map(member);
     state.bootstrap(&members, Configuration::of_voters(&members.each_ref().map(|member| member.id)).encode().into());
@@ -60,7 +60,7 @@ fn fresh(limits: Limits) -> State {
 }
 
 /// Whether some member could propose the command, with any flags and in any version.
-fn may_come(kind: &Kind) -> bool {
+fn can_be_proposed(kind: &Kind) -> bool {
     let txn = |txn: &pb::TxnRequest| check_txn(txn, usize::MAX).and(check_nesting(txn, usize::MAX, MAX_TXN_DEPTH + 1));
     match kind {
         Kind::Put(put) => check_put(put).is_ok(),

@@ -103,18 +103,18 @@ fn check_shape(r: &pb::TxnRequest, max_ops: usize) -> Result<(), Error> {
 /// # Errors
 /// Returns `TooManyOps` if either limit is exceeded.
 pub fn check_nesting(r: &pb::TxnRequest, max_ops: usize, max_depth: usize) -> Result<(), Error> {
-    fn count(r: &pb::TxnRequest, left: &mut usize, depth: usize) -> Result<(), Error> {
+    fn count(r: &pb::TxnRequest, remaining: &mut usize, depth: usize) -> Result<(), Error> {
         let here = r.compare.len() + r.success.len() + r.failure.len();
-        *left = left.checked_sub(here).ok_or(Error::TooManyOps)?;
+        *remaining = remaining.checked_sub(here).ok_or(Error::TooManyOps)?;
         for op in r.success.iter().chain(&r.failure) {
             if let Some(Request::RequestTxn(txn)) = &op.request {
-                count(txn, left, depth.checked_sub(1).ok_or(Error::TooManyOps)?)?;
+                count(txn, remaining, depth.checked_sub(1).ok_or(Error::TooManyOps)?)?;
             }
         }
         Ok(())
     }
-    let mut left = max_ops;
-    count(r, &mut left, max_depth)
+    let mut remaining = max_ops;
+    count(r, &mut remaining, max_depth)
 }
 
 /// The keys that a list of operations may write.

@@ -65,12 +65,12 @@ pub(super) struct Remembered {
     /// The revision in the original response.
     pub(super) revision: Revision,
     pub(super) fingerprint: Fingerprint,
-    pub(super) result: Result<Told, Error>,
+    pub(super) result: Result<StoredResult, Error>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Told {
-    Whole(Outcome),
+pub(super) enum StoredResult {
+    Complete(Outcome),
     /// Only whether the compares of the outermost txn held.
     Long(bool),
 }
@@ -225,12 +225,12 @@ impl Remembered {
     pub(super) fn is_for(&self, command: &entry::Command) -> bool {
         let fits = match (&self.result, &command.kind) {
             (Err(_), _) => true,
-            (Ok(Told::Long(_)), kind) => matches!(kind, Some(Kind::Txn(_))),
-            (Ok(Told::Whole(outcome)), Some(Kind::Txn(txn))) => {
+            (Ok(StoredResult::Long(_)), kind) => matches!(kind, Some(Kind::Txn(_))),
+            (Ok(StoredResult::Complete(outcome)), Some(Kind::Txn(txn))) => {
                 let mut path = outcome.path.iter();
                 count_deletes(txn, &mut path) == Some(outcome.deleted.len()) && path.next().is_none()
             }
-            (Ok(Told::Whole(outcome)), kind) => {
+            (Ok(StoredResult::Complete(outcome)), kind) => {
                 outcome.path.is_empty()
                     && outcome.deleted.len() == usize::from(matches!(kind, Some(Kind::DeleteRange(_))))
             }
@@ -245,7 +245,7 @@ impl Remembered {
         encode_varint(u64::try_from(self.revision.0).expect("revisions are not negative"), &mut out);
         self.fingerprint.encode(&mut out);
         match &self.result {
-            Ok(Told::Whole(outcome)) => {
+            Ok(StoredResult::Complete(outcome)) => {
                 let mut body = BytesMut::new();
                 outcome.encode(&mut body);
                 if body.len() <= OUTCOME_MAX_BYTES {
@@ -255,7 +255,7 @@ impl Remembered {
                     put_long(&mut out, outcome.path.first().copied().unwrap_or_default());
                 }
             }
-            Ok(Told::Long(held)) => put_long(&mut out, *held),
+            Ok(StoredResult::Long(held)) => put_long(&mut out, *held),
             Err(error) => {
                 out.put_u8(ERROR);
                 out.put_slice(error.text().as_bytes());
@@ -271,8 +271,8 @@ impl Remembered {
         let (index, revision) = (LogIndex(number()?), Revision(i64::try_from(number()?).ok()?));
         let fingerprint = Fingerprint::decode(version, &mut rest)?;
         let result = match rest.try_get_u8().ok()? {
-            OUTCOME => Ok(Told::Whole(Outcome::decode(&mut rest)?)),
-            LONG => Ok(Told::Long(rest.try_get_u8().ok()? == 1)),
+            OUTCOME => Ok(StoredResult::Complete(Outcome::decode(&mut rest)?)),
+            LONG => Ok(StoredResult::Long(rest.try_get_u8().ok()? == 1)),
             ERROR => {
                 let text = std::mem::take(&mut rest);
                 Err(*Error::ALL.iter().find(|error| error.text().as_bytes() == text)?)

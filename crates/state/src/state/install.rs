@@ -15,7 +15,7 @@ use conclave_storage::{
 
 use super::{apply::State, meta::Settled};
 use crate::{
-    alarm::Raised,
+    alarm::ActiveAlarms,
     auth,
     mvcc::{Position, ReadView},
     quotas::Prefixes,
@@ -56,8 +56,8 @@ impl Point {
     /// Returns a view's position, or `None` unless it shows the state after a complete entry.
     #[must_use]
     pub fn of_view(view: &View) -> Option<Self> {
-        let in_pieces = view.get(&Key::Meta(MetaKey::Resume)).is_some();
-        let value = view.get(&Key::Meta(MetaKey::Applied)).filter(|_| !in_pieces)?;
+        let in_chunks = view.get(&Key::Meta(MetaKey::Resume)).is_some();
+        let value = view.get(&Key::Meta(MetaKey::Applied)).filter(|_| !in_chunks)?;
         Self::of_value(&value)
     }
 }
@@ -73,7 +73,7 @@ pub(super) struct Installing {
 
 impl State {
     /// Starts a replacement store for the state after entry (`index`, `term`). Afterwards, only this method,
-    /// [`State::install_piece`] and [`State::install_end`] may be called.
+    /// [`State::install_batch`] and [`State::install_end`] may be called.
     ///
     /// # Panics
     /// Panics if `index` is already applied: the state never moves backwards.
@@ -86,7 +86,7 @@ impl State {
     ///
     /// # Panics
     /// Panics if no install is in progress or a record is invalid. Records are validated on receipt.
-    pub fn install_piece<'r>(&mut self, records: impl Iterator<Item = (Family, &'r [u8], Bytes)>) {
+    pub fn install_batch<'r>(&mut self, records: impl Iterator<Item = (Family, &'r [u8], Bytes)>) {
         let Installing { applied, store, .. } = self.installing.as_mut().expect("an installation is in progress");
         for (family, key, value) in records {
             let key = Key::decode(family, key).expect("the snapshot was validated before installation");
@@ -108,10 +108,10 @@ impl State {
         let settled = Settled::decode(&value).expect("the snapshot was validated before installation");
         assert_eq!((settled.applied, settled.term), (index, term), "the snapshot matches the installation in progress");
         self.engine.replace(store);
-        self.mark = None;
+        self.resume_point = None;
         self.settled = settled;
         let view = self.engine.view();
-        self.raised = Raised::read(&view);
+        self.raised = ActiveAlarms::read(&view);
         self.guarded = auth::status(&view).enabled && !mutants::is(Mutant::AuthForgotten);
         self.prefixes = Arc::new(Prefixes::read(&view));
         let (applied, position) = (self.settled.applied, self.settled.position);

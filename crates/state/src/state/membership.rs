@@ -37,7 +37,7 @@ pub fn changes_membership(kind: &Kind) -> bool {
 pub(super) fn reconfigure(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Error> {
     if work.begin_op() {
         // Reject the command outside a conf change entry, where Raft would not see it.
-        if !work.is_of_raft() {
+        if !work.is_raft() {
             return Err(Error::NotCapable);
         }
         let members = members::all(work.read());
@@ -58,7 +58,7 @@ pub(super) fn reconfigure(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Err
         let before = configuration(work);
         // The leader proposes one change at a time, and none during a joint configuration.
         let after = before.after(change).ok_or(Error::Unhealthy)?;
-        carry_out(work, &members, kind, change);
+        apply_change(work, &members, kind, change);
         work.reconfigured = Some(Reconfigured { change: Some(change), conf_state: after.encode() });
     }
     work.end_op();
@@ -87,7 +87,7 @@ fn add(work: &Work<'_>, members: &[Member], r: &entry::MemberAdd) -> Result<Chan
     if members.iter().any(|member| member.id == id) {
         return Err(Error::MemberExist);
     }
-    if members::is_taken(members, id, &r.peer_urls) {
+    if members::is_url_in_use(members, id, &r.peer_urls) {
         return Err(Error::PeerURLExist);
     }
     let learners = members.iter().filter(|member| member.learner).count();
@@ -137,12 +137,12 @@ fn replace(members: &[Member], r: &entry::MemberReplace) -> Result<Change, Error
 }
 
 /// Applies the change to the member table. A replaced voter stays in it until the joint configuration ends.
-fn carry_out(work: &mut Work<'_>, members: &[Member], kind: &Kind, change: Change) {
+fn apply_change(work: &mut Work<'_>, members: &[Member], kind: &Kind, change: Change) {
     work.members_changed = true;
     match (kind, change) {
         (Kind::MemberAdd(r), _) => {
             let (id, peer_urls) = (MemberId(r.id), r.peer_urls.clone());
-            let member = Member { learner: r.learner, joined: Joined::Awaited, ..Member::founder(id, peer_urls) };
+            let member = Member { learner: r.learner, joined: Joined::Unclaimed, ..Member::initial(id, peer_urls) };
             members::put(work.batch(), &member);
         }
         (Kind::MemberJoin(r), _) => admit(work, members, r),
@@ -171,7 +171,7 @@ pub(super) fn update(work: &mut Work<'_>, r: &entry::MemberUpdate) -> Result<Rep
     if work.begin_op() {
         let members = members::all(work.read());
         let member = find(&members, r.id)?;
-        if members::is_taken(&members, member.id, &r.peer_urls) {
+        if members::is_url_in_use(&members, member.id, &r.peer_urls) {
             return Err(Error::PeerURLExist);
         }
         members::put(work.batch(), &Member { peer_urls: r.peer_urls.clone(), ..member.clone() });
@@ -192,8 +192,8 @@ fn claim(members: &[Member], r: &entry::MemberJoin) -> Result<Claimed, Error> {
     let member = find(members, r.id)?;
     match member.joined {
         // The proposer saw an outdated member table.
-        Joined::Awaited if member.learner == r.voter => Err(Error::Unhealthy),
-        Joined::Awaited if r.incarnation != 0 => Ok(Claimed::Now),
+        Joined::Unclaimed if member.learner == r.voter => Err(Error::Unhealthy),
+        Joined::Unclaimed if r.incarnation != 0 => Ok(Claimed::Now),
         Joined::As(incarnation) if incarnation == r.incarnation => Ok(Claimed::Before),
         _ => Err(Error::MemberExist),
     }

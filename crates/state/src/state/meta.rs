@@ -75,7 +75,7 @@ impl Settled {
 ///
 /// A version 1 value has varints for index, revision, sub and op, then the outcome as in `requests`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Mark {
+pub(super) struct ResumePoint {
     pub(super) index: LogIndex,
     /// The revision that the entry makes.
     pub(super) revision: Revision,
@@ -86,7 +86,7 @@ pub(super) struct Mark {
     pub(super) outcome: Outcome,
 }
 
-impl Mark {
+impl ResumePoint {
     pub(super) fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u8(VERSION);

@@ -108,8 +108,8 @@ pub use hash::hash;
 pub use idempotency::{SHA256_LEVEL, WINDOW_KEYS, lease_id_for};
 pub use install::Point;
 pub use membership::changes_membership;
-pub use query::{behind, header, query, range_reply};
-pub use rebootstrap::{Fate, Founding, fate, level_of};
+pub use query::{header, prefix_end, query, range_reply};
+pub use rebootstrap::{BootstrapParams, RecordAction, level_of, record_action};
 pub use reply::Recipients;
 pub use txn::{is_read_only, is_serializable, read_txn};
 pub use versions::check_downgrade;
@@ -199,9 +199,9 @@ pub enum LeaseEffect {
     },
     /// The remaining time was checkpointed or reset to the full TTL. The leader of `term` assigned `number` to the
     /// checkpoint.
-    Noted {
+    Checkpointed {
         id: LeaseId,
-        noted: bool,
+        checkpointed: bool,
         term: Term,
         number: u64,
     },

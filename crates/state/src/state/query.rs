@@ -45,7 +45,7 @@ pub fn query(r: &pb::RangeRequest) -> Result<Query, Error> {
 
 /// Returns the `range_end` that covers all keys with this prefix.
 #[must_use]
-pub fn behind(prefix: &[u8]) -> Bytes {
+pub fn prefix_end(prefix: &[u8]) -> Bytes {
     let kept = prefix.iter().rposition(|byte| *byte < 0xff).map_or(0, |last| last + 1);
     match prefix[..kept].split_last() {
         Some((last, rest)) => [rest, &[last + 1]].concat().into(),
@@ -85,7 +85,7 @@ mod tests {
     fn a_prefix_range_ends_after_its_last_key() {
         let cases: [(&[u8], &[u8]); 4] = [(b"a", b"b"), (b"a\xff", b"b"), (b"\xff\xff", b"\0"), (b"a/", b"a0")];
         for (key, end) in cases {
-            assert_eq!(behind(key), end, "{key:?}");
+            assert_eq!(prefix_end(key), end, "{key:?}");
         }
     }
 }

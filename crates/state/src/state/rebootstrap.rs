@@ -1,7 +1,7 @@
 //! Converts a state into the initial state of a new cluster. Keys, leases and the idempotency window are kept. The
 //! members change, the revision is bumped, and history is dropped so that old clients cannot resume from it.
 //!
-//! [`fate`] classifies every record exhaustively, so a new kind of record does not compile until it is classified.
+//! [`record_action`] classifies every record exhaustively, so a new kind of record does not compile until it is classified.
 
 use std::sync::Arc;
 
@@ -13,21 +13,21 @@ use conclave_storage::{
 
 use super::{apply::State, meta::Settled};
 use crate::{
-    alarm::Raised,
+    alarm::ActiveAlarms,
     lease,
     members::{self, Configuration, Member},
     mvcc::{Position, ReadView},
-    version::{self, Agreed},
+    version::{self, AgreedVersions},
 };
 
 /// Bytes per engine batch, as in a snapshot install.
-const PIECE_BYTES: usize = 2 << 20;
+const BATCH_BYTES: usize = 2 << 20;
 /// Records scanned per batch.
-const PIECE_RECORDS: usize = 10_000;
+const BATCH_RECORDS: usize = 10_000;
 
 /// How a record is treated when a new cluster is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum RecordAction {
     Kept,
     /// History, which is kept only on request.
     History,
@@ -39,26 +39,26 @@ pub enum Fate {
 
 /// Returns how the record with this key is treated.
 #[must_use]
-pub fn fate(key: &Key<'_>) -> Fate {
+pub fn record_action(key: &Key<'_>) -> RecordAction {
     match key {
         // Retried requests still get their recorded outcome.
-        Key::Cur(_) | Key::Count(_) | Key::LeaseKey { .. } | Key::Request(_) | Key::RequestAge(_) => Fate::Kept,
+        Key::Cur(_) | Key::Count(_) | Key::LeaseKey { .. } | Key::Request(_) | Key::RequestAge(_) => RecordAction::Kept,
         // Permissions stay with the keys that they protect.
-        Key::AuthStatus | Key::User(_) | Key::Role(_) => Fate::Kept,
+        Key::AuthStatus | Key::User(_) | Key::Role(_) => RecordAction::Kept,
         // The TTL restarts, because clients could not renew in the meantime.
-        Key::Lease(_) => Fate::Kept,
-        Key::Quota(_) => Fate::Kept,
-        Key::Log { .. } | Key::Idx { .. } | Key::Gone(_) => Fate::History,
+        Key::Lease(_) => RecordAction::Kept,
+        Key::Quota(_) => RecordAction::Kept,
+        Key::Log { .. } | Key::Idx { .. } | Key::Gone(_) => RecordAction::History,
         // Removed IDs are dropped too, because the new IDs derive from new inputs.
-        Key::Member(_) => Fate::Replaced,
+        Key::Member(_) => RecordAction::Replaced,
         // New members determine these again.
-        Key::Alarm { .. } | Key::MemberVersion(_) => Fate::Dropped,
+        Key::Alarm { .. } | Key::MemberVersion(_) => RecordAction::Dropped,
         Key::Meta(meta) => match meta {
-            MetaKey::Applied | MetaKey::Founders => Fate::Replaced,
+            MetaKey::Applied | MetaKey::Founders => RecordAction::Replaced,
             // Keep the feature level, which the records may need. The etcd cluster version is negotiated again.
-            MetaKey::ClusterVersion => Fate::Replaced,
+            MetaKey::ClusterVersion => RecordAction::Replaced,
             // A complete state has no resume point.
-            MetaKey::Resume => Fate::Dropped,
+            MetaKey::Resume => RecordAction::Dropped,
         },
     }
 }
@@ -68,7 +68,7 @@ const REWRITTEN: [Family; 2] = [Family::Members, Family::Meta];
 
 /// Bootstrap parameters of the new cluster.
 #[derive(Clone, Debug)]
-pub struct Founding {
+pub struct BootstrapParams {
     /// The initial members, all voters.
     pub members: Vec<Member>,
     /// The amount added to the revision. 0 keeps history readable. Otherwise all history is compacted, because the
@@ -76,7 +76,7 @@ pub struct Founding {
     pub bump: u64,
 }
 
-impl Founding {
+impl BootstrapParams {
     /// Returns the new cluster's starting position, or `None` if the revision would be too large.
     #[must_use]
     pub fn position(&self, before: Position) -> Option<Position> {
@@ -92,38 +92,40 @@ impl State {
     /// crash.
     ///
     /// # Panics
-    /// Panics if the state is incomplete or the revision is too large ([`Founding::position`]).
-    pub fn refound(&mut self, founding: &Founding) {
-        let whole = self.mark.is_none() && self.installing.is_none() && self.settled.applied.0 > 0;
+    /// Panics if the state is incomplete or the revision is too large ([`BootstrapParams::position`]).
+    pub fn rebootstrap(&mut self, params: &BootstrapParams) {
+        let whole = self.resume_point.is_none() && self.installing.is_none() && self.settled.applied.0 > 0;
         assert!(whole, "a new cluster starts from a fully applied state");
-        let mut founders: Vec<_> = founding.members.iter().map(Member::address).collect();
-        founders.sort_unstable();
+        let mut initial_members: Vec<_> = params.members.iter().map(Member::address).collect();
+        initial_members.sort_unstable();
         // Compare only IDs, because a retry may have found different addresses.
-        let ids = |founders: &[members::Founder]| founders.iter().map(|(id, _)| *id).collect::<Vec<_>>();
-        let voters = ids(&founders);
-        if ids(&members::founders(&self.engine.view())) == voters {
+        let ids = |initial_members: &[members::BootstrapMember]| {
+            initial_members.iter().map(|(id, _)| *id).collect::<Vec<_>>()
+        };
+        let voters = ids(&initial_members);
+        if ids(&members::initial_members(&self.engine.view())) == voters {
             return;
         }
         self.renew_leases();
-        let position = founding.position(self.settled.position).expect("checked by the caller");
+        let position = params.position(self.settled.position).expect("checked by the caller");
         let conf_state = Configuration::of_voters(&voters).encode();
         let settled = Settled { position, conf_state, ..self.settled.clone() };
 
         let view = self.engine.view();
-        let agreed = Agreed { level: version::cluster(&view).level, ..Agreed::FIRST };
+        let agreed = AgreedVersions { level: version::cluster(&view).level, ..AgreedVersions::FIRST };
         let mut batch = Batch::new(view.clone());
         for family in REWRITTEN {
             forget(&view, family, &mut batch);
         }
-        founding.members.iter().for_each(|member| members::put(&mut batch, member));
-        members::put_founders(&mut batch, &founders);
+        params.members.iter().for_each(|member| members::put(&mut batch, member));
+        members::put_initial_members(&mut batch, &initial_members);
         version::put_cluster(&mut batch, &agreed);
         batch.put(&Key::Meta(MetaKey::Applied), settled.encode());
         self.engine.write(batch);
         self.engine.flush();
         self.settled = settled;
         let view = self.engine.view();
-        self.raised = Raised::read(&view);
+        self.raised = ActiveAlarms::read(&view);
         self.published.store(Arc::new(ReadView {
             applied: self.settled.applied,
             position,
@@ -140,7 +142,7 @@ impl State {
             let mut batch = Batch::new(view.clone());
             let mut cursor = view.scan(Family::Leases, &from, None);
             let mut seen = 0;
-            while cursor.valid() && seen < PIECE_RECORDS && batch.bytes() < PIECE_BYTES {
+            while cursor.valid() && seen < BATCH_RECORDS && batch.bytes() < BATCH_BYTES {
                 if let Ok(Key::Lease(id)) = Key::decode(Family::Leases, cursor.key()) {
                     renew(&view, &mut batch, id);
                 }
@@ -161,8 +163,8 @@ impl State {
 }
 
 fn renew(view: &View, batch: &mut Batch, id: LeaseId) {
-    if let Some(standing) = lease::standing(view, id).filter(|standing| standing.left_ms.is_some()) {
-        lease::note(batch, id, lease::Standing { left_ms: None, ..standing });
+    if let Some(stored) = lease::get_stored(view, id).filter(|stored| stored.remaining_ms.is_some()) {
+        lease::put_checkpoint(batch, id, lease::StoredLease { remaining_ms: None, ..stored });
     }
 }
 
@@ -171,7 +173,7 @@ fn forget(view: &View, family: Family, batch: &mut Batch) {
     let mut cursor: Cursor<'_> = view.scan(family, &[], None);
     while cursor.valid() {
         let key = Key::decode(family, cursor.key()).expect("a state that was opened has no other keys");
-        if matches!(fate(&key), Fate::Dropped | Fate::Replaced) {
+        if matches!(record_action(&key), RecordAction::Dropped | RecordAction::Replaced) {
             batch.delete(&key);
         }
         cursor.next();
@@ -181,5 +183,5 @@ fn forget(view: &View, family: Family, batch: &mut Batch) {
 /// Decodes the feature level from the cluster version record in `meta`. No record needs a higher level.
 #[must_use]
 pub fn level_of(value: &Bytes) -> Option<u32> {
-    version::agreed(value).map(|agreed| agreed.level)
+    version::agreed_versions(value).map(|agreed| agreed.level)
 }

@@ -58,7 +58,7 @@ impl Recipients {
     }
 }
 
-/// What one response may take.
+/// The size limits of one response.
 pub(super) struct ReplyBudget {
     max_bytes: usize,
     used: usize,

@@ -75,7 +75,7 @@ pub(super) fn apply(work: &mut Work<'_>, r: &pb::TxnRequest) -> Result<pb::TxnRe
     if work.is_first() {
         work.outcome.path = compare::path(work.read(), work.at(), r);
         let puts = check(work.read(), work.at(), r, &work.outcome.path)?;
-        command::check_room(work, puts)?;
+        command::check_prefix_quotas(work, puts)?;
     }
     let path = work.outcome.path.clone();
     let mut reply = run(work, r, &mut path.iter());

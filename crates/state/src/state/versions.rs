@@ -7,7 +7,7 @@ use super::{Reply, work::Work};
 use crate::{
     error::Error,
     members,
-    version::{self, Able, Version, may_downgrade},
+    version::{self, Capabilities, Version, may_downgrade},
 };
 
 pub(super) fn member_version(work: &mut Work<'_>, r: &entry::MemberVersion) -> Result<Reply, Error> {
@@ -16,7 +16,7 @@ pub(super) fn member_version(work: &mut Work<'_>, r: &entry::MemberVersion) -> R
         return Err(Error::MemberNotFound);
     }
     let serves = Version { major: r.major, minor: r.minor, patch: r.patch };
-    version::put_member(work.batch(), member, Able { level: r.level, serves });
+    version::put_member(work.batch(), member, Capabilities { level: r.level, serves });
     Ok(Reply::Done)
 }
 
@@ -35,7 +35,7 @@ pub(super) fn downgrade(work: &mut Work<'_>, r: &entry::Downgrade) -> Result<Rep
 }
 
 /// Checks that the cluster can downgrade to `target`, with etcd's checks in etcd's order.
-pub fn check_downgrade(agreed: &version::Agreed, target: Version) -> Result<(), Error> {
+pub fn check_downgrade(agreed: &version::AgreedVersions, target: Version) -> Result<(), Error> {
     let cluster = agreed.cluster.ok_or(Error::ClusterVersionUnavailable)?;
     if !may_downgrade(cluster, target) {
         return Err(Error::InvalidDowngradeTargetVersion);
@@ -48,7 +48,7 @@ pub fn check_downgrade(agreed: &version::Agreed, target: Version) -> Result<(), 
 
 pub(super) fn cluster_version(work: &mut Work<'_>, r: &entry::ClusterVersion) -> Reply {
     let cluster = Some(Version { major: r.major, minor: r.minor, patch: 0 });
-    let agreed = version::Agreed { cluster, ..version::cluster(work.read()) };
+    let agreed = version::AgreedVersions { cluster, ..version::cluster(work.read()) };
     version::put_cluster(work.batch(), &agreed);
     Reply::Done
 }
@@ -57,9 +57,10 @@ pub(super) fn cluster_version(work: &mut Work<'_>, r: &entry::ClusterVersion) ->
 /// therefore rechecked: since the leader's check, one may have been downgraded, or an older learner promoted.
 pub(super) fn level(work: &mut Work<'_>, r: &entry::AgreedLevel) -> Reply {
     let agreed = version::cluster(work.read());
-    let is_able = |id| version::member(work.read(), id).is_some_and(|able| able.level >= r.level);
-    if r.level > agreed.level && members::all(work.read()).iter().all(|member| member.learner || is_able(member.id)) {
-        version::put_cluster(work.batch(), &version::Agreed { level: r.level, ..agreed });
+    let is_capable = |id| version::member(work.read(), id).is_some_and(|capabilities| capabilities.level >= r.level);
+    if r.level > agreed.level && members::all(work.read()).iter().all(|member| member.learner || is_capable(member.id))
+    {
+        version::put_cluster(work.batch(), &version::AgreedVersions { level: r.level, ..agreed });
     }
     Reply::Done
 }

@@ -12,7 +12,7 @@ use conclave_storage::{
 
 use super::{
     Effects, Events, LeaseEffect, Reconfigured,
-    meta::{Mark, Outcome, Settled},
+    meta::{Outcome, ResumePoint, Settled},
     reply::ReplyBudget,
     spans::Spans,
 };
@@ -101,7 +101,7 @@ impl Writer {
     /// Writes the batch with the state's position, and starts a new batch.
     pub(super) fn write(&mut self, settled: &Settled) {
         #[cfg(test)]
-        self.die_when_told();
+        self.die_on_request();
         self.digest = self.digest();
         if mutants::is(Mutant::AppliedOutsideBatch) {
             self.engine.write(std::mem::replace(&mut self.batch, Batch::new(self.view.clone())));
@@ -114,10 +114,10 @@ impl Writer {
     }
 
     #[cfg(test)]
-    fn die_when_told(&mut self) {
-        if let Some(left) = &mut self.limits.dies_after {
-            assert!(*left > 0, "the process dies here");
-            *left -= 1;
+    fn die_on_request(&mut self) {
+        if let Some(remaining) = &mut self.limits.dies_after {
+            assert!(*remaining > 0, "the process dies here");
+            *remaining -= 1;
         }
     }
 
@@ -145,9 +145,9 @@ pub(super) struct Work<'w> {
     deletes: usize,
     /// Ranges that this entry has emptied. Later deletes skip them instead of stepping over their tombstones again.
     emptied: Spans,
-    in_pieces: bool,
+    in_chunks: bool,
     pub(super) outcome: Outcome,
-    events: Gathered,
+    events: RevisionChanges,
     pub(super) leases: Vec<LeaseEffect>,
     pub(super) compacted: Option<Revision>,
     /// Whether this is a Raft conf change entry.
@@ -161,7 +161,7 @@ pub(super) struct Work<'w> {
 impl<'w> Work<'w> {
     /// An entry that is applied for the first time.
     pub(super) fn begin(writer: &'w mut Writer, settled: &'w Settled, index: LogIndex) -> Self {
-        let events = Gathered::for_whom(writer.watched && writer.event_bytes < MAX_CALL_EVENT_BYTES);
+        let events = RevisionChanges::when_watched(writer.watched && writer.event_bytes < MAX_CALL_EVENT_BYTES);
         Self {
             writer,
             settled,
@@ -172,7 +172,7 @@ impl<'w> Work<'w> {
             from: 0,
             deletes: 0,
             emptied: Spans::default(),
-            in_pieces: false,
+            in_chunks: false,
             outcome: Outcome::default(),
             events,
             leases: Vec::new(),
@@ -186,26 +186,26 @@ impl<'w> Work<'w> {
     }
 
     /// Resumes an entry that a crash left partially written.
-    pub(super) fn resume(writer: &'w mut Writer, settled: &'w Settled, mark: Mark) -> Self {
+    pub(super) fn resume(writer: &'w mut Writer, settled: &'w Settled, resume_point: ResumePoint) -> Self {
         assert_eq!(
-            mark.revision,
+            resume_point.revision,
             settled.position.revision.next(),
             "an entry applied in chunks creates the next revision"
         );
         // Events from before the crash are no longer in memory.
-        let events = Gathered::for_whom(writer.watched && mark.sub.0 == 0);
+        let events = RevisionChanges::when_watched(writer.watched && resume_point.sub.0 == 0);
         Self {
-            sub: mark.sub,
-            from: mark.op,
-            in_pieces: true,
-            outcome: mark.outcome,
+            sub: resume_point.sub,
+            from: resume_point.op,
+            in_chunks: true,
+            outcome: resume_point.outcome,
             events,
-            ..Self::begin(writer, settled, mark.index)
+            ..Self::begin(writer, settled, resume_point.index)
         }
     }
 
     /// Rebuilds the response of a request already applied at `revision`, without executing it.
-    pub(super) fn retell(
+    pub(super) fn rebuild_response(
         writer: &'w mut Writer,
         settled: &'w Settled,
         index: LogIndex,
@@ -219,7 +219,7 @@ impl<'w> Work<'w> {
         Self { of_raft, ..self }
     }
 
-    pub(super) fn is_of_raft(&self) -> bool {
+    pub(super) fn is_raft(&self) -> bool {
         self.of_raft
     }
 
@@ -241,7 +241,7 @@ impl<'w> Work<'w> {
     }
 
     /// The revision that this entry makes, if it changes a key.
-    pub(super) fn makes(&self) -> Revision {
+    pub(super) fn next_revision(&self) -> Revision {
         self.revision
     }
 
@@ -257,14 +257,14 @@ impl<'w> Work<'w> {
 
     /// Returns whether no part of this entry was applied before.
     pub(super) fn is_first(&self) -> bool {
-        self.from == 0 && !self.in_pieces
+        self.from == 0 && !self.in_chunks
     }
 
     /// Returns whether the next operation must be executed. Pair with [`Work::end_op`].
     pub(super) fn begin_op(&mut self) -> bool {
         let due = self.op >= self.from;
         if due && self.op > 0 {
-            self.cut_if_full();
+            self.write_if_full();
         }
         due
     }
@@ -289,10 +289,10 @@ impl<'w> Work<'w> {
     pub(super) fn put(&mut self, key: &Bytes, value: &Bytes, lease: LeaseId) -> Option<KeyValue> {
         self.written.puts += 1;
         self.written.put_bytes += (key.len() + value.len()) as u64;
-        let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).told(self.writer.watched);
+        let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).collecting(self.writer.watched);
         let before = changes.put(key, value, lease);
         self.emptied.remove(key);
-        self.sub = changes.made();
+        self.sub = changes.count();
         self.events.add(changes.take(), self.writer.limits.events_bytes);
         self.writer.prefixes.changed(
             &mut self.writer.batch,
@@ -327,7 +327,7 @@ impl<'w> Work<'w> {
                 self.emptied.insert_list(range);
                 return (so_far, prev_kvs);
             };
-            self.cut_if_full();
+            self.write_if_full();
             step = self.delete_step(&rest);
         }
     }
@@ -349,10 +349,10 @@ impl<'w> Work<'w> {
 
     /// Deletes one step's worth of keys from the range and detaches them from their leases.
     fn delete_step(&mut self, range: &KeyRange) -> Deleted {
-        let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).told(self.writer.watched);
+        let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).collecting(self.writer.watched);
         let step = changes.delete_parts(range, self.emptied.gaps(range));
-        self.written.deletes += changes.made().0 - self.sub.0;
-        self.sub = changes.made();
+        self.written.deletes += changes.count().0 - self.sub.0;
+        self.sub = changes.count();
         self.events.add(changes.take(), self.writer.limits.events_bytes);
         self.detach(&step.kvs);
         step
@@ -363,17 +363,18 @@ impl<'w> Work<'w> {
         let keys: Vec<_> = held.iter().map(|(_, key)| key).collect();
         let mut rest = held;
         while !rest.is_empty() {
-            let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).told(self.writer.watched);
+            let mut changes =
+                Changes::new(&mut self.writer.batch, self.revision, self.sub).collecting(self.writer.watched);
             let kvs = changes.delete_each(&keys[keys.len() - rest.len()..]);
-            self.written.deletes += changes.made().0 - self.sub.0;
-            self.sub = changes.made();
+            self.written.deletes += changes.count().0 - self.sub.0;
+            self.sub = changes.count();
             self.events.add(changes.take(), self.writer.limits.events_bytes);
             self.detach(&kvs);
             for ((id, _), kv) in rest.iter().zip(&kvs) {
                 assert_eq!(kv.lease, id.0, "a key attached to a lease does not refer to that lease");
             }
             rest = &rest[kvs.len()..];
-            self.cut_if_full();
+            self.write_if_full();
         }
     }
 
@@ -391,28 +392,28 @@ impl<'w> Work<'w> {
     ///
     /// A crash can then leave a partial entry, but no request sees it: readers keep the previous view, and a restart
     /// finishes the entry before serving.
-    pub(super) fn cut_if_full(&mut self) {
+    pub(super) fn write_if_full(&mut self) {
         if !self.writer.is_full() {
             return;
         }
-        let mark = Mark {
+        let resume_point = ResumePoint {
             index: self.index,
             revision: self.settled.position.revision.next(),
             sub: self.sub,
             op: self.op,
             outcome: self.outcome.clone(),
         };
-        self.writer.batch.put(&Key::Meta(MetaKey::Resume), mark.encode());
+        self.writer.batch.put(&Key::Meta(MetaKey::Resume), resume_point.encode());
         self.writer.write(self.settled);
-        self.in_pieces = true;
+        self.in_chunks = true;
     }
 
     /// Completes the entry and returns its effects and the new position.
     pub(super) fn finish(self) -> Done {
-        if self.in_pieces {
+        if self.in_chunks {
             self.writer.batch.delete(&Key::Meta(MetaKey::Resume));
         }
-        if let Gathered::Held { bytes, .. } = self.events {
+        if let RevisionChanges::Held { bytes, .. } = self.events {
             self.writer.event_bytes += bytes;
         }
         let position = Position { compacted: self.compacted.unwrap_or(self.settled.position.compacted), ..self.at() };
@@ -431,7 +432,7 @@ impl<'w> Work<'w> {
     /// Whether anything was changed.
     pub(super) fn has_changed(&self) -> bool {
         self.sub.0 > 0
-            || self.in_pieces
+            || self.in_chunks
             || self.compacted.is_some()
             || !self.leases.is_empty()
             || self.members_changed
@@ -446,13 +447,13 @@ pub(super) struct Done {
 }
 
 /// The changes of one revision, kept only while they fit and may be watched.
-enum Gathered {
+enum RevisionChanges {
     Held { changes: Vec<Change>, bytes: usize },
     TooMany,
 }
 
-impl Gathered {
-    fn for_whom(watched: bool) -> Self {
+impl RevisionChanges {
+    fn when_watched(watched: bool) -> Self {
         if watched { Self::Held { changes: Vec::new(), bytes: 0 } } else { Self::TooMany }
     }
 
@@ -469,12 +470,12 @@ impl Gathered {
     }
 }
 
-impl From<Gathered> for Events {
-    fn from(gathered: Gathered) -> Self {
-        match gathered {
-            Gathered::Held { changes, .. } if changes.is_empty() => Self::None,
-            Gathered::Held { changes, .. } => Self::Changes(changes.into()),
-            Gathered::TooMany => Self::TooMany,
+impl From<RevisionChanges> for Events {
+    fn from(buffered: RevisionChanges) -> Self {
+        match buffered {
+            RevisionChanges::Held { changes, .. } if changes.is_empty() => Self::None,
+            RevisionChanges::Held { changes, .. } => Self::Changes(changes.into()),
+            RevisionChanges::TooMany => Self::TooMany,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The leader's version decisions, based only on the version table.
 
-use super::{Able, Agreed, Version};
+use super::{AgreedVersions, Capabilities, Version};
 
 /// The cluster version while a member has not published its own (etcd's `version.MinClusterVersion`).
 const LOWEST: Version = Version { major: 3, minor: 0, patch: 0 };
@@ -16,13 +16,14 @@ pub enum Decision {
 
 /// Returns the next proposal, if any. `parties` holds each member's voter status and published capabilities.
 #[must_use]
-pub fn decide(agreed: &Agreed, parties: &[(bool, Option<Able>)]) -> Option<Decision> {
-    let lowest = parties.iter().map(|(_, able)| able.map(|able| able.serves)).min().flatten();
+pub fn decide(agreed: &AgreedVersions, parties: &[(bool, Option<Capabilities>)]) -> Option<Decision> {
+    let lowest =
+        parties.iter().map(|(_, capabilities)| capabilities.map(|capabilities| capabilities.serves)).min().flatten();
     // A learner that runs an older version would stop at the first entry of a higher level. One that never started is ignored.
     let levels = parties
         .iter()
-        .filter(|(votes, able)| *votes || able.is_some())
-        .map(|(_, able)| able.map_or(1, |able| able.level));
+        .filter(|(votes, capabilities)| *votes || capabilities.is_some())
+        .map(|(_, capabilities)| capabilities.map_or(1, |capabilities| capabilities.level));
     let level = levels.min().unwrap_or(1);
     if level > agreed.level {
         return Some(Decision::Level(level));
@@ -32,7 +33,11 @@ pub fn decide(agreed: &Agreed, parties: &[(bool, Option<Able>)]) -> Option<Decis
     };
     let lowest = lowest?;
     match agreed.downgrade {
-        Some(target) if parties.iter().all(|(_, able)| able.is_some_and(|able| able.serves.minor() == target)) => {
+        Some(target)
+            if parties.iter().all(|(_, capabilities)| {
+                capabilities.is_some_and(|capabilities| capabilities.serves.minor() == target)
+            }) =>
+        {
             Some(Decision::EndDowngrade)
         }
         Some(target) if target == cluster || !may_downgrade(cluster, target) || !may_downgrade(lowest, target) => None,

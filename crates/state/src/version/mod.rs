@@ -29,7 +29,7 @@ mod table;
 mod tests;
 
 pub use decide::{Decision, decide, may_downgrade};
-pub use table::{agreed, cluster, member, members, put_cluster, put_member};
+pub use table::{agreed_versions, cluster, member, members, put_cluster, put_member};
 
 use std::fmt;
 
@@ -92,7 +92,7 @@ impl fmt::Display for Version {
 
 /// A member's capabilities.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Able {
+pub struct Capabilities {
     /// The highest supported feature level.
     pub level: u32,
     /// The version of etcd that it serves.
@@ -101,7 +101,7 @@ pub struct Able {
 
 /// The cluster's agreed feature level and versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Agreed {
+pub struct AgreedVersions {
     pub level: u32,
     /// etcd's cluster version; None before the first leader decided it.
     pub cluster: Option<Version>,
@@ -109,7 +109,7 @@ pub struct Agreed {
     pub downgrade: Option<Version>,
 }
 
-impl Agreed {
+impl AgreedVersions {
     /// The initial value.
     pub const FIRST: Self = Self { level: 1, cluster: None, downgrade: None };
 }

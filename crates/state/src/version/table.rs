@@ -11,76 +11,77 @@ use conclave_storage::{
 };
 use prost::encoding::{decode_varint, encode_varint};
 
-use super::{Able, Agreed, Version};
+use super::{AgreedVersions, Capabilities, Version};
 
 /// First byte of every value.
 const VERSION: u8 = 1;
 
-pub fn put_member(batch: &mut Batch, member: MemberId, able: Able) {
-    batch.put(&Key::MemberVersion(member), encode_able(able));
+pub fn put_member(batch: &mut Batch, member: MemberId, capabilities: Capabilities) {
+    batch.put(&Key::MemberVersion(member), encode_capabilities(capabilities));
 }
 
 #[must_use]
-pub fn member(read: &impl Read, member: MemberId) -> Option<Able> {
-    read.get(&Key::MemberVersion(member)).map(|value| read_able(member, &value))
+pub fn member(read: &impl Read, member: MemberId) -> Option<Capabilities> {
+    read.get(&Key::MemberVersion(member)).map(|value| read_capabilities(member, &value))
 }
 
 /// Returns all published capabilities, sorted by member ID.
 #[must_use]
-pub fn members(read: &impl Read) -> Vec<(MemberId, Able)> {
+pub fn members(read: &impl Read) -> Vec<(MemberId, Capabilities)> {
     let mut found = Vec::new();
     let mut cursor = read.scan(Family::Meta, Key::MEMBER_VERSIONS, None);
     while cursor.valid() && cursor.key().starts_with(Key::MEMBER_VERSIONS) {
         let Ok(Key::MemberVersion(member)) = Key::decode(Family::Meta, cursor.key()) else {
             engine::fatal("reading the version table", "invalid member ID key")
         };
-        found.push((member, read_able(member, cursor.value())));
+        found.push((member, read_capabilities(member, cursor.value())));
         cursor.next();
     }
     found
 }
 
-pub fn put_cluster(batch: &mut Batch, agreed: &Agreed) {
+pub fn put_cluster(batch: &mut Batch, agreed: &AgreedVersions) {
     batch.put(&Key::Meta(MetaKey::ClusterVersion), encode_agreed(agreed));
 }
 
 #[must_use]
-pub fn cluster(read: &impl Read) -> Agreed {
-    let Some(value) = read.get(&Key::Meta(MetaKey::ClusterVersion)) else { return Agreed::FIRST };
+pub fn cluster(read: &impl Read) -> AgreedVersions {
+    let Some(value) = read.get(&Key::Meta(MetaKey::ClusterVersion)) else { return AgreedVersions::FIRST };
     decode_agreed(&value).unwrap_or_else(|| {
         engine::fatal("reading the version of the cluster", "the value is corrupt, or was written by a newer version")
     })
 }
 
-fn read_able(member: MemberId, value: &[u8]) -> Able {
-    decode_able(value).unwrap_or_else(|| {
+fn read_capabilities(member: MemberId, value: &[u8]) -> Capabilities {
+    decode_capabilities(value).unwrap_or_else(|| {
         engine::fatal("reading the version table", format!("the value of member {:x} cannot be read", member.0))
     })
 }
 
 /// Decodes a cluster version record from outside the store. Returns `None` if it is invalid.
 #[must_use]
-pub fn agreed(value: &[u8]) -> Option<Agreed> {
+pub fn agreed_versions(value: &[u8]) -> Option<AgreedVersions> {
     decode_agreed(value)
 }
 
-pub(super) fn encode_able(able: Able) -> Bytes {
+pub(super) fn encode_capabilities(capabilities: Capabilities) -> Bytes {
     let mut out = BytesMut::new();
     out.put_u8(VERSION);
-    for number in [able.level, able.serves.major, able.serves.minor, able.serves.patch] {
+    for number in [capabilities.level, capabilities.serves.major, capabilities.serves.minor, capabilities.serves.patch]
+    {
         encode_varint(u64::from(number), &mut out);
     }
     out.freeze()
 }
 
-pub(super) fn decode_able(value: &[u8]) -> Option<Able> {
+pub(super) fn decode_capabilities(value: &[u8]) -> Option<Capabilities> {
     let (&VERSION, mut rest) = value.split_first()? else { return None };
     let level = take(&mut rest)?;
     let serves = Version { major: take(&mut rest)?, minor: take(&mut rest)?, patch: take(&mut rest)? };
-    rest.is_empty().then_some(Able { level, serves })
+    rest.is_empty().then_some(Capabilities { level, serves })
 }
 
-pub(super) fn encode_agreed(agreed: &Agreed) -> Bytes {
+pub(super) fn encode_agreed(agreed: &AgreedVersions) -> Bytes {
     let mut out = BytesMut::new();
     out.put_u8(VERSION);
     encode_varint(u64::from(agreed.level), &mut out);
@@ -94,11 +95,11 @@ pub(super) fn encode_agreed(agreed: &Agreed) -> Bytes {
     out.freeze()
 }
 
-pub(super) fn decode_agreed(value: &[u8]) -> Option<Agreed> {
+pub(super) fn decode_agreed(value: &[u8]) -> Option<AgreedVersions> {
     let (&VERSION, mut rest) = value.split_first()? else { return None };
     let level = take(&mut rest)?;
     let (cluster, downgrade) = (take_version(&mut rest)?, take_version(&mut rest)?);
-    rest.is_empty().then_some(Agreed { level, cluster, downgrade })
+    rest.is_empty().then_some(AgreedVersions { level, cluster, downgrade })
 }
 
 fn take(rest: &mut &[u8]) -> Option<u32> {
@@ -107,9 +108,9 @@ fn take(rest: &mut &[u8]) -> Option<u32> {
 
 #[expect(clippy::option_option, reason = "distinguishes a corrupt value from an absent one")]
 fn take_version(rest: &mut &[u8]) -> Option<Option<Version>> {
-    let (&there, after) = rest.split_first()?;
+    let (&existing, after) = rest.split_first()?;
     *rest = after;
-    match there {
+    match existing {
         0 => Some(None),
         1 => Some(Some(Version { major: take(rest)?, minor: take(rest)?, patch: 0 })),
         _ => None,

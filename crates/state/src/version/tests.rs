@@ -3,14 +3,14 @@ use conclave_storage::{
     types::MemberId,
 };
 
-use super::{Able, Agreed, Decision, ETCD, Version, decide, may_downgrade, table};
+use super::{AgreedVersions, Capabilities, Decision, ETCD, Version, decide, may_downgrade, table};
 
 fn v(major: u32, minor: u32, patch: u32) -> Version {
     Version { major, minor, patch }
 }
 
-fn able(level: u32, serves: Version) -> Option<Able> {
-    Some(Able { level, serves })
+fn capabilities(level: u32, serves: Version) -> Option<Capabilities> {
+    Some(Capabilities { level, serves })
 }
 
 #[test]
@@ -28,14 +28,14 @@ fn versions_parse_as_in_go() {
 
 #[test]
 fn version_encoding_is_stable() {
-    let agreed = Agreed { level: 300, cluster: Some(v(3, 7, 0)), downgrade: Some(v(3, 6, 0)) };
+    let agreed = AgreedVersions { level: 300, cluster: Some(v(3, 7, 0)), downgrade: Some(v(3, 6, 0)) };
     let bytes = table::encode_agreed(&agreed);
     assert_eq!(&bytes[..], b"\x01\xac\x02\x01\x03\x07\x01\x03\x06");
     assert_eq!(table::decode_agreed(&bytes), Some(agreed));
-    assert_eq!(table::decode_agreed(b"\x01\x01\0\0"), Some(Agreed::FIRST));
-    let one = Able { level: 2, serves: v(3, 7, 300) };
-    assert_eq!(&table::encode_able(one)[..], b"\x01\x02\x03\x07\xac\x02");
-    assert_eq!(table::decode_able(&table::encode_able(one)), Some(one));
+    assert_eq!(table::decode_agreed(b"\x01\x01\0\0"), Some(AgreedVersions::FIRST));
+    let one = Capabilities { level: 2, serves: v(3, 7, 300) };
+    assert_eq!(&table::encode_capabilities(one)[..], b"\x01\x02\x03\x07\xac\x02");
+    assert_eq!(table::decode_capabilities(&table::encode_capabilities(one)), Some(one));
     for cut in 0..bytes.len() {
         assert_eq!(table::decode_agreed(&bytes[..cut]), None, "cut at {cut}");
     }
@@ -43,7 +43,7 @@ fn version_encoding_is_stable() {
         assert_eq!(table::decode_agreed(broken), None, "{broken:?}");
     }
     for broken in [&b"\x02\x01\x03\x07\x01"[..], b"\x01\x01\x03\x07", b"\x01\x01\x03\x07\x01\0"] {
-        assert_eq!(table::decode_able(broken), None, "{broken:?}");
+        assert_eq!(table::decode_capabilities(broken), None, "{broken:?}");
     }
 }
 
@@ -51,11 +51,11 @@ fn version_encoding_is_stable() {
 fn published_versions_are_read_back() {
     let engine = Engine::memory();
     let mut batch = Batch::new(engine.view());
-    assert_eq!((table::cluster(&batch), table::members(&batch)), (Agreed::FIRST, Vec::new()));
-    let (a, b) = (Able { level: 1, serves: ETCD }, Able { level: 9, serves: v(3, 8, 0) });
+    assert_eq!((table::cluster(&batch), table::members(&batch)), (AgreedVersions::FIRST, Vec::new()));
+    let (a, b) = (Capabilities { level: 1, serves: ETCD }, Capabilities { level: 9, serves: v(3, 8, 0) });
     table::put_member(&mut batch, MemberId(u64::MAX), a);
     table::put_member(&mut batch, MemberId(2), b);
-    let agreed = Agreed { level: 1, cluster: Some(v(3, 7, 0)), downgrade: None };
+    let agreed = AgreedVersions { level: 1, cluster: Some(v(3, 7, 0)), downgrade: None };
     table::put_cluster(&mut batch, &agreed);
     engine.write(batch);
     let view = engine.view();
@@ -66,27 +66,33 @@ fn published_versions_are_read_back() {
 
 #[test]
 fn the_feature_level_rises_to_the_lowest_supported() {
-    let agreed = |level| Agreed { level, cluster: Some(v(3, 7, 0)), ..Agreed::FIRST };
-    let all =
-        |levels: &[(bool, u32)]| levels.iter().map(|(votes, level)| (*votes, able(*level, ETCD))).collect::<Vec<_>>();
+    let agreed = |level| AgreedVersions { level, cluster: Some(v(3, 7, 0)), ..AgreedVersions::FIRST };
+    let all = |levels: &[(bool, u32)]| {
+        levels.iter().map(|(votes, level)| (*votes, capabilities(*level, ETCD))).collect::<Vec<_>>()
+    };
     assert_eq!(decide(&agreed(1), &all(&[(true, 2), (true, 3)])), Some(Decision::Level(2)));
     assert_eq!(decide(&agreed(1), &all(&[(true, 2), (false, 1)])), None, "learners are upgraded too");
-    assert_eq!(decide(&agreed(1), &[(true, able(2, ETCD)), (false, None)]), Some(Decision::Level(2)));
+    assert_eq!(decide(&agreed(1), &[(true, capabilities(2, ETCD)), (false, None)]), Some(Decision::Level(2)));
     assert_eq!(decide(&agreed(2), &all(&[(true, 2), (true, 3)])), None);
     assert_eq!(decide(&agreed(3), &all(&[(true, 2), (true, 3)])), None, "it never falls");
-    assert_eq!(decide(&agreed(1), &[(true, able(2, ETCD)), (true, None)]), None, "who has not said is of level 1");
+    assert_eq!(
+        decide(&agreed(1), &[(true, capabilities(2, ETCD)), (true, None)]),
+        None,
+        "a member that has not published its level has level 1"
+    );
 }
 
 #[test]
 fn the_cluster_version_follows_upgrades_and_downgrades() {
     let step = |cluster, downgrade, serves: &[Option<Version>]| {
-        let parties: Vec<_> = serves.iter().map(|one| (true, one.map(|serves| Able { level: 1, serves }))).collect();
-        decide(&Agreed { level: 1, cluster, downgrade }, &parties)
+        let parties: Vec<_> =
+            serves.iter().map(|one| (true, one.map(|serves| Capabilities { level: 1, serves }))).collect();
+        decide(&AgreedVersions { level: 1, cluster, downgrade }, &parties)
     };
     let (v6, v7) = (v(3, 6, 0), v(3, 7, 0));
     let to = |version| Some(Decision::Cluster(version));
     assert_eq!(step(None, None, &[Some(ETCD), Some(v(3, 8, 2))]), to(v7));
-    assert_eq!(step(None, None, &[Some(ETCD), None]), to(v(3, 0, 0)), "as etcd, until all have said");
+    assert_eq!(step(None, None, &[Some(ETCD), None]), to(v(3, 0, 0)), "as in etcd, until all members have published");
     assert_eq!(step(Some(v(3, 0, 0)), None, &[Some(ETCD), None]), None);
     assert_eq!(step(Some(v(3, 0, 0)), None, &[Some(ETCD), Some(ETCD)]), to(v7));
     assert_eq!(step(Some(v7), None, &[Some(ETCD), Some(ETCD)]), None);

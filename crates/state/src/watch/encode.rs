@@ -64,7 +64,7 @@ impl Encoder {
     }
 
     /// Rejects a watcher: sets `created`, `canceled` and the reason.
-    pub(super) fn refused(&self, revision: Revision, reason: &str) -> Bytes {
+    pub(super) fn rejected(&self, revision: Revision, reason: &str) -> Bytes {
         let cancel_reason = reason.to_owned();
         self.control(WatchResponse { created: true, canceled: true, cancel_reason, ..self.response(revision) })
     }
@@ -105,13 +105,13 @@ impl Encoder {
 
     /// Encodes events as one body, or several if they are too large and fragments are allowed. `revision` is the hub's
     /// revision. A single event is never split.
-    pub(super) fn events(&self, revision: Revision, events: &[&Change], how: Shape) -> Vec<Bytes> {
+    pub(super) fn events(&self, revision: Revision, events: &[&Change], shape: Shape) -> Vec<Bytes> {
         let header = self.header(revision);
         let header_len = 1 + delimited_len(header.encoded_len());
-        let total: usize = events.iter().map(|change| field_len(change, how)).sum();
+        let total: usize = events.iter().map(|change| field_len(change, shape)).sum();
         let whole = header_len + total + MAX_WATCH_ID;
-        if !how.fragment || whole < self.max_fragment_bytes || events.len() < 2 {
-            return vec![body(&header, header_len + total, events, how, false)];
+        if !shape.fragment || whole < self.max_fragment_bytes || events.len() < 2 {
+            return vec![body(&header, header_len + total, events, shape, false)];
         }
         let mut bodies = Vec::new();
         let mut rest = events;
@@ -120,7 +120,7 @@ impl Encoder {
             let mut len = header_len + MAX_WATCH_ID + 2;
             let mut count = 0;
             for change in rest {
-                let event = field_len(change, how);
+                let event = field_len(change, shape);
                 if count > 0 && len + event >= self.max_fragment_bytes {
                     break;
                 }
@@ -128,7 +128,7 @@ impl Encoder {
                 count += 1;
             }
             let (now, later) = rest.split_at(count);
-            bodies.push(body(&header, len, now, how, !later.is_empty()));
+            bodies.push(body(&header, len, now, shape, !later.is_empty()));
             rest = later;
         }
         bodies
@@ -154,13 +154,13 @@ impl Shape {
     }
 }
 
-fn body(header: &ResponseHeader, capacity: usize, events: &[&Change], how: Shape, more: bool) -> Bytes {
+fn body(header: &ResponseHeader, capacity: usize, events: &[&Change], shape: Shape, more: bool) -> Bytes {
     let mut out = BytesMut::with_capacity(capacity);
     out.put_u8(RESPONSE_HEADER);
     encode_varint(header.encoded_len() as u64, &mut out);
     header.encode_raw(&mut out);
     for change in events {
-        write_field(change, how, &mut out);
+        write_field(change, shape, &mut out);
     }
     if more {
         out.put_slice(&MORE_FRAGMENTS);
@@ -169,33 +169,33 @@ fn body(header: &ResponseHeader, capacity: usize, events: &[&Change], how: Shape
 }
 
 /// Length of an encoded `mvccpb.Event`.
-fn event_len(change: &Change, how: Shape) -> usize {
+fn event_len(change: &Change, shape: Shape) -> usize {
     let kind = if change.kind == Kind::Delete { 2 } else { 0 };
     let prev = match &change.prev {
-        Some(prev) if how.prev_kv => 1 + delimited_len(how.of(prev).encoded_len()),
+        Some(prev) if shape.prev_kv => 1 + delimited_len(shape.of(prev).encoded_len()),
         _ => 0,
     };
-    kind + 1 + delimited_len(how.of(&change.kv).encoded_len()) + prev
+    kind + 1 + delimited_len(shape.of(&change.kv).encoded_len()) + prev
 }
 
 /// The number of bytes that [`write_field`] writes.
-pub(super) fn field_len(change: &Change, how: Shape) -> usize {
-    1 + delimited_len(event_len(change, how))
+pub(super) fn field_len(change: &Change, shape: Shape) -> usize {
+    1 + delimited_len(event_len(change, shape))
 }
 
 /// Writes one element of `WatchResponse.events`.
-pub(super) fn write_field(change: &Change, how: Shape, out: &mut BytesMut) {
+pub(super) fn write_field(change: &Change, shape: Shape, out: &mut BytesMut) {
     out.put_u8(RESPONSE_EVENTS);
-    encode_varint(event_len(change, how) as u64, out);
+    encode_varint(event_len(change, shape) as u64, out);
     if change.kind == Kind::Delete {
         out.put_slice(&[EVENT_TYPE, DELETE]);
     }
     out.put_u8(EVENT_KV);
-    let kv = how.of(&change.kv);
+    let kv = shape.of(&change.kv);
     encode_varint(kv.encoded_len() as u64, out);
     kv.encode_raw(out);
-    if let (Some(prev), true) = (&change.prev, how.prev_kv) {
-        let prev = how.of(prev);
+    if let (Some(prev), true) = (&change.prev, shape.prev_kv) {
+        let prev = shape.of(prev);
         out.put_u8(EVENT_PREV_KV);
         encode_varint(prev.encoded_len() as u64, out);
         prev.encode_raw(out);

@@ -19,18 +19,18 @@ pub(super) type GroupId = usize;
 
 /// Capacity of `hits` that a group retains. A revision rarely changes more keys in one range, and there may be 100,000
 /// groups.
-const HITS_KEPT: usize = 16;
+const RETAINED_HITS: usize = 16;
 
 /// The request shared by all watchers of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Wish {
+pub(super) struct WatchOptions {
     pub(super) ranges: Vec<KeyRange>,
     pub(super) no_put: bool,
     pub(super) no_delete: bool,
     pub(super) shape: Shape,
 }
 
-impl Wish {
+impl WatchOptions {
     pub(super) fn wants(&self, kind: Kind) -> bool {
         match kind {
             Kind::Put => !self.no_put,
@@ -44,7 +44,7 @@ impl Wish {
 pub(super) struct Member {
     pub(super) watch_id: i64,
     /// An event was sent since the stream's last progress tick, so no notification is needed.
-    pub(super) told: bool,
+    pub(super) delivered: bool,
 }
 
 /// The synced watchers of one stream in one group, by watch id.
@@ -56,7 +56,7 @@ pub(super) struct Members {
 
 #[derive(Debug)]
 pub(super) struct Group {
-    pub(super) wish: Wish,
+    pub(super) options: WatchOptions,
     /// Unlike a `GroupId`, this is never reused.
     pub(super) serial: u64,
     /// Watchers in any state. The group is removed at zero.
@@ -80,22 +80,22 @@ pub(super) struct Groups {
 }
 
 impl Groups {
-    /// Adds a watcher to the group for `wish`, creating the group if needed.
-    pub(super) fn join(&mut self, wish: Wish) -> GroupId {
-        let first = wish.ranges.first().expect("a watcher has at least one range");
+    /// Adds a watcher to the group for `options`, creating the group if needed.
+    pub(super) fn join(&mut self, options: WatchOptions) -> GroupId {
+        let first = options.ranges.first().expect("a watcher has at least one range");
         let known = match self.at(first) {
             Some(ids) => ids.clone(),
             None => Vec::new(),
         };
         for id in known {
-            if self.group(id).wish == wish {
+            if self.group(id).options == options {
                 self.group_mut(id).watchers += 1;
                 return id;
             }
         }
-        let ranges = wish.ranges.clone();
+        let ranges = options.ranges.clone();
         self.created += 1;
-        let group = Group { wish, serial: self.created, watchers: 1, synced: BTreeMap::new(), hits: Vec::new() };
+        let group = Group { options, serial: self.created, watchers: 1, synced: BTreeMap::new(), hits: Vec::new() };
         let id = match self.free.pop() {
             Some(id) => {
                 self.slab[id] = Some(group);
@@ -120,11 +120,11 @@ impl Groups {
             }
             return;
         }
-        match Place::of(range) {
-            Place::Key(key) => {
+        match IndexEntry::of(range) {
+            IndexEntry::Key(key) => {
                 self.keys.insert(key, vec![id]);
             }
-            Place::Range(interval) => self.ranges.insert(interval, vec![id]),
+            IndexEntry::Range(interval) => self.ranges.insert(interval, vec![id]),
         }
     }
 
@@ -132,9 +132,9 @@ impl Groups {
         let Some(ids) = self.at(&range) else { return };
         ids.retain(|other| *other != id);
         if ids.is_empty() {
-            match Place::of(range) {
-                Place::Key(key) => drop(self.keys.remove(&key)),
-                Place::Range(interval) => drop(self.ranges.remove(&interval)),
+            match IndexEntry::of(range) {
+                IndexEntry::Key(key) => drop(self.keys.remove(&key)),
+                IndexEntry::Range(interval) => drop(self.ranges.remove(&interval)),
             }
         }
     }
@@ -147,7 +147,7 @@ impl Groups {
             return;
         }
         assert!(group.synced.is_empty(), "a synced watcher must be unsynced before it leaves");
-        let ranges = std::mem::take(&mut group.wish.ranges);
+        let ranges = std::mem::take(&mut group.options.ranges);
         self.slab[id] = None;
         self.free.push(id);
         for range in ranges {
@@ -177,7 +177,7 @@ impl Groups {
         member
     }
 
-    /// Returns a synced watcher's entry, for access to its `told` flag.
+    /// Returns a synced watcher's entry, for access to its `delivered` flag.
     pub(super) fn member_mut(&mut self, id: GroupId, stream: StreamId, watch_id: i64) -> &mut Member {
         let members = self.group_mut(id).synced.get_mut(&stream).expect("a synced watcher is in its group");
         let at = members.ids.binary_search_by_key(&watch_id, |member| member.watch_id);
@@ -214,28 +214,28 @@ impl Groups {
     }
 
     /// Records the matching `changes` in each group's `hits`, and adds matched groups to `touched`. Considers only
-    /// groups that `concerns` accepts.
+    /// groups that `is_affected` accepts.
     pub(super) fn match_all<'a>(
         &mut self,
         changes: impl Iterator<Item = &'a Change>,
-        concerns: impl Fn(GroupId, &Group) -> bool,
+        is_affected: impl Fn(GroupId, &Group) -> bool,
         touched: &mut Vec<GroupId>,
     ) {
         let Self { slab, keys, ranges, .. } = self;
-        for (place, change) in changes.enumerate() {
+        for (position, change) in changes.enumerate() {
             let mut hit = |ids: &Vec<GroupId>| {
                 for &id in ids {
                     let group = slab[id].as_mut().expect("a listed group exists");
-                    if !group.wish.wants(change.kind) || !concerns(id, group) {
+                    if !group.options.wants(change.kind) || !is_affected(id, group) {
                         continue;
                     }
                     if group.hits.is_empty() {
                         touched.push(id);
                     }
-                    let place = u32::try_from(place).expect("a chunk holds fewer than 2^32 changes");
+                    let position = u32::try_from(position).expect("a chunk holds fewer than 2^32 changes");
                     // A change may match several of the group's ranges.
-                    if group.hits.last() != Some(&place) {
-                        group.hits.push(place);
+                    if group.hits.last() != Some(&position) {
+                        group.hits.push(position);
                     }
                 }
             };
@@ -250,7 +250,7 @@ impl Groups {
     pub(super) fn clear_hits(&mut self, touched: &mut Vec<GroupId>) {
         for id in touched.drain(..) {
             let hits = &mut self.group_mut(id).hits;
-            if hits.capacity() > HITS_KEPT { *hits = Vec::new() } else { hits.clear() }
+            if hits.capacity() > RETAINED_HITS { *hits = Vec::new() } else { hits.clear() }
         }
     }
 
@@ -263,20 +263,20 @@ impl Groups {
     }
 
     fn at(&mut self, range: &KeyRange) -> Option<&mut Vec<GroupId>> {
-        match Place::of(range.clone()) {
-            Place::Key(key) => self.keys.get_mut(&key),
-            Place::Range(interval) => self.ranges.get_mut(&interval),
+        match IndexEntry::of(range.clone()) {
+            IndexEntry::Key(key) => self.keys.get_mut(&key),
+            IndexEntry::Range(interval) => self.ranges.get_mut(&interval),
         }
     }
 }
 
 /// The index entry for a key or range.
-enum Place {
+enum IndexEntry {
     Key(Bytes),
     Range(Interval),
 }
 
-impl Place {
+impl IndexEntry {
     fn of(range: KeyRange) -> Self {
         match range {
             KeyRange::One(key) => Self::Key(key),

@@ -13,7 +13,7 @@ use conclave_storage::{
 use super::{
     Create, Frame, HubStats, Inbox, Input, Outbox, StreamId,
     encode::{Encoder, Shape},
-    groups::{GroupId, Groups, Member, Wish},
+    groups::{GroupId, Groups, Member, WatchOptions},
     inbox::Arrival,
     lagging::Past,
     progress,
@@ -33,7 +33,7 @@ const ARRIVALS_PER_STEP: usize = 256;
 
 /// Maximum control responses buffered for a held stream before it is closed. Its task stops reading requests while the
 /// outbox is held, so only requests already in flight add more.
-const MAX_HELD_ANSWERS: usize = 1024;
+const MAX_HELD_RESPONSES: usize = 1024;
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -49,7 +49,7 @@ pub struct HubOptions {
     pub progress_interval_ms: u64,
     /// Responses that may be fragmented stay below this (etcd: the request limit and 512 KiB).
     pub max_fragment_bytes: usize,
-    /// History read in one piece for lagging watchers.
+    /// History read in one batch for lagging watchers.
     pub catch_up_bytes: usize,
     /// Catch-up reads a revision whole up to this size, and scans a larger one in slices.
     pub max_revision_bytes: usize,
@@ -62,7 +62,7 @@ pub struct HubOptions {
 /// Limits on concurrent watchers.
 #[derive(Clone, Copy, Debug)]
 pub struct MaxWatchers {
-    pub in_all: usize,
+    pub total: usize,
     /// Across all streams of a connection.
     pub per_connection: usize,
 }
@@ -70,7 +70,7 @@ pub struct MaxWatchers {
 impl MaxWatchers {
     /// The default limits. A watcher with a unique range uses up to about 600 B, or 60 MB in total. One client may use
     /// a tenth.
-    pub const USUAL: Self = Self { in_all: 100_000, per_connection: 10_000 };
+    pub const DEFAULT: Self = Self { total: 100_000, per_connection: 10_000 };
 }
 
 impl HubOptions {
@@ -91,7 +91,7 @@ impl HubOptions {
             memory: Budget::unlimited(),
             // A second of 20,000 puts of 256 B.
             ring_bytes: 8 << 20,
-            max_watchers: MaxWatchers::USUAL,
+            max_watchers: MaxWatchers::DEFAULT,
         }
     }
 }
@@ -106,7 +106,7 @@ pub struct Hub {
     pub(super) streams: BTreeMap<StreamId, Stream>,
     pub(super) groups: Groups,
     /// Lagging watchers of streams that are not held, by next revision.
-    pub(super) behind: BTreeSet<(Revision, StreamId, i64)>,
+    pub(super) lagging_by_revision: BTreeSet<(Revision, StreamId, i64)>,
     /// Watchers that start in the future, by their start.
     pub(super) future: BTreeSet<(Revision, StreamId, i64)>,
     /// Streams by when progress is due.
@@ -114,7 +114,7 @@ pub struct Hub {
     pub(super) ring: Ring,
     pub(super) wide: WideRevisions,
     /// Outboxes that got frames and whose tasks are still to be woken.
-    pub(super) owed: Vec<Arc<Outbox>>,
+    pub(super) pending_wakes: Vec<Arc<Outbox>>,
     pub(super) stats: Arc<HubStats>,
     /// Scratch buffer for the groups that a revision matches.
     pub(super) touched: Vec<GroupId>,
@@ -137,12 +137,12 @@ impl Hub {
             revision,
             streams: BTreeMap::new(),
             groups: Groups::default(),
-            behind: BTreeSet::new(),
+            lagging_by_revision: BTreeSet::new(),
             future: BTreeSet::new(),
             ticks: BTreeSet::new(),
             ring: Ring::new(options.ring_bytes),
             wide: WideRevisions::default(),
-            owed: Vec::new(),
+            pending_wakes: Vec::new(),
             stats: Arc::default(),
             touched: Vec::new(),
             arrivals: Vec::new(),
@@ -175,11 +175,11 @@ impl Hub {
     /// changes. `now_ms` must be monotonic.
     pub fn step(&mut self, inbox: &Inbox, view: &dyn Fn() -> Arc<ReadView>, now_ms: u64) -> bool {
         let max_revision_bytes = self.options.max_revision_bytes;
-        self.step_over(inbox, &|| Past::of(view(), max_revision_bytes), now_ms)
+        self.step_with(inbox, &|| Past::of(view(), max_revision_bytes), now_ms)
     }
 
     /// As `step`, over any history.
-    pub(super) fn step_over(&mut self, inbox: &Inbox, past: &dyn Fn() -> Past, now_ms: u64) -> bool {
+    pub(super) fn step_with(&mut self, inbox: &Inbox, past: &dyn Fn() -> Past, now_ms: u64) -> bool {
         let mut arrivals = std::mem::take(&mut self.arrivals);
         let mut more = inbox.take(ARRIVALS_PER_STEP, &mut arrivals);
         for arrival in arrivals.drain(..) {
@@ -193,7 +193,7 @@ impl Hub {
         more |= self.tick(now_ms);
         // Wake synced watchers before the catch-up read.
         self.wake();
-        if !self.behind.is_empty() {
+        if !self.lagging_by_revision.is_empty() {
             self.catch_up(past);
             self.wake();
         }
@@ -205,14 +205,14 @@ impl Hub {
             inbox.set_idle();
         }
         self.stats.set(self.streams.len(), self.watchers, self.lagging);
-        more || !self.behind.is_empty()
+        more || !self.lagging_by_revision.is_empty()
     }
 
     fn input(&mut self, input: Input, now_ms: u64) {
         match input {
             Input::Open { stream, outbox } => self.open(stream, outbox, now_ms),
             Input::Create { stream, create } => self.create(stream, create),
-            Input::Refuse { stream, reason } => self.refuse(stream, &reason),
+            Input::Reject { stream, reason } => self.reject(stream, &reason),
             Input::Cancel { stream, watch_id } => self.cancel(stream, watch_id),
             Input::Progress { stream } => self.progress_all(stream),
             Input::Drained { stream } => self.drained(stream),
@@ -230,30 +230,30 @@ impl Hub {
     fn create(&mut self, id: StreamId, create: Create) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if create.start.0 < 0 {
-            return self.refuse(id, Error::Compacted.text());
+            return self.reject(id, Error::Compacted.text());
         }
         let is_empty = |range: &KeyRange| matches!(range, KeyRange::Between { from, to } if from >= to);
         if create.ranges.iter().any(is_empty) {
-            return self.refuse(id, EMPTY_RANGE);
+            return self.reject(id, EMPTY_RANGE);
         }
-        if self.watchers >= self.options.max_watchers.in_all {
-            return self.refuse(id, MEMBER_FULL);
+        if self.watchers >= self.options.max_watchers.total {
+            return self.reject(id, MEMBER_FULL);
         }
-        if stream.outbox.crowd().count() >= self.options.max_watchers.per_connection {
-            return self.refuse(id, CONNECTION_FULL);
+        if stream.outbox.watcher_count().count() >= self.options.max_watchers.per_connection {
+            return self.reject(id, CONNECTION_FULL);
         }
         let Some(watch_id) = stream.choose_id(create.watch_id) else {
-            return self.refuse(id, DUPLICATE_ID);
+            return self.reject(id, DUPLICATE_ID);
         };
         // Respond first: the client must know the watcher before any event arrives.
-        self.answer(id, Frame::new(watch_id, self.encoder.created(self.revision)));
+        self.respond(id, Frame::new(watch_id, self.encoder.created(self.revision)));
         let Some(stream) = self.streams.get_mut(&id) else { return };
         self.watchers += 1;
-        stream.outbox.crowd().join();
+        stream.outbox.watcher_count().join();
         if create.progress_notify {
             stream.notify.insert(watch_id);
         }
-        let group = self.groups.join(Wish {
+        let group = self.groups.join(WatchOptions {
             ranges: create.ranges,
             no_put: create.no_put,
             no_delete: create.no_delete,
@@ -267,23 +267,23 @@ impl Hub {
             self.future.insert((start, id, watch_id));
         } else if start.0 == 0 {
             stream.watchers.insert(watch_id, Watcher::Synced { group });
-            self.groups.sync(group, id, &stream.outbox, Member { watch_id, told: false });
+            self.groups.sync(group, id, &stream.outbox, Member { watch_id, delivered: false });
         } else {
-            self.lag(id, group, start, Member { watch_id, told: false });
+            self.lag(id, group, start, Member { watch_id, delivered: false });
         }
     }
 
     /// Marks a watcher as lagging from `next`. It must not be in any other list.
     pub(super) fn lag(&mut self, id: StreamId, group: GroupId, next: Revision, member: Member) {
         debug_assert!(next <= self.revision, "a watcher that starts at a future revision does not lag");
-        let Member { watch_id, told } = member;
+        let Member { watch_id, delivered } = member;
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
-        stream.watchers.insert(watch_id, Watcher::Lagging { group, next, told });
+        stream.watchers.insert(watch_id, Watcher::Lagging { group, next, notified: delivered });
         if stream.lagging.insert(watch_id) {
             self.lagging += 1;
         }
         if stream.is_free() {
-            self.behind.insert((next, id, watch_id));
+            self.lagging_by_revision.insert((next, id, watch_id));
         }
     }
 
@@ -297,14 +297,14 @@ impl Hub {
     }
 
     /// Rejects a create request. Clients recognize the response by its watch ID of -1.
-    fn refuse(&mut self, stream: StreamId, reason: &str) {
-        self.answer(stream, Frame::new(-1, self.encoder.refused(self.revision, reason)));
+    fn reject(&mut self, stream: StreamId, reason: &str) {
+        self.respond(stream, Frame::new(-1, self.encoder.rejected(self.revision, reason)));
     }
 
     /// Cancels a watcher. As in etcd, an unknown ID is ignored.
     fn cancel(&mut self, id: StreamId, watch_id: i64) {
         if self.remove(id, watch_id) {
-            self.answer(id, Frame::new(watch_id, self.encoder.canceled(self.revision)));
+            self.respond(id, Frame::new(watch_id, self.encoder.canceled(self.revision)));
         }
     }
 
@@ -317,7 +317,7 @@ impl Hub {
         self.end(id, watch_id);
         let stream = self.streams.get_mut(&id).expect("the entry was just found");
         stream.watchers.remove(&watch_id);
-        stream.outbox.crowd().leave();
+        stream.outbox.watcher_count().leave();
         self.watchers -= 1;
         true
     }
@@ -334,7 +334,7 @@ impl Hub {
                 group
             }
             Watcher::Lagging { group, next, .. } => {
-                self.behind.remove(&(next, id, watch_id));
+                self.lagging_by_revision.remove(&(next, id, watch_id));
                 stream.lagging.remove(&watch_id);
                 self.lagging -= 1;
                 group
@@ -362,19 +362,19 @@ impl Hub {
     }
 
     /// Sends a response that must not be lost. If the outbox is held, it is buffered and later sent first.
-    pub(super) fn answer(&mut self, id: StreamId, frame: Frame) {
+    pub(super) fn respond(&mut self, id: StreamId, frame: Frame) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         match &mut stream.flow {
             Flow::Free => {
                 let offered = stream.outbox.offer(frame.clone());
-                if offered.owe_wake {
-                    self.owed.push(stream.outbox.clone());
+                if offered.needs_wake {
+                    self.pending_wakes.push(stream.outbox.clone());
                 }
                 if offered.served == 0 {
                     self.hold(id, VecDeque::from([frame]));
                 }
             }
-            Flow::Held { back } if back.len() < MAX_HELD_ANSWERS => back.push_back(frame),
+            Flow::Held { back } if back.len() < MAX_HELD_RESPONSES => back.push_back(frame),
             Flow::Held { .. } => self.close(id),
         }
     }
@@ -389,7 +389,7 @@ impl Hub {
         stream.flow = Flow::Held { back };
         for watch_id in &stream.lagging {
             if let Some(Watcher::Lagging { next, .. }) = stream.watchers.get(watch_id) {
-                self.behind.remove(&(*next, id, *watch_id));
+                self.lagging_by_revision.remove(&(*next, id, *watch_id));
             }
         }
     }
@@ -398,12 +398,12 @@ impl Hub {
     fn drained(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.outbox.release();
-        self.owed.push(stream.outbox.clone());
+        self.pending_wakes.push(stream.outbox.clone());
         let Flow::Held { back } = &mut stream.flow else { return };
         while let Some(frame) = back.front() {
             let offered = stream.outbox.offer(frame.clone());
-            if offered.owe_wake {
-                self.owed.push(stream.outbox.clone());
+            if offered.needs_wake {
+                self.pending_wakes.push(stream.outbox.clone());
             }
             if offered.served == 0 {
                 return;
@@ -413,13 +413,13 @@ impl Hub {
         stream.flow = Flow::Free;
         for watch_id in &stream.lagging {
             if let Some(Watcher::Lagging { next, .. }) = stream.watchers.get(watch_id) {
-                self.behind.insert((*next, id, *watch_id));
+                self.lagging_by_revision.insert((*next, id, *watch_id));
             }
         }
     }
 
     pub(super) fn wake(&mut self) {
-        for outbox in self.owed.drain(..) {
+        for outbox in self.pending_wakes.drain(..) {
             outbox.wake();
         }
     }

@@ -142,12 +142,12 @@ impl Inbox {
         let until = Instant::now() + timeout;
         let mut inner = self.lock();
         while !inner.pending && !inner.stopped {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = until.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 break;
             }
             inner.waiting = true;
-            (inner, _) = self.arrived.wait_timeout(inner, left).unwrap_or_else(PoisonError::into_inner);
+            (inner, _) = self.arrived.wait_timeout(inner, remaining).unwrap_or_else(PoisonError::into_inner);
             inner.waiting = false;
         }
         !inner.stopped

@@ -39,26 +39,26 @@ fn cmp_end(a: Option<&[u8]>, b: Option<&[u8]>) -> Ordering {
 }
 
 /// A node's arena index, or `NIL`. The watcher limit is far below 2^32 - 1.
-type Place = u32;
-const NIL: Place = u32::MAX;
+type NodeIndex = u32;
+const NIL: NodeIndex = u32::MAX;
 
 #[derive(Debug)]
 struct Node<T> {
     interval: Interval,
     value: T,
     priority: u64,
-    left: Place,
-    right: Place,
+    left: NodeIndex,
+    right: NodeIndex,
     /// The node at or below this one whose range ends last.
-    furthest: Place,
+    furthest: NodeIndex,
 }
 
 /// Ranges with a value each.
 #[derive(Debug)]
 pub(super) struct IntervalMap<T> {
     nodes: Vec<Option<Node<T>>>,
-    free: Vec<Place>,
-    root: Place,
+    free: Vec<NodeIndex>,
+    root: NodeIndex,
     inserted: u64,
 }
 
@@ -86,14 +86,14 @@ impl<T> IntervalMap<T> {
         self.inserted += 1;
         let priority = scatter(self.inserted);
         let (left, right) = self.split(self.root, &interval);
-        let place = self.place(Node { interval, value, priority, left: NIL, right: NIL, furthest: NIL });
-        self.refresh(place);
-        let left = self.merge(left, place);
+        let index = self.allocate(Node { interval, value, priority, left: NIL, right: NIL, furthest: NIL });
+        self.refresh(index);
+        let left = self.merge(left, index);
         self.root = self.merge(left, right);
     }
 
     pub(super) fn remove(&mut self, interval: &Interval) -> Option<T> {
-        let (root, removed) = self.cut(self.root, interval);
+        let (root, removed) = self.unlink(self.root, interval);
         self.root = root;
         let node = self.nodes[removed? as usize].take().expect("a tree index refers to a node");
         self.free.push(removed?);
@@ -105,7 +105,7 @@ impl<T> IntervalMap<T> {
         self.stab_at(self.root, key, visit);
     }
 
-    fn stab_at(&self, at: Place, key: &[u8], visit: &mut impl FnMut(&T)) {
+    fn stab_at(&self, at: NodeIndex, key: &[u8], visit: &mut impl FnMut(&T)) {
         if at == NIL {
             return;
         }
@@ -126,7 +126,7 @@ impl<T> IntervalMap<T> {
     }
 
     /// Splits the tree at `at` into the ranges less than `interval` and the rest.
-    fn split(&mut self, at: Place, interval: &Interval) -> (Place, Place) {
+    fn split(&mut self, at: NodeIndex, interval: &Interval) -> (NodeIndex, NodeIndex) {
         if at == NIL {
             return (NIL, NIL);
         }
@@ -144,7 +144,7 @@ impl<T> IntervalMap<T> {
     }
 
     /// Merges two trees. All of `left` must sort before all of `right`.
-    fn merge(&mut self, left: Place, right: Place) -> Place {
+    fn merge(&mut self, left: NodeIndex, right: NodeIndex) -> NodeIndex {
         if left == NIL {
             return right;
         }
@@ -165,7 +165,7 @@ impl<T> IntervalMap<T> {
     }
 
     /// Unlinks `interval` from the tree at `at`. Returns the new root and the unlinked node.
-    fn cut(&mut self, at: Place, interval: &Interval) -> (Place, Option<Place>) {
+    fn unlink(&mut self, at: NodeIndex, interval: &Interval) -> (NodeIndex, Option<NodeIndex>) {
         if at == NIL {
             return (NIL, None);
         }
@@ -173,12 +173,12 @@ impl<T> IntervalMap<T> {
         let removed = match interval.cmp(&self.node(at).interval) {
             Ordering::Equal => return (self.merge(left, right), Some(at)),
             Ordering::Less => {
-                let (left, removed) = self.cut(left, interval);
+                let (left, removed) = self.unlink(left, interval);
                 self.node_mut(at).left = left;
                 removed
             }
             Ordering::Greater => {
-                let (right, removed) = self.cut(right, interval);
+                let (right, removed) = self.unlink(right, interval);
                 self.node_mut(at).right = right;
                 removed
             }
@@ -188,7 +188,7 @@ impl<T> IntervalMap<T> {
     }
 
     /// Recomputes `furthest` from the node and its children.
-    fn refresh(&mut self, at: Place) {
+    fn refresh(&mut self, at: NodeIndex) {
         let node = self.node(at);
         let mut furthest = at;
         for child in [node.left, node.right] {
@@ -203,21 +203,21 @@ impl<T> IntervalMap<T> {
         self.node_mut(at).furthest = furthest;
     }
 
-    fn place(&mut self, node: Node<T>) -> Place {
-        if let Some(place) = self.free.pop() {
-            self.nodes[place as usize] = Some(node);
-            place
+    fn allocate(&mut self, node: Node<T>) -> NodeIndex {
+        if let Some(index) = self.free.pop() {
+            self.nodes[index as usize] = Some(node);
+            index
         } else {
             self.nodes.push(Some(node));
-            Place::try_from(self.nodes.len() - 1).expect("watchers are bounded far below 2^32")
+            NodeIndex::try_from(self.nodes.len() - 1).expect("watchers are bounded far below 2^32")
         }
     }
 
-    fn node(&self, at: Place) -> &Node<T> {
+    fn node(&self, at: NodeIndex) -> &Node<T> {
         self.nodes[at as usize].as_ref().expect("a tree index refers to a node")
     }
 
-    fn node_mut(&mut self, at: Place) -> &mut Node<T> {
+    fn node_mut(&mut self, at: NodeIndex) -> &mut Node<T> {
         self.nodes[at as usize].as_mut().expect("a tree index refers to a node")
     }
 }
@@ -287,7 +287,7 @@ mod tests {
             let from = Bytes::copy_from_slice(&n.to_be_bytes());
             map.insert(Interval { from, to: Some(Bytes::copy_from_slice(&(n + 1).to_be_bytes())) }, n);
         }
-        fn depth(map: &IntervalMap<u32>, at: Place) -> usize {
+        fn depth(map: &IntervalMap<u32>, at: NodeIndex) -> usize {
             if at == NIL { 0 } else { 1 + depth(map, map.node(at).left).max(depth(map, map.node(at).right)) }
         }
         // Expected about 2 ln n = 18; 60 leaves the chance of a false alarm negligible, and the tree is deterministic.

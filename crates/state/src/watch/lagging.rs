@@ -30,7 +30,7 @@ const WATCHERS_PER_STEP: usize = 4096;
 
 /// Bytes encoded per step, as a multiple of the batch size, because many groups may each need part of one batch. The
 /// remaining groups reread it, usually from memory.
-const PIECES_PER_STEP: usize = 4;
+const BATCHES_PER_STEP: usize = 4;
 
 /// The store's current position, and functions that read its history.
 pub(super) struct Past {
@@ -59,7 +59,7 @@ impl Past {
 }
 
 /// Whole revisions from `from` up to, but not with, `end`. Empty if the first one is too large to be read whole.
-struct Piece {
+struct RevisionBatch {
     runs: Vec<Run>,
     end: Revision,
 }
@@ -73,41 +73,42 @@ impl Hub {
         let now = past();
         assert!(now.position.revision >= self.revision, "apply publishes the view before its changes");
         self.end_compacted(now.position.compacted);
-        let Some((from, ..)) = self.behind.first().copied() else { return };
+        let Some((from, ..)) = self.lagging_by_revision.first().copied() else { return };
         let compacted = now.position.compacted;
         if from < compacted || self.serve_scanned(from, compacted) || self.continue_scan(&now, past) {
             return;
         }
-        let Some(piece) = self.read(from, &now, past) else { return };
+        let Some(batch) = self.read(from, &now, past) else { return };
         self.stats.add_catch_up_chunk();
-        if piece.end == from {
+        if batch.end == from {
             return self.begin_scan(from, compacted);
         }
-        let served = self.choose(piece.end);
-        self.serve(&piece, served);
+        let served = self.choose(batch.end);
+        self.serve(&batch, served);
     }
 
     /// Cancels watchers that need a compacted revision.
     fn end_compacted(&mut self, compacted: Revision) {
         for _ in 0..WATCHERS_PER_STEP {
-            let Some((_, stream, watch_id)) = self.behind.first().filter(|(next, ..)| *next < compacted).copied()
+            let Some((_, stream, watch_id)) =
+                self.lagging_by_revision.first().filter(|(next, ..)| *next < compacted).copied()
             else {
                 return;
             };
             self.end(stream, watch_id);
             self.stats.add_compacted();
-            self.answer(stream, Frame::new(watch_id, self.encoder.compacted(compacted)));
+            self.respond(stream, Frame::new(watch_id, self.encoder.compacted(compacted)));
         }
     }
 
     /// Reads a batch. Returns `None` if a concurrent compaction invalidated it; the next step handles that.
-    fn read(&self, from: Revision, now: &Past, past: &dyn Fn() -> Past) -> Option<Piece> {
+    fn read(&self, from: Revision, now: &Past, past: &dyn Fn() -> Past) -> Option<RevisionBatch> {
         // Read the compacted revision itself from the store, which omits its previous values.
         if from > now.position.compacted
             && let Some(runs) = self.ring.since(from, self.options.catch_up_bytes)
         {
             let end = runs.last().expect("the ring gives at least one revision").0.next();
-            return Some(Piece { runs, end });
+            return Some(RevisionBatch { runs, end });
         }
         let chunk = (now.feed)(from, self.options.catch_up_bytes);
         // A view does not protect history, so a later compaction may have dropped data during the read.
@@ -121,13 +122,15 @@ impl Hub {
         // The store may be ahead of the hub. Later revisions arrive through `publish`.
         let end = chunk.next.min(self.revision.next());
         let runs = chunk.changes.into_iter().filter(|(revision, _)| *revision < end);
-        Some(Piece { runs: runs.map(|(revision, changes)| (revision, changes.into())).collect(), end })
+        Some(RevisionBatch { runs: runs.map(|(revision, changes)| (revision, changes.into())).collect(), end })
     }
 
     /// The watchers whose next revision lies before `end`.
     pub(super) fn choose(&self, end: Revision) -> Served {
         let mut served = Served::new();
-        for (next, id, watch_id) in self.behind.range(..(end, StreamId(0), i64::MIN)).take(WATCHERS_PER_STEP) {
+        for (next, id, watch_id) in
+            self.lagging_by_revision.range(..(end, StreamId(0), i64::MIN)).take(WATCHERS_PER_STEP)
+        {
             match self.streams.get(id).and_then(|stream| stream.watchers.get(watch_id)) {
                 Some(Watcher::Lagging { group, next: same, .. }) if same == next => {
                     served.entry((*group, *next)).or_default().push((*id, *watch_id));
@@ -138,8 +141,8 @@ impl Hub {
         served
     }
 
-    fn serve(&mut self, piece: &Piece, served: Served) {
-        let changes: Vec<(Revision, &Change)> = piece
+    fn serve(&mut self, batch: &RevisionBatch, served: Served) {
+        let changes: Vec<(Revision, &Change)> = batch
             .runs
             .iter()
             .flat_map(|(revision, changes)| changes.iter().map(|change| (*revision, change)))
@@ -148,7 +151,7 @@ impl Hub {
         let mut touched = std::mem::take(&mut self.touched);
         self.groups.match_all(changes.iter().map(|(_, change)| *change), |id, _| wanted.contains(&id), &mut touched);
 
-        let mut budget = self.options.catch_up_bytes.saturating_mul(PIECES_PER_STEP);
+        let mut budget = self.options.catch_up_bytes.saturating_mul(BATCHES_PER_STEP);
         for ((id, next), watchers) in served {
             if budget == 0 {
                 break;
@@ -165,10 +168,10 @@ impl Hub {
                 .skip_while(|(revision, _)| *revision < next && !mutants::is(Mutant::EventTwice))
                 .map(|(_, change)| change)
                 .collect();
-            let response = self.response(&events, &group.wish);
+            let response = self.response(&events, &group.options);
             budget = budget.saturating_sub(response.bodies.iter().map(bytes::Bytes::len).sum());
             for (stream, watch_id) in watchers {
-                self.advance(stream, watch_id, piece.end, &response);
+                self.advance(stream, watch_id, batch.end, &response);
             }
         }
 
@@ -179,21 +182,21 @@ impl Hub {
     /// Hands a watcher the whole response, or, if its stream does not take it, leaves it where it is.
     pub(super) fn advance(&mut self, id: StreamId, watch_id: i64, end: Revision, response: &Response) {
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
-        let Some(&Watcher::Lagging { group, next, told }) = stream.watchers.get(&watch_id) else {
+        let Some(&Watcher::Lagging { group, next, notified }) = stream.watchers.get(&watch_id) else {
             panic!("a watcher that was chosen is lagging");
         };
         if response.events > 0 {
             let offered = stream.outbox.offer_events(std::iter::once(watch_id), response);
-            if offered.owe_wake {
-                self.owed.push(stream.outbox.clone());
+            if offered.needs_wake {
+                self.pending_wakes.push(stream.outbox.clone());
             }
             if offered.served == 0 {
                 return self.hold(id, [].into());
             }
             self.stats.add_events(response.events);
         }
-        self.behind.remove(&(next, id, watch_id));
-        let member = Member { watch_id, told: told || response.events > 0 };
+        self.lagging_by_revision.remove(&(next, id, watch_id));
+        let member = Member { watch_id, delivered: notified || response.events > 0 };
         if end > self.revision {
             self.settle(id, group, member);
         } else {

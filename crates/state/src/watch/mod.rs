@@ -12,14 +12,14 @@
 //!
 //! - *A synced watcher is up to date.* All its events up to the hub's revision have been queued. A watcher becomes
 //!   synced when created with start 0, at its start revision, or when it has caught up. It lags as soon as a frame does
-//!   not fit (`Hub::tell_group`; model test).
+//!   not fit (`Hub::deliver_to_group`; model test).
 //! - *A lagging watcher has no gap.* `next` is its first undelivered revision. Batches start at or below it, and it
 //!   advances only when an entire batch is accepted (`Hub::advance`, assertions in `Hub::read` and `Ring::push`; model
 //!   test).
 //! - *Revisions are atomic.* Either all bodies of a response are accepted or none (`Outbox::offer_events`). Only
 //!   watchers that requested fragments get more than one body.
 //! - *Control responses come first.* `created` is queued before the watcher exists, and nothing overtakes the buffered
-//!   responses of a held stream (`Hub::answer`; a held outbox accepts nothing; script `held_answers`).
+//!   responses of a held stream (`Hub::respond`; a held outbox accepts nothing; script `held_answers`).
 //! - *Progress never overtakes events.* Frames are sent in creation order, and only synced watchers get progress
 //!   (`progress`). A watcher that starts in the future gets none (script `progress`).
 //! - *Everything is bounded*: the inbox by requests and bytes, each outbox and the ring by bytes, and watchers per
@@ -84,7 +84,7 @@ use crate::mvcc::{Change, KeyRange};
 
 pub use hub::{Hub, HubOptions, MaxWatchers};
 pub use inbox::Inbox;
-pub use outbox::{Crowd, Frame, Outbox, Taken};
+pub use outbox::{DrainState, Frame, Outbox, WatcherCount};
 pub use stats::HubStats;
 pub use stored::{EventCursor, StoredEvents};
 
@@ -131,7 +131,7 @@ pub enum Input {
     },
     /// The API rejected a create request, for example for lack of permission. The hub sends the rejection in order with
     /// the stream's other responses (created and canceled, watch ID -1).
-    Refuse {
+    Reject {
         stream: StreamId,
         reason: String,
     },
@@ -143,7 +143,7 @@ pub enum Input {
     Progress {
         stream: StreamId,
     },
-    /// The stream's task received [`Taken::AllSendDrained`].
+    /// The stream's task received [`DrainState::AllSendDrained`].
     Drained {
         stream: StreamId,
     },

@@ -23,8 +23,8 @@ const WATCH_ID_TAG: u8 = 0x10;
 /// Overhead per frame: its queue entry and the message prefix.
 const FRAME_OVERHEAD: usize = size_of::<Frame>() + 8;
 
-/// Room for frames that an idle outbox keeps: 48 KiB, and there may be 10,000 streams.
-const FRAMES_KEPT: usize = 1024;
+/// Frame capacity that an idle outbox keeps: 48 KiB, and there may be 10,000 streams.
+const RETAINED_FRAMES: usize = 1024;
 
 /// A WatchResponse, split into its watch ID and an encoded `body` that watchers share.
 ///
@@ -68,9 +68,9 @@ impl Frame {
 
 /// The number of watchers across all streams of a connection, maintained by the hub.
 #[derive(Clone, Debug, Default)]
-pub struct Crowd(Arc<AtomicUsize>);
+pub struct WatcherCount(Arc<AtomicUsize>);
 
-impl Crowd {
+impl WatcherCount {
     pub(super) fn count(&self) -> usize {
         self.0.load(Relaxed)
     }
@@ -87,7 +87,7 @@ impl Crowd {
 /// The outbox's state after all its frames were taken.
 #[must_use]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Taken {
+pub enum DrainState {
     /// No action is needed. There may have been no frames.
     All,
     /// The hub is holding more back. Respond with [`super::Input::Drained`].
@@ -103,7 +103,7 @@ pub enum Taken {
 #[derive(Debug)]
 pub struct Outbox {
     max_bytes: usize,
-    crowd: Crowd,
+    watcher_count: WatcherCount,
     inner: Mutex<Inner>,
 }
 
@@ -157,7 +157,7 @@ struct Inner {
     /// The hold has just ended, so the next take returns immediately, even without frames.
     released: bool,
     /// The hub will wake the task at the end of its step.
-    wake_owed: bool,
+    wake_pending: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -167,7 +167,7 @@ enum Hold {
     /// A frame did not fit, and the stream has not been notified yet.
     Held,
     /// Like `Held`, but a take has notified the stream, which responds once.
-    HeldAndTold,
+    HeldAndNotified,
 }
 
 impl Outbox {
@@ -175,15 +175,20 @@ impl Outbox {
     /// because a revision is never split.
     #[must_use]
     pub fn new(max_bytes: usize) -> Arc<Self> {
-        Arc::new(Self { max_bytes, crowd: Crowd::default(), inner: Mutex::default() })
+        Arc::new(Self { max_bytes, watcher_count: WatcherCount::default(), inner: Mutex::default() })
     }
 
     /// For one of several streams of a connection, within the memory budget.
     #[must_use]
-    pub fn among(max_bytes: usize, crowd: Crowd, memory: &Budget, backlog: &Backlog) -> Arc<Self> {
+    pub fn for_connection(
+        max_bytes: usize,
+        watcher_count: WatcherCount,
+        memory: &Budget,
+        backlog: &Backlog,
+    ) -> Arc<Self> {
         let (charge, pending, none) = (memory.empty(Pool::Watches), backlog.add(0), Sizes::default());
         let account = Some(Account { queued: none, taken: none, charge, pending, is_reading_store: false });
-        Arc::new(Self { max_bytes, crowd, inner: Mutex::new(Inner { account, ..Inner::default() }) })
+        Arc::new(Self { max_bytes, watcher_count, inner: Mutex::new(Inner { account, ..Inner::default() }) })
     }
 
     /// Records whether the stream waits for stored events rather than for its client.
@@ -194,8 +199,8 @@ impl Outbox {
         }
     }
 
-    pub(super) fn crowd(&self) -> &Crowd {
-        &self.crowd
+    pub(super) fn watcher_count(&self) -> &WatcherCount {
+        &self.watcher_count
     }
 
     /// Queues a frame and wakes the stream's task. Returns false if the outbox is full.
@@ -208,7 +213,7 @@ impl Outbox {
 
     /// Appends all frames to `into`, or returns `Pending` until there are some. Also returns once when a hold ends, so
     /// that the task rechecks `is_held`.
-    pub fn poll_take(&self, cx: &mut Context<'_>, into: &mut Vec<Frame>) -> Poll<Taken> {
+    pub fn poll_take(&self, cx: &mut Context<'_>, into: &mut Vec<Frame>) -> Poll<DrainState> {
         let mut inner = self.lock();
         // The stream has sent the frames of its previous take.
         if let Some(account) = &mut inner.account {
@@ -224,7 +229,7 @@ impl Outbox {
         if into.is_empty() {
             std::mem::swap(into, &mut inner.frames);
             // The two vectors alternate. Free one that a burst has enlarged.
-            if inner.frames.capacity() > FRAMES_KEPT {
+            if inner.frames.capacity() > RETAINED_FRAMES {
                 inner.frames = Vec::new();
             }
         } else {
@@ -233,12 +238,12 @@ impl Outbox {
         inner.bytes = 0;
         inner.released = false;
         Poll::Ready(if inner.closed {
-            Taken::Closed
+            DrainState::Closed
         } else if inner.hold == Hold::Held {
-            inner.hold = Hold::HeldAndTold;
-            Taken::AllSendDrained
+            inner.hold = Hold::HeldAndNotified;
+            DrainState::AllSendDrained
         } else {
-            Taken::All
+            DrainState::All
         })
     }
 
@@ -296,7 +301,7 @@ impl Outbox {
     /// Wakes the stream's task: there is something to take, or it may read requests again.
     pub(super) fn wake(&self) {
         let mut inner = self.lock();
-        inner.wake_owed = false;
+        inner.wake_pending = false;
         let waker = inner.waker.take();
         // Release the lock first, because a waker may run runtime code.
         drop(inner);
@@ -311,11 +316,11 @@ impl Outbox {
     }
 }
 
-/// What came of an offer. With `owe_wake`, the caller must call [`Outbox::wake`] later.
+/// The result of an offer. With `needs_wake`, the caller must call [`Outbox::wake`] later.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Offered {
     pub(super) served: usize,
-    pub(super) owe_wake: bool,
+    pub(super) needs_wake: bool,
 }
 
 impl Inner {
@@ -337,6 +342,6 @@ impl Inner {
     }
 
     fn offered(&mut self, served: usize) -> Offered {
-        Offered { served, owe_wake: served > 0 && !std::mem::replace(&mut self.wake_owed, true) }
+        Offered { served, needs_wake: served > 0 && !std::mem::replace(&mut self.wake_pending, true) }
     }
 }

@@ -35,7 +35,7 @@ impl Hub {
         if !self.streams.get(&id).is_some_and(Stream::all_synced) && !mutants::is(Mutant::ProgressAhead) {
             return;
         }
-        self.answer(id, Frame::new(ALL_WATCHERS, self.encoder.progress(self.revision)));
+        self.respond(id, Frame::new(ALL_WATCHERS, self.encoder.progress(self.revision)));
     }
 
     /// Sends progress to synced watchers that requested it and had no events since the last tick. Returns true if more
@@ -61,11 +61,11 @@ impl Hub {
             match stream.watchers.get_mut(watch_id) {
                 Some(Watcher::Synced { group }) => {
                     let member = self.groups.member_mut(*group, id, *watch_id);
-                    if !std::mem::replace(&mut member.told, false) {
+                    if !std::mem::replace(&mut member.delivered, false) {
                         quiet.push(*watch_id);
                     }
                 }
-                Some(Watcher::Lagging { told, .. }) => *told = false,
+                Some(Watcher::Lagging { notified, .. }) => *notified = false,
                 Some(Watcher::Future { .. } | Watcher::Ended) | None => {}
             }
         }
@@ -75,7 +75,7 @@ impl Hub {
             if !self.streams.get(&id).is_some_and(Stream::is_free) {
                 return;
             }
-            self.answer(id, Frame::new(watch_id, body.clone()));
+            self.respond(id, Frame::new(watch_id, body.clone()));
         }
     }
 }

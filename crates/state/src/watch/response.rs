@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{StoredEvents, encode, groups::Wish, hub::Hub};
+use super::{StoredEvents, encode, groups::WatchOptions, hub::Hub};
 use crate::{
     memory::{self, Pool},
     mvcc::Change,
@@ -26,18 +26,18 @@ pub(super) struct Response {
 
 impl Hub {
     /// Encodes the events, or refers to them in the store if they do not fit the budget.
-    pub(super) fn response(&self, events: &[&Change], wish: &Wish) -> Response {
+    pub(super) fn response(&self, events: &[&Change], options: &WatchOptions) -> Response {
         if events.is_empty() {
             return Response::default();
         }
-        let bytes: usize = events.iter().map(|change| encode::field_len(change, wish.shape)).sum();
+        let bytes: usize = events.iter().map(|change| encode::field_len(change, options.shape)).sum();
         let memory = &self.options.memory;
         let Ok(charge) = (bytes >= SHARED_BYTES).then(|| memory.charge(Pool::Watches, bytes)).transpose() else {
-            let mut stored = StoredEvents::new(wish.clone(), self.options.max_fragment_bytes, memory);
+            let mut stored = StoredEvents::new(options.clone(), self.options.max_fragment_bytes, memory);
             events.iter().for_each(|change| stored.push(change));
             return self.stored_response(Arc::new(stored));
         };
-        let (mut bodies, is_charged) = (self.encoder.events(self.revision, events, wish.shape), charge.is_some());
+        let (mut bodies, is_charged) = (self.encoder.events(self.revision, events, options.shape), charge.is_some());
         if let (Some(charge), Some(last)) = (charge, bodies.last_mut()) {
             *last = memory::attach(std::mem::take(last), charge);
         }

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use bytes::{Bytes, BytesMut};
 use conclave_storage::types::{Revision, Sub};
 
-use super::{encode, groups::Wish};
+use super::{encode, groups::WatchOptions};
 use crate::{
     error::Error,
     memory::{Budget, Charge, Pool},
@@ -26,7 +26,7 @@ struct Span {
 /// The position and encoded length of one response's events.
 #[derive(Debug)]
 pub struct StoredEvents {
-    wish: Wish,
+    options: WatchOptions,
     spans: Vec<Span>,
     count: usize,
     bytes: usize,
@@ -38,7 +38,7 @@ pub struct StoredEvents {
 
 impl PartialEq for StoredEvents {
     fn eq(&self, other: &Self) -> bool {
-        (&self.wish, &self.spans) == (&other.wish, &other.spans)
+        (&self.options, &self.spans) == (&other.options, &other.spans)
     }
 }
 
@@ -53,9 +53,9 @@ pub struct EventCursor {
 }
 
 impl StoredEvents {
-    pub(super) fn new(wish: Wish, max_fragment_bytes: usize, memory: &Budget) -> Self {
+    pub(super) fn new(options: WatchOptions, max_fragment_bytes: usize, memory: &Budget) -> Self {
         let (max_compacted, charge) = (Revision(i64::MAX), memory.empty(Pool::Watches));
-        Self { wish, spans: Vec::new(), count: 0, bytes: 0, max_fragment_bytes, max_compacted, charge }
+        Self { options, spans: Vec::new(), count: 0, bytes: 0, max_fragment_bytes, max_compacted, charge }
     }
 
     /// Adds the next event.
@@ -63,10 +63,10 @@ impl StoredEvents {
         /// Skipping so many changes is cheaper than a new seek.
         const MAX_GAP: u32 = 4;
         let revision = Revision(change.kv.mod_revision);
-        let needs_prev = self.wish.shape.prev_kv && change.prev.is_some();
+        let needs_prev = self.options.shape.prev_kv && change.prev.is_some();
         self.max_compacted = self.max_compacted.min(Revision(revision.0 - i64::from(needs_prev)));
         self.count += 1;
-        self.bytes += encode::field_len(change, self.wish.shape);
+        self.bytes += encode::field_len(change, self.options.shape);
         let grown = (self.spans.len() + 1).next_power_of_two() * size_of::<Span>();
         // Without memory for another span the last one grows, and the reader skips more.
         if let Some(span) = self.spans.last_mut().filter(|span| span.revision == revision)
@@ -92,7 +92,7 @@ impl StoredEvents {
     /// Whether each chunk is sent as a fragment of its own. Otherwise all chunks form one message.
     #[must_use]
     pub fn is_fragmented(&self) -> bool {
-        self.wish.shape.fragment && self.bytes + encode::MAX_ENVELOPE_BYTES >= self.max_fragment_bytes
+        self.options.shape.fragment && self.bytes + encode::MAX_ENVELOPE_BYTES >= self.max_fragment_bytes
     }
 
     /// Encodes at least one event, and more up to `max_bytes`. Returns the cursor of the next chunk if there is one.
@@ -105,14 +105,16 @@ impl StoredEvents {
         mut at: EventCursor,
         max_bytes: usize,
     ) -> Result<(Bytes, Option<EventCursor>), Error> {
-        let (view, shape) = (published.load_full(), self.wish.shape);
+        let (view, shape) = (published.load_full(), self.options.shape);
         let mut out = BytesMut::with_capacity(max_bytes.min(self.bytes - at.bytes) + encode::MORE_FRAGMENTS.len());
         while let Some(span) = self.spans.get(at.span) {
             let next = mvcc::changes_of(&view, span.revision, at.sub.unwrap_or(span.first), &mut |change| {
                 if change.sub > span.last {
                     return ControlFlow::Break(());
                 }
-                if self.wish.wants(change.kind) && self.wish.ranges.iter().any(|range| range.contains(&change.kv.key)) {
+                if self.options.wants(change.kind)
+                    && self.options.ranges.iter().any(|range| range.contains(&change.kv.key))
+                {
                     let length = encode::field_len(&change, shape);
                     if !out.is_empty() && out.len() + length > max_bytes {
                         return ControlFlow::Break(());

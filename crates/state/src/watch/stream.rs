@@ -12,10 +12,10 @@ use super::{Frame, Outbox, groups::GroupId};
 /// A watcher is in exactly one of these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Watcher {
-    /// All events up to the hub's revision were queued. Its group holds its `told` flag.
+    /// All events up to the hub's revision were queued. Its group holds its `notified` flag.
     Synced { group: GroupId },
     /// All events below `next` were queued. `next` is at most the hub's revision.
-    Lagging { group: GroupId, next: Revision, told: bool },
+    Lagging { group: GroupId, next: Revision, notified: bool },
     /// Starts at a revision above the hub's: until then it gets neither events nor progress.
     Future { group: GroupId, start: Revision },
     /// Canceled by compaction. As in etcd, the ID stays reserved until the client cancels it, which is acknowledged.
@@ -69,9 +69,9 @@ impl Stream {
     }
 
     /// Returns a new watcher's ID, or `None` if the requested one is in use. 0 selects the next free ID.
-    pub(super) fn choose_id(&mut self, asked: i64) -> Option<i64> {
-        if asked != 0 {
-            return (!self.watchers.contains_key(&asked)).then_some(asked);
+    pub(super) fn choose_id(&mut self, requested: i64) -> Option<i64> {
+        if requested != 0 {
+            return (!self.watchers.contains_key(&requested)).then_some(requested);
         }
         while self.watchers.contains_key(&self.next_id) {
             self.next_id += 1;

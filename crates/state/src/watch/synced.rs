@@ -29,7 +29,7 @@ impl Hub {
             self.start_synced(stream, watch_id);
         }
         if self.groups.synced() > 0 {
-            self.tell(&changes);
+            self.deliver(&changes);
         }
         self.ring.push(revision, changes, bytes);
     }
@@ -49,7 +49,7 @@ impl Hub {
         }
         while let Some((start, stream, watch_id)) = self.take_started() {
             let group = self.group_of(stream, watch_id);
-            self.lag(stream, group, start, Member { watch_id, told: false });
+            self.lag(stream, group, start, Member { watch_id, delivered: false });
         }
     }
 
@@ -66,7 +66,7 @@ impl Hub {
         let group = self.group_of(id, watch_id);
         let stream = self.streams.get_mut(&id).expect("a watcher's stream is open");
         stream.watchers.insert(watch_id, Watcher::Synced { group });
-        self.groups.sync(group, id, &stream.outbox, Member { watch_id, told: false });
+        self.groups.sync(group, id, &stream.outbox, Member { watch_id, delivered: false });
     }
 
     fn group_of(&self, stream: StreamId, watch_id: i64) -> GroupId {
@@ -77,22 +77,22 @@ impl Hub {
     }
 
     /// Delivers the current revision's changes to all matching synced watchers.
-    fn tell(&mut self, changes: &[Change]) {
+    fn deliver(&mut self, changes: &[Change]) {
         let mut touched = std::mem::take(&mut self.touched);
         self.groups.match_all(changes.iter(), |_, group| !group.synced.is_empty(), &mut touched);
         // Most revisions have one change, so groups of the same shape can share a response.
         let mut whole: Vec<(Shape, Response)> = Vec::new();
         for &id in &touched {
             let group = self.groups.group(id);
-            let (hits, shape) = (&group.hits, group.wish.shape);
+            let (hits, shape) = (&group.hits, group.options.shape);
             let all = hits.len() == changes.len();
             if let Some((_, response)) = whole.iter().find(|(of, _)| all && *of == shape) {
-                self.tell_group(id, response);
+                self.deliver_to_group(id, response);
                 continue;
             }
             let events: Vec<&Change> = hits.iter().map(|hit| &changes[*hit as usize]).collect();
-            let response = self.response(&events, &group.wish);
-            self.tell_group(id, &response);
+            let response = self.response(&events, &group.options);
+            self.deliver_to_group(id, &response);
             if all {
                 whole.push((shape, response));
             }
@@ -101,17 +101,17 @@ impl Hub {
         self.touched = touched;
     }
 
-    fn tell_group(&mut self, id: GroupId, response: &Response) {
+    fn deliver_to_group(&mut self, id: GroupId, response: &Response) {
         let mut full = Vec::new();
         let mut served = 0;
         for (stream, members) in &mut self.groups.group_mut(id).synced {
             let ids = members.ids.iter().map(|member| member.watch_id);
             let offered = members.outbox.offer_events(ids, response);
-            if offered.owe_wake {
-                self.owed.push(members.outbox.clone());
+            if offered.needs_wake {
+                self.pending_wakes.push(members.outbox.clone());
             }
             for member in &mut members.ids[..offered.served] {
-                member.told = true;
+                member.delivered = true;
             }
             served += offered.served;
             if offered.served < members.ids.len() {

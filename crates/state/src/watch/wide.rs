@@ -71,8 +71,9 @@ impl Hub {
         self.stats.add_catch_up_chunk();
         self.groups.match_all(changes.iter(), |_, group| index.groups.contains_key(&group.serial), &mut self.touched);
         for group in self.touched.iter().map(|id| self.groups.group(*id)) {
-            let new =
-                || StoredEvents::new(group.wish.clone(), self.options.max_fragment_bytes, &self.options.memory).into();
+            let new = || {
+                StoredEvents::new(group.options.clone(), self.options.max_fragment_bytes, &self.options.memory).into()
+            };
             let events = index.groups.entry(group.serial).or_default().get_or_insert_with(new);
             group.hits.iter().for_each(|hit| events.push(&changes[*hit as usize]));
         }

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{Batch, Engine, EngineOptions, Family, MetaKey, OpenError, Piece, Size};
+use super::{Batch, CompactionRange, Engine, EngineOptions, Family, MetaKey, OpenError, Size};
 use crate::types::Revision;
 
 /// Opens stores that live in a directory.
@@ -36,9 +36,9 @@ pub trait Backend: Send + Sync {
     fn flush(&self);
     fn persisted(&self, key: MetaKey) -> Option<Bytes>;
     fn drop_history(&self, floor: Revision);
-    fn stale(&self, floor: Revision) -> Vec<Piece>;
-    fn pieces(&self) -> Vec<Piece>;
-    fn compact(&self, piece: &Piece);
+    fn stale(&self, floor: Revision) -> Vec<CompactionRange>;
+    fn compaction_ranges(&self) -> Vec<CompactionRange>;
+    fn compact(&self, range: &CompactionRange);
     fn scrub(&self) -> Option<Box<dyn Scrub>>;
     fn unlisted_tables(&self) -> Result<usize, OpenError>;
     fn logical_bytes(&self) -> u64;

@@ -56,8 +56,8 @@ impl Batch {
     #[must_use]
     pub fn get_each(&self, keys: &[Key<'_>], enough: usize) -> Vec<Option<Bytes>> {
         let own: Vec<_> = keys.iter().map(|key| self.own(key)).collect();
-        let asked: Vec<_> = keys.iter().zip(&own).filter_map(|(key, own)| own.is_none().then_some(key)).collect();
-        let mut found = self.base.borrow_owner().get_each(&asked, enough).into_iter();
+        let requested: Vec<_> = keys.iter().zip(&own).filter_map(|(key, own)| own.is_none().then_some(key)).collect();
+        let mut found = self.base.borrow_owner().get_each(&requested, enough).into_iter();
         own.into_iter().map_while(|own| own.cloned().or_else(|| found.next())).collect()
     }
 

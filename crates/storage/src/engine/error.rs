@@ -16,13 +16,13 @@ pub const ADVICE_CORRUPT: &str = "The data on disk is corrupt; the disk, its con
      corrupt data was served and no file was changed. Save a copy of the data directory. Then restore a backup \
      (single member), or remove this member from the cluster and add it again with an empty data directory";
 
-const ADVICE_HEALING: &str = "Restart this member: if the other members form a quorum, it recovers from their \
+const ADVICE_RECOVERY: &str = "Restart this member: if the other members form a quorum, it recovers from their \
      snapshot. Otherwise restore a backup. The disk, its controller or the memory may be failing";
 
 /// The corruption report, a file in the directory of a store that was found corrupt while in use.
-const NOTE: &str = "damaged";
+const REPORT_FILE: &str = "damaged";
 /// The path at which this process writes that report.
-static NOTE_AT: OnceLock<PathBuf> = OnceLock::new();
+static REPORT_PATH: OnceLock<PathBuf> = OnceLock::new();
 
 pub const ADVICE_SPACE: &str =
     "The disk is full. No acknowledged write was lost. Free space or grow the volume, then restart this member";
@@ -79,28 +79,28 @@ pub fn fatal(context: &str, error: impl fmt::Display) -> ! {
     stop("data-damaged", format!("store: {context}: {error}. {ADVICE_CORRUPT}"))
 }
 
-/// Sets the directory in which [`condemn`] writes its report, and removes any old report. Only the first call sets the
+/// Sets the directory in which [`exit_on_corruption`] writes its report, and removes any old report. Only the first call sets the
 /// directory.
-pub fn note_damage_in(store: &Path) {
-    let _ = (fs::remove_file(store.join(NOTE)), NOTE_AT.set(store.join(NOTE)));
+pub fn set_report_dir(store: &Path) {
+    let _ = (fs::remove_file(store.join(REPORT_FILE)), REPORT_PATH.set(store.join(REPORT_FILE)));
 }
 
 /// Returns the corruption report that the previous process left in `store`, if any.
 #[must_use]
-pub fn condemned(store: &Path) -> Option<String> {
-    fs::read(store.join(NOTE)).ok().map(|note| String::from_utf8_lossy(&note).into_owned())
+pub fn corruption_report(store: &Path) -> Option<String> {
+    fs::read(store.join(REPORT_FILE)).ok().map(|note| String::from_utf8_lossy(&note).into_owned())
 }
 
 /// Stops this member for local corruption, which another member's state can repair. Errors passed to [`fatal`] may not
 /// be local: a bug would affect all members, and all would discard their state.
 #[cold]
-pub fn condemn(found: &str) -> ! {
+pub fn exit_on_corruption(found: &str) -> ! {
     let leave = |path: &PathBuf| {
         fs::File::create(path)?.write_all(found.as_bytes())?;
         fs::File::open(path.with_file_name(""))?.sync_all()
     };
-    let is_noted = NOTE_AT.get().is_some_and(|path| leave(path).is_ok());
-    stop("data-damaged", format!("store: {found}. {}", if is_noted { ADVICE_HEALING } else { ADVICE_CORRUPT }))
+    let is_recorded = REPORT_PATH.get().is_some_and(|path| leave(path).is_ok());
+    stop("data-damaged", format!("store: {found}. {}", if is_recorded { ADVICE_RECOVERY } else { ADVICE_CORRUPT }))
 }
 
 /// Stops this member with [`EXIT_STORE`].

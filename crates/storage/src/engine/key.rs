@@ -183,10 +183,10 @@ impl<'a> Key<'a> {
     pub fn bytes(&self) -> Cow<'_, [u8]> {
         match self {
             Self::Cur(key) | Self::Gone(key) | Self::Count(key) => Cow::Borrowed(key),
-            Self::Log { revision, sub } => Cow::Owned(place(*revision, *sub).to_vec()),
+            Self::Log { revision, sub } => Cow::Owned(position(*revision, *sub).to_vec()),
             Self::Idx { key, revision, sub } => {
                 let mut bytes = Self::idx_prefix(key);
-                bytes.extend_from_slice(&place(*revision, *sub));
+                bytes.extend_from_slice(&position(*revision, *sub));
                 Cow::Owned(bytes)
             }
             Self::Lease(id) => Cow::Owned(lease_bytes(*id).to_vec()),
@@ -240,10 +240,10 @@ impl<'a> Key<'a> {
             Family::Cur => Some(Self::Cur(bytes)),
             Family::Gone => Some(Self::Gone(bytes)),
             Family::Count => Some(Self::Count(bytes)),
-            Family::Log => split_place(bytes)
+            Family::Log => split_position(bytes)
                 .filter(|(rest, ..)| rest.is_empty())
                 .map(|(_, revision, sub)| Self::Log { revision, sub }),
-            Family::Idx => split_place(bytes).and_then(|(rest, revision, sub)| {
+            Family::Idx => split_position(bytes).and_then(|(rest, revision, sub)| {
                 unescape(rest).map(|key| Self::Idx { key: Cow::Owned(key), revision, sub })
             }),
             Family::Leases => bytes.try_into().ok().map(|id| Self::Lease(lease_id(id))),
@@ -291,7 +291,7 @@ fn sortable(kind: i32) -> [u8; 4] {
 }
 
 /// Encodes (revision, sub) in twelve order-preserving bytes. Stored revisions are never negative.
-fn place(revision: Revision, sub: Sub) -> [u8; 12] {
+fn position(revision: Revision, sub: Sub) -> [u8; 12] {
     let mut bytes = [0; 12];
     let revision = u64::try_from(revision.0).expect("a change has a positive revision");
     bytes[..8].copy_from_slice(&revision.to_be_bytes());
@@ -299,7 +299,7 @@ fn place(revision: Revision, sub: Sub) -> [u8; 12] {
     bytes
 }
 
-fn split_place(bytes: &[u8]) -> Option<(&[u8], Revision, Sub)> {
+fn split_position(bytes: &[u8]) -> Option<(&[u8], Revision, Sub)> {
     let (rest, sub) = bytes.split_last_chunk::<4>()?;
     let (rest, revision) = rest.split_last_chunk::<8>()?;
     let revision = i64::try_from(u64::from_be_bytes(*revision)).ok()?;

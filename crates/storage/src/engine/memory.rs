@@ -22,7 +22,7 @@ use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
-    Batch, Family, Key, MetaKey, OpenError, Piece, Size,
+    Batch, CompactionRange, Family, Key, MetaKey, OpenError, Size,
     backend::{Backend, BoxedCursor, RawCursor, RawReplacement, RawView, Scrub},
     history::droppable,
 };
@@ -49,13 +49,13 @@ pub struct MemoryCounts {
 /// An in-memory store with RocksDB's crash behaviour. Clones share the store.
 #[derive(Clone)]
 pub struct MemoryEngine {
-    shared: Arc<Mutex<Twin>>,
+    shared: Arc<Mutex<MemoryState>>,
 }
 
 /// Values by sequence, oldest first; `None` is a delete.
 type Versions = Vec<(u64, Option<Bytes>)>;
 
-struct Twin {
+struct MemoryState {
     families: [BTreeMap<Vec<u8>, Versions>; Family::ALL.len()],
     /// Number of the last batch.
     sequence: u64,
@@ -75,25 +75,25 @@ impl MemoryEngine {
     /// Creates an empty store. `seed` determines spontaneous flushes and history drops.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self::with(Twin::new(ChaCha8Rng::seed_from_u64(seed)))
+        Self::with(MemoryState::new(ChaCha8Rng::seed_from_u64(seed)))
     }
 
-    fn with(twin: Twin) -> Self {
-        Self { shared: Arc::new(Mutex::new(twin)) }
+    fn with(state: MemoryState) -> Self {
+        Self { shared: Arc::new(Mutex::new(state)) }
     }
 
     /// Returns a state that a crash now could leave, chosen by `rng`. `self` is unchanged and should be dropped.
     #[must_use]
     pub fn crash(&self, rng: &mut impl Rng) -> Self {
-        let twin = self.lock();
-        let survives = rng.random_range(twin.flushed..=twin.sequence);
-        let mut after = Twin::new(ChaCha8Rng::seed_from_u64(rng.random()));
-        for (family, entries) in after.families.iter_mut().zip(&twin.families) {
+        let state = self.lock();
+        let survives = rng.random_range(state.flushed..=state.sequence);
+        let mut after = MemoryState::new(ChaCha8Rng::seed_from_u64(rng.random()));
+        for (family, entries) in after.families.iter_mut().zip(&state.families) {
             let visible = entries.iter().filter_map(|(key, versions)| Some((key, at(versions, survives)?)));
             *family = visible.map(|(key, value)| (key.clone(), vec![(0, Some(value.clone()))])).collect();
         }
-        let lost = twin.sequence - survives;
-        after.counts = twin.counts;
+        let lost = state.sequence - survives;
+        after.counts = state.counts;
         after.counts.rollbacks += u64::from(lost > 0);
         after.counts.batches_lost += lost;
         Self::with(after)
@@ -110,75 +110,75 @@ impl MemoryEngine {
         self.lock().bytes_read.get()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Twin> {
+    fn lock(&self) -> MutexGuard<'_, MemoryState> {
         self.shared.lock().expect("the in-memory engine's lock is not poisoned")
     }
 }
 
 impl Backend for MemoryEngine {
     fn view(&self) -> Arc<dyn RawView> {
-        let mut twin = self.lock();
-        let sequence = twin.sequence;
-        *twin.views.entry(sequence).or_default() += 1;
+        let mut state = self.lock();
+        let sequence = state.sequence;
+        *state.views.entry(sequence).or_default() += 1;
         Arc::new(MemoryView { engine: self.clone(), sequence })
     }
 
     fn write(&self, batch: Batch) {
         // Dropping the batch's view takes the lock, so consume the batch first.
         let writes: Vec<_> = batch.into_writes().collect();
-        let mut twin = self.lock();
-        twin.sequence += 1;
+        let mut state = self.lock();
+        state.sequence += 1;
         for (family, key, value) in writes {
-            twin.set(family, key, value);
+            state.set(family, key, value);
         }
-        if twin.rng.random_ratio(1, FLUSH_ONE_IN) {
-            twin.counts.own_flushes += 1;
-            twin.flushed = twin.sequence;
-            if twin.rng.random_ratio(1, COMPACT_ONE_IN) {
-                twin.drop_history(Part::Some);
+        if state.rng.random_ratio(1, FLUSH_ONE_IN) {
+            state.counts.own_flushes += 1;
+            state.flushed = state.sequence;
+            if state.rng.random_ratio(1, COMPACT_ONE_IN) {
+                state.drop_history(Part::Some);
             }
         }
-        twin.forget();
+        state.forget();
     }
 
     fn flush(&self) {
-        let mut twin = self.lock();
-        twin.flushed = twin.sequence;
-        twin.forget();
+        let mut state = self.lock();
+        state.flushed = state.sequence;
+        state.forget();
     }
 
     fn persisted(&self, key: MetaKey) -> Option<Bytes> {
-        let twin = self.lock();
-        let versions = twin.families[Family::Meta as usize].get(Key::Meta(key).bytes().as_ref())?;
-        at(versions, twin.flushed).cloned()
+        let state = self.lock();
+        let versions = state.families[Family::Meta as usize].get(Key::Meta(key).bytes().as_ref())?;
+        at(versions, state.flushed).cloned()
     }
 
     fn drop_history(&self, floor: Revision) {
-        let mut twin = self.lock();
-        twin.floor = twin.floor.max(floor);
-        twin.drop_history(Part::Some);
+        let mut state = self.lock();
+        state.floor = state.floor.max(floor);
+        state.drop_history(Part::Some);
     }
 
     fn replacement(self: Arc<Self>) -> Box<dyn RawReplacement> {
         Box::new(MemoryReplacement { engine: self, entries: Vec::new() })
     }
 
-    fn stale(&self, floor: Revision) -> Vec<Piece> {
+    fn stale(&self, floor: Revision) -> Vec<CompactionRange> {
         self.drop_history(floor);
-        vec![Piece { family: Family::Log, from: None, to: None, bytes: self.logical_bytes() }]
+        vec![CompactionRange { family: Family::Log, from: None, to: None, bytes: self.logical_bytes() }]
     }
 
-    fn pieces(&self) -> Vec<Piece> {
+    fn compaction_ranges(&self) -> Vec<CompactionRange> {
         self.flush();
         Vec::new()
     }
 
-    fn compact(&self, _: &Piece) {
-        let mut twin = self.lock();
+    fn compact(&self, _: &CompactionRange) {
+        let mut state = self.lock();
         // RocksDB flushes before a manual compaction.
-        twin.flushed = twin.sequence;
-        twin.drop_history(Part::All);
-        twin.forget();
+        state.flushed = state.sequence;
+        state.drop_history(Part::All);
+        state.forget();
     }
 
     fn scrub(&self) -> Option<Box<dyn Scrub>> {
@@ -194,11 +194,11 @@ impl Backend for MemoryEngine {
     }
 
     fn size(&self) -> Size {
-        let twin = self.lock();
+        let state = self.lock();
         let live = |(key, versions): (&Vec<u8>, &Versions)| {
-            at(versions, twin.sequence).map_or(0, |value| (key.len() + value.len()) as u64)
+            at(versions, state.sequence).map_or(0, |value| (key.len() + value.len()) as u64)
         };
-        let in_use = twin.families.iter().flatten().map(live).sum();
+        let in_use = state.families.iter().flatten().map(live).sum();
         Size { on_disk: in_use, in_use }
     }
 }
@@ -214,14 +214,14 @@ impl RawReplacement for MemoryReplacement {
     }
 
     fn commit(self: Box<Self>) {
-        let mut twin = self.engine.lock();
-        twin.sequence += 1;
-        twin.hide_all();
+        let mut state = self.engine.lock();
+        state.sequence += 1;
+        state.hide_all();
         for (family, key, value) in self.entries {
-            twin.set(family, key, Some(value));
+            state.set(family, key, Some(value));
         }
-        twin.flushed = twin.sequence;
-        twin.forget();
+        state.flushed = state.sequence;
+        state.forget();
     }
 }
 
@@ -231,7 +231,7 @@ enum Part {
     All,
 }
 
-impl Twin {
+impl MemoryState {
     fn new(rng: ChaCha8Rng) -> Self {
         Self {
             families: Default::default(),
@@ -331,20 +331,20 @@ struct MemoryView {
 
 impl Drop for MemoryView {
     fn drop(&mut self) {
-        let mut twin = self.engine.lock();
-        let views = twin.views.get_mut(&self.sequence).expect("each view was counted");
+        let mut state = self.engine.lock();
+        let views = state.views.get_mut(&self.sequence).expect("each view was counted");
         *views -= 1;
         if *views == 0 {
-            twin.views.remove(&self.sequence);
-            twin.forget();
+            state.views.remove(&self.sequence);
+            state.forget();
         }
     }
 }
 
 impl RawView for MemoryView {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-        let twin = self.engine.lock();
-        twin.read(key, twin.families[family as usize].get(key), self.sequence).cloned()
+        let state = self.engine.lock();
+        state.read(key, state.families[family as usize].get(key), self.sequence).cloned()
     }
 
     fn scan<'a>(
@@ -364,9 +364,9 @@ impl RawView for MemoryView {
     }
 
     fn last(&self, family: Family, bound: &[u8], open: bool) -> Option<(Vec<u8>, Bytes)> {
-        let twin = self.engine.lock();
+        let state = self.engine.lock();
         let upper = if open { Excluded(bound) } else { Included(bound) };
-        let below = twin.families[family as usize].range::<[u8], _>((Unbounded, upper));
+        let below = state.families[family as usize].range::<[u8], _>((Unbounded, upper));
         let mut visible = below.rev().filter_map(|(key, versions)| Some((key, at(versions, self.sequence)?)));
         visible.next().map(|(key, value)| (key.clone(), value.clone()))
     }
@@ -406,11 +406,11 @@ impl RawCursor for MemoryCursor<'_> {
 
 impl MemoryCursor<'_> {
     fn find(&mut self, from: Bound<&[u8]>) {
-        let twin = self.view.engine.lock();
-        let entries = twin.families[self.family as usize].range::<[u8], _>((from, Unbounded));
+        let state = self.view.engine.lock();
+        let entries = state.families[self.family as usize].range::<[u8], _>((from, Unbounded));
         let below_end = entries.take_while(|(key, _)| self.to.as_ref().is_none_or(|to| *key < to));
         let mut visible =
-            below_end.filter_map(|(key, versions)| Some((key, twin.read(key, Some(versions), self.view.sequence)?)));
+            below_end.filter_map(|(key, versions)| Some((key, state.read(key, Some(versions), self.view.sequence)?)));
         self.entry = visible.next().map(|(key, value)| (key.clone(), value.clone()));
     }
 }

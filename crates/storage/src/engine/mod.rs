@@ -59,11 +59,11 @@ use bytes::Bytes;
 use crate::types::Revision;
 use backend::{Backend, RawReplacement, RawView, Scrub};
 use batch::Finders;
-use value_cache::Recent;
+use value_cache::ValueCache;
 
 pub use batch::Batch;
 pub use cursor::Cursor;
-pub use error::{EXIT_STORE, OpenError, condemn, condemned, fatal, note_damage_in};
+pub use error::{EXIT_STORE, OpenError, corruption_report, exit_on_corruption, fatal, set_report_dir};
 pub use history::droppable;
 pub use key::{Family, Key, Malformed, MetaKey};
 pub use memory::{MemoryCounts, MemoryEngine};
@@ -108,7 +108,7 @@ impl EngineOptions {
 #[derive(Clone)]
 pub struct Engine {
     backend: Arc<dyn Backend>,
-    recent: Arc<Recent>,
+    recent: Arc<ValueCache>,
 }
 
 /// New contents that will replace the whole store.
@@ -125,10 +125,10 @@ impl Replacement {
 #[derive(Clone)]
 pub struct View {
     raw: Arc<dyn RawView>,
-    recent: Arc<Recent>,
+    recent: Arc<ValueCache>,
     /// A lower bound on the number of batches in this view, as counted by `recent`.
     batches: u64,
-    /// Set for views from [`View::hastily`]. Records whether a scan ended early.
+    /// Set for views from [`View::with_bounded_scans`]. Records whether a scan ended early.
     gave_up: Option<Arc<AtomicBool>>,
 }
 
@@ -143,7 +143,7 @@ pub trait Read {
 
 /// A key range of one family that is compacted in one step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Piece {
+pub struct CompactionRange {
     pub family: Family,
     /// Inclusive bounds. `None` means unbounded.
     pub from: Option<Vec<u8>>,
@@ -164,7 +164,7 @@ pub struct Size {
 impl Engine {
     #[must_use]
     pub fn new(backend: Arc<dyn Backend>, options: &EngineOptions) -> Self {
-        Self { backend, recent: Arc::new(Recent::new(options.recent_bytes())) }
+        Self { backend, recent: Arc::new(ValueCache::new(options.recent_bytes())) }
     }
 
     /// Counts the table files of a read-only store that its manifest does not list, which a normal open would
@@ -191,7 +191,7 @@ impl Engine {
 
     /// Writes the batch atomically. It is not durable until a flush.
     pub fn write(&self, batch: Batch) {
-        self.recent.note(batch, |batch| self.backend.write(batch));
+        self.recent.record(batch, |batch| self.backend.write(batch));
     }
 
     /// Starts building a replacement for the whole store. Only the most recent one may be used.
@@ -233,25 +233,25 @@ impl Engine {
     /// Returns none while less than a quarter of the history's revisions are stale, so that small increases of the
     /// floor do not each rewrite everything.
     #[must_use]
-    pub fn stale(&self, floor: Revision) -> Vec<Piece> {
+    pub fn stale(&self, floor: Revision) -> Vec<CompactionRange> {
         self.backend.stale(floor)
     }
 
     /// Compacts all stale ranges. Blocks.
     pub fn rewrite_history(&self, floor: Revision) {
-        self.stale(floor).iter().for_each(|piece| self.compact(piece));
+        self.stale(floor).iter().for_each(|chunk| self.compact(chunk));
     }
 
     /// Splits the whole store into ranges that [`Engine::compact`] handles in about a second each. Flushes first, so
     /// that unflushed overwrites and deletes are included.
     #[must_use]
-    pub fn pieces(&self) -> Vec<Piece> {
-        self.backend.pieces()
+    pub fn compaction_ranges(&self) -> Vec<CompactionRange> {
+        self.backend.compaction_ranges()
     }
 
     /// Rewrites a range without its overwritten, deleted and dropped entries. Blocks the caller, but not writers.
-    pub fn compact(&self, piece: &Piece) {
-        self.backend.compact(piece);
+    pub fn compact(&self, range: &CompactionRange) {
+        self.backend.compact(range);
     }
 
     /// Prepares a scrub of all files. Returns `None` for the in-memory engine.
@@ -277,14 +277,14 @@ impl Engine {
 
 impl From<MemoryEngine> for Engine {
     fn from(memory: MemoryEngine) -> Self {
-        Self { backend: Arc::new(memory), recent: Arc::new(Recent::new(RECENT_IN_MEMORY)) }
+        Self { backend: Arc::new(memory), recent: Arc::new(ValueCache::new(RECENT_IN_MEMORY)) }
     }
 }
 
 impl View {
     /// Runs `read` on a view whose scans give up at a long run of tombstones, and returns `None` if one did. This is
     /// for latency-sensitive callers: until tombstones are compacted away, even a scan that finds nothing can be slow.
-    pub fn hastily<T>(&self, read: impl FnOnce(Self) -> T) -> Option<T> {
+    pub fn with_bounded_scans<T>(&self, read: impl FnOnce(Self) -> T) -> Option<T> {
         let gave_up = Arc::new(AtomicBool::new(false));
         let found = read(Self { gave_up: Some(Arc::clone(&gave_up)), ..self.clone() });
         (!gave_up.load(Ordering::Relaxed)).then_some(found)

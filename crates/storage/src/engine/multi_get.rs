@@ -11,11 +11,11 @@ use bytes::Bytes;
 use super::{Family, Key, Read, View};
 
 /// The minimum number of keys that justifies creating a cursor.
-const FEWEST_WALKED: usize = 8;
+const MIN_CURSOR_KEYS: usize = 8;
 /// Keys with more entries between them do not count as adjacent.
-const MOST_BETWEEN: usize = 3;
+const MAX_GAP_ENTRIES: usize = 3;
 /// Maximum keys per multi-get. This is RocksDB's batch size, and amounts to 48 MiB at the largest value size.
-const MOST_AT_ONCE: usize = 32;
+const MAX_BATCH_KEYS: usize = 32;
 
 /// The values read so far.
 #[derive(Default)]
@@ -33,8 +33,8 @@ impl Found {
     }
 
     /// Estimates how many more keys will reach `enough` bytes. The first key is read alone.
-    fn next_at_once(&self, enough: usize) -> usize {
-        if self.values.is_empty() { 1 } else { ((enough - self.bytes) / self.largest.max(1)).clamp(1, MOST_AT_ONCE) }
+    fn next_immediately(&self, enough: usize) -> usize {
+        if self.values.is_empty() { 1 } else { ((enough - self.bytes) / self.largest.max(1)).clamp(1, MAX_BATCH_KEYS) }
     }
 }
 
@@ -43,12 +43,13 @@ impl View {
     pub(super) fn get_each(&self, keys: &[&Key<'_>], enough: usize) -> Vec<Option<Bytes>> {
         let Some(family) = keys.first().map(|key| key.family()) else { return Vec::new() };
         let encoded: Vec<_> = keys.iter().map(|key| key.bytes()).collect();
-        let may_be_neighbours = keys.len() >= FEWEST_WALKED && encoded.is_sorted();
-        let walked = may_be_neighbours.then(|| self.hastily(|view| view.neighbours(family, &encoded, enough)));
+        let may_be_neighbours = keys.len() >= MIN_CURSOR_KEYS && encoded.is_sorted();
+        let walked =
+            may_be_neighbours.then(|| self.with_bounded_scans(|view| view.neighbours(family, &encoded, enough)));
         let mut found = walked.flatten().unwrap_or_default();
         while found.values.len() < keys.len() && found.bytes < enough {
             let from = found.values.len();
-            let next = from..keys.len().min(from + found.next_at_once(enough));
+            let next = from..keys.len().min(from + found.next_immediately(enough));
             if next.len() > 1 {
                 let values = self.raw.get_each(family, &mut encoded[next].iter().map(AsRef::as_ref));
                 values.into_iter().for_each(|value| found.push(value));
@@ -61,13 +62,13 @@ impl View {
 
     /// Reads ascending `keys` with a cursor while they stay close together.
     fn neighbours(&self, family: Family, keys: &[Cow<'_, [u8]>], enough: usize) -> Found {
-        let behind_last = [&keys[keys.len() - 1][..], &[0]].concat();
-        let mut cursor = self.scan(family, &keys[0], Some(&behind_last));
+        let after_last = [&keys[keys.len() - 1][..], &[0]].concat();
+        let mut cursor = self.scan(family, &keys[0], Some(&after_last));
         let mut found = Found { values: Vec::with_capacity(keys.len()), ..Found::default() };
         for key in keys.iter().map(AsRef::as_ref) {
             let mut steps = 0;
             while cursor.valid() && cursor.key() < key {
-                if steps > MOST_BETWEEN {
+                if steps > MAX_GAP_ENTRIES {
                     return found;
                 }
                 cursor.next();

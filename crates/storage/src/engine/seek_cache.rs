@@ -15,28 +15,28 @@ use bytes::Bytes;
 const OVERHEAD: usize = 128;
 
 /// Cached entries of one family, each with a preceding range known to be empty. The ranges do not overlap.
-pub(super) struct Firsts {
-    entries: BTreeMap<Vec<u8>, First>,
+pub(super) struct SeekCache {
+    entries: BTreeMap<Vec<u8>, SeekEntry>,
     bytes: usize,
     /// The cache is cleared when it exceeds this many bytes.
-    most: usize,
+    max_bytes: usize,
 }
 
-struct First {
+struct SeekEntry {
     /// The smallest key whose seek is known to land on this entry.
     from: Vec<u8>,
     value: Bytes,
 }
 
-impl First {
+impl SeekEntry {
     fn bytes(&self, key: &[u8]) -> usize {
         key.len() + self.from.len() + self.value.len() + OVERHEAD
     }
 }
 
-impl Firsts {
-    pub(super) fn new(most: usize) -> Self {
-        Self { entries: BTreeMap::new(), bytes: 0, most }
+impl SeekCache {
+    pub(super) fn new(max_bytes: usize) -> Self {
+        Self { entries: BTreeMap::new(), bytes: 0, max_bytes }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -52,7 +52,7 @@ impl Firsts {
     /// Records that `key` is the first entry at or above `from`.
     pub(super) fn found(&mut self, from: Vec<u8>, key: Vec<u8>, value: Bytes) {
         self.forget(&key);
-        let first = First { from, value };
+        let first = SeekEntry { from, value };
         self.bytes += first.bytes(&key);
         self.entries.insert(key, first);
         self.keep_bound();
@@ -75,7 +75,7 @@ impl Firsts {
     }
 
     pub(super) fn clear(&mut self) {
-        *self = Self::new(self.most);
+        *self = Self::new(self.max_bytes);
     }
 
     #[cfg(test)]
@@ -88,7 +88,7 @@ impl Firsts {
     }
 
     fn keep_bound(&mut self) {
-        if self.bytes > self.most {
+        if self.bytes > self.max_bytes {
             self.clear();
         }
     }

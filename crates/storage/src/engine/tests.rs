@@ -84,22 +84,22 @@ fn invalid_key_bytes_are_rejected() {
 
 #[test]
 fn a_larger_seek_cache_saves_store_reads() {
-    let asked_with = |bound: usize| {
+    let run_with = |bound: usize| {
         let (mut rng, mut model) = (ChaCha8Rng::seed_from_u64(24), Model::new());
-        let (engine, recent, asked) = (Engine::memory(), Recent::new(bound), Cell::new(0));
+        let (engine, recent, request) = (Engine::memory(), ValueCache::new(bound), Cell::new(0));
         for _ in 0..2_000 {
             let mut batch = Batch::new(engine.view());
             change(&mut batch, &mut model, &mut rng);
-            recent.note(batch, drop);
+            recent.record(batch, drop);
             for _ in 0..5 {
                 let at = random_key(&mut rng);
-                let seek = || first(&model, &at).inspect(|_| asked.set(asked.get() + 1));
+                let seek = || first(&model, &at).inspect(|_| request.set(request.get() + 1));
                 assert_eq!(recent.first_from(Family::Count, &at, recent.written(), seek), first(&model, &at));
                 assert!(recent.bytes() <= bound / 8, "{} bytes", recent.bytes());
             }
         }
-        asked.get()
+        request.get()
     };
-    let (roomy, tight) = (asked_with(1 << 20), asked_with(4 << 10));
-    assert!(roomy < 2_000 && tight > 5_000, "of 10,000 times the store was asked {roomy} and {tight}");
+    let (large, tight) = (run_with(1 << 20), run_with(4 << 10));
+    assert!(large < 2_000 && tight > 5_000, "of 10,000 lookups, {large} and {tight} reached the store");
 }

@@ -17,16 +17,16 @@ use std::sync::{
 use bytes::Bytes;
 use quick_cache::{Weighter, unsync::Cache};
 
-use super::{Batch, Family, seek_cache::Firsts};
+use super::{Batch, Family, seek_cache::SeekCache};
 
 /// Per-entry overhead in bytes: two allocations, a slot and its links.
 const OVERHEAD: usize = 128;
 /// Divisor for the seek cache's share, which by default fits the count index buckets of two million keys. Only one
 /// family uses it.
-const FIRSTS_PART: usize = 8;
+const SEEK_CACHE_DIVISOR: usize = 8;
 
 /// Cached values of `cur` by key. A missing key may still be in the store.
-pub(super) struct Recent {
+pub(super) struct ValueCache {
     values: Mutex<Values>,
     found: Mutex<Found>,
     written: AtomicU64,
@@ -34,13 +34,13 @@ pub(super) struct Recent {
 
 /// The seek caches, valid for a store with exactly `batches` batches.
 struct Found {
-    families: [Firsts; Family::ALL.len()],
+    families: [SeekCache; Family::ALL.len()],
     batches: u64,
 }
 
-type Values = Cache<Box<[u8]>, Noted, Weight>;
+type Values = Cache<Box<[u8]>, CachedValue, Weight>;
 
-struct Noted {
+struct CachedValue {
     value: Bytes,
     batch: u64,
 }
@@ -48,19 +48,19 @@ struct Noted {
 #[derive(Clone)]
 struct Weight;
 
-impl Weighter<Box<[u8]>, Noted> for Weight {
-    fn weight(&self, key: &Box<[u8]>, noted: &Noted) -> u64 {
-        (key.len() + noted.value.len() + OVERHEAD) as u64
+impl Weighter<Box<[u8]>, CachedValue> for Weight {
+    fn weight(&self, key: &Box<[u8]>, cached: &CachedValue) -> u64 {
+        (key.len() + cached.value.len() + OVERHEAD) as u64
     }
 }
 
-impl Recent {
+impl ValueCache {
     /// Creates a cache of at most `bytes`.
     pub(super) fn new(bytes: usize) -> Self {
-        let (firsts, rest) = (bytes / FIRSTS_PART, bytes - bytes / FIRSTS_PART);
+        let (firsts, rest) = (bytes / SEEK_CACHE_DIVISOR, bytes - bytes / SEEK_CACHE_DIVISOR);
         Self {
             values: Mutex::new(Cache::with_weighter(rest / 512, rest as u64, Weight)),
-            found: Mutex::new(Found { families: Family::ALL.map(|_| Firsts::new(firsts)), batches: 0 }),
+            found: Mutex::new(Found { families: Family::ALL.map(|_| SeekCache::new(firsts)), batches: 0 }),
             written: AtomicU64::new(0),
         }
     }
@@ -81,7 +81,7 @@ impl Recent {
     /// Looks up `key` for a view with `batches` batches. Lock contention counts as a miss, so readers never wait.
     pub(super) fn get(&self, key: &[u8], batches: u64) -> Option<Bytes> {
         let values = self.values.try_lock().ok()?;
-        values.get(key).filter(|noted| noted.batch <= batches).map(|noted| noted.value.clone())
+        values.get(key).filter(|cached| cached.batch <= batches).map(|cached| cached.value.clone())
     }
 
     /// Returns the first entry at or above `at` in a view with `batches` batches, calling `seek` on a miss.
@@ -101,20 +101,20 @@ impl Recent {
     }
 
     /// Caches a batch's writes, then passes it to `write`.
-    pub(super) fn note(&self, batch: Batch, write: impl FnOnce(Batch)) {
+    pub(super) fn record(&self, batch: Batch, write: impl FnOnce(Batch)) {
         let (mut values, number) = (self.values(), self.written() + 1);
         for (key, value) in batch.written(Family::Cur) {
             let Some(value) = value else {
                 values.remove(key);
                 continue;
             };
-            let noted = Noted { value: value.clone(), batch: number };
+            let cached = CachedValue { value: value.clone(), batch: number };
             // Update in place if the value does not grow, which avoids copying the key. A larger value must be
             // inserted, or the cache would exceed its limit.
             if let Some(mut here) = values.get_mut(key).filter(|here| here.value.len() >= value.len()) {
-                *here = noted;
+                *here = cached;
             } else {
-                values.insert(key.into(), noted);
+                values.insert(key.into(), cached);
             }
         }
         drop(values);
@@ -130,13 +130,13 @@ impl Recent {
 
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        self.values().weight() as usize + self.found().families.iter().map(Firsts::bytes).sum::<usize>()
+        self.values().weight() as usize + self.found().families.iter().map(SeekCache::bytes).sum::<usize>()
     }
 
     /// Clears the cache and runs `replace`. This counts as a batch, which earlier views do not include.
     pub(super) fn replace(&self, replace: impl FnOnce()) {
         let (mut found, number) = (self.found(), self.written() + 1);
-        found.families.iter_mut().for_each(Firsts::clear);
+        found.families.iter_mut().for_each(SeekCache::clear);
         found.batches = number;
         drop(found);
         self.values().clear();

@@ -14,11 +14,13 @@ use bytes::Bytes;
 
 /// An encoded key and its value, or `None` for a delete.
 type Write = (Vec<u8>, Option<Bytes>);
-type Lent<'a> = (&'a Vec<u8>, &'a Option<Bytes>);
+type BorrowedWrite<'a> = (&'a Vec<u8>, &'a Option<Bytes>);
 
 /// Writes within bounds, ascending.
-pub(super) type Range<'a> =
-    Chain<btree_map::Range<'a, Vec<u8>, Option<Bytes>>, Map<slice::Iter<'a, Write>, fn(&'a Write) -> Lent<'a>>>;
+pub(super) type Range<'a> = Chain<
+    btree_map::Range<'a, Vec<u8>, Option<Bytes>>,
+    Map<slice::Iter<'a, Write>, fn(&'a Write) -> BorrowedWrite<'a>>,
+>;
 
 #[derive(Default)]
 pub(super) struct Writes {
@@ -54,8 +56,8 @@ impl Writes {
             Excluded(to) => below(to),
             Unbounded => self.appended.len(),
         };
-        let lend: fn(&'a Write) -> Lent<'a> = |(key, value)| (key, value);
-        self.tree.range::<[u8], _>((Included(from), to)).chain(self.appended[below(from)..end].iter().map(lend))
+        let borrow: fn(&'a Write) -> BorrowedWrite<'a> = |(key, value)| (key, value);
+        self.tree.range::<[u8], _>((Included(from), to)).chain(self.appended[below(from)..end].iter().map(borrow))
     }
 
     pub(super) fn len(&self) -> usize {

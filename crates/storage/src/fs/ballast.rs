@@ -18,28 +18,28 @@ const TMPFS: i64 = 0x0102_1994;
 pub struct Ballast(PathBuf);
 
 impl Ballast {
-    pub fn of(folder: &Path) -> Self {
-        Self(folder.join(FILE))
+    pub fn of(dir: &Path) -> Self {
+        Self(dir.join(FILE))
     }
 
     /// Deletes the file. Returns whether it existed.
-    pub fn let_go(&self) -> bool {
+    pub fn release(&self) -> bool {
         std::fs::remove_file(&self.0).is_ok()
     }
 
     /// Reserves `bytes` unless already reserved, and returns whether it created the file. Does nothing if the file
     /// system cannot preallocate.
     pub fn make(&self, bytes: u64) -> bool {
-        if bytes == 0 || std::fs::metadata(&self.0).is_ok_and(|meta| meta.len() == bytes) || self.lies_in_memory() {
+        if bytes == 0 || std::fs::metadata(&self.0).is_ok_and(|meta| meta.len() == bytes) || self.is_in_memory() {
             return false;
         }
         // Remove a file of another size, or one left incomplete by a crash.
-        self.let_go();
-        let made = self.reserve(bytes);
-        if made.is_err() {
-            self.let_go();
+        self.release();
+        let created = self.reserve(bytes);
+        if created.is_err() {
+            self.release();
         }
-        made.is_ok()
+        created.is_ok()
     }
 
     fn reserve(&self, bytes: u64) -> std::io::Result<()> {
@@ -47,9 +47,9 @@ impl Ballast {
         Ok(rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes)?)
     }
 
-    fn lies_in_memory(&self) -> bool {
-        let folder = self.0.parent().unwrap_or(&self.0);
-        rustix::fs::statfs(folder).is_ok_and(|found| found.f_type == TMPFS)
+    fn is_in_memory(&self) -> bool {
+        let dir = self.0.parent().unwrap_or(&self.0);
+        rustix::fs::statfs(dir).is_ok_and(|found| found.f_type == TMPFS)
     }
 }
 
@@ -61,10 +61,10 @@ mod tests {
 
     #[test]
     fn ballast_reserves_space_until_released() {
-        let temp = tempfile::tempdir().expect("a folder");
+        let temp = tempfile::tempdir().expect("create a directory");
         let ballast = Ballast::of(temp.path());
-        assert!(!ballast.let_go(), "there is none");
-        if ballast.lies_in_memory() {
+        assert!(!ballast.release(), "there is none");
+        if ballast.is_in_memory() {
             assert!(!ballast.make(1 << 20));
             return;
         }
@@ -73,6 +73,6 @@ mod tests {
         assert!(blocks >= 1 << 20, "it holds {blocks} bytes, and is not only a size");
         assert!(!ballast.make(1 << 20), "it is there");
         assert!(ballast.make(2 << 20), "of another size");
-        assert!(ballast.let_go() && !ballast.let_go());
+        assert!(ballast.release() && !ballast.release());
     }
 }

@@ -49,7 +49,7 @@ pub trait LogIo: Send + Sync + 'static {
     fn uncache(&self, _file: &Self::File, _bytes: Range<u64>) {}
 
     /// Releases reserved space on a full disk. Returns whether any was freed, making a retry worthwhile.
-    fn make_room(&self) -> bool {
+    fn free_space(&self) -> bool {
         false
     }
 }
@@ -60,7 +60,7 @@ pub struct RealIo {
     dir: PathBuf,
     ballast: Option<Ballast>,
     /// Opens files read-only.
-    only_look: bool,
+    read_only: bool,
     /// Skips syncs.
     unsynced: bool,
     /// Deletes files gradually, because they are large and their space is not urgently needed.
@@ -70,13 +70,13 @@ pub struct RealIo {
 impl RealIo {
     #[must_use]
     pub fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), ballast: None, only_look: false, unsynced: false, large: false }
+        Self { dir: dir.to_owned(), ballast: None, read_only: false, unsynced: false, large: false }
     }
 
     /// Opens files read-only, so that the kernel rejects writes.
     #[must_use]
-    pub fn to_look(dir: &Path) -> Self {
-        Self { only_look: true, ..Self::new(dir) }
+    pub fn read_only(dir: &Path) -> Self {
+        Self { read_only: true, ..Self::new(dir) }
     }
 
     /// Frees the space of deleted files in small steps.
@@ -103,7 +103,7 @@ const FILE_MODE: u32 = 0o600;
 
 /// Maximum bytes per write call. The kernel sizes cache pages by the write that created them, and later writes and
 /// syncs visit every block of a touched page. Zero-filling in 1 MiB pages costs a fifth of the log's CPU time.
-const PIECE: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 impl LogIo for RealIo {
     type File = File;
@@ -127,7 +127,7 @@ impl LogIo for RealIo {
     }
 
     fn open(&self, name: &str) -> io::Result<File> {
-        OpenOptions::new().read(true).write(!self.only_look).open(self.dir.join(name))
+        OpenOptions::new().read(true).write(!self.read_only).open(self.dir.join(name))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -156,9 +156,9 @@ impl LogIo for RealIo {
 
     fn write_at(&self, file: &File, offset: u64, buf: &[u8]) -> io::Result<()> {
         (offset..)
-            .step_by(PIECE)
-            .zip(buf.chunks(PIECE))
-            .try_for_each(|(offset, piece)| file.write_all_at(piece, offset))
+            .step_by(CHUNK_BYTES)
+            .zip(buf.chunks(CHUNK_BYTES))
+            .try_for_each(|(offset, chunk)| file.write_all_at(chunk, offset))
     }
 
     /// Makes exactly one system call. The standard library would retry if interrupted.
@@ -175,7 +175,7 @@ impl LogIo for RealIo {
         }
     }
 
-    fn make_room(&self) -> bool {
-        self.ballast.as_ref().is_some_and(Ballast::let_go)
+    fn free_space(&self) -> bool {
+        self.ballast.as_ref().is_some_and(Ballast::release)
     }
 }

@@ -19,13 +19,13 @@ use std::{
 /// Bytes freed per step, which takes one to three milliseconds with `discard`.
 const STEP: u64 = 1 << 20;
 /// Maximum queued files, each holding a descriptor. Further files are freed at once.
-pub const MOST_WAITING: usize = 256;
+pub const MAX_WAITING: usize = 256;
 /// Free space below which files are freed at once: four times the low-space threshold (`node::maintenance::space`).
-const AMPLE: u64 = 1 << 30;
+const MIN_FREE_BYTES: u64 = 1 << 30;
 
 /// The queue of the thread that shrinks files. If the thread cannot start, files are freed at once.
 static WAITING: LazyLock<SyncSender<File>> = LazyLock::new(|| {
-    let (waiting, files) = mpsc::sync_channel(MOST_WAITING);
+    let (waiting, files) = mpsc::sync_channel(MAX_WAITING);
     let _ =
         thread::Builder::new().name("removal".to_owned()).spawn(move || files.iter().for_each(|file| shrink(&file)));
     waiting
@@ -46,10 +46,10 @@ pub fn set_throttle(pause: impl Fn(u64) + Send + Sync + 'static) {
 /// # Errors
 /// Fails if the file does not exist or cannot be removed.
 pub fn remove_file(path: &Path) -> io::Result<()> {
-    unlink(path).map(let_go)
+    unlink(path).map(release)
 }
 
-/// Opens a file that is about to be removed, so that [`let_go`] can free its space.
+/// Opens a file that is about to be removed, so that [`release`] can free its space.
 ///
 /// # Errors
 /// Fails if the file does not exist or is not writable.
@@ -58,27 +58,27 @@ pub fn hold(path: &Path) -> io::Result<File> {
 }
 
 /// Closes a held file. If it was unlinked, its space is freed in the background.
-pub fn let_go(file: File) {
+pub fn release(file: File) {
     if worth_shrinking(&file).is_some() {
         let _ = WAITING.try_send(file);
     }
 }
 
 /// Removes a directory's files in the background, then the directory if it is empty. Calls `done` with the result.
-pub fn remove_files(folder: PathBuf, done: impl FnOnce(io::Result<()>) + Send + 'static) {
-    let all = move |folder: &Path| {
-        for entry in fs::read_dir(folder)? {
+pub fn remove_files(dir: PathBuf, done: impl FnOnce(io::Result<()>) + Send + 'static) {
+    let all = move |dir: &Path| {
+        for entry in fs::read_dir(dir)? {
             let entry = entry?;
             if entry.file_type()?.is_file() {
                 shrink(&unlink(&entry.path())?);
             }
         }
-        match fs::remove_dir(folder) {
+        match fs::remove_dir(dir) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
             removed => removed,
         }
     };
-    thread::spawn(move || done(all(&folder)));
+    thread::spawn(move || done(all(&dir)));
 }
 
 fn unlink(path: &Path) -> io::Result<File> {
@@ -91,7 +91,7 @@ fn unlink(path: &Path) -> io::Result<File> {
 /// hard-linked copy of the directory.
 fn worth_shrinking(file: &File) -> Option<u64> {
     let (found, disk) = (file.metadata().ok()?, rustix::fs::fstatvfs(file).ok()?);
-    let is_ample = disk.f_bavail.saturating_mul(disk.f_frsize) >= AMPLE;
+    let is_ample = disk.f_bavail.saturating_mul(disk.f_frsize) >= MIN_FREE_BYTES;
     (found.nlink() == 0 && found.len() > STEP && is_ample).then_some(found.len())
 }
 
@@ -114,36 +114,36 @@ mod tests {
 
     #[test]
     fn files_are_unlinked_immediately_and_empty_directories_removed() {
-        let temp = tempfile::tempdir().expect("a folder");
-        let folder = temp.path().join("folder");
-        fs::create_dir(&folder).expect("a folder in it");
+        let temp = tempfile::tempdir().expect("create a directory");
+        let dir = temp.path().join("folder");
+        fs::create_dir(&dir).expect("create a subdirectory");
         for (name, length) in [("small", 1), ("large", 3 * STEP + 1), ("larger", 9 * STEP)] {
-            File::create(folder.join(name)).expect("a file").set_len(length).expect("its length");
+            File::create(dir.join(name)).expect("a file").set_len(length).expect("its length");
         }
-        remove_file(&folder.join("larger")).expect("removed");
-        assert!(!folder.join("larger").exists());
-        fs::create_dir(folder.join("folder")).expect("a folder in it");
+        remove_file(&dir.join("larger")).expect("removed");
+        assert!(!dir.join("larger").exists());
+        fs::create_dir(dir.join("folder")).expect("create a subdirectory");
         for (others, stays) in [(1, true), (0, false)] {
-            let (tell, told) = mpsc::channel();
-            remove_files(folder.clone(), move |done| tell.send(done).expect("somebody listens"));
-            told.recv().expect("it ends").expect("removed");
-            assert_eq!(fs::read_dir(&folder).map_or(0, Iterator::count), others);
-            assert_eq!(folder.exists(), stays);
-            let _ = fs::remove_dir(folder.join("folder"));
+            let (sender, receiver) = mpsc::channel();
+            remove_files(dir.clone(), move |done| sender.send(done).expect("the receiver is open"));
+            receiver.recv().expect("it ends").expect("removed");
+            assert_eq!(fs::read_dir(&dir).map_or(0, Iterator::count), others);
+            assert_eq!(dir.exists(), stays);
+            let _ = fs::remove_dir(dir.join("folder"));
         }
-        assert_eq!(remove_file(&folder).expect_err("it is gone").kind(), io::ErrorKind::NotFound);
+        assert_eq!(remove_file(&dir).expect_err("it is gone").kind(), io::ErrorKind::NotFound);
     }
 
     #[test]
     fn only_a_file_without_links_is_truncated() {
-        let temp = tempfile::tempdir().expect("a folder");
+        let temp = tempfile::tempdir().expect("create a directory");
         let (path, link) = (temp.path().join("file"), temp.path().join("link"));
         File::create(&path).expect("a file").set_len(3 * STEP + 1).expect("its length");
         fs::hard_link(&path, &link).expect("another name");
-        for (name, left) in [(path, 3 * STEP + 1), (link, 1)] {
+        for (name, remaining) in [(path, 3 * STEP + 1), (link, 1)] {
             let file = unlink(&name).expect("removed");
             shrink(&file);
-            assert_eq!(file.metadata().expect("it is open").len(), left, "on a disk with a GiB to spare");
+            assert_eq!(file.metadata().expect("it is open").len(), remaining, "on a disk with a GiB to spare");
         }
     }
 }

@@ -147,9 +147,9 @@ fn unusable_newer_data_needs_a_flag() {
     assert_eq!(location.select(Until::End), (10, 10, true), "older damage does not matter");
     location.damaged.push(Name::new(at(location.now), 20, 0));
     location.increment(8, 30);
-    let refused = location.inventory().select(Until::End).unwrap().confirm(false).unwrap_err().to_string();
+    let rejected = location.inventory().select(Until::End).unwrap().confirm(false).unwrap_err().to_string();
     for part in ["at revision 20 (truncated)", "increments up to revision 30", "--allow-incomplete"] {
-        assert!(refused.contains(part), "{refused}");
+        assert!(rejected.contains(part), "{rejected}");
     }
 }
 

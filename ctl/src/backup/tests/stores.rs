@@ -57,7 +57,7 @@ fn statuses(script: &[u16]) -> (Access, Receiver<String>) {
 }
 
 /// S3, GCS and Azure with static credentials. Each builder starts with `preset` as if the environment had named it.
-fn clouds(access: &Access, preset: &str) -> [Place; 3] {
+fn clouds(access: &Access, preset: &str) -> [Location; 3] {
     let _ = rustls::crypto::ring::default_provider().install_default();
     // An explicit proxy that excludes loopback disables the proxy of the environment.
     let settings = [
@@ -75,18 +75,18 @@ fn clouds(access: &Access, preset: &str) -> [Place; 3] {
         access.gcs(gcs.with_base_url(preset), options()),
         access.azure(azure.with_endpoint(preset.to_owned()), options()),
     ]
-    .map(|store| Place::of(store.unwrap()))
+    .map(|store| Location::of(store.unwrap()))
 }
 
-fn s3(access: &Access) -> Place {
+fn s3(access: &Access) -> Location {
     clouds(access, &access.endpoint)[0].clone()
 }
 
 #[tokio::test]
 async fn the_endpoint_flag_overrides_the_environment() {
     let ((flag, to_flag), (environment, to_environment)) = (statuses(&[404; 3]), statuses(&[404; 3]));
-    for place in clouds(&flag, &environment.endpoint) {
-        assert!(place.look("x").await.unwrap().is_none());
+    for location in clouds(&flag, &environment.endpoint) {
+        assert!(location.head("x").await.unwrap().is_none());
     }
     assert_eq!((to_flag.try_iter().count(), to_environment.try_iter().count()), (3, 0));
 }
@@ -94,8 +94,8 @@ async fn the_endpoint_flag_overrides_the_environment() {
 #[test]
 fn an_invalid_endpoint_is_rejected() {
     for endpoint in ["localhost:9000", "ftp://localhost", "http://", "http://localhost/a b", "/"] {
-        let refused = Access { endpoint: endpoint.to_owned(), ..Access::default() }.options("", []).unwrap_err();
-        assert!(refused.text().contains("--store-endpoint"), "{endpoint}");
+        let rejected = Access { endpoint: endpoint.to_owned(), ..Access::default() }.options("", []).unwrap_err();
+        assert!(rejected.text().contains("--store-endpoint"), "{endpoint}");
     }
 }
 
@@ -110,7 +110,7 @@ fn non_utf8_variables_are_ignored() {
 #[tokio::test]
 async fn retries_outlast_throttling() {
     let (access, _) = statuses(&[503, 503, 429, 500, CLOSE, 503, 503, 404]);
-    assert!(s3(&access).look("x").await.unwrap().is_none());
+    assert!(s3(&access).head("x").await.unwrap().is_none());
 }
 
 #[tokio::test]
@@ -143,9 +143,9 @@ async fn failed_verification_writes_no_manifest() {
     let (stream, mut damaged) = (streamed(3, 10), streamed(3, 10));
     damaged[100] ^= 1;
     let (access, requests) = serve([200, 200, 200, 206, 403].map(|status| (status, damaged.clone())).into());
-    let mut taking = Taking::new(&s3(&access), source(), at(0), 1);
-    taking.push(stream.into()).await.unwrap();
-    assert!(taking.finish(true).await.unwrap_err().text().starts_with("verification failed"));
+    let mut upload = BackupUpload::new(&s3(&access), source(), at(0), 1);
+    upload.push(stream.into()).await.unwrap();
+    assert!(upload.finish(true).await.unwrap_err().text().starts_with("verification failed"));
     assert_eq!(requests.try_iter().find(|line| line.contains(".json")), None);
 }
 
@@ -171,9 +171,9 @@ async fn listings_ignore_foreign_keys() {
         std::fs::write(dir.path().join(OsString::from_vec(name.to_vec())), "x").unwrap();
     }
     std::os::unix::fs::symlink("loop", dir.path().join("loop")).unwrap();
-    let local = Place::open(dir.path().to_str().unwrap(), &Access::default()).unwrap();
+    let local = Location::open(dir.path().to_str().unwrap(), &Access::default()).unwrap();
     assert_eq!(Inventory::read(&local).await.unwrap().catalog.unfinished.len(), 1);
-    for place in clouds(&access, &access.endpoint) {
-        assert_eq!(catalog(&place).await.unwrap().unfinished.len(), 1);
+    for location in clouds(&access, &access.endpoint) {
+        assert_eq!(catalog(&location).await.unwrap().unfinished.len(), 1);
     }
 }

@@ -1,15 +1,15 @@
 //! `bench`: loads a cluster, and shows how long requests take.
 
-mod asker;
+mod workload;
 
 use std::{collections::BTreeMap, time::Duration};
 
 use serde::Serialize;
 
-use self::asker::{Asker, Fill, Kind, Shared};
+use self::workload::{BenchClient, Fill, Kind, Shared};
 use super::{
     Session,
-    load::{self, Load, Pace, Times},
+    load::{self, Load, Pacer, Times},
     serializable,
     session::Stop,
 };
@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Enough for any cluster, and for the memory of this program.
-const MOST_CLIENTS: usize = 10_000;
+const MAX_CLIENTS: usize = 10_000;
 
 pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> {
     let kind = check(args)?;
@@ -36,18 +36,19 @@ pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> 
     let mut leases = Vec::new();
     let load = async {
         if kind == Kind::Get {
-            let fill = load::run(Pace::new(None, None, Some(args.keys)), Fill::all(&clients, &shared), &mut stop).await;
+            let fill =
+                load::run(Pacer::new(None, None, Some(args.keys)), Fill::all(&clients, &shared), &mut stop).await;
             if fill.stopped || fill.failed() > 0 {
                 return Ok(fill);
             }
         }
-        let askers = Asker::all(clients, kind, &shared, args.seconds, &mut leases).await?;
-        let pace =
-            Pace::new((args.rate > 0.0).then_some(args.rate), Some(Duration::from_secs(args.seconds.into())), None);
-        Ok::<_, Failure>(load::run(pace, askers, &mut stop).await)
+        let bench_clients = BenchClient::all(clients, kind, &shared, args.seconds, &mut leases).await?;
+        let pacer =
+            Pacer::new((args.rate > 0.0).then_some(args.rate), Some(Duration::from_secs(args.seconds.into())), None);
+        Ok::<_, Failure>(load::run(pacer, bench_clients, &mut stop).await)
     };
     let load = load.await;
-    let ended = asker::end_leases(&mut cleaner, leases).await;
+    let ended = workload::end_leases(&mut cleaner, leases).await;
     let cleaned = load::clean(&mut cleaner, shared.prefix.as_bytes()).await.map_err(|fault| {
         Failure::from(fault)
             .hint(format!("Test keys remain; delete them with `conclavectl del --prefix {}`", shared.prefix))
@@ -73,7 +74,7 @@ fn check(args: &Bench) -> Result<Kind, Failure> {
         Kind::parse(name).ok_or_else(|| Failure::bad_args(format!("unknown request type {name:?}")).hint(names()))?;
     let digits = args.keys.saturating_sub(1).to_string().len();
     let wrong = [
-        (args.clients == 0 || args.clients > MOST_CLIENTS, format!("--clients must be from 1 to {MOST_CLIENTS}")),
+        (args.clients == 0 || args.clients > MAX_CLIENTS, format!("--clients must be from 1 to {MAX_CLIENTS}")),
         (args.connections == 0, "--connections must be at least 1".to_owned()),
         (args.seconds == 0, "--seconds must be at least 1".to_owned()),
         (args.keys == 0, "--keys must be at least 1".to_owned()),
@@ -81,7 +82,7 @@ fn check(args: &Bench) -> Result<Kind, Failure> {
         (args.key_size < digits, format!("--key-size must be at least {digits} for --keys={}", args.keys)),
     ];
     match wrong.into_iter().find(|(is_wrong, _)| *is_wrong) {
-        Some((_, why)) => Err(Failure::bad_args(why)),
+        Some((_, reason)) => Err(Failure::bad_args(reason)),
         None => Ok(kind),
     }
 }
@@ -147,10 +148,10 @@ impl<'a> Report<'a> {
     }
 
     fn text(&self) -> String {
-        let pace = self.rate.map_or("no rate limit".to_owned(), |rate| format!("target rate {rate}/s"));
+        let pacer = self.rate.map_or("no rate limit".to_owned(), |rate| format!("target rate {rate}/s"));
         let Latency { mean, p50, p90, p99, p999, max } = self.latency_ms;
         let mut out = format!(
-            "{}: {} clients over {} connections, {pace}, for {:.1} s\n{} requests, {:.0} a second; {} failed\n",
+            "{}: {} clients over {} connections, {pacer}, for {:.1} s\n{} requests, {:.0} a second; {} failed\n",
             self.what, self.clients, self.connections, self.seconds, self.requests, self.per_second, self.failed
         );
         let cells = [mean, p50, p90, p99, p999, max].map(|ms| format!("{ms:.2}"));
@@ -184,16 +185,16 @@ mod tests {
     fn invalid_arguments_are_rejected() {
         assert_eq!(check(&args()).unwrap(), Kind::Put);
         type Harm = fn(&mut Bench);
-        let harms: [(Harm, &str); 5] = [
+        let damages: [(Harm, &str); 5] = [
             (|args| args.args.clear(), "needs 1 argument"),
             (|args| args.args[0] = "putt".to_owned(), "unknown request type \"putt\""),
             (|args| args.key_size = 3, "--key-size must be at least 4"),
             (|args| args.clients = 0, "--clients"),
             (|args| args.rate = f64::NAN, "--rate"),
         ];
-        for (harm, text) in harms {
+        for (damage, text) in damages {
             let mut args = args();
-            harm(&mut args);
+            damage(&mut args);
             let failure = check(&args).unwrap_err();
             assert!(failure.code == code::BAD_ARGS && failure.text().contains(text), "{failure}");
         }

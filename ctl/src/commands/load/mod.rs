@@ -6,11 +6,11 @@
 //!
 //! *Invariants*
 //!
-//! - Each worker has at most one request in flight, and none starts after the end (`pace`).
+//! - Each worker has at most one request in flight, and none starts after the end (`pacer`).
 //! - A stopped run waits for in-flight requests, so that cleanup follows the last write ([`run`]).
 //! - Memory is bounded: latencies go into a histogram (`times`).
 
-mod pace;
+mod pacer;
 mod times;
 
 use std::{
@@ -24,14 +24,14 @@ use bytes::Bytes;
 use conclave_proto::etcdserverpb::{self as pb, kv_client::KvClient};
 use conclave_state::state;
 
-use super::{Session, ask, session::Stop};
+use super::{Session, rpc, session::Stop};
 use crate::{
     client::{Client, Deadline, Fault, Repeat},
     failure::Failure,
     print::Progress,
 };
 
-pub(super) use pace::Pace;
+pub(super) use pacer::Pacer;
 pub(super) use times::Times;
 
 /// Interval between progress updates.
@@ -63,8 +63,8 @@ pub(super) struct Load {
 }
 
 impl Load {
-    fn add(&mut self, due: Instant, sent: Instant, answer: Result<(), Fault>) {
-        match answer {
+    fn add(&mut self, due: Instant, sent: Instant, response: Result<(), Fault>) {
+        match response {
             Ok(()) => {
                 self.latency.add(due.elapsed());
                 self.service.add(sent.elapsed());
@@ -87,11 +87,11 @@ impl Load {
 }
 
 /// Runs the workers until the schedule ends or a stop signal arrives, then waits for in-flight requests.
-pub(super) async fn run<W: Worker + 'static>(pace: Pace, workers: Vec<W>, stop: &mut Stop) -> Load {
-    let (pace, load, begun) = (Rc::new(RefCell::new(pace)), Rc::new(RefCell::new(Load::default())), Instant::now());
-    pace.borrow_mut().begin(begun);
+pub(super) async fn run<W: Worker + 'static>(pacer: Pacer, workers: Vec<W>, stop: &mut Stop) -> Load {
+    let (pacer, load, started) = (Rc::new(RefCell::new(pacer)), Rc::new(RefCell::new(Load::default())), Instant::now());
+    pacer.borrow_mut().begin(started);
     let tasks: Vec<_> =
-        workers.into_iter().map(|worker| tokio::task::spawn_local(work(worker, pace.clone(), load.clone()))).collect();
+        workers.into_iter().map(|worker| tokio::task::spawn_local(work(worker, pacer.clone(), load.clone()))).collect();
     let all = async {
         for task in tasks {
             task.await.expect("the task neither panics nor is aborted");
@@ -102,40 +102,40 @@ pub(super) async fn run<W: Worker + 'static>(pace: Pace, workers: Vec<W>, stop: 
     loop {
         tokio::select! {
             () = &mut all => break,
-            () = stop.asked() => {
-                pace.borrow_mut().end();
+            () = stop.requested() => {
+                pacer.borrow_mut().end();
                 load.borrow_mut().stopped = true;
             }
-            _ = ticks.tick() => progress.say(|| {
+            _ = ticks.tick() => progress.report(|| {
                 let load = load.borrow();
-                let (far, done) = (pace.borrow().told(begun.elapsed()), load.service.count());
+                let (far, done) = (pacer.borrow().progress(started.elapsed()), load.service.count());
                 format!("{far}, {done} done, {} failed", load.failed())
             }),
         }
     }
     progress.end();
     let mut load = load.take();
-    load.seconds = begun.elapsed().as_secs_f64();
+    load.seconds = started.elapsed().as_secs_f64();
     load
 }
 
-async fn work<W: Worker>(mut worker: W, pace: Rc<RefCell<Pace>>, load: Rc<RefCell<Load>>) {
+async fn work<W: Worker>(mut worker: W, pacer: Rc<RefCell<Pacer>>, load: Rc<RefCell<Load>>) {
     loop {
-        let next = pace.borrow_mut().next(Instant::now());
+        let next = pacer.borrow_mut().next(Instant::now());
         let Some(mut due) = next else { return };
         let idle = due > Instant::now();
-        while due > Instant::now() && !pace.borrow().is_over() {
+        while due > Instant::now() && !pacer.borrow().is_finished() {
             tokio::time::sleep_until(due.min(Instant::now() + EACH).into()).await;
         }
         if idle && due.elapsed() < TIMER {
             due = Instant::now();
         }
-        if pace.borrow().is_over() {
+        if pacer.borrow().is_finished() {
             return;
         }
         let sent = Instant::now();
-        let answer = worker.once().await;
-        load.borrow_mut().add(due, sent, answer);
+        let response = worker.once().await;
+        load.borrow_mut().add(due, sent, response);
     }
 }
 
@@ -144,7 +144,7 @@ async fn work<W: Worker>(mut worker: W, pace: Rc<RefCell<Pace>>, load: Rc<RefCel
 /// # Errors
 /// If one of the connections cannot be made.
 pub(super) async fn clients(session: &Session, clients: usize, connections: usize) -> Result<Vec<Client>, Failure> {
-    let mut made: Vec<Client> = Vec::new();
+    let mut created: Vec<Client> = Vec::new();
     for number in 0..connections.min(clients) {
         let mut targets = session.config.targets.clone();
         let first = number % targets.len();
@@ -152,19 +152,19 @@ pub(super) async fn clients(session: &Session, clients: usize, connections: usiz
         let mut client = Client::new(session.config.to(targets));
         let deadline = client.deadline();
         client.connected(deadline).await?;
-        made.push(client);
+        created.push(client);
     }
-    Ok((0..clients).map(|number| made[number % made.len()].clone()).collect())
+    Ok((0..clients).map(|number| created[number % created.len()].clone()).collect())
 }
 
 /// Deletes all keys with `prefix` and returns the revision.
 pub(super) async fn clean(client: &mut Client, prefix: &[u8]) -> Result<i64, Fault> {
     let key = Bytes::copy_from_slice(prefix);
-    let request = pb::DeleteRangeRequest { range_end: state::behind(&key), key, prev_kv: false };
+    let request = pb::DeleteRangeRequest { range_end: state::prefix_end(&key), key, prev_kv: false };
     let deadline = Deadline::after(CLEANING);
     // Safe to retry.
-    let answer = ask!(client, by deadline, Repeat::Yes, KvClient.delete_range, request)?;
-    Ok(answer.header.unwrap_or_default().revision)
+    let response = rpc!(client, by deadline, Repeat::Yes, KvClient.delete_range, request)?;
+    Ok(response.header.unwrap_or_default().revision)
 }
 
 #[cfg(test)]
@@ -182,19 +182,19 @@ mod tests {
             if self.0 == 10 {
                 let _ = tokio::time::timeout(Duration::from_millis(200), std::future::pending::<()>()).await;
             }
-            if self.0 == 20 { Err(Fault::Refused("no".to_owned())) } else { Ok(()) }
+            if self.0 == 20 { Err(Fault::Rejected("no".to_owned())) } else { Ok(()) }
         }
     }
 
-    async fn load(pace: Pace) -> Load {
+    async fn load(pacer: Pacer) -> Load {
         let mut stop = Stop::new().unwrap();
-        tokio::task::LocalSet::new().run_until(run(pace, vec![Stalls(0)], &mut stop)).await
+        tokio::task::LocalSet::new().run_until(run(pacer, vec![Stalls(0)], &mut stop)).await
     }
 
     /// A 200 ms stall at 500 requests per second delays the 100 requests due during it.
     #[tokio::test]
     async fn a_stall_delays_all_requests_due_during_it() {
-        let load = load(Pace::new(Some(500.0), None, Some(250))).await;
+        let load = load(Pacer::new(Some(500.0), None, Some(250))).await;
         assert_eq!((load.latency.count(), load.failed(), load.errors["no"]), (249, 1, 1));
         assert!(load.latency.quantile(0.8) > 0.05, "{}", load.latency.quantile(0.8));
         assert!(load.service.quantile(0.8) < 0.05, "{}", load.service.quantile(0.8));
@@ -203,7 +203,7 @@ mod tests {
 
     #[tokio::test]
     async fn without_a_rate_latency_starts_at_send_time() {
-        let load = load(Pace::new(None, None, Some(100))).await;
+        let load = load(Pacer::new(None, None, Some(100))).await;
         assert_eq!(load.latency.count(), 99);
         assert!(load.latency.quantile(0.8) < 0.05, "{}", load.latency.quantile(0.8));
     }

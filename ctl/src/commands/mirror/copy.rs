@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     client::{self, Fault, Repeat},
-    commands::ask,
+    commands::rpc,
     print::{Progress, emit},
 };
 
@@ -35,17 +35,17 @@ pub(super) struct Mirror {
 
 fn below(prefix: &Bytes) -> RangeRequest {
     let key = if prefix.is_empty() { Bytes::from_static(&[0]) } else { prefix.clone() };
-    RangeRequest { key, range_end: state::behind(prefix), limit: PAGE, ..Default::default() }
+    RangeRequest { key, range_end: state::prefix_end(prefix), limit: PAGE, ..Default::default() }
 }
 
 /// Where the next page begins, if there is one.
-fn behind(page: &RangeResponse) -> Option<Bytes> {
+fn next_page_start(page: &RangeResponse) -> Option<Bytes> {
     page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], &[0]].concat().into())
 }
 
 impl Mirror {
     /// Returns the source's header, and whether the destination has keys.
-    pub(super) async fn look(&self) -> Result<(pb::ResponseHeader, bool), Error> {
+    pub(super) async fn observe(&self) -> Result<(pb::ResponseHeader, bool), Error> {
         let count = |prefix| RangeRequest { count_only: true, ..below(prefix) };
         let here = self.source.range(count(&self.prefix)).await?.header.unwrap_or_default();
         Ok((here, self.destination.client.range(count(&self.renamed)).await?.count > 0))
@@ -56,14 +56,14 @@ impl Mirror {
         error.is_transient() && !self.destination.is_claimed()
     }
 
-    fn there(&self, key: &[u8]) -> Bytes {
+    fn destination_key(&self, key: &[u8]) -> Bytes {
         [&self.renamed[..], &key[self.prefix.len()..]].concat().into()
     }
 
     /// Makes the destination equal to the source at `revision` (0 for the current one), and returns the revision used.
     pub(super) async fn copy(&mut self, revision: i64, mut leases: Option<&mut Leases>) -> Result<i64, Error> {
         let mut here = RangeRequest { revision, ..below(&self.prefix) };
-        let (mut there, mut progress) = (below(&self.renamed), Progress::new());
+        let (mut destination, mut progress) = (below(&self.renamed), Progress::new());
         self.destination.write(Changes::new(), revision).await?;
         let mut backoff = Backoff::default();
         loop {
@@ -74,25 +74,29 @@ impl Mirror {
                 }
                 page => page?,
             };
-            progress.say(|| format!("{} keys to go", page.count));
+            progress.report(|| format!("{} keys to go", page.count));
             if here.revision == 0 {
                 here.revision = page.header.unwrap_or_default().revision;
             }
-            let next = behind(&page);
+            let next = next_page_start(&page);
             let lease = |id| if leases.is_some() { id } else { 0 };
-            let mut wanted =
-                page.kvs.into_iter().map(|kv| (self.there(&kv.key), Some((kv.value, lease(kv.lease))))).collect();
+            let mut wanted = page
+                .kvs
+                .into_iter()
+                .map(|kv| (self.destination_key(&kv.key), Some((kv.value, lease(kv.lease)))))
+                .collect();
             if let Some(leases) = &mut leases {
-                let refused = |fault: Fault| Error::Refused { code: tonic::Code::Unknown, text: fault.text() };
-                leases.grant(&mut wanted).await.map_err(refused)?;
+                let rejected = |fault: Fault| Error::Refused { code: tonic::Code::Unknown, text: fault.text() };
+                leases.grant(&mut wanted).await.map_err(rejected)?;
             }
-            let range_end = next.as_ref().map_or_else(|| there.range_end.clone(), |next| self.there(next));
+            let range_end =
+                next.as_ref().map_or_else(|| destination.range_end.clone(), |next| self.destination_key(next));
             if self.destination.is_claimed() {
-                self.compare(RangeRequest { range_end: range_end.clone(), ..there.clone() }, &mut wanted).await?;
+                self.compare(RangeRequest { range_end: range_end.clone(), ..destination.clone() }, &mut wanted).await?;
             }
             self.destination.write(wanted, if next.is_some() { revision } else { here.revision }).await?;
             let Some(next) = next else { break };
-            (here.key, there.key) = (next, range_end);
+            (here.key, destination.key) = (next, range_end);
         }
         progress.end();
         Ok(here.revision)
@@ -102,7 +106,7 @@ impl Mirror {
     async fn compare(&mut self, mut range: RangeRequest, wanted: &mut Changes) -> Result<(), Error> {
         loop {
             let page = self.destination.client.range(range.clone()).await?;
-            let (next, mut stray) = (behind(&page), Changes::new());
+            let (next, mut stray) = (next_page_start(&page), Changes::new());
             for kv in page.kvs {
                 match wanted.get(&kv.key) {
                     None => drop(stray.insert(kv.key, None)),
@@ -158,27 +162,27 @@ impl Mirror {
     /// Writes each revision atomically if it fits in a transaction. `mirror` also batches revisions.
     async fn write(&mut self, events: &[Event], up_to: i64) -> Result<(), Error> {
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        let mut gathered = Changes::new();
+        let mut buffered = Changes::new();
         for together in events.chunk_by(|a, b| revision(a) == revision(b)) {
             let change = |event: &Event| {
                 let kv = event.kv.as_ref()?;
-                Some((self.there(&kv.key), (event.r#type() == EventType::Put).then(|| (kv.value.clone(), 0))))
+                Some((self.destination_key(&kv.key), (event.r#type() == EventType::Put).then(|| (kv.value.clone(), 0))))
             };
             // The last change to a key wins.
             let mut more = together.iter().filter_map(change).collect();
-            if !self.destination.is_claimed() || !self.destination.takes(&gathered, &more) {
-                self.destination.write(std::mem::take(&mut gathered), revision(&together[0]) - 1).await?;
+            if !self.destination.is_claimed() || !self.destination.fits(&buffered, &more) {
+                self.destination.write(std::mem::take(&mut buffered), revision(&together[0]) - 1).await?;
             }
-            gathered.append(&mut more);
+            buffered.append(&mut more);
         }
-        self.destination.write(gathered, up_to).await
+        self.destination.write(buffered, up_to).await
     }
 }
 
 /// Both clusters, for calls about leases.
 pub(super) struct Leases {
-    pub(super) here: client::Client,
-    pub(super) there: client::Client,
+    pub(super) source: client::Client,
+    pub(super) destination: client::Client,
 }
 
 impl Leases {
@@ -186,11 +190,11 @@ impl Leases {
     async fn grant(&mut self, wanted: &mut Changes) -> Result<(), Fault> {
         for id in wanted.values().flatten().map(|(_, id)| *id).filter(|id| *id != 0).collect::<BTreeSet<_>>() {
             let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-            let ttl = ask!(self.here, Repeat::Yes, LeaseClient.lease_time_to_live, request)?.granted_ttl;
+            let ttl = rpc!(self.source, Repeat::Yes, LeaseClient.lease_time_to_live, request)?.granted_ttl;
             if ttl <= 0 {
                 wanted.retain(|_, change| change.as_ref().is_none_or(|(_, lease)| *lease != id));
             } else if let Err(fault) =
-                ask!(self.there, Repeat::Yes, LeaseClient.lease_grant, pb::LeaseGrantRequest { ttl, id })
+                rpc!(self.destination, Repeat::Yes, LeaseClient.lease_grant, pb::LeaseGrantRequest { ttl, id })
                 && fault.text() != "etcdserver: lease already exists"
             {
                 return Err(fault);

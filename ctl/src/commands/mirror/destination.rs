@@ -13,7 +13,7 @@ use conclave_proto::etcdserverpb::{
 use serde::{Deserialize, Serialize};
 
 /// Maximum bytes per transaction. Members accept at least 1.5 MiB.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BYTES: usize = 1 << 20;
 /// Maximum attempts of a transaction with an unknown outcome.
 const ATTEMPTS: usize = 10;
 
@@ -62,7 +62,7 @@ impl Checkpoint {
 pub(super) struct Destination {
     pub(super) client: Client,
     /// Maximum changes per transaction.
-    most: usize,
+    max_changes: usize,
     checkpoint: Option<(Bytes, Checkpoint)>,
     pub(super) copied: u64,
 }
@@ -80,15 +80,15 @@ fn operation((key, change): (Bytes, Option<(Bytes, i64)>)) -> RequestOp {
 }
 
 impl Destination {
-    pub(super) fn new(client: Client, most: usize) -> Self {
-        Self { client, most, checkpoint: None, copied: 0 }
+    pub(super) fn new(client: Client, max_changes: usize) -> Self {
+        Self { client, max_changes, checkpoint: None, copied: 0 }
     }
 
     /// Takes ownership of the checkpoint and returns its new value.
     pub(super) async fn claim(&mut self, key: Bytes, checkpoint: Checkpoint) -> Result<Bytes, Error> {
         let value = checkpoint.value();
         self.client.put(key.clone(), value.clone()).await?;
-        (self.checkpoint, self.most) = (Some((key, checkpoint)), self.most.saturating_sub(1));
+        (self.checkpoint, self.max_changes) = (Some((key, checkpoint)), self.max_changes.saturating_sub(1));
         Ok(value)
     }
 
@@ -107,8 +107,8 @@ impl Destination {
     }
 
     /// Returns whether both sets fit in one transaction.
-    pub(super) fn takes(&self, some: &Changes, more: &Changes) -> bool {
-        some.len() + more.len() <= self.most && some.iter().chain(more).map(weight).sum::<usize>() <= MOST_BYTES
+    pub(super) fn fits(&self, some: &Changes, more: &Changes) -> bool {
+        some.len() + more.len() <= self.max_changes && some.iter().chain(more).map(weight).sum::<usize>() <= MAX_BYTES
     }
 
     /// Writes changes in as few transactions as possible. The last sets the checkpoint to `revision`.
@@ -117,7 +117,7 @@ impl Destination {
         while !changes.is_empty() || (self.is_claimed() && self.revision() != revision) {
             let (mut success, mut size) = (Vec::new(), 0);
             while let Some(next) = changes.first_key_value().map(weight)
-                && (success.is_empty() || (success.len() < self.most && size + next <= MOST_BYTES))
+                && (success.is_empty() || (success.len() < self.max_changes && size + next <= MAX_BYTES))
             {
                 size += next;
                 success.extend(changes.pop_first().map(operation));
@@ -135,8 +135,8 @@ impl Destination {
             match self.attempt(success.clone(), revision).await {
                 // `make-mirror` has no checkpoint to resume from, so it must not lose this write.
                 Err(error) if error.is_transient() && !self.is_claimed() => super::back_off(&mut backoff, &error).await,
-                Err(Error::Unknown(why)) if attempts.next().is_some() => {
-                    eprintln!("Warning: retrying a write with an unknown outcome: {why}");
+                Err(Error::Unknown(reason)) if attempts.next().is_some() => {
+                    eprintln!("Warning: retrying a write with an unknown outcome: {reason}");
                 }
                 done => return done,
             }
@@ -144,20 +144,20 @@ impl Destination {
     }
 
     async fn attempt(&mut self, mut success: Vec<RequestOp>, revision: i64) -> Result<(), Error> {
-        let Some((key, stands)) = &mut self.checkpoint else {
+        let Some((key, position)) = &mut self.checkpoint else {
             return self.client.txn(TxnRequest { success, ..Default::default() }).await.map(drop);
         };
-        let next = Checkpoint { revision, writes: stands.writes + 1, ..stands.clone() };
+        let next = Checkpoint { revision, writes: position.writes + 1, ..position.clone() };
         success.push(operation((key.clone(), Some((next.value(), 0)))));
-        let (target, target_union) = (CompareTarget::Value.into(), Some(TargetUnion::Value(stands.value())));
+        let (target, target_union) = (CompareTarget::Value.into(), Some(TargetUnion::Value(position.value())));
         let compare = vec![Compare { key: key.clone(), target, target_union, ..Default::default() }];
         if self.client.txn(TxnRequest { compare, success, failure: Vec::new() }).await?.succeeded {
-            *stands = next;
+            *position = next;
             return Ok(());
         }
         let found =
             self.client.get(key.clone()).await?.and_then(|kv| serde_json::from_slice::<Checkpoint>(&kv.value).ok());
-        *stands = found.filter(|found| found.run == next.run).ok_or(Error::Conflict)?;
+        *position = found.filter(|found| found.run == next.run).ok_or(Error::Conflict)?;
         Err(Error::Unknown("an earlier attempt succeeded after all".to_owned()))
     }
 }

@@ -36,7 +36,7 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(M
     };
     let here = Session::new(globals)?.config;
     let source = here.options().connect().await.map_err(Fault::from)?;
-    let there = Config::new(&Globals {
+    let remote = Config::new(&Globals {
         endpoints: destination.split(',').map(str::to_owned).collect(),
         user: ends.dest_user,
         password: ends.dest_password,
@@ -48,15 +48,18 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(M
         secret: None,
         ..globals.clone()
     })?;
-    let most = usize::try_from(ends.max_txn_ops).unwrap_or(usize::MAX);
-    let destination = Destination::new(there.options().connect().await.map_err(Fault::from)?, most);
+    let max = usize::try_from(ends.max_txn_ops).unwrap_or(usize::MAX);
+    let destination = Destination::new(remote.options().connect().await.map_err(Fault::from)?, max);
     let prefix = bytes(ends.prefix);
     let renamed = match (ends.no_dest_prefix, bytes(ends.dest_prefix)) {
         (true, _) => Bytes::new(),
         (false, other) if other.is_empty() => prefix.clone(),
         (false, other) => other,
     };
-    Ok((Mirror { source, destination, prefix, renamed }, Leases { here: Client::new(here), there: Client::new(there) }))
+    Ok((
+        Mirror { source, destination, prefix, renamed },
+        Leases { source: Client::new(here), destination: Client::new(remote) },
+    ))
 }
 
 pub(super) async fn make(globals: &Globals, args: cli::MakeMirror) -> Result<(), Failure> {
@@ -68,7 +71,7 @@ pub(super) async fn make(globals: &Globals, args: cli::MakeMirror) -> Result<(),
     };
     tokio::select! {
         Err(error) = work => Err(failure(error)),
-        () = stop.asked() => Ok(()),
+        () = stop.requested() => Ok(()),
     }
 }
 
@@ -84,7 +87,7 @@ pub(super) async fn run(globals: &Globals, args: cli::Mirror) -> Result<(), Fail
     let mut stop = Stop::new()?;
     tokio::select! {
         Err(failure) = keep_up(&mut mirror) => Err(failure),
-        () = stop.asked() => Ok(()),
+        () = stop.requested() => Ok(()),
     }
 }
 
@@ -93,7 +96,7 @@ async fn take_over(mirror: &mut Mirror, key: Bytes, overwrite: bool) -> Result<(
     // Read the checkpoint first. Otherwise a running mirror could advance it past the source revision read here, making
     // it look foreign.
     let found = mirror.destination.client.get(key.clone()).await.map_err(failure)?;
-    let (here, has_keys) = mirror.look().await.map_err(failure)?;
+    let (here, has_keys) = mirror.observe().await.map_err(failure)?;
     let fresh = Checkpoint::new(here.cluster_id, &mirror.prefix, &mirror.renamed);
     let known = found.as_ref().and_then(|found| fresh.resumed(&found.value, here.revision));
     if known.is_none() && (has_keys || found.is_some()) && !overwrite {
@@ -122,7 +125,7 @@ async fn keep_up(mirror: &mut Mirror) -> Result<Infallible, Failure> {
     let (mut backoff, mut is_compacted, mut reached) = (Backoff::default(), false, 0);
     loop {
         reached = mirror.destination.revision().max(reached);
-        let Err(error) = match mirror.look().await {
+        let Err(error) = match mirror.observe().await {
             // The destination may now hold the only copy of the later writes, so the user decides.
             Ok((source, _)) if source.revision < reached => {
                 let text = format!("the source went back from revision {reached} to {}", source.revision);

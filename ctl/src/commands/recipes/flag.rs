@@ -2,15 +2,15 @@
 
 use conclave_client::{Flag, Flags, Ramp, store::Store};
 
-use super::{Desk, show};
+use super::{RecipeContext, show};
 use crate::{cli::recipes::Flag as Command, failure::Failure};
 
-pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
+pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(), Failure> {
     let (Command::Set { name, .. }
     | Command::Remove { name, .. }
     | Command::List { name }
     | Command::Test { name, .. }) = &command;
-    let (flags, now_ms) = (Flags::open(&desk.client, name).await?, desk.client.wall_ms());
+    let (flags, now_ms) = (Flags::open(&context.client, name).await?, context.client.wall_ms());
     let all = flags.config().current().value;
     match command {
         Command::Set { flag, percent, over, always, never, .. } => {
@@ -29,7 +29,7 @@ pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
         Command::Remove { flag, .. } => Ok(flags.set(&flag, None).await?),
         Command::List { .. } => all.iter().try_for_each(|(name, flag)| {
             show!(
-                desk,
+                context,
                 flag = name,
                 percent = flag.percent_at(now_ms),
                 goal = flag.percent,
@@ -37,6 +37,6 @@ pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
                 never = flag.never
             )
         }),
-        Command::Test { flag, subject, .. } => show!(desk, on = flags.is_on(&flag, &subject)),
+        Command::Test { flag, subject, .. } => show!(context, on = flags.is_on(&flag, &subject)),
     }
 }

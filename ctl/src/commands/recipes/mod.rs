@@ -36,7 +36,7 @@ impl From<Error> for Failure {
     }
 }
 
-struct Desk {
+struct RecipeContext {
     session: Session,
     client: Client,
 }
@@ -46,14 +46,14 @@ pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failur
     if !matches!(session.printer.format, Format::Simple | Format::Json) {
         return Err(session.printer.format.not_supported());
     }
-    let desk = Desk { client: session.config.options().connect().await?, session };
-    let client = &desk.client;
+    let context = RecipeContext { client: session.config.options().connect().await?, session };
+    let client = &context.client;
     match command {
-        Recipe::Queue(command) => queue::run(&desk, command).await,
-        Recipe::Topic(command) => topic::run(&desk, command).await,
-        Recipe::Ring(command) => ring::run(&desk, command).await,
-        Recipe::Flag(command) => flag::run(&desk, command).await,
-        Recipe::Cron { name, schedule, program } => running::cron(&desk, &name, schedule, &program).await,
+        Recipe::Queue(command) => queue::run(&context, command).await,
+        Recipe::Topic(command) => topic::run(&context, command).await,
+        Recipe::Ring(command) => ring::run(&context, command).await,
+        Recipe::Flag(command) => flag::run(&context, command).await,
+        Recipe::Cron { name, schedule, program } => running::cron(&context, &name, schedule, &program).await,
         Recipe::Throttle { name, permits, per_ms, burst, now } => {
             let limiter = RateLimiter::declare(client, &name, Rate { permits, per_ms, burst }).await?;
             Ok(if now { limiter.try_acquire(1).await } else { limiter.acquire(1).await }?)
@@ -61,12 +61,12 @@ pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failur
         Recipe::Shards { name } => {
             (0..).zip(Assigner::open(client, &name).await?.owners().await?).try_for_each(|(shard, owner)| {
                 let (owner, token) = owner.map(|owner| (owner.name, owner.token)).unzip();
-                show!(desk, shard = shard, owner = owner, token = token)
+                show!(context, shard = shard, owner = owner, token = token)
             })
         }
         Recipe::Transactions { name } => TwoPhase::unfinished(client, &name).await?.iter().try_for_each(|one| {
             show!(
-                desk,
+                context,
                 id = one.id,
                 stage = one.state.stage,
                 driven = one.is_driven,
@@ -76,7 +76,7 @@ pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failur
         }),
         Recipe::Sagas { name } => Saga::unfinished(client, &name).await?.iter().try_for_each(|one| {
             show!(
-                desk,
+                context,
                 id = one.id,
                 driven = one.is_driven,
                 done = one.state.outputs.len(),
@@ -94,7 +94,7 @@ macro_rules! show {
 }
 use show;
 
-impl Desk {
+impl RecipeContext {
     fn show(&self, fields: &[(&str, Value)]) -> Result<(), Failure> {
         let plain = |(name, value): &(&str, Value)| match value {
             Value::Null => None,

@@ -2,14 +2,14 @@
 
 use conclave_client::queue::{Job, Queue, QueueOptions};
 
-use super::{Desk, each_batch, running, show, text};
+use super::{RecipeContext, each_batch, running, show, text};
 use crate::{cli::recipes::Queue as Command, failure::Failure};
 
-pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
-    let open = async |name: String| Queue::open(&desk.client, &name).await;
+pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(), Failure> {
+    let open = async |name: String| Queue::open(&context.client, &name).await;
     match command {
         Command::Create { name, max_jobs, max_attempts, visibility: visibility_ms, remember: remember_ms } => {
-            Queue::declare(&desk.client, &name, QueueOptions { max_jobs, max_attempts, visibility_ms, remember_ms })
+            Queue::declare(&context.client, &name, QueueOptions { max_jobs, max_attempts, visibility_ms, remember_ms })
                 .await?;
         }
         Command::Put { name, body, priority, delay, once } => {
@@ -17,22 +17,23 @@ pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
             let job = |body| once.iter().fold(Job::new(body).priority(priority).delay(delay), Job::key);
             each_batch(body, async |bodies| {
                 let ids = queue.put(&bodies.into_iter().map(job).collect::<Vec<_>>()).await?;
-                ids.iter().try_for_each(|id| show!(desk, id = id))
+                ids.iter().try_for_each(|id| show!(context, id = id))
             })
             .await?;
         }
         Command::Work { name, retry_in, program } => {
-            running::work(desk, &open(name).await?, retry_in, &program).await?
+            running::work(context, &open(name).await?, retry_in, &program).await?
         }
         Command::Status { name } => {
             let jobs = open(name).await?.length().await?;
-            show!(desk, ready = jobs.ready, delayed = jobs.delayed, claimed = jobs.claimed, dead = jobs.dead)?;
+            show!(context, ready = jobs.ready, delayed = jobs.delayed, claimed = jobs.claimed, dead = jobs.dead)?;
         }
         Command::Dead { name } => {
             let queue = open(name).await?;
             let mut page = queue.dead_letters("").await?;
             while let Some(last) = page.last() {
-                page.iter().try_for_each(|dead| show!(desk, id = dead.id, why = dead.why, body = text(&dead.body)))?;
+                page.iter()
+                    .try_for_each(|dead| show!(context, id = dead.id, reason = dead.why, body = text(&dead.body)))?;
                 page = queue.dead_letters(&last.id).await?;
             }
         }

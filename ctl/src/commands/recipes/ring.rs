@@ -5,13 +5,13 @@ use conclave_client::{
     placement::{Ring, slot_of},
 };
 
-use super::{Desk, bytes, show};
+use super::{RecipeContext, bytes, show};
 use crate::{cli::recipes::Ring as Command, failure::Failure};
 
-pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
-    let open = async |name: String| Ring::open(&desk.client, &name).await;
+pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(), Failure> {
+    let open = async |name: String| Ring::open(&context.client, &name).await;
     let moves = match command {
-        Command::Create { name, slots } => return Ok(Ring::declare(&desk.client, &name, slots).await.map(drop)?),
+        Command::Create { name, slots } => return Ok(Ring::declare(&context.client, &name, slots).await.map(drop)?),
         Command::Plan { name, nodes, dry_run } => {
             let (ring, nodes) = (open(name).await?, nodes.into_iter().collect());
             if dry_run { ring.placement().await?.planned(&nodes).moves() } else { ring.plan(&nodes).await? }
@@ -27,8 +27,8 @@ pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
         Command::Owner { name, placed } => {
             let (ring, key) = (open(name).await?, bytes(placed));
             let placement = ring.placement().await?;
-            return show!(desk, slot = slot_of(&key, ring.slots()), owner = placement.owner(&key));
+            return show!(context, slot = slot_of(&key, ring.slots()), owner = placement.owner(&key));
         }
     };
-    moves.iter().try_for_each(|one| show!(desk, slot = one.slot, from = one.from, to = one.to))
+    moves.iter().try_for_each(|one| show!(context, slot = one.slot, from = one.from, to = one.to))
 }

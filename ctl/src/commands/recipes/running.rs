@@ -8,7 +8,7 @@ use conclave_client::{
 };
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::Desk;
+use super::RecipeContext;
 use crate::{
     cli::recipes::Program,
     commands::{
@@ -27,7 +27,7 @@ pub(super) async fn next<T>(
     loop {
         tokio::select! {
             biased;
-            () = stop.asked() => return Ok(None),
+            () = stop.requested() => return Ok(None),
             came = wait() => match came {
                 Err(error) if error.is_transient() => warn(format_args!("{error}; retrying")),
                 came => return came.map(Some),
@@ -38,15 +38,15 @@ pub(super) async fn next<T>(
 
 /// Runs `work` in one session after another until it has counted `count` down to 0 or a signal arrives.
 pub(super) async fn serve(
-    desk: &Desk,
+    context: &RecipeContext,
     ttl: i64,
     count: Option<u64>,
     mut work: impl AsyncFnMut(&mut Held, &mut Stop, &mut u64) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let (mut stop, mut held) = (Stop::new()?, Held::new(&desk.session, ttl).await?);
-    let mut left = count.unwrap_or(u64::MAX);
-    let attempt = async |held: &mut Held| match work(held, &mut stop, &mut left).await {
-        Err(failure) if left == 0 => Err(failure.retryable(false)),
+    let (mut stop, mut held) = (Stop::new()?, Held::new(&context.session, ttl).await?);
+    let mut remaining = count.unwrap_or(u64::MAX);
+    let attempt = async |held: &mut Held| match work(held, &mut stop, &mut remaining).await {
+        Err(failure) if remaining == 0 => Err(failure.retryable(false)),
         outcome => outcome,
     };
     let done = held.rejoining(attempt).await;
@@ -54,14 +54,19 @@ pub(super) async fn serve(
     done.map(drop)
 }
 
-pub(super) async fn work(desk: &Desk, queue: &Queue, retry_in: Duration, program: &Program) -> Result<(), Failure> {
+pub(super) async fn work(
+    context: &RecipeContext,
+    queue: &Queue,
+    retry_in: Duration,
+    program: &Program,
+) -> Result<(), Failure> {
     let visibility = Duration::from_millis(queue.options().visibility_ms.into());
-    serve(desk, program.ttl, program.count, async |held, stop, left| {
+    serve(context, program.ttl, program.count, async |held, stop, remaining| {
         let mut worker = queue.worker(held.session());
-        while *left > 0 {
+        while *remaining > 0 {
             let claims = next(stop, async || worker.claim(1).await).await?;
             let Some(claim) = claims.and_then(|mut claims| claims.pop()) else { break };
-            *left -= 1;
+            *remaining -= 1;
             let input = File::from(memfd_create("job", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?);
             input.write_all_at(&claim.body, 0)?;
             let prepare = |command: &mut Command| {
@@ -97,21 +102,26 @@ async fn complete(queue: &Queue, claim: &Claim) -> Result<(), Error> {
     }
 }
 
-async fn extend(claim: &Claim, every: Duration) -> Infallible {
+async fn extend(claim: &Claim, interval: Duration) -> Infallible {
     loop {
-        tokio::time::sleep(every).await;
+        tokio::time::sleep(interval).await;
         if let Err(error) = claim.extend().await {
             warn(format_args!("the claim of job {} was not extended: {error}", claim.id()));
         }
     }
 }
 
-pub(super) async fn cron(desk: &Desk, name: &str, schedule: Schedule, program: &Program) -> Result<(), Failure> {
-    serve(desk, program.ttl, program.count, async |held, stop, left| {
-        let mut scheduler = Scheduler::join(&desk.client, held.session(), name, schedule.clone()).await?;
-        while *left > 0 {
+pub(super) async fn cron(
+    context: &RecipeContext,
+    name: &str,
+    schedule: Schedule,
+    program: &Program,
+) -> Result<(), Failure> {
+    serve(context, program.ttl, program.count, async |held, stop, remaining| {
+        let mut scheduler = Scheduler::join(&context.client, held.session(), name, schedule.clone()).await?;
+        while *remaining > 0 {
             let Some(run) = next(stop, async || scheduler.next().await).await? else { break };
-            *left -= 1;
+            *remaining -= 1;
             if let Some(time_s) = run.interrupted {
                 warn(format_args!("the run of {time_s} was interrupted"));
             }

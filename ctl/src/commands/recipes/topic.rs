@@ -6,7 +6,7 @@ use conclave_client::{
 };
 
 use super::{
-    Desk, bytes, each_batch,
+    RecipeContext, bytes, each_batch,
     running::{next, serve},
     show, text,
 };
@@ -14,12 +14,13 @@ use crate::{cli::recipes::Topic as Command, failure::Failure};
 
 const TTL_S: i64 = 10;
 
-pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
-    let open = async |name: String| Topic::open(&desk.client, &name).await;
+pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(), Failure> {
+    let open = async |name: String| Topic::open(&context.client, &name).await;
     match command {
         Command::Create { name, partitions, keep_records, keep_bytes, keep_for } => {
             let keep_ms = keep_for.as_millis().try_into().unwrap_or(u64::MAX);
-            Topic::declare(&desk.client, &name, TopicOptions { partitions, keep_records, keep_bytes, keep_ms }).await?;
+            Topic::declare(&context.client, &name, TopicOptions { partitions, keep_records, keep_bytes, keep_ms })
+                .await?;
         }
         Command::Append { name, record_key, value } => {
             let (topic, key) = (open(name).await?, bytes(record_key));
@@ -27,11 +28,13 @@ pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
             each_batch(value, async |values| {
                 let records: Vec<_> = values.into_iter().map(|value| Record::new(key.clone(), value)).collect();
                 let first = topic.append(partition, &records).await?;
-                (first..).take(records.len()).try_for_each(|offset| show!(desk, partition = partition, offset = offset))
+                (first..)
+                    .take(records.len())
+                    .try_for_each(|offset| show!(context, partition = partition, offset = offset))
             })
             .await?;
         }
-        Command::Consume { name, group, count } => consume(desk, &open(name).await?, &group, count).await?,
+        Command::Consume { name, group, count } => consume(context, &open(name).await?, &group, count).await?,
         Command::Status { name, group } => {
             let topic = open(name).await?;
             let owners = match &group {
@@ -42,7 +45,7 @@ pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
                 let lag = group.as_ref().map(|_| at.kept.end.saturating_sub(at.committed.unwrap_or(at.kept.start)));
                 let consumer = owners.get(partition).and_then(|owner| Some(&owner.as_ref()?.name));
                 show!(
-                    desk,
+                    context,
                     partition = partition,
                     first = at.kept.start,
                     end = at.kept.end,
@@ -57,23 +60,23 @@ pub(super) async fn run(desk: &Desk, command: Command) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn consume(desk: &Desk, topic: &Topic, group: &str, count: Option<u64>) -> Result<(), Failure> {
-    serve(desk, TTL_S, count, async |held, stop, left| {
+async fn consume(context: &RecipeContext, topic: &Topic, group: &str, count: Option<u64>) -> Result<(), Failure> {
+    serve(context, TTL_S, count, async |held, stop, remaining| {
         let mut consumer =
             topic.consumer(held.session(), group, &format!("conclavectl-{}", std::process::id())).await?;
-        while *left > 0 {
-            let most = usize::try_from(*left).unwrap_or(MAX_BATCH).min(MAX_BATCH);
-            let Some(batch) = next(stop, async || consumer.poll(most).await).await? else { break };
+        while *remaining > 0 {
+            let max = usize::try_from(*remaining).unwrap_or(MAX_BATCH).min(MAX_BATCH);
+            let Some(batch) = next(stop, async || consumer.poll(max).await).await? else { break };
             for (offset, Record { key, value }) in (batch.offset..).zip(&batch.records) {
                 show!(
-                    desk,
+                    context,
                     partition = batch.partition.number(),
                     offset = offset,
                     key = text(key),
                     value = text(value)
                 )?;
             }
-            *left -= batch.records.len() as u64;
+            *remaining -= batch.records.len() as u64;
             batch.commit().await?;
         }
         Ok(())

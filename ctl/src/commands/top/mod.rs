@@ -17,8 +17,9 @@ use self::{
     view::{Sample, View},
 };
 use super::{
-    Session, ask,
-    examine::{EVERYTHING, Lookout, Pages, Tally, Traffic, places},
+    Session,
+    diagnose::{ALL_KEYS, ClusterPoller, Pages, Tally, Traffic, metrics_endpoints},
+    rpc,
     session::Stop,
 };
 use crate::{
@@ -29,9 +30,9 @@ use crate::{
 };
 
 /// Maximum time that a hung member can delay a request.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum interval. Faster polling would dominate the members' load.
-const SHORTEST: Duration = Duration::from_millis(100);
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
     let session = Session::new(globals)?;
@@ -40,22 +41,25 @@ pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
         Format::Json => true,
         other => return Err(other.not_supported()),
     };
-    if args.every < SHORTEST {
+    if args.every < MIN_INTERVAL {
         return Err(Failure::bad_args("--every must be at least 100ms"));
     }
-    let places = places(&args.metrics.metrics_urls)?;
+    let metrics_urls = metrics_endpoints(&args.metrics.metrics_urls)?;
     let mut stop = Stop::new()?;
     let mut config = session.config.clone();
-    config.command_timeout = config.command_timeout.min(PATIENCE);
+    config.command_timeout = config.command_timeout.min(TIMEOUT);
     let mut changes = Changes::new(&config, args.keys);
-    let mut looks = looks(Source { lookout: Lookout::new(config.clone()), config, places, pages: None }, args.every);
-    let first = next(&mut looks, &mut changes, &mut stop).await?;
+    let mut samples = spawn_poller(
+        Source { poller: ClusterPoller::new(config.clone()), config, metrics_endpoints: metrics_urls, pages: None },
+        args.every,
+    );
+    let first = next(&mut samples, &mut changes, &mut stop).await?;
     let Some(mut before) = first else { return Ok(()) };
-    let people = io::stdin().is_terminal() && io::stdout().is_terminal();
-    if !json && !args.once && people {
-        return live(before, looks, changes, stop).await;
+    let interactive = io::stdin().is_terminal() && io::stdout().is_terminal();
+    if !json && !args.once && interactive {
+        return live(before, samples, changes, stop).await;
     }
-    while let Some(now) = next(&mut looks, &mut changes, &mut stop).await? {
+    while let Some(now) = next(&mut samples, &mut changes, &mut stop).await? {
         let view = View::new(&before, &now);
         emit(if json { view.json() } else { view.text(0) }.as_bytes())?;
         if args.once || !json {
@@ -66,14 +70,14 @@ pub(super) async fn run(globals: &Globals, args: &Top) -> Result<(), Failure> {
     Ok(())
 }
 
-type Looks = mpsc::Receiver<Result<Sample, Failure>>;
+type Samples = mpsc::Receiver<Result<Sample, Failure>>;
 
 /// Returns the next sample, or `None` on a stop signal.
-async fn next(looks: &mut Looks, changes: &mut Changes, stop: &mut Stop) -> Result<Option<Sample>, Failure> {
+async fn next(samples: &mut Samples, changes: &mut Changes, stop: &mut Stop) -> Result<Option<Sample>, Failure> {
     tokio::select! {
-        () = stop.asked() => Ok(None),
+        () = stop.requested() => Ok(None),
         never = changes.follow() => match never {},
-        look = looks.recv() => {
+        look = samples.recv() => {
             let mut sample = look.expect("the polling task runs until the program exits")?;
             sample.changes = changes.take();
             Ok(Some(sample))
@@ -81,55 +85,55 @@ async fn next(looks: &mut Looks, changes: &mut Changes, stop: &mut Stop) -> Resu
     }
 }
 
-async fn live(first: Sample, mut looks: Looks, mut changes: Changes, mut stop: Stop) -> Result<(), Failure> {
+async fn live(first: Sample, mut samples: Samples, mut changes: Changes, mut stop: Stop) -> Result<(), Failure> {
     let terminal = Terminal::enter().map_err(|error| {
         Failure::new(code::ERROR, format!("cannot use the terminal: {error}")).hint("--once shows one table.")
     })?;
     let (mut keys, mut sorted, mut before) = (terminal::keys(), 0, first);
-    let (mut view, mut trouble) = (View::new(&before, &before), String::new());
+    let (mut view, mut problem) = (View::new(&before, &before), String::new());
     loop {
-        terminal.draw(&format!("{}{trouble}q quits, ← → sort, k shows which keys change", view.text(sorted)))?;
+        terminal.draw(&format!("{}{problem}q quits, ← → sort, k shows which keys change", view.text(sorted)))?;
         tokio::select! {
-            () = stop.asked() => return Ok(()),
+            () = stop.requested() => return Ok(()),
             never = changes.follow() => match never {},
-            look = looks.recv() => match look.expect("the polling task runs until the program exits") {
+            sample = samples.recv() => match sample.expect("the polling task runs until the program exits") {
                 Ok(mut now) => {
                     now.changes = changes.take();
                     view = View::new(&before, &now);
-                    (before, trouble) = (now, String::new());
+                    (before, problem) = (now, String::new());
                 }
                 // The failure may be brief, so keep the last view.
-                Err(failure) => trouble = format!("! no member responds: {failure}"),
+                Err(failure) => problem = format!("! no member responds: {failure}"),
             },
             key = keys.recv() => match key.unwrap_or(Key::Quit) {
                 Key::Quit => return Ok(()),
                 Key::Right => sorted = (sorted + 1) % view.orders(),
                 Key::Left => sorted = (sorted + view.orders() - 1) % view.orders(),
-                Key::Keys => changes.wanted = !changes.wanted,
+                Key::Keys => changes.enabled = !changes.enabled,
             },
         }
     }
 }
 
 struct Source {
-    lookout: Lookout,
+    poller: ClusterPoller,
     config: Config,
-    places: Vec<Endpoint>,
+    metrics_endpoints: Vec<Endpoint>,
     /// Metrics clients, and the member IDs they were created for.
     pages: Option<(Vec<u64>, Pages)>,
 }
 
 /// Polls in the background, so that the UI stays responsive.
-fn looks(mut source: Source, every: Duration) -> Looks {
+fn spawn_poller(mut source: Source, interval: Duration) -> Samples {
     let (sender, receiver) = mpsc::channel(1);
     tokio::task::spawn_local(async move {
-        let begun = Instant::now();
-        let mut ticks = tokio::time::interval(every);
+        let started = Instant::now();
+        let mut ticks = tokio::time::interval(interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let look = source.look(begun).await;
-            if sender.send(look).await.is_err() {
+            let sample = source.sample(started).await;
+            if sender.send(sample).await.is_err() {
                 return;
             }
         }
@@ -138,24 +142,24 @@ fn looks(mut source: Source, every: Duration) -> Looks {
 }
 
 impl Source {
-    async fn look(&mut self, begun: Instant) -> Result<Sample, Failure> {
-        let mut picture = self.lookout.look().await?;
-        let members: Vec<u64> = picture.members.iter().map(|seen| seen.member.id).collect();
+    async fn sample(&mut self, started: Instant) -> Result<Sample, Failure> {
+        let mut report = self.poller.collect().await?;
+        let members: Vec<u64> = report.members.iter().map(|seen| seen.member.id).collect();
         let pages = match self.pages.take() {
             Some((known, pages)) if known == members => pages,
-            _ => Pages::new(&self.config, &self.places, &picture.members),
+            _ => Pages::new(&self.config, &self.metrics_endpoints, &report.members),
         };
-        let at = begun.elapsed().as_secs_f64();
-        picture.take_pages(pages.visit().await);
+        let at = started.elapsed().as_secs_f64();
+        report.take_pages(pages.visit().await);
         self.pages = Some((members, pages));
-        let leases = ask!(self.lookout.client, Repeat::Yes, LeaseClient.lease_leases, pb::LeaseLeasesRequest {});
-        Ok(Sample { at, picture, leases: leases.ok().map(|leases| leases.leases.len()), changes: None })
+        let leases = rpc!(self.poller.client, Repeat::Yes, LeaseClient.lease_leases, pb::LeaseLeasesRequest {});
+        Ok(Sample { at, report, leases: leases.ok().map(|leases| leases.leases.len()), changes: None })
     }
 }
 
 /// Counts all key changes, if enabled.
 struct Changes {
-    wanted: bool,
+    enabled: bool,
     client: Client,
     traffic: Option<Traffic>,
     tally: Tally,
@@ -163,14 +167,14 @@ struct Changes {
 }
 
 impl Changes {
-    fn new(config: &Config, wanted: bool) -> Self {
+    fn new(config: &Config, enabled: bool) -> Self {
         let client = Client::new(config.clone());
-        Self { wanted, client, traffic: None, tally: Tally::default(), since: Instant::now() }
+        Self { enabled, client, traffic: None, tally: Tally::default(), since: Instant::now() }
     }
 
     /// Counts changes until dropped. Cancel-safe.
     async fn follow(&mut self) -> Infallible {
-        while self.wanted {
+        while self.enabled {
             match &mut self.traffic {
                 Some(traffic) => {
                     if !traffic.next(&mut self.tally).await {
@@ -179,10 +183,10 @@ impl Changes {
                 }
                 None => {
                     let deadline = self.client.deadline();
-                    self.traffic = Traffic::open(&mut self.client, EVERYTHING, deadline).await.ok();
+                    self.traffic = Traffic::open(&mut self.client, ALL_KEYS, deadline).await.ok();
                     (self.tally, self.since) = (Tally::default(), Instant::now());
                     // Without permission to read all keys, only this panel is disabled.
-                    self.wanted = self.traffic.is_some();
+                    self.enabled = self.traffic.is_some();
                 }
             }
         }

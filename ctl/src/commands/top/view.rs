@@ -4,7 +4,7 @@ use bytes::Bytes;
 use conclave_proto::etcdserverpb as pb;
 use serde::Serialize;
 
-use super::super::examine::{Page, Picture, Seen, Tally, Weight, findings, name};
+use super::super::diagnose::{ClusterReport, MemberReport, Page, Severity, Tally, findings, name};
 use crate::print::{draw, escaped, humanize, quote};
 
 /// Number of most changed prefixes shown.
@@ -14,7 +14,7 @@ const PREFIXES: usize = 10;
 pub(super) struct Sample {
     /// Seconds since an arbitrary start.
     pub(super) at: f64,
-    pub(super) picture: Picture,
+    pub(super) report: ClusterReport,
     pub(super) leases: Option<usize>,
     pub(super) changes: Option<Tally>,
 }
@@ -70,21 +70,26 @@ struct Step<'a> {
 }
 
 const COLUMNS: &[Column] = &[
-    Column { name: "lag", title: "LAG", show: whole, find: |step| Some(step.lag()) },
-    Column { name: "reads", title: "READS/s", show: whole, find: |step| step.calls(&["Range", "RangeStream"]) },
-    Column { name: "writes", title: "WRITES/s", show: whole, find: |step| step.calls(&["Put", "DeleteRange", "Txn"]) },
+    Column { name: "lag", title: "LAG", show: integer, find: |step| Some(step.lag()) },
+    Column { name: "reads", title: "READS/s", show: integer, find: |step| step.calls(&["Range", "RangeStream"]) },
+    Column {
+        name: "writes",
+        title: "WRITES/s",
+        show: integer,
+        find: |step| step.calls(&["Put", "DeleteRange", "Txn"]),
+    },
     Column { name: "p99_seconds", title: "P99", show: millis, find: |step| step.p99(CALLS) },
     Column { name: "disk_p99_seconds", title: "DISK P99", show: millis, find: |step| step.p99(DISK) },
     Column {
         name: "watchers",
         title: "WATCHERS",
-        show: whole,
+        show: integer,
         find: |step| step.now("etcd_debugging_mvcc_watcher_total"),
     },
     Column {
         name: "events",
         title: "EVENTS/s",
-        show: whole,
+        show: integer,
         find: |step| step.rate("etcd_debugging_mvcc_events_total"),
     },
     Column {
@@ -110,7 +115,7 @@ const CALLS: Times =
     &[("grpc_server_handling_seconds", &[("grpc_type", "unary")]), ("etcd_server_request_duration_seconds", &[])];
 const DISK: Times = &[("etcd_disk_wal_fsync_duration_seconds", &[])];
 
-fn whole(value: f64) -> String {
+fn integer(value: f64) -> String {
     format!("{value:.0}")
 }
 
@@ -164,12 +169,12 @@ impl Step<'_> {
 
 impl View {
     pub(super) fn new(before: &Sample, now: &Sample) -> Self {
-        let (picture, seconds) = (&now.picture, now.at - before.at);
+        let (report, seconds) = (&now.report, now.at - before.at);
         let rate = |count: f64, seconds: f64| if seconds > 0.0 { (count / seconds * 10.0).round() / 10.0 } else { 0.0 };
-        let more = (picture.revision() - before.picture.revision()).max(0);
-        let members = picture.members.iter().map(|seen| {
-            let earlier = before.picture.members.iter().find(|earlier| earlier.member.id == seen.member.id);
-            row(picture, seen, earlier, seconds)
+        let more = (report.revision() - before.report.revision()).max(0);
+        let members = report.members.iter().map(|seen| {
+            let earlier = before.report.members.iter().find(|earlier| earlier.member.id == seen.member.id);
+            row(report, seen, earlier, seconds)
         });
         let prefixes = now.changes.as_ref().map(|tally| {
             let prefixes = tally.prefixes(PREFIXES).into_iter();
@@ -179,11 +184,11 @@ impl View {
             };
             prefixes.map(prefix).collect()
         });
-        let wrong = findings(picture).into_iter().filter(|finding| finding.weight != Weight::Note);
+        let wrong = findings(report).into_iter().filter(|finding| finding.weight != Severity::Note);
         Self {
-            cluster: format!("{:x}", picture.cluster),
-            leader: picture.members.iter().find(|s| picture.leader() == Some(s.member.id)).map(|s| name(&s.member)),
-            revision: picture.revision(),
+            cluster: format!("{:x}", report.cluster),
+            leader: report.members.iter().find(|s| report.leader() == Some(s.member.id)).map(|s| name(&s.member)),
+            revision: report.revision(),
             changes: rate(more as f64, seconds),
             leases: now.leases,
             members: members.collect(),
@@ -205,8 +210,8 @@ impl View {
             "Cluster {}. Leader: {leader}. Revision: {}, {} changes/s.{leases}\n",
             self.cluster, self.revision, self.changes
         );
-        let shown = self.columns();
-        let by = sorted.checked_sub(1).and_then(|place| shown.get(place));
+        let displayed = self.columns();
+        let by = sorted.checked_sub(1).and_then(|index| displayed.get(index));
         let title = |column: &&Column| {
             if by.is_some_and(|by| by.name == column.name) {
                 format!("{} ▼", column.title)
@@ -214,16 +219,17 @@ impl View {
                 column.title.to_owned()
             }
         };
-        let titles: Vec<_> = ["NAME", "ROLE"].map(str::to_owned).into_iter().chain(shown.iter().map(title)).collect();
+        let titles: Vec<_> =
+            ["NAME", "ROLE"].map(str::to_owned).into_iter().chain(displayed.iter().map(title)).collect();
         let mut members: Vec<_> = self.members.iter().collect();
         if let Some(by) = by {
-            let value = |row: &Row| row.figure(by).unwrap_or(f64::NEG_INFINITY);
+            let value = |row: &Row| row.measurement(by).unwrap_or(f64::NEG_INFINITY);
             members.sort_by(|a, b| value(b).total_cmp(&value(a)));
         }
         let line = |row: &&Row| {
             let role = if row.answers { row.role } else { "no response" };
-            let cell = |column: &&Column| row.figure(column).map_or_else(String::new, column.show);
-            [row.name.clone(), role.to_owned()].into_iter().chain(shown.iter().map(cell)).collect()
+            let cell = |column: &&Column| row.measurement(column).map_or_else(String::new, column.show);
+            [row.name.clone(), role.to_owned()].into_iter().chain(displayed.iter().map(cell)).collect()
         };
         let lines: Vec<Vec<String>> = members.iter().map(line).collect();
         out += &draw(&titles.iter().map(String::as_str).collect::<Vec<_>>(), &lines);
@@ -242,27 +248,27 @@ impl View {
 
     /// Returns the columns that have a value for some member.
     fn columns(&self) -> Vec<&'static Column> {
-        COLUMNS.iter().filter(|column| self.members.iter().any(|row| row.figure(column).is_some())).collect()
+        COLUMNS.iter().filter(|column| self.members.iter().any(|row| row.measurement(column).is_some())).collect()
     }
 }
 
 impl Row {
-    fn figure(&self, column: &Column) -> Option<f64> {
+    fn measurement(&self, column: &Column) -> Option<f64> {
         self.figures.get(column.name)?.as_f64()
     }
 }
 
-fn row(picture: &Picture, seen: &Seen, before: Option<&Seen>, seconds: f64) -> Row {
+fn row(report: &ClusterReport, seen: &MemberReport, before: Option<&MemberReport>, seconds: f64) -> Row {
     let mut row = Row {
         name: name(&seen.member),
         id: format!("{:x}", seen.member.id),
-        role: picture.role(&seen.member),
+        role: report.role(&seen.member),
         ..Row::default()
     };
     if let Ok(status) = &seen.status {
         row.answers = true;
         let before = before.and_then(|seen| seen.page.as_ref());
-        let step = Step { status, newest: picture.newest(), page: seen.page.as_ref(), before, seconds };
+        let step = Step { status, newest: report.newest(), page: seen.page.as_ref(), before, seconds };
         let thousandth = |value: f64| (value * 1e3).round() / 1e3;
         let found = COLUMNS
             .iter()
@@ -275,11 +281,11 @@ fn row(picture: &Picture, seen: &Seen, before: Option<&Seen>, seconds: f64) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::examine::tests::{picture, seen, status};
+    use crate::commands::diagnose::tests::{member_report, report_of, status};
 
     /// Two responding members and one that is down. The second has no metrics.
     fn sample(at: f64, puts: u32, revision: i64) -> Sample {
-        let mut all: Vec<_> = (1..=3).map(|id| seen(id, status(id, 2, 100))).collect();
+        let mut all: Vec<_> = (1..=3).map(|id| member_report(id, status(id, 2, 100))).collect();
         all[2].status = Err("connection refused".to_owned());
         all[0].page = Some(Page::parse(&format!(
             "grpc_server_handled_total{{grpc_method=\"Put\",grpc_code=\"OK\"}} {puts}\n\
@@ -288,13 +294,13 @@ mod tests {
              etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"+Inf\"}} {puts}\n\
              process_resident_memory_bytes 5000000\n"
         )));
-        let mut picture = picture(all);
-        for seen in &mut picture.members {
+        let mut report = report_of(all);
+        for seen in &mut report.members {
             if let Ok(status) = &mut seen.status {
                 status.header = Some(pb::ResponseHeader { revision, ..Default::default() });
             }
         }
-        Sample { at, picture, leases: Some(4), changes: None }
+        Sample { at, report, leases: Some(4), changes: None }
     }
 
     fn json(view: &View) -> serde_json::Value {
@@ -324,12 +330,13 @@ mod tests {
         let text = view.text(0);
         assert!(text.contains("WRITES/s") && !text.contains("READS/s"), "{text}");
         assert!(text.contains("! m3 does not respond"), "{text}");
-        let place = |text: &str, what: &str| text.find(what).unwrap_or_else(|| panic!("{what}: {text}"));
-        assert!(place(&text, "│   m1 │") < place(&text, "│   m2 │"));
-        let largest = view.columns().iter().position(|column| column.name == "size").map_or(0, |place| place + 1);
+        let index =
+            |text: &str, description: &str| text.find(description).unwrap_or_else(|| panic!("{description}: {text}"));
+        assert!(index(&text, "│   m1 │") < index(&text, "│   m2 │"));
+        let largest = view.columns().iter().position(|column| column.name == "size").map_or(0, |index| index + 1);
         view.members[1].figures.insert("size".to_owned(), 11.0.into());
         let text = view.text(largest);
-        assert!(place(&text, "SIZE ▼") < place(&text, " m2 │") && place(&text, " m2 │") < place(&text, " m1 │"));
+        assert!(index(&text, "SIZE ▼") < index(&text, " m2 │") && index(&text, " m2 │") < index(&text, " m1 │"));
         assert_eq!(view.orders(), view.columns().len() + 1);
     }
 }

@@ -8,16 +8,15 @@ use conclave_operator::resource::{
 use kube::api::{ListParams, PostParams};
 
 use crate::{
-    Done,
-    operation::{Word, ask},
+    Done, change,
+    operation::{RequestStatus, submit},
     status::size,
-    subject::Subject,
-    wish,
+    target::TargetCluster,
 };
 
 // The backup location. clap would show a doc comment as the command's description.
 #[derive(Args)]
-pub(crate) struct Where {
+pub(crate) struct LocationArgs {
     /// Bucket URL: s3://bucket/prefix, gs://bucket/prefix or az://container/prefix. Defaults to the location in the
     /// cluster's ConclaveBackupSchedule
     #[arg(long, conflicts_with = "claim")]
@@ -52,20 +51,21 @@ pub(crate) struct Point {
     to_revision: Option<i64>,
 }
 
-impl Where {
-    async fn place(self, subject: &Subject) -> Done<Place> {
+impl LocationArgs {
+    async fn location(self, subject: &TargetCluster) -> Done<Place> {
         let Self { url, claim, credentials, encryption_key_secret } = self;
         if url.is_some() || claim.is_some() {
             return Ok(Place { url, claim, credentials, encryption_key_secret, ..Place::default() });
         }
         let schedules = subject.api::<ConclaveBackupSchedule>().list(&ListParams::default()).await?;
         let ours = schedules.items.into_iter().filter(|schedule| schedule.spec.cluster == subject.name);
-        let mut places: Vec<_> = ours.map(|schedule| schedule.spec.place).collect();
-        places.dedup();
-        match places.pop() {
-            Some(place) if places.is_empty() => {
-                Ok(Place { encryption_key_secret: encryption_key_secret.or(place.encryption_key_secret), ..place })
-            }
+        let mut locations: Vec<_> = ours.map(|schedule| schedule.spec.place).collect();
+        locations.dedup();
+        match locations.pop() {
+            Some(location) if locations.is_empty() => Ok(Place {
+                encryption_key_secret: encryption_key_secret.or(location.encryption_key_secret),
+                ..location
+            }),
             Some(_) => Err("this cluster has several backup locations; choose one with --url or --claim".into()),
             None => Err("this cluster has no ConclaveBackupSchedule; give the location with --url or --claim".into()),
         }
@@ -76,24 +76,24 @@ impl Where {
 ///
 /// # Errors
 /// Why it was given up.
-pub(crate) async fn take(subject: &Subject, to: Where, waits: bool) -> Done {
+pub(crate) async fn take(subject: &TargetCluster, to: LocationArgs, waits: bool) -> Done {
     let spec = BackupSpec {
         cluster: subject.name.clone(),
-        place: to.place(subject).await?,
+        place: to.location(subject).await?,
         keep: None,
         pod: BackupPod::default(),
     };
-    ask(subject, ConclaveBackup::new("", spec), waits, |backup| {
-        Some(word(backup.status.clone().filter(|status| status.observed_generation != Some(UNOBSERVED))?))
+    submit(subject, ConclaveBackup::new("", spec), waits, |backup| {
+        Some(request_status(backup.status.clone().filter(|status| status.observed_generation != Some(UNOBSERVED))?))
     })
     .await
 }
 
-fn word(status: BackupStatus) -> Word {
+fn request_status(status: BackupStatus) -> RequestStatus {
     match status.phase {
-        BackupPhase::Pending | BackupPhase::Running => Word::UnderWay(status.message),
-        BackupPhase::Failed => Word::Never(status.message),
-        BackupPhase::Succeeded => Word::Done(format!(
+        BackupPhase::Pending | BackupPhase::Running => RequestStatus::InProgress(status.message),
+        BackupPhase::Failed => RequestStatus::Never(status.message),
+        BackupPhase::Succeeded => RequestStatus::Done(format!(
             "{}: revision {}, {}",
             status.name.unwrap_or_default(),
             status.revision.unwrap_or_default(),
@@ -102,12 +102,18 @@ fn word(status: BackupStatus) -> Word {
     }
 }
 
-/// Makes a cluster that is asked for as this one is, and begins with a backup of it.
+/// Creates a cluster with this cluster's spec, restored from one of its backups.
 ///
 /// # Errors
 /// If there is one of that name, or something keeps it from beginning.
-pub(crate) async fn restore(subject: &Subject, name: String, from: Where, point: Point, waits: bool) -> Done {
-    let place = from.place(subject).await?;
+pub(crate) async fn restore(
+    subject: &TargetCluster,
+    name: String,
+    from: LocationArgs,
+    point: Point,
+    waits: bool,
+) -> Done {
+    let place = from.location(subject).await?;
     let clusters = subject.api::<ConclaveCluster>();
     let ConclaveCluster { mut spec, status, .. } = clusters.get(&subject.name).await?;
     let Point { backup, to_time, to_revision } = point;
@@ -126,19 +132,20 @@ pub(crate) async fn restore(subject: &Subject, name: String, from: Where, point:
     }
     spec.bootstrap = Some(Bootstrap { restore });
     (spec.hibernate, spec.paused) = (false, false);
-    let made = clusters.create(&PostParams::default(), &ConclaveCluster::new(&name, spec)).await?;
+    let created = clusters.create(&PostParams::default(), &ConclaveCluster::new(&name, spec)).await?;
     if !waits {
         return Ok(());
     }
-    let new = Subject { client: subject.client.clone(), namespace: subject.namespace.clone(), name };
-    wish::settled(&new, made.metadata.generation).await
+    let new = TargetCluster { client: subject.client.clone(), namespace: subject.namespace.clone(), name };
+    change::settled(&new, created.metadata.generation).await
 }
 
 /// The stored name of the cluster's newest backup in this location.
-fn newest(backups: Vec<ConclaveBackup>, cluster: &str, place: &Place) -> Option<String> {
-    let is_there =
-        |other: &Place| (&other.url, &other.claim, &other.endpoint) == (&place.url, &place.claim, &place.endpoint);
-    let ours = backups.into_iter().filter(|backup| backup.spec.cluster == cluster && is_there(&backup.spec.place));
+fn newest(backups: Vec<ConclaveBackup>, cluster: &str, location: &Place) -> Option<String> {
+    let is_present = |other: &Place| {
+        (&other.url, &other.claim, &other.endpoint) == (&location.url, &location.claim, &location.endpoint)
+    };
+    let ours = backups.into_iter().filter(|backup| backup.spec.cluster == cluster && is_present(&backup.spec.place));
     // Names start with the time.
     ours.filter_map(|backup| backup.status?.name).max()
 }

@@ -12,14 +12,19 @@ use conclave_operator::{
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::{ResourceExt, api::ListParams};
 
-use crate::{Done, forward::forward, subject::Subject};
+use crate::{Done, forward::forward, target::TargetCluster};
 
 /// Runs `command` against a ready member and returns its exit code, or waits for Ctrl-C if it is empty. Without `user`,
 /// uses the shared client certificate.
 ///
 /// # Errors
 /// Fails if no member is ready or the command cannot start.
-pub(crate) async fn connect(subject: &Subject, port: u16, user: Option<&str>, command: Vec<String>) -> Done<ExitCode> {
+pub(crate) async fn connect(
+    subject: &TargetCluster,
+    port: u16,
+    user: Option<&str>,
+    command: Vec<String>,
+) -> Done<ExitCode> {
     let cluster = subject.api::<ConclaveCluster>().get(&subject.name).await?;
     let pods = subject.api::<Pod>();
     let ours = pods.list(&ListParams::default().labels(&Names::of(&cluster).query())).await?;
@@ -30,14 +35,14 @@ pub(crate) async fn connect(subject: &Subject, port: u16, user: Option<&str>, co
     let url = names.client_url_at(forward(pods, serving.name_any(), port).await?);
     let mut settings = vec![("ETCDCTL_ENDPOINTS", url)];
     // Private to this user, and deleted on exit.
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     if cluster.spec.tls.mode != TlsMode::Disabled {
-        let shown = user.map_or_else(|| names.client_secret(), |user| names.user_secret(user));
-        let secret = subject.api::<Secret>().get(&shown).await?;
+        let secret_name = user.map_or_else(|| names.client_secret(), |user| names.user_secret(user));
+        let secret = subject.api::<Secret>().get(&secret_name).await?;
         for (variable, key) in [("ETCDCTL_CACERT", TRUSTED), ("ETCDCTL_CERT", CERTIFICATE), ("ETCDCTL_KEY", KEY)] {
-            let file = folder.path().join(key);
+            let file = dir.path().join(key);
             let data = secret.data.as_ref().and_then(|data| data.get(key));
-            fs::write(&file, &data.ok_or_else(|| format!("the Secret {shown} has no {key}"))?.0)?;
+            fs::write(&file, &data.ok_or_else(|| format!("the Secret {secret_name} has no {key}"))?.0)?;
             settings.push((variable, file.display().to_string()));
         }
     }

@@ -24,7 +24,7 @@ pub(crate) async fn forward(pods: Api<Pod>, pod: String, port: u16) -> io::Resul
         while let Ok((client, _)) = listener.accept().await {
             let (pods, pod) = (pods.clone(), pod.clone());
             tokio::spawn(async move {
-                if let Err(error) = carry(&pods, &pod, client).await {
+                if let Err(error) = relay(&pods, &pod, client).await {
                     eprintln!("cannot reach {pod}: {error}");
                 }
             });
@@ -34,7 +34,7 @@ pub(crate) async fn forward(pods: Api<Pod>, pod: String, port: u16) -> io::Resul
 }
 
 /// One connection, until either side ends it.
-async fn carry(pods: &Api<Pod>, pod: &str, mut client: TcpStream) -> Result<(), kube::Error> {
+async fn relay(pods: &Api<Pod>, pod: &str, mut client: TcpStream) -> Result<(), kube::Error> {
     let mut forwarder = pods.portforward(pod, &[CLIENT_PORT]).await?;
     if let Some(mut server) = forwarder.take_stream(CLIENT_PORT) {
         // Ignore errors: both ends see the closed connection.

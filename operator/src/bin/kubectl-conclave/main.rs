@@ -3,8 +3,8 @@
 //! ```text
 //! subject → the cluster that is meant, seen from outside of Kubernetes' network      forward → the way to its members
 //! status → all that is known of it on one screen                  report → the same and more, as a file for others
-//! operation → what is done once, by the operator      wish → what is asked for from now on      connect → a client's way in
-//! backup → what is stored, and clusters that begin with it
+//! operation → one-off operations      change → changes to the spec      connect → client access
+//! backup → backups, and clusters restored from them
 //! ```
 //!
 //! The plugin changes a cluster only by writing resources. The operator makes every decision that could lose data.
@@ -12,22 +12,22 @@
 #![forbid(unsafe_code)]
 
 mod backup;
+mod change;
 mod connect;
 mod forward;
 mod operation;
 mod report;
 mod status;
-mod subject;
+mod target;
 #[cfg(test)]
 mod tests;
-mod wish;
 
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use conclave_operator::resource::{Compact, MoveLeader, RecoverQuorum, Replace, Restart, RotateAuthority, Task};
-use subject::{Place, Subject};
+use target::{ContextArgs, TargetCluster};
 
 type Done<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
@@ -36,7 +36,7 @@ type Done<T = ()> = Result<T, Box<dyn std::error::Error>>;
 #[command(name = "kubectl-conclave", bin_name = "kubectl conclave", version, arg_required_else_help = true)]
 struct Cli {
     #[command(flatten)]
-    place: Place,
+    place: ContextArgs,
     #[command(subcommand)]
     command: Command,
 }
@@ -60,7 +60,7 @@ enum Command {
         /// Pod name of the member [default: all members]
         member: Option<String>,
         #[command(flatten)]
-        patience: Patience,
+        wait: WaitArgs,
     },
     /// Replace a member with a new one on a new disk
     #[command(after_help = "Example:\n  kubectl conclave replace orders orders-2")]
@@ -74,7 +74,7 @@ enum Command {
         #[arg(long)]
         revision: Option<i64>,
         #[command(flatten)]
-        patience: Patience,
+        wait: WaitArgs,
     },
     /// Replace the CA and reissue all certificates
     #[command(after_help = "Example:\n  kubectl conclave rotate-authority orders --client-seconds 3600")]
@@ -85,7 +85,7 @@ enum Command {
         #[arg(long, default_value_t = 3_600)]
         client_seconds: i32,
         #[command(flatten)]
-        patience: Patience,
+        wait: WaitArgs,
     },
     /// Take a backup
     #[command(after_help = "Examples:\n  kubectl conclave backup orders\n  \
@@ -94,9 +94,9 @@ enum Command {
         #[command(flatten)]
         cluster: Cluster,
         #[command(flatten)]
-        to: backup::Where,
+        to: backup::LocationArgs,
         #[command(flatten)]
-        patience: Patience,
+        wait: WaitArgs,
     },
     /// Create a new cluster from this cluster's specification and one of its backups
     #[command(after_help = "Example:\n  kubectl conclave restore orders orders-new")]
@@ -108,22 +108,22 @@ enum Command {
         #[command(flatten)]
         point: backup::Point,
         #[command(flatten)]
-        from: backup::Where,
+        from: backup::LocationArgs,
         #[command(flatten)]
-        patience: Patience,
+        wait: WaitArgs,
     },
     /// Stop all Pods and keep the disks
     #[command(after_help = "Example:\n  kubectl conclave hibernate orders")]
-    Hibernate(Wish),
+    Hibernate(ChangeArgs),
     /// Start the Pods of a hibernated cluster
     #[command(after_help = "Example:\n  kubectl conclave wake orders")]
-    Wake(Wish),
+    Wake(ChangeArgs),
     /// Stop the operator from changing the cluster
     #[command(after_help = "Example:\n  kubectl conclave pause orders")]
-    Pause(Wish),
+    Pause(ChangeArgs),
     /// Let the operator manage the cluster again
     #[command(after_help = "Example:\n  kubectl conclave resume orders")]
-    Resume(Wish),
+    Resume(ChangeArgs),
     /// Rebuild the cluster from one member after a majority was lost permanently
     #[command(after_help = "Example:\n  kubectl conclave recover-quorum orders orders-2")]
     RecoverQuorum {
@@ -177,19 +177,19 @@ struct Member {
     /// Pod name of the member
     member: String,
     #[command(flatten)]
-    patience: Patience,
+    wait: WaitArgs,
 }
 
 #[derive(Args)]
-struct Wish {
+struct ChangeArgs {
     #[command(flatten)]
     cluster: Cluster,
     #[command(flatten)]
-    patience: Patience,
+    wait: WaitArgs,
 }
 
 #[derive(Args)]
-struct Patience {
+struct WaitArgs {
     /// Return without waiting for the result
     #[arg(long)]
     no_wait: bool,
@@ -201,57 +201,60 @@ async fn main() -> ExitCode {
     match run(&place, command).await {
         Ok(code) => code,
         Err(error) => {
-            let said = match error.downcast_ref() {
+            let message = match error.downcast_ref() {
                 // The API server's message names the object and the missing permission.
                 Some(kube::Error::Api(status)) => status.message.clone(),
                 _ => error.to_string(),
             };
-            eprintln!("kubectl conclave: {said}");
+            eprintln!("kubectl conclave: {message}");
             ExitCode::FAILURE
         }
     }
 }
 
-async fn run(place: &Place, command: Command) -> Done<ExitCode> {
-    let subject = async |cluster: Cluster| Subject::find(place, cluster.cluster).await;
-    let once = async |cluster: Cluster, task: Task, patience: Patience| {
-        operation::carry_out(&subject(cluster).await?, task, !patience.no_wait).await
+async fn run(context: &ContextArgs, command: Command) -> Done<ExitCode> {
+    let subject = async |cluster: Cluster| TargetCluster::find(context, cluster.cluster).await;
+    let once = async |cluster: Cluster, task: Task, wait_mode: WaitArgs| {
+        operation::execute(&subject(cluster).await?, task, !wait_mode.no_wait).await
     };
-    let from_now_on = async |wish: Wish, field: &str, value: bool| {
-        wish::change(&subject(wish.cluster).await?, field, value, !wish.patience.no_wait).await
+    let from_now_on = async |args: ChangeArgs, field: &str, value: bool| {
+        change::change(&subject(args.cluster).await?, field, value, !args.wait.no_wait).await
     };
     match command {
-        Command::Status(cluster) => print!("{}", status::screen(&subject(cluster).await?.look().await?)),
-        Command::Members(cluster) => print!("{}", status::members(&subject(cluster).await?.look().await?)),
-        Command::MoveLeader(Member { cluster, member, patience }) => {
-            once(cluster, Task::MoveLeader(MoveLeader { to: member }), patience).await?;
+        Command::Status(cluster) => print!("{}", status::screen(&subject(cluster).await?.get().await?)),
+        Command::Members(cluster) => print!("{}", status::members(&subject(cluster).await?.get().await?)),
+        Command::MoveLeader(Member { cluster, member, wait: wait_mode }) => {
+            once(cluster, Task::MoveLeader(MoveLeader { to: member }), wait_mode).await?;
         }
-        Command::Restart { cluster, member, patience } => {
-            once(cluster, Task::Restart(Restart { member }), patience).await?;
+        Command::Restart { cluster, member, wait: wait_mode } => {
+            once(cluster, Task::Restart(Restart { member }), wait_mode).await?;
         }
-        Command::Replace(Member { cluster, member, patience }) => {
-            once(cluster, Task::Replace(Replace { member }), patience).await?;
+        Command::Replace(Member { cluster, member, wait: wait_mode }) => {
+            once(cluster, Task::Replace(Replace { member }), wait_mode).await?;
         }
-        Command::Compact { cluster, revision, patience } => {
-            once(cluster, Task::Compact(Compact { revision }), patience).await?;
+        Command::Compact { cluster, revision, wait: wait_mode } => {
+            once(cluster, Task::Compact(Compact { revision }), wait_mode).await?;
         }
-        Command::RotateAuthority { cluster, client_seconds, patience } => {
-            once(cluster, Task::RotateAuthority(RotateAuthority { client_seconds }), patience).await?;
+        Command::RotateAuthority { cluster, client_seconds, wait: wait_mode } => {
+            once(cluster, Task::RotateAuthority(RotateAuthority { client_seconds }), wait_mode).await?;
         }
-        Command::Backup { cluster, to, patience } => {
-            backup::take(&subject(cluster).await?, to, !patience.no_wait).await?;
+        Command::Backup { cluster, to, wait: wait_mode } => {
+            backup::take(&subject(cluster).await?, to, !wait_mode.no_wait).await?;
         }
-        Command::Restore { cluster, name, point, from, patience } => {
-            backup::restore(&subject(cluster).await?, name, from, point, !patience.no_wait).await?;
+        Command::Restore { cluster, name, point, from, wait: wait_mode } => {
+            backup::restore(&subject(cluster).await?, name, from, point, !wait_mode.no_wait).await?;
         }
-        Command::RecoverQuorum { survivor: Member { cluster, member: survivor, patience }, accept_data_loss } => {
+        Command::RecoverQuorum {
+            survivor: Member { cluster, member: survivor, wait: wait_mode },
+            accept_data_loss,
+        } => {
             let accept_data_loss = accept_data_loss || operation::accepts_data_loss()?;
-            once(cluster, Task::RecoverQuorum(RecoverQuorum { survivor, accept_data_loss }), patience).await?;
+            once(cluster, Task::RecoverQuorum(RecoverQuorum { survivor, accept_data_loss }), wait_mode).await?;
         }
-        Command::Hibernate(wish) => from_now_on(wish, "hibernate", true).await?,
-        Command::Wake(wish) => from_now_on(wish, "hibernate", false).await?,
-        Command::Pause(wish) => from_now_on(wish, "paused", true).await?,
-        Command::Resume(wish) => from_now_on(wish, "paused", false).await?,
+        Command::Hibernate(args) => from_now_on(args, "hibernate", true).await?,
+        Command::Wake(args) => from_now_on(args, "hibernate", false).await?,
+        Command::Pause(args) => from_now_on(args, "paused", true).await?,
+        Command::Resume(args) => from_now_on(args, "paused", false).await?,
         Command::Report { cluster, output } => report::write(&subject(cluster).await?, output).await?,
         Command::Connect { cluster, port, user, command } => {
             return connect::connect(&subject(cluster).await?, port, user.as_deref(), command).await;

@@ -11,13 +11,13 @@ use k8s_openapi::NamespaceResourceScope;
 use kube::{Resource, ResourceExt, api::PostParams};
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{Done, subject::Subject};
+use crate::{Done, target::TargetCluster};
 
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A running operator would have processed the request by then.
-const UNHEARD: Duration = Duration::from_secs(60);
+const OPERATOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// Keep finished operations until the next day.
-const KEPT_S: i32 = 86_400;
+const RETENTION_S: i32 = 86_400;
 const CONSENT: &str = "data may be lost";
 
 /// Prompts the user to accept data loss.
@@ -29,14 +29,14 @@ pub(crate) fn accepts_data_loss() -> Done<bool> {
         return Err("writes that reached only the lost members will be lost; confirm with `--accept-data-loss`".into());
     }
     eprint!("Writes that reached only the lost members will be lost permanently. To continue, type `{CONSENT}`: ");
-    let mut said = String::new();
-    stdin().read_line(&mut said)?;
-    if said.trim() == CONSENT { Ok(true) } else { Err("nothing was done".into()) }
+    let mut message = String::new();
+    stdin().read_line(&mut message)?;
+    if message.trim() == CONSENT { Ok(true) } else { Err("nothing was done".into()) }
 }
 
 /// The status of a request, as reported by the operator.
-pub(crate) enum Word {
-    UnderWay(String),
+pub(crate) enum RequestStatus {
+    InProgress(String),
     Done(String),
     /// The request failed permanently.
     Never(String),
@@ -46,60 +46,65 @@ pub(crate) enum Word {
 ///
 /// # Errors
 /// Fails if the operation is rejected or cannot complete.
-pub(crate) async fn carry_out(subject: &Subject, task: Task, waits: bool) -> Done {
-    let spec = OperationSpec { cluster: subject.name.clone(), task, ttl_seconds_after_finished: Some(KEPT_S) };
+pub(crate) async fn execute(subject: &TargetCluster, task: Task, waits: bool) -> Done {
+    let spec = OperationSpec { cluster: subject.name.clone(), task, ttl_seconds_after_finished: Some(RETENTION_S) };
     let word = |operation: &ConclaveOperation| {
         let OperationStatus { phase, message, .. } =
             operation.status.clone().filter(|status| status.observed_generation != Some(UNOBSERVED))?;
         Some(match phase {
-            Phase::Pending | Phase::Running => Word::UnderWay(message),
-            Phase::Succeeded => Word::Done(message),
-            Phase::Rejected => Word::Never(format!("refused: {message}")),
+            Phase::Pending | Phase::Running => RequestStatus::InProgress(message),
+            Phase::Succeeded => RequestStatus::Done(message),
+            Phase::Rejected => RequestStatus::Never(format!("refused: {message}")),
         })
     };
-    ask(subject, ConclaveOperation::new("", spec), waits, word).await
+    submit(subject, ConclaveOperation::new("", spec), waits, word).await
 }
 
 /// Creates a request resource with a generated name, and follows its status.
 ///
 /// # Errors
 /// Fails if the request fails, is deleted or is never processed.
-pub(crate) async fn ask<K>(subject: &Subject, mut asked: K, waits: bool, word: impl Fn(&K) -> Option<Word>) -> Done
+pub(crate) async fn submit<K>(
+    subject: &TargetCluster,
+    mut requested: K,
+    waits: bool,
+    word: impl Fn(&K) -> Option<RequestStatus>,
+) -> Done
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned,
 {
-    let meta = asked.meta_mut();
+    let meta = requested.meta_mut();
     (meta.name, meta.generate_name) = (None, Some(format!("{}-", subject.name)));
     let requests = subject.api::<K>();
-    let name = requests.create(&PostParams::default(), &asked).await?.name_any();
+    let name = requests.create(&PostParams::default(), &requested).await?.name_any();
     let namespace = &subject.namespace;
     if !waits {
         println!("requested; follow it with `kubectl get {} {name} --namespace {namespace}`", K::plural(&()));
         return Ok(());
     }
-    let (began, mut told) = (Instant::now(), String::new());
-    let mut looks = tokio::time::interval(LOOK);
+    let (started, mut reported) = (Instant::now(), String::new());
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
     loop {
-        looks.tick().await;
+        ticker.tick().await;
         let request = requests.get_opt(&name).await?.ok_or_else(|| format!("{name} was deleted"))?;
         match word(&request) {
-            None if began.elapsed() > UNHEARD => {
+            None if started.elapsed() > OPERATOR_TIMEOUT => {
                 return Err(format!(
                     "no operator has processed {name}; check that one is running and manages {namespace} (`kubectl get \
              deployments --all-namespaces --selector app.kubernetes.io/name=conclave-operator`)"
                 )
                 .into());
             }
-            Some(Word::Never(why)) => return Err(why.into()),
-            Some(Word::Done(message)) => {
+            Some(RequestStatus::Never(reason)) => return Err(reason.into()),
+            Some(RequestStatus::Done(message)) => {
                 println!("{message}");
                 return Ok(());
             }
-            Some(Word::UnderWay(message)) if message != told => {
-                eprintln!("{:>4} s  {message}", began.elapsed().as_secs());
-                told = message;
+            Some(RequestStatus::InProgress(message)) if message != reported => {
+                eprintln!("{:>4} s  {message}", started.elapsed().as_secs());
+                reported = message;
             }
-            None | Some(Word::UnderWay(_)) => {}
+            None | Some(RequestStatus::InProgress(_)) => {}
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use std::{fs::File, io, io::Write, path::PathBuf};
 
-use conclave_operator::{control::Look, manifest::Names};
+use conclave_operator::{control::Observation, manifest::Names};
 use flate2::{Compression, write::GzEncoder};
 use k8s_openapi::api::{
     core::v1::{Event, Pod, Service},
@@ -18,7 +18,7 @@ use kube::{
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::{Done, status, subject::Subject};
+use crate::{Done, status, target::TargetCluster};
 
 const LOG_LINES: i64 = 10_000;
 const LOG_BYTES: i64 = 4 << 20;
@@ -30,10 +30,10 @@ pub(crate) type Part = (String, String);
 
 /// # Errors
 /// Fails if the cluster cannot be read or the file already exists.
-pub(crate) async fn write(subject: &Subject, output: Option<PathBuf>) -> Done {
-    let look = subject.look().await?;
-    let mut parts = known(&look);
-    parts.extend(asked(subject, &look).await);
+pub(crate) async fn write(subject: &TargetCluster, output: Option<PathBuf>) -> Done {
+    let observation = subject.get().await?;
+    let mut parts = known(&observation);
+    parts.extend(fetch_parts(subject, &observation).await);
     let path = output.unwrap_or_else(|| format!("{}-report.tar.gz", subject.name).into());
     let mut file = File::create_new(&path)
         .map_err(|error| format!("cannot create {}: {error}; choose another file with `--output`", path.display()))?;
@@ -43,11 +43,11 @@ pub(crate) async fn write(subject: &Subject, output: Option<PathBuf>) -> Done {
 }
 
 /// Returns the report files that need no further requests.
-pub(crate) fn known(look: &Look) -> Vec<Part> {
-    let objects = &look.objects;
+pub(crate) fn known(observation: &Observation) -> Vec<Part> {
+    let objects = &observation.objects;
     vec![
-        ("status.txt".to_owned(), status::screen(look)),
-        ("members.txt".to_owned(), format!("{:#?}\n", look.answers)),
+        ("status.txt".to_owned(), status::screen(observation)),
+        ("members.txt".to_owned(), format!("{:#?}\n", observation.responses)),
         text("cluster", &objects.cluster),
         text("operations", &objects.operations),
         text("pods", &objects.pods),
@@ -56,20 +56,20 @@ pub(crate) fn known(look: &Look) -> Vec<Part> {
 }
 
 /// Fetches the remaining report files. If a request fails, its file contains the error.
-async fn asked(subject: &Subject, look: &Look) -> Vec<Part> {
-    let names = Names::of(&look.objects.cluster);
+async fn fetch_parts(subject: &TargetCluster, observation: &Observation) -> Vec<Part> {
+    let names = Names::of(&observation.objects.cluster);
     let ours = ListParams::default().labels(&names.query());
     let mut parts = vec![
         listed("services", subject.api::<Service>().list(&ours).await.map(|list| list.items)),
         listed("budgets", subject.api::<PodDisruptionBudget>().list(&ours).await.map(|list| list.items)),
     ];
-    let concerns = |event: &Event| {
+    let is_affected = |event: &Event| {
         let name = event.involved_object.name.as_deref().unwrap_or_default();
         name == subject.name || names.member_called(name).is_some()
     };
     let events = subject.api::<Event>().list(&ListParams::default().limit(EVENTS)).await;
-    parts.push(listed("events", events.map(|list| list.items.into_iter().filter(concerns).collect())));
-    for pod in &look.objects.pods {
+    parts.push(listed("events", events.map(|list| list.items.into_iter().filter(is_affected).collect())));
+    for pod in &observation.objects.pods {
         for previous in [false, true] {
             let which = LogParams {
                 container: Some("conclave".to_owned()),
@@ -115,13 +115,13 @@ fn redact(value: &mut Value) {
 
 /// # Errors
 /// No I/O error is expected, because the tarball is built in memory.
-pub(crate) fn pack(folder: &str, parts: &[Part]) -> io::Result<Vec<u8>> {
-    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
+pub(crate) fn pack(dir: &str, parts: &[Part]) -> io::Result<Vec<u8>> {
+    let mut snapshot = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
     for (name, text) in parts {
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len().try_into().unwrap_or(u64::MAX));
         header.set_mode(0o600);
-        archive.append_data(&mut header, format!("{folder}/{name}"), text.as_bytes())?;
+        snapshot.append_data(&mut header, format!("{dir}/{name}"), text.as_bytes())?;
     }
-    archive.into_inner()?.finish()
+    snapshot.into_inner()?.finish()
 }

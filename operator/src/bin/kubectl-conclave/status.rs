@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 
 use conclave_operator::{
-    control::Look,
+    control::Observation,
     manifest::{Names, serial_of},
     observe::node_of,
-    plan::{Listed, MemberId, Reason, Serial},
+    plan::{ListedMember, MemberId, Reason, Serial},
     resource::ConclaveOperation,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::ResourceExt;
 
-pub(crate) fn screen(look: &Look) -> String {
-    let cluster = &look.objects.cluster;
+pub(crate) fn screen(observation: &Observation) -> String {
+    let cluster = &observation.objects.cluster;
     let status = cluster.status.clone().unwrap_or_default();
     let mut out = format!(
         "{} in {}: {} members serve, version {}\n\n{}",
@@ -21,74 +21,74 @@ pub(crate) fn screen(look: &Look) -> String {
         cluster.namespace().unwrap_or_default(),
         status.ready.as_deref().unwrap_or("0"),
         cluster.spec.version,
-        members(look),
+        members(observation),
     );
     let mut rows = vec![["CONDITION", "STATUS", "REASON", "MESSAGE"].map(str::to_owned).to_vec()];
-    let needs_a_person = |one: &&Condition| Reason::ALL.iter().any(|reason| format!("{reason:?}") == one.reason);
+    let needs_manual_action = |one: &&Condition| Reason::ALL.iter().any(|reason| format!("{reason:?}") == one.reason);
     rows.extend(status.conditions.iter().map(|one| {
-        let message = if needs_a_person(&one) { "see below" } else { one.message.as_str() };
+        let message = if needs_manual_action(&one) { "see below" } else { one.message.as_str() };
         [one.type_.as_str(), &one.status, &one.reason, message].map(str::to_owned).to_vec()
     }));
     out += &format!("\n{}", columns(&rows));
-    let open: Vec<_> = look.objects.operations.iter().filter_map(under_way).collect();
+    let open: Vec<_> = observation.objects.operations.iter().filter_map(in_progress).collect();
     if !open.is_empty() {
         out += &format!("\nIn progress:\n{}", open.concat());
     }
     // Several conditions carry the same reason.
-    if let Some(condition) = status.conditions.iter().rfind(needs_a_person) {
+    if let Some(condition) = status.conditions.iter().rfind(needs_manual_action) {
         out += &format!("\nManual action needed: {}: {}\n", condition.reason, condition.message);
     }
     out
 }
 
-fn under_way(operation: &ConclaveOperation) -> Option<String> {
+fn in_progress(operation: &ConclaveOperation) -> Option<String> {
     let status = operation.status.clone().unwrap_or_default();
     let message = if status.message.is_empty() { "not yet processed by an operator" } else { status.message.as_str() };
-    (!status.phase.is_over()).then(|| format!("  {}: {message}\n", operation.name_any()))
+    (!status.phase.is_finished()).then(|| format!("  {}: {message}\n", operation.name_any()))
 }
 
 /// Formats one row for each member that is in the membership, or has a Pod or a disk.
-pub(crate) fn members(look: &Look) -> String {
-    let seen = &look.seen;
-    let listed = seen.roster().into_iter().flat_map(|roster| roster.members.values());
-    let disks = seen.disks.iter().filter(|(_, disk)| !disk.kept).map(|(serial, _)| *serial);
+pub(crate) fn members(observation: &Observation) -> String {
+    let observed = &observation.observed;
+    let listed = observed.member_list().into_iter().flat_map(|member_list| member_list.members.values());
+    let disks = observed.disks.iter().filter(|(_, disk)| !disk.retained).map(|(serial, _)| *serial);
     let all: BTreeSet<_> =
-        listed.filter_map(|member| member.serial).chain(seen.pods.keys().copied()).chain(disks).collect();
+        listed.filter_map(|member| member.serial).chain(observed.pods.keys().copied()).chain(disks).collect();
     let header = ["MEMBER", "ROLE", "LAG", "VERSION", "DB SIZE", "DISK", "NODE", "ZONE"];
     let mut rows = vec![header.map(str::to_owned).to_vec()];
-    rows.extend(all.into_iter().map(|serial| row(look, serial)));
+    rows.extend(all.into_iter().map(|serial| row(observation, serial)));
     let mut out = columns(&rows);
-    if look.answers.clusters.is_empty() {
+    if observation.responses.clusters.is_empty() {
         out += "No member responds, so roles and lag are unknown.\n";
     }
     out
 }
 
-fn row(look: &Look, serial: Serial) -> Vec<String> {
-    let (objects, seen) = (&look.objects, &look.seen);
-    let member = seen.roster().and_then(|roster| roster.find(serial));
-    let info = member.and_then(|(id, _)| look.answers.infos.get(&id));
-    let lag = member.filter(|(_, member)| member.is_heard()).map(|(_, member)| member.lag.to_string());
+fn row(observation: &Observation, serial: Serial) -> Vec<String> {
+    let (objects, observed) = (&observation.objects, &observation.observed);
+    let member = observed.member_list().and_then(|member_list| member_list.find(serial));
+    let info = member.and_then(|(id, _)| observation.responses.infos.get(&id));
+    let lag = member.filter(|(_, member)| member.is_reachable()).map(|(_, member)| member.lag.to_string());
     let pod = objects.pods.iter().find(|pod| serial_of(&pod.metadata) == Some(serial));
-    let zone = seen.pods.get(&serial).map(|pod| pod.zone.clone()).filter(|zone| !zone.is_empty());
+    let zone = observed.pods.get(&serial).map(|pod| pod.zone.clone()).filter(|zone| !zone.is_empty());
     let known = [
         Some(Names::of(&objects.cluster).member(serial)),
-        seen.roster().map(|roster| role(member, roster.leader).to_owned()),
+        observed.member_list().map(|member_list| role(member, member_list.leader).to_owned()),
         lag,
         info.map(|info| info.version.clone()),
         info.map(|info| size(info.db_size.unsigned_abs())),
-        seen.disks.get(&serial).map(|disk| size(disk.bytes)),
+        observed.disks.get(&serial).map(|disk| size(disk.bytes)),
         pod.and_then(node_of).map(str::to_owned),
         zone,
     ];
     known.map(|known| known.unwrap_or_else(|| "-".to_owned())).to_vec()
 }
 
-fn role(member: Option<(MemberId, &Listed)>, leader: MemberId) -> &'static str {
+fn role(member: Option<(MemberId, &ListedMember)>, leader: MemberId) -> &'static str {
     match member {
         None => "not listed",
         Some((id, _)) if id == leader => "leader",
-        Some((_, member)) if !member.is_heard() => "silent",
+        Some((_, member)) if !member.is_reachable() => "silent",
         Some((_, member)) if member.voter => "voter",
         Some(_) => "learner",
     }

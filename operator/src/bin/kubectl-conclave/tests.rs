@@ -10,9 +10,9 @@ use std::{
 
 use clap::CommandFactory;
 use conclave_operator::{
-    control::Look,
+    control::Observation,
     manifest::{self, Names, Start},
-    members::{Answers, Led, Silences},
+    members::{LeaderView, MemberResponses, UnreachableSince},
     observe::Objects,
     plan::{ClusterId, MemberId, Serial},
     resource::ConclaveCluster,
@@ -63,8 +63,8 @@ fn stored<T: Serialize + DeserializeOwned>(object: &T, serial: u32, change: impl
 fn objects() -> Objects {
     let cluster = cluster();
     let pod = |serial| {
-        let made = manifest::pod(&cluster, Serial(serial), &Start::Resume { cluster: None, member: None });
-        stored(&made, serial, |pod| pod["spec"]["nodeName"] = format!("node-{serial}").into())
+        let created = manifest::pod(&cluster, Serial(serial), &Start::Resume { cluster: None, member: None });
+        stored(&created, serial, |pod| pod["spec"]["nodeName"] = format!("node-{serial}").into())
     };
     let claim = |serial| stored(&manifest::disk(&cluster, Serial(serial), 8 << 30), serial, |_| ());
     let node = |serial: u32| {
@@ -88,7 +88,7 @@ fn objects() -> Objects {
     }
 }
 
-fn look(objects: Objects) -> Look {
+fn observation(objects: Objects) -> Observation {
     let names = Names::of(&objects.cluster);
     let member = |serial| Member {
         id: serial,
@@ -100,7 +100,7 @@ fn look(objects: Objects) -> Look {
     let info = |id| {
         (MemberId(id), InfoResponse { version: "0.4.1".to_owned(), db_size: 700 << 20, ..InfoResponse::default() })
     };
-    let led = Led {
+    let leader_view = LeaderView {
         no_space: false,
         url: String::new(),
         cluster: CLUSTER,
@@ -108,25 +108,25 @@ fn look(objects: Objects) -> Look {
         db_bytes: 0,
         members: (1..=3).map(member).collect(),
         progress: (1..=3).map(progress).collect(),
-        verdicts: BTreeMap::new(),
+        quorum_checks: BTreeMap::new(),
         corrupt: BTreeSet::new(),
     };
-    let answers = Answers {
+    let responses = MemberResponses {
         replaying: false,
         clusters: BTreeSet::from([CLUSTER]),
         infos: (1..=2).map(info).collect(),
-        led: Some(led),
+        leader_view: Some(leader_view),
     };
-    let mut silences = Silences::default();
-    silences.note(1_000, &answers);
-    let seen = objects.observed(1_000, &answers, &silences).unwrap();
-    Look { objects, answers, seen }
+    let mut unreachable = UnreachableSince::default();
+    unreachable.record(1_000, &responses);
+    let observed = objects.observed(1_000, &responses, &unreachable).unwrap();
+    Observation { objects, responses, observed }
 }
 
 #[test]
 fn status_matches_the_golden_screen() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/bin/kubectl-conclave/golden/status.txt");
-    let screen = status::screen(&look(objects()));
+    let screen = status::screen(&observation(objects()));
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         fs::write(path, &screen).unwrap();
     }
@@ -137,9 +137,9 @@ fn status_matches_the_golden_screen() {
 #[test]
 fn unreachable_members_are_still_listed() {
     let objects = objects();
-    let answers = Answers::default();
-    let seen = objects.observed(1_000, &answers, &Silences::default()).unwrap();
-    let members = status::members(&Look { objects, answers, seen });
+    let responses = MemberResponses::default();
+    let observed = objects.observed(1_000, &responses, &UnreachableSince::default()).unwrap();
+    let members = status::members(&Observation { objects, responses, observed });
     assert!(members.contains("orders-3") && members.contains("No member responds"), "{members}");
     assert!(!members.contains("silent"), "that is not known: {members}");
 }
@@ -157,13 +157,13 @@ fn a_report_has_no_secret() {
         pod["spec"]["initContainers"] = json!([{ "name": "before", "env": env }]);
         pod["metadata"]["annotations"]["kubectl.kubernetes.io/last-applied-configuration"] = "hunter2".into();
     });
-    let packed = report::pack("orders", &report::known(&look(objects))).unwrap();
-    let mut archive = String::new();
-    GzDecoder::new(&packed[..]).read_to_string(&mut archive).unwrap();
-    for there in ["orders/pods.yaml", "PASSWORD", "secretKeyRef", "sidecar", "orders-x7k2p", "QuorumServes"] {
-        assert!(archive.contains(there), "no {there}");
+    let packed = report::pack("orders", &report::known(&observation(objects))).unwrap();
+    let mut snapshot = String::new();
+    GzDecoder::new(&packed[..]).read_to_string(&mut snapshot).unwrap();
+    for existing in ["orders/pods.yaml", "PASSWORD", "secretKeyRef", "sidecar", "orders-x7k2p", "QuorumServes"] {
+        assert!(snapshot.contains(existing), "no {existing}");
     }
-    assert!(!archive.contains("hunter2"));
+    assert!(!snapshot.contains("hunter2"));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use conclave_net::initial_cluster::same_urls;
 
-use crate::config::{Asked, Config, file, read};
+use crate::config::{Config, Invocation, file, read};
 
 /// Parses flags and `ETCD_` variables, separated by spaces.
 fn config(line: &str) -> Config {
@@ -10,7 +10,7 @@ fn config(line: &str) -> Config {
     let variables =
         variables.iter().filter_map(|word| word.split_once('=')).map(|(name, value)| (name.into(), value.into()));
     match read(flags.into_iter().map(str::to_owned), variables) {
-        Ok(Asked::Serve(config)) => *config,
+        Ok(Invocation::Serve(config)) => *config,
         other => panic!("{line}: {other:?}"),
     }
 }
@@ -22,12 +22,12 @@ fn from_file(content: &[u8]) -> Config {
 }
 
 fn meaning(config: Config) -> String {
-    format!("{:?}", Config { notes: Vec::new(), ..config })
+    format!("{:?}", Config { deferred_logs: Vec::new(), ..config })
 }
 
 #[test]
 fn old_flags_and_special_values_keep_their_meaning() {
-    for (given, plain) in [
+    for (provided, plain) in [
         ("--experimental-max-learners 3", "--max-learners=3"),
         ("--max-learners=2 --experimental-max-learners=3", "--max-learners=2"),
         ("ETCD_MAX_LEARNERS=2 --experimental-max-learners=3", "--max-learners=2"),
@@ -51,10 +51,10 @@ fn old_flags_and_special_values_keep_their_meaning() {
         ("--max-request-bytes=2147483648", "--max-request-bytes=536870912"),
         ("--max-txn-ops=10000", "--max-txn-ops=10000 --max-txn-all-ops=30000"),
     ] {
-        assert_eq!(meaning(config(given)), meaning(config(plain)), "{given}");
+        assert_eq!(meaning(config(provided)), meaning(config(plain)), "{provided}");
     }
     assert_eq!(config("--max-txn-ops=10000 --max-txn-all-ops=5").limits.txn_all_ops, 5);
-    assert_eq!(config("--enable-v2").notes.len(), 1);
+    assert_eq!(config("--enable-v2").deferred_logs.len(), 1);
 }
 
 #[test]
@@ -93,9 +93,9 @@ fn file_forms_keep_their_meaning() {
 
 #[test]
 fn unknown_keys_give_a_warning_with_a_hint() {
-    let notes = from_file(b"max-txn-op: 1\ncert-file: x").notes;
-    assert_eq!(notes[0].message, "ignoring the key in line 1 (did you mean \"max-txn-ops\"?)");
-    assert!(notes[1].warning && notes[1].message.contains("client-transport-security.cert-file"));
+    let messages = from_file(b"max-txn-op: 1\ncert-file: x").deferred_logs;
+    assert_eq!(messages[0].message, "ignoring the key in line 1 (did you mean \"max-txn-ops\"?)");
+    assert!(messages[1].warning && messages[1].message.contains("client-transport-security.cert-file"));
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn alias_expansion_is_bounded() {
 
 #[test]
 fn urls_are_compared_by_address() {
-    let same = |left: &str, right: &str| same_urls(&[left.to_owned()], &[right.to_owned()]).unwrap();
+    let same = |remaining: &str, right: &str| same_urls(&[remaining.to_owned()], &[right.to_owned()]).unwrap();
     assert!(same("http://LOCALHOST:1", "http://127.0.0.1:1") && same("http://[0::1]:1", "HTTP://[::1]:1"));
     for other in ["http://127.0.0.2:1", "http://127.0.0.1:2", "https://127.0.0.1:1", "unix://127.0.0.1:1"] {
         assert!(!same("http://127.0.0.1:1", other), "{other}");

@@ -5,10 +5,10 @@ use std::time::Duration;
 use conclave_node::{
     datadir::KnownPeers,
     peers::{
-        admission::{Admitted, Gate, Unmet},
+        admission::{Admitted, Gate, HandshakeFailure},
         bootstrap::GRACE_PERIOD,
-        handshake::{Me, Purpose, Refusal},
-        membership::Roster,
+        handshake::{LocalIdentity, Purpose, Rejection},
+        membership::MemberList,
     },
     startup::bootstrap::StartRole,
 };
@@ -23,25 +23,29 @@ struct Member {
 }
 
 impl Member {
-    fn open(dir: tempfile::TempDir, me: Me, size: usize, role: StartRole) -> Self {
+    fn open(dir: tempfile::TempDir, local: LocalIdentity, size: usize, role: StartRole) -> Self {
         let members = (1..=size as u64).map(|id| (MemberId(id), Vec::new())).collect();
         let known = KnownPeers::open(RealIo::new(dir.path())).unwrap();
-        Self { gate: Gate::new(me, role, Roster { members, ..Roster::default() }, Default::default(), known), dir }
+        Self {
+            gate: Gate::new(local, role, MemberList { members, ..MemberList::default() }, Default::default(), known),
+            dir,
+        }
     }
 
     fn restart(self, role: StartRole) -> Self {
-        Self::open(self.dir, *self.gate.me(), self.gate.addresses().len(), role)
+        Self::open(self.dir, *self.gate.identity(), self.gate.addresses().len(), role)
     }
 
     fn emptied(&self) -> Self {
-        let me = Me { incarnation: self.gate.me().incarnation + 100, ..*self.gate.me() };
-        Self::open(tempfile::tempdir().unwrap(), me, self.gate.addresses().len(), StartRole::Initial)
+        let local = LocalIdentity { incarnation: self.gate.identity().incarnation + 100, ..*self.gate.identity() };
+        Self::open(tempfile::tempdir().unwrap(), local, self.gate.addresses().len(), StartRole::Initial)
     }
 
-    fn dial(&self, other: &Self) -> Result<Admitted, Unmet> {
-        let to = other.gate.me().member;
-        let judged = other.gate.judge(&self.gate.hello(to, Purpose::Control, LogIndex(0)), LogIndex(0)).unwrap();
-        self.gate.hear(to, &judged.reply).map(|(admitted, _)| admitted)
+    fn dial(&self, other: &Self) -> Result<Admitted, HandshakeFailure> {
+        let to = other.gate.identity().member;
+        let decision =
+            other.gate.validate_hello(&self.gate.hello(to, Purpose::Control, LogIndex(0)), LogIndex(0)).unwrap();
+        self.gate.validate_reply(to, &decision.reply).map(|(admitted, _)| admitted)
     }
 
     /// Connects to `reachable`, and returns whether the member starts after the grace period.
@@ -55,8 +59,13 @@ impl Member {
 
 fn cluster<const SIZE: usize>() -> [Member; SIZE] {
     std::array::from_fn(|n| {
-        let me = Me { cluster: ClusterId(0xc), member: MemberId(n as u64 + 1), incarnation: n as u64 + 1, level: 1 };
-        Member::open(tempfile::tempdir().unwrap(), me, SIZE, StartRole::Initial)
+        let local_id = LocalIdentity {
+            cluster: ClusterId(0xc),
+            member: MemberId(n as u64 + 1),
+            incarnation: n as u64 + 1,
+            level: 1,
+        };
+        Member::open(tempfile::tempdir().unwrap(), local_id, SIZE, StartRole::Initial)
     })
 }
 
@@ -95,7 +104,7 @@ fn a_late_member_needs_a_majority_besides_itself() {
     assert!(d.starts_with(&[&c]));
     let d = d.emptied();
     assert!(!e.starts_with(&[&a]) && !d.starts_with(&[&e]));
-    assert!(matches!(d.dial(&c), Err(Unmet::Emptied { known: 4 })));
+    assert!(matches!(d.dial(&c), Err(HandshakeFailure::Emptied { known: 4 })));
 }
 
 #[test]
@@ -103,7 +112,7 @@ fn a_directory_that_has_seen_the_cluster_never_creates_another() {
     let [a, b, c] = cluster();
     assert!(a.starts_with(&[&b]));
     let b = b.emptied();
-    assert!(matches!(b.dial(&a), Err(Unmet::Emptied { known: 2 })));
+    assert!(matches!(b.dial(&a), Err(HandshakeFailure::Emptied { known: 2 })));
     let b = b.restart(StartRole::Initial);
     assert!(!b.starts_with(&[&c]) && !c.starts_with(&[&b]));
 }
@@ -117,7 +126,7 @@ fn a_late_member_drops_an_emptied_peer_that_it_met_first() {
     assert!(c.gate.is_current(connection));
     assert!(!c.starts_with(&[&a]));
     assert!(!c.gate.is_current(connection));
-    assert!(matches!(emptied.dial(&c), Err(Unmet::Emptied { known: 2 })));
+    assert!(matches!(emptied.dial(&c), Err(HandshakeFailure::Emptied { known: 2 })));
     assert!(c.starts_with(&[&b]));
 }
 
@@ -127,8 +136,8 @@ fn two_histories_refuse_each_other() {
     assert!(a.starts_with(&[&b]));
     assert!(c.starts_with(&[&b.emptied()]));
     let (a, c) = (a.restart(StartRole::Established), c.restart(StartRole::Established));
-    assert!(matches!(a.dial(&c), Err(Unmet::RefusedUs(Refusal::History))));
-    assert!(matches!(c.dial(&a), Err(Unmet::RefusedUs(Refusal::History))));
+    assert!(matches!(a.dial(&c), Err(HandshakeFailure::RejectedByPeer(Rejection::History))));
+    assert!(matches!(c.dial(&a), Err(HandshakeFailure::RejectedByPeer(Rejection::History))));
 }
 
 #[test]
@@ -137,16 +146,16 @@ fn a_member_without_a_cohort_refuses_a_second_history() {
     let a = a.restart(StartRole::Established);
     a.dial(&b).unwrap();
     assert!(c.starts_with(&[&b.emptied()]));
-    assert!(matches!(c.dial(&a), Err(Unmet::RefusedUs(Refusal::History))));
+    assert!(matches!(c.dial(&a), Err(HandshakeFailure::RejectedByPeer(Rejection::History))));
 }
 
 #[test]
 fn a_late_member_joins_after_an_initial_member_was_replaced() {
     let [a, _, c, added] = cluster();
     let list = |ids: [u64; 3]| ids.map(|id| (MemberId(id), Vec::new())).into();
-    let initial = Roster { members: list([1, 2, 3]), ..Roster::default() };
+    let initial = MemberList { members: list([1, 2, 3]), ..MemberList::default() };
     let known = KnownPeers::open(RealIo::new(c.dir.path())).unwrap();
-    let c = Member { gate: Gate::new(*c.gate.me(), StartRole::Joining, initial, list([1, 3, 4]), known), ..c };
+    let c = Member { gate: Gate::new(*c.gate.identity(), StartRole::Joining, initial, list([1, 3, 4]), known), ..c };
     assert!(!c.starts_with(&[&a]));
     assert!(c.starts_with(&[&added]));
 }

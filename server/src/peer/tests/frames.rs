@@ -12,12 +12,13 @@ use conclave_replica::{
     log::{EntryKind, LogEntry},
     raft::{
         message::{
-            Aside, Forward, LeaseAnswer, LeaseAsk, LeaseTime, LeaseWish, Message, MessageKind, Recover, RecoverState,
+            Extension, Forward, LeaseOp, LeaseQuery, LeaseQueryResponse, LeaseTime, Message, MessageKind, Recover,
+            RecoverState,
         },
-        request::Ticket,
+        request::RequestToken,
     },
 };
-use conclave_state::snapshot::ArchiveMeta;
+use conclave_state::snapshot::SnapshotMeta;
 use conclave_storage::types::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term};
 use prost::Message as _;
 use rand::{Rng, RngExt, SeedableRng};
@@ -25,7 +26,7 @@ use rand_chacha::ChaCha8Rng;
 use tokio::io::{AsyncRead, ReadBuf};
 
 use crate::peer::{
-    convert::{may_come_from, message_in, message_out},
+    convert::{is_valid_route, message_in, message_out},
     wire::{self, Reader, WireError},
 };
 
@@ -43,34 +44,34 @@ const KINDS: [MessageKind; 21] = [
     MessageKind::TimeoutNow,
     MessageKind::ReadIndex,
     MessageKind::ReadIndexResponse,
-    MessageKind::ProposeRefused,
-    MessageKind::LeaseAsk,
-    MessageKind::LeaseAnswer,
-    MessageKind::RecoverAsk,
-    MessageKind::RecoverAnswer,
-    MessageKind::CompareAsk,
-    MessageKind::CompareAnswer,
+    MessageKind::ProposeRejected,
+    MessageKind::LeaseQuery,
+    MessageKind::LeaseQueryResponse,
+    MessageKind::RecoverRequest,
+    MessageKind::RecoverResponse,
+    MessageKind::CompareRequest,
+    MessageKind::CompareResponse,
     MessageKind::Recovered,
 ];
 
 /// A reader that returns chunks of random size.
-struct Pieces {
+struct Chunks {
     bytes: Bytes,
     rng: ChaCha8Rng,
 }
 
-impl AsyncRead for Pieces {
+impl AsyncRead for Chunks {
     fn poll_read(mut self: Pin<&mut Self>, _: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let most = self.bytes.len().min(into.remaining());
-        let len = if most < 2 || self.rng.random_bool(0.3) { most } else { self.rng.random_range(1..most) };
-        let piece = self.bytes.split_to(len);
-        into.put_slice(&piece);
+        let max = self.bytes.len().min(into.remaining());
+        let len = if max < 2 || self.rng.random_bool(0.3) { max } else { self.rng.random_range(1..max) };
+        let chunk = self.bytes.split_to(len);
+        into.put_slice(&chunk);
         Poll::Ready(Ok(()))
     }
 }
 
-fn reader(bytes: impl Into<Bytes>, seed: u64) -> Reader<Pieces> {
-    Reader::new(Pieces { bytes: bytes.into(), rng: ChaCha8Rng::seed_from_u64(seed) })
+fn reader(bytes: impl Into<Bytes>, seed: u64) -> Reader<Chunks> {
+    Reader::new(Chunks { bytes: bytes.into(), rng: ChaCha8Rng::seed_from_u64(seed) })
 }
 
 fn wait<T>(future: impl Future<Output = T>) -> T {
@@ -91,28 +92,27 @@ fn read_all(bytes: impl Into<Bytes>, seed: u64) -> (Vec<frame::Kind>, WireError)
     })
 }
 
-fn lease_ask(n: u64) -> LeaseAsk {
-    let wish = match n % 4 {
-        0 => LeaseWish::Nothing,
-        1 => LeaseWish::Renew { stream: 0 },
-        2 => LeaseWish::Renew { stream: u64::MAX },
-        _ => LeaseWish::Hasten { stream: n, left_ms: 601 },
+fn lease_query(n: u64) -> LeaseQuery {
+    let op = match n % 4 {
+        0 => LeaseOp::Nothing,
+        1 => LeaseOp::Renew { stream: 0 },
+        2 => LeaseOp::Renew { stream: u64::MAX },
+        _ => LeaseOp::Shorten { stream: n, remaining_ms: 601 },
     };
-    LeaseAsk { ticket: Ticket(n << 50), id: LeaseId(-1), wish }
+    LeaseQuery { token: RequestToken(n << 50), id: LeaseId(-1), op }
 }
 
 fn message(rng: &mut ChaCha8Rng) -> Message {
-    let number = |rng: &mut ChaCha8Rng| rng.random::<u64>() >> rng.random_range(0..64);
     let kind = if rng.random_bool(0.2) { MessageKind::Append } else { KINDS[rng.random_range(0..KINDS.len())] };
     let index = rng.random_range(0..1 << 40);
     // Only appends are split. Proposals are bounded when they are created.
     let entries = match kind {
         MessageKind::Append => rng.random_range(0..20),
-        MessageKind::Propose | MessageKind::ProposeRefused => rng.random_range(0..3),
+        MessageKind::Propose | MessageKind::ProposeRejected => rng.random_range(0..3),
         _ => 0,
     };
-    let answer = |n: u64| LeaseAnswer {
-        ticket: Ticket(n),
+    let response = |n: u64| LeaseQueryResponse {
+        token: RequestToken(n),
         lease: n.is_multiple_of(2).then_some(LeaseTime { remaining_ms: 0, granted_ms: i64::MAX }),
     };
     let entry = |n: u64, rng: &mut ChaCha8Rng| {
@@ -125,20 +125,28 @@ fn message(rng: &mut ChaCha8Rng) -> Message {
             data: data.into(),
         }
     };
-    let aside = match kind {
-        MessageKind::Propose | MessageKind::ProposeRefused => {
-            Some(Aside::Forward(Forward { life: number(rng), number: number(rng) }))
+    let extension = match kind {
+        MessageKind::Propose | MessageKind::ProposeRejected => {
+            Some(Extension::Forward(Forward { boot: number(rng), number: number(rng) }))
         }
-        MessageKind::LeaseAsk => Some(Aside::Asks((0..rng.random_range(0..9)).map(lease_ask).collect())),
-        MessageKind::LeaseAnswer => Some(Aside::Answers((0..rng.random_range(0..9)).map(answer).collect())),
-        MessageKind::CompareAsk => Some(Aside::Stretch { after: LogIndex(number(rng)), sum: None }),
-        MessageKind::CompareAnswer => Some(Aside::Stretch { after: LogIndex(number(rng)), sum: Some(number(rng)) }),
-        MessageKind::HeartbeatResponse => Some(Aside::Installing),
-        MessageKind::Heartbeat => Some(Aside::MayRest),
-        MessageKind::RecoverAsk => Some(Aside::Recover(Recover { question: number(rng), state: RecoverState::Asks })),
-        MessageKind::RecoverAnswer => {
+        MessageKind::LeaseQuery => {
+            Some(Extension::LeaseQueries((0..rng.random_range(0..9)).map(lease_query).collect()))
+        }
+        MessageKind::LeaseQueryResponse => {
+            Some(Extension::LeaseResponses((0..rng.random_range(0..9)).map(response).collect()))
+        }
+        MessageKind::CompareRequest => Some(Extension::DigestRange { after: LogIndex(number(rng)), sum: None }),
+        MessageKind::CompareResponse => {
+            Some(Extension::DigestRange { after: LogIndex(number(rng)), sum: Some(number(rng)) })
+        }
+        MessageKind::HeartbeatResponse => Some(Extension::Installing),
+        MessageKind::Heartbeat => Some(Extension::MayRest),
+        MessageKind::RecoverRequest => {
+            Some(Extension::Recover(Recover { nonce: number(rng), state: RecoverState::Requesting }))
+        }
+        MessageKind::RecoverResponse => {
             let states = [RecoverState::Follows, RecoverState::Recovers, RecoverState::Confirms, RecoverState::Target];
-            Some(Aside::Recover(Recover { question: number(rng), state: states[rng.random_range(0..4)] }))
+            Some(Extension::Recover(Recover { nonce: number(rng), state: states[rng.random_range(0..4)] }))
         }
         _ => None,
     };
@@ -157,34 +165,42 @@ fn message(rng: &mut ChaCha8Rng) -> Message {
         request_snapshot: LogIndex(number(rng)),
         context: Bytes::from_static(b"a context of a round").slice(..rng.random_range(0..20)),
         priority: rng.random(),
-        archive: rng.random_bool(0.1).then(|| ArchiveMeta {
-            cluster: ClusterId(rng.random()),
-            index: LogIndex(number(rng)),
-            term: Term(number(rng)),
-            revision: Revision(rng.random()),
-            conf_state: Bytes::from_static(b"a membership"),
-        }),
-        aside: aside.map(Box::new),
+        snapshot: rng.random_bool(0.1).then(|| snapshot_meta(rng)),
+        extension: extension.map(Box::new),
+    }
+}
+
+fn number(rng: &mut ChaCha8Rng) -> u64 {
+    rng.random::<u64>() >> rng.random_range(0..64)
+}
+
+fn snapshot_meta(rng: &mut ChaCha8Rng) -> SnapshotMeta {
+    SnapshotMeta {
+        cluster: ClusterId(rng.random()),
+        index: LogIndex(number(rng)),
+        term: Term(number(rng)),
+        revision: Revision(rng.random()),
+        conf_state: Bytes::from_static(b"a membership"),
     }
 }
 
 /// Reassembles split appends and checks that their parts are contiguous.
-fn join(pieces: Vec<Message>) -> Vec<Message> {
+fn join(chunks: Vec<Message>) -> Vec<Message> {
     let mut whole: Vec<Message> = Vec::new();
-    for piece in pieces {
+    for chunk in chunks {
         match whole.last_mut() {
             Some(before)
                 if before.kind == MessageKind::Append
-                    && piece.kind == MessageKind::Append
-                    && !piece.entries.is_empty()
+                    && chunk.kind == MessageKind::Append
+                    && !chunk.entries.is_empty()
                     && !before.entries.is_empty()
-                    && (before.to, before.from, before.commit) == (piece.to, piece.from, piece.commit) =>
+                    && (before.to, before.from, before.commit) == (chunk.to, chunk.from, chunk.commit) =>
             {
                 let last = before.entries.last().unwrap();
-                assert_eq!((piece.index, piece.log_term), (last.index, last.term));
-                before.entries.extend(piece.entries);
+                assert_eq!((chunk.index, chunk.log_term), (last.index, last.term));
+                before.entries.extend(chunk.entries);
             }
-            _ => whole.push(piece),
+            _ => whole.push(chunk),
         }
     }
     whole
@@ -200,7 +216,7 @@ fn messages_round_trip() {
         wire::put_messages(&mut out, &mut sent.clone());
         let (frames, end) = read_all(out, seed);
         assert!(matches!(end, WireError::Closed), "{end:?}");
-        let pieces: Vec<_> = frames
+        let chunks: Vec<_> = frames
             .into_iter()
             .flat_map(|frame| match frame {
                 frame::Kind::Messages(batch) => batch.messages,
@@ -211,8 +227,8 @@ fn messages_round_trip() {
                 message_in(message).unwrap()
             })
             .collect();
-        cut += pieces.len() - sent.len();
-        assert_eq!(join(pieces), sent);
+        cut += chunks.len() - sent.len();
+        assert_eq!(join(chunks), sent);
     }
     assert!(cut > 10, "long messages were cut");
 }
@@ -226,12 +242,12 @@ fn a_flipped_bit_ends_the_connection() {
     wire::put_kind(&mut out, frame::Kind::Ping(pb::Ping { number: 7 }));
     for _ in 0..2_000 {
         let mut bad = out.clone();
-        let place = rng.random_range(0..bad.len());
-        bad[place] ^= 1 << rng.random_range(0..8);
+        let index = rng.random_range(0..bad.len());
+        bad[index] ^= 1 << rng.random_range(0..8);
         let (frames, end) = read_all(bad, rng.random());
         // Frames before the damage may be returned, but never the damaged one.
-        assert!(frames.len() < 2, "{place}");
-        assert!(matches!(end, WireError::Checksum | WireError::TooLong(_) | WireError::Closed), "{place}: {end:?}");
+        assert!(frames.len() < 2, "{index}");
+        assert!(matches!(end, WireError::Checksum | WireError::TooLong(_) | WireError::Closed), "{index}: {end:?}");
     }
 }
 
@@ -285,9 +301,9 @@ fn a_mismatched_sender_or_recipient_is_rejected() {
     let mut rng = ChaCha8Rng::seed_from_u64(3);
     for kind in KINDS {
         let message = Message { kind, from: MemberId(2), to: MemberId(1), ..message(&mut rng) };
-        assert!(may_come_from(&message, MemberId(2), MemberId(1)));
-        assert!(!may_come_from(&message, MemberId(2), MemberId(3)), "it is for another member");
-        assert!(!may_come_from(&message, MemberId(3), MemberId(1)), "{kind:?}");
+        assert!(is_valid_route(&message, MemberId(2), MemberId(1)));
+        assert!(!is_valid_route(&message, MemberId(2), MemberId(3)), "it is for another member");
+        assert!(!is_valid_route(&message, MemberId(3), MemberId(1)), "{kind:?}");
     }
 }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use conclave_disk::RocksDb;
 use conclave_node::{
     handle::Handle,
-    peers::{admission::Greeted, handshake::Me},
+    peers::{admission::HandshakeStatus, handshake::LocalIdentity},
     stages::reclaim::KeepLog,
     startup::{InitialMember, Node, NodeConfig},
 };
@@ -28,14 +28,14 @@ use conclave_storage::{
 use crate::peer::{Peers, PeersConfig, Timing};
 
 /// A timeout that is generous even on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Running {
     node: Node,
     peers: Peers,
 }
 
-fn config(folder: &Path, name: &str, addresses: &[SocketAddr]) -> NodeConfig {
+fn config(dir: &Path, name: &str, addresses: &[SocketAddr]) -> NodeConfig {
     let engine = EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 8 << 20, max_open_files: 64 };
     let initial = addresses.iter().zip(["a", "b", "c"]);
     let initial = initial
@@ -46,7 +46,7 @@ fn config(folder: &Path, name: &str, addresses: &[SocketAddr]) -> NodeConfig {
         log_segment_bytes: 256 << 10,
         max_request_bytes: 100 << 10,
         keep_log: KeepLog { entries: 5, follower_entries: 5, bytes: 64 << 20, flush_entries: u64::MAX },
-        ..NodeConfig::sole(folder.join(name), name, "", "http://127.0.0.1:2379", engine)
+        ..NodeConfig::sole(dir.join(name), name, "", "http://127.0.0.1:2379", engine)
     }
 }
 
@@ -54,20 +54,20 @@ fn config(folder: &Path, name: &str, addresses: &[SocketAddr]) -> NodeConfig {
 fn start(config: NodeConfig, listener: &TcpListener) -> Running {
     let prepared = Node::prepare(config, &RocksDb).unwrap();
     let identity = prepared.identity();
-    let me = Me {
+    let local = LocalIdentity {
         cluster: identity.cluster,
         member: identity.member,
         incarnation: identity.incarnation,
         level: state::LEVEL,
     };
-    let others = prepared.members().into_iter().filter(|member| member.id != me.member);
-    let patient = Duration::from_secs(5);
+    let others = prepared.members().into_iter().filter(|member| member.id != local.member);
+    let long_timeout = Duration::from_secs(5);
     let config = PeersConfig {
-        me,
+        identity: local,
         role: prepared.role(),
         named: Default::default(),
         members: others.map(|member| (member.id, member.peer_urls)).collect(),
-        timing: Timing { election: Duration::from_secs(1), read: patient, write: patient },
+        timing: Timing { election: Duration::from_secs(1), read: long_timeout, write: long_timeout },
         tls: Default::default(),
     };
     let listener = listener.try_clone().unwrap();
@@ -79,10 +79,10 @@ fn start(config: NodeConfig, listener: &TcpListener) -> Running {
         prepared.known_peers().unwrap(),
     )
     .unwrap();
-    if prepared.must_greet() {
-        let mut greeted = peers.greeted();
+    if prepared.needs_handshake() {
+        let mut handshake = peers.handshake_status();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async { greeted.wait_for(|now| *now == Greeted::All).await.map(drop) }).unwrap();
+        runtime.block_on(async { handshake.wait_for(|now| *now == HandshakeStatus::All).await.map(drop) }).unwrap();
     }
     Running { node: prepared.start().unwrap(), peers }
 }
@@ -130,24 +130,24 @@ impl Running {
     }
 }
 
-fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let began = Instant::now();
+fn until(description: &str, mut done: impl FnMut() -> bool) {
+    let started = Instant::now();
     while !done() {
-        assert!(began.elapsed() < PATIENCE, "{what} did not come");
+        assert!(started.elapsed() < TIMEOUT, "{description} did not come");
         std::thread::park_timeout(Duration::from_millis(10));
     }
 }
 
 #[test]
 fn a_member_behind_the_truncated_log_gets_a_snapshot() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let listeners: Vec<_> = (0..3).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     let addresses: Vec<_> = listeners.iter().map(|listener| listener.local_addr().unwrap()).collect();
-    let config = |name: &str| config(folder.path(), name, &addresses);
+    let config = |name: &str| config(dir.path(), name, &addresses);
     let [a, b, mut c] = std::thread::scope(|scope| {
-        let begin = |place: usize, name: &'static str| {
+        let begin = |index: usize, name: &'static str| {
             scope.spawn({
-                let (config, listener) = (config(name), &listeners[place]);
+                let (config, listener) = (config(name), &listeners[index]);
                 move || start(config, listener)
             })
         };
@@ -157,7 +157,7 @@ fn a_member_behind_the_truncated_log_gets_a_snapshot() {
     until("the third member", || c.applied() == a.applied());
     // Truncation timing depends on the reclaim threads, so repeat until a snapshot is needed.
     let mut round = 1;
-    while c.node.stats().archives_installed.load(Relaxed) == 0 {
+    while c.node.stats().snapshots_installed.load(Relaxed) == 0 {
         round += 1;
         assert!(round < 20, "the log was never cut");
         c.stop();
@@ -177,7 +177,7 @@ fn a_member_behind_the_truncated_log_gets_a_snapshot() {
     until("the others", || a.applied() == c.applied() && b.applied() == c.applied());
     assert_eq!(a.hash(), c.hash());
     assert_eq!(b.hash(), c.hash());
-    assert!(std::fs::read_dir(folder.path().join("c/archive")).unwrap().next().is_none(), "nothing is left over");
+    assert!(std::fs::read_dir(dir.path().join("c/archive")).unwrap().next().is_none(), "nothing is left over");
     // The state survives a restart.
     c.stop();
     let c = start(config("c"), &listeners[2]);

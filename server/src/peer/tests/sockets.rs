@@ -12,8 +12,8 @@ use bytes::{Buf, Bytes, BytesMut};
 use conclave_node::{
     datadir::KnownPeers,
     peers::{
-        admission::Greeted,
-        handshake::{Me, Purpose, Refusal, hello, reply},
+        admission::HandshakeStatus,
+        handshake::{LocalIdentity, Purpose, Rejection, hello, reply},
         transport::Transport,
     },
     startup::bootstrap::StartRole,
@@ -23,7 +23,7 @@ use conclave_replica::{
     log::{EntryKind, LogEntry},
     raft::message::{Message, MessageKind},
 };
-use conclave_state::snapshot::{ArchiveMeta, Chunk, ToReceiver, ToSender};
+use conclave_state::snapshot::{Chunk, SnapshotMeta, ToReceiver, ToSender};
 use conclave_storage::{
     fs::RealIo,
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
@@ -35,19 +35,19 @@ use crate::peer::{
 };
 
 /// A timeout that is generous even on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn me(member: u64) -> Me {
-    Me { cluster: ClusterId(0xc), member: MemberId(member), incarnation: 0x10 + member, level: 1 }
+fn identity(member: u64) -> LocalIdentity {
+    LocalIdentity { cluster: ClusterId(0xc), member: MemberId(member), incarnation: 0x10 + member, level: 1 }
 }
 
 /// A member's peer transport and its directory.
-struct Room {
+struct TestPeer {
     transport: Transport,
     peers: Peers,
     address: SocketAddr,
     seen: Vec<String>,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 fn listener() -> (TcpListener, SocketAddr) {
@@ -56,21 +56,21 @@ fn listener() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-fn known(folder: &Path) -> KnownPeers<RealIo> {
-    KnownPeers::open(RealIo::new(folder)).unwrap()
+fn known(dir: &Path) -> KnownPeers<RealIo> {
+    KnownPeers::open(RealIo::new(dir)).unwrap()
 }
 
-impl Room {
+impl TestPeer {
     fn start(member: u64, (listener, address): (TcpListener, SocketAddr), others: &[(u64, SocketAddr)]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let transport = Transport::in_test(LogIndex(100 + member));
         let others: BTreeMap<_, _> =
             others.iter().map(|(id, address)| (MemberId(*id), vec![format!("http://{address}")])).collect();
-        let patient = Duration::from_secs(5);
-        let timing = Timing { election: Duration::from_millis(100), read: patient, write: patient };
+        let long_timeout = Duration::from_secs(5);
+        let timing = Timing { election: Duration::from_millis(100), read: long_timeout, write: long_timeout };
         listener.set_nonblocking(true).unwrap();
         let config = PeersConfig {
-            me: me(member),
+            identity: identity(member),
             role: StartRole::Established,
             members: others,
             named: BTreeMap::new(),
@@ -81,42 +81,42 @@ impl Room {
             config,
             vec![(crate::peer::ListenSocket::Tcp(listener), None)],
             transport.clone(),
-            known(folder.path()),
+            known(dir.path()),
         )
         .unwrap();
-        Self { transport, peers, address, seen: Vec::new(), _folder: folder }
+        Self { transport, peers, address, seen: Vec::new(), _dir: dir }
     }
 
     /// Waits until Raft receives the given event.
-    fn until(&mut self, what: &str) {
-        let began = Instant::now();
-        while !self.seen.iter().any(|seen| seen == what) {
-            assert!(began.elapsed() < PATIENCE, "{what} did not come, but {:?}", self.seen);
-            self.seen.extend(self.transport.came());
+    fn until(&mut self, description: &str) {
+        let started = Instant::now();
+        while !self.seen.iter().any(|seen| seen == description) {
+            assert!(started.elapsed() < TIMEOUT, "{description} did not come, but {:?}", self.seen);
+            self.seen.extend(self.transport.drain_events());
         }
     }
 
-    /// Resends a message, as Raft does, until `there` receives it.
-    fn send_until(&self, message: &Message, there: &mut Self, what: &str) {
-        let began = Instant::now();
-        while !there.seen.iter().any(|seen| seen == what) {
-            assert!(began.elapsed() < PATIENCE, "{what} did not come, but {:?}", there.seen);
+    /// Resends a message, as Raft does, until `remote` receives it.
+    fn send_until(&self, message: &Message, remote: &mut Self, description: &str) {
+        let started = Instant::now();
+        while !remote.seen.iter().any(|seen| seen == description) {
+            assert!(started.elapsed() < TIMEOUT, "{description} did not come, but {:?}", remote.seen);
             self.transport.put(vec![message.clone()]);
-            there.seen.extend(there.transport.came());
+            remote.seen.extend(remote.transport.drain_events());
         }
     }
 
-    fn until_greeted(&self, expected: &Greeted) {
-        until_greeted(&self.peers, expected);
+    fn wait_for_handshake(&self, expected: &HandshakeStatus) {
+        wait_for_handshake(&self.peers, expected);
     }
 }
 
-fn until_greeted(peers: &Peers, expected: &Greeted) {
-    let mut greeted = peers.greeted();
+fn wait_for_handshake(peers: &Peers, expected: &HandshakeStatus) {
+    let mut handshake = peers.handshake_status();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let outcome = runtime
-        .block_on(async { tokio::time::timeout(PATIENCE, greeted.wait_for(|now| now == expected)).await.is_ok() });
-    assert!(outcome, "{:?}", peers.greeted().borrow());
+        .block_on(async { tokio::time::timeout(TIMEOUT, handshake.wait_for(|now| now == expected)).await.is_ok() });
+    assert!(outcome, "{:?}", peers.handshake_status().borrow());
 }
 
 fn message(kind: MessageKind, from: u64, to: u64, index: u64, entries: &[usize]) -> Message {
@@ -138,10 +138,10 @@ fn message(kind: MessageKind, from: u64, to: u64, index: u64, entries: &[usize])
 fn two_members_connect_and_exchange_messages() {
     let (a, b) = (listener(), listener());
     let (at_a, at_b) = (a.1, b.1);
-    let mut a = Room::start(1, a, &[(2, at_b)]);
-    let mut b = Room::start(2, b, &[(1, at_a)]);
-    a.until_greeted(&Greeted::All);
-    b.until_greeted(&Greeted::All);
+    let mut a = TestPeer::start(1, a, &[(2, at_b)]);
+    let mut b = TestPeer::start(2, b, &[(1, at_a)]);
+    a.wait_for_handshake(&HandshakeStatus::All);
+    b.wait_for_handshake(&HandshakeStatus::All);
     a.until("2 offers 102");
     b.until("1 offers 101");
     a.send_until(&message(MessageKind::Heartbeat, 1, 2, 7, &[]), &mut b, "Heartbeat 7 from 1");
@@ -149,7 +149,7 @@ fn two_members_connect_and_exchange_messages() {
     // Three megabytes of entries are sent as several contiguous appends.
     a.send_until(&message(MessageKind::Append, 1, 2, 20, &[1 << 20, 1 << 20, 1 << 20, 5]), &mut b, "Append 22 from 1");
     b.until("Append 20 from 1");
-    let traffic = |room: &Room, other| room.transport.outbox(MemberId(other));
+    let traffic = |peer: &TestPeer, other| peer.transport.outbox(MemberId(other));
     let ordering = std::sync::atomic::Ordering::Relaxed;
     assert_eq!(traffic(&a, 2).traffic.connected.load(ordering), 2);
     // Poll, because bytes are counted after the write and pings are sent four times a second.
@@ -157,35 +157,35 @@ fn two_members_connect_and_exchange_messages() {
         let traffic = &traffic(&a, 2).traffic;
         traffic.sent_bytes.load(ordering) > 3 << 20 && traffic.round_trips().0.iter().sum::<u64>() > 0
     };
-    let began = Instant::now();
+    let started = Instant::now();
     while !counted() {
-        assert!(began.elapsed() < PATIENCE, "neither bytes nor pings are counted");
+        assert!(started.elapsed() < TIMEOUT, "neither bytes nor pings are counted");
         std::thread::park_timeout(Duration::from_millis(10));
     }
 
     // Stop one member. The other notices, and reconnects after the restart.
-    let Room { peers, address, _folder: folder, .. } = b;
+    let TestPeer { peers, address, _dir: dir, .. } = b;
     peers.stop();
     a.until("2 is unreachable");
     let listener = TcpListener::bind(address).unwrap();
-    let mut b = Room::start(2, (listener, address), &[(1, at_a)]);
+    let mut b = TestPeer::start(2, (listener, address), &[(1, at_a)]);
     a.seen.clear();
     a.send_until(&message(MessageKind::Heartbeat, 1, 2, 9, &[]), &mut b, "Heartbeat 9 from 1");
-    drop(folder);
+    drop(dir);
     // A member with a different data directory is rejected and learns why.
     b.peers.stop();
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let config = PeersConfig {
         role: StartRole::Established,
-        me: Me { incarnation: 0x99, ..me(2) },
+        identity: LocalIdentity { incarnation: 0x99, ..identity(2) },
         named: BTreeMap::new(),
         members: [(MemberId(1), vec![format!("http://{at_a}")])].into(),
-        timing: Timing { election: Duration::from_millis(100), read: PATIENCE, write: PATIENCE },
+        timing: Timing { election: Duration::from_millis(100), read: TIMEOUT, write: TIMEOUT },
         tls: Default::default(),
     };
-    let stranger = Peers::start(config, Vec::new(), Transport::in_test(LogIndex(0)), known(folder.path())).unwrap();
-    until_greeted(&stranger, &Greeted::Emptied { by: MemberId(1), known: 0x12 });
-    stranger.stop();
+    let untrusted = Peers::start(config, Vec::new(), Transport::in_test(LogIndex(0)), known(dir.path())).unwrap();
+    wait_for_handshake(&untrusted, &HandshakeStatus::Emptied { by: MemberId(1), known: 0x12 });
+    untrusted.stop();
     a.peers.stop();
 }
 
@@ -193,12 +193,12 @@ fn two_members_connect_and_exchange_messages() {
 fn snapshots_use_a_separate_connection() {
     let (a, b) = (listener(), listener());
     let (at_a, at_b) = (a.1, b.1);
-    let a = Room::start(1, a, &[(2, at_b)]);
-    let b = Room::start(2, b, &[(1, at_a)]);
-    a.until_greeted(&Greeted::All);
+    let a = TestPeer::start(1, a, &[(2, at_b)]);
+    let b = TestPeer::start(2, b, &[(1, at_a)]);
+    a.wait_for_handshake(&HandshakeStatus::All);
     let mut accepted = b.transport.accepted_pipes().unwrap();
     assert!(b.transport.accepted_pipes().is_none(), "one taker");
-    let meta = ArchiveMeta {
+    let meta = SnapshotMeta {
         cluster: ClusterId(0xc),
         index: LogIndex(5),
         term: Term(2),
@@ -206,46 +206,46 @@ fn snapshots_use_a_separate_connection() {
         conf_state: Bytes::from_static(b"voters"),
     };
     let chunk = |number| Chunk { number, bytes: Bytes::from(vec![3; 256 << 10]), last: number == 9 };
-    let mut giving = a.transport.open_pipe(MemberId(2)).unwrap();
-    assert!(giving.send(ToReceiver::Begin { meta: meta.clone(), term: Term(4) }));
-    let mut taking = accepted.blocking_recv().unwrap();
-    assert_eq!(taking.member(), MemberId(1));
-    assert_eq!(taking.receive(PATIENCE), Some(ToReceiver::Begin { meta, term: Term(4) }));
+    let mut sender = a.transport.open_pipe(MemberId(2)).unwrap();
+    assert!(sender.send(ToReceiver::Begin { meta: meta.clone(), term: Term(4) }));
+    let mut receiver = accepted.blocking_recv().unwrap();
+    assert_eq!(receiver.member(), MemberId(1));
+    assert_eq!(receiver.receive(TIMEOUT), Some(ToReceiver::Begin { meta, term: Term(4) }));
     for number in 0..10 {
-        assert!(taking.send(ToSender::Have(number)));
-        assert_eq!(giving.receive(PATIENCE), Some(ToSender::Have(number)));
-        assert!(giving.send(ToReceiver::Chunk(chunk(number))));
-        assert_eq!(taking.receive(PATIENCE), Some(ToReceiver::Chunk(chunk(number))));
+        assert!(receiver.send(ToSender::Have(number)));
+        assert_eq!(sender.receive(TIMEOUT), Some(ToSender::Have(number)));
+        assert!(sender.send(ToReceiver::Chunk(chunk(number))));
+        assert_eq!(receiver.receive(TIMEOUT), Some(ToReceiver::Chunk(chunk(number))));
     }
-    assert!(taking.send(ToSender::Staged));
-    drop(taking);
-    assert_eq!(giving.receive(PATIENCE), Some(ToSender::Staged), "what was said last arrives");
-    assert_eq!(giving.receive(PATIENCE), None);
+    assert!(receiver.send(ToSender::Staged));
+    drop(receiver);
+    assert_eq!(sender.receive(TIMEOUT), Some(ToSender::Staged), "the last message arrives");
+    assert_eq!(sender.receive(TIMEOUT), None);
     // Abandoning a transfer closes the other end.
-    let mut giving = a.transport.open_pipe(MemberId(2)).unwrap();
-    let mut taking = accepted.blocking_recv().unwrap();
+    let mut sender = a.transport.open_pipe(MemberId(2)).unwrap();
+    let mut receiver = accepted.blocking_recv().unwrap();
     drop(a.transport.open_pipe(MemberId(2)));
     drop(accepted.blocking_recv().unwrap());
-    assert_eq!(taking.receive(PATIENCE), None, "a newer transfer of the same member ends the older one");
-    assert_eq!(giving.receive(PATIENCE), None);
-    assert!(a.transport.open_pipe(MemberId(77)).unwrap().receive(PATIENCE).is_none(), "nobody of that name");
+    assert_eq!(receiver.receive(TIMEOUT), None, "a newer transfer of the same member ends the older one");
+    assert_eq!(sender.receive(TIMEOUT), None);
+    assert!(a.transport.open_pipe(MemberId(77)).unwrap().receive(TIMEOUT).is_none(), "no such member");
     a.peers.stop();
     b.peers.stop();
 }
 
 /// A peer scripted by the test.
-struct ByHand {
+struct ScriptedPeer {
     stream: TcpStream,
     bytes: BytesMut,
 }
 
-impl ByHand {
+impl ScriptedPeer {
     fn new(stream: TcpStream) -> Self {
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self { stream, bytes: BytesMut::new() }
     }
 
-    fn say(&mut self, message: &impl prost::Message) {
+    fn send(&mut self, message: &impl prost::Message) {
         let mut out = BytesMut::new();
         wire::put(&mut out, message);
         self.stream.write_all(&out).unwrap();
@@ -254,15 +254,15 @@ impl ByHand {
     /// Sends the magic number and the first message.
     fn begin(&mut self, message: &impl prost::Message) {
         self.stream.write_all(&MAGIC).unwrap();
-        self.say(message);
+        self.send(message);
     }
 
     fn need(&mut self, len: usize) -> bool {
-        let mut piece = [0; 4096];
+        let mut chunk = [0; 4096];
         while self.bytes.len() < len {
-            match self.stream.read(&mut piece) {
+            match self.stream.read(&mut chunk) {
                 Ok(0) => return false,
-                Ok(read) => self.bytes.extend_from_slice(&piece[..read]),
+                Ok(read) => self.bytes.extend_from_slice(&chunk[..read]),
                 Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => return false,
                 Err(error) => panic!("{error}"),
             }
@@ -270,13 +270,13 @@ impl ByHand {
         true
     }
 
-    fn hear_magic(&mut self) {
+    fn read_magic(&mut self) {
         assert!(self.need(8));
         assert_eq!(self.bytes.split_to(8), MAGIC[..]);
     }
 
     /// Reads a message. Returns `None` if the connection closed.
-    fn hear<M: prost::Message + Default>(&mut self) -> Option<M> {
+    fn receive<M: prost::Message + Default>(&mut self) -> Option<M> {
         if !self.need(8) {
             return None;
         }
@@ -289,61 +289,61 @@ impl ByHand {
     }
 }
 
-fn accept_by_hand(listener: &TcpListener) -> (ByHand, pb::Hello) {
-    let mut by_hand = ByHand::new(listener.accept().unwrap().0);
-    by_hand.hear_magic();
-    let hello = by_hand.hear().unwrap();
-    (by_hand, hello)
+fn accept_scripted(listener: &TcpListener) -> (ScriptedPeer, pb::Hello) {
+    let mut scripted = ScriptedPeer::new(listener.accept().unwrap().0);
+    scripted.read_magic();
+    let hello = scripted.receive().unwrap();
+    (scripted, hello)
 }
 
 #[test]
 fn an_unresponsive_connection_is_closed() {
-    let (by_hand, at_hand) = listener();
-    let mut room = Room::start(1, listener(), &[(2, at_hand)]);
+    let (scripted, at_hand) = listener();
+    let mut peer = TestPeer::start(1, listener(), &[(2, at_hand)]);
     // Both lanes get a reply, then nothing more although their connections stay open.
     let mut open = Vec::new();
     for _ in 0..2 {
-        let (mut connection, _) = accept_by_hand(&by_hand);
-        connection.begin(&reply(&me(2), LogIndex(0), Ok(()), None));
+        let (mut connection, _) = accept_scripted(&scripted);
+        connection.begin(&reply(&identity(2), LogIndex(0), Ok(()), None));
         open.push(connection);
     }
-    room.until("2 is unreachable");
+    peer.until("2 is unreachable");
     // The member dials again.
-    let (_, hello) = accept_by_hand(&by_hand);
+    let (_, hello) = accept_scripted(&scripted);
     assert_eq!((hello.member, hello.to, hello.last_index), (1, 2, 101));
     drop(open);
-    room.peers.stop();
+    peer.peers.stop();
 }
 
 #[test]
 fn a_new_connection_ends_the_old_one() {
-    let room = Room::start(1, listener(), &[(2, listener().1)]);
+    let peer = TestPeer::start(1, listener(), &[(2, listener().1)]);
     let dial = || {
-        let mut by_hand = ByHand::new(TcpStream::connect(room.address).unwrap());
-        by_hand.begin(&hello(&me(2), MemberId(1), Purpose::Control, LogIndex(3), Vec::new()));
-        by_hand.hear_magic();
-        assert_eq!(by_hand.hear::<pb::HelloReply>().unwrap().refusal, 0);
-        by_hand
+        let mut scripted = ScriptedPeer::new(TcpStream::connect(peer.address).unwrap());
+        scripted.begin(&hello(&identity(2), MemberId(1), Purpose::Control, LogIndex(3), Vec::new()));
+        scripted.read_magic();
+        assert_eq!(scripted.receive::<pb::HelloReply>().unwrap().refusal, 0);
+        scripted
     };
     let mut first = dial();
-    first.say(&pb::Frame { kind: Some(frame::Kind::Ping(pb::Ping { number: 5 })) });
+    first.send(&pb::Frame { kind: Some(frame::Kind::Ping(pb::Ping { number: 5 })) });
     let pong = loop {
-        let frame: pb::Frame = first.hear().unwrap();
+        let frame: pb::Frame = first.receive().unwrap();
         if frame.kind != Some(frame::Kind::Pong(pb::Pong { number: 0 })) {
             break frame;
         }
     };
     assert_eq!(pong.kind, Some(frame::Kind::Pong(pb::Pong { number: 5 })));
     let mut second = dial();
-    while first.hear::<pb::Frame>().is_some() {}
-    second.say(&pb::Frame { kind: Some(frame::Kind::Ping(pb::Ping { number: 6 })) });
-    assert!(second.hear::<pb::Frame>().is_some());
-    room.peers.stop();
+    while first.receive::<pb::Frame>().is_some() {}
+    second.send(&pb::Frame { kind: Some(frame::Kind::Ping(pb::Ping { number: 6 })) });
+    assert!(second.receive::<pb::Frame>().is_some());
+    peer.peers.stop();
 }
 
 #[test]
 fn unexpected_frames_close_the_connection() {
-    let mut room = Room::start(1, listener(), &[(2, listener().1)]);
+    let mut peer = TestPeer::start(1, listener(), &[(2, listener().1)]);
     let heartbeat = |from, to| crate::peer::message_out(message(MessageKind::Heartbeat, from, to, 1, &[]));
     let messages = |messages| frame::Kind::Messages(pb::Messages { messages });
     let cases = [
@@ -356,39 +356,39 @@ fn unexpected_frames_close_the_connection() {
         Some(frame::Kind::ArchiveAnswer(pb::ArchiveAnswer::default())),
     ];
     for kind in cases {
-        for purpose in [Purpose::Control, Purpose::Archive] {
-            let mut by_hand = ByHand::new(TcpStream::connect(room.address).unwrap());
-            by_hand.begin(&hello(&me(2), MemberId(1), purpose, LogIndex(3), Vec::new()));
-            by_hand.hear_magic();
-            by_hand.hear::<pb::HelloReply>().unwrap();
-            by_hand.say(&pb::Frame { kind: kind.clone() });
-            while by_hand.hear::<pb::Frame>().is_some() {}
+        for purpose in [Purpose::Control, Purpose::Snapshot] {
+            let mut scripted = ScriptedPeer::new(TcpStream::connect(peer.address).unwrap());
+            scripted.begin(&hello(&identity(2), MemberId(1), purpose, LogIndex(3), Vec::new()));
+            scripted.read_magic();
+            scripted.receive::<pb::HelloReply>().unwrap();
+            scripted.send(&pb::Frame { kind: kind.clone() });
+            while scripted.receive::<pb::Frame>().is_some() {}
         }
     }
     // Raft received only the hellos' log index and the failures to dial member 2.
-    room.until("2 offers 3");
-    assert!(room.seen.iter().all(|seen| seen == "2 offers 3" || seen == "2 is missed"), "{:?}", room.seen);
-    for refusal in [Refusal::Stranger, Refusal::Cluster, Refusal::Addressee, Refusal::Incarnation] {
-        let mut hello = hello(&me(2), MemberId(1), Purpose::Append, LogIndex(3), Vec::new());
-        match refusal {
-            Refusal::Stranger => hello.member = 3,
-            Refusal::Cluster => hello.cluster = 1,
-            Refusal::Addressee => hello.to = 7,
+    peer.until("2 offers 3");
+    assert!(peer.seen.iter().all(|seen| seen == "2 offers 3" || seen == "2 is missed"), "{:?}", peer.seen);
+    for rejection in [Rejection::UnknownMember, Rejection::Cluster, Rejection::Addressee, Rejection::Incarnation] {
+        let mut hello = hello(&identity(2), MemberId(1), Purpose::Append, LogIndex(3), Vec::new());
+        match rejection {
+            Rejection::UnknownMember => hello.member = 3,
+            Rejection::Cluster => hello.cluster = 1,
+            Rejection::Addressee => hello.to = 7,
             _ => hello.incarnation = 1,
         }
-        let mut by_hand = ByHand::new(TcpStream::connect(room.address).unwrap());
-        by_hand.begin(&hello);
-        by_hand.hear_magic();
-        let answer: pb::HelloReply = by_hand.hear().unwrap();
-        let expected = Refusal::ALL.into_iter().find(|(mine, _)| *mine == refusal).unwrap().1;
-        assert_eq!(answer.refusal(), expected);
+        let mut scripted = ScriptedPeer::new(TcpStream::connect(peer.address).unwrap());
+        scripted.begin(&hello);
+        scripted.read_magic();
+        let response: pb::HelloReply = scripted.receive().unwrap();
+        let expected = Rejection::ALL.into_iter().find(|(own, _)| *own == rejection).unwrap().1;
+        assert_eq!(response.refusal(), expected);
         assert_eq!(
-            answer.known_incarnation,
-            if refusal == Refusal::Incarnation { 0x12 } else { answer.known_incarnation }
+            response.known_incarnation,
+            if rejection == Rejection::Incarnation { 0x12 } else { response.known_incarnation }
         );
-        assert!(by_hand.hear::<pb::Frame>().is_none());
+        assert!(scripted.receive::<pb::Frame>().is_none());
     }
-    room.peers.stop();
+    peer.peers.stop();
 }
 
 /// With the `SetMemberLocalAddr` feature gate, peers see the configured source address.
@@ -401,6 +401,6 @@ fn connections_come_from_the_chosen_address() {
     assert_eq!(listener.accept().unwrap().1, stream.local_addr().unwrap());
     assert_eq!(stream.local_addr().unwrap().ip(), local);
     let other = Some("::1".parse().unwrap());
-    let refused = runtime.block_on(reach(other, "127.0.0.1", address.port())).unwrap_err();
-    assert_eq!(refused.kind(), std::io::ErrorKind::AddrNotAvailable);
+    let rejected = runtime.block_on(reach(other, "127.0.0.1", address.port())).unwrap_err();
+    assert_eq!(rejected.kind(), std::io::ErrorKind::AddrNotAvailable);
 }

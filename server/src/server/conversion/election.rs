@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 use conclave_net::tls::{self, Dialer};
 use conclave_node::{
     datadir::Conversion,
-    startup::join::{JoinAnswer, JoinAsk},
+    startup::join::{JoinRequest, JoinResponse},
 };
 use conclave_offline::restore::EtcdDir;
 use conclave_state::members::Member;
@@ -30,7 +30,7 @@ pub(super) enum Outcome {
     Join(MemberId),
 }
 
-/// What each waiting member announces.
+/// The announcement of each waiting member.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Ballot {
     cluster: u64,
@@ -128,8 +128,9 @@ async fn poll(dialer: &Dialer, cluster: u64, member: &Member) -> Result<Option<B
             }
         }
         // Without a claim, this request changes nothing. Only a member with a leader can respond to it.
-        let response = peer::ask(dialer, url, &JoinAsk { peer_urls: member.peer_urls.clone(), claim: None }).await;
-        if response.is_ok_and(|(theirs, response)| theirs.0 == cluster && response != JoinAnswer::Unavailable) {
+        let response =
+            peer::request_join(dialer, url, &JoinRequest { peer_urls: member.peer_urls.clone(), claim: None }).await;
+        if response.is_ok_and(|(theirs, response)| theirs.0 == cluster && response != JoinResponse::Unavailable) {
             return Ok(None);
         }
     }

@@ -13,7 +13,7 @@ pub(super) struct Sample {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Decision {
     /// All members agree.
     Same,
     /// A majority could be compared, and holds the same.
@@ -23,11 +23,11 @@ pub(super) enum Verdict {
     /// These members differ from the majority.
     Corrupt(Vec<MemberId>),
     /// The members differ, and no majority agrees.
-    Unclear,
+    NoMajority,
 }
 
 /// Compares `own` with the other samples. A member that did not respond has `None`.
-pub(super) fn judge(own: (MemberId, Sample), others: &[(MemberId, Option<Sample>)]) -> Verdict {
+pub(super) fn decide(own: (MemberId, Sample), others: &[(MemberId, Option<Sample>)]) -> Decision {
     let comparable: Vec<(MemberId, u32)> = others
         .iter()
         .filter_map(|(member, sample)| Some((*member, (*sample)?)))
@@ -42,18 +42,18 @@ pub(super) fn judge(own: (MemberId, Sample), others: &[(MemberId, Option<Sample>
     let majority = members / 2 + 1;
     if groups.len() == 1 {
         return match comparable.len() + 1 {
-            agreeing if agreeing == members => Verdict::Same,
-            agreeing if agreeing >= majority => Verdict::Partly,
-            _ => Verdict::TooFew,
+            agreeing if agreeing == members => Decision::Same,
+            agreeing if agreeing >= majority => Decision::Partly,
+            _ => Decision::TooFew,
         };
     }
     match groups.iter().find(|(_, members)| members.len() >= majority).map(|(hash, _)| *hash) {
-        None => Verdict::Unclear,
+        None => Decision::NoMajority,
         Some(right) => {
             groups.remove(&right);
             let mut wrong: Vec<_> = groups.into_values().flatten().collect();
             wrong.sort_unstable();
-            Verdict::Corrupt(wrong)
+            Decision::Corrupt(wrong)
         }
     }
 }
@@ -66,28 +66,35 @@ mod tests {
         Sample { hash, compacted: Revision(5) }
     }
 
-    fn judged(own: u32, others: &[Option<u32>]) -> Verdict {
+    fn decision(own: u32, others: &[Option<u32>]) -> Decision {
         let others: Vec<_> = (2..).map(MemberId).zip(others.iter().map(|hash| hash.map(sample))).collect();
-        judge((MemberId(1), sample(own)), &others)
+        decide((MemberId(1), sample(own)), &others)
     }
 
     #[test]
     fn the_majority_hash_identifies_corrupt_members() {
-        assert_eq!(judged(7, &[Some(7), Some(7)]), Verdict::Same);
-        assert_eq!(judged(7, &[]), Verdict::Same);
-        assert_eq!(judged(7, &[Some(7), None]), Verdict::Partly);
-        assert_eq!(judged(7, &[None, None]), Verdict::TooFew);
-        assert_eq!(judged(7, &[Some(7), Some(8)]), Verdict::Corrupt(vec![MemberId(3)]));
-        assert_eq!(judged(7, &[Some(8), Some(8)]), Verdict::Corrupt(vec![MemberId(1)]), "it may be the one that asks");
-        assert_eq!(judged(7, &[Some(8), Some(9)]), Verdict::Unclear);
-        assert_eq!(judged(7, &[Some(8), None]), Verdict::Unclear, "two of three are no majority if they differ");
-        assert_eq!(judged(7, &[Some(8)]), Verdict::Unclear);
-        assert_eq!(judged(7, &[Some(7), Some(9), Some(7), Some(8)]), Verdict::Corrupt(vec![MemberId(3), MemberId(5)]));
+        assert_eq!(decision(7, &[Some(7), Some(7)]), Decision::Same);
+        assert_eq!(decision(7, &[]), Decision::Same);
+        assert_eq!(decision(7, &[Some(7), None]), Decision::Partly);
+        assert_eq!(decision(7, &[None, None]), Decision::TooFew);
+        assert_eq!(decision(7, &[Some(7), Some(8)]), Decision::Corrupt(vec![MemberId(3)]));
+        assert_eq!(
+            decision(7, &[Some(8), Some(8)]),
+            Decision::Corrupt(vec![MemberId(1)]),
+            "it may be the one that asks"
+        );
+        assert_eq!(decision(7, &[Some(8), Some(9)]), Decision::NoMajority);
+        assert_eq!(decision(7, &[Some(8), None]), Decision::NoMajority, "two of three are no majority if they differ");
+        assert_eq!(decision(7, &[Some(8)]), Decision::NoMajority);
+        assert_eq!(
+            decision(7, &[Some(7), Some(9), Some(7), Some(8)]),
+            Decision::Corrupt(vec![MemberId(3), MemberId(5)])
+        );
     }
 
     #[test]
     fn hashes_with_another_compaction_revision_are_ignored() {
         let other = Some(Sample { hash: 8, compacted: Revision(4) });
-        assert_eq!(judge((MemberId(1), sample(7)), &[(MemberId(2), other)]), Verdict::TooFew);
+        assert_eq!(decide((MemberId(1), sample(7)), &[(MemberId(2), other)]), Decision::TooFew);
     }
 }

@@ -15,7 +15,7 @@ use conclave_state::{
 };
 use conclave_storage::{engine, types::Revision};
 
-use super::{ASK_TIMEOUT, Verdict, compare};
+use super::{Decision, REQUEST_TIMEOUT, compare};
 use crate::config::Config;
 
 const MARKER: &str = "kv/diverged";
@@ -48,7 +48,7 @@ pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
             {
                 tracing::warn!("cannot clear this member's CORRUPT alarm; run `conclavectl alarm disarm`");
             }
-            engine::condemn("its data differs from the majority's");
+            engine::exit_on_corruption("its data differs from the majority's");
         }
     });
 }
@@ -70,13 +70,13 @@ async fn until_outvoted(handle: &Handle, tls: &Arc<Dialer>) {
             continue;
         }
         gate.set_integrity(Integrity::Unverified);
-        match compare(handle, tls, Revision(0), ASK_TIMEOUT).await {
-            Some((_, Verdict::Corrupt(members))) if members.contains(&alarm.member) => return,
-            Some((_, Verdict::Same | Verdict::Partly | Verdict::Corrupt(_))) => {
+        match compare(handle, tls, Revision(0), REQUEST_TIMEOUT).await {
+            Some((_, Decision::Corrupt(members))) if members.contains(&alarm.member) => return,
+            Some((_, Decision::Same | Decision::Partly | Decision::Corrupt(_))) => {
                 tracing::warn!("a CORRUPT alarm names this member, but its keys match the majority's");
                 verified = true;
             }
-            Some((_, Verdict::TooFew | Verdict::Unclear)) | None => {
+            Some((_, Decision::TooFew | Decision::NoMajority)) | None => {
                 tokio::time::sleep(Duration::from_millis(rand::random_range(RETRY_MS))).await;
             }
         }

@@ -18,7 +18,7 @@ use crate::config::Targets;
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(super) struct Probe {
     #[serde(flatten)]
-    way: Way,
+    way: ProbeKind,
     #[serde(default = "second")]
     every_ms: u64,
     #[serde(default = "second")]
@@ -27,7 +27,7 @@ pub(super) struct Probe {
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Way {
+enum ProbeKind {
     /// A URL that must respond with a 2xx status.
     Http(String),
     /// A `host:port` address that must accept a connection.
@@ -48,33 +48,33 @@ impl Probe {
         if !TIMES_MS.contains(&probe.every_ms) || !TIMES_MS.contains(&probe.timeout_ms) {
             return Err("every_ms and timeout_ms must be from 100 to 3600000".to_owned());
         }
-        if let Way::Http(url) = &probe.way {
+        if let ProbeKind::Http(url) = &probe.way {
             parse_url(url)?;
         }
         Ok(probe)
     }
 
     /// The longest time from one result to the next, unless this process is paused.
-    pub(super) fn longest_round(&self) -> Duration {
+    pub(super) fn max_round_time(&self) -> Duration {
         Duration::from_millis(self.every_ms + self.timeout_ms)
     }
 
-    pub(super) fn every(&self) -> Duration {
+    pub(super) fn interval(&self) -> Duration {
         Duration::from_millis(self.every_ms)
     }
 
     /// # Errors
     /// Returns a human-readable reason if the instance is unhealthy.
-    pub(super) async fn ask(&self, allowed: &[Targets]) -> Result<(), String> {
-        let asked = async {
+    pub(super) async fn check(&self, allowed: &[Targets]) -> Result<(), String> {
+        let request = async {
             match &self.way {
-                Way::Tcp(address) => connect(address, allowed).await.map(drop),
-                Way::Http(url) => http(url, allowed).await,
-                Way::Grpc(address) => grpc(address, allowed).await,
+                ProbeKind::Tcp(address) => connect(address, allowed).await.map(drop),
+                ProbeKind::Http(url) => http(url, allowed).await,
+                ProbeKind::Grpc(address) => grpc(address, allowed).await,
             }
         };
-        let answered = timeout(Duration::from_millis(self.timeout_ms), asked).await;
-        answered.unwrap_or_else(|_| Err(format!("no response within {} ms", self.timeout_ms)))
+        let responded = timeout(Duration::from_millis(self.timeout_ms), request).await;
+        responded.unwrap_or_else(|_| Err(format!("no response within {} ms", self.timeout_ms)))
     }
 }
 
@@ -121,7 +121,7 @@ async fn http(url: &str, allowed: &[Targets]) -> Result<(), String> {
 async fn grpc(address: &str, allowed: &[Targets]) -> Result<(), String> {
     let connecting = async { connect(address, allowed).await.map_err(std::io::Error::other) };
     let server = format!("http://{address}");
-    let answer: HealthCheckResponse = unary::call(
+    let response: HealthCheckResponse = unary::call(
         connecting,
         Duration::MAX,
         &server,
@@ -130,7 +130,7 @@ async fn grpc(address: &str, allowed: &[Targets]) -> Result<(), String> {
         &HealthCheckRequest::default(),
     )
     .await?;
-    match answer.status() {
+    match response.status() {
         ServingStatus::Serving => Ok(()),
         other => Err(format!("gRPC health status {}", other.as_str_name())),
     }
@@ -143,11 +143,11 @@ mod tests {
     #[test]
     fn probe_definitions_are_validated() {
         let probe = |json: &str| Probe::parse(json.as_bytes());
-        let usual = Probe { way: Way::Tcp("a:1".into()), every_ms: 1_000, timeout_ms: 1_000 };
-        assert_eq!(probe(r#"{"tcp":"a:1"}"#), Ok(usual.clone()));
+        let default = Probe { way: ProbeKind::Tcp("a:1".into()), every_ms: 1_000, timeout_ms: 1_000 };
+        assert_eq!(probe(r#"{"tcp":"a:1"}"#), Ok(default.clone()));
         assert_eq!(
             probe(r#"{"every_ms":200,"grpc":"a:1"}"#),
-            Ok(Probe { way: Way::Grpc("a:1".into()), every_ms: 200, ..usual })
+            Ok(Probe { way: ProbeKind::Grpc("a:1".into()), every_ms: 200, ..default })
         );
         assert!(probe(r#"{"http":"http://[::1]:80/health?x=1"}"#).is_ok());
         for wrong in [

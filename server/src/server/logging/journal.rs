@@ -68,8 +68,8 @@ mod tests {
 
     #[test]
     fn a_line_becomes_one_datagram() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("socket");
+        let dir = tempfile::tempdir().expect("create a directory");
+        let path = dir.path().join("socket");
         let journald = UnixDatagram::bind(&path).expect("a socket");
         let journal = Journal::connect_to(&path).expect("it listens");
         let line = r#"{"level":"warn","ts":"T","caller":"node/drive.rs:7","msg":"m"}"#;

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use super::{journal::Journal, rotate::Rotating};
+use super::{journal::Journal, rotate::RotatingFile};
 use crate::config::{LogConfig, LogOutput, Rotation};
 
 /// All outputs of the log. Each call of `write` is one line.
@@ -20,7 +20,7 @@ pub(super) enum Output {
     Journal(Journal),
     /// Each line is appended atomically, even if several processes share the file.
     File(File),
-    Rotating(Mutex<Rotating>),
+    Rotating(Mutex<RotatingFile>),
 }
 
 impl Outputs {
@@ -40,7 +40,7 @@ impl Output {
     /// # Errors
     /// Fails with etcd's message if it cannot be opened.
     pub(super) fn open(output: &LogOutput, rotation: Option<Rotation>) -> Result<Self, String> {
-        let why = |path: &dyn std::fmt::Display, error: io::Error| format!("couldn't open sink \"{path}\": {error}");
+        let reason = |path: &dyn std::fmt::Display, error: io::Error| format!("couldn't open sink \"{path}\": {error}");
         Ok(match (output, rotation) {
             (LogOutput::Stderr, _) => Self::Stderr,
             (LogOutput::Stdout, _) => Self::Stdout,
@@ -48,12 +48,12 @@ impl Output {
                 Self::Journal(Journal::connect().map_err(|error| format!("can't find journal ({error})"))?)
             }
             (LogOutput::File(path), Some(rotation)) => {
-                let file = Rotating::open(path, rotation).map_err(|error| why(&path.display(), error))?;
+                let file = RotatingFile::open(path, rotation).map_err(|error| reason(&path.display(), error))?;
                 Self::Rotating(Mutex::new(file))
             }
             (LogOutput::File(path), None) => {
                 let file = OpenOptions::new().create(true).append(true).open(path);
-                Self::File(file.map_err(|error| why(&path.display(), error))?)
+                Self::File(file.map_err(|error| reason(&path.display(), error))?)
             }
         })
     }

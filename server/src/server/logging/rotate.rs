@@ -16,45 +16,45 @@ use flate2::{Compression, write::GzEncoder};
 use crate::config::Rotation;
 
 /// lumberjack's default maximum size, in MiB.
-const USUAL_SIZE: u32 = 100;
+const DEFAULT_SIZE: u32 = 100;
 
 /// The timestamp format in rotated file names: `etcd-2026-12-17T23-54-11.801.log`.
 const STAMP: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 
-pub(super) struct Rotating {
+pub(super) struct RotatingFile {
     path: PathBuf,
     rotation: Rotation,
-    most: u64,
+    max_bytes: u64,
     file: File,
     size: u64,
     /// Wakes the thread that compresses and removes old files, so that this work never blocks logging.
-    tidy: SyncSender<()>,
+    cleanup: SyncSender<()>,
 }
 
-impl Rotating {
+impl RotatingFile {
     pub(super) fn open(path: &Path, rotation: Rotation) -> io::Result<Self> {
-        if let Some(folder) = path.parent() {
-            fs::create_dir_all(folder)?;
+        if let Some(dir) = path.parent() {
+            fs::create_dir_all(dir)?;
         }
         let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
         let size = file.metadata()?.len();
-        let most = u64::from(if rotation.maxsize == 0 { USUAL_SIZE } else { rotation.maxsize }) << 20;
+        let max_bytes = u64::from(if rotation.maxsize == 0 { DEFAULT_SIZE } else { rotation.maxsize }) << 20;
         // One pending wakeup is enough, because the thread scans all files.
-        let (tidy, wakes) = sync_channel(1);
-        let old = Old { path: path.to_owned(), rotation };
+        let (cleanup, wakes) = sync_channel(1);
+        let old = RotatedFiles { path: path.to_owned(), rotation };
         thread::Builder::new().name("log-files".to_owned()).spawn(move || {
             for () in wakes {
                 // Failures are retried on the next wakeup.
-                let _ = old.tidy();
+                let _ = old.clean_up();
             }
         })?;
-        let rotating = Self { path: path.to_owned(), rotation, most, file, size, tidy };
+        let rotating = Self { path: path.to_owned(), rotation, max_bytes, file, size, cleanup };
         rotating.wake();
         Ok(rotating)
     }
 
     pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
-        if self.size > 0 && self.size + line.len() as u64 > self.most {
+        if self.size > 0 && self.size + line.len() as u64 > self.max_bytes {
             self.renew()?;
         }
         self.file.write_all(line)?;
@@ -64,14 +64,14 @@ impl Rotating {
 
     fn renew(&mut self) -> io::Result<()> {
         let mode = self.file.metadata()?.permissions().mode();
-        fs::rename(&self.path, self.path_aside())?;
+        fs::rename(&self.path, self.rotated_path())?;
         self.file = OpenOptions::new().create(true).append(true).mode(mode).open(&self.path)?;
         self.size = 0;
         self.wake();
         Ok(())
     }
 
-    fn path_aside(&self) -> PathBuf {
+    fn rotated_path(&self) -> PathBuf {
         let now = if self.rotation.localtime { Local::now().naive_local() } else { Utc::now().naive_utc() };
         let (stem, extension) = stem_and_extension(&self.path);
         self.path.with_file_name(format!("{stem}-{}{extension}", now.format(STAMP)))
@@ -79,7 +79,7 @@ impl Rotating {
 
     fn wake(&self) {
         // A full channel means that a wakeup is pending.
-        let _ = self.tidy.try_send(());
+        let _ = self.cleanup.try_send(());
     }
 }
 
@@ -91,13 +91,13 @@ fn stem_and_extension(path: &Path) -> (String, String) {
 }
 
 /// The rotated files.
-struct Old {
+struct RotatedFiles {
     path: PathBuf,
     rotation: Rotation,
 }
 
-impl Old {
-    fn tidy(&self) -> io::Result<()> {
+impl RotatedFiles {
+    fn clean_up(&self) -> io::Result<()> {
         let Rotation { maxage, maxbackups, localtime, compress, .. } = self.rotation;
         let now = if localtime { Local::now().naive_local() } else { Utc::now().naive_utc() };
         let oldest = now - TimeDelta::days(i64::from(maxage));
@@ -105,7 +105,7 @@ impl Old {
             if maxbackups > 0 && kept >= maxbackups as usize || maxage > 0 && when < oldest {
                 fs::remove_file(path)?;
             } else if compress && path.extension().is_none_or(|extension| extension != "gz") {
-                squeeze(&path)?;
+                gzip_file(&path)?;
             }
         }
         Ok(())
@@ -113,9 +113,9 @@ impl Old {
 
     fn newest_first(&self) -> io::Result<Vec<(NaiveDateTime, PathBuf)>> {
         let (stem, extension) = stem_and_extension(&self.path);
-        let folder = self.path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let mut found = Vec::new();
-        for entry in fs::read_dir(folder)? {
+        for entry in fs::read_dir(dir)? {
             let path = entry?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let stamp = name.strip_suffix(".gz").unwrap_or(&name);
@@ -130,7 +130,7 @@ impl Old {
 }
 
 /// Compresses `path` to `path.gz` and removes it. Renames last, so that a crash leaves no partial `.gz` file.
-fn squeeze(path: &Path) -> io::Result<()> {
+fn gzip_file(path: &Path) -> io::Result<()> {
     let mut from = File::open(path)?;
     let unfinished = PathBuf::from(format!("{}.gz.partial", path.display()));
     let mode = from.metadata()?.permissions().mode();
@@ -151,19 +151,19 @@ mod tests {
 
     use super::*;
 
-    fn names(folder: &Path) -> Vec<String> {
-        let mut names: Vec<_> = fs::read_dir(folder)
-            .expect("the folder")
+    fn names(dir: &Path) -> Vec<String> {
+        let mut names: Vec<_> = fs::read_dir(dir)
+            .expect("the directory")
             .map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned())
             .collect();
         names.sort();
         names
     }
 
-    fn until(what: impl Fn() -> bool) {
-        let begun = Instant::now();
-        while !what() {
-            assert!(begun.elapsed() < Duration::from_secs(20), "it never came");
+    fn until(description: impl Fn() -> bool) {
+        let started = Instant::now();
+        while !description() {
+            assert!(started.elapsed() < Duration::from_secs(20), "it never came");
             thread::yield_now();
         }
     }
@@ -171,31 +171,31 @@ mod tests {
     /// After two rotations, only the newer old file is kept and compressed. Unrelated files are untouched.
     #[test]
     fn a_full_file_is_rotated() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("etcd.log");
-        fs::write(folder.path().join("etcd-notes.log"), "mine").expect("written");
+        let dir = tempfile::tempdir().expect("create a directory");
+        let path = dir.path().join("etcd.log");
+        fs::write(dir.path().join("etcd-notes.log"), "mine").expect("written");
         let rotation = Rotation { maxsize: 1, maxbackups: 1, compress: true, ..Rotation::default() };
-        let mut log = Rotating::open(&path, rotation).expect("opened");
+        let mut log = RotatingFile::open(&path, rotation).expect("opened");
         let line = |letter: u8| vec![letter; 700 << 10];
         log.write(&line(b'a')).expect("written");
         for letter in [b'b', b'c'] {
             // Names have millisecond resolution, so wait to avoid a collision.
-            let before = log.path_aside();
-            until(|| log.path_aside() != before);
+            let before = log.rotated_path();
+            until(|| log.rotated_path() != before);
             log.write(&line(letter)).expect("written");
         }
         until(|| {
-            let names = names(folder.path());
+            let names = names(dir.path());
             names.len() == 3 && names[0].ends_with(".log.gz")
         });
         assert_eq!(fs::read(&path).expect("the file"), line(b'c'));
-        let gz = File::open(folder.path().join(&names(folder.path())[0])).expect("the old file");
+        let gz = File::open(dir.path().join(&names(dir.path())[0])).expect("the old file");
         let mut old = Vec::new();
         flate2::read::GzDecoder::new(gz).read_to_end(&mut old).expect("gzip");
         assert_eq!(old, line(b'b'));
         // A restart appends to the existing file.
         drop(log);
-        let mut again = Rotating::open(&path, rotation).expect("opened");
+        let mut again = RotatingFile::open(&path, rotation).expect("opened");
         again.write(b"more\n").expect("written");
         assert!(fs::read(&path).expect("the file").ends_with(b"cmore\n"));
     }

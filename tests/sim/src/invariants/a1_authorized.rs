@@ -10,11 +10,11 @@ use conclave_proto::{
 use conclave_state::{auth::Access, state::Reply};
 use conclave_storage::types::LogIndex;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::observation::Decided;
 
 #[derive(Default)]
-pub(super) struct NothingUnasked;
+pub(super) struct Authorized;
 
 fn kvs(reply: &Reply) -> Vec<&KeyValue> {
     match reply {
@@ -37,38 +37,40 @@ fn of_txn(op: &pb::ResponseOp) -> Vec<&KeyValue> {
 
 /// Checks the user's access to all keys as of `index`.
 fn all<'a>(
-    truth: &Truth,
+    committed: &CommittedHistory,
     index: LogIndex,
     user: &str,
     access: Access,
     mut keys: impl Iterator<Item = &'a Bytes>,
-) -> Verdict {
-    let Some(rights) = truth.at(index).map(|known| &known.rights).filter(|rights| rights.enabled) else {
+) -> CheckResult {
+    let Some(auth) = committed.at(index).map(|known| &known.auth).filter(|auth| auth.enabled) else {
         return Ok(());
     };
-    let other = keys.find(|key| !rights.may(user, key, access));
+    let other = keys.find(|key| !auth.may(user, key, access));
     must(other.is_none(), || format!("{user} has no permission to {access:?} {other:?} after entry {index}"))
 }
 
-fn decided(decided: &Decided, truth: &Truth) -> Verdict {
+fn decided(decided: &Decided, committed: &CommittedHistory) -> CheckResult {
     let (index, before) = (decided.slot.index, LogIndex(decided.slot.index.0 - 1));
-    let Some((known, command)) = truth.at(index).and_then(|known| Some((known, known.command()?))) else {
+    let Some((known, command)) = committed.at(index).and_then(|known| Some((known, known.command()?))) else {
         return Ok(());
     };
     let user = known.caller().map_or("", |caller| &caller.user);
     // Lease expiry has no caller.
     if !matches!(command, Kind::LeaseExpire(_)) {
-        all(truth, before, user, Access::Write, decided.changes.iter().map(|change| &change.kv.key))?;
+        all(committed, before, user, Access::Write, decided.changes.iter().map(|change| &change.kv.key))?;
     }
-    let told = decided.reply.as_ref().map(kvs).unwrap_or_default();
-    all(truth, before, user, Access::Read, told.into_iter().map(|kv| &kv.key))
+    let reported = decided.reply.as_ref().map(kvs).unwrap_or_default();
+    all(committed, before, user, Access::Read, reported.into_iter().map(|kv| &kv.key))
 }
 
-impl Invariant for NothingUnasked {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        match seen {
-            Seen::Decided(one) => decided(one, truth),
-            Seen::Shown(shown) => all(truth, shown.applied, &shown.caller.user, Access::Read, shown.keys.iter()),
+impl Invariant for Authorized {
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        match observation {
+            Observation::Decided(one) => decided(one, committed),
+            Observation::KeysReturned(returned) => {
+                all(committed, returned.applied, &returned.caller.user, Access::Read, returned.keys.iter())
+            }
             _ => Ok(()),
         }
     }

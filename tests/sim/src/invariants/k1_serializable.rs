@@ -6,65 +6,65 @@ use std::collections::BTreeMap;
 
 use conclave_storage::types::Revision;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
-use crate::observation::{Answer, Call, Op};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
+use crate::observation::{Call, ClientResponse, Op};
 
 #[derive(Default)]
 pub(super) struct Serializable {
     /// Pending requests, with the highest revision returned before each began.
     open: BTreeMap<Op, (Call, Revision)>,
-    answered: Revision,
+    acknowledged: Revision,
 }
 
 impl Serializable {
-    fn answered(&mut self, op: Op, answer: &Answer, truth: &Truth) -> Verdict {
+    fn check_response(&mut self, op: Op, response: &ClientResponse, committed: &CommittedHistory) -> CheckResult {
         let Some((call, floor)) = self.open.remove(&op) else {
             return Err(format!("op {op} got an unrequested or duplicate response"));
         };
-        match (answer, &call) {
-            (Answer::Write { index, reply, revision }, Call::Write { .. }) => {
-                let Some(decided) = truth.at(*index) else {
+        match (response, &call) {
+            (ClientResponse::Write { index, reply, revision }, Call::Write { .. }) => {
+                let Some(decided) = committed.at(*index) else {
                     return Err(format!("op {op} returned entry {index}, which no member applied"));
                 };
                 let expected = &decided.expected;
                 must(*reply == expected.reply && *revision == expected.revision, || {
                     format!("op {op}, entry {index}, returned {reply:?} at {revision}, expected {expected:?}")
                 })?;
-                let late = if expected.made { *revision > floor } else { *revision >= floor };
+                let late = if expected.created_revision { *revision > floor } else { *revision >= floor };
                 must(late, || format!("op {op} took effect at {revision}, but {floor} was returned before it began"))?;
-                self.answered = self.answered.max(*revision);
+                self.acknowledged = self.acknowledged.max(*revision);
                 Ok(())
             }
-            (Answer::Read { revision, kvs }, Call::Read { range, linearizable }) => {
-                must(*kvs == truth.read(range, *revision), || {
+            (ClientResponse::Read { revision, kvs }, Call::Read { range, linearizable }) => {
+                must(*kvs == committed.read(range, *revision), || {
                     format!("op {op} read {range:?} at {revision} and found {kvs:?}")
                 })?;
                 must(!linearizable || *revision >= floor, || {
                     format!("op {op} read at {revision}, but {floor} was returned before it began")
                 })?;
                 if *linearizable {
-                    self.answered = self.answered.max(*revision);
+                    self.acknowledged = self.acknowledged.max(*revision);
                 }
                 Ok(())
             }
-            _ => Err(format!("op {op} got the unexpected response {answer:?}")),
+            _ => Err(format!("op {op} got the unexpected response {response:?}")),
         }
     }
 }
 
 impl Invariant for Serializable {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        match seen {
-            Seen::Called(_, Call::Members) | Seen::Answered(_, Answer::Members { .. }) => Ok(()),
-            Seen::Called(op, call) => {
-                self.open.insert(*op, (call.clone(), self.answered));
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        match observation {
+            Observation::Called(_, Call::Members) | Observation::Responded(_, ClientResponse::Members { .. }) => Ok(()),
+            Observation::Called(op, call) => {
+                self.open.insert(*op, (call.clone(), self.acknowledged));
                 Ok(())
             }
-            Seen::Lost(op) | Seen::Refused(op) => {
+            Observation::Lost(op) | Observation::Rejected(op) => {
                 self.open.remove(op);
                 Ok(())
             }
-            Seen::Answered(op, answer) => self.answered(*op, answer, truth),
+            Observation::Responded(op, response) => self.check_response(*op, response, committed),
             _ => Ok(()),
         }
     }

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use conclave_state::mvcc::KeyRange;
 use conclave_storage::types::{LogIndex, Revision};
 
-use super::{Invariant, Seen, Truth, Verdict, must};
-use crate::observation::Answer;
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
+use crate::observation::ClientResponse;
 
 #[derive(Default)]
 pub(super) struct Durable {
@@ -14,18 +14,18 @@ pub(super) struct Durable {
 }
 
 impl Invariant for Durable {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        match seen {
-            Seen::Answered(_, Answer::Write { index, revision, .. }) => {
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        match observation {
+            Observation::Responded(_, ClientResponse::Write { index, revision, .. }) => {
                 self.index = self.index.max(*index);
                 self.revision = self.revision.max(*revision);
                 Ok(())
             }
-            Seen::Answered(_, Answer::Read { revision, .. }) => {
+            Observation::Responded(_, ClientResponse::Read { revision, .. }) => {
                 self.revision = self.revision.max(*revision);
                 Ok(())
             }
-            Seen::Settled(found) => {
+            Observation::Settled(found) => {
                 let (member, at) = (found.member, found.position.revision);
                 must(found.applied >= self.index && at >= self.revision, || {
                     format!(
@@ -33,8 +33,8 @@ impl Invariant for Durable {
                         found.applied, self.index, self.revision
                     )
                 })?;
-                let everything = KeyRange::From(Bytes::from_static(b"\0"));
-                must(found.kvs == truth.read(&everything, at), || format!("m{member} settled with the wrong keys"))
+                let all_keys = KeyRange::From(Bytes::from_static(b"\0"));
+                must(found.kvs == committed.read(&all_keys, at), || format!("m{member} settled with the wrong keys"))
             }
             _ => Ok(()),
         }

@@ -2,17 +2,17 @@
 
 use conclave_storage::types::Revision;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 
 #[derive(Default)]
 pub(super) struct Revisions(Option<Revision>);
 
 impl Invariant for Revisions {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        let Seen::Decided(decided) = seen else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        let Observation::Decided(decided) = observation else { return Ok(()) };
         let before = self.0.unwrap_or(Revision::FIRST);
         let index = decided.slot.index;
-        let expected = &truth.at(index).expect("it was just decided").expected;
+        let expected = &committed.at(index).expect("it was just decided").expected;
         if expected.repeated {
             return must(decided.changes.is_empty(), || format!("entry {index} is a retry but made changes"));
         }

@@ -3,18 +3,18 @@
 
 use conclave_state::error::Error;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 
 #[derive(Default)]
 pub(super) struct Compaction;
 
 impl Invariant for Compaction {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        let Seen::Past(read) = seen else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        let Observation::Past(read) = observation else { return Ok(()) };
         let (at, compacted) = (read.revision, read.compacted);
-        must(compacted <= truth.position().compacted, || format!("unrequested compaction at {compacted}"))?;
+        must(compacted <= committed.position().compacted, || format!("unrequested compaction at {compacted}"))?;
         match &read.found {
-            Ok(found) => must(at >= compacted && *found == truth.read(&read.range, at), || {
+            Ok(found) => must(at >= compacted && *found == committed.read(&read.range, at), || {
                 format!("a read of {:?} at {at}, compacted at {compacted}, found {found:?}", read.range)
             }),
             Err(Error::Compacted) => must(at < compacted, || format!("{at} was refused, compacted at {compacted}")),

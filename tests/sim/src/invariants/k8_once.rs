@@ -7,7 +7,7 @@ use bytes::Bytes;
 use conclave_proto::conclave::raft::v1::RequestId;
 use conclave_storage::types::LogIndex;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::observation::{Call, Op};
 
 #[derive(Default)]
@@ -16,7 +16,7 @@ pub(super) struct Once {
     /// The log index that wrote each unique value.
     written: BTreeMap<Bytes, LogIndex>,
     open: BTreeMap<Op, Bytes>,
-    refused: BTreeSet<Bytes>,
+    rejected: BTreeSet<Bytes>,
 }
 
 /// Returns a value's unique prefix, up to the first dot.
@@ -26,19 +26,21 @@ pub(crate) fn unique_of(value: &[u8]) -> Bytes {
 }
 
 impl Invariant for Once {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        match seen {
-            Seen::Called(op, Call::Write { unique: Some(unique) }) => drop(self.open.insert(*op, unique.clone())),
-            Seen::Answered(op, _) | Seen::Lost(op) => drop(self.open.remove(op)),
-            Seen::Refused(op) => {
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        match observation {
+            Observation::Called(op, Call::Write { unique: Some(unique) }) => {
+                drop(self.open.insert(*op, unique.clone()))
+            }
+            Observation::Responded(op, _) | Observation::Lost(op) => drop(self.open.remove(op)),
+            Observation::Rejected(op) => {
                 if let Some(unique) = self.open.remove(op) {
                     must(!self.written.contains_key(&unique), || format!("op {op} was rejected but executed"))?;
-                    self.refused.insert(unique);
+                    self.rejected.insert(unique);
                 }
             }
-            Seen::Decided(decided) if !decided.changes.is_empty() => {
+            Observation::Decided(decided) if !decided.changes.is_empty() => {
                 let index = decided.slot.index;
-                let entry = truth.at(index).and_then(|known| known.entry.as_ref());
+                let entry = committed.at(index).and_then(|known| known.entry.as_ref());
                 let id = entry.and_then(|entry| entry.header.as_ref()?.request_id);
                 if let Some(RequestId { member, boot, sequence }) = id.filter(|id| id.sequence != 0) {
                     let first = *self.executed.entry((member, boot, sequence)).or_insert(index);
@@ -51,7 +53,7 @@ impl Invariant for Once {
                     decided.changes.iter().filter(|change| !change.kv.key.starts_with(crate::tenants::KEYS.as_bytes()));
                 for change in others.filter(|change| !change.kv.value.is_empty()) {
                     let unique = unique_of(&change.kv.value);
-                    must(!self.refused.contains(&unique), || format!("a refused request executes at {index}"))?;
+                    must(!self.rejected.contains(&unique), || format!("a refused request executes at {index}"))?;
                     let first = *self.written.entry(unique).or_insert(index);
                     must(first == index, || format!("one value is written at {first} and at {index}"))?;
                 }

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 
 use conclave_storage::types::{LogIndex, MemberId};
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 
 #[derive(Default)]
 pub(super) struct Monotonic(BTreeMap<MemberId, LogIndex>);
 
 impl Invariant for Monotonic {
-    fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
-        let Seen::Served(member, index) = *seen else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation, _: &CommittedHistory) -> CheckResult {
+        let Observation::Served(member, index) = *observation else { return Ok(()) };
         let before = self.0.insert(member, index).unwrap_or_default();
         must(index >= before, || format!("m{member} serves from index {index} after serving from {before}"))
     }

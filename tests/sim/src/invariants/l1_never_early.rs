@@ -8,7 +8,7 @@ use conclave_proto::conclave::raft::v1::command::Kind;
 use conclave_state::state::Reply;
 use conclave_storage::types::{LeaseId, LogIndex, MemberId};
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 
 #[derive(Default)]
 pub(super) struct NeverEarly {
@@ -20,9 +20,9 @@ struct Lease {
     ttl_ms: i64,
     since: Clocks,
     /// A later shortening: the remaining time and when it was requested.
-    hastened: Option<(u64, Clocks)>,
+    shortened: Option<(u64, Clocks)>,
     /// The leader and time of each checkpoint.
-    notes: Vec<(MemberId, Clocks)>,
+    checkpoints: Vec<(MemberId, Clocks)>,
     expired: Option<(MemberId, LogIndex, Clocks)>,
 }
 
@@ -40,13 +40,13 @@ fn in_time(
     lease: LeaseId,
     ttl_ms: i64,
     since: &Clocks,
-    notes: &[(MemberId, Clocks)],
+    checkpoints: &[(MemberId, Clocks)],
     expired: &(MemberId, LogIndex, Clocks),
-) -> Verdict {
+) -> CheckResult {
     let (leader, index, at) = expired;
     // Track the maximum elapsed time at each checkpoint; a leader may resume from any of them.
     let (mut gone, mut lived) = (vec![(0, since)], 0);
-    let later = notes.iter().filter(|(_, at)| since.iter().all(|(member, then)| reading(at, *member) >= *then));
+    let later = checkpoints.iter().filter(|(_, at)| since.iter().all(|(member, then)| reading(at, *member) >= *then));
     for (by, at) in later.map(|(by, at)| (*by, at)).chain([(*leader, at)]) {
         lived = gone.iter().map(|(ms, from)| ms + reading(at, by).saturating_sub(reading(from, by))).fold(0, u64::max);
         gone.push((lived, at));
@@ -57,57 +57,63 @@ fn in_time(
 }
 
 impl Invariant for NeverEarly {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        match seen {
-            Seen::Renewed(renewed) => {
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        match observation {
+            Observation::Renewed(renewed) => {
                 let Some(lease) = self.leases.get_mut(&renewed.lease) else { return Ok(()) };
                 match &lease.expired {
                     // The lease expired while the renewal was in flight. It may have been granted again since.
                     Some(expired) if reading(&expired.2, expired.0) >= reading(&renewed.called, expired.0) => {
-                        in_time(renewed.lease, renewed.ttl_ms, &renewed.called, &lease.notes, expired)?;
+                        in_time(renewed.lease, renewed.ttl_ms, &renewed.called, &lease.checkpoints, expired)?;
                     }
                     Some(_) => {}
                     None => {
                         let newer = |(member, at): &(MemberId, u64)| *at >= reading(&lease.since, *member);
                         if renewed.called.iter().all(newer) {
                             lease.since.clone_from(&renewed.called);
-                            lease.hastened =
-                                lease.hastened.take().filter(|(_, called)| !is_before(called, &renewed.called));
+                            lease.shortened =
+                                lease.shortened.take().filter(|(_, called)| !is_before(called, &renewed.called));
                         }
                     }
                 }
             }
-            Seen::Hastened { lease, left_ms, called } => {
+            Observation::Shortened { lease, remaining_ms, called } => {
                 if let Some(lease) = self.leases.get_mut(lease).filter(|lease| lease.expired.is_none()) {
-                    lease.hastened.get_or_insert_with(|| (*left_ms, called.clone()));
+                    lease.shortened.get_or_insert_with(|| (*remaining_ms, called.clone()));
                 }
             }
-            Seen::Decided(decided) => {
+            Observation::Decided(decided) => {
                 if let Ok(Reply::LeaseGrant(grant)) = &decided.reply {
                     let (ttl_ms, since) = (grant.ttl * 1_000, decided.clocks.clone());
                     self.leases.insert(
                         LeaseId(grant.id),
-                        Lease { ttl_ms, since, hastened: None, notes: Vec::new(), expired: None },
+                        Lease { ttl_ms, since, shortened: None, checkpoints: Vec::new(), expired: None },
                     );
                 }
-                let entry = truth.at(decided.slot.index).and_then(|known| known.entry.as_ref());
+                let entry = committed.at(decided.slot.index).and_then(|known| known.entry.as_ref());
                 let leader = entry.and_then(|entry| entry.header.as_ref()?.request_id).map_or(0, |id| id.member);
-                if let Some(Kind::LeaseCheckpoint(noted)) =
+                if let Some(Kind::LeaseCheckpoint(recorded)) =
                     entry.and_then(|entry| entry.command.as_ref()?.kind.as_ref())
                 {
-                    for left in &noted.leases {
+                    for remaining in &recorded.leases {
                         let note = (MemberId(leader), decided.clocks.clone());
-                        self.leases.entry(LeaseId(left.id)).and_modify(|lease| lease.notes.push(note));
+                        self.leases.entry(LeaseId(remaining.id)).and_modify(|lease| lease.checkpoints.push(note));
                     }
                 }
                 let Ok(Reply::Expired(ids)) = &decided.reply else { return Ok(()) };
                 let expired = (MemberId(leader), decided.slot.index, decided.clocks.clone());
                 for id in ids {
                     let Some(lease) = self.leases.get_mut(id) else { continue };
-                    let by_time = in_time(*id, lease.ttl_ms, &lease.since, &lease.notes, &expired);
-                    if let (Err(early), Some((left_ms, called))) = (&by_time, &lease.hastened) {
-                        in_time(*id, i64::try_from(*left_ms).unwrap_or(i64::MAX), called, &lease.notes, &expired)
-                            .map_err(|why| format!("{early}; and {why}"))?;
+                    let by_time = in_time(*id, lease.ttl_ms, &lease.since, &lease.checkpoints, &expired);
+                    if let (Err(early), Some((remaining_ms, called))) = (&by_time, &lease.shortened) {
+                        in_time(
+                            *id,
+                            i64::try_from(*remaining_ms).unwrap_or(i64::MAX),
+                            called,
+                            &lease.checkpoints,
+                            &expired,
+                        )
+                        .map_err(|reason| format!("{early}; and {reason}"))?;
                     } else {
                         by_time?;
                     }

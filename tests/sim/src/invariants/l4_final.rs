@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use conclave_proto::conclave::raft::v1::command::Kind;
 use conclave_storage::types::{LeaseId, MemberId};
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 
 #[derive(Default)]
 pub(super) struct Final {
@@ -14,17 +14,17 @@ pub(super) struct Final {
 }
 
 impl Invariant for Final {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        match seen {
-            Seen::Decided(decided) => {
-                let entry = truth.at(decided.slot.index).and_then(|known| known.entry.as_ref());
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        match observation {
+            Observation::Decided(decided) => {
+                let entry = committed.at(decided.slot.index).and_then(|known| known.entry.as_ref());
                 let kind = entry.and_then(|entry| entry.command.as_ref()?.kind.as_ref());
                 if let (Some(Kind::LeaseGrant(r)), Ok(_)) = (kind, &decided.reply) {
                     self.ended.remove(&LeaseId(r.id));
                 }
                 self.ended.extend(decided.ended().into_iter().map(|id| (id, decided.clocks.clone())));
             }
-            Seen::Renewed(renewed) => {
+            Observation::Renewed(renewed) => {
                 let Some(ended) = self.ended.get(&renewed.lease) else { return Ok(()) };
                 let called = |member| renewed.called.iter().find(|(one, _)| one == member).map(|(_, at)| *at);
                 let before = ended.iter().any(|(member, at)| called(member).is_some_and(|called| called <= *at));

@@ -3,15 +3,15 @@
 use conclave_proto::conclave::raft::v1::command::Kind;
 use conclave_state::state::Reply;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 
 #[derive(Default)]
 pub(super) struct StaleLeaders;
 
 impl Invariant for StaleLeaders {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        let Seen::Decided(decided) = seen else { return Ok(()) };
-        let Some(known) = truth.at(decided.slot.index) else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        let Observation::Decided(decided) = observation else { return Ok(()) };
+        let Some(known) = committed.at(decided.slot.index) else { return Ok(()) };
         let Some(entry) = &known.entry else { return Ok(()) };
         let proposed = entry.header.as_ref().map_or(0, |header| header.proposer_term);
         let by_clock = matches!(known.command(), Some(Kind::LeaseExpire(_)));

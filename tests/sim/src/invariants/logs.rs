@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use conclave_storage::types::{LogIndex, MemberId, Term};
 
-use crate::observation::{Seen, Slot};
+use crate::observation::{Observation, Slot};
 
 /// One member's log. `base` precedes its first entry.
 #[derive(Clone, Debug, Default)]
@@ -23,8 +23,8 @@ impl View {
     }
 
     pub(super) fn at(&self, index: LogIndex) -> Option<&Slot> {
-        let place = index.0.checked_sub(self.base.0.0 + 1)?;
-        self.slots.get(usize::try_from(place).ok()?)
+        let slot = index.0.checked_sub(self.base.0.0 + 1)?;
+        self.slots.get(usize::try_from(slot).ok()?)
     }
 
     fn take(&mut self, slots: &[Slot]) {
@@ -40,15 +40,15 @@ pub(super) struct Logs(BTreeMap<MemberId, View>);
 
 impl Logs {
     /// Updates the logs. Call after any check that needs their previous state.
-    pub(super) fn follow(&mut self, seen: &Seen) {
-        match seen {
-            Seen::Started(started) => {
+    pub(super) fn follow(&mut self, observation: &Observation) {
+        match observation {
+            Observation::Started(started) => {
                 self.0.insert(started.member, View { base: started.base, slots: started.log.clone() });
             }
-            Seen::LogBegins(member, base) => {
+            Observation::LogBegins(member, base) => {
                 self.0.insert(*member, View { base: *base, slots: Vec::new() });
             }
-            Seen::Logged(member, slots) => self.0.entry(*member).or_default().take(slots),
+            Observation::Logged(member, slots) => self.0.entry(*member).or_default().take(slots),
             _ => {}
         }
     }
@@ -58,7 +58,7 @@ impl Logs {
         self.0.get(&member).unwrap_or(&EMPTY)
     }
 
-    pub(super) fn look(&self, member: MemberId) -> Option<&View> {
+    pub(super) fn view(&self, member: MemberId) -> Option<&View> {
         self.0.get(&member)
     }
 }

@@ -1,4 +1,4 @@
-//! The invariants, one per file. Each checks observations ([`Seen`]) in order against the committed history. They do
+//! The invariants, one per file. Each checks observations ([`Observation`]) in order against the committed history. They do
 //! not depend on the simulator, so they also check recordings of real processes.
 //!
 //! - Raft: one leader per term, append-only leaders, log matching, leader completeness, state machine safety, durable
@@ -75,42 +75,45 @@ mod logs;
 mod tests;
 
 use super::{
-    committed::Truth,
-    observation::{Outcome, Seen},
+    committed::CommittedHistory,
+    observation::{Observation, Outcome},
 };
 
 /// The result of a check. An error describes the violation.
-pub type Verdict = Result<(), String>;
+pub type CheckResult = Result<(), String>;
 
 /// A stateful check over a sequence of observations.
 pub trait Invariant {
     /// # Errors
     /// Describes the violation.
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict;
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult;
 }
 
 /// The checker: all invariants and their shared committed history.
-pub struct Judge {
-    truth: Truth,
+pub struct Checker {
+    committed: CommittedHistory,
     all: Vec<(&'static str, Box<dyn Invariant>)>,
 }
 
-impl Default for Judge {
+impl Default for Checker {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Judge {
+impl Checker {
     #[must_use]
     pub fn new() -> Self {
-        Self { truth: Truth::new(), all: all() }
+        Self { committed: CommittedHistory::new(), all: all() }
     }
 
     /// Omits L1, for histories without the members' clock readings.
     #[must_use]
     pub fn without_clocks() -> Self {
-        Self { truth: Truth::new(), all: all().into_iter().filter(|(name, _)| !name.starts_with("L1 ")).collect() }
+        Self {
+            committed: CommittedHistory::new(),
+            all: all().into_iter().filter(|(name, _)| !name.starts_with("L1 ")).collect(),
+        }
     }
 
     /// Creates a checker with only the named invariant.
@@ -118,25 +121,27 @@ impl Judge {
     fn of(family: &str) -> Self {
         let all: Vec<_> = all().into_iter().filter(|(name, _)| name.starts_with(family)).collect();
         assert_eq!(all.len(), 1, "{family} names one invariant");
-        Self { truth: Truth::new(), all }
+        Self { committed: CommittedHistory::new(), all }
     }
 
     #[must_use]
-    pub fn truth(&self) -> &Truth {
-        &self.truth
+    pub fn committed(&self) -> &CommittedHistory {
+        &self.committed
     }
 
     /// # Errors
     /// The invariant that is broken, and how.
-    pub fn see(&mut self, seen: &Seen) -> Verdict {
-        if let Seen::Founded(founders) = seen {
-            self.truth.found(founders);
+    pub fn observe(&mut self, observation: &Observation) -> CheckResult {
+        if let Observation::Bootstrapped(initial_members) = observation {
+            self.committed.found(initial_members);
         }
-        if let Seen::Decided(decided) = seen {
-            self.truth.decide(decided).map_err(|why| format!("cannot extend the committed history: {why}"))?;
+        if let Observation::Decided(decided) = observation {
+            self.committed
+                .decide(decided)
+                .map_err(|reason| format!("cannot extend the committed history: {reason}"))?;
         }
         for (name, invariant) in &mut self.all {
-            invariant.see(seen, &self.truth).map_err(|why| format!("{name} is broken: {why}"))?;
+            invariant.observe(observation, &self.committed).map_err(|reason| format!("{name} is broken: {reason}"))?;
         }
         Ok(())
     }
@@ -154,7 +159,7 @@ fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
         ("R8 (leaders commit through their own term)", Box::<r08_own_term::OwnTerm>::default()),
         ("R9 (durable on a quorum)", Box::<r09_on_a_quorum::OnAQuorum>::default()),
         ("R10 (state matches the applied index)", Box::<r10_applied_is_true::AppliedIsTrue>::default()),
-        ("R11 (corrupt members do not vote or ack)", Box::<r11_corrupt_is_silent::RottenIsSilent>::default()),
+        ("R11 (corrupt members do not vote or ack)", Box::<r11_corrupt_is_silent::CorruptIsSilent>::default()),
         ("R13 (candidates know the membership)", Box::<r13_current_membership::CurrentMembership>::default()),
         ("K1 (strict serializability)", Box::<k1_serializable::Serializable>::default()),
         ("K2 (durability)", Box::<k2_durable::Durable>::default()),
@@ -171,14 +176,14 @@ fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
         ("W4 (atomic)", Box::<w04_atomic::AtomicRevisions>::default()),
         ("W5 (resumable)", Box::<w05_resumable::Resumable>::default()),
         ("W6 (bookmarkable)", Box::<w06_bookmarkable::Bookmarkable>::default()),
-        ("W7 (options are honoured)", Box::<w07_as_requested::AsAsked>::default()),
+        ("W7 (options are honoured)", Box::<w07_as_requested::AsRequested>::default()),
         ("W8 (nothing before its start)", Box::<w08_not_before::NotBefore>::default()),
         ("W9 (compaction is reported)", Box::<w09_compacted::Compacted>::default()),
         ("W10 (all events are delivered)", Box::<w10_reaches_head::ReachesHead>::default()),
         ("W11 (revisions never regress)", Box::<w11_never_back::NeverBack>::default()),
         ("W12 (events match history)", Box::<w12_true::True>::default()),
         ("L1 (never early)", Box::<l1_never_early::NeverEarly>::default()),
-        ("L2 (expiry deletes all keys)", Box::<l2_atomic::Whole>::default()),
+        ("L2 (expiry deletes all keys)", Box::<l2_atomic::AtomicLeases>::default()),
         ("L4 (expiry is final)", Box::<l4_final::Final>::default()),
         ("L5 (stale leaders)", Box::<l5_stale_leaders::StaleLeaders>::default()),
         ("L6 (as granted)", Box::<l6_as_granted::AsGranted>::default()),
@@ -186,15 +191,15 @@ fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
         ("X3 (fenced)", Box::<x3_fenced::Fenced>::default()),
         ("X4 (holders have a live key, and X5: in order)", Box::<x4_alive::Alive>::default()),
         ("X6 (observed in order)", Box::<x6_observed::Observed>::default()),
-        ("A1 (permissions are enforced)", Box::<a1_authorized::NothingUnasked>::default()),
+        ("A1 (permissions are enforced)", Box::<a1_authorized::Authorized>::default()),
         ("A2 (old tokens)", Box::<a2_old_tokens::OldTokens>::default()),
         ("M1 (members)", Box::<m1_members::Members>::default()),
-        ("S1 (snapshots are complete)", Box::<s1_snapshots::Archives>::default()),
+        ("S1 (snapshots are complete)", Box::<s1_snapshots::Snapshots>::default()),
         ("V1 (levels)", Box::<v1_levels::Levels>::default()),
     ]
 }
 
-/// Returns the error from `why` unless `so` is true.
-fn must(so: bool, why: impl FnOnce() -> String) -> Verdict {
-    if so { Ok(()) } else { Err(why()) }
+/// Returns the error from `reason` unless `holds` is true.
+fn must(holds: bool, reason: impl FnOnce() -> String) -> CheckResult {
+    if holds { Ok(()) } else { Err(reason()) }
 }

@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 
 use conclave_storage::types::{MemberId, Term};
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 
 #[derive(Default)]
 pub(super) struct OneLeader(BTreeMap<Term, MemberId>);
 
 impl Invariant for OneLeader {
-    fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
-        let Seen::Standing(member, standing) = seen else { return Ok(()) };
-        if !standing.leading {
+    fn observe(&mut self, observation: &Observation, _: &CommittedHistory) -> CheckResult {
+        let Observation::RaftStatus(member, status) = observation else { return Ok(()) };
+        if !status.leading {
             return Ok(());
         }
-        let known = *self.0.entry(standing.term).or_insert(*member);
-        must(known == *member, || format!("m{known} and m{member} both lead term {}", standing.term))
+        let known = *self.0.entry(status.term).or_insert(*member);
+        must(known == *member, || format!("m{known} and m{member} both lead term {}", status.term))
     }
 }

@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 
 use conclave_storage::types::{MemberId, Term};
 
-use super::{Invariant, Seen, Truth, Verdict, logs::Logs, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, logs::Logs, must};
 
 #[derive(Default)]
 pub(super) struct AppendOnly {
-    leads: BTreeMap<MemberId, Term>,
+    terms: BTreeMap<MemberId, Term>,
     logs: Logs,
 }
 
 impl Invariant for AppendOnly {
-    fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
-        match seen {
-            Seen::Standing(member, standing) if standing.leading => drop(self.leads.insert(*member, standing.term)),
-            Seen::Standing(member, _) | Seen::Died(member) => drop(self.leads.remove(member)),
-            Seen::Logged(member, slots) => {
+    fn observe(&mut self, observation: &Observation, _: &CommittedHistory) -> CheckResult {
+        match observation {
+            Observation::RaftStatus(member, status) if status.leading => drop(self.terms.insert(*member, status.term)),
+            Observation::RaftStatus(member, _) | Observation::Died(member) => drop(self.terms.remove(member)),
+            Observation::Logged(member, slots) => {
                 if let (Some(term), Some(first), Some(log)) =
-                    (self.leads.get(member), slots.first(), self.logs.look(*member))
+                    (self.terms.get(member), slots.first(), self.logs.view(*member))
                 {
                     // Entries of an earlier term were accepted as a follower, in the step of its election.
                     let own = first.term == *term;
@@ -30,7 +30,7 @@ impl Invariant for AppendOnly {
             }
             _ => {}
         }
-        self.logs.follow(seen);
+        self.logs.follow(observation);
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use conclave_replica::raft::message::MessageKind;
 use conclave_storage::types::{LogIndex, MemberId, Term};
 
-use super::{Invariant, Seen, Truth, Verdict, logs::Logs, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, logs::Logs, must};
 use crate::observation::{Slot, Started};
 
 #[derive(Default)]
@@ -28,8 +28,9 @@ impl LogMatching {
     /// Forgets the entries that a restarted member lost.
     fn forget(&mut self, started: &Started) {
         let has = |index: LogIndex, term| {
-            let place = index.0.checked_sub(started.base.0.0 + 1).and_then(|place| usize::try_from(place).ok());
-            place.and_then(|place| started.log.get(place)).is_some_and(|slot| slot.term == term)
+            let position =
+                index.0.checked_sub(started.base.0.0 + 1).and_then(|position| usize::try_from(position).ok());
+            position.and_then(|position| started.log.get(position)).is_some_and(|slot| slot.term == term)
         };
         self.known.retain(|(index, term), known| {
             if *index > started.base.0 && !has(*index, *term) {
@@ -39,7 +40,7 @@ impl LogMatching {
         });
     }
 
-    fn check(&mut self, member: MemberId, before: Option<Term>, slots: &[Slot]) -> Verdict {
+    fn check(&mut self, member: MemberId, before: Option<Term>, slots: &[Slot]) -> CheckResult {
         let mut before = before;
         for slot in slots {
             if let Some(prev) = before {
@@ -57,13 +58,13 @@ impl LogMatching {
 }
 
 impl Invariant for LogMatching {
-    fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
-        match seen {
-            Seen::Started(started) => {
+    fn observe(&mut self, observation: &Observation, _: &CommittedHistory) -> CheckResult {
+        match observation {
+            Observation::Started(started) => {
                 self.forget(started);
                 self.check(started.member, Some(started.base.1), &started.log)?;
             }
-            Seen::Logged(member, slots) => {
+            Observation::Logged(member, slots) => {
                 let Some(first) = slots.first() else { return Ok(()) };
                 let log = self.logs.of(*member);
                 must(first.index <= log.last().next() && first.index > log.base.0, || {
@@ -72,13 +73,13 @@ impl Invariant for LogMatching {
                 self.check(*member, log.term(LogIndex(first.index.0 - 1)), slots)?;
             }
             // Entries must directly follow the message's index. This guards against a known raft-rs bug.
-            Seen::Sent(message) if message.kind == MessageKind::Append => {
+            Observation::Sent(message) if message.kind == MessageKind::Append => {
                 let follow = (message.index.0 + 1..).zip(&message.entries).all(|(due, entry)| entry.index.0 == due);
                 must(follow, || format!("m{} appends non-consecutive entries after {}", message.from, message.index))?;
             }
             _ => {}
         }
-        self.logs.follow(seen);
+        self.logs.follow(observation);
         Ok(())
     }
 }

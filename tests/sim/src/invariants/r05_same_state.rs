@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use conclave_storage::types::{LogIndex, MemberId};
 
-use super::{Invariant, Outcome, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, Outcome, must};
 
 #[derive(Default)]
 pub(super) struct SameState {
@@ -13,26 +13,26 @@ pub(super) struct SameState {
 }
 
 impl Invariant for SameState {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        match seen {
-            Seen::Started(started) => {
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        match observation {
+            Observation::Started(started) => {
                 self.applied.insert(started.member, started.applied);
             }
-            Seen::Installed(member, index) => {
+            Observation::Installed(member, index) => {
                 let before = self.applied.insert(*member, *index).unwrap_or_default();
                 must(*index > before, || format!("m{member} went from {before} back to {index}"))?;
             }
-            Seen::Applied(member, slot, outcome) => {
+            Observation::Applied(member, slot, outcome) => {
                 let before = self.applied.insert(*member, slot.index).unwrap_or_default();
                 must(slot.index == before.next(), || format!("m{member} applied {} after {before}", slot.index))?;
-                let decided = truth.at(slot.index).map(|decided| decided.slot);
+                let decided = committed.at(slot.index).map(|decided| decided.slot);
                 must(decided.is_none_or(|decided| decided == *slot), || {
                     format!("m{member} applied a conflicting entry {}: {slot:?}, {decided:?}", slot.index)
                 })?;
                 let known = *self.outcomes.entry(slot.index).or_insert(*outcome);
                 // Only members with watchers collect changes. The oracle always does, and reports first.
-                let told = outcome.changes.is_none() || known.changes == outcome.changes;
-                must(told && known.rest == outcome.rest, || {
+                let reported = outcome.changes.is_none() || known.changes == outcome.changes;
+                must(reported && known.rest == outcome.rest, || {
                     format!("entry {} had a different outcome on m{member}", slot.index)
                 })?;
             }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use conclave_replica::raft::message::MessageKind;
 use conclave_storage::types::{LogIndex, MemberId, Term};
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 
 #[derive(Default)]
 pub(super) struct VotesLast {
@@ -23,7 +23,7 @@ impl VotesLast {
         *newest = term.max(*newest);
     }
 
-    fn vote(&mut self, member: MemberId, term: Term, to: MemberId) -> Verdict {
+    fn vote(&mut self, member: MemberId, term: Term, to: MemberId) -> CheckResult {
         self.promise(member, term);
         let known = *self.votes.entry((member, term)).or_insert(to);
         must(known == to, || format!("m{member} voted for m{known} and for m{to} in term {term}"))
@@ -31,9 +31,9 @@ impl VotesLast {
 }
 
 impl Invariant for VotesLast {
-    fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
-        match seen {
-            Seen::Sent(message) if !message.reject => match message.kind {
+    fn observe(&mut self, observation: &Observation, _: &CommittedHistory) -> CheckResult {
+        match observation {
+            Observation::Sent(message) if !message.reject => match message.kind {
                 MessageKind::RequestVote => self.vote(message.from, message.term, message.from),
                 MessageKind::RequestVoteResponse => self.vote(message.from, message.term, message.to),
                 MessageKind::AppendResponse => {
@@ -44,7 +44,7 @@ impl Invariant for VotesLast {
                 }
                 _ => Ok(()),
             },
-            Seen::Started(started) => {
+            Observation::Started(started) => {
                 let member = started.member;
                 let promised = self.terms.get(&member).copied().unwrap_or_default();
                 must(started.term >= promised, || {

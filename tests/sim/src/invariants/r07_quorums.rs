@@ -4,33 +4,33 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_replica::raft::core::Standing;
+use conclave_replica::raft::core::RaftStatus;
 use conclave_storage::types::{LogIndex, MemberId, Term};
 
-use super::{Invariant, Seen, Truth, Verdict, logs::Logs, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, logs::Logs, must};
 use crate::observation::Slot;
 
 #[derive(Default)]
 pub(super) struct Quorums {
     logs: Logs,
-    standing: BTreeMap<MemberId, Standing>,
+    raft_status: BTreeMap<MemberId, RaftStatus>,
     /// Changes that appeared in any log.
-    made: BTreeSet<(LogIndex, Term)>,
+    changes: BTreeSet<(LogIndex, Term)>,
     /// Changes whose leader must still report an own-term commit, within the same step.
     unproven: BTreeMap<MemberId, Slot>,
 }
 
 impl Quorums {
     /// Checks a change on its first appearance in any log.
-    fn is_made(&mut self, member: MemberId, slot: Slot, truth: &Truth) -> Verdict {
+    fn check_new_change(&mut self, member: MemberId, slot: Slot, committed: &CommittedHistory) -> CheckResult {
         let log = self.logs.of(member);
         let earlier = log.slots.iter().rev().find(|other| other.change && other.index < slot.index);
-        must(earlier.is_none_or(|earlier| earlier.index <= truth.applied()), || {
+        must(earlier.is_none_or(|earlier| earlier.index <= committed.applied()), || {
             let before = earlier.map_or(LogIndex(0), |earlier| earlier.index);
             format!("m{member} makes a change at {} while that at {before} is under way", slot.index)
         })?;
-        let standing = self.standing.get(&member).copied().unwrap_or_default();
-        if !(standing.leading && standing.term == slot.term && standing.term_committed) {
+        let status = self.raft_status.get(&member).copied().unwrap_or_default();
+        if !(status.leading && status.term == slot.term && status.term_committed) {
             self.unproven.insert(member, slot);
         }
         Ok(())
@@ -38,27 +38,27 @@ impl Quorums {
 }
 
 impl Invariant for Quorums {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        self.logs.follow(seen);
-        match seen {
-            Seen::Started(started) => {
-                self.standing.remove(&started.member);
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        self.logs.follow(observation);
+        match observation {
+            Observation::Started(started) => {
+                self.raft_status.remove(&started.member);
                 self.unproven.remove(&started.member);
             }
-            Seen::Logged(member, slots) => {
+            Observation::Logged(member, slots) => {
                 for slot in slots.iter().filter(|slot| slot.change) {
-                    if self.made.insert((slot.index, slot.term)) {
-                        self.is_made(*member, *slot, truth)?;
+                    if self.changes.insert((slot.index, slot.term)) {
+                        self.check_new_change(*member, *slot, committed)?;
                     }
                 }
             }
-            Seen::Standing(member, standing) => {
-                self.standing.insert(*member, *standing);
-                if standing.leading && standing.term_committed {
+            Observation::RaftStatus(member, status) => {
+                self.raft_status.insert(*member, *status);
+                if status.leading && status.term_committed {
                     self.unproven.remove(member);
                 }
             }
-            Seen::Sent(message) => {
+            Observation::Sent(message) => {
                 if let Some(slot) = self.unproven.get(&message.from) {
                     return Err(format!(
                         "m{} makes a change at {} before it knows that an entry of term {} is committed",
@@ -66,10 +66,12 @@ impl Invariant for Quorums {
                     ));
                 }
             }
-            Seen::Decided(decided) => {
+            Observation::Decided(decided) => {
                 let index = decided.slot.index;
-                let (now, before) = truth.configs(index);
-                must(now.meets(before), || format!("entry {index}: quorums of {before:?} and {now:?} do not overlap"))?;
+                let (now, before) = committed.configs(index);
+                must(now.intersects(before), || {
+                    format!("entry {index}: quorums of {before:?} and {now:?} do not overlap")
+                })?;
                 must(decided.config.is_some() == decided.slot.change, || {
                     format!("entry {index} has the wrong Raft entry type")
                 })?;

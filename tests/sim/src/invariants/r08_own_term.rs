@@ -2,27 +2,27 @@
 
 use std::collections::BTreeMap;
 
-use conclave_replica::raft::core::Standing;
+use conclave_replica::raft::core::RaftStatus;
 use conclave_storage::types::MemberId;
 
-use super::{Invariant, Seen, Truth, Verdict, logs::Logs, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, logs::Logs, must};
 
 #[derive(Default)]
 pub(super) struct OwnTerm {
-    standing: BTreeMap<MemberId, Standing>,
+    raft_status: BTreeMap<MemberId, RaftStatus>,
     logs: Logs,
 }
 
 impl Invariant for OwnTerm {
-    fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
-        self.logs.follow(seen);
-        match seen {
-            Seen::Started(started) => drop(self.standing.remove(&started.member)),
-            Seen::Standing(member, now) => {
-                let before = self.standing.insert(*member, *now).unwrap_or_default();
-                let led = before.leading && now.leading && before.term == now.term;
-                if led && now.commit > before.commit {
-                    let term = self.logs.look(*member).and_then(|log| log.term(now.commit));
+    fn observe(&mut self, observation: &Observation, _: &CommittedHistory) -> CheckResult {
+        self.logs.follow(observation);
+        match observation {
+            Observation::Started(started) => drop(self.raft_status.remove(&started.member)),
+            Observation::RaftStatus(member, now) => {
+                let before = self.raft_status.insert(*member, *now).unwrap_or_default();
+                let leader_view = before.leading && now.leading && before.term == now.term;
+                if leader_view && now.commit > before.commit {
+                    let term = self.logs.view(*member).and_then(|log| log.term(now.commit));
                     must(term == Some(now.term), || {
                         format!("m{member} in term {} counted entry {} of term {term:?}", now.term, now.commit)
                     })?;

@@ -6,17 +6,17 @@ use std::collections::BTreeSet;
 use conclave_replica::raft::message::MessageKind;
 use conclave_storage::types::MemberId;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 
 #[derive(Default)]
-pub(super) struct RottenIsSilent(BTreeSet<MemberId>);
+pub(super) struct CorruptIsSilent(BTreeSet<MemberId>);
 
-impl Invariant for RottenIsSilent {
-    fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
-        match seen {
-            Seen::Damaged(member) => drop(self.0.insert(*member)),
-            Seen::Recovered(member) => drop(self.0.remove(member)),
-            Seen::Sent(message) if !message.reject && self.0.contains(&message.from) => {
+impl Invariant for CorruptIsSilent {
+    fn observe(&mut self, observation: &Observation, _: &CommittedHistory) -> CheckResult {
+        match observation {
+            Observation::Damaged(member) => drop(self.0.insert(*member)),
+            Observation::Recovered(member) => drop(self.0.remove(member)),
+            Observation::Sent(message) if !message.reject && self.0.contains(&message.from) => {
                 let promises = matches!(
                     message.kind,
                     MessageKind::AppendResponse | MessageKind::RequestVote | MessageKind::RequestVoteResponse

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use conclave_replica::raft::message::MessageKind;
 use conclave_storage::types::{LogIndex, MemberId};
 
-use super::{Invariant, Seen, Truth, Verdict, logs::Logs, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, logs::Logs, must};
 
 #[derive(Default)]
 pub(super) struct CurrentMembership {
@@ -15,13 +15,15 @@ pub(super) struct CurrentMembership {
 }
 
 impl Invariant for CurrentMembership {
-    fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
-        self.logs.follow(seen);
-        match seen {
-            Seen::Started(started) => drop(self.applied.insert(started.member, started.applied)),
-            Seen::Applied(member, slot, _) => drop(self.applied.insert(*member, slot.index)),
+    fn observe(&mut self, observation: &Observation, _: &CommittedHistory) -> CheckResult {
+        self.logs.follow(observation);
+        match observation {
+            Observation::Started(started) => drop(self.applied.insert(started.member, started.applied)),
+            Observation::Applied(member, slot, _) => drop(self.applied.insert(*member, slot.index)),
             // A vote request carries the commit index at the start of its campaign.
-            Seen::Sent(message) if matches!(message.kind, MessageKind::RequestPreVote | MessageKind::RequestVote) => {
+            Observation::Sent(message)
+                if matches!(message.kind, MessageKind::RequestPreVote | MessageKind::RequestVote) =>
+            {
                 let (member, log) = (message.from, self.logs.of(message.from));
                 let applied = self.applied.get(&member).copied().unwrap_or_default();
                 for slot in (applied.0 + 1..=message.commit.0).filter_map(|index| log.at(LogIndex(index))) {

@@ -3,26 +3,26 @@
 
 use conclave_storage::types::{LogIndex, MemberId};
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 
 #[derive(Default)]
-pub(super) struct Archives {
+pub(super) struct Snapshots {
     /// A snapshot that was just installed. Its contents are observed next.
     installed: Option<(MemberId, LogIndex)>,
 }
 
-impl Invariant for Archives {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        match seen {
-            Seen::Installed(member, index) => self.installed = Some((*member, *index)),
-            Seen::Restored(found) => {
+impl Invariant for Snapshots {
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        match observation {
+            Observation::Installed(member, index) => self.installed = Some((*member, *index)),
+            Observation::Restored(found) => {
                 let (member, applied) = (found.member, found.applied);
                 if let Some(installed) = self.installed.take() {
                     must(installed == (member, applied), || {
                         format!("m{member} unexpectedly holds the state of entry {applied}")
                     })?;
                 }
-                let Some(decided) = truth.at(applied) else { return Ok(()) };
+                let Some(decided) = committed.at(applied) else { return Ok(()) };
                 let table = &decided.table;
                 let members = found.members == table.list() && found.removed == table.removed;
                 must(members, || format!("m{member} has the wrong members for entry {applied}"))?;

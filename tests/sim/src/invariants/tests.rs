@@ -9,25 +9,25 @@ use conclave_proto::{
     mvccpb::KeyValue,
 };
 use conclave_replica::raft::{
-    core::Standing,
+    core::RaftStatus,
     message::{Message, MessageKind},
 };
 use conclave_state::{error::Error, lease::Grant, state::Reply};
 use conclave_storage::types::{LeaseId, LogIndex, MemberId, Revision, Term};
 use prost::Message as _;
 
-use super::Judge;
+use super::Checker;
 use crate::{
     Options, World,
-    committed::Truth,
+    committed::CommittedHistory,
     holders,
-    observation::{Answer, Call, Decided, Outcome, Renewed, Seen, Slot, Started, Watch, event_revision},
+    observation::{Call, ClientResponse, Decided, Observation, Outcome, Renewed, Slot, Started, Watch, event_revision},
     table::Config,
 };
 
-type History = Vec<Seen>;
+type History = Vec<Observation>;
 /// Mutates a history, or returns `None` if the mutation does not apply.
-type Bend = fn(History) -> Option<History>;
+type Mutation = fn(History) -> Option<History>;
 
 /// Records three-member runs, some with membership changes.
 fn histories() -> Vec<History> {
@@ -38,95 +38,97 @@ fn histories() -> Vec<History> {
     (1..=6).map(|seed| World::of(seed, busy(seed), false).record(30_000)).collect()
 }
 
-/// Mutates the last observation that `bend` applies to.
-fn at_last(mut history: History, bend: impl Fn(&mut Seen) -> bool) -> Option<History> {
-    history.iter_mut().rev().any(bend).then_some(history)
+/// Mutates the last observation that `mutate` applies to.
+fn at_last(mut history: History, mutate: impl Fn(&mut Observation) -> bool) -> Option<History> {
+    history.iter_mut().rev().any(mutate).then_some(history)
 }
 
 /// Appends observations.
-fn and_then(mut history: History, more: impl IntoIterator<Item = Seen>) -> Option<History> {
+fn and_then(mut history: History, more: impl IntoIterator<Item = Observation>) -> Option<History> {
     history.extend(more);
     Some(history)
 }
 
-fn last<T>(history: &History, find: impl Fn(&Seen) -> Option<T>) -> Option<T> {
+fn last<T>(history: &History, find: impl Fn(&Observation) -> Option<T>) -> Option<T> {
     history.iter().rev().find_map(find)
 }
 
-fn truth(history: &History) -> Truth {
-    let mut truth = Truth::new();
-    for seen in history {
-        match seen {
-            Seen::Founded(founders) => truth.found(founders),
-            Seen::Decided(decided) => truth.decide(decided).expect("a valid history"),
+fn committed(history: &History) -> CommittedHistory {
+    let mut committed = CommittedHistory::new();
+    for observation in history {
+        match observation {
+            Observation::Bootstrapped(initial_members) => committed.found(initial_members),
+            Observation::Decided(decided) => committed.decide(decided).expect("a valid history"),
             _ => {}
         }
     }
-    truth
+    committed
 }
 
 /// Returns the last leader and its Raft status.
-fn leader(history: &History) -> Option<(MemberId, Standing)> {
-    last(history, |seen| match seen {
-        Seen::Standing(member, standing) if standing.leading => Some((*member, *standing)),
+fn leader(history: &History) -> Option<(MemberId, RaftStatus)> {
+    last(history, |observation| match observation {
+        Observation::RaftStatus(member, status) if status.leading => Some((*member, *status)),
         _ => None,
     })
 }
 
 fn started(history: &History) -> Option<Started> {
-    last(history, |seen| match seen {
-        Seen::Started(started) if started.log.len() > 3 && started.term > Term(1) => Some(started.clone()),
+    last(history, |observation| match observation {
+        Observation::Started(started) if started.log.len() > 3 && started.term > Term(1) => Some(started.clone()),
         _ => None,
     })
 }
 
-fn at_last_decided(history: History, bend: impl Fn(&mut Decided) -> bool) -> Option<History> {
-    at_last(history, |seen| match seen {
-        Seen::Decided(decided) => bend(decided),
+fn at_last_decided(history: History, mutate: impl Fn(&mut Decided) -> bool) -> Option<History> {
+    at_last(history, |observation| match observation {
+        Observation::Decided(decided) => mutate(decided),
         _ => false,
     })
 }
 
-const RAFT: &[(&str, &str, Bend)] = &[
+const RAFT: &[(&str, &str, Mutation)] = &[
     ("R1", "another member leads the same term", |history| {
-        let (member, standing) = leader(&history)?;
-        and_then(history, [Seen::Standing(MemberId(member.0 % 3 + 1), standing)])
+        let (member, status) = leader(&history)?;
+        and_then(history, [Observation::RaftStatus(MemberId(member.0 % 3 + 1), status)])
     }),
     ("R13", "a member campaigns with an unapplied membership change", |history| {
         let mut started = Started { applied: LogIndex(0), ..started(&history)? };
         started.log[0].change = true;
         let request = Message::new(MessageKind::RequestVote, started.member, MemberId(9), started.term);
         let request = Message { commit: started.log[0].index, ..request };
-        and_then(history, [Seen::Started(started), Seen::Sent(request)])
+        and_then(history, [Observation::Started(started), Observation::Sent(request)])
     }),
     ("R2", "a leader writes its last entry again", |history| {
-        let (member, standing) = leader(&history)?;
-        let own = last(&history, |seen| match seen {
-            Seen::Logged(who, slots) if *who == member && slots[0].term == standing.term => Some(slots.clone()),
+        let (member, status) = leader(&history)?;
+        let own = last(&history, |observation| match observation {
+            Observation::Logged(actor, slots) if *actor == member && slots[0].term == status.term => {
+                Some(slots.clone())
+            }
             _ => None,
         })?;
-        and_then(history, [Seen::Standing(member, standing), Seen::Logged(member, own)])
+        and_then(history, [Observation::RaftStatus(member, status), Observation::Logged(member, own)])
     }),
     ("R3", "an entry differs on one member", |mut history| {
         // The cluster may have shrunk to one member by the end, so use an entry that two members logged in succession.
         let mut previous: Option<(MemberId, Slot)> = None;
-        let mut bent = false;
-        for seen in &mut history {
-            match seen {
-                Seen::Started(_) => previous = None,
-                Seen::Logged(member, slots) if !bent => {
-                    bent = previous.is_some_and(|(other, slot)| other != *member && slot == slots[0]);
+        let mut mutated = false;
+        for observation in &mut history {
+            match observation {
+                Observation::Started(_) => previous = None,
+                Observation::Logged(member, slots) if !mutated => {
+                    mutated = previous.is_some_and(|(other, slot)| other != *member && slot == slots[0]);
                     previous = Some((*member, slots[0]));
-                    slots[0].digest ^= u32::from(bent);
+                    slots[0].digest ^= u32::from(mutated);
                 }
                 _ => {}
             }
         }
-        bent.then_some(history)
+        mutated.then_some(history)
     }),
     ("R3", "an entry is left out of a log", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Logged(_, slots) if slots.len() > 1 => {
+        at_last(history, |observation| match observation {
+            Observation::Logged(_, slots) if slots.len() > 1 => {
                 slots.remove(0);
                 slots[0].index.0 += 1;
                 true
@@ -135,8 +137,8 @@ const RAFT: &[(&str, &str, Bend)] = &[
         })
     }),
     ("R3", "entries are sent under a later index", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Sent(message) if message.kind == MessageKind::Append && !message.entries.is_empty() => {
+        at_last(history, |observation| match observation {
+            Observation::Sent(message) if message.kind == MessageKind::Append && !message.entries.is_empty() => {
                 message.index.0 += 1;
                 true
             }
@@ -147,12 +149,12 @@ const RAFT: &[(&str, &str, Bend)] = &[
         let started = started(&history)?;
         let base = (LogIndex(0), Term(0));
         let empty = Started { base, log: Vec::new(), ..started.clone() };
-        let standing = Standing { leading: true, term: Term(9_999), ..Standing::default() };
-        and_then(history, [Seen::Started(empty), Seen::Standing(started.member, standing)])
+        let status = RaftStatus { leading: true, term: Term(9_999), ..RaftStatus::default() };
+        and_then(history, [Observation::Started(empty), Observation::RaftStatus(started.member, status)])
     }),
     ("R5", "an entry had another outcome on one member", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Applied(_, _, outcome) => {
+        at_last(history, |observation| match observation {
+            Observation::Applied(_, _, outcome) => {
                 outcome.rest ^= 1;
                 true
             }
@@ -160,8 +162,8 @@ const RAFT: &[(&str, &str, Bend)] = &[
         })
     }),
     ("R5", "one member's watchers get different events", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Applied(_, _, Outcome { changes: Some(changes), .. }) => {
+        at_last(history, |observation| match observation {
+            Observation::Applied(_, _, Outcome { changes: Some(changes), .. }) => {
                 *changes ^= 1;
                 true
             }
@@ -169,8 +171,8 @@ const RAFT: &[(&str, &str, Bend)] = &[
         })
     }),
     ("R5", "a member applied another entry", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Applied(_, slot, _) => {
+        at_last(history, |observation| match observation {
+            Observation::Applied(_, slot, _) => {
                 slot.digest ^= 1;
                 true
             }
@@ -178,51 +180,53 @@ const RAFT: &[(&str, &str, Bend)] = &[
         })
     }),
     ("R5", "a member left out an entry", |mut history| {
-        let place = history.iter().position(|seen| matches!(seen, Seen::Applied(..)))?;
-        history.remove(place);
+        let index = history.iter().position(|observation| matches!(observation, Observation::Applied(..)))?;
+        history.remove(index);
         Some(history)
     }),
     ("R6", "a term goes back", |history| {
         let started = started(&history)?;
-        and_then(history, [Seen::Started(Started { term: Term(1), vote: None, ..started })])
+        and_then(history, [Observation::Started(Started { term: Term(1), vote: None, ..started })])
     }),
     ("R6", "a vote is forgotten", |history| {
         let (vote, started) = (last(&history, vote)?, started(&history)?);
         let (member, term, _) = vote;
-        and_then(history, [Seen::Started(Started { member, term, vote: None, ..started })])
+        and_then(history, [Observation::Started(Started { member, term, vote: None, ..started })])
     }),
     ("R6", "a member votes twice", |history| {
-        let message = last(&history, |seen| match seen {
-            Seen::Sent(message) if vote(seen).is_some() => Some(message.clone()),
+        let message = last(&history, |observation| match observation {
+            Observation::Sent(message) if vote(observation).is_some() => Some(message.clone()),
             _ => None,
         });
         let mut again = message?;
         again.to = MemberId(again.to.0 % 3 + 1);
-        and_then(history, [Seen::Sent(again)])
+        and_then(history, [Observation::Sent(again)])
     }),
     ("R6", "an acknowledged entry is gone", |history| {
-        let (member, term) = last(&history, |seen| match seen {
-            Seen::Sent(message) if message.kind == MessageKind::AppendResponse && !message.reject => {
+        let (member, term) = last(&history, |observation| match observation {
+            Observation::Sent(message) if message.kind == MessageKind::AppendResponse && !message.reject => {
                 Some((message.from, message.term))
             }
             _ => None,
         })?;
-        let vote = last(&history, |seen| vote(seen).filter(|(who, when, _)| (*who, *when) == (member, term)));
+        let vote = last(&history, |observation| {
+            vote(observation).filter(|(actor, when, _)| (*actor, *when) == (member, term))
+        });
         let started = started(&history)?;
         let vote = vote.map(|(_, _, to)| to).or(Some(MemberId(1)));
         let base = (LogIndex(0), Term(0));
-        and_then(history, [Seen::Started(Started { member, term, vote, base, log: Vec::new(), ..started })])
+        and_then(history, [Observation::Started(Started { member, term, vote, base, log: Vec::new(), ..started })])
     }),
     ("R8", "a leader counts an entry of an earlier term", |history| {
         let started = started(&history)?;
-        let leads = |commit| Standing { leading: true, term: Term(9_999), commit, ..Standing::default() };
+        let is_leader = |commit| RaftStatus { leading: true, term: Term(9_999), commit, ..RaftStatus::default() };
         let (member, first, last) = (started.member, started.log[0].index, started.log[1].index);
-        let more = [leads(first), leads(last)].map(|standing| Seen::Standing(member, standing));
-        and_then(history, [Seen::Started(started)].into_iter().chain(more))
+        let more = [is_leader(first), is_leader(last)].map(|status| Observation::RaftStatus(member, status));
+        and_then(history, [Observation::Started(started)].into_iter().chain(more))
     }),
     ("R9", "an entry commits on only one disk", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Stored { holders, .. } => {
+        at_last(history, |observation| match observation {
+            Observation::Stored { holders, .. } => {
                 let last = holders.pop_last();
                 holders.clear();
                 holders.extend(last);
@@ -232,9 +236,9 @@ const RAFT: &[(&str, &str, Bend)] = &[
         })
     }),
     ("R11", "a member with a corrupt log acknowledges", |mut history| {
-        let place = history.iter().rposition(|seen| vote(seen).is_some())?;
-        let (member, _, _) = vote(&history[place])?;
-        history.insert(place, Seen::Damaged(member));
+        let index = history.iter().rposition(|observation| vote(observation).is_some())?;
+        let (member, _, _) = vote(&history[index])?;
+        history.insert(index, Observation::Damaged(member));
         Some(history)
     }),
     ("R10", "a store has an extra key", |history| restored(history, |kvs, _| kvs.push(KeyValue::default()))),
@@ -243,9 +247,9 @@ const RAFT: &[(&str, &str, Bend)] = &[
     }),
 ];
 
-fn vote(seen: &Seen) -> Option<(MemberId, Term, MemberId)> {
-    match seen {
-        Seen::Sent(message) if message.kind == MessageKind::RequestVoteResponse && !message.reject => {
+fn vote(observation: &Observation) -> Option<(MemberId, Term, MemberId)> {
+    match observation {
+        Observation::Sent(message) if message.kind == MessageKind::RequestVoteResponse && !message.reject => {
             Some((message.from, message.term, message.to))
         }
         _ => None,
@@ -254,28 +258,28 @@ fn vote(seen: &Seen) -> Option<(MemberId, Term, MemberId)> {
 
 fn restored(
     history: History,
-    bend: impl Fn(&mut Vec<KeyValue>, &mut Vec<(conclave_storage::types::LeaseId, Grant)>),
+    mutate: impl Fn(&mut Vec<KeyValue>, &mut Vec<(conclave_storage::types::LeaseId, Grant)>),
 ) -> Option<History> {
-    at_last(history, |seen| match seen {
-        Seen::Restored(found) if found.applied > LogIndex(0) => {
-            bend(&mut found.kvs, &mut found.leases);
+    at_last(history, |observation| match observation {
+        Observation::Restored(found) if found.applied > LogIndex(0) => {
+            mutate(&mut found.kvs, &mut found.leases);
             true
         }
         _ => false,
     })
 }
 
-const KEYS: &[(&str, &str, Bend)] = &[
+const KEYS: &[(&str, &str, Mutation)] = &[
     ("K9", "a member serves an older state", |history| {
-        let older = last(&history, |seen| match seen {
-            Seen::Served(member, index) => Some(Seen::Served(*member, LogIndex(index.0 - 1))),
+        let older = last(&history, |observation| match observation {
+            Observation::Served(member, index) => Some(Observation::Served(*member, LogIndex(index.0 - 1))),
             _ => None,
         })?;
         and_then(history, [older])
     }),
     ("K1", "a write returns the wrong revision", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Answered(_, Answer::Write { revision, .. }) => {
+        at_last(history, |observation| match observation {
+            Observation::Responded(_, ClientResponse::Write { revision, .. }) => {
                 revision.0 += 1;
                 true
             }
@@ -283,30 +287,32 @@ const KEYS: &[(&str, &str, Bend)] = &[
         })
     }),
     ("K1", "a read misses a key", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Answered(_, Answer::Read { kvs, .. }) => kvs.pop().is_some(),
+        at_last(history, |observation| match observation {
+            Observation::Responded(_, ClientResponse::Read { kvs, .. }) => kvs.pop().is_some(),
             _ => false,
         })
     }),
     ("K1", "a linearizable read is stale", |history| {
         let range = conclave_state::mvcc::KeyRange::From(Bytes::from_static(b"\0"));
-        let call = Seen::Called(u64::MAX, Call::Read { range, linearizable: true });
-        let old = Seen::Answered(u64::MAX, Answer::Read { revision: Revision(1), kvs: Vec::new() });
+        let call = Observation::Called(u64::MAX, Call::Read { range, linearizable: true });
+        let old = Observation::Responded(u64::MAX, ClientResponse::Read { revision: Revision(1), kvs: Vec::new() });
         and_then(history, [call, old])
     }),
     ("K1", "a request gets two responses", |history| {
-        let answered = last(&history, |seen| matches!(seen, Seen::Answered(..)).then(|| seen.clone()))?;
-        and_then(history, [answered])
+        let responded = last(&history, |observation| {
+            matches!(observation, Observation::Responded(..)).then(|| observation.clone())
+        })?;
+        and_then(history, [responded])
     }),
     ("K2", "a member settles without a key", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Settled(found) => found.kvs.pop().is_some(),
+        at_last(history, |observation| match observation {
+            Observation::Settled(found) => found.kvs.pop().is_some(),
             _ => false,
         })
     }),
     ("K2", "a member settles at an earlier entry", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Settled(found) => {
+        at_last(history, |observation| match observation {
+            Observation::Settled(found) => {
                 found.applied = LogIndex(1);
                 true
             }
@@ -355,14 +361,14 @@ const KEYS: &[(&str, &str, Bend)] = &[
         })
     }),
     ("K6", "a compaction removes a needed version", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Past(read) => read.found.as_mut().is_ok_and(|found| found.pop().is_some()),
+        at_last(history, |observation| match observation {
+            Observation::Past(read) => read.found.as_mut().is_ok_and(|found| found.pop().is_some()),
             _ => false,
         })
     }),
     ("K6", "a read is refused without a compaction", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Past(read) if read.found.is_ok() => {
+        at_last(history, |observation| match observation {
+            Observation::Past(read) if read.found.is_ok() => {
                 read.found = Err(Error::Compacted);
                 true
             }
@@ -370,8 +376,8 @@ const KEYS: &[(&str, &str, Bend)] = &[
         })
     }),
     ("K7", "one member has a different hash", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Hashed { hash, .. } => {
+        at_last(history, |observation| match observation {
+            Observation::Hashed { hash, .. } => {
                 *hash ^= 1;
                 true
             }
@@ -379,32 +385,32 @@ const KEYS: &[(&str, &str, Bend)] = &[
         })
     }),
     ("K8", "a request executes twice", |history| {
-        let mut twice = last(&history, |seen| match seen {
-            Seen::Decided(decided) if matches!(decided.reply, Ok(Reply::Put(_))) => Some((**decided).clone()),
+        let mut twice = last(&history, |observation| match observation {
+            Observation::Decided(decided) if matches!(decided.reply, Ok(Reply::Put(_))) => Some((**decided).clone()),
             _ => None,
         })?;
-        let mut truth = truth(&history);
-        twice.slot.index = truth.applied().next();
-        truth.decide(&twice).ok()?;
-        let expected = truth.last()?.expected.clone();
+        let mut committed_history = committed(&history);
+        twice.slot.index = committed_history.applied().next();
+        committed_history.decide(&twice).ok()?;
+        let expected = committed_history.last()?.expected.clone();
         (twice.reply, twice.revision, twice.changes) = (expected.reply, expected.revision, expected.changes);
         (!twice.changes.is_empty()).then_some(())?;
-        and_then(history, [Seen::Decided(Box::new(twice))])
+        and_then(history, [Observation::Decided(Box::new(twice))])
     }),
     ("K8", "a refused request executes", |mut history| {
-        let place = history
-            .iter()
-            .position(|seen| matches!(seen, Seen::Answered(_, Answer::Write { reply: Ok(Reply::Put(_)), .. })))?;
-        let Seen::Answered(op, _) = history[place] else { return None };
-        history[place] = Seen::Refused(op);
+        let slot = history.iter().position(|observation| {
+            matches!(observation, Observation::Responded(_, ClientResponse::Write { reply: Ok(Reply::Put(_)), .. }))
+        })?;
+        let Observation::Responded(op, _) = history[slot] else { return None };
+        history[slot] = Observation::Rejected(op);
         Some(history)
     }),
 ];
 
 /// Returns the last logged configuration change, with its position and member.
 fn a_change(history: &History) -> Option<(usize, MemberId, Slot)> {
-    history.iter().enumerate().rev().find_map(|(place, seen)| match seen {
-        Seen::Logged(member, slots) => slots.iter().find(|slot| slot.change).map(|slot| (place, *member, *slot)),
+    history.iter().enumerate().rev().find_map(|(index, observation)| match observation {
+        Observation::Logged(member, slots) => slots.iter().find(|slot| slot.change).map(|slot| (index, *member, *slot)),
         _ => None,
     })
 }
@@ -413,24 +419,28 @@ fn voters(ids: &[u64]) -> Config {
     Config { voters: ids.iter().copied().map(MemberId).collect(), ..Config::default() }
 }
 
-const CLUSTERS: &[(&str, &str, Bend)] = &[
+const CLUSTERS: &[(&str, &str, Mutation)] = &[
     ("R7", "a change is made while another one is under way", |history| {
-        let applied = truth(&history).applied();
+        let applied = committed(&history).applied();
         let (_, member, slot) = a_change(&history)?;
         let change = |ahead: u64| Slot { index: LogIndex(applied.0 + ahead), change: true, digest: 7, ..slot };
-        and_then(history, [Seen::Logged(member, vec![change(1)]), Seen::Logged(member, vec![change(2)])])
+        and_then(history, [Observation::Logged(member, vec![change(1)]), Observation::Logged(member, vec![change(2)])])
     }),
     ("R7", "a change is made before an entry of the term is committed", |history| {
         let (_, member, slot) = a_change(&history)?;
-        let message = last(&history, |seen| match seen {
-            Seen::Sent(message) => Some(message.clone()),
+        let message = last(&history, |observation| match observation {
+            Observation::Sent(message) => Some(message.clone()),
             _ => None,
         })?;
         let term = Term(9_999);
-        let standing = Standing { leading: true, term, term_committed: false, ..Standing::default() };
-        let change = Slot { index: LogIndex(truth(&history).applied().0 + 1), term, ..slot };
+        let status = RaftStatus { leading: true, term, term_committed: false, ..RaftStatus::default() };
+        let change = Slot { index: LogIndex(committed(&history).applied().0 + 1), term, ..slot };
         let sent = conclave_replica::raft::message::Message { from: member, ..message };
-        let more = [Seen::Standing(member, standing), Seen::Logged(member, vec![change]), Seen::Sent(sent)];
+        let more = [
+            Observation::RaftStatus(member, status),
+            Observation::Logged(member, vec![change]),
+            Observation::Sent(sent),
+        ];
         and_then(history, more)
     }),
     ("R7", "the stored configuration does not match the change", |history| {
@@ -441,30 +451,30 @@ const CLUSTERS: &[(&str, &str, Bend)] = &[
         })
     }),
     ("M1", "a member list is stale", |history| {
-        let members = truth(&history).table().list();
-        let call = Seen::Called(u64::MAX, Call::Members);
-        let old = Seen::Answered(u64::MAX, Answer::Members { applied: LogIndex(0), members });
+        let members = committed(&history).table().list();
+        let call = Observation::Called(u64::MAX, Call::Members);
+        let old = Observation::Responded(u64::MAX, ClientResponse::Members { applied: LogIndex(0), members });
         and_then(history, [call, old])
     }),
     ("M1", "a list lacks a member", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Answered(_, Answer::Members { members, .. }) => members.pop().is_some(),
+        at_last(history, |observation| match observation {
+            Observation::Responded(_, ClientResponse::Members { members, .. }) => members.pop().is_some(),
             _ => false,
         })
     }),
     ("M1", "a second data directory uses an ID", |history| {
         let started = started(&history)?;
-        and_then(history, [Seen::Started(Started { incarnation: started.incarnation ^ 1, ..started })])
+        and_then(history, [Observation::Started(Started { incarnation: started.incarnation ^ 1, ..started })])
     }),
     ("S1", "a snapshot omits a removed member", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Restored(found) if found.applied > LogIndex(0) => found.removed.pop_last().is_some(),
+        at_last(history, |observation| match observation {
+            Observation::Restored(found) if found.applied > LogIndex(0) => found.removed.pop_last().is_some(),
             _ => false,
         })
     }),
     ("S1", "a state has another configuration", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Restored(found) if found.applied > LogIndex(0) => {
+        at_last(history, |observation| match observation {
+            Observation::Restored(found) if found.applied > LogIndex(0) => {
                 found.config.voters.insert(MemberId(99));
                 true
             }
@@ -472,15 +482,15 @@ const CLUSTERS: &[(&str, &str, Bend)] = &[
         })
     }),
     ("S1", "the installed state is from the wrong entry", |history| {
-        let found = last(&history, |seen| match seen {
-            Seen::Restored(found) if found.applied > LogIndex(1) => Some(found.clone()),
+        let found = last(&history, |observation| match observation {
+            Observation::Restored(found) if found.applied > LogIndex(1) => Some(found.clone()),
             _ => None,
         })?;
-        and_then(history, [Seen::Installed(found.member, LogIndex(1)), Seen::Restored(found)])
+        and_then(history, [Observation::Installed(found.member, LogIndex(1)), Observation::Restored(found)])
     }),
     ("V1", "a level is agreed upon above a voter's", |history| {
-        let (place, mut agreed) = history.iter().enumerate().find_map(|(place, seen)| match seen {
-            Seen::Decided(decided) if is_version(decided) => Some((place, (**decided).clone())),
+        let (index, mut agreed) = history.iter().enumerate().find_map(|(index, observation)| match observation {
+            Observation::Decided(decided) if is_version(decided) => Some((index, (**decided).clone())),
             _ => None,
         })?;
         let mut entry = entry::Entry::decode(agreed.data.clone()).ok()?;
@@ -489,19 +499,19 @@ const CLUSTERS: &[(&str, &str, Bend)] = &[
         agreed.data = Bytes::from(entry.encode_to_vec());
         agreed.level = u32::MAX;
         agreed.slot.index = agreed.slot.index.next();
-        let history: History = history.into_iter().take(place + 1).collect();
-        and_then(history, [Seen::Decided(Box::new(agreed))])
+        let history: History = history.into_iter().take(index + 1).collect();
+        and_then(history, [Observation::Decided(Box::new(agreed))])
     }),
     ("L1", "a lease is expired the moment it was renewed", |history| {
-        let (place, lease, clocks) = history.iter().enumerate().find_map(|(place, seen)| match seen {
-            Seen::Decided(decided) => match &decided.reply {
-                Ok(Reply::Expired(ids)) => Some((place, *ids.first()?, decided.clocks.clone())),
+        let (index, lease, clocks) = history.iter().enumerate().find_map(|(index, observation)| match observation {
+            Observation::Decided(decided) => match &decided.reply {
+                Ok(Reply::Expired(ids)) => Some((index, *ids.first()?, decided.clocks.clone())),
                 _ => None,
             },
             _ => None,
         })?;
         let mut history = history;
-        history.insert(place, Seen::Renewed(Renewed { lease, ttl_ms: 2_000, called: clocks }));
+        history.insert(index, Observation::Renewed(Renewed { lease, ttl_ms: 2_000, called: clocks }));
         Some(history)
     }),
     ("L2", "a key survives its lease", |history| {
@@ -511,7 +521,7 @@ const CLUSTERS: &[(&str, &str, Bend)] = &[
         let (lease, clocks) = an_end(&history)?;
         let called = clocks.iter().map(|(member, at)| (*member, at + 1)).collect();
         let renewed = Renewed { lease, ttl_ms: 1, called };
-        and_then(history, [Seen::Renewed(renewed)])
+        and_then(history, [Observation::Renewed(renewed)])
     }),
     ("L5", "an expiry of another term ends a lease", |history| {
         at_last_decided(history, |decided| {
@@ -523,8 +533,8 @@ const CLUSTERS: &[(&str, &str, Bend)] = &[
         })
     }),
     ("L6", "more is left of a lease than was granted", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Renewed(renewed) => {
+        at_last(history, |observation| match observation {
+            Observation::Renewed(renewed) => {
                 renewed.ttl_ms += 1;
                 true
             }
@@ -533,10 +543,10 @@ const CLUSTERS: &[(&str, &str, Bend)] = &[
     }),
 ];
 
-const LOCKS: &[(&str, &str, Bend)] = &[
+const LOCKS: &[(&str, &str, Mutation)] = &[
     ("X4", "a lock is granted before its key exists", |history| {
-        at_last(history, |seen| match seen {
-            Seen::Turned { token, revision, .. } => {
+        at_last(history, |observation| match observation {
+            Observation::Acquired { token, revision, .. } => {
                 *revision = Revision(token.0 - 1);
                 true
             }
@@ -544,18 +554,22 @@ const LOCKS: &[(&str, &str, Bend)] = &[
         })
     }),
     ("X6", "an observer sees an earlier holder", |history| {
-        let observer = last(&history, |seen| match seen {
-            Seen::Watch(watcher, Watch::Opened { wish, .. }) if wish.range == holders::line() => Some(*watcher),
+        let observer = last(&history, |observation| match observation {
+            Observation::Watch(watcher, Watch::Opened { options, .. }) if options.range == holders::queue_range() => {
+                Some(*watcher)
+            }
             _ => None,
         })?;
-        let mut told = last(&history, |seen| match seen {
-            Seen::Watch(watcher, Watch::Told { events, .. }) if *watcher == observer => events.first().cloned(),
+        let mut reported = last(&history, |observation| match observation {
+            Observation::Watch(watcher, Watch::Delivered { events, .. }) if *watcher == observer => {
+                events.first().cloned()
+            }
             _ => None,
         })?;
-        let revision = event_revision(&told);
-        told.r#type = 0;
-        told.kv.as_mut()?.create_revision = 1;
-        and_then(history, [Seen::Watch(observer, Watch::Told { revision, events: vec![told] })])
+        let revision = event_revision(&reported);
+        reported.r#type = 0;
+        reported.kv.as_mut()?.create_revision = 1;
+        and_then(history, [Observation::Watch(observer, Watch::Delivered { revision, events: vec![reported] })])
     }),
 ];
 
@@ -567,9 +581,9 @@ fn is_version(decided: &Decided) -> bool {
 
 /// Returns a lease that ended and was not granted again, with the clock readings at its end.
 fn an_end(history: &History) -> Option<(LeaseId, Vec<(MemberId, u64)>)> {
-    let held: Vec<_> = truth(history).last()?.leases.iter().map(|(id, _)| *id).collect();
-    last(history, |seen| match seen {
-        Seen::Decided(decided) => {
+    let held: Vec<_> = committed(history).last()?.leases.iter().map(|(id, _)| *id).collect();
+    last(history, |observation| match observation {
+        Observation::Decided(decided) => {
             let ended = decided.ended().into_iter().find(|id| !held.contains(id));
             ended.map(|id| (id, decided.clocks.clone()))
         }
@@ -577,28 +591,29 @@ fn an_end(history: &History) -> Option<(LeaseId, Vec<(MemberId, u64)>)> {
     })
 }
 
-fn verdict(mut judge: Judge, history: &History) -> Result<(), String> {
-    history.iter().try_for_each(|seen| judge.see(seen))
+fn check_history(mut checker: Checker, history: &History) -> Result<(), String> {
+    history.iter().try_for_each(|observation| checker.observe(observation))
 }
 
 #[test]
 fn real_histories_pass_and_falsified_ones_fail() {
     let histories = histories();
     for history in &histories {
-        assert_eq!(verdict(Judge::new(), history), Ok(()), "an unmodified history");
+        assert_eq!(check_history(Checker::new(), history), Ok(()), "an unmodified history");
     }
-    let (mut refused, mut problems) = (0, Vec::<String>::new());
-    for (family, what, bend) in
-        RAFT.iter().chain(KEYS).chain(watches::BENDS).chain(CLUSTERS).chain(LOCKS).chain(users::BENDS)
+    let (mut rejected, mut problems) = (0, Vec::<String>::new());
+    for (family, description, mutate) in
+        RAFT.iter().chain(KEYS).chain(watches::MUTATIONS).chain(CLUSTERS).chain(LOCKS).chain(users::MUTATIONS)
     {
-        let bent: Vec<_> = histories.iter().filter_map(|history| bend(history.clone())).collect();
-        problems.extend(bent.is_empty().then(|| format!("{family}: no history can be falsified so that {what}")));
-        for history in &bent {
-            let verdict = verdict(Judge::of(&format!("{family} ")), history);
-            problems.extend(verdict.is_ok().then(|| format!("{family} accepts that {what}")));
-            refused += 1;
+        let mutated: Vec<_> = histories.iter().filter_map(|history| mutate(history.clone())).collect();
+        problems
+            .extend(mutated.is_empty().then(|| format!("{family}: no history can be falsified so that {description}")));
+        for history in &mutated {
+            let result = check_history(Checker::of(&format!("{family} ")), history);
+            problems.extend(result.is_ok().then(|| format!("{family} accepts that {description}")));
+            rejected += 1;
         }
     }
     assert!(problems.is_empty(), "{problems:#?}");
-    println!("{refused} falsified histories rejected, {} originals accepted", histories.len());
+    println!("{rejected} falsified histories rejected, {} originals accepted", histories.len());
 }

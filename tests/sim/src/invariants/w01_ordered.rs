@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use conclave_storage::types::Revision;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::observation::{Watch, WatcherId, event_revision};
 
 #[derive(Default)]
 pub(super) struct Ordered(BTreeMap<WatcherId, Revision>);
 
 impl Invariant for Ordered {
-    fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
-        let Seen::Watch(watcher, Watch::Told { revision, events }) = seen else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation, _: &CommittedHistory) -> CheckResult {
+        let Observation::Watch(watcher, Watch::Delivered { revision, events }) = observation else { return Ok(()) };
         let last = self.0.entry(*watcher).or_default();
         for event in events {
             let at = event_revision(event);

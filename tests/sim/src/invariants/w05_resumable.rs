@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use conclave_storage::types::Revision;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::observation::{Watch, WatcherId, event_revision};
 
 #[derive(Default)]
 pub(super) struct Resumable(BTreeMap<WatcherId, Revision>);
 
 impl Invariant for Resumable {
-    fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
-        match seen {
-            Seen::Watch(watcher, Watch::Opened { start, .. }) => drop(self.0.insert(*watcher, *start)),
-            Seen::Watch(watcher, Watch::Told { events, .. }) => {
+    fn observe(&mut self, observation: &Observation, _: &CommittedHistory) -> CheckResult {
+        match observation {
+            Observation::Watch(watcher, Watch::Opened { start, .. }) => drop(self.0.insert(*watcher, *start)),
+            Observation::Watch(watcher, Watch::Delivered { events, .. }) => {
                 let start = self.0.get(watcher).copied().unwrap_or_default();
                 for event in events {
                     let at = event_revision(event);

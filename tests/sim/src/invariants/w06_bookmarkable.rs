@@ -4,49 +4,52 @@ use std::collections::BTreeMap;
 
 use conclave_storage::types::Revision;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
-use crate::observation::{Watch, WatcherId, Wish, event_revision};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
+use crate::observation::{Watch, WatchOptions, WatcherId, event_revision};
 
 #[derive(Default)]
-pub(super) struct Bookmarkable(BTreeMap<WatcherId, Place>);
+pub(super) struct Bookmarkable(BTreeMap<WatcherId, WatcherState>);
 
 #[derive(Default)]
-struct Place {
-    wish: Option<Wish>,
-    told: Revision,
+struct WatcherState {
+    options: Option<WatchOptions>,
+    delivered: Revision,
     progress: Revision,
 }
 
 impl Invariant for Bookmarkable {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        let Seen::Watch(watcher, watch) = seen else { return Ok(()) };
-        let place = self.0.entry(*watcher).or_default();
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        let Observation::Watch(watcher, watch) = observation else { return Ok(()) };
+        let state = self.0.entry(*watcher).or_default();
         match watch {
-            Watch::Opened { wish, start } => {
-                *place = Place {
-                    wish: Some(wish.clone()),
-                    told: place.told.max(Revision((start.0 - 1).max(0))),
-                    progress: place.progress,
+            Watch::Opened { options, start } => {
+                *state = WatcherState {
+                    options: Some(options.clone()),
+                    delivered: state.delivered.max(Revision((start.0 - 1).max(0))),
+                    progress: state.progress,
                 };
             }
-            Watch::Created { revision } if place.told == Revision(0) => place.told = *revision,
-            Watch::Told { events, .. } => {
+            Watch::Created { revision } if state.delivered == Revision(0) => state.delivered = *revision,
+            Watch::Delivered { events, .. } => {
                 for event in events {
                     let at = event_revision(event);
-                    must(at > place.progress, || {
-                        format!("watcher {watcher} got {at} after progress at {}", place.progress)
+                    must(at > state.progress, || {
+                        format!("watcher {watcher} got {at} after progress at {}", state.progress)
                     })?;
-                    place.told = place.told.max(at);
+                    state.delivered = state.delivered.max(at);
                 }
             }
             Watch::Progress { revision } => {
-                let owed = place.wish.as_ref().and_then(|wish| truth.owed(wish, place.told.next()).next());
-                must(owed.as_ref().is_none_or(|(at, _)| at > revision), || {
-                    format!("watcher {watcher} has progress at {revision}, but events only up to {}", place.told)
+                let pending = state
+                    .options
+                    .as_ref()
+                    .and_then(|options| committed.expected_events(options, state.delivered.next()).next());
+                must(pending.as_ref().is_none_or(|(at, _)| at > revision), || {
+                    format!("watcher {watcher} has progress at {revision}, but events only up to {}", state.delivered)
                 })?;
-                place.progress = place.progress.max(*revision);
+                state.progress = state.progress.max(*revision);
             }
-            Watch::Compacted { compacted } => place.told = place.told.max(Revision(compacted.0 - 1)),
+            Watch::Compacted { compacted } => state.delivered = state.delivered.max(Revision(compacted.0 - 1)),
             Watch::Created { .. } => {}
         }
         Ok(())

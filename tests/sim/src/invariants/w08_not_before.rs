@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 
 use conclave_storage::types::Revision;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::observation::{Watch, WatcherId, event_revision};
 
 #[derive(Default)]
 pub(super) struct NotBefore(BTreeMap<WatcherId, Revision>);
 
 impl Invariant for NotBefore {
-    fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
-        let Seen::Watch(watcher, watch) = seen else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation, _: &CommittedHistory) -> CheckResult {
+        let Observation::Watch(watcher, watch) = observation else { return Ok(()) };
         let first = match watch {
             Watch::Opened { start, .. } => {
                 self.0.insert(*watcher, *start);
                 return Ok(());
             }
-            Watch::Told { events, .. } => events.first().map(event_revision),
+            Watch::Delivered { events, .. } => events.first().map(event_revision),
             Watch::Progress { revision } => Some(*revision),
             _ => None,
         };

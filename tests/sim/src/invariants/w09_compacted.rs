@@ -5,36 +5,36 @@ use std::collections::BTreeMap;
 
 use conclave_storage::types::Revision;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::observation::{Watch, WatcherId, event_revision};
 
 #[derive(Default)]
-pub(super) struct Compacted(BTreeMap<WatcherId, Place>);
+pub(super) struct Compacted(BTreeMap<WatcherId, WatcherState>);
 
 #[derive(Default)]
-struct Place {
+struct WatcherState {
     /// The next revision needed; 0 before the first response if no start was given.
     next: Revision,
     ended: bool,
 }
 
 impl Invariant for Compacted {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        let Seen::Watch(watcher, watch) = seen else { return Ok(()) };
-        let place = self.0.entry(*watcher).or_default();
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        let Observation::Watch(watcher, watch) = observation else { return Ok(()) };
+        let state = self.0.entry(*watcher).or_default();
         if let Watch::Opened { start, .. } = watch {
-            *place = Place { next: *start, ended: false };
+            *state = WatcherState { next: *start, ended: false };
             return Ok(());
         }
-        must(!place.ended, || format!("watcher {watcher} was canceled by a compaction but got {watch:?}"))?;
+        must(!state.ended, || format!("watcher {watcher} was canceled by a compaction but got {watch:?}"))?;
         match watch {
-            Watch::Created { revision } if place.next == Revision(0) => place.next = revision.next(),
-            Watch::Told { events, .. } => place.next = events.last().map_or(place.next, event_revision).next(),
+            Watch::Created { revision } if state.next == Revision(0) => state.next = revision.next(),
+            Watch::Delivered { events, .. } => state.next = events.last().map_or(state.next, event_revision).next(),
             Watch::Compacted { compacted } => {
-                must(place.next < *compacted && *compacted <= truth.position().compacted, || {
-                    format!("watcher {watcher} got a compaction at {compacted} but needs {}", place.next)
+                must(state.next < *compacted && *compacted <= committed.position().compacted, || {
+                    format!("watcher {watcher} got a compaction at {compacted} but needs {}", state.next)
                 })?;
-                place.ended = true;
+                state.ended = true;
             }
             _ => {}
         }

@@ -5,32 +5,32 @@ use std::collections::BTreeMap;
 
 use conclave_storage::types::Revision;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
-use crate::observation::{Watch, WatcherId, Wish, event_revision};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
+use crate::observation::{Watch, WatchOptions, WatcherId, event_revision};
 
 #[derive(Default)]
-pub(super) struct ReachesHead(BTreeMap<WatcherId, (Wish, Revision)>);
+pub(super) struct ReachesHead(BTreeMap<WatcherId, (WatchOptions, Revision)>);
 
 impl Invariant for ReachesHead {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        match seen {
-            Seen::Watch(watcher, Watch::Opened { wish, start }) => {
-                self.0.insert(*watcher, (wish.clone(), *start));
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        match observation {
+            Observation::Watch(watcher, Watch::Opened { options, start }) => {
+                self.0.insert(*watcher, (options.clone(), *start));
             }
-            Seen::Watch(watcher, watch) => {
+            Observation::Watch(watcher, watch) => {
                 let Some((_, next)) = self.0.get_mut(watcher) else { return Ok(()) };
                 match watch {
                     Watch::Created { revision } if *next == Revision(0) => *next = revision.next(),
-                    Watch::Told { events, .. } => {
+                    Watch::Delivered { events, .. } => {
                         *next = events.last().map_or(*next, |last| event_revision(last).next())
                     }
                     _ => {}
                 }
             }
-            Seen::Settled(_) => {
-                for (watcher, (wish, next)) in &self.0 {
-                    let owed = truth.owed(wish, *next).next().map(|(at, _)| at);
-                    must(owed.is_none(), || format!("watcher {watcher} of {wish:?} never got {owed:?}"))?;
+            Observation::Settled(_) => {
+                for (watcher, (options, next)) in &self.0 {
+                    let pending = committed.expected_events(options, *next).next().map(|(at, _)| at);
+                    must(pending.is_none(), || format!("watcher {watcher} of {options:?} never got {pending:?}"))?;
                 }
             }
             _ => {}

@@ -3,17 +3,17 @@
 use conclave_proto::mvccpb::event::EventType;
 use conclave_state::mvcc::Kind;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::observation::{Watch, event_revision};
 
 #[derive(Default)]
 pub(super) struct True;
 
 impl Invariant for True {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        let Seen::Watch(watcher, Watch::Told { events, .. }) = seen else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        let Observation::Watch(watcher, Watch::Delivered { events, .. }) = observation else { return Ok(()) };
         for event in events {
-            let change = event.kv.as_ref().and_then(|kv| truth.change(event_revision(event), &kv.key));
+            let change = event.kv.as_ref().and_then(|kv| committed.change(event_revision(event), &kv.key));
             let same = change.is_some_and(|change| {
                 let kind = if change.kind == Kind::Delete { EventType::Delete } else { EventType::Put };
                 event.kv.as_ref() == Some(&change.kv) && event.r#type() == kind

@@ -7,7 +7,7 @@ use conclave_proto::{
 use conclave_state::state::Reply;
 use prost::Message as _;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::holders::{RESOURCE, TOKEN};
 
 #[derive(Default)]
@@ -16,8 +16,8 @@ pub(super) struct Fenced {
 }
 
 impl Invariant for Fenced {
-    fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
-        let Seen::Decided(decided) = seen else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation, _: &CommittedHistory) -> CheckResult {
+        let Observation::Decided(decided) = observation else { return Ok(()) };
         let Ok(Reply::Txn(done)) = &decided.reply else { return Ok(()) };
         let command = entry::Entry::decode(decided.data.clone()).ok().and_then(|entry| entry.command?.kind);
         let Some(Kind::Txn(txn)) = command.filter(|_| done.succeeded) else { return Ok(()) };

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use conclave_state::mvcc::KeyRange;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::holders;
 
 #[derive(Default)]
@@ -15,17 +15,17 @@ pub(super) struct Alive {
 }
 
 impl Invariant for Alive {
-    fn see(&mut self, seen: &Seen, truth: &Truth) -> Verdict {
-        if let Seen::Released(token) = seen {
+    fn observe(&mut self, observation: &Observation, committed: &CommittedHistory) -> CheckResult {
+        if let Observation::Released(token) = observation {
             self.released.insert(token.0);
         }
-        let Seen::Turned { key, token, revision } = seen else { return Ok(()) };
-        let stands = truth.read(&KeyRange::One(key.clone()), *revision).pop();
-        must(stands.is_some_and(|kv| kv.create_revision == token.0 && kv.lease != 0), || {
+        let Observation::Acquired { key, token, revision } = observation else { return Ok(()) };
+        let is_active = committed.read(&KeyRange::One(key.clone()), *revision).pop();
+        must(is_active.is_some_and(|kv| kv.create_revision == token.0 && kv.lease != 0), || {
             format!("token {token} acquired the lock at {revision} without a key")
         })?;
-        let places = truth.read(&holders::line(), *revision).into_iter().map(|kv| kv.create_revision);
-        let first = places.filter(|place| !self.released.contains(place)).min();
+        let waiters = committed.read(&holders::queue_range(), *revision).into_iter().map(|kv| kv.create_revision);
+        let first = waiters.filter(|index| !self.released.contains(index)).min();
         must(first == Some(token.0), || format!("token {token} acquired the lock at {revision} before {first:?}"))
     }
 }

@@ -5,48 +5,50 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use conclave_proto::mvccpb::event::EventType;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::{
     holders,
     observation::{Watch, WatcherId},
 };
 
 #[derive(Default)]
-pub(super) struct Observed(BTreeMap<WatcherId, Line>);
+pub(super) struct Observed(BTreeMap<WatcherId, QueueView>);
 
 /// An observer's view of the wait queue.
 #[derive(Default)]
-struct Line {
+struct QueueView {
     /// The create revision of each waiter key.
-    places: BTreeMap<Bytes, i64>,
+    keys: BTreeMap<Bytes, i64>,
     last: i64,
 }
 
 impl Invariant for Observed {
-    fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
-        match seen {
-            Seen::Watch(watcher, Watch::Opened { wish, .. }) if wish.range == holders::line() => {
+    fn observe(&mut self, observation: &Observation, _: &CommittedHistory) -> CheckResult {
+        match observation {
+            Observation::Watch(watcher, Watch::Opened { options, .. }) if options.range == holders::queue_range() => {
                 self.0.entry(*watcher).or_default();
             }
-            Seen::Watch(watcher, Watch::Told { events, .. }) => {
-                let Some(line) = self.0.get_mut(watcher) else { return Ok(()) };
+            Observation::Watch(watcher, Watch::Delivered { events, .. }) => {
+                let Some(queue) = self.0.get_mut(watcher) else { return Ok(()) };
                 for event in events {
                     let kv = event.kv.clone().unwrap_or_default();
                     if event.r#type() == EventType::Put {
-                        line.places.insert(kv.key, kv.create_revision);
+                        queue.keys.insert(kv.key, kv.create_revision);
                     } else {
-                        line.places.remove(&kv.key);
+                        queue.keys.remove(&kv.key);
                     }
                 }
-                if let Some(first) = line.places.values().min() {
-                    must(*first >= line.last, || format!("the holder of {first} is seen after that of {}", line.last))?;
-                    line.last = *first;
+                if let Some(first) = queue.keys.values().min() {
+                    must(*first >= queue.last, || {
+                        format!("the holder of {first} is seen after that of {}", queue.last)
+                    })?;
+                    queue.last = *first;
                 }
             }
             // After a compaction, track only the waiters that join later.
-            Seen::Watch(watcher, Watch::Compacted { .. }) => {
-                if let Some(line) = self.0.get_mut(watcher) {
-                    line.places.clear();
+            Observation::Watch(watcher, Watch::Compacted { .. }) => {
+                if let Some(queue) = self.0.get_mut(watcher) {
+                    queue.keys.clear();
                 }
             }
             _ => {}

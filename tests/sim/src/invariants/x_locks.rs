@@ -3,7 +3,7 @@
 
 use conclave_storage::types::Revision;
 
-use super::{Invariant, Seen, Truth, Verdict, must};
+use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 
 #[derive(Default)]
 pub(super) struct Locks {
@@ -11,8 +11,8 @@ pub(super) struct Locks {
 }
 
 impl Invariant for Locks {
-    fn see(&mut self, seen: &Seen, _: &Truth) -> Verdict {
-        let Seen::Held(tokens) = seen else { return Ok(()) };
+    fn observe(&mut self, observation: &Observation, _: &CommittedHistory) -> CheckResult {
+        let Observation::Held(tokens) = observation else { return Ok(()) };
         must(tokens.len() < 2, || format!("holders with the tokens {tokens:?} have the lock at once"))?;
         let token = tokens.first().copied().unwrap_or_default();
         must(token >= self.last, || format!("the lock goes from token {} to {token}", self.last))?;

@@ -24,11 +24,11 @@ use crate::Counts;
 pub(super) const MAX_JOBS: u32 = 6;
 
 pub(super) trait Held: Send + Sync {
-    fn is_believed(&self) -> bool;
+    fn is_believed_held(&self) -> bool;
 }
 
 #[derive(Default)]
-pub(super) struct Books {
+pub(super) struct RecipeChecker {
     /// Whether clients still generate work.
     pub(super) is_busy: bool,
     pub(super) counts: Counts,
@@ -50,7 +50,7 @@ pub(super) fn number(value: Option<&Bytes>) -> i64 {
     value.map_or(0, |value| String::from_utf8_lossy(value).parse().expect("a number"))
 }
 
-impl Books {
+impl RecipeChecker {
     fn count(&self, prefix: &str) -> usize {
         self.store.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix)).count()
     }
@@ -75,17 +75,22 @@ impl Books {
         }
     }
 
-    pub(super) fn gains(&mut self, what: String, token: i64, held: &Arc<impl Held + 'static>) {
-        assert!(self.tokens.insert((what.clone(), token)), "T1 is broken: {what} was given twice under {token}");
-        self.holders.push((what, Arc::downgrade(held) as _));
-        self.judge_holders();
+    pub(super) fn gains(&mut self, description: String, token: i64, held: &Arc<impl Held + 'static>) {
+        assert!(
+            self.tokens.insert((description.clone(), token)),
+            "T1 is broken: {description} was given twice under {token}"
+        );
+        self.holders.push((description, Arc::downgrade(held) as _));
+        self.check_holders();
     }
 
-    pub(super) fn judge_holders(&mut self) {
+    pub(super) fn check_holders(&mut self) {
         self.holders.retain(|(_, held)| held.strong_count() > 0);
         let mut believed = BTreeSet::new();
-        for (what, _) in self.holders.iter().filter(|(_, held)| held.upgrade().is_some_and(|held| held.is_believed())) {
-            assert!(believed.insert(what), "T1 is broken: two have {what}");
+        for (description, _) in
+            self.holders.iter().filter(|(_, held)| held.upgrade().is_some_and(|held| held.is_believed_held()))
+        {
+            assert!(believed.insert(description), "T1 is broken: two have {description}");
         }
     }
 
@@ -94,7 +99,7 @@ impl Books {
         if offset == handled.len() {
             handled.push(value.clone());
         } else {
-            self.counts.records_again += 1;
+            self.counts.records_repeated += 1;
         }
         assert_eq!(handled.get(offset), Some(value), "T4 is broken at {offset} of partition {partition}");
     }
@@ -105,7 +110,7 @@ impl Books {
                 && self.count("topic/record/") == self.handled.iter().map(Vec::len).sum::<usize>()
     }
 
-    pub(super) fn judge_end(&self) {
+    pub(super) fn check_end(&self) {
         for job in &self.jobs {
             assert!(self.store.contains_key(&format!("result/{job}")), "T3 is broken: job {job} is lost");
         }
@@ -115,9 +120,9 @@ impl Books {
         for (id, [first, second]) in &self.stages {
             assert!(first == second && first.is_final(), "T5 is broken: {id} is {first:?} and {second:?}");
         }
-        for (id, told) in &self.outcomes {
+        for (id, reported) in &self.outcomes {
             let found = self.stages.iter().find(|(whole, _)| whole.contains(id));
-            assert_eq!(found.map(|(_, stages)| stages[0]), Some(*told), "T5 is broken: {id}");
+            assert_eq!(found.map(|(_, stages)| stages[0]), Some(*reported), "T5 is broken: {id}");
         }
     }
 }

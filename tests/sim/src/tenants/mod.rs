@@ -18,17 +18,17 @@ use std::{
 
 use conclave_client::Error;
 use conclave_proto::conclave::raft::v1::command::Kind;
-use conclave_state::{error::Error as Refusal, state::Reply};
+use conclave_state::{error::Error as ServerError, state::Reply};
 use rand::RngExt;
 
 use super::{
-    clients::Asker,
-    observation::{Answer, Call, Seen},
+    clients::Requester,
+    observation::{Call, ClientResponse, Observation},
     schedule::Task,
     world::World,
 };
-use checker::Books;
-use store::Door;
+use checker::RecipeChecker;
+use store::SimStore;
 
 /// Key prefix of all recipes.
 pub(super) const KEYS: &str = "t/";
@@ -40,7 +40,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 struct Tenant {
-    door: Door,
+    store: SimStore,
     work: Pin<Box<dyn Future<Output = ()>>>,
     paused_until_ms: u64,
     dies_ms: Option<u64>,
@@ -50,19 +50,19 @@ struct Tenant {
 pub(super) struct Tenants {
     /// Tenants by session ID.
     all: BTreeMap<i64, Tenant>,
-    books: Arc<Mutex<Books>>,
+    checker: Arc<Mutex<RecipeChecker>>,
 }
 
 impl Tenants {
-    pub(super) fn see(&self, seen: &Seen) {
-        if let Seen::Decided(decided) = seen {
+    pub(super) fn observe(&self, observation: &Observation) {
+        if let Observation::Decided(decided) = observation {
             let theirs = decided.changes.iter().filter(|change| change.kv.key.starts_with(KEYS.as_bytes()));
-            theirs.for_each(|change| locked(&self.books).apply(change));
+            theirs.for_each(|change| locked(&self.checker).apply(change));
         }
     }
 
     pub(super) fn are_done(&self) -> bool {
-        locked(&self.books).is_settled()
+        locked(&self.checker).is_settled()
     }
 
     pub(super) fn is_paused(&self, session: i64, now_ms: u64) -> bool {
@@ -76,19 +76,19 @@ impl World {
         let (now_ms, later) = (self.true_ms(), self.rng.random_range(1_000..20_000));
         self.schedule.after(later, Task::Tenants);
         let is_busy = !self.healing && now_ms < BUSY_MS;
-        locked(&self.tenants.books).is_busy = is_busy;
+        locked(&self.tenants.checker).is_busy = is_busy;
         let promises: BTreeMap<_, _> = self.holders.iter().filter_map(super::holders::Holder::promise).collect();
         if !is_busy && self.tenants.are_done() {
             return self.tenants.all.clear();
         }
         for &session in promises.keys() {
             self.tenants.all.entry(session).or_insert_with(|| {
-                let door = Door::new(session, self.rng.random(), Arc::clone(&self.tenants.books));
-                Tenant { work: Box::pin(work::all(door.clone())), door, paused_until_ms: 0, dies_ms: None }
+                let store = SimStore::new(session, self.rng.random(), Arc::clone(&self.tenants.checker));
+                Tenant { work: Box::pin(work::all(store.clone())), store, paused_until_ms: 0, dies_ms: None }
             });
         }
         self.tenants.all.retain(|session, tenant| {
-            tenant.door.tick(now_ms, promises.get(session).copied());
+            tenant.store.tick(now_ms, promises.get(session).copied());
             if !promises.contains_key(session) && tenant.dies_ms.is_none() {
                 tenant.dies_ms = Some(now_ms + if is_busy && self.rng.random() { 6_000 } else { 0 });
             }
@@ -101,23 +101,23 @@ impl World {
         for session in awake.map(|(session, _)| *session).collect::<Vec<_>>() {
             self.tenant(session);
         }
-        locked(&self.tenants.books).judge_holders();
+        locked(&self.tenants.checker).check_holders();
     }
 
     /// Sends the previous step's requests, then polls the tenant. The delay lets a pause fall between deciding and
     /// sending.
     fn tenant(&mut self, session: i64) {
-        let (door, serving) = (self.tenants.all[&session].door.clone(), self.serving());
-        for (call, request) in door.requests() {
+        let (store, serving) = (self.tenants.all[&session].store.clone(), self.serving());
+        for (call, request) in store.requests() {
             if serving.is_empty() {
-                door.answer(call, Err(Error::Deadline));
+                store.respond(call, Err(Error::Deadline));
                 continue;
             }
             let (member, op) = (serving[self.rng.random_range(0..serving.len())], self.number());
-            self.see(&Seen::Called(op, Call::Write { unique: None }));
-            self.propose_as(Asker::Tenant { session, call }, member, op, Kind::Txn(request));
+            self.observe(&Observation::Called(op, Call::Write { unique: None }));
+            self.propose_as(Requester::Tenant { session, call }, member, op, Kind::Txn(request));
             if !self.healing && self.rng.random_ratio(1, 100) {
-                door.answer(call, Err(Error::Deadline));
+                store.respond(call, Err(Error::Deadline));
             }
         }
         let work = self.tenants.all.get_mut(&session).expect("found above").work.as_mut();
@@ -128,21 +128,21 @@ impl World {
     }
 
     /// Delivers a response. `None` means an unknown outcome.
-    pub(super) fn tenant_answered(&self, session: i64, call: u64, answer: Option<&Answer>) {
+    pub(super) fn handle_tenant_response(&self, session: i64, call: u64, response: Option<&ClientResponse>) {
         let Some(tenant) = self.tenants.all.get(&session) else { return };
-        let answer = match answer {
-            Some(Answer::Write { reply: Ok(Reply::Txn(answer)), .. }) => Ok(answer.clone()),
-            Some(Answer::Write { reply: Err(Refusal::LeaseNotFound), .. }) => Err(Error::SessionLost),
-            Some(Answer::Write { reply: Err(Refusal::Compacted), .. }) => Err(Error::Compacted),
+        let response = match response {
+            Some(ClientResponse::Write { reply: Ok(Reply::Txn(response)), .. }) => Ok(response.clone()),
+            Some(ClientResponse::Write { reply: Err(ServerError::LeaseNotFound), .. }) => Err(Error::SessionLost),
+            Some(ClientResponse::Write { reply: Err(ServerError::Compacted), .. }) => Err(Error::Compacted),
             _ => Err(Error::Deadline),
         };
-        tenant.door.answer(call, answer);
+        tenant.store.respond(call, response);
     }
 
     /// Runs the final checks after the cluster has settled.
-    pub(super) fn close_books(&mut self) {
-        let books = locked(&self.tenants.books);
-        books.judge_end();
-        self.counts.add(&books.counts);
+    pub(super) fn run_final_checks(&mut self) {
+        let checker = locked(&self.tenants.checker);
+        checker.check_end();
+        self.counts.add(&checker.counts);
     }
 }

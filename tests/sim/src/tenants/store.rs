@@ -15,19 +15,19 @@ use conclave_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::{checker::Books, locked};
+use super::{checker::RecipeChecker, locked};
 
 /// Shorter than the server's timeout, so an abandoned request may still execute.
 const DEADLINE_MS: u64 = 1_500;
 
 #[derive(Clone)]
-pub(super) struct Door {
+pub(super) struct SimStore {
     session: i64,
     /// This client's clock offset.
-    ahead_ms: u64,
+    clock_offset_ms: u64,
     rng: Arc<Mutex<ChaCha8Rng>>,
     wire: Arc<Mutex<Wire>>,
-    books: Arc<Mutex<Books>>,
+    checker: Arc<Mutex<RecipeChecker>>,
 }
 
 #[derive(Default)]
@@ -35,27 +35,27 @@ struct Wire {
     now_ms: u64,
     safe_until_ms: u64,
     requests: Vec<(u64, TxnRequest)>,
-    given_back: Vec<TxnRequest>,
-    answers: BTreeMap<u64, Result<TxnResponse, Error>>,
+    released: Vec<TxnRequest>,
+    responses: BTreeMap<u64, Result<TxnResponse, Error>>,
 }
 
-fn until<'a, T>(mut look: impl FnMut() -> Option<T> + Send + 'a) -> BoxFuture<'a, T> {
-    Box::pin(poll_fn(move |_| look().map_or(Poll::Pending, Poll::Ready)))
+fn until<'a, T>(mut check: impl FnMut() -> Option<T> + Send + 'a) -> BoxFuture<'a, T> {
+    Box::pin(poll_fn(move |_| check().map_or(Poll::Pending, Poll::Ready)))
 }
 
-impl Door {
-    pub(super) fn new(session: i64, seed: u64, books: Arc<Mutex<Books>>) -> Self {
+impl SimStore {
+    pub(super) fn new(session: i64, seed: u64, checker: Arc<Mutex<RecipeChecker>>) -> Self {
         Self {
             session,
-            ahead_ms: seed % 3_000,
+            clock_offset_ms: seed % 3_000,
             rng: Arc::new(ChaCha8Rng::seed_from_u64(seed).into()),
             wire: Arc::default(),
-            books,
+            checker,
         }
     }
 
-    pub(super) fn books(&self) -> MutexGuard<'_, Books> {
-        locked(&self.books)
+    pub(super) fn checker(&self) -> MutexGuard<'_, RecipeChecker> {
+        locked(&self.checker)
     }
 
     pub(super) fn tick(&self, now_ms: u64, safe_until_ms: Option<u64>) {
@@ -67,20 +67,20 @@ impl Door {
         std::mem::take(&mut locked(&self.wire).requests)
     }
 
-    pub(super) fn answer(&self, call: u64, answer: Result<TxnResponse, Error>) {
-        locked(&self.wire).answers.entry(call).or_insert(answer);
+    pub(super) fn respond(&self, call: u64, response: Result<TxnResponse, Error>) {
+        locked(&self.wire).responses.entry(call).or_insert(response);
     }
 
     /// Sends release requests, like the real client's background tasks. Never returns.
-    pub(super) async fn give_back_all(&self) {
+    pub(super) async fn release_all(&self) {
         loop {
-            let request = until(|| locked(&self.wire).given_back.pop()).await;
+            let request = until(|| locked(&self.wire).released.pop()).await;
             while self.write(request.clone()).await.is_err_and(|error| error.is_transient()) {}
         }
     }
 }
 
-impl Store for Door {
+impl Store for SimStore {
     fn read(&self, success: Vec<RequestOp>) -> BoxFuture<'_, Result<TxnResponse, Error>> {
         self.write(TxnRequest { success, ..Default::default() })
     }
@@ -89,20 +89,20 @@ impl Store for Door {
         let (call, end_ms) = (self.random(), self.steady_ms() + DEADLINE_MS);
         locked(&self.wire).requests.push((call, request));
         until(move || {
-            let answer = locked(&self.wire).answers.remove(&call);
-            answer.or_else(|| (self.steady_ms() >= end_ms).then_some(Err(Error::Deadline)))
+            let response = locked(&self.wire).responses.remove(&call);
+            response.or_else(|| (self.steady_ms() >= end_ms).then_some(Err(Error::Deadline)))
         })
     }
 
-    fn give_back(&self, request: TxnRequest) {
-        locked(&self.wire).given_back.push(request);
+    fn release(&self, request: TxnRequest) {
+        locked(&self.wire).released.push(request);
     }
 
     fn changed(&self, keys: Keys, after: i64) -> BoxFuture<'_, Result<(), Error>> {
-        let mut seen = self.books().changes.partition_point(|(revision, _)| *revision <= after);
+        let mut observation = self.checker().changes.partition_point(|(revision, _)| *revision <= after);
         until(move || {
-            let changes = &self.books().changes;
-            changes[std::mem::replace(&mut seen, changes.len())..]
+            let changes = &self.checker().changes;
+            changes[std::mem::replace(&mut observation, changes.len())..]
                 .iter()
                 .any(|(_, key)| keys.contains(key))
                 .then_some(Ok(()))
@@ -115,7 +115,7 @@ impl Store for Door {
     }
 
     fn steady_ms(&self) -> u64 {
-        locked(&self.wire).now_ms + self.ahead_ms
+        locked(&self.wire).now_ms + self.clock_offset_ms
     }
 
     fn wall_ms(&self) -> u64 {
@@ -127,7 +127,7 @@ impl Store for Door {
     }
 }
 
-impl Lease for Door {
+impl Lease for SimStore {
     fn id(&self) -> i64 {
         self.session
     }

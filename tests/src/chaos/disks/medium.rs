@@ -52,7 +52,7 @@ impl Content {
 /// A file or directory.
 #[derive(Default)]
 pub(super) struct Node {
-    pub(super) is_folder: bool,
+    pub(super) is_dir: bool,
     pub(super) mode: u16,
     cached: Content,
     durable: Content,
@@ -64,8 +64,8 @@ impl Node {
         self.cached.length
     }
 
-    pub(super) fn read(&self, offset: u64, most: u64) -> Vec<u8> {
-        let end = self.length().min(offset + most).max(offset);
+    pub(super) fn read(&self, offset: u64, max: u64) -> Vec<u8> {
+        let end = self.length().min(offset + max).max(offset);
         let first = offset / SECTOR;
         let mut bytes = vec![0; ((end.div_ceil(SECTOR) - first) * SECTOR) as usize];
         for (number, sector) in self.cached.sectors.range(first..end.div_ceil(SECTOR)) {
@@ -80,13 +80,13 @@ impl Node {
         const ZEROS: [u8; SECTOR as usize] = [0; SECTOR as usize];
         while !bytes.is_empty() {
             let (number, at) = (offset / SECTOR, (offset % SECTOR) as usize);
-            let (piece, rest) = bytes.split_at(bytes.len().min(ZEROS.len() - at));
-            if piece != &ZEROS[..piece.len()] || self.cached.sectors.contains_key(&number) {
+            let (chunk, rest) = bytes.split_at(bytes.len().min(ZEROS.len() - at));
+            if chunk != &ZEROS[..chunk.len()] || self.cached.sectors.contains_key(&number) {
                 let sector = self.cached.sectors.entry(number).or_insert_with(|| Box::new(ZEROS));
-                sector[at..][..piece.len()].copy_from_slice(piece);
+                sector[at..][..chunk.len()].copy_from_slice(chunk);
                 self.dirty.insert(number);
             }
-            (offset, bytes) = (offset + piece.len() as u64, rest);
+            (offset, bytes) = (offset + chunk.len() as u64, rest);
         }
         self.cached.length = self.length().max(offset);
     }
@@ -131,7 +131,7 @@ pub(super) struct Medium {
 
 impl Medium {
     pub(super) fn new() -> Self {
-        let root = Node { is_folder: true, mode: 0o700, ..Node::default() };
+        let root = Node { is_dir: true, mode: 0o700, ..Node::default() };
         Self { nodes: vec![root], names: Names::new(), earlier: Vec::new() }
     }
 
@@ -139,12 +139,12 @@ impl Medium {
         &mut self.nodes[(inode - ROOT) as usize]
     }
 
-    pub(super) fn find(&self, folder: Inode, name: &OsStr) -> Option<Inode> {
-        self.names.get(&(folder, name.to_owned())).copied()
+    pub(super) fn find(&self, dir: Inode, name: &OsStr) -> Option<Inode> {
+        self.names.get(&(dir, name.to_owned())).copied()
     }
 
-    pub(super) fn list(&self, folder: Inode) -> Vec<(OsString, Inode)> {
-        let inside = self.names.range((folder, OsString::new())..(folder + 1, OsString::new()));
+    pub(super) fn list(&self, dir: Inode) -> Vec<(OsString, Inode)> {
+        let inside = self.names.range((dir, OsString::new())..(dir + 1, OsString::new()));
         inside.map(|((_, name), inode)| (name.clone(), *inode)).collect()
     }
 
@@ -152,23 +152,23 @@ impl Medium {
         usize::from(inode == ROOT) + self.names.values().filter(|named| **named == inode).count()
     }
 
-    pub(super) fn make(&mut self, folder: Inode, name: &OsStr, is_folder: bool, mode: u16) -> Inode {
+    pub(super) fn make(&mut self, dir: Inode, name: &OsStr, is_dir: bool, mode: u16) -> Inode {
         let inode = ROOT + self.nodes.len() as u64;
-        self.nodes.push(Node { is_folder, mode, ..Node::default() });
-        self.link(folder, name, inode);
+        self.nodes.push(Node { is_dir, mode, ..Node::default() });
+        self.link(dir, name, inode);
         inode
     }
 
-    pub(super) fn link(&mut self, folder: Inode, name: &OsStr, inode: Inode) {
+    pub(super) fn link(&mut self, dir: Inode, name: &OsStr, inode: Inode) {
         self.earlier.push(self.names.clone());
-        self.names.insert((folder, name.to_owned()), inode);
+        self.names.insert((dir, name.to_owned()), inode);
     }
 
     /// Renames an entry atomically, or unlinks it if `to` is `None`.
-    pub(super) fn rename(&mut self, folder: Inode, name: &OsStr, to: Option<(Inode, &OsStr)>) {
+    pub(super) fn rename(&mut self, dir: Inode, name: &OsStr, to: Option<(Inode, &OsStr)>) {
         self.earlier.push(self.names.clone());
-        if let Some((inode, (folder, name))) = self.names.remove(&(folder, name.to_owned())).zip(to) {
-            self.names.insert((folder, name.to_owned()), inode);
+        if let Some((inode, (dir, name))) = self.names.remove(&(dir, name.to_owned())).zip(to) {
+            self.names.insert((dir, name.to_owned()), inode);
         }
     }
 
@@ -196,7 +196,7 @@ mod tests {
 
     /// Returns the observed contents of a synced two-sector file after `then` and a power cut, over many seeds. `None`
     /// means the file is gone.
-    fn left(then: impl Fn(&mut Medium, Inode)) -> BTreeSet<Option<Vec<u8>>> {
+    fn surviving(then: impl Fn(&mut Medium, Inode)) -> BTreeSet<Option<Vec<u8>>> {
         let once = |seed| {
             let mut medium = Medium::new();
             let file = medium.make(ROOT, "file".as_ref(), false, 0o600);
@@ -213,16 +213,16 @@ mod tests {
     #[test]
     fn only_unsynced_data_can_be_lost() {
         let untouched = BTreeSet::from([Some(vec![1; 513])]);
-        assert_eq!(left(|_, _| ()), untouched);
-        assert_eq!(left(|medium, file| medium.node(file).write(511, &[2, 0])).len(), 4, "any of two sectors");
-        assert_eq!(left(|medium, file| medium.node(file).write(1_024, &[2, 3])).len(), 3, "any prefix");
-        assert_eq!(left(|medium, _| medium.rename(ROOT, "file".as_ref(), None)).len(), 2, "removed or not");
+        assert_eq!(surviving(|_, _| ()), untouched);
+        assert_eq!(surviving(|medium, file| medium.node(file).write(511, &[2, 0])).len(), 4, "any of two sectors");
+        assert_eq!(surviving(|medium, file| medium.node(file).write(1_024, &[2, 3])).len(), 3, "any prefix");
+        assert_eq!(surviving(|medium, _| medium.rename(ROOT, "file".as_ref(), None)).len(), 2, "removed or not");
         let synced_again = |medium: &mut Medium, file| {
             medium.node(file).write(511, &[2]);
             medium.node(file).fail_to_sync();
             medium.node(file).sync();
             assert_eq!(medium.node(file).read(510, 3), [1, 2, 1]);
         };
-        assert_eq!(left(synced_again), untouched);
+        assert_eq!(surviving(synced_again), untouched);
     }
 }

@@ -22,7 +22,7 @@ use crate::process::end_tracer;
 
 /// A disk fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ailment {
+pub enum DiskFault {
     /// Each sync takes this long.
     Slow(Duration),
     /// Writes and syncs fail with EIO, starting at call number `after`.
@@ -51,8 +51,8 @@ enum Kind {
 pub fn possible() -> Result<()> {
     let traced = Command::new("strace").args(["-o", "/dev/null", "true"]).status().context("strace")?;
     ensure!(traced.success(), "strace is not permitted to trace");
-    let folder = tempfile::tempdir()?;
-    Disk::make(folder.path(), true).map(drop)
+    let dir = tempfile::tempdir()?;
+    Disk::make(dir.path(), true).map(drop)
 }
 
 impl Disk {
@@ -81,17 +81,17 @@ impl Disk {
     ///
     /// # Errors
     /// Fails if the tracer does not start.
-    pub fn ail(&mut self, ailment: Ailment, user: u32) -> Result<()> {
-        self.cure();
+    pub fn inject(&mut self, fault: DiskFault, user: u32) -> Result<()> {
+        self.clear_fault();
         match &mut self.kind {
-            Kind::Shim { shim, .. } => shim.state().ailment = Some(ailment),
+            Kind::Shim { shim, .. } => shim.state().fault = Some(fault),
             Kind::Own { tracer } => {
                 // Skip `write`, which sockets also use.
-                let inject = match ailment {
-                    Ailment::Slow(time) => format!("fdatasync,fsync:delay_enter={}", time.as_micros()),
-                    Ailment::Failing { after } => format!("fdatasync,fsync,pwrite64:error=EIO:when={after}+"),
-                    Ailment::Full => "fallocate,pwrite64:error=ENOSPC".to_owned(),
-                    Ailment::Off => return Ok(()),
+                let inject = match fault {
+                    DiskFault::Slow(time) => format!("fdatasync,fsync:delay_enter={}", time.as_micros()),
+                    DiskFault::Failing { after } => format!("fdatasync,fsync,pwrite64:error=EIO:when={after}+"),
+                    DiskFault::Full => "fallocate,pwrite64:error=ENOSPC".to_owned(),
+                    DiskFault::Off => return Ok(()),
                 };
                 let mut strace = Command::new("strace");
                 strace.args(["-f", "-qq", "-o", "/dev/null", "--trace=fdatasync,fsync,pwrite64,fallocate"]);
@@ -103,9 +103,9 @@ impl Disk {
     }
 
     /// Clears the fault.
-    pub fn cure(&mut self) {
+    pub fn clear_fault(&mut self) {
         match &mut self.kind {
-            Kind::Shim { shim, .. } => shim.state().ailment = None,
+            Kind::Shim { shim, .. } => shim.state().fault = None,
             Kind::Own { tracer } => {
                 if let Some(mut tracer) = tracer.take() {
                     end_tracer(&mut tracer);
@@ -115,11 +115,11 @@ impl Disk {
     }
 
     /// Randomly drops unsynced data, clears the fault and returns the number of affected files. The disk must be
-    /// [`Ailment::Off`] during the kill, because a process finishes its sync before it exits.
+    /// [`DiskFault::Off`] during the kill, because a process finishes its sync before it exits.
     pub fn lose_power(&mut self, rng: &mut impl Rng) -> usize {
         let Kind::Shim { shim, .. } = &self.kind else { return 0 };
         let mut state = shim.state();
-        state.ailment = None;
+        state.fault = None;
         state.medium.power_off(rng)
     }
 
@@ -135,6 +135,6 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         // A tracer ends with its member too.
-        self.cure();
+        self.clear_fault();
     }
 }

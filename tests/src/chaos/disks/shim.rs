@@ -15,7 +15,7 @@ use fuser::{
 };
 
 use super::{
-    Ailment,
+    DiskFault,
     medium::{Inode, Medium},
 };
 
@@ -26,7 +26,7 @@ const NOT_CACHED: &Duration = &Duration::ZERO;
 
 pub(super) struct State {
     pub(super) medium: Medium,
-    pub(super) ailment: Option<Ailment>,
+    pub(super) fault: Option<DiskFault>,
     /// Each directory's entries when it was opened, by handle.
     listings: BTreeMap<u64, Vec<(OsString, Inode)>>,
 }
@@ -35,7 +35,7 @@ impl State {
     fn attributes(&mut self, inode: Inode) -> FileAttr {
         let nlink = self.medium.links(inode) as u32;
         let node = self.medium.node(inode);
-        let kind = if node.is_folder { FileType::Directory } else { FileType::RegularFile };
+        let kind = if node.is_dir { FileType::Directory } else { FileType::RegularFile };
         let (ino, size, perm, [atime, mtime, ctime, crtime]) =
             (INodeNo(inode), node.length(), node.mode, [UNIX_EPOCH; 4]);
         let (blocks, blksize, [uid, gid, rdev, flags]) = (size.div_ceil(512), BLOCK, [0; 4]);
@@ -44,17 +44,17 @@ impl State {
 
     /// Whether this call is one that fails.
     fn fails(&mut self) -> bool {
-        let Some(Ailment::Failing { after }) = &mut self.ailment else { return false };
+        let Some(DiskFault::Failing { after }) = &mut self.fault else { return false };
         *after = after.saturating_sub(1);
         *after == 0
     }
 
     fn is_full(&self) -> bool {
-        self.ailment == Some(Ailment::Full)
+        self.fault == Some(DiskFault::Full)
     }
 
-    fn holds_anything(&self, folder: INodeNo, name: &OsStr) -> bool {
-        self.medium.find(folder.0, name).is_some_and(|inode| !self.medium.list(inode).is_empty())
+    fn is_nonempty(&self, dir: INodeNo, name: &OsStr) -> bool {
+        self.medium.find(dir.0, name).is_some_and(|inode| !self.medium.list(inode).is_empty())
     }
 }
 
@@ -64,7 +64,7 @@ pub(super) struct Shim(Arc<Mutex<State>>);
 
 impl Shim {
     pub(super) fn new() -> Self {
-        Self(Arc::new(Mutex::new(State { medium: Medium::new(), ailment: None, listings: BTreeMap::new() })))
+        Self(Arc::new(Mutex::new(State { medium: Medium::new(), fault: None, listings: BTreeMap::new() })))
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
@@ -77,11 +77,11 @@ impl Shim {
             state.medium.node(inode).fail_to_sync();
             return reply.error(Errno::EIO);
         }
-        if state.ailment == Some(Ailment::Off) {
+        if state.fault == Some(DiskFault::Off) {
             return reply.error(Errno::EIO);
         }
         let node = state.medium.node(inode);
-        if node.is_folder {
+        if node.is_dir {
             state.medium.sync_names();
         } else {
             node.sync();
@@ -91,9 +91,9 @@ impl Shim {
 }
 
 impl Filesystem for Shim {
-    fn lookup(&self, _: &Request, folder: INodeNo, name: &OsStr, reply: ReplyEntry) {
+    fn lookup(&self, _: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let mut state = self.state();
-        match state.medium.find(folder.0, name) {
+        match state.medium.find(dir.0, name) {
             Some(inode) => reply.entry(NOT_CACHED, &state.attributes(inode), Generation(0)),
             None => reply.error(Errno::ENOENT),
         }
@@ -124,24 +124,24 @@ impl Filesystem for Shim {
     ) {
         let mut state = self.state();
         let node = state.medium.node(inode.0);
-        node.mode = mode.map_or(node.mode, rights);
+        node.mode = mode.map_or(node.mode, permissions);
         node.resize(size.unwrap_or(node.length()));
         reply.attr(NOT_CACHED, &state.attributes(inode.0));
     }
 
-    fn mkdir(&self, _: &Request, folder: INodeNo, name: &OsStr, mode: u32, _: u32, _: Owner, reply: ReplyEntry) {
+    fn mkdir(&self, _: &Request, dir: INodeNo, name: &OsStr, mode: u32, _: u32, _: Owner, reply: ReplyEntry) {
         let mut state = self.state();
         if state.is_full() {
             return reply.error(Errno::ENOSPC);
         }
-        let inode = state.medium.make(folder.0, name, true, rights(mode));
+        let inode = state.medium.make(dir.0, name, true, permissions(mode));
         reply.entry(NOT_CACHED, &state.attributes(inode), Generation(0));
     }
 
     fn create(
         &self,
         _: &Request,
-        folder: INodeNo,
+        dir: INodeNo,
         name: &OsStr,
         mode: u32,
         _: u32,
@@ -151,33 +151,33 @@ impl Filesystem for Shim {
         reply: ReplyCreate,
     ) {
         let mut state = self.state();
-        let inode = state.medium.make(folder.0, name, false, rights(mode));
+        let inode = state.medium.make(dir.0, name, false, permissions(mode));
         reply.created(NOT_CACHED, &state.attributes(inode), Generation(0), FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }
 
-    fn link(&self, _: &Request, inode: INodeNo, folder: INodeNo, name: &OsStr, reply: ReplyEntry) {
+    fn link(&self, _: &Request, inode: INodeNo, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let mut state = self.state();
-        state.medium.link(folder.0, name, inode.0);
+        state.medium.link(dir.0, name, inode.0);
         reply.entry(NOT_CACHED, &state.attributes(inode.0), Generation(0));
     }
 
-    fn unlink(&self, _: &Request, folder: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+    fn unlink(&self, _: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let mut state = self.state();
-        if state.holds_anything(folder, name) {
+        if state.is_nonempty(dir, name) {
             return reply.error(Errno::ENOTEMPTY);
         }
-        state.medium.rename(folder.0, name, None);
+        state.medium.rename(dir.0, name, None);
         reply.ok();
     }
 
-    fn rmdir(&self, request: &Request, folder: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.unlink(request, folder, name, reply);
+    fn rmdir(&self, request: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.unlink(request, dir, name, reply);
     }
 
     fn rename(
         &self,
         _: &Request,
-        folder: INodeNo,
+        dir: INodeNo,
         name: &OsStr,
         to: INodeNo,
         new_name: &OsStr,
@@ -186,10 +186,10 @@ impl Filesystem for Shim {
         reply: ReplyEmpty,
     ) {
         let mut state = self.state();
-        if state.holds_anything(to, new_name) {
+        if state.is_nonempty(to, new_name) {
             return reply.error(Errno::ENOTEMPTY);
         }
-        state.medium.rename(folder.0, name, Some((to.0, new_name)));
+        state.medium.rename(dir.0, name, Some((to.0, new_name)));
         reply.ok();
     }
 
@@ -203,12 +203,12 @@ impl Filesystem for Shim {
         inode: INodeNo,
         _: FileHandle,
         offset: u64,
-        most: u32,
+        max: u32,
         _: OpenFlags,
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        reply.data(&self.state().medium.node(inode.0).read(offset, most.into()));
+        reply.data(&self.state().medium.node(inode.0).read(offset, max.into()));
     }
 
     fn write(
@@ -259,8 +259,8 @@ impl Filesystem for Shim {
     }
 
     fn fsync(&self, _: &Request, inode: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        let ailment = self.state().ailment;
-        let Some(Ailment::Slow(time)) = ailment else { return self.sync(inode.0, reply) };
+        let fault = self.state().fault;
+        let Some(DiskFault::Slow(time)) = fault else { return self.sync(inode.0, reply) };
         let shim = self.clone();
         // At most one for each thread of the member.
         thread::spawn(move || {
@@ -302,6 +302,6 @@ impl Filesystem for Shim {
     }
 }
 
-fn rights(mode: u32) -> u16 {
+fn permissions(mode: u32) -> u16 {
     (mode & 0o7777) as u16
 }

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use conclave_proto::mvccpb::KeyValue;
 
-use super::{Answer, Call, Op, Outcome, Time, Txn};
+use super::{Call, Op, OpResult, Outcome, Time, Txn};
 use search::{Cell, Fact, Search, Step};
 
 /// Requests of a window.
@@ -32,7 +32,7 @@ const WINDOW: usize = 200;
 ///
 /// # Errors
 /// Reports a request that no order of its window explains.
-pub fn judge(ops: &[Op]) -> Result<usize, String> {
+pub fn check(ops: &[Op]) -> Result<usize, String> {
     let names = Names::of(ops);
     let steps: Vec<_> = ops.iter().enumerate().map(|(n, op)| names.step(n, op)).collect::<Result<_, _>>()?;
     let mut steps: Vec<_> = steps.into_iter().flatten().collect();
@@ -56,15 +56,18 @@ pub fn judge(ops: &[Op]) -> Result<usize, String> {
 fn window(all: &[Step], from: Time, until: Time) -> Vec<Step> {
     let called = all.iter().take_while(|step| step.called < until);
     let here = called.filter(|step| step.returned.is_none_or(|returned| returned >= from));
-    let is_whole = |step: &&Step| step.called >= from && step.returned.is_some_and(|returned| returned < until);
-    let (whole, others): (Vec<_>, Vec<_>) = here.partition(is_whole);
-    let mut told = BTreeMap::<Fact, usize>::new();
-    whole.iter().flat_map(|step| &step.needs).for_each(|fact| *told.entry(*fact).or_default() += 1);
+    let is_complete = |step: &&Step| step.called >= from && step.returned.is_some_and(|returned| returned < until);
+    let (whole, others): (Vec<_>, Vec<_>) = here.partition(is_complete);
+    let mut reported = BTreeMap::<Fact, usize>::new();
+    whole.iter().flat_map(|step| &step.needs).for_each(|fact| *reported.entry(*fact).or_default() += 1);
     let others = others.into_iter().filter_map(|step| {
         // Drop unobserved writes, and keep at most one identical write per observation.
-        let is_told =
-            |fact: &&Fact| told.get_mut(fact).is_some_and(|left| std::mem::replace(left, left.saturating_sub(1)) > 0);
-        let writes: Vec<_> = step.writes.iter().filter(is_told).copied().collect();
+        let is_handled = |fact: &&Fact| {
+            reported
+                .get_mut(fact)
+                .is_some_and(|remaining| std::mem::replace(remaining, remaining.saturating_sub(1)) > 0)
+        };
+        let writes: Vec<_> = step.writes.iter().filter(is_handled).copied().collect();
         (!writes.is_empty()).then_some(Step { returned: None, needs: Vec::new(), writes, ..*step })
     });
     whole.into_iter().cloned().chain(others).collect()
@@ -78,34 +81,34 @@ struct Names {
     /// Call time of each value's write, or `Time::MAX` if there is none.
     written: Vec<Time>,
     /// Observed values by key and mod revision.
-    told: BTreeMap<(Bytes, i64), usize>,
+    observed: BTreeMap<(Bytes, i64), usize>,
 }
 
 impl Names {
     fn of(ops: &[Op]) -> Self {
         let mut names = Self::default();
         for op in ops {
-            let called = if matches!(op.outcome, Outcome::Refused) { Time::MAX } else { op.called };
-            let made = match &op.outcome {
-                Outcome::Done { answer: Answer::Txn { succeeded: false, .. }, .. } => None,
+            let called = if matches!(op.outcome, Outcome::Rejected) { Time::MAX } else { op.called };
+            let written_at = match &op.outcome {
+                Outcome::Done { response: OpResult::Txn { succeeded: false, .. }, .. } => None,
                 Outcome::Done { revision, .. } => Some(*revision),
                 _ => None,
             };
             match &op.call {
-                Call::Put { key, value } => names.write(key, value, called, made),
+                Call::Put { key, value } => names.write(key, value, called, written_at),
                 Call::Delete { key } => names.key(key),
                 Call::Txn(Txn { key, puts, delete, .. }) => {
                     delete.iter().chain([key]).for_each(|key| names.key(key));
-                    puts.iter().for_each(|(key, value)| names.write(key, value, called, made));
+                    puts.iter().for_each(|(key, value)| names.write(key, value, called, written_at));
                 }
                 Call::Read { from, to, .. } if to.is_empty() => names.key(from),
                 Call::Read { .. } => {}
             }
         }
-        for kv in ops.iter().flat_map(told) {
+        for kv in ops.iter().flat_map(returned_kvs) {
             names.key(&kv.key);
             let value = names.value(&kv.value);
-            names.told.insert((kv.key.clone(), kv.mod_revision), value);
+            names.observed.insert((kv.key.clone(), kv.mod_revision), value);
         }
         names
     }
@@ -121,11 +124,11 @@ impl Names {
         *self.values.entry(value.clone()).or_insert(next)
     }
 
-    fn write(&mut self, key: &Bytes, value: &Bytes, called: Time, made: Option<i64>) {
+    fn write(&mut self, key: &Bytes, value: &Bytes, called: Time, revision: Option<i64>) {
         self.key(key);
         let value = self.value(value);
         self.written[value] = called;
-        self.told.extend(made.map(|made| ((key.clone(), made), value)));
+        self.observed.extend(revision.map(|revision| ((key.clone(), revision), value)));
     }
 
     fn holds(&self, key: &Bytes, kv: Option<&KeyValue>) -> Fact {
@@ -140,29 +143,29 @@ impl Names {
     fn compared(&self, txn: &Txn) -> Option<Fact> {
         let cell = match txn.mod_revision {
             0 => Cell::Absent,
-            known => Cell::Holds(*self.told.get(&(txn.key.clone(), known))?),
+            known => Cell::Holds(*self.observed.get(&(txn.key.clone(), known))?),
         };
         Some((self.keys[&txn.key], cell))
     }
 
     /// Converts a request to a step, or `None` if it neither changes nor observes the current state.
     fn step(&self, n: usize, op: &Op) -> Result<Option<Step>, String> {
-        let (returned, answer) = match &op.outcome {
-            Outcome::Refused => return Ok(None),
+        let (returned, response) = match &op.outcome {
+            Outcome::Rejected => return Ok(None),
             Outcome::Unknown => (None, None),
-            Outcome::Done { returned, answer, .. } => (Some(*returned), Some(answer)),
+            Outcome::Done { returned, response, .. } => (Some(*returned), Some(response)),
         };
-        let (needs, writes) = match (&op.call, answer) {
-            (Call::Put { key, value }, Some(Answer::Put { prev })) => {
+        let (needs, writes) = match (&op.call, response) {
+            (Call::Put { key, value }, Some(OpResult::Put { prev })) => {
                 (vec![self.holds(key, prev.as_ref())], vec![self.puts(key, value)])
             }
             (Call::Put { key, value }, _) => (Vec::new(), vec![self.puts(key, value)]),
-            (Call::Delete { key }, Some(Answer::Delete { prev: None })) => (vec![self.holds(key, None)], Vec::new()),
-            (Call::Delete { key }, Some(Answer::Delete { prev })) => {
+            (Call::Delete { key }, Some(OpResult::Delete { prev: None })) => (vec![self.holds(key, None)], Vec::new()),
+            (Call::Delete { key }, Some(OpResult::Delete { prev })) => {
                 (vec![self.holds(key, prev.as_ref())], vec![self.holds(key, None)])
             }
             (Call::Delete { key }, _) => (Vec::new(), vec![self.holds(key, None)]),
-            (Call::Txn(txn), Some(Answer::Txn { succeeded: false, found })) => {
+            (Call::Txn(txn), Some(OpResult::Txn { succeeded: false, found })) => {
                 let found = self.holds(&txn.key, found.as_ref());
                 if self.compared(txn) == Some(found) {
                     return Err(format!("it failed although its compare held: {op:?}"));
@@ -174,7 +177,7 @@ impl Names {
                 let writes = puts.chain(txn.delete.iter().map(|key| self.holds(key, None))).collect();
                 (self.compared(txn).into_iter().collect(), writes)
             }
-            (Call::Read { from, to, linearizable: true, at: 0 }, Some(Answer::Read { kvs })) => {
+            (Call::Read { from, to, linearizable: true, at: 0 }, Some(OpResult::Read { kvs })) => {
                 let inside = |key: &&Bytes| if to.is_empty() { *key == from } else { *key >= from && *key < to };
                 let kv = |key: &Bytes| kvs.iter().find(|kv| kv.key == *key);
                 (self.keys.keys().filter(inside).map(|key| self.holds(key, kv(key))).collect(), Vec::new())
@@ -186,10 +189,10 @@ impl Names {
 }
 
 /// Returns the key-values in a response.
-fn told(op: &Op) -> &[KeyValue] {
-    let Outcome::Done { answer, .. } = &op.outcome else { return &[] };
-    match answer {
-        Answer::Read { kvs } => kvs,
-        Answer::Put { prev: kv } | Answer::Delete { prev: kv } | Answer::Txn { found: kv, .. } => kv.as_slice(),
+fn returned_kvs(op: &Op) -> &[KeyValue] {
+    let Outcome::Done { response, .. } = &op.outcome else { return &[] };
+    match response {
+        OpResult::Read { kvs } => kvs,
+        OpResult::Put { prev: kv } | OpResult::Delete { prev: kv } | OpResult::Txn { found: kv, .. } => kv.as_slice(),
     }
 }

@@ -40,7 +40,7 @@ impl Step {
 
 /// A search state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Place {
+struct SearchState {
     done: Vec<u8>,
     cells: Vec<Cell>,
 }
@@ -59,10 +59,10 @@ impl Search<'_> {
     /// If no valid order exists, returns the request that blocks the longest partial order.
     pub(super) fn run(&mut self) -> Result<(), usize> {
         self.steps.sort_by_key(|step| (step.returned.unwrap_or(Time::MAX), step.called));
-        let first = Place { done: vec![0; self.steps.len()], cells: vec![Cell::Unseen; self.keys] };
+        let first = SearchState { done: vec![0; self.steps.len()], cells: vec![Cell::Unseen; self.keys] };
         let (mut open, mut known, mut furthest) = (vec![first], HashSet::new(), (0, 0));
-        while let Some(place) = open.pop() {
-            let waits = |n: &usize| place.done[*n] == 0;
+        while let Some(state) = open.pop() {
+            let waits = |n: &usize| state.done[*n] == 0;
             let Some(next) = (0..self.steps.len()).find(waits).filter(|n| self.steps[*n].returned.is_some()) else {
                 return Ok(());
             };
@@ -71,47 +71,47 @@ impl Search<'_> {
             let may_be_next = |n: &usize| self.steps[*n].called <= until && !self.steps[*n].can_wait();
             let candidates: Vec<_> = (next..self.steps.len()).filter(waits).filter(may_be_next).collect();
             // A read that matches the current state can be taken greedily.
-            if let Some(n) = candidates.iter().find(|n| self.is_true(&place, &self.steps[**n])) {
-                open.push(Place { done: with(&place.done, *n), ..place });
+            if let Some(n) = candidates.iter().find(|n| self.is_true(&state, &self.steps[**n])) {
+                open.push(SearchState { done: with(&state.done, *n), ..state });
                 continue;
             }
             for n in candidates.into_iter().rev() {
-                open.extend(self.after(&place, n, until).filter(|after| known.insert(after.clone())));
+                open.extend(self.after(&state, n, until).filter(|after| known.insert(after.clone())));
             }
         }
         Err(furthest.1)
     }
 
-    fn is_true(&self, place: &Place, step: &Step) -> bool {
-        step.writes.is_empty() && step.needs.iter().all(|(key, cell)| place.cells[*key] == *cell)
+    fn is_true(&self, state: &SearchState, step: &Step) -> bool {
+        step.writes.is_empty() && step.needs.iter().all(|(key, cell)| state.cells[*key] == *cell)
     }
 
-    fn after(&self, place: &Place, n: usize, until: Time) -> Option<Place> {
-        let mut after = Place { done: with(&place.done, n), ..place.clone() };
+    fn after(&self, state: &SearchState, n: usize, until: Time) -> Option<SearchState> {
+        let mut after = SearchState { done: with(&state.done, n), ..state.clone() };
         let step = &self.steps[n];
-        step.needs.iter().all(|need| self.come_true(&mut after, *need, until)).then(|| {
+        step.needs.iter().all(|need| self.satisfy(&mut after, *need, until)).then(|| {
             step.writes.iter().for_each(|(key, cell)| after.cells[*key] = *cell);
             after
         })
     }
 
     /// Satisfies `need` from the current state, the initial state or a deferred write.
-    fn come_true(&self, place: &mut Place, need: Fact, until: Time) -> bool {
+    fn satisfy(&self, state: &mut SearchState, need: Fact, until: Time) -> bool {
         let (key, cell) = need;
-        let before = std::mem::replace(&mut place.cells[key], cell);
-        let writes = |n: &usize| place.done[*n] == 0 && self.steps[*n].writes.contains(&need);
+        let before = std::mem::replace(&mut state.cells[key], cell);
+        let writes = |n: &usize| state.done[*n] == 0 && self.steps[*n].writes.contains(&need);
         let mut authors = (0..self.steps.len()).filter(writes);
         match cell {
             _ if before == cell => true,
             Cell::Holds(value) if before == Cell::Unseen && self.written[value] < self.from => {
                 // Its write has then already happened.
-                authors.next().into_iter().for_each(|author| place.done[author] = 1);
+                authors.next().into_iter().for_each(|author| state.done[author] = 1);
                 true
             }
             Cell::Absent if before == Cell::Unseen => true,
             _ => {
                 let waited = authors.find(|n| self.steps[*n].can_wait() && self.steps[*n].called <= until);
-                waited.into_iter().for_each(|author| place.done[author] = 1);
+                waited.into_iter().for_each(|author| state.done[author] = 1);
                 waited.is_some()
             }
         }

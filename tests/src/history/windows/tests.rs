@@ -7,30 +7,30 @@ use conclave_proto::mvccpb::KeyValue;
 use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::{super::model::valid, Answer, Call, Op, Outcome, Time, Txn, WINDOW, judge};
+use super::{super::model::valid, Call, Op, OpResult, Outcome, Time, Txn, WINDOW, check};
 
 /// Valid histories that must be accepted.
 const HISTORIES: u64 = 10_000;
 /// One in this many histories gets every mutation.
-const BENT_ONE_IN: u64 = 10;
+const MUTATED_ONE_IN: u64 = 10;
 
-type Lie = fn(&mut Vec<Op>, &mut ChaCha8Rng) -> Option<()>;
+type Mutation = fn(&mut Vec<Op>, &mut ChaCha8Rng) -> Option<()>;
 
-const LIES: &[(&str, Lie)] = &[
+const MUTATIONS: &[(&str, Mutation)] = &[
     ("a value was never written", |ops, rng| {
-        let n = pick(ops, rng, |op| shown(op).is_some())?;
-        shown_mut(&mut ops[n])?.value = "nowhere".into();
+        let n = pick(ops, rng, |op| first_kv(op).is_some())?;
+        first_kv_mut(&mut ops[n])?.value = "nowhere".into();
         Some(())
     }),
     ("a refused write is seen", |ops, rng| {
-        let n = pick(ops, rng, |op| value(op).is_some_and(|value| ops.iter().any(|other| sees(other, value))))?;
-        ops[n].outcome = Outcome::Refused;
+        let n = pick(ops, rng, |op| value(op).is_some_and(|value| ops.iter().any(|other| observes(other, value))))?;
+        ops[n].outcome = Outcome::Rejected;
         Some(())
     }),
     ("a value is seen before it was written", |ops, rng| {
-        let n = pick(ops, rng, |op| value(op).is_some_and(|value| ops.iter().any(|other| sees(other, value))))?;
+        let n = pick(ops, rng, |op| value(op).is_some_and(|value| ops.iter().any(|other| observes(other, value))))?;
         let value = value(&ops[n])?.clone();
-        let seen = ops.iter().filter(|other| sees(other, &value)).filter_map(returned).min()?;
+        let seen = ops.iter().filter(|other| observes(other, &value)).filter_map(returned).min()?;
         ops[n].called = seen + 1;
         if let Outcome::Done { returned, .. } = &mut ops[n].outcome {
             *returned = (*returned).max(seen + 2);
@@ -41,7 +41,7 @@ const LIES: &[(&str, Lie)] = &[
         let n = pick(ops, rng, |op| replaced(op).is_some())?;
         let before = replaced(&ops[n])?.clone();
         let m = pick(ops, rng, |op| replaced(op).is_some_and(|kv| kv.key == before.key && kv.value != before.value))?;
-        *shown_mut(&mut ops[m])? = before;
+        *first_kv_mut(&mut ops[m])? = before;
         Some(())
     }),
     ("a read returns a value replaced before its call", |ops, rng| {
@@ -49,7 +49,7 @@ const LIES: &[(&str, Lie)] = &[
             |op: &Op, read: &Op| replaced(op).is_some() && returned(op) < Some(read.called) && on_one_key(op, read);
         let n = pick(ops, rng, |read| ops.iter().any(|op| gone(op, read)))?;
         let before = ops.iter().find(|op| gone(op, &ops[n])).and_then(replaced)?.clone();
-        let Outcome::Done { answer: Answer::Read { kvs }, .. } = &mut ops[n].outcome else { return None };
+        let Outcome::Done { response: OpResult::Read { kvs }, .. } = &mut ops[n].outcome else { return None };
         *kvs = vec![before];
         Some(())
     }),
@@ -61,29 +61,29 @@ const LIES: &[(&str, Lie)] = &[
         Some(())
     }),
     ("an acknowledged write is lost", |ops, rng| {
-        let at = behind(ops, rng)?;
+        let at = after(ops, rng)?;
         ops.extend([put("y1", "y1", at, at + 2), read("y", "z", &[], at + 3, at + 4)]);
         Some(())
     }),
     ("half a transaction is seen", |ops, rng| {
-        let at = behind(ops, rng)?;
+        let at = after(ops, rng)?;
         let puts = ["y1", "y2"].map(|key| (Bytes::from(key), Bytes::from(key))).to_vec();
         let txn = Call::Txn(Txn { key: "y1".into(), mod_revision: 0, puts, delete: None });
-        let done = Answer::Txn { succeeded: true, found: None };
+        let done = OpResult::Txn { succeeded: true, found: None };
         ops.extend([op(txn, done, at, at + 9), read("y", "z", &["y2"], at + 1, at + 8)]);
         Some(())
     }),
     ("two readers see two writes in different orders", |ops, rng| {
-        let at = behind(ops, rng)?;
+        let at = after(ops, rng)?;
         let writes = ["y1", "y2"].map(|key| put(key, key, at, at + 9));
         let reads = ["y1", "y2"].map(|key| read("y", "z", &[key], at + 1, at + 8));
         ops.extend(writes.into_iter().chain(reads));
         Some(())
     }),
     ("a key is there again after its delete", |ops, rng| {
-        let at = behind(ops, rng)?;
+        let at = after(ops, rng)?;
         let delete =
-            op(Call::Delete { key: "y1".into() }, Answer::Delete { prev: Some(kv("y1", "y1")) }, at + 2, at + 3);
+            op(Call::Delete { key: "y1".into() }, OpResult::Delete { prev: Some(kv("y1", "y1")) }, at + 2, at + 3);
         ops.extend([put("y1", "y1", at, at + 1), delete, read("y", "z", &["y1"], at + 4, at + 5)]);
         Some(())
     }),
@@ -95,7 +95,7 @@ fn pick(ops: &[Op], rng: &mut impl Rng, of: impl Fn(&Op) -> bool) -> Option<usiz
 }
 
 /// A moment within the history.
-fn behind(ops: &[Op], rng: &mut impl Rng) -> Option<Time> {
+fn after(ops: &[Op], rng: &mut impl Rng) -> Option<Time> {
     Some(ops[rng.random_range(0..ops.len())].called)
 }
 
@@ -106,7 +106,7 @@ fn returned(op: &Op) -> Option<Time> {
 /// The value of a put that may have been done.
 fn value(op: &Op) -> Option<&Bytes> {
     match &op.call {
-        Call::Put { value, .. } if !matches!(op.outcome, Outcome::Refused) => Some(value),
+        Call::Put { value, .. } if !matches!(op.outcome, Outcome::Rejected) => Some(value),
         _ => None,
     }
 }
@@ -114,34 +114,34 @@ fn value(op: &Op) -> Option<&Bytes> {
 /// Returns the previous key-value in a put's response.
 fn replaced(op: &Op) -> Option<&KeyValue> {
     match &op.outcome {
-        Outcome::Done { answer: Answer::Put { prev }, .. } => prev.as_ref(),
+        Outcome::Done { response: OpResult::Put { prev }, .. } => prev.as_ref(),
         _ => None,
     }
 }
 
 fn failed(op: &Op) -> Option<Option<&KeyValue>> {
     match &op.outcome {
-        Outcome::Done { answer: Answer::Txn { succeeded: false, found }, .. } => Some(found.as_ref()),
+        Outcome::Done { response: OpResult::Txn { succeeded: false, found }, .. } => Some(found.as_ref()),
         _ => None,
     }
 }
 
 /// Returns the first key-value of a response about the current state.
-fn shown(op: &Op) -> Option<&KeyValue> {
+fn first_kv(op: &Op) -> Option<&KeyValue> {
     let now = !matches!(op.call, Call::Read { linearizable: false, .. } | Call::Read { at: 1.., .. });
-    super::told(op).first().filter(|_| now)
+    super::returned_kvs(op).first().filter(|_| now)
 }
 
-fn shown_mut(op: &mut Op) -> Option<&mut KeyValue> {
-    let Outcome::Done { answer, .. } = &mut op.outcome else { return None };
-    match answer {
-        Answer::Read { kvs } => kvs.first_mut(),
-        Answer::Put { prev: kv } | Answer::Delete { prev: kv } | Answer::Txn { found: kv, .. } => kv.as_mut(),
+fn first_kv_mut(op: &mut Op) -> Option<&mut KeyValue> {
+    let Outcome::Done { response, .. } = &mut op.outcome else { return None };
+    match response {
+        OpResult::Read { kvs } => kvs.first_mut(),
+        OpResult::Put { prev: kv } | OpResult::Delete { prev: kv } | OpResult::Txn { found: kv, .. } => kv.as_mut(),
     }
 }
 
-fn sees(op: &Op, value: &Bytes) -> bool {
-    shown(op).is_some_and(|kv| kv.value == *value)
+fn observes(op: &Op, value: &Bytes) -> bool {
+    first_kv(op).is_some_and(|kv| kv.value == *value)
 }
 
 /// A read of the key that a put wrote, and of no other.
@@ -155,56 +155,56 @@ fn kv(key: &str, value: &str) -> KeyValue {
     KeyValue { key: key.to_owned().into(), value: value.to_owned().into(), mod_revision: -1, ..KeyValue::default() }
 }
 
-fn op(call: Call, answer: Answer, called: Time, returned: Time) -> Op {
-    Op { client: 0, member: 0, called, call, outcome: Outcome::Done { returned, revision: -1, answer } }
+fn op(call: Call, response: OpResult, called: Time, returned: Time) -> Op {
+    Op { client: 0, member: 0, called, call, outcome: Outcome::Done { returned, revision: -1, response } }
 }
 
 fn put(key: &str, value: &str, called: Time, returned: Time) -> Op {
     let call = Call::Put { key: key.to_owned().into(), value: value.to_owned().into() };
-    op(call, Answer::Put { prev: None }, called, returned)
+    op(call, OpResult::Put { prev: None }, called, returned)
 }
 
 /// Builds a read of otherwise unused keys, whose values equal their names.
 fn read(from: &str, to: &str, found: &[&str], called: Time, returned: Time) -> Op {
     let (from, to) = (from.to_owned().into(), to.to_owned().into());
     let kvs = found.iter().map(|key| kv(key, key)).collect();
-    op(Call::Read { from, to, linearizable: true, at: 0 }, Answer::Read { kvs }, called, returned)
+    op(Call::Read { from, to, linearizable: true, at: 0 }, OpResult::Read { kvs }, called, returned)
 }
 
 #[test]
 fn only_valid_histories_are_linearizable() {
-    let mut bent = BTreeMap::<&str, usize>::new();
+    let mut mutated = BTreeMap::<&str, usize>::new();
     for seed in 0..HISTORIES {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let requests = rng.random_range(20..80);
         let history = valid(requests, &mut rng);
-        judge(&history.ops).unwrap_or_else(|why| panic!("seed {seed}: {why}\n{history:#?}"));
-        if seed % BENT_ONE_IN != 0 {
+        check(&history.ops).unwrap_or_else(|reason| panic!("seed {seed}: {reason}\n{history:#?}"));
+        if seed % MUTATED_ONE_IN != 0 {
             continue;
         }
-        for (name, lie) in LIES {
+        for (name, lie) in MUTATIONS {
             let mut ops = history.ops.clone();
             if lie(&mut ops, &mut rng).is_some() {
-                assert!(judge(&ops).is_err(), "seed {seed}: {name} was accepted\n{ops:#?}");
-                *bent.entry(name).or_default() += 1;
+                assert!(check(&ops).is_err(), "seed {seed}: {name} was accepted\n{ops:#?}");
+                *mutated.entry(name).or_default() += 1;
             }
         }
     }
-    println!("{HISTORIES} accepted, refused: {bent:#?}");
-    assert!(LIES.iter().all(|(name, _)| bent.get(name).is_some_and(|times| *times >= 100)), "{bent:#?}");
+    println!("{HISTORIES} accepted, refused: {mutated:#?}");
+    assert!(MUTATIONS.iter().all(|(name, _)| mutated.get(name).is_some_and(|times| *times >= 100)), "{mutated:#?}");
 }
 
 /// Covers requests that cross window edges, and old writes with unknown outcome.
 #[test]
 fn long_histories_are_checked_in_windows() {
-    let mut refused = 0;
+    let mut rejected = 0;
     for seed in 0..20 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut ops = valid(10 * WINDOW, &mut rng).ops;
-        let windows = judge(&ops).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+        let windows = check(&ops).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
         assert!(windows > 10, "{windows} windows");
-        let (_, lie) = LIES[rng.random_range(0..LIES.len())];
-        refused += usize::from(lie(&mut ops, &mut rng).is_some() && judge(&ops).is_err());
+        let (_, lie) = MUTATIONS[rng.random_range(0..MUTATIONS.len())];
+        rejected += usize::from(lie(&mut ops, &mut rng).is_some() && check(&ops).is_err());
     }
-    assert!(refused > 15, "only {refused} of 20 falsified long histories were rejected");
+    assert!(rejected > 15, "only {rejected} of 20 falsified long histories were rejected");
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use chrono::Utc;
 use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
-    client::{Client, PATIENCE},
+    client::{Client, TIMEOUT},
     cluster::{Cluster, eventually},
     process::{Kind, wait_for_end},
     stores::{Cloud, Store},
@@ -21,7 +21,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use super::{
-    everything,
+    all_keys,
     interrupt::{Running, kill_before_write},
     put, serve,
 };
@@ -143,7 +143,7 @@ impl World {
         let data = dir.path().join("data");
         self.run(&format!("restore {arguments} --bump-revision=0 --data-dir={}", data.display()))?;
         let (_server, client) = serve(Kind::Conclave, &data).await?;
-        let (revision, kvs) = everything(&client, 0).await?;
+        let (revision, kvs) = all_keys(&client, 0).await?;
         let keys: Keys = kvs.into_iter().map(|kv| (kv.key, kv.value)).collect();
         ensure!(history.states.get(&revision) == Some(&keys), "restore {arguments}: wrong keys at revision {revision}");
         Ok(revision)
@@ -152,7 +152,7 @@ impl World {
     async fn check_latest(&self) -> Result<()> {
         let lost = self.lost.iter().map(|history| history.stored).max().unwrap_or(0);
         let revision = match self.restore(&self.current, "").await {
-            Err(refused) if lost > self.current.stored && refused.to_string().contains("a separate history") => {
+            Err(rejected) if lost > self.current.stored && rejected.to_string().contains("a separate history") => {
                 self.restore(&self.current, "--allow-incomplete").await?
             }
             Ok(revision) if revision < lost => anyhow::bail!("revision {lost} was left out without a flag"),
@@ -177,7 +177,7 @@ impl World {
             Step::StopSchedule => {
                 if let Some(mut schedule) = self.schedule.take() {
                     kill_process(Pid::from_child(&schedule.0), Signal::TERM)?;
-                    ensure!(wait_for_end(&mut schedule.0, PATIENCE)?.success());
+                    ensure!(wait_for_end(&mut schedule.0, TIMEOUT)?.success());
                     self.current.stored = self.current.head();
                 }
             }
@@ -246,7 +246,7 @@ async fn check(cloud: Cloud, seed: u64, rounds: usize) -> Result<()> {
 
 #[tokio::test]
 async fn backups_in_a_directory_match_the_model() -> Result<()> {
-    check(Cloud::Folder, 1, 1).await
+    check(Cloud::Directory, 1, 1).await
 }
 
 #[tokio::test]

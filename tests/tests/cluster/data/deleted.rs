@@ -27,15 +27,16 @@ async fn pages_and_counts_continue_past_many_deleted_keys() -> Result<()> {
     kv.delete_range(pb::DeleteRangeRequest { key: key(2), range_end: key(2_990), ..Default::default() }).await?;
     for (count_only, keys) in [(true, vec![]), (false, vec![key(0), key(1), key(2_990)])] {
         let range = pb::RangeRequest { key: key(0), range_end: key(3_000), limit: 3, count_only, ..Default::default() };
-        let mut answers = vec![kv.range(range.clone()).await?.into_inner()];
+        let mut responses = vec![kv.range(range.clone()).await?.into_inner()];
         let within = kv.txn(txn([Request::RequestRange(range)])).await?.into_inner().responses;
-        answers.extend(within.into_iter().filter_map(|op| match op.response {
-            Some(Response::ResponseRange(answer)) => Some(answer),
+        responses.extend(within.into_iter().filter_map(|op| match op.response {
+            Some(Response::ResponseRange(response)) => Some(response),
             _ => None,
         }));
-        let told = answers.into_iter().map(|answer| (answer.count, answer.kvs.into_iter().map(|kv| kv.key).collect()));
-        let told: Vec<(i64, Vec<_>)> = told.collect();
-        ensure!(told == [(12, keys.clone()), (12, keys)], "{told:?}");
+        let reported =
+            responses.into_iter().map(|response| (response.count, response.kvs.into_iter().map(|kv| kv.key).collect()));
+        let reported: Vec<(i64, Vec<_>)> = reported.collect();
+        ensure!(reported == [(12, keys.clone()), (12, keys)], "{reported:?}");
     }
     Ok(())
 }

@@ -6,26 +6,26 @@ use std::{fs, os::unix::fs::FileExt, time::Duration};
 use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
-    cluster::{agree, eventually},
-    growing::Growing,
+    cluster::{eventually, wait_converged},
+    corruption::tamper,
+    dynamic_cluster::DynamicCluster,
     process::{Kind, SlowDisk, metric, skip},
-    rot::tamper,
     writers::Writers,
 };
 
-use super::{everything, fill, put};
+use super::{all_keys, fill, put};
 
 const SCRUB: &str = "--scrub-interval=1s";
 
-async fn filled(size: usize, flags: &[&str]) -> Result<Growing> {
-    let cluster = Growing::found(Kind::Conclave, size, flags).await?;
+async fn filled(size: usize, flags: &[&str]) -> Result<DynamicCluster> {
+    let cluster = DynamicCluster::found(Kind::Conclave, size, flags).await?;
     fill(&cluster.client(0).await?, "k", 20_000, 0).await?;
-    agree(&cluster.urls()).await?;
+    wait_converged(&cluster.urls()).await?;
     Ok(cluster)
 }
 
 /// Stops a member with its state in tables that no compaction will read.
-async fn stop(cluster: &mut Growing, n: usize) -> Result<()> {
+async fn stop(cluster: &mut DynamicCluster, n: usize) -> Result<()> {
     cluster.client(n).await?.maintenance.defragment(pb::DefragmentRequest {}).await?;
     cluster.wait_for_log(n, "compacted the whole store").await?;
     let mut server = cluster.members[n].server.take().context("the member is not running")?;
@@ -33,27 +33,26 @@ async fn stop(cluster: &mut Growing, n: usize) -> Result<()> {
 }
 
 /// Corrupts the largest file of a directory in place.
-fn rot(cluster: &Growing, n: usize, folder: &str) -> Result<()> {
-    let files = cluster.members[n].data_dir.join(folder).read_dir()?.flatten().map(|file| file.path());
+fn corrupt(cluster: &DynamicCluster, n: usize, dir: &str) -> Result<()> {
+    let files = cluster.members[n].data_dir.join(dir).read_dir()?.flatten().map(|file| file.path());
     let written =
         files.filter(|file| file.ends_with("00000000.seg") || file.extension().is_some_and(|end| end == "sst"));
     let file = written.max_by_key(|file| file.metadata().map_or(0, |file| file.len())).context("no file found")?;
     Ok(fs::OpenOptions::new().write(true).open(file)?.write_all_at(b"not what was written", 100_000)?)
 }
 
-async fn reaches(cluster: &Growing, n: usize, name: &str, least: f64) -> Result<()> {
-    eventually(name, async || (metric(cluster.members[n].client, name)? >= least).then_some(()).context("too low"))
-        .await
+async fn reaches(cluster: &DynamicCluster, n: usize, name: &str, min: f64) -> Result<()> {
+    eventually(name, async || (metric(cluster.members[n].client, name)? >= min).then_some(()).context("too low")).await
 }
 
-async fn heals(cluster: &mut Growing, n: usize, why: &str) -> Result<()> {
-    let words = cluster.members[n].server.take().context("the member is not running")?.last_words()?;
-    ensure!(words.contains("data-damaged") && words.contains(why), "{words}");
+async fn heals(cluster: &mut DynamicCluster, n: usize, reason: &str) -> Result<()> {
+    let words = cluster.members[n].server.take().context("the member is not running")?.final_log()?;
+    ensure!(words.contains("data-damaged") && words.contains(reason), "{words}");
     cluster.start(n)?;
-    let said = fs::read_to_string(cluster.members[n].options.log.as_ref().context("no log file")?)?;
-    ensure!(said.contains("has recovered") && !cluster.members[n].data_dir.join("kv.aside").exists(), "{said}");
-    ensure!(everything(&cluster.client(n).await?, 0).await? == everything(&cluster.client(0).await?, 0).await?);
-    agree(&cluster.urls()).await.map(drop)
+    let output = fs::read_to_string(cluster.members[n].options.log.as_ref().context("no log file")?)?;
+    ensure!(output.contains("has recovered") && !cluster.members[n].data_dir.join("kv.aside").exists(), "{output}");
+    ensure!(all_keys(&cluster.client(n).await?, 0).await? == all_keys(&cluster.client(0).await?, 0).await?);
+    wait_converged(&cluster.urls()).await.map(drop)
 }
 
 #[tokio::test]
@@ -62,17 +61,17 @@ async fn scrub_detects_corruption_and_repair_waits_for_a_spare_quorum() -> Resul
     stop(&mut cluster, 1).await?;
     cluster.start(1)?;
     // This loads all data into its cache.
-    agree(&cluster.urls()).await?;
+    wait_converged(&cluster.urls()).await?;
     cluster.kill(2)?;
     cluster.leader().await?;
     reaches(&cluster, 1, "conclave_scrubs_total", metric(cluster.members[1].client, "conclave_scrubs_total")? + 2.0)
         .await?;
-    rot(&cluster, 1, "kv")?;
+    corrupt(&cluster, 1, "kv")?;
     reaches(&cluster, 1, "conclave_data_damaged", 1.0).await?;
     put(&cluster.client(0).await?, "needs", "its vote", 0).await?;
     cluster.start(2)?;
     heals(&mut cluster, 1, ".sst").await?;
-    rot(&cluster, 2, "log")?;
+    corrupt(&cluster, 2, "log")?;
     heals(&mut cluster, 2, ".seg").await
 }
 
@@ -82,9 +81,9 @@ async fn a_read_detects_corruption_in_a_member_that_joined_later() -> Result<()>
     let mut cluster = filled(2, &[]).await?;
     let n = cluster.add(0, false).await?;
     cluster.has_started(0, n).await?;
-    agree(&cluster.urls()).await?;
+    wait_converged(&cluster.urls()).await?;
     stop(&mut cluster, n).await?;
-    rot(&cluster, n, "kv")?;
+    corrupt(&cluster, n, "kv")?;
     cluster.start(n)?;
     ensure!(cluster.client(n).await?.maintenance.hash(pb::HashRequest {}).await.is_err());
     heals(&mut cluster, n, "checksum").await
@@ -94,7 +93,7 @@ async fn a_read_detects_corruption_in_a_member_that_joined_later() -> Result<()>
 async fn a_sole_member_reports_corruption_and_keeps_its_data() -> Result<()> {
     let mut cluster = filled(1, &[SCRUB]).await?;
     stop(&mut cluster, 0).await?;
-    rot(&cluster, 0, "kv")?;
+    corrupt(&cluster, 0, "kv")?;
     cluster.start(0)?;
     reaches(&cluster, 0, "conclave_data_damaged", 1.0).await?;
     ensure!(cluster.client(0).await?.maintenance.hash(pb::HashRequest {}).await.is_err());
@@ -105,7 +104,7 @@ async fn a_sole_member_reports_corruption_and_keeps_its_data() -> Result<()> {
 }
 
 /// Starts a cluster in which one member has wrong data with valid checksums, as after a bit flip in memory.
-async fn differing(size: usize, flags: &[&str]) -> Result<Growing> {
+async fn differing(size: usize, flags: &[&str]) -> Result<DynamicCluster> {
     let mut cluster = filled(size, flags).await?;
     stop(&mut cluster, 1).await?;
     tamper(&cluster.members[1].data_dir, b"k000007")?;
@@ -141,18 +140,19 @@ async fn divergence_raises_an_alarm_without_a_majority_or_self_repair() -> Resul
     Ok(())
 }
 
-fn slow_disk(cluster: &Growing, n: usize, delay: Duration) -> Option<SlowDisk> {
+fn slow_disk(cluster: &DynamicCluster, n: usize, delay: Duration) -> Option<SlowDisk> {
     let server = cluster.members[n].server.as_ref().expect("the member is not running");
     SlowDisk::of(server, delay)
-        .inspect_err(|why| skip(&format!("no usable strace: slow disks are not tested ({why:#})")))
+        .inspect_err(|reason| skip(&format!("no usable strace: slow disks are not tested ({reason:#})")))
         .ok()
 }
 
 /// `make availability` measures the delay and the impact on clients.
 #[tokio::test]
 async fn a_leader_with_a_slow_disk_transfers_leadership() -> Result<()> {
-    let cluster = Growing::found(Kind::Conclave, 3, &[]).await?;
-    let (slow, writers) = (cluster.leader().await?, Writers::paced(cluster.urls(), 6, "w", Duration::from_millis(20)));
+    let cluster = DynamicCluster::found(Kind::Conclave, 3, &[]).await?;
+    let (slow, writers) =
+        (cluster.leader().await?, Writers::throttled(cluster.urls(), 6, "w", Duration::from_millis(20)));
     let Some(_disk) = slow_disk(&cluster, slow, Duration::from_millis(500)) else { return Ok(()) };
     reaches(&cluster, slow, "conclave_slow_disk_hand_overs_total", 1.0).await?;
     eventually("new leader", async || (cluster.leader().await? != slow).then_some(()).context("leader unchanged"))
@@ -166,18 +166,18 @@ async fn a_leader_with_a_slow_disk_transfers_leadership() -> Result<()> {
 /// A slow disk keeps the write slots occupied.
 #[tokio::test]
 async fn a_write_flood_does_not_block_other_clients_or_urgent_requests() -> Result<()> {
-    let cluster = Growing::begin(Kind::Conclave, &["--max-writes=10"])?;
+    let cluster = DynamicCluster::begin(Kind::Conclave, &["--max-writes=10"])?;
     let (flood, mut other) = (cluster.client(0).await?, cluster.client(0).await?);
     other.lease.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 600 }).await?;
     let Some(disk) = slow_disk(&cluster, 0, Duration::from_secs(60)) else { return Ok(()) };
     let mut puts = tokio::task::JoinSet::new();
-    for (client, refusals) in [(&flood, 12), (&other, 18)] {
+    for (client, rejections) in [(&flood, 12), (&other, 18)] {
         for client in std::iter::repeat_n(client.clone(), 20) {
             puts.spawn(async move { put(&client, "a", 1, 0).await });
         }
-        for _ in 0..refusals {
-            let answer = puts.join_next().await.context("no response")??;
-            ensure!(format!("{answer:?}").contains("too many requests"), "{answer:?}");
+        for _ in 0..rejections {
+            let response = puts.join_next().await.context("no response")??;
+            ensure!(format!("{response:?}").contains("too many requests"), "{response:?}");
         }
     }
     ensure!(other.keep_alive(7).await?.ttl > 0);

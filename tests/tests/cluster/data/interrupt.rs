@@ -54,8 +54,8 @@ async fn forward(mut client: TcpStream, store: SocketAddr, allowed: &Cell<u32>) 
         while let length @ 1.. = from_client.read(&mut buffer).await? {
             // Requests are not pipelined, so each starts a new read.
             if ["PUT /", "POST /", "DELETE /"].iter().any(|method| buffer[..length].starts_with(method.as_bytes())) {
-                let Some(left) = allowed.get().checked_sub(1) else { return Ok(true) };
-                allowed.set(left);
+                let Some(remaining) = allowed.get().checked_sub(1) else { return Ok(true) };
+                allowed.set(remaining);
             }
             to_server.write_all(&buffer[..length]).await?;
         }

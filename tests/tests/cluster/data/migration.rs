@@ -7,29 +7,29 @@ use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     chaos::watchers,
     client::Client,
-    cluster::{Cluster, agree},
+    cluster::{Cluster, wait_converged},
     differential::{Config, run},
     process::{Kind, Server},
 };
 
-use super::{compact, done, everything, fill, put, refused, serve};
+use super::{all_keys, assert_rejected, compact, done, fill, put, serve};
 
 /// Outside the range of lease IDs that the script uses.
 const LEASE: i64 = 1_000;
 
-fn root(folder: &Path, server: &Server, line: &str) -> Result<String> {
-    done(folder, &format!("etcdctl --endpoints={} --user=root:secret {line}", server.client))
+fn root(dir: &Path, server: &Server, line: &str) -> Result<String> {
+    done(dir, &format!("etcdctl --endpoints={} --user=root:secret {line}", server.client))
 }
 
 /// Writes keys, leases, users, and history that is compacted at a deletion.
-async fn live(folder: &Path, (server, client): &(Server, Client), keys: usize) -> Result<()> {
+async fn live(dir: &Path, (server, client): &(Server, Client), keys: usize) -> Result<()> {
     // Leases are listed in expiry order.
     for (id, ttl) in [(LEASE, 1_000_000), (-LEASE, 2_000_000), (LEASE + 1, 3_000_000)] {
         client.lease.clone().lease_grant(pb::LeaseGrantRequest { id, ttl }).await?;
     }
     fill(client, "/bulk/", keys, 0).await?;
     fill(client, "/bulk/", 1_000, LEASE).await?;
-    root(folder, server, "del /bulk/0001 --prefix")?;
+    root(dir, server, "del /bulk/0001 --prefix")?;
     compact(client, put(client, "/large", "x".repeat(1 << 20), -LEASE).await? - 1).await?;
     for _ in 0..10 {
         fill(client, "/bulk/", 300, LEASE + 1).await?;
@@ -44,136 +44,133 @@ async fn live(folder: &Path, (server, client): &(Server, Client), keys: usize) -
         "role grant-permission reader read /bulk/ --prefix",
         "user grant-role alice reader",
     ] {
-        root(folder, server, line)?;
+        root(dir, server, line)?;
     }
     Ok(())
 }
 
 /// Reads all state from a server that has authentication on, and turns it off.
-async fn answers(folder: &Path, (server, client): &(Server, Client)) -> Result<impl PartialEq + use<>> {
+async fn read_state(dir: &Path, (server, client): &(Server, Client)) -> Result<impl PartialEq + use<>> {
     let alice = format!("etcdctl --endpoints={} --user=alice:wonder", server.client);
-    refused(folder, &format!("{alice} put /bulk/1 x"), "permission denied")?;
-    let mut said = done(folder, &format!("{alice} get /bulk/000999"))?;
+    assert_rejected(dir, &format!("{alice} put /bulk/1 x"), "permission denied")?;
+    let mut output = done(dir, &format!("{alice} get /bulk/000999"))?;
     for line in ["auth status", "user list", "user get alice --detail", "auth disable"] {
-        said += &root(folder, server, line)?;
+        output += &root(dir, server, line)?;
     }
     let hash = client.maintenance.clone().hash_kv(pb::HashKvRequest { revision: 0 }).await?.into_inner();
     let (first, last, mut leases) = (hash.compact_revision, hash.hash_revision, Vec::new());
     for id in (-LEASE..=LEASE + 1).filter(|id| id.abs() < 20 || id.abs() >= LEASE) {
-        let mut left =
+        let mut remaining =
             client.lease.clone().lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: true }).await?.into_inner();
-        left.keys.sort();
-        leases.push((left.granted_ttl, left.keys));
+        remaining.keys.sort();
+        leases.push((remaining.granted_ttl, remaining.keys));
     }
     println!("{}: revisions {first} to {last}, hashkv {}", server.kind.name(), hash.hash);
-    let past = [
-        everything(client, first).await?,
-        everything(client, first.midpoint(last)).await?,
-        everything(client, 0).await?,
-    ];
-    Ok((said, hash.hash, first, leases, past, watchers::everything(&server.url(), first, last).await?))
+    let past =
+        [all_keys(client, first).await?, all_keys(client, first.midpoint(last)).await?, all_keys(client, 0).await?];
+    Ok((output, hash.hash, first, leases, past, watchers::all_events(&server.url(), first, last).await?))
 }
 
 /// Saves a snapshot with etcdctl, restores it into the other kind of server, and compares the two.
-async fn cross(folder: &Path, from: &(Server, Client), name: &str) -> Result<(Server, Client)> {
-    root(folder, &from.0, "auth enable")?;
-    root(folder, &from.0, &format!("snapshot save {name}.db"))?;
+async fn cross(dir: &Path, from: &(Server, Client), name: &str) -> Result<(Server, Client)> {
+    root(dir, &from.0, "auth enable")?;
+    root(dir, &from.0, &format!("snapshot save {name}.db"))?;
     for format in ["simple", "json", "fields"] {
-        let status = |tool| done(folder, &format!("{tool} snapshot status {name}.db -w {format}"));
+        let status = |tool| done(dir, &format!("{tool} snapshot status {name}.db -w {format}"));
         assert_eq!(status("etcdutl")?, status("conclavectl")?);
     }
     let (kind, tool) = match from.0.kind {
         Kind::Etcd => (Kind::Conclave, "conclavectl import etcd-snapshot"),
         Kind::Conclave => (Kind::Etcd, "etcdutl snapshot restore"),
     };
-    done(folder, &format!("{tool} {name}.db --data-dir={name}"))?;
-    let to = serve(kind, &folder.join(name)).await?;
-    ensure!(answers(folder, from).await? == answers(folder, &to).await?, "{name}: the servers hold different data");
+    done(dir, &format!("{tool} {name}.db --data-dir={name}"))?;
+    let to = serve(kind, &dir.join(name)).await?;
+    ensure!(read_state(dir, from).await? == read_state(dir, &to).await?, "{name}: the servers hold different data");
     Ok(to)
 }
 
-async fn there_and_back(keys: usize, ops: u64) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let folder = folder.path();
-    let etcd = serve(Kind::Etcd, &folder.join("first")).await?;
-    live(folder, &etcd, keys).await?;
-    let ours = cross(folder, &etcd, "in").await?;
+async fn round_trip(keys: usize, ops: u64) -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path();
+    let etcd = serve(Kind::Etcd, &dir.join("first")).await?;
+    live(dir, &etcd, keys).await?;
+    let ours = cross(dir, &etcd, "in").await?;
     // Migrate before the script runs, because it soon deletes all keys.
-    let back = cross(folder, &ours, "out").await?;
-    let again = cross(folder, &back, "in-again").await?;
+    let back = cross(dir, &ours, "out").await?;
+    let again = cross(dir, &back, "in-again").await?;
     for (seed, (first, second)) in (1..).zip([(&etcd, &ours), (&back, &again)]) {
         run(&Config { urls: [first.0.url(), second.0.url()], seed, ops, mutation: None, complete: false }).await?;
     }
-    cross(folder, &ours, "out-after-the-script").await?;
+    cross(dir, &ours, "out-after-the-script").await?;
     // The exported B+trees must still be valid after etcd has written to them.
-    root(folder, &back.0, "snapshot save used.db")?;
-    done(folder, "etcdutl snapshot status used.db").map(drop)
+    root(dir, &back.0, "snapshot save used.db")?;
+    done(dir, "etcdutl snapshot status used.db").map(drop)
 }
 
 #[tokio::test]
 async fn data_survives_import_and_export() -> Result<()> {
-    there_and_back(3_000, 1_000).await
+    round_trip(3_000, 1_000).await
 }
 
 #[tokio::test]
 #[ignore = "long: 100,000 keys, five times"]
 async fn a_hundred_thousand_keys_survive_import_and_export() -> Result<()> {
-    there_and_back(100_000, 5_000).await
+    round_trip(100_000, 5_000).await
 }
 
 /// Follows `docs/migration.md`: stop all members, import one member's database on each, and restart with the same
 /// flags.
 #[tokio::test]
 async fn three_members_migrate_with_one_restart() -> Result<()> {
-    let (folder, mut cluster) = (tempfile::tempdir()?, Cluster::start(Kind::Etcd, 3, 1)?);
-    done(folder.path(), &format!("etcdctl --endpoints={} put a 1", cluster.members[0].client))?;
-    let before = cluster.agree().await?;
+    let (dir, mut cluster) = (tempfile::tempdir()?, Cluster::start(Kind::Etcd, 3, 1)?);
+    done(dir.path(), &format!("etcdctl --endpoints={} put a 1", cluster.members[0].client))?;
+    let before = cluster.wait_converged().await?;
     let import = format!("conclavectl import etcd-snapshot {}/member/snap/db", cluster.members[0].data_dir.display());
-    refused(folder.path(), &format!("{import} --skip-hash-check --data-dir=d"), "etcd is still running on it")?;
+    assert_rejected(dir.path(), &format!("{import} --skip-hash-check --data-dir=d"), "etcd is still running on it")?;
     let mut first = cluster.members[0].server.take().context("the member is not running")?;
     tokio::task::spawn_blocking(move || first.stop()).await??;
-    refused(folder.path(), &format!("{import} --data-dir=d"), "--skip-hash-check")?;
-    refused(folder.path(), &format!("{import} --skip-hash-check --data-dir=d"), "--name must be one of")?;
+    assert_rejected(dir.path(), &format!("{import} --data-dir=d"), "--skip-hash-check")?;
+    assert_rejected(dir.path(), &format!("{import} --skip-hash-check --data-dir=d"), "--name must be one of")?;
     for member in &mut cluster.members {
-        done(folder.path(), &format!("{import} --skip-hash-check --data-dir={0} --name={0}", member.name))?;
-        (member.server, member.data_dir) = (None, folder.path().join(&member.name));
+        done(dir.path(), &format!("{import} --skip-hash-check --data-dir={0} --name={0}", member.name))?;
+        (member.server, member.data_dir) = (None, dir.path().join(&member.name));
     }
     cluster.kind = Kind::Conclave;
     cluster.start_members(&[0, 1, 2])?;
     ensure!(put(&Client::connect(&cluster.urls()[2]).await?, "a", 2, 0).await? == before + 1);
-    cluster.agree().await.map(drop)
+    cluster.wait_converged().await.map(drop)
 }
 
 #[tokio::test]
 async fn etcd_starts_from_a_backup_and_bad_files_are_refused() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let folder = folder.path();
-    let (mut ours, client) = serve(Kind::Conclave, &folder.join("first")).await?;
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path();
+    let (mut ours, client) = serve(Kind::Conclave, &dir.join("first")).await?;
     fill(&client, "k", 500, 0).await?;
-    done(folder, &format!("conclavectl --endpoints={} backup create --to=.", ours.client))?;
-    done(folder, "conclavectl backup restore --from=. --bump-revision=0 --data-dir=restored")?;
-    done(folder, "conclavectl export etcd-snapshot sound --data-dir=restored")?;
-    done(folder, "etcdutl snapshot restore sound --data-dir=etcd")?;
-    let (etcd, _) = serve(Kind::Etcd, &folder.join("etcd")).await?;
-    ensure!(agree(&[ours.url(), etcd.url()]).await? == 6);
+    done(dir, &format!("conclavectl --endpoints={} backup create --to=.", ours.client))?;
+    done(dir, "conclavectl backup restore --from=. --bump-revision=0 --data-dir=restored")?;
+    done(dir, "conclavectl export etcd-snapshot sound --data-dir=restored")?;
+    done(dir, "etcdutl snapshot restore sound --data-dir=etcd")?;
+    let (etcd, _) = serve(Kind::Etcd, &dir.join("etcd")).await?;
+    ensure!(wait_converged(&[ours.url(), etcd.url()]).await? == 6);
 
-    done(folder, "etcdutl snapshot restore sound --data-dir=bumped --bump-revision=100 --mark-compacted")?;
-    let said = done(folder, "conclavectl import etcd-snapshot bumped/member/snap/db --skip-hash-check --data-dir=b")?;
-    ensure!(said.contains("500 keys") && said.contains("revision 106,"), "{said}");
+    done(dir, "etcdutl snapshot restore sound --data-dir=bumped --bump-revision=100 --mark-compacted")?;
+    let output = done(dir, "conclavectl import etcd-snapshot bumped/member/snap/db --skip-hash-check --data-dir=b")?;
+    ensure!(output.contains("500 keys") && output.contains("revision 106,"), "{output}");
 
-    refused(folder, "conclavectl export etcd-snapshot no --data-dir=first", "in use")?;
+    assert_rejected(dir, "conclavectl export etcd-snapshot no --data-dir=first", "in use")?;
     ours.kill()?;
-    refused(folder, "conclavectl export etcd-snapshot no --data-dir=first", "may have been acknowledged")?;
-    let sound = fs::read(folder.join("sound"))?;
-    let mut altered = sound.clone();
-    altered[sound.len() / 2] ^= 1;
-    for (bytes, why) in [
+    assert_rejected(dir, "conclavectl export etcd-snapshot no --data-dir=first", "may have been acknowledged")?;
+    let intact = fs::read(dir.join("sound"))?;
+    let mut altered = intact.clone();
+    altered[intact.len() / 2] ^= 1;
+    for (bytes, reason) in [
         (&altered[..], "SHA-256 mismatch"),
-        (&sound[..sound.len() - 512], "unexpected end of file"),
-        (&sound[8_192..], "not an etcd snapshot"),
+        (&intact[..intact.len() - 512], "unexpected end of file"),
+        (&intact[8_192..], "not an etcd snapshot"),
     ] {
-        fs::write(folder.join("bad"), bytes)?;
-        refused(folder, "conclavectl import etcd-snapshot bad --data-dir=no", why)?;
+        fs::write(dir.join("bad"), bytes)?;
+        assert_rejected(dir, "conclavectl import etcd-snapshot bad --data-dir=no", reason)?;
     }
     Ok(())
 }

@@ -16,29 +16,29 @@ use anyhow::{Context, Result, ensure};
 use conclave_proto::{etcdserverpb as pb, mvccpb::KeyValue};
 use conclave_tests::{
     client::Client,
-    process::{Ended, Kind, Options, Server, conclavectl, peers, run_to_end},
+    process::{CommandOutput, Kind, Options, Server, conclavectl, peers, run_to_end},
 };
 
 /// Runs a conclavectl, etcdctl or etcdutl command line in a directory.
-fn typed(folder: &Path, line: &str) -> Result<Ended> {
+fn typed(dir: &Path, line: &str) -> Result<CommandOutput> {
     let (program, arguments) = line.split_once(' ').context("command has no arguments")?;
     let mut command = Command::new(if program == "conclavectl" { conclavectl()? } else { peers()?.join(program) });
-    command.args(arguments.split_whitespace()).current_dir(folder);
+    command.args(arguments.split_whitespace()).current_dir(dir);
     run_to_end(command)
 }
 
-fn done(folder: &Path, line: &str) -> Result<String> {
-    let ended = typed(folder, line)?;
+fn done(dir: &Path, line: &str) -> Result<String> {
+    let ended = typed(dir, line)?;
     ensure!(ended.status.success(), "{line}: {ended:?}");
     Ok(ended.stdout)
 }
 
-/// Checks that the command fails with `why` and creates no files.
-fn refused(folder: &Path, line: &str, why: &str) -> Result<()> {
-    let before = folder.read_dir()?.count();
-    let ended = typed(folder, line)?;
-    ensure!(!ended.status.success() && ended.stderr.contains(why), "{line}: not {why:?}: {ended:?}");
-    ensure!(folder.read_dir()?.count() == before, "{line} left files behind");
+/// Checks that the command fails with `reason` and creates no files.
+fn assert_rejected(dir: &Path, line: &str, reason: &str) -> Result<()> {
+    let before = dir.read_dir()?.count();
+    let ended = typed(dir, line)?;
+    ensure!(!ended.status.success() && ended.stderr.contains(reason), "{line}: not {reason:?}: {ended:?}");
+    ensure!(dir.read_dir()?.count() == before, "{line} left files behind");
     Ok(())
 }
 
@@ -56,7 +56,7 @@ async fn put(client: &Client, key: impl Into<String>, value: impl ToString, leas
 }
 
 /// Returns the current revision and all keys at `revision`.
-async fn everything(client: &Client, revision: i64) -> Result<(i64, Vec<KeyValue>)> {
+async fn all_keys(client: &Client, revision: i64) -> Result<(i64, Vec<KeyValue>)> {
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..Default::default() };
     let all = client.kv.clone().range(all).await?.into_inner();
     Ok((all.header.context("missing header")?.revision, all.kvs))

@@ -9,27 +9,27 @@ use anyhow::{Context, Result, ensure};
 use chrono::{TimeDelta, Utc};
 use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
-    client::{Client, PATIENCE},
+    client::{Client, TIMEOUT},
     cluster::{Cluster, eventually},
-    etcdctl::{Bare, Followed},
+    etcdctl::{Bare, RunningCtl},
     process::{Kind, conclavectl},
 };
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::{done, everything, put, refused, serve};
+use super::{all_keys, assert_rejected, done, put, serve};
 
 const FROM: &str = "--from=place --encryption-key-file=key";
 const CANARY: &str = "what nobody else may read";
 
 fn prepare() -> Result<tempfile::TempDir> {
-    let folder = tempfile::tempdir()?;
-    fs::create_dir(folder.path().join("place"))?;
-    fs::write(folder.path().join("key"), "A".repeat(43) + "=\n")?;
-    Ok(folder)
+    let dir = tempfile::tempdir()?;
+    fs::create_dir(dir.path().join("place"))?;
+    fs::write(dir.path().join("key"), "A".repeat(43) + "=\n")?;
+    Ok(dir)
 }
 
-fn run(folder: &Path, cluster: &Cluster, more: &str) -> Result<Followed> {
-    let (at, endpoints) = (folder.display(), cluster.urls().join(","));
+fn run(dir: &Path, cluster: &Cluster, more: &str) -> Result<RunningCtl> {
+    let (at, endpoints) = (dir.display(), cluster.urls().join(","));
     let line = format!(
         "--endpoints={endpoints} backup run --to={at}/place --encryption-key-file={at}/key --increments-every=1s \
          --status-file={at}/status {more}"
@@ -37,18 +37,18 @@ fn run(folder: &Path, cluster: &Cluster, more: &str) -> Result<Followed> {
     Bare::new(cluster.members[0].client).by(conclavectl()?).follow(&line.split_whitespace().collect::<Vec<_>>())
 }
 
-fn files(folder: &Path, below: &str) -> Result<Vec<PathBuf>> {
+fn files(dir: &Path, below: &str) -> Result<Vec<PathBuf>> {
     let mut all: Vec<_> =
-        folder.join(below).read_dir()?.flatten().map(|file| file.path()).filter(|path| path.is_file()).collect();
+        dir.join(below).read_dir()?.flatten().map(|file| file.path()).filter(|path| path.is_file()).collect();
     all.sort();
     Ok(all)
 }
 
 /// Waits until the timestamp in the status file is later than now.
-async fn goes_on(folder: &Path, what: &str) -> Result<()> {
-    let (now, name) = (Utc::now().timestamp(), format!("conclave_backup_{what}_timestamp_seconds "));
-    eventually(what, async || {
-        let status = fs::read_to_string(folder.join("status"))?;
+async fn assert_progress(dir: &Path, description: &str) -> Result<()> {
+    let (now, name) = (Utc::now().timestamp(), format!("conclave_backup_{description}_timestamp_seconds "));
+    eventually(description, async || {
+        let status = fs::read_to_string(dir.join("status"))?;
         ensure!(
             status
                 .lines()
@@ -68,13 +68,12 @@ async fn write(client: &Client, count: usize) -> Result<()> {
 }
 
 /// Checks that the restored state equals the cluster's at `revision`. Returns its numbers of leases and roles.
-async fn comes_back(folder: &Path, point: &str, cluster: &Client, revision: i64) -> Result<(usize, usize)> {
-    let _ = fs::remove_dir_all(folder.join("data"));
-    let summary =
-        done(folder, &format!("conclavectl backup restore {FROM} --data-dir=data --bump-revision=0 {point}"))?;
-    let (_server, mut client) = serve(Kind::Conclave, &folder.join("data")).await?;
-    let found = everything(&client, 0).await?;
-    ensure!(found == (revision, everything(cluster, revision).await?.1), "{point}: {} is not {revision}", found.0);
+async fn assert_restores(dir: &Path, point: &str, cluster: &Client, revision: i64) -> Result<(usize, usize)> {
+    let _ = fs::remove_dir_all(dir.join("data"));
+    let summary = done(dir, &format!("conclavectl backup restore {FROM} --data-dir=data --bump-revision=0 {point}"))?;
+    let (_server, mut client) = serve(Kind::Conclave, &dir.join("data")).await?;
+    let found = all_keys(&client, 0).await?;
+    ensure!(found == (revision, all_keys(cluster, revision).await?.1), "{point}: {} is not {revision}", found.0);
     let leases = client.lease.lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner().leases.len();
     ensure!(summary.contains(&format!("({} keys, {leases} leases", found.1.len())), "{point}: {summary}");
     Ok((leases, client.auth.role_list(pb::AuthRoleListRequest {}).await?.into_inner().roles.len()))
@@ -82,24 +81,24 @@ async fn comes_back(folder: &Path, point: &str, cluster: &Client, revision: i64)
 
 #[tokio::test]
 async fn any_point_among_10_000_writes_is_restored_exactly() -> Result<()> {
-    let (folder, mut cluster) = (prepare()?, Cluster::unproxied(Kind::Conclave, 3, Vec::new())?);
-    let (folder, mut client) = (folder.path(), Client::connect(&cluster.urls()[2]).await?);
+    let (dir, mut cluster) = (prepare()?, Cluster::unproxied(Kind::Conclave, 3, Vec::new())?);
+    let (dir, mut client) = (dir.path(), Client::connect(&cluster.urls()[2]).await?);
     let first = put(&client, "before", CANARY, 0).await?;
-    let running = run(folder, &cluster, "")?;
-    let name = running.lines.recv_timeout(PATIENCE)?.split(' ').nth(1).context("missing backup name")?.to_owned();
+    let running = run(dir, &cluster, "")?;
+    let name = running.lines.recv_timeout(TIMEOUT)?.split(' ').nth(1).context("missing backup name")?.to_owned();
     write(&client, 2_500).await?;
-    goes_on(folder, "increments").await?;
+    assert_progress(dir, "increments").await?;
     // Avoid the last increments: one in progress at a stop is stored again, which makes one copy redundant.
-    let needed = files(folder, "place/increments")?.pop().context("no increment")?;
+    let needed = files(dir, "place/increments")?.pop().context("no increment")?;
     // The chain survives the death of the backup process and of its source member.
     drop(running);
     write(&client, 2_500).await?;
-    let running = run(folder, &cluster, "")?;
+    let running = run(dir, &cluster, "")?;
     client.lease.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 600 }).await?;
     let middle = put(&client, "leased", "", 7).await?;
     client.auth.role_add(pb::AuthRoleAddRequest { name: "r".into() }).await?;
     let then = Utc::now();
-    goes_on(folder, "increments").await?;
+    assert_progress(dir, "increments").await?;
     cluster.kill(0)?;
     cluster.leader().await?;
     let all = client.cluster.member_list(pb::MemberListRequest::default()).await?.into_inner().members;
@@ -109,41 +108,42 @@ async fn any_point_among_10_000_writes_is_restored_exactly() -> Result<()> {
         .await?;
     client.lease.lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await?;
     write(&client, 5_000).await?;
-    ensure!(running.stop()? == Some(0) && files(folder, "place")?.len() == 2, "expected a clean stop and one backup");
+    ensure!(running.stop()? == Some(0) && files(dir, "place")?.len() == 2, "expected a clean stop and one backup");
 
-    assert_eq!(comes_back(folder, &name, &client, first).await?, (0, 0));
-    assert_eq!(comes_back(folder, "--to-revision=1234", &client, 1_234).await?, (0, 0));
-    assert_eq!(comes_back(folder, &format!("--to-revision={middle}"), &client, middle).await?, (1, 0));
-    assert_eq!(comes_back(folder, &format!("--to-time={then:?}"), &client, middle).await?, (1, 1));
-    assert_eq!(comes_back(folder, "", &client, middle + 5_001).await?, (0, 1));
-    ensure!(done(folder, "conclavectl backup list --from=place")?.contains(&format!("to {}", middle + 5_001)));
-    nothing_else_comes_back(folder, &needed)
+    assert_eq!(assert_restores(dir, &name, &client, first).await?, (0, 0));
+    assert_eq!(assert_restores(dir, "--to-revision=1234", &client, 1_234).await?, (0, 0));
+    assert_eq!(assert_restores(dir, &format!("--to-revision={middle}"), &client, middle).await?, (1, 0));
+    assert_eq!(assert_restores(dir, &format!("--to-time={then:?}"), &client, middle).await?, (1, 1));
+    assert_eq!(assert_restores(dir, "", &client, middle + 5_001).await?, (0, 1));
+    ensure!(done(dir, "conclavectl backup list --from=place")?.contains(&format!("to {}", middle + 5_001)));
+    assert_no_wrong_restore(dir, &needed)
 }
 
-fn nothing_else_comes_back(folder: &Path, victim: &Path) -> Result<()> {
-    let increments = files(folder, "place/increments")?;
-    for file in files(folder, "place")?.iter().chain(&increments) {
+fn assert_no_wrong_restore(dir: &Path, victim: &Path) -> Result<()> {
+    let increments = files(dir, "place/increments")?;
+    for file in files(dir, "place")?.iter().chain(&increments) {
         ensure!(!String::from_utf8_lossy(&fs::read(file)?).contains(CANARY), "{file:?} is not encrypted");
     }
-    let restore = |more: &str, why| refused(folder, &format!("conclavectl backup restore --data-dir=no {more}"), why);
-    fs::write(folder.join("other"), "E".repeat(43) + "=")?;
+    let restore =
+        |more: &str, reason| assert_rejected(dir, &format!("conclavectl backup restore --data-dir=no {more}"), reason);
+    fs::write(dir.join("other"), "E".repeat(43) + "=")?;
     restore("--from=place", "is encrypted")?;
     restore("--from=place --encryption-key-file=other", "a key that")?;
     restore("--from=place --encryption-key-file=status", "32 bytes")?;
     restore(&format!("{FROM} --to-revision=1"), "early enough")?;
     restore(&format!("{FROM} --to-revision=99999"), "ends at revision")?;
     restore(&format!("{FROM} --to-time={:?}", Utc::now() + TimeDelta::hours(1)), "ends at revision")?;
-    done(folder, &format!("conclavectl backup verify {FROM}"))?;
+    done(dir, &format!("conclavectl backup verify {FROM}"))?;
     let another = increments.iter().find(|file| *file != victim).context("no other increment")?;
     let (mut altered, another) = (fs::read(victim)?, fs::read(another)?);
     let cut = altered[..altered.len() - 1].to_vec();
     altered[60] ^= 1;
-    for (bytes, why) in
+    for (bytes, reason) in
         [(Some(altered), "altered"), (Some(cut), "truncated"), (Some(another), "match its name"), (None, "is missing")]
     {
         bytes.map_or_else(|| fs::remove_file(victim), |bytes| fs::write(victim, bytes))?;
-        restore(FROM, why)?;
-        refused(folder, &format!("conclavectl backup verify {FROM}"), why)?;
+        restore(FROM, reason)?;
+        assert_rejected(dir, &format!("conclavectl backup verify {FROM}"), reason)?;
     }
     Ok(())
 }
@@ -151,15 +151,15 @@ fn nothing_else_comes_back(folder: &Path, victim: &Path) -> Result<()> {
 /// The new cluster has the same ID, and its log has an entry at the index where the old chain ends.
 #[tokio::test]
 async fn a_rebootstrapped_cluster_gets_its_own_chain() -> Result<()> {
-    let (folder, mut cluster) = (prepare()?, Cluster::unproxied(Kind::Conclave, 1, Vec::new())?);
+    let (dir, mut cluster) = (prepare()?, Cluster::unproxied(Kind::Conclave, 1, Vec::new())?);
     for writes in [10, 100] {
         let client = Client::connect(&cluster.urls()[0]).await?;
         write(&client, writes).await?;
-        let running = run(folder.path(), &cluster, "")?;
-        running.lines.recv_timeout(PATIENCE).context("no backup")?;
+        let running = run(dir.path(), &cluster, "")?;
+        running.lines.recv_timeout(TIMEOUT).context("no backup")?;
         let last = put(&client, "last", writes, 0).await?;
         ensure!(running.stop()? == Some(0));
-        comes_back(folder.path(), "", &client, last).await?;
+        assert_restores(dir.path(), "", &client, last).await?;
         cluster.kill(0)?;
         fs::remove_dir_all(&cluster.members[0].data_dir)?;
         cluster.start_members(&[0])?;
@@ -169,12 +169,12 @@ async fn a_rebootstrapped_cluster_gets_its_own_chain() -> Result<()> {
 
 #[tokio::test]
 async fn backups_are_test_restored_and_pruned_with_their_increments() -> Result<()> {
-    let (folder, cluster) = (prepare()?, Cluster::unproxied(Kind::Conclave, 1, Vec::new())?);
-    let (folder, client) = (folder.path(), Client::connect(&cluster.urls()[0]).await?);
+    let (dir, cluster) = (prepare()?, Cluster::unproxied(Kind::Conclave, 1, Vec::new())?);
+    let (dir, client) = (dir.path(), Client::connect(&cluster.urls()[0]).await?);
     let running =
-        run(folder, &cluster, &format!("--every=2s --keep-last=2 --trial-every=1s --trial-in={}", folder.display()))?;
-    running.lines.recv_timeout(PATIENCE)?;
-    let first = async || files(folder, "place/increments")?.into_iter().next().context("the directory is empty");
+        run(dir, &cluster, &format!("--every=2s --keep-last=2 --trial-every=1s --trial-in={}", dir.display()))?;
+    running.lines.recv_timeout(TIMEOUT)?;
+    let first = async || files(dir, "place/increments")?.into_iter().next().context("the directory is empty");
     let oldest = eventually("first increment", first).await?;
     eventually("deletion of the first increment", async || {
         write(&client, 5).await?;
@@ -182,11 +182,11 @@ async fn backups_are_test_restored_and_pruned_with_their_increments() -> Result<
         Ok(())
     })
     .await?;
-    goes_on(folder, "last_trial").await?;
+    assert_progress(dir, "last_trial").await?;
     let last = put(&client, "last", 1, 0).await?;
     running.stop()?;
-    let said = done(folder, &format!("conclavectl backup verify {FROM} --all --test-restore-dir=."))?;
-    ensure!(said.matches(&format!("test restore: revision {last}, 6 keys")).count() >= 2, "{said}");
+    let output = done(dir, &format!("conclavectl backup verify {FROM} --all --test-restore-dir=."))?;
+    ensure!(output.matches(&format!("test restore: revision {last}, 6 keys")).count() >= 2, "{output}");
     Ok(())
 }
 
@@ -195,13 +195,13 @@ async fn a_schedule_replaces_a_deleted_base() -> Result<()> {
     let (dir, cluster) = (prepare()?, Cluster::unproxied(Kind::Conclave, 1, Vec::new())?);
     let (dir, client) = (dir.path(), Client::connect(&cluster.urls()[0]).await?);
     let running = run(dir, &cluster, "")?;
-    running.lines.recv_timeout(PATIENCE)?;
+    running.lines.recv_timeout(TIMEOUT)?;
     files(dir, "place")?.iter().try_for_each(fs::remove_file)?;
     put(&client, "after the deletion", 1, 0).await?;
-    running.lines.recv_timeout(PATIENCE).context("another full backup")?;
+    running.lines.recv_timeout(TIMEOUT).context("another full backup")?;
     let last = put(&client, "last", 1, 0).await?;
     ensure!(running.stop()? == Some(0));
-    comes_back(dir, "", &client, last).await.map(drop)
+    assert_restores(dir, "", &client, last).await.map(drop)
 }
 
 #[tokio::test]
@@ -213,7 +213,7 @@ async fn a_schedule_prunes_only_its_own_cluster() -> Result<()> {
     }
     let (foreign, own) = (files(dir, "place")?, Cluster::unproxied(Kind::Conclave, 1, Vec::new())?);
     let running = run(dir, &own, "--every=1s --keep-last=1")?;
-    (0..3).try_for_each(|_| running.lines.recv_timeout(PATIENCE).map(drop))?;
+    (0..3).try_for_each(|_| running.lines.recv_timeout(TIMEOUT).map(drop))?;
     running.stop()?;
     ensure!(foreign.iter().all(|file| file.exists()));
     // Backups from different members of one cluster form one history.

@@ -3,13 +3,13 @@
 use anyhow::{Result, ensure};
 use conclave_client::{Cache, CacheOptions, Error, Keys};
 use conclave_tests::{
-    client::{Client, PATIENCE, in_time},
+    client::{Client, TIMEOUT, in_time},
     cluster::eventually,
     etcdctl::Bare,
     process::{Kind, Options, Server, conclavectl, free_ports},
 };
 
-use super::{everything, put};
+use super::{all_keys, put};
 
 /// One address at which prepared data directories are served in turn.
 struct Source {
@@ -47,7 +47,7 @@ impl Source {
 
 async fn wait_for_keys(client: &Client, expected: &str) -> Result<()> {
     eventually("copy", async || {
-        let kvs = everything(client, 0).await?.1;
+        let kvs = all_keys(client, 0).await?.1;
         let keys: Vec<u8> = kvs.iter().filter_map(|kv| kv.key.strip_prefix(b"k/")).flatten().copied().collect();
         ensure!(keys == expected.as_bytes(), "{} instead of {expected}", keys.escape_ascii());
         Ok(())
@@ -80,7 +80,7 @@ async fn a_mirror_repairs_its_copy_or_stops() -> Result<()> {
 async fn watchers_and_caches_notice_another_history() -> Result<()> {
     for kind in [Kind::Conclave, Kind::Etcd] {
         let mut source = Source::new(kind, &["ab", "cdefg", "h"]).await?;
-        let client = conclave_client::Options::new([source.url()]).deadline(PATIENCE).connect().await?;
+        let client = conclave_client::Options::new([source.url()]).deadline(TIMEOUT).connect().await?;
         let mut watcher = client.watch(Keys::prefix("k/"), 3);
         ensure!(in_time("watch event", watcher.next()).await??.revision == 3);
         let cache = Cache::fill(&client, Keys::prefix("k/"), CacheOptions::default()).await?;

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     cluster::eventually,
-    growing::Growing,
+    dynamic_cluster::DynamicCluster,
     process::{Kind, metric},
 };
 
@@ -13,13 +13,13 @@ use super::put;
 const LOW_RATES: [&str; 3] =
     ["--recovery-bytes-per-second=1048576", "--background-bytes-per-second=1048576", "--lease-expiry-per-second=2"];
 
-fn waited(cluster: &Growing, class: &str) -> Result<f64> {
+fn waited(cluster: &DynamicCluster, class: &str) -> Result<f64> {
     metric(cluster.members[0].client, &format!("conclave_throttle_wait_seconds_total{{class=\"{class}\"}}"))
 }
 
 /// Starts a member with 1.5 MB of data, and copies that to a learner.
-async fn with_learner(flags: &[&str]) -> Result<Growing> {
-    let mut cluster = Growing::found(Kind::Conclave, 1, flags).await?;
+async fn with_learner(flags: &[&str]) -> Result<DynamicCluster> {
+    let mut cluster = DynamicCluster::found(Kind::Conclave, 1, flags).await?;
     for key in ["a", "b", "c"] {
         put(&cluster.client(0).await?, key, "v".repeat(500_000), 0).await?;
     }

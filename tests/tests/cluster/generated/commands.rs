@@ -22,7 +22,7 @@ const NAMES: &[&str] = &["root", "root", "ann"];
 
 fn member(recipients: Recipients) -> State {
     let (mut state, ids) = (State::open(Engine::memory()), [1, 2, 3].map(MemberId));
-    let members = ids.map(|id| Member::founder(id, vec![id.to_string()]));
+    let members = ids.map(|id| Member::initial(id, vec![id.to_string()]));
     state.bootstrap(&members, Configuration::of_voters(&ids).encode().into());
     state.set_recipients(recipients);
     state.set_watched(matches!(recipients, Recipients::All));

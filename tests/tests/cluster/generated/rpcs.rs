@@ -113,7 +113,7 @@ async fn run_seeds(seeds: std::ops::Range<u64>) -> Result<()> {
     for seed in seeds {
         send_round(&mut cluster, seed).await.with_context(|| format!("seed {seed}\n{}", cluster.logs()))?;
     }
-    let revision = cluster.agree().await?;
+    let revision = cluster.wait_converged().await?;
     ensure!(revision > 50, "only {revision} requests changed keys");
     (0..3).try_for_each(|member| cluster.kill(member))?;
     cluster.start_members(&[0, 1, 2])?;
@@ -122,7 +122,7 @@ async fn run_seeds(seeds: std::ops::Range<u64>) -> Result<()> {
         .kv
         .put(pb::PutRequest { key: "last".into(), ..Default::default() })
         .await?;
-    ensure!(cluster.agree().await? > revision);
+    ensure!(cluster.wait_converged().await? > revision);
     assert_equal_states(&cluster).await
 }
 

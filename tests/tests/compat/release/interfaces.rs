@@ -6,15 +6,15 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::in_time,
     cluster::{Cluster, eventually},
-    json::{ask, post},
-    process::{Ended, Kind, Options, Server, conclavectl, run_to_end},
+    json::{post, send_request},
+    process::{CommandOutput, Kind, Options, Server, conclavectl, run_to_end},
 };
 use tonic::{codegen::Service, transport::Channel};
 
 use super::{fixture, get};
 
 /// Never runs the command: a flag that takes the first `--help` as its value leaves the second.
-fn help(words: &[&str], flag: Option<&str>) -> Result<Ended> {
+fn help(words: &[&str], flag: Option<&str>) -> Result<CommandOutput> {
     let mut command = Command::new(if words[0] == "conclave" { Kind::Conclave.program()? } else { conclavectl()? });
     command.args(&words[1..]).args(flag).args(["--help", "--help"]);
     run_to_end(command)
@@ -35,11 +35,11 @@ fn commands_and_flags_are_accepted() -> Result<()> {
     ensure!(!help(&["conclavectl", "backup", "invented"], None)?.status.success());
     for line in fs::read_to_string(fixture("commands.txt"))?.lines() {
         let (flags, words): (Vec<_>, Vec<_>) = line.split(' ').partition(|word| word.starts_with('-'));
-        let shown = help(&words, None)?;
-        ensure!(shown.status.success(), "{words:?}: {shown:?}");
+        let displayed = help(&words, None)?;
+        ensure!(displayed.status.success(), "{words:?}: {displayed:?}");
         // The help is generated from the parser, so only flags that it does not list need a process of their own.
         let listed: Vec<_> =
-            shown.stdout.lines().filter_map(|line| line.strip_prefix("      ")?.split([' ', '[']).next()).collect();
+            displayed.stdout.lines().filter_map(|line| line.strip_prefix("      ")?.split([' ', '[']).next()).collect();
         for flag in flags {
             ensure!(listed.contains(&flag) || accepts(&words, flag)?, "{words:?} rejects {flag}");
         }
@@ -50,7 +50,7 @@ fn commands_and_flags_are_accepted() -> Result<()> {
 /// Sends a malformed request, which changes nothing.
 async fn is_served(server: &Server, route: &str) -> Result<bool> {
     match route.split_once(' ').context("a method and a path")? {
-        ("GET", path) => Ok(ask(TcpStream::connect(server.client)?, "GET", path, &[], "")?.status == 200),
+        ("GET", path) => Ok(send_request(TcpStream::connect(server.client)?, "GET", path, &[], "")?.status == 200),
         ("POST", path) => Ok(![404, 405, 501].contains(&post(server.client, path, &[], "]")?.status)),
         (_, path) => {
             let mut channel = Channel::from_shared(server.url())?.connect().await?;

@@ -10,12 +10,12 @@ use std::{
 };
 
 use anyhow::Result;
-use conclave_tests::{json::ask, process::root};
+use conclave_tests::{json::send_request, process::root};
 
 fn fixture(name: &str) -> PathBuf {
     root().join("tests/tests/compat/release/d9c8979").join(name)
 }
 
 fn get(address: SocketAddr, path: &str) -> Result<String> {
-    ask(TcpStream::connect(address)?, "GET", path, &[], "")?.text()
+    send_request(TcpStream::connect(address)?, "GET", path, &[], "")?.text()
 }

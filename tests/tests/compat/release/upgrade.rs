@@ -69,7 +69,7 @@ async fn a_rolling_upgrade_loses_no_write() -> Result<()> {
     let (released, mut cluster) = (released_server()?, Cluster::plan(Kind::Conclave, 3, 1)?);
     cluster.members.iter_mut().for_each(|member| member.program = Some(released.clone()));
     cluster.start_members(&[0, 1, 2])?;
-    let writers = Writers::paced(cluster.urls(), 6, "w", Duration::from_millis(20));
+    let writers = Writers::throttled(cluster.urls(), 6, "w", Duration::from_millis(20));
     writers.more(100).await?;
     for upgraded in 0..3 {
         // One member crashes, so that the new version replays a log of the old one.
@@ -99,7 +99,7 @@ async fn a_rolling_upgrade_loses_no_write() -> Result<()> {
     }
     writers.more(100).await?;
     let acknowledged = writers.stop()?;
-    cluster.agree().await?;
+    cluster.wait_converged().await?;
     for url in cluster.urls() {
         acknowledged.check(&url, "w").await?;
     }

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use conclave_replica::log::{EntryKind, HardState, LogBatch, LogEntry, LogOptions, LogStore, Recovered};
-use conclave_sim::disk::{SimDisk, SimFolder};
+use conclave_sim::disk::{SimDir, SimDisk};
 use conclave_storage::types::{LogIndex, MemberId, Term};
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
-pub(crate) type Store = LogStore<SimFolder>;
+pub(crate) type Store = LogStore<SimDir>;
 
 /// The expected contents of the log.
 #[derive(Clone, Debug, Default)]
@@ -40,7 +40,7 @@ impl Model {
         model
     }
 
-    pub(crate) fn cut(&mut self, first: u64) {
+    pub(crate) fn truncate(&mut self, first: u64) {
         assert!(first > self.base.0);
         let term = self.term(first - 1);
         self.entries.drain(..usize::try_from(first - 1 - self.base.0).unwrap());
@@ -51,7 +51,7 @@ impl Model {
 #[derive(Clone, Debug)]
 pub(crate) enum Op {
     Persist(LogBatch),
-    Mark,
+    Watermark,
     Prepare,
     Cut(u64),
     Reset(u64, u64),
@@ -65,7 +65,7 @@ pub(crate) struct Bench {
     pub(crate) store: Option<Store>,
     pub(crate) model: Model,
     /// The commit index that a batch required to survive any crash.
-    pub(crate) kept: LogIndex,
+    pub(crate) durable_commit: LogIndex,
     /// Maximum entry size, derived from the segment size.
     pub(crate) max_entry: usize,
     pub(crate) epoch: u64,
@@ -91,11 +91,11 @@ impl Bench {
     pub(crate) fn new(segment_bytes: u64) -> Self {
         let options = LogOptions { segment_bytes, log_id: 99, must_exist: false };
         let disk = SimDisk::new();
-        let (store, recovered) = Store::open(disk.folder("log"), options).expect("a fresh log");
+        let (store, recovered) = Store::open(disk.dir("log"), options).expect("a fresh log");
         let max_entry = usize::try_from(segment_bytes).unwrap() - 12_288 - 128;
         let (model, lost, tally) = (Model::default(), None, Tally::default());
-        let (epoch, kept) = (recovered.epoch, LogIndex(0));
-        Self { disk, options, store: Some(store), model, kept, max_entry, epoch, lost, tally }
+        let (epoch, durable_commit) = (recovered.epoch, LogIndex(0));
+        Self { disk, options, store: Some(store), model, durable_commit, max_entry, epoch, lost, tally }
     }
 
     /// Runs one operation; `Err` means that the disk failed in the middle of it.
@@ -120,18 +120,19 @@ impl Bench {
                 assert_eq!(persisted.last_index().0, self.model.last());
                 if batch.keep_commit {
                     self.tally.kept += 1;
-                    self.kept = self.kept.max(LogIndex(self.model.hard_state.commit.0.min(self.model.last())));
+                    self.durable_commit =
+                        self.durable_commit.max(LogIndex(self.model.hard_state.commit.0.min(self.model.last())));
                 }
             }
-            Op::Mark => store.write_mark().map_err(|_| ())?,
+            Op::Watermark => store.write_watermark().map_err(|_| ())?,
             Op::Prepare => store.prepare().map_err(|_| ())?,
             Op::Cut(index) => {
-                store.cut_below(LogIndex(*index)).map_err(|_| ())?;
+                store.truncate_below(LogIndex(*index)).map_err(|_| ())?;
                 let first = store.reader().first_index().0;
-                assert!(first <= *index, "cut no higher than asked");
+                assert!(first <= *index, "truncated no further than requested");
                 if first > self.model.base.0 + 1 {
                     self.tally.cuts += 1;
-                    self.model.cut(first);
+                    self.model.truncate(first);
                 }
             }
             Op::Reset(index, term) => {
@@ -161,7 +162,7 @@ impl Bench {
                 models.push(Model { base: (*index, *term), entries: Vec::new(), ..self.model.clone() });
                 hard_state.commit = hard_state.commit.max(LogIndex(*index));
             }
-            Op::Mark | Op::Prepare | Op::Cut(_) | Op::Reopen => {}
+            Op::Watermark | Op::Prepare | Op::Cut(_) | Op::Reopen => {}
         }
         (models, hard_state, raft)
     }
@@ -169,7 +170,7 @@ impl Bench {
     /// Opens the log, checks it against the possible states, and continues from the one found.
     pub(crate) fn recover(&mut self, models: &[Model], hard_state: &HardState, raft: &Model) {
         let options = LogOptions { must_exist: true, ..self.options };
-        let (store, found) = match Store::open(self.disk.folder("log"), options) {
+        let (store, found) = match Store::open(self.disk.dir("log"), options) {
             Ok(opened) => opened,
             Err(error) => panic!("a crash is not rot: {error}"),
         };
@@ -178,7 +179,7 @@ impl Bench {
         assert!(found.epoch > self.epoch, "an epoch is never used twice");
         self.epoch = found.epoch;
         let reader = store.reader();
-        let entries = reader.read(found.first, found.last.next(), u64::MAX).expect("what was recovered can be read");
+        let entries = reader.read(found.first, found.last.next(), u64::MAX).expect("recovered entries are readable");
         let matching = models.iter().position(|model| {
             let skip = (found.first.0 - 1).checked_sub(model.base.0);
             let skip = skip.and_then(|skip| usize::try_from(skip).ok()).filter(|skip| *skip <= model.entries.len());
@@ -206,7 +207,7 @@ impl Bench {
         let now = vote(&found.hard_state);
         assert!(now == vote(promised) || now == vote(attempted), "{now:?} was neither {promised:?} nor {attempted:?}");
         assert!(!moved || now == vote(attempted), "entries of a term that HardState does not know");
-        assert!(found.hard_state.commit >= self.kept, "a commit index that had to be kept is forgotten");
+        assert!(found.hard_state.commit >= self.durable_commit, "a commit index that had to be kept is forgotten");
         assert!(found.hard_state.commit <= attempted.commit.max(promised.commit), "commit was never that high");
     }
 
@@ -229,13 +230,13 @@ impl Bench {
     pub(crate) fn random_op(&mut self, rng: &mut ChaCha8Rng, ready: u64) -> Op {
         if let Some(lost) = self.lost.take()
             && rng.random_bool(0.6)
-            && let Some(op) = self.again(lost, rng)
+            && let Some(op) = self.missing_entries(lost, rng)
         {
             return op;
         }
         match rng.random_range(0..100) {
             0..62 => Op::Persist(self.random_batch(rng, ready)),
-            62..72 => Op::Mark,
+            62..72 => Op::Watermark,
             72..86 => Op::Prepare,
             86..93 => Op::Cut(rng.random_range(self.model.base.0 + 1..=self.model.last().max(self.model.base.0) + 1)),
             93..94 => {
@@ -247,7 +248,7 @@ impl Bench {
     }
 
     /// Returns the missing part of the lost batch, truncated where its first record may have ended.
-    pub(crate) fn again(&self, mut lost: LogBatch, rng: &mut ChaCha8Rng) -> Option<Op> {
+    pub(crate) fn missing_entries(&self, mut lost: LogBatch, rng: &mut ChaCha8Rng) -> Option<Op> {
         let now = self.model.hard_state;
         lost.entries.retain(|entry| entry.index.0 > self.model.last() || entry.index.0 > now.commit.0);
         lost.entries.truncate(rng.random_range(0..=lost.entries.len()));

@@ -46,9 +46,9 @@ fn the_log_matches_the_model_across_random_crashes() {
     }
     println!("{sum:?}\n{tally:?}");
     let all = [sum.power_losses, sum.lossy, sum.torn, sum.names_lost, sum.kills];
-    let mine =
+    let own =
         [tally.kept, tally.overwrites, tally.torn_cuts, tally.partial, tally.cuts, tally.resets, tally.crashes_in_open];
-    assert!(all.iter().chain(&mine).all(|count| *count > 0), "some case was never covered");
+    assert!(all.iter().chain(&own).all(|count| *count > 0), "some case was never covered");
 }
 
 /// The current seed, printed on failure.
@@ -100,7 +100,7 @@ fn recover_through_crashes(bench: &mut Bench, op: &Op, rng: &mut ChaCha8Rng) {
             bench.disk.kill();
         }
         bench.disk.plan(bench.disk.calls() + rng.random_range(1..10), Fault::Crash);
-        match Store::open(bench.disk.folder("log"), bench.options) {
+        match Store::open(bench.disk.dir("log"), bench.options) {
             Ok((store, found)) => {
                 bench.epoch = bench.epoch.max(found.epoch);
                 drop(store);
@@ -154,25 +154,25 @@ fn the_log_survives_a_crash_at_every_call() {
 fn the_first_start_survives_a_crash_at_every_call() {
     let options = LogOptions { segment_bytes: 16 * 1024, log_id: 99, must_exist: false };
     let disk = SimDisk::new();
-    let (_, first) = Store::open(disk.folder("log"), options).unwrap();
+    let (_, first) = Store::open(disk.dir("log"), options).unwrap();
     for call in 1..=disk.calls() {
         for choice in 0..8 {
             let disk = SimDisk::new();
             disk.plan(call, Fault::Crash);
-            assert!(matches!(Store::open(disk.folder("log"), options), Err(OpenError::Failed(_))));
+            assert!(matches!(Store::open(disk.dir("log"), options), Err(OpenError::Failed(_))));
             let mut rng = ChaCha8Rng::seed_from_u64(call * 8 + choice);
             if choice == 0 {
                 disk.kill()
             } else {
                 disk.power_off(&mut |n| rng.random_range(0..n))
             }
-            let (mut store, found) = Store::open(disk.folder("log"), options).unwrap();
+            let (mut store, found) = Store::open(disk.dir("log"), options).unwrap();
             assert_eq!((found.base, found.last, found.hard_state), (first.base, first.last, first.hard_state));
             let _ = store.persist(&small_batch(1, 1, 3)).unwrap();
             drop(store);
             disk.power_off(&mut |_| 0);
             let must_exist = LogOptions { must_exist: true, ..options };
-            let (_, found) = Store::open(disk.folder("log"), must_exist).unwrap();
+            let (_, found) = Store::open(disk.dir("log"), must_exist).unwrap();
             assert_eq!(found.last, LogIndex(3));
         }
     }
@@ -196,25 +196,25 @@ fn small_batch(ready: u64, first: u64, count: u64) -> LogBatch {
 /// Enumerates all sequences of choices, discovering each choice's limit as it is made.
 #[derive(Default)]
 struct AllChoices {
-    made: Vec<(usize, usize)>,
+    choices: Vec<(usize, usize)>,
     next: usize,
 }
 
 impl AllChoices {
     fn pick(&mut self, n: usize) -> usize {
-        if self.next == self.made.len() {
-            self.made.push((0, n));
+        if self.next == self.choices.len() {
+            self.choices.push((0, n));
         }
         self.next += 1;
-        self.made[self.next - 1].0
+        self.choices[self.next - 1].0
     }
 
     /// Advances to the next sequence. Returns false after the last.
     fn advance(&mut self) -> bool {
         self.next = 0;
-        while let Some((choice, n)) = self.made.pop() {
+        while let Some((choice, n)) = self.choices.pop() {
             if choice + 1 < n {
-                self.made.push((choice + 1, n));
+                self.choices.push((choice + 1, n));
                 return true;
             }
         }
@@ -229,9 +229,9 @@ fn the_log_survives_every_subset_of_torn_sectors() {
     let mut bench = Bench::new(16 * 1024);
     while positions < 500 {
         // Advance by a random amount, so that records start anywhere in a sector, then crash in a batch's sync.
-        bench.store.as_mut().unwrap().cut_below(LogIndex(bench.model.last().max(1))).unwrap();
+        bench.store.as_mut().unwrap().truncate_below(LogIndex(bench.model.last().max(1))).unwrap();
         let first = bench.store.as_ref().unwrap().reader().first_index().0;
-        bench.model.cut(first.max(bench.model.base.0 + 1));
+        bench.model.truncate(first.max(bench.model.base.0 + 1));
         let mut batch = bench.random_batch(&mut rng, positions);
         for entry in &mut batch.entries {
             entry.data.truncate(rng.random_range(0..400));
@@ -307,7 +307,7 @@ fn marked_log() -> Bench {
     for ready in 0..20 {
         bench.run(&Op::Persist(small_batch(ready, ready * 5 + 1, 5))).unwrap();
     }
-    bench.run(&Op::Mark).unwrap();
+    bench.run(&Op::Watermark).unwrap();
     bench.store = None;
     bench
 }
@@ -316,50 +316,50 @@ fn marked_log() -> Bench {
 fn a_bit_flip_is_detected_and_nothing_is_truncated() {
     let bench = marked_log();
     let mut rng = ChaCha8Rng::seed_from_u64(8);
-    let (mut rotten, mut unharmed, mut lost) = (0, 0, 0);
+    let (mut corrupt, mut unharmed, mut lost) = (0, 0, 0);
     for (name, bytes) in bench.disk.files("log") {
         let last = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
-        for place in (0..=last).filter(|place| bytes[*place] != 0 || place % 16 == 0) {
+        for offset in (0..=last).filter(|offset| bytes[*offset] != 0 || offset % 16 == 0) {
             let one = bench.fork();
-            one.disk.flip("log", &name, place, rng.random_range(0..8));
+            one.disk.flip("log", &name, offset, rng.random_range(0..8));
             one.disk.power_off(&mut |_| 0);
             let (before, calls) = (one.disk.files("log"), one.disk.calls());
-            match Store::open(one.disk.folder("log"), bench.options) {
+            match Store::open(one.disk.dir("log"), bench.options) {
                 Ok((store, found)) => {
                     let all = store.reader().read(found.first, found.last.next(), u64::MAX).unwrap();
-                    assert_eq!(all, bench.model.entries, "{name} {place}: synced entries were truncated");
+                    assert_eq!(all, bench.model.entries, "{name} {offset}: synced entries were truncated");
                     assert_eq!(found.hard_state.term, bench.model.hard_state.term);
                     unharmed += 1;
                 }
                 Err(error) => {
-                    assert!(matches!(error, OpenError::Rotten(_)), "{name} {place}: {error}");
-                    assert!(one.disk.files("log") == before && one.disk.calls() == calls, "{name} {place}: changed");
-                    rotten += 1;
+                    assert!(matches!(error, OpenError::Corrupt(_)), "{name} {offset}: {error}");
+                    assert!(one.disk.files("log") == before && one.disk.calls() == calls, "{name} {offset}: changed");
+                    corrupt += 1;
                 }
             }
             lost += 1;
         }
     }
-    println!("{lost} flips: {rotten} rejected, {unharmed} harmless");
+    println!("{lost} flips: {corrupt} rejected, {unharmed} harmless");
     // Every byte of the 100 entries is below a watermark.
-    assert!(rotten > 100 * 100, "{rotten} flips were found");
+    assert!(corrupt > 100 * 100, "{corrupt} flips were found");
 }
 
 #[test]
 fn a_flip_above_the_watermark_is_truncated_as_a_torn_write() {
     let mut bench = marked_log();
-    let (store, _) = Store::open(bench.disk.folder("log"), bench.options).unwrap();
+    let (store, _) = Store::open(bench.disk.dir("log"), bench.options).unwrap();
     bench.store = Some(store);
     bench.run(&Op::Persist(small_batch(20, 101, 5))).unwrap();
     let unnamed = small_batch(21, 106, 5);
     bench.run(&Op::Persist(unnamed.clone())).unwrap();
     bench.store = None;
     for (name, bytes) in bench.disk.files("log") {
-        let Some(place) = bytes.windows(100).position(|bytes| bytes == &unnamed.entries[2].data[..]) else { continue };
+        let Some(offset) = bytes.windows(100).position(|bytes| bytes == &unnamed.entries[2].data[..]) else { continue };
         let one = bench.fork();
-        one.disk.flip("log", &name, place, 1);
+        one.disk.flip("log", &name, offset, 1);
         one.disk.power_off(&mut |_| 0);
-        let (_, found) = Store::open(one.disk.folder("log"), bench.options).unwrap();
+        let (_, found) = Store::open(one.disk.dir("log"), bench.options).unwrap();
         assert_eq!(found.last, LogIndex(105));
         assert!(found.torn.is_some());
         return;
@@ -373,16 +373,16 @@ fn hard_state_is_repaired_unless_both_slots_are_damaged() {
     for slots in [&[20][..], &[4096 + 20], &[20, 4096 + 20]] {
         let one = bench.fork();
         one.disk.power_off(&mut |_| 0);
-        for place in slots {
-            one.disk.flip("log", "hard-state", *place, 5);
+        for offset in slots {
+            one.disk.flip("log", "hard-state", *offset, 5);
         }
-        match Store::open(one.disk.folder("log"), bench.options) {
+        match Store::open(one.disk.dir("log"), bench.options) {
             Ok((store, found)) => {
                 assert!(slots.len() == 1 && found.repaired_hard_state);
                 assert_eq!(found.hard_state.term, Term(1));
                 drop(store);
                 one.disk.power_off(&mut |_| 0);
-                let (_, again) = Store::open(one.disk.folder("log"), bench.options).unwrap();
+                let (_, again) = Store::open(one.disk.dir("log"), bench.options).unwrap();
                 assert!(!again.repaired_hard_state);
             }
             Err(error) => {
@@ -402,21 +402,21 @@ fn a_missing_file_is_detected() {
         let one = bench.fork();
         one.disk.power_off(&mut |_| 0);
         one.disk.lose_file("log", name);
-        match Store::open(one.disk.folder("log"), must_exist) {
-            Err(OpenError::Rotten(_) | OpenError::Missing) => found += 1,
+        match Store::open(one.disk.dir("log"), must_exist) {
+            Err(OpenError::Corrupt(_) | OpenError::Missing) => found += 1,
             Err(error) => panic!("{name}: {error}"),
             Ok(_) => {}
         }
         // Even without `must_exist`, records without a HardState are an error.
         if name == "hard-state" {
-            let error = Store::open(one.disk.folder("log"), bench.options).err();
+            let error = Store::open(one.disk.dir("log"), bench.options).err();
             assert!(matches!(error, Some(OpenError::HardStateLost { .. })));
         }
     }
     assert!(found >= 4, "expected to detect three segments and the HardState, got {found}");
     let other = LogOptions { log_id: 1, ..bench.options };
     bench.disk.power_off(&mut |_| 0);
-    assert!(matches!(Store::open(bench.disk.folder("log"), other), Err(OpenError::Foreign { .. })));
+    assert!(matches!(Store::open(bench.disk.dir("log"), other), Err(OpenError::Foreign { .. })));
 }
 
 /// After an I/O error, the log reports the failure and rejects further use. The next start finds everything that was
@@ -426,7 +426,7 @@ fn failed_sync_is_final() {
     let mut dry = Bench::new(16 * 1024);
     let before = dry.disk.calls();
     assert!(run_until_fault(&mut dry, 4, 100).is_none());
-    let mut refused = 0;
+    let mut rejected = 0;
     for call in before + 1..=dry.disk.calls() {
         let mut bench = Bench::new(16 * 1024);
         bench.disk.plan(call, Fault::Error);
@@ -434,16 +434,16 @@ fn failed_sync_is_final() {
         let mut store = bench.store.take().unwrap();
         let batch = LogBatch { hard_state: Some(bench.model.hard_state), ..LogBatch::default() };
         // Panics are slow to report, so check only one call in a hundred.
-        if refused % 100 == 0 {
+        if rejected % 100 == 0 {
             let again = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| store.persist(&batch).is_ok()));
             assert!(again.is_err(), "a failed log accepted another batch");
         }
-        refused += 1;
+        rejected += 1;
         drop(store);
         let mut rng = ChaCha8Rng::seed_from_u64(call);
         bench.crash_and_recover(&op, &mut |n| rng.random_range(0..n), true);
     }
-    assert!(refused > 100, "{refused}");
+    assert!(rejected > 100, "{rejected}");
 }
 
 /// A failed sync leaves its pages readable and marked clean. The next start must rewrite them, or a later power loss
@@ -461,14 +461,14 @@ fn data_left_readable_by_a_failed_sync_is_made_durable() {
         }
         drop(store);
         bench.disk.kill();
-        let (mut store, found) = Store::open(bench.disk.folder("log"), bench.options).unwrap();
+        let (mut store, found) = Store::open(bench.disk.dir("log"), bench.options).unwrap();
         assert!(found.last.0 >= last, "acknowledged entries were lost");
         read_on += usize::from(found.last.0 > last);
         let next = found.last.0 + 1;
         let _ = store.persist(&small_batch(1, next, 3)).unwrap();
         drop(store);
         bench.disk.power_off(&mut |_| 0);
-        let (_, found) = Store::open(bench.disk.folder("log"), bench.options).unwrap();
+        let (_, found) = Store::open(bench.disk.dir("log"), bench.options).unwrap();
         assert!(found.last.0 >= next + 2, "the log ends at {}, but {} was acknowledged", found.last, next + 2);
     }
     assert!(read_on > 0, "no case left readable data that was not durable");
@@ -477,7 +477,7 @@ fn data_left_readable_by_a_failed_sync_is_made_durable() {
 /// A peer admitted before a crash is still known afterwards, with the same incarnation.
 #[test]
 fn known_peers_survive_a_crash_at_every_call() {
-    let open = |disk: &SimDisk| KnownPeers::open(disk.folder("data")).unwrap();
+    let open = |disk: &SimDisk| KnownPeers::open(disk.dir("data")).unwrap();
     let dry = SimDisk::new();
     open(&dry).remember(MemberId(1), 11).unwrap();
     let first = dry.calls();
@@ -489,9 +489,9 @@ fn known_peers_survive_a_crash_at_every_call() {
             disk.plan(call, Fault::Crash);
             let remember = || -> std::io::Result<u64> {
                 let known = |_| std::io::Error::other("open");
-                KnownPeers::open(disk.folder("data")).map_err(known)?.remember(MemberId(1), 11)?;
+                KnownPeers::open(disk.dir("data")).map_err(known)?.remember(MemberId(1), 11)?;
                 let done = disk.calls();
-                KnownPeers::open(disk.folder("data")).map_err(known)?.remember(MemberId(2), 22)?;
+                KnownPeers::open(disk.dir("data")).map_err(known)?.remember(MemberId(2), 22)?;
                 Ok(done)
             };
             remember().unwrap_err();
@@ -514,8 +514,8 @@ fn known_peers_survive_a_crash_at_every_call() {
 fn the_identity_survives_a_crash_at_every_call() {
     let fresh = Identity::new(ClusterId(1), MemberId(2), 3);
     let ready = Identity { initialised: true, ..fresh.clone() };
-    let write = |disk: &SimDisk, identity| write_identity(&disk.folder("data"), identity);
-    let read = |disk: &SimDisk| read_identity(&disk.folder("data")).unwrap();
+    let write = |disk: &SimDisk, identity| write_identity(&disk.dir("data"), identity);
+    let read = |disk: &SimDisk| read_identity(&disk.dir("data")).unwrap();
     let dry = SimDisk::new();
     write(&dry, &fresh).unwrap();
     let calls = dry.calls();

@@ -10,7 +10,7 @@ use conclave_proto::{
         admin::v1 as admin,
         v1::{
             AcquireRequest, HoldRequest, Open, PutNumberedRequest, ReleaseRequest, WatchCreate, WatchRange,
-            WatchRequest, hold_request::Request as Holding, watch_request,
+            WatchRequest, hold_request::Request as HoldMessage, watch_request,
         },
     },
     etcdserverpb::{
@@ -24,7 +24,7 @@ use prost::Message;
 
 use super::model::{
     Access::{self, Read, Write},
-    Asked,
+    Requirement,
 };
 
 /// A lease with one key on it.
@@ -37,7 +37,7 @@ pub(crate) struct Call {
     pub(crate) name: String,
     pub(crate) method: Method,
     pub(crate) message: Bytes,
-    pub(crate) asked: Asked,
+    pub(crate) requirement: Requirement,
     /// The unrelated error that a permitted caller gets.
     pub(crate) then: Option<String>,
     /// Cleanup calls that root makes after a permitted call.
@@ -45,12 +45,12 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    fn new(name: String, method: Method, message: &impl Message, asked: Asked) -> Self {
-        Self { name, method, message: message.encode_to_vec().into(), asked, then: None, after: Vec::new() }
+    fn new(name: String, method: Method, message: &impl Message, requirement: Requirement) -> Self {
+        Self { name, method, message: message.encode_to_vec().into(), requirement, then: None, after: Vec::new() }
     }
 
     fn keys(name: String, method: Method, message: &impl Message, keys: Vec<Need>) -> Self {
-        Self::new(name, method, message, Asked::Keys(keys))
+        Self::new(name, method, message, Requirement::Keys(keys))
     }
 
     /// Creates a method's only row, named after the method.
@@ -59,7 +59,7 @@ impl Call {
     }
 
     fn leased(name: String, method: Method, message: &impl Message, keys: Vec<Need>) -> Self {
-        Self::new(name, method, message, Asked::Leased(keys))
+        Self::new(name, method, message, Requirement::Leased(keys))
     }
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn put_on_lease(key: &[u8]) -> Bytes {
 
 fn ranges(key: &[u8], range_end: &[u8]) -> [Op; 3] {
     let (from, to) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
-    let name = |what: &str| format!("{what} {}..{}", key.escape_ascii(), range_end.escape_ascii());
+    let name = |description: &str| format!("{description} {}..{}", key.escape_ascii(), range_end.escape_ascii());
     // The leased key may be gone then.
     let after = vec![(Method::Put, put_on_lease(LEASED_KEY))];
     let range = pb::RangeRequest { key: from.clone(), range_end: to.clone(), ..Default::default() };
@@ -202,12 +202,12 @@ fn compares(key: &[u8], range_end: &[u8]) -> Vec<Call> {
 }
 
 /// Returns the operation as standalone calls.
-fn alone(op: &Op) -> Vec<Call> {
-    let call = |what: &str, method, message: &dyn Fn() -> Vec<u8>| Call {
-        name: format!("{what}{}", op.name),
+fn standalone(op: &Op) -> Vec<Call> {
+    let call = |description: &str, method, message: &dyn Fn() -> Vec<u8>| Call {
+        name: format!("{description}{}", op.name),
         method,
         message: message().into(),
-        asked: Asked::Keys(op.keys.clone()),
+        requirement: Requirement::Keys(op.keys.clone()),
         then: None,
         after: op.after.clone(),
     };
@@ -249,28 +249,28 @@ fn alone(op: &Op) -> Vec<Call> {
 fn leases() -> Vec<Call> {
     let held = |access| vec![need(access, LEASED_KEY, b"")];
     let gone = Some("etcdserver: requested lease not found".to_owned());
-    let name = |what: &str| format!("lease {what}");
+    let name = |description: &str| format!("lease {description}");
     let grant = pb::LeaseGrantRequest { id: LEASE, ttl: 100_000 };
     let time = |id, keys| pb::LeaseTimeToLiveRequest { id, keys };
     let revoke = |id| pb::LeaseRevokeRequest { id };
     let renew = |id| pb::LeaseKeepAliveRequest { id };
-    let session = HoldRequest { request: Some(Holding::Open(Open { stream: 1, ..Default::default() })) };
+    let session = HoldRequest { request: Some(HoldMessage::Open(Open { stream: 1, ..Default::default() })) };
     vec![
         Call {
             then: Some("etcdserver: lease already exists".into()),
-            ..Call::new(name("grant"), Method::LeaseGrant, &grant, Asked::AnyUser)
+            ..Call::new(name("grant"), Method::LeaseGrant, &grant, Requirement::AnyUser)
         },
         Call {
             after: vec![(Method::LeaseGrant, grant.encode_to_vec().into()), (Method::Put, put_on_lease(LEASED_KEY))],
             ..Call::leased(name("revoke"), Method::LeaseRevoke, &revoke(LEASE), held(Write))
         },
         Call { then: gone, ..Call::leased(name("revoke none"), Method::LeaseRevoke, &revoke(NO_LEASE), Vec::new()) },
-        Call::new(name("of a session"), Method::SessionHold, &session, Asked::AnyUser),
+        Call::new(name("of a session"), Method::SessionHold, &session, Requirement::AnyUser),
         Call::leased(name("renew"), Method::LeaseKeepAlive, &renew(LEASE), held(Write)),
         Call::leased(name("renew none"), Method::LeaseKeepAlive, &renew(NO_LEASE), Vec::new()),
         Call::leased(name("keys"), Method::LeaseTimeToLive, &time(LEASE, true), held(Read)),
         Call::leased(name("keys of none"), Method::LeaseTimeToLive, &time(NO_LEASE, true), Vec::new()),
-        Call::new(name("time"), Method::LeaseTimeToLive, &time(LEASE, false), Asked::AnyUser),
+        Call::new(name("time"), Method::LeaseTimeToLive, &time(LEASE, false), Requirement::AnyUser),
         Call::leased(name("list"), Method::LeaseLeases, &pb::LeaseLeasesRequest {}, held(Read)),
     ]
 }
@@ -281,11 +281,11 @@ fn then(call: Call, text: &str) -> Call {
 }
 
 fn users() -> Vec<Call> {
-    let call = |method: Method, message: &dyn Fn() -> Vec<u8>, asked| Call {
+    let call = |method: Method, message: &dyn Fn() -> Vec<u8>, requirement| Call {
         name: format!("{method:?}"),
         method,
         message: message().into(),
-        asked,
+        requirement,
         then: None,
         after: Vec::new(),
     };
@@ -300,46 +300,50 @@ fn users() -> Vec<Call> {
     let permit = pb::AuthRoleGrantPermissionRequest { name: "reader".into(), perm: None };
     let mut calls = vec![
         then(
-            call(Method::Authenticate, &|| login.encode_to_vec(), Asked::Nothing),
+            call(Method::Authenticate, &|| login.encode_to_vec(), Requirement::Nothing),
             "authentication failed, invalid user ID or password",
         ),
-        call(Method::AuthStatus, &Vec::new, Asked::Honesty),
-        call(Method::AuthEnable, &Vec::new, Asked::Root),
-        then(call(Method::UserAdd, &|| add.encode_to_vec(), Asked::Root), "user name already exists"),
-        call(Method::UserList, &Vec::new, Asked::Root),
+        call(Method::AuthStatus, &Vec::new, Requirement::OptionalToken),
+        call(Method::AuthEnable, &Vec::new, Requirement::Root),
+        then(call(Method::UserAdd, &|| add.encode_to_vec(), Requirement::Root), "user name already exists"),
+        call(Method::UserList, &Vec::new, Requirement::Root),
         then(
-            call(Method::UserDelete, &|| pb::AuthUserDeleteRequest { name: root() }.encode_to_vec(), Asked::Root),
+            call(Method::UserDelete, &|| pb::AuthUserDeleteRequest { name: root() }.encode_to_vec(), Requirement::Root),
             "invalid auth management",
         ),
-        then(call(Method::UserChangePassword, &|| password.encode_to_vec(), Asked::Root), "user name not found"),
-        then(call(Method::UserGrantRole, &|| grant.encode_to_vec(), Asked::Root), "role name not found"),
-        then(call(Method::UserRevokeRole, &|| revoke.encode_to_vec(), Asked::Root), "invalid auth management"),
+        then(call(Method::UserChangePassword, &|| password.encode_to_vec(), Requirement::Root), "user name not found"),
+        then(call(Method::UserGrantRole, &|| grant.encode_to_vec(), Requirement::Root), "role name not found"),
+        then(call(Method::UserRevokeRole, &|| revoke.encode_to_vec(), Requirement::Root), "invalid auth management"),
         then(
-            call(Method::RoleAdd, &|| pb::AuthRoleAddRequest { name: "reader".into() }.encode_to_vec(), Asked::Root),
+            call(
+                Method::RoleAdd,
+                &|| pb::AuthRoleAddRequest { name: "reader".into() }.encode_to_vec(),
+                Requirement::Root,
+            ),
             "role name already exists",
         ),
-        call(Method::RoleList, &Vec::new, Asked::Root),
+        call(Method::RoleList, &Vec::new, Requirement::Root),
         then(
-            call(Method::RoleDelete, &|| pb::AuthRoleDeleteRequest { role: root() }.encode_to_vec(), Asked::Root),
+            call(Method::RoleDelete, &|| pb::AuthRoleDeleteRequest { role: root() }.encode_to_vec(), Requirement::Root),
             "invalid auth management",
         ),
-        then(call(Method::RoleGrantPermission, &|| permit.encode_to_vec(), Asked::Root), "permission not given"),
-        then(call(Method::RoleRevokePermission, &|| forget.encode_to_vec(), Asked::Root), "role name not found"),
+        then(call(Method::RoleGrantPermission, &|| permit.encode_to_vec(), Requirement::Root), "permission not given"),
+        then(call(Method::RoleRevokePermission, &|| forget.encode_to_vec(), Requirement::Root), "role name not found"),
     ];
     for name in ["reader", "none"] {
         let (user, role) = (pb::AuthUserGetRequest { name: name.into() }, pb::AuthRoleGetRequest { role: name.into() });
-        calls.push(call(Method::UserGet, &|| user.encode_to_vec(), Asked::User(name)));
-        calls.push(call(Method::RoleGet, &|| role.encode_to_vec(), Asked::Role(name)));
+        calls.push(call(Method::UserGet, &|| user.encode_to_vec(), Requirement::User(name)));
+        calls.push(call(Method::RoleGet, &|| role.encode_to_vec(), Requirement::Role(name)));
     }
     calls
 }
 
 fn cluster() -> Vec<Call> {
-    let call = |method: Method, message: &dyn Fn() -> Vec<u8>, asked| Call {
+    let call = |method: Method, message: &dyn Fn() -> Vec<u8>, requirement| Call {
         name: format!("{method:?}"),
         method,
         message: message().into(),
-        asked,
+        requirement,
         then: None,
         after: Vec::new(),
     };
@@ -350,52 +354,56 @@ fn cluster() -> Vec<Call> {
     let update = pb::MemberUpdateRequest { id: 5, peer_ur_ls: vec!["http://127.0.0.1:1".into()] };
     vec![
         then(
-            call(Method::Compact, &|| compact.encode_to_vec(), Asked::Root),
+            call(Method::Compact, &|| compact.encode_to_vec(), Requirement::Root),
             "mvcc: required revision is a future revision",
         ),
-        call(Method::Status, &Vec::new, Asked::AnyUser),
-        call(Method::HashKv, &Vec::new, Asked::Root),
-        call(Method::Hash, &Vec::new, Asked::Root),
-        call(Method::Alarm, &|| alarm(AlarmAction::Get), Asked::AnyUser),
-        call(Method::Alarm, &|| alarm(AlarmAction::Deactivate), Asked::Root),
-        call(Method::Defragment, &Vec::new, Asked::Root),
-        call(Method::Snapshot, &Vec::new, Asked::Root),
-        then(call(Method::MoveLeader, &Vec::new, Asked::Root), "bad leader transferee"),
-        call(Method::Downgrade, &|| downgrade.encode_to_vec(), Asked::Root),
-        call(Method::MemberList, &Vec::new, Asked::AnyUser),
-        then(call(Method::MemberAdd, &Vec::new, Asked::Root), "given member URLs are invalid"),
+        call(Method::Status, &Vec::new, Requirement::AnyUser),
+        call(Method::HashKv, &Vec::new, Requirement::Root),
+        call(Method::Hash, &Vec::new, Requirement::Root),
+        call(Method::Alarm, &|| alarm(AlarmAction::Get), Requirement::AnyUser),
+        call(Method::Alarm, &|| alarm(AlarmAction::Deactivate), Requirement::Root),
+        call(Method::Defragment, &Vec::new, Requirement::Root),
+        call(Method::Snapshot, &Vec::new, Requirement::Root),
+        then(call(Method::MoveLeader, &Vec::new, Requirement::Root), "bad leader transferee"),
+        call(Method::Downgrade, &|| downgrade.encode_to_vec(), Requirement::Root),
+        call(Method::MemberList, &Vec::new, Requirement::AnyUser),
+        then(call(Method::MemberAdd, &Vec::new, Requirement::Root), "given member URLs are invalid"),
         then(
-            call(Method::MemberRemove, &|| pb::MemberRemoveRequest { id: 5 }.encode_to_vec(), Asked::Root),
+            call(Method::MemberRemove, &|| pb::MemberRemoveRequest { id: 5 }.encode_to_vec(), Requirement::Root),
             "member not found",
         ),
-        then(call(Method::MemberUpdate, &|| update.encode_to_vec(), Asked::Root), "member not found"),
+        then(call(Method::MemberUpdate, &|| update.encode_to_vec(), Requirement::Root), "member not found"),
         then(
-            call(Method::MemberPromote, &|| pb::MemberPromoteRequest { id: 5 }.encode_to_vec(), Asked::Root),
+            call(Method::MemberPromote, &|| pb::MemberPromoteRequest { id: 5 }.encode_to_vec(), Requirement::Root),
             "member not found",
         ),
-        call(Method::AdminProgress, &Vec::new, Asked::AnyUser),
-        call(Method::AdminCanRemove, &Vec::new, Asked::AnyUser),
-        call(Method::AdminCanStop, &Vec::new, Asked::AnyUser),
+        call(Method::AdminProgress, &Vec::new, Requirement::AnyUser),
+        call(Method::AdminCanRemove, &Vec::new, Requirement::AnyUser),
+        call(Method::AdminCanStop, &Vec::new, Requirement::AnyUser),
         then(
-            call(Method::AdminReplace, &|| admin::ReplaceRequest { old_id: 5, new_id: 6 }.encode_to_vec(), Asked::Root),
+            call(
+                Method::AdminReplace,
+                &|| admin::ReplaceRequest { old_id: 5, new_id: 6 }.encode_to_vec(),
+                Requirement::Root,
+            ),
             "member not found",
         ),
-        call(Method::AdminInfo, &Vec::new, Asked::AnyUser),
-        call(Method::AdminDrain, &|| admin::DrainRequest { undo: true }.encode_to_vec(), Asked::Root),
-        call(Method::AdminCertificates, &Vec::new, Asked::Root),
+        call(Method::AdminInfo, &Vec::new, Requirement::AnyUser),
+        call(Method::AdminDrain, &|| admin::DrainRequest { undo: true }.encode_to_vec(), Requirement::Root),
+        call(Method::AdminCertificates, &Vec::new, Requirement::Root),
         call(
             Method::AdminSetQuota,
             &|| admin::SetQuotaRequest { remove: true, quota: None }.encode_to_vec(),
-            Asked::Root,
+            Requirement::Root,
         ),
-        call(Method::AdminArchive, &Vec::new, Asked::Root),
-        call(Method::AdminLog, &Vec::new, Asked::Root),
-        call(Method::AdminQuotas, &Vec::new, Asked::Root),
-        call(Method::HealthCheck, &Vec::new, Asked::Nothing),
-        call(Method::Reflection, &Vec::new, Asked::Nothing),
-        call(Method::ReflectionAlpha, &Vec::new, Asked::Nothing),
-        call(Method::HealthWatch, &Vec::new, Asked::Nothing),
-        call(Method::HealthList, &Vec::new, Asked::Nothing),
+        call(Method::AdminArchive, &Vec::new, Requirement::Root),
+        call(Method::AdminLog, &Vec::new, Requirement::Root),
+        call(Method::AdminQuotas, &Vec::new, Requirement::Root),
+        call(Method::HealthCheck, &Vec::new, Requirement::Nothing),
+        call(Method::Reflection, &Vec::new, Requirement::Nothing),
+        call(Method::ReflectionAlpha, &Vec::new, Requirement::Nothing),
+        call(Method::HealthWatch, &Vec::new, Requirement::Nothing),
+        call(Method::HealthList, &Vec::new, Requirement::Nothing),
     ]
 }
 
@@ -411,7 +419,7 @@ fn lines() -> Vec<Call> {
     let held = vec![need(Read, &key, b""), write.clone()];
     let on_lease = [&held[..], &[need(Write, LEASED_KEY, b"")]].concat();
     let seen = vec![need(Read, b"m/", b"m0")];
-    let look = LeaderRequest { name: "m".into() };
+    let check = LeaderRequest { name: "m".into() };
     let lock = LockRequest { name: name.clone(), lease: LEASE };
     let campaign = CampaignRequest { name, lease: LEASE, value: "v".into() };
     let proclaim = ProclaimRequest { leader: leader.clone(), value: "v".into() };
@@ -421,13 +429,13 @@ fn lines() -> Vec<Call> {
         Call { after, ..Call::keys_of(Method::Campaign, &campaign, take) },
         Call { then: Some("election: not leader".into()), ..Call::keys_of(Method::Proclaim, &proclaim, on_lease) },
         Call::keys_of(Method::Resign, &ResignRequest { leader }, held),
-        Call::keys_of(Method::Leader, &look, seen.clone()),
-        Call::keys_of(Method::Observe, &look, seen),
+        Call::keys_of(Method::Leader, &check, seen.clone()),
+        Call::keys_of(Method::Observe, &check, seen),
     ]
 }
 
 /// Returns the same for Conclave's own service, where a session can hold several waiter keys.
-fn places() -> Vec<Call> {
+fn waiter_calls() -> Vec<Call> {
     let key = Bytes::from(format!("l/{LEASE:x}/1"));
     let (see, write) = (need(Read, b"l/", b"l0"), need(Write, &key, b""));
     let leave = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
@@ -443,7 +451,7 @@ fn places() -> Vec<Call> {
 }
 
 /// Returns key operations that etcd's API lacks.
-fn beyond() -> Vec<Call> {
+fn extensions() -> Vec<Call> {
     let put = PutNumberedRequest { prefix: "c".into(), value: "v".into(), lease: 0 };
     let range = |key: &'static str, range_end: &'static str| (Bytes::from(key), Bytes::from(range_end));
     let watch = |(key, range_end): (Bytes, Bytes), also: Vec<(Bytes, Bytes)>| {
@@ -465,17 +473,17 @@ fn beyond() -> Vec<Call> {
 
 /// Returns every row except the one that disables authentication.
 pub(crate) fn all() -> Vec<Call> {
-    let mut calls = [users(), cluster(), leases(), lines(), places(), beyond()].concat();
+    let mut calls = [users(), cluster(), leases(), lines(), waiter_calls(), extensions()].concat();
     let points = POINTS.iter().map(|key| (*key, &b""[..]));
     for (key, range_end) in points.chain(RANGES.iter().copied()) {
         for op in ranges(key, range_end) {
-            calls.extend(alone(&op));
+            calls.extend(standalone(&op));
             calls.extend(in_txns(&op));
         }
         calls.extend(compares(key, range_end));
     }
     for op in POINTS.iter().flat_map(|key| puts(key)) {
-        calls.extend(alone(&op));
+        calls.extend(standalone(&op));
         calls.extend(in_txns(&op));
     }
     calls
@@ -483,5 +491,5 @@ pub(crate) fn all() -> Vec<Call> {
 
 /// Returns the call that disables authentication.
 pub(crate) fn disable() -> Call {
-    Call::new("AuthDisable".into(), Method::AuthDisable, &pb::AuthDisableRequest {}, Asked::Root)
+    Call::new("AuthDisable".into(), Method::AuthDisable, &pb::AuthDisableRequest {}, Requirement::Root)
 }

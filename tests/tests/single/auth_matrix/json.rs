@@ -9,7 +9,7 @@ use conclave_proto::DESCRIPTORS;
 use conclave_tests::{json::post, process::root};
 use prost_reflect::{DescriptorPool, DynamicMessage};
 
-use super::wire::{Answer, refusal_of_watch};
+use super::wire::{CallResult, watch_rejection};
 
 pub(crate) struct Gateway {
     address: SocketAddr,
@@ -35,7 +35,7 @@ impl Gateway {
     }
 
     /// Sends one message and reads one, for unary and streaming methods alike.
-    pub(crate) fn call(&self, method: Method, message: Bytes, token: Option<&str>) -> Result<Answer> {
+    pub(crate) fn call(&self, method: Method, message: Bytes, token: Option<&str>) -> Result<CallResult> {
         let path = &self.paths[&format!("{}.{}", method.service(), method.name())];
         let service = self.pool.get_service_by_name(method.service()).context("unknown service")?;
         let described =
@@ -44,8 +44,8 @@ impl Gateway {
         let headers: Vec<_> = token.iter().map(|token| ("Authorization", *token)).collect();
         let line =
             post(self.address, path, &headers, &body)?.line()?.with_context(|| format!("nothing from {path}"))?;
-        let refused = line["message"].as_str().or(line["error"]["message"].as_str()).map(str::to_owned);
-        let reason = line["result"]["cancel_reason"].as_str().and_then(refusal_of_watch);
-        Ok(Answer { message: None, refusal: refused.or(reason) })
+        let rejected = line["message"].as_str().or(line["error"]["message"].as_str()).map(str::to_owned);
+        let reason = line["result"]["cancel_reason"].as_str().and_then(watch_rejection);
+        Ok(CallResult { message: None, rejection: rejected.or(reason) })
     }
 }

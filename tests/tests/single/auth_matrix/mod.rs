@@ -8,7 +8,7 @@
 mod calls;
 mod json;
 mod model;
-mod scene;
+mod scenario;
 mod wire;
 
 use anyhow::{Context, Result, ensure};
@@ -19,38 +19,38 @@ use conclave_proto::{
     authpb::{Permission, permission::Type},
     etcdserverpb::{self as pb, alarm_request::AlarmAction},
 };
-use conclave_tests::{cluster::eventually, growing::Growing, process::Kind};
+use conclave_tests::{cluster::eventually, dynamic_cluster::DynamicCluster, process::Kind};
 use json::Gateway;
-use model::{Access, GRANTS, Who};
+use model::{Access, Caller, GRANTS};
 use prost::Message;
-use scene::{SCENES, Scene};
+use scenario::{SCENARIOS, Scenario};
 use wire::{Wire, token};
 
 const SECRET: &[u8] = b"only this test and its server know it";
 
 /// Returns all callers. A token names a user and an auth revision; `Bad` callers have invalid tokens.
-fn principals(now: u64) -> Vec<(&'static str, Who, Option<String>)> {
+fn principals(now: u64) -> Vec<(&'static str, Caller, Option<String>)> {
     let good = |user: &str, revision| Some(token(SECRET, user, revision, 1 << 40));
     let mut all = vec![
-        ("nobody", Who::Nobody, None),
-        ("garbage", Who::Bad, Some("garbage".to_owned())),
-        ("a simple token", Who::Bad, Some("abcdefghijklmnop.5".to_owned())),
-        ("a forged token", Who::Bad, Some(token(b"another secret", "root", now, 1 << 40))),
-        ("an expired token", Who::Bad, Some(token(SECRET, "root", now, 1))),
-        ("an unknown user", Who::Ghost, good("ghost", now)),
-        ("root", Who::Root, good("root", now)),
-        ("root at an old revision", Who::OldRoot, good("root", now - 1)),
-        ("root before a password change", Who::Outdated, good("root", 1)),
-        ("a reader at an old revision", Who::Old("reader"), good("reader", now - 1)),
+        ("nobody", Caller::Anonymous, None),
+        ("garbage", Caller::Bad, Some("garbage".to_owned())),
+        ("a simple token", Caller::Bad, Some("abcdefghijklmnop.5".to_owned())),
+        ("a forged token", Caller::Bad, Some(token(b"another secret", "root", now, 1 << 40))),
+        ("an expired token", Caller::Bad, Some(token(SECRET, "root", now, 1))),
+        ("an unknown user", Caller::UnknownUser, good("ghost", now)),
+        ("root", Caller::Root, good("root", now)),
+        ("root at an old revision", Caller::OldRoot, good("root", now - 1)),
+        ("root before a password change", Caller::Outdated, good("root", 1)),
+        ("a reader at an old revision", Caller::Old("reader"), good("reader", now - 1)),
     ];
-    all.extend(GRANTS.iter().map(|(user, _)| (*user, Who::User(user), good(user, now))));
+    all.extend(GRANTS.iter().map(|(user, _)| (*user, Caller::User(user), good(user, now))));
     all
 }
 
 async fn as_root(wire: &Wire, root: &str, method: Method, message: impl Into<Bytes>) -> Result<Bytes> {
-    let answer = wire.call(method, message.into(), Some(root)).await?;
-    ensure!(answer.refusal.is_none(), "{method:?}: {answer:?}");
-    Ok(answer.message.unwrap_or_default())
+    let response = wire.call(method, message.into(), Some(root)).await?;
+    ensure!(response.rejection.is_none(), "{method:?}: {response:?}");
+    Ok(response.message.unwrap_or_default())
 }
 
 /// Creates the model's users and roles, and a leased key. Returns the auth revision.
@@ -93,7 +93,7 @@ async fn prepare(wire: &Wire) -> Result<u64> {
 
 /// A voter and a learner, with users and a key on a lease.
 struct World {
-    _members: Growing,
+    _members: DynamicCluster,
     voter: Wire,
     learner: Wire,
     /// The voter's gateway.
@@ -106,7 +106,7 @@ struct World {
 impl World {
     async fn begin(secret: &std::path::Path) -> Result<Self> {
         let jwt = format!("--auth-token=jwt,sign-method=HS256,priv-key={}", secret.display());
-        let mut members = Growing::begin(Kind::Conclave, &[&jwt, "--bcrypt-cost=4"])?;
+        let mut members = DynamicCluster::begin(Kind::Conclave, &[&jwt, "--bcrypt-cost=4"])?;
         let learner = members.plan_added(0, true).await?;
         members.members[learner].options.flags.push(jwt);
         members.spawn(learner)?;
@@ -119,48 +119,55 @@ impl World {
         Ok(Self { _members: members, voter, learner, gateway, now, root: token(SECRET, "root", now, 1 << 40) })
     }
 
-    fn wire(&self, scene: Scene) -> &Wire {
-        if scene.learner { &self.learner } else { &self.voter }
+    fn wire(&self, scenario: Scenario) -> &Wire {
+        if scenario.learner { &self.learner } else { &self.voter }
     }
 
-    async fn alarm(&self, scene: Scene, action: AlarmAction) -> Result<()> {
-        if scene.alarm != pb::AlarmType::None {
-            let request = pb::AlarmRequest { action: action.into(), member_id: 9, alarm: scene.alarm.into() };
+    async fn alarm(&self, scenario: Scenario, action: AlarmAction) -> Result<()> {
+        if scenario.alarm != pb::AlarmType::None {
+            let request = pb::AlarmRequest { action: action.into(), member_id: 9, alarm: scenario.alarm.into() };
             as_root(&self.voter, &self.root, Method::Alarm, request.encode_to_vec()).await?;
         }
         Ok(())
     }
 
     /// Undoes a call's changes, if the scene allowed it to make any.
-    async fn restore(&self, scene: Scene, call: &Call) -> Result<()> {
-        if scene.learner || call.after.is_empty() || scene.after_all(call)?.is_some() {
+    async fn restore(&self, scenario: Scenario, call: &Call) -> Result<()> {
+        if scenario.learner || call.after.is_empty() || scenario.after_all(call)?.is_some() {
             return Ok(());
         }
-        self.alarm(scene, AlarmAction::Deactivate).await?;
+        self.alarm(scenario, AlarmAction::Deactivate).await?;
         for (method, message) in &call.after {
             as_root(&self.voter, &self.root, *method, message.clone()).await?;
         }
-        self.alarm(scene, AlarmAction::Activate).await
+        self.alarm(scenario, AlarmAction::Activate).await
     }
 }
 
 /// Checks one cell against the model, over gRPC or the voter's gateway. Returns whether the call was permitted.
-async fn cell(world: &World, scene: Scene, in_json: bool, call: &Call, who: Who, token: Option<&str>) -> Result<bool> {
-    let expected = scene.before_all(call)?.or(model::refusal(who, &call.asked));
-    let answer = if in_json {
+async fn cell(
+    world: &World,
+    scenario: Scenario,
+    in_json: bool,
+    call: &Call,
+    caller: Caller,
+    token: Option<&str>,
+) -> Result<bool> {
+    let expected = scenario.before_all(call)?.or(model::rejection(caller, &call.requirement));
+    let response = if in_json {
         world.gateway.call(call.method, call.message.clone(), token)?
     } else {
-        world.wire(scene).call(call.method, call.message.clone(), token).await?
+        world.wire(scenario).call(call.method, call.message.clone(), token).await?
     };
-    let due = expected.or(scene.after_all(call)?).or(call.then.as_deref());
-    ensure!(answer.refusal.as_deref() == due, "expected {due:?}, found {answer:?}");
+    let due = expected.or(scenario.after_all(call)?).or(call.then.as_deref());
+    ensure!(response.rejection.as_deref() == due, "expected {due:?}, found {response:?}");
     Ok(expected.is_none())
 }
 
 #[tokio::test]
 async fn every_method_matches_the_permission_model() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let secret = folder.path().join("secret");
+    let dir = tempfile::tempdir()?;
+    let secret = dir.path().join("secret");
     std::fs::write(&secret, SECRET)?;
     let world = World::begin(&secret).await?;
     let (calls, last, principals) = (calls::all(), calls::disable(), principals(world.now));
@@ -170,41 +177,43 @@ async fn every_method_matches_the_permission_model() -> Result<()> {
     ensure!(missing.is_empty(), "methods without a row: {missing:?}");
 
     let mut wrong = Vec::new();
-    for scene in SCENES {
+    for scenario in SCENARIOS {
         // A call in the previous scene may have removed the election leader.
         as_root(&world.voter, &world.root, Method::Put, calls::put_leader()).await?;
-        world.alarm(scene, AlarmAction::Activate).await?;
+        world.alarm(scenario, AlarmAction::Activate).await?;
         // Check every cell of the plain scene and every fifth of the others, which covers each caller within five rows.
-        let step = if scene == SCENES[0] { 1 } else { 5 };
+        let step = if scenario == SCENARIOS[0] { 1 } else { 5 };
         let mut number = 0;
-        let (mut cells, mut asked_in_json, mut permitted) = (0, 0, 0);
+        let (mut cells, mut json_requests, mut permitted) = (0, 0, 0);
         for call in &calls {
-            for (name, who, token) in &principals {
+            for (name, caller, token) in &principals {
                 number += 1;
                 if number % step != 0 {
                     continue;
                 }
                 cells += 1;
                 // Use JSON for every third cell, which covers each caller within three rows.
-                let in_json = !scene.learner && cells % 3 == 0 && world.gateway.has(call.method);
-                asked_in_json += usize::from(in_json);
-                match cell(&world, scene, in_json, call, *who, token.as_deref()).await {
+                let in_json = !scenario.learner && cells % 3 == 0 && world.gateway.has(call.method);
+                json_requests += usize::from(in_json);
+                match cell(&world, scenario, in_json, call, *caller, token.as_deref()).await {
                     Ok(false) => {}
                     Ok(true) => {
                         permitted += 1;
-                        world.restore(scene, call).await?;
+                        world.restore(scenario, call).await?;
                     }
-                    Err(error) => wrong.push(format!("{scene:?}, JSON {in_json}: {} by {name}: {error:#}", call.name)),
+                    Err(error) => {
+                        wrong.push(format!("{scenario:?}, JSON {in_json}: {} by {name}: {error:#}", call.name))
+                    }
                 }
             }
         }
-        world.alarm(scene, AlarmAction::Deactivate).await?;
+        world.alarm(scenario, AlarmAction::Deactivate).await?;
         println!(
-            "{scene:?}: {cells} cells, {asked_in_json} in JSON, {permitted} permitted, {} different so far",
+            "{scenario:?}: {cells} cells, {json_requests} in JSON, {permitted} permitted, {} different so far",
             wrong.len()
         );
-        let some = if scene.learner { 0 } else { cells / 10 };
-        ensure!(scene.learner || asked_in_json > 3000 / step, "{asked_in_json} cells in JSON");
+        let some = if scenario.learner { 0 } else { cells / 10 };
+        ensure!(scenario.learner || json_requests > 3000 / step, "{json_requests} cells in JSON");
         ensure!(
             cells >= 10_000 / step && permitted > some && permitted < cells / 2,
             "{cells} cells, {permitted} permitted"
@@ -213,13 +222,15 @@ async fn every_method_matches_the_permission_model() -> Result<()> {
     ensure!(wrong.is_empty(), "{} cells differ:\n{}", wrong.len(), wrong[..wrong.len().min(60)].join("\n"));
 
     // Try the callers that may not disable authentication first.
-    let scene = SCENES[0];
-    for (_, who, token) in principals.iter().filter(|(_, who, _)| model::refusal(*who, &last.asked).is_some()) {
-        cell(&world, scene, false, &last, *who, token.as_deref()).await?;
+    let scenario = SCENARIOS[0];
+    for (_, caller, token) in
+        principals.iter().filter(|(_, caller, _)| model::rejection(*caller, &last.requirement).is_some())
+    {
+        cell(&world, scenario, false, &last, *caller, token.as_deref()).await?;
     }
-    cell(&world, scene, false, &last, Who::Root, Some(&world.root)).await?;
+    cell(&world, scenario, false, &last, Caller::Root, Some(&world.root)).await?;
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-    let answer = world.voter.call(Method::Range, all.encode_to_vec().into(), None).await?;
-    ensure!(answer.refusal.is_none(), "with authentication off: {answer:?}");
+    let response = world.voter.call(Method::Range, all.encode_to_vec().into(), None).await?;
+    ensure!(response.rejection.is_none(), "with authentication off: {response:?}");
     Ok(())
 }

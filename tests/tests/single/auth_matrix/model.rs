@@ -22,13 +22,13 @@ pub(crate) const GRANTS: &[(&str, &[Grant])] = &[
 ];
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Who {
+pub(crate) enum Caller {
     /// Sends no token.
-    Nobody,
+    Anonymous,
     /// Sends a forged or expired token.
     Bad,
     /// A user that does not exist.
-    Ghost,
+    UnknownUser,
     Root,
     /// A root whose token is from an earlier auth revision.
     OldRoot,
@@ -40,10 +40,10 @@ pub(crate) enum Who {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Asked {
+pub(crate) enum Requirement {
     Nothing,
     /// A token is optional, but must be valid if present.
-    Honesty,
+    OptionalToken,
     AnyUser,
     Root,
     Keys(Vec<(Access, Vec<u8>, Vec<u8>)>),
@@ -62,35 +62,37 @@ const DENIED: &str = "etcdserver: permission denied";
 const UNKNOWN: &str = "etcdserver: user name not found";
 
 /// Returns the expected error, or `None` if the call is permitted.
-pub(crate) fn refusal(who: Who, asked: &Asked) -> Option<&'static str> {
-    let name = match who {
-        Who::User(name) | Who::Old(name) => name,
-        Who::Ghost => "ghost",
+pub(crate) fn rejection(caller: Caller, request: &Requirement) -> Option<&'static str> {
+    let name = match caller {
+        Caller::User(name) | Caller::Old(name) => name,
+        Caller::UnknownUser => "ghost",
         _ => "root",
     };
-    let as_root = match who {
-        Who::Ghost => Some(UNKNOWN),
+    let as_root = match caller {
+        Caller::UnknownUser => Some(UNKNOWN),
         // The role is looked up at call time, so an old token suffices for root-only calls.
-        Who::Root | Who::OldRoot => None,
-        Who::Outdated => Some(OLD),
+        Caller::Root | Caller::OldRoot => None,
+        Caller::Outdated => Some(OLD),
         _ => Some(DENIED),
     };
-    match (who, asked) {
-        (_, Asked::Nothing) => None,
-        (Who::Bad, _) => Some(BAD_TOKEN),
-        (_, Asked::Honesty) => None,
-        (Who::Nobody, _) => Some(NO_USER),
-        (_, Asked::AnyUser) => None,
-        (_, Asked::Root) => as_root,
-        (Who::Ghost | Who::Outdated, Asked::User(_) | Asked::Role(_)) => as_root,
+    match (caller, request) {
+        (_, Requirement::Nothing) => None,
+        (Caller::Bad, _) => Some(BAD_TOKEN),
+        (_, Requirement::OptionalToken) => None,
+        (Caller::Anonymous, _) => Some(NO_USER),
+        (_, Requirement::AnyUser) => None,
+        (_, Requirement::Root) => as_root,
+        (Caller::UnknownUser | Caller::Outdated, Requirement::User(_) | Requirement::Role(_)) => as_root,
         // Roles in this test are named after their users.
-        (_, Asked::User(own) | Asked::Role(own)) => as_root.filter(|_| name != *own),
-        (Who::Root, Asked::Keys(_)) | (Who::Root | Who::OldRoot, Asked::Leased(_)) => None,
-        (_, Asked::Leased(keys)) if keys.is_empty() => None,
-        (Who::Ghost | Who::User(_), Asked::Keys(keys) | Asked::Leased(keys)) => {
+        (_, Requirement::User(own) | Requirement::Role(own)) => as_root.filter(|_| name != *own),
+        (Caller::Root, Requirement::Keys(_)) | (Caller::Root | Caller::OldRoot, Requirement::Leased(_)) => None,
+        (_, Requirement::Leased(keys)) if keys.is_empty() => None,
+        (Caller::UnknownUser | Caller::User(_), Requirement::Keys(keys) | Requirement::Leased(keys)) => {
             keys.iter().any(|(access, from, to)| !covered(name, *access, from, to)).then_some(DENIED)
         }
-        (Who::OldRoot | Who::Outdated | Who::Old(_), Asked::Keys(_) | Asked::Leased(_)) => Some(OLD),
+        (Caller::OldRoot | Caller::Outdated | Caller::Old(_), Requirement::Keys(_) | Requirement::Leased(_)) => {
+            Some(OLD)
+        }
     }
 }
 

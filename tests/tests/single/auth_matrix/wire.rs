@@ -19,13 +19,13 @@ pub(crate) fn token(secret: &[u8], user: &str, revision: u64, ends: u64) -> Stri
 }
 
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct CallResult {
     pub(crate) message: Option<Bytes>,
-    pub(crate) refusal: Option<String>,
+    pub(crate) rejection: Option<String>,
 }
 
 /// Extracts the error from a watch's cancel reason, as etcd's clients do.
-pub(crate) fn refusal_of_watch(reason: &str) -> Option<String> {
+pub(crate) fn watch_rejection(reason: &str) -> Option<String> {
     reason.rsplit_once("desc = ").map(|(_, text)| text.to_owned())
 }
 
@@ -37,7 +37,7 @@ impl Wire {
     }
 
     /// Sends one message and reads one, for unary and streaming methods alike.
-    pub(crate) async fn call(&self, method: Method, message: Bytes, token: Option<&str>) -> Result<Answer> {
+    pub(crate) async fn call(&self, method: Method, message: Bytes, token: Option<&str>) -> Result<CallResult> {
         let mut grpc = Grpc::new(self.0.clone());
         grpc.ready().await?;
         let mut request = Request::new(tokio_stream::once(message));
@@ -45,21 +45,21 @@ impl Wire {
             request.metadata_mut().insert("token", token.parse()?);
         }
         let path = format!("/{}/{}", method.service(), method.name()).parse()?;
-        let answered = async {
+        let responded = async {
             let mut replies = grpc.streaming(request, path, RawCodec).await?.into_inner();
             replies.message().await
         };
-        match in_time("answer", answered).await? {
+        match in_time("answer", responded).await? {
             Ok(Some(message)) if matches!(method, Method::Watch | Method::WatchMany) => {
                 let reply = pb::WatchResponse::decode(message.clone())?;
-                let reason = refusal_of_watch(&reply.cancel_reason);
+                let reason = watch_rejection(&reply.cancel_reason);
                 if reply.canceled != reason.is_some() {
                     bail!("the watch was canceled without a reason: {reply:?}");
                 }
-                Ok(Answer { message: None, refusal: reason })
+                Ok(CallResult { message: None, rejection: reason })
             }
-            Ok(message) => Ok(Answer { message, refusal: None }),
-            Err(status) => Ok(Answer { message: None, refusal: Some(status.message().to_owned()) }),
+            Ok(message) => Ok(CallResult { message, rejection: None }),
+            Err(status) => Ok(CallResult { message: None, rejection: Some(status.message().to_owned()) }),
         }
     }
 }

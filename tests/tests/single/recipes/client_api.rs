@@ -8,11 +8,11 @@ use conclave_client::{
 use conclave_proto::etcdserverpb::{AlarmRequest, alarm_request::AlarmAction, maintenance_client::MaintenanceClient};
 use ring::digest::{SHA256, digest};
 
-use super::{Store, soon};
+use super::{Store, with_timeout};
 
 pub(crate) async fn a_namespace_hides_other_keys(store: Store) {
     let (root, inner) = (&store.client, store.client.namespace("a").namespace("/"));
-    let lease = root.grant_lease(10 * super::FOR_EVER).await.unwrap();
+    let lease = root.grant_lease(10 * super::HANG_TIMEOUT).await.unwrap();
     let before =
         root.transaction().then(Put::new("a", "").lease(lease)).then(Put::new("a0", "")).commit().await.unwrap();
     inner.transaction().then(Put::new("k", "1").lease(lease)).commit().await.unwrap();
@@ -22,7 +22,7 @@ pub(crate) async fn a_namespace_hides_other_keys(store: Store) {
     assert_eq!(update.commit().await.unwrap().kvs[0][0].key, "k");
     assert_eq!(inner.lease_keys(lease).await.unwrap(), ["k"]);
     assert!(inner.put("", "").await.is_err());
-    let changes = soon("an event", inner.watch(Keys::prefix(""), before.revision).next()).await.unwrap();
+    let changes = with_timeout("an event", inner.watch(Keys::prefix(""), before.revision).next()).await.unwrap();
     assert_eq!(changes.events[0].kv.as_ref().unwrap().key, "k");
     let deleted = inner.transaction().then(Delete::range(Keys::prefix("")).return_previous()).commit().await.unwrap();
     assert!(matches!(&deleted.kvs[0][..], [only] if only.key == "k"));
@@ -50,7 +50,7 @@ pub(crate) async fn watch_options_survive_a_reconnect(store: Store) {
     let mut watcher = store.client.watch(Keys::one("k"), first).only(EventType::Delete).with_previous().with_progress();
     for (previous, next) in [("1", "2"), ("2", "3")] {
         direct.delete(&Keys::one("k")).await.unwrap();
-        let events = soon("the deletion", async {
+        let events = with_timeout("the deletion", async {
             loop {
                 let events = watcher.next().await.unwrap().events;
                 if !events.is_empty() {
@@ -61,15 +61,15 @@ pub(crate) async fn watch_options_survive_a_reconnect(store: Store) {
         .await;
         assert!(matches!(&events[..], [only] if only.prev_kv.as_ref().unwrap().value == previous), "{events:?}");
         // The filtered put must not look like another cluster's history after the reconnect.
-        soon("progress", until_progress(&mut watcher, direct.put("k", next).await.unwrap())).await;
-        store.link.go_away();
-        store.link.come_back();
+        with_timeout("progress", until_progress(&mut watcher, direct.put("k", next).await.unwrap())).await;
+        store.link.disconnect();
+        store.link.reconnect();
     }
 }
 
 pub(crate) async fn users_and_roles_are_managed(store: Store) {
     let log_in =
-        |user, password| Options::new([&store.endpoint]).user(user, password).deadline(super::FOR_EVER).connect();
+        |user, password| Options::new([&store.endpoint]).user(user, password).deadline(super::HANG_TIMEOUT).connect();
     let admin = log_in("root", "secret").await.unwrap().admin();
     for (name, password) in [("root", "secret"), ("shop", "old")] {
         admin.add_user(name, Some(password)).await.unwrap();
@@ -94,7 +94,7 @@ pub(crate) async fn users_and_roles_are_managed(store: Store) {
 }
 
 pub(crate) async fn storage_and_members_are_managed(store: Store) {
-    let (admin, session) = (store.client.admin(), store.lasting().await);
+    let (admin, session) = (store.client.admin(), store.long_session().await);
     assert_eq!(admin.leases().await.unwrap(), [session.id()]);
     let revision = store.client.put("k", "v").await.unwrap();
     assert_eq!(admin.hash_kv(revision).await.unwrap().hash_revision, revision);
@@ -127,7 +127,7 @@ pub(crate) async fn storage_and_members_are_managed(store: Store) {
 }
 
 pub(crate) async fn undeclared_recipes_reject_new_nested_names(store: Store) {
-    let (client, session) = (&store.client, store.lasting().await);
+    let (client, session) = (&store.client, store.long_session().await);
     store.client().await.counter("a/q/total").add(1).await.unwrap();
     Queue::declare(client, "a/q", Default::default()).await.unwrap();
     let rejects = |outcome: Result<(), Error>| {

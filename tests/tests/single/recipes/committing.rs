@@ -19,8 +19,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{
-    Store, soon,
+    Store,
     steps::{Fault, Stepping, Steps},
+    with_timeout,
 };
 
 const BANKS: [&str; 2] = ["east", "west"];
@@ -29,20 +30,21 @@ const TOO_MUCH: i64 = 1_000_000;
 /// The steps that precede writing the first record, writing the decision, and first notifying west.
 const BEGINNING: u32 = 4;
 const DECIDING: u32 = 10;
-const TELLING_WEST: u32 = 14;
+const NOTIFYING_WEST: u32 = 14;
 
 /// Reopens the files on each use, so that only persisted state survives.
 struct Banks {
     store: Store,
-    folder: TempDir,
+    dir: TempDir,
     options: TwoPhaseOptions,
-    rescuer: Session,
+    recovery_session: Session,
 }
 
 impl Banks {
     async fn new(store: Store, three_phases: bool) -> Self {
-        let options = TwoPhaseOptions { three_phases, patience: super::FOR_EVER };
-        let banks = Self { rescuer: store.lasting().await, store, folder: tempfile::tempdir().unwrap(), options };
+        let options = TwoPhaseOptions { three_phases, patience: super::HANG_TIMEOUT };
+        let banks =
+            Self { recovery_session: store.long_session().await, store, dir: tempfile::tempdir().unwrap(), options };
         for bank in BANKS {
             banks.sql(bank).execute_batch("CREATE TABLE a (n CHECK (n >= 0)); INSERT INTO a VALUES (1000)").unwrap();
         }
@@ -51,16 +53,16 @@ impl Banks {
     }
 
     fn sql(&self, bank: &str) -> Connection {
-        Connection::open(self.folder.path().join(bank)).unwrap()
+        Connection::open(self.dir.path().join(bank)).unwrap()
     }
 
     fn open(&self, bank: &str) -> Sqlite {
-        Sqlite::open(self.folder.path().join(bank)).unwrap()
+        Sqlite::open(self.dir.path().join(bank)).unwrap()
     }
 
     async fn coordinator(&self, steps: &Steps) -> Result<TwoPhase, Error> {
-        let bare = TwoPhase::declare(&steps.around(self.store.client.clone()), "c", self.options).await?;
-        Ok(BANKS.iter().fold(bare, |banks, bank| banks.with(*bank, Arc::new(steps.around(self.open(bank))))))
+        let bare = TwoPhase::declare(&steps.wrap(self.store.client.clone()), "c", self.options).await?;
+        Ok(BANKS.iter().fold(bare, |banks, bank| banks.with(*bank, Arc::new(steps.wrap(self.open(bank))))))
     }
 
     async fn transfer(&self, steps: &Steps, session: &Session, id: &str, amount: i64) -> Result<Transaction, Error> {
@@ -69,15 +71,15 @@ impl Banks {
     }
 
     /// Runs a transfer and then discards its coordinator.
-    async fn suffer(&self, steps: &Steps, id: &str) -> Option<Result<Transaction, Error>> {
-        let session = self.store.lasting().await;
-        let told = steps.run(self.transfer(steps, &session, id, 1)).await;
+    async fn run_with_fault(&self, steps: &Steps, id: &str) -> Option<Result<Transaction, Error>> {
+        let session = self.store.long_session().await;
+        let reported = steps.run(self.transfer(steps, &session, id, 1)).await;
         self.store.end(&session).await;
-        told
+        reported
     }
 
     async fn recover(&self) -> Option<Result<Transaction, Error>> {
-        Some(self.coordinator(&Steps::default()).await.unwrap().recover(&self.rescuer).await.unwrap().pop()?.1)
+        Some(self.coordinator(&Steps::default()).await.unwrap().recover(&self.recovery_session).await.unwrap().pop()?.1)
     }
 
     /// Checks that nothing is lost, locked or unfinished, and returns east's balance.
@@ -97,25 +99,25 @@ pub(crate) async fn a_commit_is_atomic_with_a_fault_at_each_step(store: Store) {
         banks.options.three_phases = three_phases;
         for (fault, wakes) in [(Fault::Halts, false), (Fault::Halts, true), (Fault::CalleeDies, false)] {
             for at in 0.. {
-                let (steps, session) = (Steps::with(fault, at), banks.store.lasting().await);
+                let (steps, session) = (Steps::with(fault, at), banks.store.long_session().await);
                 let (id, before) = (format!("{three_phases} {amount} {fault:?} {wakes} {at}"), banks.settled().await);
                 let mut transfer = Box::pin(banks.transfer(&steps, &session, &id, amount));
-                let mut told = steps.run(&mut transfer).await;
+                let mut reported = steps.run(&mut transfer).await;
                 banks.store.end(&session).await;
                 let recovered = banks.recover().await.transpose().unwrap();
-                if told.is_none() && wakes {
+                if reported.is_none() && wakes {
                     steps.wake.notify_one();
-                    told = Some(transfer.await);
+                    reported = Some(transfer.await);
                 }
                 let moved = banks.settled().await - before;
-                for said in told.and_then(Result::ok).into_iter().chain(recovered) {
-                    assert_eq!(moved, if said.stage == Stage::Committed { amount } else { 0 }, "{id}");
+                for message in reported.and_then(Result::ok).into_iter().chain(recovered) {
+                    assert_eq!(moved, if message.stage == Stage::Committed { amount } else { 0 }, "{id}");
                     assert_eq!(
-                        banks.transfer(&Steps::default(), &banks.rescuer, &id, 1).await.unwrap().stage,
-                        said.stage
+                        banks.transfer(&Steps::default(), &banks.recovery_session, &id, 1).await.unwrap().stage,
+                        message.stage
                     );
                 }
-                if steps.taken() <= at {
+                if steps.count() <= at {
                     break;
                 }
                 *outcomes.entry(moved).or_default() += 1;
@@ -131,8 +133,8 @@ pub(crate) async fn a_recovery_may_crash_at_each_step(store: Store) {
     for (first, moved) in [(DECIDING, 0), (DECIDING + 1, 1)] {
         for at in 0.. {
             let (before, steps, session) =
-                (banks.settled().await, Steps::with(Fault::Halts, at), banks.store.lasting().await);
-            banks.suffer(&Steps::with(Fault::Halts, first), &format!("{first} {at}")).await;
+                (banks.settled().await, Steps::with(Fault::Halts, at), banks.store.long_session().await);
+            banks.run_with_fault(&Steps::with(Fault::Halts, first), &format!("{first} {at}")).await;
             let ended = steps.run(async { banks.coordinator(&steps).await?.recover(&session).await }).await;
             banks.store.end(&session).await;
             banks.recover().await.transpose().unwrap();
@@ -147,25 +149,32 @@ pub(crate) async fn a_recovery_may_crash_at_each_step(store: Store) {
 pub(crate) async fn a_blocked_transaction_is_reported(store: Store) {
     let banks = Banks::new(store, false).await;
     let whole = banks.coordinator(&Steps::default()).await.unwrap();
-    assert!(matches!(whole.run(&banks.rescuer, "0", &[("north", json!([]))]).await, Err(Error::NoSuch(_))));
+    assert!(matches!(whole.run(&banks.recovery_session, "0", &[("north", json!([]))]).await, Err(Error::NoSuch(_))));
     for work in
         [json!(7), json!([["COMMIT"]]), json!([["DELETE FROM a; COMMIT"]]), json!([["DELETE FROM a WHERE n = 5"]])]
     {
-        let done = whole.run(&banks.rescuer, &work.to_string(), &[("east", work.clone())]).await.unwrap();
+        let done = whole.run(&banks.recovery_session, &work.to_string(), &[("east", work.clone())]).await.unwrap();
         assert_eq!((done.stage, banks.settled().await), (Stage::Aborted, 1_000));
     }
     // Without the log, the outcome is unknown.
     assert!(matches!(
-        banks.suffer(&Steps::with(Fault::CalleeDies, DECIDING), "1").await,
+        banks.run_with_fault(&Steps::with(Fault::CalleeDies, DECIDING), "1").await,
         Some(Err(Error::Blocked { .. }))
     ));
     assert!(banks.sql("east").execute("DELETE FROM a", []).unwrap_err().to_string().contains("prepared transaction"));
-    assert!(banks.transfer(&Steps::default(), &banks.rescuer, "2", 1).await.unwrap().why.contains("locked for c/1@"));
-    soon("the recovery notification", whole.needs_recovery(&banks.rescuer)).await.unwrap();
+    assert!(
+        banks
+            .transfer(&Steps::default(), &banks.recovery_session, "2", 1)
+            .await
+            .unwrap()
+            .why
+            .contains("locked for c/1@")
+    );
+    with_timeout("the recovery notification", whole.needs_recovery(&banks.recovery_session)).await.unwrap();
     assert_eq!(banks.recover().await.unwrap().unwrap().stage, Stage::Aborted);
 
-    let told = banks.suffer(&Steps::with(Fault::CalleeDies, TELLING_WEST), "3").await.unwrap().unwrap();
-    assert!(told.stage == Stage::Committed && told.waiting.keys().eq(["west"]));
+    let reported = banks.run_with_fault(&Steps::with(Fault::CalleeDies, NOTIFYING_WEST), "3").await.unwrap().unwrap();
+    assert!(reported.stage == Stage::Committed && reported.waiting.keys().eq(["west"]));
     assert!(banks.store.ctl("transactions c").await.unwrap().contains(r#"waiting={"west":"gone"}"#));
     banks.recover().await.unwrap().unwrap();
     assert_eq!(banks.settled().await, 1_001);
@@ -176,13 +185,13 @@ pub(crate) async fn a_blocked_transaction_is_reported(store: Store) {
 async fn a_late_abandoned_begin_blocks_nothing() {
     let (banks, steps) =
         (Banks::new(Store::begin(super::Kind::Etcd).await, false).await, Steps::with(Fault::Pauses, BEGINNING));
-    let mut transfer = Box::pin(banks.transfer(&steps, &banks.rescuer, "late", 1));
+    let mut transfer = Box::pin(banks.transfer(&steps, &banks.recovery_session, "late", 1));
     assert!(steps.run(&mut transfer).await.is_none());
     banks.store.link.delay_request();
     steps.wake.notify_one();
     assert!(matches!(transfer.await, Err(Error::Unknown(_))));
-    let void = format!("c/void/{:x}", banks.rescuer.id());
-    soon("cleanup", async { while banks.store.client.get(void.clone()).await.unwrap().is_none() {} }).await;
+    let void = format!("c/void/{:x}", banks.recovery_session.id());
+    with_timeout("cleanup", async { while banks.store.client.get(void.clone()).await.unwrap().is_none() {} }).await;
     banks.store.link.deliver_request().await;
     assert_eq!(banks.settled().await, 1_000);
 }
@@ -191,7 +200,7 @@ pub(crate) async fn the_timeout_rule_is_safe_only_without_a_partition(store: Sto
     let banks = Banks::new(store, true).await;
     let [east, west] = BANKS.map(|bank| banks.open(bank));
     for at in 0.. {
-        if banks.suffer(&Steps::with(Fault::Halts, at), &at.to_string()).await.is_some() {
+        if banks.run_with_fault(&Steps::with(Fault::Halts, at), &at.to_string()).await.is_some() {
             break;
         }
         if let Some(id) = east.in_doubt().await.unwrap().or(west.in_doubt().await.unwrap()) {
@@ -201,7 +210,7 @@ pub(crate) async fn the_timeout_rule_is_safe_only_without_a_partition(store: Sto
         banks.recover().await;
         banks.settled().await;
     }
-    banks.suffer(&Steps::with(Fault::Halts, TELLING_WEST), "apart").await;
+    banks.run_with_fault(&Steps::with(Fault::Halts, NOTIFYING_WEST), "apart").await;
     let id = east.in_doubt().await.unwrap().unwrap();
     for (alone, stage) in [(&east as &dyn Participant, Stage::Committed), (&west, Stage::Aborted)] {
         assert_eq!(resolve_in_doubt(&id, &[alone]).await.unwrap(), stage);
@@ -234,33 +243,37 @@ impl Step for Stepping<Letter> {
 }
 
 pub(crate) async fn a_saga_resumes_after_a_crash_at_each_step(store: Store) {
-    let (written, rescuer) = (Arc::<Mutex<Vec<char>>>::default(), store.lasting().await);
+    let (written, recovery_session) = (Arc::<Mutex<Vec<char>>>::default(), store.long_session().await);
     let saga = async |steps: &Steps| {
         let options = SagaOptions { attempts: 2, pause: Duration::ZERO, ..Default::default() };
-        let bare = Saga::declare(&steps.around(store.client.clone()), "s", options).await.unwrap();
+        let bare = Saga::declare(&steps.wrap(store.client.clone()), "s", options).await.unwrap();
         "abc"
             .chars()
-            .fold(bare, |saga, letter| saga.then(letter, Arc::new(steps.around(Letter(letter, written.clone())))))
+            .fold(bare, |saga, letter| saga.then(letter, Arc::new(steps.wrap(Letter(letter, written.clone())))))
     };
     let whole = saga(&Steps::default()).await;
     for (fails, expected, outputs) in [("", "abc", json!([0, 1, 2])), ("c", "abcCBA", json!([0, 1]))] {
         for at in 0.. {
-            let (steps, session, id) = (Steps::with(Fault::Halts, at), store.lasting().await, format!("{fails}{at}"));
+            let (steps, session, id) =
+                (Steps::with(Fault::Halts, at), store.long_session().await, format!("{fails}{at}"));
             let ended = steps.run(async { saga(&steps).await.run(&session, &id, json!(fails)).await }).await;
             store.end(&session).await;
-            whole.recover(&rescuer).await.unwrap();
+            whole.recover(&recovery_session).await.unwrap();
             assert!(Saga::unfinished(&store.client, "s").await.unwrap().is_empty());
-            let story = whole.run(&rescuer, &id, json!(fails)).await.unwrap();
+            let record = whole.run(&recovery_session, &id, json!(fails)).await.unwrap();
             let mut letters = std::mem::take(&mut *written.lock().unwrap());
             letters.dedup();
-            assert_eq!((&*String::from_iter(letters), &json!(story.outputs)), (expected, &outputs), "{id}");
+            assert_eq!((&*String::from_iter(letters), &json!(record.outputs)), (expected, &outputs), "{id}");
             if ended.is_some() {
                 break;
             }
         }
     }
-    assert!(matches!(whole.run(&rescuer, "large", json!("x".repeat(1 << 20))).await, Err(Error::TooLarge { .. })));
-    assert!(matches!(whole.run(&rescuer, "stuck", json!("cB")).await, Err(Error::Blocked { .. })));
+    assert!(matches!(
+        whole.run(&recovery_session, "large", json!("x".repeat(1 << 20))).await,
+        Err(Error::TooLarge { .. })
+    ));
+    assert!(matches!(whole.run(&recovery_session, "stuck", json!("cB")).await, Err(Error::Blocked { .. })));
     assert_eq!(String::from_iter(&*written.lock().unwrap()), "abccCBB");
     assert_eq!(store.ctl("sagas s").await.unwrap(), "id=stuck driven=false done=2 failure=\"c: no\" setback=no\n");
 }

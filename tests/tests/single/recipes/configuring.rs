@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use conclave_client::{Config, ConfigOptions, Error, Keys};
 use serde::{Deserialize, Serialize};
 
-use super::{Store, soon};
+use super::{Store, with_timeout};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Limits {
@@ -24,20 +24,20 @@ async fn open(store: &Store, instance: &str) -> Config<Limits> {
 }
 
 /// Waits until an instance has a value.
-async fn comes_to(config: &mut Config<Limits>, calls: u32) {
+async fn wait_for_value(config: &mut Config<Limits>, calls: u32) {
     while config.current().value.calls != calls {
-        soon("another value", config.changed()).await.unwrap();
+        with_timeout("another value", config.changed()).await.unwrap();
     }
 }
 
 /// Waits until an instance sees the staged percentage, which `changed` does not report.
-async fn hears_of(config: &Config<Limits>, staged: Option<u8>) {
-    let heard = async {
+async fn wait_for_percentage(config: &Config<Limits>, staged: Option<u8>) {
+    let received = async {
         while config.staged() != staged {
             tokio::task::yield_now().await;
         }
     };
-    soon("the staged percentage", heard).await;
+    with_timeout("the staged percentage", received).await;
 }
 
 #[track_caller]
@@ -51,13 +51,13 @@ pub(crate) async fn all_instances_see_a_written_value(store: Store) {
     assert_eq!((first.value.calls, first.revision), (1, 0));
     let written = other.write(&limits(5), &other.current()).await.unwrap();
     assert_eq!((other.current().value.calls, other.current().revision), (5, written), "it sees its own write");
-    comes_to(&mut one, 5).await;
+    wait_for_value(&mut one, 5).await;
     conflicts(one.write(&limits(6), &first).await);
     assert!(matches!(one.write(&limits(0), &one.current()).await, Err(Error::Invalid(_))));
-    store.link.lose_answer();
+    store.link.lose_response();
     let seen = one.current();
-    let written = soon("a write", one.write(&limits(6), &seen)).await.unwrap();
-    assert!(!store.link.will_lose_answer());
+    let written = with_timeout("a write", one.write(&limits(6), &seen)).await.unwrap();
+    assert!(!store.link.will_lose_response());
     assert_eq!((one.current().value.calls, one.current().revision), (6, written));
     conflicts(one.write(&limits(7), &seen).await);
 }
@@ -68,7 +68,7 @@ pub(crate) async fn invalid_external_writes_are_rejected(store: Store) {
     let value = format!("{}/value", store.name);
     for (bad, good) in [("{\"calls\": -1}", 6), ("", 7), ("{\"calls\": 0}", 8), ("\u{0}", 9)] {
         let revision = store.client.put(value.clone(), bad).await.unwrap();
-        soon("a rejection", async {
+        with_timeout("a rejection", async {
             while !matches!(config.rejection(), Some(Error::Rejected { revision: of, .. }) if of == revision) {
                 tokio::task::yield_now().await;
             }
@@ -77,11 +77,11 @@ pub(crate) async fn invalid_external_writes_are_rejected(store: Store) {
         assert_eq!(config.current().value.calls, good - 1, "the last good one stays");
         assert_eq!(open(&store, "late").await.current().value.calls, 5, "a new reader gets the last valid value");
         store.client.put(value.clone(), format!("{{\"calls\": {good}}}")).await.unwrap();
-        comes_to(&mut config, good).await;
+        wait_for_value(&mut config, good).await;
         assert!(config.rejection().is_none());
     }
     store.client.delete(&Keys::prefix(store.name.clone())).await.unwrap();
-    soon("a rejection", async {
+    with_timeout("a rejection", async {
         while config.rejection().is_none() {
             tokio::task::yield_now().await;
         }
@@ -108,7 +108,7 @@ pub(crate) async fn earlier_versions_can_be_restored(store: Store) {
     // A value overwritten by another tool is also in the history.
     store.client.put(format!("{}/value", store.name), "?").await.unwrap();
     assert!(kept().await.eq([(7, revisions[5])].into_iter().chain(expected)));
-    soon("a rejection", async {
+    with_timeout("a rejection", async {
         while config.rejection().is_none() {
             tokio::task::yield_now().await;
         }
@@ -135,7 +135,7 @@ pub(crate) async fn a_staged_value_reaches_some_instances_first(store: Store) {
     let revision = store.client.get(format!("{}/next", store.name)).await.unwrap().unwrap().mod_revision;
     let mut have = 0;
     for instance in &mut instances {
-        hears_of(instance, Some(50)).await;
+        wait_for_percentage(instance, Some(50)).await;
         let current = instance.current();
         assert!(current.value.calls == 5 || current.revision == revision);
         have += u32::from(current.value.calls == 6);
@@ -146,16 +146,16 @@ pub(crate) async fn a_staged_value_reaches_some_instances_first(store: Store) {
     conflicts(admin.stage(&limits(6), 100, &staged).await);
     admin.abandon(&admin.current()).await.unwrap();
     for instance in &mut instances {
-        comes_to(instance, 5).await;
+        wait_for_value(instance, 5).await;
     }
     assert!(matches!(admin.finish(&admin.current()).await, Err(Error::NoVersion)));
     admin.stage(&limits(6), 10, &admin.current()).await.unwrap();
-    store.link.lose_answer();
-    soon("the end", admin.finish(&admin.current())).await.unwrap();
+    store.link.lose_response();
+    with_timeout("the end", admin.finish(&admin.current())).await.unwrap();
     for instance in &mut instances {
         // One in ten instances already has the value before it sees the promotion.
-        comes_to(instance, 6).await;
-        hears_of(instance, None).await;
+        wait_for_value(instance, 6).await;
+        wait_for_percentage(instance, None).await;
         assert_eq!(instance.current().value.calls, 6);
     }
 }
@@ -163,10 +163,10 @@ pub(crate) async fn a_staged_value_reaches_some_instances_first(store: Store) {
 pub(crate) async fn a_reconnected_reader_gets_the_current_value(store: Store) {
     let mut config = open(&store, "a").await;
     config.write(&limits(5), &config.current()).await.unwrap();
-    store.link.go_away();
+    store.link.disconnect();
     store.put_directly(&format!("{}/value", store.name), "{\"calls\": 6}").await;
     store.compact().await;
     assert_eq!(config.current().value.calls, 5);
-    store.link.come_back();
-    comes_to(&mut config, 6).await;
+    store.link.reconnect();
+    wait_for_value(&mut config, 6).await;
 }

@@ -33,8 +33,8 @@ pub(crate) struct Link {
 struct Wires {
     /// Incremented to close all connections.
     cuts: watch::Sender<u64>,
-    is_away: AtomicBool,
-    loses_answer: AtomicBool,
+    is_down: AtomicBool,
+    loses_response: AtomicBool,
     delays_request: AtomicBool,
     delivers: Notify,
     delivered: Notify,
@@ -49,7 +49,7 @@ impl Link {
         let link = Self { endpoint, wires: Arc::clone(&wires) };
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                if !wires.is_away.load(SeqCst)
+                if !wires.is_down.load(SeqCst)
                     && let Ok(server) = TcpStream::connect(&server).await
                 {
                     tokio::spawn(Arc::clone(&wires).join(client, server));
@@ -60,23 +60,23 @@ impl Link {
     }
 
     /// Closes all connections, and closes new ones until the link is restored.
-    pub(crate) fn go_away(&self) {
-        self.wires.is_away.store(true, SeqCst);
+    pub(crate) fn disconnect(&self) {
+        self.wires.is_down.store(true, SeqCst);
         self.wires.cuts.send_modify(|cuts| *cuts += 1);
     }
 
-    pub(crate) fn come_back(&self) {
-        self.wires.is_away.store(false, SeqCst);
+    pub(crate) fn reconnect(&self) {
+        self.wires.is_down.store(false, SeqCst);
     }
 
     /// Drops the next response and its connection, after the server has executed the request.
-    pub(crate) fn lose_answer(&self) {
-        self.wires.loses_answer.store(true, SeqCst);
+    pub(crate) fn lose_response(&self) {
+        self.wires.loses_response.store(true, SeqCst);
     }
 
     /// Returns whether the response is still to be dropped.
-    pub(crate) fn will_lose_answer(&self) -> bool {
-        self.wires.loses_answer.load(SeqCst)
+    pub(crate) fn will_lose_response(&self) -> bool {
+        self.wires.loses_response.load(SeqCst)
     }
 
     /// Holds back the next request and closes its sender's connection.
@@ -97,23 +97,23 @@ impl Wires {
         let mut cuts = self.cuts.subscribe();
         client.set_nodelay(true).unwrap();
         server.set_nodelay(true).unwrap();
-        let (mut asked, mut answers) = client.into_split();
-        let (mut answered, mut questions) = server.into_split();
+        let (mut request, mut responses) = client.into_split();
+        let (mut responded, mut questions) = server.into_split();
         let delayed = tokio::select! {
-            delayed = self.ask(&mut asked, &mut questions) => delayed,
-            () = self.answer(&mut answered, &mut answers) => None,
+            delayed = self.send_request(&mut request, &mut questions) => delayed,
+            () = self.forward_responses(&mut responded, &mut responses) => None,
             _ = cuts.changed() => None,
         };
-        drop((asked, answers));
+        drop((request, responses));
         let Some(delayed) = delayed else { return };
         self.delivers.notified().await;
         questions.write_all(&delayed).await.unwrap();
-        while frame(&mut answered).await.is_some_and(|frame| frame[3] != HEADERS) {}
+        while frame(&mut responded).await.is_some_and(|frame| frame[3] != HEADERS) {}
         self.delivered.notify_one();
     }
 
     /// Forwards requests until the connection ends, or returns the request to hold back.
-    async fn ask(&self, from: &mut OwnedReadHalf, to: &mut OwnedWriteHalf) -> Option<Vec<u8>> {
+    async fn send_request(&self, from: &mut OwnedReadHalf, to: &mut OwnedWriteHalf) -> Option<Vec<u8>> {
         let mut preface = [0; PREFACE];
         from.read_exact(&mut preface).await.ok()?;
         to.write_all(&preface).await.ok()?;
@@ -133,10 +133,10 @@ impl Wires {
     }
 
     /// Forwards responses until the connection ends or one is dropped.
-    async fn answer(&self, from: &mut OwnedReadHalf, to: &mut OwnedWriteHalf) {
-        while let Some(answer) = frame(from).await {
-            let is_lost = answer[3] == HEADERS && self.loses_answer.swap(false, SeqCst);
-            if is_lost || to.write_all(&answer).await.is_err() {
+    async fn forward_responses(&self, from: &mut OwnedReadHalf, to: &mut OwnedWriteHalf) {
+        while let Some(response) = frame(from).await {
+            let is_lost = response[3] == HEADERS && self.loses_response.swap(false, SeqCst);
+            if is_lost || to.write_all(&response).await.is_err() {
                 return;
             }
         }

@@ -7,7 +7,7 @@ use conclave_client::{
 };
 use tokio::{sync::mpsc, task::yield_now};
 
-use super::{Store, soon};
+use super::{Store, with_timeout};
 
 async fn acquire(session: &Session, recipe: &str) -> Guard {
     match recipe {
@@ -22,7 +22,7 @@ async fn acquire(session: &Session, recipe: &str) -> Guard {
 pub(crate) async fn a_late_acquire_neither_removes_nor_leaks_a_key(store: Store) {
     for recipe in ["mutex", "try", "read", "semaphore"] {
         for arrives_after_release in [false, true] {
-            let session = store.lasting().await;
+            let session = store.long_session().await;
             store.link.delay_request();
             let guard = acquire(&session, recipe).await;
             if !arrives_after_release {
@@ -32,20 +32,20 @@ pub(crate) async fn a_late_acquire_neither_removes_nor_leaks_a_key(store: Store)
             if arrives_after_release {
                 store.link.deliver_request().await;
             }
-            soon("lock", session.mutex("l").lock()).await.unwrap().release().await.unwrap();
+            with_timeout("lock", session.mutex("l").lock()).await.unwrap().release().await.unwrap();
             session.close().await;
         }
     }
 }
 
 pub(crate) async fn guards_notice_a_forced_release(store: Store) {
-    let session = store.lasting().await;
+    let session = store.long_session().await;
     let (awaited, polled) = (session.mutex("a").lock().await.unwrap(), session.mutex("b").lock().await.unwrap());
     store.client.delete(&Keys::prefix("a/")).await.unwrap();
-    soon("the loss", awaited.unprotected()).await;
+    with_timeout("the loss", awaited.unprotected()).await;
     assert!(!awaited.is_protected() && polled.is_protected());
     store.client.delete(&Keys::prefix("b/")).await.unwrap();
-    soon("the loss", async {
+    with_timeout("the loss", async {
         while polled.is_protected() {
             yield_now().await;
         }
@@ -63,23 +63,24 @@ pub(crate) async fn a_latch_leads_again_after_losing_its_session(store: Store) {
         });
         work.await
     });
-    let first = soon("an election", terms.recv()).await.unwrap();
+    let first = with_timeout("an election", terms.recv()).await.unwrap();
     assert_eq!(store.client.observe("e").next().await.unwrap(), "me");
     for kv in store.client.participants("e", 0).await.unwrap() {
         store.client.revoke_lease(kv.lease).await.unwrap();
     }
-    assert!(soon("an election", terms.recv()).await.unwrap() > first);
+    assert!(with_timeout("an election", terms.recv()).await.unwrap() > first);
 }
 
 pub(crate) async fn an_observer_sees_a_successor_that_queued_before_a_proclamation(store: Store) {
-    let election = store.lasting().await.election("e");
+    let election = store.long_session().await.election("e");
     let (first, mut observer) = (election.campaign("one").await.unwrap(), election.observe());
     let _second = tokio::spawn(async move { election.campaign("two").await });
-    soon("a second candidate", async { while store.client.participants("e", 0).await.unwrap().len() < 2 {} }).await;
+    with_timeout("a second candidate", async { while store.client.participants("e", 0).await.unwrap().len() < 2 {} })
+        .await;
     first.proclaim("still one").await.unwrap();
-    assert_eq!(soon("a leader", observer.next()).await.unwrap(), "still one");
+    assert_eq!(with_timeout("a leader", observer.next()).await.unwrap(), "still one");
     first.resign().await.unwrap();
-    assert_eq!(soon("a leader", observer.next()).await.unwrap(), "two");
+    assert_eq!(with_timeout("a leader", observer.next()).await.unwrap(), "two");
 }
 
 pub(crate) async fn transactions_and_leases(store: Store) {
@@ -91,7 +92,7 @@ pub(crate) async fn transactions_and_leases(store: Store) {
     assert!(create.clone().commit().await.unwrap().succeeded);
     let again = create.clone().commit().await.unwrap();
     assert!(!again.succeeded && matches!(&again.kvs[0][..], [kv] if kv.value == "2"), "{again:?}");
-    store.link.lose_answer();
+    store.link.lose_response();
     assert!(matches!(create.commit().await, Err(Error::Unknown(_))));
     let take =
         client.transaction().when(Field::value("k/b").greater_than("1")).then(Delete::key("k/b").return_previous());
@@ -119,6 +120,7 @@ pub(crate) async fn nested_names_do_not_collide(store: Store) {
 pub(crate) async fn a_registration_restores_its_key(store: Store) {
     let _registration = Registration::begin(&store.client, "web", Record::new("a:1")).await.unwrap();
     let deleted = store.client.transaction().then(Delete::key("web/a:1")).commit().await.unwrap().revision;
-    let restored = soon("the record", store.client.watch(Keys::one("web/a:1"), deleted + 1).next()).await.unwrap();
+    let restored =
+        with_timeout("the record", store.client.watch(Keys::one("web/a:1"), deleted + 1).next()).await.unwrap();
     assert_eq!(restored.events[0].kv.as_ref().unwrap().value, Record::new("a:1").encode());
 }

@@ -2,16 +2,16 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod barriers;
 mod client_api;
 mod committing;
 mod configuring;
 mod counting;
 mod link;
 mod locking;
-mod meeting;
+mod queues;
 mod sharing;
 mod steps;
-mod working;
 
 use std::{future::Future, process::Command, time::Duration};
 
@@ -24,7 +24,7 @@ use futures::future::{LocalBoxFuture, select_all};
 use link::Link;
 
 /// A wait this long counts as a hang.
-const FOR_EVER: Duration = Duration::from_secs(60);
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A server, and the name that a test uses for its keys.
 struct Store {
@@ -57,10 +57,13 @@ impl Store {
     }
 
     /// Returns a session whose timeouts are long enough for any busy machine.
-    async fn lasting(&self) -> Session {
-        Session::begin(&self.client, SessionOptions { ttl: FOR_EVER, grace: FOR_EVER / 2, delay: Duration::ZERO })
-            .await
-            .unwrap()
+    async fn long_session(&self) -> Session {
+        Session::begin(
+            &self.client,
+            SessionOptions { ttl: HANG_TIMEOUT, grace: HANG_TIMEOUT / 2, delay: Duration::ZERO },
+        )
+        .await
+        .unwrap()
     }
 
     /// Runs a `conclavectl` shell line and returns its output or error.
@@ -92,14 +95,14 @@ impl Store {
     }
 }
 
-async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(FOR_EVER, future).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+async fn with_timeout<T>(description: &str, future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(HANG_TIMEOUT, future).await.unwrap_or_else(|_| panic!("timed out waiting for {description}"))
 }
 
 /// Awaits `wanted` while polling `others`, none of which may complete.
 async fn drive<T>(others: &mut [LocalBoxFuture<'_, ()>], wanted: impl Future<Output = T>) -> T {
     tokio::select! {
-        done = soon("progress of the background tasks", wanted) => done,
+        done = with_timeout("progress of the background tasks", wanted) => done,
         ((), which, _) = select_all(others) => panic!("background task {which} ended"),
     }
 }
@@ -154,20 +157,20 @@ recipes! {
     counting::a_delayed_duplicate_addition_is_ignored,
     counting::a_deleted_counter_restarts,
     counting::sequence_numbers_are_unique,
-    meeting::a_gate_blocks_until_opened,
-    meeting::a_latch_counts_each_part_once,
-    meeting::rounds_begin_and_end_together,
-    meeting::a_round_does_not_wait_for_a_dead_participant,
-    meeting::a_waiter_is_notified_of_its_lost_session,
-    meeting::several_locks_in_any_order_do_not_block_each_other,
-    working::jobs_follow_priority_order_and_delay,
-    working::a_queue_enforces_its_limits,
-    working::only_the_poison_job_becomes_a_dead_letter,
-    working::a_slow_worker_loses_its_job,
-    working::all_claims_of_a_dead_worker_are_requeued,
-    working::an_empty_queue_costs_nothing,
-    working::a_group_consumes_in_order_with_minimal_rebalancing,
-    working::a_consumer_overtaken_by_retention_is_notified,
+    barriers::a_gate_blocks_until_opened,
+    barriers::a_latch_counts_each_part_once,
+    barriers::rounds_begin_and_end_together,
+    barriers::a_round_does_not_wait_for_a_dead_participant,
+    barriers::a_waiter_is_notified_of_its_lost_session,
+    barriers::several_locks_in_any_order_do_not_block_each_other,
+    queues::jobs_follow_priority_order_and_delay,
+    queues::a_queue_enforces_its_limits,
+    queues::only_the_poison_job_becomes_a_dead_letter,
+    queues::a_slow_worker_loses_its_job,
+    queues::all_claims_of_a_dead_worker_are_requeued,
+    queues::an_empty_queue_costs_nothing,
+    queues::a_group_consumes_in_order_with_minimal_rebalancing,
+    queues::a_consumer_overtaken_by_retention_is_notified,
     committing::a_commit_is_atomic_with_a_fault_at_each_step,
     committing::a_recovery_may_crash_at_each_step,
     committing::a_blocked_transaction_is_reported,

@@ -12,11 +12,11 @@ use conclave_client::{
 use futures::{FutureExt, future::join_all};
 use serde_json::json;
 
-use super::{Store, committing::Letter, drive, soon, steps::Steps};
+use super::{Store, committing::Letter, drive, steps::Steps, with_timeout};
 
 pub(crate) async fn shards_move_after_their_owner_releases_them(store: Store) {
     let assigner = Assigner::declare(&store.client, "a", 100).await.unwrap();
-    let (session, other) = (store.lasting().await, store.lasting().await);
+    let (session, other) = (store.long_session().await, store.long_session().await);
     let mut anna = assigner.join(&session, "anna", 1).await.unwrap();
     assert_eq!(anna.next().await.unwrap().gained.len(), 100);
     let mut bert = assigner.join(&other, "bert", 3).await.unwrap();
@@ -35,7 +35,7 @@ pub(crate) async fn shards_move_after_their_owner_releases_them(store: Store) {
     assert_eq!(store.ctl("shards a").await.unwrap().matches("owner=bert").count(), 75);
     // Its session stays alive.
     drop(anna);
-    assert_eq!(soon("the rest", bert.next()).await.unwrap().gained.len(), 25);
+    assert_eq!(with_timeout("the rest", bert.next()).await.unwrap().gained.len(), 25);
     store.end(&other).await;
     assert!(matches!(bert.next().await, Err(Error::SessionLost)));
 }
@@ -66,7 +66,7 @@ pub(crate) async fn a_ring_moves_by_plan_and_caches_follow(store: Store) {
     let owner = |key| if placement.owner(&[key]) == Some("a") { &a } else { &b };
     owner(0).set(&[0], None).await.unwrap();
     assert_eq!((a.get(&[0]).await.unwrap(), b.get(&[0]).await.unwrap()), (None, None));
-    store.link.go_away();
+    store.link.disconnect();
     for key in 1..50 {
         assert_eq!(owner(key).get(&[key]).await.unwrap().unwrap(), vec![key]);
     }
@@ -142,16 +142,16 @@ pub(crate) async fn all_recipes_work_from_the_command_line(store: Store) {
         ("flag test f new bert", Ok("on=true")),
     ] {
         match (store.ctl(line).await, expected) {
-            (Ok(said), Ok(part)) | (Err(said), Err(part)) if said.contains(part) => {}
-            (said, _) => panic!("{line}: {said:?}"),
+            (Ok(output), Ok(part)) | (Err(output), Err(part)) if output.contains(part) => {}
+            (output, _) => panic!("{line}: {output:?}"),
         }
     }
 }
 
 /// The documentation page is the golden file.
 pub(crate) async fn key_layouts_match_the_documentation(store: Store) {
-    let (steps, session) = (Steps::default(), store.lasting().await);
-    let still = &steps.around(store.client.clone());
+    let (steps, session) = (Steps::default(), store.long_session().await);
+    let still = &steps.wrap(store.client.clone());
     let queue = Queue::declare(still, "q", Default::default()).await.unwrap();
     queue
         .put(&[Job::new("a"), Job::new("b"), Job::new("c").key("k"), Job::new("d").delay(Duration::from_secs(1))])
@@ -172,7 +172,7 @@ pub(crate) async fn key_layouts_match_the_documentation(store: Store) {
     let saga = Saga::declare(still, "s", Default::default())
         .await
         .unwrap()
-        .then("a", Arc::new(steps.around(Letter('a', Arc::default()))));
+        .then("a", Arc::new(steps.wrap(Letter('a', Arc::default()))));
     saga.run(&session, "17", json!("")).await.unwrap();
     RateLimiter::declare(still, "l", Rate { permits: 1, per_ms: 1_000, burst: 1 })
         .await

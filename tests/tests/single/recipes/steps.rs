@@ -46,11 +46,11 @@ impl Steps {
         Self { at: Some((at, fault)), ..Self::default() }
     }
 
-    pub(crate) fn around<T>(&self, inner: T) -> Stepping<T> {
+    pub(crate) fn wrap<T>(&self, inner: T) -> Stepping<T> {
         Stepping { inner, steps: self.clone(), is_gone: Arc::default() }
     }
 
-    pub(crate) fn taken(&self) -> u32 {
+    pub(crate) fn count(&self) -> u32 {
         self.taken.load(SeqCst)
     }
 
@@ -79,8 +79,8 @@ impl<T> Stepping<T> {
 
     pub(crate) async fn call<R, E: Clone>(&self, gone: E, call: impl Future<Output = Result<R, E>>) -> Result<R, E> {
         self.step().await.ok_or(gone.clone())?;
-        let answer = call.await;
-        self.step().await.ok_or(gone).and(answer)
+        let response = call.await;
+        self.step().await.ok_or(gone).and(response)
     }
 }
 
@@ -104,9 +104,9 @@ impl Store for Stepping<Client> {
     }
 
     /// A crashed caller does no cleanup.
-    fn give_back(&self, request: TxnRequest) {
+    fn release(&self, request: TxnRequest) {
         if matches!(self.steps.at, Some((_, Fault::Pauses))) {
-            self.inner.give_back(request);
+            self.inner.release(request);
         }
     }
 

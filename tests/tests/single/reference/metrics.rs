@@ -14,7 +14,7 @@ use conclave_tests::{
     cluster::{Cluster, eventually},
     drop_in::{Started, get},
     process::{Kind, free_ports},
-    secured::{Papers, secure},
+    secured::{TestCerts, secure},
 };
 
 use super::{check_page, inline, section};
@@ -70,7 +70,7 @@ async fn member_metrics(address: SocketAddr) -> Result<String> {
 
 /// Scrapes a member with TLS, an audit log and health checks.
 async fn optional_metrics() -> Result<String> {
-    let (certificates, (address, _)) = (Papers::new()?, free_ports()?);
+    let (certificates, (address, _)) = (TestCerts::new()?, free_ports()?);
     let mut flags = certificates.flags("", &certificates.good, false);
     flags.push(format!("--listen-metrics-urls=http://{address}"));
     flags.extend(["--audit-log=stderr", "--health-checks-targets=127.0.0.1/32"].map(str::to_owned));
@@ -88,7 +88,7 @@ async fn proxy_metrics(member: SocketAddr) -> Result<String> {
 
 fn operator_metrics() -> Result<String> {
     let (metrics, conditions) = (Metrics::default(), [("Ready".to_owned(), true)].into());
-    metrics.took("step");
+    metrics.record_step("step");
     metrics.set_health("namespace", "cluster", Health { conditions, ..Health::default() });
     Ok(metrics.text()?)
 }

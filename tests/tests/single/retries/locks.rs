@@ -33,7 +33,11 @@ impl Held {
 }
 
 /// The last permit of the lock `l` passes from the rival to the client and back. The client's session stays alive.
-async fn hand_over(run: &Run, permits: u32, acquire: impl AsyncFn(&Session) -> Result<Held, Error>) -> Result<()> {
+async fn transfer_leadership(
+    run: &Run,
+    permits: u32,
+    acquire: impl AsyncFn(&Session) -> Result<Held, Error>,
+) -> Result<()> {
     let (session, rival) = run.sessions().await?;
     let lock = rival.semaphore("l", permits);
     let _others = futures::future::try_join_all((1..permits).map(|_| lock.acquire())).await?;
@@ -69,7 +73,7 @@ async fn until_empty(run: &Run, prefix: &'static str) -> Result<()> {
 #[tokio::test]
 async fn mutex() -> Result<()> {
     with_every_fault(async |run| {
-        hand_over(run, 1, async |session| session.mutex("l").lock().await.map(Held::One)).await
+        transfer_leadership(run, 1, async |session| session.mutex("l").lock().await.map(Held::One)).await
     })
     .await
 }
@@ -77,7 +81,7 @@ async fn mutex() -> Result<()> {
 #[tokio::test]
 async fn read_lock() -> Result<()> {
     with_every_fault(async |run| {
-        hand_over(run, 1, async |session| session.rw_lock("l").read().await.map(Held::One)).await
+        transfer_leadership(run, 1, async |session| session.rw_lock("l").read().await.map(Held::One)).await
     })
     .await
 }
@@ -85,7 +89,7 @@ async fn read_lock() -> Result<()> {
 #[tokio::test]
 async fn semaphore() -> Result<()> {
     with_every_fault(async |run| {
-        hand_over(run, 2, async |session| session.semaphore("l", 2).acquire().await.map(Held::One)).await
+        transfer_leadership(run, 2, async |session| session.semaphore("l", 2).acquire().await.map(Held::One)).await
     })
     .await
 }
@@ -93,7 +97,7 @@ async fn semaphore() -> Result<()> {
 #[tokio::test]
 async fn several_mutexes() -> Result<()> {
     with_every_fault(async |run| {
-        hand_over(run, 1, async |session| session.mutexes(["k", "l"]).lock().await.map(Held::Several)).await
+        transfer_leadership(run, 1, async |session| session.mutexes(["k", "l"]).lock().await.map(Held::Several)).await
     })
     .await
 }
@@ -106,7 +110,7 @@ async fn election() -> Result<()> {
         assert_eq!(session.election("l").observe().next().await?, "second");
         Ok(Held::Leader(leader))
     };
-    with_every_fault(async |run| hand_over(run, 1, &campaign).await).await
+    with_every_fault(async |run| transfer_leadership(run, 1, &campaign).await).await
 }
 
 #[tokio::test]

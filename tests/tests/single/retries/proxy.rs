@@ -139,8 +139,8 @@ impl Proxy {
         let since_fault = {
             let mut state = self.state.lock().unwrap();
             state.since_fault = state.since_fault.map(|count| count + 1);
-            if let Some(left) = state.countdown.filter(|_| is_write || self.fault.applies_to_reads()) {
-                (state.countdown, state.since_fault) = (left.checked_sub(1), (left == 0).then_some(0));
+            if let Some(remaining) = state.countdown.filter(|_| is_write || self.fault.applies_to_reads()) {
+                (state.countdown, state.since_fault) = (remaining.checked_sub(1), (remaining == 0).then_some(0));
             }
             state.since_fault
         };

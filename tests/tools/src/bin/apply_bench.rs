@@ -39,7 +39,7 @@ struct Options {
 
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
-    let dir = tempfile::tempdir_in(&options.dir).context("make a folder for the store")?;
+    let dir = tempfile::tempdir_in(&options.dir).context("create a directory for the store")?;
     let engine = conclave_disk::open(dir.path(), &EngineOptions::default())?;
     let mut state = State::open(engine);
     state.bootstrap(&[], Vec::new());

@@ -34,8 +34,8 @@ fn main() -> Result<()> {
     let result = run(&Plan { times, seconds, state_mb, only })?;
     out.report("availability", &result)?;
     for row in result["rows"].as_array().into_iter().flatten() {
-        let (measured, most) = (row["measured"].as_f64(), row["most"].as_f64());
-        ensure!(measured <= most, "{}: {}: {measured:?}, at most {most:?}", row["event"], row["measure"]);
+        let (measured, max) = (row["measured"].as_f64(), row["most"].as_f64());
+        ensure!(measured <= max, "{}: {}: {measured:?}, at most {max:?}", row["event"], row["measure"]);
     }
     Ok(())
 }

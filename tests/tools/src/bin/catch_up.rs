@@ -33,9 +33,9 @@ fn main() -> Result<()> {
     let args = Args::parse();
     bench::must_be_measurable()?;
     let cases = match args.only.as_deref() {
-        None => vec![Case::Log, Case::Archive],
+        None => vec![Case::Log, Case::Snapshot],
         Some("log") => vec![Case::Log],
-        Some("archive") => vec![Case::Archive],
+        Some("archive") => vec![Case::Snapshot],
         Some(other) => bail!("--only {other}: log or archive"),
     };
     let (entries, state_mb, rounds) = (args.entries, args.state_mb, args.rounds);

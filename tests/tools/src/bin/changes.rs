@@ -73,9 +73,9 @@ fn main() -> Result<()> {
     // A mirror is an ordinary client, so it is not throttled.
     for case in result["copies"].as_array().into_iter().flatten().filter(|case| case["case"] != "mirror") {
         let (name, number) = (&case["case"], |field: &str| case[field].as_f64().unwrap_or(f64::INFINITY));
-        let (ratio, took) = (number("p99_ratio_median"), number("took_s_median"));
+        let (ratio, elapsed) = (number("p99_ratio_median"), number("took_s_median"));
         ensure!(ratio <= args.most, "{name}: p99 is {ratio:.2} times the baseline");
-        ensure!(took <= args.copy_s, "{name}: it took {took:.0} s");
+        ensure!(elapsed <= args.copy_s, "{name}: it took {elapsed:.0} s");
     }
     Ok(())
 }

@@ -9,8 +9,8 @@ use clap::Parser;
 use conclave_tests::{
     chaos::{
         Plan, clocks, disks,
-        faults::Means,
-        network::{MOST_MEMBERS, Namespaces, Network, possible},
+        faults::FaultSupport,
+        network::{MAX_MEMBERS, Namespaces, Network, possible},
         report::Report,
         round,
     },
@@ -62,13 +62,13 @@ fn main() -> Result<()> {
             Ok(()) => {
                 // Build outside the namespaces, where the module proxy is reachable.
                 kind.program()?;
-                let namespaces = Namespaces::make(MOST_MEMBERS)?;
+                let namespaces = Namespaces::make(MAX_MEMBERS)?;
                 let status = runtime.block_on(namespaces.run_inside())?;
                 drop(namespaces);
                 std::process::exit(status.code().unwrap_or(1));
             }
-            Err(why) => {
-                eprintln!("{why:#}");
+            Err(reason) => {
+                eprintln!("{reason:#}");
                 skip("no network namespaces: network faults are injected by proxies instead");
             }
         }
@@ -77,15 +77,15 @@ fn main() -> Result<()> {
 }
 
 /// Returns the available fault mechanisms and reports the skipped ones.
-fn means(kind: Kind, network: &Network) -> Means {
+fn fault_support(kind: Kind, network: &Network) -> FaultSupport {
     let (namespaces, is_ours) = (matches!(network, Network::Namespaces { .. }), kind == Kind::Conclave);
-    let has = |is_there: bool, otherwise: &str| {
-        if !is_there {
+    let has = |is_present: bool, otherwise: &str| {
+        if !is_present {
             skip(otherwise);
         }
-        is_there
+        is_present
     };
-    Means {
+    FaultSupport {
         namespaces,
         shaping: namespaces && has(network.can_shape(), "no NFQUEUE or TEE: packets are not delayed or duplicated"),
         // etcd panics on disk errors, and Go does not get the time through libc.
@@ -99,33 +99,44 @@ fn means(kind: Kind, network: &Network) -> Means {
 
 async fn campaign(args: &Args, kind: Kind, network: &Network) -> Result<()> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs();
-    let (means, began) = (means(kind, network), Instant::now());
+    let (support, started) = (fault_support(kind, network), Instant::now());
     let (mut all, mut spare) = (Report::default(), 0..if args.short { 0 } else { SPARE_ROUNDS });
     for seed in args.seed.unwrap_or(now).. {
-        let is_over = all.strokes.kills >= args.kills || began.elapsed().as_secs() >= args.seconds;
-        if is_over && (all.missing(means).is_empty() || spare.next().is_none()) {
+        let is_finished = all.fault_counts.kills >= args.kills || started.elapsed().as_secs() >= args.seconds;
+        if is_finished && (all.missing(support).is_empty() || spare.next().is_none()) {
             break;
         }
         // Derive all settings from the seed, so that a failure can be repeated.
         let size = args.members.unwrap_or(if seed % 5 < 2 { 5 } else { 3 });
         let short_logs = args.short_logs == "always" || (args.short_logs == "mostly" && seed % 3 != 2);
-        let shims = means.disks && seed % 4 != 3;
-        let folder = tempfile::Builder::new().prefix(&format!("conclave-chaos-{seed}-")).tempdir()?;
+        let shims = support.disks && seed % 4 != 3;
+        let dir = tempfile::Builder::new().prefix(&format!("conclave-chaos-{seed}-")).tempdir()?;
         let (kills, previous) =
-            (if is_over { usize::MAX } else { args.kills - all.strokes.kills }, args.previous.clone());
-        let plan =
-            Plan { kind, size, seed, means, short_logs, shims, previous, kills, folder: folder.path().to_owned() };
-        let judged = round(&plan, network).await;
-        let again = || {
-            format!("repeat with `make chaos SEED={seed} MEMBERS={size}`; files kept in {}", folder.keep().display())
+            (if is_finished { usize::MAX } else { args.kills - all.fault_counts.kills }, args.previous.clone());
+        let plan = Plan {
+            kind,
+            size,
+            seed,
+            fault_support: support,
+            short_logs,
+            shims,
+            previous,
+            kills,
+            dir: dir.path().to_owned(),
         };
-        let report = judged.with_context(again)?;
-        let (answers, kills) = (report.history.done, report.strokes.kills);
-        println!("{:>5} s  seed {seed}, {size} members: {answers} responses, {kills} kills", began.elapsed().as_secs());
+        let checked = round(&plan, network).await;
+        let again =
+            || format!("repeat with `make chaos SEED={seed} MEMBERS={size}`; files kept in {}", dir.keep().display());
+        let report = checked.with_context(again)?;
+        let (responses, kills) = (report.history.done, report.fault_counts.kills);
+        println!(
+            "{:>5} s  seed {seed}, {size} members: {responses} responses, {kills} kills",
+            started.elapsed().as_secs()
+        );
         all.add(&report);
     }
     println!("{all}");
-    let missing = all.missing(means);
+    let missing = all.missing(support);
     if !args.short && !missing.is_empty() {
         bail!("never happened: {}", missing.join(", "));
     }

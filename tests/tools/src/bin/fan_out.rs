@@ -30,7 +30,7 @@ struct Plan {
 }
 
 /// Runs one client's watchers. Reports when all are created, and when all have received each put.
-async fn follow(url: String, watchers: usize, told: &mpsc::Sender<Result<Instant>>) -> Result<()> {
+async fn follow(url: String, watchers: usize, sender: &mpsc::Sender<Result<Instant>>) -> Result<()> {
     let client = Client::connect(&url).await?;
     let (requests, mut responses) = client.watch_stream();
     let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
@@ -41,13 +41,13 @@ async fn follow(url: String, watchers: usize, told: &mpsc::Sender<Result<Instant
         }
         Ok::<_, anyhow::Error>(requests)
     });
-    let mut heard = 0;
+    let mut received = 0;
     while let Some(response) = responses.message().await? {
         ensure!(!response.canceled, "{response:?}");
-        heard += if response.created { 1 } else { response.events.len() };
-        if heard == watchers {
-            heard = 0;
-            told.send(Ok(Instant::now())).await?;
+        received += if response.created { 1 } else { response.events.len() };
+        if received == watchers {
+            received = 0;
+            sender.send(Ok(Instant::now())).await?;
         }
     }
     drop(creating.await??);
@@ -65,40 +65,40 @@ async fn main() -> Result<()> {
         args.chain([format!("--listen-addr={address}"), format!("--endpoints={}", server.client)]).collect();
     let mut proxy = program.start(&args, [])?;
     proxy.until("started gRPC proxy")?;
-    let (told, mut all) = mpsc::channel(plan.streams);
-    let (began, mut clients) = (Instant::now(), JoinSet::new());
+    let (receiver, mut all) = mpsc::channel(plan.streams);
+    let (started, mut clients) = (Instant::now(), JoinSet::new());
     for _ in 0..plan.streams {
-        let (url, watchers, told) = (format!("http://{address}"), plan.watchers / plan.streams, told.clone());
+        let (url, watchers, receiver) = (format!("http://{address}"), plan.watchers / plan.streams, receiver.clone());
         clients.spawn(async move {
-            if let Err(error) = follow(url, watchers, &told).await {
+            if let Err(error) = follow(url, watchers, &receiver).await {
                 // The receiver is gone if another client failed first.
-                let _ = told.send(Err(error)).await;
+                let _ = receiver.send(Err(error)).await;
             }
         });
     }
     let mut last = async || {
-        let mut last = began;
+        let mut last = started;
         for _ in 0..plan.streams {
             last = last.max(all.recv().await.context("all clients ended")??);
         }
         Ok::<_, anyhow::Error>(last)
     };
-    let created = last().await? - began;
+    let created = last().await? - started;
     let direct = Client::connect(&server.url()).await?;
-    let mut took = Vec::new();
+    let mut elapsed = Vec::new();
     for n in 0..plan.puts {
         let put = pb::PutRequest { key: "k".into(), value: n.to_string().into(), ..Default::default() };
-        let began = Instant::now();
+        let started = Instant::now();
         direct.kv.clone().put(put).await?;
-        took.push(last().await? - began);
+        elapsed.push(last().await? - started);
     }
-    took.sort_unstable();
+    elapsed.sort_unstable();
     let ms = |time: Duration| (time.as_secs_f64() * 1e4).round() / 10.0;
     let (_, metrics) = get(server.client, "/metrics")?;
     let watchers = metrics.lines().find_map(|line| line.strip_prefix("etcd_debugging_mvcc_watcher_total "));
     let seen = json!({
         "server": kind.name(), "watchers": plan.watchers, "streams": plan.streams, "created_s": created.as_secs_f64(),
-        "told_median_ms": ms(took[took.len() / 2]), "told_slowest_ms": ms(took[took.len() - 1]),
+        "told_median_ms": ms(elapsed[elapsed.len() / 2]), "told_slowest_ms": ms(elapsed[elapsed.len() - 1]),
         "watchers_at_the_member": watchers, "proxy_peak_mb": peak_memory_mb(proxy.pid())?,
     });
     println!("{seen:#}");

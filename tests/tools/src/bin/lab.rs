@@ -8,7 +8,9 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
-use conclave_tests::lab::{Load, Operator, Subject, backups, charts, circle, many, mistakes, trials, watched};
+use conclave_tests::lab::{
+    Load, Operator, TestCluster, backups, charts, hosted_control_plane, many, misconfiguration, monitoring, scenarios,
+};
 use serde_json::json;
 
 #[derive(Debug, Parser)]
@@ -64,30 +66,30 @@ async fn main() -> Result<()> {
         charts::install(&client, &state).await?;
     }
     if does(Part::Watched) {
-        watched::watch(&client, &state, args.pictures.as_deref().unwrap_or(&state)).await?;
+        monitoring::watch(&client, &state, args.pictures.as_deref().unwrap_or(&state)).await?;
     }
     define()?;
     let kills = (!args.calm).then_some(seed);
     if does(Part::Life) {
-        let killed = operated(&state, kills, live(&Subject::new(&client, "default", "orders"), seed)).await?;
+        let killed = operated(&state, kills, live(&TestCluster::new(&client, "default", "orders"), seed)).await?;
         println!("the operator was killed {killed} times\n");
         ensure!(args.calm || killed > 10, "the operator was killed too rarely");
     }
     if does(Part::Loss) {
         // The operator replaces a member only after it has observed the full timeout itself, so it must not be killed.
-        operated(&state, None, lose(&Subject::new(&client, "default", "books"))).await?;
+        operated(&state, None, lose(&TestCluster::new(&client, "default", "books"))).await?;
     }
     if does(Part::Restore) {
         operated(&state, kills, backups::restore(&client, "default")).await?;
     }
     if does(Part::Mistakes) {
-        operated(&state, None, mistakes::are_said(&client)).await?;
+        operated(&state, None, misconfiguration::check_reported(&client)).await?;
     }
     if does(Part::Circle) {
-        operated(&state, None, close_circle(&Subject::new(&client, "default", "control"))).await?;
+        operated(&state, None, run_hosted_control_plane(&TestCluster::new(&client, "default", "control"))).await?;
     }
     if does(Part::Many) {
-        operated(&state, None, many::look_after(&client, &state, args.many)).await?;
+        operated(&state, None, many::manage_clusters(&client, &state, args.many)).await?;
     }
     let log = std::fs::read_to_string(state.join("logs/apiserver.log"))?;
     ensure!(!log.contains("Cache consistency check failed"), "the API server's cache differed from its store");
@@ -95,9 +97,9 @@ async fn main() -> Result<()> {
 }
 
 /// Runs a scenario with an operator, killed at random if `kills` has a seed. Returns the number of kills.
-async fn operated(state: &Path, kills: Option<u64>, trial: impl Future<Output = Result<()>>) -> Result<usize> {
+async fn operated(state: &Path, kills: Option<u64>, scenario: impl Future<Output = Result<()>>) -> Result<usize> {
     let operator = Operator::start(state, kills)?;
-    trial.await.with_context(|| format!("last operator log lines:\n{}", operator.log()))?;
+    scenario.await.with_context(|| format!("last operator log lines:\n{}", operator.log()))?;
     Ok(operator.kills())
 }
 
@@ -107,38 +109,38 @@ fn plain() -> serde_json::Value {
 }
 
 /// Images are already present, so this only allows for a slow machine.
-const FROM_NOTHING: Duration = Duration::from_secs(300);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(300);
 
-async fn begin(subject: &Subject, spec: serde_json::Value) -> Result<()> {
+async fn begin(subject: &TestCluster, spec: serde_json::Value) -> Result<()> {
     subject.create(spec).await?;
-    subject.settled(FROM_NOTHING).await?;
+    subject.settled(BOOTSTRAP_TIMEOUT).await?;
     Ok(())
 }
 
-async fn lose(subject: &Subject) -> Result<()> {
+async fn lose(subject: &TestCluster) -> Result<()> {
     let mut spec = plain();
     spec["repair"] = json!({ "silentSeconds": 120 });
     begin(subject, spec).await?;
-    trials::lose_node(subject).await?;
-    trials::lose_majority(subject).await
+    scenarios::lose_node(subject).await?;
+    scenarios::lose_majority(subject).await
 }
 
-async fn close_circle(subject: &Subject) -> Result<()> {
+async fn run_hosted_control_plane(subject: &TestCluster) -> Result<()> {
     begin(subject, plain()).await?;
-    circle::close(subject).await
+    hosted_control_plane::close(subject).await
 }
 
-async fn live(subject: &Subject, seed: u64) -> Result<()> {
-    let began = Instant::now();
+async fn live(subject: &TestCluster, seed: u64) -> Result<()> {
+    let started = Instant::now();
     begin(subject, plain()).await?;
-    println!("{:>6.1} s  created three members", began.elapsed().as_secs_f32());
-    trials::refusals(subject).await?;
+    println!("{:>6.1} s  created three members", started.elapsed().as_secs_f32());
+    scenarios::check_rejections(subject).await?;
     let load = Load::start(&subject.url().await?, seed);
-    let rows = trials::all(subject).await?;
-    let seen = load.judge().await?;
+    let rows = scenarios::all(subject).await?;
+    let seen = load.check().await?;
     println!("\nlongest outage of writes and linearizable reads:");
     for row in rows {
-        println!("{:>6.2} s  {}", seen.longest_silence(row.from, row.to)?.as_secs_f32(), row.what);
+        println!("{:>6.2} s  {}", seen.longest_gap(row.from, row.to)?.as_secs_f32(), row.description);
     }
     println!("{:?}", seen.history);
     Ok(())

@@ -12,7 +12,7 @@ use conclave_tests::{
 };
 
 /// Limits for the duration of the expiry, and for the p99 of puts relative to the baseline.
-const MOST: [(&str, f64); 2] = [("all_gone_s", 3.0), ("ratio", 1.5)];
+const LIMITS: [(&str, f64); 2] = [("all_gone_s", 3.0), ("ratio", 1.5)];
 
 #[derive(Debug, Parser)]
 #[command(about = "Measures the duration of a mass lease expiry, and put latency during it")]
@@ -47,6 +47,6 @@ async fn main() -> Result<()> {
     if etcd_rounds > 0 && !scattered {
         out.report("leases-etcd", &run(Kind::Etcd, etcd_rounds, &plan).await?)?;
     }
-    ensure!(MOST.iter().all(|(field, most)| ours[field].as_f64().is_some_and(|is| is <= *most)), "above {MOST:?}");
+    ensure!(LIMITS.iter().all(|(field, max)| ours[field].as_f64().is_some_and(|is| is <= *max)), "above {LIMITS:?}");
     Ok(())
 }

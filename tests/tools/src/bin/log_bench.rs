@@ -31,7 +31,7 @@ struct Options {
 
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
-    let dir = tempfile::tempdir_in(&options.dir).context("make a folder for the log")?;
+    let dir = tempfile::tempdir_in(&options.dir).context("create a directory for the log")?;
     let settings = LogOptions { segment_bytes: LogOptions::SEGMENT_BYTES, log_id: 1, must_exist: false };
     let (mut store, _) = LogStore::open(RealIo::new(dir.path()), settings)?;
     let data = Bytes::from(vec![7; options.bytes]);
@@ -53,7 +53,7 @@ fn main() -> anyhow::Result<()> {
         store.prepare()?;
         // State machine flushes truncate the log at about this distance.
         if ready.is_multiple_of(1_000) {
-            store.cut_below(LogIndex(first.saturating_sub(2_000 * options.entries).max(1)))?;
+            store.truncate_below(LogIndex(first.saturating_sub(2_000 * options.entries).max(1)))?;
         }
         persist_us.push((persisted - begin).as_secs_f64() * 1e6);
         prepare_us.push(persisted.elapsed().as_secs_f64() * 1e6);
@@ -73,6 +73,6 @@ fn main() -> anyhow::Result<()> {
             at(1.0)
         );
     }
-    println!("  {} files left in the folder", fs::read_dir(dir.path())?.count());
+    println!("  {} files left in the directory", fs::read_dir(dir.path())?.count());
     Ok(())
 }

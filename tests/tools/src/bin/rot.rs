@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use clap::Parser;
-use conclave_tests::rot::Report;
+use conclave_tests::corruption::Report;
 
 /// Number of corruptions before a new member is created.
 const ROUND: usize = 200;
@@ -27,7 +27,7 @@ async fn main() -> Result<()> {
     while report.count() < args.damages && report.violations.is_empty() {
         let (seed, damages) = (first + runs, ROUND.min(args.damages - report.count()));
         if args.heal {
-            report.round_among_others(seed, damages).await?
+            report.cluster_round(seed, damages).await?
         } else {
             report.round(seed, damages).await?
         }

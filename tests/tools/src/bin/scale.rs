@@ -54,8 +54,8 @@ const MAX_SPACE_WAIT: Duration = Duration::from_secs(60);
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let plan = Plan::parse();
-    let folder = tempfile::tempdir()?;
-    let options = Options { data_dir: Some(folder.path().join("data")), ..Options::default() };
+    let dir = tempfile::tempdir()?;
+    let options = Options { data_dir: Some(dir.path().join("data")), ..Options::default() };
     let mut server = Server::start(Kind::Conclave, &options)?;
     let client = Client::connect(&server.url()).await?;
 
@@ -64,7 +64,7 @@ async fn main() -> Result<()> {
     let second = load(&client, &plan, 1).await?;
     let paged = page(&client).await?;
     ensure!(paged == plan.keys, "{paged} keys were found, {} were written", plan.keys);
-    let with_history = folder_mb(&server.data_dir)?;
+    let with_history = dir_mb(&server.data_dir)?;
     let rate = if plan.rate == 0 { (first.min(second) / 4.0) as u64 } else { plan.rate };
 
     let mut ratios = Vec::new();
@@ -72,15 +72,15 @@ async fn main() -> Result<()> {
     for round in 0..plan.rounds {
         let quiet = open_loop(&client, &plan, rate).await?;
         let revision = revision(&client).await?;
-        let before = folder_mb(&server.data_dir)?;
+        let before = dir_mb(&server.data_dir)?;
         let compaction = pb::CompactionRequest { revision, physical: false };
         client.kv.clone().compact(compaction).await?;
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let busy = open_loop(&client, &plan, rate).await?;
         eprintln!("round {round}: p99 {:.1} ms, and {:.1} ms during a compaction", quiet.p99, busy.p99);
         ratios.push(json!({"quiet_p99_ms": quiet.p99, "compacting_p99_ms": busy.p99, "ratio": busy.p99 / quiet.p99}));
         if round == 0 {
-            space_back = wait_for_space(&server.data_dir, before, asked).await?;
+            space_back = wait_for_space(&server.data_dir, before, requested_at).await?;
         }
         // Create history for the next phase to compact.
         load(&client, &plan, 2 + u64::from(round)).await?;
@@ -120,7 +120,7 @@ fn key(number: u64) -> String {
 /// Writes every key once and returns the puts per second.
 async fn load(client: &Client, plan: &Plan, round: u64) -> Result<f64> {
     let next = Arc::new(AtomicU64::new(0));
-    let began = Instant::now();
+    let started = Instant::now();
     let mut loaders = JoinSet::new();
     for _ in 0..LOADERS {
         let (mut kv, next, plan) = (client.kv.clone(), Arc::clone(&next), plan.clone());
@@ -137,7 +137,7 @@ async fn load(client: &Client, plan: &Plan, round: u64) -> Result<f64> {
     while let Some(done) = loaders.join_next().await {
         done??;
     }
-    let rate = plan.keys as f64 / began.elapsed().as_secs_f64();
+    let rate = plan.keys as f64 / started.elapsed().as_secs_f64();
     eprintln!("{} keys written, {rate:.0} a second", plan.keys);
     Ok(rate)
 }
@@ -175,18 +175,18 @@ async fn revision(client: &Client) -> Result<i64> {
     Ok(reply.into_inner().header.context("a header")?.revision)
 }
 
-struct Stretch {
+struct Interval {
     p99: f64,
 }
 
 /// Sends puts at a fixed rate, without waiting for earlier ones.
-async fn open_loop(client: &Client, plan: &Plan, rate: u64) -> Result<Stretch> {
+async fn open_loop(client: &Client, plan: &Plan, rate: u64) -> Result<Interval> {
     let count = rate * plan.seconds;
     let gap = Duration::from_secs(1) / u32::try_from(rate).context("a rate")?;
-    let began = Instant::now();
+    let started = Instant::now();
     let mut puts = JoinSet::new();
     for number in 0..count {
-        let due = began + gap * u32::try_from(number).context("a short stretch")?;
+        let due = started + gap * u32::try_from(number).context("a short stretch")?;
         if due > Instant::now() {
             tokio::time::sleep_until(due.into()).await;
         }
@@ -198,30 +198,33 @@ async fn open_loop(client: &Client, plan: &Plan, rate: u64) -> Result<Stretch> {
         waits.push(done??.as_secs_f64() * 1_000.0);
     }
     waits.sort_by(f64::total_cmp);
-    Ok(Stretch { p99: waits[waits.len() * 99 / 100] })
+    Ok(Interval { p99: waits[waits.len() * 99 / 100] })
 }
 
 /// Waits until the directory has shrunk by a third. Overwritten data was about half of it.
-async fn wait_for_space(folder: &Path, before: u64, asked: Instant) -> Result<Duration> {
-    let mut looks = tokio::time::interval(Duration::from_millis(200));
+async fn wait_for_space(dir: &Path, before: u64, requested_at: Instant) -> Result<Duration> {
+    let mut ticker = tokio::time::interval(Duration::from_millis(200));
     loop {
-        looks.tick().await;
-        let now = folder_mb(folder)?;
+        ticker.tick().await;
+        let now = dir_mb(dir)?;
         if now * 3 <= before * 2 {
-            return Ok(asked.elapsed());
+            return Ok(requested_at.elapsed());
         }
-        ensure!(asked.elapsed() < MAX_SPACE_WAIT, "{before} MB before the compaction, {now} MB a minute after it");
+        ensure!(
+            requested_at.elapsed() < MAX_SPACE_WAIT,
+            "{before} MB before the compaction, {now} MB a minute after it"
+        );
     }
 }
 
-fn folder_mb(folder: &Path) -> Result<u64> {
+fn dir_mb(dir: &Path) -> Result<u64> {
     let mut bytes = 0;
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder)? {
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir)? {
             let entry = entry?;
             match entry.metadata() {
-                Ok(metadata) if metadata.is_dir() => folders.push(entry.path()),
+                Ok(metadata) if metadata.is_dir() => dirs.push(entry.path()),
                 Ok(metadata) => bytes += metadata.len(),
                 // A file that the store removed meanwhile.
                 Err(_) => {}

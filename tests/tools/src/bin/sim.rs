@@ -70,9 +70,9 @@ struct Progress {
 
 impl Progress {
     fn next(&mut self) -> Option<u64> {
-        let goes_on = self.failed.is_empty() && (!self.seeds.is_empty() || Instant::now() < self.until);
+        let continues = self.failed.is_empty() && (!self.seeds.is_empty() || Instant::now() < self.until);
         self.seeds.start += 1;
-        goes_on.then_some(self.seeds.start - 1)
+        continues.then_some(self.seeds.start - 1)
     }
 }
 
@@ -82,12 +82,12 @@ fn work(options: &Options, progress: &Mutex<Progress>) {
     for seed in std::iter::from_fn(|| progress().next()) {
         let case = Case { seed, members: *members, seconds: *seconds, only: only.clone(), without: without.clone() };
         let run = |trace| case.world(trace).run(seconds * 1_000);
-        let judged = catch_unwind(|| {
+        let checked = catch_unwind(|| {
             let (counts, hash) = run(options.trace);
             assert!(options.once || run(false).1 == hash, "seed {seed} is not deterministic: it has two traces");
             counts
         });
-        match judged {
+        match checked {
             Ok(counts) => progress().counts.add(&counts),
             Err(_) => progress().failed.push(case),
         }
@@ -95,9 +95,9 @@ fn work(options: &Options, progress: &Mutex<Progress>) {
 }
 
 fn main() -> Result<ExitCode> {
-    let (options, began) = (Options::parse(), Instant::now());
+    let (options, started) = (Options::parse(), Instant::now());
     let seeds = options.seed.map_or(options.from..options.from + options.seeds, |seed| seed..seed + 1);
-    let (first, until) = (seeds.start, began + Duration::from_secs(options.minutes * 60));
+    let (first, until) = (seeds.start, started + Duration::from_secs(options.minutes * 60));
     let progress = Mutex::new(Progress { seeds, until, counts: Counts::default(), failed: Vec::new() });
     let jobs = options.jobs.map_or_else(thread::available_parallelism, Ok)?;
     thread::scope(|scope| (0..jobs.get()).for_each(|_| drop(scope.spawn(|| work(&options, &progress)))));
@@ -106,9 +106,9 @@ fn main() -> Result<ExitCode> {
         println!("seed {} failed; repeat with: scripts/sim.sh {case} --trace", case.seed);
         if options.seed.is_none() {
             println!("minimizing the failure …");
-            let least = case.shrink();
-            let _ = catch_unwind(|| least.world(false).run(least.seconds * 1_000));
-            println!("shrunk to: scripts/sim.sh {least} --trace");
+            let min = case.shrink();
+            let _ = catch_unwind(|| min.world(false).run(min.seconds * 1_000));
+            println!("shrunk to: scripts/sim.sh {min} --trace");
         }
         return Ok(ExitCode::FAILURE);
     }
@@ -120,7 +120,7 @@ fn main() -> Result<ExitCode> {
         "simulated {} seeds from {first} on, {:.2} hours, in {:.0?} with {used:.0} s of a processor: {:.0} × real time a core",
         counts.runs,
         simulated / 3_600.0,
-        began.elapsed(),
+        started.elapsed(),
         simulated * if options.once { 1.0 } else { 2.0 } / used
     );
     let missing = counts.missing(options.members == Some(1));

@@ -5,7 +5,7 @@ use clap::Parser;
 use conclave_tests::bench::{self, results::Output, size};
 
 /// Limits for memory with the default caches, and for restart time.
-const MOST: [(&str, f64); 2] = [("memory_mb", 400.0), ("restart_s", 5.0)];
+const LIMITS: [(&str, f64); 2] = [("memory_mb", 400.0), ("restart_s", 5.0)];
 
 #[derive(Debug, Parser)]
 #[command(about = "Measures memory, restart, reads, backup and member addition at each store size")]
@@ -24,7 +24,7 @@ async fn main() -> Result<()> {
     let result = size::run(&gib).await?;
     out.report("size", &result)?;
     for row in result["rows"].as_array().into_iter().flatten() {
-        ensure!(MOST.iter().all(|(field, most)| row[field].as_f64() <= Some(*most)), "above {MOST:?}: {row}");
+        ensure!(LIMITS.iter().all(|(field, max)| row[field].as_f64() <= Some(*max)), "above {LIMITS:?}: {row}");
     }
     Ok(())
 }

@@ -17,14 +17,14 @@ use crate::{
 };
 
 /// A longer key or name is truncated, and its length is logged. etcd clients typically use a few hundred bytes.
-const MOST_OF_A_NAME: usize = 1024;
+const MAX_NAME_BYTES: usize = 1024;
 
 /// Beyond this many bytes, further operations are only counted. A hundred typical operations use half of it.
-const MOST_OF_A_LINE: usize = 16 * 1024;
+const MAX_LINE_BYTES: usize = 16 * 1024;
 
 /// A request's operations, as comma-separated JSON objects.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct What {
+pub(super) struct Operations {
     pub(super) items: String,
     /// The number of omitted operations.
     pub(super) more: usize,
@@ -63,7 +63,7 @@ impl fmt::Display for Escaped<'_> {
 }
 
 /// Returns whether the call counts as a read for auditing. Methods that are not listed here are always logged.
-pub(super) fn only_looks(method: Method, message: &Bytes) -> bool {
+pub(super) fn is_read(method: Method, message: &Bytes) -> bool {
     match method {
         Method::Txn => codec::decode(message.clone()).is_ok_and(|txn: pb::TxnRequest| state::is_read_only(&txn)),
         Method::Alarm => {
@@ -176,7 +176,7 @@ fn leading(leader: Option<LeaderKey>) -> Fields {
     vec![("key", Value::Name(leader.unwrap_or_default().key))]
 }
 
-impl What {
+impl Operations {
     /// Describes an encoded request. An undecodable request was rejected, and yields no items.
     pub(super) fn of_message(method: Method, message: Bytes) -> Self {
         Self::read(method, message).unwrap_or_default()
@@ -192,28 +192,28 @@ impl What {
             Method::DeleteRange => Self::of(&Request::DeleteRange(&codec::decode(message)?)),
             Method::Txn => Self::of(&Request::Txn(&codec::decode(message)?)),
             other => {
-                let mut what = Self::default();
-                what.add(fields(other, message)?);
-                what
+                let mut kind = Self::default();
+                kind.add(fields(other, message)?);
+                kind
             }
         })
     }
 
     /// Describes an authorization request.
     pub(super) fn of(request: &Request<'_>) -> Self {
-        let mut what = Self::default();
+        let mut kind = Self::default();
         match *request {
             Request::Open | Request::AnyUser | Request::Root | Request::ReadLeases => {}
-            Request::Range { key, range_end } => what.keys("range", "", key, range_end),
-            Request::Put(r) => what.put(r, ""),
-            Request::PutBelow(r) => what.put(r, "numbered"),
-            Request::DeleteRange(r) => what.keys("delete", "", &r.key, &r.range_end),
-            Request::Txn(r) => what.txn(r, ""),
-            Request::WriteLease(id) | Request::ReadLease(id) => what.add(vec![("lease", Value::Lease(id.0))]),
-            Request::User(name) => what.add(vec![("user", Value::Text(name.to_owned()))]),
-            Request::Role(name) => what.add(vec![("role", Value::Text(name.to_owned()))]),
+            Request::Range { key, range_end } => kind.keys("range", "", key, range_end),
+            Request::Put(r) => kind.put(r, ""),
+            Request::PutBelow(r) => kind.put(r, "numbered"),
+            Request::DeleteRange(r) => kind.keys("delete", "", &r.key, &r.range_end),
+            Request::Txn(r) => kind.txn(r, ""),
+            Request::WriteLease(id) | Request::ReadLease(id) => kind.add(vec![("lease", Value::Lease(id.0))]),
+            Request::User(name) => kind.add(vec![("user", Value::Text(name.to_owned()))]),
+            Request::Role(name) => kind.add(vec![("role", Value::Text(name.to_owned()))]),
         }
-        what
+        kind
     }
 
     /// Adds the compares and both branches, because both are authorized. `branch` is the path from the outermost
@@ -251,11 +251,11 @@ impl What {
     }
 
     fn add(&mut self, fields: Fields) {
-        if self.items.len() >= MOST_OF_A_LINE {
+        if self.items.len() >= MAX_LINE_BYTES {
             self.more += 1;
             return;
         }
-        let fields: Vec<_> = fields.iter().filter_map(|(name, value)| value.shown(name)).collect();
+        let fields: Vec<_> = fields.iter().filter_map(|(name, value)| value.display(name)).collect();
         if !fields.is_empty() {
             let comma = if self.items.is_empty() { "" } else { "," };
             write!(self.items, "{comma}{{{}}}", fields.join(",")).expect("writing to a String cannot fail");
@@ -264,12 +264,12 @@ impl What {
 }
 
 impl Value {
-    fn shown(&self, name: &str) -> Option<String> {
+    fn display(&self, name: &str) -> Option<String> {
         let text = |bytes: &[u8]| {
             let cut =
-                if bytes.len() > MOST_OF_A_NAME { format!(",\"{name}_bytes\":{}", bytes.len()) } else { String::new() };
-            let shown = Escaped(&bytes[..bytes.len().min(MOST_OF_A_NAME)]);
-            (!bytes.is_empty()).then(|| format!("\"{name}\":\"{shown}\"{cut}"))
+                if bytes.len() > MAX_NAME_BYTES { format!(",\"{name}_bytes\":{}", bytes.len()) } else { String::new() };
+            let displayed = Escaped(&bytes[..bytes.len().min(MAX_NAME_BYTES)]);
+            (!bytes.is_empty()).then(|| format!("\"{name}\":\"{displayed}\"{cut}"))
         };
         match self {
             Self::Name(bytes) => text(bytes),

@@ -12,7 +12,7 @@ fn record(method: Method) -> Record {
     let config = AuditOptions { reads: true, rate: None };
     let audit = Arc::new(Audit::start(&config, Arc::default(), |_| Ok(())).unwrap());
     let origin = Some("[::1]:4242".parse().unwrap());
-    Record { audit, member: MemberId(0x8e9e), method, origin, told: RefCell::default() }
+    Record { audit, member: MemberId(0x8e9e), method, origin, details: RefCell::default() }
 }
 
 fn op(request: Op) -> RequestOp {
@@ -30,9 +30,10 @@ fn line_format_is_stable() {
         success: vec![op(Op::RequestPut(put)), op(Op::RequestTxn(nested))],
         failure: vec![op(Op::RequestRange(RangeRequest { key: key("a"), range_end: key("b"), ..Default::default() }))],
     };
-    let told = Told { user: Some("alice".into()), by: Some("token"), succeeded: Some(true), ..Told::default() };
-    let what = What::of_message(Method::Txn, txn.encode_to_vec().into());
-    let line = record(Method::Txn).line("2026-12-18T15:00:00.000001Z", &told, None, &what, Ok(()));
+    let details =
+        Details { user: Some("alice".into()), by: Some("token"), succeeded: Some(true), ..Details::default() };
+    let kind = Operations::of_message(Method::Txn, txn.encode_to_vec().into());
+    let line = record(Method::Txn).line("2026-12-18T15:00:00.000001Z", &details, None, &kind, Ok(()));
     assert_eq!(
         line,
         "{\"v\":1,\"ts\":\"2026-12-18T15:00:00.000001Z\",\"member\":\"8e9e\",\"from\":\"[::1]:4242\",\"user\":\"alice\",\
@@ -42,8 +43,8 @@ fn line_format_is_stable() {
          {\"op\":\"range\",\"in\":\"failure\",\"key\":\"a\",\"range_end\":\"b\"}],\"succeeded\":true,\"code\":\"OK\"}\n"
     );
     let request = Request::Range { key: b"a", range_end: b"" };
-    let refused = Err((Code::PermissionDenied, Some("etcdserver: permission denied")));
-    let line = record(Method::Watch).line("T", &Told::default(), Some("open"), &What::of(&request), refused);
+    let rejected = Err((Code::PermissionDenied, Some("etcdserver: permission denied")));
+    let line = record(Method::Watch).line("T", &Details::default(), Some("open"), &Operations::of(&request), rejected);
     assert_eq!(
         line,
         "{\"v\":1,\"ts\":\"T\",\"member\":\"8e9e\",\"from\":\"[::1]:4242\",\"call\":\"etcdserverpb.Watch/Watch\",\
@@ -57,6 +58,6 @@ fn line_format_is_stable() {
 fn long_transactions_are_truncated() {
     let get = |n: usize| op(Op::RequestRange(RangeRequest { key: vec![b'k'; n].into(), ..Default::default() }));
     let txn = TxnRequest { success: (0..1000).map(|_| get(1000)).collect(), ..Default::default() };
-    let what = What::of(&Request::Txn(&txn));
-    assert!(what.items.len() < 18_000 && what.more > 980, "{} and {}", what.items.len(), what.more);
+    let kind = Operations::of(&Request::Txn(&txn));
+    assert!(kind.items.len() < 18_000 && kind.more > 980, "{} and {}", kind.items.len(), kind.more);
 }

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use conclave_node::metrics::{Audited, Missing};
+use conclave_node::metrics::{AuditCounters, DropReason};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 
 use super::{VERSION, now};
@@ -31,21 +31,21 @@ const QUEUE: usize = 8192;
 const QUEUE_BYTES: usize = 8 << 20;
 
 /// Minimum interval between reports of dropped lines.
-const TELL: Duration = Duration::from_secs(1);
+const DROP_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The kind of a line. Each kind has its own rate limit, so a flood of one cannot hide another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sort {
+pub(super) enum LineKind {
     Change,
-    Look,
-    Refusal,
+    Read,
+    Rejection,
 }
 
-impl Sort {
-    pub(super) fn of(refused: bool, looks: bool) -> Self {
-        match (refused, looks) {
-            (true, _) => Self::Refusal,
-            (false, true) => Self::Look,
+impl LineKind {
+    pub(super) fn of(rejected: bool, log_reads: bool) -> Self {
+        match (rejected, log_reads) {
+            (true, _) => Self::Rejection,
+            (false, true) => Self::Read,
             (false, false) => Self::Change,
         }
     }
@@ -53,15 +53,15 @@ impl Sort {
 
 /// A member's audit log. Dropping it flushes the queue.
 pub struct Audit {
-    looks: bool,
+    log_reads: bool,
     /// Maximum lines per second for each kind.
     rate: Option<u64>,
-    began: Instant,
+    started: Instant,
     sent: [Second; 3],
     /// `None` only during drop.
     queue: Option<Sender<String>>,
     waiting_bytes: Arc<AtomicUsize>,
-    counts: Arc<Audited>,
+    counts: Arc<AuditCounters>,
     writer: Option<JoinHandle<()>>,
 }
 
@@ -79,18 +79,18 @@ impl Audit {
     /// Fails if the thread cannot be spawned.
     pub fn start(
         config: &AuditOptions,
-        counts: Arc<Audited>,
+        counts: Arc<AuditCounters>,
         write: impl FnMut(&[u8]) -> io::Result<()> + Send + 'static,
     ) -> io::Result<Self> {
         let (queue, lines) = bounded(QUEUE);
         let waiting_bytes = Arc::new(AtomicUsize::new(0));
-        let writer = Writer { write, counts: Arc::clone(&counts), told: [0; 3], failing: false };
+        let writer = Writer { write, counts: Arc::clone(&counts), reported: [0; 3], failing: false };
         let taken = Arc::clone(&waiting_bytes);
         let writer = thread::Builder::new().name("audit-log".to_owned()).spawn(move || writer.run(&lines, &taken))?;
         Ok(Self {
-            looks: config.reads,
+            log_reads: config.reads,
             rate: config.rate,
-            began: Instant::now(),
+            started: Instant::now(),
             sent: Default::default(),
             queue: Some(queue),
             waiting_bytes,
@@ -100,13 +100,14 @@ impl Audit {
     }
 
     /// Returns whether lines of this kind are enabled and within their rate limit.
-    pub(super) fn takes(&self, sort: Sort) -> bool {
-        if sort == Sort::Look && !self.looks {
+    pub(super) fn accepts(&self, sort: LineKind) -> bool {
+        if sort == LineKind::Read && !self.log_reads {
             return false;
         }
-        let takes = self.rate.is_none_or(|rate| self.sent[sort as usize].count(self.began.elapsed().as_secs()) <= rate);
+        let takes =
+            self.rate.is_none_or(|rate| self.sent[sort as usize].count(self.started.elapsed().as_secs()) <= rate);
         if !takes {
-            self.counts.missing(Missing::Rate);
+            self.counts.missing(DropReason::Rate);
         }
         takes
     }
@@ -117,7 +118,7 @@ impl Audit {
         let fits = self.waiting_bytes.fetch_add(bytes, Relaxed) + bytes <= QUEUE_BYTES;
         if !fits || self.queue.as_ref().is_none_or(|queue| queue.try_send(line).is_err()) {
             self.waiting_bytes.fetch_sub(bytes, Relaxed);
-            self.counts.missing(Missing::Queue);
+            self.counts.missing(DropReason::Queue);
         }
     }
 }
@@ -144,44 +145,45 @@ impl Second {
 
 struct Writer<W> {
     write: W,
-    counts: Arc<Audited>,
-    /// The drop counts reported so far, in the order of [`Missing::ALL`].
-    told: [u64; Missing::ALL.len()],
+    counts: Arc<AuditCounters>,
+    /// The drop counts reported so far, in the order of [`DropReason::ALL`].
+    reported: [u64; DropReason::ALL.len()],
     failing: bool,
 }
 
 impl<W: FnMut(&[u8]) -> io::Result<()>> Writer<W> {
     fn run(mut self, lines: &Receiver<String>, waiting_bytes: &AtomicUsize) {
-        let mut looked = Instant::now();
+        let mut inspected = Instant::now();
         loop {
-            match lines.recv_timeout(TELL) {
+            match lines.recv_timeout(DROP_REPORT_INTERVAL) {
                 Ok(line) => {
                     waiting_bytes.fetch_sub(line.len(), Relaxed);
                     if !self.write(&line) {
-                        self.counts.missing(Missing::Write);
+                        self.counts.missing(DropReason::Write);
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return self.tell(),
+                Err(RecvTimeoutError::Disconnected) => return self.report_dropped(),
             }
-            if looked.elapsed() >= TELL {
-                self.tell();
-                looked = Instant::now();
+            if inspected.elapsed() >= DROP_REPORT_INTERVAL {
+                self.report_dropped();
+                inspected = Instant::now();
             }
         }
     }
 
     /// Logs how many lines were dropped since the last report.
-    fn tell(&mut self) {
+    fn report_dropped(&mut self) {
         let missing = self.counts.read_missing();
-        if missing == self.told {
+        if missing == self.reported {
             return;
         }
-        let since = Missing::ALL.iter().zip(missing.iter().zip(self.told)).filter(|(_, (now, then))| *now != then);
-        let since: Vec<_> = since.map(|((_, why), (now, then))| format!("\"{why}\":{}", now - then)).collect();
+        let since =
+            DropReason::ALL.iter().zip(missing.iter().zip(self.reported)).filter(|(_, (now, then))| *now != then);
+        let since: Vec<_> = since.map(|((_, reason), (now, then))| format!("\"{reason}\":{}", now - then)).collect();
         let line = format!("{{\"v\":{VERSION},\"ts\":\"{}\",\"missing\":{{{}}}}}\n", now(), since.join(","));
         if self.write(&line) {
-            self.told = missing;
+            self.reported = missing;
         }
     }
 
@@ -214,8 +216,8 @@ mod tests {
     /// A stalled output blocks no caller, and dropped lines are reported when it resumes.
     #[test]
     fn stalled_output_blocks_no_caller() {
-        let (written, counts) = (Arc::new(Mutex::new(String::new())), Arc::new(Audited::default()));
-        let stuck = written.lock().expect("nobody else has it yet");
+        let (written, counts) = (Arc::new(Mutex::new(String::new())), Arc::new(AuditCounters::default()));
+        let stuck = written.lock().expect("no other reference exists yet");
         let output = Arc::clone(&written);
         let write = move |line: &[u8]| {
             output.lock().expect("no panic").push_str(&String::from_utf8_lossy(line));
@@ -226,7 +228,7 @@ mod tests {
         for _ in 0..QUEUE + 10 {
             audit.send("x\n".to_owned());
         }
-        let missing = counts.read_missing()[Missing::Queue as usize];
+        let missing = counts.read_missing()[DropReason::Queue as usize];
         assert!((9..=10).contains(&missing), "{missing}");
         audit.send("y".repeat(QUEUE_BYTES));
         assert_eq!(counts.read_missing(), [0, missing + 1, 0]);
@@ -234,26 +236,26 @@ mod tests {
         drop(audit);
         let written = written.lock().expect("no panic");
         assert_eq!(written.matches("x\n").count() as u64 + missing, QUEUE as u64 + 10);
-        assert!(written.contains(&format!("\"missing\":{{\"queue\":{}}}}}\n", missing + 1)), "it says nothing of it");
+        assert!(written.contains(&format!("\"missing\":{{\"queue\":{}}}}}\n", missing + 1)), "no error is reported");
     }
 
     /// Each kind has its own rate limit, and reads are disabled in this configuration.
     #[test]
     fn each_kind_has_its_own_rate_limit() {
-        let counts = Arc::new(Audited::default());
+        let counts = Arc::new(AuditCounters::default());
         let audit = Audit::start(&config(Some(3)), Arc::clone(&counts), |_| Ok(())).expect("started");
         // If the second changes during the loop, twice as many are accepted.
-        let taken = |sort| (0..100).filter(|_| audit.takes(sort)).count();
-        assert!(matches!(taken(Sort::Refusal), 3 | 6));
-        assert!(matches!(taken(Sort::Change), 3 | 6));
-        assert_eq!(taken(Sort::Look), 0);
-        let missing = counts.read_missing()[Missing::Rate as usize];
+        let taken = |sort| (0..100).filter(|_| audit.accepts(sort)).count();
+        assert!(matches!(taken(LineKind::Rejection), 3 | 6));
+        assert!(matches!(taken(LineKind::Change), 3 | 6));
+        assert_eq!(taken(LineKind::Read), 0);
+        let missing = counts.read_missing()[DropReason::Rate as usize];
         assert!((188..=194).contains(&missing), "{missing}");
     }
 
     #[test]
     fn failed_writes_are_counted_and_reported() {
-        let (written, counts) = (Arc::new(Mutex::new(String::new())), Arc::new(Audited::default()));
+        let (written, counts) = (Arc::new(Mutex::new(String::new())), Arc::new(AuditCounters::default()));
         let output = Arc::clone(&written);
         let write = move |line: &[u8]| match line {
             b"lost\n" => Err(io::ErrorKind::StorageFull.into()),

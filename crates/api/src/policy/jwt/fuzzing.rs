@@ -17,10 +17,10 @@ const PUBLIC: [&str; 3] = ["PUBLIC KEY", "RSA PUBLIC KEY", "CERTIFICATE"];
 
 /// The first byte selects how the rest is interpreted.
 pub fn tokens(input: &[u8]) {
-    let Some((&what, rest)) = input.split_first() else { return };
+    let Some((&description, rest)) = input.split_first() else { return };
     let keys = Keys::new(Method::Hs256, Some(b"a secret"), None).expect("any secret is a key");
     let jwt = Jwt { keys, ttl: Duration::from_secs(300) };
-    match usize::from(what) {
+    match usize::from(description) {
         0 => assert!(jwt.verify(rest).is_none(), "a forged signature was accepted"),
         1 => {
             // An arbitrary header and claims with a valid signature.

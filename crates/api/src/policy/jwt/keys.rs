@@ -171,24 +171,25 @@ impl Keys {
 
 /// Parses an asymmetric private key. Also returns its public key, in the format of [`read_public`].
 fn read_private(method: Method, file: &[u8]) -> Result<(Private, Vec<u8>), String> {
-    let unfit = |why: &dyn std::fmt::Display| format!("the private key is not valid for {}: {why}", method.name());
-    let text = std::str::from_utf8(file).map_err(|error| unfit(&error))?;
+    let invalid =
+        |reason: &dyn std::fmt::Display| format!("the private key is not valid for {}: {reason}", method.name());
+    let text = std::str::from_utf8(file).map_err(|error| invalid(&error))?;
     let (label, der) = der::pem(text, "PRIVATE KEY").ok_or("the private key is not in a PEM file")?;
     let rsa = |padding: RsaPadding| {
         let key = if label == "RSA PRIVATE KEY" { RsaKeyPair::from_der(&der) } else { RsaKeyPair::from_pkcs8(&der) };
-        let key = key.map_err(|error| unfit(&error))?;
+        let key = key.map_err(|error| invalid(&error))?;
         let public = key.public().as_ref().to_vec();
         Ok((Private::Rsa(key, padding), public))
     };
     let ec = |algorithm| {
-        let (private, public) = der::ec_pair(&der).ok_or_else(|| unfit(&"not an EC key"))?;
-        let public = public.ok_or_else(|| unfit(&"the file does not include the public key"))?;
+        let (private, public) = der::ec_pair(&der).ok_or_else(|| invalid(&"not an EC key"))?;
+        let public = public.ok_or_else(|| invalid(&"the file does not include the public key"))?;
         let rng = SystemRandom::new();
         let key = EcdsaKeyPair::from_private_key_and_public_key(algorithm, &private, &public, &rng);
-        Ok((Private::Ec(key.map_err(|error| unfit(&error))?), public))
+        Ok((Private::Ec(key.map_err(|error| invalid(&error))?), public))
     };
     match method {
-        Method::Hs256 | Method::Hs384 | Method::Hs512 => Err(unfit(&"this method uses a shared secret")),
+        Method::Hs256 | Method::Hs384 | Method::Hs512 => Err(invalid(&"this method uses a shared secret")),
         Method::Rs256 => rsa(&signature::RSA_PKCS1_SHA256),
         Method::Rs384 => rsa(&signature::RSA_PKCS1_SHA384),
         Method::Rs512 => rsa(&signature::RSA_PKCS1_SHA512),
@@ -198,17 +199,17 @@ fn read_private(method: Method, file: &[u8]) -> Result<(Private, Vec<u8>), Strin
         Method::Es256 => ec(&signature::ECDSA_P256_SHA256_FIXED_SIGNING),
         Method::Es384 => ec(&signature::ECDSA_P384_SHA384_FIXED_SIGNING),
         Method::Es512 => {
-            let (private, _) = der::ec_pair(&der).ok_or_else(|| unfit(&"not an EC key"))?;
+            let (private, _) = der::ec_pair(&der).ok_or_else(|| invalid(&"not an EC key"))?;
             // A shorter key from another curve would otherwise be zero-padded and accepted.
             if private.len() != P521_BYTES {
-                return Err(unfit(&"wrong elliptic curve"));
+                return Err(invalid(&"wrong elliptic curve"));
             }
-            let key = P521Key::from_slice(&private).map_err(|error| unfit(&error))?;
+            let key = P521Key::from_slice(&private).map_err(|error| invalid(&error))?;
             let public = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
             Ok((Private::P521(Box::new(key)), public))
         }
         Method::EdDsa => {
-            let key = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).map_err(|error| unfit(&error))?;
+            let key = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).map_err(|error| invalid(&error))?;
             let public = key.public_key().as_ref().to_vec();
             Ok((Private::Ed(key), public))
         }

@@ -85,11 +85,11 @@ fn a_token_cannot_choose_its_algorithm() {
 fn altered_or_expired_tokens_are_rejected() {
     let jwt = signer(Method::Es256);
     let token = jwt.sign("alice", 7).unwrap();
-    for place in 0..token.len() {
+    for index in 0..token.len() {
         let mut bytes = token.clone().into_bytes();
-        bytes[place] = if bytes[place] == b'A' { b'B' } else { b'A' };
+        bytes[index] = if bytes[index] == b'A' { b'B' } else { b'A' };
         // The last character of a part has unused bits, which a strict decoder requires to be zero.
-        assert!(jwt.verify(&bytes).is_none(), "letter {place}");
+        assert!(jwt.verify(&bytes).is_none(), "letter {index}");
     }
     let with = |claims: &str| jwt.verify(forge(&jwt, r#"{"alg":"ES256"}"#, claims).as_bytes()).is_some();
     assert!(with(r#"{"username":"a","revision":1,"exp":99999999999}"#));
@@ -107,11 +107,11 @@ fn keys_load_from_all_supported_formats() {
     assert!(signer(Method::Rs256).verify(token.as_bytes()).is_some());
     let token = jwt(Method::Es256, Some(key!("ec256.pkcs8.pem")), None).sign("a", 1).unwrap();
     assert!(signer(Method::Es256).verify(token.as_bytes()).is_some());
-    let refused = |method, private, public| Keys::new(method, private, public).err().unwrap();
-    assert_eq!(refused(Method::Es256, None, None), "auth: missing key data");
-    assert_eq!(refused(Method::Hs256, None, Some(key!("rsa.pub.pem"))), "auth: missing key data");
-    let strangers = refused(Method::Es256, Some(key!("ec256.pem")), Some(key!("ec384.pub.pem")));
-    assert_eq!(strangers, "auth: public and private keys don't match");
+    let rejected = |method, private, public| Keys::new(method, private, public).err().unwrap();
+    assert_eq!(rejected(Method::Es256, None, None), "auth: missing key data");
+    assert_eq!(rejected(Method::Hs256, None, Some(key!("rsa.pub.pem"))), "auth: missing key data");
+    let unauthenticated = rejected(Method::Es256, Some(key!("ec256.pem")), Some(key!("ec384.pub.pem")));
+    assert_eq!(unauthenticated, "auth: public and private keys don't match");
     for (method, file) in [
         (Method::Es384, key!("ec256.pem")),
         (Method::Es512, key!("ec256.pem")),
@@ -120,6 +120,6 @@ fn keys_load_from_all_supported_formats() {
         (Method::Rs256, b"no PEM".as_slice()),
         (Method::Es256, b"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----".as_slice()),
     ] {
-        assert!(refused(method, Some(file), None).contains("private key"), "{method:?}");
+        assert!(rejected(method, Some(file), None).contains("private key"), "{method:?}");
     }
 }

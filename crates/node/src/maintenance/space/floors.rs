@@ -4,9 +4,9 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Floors {
     /// Below this much free space, writes that add data are rejected.
-    pub(super) scarce: u64,
+    pub(super) low: u64,
     /// With this much free space they are accepted again.
-    pub(super) ample: u64,
+    pub(super) resume_at: u64,
     /// The size of the ballast.
     pub(super) ballast: u64,
     /// Below this much free space, the ballast is deleted.
@@ -15,18 +15,18 @@ pub(super) struct Floors {
 
 /// Maximum bytes written after writes start being rejected: in-flight proposals, a log segment (64 MiB), a flush of all
 /// memtables (56 MiB) and a compaction's output (64 MiB files). Start-up needs as much.
-const MOST: u64 = 256 << 20;
+const MAX_RESERVE_BYTES: u64 = 256 << 20;
 
 impl Floors {
     /// Scales the thresholds down on a small file system, to leave space for data.
     pub(super) fn of(total: u64) -> Self {
-        let scarce = (total / 8).min(MOST);
-        Self { scarce, ample: scarce + scarce / 4, ballast: (total / 10).min(MOST), last: scarce / 8 }
+        let low = (total / 8).min(MAX_RESERVE_BYTES);
+        Self { low, resume_at: low + low / 4, ballast: (total / 10).min(MAX_RESERVE_BYTES), last: low / 8 }
     }
 
     /// Returns whether space is low. Uses hysteresis, or every compaction would toggle the result.
-    pub(super) fn is_scarce(self, free: u64, was: bool) -> bool {
-        free < if was { self.ample } else { self.scarce }
+    pub(super) fn is_low(self, free: u64, previous: bool) -> bool {
+        free < if previous { self.resume_at } else { self.low }
     }
 }
 
@@ -37,15 +37,15 @@ mod tests {
     #[test]
     fn thresholds_scale_with_disk_size() {
         let large = Floors::of(100 << 30);
-        assert_eq!(large, Floors { scarce: 256 << 20, ample: 320 << 20, ballast: 256 << 20, last: 32 << 20 });
+        assert_eq!(large, Floors { low: 256 << 20, resume_at: 320 << 20, ballast: 256 << 20, last: 32 << 20 });
         let small = Floors::of(800 << 20);
-        assert_eq!(small, Floors { scarce: 100 << 20, ample: 125 << 20, ballast: 80 << 20, last: 100 << 17 });
+        assert_eq!(small, Floors { low: 100 << 20, resume_at: 125 << 20, ballast: 80 << 20, last: 100 << 17 });
         for floors in [large, small] {
-            assert!(!floors.is_scarce(floors.scarce, false) && floors.is_scarce(floors.scarce - 1, false));
-            assert!(!floors.is_scarce(floors.ample, true) && floors.is_scarce(floors.ample - 1, true));
-            assert!(floors.last < floors.scarce && floors.scarce < floors.ample);
+            assert!(!floors.is_low(floors.low, false) && floors.is_low(floors.low - 1, false));
+            assert!(!floors.is_low(floors.resume_at, true) && floors.is_low(floors.resume_at - 1, true));
+            assert!(floors.last < floors.low && floors.low < floors.resume_at);
         }
-        assert_eq!(Floors::of(0), Floors { scarce: 0, ample: 0, ballast: 0, last: 0 });
-        assert!(!Floors::of(0).is_scarce(0, false), "a file system that has no size never fills");
+        assert_eq!(Floors::of(0), Floors { low: 0, resume_at: 0, ballast: 0, last: 0 });
+        assert!(!Floors::of(0).is_low(0, false), "a file system that has no size never fills");
     }
 }

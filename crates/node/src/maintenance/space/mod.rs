@@ -2,7 +2,7 @@
 //!
 //! A full disk must not take the cluster down, but recovering from one (deleting, compacting, disarming the alarm)
 //! needs space for log segments, flushes and rewritten files. So writes that add data are rejected early
-//! ([`Space::scarce`]), and a [`ballast`] file reserves space that other programs on the volume cannot take.
+//! ([`Space::is_low`]), and a [`ballast`] file reserves space that other programs on the volume cannot take.
 //!
 //! # When the disk fills
 //!
@@ -16,11 +16,11 @@
 //!
 //! # Invariants
 //!
-//! - Low space is reported before the disk is full: below [`Floors::scarce`], until 25% more is free (`floors`, process
+//! - Low space is reported before the disk is full: below [`Floors::low`], until 25% more is free (`floors`, process
 //!   test `disk_full`). Callers read a cached value and never wait for the disk.
 //! - The ballast holds no data and may be deleted at any time, even by hand.
 //! - The ballast is released before failing: by the monitor when almost nothing is free, by start-up before opening
-//!   anything, and by the log when it needs a file (`log::LogIo::make_room`).
+//!   anything, and by the log when it needs a file (`log::LogIo::free_space`).
 //! - Durability does not depend on this module. The log and the engine stop the process on any failed call.
 
 mod floors;
@@ -40,7 +40,7 @@ use floors::Floors;
 
 /// Poll interval: four polls within the second allowed for raising an alarm. At 500 MB/s a disk loses 125 MB between
 /// polls, less than the reserve.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The latest disk space measurement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,26 +50,26 @@ pub struct Space {
     /// Size of the file system in bytes.
     pub total: u64,
     /// Free space is below the threshold.
-    pub scarce: bool,
+    pub is_low: bool,
 }
 
 /// The shared measurement, and the monitor's stop signal.
 #[derive(Debug, Default)]
-pub(crate) struct SpaceFacts {
+pub(crate) struct SpaceStatus {
     free: AtomicU64,
     total: AtomicU64,
-    scarce: AtomicBool,
+    is_low: AtomicBool,
     stop: Mutex<bool>,
     stopped: Condvar,
 }
 
-impl SpaceFacts {
+impl SpaceStatus {
     pub(crate) fn read(&self) -> Space {
-        Space { free: self.free.load(Relaxed), total: self.total.load(Relaxed), scarce: self.is_scarce() }
+        Space { free: self.free.load(Relaxed), total: self.total.load(Relaxed), is_low: self.is_low() }
     }
 
-    pub(crate) fn is_scarce(&self) -> bool {
-        self.scarce.load(Relaxed)
+    pub(crate) fn is_low(&self) -> bool {
+        self.is_low.load(Relaxed)
     }
 
     pub(crate) fn stop(&self) {
@@ -80,68 +80,68 @@ impl SpaceFacts {
     /// Waits for one poll interval and returns whether to stop.
     fn wait(&self) -> bool {
         let stop = lock(&self.stop);
-        let waited = self.stopped.wait_timeout_while(stop, LOOK, |stop| !*stop);
+        let waited = self.stopped.wait_timeout_while(stop, POLL_INTERVAL, |stop| !*stop);
         *waited.unwrap_or_else(PoisonError::into_inner).0
     }
 
     pub(crate) fn publish(&self, space: Space) {
         self.free.store(space.free, Relaxed);
         self.total.store(space.total, Relaxed);
-        self.scarce.store(space.scarce, Relaxed);
+        self.is_low.store(space.is_low, Relaxed);
     }
 }
 
 /// Polls free disk space and manages the ballast.
-pub(crate) struct SpaceWatch {
-    folder: PathBuf,
+pub(crate) struct SpaceMonitor {
+    dir: PathBuf,
     ballast: Option<Ballast>,
-    facts: Arc<SpaceFacts>,
+    status: Arc<SpaceStatus>,
     /// Whether a measurement error has been logged. Only the first one is.
-    told: bool,
+    error_logged: bool,
 }
 
-impl SpaceWatch {
+impl SpaceMonitor {
     /// Creates the monitor and measures once, so that callers never see unmeasured values. Does not create the ballast,
     /// to keep that out of start-up. `None` disables the ballast.
-    pub(crate) fn begun(folder: PathBuf, ballast: Option<Ballast>, facts: Arc<SpaceFacts>) -> Self {
-        let mut watch = Self { folder, ballast, facts, told: false };
-        watch.look(false);
+    pub(crate) fn measured(dir: PathBuf, ballast: Option<Ballast>, status: Arc<SpaceStatus>) -> Self {
+        let mut watch = Self { dir, ballast, status, error_logged: false };
+        watch.poll(false);
         watch
     }
 
     /// Runs until stopped.
     pub(crate) fn run(mut self) {
-        while !self.facts.wait() {
-            self.look(true);
+        while !self.status.wait() {
+            self.poll(true);
         }
     }
 
-    fn look(&mut self, may_make: bool) {
+    fn poll(&mut self, may_make: bool) {
         let Some((free, total)) = self.measure() else { return };
-        let (floors, was) = (Floors::of(total), self.facts.read());
+        let (floors, previous) = (Floors::of(total), self.status.read());
         if let Some(ballast) = &self.ballast {
-            if free < floors.last && ballast.let_go() {
+            if free < floors.last && ballast.release() {
                 tracing::warn!(target: "conclave", free, "disk is full; deleted the ballast file");
-            } else if may_make && free >= floors.ample + floors.ballast && ballast.make(floors.ballast) {
+            } else if may_make && free >= floors.resume_at + floors.ballast && ballast.make(floors.ballast) {
                 tracing::info!(target: "conclave", bytes = floors.ballast, "created the ballast file");
             }
         }
         // Measure again after any ballast change, keeping the earlier values on failure.
         let (free, total) = self.measure().unwrap_or((free, total));
-        let scarce = floors.is_scarce(free, was.scarce);
-        self.facts.publish(Space { free, total, scarce });
-        if scarce && !was.scarce {
-            tracing::error!(target: "conclave", free, floor = floors.scarce, "disk space is low");
-        } else if was.scarce && !scarce {
+        let is_low = floors.is_low(free, previous.is_low);
+        self.status.publish(Space { free, total, is_low });
+        if is_low && !previous.is_low {
+            tracing::error!(target: "conclave", free, floor = floors.low, "disk space is low");
+        } else if previous.is_low && !is_low {
             tracing::info!(target: "conclave", free, "disk space is no longer low");
         }
     }
 
     fn measure(&mut self) -> Option<(u64, u64)> {
-        match measure(&self.folder) {
+        match measure(&self.dir) {
             Ok(found) => Some(found),
             Err(error) => {
-                if !std::mem::replace(&mut self.told, true) {
+                if !std::mem::replace(&mut self.error_logged, true) {
                     tracing::warn!(target: "conclave", %error, "cannot measure free disk space");
                 }
                 None
@@ -151,16 +151,16 @@ impl SpaceWatch {
 }
 
 /// Returns the bytes available to non-root users, and the total.
-fn measure(folder: &Path) -> std::io::Result<(u64, u64)> {
-    let found = rustix::fs::statvfs(folder)?;
+fn measure(dir: &Path) -> std::io::Result<(u64, u64)> {
+    let found = rustix::fs::statvfs(dir)?;
     Ok((found.f_bavail.saturating_mul(found.f_frsize), found.f_blocks.saturating_mul(found.f_frsize)))
 }
 
 /// Deletes the ballast if the disk is nearly full. Call before start-up opens anything, since it writes.
-pub(crate) fn make_room_for_start(folder: &Path) {
-    if let Ok((free, total)) = measure(folder)
+pub(crate) fn free_space_for_start(dir: &Path) {
+    if let Ok((free, total)) = measure(dir)
         && free < Floors::of(total).last
-        && Ballast::of(folder).let_go()
+        && Ballast::of(dir).release()
     {
         tracing::warn!(target: "conclave", free, "disk is full; deleted the ballast file in order to start");
     }
@@ -170,36 +170,36 @@ pub(crate) fn make_room_for_start(folder: &Path) {
 mod tests {
     use super::*;
 
-    fn watch(folder: &Path) -> SpaceWatch {
-        SpaceWatch::begun(folder.to_owned(), Some(Ballast::of(folder)), Arc::default())
+    fn watch(dir: &Path) -> SpaceMonitor {
+        SpaceMonitor::measured(dir.to_owned(), Some(Ballast::of(dir)), Arc::default())
     }
 
     #[test]
     fn free_space_is_measured_at_startup() {
-        let temp = tempfile::tempdir().expect("a folder");
+        let temp = tempfile::tempdir().expect("create a directory");
         let watch = watch(temp.path());
-        let space = watch.facts.read();
+        let space = watch.status.read();
         assert!(space.total > 0 && space.free <= space.total, "{space:?}");
         assert!(!temp.path().join(conclave_storage::fs::ballast::FILE).exists(), "a start makes no ballast");
     }
 
     #[test]
     fn a_missing_directory_keeps_the_last_measurement() {
-        let temp = tempfile::tempdir().expect("a folder");
+        let temp = tempfile::tempdir().expect("create a directory");
         let mut watch = watch(temp.path());
-        let before = watch.facts.read();
+        let before = watch.status.read();
         drop(temp);
-        watch.look(true);
-        assert_eq!(watch.facts.read(), before);
+        watch.poll(true);
+        assert_eq!(watch.status.read(), before);
     }
 
     #[test]
     fn the_monitor_stops_on_request() {
-        let temp = tempfile::tempdir().expect("a folder");
+        let temp = tempfile::tempdir().expect("create a directory");
         let watch = watch(temp.path());
-        let facts = Arc::clone(&watch.facts);
+        let status = Arc::clone(&watch.status);
         let thread = std::thread::spawn(|| watch.run());
-        facts.stop();
+        status.stop();
         thread.join().expect("it does not panic");
     }
 }

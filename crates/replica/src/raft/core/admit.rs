@@ -21,12 +21,12 @@ const MAX_CONTEXT: usize = 64;
 /// A leader without a quorum steps down within an election timeout.
 const MAX_ROUNDS: usize = 1_024;
 /// Maximum lease queries or responses per message.
-pub(crate) const MAX_ASKS: usize = 1_024;
+pub(crate) const MAX_LEASE_QUERIES: usize = 1_024;
 
 /// The Raft state against which messages are validated.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Facts {
-    pub(super) me: MemberId,
+pub(super) struct RaftContext {
+    pub(super) local_id: MemberId,
     pub(super) term: Term,
     pub(super) leader: Option<MemberId>,
     pub(super) leading: bool,
@@ -37,9 +37,9 @@ pub(super) struct Facts {
 }
 
 /// Returns the reason to reject a message, or `None` if it is valid.
-pub(super) fn refuse(facts: Facts, message: &Message) -> Option<&'static str> {
+pub(super) fn rejection_reason(facts: RaftContext, message: &Message) -> Option<&'static str> {
     use MessageKind as Kind;
-    if message.to != facts.me || message.from == facts.me || message.from == MemberId(0) {
+    if message.to != facts.local_id || message.from == facts.local_id || message.from == MemberId(0) {
         return Some("wrong sender or recipient");
     }
     // A follower that has missed a membership change must follow, and vote for, a leader that it does not know yet.
@@ -68,7 +68,7 @@ pub(super) fn refuse(facts: Facts, message: &Message) -> Option<&'static str> {
     match message.kind {
         Kind::Append => entries(message),
         Kind::RequestVote | Kind::RequestPreVote => origin(message),
-        Kind::Snapshot => archive(message),
+        Kind::Snapshot => check_snapshot(message),
         Kind::AppendResponse if facts.leading && term == facts.term && index > facts.last => {
             Some("the acknowledged entry does not exist")
         }
@@ -79,11 +79,15 @@ pub(super) fn refuse(facts: Facts, message: &Message) -> Option<&'static str> {
         Kind::ReadIndex if !facts.leading => Some("this member is not the leader"),
         Kind::ReadIndex if facts.rounds >= MAX_ROUNDS => Some("too many pending read rounds"),
         Kind::ReadIndex | Kind::ReadIndexResponse => context(&message.entries),
-        Kind::Propose | Kind::ProposeRefused => proposals(&message.entries),
-        Kind::LeaseAsk | Kind::LeaseAnswer if message.asks().len().max(message.answers().len()) > MAX_ASKS => {
+        Kind::Propose | Kind::ProposeRejected => proposals(&message.entries),
+        Kind::LeaseQuery | Kind::LeaseQueryResponse
+            if message.lease_queries().len().max(message.lease_responses().len()) > MAX_LEASE_QUERIES =>
+        {
             Some("too many requests or responses in one message")
         }
-        Kind::RecoverAsk | Kind::RecoverAnswer if message.recover().is_none() => Some("the request payload is missing"),
+        Kind::RecoverRequest | Kind::RecoverResponse if message.recover().is_none() => {
+            Some("the request payload is missing")
+        }
         _ => None,
     }
 }
@@ -111,10 +115,10 @@ fn entries(message: &Message) -> Option<&'static str> {
     origin(message)
 }
 
-fn archive(message: &Message) -> Option<&'static str> {
+fn check_snapshot(message: &Message) -> Option<&'static str> {
     let fits =
         |index: LogIndex, term: Term| (1..NUMBER_END).contains(&index.0) && term > Term(0) && term <= message.term;
-    let fits = message.archive.as_ref().is_some_and(|archive| fits(archive.index, archive.term));
+    let fits = message.snapshot.as_ref().is_some_and(|snapshot| fits(snapshot.index, snapshot.term));
     (!fits).then_some("the snapshot metadata is invalid for this cluster")
 }
 

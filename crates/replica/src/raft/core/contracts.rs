@@ -11,14 +11,14 @@
 //! | `Ready`s are reported durable in order | assertion in `Driver::persisted` |
 //! | Votes and acknowledgements are sent only after their sync | assertion in `Held::release` |
 //! | Every committed entry is applied once, in order | [`Core::track_committed`] |
-//! | `applied` passes a configuration change only after `apply_conf_change` | `Driver::tell_applied`, script `membership` |
+//! | `applied` passes a configuration change only after `apply_conf_change` | `Driver::report_applied`, script `membership` |
 //! | No campaign starts while a committed configuration change is unapplied | [`Core::may_campaign`], `tests::restarts` |
 //! | A campaign can read every entry after `applied` | [`Core::may_campaign`] |
 //! | A new leader has no unsynced entries | [`Core::may_campaign`] |
 //! | A leader that was removed steps down | [`Core::reconfigure`], script `membership` |
 //! | The result of every snapshot transfer is reported | `node::tests::snapshots` |
 //! | Read contexts are unique, and dropped reads are retried | `tests::waiting` |
-//! | The election timeout stays below twice its minimum | `stands_at` and its test |
+//! | The election timeout stays below twice its minimum | `campaigns_at` and its test |
 //! | Peers send only well-formed messages | `admit`, `tests::invalid_messages` |
 
 use conclave_storage::{
@@ -27,7 +27,7 @@ use conclave_storage::{
 };
 use raft::Storage as _;
 
-use super::{Core, Taken};
+use super::{Core, StepOutput};
 use crate::log::EntryKind;
 
 impl<Io: LogIo> Core<Io> {
@@ -46,7 +46,7 @@ impl<Io: LogIo> Core<Io> {
 
     pub(super) fn assert_started(&self) {
         let log = &self.raw.raft.raft_log;
-        let indexes = [log.first_index() - 1, self.handed_out, log.committed, log.last_index()];
+        let indexes = [log.first_index() - 1, self.emitted, log.committed, log.last_index()];
         assert!(indexes.is_sorted(), "compacted, applied, commit and last index are out of order: {indexes:?}");
     }
 
@@ -54,14 +54,14 @@ impl<Io: LogIo> Core<Io> {
         assert_eq!(self.raw.store().last_index(), Ok(self.last_index().0), "storage holds all entries of a Ready");
     }
 
-    pub(super) fn track_committed(&mut self, taken: &Taken) {
-        if let Some(snapshot) = &taken.archive {
-            self.handed_out = snapshot.index.0;
+    pub(super) fn track_committed(&mut self, snapshot_args: &StepOutput) {
+        if let Some(snapshot) = &snapshot_args.snapshot {
+            self.emitted = snapshot.index.0;
         }
-        for entry in &taken.committed {
-            self.handed_out += 1;
+        for entry in &snapshot_args.committed {
+            self.emitted += 1;
             // raft-rs silently skips committed entries that were compacted too early.
-            assert_eq!(entry.index.0, self.handed_out, "committed entries have no gaps");
+            assert_eq!(entry.index.0, self.emitted, "committed entries have no gaps");
             if entry.kind != EntryKind::Normal {
                 self.last_conf_change = entry.index.0;
             }

@@ -3,7 +3,7 @@
 
 use conclave_state::{
     members::Configuration,
-    snapshot::{ArchiveMeta, MAX_CONF_STATE_BYTES},
+    snapshot::{MAX_CONF_STATE_BYTES, SnapshotMeta},
 };
 use conclave_storage::types::{ClusterId, LogIndex, MemberId, Revision, Term};
 use protobuf::Message as _;
@@ -85,7 +85,7 @@ pub(super) fn message_in(message: Message) -> Option<eraftpb::Message> {
     let (_, kind) = KINDS.into_iter().find(|(kind, _)| *kind == message.kind)?;
     let mut out = eraftpb::Message::default();
     if message.kind == MessageKind::Snapshot {
-        out.set_snapshot(snapshot_in(message.archive.as_ref()?)?);
+        out.set_snapshot(snapshot_in(message.snapshot.as_ref()?)?);
     }
     out.set_msg_type(kind);
     out.to = message.to.0;
@@ -107,7 +107,7 @@ pub(super) fn message_in(message: Message) -> Option<eraftpb::Message> {
 /// Returns `None` for Raft's local messages.
 pub(super) fn message_out(mut message: eraftpb::Message) -> Option<Message> {
     let (kind, _) = KINDS.into_iter().find(|(_, kind)| *kind == message.get_msg_type())?;
-    let archive = (kind == MessageKind::Snapshot).then(|| archive_out(message.get_snapshot()));
+    let snapshot = (kind == MessageKind::Snapshot).then(|| snapshot_meta_out(message.get_snapshot()));
     let (from, to, term) = (MemberId(message.from), MemberId(message.to), Term(message.term));
     Some(Message {
         log_term: Term(message.log_term),
@@ -120,29 +120,29 @@ pub(super) fn message_out(mut message: eraftpb::Message) -> Option<Message> {
         request_snapshot: LogIndex(message.request_snapshot),
         context: message.context,
         priority: message.priority,
-        archive,
+        snapshot,
         ..Message::new(kind, from, to, term)
     })
 }
 
 /// Converts snapshot metadata to Raft's type. The cluster ID and revision go in its opaque data.
-pub(super) fn snapshot_in(archive: &ArchiveMeta) -> Option<eraftpb::Snapshot> {
-    let membership = conf_state(&archive.conf_state).ok().filter(is_sound)?;
-    let data = [archive.cluster.0.to_be_bytes(), archive.revision.0.to_be_bytes()].concat().into();
+pub(super) fn snapshot_in(snapshot: &SnapshotMeta) -> Option<eraftpb::Snapshot> {
+    let membership = conf_state(&snapshot.conf_state).ok().filter(is_valid)?;
+    let data = [snapshot.cluster.0.to_be_bytes(), snapshot.revision.0.to_be_bytes()].concat().into();
     let mut out = eraftpb::Snapshot { data, ..eraftpb::Snapshot::default() };
     let metadata = out.mut_metadata();
     metadata.set_conf_state(membership);
-    metadata.index = archive.index.0;
-    metadata.term = archive.term.0;
-    (archive.index.0 > 0).then_some(out)
+    metadata.index = snapshot.index.0;
+    metadata.term = snapshot.term.0;
+    (snapshot.index.0 > 0).then_some(out)
 }
 
 /// # Panics
 /// Panics if the snapshot was not created by [`snapshot_in`].
-pub(super) fn archive_out(snapshot: &eraftpb::Snapshot) -> ArchiveMeta {
+pub(super) fn snapshot_meta_out(snapshot: &eraftpb::Snapshot) -> SnapshotMeta {
     let (cluster, revision) = snapshot.data.split_at(8);
     let metadata = snapshot.get_metadata();
-    ArchiveMeta {
+    SnapshotMeta {
         cluster: ClusterId(u64::from_be_bytes(cluster.try_into().expect("eight bytes"))),
         index: LogIndex(metadata.index),
         term: Term(metadata.term),
@@ -156,7 +156,7 @@ pub(super) fn archive_out(snapshot: &eraftpb::Snapshot) -> ArchiveMeta {
 }
 
 /// Returns whether the membership is valid. raft-rs panics on one that no sequence of changes can produce.
-fn is_sound(state: &eraftpb::ConfState) -> bool {
+fn is_valid(state: &eraftpb::ConfState) -> bool {
     let lists = [&state.voters, &state.voters_outgoing, &state.learners, &state.learners_next];
     let unique = |list: &[u64]| {
         let mut list = list.to_vec();

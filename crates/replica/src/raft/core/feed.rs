@@ -31,7 +31,7 @@ use crate::log::{LogEntry, LogReader, ReadError};
 
 /// Maximum bytes per batch, unless a single entry is larger. Half the maximum message size, so that Raft, which also
 /// counts entry headers, never splits a batch. A follower syncs this much in a few milliseconds.
-const PIECE_BYTES: u64 = 512 << 10;
+const BATCH_BYTES: u64 = 512 << 10;
 
 /// Limits on catching up followers from memory and from disk.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,7 @@ pub struct FeedConfig {
     /// Bytes of applied entries that stay in memory for followers that are a little behind.
     pub keep_bytes: usize,
     /// Maximum entries per batch.
-    pub piece_entries: u64,
+    pub batch_entries: u64,
 }
 
 impl Default for FeedConfig {
@@ -47,7 +47,7 @@ impl Default for FeedConfig {
     /// clients of members on the same CPUs. It is also far below half the apply lag at which a follower defers appends,
     /// so the batches in flight always fit.
     fn default() -> Self {
-        Self { keep_bytes: 8 << 20, piece_entries: 500 }
+        Self { keep_bytes: 8 << 20, batch_entries: 500 }
     }
 }
 
@@ -66,9 +66,9 @@ impl Fetch {
     /// # Errors
     /// Fails if the log cannot be read, which is fatal to the member.
     pub fn read<Io: LogIo>(&self, reader: &LogReader<Io>) -> Result<Vec<LogEntry>, ReadError> {
-        match reader.read(self.from, self.to, PIECE_BYTES) {
+        match reader.read(self.from, self.to, BATCH_BYTES) {
             // Raft detects this and falls back to a snapshot.
-            Err(ReadError::Cut | ReadError::Unavailable) => Ok(Vec::new()),
+            Err(ReadError::Truncated | ReadError::Unavailable) => Ok(Vec::new()),
             read => read,
         }
     }
@@ -78,7 +78,7 @@ impl Fetch {
 #[derive(Debug)]
 pub(super) struct Feed {
     /// Maximum entries per batch.
-    piece: u64,
+    batch_entries: u64,
     /// First indexes of the batches being read.
     reading: BTreeSet<u64>,
     /// For each follower, the first index of the last batch sent.
@@ -88,21 +88,21 @@ pub(super) struct Feed {
 }
 
 impl Feed {
-    pub(super) fn new(piece: u64) -> Self {
-        Self { piece, reading: BTreeSet::new(), sent: BTreeMap::new(), waits: BTreeMap::new() }
+    pub(super) fn new(batch_entries: u64) -> Self {
+        Self { batch_entries, reading: BTreeSet::new(), sent: BTreeMap::new(), waits: BTreeMap::new() }
     }
 
     /// Returns whether another batch may be sent.
-    fn has_room(&self, id: u64, progress: &Progress) -> bool {
+    fn has_capacity(&self, id: u64, progress: &Progress) -> bool {
         let last = self.sent.get(&id).copied().filter(|last| *last < progress.next_idx);
         // While probing, Raft itself sends one message at a time.
         progress.state != ProgressState::Replicate || last.is_none_or(|last| progress.matched + 1 >= last)
     }
 
-    /// Counts a tick. Returns whether the follower's window has been full for `patience` ticks without an
+    /// Counts a tick. Returns whether the follower's window has been full for `timeout` ticks without an
     /// acknowledgement.
-    fn waits_in_vain(&mut self, id: u64, progress: &Progress, patience: usize) -> bool {
-        if self.has_room(id, progress) {
+    fn tick_stalled(&mut self, id: u64, progress: &Progress, timeout: usize) -> bool {
+        if self.has_capacity(id, progress) {
             self.waits.remove(&id);
             return false;
         }
@@ -111,14 +111,14 @@ impl Feed {
             (*matched, *ticks) = (progress.matched, 0);
         }
         *ticks += 1;
-        *ticks >= patience
+        *ticks >= timeout
     }
 }
 
 impl<Io: LogIo> Core<Io> {
     /// Returns the disk reads to start now.
     pub(crate) fn take_fetches(&mut self) -> Vec<Fetch> {
-        let asked = self.raw.mut_store().take_asked();
+        let request = self.raw.mut_store().take_requested();
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader {
             self.feed.sent.clear();
@@ -126,7 +126,7 @@ impl<Io: LogIo> Core<Io> {
             self.raw.mut_store().keep_fetched(|_| false);
             return Vec::new();
         }
-        if asked.is_empty() {
+        if request.is_empty() {
             return Vec::new();
         }
         let term = Term(raft.term);
@@ -134,9 +134,9 @@ impl<Io: LogIo> Core<Io> {
         let at = |from: u64| followers.iter().filter(move |(_, progress)| progress.next_idx == from);
         let (mut fetches, mut later) = (Vec::new(), Vec::new());
         let in_memory = raft.store().in_memory_from();
-        for from in asked.into_iter().filter(|from| *from < in_memory && !self.feed.reading.contains(from)) {
-            if at(from).any(|(id, progress)| self.feed.has_room(**id, progress)) {
-                let to = in_memory.min(from + self.feed.piece);
+        for from in request.into_iter().filter(|from| *from < in_memory && !self.feed.reading.contains(from)) {
+            if at(from).any(|(id, progress)| self.feed.has_capacity(**id, progress)) {
+                let to = in_memory.min(from + self.feed.batch_entries);
                 fetches.push(Fetch { from: LogIndex(from), to: LogIndex(to), term });
             } else if at(from).next().is_some() {
                 later.push(from);
@@ -149,21 +149,21 @@ impl<Io: LogIo> Core<Io> {
         self.feed.waits.retain(|id, _| members.contains(id));
         let store = self.raw.mut_store();
         store.keep_fetched(|from| waited_for.contains(&from));
-        later.into_iter().for_each(|from| store.ask(from));
+        later.into_iter().for_each(|from| store.request_entries(from));
         fetches
     }
 
     /// Probes stalled followers. See "Lost batches" in the module documentation.
-    pub(super) fn send_lost_pieces_again(&mut self) {
+    pub(super) fn probe_stalled_followers(&mut self) {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader || self.feed.sent.is_empty() {
             return;
         }
-        let (feed, patience) = (&mut self.feed, raft.election_timeout());
+        let (feed, timeout) = (&mut self.feed, raft.election_timeout());
         let followers = raft.prs().iter().filter(|(id, _)| **id != raft.id);
-        let in_vain = followers.filter(|(id, progress)| feed.waits_in_vain(**id, progress, patience));
-        let in_vain: Vec<u64> = in_vain.map(|(id, _)| *id).collect();
-        in_vain.into_iter().for_each(|id| self.unreachable(MemberId(id)));
+        let stalled = followers.filter(|(id, progress)| feed.tick_stalled(**id, progress, timeout));
+        let stalled: Vec<u64> = stalled.map(|(id, _)| *id).collect();
+        stalled.into_iter().for_each(|id| self.unreachable(MemberId(id)));
     }
 
     /// Sends a fetched batch to the followers waiting for it.

@@ -24,7 +24,7 @@ use crate::raft::quorum_check::{MemberProgress, Survey};
 const READY_PERCENT: u128 = 90;
 
 /// Returns the configuration change that the command requests, if any.
-pub(crate) fn asked(command: &Kind) -> Option<Change> {
+pub(crate) fn requested_change(command: &Kind) -> Option<Change> {
     match command {
         Kind::MemberAdd(r) if mutants::is(Mutant::LearnerVotes) => Some(Change::Voter(MemberId(r.id))),
         Kind::MemberAdd(r) => Some(Change::Learner(MemberId(r.id))),
@@ -74,7 +74,7 @@ fn to_raft(change: Change) -> eraftpb::ConfChangeV2 {
 }
 
 /// Returns whether an active mutant accepts changes too early.
-fn is_hasty() -> bool {
+fn accepts_early() -> bool {
     mutants::is(Mutant::TwoChanges) || mutants::is(Mutant::ChangeBeforeOwnTerm)
 }
 
@@ -91,7 +91,7 @@ impl<Io: LogIo> Core<Io> {
         let raft = &self.raw.raft;
         raft.state == StateRole::Leader
             && (raft.commit_to_current_term() || mutants::is(Mutant::ChangeBeforeOwnTerm))
-            && (!raft.has_pending_conf() || is_hasty())
+            && (!raft.has_pending_conf() || accepts_early())
             && raft.lead_transferee.is_none()
             && raft.prs().conf().to_conf_state().voters_outgoing.is_empty()
     }
@@ -100,7 +100,7 @@ impl<Io: LogIo> Core<Io> {
     #[must_use]
     pub(crate) fn propose_change(&mut self, change: Change, data: Bytes) -> bool {
         let mut wrapped = to_raft(change);
-        if is_hasty() {
+        if accepts_early() {
             // Raft-rs has the same rules.
             self.raw.raft.pending_conf_index = 0;
         }
@@ -120,28 +120,28 @@ impl<Io: LogIo> Core<Io> {
     pub(crate) fn reconfigure(
         &mut self,
         change: Change,
-        lives: impl Fn(MemberId) -> bool,
+        is_alive: impl Fn(MemberId) -> bool,
     ) -> (Bytes, Option<MemberId>) {
         let leading = self.raw.raft.state == StateRole::Leader;
         // Choose first, while Raft still has the followers' progress.
-        let successor = if leading { self.best_successor(lives) } else { None };
+        let successor = if leading { self.best_successor(is_alive) } else { None };
         let state = self
             .raw
             .apply_conf_change(&to_raft(change))
             .expect("Raft and the state machine accept the same configuration changes");
-        let mut heir = None;
+        let mut candidate = None;
         if leading && !self.raw.raft.promotable() {
             // raft-rs would keep leading, and panic when it looks up its own progress.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
-            heir = successor.filter(|successor| state.voters.contains(&successor.0));
+            candidate = successor.filter(|successor| state.voters.contains(&successor.0));
         }
         self.draw();
-        (stored(&state), heir)
+        (stored(&state), candidate)
     }
 
     /// Returns each member's progress, or `None` if this member is not the leader.
-    pub(crate) fn progress(&self, lives: impl Fn(MemberId) -> bool) -> Option<Survey> {
+    pub(crate) fn progress(&self, is_alive: impl Fn(MemberId) -> bool) -> Option<Survey> {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader {
             return None;
@@ -156,7 +156,7 @@ impl<Io: LogIo> Core<Io> {
                 voter: voters.contains(id),
                 leaving: state.voters_outgoing.contains(&id) && !state.voters.contains(&id),
                 matched: LogIndex(progress.matched),
-                alive: id == raft.id || lives(MemberId(id)),
+                alive: id == raft.id || is_alive(MemberId(id)),
                 ready: self.is_ready(MemberId(id)) == Some(true),
                 installing: self.installing.contains(&MemberId(id)),
             })
@@ -166,7 +166,7 @@ impl<Io: LogIo> Core<Io> {
     }
 
     /// Records whether a member reports that it is installing a snapshot.
-    pub(super) fn note_installing(&mut self, member: MemberId, installing: bool) {
+    pub(super) fn set_installing(&mut self, member: MemberId, installing: bool) {
         let known = self.raw.raft.prs();
         self.installing.retain(|other| *other != member && known.get(other.0).is_some());
         self.installing.extend(installing.then_some(member));
@@ -203,14 +203,14 @@ mod tests {
     use super::*;
 
     fn take(tracker: &mut ProgressTracker, change: Change) {
-        let asked = to_raft(change);
+        let request = to_raft(change);
         let mut changer = Changer::new(tracker);
-        let outcome = if asked.leave_joint() {
+        let outcome = if request.leave_joint() {
             changer.leave_joint()
-        } else if let Some(auto_leave) = asked.enter_joint() {
-            changer.enter_joint(auto_leave, &asked.changes)
+        } else if let Some(auto_leave) = request.enter_joint() {
+            changer.enter_joint(auto_leave, &request.changes)
         } else {
-            changer.simple(&asked.changes)
+            changer.simple(&request.changes)
         };
         let (configuration, changes) = outcome.unwrap_or_else(|error| panic!("raft refuses {change:?}: {error}"));
         tracker.apply_conf(configuration, changes, 1);

@@ -18,7 +18,7 @@ mod storage;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use conclave_state::snapshot::ArchiveMeta;
+use conclave_state::snapshot::SnapshotMeta;
 use conclave_storage::{
     fs::LogIo,
     types::{LogIndex, MemberId, Term},
@@ -28,12 +28,12 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use self::{feed::Feed, storage::Storage};
-use super::message::{Aside, Message, MessageKind};
+use super::message::{Extension, Message, MessageKind};
 use crate::log::{HardState, LogEntry, LogReader};
 
 pub(crate) use self::{
-    admit::MAX_ASKS,
-    membership::{asked, with_readiness},
+    admit::MAX_LEASE_QUERIES,
+    membership::{requested_change, with_readiness},
 };
 pub use self::{
     feed::{FeedConfig, Fetch},
@@ -67,14 +67,14 @@ pub struct RaftStart {
     pub hard_state: HardState,
     pub applied: LogIndex,
     /// This member's boot count, which is the epoch of its Raft log.
-    pub life: u64,
+    pub boot: u64,
     /// The encoded membership, from [`first_conf_state`] or a later change.
     pub conf_state: Vec<u8>,
 }
 
 /// This member's Raft status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct RaftStatus {
     pub term: Term,
     pub leader: Option<MemberId>,
     /// This member is the leader.
@@ -91,7 +91,7 @@ pub struct Standing {
 
 /// One step's output. Entries are readable by raft already; nothing of it is durable.
 #[derive(Debug, Default)]
-pub(crate) struct Taken {
+pub(crate) struct StepOutput {
     pub(crate) number: u64,
     pub(crate) entries: Vec<LogEntry>,
     pub(crate) hard_state: Option<HardState>,
@@ -103,7 +103,7 @@ pub(crate) struct Taken {
     pub(crate) committed: Vec<LogEntry>,
     pub(crate) reads: Vec<(Bytes, LogIndex)>,
     /// A snapshot that Raft accepted. The entries start after it.
-    pub(crate) archive: Option<ArchiveMeta>,
+    pub(crate) snapshot: Option<SnapshotMeta>,
 }
 
 pub(crate) struct Core<Io: LogIo> {
@@ -111,12 +111,12 @@ pub(crate) struct Core<Io: LogIo> {
     rng: ChaCha8Rng,
     drawn_for: (u64, StateRole),
     /// The leader is known to be gone, and this member has not campaigned since.
-    hurried: bool,
+    campaign_early: bool,
     feed: Feed,
     /// Members that last reported that they are installing a snapshot.
     installing: BTreeSet<MemberId>,
     /// Index of the last committed entry that was handed out, and of the last configuration change among those.
-    handed_out: u64,
+    emitted: u64,
     last_conf_change: u64,
     /// This member must not become leader.
     pub(crate) fenced: bool,
@@ -150,7 +150,7 @@ impl<Io: LogIo> Core<Io> {
             max_committed_size_per_ready: MAX_COMMITTED_BYTES,
             ..raft::Config::default()
         };
-        // Discard raft-rs's slog output. The leader, term and commit index are in `Standing` and are logged where they
+        // Discard raft-rs's slog output. The leader, term and commit index are in `RaftStatus` and are logged where they
         // change.
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&raft_config, Storage::new(reader, state, config.feed.keep_bytes), &logger)
@@ -160,12 +160,12 @@ impl<Io: LogIo> Core<Io> {
             rng: ChaCha8Rng::seed_from_u64(config.seed),
             // An impossible pair, so that the first `draw` takes effect.
             drawn_for: (u64::MAX, StateRole::Leader),
-            hurried: false,
+            campaign_early: false,
             installing: BTreeSet::new(),
-            handed_out: start.applied.0,
+            emitted: start.applied.0,
             last_conf_change: 0,
             fenced: false,
-            feed: Feed::new(config.feed.piece_entries),
+            feed: Feed::new(config.feed.batch_entries),
         };
         core.assert_started();
         core.draw();
@@ -178,15 +178,15 @@ impl<Io: LogIo> Core<Io> {
         if now != self.drawn_for {
             self.drawn_for = now;
             let raft = &mut self.raw.raft;
-            let least = raft.election_timeout();
-            let mut rest = self.rng.random_range(0..least);
+            let min = raft.election_timeout();
+            let mut rest = self.rng.random_range(0..min);
             // If the first election after losing the leader splits the vote, retry without waiting a full timeout.
-            if self.hurried && raft.state == StateRole::Candidate {
-                (raft.election_elapsed, rest) = (least, least / 5 + rest / 4 + 1);
+            if self.campaign_early && raft.state == StateRole::Candidate {
+                (raft.election_elapsed, rest) = (min, min / 5 + rest / 4 + 1);
             }
             // The pre-vote phase does not count as that first election.
-            self.hurried &= raft.state == StateRole::PreCandidate;
-            raft.set_randomized_election_timeout(stands_at(least, rest, least));
+            self.campaign_early &= raft.state == StateRole::PreCandidate;
+            raft.set_randomized_election_timeout(campaigns_at(min, rest, min));
         }
     }
 
@@ -198,31 +198,31 @@ impl<Io: LogIo> Core<Io> {
             self.raw.raft.election_elapsed += 1;
         }
         self.draw();
-        self.send_lost_pieces_again();
+        self.probe_stalled_followers();
     }
 
     /// Makes this follower stop waiting for its leader and stop rejecting votes on its behalf.
     ///
     /// Only timing changes, not the election rules. If this member is mistaken, peers that still hear the leader ignore
     /// its PreVote (Raft thesis, 9.6). Without PreVote, this does nothing.
-    pub(crate) fn leader_is_gone(&mut self) {
+    pub(crate) fn forget_leader(&mut self) {
         let raft = &mut self.raw.raft;
         if raft.state != StateRole::Follower || !raft.pre_vote {
             return;
         }
-        self.hurried = true;
-        let least = raft.election_timeout();
-        raft.election_elapsed = raft.election_elapsed.max(least);
+        self.campaign_early = true;
+        let min = raft.election_timeout();
+        raft.election_elapsed = raft.election_elapsed.max(min);
         // All followers get here at about the same time, so randomize to avoid a split vote. A quarter of a timeout is
         // 25 ticks by default, and an election takes one or two.
-        let rest = self.rng.random_range(1..=(least / 4).max(2));
-        let ticks = stands_at(raft.election_elapsed, rest, least);
+        let rest = self.rng.random_range(1..=(min / 4).max(2));
+        let ticks = campaigns_at(raft.election_elapsed, rest, min);
         raft.set_randomized_election_timeout(ticks);
     }
 
     /// Shortens the first election timeout to its random part plus two heartbeats. An existing leader should make
     /// contact by then, and a PreVote does not disrupt its followers.
-    pub(crate) fn come_early(&mut self) {
+    pub(crate) fn shorten_first_election(&mut self) {
         let raft = &mut self.raw.raft;
         raft.election_elapsed = raft.election_timeout().saturating_sub(2 * raft.heartbeat_timeout());
     }
@@ -240,16 +240,16 @@ impl<Io: LogIo> Core<Io> {
     /// Returns the reason for rejecting it.
     pub(crate) fn admit(&self, message: &Message) -> Result<(), &'static str> {
         let raft = &self.raw.raft;
-        let facts = admit::Facts {
-            me: MemberId(raft.id),
+        let info = admit::RaftContext {
+            local_id: MemberId(raft.id),
             term: Term(raft.term),
             leader: convert::member(raft.leader_id),
             leading: raft.state == StateRole::Leader,
             last: self.last_index(),
-            known: self.knows(message.from),
+            known: self.has_member(message.from),
             rounds: raft.pending_read_count(),
         };
-        admit::refuse(facts, message).map_or(Ok(()), Err)
+        admit::rejection_reason(info, message).map_or(Ok(()), Err)
     }
 
     /// Processes a message accepted by [`Core::admit`].
@@ -268,7 +268,7 @@ impl<Io: LogIo> Core<Io> {
             self.entry_is_missing(message.from, message.index, message.reject_hint);
         }
         if message.is_of_follower() {
-            self.note_installing(message.from, message.aside.as_deref() == Some(&Aside::Installing));
+            self.set_installing(message.from, message.extension.as_deref() == Some(&Extension::Installing));
         }
         let sent = self.raw.raft.msgs.len();
         let is_read = message.kind == MessageKind::ReadIndex;
@@ -277,7 +277,7 @@ impl<Io: LogIo> Core<Io> {
             let _ = self.raw.step(message);
         }
         if is_read {
-            self.ask_only_voters(sent);
+            self.drop_learner_heartbeats(sent);
         }
         self.draw();
     }
@@ -305,9 +305,9 @@ impl<Io: LogIo> Core<Io> {
 
     /// Adopts a peer's later term, stepping down if this member leads.
     pub(crate) fn defer_to(&mut self, member: MemberId, term: Term) {
-        let me = MemberId(self.raw.raft.id);
+        let local_id = MemberId(self.raw.raft.id);
         // This message kind has the fewest effects besides the term change.
-        self.step(Message::new(MessageKind::HeartbeatResponse, member, me, term));
+        self.step(Message::new(MessageKind::HeartbeatResponse, member, local_id, term));
     }
 
     /// Handles a peer that lacks entry `missing` and suggests resuming after `hint`.
@@ -337,22 +337,22 @@ impl<Io: LogIo> Core<Io> {
     }
 
     /// Returns whether Raft accepted a snapshot that [`Core::take`] has not yet returned.
-    pub(crate) fn has_taken_archive(&self) -> bool {
+    pub(crate) fn has_accepted_snapshot(&self) -> bool {
         self.raw.snap().is_some()
     }
 
     /// Sets or clears the snapshot held open for a follower.
-    pub(crate) fn offer_archive(&mut self, to: MemberId, archive: Option<ArchiveMeta>) {
-        self.raw.mut_store().offer(to, archive);
+    pub(crate) fn offer_snapshot(&mut self, to: MemberId, snapshot: Option<SnapshotMeta>) {
+        self.raw.mut_store().offer(to, snapshot);
     }
 
     /// Returns the followers for which Raft requested a snapshot since the last call.
-    pub(crate) fn take_wanted_archives(&mut self) -> Vec<MemberId> {
-        self.raw.mut_store().take_wanted()
+    pub(crate) fn take_snapshot_requests(&mut self) -> Vec<MemberId> {
+        self.raw.mut_store().take_snapshot_requests()
     }
 
     /// Reports whether the follower received its snapshot.
-    pub(crate) fn archive_sent(&mut self, to: MemberId, ok: bool) {
+    pub(crate) fn snapshot_sent(&mut self, to: MemberId, ok: bool) {
         let status = if ok { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.raw.report_snapshot(to.0, status);
     }
@@ -382,12 +382,12 @@ impl<Io: LogIo> Core<Io> {
     pub(crate) fn read_index(&mut self, context: Vec<u8>) {
         let sent = self.raw.raft.msgs.len();
         self.raw.read_index(context);
-        self.ask_only_voters(sent);
+        self.drop_learner_heartbeats(sent);
     }
 
     /// Drops a ReadIndex round's heartbeats to learners, whose responses do not count. The round's messages start at
     /// position `sent`.
-    fn ask_only_voters(&mut self, sent: usize) {
+    fn drop_learner_heartbeats(&mut self, sent: usize) {
         let raft = &mut self.raw.raft;
         if raft.prs().conf().learners().is_empty() {
             return;
@@ -422,9 +422,9 @@ impl<Io: LogIo> Core<Io> {
     }
 
     /// Returns the other live voter with the highest match index. Ties go to the lowest ID, for determinism.
-    pub(crate) fn best_successor(&self, lives: impl Fn(MemberId) -> bool) -> Option<MemberId> {
+    pub(crate) fn best_successor(&self, is_alive: impl Fn(MemberId) -> bool) -> Option<MemberId> {
         let progress = self.raw.raft.prs();
-        let voters = self.peers().filter(|(member, votes)| *votes && lives(*member)).map(|(member, _)| member);
+        let voters = self.peers().filter(|(member, votes)| *votes && is_alive(*member)).map(|(member, _)| member);
         voters.max_by_key(|member| {
             let matched = progress.get(member.0).map_or(0, |progress| progress.matched);
             (matched, std::cmp::Reverse(*member))
@@ -432,7 +432,7 @@ impl<Io: LogIo> Core<Io> {
     }
 
     /// Whether the member is in the applied configuration.
-    pub(crate) fn knows(&self, member: MemberId) -> bool {
+    pub(crate) fn has_member(&self, member: MemberId) -> bool {
         self.raw.raft.prs().get(member.0).is_some()
     }
 
@@ -455,10 +455,10 @@ impl<Io: LogIo> Core<Io> {
         self.raw.mut_store().forget(persisted, index.0);
     }
 
-    pub(crate) fn standing(&self) -> Standing {
+    pub(crate) fn raft_status(&self) -> RaftStatus {
         let raft = &self.raw.raft;
         let leading = raft.state == StateRole::Leader;
-        Standing {
+        RaftStatus {
             term: Term(raft.term),
             leader: convert::member(raft.leader_id),
             leading,
@@ -489,22 +489,22 @@ impl<Io: LogIo> Core<Io> {
     }
 
     /// Returns Raft's pending work, if any.
-    pub(crate) fn take(&mut self) -> Option<Taken> {
+    pub(crate) fn take(&mut self) -> Option<StepOutput> {
         if !self.raw.has_ready() {
             return None;
         }
         let mut ready = self.raw.ready();
         let entries = ready.take_entries();
-        let archive = (!ready.snapshot().is_empty()).then(|| convert::archive_out(ready.snapshot()));
-        if let Some(archive) = &archive {
-            self.raw.mut_store().begin_behind(archive.index, archive.term);
+        let snapshot = (!ready.snapshot().is_empty()).then(|| convert::snapshot_meta_out(ready.snapshot()));
+        if let Some(snapshot) = &snapshot {
+            self.raw.mut_store().restart_after(snapshot.index, snapshot.term);
         }
-        let taken = Taken {
+        let taken = StepOutput {
             number: ready.number(),
             hard_state: ready.hs().map(convert::hard_state_out),
             must_sync: ready.must_sync(),
             entries: storage::share(&entries),
-            send: without_overtaken(ready.take_messages().into_iter().filter_map(convert::message_out).collect()),
+            send: without_superseded(ready.take_messages().into_iter().filter_map(convert::message_out).collect()),
             held: ready.take_persisted_messages().into_iter().filter_map(convert::message_out).collect(),
             committed: ready.take_committed_entries().into_iter().map(convert::entry_out).collect(),
             reads: ready
@@ -512,7 +512,7 @@ impl<Io: LogIo> Core<Io> {
                 .into_iter()
                 .map(|state| (Bytes::from(state.request_ctx), LogIndex(state.index)))
                 .collect(),
-            archive,
+            snapshot,
         };
         self.raw.mut_store().append(entries);
         self.assert_stored();
@@ -524,7 +524,7 @@ impl<Io: LogIo> Core<Io> {
 
 /// Drops each empty append that precedes another append to the same member, since the later one also carries the commit
 /// index.
-fn without_overtaken(mut messages: Vec<Message>) -> Vec<Message> {
+fn without_superseded(mut messages: Vec<Message>) -> Vec<Message> {
     let mut later = Vec::new();
     let mut kept = Vec::with_capacity(messages.len());
     while let Some(message) = messages.pop() {
@@ -542,8 +542,8 @@ fn without_overtaken(mut messages: Vec<Message>) -> Vec<Message> {
 
 /// Returns the election timeout that expires `rest` ticks after `elapsed`. Capped below twice the minimum timeout, at
 /// which raft-rs panics.
-fn stands_at(elapsed: usize, rest: usize, least: usize) -> usize {
-    (elapsed + rest).min(2 * least - 1)
+fn campaigns_at(elapsed: usize, rest: usize, min: usize) -> usize {
+    (elapsed + rest).min(2 * min - 1)
 }
 
 #[cfg(test)]
@@ -554,7 +554,7 @@ mod tests {
     #[test]
     fn the_election_timeout_stays_within_raft_bounds() {
         for (elapsed, rest, expected) in [(100, 1, 101), (100, 25, 125), (195, 25, 199), (250, 2, 199)] {
-            assert_eq!(stands_at(elapsed, rest, 100), expected);
+            assert_eq!(campaigns_at(elapsed, rest, 100), expected);
         }
     }
 }

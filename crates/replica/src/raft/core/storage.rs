@@ -9,7 +9,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
 };
 
-use conclave_state::snapshot::ArchiveMeta;
+use conclave_state::snapshot::SnapshotMeta;
 use conclave_storage::{
     fs::LogIo,
     mutants::{self, Mutant},
@@ -31,13 +31,13 @@ pub(super) struct Storage<Io: LogIo> {
     recent_bytes: usize,
     /// Index and term of the last accepted snapshot. The log starts after it, even before the log thread discards
     /// earlier entries.
-    behind: (u64, u64),
+    last_snapshot: (u64, u64),
     /// Snapshots held open, by follower.
-    archives: BTreeMap<u64, ArchiveMeta>,
+    snapshots: BTreeMap<u64, SnapshotMeta>,
     /// Followers for which Raft requested a snapshot that is not open.
-    wanted: RefCell<BTreeSet<u64>>,
+    snapshot_requests: RefCell<BTreeSet<u64>>,
     /// Start indexes of on-disk entries that Raft wants to send, at most one per follower.
-    asked: RefCell<BTreeSet<u64>>,
+    requested: RefCell<BTreeSet<u64>>,
     /// Batches read for those requests, by first index.
     fetched: RefCell<BTreeMap<u64, Vec<eraftpb::Entry>>>,
 }
@@ -52,44 +52,44 @@ impl<Io: LogIo> Storage<Io> {
             recent: VecDeque::new(),
             recent_first,
             recent_bytes: 0,
-            behind: (0, 0),
-            archives: BTreeMap::new(),
-            wanted: RefCell::default(),
-            asked: RefCell::default(),
+            last_snapshot: (0, 0),
+            snapshots: BTreeMap::new(),
+            snapshot_requests: RefCell::default(),
+            requested: RefCell::default(),
             fetched: RefCell::default(),
         }
     }
 
     /// Restarts the log after a snapshot that Raft accepted.
-    pub(super) fn begin_behind(&mut self, index: LogIndex, term: Term) {
-        assert!(index.0 > self.behind.0, "a snapshot advances the log");
-        self.behind = (index.0, term.0);
+    pub(super) fn restart_after(&mut self, index: LogIndex, term: Term) {
+        assert!(index.0 > self.last_snapshot.0, "a snapshot advances the log");
+        self.last_snapshot = (index.0, term.0);
         self.recent.clear();
         self.recent_bytes = 0;
         self.recent_first = index.0 + 1;
     }
 
     /// Sets or clears the snapshot held open for a follower.
-    pub(super) fn offer(&mut self, to: MemberId, archive: Option<ArchiveMeta>) {
-        match archive {
-            Some(archive) => drop(self.archives.insert(to.0, archive)),
-            None => drop(self.archives.remove(&to.0)),
+    pub(super) fn offer(&mut self, to: MemberId, snapshot: Option<SnapshotMeta>) {
+        match snapshot {
+            Some(snapshot) => drop(self.snapshots.insert(to.0, snapshot)),
+            None => drop(self.snapshots.remove(&to.0)),
         }
     }
 
     /// Returns the followers for which Raft requested a snapshot since the last call.
-    pub(super) fn take_wanted(&mut self) -> Vec<MemberId> {
-        std::mem::take(self.wanted.get_mut()).into_iter().map(MemberId).collect()
+    pub(super) fn take_snapshot_requests(&mut self) -> Vec<MemberId> {
+        std::mem::take(self.snapshot_requests.get_mut()).into_iter().map(MemberId).collect()
     }
 
     /// Returns the start indexes of on-disk entries requested since the last call.
-    pub(super) fn take_asked(&mut self) -> BTreeSet<u64> {
-        std::mem::take(self.asked.get_mut())
+    pub(super) fn take_requested(&mut self) -> BTreeSet<u64> {
+        std::mem::take(self.requested.get_mut())
     }
 
     /// Keeps a request pending.
-    pub(super) fn ask(&mut self, from: u64) {
-        self.asked.get_mut().insert(from);
+    pub(super) fn request_entries(&mut self, from: u64) {
+        self.requested.get_mut().insert(from);
     }
 
     /// Stores a batch for Raft's next read at `from`.
@@ -147,17 +147,17 @@ impl<Io: LogIo> Storage<Io> {
     }
 
     fn in_memory(&self, index: u64) -> Option<&eraftpb::Entry> {
-        let place = index.checked_sub(self.recent_first)?;
-        self.recent.get(usize::try_from(place).ok()?)
+        let position = index.checked_sub(self.recent_first)?;
+        self.recent.get(usize::try_from(position).ok()?)
     }
 }
 
 fn other(error: ReadError) -> raft::Error {
     raft::Error::Store(match error {
-        ReadError::Cut => StorageError::Compacted,
+        ReadError::Truncated => StorageError::Compacted,
         ReadError::Unavailable => StorageError::Unavailable,
         // Raft panics on this error, as intended: an unreadable log is fatal.
-        ReadError::Failed(_) | ReadError::Rotten(_) => StorageError::Other(Box::new(error)),
+        ReadError::Failed(_) | ReadError::Corrupt(_) => StorageError::Other(Box::new(error)),
     })
 }
 
@@ -174,7 +174,7 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
         context: GetEntriesContext,
     ) -> raft::Result<Vec<eraftpb::Entry>> {
         let max_bytes = max_size.into().unwrap_or(u64::MAX);
-        if low <= self.behind.0 {
+        if low <= self.last_snapshot.0 {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         if low < self.recent_first && context.can_async() {
@@ -186,7 +186,7 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
             if low < self.reader.first_index().0 {
                 return Err(raft::Error::Store(StorageError::Compacted));
             }
-            self.asked.borrow_mut().insert(low);
+            self.requested.borrow_mut().insert(low);
             return Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
         }
         // Only `max_size` may shorten the result. Before it campaigns, raft-rs searches one unlimited read for
@@ -216,8 +216,8 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
         if let Some(entry) = self.in_memory(index) {
             return Ok(entry.term);
         }
-        if index <= self.behind.0 && self.behind.0 > 0 {
-            let (behind, term) = self.behind;
+        if index <= self.last_snapshot.0 && self.last_snapshot.0 > 0 {
+            let (behind, term) = self.last_snapshot;
             return if index == behind { Ok(term) } else { Err(raft::Error::Store(StorageError::Compacted)) };
         }
         if index >= self.recent_first {
@@ -230,7 +230,7 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.reader.first_index().0.max(self.behind.0 + 1))
+        Ok(self.reader.first_index().0.max(self.last_snapshot.0 + 1))
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -241,11 +241,11 @@ impl<Io: LogIo> raft::Storage for Storage<Io> {
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<eraftpb::Snapshot> {
         let first = self.reader.first_index().0;
         // A snapshot is useless if the log after it has been truncated.
-        let good = |archive: &&ArchiveMeta| archive.index.0 >= request_index && archive.index.0 + 1 >= first;
-        if let Some(snapshot) = self.archives.get(&to).filter(good).and_then(snapshot_in) {
+        let good = |meta: &&SnapshotMeta| meta.index.0 >= request_index && meta.index.0 + 1 >= first;
+        if let Some(snapshot) = self.snapshots.get(&to).filter(good).and_then(snapshot_in) {
             return Ok(snapshot);
         }
-        self.wanted.borrow_mut().insert(to);
+        self.snapshot_requests.borrow_mut().insert(to);
         Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
 }

@@ -60,7 +60,7 @@ impl<Io: LogIo> Driver<Io> {
     /// Whether a quorum of live voters has free space. `None` if this member does not lead, is still waiting for
     /// reports, or lacks a quorum for another reason.
     pub fn quorum_has_space(&mut self, now_ms: u64) -> Option<bool> {
-        if !self.standing.leading {
+        if !self.raft_status.leading {
             return None;
         }
         let due = now_ms >= *self.space.reports_due_ms.get_or_insert(now_ms + self.space.election_ms);

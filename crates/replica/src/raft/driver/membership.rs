@@ -20,11 +20,11 @@ use crate::raft::{
 impl<Io: LogIo> Driver<Io> {
     /// Reports the applied index to Raft, stopping before any membership change whose outcome is pending. Raft could
     /// otherwise campaign or accept another change under a stale configuration.
-    pub(super) fn tell_applied(&mut self) {
+    pub(super) fn report_applied(&mut self) {
         let first = self.reconfiguring.front();
         let index = first.map_or(self.applied, |first| self.applied.min(LogIndex(first.0 - 1)));
-        if index > self.told && index >= self.accepted.up_to() {
-            self.told = index;
+        if index > self.reported_applied && index >= self.accepted.up_to() {
+            self.reported_applied = index;
             self.core.applied(index);
         }
     }
@@ -32,21 +32,21 @@ impl<Io: LogIo> Driver<Io> {
     pub(super) fn reconfigured(&mut self, now_ms: u64, index: LogIndex, effect: Reconfigured, effects: &mut Effects) {
         if self.reconfiguring.front() != Some(&index) {
             // A snapshot accepted since then brought a later membership.
-            assert!(index <= self.accepted.up_to(), "each change of the membership is answered once, in order");
+            assert!(index <= self.accepted.up_to(), "each membership change gets one result, in order");
             return;
         }
         self.reconfiguring.pop_front();
         if let Some(change) = effect.change {
-            let term = self.core.standing().term;
+            let term = self.core.raft_status().term;
             let (links, changed) = (&self.links, &effect.conf_state);
-            let lives = |member| links.is_alive(member, now_ms);
-            let (conf_state, heir) = self.core.reconfigure(change, lives);
+            let is_alive = |member| links.is_alive(member, now_ms);
+            let (conf_state, successor) = self.core.reconfigure(change, is_alive);
             assert_eq!(conf_state, *changed, "raft and the state have the same membership");
-            if let Some(heir) = heir {
-                effects.send.push(Message::new(MessageKind::TimeoutNow, self.member, heir, term));
+            if let Some(successor) = successor {
+                effects.send.push(Message::new(MessageKind::TimeoutNow, self.member, successor, term));
             }
         }
-        self.tell_applied();
+        self.report_applied();
     }
 
     /// Proposes the next membership change if Raft can accept one.
@@ -54,8 +54,8 @@ impl<Io: LogIo> Driver<Io> {
         if self.changes.is_empty() {
             return;
         }
-        if !self.core.standing().leading {
-            let waiting = self.changes.give_back();
+        if !self.core.raft_status().leading {
+            let waiting = self.changes.drain();
             self.proposals.park(now_ms, waiting, &mut effects.rejected);
             return;
         }
@@ -63,17 +63,17 @@ impl<Io: LogIo> Driver<Io> {
             let Some(proposal) = self.changes.next(now_ms, &mut effects.rejected) else { return };
             let entry = conf_changes::decode(&proposal.data).expect("it was decoded when it came");
             let entry = core::with_readiness(entry, |member| self.core.is_ready(member));
-            let asked = entry.command.as_ref().and_then(|command| core::asked(command.kind.as_ref()?));
-            let change = asked.expect("only membership changes are queued here");
-            if self.loses_us(change) && self.hand_over(now_ms) {
+            let request = entry.command.as_ref().and_then(|command| core::requested_change(command.kind.as_ref()?));
+            let change = request.expect("only membership changes are queued here");
+            if self.loses_us(change) && self.transfer_leadership(now_ms) {
                 // The next leader removes this member. If the transfer fails, this is retried.
                 return;
             }
             if !self.core.propose_change(change, Bytes::from(entry.encode_to_vec())) {
                 return;
             }
-            self.changes.taken();
-            self.proposals.outstanding.add(now_ms, self.core.standing().term, proposal);
+            self.changes.pop_accepted();
+            self.proposals.outstanding.add(now_ms, self.core.raft_status().term, proposal);
         }
     }
 
@@ -81,9 +81,9 @@ impl<Io: LogIo> Driver<Io> {
     ///
     /// Raft sends it only once, and a new voter ignores it until it has applied its promotion. The cluster would then
     /// stall for an election timeout.
-    pub(super) fn remind(&mut self, member: MemberId, effects: &mut Effects) {
+    pub(super) fn resend_timeout_now(&mut self, member: MemberId, effects: &mut Effects) {
         if self.core.awaits_takeover_by(member) {
-            let term = self.core.standing().term;
+            let term = self.core.raft_status().term;
             effects.send.push(Message::new(MessageKind::TimeoutNow, self.member, member, term));
         }
     }

@@ -15,8 +15,8 @@ use super::{ConfirmedReads, Driver, Effects, Held, Persist};
 use crate::{
     log::{EntryKind, HardState, LogBatch},
     raft::{
-        core::Taken,
-        message::{Aside, Message, MessageKind},
+        core::StepOutput,
+        message::{Extension, Message, MessageKind},
     },
 };
 
@@ -30,7 +30,7 @@ pub(super) struct Ballot {
 impl Ballot {
     /// Takes the messages of step `number` that must wait for the term to be persisted. Steps up to `durable` are
     /// synced.
-    fn keep_back(
+    fn withhold(
         &mut self,
         number: u64,
         hard_state: Option<&HardState>,
@@ -45,7 +45,7 @@ impl Ballot {
 }
 
 impl<Io: LogIo> Driver<Io> {
-    pub(super) fn sort(&mut self, now_ms: u64, mut taken: Taken, effects: &mut Effects) {
+    pub(super) fn sort(&mut self, now_ms: u64, mut taken: StepOutput, effects: &mut Effects) {
         self.taken = taken.number;
         self.space.report(taken.send.iter_mut().chain(&mut taken.held));
         let changes = taken.committed.iter().filter(|entry| entry.kind != EntryKind::Normal);
@@ -53,33 +53,33 @@ impl<Io: LogIo> Driver<Io> {
         self.reconfiguring.extend(changes.map(|entry| entry.index));
         let keep_commit = self.reconfiguring.len() > before;
         self.withheld.add(taken.committed, keep_commit.then_some(taken.number));
-        if taken.archive.is_some() || self.accepted.is_under_way(self.applied) {
-            let answers = taken.send.iter_mut().chain(&mut taken.held).filter(|message| message.is_of_follower());
-            answers.for_each(|answer| answer.aside = Some(Box::new(Aside::Installing)));
+        if taken.snapshot.is_some() || self.accepted.is_in_progress(self.applied) {
+            let responses = taken.send.iter_mut().chain(&mut taken.held).filter(|message| message.is_of_follower());
+            responses.for_each(|response| response.extension = Some(Box::new(Extension::Installing)));
         }
-        let later = self.ballot.keep_back(taken.number, taken.hard_state.as_ref(), self.durable, &mut taken.send);
+        let later = self.ballot.withhold(taken.number, taken.hard_state.as_ref(), self.durable, &mut taken.send);
         effects.send.append(&mut taken.send);
         for (context, index) in taken.reads {
-            if let Some((index, mut tickets)) = self.reads.confirmed(now_ms, &context, index) {
-                let standing = self.core.standing();
-                if standing.leading {
-                    self.rescues.confirmed(standing.term, &mut tickets);
+            if let Some((index, mut tokens)) = self.reads.confirmed(now_ms, &context, index) {
+                let status = self.core.raft_status();
+                if status.leading {
+                    self.recoveries.confirmed(status.term, &mut tokens);
                 }
                 // Several rounds can end in one step. Waiting for the highest index is safe for all of them.
                 match &mut effects.reads {
                     Some(reads) => {
                         reads.index = reads.index.max(index);
-                        reads.tickets.append(&mut tickets);
+                        reads.tokens.append(&mut tokens);
                     }
-                    None => effects.reads = Some(ConfirmedReads { index, tickets }),
+                    None => effects.reads = Some(ConfirmedReads { index, tokens }),
                 }
             }
         }
-        if let Some(archive) = &taken.archive {
-            self.accepted.begin(taken.number, archive.clone());
-            self.reconfiguring.retain(|index| *index > archive.index);
-            self.withheld.begin_behind(archive.index);
-            self.proposals.outstanding.snapshot(archive.term, &mut effects.rejected);
+        if let Some(snapshot) = &taken.snapshot {
+            self.accepted.begin(taken.number, snapshot.clone());
+            self.reconfiguring.retain(|index| *index > snapshot.index);
+            self.withheld.restart_after(snapshot.index);
+            self.proposals.outstanding.snapshot(snapshot.term, &mut effects.rejected);
         }
         let mut held = taken.held;
         if mutants::is(Mutant::VoteBeforePersist) {
@@ -99,11 +99,11 @@ impl<Io: LogIo> Driver<Io> {
         self.lazy_hard_state = taken.hard_state.or(self.lazy_hard_state.take());
         if taken.must_sync || !held.is_empty() || keep_commit {
             self.submitted = taken.number;
-            self.gather.submitted(now_ms, taken.entries.last().map(|entry| entry.index));
+            self.batcher.submitted(now_ms, taken.entries.last().map(|entry| entry.index));
             effects.persist = Some(Persist {
                 batch: LogBatch {
                     ready: taken.number,
-                    reset: taken.archive.map(|archive| (archive.index, archive.term)),
+                    reset: taken.snapshot.map(|snapshot| (snapshot.index, snapshot.term)),
                     entries: taken.entries,
                     hard_state: self.lazy_hard_state.take(),
                     keep_commit,

@@ -3,49 +3,49 @@
 use conclave_state::error::Error;
 use conclave_storage::fs::LogIo;
 
-use super::{Brought, Driver, Effects, Proposal};
+use super::{Driver, Effects, Proposal, StepProposals};
 use crate::raft::{
     batching::Progress,
     conf_changes,
-    core::Standing,
-    forward::Fate,
+    core::RaftStatus,
+    forward::ForwardAction,
     message::Message,
-    proposals::{Road, refusal},
-    request::Ticket,
+    proposals::{Route, rejection},
+    request::RequestToken,
 };
 
 impl<Io: LogIo> Driver<Io> {
     /// Appends a step's proposals as one batch, or forwards them to the leader.
-    pub(super) fn propose(&mut self, now_ms: u64, brought: Brought, effects: &mut Effects) {
-        let Standing { term, leader, leading, sole, .. } = self.core.standing();
+    pub(super) fn propose(&mut self, now_ms: u64, proposals: StepProposals, effects: &mut Effects) {
+        let RaftStatus { term, leader, leading, sole, .. } = self.core.raft_status();
         if leading {
             self.proposals.lead(term);
         }
         let transferring = self.core.transferring();
-        self.gather.add(brought.theirs);
+        self.batcher.add(proposals.theirs);
         let at = Progress { leading, syncing: self.durable < self.submitted, applied: self.applied };
-        let gathers_until = if sole { None } else { self.gather.until_ms(now_ms, &at) };
-        let gathers = gathers_until.is_some();
+        let batch_deadline = if sole { None } else { self.batcher.until_ms(now_ms, &at) };
+        let is_batching = batch_deadline.is_some();
         let mut theirs = Vec::new();
-        let due = if leading && gathers { Vec::new() } else { self.gather.take() };
+        let due = if leading && is_batching { Vec::new() } else { self.batcher.take() };
         for message in due {
-            match self.proposals.judge(&message, leading.then_some(term)) {
-                Fate::Take if !transferring => theirs.push(message),
-                Fate::Take | Fate::Refuse => effects.send.push(refusal(message, false)),
-                Fate::Drop => {}
+            match self.proposals.decide_forwarded(&message, leading.then_some(term)) {
+                ForwardAction::Take if !transferring => theirs.push(message),
+                ForwardAction::Take | ForwardAction::Reject => effects.send.push(rejection(message, false)),
+                ForwardAction::Drop => {}
             }
         }
-        let road = match leader {
-            Some(_) if leading && !transferring && !gathers => Road::Here,
-            Some(leader) if !leading && !gathers => Road::To(leader, term),
-            _ => Road::None,
+        let route = match leader {
+            Some(_) if leading && !transferring && !is_batching => Route::Local,
+            Some(leader) if !leading && !is_batching => Route::To(leader, term),
+            _ => Route::None,
         };
-        let ours = self.proposals.ready(now_ms, road, term, brought.ours, &mut effects.rejected);
-        effects.again_ms = gathers_until.filter(|_| self.proposals.are_parked() || !self.gather.is_empty());
-        match road {
-            Road::Here => self.append(now_ms, theirs, ours, effects),
-            Road::To(leader, term) => self.proposals.forward(now_ms, leader, term, ours, &mut effects.send),
-            Road::None => assert!(ours.is_empty(), "all proposals are parked while there is no route to a leader"),
+        let ours = self.proposals.ready(now_ms, route, term, proposals.ours, &mut effects.rejected);
+        effects.next_step_ms = batch_deadline.filter(|_| self.proposals.are_parked() || !self.batcher.is_empty());
+        match route {
+            Route::Local => self.append(now_ms, theirs, ours, effects),
+            Route::To(leader, term) => self.proposals.forward(now_ms, leader, term, ours, &mut effects.send),
+            Route::None => assert!(ours.is_empty(), "all proposals are parked while there is no route to a leader"),
         }
     }
 
@@ -56,7 +56,7 @@ impl<Io: LogIo> Driver<Io> {
         for message in &mut theirs {
             for entry in message.entries.extract_if(.., |entry| conf_changes::is_change(&entry.data)) {
                 // No local request waits for it. The proposer responds when it applies the entry.
-                let proposal = Proposal { ticket: Ticket(0), data: entry.data };
+                let proposal = Proposal { token: RequestToken(0), data: entry.data };
                 self.changes.add(now_ms, proposal, &mut effects.rejected);
             }
         }
@@ -67,11 +67,11 @@ impl<Io: LogIo> Driver<Io> {
         let forwarded = theirs.iter().flat_map(|message| &message.entries).map(|entry| entry.data.clone());
         if !self.core.propose(forwarded.chain(ours.iter().map(|proposal| proposal.data.clone()))) {
             // Too much is uncommitted. Nothing was appended, so a definite rejection is safe.
-            effects.rejected.extend(ours.iter().map(|proposal| (proposal.ticket, Error::RequestTooManyRequests)));
-            effects.send.extend(theirs.into_iter().map(|message| refusal(message, true)));
-        } else if !self.standing.sole {
+            effects.rejected.extend(ours.iter().map(|proposal| (proposal.token, Error::RequestTooManyRequests)));
+            effects.send.extend(theirs.into_iter().map(|message| rejection(message, true)));
+        } else if !self.raft_status.sole {
             // No other leader can overwrite the entries of a sole voter.
-            let term = self.core.standing().term;
+            let term = self.core.raft_status().term;
             ours.into_iter().for_each(|proposal| self.proposals.outstanding.add(now_ms, term, proposal));
         }
     }

@@ -17,33 +17,33 @@ use conclave_storage::{
 
 use super::{Driver, Effects};
 use crate::raft::{
-    message::{Aside, Message, MessageKind, Recover, RecoverState},
-    request::Ticket,
+    message::{Extension, Message, MessageKind, Recover, RecoverState},
+    request::RequestToken,
 };
 
 /// A recovering member and the minimum index of the snapshot that it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rescue {
+pub struct RecoveryTarget {
     pub to: MemberId,
-    pub least: LogIndex,
+    pub min_index: LogIndex,
 }
 
 #[derive(Debug)]
-struct Asked {
-    question: u64,
+struct RecoveryRequest {
+    nonce: u64,
     /// The last log index when the request arrived.
     target: LogIndex,
     /// Token and deadline of the confirming ReadIndex round, while it is pending.
-    round: Option<(Ticket, u64)>,
+    round: Option<(RequestToken, u64)>,
 }
 
 /// Recovery requests, at most one per member.
 #[derive(Debug)]
-pub(super) struct Rescues {
+pub(super) struct RecoveryRequests {
     /// An unanswered round is restarted after this long, since its read has timed out.
     timeout_ms: u64,
     term: Term,
-    asked: BTreeMap<MemberId, Asked>,
+    requests: BTreeMap<MemberId, RecoveryRequest>,
 }
 
 /// The status of a recovery request.
@@ -56,88 +56,89 @@ enum Found {
     Target(LogIndex),
 }
 
-impl Rescues {
+impl RecoveryRequests {
     pub(super) fn new(timeout_ms: u64) -> Self {
-        Self { timeout_ms, term: Term(0), asked: BTreeMap::new() }
+        Self { timeout_ms, term: Term(0), requests: BTreeMap::new() }
     }
 
     /// Handles a request received by the leader of `term`, whose log ends at `last`.
-    fn ask(
+    fn handle_request(
         &mut self,
         now_ms: u64,
-        (from, question): (MemberId, u64),
+        (from, nonce): (MemberId, u64),
         (term, last): (Term, LogIndex),
-        ticket: Ticket,
+        token: RequestToken,
     ) -> Found {
         if term != self.term {
             // Results from an earlier term are invalid in this one.
             self.term = term;
-            self.asked.clear();
+            self.requests.clear();
         }
-        match self.asked.get(&from).filter(|asked| asked.question == question) {
-            Some(Asked { target, round: None, .. }) => Found::Target(*target),
-            Some(Asked { round: Some((_, until_ms)), .. }) if now_ms < *until_ms => Found::Waits,
+        match self.requests.get(&from).filter(|request| request.nonce == nonce) {
+            Some(RecoveryRequest { target, round: None, .. }) => Found::Target(*target),
+            Some(RecoveryRequest { round: Some((_, until_ms)), .. }) if now_ms < *until_ms => Found::Waits,
             _ => {
-                let round = Some((ticket, now_ms + self.timeout_ms));
-                self.asked.insert(from, Asked { question, target: last, round });
+                let round = Some((token, now_ms + self.timeout_ms));
+                self.requests.insert(from, RecoveryRequest { nonce, target: last, round });
                 Found::Begin
             }
         }
     }
 
-    /// Removes the tokens of recovery rounds from `tickets`, and marks those rounds as confirmed if the term is
+    /// Removes the tokens of recovery rounds from `tokens`, and marks those rounds as confirmed if the term is
     /// unchanged.
-    pub(super) fn confirmed(&mut self, term: Term, tickets: &mut Vec<Ticket>) {
-        if self.asked.is_empty() {
+    pub(super) fn confirmed(&mut self, term: Term, tokens: &mut Vec<RequestToken>) {
+        if self.requests.is_empty() {
             return;
         }
-        for asked in self.asked.values_mut() {
-            let Some((ticket, _)) = asked.round else { continue };
-            if let Some(place) = tickets.iter().position(|one| *one == ticket) {
-                tickets.remove(place);
+        for request in self.requests.values_mut() {
+            let Some((token, _)) = request.round else { continue };
+            if let Some(index) = tokens.iter().position(|one| *one == token) {
+                tokens.remove(index);
                 if term == self.term {
-                    asked.round = None;
+                    request.round = None;
                 }
             }
         }
     }
 
     /// The member has caught up.
-    fn over(&mut self, member: MemberId) {
-        self.asked.remove(&member);
+    fn finish(&mut self, member: MemberId) {
+        self.requests.remove(&member);
     }
 }
 
 impl<Io: LogIo> Driver<Io> {
     /// Handles a message from a recovering or just recovered member. These bypass Raft and do not make the sender
     /// eligible to lead.
-    pub(super) fn rescue(&mut self, now_ms: u64, message: &Message, effects: &mut Effects) {
-        let standing = self.core.standing();
+    pub(super) fn handle_recovery(&mut self, now_ms: u64, message: &Message, effects: &mut Effects) {
+        let status = self.core.raft_status();
         match (message.kind, message.recover()) {
-            (MessageKind::RecoverAsk, Some(recover)) => {
+            (MessageKind::RecoverRequest, Some(recover)) => {
                 let (from, mut found) = (message.from, None);
-                if standing.leading && message.term > standing.term {
+                if status.leading && message.term > status.term {
                     // The member has a later term and would not trust this leader, so step down.
                     self.core.defer_to(from, message.term);
-                } else if standing.leading {
-                    let ticket = self.next_desk_ticket();
-                    let question = (from, recover.question);
-                    let asked = self.rescues.ask(now_ms, question, (standing.term, self.core.last_index()), ticket);
-                    match asked {
-                        Found::Begin => self.reads.add(now_ms, vec![ticket]),
-                        Found::Target(least) if least > message.index => {
-                            effects.rescues.push(Rescue { to: from, least });
+                } else if status.leading {
+                    let token = self.next_query_token();
+                    let nonce = (from, recover.nonce);
+                    let request =
+                        self.recoveries.handle_request(now_ms, nonce, (status.term, self.core.last_index()), token);
+                    match request {
+                        Found::Begin => self.reads.add(now_ms, vec![token]),
+                        Found::Target(min_index) if min_index > message.index => {
+                            effects.recoveries.push(RecoveryTarget { to: from, min_index });
                         }
                         Found::Waits | Found::Target(_) => {}
                     }
-                    found = Some(asked);
+                    found = Some(request);
                 }
-                let (recover, index) = answer(recover, found);
-                let answer = Message::new(MessageKind::RecoverAnswer, self.member, from, self.core.standing().term);
-                effects.send.push(Message { index, ..answer }.with(Aside::Recover(recover)));
+                let (recover, index) = response(recover, found);
+                let reply = Message::new(MessageKind::RecoverResponse, self.member, from, self.core.raft_status().term);
+                effects.send.push(Message { index, ..reply }.with(Extension::Recover(recover)));
             }
             (MessageKind::Recovered, _) => {
-                self.rescues.over(message.from);
+                self.recoveries.finish(message.from);
                 self.core.peer_resumes(message.from, message.index);
             }
             // A response to a request from an earlier boot.
@@ -147,7 +148,7 @@ impl<Io: LogIo> Driver<Io> {
 }
 
 /// Builds the response to a recovery request.
-fn answer(recover: Recover, found: Option<Found>) -> (Recover, LogIndex) {
+fn response(recover: Recover, found: Option<Found>) -> (Recover, LogIndex) {
     let (state, index) = match found {
         None => (RecoverState::Follows, LogIndex(0)),
         Some(Found::Begin | Found::Waits) => (RecoverState::Confirms, LogIndex(0)),
@@ -164,26 +165,30 @@ mod tests {
 
     #[test]
     fn a_recovery_target_needs_a_read_round_in_the_current_term() {
-        let mut rescues = Rescues::new(1_000);
-        let ask = |rescues: &mut Rescues, now_ms, question, term, last, ticket| {
-            rescues.ask(now_ms, (M, question), (Term(term), LogIndex(last)), Ticket(ticket))
+        let mut recoveries = RecoveryRequests::new(1_000);
+        let send = |recoveries: &mut RecoveryRequests, now_ms, nonce, term, last, token| {
+            recoveries.handle_request(now_ms, (M, nonce), (Term(term), LogIndex(last)), RequestToken(token))
         };
-        assert_eq!(ask(&mut rescues, 0, 1, 5, 100, 1), Found::Begin);
-        assert_eq!(ask(&mut rescues, 999, 1, 5, 120, 2), Found::Waits);
-        let mut tickets = vec![Ticket(9), Ticket(2)];
-        rescues.confirmed(Term(5), &mut tickets);
-        assert_eq!(tickets.len(), 2, "not of a round of ours");
-        assert_eq!(ask(&mut rescues, 1_000, 1, 5, 130, 3), Found::Begin, "the first round was lost");
-        tickets = vec![Ticket(3), Ticket(9)];
-        rescues.confirmed(Term(5), &mut tickets);
-        assert_eq!(tickets, [Ticket(9)]);
-        assert_eq!(ask(&mut rescues, 5_000, 1, 5, 200, 4), Found::Target(LogIndex(130)));
-        assert_eq!(ask(&mut rescues, 5_000, 2, 5, 200, 5), Found::Begin, "another life asks");
-        assert_eq!(ask(&mut rescues, 5_000, 2, 6, 210, 6), Found::Begin, "another leadership");
-        tickets = vec![Ticket(5)];
-        rescues.confirmed(Term(6), &mut tickets);
-        assert_eq!(ask(&mut rescues, 5_001, 2, 6, 220, 7), Found::Waits, "a round of the earlier one proves nothing");
-        rescues.over(M);
-        assert_eq!(ask(&mut rescues, 5_002, 2, 6, 230, 8), Found::Begin);
+        assert_eq!(send(&mut recoveries, 0, 1, 5, 100, 1), Found::Begin);
+        assert_eq!(send(&mut recoveries, 999, 1, 5, 120, 2), Found::Waits);
+        let mut tokens = vec![RequestToken(9), RequestToken(2)];
+        recoveries.confirmed(Term(5), &mut tokens);
+        assert_eq!(tokens.len(), 2, "not of a round of ours");
+        assert_eq!(send(&mut recoveries, 1_000, 1, 5, 130, 3), Found::Begin, "the first round was lost");
+        tokens = vec![RequestToken(3), RequestToken(9)];
+        recoveries.confirmed(Term(5), &mut tokens);
+        assert_eq!(tokens, [RequestToken(9)]);
+        assert_eq!(send(&mut recoveries, 5_000, 1, 5, 200, 4), Found::Target(LogIndex(130)));
+        assert_eq!(send(&mut recoveries, 5_000, 2, 5, 200, 5), Found::Begin, "another life asks");
+        assert_eq!(send(&mut recoveries, 5_000, 2, 6, 210, 6), Found::Begin, "another leadership");
+        tokens = vec![RequestToken(5)];
+        recoveries.confirmed(Term(6), &mut tokens);
+        assert_eq!(
+            send(&mut recoveries, 5_001, 2, 6, 220, 7),
+            Found::Waits,
+            "a round of the earlier one proves nothing"
+        );
+        recoveries.finish(M);
+        assert_eq!(send(&mut recoveries, 5_002, 2, 6, 230, 8), Found::Begin);
     }
 }

@@ -12,9 +12,9 @@ use super::Driver;
 
 /// A write is late if it exceeds both this multiple of its commit time and a heartbeat interval.
 const LATE: u64 = 4;
-/// Election timeouts for which writes must be continuously late. `AGAIN` is the number between transfer attempts.
-const BORNE: u64 = 2;
-const AGAIN: u64 = 10;
+/// Election timeouts for which writes must be continuously late. `RETRY_ELECTIONS` is the number between transfer attempts.
+const TOLERATED_ELECTIONS: u64 = 2;
+const RETRY_ELECTIONS: u64 = 10;
 
 /// The leader's log progress.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +29,7 @@ struct Writes {
 #[derive(Debug)]
 struct Race {
     of: Writes,
-    began_ms: u64,
+    started_ms: u64,
     /// How long the followers took to commit.
     commit_ms: Option<u64>,
 }
@@ -51,27 +51,27 @@ impl SlowDisk {
 
     /// Returns whether leadership should be transferred. Call after each step, with `None` if this member is not the
     /// leader.
-    fn look(&mut self, now_ms: u64, writes: Option<Writes>) -> bool {
+    fn should_transfer(&mut self, now_ms: u64, writes: Option<Writes>) -> bool {
         let Some(now) = writes else {
             (self.race, self.lost_ms) = (None, 0);
             return false;
         };
         let mut losing_ms = 0;
         if let Some(race) = &mut self.race {
-            let took_ms = now_ms - race.began_ms;
-            race.commit_ms = race.commit_ms.or((now.commit >= race.of.last).then_some(took_ms));
-            let is_late = race.commit_ms.is_some_and(|commit_ms| took_ms > self.heartbeat_ms.max(LATE * commit_ms));
-            losing_ms = if is_late { self.lost_ms + took_ms } else { 0 };
+            let elapsed_ms = now_ms - race.started_ms;
+            race.commit_ms = race.commit_ms.or((now.commit >= race.of.last).then_some(elapsed_ms));
+            let is_late = race.commit_ms.is_some_and(|commit_ms| elapsed_ms > self.heartbeat_ms.max(LATE * commit_ms));
+            losing_ms = if is_late { self.lost_ms + elapsed_ms } else { 0 };
             if now.durable >= race.of.submitted {
                 (self.race, self.lost_ms) = (None, losing_ms);
             }
         }
         if self.race.is_none() && now.durable < now.submitted {
-            self.race = Some(Race { of: now, began_ms: now_ms, commit_ms: None });
+            self.race = Some(Race { of: now, started_ms: now_ms, commit_ms: None });
         }
-        let is_due = losing_ms >= BORNE * self.election_ms && now_ms >= self.next_ms;
+        let is_due = losing_ms >= TOLERATED_ELECTIONS * self.election_ms && now_ms >= self.next_ms;
         if is_due {
-            self.next_ms = now_ms + AGAIN * self.election_ms;
+            self.next_ms = now_ms + RETRY_ELECTIONS * self.election_ms;
         }
         is_due
     }
@@ -79,9 +79,10 @@ impl SlowDisk {
 
 impl<Io: LogIo> Driver<Io> {
     pub(super) fn is_too_slow(&mut self, now_ms: u64) -> bool {
-        let (submitted, durable, commit) = (self.submitted, self.durable, self.standing.commit);
-        let writes = self.standing.leading.then(|| Writes { submitted, durable, last: self.core.last_index(), commit });
-        self.disk.look(now_ms, writes)
+        let (submitted, durable, commit) = (self.submitted, self.durable, self.raft_status.commit);
+        let writes =
+            self.raft_status.leading.then(|| Writes { submitted, durable, last: self.core.last_index(), commit });
+        self.disk.should_transfer(now_ms, writes)
     }
 }
 
@@ -93,19 +94,19 @@ mod tests {
     /// takes `others`.
     fn offers(own: &[u64], others: u64) -> Vec<u64> {
         let (mut disk, mut offered) = (SlowDisk::new(100, 1_000), Vec::new());
-        let (mut number, mut began) = (1, 0);
+        let (mut number, mut start_revision) = (1, 0);
         for now in (0..15_000).step_by(10) {
             let own = own[number as usize % own.len()];
-            let done = |ms| number - u64::from(now < began + ms);
+            let done = |ms| number - u64::from(now < start_revision + ms);
             let at = Writes {
                 submitted: number,
                 durable: done(own),
                 last: LogIndex(number),
                 commit: LogIndex(done(others)),
             };
-            offered.extend(disk.look(now, Some(at)).then_some(now));
-            if now >= began + own.max(others) {
-                (number, began) = (number + 1, now + 10);
+            offered.extend(disk.should_transfer(now, Some(at)).then_some(now));
+            if now >= start_revision + own.max(others) {
+                (number, start_revision) = (number + 1, now + 10);
             }
         }
         offered

@@ -41,7 +41,7 @@ impl<Io: LogIo> Driver<Io> {
     }
 
     /// Starts a transfer to the best voter. Returns false if there is none.
-    pub(super) fn hand_over(&mut self, now_ms: u64) -> bool {
+    pub(super) fn transfer_leadership(&mut self, now_ms: u64) -> bool {
         self.transfer.cancel();
         self.try_next_successor(now_ms)
     }
@@ -54,10 +54,10 @@ impl<Io: LogIo> Driver<Io> {
             if self.transfer.tried.last().is_some_and(failed) {
                 self.try_next_successor(now_ms);
             }
-        } else if self.standing.leading
+        } else if self.raft_status.leading
             && now_ms >= self.transfer.next_resign_ms
             && self.should_resign(now_ms)
-            && self.hand_over(now_ms)
+            && self.transfer_leadership(now_ms)
         {
             self.transfer.next_resign_ms = now_ms + RESIGN_BACKOFF_ELECTIONS * self.transfer.election_ms;
         }

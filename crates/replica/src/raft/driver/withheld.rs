@@ -42,7 +42,7 @@ impl Withheld {
     }
 
     /// Drops the entries covered by a snapshot at `index`.
-    pub(super) fn begin_behind(&mut self, index: LogIndex) {
+    pub(super) fn restart_after(&mut self, index: LogIndex) {
         for (_, entries) in &mut self.0 {
             entries.retain(|entry| entry.index > index);
         }
@@ -76,7 +76,7 @@ mod tests {
         assert_eq!(withheld.release(6), []);
         assert_eq!(withheld.release(7), entries(3..6));
         withheld.add(entries(7..9), None);
-        withheld.begin_behind(LogIndex(7));
+        withheld.restart_after(LogIndex(7));
         assert_eq!(withheld.release(9), entries(8..9));
     }
 }

@@ -8,7 +8,7 @@ use std::{
 use bytes::{Buf, Bytes};
 
 use super::{BRANCH, HEAD, LEAF, META_BYTES, VERSION, fnv1a, is_bolt};
-use crate::etcd_file::Unfit;
+use crate::etcd_file::InvalidFile;
 
 /// A branch has two children at least, and no file has 2^40 pages.
 const MAX_DEPTH: usize = 40;
@@ -19,7 +19,7 @@ const MAX_ELEMENT_BYTES: usize = 1 << 30;
 /// etcd has ten.
 const MAX_BUCKETS: usize = 1_000;
 
-type Each<'e> = dyn FnMut(Bytes, Bytes) -> Result<(), Unfit> + 'e;
+type Each<'e> = dyn FnMut(Bytes, Bytes) -> Result<(), InvalidFile> + 'e;
 
 pub(in crate::etcd_file) struct Reader<R> {
     pub(in crate::etcd_file) source: R,
@@ -43,11 +43,11 @@ struct Node {
     length: u64,
 }
 
-fn damaged(what: impl Into<String>) -> Unfit {
-    Unfit::Damaged(what.into())
+fn damaged(description: impl Into<String>) -> InvalidFile {
+    InvalidFile::Damaged(description.into())
 }
 
-fn bytes_at(source: &mut (impl Read + Seek), at: u64, length: u64) -> Result<Bytes, Unfit> {
+fn bytes_at(source: &mut (impl Read + Seek), at: u64, length: u64) -> Result<Bytes, InvalidFile> {
     let mut bytes = vec![0; usize::try_from(length).expect("the length is bounded by the node size")];
     source.seek(SeekFrom::Start(at))?;
     match source.read_exact(&mut bytes) {
@@ -57,10 +57,10 @@ fn bytes_at(source: &mut (impl Read + Seek), at: u64, length: u64) -> Result<Byt
 }
 
 impl Meta {
-    fn read(source: &mut (impl Read + Seek), at: u64) -> Result<Self, Unfit> {
+    fn read(source: &mut (impl Read + Seek), at: u64) -> Result<Self, InvalidFile> {
         let page = bytes_at(source, at, (HEAD + META_BYTES + 8) as u64)?;
         if at == 0 && !is_bolt(&page) {
-            return Err(Unfit::Foreign);
+            return Err(InvalidFile::Foreign);
         }
         let mut rest = page.slice(HEAD..);
         let [_, version, page_bytes, _] = [(); 4].map(|()| rest.get_u32_le());
@@ -71,14 +71,14 @@ impl Meta {
             return Err(damaged("meta page checksum mismatch"));
         }
         if version != VERSION {
-            return Err(Unfit::Newer(format!("version {version} of bbolt's format")));
+            return Err(InvalidFile::Newer(format!("version {version} of bbolt's format")));
         }
         Ok(Self { page_bytes: page_bytes.into(), root, pages, transaction })
     }
 }
 
 impl<R: Read + Seek> Reader<R> {
-    pub(in crate::etcd_file) fn open(mut source: R) -> Result<Self, Unfit> {
+    pub(in crate::etcd_file) fn open(mut source: R) -> Result<Self, InvalidFile> {
         let first = Meta::read(&mut source, 0)?;
         let second = Meta::read(&mut source, first.page_bytes)?;
         let meta = if second.transaction > first.transaction { second } else { first };
@@ -89,7 +89,7 @@ impl<R: Read + Seek> Reader<R> {
         let mut reader = Self { source, meta, buckets: BTreeMap::new(), budget: 0 };
         reader.tree(root, &mut |name, bucket| {
             buckets.insert(name, bucket);
-            if buckets.len() > MAX_BUCKETS { Err(Unfit::Foreign) } else { Ok(()) }
+            if buckets.len() > MAX_BUCKETS { Err(InvalidFile::Foreign) } else { Ok(()) }
         })?;
         Ok(Self { buckets, ..reader })
     }
@@ -105,11 +105,11 @@ impl<R: Read + Seek> Reader<R> {
     }
 
     /// Visits a bucket's records in key order. A missing bucket counts as empty.
-    pub(in crate::etcd_file) fn walk(&mut self, name: &[u8], each: &mut Each<'_>) -> Result<(), Unfit> {
+    pub(in crate::etcd_file) fn walk(&mut self, name: &[u8], each: &mut Each<'_>) -> Result<(), InvalidFile> {
         self.buckets.get(name).cloned().map_or(Ok(()), |bucket| self.tree(bucket, each))
     }
 
-    fn tree(&mut self, bucket: Bytes, each: &mut Each<'_>) -> Result<(), Unfit> {
+    fn tree(&mut self, bucket: Bytes, each: &mut Each<'_>) -> Result<(), InvalidFile> {
         self.budget = self.meta.pages;
         let root = match bucket.get(..HEAD).ok_or_else(|| damaged("a bucket is truncated"))?.get_u64_le() {
             0 => Node { buffered: bucket.slice(HEAD..), offset: 0, length: (bucket.len() - HEAD) as u64 },
@@ -123,13 +123,13 @@ impl<R: Read + Seek> Reader<R> {
     }
 
     /// Reads a page with its overflow pages.
-    fn page(&mut self, number: u64) -> Result<Node, Unfit> {
+    fn page(&mut self, number: u64) -> Result<Node, InvalidFile> {
         let wrong = || damaged(format!("page {number} is at an invalid position"));
         let Meta { page_bytes, pages, .. } = self.meta;
-        let left = pages.checked_sub(number).ok_or_else(wrong)?;
+        let remaining = pages.checked_sub(number).ok_or_else(wrong)?;
         let page = bytes_at(&mut self.source, number * page_bytes, page_bytes)?;
         let spans = u64::from((&page[12..]).get_u32_le()) + 1;
-        if (&page[..]).get_u64_le() != number || spans > left.min(self.budget) {
+        if (&page[..]).get_u64_le() != number || spans > remaining.min(self.budget) {
             return Err(wrong());
         }
         self.budget -= spans;
@@ -138,22 +138,22 @@ impl<R: Read + Seek> Reader<R> {
         Ok(Node { buffered, offset, length })
     }
 
-    fn part(&mut self, node: &Node, at: usize, length: usize) -> Result<Bytes, Unfit> {
+    fn part(&mut self, node: &Node, at: usize, length: usize) -> Result<Bytes, InvalidFile> {
         match at.checked_add(length).filter(|end| *end as u64 <= node.length) {
             None => Err(damaged("an element lies outside its page")),
             Some(end) if end <= node.buffered.len() => Ok(node.buffered.slice(at..end)),
-            Some(_) if length > MAX_ELEMENT_BYTES => Err(Unfit::Newer(format!("a record of {length} bytes"))),
+            Some(_) if length > MAX_ELEMENT_BYTES => Err(InvalidFile::Newer(format!("a record of {length} bytes"))),
             Some(_) => bytes_at(&mut self.source, node.offset + at as u64, length as u64),
         }
     }
 
-    fn node(&mut self, page: &Node, depth: usize, each: &mut Each<'_>) -> Result<(), Unfit> {
+    fn node(&mut self, page: &Node, depth: usize, each: &mut Each<'_>) -> Result<(), InvalidFile> {
         let mut head = self.part(page, 8, 4)?;
         let (kind, count) = (head.get_u16_le(), usize::from(head.get_u16_le()));
         if kind != LEAF && (kind != BRANCH || depth == MAX_DEPTH) {
             return Err(damaged("a tree page is neither a branch nor a leaf"));
         }
-        for at in (1..=count).map(|place| place * HEAD) {
+        for at in (1..=count).map(|position| position * HEAD) {
             let mut element = self.part(page, at, HEAD)?;
             if kind == BRANCH {
                 let child = self.page((&element[8..]).get_u64_le())?;

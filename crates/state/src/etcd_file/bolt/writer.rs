@@ -25,13 +25,13 @@ const NO_FREE_LIST: u64 = u64::MAX;
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::etcd_file) struct Size {
     bytes: usize,
-    longest_key: usize,
+    max_key_len: usize,
 }
 
 impl Size {
     pub(in crate::etcd_file) fn add(&mut self, key: &[u8], value: &[u8]) {
         self.bytes += HEAD + key.len() + value.len();
-        self.longest_key = self.longest_key.max(key.len());
+        self.max_key_len = self.max_key_len.max(key.len());
     }
 
     /// Bytes of a file with these buckets.
@@ -40,7 +40,7 @@ impl Size {
             let leaves = size.bytes / LEAF_BYTES + 1;
             let nodes = leaves + leaves / (CHILDREN - 1) + 1;
             // Each node has a header, is an element of its parent, and wastes less than a page.
-            (size.bytes + nodes * (2 * HEAD + size.longest_key)) / PAGE + nodes
+            (size.bytes + nodes * (2 * HEAD + size.max_key_len)) / PAGE + nodes
         };
         // Two meta pages, and the root.
         ((buckets.iter().map(pages).sum::<usize>() + 3) * PAGE) as u64

@@ -29,7 +29,7 @@ pub(super) struct Model {
 
 /// The expected result of a read.
 #[derive(Debug, PartialEq)]
-pub(super) struct Answer {
+pub(super) struct ExpectedRead {
     pub(super) kvs: Vec<KeyValue>,
     pub(super) count: i64,
     pub(super) more: bool,
@@ -60,7 +60,7 @@ impl Model {
     /// Discards everything above `revision`. Compactions are durable and remain.
     pub(super) fn roll_back(&mut self, revision: i64) {
         self.events.retain(|event| event.revision <= revision);
-        self.bucket.retain(|place, _| place.0 <= revision);
+        self.bucket.retain(|position, _| position.0 <= revision);
         self.revision = revision;
     }
 
@@ -73,7 +73,7 @@ impl Model {
             .filter(|event| event.put.is_some() || event.revision == revision)
             .map(|event| (event.revision, event.sub))
             .collect();
-        self.bucket.retain(|place, _| place.0 > revision || kept.contains(place));
+        self.bucket.retain(|position, _| position.0 > revision || kept.contains(position));
     }
 
     pub(super) fn keys(&self) -> BTreeSet<Vec<u8>> {
@@ -105,12 +105,12 @@ impl Model {
     }
 
     /// etcd's steps, one after the other: fetch, filter, sort, cut.
-    pub(super) fn range(&self, query: &Query) -> Answer {
+    pub(super) fn range(&self, query: &Query) -> ExpectedRead {
         let revision = if query.revision.0 <= 0 { self.revision } else { query.revision.0 };
         let all = self.list(&query.range, revision);
         let count = all.len() as i64;
         if query.count_only {
-            return Answer { kvs: Vec::new(), count, more: false };
+            return ExpectedRead { kvs: Vec::new(), count, more: false };
         }
         let bounds = [query.min_mod.0, query.max_mod.0, query.min_create.0, query.max_create.0];
         let filtered = bounds.iter().any(|bound| *bound != 0);
@@ -147,7 +147,7 @@ impl Model {
                 kv.lease = if by_value { kv.lease } else { 0 };
             }
         }
-        Answer { kvs, count, more }
+        ExpectedRead { kvs, count, more }
     }
 
     /// Each change from a revision on: revision, sub, kind, new, previous.
@@ -177,14 +177,14 @@ impl Model {
             .map(|event| (event.revision, event.sub))
             .collect();
         let mut hash = crc32c::crc32c(b"key");
-        for (place, (deletion, kv)) in self.bucket.range(..(revision + 1, 0)) {
-            let dropped = place.0 <= self.compacted && !keep.is_empty() && !keep.contains(place);
-            if dropped || (place.0 == self.compacted && *deletion) {
+        for (position, (deletion, kv)) in self.bucket.range(..(revision + 1, 0)) {
+            let dropped = position.0 <= self.compacted && !keep.is_empty() && !keep.contains(position);
+            if dropped || (position.0 == self.compacted && *deletion) {
                 continue;
             }
-            let mut record = place.0.to_be_bytes().to_vec();
+            let mut record = position.0.to_be_bytes().to_vec();
             record.push(b'_');
-            record.extend(i64::from(place.1).to_be_bytes());
+            record.extend(i64::from(position.1).to_be_bytes());
             if *deletion {
                 record.push(b't');
             }

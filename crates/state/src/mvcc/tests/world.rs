@@ -11,7 +11,7 @@ use conclave_storage::{
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::model::{Answer, Model};
+use super::model::{ExpectedRead, Model};
 use crate::mvcc::{
     Change, Changes, KeyRange, Kind, Position, Query, Sort, SortTarget, VersionRef, compact, count::count, feed,
     hash::hash_in_passes, range,
@@ -130,7 +130,7 @@ impl World {
                 }
                 Op::Delete(range) => {
                     let deleted = changes.delete(range);
-                    assert_eq!(deleted.rest, None, "small keys fit into a piece");
+                    assert_eq!(deleted.rest, None, "small keys fit in one chunk");
                     assert_eq!(deleted.kvs, self.model.list(range, self.at.revision.0 + 1));
                     for kv in &deleted.kvs {
                         self.model.change(sub, &kv.key, None);
@@ -139,16 +139,16 @@ impl World {
                 }
             }
         }
-        assert_eq!(changes.made(), Sub(sub));
+        assert_eq!(changes.count(), Sub(sub));
         let changes = changes.take();
         self.engine.write(batch);
         if sub > 0 {
             self.at.revision = self.at.revision.next();
             self.model.commit();
         }
-        let told: Vec<_> = flat(self.model.revision, &changes).collect();
+        let reported: Vec<_> = flat(self.model.revision, &changes).collect();
         let from = if sub > 0 { self.model.revision } else { self.model.revision + 1 };
-        assert_eq!(told, self.model.feed(from));
+        assert_eq!(reported, self.model.feed(from));
     }
 
     pub(super) fn query(&mut self, revisions: Range<i64>) -> Query {
@@ -185,23 +185,23 @@ impl World {
         let mut kvs = Vec::new();
         let summary = range(&self.engine.view(), self.at, query, &mut |version| kvs.push(owned(version)));
         let summary = summary.unwrap_or_else(|error| panic!("{error} for {query:?} at {:?}", self.at));
-        let answer = Answer { kvs, count: summary.count, more: summary.more };
-        assert_eq!(answer, self.model.range(query), "{query:?} at {:?}", self.at);
+        let response = ExpectedRead { kvs, count: summary.count, more: summary.more };
+        assert_eq!(response, self.model.range(query), "{query:?} at {:?}", self.at);
     }
 
     pub(super) fn check_feed(&mut self, from: i64) {
         let max_bytes = self.rng.random_range(0..200);
         let mut next = Revision(from);
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         while next <= self.at.revision {
             let chunk = feed(&self.engine.view(), self.at, next, max_bytes).expect("not compacted");
             assert!(chunk.next > next, "at least one revision");
             for (revision, changes) in &chunk.changes {
-                told.extend(flat(revision.0, changes));
+                reported.extend(flat(revision.0, changes));
             }
             next = chunk.next;
         }
-        assert_eq!(told, self.model.feed(from), "from {from} at {:?}", self.at);
+        assert_eq!(reported, self.model.feed(from), "from {from} at {:?}", self.at);
     }
 
     pub(super) fn check_hash(&mut self, revision: i64) {

@@ -15,7 +15,7 @@ fn repeat(size: usize, separator: &str, each: impl Fn(usize) -> String) -> Strin
 fn assert_linear(prepare: impl Fn(&mut World, usize) -> String) {
     let costs = [6, 60, 600].map(|size| {
         let engine = MemoryEngine::new(0);
-        let mut world = World::over(engine.clone().into(), Limits::default());
+        let mut world = World::with_engine(engine.clone().into(), Limits::default());
         world.state.set_recipients(Recipients::None);
         world.run("grant 1 5000");
         world.run(&format!("txn then {}", repeat(size, " ; ", |n| format!("put k{n:04} v lease=1"))));

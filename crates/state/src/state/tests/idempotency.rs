@@ -32,7 +32,7 @@ fn send(world: &mut World, kind: Kind, level: u32, user: Option<&str>) -> Result
     applied.reply.map(|_| applied.revision.0)
 }
 
-fn assert_each_refuses_the_others(lines: &[&str], level: u32) {
+fn assert_each_rejects_the_others(lines: &[&str], level: u32) {
     for first in lines {
         let mut world = World::new(small());
         let revision = send(&mut world, colliding(first), level, None);
@@ -46,16 +46,16 @@ fn assert_each_refuses_the_others(lines: &[&str], level: u32) {
 
 #[test]
 fn colliding_requests_are_refused() {
-    assert_each_refuses_the_others(&["put a ____", "put b ____", "del a____", "txn then put a ____"], 2);
+    assert_each_rejects_the_others(&["put a ____", "put b ____", "del a____", "txn then put a ____"], 2);
 }
 
 #[test]
 fn collisions_in_logs_of_level_1_do_not_panic() {
     let shapes =
         ["put a ____", "del a____", "txn then put a ____", "txn then del a____", "txn then { then del a____ }"];
-    assert_each_refuses_the_others(&shapes, 1);
+    assert_each_rejects_the_others(&shapes, 1);
     let too_long_to_remember = format!("txn then {}del a____", "del a ; ".repeat(5_000));
-    assert_each_refuses_the_others(&[&too_long_to_remember, "put a ____", "del a____"], 1);
+    assert_each_rejects_the_others(&[&too_long_to_remember, "put a ____", "del a____"], 1);
 }
 
 #[test]

@@ -35,19 +35,19 @@ fn member(engine: Engine, entries: usize) -> World {
 }
 
 /// Splits a state's records into batches, as a snapshot does.
-fn pieces(dump: &Dump) -> Vec<Dump> {
+fn batches(dump: &Dump) -> Vec<Dump> {
     dump.chunks(5).map(<[_]>::to_vec).collect()
 }
 
 /// Runs the first `steps` steps of an install. Returns true if it completed.
-fn install(state: &mut State, point: &Point, pieces: &[Dump], steps: usize) -> bool {
+fn install(state: &mut State, point: &Point, chunks: &[Dump], steps: usize) -> bool {
     if steps > 0 {
         state.install_begin(point.index, point.term);
     }
-    for piece in pieces.iter().take(steps.saturating_sub(1)) {
-        state.install_piece(piece.iter().map(|(family, key, value)| (*family, &key[..], Bytes::from(value.clone()))));
+    for chunk in chunks.iter().take(steps.saturating_sub(1)) {
+        state.install_batch(chunk.iter().map(|(family, key, value)| (*family, &key[..], Bytes::from(value.clone()))));
     }
-    let all = steps >= pieces.len() + 2;
+    let all = steps >= chunks.len() + 2;
     if all {
         state.install_end();
     }
@@ -96,31 +96,31 @@ fn check(mut state: State, source: &Source) {
 #[test]
 fn a_crash_at_any_step_leaves_the_old_or_the_new_state() {
     let source = source();
-    let pieces = pieces(&source.dump);
-    assert!(pieces.len() > 10 && source.point.index == LogIndex(160));
-    for steps in 0..=pieces.len() + 2 {
+    let chunks = batches(&source.dump);
+    assert!(chunks.len() > 10 && source.point.index == LogIndex(160));
+    for steps in 0..=chunks.len() + 2 {
         for seed in 0..6 {
-            let twin = MemoryEngine::new(seed);
-            let mut world = member(twin.clone().into(), 60);
+            let memory = MemoryEngine::new(seed);
+            let mut world = member(memory.clone().into(), 60);
             let before = dump(&world.view().view);
             let published = world.state.published();
-            let done = install(&mut world.state, &source.point, &pieces, steps);
+            let done = install(&mut world.state, &source.point, &chunks, steps);
             if !done {
-                assert_eq!(dump(&published.load().view), before, "readers keep what they had until the end");
+                assert_eq!(dump(&published.load().view), before, "readers see the old state until the install ends");
             }
             drop(world);
             let mut rng = ChaCha8Rng::seed_from_u64(seed);
-            let twin = twin.crash(&mut rng);
-            let mut state = State::open_with(twin.clone().into(), small());
+            let memory = memory.crash(&mut rng);
+            let mut state = State::open_with(memory.clone().into(), small());
             if done {
                 check(state, &source);
                 continue;
             }
             assert!(state.applied().0 <= LogIndex(60), "a state of the time before");
             // Crash the second attempt too.
-            install(&mut state, &source.point, &pieces, rng.random_range(0..pieces.len()));
-            let mut state = State::open_with(twin.crash(&mut rng).into(), small());
-            assert!(install(&mut state, &source.point, &pieces, usize::MAX));
+            install(&mut state, &source.point, &chunks, rng.random_range(0..chunks.len()));
+            let mut state = State::open_with(memory.crash(&mut rng).into(), small());
+            assert!(install(&mut state, &source.point, &chunks, usize::MAX));
             check(state, &source);
         }
     }
@@ -129,18 +129,18 @@ fn a_crash_at_any_step_leaves_the_old_or_the_new_state() {
 /// Interrupts installs in durable stores, which `open` opens by number. `conclave-disk` runs this.
 pub fn check_install_survives_reopening(open: &dyn Fn(usize) -> Engine) {
     let source = source();
-    let pieces = pieces(&source.dump);
-    for steps in [0, 1, 2, pieces.len() / 2, pieces.len() + 1, pieces.len() + 2] {
+    let chunks = batches(&source.dump);
+    for steps in [0, 1, 2, chunks.len() / 2, chunks.len() + 1, chunks.len() + 2] {
         let mut world = member(open(steps), 60);
         let view = world.view();
         let before = dump(&view.view);
-        let done = install(&mut world.state, &source.point, &pieces, steps);
-        assert_eq!(dump(&view.view), before, "an open view keeps what it saw");
+        let done = install(&mut world.state, &source.point, &chunks, steps);
+        assert_eq!(dump(&view.view), before, "an open view is unchanged");
         drop((view, world));
         let mut state = State::open_with(open(steps), small());
         if !done {
             assert_eq!(dump(&state.read_view().view), before);
-            assert!(install(&mut state, &source.point, &pieces, usize::MAX));
+            assert!(install(&mut state, &source.point, &chunks, usize::MAX));
         }
         check(state, &source);
     }
@@ -152,19 +152,19 @@ fn install_discards_a_partly_applied_entry() {
     let source = source();
     let mut world = member(Engine::memory(), 60);
     let mut batch = conclave_storage::engine::Batch::new(world.engine.view());
-    let mark = super::super::meta::Mark {
+    let resume_point = super::super::meta::ResumePoint {
         index: LogIndex(61),
         revision: world.view().position.revision.next(),
         sub: conclave_storage::types::Sub(0),
         op: 1,
         outcome: Default::default(),
     };
-    batch.put(&conclave_storage::engine::Key::Meta(conclave_storage::engine::MetaKey::Resume), mark.encode());
+    batch.put(&conclave_storage::engine::Key::Meta(conclave_storage::engine::MetaKey::Resume), resume_point.encode());
     world.engine.write(batch);
     world.state = State::open_with(world.engine.clone(), small());
     assert_eq!(world.state.unfinished(), Some(LogIndex(61)));
     assert_eq!(Point::of_view(&world.engine.view()), None, "half an entry is not archived");
-    assert!(install(&mut world.state, &source.point, &pieces(&source.dump), usize::MAX));
+    assert!(install(&mut world.state, &source.point, &batches(&source.dump), usize::MAX));
     check(State::open_with(world.engine.clone(), small()), &source);
 }
 
@@ -178,7 +178,7 @@ fn install_updates_authentication_state() {
     let view = guarded.view();
     let point = Point::of_view(&view.view).expect("a whole state");
     let mut world = World::new(small());
-    assert!(install(&mut world.state, &point, &pieces(&dump(&view.view)), usize::MAX));
+    assert!(install(&mut world.state, &point, &batches(&dump(&view.view)), usize::MAX));
     world.last = point.index;
     assert_eq!(world.apply(language::command("put a 1").expect("a command")).reply, Err(Error::UserEmpty));
 }

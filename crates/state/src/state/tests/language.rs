@@ -170,11 +170,11 @@ impl<'a> Words<'a> {
         u32::try_from(self.number()?).map_err(|error| error.to_string())
     }
     fn accept(&mut self, word: &str) -> bool {
-        let there = self.0.first() == Some(&word);
-        if there {
+        let existing = self.0.first() == Some(&word);
+        if existing {
             self.0.remove(0);
         }
-        there
+        existing
     }
     /// Returns the number of words left in the current operation.
     fn options(&self) -> usize {
@@ -303,11 +303,11 @@ fn compare(word: &str) -> Parsed<pb::Compare> {
         (">", CompareResult::Greater),
         ("<", CompareResult::Less),
     ];
-    let ((left, right), result) = results
+    let ((remaining, right), result) = results
         .into_iter()
         .find_map(|(sign, result)| word.split_once(sign).map(|parts| (parts, result)))
         .ok_or_else(|| format!("{word} compares nothing"))?;
-    let (range, target) = left.rsplit_once('.').ok_or_else(|| format!("{left} has no target"))?;
+    let (range, target) = remaining.rsplit_once('.').ok_or_else(|| format!("{remaining} has no target"))?;
     let (key, range_end) = bounds(range);
     let number = || right.parse::<i64>().map_err(|_| format!("{right} is no number"));
     let (target, union) = match target {

@@ -43,7 +43,7 @@ impl Model {
     }
 
     fn apply(&mut self, kind: &Kind) -> Result<Reply, Error> {
-        self.refuse(kind)?;
+        self.check_alarms(kind)?;
         let mut keys = self.keys.clone();
         let mut changed = false;
         let reply = match kind {
@@ -101,9 +101,9 @@ impl Model {
         Ok(reply)
     }
 
-    fn refuse(&self, kind: &Kind) -> Result<(), Error> {
-        let stands = |wanted| self.alarms.iter().any(|(kind, _)| *kind == wanted);
-        if stands(2) && !matches!(kind, Kind::Alarm(_)) {
+    fn check_alarms(&self, kind: &Kind) -> Result<(), Error> {
+        let is_active = |wanted| self.alarms.iter().any(|(kind, _)| *kind == wanted);
+        if is_active(2) && !matches!(kind, Kind::Alarm(_)) {
             return Err(Error::Corrupt);
         }
         let adds = match kind {
@@ -111,7 +111,7 @@ impl Model {
             Kind::Txn(txn) => puts(txn),
             _ => false,
         };
-        if stands(1) && adds { Err(Error::NoSpace) } else { Ok(()) }
+        if is_active(1) && adds { Err(Error::NoSpace) } else { Ok(()) }
     }
 
     fn check_put(&self, r: &pb::PutRequest) -> Result<(), Error> {
@@ -223,13 +223,13 @@ impl Model {
 
     fn delete(&self, keys: &mut Keys, r: &pb::DeleteRangeRequest, changed: &mut bool) -> pb::DeleteRangeResponse {
         let range = KeyRange::parse(&r.key, &r.range_end);
-        let doomed: Vec<KeyValue> = keys.values().filter(|kv| range.contains(&kv.key)).cloned().collect();
+        let victims: Vec<KeyValue> = keys.values().filter(|kv| range.contains(&kv.key)).cloned().collect();
         keys.retain(|key, _| !range.contains(key));
-        *changed |= !doomed.is_empty();
+        *changed |= !victims.is_empty();
         pb::DeleteRangeResponse {
             header: header(Revision(self.revision + i64::from(*changed))),
-            deleted: doomed.len() as i64,
-            prev_kvs: if r.prev_kv { doomed } else { Vec::new() },
+            deleted: victims.len() as i64,
+            prev_kvs: if r.prev_kv { victims } else { Vec::new() },
         }
     }
 }
@@ -244,12 +244,12 @@ fn puts(txn: &pb::TxnRequest) -> bool {
 }
 
 /// Occasionally raises an alarm and soon clears it, so that most commands are accepted.
-fn alarm(rng: &mut ChaCha8Rng, standing: &mut Option<entry::Alarm>) -> Option<Kind> {
-    let alarm = match standing {
-        Some(_) if rng.random_ratio(1, 4) => entry::Alarm { raised: false, ..standing.take()? },
+fn alarm(rng: &mut ChaCha8Rng, status: &mut Option<entry::Alarm>) -> Option<Kind> {
+    let alarm = match status {
+        Some(_) if rng.random_ratio(1, 4) => entry::Alarm { raised: false, ..status.take()? },
         None if rng.random_ratio(1, 40) => {
             let (kind, member) = (rng.random_range(0..4), rng.random_range(0..2));
-            *standing.insert(entry::Alarm { r#type: kind, member, raised: true })
+            *status.insert(entry::Alarm { r#type: kind, member, raised: true })
         }
         _ => return None,
     };
@@ -351,7 +351,7 @@ pub(super) fn random_command(rng: &mut ChaCha8Rng) -> Kind {
 }
 
 #[derive(Default)]
-struct Seen {
+struct Coverage {
     txns: u32,
     errors: BTreeMap<String, u32>,
     twice: u32,
@@ -360,13 +360,13 @@ struct Seen {
 
 #[test]
 fn random_commands_agree_with_the_model() {
-    let mut seen = Seen::default();
+    let mut seen = Coverage::default();
     for seed in 0..150 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let (mut world, mut model) = (World::new(small()), Model::new());
-        let mut standing = None;
+        let mut status = None;
         for step in 0..100 {
-            let kind = alarm(&mut rng, &mut standing).unwrap_or_else(|| random_command(&mut rng));
+            let kind = alarm(&mut rng, &mut status).unwrap_or_else(|| random_command(&mut rng));
             let before = model.keys.clone();
             let expected = model.apply(&kind);
             let applied = world.apply(kind.clone());
@@ -391,7 +391,7 @@ fn random_commands_agree_with_the_model() {
     }
 }
 
-impl Seen {
+impl Coverage {
     fn count(&mut self, kind: &Kind, reply: &Result<Reply, Error>) {
         if let Kind::Txn(txn) = kind {
             self.txns += 1;
@@ -405,7 +405,7 @@ impl Seen {
 }
 
 /// Checks that the events turn `before` into `after`, and that each has the key's value from before the revision.
-fn check_events(applied: &Applied, before: &Keys, after: &Keys, seen: &mut Seen) {
+fn check_events(applied: &Applied, before: &Keys, after: &Keys, seen: &mut Coverage) {
     let mut keys = before.clone();
     let changes = match &applied.effects.events {
         Events::None => Vec::new(),
@@ -427,7 +427,7 @@ fn check_events(applied: &Applied, before: &Keys, after: &Keys, seen: &mut Seen)
             }
             mvcc::Kind::Delete => {
                 assert_eq!(change.prev.as_ref(), before.get(key), "{key:?}");
-                keys.remove(key).expect("what is deleted was there");
+                keys.remove(key).expect("a deleted key existed");
             }
         }
     }
@@ -438,10 +438,10 @@ fn check_reads(world: &World, model: &Model, rng: &mut ChaCha8Rng) {
     let view = world.view();
     assert_eq!((view.position.revision.0, view.position.compacted.0), (model.revision, model.compacted));
     let revision = rng.random_range(1..=model.revision);
-    for (asked, keys) in [(0, Some(&model.keys)), (revision, model.past.get(&revision))] {
+    for (request, keys) in [(0, Some(&model.keys)), (revision, model.past.get(&revision))] {
         let query = Query {
             range: all_keys(),
-            revision: Revision(asked),
+            revision: Revision(request),
             limit: 0,
             sort: None,
             keys_only: false,
@@ -452,7 +452,7 @@ fn check_reads(world: &World, model: &Model, rng: &mut ChaCha8Rng) {
             max_create: Revision(0),
         };
         let reply = crate::state::range_reply(&view.view, view.position, &query);
-        if asked != 0 && asked < model.compacted {
+        if request != 0 && request < model.compacted {
             assert_eq!(reply, Err(Error::Compacted));
         } else {
             let kvs = reply.expect("neither compacted nor to come").kvs;

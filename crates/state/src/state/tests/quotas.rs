@@ -35,7 +35,7 @@ fn command(rng: &mut ChaCha8Rng) -> Kind {
 
 #[test]
 fn quota_usage_matches_a_full_scan() {
-    let (mut refused, mut counted) = (0, 0);
+    let (mut rejected, mut counted) = (0, 0);
     for seed in 0..200 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut world = World::new(small());
@@ -43,7 +43,7 @@ fn quota_usage_matches_a_full_scan() {
             let kind = command(&mut rng);
             let before = quotas::all(&world.view().view);
             let applied = world.apply(kind.clone());
-            refused += u32::from(applied.reply == Err(Error::PrefixFull));
+            rejected += u32::from(applied.reply == Err(Error::PrefixFull));
             let view = world.view();
             for (prefix, Quota { limits, used, counted_to }) in quotas::all(&view.view) {
                 if counted_to.is_some() {
@@ -53,16 +53,19 @@ fn quota_usage_matches_a_full_scan() {
                 counted += 1;
                 let Measured { keys, bytes, .. } = mvcc::measure(&view.view, &prefix, &prefix, usize::MAX);
                 assert_eq!(used, Used { keys, bytes }, "seed {seed}, step {step}: {kind:?}, below {prefix:?}");
-                let was = before.iter().find(|(other, was)| *other == prefix && was.counted_to.is_none());
-                let Some((_, was)) = was.filter(|(_, was)| was.limits == limits) else { continue };
-                for (now, was, most) in [(keys, was.used.keys, limits.keys), (bytes, was.used.bytes, limits.bytes)] {
+                let previous =
+                    before.iter().find(|(other, previous)| *other == prefix && previous.counted_to.is_none());
+                let Some((_, previous)) = previous.filter(|(_, previous)| previous.limits == limits) else { continue };
+                for (now, previous, max) in
+                    [(keys, previous.used.keys, limits.keys), (bytes, previous.used.bytes, limits.bytes)]
+                {
                     assert!(
-                        most == 0 || now <= most.max(was),
+                        max == 0 || now <= max.max(previous),
                         "seed {seed}, step {step}: {kind:?} added to a full one"
                     );
                 }
             }
         }
     }
-    assert!(refused > 300 && counted > 5_000, "{refused} refused, {counted} looked at");
+    assert!(rejected > 300 && counted > 5_000, "{rejected} refused, {counted} looked at");
 }

@@ -18,7 +18,7 @@ use crate::{
 fn assert_linear(read: impl Fn(&World, usize, Revision) -> usize) {
     let costs = [10_usize, 100, 1000].map(|size| {
         let engine = MemoryEngine::new(0);
-        let mut world = World::over(engine.clone().into(), Limits::default());
+        let mut world = World::with_engine(engine.clone().into(), Limits::default());
         world.run("grant 1 5000");
         for n in 0..size {
             world.run(&format!("put k{n:05} v lease=1"));
@@ -60,7 +60,8 @@ fn a_streamed_range_is_linear_in_chunks() {
         let (view, mut keys) = (world.view(), 0_usize);
         let mut rest = Query { revision, limit: 5, ..Query::all(all_keys()) };
         loop {
-            let next = mvcc::piece(&view.view, view.position, &rest, &mut |_| keys += 1).expect("a readable revision");
+            let next =
+                mvcc::read_chunk(&view.view, view.position, &rest, &mut |_| keys += 1).expect("a readable revision");
             let Some(next) = next else { return keys };
             rest.range = rest.range.at_or_above(next);
         }

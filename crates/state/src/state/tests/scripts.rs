@@ -41,7 +41,7 @@ impl goldenscript::Runner for Runner {
             match arg {
                 Argument::KeyValue(name, value) if name == "idem" => key.clone_from(value),
                 Argument::KeyValue(name, value) if name == "proposed" => proposed = Term(value.parse()?),
-                Argument::KeyValue(name, value) if name == "as" => caller = Some(who(value)?),
+                Argument::KeyValue(name, value) if name == "as" => caller = Some(parse_caller(value)?),
                 Argument::KeyValue(name, value) => line.push(format!("{name}={value}")),
                 Argument::Positional(word) => line.push(word.clone()),
                 other => return Err(format!("what is {other}?").into()),
@@ -70,7 +70,7 @@ impl goldenscript::Runner for Runner {
                 }
                 return Ok(show(&self.0.apply_committed(committed)));
             }
-            "again" => return Ok(self.again()),
+            "again" => return Ok(self.resubmit()),
             "empty" => {
                 self.0.last = self.0.last.next();
                 let empty =
@@ -117,10 +117,10 @@ impl Runner {
     fn leases(&self) -> String {
         let view = &self.0.view().view;
         let mut out = String::new();
-        for (id, lease::Standing { grant: Grant { ttl_ms, index }, left_ms }) in lease::standings(view) {
+        for (id, lease::StoredLease { grant: Grant { ttl_ms, index }, remaining_ms }) in lease::all_stored(view) {
             let keys: Vec<_> = lease::keys(view, id).iter().map(|key| text(key)).collect();
-            let left = left_ms.map_or_else(String::new, |left_ms| format!("left {left_ms} ms "));
-            let _ = writeln!(out, "lease {id} ttl {ttl_ms} ms {left}since entry {index} keys {keys:?}");
+            let remaining = remaining_ms.map_or_else(String::new, |remaining_ms| format!("left {remaining_ms} ms "));
+            let _ = writeln!(out, "lease {id} ttl {ttl_ms} ms {remaining}since entry {index} keys {keys:?}");
         }
         out
     }
@@ -155,10 +155,10 @@ impl Runner {
     fn versions(&self) -> String {
         let view = &self.0.view().view;
         let version = |version: Option<Version>| version.map_or("none".to_owned(), |version| version.to_string());
-        let version::Agreed { level, cluster, downgrade } = version::cluster(view);
+        let version::AgreedVersions { level, cluster, downgrade } = version::cluster(view);
         let mut out = format!("level {level}, cluster {}, downgrade {}\n", version(cluster), version(downgrade));
-        for (member, able) in version::members(view) {
-            let _ = writeln!(out, "member {member} serves {} at level {}", able.serves, able.level);
+        for (member, capabilities) in version::members(view) {
+            let _ = writeln!(out, "member {member} serves {} at level {}", capabilities.serves, capabilities.level);
         }
         out
     }
@@ -183,13 +183,13 @@ impl Runner {
     }
 
     fn member(&mut self, id: u64) {
-        let member = members::Member::founder(MemberId(id), vec!["http://p".into()]);
+        let member = members::Member::initial(MemberId(id), vec!["http://p".into()]);
         let conf_state = members::Configuration::of_voters(&[member.id]).encode();
         self.0.state.bootstrap(&[member], conf_state.to_vec());
     }
 
     /// Resubmits the last index, as a restart does with unflushed entries.
-    fn again(&mut self) -> String {
+    fn resubmit(&mut self) -> String {
         let index = self.0.last;
         self.0.last = LogIndex(index.0 - 1);
         let put = language::command("put again again").expect("a command");
@@ -199,7 +199,7 @@ impl Runner {
 }
 
 /// `user@revision`.
-fn who(text: &str) -> Result<Caller, String> {
+fn parse_caller(text: &str) -> Result<Caller, String> {
     let (user, revision) = text.split_once('@').ok_or("user@revision")?;
     let auth_revision = revision.parse().map_err(|_| format!("{revision} is no revision"))?;
     Ok(Caller { user: user.to_owned(), auth_revision })
@@ -242,8 +242,12 @@ fn show(applied: &Applied) -> String {
         let _ = match effect {
             LeaseEffect::Granted { id, grant, .. } => writeln!(out, "  lease {id} lives {} ms", grant.ttl_ms),
             LeaseEffect::Revoked { id } => writeln!(out, "  lease {id} is gone"),
-            LeaseEffect::Noted { id, noted, number, .. } => {
-                writeln!(out, "  note {number}: lease {id} {}", if *noted { "is shorter" } else { "is whole again" })
+            LeaseEffect::Checkpointed { id, checkpointed, number, .. } => {
+                writeln!(
+                    out,
+                    "  note {number}: lease {id} {}",
+                    if *checkpointed { "is shorter" } else { "is whole again" }
+                )
             }
         };
     }

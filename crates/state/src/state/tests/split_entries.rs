@@ -93,9 +93,9 @@ fn a_crash_between_batches_does_not_change_the_result() {
             let mut state = reopen(&world.engine, TINY);
             let half = state.unfinished().is_some();
             assert_eq!(half, writes > 0 && state.applied().0 < entries[0].index, "{line}, {writes} writes");
-            let left: Vec<Committed> = entries.iter().filter(|e| e.index > state.applied().0).cloned().collect();
+            let remaining: Vec<Committed> = entries.iter().filter(|e| e.index > state.applied().0).cloned().collect();
             let again = state.apply(entries.to_vec()).expect("the entries may be applied");
-            assert_eq!(again.len(), left.len());
+            assert_eq!(again.len(), remaining.len());
             assert!(state.unfinished().is_none());
             same(&dump(&state.read_view().view), &expected, &format!("{line}, {writes} writes"));
             assert_eq!(hash(&state), expected_hash);
@@ -106,11 +106,11 @@ fn a_crash_between_batches_does_not_change_the_result() {
     assert!(crashes > 40, "only {crashes} crashes");
 }
 
-fn same(left: &Dump, right: &Dump, what: &str) {
-    for (left, right) in left.iter().zip(right) {
-        assert_eq!(left, right, "{what}");
+fn same(remaining: &Dump, right: &Dump, description: &str) {
+    for (remaining, right) in remaining.iter().zip(right) {
+        assert_eq!(remaining, right, "{description}");
     }
-    assert_eq!(left.len(), right.len(), "{what}");
+    assert_eq!(remaining.len(), right.len(), "{description}");
 }
 
 /// A resumed entry has the same outcome, but lacks the events and key-values from before the crash.
@@ -135,7 +135,7 @@ fn check_effects(again: &[Applied], applied: &[Applied], half: bool) {
 #[test]
 fn a_retried_multi_batch_request_gets_the_same_response() {
     for line in WIDE {
-        let told = |writes: u32| {
+        let reported = |writes: u32| {
             let mut world = prepared();
             let first = entry(&mut world, line, "retry");
             dies(&world.engine, TINY, writes, std::slice::from_ref(&first));
@@ -149,9 +149,9 @@ fn a_retried_multi_batch_request_gets_the_same_response() {
             assert_eq!((before.len(), changed), (after.len(), 1), "only the applied index moved");
             again.remove(0).reply
         };
-        let expected = told(u32::MAX);
+        let expected = reported(u32::MAX);
         for writes in [1, 2, 3] {
-            assert_eq!(told(writes), expected, "{line}");
+            assert_eq!(reported(writes), expected, "{line}");
         }
     }
 }
@@ -178,7 +178,7 @@ fn state_is_independent_of_batching_and_crashes() {
         let expected = dump(&state.read_view().view);
 
         let engine = Engine::memory();
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         let mut at = 0;
         while at < entries.len() {
             let batch_bytes = if rng.random() { 1 } else { rng.random_range(1..600) };
@@ -190,10 +190,10 @@ fn state_is_independent_of_batching_and_crashes() {
             resumed += u32::from(state.unfinished().is_some());
             lost += u32::from(died);
             at = state.applied().0.0 as usize;
-            told.truncate(at);
+            reported.truncate(at);
             if let Some(next) = entries.get(at) {
                 let applied = state.apply(vec![next.clone()]).expect("applies");
-                told.extend(applied.into_iter().map(|applied| applied.reply.is_ok()));
+                reported.extend(applied.into_iter().map(|applied| applied.reply.is_ok()));
                 at += 1;
             }
         }
@@ -223,12 +223,12 @@ fn events_are_not_collected_without_watchers() {
     let (mut watched, mut unwatched) = (prepared(), prepared());
     unwatched.state.set_watched(false);
     for (line, changes) in [("put a 1", 1), ("put a 2", 1), ("del a", 1), ("del a", 0), ("put b 1", 1)] {
-        let told = watched.apply(language::command(line).expect("a command"));
-        let untold = unwatched.apply(language::command(line).expect("a command"));
-        let count = if let Events::Changes(changes) = &told.effects.events { changes.len() } else { 0 };
+        let reported = watched.apply(language::command(line).expect("a command"));
+        let unreported = unwatched.apply(language::command(line).expect("a command"));
+        let count = if let Events::Changes(changes) = &reported.effects.events { changes.len() } else { 0 };
         assert_eq!(count, changes, "{line}");
-        assert_eq!(matches!(untold.effects.events, Events::TooMany), changes > 0, "{line}");
-        assert_eq!((told.reply, told.revision), (untold.reply, untold.revision), "{line}");
+        assert_eq!(matches!(unreported.effects.events, Events::TooMany), changes > 0, "{line}");
+        assert_eq!((reported.reply, reported.revision), (unreported.reply, unreported.revision), "{line}");
     }
     assert_eq!(dump(&watched.view().view), dump(&unwatched.view().view));
 }

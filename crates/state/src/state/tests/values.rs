@@ -10,11 +10,11 @@ use conclave_storage::{
     types::{LogIndex, Revision, Sub, Term},
 };
 
-use super::super::meta::{Mark, Outcome, Settled};
+use super::super::meta::{Outcome, ResumePoint, Settled};
 use crate::{
     error::Error,
     mvcc::Position,
-    state::idempotency::{Fingerprint, Remembered, Told, Window, checksum, lookup},
+    state::idempotency::{Fingerprint, Remembered, StoredResult, Window, checksum, lookup},
 };
 
 fn settled() -> Settled {
@@ -35,8 +35,10 @@ fn applied_state_encoding_is_stable() {
     let fresh = Settled::fresh();
     assert_eq!(&fresh.encode()[..], b"\x01\x00\x00\x01\x00\x00\x00");
     assert_eq!(Settled::decode(&fresh.encode()), Some(fresh));
-    for rot in [b"".as_slice(), b"\x02\x00\x00\x01\x00\x00\x00", b"\x01\xac\x02\x02", b"\x01\x00\x00\x01\x00\x05\x03"] {
-        assert_eq!(Settled::decode(&Bytes::copy_from_slice(rot)), None, "{rot:?}");
+    for corruption in
+        [b"".as_slice(), b"\x02\x00\x00\x01\x00\x00\x00", b"\x01\xac\x02\x02", b"\x01\x00\x00\x01\x00\x05\x03"]
+    {
+        assert_eq!(Settled::decode(&Bytes::copy_from_slice(corruption)), None, "{corruption:?}");
     }
 }
 
@@ -46,34 +48,35 @@ fn outcome() -> Outcome {
 
 #[test]
 fn resume_point_encoding_is_stable() {
-    let mark = Mark { index: LogIndex(301), revision: Revision(8), sub: Sub(5), op: 3, outcome: outcome() };
-    let bytes = mark.encode();
+    let resume_point =
+        ResumePoint { index: LogIndex(301), revision: Revision(8), sub: Sub(5), op: 3, outcome: outcome() };
+    let bytes = resume_point.encode();
     assert_eq!(&bytes[..], b"\x01\xad\x02\x08\x05\x03\x02\x01\x00\x02\x00\xc8\x01");
-    assert_eq!(Mark::decode(&bytes), Some(mark));
+    assert_eq!(ResumePoint::decode(&bytes), Some(resume_point));
     for cut in 0..bytes.len() {
-        assert_eq!(Mark::decode(&bytes.slice(..cut)), None);
+        assert_eq!(ResumePoint::decode(&bytes.slice(..cut)), None);
     }
     assert_eq!(
-        Mark::decode(&Bytes::from_static(b"\x01\x01\x02\x00\x00\x01\x02\x00")),
+        ResumePoint::decode(&Bytes::from_static(b"\x01\x01\x02\x00\x00\x01\x02\x00")),
         None,
         "a branch is taken or not"
     );
     assert_eq!(
-        Mark::decode(&Bytes::from_static(b"\x01\x01\x02\x00\x00\xff\xff\xff\xff\x0f\x00")),
+        ResumePoint::decode(&Bytes::from_static(b"\x01\x01\x02\x00\x00\xff\xff\xff\xff\x0f\x00")),
         None,
         "no memory for rot"
     );
 }
 
-fn remembered(result: Result<Told, Error>) -> Remembered {
+fn remembered(result: Result<StoredResult, Error>) -> Remembered {
     Remembered { index: LogIndex(9), revision: Revision(3), fingerprint: Fingerprint::Crc32c(0x80), result }
 }
 
 #[test]
 fn remembered_request_encoding_is_stable() {
     for (result, golden) in [
-        (Ok(Told::Whole(outcome())), b"\x01\x09\x03\x80\x01\x00\x02\x01\x00\x02\x00\xc8\x01".as_slice()),
-        (Ok(Told::Long(true)), b"\x01\x09\x03\x80\x01\x02\x01"),
+        (Ok(StoredResult::Complete(outcome())), b"\x01\x09\x03\x80\x01\x00\x02\x01\x00\x02\x00\xc8\x01".as_slice()),
+        (Ok(StoredResult::Long(true)), b"\x01\x09\x03\x80\x01\x02\x01"),
         (Err(Error::KeyNotFound), b"\x01\x09\x03\x80\x01\x01etcdserver: key not found"),
     ] {
         let bytes = remembered(result.clone()).encode();
@@ -87,9 +90,9 @@ fn remembered_request_encoding_is_stable() {
 #[test]
 fn a_long_outcome_is_truncated() {
     let long = Outcome { path: vec![true; 5_000], deleted: Vec::new() };
-    let bytes = remembered(Ok(Told::Whole(long))).encode();
+    let bytes = remembered(Ok(StoredResult::Complete(long))).encode();
     assert!(bytes.len() < 16);
-    assert_eq!(Remembered::decode(&bytes), Some(remembered(Ok(Told::Long(true)))));
+    assert_eq!(Remembered::decode(&bytes), Some(remembered(Ok(StoredResult::Long(true)))));
 }
 
 /// Every recordable error must be decodable from its text.
@@ -120,7 +123,7 @@ fn evicted_requests_leave_no_records() {
     let mut window = Window::default();
     for i in 0..40u64 {
         let key = format!("key {i}");
-        window.remember(&mut batch, key.as_bytes(), &remembered(Ok(Told::Whole(outcome()))), 5);
+        window.remember(&mut batch, key.as_bytes(), &remembered(Ok(StoredResult::Complete(outcome()))), 5);
         let mut rows = 0;
         let mut cursor = batch.scan(Family::Requests, &[], None);
         while cursor.valid() {
@@ -138,7 +141,7 @@ fn evicted_requests_leave_no_records() {
 fn sha256_fingerprints_have_a_stable_encoding() {
     for (user, encoded) in [(None, vec![0]), (Some([1; 32]), vec![1; 33])] {
         let fingerprint = Fingerprint::Sha256 { command: [7; 32], user };
-        let value = Remembered { fingerprint, ..remembered(Ok(Told::Long(true))) };
+        let value = Remembered { fingerprint, ..remembered(Ok(StoredResult::Long(true))) };
         let bytes = value.encode();
         assert_eq!(bytes, [&[2, 9, 3][..], &[7; 32], &encoded, &[2, 1]].concat());
         assert_eq!(Remembered::decode(&bytes), Some(value));

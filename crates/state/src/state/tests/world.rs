@@ -62,10 +62,10 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new(limits: Limits) -> Self {
-        Self::over(Engine::memory(), limits)
+        Self::with_engine(Engine::memory(), limits)
     }
 
-    pub(super) fn over(engine: Engine, limits: Limits) -> Self {
+    pub(super) fn with_engine(engine: Engine, limits: Limits) -> Self {
         let state = State::open_with(engine.clone(), limits);
         Self { engine, state, term: Term(1), last: LogIndex(0) }
     }

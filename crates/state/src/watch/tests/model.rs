@@ -15,14 +15,14 @@ use rand_chacha::ChaCha8Rng;
 use super::world::{Store, World, decode, options};
 use crate::{
     mvcc::{Change, KeyRange, Kind},
-    watch::{Create, HubOptions, Inbox, Input, Published, StreamId, Taken},
+    watch::{Create, DrainState, HubOptions, Inbox, Input, Published, StreamId},
 };
 
 /// A pending request. Responses arrive in request order.
 #[derive(Clone, Debug)]
-enum Asked {
+enum PendingRequest {
     Create(Create),
-    Refuse,
+    Reject,
     Cancel(i64),
 }
 
@@ -41,19 +41,19 @@ struct Known {
 
 #[derive(Debug, Default)]
 struct Client {
-    asked: VecDeque<Asked>,
+    pending: VecDeque<PendingRequest>,
     watchers: BTreeMap<i64, Known>,
     /// The watch id whose response is not complete.
     fragment: Option<i64>,
-    owes_drained: bool,
+    drained_pending: bool,
 }
 
 #[derive(Debug, Default)]
-struct Seen(BTreeMap<&'static str, u64>);
+struct Coverage(BTreeMap<&'static str, u64>);
 
-impl Seen {
-    fn note(&mut self, what: &'static str) {
-        *self.0.entry(what).or_default() += 1;
+impl Coverage {
+    fn record(&mut self, description: &'static str) {
+        *self.0.entry(description).or_default() += 1;
     }
 }
 
@@ -61,7 +61,7 @@ struct Model {
     rng: ChaCha8Rng,
     world: World,
     clients: BTreeMap<StreamId, Client>,
-    seen: Seen,
+    coverage: Coverage,
 }
 
 const KEYS: [&[u8]; 8] = [b"a", b"aa", b"ab", b"b", b"ba", b"c", b"ca", b"d"];
@@ -74,7 +74,7 @@ fn holds(range: &KeyRange, key: &[u8]) -> bool {
     }
 }
 
-fn concerns(create: &Create, change: &Change) -> bool {
+fn matches_watch(create: &Create, change: &Change) -> bool {
     create.ranges.iter().any(|range| holds(range, &change.kv.key))
         && match change.kind {
             Kind::Put => !create.no_put,
@@ -84,7 +84,7 @@ fn concerns(create: &Create, change: &Change) -> bool {
 
 impl Known {
     /// Returns the first undelivered change at or below `to`.
-    fn owed<'s>(&self, store: &'s Store, to: Revision) -> Option<(Revision, usize, &'s Change)> {
+    fn first_undelivered<'s>(&self, store: &'s Store, to: Revision) -> Option<(Revision, usize, &'s Change)> {
         let first = self.last.map_or(self.from, |(revision, _)| revision.max(self.from));
         if first > to {
             return None;
@@ -94,7 +94,7 @@ impl Known {
                 .iter()
                 .enumerate()
                 .find(|(at, change)| {
-                    self.last.is_none_or(|last| (*revision, *at) > last) && concerns(&self.create, change)
+                    self.last.is_none_or(|last| (*revision, *at) > last) && matches_watch(&self.create, change)
                 })
                 .map(|(at, change)| (*revision, at, change))
         })
@@ -103,7 +103,7 @@ impl Known {
 
 impl Client {
     /// Checks one response against the model.
-    fn hear(&mut self, response: &WatchResponse, store: &Store, seen: &mut Seen) {
+    fn check_response(&mut self, response: &WatchResponse, store: &Store, seen: &mut Coverage) {
         let header = response.header.as_ref().expect("every response has a header");
         assert_eq!((header.cluster_id, header.member_id, header.raft_term), (7, 8, 3));
         assert!(header.revision <= store.revision.0);
@@ -111,27 +111,27 @@ impl Client {
             assert!(id == response.watch_id && !response.events.is_empty(), "fragments follow each other");
         }
         if response.created {
-            self.hear_created(response, seen);
+            self.check_created(response, seen);
         } else if response.canceled {
-            self.hear_canceled(response, store, seen);
+            self.check_canceled(response, store, seen);
         } else if response.events.is_empty() {
-            self.hear_progress(response, store, seen);
+            self.check_progress(response, store, seen);
         } else {
-            self.hear_events(response, store, seen);
+            self.check_events(response, store, seen);
         }
     }
 
-    fn hear_created(&mut self, response: &WatchResponse, seen: &mut Seen) {
+    fn check_created(&mut self, response: &WatchResponse, seen: &mut Coverage) {
         let revision = Revision(response.header.as_ref().unwrap().revision);
-        match self.asked.pop_front().expect("an answer has its question") {
-            Asked::Create(create) if !response.canceled => {
+        match self.pending.pop_front().expect("every response has a request") {
+            PendingRequest::Create(create) if !response.canceled => {
                 assert!(response.cancel_reason.is_empty());
                 let id = response.watch_id;
                 assert!(!self.watchers.contains_key(&id), "an id is given once");
                 assert!(create.watch_id == 0 || create.watch_id == id);
                 assert!(create.start.0 >= 0);
                 let from = if create.start.0 == 0 { revision.next() } else { create.start };
-                seen.note(if create.start.0 == 0 {
+                seen.record(if create.start.0 == 0 {
                     "created now"
                 } else if create.start > revision {
                     "created in the future"
@@ -140,7 +140,7 @@ impl Client {
                 });
                 self.watchers.insert(id, Known { create, last: None, from, header: 0, ended: false });
             }
-            Asked::Create(create) => {
+            PendingRequest::Create(create) => {
                 assert_eq!(response.watch_id, -1);
                 match response.cancel_reason.as_str() {
                     "etcdserver: mvcc: required revision has been compacted" => assert!(create.start.0 < 0),
@@ -155,22 +155,24 @@ impl Client {
                     "conclave: too many watchers on this member" => {}
                     other => panic!("refused: {other}"),
                 }
-                seen.note("refused");
+                seen.record("refused");
             }
-            Asked::Refuse => {
+            PendingRequest::Reject => {
                 assert!(response.canceled && response.watch_id == -1 && response.cancel_reason == "no");
             }
-            Asked::Cancel(id) => panic!("a question to cancel {id} was passed over"),
+            PendingRequest::Cancel(id) => panic!("a question to cancel {id} was passed over"),
         }
     }
 
-    fn hear_canceled(&mut self, response: &WatchResponse, store: &Store, seen: &mut Seen) {
+    fn check_canceled(&mut self, response: &WatchResponse, store: &Store, seen: &mut Coverage) {
         assert!(response.events.is_empty() && response.cancel_reason.is_empty());
         if response.compact_revision == 0 {
-            let Some(Asked::Cancel(id)) = self.asked.pop_front() else { panic!("nobody asked to cancel") };
+            let Some(PendingRequest::Cancel(id)) = self.pending.pop_front() else {
+                panic!("no cancellation was requested")
+            };
             assert_eq!(id, response.watch_id);
             self.watchers.remove(&id).expect("only a known watcher is canceled");
-            return seen.note("canceled");
+            return seen.record("canceled");
         }
         let known = self.watchers.get_mut(&response.watch_id).expect("only a known watcher is canceled");
         assert!(!known.ended);
@@ -180,55 +182,59 @@ impl Client {
         assert!(known.create.start.0 < response.compact_revision);
         assert!(known.last.is_none_or(|(revision, _)| revision.0 < response.compact_revision));
         known.ended = true;
-        seen.note("ended by compaction");
+        seen.record("ended by compaction");
     }
 
-    fn hear_progress(&mut self, response: &WatchResponse, store: &Store, seen: &mut Seen) {
+    fn check_progress(&mut self, response: &WatchResponse, store: &Store, seen: &mut Coverage) {
         let revision = Revision(response.header.as_ref().unwrap().revision);
         let all = response.watch_id == -1;
-        let mut spoken_for = 0;
+        let mut reserved = 0;
         for (id, known) in &mut self.watchers {
             if known.ended || !(all || *id == response.watch_id) {
                 continue;
             }
-            spoken_for += 1;
+            reserved += 1;
             assert!(known.create.start <= revision, "progress before the start");
-            assert!(known.owed(store, revision).is_none(), "progress at {revision} passes an event of {id}");
+            assert!(
+                known.first_undelivered(store, revision).is_none(),
+                "progress at {revision} passes an event of {id}"
+            );
             assert!(all || known.create.progress_notify);
             // Progress is a bookmark: no later event may be at or below it.
             known.from = known.from.max(revision.next());
         }
-        assert!(spoken_for > 0);
-        seen.note(if all { "progress asked for" } else { "progress at an interval" });
+        assert!(reserved > 0);
+        seen.record(if all { "progress asked for" } else { "progress at an interval" });
     }
 
-    fn hear_events(&mut self, response: &WatchResponse, store: &Store, seen: &mut Seen) {
+    fn check_events(&mut self, response: &WatchResponse, store: &Store, seen: &mut Coverage) {
         let header = response.header.as_ref().unwrap().revision;
         let known = self.watchers.get_mut(&response.watch_id).expect("events are for a known watcher");
         assert!(!known.ended && header >= known.header);
         known.header = header;
         let mut revisions = BTreeSet::new();
         for event in &response.events {
-            let (revision, at, change) = known.owed(store, Revision(header)).expect("an event that is not owed");
-            let shown = |kv: &KeyValue| {
+            let (revision, at, change) =
+                known.first_undelivered(store, Revision(header)).expect("an event that is not owed");
+            let displayed = |kv: &KeyValue| {
                 let value = if known.create.keys_only { Bytes::new() } else { kv.value.clone() };
                 KeyValue { value, ..kv.clone() }
             };
-            assert_eq!(event.kv, Some(shown(&change.kv)), "watch {} of {:?}", response.watch_id, known.create);
+            assert_eq!(event.kv, Some(displayed(&change.kv)), "watch {} of {:?}", response.watch_id, known.create);
             if known.create.keys_only && !change.kv.value.is_empty() {
-                seen.note("without the value");
+                seen.record("without the value");
             }
             if known.create.ranges.iter().filter(|range| holds(range, &change.kv.key)).count() > 1 {
-                seen.note("in several ranges");
+                seen.record("in several ranges");
             }
             assert_eq!(event.r#type() == EventType::Delete, change.kind == Kind::Delete);
             match &event.prev_kv {
                 Some(_) => {
                     assert!(known.create.prev_kv);
                     if revision > store.compacted {
-                        assert_eq!(event.prev_kv, change.prev.as_ref().map(shown));
+                        assert_eq!(event.prev_kv, change.prev.as_ref().map(displayed));
                     }
-                    seen.note("with what was replaced");
+                    seen.record("with what was replaced");
                 }
                 None => {
                     // Compaction drops the previous values of its own revision.
@@ -239,18 +245,18 @@ impl Client {
             revisions.insert(revision);
         }
         if revisions.len() > 1 {
-            seen.note("several revisions in one response");
+            seen.record("several revisions in one response");
         }
         if response.fragment {
             assert!(known.create.fragment);
-            seen.note("fragments");
+            seen.record("fragments");
             self.fragment = Some(response.watch_id);
         } else {
             self.fragment = None;
             let (last, _) = known.last.unwrap();
-            assert!(known.owed(store, last).is_none(), "a revision was split");
+            assert!(known.first_undelivered(store, last).is_none(), "a revision was split");
         }
-        seen.note("events");
+        seen.record("events");
     }
 }
 
@@ -265,16 +271,16 @@ impl Model {
         };
         let inbox = Inbox::new(*[3, 40].choose(&mut rng).unwrap(), *[300, 2000, 20_000].choose(&mut rng).unwrap());
         let world = World::new(options, inbox);
-        Self { rng, world, clients: BTreeMap::new(), seen: Seen::default() }
+        Self { rng, world, clients: BTreeMap::new(), coverage: Coverage::default() }
     }
 
     fn run(&mut self, steps: usize) {
         for _ in 0..steps {
             match self.rng.random_range(0..100) {
                 0..30 => self.write(),
-                30..45 => self.ask(),
+                30..45 => self.send_request(),
                 45..65 => self.take_one(),
-                65..72 => self.pay_drained(),
+                65..72 => self.send_drained(),
                 72..92 => self.step(),
                 92..94 => self.open_or_close(),
                 94..97 => self.world.now_ms += self.rng.random_range(0..900),
@@ -291,12 +297,12 @@ impl Model {
         let chunks = self.world.hub.stats().catch_up_chunks();
         self.world.step();
         if self.world.store.borrow().reads > reads {
-            self.seen.note("store read");
+            self.coverage.record("store read");
         } else if self.world.hub.stats().catch_up_chunks() > chunks {
-            self.seen.note("ring read");
+            self.coverage.record("ring read");
         }
         if self.world.hub.streams.values().any(|stream| !stream.is_free()) {
-            self.seen.note("held");
+            self.coverage.record("held");
         }
         assert!(self.world.hub.stats().watchers() <= 50);
     }
@@ -351,7 +357,7 @@ impl Model {
                 self.world.outboxes.insert(stream, outbox);
                 self.clients.insert(stream, Client::default());
             } else {
-                self.seen.note("inbox full");
+                self.coverage.record("inbox full");
             }
         } else if self.rng.random_bool(0.2) {
             let stream = self.pick().unwrap();
@@ -365,23 +371,23 @@ impl Model {
         ids.choose(&mut self.rng).copied()
     }
 
-    fn ask(&mut self) {
+    fn send_request(&mut self) {
         let Some(stream) = self.pick() else { return };
         let watching: Vec<i64> = self.clients[&stream].watchers.keys().copied().collect();
-        let (input, asked) = match self.rng.random_range(0..10) {
+        let (input, request) = match self.rng.random_range(0..10) {
             0..6 => {
-                let create = self.wish();
-                (Input::Create { stream, create: create.clone() }, Some(Asked::Create(create)))
+                let create = self.watch_options();
+                (Input::Create { stream, create: create.clone() }, Some(PendingRequest::Create(create)))
             }
-            6 => (Input::Refuse { stream, reason: "no".into() }, Some(Asked::Refuse)),
+            6 => (Input::Reject { stream, reason: "no".into() }, Some(PendingRequest::Reject)),
             7 => {
                 let Some(&watch_id) = watching.choose(&mut self.rng) else { return };
                 // A second cancel request would be ignored.
-                let asked = &self.clients[&stream].asked;
-                if asked.iter().any(|asked| matches!(asked, Asked::Cancel(id) if *id == watch_id)) {
+                let request = &self.clients[&stream].pending;
+                if request.iter().any(|request| matches!(request, PendingRequest::Cancel(id) if *id == watch_id)) {
                     return;
                 }
-                (Input::Cancel { stream, watch_id }, Some(Asked::Cancel(watch_id)))
+                (Input::Cancel { stream, watch_id }, Some(PendingRequest::Cancel(watch_id)))
             }
             _ => (Input::Progress { stream }, None),
         };
@@ -390,13 +396,13 @@ impl Model {
             return;
         }
         if self.world.inbox.send(input) {
-            self.clients.get_mut(&stream).unwrap().asked.extend(asked);
+            self.clients.get_mut(&stream).unwrap().pending.extend(request);
         } else {
-            self.seen.note("inbox full");
+            self.coverage.record("inbox full");
         }
     }
 
-    fn wish(&mut self) -> Create {
+    fn watch_options(&mut self) -> Create {
         let ranges = if self.rng.random_bool(0.8) { 1 } else { self.rng.random_range(2..5) };
         let ranges = (0..ranges).map(|_| self.range()).collect();
         let revision = self.world.store.borrow().revision.0;
@@ -444,19 +450,19 @@ impl Model {
         let client = self.clients.get_mut(&stream).unwrap();
         let store = self.world.store.borrow();
         for frame in &frames {
-            client.hear(&decode(frame), &store, &mut self.seen);
+            client.check_response(&decode(frame), &store, &mut self.coverage);
         }
         match taken {
-            Taken::All => {}
-            Taken::AllSendDrained => client.owes_drained = true,
-            Taken::Closed => panic!("a client that reads its answers is not cut off"),
+            DrainState::All => {}
+            DrainState::AllSendDrained => client.drained_pending = true,
+            DrainState::Closed => panic!("a client that reads its responses stays connected"),
         }
         true
     }
 
-    fn pay_drained(&mut self) {
+    fn send_drained(&mut self) {
         for (&stream, client) in &mut self.clients {
-            if std::mem::take(&mut client.owes_drained) {
+            if std::mem::take(&mut client.drained_pending) {
                 assert!(self.world.inbox.send(Input::Drained { stream }));
             }
         }
@@ -467,7 +473,7 @@ impl Model {
         self.world.store.borrow_mut().trap = None;
         self.world.publish();
         for _ in 0..100_000 {
-            self.pay_drained();
+            self.send_drained();
             self.world.settle();
             let streams: Vec<StreamId> = self.clients.keys().copied().collect();
             let mut quiet = true;
@@ -480,11 +486,11 @@ impl Model {
         }
         let store = self.world.store.borrow();
         for client in self.clients.values() {
-            assert!(client.asked.is_empty(), "unanswered: {:?}", client.asked);
+            assert!(client.pending.is_empty(), "unanswered: {:?}", client.pending);
             assert!(client.fragment.is_none());
             for (id, known) in &client.watchers {
-                if !known.ended && known.owed(&store, store.revision).is_some() {
-                    panic!("watch {id} was not told everything: {known:?}");
+                if !known.ended && known.first_undelivered(&store, store.revision).is_some() {
+                    panic!("watch {id} missed events: {known:?}");
                 }
             }
         }
@@ -501,13 +507,13 @@ fn every_watcher_gets_every_event_once_and_in_order() {
     for seed in 0..300 {
         let mut model = Model::new(seed);
         model.run(600);
-        for (what, count) in model.seen.0 {
-            *seen.entry(what).or_insert(0) += count;
+        for (description, count) in model.coverage.0 {
+            *seen.entry(description).or_insert(0) += count;
         }
     }
     println!("{seen:#?}");
     // Check that every scenario was exercised.
-    for what in [
+    for description in [
         "canceled",
         "created in the future",
         "created in the past",
@@ -527,6 +533,6 @@ fn every_watcher_gets_every_event_once_and_in_order() {
         "with what was replaced",
         "without the value",
     ] {
-        assert!(seen.get(what).is_some_and(|count| *count > 50), "{what} came too seldom: {seen:?}");
+        assert!(seen.get(description).is_some_and(|count| *count > 50), "{description} occurred too rarely: {seen:?}");
     }
 }

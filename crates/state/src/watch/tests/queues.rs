@@ -14,7 +14,7 @@ use conclave_storage::types::{Revision, Sub};
 
 use crate::{
     mvcc::{Change, KeyRange, Kind},
-    watch::{Create, Frame, Inbox, Input, Outbox, Published, StreamId, Taken, inbox::Arrival, response::Response},
+    watch::{Create, DrainState, Frame, Inbox, Input, Outbox, Published, StreamId, inbox::Arrival, response::Response},
 };
 
 const STREAM: StreamId = StreamId(1);
@@ -75,14 +75,14 @@ fn outbox_is_bounded_but_accepts_one_oversized_frame() {
     assert!(outbox.push(frame(1, 5000)), "a revision is never split, so its frame must get through");
     assert!(!outbox.push(frame(2, 1)));
     assert!(outbox.is_held());
-    assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Ready(Taken::AllSendDrained));
+    assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Ready(DrainState::AllSendDrained));
     assert_eq!(frames, [frame(1, 5000)]);
     // Still held: the rejected frame must precede later ones.
     assert!(!outbox.push(frame(3, 1)));
     assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Pending);
     outbox.release();
     assert!(outbox.push(frame(2, 1)));
-    assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Ready(Taken::All));
+    assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Ready(DrainState::All));
     assert_eq!(frames, [frame(1, 5000), frame(2, 1)], "taken frames are appended");
 }
 
@@ -106,22 +106,22 @@ fn outbox_wakes_its_task_once_for_many_frames_and_at_the_end_of_a_hold() {
     let mut frames = Vec::new();
     assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Pending);
     let response = Response { bodies: vec![Bytes::from_static(b"x")], ..Response::default() };
-    assert!(outbox.offer_events([1].into_iter(), &response).owe_wake);
-    assert!(!outbox.offer_events([2].into_iter(), &response).owe_wake, "one wake is owed already");
+    assert!(outbox.offer_events([1].into_iter(), &response).needs_wake);
+    assert!(!outbox.offer_events([2].into_iter(), &response).needs_wake, "one wake is owed already");
     assert_eq!(count.0.load(Ordering::Relaxed), 0, "the hub wakes at the end of its step");
     outbox.wake();
     assert_eq!(count.0.load(Ordering::Relaxed), 1);
 
     assert!(!outbox.push(frame(3, 100)));
-    assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Ready(Taken::AllSendDrained));
+    assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Ready(DrainState::AllSendDrained));
     // The hold ends between the task's check and its take, so the task must not sleep.
     outbox.release();
     outbox.wake();
-    assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Ready(Taken::All));
+    assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Ready(DrainState::All));
     assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Pending);
     outbox.close();
     assert_eq!(count.0.load(Ordering::Relaxed), 2);
-    assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Ready(Taken::Closed));
+    assert_eq!(outbox.poll_take(&mut cx, &mut frames), Poll::Ready(DrainState::Closed));
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn inbox_refuses_requests_over_the_bound_but_never_the_end_of_a_stream() {
     assert!(inbox.send(Input::Drained { stream: STREAM }));
     assert!(inbox.send(Input::Close { stream: STREAM }));
     assert_eq!(taken(&inbox, 1), (vec!["create".into()], true));
-    assert!(inbox.send(Input::Progress { stream: STREAM }), "room again");
+    assert!(inbox.send(Input::Progress { stream: STREAM }), "capacity is available again");
     let rest = ["progress", "drained", "close", "progress"].map(String::from);
     assert_eq!(taken(&inbox, 9), (rest.into(), false));
 }
@@ -152,7 +152,7 @@ fn inbox_keeps_changes_up_to_the_bound_and_then_only_revisions() {
     let expected = ["create", "changes 2", "changes 3", "missed to 5", "changes 6", "progress", "missed to 8"];
     assert_eq!(taken(&inbox, 99).0, expected);
     inbox.publish(Revision(9), changes(700));
-    assert_eq!(taken(&inbox, 99).0, ["changes 9"], "what was taken gives room again");
+    assert_eq!(taken(&inbox, 99).0, ["changes 9"], "taking items frees capacity");
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn inbox_stays_idle_without_watchers() {
     assert!(inbox.send(create()));
     inbox.set_idle();
     inbox.publish(Revision(102), changes(1));
-    assert_eq!(taken(&inbox, 99).0, ["create", "changes 102"], "a request to watch was under way");
+    assert_eq!(taken(&inbox, 99).0, ["create", "changes 102"], "a watch request was in flight");
 }
 
 #[test]

@@ -25,11 +25,11 @@ fn the_hub_misses_no_wakeup() {
         });
         let stream = thread::spawn({
             let inbox = Arc::clone(&inbox);
-            move || assert!(inbox.send(create()), "there is room")
+            move || assert!(inbox.send(create()), "the queue has capacity")
         });
         let (mut seen, mut is_watched, mut arrivals) = (Revision(0), false, Vec::new());
         while !is_watched || seen < LAST {
-            assert!(inbox.wait(Duration::from_secs(3_600)), "nobody stops it");
+            assert!(inbox.wait(Duration::from_secs(3_600)), "it is never stopped");
             while {
                 let more = inbox.take(2, &mut arrivals);
                 for arrival in arrivals.drain(..) {

@@ -13,7 +13,7 @@ use goldenscript::{ArgumentConsumer, Command, Context};
 use super::world::{World, decode, options};
 use crate::{
     mvcc::KeyRange,
-    watch::{Create, Inbox, Input, Published, StreamId, Taken, stream::Watcher},
+    watch::{Create, DrainState, Inbox, Input, Published, StreamId, stream::Watcher},
 };
 
 struct Runner {
@@ -93,9 +93,9 @@ impl Runner {
             let _ = writeln!(out, "{}", show(&decode(frame)));
         }
         match taken {
-            Taken::All => {}
-            Taken::AllSendDrained => out.push_str("and more is kept back\n"),
-            Taken::Closed => out.push_str("closed\n"),
+            DrainState::All => {}
+            DrainState::AllSendDrained => out.push_str("and more is kept back\n"),
+            DrainState::Closed => out.push_str("closed\n"),
         }
         out
     }
@@ -144,7 +144,7 @@ impl goldenscript::Runner for Runner {
                         "fragment" => options.max_fragment_bytes = value,
                         "inbox" => inbox_bytes = value,
                         "per_stream" => options.max_watchers.per_connection = value,
-                        "watchers" => options.max_watchers.in_all = value,
+                        "watchers" => options.max_watchers.total = value,
                         other => return Err(format!("unknown option {other}").into()),
                     }
                 }
@@ -161,13 +161,13 @@ impl goldenscript::Runner for Runner {
             "watch" => self.watch(&mut args)?,
             "refuse" => {
                 let stream = self.stream(&mut args)?;
-                self.send(Input::Refuse { stream, reason: args.take_key("reason").unwrap_or("").into() })
+                self.send(Input::Reject { stream, reason: args.take_key("reason").unwrap_or("").into() })
             }
             // Many requests at once, each of which is answered.
             "flood" => {
                 let stream = self.stream(&mut args)?;
                 for _ in 0..args.take_key("count").ok_or("count= is missing")?.parse()? {
-                    while !self.world.inbox.send(Input::Refuse { stream, reason: "flood".into() }) {
+                    while !self.world.inbox.send(Input::Reject { stream, reason: "flood".into() }) {
                         self.world.settle();
                     }
                 }
@@ -223,8 +223,8 @@ impl goldenscript::Runner for Runner {
 fn show(response: &WatchResponse) -> String {
     let revision = response.header.as_ref().expect("every response has a header").revision;
     let mut out = format!("{} @{revision}:", response.watch_id);
-    for (said, word) in [(response.created, "created"), (response.canceled, "canceled")] {
-        if said {
+    for (message, word) in [(response.created, "created"), (response.canceled, "canceled")] {
+        if message {
             let _ = write!(out, " {word}");
         }
     }
@@ -252,11 +252,11 @@ fn show_event(event: &Event) -> String {
         let (key, value) = (String::from_utf8_lossy(&kv.key), String::from_utf8_lossy(&kv.value));
         format!("{key}={value}@{}", kv.mod_revision)
     };
-    let what = match event.r#type() {
+    let description = match event.r#type() {
         EventType::Put => text(kv),
         EventType::Delete => format!("-{}@{}", String::from_utf8_lossy(&kv.key), kv.mod_revision),
     };
-    event.prev_kv.as_ref().map_or(what.clone(), |prev| format!("{what}({})", text(prev)))
+    event.prev_kv.as_ref().map_or(description.clone(), |prev| format!("{description}({})", text(prev)))
 }
 
 fn script(name: &str) {

@@ -20,7 +20,7 @@ use crate::{
 struct Member {
     engine: Engine,
     position: Position,
-    told: BTreeMap<Revision, Vec<Change>>,
+    delivered: BTreeMap<Revision, Vec<Change>>,
     hub: Hub,
     inbox: Inbox,
 }
@@ -32,7 +32,7 @@ impl Member {
         let view = ReadView { applied: LogIndex(0), position, guarded: false, view: engine.view() };
         // With no ring and small batches, everything is read from the store in many steps.
         let hub = Hub::new(HubOptions { ring_bytes: 0, catch_up_bytes: 300, ..options() }, &view);
-        Self { engine, position, told: BTreeMap::new(), hub, inbox: Inbox::new(100, 1 << 20) }
+        Self { engine, position, delivered: BTreeMap::new(), hub, inbox: Inbox::new(100, 1 << 20) }
     }
 
     fn write(&mut self, rng: &mut ChaCha8Rng) {
@@ -40,7 +40,7 @@ impl Member {
         let mut batch = Batch::new(self.engine.view());
         let mut changes = Changes::new(&mut batch, revision, Sub(0));
         for _ in 0..rng.random_range(1..4) {
-            let key = Bytes::from(format!("{}{}", changes.made(), rng.random_range(0..3)));
+            let key = Bytes::from(format!("{}{}", changes.count(), rng.random_range(0..3)));
             if rng.random_bool(0.3) {
                 let _ = changes.delete(&KeyRange::One(key));
             } else {
@@ -56,7 +56,7 @@ impl Member {
         self.position.revision = revision;
         let lost = rng.random_bool(0.1);
         let published = if lost { Published::TooMany } else { Published::Changes(changes.clone().into()) };
-        self.told.insert(revision, changes);
+        self.delivered.insert(revision, changes);
         self.inbox.publish(revision, published);
     }
 
@@ -94,8 +94,8 @@ impl Member {
     }
 
     /// Returns the events that a watcher of all keys must receive, starting at `from`.
-    fn owed(&self, from: i64) -> Vec<Event> {
-        let changes = self.told.range(Revision(from)..).flat_map(|(_, changes)| changes);
+    fn expected_events(&self, from: i64) -> Vec<Event> {
+        let changes = self.delivered.range(Revision(from)..).flat_map(|(_, changes)| changes);
         changes
             .map(|change| Event {
                 r#type: if change.kind == Kind::Put { EventType::Put } else { EventType::Delete }.into(),
@@ -109,16 +109,16 @@ impl Member {
 fn events(outbox: &Outbox) -> BTreeMap<i64, Vec<Event>> {
     let mut frames = Vec::new();
     let _ = outbox.poll_take(&mut std::task::Context::from_waker(std::task::Waker::noop()), &mut frames);
-    let mut told: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
+    let mut delivered: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
     for frame in &frames {
         let response = decode(frame);
-        let of = told.entry(response.watch_id).or_default();
+        let of = delivered.entry(response.watch_id).or_default();
         if response.compact_revision != 0 {
             of.push(Event { r#type: 99, ..Event::default() });
         }
         of.extend(response.events);
     }
-    told
+    delivered
 }
 
 #[test]
@@ -126,8 +126,8 @@ fn lagging_watchers_read_the_real_store() {
     let mut rng = ChaCha8Rng::seed_from_u64(5);
     let mut member = Member::new();
     let (stream, outbox) = member.open();
-    let everything = KeyRange::From(Bytes::new());
-    member.watch(stream, 0, everything.clone());
+    let all_keys = KeyRange::From(Bytes::new());
+    member.watch(stream, 0, all_keys.clone());
     for n in 0..400 {
         member.write(&mut rng);
         if n % 3 == 0 {
@@ -136,24 +136,24 @@ fn lagging_watchers_read_the_real_store() {
     }
     let starts = [1, 2, 3, 77, member.position.revision.0];
     for start in starts {
-        member.watch(stream, start, everything.clone());
+        member.watch(stream, start, all_keys.clone());
     }
     member.settle();
-    let told = events(&outbox);
-    assert!(told[&0].len() > 400);
-    assert_eq!(told[&0], member.owed(0));
+    let delivered = events(&outbox);
+    assert!(delivered[&0].len() > 400);
+    assert_eq!(delivered[&0], member.expected_events(0));
     for (id, start) in (1..).zip(starts) {
-        assert_eq!(told[&id], member.owed(start), "from {start}");
+        assert_eq!(delivered[&id], member.expected_events(start), "from {start}");
     }
 
     let middle = member.position.revision.0 / 2;
     member.position.compacted = Revision(middle);
-    member.watch(stream, middle - 1, everything.clone());
-    member.watch(stream, middle, everything.clone());
-    member.watch(stream, middle + 1, everything);
+    member.watch(stream, middle - 1, all_keys.clone());
+    member.watch(stream, middle, all_keys.clone());
+    member.watch(stream, middle + 1, all_keys);
     member.settle();
-    let told = events(&outbox);
-    assert_eq!(told[&6], [Event { r#type: 99, ..Event::default() }], "compacted");
-    assert_eq!(told[&7], member.owed(middle));
-    assert_eq!(told[&8], member.owed(middle + 1));
+    let delivered = events(&outbox);
+    assert_eq!(delivered[&6], [Event { r#type: 99, ..Event::default() }], "compacted");
+    assert_eq!(delivered[&7], member.expected_events(middle));
+    assert_eq!(delivered[&8], member.expected_events(middle + 1));
 }

@@ -19,7 +19,9 @@ use crate::{
     error::Error,
     memory::{Backlog, Budget, Pool},
     mvcc::{self, Changes, KeyRange, Position, ReadView},
-    watch::{Create, Crowd, EventCursor, Hub, HubOptions, Inbox, Input, MaxWatchers, Outbox, StoredEvents, Taken},
+    watch::{
+        Create, DrainState, EventCursor, Hub, HubOptions, Inbox, Input, MaxWatchers, Outbox, StoredEvents, WatcherCount,
+    },
 };
 
 const KEYS_PER_WATCHER: usize = 10;
@@ -51,11 +53,12 @@ struct Replay {
 
 /// Replays the history to watchers of one prefix each, on a stream whose outbox is full after every response.
 fn replay(store: &mvcc::Published, watchers: usize, max_revision_bytes: usize, memory: &Budget) -> Replay {
-    let max_watchers = MaxWatchers::USUAL;
+    let max_watchers = MaxWatchers::DEFAULT;
     let options =
         HubOptions { max_revision_bytes, max_watchers, catch_up_bytes: 4000, memory: memory.clone(), ..options() };
     let (mut hub, inbox) = (Hub::new(options, &store.load()), Inbox::new(1000, 0));
-    let (stream, outbox) = (inbox.next_stream(), Outbox::among(10_000, Crowd::default(), memory, &Backlog::default()));
+    let (stream, outbox) =
+        (inbox.next_stream(), Outbox::for_connection(10_000, WatcherCount::default(), memory, &Backlog::default()));
     assert!(inbox.send(Input::Open { stream, outbox: outbox.clone() }));
     for n in 0..watchers {
         let ranges = vec![KeyRange::Between { from: format!("{n:03}/").into(), to: format!("{n:03}0").into() }];
@@ -77,7 +80,7 @@ fn replay(store: &mvcc::Published, watchers: usize, max_revision_bytes: usize, m
         assert!((0..100_000).any(|_| !hub.step(&inbox, &|| store.load_full(), 0)), "the hub never rests");
         match outbox.poll_take(&mut Context::from_waker(Waker::noop()), &mut frames) {
             Poll::Pending => return Replay { events, stored, chunks_read: hub.stats().catch_up_chunks() },
-            Poll::Ready(taken) => assert!(taken == Taken::All || inbox.send(Input::Drained { stream })),
+            Poll::Ready(taken) => assert!(taken == DrainState::All || inbox.send(Input::Drained { stream })),
         }
         for frame in frames.drain(..) {
             let (events, mut cursor) = (&mut events[frame.watch_id as usize], Some(EventCursor::default()));

@@ -60,7 +60,7 @@ fn control_responses_decode_correctly() {
         assert_eq!(read(encoder.created(Revision(4))), WatchResponse { created: true, ..at.clone() });
         assert_eq!(read(encoder.canceled(Revision(4))), WatchResponse { canceled: true, ..at.clone() });
         assert_eq!(
-            read(encoder.refused(Revision(4), "no")),
+            read(encoder.rejected(Revision(4), "no")),
             WatchResponse { created: true, canceled: true, cancel_reason: "no".into(), ..at }
         );
         assert_eq!(
@@ -84,7 +84,7 @@ fn event_responses_decode_correctly() {
         for prev_kv in [false, true] {
             let shape = Shape { prev_kv, fragment: false, keys_only: false };
             let bodies = encoder(1).events(Revision(8), &events, shape);
-            assert_eq!(bodies.len(), 1, "who did not ask for fragments gets none");
+            assert_eq!(bodies.len(), 1, "fragments are sent only on request");
             let response = decode(&Frame::new(watch_id, bodies[0].clone()));
             let events = changes.iter().map(|change| event(change, prev_kv)).collect();
             assert_eq!(response, WatchResponse { events, ..expected(watch_id, 8) });
@@ -104,8 +104,8 @@ fn fragments_stay_below_the_limit() {
             encoder(limit).events(Revision(8), &events, Shape { prev_kv: true, fragment: true, keys_only: false });
         let frames: Vec<Frame> = bodies.into_iter().map(|body| Frame::new(i64::MAX, body)).collect();
         let parts: Vec<WatchResponse> = frames.iter().map(decode).collect();
-        let told: Vec<Event> = parts.iter().flat_map(|part| part.events.clone()).collect();
-        assert_eq!(told, changes.iter().map(|change| event(change, true)).collect::<Vec<_>>());
+        let delivered: Vec<Event> = parts.iter().flat_map(|part| part.events.clone()).collect();
+        assert_eq!(delivered, changes.iter().map(|change| event(change, true)).collect::<Vec<_>>());
         for (at, part) in parts.iter().enumerate() {
             assert_eq!(part.fragment, at + 1 < parts.len());
             assert!(part.events.len() == 1 || frames[at].message_len() < limit);

@@ -16,7 +16,9 @@ use prost::Message;
 use crate::{
     error::Error,
     mvcc::{Change, FeedChunk, Kind, Position},
-    watch::{Frame, Hub, HubOptions, Inbox, Input, MaxWatchers, Outbox, Published, StreamId, Taken, lagging::Past},
+    watch::{
+        DrainState, Frame, Hub, HubOptions, Inbox, Input, MaxWatchers, Outbox, Published, StreamId, lagging::Past,
+    },
 };
 
 /// A minimal store with the semantics of `mvcc`.
@@ -122,7 +124,7 @@ impl Store {
 pub(super) fn options() -> HubOptions {
     HubOptions {
         progress_interval_ms: 1000,
-        max_watchers: MaxWatchers { in_all: 50, per_connection: 20 },
+        max_watchers: MaxWatchers { total: 50, per_connection: 20 },
         ..HubOptions::new(ClusterId(7), MemberId(8))
     }
 }
@@ -182,7 +184,7 @@ impl World {
                 changes: Box::new(|_, _, _| unreachable!("this feed gives every revision whole")),
             }
         };
-        self.hub.step_over(&self.inbox, &past, self.now_ms)
+        self.hub.step_with(&self.inbox, &past, self.now_ms)
     }
 
     pub(super) fn settle(&mut self) {
@@ -195,7 +197,7 @@ impl World {
     }
 
     /// Returns `None` if there is nothing to take.
-    pub(super) fn take(&mut self, stream: StreamId) -> Option<(Vec<Frame>, Taken)> {
+    pub(super) fn take(&mut self, stream: StreamId) -> Option<(Vec<Frame>, DrainState)> {
         let mut frames = Vec::new();
         match self.outboxes[&stream].poll_take(&mut Context::from_waker(Waker::noop()), &mut frames) {
             Poll::Ready(taken) => Some((frames, taken)),

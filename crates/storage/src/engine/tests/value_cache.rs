@@ -6,7 +6,7 @@ use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::engine::{Batch, Engine, Key, Read, value_cache::Recent};
+use crate::engine::{Batch, Engine, Key, Read, value_cache::ValueCache};
 
 const BOUND: usize = 4 << 10;
 
@@ -59,7 +59,7 @@ fn the_writer_sees_its_writes_and_views_stay_unchanged() {
 fn the_cache_is_bounded_and_holds_recent_writes() {
     let mut rng = ChaCha8Rng::seed_from_u64(22);
     let engine = Engine::memory();
-    let recent = Recent::new(BOUND);
+    let recent = ValueCache::new(BOUND);
     let mut remembered = 0;
     for _ in 0..5_000 {
         let mut batch = Batch::new(engine.view());
@@ -68,11 +68,11 @@ fn the_cache_is_bounded_and_holds_recent_writes() {
             Some(value) => batch.put(&Key::Cur(key.as_bytes()), value.clone()),
             None => batch.delete(&Key::Cur(key.as_bytes())),
         }
-        recent.note(batch, drop);
+        recent.record(batch, drop);
         assert!(recent.bytes() <= BOUND, "{} bytes", recent.bytes());
         let found = recent.get(key.as_bytes(), recent.written());
         assert!(found.is_none() || found == value, "{key}");
         remembered += usize::from(found.is_some());
     }
-    assert!(remembered > 2_000, "{remembered} of 4,000 values were still there when they were asked for at once");
+    assert!(remembered > 2_000, "{remembered} of 4,000 values were still cached when read immediately");
 }

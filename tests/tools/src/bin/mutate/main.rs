@@ -48,12 +48,12 @@ struct Args {
 }
 
 /// A test, or a seed.
-struct Trial {
+struct TestCase {
     line: Vec<String>,
     dir: PathBuf,
     /// Duration without a mutation.
-    took: Duration,
-    meets: BTreeSet<usize>,
+    elapsed: Duration,
+    reached: BTreeSet<usize>,
 }
 
 fn main() -> Result<()> {
@@ -61,7 +61,7 @@ fn main() -> Result<()> {
     let target = root().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()));
     let copy = target.join("mutated");
     let all = write_copy(&copy)?;
-    let trials = trials(&copy, &target)?;
+    let cases = test_cases(&copy, &target)?;
     let explained = fs::read_to_string(root().join("tests/mutants/survivors"))?;
     let (mut counts, mut unexplained) = (MODULES.map(|module| (module, 0, 0)), 0);
     for (number, Mutation { name, line }) in all.iter().enumerate() {
@@ -69,13 +69,13 @@ fn main() -> Result<()> {
             continue;
         }
         let is_explained = explained.lines().any(|known| known == name);
-        let is_killed = !is_explained && is_killed(number, &trials, Duration::from_secs(args.patience))?;
+        let is_killed = !is_explained && is_killed(number, &cases, Duration::from_secs(args.patience))?;
         let (_, tried, killed) =
             counts.iter_mut().find(|(module, ..)| name.starts_with(module)).context("unknown module")?;
         (*tried, *killed) = (*tried + 1, *killed + usize::from(is_killed));
         if !is_killed && !is_explained {
-            let met = trials.iter().filter(|trial| trial.meets.contains(&number)).count();
-            println!("survived at line {line}, reached by {met} tests:\n{name}");
+            let reached = cases.iter().filter(|case| case.reached.contains(&number)).count();
+            println!("survived at line {line}, reached by {reached} tests:\n{name}");
             unexplained += 1;
         }
     }
@@ -92,7 +92,7 @@ fn write_copy(copy: &Path) -> Result<Vec<Mutation>> {
     let write = |file: &str, bytes: &[u8]| {
         let to = copy.join(file);
         fs::create_dir_all(to.parent().expect("it is in the copy"))?;
-        if fs::read(&to).is_ok_and(|there| there == bytes) { Ok(()) } else { fs::write(to, bytes) }
+        if fs::read(&to).is_ok_and(|existing| existing == bytes) { Ok(()) } else { fs::write(to, bytes) }
     };
     write("crates/storage/src/switch.rs", include_bytes!("switch.rs"))?;
     for file in listed.lines().filter(|file| root().join(file).is_file()) {
@@ -116,11 +116,11 @@ fn write_copy(copy: &Path) -> Result<Vec<Mutation>> {
 }
 
 /// Builds a binary of the copy and returns a path that later builds do not overwrite.
-fn build(copy: &Path, target: &Path, what: &str, name: &str) -> Result<PathBuf> {
+fn build(copy: &Path, target: &Path, description: &str, name: &str) -> Result<PathBuf> {
     let mut command = cargo();
-    command.current_dir(copy).env("CARGO_TARGET_DIR", target).args(what.split(' '));
-    let said = command.arg("--message-format=json-render-diagnostics").stderr(Stdio::inherit()).output()?.stdout;
-    let mut messages = serde_json::Deserializer::from_slice(&said).into_iter::<serde_json::Value>().flatten();
+    command.current_dir(copy).env("CARGO_TARGET_DIR", target).args(description.split(' '));
+    let output = command.arg("--message-format=json-render-diagnostics").stderr(Stdio::inherit()).output()?.stdout;
+    let mut messages = serde_json::Deserializer::from_slice(&output).into_iter::<serde_json::Value>().flatten();
     let built = messages.find(|one| one["target"]["name"] == name && one["executable"].is_string());
     let built = built.with_context(|| format!("{name} does not build with its mutations"))?;
     fs::copy(built["executable"].as_str().unwrap_or_default(), copy.join(name))?;
@@ -128,7 +128,7 @@ fn build(copy: &Path, target: &Path, what: &str, name: &str) -> Result<PathBuf> 
 }
 
 /// Returns the tests and seeds, fastest first.
-fn trials(copy: &Path, target: &Path) -> Result<Vec<Trial>> {
+fn test_cases(copy: &Path, target: &Path) -> Result<Vec<TestCase>> {
     let sim = build(copy, target, "build --workspace --bin sim", "sim")?;
     let mut tests = Vec::new();
     for package in PACKAGES {
@@ -139,19 +139,19 @@ fn trials(copy: &Path, target: &Path) -> Result<Vec<Trial>> {
         tests.extend(names.map(|name| (program.clone(), copy.join(package), format!("--exact {name}"))));
     }
     let seeds = (1..=SEEDS).map(|seed| (sim.clone(), copy.to_owned(), format!("--seed {seed} --seconds 60 --once")));
-    let (met, mut all) = (copy.join("met"), Vec::new());
+    let (reached, mut all) = (copy.join("met"), Vec::new());
     eprintln!("running each test once to record which mutations it reaches");
     for (program, dir, arguments) in tests.into_iter().chain(seeds) {
         let line: Vec<_> =
             [program.display().to_string()].into_iter().chain(arguments.split(' ').map(str::to_owned)).collect();
-        fs::write(&met, "")?;
-        let began = Instant::now();
-        let status = command(&line, &dir).env("CONCLAVE_MUTATIONS_MET", &met).status()?;
+        fs::write(&reached, "")?;
+        let started = Instant::now();
+        let status = command(&line, &dir).env("CONCLAVE_MUTATIONS_MET", &reached).status()?;
         ensure!(status.success(), "it fails without a mutation: {}", line.join(" "));
-        let meets = fs::read_to_string(&met)?.lines().map(str::parse).collect::<Result<_, _>>()?;
-        all.push(Trial { line, dir, took: began.elapsed(), meets });
+        let meets = fs::read_to_string(&reached)?.lines().map(str::parse).collect::<Result<_, _>>()?;
+        all.push(TestCase { line, dir, elapsed: started.elapsed(), reached: meets });
     }
-    all.sort_by_key(|trial| trial.took);
+    all.sort_by_key(|case| case.elapsed);
     Ok(all)
 }
 
@@ -161,17 +161,17 @@ fn command(line: &[String], dir: &Path) -> Command {
     command
 }
 
-fn is_killed(number: usize, trials: &[Trial], mut patience: Duration) -> Result<bool> {
+fn is_killed(number: usize, cases: &[TestCase], mut timeout: Duration) -> Result<bool> {
     // Killed tests leave their directories behind.
-    let folder = tempfile::tempdir()?;
-    for trial in trials.iter().filter(|trial| trial.meets.contains(&number)) {
-        let mut run = command(&trial.line, &trial.dir);
-        let mut run = run.env("CONCLAVE_MUTATION", number.to_string()).env("TMPDIR", folder.path()).spawn()?;
-        if !wait_for_end(&mut run, trial.took * HANGS.0 + HANGS.1).is_ok_and(|status| status.success()) {
+    let dir = tempfile::tempdir()?;
+    for case in cases.iter().filter(|case| case.reached.contains(&number)) {
+        let mut run = command(&case.line, &case.dir);
+        let mut run = run.env("CONCLAVE_MUTATION", number.to_string()).env("TMPDIR", dir.path()).spawn()?;
+        if !wait_for_end(&mut run, case.elapsed * HANGS.0 + HANGS.1).is_ok_and(|status| status.success()) {
             return Ok(true);
         }
-        let Some(left) = patience.checked_sub(trial.took) else { break };
-        patience = left;
+        let Some(remaining) = timeout.checked_sub(case.elapsed) else { break };
+        timeout = remaining;
     }
     Ok(false)
 }

@@ -52,7 +52,7 @@ impl Walk<'_> {
     }
 
     /// Records a mutation and returns its number.
-    fn note(&mut self, code: &impl Spanned, change: &str) -> usize {
+    fn record(&mut self, code: &impl Spanned, change: &str) -> usize {
         let words = self.text[bytes(code)].split_whitespace().collect::<Vec<_>>().join(" ");
         let name = format!("{} {}: `{words:.70}` {change}", self.file, self.function);
         self.all.push(Mutation { name, line: code.span().start().line });
@@ -60,7 +60,7 @@ impl Walk<'_> {
     }
 
     /// Hand-written mutants are disabled and not shipped, so they are not mutated.
-    fn is_planted(&self, code: &impl Spanned) -> bool {
+    fn is_injected(&self, code: &impl Spanned) -> bool {
         self.text[bytes(code)].contains("mutants::is")
     }
 
@@ -70,11 +70,11 @@ impl Walk<'_> {
             Expr::Binary(ExprBinary { op: BinOp::And(_) | BinOp::Or(_), .. }) | Expr::Let(_) => {
                 self.visit_expr(condition)
             }
-            _ if self.is_planted(condition) => {}
+            _ if self.is_injected(condition) => {}
             _ => {
-                let number = self.note(condition, "is always true");
-                self.note(condition, "is never true");
-                self.insert(bytes(condition).start, &format!("conclave_storage::switch::truth({number}, "));
+                let number = self.record(condition, "is always true");
+                self.record(condition, "is never true");
+                self.insert(bytes(condition).start, &format!("conclave_storage::switch::condition({number}, "));
                 visit::visit_expr(self, condition);
                 self.insert(bytes(condition).end, ")");
             }
@@ -120,7 +120,7 @@ impl Visit<'_> for Walk<'_> {
         match code.op {
             BinOp::And(_) | BinOp::Or(_) => [&code.left, &code.right].into_iter().for_each(|side| self.condition(side)),
             BinOp::Lt(_) | BinOp::Le(_) | BinOp::Gt(_) | BinOp::Ge(_) => {
-                let number = self.note(code, "is the other way when both are equal");
+                let number = self.record(code, "is the other way when both are equal");
                 self.insert(bytes(code).start, &format!("conclave_storage::switch::order({number}, &("));
                 self.visit_expr(&code.left);
                 self.insert(bytes(&code.op).start, "), \"");
@@ -141,7 +141,7 @@ impl Visit<'_> for Walk<'_> {
                 _ => false,
             };
             if has_effect {
-                let number = self.note(statement, "is left out");
+                let number = self.record(statement, "is left out");
                 self.insert(bytes(statement).start, &format!("if !conclave_storage::switch::is_on({number}) {{ "));
             }
             self.visit_stmt(statement);

@@ -14,12 +14,12 @@ use std::{
 };
 
 static CHOSEN: LazyLock<Option<usize>> = LazyLock::new(|| env::var("CONCLAVE_MUTATION").ok()?.parse().ok());
-static MET: [AtomicBool; 1 << 16] = [const { AtomicBool::new(false) }; 1 << 16];
+static REACHED: [AtomicBool; 1 << 16] = [const { AtomicBool::new(false) }; 1 << 16];
 
 /// Call this only where the mutation would change the result.
 pub fn is_on(number: usize) -> bool {
     if CHOSEN.is_none()
-        && !MET[number].swap(true, Relaxed)
+        && !REACHED[number].swap(true, Relaxed)
         && let Some(file) = env::var_os("CONCLAVE_MUTATIONS_MET")
     {
         let mut file = OpenOptions::new().append(true).open(file).expect("it was made");
@@ -29,8 +29,8 @@ pub fn is_on(number: usize) -> bool {
 }
 
 /// Mutation `number` forces the condition to true, and the next one forces it to false.
-pub fn truth(number: usize, is_so: bool) -> bool {
-    is_so != is_on(number + usize::from(is_so))
+pub fn condition(number: usize, holds: bool) -> bool {
+    holds != is_on(number + usize::from(holds))
 }
 
 /// Swaps `<` with `<=`, and `>` with `>=`.

@@ -80,7 +80,7 @@ impl Pair {
                 snapshot.mut_metadata().term = self.term;
                 self.model.wl().apply_snapshot(snapshot).unwrap();
                 let (index, term) = (LogIndex(self.applied), Term(self.term));
-                self.ours.begin_behind(index, term);
+                self.ours.restart_after(index, term);
                 self.submit(LogBatch { reset: Some((index, term)), ..LogBatch::default() });
             }
         }

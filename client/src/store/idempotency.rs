@@ -1,0 +1,45 @@
+//! Idempotency keys: `key/KEY` holds the outcome, and `forget/TIME/KEY` the expiry. Writers delete expired keys as fast
+//! as they add new ones, which bounds the total to one retention period.
+
+use bytes::Bytes;
+use conclave_proto::etcdserverpb::{Compare, RangeResponse, RequestOp};
+
+use super::{KeyPrefix, MAX_BATCH};
+use crate::{Error, Keys, txn};
+
+pub(crate) struct Remembered<'a>(pub(crate) &'a KeyPrefix);
+
+impl Remembered<'_> {
+    fn key(&self, key: &str) -> Bytes {
+        self.0.key(format_args!("key/{key}"))
+    }
+
+    pub(crate) fn read(&self, key: &str) -> RequestOp {
+        txn::read(Keys::one(self.key(key)))
+    }
+
+    pub(crate) fn is_new(&self, key: &str) -> Compare {
+        txn::written_at(self.key(key), 0)
+    }
+
+    pub(crate) fn add(&self, key: &str, outcome: Bytes, for_ms: u64) -> [RequestOp; 2] {
+        let until_ms = self.0.store.wall_ms() + for_ms;
+        [txn::put(self.key(key), outcome), txn::put(self.0.key(format_args!("forget/{until_ms:016}/{key}")), "")]
+    }
+
+    /// Reads expired keys for [`Remembered::forget`].
+    pub(crate) fn read_old(&self) -> RequestOp {
+        txn::first(self.0.between("forget/", format_args!("forget/{:016}", self.0.store.wall_ms())), MAX_BATCH)
+    }
+
+    pub(crate) async fn forget(&self, old: &RangeResponse) -> Result<(), Error> {
+        if old.kvs.is_empty() {
+            return Ok(());
+        }
+        let each = old.kvs.iter().map(|kv| {
+            let key = self.key(self.0.suffix(kv).split_once('/').unwrap_or_default().1);
+            txn::replace_if_unchanged(kv, vec![txn::delete(Keys::one(key))])
+        });
+        self.0.write_each(each.collect()).await.map(drop)
+    }
+}

@@ -1,0 +1,204 @@
+//! The key prefix of a queue, topic or ring, and key operations shared by all recipes.
+
+use std::{fmt::Display, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use conclave_proto::{
+    etcdserverpb::{Compare, RangeResponse, RequestOp, TxnRequest, response_op::Response},
+    mvccpb::KeyValue,
+};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::{Lease, Store, before};
+use crate::{Error, Keys, txn};
+
+/// Version of the layouts in `docs/clients/recipe-keys.md`.
+const VERSION: u32 = 1;
+const MAX_NAME_BYTES: usize = 128;
+/// Durations are capped at about 8,900 years, so that small sums cannot overflow.
+const MAX_MS: u64 = 1 << 48;
+
+/// The value of `NAME/about`.
+#[derive(Serialize, Deserialize)]
+pub(super) struct RecipeInfo<T> {
+    recipe: String,
+    version: u32,
+    settings: T,
+}
+
+#[derive(Clone)]
+pub(crate) struct KeyPrefix {
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) name: Arc<str>,
+}
+
+impl KeyPrefix {
+    pub(crate) fn new(store: &(impl Store + Clone), name: &str) -> Self {
+        Self { store: Arc::new(store.clone()), name: name.into() }
+    }
+
+    pub(crate) fn below(&self, rest: impl Display) -> Self {
+        Self { store: Arc::clone(&self.store), name: format!("{}/{rest}", self.name).into() }
+    }
+
+    pub(crate) fn key(&self, rest: impl Display) -> Bytes {
+        format!("{}/{rest}", self.name).into()
+    }
+
+    pub(crate) fn one(&self, rest: impl Display) -> Keys {
+        Keys::one(self.key(rest))
+    }
+
+    pub(crate) fn all(&self, prefix: impl Display) -> Keys {
+        Keys::prefix(self.key(prefix))
+    }
+
+    pub(crate) fn between(&self, first: impl Display, end: impl Display) -> Keys {
+        Keys::between(self.key(first), self.key(end))
+    }
+
+    /// Returns the part of the key after `NAME/SECTION/`.
+    pub(crate) fn suffix<'a>(&self, kv: &'a KeyValue) -> &'a str {
+        let below = kv.key.get(self.name.len() + 1..).and_then(|below| str::from_utf8(below).ok());
+        below.and_then(|below| below.split_once('/')).map_or("", |(_, rest)| rest)
+    }
+
+    /// Returns the responses and their common revision.
+    pub(crate) async fn read<const N: usize>(&self, reads: [RequestOp; N]) -> Result<([RangeResponse; N], i64), Error> {
+        let (responses, revision) = self.read_each(reads.into()).await?;
+        let mut responses = responses.into_iter();
+        Ok((std::array::from_fn(|_| responses.next().unwrap_or_default()), revision))
+    }
+
+    pub(crate) async fn read_each(&self, reads: Vec<RequestOp>) -> Result<(Vec<RangeResponse>, i64), Error> {
+        let response = self.store.read(reads).await?;
+        let responses = response.responses.into_iter().map(|op| match op.response {
+            Some(Response::ResponseRange(range)) => range,
+            _ => RangeResponse::default(),
+        });
+        Ok((responses.collect(), response.header.unwrap_or_default().revision))
+    }
+
+    /// A value, and the revision at which it was written: 0 if there is none.
+    pub(crate) async fn get<T: DeserializeOwned>(&self, rest: &str) -> Result<(Option<T>, i64), Error> {
+        let ([found], _) = self.read([txn::read(self.one(rest))]).await?;
+        found.kvs.first().map_or(Ok((None, 0)), |kv| Ok((Some(decode(kv)?), kv.mod_revision)))
+    }
+
+    /// Writes conditionally, returning the revision if the conditions held.
+    pub(crate) async fn write(&self, compare: Vec<Compare>, success: Vec<RequestOp>) -> Result<Option<i64>, Error> {
+        let response = self.store.write(TxnRequest { compare, success, failure: Vec::new() }).await?;
+        Ok(response.succeeded.then(|| response.header.unwrap_or_default().revision))
+    }
+
+    /// Replaces a value read by [`KeyPrefix::get`], unless it has changed.
+    pub(crate) async fn swap(&self, rest: &str, seen: i64, value: Bytes) -> Result<bool, Error> {
+        let key = self.key(rest);
+        Ok(self.write(vec![txn::written_at(key.clone(), seen)], vec![txn::put(key, value)]).await?.is_some())
+    }
+
+    /// Returns whether each [`txn::when`] succeeded, and the revision.
+    pub(crate) async fn write_each(&self, success: Vec<RequestOp>) -> Result<(Vec<bool>, i64), Error> {
+        let response = self.store.write(TxnRequest { success, ..Default::default() }).await?;
+        let done = response
+            .responses
+            .iter()
+            .map(|op| matches!(&op.response, Some(Response::ResponseTxn(one)) if one.succeeded));
+        Ok((done.collect(), response.header.unwrap_or_default().revision))
+    }
+
+    /// Waits until one of the keys changes or `ms` elapses.
+    pub(crate) async fn wait(&self, lease: &dyn Lease, keys: Keys, after: i64, ms: Option<u64>) -> Result<(), Error> {
+        let waited = before(self.store.pause(ms.unwrap_or(MAX_MS)), self.store.changed(keys, after));
+        before(lease.ended(), waited).await.ok_or(Error::SessionLost)?.unwrap_or(Ok(()))
+    }
+
+    async fn recipe_info(&self, recipe: &str) -> Result<(Option<serde_json::Value>, i64), Error> {
+        require(!self.name.is_empty(), "the name is empty")?;
+        let (about, seen) = self.get::<RecipeInfo<serde_json::Value>>("about").await?;
+        match about {
+            Some(about) if about.recipe != recipe => {
+                Err(self.foreign(format!("its recipe is {}, not {recipe}", about.recipe)))
+            }
+            Some(about) if about.version != VERSION => {
+                Err(self.foreign(format!("its layout has version {}: use a later library", about.version)))
+            }
+            about => Ok((about.map(|about| about.settings), seen)),
+        }
+    }
+
+    fn foreign(&self, reason: impl Display) -> Error {
+        Error::Foreign { key: format!("{}/about", self.name), why: reason.to_string() }
+    }
+
+    pub(crate) async fn settings<T: DeserializeOwned>(&self, recipe: &str) -> Result<T, Error> {
+        let settings =
+            self.recipe_info(recipe).await?.0.ok_or_else(|| Error::NoSuch(format!("{recipe} {:?}", self.name)))?;
+        serde_json::from_value(settings).map_err(|error| self.foreign(error))
+    }
+
+    /// Creates the recipe or updates its settings. The field named by `fixed` cannot change.
+    pub(crate) async fn declare(
+        &self,
+        recipe: &str,
+        settings: serde_json::Value,
+        fixed: Option<&str>,
+    ) -> Result<(), Error> {
+        let mut attempts = Attempts::default();
+        loop {
+            let (former, seen) = self.recipe_info(recipe).await?;
+            if let (Some(former), Some(field)) = (&former, fixed) {
+                let reason = format!("{:?} has {} {field}, which cannot be changed", self.name, former[field]);
+                require(former[field] == settings[field], &reason)?;
+            }
+            let about = RecipeInfo { recipe: recipe.to_owned(), version: VERSION, settings: &settings };
+            let mut conditions = if former.is_none() { self.check_nesting().await? } else { Vec::new() };
+            conditions.push(txn::written_at(self.key("about"), seen));
+            let put = vec![txn::put(self.key("about"), encode(&about))];
+            if former.as_ref() == Some(&settings) || self.write(conditions, put).await?.is_some() {
+                return Ok(());
+            }
+            attempts.back_off(&*self.store).await?;
+        }
+    }
+}
+
+/// Counts retries after write conflicts.
+#[derive(Default)]
+pub(crate) struct Attempts(u32);
+
+impl Attempts {
+    /// About six seconds in total.
+    const MAX: u32 = 100;
+
+    /// Backs off for a random time, up to twice as long each time and 128 ms at most.
+    pub(crate) async fn back_off(&mut self, store: &dyn Store) -> Result<(), Error> {
+        self.0 += 1;
+        if self.0 == Self::MAX {
+            return Err(Error::Contended);
+        }
+        store.pause(store.random() % (1 << self.0.min(7))).await;
+        Ok(())
+    }
+}
+
+pub(crate) fn encode(value: &impl Serialize) -> Bytes {
+    serde_json::to_vec(value).expect("recipe types serialize to JSON").into()
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(kv: &KeyValue) -> Result<T, Error> {
+    serde_json::from_slice(&kv.value).map_err(|error| Error::foreign(kv, error))
+}
+
+pub(crate) fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(MAX_MS).min(MAX_MS)
+}
+
+pub(crate) fn require(holds: bool, otherwise: &str) -> Result<(), Error> {
+    if holds { Ok(()) } else { Err(Error::BadArgument(otherwise.to_owned())) }
+}
+
+/// Validates a name that becomes part of a key.
+pub(crate) fn check_name(description: &str, name: &str) -> Result<(), Error> {
+    require((1..=MAX_NAME_BYTES).contains(&name.len()), &format!("{description} must have 1 to {MAX_NAME_BYTES} bytes"))
+}

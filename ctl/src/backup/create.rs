@@ -1,0 +1,177 @@
+//! Takes a backup: validates, hashes and uploads a member's snapshot stream in chunks.
+
+use bytes::Bytes;
+use chrono::{DateTime, Utc};
+use conclave_state::snapshot::{InvalidSnapshot, Records, StreamValidator};
+use conclave_storage::{
+    engine::Family,
+    mutants::{self, Mutant},
+};
+use ring::digest::{Context, SHA256};
+
+use super::{
+    cipher::Sealer,
+    location::{FOLLOW_UP_TIMEOUT, Location},
+    manifest::{Manifest, ManifestInputs},
+    name::{Name, Part},
+    read,
+    upload::{Upload, part_for},
+};
+use crate::failure::{Failure, code};
+
+/// The snapshot's origin, from the first message of the stream.
+#[derive(Clone, Debug)]
+pub(crate) struct Source {
+    pub(crate) cluster: u64,
+    pub(crate) member: u64,
+    pub(crate) revision: i64,
+    pub(crate) server_version: String,
+    /// Estimated snapshot size, used only to size upload parts.
+    pub(crate) estimate: u64,
+    /// The chain of increments that was active before the snapshot request.
+    pub(crate) chain: Option<String>,
+    pub(crate) lineage: Vec<String>,
+    pub(crate) serializable: bool,
+}
+
+/// A backup in progress.
+pub(crate) struct BackupUpload {
+    location: Location,
+    name: Name,
+    source: Source,
+    created: DateTime<Utc>,
+    validator: StreamValidator,
+    sealer: Sealer,
+    /// Covers the stored (possibly encrypted) data, as `bytes` does.
+    digest: Context,
+    keys: u64,
+    bytes: u64,
+    upload: Upload,
+}
+
+impl BackupUpload {
+    pub(crate) fn new(location: &Location, source: Source, created: DateTime<Utc>, random: u64) -> Self {
+        let name = Name::new(created, source.revision, random);
+        let upload = Upload::new(location.clone(), name.clone(), part_for(source.estimate));
+        Self {
+            location: location.clone(),
+            name,
+            source,
+            created,
+            validator: StreamValidator::new(),
+            sealer: location.keys.sealer(),
+            digest: Context::new(&SHA256),
+            keys: 0,
+            bytes: 0,
+            upload,
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Validates and uploads the next chunk.
+    ///
+    /// # Errors
+    /// Fails if the chunk is invalid or the upload fails. The backup cannot continue.
+    pub(crate) async fn push(&mut self, chunk: Bytes) -> Result<(), Failure> {
+        let keys = &mut self.keys;
+        self.validator.push(&chunk, &mut |records| count(keys, &records)).map_err(broken)?;
+        self.store(chunk, false).await
+    }
+
+    async fn store(&mut self, chunk: Bytes, ends: bool) -> Result<(), Failure> {
+        let chunk = self.sealer.pass(chunk, ends);
+        self.digest.update(&chunk);
+        self.bytes += chunk.len() as u64;
+        self.upload.write(chunk).await
+    }
+
+    /// Completes the upload, reads it back if `verify` is set, and then writes the manifest.
+    ///
+    /// # Errors
+    /// If it is not whole, or the store does not take it. There is none then.
+    pub(crate) async fn finish(mut self, verify: bool) -> Result<Manifest, Failure> {
+        if let Err(failure) = self.store(Bytes::new(), true).await {
+            self.abort().await;
+            return Err(failure);
+        }
+        let keys = &mut self.keys;
+        let meta = match self.validator.finish(&mut |records| count(keys, &records)) {
+            Ok(meta) => meta,
+            Err(reason) => {
+                self.upload.abort().await;
+                return Err(broken(reason));
+            }
+        };
+        if (meta.cluster.0, meta.revision.0) != (self.source.cluster, self.source.revision) {
+            self.upload.abort().await;
+            return Err(broken(InvalidSnapshot::Another));
+        }
+        self.upload.finish().await?;
+        let manifest = Manifest::new(
+            &self.name,
+            ManifestInputs {
+                created: self.created,
+                cluster: meta.cluster.0,
+                member: self.source.member,
+                server_version: self.source.server_version,
+                revision: meta.revision.0,
+                index: meta.index.0,
+                term: meta.term.0,
+                keys: self.keys,
+                bytes: self.bytes,
+                sha256: hex(self.digest.finish().as_ref()),
+                encrypted: self.location.keys.are_set(),
+                chain: self.source.chain,
+                lineage: self.source.lineage,
+                serializable: self.source.serializable,
+            },
+        );
+        let existing = self.location.head(&self.name.object(Part::Snapshot)).await?;
+        if existing.is_none_or(|object| object.bytes != self.bytes) {
+            let text = format!("the upload to {} is missing or has the wrong size", self.location.display());
+            return Err(Failure::new(code::ERROR, text).hint("No backup was created. Check for other writers."));
+        }
+        let manifest_object = self.name.object(Part::Manifest);
+        if mutants::is(Mutant::ManifestBeforeVerify) {
+            self.location.create(&manifest_object, manifest.encode().into()).await?;
+        }
+        if verify && let Err(failure) = read(&self.location, &manifest, |_, _| Ok(())).await {
+            // If this fails, pruning removes the object later as an unfinished upload.
+            let _ = tokio::time::timeout(FOLLOW_UP_TIMEOUT, self.location.delete(&manifest.archive.object)).await;
+            return Err(
+                failure.within(code::ERROR, |text| format!("verification failed, so no backup was created: {text}"))
+            );
+        }
+        self.location.create(&manifest_object, manifest.encode().into()).await?;
+        Ok(manifest)
+    }
+
+    /// Discards the partial upload.
+    pub(crate) async fn abort(self) {
+        self.upload.abort().await;
+    }
+}
+
+pub(super) fn count(keys: &mut u64, records: &Records) {
+    if records.family == Family::Cur {
+        *keys += records.records.len() as u64;
+    }
+}
+
+pub(super) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn broken(reason: InvalidSnapshot) -> Failure {
+    let failure = Failure::new(code::ERROR, format!("the member sent an invalid snapshot: {reason}"));
+    match reason {
+        InvalidSnapshot::NotOne => failure.hint("Backups need a Conclave member. For etcd, use `snapshot save`."),
+        InvalidSnapshot::Version(_) => failure.hint("Use the conclavectl of the member's version."),
+        _ => {
+            failure.hint("It was truncated or damaged in transit. No backup was created; retry, or use another member.")
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Reads and verifies a backup.
+
+use bytes::Bytes;
+use conclave_state::snapshot::{InvalidSnapshot, StreamValidator};
+use ring::digest::{Context, SHA256};
+
+use super::{
+    create::{count, hex},
+    location::{Location, Object},
+    manifest::Manifest,
+    name::Part,
+    store_error::Operation,
+};
+use crate::failure::{Failure, code};
+
+/// Bytes per request. The next chunk is prefetched during verification.
+pub(super) const CHUNK_BYTES: u64 = 8 << 20;
+
+/// Streams a backup to `each` and verifies it against the manifest. The bytes are valid only if this succeeds.
+///
+/// # Errors
+/// Fails if the backup is missing, corrupt or differs from its manifest, or if `each` fails.
+pub(crate) async fn read(
+    location: &Location,
+    manifest: &Manifest,
+    mut each: impl FnMut(&[u8], u64) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    location.may_read(manifest)?;
+    let name = manifest.parsed_name();
+    let bad = |reason: &str| {
+        Failure::new(code::ERROR, format!("{name} in {}: {reason}", location.display()))
+            .hint("Do not restore it. Take another backup, and keep the older ones.")
+    };
+    let object = location.head(&name.object(Part::Snapshot)).await?.ok_or_else(|| bad("its snapshot is missing"))?;
+    if object.bytes != manifest.archive.bytes {
+        return Err(bad(&format!("its snapshot has {} bytes instead of {}", object.bytes, manifest.archive.bytes)));
+    }
+    let (mut validator, mut digest, mut keys) = (StreamValidator::new(), Context::new(&SHA256), 0);
+    let mut ahead = fetch(location, &object, 0);
+    let (mut at, mut opener) = (0, location.keys.opener());
+    while at < object.bytes {
+        let chunk = ahead.await.expect("the task neither panics nor is aborted");
+        let chunk = chunk.map_err(|error| location.failed(Operation::Reading, &error))?;
+        at += chunk.len() as u64;
+        ahead = fetch(location, &object, at);
+        digest.update(&chunk);
+        let chunk = opener.pass(chunk, at == object.bytes).map_err(|reason| bad(&reason.to_string()))?;
+        validator.push(&chunk, &mut |records| count(&mut keys, &records)).map_err(|reason| bad(&reason.to_string()))?;
+        each(&chunk, object.bytes - at)?;
+    }
+    ahead.abort();
+    let meta =
+        validator.finish(&mut |records| count(&mut keys, &records)).map_err(|reason| bad(&reason.to_string()))?;
+    if hex(digest.finish().as_ref()) != manifest.archive.sha256 {
+        return Err(bad("its snapshot does not match the manifest's SHA-256"));
+    }
+    let declared = (manifest.cluster.as_str(), manifest.revision, manifest.index, manifest.term, manifest.keys);
+    let cluster = format!("{:016x}", meta.cluster.0);
+    if declared != (cluster.as_str(), meta.revision.0, meta.index.0, meta.term.0, keys) {
+        return Err(bad(&InvalidSnapshot::Another.to_string()));
+    }
+    Ok(())
+}
+
+/// Starts fetching the chunk at `from`. It is empty at the end of the object.
+fn fetch(location: &Location, object: &Object, from: u64) -> tokio::task::JoinHandle<object_store::Result<Bytes>> {
+    let (location, object, to) = (location.clone(), object.clone(), (from + CHUNK_BYTES).min(object.bytes));
+    tokio::spawn(async move { if from < to { location.read_chunk(&object, from, to).await } else { Ok(Bytes::new()) } })
+}

@@ -1,0 +1,268 @@
+//! A backup location: a directory, or a prefix in an S3, GCS or Azure bucket.
+
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use chrono::{DateTime, Utc};
+use object_store::{
+    GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, aws::AmazonS3Builder,
+    azure::MicrosoftAzureBuilder, gcp::GoogleCloudStorageBuilder, local::LocalFileSystem, path::Path,
+};
+use url::Url;
+
+use super::{
+    Access, Keys, Manifest,
+    store_error::{self, Operation},
+};
+use crate::failure::{Failure, code};
+
+/// Limits a check or clean-up after a failed write, which has usually spent its own retry budget already.
+pub(super) const FOLLOW_UP_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// An entry of a listing.
+#[derive(Debug)]
+pub(super) struct ListEntry {
+    pub(super) name: String,
+    pub(super) size: u64,
+    pub(super) last_modified: DateTime<Utc>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Directory,
+    S3,
+    Gcs,
+    Azure,
+}
+
+/// A backup location: a prefix in an object store.
+#[derive(Clone, Debug)]
+pub(crate) struct Location {
+    pub(super) store: Arc<dyn ObjectStore>,
+    prefix: Path,
+    pub(super) kind: Kind,
+    display: String,
+    /// The directory, if the location is local.
+    pub(super) dir: Option<PathBuf>,
+    pub(crate) keys: Keys,
+}
+
+/// Metadata of one version of an object.
+#[derive(Clone, Debug)]
+pub(super) struct Object {
+    pub(super) path: Path,
+    pub(super) bytes: u64,
+    tag: Option<String>,
+}
+
+impl Location {
+    /// Opens a directory path, `file:///dir`, `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`.
+    /// Sends no request.
+    ///
+    /// # Errors
+    /// Fails if the URL is unsupported or its environment settings are invalid.
+    pub(crate) fn open(url: &str, access: &Access) -> Result<Self, Failure> {
+        let Some((scheme, rest)) = url.split_once("://") else { return Self::directory(url, PathBuf::from(url)) };
+        if scheme == "file" {
+            let path = Url::parse(url).ok().and_then(|url| url.to_file_path().ok());
+            let path =
+                path.ok_or_else(|| invalid_location(url).hint("Use an absolute path, as in file:///var/backups."))?;
+            return Self::directory(url, path);
+        }
+        // Two dependencies need a default crypto provider when several are compiled in.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+        let prefix = Path::from_url_path(prefix).map_err(|error| invalid_location(url).hint(error.to_string()))?;
+        if bucket.is_empty() || bucket.contains(['@', '?', '#']) {
+            return Err(invalid_location(url).hint("Use the form s3://bucket/prefix, without credentials."));
+        }
+        let options = |prefix| access.options(prefix, std::env::vars_os());
+        let (kind, built) = match scheme {
+            "s3" | "s3a" => {
+                (Kind::S3, access.s3(AmazonS3Builder::from_env().with_bucket_name(bucket), options("AWS_")?))
+            }
+            "gs" | "gcs" => (
+                Kind::Gcs,
+                access.gcs(GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket), options("GOOGLE_")?),
+            ),
+            "az" | "azure" => (
+                Kind::Azure,
+                access.azure(MicrosoftAzureBuilder::from_env().with_container_name(bucket), options("AZURE_")?),
+            ),
+            _ => return Err(invalid_location(url).hint("The supported schemes are file, s3, gs and az.")),
+        };
+        let display = url.trim_end_matches('/').to_owned();
+        let failed = |error| store_error::failed(kind, &display, Operation::Opening, &error);
+        Ok(Self { store: built.map_err(failed)?, prefix, kind, display, dir: None, keys: Keys::default() })
+    }
+
+    fn directory(url: &str, path: PathBuf) -> Result<Self, Failure> {
+        if !path.is_dir() {
+            return Err(Failure::new(code::ERROR, format!("{} is not a directory", path.display())).hint(
+                "Mount it, or create it with `mkdir -m 700`. It is not created automatically, in case a disk is missing.",
+            ));
+        }
+        let failed = |error| store_error::failed(Kind::Directory, url, Operation::Opening, &error);
+        let store = LocalFileSystem::new_with_prefix(&path).map_err(failed)?.with_fsync(true);
+        let display = path.display().to_string();
+        Ok(Self {
+            store: Arc::new(store),
+            prefix: Path::default(),
+            kind: Kind::Directory,
+            display,
+            dir: Some(path),
+            keys: Keys::default(),
+        })
+    }
+
+    #[cfg(test)]
+    pub(super) fn of(store: Arc<dyn ObjectStore>) -> Self {
+        let (prefix, display) = (Path::from("pre/fix"), "memory".to_owned());
+        Self { store, prefix, kind: Kind::S3, display, dir: None, keys: Keys::default() }
+    }
+
+    /// Returns the location for display, without a trailing slash.
+    pub(crate) fn display(&self) -> &str {
+        &self.display
+    }
+
+    pub(crate) fn is_dir(&self) -> bool {
+        self.kind == Kind::Directory
+    }
+
+    /// Returns a subdirectory.
+    pub(super) fn below(&self, dir: &str) -> Self {
+        let (prefix, display) = (self.prefix.clone().join(dir), format!("{}/{dir}", self.display));
+        Self { prefix, display, dir: self.dir.as_ref().map(|path| path.join(dir)), ..self.clone() }
+    }
+
+    /// Checks that the backup is encrypted exactly if keys are given. An attacker with write access could plant an
+    /// unencrypted one.
+    pub(crate) fn may_read(&self, backup: &Manifest) -> Result<(), Failure> {
+        let (is, hint) = match (backup.is_encrypted(), self.keys.are_set()) {
+            (true, false) => ("is encrypted", "Pass its key with --encryption-key-file."),
+            (false, true) => ("is not encrypted", "If you expect that, omit --encryption-key-file."),
+            _ => return Ok(()),
+        };
+        Err(Failure::new(code::ERROR, format!("{} in {} {is}", backup.name, self.display)).hint(hint))
+    }
+
+    pub(super) fn path(&self, name: &str) -> Path {
+        self.prefix.clone().join(name)
+    }
+
+    pub(super) fn failed(&self, operation: Operation, error: &object_store::Error) -> Failure {
+        store_error::failed(self.kind, &self.display, operation, error)
+    }
+
+    /// Lists the objects directly in this location whose names `parse` accepts.
+    pub(super) async fn list<T>(&self, parse: fn(&str) -> Option<T>) -> Result<Vec<(T, ListEntry)>, Failure> {
+        let listed = match &self.dir {
+            Some(dir) => list_dir(dir, |name| parse(name).is_some())
+                .map_err(|error| object_store::Error::Generic { store: "directory", source: error.into() }),
+            None => self.store.list_with_delimiter(Some(&self.prefix)).await.map(|listed| {
+                let entry = |ObjectMeta { location, size, last_modified, .. }| {
+                    Some(ListEntry { name: location.filename()?.to_owned(), size, last_modified })
+                };
+                listed.objects.into_iter().filter_map(entry).collect()
+            }),
+        };
+        let listed = listed.map_err(|error| self.failed(Operation::Listing, &error))?;
+        Ok(listed.into_iter().filter_map(|entry| Some((parse(&entry.name)?, entry))).collect())
+    }
+
+    /// Returns the object if a write that reported an error has created it after all.
+    pub(super) async fn find_after_error(&self, name: &str) -> Option<Object> {
+        tokio::time::timeout(FOLLOW_UP_TIMEOUT, self.head(name)).await.ok()?.ok()?
+    }
+
+    /// Returns an object's metadata, or `None` if it does not exist.
+    pub(super) async fn head(&self, name: &str) -> Result<Option<Object>, Failure> {
+        let path = self.path(name);
+        match self.store.head(&path).await {
+            Ok(meta) => Ok(Some(Object { path, bytes: meta.size, tag: meta.e_tag })),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.failed(Operation::Reading, &error)),
+        }
+    }
+
+    /// Reads a byte range, failing if the object has changed.
+    pub(super) async fn read_chunk(&self, object: &Object, from: u64, to: u64) -> object_store::Result<Bytes> {
+        let options =
+            GetOptions { range: Some((from..to).into()), if_match: object.tag.clone(), ..GetOptions::default() };
+        let bytes = self.store.get_opts(&object.path, options).await?.bytes().await?;
+        if bytes.len() as u64 == to - from {
+            return Ok(bytes);
+        }
+        let source = format!("received {} of {} bytes", bytes.len(), to - from).into();
+        Err(object_store::Error::Generic { store: "object", source })
+    }
+
+    /// Creates a small object unless it exists. On error, compares contents to distinguish a lost response from a name
+    /// collision.
+    pub(super) async fn create(&self, name: &str, payload: PutPayload) -> Result<(), Failure> {
+        let path = self.path(name);
+        let put = async |mode| {
+            let options = PutOptions { mode, ..PutOptions::default() };
+            self.store.put_opts(&path, payload.clone(), options).await
+        };
+        let done = match put(PutMode::Create).await {
+            // Some stores lack conditional writes. Names are practically unique, so an existence check suffices.
+            Err(error) if store_error::is_unsupported(&error) => match self.head(name).await? {
+                None => put(PutMode::Overwrite).await,
+                Some(_) => Err(object_store::Error::AlreadyExists {
+                    path: path.to_string(),
+                    source: "the name is taken".into(),
+                }),
+            },
+            done => done,
+        };
+        let Err(error) = done else { return Ok(()) };
+        let existing = match self.find_after_error(name).await {
+            Some(object) if object.bytes == payload.content_length() as u64 => {
+                self.read_chunk(&object, 0, object.bytes).await.is_ok_and(|bytes| bytes == flat(&payload))
+            }
+            _ => false,
+        };
+        if existing { Ok(()) } else { Err(self.failed(Operation::Writing, &error)) }
+    }
+
+    /// Deletes an object and returns whether it existed.
+    pub(super) async fn delete(&self, name: &str) -> Result<bool, Failure> {
+        match self.store.delete(&self.path(name)).await {
+            Ok(()) => Ok(true),
+            Err(object_store::Error::NotFound { .. }) => Ok(false),
+            Err(error) => Err(self.failed(Operation::Deleting, &error)),
+        }
+    }
+}
+
+fn flat(payload: &PutPayload) -> Bytes {
+    payload.clone().into()
+}
+
+fn invalid_location(url: &str) -> Failure {
+    Failure::bad_args(format!("{url:?} is not a valid backup location"))
+}
+
+/// `object_store` would fail on a foreign file name that is not UTF-8 or has a control character, and on a symlink loop.
+fn list_dir(dir: &std::path::Path, is_ours: impl Fn(&str) -> bool) -> io::Result<Vec<ListEntry>> {
+    let entries = match dir.read_dir() {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            return Ok(Vec::new());
+        }
+        entries => entries?,
+    };
+    let mut listed = Vec::new();
+    for entry in entries {
+        let Some(name) = entry?.file_name().into_string().ok().filter(|name| is_ours(name)) else { continue };
+        match dir.join(&name).metadata() {
+            Ok(file) if file.is_file() => {
+                listed.push(ListEntry { name, size: file.len(), last_modified: file.modified()?.into() })
+            }
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(listed)
+}

@@ -1,0 +1,193 @@
+//! Turns object store errors into messages with hints.
+
+use std::error::Error as _;
+
+use super::location::Kind;
+use crate::failure::{Failure, code};
+
+/// The operation that failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Operation {
+    Opening,
+    Listing,
+    Reading,
+    Writing,
+    Deleting,
+}
+
+/// Maximum message length. A store may respond with a whole HTML page.
+const MAX_MESSAGE_BYTES: usize = 600;
+
+pub(super) fn failed(kind: Kind, location: &str, operation: Operation, error: &object_store::Error) -> Failure {
+    let description = match operation {
+        Operation::Opening => "use",
+        Operation::Listing => "list",
+        Operation::Reading => "read from",
+        Operation::Writing => "write to",
+        Operation::Deleting => "delete from",
+    };
+    let message = text(error);
+    let failure = Failure::new(code::ERROR, format!("cannot {description} {location}: {message}"));
+    let hint = match operation {
+        Operation::Opening => Some(credentials_hint(kind)),
+        _ => hint(kind, error, &message),
+    };
+    match hint {
+        Some(hint) => failure.hint(hint),
+        None => failure,
+    }
+}
+
+/// Returns whether the store does not support the request.
+pub(super) fn is_unsupported(error: &object_store::Error) -> bool {
+    match error {
+        object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. } => true,
+        other => {
+            let message = text(other);
+            message.contains("501 Not Implemented") || message.contains("NotImplemented")
+        }
+    }
+}
+
+/// Formats the error chain on one line, without repetition or request signatures.
+fn text(error: &object_store::Error) -> String {
+    let mut output = error.to_string();
+    let mut at = error.source();
+    while let Some(error) = at {
+        let part = error.to_string();
+        if !output.contains(&part) {
+            output = format!("{output}: {part}");
+        }
+        at = error.source();
+    }
+    // All three clouds put the real error in an XML body.
+    if let (Some(code), Some(message)) = (element(&output, "Code"), element(&output, "Message")) {
+        output = format!("{code}: {message}");
+    }
+    let mut line = output.split_whitespace().map(without_signature).collect::<Vec<_>>().join(" ");
+    if line.len() > MAX_MESSAGE_BYTES {
+        let cut = (0..=MAX_MESSAGE_BYTES).rev().find(|at| line.is_char_boundary(*at)).unwrap_or_default();
+        line.truncate(cut);
+        line.push('…');
+    }
+    line
+}
+
+fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
+    Some(rest.split_once(&format!("</{name}>"))?.0)
+}
+
+/// Redacts signatures, so that requests cannot be replayed from logs.
+fn without_signature(word: &str) -> String {
+    const SECRETS: [&str; 4] = ["sig=", "X-Amz-Signature=", "X-Amz-Security-Token=", "X-Goog-Signature="];
+    let mut word = word.to_owned();
+    for secret in SECRETS {
+        let mut from = 0;
+        while let Some(found) = word[from..].find(secret) {
+            let begin = from + found + secret.len();
+            let end = word[begin..].find(['&', ')', '"', '\'']).map_or(word.len(), |end| begin + end);
+            word.replace_range(begin..end, "…");
+            from = begin;
+        }
+    }
+    word
+}
+
+fn hint(kind: Kind, error: &object_store::Error, message: &str) -> Option<String> {
+    use object_store::Error as E;
+    let contains = |words: &[&str]| words.iter().any(|word| message.contains(word));
+    let no_bucket = ["NoSuchBucket", "ContainerNotFound", "bucket does not exist", "Bucket not found"];
+    let auth_errors = [
+        "InvalidAccessKeyId",
+        "SignatureDoesNotMatch",
+        "AuthenticationFailed",
+        "AuthorizationFailure",
+        "InvalidToken",
+        "ExpiredToken",
+        "AccessDenied",
+        "AuthorizationPermissionMismatch",
+        "invalid_grant",
+        "401 Unauthorized",
+        "403 Forbidden",
+        "metadata",
+        "redential",
+    ];
+    let connect_errors = ["error sending request", "onnection refused", "dns error", "timed out", "tcp connect error"];
+    if kind == Kind::Directory {
+        return match error {
+            E::AlreadyExists { .. } => {
+                Some("Existing objects are never overwritten. Retry to get a new backup name.".to_owned())
+            }
+            _ => Some("Check that the directory exists, is writable and has free space.".to_owned()),
+        };
+    }
+    if contains(&no_bucket) {
+        return Some(
+            "There is no such bucket. Create it, or check its name, the region and --store-endpoint.".to_owned(),
+        );
+    }
+    match error {
+        E::AlreadyExists { .. } | E::Precondition { .. } => {
+            Some("Existing objects are never overwritten. Retry to get a new backup name.".to_owned())
+        }
+        E::PermissionDenied { .. } | E::Unauthenticated { .. } => Some(credentials_hint(kind)),
+        _ if contains(&auth_errors) => Some(credentials_hint(kind)),
+        _ if contains(&connect_errors) => Some(
+            "The store does not respond. Check --store-endpoint, the network, and HTTPS_PROXY where one is needed."
+                .to_owned(),
+        ),
+        E::NotFound { .. } => Some("The object does not exist. Run `conclavectl backup list`.".to_owned()),
+        _ => None,
+    }
+}
+
+/// Where each cloud's tools look for credentials.
+fn credentials_hint(kind: Kind) -> String {
+    let sources = match kind {
+        Kind::Directory => return "Check the permissions of the directory.".to_owned(),
+        Kind::S3 => {
+            "AWS_ACCESS_KEY_ID with AWS_SECRET_ACCESS_KEY (and AWS_SESSION_TOKEN), AWS_WEB_IDENTITY_TOKEN_FILE, or the \
+             role of the machine or pod; AWS_REGION sets the bucket's region"
+        }
+        Kind::Gcs => {
+            "GOOGLE_APPLICATION_CREDENTIALS (a file), `gcloud auth application-default login`, or the machine's service \
+             account"
+        }
+        Kind::Azure => {
+            "AZURE_STORAGE_ACCOUNT_NAME with AZURE_STORAGE_ACCOUNT_KEY or AZURE_STORAGE_SAS_KEY, AZURE_TENANT_ID with \
+             AZURE_CLIENT_ID and AZURE_CLIENT_SECRET, or a managed identity"
+        }
+    };
+    format!("Credentials come from {sources}. They must allow putting, getting, listing and deleting objects.")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rejected(message: &'static str) -> String {
+        let error = object_store::Error::Generic { store: "S3", source: message.into() };
+        failed(Kind::S3, "s3://b/p", Operation::Writing, &error).to_string()
+    }
+
+    #[test]
+    fn errors_include_a_hint() {
+        let none =
+            rejected("404: <Error><Code>NoSuchBucket</Code> <Message>The bucket\n is not there.</Message></Error>");
+        assert!(
+            none.starts_with("Error: cannot write to s3://b/p: NoSuchBucket: The bucket is not there.\n"),
+            "{none}"
+        );
+        assert!(none.contains("Hint:  There is no such bucket"), "{none}");
+        assert!(rejected("<Code>SignatureDoesNotMatch</Code>").contains("AWS_ACCESS_KEY_ID"));
+        assert!(rejected("error sending request for url (http://127.0.0.1:1/b)").contains("--store-endpoint"));
+    }
+
+    #[test]
+    fn request_signatures_are_redacted() {
+        let message = rejected("PUT https://a.blob/c?sv=2&sig=c2VjcmV0&se=3 failed, and ?X-Amz-Signature=abc\nagain");
+        assert!(!message.contains("c2VjcmV0") && !message.contains("abc"), "{message}");
+        assert!(message.contains("&se=3") && message.contains("again"), "{message}");
+    }
+}

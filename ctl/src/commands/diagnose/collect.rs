@@ -1,0 +1,87 @@
+//! Collects each member's status.
+
+use std::collections::BTreeMap;
+
+use conclave_proto::etcdserverpb as pb;
+
+use super::{ClusterReport, DeepInspection, MemberReport};
+use crate::{
+    client::{Client, Config, Endpoint},
+    commands::{Session, endpoint, member},
+    failure::Failure,
+};
+
+/// # Errors
+/// Fails if no endpoint returns the member list.
+pub(in crate::commands) async fn collect(session: &Session) -> Result<ClusterReport, Failure> {
+    ClusterPoller::new(session.config.clone()).collect().await
+}
+
+/// Polls the cluster, reusing connections.
+pub(in crate::commands) struct ClusterPoller {
+    config: Config,
+    pub(in crate::commands) client: Client,
+    /// Clients keyed by each member's client URLs.
+    each: BTreeMap<Vec<String>, Client>,
+}
+
+impl ClusterPoller {
+    pub(in crate::commands) fn new(config: Config) -> Self {
+        Self { client: Client::new(config.clone()), config, each: BTreeMap::new() }
+    }
+
+    /// # Errors
+    /// Fails if no endpoint returns the member list.
+    pub(in crate::commands) async fn collect(&mut self) -> Result<ClusterReport, Failure> {
+        // Without a quorum, fall back to one member's local list.
+        let deadline = self.client.deadline();
+        let (list, is_linearizable) = match member::list(&mut self.client, deadline, true).await {
+            Ok(list) => (list, true),
+            Err(_) => {
+                self.client = Client::new(self.config.clone());
+                let deadline = self.client.deadline();
+                (member::list(&mut self.client, deadline, false).await?, false)
+            }
+        };
+        let (mut tasks, mut before) = (Vec::new(), std::mem::take(&mut self.each));
+        for member in list.members {
+            let known = before.remove(&member.client_ur_ls);
+            let client = match known {
+                Some(client) => Ok(client),
+                None => targets(&member).map(|targets| Client::new(self.config.to(targets))),
+            };
+            tasks.push(tokio::task::spawn_local(async move {
+                match client {
+                    Ok(mut client) => (MemberReport::new(member, fetch_status(&mut client).await), Some(client)),
+                    Err(reason) => (MemberReport::new(member, Err(reason)), None),
+                }
+            }));
+        }
+        let deadline = self.client.deadline();
+        let alarms =
+            endpoint::alarms(&mut self.client, deadline).await.map(|response| response.alarms).unwrap_or_default();
+        let mut members = Vec::new();
+        for task in tasks {
+            let (member_report, client) = task.await.expect("the task neither panics nor is aborted");
+            self.each.extend(client.map(|client| (member_report.member.client_ur_ls.clone(), client)));
+            members.push(member_report);
+        }
+        let cluster = list.header.unwrap_or_default().cluster_id;
+        Ok(ClusterReport { cluster, members, alarms, is_linearizable, inspection: DeepInspection::default() })
+    }
+}
+
+fn targets(member: &pb::Member) -> Result<Vec<Endpoint>, String> {
+    let targets: Vec<_> = member.client_ur_ls.iter().map(|url| Endpoint::parse(url)).collect::<Result<_, _>>()?;
+    if targets.is_empty() { Err("it has not published its client URLs".to_owned()) } else { Ok(targets) }
+}
+
+/// Returns the member's first client URL.
+pub(super) fn target(member: &pb::Member) -> Option<Endpoint> {
+    targets(member).ok()?.into_iter().next()
+}
+
+async fn fetch_status(client: &mut Client) -> Result<pb::StatusResponse, String> {
+    let deadline = client.deadline();
+    endpoint::status(client, deadline).await.map_err(|fault| fault.reason())
+}

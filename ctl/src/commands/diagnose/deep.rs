@@ -1,0 +1,148 @@
+//! Deep inspection: metrics, the user's endpoints and stored data.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use conclave_proto::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
+
+use super::{ClusterReport, EndpointProbe, Keys, Pages, Tally, Traffic, Users, traffic::ALL_KEYS};
+use crate::{
+    cli::Globals,
+    client::{Client, Endpoint, Repeat},
+    commands::{Session, endpoint, rpc},
+};
+
+/// How long changes are followed.
+const FOLLOWED: Duration = Duration::from_secs(2);
+/// The scan for large values stops at this many keys or `BYTES_READ`.
+const KEYS_READ: u64 = 10_000;
+const BYTES_READ: u64 = 32 << 20;
+/// Target response size.
+const PAGE_BYTES: u64 = 1 << 20;
+const PAGE_KEYS: u64 = 1_000;
+/// Keys in the first page, before sizes are known.
+const FIRST_PAGE: u64 = 16;
+/// Number of largest values to report.
+const LARGEST: usize = 3;
+/// A history this long is unlikely to be intentional.
+const LONG_HISTORY: i64 = 1_000_000;
+
+/// Adds deep inspection results. Checks that fail are listed in `unseen` and are not errors.
+pub(in crate::commands) async fn inspect_deeply(
+    session: &Session,
+    globals: &Globals,
+    metrics_endpoints: &[Endpoint],
+    report: &mut ClusterReport,
+) {
+    if report.members.is_empty() {
+        // No member responded.
+        report.inspection.probes = endpoints(session, globals).await;
+        return;
+    }
+    let revision = report.revision();
+    let all = Pages::new(&session.config, metrics_endpoints, &report.members);
+    let (probe, pages, old, users, keys, changes) = tokio::join!(
+        endpoints(session, globals),
+        all.visit(),
+        old_revision(session, revision),
+        users(session),
+        keys(session),
+        changes(session),
+    );
+    report.inspection.now = chrono::Utc::now().timestamp();
+    report.inspection.unchecked = globals.insecure_skip_tls_verify;
+    report.inspection.probes = probe;
+    report.take_pages(pages);
+    let unseen = &mut report.inspection.unseen;
+    report.inspection.old_revision = keep(unseen, "the length of history", old).flatten();
+    report.inspection.users = keep(unseen, "users", users);
+    report.inspection.keys = keep(unseen, "sizes of values", keys);
+    report.inspection.changes = keep(unseen, "which keys change", changes);
+}
+
+fn keep<T>(unseen: &mut Vec<String>, description: &str, member: Result<T, String>) -> Option<T> {
+    member.map_err(|reason| unseen.push(format!("{description}: {reason}"))).ok()
+}
+
+/// Probes each of `--endpoints` separately, as given.
+async fn endpoints(session: &Session, globals: &Globals) -> Vec<EndpointProbe> {
+    let certificates = !globals.cacert.is_empty() || !globals.cert.is_empty();
+    let mut tasks = Vec::new();
+    for target in session.config.targets.clone() {
+        let config = session.config.to(vec![target.clone()]);
+        tasks.push(tokio::task::spawn_local(async move {
+            let mut client = Client::new(config.clone());
+            let deadline = client.deadline();
+            let response = endpoint::status(&mut client, deadline).await.map_err(|fault| fault.reason());
+            let response = response.map(|status| {
+                let header = status.header.unwrap_or_default();
+                (header.cluster_id, header.member_id)
+            });
+            let other_scheme = if response.is_err() { config.detect_other_scheme(&target).await } else { None };
+            let bare = certificates && target.text.starts_with("http://");
+            EndpointProbe { endpoint: target.text, response, other_scheme, bare }
+        }));
+    }
+    let mut requested = Vec::new();
+    for task in tasks {
+        requested.push(task.await.expect("the task neither panics nor is aborted"));
+    }
+    requested
+}
+
+/// An old revision, if it can still be read.
+async fn old_revision(session: &Session, newest: i64) -> Result<Option<i64>, String> {
+    let revision = (newest - LONG_HISTORY).max(1);
+    let request = pb::RangeRequest { key: "\0".into(), revision, serializable: true, ..Default::default() };
+    match rpc!(session.client(), Repeat::Yes, KvClient.range, request) {
+        Ok(_) => Ok(Some(revision)),
+        Err(fault) if fault.text().contains("has been compacted") => Ok(None),
+        Err(fault) => Err(fault.reason()),
+    }
+}
+
+async fn users(session: &Session) -> Result<Users, String> {
+    let mut client = session.client();
+    let status = rpc!(client, Repeat::Yes, AuthClient.auth_status, pb::AuthStatusRequest {}).map_err(|f| f.reason())?;
+    let list = rpc!(client, Repeat::Yes, AuthClient.user_list, pb::AuthUserListRequest {}).map_err(|f| f.reason())?;
+    Ok(Users { enabled: status.enabled, names: list.users })
+}
+
+/// Samples keys from the start, sizing each page by the average entry size so far.
+async fn keys(session: &Session) -> Result<Keys, String> {
+    let mut client = session.client();
+    let (mut keys, mut bytes, mut from) = (Keys::default(), 0, Bytes::from_static(b"\0"));
+    while keys.read < KEYS_READ && bytes < BYTES_READ {
+        let fitting = if keys.read == 0 { FIRST_PAGE } else { PAGE_BYTES * keys.read / bytes.max(1) };
+        let request = pb::RangeRequest {
+            key: from,
+            range_end: Bytes::from_static(b"\0"),
+            limit: i64::try_from(fitting.clamp(1, PAGE_KEYS)).expect("a thousand at most"),
+            serializable: true,
+            ..Default::default()
+        };
+        let response = rpc!(client, Repeat::Yes, KvClient.range, request).map_err(|fault| fault.reason())?;
+        keys.all = keys.read + u64::try_from(response.count).unwrap_or_default();
+        for kv in &response.kvs {
+            keys.read += 1;
+            bytes += (kv.key.len() + kv.value.len()) as u64;
+            keys.largest.push((kv.key.to_vec(), kv.value.len() as u64));
+        }
+        keys.largest.sort_by_key(|(_, size)| std::cmp::Reverse(*size));
+        keys.largest.truncate(LARGEST);
+        let Some(last) = response.kvs.last().filter(|_| response.more) else { break };
+        from = [&last.key[..], b"\0"].concat().into();
+    }
+    Ok(keys)
+}
+
+async fn changes(session: &Session) -> Result<Tally, String> {
+    let mut client = session.client();
+    let deadline = client.deadline();
+    let mut traffic = Traffic::open(&mut client, ALL_KEYS, deadline).await.map_err(|fault| fault.reason())?;
+    let (mut tally, started) = (Tally::default(), Instant::now());
+    // It ends early if the stream does.
+    let _ = tokio::time::timeout(FOLLOWED, async { while traffic.next(&mut tally).await {} }).await;
+    tally.seconds = started.elapsed().as_secs_f64();
+    Ok(tally)
+}

@@ -1,0 +1,104 @@
+//! Scrapes members' metrics from their client ports or from given URLs.
+
+use super::{ClusterReport, MemberReport, Page, collect::target};
+use crate::{
+    client::{Config, Endpoint, HttpClient, METRICS, Validity},
+    failure::Failure,
+};
+
+/// HTTP clients for the members' metrics endpoints.
+pub(in crate::commands) struct Pages(Vec<MetricsEndpoint>);
+
+#[derive(Clone)]
+struct MetricsEndpoint {
+    /// The URL, for display.
+    text: String,
+    /// The member ID, if known before scraping.
+    member: Option<u64>,
+    visitor: Result<HttpClient, String>,
+}
+
+/// The result of one scrape.
+pub(in crate::commands) struct Scrape {
+    endpoint: String,
+    member: Option<u64>,
+    found: Result<Found, String>,
+}
+
+struct Found {
+    member: u64,
+    page: Page,
+    clock_offset: Option<(f64, f64)>,
+    certificate: Option<Validity>,
+}
+
+/// Parses metrics URLs.
+///
+/// # Errors
+/// Fails if a URL is invalid.
+pub(in crate::commands) fn metrics_endpoints(urls: &[String]) -> Result<Vec<Endpoint>, Failure> {
+    let urls = urls.iter().filter(|url| !url.is_empty());
+    urls.map(|url| Endpoint::parse(url.trim())).collect::<Result<_, _>>().map_err(Failure::bad_args)
+}
+
+impl Pages {
+    /// Uses `metrics_endpoints`, or the members' client URLs if it is empty.
+    pub(in crate::commands) fn new(config: &Config, metrics_endpoints: &[Endpoint], members: &[MemberReport]) -> Self {
+        let own = members
+            .iter()
+            .filter_map(|member_report| Some((Some(member_report.member.id), target(&member_report.member)?)));
+        let targets: Vec<_> = if metrics_endpoints.is_empty() {
+            own.collect()
+        } else {
+            metrics_endpoints.iter().map(|endpoint| (None, endpoint.clone())).collect()
+        };
+        let endpoint = |(member, target): (_, Endpoint)| {
+            let visitor = config.visitor(&target);
+            MetricsEndpoint { text: target.text, member, visitor }
+        };
+        Self(targets.into_iter().map(endpoint).collect())
+    }
+
+    pub(in crate::commands) async fn visit(&self) -> Vec<Scrape> {
+        let tasks: Vec<_> = self.0.iter().map(|endpoint| tokio::task::spawn_local(visit(endpoint.clone()))).collect();
+        let mut all = Vec::new();
+        for task in tasks {
+            all.push(task.await.expect("the task neither panics nor is aborted"));
+        }
+        all
+    }
+}
+
+async fn visit(endpoint: MetricsEndpoint) -> Scrape {
+    let found = async {
+        let visit = endpoint.visitor?.get(METRICS).await?;
+        let page = Page::parse(&visit.text);
+        let member = endpoint.member.or_else(|| page.member()).ok_or("the page has no member ID")?;
+        Ok(Found { member, page, clock_offset: visit.clock_offset, certificate: visit.certificate })
+    };
+    Scrape { endpoint: endpoint.text, member: endpoint.member, found: found.await }
+}
+
+impl ClusterReport {
+    /// Attaches scrape results to their members.
+    pub(in crate::commands) fn take_pages(&mut self, visited: Vec<Scrape>) {
+        for Scrape { endpoint, member, found } in visited {
+            let reason = match found {
+                Ok(found) => {
+                    match self.members.iter_mut().find(|member_report| member_report.member.id == found.member) {
+                        Some(member_report) => {
+                            (member_report.page, member_report.clock_offset, member_report.certificate) =
+                                (Some(found.page), found.clock_offset, found.certificate);
+                            continue;
+                        }
+                        None => format!("the page belongs to {:x}, which is not a member", found.member),
+                    }
+                }
+                // An unreachable member is reported separately.
+                Err(_) if self.members.iter().any(|s| Some(s.member.id) == member && s.status.is_err()) => continue,
+                Err(reason) => reason,
+            };
+            self.inspection.unseen.push(format!("metrics at {endpoint}: {reason}"));
+        }
+    }
+}

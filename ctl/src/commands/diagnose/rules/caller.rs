@@ -1,0 +1,118 @@
+//! Rules about the user's connection settings.
+
+use std::collections::BTreeSet;
+
+use super::{
+    super::{ClusterReport, EndpointProbe, Finding, Severity, name},
+    finding,
+};
+use crate::client::Endpoint;
+
+fn authority(url: &str) -> Option<String> {
+    Endpoint::parse(url).ok().map(|endpoint| endpoint.authority())
+}
+
+pub(super) fn clusters(report: &ClusterReport) -> Vec<Finding> {
+    let responded = report.inspection.probes.iter().filter_map(|probe| Some((probe, probe.response.as_ref().ok()?.0)));
+    let clusters: BTreeSet<u64> = responded.clone().map(|(_, cluster)| cluster).collect();
+    if clusters.len() < 2 {
+        return Vec::new();
+    }
+    let each: Vec<_> = responded.map(|(probe, cluster)| format!("{} {cluster:x}", probe.endpoint)).collect();
+    vec![finding(
+        "clusters",
+        Severity::Wrong,
+        format!("--endpoints names members of different clusters: {}", each.join(", ")),
+        "each command may reach either cluster, and they hold different data",
+        "name the members of one cluster only; `conclavectl member list` at each endpoint shows its members",
+    )]
+}
+
+/// Reports unreachable endpoints, except those of members already reported.
+pub(super) fn unreached(report: &ClusterReport) -> Vec<Finding> {
+    let reported: BTreeSet<String> = report
+        .members
+        .iter()
+        .filter(|member| member.status.is_err())
+        .flat_map(|member| member.member.client_ur_ls.iter().filter_map(|url| authority(url)))
+        .collect();
+    let of = |probe: &EndpointProbe| {
+        let reason = probe.response.as_ref().err()?;
+        let endpoint = authority(&probe.endpoint)?;
+        if let Some(scheme) = probe.other_scheme {
+            let certificates = if scheme == "https" { " --cacert=FILE" } else { " without --cacert, --cert and --key" };
+            let other = if scheme == "https" { "http" } else { "https" };
+            return Some(finding(
+                "scheme",
+                Severity::Wrong,
+                format!("{} uses {scheme}, but was contacted over {other}: {reason}", probe.endpoint),
+                "the endpoint is unreachable with these settings",
+                format!("--endpoints={scheme}://{endpoint}{certificates}"),
+            ));
+        }
+        (!reported.contains(&endpoint)).then(|| {
+            let (weight, consequence) = if report.members.is_empty() {
+                (Severity::Wrong, "commands sent to this endpoint fail")
+            } else {
+                (Severity::Soon, "commands that try it first are delayed, and have one endpoint fewer for failover")
+            };
+            finding(
+                "endpoint",
+                weight,
+                format!("no response from {}, which is listed in --endpoints: {reason}", probe.endpoint),
+                consequence,
+                "correct --endpoints, or start the member there",
+            )
+        })
+    };
+    report.inspection.probes.iter().filter_map(of).collect()
+}
+
+pub(super) fn bare(report: &ClusterReport) -> Vec<Finding> {
+    let bare: Vec<_> =
+        report.inspection.probes.iter().filter(|probe| probe.bare).map(|a| a.endpoint.as_str()).collect();
+    if bare.is_empty() {
+        return Vec::new();
+    }
+    vec![finding(
+        "certificates-unused",
+        Severity::Note,
+        format!("certificates are given, but {} is reached without TLS", bare.join(", ")),
+        "passwords and data are sent unencrypted",
+        format!("--endpoints={}", bare.join(",").replace("http://", "https://")),
+    )]
+}
+
+/// Reports a single endpoint that names one of several members. An address shared by all members is fine.
+pub(super) fn single_endpoint(report: &ClusterReport) -> Vec<Finding> {
+    let [probe] = report.inspection.probes.as_slice() else { return Vec::new() };
+    let urls = report.members.iter().flat_map(|member| member.member.client_ur_ls.first());
+    let named = report.members.iter().find(|member| {
+        member
+            .member
+            .client_ur_ls
+            .iter()
+            .any(|url| authority(url).is_some_and(|at| Some(at) == authority(&probe.endpoint)))
+    });
+    let Some(named) = named.filter(|_| report.members.len() > 1) else { return Vec::new() };
+    vec![finding(
+        "one-endpoint",
+        Severity::Note,
+        format!("--endpoints names one of {} members", report.members.len()),
+        format!("if {} stops, commands fail even though the cluster is available", name(&named.member)),
+        format!("--endpoints={}", urls.cloned().collect::<Vec<_>>().join(",")),
+    )]
+}
+
+pub(super) fn unchecked(report: &ClusterReport) -> Vec<Finding> {
+    if !report.inspection.unchecked {
+        return Vec::new();
+    }
+    vec![finding(
+        "unchecked",
+        Severity::Note,
+        "--insecure-skip-tls-verify: member certificates are not verified",
+        "an attacker on the network can read and modify all traffic",
+        "use --cacert=FILE with the CA that signed the members' certificates instead",
+    )]
+}

@@ -1,0 +1,123 @@
+//! Rules about the cluster as a whole.
+
+use std::collections::BTreeSet;
+
+use conclave_proto::etcdserverpb as pb;
+
+use super::{
+    super::{ClusterReport, Finding, Severity, name},
+    finding,
+};
+
+/// Tolerated clock skew in seconds, as in etcd.
+const DRIFT: f64 = 1.0;
+
+pub(super) fn leader(report: &ClusterReport) -> Vec<Finding> {
+    let (voters, up) = (report.voters().count(), report.voters().filter(|member| member.status.is_ok()).count());
+    if voters == 0 || (report.leader().is_some() && report.is_linearizable) {
+        return Vec::new();
+    }
+    vec![finding(
+        "no-leader",
+        Severity::Wrong,
+        format!("no leader with a quorum: {up} of {voters} voters respond, {} are needed", voters / 2 + 1),
+        "writes and linearizable reads fail",
+        "start the members that do not respond, and check the network between them",
+    )]
+}
+
+pub(super) fn alarms(report: &ClusterReport) -> Vec<Finding> {
+    let of = |alarm: &pb::AlarmMember| {
+        let member = report.members.iter().find(|member_report| member_report.member.id == alarm.member_id);
+        let member =
+            member.map_or_else(|| format!("{:x}", alarm.member_id), |member_report| name(&member_report.member));
+        match pb::AlarmType::try_from(alarm.alarm) {
+            Ok(pb::AlarmType::Nospace) => finding(
+                "alarm-nospace",
+                Severity::Wrong,
+                format!("alarm NOSPACE of {member}: writes are rejected"),
+                "writes fail until space is freed and the alarm is cleared",
+                format!(
+                    "`conclavectl compaction {}`, delete unneeded keys, `conclavectl defrag --cluster`, then \
+                     `conclavectl alarm disarm`",
+                    report.revision()
+                ),
+            ),
+            Ok(pb::AlarmType::Corrupt) => finding(
+                "alarm-corrupt",
+                Severity::Wrong,
+                format!("alarm CORRUPT of {member}: its data differs"),
+                "members may return different results for the same read",
+                "compare `conclavectl endpoint hashkv --cluster`, replace the member that differs, then \
+                 `conclavectl alarm disarm`",
+            ),
+            _ => finding(
+                "alarm",
+                Severity::Wrong,
+                format!("alarm {} of {member}", alarm.alarm),
+                "the cluster may reject requests",
+                "see the release notes of the server's version",
+            ),
+        }
+    };
+    report.alarms.iter().map(of).collect()
+}
+
+pub(super) fn versions(report: &ClusterReport) -> Vec<Finding> {
+    let versions: BTreeSet<&str> = report.responding().map(|(_, status)| status.version.as_str()).collect();
+    if versions.len() < 2 {
+        return Vec::new();
+    }
+    let versions = versions.into_iter().collect::<Vec<_>>().join(", ");
+    vec![finding(
+        "versions",
+        Severity::Note,
+        format!("members have different versions: {versions}"),
+        "only the features of the oldest version are available",
+        "finish the upgrade, member by member",
+    )]
+}
+
+pub(super) fn voters(report: &ClusterReport) -> Vec<Finding> {
+    let voters = report.voters().count();
+    if voters % 2 == 1 && voters > 1 || voters == 0 {
+        return Vec::new();
+    }
+    let todo =
+        "`conclavectl member add NAME --peer-urls=URL --learner`, start it, then `conclavectl member promote ID`";
+    vec![if voters == 1 {
+        finding(
+            "voters",
+            Severity::Note,
+            "one voter: the cluster is unavailable if it fails",
+            "three voters survive the loss of one",
+            format!("add two members; for each: {todo}"),
+        )
+    } else {
+        finding(
+            "voters",
+            Severity::Note,
+            format!("{voters} voters tolerate no more failures than {}", voters - 1),
+            "the extra voter slows writes without adding fault tolerance; use an odd number",
+            format!("remove one, or add one: {todo}"),
+        )
+    }]
+}
+
+pub(super) fn clocks(report: &ClusterReport) -> Vec<Finding> {
+    let clocks = report.members.iter().filter_map(|member| Some((&member.member, member.clock_offset?)));
+    let first = clocks.clone().max_by(|(_, (a, _)), (_, (b, _))| a.total_cmp(b));
+    let last = clocks.min_by(|(_, (_, a)), (_, (_, b))| a.total_cmp(b));
+    let (Some((first, (ahead, _))), Some((last, (_, behind)))) = (first, last) else { return Vec::new() };
+    let apart = ahead - behind;
+    if apart <= DRIFT {
+        return Vec::new();
+    }
+    vec![finding(
+        "clocks",
+        Severity::Soon,
+        format!("the clocks of {} and {} are {apart:.0} s apart, or more", name(first), name(last)),
+        "clock skew affects certificate and token expiry, and makes logs hard to correlate",
+        "enable NTP on both machines, and check it with `timedatectl`",
+    )]
+}

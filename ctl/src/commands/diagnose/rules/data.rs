@@ -1,0 +1,87 @@
+//! Rules about stored data and access to it.
+
+use super::{
+    super::{ClusterReport, Finding, Severity},
+    finding,
+};
+use crate::print::{humanize, quote};
+
+/// Histories with fewer revisions are not reported.
+const SHORT_HISTORY: i64 = 10_000;
+/// Threshold for a large value, in bytes: a third of the default request limit.
+const LARGE: u64 = 512 << 10;
+/// Changes a second.
+const HOT: f64 = 50.0;
+
+pub(super) fn history(report: &ClusterReport) -> Vec<Finding> {
+    let newest = report.revision();
+    let Some(old) = report.inspection.old_revision.filter(|old| newest - old >= SHORT_HISTORY) else {
+        return Vec::new();
+    };
+    vec![finding(
+        "compaction",
+        Severity::Soon,
+        format!("revision {old}, from {} changes ago, is still readable: history is not being compacted", newest - old),
+        "the store grows with every write until it reaches its quota",
+        format!("`conclavectl compaction {newest}` now, and start members with --auto-compaction-retention=1h"),
+    )]
+}
+
+pub(super) fn large(report: &ClusterReport) -> Vec<Finding> {
+    let Some(keys) = &report.inspection.keys else { return Vec::new() };
+    let large = keys.largest.iter().filter(|(_, size)| *size >= LARGE);
+    large
+        .map(|(key, size)| {
+            finding(
+                "large-value",
+                Severity::Note,
+                format!(
+                    "the value of {} has {} ({} of {} keys were read)",
+                    quote(key),
+                    humanize(*size),
+                    keys.read,
+                    keys.all
+                ),
+                "every write and read transfers the entire value, including to every member and watcher",
+                "store the value elsewhere and keep a reference here, or split it into several keys",
+            )
+        })
+        .collect()
+}
+
+pub(super) fn hot(report: &ClusterReport) -> Vec<Finding> {
+    let Some(changes) = report.inspection.changes.as_ref().filter(|changes| changes.seconds > 0.0) else {
+        return Vec::new();
+    };
+    let rate = |count: u64| count as f64 / changes.seconds;
+    let hot = changes.keys(3).into_iter().filter(|(_, count)| rate(*count) >= HOT);
+    hot.map(|(key, count)| {
+        let key = quote(&key);
+        finding(
+            "hot-key",
+            Severity::Note,
+            format!(
+                "{key} changes {:.0} times a second, which is {}% of all changes",
+                rate(count),
+                count * 100 / changes.all.max(1)
+            ),
+            "every change is written to each member's disk, and the key's writers contend with each other",
+            format!("`conclavectl watch {key}` shows what is written; write it less often, or spread it over keys"),
+        )
+    })
+    .collect()
+}
+
+pub(super) fn users(report: &ClusterReport) -> Vec<Finding> {
+    let Some(users) = report.inspection.users.as_ref().filter(|users| users.enabled && users.names == ["root"]) else {
+        return Vec::new();
+    };
+    vec![finding(
+        "root-only",
+        Severity::Note,
+        format!("authentication is enabled, but the only user is {}", users.names.join(", ")),
+        "every client has full administrative access",
+        "`conclavectl user add app`, `role add app`, `role grant-permission app readwrite /app/ --prefix`, `user \
+         grant-role app app`, and connect applications as that user",
+    )]
+}

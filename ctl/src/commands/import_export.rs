@@ -1,0 +1,63 @@
+//! `import` and `export`: convert between an etcd snapshot and a data directory, preserving revisions.
+
+use std::path::Path;
+
+use conclave_node::{datadir::RestoreDir, startup::InitialMember};
+use conclave_offline::{inspect::StoppedMember, restore::Restore};
+
+use super::{restore, snapshot::Part};
+use crate::{
+    cli::{Export, Globals, Import},
+    failure::{Failure, code},
+    print::{emit, humanize},
+};
+
+pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> {
+    let Import::EtcdSnapshot { file, data_dir, name, initial_cluster, initial_cluster_token, skip_hash_check } =
+        command;
+    RestoreDir::may_begin(&data_dir).map_err(|error| restore::failure(&error.into()))?;
+    let source = restore::check(&file, skip_hash_check)?;
+    if source.held.meta.cluster.0 != 0 {
+        return Err(Failure::new(code::ERROR, format!("{} is a snapshot in Conclave's format", file.display()))
+            .hint("Restore it with `conclavectl snapshot restore`."));
+    }
+    // A member that never started has no name.
+    let voters = source.members.iter().filter(|member| !member.learner && member.has_started());
+    let named = voters.flat_map(|member| member.peer_urls.iter().map(|url| format!("{}={url}", member.name)));
+    let all = initial_cluster.unwrap_or_else(|| named.collect::<Vec<_>>().join(","));
+    let (name, initial) = members(&all, name)?;
+    let work = Restore { file, data_dir, name, initial, token: initial_cluster_token, ..Restore::default() };
+    restore::make(globals, &work, Some(source))
+}
+
+/// Returns this member's name, which is optional for a single member, and the member list.
+fn members(all: &str, name: Option<String>) -> Result<(String, Vec<InitialMember>), Failure> {
+    let pairs: Vec<_> = all.split(',').filter_map(|pair| pair.split_once('=')).collect();
+    let alone = pairs.first().filter(|first| pairs.iter().all(|pair| pair.0 == first.0));
+    let name = name.or(alone.map(|pair| pair.0.to_owned())).unwrap_or_default();
+    let own: Vec<_> = pairs.iter().filter(|pair| pair.0 == name).map(|pair| pair.1).collect();
+    if own.is_empty() {
+        return Err(Failure::bad_args(format!("--name must be one of these members: {all}"))
+            .hint("To use different members than those in the file, set --initial-cluster."));
+    }
+    let initial = restore::initial(&name, all, &own.join(","))?;
+    Ok((name, initial))
+}
+
+pub(super) fn export(Export::EtcdSnapshot { file, data_dir }: &Export) -> Result<(), Failure> {
+    let failed = |error: &dyn std::fmt::Display| Failure::new(code::ERROR, error.to_string());
+    let stopped = StoppedMember::open(data_dir)
+        .map_err(|error| failed(&error).hint("For a running member, use `conclavectl snapshot save`."))?;
+    let last = stopped.log().map_err(|error| failed(&error))?.last.0;
+    let state = stopped.state(Path::new("")).map_err(|error| failed(&error))?;
+    let point = state.point().filter(|point| point.index == last).ok_or_else(|| {
+        failed(&"the member's log has unapplied entries that may have been acknowledged")
+            .hint("Start it, and use `conclavectl snapshot save`.")
+    })?;
+    let (revision, export, mut part) = (point.revision, state.export(point), Part::begin(file)?);
+    export.write(&mut part.file).map_err(|error| failed(&format_args!("{}: {error}", file.display())))?;
+    part.finish()?;
+    emit(
+        format!("Snapshot saved at {}: revision {revision}, {}\n", file.display(), humanize(export.bytes())).as_bytes(),
+    )
+}

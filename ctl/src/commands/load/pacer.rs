@@ -1,0 +1,89 @@
+//! Schedules the requests of a run.
+
+use std::time::{Duration, Instant};
+
+pub(in crate::commands) struct Pacer {
+    /// Requests per second, or `None` to send whenever a worker is free.
+    rate: Option<f64>,
+    time: Option<Duration>,
+    max: Option<u64>,
+    started: Instant,
+    issued: u64,
+    ended: bool,
+}
+
+impl Pacer {
+    /// Creates a schedule that ends after `time` or `max` requests, whichever comes first.
+    pub(in crate::commands) fn new(rate: Option<f64>, time: Option<Duration>, max: Option<u64>) -> Self {
+        Self { rate, time, max, started: Instant::now(), issued: 0, ended: false }
+    }
+
+    pub(super) fn begin(&mut self, now: Instant) {
+        self.started = now;
+    }
+
+    /// Returns the next request's due time, possibly in the past, or `None` at the end.
+    pub(super) fn next(&mut self, now: Instant) -> Option<Instant> {
+        let due = match self.rate {
+            Some(rate) => self.started + Duration::from_secs_f64(self.issued as f64 / rate),
+            None => now,
+        };
+        let late = self.time.is_some_and(|time| due.max(now) >= self.started + time);
+        if self.ended || late || self.max.is_some_and(|max| self.issued >= max) {
+            return None;
+        }
+        self.issued += 1;
+        Some(due)
+    }
+
+    /// Stops scheduling requests.
+    pub(super) fn end(&mut self) {
+        self.ended = true;
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.ended
+    }
+
+    /// Describes the progress.
+    pub(super) fn progress(&self, elapsed: Duration) -> String {
+        match (self.time, self.max) {
+            (Some(time), _) => format!("{} of {} s", elapsed.as_secs().min(time.as_secs()), time.as_secs()),
+            (None, Some(max)) => format!("{} of {max}", self.issued),
+            (None, None) => format!("{} s", elapsed.as_secs()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_schedule_is_independent_of_responses() {
+        let mut pacer = Pacer::new(Some(100.0), Some(Duration::from_millis(25)), None);
+        let started = Instant::now();
+        pacer.begin(started);
+        let millis = |due: Option<Instant>| due.map(|due| (due - started).as_millis());
+        // Fetch all overdue requests at once.
+        let late = started + Duration::from_millis(24);
+        let due: Vec<_> = (0..4).map(|_| millis(pacer.next(late))).collect();
+        assert_eq!(due, [Some(0), Some(10), Some(20), None]);
+    }
+
+    #[test]
+    fn a_run_ends_by_duration_count_or_request() {
+        let started = Instant::now();
+        let mut pacer = Pacer::new(None, Some(Duration::from_secs(1)), Some(2));
+        pacer.begin(started);
+        assert_eq!(pacer.next(started + Duration::from_secs(1)), None);
+        assert_eq!(
+            (pacer.next(started), pacer.next(started), pacer.next(started)),
+            (Some(started), Some(started), None)
+        );
+        let mut pacer = Pacer::new(None, None, None);
+        assert!(pacer.next(started).is_some());
+        pacer.end();
+        assert!(pacer.next(started).is_none() && pacer.is_finished());
+    }
+}

@@ -1,0 +1,216 @@
+//! Drives a connection's socket and timers.
+
+use std::{
+    cell::{Cell, RefCell},
+    future::poll_fn,
+    io,
+    pin::{Pin, pin},
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use http::{Request, Response};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf},
+    task::coop,
+    time::{Instant, Sleep, sleep_until},
+};
+
+use crate::{
+    Incoming, Limits,
+    connection::Connection,
+    error::{Code, Error, Result, demand},
+    frame::kind,
+    receive::Receiver,
+    stream::{ResponseFuture, Stream},
+};
+
+/// Limits on reads and stream polls before yielding to other connections.
+const READS_BEFORE_YIELD: usize = 4;
+const POLLS_BEFORE_YIELD: usize = 256;
+
+/// Maximum time that a PING acknowledgement waits to share a write with a pending response. gRPC clients ping after
+/// nearly every response to measure the link, and writes dominate a call's cost.
+const PONG_WAITS: Duration = Duration::from_millis(10);
+
+/// Time allowed for the client to read the final output and close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The period over which the reset limits count.
+const RESET_PERIOD: Duration = Duration::from_secs(10);
+
+thread_local! {
+    /// Read buffer shared by the thread's connections.
+    static READ: RefCell<Vec<u8>> = RefCell::new(vec![0; 64 << 10]);
+}
+
+/// Serves a connection until it ends. `call` handles each request, and `open` tracks the number of active calls. When
+/// `shutdown` completes, sends GOAWAY and finishes the active calls.
+///
+/// # Errors
+/// Fails on an I/O error, a protocol violation, an exceeded limit or a ping timeout.
+///
+/// # Panics
+/// Panics if a window in `limits` is out of range.
+pub async fn serve<R, B>(
+    socket: impl AsyncRead + AsyncWrite + Unpin,
+    limits: Limits,
+    call: impl Fn(Request<Incoming>) -> R,
+    open: &Cell<usize>,
+    shutdown: impl Future<Output = ()>,
+) -> std::result::Result<(), Error>
+where
+    R: Future<Output = Response<B>> + Unpin,
+    B: http_body::Body<Data = Bytes> + Unpin,
+{
+    let receiver = Receiver::new(Connection::new(limits, call));
+    let (last_received, idle_timer, pong) = (Instant::now(), Timer(None), Timer(None));
+    let mut inputs = ConnectionDriver {
+        socket,
+        receiver,
+        unflushed: false,
+        last_received,
+        resets_since: last_received,
+        pinged: None,
+        idle_timer,
+        pong,
+    };
+    let shutdown = pin!(shutdown);
+    let mut shutdown = Some(shutdown);
+    let outcome = poll_fn(|cx| {
+        if shutdown.take_if(|shutdown| shutdown.as_mut().poll(cx).is_ready()).is_some() {
+            inputs.receiver.connection.part();
+        }
+        let outcome = inputs.poll_once(cx);
+        open.set(inputs.receiver.connection.streams.count());
+        outcome
+    })
+    .await;
+    let reason = if let Err(Error::GoAway(code, words)) = &outcome { Some((*code, *words)) } else { None };
+    let (out, mut socket) = (inputs.receiver.connection.end(reason), inputs.socket);
+    // Drain the socket: closing it with unread data sends a reset (RFC 1122, 4.2.2.13), which can discard our output.
+    let close = async {
+        socket.write_all(out.unwritten()).await?;
+        socket.shutdown().await?;
+        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
+    };
+    _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
+    outcome
+}
+
+struct ConnectionDriver<S, F, R: ResponseFuture> {
+    socket: S,
+    receiver: Receiver<F, R>,
+    /// The socket may be buffering written data, as TLS does.
+    unflushed: bool,
+    last_received: Instant,
+    resets_since: Instant,
+    /// When the client was pinged, if nothing has been received since.
+    pinged: Option<Instant>,
+    idle_timer: Timer,
+    pong: Timer,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: ResponseFuture> ConnectionDriver<S, F, R> {
+    fn poll_once(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
+        self.receiver.connection.streams.begin_poll();
+        // Write first too, or calls that exhaust the runtime's budget on every turn would starve the output.
+        _ = self.write(cx)?;
+        if self.read(cx)?.is_ready() {
+            return Poll::Ready(Ok(()));
+        }
+        self.keep_alive(cx)?;
+        // Once the output is full, write it before producing more.
+        let (mut polls, had_capacity) = (0..POLLS_BEFORE_YIELD, self.receiver.connection.out.remaining_capacity() > 0);
+        self.receiver.connection.run(|out| {
+            polls.next().is_some() && (out.remaining_capacity() > 0 || !had_capacity) && coop::has_budget_remaining()
+        });
+        let was_clogged = self.receiver.connection.out.is_backed_up();
+        let written = self.write(cx)?.is_ready();
+        let connection = &self.receiver.connection;
+        if written && connection.has_shut_down() {
+            return Poll::Ready(Ok(()));
+        }
+        if was_clogged && !connection.out.is_backed_up() {
+            cx.waker().wake_by_ref();
+        }
+        connection.streams.end_poll(cx.waker(), connection.out.remaining_capacity() > 0);
+        Poll::Pending
+    }
+
+    /// Ready when the client has closed its end.
+    fn read(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
+        READ.with_borrow_mut(|buffer| {
+            for _ in 0..READS_BEFORE_YIELD {
+                if self.receiver.connection.out.is_backed_up() {
+                    return Poll::Pending;
+                }
+                let mut buffer = ReadBuf::new(buffer);
+                ready!(Pin::new(&mut self.socket).poll_read(cx, &mut buffer))?;
+                if buffer.filled().is_empty() {
+                    return Poll::Ready(Ok(()));
+                }
+                self.last_received = Instant::now();
+                if self.last_received >= self.resets_since + RESET_PERIOD {
+                    self.resets_since = self.last_received;
+                    self.receiver.connection.forget_resets();
+                }
+                if self.pinged.take().is_some() {
+                    self.idle_timer = Timer(None);
+                }
+                self.receiver.receive(buffer.filled())?;
+            }
+            cx.waker().wake_by_ref();
+            Poll::Pending
+        })
+    }
+
+    /// Ready when all output is written and flushed.
+    fn write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Connection { out, streams, .. } = &mut self.receiver.connection;
+        if out.is_lone_pong() && !self.unflushed && streams.newest().is_some_and(Stream::awaits_response) {
+            ready!(self.pong.poll(cx, self.last_received + PONG_WAITS));
+        }
+        while !out.unwritten().is_empty() {
+            match ready!(Pin::new(&mut self.socket).poll_write(cx, out.unwritten()))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => out.advance(written),
+            }
+            self.unflushed = true;
+        }
+        if self.unflushed {
+            ready!(Pin::new(&mut self.socket).poll_flush(cx))?;
+            self.unflushed = false;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn keep_alive(&mut self, cx: &mut Context<'_>) -> Result<()> {
+        let Connection { out, limits, .. } = &mut self.receiver.connection;
+        let Some(interval) = limits.keepalive_interval else { return Ok(()) };
+        loop {
+            let due = self.pinged.map_or(self.last_received + interval, |pinged| pinged + limits.keepalive_timeout);
+            if self.idle_timer.poll(cx, due).is_pending() {
+                return Ok(());
+            }
+            let now = Instant::now();
+            if now >= due {
+                demand(self.pinged.replace(now).is_none(), Code::NoError, "keepalive ping timed out")?;
+                out.frame(kind::PING, 0, 0, &[0; 8]);
+            }
+        }
+    }
+}
+
+/// A timer for deadlines that move with every call. It is not reset while running, because that costs a system call.
+struct Timer(Option<Pin<Box<Sleep>>>);
+
+impl Timer {
+    /// Ready at `latest`, or at the deadline given to an earlier poll.
+    fn poll(&mut self, cx: &mut Context<'_>, latest: Instant) -> Poll<()> {
+        ready!(self.0.get_or_insert_with(|| Box::pin(sleep_until(latest))).as_mut().poll(cx));
+        self.0 = None;
+        Poll::Ready(())
+    }
+}

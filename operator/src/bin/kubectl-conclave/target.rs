@@ -1,0 +1,87 @@
+//! The cluster that a command targets.
+
+use clap::Args;
+use conclave_operator::{
+    control::{self, Observation},
+    manifest::Names,
+    members::UnreachableSince,
+    observe::Objects,
+    resource::ConclaveCluster,
+};
+use k8s_openapi::{NamespaceResourceScope, api::core::v1::Pod};
+use kube::{Api, Client, Config, Resource, ResourceExt, config::KubeConfigOptions};
+
+use crate::{Done, forward::forward};
+
+// Selects the Kubernetes context and namespace. clap would show a doc comment as the program's description.
+#[derive(Args)]
+pub(crate) struct ContextArgs {
+    /// Namespace of the cluster [default: the context's namespace]
+    #[arg(long, short, global = true)]
+    namespace: Option<String>,
+    /// kubeconfig context [default: the current context]
+    #[arg(long, global = true)]
+    context: Option<String>,
+}
+
+pub(crate) struct TargetCluster {
+    pub(crate) client: Client,
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+}
+
+impl TargetCluster {
+    /// # Errors
+    /// If there is no such cluster, or it may not be seen.
+    pub(crate) async fn find(place: &ContextArgs, name: String) -> Done<Self> {
+        let config = match &place.context {
+            None => Config::infer().await?,
+            Some(context) => {
+                let options = KubeConfigOptions { context: Some(context.clone()), ..KubeConfigOptions::default() };
+                Config::from_kubeconfig(&options).await?
+            }
+        };
+        let client = Client::try_from(config)?;
+        let namespace = place.namespace.clone().unwrap_or_else(|| client.default_namespace().to_owned());
+        let subject = Self { client, namespace, name };
+        subject.api::<ConclaveCluster>().get_opt(&subject.name).await?.ok_or_else(|| subject.missing())?;
+        Ok(subject)
+    }
+
+    pub(crate) fn missing(&self) -> String {
+        let Self { name, namespace, .. } = self;
+        format!(
+            "there is no ConclaveCluster {name} in {namespace}; `kubectl get conclaveclusters --all-namespaces` lists all"
+        )
+    }
+
+    pub(crate) fn api<K>(&self) -> Api<K>
+    where
+        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+    {
+        Api::namespaced(self.client.clone(), &self.namespace)
+    }
+
+    /// As the operator looks, but each member is reached through the API server.
+    ///
+    /// # Errors
+    /// If something may not be seen, or cannot be understood.
+    pub(crate) async fn get(&self) -> Done<Observation> {
+        let objects = control::read_namespaced(&self.client, &self.namespace, &self.name).await?;
+        let objects = objects.ok_or_else(|| self.missing())?;
+        // Nodes are cluster-scoped. A user who cannot read them still gets the rest.
+        let nodes = control::nodes(&self.client, &objects.pods).await.unwrap_or_default();
+        // With TLS, use the client certificate if the user can read it.
+        let names = Names::of(&objects.cluster);
+        let secrets = self.api().get(&names.client_secret()).await.into_iter().collect();
+        let mut urls = Vec::new();
+        for pod in objects.pods.iter().filter(|pod| runs(pod)) {
+            urls.push(names.client_url_at(forward(self.api(), pod.name_any(), 0).await?));
+        }
+        Ok(Observation::through(urls, Objects { nodes, secrets, ..objects }, &mut UnreachableSince::default()).await?)
+    }
+}
+
+fn runs(pod: &Pod) -> bool {
+    pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Running")
+}

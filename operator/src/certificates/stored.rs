@@ -1,0 +1,79 @@
+//! The CA Secret, which only the operator needs.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::{ByteString, api::core::v1::Secret};
+use kube::ResourceExt;
+
+use super::{
+    Unusable,
+    authority::{CertificateAuthority, Pair, Subject},
+    identity::{CertificateInfo, text},
+};
+use crate::{
+    manifest::{CERTIFICATE, KEY},
+    plan,
+};
+
+const FORMER_CERTIFICATE: &str = "former.crt";
+const FORMER_KEY: &str = "former.key";
+/// Annotation holding the UID of the last operation that requested a CA rotation.
+const REQUEST: &str = "conclave.dev/request";
+
+pub(super) struct StoredCas {
+    /// The CA that should sign certificates.
+    pub(super) desired: CertificateAuthority,
+    /// The previous CA, kept until it is no longer trusted.
+    pub(super) former: Option<CertificateAuthority>,
+    pub(super) request: Option<String>,
+}
+
+impl StoredCas {
+    pub(super) fn read(secret: &Secret) -> Result<Self, Unusable> {
+        let read = |certificate, key| {
+            CertificateAuthority::read(Pair { certificate: text(secret, certificate)?, key: text(secret, key)? })
+        };
+        let desired = read(CERTIFICATE, KEY).ok_or_else(|| Unusable::Authority(secret.name_any()))?;
+        let request = secret.annotations().get(REQUEST).cloned();
+        Ok(Self { desired, former: read(FORMER_CERTIFICATE, FORMER_KEY), request })
+    }
+
+    pub(super) fn write(&self, secret: &mut Secret) {
+        let desired = Some((&self.desired, CERTIFICATE, KEY));
+        let former = self.former.as_ref().map(|former| (former, FORMER_CERTIFICATE, FORMER_KEY));
+        let pairs = desired.into_iter().chain(former).flat_map(|(ca, certificate, key)| {
+            let Pair { certificate: public, key: private } = ca.pair.clone();
+            [(certificate, public), (key, private)]
+        });
+        secret.data = Some(pairs.map(|(name, text)| (name.to_owned(), ByteString(text.into_bytes()))).collect());
+        secret.annotations_mut().extend(self.request.clone().map(|uid| (REQUEST.to_owned(), uid)));
+    }
+
+    /// Returns the default CA bundle.
+    pub(super) fn trusted(&self) -> BTreeMap<plan::CaFingerprint, String> {
+        let all = [Some(&self.desired), self.former.as_ref()].into_iter().flatten();
+        all.map(|one| (plan::CaFingerprint(one.info.fingerprint), one.pair.certificate.clone())).collect()
+    }
+
+    /// Returns whether the key of the CA that issued `cert` is still available.
+    pub(super) fn has_signed(&self, cert: &CertificateInfo) -> bool {
+        self.is_former(cert) || self.desired.info.name == cert.issuer
+    }
+
+    fn is_former(&self, cert: &CertificateInfo) -> bool {
+        self.former.as_ref().is_some_and(|former| former.info.name == cert.issuer)
+    }
+
+    /// Issues a certificate, from the same CA as `like` if that is given.
+    pub(super) fn sign(
+        &self,
+        subject: Subject<'_>,
+        like: Option<&CertificateInfo>,
+        now_s: u64,
+    ) -> Result<Pair, rcgen::Error> {
+        match &self.former {
+            Some(former) if like.is_some_and(|like| self.is_former(like)) => former.sign(subject, None, now_s),
+            former => self.desired.sign(subject, former.as_ref(), now_s),
+        }
+    }
+}

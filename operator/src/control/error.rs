@@ -1,0 +1,61 @@
+//! Reconciliation errors.
+
+use crate::{certificates::Unusable, report::Problem, resource::Unreadable};
+
+pub(super) const FORBIDDEN: u16 = 403;
+/// The object is invalid, or the change is not possible in place.
+pub(super) const UNPROCESSABLE: u16 = 422;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReconcileError {
+    #[error("{}", api_message(.0))]
+    Kubernetes(#[from] kube::Error),
+    #[error("request to the leader failed: {}", .0.message())]
+    Member(#[from] tonic::Status),
+    #[error(transparent)]
+    Unreadable(#[from] Unreadable),
+    #[error(transparent)]
+    Unusable(#[from] Unusable),
+    #[error("the resource cannot be read: {0}")]
+    Invalid(String),
+    #[error("there is no other member to join through")]
+    Alone,
+    #[error("{kind} {name} already exists and belongs to something else; delete it or choose another name")]
+    NameConflict { kind: String, name: String },
+    #[error("{0}")]
+    Auth(String),
+    /// The state changed after the step was planned.
+    #[error("the state changed after the step was planned")]
+    Stale,
+}
+
+impl ReconcileError {
+    /// Describes the failure for the status. `reason` applies unless the failure has a more specific one.
+    pub(super) fn problem(&self, reason: &str) -> Problem {
+        let (reason, needs_user) = match self {
+            Self::NameConflict { .. } => ("NameConflict", true),
+            Self::Unreadable(_) | Self::Invalid(_) => ("InvalidState", true),
+            _ => (reason, false),
+        };
+        Problem { reason: reason.to_owned(), message: self.to_string(), needs_user }
+    }
+
+    /// Returns whether the cause is a stale view, which the next reconciliation will refresh.
+    pub(super) fn is_stale(&self) -> bool {
+        match self {
+            Self::Stale => true,
+            Self::Kubernetes(kube::Error::Api(status)) => {
+                status.is_conflict() || status.is_already_exists() || status.is_not_found()
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Returns the API server's own message, which names the object and any missing permission.
+fn api_message(error: &kube::Error) -> String {
+    match error {
+        kube::Error::Api(status) => status.message.clone(),
+        other => other.to_string(),
+    }
+}

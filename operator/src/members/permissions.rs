@@ -1,0 +1,97 @@
+//! Reads and changes users and roles through the leader.
+
+use conclave_proto::{
+    authpb::{self, permission::Type},
+    etcdserverpb::{self as pb, auth_client::AuthClient},
+};
+use tonic::{Status, transport::Channel};
+
+use super::{
+    Credentials,
+    passwords::unguessable,
+    query::{DEADLINE, connect},
+};
+use crate::{
+    access::{Change, Found, Permissions, ROOT, Range, is_ours},
+    resource::Access,
+};
+
+pub(super) async fn reach(leader_url: &str, tls: Option<&Credentials>) -> Result<AuthClient<Channel>, Status> {
+    let channel = connect(leader_url, tls, DEADLINE).await;
+    channel.map(AuthClient::new).ok_or_else(|| Status::unavailable("cannot connect to the leader"))
+}
+
+/// Returns the current users and roles.
+///
+/// # Errors
+/// Fails if the leader returns an error or does not respond.
+pub async fn permissions(leader_url: &str, tls: Option<&Credentials>) -> Result<Found, Status> {
+    let mut client = reach(leader_url, tls).await?;
+    let checked = client.auth_status(pb::AuthStatusRequest {}).await?.into_inner().enabled;
+    let mut found = Found { checked, ..Found::default() };
+    for name in client.user_list(pb::AuthUserListRequest {}).await?.into_inner().users {
+        let user = client.user_get(pb::AuthUserGetRequest { name: name.clone() }).await?.into_inner();
+        found.users.insert(name, user.roles.into_iter().collect());
+    }
+    for role in client.role_list(pb::AuthRoleListRequest {}).await?.into_inner().roles {
+        if is_ours(&role) {
+            let permits = client.role_get(pb::AuthRoleGetRequest { role: role.clone() }).await?.into_inner().perm;
+            found.roles.insert(role, permits.into_iter().map(read).collect::<Permissions>());
+        }
+    }
+    Ok(found)
+}
+
+fn read(permission: authpb::Permission) -> (Range, Access) {
+    let access = match permission.perm_type() {
+        Type::Read => Access::Read,
+        Type::Write => Access::Write,
+        Type::Readwrite => Access::ReadWrite,
+    };
+    ((permission.key.into(), permission.range_end.into()), access)
+}
+
+/// Applies `changes` in order.
+///
+/// # Errors
+/// Fails if the leader returns an error or does not respond. Earlier changes remain applied.
+pub async fn admit(leader_url: &str, tls: Option<&Credentials>, changes: Vec<Change>) -> Result<(), Status> {
+    let mut client = reach(leader_url, tls).await?;
+    for change in changes {
+        match change {
+            Change::AddRole(name) => client.role_add(pb::AuthRoleAddRequest { name }).await.map(drop)?,
+            Change::DeleteRole(role) => client.role_delete(pb::AuthRoleDeleteRequest { role }).await.map(drop)?,
+            Change::Permit { role: name, range: (key, range_end), access } => {
+                let perm_type = match access {
+                    Access::Read => Type::Read,
+                    Access::Write => Type::Write,
+                    Access::ReadWrite => Type::Readwrite,
+                };
+                let perm =
+                    authpb::Permission { perm_type: perm_type.into(), key: key.into(), range_end: range_end.into() };
+                client
+                    .role_grant_permission(pb::AuthRoleGrantPermissionRequest { name, perm: Some(perm) })
+                    .await
+                    .map(drop)?;
+            }
+            Change::Forbid { role, range: (key, range_end) } => {
+                let forbid = pb::AuthRoleRevokePermissionRequest { role, key: key.into(), range_end: range_end.into() };
+                client.role_revoke_permission(forbid).await.map(drop)?;
+            }
+            Change::AddUser(name) => {
+                // Root cannot be recreated while authentication is enabled, so it must be able to get a password later.
+                let password = if name == ROOT { unguessable() } else { String::new() };
+                let options = Some(authpb::UserAddOptions { no_password: password.is_empty() });
+                let user = pb::AuthUserAddRequest { name, password, options, ..pb::AuthUserAddRequest::default() };
+                client.user_add(user).await.map(drop)?;
+            }
+            Change::DeleteUser(name) => client.user_delete(pb::AuthUserDeleteRequest { name }).await.map(drop)?,
+            Change::GrantRole { user, role } => {
+                client.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }).await.map(drop)?;
+            }
+            Change::Check(true) => client.auth_enable(pb::AuthEnableRequest {}).await.map(drop)?,
+            Change::Check(false) => client.auth_disable(pb::AuthDisableRequest {}).await.map(drop)?,
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,143 @@
+//! Queries the status of all members.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use conclave_proto::{
+    conclave::admin::v1::{self as admin, admin_client::AdminClient},
+    etcdserverpb::{
+        self as pb, alarm_request::AlarmAction, cluster_client::ClusterClient, maintenance_client::MaintenanceClient,
+    },
+};
+use tokio::task::JoinSet;
+use tonic::{Status, transport::Channel};
+
+use super::Credentials;
+use crate::plan::{ClusterId, MemberId};
+
+/// Timeout for one call. A healthy member responds within milliseconds.
+pub(super) const DEADLINE: Duration = Duration::from_secs(5);
+/// Connect timeout. Connections to a lost node hang instead of being refused.
+const CONNECT: Duration = Duration::from_secs(1);
+
+/// Part of the error with which a member rejects calls during its replay.
+const REPLAYING: &str = "replaying its Raft log";
+
+/// The combined responses of all members.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct MemberResponses {
+    /// The cluster IDs of the members that responded.
+    pub clusters: BTreeSet<ClusterId>,
+    /// Each member's own status.
+    pub infos: BTreeMap<MemberId, admin::InfoResponse>,
+    /// The leader's view. If there are several clusters, it comes from any one of them.
+    pub leader_view: Option<LeaderView>,
+    /// A restarted member rejects calls while it applies its log. It may be the leader.
+    pub replaying: bool,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct LeaderView {
+    /// Where the leader was reached.
+    pub url: String,
+    pub cluster: ClusterId,
+    pub leader: MemberId,
+    pub db_bytes: u64,
+    pub members: Vec<pb::Member>,
+    pub progress: BTreeMap<MemberId, admin::MemberProgress>,
+    pub quorum_checks: BTreeMap<MemberId, QuorumChecks>,
+    /// Members whose data differs from the others'.
+    pub corrupt: BTreeSet<MemberId>,
+    /// The NOSPACE alarm is raised, so the cluster rejects writes.
+    pub no_space: bool,
+}
+
+/// Whether a member may be stopped, and whether it may be removed; or why not.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QuorumChecks {
+    pub stop: Result<(), String>,
+    pub remove: Result<(), String>,
+}
+
+/// Queries the members at `urls`. `tls` is `None` if TLS is disabled.
+pub async fn query_members(urls: impl IntoIterator<Item = String>, tls: Option<&Credentials>) -> MemberResponses {
+    let mut calls: JoinSet<_> = urls.into_iter().map(|url| query_member(url, tls.cloned())).collect();
+    let mut responses = MemberResponses::default();
+    while let Some(observation) = calls.join_next().await {
+        // A panic in a query is a bug, and counts as no response.
+        responses.replaying |= matches!(&observation, Ok(Err(status)) if status.message().contains(REPLAYING));
+        let Ok(Ok((cluster, member, info, leader_view))) = observation else { continue };
+        responses.clusters.insert(cluster);
+        responses.infos.insert(member, info);
+        responses.leader_view = responses.leader_view.or(leader_view);
+    }
+    responses
+}
+
+/// Returns a member's cluster ID, member ID and status, and its view of the cluster if it is the leader.
+async fn query_member(
+    url: String,
+    tls: Option<Credentials>,
+) -> Result<(ClusterId, MemberId, admin::InfoResponse, Option<LeaderView>), Status> {
+    let channel = connect(&url, tls.as_ref(), DEADLINE).await.ok_or_else(|| Status::unavailable("cannot connect"))?;
+    let status = MaintenanceClient::new(channel.clone()).status(pb::StatusRequest {}).await?.into_inner();
+    let header = status.header.as_ref().ok_or_else(|| Status::internal("the response has no header"))?;
+    let (cluster, member) = (ClusterId(header.cluster_id), MemberId(header.member_id));
+    let info = AdminClient::new(channel.clone()).info(admin::InfoRequest {}).await?.into_inner();
+    if status.leader != header.member_id {
+        return Ok((cluster, member, info, None));
+    }
+    // A member that has just lost leadership is treated as a follower.
+    Ok((cluster, member, info, leader_view(url, &channel, &status).await.ok().flatten()))
+}
+
+/// `deadline` applies to each call.
+pub(super) async fn connect(url: &str, tls: Option<&Credentials>, deadline: Duration) -> Option<Channel> {
+    let endpoint = Channel::from_shared(url.to_owned()).ok()?.connect_timeout(CONNECT).timeout(deadline);
+    let endpoint = match tls {
+        Some(tls) => endpoint.tls_config(tls.config()).ok()?,
+        None => endpoint,
+    };
+    endpoint.connect().await.ok()
+}
+
+async fn leader_view(
+    url: String,
+    channel: &Channel,
+    status: &pb::StatusResponse,
+) -> Result<Option<LeaderView>, Status> {
+    let mut client = AdminClient::new(channel.clone());
+    let listed = ClusterClient::new(channel.clone()).member_list(pb::MemberListRequest { linearizable: true }).await?;
+    let progress = client.progress(admin::ProgressRequest {}).await?.into_inner();
+    let get = pb::AlarmRequest { action: AlarmAction::Get.into(), ..pb::AlarmRequest::default() };
+    let alarms = MaintenanceClient::new(channel.clone()).alarm(get).await?.into_inner().alarms;
+    let members = listed.into_inner().members;
+    let mut quorum_checks = BTreeMap::new();
+    for member in &members {
+        let stop = client.can_stop(admin::CanStopRequest { id: member.id }).await?.into_inner();
+        let remove = client.can_remove(admin::CanRemoveRequest { id: member.id }).await?.into_inner();
+        quorum_checks.insert(MemberId(member.id), QuorumChecks { stop: read(stop), remove: read(remove) });
+    }
+    let Some(header) = &status.header else { return Ok(None) };
+    Ok(Some(LeaderView {
+        url,
+        cluster: ClusterId(header.cluster_id),
+        leader: MemberId(header.member_id),
+        db_bytes: u64::try_from(status.db_size).unwrap_or(0),
+        members,
+        progress: progress.members.into_iter().map(|member| (MemberId(member.id), member)).collect(),
+        quorum_checks,
+        no_space: alarms.iter().any(|alarm| alarm.alarm == i32::from(pb::AlarmType::Nospace)),
+        corrupt: alarms
+            .iter()
+            .filter(|alarm| alarm.alarm == i32::from(pb::AlarmType::Corrupt))
+            .map(|alarm| MemberId(alarm.member_id))
+            .collect(),
+    }))
+}
+
+fn read(result: admin::Verdict) -> Result<(), String> {
+    if result.allowed { Ok(()) } else { Err(result.reason) }
+}

@@ -1,0 +1,46 @@
+//! Tracks how long a cluster has had no leader, and how long each member has been unreachable.
+//!
+//! This state is only in memory. A restarted operator counts from its first observation, so it never gives up on a
+//! member too early.
+
+use std::collections::BTreeMap;
+
+use super::MemberResponses;
+use crate::plan::MemberId;
+
+/// The outage start times of one cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UnreachableSince {
+    /// The time since which there has been no leader.
+    leaderless_since_s: Option<u64>,
+    observed_s: u64,
+    silent_s: BTreeMap<MemberId, u64>,
+}
+
+impl UnreachableSince {
+    /// Records an observation. Only the leader reports reachability, so without one no member's outage starts or ends.
+    pub fn record(&mut self, now_s: u64, responses: &MemberResponses) {
+        let elapsed_s = now_s.saturating_sub(std::mem::replace(&mut self.observed_s, now_s));
+        let Some(leader_view) = &responses.leader_view else {
+            // A replay is not a lost quorum. The clock pauses instead of restarting, so that a member which keeps crashing
+            // during its replay cannot prevent a recovery.
+            let paused_s = if responses.replaying { elapsed_s } else { 0 };
+            self.leaderless_since_s = Some(self.leaderless_since_s.map_or(now_s, |since_s| since_s + paused_s));
+            return;
+        };
+        self.leaderless_since_s = None;
+        let silent = leader_view.progress.values().filter(|member| !member.alive).map(|member| MemberId(member.id));
+        self.silent_s = silent.map(|id| (id, self.silent_s.get(&id).copied().unwrap_or(now_s))).collect();
+    }
+
+    /// Returns since when there has been no leader, or `None` if the last observation found one.
+    #[must_use]
+    pub fn leaderless_since_s(&self) -> Option<u64> {
+        self.leaderless_since_s
+    }
+
+    #[must_use]
+    pub fn silent_since_s(&self, member: MemberId) -> Option<u64> {
+        self.silent_s.get(&member).copied()
+    }
+}

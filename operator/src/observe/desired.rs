@@ -1,0 +1,69 @@
+//! Converts the resource's spec and status into planner input.
+
+use kube::ResourceExt;
+
+use crate::{
+    manifest::{disk_bytes, resources_hash, template},
+    plan::{Desired, Lifecycle, Retention, Rollout, Serial, Stage, Status},
+    resource::{self, ConclaveCluster, Strategy, Unreadable, read_version},
+};
+
+/// Annotation: the generation approved for rollout under the `Supervised` strategy.
+pub const ROLL_OUT: &str = "conclave.dev/roll-out";
+
+/// Returns the desired state, without one-off operations, which are separate resources.
+///
+/// # Errors
+/// Fails if the disk size is invalid.
+pub fn desired(cluster: &ConclaveCluster) -> Result<Desired, Unreadable> {
+    let spec = &cluster.spec;
+    let lifecycle = match spec {
+        _ if cluster.metadata.deletion_timestamp.is_some() => Lifecycle::Deleted,
+        spec if spec.paused => Lifecycle::Paused,
+        spec if spec.hibernate => Lifecycle::Hibernating,
+        _ => Lifecycle::Running,
+    };
+    Ok(Desired {
+        lifecycle,
+        replicas: spec.replicas.unsigned_abs(),
+        template: template(cluster),
+        resources_hash: resources_hash(cluster),
+        rollout: rollout(cluster),
+        disk_bytes: disk_bytes(&spec.storage.size).ok_or_else(|| Unreadable::Size(cluster.name_any()))?,
+        when_scaled: spec.storage.when_scaled.into(),
+        when_deleted: spec.storage.when_deleted.into(),
+        repair: spec.repair.replace,
+        lost_after_s: spec.repair.silent_seconds.unsigned_abs().into(),
+        min_ready_s: spec.update.min_ready_seconds.unsigned_abs().into(),
+        recovery: None,
+        requests: Vec::new(),
+    })
+}
+
+fn rollout(cluster: &ConclaveCluster) -> Rollout {
+    let generation = cluster.metadata.generation.unwrap_or_default().to_string();
+    if cluster.spec.update.strategy == Strategy::Auto || cluster.annotations().get(ROLL_OUT) == Some(&generation) {
+        return Rollout::Now;
+    }
+    let name = cluster.name_any();
+    Rollout::Held(format!("approval with `kubectl annotate ccl {name} --overwrite {ROLL_OUT}={generation}`"))
+}
+
+/// # Errors
+/// Fails if this operator version cannot interpret the status.
+pub fn status(cluster: &ConclaveCluster) -> Result<Status, Unreadable> {
+    let version = read_version(cluster.metadata.resource_version.as_deref().unwrap_or_default())?;
+    match cluster.status.as_ref().and_then(|status| status.progress.as_ref()) {
+        Some(progress) => progress.read(version),
+        None => Ok(Status { version, next_serial: Serial(0), stage: Stage::New, suspected_s: None, recovered: None }),
+    }
+}
+
+impl From<resource::Retention> for Retention {
+    fn from(retention: resource::Retention) -> Self {
+        match retention {
+            resource::Retention::Retain => Self::Retain,
+            resource::Retention::Delete => Self::Delete,
+        }
+    }
+}

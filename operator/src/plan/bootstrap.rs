@@ -1,0 +1,81 @@
+//! Bootstraps a cluster, exactly once, from one seed member.
+
+use super::{
+    maintenance,
+    observed::{DiskState, Mode, Observed, PodState, Retention, Serial, Stage, Status},
+    step::{Plan, Reason, Step},
+};
+
+/// Chooses the seed of a cluster that has no disks.
+pub(super) fn begin(observed: &Observed) -> Plan {
+    let seed = observed.status.next_serial;
+    let (next_serial, stage) = (Serial(seed.0 + 1), Stage::Bootstrapping { seed });
+    let status = Status { next_serial, stage, ..observed.status.clone() };
+    Plan::act(Step::Note(status), format!("{seed} will bootstrap the cluster; the others join one at a time"))
+}
+
+pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
+    if let Some(plan) = maintenance::delete_ended(observed).or_else(|| maintenance::await_backoff(observed)) {
+        return plan;
+    }
+    match observed.disks.get(&seed).map(|disk| disk.state) {
+        None => {
+            let bytes = observed.desired.disk_bytes;
+            return Plan::act(Step::CreateDisk { serial: seed, bytes }, format!("creating the disk of {seed}"));
+        }
+        Some(DiskState::Leaving) => return Plan::wait("the first member's disk to be deleted"),
+        // The disk never served clients, so no data is lost.
+        Some(DiskState::Lost) => {
+            let gone = observed.release_disk(
+                seed,
+                Retention::Delete,
+                "the first member's disk was lost before the cluster served clients",
+            );
+            return gone.unwrap_or_else(|| Plan::wait("the first member's disk to be deleted"));
+        }
+        Some(DiskState::Intact) => {}
+    }
+    let Some(pod) = observed.pods.get(&seed) else {
+        return Plan::act(
+            Step::CreatePod { serial: seed, mode: Mode::Found },
+            format!("bootstrapping the cluster with {seed}"),
+        );
+    };
+    if pod.state == PodState::Rejected {
+        return Plan::blocked(
+            Reason::BootstrapFailed,
+            "the first member cannot bootstrap the cluster",
+            "check its log; to start over, delete this resource and its claims, then create it again",
+        );
+    }
+    if pod.state == PodState::Waiting && observed.is_of_before(pod) {
+        let again = observed.delete_pod(seed, "the first member's Pod is outdated and not running");
+        return again.unwrap_or_else(|| Plan::wait("the first member's Pod to be deleted"));
+    }
+    latch(observed, seed, observed.status.recovered)
+        .unwrap_or_else(|| Plan::wait(format!("{seed} to bootstrap the cluster")))
+}
+
+/// Labels the disk with its member, then records the ID of the cluster in which `only` is the sole voter (a delayed
+/// call may have added a learner). After this, the cluster is never bootstrapped again.
+pub(super) fn latch(observed: &Observed, only: Serial, recovered: Option<u128>) -> Option<Plan> {
+    let member_list = observed.member_list()?;
+    let Some((id, _)) =
+        member_list.find(only).filter(|_| member_list.voters().all(|(_, voter)| voter.serial == Some(only)))
+    else {
+        return Some(Plan::blocked(
+            Reason::NotAlone,
+            format!(
+                "{only} should be the only member of a new cluster, but a cluster of {} members responds",
+                member_list.members.len()
+            ),
+            "check whether another cluster uses these addresses (`conclavectl member list`)",
+        ));
+    };
+    if let Some(mark) = observed.label_disk(only, id) {
+        return Some(mark);
+    }
+    let stage = Stage::Running { cluster: member_list.cluster, operation: None };
+    let status = Status { stage, recovered, ..observed.status.clone() };
+    Some(Plan::act(Step::Note(status), format!("cluster {:x} is bootstrapped", member_list.cluster.0)))
+}

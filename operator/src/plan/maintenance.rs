@@ -1,0 +1,99 @@
+//! Routine fixes: recreates missing Pods, labels disks, and cleans up after removed members.
+
+use super::{
+    observed::{DiskState, Kind, MemberList, Mode, Observed, Pod, PodState, Retention, Serial},
+    running::Run,
+    step::{Guard, Plan, Step},
+};
+
+/// Ensures that each member with a disk has a Pod. It does not wait for readiness, because members need each other to
+/// become ready. If the membership is unknown, every disk counts.
+///
+/// A Pod that is not running and is outdated or due for a restart is deleted even without a leader; otherwise a wrong
+/// image could never be corrected. If the Pod starts meanwhile, its resource version changes and the deletion fails.
+pub(super) fn make_pods(observed: &Observed, member_list: Option<&MemberList>) -> Option<Plan> {
+    let intact = observed.disks.iter().filter(|(_, disk)| disk.state == DiskState::Intact && !disk.retained);
+    let mut members =
+        intact.filter(|(serial, _)| member_list.is_none_or(|member_list| member_list.find(**serial).is_some()));
+    members
+        .find_map(|(serial, disk)| match observed.pods.get(serial) {
+            None => {
+                let mode = disk.member.map_or(Mode::Join, |id| Mode::Resume(Some(id)));
+                Some(Plan::act(Step::CreatePod { serial: *serial, mode }, format!("creating the Pod of {serial}")))
+            }
+            Some(pod)
+                if pod.state == PodState::Waiting
+                    && (observed.is_of_before(pod) || observed.should_restart(*serial)) =>
+            {
+                observed.delete_pod(*serial, format!("the Pod of {serial} is not running and is due for replacement"))
+            }
+            Some(pod) if pod.state == PodState::Done => {
+                observed.delete_pod(*serial, format!("the Pod of {serial} is left over from an abandoned recovery"))
+            }
+            Some(_) => None,
+        })
+        .or_else(|| delete_ended(observed))
+}
+
+/// Deletes a terminal Pod so that it can be recreated. Nothing runs in it, so this is safe without a leader.
+pub(super) fn delete_ended(observed: &Observed) -> Option<Plan> {
+    let (serial, _) = observed.pods.iter().find(|(_, pod)| pod.state == PodState::Ended { backing_off: false })?;
+    observed.delete_pod(*serial, format!("the Pod of {serial} has terminated and the kubelet will not restart it"))
+}
+
+/// Reports a terminal Pod that will be recreated after its back-off.
+pub(super) fn await_backoff(observed: &Observed) -> Option<Plan> {
+    let (serial, _) = observed.pods.iter().find(|(_, pod)| pod.state == PodState::Ended { backing_off: true })?;
+    Some(Plan::wait(format!("the back-off of {serial}, whose Pod keeps terminating")))
+}
+
+/// Labels each disk with its member before that member is promoted. Later Pods on the disk only resume.
+pub(super) fn label_disks(run: &Run<'_>) -> Option<Plan> {
+    let running = run.member_list.members.iter().filter(|(_, member)| member.started && member.is_reachable());
+    running
+        .filter_map(|(id, member)| Some((*id, member.serial?)))
+        .find_map(|(id, serial)| run.observed.label_disk(serial, id))
+}
+
+/// Removes the Pod and then the disk of each former member. Also removes stray learners added by delayed calls.
+pub(super) fn clear(run: &Run<'_>) -> Option<Plan> {
+    let observed = run.observed;
+    let leftover = |serial: &Serial| run.member_list.find(*serial).is_none();
+    let mut pods = observed.pods.keys().copied().filter(leftover);
+    let mut disks =
+        observed.disks.keys().copied().filter(|serial| leftover(serial) && !observed.pods.contains_key(serial));
+    let stop = |serial: Serial| Some((serial, observed.delete_pod(serial, format!("{serial} is no longer a member"))?));
+    let released = |serial: Serial| {
+        let reason = format!("releasing the disk of {serial}, which was removed");
+        // Data that is not known to be this cluster's is never deleted.
+        let disk = observed.disks.get(&serial)?;
+        let is_ours = disk.member.is_none() || disk.cluster == Some(run.member_list.cluster);
+        let retention = if is_ours { observed.desired.when_scaled } else { Retention::Retain };
+        Some((serial, observed.release_disk(serial, retention, reason)?))
+    };
+    if let Some((serial, plan)) = pods.find_map(stop).or_else(|| disks.find_map(released)) {
+        return Some(plan.only_if(Guard::Unlisted(serial)));
+    }
+    let (id, _) = run.member_list.members.iter().find(|(_, member)| !member.voter && member.serial.is_some())?;
+    Some(run.begin(Kind::Remove { member: *id }, format!("removing leftover learner {:x}", id.0)))
+}
+
+/// Resizes running Pods in place. If that is impossible, the Pod is marked and replaced as outdated.
+pub(super) fn resize_pods(run: &Run<'_>) -> Option<Plan> {
+    let desired = run.observed.desired.resources_hash;
+    let is_other = |pod: &Pod| {
+        pod.state == PodState::Running && pod.resources_hash.is_some_and(|resources_hash| resources_hash != desired)
+    };
+    let (serial, pod) = run.observed.pods.iter().find(|(_, pod)| is_other(pod))?;
+    let give = Plan::act(Step::ResizePod { serial: *serial }, format!("resizing the Pod of {serial}"));
+    Some(give.only_if(Guard::Pod(*serial, pod.stamp)))
+}
+
+/// Expands disks; they never shrink. A storage class that rejects the expansion blocks no other step.
+pub(super) fn grow_disks(run: &Run<'_>) -> Option<Plan> {
+    let bytes = run.observed.desired.disk_bytes;
+    let mut small = run.observed.disks.iter().filter(|(_, disk)| !disk.retained && disk.bytes < bytes);
+    let (serial, disk) = small.find(|(_, disk)| disk.state == DiskState::Intact)?;
+    let grow = Plan::act(Step::GrowDisk { serial: *serial, bytes }, format!("expanding the disk of {serial}"));
+    Some(grow.only_if(Guard::Disk(*serial, disk.stamp)))
+}
