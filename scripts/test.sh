@@ -11,4 +11,4 @@ programs=$(realpath "${CARGO_TARGET_DIR:-target}/debug")
 export CONCLAVE_BIN=${CONCLAVE_BIN:-$programs/conclave} CONCLAVECTL_BIN=${CONCLAVECTL_BIN:-$programs/conclavectl}
 # Most tests wait for elections and timeouts rather than for the CPU.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 2))}
-cargo test --locked --workspace "$@"
+cargo test --no-fail-fast --locked --workspace "$@"
