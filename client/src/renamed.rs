@@ -117,6 +117,7 @@ mod tests {
             Cache::news,
             Cache::reach,
             Discovery::news,
+            <Client as store::Store>::give_back,
             placement::Member::weigh,
             placement::PartitionedCache::is_near,
         );

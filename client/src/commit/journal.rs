@@ -191,7 +191,7 @@ impl Drop for Entry {
     fn drop(&mut self) {
         if self.is_held {
             let (compare, success) = (self.fence(), vec![txn::delete(self.key("runs"))]);
-            self.prefix.store.release(TxnRequest { compare, success, failure: std::mem::take(&mut self.unresolved) });
+            self.prefix.store.give_back(TxnRequest { compare, success, failure: std::mem::take(&mut self.unresolved) });
         }
     }
 }

@@ -176,6 +176,6 @@ impl Drop for Member {
     fn drop(&mut self) {
         self.held.clear();
         let success = vec![txn::delete(Keys::one(self.key()))];
-        self.assigner.prefix.store.release(TxnRequest { success, ..Default::default() });
+        self.assigner.prefix.store.give_back(TxnRequest { success, ..Default::default() });
     }
 }

@@ -41,7 +41,7 @@ pub trait Store: Send + Sync + 'static {
     /// Applies a write at most once. After an error, it may have been or may still be applied.
     fn write(&self, request: TxnRequest) -> BoxFuture<'_, Result<TxnResponse, Error>>;
     /// Sends a background write that releases state which would expire with the lease anyway.
-    fn release(&self, request: TxnRequest);
+    fn give_back(&self, request: TxnRequest);
     /// Completes when a key changes after revision `after`. May wake spuriously.
     fn changed(&self, keys: Keys, after: i64) -> BoxFuture<'_, Result<(), Error>>;
     fn pause(&self, ms: u64) -> BoxFuture<'_, ()>;
@@ -72,7 +72,7 @@ impl Store for Client {
         Box::pin(self.txn(request))
     }
 
-    fn release(&self, request: TxnRequest) {
+    fn give_back(&self, request: TxnRequest) {
         // Without a runtime nothing can be sent; the session ends with its task.
         let (Ok(runtime), client) = (tokio::runtime::Handle::try_current(), self.clone()) else { return };
         runtime.spawn(async move {

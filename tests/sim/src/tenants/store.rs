@@ -94,7 +94,7 @@ impl Store for SimStore {
         })
     }
 
-    fn release(&self, request: TxnRequest) {
+    fn give_back(&self, request: TxnRequest) {
         locked(&self.wire).released.push(request);
     }
 

@@ -104,9 +104,9 @@ impl Store for Stepping<Client> {
     }
 
     /// A crashed caller does no cleanup.
-    fn release(&self, request: TxnRequest) {
+    fn give_back(&self, request: TxnRequest) {
         if matches!(self.steps.at, Some((_, Fault::Pauses))) {
-            self.inner.release(request);
+            self.inner.give_back(request);
         }
     }
 
