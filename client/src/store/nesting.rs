@@ -8,6 +8,14 @@ use crate::{Client, Code, Compare, Error, Get, Keys, locked, txn};
 const PAGE_KEYS: u32 = 1_000;
 /// A client that uses more names than this checks some of them again.
 const MAX_CHECKED_NAMES: usize = 4_096;
+/// The segments that follow a declared recipe's name in its keys (`docs/clients/recipe-keys.md`).
+const SECTIONS: &str = "about batches claimed dead extent forget group job key last later office offset open owner \
+                        paid placement plan ready record runs void worker";
+
+/// Returns whether a path, relative to a declared recipe's name, can collide with that recipe's keys.
+fn is_reserved(path: &str) -> bool {
+    SECTIONS.split(' ').any(|section| path.split('/').next() == Some(section))
+}
 
 /// The keys of a recipe that is used without being declared.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,15 +58,20 @@ impl KeyPrefix {
         if !reads.is_empty() && self.read_each(reads).await?.0.iter().any(|found| !found.kvs.is_empty()) {
             return Ok(());
         }
+        // A name such as `jobs/paused` is harmless beside the queue `jobs`, and existing programs use such names.
+        self.check_ancestors(true).await?;
         match layout {
-            Layout::Key => self.check_ancestors().await.map(drop),
-            Layout::Prefix(_) => self.check_nesting().await.map(drop),
+            Layout::Key => Ok(()),
+            Layout::Prefix(_) => self.check_descendants().await.map(drop),
         }
     }
 
-    async fn check_ancestors(&self) -> Result<Vec<Compare>, Error> {
+    async fn check_ancestors(&self, only_reserved: bool) -> Result<Vec<Compare>, Error> {
         let mut conditions = Vec::new();
         for (end, _) in self.name.match_indices('/') {
+            if only_reserved && !is_reserved(&self.name[end + 1..]) {
+                continue;
+            }
             match self.check_other(&self.name[..end]).await {
                 // A user may have access to nothing but its own prefix.
                 Err(Error::Refused { code: Code::PermissionDenied, .. }) => {}
@@ -70,7 +83,12 @@ impl KeyPrefix {
 
     /// Returns the conditions under which the name is still free of overlaps.
     pub(super) async fn check_nesting(&self) -> Result<Vec<Compare>, Error> {
-        let mut conditions = self.check_ancestors().await?;
+        let mut conditions = self.check_ancestors(false).await?;
+        conditions.push(self.check_descendants().await?);
+        Ok(conditions)
+    }
+
+    async fn check_descendants(&self) -> Result<Compare, Error> {
         let (mut rest, mut first_revision) = (self.all(""), None);
         loop {
             let ([page], revision) = self.read([Get::range(rest.clone()).keys_only().limit(PAGE_KEYS).into()]).await?;
@@ -82,8 +100,7 @@ impl KeyPrefix {
                 }
             }
             let Some(last) = page.kvs.last().filter(|_| page.more) else {
-                conditions.push(txn::none_written_after(self.all(""), revision));
-                return Ok(conditions);
+                return Ok(txn::none_written_after(self.all(""), revision));
             };
             rest.key = [&last.key[..], &[0]].concat().into();
         }
@@ -99,5 +116,16 @@ impl KeyPrefix {
         );
         require(found.is_none_or(|kv| decode::<RecipeInfo<IgnoredAny>>(kv).is_err()), &overlap)?;
         Ok(txn::written_at(key, found.map_or(0, |kv| kv.mod_revision)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_reserved;
+
+    #[test]
+    fn only_the_sections_of_declared_recipes_are_reserved() {
+        assert!(["ready", "ready/b", "owner", "paid"].into_iter().all(is_reserved));
+        assert!(!["", "paused", "jobs", "stats/ready"].into_iter().any(is_reserved));
     }
 }
