@@ -81,7 +81,8 @@ pub(crate) fn try_start(
         is_undecided(role, known) && accepted.len() + 1 >= majority
     } else {
         // A late member does not count itself, so its majority includes a witness of any earlier directory.
-        known.cohort().contains_key(&local.member) || accepted.len() >= majority
+        // A listed member needs witnesses too: the others in its cohort may have chosen one without it.
+        accepted.len() + usize::from(known.cohort().contains_key(&local.member)) >= majority
     };
     if may_start && known.cohort().is_empty() {
         let others = accepted.iter().filter_map(|member| Some((*member, known.get(*member)?)));

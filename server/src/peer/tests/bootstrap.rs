@@ -97,6 +97,16 @@ fn a_member_of_the_cohort_finishes_an_interrupted_first_start() {
 }
 
 #[test]
+fn a_member_of_the_cohort_is_recorded_by_a_majority_before_it_votes() {
+    let [a, b, c, d, e] = cluster();
+    assert!(a.starts_with(&[&b, &c]) && b.starts_with(&[&d, &e]));
+    // Only `a` knows `c`, so the other three would accept a second directory.
+    assert!(!c.starts_with(&[&a]));
+    assert!(c.starts_with(&[&b]));
+    assert!(matches!(c.emptied().dial(&b), Err(HandshakeFailure::Emptied { known: 3 })));
+}
+
+#[test]
 fn a_late_member_needs_a_majority_besides_itself() {
     let [a, b, c, d, e] = cluster();
     assert!(a.starts_with(&[&b, &c]));
