@@ -52,7 +52,7 @@ impl Keys {
     }
 }
 
-/// Keys and values as they were together at one revision.
+/// A consistent view of keys and values at one revision.
 #[derive(Clone, Debug, Default)]
 pub struct Listing {
     pub kvs: Vec<KeyValue>,

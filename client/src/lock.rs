@@ -26,7 +26,7 @@ pub struct Mutex(WaitQueue);
 #[derive(Clone)]
 pub struct RwLock(WaitQueue);
 
-/// A lock that a number of holders may have at a time.
+/// A lock that admits a limited number of holders at a time.
 #[derive(Clone)]
 pub struct Semaphore {
     queue: WaitQueue,

@@ -253,7 +253,7 @@ fn f13_outdated_pods_that_are_not_running_are_replaced_first() {
     assert_eq!(step(&observed), again);
     make_unreachable(&mut observed);
     assert_eq!(step(&observed), again, "regardless of the leader");
-    // One that runs is not touched without a leader.
+    // A running Pod is left alone while there is no leader.
     pod_of(&mut observed, 2).state = PodState::Running;
     assert_eq!(reason(&observed), Reason::QuorumLost);
 }

@@ -328,7 +328,7 @@ impl Cluster {
     /// Waits until all running members hold the same key space, and checks that by its hash.
     ///
     /// # Errors
-    /// If they do not come to agree in time.
+    /// Fails if they do not converge in time.
     pub async fn wait_converged(&self) -> Result<i64> {
         wait_converged(&self.urls()).await
     }
@@ -337,7 +337,7 @@ impl Cluster {
 /// Waits until the members at these endpoints hold the same key space, and checks that by its hash.
 ///
 /// # Errors
-/// If they do not come to agree in time.
+/// Fails if they do not converge in time.
 pub async fn wait_converged(urls: &[String]) -> Result<i64> {
     eventually("agreement on the hash of the key space", async || {
         let mut found = Vec::new();

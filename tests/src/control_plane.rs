@@ -126,7 +126,7 @@ impl Drop for ControlPlane {
     }
 }
 
-/// How often the API server has compared its cache of ConfigMaps with the store, and found it right.
+/// Returns the number of successful consistency checks of the API server's ConfigMap cache.
 ///
 /// # Errors
 /// If it has not yet.

@@ -98,7 +98,7 @@ impl Ctl {
         self.bare.run(&self.args(args), "")
     }
 
-    /// Runs it, and it must print this.
+    /// Runs the command and checks its output.
     ///
     /// # Errors
     /// If it prints something else, or fails.

@@ -212,7 +212,7 @@ impl Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        // The process must go whatever the test did.
+        // Kill the process even if the test failed.
         let _ = self.kill();
     }
 }

@@ -61,7 +61,7 @@ impl Calls {
     }
 }
 
-/// One instance in the set of a method.
+/// An instance that a balancing method can choose.
 pub(super) struct Member {
     pub(super) calls: Arc<Calls>,
     pub(super) weight: u32,

@@ -34,7 +34,7 @@
 //! let mut budget = RetryBudget::new(0.2, 10, Duration::from_secs(10), now)?;
 //! let mut balancer = Balancer::new(Method::TwoChoices, 17)?;
 //!
-//! // Whenever discovery names another set.
+//! // Whenever the discovered set changes.
 //! let discovered = [Instance::new("a"), Instance { weight: 3, ..Instance::new("b") }];
 //! balancer.update(outliers.update(&discovered, now))?;
 //!

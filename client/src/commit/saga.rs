@@ -123,11 +123,12 @@ impl Saga {
         self
     }
 
-    /// Runs it until all is done, or undone ([`SagaRecord::failure`]). An id that is known goes on where it was.
+    /// Runs the saga until all steps are done or undone ([`SagaRecord::failure`]). A known ID resumes where it stopped.
     ///
     /// # Errors
-    /// [`Error::Blocked`] if a step cannot be undone, [`Error::SessionLost`]: it stays for [`recover`](Self::recover).
-    /// [`Error::Held`] if another client is running it. [`Error::Full`] or [`Error::TooLarge`] if it was not started.
+    /// After [`Error::Blocked`] (a step cannot be undone) or [`Error::SessionLost`], the saga is left for
+    /// [`recover`](Self::recover). [`Error::Held`] if another session is running it. After [`Error::Full`] or
+    /// [`Error::TooLarge`], it was not started.
     pub async fn run(&self, session: &dyn Lease, id: &str, input: Value) -> Result<SagaRecord, Error> {
         let steps: Vec<_> = self.steps.iter().map(|(name, _)| name.clone()).collect();
         let are_distinct = (0..steps.len()).all(|step| !steps[..step].contains(&steps[step]));

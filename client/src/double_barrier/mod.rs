@@ -96,7 +96,7 @@ impl Entered {
     }
 }
 
-/// A key that stands for a member, until it is given back or the session ends.
+/// A participant's key. It exists until it is released or the session ends.
 struct MemberKey {
     session: Session,
     name: String,

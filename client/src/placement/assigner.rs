@@ -127,7 +127,7 @@ impl Assigner {
     }
 }
 
-/// One term of owning a shard. Clones share it.
+/// One period of ownership of a shard. Clones share it.
 #[derive(Clone)]
 pub struct Shard {
     pub(super) number: u32,

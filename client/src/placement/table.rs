@@ -23,7 +23,7 @@ impl Table {
         Some(&self.nodes.get(*self.slots.get(slot as usize)?)?.0)
     }
 
-    /// The balanced table that differs least from where slots are now.
+    /// Returns the balanced table that is closest to the current assignment.
     pub(super) fn balanced<'a>(slots: u32, nodes: BTreeMap<String, u32>, now: impl Fn(u32) -> Option<&'a str>) -> Self {
         let nodes = Vec::from_iter(nodes);
         if nodes.iter().all(|(_, weight)| *weight == 0) {

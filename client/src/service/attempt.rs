@@ -34,7 +34,7 @@ impl Outgoing {
                 Poll::Ready(None) => return Ok(Self { parts, data, rest: None }),
                 Poll::Pending => return Ok(Self { parts, data, rest: Some(body) }),
                 Poll::Ready(Some(frame)) => {
-                    // A request of gRPC has no trailers.
+                    // A gRPC request has no trailers.
                     if let Ok(frame) = frame?.into_data() {
                         bytes += frame.len();
                         data.push(frame);

@@ -34,7 +34,7 @@ pub const MAX_BATCH_BYTES: usize = 1 << 20;
 /// The return type of this crate's async trait methods: `Box::pin(async move { … })`.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// A cluster and a machine, as a recipe sees them.
+/// The storage, clock and randomness that recipes use.
 pub trait Store: Send + Sync + 'static {
     /// Linearizable reads, all of one revision.
     fn read(&self, reads: Vec<RequestOp>) -> BoxFuture<'_, Result<TxnResponse, Error>>;

@@ -9,7 +9,7 @@
 //!   and a stream handler runs only while flow control accepts its output.
 //! - A linearizable call reads a view taken after the call arrived (`Handle::linearizable`).
 //! - Potentially long reads run on the bounded pool of `readers`, never on a runtime, and their results fit the
-//!   memory `budget`. This includes short reads that hit a long run of deleted keys (process test `calm`).
+//!   memory `budget`. This includes short reads that hit a long run of deleted keys (test `data::deleted`).
 //! - With authentication enabled, no call reveals or changes anything before it is authorized (`authz`; process test
 //!   `auth_matrix` covers every method and kind of user).
 //! - Passwords are hashed on dedicated threads, and never appear in a response, log or Raft entry.
@@ -22,7 +22,7 @@
 //! [`Call`] reads the metadata, records the call, authorizes it (`authz`), runs its handler and charges the response.
 //! A stream handler runs inside its [`Responses`], without a task of its own.
 //!
-//! gRPC framing is in `transport`, event delivery in `watch`, and request semantics in `state` and `mvcc`.
+//! gRPC framing is in `server::transport`, event delivery in `watch`, and request semantics in `state` and `mvcc`.
 //!
 //! References: `docs/etcd-compatibility.md`; gRPC's `PROTOCOL-HTTP2.md`; etcd `server/etcdserver/api/v3rpc`.
 

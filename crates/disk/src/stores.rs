@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! PATH/          files of the first store
-//! PATH/3/        the one that took the place of the one before; its number rises
-//! PATH/tables/   sorted tables for the next one, as they are written; nothing relies on them
-//! PATH/next/     the next one, made of them; nothing relies on it before it gets its number
+//! PATH/3/        a replacement store; each replacement has a higher number
+//! PATH/tables/   sorted tables for the next store, while they are written; safe to delete
+//! PATH/next/     the next store, built from those tables; unused until it is renamed to its number
 //! ```
 //!
 //! The highest number is the current store, and start-up removes the others. A crash therefore leaves either the old or

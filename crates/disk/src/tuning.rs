@@ -62,7 +62,7 @@ pub(crate) fn store(options: &EngineOptions, cache: &Cache) -> Options {
     store.set_write_buffer_manager(&manager);
     // One flush and one compaction at a time, on the two cores of a small member.
     store.set_max_background_jobs(2);
-    // One thread writes; concurrent inserts would only cost.
+    // One thread writes; concurrent inserts would only add overhead.
     store.set_allow_concurrent_memtable_write(false);
     store.set_max_open_files(options.max_open_files);
     // Throttle background writes, which would delay Raft log syncs on the same disk.

@@ -12,12 +12,12 @@
 //! - `log` owns the log's writer. It blocks on its queue, writes and one sync per batch.
 //! - `apply` owns the state machine. It blocks on its queue and the engine.
 //! - `watch` owns the hub. It blocks on its inbox.
-//! - `feeder` blocks on its queue, log reads and pauses.
+//! - `feeder` runs the catch-up stage. It blocks on its queue, log reads and the throttle.
 //! - `reclaim` blocks on flushes and on dropping history.
 //!
 //! The others own no state:
 //!
-//! - `scrub` and `backup` block on full scans and pauses.
+//! - `scrub` and `backup` block on full scans and the throttle.
 //! - `space` blocks on its timer and `statvfs`.
 //! - `archives-in` and `archives-out` start a thread per snapshot transfer, which blocks on its connection and the
 //!   staged file.

@@ -38,7 +38,7 @@ pub enum Mutant {
     EmptiedComesBack,
     /// A member with a corrupt log restarts it after its applied index, without contacting the leader.
     RecoversAlone,
-    /// The apply loop answers a request with the result of one that had the same ticket before a restart.
+    /// The apply loop answers a request with the result of one that had the same token before a restart.
     ReplyFromEarlierBoot,
     /// Start-up does not install a snapshot that Raft accepted just before a crash.
     StartSkipsSnapshot,

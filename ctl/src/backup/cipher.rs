@@ -2,8 +2,9 @@
 //! Reyhanitabar, Rogaway and Vizár, CRYPTO 2015, section 7).
 //!
 //! ```text
-//! head      `CNCLVENC`, u32 version, 8 that name the key, 32 random
-//! segment   64 KiB, the last one at most so much; 16 of tag. Nonce: 3 zeros, u64 number (big-endian), 1 for the last and else 0
+//! head      `CNCLVENC`, u32 version, 8-byte key ID, 32 random bytes
+//! segment   64 KiB (the last may be shorter), 16-byte tag
+//! nonce     3 zeros, u64 segment number (big-endian), 1 for the last segment and otherwise 0
 //! ```
 //!
 //! Each object's key is derived with HKDF-SHA256, salted with its header, so nonces are never reused.

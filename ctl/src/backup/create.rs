@@ -91,7 +91,7 @@ impl BackupUpload {
     /// Completes the upload, reads it back if `verify` is set, and then writes the manifest.
     ///
     /// # Errors
-    /// If it is not whole, or the store does not take it. There is none then.
+    /// Fails if the snapshot is invalid or the upload fails. No backup is recorded then.
     pub(crate) async fn finish(mut self, verify: bool) -> Result<Manifest, Failure> {
         if let Err(failure) = self.store(Bytes::new(), true).await {
             self.abort().await;

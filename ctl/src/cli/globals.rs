@@ -9,7 +9,7 @@ use crate::contexts::Secret;
 
 pub(crate) const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
-/// Over these flags in help texts.
+/// The heading of these flags in help output.
 pub(crate) const GLOBAL: &str = "Global options";
 
 /// Connection, authentication and output options.

@@ -277,8 +277,8 @@ impl Client {
         request
     }
 
-    /// The connection in use, or one that is made now. Endpoints are tried again and again, until the time is
-    /// over: a member that is being restarted is back in a moment.
+    /// Returns the current connection, or opens one. Retries the endpoints until the deadline, because a member may be
+    /// restarting.
     pub(crate) async fn connected(&mut self, deadline: Deadline) -> Result<Channel, Fault> {
         let mut pause = FIRST_PAUSE;
         loop {

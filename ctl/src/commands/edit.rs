@@ -71,7 +71,7 @@ pub(super) async fn run(globals: &Globals, args: Edit) -> Result<(), Failure> {
     }))
 }
 
-/// Writes the value if the key is as it was.
+/// Writes the value if the key is unchanged.
 async fn put(
     client: &mut Client,
     key: Bytes,

@@ -19,7 +19,7 @@ use crate::{
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
 /// The server's limit.
 const MAX_TTL: Duration = Duration::from_secs(24 * 3_600);
-/// When a waiter first says which key it waits for, and how often it looks for a foreign key afterwards.
+/// Delay before a waiter reports the key that blocks it, and the interval of later checks for a foreign key.
 const FIRST_NOTICE: Duration = Duration::from_secs(1);
 const NOTICE_INTERVAL: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -73,7 +73,7 @@ impl Term {
         }
     }
 
-    /// Says which key is first in the queue of `name`, and warns if that is no lock key.
+    /// Reports which key is first in the queue of `name`, and warns if it is not a lock key.
     async fn explain_wait(&self, name: &[u8]) -> std::convert::Infallible {
         sleep(FIRST_NOTICE).await;
         let mut last = None;

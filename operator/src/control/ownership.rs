@@ -1,4 +1,4 @@
-//! Tells the operator's objects from others that have the same name.
+//! Distinguishes the operator's objects from others that have the same name.
 
 use std::fmt::Debug;
 

@@ -12,7 +12,8 @@ use crate::resource::{BackupPod, ConclaveCluster};
 /// Label: the cluster that a backup Pod connects to. The chart's network policy admits it.
 const CLIENT_OF: &str = "conclave.dev/client-of";
 
-/// A backup buffers a few parts of some MiB. The members' limits satisfy a quota that requires limits.
+/// Returns a backup Pod's resources. It buffers only a few upload parts, and inherits the members' limits in case a
+/// quota requires limits.
 pub(super) fn resources(cluster: &ConclaveCluster, overrides: &BackupPod) -> ResourceRequirements {
     let limits = cluster.spec.pod.resources.as_ref().and_then(|resources| resources.limits.clone());
     overrides.resources.clone().unwrap_or_else(|| ResourceRequirements { limits, ..requests("50m", "64Mi") })

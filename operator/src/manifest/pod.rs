@@ -62,7 +62,7 @@ pub enum Start {
     Recover,
 }
 
-/// Hashes the spec fields whose change requires a new Pod: [`Wanted::template`](crate::plan::Desired::template). This
+/// Hashes the spec fields whose change requires a new Pod: [`Desired::template`](crate::plan::Desired::template). This
 /// excludes the operator's version, unset fields, immutable fields such as whether TLS is enabled, and resources that
 /// can change in place ([`resources_hash`](super::resources_hash())).
 #[must_use]

@@ -32,7 +32,7 @@ pub(super) fn requests(cpu: &str, memory: &str) -> ResourceRequirements {
     ResourceRequirements { requests: Some(requests.into()), ..ResourceRequirements::default() }
 }
 
-/// Hashes the desired member resources: [`Wanted::resources_hash`](crate::plan::Desired::resources_hash).
+/// Hashes the desired member resources: [`Desired::resources_hash`](crate::plan::Desired::resources_hash).
 #[must_use]
 pub fn resources_hash(cluster: &ConclaveCluster) -> u64 {
     hash(&json!(cluster.spec.pod.resources))

@@ -15,7 +15,7 @@ use super::{Credentials, query::connect};
 use crate::plan::MemberId;
 
 /// Allows for replacing a voter, which waits until the old voter learns of its removal. It is far below
-/// [`Wanted::lost_after_s`](crate::plan::Desired::lost_after_s), after which a call is assumed to be no longer in flight.
+/// [`Desired::lost_after_s`](crate::plan::Desired::lost_after_s), after which a call is assumed to be no longer in flight.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Debug, PartialEq, Eq)]

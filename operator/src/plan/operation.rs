@@ -20,7 +20,7 @@ pub(super) fn advance(run: &Run<'_>) -> Option<Plan> {
     })
 }
 
-/// Adds a learner, creates its disk and (in `upkeep`) its Pod, then promotes it. The membership changes first, so any
+/// Adds a learner, creates its disk and (in `maintenance`) its Pod, then promotes it. The membership changes first, so any
 /// disk or Pod without a member is a leftover.
 fn add(run: &Run<'_>, serial: Serial, replaces: Option<MemberId>, since_s: u64) -> Plan {
     let observed = run.observed;

@@ -476,7 +476,7 @@ fn yes() -> bool {
     true
 }
 
-/// Longer than a node that is restarted takes, and than any call of an operator can be under way.
+/// Longer than a node restart, and than any operator call can stay in flight.
 fn five_minutes() -> i32 {
     300
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::plan::{ClusterId, Kind, MemberId, Operation, Recovery, Serial, Stage, Stamp, Status};
 
-/// The form that is written, and the only one yet.
+/// The format version. There is only one so far.
 const FORM: i32 = 1;
 
 /// Stored form of the planner's status.
@@ -124,7 +124,7 @@ impl Progress {
         }
     }
 
-    /// `version`: of the resource that it was read in.
+    /// Parses the stored status. `version` is the resource's `resourceVersion`.
     ///
     /// # Errors
     /// See [`Unreadable`].
@@ -188,18 +188,18 @@ impl From<Kind> for KindRecord {
     }
 }
 
-/// As `etcdctl` writes ids.
+/// Formats an ID as `etcdctl` does.
 pub(crate) fn write_id(id: u64) -> String {
     format!("{id:x}")
 }
 
 /// # Errors
-/// If it is not as `etcdctl` writes ids.
+/// Fails unless the text is a hexadecimal ID.
 pub(crate) fn read_id(text: &str) -> Result<u64, Unreadable> {
     u64::from_str_radix(text, 16).map_err(|_| Unreadable::Id(text.to_owned()))
 }
 
-/// As Kubernetes writes uids: 8-4-4-4-12 hexadecimal digits.
+/// Formats a Kubernetes UID: 8-4-4-4-12 hexadecimal digits.
 pub(crate) fn write_uid(uid: u128) -> String {
     let digits = format!("{uid:032x}");
     [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]].join("-")
@@ -214,8 +214,7 @@ pub(crate) fn read_uid(text: &str) -> Result<u128, Unreadable> {
 }
 
 /// # Errors
-/// If it is no number. The API promises that versions of resources can be compared as numbers since Kubernetes 1.35, and they
-/// always were.
+/// Fails if the text is not a number. Resource versions have always been numeric, and Kubernetes guarantees it since 1.35.
 pub(crate) fn read_version(text: &str) -> Result<u64, Unreadable> {
     text.parse().map_err(|_| Unreadable::Id(text.to_owned()))
 }

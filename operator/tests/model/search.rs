@@ -18,7 +18,7 @@ use super::{
 /// More states than any scenario has. This stops a planner that allocates serials forever.
 const MAX_STATES: usize = 3_000_000;
 
-/// More moves than it takes to begin a cluster of five and to change everything about it.
+/// More moves than are needed to create and fully reconfigure a five-member cluster.
 const MAX_PATH_LENGTH: usize = 1_000;
 
 pub(crate) struct Scenario {

@@ -263,13 +263,13 @@ const MAX_ELECTION_MS: u64 = 50_000;
 /// HTTP/2 lets a client open as many streams as it likes, and each costs about a kilobyte: 64 MiB a connection.
 const MAX_STREAMS: u64 = 65_536;
 
-/// Between pings of a client, if none was chosen (grpc-go's `defaultKeepalivePolicyMinTime`, which etcd leaves for zero).
+/// Minimum interval between client pings if the flag is zero, as in etcd (grpc-go's `defaultKeepalivePolicyMinTime`).
 const GRPC_MIN_TIME: Duration = Duration::from_secs(5 * 60);
 
 /// etcd's `minWatchProgressInterval`.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// etcd's `rafthttp.DefaultConnReadTimeout`, which is also the least it takes.
+/// etcd's `rafthttp.DefaultConnReadTimeout`, which is also its minimum.
 const MIN_RAFT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The name that this program was called by: `etcd`, if that is a link to it.
@@ -388,7 +388,7 @@ fn token_ttl(values: &Values<'_>) -> Duration {
     }
 }
 
-/// As in etcd, a cost that bcrypt does not have is taken for the default, with a warning.
+/// As in etcd, an invalid bcrypt cost falls back to the default, with a warning.
 fn bcrypt_cost(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> u32 {
     let provided = values.number("bcrypt-cost");
     let cost = u32::try_from(provided).ok().filter(|cost| (4..=31).contains(cost));
@@ -476,7 +476,7 @@ fn mode(values: &Values<'_>) -> Result<Mode, String> {
     })
 }
 
-/// Of etcd's gates those that compare members have a counterpart.
+/// Reads the corruption check settings, including etcd's feature gates for them.
 fn checks(values: &Values<'_>) -> Result<Checks, String> {
     let gates = Gates::parse(&values.text("feature-gates"))?;
     let time = values.duration("compact-hash-check-time");
@@ -611,7 +611,7 @@ impl Values<'_> {
         usize::try_from(number).map_err(|_| format!("--{name}[{number}] is more than this machine can address"))
     }
 
-    /// Words between commas; none if one of them is `*`.
+    /// Parses a comma-separated list. Returns an empty set if it contains `*`.
     fn words(&self, name: &str) -> BTreeSet<String> {
         let text = self.text(name);
         let words: BTreeSet<_> =
@@ -619,7 +619,7 @@ impl Values<'_> {
         if words.contains("*") { BTreeSet::new() } else { words }
     }
 
-    /// An id as etcd's tools print them.
+    /// Parses a hexadecimal ID.
     fn id(&self, name: &str) -> Result<Option<u64>, String> {
         let text = self.text(name);
         if text.is_empty() {
@@ -629,7 +629,7 @@ impl Values<'_> {
         id.map(Some).ok_or_else(|| format!("--{name}={text}: not a hexadecimal ID"))
     }
 
-    /// Where clients come in, which may be a socket in the file system.
+    /// Parses a list of URLs, which may include Unix sockets.
     fn endpoints(&self, name: &str) -> Result<Vec<Endpoint>, String> {
         match self.text(name) {
             text if text.is_empty() => Ok(Vec::new()),

@@ -14,7 +14,8 @@ use crate::transport::framed;
 const READ: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 const WRITE: SerializeOptions = SerializeOptions::new().use_proto_field_name(true);
 
-/// Each value takes far more memory than text. A body may have this many, or one for every 8 bytes.
+/// Limit on JSON values in a body, since a parsed value is far larger than its text. A large body may have one per 8
+/// bytes.
 const MAX_VALUES: usize = 200_000;
 
 /// The text around each message of a stream.

@@ -5,7 +5,8 @@
 //!
 //! # Invariants
 //!
-//! - *Every peer is validated.* Both ends call the pure function [`judge`] before reading any frame (`tests::handshake`
+//! - *Every peer is validated.* Both ends call the pure function `handshake::validate` before reading any frame
+//!   (`tests::handshake`
 //!   covers every mismatch).
 //! - *A peer is recorded before it is admitted.* Its incarnation is on disk before the first frame is read or sent.
 //!   Only [`Gate`] creates an [`Admitted`], after the sync (test `an_incarnation_is_persisted_before_admission`).
@@ -38,7 +39,7 @@
 //! dropped, and Raft is notified that the member is unreachable. The dialer retries with exponential backoff of up to a
 //! second, or immediately when the peer connects to this member.
 //!
-//! Dialing follows the replicated membership table (`Roster`): added members are dialed, and the connections of
+//! Dialing follows the replicated membership table (`MemberList`): added members are dialed, and the connections of
 //! removed members are closed.
 //!
 //! Each snapshot transfer has its own connection, which `snapshot` connects to a `node` pipe.

@@ -22,7 +22,7 @@ use super::{
     wire::{self, Reader, WireError},
 };
 
-/// Connects the pipes that node opens, each in a task of its own.
+/// Connects the snapshot pipes that `node` opens, each in a task of its own.
 pub(super) async fn connect_all(shell: Rc<Shell>, mut opened: mpsc::Receiver<ReceiverEnd>) {
     while let Some(pipe) = opened.recv().await {
         let shell = Rc::clone(&shell);

@@ -1,7 +1,7 @@
 //! A short-lived cache for serializable reads.
 //!
 //! A serializable read may be stale, and a response reused within [`FRESH`] lags no more than a follower might. A
-//! cached response is not used if it is older than the connection's [`HighestRevision`] revision, or than an overlapping write
+//! cached response is not used if it is older than the connection's [`HighestRevision`], or than an overlapping write
 //! through this proxy.
 
 use std::{
@@ -103,7 +103,7 @@ impl ResponseCache {
 
     pub(super) fn put(&self, key: Key, range: Range, message: Bytes, revision: i64) {
         let response = CachedResponse { range, message, revision, at: Instant::now() };
-        // It would outlive the record of the write that replaced it.
+        // Do not cache a stale response: it could outlive the record of the write that invalidates it.
         if !self.is_overwritten(&response) {
             self.cache.borrow_mut().insert(key, response);
         }

@@ -2,8 +2,8 @@
 //!
 //! A check with a record publishes it while the instance is healthy (`publish`). A check without one renews the lease of its key.
 //!
-//! *Bounds.* [`MAX_CHECKS`]; a connection goes only to `--health-checks-targets`, by the address that was held against them, follows
-//! nobody elsewhere, and ends with the check's time.
+//! *Bounds.* [`MAX_CHECKS`]; a probe connects only to an address that was checked against `--health-checks-targets`,
+//! follows no redirects, and ends at the check's timeout.
 
 mod probe;
 mod publish;

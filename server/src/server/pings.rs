@@ -431,7 +431,7 @@ mod tests {
         let started = server.write(writer).await.unwrap();
         assert!(started < long.len());
         writer = &writer[started..];
-        // The data excuses the first ping; then three are too many.
+        // The first ping is allowed because data was sent. Three more exceed the limit.
         let client = tokio::spawn(async move {
             let mut received = vec![0; started];
             client.read_exact(&mut received).await.unwrap();

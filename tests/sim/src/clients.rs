@@ -186,7 +186,7 @@ impl World {
             return self.write(Requester::Client(client), member, again);
         }
         if self.healing {
-            // A write and a read that must be answered.
+            // The liveness check requires a response to one write and one read.
             return if self.clients[client].required > 1 {
                 self.last_write(client, member)
             } else {

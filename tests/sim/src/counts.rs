@@ -39,7 +39,7 @@ macro_rules! counts {
     (@due rare, $sole:ident, $runs:expr) => { !$sole && $runs >= CAMPAIGN };
     // One seed in twenty runs recipes.
     (@due with_recipes, $sole:ident, $runs:expr) => { $runs >= 4 * CAMPAIGN };
-    // It takes seven seconds without a leader, or more clients than there are.
+    // These events need seven seconds without a leader, or more clients than a run has.
     (@due rarely, $sole:ident, $runs:expr) => { false };
 }
 

@@ -82,7 +82,7 @@ pub(super) struct Machine {
     pub(super) listening_since_us: (u64, u64),
     /// Refuses to start, for example because its log is corrupt.
     pub(super) disk_failing: bool,
-    /// Its disk was exchanged for an empty one.
+    /// Its disk was wiped.
     pub(super) wiped: bool,
     /// The disk before it was corrupted or wiped. Earlier acknowledgements are checked against it.
     pub(super) before_loss: Option<Before>,

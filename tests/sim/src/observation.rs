@@ -73,7 +73,7 @@ pub enum Observation {
     Lost(Op),
     /// A request was rejected without effect.
     Rejected(Op),
-    /// A read of the past was answered, or refused as compacted.
+    /// A historical read succeeded, or was rejected as compacted.
     Past(PastRead),
     Hashed {
         member: MemberId,

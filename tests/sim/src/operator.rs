@@ -69,7 +69,7 @@ impl World {
     }
 
     fn pick_change(&mut self) -> Option<Kind> {
-        // A late member would need other flags after a change, and machines keep theirs.
+        // Wait until all initial members have run. One that first starts after a change would need different flags.
         if !self.options.changes || !self.initial_members_have_run() || self.rng.random_ratio(1, 10) {
             return self.alarm_or_version();
         }

@@ -20,7 +20,7 @@ pub struct Options {
     pub crashes: bool,
     /// All members lose power at once.
     pub blackouts: bool,
-    /// Death in the middle of a disk call.
+    /// Processes can crash during a disk operation.
     pub torn_calls: bool,
     pub disk_errors: bool,
     pub slow_disks: bool,
@@ -42,12 +42,12 @@ pub struct Options {
     pub drift: bool,
     /// Drifting clocks also jump ahead and freeze.
     pub clock_jumps: bool,
-    /// Members are started again with programs of higher and lower feature levels.
+    /// Members restart with binaries of higher and lower feature levels.
     pub levels: bool,
     pub transfers: bool,
     /// The logs or stores of a minority lose synced data.
     pub corruption: bool,
-    /// Disks of a minority are exchanged for empty ones.
+    /// A minority of the disks may be wiped.
     pub wipes: bool,
     /// All members lose power mid-batch, and only its sync watermarks survive.
     pub last_batches: bool,

@@ -27,7 +27,7 @@ use super::{
     world::World,
 };
 
-/// `peer`'s pauses between attempts to connect.
+/// Bounds of the reconnection backoff, as in `server::peer`.
 const MIN_PAUSE_US: u64 = 50_000;
 pub(super) const MAX_PAUSE_US: u64 = 1_000_000;
 /// Inverse probability that a handshake response is lost.
@@ -40,7 +40,7 @@ pub(super) struct PeerLinks {
     gate: Gate<SimDir>,
     transport: Transport,
     member_list: watch::Receiver<MemberList>,
-    /// The connections that this process opened, each with the `life` of the process at the other end.
+    /// The connections that this process opened, each with the boot number of the process at the other end.
     connections: BTreeMap<MemberId, (Arc<Outbox>, u64)>,
     /// The results of each connection's handshake, at this end and at the other.
     admissions: BTreeMap<MemberId, [Admitted; 2]>,
@@ -98,7 +98,7 @@ impl World {
         self.wake(Self::index_of(from));
     }
 
-    /// A process dials all members that it knows.
+    /// Dials all members that a process knows.
     pub(super) fn dial(&mut self, index: usize) {
         let (id, boot) = (self.machines[index].id, self.machines[index].boot);
         let table = self.checker.committed().table();

@@ -22,7 +22,7 @@ impl Thread {
     pub(super) const COUNT: usize = 7;
 }
 
-/// A scheduled event. A process's events carry its boot number (`life`), and are dropped if it has died.
+/// A scheduled event. A process's events carry its boot number, and are dropped if it has died.
 #[derive(Debug)]
 pub(super) enum Task {
     Start(usize),
@@ -62,7 +62,7 @@ pub(super) enum Task {
         member: usize,
         boot: u64,
     },
-    /// An operator does the next thing.
+    /// An operator takes its next action.
     Operate(usize),
     /// A client makes its next request.
     Client(usize),

@@ -124,7 +124,7 @@ impl World {
         self.schedule.after(delay, Task::Snapshot(number));
     }
 
-    /// Connects if the snapshot is still open, like `carry_out`.
+    /// Connects if the snapshot is still open, like `peer::snapshot::run_sender`.
     fn open_pipe(&mut self, number: u64, mut transfer: Transfer, to: usize) {
         let sender = self.machines[transfer.from].member.as_ref().expect("the member is running");
         if !sender.node.snapshots().is_open(&transfer.outgoing) {

@@ -69,7 +69,7 @@ pub fn must_be_measurable() -> Result<()> {
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seconds: u32,
-    /// A B B A, this many times.
+    /// Number of rounds. Each runs the two servers in the order A, B, B, A.
     pub rounds: u32,
     /// Only rows whose name contains this.
     pub only: Option<String>,

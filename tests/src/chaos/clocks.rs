@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result};
 use chrono::{DateTime, TimeDelta, Utc};
 
-/// How far a clock goes at most, either way: about fifty years.
+/// Maximum clock offset in either direction: about fifty years.
 pub const MAX_DAYS: i32 = 18_000;
 /// Clock steps in seconds. A member rereads its offset once per second.
 pub const STEPS: [i64; 4] = [3_600, -3_600, MAX_DAYS as i64 * 86_400, MAX_DAYS as i64 * -86_400];

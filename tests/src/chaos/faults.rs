@@ -118,7 +118,7 @@ fn of_links(support: FaultSupport, all: &[usize], leader: usize) -> Vec<Fault> {
         apart(&all[..all.len() / 2]),
         links(&|from, _| from == leader),
         links(&|_, to| to == leader),
-        // Both are reached by the third.
+        // Two members lose their link, but both still reach the others.
         links(&|from, to| two.contains(&from) && two.contains(&to)),
         everywhere.clone(),
     ];

@@ -107,7 +107,7 @@ pub struct Plan {
 /// One round.
 ///
 /// # Errors
-/// A violation, or a member that does not come back.
+/// Fails if an invariant is violated or a member does not recover.
 pub async fn round(plan: &Plan, network: &Network) -> Result<Report> {
     let mut nemesis = Nemesis::new(configure(plan, network)?, network, plan)?;
     let mut report = play(plan, &mut nemesis).await.inspect_err(|_| nemesis.keep())?;

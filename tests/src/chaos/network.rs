@@ -157,7 +157,7 @@ pub fn possible() -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "not root");
     run("ip -V")?;
     run("iptables -V")?;
-    // A kernel may lack what the tools ask for.
+    // The kernel may lack a required feature.
     let namespaces = Namespaces::make(1)?;
     run(&format!("ip netns exec {}hub iptables -w -S FORWARD", namespaces.names))?;
     Ok(())

@@ -82,7 +82,7 @@ impl Pair {
                 }
             }
         }
-        // A reason for a difference that is not there is out of date.
+        // An expected difference that no longer occurs is out of date.
         if outcome == Outcome::Same && case.differs.is_some() && self.kind == Kind::Etcd {
             let (theirs, ours) = ("said to differ".to_owned(), "does not".to_owned());
             outcome = Outcome::Broken { form: "all", theirs, ours };

@@ -3,7 +3,7 @@
 //! Four outcomes are acceptable ([`Outcome`]). A wrong response, a panic or a hang is a failure. A rejected start must do
 //! no harm: restoring the file must restore all data.
 //!
-//! The process test `calm` covers corruption of a running member, and `snapshot_torture` covers snapshots in transit.
+//! The test `data::integrity` covers corruption of a running member, and `snapshot_torture` covers snapshots in transit.
 
 mod damage;
 mod repair;

@@ -12,7 +12,7 @@
 //! - One request is in flight at a time, and watchers catch up before a compaction or cancel, so timing never causes a
 //!   difference ([`watch`]).
 //! - Every case that [`coverage`] lists must occur, or the run fails.
-//! - Each [`mutation`] of the second server's replies must fail the run (`tests/differential.rs`).
+//! - Each [`mutation`] of the second server's replies must fail the run (`tests/tests/compat/differential.rs`).
 //!
 //! [`script`] generates each operation from the seed and earlier replies (revisions, watch IDs), [`call`] sends it, and
 //! [`coverage`] counts it. A difference ends the run and reports both replies, the last operations and the seed.

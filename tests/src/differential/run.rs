@@ -1,4 +1,4 @@
-//! The loop: draw, send to both, compare, count.
+//! The main loop: generates an operation, sends it to both servers, and compares the replies.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -21,7 +21,7 @@ use crate::client::{Client, in_time};
 
 /// Flags for both servers, so that progress notifications occur within a run.
 pub const FLAGS: [&str; 1] = ["--watch-progress-notify-interval=300ms"];
-/// Operations that a difference is reported with.
+/// Number of recent operations shown with a difference.
 const HISTORY: usize = 25;
 /// Maximum characters per operation in a report.
 const MAX_DISPLAY_CHARS: usize = 600;

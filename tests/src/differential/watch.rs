@@ -207,7 +207,7 @@ impl Stream {
         Ok(Some(a.watch_id))
     }
 
-    /// Reads until each watcher has met its key's put or delete at the given revisions, and compares what all got.
+    /// Reads until each watcher has received its marker event, then compares the events from both servers.
     async fn settle(&mut self, pair: &mut Pair, markers: &BTreeMap<Bytes, (i64, i64)>) -> Result<()> {
         let targets = self.live.iter().filter_map(|(id, request)| Some((*id, target(request, markers)?)));
         let targets = targets.collect::<Vec<_>>();

@@ -34,8 +34,8 @@ fn is_strong(op: &Op) -> bool {
     !matches!(op.call, Call::Read { linearizable: false, .. })
 }
 
-/// For each request the highest revision that was answered before it was called. What happens in the same nanosecond is
-/// taken for concurrent: calls go first.
+/// For each request the highest revision that was answered before it was called. Events in the same nanosecond count as
+/// concurrent: calls go first.
 fn floors(ops: &[Op]) -> Vec<i64> {
     let mut moments = Vec::with_capacity(2 * ops.len());
     for (n, op) in ops.iter().enumerate() {

@@ -46,7 +46,7 @@ impl TestCluster {
     }
 
     /// # Errors
-    /// If the API server refuses.
+    /// Fails if the API server rejects the request.
     pub async fn create(&self, spec: Value) -> Result<()> {
         let cluster = ConclaveCluster::new(&self.name, serde_json::from_value(spec)?);
         self.clusters.create(&PostParams::default(), &cluster).await?;
@@ -56,7 +56,7 @@ impl TestCluster {
     /// Merges this into the specification.
     ///
     /// # Errors
-    /// If the API server refuses.
+    /// Fails if the API server rejects the request.
     pub async fn change(&self, spec: Value) -> Result<()> {
         let change = Patch::Merge(serde_json::json!({ "spec": spec }));
         self.clusters.patch(&self.name, &PatchParams::default(), &change).await?;

@@ -3,7 +3,7 @@
 //! ```text
 //! NAME/          the member's file system, mounted from
 //! NAME.cache/image   a file on a second file system, whose page cache is the cache of the device: a flush of the member's
-//!                file system syncs the image, and what was not flushed lies in memory. Mounted from
+//!                file system syncs the image, and unflushed data stays in memory. Mounted from
 //! NAME.medium    the medium: data that has durably reached the device
 //! ```
 //!

@@ -53,7 +53,7 @@ const FLAGS: [&str; 4] = [
 /// Timeout per console line. The guest kernel traces every system call, and the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A kernel that sees this machine's files, and cannot change them.
+/// Returns the command for a guest kernel with read-only access to the host's files.
 fn kernel(init: &Path) -> Command {
     let mut kernel = Command::new("linux.uml");
     kernel.args("mem=1G rootfstype=hostfs rootflags=/ ro con=null con0=null,fd:1 quiet".split(' '));

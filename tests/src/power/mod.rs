@@ -92,7 +92,7 @@ pub struct Report {
     pub torn_logs: usize,
     /// Longest time from a start until all members responded.
     pub slowest: Duration,
-    /// Acknowledged by floods.
+    /// Writes acknowledged to the bulk writers.
     pub flooded: usize,
     pub history: Summary,
 }
@@ -143,7 +143,7 @@ impl Workload {
 /// One round.
 ///
 /// # Errors
-/// A violation, or a member that does not come back.
+/// Fails if an invariant is violated or a member does not recover.
 pub async fn round(plan: &Plan) -> Result<Report> {
     let images = ImageStore::make(&plan.dir)?;
     let mut disks = Vec::new();

@@ -290,7 +290,7 @@ async fn check_rejected_with_survivors(cluster: &mut Cluster) -> Result<()> {
     cluster.kill(0)?;
     let text = assert_rejected(&recover)?;
     ensure!(text.contains("--yes-the-others-are-gone"), "{text}");
-    // Nothing of this changed the member.
+    // None of this changed the member.
     cluster.start_members(&[1, 2])?;
     cluster.leader().await?;
     kill_all(cluster)

@@ -38,7 +38,7 @@ pub(crate) struct Metadata {
     pub(crate) idempotency: Bytes,
     /// The auth token. Never logged or stored.
     pub(crate) token: Option<HeaderValue>,
-    /// The caller, if already authenticated (`door`).
+    /// The caller, if already authenticated (`authz`).
     pub(crate) caller: Option<Caller>,
     /// The user named by the client certificate, with `--client-cert-auth`.
     pub(crate) certified: Option<String>,

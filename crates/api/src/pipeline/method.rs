@@ -4,7 +4,7 @@ use conclave_state::error::Code;
 
 use super::status::Status;
 
-/// How messages flow in a method.
+/// Whether a method streams its requests or responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
     Unary,

@@ -144,7 +144,7 @@ pub(crate) async fn hold(
                         out.send(codec::encode(&held.ended())).await;
                         return Ok(());
                     }
-                    // A cluster that has no leader now may have one at the next beat.
+                    // A cluster that has no leader now may have one at the next heartbeat.
                     Err(error) if error.code() == Code::Unavailable && error != Error::Stopped => {}
                     Err(error) => return Err(error.into()),
                 }

@@ -110,7 +110,7 @@ fn on_cpu() -> Duration {
     Duration::from_nanos(text.split_whitespace().next().unwrap().parse().unwrap())
 }
 
-/// design.md: below 400 MB with a million keys; space back within 60 s of a compaction of a million revisions.
+/// A million keys need less than 400 MB, and compacting a million revisions frees their space within 60 s.
 #[test]
 #[ignore = "a minute of work; run it alone, since it measures the process"]
 fn a_million_keys_meet_the_memory_and_reclaim_targets() {

@@ -12,7 +12,7 @@
 //! - *A partial update has no effect.* The old pair stays in use until a new certificate's key is present
 //!   (`reload::tests`). The exception is an unreadable CRL, which rejects all certificates, as in etcd.
 //! - *Sessions are never resumed*, so a session ticket cannot bypass revocation.
-//! - *Unusable files fail start-up*, with an error that names the flag and the file (`files::tests`).
+//! - *Unusable files fail start-up*, with an error that names the flag and the file.
 //!
 //! # Handshake steps
 //!

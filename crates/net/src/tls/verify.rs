@@ -17,7 +17,7 @@ use super::{
 };
 use crate::tls::{AllowedNames, TlsFlags};
 
-/// The rules of one kind of connection.
+/// The certificate checks for one kind of connection.
 pub(super) struct CertificateRules {
     allowed: AllowedNames,
     revoked: Option<Live<Revoked>>,

@@ -2,14 +2,14 @@
 //!
 //! ```text
 //! DATA/identity    the member's identity, written before any other file
-//! DATA/known-peers under which incarnation it knows the other members
-//! DATA/*.copy      of those two, for when one rots
-//! DATA/members     where the others are, for when the state is lost
+//! DATA/known-peers the recorded incarnation of each other member
+//! DATA/*.copy      copies of those two files, in case one is corrupted
+//! DATA/members     peer addresses, in case the state is lost
 //! DATA/unfinished  marks an offline operation in progress, which prevents start-up
 //! DATA/log/        the Raft log, or a link to it under `--wal-dir`
 //! DATA/kv/         the store
-//! DATA/archive/    a state on its way here (`Staging`)
-//! DATA/ballast     room that is held back, without meaning (`maintenance::space`)
+//! DATA/archive/    a snapshot that is being received (`Staging`)
+//! DATA/ballast     reserved disk space (`maintenance::space`)
 //! DATA/fixtures/   certificates generated for `--auto-tls` and `--peer-auto-tls`, at the same path as in etcd
 //! ```
 //!

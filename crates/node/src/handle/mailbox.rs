@@ -218,7 +218,7 @@ impl Mailbox {
         Ok(Waiting { mailbox: Arc::clone(self), token })
     }
 
-    /// Queues a read that needs a round.
+    /// Queues a read that needs a ReadIndex round.
     pub(crate) fn read(self: &Arc<Self>, deadline_ms: u64) -> Result<Waiting, Error> {
         let mut waiters = lock(&self.waiters);
         let token = waiters

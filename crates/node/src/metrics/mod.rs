@@ -1,7 +1,7 @@
 //! Provides Prometheus metrics under etcd's names, so that etcd's dashboards and alerts work unchanged.
 //!
 //! To keep counting cheap, each runtime updates its own [`Calls`] without contention, and a scrape sums them.
-//! `http::metrics` defines the exported metrics. Tracing is separate.
+//! `server::http::metrics` defines the exported metrics. Tracing is separate.
 //!
 //! # Invariants
 //!

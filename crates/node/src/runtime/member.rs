@@ -56,7 +56,7 @@ use crate::{
 /// Maximum watch stream requests queued for the hub. Each stream has one or two. Beyond this, streams are rejected
 /// instead of queued.
 const MAX_WATCH_INPUTS: usize = 65_536;
-/// Changes that wait for the hub, in bytes. When it falls behind by more it reads them from the store.
+/// Maximum bytes of changes queued for the watch hub. If the hub lags further, it reads them from the store.
 const MAX_PUBLISH_BYTES: usize = 32 << 20;
 /// Bytes of log entries returned to a backup at a time.
 const SHIPPED_BYTES: u64 = 2 << 20;
@@ -102,7 +102,7 @@ pub struct Replica<Io: LogIo> {
     config: NodeConfig,
 }
 
-/// A member that runs. Dropping it without [`Running::stop`] leaves its threads running until the process ends.
+/// A running member. Dropping it without [`Running::stop`] leaves its threads running until the process ends.
 pub(crate) struct Running {
     pub(crate) shared: Arc<Shared>,
     pub(crate) transport: Transport,
@@ -261,7 +261,7 @@ pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
 }
 
 impl Running {
-    /// A handle for the runtime that calls, and the task that must run on it.
+    /// Returns a handle for the calling runtime, and the task that must run on it.
     pub(crate) fn handle(&self) -> Option<(Handle, crate::handle::mailbox::Dispatcher)> {
         Handle::open(&self.shared, &self.events, &self.engine, Arc::clone(&self.read_log), self.limits)
     }

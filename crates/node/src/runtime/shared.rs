@@ -245,7 +245,7 @@ impl Shared {
             member: self.identity.member,
             leader: (leader != 0).then_some(MemberId(leader)),
             term: self.term(),
-            // Apply may have overtaken the number that raft published last.
+            // The applied index may exceed the commit index that Raft last published.
             committed: LogIndex(self.committed.load(Relaxed).max(self.applied.load(Relaxed))),
             applied: self.applied(),
             learner: !self.voter.load(Relaxed),

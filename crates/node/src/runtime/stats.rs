@@ -23,7 +23,7 @@ pub const BUCKETS_US: [u64; 14] = {
     bounds
 };
 
-/// How long something took, counted in etcd's buckets.
+/// A histogram of durations, with etcd's buckets.
 #[derive(Debug, Default)]
 pub struct Histogram {
     /// Not cumulative; the last one has no upper bound.

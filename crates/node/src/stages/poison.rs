@@ -36,7 +36,7 @@ pub(crate) fn observer(replayed: LogIndex) -> Observer {
     })
 }
 
-/// Stops the process because of an entry, and says how to get past it.
+/// Stops the process because of an entry, and logs how to skip it.
 pub(crate) fn stop_at(index: LogIndex, term: Term, problem: &str) -> ! {
     stop_process(broken(format!(
         "the log entry at {index} {problem}. If every member stops at this entry, read docs/operations/skip-entry.md and run \

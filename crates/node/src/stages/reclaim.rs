@@ -71,7 +71,7 @@ struct FullCompaction {
     requested: u64,
     /// The running compaction's remaining chunks, and the last request that it satisfies.
     in_progress: Option<(Vec<CompactionRange>, u64)>,
-    /// Done for the requests up to this number.
+    /// The number of the last completed request.
     done: u64,
     /// The store's size after the last full compaction.
     size_after: u64,

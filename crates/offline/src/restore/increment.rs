@@ -1,7 +1,7 @@
 //! Incremental backups: entries applied after a snapshot, which a restore replays up to a chosen point.
 //!
 //! ```text
-//! `CNCLVINC`, u32 version, u32 length, conclave.admin.v1.LogResponse, SHA-256 of all in front
+//! `CNCLVINC`, u32 version, u32 length, conclave.admin.v1.LogResponse, SHA-256 of all preceding bytes
 //! ```
 //!
 //! A file holds any number of concatenated increments. They may overlap but must leave no gap.

@@ -38,7 +38,7 @@ pub(crate) struct Compactor {
     /// Time of the last compaction or, initially, of the first sample.
     done_ms: u64,
     done: Revision,
-    /// A retention must pass before the first compaction, an hour at most before the next ones.
+    /// The first compaction waits a full retention period. Later ones wait at most an hour.
     first: bool,
     /// Proposed, and not seen applied yet.
     proposed: Option<(u64, Revision)>,

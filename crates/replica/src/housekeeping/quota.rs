@@ -55,7 +55,7 @@ impl Quota {
         self.measured.load(Relaxed).saturating_add(self.since.load(Relaxed))
     }
 
-    /// Little of the quota is left.
+    /// Returns whether the quota is nearly used up.
     pub fn is_tight(&self) -> bool {
         self.limit.is_some_and(|limit| (limit - limit / TIGHT..UNMEASURED).contains(&self.used()))
     }

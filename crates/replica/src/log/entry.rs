@@ -1,4 +1,4 @@
-//! Plain input and output types of the log, shared with the rest of `node`.
+//! Plain input and output types of the log.
 
 use bytes::Bytes;
 use conclave_storage::types::{LogIndex, MemberId, Term};
@@ -8,9 +8,9 @@ use conclave_storage::types::{LogIndex, MemberId, Term};
 pub enum EntryKind {
     /// A command for the state machine; empty for the entry that opens a leader's term.
     Normal,
-    /// A change of one member.
+    /// A membership change that affects one member.
     ConfChange,
-    /// A joint change of members.
+    /// A membership change that can use joint consensus.
     ConfChangeV2,
 }
 
@@ -40,7 +40,7 @@ pub struct LogBatch {
     pub ready: u64,
     /// If set, the log first restarts after this entry, which a snapshot covers.
     pub reset: Option<(LogIndex, Term)>,
-    /// Consecutive; the first replaces whatever the log holds from its index on.
+    /// Consecutive entries. They replace any existing entries from the first one's index on.
     pub entries: Vec<LogEntry>,
     pub hard_state: Option<HardState>,
     /// Makes the commit index as durable as the entries. A member that forgot a committed membership change could wait

@@ -42,7 +42,7 @@ pub(super) struct Slot {
     pub(super) first_generation: u64,
     /// Newest segment of the log; a newer one was being prepared and holds nothing.
     pub(super) active_generation: u64,
-    /// How often the log was opened.
+    /// Number of times that the log was opened.
     pub(super) epoch: u64,
 }
 

@@ -17,7 +17,7 @@ use super::{
 /// The contents of an inspected log.
 pub struct InspectedLog<I: LogIo> {
     pub hard_state: HardState,
-    /// How often the log was opened.
+    /// Number of times that the log was opened.
     pub epoch: u64,
     /// One of the two copies of the HardState cannot be read.
     pub damaged_copy: bool,

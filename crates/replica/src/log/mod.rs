@@ -50,7 +50,7 @@
 //!
 //! # Scope and assumptions
 //!
-//! `state` interprets entries, `node` caches recent ones and decides when to truncate, and `peer` carries repairs. The
+//! `state` interprets entries, `raft` caches recent ones, `node` decides when to truncate, and `peer` carries repairs. The
 //! log assumes, as commercial drives guarantee, that sector writes are atomic and that a write preserves the unchanged
 //! bytes of its page.
 //!

@@ -52,7 +52,7 @@ pub struct Recovered {
     pub torn: Option<TornTail>,
     /// One of the two HardState slots was damaged and has been rewritten.
     pub repaired_hard_state: bool,
-    /// How often this log was opened, this time included.
+    /// Number of times that the log was opened, including this one.
     pub epoch: u64,
 }
 

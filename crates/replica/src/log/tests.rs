@@ -159,7 +159,7 @@ fn dump(name: &str, bytes: &[u8], out: &mut String) {
     }
 }
 
-/// The files of the golden dump, put together again, open as the log that was written.
+/// Files rebuilt from the golden dump open as the original log.
 #[test]
 fn golden_files_are_read() {
     let dir = tempfile::tempdir().unwrap();

@@ -209,7 +209,7 @@ pub enum RecoverState {
 /// Identifies a message of forwarded proposals. `number` is unique within one boot, and `boot` orders boots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Forward {
-    /// Counts the openings of the proposer's raft log.
+    /// Number of times that the proposer has opened its Raft log.
     pub boot: u64,
     pub number: u64,
 }

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - All calls to Raft are in [`driver::Driver::drive`], which uses no thread, clock or disk, and draws election timeouts
-//!   from a seed (`a_seed_decides_a_run`). Only `core` names the types of raft-rs.
+//!   from a seed (`the_same_seed_gives_the_same_run`). Only `core` names the types of raft-rs.
 //! - Votes and acknowledgements are [`driver::Held`] until synced. Releasing them takes a [`crate::log::Persisted`],
 //!   which only the log creates (script `three_voters`).
 //! - Only locally persisted entries are applied (`tests::group`, over random schedules).

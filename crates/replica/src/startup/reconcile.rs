@@ -22,7 +22,7 @@ pub struct StatePosition {
     pub conf_state: Vec<u8>,
 }
 
-/// Why log and state do not belong together. No file was changed.
+/// A mismatch between the log and the state. No file was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Mismatch {
     #[error(

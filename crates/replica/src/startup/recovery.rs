@@ -337,7 +337,7 @@ mod tests {
         let _ = recovering.handle_message(0, &response(3, 77, RecoverState::Target, 7, 100));
         let begin = Begin { base: (LogIndex(100), Term(4)), term: Term(7), staged: false };
         assert_eq!(recovering.begin(None), Some(begin));
-        // Another leader, elected meanwhile, has more.
+        // Another leader, elected meanwhile, has a longer log.
         let _ = recovering.handle_message(0, &response(2, 77, RecoverState::Target, 8, 101));
         assert_eq!(recovering.begin(None), None);
         // A delayed response from the earlier leader does not lower the target.

@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! - Only apply changes the table, in the entry's batch, so all members decide alike (`state` script `auth`).
-//! - A range is permitted exactly when the *union* of the user's permissions covers it (`rights` tests against single
+//! - A range is permitted exactly when the *union* of the user's permissions covers it (`permissions` tests against single
 //!   keys).
 //! - Permissions are never cached. They are read from the same state that they protect.
 //! - Passwords and tokens are stored only as hashes ([`User::password_hash`], [`Tokens`]).

@@ -329,7 +329,7 @@ fn adopt(batch: &mut Batch, keys: &mut Adoption, change: &Change) {
     if before != LeaseId::NONE {
         lease::detach(batch, before, &change.kv.key);
     }
-    // History names leases that have ended since.
+    // Old versions may refer to leases that no longer exist.
     if change.kind == Kind::Put && now != LeaseId::NONE && lease::get(batch, now).is_some() {
         lease::attach(batch, now, &change.kv.key);
     }

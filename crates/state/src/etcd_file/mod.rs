@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! - *Compatibility is tested against real etcd* (process test `calm::migration`: import, a random script, export,
+//! - *Compatibility is tested against real etcd* (process test `data::migration`: import, a random script, export,
 //!   `etcdutl`, the script again).
 //! - *No file causes a panic or endless loop*: every length is checked against its page, and a walk visits no more
 //!   pages than exist (`tests::damage_never_panics`).

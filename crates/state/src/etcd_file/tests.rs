@@ -1,4 +1,4 @@
-//! Round-trip tests. The process test `calm::migration` tests against real etcd.
+//! Round-trip tests. The process test `data::migration` tests against real etcd.
 
 use std::io::Cursor;
 

@@ -205,7 +205,7 @@ impl<'b> Changes<'b> {
         prev
     }
 
-    /// Writes the change under the next sub.
+    /// Writes the change at the next sub-revision.
     fn log(&mut self, record: Record<'_>) -> Sub {
         let sub = self.next;
         log(self.batch, (self.revision, sub), record);

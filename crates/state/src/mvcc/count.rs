@@ -24,7 +24,7 @@ const JOINED: u64 = 750;
 /// A bucket this small is merged or refilled, unless it is the last.
 const SMALL: u64 = 192;
 
-/// First byte of an end that is a key and a zero byte.
+/// Prefix of a bucket's end bound, followed by a key and a zero byte.
 const AFTER_KEY: u8 = 0;
 /// The end of the last bucket. Its last byte is zero like that of other ends, so dropping it gives the preceding key.
 const AFTER_ALL: [u8; 2] = [1, 0];

@@ -20,7 +20,7 @@ pub struct Terms {
     delay_ms: u64,
 }
 
-/// Which of the times is out of range.
+/// The duration that is out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TermsError {
     #[error("conclave: a session's ttl_ms must be between 1000 and 86400000")]

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //! head   8 magic, u32 version, u32 length of the ConfState, u64 cluster, u64 index, u64 term, u64 revision,
-//!        ConfState, u32 crc32c of all in front
-//! block  u32 length of the body, u32 family, u32 number of records, u32 crc32c of the 12 bytes in front and the body,
+//!        ConfState, u32 crc32c of all preceding bytes
+//! block  u32 length of the body, u32 family, u32 number of records, u32 crc32c of the preceding 12 bytes and the body,
 //!        body: for each record varint length of the key, key, varint length of the value, value
 //! end    a block of family ffffffff without records; body: for each family u64 number of records, then the digest of
-//!        everything in front of the end
+//!        everything before this block
 //! ```
 //!
 //! Integers are little-endian. The digest and checksums detect only accidental corruption; senders are authorized

@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! - *The same state produces the same bytes*, on both engines and regardless of retained compacted history
-//!   (`both_engines_write_identical_snapshots`). A chunk's number therefore identifies it, and an interrupted transfer can resume,
+//!   (`both_engines_write_the_same_snapshot`). A chunk's number therefore identifies it, and an interrupted transfer can resume,
 //!   even after the receiver restarts (`transfers`).
 //! - *Corruption is detected.* [`Checker`] verifies each block's checksum, the key order, and the footer's counts and
 //!   digest (`every_bit_flip_is_detected`, `truncation_and_reordering_are_detected`).

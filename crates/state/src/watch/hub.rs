@@ -89,7 +89,7 @@ impl HubOptions {
             // The largest put of the default limits, with the value that it replaced.
             max_revision_bytes: 4 << 20,
             memory: Budget::unlimited(),
-            // A second of 20,000 puts of 256 B.
+            // Holds one second of changes at 20,000 puts of 256 B per second.
             ring_bytes: 8 << 20,
             max_watchers: MaxWatchers::DEFAULT,
         }
@@ -178,7 +178,7 @@ impl Hub {
         self.step_with(inbox, &|| Past::of(view(), max_revision_bytes), now_ms)
     }
 
-    /// As `step`, over any history.
+    /// Like `step`, but reads history from `past`.
     pub(super) fn step_with(&mut self, inbox: &Inbox, past: &dyn Fn() -> Past, now_ms: u64) -> bool {
         let mut arrivals = std::mem::take(&mut self.arrivals);
         let mut more = inbox.take(ARRIVALS_PER_STEP, &mut arrivals);

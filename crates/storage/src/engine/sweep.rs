@@ -11,7 +11,7 @@ use super::{Cursor, Family, View};
 pub const RENEWED_BYTES: usize = 16 << 20;
 
 self_cell!(
-    /// A cursor, and the view that it walks.
+    /// A cursor and the view that it reads.
     struct Held {
         owner: View,
         #[not_covariant]

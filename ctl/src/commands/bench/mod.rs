@@ -19,7 +19,7 @@ use crate::{
     print::{Format, draw, emit},
 };
 
-/// Enough for any cluster, and for the memory of this program.
+/// Enough to saturate any cluster, while bounding this program's memory.
 const MAX_CLIENTS: usize = 10_000;
 
 pub(super) async fn run(globals: &Globals, args: &Bench) -> Result<(), Failure> {

@@ -72,10 +72,10 @@ impl LocationArgs {
     }
 }
 
-/// Has the state of the cluster stored, and says under which name.
+/// Takes a backup of the cluster and prints its name.
 ///
 /// # Errors
-/// Why it was given up.
+/// Returns the reason if the backup fails.
 pub(crate) async fn take(subject: &TargetCluster, to: LocationArgs, waits: bool) -> Done {
     let spec = BackupSpec {
         cluster: subject.name.clone(),
@@ -105,7 +105,7 @@ fn request_status(status: BackupStatus) -> RequestStatus {
 /// Creates a cluster with this cluster's spec, restored from one of its backups.
 ///
 /// # Errors
-/// If there is one of that name, or something keeps it from beginning.
+/// Fails if the name is taken or the cluster cannot start.
 pub(crate) async fn restore(
     subject: &TargetCluster,
     name: String,

@@ -1,8 +1,8 @@
 //! `kubectl conclave`: inspects and manages clusters on Kubernetes.
 //!
 //! ```text
-//! subject → the cluster that is meant, seen from outside of Kubernetes' network      forward → the way to its members
-//! status → all that is known of it on one screen                  report → the same and more, as a file for others
+//! subject → the selected cluster      forward → port forwarding to its members
+//! status → a one-screen summary      report → a diagnostic archive
 //! operation → one-off operations      change → changes to the spec      connect → client access
 //! backup → backups, and clusters restored from them
 //! ```

@@ -32,7 +32,7 @@ pub(crate) struct TargetCluster {
 
 impl TargetCluster {
     /// # Errors
-    /// If there is no such cluster, or it may not be seen.
+    /// Fails if the cluster does not exist or access is denied.
     pub(crate) async fn find(place: &ContextArgs, name: String) -> Done<Self> {
         let config = match &place.context {
             None => Config::infer().await?,
@@ -62,10 +62,10 @@ impl TargetCluster {
         Api::namespaced(self.client.clone(), &self.namespace)
     }
 
-    /// As the operator looks, but each member is reached through the API server.
+    /// Observes the cluster as the operator does, but reaches members through the API server.
     ///
     /// # Errors
-    /// If something may not be seen, or cannot be understood.
+    /// Fails if access is denied or the state cannot be interpreted.
     pub(crate) async fn get(&self) -> Done<Observation> {
         let objects = control::read_namespaced(&self.client, &self.namespace, &self.name).await?;
         let objects = objects.ok_or_else(|| self.missing())?;

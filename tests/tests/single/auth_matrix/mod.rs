@@ -1,5 +1,5 @@
 //! The authorization matrix. It calls every method as every kind of user, with every key shape, alone and in
-//! transactions, on a voter and a learner, and under each alarm (`scene.rs`). Each response is compared with an
+//! transactions, on a voter and a learner, and under each alarm (`scenario.rs`). Each response is compared with an
 //! independent model of etcd's rules (`model.rs`).
 //!
 //! etcd has had several calls and fields without permission checks. Here a new method fails

@@ -92,7 +92,7 @@ impl Banks {
     }
 }
 
-/// The coordinator crashes, or wakes up after another has recovered; a participant crashes, or the store is gone.
+/// Covers a coordinator that crashes or resumes after another took over, a crashed participant, and a failed store.
 pub(crate) async fn a_commit_is_atomic_with_a_fault_at_each_step(store: Store) {
     let (mut banks, mut outcomes) = (Banks::new(store, false).await, BTreeMap::<_, u32>::new());
     for (three_phases, amount) in [(false, 1), (false, TOO_MUCH), (true, 1)] {

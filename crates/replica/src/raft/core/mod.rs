@@ -227,7 +227,7 @@ impl<Io: LogIo> Core<Io> {
         raft.election_elapsed = raft.election_timeout().saturating_sub(2 * raft.heartbeat_timeout());
     }
 
-    /// Stands for election without waiting for the timeout.
+    /// Starts an election without waiting for the timeout.
     pub(crate) fn campaign(&mut self) {
         // The only possible error is a dropped proposal, which does not apply here.
         let _ = self.raw.campaign();

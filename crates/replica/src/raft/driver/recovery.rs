@@ -102,7 +102,7 @@ impl RecoveryRequests {
         }
     }
 
-    /// The member has caught up.
+    /// Forgets the request of a member that has caught up.
     fn finish(&mut self, member: MemberId) {
         self.requests.remove(&member);
     }

@@ -1,9 +1,9 @@
 //! bbolt's file, version 2: named buckets of sorted keys, each a B+tree of pages. Numbers are little-endian.
 //!
 //! ```text
-//! page      u64 its number, u16 kind, u16 elements, u32 pages that it runs on into; elements; their keys and values
-//! branch    element: u32 from it to its key, u32 length of the key, u64 page of the child
-//! leaf      element: u32 flags, u32 from it to its key, u32 length of the key, u32 length of the value
+//! page      u64 its number, u16 kind, u16 elements, u32 overflow pages; elements; their keys and values
+//! branch    element: u32 offset of its key, u32 length of the key, u64 page of the child
+//! leaf      element: u32 flags, u32 offset of its key, u32 length of the key, u32 length of the value
 //! bucket    a value in the root's tree: u64 page of its root, u64 sequence; if that page is 0, a leaf follows
 //! meta      pages 0 and 1: u32 magic, version, page size, flags; a bucket; u64 free list, pages, transaction, FNV-1a
 //! ```
