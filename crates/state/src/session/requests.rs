@@ -40,13 +40,15 @@ impl Enter<'_> {
         } else {
             Request::RequestPut(put.clone())
         };
-        let is_retry = is_retry.then(|| Request::RequestPut(put.clone()));
+        // A late duplicate must not undo a value that the leader has proclaimed since.
+        let take_over = is_retry
+            .then(|| Request::RequestPut(pb::PutRequest { value: Bytes::new(), ignore_value: true, ..put.clone() }));
         // Release after the put, so that a watcher that reaches this revision has already seen the new key.
-        let leave = || releases.iter().map(|releases| Request::RequestTxn(leave(releases)));
+        let leave = || releases.iter().map(|release| Request::RequestTxn(leave(release)));
         pb::TxnRequest {
             compare: vec![created_at(&put.key, Revision(0))],
             success: ops([enter].into_iter().chain(leave())),
-            failure: ops(is_retry.into_iter().chain([Request::RequestRange(get)]).chain(leave())),
+            failure: ops(take_over.into_iter().chain([Request::RequestRange(get)]).chain(leave())),
         }
     }
 

@@ -33,11 +33,7 @@ impl Held {
 }
 
 /// The last permit of the lock `l` passes from the rival to the client and back. The client's session stays alive.
-async fn transfer_leadership(
-    run: &Run,
-    permits: u32,
-    acquire: impl AsyncFn(&Session) -> Result<Held, Error>,
-) -> Result<()> {
+async fn contend(run: &Run, permits: u32, acquire: impl AsyncFn(&Session) -> Result<Held, Error>) -> Result<()> {
     let (session, rival) = run.sessions().await?;
     let lock = rival.semaphore("l", permits);
     let _others = futures::future::try_join_all((1..permits).map(|_| lock.acquire())).await?;
@@ -72,16 +68,14 @@ async fn until_empty(run: &Run, prefix: &'static str) -> Result<()> {
 
 #[tokio::test]
 async fn mutex() -> Result<()> {
-    with_every_fault(async |run| {
-        transfer_leadership(run, 1, async |session| session.mutex("l").lock().await.map(Held::One)).await
-    })
-    .await
+    with_every_fault(async |run| contend(run, 1, async |session| session.mutex("l").lock().await.map(Held::One)).await)
+        .await
 }
 
 #[tokio::test]
 async fn read_lock() -> Result<()> {
     with_every_fault(async |run| {
-        transfer_leadership(run, 1, async |session| session.rw_lock("l").read().await.map(Held::One)).await
+        contend(run, 1, async |session| session.rw_lock("l").read().await.map(Held::One)).await
     })
     .await
 }
@@ -89,7 +83,7 @@ async fn read_lock() -> Result<()> {
 #[tokio::test]
 async fn semaphore() -> Result<()> {
     with_every_fault(async |run| {
-        transfer_leadership(run, 2, async |session| session.semaphore("l", 2).acquire().await.map(Held::One)).await
+        contend(run, 2, async |session| session.semaphore("l", 2).acquire().await.map(Held::One)).await
     })
     .await
 }
@@ -97,7 +91,7 @@ async fn semaphore() -> Result<()> {
 #[tokio::test]
 async fn several_mutexes() -> Result<()> {
     with_every_fault(async |run| {
-        transfer_leadership(run, 1, async |session| session.mutexes(["k", "l"]).lock().await.map(Held::Several)).await
+        contend(run, 1, async |session| session.mutexes(["k", "l"]).lock().await.map(Held::Several)).await
     })
     .await
 }
@@ -107,10 +101,12 @@ async fn election() -> Result<()> {
     let campaign = async |session: &Session| {
         let leader = session.election("l").campaign("first").await?;
         leader.proclaim("second").await?;
-        assert_eq!(session.election("l").observe().next().await?, "second");
+        // The grant can precede the previous leader's release, so its value may be observed first.
+        let mut observer = session.election("l").observe();
+        while observer.next().await? != "second" {}
         Ok(Held::Leader(leader))
     };
-    with_every_fault(async |run| transfer_leadership(run, 1, &campaign).await).await
+    with_every_fault(async |run| contend(run, 1, &campaign).await).await
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod duplicates;
 mod locks;
 mod proxy;
 mod values;
