@@ -95,14 +95,25 @@ fn the_rust_client_sees_no_difference() -> Result<()> {
     foreign("rust")?.map_or(Ok(()), |program| assert_same_results(&program))
 }
 
-/// Checks that a language's guide contains these files and their output. The first file is shared code.
+/// Removes whole-line comments and one-line Python docstrings.
+fn without_comments(text: &str) -> String {
+    let is_comment = |line: &str| {
+        ["//", "#", "/**", "* ", "*/"].into_iter().any(|marker| line.starts_with(marker))
+            || line.strip_prefix("\"\"\"").is_some_and(|rest| rest.ends_with("\"\"\""))
+    };
+    text.split_inclusive('\n').filter(|line| !is_comment(line.trim())).collect()
+}
+
+/// Checks that a language's guide contains these files, ignoring comments, and their output.
+/// The first file is shared code.
 fn guide(language: &str, files: [&str; 4]) -> Result<()> {
     let dir = root().join("docs/clients");
     let page = fs::read_to_string(dir.join(language).with_extension("md"))?;
+    let stripped_page = without_comments(&page);
     for file in files {
-        let text = fs::read_to_string(dir.join(language).join(file))?;
+        let text = without_comments(&fs::read_to_string(dir.join(language).join(file))?);
         ensure!(
-            page.contains(&format!("\n{text}```\n")),
+            stripped_page.contains(&format!("\n{text}```\n")),
             "docs/clients/{language}.md does not contain the current {file}"
         );
     }
