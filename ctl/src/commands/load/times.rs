@@ -8,39 +8,44 @@ use hdrhistogram::Histogram;
 const MAX_NANOS: u64 = 86_400_000_000_000;
 
 #[derive(Clone, Debug)]
-pub(in crate::commands) struct Times(Histogram<u64>);
+pub(in crate::commands) struct Times {
+    histogram: Histogram<u64>,
+    /// Exact, whereas the histogram rounds up.
+    max: Duration,
+}
 
 impl Default for Times {
     fn default() -> Self {
-        Self(Histogram::new_with_max(MAX_NANOS, 3).expect("the bounds are valid"))
+        Self { histogram: Histogram::new_with_max(MAX_NANOS, 3).expect("the bounds are valid"), max: Duration::ZERO }
     }
 }
 
 impl Times {
     pub(in crate::commands) fn add(&mut self, time: Duration) {
-        self.0.saturating_record(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
+        self.max = self.max.max(time);
+        self.histogram.saturating_record(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
     }
 
     pub(in crate::commands) fn count(&self) -> u64 {
-        self.0.len()
+        self.histogram.len()
     }
 
     /// This and the following statistics are in seconds, and 0 without samples.
     pub(in crate::commands) fn max(&self) -> f64 {
-        self.0.max() as f64 / 1e9
+        self.max.as_secs_f64()
     }
 
     pub(in crate::commands) fn mean(&self) -> f64 {
-        self.0.mean() / 1e9
+        self.histogram.mean() / 1e9
     }
 
     pub(in crate::commands) fn deviation(&self) -> f64 {
-        self.0.stdev() / 1e9
+        self.histogram.stdev() / 1e9
     }
 
     /// Returns an upper bound on the quantile `part`.
     pub(in crate::commands) fn quantile(&self, part: f64) -> f64 {
-        self.0.value_at_quantile(part) as f64 / 1e9
+        (self.histogram.value_at_quantile(part) as f64 / 1e9).min(self.max())
     }
 }
 

@@ -88,8 +88,8 @@ pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failur
 }
 
 macro_rules! show {
-    ($desk:expr, $($name:ident = $value:expr),+) => {
-        $desk.show(&[$((stringify!($name), serde_json::json!($value))),+])
+    ($context:expr, $($name:ident = $value:expr),+) => {
+        $context.show(&[$((stringify!($name), serde_json::json!($value))),+])
     };
 }
 use show;

@@ -33,7 +33,7 @@ pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(),
             let mut page = queue.dead_letters("").await?;
             while let Some(last) = page.last() {
                 page.iter()
-                    .try_for_each(|dead| show!(context, id = dead.id, reason = dead.why, body = text(&dead.body)))?;
+                    .try_for_each(|dead| show!(context, id = dead.id, why = dead.why, body = text(&dead.body)))?;
                 page = queue.dead_letters(&last.id).await?;
             }
         }
