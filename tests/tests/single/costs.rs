@@ -35,7 +35,7 @@ impl Meter {
         Ok([times.parse()?, bytes.parse()?])
     }
 
-    /// Compares the lower quartile, because background timers can only add allocations.
+    /// Compares the lowest decile, because background timers add allocations to any call that is delayed.
     async fn check(&mut self, name: &str, figures: [u64; 2], mut call: impl AsyncFnMut() -> Result<()>) -> Result<()> {
         let (mut before, mut costs) = (self.totals()?, Vec::new());
         for _ in 0..400 {
@@ -46,7 +46,7 @@ impl Meter {
         }
         let cost = [0, 1].map(|n| {
             costs.sort_unstable_by_key(|cost| cost[n]);
-            costs[costs.len() / 4][n]
+            costs[costs.len() / 10][n]
         });
         println!("{name}: {cost:?}");
         if (0..2).any(|n| cost[n].abs_diff(figures[n]) as f64 > LEEWAY * figures[n] as f64) {
