@@ -62,6 +62,9 @@ async fn the_fence_ends_streams_and_outlasts_the_alarm_and_a_restart() -> Result
     let ended = conclave_tests::client::in_time("the end of the watch", watch.message()).await?;
     ensure!(ended.is_err_and(|error| error.code() == tonic::Code::Unavailable));
     is_fenced(&cluster).await?;
+    // The member stops serving first, and then persists the fence.
+    let marker = cluster.members[1].data_dir.join("kv/diverged");
+    eventually("marker file", async || Ok(std::fs::metadata(&marker)?)).await?;
     cluster.ctl(0, &["alarm", "disarm"])?;
     cluster.ctl(0, &["put", "k", "newer"])?;
     cluster.kill(1)?;

@@ -31,6 +31,7 @@ use conclave_storage::{
 
 use super::{
     queue::Queue,
+    readiness::{DIVERGED_MARKER, Integrity},
     shared::{Identity, Shared, Sorted},
     thread::spawn,
 };
@@ -229,6 +230,10 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, Strin
 /// Starts the threads. Returns when the store is consistent.
 pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
     let Replica { raft, log, apply, watch, reclaim, catch_up_reader, shared, engine, config, .. } = replica;
+    // The Raft thread must see this from its start, or it would compare replayed entries and raise the alarm again.
+    if config.data_dir.join(DIVERGED_MARKER).exists() {
+        shared.readiness.set_integrity(Integrity::Diverged);
+    }
     let ballast = config.hold_ballast.then(|| Ballast::of(&config.data_dir));
     let space = SpaceMonitor::measured(config.data_dir, ballast, Arc::clone(&shared.space));
     let (reader, seed) = (catch_up_reader.reader.clone(), config.host.random());

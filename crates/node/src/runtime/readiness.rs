@@ -9,6 +9,9 @@ use conclave_replica::raft::driver::Replay;
 use conclave_storage::mutants::{self, Mutant};
 use tokio::sync::watch;
 
+/// A member starts as [`Integrity::Diverged`] if this file exists in its data directory.
+pub const DIVERGED_MARKER: &str = "kv/diverged";
+
 /// Whether this member's state is known to equal the majority's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Integrity {

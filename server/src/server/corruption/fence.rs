@@ -7,7 +7,10 @@
 use std::{fs::File, path::Path, sync::Arc, time::Duration};
 
 use conclave_net::tls::Dialer;
-use conclave_node::{handle::Handle, runtime::readiness::Integrity};
+use conclave_node::{
+    handle::Handle,
+    runtime::readiness::{DIVERGED_MARKER, Integrity},
+};
 use conclave_replica::raft::driver::Replay;
 use conclave_state::{
     alarm::{Alarm, Kind},
@@ -18,7 +21,6 @@ use conclave_storage::{engine, types::Revision};
 use super::{Decision, REQUEST_TIMEOUT, compare};
 use crate::config::Config;
 
-const MARKER: &str = "kv/diverged";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after an inconclusive comparison is random within this range. A member hashes for one peer at a time, so
 /// two members that are verifying must not retry in step.
@@ -29,8 +31,8 @@ const CLEAR_TIMEOUT: Duration = Duration::from_secs(5);
 /// Must be called before the client listeners open.
 pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
     let (handle, tls, marker, heals) =
-        (handle.clone(), Arc::clone(tls), config.data_dir.join(MARKER), config.checks.heals);
-    handle.readiness().set_integrity(if marker.exists() { Integrity::Diverged } else { Integrity::Unverified });
+        (handle.clone(), Arc::clone(tls), config.data_dir.join(DIVERGED_MARKER), config.checks.heals);
+    handle.readiness().set_integrity(Integrity::Unverified);
     tokio::task::spawn_local(async move {
         let gate = handle.readiness();
         tokio::select! {
