@@ -225,8 +225,14 @@ const RAFT: &[(&str, &str, Mutation)] = &[
         and_then(history, [Observation::Started(started)].into_iter().chain(more))
     }),
     ("R9", "an entry commits on only one disk", |history| {
+        // One disk is a quorum while the cluster has a single voter.
+        let committed = committed(&history);
+        let needs_two_disks = |index| {
+            let (now, before) = committed.configs(index);
+            now.voters.len() > 1 && before.voters.len() > 1
+        };
         at_last(history, |observation| match observation {
-            Observation::Stored { holders, .. } => {
+            Observation::Stored { slot, holders } if needs_two_disks(slot.index) => {
                 let last = holders.pop_last();
                 holders.clear();
                 holders.extend(last);
