@@ -312,7 +312,12 @@ pub struct CommandOutput {
 ///
 /// # Errors
 /// Kills it and fails after the stop timeout.
-pub fn run_to_end(mut command: Command) -> Result<CommandOutput> {
+pub fn run_to_end(command: Command) -> Result<CommandOutput> {
+    run_within(command, STOP_TIMEOUT)
+}
+
+/// Like [`run_to_end`], with the given timeout.
+pub(crate) fn run_within(mut command: Command, timeout: Duration) -> Result<CommandOutput> {
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("ETCD_")) {
         command.env_remove(name);
     }
@@ -320,7 +325,7 @@ pub fn run_to_end(mut command: Command) -> Result<CommandOutput> {
     let mut child = command.spawn().with_context(|| format!("{command:?}"))?;
     let stdout = read_all(child.stdout.take().expect("piped"));
     let stderr = read_all(child.stderr.take().expect("piped"));
-    let status = wait_for_end(&mut child, STOP_TIMEOUT);
+    let status = wait_for_end(&mut child, timeout);
     let text = |reader: thread::JoinHandle<String>| reader.join().expect("a reader does not panic");
     let (stdout, stderr) = (text(stdout), text(stderr));
     let status = status.with_context(|| format!("{command:?}\n{stdout}{stderr}"))?;

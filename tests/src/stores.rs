@@ -11,13 +11,15 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::process::{CommandOutput, conclavectl, free_ports, run_to_end, skip, stores};
+use crate::process::{CommandOutput, conclavectl, free_ports, run_to_end, run_within, skip, stores};
 
 /// Azurite's built-in account and its publicly documented key.
 const ACCOUNT: &str = "devstoreaccount1";
 const ACCOUNT_KEY: &str = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
 /// Node needs seconds on a loaded machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Detects a hung backup command. An unoptimized conclavectl needs several CPU seconds for a large backup.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Which kind of store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -206,7 +208,7 @@ impl Store {
     /// # Errors
     /// If it does not end in time.
     pub fn run(&self, args: &[&str]) -> Result<CommandOutput> {
-        run_to_end(self.command(args)?)
+        run_within(self.command(args)?, COMMAND_TIMEOUT)
     }
 }
 

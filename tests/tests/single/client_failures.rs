@@ -150,7 +150,8 @@ const INSTANCES: usize = 10;
 #[tokio::test]
 async fn many_services_are_followed() -> Result<()> {
     let server = Server::start(Kind::Conclave, &Options::default())?;
-    let client = ClientOptions::new([server.url()]).connect().await?;
+    // All registrations are sent at once, so the last one waits for all the others.
+    let client = ClientOptions::new([server.url()]).deadline(Duration::from_secs(60)).connect().await?;
     let register = |service: usize, instance: usize| {
         let (client, record) = (client.clone(), Record::new(format!("10.0.{instance}.1:{}", service + 1)));
         async move { client.put(format!("services/{service}/{}", record.address), record.encode()).await }
