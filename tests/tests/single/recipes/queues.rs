@@ -169,10 +169,13 @@ pub(crate) async fn a_group_consumes_in_order_with_minimal_rebalancing(store: St
         assert_eq!(moved, PARTITIONS / count.max(others), "expected the minimum number of moves in round {round}");
         before = now;
     }
-    drive(&mut consumers, async {
-        while topic.progress("g").await.unwrap().iter().any(|at| at.committed != Some(36)) {}
-    })
-    .await;
+    // The backlog is about a thousand batches, so the hang timeout applies to each offset instead of all of them.
+    for offset in 1..=36 {
+        let reached =
+            async { while topic.progress("g").await.unwrap().iter().any(|at| at.committed < Some(offset)) {} };
+        drive(&mut consumers, reached).await;
+    }
+    assert!(topic.progress("g").await.unwrap().iter().all(|at| at.committed == Some(36)));
     assert_eq!(*handled.borrow(), [36; PARTITIONS]);
 }
 
