@@ -92,7 +92,7 @@ fn an_unconfirmed_read_times_out() {
     reads.add(1, vec![RequestToken(2)]);
     assert!(reads.begin(1, false, &mut expired).is_some() && expired.is_empty());
     let context = reads.begin(7_000, false, &mut expired).unwrap().into();
-    assert_eq!((expired, reads.len()), (vec![RequestToken(1)], 1));
+    assert_eq!((expired, reads.pending()), (vec![RequestToken(1)], 1));
     assert_eq!(reads.confirmed(7_000, &context, LogIndex(3)), Some((LogIndex(3), vec![RequestToken(2)])));
 }
 
@@ -117,7 +117,7 @@ fn draining_appends_frees_backlog_capacity() {
     let mut backlog = Backlog::default();
     for _ in 0..2 {
         (0..6).for_each(|_| backlog.put(append.clone()));
-        assert_eq!(std::iter::from_fn(|| backlog.next()).count(), 4);
+        assert_eq!(std::iter::from_fn(|| backlog.pop()).count(), 4);
     }
 }
 
@@ -179,7 +179,7 @@ fn reads_complete_on_a_link_slower_than_the_retry_interval() {
             served += tokens.len();
         }
     }
-    assert_eq!((served, expired.len(), reads.len()), (200, 0, 0));
+    assert_eq!((served, expired.len(), reads.pending()), (200, 0, 0));
 }
 
 #[test]

@@ -112,7 +112,7 @@ impl Backlog {
         }
     }
 
-    pub fn next(&mut self) -> Option<Message> {
+    pub fn pop(&mut self) -> Option<Message> {
         let message = self.messages.pop_front()?;
         self.bytes -= Self::size(&message);
         Some(message)

@@ -371,7 +371,7 @@ impl<Io: LogIo> Driver<Io> {
             }
         }
         while !self.backlog.is_empty() && !self.is_behind() {
-            let Some(message) = self.backlog.next() else { break };
+            let Some(message) = self.backlog.pop() else { break };
             // The leader may have changed while the message was deferred.
             match self.core.admit(&message) {
                 Ok(()) if !self.accepted.is_pending() => self.core.step(message),
@@ -483,7 +483,7 @@ impl<Io: LogIo> Driver<Io> {
             MessageKind::LeaseQuery => {
                 let status = self.core.raft_status();
                 // Otherwise drop it. The requester retries with the current leader.
-                if status.leading && status.term == message.term && self.reads.len() < MAX_READS {
+                if status.leading && status.term == message.term && self.reads.pending() < MAX_READS {
                     self.queue_lease_queries(now_ms, message.from, message.lease_queries(), effects);
                 }
             }

@@ -72,8 +72,8 @@ impl Reads {
         }
     }
 
-    /// Reads that wait.
-    pub fn len(&self) -> usize {
+    /// Returns the number of reads that await confirmation.
+    pub fn pending(&self) -> usize {
         self.len
     }
 

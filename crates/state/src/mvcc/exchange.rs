@@ -66,7 +66,7 @@ fn old(read: &impl Read, at: Position, visit: &mut VisitOld<'_>) -> Result<Contr
     let mut flow = ControlFlow::Continue(());
     let read_revision = ReadRevision::of(at, at.compacted).expect("the compacted revision can be read");
     read_revision.walk(read, &KeyRange::From(Bytes::from_static(&[0])), &mut |key, stored| {
-        flow = visit(stored.to_change(), key, Some(stored));
+        flow = visit(stored.change_position(), key, Some(stored));
         flow
     })?;
     if flow.is_continue() && feed::has_changes(read, at.compacted) {
@@ -84,7 +84,7 @@ fn old(read: &impl Read, at: Position, visit: &mut VisitOld<'_>) -> Result<Contr
 fn version(read: &impl Read, key: &[u8], revision: Revision) -> Result<Option<Change>, MissingHistory> {
     let mut found = None;
     past::walk_one(read, key, revision, &mut |key, stored| {
-        found = Some(change(stored.to_change(), key, Some(stored)));
+        found = Some(change(stored.change_position(), key, Some(stored)));
         ControlFlow::Continue(())
     })?;
     Ok(found)

@@ -64,7 +64,7 @@ pub(super) fn walk(
             let flow = if stored.modified <= revision {
                 visit(current.key(), stored)
             } else {
-                history.visit(current.key(), Some(stored.to_change()), revision, visit)?
+                history.visit(current.key(), Some(stored.change_position()), revision, visit)?
             };
             if flow.is_break() {
                 return Ok(());
@@ -97,7 +97,7 @@ pub(super) fn walk_one(
             let _ = visit(key, stored);
             return Ok(());
         }
-        latest = Some(stored.to_change());
+        latest = Some(stored.change_position());
     }
     let changes = read.scan(Family::Idx, &idx_key(key, (revision.next(), Sub(0))), Some(&idx_key(key, END)));
     let _ = History { read, changes }.visit(key, latest, revision, visit)?;
@@ -153,7 +153,7 @@ impl<R: Read> History<'_, R> {
             position = match record.before {
                 _ if record.key != key => corrupt("superseding change", &bytes),
                 Some(before) if before.modified <= revision => return Ok(visit(key, before)),
-                Some(before) if before.to_change() < (by, sub) => Some(before.to_change()),
+                Some(before) if before.change_position() < (by, sub) => Some(before.change_position()),
                 Some(_) => corrupt("superseding change", &bytes),
                 // Created after the revision that is read.
                 None => None,

@@ -57,7 +57,7 @@ pub(super) struct NewVersion<'a> {
 
 impl<'a> Stored<'a> {
     /// The change that made this version.
-    pub(super) fn to_change(&self) -> ChangePosition {
+    pub(super) fn change_position(&self) -> ChangePosition {
         (self.modified, self.sub)
     }
 
