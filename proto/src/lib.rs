@@ -3,8 +3,7 @@
 //! Names and field numbers match etcd 3.7. Every `bytes` field is a [`bytes::Bytes`], so a decoded request shares its
 //! input buffer.
 //!
-//! The `client` feature adds tonic stubs, such as `etcdserverpb::kv_client`. The server frames gRPC itself and does not
-//! need them.
+//! The `client` feature adds tonic stubs, such as `etcdserverpb::kv_client`. The server does not use them.
 
 #![allow(clippy::doc_markdown, clippy::large_enum_variant, unreachable_pub)]
 
