@@ -47,3 +47,4 @@ pub mod raw_codec;
 pub mod secured;
 pub mod stores;
 pub mod writers;
+pub mod zookeeper;

@@ -564,7 +564,7 @@ fn build(program: &str) -> Result<PathBuf> {
     Ok(target.join(profile).join(program))
 }
 
-fn script(path: &str, arguments: &[&str]) -> Result<PathBuf> {
+pub(crate) fn script(path: &str, arguments: &[&str]) -> Result<PathBuf> {
     let mut command = Command::new(root().join(path));
     let output = command.args(arguments).stderr(Stdio::inherit()).output().with_context(|| path.to_owned())?;
     if !output.status.success() {
