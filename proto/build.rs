@@ -4,7 +4,7 @@ use std::path::Path;
 
 use prost::Message;
 
-const FILES: [&str; 16] = [
+const FILES: [&str; 17] = [
     "etcd/authpb/auth.proto",
     "etcd/mvccpb/kv.proto",
     "etcd/etcdserverpb/rpc.proto",
@@ -17,6 +17,7 @@ const FILES: [&str; 16] = [
     "conclave/v1/lock.proto",
     "conclave/v1/watch.proto",
     "conclave/v1/kv.proto",
+    "conclave/v1/registry.proto",
     "conclave/admin/v1/admin.proto",
     "conclave/raft/v1/entry.proto",
     "conclave/peer/v1/peer.proto",
