@@ -4,7 +4,7 @@ use std::path::Path;
 
 use prost::Message;
 
-const FILES: [&str; 17] = [
+const FILES: [&str; 18] = [
     "etcd/authpb/auth.proto",
     "etcd/mvccpb/kv.proto",
     "etcd/etcdserverpb/rpc.proto",
@@ -19,6 +19,7 @@ const FILES: [&str; 17] = [
     "conclave/v1/kv.proto",
     "conclave/v1/registry.proto",
     "conclave/admin/v1/admin.proto",
+    "conclave/admin/v1/inspect.proto",
     "conclave/raft/v1/entry.proto",
     "conclave/peer/v1/peer.proto",
     "otlp/trace.proto",
