@@ -12,12 +12,21 @@ impl Client {
     /// # Errors
     /// [`Error::Refused`] if `ttl` is too large; the errors of any call.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<i64, Error> {
+        let id = rand::random_range(1..i64::MAX);
+        // If the lease exists, an earlier attempt of this call granted it.
+        self.grant_lease_with_id(id, ttl).await.map(|_| id)
+    }
+
+    /// Grants a lease with this positive ID. Returns `false` if it exists, even if a retry of this call created it.
+    ///
+    /// # Errors
+    /// Fails if the request fails.
+    pub async fn grant_lease_with_id(&self, id: i64, ttl: Duration) -> Result<bool, Error> {
         let ttl = i64::try_from(ttl.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX);
-        // With an ID of our own choice, a retry cannot grant a second lease.
-        let request = pb::LeaseGrantRequest { ttl, id: rand::random_range(1..i64::MAX) };
+        let request = pb::LeaseGrantRequest { ttl, id };
         match self.call::<_, pb::LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", Repeat::Yes, request).await {
-            Err(Error::Refused { text, .. }) if text == "etcdserver: lease already exists" => Ok(request.id),
-            granted => granted.map(|granted| granted.id),
+            Err(Error::Refused { text, .. }) if text == "etcdserver: lease already exists" => Ok(false),
+            granted => granted.map(|_| true),
         }
     }
 

@@ -59,5 +59,5 @@ async fn hold(
         command.env("ETCD_LOCK_REV", revision.to_string());
         command.env("CONCLAVE_LOCK_TOKEN", kv.create_revision.to_string());
     };
-    program::check_status(program::supervise(held, &Holding::Key(&kv), &words, kill_after, prepare).await?)
+    program::check_status(program::supervise(held, &name, &Holding::Key(&kv), &words, kill_after, prepare).await?)
 }

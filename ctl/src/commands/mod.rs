@@ -36,6 +36,7 @@ mod lock;
 mod program;
 mod recipes;
 mod role;
+mod run_marker;
 mod service;
 mod session;
 mod user;

@@ -12,7 +12,10 @@ use std::{
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
-use super::session::{Held, Holding};
+use super::{
+    run_marker::RunMarker,
+    session::{Held, Holding},
+};
 use crate::{
     failure::{Failure, code},
     print::{quote, warn},
@@ -25,10 +28,34 @@ const KILL_FRACTION: u32 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs a program until all its processes have exited. Signals are forwarded, and followed by SIGKILL after `kill_after`.
+/// It starts once the previous program for the same `resource` has ended.
 ///
 /// # Errors
 /// With [`code::UNPROTECTED`] if it was stopped because `holding` was lost or about to be.
 pub(super) async fn supervise(
+    held: &mut Held,
+    resource: &[u8],
+    holding: &Holding<'_>,
+    words: &[OsString],
+    kill_after: Duration,
+    prepare: impl FnOnce(&mut Command),
+) -> Result<ExitStatus, Failure> {
+    let mut marker = RunMarker::new(&held.term.client, resource, held.term.ttl);
+    tokio::select! {
+        biased;
+        signal = held.stop.next() => return Ok(ExitStatus::from_raw(signal.as_raw())),
+        () = held.term.at_risk(holding, TERM_FRACTION) => return Err(unprotected(words, "not started")),
+        () = marker.acquire() => {}
+    }
+    let ended = tokio::select! {
+        ended = run(held, holding, words, kill_after, prepare) => ended,
+        never = marker.keep() => match never {},
+    };
+    marker.release().await;
+    ended
+}
+
+async fn run(
     held: &mut Held,
     holding: &Holding<'_>,
     words: &[OsString],
@@ -70,11 +97,16 @@ pub(super) async fn supervise(
         () = sleep(held.term.ttl / TERM_FRACTION) => "killed",
     };
     tree.kill().await.map_err(to_failure)?;
+    Err(unprotected(words, outcome))
+}
+
+fn unprotected(words: &[OsString], outcome: &str) -> Failure {
+    let name = quote(words[0].as_encoded_bytes());
     let text = format!("session expired: {name} was {outcome}, because the lock could not be kept");
-    Err(Failure::new(code::UNPROTECTED, text).retryable(true).hint(
+    Failure::new(code::UNPROTECTED, text).retryable(true).hint(
         "Its key was deleted, its lease was revoked, or the cluster was unreachable for too long. Check `conclavectl status`; \
          a larger --ttl tolerates longer outages.",
-    ))
+    )
 }
 
 /// Makes the program's exit code that of this command.

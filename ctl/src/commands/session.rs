@@ -31,7 +31,7 @@ pub(super) struct Held {
 
 /// One session.
 pub(super) struct Term {
-    client: conclave_client::Client,
+    pub(super) client: conclave_client::Client,
     session: conclave_client::Session,
     pub(super) ttl: Duration,
 }

@@ -88,6 +88,34 @@ async fn start() -> Result<(Server, Client, Bare)> {
 }
 
 #[tokio::test]
+async fn after_a_forced_release_the_next_program_waits_for_the_old_one() -> Result<()> {
+    let (server, client, _) = start().await?;
+    for (name, is_reachable) in [("delete", true), ("revoke", true), ("unreachable", false)] {
+        let proxy = Proxy::start(1)?;
+        proxy.set_target(server.client);
+        let endpoints = format!("--endpoints={}", proxy.address);
+        let mut holder = Running::start(&server, &[&endpoints, "lock", name], IGNORES_SIGNALS)?;
+        let (_, orphan) = holder.watchdog_and_orphan().await?;
+        let key = client.leader(name).await?.context("the lock key")?;
+        let mut next =
+            Running::start(&server, &["lock", name], &format!("! test -e /proc/{}", orphan.as_raw_nonzero()))?;
+        eventually("the waiter", async || {
+            (client.list(&Keys::prefix(name)).await?.kvs.len() == 2).then_some(()).context("not queued")
+        })
+        .await?;
+        proxy.faults.delay_ms.store(300, SeqCst);
+        proxy.faults.black_hole.store(!is_reachable, SeqCst);
+        match name {
+            "revoke" => client.revoke_lease(key.lease).await?,
+            _ => ensure!(client.delete(&Keys::one(key.key)).await? == 1),
+        }
+        ensure!(next.exit_code()? == Some(0), "{name}: the programs overlapped");
+        ensure!(holder.exit_code()? == Some(75), "{name}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn no_process_outlives_the_lock() -> Result<()> {
     let (server, client, _) = start().await?;
     for cause in ["term", "int", "usr1", "kill", "kill-group", "kill-watchdog", "delete", "revoke"] {

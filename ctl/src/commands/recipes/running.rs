@@ -76,7 +76,7 @@ pub(super) async fn work(
             };
             let job = Holding::Job(&claim, visibility);
             let ended = tokio::select! {
-                ended = supervise(held, &job, &program.words, program.kill_after, prepare) => check_status(ended?),
+                ended = supervise(held, claim.id().as_bytes(), &job, &program.words, program.kill_after, prepare) => check_status(ended?),
                 never = extend(&claim, visibility / 4) => match never {},
             };
             match ended {
@@ -129,8 +129,15 @@ pub(super) async fn cron(
                 command.env("CONCLAVE_CRON_TIME", run.time_s.to_string());
                 command.env("CONCLAVE_CRON_TOKEN", run.office.token().to_string());
             };
-            let ended =
-                supervise(held, &Holding::Shard(&run.office), &program.words, program.kill_after, prepare).await?;
+            let ended = supervise(
+                held,
+                name.as_bytes(),
+                &Holding::Shard(&run.office),
+                &program.words,
+                program.kill_after,
+                prepare,
+            )
+            .await?;
             if let Err(failure) = check_status(ended) {
                 warn(format_args!("the run of {} failed: {}", run.time_s, failure.text()));
             }

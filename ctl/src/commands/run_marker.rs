@@ -1,0 +1,81 @@
+//! Keeps a program from starting while its predecessor under the same lock is still being stopped.
+//!
+//! A forced release passes a lock on before its holder knows. So while a program runs, its command also keeps a lease
+//! whose ID is a hash of the lock's name, and the next command waits for that lease to end. Unlike a key, a lease needs
+//! no permission, uses no revision, and is not deleted with the lock's prefix.
+
+use std::{convert::Infallible, time::Duration};
+
+use conclave_client::{Client, Error};
+use ring::digest::{SHA256, digest};
+use tokio::time::{sleep, timeout};
+
+use crate::print::warn;
+
+/// Limits the wait for a holder that is dead or unreachable, which is the usual reason to force a release.
+const MAX_TTL: Duration = Duration::from_secs(10);
+/// Allows for the delay with which the leader expires a lease.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Distinguishes markers in `lease list`.
+const ID_PREFIX: i64 = 0x7fff << 48;
+
+pub(super) struct RunMarker {
+    client: Client,
+    id: i64,
+    ttl: Duration,
+    is_owned: bool,
+}
+
+impl RunMarker {
+    pub(super) fn new(client: &Client, name: &[u8], session_ttl: Duration) -> Self {
+        let hash = digest(&SHA256, name).as_ref()[..6].iter().fold(0, |hash, byte| hash << 8 | i64::from(*byte));
+        Self { client: client.clone(), id: ID_PREFIX | hash, ttl: session_ttl.min(MAX_TTL), is_owned: false }
+    }
+
+    /// Waits for the previous program to end, for at most the marker's TTL.
+    pub(super) async fn acquire(&mut self) {
+        let limit = self.ttl + EXPIRY_MARGIN;
+        let wait = async {
+            loop {
+                match self.refresh().await {
+                    Ok(()) if self.is_owned => return,
+                    Err(error) if !error.is_transient() => {
+                        return warn(format_args!("cannot check that the previous program has ended: {error}"));
+                    }
+                    _ => sleep(POLL_INTERVAL).await,
+                }
+            }
+        };
+        if timeout(limit, wait).await.is_err() {
+            warn(format_args!("the previous holder has not confirmed that its program ended; starting anyway"));
+        }
+    }
+
+    /// Renews the marker. Errors are ignored, because the session alone decides when the program must stop.
+    pub(super) async fn keep(&mut self) -> Infallible {
+        loop {
+            sleep(self.ttl / 4).await;
+            let _ = self.refresh().await;
+        }
+    }
+
+    async fn refresh(&mut self) -> Result<(), Error> {
+        if self.is_owned {
+            match self.client.renew_lease(self.id).await {
+                Err(Error::SessionLost) => self.is_owned = false,
+                renewed => return renewed.map(drop),
+            }
+        }
+        self.is_owned = self.client.grant_lease_with_id(self.id, self.ttl).await?;
+        Ok(())
+    }
+
+    /// Lets the next program start. If no member responds, the marker expires instead.
+    pub(super) async fn release(self) {
+        if self.is_owned {
+            let _ = timeout(RELEASE_TIMEOUT, self.client.revoke_lease(self.id)).await;
+        }
+    }
+}
