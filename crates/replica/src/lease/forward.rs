@@ -1,9 +1,11 @@
 //! Forwards lease queries to the leader, the only member that tracks deadlines.
 //!
 //! Unlike a proposal, a query is safe to repeat, since a renewal only extends a deadline. It is resent after a leader
-//! change or a timeout. A late response is discarded, because the client counts the TTL from when it receives the
-//! response. `lease::Expiry` adds the allowed delay ([`fresh_ms`]) to each renewal, so no lease expires earlier than
-//! its client expects.
+//! change or a timeout, and each attempt has its own token, so the age of a response is known.
+//!
+//! An etcd client counts the TTL from when it receives the response. `lease::Expiry` adds an allowed delay
+//! ([`fresh_ms`]) to each renewal, and an older response is discarded. If responses stay that slow, the extra delay is
+//! deducted from the TTL instead. Either way, no lease expires earlier than its client expects.
 //!
 //! Each pending query occupies a mailbox slot, and is dropped when its request times out.
 
@@ -13,7 +15,7 @@ use conclave_storage::types::{MemberId, Term};
 
 use crate::raft::{
     core::MAX_LEASE_QUERIES,
-    message::{LeaseQuery, LeaseQueryResponse, LeaseTime},
+    message::{LeaseOp, LeaseQuery, LeaseQueryResponse, LeaseTime},
     request::RequestToken,
 };
 
@@ -26,12 +28,19 @@ pub(crate) fn fresh_ms(election_ms: u64) -> u64 {
     election_ms / 2
 }
 
+/// A token on the wire is `boot << 48 | query number << 8 | attempt`.
+const ATTEMPT_MASK: u64 = 0xff;
+/// This many attempts of a renewal count only if their response is fresh.
+const STRICT_ATTEMPTS: usize = 2;
+
 #[derive(Debug)]
 struct Waiting {
     query: LeaseQuery,
     since_ms: u64,
     /// When the query was last sent, and to which leader.
     last_sent: Option<(u64, (MemberId, Term))>,
+    /// When each attempt was sent. Attempts beyond [`ATTEMPT_MASK`] share the last entry.
+    attempts_ms: Vec<u64>,
 }
 
 /// This member's pending lease queries.
@@ -39,20 +48,24 @@ struct Waiting {
 pub(crate) struct LeaseQueries {
     timeout_ms: u64,
     fresh_ms: u64,
-    waiting: BTreeMap<RequestToken, Waiting>,
+    /// By the token of the first attempt.
+    waiting: BTreeMap<u64, Waiting>,
+    last_token: u64,
     /// No retry is due before this time.
     next_poll_ms: u64,
     leader: Option<(MemberId, Term)>,
 }
 
 impl LeaseQueries {
-    pub(crate) fn new(timeout_ms: u64, fresh_ms: u64) -> Self {
-        Self { timeout_ms, fresh_ms, waiting: BTreeMap::new(), next_poll_ms: 0, leader: None }
+    pub(crate) fn new(boot: u64, timeout_ms: u64, fresh_ms: u64) -> Self {
+        Self { timeout_ms, fresh_ms, waiting: BTreeMap::new(), last_token: boot << 48, next_poll_ms: 0, leader: None }
     }
 
     pub(crate) fn add(&mut self, now_ms: u64, queries: Vec<LeaseQuery>) {
         for query in queries {
-            self.waiting.insert(query.token, Waiting { query, since_ms: now_ms, last_sent: None });
+            self.last_token = self.last_token.wrapping_add(ATTEMPT_MASK + 1);
+            self.waiting
+                .insert(self.last_token, Waiting { query, since_ms: now_ms, last_sent: None, attempts_ms: Vec::new() });
             self.next_poll_ms = 0;
         }
     }
@@ -71,7 +84,7 @@ impl LeaseQueries {
         self.next_poll_ms = now_ms + self.fresh_ms;
         let to = leader?;
         let mut due = Vec::new();
-        for waiting in self.waiting.values_mut() {
+        for (token, waiting) in &mut self.waiting {
             let again_ms = match waiting.last_sent {
                 Some((requested_ms, request)) if request == to => requested_ms + self.fresh_ms,
                 _ => now_ms,
@@ -83,7 +96,13 @@ impl LeaseQueries {
                 break;
             } else {
                 waiting.last_sent = Some((now_ms, to));
-                due.push(waiting.query);
+                if waiting.attempts_ms.len() as u64 <= ATTEMPT_MASK {
+                    waiting.attempts_ms.push(now_ms);
+                }
+                due.push(LeaseQuery {
+                    token: RequestToken(token + (waiting.attempts_ms.len() as u64 - 1)),
+                    ..waiting.query
+                });
             }
         }
         (!due.is_empty()).then_some((to.0, due))
@@ -96,16 +115,24 @@ impl LeaseQueries {
         responses: &[LeaseQueryResponse],
         out: &mut Vec<(RequestToken, Option<LeaseTime>)>,
     ) {
-        for &LeaseQueryResponse { token, lease } in responses {
-            let Some(waiting) = self.waiting.get_mut(&token) else { continue };
-            let is_fresh = waiting.last_sent.is_some_and(|(requested_ms, _)| now_ms <= requested_ms + self.fresh_ms);
-            if is_fresh {
-                self.waiting.remove(&token);
-                out.push((token, lease));
-            } else {
-                waiting.last_sent = None;
-                self.next_poll_ms = 0;
+        for &LeaseQueryResponse { token, mut lease } in responses {
+            let (key, attempt) = (token.0 & !ATTEMPT_MASK, (token.0 & ATTEMPT_MASK) as usize);
+            let Some(waiting) = self.waiting.get(&key) else { continue };
+            let Some(sent_ms) = waiting.attempts_ms.get(attempt) else { continue };
+            let late_ms = now_ms.saturating_sub(sent_ms + self.fresh_ms);
+            if let Some(lease) = lease.as_mut().filter(|_| late_ms > 0) {
+                lease.remaining_ms = lease.remaining_ms.saturating_sub_unsigned(late_ms).max(lease.remaining_ms.min(0));
+                // A session counts from its request, so a delay cannot mislead it.
+                if matches!(waiting.query.op, LeaseOp::Renew { stream: 0 }) {
+                    lease.granted_ms = lease.granted_ms.saturating_sub_unsigned(late_ms);
+                    // A TTL of 0 seconds would mean that the lease does not exist.
+                    if attempt < STRICT_ATTEMPTS || lease.granted_ms < 1_000 {
+                        continue;
+                    }
+                }
             }
+            out.push((waiting.query.token, lease));
+            self.waiting.remove(&key);
         }
     }
 }
@@ -113,15 +140,10 @@ impl LeaseQueries {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::message::LeaseOp;
     use conclave_storage::types::LeaseId;
 
     fn query(token: u64) -> LeaseQuery {
         LeaseQuery { token: RequestToken(token), id: LeaseId(7), op: LeaseOp::Renew { stream: 0 } }
-    }
-
-    fn response(token: u64) -> LeaseQueryResponse {
-        LeaseQueryResponse { token: RequestToken(token), lease: Some(LeaseTime { remaining_ms: 5, granted_ms: 6 }) }
     }
 
     fn tokens(due: Option<(MemberId, Vec<LeaseQuery>)>) -> Vec<(u64, u64)> {
@@ -129,46 +151,67 @@ mod tests {
         queries.into_iter().map(|request| (to.0, request.token.0)).collect()
     }
 
-    fn deliver_response(queries: &mut LeaseQueries, now_ms: u64, token: u64) -> usize {
-        let mut out = Vec::new();
-        queries.handle_responses(now_ms, &[response(token)], &mut out);
-        out.len()
+    /// Responds to an attempt with a TTL of 3 s. Returns the TTL that the handler gets.
+    fn respond(queries: &mut LeaseQueries, now_ms: u64, token: u64) -> Option<i64> {
+        let (mut out, lease) = (Vec::new(), Some(LeaseTime { remaining_ms: 3_000, granted_ms: 3_000 }));
+        queries.handle_responses(now_ms, &[LeaseQueryResponse { token: RequestToken(token), lease }], &mut out);
+        Some(out.pop()?.1?.granted_ms)
     }
 
     const ONE: Option<(MemberId, Term)> = Some((MemberId(1), Term(1)));
 
     #[test]
     fn requests_are_resent_after_a_leader_change_or_timeout() {
-        let mut queries = LeaseQueries::new(7_000, 500);
+        let mut queries = LeaseQueries::new(0, 7_000, 500);
         queries.add(0, vec![query(1)]);
         assert_eq!(tokens(queries.due(0, None)), [], "no leader to query");
-        assert_eq!(tokens(queries.due(1, ONE)), [(1, 1)]);
+        assert_eq!(tokens(queries.due(1, ONE)), [(1, 0x100)]);
         queries.add(2, vec![query(2)]);
-        assert_eq!(tokens(queries.due(2, ONE)), [(1, 2)]);
+        assert_eq!(tokens(queries.due(2, ONE)), [(1, 0x200)]);
         assert_eq!(tokens(queries.due(500, ONE)), []);
-        assert_eq!(tokens(queries.due(501, ONE)), [(1, 1)]);
-        assert_eq!(tokens(queries.due(502, ONE)), [(1, 2)]);
+        assert_eq!(tokens(queries.due(501, ONE)), [(1, 0x101)]);
+        assert_eq!(tokens(queries.due(502, ONE)), [(1, 0x201)]);
         let two = Some((MemberId(2), Term(2)));
-        assert_eq!(tokens(queries.due(503, two)), [(2, 1), (2, 2)]);
-        assert_eq!(deliver_response(&mut queries, 510, 2), 1);
-        assert_eq!(deliver_response(&mut queries, 510, 2), 0, "a duplicate response");
+        assert_eq!(tokens(queries.due(503, two)), [(2, 0x102), (2, 0x202)]);
+        assert_eq!(respond(&mut queries, 510, 0x202), Some(3_000));
+        assert_eq!(respond(&mut queries, 510, 0x202), None, "a duplicate response");
         assert_eq!(tokens(queries.due(7_001, two)), [], "its handler has timed out");
         assert!(queries.waiting.is_empty());
     }
 
     #[test]
-    fn a_stale_response_is_ignored() {
-        let mut queries = LeaseQueries::new(7_000, 500);
+    fn a_resend_does_not_make_a_late_response_fresh() {
+        let mut queries = LeaseQueries::new(0, 7_000, 500);
         queries.add(0, vec![query(1)]);
-        assert_eq!(tokens(queries.due(0, ONE)), [(1, 1)]);
-        assert_eq!(deliver_response(&mut queries, 501, 1), 0);
-        assert_eq!(tokens(queries.due(501, ONE)), [(1, 1)], "resent immediately");
-        assert_eq!(deliver_response(&mut queries, 1_001, 1), 1);
+        assert_eq!(tokens(queries.due(0, ONE)), [(1, 0x100)]);
+        assert_eq!(tokens(queries.due(500, ONE)), [(1, 0x101)]);
+        assert_eq!(respond(&mut queries, 501, 0x100), None);
+        assert_eq!(respond(&mut queries, 1_000, 0x101), Some(3_000));
+    }
+
+    #[test]
+    fn a_lasting_delay_is_deducted_from_the_ttl() {
+        for (now_ms, ttl_ms) in [(1_700, Some(2_800)), (3_501, None)] {
+            let mut queries = LeaseQueries::new(0, 7_000, 500);
+            queries.add(0, vec![query(1)]);
+            for attempt in 0..3 {
+                assert_eq!(tokens(queries.due(attempt * 500, ONE)), [(1, 0x100 + attempt)]);
+            }
+            assert_eq!(respond(&mut queries, now_ms, 0x102), ttl_ms);
+        }
+    }
+
+    #[test]
+    fn a_response_from_before_a_restart_is_ignored() {
+        let mut queries = LeaseQueries::new(1, 7_000, 500);
+        queries.add(0, vec![query(1)]);
+        assert_eq!(tokens(queries.due(0, ONE)).len(), 1);
+        assert_eq!(respond(&mut queries, 1, 0x100), None);
     }
 
     #[test]
     fn excess_requests_go_in_the_next_message() {
-        let mut queries = LeaseQueries::new(7_000, 500);
+        let mut queries = LeaseQueries::new(0, 7_000, 500);
         let count = MAX_LEASE_QUERIES as u64 + 3;
         queries.add(0, (1..=count).map(query).collect());
         assert_eq!(tokens(queries.due(0, ONE)).len(), MAX_LEASE_QUERIES);

@@ -324,7 +324,7 @@ impl<Io: LogIo> Driver<Io> {
             core,
             reads: Reads::new(member, boot, timeout_ms, fresh_ms(election_ms)),
             proposals: Proposals::new(member, boot, start.boot, timeout_ms),
-            lease_queries: LeaseQueries::new(timeout_ms, fresh_ms(election_ms)),
+            lease_queries: LeaseQueries::new(boot, timeout_ms, fresh_ms(election_ms)),
             links: Links::new(election_ms, heartbeat_ms),
             member,
             raft_status: RaftStatus::default(),
