@@ -156,10 +156,12 @@ impl Listeners<'_> {
                 }
                 continue;
             }
-            if !tls.is_empty() {
+            // The purpose of a metrics URL is often to let probes avoid TLS.
+            let expects_tls = flag != "listen-metrics-urls";
+            if expects_tls && !tls.is_empty() {
                 warn("scheme is http while key and cert files are present; ignoring key and cert files");
             }
-            if tls.client_cert_auth {
+            if expects_tls && tls.client_cert_auth {
                 warn("scheme is http while client cert auth is enabled; ignoring client cert auth for this URL");
             }
             if url.is_loopback() {
