@@ -15,7 +15,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use conclave_client::{Client, Keys, Options, Session, SessionOptions};
-use conclave_tests::process::{Kind, Server};
+use conclave_tests::process::{self, Kind, Server};
 use futures::future::try_join_all;
 use proxy::{Fault, Proxy};
 
@@ -65,7 +65,8 @@ fn applied_once(times: i64, completed: bool) -> Result<()> {
 }
 
 async fn with_every_fault(scenario: impl AsyncFn(&Run) -> Result<()>) -> Result<()> {
-    let server = Server::start(Kind::Conclave, &Default::default())?;
+    let flags = vec!["--health-checks-targets=127.0.0.0/8".to_owned()];
+    let server = Server::start(Kind::Conclave, &process::Options { flags, ..Default::default() })?;
     let rival = Options::new([server.url()]).deadline(LIMIT).connect().await?;
     let at_every_request = async |fault: Fault| {
         for request_index in 0..MAX_REQUESTS {

@@ -136,6 +136,10 @@ impl Proxy {
     /// Returns `None` if the client gets no response from the server.
     async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Option<Response<Body>> {
         let (request, is_write) = buffer(request).await?;
+        // The client asks whether a write is safe to repeat before it retries.
+        if request.uri().path().ends_with("/Info") && self.has_injected() {
+            return forward(self.server.clone(), request).await;
+        }
         let since_fault = {
             let mut state = self.state.lock().unwrap();
             state.since_fault = state.since_fault.map(|count| count + 1);

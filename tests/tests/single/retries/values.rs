@@ -1,9 +1,12 @@
 //! Recipes without a session: each change is applied once, and a late request undoes nothing.
 
 use anyhow::{Result, ensure};
-use conclave_client::{Error, Flag, Flags, Isolation, Keys, Put, Rate, RateLimiter, Stm, placement::Ring};
+use conclave_client::{
+    Check, Error, Flag, Flags, Isolation, Keys, Put, Rate, RateLimiter, Record, Stm,
+    placement::{PartitionedCache, Ring},
+};
 
-use super::{SESSION, applied_once, with_every_fault};
+use super::{LIMIT, SESSION, applied_once, with_every_fault};
 
 #[tokio::test]
 async fn keys_and_leases() -> Result<()> {
@@ -125,6 +128,54 @@ async fn ring() -> Result<()> {
         run.proxy.flush().await;
         let placement = ring.placement().await?;
         ensure!(placement.node(0) == Some("rival") && placement.moves().is_empty(), "a later plan was undone");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn partitioned_cache() -> Result<()> {
+    with_every_fault(async |run| {
+        let ring = Ring::declare(&run.rival, "r", 1).await?;
+        ring.plan(&[("first".to_owned(), 1)].into()).await?;
+        ring.plan(&[("client".to_owned(), 1)].into()).await?;
+        let planned = ring.placement().await?;
+        let cache = PartitionedCache::new(&run.client, &Ring::open(&run.client, "r").await?, "c");
+        let write = async {
+            ring.changed(&planned).await?;
+            cache.set(b"k", Some("v".into())).await?;
+            ensure!(cache.get(b"k").await?.is_some(), "the cache lacks its own write");
+            Ok(())
+        };
+        let serve_and_write = async {
+            tokio::select! {
+                Err(error) = cache.serve("client", Default::default()) => Err(error.into()),
+                written = write => written,
+            }
+        };
+        let completed = run.with_fault(serve_and_write).await?;
+        run.proxy.flush().await;
+        applied_once(run.writes("c/").await?, completed)
+    })
+    .await
+}
+
+#[tokio::test]
+async fn checked_registration() -> Result<()> {
+    with_every_fault(async |run| {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
+        let address = listener.local_addr()?.to_string();
+        let (record, check) = (Record::new(&address), Check::Tcp(address.clone()));
+        let register = async {
+            run.client.register_checked("s", &record, &check, LIMIT).await?;
+            ensure!(run.writes("s/").await? > 0, "the instance is not published");
+            Ok(run.client.deregister("s", &address).await?)
+        };
+        let completed = run.with_fault(register).await?;
+        run.proxy.flush().await;
+        let was_left = !matches!(run.rival.deregister("s", &address).await, Err(Error::NoSuch(_)));
+        ensure!(!(completed && was_left), "a late request registered the instance again");
+        ensure!(run.writes("s/").await? == 0, "the record outlived its check");
         Ok(())
     })
     .await
