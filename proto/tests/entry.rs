@@ -11,7 +11,7 @@ use conclave_proto::{
         AgreedLevel, Alarm, Authenticate, Caller, ClusterVersion, Command, Compact, Downgrade, Entry, Header,
         LeaseCheckpoint, LeaseEnd, LeaseExpire, LeaseGrant, LeaseLeft, LeaseRevoke, MemberAdd, MemberJoin,
         MemberPromote, MemberPublish, MemberRemove, MemberReplace, MemberUpdate, MemberVersion, PutNumbered,
-        QuotaCount, QuotaSet, RequestId, UserAdd, UserPassword, command::Kind,
+        QuotaCount, QuotaSet, ReleaseValues, RequestId, UserAdd, UserPassword, command::Kind,
     },
     etcdserverpb::{self as pb, compare, request_op},
 };
@@ -72,6 +72,7 @@ fn name(kind: &Kind) -> &'static str {
         Kind::DeleteRange(_) => "delete_range",
         Kind::Txn(_) => "txn",
         Kind::Compact(_) => "compact",
+        Kind::ReleaseValues(_) => "release_values",
         Kind::LeaseGrant(_) => "lease_grant",
         Kind::LeaseRevoke(_) => "lease_revoke",
         Kind::MemberPublish(_) => "member_publish",
@@ -176,6 +177,7 @@ fn entry_encodings_are_stable() {
         Kind::AgreedLevel(AgreedLevel { level: 1 }),
         Kind::PutNumbered(PutNumbered { put: Some(put()) }),
         Kind::QuotaSet(QuotaSet { prefix: "a/".into(), keys: 1_000, bytes: 1 << 40, writes: 300, remove: true }),
+        Kind::ReleaseValues(ReleaseValues {}),
         Kind::QuotaCount(QuotaCount { prefix: "a/".into() }),
     ];
     for kind in kinds.into_iter().chain(auth()) {

@@ -21,14 +21,15 @@ use conclave_storage::{
     types::{Revision, Sub},
 };
 use rocksdb::{
-    BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB, DBPinnableSlice,
-    DBRawIterator, ErrorKind, FlushOptions, IngestExternalFileOptions, LiveFile, Options, ReadOptions, ReadTier,
-    Snapshot, WriteBatch, WriteOptions,
+    BottommostLevelCompaction, Cache, ColumnFamilyDescriptor, CompactOptions, DBPinnableSlice,
+    DBRawIteratorWithThreadMode, ErrorKind, FlushOptions, IngestExternalFileOptions, LiveFile, Options, ReadOptions,
+    ReadTier, SnapshotWithThreadMode, WriteBatch, WriteOptions,
 };
 use self_cell::self_cell;
 
 use crate::{
     error::{failed, open_error},
+    families::{Db, EmptyCursor, Families, Handle},
     manifest, tuning,
 };
 
@@ -46,19 +47,13 @@ const REWRITE_PART: i64 = 4;
 /// Target size of a range compacted in one step. That blocks the calling thread for a second or two.
 const CHUNK_BYTES: u64 = 128 << 20;
 
-self_cell!(
-    /// The database and its families, which are looked up by name once.
-    struct Open {
-        owner: DB,
-        #[covariant]
-        dependent: Families,
-    }
-);
+const FILE_BYTES: &str = "rocksdb.live-sst-files-size";
+const MEMTABLE_BYTES: &str = "rocksdb.cur-size-all-mem-tables";
 
-struct Families<'a>([&'a ColumnFamily; Family::ALL.len()]);
+type RawIterator<'a> = DBRawIteratorWithThreadMode<'a, Db>;
 
 pub(crate) struct Rocks {
-    open: Open,
+    families: Families,
     without_log: WriteOptions,
     only_flushed: ReadOptions,
     /// The floor used by the compaction filters.
@@ -96,7 +91,7 @@ impl Rocks {
     pub(crate) fn open(path: &Path, options: &EngineOptions, cache: &Cache) -> Result<Self, OpenError> {
         require_current_file(path)?;
         manifest::check(path)?;
-        Self::with(path, options, cache, |store, families| DB::open_cf_descriptors(store, path, families))
+        Self::with(path, options, cache, |store, families| Db::open_cf_descriptors(store, path, families))
     }
 
     /// Opens an existing store read-only. RocksDB's info log goes to the directory `log_dir`.
@@ -114,7 +109,7 @@ impl Rocks {
             store.create_if_missing(false);
             store.create_missing_column_families(false);
             store.set_db_log_dir(log_dir);
-            DB::open_cf_descriptors_read_only(store, path, families, false)
+            Db::open_cf_descriptors_read_only(store, path, families, false)
         })
     }
 
@@ -122,23 +117,19 @@ impl Rocks {
         path: &Path,
         options: &EngineOptions,
         cache: &Cache,
-        open: impl FnOnce(&mut Options, [ColumnFamilyDescriptor; Family::ALL.len()]) -> Result<DB, rocksdb::Error>,
+        open: impl FnOnce(&mut Options, Vec<ColumnFamilyDescriptor>) -> Result<Db, rocksdb::Error>,
     ) -> Result<Self, OpenError> {
         let floor = Arc::new(AtomicI64::new(Revision::NEVER.0));
-        let families = Family::ALL
-            .map(|family| ColumnFamilyDescriptor::new(family.name(), tuning::family(family, options, cache, &floor)));
-        let mut store = tuning::store(options, cache);
-        let db = open(&mut store, families).map_err(|error| open_error(path, &error))?;
-        let open = Open::new(db, |db| {
-            Families(Family::ALL.map(|family| db.cf_handle(family.name()).expect("every family was just opened")))
-        });
+        let settings = Family::ALL.map(|family| tuning::family(family, options, cache, &floor));
+        let families = Families::open(path, settings, |families| open(&mut tuning::store(options, cache), families))
+            .map_err(|error| open_error(path, &error))?;
         let mut without_log = WriteOptions::default();
         without_log.disable_wal(true);
         let mut only_flushed = ReadOptions::default();
         only_flushed.set_read_tier(ReadTier::Persisted);
         let (rewritten, unflushed) = (AtomicI64::new(0), AtomicU64::new(0));
         let dir = StoreDir { path: path.to_owned(), retired: AtomicBool::new(false) };
-        Ok(Self { open, without_log, only_flushed, floor, rewritten, unflushed, dir })
+        Ok(Self { families, without_log, only_flushed, floor, rewritten, unflushed, dir })
     }
 
     /// Ingests sorted tables into an empty store by moving them, without copying or rewriting.
@@ -149,7 +140,7 @@ impl Rocks {
             let own: Vec<_> = tables.iter().filter(|(of, _)| *of == family).map(|(_, path)| path).collect();
             if !own.is_empty() {
                 self.db()
-                    .ingest_external_file_cf_opts(self.family(family), &moved, own)
+                    .ingest_external_file_cf_opts(self.families.get_or_create(family), &moved, own)
                     .unwrap_or_else(|error| failed("ingest tables", &error));
             }
         }
@@ -187,12 +178,12 @@ impl Rocks {
         self.dir.path.join(table.name.trim_start_matches('/'))
     }
 
-    fn db(&self) -> &DB {
-        self.open.borrow_owner()
+    fn db(&self) -> &Db {
+        self.families.db()
     }
 
-    fn family(&self, family: Family) -> &ColumnFamily {
-        self.open.borrow_dependent().0[family as usize]
+    fn required(&self, family: Family) -> &Handle<'_> {
+        self.families.get(family).expect("only optional families can be missing")
     }
 
     pub(crate) fn view(self: &Arc<Self>) -> RocksView {
@@ -209,7 +200,7 @@ impl Rocks {
         let mut writes = WriteBatch::with_capacity_bytes(batch.bytes() + 12 * (1 + batch.keys()));
         self.unflushed.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
         for (family, key, value) in batch.into_writes() {
-            let family = self.family(family);
+            let family = self.families.get_or_create(family);
             match value {
                 Some(value) => writes.put_cf(family, key, value),
                 None => writes.delete_cf(family, key),
@@ -223,7 +214,8 @@ impl Rocks {
         let before = self.unflushed.load(Ordering::Relaxed);
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        let families: Vec<&&ColumnFamily> = self.open.borrow_dependent().0.iter().collect();
+        let _frozen = self.families.freeze();
+        let families: Vec<_> = Family::ALL.into_iter().filter_map(|family| self.families.get(family)).collect();
         self.db().flush_cfs_opt(&families, &options).unwrap_or_else(|error| failed("flush", &error));
         let less = |bytes: u64| Some(bytes.saturating_sub(before));
         // Saturate, because concurrent flushes may subtract the same bytes.
@@ -231,7 +223,8 @@ impl Rocks {
     }
 
     pub(crate) fn persisted(&self, key: MetaKey) -> Option<Bytes> {
-        let value = self.db().get_pinned_cf_opt(self.family(Family::Meta), Key::Meta(key).bytes(), &self.only_flushed);
+        let value =
+            self.db().get_pinned_cf_opt(self.required(Family::Meta), Key::Meta(key).bytes(), &self.only_flushed);
         value.unwrap_or_else(|error| failed("read flushed data", &error)).map(|value| Bytes::copy_from_slice(&value))
     }
 
@@ -247,7 +240,7 @@ impl Rocks {
         let held: Vec<_> = tables.filter_map(|table| removal::hold(&self.path_of(&table)).ok()).collect();
         // The upper bound is *inclusive*, so it must be a droppable key.
         self.db()
-            .delete_file_in_range_cf(self.family(Family::Log), &FIRST.encode(), &last)
+            .delete_file_in_range_cf(self.required(Family::Log), &FIRST.encode(), &last)
             .unwrap_or_else(|error| failed("drop history", &error));
         held.into_iter().for_each(removal::release);
     }
@@ -266,7 +259,7 @@ impl Rocks {
     }
 
     fn worth_rewriting(&self, floor: Revision) -> bool {
-        let mut log = self.db().raw_iterator_cf(self.family(Family::Log));
+        let mut log = self.db().raw_iterator_cf(self.required(Family::Log));
         log.seek_to_last();
         let cursor = RocksCursor::checked(log);
         let newest = match cursor.valid().then(|| Key::decode(Family::Log, cursor.key())) {
@@ -296,30 +289,38 @@ impl Rocks {
         // Allow concurrent compactions, so that this one does not stall writers.
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        let family = self.family(range.family);
+        let Some(family) = self.families.get(range.family) else { return };
+        let _frozen = self.families.freeze();
         self.db().compact_range_cf_opt(family, range.from.as_deref(), range.to.as_deref(), &options);
+    }
+
+    fn property(&self, family: Family, property: &str) -> u64 {
+        self.families
+            .get(family)
+            .and_then(|family| self.db().property_int_value_cf(family, property).ok()?)
+            .unwrap_or(0)
     }
 
     /// Sums a property over all families.
     fn sum(&self, property: &str) -> u64 {
-        let of = |family| self.db().property_int_value_cf(self.family(family), property);
-        Family::ALL.into_iter().filter_map(|family| of(family).ok().flatten()).sum()
+        Family::ALL.into_iter().map(|family| self.property(family, property)).sum()
     }
 
-    /// Returns the memtable size, capped at the unflushed bytes, because each of the eleven memtables allocates at
-    /// least one block.
+    /// Returns the memtable size, capped at the unflushed bytes, because each memtable allocates at least one block.
     fn memtables(&self) -> u64 {
-        self.sum("rocksdb.cur-size-all-mem-tables").min(self.unflushed.load(Ordering::Relaxed))
+        self.sum(MEMTABLE_BYTES).min(self.unflushed.load(Ordering::Relaxed))
     }
 
     /// Returns the size of the live files, excluding those held only by old views.
     fn files(&self) -> u64 {
-        self.sum("rocksdb.live-sst-files-size")
+        self.sum(FILE_BYTES)
     }
 
     pub(crate) fn logical_bytes(&self) -> u64 {
-        let current = self.db().property_int_value_cf(self.family(Family::Cur), "rocksdb.live-sst-files-size");
-        current.ok().flatten().unwrap_or(0).max(self.files() / 2) + self.memtables() / 2
+        let stored_once = |property| self.property(Family::Val, property) + self.property(Family::Zk, property);
+        let (once, memtables) = (stored_once(FILE_BYTES), self.memtables());
+        let versions = self.property(Family::Cur, FILE_BYTES).max(self.files().saturating_sub(once) / 2);
+        once + versions + memtables.midpoint(stored_once(MEMTABLE_BYTES).min(memtables))
     }
 
     pub(crate) fn size(&self) -> Size {
@@ -374,7 +375,7 @@ fn require_current_file(path: &Path) -> Result<(), OpenError> {
 
 /// A snapshot with its options for point reads, cached because creating them costs as much as a read.
 struct CachedSnapshot<'a> {
-    snapshot: Snapshot<'a>,
+    snapshot: SnapshotWithThreadMode<'a, Db>,
     get: ReadOptions,
 }
 
@@ -388,22 +389,32 @@ self_cell!(
 );
 
 impl RocksView {
-    fn iterator(&self, family: Family, options: ReadOptions) -> DBRawIterator<'_> {
-        self.borrow_dependent().snapshot.raw_iterator_cf_opt(self.borrow_owner().family(family), options)
+    fn iterator(&self, family: Family, options: ReadOptions) -> Option<RawIterator<'_>> {
+        let family = self.borrow_owner().families.get(family)?;
+        Some(self.borrow_dependent().snapshot.raw_iterator_cf_opt(family, options))
+    }
+
+    /// Returns a cursor that has no position yet.
+    fn cursor<'a>(&'a self, family: Family, options: ReadOptions, gave_up: Option<&'a AtomicBool>) -> BoxedCursor<'a> {
+        match self.iterator(family, options) {
+            Some(inner) => Box::new(RocksCursor { inner, gave_up }),
+            None => Box::new(EmptyCursor),
+        }
     }
 }
 
 impl RawView for RocksView {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
         let rocks = self.borrow_owner();
-        let value = rocks.db().get_pinned_cf_opt(rocks.family(family), key, &self.borrow_dependent().get);
+        let value = rocks.db().get_pinned_cf_opt(rocks.families.get(family)?, key, &self.borrow_dependent().get);
         value.unwrap_or_else(|error| failed("read a key", &error)).map(|value| Bytes::copy_from_slice(&value))
     }
 
     fn get_each(&self, family: Family, keys: &mut dyn Iterator<Item = &[u8]>) -> Vec<Option<Bytes>> {
         let rocks = self.borrow_owner();
+        let Some(family) = rocks.families.get(family) else { return keys.map(|_| None).collect() };
         let seen = &self.borrow_dependent().get;
-        let values = rocks.db().batched_multi_get_cf_opt(rocks.family(family), keys, false, seen);
+        let values = rocks.db().batched_multi_get_cf_opt(family, keys, false, seen);
         let value = |value: Result<Option<DBPinnableSlice<'_>>, _>| {
             value.unwrap_or_else(|error| failed("read keys", &error)).map(|value| Bytes::copy_from_slice(&value))
         };
@@ -425,9 +436,9 @@ impl RawView for RocksView {
         if gave_up.is_some() {
             options.set_max_skippable_internal_keys(MAX_SKIPPED);
         }
-        let mut cursor = RocksCursor { inner: self.iterator(family, options), gave_up };
+        let mut cursor = self.cursor(family, options, gave_up);
         cursor.seek(from);
-        Box::new(cursor)
+        cursor
     }
 
     /// Returns a cursor that reads ahead and does not fill the cache.
@@ -435,17 +446,17 @@ impl RawView for RocksView {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
         options.set_readahead_size(READ_AHEAD_BYTES);
-        let mut cursor = RocksCursor { inner: self.iterator(family, options), gave_up: None };
+        let mut cursor = self.cursor(family, options, None);
         cursor.seek(from);
-        Box::new(cursor)
+        cursor
     }
 
     fn walk(&self, family: Family) -> BoxedCursor<'_> {
-        Box::new(RocksCursor { inner: self.iterator(family, ReadOptions::default()), gave_up: None })
+        self.cursor(family, ReadOptions::default(), None)
     }
 
     fn last(&self, family: Family, bound: &[u8], open: bool) -> Option<(Vec<u8>, Bytes)> {
-        let mut inner = self.iterator(family, ReadOptions::default());
+        let mut inner = self.iterator(family, ReadOptions::default())?;
         inner.seek_for_prev(bound);
         if open && inner.key() == Some(bound) {
             inner.prev();
@@ -456,12 +467,12 @@ impl RawView for RocksView {
 }
 
 struct RocksCursor<'a> {
-    inner: DBRawIterator<'a>,
+    inner: RawIterator<'a>,
     gave_up: Option<&'a AtomicBool>,
 }
 
 impl<'a> RocksCursor<'a> {
-    fn checked(inner: DBRawIterator<'a>) -> Self {
+    fn checked(inner: RawIterator<'a>) -> Self {
         let cursor = Self { inner, gave_up: None };
         cursor.check();
         cursor

@@ -2,6 +2,7 @@
 
 mod database;
 mod error;
+mod families;
 mod manifest;
 mod scrub;
 mod stores;

@@ -9,7 +9,7 @@ use conclave_storage::engine::{Family, OpenError, backend::Scrub};
 use rocksdb::{BlockBasedOptions, DB, ErrorKind, Options, ReadOptions};
 use rustix::fs::{Mode, OFlags};
 
-use crate::{manifest, stores};
+use crate::{families, manifest, stores};
 
 /// Bytes read before reopening. An open store pins files that the member has since deleted.
 const STEP_BYTES: usize = 256 << 20;
@@ -62,14 +62,17 @@ impl RocksScrub {
         options.set_max_file_opening_threads(1);
         // Not every file system supports direct I/O.
         options.set_use_direct_reads(rustix::fs::open(path.join("CURRENT"), OFlags::DIRECT, Mode::empty()).is_ok());
-        let families = Family::ALL.map(|family| (family.name(), options.clone()));
+        let families = families::existing(path)?.into_iter().map(|family| (family.name(), options.clone()));
         let db = DB::open_cf_with_opts_for_read_only(&options, path, families, false)?;
         let (mut read, mut pauses) = (0, 0);
         while let Some(family) = Family::ALL.get(self.family) {
+            let Some(handle) = db.cf_handle(family.name()) else {
+                (self.family, self.from) = (self.family + 1, Vec::new());
+                continue;
+            };
             let mut read_options = ReadOptions::default();
             read_options.set_readahead_size(CHUNK_BYTES);
-            let mut cursor =
-                db.raw_iterator_cf_opt(db.cf_handle(family.name()).expect("it was just opened"), read_options);
+            let mut cursor = db.raw_iterator_cf_opt(handle, read_options);
             cursor.seek(&self.from);
             while let Some((key, value)) = cursor.item() {
                 if read >= pauses + CHUNK_BYTES {

@@ -72,6 +72,7 @@ pub(crate) fn store(options: &EngineOptions, cache: &Cache) -> Options {
     store.set_avoid_unnecessary_blocking_io(true);
     // Without a WAL, every flush is recorded in the manifest. The default of 1 GB would slow start-up.
     store.set_max_manifest_file_size(16 << 20);
+    store.set_manifest_preallocation_size(64 << 10);
     store.set_log_level(LogLevel::Warn);
     store.set_max_log_file_size(1 << 20);
     store.set_keep_log_file_num(4);
@@ -96,7 +97,7 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
     settings.set_max_write_buffer_number(4);
     settings.set_arena_block_size(MEMTABLE_BLOCK);
     settings.set_block_based_table_factory(&table(family, cache));
-    if family == Family::Cur {
+    if matches!(family, Family::Cur | Family::Zk) {
         // Lists step over every uncompacted overwrite: 960 instead of 560 µs per 500 keys.
         settings.set_level_zero_file_num_compaction_trigger(2);
         // Keep compactions small. The defaults rewrite a 256 MB level, in 64 MB files, every second flush.
@@ -128,14 +129,16 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
 /// small ones, 100,000 leases take five flushes.
 fn memtable_bytes(family: Family, options: &EngineOptions) -> usize {
     let part = match family {
-        Family::Log => 3,
+        Family::Log | Family::Val => 3,
         Family::Cur
         | Family::Idx
         | Family::Gone
         | Family::Count
         | Family::Leases
         | Family::LeaseKeys
-        | Family::Meta => 6,
+        | Family::Meta
+        | Family::Superseded
+        | Family::Zk => 6,
         Family::Requests | Family::Auth | Family::Members => 48,
     };
     (options.memtable_bytes / part).max(SMALLEST_MEMTABLE)
@@ -153,7 +156,7 @@ fn table(family: Family, cache: &Cache) -> BlockBasedOptions {
     table.set_metadata_block_size(PARTITION_BYTES);
     table.set_pin_top_level_index_and_filter(true);
     table.set_block_size(match family {
-        Family::Cur => 16 << 10,
+        Family::Cur | Family::Val => 16 << 10,
         Family::Log => 32 << 10,
         _ => 4 << 10,
     });
@@ -163,7 +166,7 @@ fn table(family: Family, cache: &Cache) -> BlockBasedOptions {
         table.set_block_restart_interval(8);
     }
     // These families get point lookups of absent keys. Ten bits per key give 1% false positives.
-    if matches!(family, Family::Cur | Family::Gone | Family::Requests) {
+    if matches!(family, Family::Cur | Family::Gone | Family::Requests | Family::Zk) {
         table.set_bloom_filter(10.0, false);
     }
     table

@@ -168,6 +168,7 @@ impl Model {
 
     fn execute(&mut self, command: &Kind, slot: Slot, own_term: bool) -> Result<Reply, Error> {
         match command {
+            Kind::ReleaseValues(_) => Ok(Reply::Done),
             Kind::Compact(compact) if compact.automatic && !own_term => Ok(Reply::Done),
             Kind::Put(put) => {
                 self.check_put(put)?;

@@ -77,6 +77,7 @@ impl AuthModel {
                 | Kind::MemberVersion(_)
                 | Kind::ClusterVersion(_)
                 | Kind::AgreedLevel(_)
+                | Kind::ReleaseValues(_)
                 | Kind::LeaseExpire(_)
                 | Kind::LeaseCheckpoint(_)
         );

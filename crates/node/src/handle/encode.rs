@@ -7,6 +7,7 @@ use conclave_proto::conclave::raft::v1 as entry;
 use conclave_replica::raft::request::RequestToken;
 use conclave_state::{
     error::Error,
+    mvcc::{LARGE_VALUE_BYTES, LARGE_VALUE_LEVEL},
     state::{self, Recipients},
 };
 use conclave_storage::types::{MAX_ENTRY_BYTES, Term};
@@ -47,14 +48,22 @@ pub(crate) fn fit_to_cluster(
     {
         header.required_level = header.required_level.max(state::SHA256_LEVEL);
     }
+    if let Some(header) = &mut entry.header
+        && size >= LARGE_VALUE_BYTES
+        && agreed_level() >= LARGE_VALUE_LEVEL
+    {
+        header.required_level = header.required_level.max(LARGE_VALUE_LEVEL);
+    }
     Ok(())
 }
 
-/// Returns the lowest feature level that supports a command. A member below it stops before applying the entry. All
-/// current commands are level 1.
+/// Returns the lowest feature level that supports a command. A member below it stops before applying the entry.
 #[must_use]
-pub(crate) fn required_level(_command: &entry::command::Kind) -> u32 {
-    1
+pub(crate) fn required_level(command: &entry::command::Kind) -> u32 {
+    match command {
+        entry::command::Kind::ReleaseValues(_) => LARGE_VALUE_LEVEL,
+        _ => 1,
+    }
 }
 
 /// Builds the entry for `command`, on behalf of the request identified by `token`.
@@ -92,6 +101,7 @@ mod tests {
         };
         assert_eq!([fit("", 9, 2), fit("key", 9, 1), fit("key", 9, 2)], [Ok(1), Ok(1), Ok(2)]);
         assert_eq!([fit("", 32 << 20, 1), fit("", 512 << 20, 2)], [Err(Error::RequestTooLarge), Ok(1)]);
+        assert_eq!([fit("", 9, 3), fit("", 4096, 2), fit("", 4096, 3)], [Ok(1), Ok(1), Ok(3)]);
         assert_eq!(fit("", MAX_ENTRY_BYTES, 2), Err(Error::RequestTooLarge));
     }
 }

@@ -1,15 +1,16 @@
 //! Generates housekeeping proposals.
 //!
-//! Every member publishes its name, capabilities and alarms. The leader also proposes compactions and version
-//! decisions.
+//! Every member publishes its name, capabilities and alarms. The leader also proposes compactions, the release
+//! of compacted large values, and version decisions.
 //!
 //! The Raft thread polls this periodically. A leader's proposals are valid only in its term. A member's proposals about
 //! itself are valid under any leader, and are forwarded like a client's.
 
+use bytes::Bytes;
 use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
 use conclave_state::{
     alarm::{self, Alarm},
-    mvcc::Published,
+    mvcc::{self, Published},
 };
 use conclave_storage::types::MemberId;
 
@@ -23,6 +24,9 @@ use super::{
 /// see a disarmed alarm being raised again while its cause persists.
 const ALARM_MS: u64 = 1_000;
 
+/// A release of large values that has had no effect for this long is proposed again.
+const RELEASE_RETRY_MS: u64 = 1_000;
+
 /// Decides which housekeeping proposals are due.
 pub struct Housekeeping {
     publisher: Publisher,
@@ -31,6 +35,8 @@ pub struct Housekeeping {
     alarm_ms: u64,
     /// The alarm for a diverged member, until it is active.
     corrupt: Option<Alarm>,
+    /// The position from which a release was last proposed, and when.
+    release: (Bytes, u64),
 }
 
 impl Housekeeping {
@@ -44,7 +50,14 @@ impl Housekeeping {
         downgrade_check_ms: u64,
     ) -> Self {
         let versions = Versions::new(member, level, downgrade_check_ms);
-        Self { publisher, versions, compactor: compaction.map(Compactor::new), alarm_ms: 0, corrupt: None }
+        Self {
+            publisher,
+            versions,
+            compactor: compaction.map(Compactor::new),
+            alarm_ms: 0,
+            corrupt: None,
+            release: (Bytes::new(), 0),
+        }
     }
 
     pub fn found_corrupt(&mut self, member: MemberId) {
@@ -77,6 +90,12 @@ impl Housekeeping {
         }
         if leading {
             messages.extend(self.versions.decide(now_ms, &view.view));
+            if let Some(position) = mvcc::pending_release(&view.view)
+                && (position != self.release.0 || now_ms >= self.release.1 + RELEASE_RETRY_MS)
+            {
+                self.release = (position, now_ms);
+                messages.push(Kind::ReleaseValues(entry::ReleaseValues {}));
+            }
         } else {
             self.versions.follow();
         }

@@ -10,7 +10,9 @@ use conclave_storage::{
 };
 
 use super::{
-    count, past,
+    count,
+    large::{self, LARGE_VALUE_BYTES, Value},
+    past,
     query::{KeyRange, Span},
     value::{ChangePosition, NewVersion, Record, Stored, encode_gone},
 };
@@ -60,6 +62,8 @@ pub struct Changes<'b> {
     revision: Revision,
     next: Sub,
     collecting: bool,
+    separating: bool,
+    returning_values: bool,
     changes: Vec<Change>,
 }
 
@@ -67,13 +71,34 @@ impl<'b> Changes<'b> {
     /// Starts or resumes `revision` (current + 1). `from` is the first free sub-revision: 0, or the previous chunk's
     /// `count`.
     pub fn new(batch: &'b mut Batch, revision: Revision, from: Sub) -> Self {
-        Self { batch, revision, next: from, collecting: true, changes: Vec::new() }
+        Self {
+            batch,
+            revision,
+            next: from,
+            collecting: true,
+            separating: true,
+            returning_values: true,
+            changes: Vec::new(),
+        }
     }
 
     /// Sets whether changes are collected for [`Changes::take`]. Only watchers need them.
     #[must_use]
     pub fn collecting(self, collecting: bool) -> Self {
         Self { collecting, ..self }
+    }
+
+    /// Sets whether large values are stored once, which needs feature level 3. A key that already has such a value
+    /// proves that level.
+    #[must_use]
+    pub fn separating(self, separating: bool) -> Self {
+        Self { separating, ..self }
+    }
+
+    /// Sets whether the caller needs the values of the previous versions. If not, large ones may be returned empty.
+    #[must_use]
+    pub fn returning_values(self, returning_values: bool) -> Self {
+        Self { returning_values, ..self }
     }
 
     /// Returns the batch, whose reads see all changes so far.
@@ -98,17 +123,21 @@ impl<'b> Changes<'b> {
     pub fn put(&mut self, key: &Bytes, value: &Bytes, lease: LeaseId) -> Option<KeyValue> {
         let holder = self.batch.get(&Key::Cur(key));
         let before = holder.as_ref().map(|bytes| Stored::decode(bytes));
+        let is_large = value.len() >= LARGE_VALUE_BYTES
+            && (self.separating || before.is_some_and(|before| before.value.is_large()));
+        let reference = is_large.then(|| large::store(self.batch, (self.revision, self.next), value));
         let new = NewVersion {
             create: before.map_or(self.revision, |before| before.create),
             version: before.map_or(1, |before| before.version + 1),
             lease,
-            value,
+            value: reference.as_ref().map_or(Value::Inline(value), Value::Large),
         };
         let sub = self.log(Record { key, new: Some(new), before });
-        let stored = Stored { create: new.create, modified: self.revision, sub, version: new.version, lease, value };
+        let stored =
+            Stored { create: new.create, modified: self.revision, sub, version: new.version, lease, value: new.value };
         self.batch.put(&Key::Cur(key), stored.encode());
         let prev = match (before, &holder) {
-            (Some(before), Some(holder)) => Some(before.key_value(key.clone(), holder)),
+            (Some(before), Some(holder)) => Some(self.previous(key.clone(), &before, holder)),
             _ => {
                 count::created(self.batch, key);
                 None
@@ -156,7 +185,7 @@ impl<'b> Changes<'b> {
         let (mut kvs, mut bytes) = (Vec::with_capacity(held.len()), 0);
         for (key, holder) in keys.iter().zip(held) {
             let holder = holder.expect("a key that is to be deleted exists");
-            bytes += key.len() + holder.len() + DELETE_OVERHEAD;
+            bytes += delete_cost(key, &holder);
             kvs.push(self.delete_one(Bytes::clone(key), &holder));
             // This stops no later than the read did, so chunks are the same on all members.
             if bytes >= DELETE_BYTES {
@@ -184,7 +213,7 @@ impl<'b> Changes<'b> {
                 if bytes >= DELETE_BYTES {
                     return (victims, Some(range.at_or_above(Bytes::copy_from_slice(current.key()))));
                 }
-                bytes += current.key().len() + current.value().len() + DELETE_OVERHEAD;
+                bytes += delete_cost(current.key(), current.value());
                 victims.push((Bytes::copy_from_slice(current.key()), Bytes::copy_from_slice(current.value())));
                 current.next();
             }
@@ -197,7 +226,7 @@ impl<'b> Changes<'b> {
         let sub = self.log(Record { key: &key, new: None, before: Some(before) });
         self.batch.delete(&Key::Cur(&key));
         self.batch.put(&Key::Gone(&key), encode_gone(self.revision));
-        let prev = before.key_value(key, holder);
+        let prev = self.previous(key, &before, holder);
         if self.collecting {
             let kv = KeyValue { key: prev.key.clone(), mod_revision: self.revision.0, ..KeyValue::default() };
             self.record(Kind::Delete, sub, kv, Some(&prev));
@@ -205,10 +234,20 @@ impl<'b> Changes<'b> {
         prev
     }
 
+    fn previous(&self, key: Bytes, before: &Stored<'_>, holder: &Bytes) -> KeyValue {
+        if before.value.is_large() && !self.collecting && !self.returning_values {
+            return before.with_value(key, Bytes::new());
+        }
+        before.key_value(self.batch(), key, holder)
+    }
+
     /// Writes the change at the next sub-revision.
     fn log(&mut self, record: Record<'_>) -> Sub {
         let sub = self.next;
         log(self.batch, (self.revision, sub), record);
+        if let Some(before) = record.before {
+            large::supersede(self.batch, self.revision, before.value);
+        }
         self.next = sub.next();
         sub
     }
@@ -231,12 +270,17 @@ impl<'b> Changes<'b> {
         let mut found = None;
         let last = Revision(self.revision.0 - 1);
         let all_there = past::walk_one(self.batch, key, last, &mut |_, stored| {
-            found = Some(stored.with_value(key.clone(), Bytes::copy_from_slice(stored.value)));
+            found = Some(stored.with_value(key.clone(), stored.value.to_bytes(self.batch())));
             ControlFlow::Continue(())
         });
         all_there.expect("all changes of the current revision are present");
         found
     }
+}
+
+/// The bytes that deleting a key with this record of `cur` adds to a chunk.
+fn delete_cost(key: &[u8], record: &[u8]) -> usize {
+    key.len() + record.len() + Stored::decode(record).value.referenced_bytes() + DELETE_OVERHEAD
 }
 
 /// Writes a change to `log` and, if it is indexed, to `idx`.

@@ -13,7 +13,9 @@ use conclave_storage::{
 };
 
 use super::{
-    Change, KeyRange, Kind, Position, count, feed, lost_history,
+    Change, KeyRange, Kind, Position, count, feed,
+    large::Value,
+    lost_history,
     past::{self, MissingHistory},
     range::ReadRevision,
     value::{ChangePosition, NewVersion, Record, Stored, encode_gone},
@@ -39,23 +41,23 @@ pub fn visit_records(read: &impl Read, at: Position, order: Order, visit: &mut V
     let mut reported = || {
         let flow = match order {
             _ if at.compacted <= Revision::FIRST => ControlFlow::Continue(()),
-            Order::Any => old(read, at, &mut |position, key, stored| visit(change(position, key, stored)))?,
+            Order::Any => old(read, at, &mut |position, key, stored| visit(change(read, position, key, stored)))?,
             Order::Revisions { memory } => old_in_order(read, at, memory, visit)?,
         };
         if flow.is_break() {
             return Ok(());
         }
         feed::walk(read, at.compacted.max(Revision::FIRST).next(), at.revision, &mut |revision, sub, encoded| {
-            visit(feed::change(revision, sub, &Bytes::copy_from_slice(encoded), false))
+            visit(feed::change(read, revision, sub, &Bytes::copy_from_slice(encoded), false))
         })
     };
     reported().unwrap_or_else(|MissingHistory| lost_history(at, at.compacted));
 }
 
-fn change((revision, sub): ChangePosition, key: &[u8], stored: Option<Stored<'_>>) -> Change {
+fn change(read: &impl Read, (revision, sub): ChangePosition, key: &[u8], stored: Option<Stored<'_>>) -> Change {
     let key = Bytes::copy_from_slice(key);
     let (kind, kv) = match stored {
-        Some(stored) => (Kind::Put, stored.with_value(key, Bytes::copy_from_slice(stored.value))),
+        Some(stored) => (Kind::Put, stored.with_value(key, stored.value.to_bytes(read))),
         None => (Kind::Delete, KeyValue { key, mod_revision: revision.0, ..KeyValue::default() }),
     };
     Change { kind, sub, kv, prev: None }
@@ -84,7 +86,7 @@ fn old(read: &impl Read, at: Position, visit: &mut VisitOld<'_>) -> Result<Contr
 fn version(read: &impl Read, key: &[u8], revision: Revision) -> Result<Option<Change>, MissingHistory> {
     let mut found = None;
     past::walk_one(read, key, revision, &mut |key, stored| {
-        found = Some(change(stored.change_position(), key, Some(stored)));
+        found = Some(change(read, stored.change_position(), key, Some(stored)));
         ControlFlow::Continue(())
     })?;
     Ok(found)
@@ -114,7 +116,8 @@ fn old_in_order(
             ControlFlow::Continue(())
         })?;
         for (position, deleted, key) in earliest.into_sorted_vec() {
-            let found = if deleted { Some(change(position, &key, None)) } else { version(read, &key, at.compacted)? };
+            let found =
+                if deleted { Some(change(read, position, &key, None)) } else { version(read, &key, at.compacted)? };
             if visit(found.ok_or(MissingHistory)?).is_break() {
                 return Ok(ControlFlow::Break(()));
             }
@@ -144,7 +147,7 @@ impl Adoption {
     pub fn add(&mut self, batch: &mut Batch, Change { kind, sub, kv, .. }: &Change) -> LeaseId {
         let (key, revision, sub) = (&kv.key[..], Revision(kv.mod_revision), *sub);
         let (create, version, lease, value) =
-            (Revision(kv.create_revision), kv.version, LeaseId(kv.lease), &kv.value[..]);
+            (Revision(kv.create_revision), kv.version, LeaseId(kv.lease), Value::Inline(&kv.value));
         let holder = batch.get(&Key::Cur(key));
         let before = holder.as_deref().map(Stored::decode);
         let new = (*kind == Kind::Put).then_some(NewVersion { create, version, lease, value });

@@ -66,15 +66,16 @@ pub fn feed_within(
             chunk.next = revision.next();
             revision_bytes = 0;
         }
-        revision_bytes += size_of::<Change>() + encoded.len();
+        let loaded_bytes = encoded.len() + Record::decode(encoded).referenced_bytes();
+        revision_bytes += size_of::<Change>() + loaded_bytes;
         if revision_bytes > max_revision_bytes {
             chunk.changes.pop();
             chunk.next = revision;
             return ControlFlow::Break(());
         }
-        bytes += encoded.len();
+        bytes += loaded_bytes;
         let holder = Bytes::copy_from_slice(encoded);
-        let change = change(revision, sub, &holder, revision > at.compacted);
+        let change = change(read, revision, sub, &holder, revision > at.compacted);
         chunk.changes.last_mut().expect("a revision was begun above").1.push(change);
         ControlFlow::Continue(())
     })?;
@@ -100,13 +101,13 @@ pub fn changes_of(
     let mut sub = from;
     while log.valid() && log.key() == key(revision, sub) {
         let mut change =
-            change(revision, sub, &Bytes::copy_from_slice(log.value()), revision > view.position.compacted);
+            change(&view.view, revision, sub, &Bytes::copy_from_slice(log.value()), revision > view.position.compacted);
         // If the revision changed the key twice, watchers get the version from before the revision.
         if change.prev.take_if(|prev| prev.mod_revision == revision.0).is_some()
             && change.kv.create_revision != revision.0
         {
             past::walk_one(&view.view, &change.kv.key, Revision(revision.0 - 1), &mut |_, stored| {
-                change.prev = Some(stored.with_value(change.kv.key.clone(), Bytes::copy_from_slice(stored.value)));
+                change.prev = Some(stored.with_value(change.kv.key.clone(), stored.value.to_bytes(&view.view)));
                 ControlFlow::Continue(())
             })?;
         }
@@ -141,16 +142,16 @@ fn fill_prev_values(changes: &mut [Change]) {
     }
 }
 
-pub(super) fn change(revision: Revision, sub: Sub, holder: &Bytes, with_prev: bool) -> Change {
+pub(super) fn change(read: &impl Read, revision: Revision, sub: Sub, holder: &Bytes, with_prev: bool) -> Change {
     let record = Record::decode(holder);
     let key = share(holder, record.key);
-    let prev = record.before.filter(|_| with_prev).map(|before| before.key_value(key.clone(), holder));
+    let prev = record.before.filter(|_| with_prev).map(|before| before.key_value(read, key.clone(), holder));
     let mut kv = KeyValue { key, mod_revision: revision.0, ..KeyValue::default() };
     if let Some(new) = &record.new {
         kv.create_revision = new.create.0;
         kv.version = new.version;
         kv.lease = new.lease.0;
-        kv.value = share(holder, new.value);
+        kv.value = new.value.to_shared(read, holder);
     }
     Change { kind: record.kind(), sub, kv, prev }
 }

@@ -27,6 +27,7 @@ use super::{
     Position, Published,
     combine::combine,
     feed::walk,
+    large::{Loaded, Value},
     past::MissingHistory,
     query::KeyRange,
     range::ReadRevision,
@@ -117,7 +118,7 @@ fn hash_records(
     }
     let mut records = Records::default();
     walk(read, compacted.max(Revision::FIRST).next(), revision, &mut |revision, sub, encoded| {
-        hash = records.append_change(hash, revision, sub, &Record::decode(encoded));
+        hash = records.append_change(read, hash, revision, sub, &Record::decode(encoded));
         ControlFlow::Continue(())
     })?;
     Ok(HashKv { hash, compacted, revision })
@@ -160,7 +161,7 @@ fn append_versions(
                 if full {
                     smallest.pop();
                 }
-                let (crc, len) = records.digest_version(key, &stored);
+                let (crc, len) = records.digest_version(read, key, &stored);
                 smallest.push((position, crc, len));
             }
             ControlFlow::Continue(())
@@ -196,35 +197,35 @@ mod tag {
 }
 
 impl Records {
-    fn append_change(&mut self, hash: u32, revision: Revision, sub: Sub, record: &Record<'_>) -> u32 {
+    fn append_change(&mut self, read: &impl Read, hash: u32, revision: Revision, sub: Sub, record: &Record<'_>) -> u32 {
         let value = match &record.new {
-            Some(new) => self.put(record.key, revision, sub, new),
+            Some(new) => self.put(record.key, revision, sub, new).load(read),
             None => {
                 self.position(revision, sub);
                 self.head.push(b't');
                 self.key(record.key);
-                &[]
+                Loaded::Borrowed(&[])
             }
         };
-        [&self.head, value, &self.tail].into_iter().fold(hash, crc32c_append)
+        [&self.head[..], &value, &self.tail].into_iter().fold(hash, crc32c_append)
     }
 
-    fn digest_version(&mut self, key: &[u8], stored: &Stored<'_>) -> (u32, u32) {
+    fn digest_version(&mut self, read: &impl Read, key: &[u8], stored: &Stored<'_>) -> (u32, u32) {
         let Stored { create, modified, sub, version, lease, value } = *stored;
-        self.put(key, modified, sub, &NewVersion { create, version, lease, value });
-        let crc = [&self.head, value, &self.tail].into_iter().fold(0, crc32c_append);
+        let value = self.put(key, modified, sub, &NewVersion { create, version, lease, value }).load(read);
+        let crc = [&self.head[..], &value, &self.tail].into_iter().fold(0, crc32c_append);
         let len = self.head.len() + value.len() + self.tail.len();
         (crc, u32::try_from(len).expect("a request is far smaller than 4 GiB"))
     }
 
     /// Returns the value, which lies between head and tail.
-    fn put<'v>(&mut self, key: &[u8], revision: Revision, sub: Sub, new: &NewVersion<'v>) -> &'v [u8] {
+    fn put<'v>(&mut self, key: &[u8], revision: Revision, sub: Sub, new: &NewVersion<'v>) -> Value<'v> {
         self.position(revision, sub);
         self.key(key);
         number(&mut self.head, tag::CREATE_REVISION, new.create.0);
         number(&mut self.head, tag::MOD_REVISION, revision.0);
         number(&mut self.head, tag::VERSION, new.version);
-        length(&mut self.head, tag::VALUE, new.value);
+        length(&mut self.head, tag::VALUE, new.value.len());
         number(&mut self.tail, tag::LEASE, new.lease.0);
         new.value
     }
@@ -238,7 +239,7 @@ impl Records {
     }
 
     fn key(&mut self, key: &[u8]) {
-        length(&mut self.head, tag::KEY, key);
+        length(&mut self.head, tag::KEY, key.len());
         self.head.extend_from_slice(key);
     }
 }
@@ -255,9 +256,9 @@ fn number(out: &mut Vec<u8>, tag: u8, number: i64) {
     }
 }
 
-fn length(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
-    if !bytes.is_empty() {
+fn length(out: &mut Vec<u8>, tag: u8, bytes: usize) {
+    if bytes > 0 {
         out.push(tag);
-        super::value::put_varint(out, bytes.len() as u64);
+        super::value::put_varint(out, bytes as u64);
     }
 }

@@ -11,6 +11,7 @@
 //! - `idx`: user key, revision, sub → empty. Locates a change that superseded a version (`past`).
 //! - `gone`: user key → revision of its deletion. Serves historical lists.
 //! - `count`: end of a bucket → number of keys in it.
+//! - `val` and `superseded`: large values, and the revisions at which they can be deleted (`large`).
 //!
 //! # Invariants
 //!
@@ -43,13 +44,15 @@
 //!
 //! A view does not prevent history from being dropped. Historical reads, the feed and the hash therefore use
 //! [`read_past`] or [`hash_published`], which recheck the published compacted revision afterwards. Current reads use
-//! only `cur` and `count`, and stay valid in an old view indefinitely.
+//! only `cur`, `val` and `count`, and stay valid in an old view indefinitely.
 //!
 //! # Related modules
 //!
 //! `state` handles authorization, transactions and leases. `node` decides when to drop history, and `engine` drops it
 //! and encodes keys. `watch` notifies watchers, and `api` handles etcd's messages.
 
+mod large;
+mod large_check;
 mod value;
 
 mod past;
@@ -78,6 +81,8 @@ pub use count::count_all;
 pub use exchange::{Adoption, Order, visit_records};
 pub use feed::{FeedChunk, changes_of, feed, feed_within};
 pub use hash::{HashKv, hash_compaction, hash_kv, hash_published};
+pub use large::{LARGE_VALUE_BYTES, LARGE_VALUE_LEVEL, pending_release, release_values};
+pub use large_check::check_large_values;
 pub use query::{KeyRange, Query, Sort, SortTarget, Summary, Version, VersionRef};
 pub use range::{Measured, Sink, get, measure, range, range_into, read_chunk, read_chunk_while};
 

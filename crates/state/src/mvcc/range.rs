@@ -91,7 +91,7 @@ pub fn read_chunk_while(
 /// Current version of one key.
 pub fn get(read: &impl Read, key: &[u8]) -> Option<Version> {
     let bytes = read.get(&Key::Cur(key))?;
-    Some(Stored::decode(&bytes).key_value(Bytes::copy_from_slice(key), &bytes))
+    Some(Stored::decode(&bytes).key_value(read, Bytes::copy_from_slice(key), &bytes))
 }
 
 /// The size of a part of the key space.
@@ -199,7 +199,7 @@ impl ReadRevision {
         let mut seen = 0;
         let mut next = None;
         self.walk(read, &query.range, &mut |key, stored| {
-            if (seen == query.limit && query.limit > 0) || visit(project(query, key, stored)).is_break() {
+            if (seen == query.limit && query.limit > 0) || project(read, query, key, stored, &mut *visit).is_break() {
                 next = Some(Bytes::copy_from_slice(key));
                 return ControlFlow::Break(());
             }
@@ -224,7 +224,7 @@ impl ReadRevision {
                     return ControlFlow::Break(());
                 }
                 taken += 1;
-                flow = sink.push(project(query, key, stored));
+                flow = project(read, query, key, stored, |version| sink.push(version));
             }
             walked += 1;
             flow
@@ -253,7 +253,7 @@ impl ReadRevision {
             }
             walked += 1;
             if query.admits(stored.create, stored.modified) {
-                best.offer(key, stored);
+                best.offer(key, stored, &stored.value.load_if(query.reads_values(), read));
                 flow = sink.reserve(best.bytes());
             }
             flow
@@ -286,15 +286,22 @@ fn walk_current(read: &impl Read, range: &KeyRange, visit: &mut Visit<'_>) {
     }
 }
 
-fn project<'a>(query: &Query, key: &'a [u8], stored: Stored<'a>) -> VersionRef<'a> {
-    VersionRef {
+/// Visits the fields of a version that `query` asks for.
+fn project(
+    read: &impl Read,
+    query: &Query,
+    key: &[u8],
+    stored: Stored<'_>,
+    visit: impl FnOnce(VersionRef<'_>) -> ControlFlow<()>,
+) -> ControlFlow<()> {
+    visit(VersionRef {
         key,
         create: stored.create,
         modified: stored.modified,
         version: stored.version,
         lease: if query.includes_leases() { stored.lease } else { LeaseId::NONE },
-        value: if query.keys_only { &[] } else { stored.value },
-    }
+        value: &stored.value.load_if(!query.keys_only, read),
+    })
 }
 
 fn summary(count: u64, more: bool) -> Summary {

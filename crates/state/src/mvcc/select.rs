@@ -31,8 +31,7 @@ struct Row {
 }
 
 impl Row {
-    fn new(query: &Query, key: &[u8], stored: &Stored<'_>) -> Self {
-        let value = if query.reads_values() { stored.value } else { &[] };
+    fn new(key: &[u8], stored: &Stored<'_>, value: &[u8]) -> Self {
         let mut bytes = Vec::with_capacity(key.len() + value.len());
         bytes.extend_from_slice(key);
         bytes.extend_from_slice(value);
@@ -67,8 +66,8 @@ impl<'q> TopN<'q> {
         self.bytes
     }
 
-    pub(super) fn offer(&mut self, key: &[u8], stored: Stored<'_>) {
-        let (row, limit) = (Row::new(self.query, key, &stored), self.query.limit);
+    pub(super) fn offer(&mut self, key: &[u8], stored: Stored<'_>, value: &[u8]) {
+        let (row, limit) = (Row::new(key, &stored, value), self.query.limit);
         self.offered += 1;
         self.bytes += row.size();
         self.rows.push(row);

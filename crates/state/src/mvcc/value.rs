@@ -7,14 +7,18 @@
 use bytes::Bytes;
 use conclave_proto::mvccpb::KeyValue;
 use conclave_storage::{
-    engine::fatal,
+    engine::{Read, fatal},
     types::{LeaseId, Revision, Sub},
 };
 
-use super::Kind;
+use super::{Kind, large::Value};
 
-/// The only layout so far.
-const V1: u8 = 1;
+/// The layout of a record without references.
+pub(super) const V1: u8 = 1;
+/// Added to the layout byte if the record's [`Stored`] version holds a reference to a large value.
+const STORED_IS_LARGE: u8 = 1;
+/// Added to the layout byte if the record's [`NewVersion`] does.
+const NEW_IS_LARGE: u8 = 2;
 
 const CREATED: u8 = 0;
 const OVERWRITTEN: u8 = 1;
@@ -34,7 +38,7 @@ pub(super) struct Stored<'a> {
     pub(super) sub: Sub,
     pub(super) version: i64,
     pub(super) lease: LeaseId,
-    pub(super) value: &'a [u8],
+    pub(super) value: Value<'a>,
 }
 
 /// A change as stored in `log`. `new` is `None` for a delete. `before` is `None` for a creation and for all changes of
@@ -52,7 +56,7 @@ pub(super) struct NewVersion<'a> {
     pub(super) create: Revision,
     pub(super) version: i64,
     pub(super) lease: LeaseId,
-    pub(super) value: &'a [u8],
+    pub(super) value: Value<'a>,
 }
 
 impl<'a> Stored<'a> {
@@ -63,7 +67,7 @@ impl<'a> Stored<'a> {
 
     pub(super) fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(1 + self.len());
-        out.push(V1);
+        out.push(self.layout());
         self.write(&mut out);
         out.into()
     }
@@ -73,7 +77,12 @@ impl<'a> Stored<'a> {
     }
 
     pub(super) fn try_decode(bytes: &'a [u8]) -> Option<Self> {
-        Reader::v1(bytes)?.stored()
+        let (&layout, rest) = bytes.split_first()?;
+        Reader { rest }.stored(layout == V1 + STORED_IS_LARGE).filter(|stored| stored.layout() == layout)
+    }
+
+    fn layout(&self) -> u8 {
+        V1 + STORED_IS_LARGE * u8::from(self.value.is_large())
     }
 
     fn numbers(&self) -> [u64; 5] {
@@ -87,19 +96,19 @@ impl<'a> Stored<'a> {
     }
 
     fn len(&self) -> usize {
-        self.numbers().into_iter().map(varint_len).sum::<usize>() + self.value.len()
+        self.numbers().into_iter().map(varint_len).sum::<usize>() + self.value.encoded().len()
     }
 
     fn write(&self, out: &mut Vec<u8>) {
         for number in self.numbers() {
             put_varint(out, number);
         }
-        out.extend_from_slice(self.value);
+        out.extend_from_slice(self.value.encoded());
     }
 
     /// An owned version that shares the memory of `holder`, which `self` was decoded from.
-    pub(super) fn key_value(&self, key: Bytes, holder: &Bytes) -> KeyValue {
-        self.with_value(key, share(holder, self.value))
+    pub(super) fn key_value(&self, read: &impl Read, key: Bytes, holder: &Bytes) -> KeyValue {
+        self.with_value(key, self.value.to_shared(read, holder))
     }
 
     /// An owned version, `value` being a copy of its value.
@@ -120,19 +129,31 @@ impl<'a> Record<'a> {
         if self.new.is_some() { Kind::Put } else { Kind::Delete }
     }
 
+    /// The length of the large values that the record refers to.
+    pub(super) fn referenced_bytes(&self) -> usize {
+        self.new.map_or(0, |new| new.value.referenced_bytes())
+            + self.before.map_or(0, |before| before.value.referenced_bytes())
+    }
+
+    fn layout(&self) -> u8 {
+        let new_is_large = self.new.is_some_and(|new| new.value.is_large());
+        self.before.as_ref().map_or(V1, Stored::layout) + NEW_IS_LARGE * u8::from(new_is_large)
+    }
+
     pub(super) fn encode(&self) -> Bytes {
         let new = self.new.as_ref();
-        let numbers =
-            new.map(|new| [positive(new.create.0), positive(new.version), new.lease.0 as u64, new.value.len() as u64]);
+        let numbers = new.map(|new| {
+            [positive(new.create.0), positive(new.version), new.lease.0 as u64, new.value.encoded().len() as u64]
+        });
         let key_len = self.key.len() as u64;
         let len = 2
             + varint_len(key_len)
             + self.key.len()
             + numbers.iter().flatten().copied().map(varint_len).sum::<usize>()
-            + new.map_or(0, |new| new.value.len())
+            + new.map_or(0, |new| new.value.encoded().len())
             + self.before.as_ref().map_or(0, Stored::len);
         let mut out = Vec::with_capacity(len);
-        out.push(V1);
+        out.push(self.layout());
         out.push(match (new, &self.before) {
             (Some(_), None) => CREATED,
             (Some(_), Some(_)) => OVERWRITTEN,
@@ -145,7 +166,7 @@ impl<'a> Record<'a> {
             put_varint(&mut out, *number);
         }
         if let Some(new) = new {
-            out.extend_from_slice(new.value);
+            out.extend_from_slice(new.value.encoded());
         }
         if let Some(before) = &self.before {
             before.write(&mut out);
@@ -159,7 +180,8 @@ impl<'a> Record<'a> {
     }
 
     pub(super) fn try_decode(bytes: &'a [u8]) -> Option<Self> {
-        let mut reader = Reader::v1(bytes)?;
+        let (&layout, rest) = bytes.split_first()?;
+        let (mut reader, large) = (Reader { rest }, layout.checked_sub(V1)?);
         let kind = reader.byte()?;
         let key_len = usize::try_from(reader.varint()?).ok()?;
         let key = reader.take(key_len)?;
@@ -167,14 +189,20 @@ impl<'a> Record<'a> {
             CREATED | OVERWRITTEN => {
                 let (create, version, lease) = (reader.revision()?, reader.number()?, reader.lease()?);
                 let len = usize::try_from(reader.varint()?).ok()?;
-                Some(NewVersion { create, version, lease, value: reader.take(len)? })
+                let value = Value::decode(reader.take(len)?, large & NEW_IS_LARGE != 0)?;
+                Some(NewVersion { create, version, lease, value })
             }
             DELETED | DELETED_BARE => None,
             _ => return None,
         };
         let bare = matches!(kind, CREATED | DELETED_BARE);
-        let before = if bare { reader.rest.is_empty().then_some(None)? } else { Some(reader.stored()?) };
-        Some(Self { key, new, before })
+        let before = if bare {
+            reader.rest.is_empty().then_some(None)?
+        } else {
+            Some(reader.stored(large & STORED_IS_LARGE != 0)?)
+        };
+        let record = Self { key, new, before };
+        (record.layout() == layout).then_some(record)
     }
 }
 
@@ -288,14 +316,14 @@ impl<'a> Reader<'a> {
     }
 
     /// Decodes the remaining bytes as a version.
-    fn stored(mut self) -> Option<Stored<'a>> {
+    fn stored(mut self, is_large: bool) -> Option<Stored<'a>> {
         Some(Stored {
             create: self.revision()?,
             modified: self.revision()?,
             sub: Sub(u32::try_from(self.varint()?).ok()?),
             version: self.number()?,
             lease: self.lease()?,
-            value: self.rest,
+            value: Value::decode(self.rest, is_large)?,
         })
     }
 }
@@ -312,6 +340,7 @@ mod tests {
     use super::*;
 
     fn stored(value: &[u8]) -> Stored<'_> {
+        let value = Value::Inline(value);
         Stored { create: Revision(2), modified: Revision(300), sub: Sub(1), version: 7, lease: LeaseId(-1), value }
     }
 
@@ -328,7 +357,7 @@ mod tests {
 
     #[test]
     fn change_encoding_is_stable() {
-        let new = NewVersion { create: Revision(2), version: 8, lease: LeaseId(5), value: b"new" };
+        let new = NewVersion { create: Revision(2), version: 8, lease: LeaseId(5), value: Value::Inline(b"new") };
         let before = Stored { lease: LeaseId::NONE, ..stored(b"old") };
         let cases: [(Record<'_>, &[u8]); 4] = [
             (Record { key: b"k", new: None, before: None }, b"\x01\x03\x01k"),
@@ -342,6 +371,25 @@ mod tests {
         for (record, golden) in cases {
             assert_eq!(&record.encode()[..], golden, "layout 1 of `log` must be readable for ever");
             assert_eq!(Record::decode(golden), record);
+        }
+    }
+
+    #[test]
+    fn reference_encoding_is_stable() {
+        let reference = crate::mvcc::large::reference_to((Revision(300), Sub(1)), b"123456789");
+        assert_eq!(&reference, b"\0\0\0\0\0\0\x01\x2c\0\0\0\x01\0\0\0\x09\xe3\x06\x92\x83");
+        let large = Stored { value: Value::Large(&reference), ..stored(b"") };
+        assert_eq!(large.encode(), [&[2], &stored(&reference).encode()[1..]].concat());
+        assert_eq!(Stored::decode(&large.encode()), large);
+        let small = stored(&reference);
+        let change = |value, before| {
+            let new = NewVersion { create: Revision(2), version: 8, lease: LeaseId(5), value };
+            Record { key: b"k", new: Some(new), before: Some(before) }
+        };
+        for (layout, new, before) in [(2, small, large), (3, large, small), (4, large, large)] {
+            let record = change(new.value, before);
+            assert_eq!(record.encode(), [&[layout], &change(small.value, small).encode()[1..]].concat());
+            assert_eq!(Record::decode(&record.encode()), record);
         }
     }
 
@@ -367,7 +415,7 @@ mod tests {
 
     #[test]
     fn truncated_values_and_unknown_layouts_are_rejected() {
-        let new = NewVersion { create: Revision(2), version: 8, lease: LeaseId(5), value: b"" };
+        let new = NewVersion { create: Revision(2), version: 8, lease: LeaseId(5), value: Value::Inline(b"") };
         let record = Record { key: b"key", new: Some(new), before: Some(stored(b"")) }.encode();
         for cut in 0..record.len() {
             assert_eq!(Record::try_decode(&record[..cut]), None, "cut at {cut}");
@@ -377,7 +425,7 @@ mod tests {
             assert_eq!(Stored::try_decode(&current[..cut]), None, "cut at {cut}");
         }
         let mut later = current.to_vec();
-        later[0] = 2;
+        later[0] = 3;
         assert_eq!(Stored::try_decode(&later), None);
         assert_eq!(decode_number(b"\x01\x05\x00"), None, "nothing may follow a number");
         assert_eq!(Reader { rest: &[0xff; 11] }.varint(), None, "more than 64 bits");

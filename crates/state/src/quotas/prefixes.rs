@@ -22,6 +22,11 @@ impl Prefixes {
         Self { lengths: all.iter().map(Bytes::len).collect(), all }
     }
 
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
     /// Returns the prefixes that match `key`, shortest first.
     pub fn of<'k>(&self, key: &'k [u8]) -> impl Iterator<Item = &'k [u8]> {
         let heads = self.lengths.iter().map_while(|length| key.get(..*length));

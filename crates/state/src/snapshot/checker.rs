@@ -23,6 +23,7 @@ pub struct Checker {
     /// The bytes of an incomplete block, starting at offset `at`.
     pending: BytesMut,
     at: u64,
+    version: u32,
     digest: Digest,
     counts: [u64; Family::ALL.len()],
     /// The last record's family and key.
@@ -50,6 +51,7 @@ impl Checker {
             waits_for: Next::Head,
             pending: BytesMut::new(),
             at: 0,
+            version: format::VERSION,
             digest: Digest::new(),
             counts: [0; Family::ALL.len()],
             last: None,
@@ -89,12 +91,15 @@ impl Checker {
             match &self.waits_for {
                 Next::Head => {
                     let Some((meta, length)) = format::read_head(&self.pending)? else { return Ok(()) };
+                    self.version = format::version_of(&self.pending);
                     self.digest = Digest::of_head(&self.pending);
                     self.take(length);
                     self.waits_for = Next::Blocks(meta);
                 }
                 Next::Blocks(_) => {
-                    let Some(length) = format::block_length(&self.pending, self.at)? else { return Ok(()) };
+                    let Some(length) = format::block_length(self.version, &self.pending, self.at)? else {
+                        return Ok(());
+                    };
                     if self.pending.len() < length {
                         return Ok(());
                     }

@@ -24,8 +24,11 @@ use twox_hash::XxHash3_128;
 use super::SnapshotMeta;
 
 pub(super) const MAGIC: &[u8; 8] = b"CNCLVARC";
-/// The version written. All versions from 1 are readable, and differ only in their [`Digest`].
-pub(super) const VERSION: u32 = 2;
+/// The newest version. All versions from 1 are readable. Version 2 changed the [`Digest`], and 3 added the optional
+/// families.
+pub(super) const VERSION: u32 = 3;
+/// The version written while the optional families are empty, which members below feature level 3 can read.
+pub(super) const COMPATIBLE_VERSION: u32 = 2;
 pub(super) const HEAD_FIXED: usize = 48;
 /// Size of a block header.
 pub(super) const BLOCK_HEAD: usize = 16;
@@ -43,7 +46,15 @@ pub const MAX_CONF_STATE_BYTES: usize = 64 << 10;
 /// The family code of the footer.
 const END: u32 = u32::MAX;
 const DIGEST: usize = 20;
-const COUNTS: usize = 8 * Family::ALL.len();
+
+/// Returns the number of families that the footer of this version counts.
+pub(super) fn counted_families(version: u32) -> usize {
+    Family::ALL.iter().filter(|family| version > COMPATIBLE_VERSION || !family.is_optional()).count()
+}
+
+pub(super) fn version_of(head: &[u8]) -> u32 {
+    u32_at(head, 8)
+}
 
 /// Why a snapshot is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -82,7 +93,7 @@ impl Digest {
 
     /// Selects the digest by the header's version.
     pub(super) fn of_head(head: &[u8]) -> Self {
-        if u32_at(head, 8) == 1 { Self::Sha1(Sha1::new()) } else { Self::new() }
+        if version_of(head) == 1 { Self::Sha1(Sha1::new()) } else { Self::new() }
     }
 
     pub(super) fn update(&mut self, bytes: &[u8]) {
@@ -118,6 +129,9 @@ pub(super) fn family_code(family: Family) -> u32 {
         Family::Auth => 9,
         Family::Members => 10,
         Family::Meta => 11,
+        Family::Val => 12,
+        Family::Superseded => 13,
+        Family::Zk => 14,
     }
 }
 
@@ -125,11 +139,11 @@ fn family_of(code: u32) -> Option<Family> {
     Family::ALL.into_iter().find(|family| family_code(*family) == code)
 }
 
-pub(super) fn write_head(meta: &SnapshotMeta, out: &mut Vec<u8>) {
+pub(super) fn write_head(version: u32, meta: &SnapshotMeta, out: &mut Vec<u8>) {
     let start = out.len();
     let length = u32::try_from(meta.conf_state.len()).expect("a ConfState is small");
     out.extend_from_slice(MAGIC);
-    out.extend_from_slice(&VERSION.to_le_bytes());
+    out.extend_from_slice(&version.to_le_bytes());
     out.extend_from_slice(&length.to_le_bytes());
     let revision = u64::try_from(meta.revision.0).expect("revisions begin at 1");
     for number in [meta.cluster.0, meta.index.0, meta.term.0, revision] {
@@ -148,7 +162,7 @@ pub(super) fn read_head(bytes: &[u8]) -> Result<Option<(SnapshotMeta, usize)>, I
     if bytes.len() < HEAD_FIXED {
         return Ok(None);
     }
-    let version = u32_at(bytes, 8);
+    let version = version_of(bytes);
     if !(1..=VERSION).contains(&version) {
         return Err(InvalidSnapshot::Version(version));
     }
@@ -212,7 +226,7 @@ impl BlockWriter {
 }
 
 /// Encodes the snapshot's footer.
-pub(super) fn write_end(counts: &[u64; Family::ALL.len()], digest: Digest) -> Vec<u8> {
+pub(super) fn write_end(counts: &[u64], digest: Digest) -> Vec<u8> {
     let mut bytes = vec![0; BLOCK_HEAD];
     counts.iter().for_each(|count| bytes.extend_from_slice(&count.to_le_bytes()));
     bytes.extend_from_slice(&digest.finish());
@@ -242,16 +256,20 @@ pub(super) enum Block {
 
 /// Returns the next block's length including its header, or `None` if more bytes are needed. `at` is the offset for
 /// errors.
-pub(super) fn block_length(bytes: &[u8], at: u64) -> Result<Option<usize>, InvalidSnapshot> {
+pub(super) fn block_length(version: u32, bytes: &[u8], at: u64) -> Result<Option<usize>, InvalidSnapshot> {
     if bytes.len() < BLOCK_HEAD {
         return Ok(None);
     }
     let (length, code) = (u32_at(bytes, 0) as usize, u32_at(bytes, 4));
-    let fits = if code == END { length == COUNTS + DIGEST } else { length <= MAX_BLOCK && family_of(code).is_some() };
+    let fits = if code == END {
+        length == 8 * counted_families(version) + DIGEST
+    } else {
+        length <= MAX_BLOCK && family_of(code).is_some()
+    };
     if fits { Ok(Some(BLOCK_HEAD + length)) } else { Err(InvalidSnapshot::Block(at)) }
 }
 
-/// Parses `bytes` as exactly one block.
+/// Parses `bytes` as exactly one block, whose length [`block_length`] returned.
 pub(super) fn read_block(bytes: &Bytes, at: u64) -> Result<Block, InvalidSnapshot> {
     if checksum(bytes) != u32_at(bytes, 12) {
         return Err(InvalidSnapshot::Checksum(at));
@@ -262,14 +280,14 @@ pub(super) fn read_block(bytes: &Bytes, at: u64) -> Result<Block, InvalidSnapsho
         let family = family_of(code).ok_or(InvalidSnapshot::Block(at))?;
         return if count > 0 { Ok(Block::Records { family, count, body }) } else { Err(InvalidSnapshot::Block(at)) };
     }
-    if count != 0 || body.len() != COUNTS + DIGEST {
+    if count != 0 {
         return Err(InvalidSnapshot::Block(at));
     }
     let mut counts = [0; Family::ALL.len()];
-    for (slot, count) in counts.iter_mut().enumerate() {
-        *count = u64_at(&body, 8 * slot);
+    let (listed, &digest) = body.split_last_chunk().ok_or(InvalidSnapshot::Block(at))?;
+    for (count, bytes) in counts.iter_mut().zip(listed.chunks_exact(8)) {
+        *count = u64_at(bytes, 0);
     }
-    let digest = body[COUNTS..].try_into().expect("its length was checked");
     Ok(Block::End { counts, digest })
 }
 

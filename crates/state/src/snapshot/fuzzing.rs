@@ -92,6 +92,7 @@ fn seal(bytes: &mut [u8]) {
     let crc = crc32c::crc32c(&bytes[..at]);
     put(bytes, at, crc);
     at += 4;
+    let counted = format::counted_families(format::version_of(bytes));
     let mut counts = [0_u64; Family::ALL.len()];
     while at + format::BLOCK_HEAD <= bytes.len() {
         let [length, code, count] = [0, 4, 8].map(|field| format::u32_at(bytes, at + field));
@@ -101,10 +102,10 @@ fn seal(bytes: &mut [u8]) {
         }
         if let Some(family) = Family::ALL.into_iter().find(|family| format::family_code(*family) == code) {
             counts[family as usize] += u64::from(count);
-        } else if length as usize == 8 * counts.len() + 20 {
+        } else if length as usize == 8 * counted + 20 {
             let mut digest = format::Digest::of_head(bytes);
             digest.update(&bytes[..at]);
-            let body = counts.iter().flat_map(|count| count.to_le_bytes()).chain(digest.finish());
+            let body = counts[..counted].iter().flat_map(|count| count.to_le_bytes()).chain(digest.finish());
             bytes[at + format::BLOCK_HEAD..end].iter_mut().zip(body).for_each(|(slot, byte)| *slot = byte);
         }
         let crc = crc32c::crc32c(&bytes[at..at + 12]);

@@ -181,8 +181,8 @@ const FIRST_VERSION: &[u8] = include_bytes!("golden/archive-1");
 #[test]
 fn a_later_version_is_refused() {
     let mut bytes = tiny();
-    bytes[8] += 1;
-    assert_eq!(read(&bytes, 64), Err(InvalidSnapshot::Version(3)));
+    bytes[8] = 4;
+    assert_eq!(read(&bytes, 64), Err(InvalidSnapshot::Version(4)));
 }
 
 #[test]

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use conclave_storage::{
-    engine::{Family, Key, MetaKey, Sweep, View, droppable},
+    engine::{Family, Key, MetaKey, Read, Sweep, View, droppable},
     mutants::{self, Mutant},
     types::{Revision, Sub},
 };
@@ -130,6 +130,12 @@ impl SnapshotWriter {
         Some(Chunk { number, bytes: Bytes::copy_from_slice(&self.ready[..length]), last })
     }
 
+    /// Returns the oldest format version that can hold the view.
+    fn version(&self) -> u32 {
+        let is_used = |family: Family| family.is_optional() && self.view.scan(family, &[], None).valid();
+        if Family::ALL.into_iter().any(is_used) { format::VERSION } else { format::COMPATIBLE_VERSION }
+    }
+
     fn rewind(&mut self, to: u64) {
         let position = self.checkpoints.partition_point(|checkpoint| checkpoint.offset <= to);
         let checkpoint = &self.checkpoints[position - 1];
@@ -148,7 +154,7 @@ impl SnapshotWriter {
         let bytes = match std::mem::replace(&mut self.next, NextPart::Nothing) {
             NextPart::Head => {
                 let mut head = Vec::new();
-                format::write_head(&self.meta, &mut head);
+                format::write_head(self.version(), &self.meta, &mut head);
                 self.next = NextPart::Records { family: 0, after: None };
                 head
             }
@@ -156,7 +162,9 @@ impl SnapshotWriter {
                 Some(block) => block,
                 None => return true,
             },
-            NextPart::End => format::write_end(&self.counts, self.digest.clone()),
+            NextPart::End => {
+                format::write_end(&self.counts[..format::counted_families(self.version())], self.digest.clone())
+            }
             NextPart::Nothing => return false,
         };
         self.digest.update(&bytes);

@@ -30,6 +30,7 @@ pub(super) fn check_alarms(raised: ActiveAlarms, kind: &Kind) -> Result<(), Erro
         | Kind::LeaseRevoke(_)
         | Kind::LeaseExpire(_) => true,
         Kind::MemberPublish(_)
+        | Kind::ReleaseValues(_)
         | Kind::MemberAdd(_)
         | Kind::MemberRemove(_)
         | Kind::MemberUpdate(_)

@@ -235,6 +235,7 @@ impl State {
             let (header, command) = admit(index, entry)?;
             applied.request = header.request_id;
             let terms = Terms { proposed: Term(header.proposer_term), committed: term };
+            writer.level = header.required_level;
             writer.reply = self.recipients.budget(header.request_id, writer.reply_bytes);
             self.run(writer, &mut applied, &command, terms, &header, membership);
             // After the outcome was remembered: the limit is this member's own and must not reach the state.

@@ -70,6 +70,7 @@ impl<'a> Request<'a> {
             Kind::DeleteRange(r) => Self::DeleteRange(r),
             Kind::Txn(r) => Self::Txn(r),
             Kind::Compact(r) if r.automatic => Self::Open,
+            Kind::ReleaseValues(_) => Self::Open,
             Kind::LeaseGrant(_) => Self::AnyUser,
             Kind::LeaseRevoke(r) => Self::WriteLease(LeaseId(r.id)),
             // Members raise alarms without a caller. To clear one, they act as root.

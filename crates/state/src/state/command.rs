@@ -62,6 +62,7 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: Terms) -> Result<Re
         Kind::Txn(r) => txn::apply(work, r).map(Reply::Txn),
         Kind::Compact(r) if r.automatic && terms.are_two() => Ok(Reply::Done),
         Kind::Compact(r) => compact(work, Revision(r.revision)),
+        Kind::ReleaseValues(_) => Ok(release_values(work)),
         Kind::LeaseGrant(r) => lease_grant(work, r, terms),
         Kind::LeaseRevoke(r) => lease_revoke(work, r),
         Kind::LeaseExpire(r) => Ok(lease_expire(work, r, terms)),
@@ -178,15 +179,14 @@ fn set_quota(work: &mut Work<'_>, r: &entry::QuotaSet) -> Result<Reply, Error> {
 pub(super) fn put(work: &mut Work<'_>, r: &pb::PutRequest) -> pb::PutResponse {
     let mut prev_kv = None;
     if work.begin_op() {
-        let before = if r.ignore_value || r.ignore_lease {
+        prev_kv = if r.ignore_value || r.ignore_lease {
             let kept = mvcc::get(work.read(), &r.key).expect("it was checked that the key exists");
             let value = if r.ignore_value { &kept.value } else { &r.value };
             let lease = if r.ignore_lease { kept.lease } else { r.lease };
-            work.put(&r.key, value, LeaseId(lease))
+            work.put(&r.key, value, LeaseId(lease), r.prev_kv)
         } else {
-            work.put(&r.key, &r.value, LeaseId(r.lease))
+            work.put(&r.key, &r.value, LeaseId(r.lease), r.prev_kv)
         };
-        prev_kv = before.filter(|kv| r.prev_kv && work.reply_admits(kv));
     }
     work.end_op();
     pb::PutResponse { header: header(work.at().revision), prev_kv }
@@ -211,10 +211,20 @@ fn compact(work: &mut Work<'_>, revision: Revision) -> Result<Reply, Error> {
             next = mvcc::forget_replaced(work.batch(), compacted, first);
             work.write_if_full();
         }
+        // In the last batch of the entry, so that it runs once even if the entry is resumed after a crash.
+        work.release_values(compacted);
         work.compacted = Some(compacted);
     }
     work.end_op();
     Ok(Reply::Compact(pb::CompactionResponse { header: header(work.at().revision) }))
+}
+
+fn release_values(work: &mut Work<'_>) -> Reply {
+    if work.begin_op() {
+        work.release_values(work.at().compacted);
+    }
+    work.end_op();
+    Reply::Done
 }
 
 fn lease_grant(work: &mut Work<'_>, r: &entry::LeaseGrant, terms: Terms) -> Result<Reply, Error> {

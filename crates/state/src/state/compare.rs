@@ -60,7 +60,9 @@ pub(super) fn branch(txn: &pb::TxnRequest, held: bool) -> &[pb::RequestOp] {
 
 fn holds_for_key(read: &impl Read, at: Position, compare: &Compare) -> bool {
     let mut held = holds_without_keys(compare);
-    scan(read, at, KeyRange::One(compare.key.clone()), |version| {
+    // A query of keys only omits leases too.
+    let keys_only = !matches!(target(compare), Some(CompareTarget::Value | CompareTarget::Lease));
+    scan(read, at, &Query { keys_only, ..Query::all(KeyRange::One(compare.key.clone())) }, |version| {
         held = satisfies(compare, version);
         true
     });
@@ -73,8 +75,8 @@ fn holds_without_keys(compare: &Compare) -> bool {
 }
 
 /// Visits the keys of a range until `visit` returns false.
-fn scan(read: &impl Read, at: Position, range: KeyRange, mut visit: impl FnMut(&VersionRef<'_>) -> bool) {
-    let scanned = mvcc::read_chunk_while(read, at, &Query::all(range), &mut |version| {
+fn scan(read: &impl Read, at: Position, query: &Query, mut visit: impl FnMut(&VersionRef<'_>) -> bool) {
+    let scanned = mvcc::read_chunk_while(read, at, query, &mut |version| {
         if visit(&version) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     scanned.expect("the current revision is always readable");
@@ -120,7 +122,7 @@ fn failing(read: &impl Read, at: Position, txn: &pb::TxnRequest) -> BTreeSet<*co
             None => KeyRange::From(from.clone()),
         };
         if sweep.needs_keys() {
-            scan(read, at, range, |version| sweep.visit(version));
+            scan(read, at, &Query::all(range), |version| sweep.visit(version));
         }
     }
     compares.iter().zip(sweep.held).filter(|(_, held)| !held).map(|(compare, _)| ptr::from_ref(*compare)).collect()

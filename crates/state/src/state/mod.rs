@@ -115,7 +115,7 @@ pub use txn::{is_read_only, is_serializable, read_txn};
 pub use versions::check_downgrade;
 
 /// The highest feature level this program understands.
-pub const LEVEL: u32 = 2;
+pub const LEVEL: u32 = 3;
 
 /// One committed entry, decoded.
 #[derive(Clone, Debug)]

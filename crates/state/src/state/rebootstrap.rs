@@ -16,7 +16,7 @@ use crate::{
     alarm::ActiveAlarms,
     lease,
     members::{self, Configuration, Member},
-    mvcc::{Position, ReadView},
+    mvcc::{self, Position, ReadView},
     version::{self, AgreedVersions},
 };
 
@@ -48,6 +48,9 @@ pub fn record_action(key: &Key<'_>) -> RecordAction {
         // The TTL restarts, because clients could not renew in the meantime.
         Key::Lease(_) => RecordAction::Kept,
         Key::Quota(_) => RecordAction::Kept,
+        Key::Zk(_) => RecordAction::Kept,
+        // The new cluster releases the values that only history refers to.
+        Key::Val(_) | Key::Superseded { .. } => RecordAction::Kept,
         Key::Log { .. } | Key::Idx { .. } | Key::Gone(_) => RecordAction::History,
         // Removed IDs are dropped too, because the new IDs derive from new inputs.
         Key::Member(_) => RecordAction::Replaced,
@@ -57,6 +60,7 @@ pub fn record_action(key: &Key<'_>) -> RecordAction {
             MetaKey::Applied | MetaKey::Founders => RecordAction::Replaced,
             // Keep the feature level, which the records may need. The etcd cluster version is negotiated again.
             MetaKey::ClusterVersion => RecordAction::Replaced,
+            MetaKey::Releasing => RecordAction::Kept,
             // A complete state has no resume point.
             MetaKey::Resume => RecordAction::Dropped,
         },
@@ -120,6 +124,7 @@ impl State {
         params.members.iter().for_each(|member| members::put(&mut batch, member));
         members::put_initial_members(&mut batch, &initial_members);
         version::put_cluster(&mut batch, &agreed);
+        mvcc::release_values(&mut batch, self.settled.position.compacted, position.compacted, BATCH_RECORDS);
         batch.put(&Key::Meta(MetaKey::Applied), settled.encode());
         self.engine.write(batch);
         self.engine.flush();

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     auth::Issued,
     lease,
-    mvcc::{Change, Changes, Deleted, KeyRange, Position},
+    mvcc::{self, Change, Changes, Deleted, KeyRange, Position},
     quotas::Prefixes,
 };
 
@@ -35,6 +35,8 @@ pub(super) struct Limits {
     pub(super) events_bytes: usize,
     /// Size of the idempotency window. Must be equal on all members.
     pub(super) window_keys: u64,
+    /// Large values that one entry releases. Must be equal on all members.
+    pub(super) released_values: usize,
     /// Writes per `apply` call before a simulated crash.
     #[cfg(test)]
     pub(super) dies_after: Option<u32>,
@@ -46,6 +48,7 @@ impl Default for Limits {
             batch_bytes: 16 << 20,
             events_bytes: 16 << 20,
             window_keys: super::WINDOW_KEYS,
+            released_values: 10_000,
             #[cfg(test)]
             dies_after: None,
         }
@@ -64,6 +67,8 @@ pub(super) struct Writer {
     digest: u32,
     /// The prefixes that have a quota, as of the last entry.
     pub(super) prefixes: Arc<Prefixes>,
+    /// The feature level that the current entry requires.
+    pub(super) level: u32,
     /// For the response to the current entry. None: no client of this member waits for it.
     pub(super) reply: Option<ReplyBudget>,
     /// Held by the responses to the earlier entries of this call to apply.
@@ -83,6 +88,7 @@ impl Writer {
             watched,
             digest: 0,
             prefixes,
+            level: 1,
             reply: None,
             reply_bytes: 0,
             event_bytes: 0,
@@ -285,15 +291,36 @@ impl<'w> Work<'w> {
         reply.expect("options and revision were checked before the first write")
     }
 
-    /// Puts a key and moves it from its old lease to the new one. Returns the previous key-value.
-    pub(super) fn put(&mut self, key: &Bytes, value: &Bytes, lease: LeaseId) -> Option<KeyValue> {
+    /// Deletes the next large values that only history below `compacted` refers to.
+    pub(super) fn release_values(&mut self, compacted: Revision) {
+        let max = self.writer.limits.released_values;
+        mvcc::release_values(&mut self.writer.batch, self.settled.position.compacted, compacted, max);
+    }
+
+    /// Continues the revision. Replaced large values are read only for watchers, prefix quotas and `prev_kv`.
+    fn changes(&mut self, prev_kv: bool) -> Changes<'_> {
+        Changes::new(&mut self.writer.batch, self.revision, self.sub)
+            .collecting(matches!(self.events, RevisionChanges::Held { .. }))
+            .separating(self.writer.level >= mvcc::LARGE_VALUE_LEVEL)
+            .returning_values((prev_kv && self.writer.reply.is_some()) || !self.writer.prefixes.is_empty())
+    }
+
+    /// Takes the new change count and the events of [`Work::changes`].
+    fn record(&mut self, count: Sub, events: Vec<Change>) {
+        self.sub = count;
+        self.events.add(events, self.writer.limits.events_bytes);
+    }
+
+    /// Puts a key and moves it from its old lease to the new one. With `prev_kv`, returns the previous key-value if the
+    /// response has a budget for it.
+    pub(super) fn put(&mut self, key: &Bytes, value: &Bytes, lease: LeaseId, prev_kv: bool) -> Option<KeyValue> {
         self.written.puts += 1;
         self.written.put_bytes += (key.len() + value.len()) as u64;
-        let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).collecting(self.writer.watched);
+        let mut changes = self.changes(prev_kv);
         let before = changes.put(key, value, lease);
+        let (count, events) = (changes.count(), changes.take());
+        self.record(count, events);
         self.emptied.remove(key);
-        self.sub = changes.count();
-        self.events.add(changes.take(), self.writer.limits.events_bytes);
         self.writer.prefixes.changed(
             &mut self.writer.batch,
             key,
@@ -309,7 +336,7 @@ impl<'w> Work<'w> {
                 lease::attach(&mut self.writer.batch, lease, key);
             }
         }
-        before
+        before.filter(|kv| prev_kv && self.reply_admits(kv))
     }
 
     /// One delete operation: all keys of the range, with the count kept in the outcome. Returns the count, and with
@@ -317,7 +344,7 @@ impl<'w> Work<'w> {
     pub(super) fn delete(&mut self, range: &KeyRange, prev_kv: bool) -> (u64, Vec<KeyValue>) {
         let mut prev_kvs = Vec::new();
         self.count_delete();
-        let mut step = self.delete_step(range);
+        let mut step = self.delete_step(range, prev_kv);
         loop {
             let count = self.outcome.deleted.last_mut().expect("this delete is counted");
             *count += step.kvs.len() as u64;
@@ -328,7 +355,7 @@ impl<'w> Work<'w> {
                 return (so_far, prev_kvs);
             };
             self.write_if_full();
-            step = self.delete_step(&rest);
+            step = self.delete_step(&rest, prev_kv);
         }
     }
 
@@ -348,12 +375,14 @@ impl<'w> Work<'w> {
     }
 
     /// Deletes one step's worth of keys from the range and detaches them from their leases.
-    fn delete_step(&mut self, range: &KeyRange) -> Deleted {
-        let mut changes = Changes::new(&mut self.writer.batch, self.revision, self.sub).collecting(self.writer.watched);
-        let step = changes.delete_parts(range, self.emptied.gaps(range));
-        self.written.deletes += changes.count().0 - self.sub.0;
-        self.sub = changes.count();
-        self.events.add(changes.take(), self.writer.limits.events_bytes);
+    fn delete_step(&mut self, range: &KeyRange, prev_kv: bool) -> Deleted {
+        let emptied = std::mem::take(&mut self.emptied);
+        let mut changes = self.changes(prev_kv);
+        let step = changes.delete_parts(range, emptied.gaps(range));
+        let (count, events) = (changes.count(), changes.take());
+        self.emptied = emptied;
+        self.written.deletes += count.0 - self.sub.0;
+        self.record(count, events);
         self.detach(&step.kvs);
         step
     }
@@ -363,12 +392,11 @@ impl<'w> Work<'w> {
         let keys: Vec<_> = held.iter().map(|(_, key)| key).collect();
         let mut rest = held;
         while !rest.is_empty() {
-            let mut changes =
-                Changes::new(&mut self.writer.batch, self.revision, self.sub).collecting(self.writer.watched);
+            let mut changes = self.changes(false);
             let kvs = changes.delete_each(&keys[keys.len() - rest.len()..]);
-            self.written.deletes += changes.count().0 - self.sub.0;
-            self.sub = changes.count();
-            self.events.add(changes.take(), self.writer.limits.events_bytes);
+            let (count, events) = (changes.count(), changes.take());
+            self.written.deletes += count.0 - self.sub.0;
+            self.record(count, events);
             self.detach(&kvs);
             for ((id, _), kv) in rest.iter().zip(&kvs) {
                 assert_eq!(kv.lease, id.0, "a key attached to a lease does not refer to that lease");

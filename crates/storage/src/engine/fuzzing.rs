@@ -29,6 +29,8 @@ fn order(a: &Key<'_>, b: &Key<'_>) -> Option<Ordering> {
         (Key::Idx { key: a, revision: c, sub: e }, Key::Idx { key: b, revision: d, sub: f }) => {
             (a, c, e).cmp(&(b, d, f))
         }
+        (Key::Val(a), Key::Val(b)) => a.cmp(b),
+        (Key::Superseded { revision: a, value: c }, Key::Superseded { revision: b, value: d }) => (a, c).cmp(&(b, d)),
         (Key::Lease(a), Key::Lease(b)) => a.cmp(b),
         (Key::LeaseKey { lease: a, key: c }, Key::LeaseKey { lease: b, key: d }) => (a, c).cmp(&(b, d)),
         (Key::RequestAge(a), Key::RequestAge(b)) => a.cmp(b),

@@ -21,11 +21,14 @@ pub enum Family {
     Auth,
     Members,
     Meta,
+    Val,
+    Superseded,
+    Zk,
 }
 
 impl Family {
     /// All families, in the order in which `as usize` numbers them.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 14] = [
         Self::Cur,
         Self::Log,
         Self::Idx,
@@ -37,7 +40,17 @@ impl Family {
         Self::Auth,
         Self::Members,
         Self::Meta,
+        Self::Val,
+        Self::Superseded,
+        Self::Zk,
     ];
+
+    /// Whether the family is created only by its first write. These need feature level 3, and a version that does not
+    /// know a family cannot open a store that has it.
+    #[must_use]
+    pub fn is_optional(self) -> bool {
+        self > Self::Meta
+    }
 
     /// The name on disk.
     #[must_use]
@@ -54,6 +67,9 @@ impl Family {
             Self::Auth => "auth",
             Self::Members => "members",
             Self::Meta => "meta",
+            Self::Val => "val",
+            Self::Superseded => "superseded",
+            Self::Zk => "zk",
         }
     }
 }
@@ -104,6 +120,36 @@ pub enum Key<'a> {
     MemberVersion(MemberId),
     /// The quota for a prefix of user keys.
     Quota(&'a [u8]),
+    /// A large value, which `cur` and `log` refer to.
+    Val(ValueId),
+    /// No read at or above `revision` needs `value`.
+    Superseded {
+        revision: Revision,
+        value: ValueId,
+    },
+    /// A record of the ZooKeeper tree, which encodes its own keys.
+    Zk(&'a [u8]),
+}
+
+/// Identifies a large value by the change that wrote it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ValueId {
+    pub revision: Revision,
+    pub sub: Sub,
+    /// The value's length, which tells the engine how much a delete frees.
+    pub bytes: u32,
+}
+
+impl ValueId {
+    fn encode(self) -> Vec<u8> {
+        [&position(self.revision, self.sub)[..], &self.bytes.to_be_bytes()].concat()
+    }
+
+    fn decode(encoded: &[u8]) -> Option<Self> {
+        let (position, bytes) = encoded.split_last_chunk()?;
+        let (rest, revision, sub) = split_position(position)?;
+        rest.is_empty().then_some(Self { revision, sub, bytes: u32::from_be_bytes(*bytes) })
+    }
 }
 
 /// The keys of [`Family::Meta`].
@@ -117,10 +163,12 @@ pub enum MetaKey {
     ClusterVersion,
     /// The cluster's initial members.
     Founders,
+    /// Where the deletion of compacted large values continues. Absent when none is left.
+    Releasing,
 }
 
 impl MetaKey {
-    const ALL: [Self; 4] = [Self::Applied, Self::Resume, Self::ClusterVersion, Self::Founders];
+    const ALL: [Self; 5] = [Self::Applied, Self::Resume, Self::ClusterVersion, Self::Founders, Self::Releasing];
 
     fn name(self) -> &'static [u8] {
         match self {
@@ -128,6 +176,7 @@ impl MetaKey {
             Self::Resume => b"resume",
             Self::ClusterVersion => b"cluster_version",
             Self::Founders => b"founders",
+            Self::Releasing => b"releasing",
         }
     }
 }
@@ -170,6 +219,9 @@ impl<'a> Key<'a> {
             Self::AuthStatus | Self::User(_) | Self::Role(_) => Family::Auth,
             Self::Member(_) => Family::Members,
             Self::Meta(_) | Self::Alarm { .. } | Self::MemberVersion(_) | Self::Quota(_) => Family::Meta,
+            Self::Val(_) => Family::Val,
+            Self::Superseded { .. } => Family::Superseded,
+            Self::Zk(_) => Family::Zk,
         }
     }
 
@@ -182,7 +234,7 @@ impl<'a> Key<'a> {
     /// Like `encode`, but borrows where possible.
     pub fn bytes(&self) -> Cow<'_, [u8]> {
         match self {
-            Self::Cur(key) | Self::Gone(key) | Self::Count(key) => Cow::Borrowed(key),
+            Self::Cur(key) | Self::Gone(key) | Self::Count(key) | Self::Zk(key) => Cow::Borrowed(key),
             Self::Log { revision, sub } => Cow::Owned(position(*revision, *sub).to_vec()),
             Self::Idx { key, revision, sub } => {
                 let mut bytes = Self::idx_prefix(key);
@@ -201,6 +253,10 @@ impl<'a> Key<'a> {
             Self::Alarm { kind, member } => Cow::Owned([ALARM, &sortable(*kind), &member.0.to_be_bytes()].concat()),
             Self::MemberVersion(member) => Cow::Owned([MEMBER_VERSION, &member.0.to_be_bytes()].concat()),
             Self::Quota(prefix) => Cow::Owned([QUOTA, prefix].concat()),
+            Self::Val(value) => Cow::Owned(value.encode()),
+            Self::Superseded { revision, value } => {
+                Cow::Owned([&revision.0.to_be_bytes()[..], &value.encode()].concat())
+            }
         }
     }
 
@@ -240,6 +296,9 @@ impl<'a> Key<'a> {
             Family::Cur => Some(Self::Cur(bytes)),
             Family::Gone => Some(Self::Gone(bytes)),
             Family::Count => Some(Self::Count(bytes)),
+            Family::Zk => Some(Self::Zk(bytes)),
+            Family::Val => ValueId::decode(bytes).map(Self::Val),
+            Family::Superseded => superseded(bytes),
             Family::Log => split_position(bytes)
                 .filter(|(rest, ..)| rest.is_empty())
                 .map(|(_, revision, sub)| Self::Log { revision, sub }),
@@ -272,6 +331,12 @@ impl<'a> Key<'a> {
         };
         key.ok_or(malformed)
     }
+}
+
+fn superseded(bytes: &[u8]) -> Option<Key<'_>> {
+    let (revision, value) = bytes.split_first_chunk()?;
+    let revision = Revision(i64::try_from(u64::from_be_bytes(*revision)).ok()?);
+    Some(Key::Superseded { revision, value: ValueId::decode(value)? })
 }
 
 fn alarm(bytes: &[u8]) -> Option<Key<'_>> {

@@ -190,7 +190,10 @@ impl Backend for MemoryEngine {
     }
 
     fn logical_bytes(&self) -> u64 {
-        self.size().on_disk / 2
+        let all = self.size().on_disk;
+        let state = self.lock();
+        let large = state.families[Family::Val as usize].values().filter_map(|versions| at(versions, state.sequence));
+        all.midpoint(large.map(|value| value.len() as u64).sum())
     }
 
     fn size(&self) -> Size {

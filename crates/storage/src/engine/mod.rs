@@ -65,7 +65,7 @@ pub use batch::Batch;
 pub use cursor::Cursor;
 pub use error::{EXIT_STORE, OpenError, corruption_report, exit_on_corruption, fatal, set_report_dir};
 pub use history::droppable;
-pub use key::{Family, Key, Malformed, MetaKey};
+pub use key::{Family, Key, Malformed, MetaKey, ValueId};
 pub use memory::{MemoryCounts, MemoryEngine};
 pub use sweep::Sweep;
 
@@ -264,6 +264,7 @@ impl Engine {
     ///
     /// A version is stored at most twice: in the change that made it, and either as the current value or in the change that
     /// replaced it. So both half of the store and the current values alone are lower bounds, and this is the higher one.
+    /// Large values are stored once, and count in full.
     #[must_use]
     pub fn logical_bytes(&self) -> u64 {
         self.backend.logical_bytes()

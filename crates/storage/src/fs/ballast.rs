@@ -22,6 +22,12 @@ impl Ballast {
         Self(dir.join(FILE))
     }
 
+    /// Returns the file's size, or 0 if there is none.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        std::fs::metadata(&self.0).map_or(0, |meta| meta.len())
+    }
+
     /// Deletes the file. Returns whether it existed.
     pub fn release(&self) -> bool {
         std::fs::remove_file(&self.0).is_ok()
@@ -30,7 +36,7 @@ impl Ballast {
     /// Reserves `bytes` unless already reserved, and returns whether it created the file. Does nothing if the file
     /// system cannot preallocate.
     pub fn make(&self, bytes: u64) -> bool {
-        if bytes == 0 || std::fs::metadata(&self.0).is_ok_and(|meta| meta.len() == bytes) || self.is_in_memory() {
+        if bytes == 0 || self.bytes() == bytes || self.is_in_memory() {
             return false;
         }
         // Remove a file of another size, or one left incomplete by a crash.

@@ -17,7 +17,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rustix::fs::Advice;
+use rustix::{
+    fs::{Advice, FallocateFlags},
+    io::Errno,
+};
 
 use self::ballast::Ballast;
 
@@ -44,6 +47,12 @@ pub trait LogIo: Send + Sync + 'static {
     /// Syncs the file's data and the metadata needed to read it. Never retry after a failure: the kernel may have
     /// dropped the dirty pages and would then report success.
     fn sync_data(&self, file: &Self::File) -> io::Result<()>;
+
+    /// Extends the file over `bytes` without writing them: they are reserved and read as zeros. Durable only after
+    /// [`LogIo::sync_data`]. Returns false if the file system cannot do that.
+    fn allocate(&self, _file: &Self::File, _bytes: Range<u64>) -> io::Result<bool> {
+        Ok(false)
+    }
 
     /// Hints that these synced bytes will not be read soon and may be evicted from the page cache.
     fn uncache(&self, _file: &Self::File, _bytes: Range<u64>) {}
@@ -167,6 +176,14 @@ impl LogIo for RealIo {
             return Ok(());
         }
         Ok(rustix::fs::fdatasync(file)?)
+    }
+
+    fn allocate(&self, file: &File, bytes: Range<u64>) -> io::Result<bool> {
+        match rustix::fs::fallocate(file, FallocateFlags::empty(), bytes.start, bytes.end - bytes.start) {
+            Ok(()) => Ok(true),
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::INTR) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
     }
 
     fn uncache(&self, file: &File, bytes: Range<u64>) {

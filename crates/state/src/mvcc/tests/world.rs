@@ -17,6 +17,8 @@ use crate::mvcc::{
     hash::hash_in_passes, range,
 };
 
+const LENGTHS: [usize; 7] = [0, 0, 1, 1, 2, 2, crate::mvcc::LARGE_VALUE_BYTES];
+
 /// One operation of a revision.
 #[derive(Clone, Debug)]
 pub(super) enum Op {
@@ -58,7 +60,11 @@ impl World {
     fn ops(&mut self) -> Vec<Op> {
         let number = self.rng.random_range(1..=3);
         let mut op = || match self.rng.random_bool(0.7) {
-            true => Op::Put(self.key(), vec![b'v'; self.rng.random_range(0..3)], self.rng.random_range(-1..2)),
+            true => Op::Put(
+                self.key(),
+                vec![b'v'; LENGTHS[self.rng.random_range(0..LENGTHS.len())]],
+                self.rng.random_range(-1..2),
+            ),
             false => Op::Delete(self.key_range()),
         };
         (0..number).map(|_| op()).collect()

@@ -11,6 +11,8 @@ mod guards;
 mod idempotency;
 pub mod install;
 mod language;
+#[cfg(test)]
+mod large_values;
 mod model;
 #[cfg(test)]
 mod nesting;

@@ -21,7 +21,8 @@ use crate::{
 };
 
 /// Limits that put every operation in its own batch.
-const TINY: Limits = Limits { batch_bytes: 1, events_bytes: 16 << 20, window_keys: 3, dies_after: None };
+const TINY: Limits =
+    Limits { batch_bytes: 1, events_bytes: 16 << 20, window_keys: 3, released_values: 10_000, dies_after: None };
 
 /// A world with some keys, some of them big enough that one deletion takes several steps.
 fn prepared() -> World {

@@ -15,27 +15,12 @@ use crate::{
     mvcc::{self, KeyRange, ReadView},
 };
 
-/// All families, so that two stores can be compared byte for byte.
-pub(super) const FAMILIES: [Family; 11] = [
-    Family::Cur,
-    Family::Log,
-    Family::Idx,
-    Family::Gone,
-    Family::Count,
-    Family::Leases,
-    Family::LeaseKeys,
-    Family::Requests,
-    Family::Auth,
-    Family::Members,
-    Family::Meta,
-];
-
 pub(super) type Dump = Vec<(Family, Vec<u8>, Vec<u8>)>;
 
 /// Everything in the store, in order.
 pub(super) fn dump(read: &impl Read) -> Dump {
     let mut all = Vec::new();
-    for family in FAMILIES {
+    for family in Family::ALL {
         let mut cursor = read.scan(family, &[], None);
         while cursor.valid() {
             all.push((family, cursor.key().to_vec(), cursor.value().to_vec()));
