@@ -5,8 +5,8 @@
 //!
 //! # Files
 //!
-//! `hard-state` holds the term, vote and first and last segment generations in two slots. Each `*.seg` file is a 64 MiB
-//! segment with a header and records (see `record.rs`, `segment.rs` and `docs/disk-format.md`). Checksums are chained
+//! `hard-state` holds the term, vote and first and last segment generations in two slots. Each `*.seg` file is a segment
+//! of 4 to 64 MiB with a header and records (see `record.rs`, `segment.rs` and `docs/disk-format.md`). Checksums are chained
 //! through all records and headers: each covers the previous one. An obsolete segment file is reused under a new
 //! generation.
 //!

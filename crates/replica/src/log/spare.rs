@@ -2,12 +2,16 @@
 //!
 //! A segment overwrites existing bytes, so a sync need not update the file's length or extents. A recycled file is
 //! ready as is. A new one is zero-filled in chunks while the current segment fills, so no batch waits for all of it.
+//! While batches are large, the chunks are only allocated: zeros would double the bytes written, and the extent update
+//! is a small part of such a sync.
+//!
+//! The first segment is small, and each one doubles up to the configured size, so that a short log takes little space.
 //!
 //! A full disk during zero-filling stops the log only when the file is needed and no ballast is left
 //! ([`LogIo::free_space`]). A *sync* that fails for lack of space is as fatal as any other, because data was written
 //! before it.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{collections::VecDeque, io, ops::Range, sync::Arc};
 
 use conclave_storage::fs::LogIo;
 
@@ -21,9 +25,20 @@ const CHUNK: u64 = 1024 * 1024;
 /// two segments.
 const KEEP: usize = 2;
 
+pub(super) const FIRST_SEGMENT_BYTES: u64 = 4 << 20;
+
+/// The average batch size from which new files are allocated instead of zero-filled.
+const LARGE_BATCH_BYTES: u64 = 4 << 10;
+
 pub(super) struct Spares<I: LogIo> {
     io: Arc<I>,
+    max_size: u64,
+    /// The size of the next segment.
     size: u64,
+    /// How many times larger it is than the active one, at most 2.
+    growth: u64,
+    /// A moving average of the bytes per sync.
+    batch_bytes: u64,
     /// Oldest first; each has at least `size` bytes.
     ready: VecDeque<Arc<SegmentFile<I::File>>>,
     /// The file being zero-filled, and its length so far.
@@ -35,13 +50,35 @@ pub(super) struct Spares<I: LogIo> {
 
 impl<I: LogIo> Spares<I> {
     pub(super) fn new(io: Arc<I>, size: u64, next_slot: u64) -> Self {
-        Self { io, size, ready: VecDeque::new(), partial: None, next_slot, unzeroed_bytes: 0 }
+        Self {
+            io,
+            size,
+            max_size: size,
+            growth: 1,
+            batch_bytes: 0,
+            ready: VecDeque::new(),
+            partial: None,
+            next_slot,
+            unzeroed_bytes: 0,
+        }
+    }
+
+    pub(super) fn next_size(&self) -> u64 {
+        self.size
+    }
+
+    /// Sizes the next segment for an active one of `active_size` bytes.
+    pub(super) fn follow(&mut self, active_size: u64) {
+        self.size = (2 * active_size).max(FIRST_SEGMENT_BYTES).min(self.max_size);
+        self.growth = if self.size > active_size { 2 } else { 1 };
     }
 
     /// Keeps an unused segment file as a spare, or deletes it.
     pub(super) fn recycle(&mut self, file: Arc<SegmentFile<I::File>>) -> Result<(), LogFailed> {
         let len = self.io.len(&file.file).map_err(|source| LogFailed::new("measure", &file.name, source))?;
-        if len == self.size && self.ready.len() < KEEP {
+        // A second spare would be too small once the size has doubled.
+        let keep = if self.size == self.max_size { KEEP } else { usize::from(self.partial.is_none()) };
+        if len == self.size && self.ready.len() < keep {
             self.ready.push_back(file);
             return Ok(());
         }
@@ -51,8 +88,9 @@ impl<I: LogIo> Spares<I> {
 
     /// Records bytes appended to the log.
     pub(super) fn record_appended(&mut self, bytes: u64) {
+        self.batch_bytes = (7 * self.batch_bytes + bytes) / 8;
         if self.ready.is_empty() {
-            self.unzeroed_bytes += bytes;
+            self.unzeroed_bytes += bytes * self.growth;
         }
     }
 
@@ -89,10 +127,10 @@ impl<I: LogIo> Spares<I> {
         let file = self.take()?;
         let mut filled = self.size;
         while filled < size {
-            let zeros = vec![0; usize::try_from(CHUNK.min(size - filled)).expect("a chunk fits memory")];
-            let written = self.io.write_at(&file.file, filled, &zeros);
+            let end = size.min(filled + CHUNK);
+            let written = self.extend(&file.file, filled..end);
             match written.map_err(|source| LogFailed::new("fill", &file.name, source)) {
-                Ok(()) => filled += zeros.len() as u64,
+                Ok(_) => filled = end,
                 Err(failed) if failed.is_full() && self.io.free_space() => {}
                 Err(failed) => return Err(failed),
             }
@@ -110,21 +148,36 @@ impl<I: LogIo> Spares<I> {
             None => (self.create()?, 0),
         };
         let chunk = CHUNK.min(self.size - filled);
-        let zeros = vec![0; usize::try_from(chunk).expect("a chunk fits memory")];
-        if let Err(source) = self.io.write_at(&file.file, filled, &zeros) {
-            // Keep the file, so that this chunk can be retried.
-            let failed = LogFailed::new("fill", &file.name, source);
-            self.partial = Some((file, filled));
-            return Err(failed);
+        let zeroed = match self.extend(&file.file, filled..filled + chunk) {
+            Ok(zeroed) => zeroed,
+            Err(source) => {
+                // Keep the file, so that this chunk can be retried.
+                let failed = LogFailed::new("fill", &file.name, source);
+                self.partial = Some((file, filled));
+                return Err(failed);
+            }
+        };
+        // Sync each chunk of zeros. One sync of the whole file would stall the log's own syncs.
+        if zeroed || filled + chunk == self.size {
+            self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
+            // The zeros are cached in large pages, each of which a small write would mark dirty as a whole.
+            self.io.uncache(&file.file, filled..filled + chunk);
         }
-        // Sync each chunk. One sync of the whole file would stall the log's own syncs.
-        self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
         if filled + chunk == self.size {
             self.ready.push_back(Arc::new(file));
         } else {
             self.partial = Some((file, filled + chunk));
         }
         Ok(())
+    }
+
+    /// Extends the file over one chunk. Returns whether that took writing zeros.
+    fn extend(&self, file: &I::File, chunk: Range<u64>) -> io::Result<bool> {
+        if self.batch_bytes >= LARGE_BATCH_BYTES && self.io.allocate(file, chunk.clone())? {
+            return Ok(false);
+        }
+        let zeros = vec![0; usize::try_from(chunk.end - chunk.start).expect("a chunk fits memory")];
+        self.io.write_at(file, chunk.start, &zeros).map(|()| true)
     }
 
     fn create(&mut self) -> Result<SegmentFile<I::File>, LogFailed> {

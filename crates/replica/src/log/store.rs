@@ -17,14 +17,13 @@ use super::{
     record::{self, Meta},
     recover::{self, TornTail, ValidatedLog},
     segment::{Header, PAGE, RECORDS, SyncWatermark},
-    spare::Spares,
+    spare::{FIRST_SEGMENT_BYTES, Spares},
 };
 
 /// How a log is opened.
 #[derive(Clone, Copy, Debug)]
 pub struct LogOptions {
-    /// Bytes of a segment file, its head included. Takes effect from the next segment on. A larger entry gets a segment of
-    /// its own size.
+    /// The size to which segment files grow, their head included. A larger entry gets a segment of its own size.
     pub segment_bytes: u64,
     /// The data directory's random incarnation. Files with a different one are rejected.
     pub log_id: u64,
@@ -59,7 +58,6 @@ pub struct Recovered {
 /// The raft log of one member. Its reading side is [`LogReader`].
 pub struct LogStore<I: LogIo> {
     io: Arc<I>,
-    segment_bytes: u64,
     shared: Arc<Shared<I>>,
     hard: HardStateFile<I>,
     spares: Spares<I>,
@@ -102,7 +100,7 @@ impl<I: LogIo> LogStore<I> {
             if options.must_exist {
                 return Err(OpenError::Missing);
             }
-            recover::create(&io, options.log_id, size)?;
+            recover::create(&io, options.log_id, size.min(FIRST_SEGMENT_BYTES))?;
         }
         let validated = recover::validate(&io, options.log_id)?;
         Ok(Self::begin_epoch(io, size, validated)?)
@@ -129,7 +127,6 @@ impl<I: LogIo> LogStore<I> {
             spares: Spares::new(Arc::clone(&io), segment_bytes, next_slot),
             shared: Arc::new(Shared::new(Arc::clone(&io), index, skipped)),
             io,
-            segment_bytes,
             hard,
             active: Active { header: active, file, end, chain, watermark },
             next_generation,
@@ -139,6 +136,7 @@ impl<I: LogIo> LogStore<I> {
         };
         let repaired_hard_state = store.hard.was_damaged();
         store.hard.save(|slot| slot.epoch += 1)?;
+        store.spares.follow(active.size);
         for file in free {
             store.spares.recycle(file)?;
         }
@@ -147,6 +145,8 @@ impl<I: LogIo> LogStore<I> {
         store.io.sync_dir().map_err(|source| LogFailed::new("sync", "the log directory", source))?;
         store.rewrite()?;
         store.io.sync_data(&store.active.file.file).map_err(|source| store.active.failed("sync", source))?;
+        // Reading the segment cached it in large pages, each of which a small write would mark dirty as a whole.
+        store.io.uncache(&store.active.file.file, 0..active.size);
         if store.remaining_capacity() < record::OPENED_LEN {
             store.roll(record::OPENED_LEN)?;
         }
@@ -255,7 +255,7 @@ impl<I: LogIo> LogStore<I> {
         self.active.watermark.end < self.active.end
     }
 
-    /// Zero-fills up to 1 MiB of the next segment per MiB appended. Call after acknowledging a batch. Without it the
+    /// Prepares up to 1 MiB of the next segment if that is due. Call after acknowledging a batch. Without it the
     /// store still works, but some batches stall.
     ///
     /// # Errors
@@ -493,7 +493,7 @@ impl<I: LogIo> LogStore<I> {
         Header {
             log_id: self.active.header.log_id,
             generation,
-            size: self.segment_bytes,
+            size: self.spares.next_size(),
             prev_generation: self.active.header.generation,
             prev_index: self.last(),
             prev_term: self.last_term(),
@@ -507,6 +507,8 @@ impl<I: LogIo> LogStore<I> {
         let write = self.io.write_at(&file.file, 0, &header.head());
         write.map_err(|source| LogFailed::new("write the header of", &file.name, source))?;
         self.io.sync_data(&file.file).map_err(|source| LogFailed::new("sync", &file.name, source))?;
+        self.io.uncache(&file.file, 0..RECORDS);
+        self.spares.follow(header.size);
         Ok(Active { file, end: RECORDS, chain: header.seed(), watermark: header.first_watermark(2), header })
     }
 

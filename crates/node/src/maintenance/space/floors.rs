@@ -7,7 +7,7 @@ pub(super) struct Floors {
     pub(super) low: u64,
     /// With this much free space they are accepted again.
     pub(super) resume_at: u64,
-    /// The size of the ballast.
+    /// The full size of the ballast.
     pub(super) ballast: u64,
     /// Below this much free space, the ballast is deleted.
     pub(super) last: u64,
@@ -17,11 +17,22 @@ pub(super) struct Floors {
 /// memtables (56 MiB) and a compaction's output (64 MiB files). Start-up needs as much.
 const MAX_RESERVE_BYTES: u64 = 256 << 20;
 
+/// With this much free space, a disk takes many polls to fill, so a small ballast has time to grow.
+const AMPLE_BYTES: u64 = 8 << 30;
+const SMALL_BALLAST_BYTES: u64 = 16 << 20;
+
 impl Floors {
     /// Scales the thresholds down on a small file system, to leave space for data.
     pub(super) fn of(total: u64) -> Self {
         let low = (total / 8).min(MAX_RESERVE_BYTES);
         Self { low, resume_at: low + low / 4, ballast: (total / 10).min(MAX_RESERVE_BYTES), last: low / 8 }
+    }
+
+    /// Returns the size that the ballast should have, if it has `held` bytes now. A full ballast shrinks only at twice
+    /// the free space at which it grew.
+    pub(super) fn ballast_for(self, free: u64, held: u64) -> u64 {
+        let ample = if held == self.ballast { 2 * AMPLE_BYTES } else { AMPLE_BYTES };
+        if free >= ample { SMALL_BALLAST_BYTES } else { self.ballast }
     }
 
     /// Returns whether space is low. Uses hysteresis, or every compaction would toggle the result.
@@ -33,6 +44,13 @@ impl Floors {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_ballast_is_small_while_space_is_ample() {
+        let mib =
+            |free_gib: u64, held_mib: u64| Floors::of(100 << 30).ballast_for(free_gib << 30, held_mib << 20) >> 20;
+        assert_eq!([mib(50, 0), mib(8, 16), mib(7, 16), mib(9, 256), mib(16, 256)], [16, 16, 256, 256, 16]);
+    }
 
     #[test]
     fn thresholds_scale_with_disk_size() {

@@ -120,10 +120,11 @@ impl SpaceMonitor {
         let Some((free, total)) = self.measure() else { return };
         let (floors, previous) = (Floors::of(total), self.status.read());
         if let Some(ballast) = &self.ballast {
+            let bytes = floors.ballast_for(free, ballast.bytes());
             if free < floors.last && ballast.release() {
                 tracing::warn!(target: "conclave", free, "disk is full; deleted the ballast file");
-            } else if may_make && free >= floors.resume_at + floors.ballast && ballast.make(floors.ballast) {
-                tracing::info!(target: "conclave", bytes = floors.ballast, "created the ballast file");
+            } else if may_make && free >= floors.resume_at + bytes && ballast.make(bytes) {
+                tracing::info!(target: "conclave", bytes, "created the ballast file");
             }
         }
         // Measure again after any ballast change, keeping the earlier values on failure.
