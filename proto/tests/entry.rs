@@ -11,7 +11,8 @@ use conclave_proto::{
         AgreedLevel, Alarm, Authenticate, Caller, ClusterVersion, Command, Compact, Downgrade, Entry, Header,
         LeaseCheckpoint, LeaseEnd, LeaseExpire, LeaseGrant, LeaseLeft, LeaseRevoke, MemberAdd, MemberJoin,
         MemberPromote, MemberPublish, MemberRemove, MemberReplace, MemberUpdate, MemberVersion, PutNumbered,
-        QuotaCount, QuotaSet, ReleaseValues, RequestId, UserAdd, UserPassword, command::Kind,
+        QuotaCount, QuotaSet, ReleaseValues, RequestId, UserAdd, UserPassword, ZkCommand, ZkOp, ZkOrder, ZkSetData,
+        ZkWrite, command::Kind, zk_command, zk_op,
     },
     etcdserverpb::{self as pb, compare, request_op},
 };
@@ -65,6 +66,13 @@ fn txn() -> pb::TxnRequest {
     }
 }
 
+fn zookeeper() -> ZkCommand {
+    let op = zk_op::Op::SetData(ZkSetData { path: "/a".into(), data: Some(Bytes::new()), version: -1 });
+    let order = Some(ZkOrder { session: 1, generation: 2, sequence: 3 });
+    let write = ZkWrite { order, ops: vec![ZkOp { op: Some(op) }], ..Default::default() };
+    ZkCommand { time_ms: 9, action: Some(zk_command::Action::Write(write)) }
+}
+
 /// Returns the command's name. The match is exhaustive, so that a new command cannot be forgotten.
 fn name(kind: &Kind) -> &'static str {
     match kind {
@@ -104,6 +112,7 @@ fn name(kind: &Kind) -> &'static str {
         Kind::PutNumbered(_) => "put_numbered",
         Kind::QuotaSet(_) => "quota_set",
         Kind::QuotaCount(_) => "quota_count",
+        Kind::Zookeeper(_) => "zookeeper",
     }
 }
 
@@ -179,6 +188,7 @@ fn entry_encodings_are_stable() {
         Kind::QuotaSet(QuotaSet { prefix: "a/".into(), keys: 1_000, bytes: 1 << 40, writes: 300, remove: true }),
         Kind::ReleaseValues(ReleaseValues {}),
         Kind::QuotaCount(QuotaCount { prefix: "a/".into() }),
+        Kind::Zookeeper(zookeeper()),
     ];
     for kind in kinds.into_iter().chain(auth()) {
         let name = name(&kind);

@@ -109,8 +109,8 @@ fn extensions() -> Messages {
 /// Returns the lease requests for sessions.
 fn session_queries() -> Messages {
     let asks = vec![
-        LeaseAsk { ticket: 3, lease: 7, renew: true, stream: 12, left_ms: 0 },
-        LeaseAsk { ticket: 4, lease: 7, renew: false, stream: 12, left_ms: 600 },
+        LeaseAsk { ticket: 3, lease: 7, renew: true, stream: 12, ..Default::default() },
+        LeaseAsk { ticket: 4, lease: 7, renew: false, stream: 12, left_ms: 600, ..Default::default() },
     ];
     let aside = Some(message::Aside::LeaseAsks(LeaseAsks { asks }));
     Messages {

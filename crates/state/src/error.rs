@@ -162,5 +162,10 @@ errors! {
     PrefixBusy => ResourceExhausted, "conclave: write rate quota exceeded for the key's prefix; slow down or raise the quota";
     TooManyLeases => ResourceExhausted, "conclave: too many leases; revoke some or raise --max-leases";
     TooManyQuotas => ResourceExhausted, "conclave: there are as many quotas as there may be";
+    ZnodePathInvalid => InvalidArgument, "conclave: invalid znode path; it must start with a slash and have no trailing slash, no empty, \".\" or \"..\" name, and no control character";
+    ZnodesExist => FailedPrecondition, "conclave: the ZooKeeper tree already holds znodes, which an import would replace";
+    ZnodeImportUnfinished => FailedPrecondition, "conclave: an import of znodes has not finished; wait for it, run it again, or abort it";
+    ZnodeImportSuperseded => Aborted, "conclave: this import of znodes has not begun, or another one has taken over";
+    ZnodeImportInvalid => InvalidArgument, "conclave: an import step is out of order, or a znode is invalid, repeated or precedes its parent";
     StreamRevisionFilter => Unimplemented, "RangeStream does not support revision filters";
 }

@@ -17,3 +17,4 @@ pub mod snapshot;
 pub mod state;
 pub mod version;
 pub mod watch;
+pub mod znode;

@@ -154,6 +154,16 @@ pub enum Mutant {
     NonUtf8EnvironmentPanics,
     /// A watcher resumes on a cluster that was restored to an earlier state. It is in `client/src/watch/`.
     WatchIgnoresRestore,
+    /// A ZooKeeper session's writes apply in log order, whatever their generation and sequence number.
+    ZkWritesUnordered,
+    /// A ZooKeeper session ends without deleting its ephemeral znodes.
+    ZkEphemeralsOutliveSession,
+    /// A ZooKeeper connection sends a reply before the watch events of the changes that it shows.
+    ZkReplyBeforeEvent,
+    /// A ZooKeeper read does not wait for its connection's earlier writes.
+    ZkReadOvertakesWrite,
+    /// A ZooKeeper connection keeps replying while it cannot renew its session.
+    ZkReplyWithoutRenewal,
     /// The client library resends a possibly applied write to a server that cannot deduplicate it (as jetcd did). It is
     /// in `client/src/call.rs`.
     WriteSentAgain,
@@ -237,6 +247,11 @@ impl Mutant {
         Self::ForeignKeyBreaksListing,
         Self::NonUtf8EnvironmentPanics,
         Self::WatchIgnoresRestore,
+        Self::ZkWritesUnordered,
+        Self::ZkEphemeralsOutliveSession,
+        Self::ZkReplyBeforeEvent,
+        Self::ZkReadOvertakesWrite,
+        Self::ZkReplyWithoutRenewal,
         Self::WriteSentAgain,
     ];
 

@@ -34,6 +34,7 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     text.collect(&CallCollector(shared));
     handle.stats().applied.write(&mut text, shared.calls.iter().map(|calls| calls.reads.get()).sum());
     contents(&mut text, handle);
+    znodes(&mut text, handle);
     feature_gates(&mut text, shared);
     if let Some(counts) = &shared.audited {
         audited(&mut text, counts);
@@ -284,6 +285,26 @@ fn contents(text: &mut Text, handle: &Handle) {
         Kind::Gauge,
         "Revision of users and roles.",
         auth::status(view).revision,
+    );
+}
+
+fn znodes(text: &mut Text, handle: &Handle) {
+    let tree = handle.zk_tree().summary();
+    for (name, help, value) in [
+        ("conclave_zookeeper_znodes", "Znodes in the ZooKeeper tree.", tree.nodes),
+        ("conclave_zookeeper_ephemerals", "Ephemeral znodes.", tree.ephemerals),
+        ("conclave_zookeeper_data_bytes", "Size of the paths and data of all znodes.", tree.bytes),
+        ("conclave_zookeeper_sessions", "ZooKeeper sessions in the cluster.", tree.sessions),
+        ("conclave_zookeeper_zxid", "The last zxid that this member applied.", tree.zxid.unsigned_abs()),
+    ] {
+        text.single(name, Kind::Gauge, help, value);
+    }
+    let expired = handle.stats().zookeeper_sessions_expired.load(Relaxed);
+    text.single(
+        "conclave_zookeeper_sessions_expired_total",
+        Kind::Counter,
+        "ZooKeeper sessions that expired.",
+        expired,
     );
 }
 

@@ -109,11 +109,18 @@ fn extension_out(extension: Extension) -> pb::message::Aside {
 
 fn request_out(query: LeaseQuery) -> pb::LeaseAsk {
     let (stream, remaining_ms) = match query.op {
-        LeaseOp::Nothing => (0, 0),
+        LeaseOp::Nothing | LeaseOp::RenewZooKeeper => (0, 0),
         LeaseOp::Renew { stream } => (stream, 0),
         LeaseOp::Shorten { stream, remaining_ms } => (stream, remaining_ms),
     };
-    pb::LeaseAsk { ticket: query.token.0, lease: query.id.0, renew: query.op.renews(), stream, left_ms: remaining_ms }
+    pb::LeaseAsk {
+        ticket: query.token.0,
+        lease: query.id.0,
+        renew: query.op.renews(),
+        stream,
+        left_ms: remaining_ms,
+        zookeeper: query.op == LeaseOp::RenewZooKeeper,
+    }
 }
 
 fn response_out(response: LeaseQueryResponse) -> pb::LeaseAnswer {
@@ -184,8 +191,9 @@ fn snapshot_meta_in(meta: pb::ArchiveMeta) -> SnapshotMeta {
 }
 
 fn request_in(query: pb::LeaseAsk) -> LeaseQuery {
-    let pb::LeaseAsk { ticket, lease, renew, stream, left_ms: remaining_ms } = query;
+    let pb::LeaseAsk { ticket, lease, renew, stream, left_ms: remaining_ms, zookeeper } = query;
     let op = match (renew, stream) {
+        _ if zookeeper => LeaseOp::RenewZooKeeper,
         (true, stream) => LeaseOp::Renew { stream },
         (false, 0) => LeaseOp::Nothing,
         (false, stream) => LeaseOp::Shorten { stream, remaining_ms },

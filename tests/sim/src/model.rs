@@ -229,6 +229,7 @@ impl Model {
             | Kind::UserDelete(_)
             | Kind::RoleDelete(_)
             | Kind::QuotaSet(_)
+            | Kind::Zookeeper(_)
             | Kind::QuotaCount(_) => unreachable!("the simulator never sends this command"),
         }
     }

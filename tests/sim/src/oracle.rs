@@ -81,6 +81,7 @@ pub fn outcome(applied: &Applied) -> Outcome {
         Ok(Reply::Done) => out.push(1),
         Ok(Reply::Authenticated(index)) => out.extend(index.0.to_le_bytes()),
         Ok(Reply::Members(members)) => out.extend(format!("{members:?}").as_bytes()),
+        Ok(Reply::ZooKeeper(reply)) => out.extend(format!("{reply:?} {:?}", applied.effects.znodes).as_bytes()),
         Ok(Reply::Put(reply)) => reply.encode(&mut out).expect("memory"),
         Ok(Reply::DeleteRange(reply)) => reply.encode(&mut out).expect("memory"),
         Ok(Reply::Txn(reply)) => reply.encode(&mut out).expect("memory"),

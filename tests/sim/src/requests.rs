@@ -54,6 +54,7 @@ async fn handle(handle: Handle, request: ClientRequest) -> Result<Response, Erro
             LeaseOp::Shorten { stream, remaining_ms } => {
                 handle.session_broke(lease, stream, remaining_ms).await.map(|()| None)?
             }
+            LeaseOp::RenewZooKeeper => unreachable!("ZooKeeper connections renew their own sessions"),
             LeaseOp::Nothing => handle.lease_remaining(lease).await?.map(|time| time.granted_ms),
         }),
         ClientRequest::Join(query) => Response::Join(handle.handle_join(query).await),

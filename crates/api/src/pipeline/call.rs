@@ -28,7 +28,7 @@ use crate::{
         admin, alarm, auth, cluster, downgrade, election, fenced_lock, health, kv, lease, lineage, lock, maintenance,
         quotas,
         range::{self, LargeRange},
-        range_stream, session, snapshot, watch,
+        range_stream, session, snapshot, watch, znodes,
     },
 };
 
@@ -238,6 +238,8 @@ impl Api {
             Method::AdminCertificates => admin::certificates(self, message),
             Method::AdminSetQuota => quotas::set(self, message, metadata).await,
             Method::AdminQuotas => quotas::list(self, message).await,
+            Method::AdminZnodes => znodes::browse(self, message).await,
+            Method::AdminImportZnodes => znodes::import(self, message, metadata).await,
             Method::AdminLog => snapshot::log(self, message).await,
             Method::PutNumbered => kv::put_numbered(self, message, metadata).await,
             Method::LockAcquire => fenced_lock::acquire(self, message, metadata).await,

@@ -122,6 +122,8 @@ methods! {
         AdminCertificates = "Certificates" Unary,
         AdminSetQuota = "SetQuota" Unary,
         AdminQuotas = "Quotas" Unary,
+        AdminZnodes = "Znodes" Unary,
+        AdminImportZnodes = "ImportZnodes" Unary,
         AdminArchive = "Archive" ServerStream,
         AdminLog = "Log" Unary,
     }

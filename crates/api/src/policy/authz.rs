@@ -91,6 +91,8 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         | Method::AdminCertificates
         | Method::AdminSetQuota
         | Method::AdminQuotas
+        | Method::AdminZnodes
+        | Method::AdminImportZnodes
         | Method::AdminArchive
         | Method::AdminLog
         | Method::AuthEnable

@@ -26,3 +26,4 @@ pub(crate) mod reflection;
 pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod watch;
+pub(crate) mod znodes;

@@ -9,6 +9,7 @@ use conclave_state::{
     error::Error,
     mvcc::{LARGE_VALUE_BYTES, LARGE_VALUE_LEVEL},
     state::{self, Recipients},
+    znode,
 };
 use conclave_storage::types::{MAX_ENTRY_BYTES, Term};
 
@@ -62,6 +63,7 @@ pub(crate) fn fit_to_cluster(
 pub(crate) fn required_level(command: &entry::command::Kind) -> u32 {
     match command {
         entry::command::Kind::ReleaseValues(_) => LARGE_VALUE_LEVEL,
+        entry::command::Kind::Zookeeper(_) => znode::LEVEL,
         _ => 1,
     }
 }

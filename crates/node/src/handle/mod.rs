@@ -22,6 +22,7 @@
 pub mod encode;
 pub mod mailbox;
 pub(crate) mod timeout_error;
+pub mod zookeeper;
 
 use std::{
     sync::{
@@ -32,7 +33,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::{Caller, command};
+use conclave_proto::conclave::raft::v1::{Caller, command, zk_command::Action};
 use conclave_replica::{
     housekeeping::proposer,
     lease::pending_queries,
@@ -59,7 +60,7 @@ use conclave_storage::{
 use prost::Message as _;
 use tokio::sync::{oneshot, watch};
 
-use self::mailbox::{Dispatcher, Load, Mailbox, Outcome, Urgency};
+use self::mailbox::{Dispatcher, Load, Mailbox, Outcome, Urgency, Waiting};
 use crate::{
     ProposalResult, Status,
     maintenance::{
@@ -169,7 +170,10 @@ impl Handle {
     ) -> Result<ProposalResult, Error> {
         let level = encode::required_level(&command);
         if level > 1 && level > self.agreed_level() {
-            return Err(Error::NotCapable);
+            Box::pin(self.wait_for_first_level()).await;
+            if level > self.agreed_level() {
+                return Err(Error::NotCapable);
+            }
         }
         let cost = state::cost(&command);
         if (!idempotency.is_empty() || cost > encode::LEVEL_1_ENTRY_BYTES as u64) && self.agreed_level() < state::LEVEL
@@ -197,24 +201,34 @@ impl Handle {
     /// Rejects a request that exceeds the quota. As in etcd, the alarm is raised first, so that the rejected client
     /// sees it.
     async fn check_quota(&self, cost: u64) -> Result<(), Error> {
+        let Some(alarm) = self.space_alarm(cost) else { return Ok(()) };
+        if let Some(raising) = self.submit_alarm(alarm) {
+            raising.await;
+        }
+        Err(Error::NoSpace)
+    }
+
+    /// Returns the alarm to raise if the store has no space for `cost` more bytes.
+    fn space_alarm(&self, cost: u64) -> Option<Alarm> {
         let shared = &self.shared;
         // With other voters, the leader decides whether too many disks are full.
         let disks_full = shared.space.is_low() && shared.is_sole();
         if cost == 0 || (!disks_full && shared.quota.admits(cost, || self.engine.logical_bytes())) {
-            return Ok(());
+            return None;
         }
-        // Boxed, so that this rare path does not enlarge every put's future.
-        Box::pin(self.raise_no_space(disks_full)).await;
-        Err(Error::NoSpace)
+        Some(if disks_full {
+            Alarm::DISKS_FULL
+        } else {
+            Alarm { kind: alarm::Kind::NO_SPACE, member: shared.identity.member }
+        })
     }
 
-    /// Raises the NOSPACE alarm. Ignores failure, since the request is rejected either way.
-    async fn raise_no_space(&self, disks_full: bool) {
-        let own = Alarm { kind: alarm::Kind::NO_SPACE, member: self.shared.identity.member };
-        let alarm = if disks_full { Alarm::DISKS_FULL } else { own };
-        if !self.alarms().contains(&alarm) {
-            let _ = self.propose_unchecked(None, proposer::raise(alarm), Bytes::new()).await;
+    /// Proposes an alarm unless it is active. Ignores failure, since the request that caused it is rejected either way.
+    fn submit_alarm(&self, alarm: Alarm) -> Option<Waiting> {
+        if self.alarms().contains(&alarm) {
+            return None;
         }
+        self.submit(None, proposer::raise(alarm), Bytes::new()).ok()
     }
 
     async fn propose_unchecked(
@@ -223,6 +237,21 @@ impl Handle {
         command: command::Kind,
         idempotency: Bytes,
     ) -> Result<ProposalResult, Error> {
+        let shared = &self.shared;
+        let started_ms = shared.coarse_ms();
+        let waiting = self.submit(caller, command, idempotency)?;
+        match waiting.await {
+            Outcome::Response(Err(Error::Timeout)) => {
+                Stats::add(&shared.stats.proposals_failed, 1);
+                Err(shared.timeout_error(started_ms, self.limits.election_ms))
+            }
+            Outcome::Response(response) => response,
+            Outcome::Read(_) | Outcome::Lease(_) => unreachable!("a proposal slot receives a proposal result"),
+        }
+    }
+
+    /// Queues a proposal. An error means that nothing was proposed.
+    fn submit(&self, caller: Option<Caller>, command: command::Kind, idempotency: Bytes) -> Result<Waiting, Error> {
         let shared = &self.shared;
         if shared.is_stopping() {
             return Err(Error::Stopped);
@@ -242,20 +271,11 @@ impl Handle {
             size = entry.encoded_len();
         }
         encode::fit_to_cluster(&mut entry, size, || self.agreed_level())?;
-        let started_ms = shared.coarse_ms();
-        let waiting = self.mailbox.propose(size, urgency, self.deadline_ms() + DISCARD_GRACE_MS, |token| {
+        self.mailbox.propose(size, urgency, self.deadline_ms() + DISCARD_GRACE_MS, |token| {
             let header = entry.header.as_mut().expect("encode::entry makes a header");
             header.request_id.as_mut().expect("encode::entry makes a request id").sequence = token.0;
             Bytes::from(entry.encode_to_vec())
-        })?;
-        match waiting.await {
-            Outcome::Response(Err(Error::Timeout)) => {
-                Stats::add(&shared.stats.proposals_failed, 1);
-                Err(shared.timeout_error(started_ms, self.limits.election_ms))
-            }
-            Outcome::Response(response) => response,
-            Outcome::Read(_) | Outcome::Lease(_) => unreachable!("a proposal slot receives a proposal result"),
-        }
+        })
     }
 
     /// Looks up a token by the hash of its first half and the index in its second. Returns `None` if this member does
@@ -584,7 +604,7 @@ impl Handle {
         // A sole member need not confirm its leadership.
         if shared.reads_are_local() {
             let (now_ms, renew) = (shared.now_ms(), op.renews());
-            let found = shared.lessor.with(shared.term(), |expiry| {
+            let found = shared.lessor.with_target(op, shared.term(), |expiry| {
                 op.execute(expiry, id, now_ms);
                 // Otherwise the renewal is queued until the lease's checkpoint is cleared.
                 (!renew || expiry.is_settled(id)).then(|| pending_queries::lease_times(expiry, id, renew, now_ms))
@@ -605,6 +625,8 @@ fn urgency(command: &command::Kind) -> Urgency {
     use command::Kind::{Alarm, Compact, LeaseRevoke, MemberJoin, MemberUpdate};
     match command {
         LeaseRevoke(_) | Alarm(_) | Compact(_) | MemberUpdate(_) | MemberJoin(_) => Urgency::Urgent,
+        // A session must be able to move to this member before it expires.
+        command::Kind::Zookeeper(zookeeper) if matches!(zookeeper.action, Some(Action::Attach(_))) => Urgency::Urgent,
         other if state::changes_membership(other) => Urgency::Urgent,
         _ => Urgency::Bulk,
     }

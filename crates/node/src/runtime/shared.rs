@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock,
+        Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock,
         atomic::{
             AtomicBool, AtomicU64,
             Ordering::{Acquire, Relaxed, Release, SeqCst},
@@ -47,6 +47,7 @@ use crate::{
         encode,
         mailbox::{InFlight, Mailbox, Outcome},
         timeout_error::{LeaderTimes, timeout_error},
+        zookeeper::Subscriber,
     },
     maintenance::{integrity::Findings, space::SpaceStatus},
     peers::{membership::MemberListPublisher, transport::Transport},
@@ -78,6 +79,7 @@ pub(crate) struct Shared {
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) stats: Arc<Stats>,
     pub(crate) lessor: Lessor,
+    pub(crate) znode_subscriber: OnceLock<Arc<dyn Subscriber>>,
     pub(crate) pending_queries: PendingLeaseQueries,
     pub(crate) events: Arc<Queue<Event>>,
     pub(crate) in_flight: Arc<InFlight>,
@@ -142,6 +144,7 @@ impl Shared {
             inbox,
             stats: Arc::clone(transport.stats()),
             lessor,
+            znode_subscriber: OnceLock::new(),
             pending_queries: PendingLeaseQueries::default(),
             events: Arc::clone(transport.events()),
             in_flight: Arc::new(InFlight::new(max_writes)),

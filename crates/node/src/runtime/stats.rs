@@ -50,6 +50,7 @@ impl Histogram {
 pub struct Stats {
     pub proposals_failed: AtomicU64,
     pub leader_changes: AtomicU64,
+    pub zookeeper_sessions_expired: AtomicU64,
     /// Durations of Raft log syncs.
     pub log_syncs: Histogram,
     pub log_entries: AtomicU64,

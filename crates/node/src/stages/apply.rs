@@ -6,7 +6,7 @@
 //! 2. The revisions go to the watch inbox, so a watcher never sees a change before reads do.
 //! 3. The Raft thread receives the results of membership changes, and `peer` the new membership.
 //! 4. The lessor receives grants and revocations, so a renewal can immediately follow a grant response. Tokens are
-//!    registered before they are returned.
+//!    registered before they are returned. The ZooKeeper front end receives the view with its events.
 //! 5. The applied index advances, releasing the reads that waited for it.
 //! 6. Responses are sent, with one delivery and wake-up per runtime. Every acknowledged write is readable by then.
 
@@ -37,7 +37,7 @@ use conclave_storage::{
     types::Term,
 };
 
-use super::raft::Event;
+use super::{raft::Event, znode_feed::ZnodeFeed};
 use crate::{
     ProposalResult,
     handle::mailbox::Outcome,
@@ -86,6 +86,7 @@ pub(crate) struct ApplyThread<Io: LogIo> {
     outcomes: Vec<(RequestToken, Outcome)>,
     operations: Vec<usize>,
     sorted: Sorted,
+    znodes: ZnodeFeed,
 }
 
 impl<Io: LogIo> Step<ApplyItem> for Mutex<ApplyThread<Io>> {
@@ -113,6 +114,7 @@ impl<Io: LogIo> ApplyThread<Io> {
             outcomes: Vec::new(),
             operations: Vec::new(),
             sorted: Sorted::default(),
+            znodes: ZnodeFeed::default(),
         };
         thread.count_leases();
         thread
@@ -265,6 +267,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         self.shared.member_list.publish(&self.state.read_view().view);
         self.count_leases();
         self.shared.findings.digests().add(snapshot.index, None);
+        self.znodes.changes.incomplete = true;
         self.notify(Vec::new());
     }
 
@@ -286,6 +289,9 @@ impl<Io: LogIo> ApplyThread<Io> {
                 Events::TooMany => self.shared.inbox.publish(one.revision, watch::Published::TooMany),
             }
             leases.extend(effects.leases);
+            if let Some(changes) = effects.znodes {
+                self.znodes.changes.append(*changes);
+            }
             if let Some(issued) = effects.issued {
                 self.shared.add_token(issued);
             }
@@ -317,6 +323,7 @@ impl<Io: LogIo> ApplyThread<Io> {
                 shared.send_lease_responses(shared.pending_queries.settled(&shared.lessor, now_ms));
             }
         }
+        self.znodes.publish(&self.shared);
         let (index, _) = self.state.applied();
         self.shared.set_applied(index, &mut self.outcomes);
         self.shared.deliver(self.outcomes.drain(..), &mut self.sorted);

@@ -14,3 +14,4 @@ pub(crate) mod poison;
 pub(crate) mod raft;
 pub mod reclaim;
 pub(crate) mod watch;
+mod znode_feed;

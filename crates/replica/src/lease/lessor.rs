@@ -16,14 +16,18 @@ use conclave_state::{
     lease::{self, EXPIRY_BATCH, Expiry, TtlCheckpoint},
     mvcc::ReadView,
     state::LeaseEffect,
+    znode::{self, SessionChange},
 };
 use conclave_storage::{
     sync::lock,
     types::{LeaseId, LogIndex, Term},
 };
 
-use super::forward::fresh_ms;
-use crate::throttle::{Throttle, WorkClass};
+use super::{forward::fresh_ms, zookeeper};
+use crate::{
+    raft::message::LeaseOp,
+    throttle::{Throttle, WorkClass},
+};
 
 /// Maximum checkpoint clears, which clients wait for, per poll. They fill an entry of about 10 KiB.
 const MAX_CLEARS_PER_POLL: usize = 500;
@@ -39,6 +43,8 @@ fn remaining(checkpoint: TtlCheckpoint) -> LeaseLeft {
 #[derive(Debug, Default)]
 struct Inner {
     expiry: Expiry,
+    /// The deadlines of ZooKeeper sessions.
+    sessions: Expiry,
     term: Option<Term>,
     /// The throttle allows no further expiry before this time.
     throttled_until_ms: u64,
@@ -71,8 +77,10 @@ impl Lessor {
     /// Starts tracking the leases in `view`, as leader of `term`.
     pub fn promote(&self, term: Term, view: &ReadView, now_ms: u64) {
         let leases = lease::all_stored(&view.view);
+        let sessions: Vec<_> = znode::all_sessions(&view.view).map(zookeeper::as_lease).collect();
         let mut inner = self.lock();
         inner.expiry.promote(leases.into_iter(), now_ms, self.extend_ms, self.grace_ms);
+        inner.sessions.promote(sessions.into_iter(), now_ms, self.extend_ms, self.grace_ms);
         inner.term = Some(term);
     }
 
@@ -80,6 +88,7 @@ impl Lessor {
     pub fn demote(&self) {
         let mut inner = self.lock();
         inner.expiry.demote();
+        inner.sessions.demote();
         inner.term = None;
     }
 
@@ -108,16 +117,30 @@ impl Lessor {
         revoked && inner.expiry.has_due(now_ms)
     }
 
-    /// Calls `check` with the deadlines, if this member is the leader of `term`.
+    /// Processes changes of ZooKeeper sessions in apply order.
+    pub fn follow_sessions(&self, changes: &[SessionChange], now_ms: u64) {
+        let mut inner = self.lock();
+        changes.iter().for_each(|change| zookeeper::follow(&mut inner.sessions, *change, now_ms));
+    }
+
+    /// Calls `check` with the leases' deadlines, if this member is the leader of `term`.
     ///
     /// # Errors
     /// `NotLeader`.
     pub fn with<R>(&self, term: Term, check: impl FnOnce(&mut Expiry) -> R) -> Result<R, Error> {
+        self.with_target(LeaseOp::Nothing, term, check)
+    }
+
+    /// Like [`Lessor::with`], for the deadlines to which `op` applies.
+    ///
+    /// # Errors
+    /// `NotLeader`.
+    pub fn with_target<R>(&self, op: LeaseOp, term: Term, check: impl FnOnce(&mut Expiry) -> R) -> Result<R, Error> {
         let mut inner = self.lock();
         if inner.term != Some(term) {
             return Err(Error::NotLeader);
         }
-        Ok(check(&mut inner.expiry))
+        Ok(check(if op == LeaseOp::RenewZooKeeper { &mut inner.sessions } else { &mut inner.expiry }))
     }
 
     /// Returns the expiry and checkpoint commands due at this tick. Both are bounded, and the rest waits for the next
@@ -128,7 +151,9 @@ impl Lessor {
             self.with(term, |expiry| expiry.take_checkpoints(now_ms, MAX_CLEARS_PER_POLL, MAX_CHECKPOINTS_PER_POLL));
         let leases: Vec<_> = checkpoints.unwrap_or_default().into_iter().map(remaining).collect();
         let checkpoints = (!leases.is_empty()).then_some(command::Kind::LeaseCheckpoint(LeaseCheckpoint { leases }));
-        ends.into_iter().chain(checkpoints).collect()
+        let sessions =
+            self.with_target(LeaseOp::RenewZooKeeper, term, |expiry| zookeeper::take_expired(expiry, now_ms));
+        ends.into_iter().chain(checkpoints).chain(sessions.unwrap_or_default()).collect()
     }
 
     /// Returns only the expiry command, so that it can follow the previous one without waiting for a tick.

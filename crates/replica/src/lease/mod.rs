@@ -8,3 +8,4 @@
 pub(crate) mod forward;
 pub mod lessor;
 pub mod pending_queries;
+mod zookeeper;

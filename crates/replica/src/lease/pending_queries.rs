@@ -87,7 +87,7 @@ impl PendingLeaseQueries {
     pub fn take(&self, lessor: &Lessor, term: Term, now_ms: u64, query: Vec<(RequestToken, ReceivedQuery)>) {
         let mut inner = self.lock();
         for (token, query) in query {
-            let taken = lessor.with(term, |expiry| {
+            let taken = lessor.with_target(query.query.op, term, |expiry| {
                 query.query.op.execute(expiry, query.query.id, now_ms);
             });
             if taken.is_ok() && inner.rounds.len() < MAX_PENDING {
@@ -134,7 +134,7 @@ impl PendingLeaseQueries {
 fn respond(lessor: &Lessor, now_ms: u64, pending: Pending, responses: &mut Vec<AddressedResponse>) -> bool {
     let LeaseQuery { token, id, op } = pending.query.query;
     let renew = op.renews();
-    let found = lessor.with(pending.term, |expiry| {
+    let found = lessor.with_target(op, pending.term, |expiry| {
         if matches!(op, LeaseOp::Renew { stream } if expiry.has_missed(id, stream)) {
             op.execute(expiry, id, now_ms);
         }

@@ -235,12 +235,14 @@ pub enum LeaseOp {
         stream: u64,
         remaining_ms: u64,
     },
+    /// Renews a ZooKeeper session. Their IDs are separate from those of leases.
+    RenewZooKeeper,
 }
 
 impl LeaseOp {
     #[must_use]
     pub fn renews(self) -> bool {
-        matches!(self, Self::Renew { .. })
+        matches!(self, Self::Renew { .. } | Self::RenewZooKeeper)
     }
 
     /// Performs the operation. Safe to repeat.
@@ -250,6 +252,9 @@ impl LeaseOp {
             Self::Renew { stream } => {
                 expiry.renew(id, now_ms);
                 expiry.held(id, stream);
+            }
+            Self::RenewZooKeeper => {
+                expiry.renew(id, now_ms);
             }
             Self::Shorten { stream, remaining_ms } => expiry.shorten(id, stream, remaining_ms, now_ms),
         }

@@ -3,6 +3,7 @@
 //! The file has no storage version, as in etcd 3.5. All later versions accept such a file.
 
 use std::{
+    convert::Infallible,
     io::{self, Write},
     ops::ControlFlow,
 };
@@ -19,6 +20,7 @@ use super::{
     HashingWriter,
     bolt::{Size, Writer},
     schema::{self, encode_position},
+    znodes,
 };
 use crate::{
     alarm, auth, lease, members,
@@ -70,7 +72,18 @@ impl Export {
             progress(key.len() + value.len());
             ControlFlow::Continue(())
         });
+        let sizes: Vec<_> = sizes.into_iter().chain(export.measure_znodes(progress)).collect();
         Self { bytes: Size::of_file(&sizes), ..export }
+    }
+
+    fn measure_znodes(&self, progress: &mut dyn FnMut(usize)) -> Option<Size> {
+        let mut size = znodes::exist(&self.view).then(Size::default)?;
+        let Ok(()) = znodes::export::<Infallible>(&self.view, |key, value| {
+            size.add(&key, &value);
+            progress(key.len() + value.len());
+            Ok(())
+        });
+        Some(size)
     }
 
     /// Returns the file's length, without its 32-byte digest.
@@ -98,6 +111,10 @@ impl Export {
         });
         written?;
         file.close_bucket(schema::KEY)?;
+        if znodes::exist(&self.view) {
+            znodes::export(&self.view, |key, value| file.add(key, value))?;
+            file.close_bucket(schema::ZNODES)?;
+        }
         let HashingWriter { out, digest } = file.finish()?;
         out.flush()?;
         out.write_all(digest.finish().as_ref())?;

@@ -23,6 +23,7 @@ use super::{
     HashingWriter, InvalidFile,
     bolt::Reader,
     schema::{self, LARGEST, decode_number, decode_position},
+    znodes,
 };
 use crate::{
     alarm::{self, Alarm},
@@ -41,7 +42,8 @@ const ALIGNMENT: u64 = 512;
 const BATCH_BYTES: usize = 2 << 20;
 
 /// The buckets to import, in dependency order.
-const BUCKETS: [&[u8]; 6] = [schema::LEASE, schema::KEY, schema::USERS, schema::ROLES, schema::ALARM, schema::QUOTAS];
+const BUCKETS: [&[u8]; 7] =
+    [schema::LEASE, schema::KEY, schema::USERS, schema::ROLES, schema::ALARM, schema::QUOTAS, schema::ZNODES];
 
 /// An etcd database with a valid digest and header.
 pub struct EtcdFile<R> {
@@ -76,6 +78,7 @@ enum Item {
     Role(String, Vec<Permission>),
     Alarm(Alarm),
     Quota(QuotaSet),
+    Znode(znodes::Item),
 }
 
 fn unreadable(bucket: &[u8], key: &[u8]) -> InvalidFile {
@@ -197,7 +200,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                         )));
                     }
                 }
-                Item::User(..) | Item::Role(..) | Item::Quota(_) => {}
+                Item::User(..) | Item::Role(..) | Item::Quota(_) | Item::Znode(_) => {}
             }
             Ok(())
         })?;
@@ -235,6 +238,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                 }
                 Item::Role(name, permissions) => auth::put_role(&mut batch, &name, &permissions),
                 Item::Quota(quota) => set_quota(&mut batch, quota)?,
+                Item::Znode(item) => item.load(&mut batch)?,
                 // Alarms refer to members of the old cluster.
                 Item::Alarm(_) => {}
             }
@@ -320,6 +324,7 @@ fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
             let AlarmMember { member_id, alarm } = AlarmMember::decode(key.clone()).ok()?;
             Some(Item::Alarm(Alarm { kind: alarm::Kind(alarm), member: MemberId(member_id) }))
         }
+        schema::ZNODES => znodes::Item::decode(key, value).map(Item::Znode),
         _ => QuotaSet::decode(value).ok().map(Item::Quota),
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Keys, revisions, versions, history, leases, users and roles are preserved in both directions, so HashKV does not
 //! change. On export, lease TTLs are rounded up to seconds, and responses stored for idempotent retries are lost.
-//! Prefix quotas go into a bucket that etcd ignores.
+//! Prefix quotas and znodes go into buckets that etcd ignores.
 //!
 //! # Invariants
 //!
@@ -24,6 +24,7 @@ mod import;
 mod membership;
 mod replay;
 mod wal;
+mod znodes;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;

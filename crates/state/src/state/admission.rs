@@ -8,7 +8,7 @@ use conclave_proto::{
     etcdserverpb::{self as pb, request_op::Request},
 };
 
-use crate::{alarm::ActiveAlarms, error::Error};
+use crate::{alarm::ActiveAlarms, error::Error, znode};
 
 /// etcd's estimated overhead per key (`kvOverhead`).
 const KEY_COST: u64 = 256;
@@ -27,6 +27,7 @@ pub(super) fn check_alarms(raised: ActiveAlarms, kind: &Kind) -> Result<(), Erro
         | Kind::Txn(_)
         | Kind::Compact(_)
         | Kind::LeaseGrant(_)
+        | Kind::Zookeeper(_)
         | Kind::LeaseRevoke(_)
         | Kind::LeaseExpire(_) => true,
         Kind::MemberPublish(_)
@@ -61,7 +62,8 @@ pub(super) fn check_alarms(raised: ActiveAlarms, kind: &Kind) -> Result<(), Erro
     if raised.corrupt && changes {
         return Err(Error::Corrupt);
     }
-    if raised.no_space && cost(kind) > 0 {
+    // A ZooKeeper write must consume its sequence number, so `znode` rejects it.
+    if raised.no_space && cost(kind) > 0 && !matches!(kind, Kind::Zookeeper(_)) {
         return Err(Error::NoSpace);
     }
     Ok(())
@@ -75,6 +77,7 @@ pub fn cost(kind: &Kind) -> u64 {
         Kind::PutNumbered(r) => r.put.as_ref().map_or(0, put_cost),
         Kind::Txn(txn) => txn_cost(txn),
         Kind::LeaseGrant(_) => LEASE_COST,
+        Kind::Zookeeper(command) => znode::cost(command),
         _ => 0,
     }
 }

@@ -308,6 +308,7 @@ impl State {
             Some(resume_point) => Work::resume(writer, &self.settled, resume_point),
             None => Work::begin(writer, &self.settled, applied.index).of_raft(of_raft),
         };
+        work.no_space = self.raised.no_space;
         applied.reply = command::apply(&mut work, kind, terms);
         assert!(applied.reply.is_ok() || !work.has_changed(), "a failed command changes nothing");
         if matches!(kind, entry::command::Kind::Alarm(_)) {

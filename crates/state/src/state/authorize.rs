@@ -13,7 +13,7 @@ use std::{
 };
 
 use conclave_proto::{
-    conclave::raft::v1::{Caller, command::Kind},
+    conclave::raft::v1::{Caller, command::Kind, zk_command::Action},
     etcdserverpb::{self as pb, request_op},
 };
 use conclave_storage::{
@@ -75,6 +75,9 @@ impl<'a> Request<'a> {
             Kind::LeaseRevoke(r) => Self::WriteLease(LeaseId(r.id)),
             // Members raise alarms without a caller. To clear one, they act as root.
             Kind::Alarm(r) if r.raised && caller.is_none() => Self::Open,
+            Kind::Zookeeper(r) if matches!(r.action, Some(Action::Import(_))) => Self::Root,
+            // The front end authenticates these clients, and znode ACLs authorize them.
+            Kind::Zookeeper(_) => Self::Open,
             Kind::MemberPublish(_)
             | Kind::MemberJoin(_)
             | Kind::MemberVersion(_)

@@ -20,7 +20,7 @@ use crate::{
     error::Error,
     lease::{self, MAX_TTL_SECONDS},
     mvcc::{self, KeyRange},
-    quotas,
+    quotas, znode,
 };
 
 /// Keys read per step when revoking leases, which may hold more keys than fit in memory.
@@ -67,6 +67,7 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: Terms) -> Result<Re
         Kind::LeaseRevoke(r) => lease_revoke(work, r),
         Kind::LeaseExpire(r) => Ok(lease_expire(work, r, terms)),
         Kind::LeaseCheckpoint(r) => Ok(lease_checkpoint(work, r, terms)),
+        Kind::Zookeeper(r) => zookeeper(work, r, terms),
         Kind::MemberPublish(r) => membership::publish(work, r),
         Kind::MemberUpdate(r) => membership::update(work, r),
         Kind::MemberJoin(r) if !r.voter => membership::join(work, r),
@@ -94,6 +95,14 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: Terms) -> Result<Re
         | Kind::RoleGrantPermission(_)
         | Kind::RoleRevokePermission(_) => users::change(work, kind),
     }
+}
+
+fn zookeeper(work: &mut Work<'_>, r: &entry::ZkCommand, terms: Terms) -> Result<Reply, Error> {
+    let context = znode::Context { index: work.index(), in_own_term: !terms.are_two(), no_space: work.no_space };
+    let mut changes = Box::default();
+    let reply = znode::apply(work, r, context, &mut changes)?;
+    work.znodes = Some(changes);
+    Ok(Reply::ZooKeeper(reply))
 }
 
 /// Raises or clears an alarm. As in etcd, the response lists the affected alarm.

@@ -92,7 +92,7 @@ use crate::{
     error::Error,
     lease::Grant,
     members::{Change, Member},
-    mvcc,
+    mvcc, znode,
 };
 
 pub use admission::cost;
@@ -156,6 +156,8 @@ pub struct Effects {
     pub issued: Option<Issued>,
     /// The change for Raft to apply. Set exactly for conf change entries.
     pub reconfigured: Option<Reconfigured>,
+    /// Set for ZooKeeper commands.
+    pub znodes: Option<Box<znode::Changes>>,
 }
 
 /// How much an entry changed in the key space.
@@ -223,6 +225,7 @@ pub enum Reply {
     Members(Vec<Member>),
     /// A token was issued. The entry's index is its second half.
     Authenticated(LogIndex),
+    ZooKeeper(znode::Reply),
     /// No response data, as for an empty entry, a member's publication, a version or a stale expiry.
     Done,
 }

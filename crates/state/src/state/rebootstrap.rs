@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conclave_storage::{
-    engine::{Batch, Cursor, Family, Key, MetaKey, Read, View},
+    engine::{Batch, Cursor, Engine, Family, Key, MetaKey, Read, View},
     types::{LeaseId, Revision},
 };
 
@@ -18,6 +18,7 @@ use crate::{
     members::{self, Configuration, Member},
     mvcc::{self, Position, ReadView},
     version::{self, AgreedVersions},
+    znode,
 };
 
 /// Bytes per engine batch, as in a snapshot install.
@@ -48,6 +49,7 @@ pub fn record_action(key: &Key<'_>) -> RecordAction {
         // The TTL restarts, because clients could not renew in the meantime.
         Key::Lease(_) => RecordAction::Kept,
         Key::Quota(_) => RecordAction::Kept,
+        // Sessions end, which deletes their ephemeral znodes, and the zxid moves to a later epoch.
         Key::Zk(_) => RecordAction::Kept,
         // The new cluster releases the values that only history refers to.
         Key::Val(_) | Key::Superseded { .. } => RecordAction::Kept,
@@ -111,6 +113,7 @@ impl State {
             return;
         }
         self.renew_leases();
+        self.end_zookeeper_sessions();
         let position = params.position(self.settled.position).expect("checked by the caller");
         let conf_state = Configuration::of_voters(&voters).encode();
         let settled = Settled { position, conf_state, ..self.settled.clone() };
@@ -124,6 +127,7 @@ impl State {
         params.members.iter().for_each(|member| members::put(&mut batch, member));
         members::put_initial_members(&mut batch, &initial_members);
         version::put_cluster(&mut batch, &agreed);
+        znode::start_epoch(&mut batch, params.bump);
         mvcc::release_values(&mut batch, self.settled.position.compacted, position.compacted, BATCH_RECORDS);
         batch.put(&Key::Meta(MetaKey::Applied), settled.encode());
         self.engine.write(batch);
@@ -137,6 +141,15 @@ impl State {
             guarded: self.guarded,
             view,
         }));
+    }
+
+    /// A session that survived could rely on locks and writes that the new cluster has lost.
+    fn end_zookeeper_sessions(&self) {
+        let mut writer = DirectWriter { engine: &self.engine, batch: Batch::new(self.engine.view()) };
+        znode::end_all_sessions(&mut writer, &mut znode::Changes::default());
+        if !writer.batch.is_empty() {
+            self.engine.write(writer.batch);
+        }
     }
 
     /// Resets all leases to their full TTL, because clients could not renew them while the cluster was down.
@@ -163,6 +176,25 @@ impl State {
             if done {
                 return;
             }
+        }
+    }
+}
+
+/// Writes to the engine outside any log entry.
+struct DirectWriter<'e> {
+    engine: &'e Engine,
+    batch: Batch,
+}
+
+impl znode::ChunkedWriter for DirectWriter<'_> {
+    fn batch(&mut self) -> &mut Batch {
+        &mut self.batch
+    }
+
+    fn write_if_full(&mut self) {
+        if self.batch.bytes() >= BATCH_BYTES {
+            self.engine.write(std::mem::replace(&mut self.batch, Batch::new(self.engine.view())));
+            self.batch = Batch::new(self.engine.view());
         }
     }
 }

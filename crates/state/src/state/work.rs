@@ -21,6 +21,7 @@ use crate::{
     lease,
     mvcc::{self, Change, Changes, Deleted, KeyRange, Position},
     quotas::Prefixes,
+    znode,
 };
 
 /// Once one call to apply holds this much in events, watchers read those of its later entries from the change log.
@@ -162,6 +163,9 @@ pub(super) struct Work<'w> {
     pub(super) issued: Option<Issued>,
     written: super::Written,
     pub(super) reconfigured: Option<Reconfigured>,
+    pub(super) znodes: Option<Box<znode::Changes>>,
+    /// The NOSPACE alarm is active.
+    pub(super) no_space: bool,
 }
 
 impl<'w> Work<'w> {
@@ -188,6 +192,8 @@ impl<'w> Work<'w> {
             issued: None,
             written: super::Written::default(),
             reconfigured: None,
+            znodes: None,
+            no_space: false,
         }
     }
 
@@ -453,6 +459,7 @@ impl<'w> Work<'w> {
             issued: self.issued,
             written: self.written,
             reconfigured: self.reconfigured,
+            znodes: self.znodes,
         };
         Done { position, effects, outcome: self.outcome }
     }
@@ -465,6 +472,16 @@ impl<'w> Work<'w> {
             || !self.leases.is_empty()
             || self.members_changed
             || self.reconfigured.is_some()
+    }
+}
+
+impl znode::ChunkedWriter for Work<'_> {
+    fn batch(&mut self) -> &mut Batch {
+        Work::batch(self)
+    }
+
+    fn write_if_full(&mut self) {
+        Work::write_if_full(self);
     }
 }
 

@@ -311,7 +311,10 @@ impl View {
 impl Read for View {
     fn get(&self, key: &Key<'_>) -> Option<Bytes> {
         // Try the cache of recent writes first.
-        let written_last = if let Key::Cur(user) = key { self.recent.get(user, self.batches) } else { None };
+        let written_last = match key {
+            Key::Cur(bytes) | Key::Zk(bytes) => self.recent.get(key.family(), bytes, self.batches),
+            _ => None,
+        };
         written_last.or_else(|| self.raw.get(key.family(), &key.bytes()))
     }
 

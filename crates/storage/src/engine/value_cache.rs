@@ -25,9 +25,12 @@ const OVERHEAD: usize = 128;
 /// family uses it.
 const SEEK_CACHE_DIVISOR: usize = 8;
 
-/// Cached values of `cur` by key. A missing key may still be in the store.
+/// The families whose values are cached. Each has the full budget, and takes no memory until it is written.
+const CACHED: [Family; 2] = [Family::Cur, Family::Zk];
+
+/// Cached values by family and key. A missing key may still be in the store.
 pub(super) struct ValueCache {
-    values: Mutex<Values>,
+    values: [Mutex<Values>; CACHED.len()],
     found: Mutex<Found>,
     written: AtomicU64,
 }
@@ -59,7 +62,7 @@ impl ValueCache {
     pub(super) fn new(bytes: usize) -> Self {
         let (firsts, rest) = (bytes / SEEK_CACHE_DIVISOR, bytes - bytes / SEEK_CACHE_DIVISOR);
         Self {
-            values: Mutex::new(Cache::with_weighter(rest / 512, rest as u64, Weight)),
+            values: CACHED.map(|_| Mutex::new(Cache::with_weighter(rest / 512, rest as u64, Weight))),
             found: Mutex::new(Found { families: Family::ALL.map(|_| SeekCache::new(firsts)), batches: 0 }),
             written: AtomicU64::new(0),
         }
@@ -69,8 +72,12 @@ impl ValueCache {
         self.found.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn values(&self) -> MutexGuard<'_, Values> {
-        self.values.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cache_of(&self, family: Family) -> &Mutex<Values> {
+        &self.values[usize::from(family != Family::Cur)]
+    }
+
+    fn values(&self, family: Family) -> MutexGuard<'_, Values> {
+        self.cache_of(family).lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the number of batches written.
@@ -79,8 +86,8 @@ impl ValueCache {
     }
 
     /// Looks up `key` for a view with `batches` batches. Lock contention counts as a miss, so readers never wait.
-    pub(super) fn get(&self, key: &[u8], batches: u64) -> Option<Bytes> {
-        let values = self.values.try_lock().ok()?;
+    pub(super) fn get(&self, family: Family, key: &[u8], batches: u64) -> Option<Bytes> {
+        let values = self.cache_of(family).try_lock().ok()?;
         values.get(key).filter(|cached| cached.batch <= batches).map(|cached| cached.value.clone())
     }
 
@@ -102,8 +109,23 @@ impl ValueCache {
 
     /// Caches a batch's writes, then passes it to `write`.
     pub(super) fn record(&self, batch: Batch, write: impl FnOnce(Batch)) {
-        let (mut values, number) = (self.values(), self.written() + 1);
-        for (key, value) in batch.written(Family::Cur) {
+        let number = self.written() + 1;
+        for family in CACHED.into_iter().filter(|family| batch.written(*family).next().is_some()) {
+            self.record_family(&batch, family, number);
+        }
+        let mut found = self.found();
+        found.batches = number;
+        for (family, firsts) in Family::ALL.into_iter().zip(&mut found.families).filter(|(_, of)| !of.is_empty()) {
+            batch.written(family).for_each(|(key, value)| firsts.written(key, value));
+        }
+        drop(found);
+        write(batch);
+        self.written.store(number, SeqCst);
+    }
+
+    fn record_family(&self, batch: &Batch, family: Family, number: u64) {
+        let mut values = self.values(family);
+        for (key, value) in batch.written(family) {
             let Some(value) = value else {
                 values.remove(key);
                 continue;
@@ -117,20 +139,11 @@ impl ValueCache {
                 values.insert(key.into(), cached);
             }
         }
-        drop(values);
-        let mut found = self.found();
-        found.batches = number;
-        for (family, firsts) in Family::ALL.into_iter().zip(&mut found.families).filter(|(_, of)| !of.is_empty()) {
-            batch.written(family).for_each(|(key, value)| firsts.written(key, value));
-        }
-        drop(found);
-        write(batch);
-        self.written.store(number, SeqCst);
     }
 
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        self.values().weight() as usize + self.found().families.iter().map(SeekCache::bytes).sum::<usize>()
+        self.values(Family::Cur).weight() as usize + self.found().families.iter().map(SeekCache::bytes).sum::<usize>()
     }
 
     /// Clears the cache and runs `replace`. This counts as a batch, which earlier views do not include.
@@ -139,7 +152,7 @@ impl ValueCache {
         found.families.iter_mut().for_each(SeekCache::clear);
         found.batches = number;
         drop(found);
-        self.values().clear();
+        CACHED.into_iter().for_each(|family| self.values(family).clear());
         replace();
         self.written.store(number, SeqCst);
     }

@@ -399,6 +399,8 @@ fn cluster() -> Vec<Call> {
         call(Method::AdminArchive, &Vec::new, Requirement::Root),
         call(Method::AdminLog, &Vec::new, Requirement::Root),
         call(Method::AdminQuotas, &Vec::new, Requirement::Root),
+        call(Method::AdminZnodes, &Vec::new, Requirement::Root),
+        call(Method::AdminImportZnodes, &Vec::new, Requirement::Root),
         call(Method::HealthCheck, &Vec::new, Requirement::Nothing),
         call(Method::Reflection, &Vec::new, Requirement::Nothing),
         call(Method::ReflectionAlpha, &Vec::new, Requirement::Nothing),

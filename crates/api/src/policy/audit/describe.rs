@@ -76,6 +76,7 @@ pub(super) fn is_read(method: Method, message: &Bytes) -> bool {
                 | Method::Watch
                 | Method::WatchMany
                 | Method::AdminQuotas
+                | Method::AdminZnodes
                 | Method::LeaseKeepAlive
                 | Method::LeaseTimeToLive
                 | Method::LeaseLeases

@@ -220,6 +220,7 @@ fn show(applied: &Applied) -> String {
             format!("alarms [{}], rev {}\n", alarms.join(", "), revision(&r.header))
         }
         Ok(Reply::Members(members)) => members.iter().map(show_member).collect(),
+        Ok(Reply::ZooKeeper(reply)) => format!("{reply:?}\n"),
         Ok(Reply::Authenticated(index)) => format!("a token of entry {index}\n"),
         Ok(Reply::Done) => "done\n".into(),
     };

@@ -1,0 +1,100 @@
+//! Admin calls that browse and import the ZooKeeper tree. They need the root role, and ignore znode ACLs.
+
+use bytes::Bytes;
+use conclave_proto::conclave::{
+    admin::v1 as pb,
+    raft::v1::{ZkCommand, command::Kind, zk_command::Action},
+};
+use conclave_state::{
+    error::Error,
+    znode::{Acl, Node, NodeKind, Stat, Tree, is_valid_path, split_path},
+};
+
+use crate::{
+    Api,
+    pipeline::{codec, metadata::Metadata, status::Status},
+};
+
+const DEFAULT_CHILDREN: u32 = 1_000;
+const MAX_CHILDREN: u32 = 10_000;
+/// A page also ends once its names have this size.
+const MAX_NAME_BYTES: usize = 512 << 10;
+
+pub(crate) async fn browse(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let mut request: pb::ZnodesRequest = codec::decode(message)?;
+    if request.path.is_empty() {
+        request.path.push('/');
+    }
+    if !is_valid_path(&request.path) {
+        return Err(Error::ZnodePathInvalid.into());
+    }
+    let tree = Tree::new(api.handle.linearizable().await?.view.clone());
+    let page = api.readers.run(move || read_page(&tree, &request)).await?;
+    Ok(codec::encode(&pb::ZnodesResponse { header: Some(api.current_header()), ..page }))
+}
+
+pub(crate) async fn import(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let command = ZkCommand { time_ms: 0, action: Some(Action::Import(codec::decode(message)?)) };
+    // Each step is idempotent without a key.
+    api.handle.propose_for(metadata.caller, Kind::Zookeeper(command), Bytes::new()).await?;
+    let (header, summary) = (Some(api.current_header()), api.handle.zk_tree().summary());
+    Ok(codec::encode(&pb::ImportZnodesResponse { header, zxid: summary.zxid, total_nodes: summary.nodes }))
+}
+
+fn read_page(tree: &Tree, pb::ZnodesRequest { path, after, limit }: &pb::ZnodesRequest) -> pb::ZnodesResponse {
+    let summary = tree.summary();
+    let (zxid, total_nodes, total_sessions) = (summary.zxid, summary.nodes, summary.sessions);
+    let mut page = pb::ZnodesResponse { zxid, total_nodes, total_sessions, ..Default::default() };
+    let Some(node) = tree.node(path) else {
+        // The root is not stored until the tree is first used.
+        page.node = (path == "/").then(|| pb::Znode { kind: "persistent".to_owned(), ..Default::default() });
+        return page;
+    };
+    page.node = split_path(path).map(|(_, name)| describe(name.to_owned(), &node));
+    page.data = tree.data(path, &node).unwrap_or_default();
+    page.acl = node.acl.iter().map(without_password).collect();
+    let limit = if *limit == 0 { DEFAULT_CHILDREN } else { MAX_CHILDREN.min(*limit) };
+    let mut name_bytes = 0;
+    for (name, child) in tree.children_after(path, after) {
+        if page.children.len() == limit as usize || name_bytes >= MAX_NAME_BYTES {
+            page.more = true;
+            break;
+        }
+        name_bytes += name.len();
+        page.children.push(describe(name, &child));
+    }
+    page
+}
+
+fn without_password(entry: &Acl) -> Acl {
+    match entry.id.split_once(':') {
+        Some((user, _)) if entry.scheme == "digest" => Acl { id: format!("{user}:x"), ..entry.clone() },
+        _ => entry.clone(),
+    }
+}
+
+fn describe(name: String, node: &Node) -> pb::Znode {
+    let (kind, ttl_ms) = match node.kind() {
+        NodeKind::Persistent => ("persistent", 0),
+        NodeKind::Ephemeral(_) => ("ephemeral", 0),
+        NodeKind::Container => ("container", 0),
+        NodeKind::Ttl(ttl_ms) => ("ttl", ttl_ms),
+    };
+    let stat @ Stat { czxid, mzxid, pzxid, ctime, mtime, version, cversion, aversion, .. } = node.stat();
+    pb::Znode {
+        name,
+        kind: kind.to_owned(),
+        czxid,
+        mzxid,
+        pzxid,
+        ctime,
+        mtime,
+        version,
+        cversion,
+        aversion,
+        ephemeral_owner: stat.ephemeral_owner,
+        data_length: stat.data_length,
+        num_children: stat.num_children,
+        ttl_ms,
+    }
+}

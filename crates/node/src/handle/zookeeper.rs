@@ -1,0 +1,157 @@
+//! The member's interface for the ZooKeeper front end.
+
+use std::{
+    future::Future,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use conclave_proto::conclave::raft::v1::{
+    ZkAttach, ZkCommand, ZkOp, ZkReap, ZkWrite, command::Kind, zk_command::Action,
+};
+use conclave_replica::raft::message::LeaseOp;
+use conclave_state::{
+    error::Error,
+    state,
+    znode::{self, Attached, Changes, Identity, Op, Order, Reply, SessionId, Tree, WriteOutcome},
+};
+use conclave_storage::types::LeaseId;
+
+use super::{
+    Handle,
+    mailbox::{Outcome, Waiting},
+};
+use crate::ProposalResult;
+
+/// Receives each new view of the tree together with the changes that led to it.
+pub trait Subscriber: Send + Sync {
+    /// Called by the apply stage after every batch, before its proposals and reads are answered. Must not block.
+    fn applied(&self, tree: Arc<Tree>, changes: Changes);
+}
+
+/// The result of a submitted write. After an error its outcome is unknown.
+#[derive(Debug)]
+pub struct PendingWrite(Waiting);
+
+impl Future for PendingWrite {
+    type Output = Result<WriteOutcome, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(cx).map(|outcome| match outcome {
+            Outcome::Response(Ok(ProposalResult { reply: state::Reply::ZooKeeper(Reply::Write(outcome)), .. })) => {
+                Ok(outcome)
+            }
+            Outcome::Response(Err(error)) => Err(error),
+            _ => unreachable!("a write receives its outcome or an error"),
+        })
+    }
+}
+
+impl Handle {
+    /// Sets the member's subscriber.
+    ///
+    /// # Panics
+    /// If it already has one.
+    pub fn zk_subscribe(&self, subscriber: Arc<dyn Subscriber>) {
+        assert!(self.shared.znode_subscriber.set(subscriber).is_ok(), "a member has one ZooKeeper front end");
+    }
+
+    /// Returns the latest local view of the tree. It may be ahead of the subscriber's.
+    #[must_use]
+    pub fn zk_tree(&self) -> Arc<Tree> {
+        Arc::new(Tree::new(self.read_view().view.clone()))
+    }
+
+    /// Opens a session, which lasts at least `timeout_ms` from the start of the call.
+    ///
+    /// # Errors
+    /// `ZnodeImportUnfinished`, or as for [`Handle::propose`].
+    pub async fn zk_open(&self, password: &[u8], timeout_ms: u32) -> Result<Attached, Error> {
+        Ok(self.zk_attach(None, password, timeout_ms).await?.expect("a new session needs no password check"))
+    }
+
+    /// Renews a session and takes it from its earlier connection. Returns `None` if it has expired or the password is wrong.
+    ///
+    /// # Errors
+    /// As for [`Handle::zk_open`].
+    pub async fn zk_resume(
+        &self,
+        session: SessionId,
+        password: &[u8],
+        timeout_ms: u32,
+    ) -> Result<Option<Attached>, Error> {
+        self.zk_attach(Some(session), password, timeout_ms).await
+    }
+
+    async fn zk_attach(
+        &self,
+        session: Option<SessionId>,
+        password: &[u8],
+        timeout_ms: u32,
+    ) -> Result<Option<Attached>, Error> {
+        let attach = ZkAttach { session, password_hash: znode::password_hash(password), timeout_ms };
+        match self.propose(self.zk_command(Action::Attach(attach)), Bytes::new()).await?.reply {
+            state::Reply::ZooKeeper(Reply::Attached(attached)) => Ok(attached),
+            _ => unreachable!("an attach command returns its session"),
+        }
+    }
+
+    /// Returns `true` if the session lasts at least its timeout from the start of the call, or `false` if it has expired.
+    ///
+    /// # Errors
+    /// As for [`Handle::lease_renew`].
+    pub async fn zk_renew(&self, session: SessionId) -> Result<bool, Error> {
+        Ok(self.lease(LeaseId(session), LeaseOp::RenewZooKeeper).await?.is_some())
+    }
+
+    /// Submits operations that succeed or fail together. Writes are proposed in the order of the calls.
+    ///
+    /// # Errors
+    /// `RequestTooManyRequests`, `RequestTooLarge` or `Stopped`. Nothing was proposed.
+    pub fn zk_write(
+        &self,
+        order: Order,
+        identities: Vec<Identity>,
+        ops: Vec<Op>,
+        enforce_quotas: bool,
+    ) -> Result<PendingWrite, Error> {
+        let ops = ops.into_iter().map(|op| ZkOp { op: Some(op) }).collect();
+        let write = ZkWrite { order: Some(order), identities, ops, enforce_quotas, no_space: false };
+        let mut command = self.zk_command(Action::Write(write));
+        // A write above the quota still goes to the log, where it consumes its sequence number.
+        if let Some(alarm) = self.space_alarm(state::cost(&command))
+            && let Kind::Zookeeper(ZkCommand { action: Some(Action::Write(write)), .. }) = &mut command
+        {
+            write.no_space = true;
+            drop(self.submit_alarm(alarm));
+        }
+        self.submit(None, command, Bytes::new()).map(PendingWrite)
+    }
+
+    /// Submits the end of a session, in order with its writes.
+    ///
+    /// # Errors
+    /// As for [`Handle::zk_write`].
+    pub fn zk_close(&self, order: Order) -> Result<PendingWrite, Error> {
+        self.submit(None, self.zk_command(Action::Close(order)), Bytes::new()).map(PendingWrite)
+    }
+
+    /// Deletes the containers and TTL nodes that are due.
+    ///
+    /// # Errors
+    /// As for [`Handle::propose`].
+    pub async fn zk_reap(&self) -> Result<(), Error> {
+        let mut more = self.zk_tree().may_need_reaping(self.shared.host.wall_clock_ms());
+        while more {
+            let reply = self.propose(self.zk_command(Action::Reap(ZkReap {})), Bytes::new()).await?.reply;
+            more = reply == state::Reply::ZooKeeper(Reply::Reaped { more: true });
+        }
+        Ok(())
+    }
+
+    fn zk_command(&self, action: Action) -> Kind {
+        Kind::Zookeeper(ZkCommand { time_ms: self.shared.host.wall_clock_ms(), action: Some(action) })
+    }
+}

@@ -1,0 +1,83 @@
+//! Applies the ZooKeeper command of a log entry.
+
+use conclave_proto::conclave::{
+    admin::v1::{ImportZnodesRequest, import_znodes_request::Step},
+    raft::v1::{ZkCommand, zk_command::Action},
+};
+use conclave_storage::{engine::Batch, types::LogIndex};
+use prost::Message as _;
+
+use super::{Changes, ChunkedWriter, Op, Reply, Summary, edit::Edit, import, session, table, write};
+use crate::error::Error;
+
+/// The estimated size of a znode without its path, data and ACL.
+const NODE_COST_BYTES: usize = 64;
+
+/// The circumstances of an entry, which are the same on every member.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Context {
+    pub(crate) index: LogIndex,
+    /// The entry committed in the term in which it was proposed.
+    pub(crate) in_own_term: bool,
+    /// The NOSPACE alarm is active.
+    pub(crate) no_space: bool,
+}
+
+/// Applies a command. A write that ZooKeeper would reject is an `Ok` reply, because it consumes a sequence number.
+pub(crate) fn apply(
+    writer: &mut impl ChunkedWriter,
+    command: &ZkCommand,
+    context: Context,
+    changes: &mut Changes,
+) -> Result<Reply, Error> {
+    Ok(match command.action.as_ref().ok_or(Error::NotCapable)? {
+        Action::Attach(_) if Summary::read(writer.batch()).importing.is_some() => {
+            return Err(Error::ZnodeImportUnfinished);
+        }
+        Action::Attach(attach) => Reply::Attached(session::attach(writer.batch(), attach, context.index.0, changes)),
+        Action::Write(write) => Reply::Write(match session::admit(writer.batch(), write.order.unwrap_or_default()) {
+            Ok(()) => write::apply(writer.batch(), write, command.time_ms, write.no_space || context.no_space, changes),
+            Err(outcome) => outcome,
+        }),
+        Action::Close(order) => Reply::Write(session::close(writer, *order, changes)),
+        Action::Expire(expire) => {
+            // A later leader has restarted the timeouts, and may have confirmed a renewal.
+            if context.in_own_term {
+                session::expire(writer, expire, changes);
+            }
+            Reply::Done
+        }
+        Action::Reap(_) => {
+            Reply::Reaped { more: reap(writer.batch(), command.time_ms, changes) == table::STEP_RECORDS }
+        }
+        Action::Import(_) if context.no_space && cost(command) > 0 => return Err(Error::NoSpace),
+        Action::Import(request) => import::apply(writer, request, changes).map(|()| Reply::Done)?,
+    })
+}
+
+/// Deletes some of the containers and TTL nodes that are due, and returns their number.
+fn reap(batch: &mut Batch, now_ms: i64, changes: &mut Changes) -> usize {
+    let paths: Vec<_> = table::reapable(batch, now_ms).take(table::STEP_RECORDS).collect();
+    let mut edit = Edit::begin(batch);
+    // During an import, their children may still follow.
+    if paths.is_empty() || edit.summary.importing.is_some() {
+        return 0;
+    }
+    paths.iter().for_each(|path| edit.delete(path));
+    edit.summary.zxid = edit.zxid;
+    edit.commit(changes);
+    paths.len()
+}
+
+/// Estimates the bytes that a command adds to the store.
+pub(crate) fn cost(command: &ZkCommand) -> u64 {
+    let bytes: usize = match &command.action {
+        Some(Action::Write(write)) => {
+            let growing = write.ops.iter().filter(|op| matches!(op.op, Some(Op::Create(_) | Op::SetData(_))));
+            growing.map(|op| NODE_COST_BYTES + op.encoded_len()).sum()
+        }
+        Some(Action::Import(ImportZnodesRequest { step: Some(Step::Batch(batch)), .. })) => batch.encoded_len(),
+        _ => 0,
+    };
+    bytes as u64
+}

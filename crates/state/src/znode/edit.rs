@@ -1,0 +1,192 @@
+//! Changes znodes in memory, and stores all changes or none.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use conclave_storage::engine::Batch;
+
+use super::{
+    Changes, Event, EventKind, Node, NodeKind, Summary, Zxid, child_list,
+    node::StoredNode,
+    quota::{self, Usage},
+    split_path, table,
+};
+
+/// Larger data has its own record, so that listing or changing a znode's children does not touch it.
+const MAX_INLINE_BYTES: usize = 512;
+
+/// Uncommitted changes to the tree. The caller checks that each one is permitted and keeps the tree connected.
+pub(super) struct Edit<'b> {
+    batch: &'b mut Batch,
+    /// The totals exclude this edit until it commits.
+    pub(super) summary: Summary,
+    /// The zxid of the changes.
+    pub(super) zxid: Zxid,
+    slots: BTreeMap<String, Slot>,
+    events: Vec<Event>,
+}
+
+/// A path that the edit has read.
+struct Slot {
+    before: Option<Node>,
+    after: Option<Node>,
+    /// The child list, if it has changed.
+    list: Option<Vec<u8>>,
+}
+
+impl<'b> Edit<'b> {
+    /// Begins changes at the next zxid. Several edits can share it, so the caller advances `summary.zxid`.
+    pub(super) fn begin(batch: &'b mut Batch) -> Self {
+        let summary = Summary::read(batch);
+        Self { batch, summary, zxid: summary.zxid + 1, slots: BTreeMap::new(), events: Vec::new() }
+    }
+
+    fn slot(&mut self, path: &str) -> &mut Slot {
+        if !self.slots.contains_key(path) {
+            let before = table::node(self.batch, path);
+            self.slots.insert(path.to_owned(), Slot { after: before.clone(), before, list: None });
+        }
+        self.slots.get_mut(path).expect("the slot exists")
+    }
+
+    pub(super) fn node(&mut self, path: &str) -> Option<&mut Node> {
+        self.slot(path).after.as_mut()
+    }
+
+    /// Returns a znode that an index or a child refers to, or that the caller has read.
+    pub(super) fn existing(&mut self, path: &str) -> &mut Node {
+        self.node(path).unwrap_or_else(|| table::corrupt(path.as_bytes()))
+    }
+
+    pub(super) fn data(&mut self, path: &str) -> Option<Bytes> {
+        let node = self.node(path)?.clone();
+        table::data(self.batch, path, &node)
+    }
+
+    /// Records a watch event for an existing znode.
+    pub(super) fn notify(&mut self, kind: EventKind, path: &str) {
+        let acl = Arc::clone(&self.existing(path).acl);
+        self.events.push(Event { zxid: self.zxid, kind, path: path.to_owned(), acl });
+    }
+
+    /// Adds a znode without events, quota accounting or a change to its parent's Stat, apart from the child count.
+    pub(super) fn insert(&mut self, path: &str, node: Node) {
+        self.slot(path).after = Some(node);
+        let Some((parent, name)) = split_path(path).filter(|(_, name)| !name.is_empty()) else { return };
+        let fields = &mut self.existing(parent).fields;
+        fields.children += 1;
+        fields.list_bytes += child_list::entry_bytes(name.as_bytes()) as u64;
+        fields.unlisted |= fields.list_bytes > child_list::MAX_BYTES;
+        if !fields.unlisted {
+            child_list::insert(self.list(parent), name.as_bytes());
+        }
+    }
+
+    pub(super) fn create(&mut self, path: &str, node: Node) {
+        let (usage, zxid) = (Usage::of(&node), self.zxid);
+        self.insert(path, node);
+        let (parent, _) = split_path(path).expect("the path is valid");
+        let fields = &mut self.existing(parent).fields;
+        fields.children_created = fields.children_created.wrapping_add(1);
+        fields.pzxid = zxid;
+        quota::account(self, path, usage);
+        self.notify(EventKind::Created, path);
+        self.notify(EventKind::ChildrenChanged, parent);
+    }
+
+    /// Deletes a znode that exists and has no children.
+    pub(super) fn delete(&mut self, path: &str) {
+        let (parent, name) = split_path(path).expect("the path is valid");
+        self.notify(EventKind::Deleted, path);
+        self.notify(EventKind::ChildrenChanged, parent);
+        let (Usage { count, bytes }, zxid) = (Usage::of(self.existing(path)), self.zxid);
+        let slot = self.slot(path);
+        (slot.after, slot.list) = (None, Some(Vec::new()));
+        let fields = &mut self.existing(parent).fields;
+        fields.children -= 1;
+        fields.list_bytes -= child_list::entry_bytes(name.as_bytes()) as u64;
+        fields.pzxid = zxid;
+        if !fields.unlisted {
+            child_list::remove(self.list(parent), name.as_bytes());
+        }
+        quota::account(self, path, Usage { count: -count, bytes: -bytes });
+    }
+
+    fn list(&mut self, path: &str) -> &mut Vec<u8> {
+        let slot = self.slots.get_mut(path).expect("the znode was read");
+        let is_stored = slot.before.as_ref().is_some_and(child_list::is_stored);
+        let read = || if is_stored { table::get_part(self.batch, table::CHILD_LISTS, path).into() } else { Vec::new() };
+        slot.list.get_or_insert_with(read)
+    }
+
+    /// Discards the changes to znodes.
+    pub(super) fn roll_back(&mut self) {
+        self.slots.clear();
+        self.events.clear();
+    }
+
+    /// Stores the changes and the summary, and adds the events to `changes`.
+    pub(super) fn commit(self, changes: &mut Changes) {
+        let Self { batch, mut summary, slots, events, .. } = self;
+        // Children come first, because a rebuild of their parent's list reads them.
+        for (path, slot) in slots.into_iter().rev().filter(|(_, slot)| slot.before != slot.after) {
+            slot.update_totals(&mut summary, &path);
+            slot.update_index(batch, &path);
+            slot.store(batch, &path);
+        }
+        summary.write(batch);
+        changes.add_events(events);
+    }
+}
+
+impl Slot {
+    fn update_totals(&self, summary: &mut Summary, path: &str) {
+        let update = |total: &mut u64, share: &dyn Fn(&Node) -> u64| {
+            *total = *total + self.after.as_ref().map_or(0, share) - self.before.as_ref().map_or(0, share);
+        };
+        update(&mut summary.nodes, &|_| 1);
+        update(&mut summary.ephemerals, &|node| (node.fields.owner != 0).into());
+        update(&mut summary.bytes, &|node| path.len() as u64 + node.data_bytes());
+        update(&mut summary.quotas, &|_| quota::is_limits_node(path).into());
+    }
+
+    fn update_index(&self, batch: &mut Batch, path: &str) {
+        let key = |node: &Node| match node.kind() {
+            NodeKind::Ephemeral(session) => Some(table::numbered_key(table::EPHEMERALS, session, path)),
+            _ => Some(table::numbered_key(table::REAPABLE, node.reap_after_ms()?, path)),
+        };
+        let (old, new) = (self.before.as_ref().and_then(key), self.after.as_ref().and_then(key));
+        if old != new {
+            old.iter().for_each(|key| table::delete(batch, key));
+            new.iter().for_each(|key| table::put(batch, key, &()));
+        }
+    }
+
+    fn store(mut self, batch: &mut Batch, path: &str) {
+        if let Some(node) = &mut self.after {
+            if let Some(data) = node.fields.inline.take_if(|data| data.len() > MAX_INLINE_BYTES) {
+                node.fields.external_bytes = data.len() as u64;
+                table::put(batch, &table::path_key(table::DATA, path), &data);
+            }
+            if node.fields.unlisted && node.fields.list_bytes <= child_list::REBUILD_BYTES {
+                node.fields.unlisted = false;
+                self.list = Some(child_list::build(batch, path, node));
+            }
+            if let Some(list) = self.list.as_ref().filter(|_| child_list::is_stored(node)) {
+                table::put(batch, &table::path_key(table::CHILD_LISTS, path), list);
+            }
+        }
+        let lost =
+            |has: fn(&Node) -> bool| self.before.as_ref().is_some_and(has) && !self.after.as_ref().is_some_and(has);
+        if lost(|node| node.fields.external_bytes > 0) {
+            table::delete(batch, &table::path_key(table::DATA, path));
+        }
+        if lost(child_list::is_stored) {
+            table::delete(batch, &table::path_key(table::CHILD_LISTS, path));
+        }
+        match self.after {
+            Some(node) => table::put(batch, &table::node_key(path), &StoredNode::from(node)),
+            None => table::delete(batch, &table::node_key(path)),
+        }
+    }
+}

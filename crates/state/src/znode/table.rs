@@ -1,0 +1,186 @@
+//! The keys and values of the `zk` column family.
+
+use bytes::Bytes;
+use conclave_storage::engine::{self, Batch, Family, Key, Read};
+use prost::Message;
+
+use super::{Node, SessionId, Zxid, node::StoredNode, path};
+
+/// The first byte of every value.
+const VERSION: u8 = 1;
+
+pub(super) const CHILD_LISTS: u8 = b'c';
+pub(super) const DATA: u8 = b'd';
+pub(super) const EPHEMERALS: u8 = b'e';
+pub(super) const NODES: u8 = b'n';
+pub(super) const REAPABLE: u8 = b'r';
+pub(super) const SESSIONS: u8 = b's';
+/// Sorts after all other keys.
+pub(super) const SUMMARY: &[u8] = b"z";
+
+/// The records that are held in memory at a time by work on any number of them.
+pub(super) const STEP_RECORDS: usize = 256;
+
+/// Writes a change that may not fit in one batch.
+pub(crate) trait ChunkedWriter {
+    fn batch(&mut self) -> &mut Batch;
+    /// Writes the batch if it is full. After a crash, the change is applied again from its start to what was written.
+    fn write_if_full(&mut self);
+}
+
+/// The position and size of the tree.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Summary {
+    #[prost(int64, tag = "1")]
+    pub zxid: Zxid,
+    /// Includes the built-in znodes. 0 before the first session or import.
+    #[prost(uint64, tag = "2")]
+    pub nodes: u64,
+    #[prost(uint64, tag = "3")]
+    pub ephemerals: u64,
+    #[prost(uint64, tag = "4")]
+    pub sessions: u64,
+    /// The size of all paths and data.
+    #[prost(uint64, tag = "5")]
+    pub bytes: u64,
+    /// The number of paths that have a quota.
+    #[prost(uint64, tag = "6")]
+    pub quotas: u64,
+    /// The ID of the latest import.
+    #[prost(fixed64, tag = "7")]
+    pub import: u64,
+    /// The number of znodes that this import has received, until it finishes.
+    #[prost(uint64, optional, tag = "8")]
+    pub importing: Option<u64>,
+}
+
+impl Summary {
+    pub(crate) fn read(read: &impl Read) -> Self {
+        get(read, SUMMARY).unwrap_or_default()
+    }
+
+    pub(super) fn write(&self, batch: &mut Batch) {
+        put(batch, SUMMARY, self);
+    }
+}
+
+pub(super) fn path_key(table: u8, path: &str) -> Vec<u8> {
+    [&[table], path.as_bytes()].concat()
+}
+
+/// A key that sorts by a number, which is not negative, and then by path.
+pub(super) fn numbered_key(table: u8, number: i64, path: &str) -> Vec<u8> {
+    [&[table][..], &number.to_be_bytes(), path.as_bytes()].concat()
+}
+
+pub(super) fn split_numbered_key(key: &[u8]) -> (i64, &str) {
+    let (number, path) = key[1..].split_first_chunk().unwrap_or_else(|| corrupt(key));
+    (i64::from_be_bytes(*number), text(path))
+}
+
+/// The path with a zero in place of its last slash, so that siblings are adjacent and follow their parent.
+pub(super) fn node_key(path: &str) -> Vec<u8> {
+    let mut key = path_key(NODES, path);
+    if let Some(slash) = key.iter_mut().rfind(|byte| **byte == b'/') {
+        *slash = 0;
+    }
+    key
+}
+
+pub(super) fn text(bytes: &[u8]) -> &str {
+    str::from_utf8(bytes).unwrap_or_else(|_| corrupt(bytes))
+}
+
+pub(super) fn corrupt(key: &[u8]) -> ! {
+    engine::fatal("reading the ZooKeeper tree", format!("the record \"{}\" is missing or corrupt", key.escape_ascii()))
+}
+
+pub(super) fn decode<M: Message + Default>(key: &[u8], value: &[u8]) -> M {
+    value.strip_prefix(&[VERSION]).and_then(|body| M::decode(body).ok()).unwrap_or_else(|| corrupt(key))
+}
+
+pub(super) fn get<M: Message + Default>(read: &impl Read, key: &[u8]) -> Option<M> {
+    let value = read.get(&Key::Zk(key))?;
+    let body = (value.first() == Some(&VERSION)).then(|| value.slice(1..));
+    Some(body.and_then(|body| M::decode(body).ok()).unwrap_or_else(|| corrupt(key)))
+}
+
+/// Reads the data or child list that a znode refers to.
+pub(super) fn get_part(read: &impl Read, table: u8, path: &str) -> Bytes {
+    let key = path_key(table, path);
+    get(read, &key).unwrap_or_else(|| corrupt(&key))
+}
+
+pub(super) fn put(batch: &mut Batch, key: &[u8], record: &impl Message) {
+    let mut value = Vec::with_capacity(1 + record.encoded_len());
+    value.push(VERSION);
+    record.encode(&mut value).expect("a vector grows");
+    batch.put(&Key::Zk(key), value.into());
+}
+
+pub(super) fn delete(batch: &mut Batch, key: &[u8]) {
+    batch.delete(&Key::Zk(key));
+}
+
+/// Maps the records in `from..to`. It reads no further than the caller does, because tombstones may follow.
+pub(super) fn scan<'r, R: Read, T, F: FnMut(&[u8], &[u8]) -> T>(
+    read: &'r R,
+    from: &[u8],
+    to: &[u8],
+    mut map: F,
+) -> impl Iterator<Item = T> + use<'r, R, T, F> {
+    let (mut cursor, mut started) = (read.scan(Family::Zk, from, Some(to)), false);
+    std::iter::from_fn(move || {
+        if std::mem::replace(&mut started, true) && cursor.valid() {
+            cursor.next();
+        }
+        cursor.valid().then(|| map(cursor.key(), cursor.value()))
+    })
+}
+
+pub(super) fn node(read: &impl Read, path: &str) -> Option<Node> {
+    // A zero in a relative path could imitate the key of another znode.
+    path.starts_with('/').then(|| get::<StoredNode>(read, &node_key(path)))?.map(Node::from)
+}
+
+pub(super) fn decode_node(key: &[u8], value: &[u8]) -> Node {
+    decode::<StoredNode>(key, value).into()
+}
+
+pub(super) fn data(read: &impl Read, path: &str, node: &Node) -> Option<Bytes> {
+    if node.fields.external_bytes > 0 { Some(get_part(read, DATA, path)) } else { node.fields.inline.clone() }
+}
+
+/// Maps the name and record of each child whose name sorts after `after`.
+pub(super) fn children<T>(
+    read: &impl Read,
+    path: &str,
+    after: &str,
+    mut map: impl FnMut(&str, &[u8]) -> T,
+) -> impl Iterator<Item = T> {
+    let stem = path_key(NODES, path::stem(path));
+    let (from, to) = ([&stem[..], &[0], after.as_bytes(), &[0]].concat(), [&stem[..], &[1]].concat());
+    scan(read, &from, &to, move |key, value| map(text(&key[stem.len() + 1..]), value))
+}
+
+/// Maps the key and record of every znode below `path`, each after its parent.
+pub(super) fn descendants<T>(read: &impl Read, path: &str, map: fn(&[u8], &[u8]) -> T) -> impl Iterator<Item = T> {
+    let bound = |suffix: &[u8]| [&path_key(NODES, path::stem(path)), suffix].concat();
+    scan(read, &bound(&[0, 0]), &bound(&[1]), map).chain(scan(read, &bound(b"/"), &bound(&[b'/' + 1]), map))
+}
+
+/// The inverse of [`node_key`].
+pub(super) fn node_path(key: &[u8]) -> String {
+    text(&key[1..]).replace('\0', "/")
+}
+
+/// Returns the paths of a session's ephemeral znodes, starting at `from`.
+pub(super) fn ephemerals(read: &impl Read, session: SessionId, from: &str) -> impl Iterator<Item = String> {
+    let (from, to) = (numbered_key(EPHEMERALS, session, from), numbered_key(EPHEMERALS, session.saturating_add(1), ""));
+    scan(read, &from, &to, |key, _| split_numbered_key(key).1.to_owned())
+}
+
+/// Returns the paths of the containers and TTL nodes that are due for deletion.
+pub(super) fn reapable(read: &impl Read, now_ms: i64) -> impl Iterator<Item = String> {
+    scan(read, &[REAPABLE], &numbered_key(REAPABLE, now_ms.max(1), ""), |key, _| split_numbered_key(key).1.to_owned())
+}

@@ -1,0 +1,197 @@
+//! Checks and executes a client's operations. The order of the checks decides between errors, and is ZooKeeper's.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use conclave_proto::conclave::raft::v1::ZkWrite;
+use conclave_storage::engine::Batch;
+
+use super::{
+    Acl, BUILT_IN, Changes, Check, Code, Create, Delete, EventKind, Failed, Node, Op, OpResult, SetAcl, SetData,
+    WriteOutcome, acl,
+    edit::Edit,
+    is_valid_path,
+    node::{Fields, MAX_TTL_MS},
+    permits, perms,
+    quota::{self, Usage},
+    split_path,
+};
+
+/// Bounds the ACLs that one write reads and stores, which the size of the request does not.
+const MAX_ACL_BYTES_PER_WRITE: usize = 32 << 20;
+
+const ANY_VERSION: i32 = -1;
+
+/// ZooKeeper's create modes.
+mod mode {
+    pub(super) const PERSISTENT: i32 = 0;
+    pub(super) const EPHEMERAL: i32 = 1;
+    pub(super) const SEQUENTIAL: i32 = 2;
+    pub(super) const EPHEMERAL_SEQUENTIAL: i32 = 3;
+    pub(super) const CONTAINER: i32 = 4;
+    pub(super) const TTL: i32 = 5;
+    pub(super) const TTL_SEQUENTIAL: i32 = 6;
+}
+
+/// Applies a write whose turn has come. With `no_space`, operations that add data fail.
+pub(super) fn apply(
+    batch: &mut Batch,
+    write: &ZkWrite,
+    time_ms: i64,
+    no_space: bool,
+    changes: &mut Changes,
+) -> WriteOutcome {
+    let mut executor = Executor { edit: Edit::begin(batch), write, time_ms, no_space, acl_bytes: 0, changes };
+    let ops = write.ops.iter().enumerate();
+    let results: Result<Vec<_>, _> =
+        ops.map(|(index, op)| executor.execute(op.op.as_ref()).map_err(|code| Failed { index, code })).collect();
+    let Executor { mut edit, changes, .. } = executor;
+    if results.is_err() {
+        edit.roll_back();
+    }
+    let zxid = edit.zxid;
+    edit.summary.zxid = zxid;
+    edit.commit(changes);
+    for result in results.iter().flatten() {
+        if let OpResult::Created { path, .. } = result {
+            quota::measure(batch, path);
+        }
+    }
+    WriteOutcome::Applied { zxid, results }
+}
+
+struct Executor<'a> {
+    edit: Edit<'a>,
+    write: &'a ZkWrite,
+    time_ms: i64,
+    no_space: bool,
+    acl_bytes: usize,
+    changes: &'a mut Changes,
+}
+
+impl Executor<'_> {
+    fn execute(&mut self, op: Option<&Op>) -> Result<OpResult, Code> {
+        require(self.acl_bytes <= MAX_ACL_BYTES_PER_WRITE, Code::BadArguments)?;
+        match op.ok_or(Code::Unimplemented)? {
+            Op::Create(create) => self.create(create),
+            Op::Delete(delete) => self.delete(delete),
+            Op::SetData(set) => self.set_data(set),
+            Op::SetAcl(set) => self.set_acl(set),
+            Op::Check(check) => self.check(check),
+        }
+    }
+
+    fn create(&mut self, create: &Create) -> Result<OpResult, Code> {
+        let fields = self.new_fields(create)?;
+        let parent = parent_of(&create.path)?;
+        let acl = self.resolve_acl(&create.acl)?;
+        let Fields { children_created, owner: parent_owner, .. } = self.access(parent, perms::CREATE)?.fields;
+        let path = match create.flags {
+            mode::SEQUENTIAL | mode::EPHEMERAL_SEQUENTIAL | mode::TTL_SEQUENTIAL => {
+                format!("{}{children_created:010}", create.path)
+            }
+            _ => create.path.clone(),
+        };
+        require(is_valid_path(&path), Code::BadArguments)?;
+        require(self.edit.node(&path).is_none(), Code::NodeExists)?;
+        require(parent_owner == 0, Code::NoChildrenForEphemerals)?;
+        let node = Node { acl, fields };
+        self.check_quotas(&path, Usage::of(&node))?;
+        let stat = node.stat();
+        self.edit.create(&path, node);
+        Ok(OpResult::Created { path, stat })
+    }
+
+    fn new_fields(&self, create: &Create) -> Result<Fields, Code> {
+        let (zxid, time, inline) = (self.edit.zxid, self.time_ms, create.data.clone());
+        let fields =
+            Fields { czxid: zxid, mzxid: zxid, pzxid: zxid, ctime: time, mtime: time, inline, ..Fields::default() };
+        let owner = self.write.order.unwrap_or_default().session;
+        match (create.flags, create.ttl_ms.filter(|ttl_ms| *ttl_ms >= 0)) {
+            (mode::PERSISTENT | mode::SEQUENTIAL, None) => Ok(fields),
+            (mode::EPHEMERAL | mode::EPHEMERAL_SEQUENTIAL, None) => Ok(Fields { owner, ..fields }),
+            (mode::CONTAINER, None) => Ok(Fields { container: true, ..fields }),
+            (mode::TTL | mode::TTL_SEQUENTIAL, Some(ttl_ms @ 1..=MAX_TTL_MS)) => Ok(Fields { ttl_ms, ..fields }),
+            _ => Err(Code::BadArguments),
+        }
+    }
+
+    fn delete(&mut self, Delete { path, version }: &Delete) -> Result<OpResult, Code> {
+        require(!BUILT_IN.contains(&path.as_str()), Code::BadArguments)?;
+        self.access(parent_of(path)?, perms::DELETE)?;
+        let node = self.node(path)?;
+        next_version(node.fields.version, *version)?;
+        require(node.fields.children == 0, Code::NotEmpty)?;
+        self.edit.delete(path);
+        Ok(OpResult::Deleted)
+    }
+
+    fn set_data(&mut self, SetData { path, data, version }: &SetData) -> Result<OpResult, Code> {
+        require(is_valid_path(path), Code::BadArguments)?;
+        let old_bytes = self.access(path, perms::WRITE)?.data_bytes();
+        let new_bytes = data.as_ref().map_or(0, Bytes::len) as u64;
+        let change = Usage { count: 0, bytes: new_bytes.cast_signed() - old_bytes.cast_signed() };
+        self.check_quotas(path, change)?;
+        let zxid = self.edit.zxid;
+        let node = self.edit.existing(path);
+        node.fields.version = next_version(node.fields.version, *version)?;
+        (node.fields.mzxid, node.fields.mtime) = (zxid, self.time_ms);
+        node.set_data(data.clone());
+        let stat = node.stat();
+        quota::account(&mut self.edit, path, change);
+        self.edit.notify(EventKind::DataChanged, path);
+        Ok(OpResult::DataSet(stat))
+    }
+
+    fn set_acl(&mut self, SetAcl { path, acl, version }: &SetAcl) -> Result<OpResult, Code> {
+        require(is_valid_path(path), Code::BadArguments)?;
+        let acl = self.resolve_acl(acl)?;
+        let node = self.access(path, perms::ADMIN)?;
+        node.fields.aversion = next_version(node.fields.aversion, *version)?;
+        node.acl = acl;
+        Ok(OpResult::AclSet(node.stat()))
+    }
+
+    fn check(&mut self, Check { path, version }: &Check) -> Result<OpResult, Code> {
+        require(is_valid_path(path), Code::BadArguments)?;
+        next_version(self.access(path, perms::READ)?.fields.version, *version)?;
+        Ok(OpResult::Checked)
+    }
+
+    fn node(&mut self, path: &str) -> Result<&mut Node, Code> {
+        let node = self.edit.node(path).ok_or(Code::NoNode)?;
+        self.acl_bytes += acl::size(&node.acl);
+        Ok(node)
+    }
+
+    /// Returns a znode on which the caller has a permission.
+    fn access(&mut self, path: &str, permission: i32) -> Result<&mut Node, Code> {
+        let identities = &self.write.identities;
+        let node = self.node(path)?;
+        require(permits(&node.acl, permission, identities), Code::NoAuth)?;
+        Ok(node)
+    }
+
+    fn resolve_acl(&mut self, requested: &[Acl]) -> Result<Arc<[Acl]>, Code> {
+        acl::resolve(requested, &self.write.identities).inspect(|acl| self.acl_bytes += acl::size(acl))
+    }
+
+    fn check_quotas(&mut self, path: &str, change: Usage) -> Result<(), Code> {
+        let grows = change.count > 0 || change.bytes > 0;
+        require(!(self.no_space && grows), Code::QuotaExceeded)?;
+        if self.write.enforce_quotas { quota::check(&mut self.edit, path, change, self.changes) } else { Ok(()) }
+    }
+}
+
+fn require(condition: bool, otherwise: Code) -> Result<(), Code> {
+    condition.then_some(()).ok_or(otherwise)
+}
+
+/// Returns the parent of a path that is not validated yet.
+fn parent_of(path: &str) -> Result<&str, Code> {
+    split_path(path).filter(|_| !path.contains('\0')).map(|(parent, _)| parent).ok_or(Code::BadArguments)
+}
+
+fn next_version(current: i32, expected: i32) -> Result<i32, Code> {
+    require(expected == ANY_VERSION || expected == current, Code::BadVersion).map(|()| current.wrapping_add(1))
+}
