@@ -451,6 +451,14 @@ impl RawView for RocksView {
         cursor
     }
 
+    fn tombstones_skipped(&self) -> u64 {
+        thread_local! {
+            /// RocksDB keeps its counters per thread.
+            static COUNTERS: rocksdb::PerfContext = rocksdb::PerfContext::default();
+        }
+        COUNTERS.with(|counters| counters.metric(rocksdb::PerfMetric::InternalDeleteSkippedCount))
+    }
+
     fn walk(&self, family: Family) -> BoxedCursor<'_> {
         self.cursor(family, ReadOptions::default(), None)
     }

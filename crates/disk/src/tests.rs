@@ -5,6 +5,7 @@
 mod bounded_scan;
 mod corruption;
 mod defragment;
+mod empty_ranges;
 mod multi_get;
 mod reclaim;
 mod replace;

@@ -68,6 +68,9 @@ pub trait RawView: Send + Sync {
         self.scan(family, from, None, None)
     }
 
+    /// A running total of the tombstones that cursors have stepped over. Only its growth during one call is meaningful.
+    fn tombstones_skipped(&self) -> u64;
+
     /// An unbounded cursor that has no position until its first seek.
     fn walk(&self, family: Family) -> BoxedCursor<'_>;
 

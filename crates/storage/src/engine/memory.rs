@@ -69,6 +69,7 @@ struct MemoryState {
     rng: ChaCha8Rng,
     counts: MemoryCounts,
     bytes_read: Cell<usize>,
+    tombstones_skipped: Cell<u64>,
 }
 
 impl MemoryEngine {
@@ -246,6 +247,7 @@ impl MemoryState {
             rng,
             counts: MemoryCounts::default(),
             bytes_read: Cell::new(0),
+            tombstones_skipped: Cell::new(0),
         }
     }
 
@@ -264,6 +266,7 @@ impl MemoryState {
     fn read<'a>(&self, key: &[u8], versions: Option<&'a Versions>, sequence: u64) -> Option<&'a Bytes> {
         let value = versions.and_then(|versions| at(versions, sequence));
         self.bytes_read.set(self.bytes_read.get() + key.len() + value.map_or(0, Bytes::len));
+        self.tombstones_skipped.set(self.tombstones_skipped.get() + u64::from(versions.is_some() && value.is_none()));
         value
     }
 
@@ -360,6 +363,10 @@ impl RawView for MemoryView {
         let mut cursor = MemoryCursor { view: self, family, to: to.map(<[u8]>::to_vec), entry: None };
         cursor.find(Included(from));
         Box::new(cursor)
+    }
+
+    fn tombstones_skipped(&self) -> u64 {
+        self.engine.lock().tombstones_skipped.get()
     }
 
     fn walk(&self, family: Family) -> BoxedCursor<'_> {

@@ -35,10 +35,13 @@ mod batch;
 mod cursor;
 mod writes;
 
+mod count_cache;
+mod empty_ranges;
 pub mod history;
 mod memory;
 mod multi_get;
 mod seek_cache;
+mod skipping;
 pub mod sweep;
 mod value_cache;
 
@@ -59,9 +62,13 @@ use bytes::Bytes;
 use crate::types::Revision;
 use backend::{Backend, RawReplacement, RawView, Scrub};
 use batch::Finders;
+use count_cache::CountCache;
+use empty_ranges::EmptyRanges;
+use skipping::SkippingCursor;
 use value_cache::ValueCache;
 
 pub use batch::Batch;
+pub use count_cache::{Count, CountKey, Counts};
 pub use cursor::Cursor;
 pub use error::{EXIT_STORE, OpenError, corruption_report, exit_on_corruption, fatal, set_report_dir};
 pub use history::droppable;
@@ -91,6 +98,11 @@ impl Default for EngineOptions {
 /// Small, so that simulations see both cache hits and misses.
 const RECENT_IN_MEMORY: usize = 4 << 10;
 
+/// Scans remember a run of this many tombstones. Stepping over it takes about 5 µs.
+const MIN_TOMBSTONE_RUN: u64 = 64;
+/// Small, so that simulations use the remembered runs.
+const MIN_TOMBSTONE_RUN_IN_MEMORY: u64 = 2;
+
 impl EngineOptions {
     /// The share of the cache for recently written values.
     fn recent_bytes(&self) -> usize {
@@ -108,7 +120,24 @@ impl EngineOptions {
 #[derive(Clone)]
 pub struct Engine {
     backend: Arc<dyn Backend>,
-    recent: Arc<ValueCache>,
+    caches: Arc<Caches>,
+}
+
+/// The caches that an engine shares with its views.
+struct Caches {
+    recent: ValueCache,
+    empty: EmptyRanges,
+    counts: CountCache,
+}
+
+impl Caches {
+    fn new(recent_bytes: usize, min_tombstones: u64) -> Self {
+        Self {
+            recent: ValueCache::new(recent_bytes),
+            empty: EmptyRanges::new(min_tombstones),
+            counts: CountCache::new(),
+        }
+    }
 }
 
 /// New contents that will replace the whole store.
@@ -125,8 +154,8 @@ impl Replacement {
 #[derive(Clone)]
 pub struct View {
     raw: Arc<dyn RawView>,
-    recent: Arc<ValueCache>,
-    /// A lower bound on the number of batches in this view, as counted by `recent`.
+    caches: Arc<Caches>,
+    /// A lower bound on the number of batches in this view, as counted by the caches.
     batches: u64,
     /// Set for views from [`View::with_bounded_scans`]. Records whether a scan ended early.
     gave_up: Option<Arc<AtomicBool>>,
@@ -139,6 +168,10 @@ pub trait Read {
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Cursor<'_>;
     /// The last entry of `family` whose encoded key is at or below `at`.
     fn last_at_or_below(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)>;
+    /// The cached key counts. A batch has none, because it may hold part of a revision.
+    fn counts(&self) -> Option<Counts<'_>> {
+        None
+    }
 }
 
 /// A key range of one family that is compacted in one step.
@@ -164,7 +197,7 @@ pub struct Size {
 impl Engine {
     #[must_use]
     pub fn new(backend: Arc<dyn Backend>, options: &EngineOptions) -> Self {
-        Self { backend, recent: Arc::new(ValueCache::new(options.recent_bytes())) }
+        Self { backend, caches: Arc::new(Caches::new(options.recent_bytes(), MIN_TOMBSTONE_RUN)) }
     }
 
     /// Counts the table files of a read-only store that its manifest does not list, which a normal open would
@@ -185,13 +218,14 @@ impl Engine {
     /// The store as it is now.
     #[must_use]
     pub fn view(&self) -> View {
-        let batches = self.recent.written();
-        View { raw: self.backend.view(), recent: Arc::clone(&self.recent), batches, gave_up: None }
+        let batches = self.caches.recent.written();
+        View { raw: self.backend.view(), caches: Arc::clone(&self.caches), batches, gave_up: None }
     }
 
     /// Writes the batch atomically. It is not durable until a flush.
     pub fn write(&self, batch: Batch) {
-        self.recent.record(batch, |batch| self.backend.write(batch));
+        self.caches.empty.before_write(&batch);
+        self.caches.recent.record(batch, |batch| self.backend.write(batch));
     }
 
     /// Starts building a replacement for the whole store. Only the most recent one may be used.
@@ -203,7 +237,9 @@ impl Engine {
     /// Replaces the store's contents atomically and durably. Open views keep the old contents. This blocks, and must
     /// not run concurrently with a write. `by` must come from this engine.
     pub fn replace(&self, by: Replacement) {
-        self.recent.replace(|| by.0.commit());
+        self.caches.empty.before_replace();
+        self.caches.counts.before_replace(self.caches.recent.written() + 1);
+        self.caches.recent.replace(|| by.0.commit());
     }
 
     /// Makes all writes durable, atomically across families. Blocks.
@@ -224,6 +260,7 @@ impl Engine {
     /// Views do not protect this history and a crash does not restore it, so `floor` must be at most the *durable*
     /// compacted revision, and below every reader that must not fail.
     pub fn drop_history(&self, floor: Revision) {
+        self.caches.counts.raise_floor(floor);
         self.backend.drop_history(floor);
     }
 
@@ -234,6 +271,7 @@ impl Engine {
     /// floor do not each rewrite everything.
     #[must_use]
     pub fn stale(&self, floor: Revision) -> Vec<CompactionRange> {
+        self.caches.counts.raise_floor(floor);
         self.backend.stale(floor)
     }
 
@@ -278,7 +316,7 @@ impl Engine {
 
 impl From<MemoryEngine> for Engine {
     fn from(memory: MemoryEngine) -> Self {
-        Self { backend: Arc::new(memory), recent: Arc::new(ValueCache::new(RECENT_IN_MEMORY)) }
+        Self { backend: Arc::new(memory), caches: Arc::new(Caches::new(RECENT_IN_MEMORY, MIN_TOMBSTONE_RUN_IN_MEMORY)) }
     }
 }
 
@@ -291,9 +329,13 @@ impl View {
         (!gave_up.load(Ordering::Relaxed)).then_some(found)
     }
 
+    fn has_given_up(&self) -> bool {
+        self.gave_up.as_ref().is_some_and(|gave_up| gave_up.load(Ordering::Relaxed))
+    }
+
     /// The first entry at or above `at`.
     fn first_from<'v>(&'v self, family: Family, at: &[u8], finders: &mut Finders<'v>) -> Option<(Vec<u8>, Bytes)> {
-        self.recent.first_from(family, at, self.batches, || self.seek(family, at, finders))
+        self.caches.recent.first_from(family, at, self.batches, || self.seek(family, at, finders))
     }
 
     /// Like `first_from`, but bypasses the cache and reuses a cursor.
@@ -312,14 +354,22 @@ impl Read for View {
     fn get(&self, key: &Key<'_>) -> Option<Bytes> {
         // Try the cache of recent writes first.
         let written_last = match key {
-            Key::Cur(bytes) | Key::Zk(bytes) => self.recent.get(key.family(), bytes, self.batches),
+            Key::Cur(bytes) | Key::Zk(bytes) => self.caches.recent.get(key.family(), bytes, self.batches),
             _ => None,
         };
         written_last.or_else(|| self.raw.get(key.family(), &key.bytes()))
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>) -> Cursor<'_> {
-        Cursor::new(self.raw.scan(family, from, to, self.gave_up.as_deref()))
+        Cursor::new(match family {
+            // History is dropped in bulk, not key by key.
+            Family::Log | Family::Idx | Family::Gone => self.raw.scan(family, from, to, self.gave_up.as_deref()),
+            _ => Box::new(SkippingCursor::new(self, family, from, to)),
+        })
+    }
+
+    fn counts(&self) -> Option<Counts<'_>> {
+        Some(Counts(self))
     }
 
     fn last_at_or_below(&self, family: Family, at: &[u8]) -> Option<(Vec<u8>, Bytes)> {

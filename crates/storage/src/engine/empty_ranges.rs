@@ -1,0 +1,208 @@
+//! Remembers key ranges that hold only tombstones, so that scans can jump over them.
+//!
+//! A deleted key slows scans down until it is compacted away. Without this cache, reading the head of a queue would
+//! step over every job completed before it.
+//!
+//! Readers find the ranges, but a reader's view may be outdated. A range therefore goes through two states:
+//!
+//! 1. *Watched*: the writer removes each key from the range before it puts that key.
+//! 2. *Confirmed*: a reader found the range empty in a view that includes all batches from before it was watched.
+//!
+//! Scans use only confirmed ranges, and only in views at least as new as the confirmation. Forgetting a range is always
+//! safe.
+
+use std::{
+    collections::BTreeMap,
+    ops::Bound::{Excluded, Included, Unbounded},
+    sync::Mutex,
+};
+
+use super::{Batch, Family};
+use crate::sync::lock;
+
+/// Per family. The range with the fewest tombstones is evicted first.
+const MAX_RANGES: usize = 256;
+/// Longer keys are not stored, which bounds the memory.
+const MAX_KEY_BYTES: usize = 4096;
+/// Adjacent ranges are merged once both are this many batches old. The result is only valid from the later
+/// confirmation, so merging at once would hide the older range from views that are still in use.
+const MERGE_AFTER_BATCHES: u64 = 32;
+
+/// The exclusive end of a range.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum End {
+    Before(Vec<u8>),
+    Unbounded,
+}
+
+impl End {
+    pub(super) fn key(&self) -> Option<&[u8]> {
+        match self {
+            Self::Before(key) => Some(key),
+            Self::Unbounded => None,
+        }
+    }
+
+    pub(super) fn is_after(&self, key: &[u8]) -> bool {
+        self.key().is_none_or(|end| key < end)
+    }
+}
+
+/// A key range without entries, as found by one scan.
+pub(super) struct Gap {
+    pub(super) from: Vec<u8>,
+    pub(super) end: End,
+    pub(super) tombstones: u64,
+}
+
+#[derive(Clone, Debug)]
+struct Range {
+    end: End,
+    is_confirmed: bool,
+    /// The batch at which the range entered its state. No later batch has put a key in it.
+    since: u64,
+    /// An estimate.
+    tombstones: u64,
+}
+
+/// The disjoint ranges of one family, by their first key.
+#[derive(Default)]
+struct Ranges(BTreeMap<Vec<u8>, Range>);
+
+struct State {
+    families: [Ranges; Family::ALL.len()],
+    /// Includes the batch being written, so no view is newer.
+    batches: u64,
+}
+
+pub(super) struct EmptyRanges {
+    state: Mutex<State>,
+    /// The shortest run of tombstones that is worth a range.
+    pub(super) min_tombstones: u64,
+}
+
+impl EmptyRanges {
+    pub(super) fn new(min_tombstones: u64) -> Self {
+        Self { state: Mutex::new(State { families: Default::default(), batches: 0 }), min_tombstones }
+    }
+
+    /// Removes the keys that a batch puts from all ranges. Must be called before the batch is written.
+    pub(super) fn before_write(&self, batch: &Batch) {
+        let mut state = lock(&self.state);
+        state.batches += 1;
+        for (family, ranges) in Family::ALL.into_iter().zip(&mut state.families).filter(|(_, of)| !of.0.is_empty()) {
+            for (key, _) in batch.written(family).filter(|(_, value)| value.is_some()) {
+                ranges.remove_key(key, self.min_tombstones);
+            }
+            ranges.evict();
+        }
+    }
+
+    /// Forgets all ranges. Must be called before the store is replaced, which counts as a batch.
+    pub(super) fn before_replace(&self) {
+        let mut state = lock(&self.state);
+        *state = State { families: Default::default(), batches: state.batches + 1 };
+    }
+
+    /// Records a gap found in a view with at least `batches` batches.
+    pub(super) fn record(&self, family: Family, gap: &Gap, batches: u64) {
+        if gap.from.len().max(gap.end.key().map_or(0, <[u8]>::len)) > MAX_KEY_BYTES || !gap.end.is_after(&gap.from) {
+            return;
+        }
+        let mut state = lock(&self.state);
+        let now = state.batches;
+        let ranges = &mut state.families[family as usize];
+        ranges.cover(gap, batches, now);
+        ranges.evict();
+    }
+
+    /// Returns the first part of `from..end` that may have entries in a view with at least `batches` batches.
+    pub(super) fn first_unknown(&self, family: Family, from: &[u8], end: &End, batches: u64) -> Option<(Vec<u8>, End)> {
+        let state = lock(&self.state);
+        let ranges = &state.families[family as usize];
+        let first = ranges.containing(from).map_or(from, |(start, _)| start);
+        let overlapping =
+            ranges.0.range::<[u8], _>((Included(first), Unbounded)).take_while(|(start, _)| end.is_after(start));
+        let mut from = from;
+        for (start, range) in overlapping.filter(|(_, range)| range.is_confirmed && range.since <= batches) {
+            if from < start.as_slice() {
+                return Some((from.to_vec(), End::Before(start.clone())));
+            }
+            from = range.end.key()?;
+        }
+        end.is_after(from).then(|| (from.to_vec(), end.clone()))
+    }
+}
+
+impl Ranges {
+    fn containing(&self, key: &[u8]) -> Option<(&[u8], &Range)> {
+        let (start, range) = self.0.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
+        range.end.is_after(key).then_some((start, range))
+    }
+
+    /// Splits the range around `key`. Each side is assumed to get half of the tombstones, so a range that fills up with
+    /// keys again is dropped before its fragments cost more than they save.
+    fn remove_key(&mut self, key: &[u8], min_tombstones: u64) {
+        let Some((start, range)) = self.containing(key) else { return };
+        let (start, half) = (start.to_vec(), Range { tombstones: range.tombstones / 2, ..range.clone() });
+        self.0.remove(&start);
+        if half.tombstones < min_tombstones / 2 || key.len() > MAX_KEY_BYTES {
+            return;
+        }
+        if start.as_slice() < key {
+            self.0.insert(start, Range { end: End::Before(key.to_vec()), ..half });
+        }
+        let next = [key, &[0]].concat();
+        if half.end.is_after(&next) {
+            self.0.insert(next, half);
+        }
+    }
+
+    /// Ensures that no range extends across `key`.
+    fn split_at(&mut self, key: &[u8]) {
+        let before = self.0.range_mut::<[u8], _>((Unbounded, Excluded(key))).next_back();
+        if let Some((_, range)) = before.filter(|(_, range)| range.end.is_after(key)) {
+            range.tombstones /= 2;
+            let rest = Range { end: std::mem::replace(&mut range.end, End::Before(key.to_vec())), ..*range };
+            self.0.insert(key.to_vec(), rest);
+        }
+    }
+
+    /// Watches all of a gap, and confirms the parts that were already watched at `batches`.
+    fn cover(&mut self, gap: &Gap, batches: u64, now: u64) {
+        self.split_at(&gap.from);
+        if let Some(end) = gap.end.key() {
+            self.split_at(end);
+        }
+        let is_settled = |range: &Range| range.is_confirmed && range.since + MERGE_AFTER_BATCHES <= now;
+        let (mut parts, mut next) = (Vec::<(Vec<u8>, Range)>::new(), Some(gap.from.clone()));
+        while let Some(start) = next.filter(|start| gap.end.is_after(start)) {
+            let mut range = self.0.remove(&start).unwrap_or_else(|| {
+                let following = self.0.range::<[u8], _>((Included(start.as_slice()), Unbounded)).next();
+                let end = following.map_or(End::Unbounded, |(key, _)| End::Before(key.clone())).min(gap.end.clone());
+                Range { end, is_confirmed: false, since: now, tombstones: gap.tombstones }
+            });
+            if !range.is_confirmed && range.since <= batches {
+                // The view may include deletes after `batches`, but none after `now`.
+                (range.is_confirmed, range.since) = (true, now);
+            }
+            next = range.end.key().map(<[u8]>::to_vec);
+            match parts.last_mut() {
+                Some((_, last)) if is_settled(last) && is_settled(&range) => {
+                    let tombstones = last.tombstones.saturating_add(range.tombstones);
+                    *last = Range { since: last.since.max(range.since), tombstones, ..range };
+                }
+                _ => parts.push((start, range)),
+            }
+        }
+        self.0.extend(parts);
+    }
+
+    fn evict(&mut self) {
+        if self.0.len() > MAX_RANGES {
+            let mut all: Vec<_> = std::mem::take(&mut self.0).into_iter().collect();
+            all.sort_by_key(|(_, range)| std::cmp::Reverse(range.tombstones));
+            self.0.extend(all.into_iter().take(MAX_RANGES * 3 / 4));
+        }
+    }
+}

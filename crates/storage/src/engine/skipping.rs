@@ -1,0 +1,96 @@
+//! A cursor that jumps over the ranges known to be empty, and reports new ones (see `empty_ranges`).
+//!
+//! A backend's cursor cannot be stopped among tombstones. Each part between two empty ranges therefore gets its own
+//! cursor, bounded by the next range.
+
+use super::{
+    Family, View,
+    backend::{BoxedCursor, RawCursor},
+    empty_ranges::{End, Gap},
+};
+
+/// Opening a backend cursor costs about as much as stepping over this many tombstones.
+const OPEN_COST: u64 = 16;
+
+/// Moves only forward.
+pub(super) struct SkippingCursor<'a> {
+    view: &'a View,
+    family: Family,
+    end: End,
+    /// The cursor over the current part, and the end of that part. `None` after the last entry.
+    part: Option<(BoxedCursor<'a>, End)>,
+    /// The lowest key on which the current move could land.
+    target: Vec<u8>,
+}
+
+impl<'a> SkippingCursor<'a> {
+    pub(super) fn new(view: &'a View, family: Family, from: &[u8], to: Option<&[u8]>) -> Self {
+        let end = to.map_or(End::Unbounded, |to| End::Before(to.to_vec()));
+        let mut cursor = Self { view, family, end, part: None, target: Vec::new() };
+        cursor.seek(from);
+        cursor
+    }
+
+    /// Opens the first part at or above `from`.
+    fn open(&self, from: &[u8]) -> Option<(BoxedCursor<'a>, End)> {
+        let view = self.view;
+        let (from, end) = view.caches.empty.first_unknown(self.family, from, &self.end, view.batches)?;
+        Some((view.raw.scan(self.family, &from, end.key(), view.gave_up.as_deref()), end))
+    }
+
+    /// Completes a move that began when the backend had skipped `skipped_before` tombstones.
+    fn settle(&mut self, skipped_before: u64) {
+        let (view, mut reopened) = (self.view, 0);
+        while let Some((_, end)) = self.part.take_if(|(cursor, _)| !cursor.valid()) {
+            if view.has_given_up() {
+                return;
+            }
+            if end < self.end {
+                self.part = end.key().and_then(|from| self.open(from));
+                reopened += 1;
+            }
+        }
+        let tombstones = view.raw.tombstones_skipped() - skipped_before + reopened * OPEN_COST;
+        if tombstones >= view.caches.empty.min_tombstones {
+            let end = if self.valid() { End::Before(self.key().to_vec()) } else { self.end.clone() };
+            view.caches.empty.record(self.family, &Gap { from: self.target.clone(), end, tombstones }, view.batches);
+        }
+    }
+
+    fn current(&self) -> &BoxedCursor<'a> {
+        &self.part.as_ref().expect("the caller checked `valid`").0
+    }
+}
+
+impl RawCursor for SkippingCursor<'_> {
+    fn valid(&self) -> bool {
+        self.part.is_some()
+    }
+
+    fn key(&self) -> &[u8] {
+        self.current().key()
+    }
+
+    fn value(&self) -> &[u8] {
+        self.current().value()
+    }
+
+    fn next(&mut self) {
+        let Some((cursor, _)) = &mut self.part else { return };
+        let skipped = self.view.raw.tombstones_skipped();
+        cursor.key().clone_into(&mut self.target);
+        self.target.push(0);
+        cursor.next();
+        self.settle(skipped);
+    }
+
+    fn seek(&mut self, key: &[u8]) {
+        let skipped = self.view.raw.tombstones_skipped();
+        key.clone_into(&mut self.target);
+        match &mut self.part {
+            Some((cursor, end)) if end.is_after(key) => cursor.seek(key),
+            _ => self.part = self.open(key),
+        }
+        self.settle(skipped);
+    }
+}
