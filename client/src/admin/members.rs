@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use conclave_proto::etcdserverpb as pb;
+use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
 
 use super::{Admin, Member};
 use crate::{Error, call::Repeat};
@@ -32,6 +32,24 @@ impl Admin {
         let response: pb::MemberAddResponse =
             self.client.call("/etcdserverpb.Cluster/MemberAdd", Repeat::No, request).await?;
         Ok(response.member.unwrap_or_default())
+    }
+
+    /// Adds a member that serves clients but never votes. etcd does not support this.
+    pub async fn add_read_replica(&self, peer_urls: &[&str]) -> Result<Member, Error> {
+        let request =
+            admin::AddReadReplicaRequest { peer_urls: peer_urls.iter().map(|url| (*url).to_owned()).collect() };
+        let response: pb::MemberAddResponse =
+            self.client.call("/conclave.admin.v1.Admin/AddReadReplica", Repeat::No, request).await?;
+        Ok(response.member.unwrap_or_default())
+    }
+
+    /// Returns the IDs of the read replicas, which [`members`](Self::members) lists as learners. The read is
+    /// linearizable. etcd does not support this.
+    pub async fn read_replicas(&self) -> Result<Vec<u64>, Error> {
+        let request = admin::ReadReplicasRequest { linearizable: true };
+        let response: admin::ReadReplicasResponse =
+            self.client.call("/conclave.admin.v1.Admin/ReadReplicas", Repeat::Yes, request).await?;
+        Ok(response.ids)
     }
 
     /// Makes a learner a voter. It must have caught up with the leader.

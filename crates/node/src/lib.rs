@@ -79,5 +79,16 @@ pub struct Status {
     pub term: Term,
     pub committed: LogIndex,
     pub applied: LogIndex,
+    /// This member has no vote.
     pub learner: bool,
+    pub read_replica: bool,
+}
+
+impl Status {
+    /// Returns whether this member accepts all client requests. As in etcd, an ordinary learner rejects most.
+    #[must_use]
+    #[inline]
+    pub fn serves_clients(&self) -> bool {
+        !self.learner || self.read_replica
+    }
 }

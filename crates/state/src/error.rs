@@ -160,6 +160,9 @@ errors! {
     SessionStream => InvalidArgument, "conclave: a session stream must send Open exactly once, as its first message, with a stream number above 0";
     PrefixFull => ResourceExhausted, "conclave: a quota is used up that the key's prefix has: delete keys, or have it raised";
     PrefixBusy => ResourceExhausted, "conclave: write rate quota exceeded for the key's prefix; slow down or raise the quota";
+    TooManyReadReplicas => FailedPrecondition, "conclave: too many read replicas in cluster";
+    ReadReplicaCannotVote => FailedPrecondition, "conclave: a read replica cannot become a voter; add a learner instead";
+    ReadReplicasNotEnabled => FailedPrecondition, "conclave: read replicas need feature level 3; upgrade every member first";
     TooManyLeases => ResourceExhausted, "conclave: too many leases; revoke some or raise --max-leases";
     TooManyQuotas => ResourceExhausted, "conclave: there are as many quotas as there may be";
     ZnodePathInvalid => InvalidArgument, "conclave: invalid znode path; it must start with a slash and have no trailing slash, no empty, \".\" or \"..\" name, and no control character";

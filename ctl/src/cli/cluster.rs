@@ -38,7 +38,8 @@ pub(crate) enum Member {
     #[command(after_help = "\
 Examples:
   conclavectl member add m4 --peer-urls=http://10.0.0.4:2380 --learner
-  conclavectl member promote 2f8a1c9e…         when it has caught up")]
+  conclavectl member promote 2f8a1c9e…         when it has caught up
+  conclavectl member add r1 --peer-urls=http://10.0.0.5:2380 --read-replica")]
     Add {
         #[arg(value_name = "NAME")]
         args: Vec<String>,
@@ -48,6 +49,9 @@ Examples:
         /// Add it as a learner, which does not vote until it is promoted
         #[arg(long)]
         learner: bool,
+        /// Add it as a read replica, which serves clients but never votes
+        #[arg(long, conflicts_with = "learner")]
+        read_replica: bool,
     },
     /// Remove a member
     Remove {

@@ -74,16 +74,19 @@ async fn leader(session: &Session) -> Result<Client, Failure> {
 async fn progress(session: &Session) -> Result<(), Failure> {
     let mut leader = leader(session).await?;
     let response = rpc!(leader, Repeat::Yes, AdminClient.progress, admin::ProgressRequest {})?;
+    let replicas = member::read_replicas(&mut leader).await?;
     let word = |yes: bool, word: &str| if yes { word.to_owned() } else { String::new() };
     let row = |member: &admin::MemberProgress| {
+        let is_replica = replicas.contains(&member.id);
+        let non_voter = if is_replica { "read replica" } else { "learner" };
         vec![
             format!("{:x}", member.id),
-            if member.voter { "voter" } else { "learner" }.to_owned(),
+            if member.voter { "voter" } else { non_voter }.to_owned(),
             word(member.leader, "leads"),
             member.match_index.to_string(),
             member.lag.to_string(),
             if member.alive { "alive" } else { "SILENT" }.to_owned(),
-            word(!member.voter && member.ready, "ready"),
+            word(!member.voter && !is_replica && member.ready, "ready"),
         ]
     };
     let rows: Vec<_> = response.members.iter().map(row).collect();

@@ -1,6 +1,9 @@
 //! `member`.
 
-use conclave_proto::etcdserverpb::{self as pb, cluster_client::ClusterClient};
+use conclave_proto::{
+    conclave::admin::v1::{self as admin, admin_client::AdminClient},
+    etcdserverpb::{self as pb, cluster_client::ClusterClient},
+};
 
 use super::{Session, rpc, serializable};
 use crate::{
@@ -12,7 +15,9 @@ use crate::{
 
 pub(super) async fn run(globals: &Globals, command: Member) -> Result<(), Failure> {
     match command {
-        Member::Add { args, peer_urls, learner } => add(globals, &args, &peer_urls, learner).await,
+        Member::Add { args, peer_urls, learner, read_replica } => {
+            add(globals, &args, &peer_urls, learner, read_replica).await
+        }
         Member::Remove { args } => remove(globals, &args).await,
         Member::Update { args, peer_urls } => update(globals, &args, &peer_urls).await,
         Member::List { consistency } => {
@@ -34,6 +39,14 @@ pub(super) async fn list(
     linearizable: bool,
 ) -> Result<pb::MemberListResponse, Fault> {
     rpc!(client, by deadline, Repeat::Yes, ClusterClient.member_list, pb::MemberListRequest { linearizable })
+}
+
+/// The IDs of the read replicas. etcd and older versions of Conclave have none.
+pub(super) async fn read_replicas(client: &mut Client) -> Result<Vec<u64>, Fault> {
+    match rpc!(*client, Repeat::Yes, AdminClient.read_replicas, admin::ReadReplicasRequest::default()) {
+        Err(Fault::Status(status)) if status.code() == tonic::Code::Unimplemented => Ok(Vec::new()),
+        response => Ok(response?.ids),
+    }
 }
 
 pub(super) fn id(args: &[String]) -> Result<u64, Failure> {
@@ -69,7 +82,13 @@ fn check(url: &str) -> Result<(), Failure> {
     }
 }
 
-async fn add(globals: &Globals, args: &[String], peer_urls: &str, learner: bool) -> Result<(), Failure> {
+async fn add(
+    globals: &Globals,
+    args: &[String],
+    peer_urls: &str,
+    learner: bool,
+    read_replica: bool,
+) -> Result<(), Failure> {
     let name = match args {
         [] => return Err(Failure::bad_args("member name not provided")),
         [name] => name,
@@ -85,13 +104,23 @@ async fn add(globals: &Globals, args: &[String], peer_urls: &str, learner: bool)
     let request = pb::MemberAddRequest { peer_ur_ls: urls(peer_urls)?, is_learner: learner };
     let session = Session::new(globals)?;
     request.peer_ur_ls.iter().try_for_each(|url| check(url))?;
-    let response = rpc!(session.client(), Repeat::No, ClusterClient.member_add, request)?;
-    session.print(&Printable::MemberAdd(response.clone()))?;
+    let response = if read_replica {
+        let request = admin::AddReadReplicaRequest { peer_urls: request.peer_ur_ls };
+        rpc!(session.client(), Repeat::No, AdminClient.add_read_replica, request)?
+    } else {
+        rpc!(session.client(), Repeat::No, ClusterClient.member_add, request)?
+    };
     if session.printer.format != Format::Simple {
-        return Ok(());
+        return session.print(&Printable::MemberAdd(response));
+    }
+    let id = response.member.as_ref().map_or(0, |member| member.id);
+    if read_replica {
+        let cluster = response.header.unwrap_or_default().cluster_id;
+        emit(format!("Member {id:16x} added as read replica to cluster {cluster:16x}\n").as_bytes())?;
+    } else {
+        session.print(&Printable::MemberAdd(response.clone()))?;
     }
     // Print the settings for starting the new member.
-    let id = response.member.unwrap_or_default().id;
     let each = |member: &pb::Member| {
         let name = if member.id == id { name.clone() } else { member.name.clone() };
         member.peer_ur_ls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>()

@@ -113,7 +113,7 @@ impl Http {
             // Load balancers that use this check must stop sending clients here.
             Check::LinearizableRead if self.handle.is_draining() => Err(Error::Stopped.to_string()),
             Check::LinearizableRead => self.read(false).await.map_err(|error| error.to_string()),
-            Check::NonLearner if self.handle.status().learner => Err("not supported for learner".to_owned()),
+            Check::NonLearner if !self.handle.status().serves_clients() => Err("not supported for learner".to_owned()),
             Check::NonLearner => Ok(()),
         }
     }

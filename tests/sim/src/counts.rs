@@ -79,6 +79,7 @@ counts! {
     late_starts: "initial members that first started after writes were acknowledged", rarely;
     connections: "connections between members", many;
     members_added: "members added", rare;
+    read_replicas_added: "read replicas added", rare;
     members_promoted: "learners promoted", rare;
     members_removed: "members removed", rare;
     leaders_removed: "leaders removed", rare;

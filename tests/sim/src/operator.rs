@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
-use conclave_state::members::Member;
+use conclave_state::members::{Member, READ_REPLICA_LEVEL};
 use conclave_storage::{engine::MemoryEngine, types::MemberId};
 use rand::RngExt;
 
@@ -115,6 +115,8 @@ impl World {
 
     fn add(&mut self, learner: bool) -> Kind {
         let again = self.rng.random_ratio(1, 20);
+        let has_replicas = self.checker.committed().table().agreed.level >= READ_REPLICA_LEVEL;
+        let read_replica = learner && has_replicas && self.rng.random_ratio(1, 3);
         let index = if again { self.rng.random_range(0..self.machines.len()) } else { self.new_machine() };
         let machine = &self.machines[index];
         let peer_urls = machine.lifecycle.listens.clone();
@@ -122,6 +124,7 @@ impl World {
             id: machine.id.0,
             peer_urls,
             learner,
+            read_replica,
             max_learners: MAX_LEARNERS,
             strict: true,
         })

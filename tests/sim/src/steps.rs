@@ -253,6 +253,7 @@ impl World {
             return;
         }
         match kind {
+            Kind::MemberAdd(add) if add.read_replica => counts.read_replicas_added += 1,
             Kind::MemberAdd(_) => counts.members_added += 1,
             Kind::MemberPromote(_) => counts.members_promoted += 1,
             Kind::MemberRemove(r) => {

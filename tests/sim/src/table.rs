@@ -166,14 +166,19 @@ impl Table {
             return Err(Error::MemberExist);
         }
         self.free(id, &r.peer_urls)?;
-        let learners = self.members.values().filter(|member| member.learner).count();
+        let learners =
+            self.members.values().filter(|member| member.learner && member.read_replica == r.read_replica).count();
         if r.learner && learners >= r.max_learners as usize {
-            return Err(Error::TooManyLearners);
+            return Err(if r.read_replica { Error::TooManyReadReplicas } else { Error::TooManyLearners });
         }
         self.single()?;
         self.config.learners.insert(id);
-        let member =
-            Member { learner: r.learner, joined: Joined::Unclaimed, ..Member::initial(id, r.peer_urls.clone()) };
+        let member = Member {
+            learner: r.learner,
+            read_replica: r.read_replica,
+            joined: Joined::Unclaimed,
+            ..Member::initial(id, r.peer_urls.clone())
+        };
         self.members.insert(id, member);
         self.listed()
     }
@@ -226,6 +231,9 @@ impl Table {
     fn promote(&mut self, r: &entry::MemberPromote) -> Result<Reply, Error> {
         let (id, learner) = (MemberId(r.id), self.find(r.id)?.learner);
         let (voters, started) = self.voters(MemberId(0));
+        if self.members[&id].read_replica {
+            return Err(Error::ReadReplicaCannotVote);
+        }
         if r.not_ready {
             return Err(Error::LearnerNotReady);
         }
@@ -242,6 +250,9 @@ impl Table {
 
     fn replace(&mut self, r: &entry::MemberReplace) -> Result<Reply, Error> {
         let (old, new) = (self.find(r.old)?, self.find(r.new)?);
+        if new.read_replica {
+            return Err(Error::ReadReplicaCannotVote);
+        }
         if !new.learner || old.learner {
             return Err(Error::MemberNotLearner);
         }

@@ -196,7 +196,7 @@ impl Api {
         let status = self.handle.status();
         // A learner allows serializable reads, so Range is checked after decoding.
         let own = matches!(method, Method::AdminInfo | Method::AdminDrain | Method::AdminCertificates);
-        if status.learner
+        if !status.serves_clients()
             && !own
             && !matches!(method, Method::Status | Method::Range | Method::Snapshot | Method::AdminArchive)
         {
@@ -233,6 +233,8 @@ impl Api {
             Method::AdminCanRemove => admin::can_remove(self, message),
             Method::AdminCanStop => admin::can_stop(self, message),
             Method::AdminReplace => admin::replace(self, message, metadata).await,
+            Method::AdminAddReadReplica => cluster::add_read_replica(self, message, metadata).await,
+            Method::AdminReadReplicas => cluster::read_replicas(self, message).await,
             Method::AdminInfo => admin::info(self, message),
             Method::AdminDrain => admin::drain(self, message).await,
             Method::AdminCertificates => admin::certificates(self, message),

@@ -117,6 +117,8 @@ methods! {
         AdminCanRemove = "CanRemove" Unary,
         AdminCanStop = "CanStop" Unary,
         AdminReplace = "Replace" Unary,
+        AdminAddReadReplica = "AddReadReplica" Unary,
+        AdminReadReplicas = "ReadReplicas" Unary,
         AdminInfo = "Info" Unary,
         AdminDrain = "Drain" Unary,
         AdminCertificates = "Certificates" Unary,

@@ -45,6 +45,7 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         Method::AuthStatus => Requirement::OptionalToken,
         Method::Status
         | Method::MemberList
+        | Method::AdminReadReplicas
         | Method::LeaseGrant
         | Method::AdminProgress
         | Method::AdminCanRemove
@@ -87,6 +88,7 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         | Method::MemberUpdate
         | Method::MemberPromote
         | Method::AdminReplace
+        | Method::AdminAddReadReplica
         | Method::AdminDrain
         | Method::AdminCertificates
         | Method::AdminSetQuota

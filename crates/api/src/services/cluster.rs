@@ -1,4 +1,4 @@
-//! The Cluster service: lists and changes the membership.
+//! The Cluster service: lists and changes the membership. The Admin methods for read replicas share its code.
 //!
 //! etcd's checks before proposing run here, using this member's view of which members have started and how long it has
 //! been connected to them. Checks that depend only on the member table are repeated in apply. The leader adds a
@@ -10,7 +10,10 @@ use bytes::Bytes;
 use conclave_net::url::Endpoint;
 use conclave_node::ProposalResult;
 use conclave_proto::{
-    conclave::raft::v1::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate, command::Kind},
+    conclave::{
+        admin::v1 as admin,
+        raft::v1::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate, command::Kind},
+    },
     etcdserverpb as pb,
 };
 use conclave_state::{
@@ -27,6 +30,16 @@ use crate::{
 
 /// A connection counts as healthy after this long (etcd's `HealthInterval`).
 const HEALTHY: Duration = Duration::from_secs(5);
+
+/// The leader sends every entry to each read replica, so their number is limited.
+const MAX_READ_REPLICAS: u32 = 8;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Voter,
+    Learner,
+    ReadReplica,
+}
 
 pub(crate) async fn member_list(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let request: pb::MemberListRequest = codec::decode(message)?;
@@ -53,15 +66,36 @@ async fn wait_until_listed(api: &Api) {
 
 pub(crate) async fn member_add(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::MemberAddRequest = codec::decode(message)?;
-    let peer_urls = urls(&request.peer_ur_ls)?;
-    let learner = request.is_learner;
+    let role = if request.is_learner { Role::Learner } else { Role::Voter };
+    Ok(add(api, metadata, &request.peer_ur_ls, role).await?)
+}
+
+pub(crate) async fn add_read_replica(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let request: admin::AddReadReplicaRequest = codec::decode(message)?;
+    match add(api, metadata, &request.peer_urls, Role::ReadReplica).await {
+        Err(Error::NotCapable) => Err(Error::ReadReplicasNotEnabled.into()),
+        response => Ok(response?),
+    }
+}
+
+pub(crate) async fn read_replicas(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+    let request: admin::ReadReplicasRequest = codec::decode(message)?;
+    let view = if request.linearizable { api.handle.linearizable().await? } else { api.handle.read_view() };
+    let ids = members::all(&view.view).iter().filter(|member| member.read_replica).map(|member| member.id.0).collect();
+    Ok(codec::encode(&admin::ReadReplicasResponse { header: Some(api.current_header()), ids }))
+}
+
+async fn add(api: &Api, metadata: Metadata, peer_urls: &[String], role: Role) -> Result<Bytes, Error> {
+    let peer_urls = urls(peer_urls)?;
+    let (learner, read_replica) = (role != Role::Voter, role == Role::ReadReplica);
     may_add(api, learner)?;
     let id = members::added_id(&peer_urls, unix_seconds());
     let command = Kind::MemberAdd(MemberAdd {
         id: id.0,
         peer_urls: peer_urls.clone(),
         learner,
-        max_learners: api.limits.max_learners,
+        read_replica,
+        max_learners: if read_replica { MAX_READ_REPLICAS } else { api.limits.max_learners },
         strict: api.limits.strict_reconfiguration,
     });
     let (term, members) = changed(api, metadata, command).await?;
@@ -95,7 +129,7 @@ pub(crate) async fn member_promote(api: &Api, message: Bytes, metadata: Metadata
 }
 
 /// Proposes a membership change and returns the resulting members.
-pub(crate) async fn changed(api: &Api, metadata: Metadata, command: Kind) -> Result<(Term, Vec<pb::Member>), Status> {
+pub(crate) async fn changed(api: &Api, metadata: Metadata, command: Kind) -> Result<(Term, Vec<pb::Member>), Error> {
     let response = api.handle.propose_for(metadata.caller, command, Bytes::new()).await?;
     let ProposalResult { reply: Reply::Members(members), term, .. } = response else {
         unreachable!("applying a membership change returns the member list");

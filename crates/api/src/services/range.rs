@@ -42,7 +42,7 @@ pub(crate) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     let request: pb::RangeRequest = codec::decode(message)?;
     state::check_range(&request)?;
     let status = api.handle.status();
-    if status.learner && !request.serializable {
+    if !status.serves_clients() && !request.serializable {
         return Err(Error::NotSupportedForLearner.into());
     }
     let requested = Request::Range { key: &request.key, range_end: &request.range_end };

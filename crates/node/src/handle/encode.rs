@@ -7,6 +7,7 @@ use conclave_proto::conclave::raft::v1 as entry;
 use conclave_replica::raft::request::RequestToken;
 use conclave_state::{
     error::Error,
+    members,
     mvcc::{LARGE_VALUE_BYTES, LARGE_VALUE_LEVEL},
     state::{self, Recipients},
     znode,
@@ -64,6 +65,7 @@ pub(crate) fn required_level(command: &entry::command::Kind) -> u32 {
     match command {
         entry::command::Kind::ReleaseValues(_) => LARGE_VALUE_LEVEL,
         entry::command::Kind::Zookeeper(_) => znode::LEVEL,
+        entry::command::Kind::MemberAdd(add) if add.read_replica => members::READ_REPLICA_LEVEL,
         _ => 1,
     }
 }

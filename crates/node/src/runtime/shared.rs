@@ -31,6 +31,7 @@ use conclave_replica::{
 use conclave_state::{
     auth::{Issued, TokenHash, Tokens},
     error::Error,
+    members,
     mvcc::Published,
     watch::Inbox,
 };
@@ -109,6 +110,7 @@ pub(crate) struct Shared {
     term: AtomicU64,
     leading: AtomicBool,
     voter: AtomicBool,
+    read_replica: AtomicBool,
     sole: AtomicBool,
     /// See [`LeaderTimes`].
     elected_ms: AtomicU64,
@@ -138,6 +140,7 @@ impl Shared {
         (tokens, tokens_above): (Tokens, LogIndex),
     ) -> Self {
         let applied = published.load().applied;
+        let read_replica = AtomicBool::new(is_read_replica(&published, identity.member));
         Self {
             identity,
             published,
@@ -170,6 +173,7 @@ impl Shared {
             leading: AtomicBool::new(false),
             // Assume a voter until Raft reports, so that calls wait. A learner would reject them.
             voter: AtomicBool::new(true),
+            read_replica,
             sole: AtomicBool::new(false),
             elected_ms: AtomicU64::new(NEVER),
             lost_ms: AtomicU64::new(0),
@@ -241,6 +245,12 @@ impl Shared {
         self.committed.store(status.commit.0, Relaxed);
     }
 
+    /// Publishes the membership of the latest view.
+    pub(crate) fn publish_members(&self) {
+        self.member_list.publish(&self.published.load().view);
+        self.read_replica.store(is_read_replica(&self.published, self.identity.member), Relaxed);
+    }
+
     pub(crate) fn status(&self) -> Status {
         let leader = self.leader.load(Relaxed);
         Status {
@@ -252,6 +262,7 @@ impl Shared {
             committed: LogIndex(self.committed.load(Relaxed).max(self.applied.load(Relaxed))),
             applied: self.applied(),
             learner: !self.voter.load(Relaxed),
+            read_replica: self.read_replica.load(Relaxed),
         }
     }
 
@@ -441,6 +452,10 @@ impl Shared {
             waits
         });
     }
+}
+
+fn is_read_replica(published: &Published, id: MemberId) -> bool {
+    members::get(&published.load().view, id).is_some_and(|member| member.read_replica)
 }
 
 /// Outcomes by runtime; kept by each delivering thread for reuse.

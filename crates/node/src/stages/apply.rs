@@ -264,7 +264,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         let elapsed_ms = (self.shared.host.now() - started).as_millis();
         let (index, revision) = (snapshot.index.0, now.revision.0);
         tracing::info!(target: "conclave", index, revision, took_ms = elapsed_ms, "installed snapshot");
-        self.shared.member_list.publish(&self.state.read_view().view);
+        self.shared.publish_members();
         self.count_leases();
         self.shared.findings.digests().add(snapshot.index, None);
         self.znodes.changes.incomplete = true;
@@ -307,7 +307,7 @@ impl<Io: LogIo> ApplyThread<Io> {
             }
         }
         if members_changed {
-            self.shared.member_list.publish(&self.state.read_view().view);
+            self.shared.publish_members();
         }
         if !leases.is_empty() {
             let (shared, now_ms) = (&self.shared, self.shared.now_ms());

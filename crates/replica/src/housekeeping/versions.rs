@@ -84,7 +84,7 @@ impl Versions {
         // This member knows its own capabilities without the table.
         let capabilities = |id| if id == self.member { Some(self.capabilities) } else { version::member(view, id) };
         let parties: Vec<_> =
-            members::all(view).iter().map(|member| (!member.learner, capabilities(member.id))).collect();
+            members::all(view).iter().map(|member| (member.limits_level(), capabilities(member.id))).collect();
         if agreed.cluster.is_none() && parties.iter().any(|(_, capabilities)| capabilities.is_none()) {
             let since_ms = *self.waits_since_ms.get_or_insert(now_ms);
             if now_ms - since_ms < FIRST_MS {

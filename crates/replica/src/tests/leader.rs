@@ -94,7 +94,15 @@ fn the_cluster_version_follows_published_capabilities() {
             let (name, peer_urls, client_urls) = Default::default();
             members::put(
                 &mut batch,
-                &Member { id, name, peer_urls, client_urls, learner: false, joined: Joined::Initial },
+                &Member {
+                    id,
+                    name,
+                    peer_urls,
+                    client_urls,
+                    learner: false,
+                    read_replica: false,
+                    joined: Joined::Initial,
+                },
             );
         }
         version::put_member(&mut batch, MemberId(2), Capabilities { level, serves: ETCD });

@@ -32,6 +32,9 @@ pub use configuration::{Change, Configuration};
 pub use rules::{is_url_in_use, may_add_voter, may_promote, may_remove_voter};
 pub use table::{BootstrapMember, all, get, initial_members, is_removed, put, put_initial_members, remove, removed};
 
+/// The feature level that introduced read replicas.
+pub const READ_REPLICA_LEVEL: u32 = 3;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub id: MemberId,
@@ -41,6 +44,8 @@ pub struct Member {
     /// Empty until the member has started.
     pub client_urls: Vec<String>,
     pub learner: bool,
+    /// A learner that serves clients and is never promoted.
+    pub read_replica: bool,
     pub joined: Joined,
 }
 
@@ -61,13 +66,19 @@ impl Member {
     #[must_use]
     pub fn initial(id: MemberId, peer_urls: Vec<String>) -> Self {
         let (name, client_urls) = (String::new(), Vec::new());
-        Self { id, name, peer_urls, client_urls, learner: false, joined: Joined::Initial }
+        Self { id, name, peer_urls, client_urls, learner: false, read_replica: false, joined: Joined::Initial }
     }
 
     /// Returns the member's ID and peer URLs.
     #[must_use]
     pub fn address(&self) -> (MemberId, Vec<String>) {
         (self.id, self.peer_urls.clone())
+    }
+
+    /// Returns whether the member votes or may be applying the log, so that the cluster must respect its feature level.
+    #[must_use]
+    pub fn limits_level(&self) -> bool {
+        !self.learner || self.joined != Joined::Unclaimed
     }
 
     /// Returns whether the member has published its name, which is etcd's definition of started.

@@ -1,8 +1,9 @@
 //! Stores the member records, keyed by ID.
 //!
 //! A value (version 1) starts with flags (bit 0: learner, bit 1: removed, bit 2: added but not joined, bit 3: added and
-//! joined). For a removed member nothing follows. Otherwise the name, peer URLs and client URLs follow, and with bit 3
-//! the data directory's incarnation (8 bytes, big-endian). Strings and lists have a varint length prefix.
+//! joined, bit 4: the learner is a read replica). For a removed member nothing follows. Otherwise the name, peer URLs
+//! and client URLs follow, and with bit 3 the data directory's incarnation (8 bytes, big-endian). Strings and lists have
+//! a varint length prefix.
 //!
 //! The initial members (version 1) are stored as a count, then each member's ID (8 bytes, big-endian) and peer URLs.
 
@@ -23,6 +24,7 @@ const LEARNER: u8 = 1;
 const REMOVED: u8 = 2;
 const UNCLAIMED: u8 = 4;
 const JOINED: u8 = 8;
+const READ_REPLICA: u8 = 16;
 
 /// The ID and peer URLs of an initial member.
 pub type BootstrapMember = (MemberId, Vec<String>);
@@ -137,7 +139,7 @@ pub(super) fn encode(member: &Member) -> Bytes {
         Joined::Unclaimed => UNCLAIMED,
         Joined::As(_) => JOINED,
     };
-    out.put_u8(joined | if member.learner { LEARNER } else { 0 });
+    out.put_u8(joined | if member.learner { LEARNER } else { 0 } | if member.read_replica { READ_REPLICA } else { 0 });
     put_string(&mut out, &member.name);
     put_list(&mut out, &member.peer_urls);
     put_list(&mut out, &member.client_urls);
@@ -158,14 +160,15 @@ pub(super) fn decode(id: MemberId, mut value: &[u8]) -> Option<Stored> {
     let name = take_string(&mut value)?;
     let peer_urls = take_list(&mut value)?;
     let client_urls = take_list(&mut value)?;
-    let joined = match flags & !LEARNER {
+    let joined = match flags & !(LEARNER | READ_REPLICA) {
         0 => Joined::Initial,
         UNCLAIMED => Joined::Unclaimed,
         JOINED => Joined::As(value.try_get_u64().ok()?),
         _ => return None,
     };
-    let learner = flags & LEARNER != 0;
-    value.is_empty().then_some(Stored::Member(Member { id, name, peer_urls, client_urls, learner, joined }))
+    let (learner, read_replica) = (flags & LEARNER != 0, flags & READ_REPLICA != 0);
+    let is_valid = value.is_empty() && (learner || !read_replica);
+    is_valid.then_some(Stored::Member(Member { id, name, peer_urls, client_urls, learner, read_replica, joined }))
 }
 
 fn put_list(out: &mut BytesMut, list: &[String]) {

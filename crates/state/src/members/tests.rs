@@ -37,6 +37,7 @@ fn example() -> Member {
         peer_urls: urls(&["http://p:1", "http://q:1"]),
         client_urls: urls(&["http://c:1"]),
         learner: true,
+        read_replica: false,
         joined: Joined::Initial,
     }
 }

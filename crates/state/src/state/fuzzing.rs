@@ -52,6 +52,7 @@ fn fresh(limits: Limits) -> State {
         peer_urls: vec![format!("http://m{id}:1")],
         client_urls: Vec::new(),
         learner: false,
+        read_replica: false,
         joined: Joined::Initial,
     };
     let members = [1, 2, 3].map(member);

@@ -90,9 +90,9 @@ fn add(work: &Work<'_>, members: &[Member], r: &entry::MemberAdd) -> Result<Chan
     if members::is_url_in_use(members, id, &r.peer_urls) {
         return Err(Error::PeerURLExist);
     }
-    let learners = members.iter().filter(|member| member.learner).count();
+    let learners = members.iter().filter(|member| member.learner && member.read_replica == r.read_replica).count();
     if r.learner && learners >= r.max_learners as usize {
-        return Err(Error::TooManyLearners);
+        return Err(if r.read_replica { Error::TooManyReadReplicas } else { Error::TooManyLearners });
     }
     if mutants::is(Mutant::LearnerVotes) {
         return Ok(Change::Voter(id));
@@ -113,6 +113,9 @@ fn remove(members: &[Member], r: &entry::MemberRemove) -> Result<Change, Error> 
 
 fn promote(members: &[Member], r: &entry::MemberPromote) -> Result<Change, Error> {
     let member = find(members, r.id)?;
+    if member.read_replica {
+        return Err(Error::ReadReplicaCannotVote);
+    }
     if r.not_ready {
         return Err(Error::LearnerNotReady);
     }
@@ -127,6 +130,9 @@ fn promote(members: &[Member], r: &entry::MemberPromote) -> Result<Change, Error
 
 fn replace(members: &[Member], r: &entry::MemberReplace) -> Result<Change, Error> {
     let (old, new) = (find(members, r.old)?, find(members, r.new)?);
+    if new.read_replica {
+        return Err(Error::ReadReplicaCannotVote);
+    }
     if !new.learner || old.learner {
         return Err(Error::MemberNotLearner);
     }
@@ -142,7 +148,12 @@ fn apply_change(work: &mut Work<'_>, members: &[Member], kind: &Kind, change: Ch
     match (kind, change) {
         (Kind::MemberAdd(r), _) => {
             let (id, peer_urls) = (MemberId(r.id), r.peer_urls.clone());
-            let member = Member { learner: r.learner, joined: Joined::Unclaimed, ..Member::initial(id, peer_urls) };
+            let member = Member {
+                learner: r.learner,
+                read_replica: r.learner && r.read_replica,
+                joined: Joined::Unclaimed,
+                ..Member::initial(id, peer_urls)
+            };
             members::put(work.batch(), &member);
         }
         (Kind::MemberJoin(r), _) => admit(work, members, r),

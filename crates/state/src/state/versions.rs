@@ -55,6 +55,8 @@ pub(super) fn cluster_version(work: &mut Work<'_>, r: &entry::ClusterVersion) ->
 
 /// Raises the feature level. This is irreversible, because the log may then hold entries of that level. Voters are
 /// therefore rechecked: since the leader's check, one may have been downgraded, or an older learner promoted.
+///
+/// Only the leader checks learners. Released versions ignore them here, and all members must reach the same result.
 pub(super) fn level(work: &mut Work<'_>, r: &entry::AgreedLevel) -> Reply {
     let agreed = version::cluster(work.read());
     let is_capable = |id| version::member(work.read(), id).is_some_and(|capabilities| capabilities.level >= r.level);

@@ -14,15 +14,16 @@ pub enum Decision {
     EndDowngrade,
 }
 
-/// Returns the next proposal, if any. `parties` holds each member's voter status and published capabilities.
+/// Returns the next proposal, if any. `parties` holds, for each member, [`crate::members::Member::limits_level`] and
+/// its published capabilities.
 #[must_use]
 pub fn decide(agreed: &AgreedVersions, parties: &[(bool, Option<Capabilities>)]) -> Option<Decision> {
     let lowest =
         parties.iter().map(|(_, capabilities)| capabilities.map(|capabilities| capabilities.serves)).min().flatten();
-    // A learner that runs an older version would stop at the first entry of a higher level. One that never started is ignored.
+    // A learner that runs an older version would stop at the first entry of a higher level. One that never joined is ignored.
     let levels = parties
         .iter()
-        .filter(|(votes, capabilities)| *votes || capabilities.is_some())
+        .filter(|(limits_level, capabilities)| *limits_level || capabilities.is_some())
         .map(|(_, capabilities)| capabilities.map_or(1, |capabilities| capabilities.level));
     let level = levels.min().unwrap_or(1);
     if level > agreed.level {

@@ -13,7 +13,7 @@
 //! # Invariants
 //!
 //! - The agreed level never decreases, and never exceeds a voter's published level (`tests::the_feature_level_rises_to_the_lowest_supported`).
-//! - A voter that has published nothing counts as level 1 and blocks other changes.
+//! - A voter, or a learner or read replica that has joined, counts as level 1 until it has published its own.
 //! - A leader's decision applies only in the term in which it was proposed (`state` script `versions`).
 //! - The cluster version changes only as in etcd: up to the version that all members serve, or down one minor version
 //!   during a downgrade (`tests::the_cluster_version_follows_upgrades_and_downgrades`).

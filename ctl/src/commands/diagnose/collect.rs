@@ -43,6 +43,9 @@ impl ClusterPoller {
                 (member::list(&mut self.client, deadline, false).await?, false)
             }
         };
+        let has_learners = list.members.iter().any(|member| member.is_learner);
+        let read_replicas =
+            if has_learners { member::read_replicas(&mut self.client).await.unwrap_or_default() } else { Vec::new() };
         let (mut tasks, mut before) = (Vec::new(), std::mem::take(&mut self.each));
         for member in list.members {
             let known = before.remove(&member.client_ur_ls);
@@ -67,7 +70,14 @@ impl ClusterPoller {
             members.push(member_report);
         }
         let cluster = list.header.unwrap_or_default().cluster_id;
-        Ok(ClusterReport { cluster, members, alarms, is_linearizable, inspection: DeepInspection::default() })
+        Ok(ClusterReport {
+            cluster,
+            members,
+            read_replicas,
+            alarms,
+            is_linearizable,
+            inspection: DeepInspection::default(),
+        })
     }
 }
 

@@ -35,6 +35,8 @@ use crate::client::Validity;
 pub(super) struct ClusterReport {
     pub(super) cluster: u64,
     pub(super) members: Vec<MemberReport>,
+    /// The IDs of the learners that are read replicas.
+    pub(super) read_replicas: Vec<u64>,
     pub(super) alarms: Vec<pb::AlarmMember>,
     /// Whether the list of members comes from a majority.
     pub(super) is_linearizable: bool,
@@ -157,6 +159,7 @@ impl ClusterReport {
     pub(super) fn role(&self, member: &pb::Member) -> &'static str {
         match (member.is_learner, self.leader() == Some(member.id)) {
             (_, true) => "leader",
+            (true, _) if self.read_replicas.contains(&member.id) => "read replica",
             (true, _) => "learner",
             (false, _) => "voter",
         }

@@ -377,6 +377,8 @@ fn cluster() -> Vec<Call> {
             call(Method::MemberPromote, &|| pb::MemberPromoteRequest { id: 5 }.encode_to_vec(), Requirement::Root),
             "member not found",
         ),
+        then(call(Method::AdminAddReadReplica, &Vec::new, Requirement::Root), "given member URLs are invalid"),
+        call(Method::AdminReadReplicas, &Vec::new, Requirement::AnyUser),
         call(Method::AdminProgress, &Vec::new, Requirement::AnyUser),
         call(Method::AdminCanRemove, &Vec::new, Requirement::AnyUser),
         call(Method::AdminCanStop, &Vec::new, Requirement::AnyUser),

@@ -84,6 +84,7 @@ pub(super) fn is_read(method: Method, message: &Bytes) -> bool {
                 | Method::Hash
                 | Method::HashKv
                 | Method::MemberList
+                | Method::AdminReadReplicas
                 | Method::AdminProgress
                 | Method::AdminCanRemove
                 | Method::AdminCanStop
@@ -133,6 +134,7 @@ fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
         Method::MemberRemove => named!(m, pb::MemberRemoveRequest, "member" Id id),
         Method::MemberUpdate => named!(m, pb::MemberUpdateRequest, "member" Id id, "peer_urls" Texts peer_ur_ls),
         Method::MemberPromote => named!(m, pb::MemberPromoteRequest, "member" Id id),
+        Method::AdminAddReadReplica => named!(m, admin::AddReadReplicaRequest, "peer_urls" Texts peer_urls),
         Method::AdminCanRemove => named!(m, admin::CanRemoveRequest, "member" Id id),
         Method::AdminCanStop => named!(m, admin::CanStopRequest, "member" Id id),
         Method::AdminReplace => named!(m, admin::ReplaceRequest, "member" Id old_id, "by" Id new_id),

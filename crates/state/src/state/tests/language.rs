@@ -82,6 +82,7 @@ fn membership(name: &str, words: &mut Words<'_>) -> Parsed<Kind> {
             id: words.number()?.unsigned_abs(),
             peer_urls: vec![words.next()?.into()],
             learner: words.flag("learner"),
+            read_replica: words.flag("replica"),
             max_learners: u32::try_from(words.option("max")?).map_err(|_| "a small number")?,
             strict: words.flag("strict"),
         }),

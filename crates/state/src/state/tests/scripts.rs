@@ -272,8 +272,14 @@ fn show(applied: &Applied) -> String {
 }
 
 fn show_member(member: &members::Member) -> String {
-    let members::Member { id, name, peer_urls, client_urls, learner, joined } = member;
-    let role = if *learner { "learner" } else { "voter" };
+    let members::Member { id, name, peer_urls, client_urls, learner, read_replica, joined } = member;
+    let role = if *read_replica {
+        "read replica"
+    } else if *learner {
+        "learner"
+    } else {
+        "voter"
+    };
     format!("{id} {role} {name:?} at {} serves {} {joined:?}\n", peer_urls.join(","), client_urls.join(","))
 }
 

@@ -36,7 +36,13 @@ pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
     each(report, |member_report, actor| {
         let reason = member_report.status.as_ref().err()?;
         let (member, id) = (&member_report.member, member_report.member.id);
-        let spare = if member.is_learner { "the learner is not replicating the log" } else { &spare };
+        let spare = if report.read_replicas.contains(&id) {
+            "the read replica serves no clients"
+        } else if member.is_learner {
+            "the learner is not replicating the log"
+        } else {
+            &spare
+        };
         if member.name.is_empty() {
             let weight = if member.is_learner { Severity::Note } else { Severity::Wrong };
             let description = format!("{actor} was registered and has never started ({})", member.peer_ur_ls.join(","));
@@ -61,7 +67,7 @@ pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
 pub(super) fn lag(report: &ClusterReport) -> Vec<Finding> {
     each(report, |member, actor| {
         let lag = report.newest().saturating_sub(member.status.as_ref().ok()?.raft_applied_index);
-        let learner = member.member.is_learner;
+        let learner = member.member.is_learner && !report.read_replicas.contains(&member.member.id);
         if lag > LAG {
             return Some(finding(
                 "lag",
