@@ -66,6 +66,7 @@ mod options;
 mod pem;
 pub mod placement;
 pub mod queue;
+pub mod registry;
 mod rejoin;
 mod renamed;
 mod scheduler;

@@ -33,6 +33,7 @@ mod conversion;
 mod corruption;
 mod descriptors;
 mod forced;
+mod front_ends;
 mod health_checks;
 mod listen;
 mod logging;
@@ -73,6 +74,7 @@ use crate::{
     proxy,
 };
 use connection::{Settings, Wire};
+use front_ends::FrontEndSockets;
 use listen::{Listener, non_client_limits};
 use services::{Services, node_config};
 use socket::{Schemes, Socket, Stream};
@@ -176,6 +178,7 @@ struct Bound {
     peer: Vec<(ListenSocket, bool)>,
     metrics: Vec<(Socket, Schemes)>,
     http: Vec<(Socket, Schemes)>,
+    front_ends: FrontEndSockets,
 }
 
 /// Bound sockets with their TLS acceptors.
@@ -184,6 +187,7 @@ struct Sockets {
     peer: Vec<(ListenSocket, Option<Arc<tls::Server>>)>,
     metrics: Vec<Listener>,
     http: Vec<Listener>,
+    front_ends: (FrontEndSockets, Option<Arc<tls::Server>>),
 }
 
 impl Bound {
@@ -194,23 +198,17 @@ impl Bound {
             peer: socket::bind_peers(&config.listen_peer, config.reuse_port)?,
             metrics: bind(&config.listen_metrics, "listen-metrics-urls")?,
             http: bind(&config.listen_client_http, "listen-client-http-urls")?,
+            front_ends: FrontEndSockets::bind(config)?,
         })
     }
 
     fn with(self, secured: &TlsSetup) -> Sockets {
-        let join = |sockets: Vec<(Socket, Schemes)>, tls: &Option<Arc<tls::Server>>| {
-            let one = |(socket, schemes)| Listener {
-                socket,
-                tls: tls.clone().filter(|_| schemes != Schemes::Plain),
-                tls_optional: schemes == Schemes::Both,
-            };
-            sockets.into_iter().map(one).collect()
-        };
         Sockets {
-            client: join(self.client, &secured.client),
+            client: Listener::all(self.client, &secured.client),
             peer: self.peer.into_iter().map(|(one, secure)| (one, secured.peer.clone().filter(|_| secure))).collect(),
-            metrics: join(self.metrics, &secured.metrics),
-            http: join(self.http, &secured.client),
+            metrics: Listener::all(self.metrics, &secured.metrics),
+            http: Listener::all(self.http, &secured.client),
+            front_ends: (self.front_ends, secured.client.clone()),
         }
     }
 }
@@ -325,6 +323,7 @@ impl Server {
             others.take_in(wire, &limits);
         });
         let limits = descriptors::client_limits(&self.config);
+        joins.extend(front_ends::start(&self.config, self.sockets.front_ends, &self.node, &services, &limits)?);
         let listeners = [
             ListenerGroup { listeners: self.sockets.client, workers: clients, limits: Arc::clone(&limits) },
             ListenerGroup { listeners: self.sockets.http, workers: http, limits },

@@ -30,6 +30,7 @@
 pub mod fuzzing;
 mod pipeline;
 mod policy;
+mod registry_access;
 mod services;
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
@@ -42,6 +43,7 @@ use std::{sync::Arc, time::Duration};
 use conclave_net::tls::Certificates;
 use conclave_node::{handle::Handle, metrics::Calls};
 use conclave_proto::etcdserverpb as pb;
+use conclave_registry::Registry;
 use conclave_state::{error::Error, memory::Budget};
 use conclave_storage::types::{ClusterId, MemberId, Revision, Term};
 use tokio::sync::{Semaphore, watch::Receiver};
@@ -56,13 +58,13 @@ pub use pipeline::streams::{Part, Responses, SmallMessage};
 pub use policy::audit::{Audit, AuditOptions, Origin};
 pub use policy::budget::RequestCharge;
 pub use policy::fairness::InFlightWrites;
-pub use policy::health_checks::{CHECKS_PREFIX, check_publisher, checked_record};
 pub use policy::jwt::{Jwt, JwtConfig};
 pub use policy::passwords::Passwords;
 pub use policy::prefix_rates::Rates;
 pub use policy::readers::Readers;
 pub use policy::stall::stalled;
 pub use policy::user_rates::UserRateLimiter;
+pub use registry_access::{Credentials, Principal, RegistryAccess};
 pub use services::health::Busy;
 pub use wait_queue::acquire::waiter_permits;
 pub use wait_queue::registry::Followers;
@@ -125,6 +127,7 @@ pub struct Api {
     waiter_permits: Arc<Semaphore>,
     wait_queues: wait_queue::registry::WaitQueues,
     followers: Arc<Followers>,
+    registry: Arc<Registry>,
     certificates: Arc<Certificates>,
 }
 
@@ -149,6 +152,7 @@ pub struct Common {
     /// The waiter limit, created by [`waiter_permits`].
     pub waiter_permits: Arc<Semaphore>,
     pub followers: Arc<Followers>,
+    pub registry: Arc<Registry>,
     /// The loaded certificates, reported by the Admin service.
     pub certificates: Arc<Certificates>,
 }
@@ -178,6 +182,7 @@ impl Api {
             waiter_permits: common.waiter_permits,
             wait_queues: wait_queue::registry::WaitQueues::default(),
             followers: common.followers,
+            registry: common.registry,
             certificates: common.certificates,
         }
     }

@@ -3,6 +3,7 @@
 pub mod connection_limits;
 pub mod dns;
 pub mod initial_cluster;
+pub mod network;
 pub mod tls;
 pub mod unary;
 pub mod url;

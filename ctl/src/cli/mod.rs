@@ -54,7 +54,7 @@ pub(crate) use measure::{Bench, Check, CheckRun, Doctor, Top};
 pub(crate) use mirror::{Ends, MakeMirror, Mirror};
 pub(crate) use parse::{Read, read, read_line, tree};
 pub(crate) use quota::{Quota, QuotaLimits};
-pub(crate) use service::{Service, ServiceInstance};
+pub(crate) use service::{CheckStatus, InstanceName, Service, ServiceInstance};
 pub(crate) use users::{Auth, Role, Span as RoleSpan, User};
 pub(crate) use value::{int64_in, uint64_in};
 

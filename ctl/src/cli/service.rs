@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use conclave_client::Check;
 
 use super::value;
@@ -10,22 +10,62 @@ use super::value;
 /// `service`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Service {
-    /// Register an instance until this command is stopped, or permanently with --check
+    /// Register an instance until this command is stopped, or permanently with --detach, --ttl or --check
     #[command(after_help = "\
 Examples:
   conclavectl service register payments 10.0.0.7:8080
   conclavectl service register payments 10.0.0.7:8080 --weight=3 --zone=a --label=version=2
   conclavectl service register payments 10.0.0.7:8080 --check=http://10.0.0.7:8080/health
+  conclavectl service register payments 10.0.0.7:8080 --ttl=30s --tag=canary
 
 With --check, the command exits after the first passing check and the cluster keeps probing until `service deregister`.
-The address must be within the members' --health-checks-targets.")]
-    Register(ServiceInstance),
-    /// Remove an instance that was registered with --check
-    Deregister { service: String, address: String },
-    /// Show the instances of a service
+The address must be within the members' --health-checks-targets.
+
+Any option for managed instances makes the command exit at once. Only a managed instance can warn or be in maintenance.")]
+    Register(Box<ServiceInstance>),
+    /// Remove a managed instance, or one that was registered with --check
+    Deregister(InstanceName),
+    /// Show all services, or the instances of one that clients discover
     List {
         #[arg(value_name = "SERVICE")]
+        service: Option<String>,
+    },
+    /// Show all instances of a service with their health and checks
+    Health { service: String },
+    /// Report the status of a TTL check and restart its timer
+    Heartbeat {
+        #[command(flatten)]
+        instance: InstanceName,
+        /// Status to report
+        #[arg(long, value_enum, default_value = "passing")]
+        status: CheckStatus,
+        /// Reason for the status
+        #[arg(long)]
+        note: Option<String>,
+        /// ID of the check, if the instance has several TTL checks
+        #[arg(long)]
+        check_id: Option<String>,
+    },
+    /// Take a managed instance out of service, or put it back
+    Maintenance {
+        #[command(flatten)]
+        instance: InstanceName,
+        /// Reason to show with the instance
+        #[arg(long)]
+        reason: Option<String>,
+        /// Put the instance back into service
+        #[arg(long, conflicts_with = "reason")]
+        disable: bool,
+    },
+    /// Serve the records under another key prefix as a service, in DNS and the other front ends
+    Expose {
         service: String,
+        /// Prefix of the records [default: SERVICE/, which is always served]
+        #[arg(long)]
+        prefix: Option<String>,
+        /// Stop serving the prefix
+        #[arg(long, conflicts_with = "prefix")]
+        remove: bool,
     },
     /// Show the instances of a service and follow changes
     Watch {
@@ -34,7 +74,25 @@ The address must be within the members' --health-checks-targets.")]
     },
 }
 
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum CheckStatus {
+    Passing,
+    Warning,
+    Critical,
+}
+
 #[derive(Clone, Debug, Args)]
+pub(crate) struct InstanceName {
+    pub(crate) service: String,
+    /// ID of the instance, which is its address unless it was registered with another
+    pub(crate) id: String,
+    /// Node of the instance, if `service health` shows one
+    #[arg(long)]
+    pub(crate) node: Option<String>,
+}
+
+#[derive(Clone, Debug, Args)]
+#[command(group(ArgGroup::new("checks").args(["check", "ttl"]).multiple(true)))]
 pub(crate) struct ServiceInstance {
     #[arg(value_name = "SERVICE", value_parser = name)]
     pub(crate) service: String,
@@ -50,15 +108,60 @@ pub(crate) struct ServiceInstance {
     /// Label as NAME=VALUE; may be repeated
     #[arg(long = "label", value_parser = label)]
     pub(crate) labels: Vec<(String, String)>,
-    /// Health check that the cluster runs: http://HOST:PORT/PATH, tcp://HOST:PORT or grpc://HOST:PORT
+    /// Tag by which DNS and other queries can select the instance; may be repeated
+    #[arg(long = "tag", value_parser = tag)]
+    pub(crate) tags: Vec<String>,
+    /// Health check that the cluster runs: http(s)://HOST:PORT/PATH, tcp://HOST:PORT or grpc://HOST:PORT
     #[arg(long, value_parser = check)]
     pub(crate) check: Option<Check>,
     /// Withdraw the instance when checks have failed for this long
     #[arg(long, alias = "patience", default_value = "10s", value_parser = value::duration, requires = "check")]
+    #[arg(conflicts_with = "ManagedOptions")]
     pub(crate) withdraw_after: Duration,
     /// Remove the registration when checks have failed for this long [default: never]
-    #[arg(long, value_parser = value::duration, requires = "check")]
+    #[arg(long, value_parser = value::duration, requires = "checks")]
     pub(crate) remove_after: Option<Duration>,
+    #[command(flatten)]
+    pub(crate) managed: ManagedOptions,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
+#[command(next_help_heading = "Managed instances")]
+pub(crate) struct ManagedOptions {
+    /// Keep the instance registered until `service deregister`
+    #[arg(long)]
+    detach: bool,
+    /// ID of the instance [default: its address]
+    #[arg(long)]
+    pub(crate) id: Option<String>,
+    /// Mark the instance critical if `service heartbeat` is not run for this long
+    #[arg(long, value_parser = value::duration)]
+    pub(crate) ttl: Option<Duration>,
+    /// Time between probes of --check [default: 10s]
+    #[arg(long, value_parser = value::duration, requires = "check")]
+    pub(crate) interval: Option<Duration>,
+    /// Time limit of a probe [default: 2s]
+    #[arg(long, value_parser = value::duration, requires = "check")]
+    pub(crate) check_timeout: Option<Duration>,
+    /// Consecutive successful probes that make the check pass [default: 1]
+    #[arg(long, value_name = "COUNT", requires = "check")]
+    pub(crate) success_before_passing: Option<u32>,
+    /// Consecutive failed probes that make the check warn [default: as for critical]
+    #[arg(long, value_name = "COUNT", requires = "check")]
+    pub(crate) failures_before_warning: Option<u32>,
+    /// Consecutive failed probes that make the check critical [default: 1]
+    #[arg(long, value_name = "COUNT", requires = "check")]
+    pub(crate) failures_before_critical: Option<u32>,
+}
+
+impl ServiceInstance {
+    pub(crate) fn is_managed(&self) -> bool {
+        self.managed != ManagedOptions::default()
+    }
+}
+
+fn tag(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() { Err("it must not be empty") } else { name(text) }
 }
 
 fn name(text: &str) -> Result<String, &'static str> {
@@ -67,10 +170,10 @@ fn name(text: &str) -> Result<String, &'static str> {
 
 fn check(text: &str) -> Result<Check, String> {
     match text.split_once("://") {
-        Some(("http", _)) => Ok(Check::Http(text.to_owned())),
+        Some(("http" | "https", _)) => Ok(Check::Http(text.to_owned())),
         Some(("tcp", address)) => Ok(Check::Tcp(address.to_owned())),
         Some(("grpc", address)) => Ok(Check::Grpc(address.to_owned())),
-        _ => Err("it must begin with http://, tcp:// or grpc://".to_owned()),
+        _ => Err("it must begin with http://, https://, tcp:// or grpc://".to_owned()),
     }
 }
 

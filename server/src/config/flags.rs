@@ -362,9 +362,20 @@ flags! {
              limit.";
         "audit-log-rotation" Text, "{\"maxsize\": 100, \"maxbackups\": 10}", Works,
             "Rotation settings for the audit log file, in the format of --log-rotation-config-json.";
-        "health-checks-targets" Text, "", Works,
-            "Networks in which the leader may probe service instances, as ADDRESS/BITS or ADDRESS/BITS:PORT. None by default.";
         "termination-log" Text, "/dev/termination-log", Works,
             "File that receives the reason for a fatal exit, if it exists.";
+    }
+    "Service discovery" {
+        "health-checks-targets" Text, "", Works,
+            "Networks in which the leader may probe service instances, as ADDRESS/BITS or ADDRESS/BITS:PORT. None by default.";
+        "listen-xds-urls" Urls, "", Works,
+            "URLs that serve the service registry to gRPC clients over xDS. https uses the client port's certificates.";
+        "registry-anonymous-user" Text, "", Works,
+            "User whose permissions apply to DNS and to other discovery requests without credentials, if authentication is \
+             enabled. By default they are rejected.";
+        "registry-max-instances" Number, "200000", Works,
+            "Maximum number of service instances. Their tags, metadata and checks may average 2 KiB.";
+        "registry-max-probes" Number, "10000", Works, "Maximum number of HTTP, TCP and gRPC checks of registered instances.";
+        "registry-max-watchers" Number, "10000", Works, "Maximum number of blocking queries and xDS streams on this member.";
     }
 }

@@ -1,54 +1,12 @@
 //! The addresses that the leader may probe with health checks.
 
-use std::net::{IpAddr, SocketAddr};
+use conclave_registry::probe::Targets;
 
 use super::Values;
 
-/// A CIDR network, optionally restricted to one port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Targets {
-    network: IpAddr,
-    bits: u32,
-    port: Option<u16>,
-}
-
-impl Targets {
-    /// `ADDRESS/BITS` or `ADDRESS/BITS:PORT`.
-    fn parse(text: &str) -> Option<Self> {
-        let (network, rest) = text.split_once('/')?;
-        let (bits, port) = rest.split_once(':').map_or((rest, None), |(bits, port)| (bits, Some(port)));
-        let network: IpAddr = network.parse().ok()?;
-        let bits = bits.parse().ok().filter(|bits| *bits <= if network.is_ipv4() { 32 } else { 128 })?;
-        Some(Self { network, bits, port: port.map(str::parse).transpose().ok()? })
-    }
-
-    #[must_use]
-    pub fn allow(&self, address: SocketAddr) -> bool {
-        let same = match (self.network, address.ip().to_canonical()) {
-            (IpAddr::V4(network), IpAddr::V4(ip)) => {
-                (network.to_bits() ^ ip.to_bits()).checked_shr(32 - self.bits).unwrap_or(0) == 0
-            }
-            (IpAddr::V6(network), IpAddr::V6(ip)) => {
-                (network.to_bits() ^ ip.to_bits()).checked_shr(128 - self.bits).unwrap_or(0) == 0
-            }
-            _ => false,
-        };
-        same && self.port.is_none_or(|port| port == address.port())
-    }
-}
-
 pub(super) fn check(values: &Values<'_>) -> Result<Vec<Targets>, String> {
-    let targets = values.text("health-checks-targets");
-    let parse = |text: &str| {
-        let text = text.trim();
-        Targets::parse(text).ok_or_else(|| {
-            format!(
-                "--health-checks-targets: {text:?} is not of the form ADDRESS/BITS or ADDRESS/BITS:PORT, such as \
-                 10.0.0.0/8:8080"
-            )
-        })
-    };
-    targets.split(',').filter(|text| !text.is_empty()).map(parse).collect()
+    let parse = |text: &str| text.trim().parse().map_err(|reason| format!("--health-checks-targets: {reason}"));
+    values.text("health-checks-targets").split(',').filter(|text| !text.is_empty()).map(parse).collect()
 }
 
 #[cfg(test)]

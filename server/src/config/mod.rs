@@ -31,6 +31,7 @@ mod limits;
 mod logs;
 mod parse;
 mod raft_log;
+mod registry;
 mod throttle;
 mod tls;
 mod tokens;
@@ -54,6 +55,7 @@ use std::{
 use clap::ValueEnum;
 use conclave_api::JwtConfig;
 use conclave_net::url::Endpoint;
+use conclave_registry::probe::Targets;
 
 use addresses::Addresses;
 use flags::{Flag, Support};
@@ -65,11 +67,11 @@ pub use compaction::{AutoCompaction, Compaction};
 pub use completion::completion;
 pub use discovery::{Discovery, Registry, RegistryTls, SrvDomain};
 pub use gates::GateConfig;
-pub use health_checks::Targets;
 pub use help::{help, usage, version};
 pub use limits::LimitsConfig;
 pub use logs::{LogConfig, LogOutput, Rotation};
 pub use parse::DeferredLog;
+pub use registry::RegistryConfig;
 pub use throttle::ThrottleConfig;
 pub use tls::TlsConfig;
 
@@ -106,6 +108,7 @@ pub struct Config {
     pub discovery: Option<Discovery>,
     /// Whom the leader may ask whether it is well.
     pub health_checks: Vec<Targets>,
+    pub registry: RegistryConfig,
     pub tls: TlsConfig,
     pub gates: GateConfig,
     pub mode: Mode,
@@ -324,6 +327,7 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
         initial_cluster_token: values.text("initial-cluster-token"),
         discovery: discovery::check(&values)?,
         health_checks: health_checks::check(&values)?,
+        registry: registry::check(&values)?,
         mode,
         bootstrap_delay: values.duration("bootstrap-delay"),
         raft_read_timeout: values.duration("raft-read-timeout").max(MIN_RAFT_TIMEOUT),

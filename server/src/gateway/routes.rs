@@ -65,6 +65,14 @@ const PATHS: &[(&str, Method)] = &[
     ("conclave/lock/release", Method::LockRelease),
     ("conclave/kv/putnumbered", Method::PutNumbered),
     ("conclave/watch", Method::WatchMany),
+    ("conclave/registry/register", Method::RegistryRegister),
+    ("conclave/registry/deregister", Method::RegistryDeregister),
+    ("conclave/registry/setcheck", Method::RegistrySetCheck),
+    ("conclave/registry/setmaintenance", Method::RegistrySetMaintenance),
+    ("conclave/registry/addcheck", Method::RegistryAddCheck),
+    ("conclave/registry/removecheck", Method::RegistryRemoveCheck),
+    ("conclave/registry/services", Method::RegistryListServices),
+    ("conclave/registry/instances", Method::RegistryListInstances),
 ];
 
 /// All routes of a member; its runtimes share them.

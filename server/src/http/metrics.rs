@@ -42,6 +42,7 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     if let Some(counts) = &shared.checked {
         checked(&mut text, counts);
     }
+    shared.registry.write_metrics(&mut text);
     metrics::process(&mut text);
     text.finish()
 }

@@ -66,6 +66,7 @@ pub struct Shared {
     pub audited: Option<Arc<AuditCounters>>,
     /// The counters of service health checks, if they are enabled.
     pub checked: Option<Arc<CheckCounters>>,
+    pub registry: Arc<conclave_registry::Registry>,
 }
 
 /// Results of health checks, for `/metrics`.

@@ -43,6 +43,7 @@ fn on_a_member(test: impl AsyncFnOnce(&Http)) {
             hashing: tokio::sync::Mutex::default(),
             audited: None,
             checked: None,
+            registry: Arc::new(conclave_registry::Registry::new(Default::default())),
         };
         shared.calls[0].started(0);
         shared.calls[1].started(0);
@@ -141,6 +142,7 @@ fn host_and_origin_allowlists_are_enforced() {
             hashing: tokio::sync::Mutex::default(),
             audited: None,
             checked: None,
+            registry: Arc::new(conclave_registry::Registry::new(Default::default())),
         };
         let http = Http::new(http.handle.clone(), Arc::new(shared));
         assert_eq!(

@@ -85,14 +85,9 @@ pub(super) struct Service {
 impl Service {
     /// Returns the connection's remote address, if needed.
     pub(super) fn origin(&self, wire: &Wire) -> Option<Origin> {
-        let (Wire::Plain(stream) | Wire::Tls(stream, _) | Wire::Either(stream, _)) = wire else { return None };
-        let Stream::Network(stream) = stream else { return None };
         // On an HTTP-only port, the services behind the gateway may need it.
         let wanted = self.api.as_ref().is_none_or(|api| api.wants_origin());
-        wanted
-            .then(|| stream.peer_addr().ok())
-            .flatten()
-            .map(|from| Origin((from.ip().to_canonical(), from.port()).into()))
+        wanted.then(|| wire.origin()).flatten()
     }
 
     pub(super) async fn call(
@@ -144,6 +139,13 @@ trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
 impl Wire {
+    /// Returns the remote address of a network connection.
+    pub(super) fn origin(&self) -> Option<Origin> {
+        let (Self::Plain(stream) | Self::Tls(stream, _) | Self::Either(stream, _)) = self else { return None };
+        let Stream::Network(stream) = stream else { return None };
+        stream.peer_addr().ok().map(|from| Origin((from.ip().to_canonical(), from.port()).into()))
+    }
+
     /// Serves the connection until it closes. `call` handles each request, which has a [`tls::PresentedCertificate`] extension if TLS
     /// is used.
     pub(super) async fn serve<F, R>(self, call: F, settings: Settings, shutdown: ShutdownSignal) -> Ended

@@ -1,11 +1,12 @@
-//! Health checks of service instances. The leader runs one for each key under [`CHECKS_PREFIX`].
+//! The health checks that clients define as keys under [`CHECKS_PREFIX`]. The leader runs them. The checks of the
+//! Registry API are in `conclave-registry`.
 //!
 //! A check with a record publishes it while the instance is healthy (`publish`). A check without one renews the lease of its key.
 //!
 //! *Bounds.* [`MAX_CHECKS`]; a probe connects only to an address that was checked against `--health-checks-targets`,
 //! follows no redirects, and ends at the check's timeout.
 
-mod probe;
+mod definition;
 mod publish;
 
 use std::{
@@ -16,15 +17,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_api::CHECKS_PREFIX;
 use conclave_node::{handle::Handle, metrics::CheckCounters};
 use conclave_proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
+use conclave_registry::{CHECKS_PREFIX, probe::Targets};
 use conclave_state::state;
 use conclave_storage::types::{LeaseId, Revision};
 use tokio::task::AbortHandle;
 
-use crate::config::Targets;
-use probe::Probe;
+use definition::Definition;
 use publish::Publication;
 
 /// Maximum number of checks. Beyond it, only the first in key order run.
@@ -93,13 +93,14 @@ fn check_definitions(handle: &Handle) -> BTreeMap<Bytes, KeyValue> {
 /// Probes repeatedly until the check's key is removed.
 async fn keep(handle: Handle, allowed: Rc<[Targets]>, kv: KeyValue, counts: Arc<CheckCounters>) {
     let key = kv.key.escape_ascii().to_string();
-    let (probe, publication) = match Probe::parse(&kv.value).and_then(|probe| Ok((probe, Publication::parse(&kv)?))) {
-        Ok(check) => check,
-        Err(reason) => {
-            tracing::warn!(key, reason, "cannot run health check");
-            return;
-        }
-    };
+    let (probe, publication) =
+        match Definition::parse(&kv.value).and_then(|probe| Ok((probe, Publication::parse(&kv)?))) {
+            Ok(check) => check,
+            Err(reason) => {
+                tracing::warn!(key, reason, "cannot run health check");
+                return;
+            }
+        };
     let _counted = counts.begin();
     let (mut previous, mut last_error, mut failing_for, mut probed) = (None, None, Duration::ZERO, Instant::now());
     loop {

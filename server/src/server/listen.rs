@@ -9,11 +9,12 @@ use std::{
 };
 
 use conclave_net::{connection_limits::ConnectionLimits, tls};
+use conclave_state::memory::{Backlog, Budget};
 use tokio::{sync::watch::Receiver, task::JoinSet};
 
 use super::{
     connection::{Settings, ShutdownSignal, Wire},
-    socket::{BACKLOG, Socket, Stream},
+    socket::{BACKLOG, Schemes, Socket, Stream},
     worker::{DRAIN, Workers},
 };
 use crate::transport::{Body, Incoming};
@@ -46,6 +47,16 @@ pub(super) struct Listener {
 }
 
 impl Listener {
+    /// Pairs each socket that serves TLS with the acceptor.
+    pub(super) fn all(sockets: Vec<(Socket, Schemes)>, tls: &Option<Arc<tls::Server>>) -> Vec<Self> {
+        let one = |(socket, schemes)| Self {
+            socket,
+            tls: tls.clone().filter(|_| schemes != Schemes::Plain),
+            tls_optional: schemes == Schemes::Both,
+        };
+        sockets.into_iter().map(one).collect()
+    }
+
     /// Returns another handle to the same socket.
     pub(super) fn try_clone(&self) -> io::Result<Self> {
         Ok(Self { socket: self.socket.try_clone()?, tls: self.tls.clone(), tls_optional: self.tls_optional })
@@ -107,10 +118,13 @@ pub(super) async fn accept(
 }
 
 /// Accepts and serves on this thread until `stop` is set. `response` creates each connection's request handler.
+///
+/// With `memory`, requests carry the connection's `Origin` and [`Backlog`], and a connection that stalls is closed.
 pub(super) async fn serve_on_this_thread<F, R>(
     listener: Listener,
     settings: Settings,
     limits: Arc<ConnectionLimits>,
+    memory: Option<Budget>,
     mut stop: Receiver<bool>,
     response: impl Fn() -> F,
 ) where
@@ -132,10 +146,28 @@ pub(super) async fn serve_on_this_thread<F, R>(
         };
         let Ok(slot) = limits.take(from.map(address_key)) else { continue };
         let (wire, response, shutdown) = (listener.wire(stream), response(), shutdown.clone());
+        let memory = memory.clone();
         connections.spawn_local(async move {
-            let _slot = slot;
-            // Client connection errors need no action.
-            let _ = wire.serve(response, settings, shutdown).await;
+            let (_slot, backlog) = (slot, Backlog::default());
+            let details = memory.as_ref().map(|_| (wire.origin(), backlog.clone()));
+            let call = move |mut request: http::Request<Incoming>| {
+                if let Some((origin, backlog)) = &details {
+                    request.extensions_mut().insert(backlog.clone());
+                    if let Some(origin) = origin {
+                        request.extensions_mut().insert(*origin);
+                    }
+                }
+                response(request)
+            };
+            let mut stalled = JoinSet::new();
+            if let Some(memory) = memory {
+                stalled.spawn_local(conclave_api::stalled(backlog, memory));
+            }
+            tokio::select! {
+                // Client connection errors need no action.
+                _ = wire.serve(call, settings, shutdown) => {}
+                Some(_) = stalled.join_next() => {}
+            }
         });
     }
     let _ = tokio::time::timeout(DRAIN, async { while connections.join_next().await.is_some() {} }).await;

@@ -236,6 +236,7 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
                 listener,
                 settings(flags),
                 Arc::clone(&limits),
+                None,
                 shutdown.clone(),
                 response,
             ));

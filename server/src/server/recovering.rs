@@ -74,6 +74,7 @@ pub(super) async fn recover(
                 listener,
                 settings,
                 Arc::clone(&limits),
+                None,
                 shutdown.clone(),
                 response,
             ));

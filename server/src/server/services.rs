@@ -3,16 +3,18 @@
 use std::{rc::Rc, sync::Arc};
 
 use conclave_api::{
-    Api, Audit, Busy, Common, Jwt, Limits, Method, Passwords, Readers, Signals, UserRateLimiter, traces::Traces,
-    waiter_permits,
+    Api, Audit, Busy, Common, Jwt, Limits, Method, Passwords, Readers, RegistryAccess, Signals, UserRateLimiter,
+    traces::Traces, waiter_permits,
 };
 use conclave_net::{tls::Certificates, url::Endpoint};
 use conclave_node::{
+    handle::Handle,
     maintenance::{history::ReclaimThrottle, integrity::IntegrityOptions},
     metrics::{AuditCounters, Calls, CheckCounters},
     stages::reclaim::KeepLog,
     startup::{InitialMember, Mode, NodeConfig},
 };
+use conclave_registry::Registry;
 use conclave_replica::{
     host::Host, housekeeping::compactor::AutoCompaction, raft::driver::Elections, throttle::ThrottleRates,
 };
@@ -25,7 +27,7 @@ use conclave_storage::{
     types::{ClusterId, MemberId},
 };
 
-use super::{connection::Service, logging, thread_failed, worker::MakeService};
+use super::{connection::Service, front_ends, logging, thread_failed, worker::MakeService};
 use crate::{
     config::{self, AuditConfig, Config, RaftLogConfig},
     gateway::{Gateway, Routes},
@@ -133,6 +135,21 @@ fn milliseconds(duration: std::time::Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+fn api_limits(config: &Config) -> Limits {
+    Limits {
+        max_request_bytes: config.max_request_bytes,
+        max_txn_ops: config.max_txn_ops,
+        max_txn_all_ops: config.limits.txn_all_ops,
+        max_leases: config.limits.leases as u64,
+        max_txn_depth: config.limits.txn_depth,
+        quota_bytes: config.quota_bytes,
+        election_timeout: config.election_timeout,
+        watch_outbox_bytes: config.watch_outbox_bytes,
+        strict_reconfiguration: config.strict_reconfiguration,
+        max_learners: config.max_learners,
+    }
+}
+
 /// Starts the audit log on its configured output.
 fn start_audit(config: &AuditConfig, counts: &Arc<AuditCounters>) -> Result<Arc<Audit>, String> {
     let write = logging::open(&config.output, config.rotation).map_err(|reason| format!("--audit-log: {reason}"))?;
@@ -145,6 +162,8 @@ pub(super) struct Services {
     calls: Vec<Arc<Calls>>,
     /// Call metrics of the gateway on a separate HTTP port.
     separate_metrics: Arc<Calls>,
+    /// Call metrics of each front-end thread.
+    front_end_calls: Vec<Arc<Calls>>,
     /// `None` with `--enable-grpc-gateway=false`.
     routes: Option<Arc<Routes>>,
     http: Arc<Shared>,
@@ -162,6 +181,7 @@ impl Services {
         let counts = || Calls::new(Method::ALL.len()).timed(config.log.slow_call, config.http.extensive_metrics);
         let calls: Vec<_> = (0..super::api_threads(config)).map(|_| Arc::new(counts())).collect();
         let separate_metrics = Arc::new(counts());
+        let front_end_calls: Vec<_> = (0..front_ends::thread_count(config)).map(|_| Arc::new(counts())).collect();
         let labels = |method: &Method| MethodLabels {
             service: method.service(),
             name: method.name(),
@@ -170,7 +190,7 @@ impl Services {
         let http = Shared {
             memory: memory.clone(),
             methods: Method::ALL.iter().map(labels).collect(),
-            calls: calls.iter().chain([&separate_metrics]).cloned().collect(),
+            calls: calls.iter().chain([&separate_metrics]).chain(&front_end_calls).cloned().collect(),
             quota_bytes: config.quota_bytes,
             access: Access { origins: config.http.origins.clone(), hosts: config.http.hosts.clone() },
             feature_gates: config.gates.all.clone(),
@@ -180,18 +200,7 @@ impl Services {
             certificates: Arc::clone(&certificates),
             audited: config.log.audit.is_some().then(Arc::default),
             checked: (!config.health_checks.is_empty()).then(Arc::default),
-        };
-        let limits = Limits {
-            max_request_bytes: config.max_request_bytes,
-            max_txn_ops: config.max_txn_ops,
-            max_txn_all_ops: config.limits.txn_all_ops,
-            max_leases: config.limits.leases as u64,
-            max_txn_depth: config.limits.txn_depth,
-            quota_bytes: config.quota_bytes,
-            election_timeout: config.election_timeout,
-            watch_outbox_bytes: config.watch_outbox_bytes,
-            strict_reconfiguration: config.strict_reconfiguration,
-            max_learners: config.max_learners,
+            registry: Arc::new(Registry::new(front_ends::registry_options(config))),
         };
         let readers = Arc::new(Readers::start(config.reader_threads).map_err(thread_failed)?);
         let passwords = Passwords::start(config.bcrypt_cost, config.limits.password_threads);
@@ -201,7 +210,7 @@ impl Services {
         let audit = http.audited.as_ref().zip(config.log.audit.as_ref());
         let audit = audit.map(|(counts, config)| start_audit(config, counts)).transpose()?;
         let common = Common {
-            limits,
+            limits: api_limits(config),
             readers,
             memory,
             passwords,
@@ -215,16 +224,31 @@ impl Services {
             busy: Busy::new(config.gates.stop_on_defragment),
             waiter_permits: waiter_permits(),
             followers: Arc::default(),
+            registry: Arc::clone(&http.registry),
             certificates,
         };
         let endpoint_set = if config.listen_client_http.is_empty() { EndpointSet::Client } else { EndpointSet::Grpc };
         let routes = config.http.gateway.then(|| Arc::new(Routes::load()));
-        Ok(Self { common, calls, separate_metrics, routes, http: Arc::new(http), endpoint_set })
+        Ok(Self { common, calls, separate_metrics, front_end_calls, routes, http: Arc::new(http), endpoint_set })
     }
 
     /// Returns the health check counters, if checks are enabled.
     pub(super) fn checked(&self) -> Option<Arc<CheckCounters>> {
         self.http.checked.clone()
+    }
+
+    pub(super) fn registry(&self) -> Arc<Registry> {
+        Arc::clone(&self.common.registry)
+    }
+
+    pub(super) fn stopping(&self) -> tokio::sync::watch::Receiver<bool> {
+        self.common.signals.stopping.clone()
+    }
+
+    /// Returns the constructor of a front-end thread's access to the registry.
+    pub(super) fn for_front_end(&self, thread: usize) -> impl FnOnce(Handle) -> RegistryAccess + Send + use<> {
+        let (common, calls) = (self.common.clone(), Arc::clone(&self.front_end_calls[thread]));
+        move |handle| RegistryAccess::new(Rc::new(Api::new(handle, common, calls)))
     }
 
     /// Returns gRPC and HTTP services, one per API thread.

@@ -8,6 +8,7 @@ use conclave_net::{
 };
 use conclave_node::datadir::CERTIFICATES;
 
+use super::front_ends;
 use crate::config::{Config, TlsConfig};
 
 /// The listeners' TLS acceptors and the peer dialer.
@@ -31,7 +32,8 @@ impl TlsSetup {
         let server = |wanted: bool, listener, flags, hosts_count| {
             wanted.then(|| Server::new(listener, flags, hosts_count, config.limits.handshake).map(Arc::new)).transpose()
         };
-        let mut for_clients = config.listen_client.iter().chain(&config.listen_client_http);
+        let mut for_clients =
+            config.listen_client.iter().chain(&config.listen_client_http).chain(front_ends::urls(config));
         let for_members = config.listen_peer.iter().any(Endpoint::tls);
         Ok(Self {
             client: server(for_clients.any(Endpoint::tls), "client", client, false)?,
@@ -46,7 +48,12 @@ impl TlsSetup {
 /// member's.
 pub(super) fn make_certificates(config: &mut Config) -> Result<(), String> {
     let dir = config.data_dir.join(CERTIFICATES);
-    let for_clients = config.listen_client.iter().chain(&config.listen_client_http).chain(&config.listen_metrics);
+    let for_clients = config
+        .listen_client
+        .iter()
+        .chain(&config.listen_client_http)
+        .chain(front_ends::urls(config))
+        .chain(&config.listen_metrics);
     let client = for_clients.map(Endpoint::server_name).collect();
     let peer = config.listen_peer.iter().map(Endpoint::server_name).collect();
     let TlsConfig { client: for_clients, peer: for_peers } = &mut config.tls;

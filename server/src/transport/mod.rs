@@ -21,6 +21,7 @@ mod codec;
 mod incoming;
 mod reader;
 mod services;
+pub(crate) mod xds;
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;

@@ -10,6 +10,7 @@ use std::{
 use bytes::Bytes;
 use conclave_net::tls;
 use conclave_node::maintenance::backup::{BackupFormat, LINEAGE_HEADER};
+use conclave_proto::conclave::raft::v1::Caller;
 use conclave_state::error::{Code, Error};
 use futures::Stream;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header::CONTENT_TYPE, request::Parts};
@@ -28,7 +29,7 @@ use crate::{
         admin, alarm, auth, cluster, downgrade, election, fenced_lock, health, kv, lease, lineage, lock, maintenance,
         quotas,
         range::{self, LargeRange},
-        range_stream, session, snapshot, watch, znodes,
+        range_stream, registry, session, snapshot, watch, znodes,
     },
 };
 
@@ -87,6 +88,11 @@ impl Call {
         let mut metadata = api.check_call(method, parts, record).inspect_err(|status| tally.end(Err(status)))?;
         metadata.in_flight_writes = Some(connection.clone());
         Ok(Self { api, method, metadata, connection, tally: Some(tally) })
+    }
+
+    /// Runs the call for a user that a front end has authenticated.
+    pub(crate) fn set_caller(&mut self, caller: Option<Caller>) {
+        self.metadata.caller = caller;
     }
 
     /// Runs a unary method, once. The caller applies the deadline ([`within`]), which also covers receiving the request.
@@ -254,6 +260,7 @@ impl Api {
             Method::Resign => election::resign(self, message, metadata).await,
             Method::HealthCheck => health::check(self, message),
             Method::HealthList => health::list(self, message),
+            _ if method.is_registry() => registry::call(self, method, message, metadata).await,
             other => auth::call(self, other, message, metadata).await,
         }
     }

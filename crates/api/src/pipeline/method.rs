@@ -112,6 +112,16 @@ methods! {
         LockAcquire = "Acquire" Unary,
         LockRelease = "Release" Unary,
     }
+    "conclave.v1.Registry" {
+        RegistryRegister = "Register" Unary,
+        RegistryDeregister = "Deregister" Unary,
+        RegistrySetCheck = "SetCheck" Unary,
+        RegistrySetMaintenance = "SetMaintenance" Unary,
+        RegistryAddCheck = "AddCheck" Unary,
+        RegistryRemoveCheck = "RemoveCheck" Unary,
+        RegistryListServices = "ListServices" Unary,
+        RegistryListInstances = "ListInstances" Unary,
+    }
     "conclave.admin.v1.Admin" {
         AdminProgress = "Progress" Unary,
         AdminCanRemove = "CanRemove" Unary,
@@ -169,6 +179,12 @@ methods! {
     }
     "grpc.reflection.v1alpha.ServerReflection" {
         ReflectionAlpha = "ServerReflectionInfo" BidiStream,
+    }
+}
+
+impl Method {
+    pub(crate) fn is_registry(self) -> bool {
+        self.service() == Self::RegistryRegister.service()
     }
 }
 

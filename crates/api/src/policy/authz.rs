@@ -69,6 +69,14 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         | Method::PutNumbered
         | Method::LockAcquire
         | Method::LockRelease
+        | Method::RegistryRegister
+        | Method::RegistryDeregister
+        | Method::RegistrySetCheck
+        | Method::RegistrySetMaintenance
+        | Method::RegistryAddCheck
+        | Method::RegistryRemoveCheck
+        | Method::RegistryListServices
+        | Method::RegistryListInstances
         | Method::Lock
         | Method::Unlock
         | Method::Campaign

@@ -23,6 +23,7 @@ mod range_cursor;
 pub(crate) mod range_encoder;
 pub(crate) mod range_stream;
 pub(crate) mod reflection;
+pub(crate) mod registry;
 pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod watch;

@@ -201,6 +201,7 @@ pub(super) fn on_a_watched_member<F: Future>(
             busy: Busy::new(true),
             waiter_permits: waiter_permits(),
             followers: Arc::default(),
+            registry: Arc::new(conclave_registry::Registry::new(Default::default())),
             certificates: Arc::default(),
         };
         let api = Rc::new(Api::new(node.handle(), common, Arc::clone(&calls)));

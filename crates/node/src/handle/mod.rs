@@ -198,6 +198,19 @@ impl Handle {
         }
     }
 
+    /// Returns whether the cluster has agreed on a feature level. Waits briefly in a new cluster.
+    pub async fn has_level(&self, level: u32) -> bool {
+        if self.agreed_level() < level {
+            self.wait_for_first_level().await;
+        }
+        self.agreed_level() >= level
+    }
+
+    /// Completes when an entry has been applied since the last call. Only one task of a member may use this.
+    pub async fn applied_more(&self) {
+        self.shared.applied_more.notified().await;
+    }
+
     /// Rejects a request that exceeds the quota. As in etcd, the alarm is raised first, so that the rejected client
     /// sees it.
     async fn check_quota(&self, cost: u64) -> Result<(), Error> {

@@ -39,7 +39,7 @@ use conclave_storage::{
     sync::lock,
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::{queue::Queue, readiness::ReadinessGate, stats::Stats};
 use crate::{
@@ -118,6 +118,7 @@ pub(crate) struct Shared {
     connected_since_ms: AtomicU64,
     committed: AtomicU64,
     applied: AtomicU64,
+    pub(crate) applied_more: Notify,
     local_reads_from: AtomicU64,
     stopping: AtomicBool,
     /// Mirrors `drained`, which wakes the calls that must end. Every call reads this, so it avoids that channel's lock.
@@ -180,6 +181,7 @@ impl Shared {
             connected_since_ms: AtomicU64::new(NEVER),
             committed: AtomicU64::new(applied.0),
             applied: AtomicU64::new(applied.0),
+            applied_more: Notify::new(),
             local_reads_from: AtomicU64::new(CLOSED),
             stopping: AtomicBool::new(false),
             draining: AtomicBool::new(false),
@@ -443,6 +445,7 @@ impl Shared {
     /// Advances the applied index and releases waiting reads. The apply thread calls this after publishing the view.
     pub(crate) fn set_applied(&self, index: LogIndex, ready: &mut Vec<(RequestToken, Outcome)>) {
         self.applied.store(index.0, SeqCst);
+        self.applied_more.notify_one();
         let mut waits = self.read_waits();
         waits.retain_mut(|reads| {
             let waits = reads.index > index;

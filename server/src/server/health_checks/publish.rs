@@ -5,7 +5,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_api::{CHECKS_PREFIX, check_publisher, checked_record};
 use conclave_node::handle::Handle;
 use conclave_proto::{
     conclave::raft::v1::{LeaseRevoke, command::Kind},
@@ -16,6 +15,7 @@ use conclave_proto::{
     },
     mvccpb::KeyValue,
 };
+use conclave_registry::{CHECKS_PREFIX, checked_record, system_caller};
 use conclave_state::{
     error::Error,
     lease, mvcc,
@@ -103,6 +103,6 @@ impl Publication {
 }
 
 async fn propose(handle: &Handle, command: Kind) -> Result<(), Error> {
-    let caller = check_publisher(&handle.read_view());
+    let caller = system_caller(&handle.read_view());
     handle.propose_for(caller, command, Bytes::new()).await.map(drop)
 }

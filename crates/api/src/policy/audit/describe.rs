@@ -4,7 +4,7 @@ use std::fmt::{self, Write};
 
 use bytes::Bytes;
 use conclave_proto::{
-    conclave::admin::v1 as admin,
+    conclave::{admin::v1 as admin, v1::ListInstancesRequest},
     etcdserverpb::{self as pb, alarm_request::AlarmAction, request_op},
     v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
     v3lockpb::{LockRequest, UnlockRequest},
@@ -14,6 +14,7 @@ use conclave_state::state::{self, Request};
 use crate::{
     Method,
     pipeline::{codec, status::Status},
+    services::registry,
 };
 
 /// A longer key or name is truncated, and its length is logged. etcd clients typically use a few hundred bytes.
@@ -75,6 +76,8 @@ pub(super) fn is_read(method: Method, message: &Bytes) -> bool {
                 | Method::RangeStream
                 | Method::Watch
                 | Method::WatchMany
+                | Method::RegistryListServices
+                | Method::RegistryListInstances
                 | Method::AdminQuotas
                 | Method::AdminZnodes
                 | Method::LeaseKeepAlive
@@ -163,6 +166,11 @@ fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
         Method::Proclaim => leading(codec::decode::<ProclaimRequest>(m)?.leader),
         Method::Leader => named!(m, LeaderRequest, "name" Name name),
         Method::Resign => leading(codec::decode::<ResignRequest>(m)?.leader),
+        Method::RegistryListServices => Vec::new(),
+        Method::RegistryListInstances => {
+            vec![("service", Value::Text(registry::decode::<ListInstancesRequest>(m)?.service))]
+        }
+        _ if method.is_registry() => vec![("instance", Value::Text(registry::parse_write(method, m)?.key.to_string()))],
         // The remaining methods apply to the whole member or cluster.
         _ => Vec::new(),
     })

@@ -1,8 +1,10 @@
 //! `service`: instances, with the records that client libraries read.
 
+mod managed;
+
 use std::collections::BTreeMap;
 
-use conclave_client::{DiscoveredInstance, Discovery, Error, Record, Registration};
+use conclave_client::{Client, DiscoveredInstance, Discovery, Error, Record, Registration};
 use serde_json::json;
 
 use super::{Session, session::Stop};
@@ -23,37 +25,23 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
     let mut stop = Stop::new()?;
     let client = session.config.options().connect().await.map_err(Fault::from)?;
     match command {
-        Service::Register(ServiceInstance {
-            service,
-            address,
-            weight,
-            zone,
-            labels,
-            check,
-            withdraw_after,
-            remove_after,
-        }) => {
-            let labels = labels.into_iter().collect();
-            let record = Record { weight, zone, labels, ..Record::new(address) };
-            if let Some(check) = check {
-                let registered =
-                    client.register_checked_with(&service, &record, &check, withdraw_after, remove_after).await;
-                if matches!(registered, Err(Error::SessionLost)) {
-                    return Err(Failure::new(code::ERROR, "no health check passed in time, so it is not registered")
-                        .hint(
-                            "The leader's log says why. Members probe only addresses within --health-checks-targets.",
-                        ));
-                }
-                registered.map_err(Fault::from)?;
-                return show("+", &DiscoveredInstance { id: record.address.clone(), record }, is_json);
-            }
-            let registration = Registration::begin(&client, &service, record).await.map_err(Fault::from)?;
-            show("+", &own_record(&registration), is_json)?;
-            stop.requested().await;
-            registration.leave().await;
+        Service::Register(instance) => register(&client, *instance, stop, is_json).await?,
+        Service::Deregister(instance) => managed::deregister(&client, &instance).await?,
+        Service::Health { service } => managed::show_health(&client, &service, is_json).await?,
+        Service::Heartbeat { instance, status, note, check_id } => {
+            let (check, note) = (check_id.unwrap_or_default(), note.unwrap_or_default());
+            managed::instance(&client, &instance).set_check(&check, status.into(), &note).await?;
         }
-        Service::Deregister { service, address } => client.deregister(&service, &address).await?,
-        Service::List { service } => {
+        Service::Maintenance { instance, reason, disable } => {
+            let reason = (!disable).then(|| reason.unwrap_or_default());
+            managed::instance(&client, &instance).set_maintenance(reason.as_deref()).await?;
+        }
+        Service::Expose { service, remove: true, .. } => client.registry().unexpose(&service).await?,
+        Service::Expose { service, prefix, .. } => {
+            client.registry().expose(&service, prefix.as_ref().unwrap_or(&service)).await?
+        }
+        Service::List { service: None } => managed::list_services(&client, is_json).await?,
+        Service::List { service: Some(service) } => {
             let service = Discovery::begin(&client, &service).await.map_err(Fault::from)?;
             for found in instances(&service).values() {
                 show("", found, is_json)?;
@@ -81,9 +69,35 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
     Ok(())
 }
 
-fn own_record(registration: &Registration) -> DiscoveredInstance {
-    let record = registration.record().unwrap_or_else(|| Record::new(""));
-    DiscoveredInstance { id: record.address.clone(), record }
+async fn register(client: &Client, given: ServiceInstance, mut stop: Stop, is_json: bool) -> Result<(), Failure> {
+    // A record has no field for tags, so the server reads them from this label.
+    let tags = (!given.tags.is_empty()).then(|| ("tags".to_owned(), given.tags.join(",")));
+    let labels = given.labels.iter().cloned().chain(tags).collect();
+    let record = Record { weight: given.weight, zone: given.zone.clone(), labels, ..Record::new(&given.address) };
+    let own = DiscoveredInstance { id: given.managed.id.clone().unwrap_or_else(|| given.address.clone()), record };
+    if given.is_managed() {
+        managed::register(client, given).await?;
+        return show("+", &own, is_json);
+    }
+    if given.tags.iter().any(|tag| tag.contains(',')) {
+        return Err(Failure::new(code::BAD_ARGS, "only a managed instance can have a tag with a comma; add --detach"));
+    }
+    if let Some(check) = &given.check {
+        let registered = client
+            .register_checked_with(&given.service, &own.record, check, given.withdraw_after, given.remove_after)
+            .await;
+        if matches!(registered, Err(Error::SessionLost)) {
+            return Err(Failure::new(code::ERROR, "no health check passed in time, so it is not registered")
+                .hint("The leader's log says why. Members probe only addresses within --health-checks-targets."));
+        }
+        registered.map_err(Fault::from)?;
+        return show("+", &own, is_json);
+    }
+    let registration = Registration::begin(client, &given.service, own.record.clone()).await.map_err(Fault::from)?;
+    show("+", &own, is_json)?;
+    stop.requested().await;
+    registration.leave().await;
+    Ok(())
 }
 
 /// Returns the instances. Invalid records are skipped, as clients do, with a warning.
@@ -114,6 +128,10 @@ fn show(sign: &str, found: &DiscoveredInstance, is_json: bool) -> Result<(), Fai
         words.extend(labels.iter().map(|(name, value)| format!("{name}={value}")));
         format!("{sign}{}{}", if sign.is_empty() { "" } else { " " }, words.join(" "))
     };
-    let line = if is_json { escaped_json(&line) } else { escaped(&line) };
+    print_line(&line, is_json)
+}
+
+fn print_line(line: &str, is_json: bool) -> Result<(), Failure> {
+    let line = if is_json { escaped_json(line) } else { escaped(line) };
     emit(format!("{line}\n").as_bytes())
 }

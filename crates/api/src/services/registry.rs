@@ -1,0 +1,130 @@
+//! `conclave.v1.Registry`: authorizes calls and passes them to `conclave-registry`.
+
+use bytes::Bytes;
+use conclave_proto::{conclave::v1 as pb, etcdserverpb::PutRequest};
+use conclave_registry::{Health, RegistryError, Write, check_service_name, service_prefix};
+use conclave_state::{
+    error::{Code, Error},
+    mvcc::ReadView,
+    state::{Request, prefix_end},
+};
+use conclave_storage::types::Revision;
+use prost::Message;
+
+use crate::{
+    Api, Method,
+    pipeline::{codec, metadata::Metadata, status::Status},
+    registry_access::Principal,
+};
+
+/// Twice the largest instance. It also bounds the memory of the decoded request.
+const MAX_REQUEST_BYTES: usize = 64 << 10;
+const MAX_PAGE_ITEMS: usize = 1_000;
+const MAX_PAGE_BYTES: usize = 1 << 20;
+
+impl From<RegistryError> for Status {
+    fn from(error: RegistryError) -> Self {
+        match error {
+            RegistryError::Store(error) => error.into(),
+            error => Self::with(error.code(), format!("conclave: {error}")),
+        }
+    }
+}
+
+pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
+    if message.len() > MAX_REQUEST_BYTES {
+        return Err(Status::new(Code::InvalidArgument, "conclave: a registry request is limited to 64 KiB"));
+    }
+    codec::decode(message)
+}
+
+/// Decodes and validates the request of a method that changes an instance.
+pub(crate) fn parse_write(method: Method, message: Bytes) -> Result<Write, Status> {
+    let write = match method {
+        Method::RegistryRegister => Write::try_from(decode::<pb::RegisterRequest>(message)?),
+        Method::RegistryDeregister => Write::try_from(decode::<pb::DeregisterRequest>(message)?),
+        Method::RegistrySetCheck => Write::try_from(decode::<pb::SetCheckRequest>(message)?),
+        Method::RegistrySetMaintenance => Write::try_from(decode::<pb::SetMaintenanceRequest>(message)?),
+        Method::RegistryAddCheck => Write::try_from(decode::<pb::AddCheckRequest>(message)?),
+        Method::RegistryRemoveCheck => Write::try_from(decode::<pb::RemoveCheckRequest>(message)?),
+        other => return Err(Status::not_built(other.name())),
+    };
+    Ok(write?)
+}
+
+pub(crate) async fn call(api: &Api, method: Method, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    match method {
+        Method::RegistryListServices => list_services(api, decode(message)?, &metadata).await,
+        Method::RegistryListInstances => list_instances(api, decode(message)?, &metadata).await,
+        _ => write(api, method, message, metadata).await,
+    }
+}
+
+async fn write(api: &Api, method: Method, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let _portion = metadata.portion(api, message.len())?;
+    let write = parse_write(method, message)?;
+    let endpoints = PutRequest { key: service_prefix(&write.key.service), ..Default::default() };
+    let needed = Request::PutBelow(&endpoints);
+    let metadata = api.begin(metadata, &needed).await?;
+    let authorize = |view: &ReadView| api.authorize_in_view(view, &metadata, &needed).map(drop);
+    let revision = api.registry.write(&api.handle, &write, &authorize).await?;
+    Ok(codec::encode(&pb::RegistryResponse { header: Some(api.header(revision, api.handle.status().term)) }))
+}
+
+fn page_size(limit: u32) -> usize {
+    usize::try_from(limit).ok().filter(|limit| (1..MAX_PAGE_ITEMS).contains(limit)).unwrap_or(MAX_PAGE_ITEMS)
+}
+
+async fn list_services(api: &Api, request: pb::ListServicesRequest, metadata: &Metadata) -> Result<Bytes, Status> {
+    let view = api.reading(metadata, request.serializable, &Request::AnyUser).await?;
+    let reader = match api.authorize_in_view(&view, metadata, &Request::AnyUser)? {
+        Some(caller) => Principal::load(&view, caller).ok_or(Error::PermissionDenied)?,
+        None => Principal::UNRESTRICTED,
+    };
+    let catalog = api.registry.catalog_at(view.position.revision).await?;
+    let header = Some(api.header(Revision(catalog.revision()), api.handle.status().term));
+    let all = catalog.services();
+    let mut rest =
+        all.iter().filter(|service| *service.name() >= *request.page_token && reader.may_read(service.name()));
+    let services = rest.by_ref().take(page_size(request.limit)).map(|service| pb::ServiceSummary {
+        name: service.name().to_owned(),
+        passing: service.count(Health::Passing),
+        warning: service.count(Health::Warning),
+        critical: service.count(Health::Critical),
+        maintenance: service.count(Health::Maintenance),
+    });
+    let services = services.collect();
+    let next_page_token = rest.next().map(|service| service.name().to_owned()).unwrap_or_default();
+    Ok(codec::encode(&pb::ListServicesResponse { header, services, next_page_token }))
+}
+
+async fn list_instances(
+    api: &Api,
+    mut request: pb::ListInstancesRequest,
+    metadata: &Metadata,
+) -> Result<Bytes, Status> {
+    check_service_name(&request.service)?;
+    request.tags.iter_mut().for_each(|tag| tag.make_ascii_lowercase());
+    request.tags.sort_unstable();
+    request.tags.dedup();
+    let key = service_prefix(&request.service);
+    let needed = Request::Range { key: &key, range_end: &prefix_end(&key) };
+    let revision = api.reading(metadata, request.serializable, &needed).await?.position.revision;
+    let catalog = api.registry.catalog_at(revision).await?;
+    let header = Some(api.header(Revision(catalog.revision()), api.handle.status().term));
+    let service = catalog.service(&request.service);
+    let all = service.as_ref().map_or(&[][..], |service| service.instances());
+    let rest = all[all.partition_point(|instance| *instance.suffix < *request.page_token)..].iter();
+    let rest = rest.filter(|instance| !request.healthy_only || instance.health().is_healthy());
+    let (mut response, mut bytes) = (pb::ListInstancesResponse { header, ..Default::default() }, 0);
+    for instance in rest.filter(|instance| request.tags.iter().all(|tag| instance.has_tag(tag))) {
+        if response.instances.len() == page_size(request.limit) || bytes >= MAX_PAGE_BYTES {
+            response.next_page_token = instance.suffix.to_string();
+            break;
+        }
+        let instance = pb::ServiceInstance::from(&**instance);
+        bytes += instance.encoded_len();
+        response.instances.push(instance);
+    }
+    Ok(codec::encode(&response))
+}

@@ -1,0 +1,155 @@
+//! The state transitions of a managed instance, without I/O.
+
+use crate::{Check, CheckKind, Health, Instance, InstanceKey, RegistryError, error::invalid, probe::Probe};
+
+pub(crate) const MAX_CHECKS: usize = 16;
+/// Keeps the endpoint record, in which JSON escapes may double the text, within the 64 KiB that clients read.
+const MAX_TEXT_BYTES: usize = 30 << 10;
+
+/// A change to one instance.
+#[derive(Clone, Debug)]
+pub enum Change {
+    Register {
+        instance: Box<Instance>,
+        keep_other_checks: bool,
+    },
+    Deregister,
+    /// Enters maintenance with a reason, or leaves it.
+    Maintenance(Option<Box<str>>),
+    AddCheck(Check),
+    RemoveCheck(Box<str>),
+    /// A report for a TTL check. An empty `check` means the only one.
+    Heartbeat {
+        check: Box<str>,
+        status: Health,
+        output: Box<str>,
+    },
+    /// The leader's result for a probe. Ignored if the check has another target by now.
+    Probed {
+        check: Box<str>,
+        probe: Probe,
+        status: Health,
+        output: Box<str>,
+    },
+    /// Marks a TTL check critical if it is still overdue.
+    Expire {
+        check: Box<str>,
+    },
+    /// Removes the instance if the check is still in the same critical period.
+    Reap {
+        check: Box<str>,
+        transitions: u32,
+    },
+}
+
+impl Change {
+    /// Returns the instance's next state, or `None` if it is removed.
+    pub(crate) fn apply(
+        &self,
+        key: &InstanceKey,
+        current: Option<&Instance>,
+    ) -> Result<Option<Instance>, RegistryError> {
+        let mut next = match (self, current) {
+            (Self::Register { instance, .. }, _) => (**instance).clone(),
+            (_, Some(current)) => current.clone(),
+            (_, None) => return Err(RegistryError::NotFound(format!("instance {key} is not registered"))),
+        };
+        match self {
+            Self::Register { keep_other_checks, .. } => {
+                if let Some(current) = current {
+                    inherit(&mut next, current, *keep_other_checks);
+                }
+            }
+            Self::Deregister => return Ok(None),
+            Self::Maintenance(reason) => next.maintenance.clone_from(reason),
+            Self::AddCheck(check) => match find(&mut next, &check.id) {
+                Ok(former) => *former = with_status_of(check, former),
+                Err(_) => next.checks = next.checks.iter().chain([check]).cloned().collect(),
+            },
+            Self::RemoveCheck(id) => {
+                find(&mut next, id)?;
+                next.checks = next.checks.iter().filter(|check| check.id != *id).cloned().collect();
+            }
+            Self::Heartbeat { check, status, output } => find_ttl(&mut next, check)?.set_status(*status, output),
+            Self::Probed { check, probe, status, output } => {
+                let check = find(&mut next, check)?;
+                if check.probe() == Some(probe) {
+                    check.set_status(*status, output);
+                }
+            }
+            Self::Expire { check } => {
+                let check = find(&mut next, check)?;
+                if check.overdue {
+                    check.set_status(Health::Critical, "TTL expired");
+                }
+            }
+            Self::Reap { check, transitions } => {
+                let check = find(&mut next, check)?;
+                if check.status == Health::Critical && check.transitions == *transitions && next.maintenance.is_none() {
+                    return Ok(None);
+                }
+            }
+        }
+        if next.checks.len() > MAX_CHECKS {
+            return Err(invalid(format!("an instance may have at most {MAX_CHECKS} checks")));
+        }
+        if next.text_bytes() > MAX_TEXT_BYTES {
+            return Err(invalid(format!("the tags, metadata and checks of an instance exceed {MAX_TEXT_BYTES} bytes")));
+        }
+        Ok(Some(next))
+    }
+
+    /// The checks that the request defines.
+    pub(crate) fn new_checks(&self) -> &[Check] {
+        match self {
+            Self::Register { instance, .. } => &instance.checks,
+            Self::AddCheck(check) => std::slice::from_ref(check),
+            _ => &[],
+        }
+    }
+
+    /// Whether the change restarts the timer of a TTL check.
+    pub(crate) fn renews(&self, id: &str) -> bool {
+        match self {
+            Self::Heartbeat { check, .. } => check.is_empty() || **check == *id,
+            other => other.new_checks().iter().any(|check| *check.id == *id),
+        }
+    }
+}
+
+/// Carries state over to a new registration, so that registering again does not interrupt traffic.
+fn inherit(next: &mut Instance, current: &Instance, keep_other_checks: bool) {
+    let named = next.checks.iter().map(|check| with_status_of(check, current.check(&check.id).unwrap_or(check)));
+    let others = current.checks.iter().filter(|check| keep_other_checks && next.check(&check.id).is_none());
+    next.checks = named.chain(others.cloned()).collect();
+    next.maintenance.clone_from(&current.maintenance);
+}
+
+/// A check keeps its status while its target is unchanged. A restarted instance that registers its TTL check as
+/// healthy is believed, as its heartbeat would be.
+fn with_status_of(check: &Check, former: &Check) -> Check {
+    let is_report = check.running_ttl_ms().is_some() && check.status != former.status;
+    if check.probe() != former.probe() || is_report {
+        return Check { transitions: former.transitions.wrapping_add(1), ..check.clone() };
+    }
+    Check { status: former.status, output: former.output.clone(), transitions: former.transitions, ..check.clone() }
+}
+
+fn find<'a>(instance: &'a mut Instance, id: &str) -> Result<&'a mut Check, RegistryError> {
+    let Instance { service, suffix, checks, .. } = instance;
+    let missing = || RegistryError::NotFound(format!("instance {service}/{suffix} has no check {id:?}"));
+    checks.iter_mut().find(|check| *check.id == *id).ok_or_else(missing)
+}
+
+fn find_ttl<'a>(instance: &'a mut Instance, id: &str) -> Result<&'a mut Check, RegistryError> {
+    let is_ttl = |check: &&mut Check| matches!(check.kind, CheckKind::Ttl { .. });
+    if !id.is_empty() {
+        return Some(find(instance, id)?).filter(is_ttl).ok_or_else(|| invalid(format!("check {id:?} has no TTL")));
+    }
+    let mut checks = instance.checks.iter_mut().filter(is_ttl);
+    match (checks.next(), checks.next()) {
+        (Some(only), None) => Ok(only),
+        (Some(_), Some(_)) => Err(invalid("the instance has several TTL checks; give the ID of one")),
+        (None, _) => Err(invalid("the instance has no TTL check")),
+    }
+}

@@ -1,0 +1,193 @@
+//! Keeps the catalog equal to the store.
+//!
+//! The follower scans the store once, and then reads the change log to learn which instances to read again. If the log
+//! has a gap it scans again, while the previous catalog is still served. It needs no watcher and no leader.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use conclave_node::handle::Handle;
+use conclave_state::mvcc::{self, ReadView};
+use conclave_storage::types::Revision;
+use tokio::{task::yield_now, time::timeout};
+
+use crate::{
+    InstanceKey, Registry,
+    catalog::{Totals, Updates},
+    keys::EXPOSED,
+    store::{self, Sources},
+};
+
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A catalog that was loaded only to serve a list is no longer updated when it has been unused for this long.
+const UNLOAD_AFTER: Duration = Duration::from_secs(60);
+/// The pause after writes that changed no instance, so that a busy store is read in batches.
+const BATCH_PAUSE: Duration = Duration::from_millis(5);
+/// Keys to read before other tasks of the thread may run.
+const SCAN_CHUNK_KEYS: usize = 256;
+const LOG_CHUNK_BYTES: usize = 256 << 10;
+/// A larger revision is not read into memory; the store is scanned instead.
+const MAX_REVISION_BYTES: usize = 16 << 20;
+
+pub(crate) async fn run(registry: &Registry, handle: &Handle) {
+    handle.readiness().wait_for(|readiness| readiness.obstacle().is_none()).await;
+    loop {
+        wait_until_needed(registry, handle).await;
+        follow(registry, handle).await;
+        registry.catalog.unload();
+    }
+}
+
+async fn wait_until_needed(registry: &Registry, handle: &Handle) {
+    let mut checked = Revision(0);
+    while !registry.options.preload && !registry.used.load(Relaxed) {
+        let revision = handle.read_view().position.revision;
+        if std::mem::replace(&mut checked, revision) != revision && store::has_registrations(&handle.read_view()) {
+            return;
+        }
+        let _ = timeout(IDLE_POLL_INTERVAL, registry.demand.notified()).await;
+    }
+}
+
+/// Returns when the catalog is no longer needed.
+async fn follow(registry: &Registry, handle: &Handle) {
+    let catalog = &registry.catalog;
+    let mut sources = load(registry, &handle.read_view()).await;
+    let mut last_needed = Instant::now();
+    loop {
+        if registry.options.preload || registry.used.swap(false, Relaxed) || catalog.totals().managed > 0 {
+            last_needed = Instant::now();
+        } else if last_needed.elapsed() > UNLOAD_AFTER {
+            return;
+        }
+        if handle.read_view().position.revision.0 == catalog.revision() {
+            let _ = timeout(IDLE_POLL_INTERVAL, handle.applied_more()).await;
+            continue;
+        }
+        let index = catalog.index();
+        if advance(registry, handle, &sources).await.is_none() || has_space_for_ignored(registry) {
+            sources = load(registry, &handle.read_view()).await;
+        }
+        if catalog.index() == index {
+            let _ = timeout(BATCH_PAUSE, registry.demand.notified()).await;
+        }
+        yield_now().await;
+    }
+}
+
+/// Whether records were ignored at the limit, and the catalog has since shrunk by a tenth.
+fn has_space_for_ignored(registry: &Registry) -> bool {
+    let (totals, options) = (registry.catalog.totals(), &registry.options);
+    registry.counters.incomplete.load(Relaxed)
+        && totals.instances < options.max_instances - options.max_instances / 10
+        && totals.text_bytes < options.max_text_bytes() / 10 * 9
+}
+
+/// Replaces the catalog's contents with the instances in `view`.
+async fn load(registry: &Registry, view: &ReadView) -> Sources {
+    let (sources, revision) = (Sources::read(view), view.position.revision.0);
+    registry.counters.incomplete.store(false, Relaxed);
+    let mut batch = Batch { registry, view, sources: &sources, totals: Totals::default(), updates: Updates::default() };
+    // Known instances come first, so that they keep their place in a full catalog.
+    for service in registry.catalog.services() {
+        for instances in service.instances().chunks(SCAN_CHUNK_KEYS) {
+            instances.iter().for_each(|instance| batch.read(instance.key(), revision, true));
+            yield_now().await;
+        }
+    }
+    let mut ranges = sources.ranges();
+    while let Some(range) = ranges.pop() {
+        let mut keys = Vec::new();
+        ranges.extend(store::scan(view, range, SCAN_CHUNK_KEYS, &mut |kv| {
+            keys.extend(sources.instances_of(kv.key, kv.value));
+        }));
+        keys.into_iter().for_each(|key| batch.read(key, revision, false));
+        yield_now().await;
+    }
+    tracing::info!(instances = batch.totals.instances, revision, "loaded the service catalog");
+    registry.catalog.apply(revision, batch.updates);
+    sources
+}
+
+/// Applies the changes since the catalog's revision. Returns `None` if the store must be scanned instead.
+async fn advance(registry: &Registry, handle: &Handle, sources: &Sources) -> Option<()> {
+    let (view, catalog) = (handle.read_view(), &registry.catalog);
+    let first = Revision(catalog.revision()).next();
+    let changed = changed_instances(&view, sources, first, registry.options.max_instances).await?;
+    // A compaction drops history even under an open view, including the previous values of its own revision.
+    if handle.read_view().position.compacted >= first {
+        return None;
+    }
+    let mut batch = Batch { registry, view: &view, sources, totals: catalog.totals(), updates: Updates::default() };
+    for (key, revision) in changed {
+        let known = catalog.instance(&key).inspect(|known| batch.totals.remove(known));
+        batch.read(key, revision, known.is_some());
+    }
+    catalog.apply(view.position.revision.0, batch.updates);
+    Some(())
+}
+
+/// Returns the instances that may have changed from revision `next` on, each with the revision of its last change.
+async fn changed_instances(
+    view: &ReadView,
+    sources: &Sources,
+    mut next: Revision,
+    max: usize,
+) -> Option<BTreeMap<InstanceKey, i64>> {
+    let mut changed = BTreeMap::new();
+    loop {
+        let chunk = mvcc::feed_within(&view.view, view.position, next, LOG_CHUNK_BYTES, MAX_REVISION_BYTES).ok()?;
+        for change in chunk.changes.iter().flat_map(|(_, changes)| changes) {
+            if change.kv.key.starts_with(EXPOSED) {
+                return None;
+            }
+            let versions = change.prev.iter().chain([&change.kv]);
+            let keys = versions.flat_map(|kv| sources.instances_of(&kv.key, &kv.value));
+            changed.extend(keys.map(|key| (key, change.kv.mod_revision)));
+        }
+        if chunk.next == next || changed.len() > max {
+            return None;
+        }
+        next = chunk.next;
+        if next > view.position.revision {
+            return Some(changed);
+        }
+        yield_now().await;
+    }
+}
+
+/// Collects updates within the catalog's limits.
+struct Batch<'a> {
+    registry: &'a Registry,
+    view: &'a ReadView,
+    sources: &'a Sources,
+    totals: Totals,
+    updates: Updates,
+}
+
+impl Batch<'_> {
+    /// Reads an instance that `totals` does not count. Managed instances were admitted when they registered.
+    fn read(&mut self, key: InstanceKey, revision: i64, in_catalog: bool) {
+        if self.updates.contains(&key) {
+            return;
+        }
+        let Registry { options, counters, .. } = self.registry;
+        let is_full = (!in_catalog && self.totals.instances >= options.max_instances)
+            || self.totals.text_bytes >= options.max_text_bytes();
+        let mut instance = self.sources.instance(self.view, &key);
+        if instance.take_if(|instance| is_full && !instance.managed).is_some()
+            && !counters.incomplete.swap(true, Relaxed)
+        {
+            tracing::warn!(instance = %key, "service catalog is full; ignoring records above --registry-max-instances");
+        }
+        if let Some(instance) = &instance {
+            self.totals.add(instance);
+        }
+        if in_catalog || instance.is_some() {
+            self.updates.insert(key, revision, instance.map(Arc::new));
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! The layout of the registry's keys.
+//!
+//! | Key | Value |
+//! |---|---|
+//! | `SERVICE/SUFFIX` | The endpoint record, written by the registry or by any client |
+//! | `conclave/registry/SERVICE/SUFFIX` | The registration of a managed instance |
+//! | `conclave/heartbeats/SERVICE/SUFFIX/CHECK` | Empty. Attached to the lease of a TTL check |
+//! | `conclave/services/SERVICE` | A further prefix that holds endpoint records of the service |
+//! | `conclave/checks/SERVICE/SUFFIX` | A check that a client defined directly |
+
+use bytes::Bytes;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+
+pub(crate) const REGISTRATIONS: &[u8] = b"conclave/registry/";
+const HEARTBEATS: &[u8] = b"conclave/heartbeats/";
+pub(crate) const EXPOSED: &[u8] = b"conclave/services/";
+/// Each key under this prefix defines a health check. The rest of the key is the key of its record.
+pub const CHECKS_PREFIX: &[u8] = b"conclave/checks/";
+
+pub(crate) const MAX_SERVICE_BYTES: usize = 128;
+/// Fits an ID and a node in which every byte is escaped.
+const MAX_SUFFIX_BYTES: usize = 2_048;
+/// Client libraries take a slash for a nested service, and `@` separates the ID from the node.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/').add(b'@');
+
+/// Whether only the root role may write `key` directly, because the server acts on its value.
+#[must_use]
+pub fn is_reserved(key: &[u8]) -> bool {
+    [REGISTRATIONS, HEARTBEATS, EXPOSED].iter().any(|prefix| key.starts_with(prefix))
+}
+
+pub(crate) fn is_service_name(name: &str) -> bool {
+    name.len() <= MAX_SERVICE_BYTES
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
+/// The prefix of a service's endpoint records. Permissions on it govern the service.
+#[must_use]
+pub fn service_prefix(service: &str) -> Bytes {
+    [service.as_bytes(), b"/"].concat().into()
+}
+
+/// Identifies an instance.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct InstanceKey {
+    pub service: Box<str>,
+    pub(crate) suffix: Box<str>,
+}
+
+impl InstanceKey {
+    pub(crate) fn new(service: &str, id: &str, node: &str) -> Self {
+        let separator = if node.is_empty() { "" } else { "@" };
+        let suffix = format!("{}{separator}{}", utf8_percent_encode(id, ESCAPED), utf8_percent_encode(node, ESCAPED));
+        Self { service: service.into(), suffix: suffix.into() }
+    }
+
+    pub(crate) fn from_parts(service: &str, suffix: &[u8]) -> Option<Self> {
+        let suffix = str::from_utf8(suffix).ok().filter(|suffix| (1..=MAX_SUFFIX_BYTES).contains(&suffix.len()))?;
+        is_service_name(service).then(|| Self { service: service.into(), suffix: suffix.into() })
+    }
+
+    /// Parses `SERVICE/SUFFIX`.
+    pub(crate) fn from_endpoint(key: &[u8]) -> Option<Self> {
+        let (service, suffix) = str::from_utf8(key).ok()?.split_once('/')?;
+        Self::from_parts(service, suffix.as_bytes())
+    }
+
+    /// Parses the key of a registration, a heartbeat or a check definition.
+    pub(crate) fn from_internal(key: &[u8]) -> Option<Self> {
+        if let Some(rest) = key.strip_prefix(HEARTBEATS) {
+            return Self::from_endpoint(&rest[..rest.iter().rposition(|byte| *byte == b'/')?]);
+        }
+        Self::from_endpoint(key.strip_prefix(REGISTRATIONS).or_else(|| key.strip_prefix(CHECKS_PREFIX))?)
+    }
+
+    pub(crate) fn under(&self, prefix: &[u8]) -> Bytes {
+        [prefix, self.service.as_bytes(), b"/", self.suffix.as_bytes()].concat().into()
+    }
+
+    pub(crate) fn endpoint(&self) -> Bytes {
+        self.under(b"")
+    }
+
+    pub(crate) fn registration(&self) -> Bytes {
+        self.under(REGISTRATIONS)
+    }
+
+    pub(crate) fn heartbeat(&self, check: &str) -> Bytes {
+        let check = format!("/{}", utf8_percent_encode(check, ESCAPED));
+        [&self.under(HEARTBEATS)[..], check.as_bytes()].concat().into()
+    }
+}
+
+impl std::fmt::Display for InstanceKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.service, self.suffix)
+    }
+}

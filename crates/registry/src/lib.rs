@@ -1,0 +1,152 @@
+//! The service registry: instances, their health checks, and the catalog that DNS and the other front ends read.
+//!
+//! All state is in ordinary keys (`keys`). `change` computes an instance's next state, and `writer` commits it. On each
+//! member, `follower` keeps the [`Catalog`] equal to the store. On the leader, `monitor` runs the checks.
+//! Authorization is in `conclave-api`.
+//!
+//! # Invariants
+//!
+//! - A managed instance has an endpoint record exactly while it is healthy. Both change in one transaction, so etcd
+//!   clients follow health without knowing about the registry.
+//! - A catalog is served only when it is complete. It stays readable without a leader.
+//! - Time without a leader never counts against an instance.
+//! - A cluster that does not use the registry has no catalog, and the registry writes nothing to it.
+
+mod catalog;
+mod change;
+mod error;
+mod follower;
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzzing;
+mod host;
+mod keys;
+mod metrics;
+mod model;
+mod monitor;
+pub mod probe;
+mod record;
+mod store;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests;
+mod wire;
+mod writer;
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use conclave_node::{handle::Handle, metrics::CheckCounters};
+use conclave_storage::types::Revision;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+pub use catalog::{Catalog, Service};
+pub use change::Change;
+pub use error::RegistryError;
+pub use host::Host;
+pub use keys::{CHECKS_PREFIX, InstanceKey, is_reserved, service_prefix};
+pub use model::{Check, CheckKind, Health, Instance, ProbeSpec};
+pub use record::checked_record;
+pub use wire::{Write, check_service_name};
+pub use writer::system_caller;
+
+/// How long a request waits for the catalog to load or to catch up.
+const CATALOG_WAIT: Duration = Duration::from_secs(10);
+/// The text of all instances is limited to this many bytes per allowed instance.
+const AVERAGE_INSTANCE_BYTES: usize = 2 << 10;
+
+/// A member's registry settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Options {
+    /// Load the catalog at start and keep it, because a front end is enabled.
+    pub preload: bool,
+    /// The user whose permissions apply to front-end requests without credentials.
+    pub anonymous_user: Option<String>,
+    pub max_instances: usize,
+    pub max_probes: usize,
+    /// Maximum blocking queries and xDS streams.
+    pub max_watchers: usize,
+    pub max_leases: u64,
+    /// The addresses that probes may connect to.
+    pub targets: Vec<probe::Targets>,
+    /// The ports on which this member listens.
+    pub own_ports: Vec<u16>,
+}
+
+impl Options {
+    fn max_text_bytes(&self) -> usize {
+        self.max_instances.saturating_mul(AVERAGE_INSTANCE_BYTES).max(1 << 20)
+    }
+}
+
+/// A member's registry, shared by all threads.
+pub struct Registry {
+    options: Options,
+    catalog: Catalog,
+    /// Set by each use of the catalog, and cleared by the follower.
+    used: AtomicBool,
+    /// Notifies the follower that a request is waiting for it.
+    demand: Notify,
+    watchers: Arc<Semaphore>,
+    counters: metrics::Counters,
+}
+
+impl Registry {
+    #[must_use]
+    pub fn new(options: Options) -> Self {
+        let watchers = Arc::new(Semaphore::new(options.max_watchers.min(Semaphore::MAX_PERMITS)));
+        let (catalog, used, demand, counters) = Default::default();
+        Self { options, catalog, used, demand, watchers, counters }
+    }
+
+    #[must_use]
+    pub fn options(&self) -> &Options {
+        &self.options
+    }
+
+    /// Maintains the catalog and, while this member leads, runs the checks. Needs a `LocalSet`, and never completes.
+    pub async fn run(self: Arc<Self>, handle: Handle, probes: Arc<CheckCounters>) {
+        tokio::join!(follower::run(&self, &handle), monitor::run(&self, &handle, &probes));
+    }
+
+    /// Returns the catalog, which may be stale.
+    ///
+    /// # Errors
+    /// Fails if the catalog is not loaded yet. The call starts loading it.
+    pub fn catalog(&self) -> Result<&Catalog, RegistryError> {
+        if !self.used.load(Relaxed) {
+            self.used.store(true, Relaxed);
+        }
+        if self.catalog.is_loaded() {
+            return Ok(&self.catalog);
+        }
+        self.demand.notify_one();
+        Err(RegistryError::Loading)
+    }
+
+    /// Returns the catalog once it includes `revision`, which this member must have applied.
+    ///
+    /// # Errors
+    /// Fails if that takes too long.
+    pub async fn catalog_at(&self, revision: Revision) -> Result<&Catalog, RegistryError> {
+        if !self.catalog().is_ok_and(|catalog| catalog.revision() >= revision.0) {
+            self.demand.notify_one();
+            let reached = tokio::time::timeout(CATALOG_WAIT, self.catalog.reached(revision.0)).await;
+            reached.map_err(|_| RegistryError::Loading)?;
+        }
+        Ok(&self.catalog)
+    }
+
+    /// Counts a blocking query or stream until the permit is dropped.
+    ///
+    /// # Errors
+    /// Fails if there are too many.
+    pub fn watch_permit(&self) -> Result<OwnedSemaphorePermit, RegistryError> {
+        let full = |_| RegistryError::Limit { flag: "--registry-max-watchers", limit: self.options.max_watchers };
+        Arc::clone(&self.watchers).try_acquire_owned().map_err(full)
+    }
+}

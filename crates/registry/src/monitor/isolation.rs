@@ -1,0 +1,70 @@
+//! Detects that the leader, and not the instances, may be cut off from the network.
+
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
+
+/// With fewer probes, the failure of one machine looks like isolation.
+const MIN_PROBES: usize = 20;
+/// After this long an unreachable instance is critical, whatever the cause.
+const MAX_HOLD: Duration = Duration::from_secs(60);
+
+/// The reachability of all probe targets from this leader.
+#[derive(Default)]
+pub(crate) struct Isolation {
+    probes: Cell<usize>,
+    /// Checks that are stored as healthy, but whose target is unreachable.
+    suspects: Cell<usize>,
+    reached_any: Cell<bool>,
+}
+
+impl Isolation {
+    /// Starts tracking a check. `inherited` means that an earlier leader determined its status.
+    pub(crate) fn track(&self, inherited: bool) -> Reachability<'_> {
+        self.probes.update(|probes| probes + 1);
+        Reachability { all: self, inherited, suspect_since: None }
+    }
+
+    pub(crate) fn suspects(&self) -> usize {
+        self.suspects.get()
+    }
+}
+
+/// The reachability of one check's target.
+pub(crate) struct Reachability<'a> {
+    all: &'a Isolation,
+    inherited: bool,
+    suspect_since: Option<Instant>,
+}
+
+impl Reachability<'_> {
+    /// Records a probe, and returns whether the check must keep its status for now.
+    pub(crate) fn holds(&mut self, reached: bool, is_healthy: bool, now: Instant) -> bool {
+        let all = self.all;
+        all.reached_any.update(|any| any || reached);
+        if reached || !is_healthy {
+            self.clear();
+            return false;
+        }
+        // Probes are spread over the interval, so the extent of a failure is known only one round later.
+        let is_first = self.suspect_since.is_none();
+        all.suspects.update(|suspects| suspects + usize::from(is_first));
+        let is_widespread = all.probes.get() >= MIN_PROBES && (is_first || 2 * all.suspects.get() > all.probes.get());
+        let is_unproven = self.inherited && !all.reached_any.get();
+        now - *self.suspect_since.get_or_insert(now) < MAX_HOLD && (is_widespread || is_unproven)
+    }
+
+    fn clear(&mut self) {
+        if self.suspect_since.take().is_some() {
+            self.all.suspects.update(|suspects| suspects - 1);
+        }
+    }
+}
+
+impl Drop for Reachability<'_> {
+    fn drop(&mut self) {
+        self.clear();
+        self.all.probes.update(|probes| probes - 1);
+    }
+}

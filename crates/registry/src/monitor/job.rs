@@ -1,0 +1,109 @@
+//! The work that the leader does for one check.
+
+use std::{
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use tokio::time::sleep;
+
+use super::{Leadership, thresholds::Streak};
+use crate::{
+    Change, Check, CheckKind, Health, Instance, InstanceKey, ProbeSpec, Write,
+    probe::{Guard, Outcome},
+};
+
+/// The time that instances get to find a new leader, in addition to their TTL.
+const RECONNECT_GRACE: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A job runs for as long as the catalog yields an equal one.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct Job {
+    key: InstanceKey,
+    create_revision: i64,
+    check: Box<str>,
+    work: Work,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Work {
+    Probe(Box<ProbeSpec>),
+    Expire { ttl_ms: u64 },
+    Reap { after_ms: u64, transitions: u32 },
+}
+
+impl Job {
+    /// The jobs that a check needs in its current state. A TTL check that is renewed in time needs none.
+    pub(super) fn of(instance: &Instance, check: &Check) -> impl Iterator<Item = Self> {
+        let watch = match &check.kind {
+            CheckKind::Probe(spec) => Some(Work::Probe(spec.clone())),
+            CheckKind::Ttl { ms } => check.overdue.then_some(Work::Expire { ttl_ms: *ms }),
+            CheckKind::Record => None,
+        };
+        let reap =
+            (check.status == Health::Critical && check.deregister_after_ms > 0 && instance.maintenance.is_none())
+                .then_some(Work::Reap { after_ms: check.deregister_after_ms, transitions: check.transitions });
+        let create_revision = instance.create_revision;
+        let job = move |work| Self { key: instance.key(), create_revision, check: check.id.clone(), work };
+        watch.into_iter().chain(reap).map(job)
+    }
+
+    pub(super) async fn run(self, leader: Rc<Leadership>) {
+        let (check, inherited) = (self.check.clone(), self.create_revision <= leader.first_revision);
+        let grace = if inherited { RECONNECT_GRACE } else { Duration::ZERO };
+        let (delay, change) = match self.work {
+            // Boxed, because most jobs only sleep.
+            Work::Probe(ref spec) => return Box::pin(self.probe(&leader, spec, inherited)).await,
+            Work::Expire { ttl_ms } => {
+                let protected = Duration::from_millis(ttl_ms) + grace;
+                (protected.saturating_sub(leader.started.elapsed()), Change::Expire { check })
+            }
+            Work::Reap { after_ms, transitions } => {
+                let grace = grace.saturating_sub(leader.started.elapsed());
+                (Duration::from_millis(after_ms) + grace, Change::Reap { check, transitions })
+            }
+        };
+        sleep(delay).await;
+        let write = Write { key: self.key, change };
+        // Once the change has taken effect, the catalog no longer yields this job.
+        loop {
+            leader.write(&write).await;
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn probe(&self, leader: &Leadership, spec: &ProbeSpec, inherited: bool) {
+        let guard = || Guard::strict(&leader.registry.options, &leader.handle.read_view());
+        // Another member accepted the check. This member's settings say nothing about the instance's health.
+        if let Err(reason) = guard().admit(&spec.probe) {
+            return tracing::warn!(key = %self.key, reason, "cannot run health check");
+        }
+        let (_counted, interval) = (leader.probe_counters.begin(), Duration::from_millis(spec.interval_ms));
+        let (mut streak, mut reachability) = (Streak::default(), leader.isolation.track(inherited));
+        if inherited {
+            sleep(interval.mul_f64(rand::random())).await;
+        }
+        loop {
+            let slot = leader.probe_slots.acquire().await;
+            let outcome = Box::pin(spec.probe.run(&guard(), Duration::from_millis(spec.timeout_ms))).await;
+            drop(slot);
+            leader.probe_counters.ended(outcome == Outcome::Passed);
+            let instance = leader.registry.catalog.instance(&self.key);
+            if let Some(check) = instance.as_ref().and_then(|instance| instance.check(&self.check)) {
+                let status = streak.record(spec, check.status, &outcome);
+                let reached = !matches!(outcome, Outcome::Unreachable(_));
+                let held = reachability.holds(reached, check.status.is_healthy(), Instant::now());
+                let output = outcome.reason().unwrap_or_default();
+                // A new check starts critical, so its first failure is stored although it changes no status.
+                let explains = status == Health::Critical && check.output.is_empty() && !output.is_empty();
+                if !held && (status != check.status || explains) {
+                    let (check, probe) = (self.check.clone(), spec.probe.clone());
+                    let change = Change::Probed { check, probe, status, output: output.into() };
+                    leader.write(&Write { key: self.key.clone(), change }).await;
+                }
+            }
+            sleep(interval.mul_f64(rand::random_range(0.9..1.0))).await;
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Runs the checks of managed instances while this member leads.
+//!
+//! # Invariants
+//!
+//! - Every timer and count belongs to one [`Leadership`]. A new term, or a pause of the process, starts them from zero
+//!   and keeps the stored statuses.
+//! - Only a change of status is written.
+
+pub(crate) mod isolation;
+mod job;
+pub(crate) mod thresholds;
+
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, HashMap},
+    rc::Rc,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use conclave_node::{handle::Handle, metrics::CheckCounters};
+use conclave_state::error::Error;
+use conclave_storage::types::Term;
+use tokio::{sync::Semaphore, task::AbortHandle, time::sleep};
+
+use crate::{Change, Registry, RegistryError, Service, Write};
+use isolation::Isolation;
+use job::Job;
+
+const TICK: Duration = Duration::from_millis(100);
+/// The tick of a member that has no managed instances.
+const IDLE_TICK: Duration = Duration::from_millis(250);
+/// A longer time between two ticks means that the process was paused, and could not receive heartbeats.
+const MAX_TICK_GAP: Duration = Duration::from_millis(1_500);
+const MAX_CONCURRENT_PROBES: usize = 512;
+/// Leaves most of the member's write capacity to clients when many instances fail at once.
+const MAX_CONCURRENT_WRITES: usize = 64;
+
+/// An uninterrupted period in which this member leads.
+struct Leadership {
+    registry: Arc<Registry>,
+    handle: Handle,
+    term: Term,
+    started: Instant,
+    /// Instances up to this revision were registered before the period.
+    first_revision: i64,
+    last_tick: Cell<Instant>,
+    isolation: Isolation,
+    probe_counters: Arc<CheckCounters>,
+    probe_slots: Semaphore,
+    write_slots: Semaphore,
+}
+
+fn leading_term(handle: &Handle) -> Option<Term> {
+    let status = handle.status();
+    (status.leader == Some(status.member) && handle.readiness().is_open()).then_some(status.term)
+}
+
+impl Leadership {
+    fn is_current(&self) -> bool {
+        leading_term(&self.handle) == Some(self.term) && self.last_tick.get().elapsed() < MAX_TICK_GAP
+    }
+
+    /// Writes the result of a job. If that fails, the job tries again in its next round.
+    async fn write(&self, write: &Write) {
+        let _slot = self.write_slots.acquire().await;
+        let still_leads = |_: &_| if self.is_current() { Ok(()) } else { Err(Error::NotLeader) };
+        let key = &write.key;
+        match (Box::pin(self.registry.write(&self.handle, write, &still_leads)).await, &write.change) {
+            (Ok(_), Change::Probed { check, status, output, .. }) => {
+                tracing::info!(%key, check, status = status.as_str(), reason = output, "health check changed status");
+            }
+            (Ok(_), Change::Expire { check }) => tracing::info!(%key, check, "TTL check missed its heartbeat"),
+            (Ok(_), _) => tracing::info!(%key, "instance reached its time limit in the critical state"),
+            (Err(RegistryError::NotFound(_) | RegistryError::Store(Error::NotLeader)), _) => {}
+            (Err(error), _) => tracing::warn!(%key, %error, "cannot apply the result of a health check"),
+        }
+    }
+}
+
+/// A task that ends when this is dropped.
+struct Running(AbortHandle);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// The running jobs of one service.
+#[derive(Default)]
+struct ServiceJobs {
+    index: i64,
+    running: HashMap<Job, Running>,
+}
+
+impl ServiceJobs {
+    fn reconcile(&mut self, leader: &Rc<Leadership>, service: &Service) {
+        if std::mem::replace(&mut self.index, service.index()) == service.index() {
+            return;
+        }
+        let mut former = std::mem::take(&mut self.running);
+        for instance in service.instances() {
+            for job in instance.checks.iter().flat_map(|check| Job::of(instance, check)) {
+                let start = || Running(tokio::task::spawn_local(job.clone().run(Rc::clone(leader))).abort_handle());
+                let task = former.remove(&job).unwrap_or_else(start);
+                self.running.insert(job, task);
+            }
+        }
+    }
+}
+
+pub(crate) async fn run(registry: &Arc<Registry>, handle: &Handle, probe_counters: &Arc<CheckCounters>) {
+    loop {
+        let Some(term) = leading_term(handle) else {
+            sleep(IDLE_TICK).await;
+            continue;
+        };
+        let leader = Rc::new(Leadership {
+            registry: Arc::clone(registry),
+            handle: handle.clone(),
+            term,
+            started: Instant::now(),
+            first_revision: handle.read_view().position.revision.0,
+            last_tick: Cell::new(Instant::now()),
+            isolation: Isolation::default(),
+            probe_counters: Arc::clone(probe_counters),
+            probe_slots: Semaphore::new(MAX_CONCURRENT_PROBES),
+            write_slots: Semaphore::new(MAX_CONCURRENT_WRITES),
+        });
+        lead(&leader).await;
+        registry.counters.unreachable.store(0, Relaxed);
+    }
+}
+
+/// Keeps the running jobs equal to those that the catalog needs, until the leadership ends.
+async fn lead(leader: &Rc<Leadership>) {
+    let Registry { catalog, counters, .. } = &*leader.registry;
+    let (mut jobs, mut index) = (BTreeMap::<Box<str>, ServiceJobs>::new(), 0);
+    while leader.is_current() {
+        if catalog.index() != index {
+            index = catalog.index();
+            jobs.retain(|name, _| catalog.service(name).is_some());
+            for service in catalog.services() {
+                jobs.entry(service.name().into()).or_default().reconcile(leader, &service);
+            }
+        }
+        counters.unreachable.store(leader.isolation.suspects(), Relaxed);
+        leader.last_tick.set(Instant::now());
+        sleep(if catalog.totals().managed > 0 { TICK } else { IDLE_TICK }).await;
+    }
+}

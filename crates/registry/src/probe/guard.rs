@@ -1,0 +1,137 @@
+//! Decides which addresses a probe may connect to.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    str::FromStr,
+};
+
+use conclave_net::{network::Network, url::Url};
+use conclave_state::{members, mvcc::ReadView};
+use tokio::net::lookup_host;
+
+use super::Probe;
+use crate::{Host, Options};
+
+/// An entry of `--health-checks-targets`: a network, optionally restricted to one port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Targets {
+    network: Network,
+    port: Option<u16>,
+}
+
+impl FromStr for Targets {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let parse = || match text.rsplit_once(':').filter(|(network, _)| network.contains('/')) {
+            Some((network, port)) => Some(Self { network: network.parse().ok()?, port: Some(port.parse().ok()?) }),
+            None => Some(Self { network: text.parse().ok()?, port: None }),
+        };
+        parse().ok_or_else(|| {
+            format!("{text:?} is not of the form ADDRESS/BITS or ADDRESS/BITS:PORT, such as 10.0.0.0/8:8080")
+        })
+    }
+}
+
+impl Targets {
+    #[must_use]
+    pub fn allow(&self, address: SocketAddr) -> bool {
+        self.network.contains(address.ip()) && self.port.is_none_or(|port| port == address.port())
+    }
+}
+
+/// The rules for the destination of a probe.
+pub struct Guard<'a> {
+    targets: &'a [Targets],
+    /// Whether loopback and link-local addresses need an entry of their own.
+    strict: bool,
+    cluster_hosts: Vec<Host>,
+    cluster_ports: Vec<u16>,
+}
+
+impl<'a> Guard<'a> {
+    /// Allows exactly the listed targets. Checks under `conclave/checks/` were released with this rule.
+    #[must_use]
+    pub fn listed(targets: &'a [Targets]) -> Self {
+        Self { targets, strict: false, cluster_hosts: Vec::new(), cluster_ports: Vec::new() }
+    }
+
+    /// Also protects the member's machine and the cluster's own ports.
+    pub(crate) fn strict(options: &'a Options, view: &ReadView) -> Self {
+        let members = members::all(&view.view);
+        Self::for_cluster(options, members.iter().flat_map(|member| member.peer_urls.iter().chain(&member.client_urls)))
+    }
+
+    pub(crate) fn for_cluster(options: &'a Options, urls: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        let mut guard =
+            Self { strict: true, cluster_ports: options.own_ports.clone(), ..Self::listed(&options.targets) };
+        for url in urls.into_iter().filter_map(|url| Url::parse(url.as_ref()).ok()) {
+            guard.cluster_hosts.extend(Host::parse(&url.host));
+            guard.cluster_ports.push(url.port);
+        }
+        guard
+    }
+
+    /// Rejects a probe that can be seen to be forbidden without resolving a name.
+    pub(crate) fn admit(&self, probe: &Probe) -> Result<(), String> {
+        if self.targets.is_empty() {
+            return Err(
+                "HTTP, TCP and gRPC checks are disabled; set --health-checks-targets or use a TTL check".to_owned()
+            );
+        }
+        match Host::parse_with_port(&probe.address()?) {
+            Some((Host::Ip(ip), port)) => self.check(SocketAddr::new(ip, port)),
+            _ => Ok(()),
+        }
+    }
+
+    fn check(&self, address: SocketAddr) -> Result<(), String> {
+        let ip = address.ip().to_canonical();
+        let narrowest =
+            self.targets.iter().filter(|entry| entry.allow(address)).map(|entry| entry.network.bits()).max();
+        let Some(bits) = narrowest else { return Err(format!("{address} is not among --health-checks-targets")) };
+        if self.strict && (ip.is_unspecified() || ip.is_multicast()) {
+            return Err(format!("{address} is not the address of one host"));
+        }
+        if self.strict && bits < local_range_bits(ip) {
+            return Err(format!(
+                "{address} is loopback or link-local, and needs its own entry in --health-checks-targets"
+            ));
+        }
+        if self.cluster_ports.contains(&address.port())
+            && (ip.is_loopback() || self.cluster_hosts.contains(&Host::Ip(ip)))
+        {
+            return Err(own_port(address));
+        }
+        Ok(())
+    }
+
+    /// Checks the address that a probe is about to connect to.
+    pub(super) async fn permit(&self, address: SocketAddr) -> Result<(), String> {
+        self.check(address)?;
+        for host in self.cluster_hosts.iter().filter(|_| self.cluster_ports.contains(&address.port())) {
+            if let Host::Name(name) = host
+                && let Ok(mut found) = lookup_host((&**name, address.port())).await
+                && found.any(|own| own.ip().to_canonical() == address.ip().to_canonical())
+            {
+                return Err(own_port(address));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn own_port(address: SocketAddr) -> String {
+    format!("{address} is a port of this cluster, which checks may not probe")
+}
+
+/// The prefix length of the loopback or link-local range that contains `ip`, or 0 for any other address.
+fn local_range_bits(ip: IpAddr) -> u32 {
+    match ip {
+        IpAddr::V4(ip) if ip.is_loopback() => 8,
+        IpAddr::V4(ip) if ip.is_link_local() => 16,
+        IpAddr::V6(ip) if ip.is_loopback() => 128,
+        IpAddr::V6(ip) if ip.is_unicast_link_local() => 10,
+        _ => 0,
+    }
+}

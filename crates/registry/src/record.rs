@@ -1,0 +1,105 @@
+//! Endpoint records: the JSON of etcd's gRPC naming package, with the metadata that Conclave's clients add.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+
+use crate::{Check, CheckKind, Host, Instance, InstanceKey};
+
+/// The client libraries ignore longer records too.
+const MAX_BYTES: usize = 64 << 10;
+
+#[derive(Serialize, Deserialize)]
+#[serde(default)]
+struct Metadata {
+    weight: u32,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    zone: Box<str>,
+    healthy: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    labels: Option<BTreeMap<Box<str>, Box<str>>>,
+}
+
+impl Default for Metadata {
+    fn default() -> Self {
+        Self { weight: 1, zone: Box::default(), healthy: true, labels: None }
+    }
+}
+
+/// The record that a check's definition asks the leader to publish, if any.
+#[must_use]
+pub fn checked_record(definition: &[u8]) -> Option<Bytes> {
+    let definition: Value = serde_json::from_slice(definition).ok()?;
+    definition.get("record").map(|record| record.to_string().into())
+}
+
+pub(crate) fn without_bom(value: &[u8]) -> &[u8] {
+    value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value)
+}
+
+/// A cheap test that rejects most values that are not records.
+pub(crate) fn is_candidate(value: &[u8]) -> bool {
+    value.len() <= MAX_BYTES
+        && without_bom(value).trim_ascii_start().starts_with(b"{")
+        && str::from_utf8(value).is_ok_and(|text| text.contains("\"Addr\""))
+}
+
+/// Returns the instance that `value` describes, or `None` if it is not an endpoint record.
+pub(crate) fn decode(key: &InstanceKey, value: &[u8]) -> Option<Instance> {
+    let value = is_candidate(value).then(|| without_bom(value))?;
+    let mut fields: Map<String, Value> = serde_json::from_slice(value).ok()?;
+    let (address, metadata) = (fields.remove("Addr")?, fields.remove("Metadata").filter(Value::is_object));
+    let address = address.as_str()?;
+    // An application's settings may have an `Addr` field too, and must not be published.
+    let is_record = fields.get("Op").map_or(fields.is_empty(), |op| *op == 0);
+    let is_nested = key.suffix.contains('/') && *key.suffix != *address;
+    let (host, port) = parse_address(address).filter(|_| is_record && !is_nested)?;
+    // Other clients may store any JSON as metadata.
+    let metadata: Metadata = metadata.and_then(|json| serde_json::from_value(json).ok()).unwrap_or_default();
+    let labels = metadata.labels.unwrap_or_default();
+    let tags = labels.get("tags").into_iter().flat_map(|tags| tags.split(',')).map(str::trim);
+    Some(Instance {
+        service: key.service.clone(),
+        suffix: key.suffix.clone(),
+        id: key.suffix.clone(),
+        node: Box::default(),
+        host,
+        port,
+        zone: metadata.zone,
+        tags: tags.filter(|tag| !tag.is_empty()).map(Box::from).collect(),
+        meta: labels.into_iter().collect(),
+        weight: metadata.weight,
+        warning_weight: metadata.weight,
+        checks: if metadata.healthy { Box::default() } else { failing("the instance reports that it is unhealthy") },
+        maintenance: None,
+        managed: false,
+        create_revision: 0,
+        mod_revision: 0,
+    })
+}
+
+/// The checks of an unhealthy record.
+pub(crate) fn failing(reason: &str) -> Box<[Check]> {
+    [Check { output: reason.into(), ..Check::new(CheckKind::Record) }].into()
+}
+
+/// Parses `HOST:PORT` or a URL.
+fn parse_address(address: &str) -> Option<(Host, u16)> {
+    let Some((scheme, rest)) = address.split_once("://") else { return Host::parse_with_port(address) };
+    let authority = rest.split('/').next()?;
+    match (Host::parse_with_port(authority), scheme) {
+        (_, "unix" | "unixs") => None,
+        (None, "http") => Some((Host::parse(authority)?, 80)),
+        (None, "https") => Some((Host::parse(authority)?, 443)),
+        (parsed, _) => parsed,
+    }
+}
+
+/// Returns the record of a healthy instance.
+pub(crate) fn encode(instance: &Instance) -> Bytes {
+    let labels = (!instance.meta.is_empty()).then(|| instance.meta.iter().cloned().collect());
+    let metadata = Metadata { weight: instance.effective_weight(), zone: instance.zone.clone(), healthy: true, labels };
+    json!({ "Op": 0, "Addr": instance.address(), "Metadata": metadata }).to_string().into()
+}

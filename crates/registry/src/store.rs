@@ -1,0 +1,140 @@
+//! Reads instances from a view of the store.
+
+use bytes::Bytes;
+use conclave_proto::mvccpb::KeyValue;
+use conclave_state::{
+    mvcc::{self, KeyRange, Query, ReadView, VersionRef},
+    state::prefix_end,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Instance, InstanceKey,
+    keys::{self, CHECKS_PREFIX, EXPOSED, REGISTRATIONS},
+    record,
+};
+
+/// Every endpoint record that changes is compared with each exposed prefix.
+const MAX_EXPOSED: usize = 10_000;
+
+/// The stored form of a registration.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Versioned<T> {
+    V1(T),
+}
+
+pub(crate) fn encode(instance: &Instance) -> Bytes {
+    serde_json::to_vec(&Versioned::V1(instance)).expect("an instance contains no maps").into()
+}
+
+pub(crate) fn decode(key: &InstanceKey, value: &[u8]) -> serde_json::Result<Instance> {
+    let Versioned::<Instance>::V1(instance) = serde_json::from_slice(record::without_bom(value))?;
+    Ok(Instance { service: key.service.clone(), suffix: key.suffix.clone(), managed: true, ..instance })
+}
+
+fn with_revisions(instance: Instance, kv: &KeyValue) -> Instance {
+    Instance { create_revision: kv.create_revision, mod_revision: kv.mod_revision, ..instance }
+}
+
+/// Reads a managed instance.
+pub(crate) fn registration(view: &ReadView, key: &InstanceKey) -> Option<Instance> {
+    let kv = mvcc::get(&view.view, &key.registration())?;
+    let mut instance = decode(key, &kv.value)
+        .inspect_err(|error| tracing::warn!(instance = %key, %error, "ignoring invalid service registration"))
+        .ok()?;
+    for check in instance.checks.iter_mut().filter(|check| check.running_ttl_ms().is_some()) {
+        check.overdue = mvcc::get(&view.view, &key.heartbeat(&check.id)).is_none();
+    }
+    Some(with_revisions(instance, &kv))
+}
+
+pub(crate) fn has_registrations(view: &ReadView) -> bool {
+    let mut found = false;
+    scan(view, prefix_range(REGISTRATIONS), 1, &mut |_| found = true);
+    found
+}
+
+fn prefix_range(prefix: &[u8]) -> KeyRange {
+    KeyRange::parse(&Bytes::copy_from_slice(prefix), &prefix_end(prefix))
+}
+
+/// Visits up to `limit` keys, and returns the rest of the range.
+pub(crate) fn scan(
+    view: &ReadView,
+    range: KeyRange,
+    limit: usize,
+    visit: &mut dyn FnMut(VersionRef<'_>),
+) -> Option<KeyRange> {
+    let query = Query { limit, ..Query::all(range) };
+    let next = mvcc::read_chunk(&view.view, view.position, &query, visit).expect("the current revision is readable");
+    next.map(|next| query.range.at_or_above(next))
+}
+
+/// Maps keys to instances and back.
+pub(crate) struct Sources {
+    /// Service names and their further prefixes, sorted by name.
+    exposed: Vec<(Box<str>, Bytes)>,
+}
+
+impl Sources {
+    pub(crate) fn read(view: &ReadView) -> Self {
+        #[derive(Deserialize)]
+        struct Exposed {
+            prefix: String,
+        }
+        let mut exposed = Vec::new();
+        let rest = scan(view, prefix_range(EXPOSED), MAX_EXPOSED, &mut |kv| {
+            let service = String::from_utf8_lossy(&kv.key[EXPOSED.len()..]);
+            match serde_json::from_slice(record::without_bom(kv.value)) {
+                Ok(Exposed { prefix }) if !prefix.is_empty() && keys::is_service_name(&service) => {
+                    exposed.push((service.into(), prefix.into()));
+                }
+                _ => tracing::warn!(key = %kv.key.escape_ascii(), "ignoring invalid exposed service"),
+            }
+        });
+        if rest.is_some() {
+            tracing::warn!(limit = MAX_EXPOSED, "too many exposed services; ignoring those above the limit");
+        }
+        Self { exposed }
+    }
+
+    /// The ranges that can hold instances. Service names start with a letter or digit, so the keys of Kubernetes, which
+    /// start with a slash, are not read.
+    pub(crate) fn ranges(&self) -> Vec<KeyRange> {
+        let named = KeyRange::Between { from: Bytes::from_static(b"0"), to: prefix_end(b"z") };
+        self.exposed.iter().map(|(_, prefix)| prefix_range(prefix)).chain([named]).collect()
+    }
+
+    /// Returns the instances that a key with this value may describe.
+    pub(crate) fn instances_of(&self, key: &[u8], value: &[u8]) -> Vec<InstanceKey> {
+        if let Some(instance) = InstanceKey::from_internal(key) {
+            return vec![instance];
+        }
+        if !record::is_candidate(value) {
+            return Vec::new();
+        }
+        let exposed = self.exposed.iter();
+        let exposed =
+            exposed.filter_map(|(service, prefix)| InstanceKey::from_parts(service, key.strip_prefix(&prefix[..])?));
+        exposed.chain(InstanceKey::from_endpoint(key)).collect()
+    }
+
+    /// Reads an instance from the first source that has it.
+    pub(crate) fn instance(&self, view: &ReadView, key: &InstanceKey) -> Option<Instance> {
+        let record_at = |stored_key: &[u8]| {
+            let kv = mvcc::get(&view.view, stored_key)?;
+            Some(with_revisions(record::decode(key, &kv.value)?, &kv))
+        };
+        let exposed = || {
+            let at = self.exposed.binary_search_by(|(service, _)| service.cmp(&key.service)).ok()?;
+            record_at(&[&self.exposed[at].1[..], key.suffix.as_bytes()].concat())
+        };
+        let withdrawn = || {
+            let kv = mvcc::get(&view.view, &key.under(CHECKS_PREFIX))?;
+            let instance = with_revisions(record::decode(key, &record::checked_record(&kv.value)?)?, &kv);
+            Some(Instance { checks: record::failing("the health check is not passing"), ..instance })
+        };
+        registration(view, key).or_else(|| record_at(&key.endpoint())).or_else(exposed).or_else(withdrawn)
+    }
+}

@@ -1,0 +1,327 @@
+//! Validates the messages of `conclave.v1.Registry`, and converts between them and the model.
+
+use std::{collections::BTreeMap, ops::RangeInclusive};
+
+use conclave_proto::conclave::v1 as pb;
+
+use crate::{
+    Change, Check, CheckKind, Health, Host, Instance, InstanceKey, ProbeSpec, RegistryError,
+    change::MAX_CHECKS,
+    error::invalid,
+    keys::{self, MAX_SERVICE_BYTES},
+    model::Pairs,
+    probe::{Probe, Tls},
+};
+
+const MAX_NAME_BYTES: usize = 320;
+const MAX_VALUE_BYTES: usize = 4_096;
+const MAX_OUTPUT_BYTES: usize = 1_024;
+const HOUR_MS: u64 = 3_600_000;
+const PROBE_TIMES_MS: RangeInclusive<u64> = 100..=24 * HOUR_MS;
+const TTL_MS: RangeInclusive<u64> = 100..=365 * 24 * HOUR_MS;
+const DEFAULT_INTERVAL_MS: u64 = 10_000;
+const DEFAULT_TIMEOUT_MS: u64 = 2_000;
+const DEFAULT_DEREGISTER_AFTER_MS: u64 = 72 * HOUR_MS;
+
+type Result<T> = std::result::Result<T, RegistryError>;
+
+/// A validated request to change an instance.
+#[derive(Clone, Debug)]
+pub struct Write {
+    pub key: InstanceKey,
+    pub change: Change,
+}
+
+impl TryFrom<pb::RegisterRequest> for Write {
+    type Error = RegistryError;
+
+    fn try_from(request: pb::RegisterRequest) -> Result<Self> {
+        let instance = Box::new(Instance::try_from(request.instance.ok_or_else(|| invalid("instance is required"))?)?);
+        let keep_other_checks = request.keep_other_checks;
+        Ok(Self { key: instance.key(), change: Change::Register { instance, keep_other_checks } })
+    }
+}
+
+impl TryFrom<pb::DeregisterRequest> for Write {
+    type Error = RegistryError;
+
+    fn try_from(request: pb::DeregisterRequest) -> Result<Self> {
+        Ok(Self { key: key(&request.service, &request.id, &request.node)?, change: Change::Deregister })
+    }
+}
+
+impl TryFrom<pb::SetCheckRequest> for Write {
+    type Error = RegistryError;
+
+    fn try_from(request: pb::SetCheckRequest) -> Result<Self> {
+        let change = Change::Heartbeat {
+            check: text("the check ID", &request.check_id, MAX_VALUE_BYTES)?,
+            status: check_status(request.status, Health::Passing)?,
+            output: truncated(&request.output),
+        };
+        Ok(Self { key: key(&request.service, &request.id, &request.node)?, change })
+    }
+}
+
+impl TryFrom<pb::SetMaintenanceRequest> for Write {
+    type Error = RegistryError;
+
+    fn try_from(request: pb::SetMaintenanceRequest) -> Result<Self> {
+        let change = Change::Maintenance(request.enable.then(|| truncated(&request.reason)));
+        Ok(Self { key: key(&request.service, &request.id, &request.node)?, change })
+    }
+}
+
+impl TryFrom<pb::AddCheckRequest> for Write {
+    type Error = RegistryError;
+
+    fn try_from(request: pb::AddCheckRequest) -> Result<Self> {
+        let change = Change::AddCheck(check(&request.check.ok_or_else(|| invalid("check is required"))?)?);
+        Ok(Self { key: key(&request.service, &request.id, &request.node)?, change })
+    }
+}
+
+impl TryFrom<pb::RemoveCheckRequest> for Write {
+    type Error = RegistryError;
+
+    fn try_from(request: pb::RemoveCheckRequest) -> Result<Self> {
+        let change = Change::RemoveCheck(text("the check ID", &request.check_id, MAX_VALUE_BYTES)?);
+        Ok(Self { key: key(&request.service, &request.id, &request.node)?, change })
+    }
+}
+
+impl TryFrom<pb::ServiceInstance> for Instance {
+    type Error = RegistryError;
+
+    fn try_from(given: pb::ServiceInstance) -> Result<Self> {
+        let host = Host::try_from(given.host).map_err(invalid)?;
+        if host.ip().is_some_and(|ip| ip.is_unspecified()) {
+            return Err(invalid(format!("clients cannot connect to {host}; give the instance's own address")));
+        }
+        let port = u16::try_from(given.port).map_err(|_| invalid("the port must be at most 65535"))?;
+        let id = if given.id.is_empty() { host.with_port(port) } else { given.id };
+        let InstanceKey { service, suffix } = key(&given.service, &id, &given.node)?;
+        let weight = given.weight.unwrap_or(1);
+        Ok(Self {
+            service,
+            suffix,
+            id: id.into(),
+            node: given.node.into(),
+            host,
+            port,
+            zone: text("the zone", &given.zone, MAX_NAME_BYTES)?,
+            tags: given.tags.iter().map(|tag| text("a tag", tag, MAX_VALUE_BYTES)).collect::<Result<_>>()?,
+            meta: pairs("metadata", &given.meta)?,
+            weight,
+            warning_weight: given.warning_weight.unwrap_or(weight),
+            checks: checks(&given.checks)?,
+            maintenance: None,
+            managed: true,
+            create_revision: 0,
+            mod_revision: 0,
+        })
+    }
+}
+
+/// # Errors
+/// Fails if no service can have this name.
+pub fn check_service_name(service: &str) -> Result<()> {
+    if !keys::is_service_name(service) {
+        return Err(invalid(format!(
+            "a service name must be 1 to {MAX_SERVICE_BYTES} letters, digits, '-', '_' or '.', and start with a letter or digit"
+        )));
+    }
+    Ok(())
+}
+
+fn key(service: &str, id: &str, node: &str) -> Result<InstanceKey> {
+    check_service_name(service)?;
+    if id.is_empty() {
+        return Err(invalid("the instance ID is required"));
+    }
+    Ok(InstanceKey::new(
+        service,
+        &text("the instance ID", id, MAX_NAME_BYTES)?,
+        &text("the node", node, MAX_NAME_BYTES)?,
+    ))
+}
+
+fn text(field: &str, value: &str, max_bytes: usize) -> Result<Box<str>> {
+    if value.len() > max_bytes {
+        return Err(invalid(format!("{field} is longer than {max_bytes} bytes")));
+    }
+    if value.contains(char::is_control) {
+        return Err(invalid(format!("{field} contains a control character")));
+    }
+    Ok(value.into())
+}
+
+fn truncated(text: &str) -> Box<str> {
+    text[..text.floor_char_boundary(MAX_OUTPUT_BYTES)].into()
+}
+
+fn pairs(field: &str, map: &BTreeMap<String, String>) -> Result<Pairs> {
+    let pair = |(name, value): (&String, &String)| {
+        if name.is_empty() {
+            return Err(invalid(format!("a {field} name is empty")));
+        }
+        let name = text(&format!("a {field} name"), name, MAX_NAME_BYTES)?;
+        // A value may have several lines.
+        text(&format!("{field} {name:?}"), &value.replace(['\t', '\r', '\n'], " "), MAX_VALUE_BYTES)?;
+        Ok((name, value.as_str().into()))
+    };
+    map.iter().map(pair).collect()
+}
+
+fn check_status(status: i32, default: Health) -> Result<Health> {
+    match pb::Health::try_from(status) {
+        Ok(pb::Health::Unspecified) => Ok(default),
+        Ok(pb::Health::Passing) => Ok(Health::Passing),
+        Ok(pb::Health::Warning) => Ok(Health::Warning),
+        Ok(pb::Health::Critical) => Ok(Health::Critical),
+        Ok(pb::Health::Maintenance) | Err(_) => Err(invalid("a check's status must be passing, warning or critical")),
+    }
+}
+
+fn checks(given: &[pb::InstanceCheck]) -> Result<Box<[Check]>> {
+    if given.len() > MAX_CHECKS {
+        return Err(invalid(format!("an instance may have at most {MAX_CHECKS} checks")));
+    }
+    let mut checks: Vec<Check> = Vec::new();
+    for given in given {
+        let check = check(given)?;
+        if checks.iter().any(|other| other.id == check.id) {
+            return Err(invalid(format!("two checks have the ID {:?}; give each its own", check.id)));
+        }
+        checks.push(check);
+    }
+    Ok(checks.into())
+}
+
+fn check(given: &pb::InstanceCheck) -> Result<Check> {
+    let tls = if given.tls_skip_verify { Tls::SkipVerify } else { Tls::Verify };
+    let target = |target| text("the check's target", target, MAX_VALUE_BYTES);
+    let kind = match (given.ttl_ms, given.http.as_str(), given.tcp.as_str(), given.grpc.as_str()) {
+        (0, "", "", "") => return Err(invalid("a check needs a TTL, or an HTTP, TCP or gRPC target")),
+        (ms, "", "", "") => CheckKind::Ttl { ms: time_ms("TTL", ms, &TTL_MS)? },
+        (0, url, "", "") => {
+            let head = match given.method.to_ascii_uppercase().as_str() {
+                "" | "GET" => false,
+                "HEAD" => true,
+                _ => return Err(invalid("an HTTP check's method must be GET or HEAD")),
+            };
+            probed(given, Probe::Http { url: target(url)?, head, headers: pairs("header", &given.headers)?, tls })?
+        }
+        (0, "", address, "") => probed(given, Probe::Tcp { address: target(address)? })?,
+        (0, "", "", address) => {
+            probed(given, Probe::Grpc { target: target(address)?, tls: given.grpc_tls.then_some(tls) })?
+        }
+        _ => return Err(invalid("a check must have only one of a TTL and an HTTP, TCP or gRPC target")),
+    };
+    Ok(Check {
+        id: text("the check ID", if given.id.is_empty() { kind.as_str() } else { &given.id }, 2 * MAX_NAME_BYTES)?,
+        name: text("the check's name", &given.name, MAX_NAME_BYTES)?,
+        notes: given.notes.as_str().into(),
+        deregister_after_ms: given.deregister_after_ms.unwrap_or(DEFAULT_DEREGISTER_AFTER_MS),
+        status: check_status(given.status, Health::Critical)?,
+        ..Check::new(kind)
+    })
+}
+
+fn probed(given: &pb::InstanceCheck, probe: Probe) -> Result<CheckKind> {
+    probe.validate().map_err(invalid)?;
+    let time = |field, ms, default| if ms == 0 { Ok(default) } else { time_ms(field, ms, &PROBE_TIMES_MS) };
+    let failures_before_critical = given.failures_before_critical.max(1);
+    let failures_before_warning = match given.failures_before_warning {
+        0 => failures_before_critical,
+        failures if failures <= failures_before_critical => failures,
+        _ => return Err(invalid("failures_before_warning must not exceed failures_before_critical")),
+    };
+    Ok(CheckKind::Probe(Box::new(ProbeSpec {
+        probe,
+        interval_ms: time("interval", given.interval_ms, DEFAULT_INTERVAL_MS)?,
+        timeout_ms: time("timeout", given.timeout_ms, DEFAULT_TIMEOUT_MS)?,
+        success_before_passing: given.success_before_passing.max(1),
+        failures_before_warning,
+        failures_before_critical,
+    })))
+}
+
+fn time_ms(field: &str, ms: u64, range: &RangeInclusive<u64>) -> Result<u64> {
+    if range.contains(&ms) {
+        return Ok(ms);
+    }
+    Err(invalid(format!("a check's {field} must be from {} ms to {} h", range.start(), range.end() / HOUR_MS)))
+}
+
+impl From<Health> for pb::Health {
+    fn from(health: Health) -> Self {
+        match health {
+            Health::Passing => Self::Passing,
+            Health::Warning => Self::Warning,
+            Health::Critical => Self::Critical,
+            Health::Maintenance => Self::Maintenance,
+        }
+    }
+}
+
+impl From<&Instance> for pb::ServiceInstance {
+    fn from(instance: &Instance) -> Self {
+        Self {
+            service: instance.service.to_string(),
+            id: instance.id.to_string(),
+            node: instance.node.to_string(),
+            host: instance.host.to_string(),
+            port: instance.port.into(),
+            tags: instance.tags.iter().map(ToString::to_string).collect(),
+            meta: instance.meta.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect(),
+            zone: instance.zone.to_string(),
+            weight: Some(instance.weight),
+            warning_weight: Some(instance.warning_weight),
+            checks: instance.checks.iter().map(Into::into).collect(),
+            health: pb::Health::from(instance.health()).into(),
+            maintenance_reason: instance.maintenance.as_deref().unwrap_or_default().to_owned(),
+            managed: instance.managed,
+            mod_revision: instance.mod_revision,
+        }
+    }
+}
+
+impl From<&Check> for pb::InstanceCheck {
+    /// Omits HTTP headers, which may hold credentials.
+    fn from(check: &Check) -> Self {
+        let common = Self {
+            id: check.id.to_string(),
+            name: check.name.to_string(),
+            notes: check.notes.to_string(),
+            deregister_after_ms: Some(check.deregister_after_ms),
+            status: pb::Health::from(check.status).into(),
+            output: check.output.to_string(),
+            ..Self::default()
+        };
+        let spec = match &check.kind {
+            CheckKind::Record => return common,
+            CheckKind::Ttl { ms } => return Self { ttl_ms: *ms, ..common },
+            CheckKind::Probe(spec) => spec,
+        };
+        let scheduled = Self {
+            interval_ms: spec.interval_ms,
+            timeout_ms: spec.timeout_ms,
+            success_before_passing: spec.success_before_passing,
+            failures_before_warning: spec.failures_before_warning,
+            failures_before_critical: spec.failures_before_critical,
+            ..common
+        };
+        match &spec.probe {
+            Probe::Tcp { address } => Self { tcp: address.to_string(), ..scheduled },
+            Probe::Http { url, head, tls, .. } => {
+                let method = if *head { "HEAD" } else { "GET" }.to_owned();
+                Self { http: url.to_string(), method, tls_skip_verify: *tls == Tls::SkipVerify, ..scheduled }
+            }
+            Probe::Grpc { target, tls } => {
+                let tls_skip_verify = *tls == Some(Tls::SkipVerify);
+                Self { grpc: target.to_string(), grpc_tls: tls.is_some(), tls_skip_verify, ..scheduled }
+            }
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Serves the service registry to proxyless gRPC clients, over the state-of-the-world variant of ADS v3.
+//!
+//! For `xds:///web`, a client requests the listener, the cluster and the endpoints named `web`. The first two depend
+//! only on the name, and the endpoints follow the catalog. gRPC framing and sockets are in the server.
+//!
+//! # Invariants
+//!
+//! - A member without a complete catalog ends the stream and sends nothing, so clients keep their last endpoints.
+//! - A stream has no queue. A slow client skips states, and encoded endpoints are shared between streams.
+//!
+//! References: Envoy's "xDS REST and gRPC protocol"; gRFC A27.
+
+mod envoy;
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzzing;
+mod resources;
+mod subscriptions;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests;
+
+use std::{rc::Rc, time::Duration};
+
+use bytes::Bytes;
+use conclave_api::{Credentials, Principal, RegistryAccess, Status};
+use conclave_state::error::Error;
+use futures::{Stream, StreamExt};
+use tokio::sync::OwnedSemaphorePermit;
+
+use subscriptions::Subscriptions;
+
+/// The path of the only method.
+pub const PATH: &str = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
+/// The largest request that the transport should read.
+pub const MAX_REQUEST_BYTES: usize = 64 << 10;
+
+/// How often an idle stream looks for new permissions. They are also checked before each response.
+const PERMISSION_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// One client's stream. `R` yields its encoded requests.
+pub struct AdsStream<R> {
+    access: Rc<RegistryAccess>,
+    principal: Principal,
+    requests: R,
+    subscriptions: Subscriptions,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl<R: Stream<Item = Result<Bytes, Status>> + Unpin> AdsStream<R> {
+    /// # Errors
+    /// Fails if the caller is not authenticated, or if the member has too many streams.
+    pub async fn open(access: Rc<RegistryAccess>, credentials: &Credentials, requests: R) -> Result<Self, Status> {
+        let principal = access.authenticate(credentials).await?;
+        let permit = access.watch_permit()?;
+        Ok(Self { access, principal, requests, subscriptions: Subscriptions::default(), _permit: permit })
+    }
+
+    /// Waits for the next response, and returns the chunks of its encoding. Returns `None` when the client is done.
+    ///
+    /// # Errors
+    /// Returns the status with which the stream ends.
+    pub async fn next_response(&mut self) -> Result<Option<Vec<Bytes>>, Status> {
+        loop {
+            let catalog = self.access.catalog()?;
+            self.principal = self.access.refresh(&self.principal)?;
+            if let Some(response) = self.subscriptions.next_response(catalog, &|name| self.principal.may_read(name)) {
+                return Ok(Some(response));
+            }
+            tokio::select! {
+                request = self.requests.next() => match request.transpose()? {
+                    Some(request) => self.subscriptions.handle(request)?,
+                    None => return Ok(None),
+                },
+                () = self.subscriptions.changed(catalog) => {}
+                () = tokio::time::sleep(PERMISSION_POLL_INTERVAL) => {}
+                () = self.access.stopping() => return Err(Error::Stopped.into()),
+            }
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Builds the resources of a service. Each is encoded as one `resources` field of a response, so that a response is
+//! their concatenation.
+
+use std::{
+    collections::BTreeMap,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use conclave_registry::{Host, Instance, Service};
+use prost::Message;
+
+use crate::envoy;
+
+pub(crate) const LISTENER: &str = "type.googleapis.com/envoy.config.listener.v3.Listener";
+pub(crate) const CLUSTER: &str = "type.googleapis.com/envoy.config.cluster.v3.Cluster";
+pub(crate) const ENDPOINTS: &str = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment";
+const CONNECTION_MANAGER: &str =
+    "type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager";
+const ROUTER: &str = "type.googleapis.com/envoy.extensions.filters.http.router.v3.Router";
+
+/// Clients reject weights whose sum exceeds 32 bits, and grpc-java's are signed.
+const MAX_TOTAL_WEIGHT: u64 = 1 << 30;
+
+fn any(type_url: &str, message: &impl Message) -> envoy::Any {
+    envoy::Any { type_url: type_url.to_owned(), value: message.encode_to_vec() }
+}
+
+fn resource(type_url: &str, message: &impl Message) -> Bytes {
+    envoy::DiscoveryResponse { resources: vec![any(type_url, message)], ..Default::default() }.encode_to_vec().into()
+}
+
+/// A listener that routes every call to the cluster of the same name. Its routes are inline, so RDS is not needed.
+pub(crate) fn listener(name: &str) -> Bytes {
+    // Instances have their own ports, so the one in `xds:///web:80` means nothing.
+    let cluster = name.split_once(':').map_or(name, |(service, _)| service).to_owned();
+    let route = envoy::Route {
+        r#match: Some(envoy::RouteMatch { prefix: "/".to_owned() }),
+        route: Some(envoy::RouteAction { cluster }),
+    };
+    let host = envoy::VirtualHost { name: name.to_owned(), domains: vec!["*".to_owned()], routes: vec![route] };
+    let manager = envoy::HttpConnectionManager {
+        route_config: Some(envoy::RouteConfiguration { name: name.to_owned(), virtual_hosts: vec![host] }),
+        http_filters: vec![envoy::HttpFilter { name: "router".to_owned(), typed_config: Some(any(ROUTER, &())) }],
+    };
+    let api_listener = Some(envoy::ApiListener { api_listener: Some(any(CONNECTION_MANAGER, &manager)) });
+    resource(LISTENER, &envoy::Listener { name: name.to_owned(), api_listener })
+}
+
+/// A round-robin cluster whose endpoints come over the same stream.
+pub(crate) fn cluster(name: &str) -> Bytes {
+    let eds_config = Some(envoy::ConfigSource { ads: Some(()), resource_api_version: envoy::API_V3 });
+    let eds_cluster_config = Some(envoy::EdsClusterConfig { eds_config });
+    resource(CLUSTER, &envoy::Cluster { name: name.to_owned(), r#type: envoy::EDS, eds_cluster_config })
+}
+
+/// An unknown service has no endpoints, so calls fail at once and do not wait for the resource to appear.
+pub(crate) fn endpoints(name: &str, service: Option<&Service>) -> Bytes {
+    let encode = |instances: &[Arc<Instance>]| {
+        let assignment =
+            envoy::ClusterLoadAssignment { cluster_name: name.to_owned(), endpoints: localities(instances) };
+        resource(ENDPOINTS, &assignment)
+    };
+    match service {
+        Some(service) => Bytes::clone(&service.cached(ENDPOINTS.as_bytes(), |service| encode(service.instances()))),
+        None => encode(&[]),
+    }
+}
+
+/// Clients reject the whole update if one endpoint has a host name.
+fn socket_address(instance: &Instance) -> Option<SocketAddr> {
+    let ip = match &instance.host {
+        Host::Ip(ip) => *ip,
+        Host::Name(name) => name.eq_ignore_ascii_case("localhost").then_some(Ipv4Addr::LOCALHOST)?.into(),
+    };
+    (instance.port != 0).then_some(SocketAddr::new(ip, instance.port))
+}
+
+/// gRPC's round robin uses the weights of localities and ignores those of endpoints, so each weight gets a locality.
+fn localities(instances: &[Arc<Instance>]) -> Vec<envoy::LocalityLbEndpoints> {
+    // Clients also reject an address that occurs twice.
+    let serving = instances.iter().filter(|instance| instance.effective_weight() > 0);
+    let by_address: BTreeMap<_, _> =
+        serving.filter_map(|instance| Some((socket_address(instance)?, instance))).collect();
+    let (mut groups, mut total) = (BTreeMap::<_, Vec<_>>::new(), 0);
+    for (address, instance) in by_address {
+        let socket_address =
+            Some(envoy::SocketAddress { address: address.ip().to_string(), port_value: address.port().into() });
+        let endpoint = Some(envoy::Endpoint { address: Some(envoy::Address { socket_address }) });
+        let weight = u64::from(instance.effective_weight());
+        groups.entry((&instance.zone, weight)).or_default().push(envoy::LbEndpoint { endpoint });
+        total += weight;
+    }
+    let divisor = total.div_ceil(MAX_TOTAL_WEIGHT);
+    let localities = groups.into_iter().map(|((zone, weight), lb_endpoints)| envoy::LocalityLbEndpoints {
+        locality: Some(envoy::Locality { zone: zone.to_string(), sub_zone: format!("weight-{weight}") }),
+        load_balancing_weight: u32::try_from((weight * lb_endpoints.len() as u64).div_ceil(divisor)).ok(),
+        lb_endpoints,
+    });
+    localities.collect()
+}

@@ -1,0 +1,137 @@
+//! Tracks the resources that one client has requested and received.
+//!
+//! Each request names all wanted resources of its type. A response is due only for a new name or for changed endpoints,
+//! so neither an ACK nor a NACK causes one.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::poll_fn,
+    task::Poll,
+};
+
+use bytes::Bytes;
+use conclave_api::Status;
+use conclave_registry::Catalog;
+use conclave_state::error::Code;
+use prost::Message;
+
+use crate::{
+    envoy::{DiscoveryRequest, DiscoveryResponse},
+    resources::{self, CLUSTER, ENDPOINTS, LISTENER},
+};
+
+const MAX_NAMES: usize = 512;
+const MAX_LOGGED_BYTES: usize = 512;
+/// Further endpoints go into the next response, because clients limit a message to 4 MiB.
+const RESPONSE_BYTES: usize = 1 << 20;
+
+/// A subscription to listeners or clusters, which never change.
+#[derive(Default)]
+struct Fixed {
+    names: BTreeSet<String>,
+    is_due: bool,
+}
+
+impl Fixed {
+    fn request(&mut self, names: BTreeSet<String>) {
+        self.is_due |= !names.is_subset(&self.names);
+        self.names = names;
+    }
+
+    /// Returns all resources if any is new, because a client deletes those that a response omits.
+    fn take_due(&mut self, build: fn(&str) -> Bytes) -> Option<Vec<Bytes>> {
+        std::mem::take(&mut self.is_due).then(|| self.names.iter().map(|name| build(name)).collect())
+    }
+}
+
+/// The endpoints that a client has for one service, and the state that they reflect.
+#[derive(Default)]
+struct Sent {
+    index: i64,
+    readable: bool,
+    resource: Bytes,
+}
+
+#[derive(Default)]
+pub(crate) struct Subscriptions {
+    listeners: Fixed,
+    clusters: Fixed,
+    endpoints: BTreeMap<String, Sent>,
+    nonce: u64,
+    /// Only a stream's first rejection is logged.
+    has_rejected: bool,
+}
+
+impl Subscriptions {
+    pub(crate) fn handle(&mut self, request: Bytes) -> Result<(), Status> {
+        let invalid = |reason| Status::with(Code::InvalidArgument, format!("conclave: invalid xDS request: {reason}"));
+        let request = DiscoveryRequest::decode(request).map_err(|error| invalid(error.to_string()))?;
+        if request.resource_names.len() > MAX_NAMES {
+            return Err(invalid(format!("more than {MAX_NAMES} resource names")));
+        }
+        if let Some(detail) = request.error_detail
+            && !std::mem::replace(&mut self.has_rejected, true)
+        {
+            let reason = &detail.message[..detail.message.floor_char_boundary(MAX_LOGGED_BYTES)];
+            tracing::warn!(reason, "xDS client rejected an update");
+        }
+        let names: BTreeSet<String> = request.resource_names.into_iter().collect();
+        match request.type_url.as_str() {
+            LISTENER => self.listeners.request(names),
+            CLUSTER => self.clusters.request(names),
+            ENDPOINTS => {
+                self.endpoints.retain(|name, _| names.contains(name));
+                for name in names {
+                    self.endpoints.entry(name).or_default();
+                }
+            }
+            "" => return Err(invalid("type_url is required".to_owned())),
+            // A server signals that it lacks a resource by not sending it.
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the chunks of a response, if one is due. A service that the client may not read looks unknown.
+    pub(crate) fn next_response(&mut self, catalog: &Catalog, may_read: &dyn Fn(&str) -> bool) -> Option<Vec<Bytes>> {
+        let (type_url, mut chunks) = if let Some(listeners) = self.listeners.take_due(resources::listener) {
+            (LISTENER, listeners)
+        } else if let Some(clusters) = self.clusters.take_due(resources::cluster) {
+            (CLUSTER, clusters)
+        } else {
+            (ENDPOINTS, self.take_changed_endpoints(catalog, may_read)?)
+        };
+        self.nonce += 1;
+        let (version_info, nonce) = (catalog.index().to_string(), self.nonce.to_string());
+        let envelope = DiscoveryResponse { version_info, nonce, type_url: type_url.to_owned(), resources: Vec::new() };
+        chunks.push(envelope.encode_to_vec().into());
+        Some(chunks)
+    }
+
+    fn take_changed_endpoints(&mut self, catalog: &Catalog, may_read: &dyn Fn(&str) -> bool) -> Option<Vec<Bytes>> {
+        let (mut changed, mut bytes) = (Vec::new(), 0);
+        for (name, sent) in &mut self.endpoints {
+            let ((index, service), readable) = (catalog.lookup(name), may_read(name));
+            if (index, readable) == (sent.index, sent.readable) || bytes >= RESPONSE_BYTES {
+                continue;
+            }
+            let resource = resources::endpoints(name, service.as_deref().filter(|_| readable));
+            if resource != sent.resource {
+                bytes += resource.len();
+                changed.push(resource.clone());
+            }
+            *sent = Sent { index, readable, resource };
+        }
+        (!changed.is_empty()).then_some(changed)
+    }
+
+    /// Completes when a subscribed service has changed since the last call of [`Self::next_response`].
+    pub(crate) async fn changed(&self, catalog: &Catalog) {
+        let waits = self.endpoints.iter().map(|(name, sent)| Box::pin(catalog.service_changed(name, sent.index)));
+        let mut waits: Vec<_> = waits.collect();
+        poll_fn(|cx| {
+            if waits.iter_mut().any(|wait| wait.as_mut().poll(cx).is_ready()) { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+}

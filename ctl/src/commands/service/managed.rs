@@ -1,0 +1,149 @@
+//! The `service` commands that use the Registry API.
+
+use std::time::Duration;
+
+use conclave_client::{
+    Check, Client, Code, Error,
+    registry::{self, Health, InstanceCheck, ManagedInstance, ServiceSummary},
+};
+use serde_json::{Value, json};
+
+use super::print_line;
+use crate::{
+    cli::{CheckStatus, InstanceName, ServiceInstance},
+    failure::{Failure, code},
+};
+
+pub(super) fn instance(client: &Client, name: &InstanceName) -> ManagedInstance {
+    client.registry().instance(&name.service, &name.id).on_node(name.node.as_deref().unwrap_or_default())
+}
+
+/// At least 1, because the API takes 0 for "not set".
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1)
+}
+
+fn checks(given: &ServiceInstance) -> Vec<InstanceCheck> {
+    let options = &given.managed;
+    let deregister_after_ms = Some(given.remove_after.filter(|after| !after.is_zero()).map_or(0, millis));
+    let common = InstanceCheck { deregister_after_ms, ..Default::default() };
+    let probe = InstanceCheck {
+        interval_ms: options.interval.map_or(0, millis),
+        timeout_ms: options.check_timeout.map_or(0, millis),
+        success_before_passing: options.success_before_passing.unwrap_or(0),
+        failures_before_warning: options.failures_before_warning.unwrap_or(0),
+        failures_before_critical: options.failures_before_critical.unwrap_or(0),
+        ..common.clone()
+    };
+    let probe = given.check.clone().map(|check| match check {
+        Check::Http(http) => InstanceCheck { http, ..probe },
+        Check::Tcp(tcp) => InstanceCheck { tcp, ..probe },
+        Check::Grpc(grpc) => InstanceCheck { grpc, ..probe },
+    });
+    let ttl = options.ttl.map(|ttl| InstanceCheck { ttl_ms: millis(ttl), status: Health::Passing.into(), ..common });
+    probe.into_iter().chain(ttl).collect()
+}
+
+pub(super) async fn register(client: &Client, given: ServiceInstance) -> Result<(), Failure> {
+    let address = given.address.rsplit_once(':').filter(|(host, _)| host.starts_with('[') || !host.contains(':'));
+    let (host, port) =
+        address.and_then(|(host, port)| Some((host.to_owned(), port.parse().ok()?))).ok_or_else(|| {
+            Failure::new(code::BAD_ARGS, "the address must be HOST:PORT, with an IPv6 address in brackets")
+        })?;
+    let instance = registry::ServiceInstance {
+        checks: checks(&given),
+        service: given.service,
+        id: given.managed.id.unwrap_or(given.address),
+        host,
+        port,
+        tags: given.tags,
+        meta: given.labels.into_iter().collect(),
+        zone: given.zone,
+        weight: Some(given.weight),
+        ..Default::default()
+    };
+    client.registry().register(instance).await?;
+    Ok(())
+}
+
+/// Removes a managed instance, or else one that was registered with `--check` alone.
+pub(super) async fn deregister(client: &Client, name: &InstanceName) -> Result<(), Error> {
+    use Code::{InvalidArgument, NotFound, PermissionDenied, Unimplemented};
+    match instance(client, name).deregister().await {
+        Err(
+            error @ Error::Refused {
+                code: code @ (NotFound | InvalidArgument | PermissionDenied | Unimplemented), ..
+            },
+        ) if name.node.is_none() => match client.deregister(&name.service, &name.id).await {
+            Err(Error::Refused { code: PermissionDenied, .. }) if code == NotFound => Err(error),
+            outcome => outcome,
+        },
+        outcome => outcome,
+    }
+}
+
+impl From<CheckStatus> for Health {
+    fn from(status: CheckStatus) -> Self {
+        match status {
+            CheckStatus::Passing => Self::Passing,
+            CheckStatus::Warning => Self::Warning,
+            CheckStatus::Critical => Self::Critical,
+        }
+    }
+}
+
+pub(super) async fn list_services(client: &Client, is_json: bool) -> Result<(), Failure> {
+    for ServiceSummary { name, passing, warning, critical, maintenance } in client.registry().services().await? {
+        let line = if is_json {
+            json!({ "name": name, "passing": passing, "warning": warning, "critical": critical, "maintenance": maintenance })
+                .to_string()
+        } else {
+            format!("{name} passing={passing} warning={warning} critical={critical} maintenance={maintenance}")
+        };
+        print_line(&line, is_json)?;
+    }
+    Ok(())
+}
+
+pub(super) async fn show_health(client: &Client, service: &str, is_json: bool) -> Result<(), Failure> {
+    for instance in client.registry().instances(service).await? {
+        let lines = if is_json { vec![as_json(&instance).to_string()] } else { as_lines(&instance) };
+        lines.iter().try_for_each(|line| print_line(line, is_json))?;
+    }
+    Ok(())
+}
+
+fn word(health: Health) -> String {
+    health.as_str_name().to_lowercase()
+}
+
+fn as_json(instance: &registry::ServiceInstance) -> Value {
+    let check =
+        |check: &InstanceCheck| json!({ "id": check.id, "status": word(check.status()), "output": check.output });
+    json!({
+        "id": instance.id,
+        "node": instance.node,
+        "address": registry::address(instance),
+        "health": word(instance.health()),
+        "weight": instance.weight,
+        "zone": instance.zone,
+        "tags": instance.tags,
+        "labels": instance.meta,
+        "managed": instance.managed,
+        "maintenance_reason": instance.maintenance_reason,
+        "checks": instance.checks.iter().map(check).collect::<Vec<_>>(),
+    })
+}
+
+fn as_lines(instance: &registry::ServiceInstance) -> Vec<String> {
+    let (address, tags) = (registry::address(instance), instance.tags.join(","));
+    let id = if instance.id == address { "" } else { &instance.id };
+    let fields = [("id", id), ("node", &instance.node), ("tags", &tags), ("reason", &instance.maintenance_reason)];
+    let fields = fields.iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| format!("{name}={value}"));
+    let words: Vec<_> = [address, word(instance.health())].into_iter().chain(fields).collect();
+    let checks = instance.checks.iter().map(|check| {
+        let separator = if check.output.is_empty() { "" } else { ": " };
+        format!("  {} {}{separator}{}", check.id, word(check.status()), check.output)
+    });
+    [words.join(" ")].into_iter().chain(checks).collect()
+}

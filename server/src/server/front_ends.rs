@@ -1,0 +1,179 @@
+//! Starts the service registry and its front ends. Each has its own thread, so that none can delay another.
+
+use std::{
+    rc::Rc,
+    sync::Arc,
+    thread::{self, JoinHandle},
+};
+
+use conclave_api::RegistryAccess;
+use conclave_net::{connection_limits::ConnectionLimits, tls, url::Endpoint};
+use conclave_node::{handle::Handle, startup::Node};
+use conclave_registry::Options;
+use http::{Request, Response};
+use tokio::{
+    runtime,
+    sync::watch::Receiver,
+    task::{JoinSet, LocalSet},
+};
+
+use super::{
+    connection::Settings,
+    listen::{Listener, serve_on_this_thread},
+    services::Services,
+    socket::{self, Schemes, Socket},
+    thread_failed,
+};
+use crate::{
+    config::Config,
+    transport::{self, Body, Incoming},
+};
+
+/// The URLs of the front ends. Those with TLS use the client port's certificates.
+pub(super) fn urls(config: &Config) -> impl Iterator<Item = &Endpoint> {
+    config.registry.listen_xds.iter()
+}
+
+/// The number of front-end threads that [`start`] spawns.
+pub(super) fn thread_count(config: &Config) -> usize {
+    usize::from(!config.registry.listen_xds.is_empty())
+}
+
+fn any_enabled(config: &Config) -> bool {
+    thread_count(config) > 0
+}
+
+pub(super) fn registry_options(config: &Config) -> Options {
+    let own = [&config.listen_client, &config.listen_client_http, &config.listen_peer, &config.listen_metrics];
+    Options {
+        preload: any_enabled(config),
+        anonymous_user: config.registry.anonymous_user.clone(),
+        max_instances: config.registry.max_instances,
+        max_probes: config.registry.max_probes,
+        max_watchers: config.registry.max_watchers,
+        max_leases: config.limits.leases as u64,
+        targets: config.health_checks.clone(),
+        own_ports: own
+            .into_iter()
+            .flatten()
+            .chain(urls(config))
+            .filter_map(Endpoint::network)
+            .map(|url| url.port)
+            .collect(),
+    }
+}
+
+/// The bound sockets of the front ends.
+pub(super) struct FrontEndSockets {
+    xds: Vec<(Socket, Schemes)>,
+}
+
+impl FrontEndSockets {
+    pub(super) fn bind(config: &Config) -> Result<Self, String> {
+        Ok(Self { xds: socket::bind_all(&config.registry.listen_xds, "listen-xds-urls", config.reuse_port)? })
+    }
+}
+
+/// Starts the threads, which end when the member stops.
+pub(super) fn start(
+    config: &Config,
+    (sockets, tls): (FrontEndSockets, Option<Arc<tls::Server>>),
+    node: &Node,
+    services: &Services,
+    limits: &Arc<ConnectionLimits>,
+) -> Result<Vec<JoinHandle<()>>, String> {
+    let (settings, stopping) = (super::settings(config), services.stopping());
+    let mut threads = Threads { node, services, tls, limits, settings, stopping, started: Vec::new() };
+    threads
+        .serve_http("xds", sockets.xds, |access| move |request| transport::xds::serve(Rc::clone(&access), request))?;
+    let (registry, probes, mut stopping) = (services.registry(), services.checked(), services.stopping());
+    threads.started.push(spawn_runtime("registry", node, |handle| async move {
+        tokio::select! {
+            () = registry.run(handle, probes.unwrap_or_default()) => {}
+            _ = stopping.wait_for(|stopping| *stopping) => {}
+        }
+    })?);
+    Ok(threads.started)
+}
+
+/// Runs `work` on a new thread, within a `LocalSet`.
+fn spawn_runtime<F: Future<Output = ()>>(
+    name: &str,
+    node: &Node,
+    work: impl FnOnce(Handle) -> F + Send + 'static,
+) -> Result<JoinHandle<()>, String> {
+    let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(thread_failed)?;
+    // The handle's task must run on the new runtime.
+    let handle = {
+        let _entered = runtime.enter();
+        node.handle()
+    };
+    let run = move || {
+        LocalSet::new().block_on(&runtime, async { work(handle).await });
+        // A probe may be blocked in the system's resolver.
+        runtime.shutdown_background();
+    };
+    thread::Builder::new().name(name.to_owned()).spawn(run).map_err(thread_failed)
+}
+
+struct Threads<'a> {
+    node: &'a Node,
+    services: &'a Services,
+    tls: Option<Arc<tls::Server>>,
+    /// Shared with the client port.
+    limits: &'a Arc<ConnectionLimits>,
+    settings: Settings,
+    stopping: Receiver<bool>,
+    started: Vec<JoinHandle<()>>,
+}
+
+impl Threads<'_> {
+    /// Starts a front end. `work` must return after [`RegistryAccess::stopping`].
+    fn spawn<F: Future<Output = ()>>(
+        &mut self,
+        name: &str,
+        work: impl FnOnce(Rc<RegistryAccess>) -> F + Send + 'static,
+    ) -> Result<(), String> {
+        let access = self.services.for_front_end(self.started.len());
+        self.started.push(spawn_runtime(name, self.node, move |handle| work(Rc::new(access(handle))))?);
+        Ok(())
+    }
+
+    /// Starts an HTTP front end, if it has sockets. `make` creates its request handler.
+    fn serve_http<H, R>(
+        &mut self,
+        name: &str,
+        sockets: Vec<(Socket, Schemes)>,
+        make: impl FnOnce(Rc<RegistryAccess>) -> H + Send + 'static,
+    ) -> Result<(), String>
+    where
+        H: Fn(Request<Incoming>) -> R + 'static,
+        R: Future<Output = Response<Body>> + 'static,
+    {
+        if sockets.is_empty() {
+            return Ok(());
+        }
+        let listeners = Listener::all(sockets, &self.tls);
+        let (settings, limits, stopping) = (self.settings, Arc::clone(self.limits), self.stopping.clone());
+        self.spawn(name, move |access| async move {
+            let (memory, handler, mut accepting) = (access.memory().clone(), Rc::new(make(access)), JoinSet::new());
+            for listener in listeners {
+                let handler = Rc::clone(&handler);
+                let per_connection = move || {
+                    let handler = Rc::clone(&handler);
+                    move |request| handler(request)
+                };
+                let (limits, memory) = (Arc::clone(&limits), Some(memory.clone()));
+                accepting.spawn_local(serve_on_this_thread(
+                    listener,
+                    settings,
+                    limits,
+                    memory,
+                    stopping.clone(),
+                    per_connection,
+                ));
+            }
+            accepting.join_all().await;
+        })
+    }
+}

@@ -1,0 +1,100 @@
+//! The value of a key that defines a health check.
+
+use std::time::Duration;
+
+use conclave_registry::probe::{Guard, Probe, Targets, Tls};
+use serde::Deserialize;
+
+/// A probe definition, stored as JSON in the check's key.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub(super) struct Definition {
+    #[serde(flatten)]
+    way: ProbeKind,
+    #[serde(default = "second")]
+    every_ms: u64,
+    #[serde(default = "second")]
+    timeout_ms: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum ProbeKind {
+    /// A URL that must respond with a 2xx status.
+    Http(String),
+    /// A `host:port` address that must accept a connection.
+    Tcp(String),
+    /// An address whose `grpc.health.v1.Health` service must report `SERVING`.
+    Grpc(String),
+}
+
+fn second() -> u64 {
+    1_000
+}
+
+const TIMES_MS: std::ops::RangeInclusive<u64> = 100..=3_600_000;
+
+impl Definition {
+    pub(super) fn parse(json: &[u8]) -> Result<Self, String> {
+        let probe: Self = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+        if !TIMES_MS.contains(&probe.every_ms) || !TIMES_MS.contains(&probe.timeout_ms) {
+            return Err("every_ms and timeout_ms must be from 100 to 3600000".to_owned());
+        }
+        probe.probe().address()?;
+        Ok(probe)
+    }
+
+    /// The longest time from one result to the next, unless this process is paused.
+    pub(super) fn max_round_time(&self) -> Duration {
+        Duration::from_millis(self.every_ms + self.timeout_ms)
+    }
+
+    pub(super) fn interval(&self) -> Duration {
+        Duration::from_millis(self.every_ms)
+    }
+
+    /// # Errors
+    /// Returns a human-readable reason if the instance is unhealthy.
+    pub(super) async fn check(&self, allowed: &[Targets]) -> Result<(), String> {
+        let outcome = self.probe().run(&Guard::listed(allowed), Duration::from_millis(self.timeout_ms)).await;
+        outcome.reason().map_or(Ok(()), |reason| Err(reason.to_owned()))
+    }
+
+    fn probe(&self) -> Probe {
+        match self.way.clone() {
+            ProbeKind::Http(url) => {
+                Probe::Http { url: url.into(), head: false, headers: Box::default(), tls: Tls::Verify }
+            }
+            ProbeKind::Tcp(address) => Probe::Tcp { address: address.into() },
+            ProbeKind::Grpc(target) => Probe::Grpc { target: target.into(), tls: None },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn probe_definitions_are_validated() {
+        let probe = |json: &str| Definition::parse(json.as_bytes());
+        let default = Definition { way: ProbeKind::Tcp("a:1".into()), every_ms: 1_000, timeout_ms: 1_000 };
+        assert_eq!(probe(r#"{"tcp":"a:1"}"#), Ok(default.clone()));
+        assert_eq!(
+            probe(r#"{"every_ms":200,"grpc":"a:1"}"#),
+            Ok(Definition { way: ProbeKind::Grpc("a:1".into()), every_ms: 200, ..default })
+        );
+        assert!(probe(r#"{"http":"http://[::1]:80/health?x=1"}"#).is_ok());
+        for wrong in [
+            "",
+            "{}",
+            r#"{"tcp":"a:1","every_ms":1}"#,
+            r#"{"tcp":"a:1","timeout_ms":0}"#,
+            r#"{"http":"ftp://a/"}"#,
+            r#"{"http":"a:80"}"#,
+            "{\"http\":\"http://a/ HTTP/1.1\\r\\nhost: b\"}",
+            r#"{"script":"/bin/true"}"#,
+        ] {
+            assert!(probe(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Serves the stream of `conclave-xds` as gRPC.
+
+use std::{convert::Infallible, rc::Rc};
+
+use bytes::Bytes;
+use conclave_api::{Credentials, RegistryAccess, Status, is_grpc, ok_trailers};
+use conclave_state::error::Code;
+use conclave_xds::{AdsStream, MAX_REQUEST_BYTES, PATH};
+use futures::{StreamExt, stream};
+use http::{Request, Response, StatusCode};
+use http_body::Frame;
+use http_body_util::StreamBody;
+
+use super::{Body, Incoming, Messages, codec::with_prefix, encoding, reject, rejection};
+
+const UNKNOWN_METHOD: Status = Status::new(
+    Code::Unimplemented,
+    "conclave: this port serves only the gRPC method StreamAggregatedResources of xDS v3",
+);
+
+/// Handles a request to an xDS listener.
+pub(crate) async fn serve(access: Rc<RegistryAccess>, request: Request<Incoming>) -> Response<Body> {
+    let (parts, body) = request.into_parts();
+    if !is_grpc(&parts.headers) {
+        return reject(StatusCode::UNSUPPORTED_MEDIA_TYPE, &UNKNOWN_METHOD);
+    }
+    if parts.uri.path() != PATH {
+        return rejection(&UNKNOWN_METHOD);
+    }
+    let requests = Messages::new(body, MAX_REQUEST_BYTES, encoding(&parts.headers), true);
+    match AdsStream::open(access, &Credentials::from_request(&parts), requests).await {
+        Ok(ads) => {
+            let frames =
+                stream::unfold(Some(ads), |ads| async { Some(next_frames(ads?).await) }).flat_map(stream::iter);
+            super::stream(Body::other(StreamBody::new(frames.map(Ok::<_, Infallible>))))
+        }
+        Err(status) => rejection(&status),
+    }
+}
+
+/// Returns the frames of the next message or the trailers, and the stream if it continues.
+async fn next_frames(mut ads: AdsStream<Messages>) -> (Vec<Frame<Bytes>>, Option<AdsStream<Messages>>) {
+    match ads.next_response().await {
+        Ok(Some(chunks)) => {
+            let prefix = with_prefix(chunks.iter().map(Bytes::len).sum(), &[]);
+            ([prefix].into_iter().chain(chunks).map(Frame::data).collect(), Some(ads))
+        }
+        Ok(None) => (vec![Frame::trailers(ok_trailers())], None),
+        Err(status) => (vec![Frame::trailers(status.trailers())], None),
+    }
+}
