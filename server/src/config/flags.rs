@@ -350,6 +350,8 @@ flags! {
         "expect-cluster-id" Text, "", Works, "Cluster ID that --resume requires, in hexadecimal.";
         "expect-member-id" Text, "", Works, "Member ID that --resume requires, in hexadecimal.";
         "client-cert-allowed-cn" Text, "", Works, "Accept only client certificates with one of these common names.";
+        "client-cert-optional" Bool, "false", Works,
+            "Also accept TLS clients without a certificate, so that they can log in with a password. Enable authentication first.";
         "secure-by-default" Bool, "false", Works,
             "Refuse to start if a non-loopback listener lacks TLS, or accepts peers without certificates.";
         "audit-log" Text, "", Works,

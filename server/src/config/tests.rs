@@ -686,6 +686,7 @@ fn conflicting_tls_flags_are_rejected() {
         let (rejected, _) = rejection(flags);
         assert!(rejected.contains(text), "{flags:?}: {rejected}");
     };
+    contains(&["--client-cert-allowed-cn=a", "--client-cert-optional"], "bypass the allowed certificate names");
     contains(&["--client-cert-allowed-cn=a", "--client-cert-allowed-hostname=b"], "mutually exclusive");
     contains(&["--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"], "mutually exclusive");
     contains(&["--peer-auto-tls", "--peer-client-cert-auth"], "generates self-signed certificates");

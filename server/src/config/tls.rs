@@ -63,6 +63,7 @@ fn flags(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<TlsConf
         trusted_ca_file: path("trusted-ca-file"),
         crl_file: path("client-crl-file"),
         client_cert_auth: values.boolean("client-cert-auth"),
+        client_cert_optional: values.boolean("client-cert-optional"),
         allowed: allowed(values, "client")?,
         auto: values.boolean("auto-tls"),
         self_signed_years: values.number("self-signed-cert-validity"),
@@ -79,6 +80,7 @@ fn flags(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<TlsConf
         trusted_ca_file: path("peer-trusted-ca-file"),
         crl_file: path("peer-crl-file"),
         client_cert_auth: values.boolean("peer-client-cert-auth"),
+        client_cert_optional: false,
         allowed: allowed(values, "peer")?,
         auto: values.boolean("peer-auto-tls"),
         self_signed_years: client.self_signed_years,
@@ -87,6 +89,12 @@ fn flags(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<TlsConf
         versions: if versions == TlsVersions::Both { TlsVersions::Only13 } else { versions },
         cipher_suites,
     };
+    if client.client_cert_optional && client.allowed != AllowedNames::Any {
+        return Err(
+            "--client-cert-optional would let clients bypass the allowed certificate names: remove one of the flags"
+                .to_owned(),
+        );
+    }
     check_auto(&mut client, "--auto-tls", messages)?;
     check_auto(&mut peer, "--peer-auto-tls", messages)?;
     if peer.auto && peer.requires_client_cert() {

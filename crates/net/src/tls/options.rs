@@ -16,6 +16,8 @@ pub struct TlsFlags {
     pub crl_file: PathBuf,
     /// Require client certificates even without a CA file, in which case the system's CAs apply.
     pub client_cert_auth: bool,
+    /// Also accept clients without a certificate. One that is presented is still verified.
+    pub client_cert_optional: bool,
     pub allowed: AllowedNames,
     /// Use a generated, self-signed certificate.
     pub auto: bool,
@@ -50,7 +52,7 @@ impl TlsFlags {
         self.cert_file.as_os_str().is_empty() && self.key_file.as_os_str().is_empty()
     }
 
-    /// Returns whether incoming connections must present a certificate.
+    /// Returns whether incoming connections must present a certificate, unless `client_cert_optional` is set.
     #[must_use]
     pub fn requires_client_cert(&self) -> bool {
         self.client_cert_auth || !self.trusted_ca_file.as_os_str().is_empty()

@@ -78,7 +78,7 @@ impl Server {
         let mut files = pair.paths().to_vec();
         files.extend(cas.as_ref().map(|file| file.path.clone()));
         let (requires_cert, cert_rules) = (flags.requires_client_cert(), Arc::new(CertificateRules::new(flags)?));
-        let rules = Arc::clone(&cert_rules);
+        let (rules, mandatory) = (Arc::clone(&cert_rules), !flags.client_cert_optional);
         let (versions, provider) = (suites::versions(flags), suites::provider(flags)?);
         let config = Live::new(files, move || {
             let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -86,7 +86,8 @@ impl Server {
                 .map_err(|error| format!("TLS: {error}"))?;
             let builder = if requires_cert {
                 let trust = Trust::load(cas.as_ref(), Arc::clone(&provider))?;
-                let clients: Arc<dyn ClientCertVerifier> = Arc::new(Clients(trust, Arc::clone(&rules)));
+                let clients: Arc<dyn ClientCertVerifier> =
+                    Arc::new(Clients { trust, rules: Arc::clone(&rules), mandatory });
                 builder.with_client_cert_verifier(clients)
             } else {
                 builder.with_no_client_auth()

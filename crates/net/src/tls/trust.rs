@@ -118,17 +118,25 @@ fn translated(error: webpki::Error) -> rustls::Error {
 }
 
 /// Verifies clients. The name and revocation rules run inside the handshake, so that a rejected client receives an alert.
-pub(super) struct Clients(pub(super) Trust, pub(super) Arc<CertificateRules>);
+pub(super) struct Clients {
+    pub(super) trust: Trust,
+    pub(super) rules: Arc<CertificateRules>,
+    pub(super) mandatory: bool,
+}
 
 impl std::fmt::Debug for Clients {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.fmt(f)
+        self.trust.fmt(f)
     }
 }
 
 impl ClientCertVerifier for Clients {
+    fn client_auth_mandatory(&self) -> bool {
+        self.mandatory
+    }
+
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &self.0.names
+        &self.trust.names
     }
 
     fn verify_client_cert(
@@ -137,8 +145,8 @@ impl ClientCertVerifier for Clients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.0.check(certificate, intermediates, now, CertificateRole::ByClient)?;
-        self.1.check(&[std::slice::from_ref(certificate), intermediates].concat()).map_err(other)?;
+        self.trust.check(certificate, intermediates, now, CertificateRole::ByClient)?;
+        self.rules.check(&[std::slice::from_ref(certificate), intermediates].concat()).map_err(other)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -152,7 +160,7 @@ impl ClientCertVerifier for Clients {
             message,
             &Leaf::new(certificate)?.der,
             signed,
-            &self.0.provider.signature_verification_algorithms,
+            &self.trust.provider.signature_verification_algorithms,
         )
     }
 
@@ -166,12 +174,12 @@ impl ClientCertVerifier for Clients {
             message,
             &Leaf::new(certificate)?.der,
             signed,
-            &self.0.provider.signature_verification_algorithms,
+            &self.trust.provider.signature_verification_algorithms,
         )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.provider.signature_verification_algorithms.supported_schemes()
+        self.trust.provider.signature_verification_algorithms.supported_schemes()
     }
 }
 
