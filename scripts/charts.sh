@@ -126,6 +126,8 @@ refuse conclave-operator extraEnv --set extraEnv.HTTPS_PROXY=proxy
 refuse conclave-operator digest --set image.digest=latest
 refuse conclave-operator "serviceAccount.name is needed" --set serviceAccount.create=false
 refuse conclave-operator watchNamespaces --set watchNamespaces=shop
+refuse conclave-cluster readReplicas --set readReplicas=9
+refuse conclave-cluster dnsAllow --set 'discovery.dnsAllow={everywhere}'
 refuse conclave-cluster extraArgs --set 'server.extraArgs={max-txn-ops}'
 refuse conclave-cluster "no entry in users" --set passwordSecrets.app.name=a,passwordSecrets.app.key=b
 refuse conclave-cluster "only one of" --set "backup.schedule=0 2 * * *" --set backup.continuous.fullEverySeconds=60
@@ -139,6 +141,8 @@ for chart in conclave-operator conclave-cluster; do
   omits '(runAs(User|Group)|fsGroup): [0-9]' trial "$chart" --api-versions security.openshift.io/v1
   omits ': 2024([,}]|$)' 2024 "$chart" --namespace 2024 --set networkPolicy.enabled=true --set-string fullnameOverride=2024
 done
+omits 'port: (dns|consul|xds|zookeeper)' trial conclave-cluster --values charts/conclave-cluster/ci/protocols-values.yaml \
+  --set-json 'networkPolicy.clients=[],networkPolicy.dnsClients=[]'
 omits ': 2024([,}]|$)' trial conclave-operator --set-string namespace=2024
 omits '^kind: (Cluster|Custom)' trial conclave-operator --values charts/conclave-operator/ci/namespaced-values.yaml
 omits '^  name: "conclave-operator-(nodes|view|edit)"' conclave conclave-operator --set namespace=shop

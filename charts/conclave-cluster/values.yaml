@@ -2,6 +2,8 @@
 
 ## @param replicas Number of members: 1 for testing, 3 to tolerate one failure, 5 to tolerate two
 replicas: 3
+## @param readReplicas Number of members that do not vote and serve clients through the Service `NAME-read`, up to 8
+readReplicas: 0
 ## @param version Server version, which is also the image tag. Defaults to the chart's appVersion
 version: ""
 ## @param paused Stop the operator from changing this cluster
@@ -32,6 +34,8 @@ tls:
   hosts: []
   ## @param tls.secrets Secret names for mode `Secrets`, as `{members: …, client: …}`
   secrets: {}
+  ## @param tls.clientCertificates `Required`, or `Optional` to let clients log in with only a password. `Optional` needs `auth: Enabled`
+  clientCertificates: Required
 
 ## @param auth Authentication: `Enabled`, `Disabled`, or `Unmanaged` (left to `conclavectl auth`)
 auth: Unmanaged
@@ -44,6 +48,15 @@ rootPasswordSecret: {}
 
 ## @param server Server settings: `quotaBytes`, `autoCompaction`, `heartbeatMs`, `electionMs`, `maxRequestBytes`, `logLevel`, `extraArgs`
 server: {}
+
+## @section Other protocols
+
+## @param discovery Service discovery: `dns`, `dnsDomain`, `dnsAllow`, `httpSd`, `consul`, `xds`, `plaintext`, `anonymousUser`, `healthCheckTargets`
+discovery: {}
+## @param zookeeper The ZooKeeper port: `enabled`, `plaintext`, `allowAnonymous`, `saslUsersSecret`
+zookeeper: {}
+## @param console The web console: `Enabled`, `ReadOnly` or `Disabled`. Empty keeps the server's default
+console: ""
 
 ## @section Pods and service
 
@@ -107,8 +120,10 @@ metrics:
 networkPolicy:
   ## @param networkPolicy.enabled Admit only the listed clients, the operator, and backup and test Pods
   enabled: false
-  ## @param networkPolicy.clients [array, default: Pods of the namespace] NetworkPolicy peers that may use the client port
+  ## @param networkPolicy.clients [array, default: Pods of the namespace] NetworkPolicy peers that may use the client port and the ports of other protocols
   clients: [{podSelector: {}}]
+  ## @param networkPolicy.dnsClients [array, default: Pods of kube-system] Further peers that may send DNS queries
+  dnsClients: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: kube-system}}}]
   ## @param networkPolicy.operatorNamespace Namespace in which the operator runs
   operatorNamespace: conclave-system
 

@@ -64,10 +64,23 @@ fn scenarios() -> Vec<(&'static str, Scenario)> {
     ]
 }
 
+fn read_replica_scenarios() -> Vec<(&'static str, Scenario)> {
+    let settled = |desired_states, faults| Scenario { desired_states, settled: true, faults };
+    let with = |voters, read_replicas| Desired { read_replicas, ..desired(voters) };
+    let upgraded = Desired { template: 2, ..with(1, 2) };
+    vec![
+        ("read replicas are added and removed", settled(vec![with(1, 0), with(1, 2), with(1, 0)], NO_FAULTS)),
+        ("a read replica and a voter are added", settled(vec![with(1, 0), with(1, 1), with(2, 1)], NO_FAULTS)),
+        ("read replicas are upgraded", settled(vec![with(1, 2), upgraded], NO_FAULTS)),
+        ("a voter's or replica's disk is gone", settled(vec![with(3, 1)], Faults { losses: 1, ..NO_FAULTS })),
+        ("a voter's or replica's disk is emptied", settled(vec![with(1, 1)], Faults { wipes: 1, ..NO_FAULTS })),
+    ]
+}
+
 /// Checks each scenario with these additional faults.
 #[track_caller]
 fn all_hold(more: Faults) {
-    for (name, mut scenario) in scenarios() {
+    for (name, mut scenario) in scenarios().into_iter().chain(read_replica_scenarios()) {
         let started = Instant::now();
         let Faults { wipes, losses, .. } = scenario.faults;
         // Scenarios that lose a majority get no extra crashes.

@@ -46,6 +46,8 @@ fn new_clusters_are_validated() {
         (json!({ "version": "0.4.1", "server": { "heartbeatMs": 200, "electionMs": 900 } }), Some("five heartbeats")),
         (json!({ "version": "0.4.1", "tls": { "mode": "Disabled" } }), None),
         (json!({ "version": "0.4.1", "auth": "Enabled" }), None),
+        (json!({ "version": "0.4.1", "auth": "Enabled", "tls": { "clientCertificates": "Optional" } }), None),
+        (json!({ "version": "0.4.1", "tls": { "clientCertificates": "Optional" } }), Some("require `auth: Enabled`")),
         (json!({ "version": "0.4.1", "auth": "Enabled", "tls": { "mode": "Disabled" } }), Some("requires TLS")),
         (json!({ "version": "0.4.1", "auth": "Disabled", "tls": { "mode": "Disabled" } }), None),
         (json!({ "version": "0.4.1", "tls": { "hosts": ["etcd.example.com"] } }), None),
@@ -274,4 +276,18 @@ fn the_chart_definitions_are_current() {
         std::fs::read_to_string(path).unwrap() == today.concat(),
         "UPDATE_GOLDENFILES=1 cargo test -p conclave-operator resources"
     );
+}
+
+#[test]
+fn every_field_has_a_description() {
+    fn check(schema: &Value, path: &str) {
+        for (name, field) in schema["properties"].as_object().into_iter().flatten() {
+            let path = format!("{path}.{name}");
+            assert!(field["description"].is_string(), "{path} has no description");
+            check(field.get("items").unwrap_or(field), &path);
+        }
+    }
+    for definition in definitions() {
+        check(&json!(definition.spec.versions[0].schema)["openAPIV3Schema"], &definition.spec.names.kind);
+    }
 }

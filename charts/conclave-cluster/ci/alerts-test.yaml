@@ -31,6 +31,9 @@ tests:
       - {series: 'etcd_server_has_leader{namespace="trial", cluster="orders", pod="orders-1"}', values: 1x80 0x20}
       - {series: 'etcd_server_has_leader{namespace="trial", cluster="orders", pod="orders-2"}', values: 1x80 0x20}
       - {series: 'etcd_server_has_leader{namespace="trial", cluster="orders", pod="orders-3"}', values: 1x40 0x60}
+      # A read replica does not make up for a voter.
+      - {series: 'etcd_server_has_leader{namespace="trial", cluster="orders", pod="orders-5"}', values: 1x80 0x20}
+      - {series: 'etcd_server_is_learner{namespace="trial", cluster="orders", pod="orders-5"}', values: 1x100}
     alert_rule_test:
       - eval_time: 30m
         alertname: ConclaveMemberMissing

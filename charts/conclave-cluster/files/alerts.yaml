@@ -10,10 +10,11 @@ rules:
     annotations:
       summary: $namespace/$cluster has no leader and accepts no writes
       description: No member reports a leader, or no member can be scraped.
-  # Critical only if the next failure loses the quorum.
+  # Critical only if the next failure loses the quorum. Learners and read replicas do not count.
   - alert: ConclaveQuorumAtRisk
     expr: |
-      $replicas - count by (namespace, cluster) (etcd_server_has_leader{namespace="$namespace", cluster="$cluster"} == 1)
+      $replicas - count by (namespace, cluster)
+        (etcd_server_has_leader{namespace="$namespace", cluster="$cluster"} == 1 unless etcd_server_is_learner == 1)
       >= ($replicas - 1) / 2 > 0
     for: 10m
     labels: {severity: critical}
@@ -22,7 +23,8 @@ rules:
       description: 'Missing members: {{ $value }} of $replicas.'
   - alert: ConclaveMemberMissing
     expr: |
-      $replicas - count by (namespace, cluster) (etcd_server_has_leader{namespace="$namespace", cluster="$cluster"} == 1)
+      $replicas - count by (namespace, cluster)
+        (etcd_server_has_leader{namespace="$namespace", cluster="$cluster"} == 1 unless etcd_server_is_learner == 1)
       < ($replicas - 1) / 2 > 0
     for: 15m
     labels: {severity: warning}

@@ -19,6 +19,12 @@ metadata:
   {{- end }}
 spec:
   replicas: {{ .Values.replicas }}
+  {{- with .Values.readReplicas }}
+  readReplicas: {{ . }}
+  {{- end }}
+  {{- with .Values.console }}
+  console: {{ . | quote }}
+  {{- end }}
   version: {{ include "conclave-cluster.version" . | quote }}
   {{- if .Values.paused }}
   paused: true
@@ -44,6 +50,9 @@ spec:
     {{- end }}
   tls:
     mode: {{ .Values.tls.mode }}
+    {{- if eq (toString .Values.tls.clientCertificates) "Optional" }}
+    clientCertificates: Optional
+    {{- end }}
     {{- with .Values.tls.hosts }}
     hosts: {{- toYaml . | nindent 6 }}
     {{- end }}
@@ -53,7 +62,7 @@ spec:
   {{- if ne .Values.auth "Unmanaged" }}
   auth: {{ .Values.auth }}
   {{- end }}
-  {{- range $part := list "image" "server" "pod" "service" "update" "repair" "rootPasswordSecret" }}
+  {{- range $part := list "image" "server" "pod" "service" "update" "repair" "rootPasswordSecret" "discovery" "zookeeper" }}
   {{- with index $.Values $part }}
   {{ $part }}: {{- toYaml . | nindent 4 }}
   {{- end }}

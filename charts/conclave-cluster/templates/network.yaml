@@ -25,6 +25,19 @@ spec:
         - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ .Values.networkPolicy.operatorNamespace | quote }}}}
           podSelector: {matchLabels: {app.kubernetes.io/name: conclave-operator}}
         {{- with .Values.networkPolicy.clients }}{{ toYaml . | nindent 8 }}{{ end }}
+    {{- /* A rule without ports or peers would admit everything. */}}
+    {{- $clients := default list .Values.networkPolicy.clients }}
+    {{- $discovery := default dict .Values.discovery }}
+    {{- range $port, $enabled := dict "consul" $discovery.consul "xds" $discovery.xds "zookeeper" (.Values.zookeeper).enabled }}
+    {{- if and $enabled $clients }}
+    - ports: [{port: {{ $port }}}]
+      from: {{- toYaml $clients | nindent 8 }}
+    {{- end }}
+    {{- end }}
+    {{- with and $discovery.dns (concat $clients (default list .Values.networkPolicy.dnsClients)) }}
+    - ports: [{port: dns, protocol: UDP}, {port: dns-tcp}]
+      from: {{- toYaml . | nindent 8 }}
+    {{- end }}
     # Kubelets and Prometheus. This port serves no keys or values.
     - ports: [{port: metrics}]
 {{- end }}

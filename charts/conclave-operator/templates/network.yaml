@@ -18,4 +18,7 @@ spec:
     - ports: [{port: 53, protocol: UDP}, {port: 53}]
     - ports: [{port: 2379}]
       to: [{namespaceSelector: {}, podSelector: {matchExpressions: [{key: conclave.dev/cluster, operator: Exists}]}}]
+    # The progress of continuous backups.
+    - ports: [{port: 2382}]
+      to: [{namespaceSelector: {}, podSelector: {matchExpressions: [{key: conclave.dev/schedule, operator: Exists}]}}]
 {{- end }}

@@ -32,6 +32,7 @@ mod origin;
 mod retention;
 mod selection;
 
+mod progress;
 mod schedule;
 
 #[cfg(test)]
@@ -48,6 +49,7 @@ pub(crate) use inventory::{Base, Inventory};
 pub(crate) use location::Location;
 pub(crate) use manifest::Manifest;
 pub(crate) use name::Name;
+pub(crate) use progress::Progress;
 pub(crate) use retention::{KeepReason, Plan, Rules, Scope, plan, sweep};
 pub(crate) use schedule::{BackupMetrics, due, pause};
 pub(crate) use selection::LIST_HINT;

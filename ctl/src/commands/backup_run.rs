@@ -16,7 +16,9 @@ use super::{
     endpoint, serializable,
 };
 use crate::{
-    backup::{BackupMetrics, Increment, Inventory, Location, Manifest, Name, Rules, Scope, due, named, pause, sweep},
+    backup::{
+        BackupMetrics, Increment, Inventory, Location, Manifest, Name, Progress, Rules, Scope, due, named, pause, sweep,
+    },
     cli::{Schedule, SnapshotArgs},
     failure::{Failure, code},
     print::emit,
@@ -45,6 +47,7 @@ struct Run<'r> {
     schedule: &'r Schedule,
     rules: Option<Rules>,
     metrics: RefCell<BackupMetrics>,
+    progress: watch::Sender<Progress>,
     /// The chain being written.
     chain: watch::Sender<Option<String>>,
     /// The full backup that new increments build on.
@@ -79,6 +82,7 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     check(snapshot_args, schedule)?;
     let mut stop = Stop::new()?;
+    let progress = Progress::publish().await?;
     // Credentials that cannot list are enough for full backups; the first one is then due at once.
     let inventory = Inventory::read(location).await;
     let inventory = inventory.inspect_err(|reason| log(&format!("cannot list existing backups: {}", line(reason))));
@@ -100,6 +104,7 @@ pub(super) async fn run(
         schedule,
         rules,
         metrics: RefCell::default(),
+        progress,
         chain: watch::Sender::new(None),
         base: RefCell::default(),
         base_lost: watch::Sender::new(false),
@@ -108,6 +113,10 @@ pub(super) async fn run(
     let Some(every) = schedule.increments_every else { return run.backups(found, &mut stop).await };
     let end = end.flatten();
     run.chain.send_replace(end.map(|end| end.chain()));
+    run.progress.send_modify(|progress| progress.end = end);
+    if let Some(backup) = &found {
+        run.publish_base(backup).await;
+    }
     let mut shipper = Shipper::new(session, location, end);
     run.ship(&mut shipper).await?;
     let increments = async {
@@ -178,10 +187,28 @@ impl Run<'_> {
             log("no member's log continues from the last increment; starting a new chain with a full backup");
         }
         self.set_status(|metrics| metrics.shipped = shipper.end.map(|end| end.time));
+        self.progress.send_modify(|progress| {
+            progress.current_at = shipper.end.map(|end| end.time);
+            let position = |end: Increment| (end.chain(), end.last);
+            if progress.end.map(position) != shipper.end.map(position) {
+                progress.end = shipper.end;
+            }
+        });
         if shipper.end.map(|end| end.last) != before {
             self.check_base().await;
         }
         Ok(())
+    }
+
+    /// Publishes the oldest backup in the chain of `newest`, or `newest` itself if the location cannot be listed.
+    async fn publish_base(&self, newest: &Manifest) {
+        if self.progress.is_closed() {
+            return;
+        }
+        let inventory = Inventory::read(self.location).await;
+        let mut backups = inventory.iter().flat_map(Inventory::bases).map(|base| &base.backup);
+        let oldest = backups.find(|backup| backup.chain == newest.chain).unwrap_or(newest);
+        self.progress.send_modify(|progress| progress.base = Some(oldest.clone()));
     }
 
     /// Requests a full backup if the one that the increments need is gone, for example through a lifecycle rule.
@@ -192,6 +219,7 @@ impl Run<'_> {
         if is_lost && self.base.borrow_mut().take_if(|current| *current == base).is_some() {
             log(&format!("the base of the increments is missing or damaged; taking a full backup to replace {base}"));
             self.base_lost.send_replace(true);
+            self.progress.send_modify(|progress| progress.base = None);
         }
     }
 
@@ -216,6 +244,7 @@ impl Run<'_> {
                         .filter(|before| chain.is_some() && before.chain == chain);
                     self.clear(before.as_ref().unwrap_or(&created.manifest), Scope::HistoryOf(&created.manifest.name))
                         .await;
+                    self.publish_base(&created.manifest).await;
                 }
                 Err(failure) if failure.code == code::INTERRUPTED && stop.was_called() => {
                     log(&line(&failure));

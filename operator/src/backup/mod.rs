@@ -12,7 +12,9 @@
 //! first Pod.
 
 mod attempt;
+mod progress;
 mod times;
 
 pub use attempt::{BackupAction, Next, next};
+pub use progress::BackupProgress;
 pub use times::{Times, surplus};

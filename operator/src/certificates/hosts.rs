@@ -10,8 +10,9 @@ use crate::{manifest::Names, resource::ConclaveCluster};
 pub(super) fn hosts(cluster: &ConclaveCluster, domain: &str) -> BTreeSet<String> {
     let (service, peers) = (cluster.name_any(), Names::of(cluster).peers());
     let namespace = cluster.namespace().unwrap_or_default();
-    let mut hosts = BTreeSet::from([service.clone(), peers.clone()]);
-    for name in [service, format!("*.{peers}"), peers] {
+    let mut hosts = BTreeSet::from([service, peers.clone()]);
+    hosts.extend((cluster.spec.read_replicas > 0).then(|| Names::of(cluster).read_service()));
+    for name in hosts.clone().into_iter().chain([format!("*.{peers}")]) {
         hosts.extend(["", ".svc", &format!(".svc.{domain}")].map(|end| format!("{name}.{namespace}{end}")));
     }
     hosts.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));

@@ -1,6 +1,6 @@
 //! Reconciles users' permissions and reports each user's status.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::StreamExt;
 use k8s_openapi::{apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp};
@@ -25,7 +25,7 @@ use super::{
 use crate::{
     access::{DesiredAccess, ROOT, UserState, changes},
     certificates::credentials,
-    manifest::Names,
+    manifest::{Names, has_optional_client_certificates},
     members::{LeaderView, admit, permissions},
     plan::{ClusterId, Stage},
     report,
@@ -34,6 +34,8 @@ use crate::{
 
 /// Interval between checks for manual changes. A check costs one request per user and role.
 const RECHECK_INTERVAL_S: u64 = 600;
+/// Interval between checks that the cluster of a user still exists. They read only the cache.
+const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The auth state last applied to a cluster. It is rechecked periodically and when the desired state changes.
 #[derive(Clone)]
@@ -91,7 +93,10 @@ impl Operator {
         failures: &mut BTreeMap<String, String>,
     ) -> Result<bool, ReconcileError> {
         let (cluster, now_s) = (&observation.objects.cluster, observation.observed.now_s);
-        let desired = DesiredAccess::by(cluster.spec.auth, &observation.objects.users);
+        // Until the rollout has replaced such Pods, disabling authentication would open them to every client.
+        let is_exposed = observation.objects.pods.iter().any(has_optional_client_certificates);
+        let auth = if is_exposed { Auth::Enabled } else { cluster.spec.auth };
+        let desired = DesiredAccess::by(auth, &observation.objects.users);
         let declared = Passwords::declared(&observation.objects);
         admitted.take_if(|last| last.cluster != leader_view.cluster || now_s >= last.until_s);
         if let Some(last) =
@@ -162,5 +167,5 @@ async fn reconcile(user: Arc<ConclaveUser>, context: Arc<(Client, Store<Cluster>
     if clusters.get(&cluster).is_none() && user.metadata.deletion_timestamp.is_none() {
         write_status(client, &user, &UserState::NoCluster, None).await?;
     }
-    Ok(Action::await_change())
+    Ok(Action::requeue(CLUSTER_POLL_INTERVAL))
 }

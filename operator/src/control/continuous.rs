@@ -1,20 +1,25 @@
 //! Keeps the Pod of a continuous backup running. Its name is fixed, so two never run at once.
 
+use std::net::SocketAddr;
+
 use k8s_openapi::api::core::v1::Pod;
 use kube::{
     Api, ResourceExt,
     api::{DeleteParams, ListParams, PostParams, Preconditions},
 };
 
-use super::{backups::Backups, error::ReconcileError, ownership::explain, schedules::Report};
+use super::{backups::Backups, error::ReconcileError, now_s, ownership::explain, schedules::Report};
 use crate::{
-    manifest::{self, APPLIED, SCHEDULE, is_terminal},
+    backup::BackupProgress,
+    manifest::{self, APPLIED, BACKUP_STATUS_PORT, SCHEDULE, is_terminal},
     report::{Readiness, is_ready, problem, termination_messages},
-    resource::ConclaveBackupSchedule,
+    resource::{ConclaveBackupSchedule, Continuous, seconds},
 };
 
 const STARTING_POLL_S: u64 = 3;
 const RUNNING_POLL_S: u64 = 15;
+/// After this time, a Pod whose status port does not respond is assumed to have an older image or to be firewalled.
+const STATUS_GRACE_S: u64 = 30;
 
 /// Returns None if the schedule is suspended or not continuous, and has no Pod left.
 pub(super) async fn reconcile(
@@ -33,22 +38,18 @@ pub(super) async fn reconcile(
     if let Some(pod) = pods.iter().find(|pod| pod.annotations().contains_key(APPLIED)) {
         let is_current =
             desired.is_some_and(|desired| desired.annotations().get(APPLIED) == pod.annotations().get(APPLIED));
-        if !is_current || is_terminal(pod) || pod.metadata.deletion_timestamp.is_some() {
+        let usable = is_current && !is_terminal(pod) && pod.metadata.deletion_timestamp.is_none();
+        let Some(intervals) = intervals.filter(|_| usable) else {
             let only = Preconditions { uid: pod.uid(), resource_version: None };
             api.delete(&pod.name_any(), &DeleteParams::default().preconditions(only)).await?;
             return pending("waiting for the old backup Pod to be deleted");
-        }
+        };
         if !is_ready(pod) {
             return pending(
                 termination_messages(&pods).or_else(|| problem(pod)).as_deref().unwrap_or("the backup Pod is starting"),
             );
         }
-        return Ok(Some(Report::new(
-            Readiness::Ready,
-            "Continuous",
-            format!("Pod {} is running", pod.name_any()),
-            RUNNING_POLL_S,
-        )));
+        return Ok(Some(report_running(pod, intervals).await));
     }
     if intervals.is_none() {
         return Ok(None);
@@ -72,4 +73,28 @@ pub(super) async fn reconcile(
         .await;
     explain(&backups.client, &pod, SCHEDULE, created).await?;
     pending("the backup Pod is starting")
+}
+
+/// Reports what a running Pod has stored. It keeps running while its increments fail, so its readiness is not enough.
+async fn report_running(pod: &Pod, intervals: Continuous) -> Report {
+    let pending = |message| Report::new(Readiness::Reconciling, "Pending", message, STARTING_POLL_S);
+    let ready = |detail| {
+        Report::new(Readiness::Ready, "Continuous", format!("Pod {} {detail}", pod.name_any()), RUNNING_POLL_S)
+    };
+    let status = pod.status.as_ref();
+    let progress = match status.and_then(|status| status.pod_ip.as_deref()?.parse().ok()) {
+        Some(ip) => BackupProgress::query(SocketAddr::new(ip, BACKUP_STATUS_PORT)).await,
+        None => None,
+    };
+    let Some(progress) = progress else {
+        let conditions = status.and_then(|status| status.conditions.as_deref()).unwrap_or_default();
+        let mut changes = conditions.iter().filter_map(|one| one.last_transition_time.as_ref());
+        if changes.any(|changed| now_s() < seconds(changed) + STATUS_GRACE_S) {
+            return pending("the backup Pod is starting".to_owned());
+        }
+        return ready("is running, but does not report its progress");
+    };
+    let mut report = progress.problem(intervals, now_s()).map_or_else(|| ready("is storing increments"), pending);
+    report.restorable = progress.restorable;
+    report
 }

@@ -9,13 +9,13 @@ use k8s_openapi::{
     jiff::Timestamp,
 };
 use kube::{Api, Client, api::PostParams};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// The lease expires if it is not renewed for this long.
 const LEASE_DURATION: Duration = Duration::from_secs(15);
 /// A leader that cannot renew for this long stops, before another operator can take over.
 const RENEW_DEADLINE: Duration = Duration::from_secs(10);
-const RENEWS: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
 pub struct Lease {
@@ -25,6 +25,8 @@ pub struct Lease {
     /// The last observed record and when it first appeared. The record's own timestamps come from another clock and are
     /// not trusted.
     seen: Option<(LeaseSpec, Instant)>,
+    /// When the last successful attempt to hold the lease started.
+    renewed_at: Instant,
 }
 
 /// Another operator may have become the leader.
@@ -37,7 +39,7 @@ impl Lease {
     #[must_use]
     pub fn new(client: &Client, namespace: &str, name: &str, identity: &str) -> Self {
         let api = Api::namespaced(client.clone(), namespace);
-        Self { api, name: name.to_owned(), identity: identity.to_owned(), seen: None }
+        Self { api, name: name.to_owned(), identity: identity.to_owned(), seen: None, renewed_at: Instant::now() }
     }
 
     /// Waits until this process is the leader.
@@ -61,18 +63,20 @@ impl Lease {
 
     /// Renews the lease until it is lost or renewal has failed for too long.
     pub async fn keep(&mut self) -> Lost {
-        let mut renewed = Instant::now();
-        while renewed.elapsed() < RENEW_DEADLINE {
-            sleep(RENEWS).await;
-            let started = Instant::now();
-            match tokio::time::timeout(RENEWS, self.hold()).await {
-                Ok(Ok(true)) => renewed = started,
-                Ok(Ok(false)) => break,
+        while let Ok(true) = timeout_at(self.renewed_at + RENEW_DEADLINE, self.renew()).await {}
+        Lost
+    }
+
+    /// Retries until the lease is renewed. Returns false if another process holds it.
+    async fn renew(&mut self) -> bool {
+        loop {
+            sleep(RETRY_PERIOD).await;
+            match timeout(REQUEST_TIMEOUT, self.hold()).await {
+                Ok(Ok(held)) => return held,
                 Ok(Err(error)) => tracing::warn!(%error, "cannot renew the lease"),
                 Err(_) => tracing::warn!("cannot renew the lease: timed out"),
             }
         }
-        Lost
     }
 
     /// Releases the lease, so that the next leader need not wait for it to expire.
@@ -86,12 +90,16 @@ impl Lease {
         }
     }
 
-    /// Acquires or renews the lease, unless another process holds it.
+    /// Acquires or renews the lease, unless another process holds it. A write conflict is an error to retry: the other
+    /// writer may be an earlier attempt of this process that timed out.
     async fn hold(&mut self) -> Result<bool, kube::Error> {
+        let started = Instant::now();
         let Some(mut record) = self.api.get_opt(&self.name).await? else {
             let metadata = ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() };
             let record = Record { metadata, spec: Some(self.renewed(&LeaseSpec::default())) };
-            return won(self.api.create(&PostParams::default(), &record).await);
+            self.api.create(&PostParams::default(), &record).await?;
+            self.renewed_at = started;
+            return Ok(true);
         };
         let spec = record.spec.unwrap_or_default();
         if self.seen.as_ref().is_none_or(|(observed, _)| *observed != spec) {
@@ -103,7 +111,9 @@ impl Lease {
             return Ok(false);
         }
         record.spec = Some(self.renewed(&spec));
-        won(self.api.replace(&self.name, &PostParams::default(), &record).await)
+        self.api.replace(&self.name, &PostParams::default(), &record).await?;
+        self.renewed_at = started;
+        Ok(true)
     }
 
     fn renewed(&self, old: &LeaseSpec) -> LeaseSpec {
@@ -117,14 +127,5 @@ impl Lease {
             renew_time: now,
             ..LeaseSpec::default()
         }
-    }
-}
-
-/// Returns whether the write won against concurrent writers.
-fn won(written: Result<Record, kube::Error>) -> Result<bool, kube::Error> {
-    match written {
-        Ok(_) => Ok(true),
-        Err(kube::Error::Api(status)) if status.is_conflict() || status.is_already_exists() => Ok(false),
-        Err(error) => Err(error),
     }
 }

@@ -64,8 +64,8 @@ use platform::Platform;
 
 /// Maximum number of concurrent reconciliations. They mostly wait for members.
 const CONCURRENCY: u16 = 16;
-/// Maximum back-off after repeated failures.
-const MAX_PAUSE: Duration = Duration::from_secs(120);
+/// Maximum back-off after repeated failures. It also bounds how long a lost member or an alarm goes unnoticed meanwhile.
+const MAX_PAUSE: Duration = Duration::from_secs(15);
 
 /// Retry delay when clusters cannot be listed.
 const LIST_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -85,7 +85,10 @@ impl Operator {
         }
         let retry_soon = outcome.failures.iter().any(ReconcileError::is_stale);
         outcome.failures.retain(|failure| !failure.is_stale());
-        self.report(&observation, &plan, &outcome).await?;
+        match self.report(&observation, &plan, &outcome).await {
+            Err(error) if error.is_stale() => return Ok(Some(AFTER_A_STEP)),
+            reported => reported?,
+        }
         match outcome.step {
             // No watch reports when the other object is deleted, so keep polling.
             Some(ReconcileError::NameConflict { .. }) => return Ok(Some(IDLE_INTERVAL)),
@@ -212,6 +215,7 @@ fn step_name(step: &Step) -> &'static str {
         Step::ResizePod { .. } => "PodResized",
         Step::DeletePod { .. } => "PodDeleted",
         Step::AddLearner { .. } => "LearnerAdded",
+        Step::AddReadReplica { .. } => "ReadReplicaAdded",
         Step::Promote { .. } => "MemberPromoted",
         Step::Replace { .. } => "MemberReplaced",
         Step::RemoveMember { .. } => "MemberRemoved",

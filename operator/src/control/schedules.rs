@@ -20,7 +20,7 @@ use crate::{
     backup::{Times, surplus},
     manifest::{SCHEDULE, scheduled},
     report::{ConditionState, Readiness, condition},
-    resource::{ConclaveBackup, ConclaveBackupSchedule, ScheduleStatus, seconds, time},
+    resource::{ConclaveBackup, ConclaveBackupSchedule, Restorable, ScheduleStatus, seconds, time},
 };
 
 const RETRY_S: u64 = 10;
@@ -33,11 +33,12 @@ pub(super) struct Report {
     reason: &'static str,
     message: String,
     requeue_s: u64,
+    pub(super) restorable: Option<Restorable>,
 }
 
 impl Report {
     pub(super) fn new(state: Readiness, reason: &'static str, message: impl Into<String>, requeue_s: u64) -> Self {
-        Self { state, reason, message: message.into(), requeue_s }
+        Self { state, reason, message: message.into(), requeue_s, restorable: None }
     }
 }
 
@@ -47,17 +48,18 @@ pub(super) async fn reconcile(backups: &Backups, schedule: &ConclaveBackupSchedu
     }
     let old = schedule.status.clone().unwrap_or_default();
     let mut last_time = old.last_time.clone();
-    let Report { state, reason, message, requeue_s } = match advance(backups, schedule, &mut last_time).await {
-        Err(error) if !error.is_stale() => {
-            Report::new(Readiness::Reconciling, "ReconcileFailed", error.to_string(), RETRY_S)
-        }
-        report => report?,
-    };
+    let Report { state, reason, message, requeue_s, restorable } =
+        match advance(backups, schedule, &mut last_time).await {
+            Err(error) if !error.is_stale() => {
+                Report::new(Readiness::Reconciling, "ReconcileFailed", error.to_string(), RETRY_S)
+            }
+            report => report?,
+        };
     let (generation, now) = (schedule.metadata.generation, Time(Timestamp::now()));
     let scheduled = ConditionState::new(state == Readiness::Ready, reason, &message);
     let mut conditions = vec![condition("Scheduled", scheduled, &old.conditions, generation, &now)];
     conditions.extend(state.conditions(reason, &message, &old.conditions, generation, &now));
-    let new = ScheduleStatus { last_time, conditions, observed_generation: generation };
+    let new = ScheduleStatus { last_time, conditions, observed_generation: generation, restorable };
     if new != old {
         update_status(&backups.client, schedule, &new).await?;
     }

@@ -88,19 +88,19 @@ impl Operator {
         if *new == old {
             return Ok(());
         }
+        let mut status = serde_json::to_value(new).unwrap_or_default();
+        // A field that is left out of a merge patch would keep its old value.
+        for field in ["leader", "replicas", "readReplicas", "ready"] {
+            status.as_object_mut().map(|status| status.entry(field).or_insert(Value::Null));
+        }
+        // Without the version, a recreated resource could be reported with the `Ready` of its predecessor.
+        let change = json!({ "metadata": { "resourceVersion": meta.resource_version }, "status": status });
+        self.untyped(meta).patch_status(name, &PatchParams::default(), &Patch::Merge(change)).await?;
         for problem in problems {
             if !old.conditions.iter().any(|old| old.message.contains(&problem.message)) {
                 self.publish(meta, EventType::Warning, &problem.reason, &problem.message).await;
             }
         }
-        let mut status = serde_json::to_value(new).unwrap_or_default();
-        // A field that is left out of a merge patch would keep its old value.
-        for field in ["leader", "replicas", "ready"] {
-            status.as_object_mut().map(|status| status.entry(field).or_insert(Value::Null));
-        }
-        self.untyped(meta)
-            .patch_status(name, &PatchParams::default(), &Patch::Merge(json!({ "status": status })))
-            .await?;
         Ok(())
     }
 

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     certificates::credentials,
-    manifest::{self, CLUSTER, Names, PEER_URL, Start},
+    manifest::{self, CLUSTER, Names, PEER_URL, READ_REPLICA, Start},
     members::{Change, change},
     observe::{CLUSTER_ID, MEMBER, RETAINED_LABEL},
     plan::{Kind, Mode, Operation, Serial, Stage, Stamp, Step},
@@ -41,8 +41,9 @@ impl Observation {
                 recorded.status.get_or_insert_default().progress = Some(Progress::of(status));
                 clusters.replace_status(&cluster.name_any(), &create, &recorded).await?;
             }
-            Step::CreateDisk { serial, bytes } => {
-                let claim = manifest::disk(cluster, serial, bytes);
+            Step::CreateDisk { serial, bytes, read_replica } => {
+                let mut claim = manifest::disk(cluster, serial, bytes);
+                claim.labels_mut().extend(read_replica.then(|| (READ_REPLICA.to_owned(), "true".to_owned())));
                 explain(client, &claim, CLUSTER, claims.create(&create, &claim).await).await?;
             }
             Step::MarkDisk { serial, cluster, member } => {
@@ -75,6 +76,9 @@ impl Observation {
             }
             Step::AddLearner { serial } => {
                 self.change_cluster(Change::AddLearner { peer_url: names.peer_url(serial) }).await?;
+            }
+            Step::AddReadReplica { serial } => {
+                self.change_cluster(Change::AddReadReplica { peer_url: names.peer_url(serial) }).await?;
             }
             Step::Promote { member } => self.change_cluster(Change::Promote(member)).await?,
             Step::Replace { old, new } => self.change_cluster(Change::Replace { old, new }).await?,
@@ -141,7 +145,9 @@ impl Observation {
         params: &PostParams,
     ) -> Result<(), ReconcileError> {
         let cluster = &self.objects.cluster;
-        let pod = manifest::pod(cluster, serial, &self.start(serial, mode)?);
+        let is_replica = self.observed.disks.get(&serial).is_some_and(|disk| disk.read_replica);
+        let build = if is_replica { manifest::read_replica_pod } else { manifest::pod };
+        let pod = build(cluster, serial, &self.start(serial, mode)?);
         let created =
             platform.create_pod(client, cluster, pod.clone(), cluster.spec.pod.resources.is_none(), params).await;
         explain(client, &pod, CLUSTER, created).await

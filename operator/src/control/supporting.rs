@@ -2,10 +2,7 @@
 
 use std::fmt::Debug;
 
-use k8s_openapi::{
-    NamespaceResourceScope,
-    api::{core::v1::Pod, policy::v1::PodDisruptionBudget},
-};
+use k8s_openapi::{NamespaceResourceScope, api::core::v1::Pod};
 use kube::{
     Api, Client, Resource, ResourceExt,
     api::{DeleteParams, Patch, PatchParams, Preconditions},
@@ -17,7 +14,7 @@ use serde_json::{Value, json};
 use super::{Operator, error::ReconcileError, observation::Observation, ownership};
 use crate::{
     manifest::{self, APPLIED, Names},
-    plan::{Observed, min_available},
+    plan::min_available,
     resource::ConclaveCluster,
 };
 
@@ -28,29 +25,18 @@ impl Operator {
     /// Returns the failures. One failure does not keep the other objects from being updated.
     pub(super) async fn apply_supporting_objects(&self, observation: &Observation) -> Vec<ReconcileError> {
         let cluster = &observation.objects.cluster;
+        let (client, services, names) = (&self.client, &self.caches.services, Names::of(cluster));
+        let budget = min_available(&observation.observed)
+            .map(|remaining| manifest::budget(cluster, i32::try_from(remaining).unwrap_or(i32::MAX)));
         let results = [
-            apply(&self.client, cluster, &self.caches.services, manifest::peers(cluster)).await,
-            apply(&self.client, cluster, &self.caches.services, manifest::clients(cluster)).await,
-            self.update_budget(cluster, &observation.observed).await,
+            apply(client, cluster, services, manifest::peers(cluster)).await,
+            apply(client, cluster, services, manifest::clients(cluster)).await,
+            apply_or_delete(client, cluster, services, &names.read_service(), manifest::read_service(cluster)).await,
+            apply_or_delete(client, cluster, services, &names.dns_service(), manifest::dns(cluster)).await,
+            apply_or_delete(client, cluster, &self.caches.budgets, &cluster.name_any(), budget).await,
             self.adopt_pods(observation).await,
         ];
         results.into_iter().filter_map(Result::err).collect()
-    }
-
-    async fn update_budget(&self, cluster: &ConclaveCluster, observed: &Observed) -> Result<(), ReconcileError> {
-        let budgets = &self.caches.budgets;
-        if let Some(remaining) = min_available(observed) {
-            let budget = manifest::budget(cluster, i32::try_from(remaining).unwrap_or(i32::MAX));
-            return apply(&self.client, cluster, budgets, budget).await;
-        }
-        let namespace = cluster.namespace().unwrap_or_default();
-        let budget = budgets.get(&ObjectRef::new(&cluster.name_any()).within(&namespace));
-        if let Some(budget) = budget.filter(|budget| Names::of(cluster).owns(&budget.metadata)) {
-            let api: Api<PodDisruptionBudget> = Api::namespaced(self.client.clone(), &namespace);
-            let only = Preconditions { uid: budget.uid(), resource_version: None };
-            api.delete(&cluster.name_any(), &DeleteParams::default().preconditions(only)).await?;
-        }
-        Ok(())
     }
 
     /// Member Pods that were orphaned or restored have no owner, and would keep running after the cluster is deleted.
@@ -72,6 +58,31 @@ impl Operator {
         }
         Ok(())
     }
+}
+
+/// Applies an optional object, or deletes the cluster's object called `name` if none is desired.
+async fn apply_or_delete<K>(
+    client: &Client,
+    cluster: &ConclaveCluster,
+    cache: &Store<K>,
+    name: &str,
+    desired: Option<K>,
+) -> Result<(), ReconcileError>
+where
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+    K: Clone + Debug + Serialize + DeserializeOwned + 'static,
+{
+    if let Some(desired) = desired {
+        return apply(client, cluster, cache, desired).await;
+    }
+    let namespace = cluster.namespace().unwrap_or_default();
+    let existing = cache.get(&ObjectRef::new(name).within(&namespace));
+    let Some(uid) = existing.filter(|object| Names::of(cluster).owns(object.meta())).map(|object| object.uid()) else {
+        return Ok(());
+    };
+    let only = DeleteParams::default().preconditions(Preconditions { uid, resource_version: None });
+    Api::<K>::namespaced(client.clone(), &namespace).delete(name, &only).await?;
+    Ok(())
 }
 
 /// Creates or updates an object of the cluster. Writes nothing if it is up to date or belongs to something else.

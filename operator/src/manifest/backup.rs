@@ -13,9 +13,10 @@ use kube::{Resource, ResourceExt};
 use serde_json::json;
 
 use super::{
-    APPLIED, CLIENT_PORT, hash, inherit,
+    APPLIED, BACKUP_STATUS_PORT, CLIENT_PORT, hash, inherit,
     labels::{Names, owned_by},
     pod::{DATA_DIR, any, data_mount, image},
+    pod_resources,
     secret::{CERTIFICATE, KEY, TRUSTED},
     security::restricted,
 };
@@ -183,8 +184,10 @@ pub fn continuous(cluster: &ConclaveCluster, schedule: &ConclaveBackupSchedule, 
     flags.push(format!("--increments-every={}s", intervals.increment_every_seconds));
     let command: Vec<_> = ["backup", "run", "--verify"].into_iter().chain(flags.iter().map(String::as_str)).collect();
     let resources = Some(inherit::resources(cluster, &schedule.spec.pod));
+    let (name, value) = ("CONCLAVE_BACKUP_STATUS_PORT".to_owned(), Some(BACKUP_STATUS_PORT.to_string()));
+    let env = Some(vec![EnvVar { name, value, ..EnvVar::default() }]);
     let spec = PodSpec {
-        containers: vec![conclavectl(cluster, STORE, &command, &[&from, &to], resources)],
+        containers: vec![Container { env, ..conclavectl(cluster, STORE, &command, &[&from, &to], resources) }],
         volumes: Some([from.volumes, to.volumes].concat()),
         restart_policy: Some("Always".to_owned()),
         ..any(cluster)
@@ -269,7 +272,7 @@ pub(super) fn restore_first(
     let command =
         ["backup", "restore"].into_iter().chain(description.backup.as_deref()).chain(flags.iter().map(String::as_str));
     let command: Vec<_> = command.collect();
-    let restore = conclavectl(cluster, RESTORE, &command, &[&data, &from], cluster.spec.pod.resources.clone());
+    let restore = conclavectl(cluster, RESTORE, &command, &[&data, &from], Some(pod_resources::resources(cluster)));
     pod.init_containers.get_or_insert_default().push(restore);
     pod.volumes.get_or_insert_default().extend(from.volumes);
 }

@@ -15,8 +15,10 @@ use crate::{
 pub const CLUSTER: &str = "conclave.dev/cluster";
 /// Label: the member's serial number.
 const SERIAL: &str = "conclave.dev/serial";
-/// Label on Pods that may receive client traffic once ready.
-const SERVES: &str = "conclave.dev/serves";
+/// Label on the Pods that the client Service and the disruption budget select.
+pub(super) const SERVES: &str = "conclave.dev/serves";
+/// Label on the Pods and claims of read replicas.
+pub const READ_REPLICA: &str = "conclave.dev/read-replica";
 
 /// The names of one cluster's objects.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +47,18 @@ impl<'c> Names<'c> {
     #[must_use]
     pub fn peers(self) -> String {
         format!("{}-peers", self.0.name_any())
+    }
+
+    /// Returns the name of the Service that selects the read replicas.
+    #[must_use]
+    pub fn read_service(self) -> String {
+        format!("{}-read", self.0.name_any())
+    }
+
+    /// Returns the name of the Service for DNS queries.
+    #[must_use]
+    pub fn dns_service(self) -> String {
+        format!("{}-dns", self.0.name_any())
     }
 
     /// Returns a member's host name. It omits the cluster domain, which can differ between Pods.
@@ -131,9 +145,10 @@ impl<'c> Names<'c> {
         labels.join(",")
     }
 
-    pub(super) fn serving_selector(self) -> BTreeMap<String, String> {
+    /// Selects the Pods that have the label `role`: [`SERVES`] or [`READ_REPLICA`].
+    pub(super) fn role_selector(self, role: &str) -> BTreeMap<String, String> {
         let mut labels = self.selector();
-        labels.insert(SERVES.to_owned(), "true".to_owned());
+        labels.insert(role.to_owned(), "true".to_owned());
         labels
     }
 
@@ -200,10 +215,6 @@ pub(super) fn add_labels(meta: &mut ObjectMeta, labels: &BTreeMap<String, String
 
 pub(super) fn set_serial(meta: &mut ObjectMeta, serial: Serial) {
     meta.labels.get_or_insert_default().insert(SERIAL.to_owned(), serial.0.to_string());
-}
-
-pub(super) fn set_serves(meta: &mut ObjectMeta) {
-    meta.labels.get_or_insert_default().insert(SERVES.to_owned(), "true".to_owned());
 }
 
 /// Returns the member that a Pod or disk belongs to.

@@ -8,10 +8,12 @@
 //! - Client traffic never reaches a Pod that may bootstrap a cluster.
 
 mod backup;
+mod front_ends;
 mod inherit;
 mod labels;
 mod pod;
 mod pod_resources;
+mod ports;
 mod secret;
 mod security;
 mod service;
@@ -20,13 +22,13 @@ mod storage;
 pub use backup::{BACKUP, SCHEDULE, attempt_of, backup, continuous, scheduled};
 pub(crate) use backup::{PRUNE, RESTORE, STORE};
 pub(crate) use labels::owned_by;
-pub use labels::{CLUSTER, Names, cluster_of, serial_of};
-pub use pod::{Start, mode_of, pod, template, template_of};
-pub(crate) use pod::{is_terminal, last_end};
+pub use labels::{CLUSTER, Names, READ_REPLICA, cluster_of, serial_of};
+pub use pod::{Start, mode_of, pod, read_replica_pod, template, template_of};
+pub(crate) use pod::{has_optional_client_certificates, is_terminal, last_end};
 pub use pod_resources::{pod_resources_hash, resize, resized, resources_hash};
 pub use secret::{CERTIFICATE, KEY, TRUSTED, secret, secret_of};
 pub use security::omit_default_ids;
-pub use service::{budget, clients, peers};
+pub use service::{budget, clients, dns, peers, read_service};
 pub use storage::{PEER_URL, disk, disk_bytes};
 
 use ring::digest::{SHA256, digest};
@@ -36,6 +38,8 @@ use serde_json::Value;
 pub const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 const METRICS_PORT: u16 = 2381;
+/// The port on which the Pod of a continuous backup reports its progress.
+pub(crate) const BACKUP_STATUS_PORT: u16 = 2382;
 
 /// Annotation: hash of the object as the operator last wanted it.
 pub(crate) const APPLIED: &str = "conclave.dev/applied";

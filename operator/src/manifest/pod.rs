@@ -3,9 +3,9 @@
 
 use k8s_openapi::{
     api::core::v1::{
-        Container, ContainerPort, ContainerStateTerminated, ContainerStatus, EmptyDirVolumeSource, EnvVar,
-        HTTPGetAction, PersistentVolumeClaimVolumeSource, Pod, PodSpec, Probe, SecretVolumeSource,
-        TopologySpreadConstraint, Volume, VolumeMount,
+        Container, ContainerStateTerminated, ContainerStatus, EmptyDirVolumeSource, EnvVar, HTTPGetAction,
+        PersistentVolumeClaimVolumeSource, Pod, PodSpec, Probe, SecretVolumeSource, TopologySpreadConstraint, Volume,
+        VolumeMount,
     },
     apimachinery::pkg::util::intstr::IntOrString,
 };
@@ -15,15 +15,16 @@ use serde_json::json;
 use super::{
     CLIENT_PORT, METRICS_PORT, PEER_PORT,
     backup::restore_first,
-    hash,
-    labels::{Names, matching, set_serial, set_serves},
+    front_ends, hash,
+    labels::{Names, READ_REPLICA, SERVES, matching, set_serial},
     pod_resources::{resources, set_resources_hash},
+    ports::{CLIENT, METRICS, PEER, Port},
     secret::{CERTIFICATE, KEY, TRUSTED},
     security::{pod_context, restricted, share_secrets},
 };
 use crate::{
     plan::{ClusterId, MemberId, Mode, Serial},
-    resource::{ConclaveCluster, PodSpecPart, PullPolicy},
+    resource::{ClientCertificates, ConclaveCluster, PodSpecPart, PullPolicy},
 };
 
 /// The release image. Its tag is the cluster's version.
@@ -43,6 +44,7 @@ pub(super) const DATA_DIR: &str = "/var/lib/conclave/member";
 pub(super) const CERTIFICATES: &str = "certificates";
 /// Mounted as a whole directory, so that the kubelet updates the files while the server runs.
 const CERTIFICATES_DIR: &str = "/etc/conclave/tls";
+const CLIENT_CERT_OPTIONAL: &str = "--client-cert-optional=true";
 
 /// A start [`Mode`] with its parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,7 +71,9 @@ pub enum Start {
 pub fn template(cluster: &ConclaveCluster) -> u64 {
     let spec = &cluster.spec;
     let pod = PodSpecPart { resources: None, ..spec.pod.clone() };
-    hash(&json!([FORM, spec.version, spec.image, spec.server, pod]))
+    let mut inputs = vec![json!(FORM), json!(spec.version), json!(spec.image), json!(spec.server), json!(pod)];
+    inputs.extend(feature_arguments(cluster).into_iter().map(Into::into));
+    hash(&inputs.into())
 }
 
 /// Returns a Pod's template hash. `None` means that the annotation was removed, and the Pod counts as outdated.
@@ -108,19 +112,38 @@ pub(crate) fn last_end(container: &ContainerStatus) -> Option<&ContainerStateTer
     [&container.state, &container.last_state].into_iter().find_map(|state| state.as_ref()?.terminated.as_ref())
 }
 
-/// The Pod of a member.
+/// Whether the Pod's server accepts clients without a certificate.
+pub(crate) fn has_optional_client_certificates(pod: &Pod) -> bool {
+    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    containers
+        .filter_map(|container| container.args.as_ref())
+        .flatten()
+        .any(|argument| argument == CLIENT_CERT_OPTIONAL)
+}
+
+/// The Pod of a member that votes or will vote.
 #[must_use]
 pub fn pod(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Pod {
+    pod_with_role(cluster, serial, start, SERVES)
+}
+
+/// The Pod of a read replica. Neither the client Service nor the disruption budget selects it.
+#[must_use]
+pub fn read_replica_pod(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Pod {
+    pod_with_role(cluster, serial, start, READ_REPLICA)
+}
+
+fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role: &str) -> Pod {
     let names = Names::of(cluster);
     let requested = &cluster.spec.pod;
     let mut metadata = names.owned(names.member(serial));
-    metadata.labels.get_or_insert_default().extend(requested.labels.clone());
-    // Apply the operator's labels last, so that a user label cannot detach the Pod from its cluster.
-    metadata.labels.get_or_insert_default().extend(names.selector());
+    let labels = metadata.labels.get_or_insert_default();
+    labels.extend(requested.labels.clone());
+    // A user label can neither detach the Pod from its cluster nor give it a role.
+    labels.retain(|name, _| name != SERVES && name != READ_REPLICA);
+    let serves = matches!(start, Start::Join { .. } | Start::Resume { .. });
+    labels.extend(if serves { names.role_selector(role) } else { names.selector() });
     set_serial(&mut metadata, serial);
-    if matches!(start, Start::Join { .. } | Start::Resume { .. }) {
-        set_serves(&mut metadata);
-    }
     let mut annotations = requested.annotations.clone();
     annotations.insert(TEMPLATE.to_owned(), format!("{:016x}", template(cluster)));
     metadata.annotations = Some(annotations);
@@ -134,12 +157,12 @@ pub fn pod(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Pod {
         termination_grace_period_seconds: Some(GRACE_S),
         affinity: requested.affinity.clone(),
         topology_spread_constraints: Some(
-            requested.topology_spread_constraints.clone().unwrap_or_else(|| spread(names)),
+            requested.topology_spread_constraints.clone().unwrap_or_else(|| spread(names, role)),
         ),
         ..any(cluster)
     };
     share_secrets(&mut spec);
-    spec.volumes.get_or_insert_default().extend(requested.volumes.iter().cloned());
+    spec.volumes.get_or_insert_default().extend(requested.volumes.iter().cloned().chain(front_ends::volume(cluster)));
     // A sidecar would keep the recovery Pod from completing.
     if *start != Start::Recover {
         spec.containers.extend(requested.sidecars.iter().cloned());
@@ -192,16 +215,13 @@ pub(super) fn data_mount() -> VolumeMount {
 
 fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Container {
     let (image, pull_policy) = image(cluster);
-    let port = |name: &str, port: u16| ContainerPort {
-        name: Some(name.to_owned()),
-        container_port: port.into(),
-        ..ContainerPort::default()
-    };
+    let dns = front_ends::DNS.into_iter().filter(|_| cluster.spec.discovery.dns);
+    let ports = [CLIENT, PEER, METRICS].into_iter().chain(front_ends::ports(cluster)).chain(dns);
     let mut mounts = vec![data_mount(), mount("tmp", "/tmp")];
     if Names::of(cluster).has_tls() {
         mounts.push(VolumeMount { read_only: Some(true), ..mount(CERTIFICATES, CERTIFICATES_DIR) });
     }
-    mounts.extend(cluster.spec.pod.volume_mounts.iter().cloned());
+    mounts.extend(cluster.spec.pod.volume_mounts.iter().cloned().chain(front_ends::mount(cluster)));
     let mut env = if Names::of(cluster).has_tls() { for_conclavectl() } else { Vec::new() };
     env.extend(cluster.spec.pod.env.iter().cloned());
     let recovers = *start == Start::Recover;
@@ -213,7 +233,7 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
         command: recovers.then(|| vec!["conclavectl".to_owned()]),
         args: Some(arguments(cluster, serial, start)),
         env: (!env.is_empty()).then_some(env),
-        ports: Some(vec![port("client", CLIENT_PORT), port("peer", PEER_PORT), port("metrics", METRICS_PORT)]),
+        ports: Some(ports.map(Port::in_container).collect()),
         resources: Some(resources(cluster)),
         security_context: Some(restricted()),
         volume_mounts: Some(mounts),
@@ -243,10 +263,7 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
     if *start == Start::Recover {
         return ["recover", "--new-cluster", "--yes-the-others-are-gone", &data_dir].map(str::to_owned).into();
     }
-    let scheme = names.scheme();
-    // Older servers bind 0.0.0.0 to IPv4 only.
-    let wildcard =
-        if cluster.spec.service.ip_families.iter().any(|family| family == "IPv6") { "[::]" } else { "0.0.0.0" };
+    let (scheme, wildcard) = (names.scheme(), wildcard(cluster));
     let mut arguments = vec![
         format!("--name={}", names.member(serial)),
         data_dir,
@@ -287,7 +304,22 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
     set("election-timeout", server.election_ms.map(|ms| ms.to_string()));
     set("max-request-bytes", server.max_request_bytes.map(|bytes| bytes.to_string()));
     set("log-level", server.log_level.clone());
+    arguments.extend(feature_arguments(cluster));
     arguments.extend(server.extra_args.iter().cloned());
+    arguments
+}
+
+/// Returns the address to listen on. Older servers bind 0.0.0.0 to IPv4 only.
+pub(super) fn wildcard(cluster: &ConclaveCluster) -> &'static str {
+    if cluster.spec.service.ip_families.iter().any(|family| family == "IPv6") { "[::]" } else { "0.0.0.0" }
+}
+
+/// Returns the flags of the features that are set outside `spec.server`. By default there are none.
+fn feature_arguments(cluster: &ConclaveCluster) -> Vec<String> {
+    let mut arguments = front_ends::arguments(cluster);
+    if cluster.spec.tls.client_certificates == ClientCertificates::Optional {
+        arguments.push(CLIENT_CERT_OPTIONAL.to_owned());
+    }
     arguments
 }
 
@@ -342,12 +374,14 @@ fn volumes(names: Names<'_>, serial: Serial) -> Vec<Volume> {
 }
 
 /// Spreads members over zones and nodes on a best-effort basis: a cluster on one node is better than none.
-fn spread(names: Names<'_>) -> Vec<TopologySpreadConstraint> {
+fn spread(names: Names<'_>, role: &str) -> Vec<TopologySpreadConstraint> {
+    // Counting replicas with voters could put a majority of the voters in one zone.
+    let selector = if names.0.spec.read_replicas > 0 { names.role_selector(role) } else { names.selector() };
     let over = |key: &str| TopologySpreadConstraint {
         max_skew: 1,
         topology_key: key.to_owned(),
         when_unsatisfiable: "ScheduleAnyway".to_owned(),
-        label_selector: Some(matching(names.selector())),
+        label_selector: Some(matching(selector.clone())),
         ..TopologySpreadConstraint::default()
     };
     vec![over("topology.kubernetes.io/zone"), over("kubernetes.io/hostname")]

@@ -10,15 +10,13 @@ use k8s_openapi::{
 use kube::ResourceExt;
 
 use super::{
-    CLIENT_PORT, PEER_PORT,
-    labels::{Names, add_labels, matching},
+    front_ends,
+    labels::{Names, READ_REPLICA, SERVES, add_labels, matching},
+    ports::{CLIENT, PEER, Port},
 };
 use crate::resource::{ConclaveCluster, ServiceType};
 
-fn port(name: &str, port: u16) -> ServicePort {
-    let target_port = Some(IntOrString::String(name.to_owned()));
-    ServicePort { name: Some(name.to_owned()), port: port.into(), target_port, ..ServicePort::default() }
-}
+const DNS_SERVICE_PORT: i32 = 53;
 
 fn ip_families(cluster: &ConclaveCluster) -> ServiceSpec {
     let service = &cluster.spec.service;
@@ -34,7 +32,7 @@ pub fn peers(cluster: &ConclaveCluster) -> Service {
         cluster_ip: Some("None".to_owned()),
         publish_not_ready_addresses: Some(true),
         selector: Some(names.selector()),
-        ports: Some(vec![port("peer", PEER_PORT), port("client", CLIENT_PORT)]),
+        ports: Some(vec![PEER.in_service(), CLIENT.in_service()]),
         ..ip_families(cluster)
     };
     Service { metadata: names.owned(names.peers()), spec: Some(spec), status: None }
@@ -57,11 +55,32 @@ pub fn clients(cluster: &ConclaveCluster) -> Service {
         type_: Some(kind.to_owned()),
         load_balancer_source_ranges: Some(requested.load_balancer_source_ranges.clone())
             .filter(|ranges| !ranges.is_empty()),
-        selector: Some(names.serving_selector()),
-        ports: Some(vec![port("client", CLIENT_PORT)]),
+        selector: Some(names.role_selector(SERVES)),
+        ports: Some([CLIENT].into_iter().chain(front_ends::ports(cluster)).map(Port::in_service).collect()),
         ..ip_families(cluster)
     };
     Service { metadata, spec: Some(spec), status: None }
+}
+
+/// Builds the Service that routes to the read replicas, if the spec has any.
+#[must_use]
+pub fn read_service(cluster: &ConclaveCluster) -> Option<Service> {
+    let name = Names::of(cluster).read_service();
+    (cluster.spec.read_replicas > 0).then(|| internal(cluster, name, READ_REPLICA, vec![CLIENT.in_service()]))
+}
+
+/// Builds the DNS Service, if DNS is enabled. Queries carry no credentials, so they stay off the client Service, which may
+/// be a load balancer.
+#[must_use]
+pub fn dns(cluster: &ConclaveCluster) -> Option<Service> {
+    let ports = front_ends::DNS.map(|port| ServicePort { port: DNS_SERVICE_PORT, ..port.in_service() });
+    cluster.spec.discovery.dns.then(|| internal(cluster, Names::of(cluster).dns_service(), SERVES, ports.into()))
+}
+
+fn internal(cluster: &ConclaveCluster, name: String, role: &str, ports: Vec<ServicePort>) -> Service {
+    let names = Names::of(cluster);
+    let spec = ServiceSpec { selector: Some(names.role_selector(role)), ports: Some(ports), ..ip_families(cluster) };
+    Service { metadata: names.owned(name), spec: Some(spec), status: None }
 }
 
 /// Builds the disruption budget (see [`crate::plan::min_available`]). Unready Pods may always be evicted: they add
@@ -71,7 +90,7 @@ pub fn budget(cluster: &ConclaveCluster, min_available: i32) -> PodDisruptionBud
     let names = Names::of(cluster);
     let spec = PodDisruptionBudgetSpec {
         min_available: Some(IntOrString::Int(min_available)),
-        selector: Some(matching(names.serving_selector())),
+        selector: Some(matching(names.role_selector(SERVES))),
         unhealthy_pod_eviction_policy: Some("AlwaysAllow".to_owned()),
         ..PodDisruptionBudgetSpec::default()
     };

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use conclave_proto::{
-    conclave::admin::v1::{ReplaceRequest, admin_client::AdminClient},
+    conclave::admin::v1::{AddReadReplicaRequest, ReplaceRequest, admin_client::AdminClient},
     etcdserverpb::{
         CompactionRequest, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest,
         cluster_client::ClusterClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
     },
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{Credentials, query::connect};
 use crate::plan::MemberId;
@@ -21,6 +21,9 @@ const DEADLINE: Duration = Duration::from_secs(20);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     AddLearner {
+        peer_url: String,
+    },
+    AddReadReplica {
         peer_url: String,
     },
     Promote(MemberId),
@@ -48,6 +51,15 @@ pub async fn change(leader_url: &str, tls: Option<&Credentials>, change: Change)
         Change::AddLearner { peer_url } => {
             let learner = MemberAddRequest { peer_ur_ls: vec![peer_url], is_learner: true };
             cluster.member_add(learner).await.map(drop)
+        }
+        Change::AddReadReplica { peer_url } => {
+            let request = AddReadReplicaRequest { peer_urls: vec![peer_url] };
+            match AdminClient::new(channel).add_read_replica(request).await {
+                Err(status) if status.code() == Code::Unimplemented => {
+                    Err(Status::unimplemented("this server version has no read replicas; upgrade the cluster first"))
+                }
+                response => response.map(drop),
+            }
         }
         Change::Promote(MemberId(id)) => cluster.member_promote(MemberPromoteRequest { id }).await.map(drop),
         Change::Remove(MemberId(id)) => cluster.member_remove(MemberRemoveRequest { id }).await.map(drop),

@@ -12,7 +12,7 @@ use conclave_proto::{
     },
 };
 use tokio::task::JoinSet;
-use tonic::{Status, transport::Channel};
+use tonic::{Code, Status, transport::Channel};
 
 use super::Credentials;
 use crate::plan::{ClusterId, MemberId};
@@ -46,6 +46,7 @@ pub struct LeaderView {
     pub leader: MemberId,
     pub db_bytes: u64,
     pub members: Vec<pb::Member>,
+    pub read_replicas: BTreeSet<MemberId>,
     pub progress: BTreeMap<MemberId, admin::MemberProgress>,
     pub quorum_checks: BTreeMap<MemberId, QuorumChecks>,
     /// Members whose data differs from the others'.
@@ -110,6 +111,11 @@ async fn leader_view(
 ) -> Result<Option<LeaderView>, Status> {
     let mut client = AdminClient::new(channel.clone());
     let listed = ClusterClient::new(channel.clone()).member_list(pb::MemberListRequest { linearizable: true }).await?;
+    // After the member list, so that no listed replica is mistaken for a leftover learner.
+    let read_replicas = match client.read_replicas(admin::ReadReplicasRequest { linearizable: false }).await {
+        Err(status) if status.code() == Code::Unimplemented => BTreeSet::new(),
+        response => response?.into_inner().ids.into_iter().map(MemberId).collect(),
+    };
     let progress = client.progress(admin::ProgressRequest {}).await?.into_inner();
     let get = pb::AlarmRequest { action: AlarmAction::Get.into(), ..pb::AlarmRequest::default() };
     let alarms = MaintenanceClient::new(channel.clone()).alarm(get).await?.into_inner().alarms;
@@ -127,6 +133,7 @@ async fn leader_view(
         leader: MemberId(header.member_id),
         db_bytes: u64::try_from(status.db_size).unwrap_or(0),
         members,
+        read_replicas,
         progress: progress.members.into_iter().map(|member| (MemberId(member.id), member)).collect(),
         quorum_checks,
         no_space: alarms.iter().any(|alarm| alarm.alarm == i32::from(pb::AlarmType::Nospace)),

@@ -26,6 +26,7 @@ pub fn desired(cluster: &ConclaveCluster) -> Result<Desired, Unreadable> {
     Ok(Desired {
         lifecycle,
         replicas: spec.replicas.unsigned_abs(),
+        read_replicas: spec.read_replicas.unsigned_abs(),
         template: template(cluster),
         resources_hash: resources_hash(cluster),
         rollout: rollout(cluster),

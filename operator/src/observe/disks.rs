@@ -7,7 +7,7 @@ use kube::ResourceExt;
 
 use super::stamp;
 use crate::{
-    manifest::{Names, PEER_URL, disk_bytes, serial_of},
+    manifest::{Names, PEER_URL, READ_REPLICA, disk_bytes, serial_of},
     plan::{ClusterId, Disk, DiskState, MemberId, Serial},
     resource::{Unreadable, read_id},
 };
@@ -63,6 +63,7 @@ fn disk(claim: &PersistentVolumeClaim) -> Result<Disk, Unreadable> {
         cluster,
         bytes,
         retained: claim.labels().contains_key(RETAINED_LABEL),
+        read_replica: claim.labels().contains_key(READ_REPLICA),
         state,
     })
 }

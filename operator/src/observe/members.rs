@@ -53,6 +53,7 @@ fn listed(leader_view: &LeaderView, id: MemberId, unreachable: &UnreachableSince
     ListedMember {
         serial: None,
         voter: false,
+        read_replica: leader_view.read_replicas.contains(&id),
         started: false,
         silent_since_s: unreachable.silent_since_s(id),
         lag: leader_view.progress.get(&id).map_or(u64::MAX, |progress| progress.lag),

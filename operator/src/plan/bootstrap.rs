@@ -21,7 +21,10 @@ pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
     match observed.disks.get(&seed).map(|disk| disk.state) {
         None => {
             let bytes = observed.desired.disk_bytes;
-            return Plan::act(Step::CreateDisk { serial: seed, bytes }, format!("creating the disk of {seed}"));
+            return Plan::act(
+                Step::CreateDisk { serial: seed, bytes, read_replica: false },
+                format!("creating the disk of {seed}"),
+            );
         }
         Some(DiskState::Leaving) => return Plan::wait("the first member's disk to be deleted"),
         // The disk never served clients, so no data is lost.
@@ -41,16 +44,17 @@ pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
             format!("bootstrapping the cluster with {seed}"),
         );
     };
+    // A restore that failed for lack of memory or permissions needs the corrected Pod.
+    if matches!(pod.state, PodState::Waiting | PodState::Rejected) && observed.is_of_before(pod) {
+        let again = observed.delete_pod(seed, "the first member's Pod is outdated and not running");
+        return again.unwrap_or_else(|| Plan::wait("the first member's Pod to be deleted"));
+    }
     if pod.state == PodState::Rejected {
         return Plan::blocked(
             Reason::BootstrapFailed,
             "the first member cannot bootstrap the cluster",
             "check its log; to start over, delete this resource and its claims, then create it again",
         );
-    }
-    if pod.state == PodState::Waiting && observed.is_of_before(pod) {
-        let again = observed.delete_pod(seed, "the first member's Pod is outdated and not running");
-        return again.unwrap_or_else(|| Plan::wait("the first member's Pod to be deleted"));
     }
     latch(observed, seed, observed.status.recovered)
         .unwrap_or_else(|| Plan::wait(format!("{seed} to bootstrap the cluster")))

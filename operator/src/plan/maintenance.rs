@@ -6,33 +6,34 @@ use super::{
     step::{Guard, Plan, Step},
 };
 
-/// Ensures that each member with a disk has a Pod. It does not wait for readiness, because members need each other to
-/// become ready. If the membership is unknown, every disk counts.
+/// Ensures that each member with a disk, except read replicas, has a Pod. It does not wait for readiness, because members
+/// need each other to become ready. If the membership is unknown, every disk counts.
+pub(super) fn make_pods(observed: &Observed, member_list: Option<&MemberList>) -> Option<Plan> {
+    let serials = observed.disks.iter().filter(|(_, disk)| !disk.read_replica).map(|(serial, _)| *serial);
+    let mut members =
+        serials.filter(|serial| member_list.is_none_or(|member_list| member_list.find(*serial).is_some()));
+    members.find_map(|serial| make_pod(observed, serial)).or_else(|| delete_ended(observed))
+}
+
+/// Ensures that a member with a usable disk has a Pod.
 ///
 /// A Pod that is not running and is outdated or due for a restart is deleted even without a leader; otherwise a wrong
 /// image could never be corrected. If the Pod starts meanwhile, its resource version changes and the deletion fails.
-pub(super) fn make_pods(observed: &Observed, member_list: Option<&MemberList>) -> Option<Plan> {
-    let intact = observed.disks.iter().filter(|(_, disk)| disk.state == DiskState::Intact && !disk.retained);
-    let mut members =
-        intact.filter(|(serial, _)| member_list.is_none_or(|member_list| member_list.find(**serial).is_some()));
-    members
-        .find_map(|(serial, disk)| match observed.pods.get(serial) {
-            None => {
-                let mode = disk.member.map_or(Mode::Join, |id| Mode::Resume(Some(id)));
-                Some(Plan::act(Step::CreatePod { serial: *serial, mode }, format!("creating the Pod of {serial}")))
-            }
-            Some(pod)
-                if pod.state == PodState::Waiting
-                    && (observed.is_of_before(pod) || observed.should_restart(*serial)) =>
-            {
-                observed.delete_pod(*serial, format!("the Pod of {serial} is not running and is due for replacement"))
-            }
-            Some(pod) if pod.state == PodState::Done => {
-                observed.delete_pod(*serial, format!("the Pod of {serial} is left over from an abandoned recovery"))
-            }
-            Some(_) => None,
-        })
-        .or_else(|| delete_ended(observed))
+pub(super) fn make_pod(observed: &Observed, serial: Serial) -> Option<Plan> {
+    let disk = observed.disks.get(&serial).filter(|disk| disk.state == DiskState::Intact && !disk.retained)?;
+    let Some(pod) = observed.pods.get(&serial) else {
+        let mode = disk.member.map_or(Mode::Join, |id| Mode::Resume(Some(id)));
+        return Some(Plan::act(Step::CreatePod { serial, mode }, format!("creating the Pod of {serial}")));
+    };
+    match pod.state {
+        PodState::Waiting if observed.is_of_before(pod) || observed.should_restart(serial) => {
+            observed.delete_pod(serial, format!("the Pod of {serial} is not running and is due for replacement"))
+        }
+        PodState::Done => {
+            observed.delete_pod(serial, format!("the Pod of {serial} is left over from an abandoned recovery"))
+        }
+        _ => None,
+    }
 }
 
 /// Deletes a terminal Pod so that it can be recreated. Nothing runs in it, so this is safe without a leader.
@@ -74,7 +75,11 @@ pub(super) fn clear(run: &Run<'_>) -> Option<Plan> {
     if let Some((serial, plan)) = pods.find_map(stop).or_else(|| disks.find_map(released)) {
         return Some(plan.only_if(Guard::Unlisted(serial)));
     }
-    let (id, _) = run.member_list.members.iter().find(|(_, member)| !member.voter && member.serial.is_some())?;
+    let (id, _) = run
+        .member_list
+        .members
+        .iter()
+        .find(|(_, member)| !member.voter && !member.read_replica && member.serial.is_some())?;
     Some(run.begin(Kind::Remove { member: *id }, format!("removing leftover learner {:x}", id.0)))
 }
 

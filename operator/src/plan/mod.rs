@@ -33,7 +33,8 @@
 //! 6. The cluster hibernates or is deleted (`shutdown`). Disks are deleted only on request.
 //! 7. A new resource that finds the disks of one earlier cluster resumes that cluster (`adoption`).
 //!
-//! In addition, `budget` computes the disruption budget, and `trust` plans CA rotation.
+//! In addition, `read_replicas` maintains members that never vote, `budget` computes the disruption budget, and `trust`
+//! plans CA rotation.
 //!
 //! I/O, Pod manifests, Services and backups are handled elsewhere. The server itself ensures that a member ID is bound
 //! to one disk, a removed member exits, and a stopping leader transfers leadership (`docs/peer-protocol.md`).
@@ -47,6 +48,7 @@ mod bootstrap;
 mod budget;
 mod maintenance;
 mod operation;
+mod read_replicas;
 mod recovery;
 mod repair;
 mod requests;

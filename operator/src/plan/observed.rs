@@ -59,6 +59,7 @@ pub struct Observed {
 pub struct Desired {
     pub lifecycle: Lifecycle,
     pub replicas: u32,
+    pub read_replicas: u32,
     /// Hash of the settings whose change requires a new Pod. It excludes the operator's version, so that operator
     /// upgrades restart no cluster.
     pub template: u64,
@@ -191,6 +192,8 @@ pub struct Disk {
     pub bytes: u64,
     /// The disk is labelled as retained, and no member runs on it.
     pub retained: bool,
+    /// The disk was created for a read replica.
+    pub read_replica: bool,
     pub state: DiskState,
 }
 
@@ -280,6 +283,8 @@ pub struct ListedMember {
     /// Derived from the host name. `None` if the operator did not add the member.
     pub serial: Option<Serial>,
     pub voter: bool,
+    /// A learner that serves clients and is never promoted.
+    pub read_replica: bool,
     /// The member has started at least once, so a disk holds its ID.
     pub started: bool,
     /// When the member became unreachable.

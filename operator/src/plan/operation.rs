@@ -34,9 +34,12 @@ fn add(run: &Run<'_>, serial: Serial, replaces: Option<MemberId>, since_s: u64) 
     if member.voter {
         return run.end(format!("{serial} is now a voter"));
     }
+    if member.read_replica {
+        return run.end(format!("a delayed call made {serial} a read replica; another member will be added"));
+    }
     let disk = observed.disks.get(&serial);
     let rejected = observed.pods.get(&serial).is_some_and(|pod| pod.state == PodState::Rejected);
-    if rejected || disk.map_or(member.started, |disk| disk.state != DiskState::Intact) {
+    if rejected || disk.map_or(member.started, |disk| disk.state != DiskState::Intact || disk.read_replica) {
         return run.begin(Kind::Remove { member: id }, format!("{serial} lost its disk before it was promoted"));
     }
     if replaces.is_none() && run.member_list.voters().count() >= run.wants() {
@@ -44,7 +47,10 @@ fn add(run: &Run<'_>, serial: Serial, replaces: Option<MemberId>, since_s: u64) 
     }
     let Some(disk) = disk else {
         let bytes = observed.desired.disk_bytes;
-        return Plan::act(Step::CreateDisk { serial, bytes }, format!("creating the disk of {serial}"));
+        return Plan::act(
+            Step::CreateDisk { serial, bytes, read_replica: false },
+            format!("creating the disk of {serial}"),
+        );
     };
     if member.ready && run.is_steady(member) && disk.member == Some(id) {
         return match replaces.filter(|old| run.member_list.members.contains_key(old)) {

@@ -22,7 +22,7 @@ pub(super) fn begin(observed: &Observed, lost: ClusterId) -> Option<Plan> {
     if !may_survive(observed, survivor) {
         return Some(Plan::blocked(
             Reason::NoSuchSurvivor,
-            format!("the survivor, {survivor}, has no disk with member data"),
+            format!("the survivor, {survivor}, has no disk with a voter's data"),
             "choose another survivor (`conclavectl debug hard-state` shows which log is newest), or restore a backup into a new cluster",
         ));
     }
@@ -31,10 +31,9 @@ pub(super) fn begin(observed: &Observed, lost: ClusterId) -> Option<Plan> {
 }
 
 fn may_survive(observed: &Observed, serial: Serial) -> bool {
-    observed
-        .disks
-        .get(&serial)
-        .is_some_and(|disk| !disk.retained && disk.member.is_some() && disk.state == DiskState::Intact)
+    observed.disks.get(&serial).is_some_and(|disk| {
+        !disk.retained && !disk.read_replica && disk.member.is_some() && disk.state == DiskState::Intact
+    })
 }
 
 /// Returns whether to cancel the recovery: the old cluster has a leader, the survivor is lost too, or another recovery
@@ -71,6 +70,12 @@ pub(super) fn advance(observed: &Observed, recovery: Recovery, lost: ClusterId, 
         };
         return Plan::act(Step::CreatePod { serial: survivor, mode }, reason).only_if(Guard::OnlyPod(survivor));
     };
+    if pod.state == PodState::Waiting
+        && observed.is_of_before(pod)
+        && let Some(plan) = observed.delete_pod(survivor, "the survivor's Pod is outdated and not running")
+    {
+        return plan;
+    }
     match (pod.mode, pod.state, recreated) {
         (Mode::Recover, PodState::Done, false) => observed.enter(
             Stage::Recovering { recovery, lost, recreated: true },

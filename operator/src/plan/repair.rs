@@ -14,14 +14,14 @@ const BETWEEN_SUSPICIONS_S: u64 = 3_600;
 /// The copy rate assumed for a learner's deadline: a tenth of a slow network's throughput.
 const SLOWEST_COPY_BYTES_PER_S: u64 = 1 << 20;
 
-enum Loss {
+pub(super) enum Loss {
     /// The member cannot return, because data that it acknowledged is gone.
     Proven(String),
     /// The member has been unreachable for too long.
     Suspected(String),
 }
 
-fn loss(run: &Run<'_>, member: &ListedMember) -> Option<Loss> {
+pub(super) fn loss(run: &Run<'_>, member: &ListedMember) -> Option<Loss> {
     let (observed, serial) = (run.observed, member.serial?);
     let disk = observed.disks.get(&serial).map(|disk| disk.state);
     if disk != Some(DiskState::Intact) && !member.is_reachable() {

@@ -90,6 +90,9 @@ fn check_request(observed: &Observed, member_list: &MemberList, request: &Reques
 
 fn voter(member_list: &MemberList, serial: Serial) -> Result<(MemberId, &ListedMember), String> {
     let (id, member) = member_list.find(serial).ok_or_else(|| no_member(serial))?;
+    if member.read_replica {
+        return Err(format!("{serial} is a read replica"));
+    }
     if member.voter { Ok((id, member)) } else { Err(format!("{serial} is still a learner")) }
 }
 

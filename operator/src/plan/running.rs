@@ -6,7 +6,7 @@ use super::{
         Cluster, ClusterId, Kind, ListedMember, MemberId, MemberList, Mode, Observed, Operation, Pod, PodState,
         Rollout, Serial, Stage, Status,
     },
-    operation, recovery, repair, requests, sizes,
+    operation, read_replicas, recovery, repair, requests, sizes,
     step::{Plan, Reason, Step},
 };
 
@@ -22,7 +22,10 @@ pub(super) struct Run<'a> {
 const RULES: &[fn(&Run<'_>) -> Option<Plan>] = &[
     |run| adoption::check_addresses(run.observed, run.member_list),
     maintenance::label_disks,
-    operation::advance,
+    |run| match operation::advance(run)? {
+        wait @ Plan::Wait(_) => read_replicas::make_pods(run).or(Some(wait)),
+        plan => Some(plan),
+    },
     maintenance::clear,
     sizes::shrink,
     repair::replace_lost,
@@ -31,8 +34,13 @@ const RULES: &[fn(&Run<'_>) -> Option<Plan>] = &[
     sizes::grow,
     requests::compact,
     requests::lead,
+    read_replicas::shrink,
+    read_replicas::remove_lost,
+    read_replicas::make_pods,
+    read_replicas::make_disks,
     maintenance::resize_pods,
     maintenance::grow_disks,
+    read_replicas::grow,
 ];
 
 pub(super) fn advance(observed: &Observed, cluster: ClusterId, operation: Option<&Operation>) -> Plan {
@@ -155,6 +163,9 @@ impl Run<'_> {
                 Rollout::Held(until) => format!("{until} before outdated Pods are replaced"),
                 Rollout::Now => "all other members to be healthy before the next Pod is replaced".to_owned(),
             });
+        }
+        if let Some(plan) = read_replicas::pending(self) {
+            return plan;
         }
         let leaving = self.observed.pods.iter().find(|(_, pod)| pod.state == PodState::Leaving);
         leaving.map_or(Plan::Settled, |(serial, _)| Plan::wait(format!("the Pod of {serial} to terminate")))

@@ -2,7 +2,7 @@
 //! quorum.
 
 use super::{
-    observed::{DiskState, Observed, Retention},
+    observed::{DiskState, Observed, Retention, Stage},
     step::Plan,
 };
 
@@ -12,8 +12,9 @@ pub(super) fn hibernate(observed: &Observed) -> Plan {
 
 pub(super) fn tear_down(observed: &Observed) -> Plan {
     let disks = || {
-        // Retained disks keep their labels, so that a new resource can adopt them.
-        if observed.desired.when_deleted == Retention::Retain {
+        // Retained disks keep their labels, so that a new resource can adopt them. A resource that never adopted
+        // the disks that it found does not own them.
+        if observed.desired.when_deleted == Retention::Retain || observed.status.stage == Stage::New {
             return None;
         }
         let reason = "deleting the disks, as `storage.whenDeleted` requests";

@@ -28,21 +28,24 @@ pub(super) fn shrink(run: &Run<'_>) -> Option<Plan> {
 }
 
 /// Restarts one Pod that is outdated or requested: unreachable members first, then by descending lag, the leader last.
-/// All other voters must be healthy, not only a quorum, because a restart can wait.
+/// All other voters must be healthy, not only a quorum, because a restart can wait. Read replicas follow the voters.
 pub(super) fn restart(run: &Run<'_>) -> Option<Plan> {
     let due = run.member_list.members.iter().filter_map(|(id, member)| {
         let (serial, pod) = (member.serial?, run.pod_of(member)?);
         let reason = restart_reason(run, serial, pod).filter(|_| pod.state == PodState::Running)?;
         Some((*id, member, serial, pod, reason))
     });
-    let (id, _, serial, pod, reason) = due.min_by_key(|&(id, member, ..)| {
-        (id == run.member_list.leader, member.is_reachable(), Reverse(member.lag), id)
+    let (id, restarted, serial, pod, reason) = due.min_by_key(|&(id, member, ..)| {
+        (member.read_replica, id == run.member_list.leader, member.is_reachable(), Reverse(member.lag), id)
     })?;
     // Scale up a sole member first to avoid downtime. A seed must not have peers.
     if pod.mode != Mode::Found && run.is_sole_member(id) && run.wants() > 1 {
         return None;
     }
-    let others_healthy = run.member_list.voters().all(|(other, member)| other == id || run.is_steady(member));
+    // Only replicas wait for other replicas, and not for one that is down.
+    let matters = |member: &ListedMember| member.voter || (restarted.read_replica && member.is_reachable());
+    let others_healthy =
+        run.member_list.members.iter().all(|(other, member)| *other == id || !matters(member) || run.is_steady(member));
     if !others_healthy || run.member_list.may_stop(id).is_err() {
         return None;
     }

@@ -84,6 +84,7 @@ pub enum Step {
     CreateDisk {
         serial: Serial,
         bytes: u64,
+        read_replica: bool,
     },
     /// Labels the disk with the member that runs on it.
     MarkDisk {
@@ -117,6 +118,9 @@ pub enum Step {
         force: bool,
     },
     AddLearner {
+        serial: Serial,
+    },
+    AddReadReplica {
         serial: Serial,
     },
     Promote {

@@ -59,6 +59,8 @@ pub fn report(
     let serving =
         leader_view.map_or(0, |member_list| member_list.voters().filter(|(_, member)| member.is_reachable()).count());
     let leader = leader_view.and_then(|member_list| member_list.members.get(&member_list.leader)?.serial);
+    let members = leader_view.into_iter().flat_map(|member_list| member_list.members.values());
+    let read_replicas = members.filter(|member| member.read_replica && member.is_reachable()).count();
     let progress = progressing(plan, rejected);
     let mut conditions = BTreeMap::from([
         ("Available", available(observed)),
@@ -95,6 +97,7 @@ pub fn report(
         summary: Some(summary),
         ready: Some(format!("{serving}/{}", observed.desired.replicas)),
         replicas: leader_view.map(|member_list| i32::try_from(member_list.voters().count()).unwrap_or(i32::MAX)),
+        read_replicas: i32::try_from(read_replicas).ok().filter(|count| *count > 0),
         selector: Some(names.query()),
         leader: leader.map(|serial| names.member(serial)),
         conditions: conditions.into_iter().map(|(kind, state)| condition(kind, state, old, generation, now)).collect(),

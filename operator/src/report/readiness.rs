@@ -140,6 +140,7 @@ pub fn unknown(old: &ClusterStatus, generation: Option<i64>, problem: &Problem, 
         progress: None,
         ready: None,
         replicas: None,
+        read_replicas: None,
         leader: None,
         ..old.clone()
     }

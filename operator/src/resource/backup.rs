@@ -20,6 +20,7 @@ use super::{Place, is_default};
     group = "conclave.dev",
     version = "v1alpha1",
     kind = "ConclaveBackup",
+    doc = "A single backup of a cluster.",
     category = "conclave",
     namespaced,
     cel,
@@ -88,6 +89,7 @@ pub struct Keep {
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupStatus {
+    /// `Pending`, `Running`, `Succeeded` or `Failed`.
     #[serde(default)]
     pub phase: BackupPhase,
     /// Number of Pods created for this backup.

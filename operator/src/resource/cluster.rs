@@ -13,10 +13,10 @@ use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use super::{Bootstrap, Progress, SecretKey, is_default};
+use super::{Bootstrap, Console, Discovery, Progress, SecretKey, ZooKeeper, is_default};
 
 /// Matches the server flags that `extraArgs` may not set.
-const OWNED_FLAGS: &str = "name|(data|wal)-dir|config-file|join|resume|force.*|expect-.*|discovery.*|proxy|initial-cluster.*|[a-z-]*-urls|\
+const OWNED_FLAGS: &str = "name|(data|wal)-dir|config-file|join|resume|force.*|expect-.*|discovery.*|proxy|listen-dns|initial-cluster.*|[a-z-]*-urls|\
     (peer-)?auto-tls|(peer-)?(client-)?(cert|key|trusted-ca)-file|(peer-)?client-cert-.*|peer-cert-.*|peer-skip-.*";
 
 /// Desired state of a Conclave cluster.
@@ -25,6 +25,7 @@ const OWNED_FLAGS: &str = "name|(data|wal)-dir|config-file|join|resume|force.*|e
     group = "conclave.dev",
     version = "v1alpha1",
     kind = "ConclaveCluster",
+    doc = "A Conclave cluster.",
     shortname = "ccl",
     category = "conclave",
     namespaced,
@@ -63,6 +64,11 @@ const OWNED_FLAGS: &str = "name|(data|wal)-dir|config-file|join|resume|force.*|e
         .field_path(".bootstrap"),
     validation = Rule::new("!has(self.auth) || self.auth != 'Enabled' || self.tls.mode != 'Disabled'")
         .message("authentication requires TLS, because the operator authenticates with a certificate")
+        .field_path(".auth"),
+    validation = Rule::new(
+        "!has(self.tls.clientCertificates) || self.tls.clientCertificates == 'Required' || (has(self.auth) && self.auth == 'Enabled')"
+    )
+        .message("optional client certificates require `auth: Enabled`; otherwise any client could read and write all keys")
         .field_path(".auth")
 )]
 #[serde(rename_all = "camelCase")]
@@ -71,6 +77,10 @@ pub struct ClusterSpec {
     #[serde(default = "three")]
     #[schemars(range(min = 1, max = 9))]
     pub replicas: i32,
+    /// Number of read replicas: members that do not vote and serve clients through the Service `NAME-read`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0, max = 8))]
+    pub read_replicas: i32,
     /// Server version, such as 0.4.1. It is also the image tag.
     #[schemars(regex(pattern = r"^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$"), length(max = 14))]
     pub version: String,
@@ -105,6 +115,13 @@ pub struct ClusterSpec {
     /// Password of the user `root`. The Secret needs the label `conclave.dev/cluster` with the name of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub root_password_secret: Option<SecretKey>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub discovery: Discovery,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub zookeeper: ZooKeeper,
+    /// The web console at `/ui/` on the client port. If unset, the server's default applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub console: Option<Console>,
 }
 
 /// The container image. Its tag is `version`.
@@ -119,8 +136,10 @@ pub struct Image {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(regex(pattern = "^sha256:[0-9a-f]{64}$"))]
     pub digest: Option<String>,
+    /// When the kubelet pulls the image. Defaults to `IfNotPresent`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub pull_policy: PullPolicy,
+    /// Secrets with the credentials for a private registry.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(max = 16))]
     pub pull_secrets: Vec<LocalObjectReference>,
@@ -197,6 +216,7 @@ pub enum Retention {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct Tls {
+    /// `Auto` (the operator issues certificates), `Secrets` (you provide them) or `Disabled`. Immutable.
     #[serde(default)]
     pub mode: TlsMode,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -205,6 +225,16 @@ pub struct Tls {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(max = 16), inner(length(max = 253), regex(pattern = "^[0-9A-Za-z.:*-]+$")))]
     pub hosts: Vec<String>,
+    /// `Required` (the default), or `Optional` to let clients log in with only a password. `Optional` needs `auth: Enabled`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub client_certificates: ClientCertificates,
+}
+
+#[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClientCertificates {
+    #[default]
+    Required,
+    Optional,
 }
 
 #[derive(JsonSchema, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -294,24 +324,30 @@ pub struct ServerSpec {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct PodSpecPart {
+    /// Extra labels.
     #[serde(default, skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
+    /// Extra annotations.
     #[serde(default, skip_serializing_if = "is_default")]
     pub annotations: BTreeMap<String, String>,
     /// CPU and memory of the server. Defaults to requests of 100m and 128Mi; `{}` requests nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
+    /// Labels that a node must have.
     #[serde(default, skip_serializing_if = "is_default")]
     pub node_selector: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity: Option<Affinity>,
+    /// Node taints that the Pods tolerate.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tolerations: Vec<Toleration>,
     /// Defaults to a best-effort spread over zones and nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topology_spread_constraints: Option<Vec<TopologySpreadConstraint>>,
+    /// Name of a `PriorityClass`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub priority_class_name: Option<String>,
+    /// Name of a `ServiceAccount`, for example for access to a bucket. Its token is not mounted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_account_name: Option<String>,
     /// Security context of member and backup Pods. If unset, they run as user and group 65532, except on OpenShift. If set, only
@@ -339,8 +375,10 @@ pub struct PodSpecPart {
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Service {
+    /// Type of the client Service. Defaults to `ClusterIP`.
     #[serde(rename = "type", default, skip_serializing_if = "is_default")]
     pub kind: ServiceType,
+    /// Annotations for the client Service.
     #[serde(default, skip_serializing_if = "is_default")]
     pub annotations: BTreeMap<String, String>,
     /// Extra labels for the client Service.
@@ -371,6 +409,7 @@ pub enum ServiceType {
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Update {
+    /// `Auto` (the default), or `Supervised` to wait until the annotation `conclave.dev/roll-out` equals the generation.
     #[serde(default, skip_serializing_if = "is_default")]
     pub strategy: Strategy,
     /// Seconds that all other members must have run before the next one is stopped.
@@ -420,12 +459,16 @@ pub struct ClusterStatus {
     /// Number of voting members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<i32>,
+    /// Number of reachable read replicas. Unset if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub read_replicas: Option<i32>,
     /// Label selector for the member Pods.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
     /// Pod name of the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,
+    /// `Ready`, `Reconciling` and `Stalled`, and details such as `Available` and `Degraded`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[x_kube(merge_strategy = kube::core::ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,

@@ -12,6 +12,7 @@
 mod backup;
 mod bootstrap;
 mod cluster;
+mod front_ends;
 mod operation;
 mod place;
 mod progress;
@@ -23,9 +24,10 @@ mod user;
 pub use backup::{BackupPhase, BackupPod, BackupSpec, BackupStatus, ConclaveBackup, Keep};
 pub use bootstrap::{Bootstrap, Restore};
 pub use cluster::{
-    Auth, ClusterSpec, ClusterStatus, ConclaveCluster, DiskSpec, Image, PodSpecPart, PullPolicy, Repair, Retention,
-    ServerSpec, Service, ServiceType, Strategy, Tls, TlsMode, TlsSecrets, Update,
+    Auth, ClientCertificates, ClusterSpec, ClusterStatus, ConclaveCluster, DiskSpec, Image, PodSpecPart, PullPolicy,
+    Repair, Retention, ServerSpec, Service, ServiceType, Strategy, Tls, TlsMode, TlsSecrets, Update,
 };
+pub use front_ends::{Console, Discovery, ZooKeeper};
 pub use operation::{
     Compact, ConclaveOperation, MoveLeader, OperationSpec, OperationStatus, Phase, RecoverQuorum, Replace, Restart,
     RotateAuthority, Task,
@@ -33,7 +35,7 @@ pub use operation::{
 pub use place::Place;
 pub use progress::{Progress, Unreadable};
 pub(crate) use progress::{read_id, read_uid, read_version, write_id, write_uid};
-pub use schedule::{ConclaveBackupSchedule, Continuous, ScheduleSpec, ScheduleStatus};
+pub use schedule::{ConclaveBackupSchedule, Continuous, Restorable, ScheduleSpec, ScheduleStatus};
 pub use secret::SecretKey;
 pub use time::{seconds, time};
 pub use user::{Access, ConclaveUser, Permission, UserSpec, UserStatus};

@@ -15,6 +15,7 @@ use super::{is_default, time};
     group = "conclave.dev",
     version = "v1alpha1",
     kind = "ConclaveOperation",
+    doc = "A task that runs once on a cluster.",
     category = "conclave",
     namespaced,
     cel,
@@ -33,6 +34,7 @@ pub struct OperationSpec {
     /// Name of a `ConclaveCluster` in this namespace.
     #[schemars(length(min = 1, max = 40))]
     pub cluster: String,
+    /// The task to run. Set exactly one of its fields.
     pub task: Task,
     /// Seconds after which a finished operation is deleted. If unset, it is kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -120,6 +122,7 @@ fn one_hour() -> i32 {
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct OperationStatus {
+    /// `Pending`, `Running`, `Succeeded` or `Rejected`.
     pub phase: Phase,
     /// Details of the current phase.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -127,6 +130,7 @@ pub struct OperationStatus {
     /// Target revision of a compaction, fixed when it starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<i64>,
+    /// When the operation succeeded or was rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finished_at: Option<Time>,
     /// The generation that this status describes.

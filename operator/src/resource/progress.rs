@@ -33,16 +33,25 @@ pub struct Progress {
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum StageRecord {
+    /// The cluster is being bootstrapped.
     Founding {
+        /// Number of the first member.
         seed: u32,
     },
+    /// A lost quorum is being recovered.
     Recovering {
+        /// UID of the recovery operation.
         request: String,
+        /// Number of the surviving member.
         survivor: u32,
+        /// ID of the lost cluster.
         lost: String,
+        /// Whether the survivor's data has been converted.
         remade: bool,
     },
+    /// The cluster exists.
     Running {
+        /// The cluster ID.
         cluster: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         operation: Option<OperationRecord>,
@@ -62,19 +71,29 @@ pub struct OperationRecord {
 #[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum KindRecord {
+    /// A voter is being added.
     Add {
+        /// Number of the new member.
         serial: u32,
+        /// ID of the member that it replaces.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         instead_of: Option<String>,
     },
+    /// A member is being removed.
     Remove {
+        /// The member ID.
         member: String,
     },
+    /// A Pod is being replaced.
     Restart {
+        /// Number of the member.
         serial: u32,
+        /// UID of the old Pod.
         pod: String,
+        /// Resource version of the old Pod.
         version: String,
     },
+    /// Requests of an abandoned change may still arrive.
     Quiet {},
 }
 

@@ -14,6 +14,7 @@ use super::{BackupPod, Keep, Place, is_default};
     group = "conclave.dev",
     version = "v1alpha1",
     kind = "ConclaveBackupSchedule",
+    doc = "Scheduled or continuous backups of a cluster.",
     category = "conclave",
     namespaced,
     cel,
@@ -23,6 +24,8 @@ use super::{BackupPod, Keep, Place, is_default};
     printcolumn(name = "Schedule", type_ = "string", json_path = ".spec.schedule"),
     printcolumn(name = "Suspended", type_ = "boolean", json_path = ".spec.suspend"),
     printcolumn(name = "Last", type_ = "date", json_path = ".status.lastTime"),
+    printcolumn(name = "Restorable from", type_ = "string", json_path = ".status.restorable.fromTime", priority = 1),
+    printcolumn(name = "Restorable to", type_ = "string", json_path = ".status.restorable.toTime", priority = 1),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new("self.metadata.name.size() <= 50")
         .message("the name must have at most 50 characters, because backup names are derived from it")
@@ -81,12 +84,29 @@ pub struct ScheduleStatus {
     /// The last scheduled time for which a backup was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_time: Option<Time>,
+    /// `Scheduled`, `Ready`, `Reconciling` and `Stalled`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = kube::core::ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,
     /// The generation that this status describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
+    // `None` is written too, so that a merge patch clears the old span.
+    pub restorable: Option<Restorable>,
+}
+
+/// The unbroken span that a running continuous backup can restore. The location may hold older spans too.
+#[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Restorable {
+    /// Revision of the span's oldest full backup.
+    pub from_revision: i64,
+    /// Time of that backup.
+    pub from_time: Time,
+    /// The newest stored revision.
+    pub to_revision: i64,
+    /// When that revision was stored.
+    pub to_time: Time,
 }
 
 fn ten() -> i32 {

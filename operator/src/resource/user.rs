@@ -15,6 +15,7 @@ use super::SecretKey;
     group = "conclave.dev",
     version = "v1alpha1",
     kind = "ConclaveUser",
+    doc = "A user of a cluster and its permissions.",
     category = "conclave",
     namespaced,
     cel,
@@ -57,10 +58,13 @@ pub struct UserSpec {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct Permission {
+    /// `Read` (get and watch), `Write` (put and delete) or `ReadWrite`.
     pub access: Access,
+    /// A single key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 1024))]
     pub key: Option<String>,
+    /// All keys with this prefix. The empty prefix matches every key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub prefix: Option<String>,
@@ -82,6 +86,7 @@ pub struct UserStatus {
     /// Name of the Secret with the user's `tls.crt`, `tls.key` and `ca.crt`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
+    /// `Ready` and `Reconciling`.
     // An empty list is written too, so that a merge patch clears the old one.
     #[serde(default)]
     #[x_kube(merge_strategy = kube::core::ListMerge::Map(vec!["type".into()]))]

@@ -216,7 +216,7 @@ impl World {
                 self.status = status.clone();
                 self.change_status();
             }
-            Step::CreateDisk { serial, bytes } if !self.disks.contains_key(serial) => {
+            Step::CreateDisk { serial, bytes, read_replica } if !self.disks.contains_key(serial) => {
                 let had = self.raft.as_ref().and_then(|raft| raft.members.get(&raft.find(*serial)?));
                 if had.is_some_and(|member| member.started) && !call.excused {
                     return Err(format!("a new disk for {serial}, who has run on another one"));
@@ -224,7 +224,15 @@ impl World {
                 let (stamp, state) = (self.new_stamp(*serial), DiskState::Intact);
                 self.disks.insert(
                     *serial,
-                    Disk { stamp, member: None, cluster: None, bytes: *bytes, retained: false, state },
+                    Disk {
+                        stamp,
+                        member: None,
+                        cluster: None,
+                        bytes: *bytes,
+                        retained: false,
+                        read_replica: *read_replica,
+                        state,
+                    },
                 );
                 self.data.insert(*serial, None);
             }
@@ -245,6 +253,7 @@ impl World {
             }
             Step::DeletePod { serial, force } => self.delete_pod(*serial, *force),
             Step::AddLearner { .. }
+            | Step::AddReadReplica { .. }
             | Step::Promote { .. }
             | Step::Replace { .. }
             | Step::RemoveMember { .. }
@@ -391,9 +400,10 @@ impl Raft {
     /// Applies a membership step under the server's own rules.
     fn change(&mut self, step: &Step) {
         match step {
-            Step::AddLearner { serial } if self.find(*serial).is_none() => {
+            Step::AddLearner { serial } | Step::AddReadReplica { serial } if self.find(*serial).is_none() => {
                 let (voter, started, alive, long_silent, intact) = (false, false, false, false, false);
-                let member = Member { serial: *serial, voter, started, alive, long_silent, intact };
+                let read_replica = matches!(step, Step::AddReadReplica { .. });
+                let member = Member { serial: *serial, voter, read_replica, started, alive, long_silent, intact };
                 self.members.insert(MemberId(self.next), member);
                 self.next += 1;
             }
@@ -413,7 +423,9 @@ impl Raft {
     }
 
     fn may_vote(&self, id: MemberId) -> bool {
-        self.members.get(&id).is_some_and(|member| !member.voter && member.alive && member.intact)
+        self.members
+            .get(&id)
+            .is_some_and(|member| !member.voter && !member.read_replica && member.alive && member.intact)
     }
 
     fn promote(&mut self, id: MemberId) {

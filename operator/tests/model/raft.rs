@@ -17,6 +17,7 @@ pub(crate) struct Raft {
 pub(crate) struct Member {
     pub(crate) serial: Serial,
     pub(crate) voter: bool,
+    pub(crate) read_replica: bool,
     /// A disk has its id.
     pub(crate) started: bool,
     /// The member is running and reachable.
@@ -29,7 +30,15 @@ pub(crate) struct Member {
 
 impl Raft {
     pub(crate) fn of_one(cluster: ClusterId, serial: Serial, id: u64) -> Self {
-        let only = Member { serial, voter: true, started: true, alive: false, long_silent: false, intact: true };
+        let only = Member {
+            serial,
+            voter: true,
+            read_replica: false,
+            started: true,
+            alive: false,
+            long_silent: false,
+            intact: true,
+        };
         Self { cluster, leader: None, members: BTreeMap::from([(MemberId(id), only)]), next: id + 1 }
     }
 

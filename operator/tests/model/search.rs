@@ -175,7 +175,8 @@ impl World {
         let Some(raft) = &self.raft else { return false };
         let members = raft.members.values().all(|member| {
             let pod = self.pods.get(&member.serial);
-            member.voter
+            member.voter != member.read_replica
+                && self.disks.get(&member.serial).is_some_and(|disk| disk.read_replica == member.read_replica)
                 && member.alive
                 && member.intact
                 && pod.is_some_and(|pod| {
@@ -183,7 +184,8 @@ impl World {
                         && (pod.mode != Mode::Found || self.seeds_serve)
                 })
         });
-        let count = self.desired.replicas as usize;
+        let members = members && raft.voters().count() == self.desired.replicas as usize;
+        let count = (self.desired.replicas + self.desired.read_replicas) as usize;
         let disks = self.disks.values().filter(|disk| !disk.retained).count();
         let rests = matches!(self.status.stage, Stage::Running { operation: None, .. });
         // Requested replacements and leadership transfers are complete, unless the member was lost.

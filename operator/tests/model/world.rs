@@ -80,6 +80,7 @@ pub(crate) fn desired(replicas: u32) -> Desired {
     Desired {
         lifecycle: Lifecycle::Running,
         replicas,
+        read_replicas: 0,
         template: 1,
         resources_hash: 1,
         rollout: Rollout::Now,
@@ -334,6 +335,7 @@ fn listed(raft: &Raft, id: MemberId, member: &Member) -> ListedMember {
     ListedMember {
         serial: Some(member.serial),
         voter: member.voter,
+        read_replica: member.read_replica,
         started: member.started,
         silent_since_s: (!member.alive).then_some(silent_since_s),
         lag: u64::from(!member.intact),

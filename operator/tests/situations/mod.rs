@@ -28,6 +28,7 @@ pub(crate) fn disk(serial: u32) -> Disk {
         cluster: Some(CLUSTER),
         bytes: 8,
         retained: false,
+        read_replica: false,
         state: DiskState::Intact,
     }
 }
@@ -50,6 +51,7 @@ pub(crate) fn voter(serial: u32) -> ListedMember {
     ListedMember {
         serial: Some(Serial(serial)),
         voter: true,
+        read_replica: false,
         started: true,
         silent_since_s: None,
         lag: 0,
@@ -65,6 +67,7 @@ pub(crate) fn empty_state(replicas: u32) -> Observed {
     let desired = Desired {
         lifecycle: Lifecycle::Running,
         replicas,
+        read_replicas: 0,
         template: 1,
         resources_hash: 1,
         rollout: Rollout::Now,

@@ -14,6 +14,7 @@ mod leadership;
 mod locks;
 mod membership;
 mod operator;
+mod operator_passwords;
 mod recovering;
 mod replacing;
 mod replication;

@@ -1,9 +1,6 @@
 //! `connect`: gives a local client access to the cluster.
 
-use std::{
-    fs,
-    process::{Command, ExitCode},
-};
+use std::{fs, process::ExitCode};
 
 use conclave_operator::{
     manifest::{CERTIFICATE, KEY, Names, TRUSTED},
@@ -12,7 +9,12 @@ use conclave_operator::{
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::{ResourceExt, api::ListParams};
 
-use crate::{Done, forward::forward, target::TargetCluster};
+use crate::{
+    Done,
+    child::{self, StopSignals},
+    forward::forward,
+    target::TargetCluster,
+};
 
 /// Runs `command` against a ready member and returns its exit code, or waits for Ctrl-C if it is empty. Without `user`,
 /// uses the shared client certificate.
@@ -46,20 +48,16 @@ pub(crate) async fn connect(
             settings.push((variable, file.display().to_string()));
         }
     }
-    let Some((program, arguments)) = command.split_first() else {
-        for (variable, value) in settings {
-            println!("export {variable}={value}");
-        }
-        eprintln!("forwarding to {}; press Ctrl-C to stop", serving.name_any());
-        tokio::signal::ctrl_c().await?;
-        return Ok(ExitCode::SUCCESS);
-    };
-    let mut run = Command::new(program);
-    run.args(arguments).envs(settings);
-    // Use a blocking thread, so that port forwarding continues.
-    let ended = tokio::task::spawn_blocking(move || run.status()).await?;
-    let ended = ended.map_err(|error| format!("cannot run {program}: {error}"))?;
-    Ok(ended.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
+    if !command.is_empty() {
+        return child::run(&command, settings).await;
+    }
+    let mut stop = StopSignals::listen()?;
+    for (variable, value) in settings {
+        println!("export {variable}={value}");
+    }
+    eprintln!("forwarding to {}; press Ctrl-C to stop", serving.name_any());
+    stop.next().await;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn is_ready(pod: &Pod) -> bool {

@@ -13,6 +13,7 @@
 
 mod backup;
 mod change;
+mod child;
 mod connect;
 mod forward;
 mod operation;
@@ -159,6 +160,13 @@ enum Command {
         #[arg(last = true)]
         command: Vec<String>,
     },
+    /// Start the command of `connect`
+    #[command(hide = true)]
+    ExecChild {
+        parent: u32,
+        #[arg(last = true)]
+        command: Vec<String>,
+    },
     /// Print a shell completion script
     #[command(after_help = "Example:\n  source <(kubectl conclave completion bash)")]
     Completion { shell: Shell },
@@ -259,6 +267,7 @@ async fn run(context: &ContextArgs, command: Command) -> Done<ExitCode> {
         Command::Connect { cluster, port, user, command } => {
             return connect::connect(&subject(cluster).await?, port, user.as_deref(), command).await;
         }
+        Command::ExecChild { parent, command } => child::exec(parent, &command)?,
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "kubectl-conclave", &mut std::io::stdout());
         }

@@ -90,6 +90,7 @@ fn role(member: Option<(MemberId, &ListedMember)>, leader: MemberId) -> &'static
         Some((id, _)) if id == leader => "leader",
         Some((_, member)) if !member.is_reachable() => "silent",
         Some((_, member)) if member.voter => "voter",
+        Some((_, member)) if member.read_replica => "read replica",
         Some(_) => "learner",
     }
 }

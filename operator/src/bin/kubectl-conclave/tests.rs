@@ -102,6 +102,7 @@ fn observation(objects: Objects) -> Observation {
     };
     let leader_view = LeaderView {
         no_space: false,
+        read_replicas: BTreeSet::new(),
         url: String::new(),
         cluster: CLUSTER,
         leader: MemberId(1),

@@ -1,0 +1,81 @@
+//! Reports over HTTP which span a running `backup run` has made restorable. The operator shows it in a schedule's status.
+
+use std::{
+    convert::Infallible,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
+
+use chrono::{DateTime, SecondsFormat, TimeDelta, Utc};
+use hyper::{Response, header::CONTENT_TYPE, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use serde_json::{Value, json};
+use tokio::{net::TcpListener, sync::watch, task::JoinSet};
+
+use super::{Increment, Manifest};
+use crate::failure::{Failure, code};
+
+/// A variable rather than a flag, because the operator also sets it for older images.
+const STATUS_PORT: &str = "CONCLAVE_BACKUP_STATUS_PORT";
+const MAX_CONNECTIONS: usize = 16;
+const TIMEOUT: Duration = Duration::from_secs(5);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+#[derive(Default)]
+pub(crate) struct Progress {
+    /// The oldest full backup of the chain.
+    pub(crate) base: Option<Manifest>,
+    /// The last stored increment.
+    pub(crate) end: Option<Increment>,
+    /// Every write up to this time is stored.
+    pub(crate) current_at: Option<DateTime<Utc>>,
+}
+
+impl Progress {
+    /// Starts serving if a port is set, and returns the sender for updates.
+    pub(crate) async fn publish() -> Result<watch::Sender<Self>, Failure> {
+        let progress = watch::Sender::default();
+        let Some(port) = std::env::var_os(STATUS_PORT) else { return Ok(progress) };
+        let port = port.to_string_lossy().parse();
+        let port = port.map_err(|_| Failure::bad_args(format!("{STATUS_PORT} must be a port number")))?;
+        let wildcards = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
+        let listener = TcpListener::bind(&wildcards.map(|ip| SocketAddr::new(ip, port))[..])
+            .await
+            .map_err(|error| Failure::new(code::ERROR, format!("cannot listen on {STATUS_PORT}={port}: {error}")))?;
+        tokio::spawn(serve(listener, progress.subscribe()));
+        Ok(progress)
+    }
+
+    fn json(&self) -> Value {
+        let format = |time: DateTime<Utc>| time.to_rfc3339_opts(SecondsFormat::Secs, true);
+        let span = self.base.as_ref().zip(self.end).filter(|(base, end)| base.chain == Some(end.chain()));
+        let restorable = span.map(|(base, end)| {
+            // `created` is truncated to seconds.
+            let from = base.created + TimeDelta::seconds(1);
+            json!({
+                "fromRevision": base.revision, "toRevision": end.revision.max(base.revision),
+                "fromTime": format(from), "toTime": format(end.time.max(from)),
+            })
+        });
+        json!({ "currentAt": self.current_at.map(format), "restorable": restorable })
+    }
+}
+
+async fn serve(listener: TcpListener, progress: watch::Receiver<Progress>) -> Infallible {
+    let mut connections = JoinSet::new();
+    loop {
+        if connections.len() == MAX_CONNECTIONS {
+            connections.join_next().await;
+        }
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            continue;
+        };
+        let body = progress.borrow().json().to_string();
+        let respond = service_fn(move |_| {
+            std::future::ready(Response::builder().header(CONTENT_TYPE, "application/json").body(body.clone()))
+        });
+        let connection = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), respond);
+        connections.spawn(tokio::time::timeout(TIMEOUT, connection));
+    }
+}

@@ -1,0 +1,58 @@
+//! Optional features change Pods and Services only when they are set.
+
+use conclave_operator::{
+    manifest::{self, Start},
+    plan::Serial,
+};
+use k8s_openapi::api::core::v1::Container;
+use serde_json::{Value, json};
+
+use crate::manifests::cluster;
+
+/// Returns the template hash and the server container.
+fn server(mut spec: Value) -> (u64, Container) {
+    spec["version"] = "0.4.1".into();
+    let cluster = cluster(&spec);
+    let pod = manifest::pod(&cluster, Serial(0), &Start::Found { token: 1 });
+    (manifest::template(&cluster), pod.spec.unwrap().containers.remove(0))
+}
+
+#[test]
+fn disabled_features_and_read_replicas_restart_nothing() {
+    let disabled = json!({
+        "readReplicas": 2,
+        "tls": { "clientCertificates": "Required" },
+        "discovery": { "dns": false, "dnsDomain": "shop", "plaintext": true },
+        "zookeeper": { "allowAnonymous": true, "saslUsersSecret": { "name": "a", "key": "b" } },
+    });
+    assert_eq!(server(disabled), server(json!({})));
+}
+
+#[test]
+fn each_feature_adds_its_flag_and_replaces_the_pods() {
+    let (plain_hash, plain) = server(json!({}));
+    for (spec, flag) in [
+        (json!({ "console": "ReadOnly" }), "--console=read-only"),
+        (json!({ "tls": { "clientCertificates": "Optional" } }), "--client-cert-optional=true"),
+        (json!({ "discovery": { "dns": true } }), "--listen-dns=0.0.0.0:8600"),
+        (json!({ "discovery": { "consul": true } }), "--listen-consul-urls=https://0.0.0.0:8500"),
+        (json!({ "discovery": { "xds": true, "plaintext": true } }), "--listen-xds-urls=http://0.0.0.0:18000"),
+        (json!({ "zookeeper": { "enabled": true } }), "--listen-zookeeper-urls=zks://0.0.0.0:2181"),
+    ] {
+        let (hash, container) = server(spec);
+        assert_eq!(container.args.unwrap(), [plain.args.clone().unwrap(), vec![flag.to_owned()]].concat());
+        assert_ne!(hash, plain_hash, "{flag}");
+    }
+}
+
+#[test]
+fn a_load_balancer_does_not_expose_dns() {
+    let discovery = json!({ "dns": true, "consul": true });
+    let cluster =
+        cluster(&json!({ "version": "0.4.1", "service": { "type": "LoadBalancer" }, "discovery": discovery }));
+    let services = [manifest::clients(&cluster), manifest::dns(&cluster).unwrap()].map(|service| {
+        let spec = service.spec.unwrap();
+        (spec.type_, spec.ports.unwrap().iter().map(|port| port.port).collect::<Vec<_>>())
+    });
+    assert_eq!(services, [(Some("LoadBalancer".to_owned()), vec![2379, 8500]), (None, vec![53, 53])]);
+}
