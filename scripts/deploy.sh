@@ -3,6 +3,8 @@
 #
 #   scripts/deploy.sh                                  # kind or minikube: loads the image into the nodes
 #   scripts/deploy.sh registry.example.com/conclave    # any other cluster: pushes the image with Docker
+#
+# CONCLAVE_BIN names a server that is already built, with conclavectl and conclave-operator in the same directory.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -29,7 +31,7 @@ need "$loader"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 image=$repository:$(sed -n 's/^appVersion: //p' charts/conclave-cluster/Chart.yaml)
-server=$(scripts/build.sh conclave conclavectl conclave-operator)
+server=${CONCLAVE_BIN:-$(scripts/build.sh conclave conclavectl conclave-operator)}
 scripts/image.sh "$work/image.tar" "$image" "$(dirname "$server")"
 case $loader in
   kind) kind load image-archive "$work/image.tar" --name "${context#kind-}" ;;

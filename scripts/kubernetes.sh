@@ -1,31 +1,39 @@
 #!/usr/bin/env bash
-# Builds the programs of a real Kubernetes from the Go modules in tests/lab, once, into a user cache, and prints the folder.
+# Installs Kubernetes into the user's cache, once, and prints the directory of its programs.
 #
-#   scripts/kubernetes.sh                 all of one, and what a cluster needs besides: names and disks. Some nine CPU minutes
-#   scripts/kubernetes.sh control-plane   API server, controllers and scheduler of a newer one, without nodes
+#   scripts/kubernetes.sh lab             all components and CoreDNS, from conda-forge; needs micromamba
+#   scripts/kubernetes.sh                 the 1.36 control plane, built from tests/lab with frequent cache consistency checks
+#   scripts/kubernetes.sh control-plane   the same for 1.37
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
+cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
+say() { echo "kubernetes: $*" >&2; }
 module=${1:-kubernetes}
-sources=("$module")
 programs=(kube-apiserver kube-controller-manager kube-scheduler)
 case $module in
-  kubernetes)
-    sources+=(addons)
-    programs+=(kube-proxy kubectl kubelet)
+  lab)
+    version=1.34.3
+    out=$cache/kubernetes-$version
+    if ! [ -e "$out/complete" ]; then
+      command -v micromamba >/dev/null || { say "install micromamba to get Kubernetes $version"; exit 1; }
+      rm -rf "$out"
+      micromamba create --quiet --yes --prefix "$out" --channel conda-forge "kubernetes=$version" coredns=1.8.4 >&2
+      touch "$out/complete"
+    fi
+    echo "$out/bin"
+    exit 0
     ;;
-  control-plane) ;;
+  kubernetes | control-plane) ;;
   *)
-    echo "kubernetes: which? 'control-plane', or nothing for all" >&2
+    say "usage: scripts/kubernetes.sh [lab | control-plane]"
     exit 2
     ;;
 esac
 
-cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
-say() { echo "kubernetes: $*" >&2; }
 go=$(scripts/setup.sh oracle)
 
-name=$(cd tests/lab && { "$go" version; find "${sources[@]}" -type f \( -name '*.go' -o -name 'go.*' \) | LC_ALL=C sort | xargs sha256sum; } | sha256sum | cut -c1-16)
+name=$(cd tests/lab && { "$go" version; find "$module" -type f \( -name '*.go' -o -name 'go.*' \) | LC_ALL=C sort | xargs sha256sum; } | sha256sum | cut -c1-16)
 out=$cache/kubernetes-$name
 if [ -x "$out/kube-apiserver" ]; then
   echo "$out"
@@ -47,10 +55,6 @@ done
 export CGO_ENABLED=0
 (cd "tests/lab/$module" && "$go" build -trimpath -ldflags "$flags" -o "$work/kubernetes" .) >&2
 for program in "${programs[@]}"; do ln -s kubernetes "$work/$program"; done
-if [ "$module" = kubernetes ]; then
-  (cd tests/lab/addons && "$go" build -trimpath -ldflags "-s -w" -o "$work/addons" .) >&2
-  for program in coredns provisioner; do ln -s addons "$work/$program"; done
-fi
 mv -T "$work" "$out" 2>/dev/null || [ -x "$out/kube-apiserver" ]
 say "done in $((SECONDS - started)) s"
 echo "$out"

@@ -2,7 +2,7 @@
 # A real Kubernetes of three nodes for as long as a command runs: `make lab` runs the operator's trials in it, and
 # `scripts/lab.sh bash` gives a shell with kubectl. Nothing is pulled from a registry, and nothing is left behind.
 # `scripts/lab.sh lab --only loss` runs one part of the trials.
-# LAB_KEEP=1 keeps the folder with logs and disks, as a failure does.
+# tests/lab/README.md lists the LAB_* variables.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -14,21 +14,29 @@ skip() {
 [ "$(id -u)" = 0 ] || skip "root: the operator is not tested on Kubernetes"
 unshare --net --mount --pid --fork true 2>/dev/null || skip "namespaces: the operator is not tested on Kubernetes"
 
-. scripts/env.sh
+if [ $# = 0 ]; then
+  scripts/lab.sh lab
+  LAB_FAMILY=ipv6 exec scripts/lab.sh lab --only production --scenarios ipv6
+fi
+
 scripts/setup.sh lab
-LAB_BIN=$(scripts/kubernetes.sh)
+LAB_BIN=$(scripts/kubernetes.sh lab)
 peers=$(scripts/peers.sh)
 helm=$(scripts/setup.sh helm)
 # Only one part draws what a Prometheus was told.
 watchers=
-if [[ "$*" != *--only* || "$*" == *watched* ]]; then
+if [[ "$*" == *watched* || ($1 = lab && "$*" != *--only*) ]]; then
   watchers=$(scripts/setup.sh pictures):$(scripts/setup.sh prometheus):
 fi
-profile=${LAB_PROFILE:-debug}
-release=()
-[ "$profile" = debug ] || release=(--release)
-cargo build --quiet --locked "${release[@]}" --bin conclave --bin conclavectl --bin conclave-operator --bin kubectl-conclave --bin lab
-programs=${CARGO_TARGET_DIR:-target}/$profile
+programs=${LAB_PROGRAMS:-}
+if [ -z "$programs" ]; then
+  . scripts/env.sh
+  profile=${LAB_PROFILE:-debug}
+  release=()
+  [ "$profile" = debug ] || release=(--release)
+  cargo build --quiet --locked "${release[@]}" --bin conclave --bin conclavectl --bin conclave-operator --bin kubectl-conclave --bin lab
+  programs=${CARGO_TARGET_DIR:-target}/$profile
+fi
 
 # Short: sockets have their paths in it.
 LAB_STATE=$(mktemp -d /tmp/lab.XXXX)
@@ -43,7 +51,11 @@ mkdir -p "$LAB_STATE/images"
 tests/lab/pause.sh "$LAB_STATE/images/pause.tar"
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 scripts/image.sh "$LAB_STATE/images/conclave.tar" "ghcr.io/conclave-dev/conclave:$version" "$programs"
+if [[ "$*" == *upgrade* || ("$*" == *production* && "$*" != *--scenarios*) || ($1 = lab && "$*" != *--only*) ]]; then
+  released=${LAB_RELEASED:-$(scripts/released.sh conclave-operator)}
+  scripts/image.sh "$LAB_STATE/images/released.tar" "localhost/released:$version" "$released"
+fi
 
-[ $# -gt 0 ] || set -- "$programs/lab"
-export LAB_STATE LAB_BIN PATH=$(realpath "$programs"):$peers:$(dirname "$helm"):$watchers$PATH
+programs=$(realpath "$programs")
+export LAB_STATE LAB_BIN CONCLAVE_BIN=$programs/conclave PATH=$programs:$PWD/tests/lab/bin:$peers:$(dirname "$helm"):$watchers$PATH
 unshare --net --mount --pid --fork --kill-child --mount-proc tests/lab/inside.sh "$@"

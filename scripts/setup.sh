@@ -190,6 +190,8 @@ setup_lab() {
   has ip || apt_install "ip" iproute2
   has openssl || apt_install openssl openssl
   has curl || apt_install curl curl
+  has python3 || apt_install python3 python3
+  has dig || apt_install dig bind9-dnsutils
   has mkfs.ext4 || apt_install "mkfs.ext4" e2fsprogs
 }
 

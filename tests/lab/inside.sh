@@ -7,10 +7,18 @@
 #   10.89.0.1      this network's "host": API server, DNS, the tests; it reaches every Pod and every service
 #   10.89.0.1N     node N: a network and a mount namespace with a containerd, a kubelet and a kube-proxy
 #   10.244.N.0/24  its Pods;  10.97.0.0/16  services
+#
+# With LAB_FAMILY=ipv6, these are fd00:89::1, fd00:89::1N, fd00:244:N::/64 and fd00:97::/112.
 set -euo pipefail
 state=$LAB_STATE bin=$LAB_BIN
 nodes=${LAB_NODES:-3}
-host=10.89.0.1 services=10.97 pods=10.244
+if [ "${LAB_FAMILY:-ipv4}" = ipv6 ]; then
+  host=fd00:89::1 url_host=[fd00:89::1] link_bits=64 anywhere=::/0
+  services=fd00:97::/112 api_service=fd00:97::1 pods=fd00:244::/32 node_pods=fd00:244:N::/64
+else
+  host=10.89.0.1 url_host=10.89.0.1 link_bits=24 anywhere=0.0.0.0/0
+  services=10.97.0.0/16 api_service=10.97.0.1 pods=10.244.0.0/16 node_pods=10.244.N.0/24
+fi
 group=conclave-lab
 export PATH=$bin:/usr/sbin:/sbin:$PATH KUBECONFIG=$state/admin.conf
 
@@ -77,13 +85,13 @@ certificates() {
     cat >"$state/$name.conf" <<Y
 apiVersion: v1
 kind: Config
-clusters: [{name: lab, cluster: {server: "https://$host:6443", certificate-authority: "$pki/ca.crt"}}]
+clusters: [{name: lab, cluster: {server: "https://$url_host:6443", certificate-authority: "$pki/ca.crt"}}]
 users: [{name: $name, user: {client-certificate: "$pki/$name.crt", client-key: "$pki/$name.key"}}]
 contexts: [{name: lab, context: {cluster: lab, user: $name}}]
 current-context: lab
 Y
   done < <(
-    echo "apiserver /CN=kube-apiserver DNS:kubernetes.default.svc,IP:$host,IP:$services.0.1"
+    echo "apiserver /CN=kube-apiserver DNS:kubernetes.default.svc,IP:$host,IP:$api_service"
     echo "kubelets /O=system:masters/CN=kube-apiserver-kubelet-client"
     echo "admin /O=system:masters/CN=admin"
     echo "controllers /CN=system:kube-controller-manager"
@@ -109,24 +117,27 @@ layers() {
 network() {
   local n other
   ip link set lo up
+  # New IPv6 addresses must be usable at once.
+  sysctl -eqw net.ipv6.conf.default.accept_dad=0
   ip link add lab0 type bridge
-  ip addr add $host/24 dev lab0
+  ip addr add $host/$link_bits dev lab0
   ip link set lab0 up
   for n in $(seq "$nodes"); do
     ip netns add "n$n"
+    ip netns exec "n$n" sysctl -eqw net.ipv6.conf.default.accept_dad=0
     ip link add "lab-n$n" type veth peer name eth0 netns "n$n"
     ip link set "lab-n$n" master lab0 up
     ip -n "n$n" link set lo up
-    ip -n "n$n" addr add "${host}$n/24" dev eth0
+    ip -n "n$n" addr add "${host}$n/$link_bits" dev eth0
     ip -n "n$n" link set eth0 up
     ip -n "n$n" route add default via $host
-    ip route add "$pods.$n.0/24" via "${host}$n"
+    ip route add "${node_pods/N/$n}" via "${host}$n"
     for other in $(seq "$nodes"); do
-      [ "$other" = "$n" ] || ip -n "n$n" route add "$pods.$other.0/24" via "${host}$other"
+      [ "$other" = "$n" ] || ip -n "n$n" route add "${node_pods/N/$other}" via "${host}$other"
     done
   done
   # Services are reached through the rules of one node.
-  ip route add "$services.0.0/16" via "${host}1"
+  ip route add "$services" via "${host}1"
 }
 
 # What the operator asked for, and what came of it.
@@ -169,9 +180,9 @@ control_plane() {
   audit_policy >"$state/audit.yaml"
   # It is killed by a trial, and comes back.
   # It compares its caches with the store, and ends if they differ.
-  export KUBE_WATCHCACHE_CONSISTENCY_CHECKER=true LAB_CONSISTENCY_PERIOD=10s
+  export KUBE_WATCHCACHE_CONSISTENCY_CHECKER=true
   run apiserver bash -c 'while true; do "$@"; done' again kube-apiserver --etcd-servers="$(store)" --bind-address=$host --secure-port=6443 \
-    --service-cluster-ip-range=$services.0.0/16 --allow-privileged --authorization-mode=Node,RBAC \
+    --service-cluster-ip-range=$services --allow-privileged --authorization-mode=Node,RBAC \
     --audit-policy-file="$state/audit.yaml" --audit-log-path="$state/logs/audit.jsonl" \
     --enable-admission-plugins=NodeRestriction --client-ca-file="$pki/ca.crt" \
     --tls-cert-file="$pki/apiserver.crt" --tls-private-key-file="$pki/apiserver.key" \
@@ -216,8 +227,8 @@ for path in ${node_paths[*]}; do
 done
 mount -t tmpfs tmpfs /run/netns
 hostname n$n
-sysctl -qw net.ipv4.ip_forward=1
-sysctl -qw net.bridge.bridge-nf-call-iptables=1 || true
+sysctl -eqw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1
+sysctl -qw net.bridge.bridge-nf-call-iptables=1 net.bridge.bridge-nf-call-ip6tables=1 || true
 touch $own/ready
 exec sleep infinity
 Y
@@ -225,18 +236,18 @@ Y
   cat >"$own/etc/cni/net.d/10-lab.conflist" <<Y
 {"cniVersion": "1.0.0", "name": "lab", "plugins": [
   {"type": "bridge", "bridge": "cni0", "isGateway": true, "hairpinMode": true,
-   "ipam": {"type": "host-local", "ranges": [[{"subnet": "$pods.$n.0/24"}]], "routes": [{"dst": "0.0.0.0/0"}]}},
+   "ipam": {"type": "host-local", "ranges": [[{"subnet": "${node_pods/N/$n}"}]], "routes": [{"dst": "$anywhere"}]}},
   {"type": "portmap", "capabilities": {"portMappings": true}}]}
 Y
   run "node$n" nsenter --net="/run/netns/n$n" unshare --mount --uts --propagation private bash "$state/node$n.sh"
-  until_true 10 test -e "$own/ready"
+  until_true 60 test -e "$own/ready"
   run "containerd$n" in_node "$n" containerd --config "$state/containerd.toml"
 }
 node_paths=(var/lib/kubelet var/lib/containerd var/lib/cni var/log/pods var/log/containers run/containerd etc/cni/net.d)
 
 images() {
   local image
-  until_true 20 in_node "$1" ctr version
+  until_true 120 in_node "$1" ctr version
   for image in "$state"/images/*.tar; do in_node "$1" ctr --namespace k8s.io images import "$image" >/dev/null; done
 }
 
@@ -264,6 +275,8 @@ evictionHard: {memory.available: "0%", nodefs.available: "0%", nodefs.inodesFree
 imageGCHighThresholdPercent: 100
 # Changed Secrets reach their Pods as soon.
 syncFrequency: 5s
+# A Pod that overfills an emptyDir is evicted soon.
+volumeStatsAggPeriod: 5s
 oomScoreAdj: 0
 maxOpenFiles: 20000
 # Renewed every two seconds, so that the loss of a node shows soon.
@@ -274,7 +287,7 @@ apiVersion: kubeproxy.config.k8s.io/v1alpha1
 kind: KubeProxyConfiguration
 mode: nftables
 clientConnection: {kubeconfig: $state/proxy.conf}
-clusterCIDR: $pods.0.0/16
+clusterCIDR: $pods
 hostnameOverride: n$n
 bindAddress: ${host}$n
 # It may not set these in a network namespace.
@@ -290,13 +303,10 @@ addons() {
 .:53 {
   bind $host
   errors
-  ready $host:8181
+  ready $url_host:8181
   kubernetes cluster.local {
-    kubeconfig $state/admin.conf
+    kubeconfig $state/admin.conf lab
     ttl 2
-  }
-  cache 2 {
-    disable denial
   }
 }
 Y
@@ -305,12 +315,12 @@ Y
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata: {name: standard, annotations: {storageclass.kubernetes.io/is-default-class: "true"}}
-provisioner: lab/folders
+provisioner: lab/directories
 volumeBindingMode: WaitForFirstConsumer
 reclaimPolicy: Delete
 allowVolumeExpansion: true
 Y
-  run provisioner provisioner --kubeconfig="$state/admin.conf" --root="$state/volumes"
+  run provisioner python3 tests/lab/provisioner.py "https://$url_host:6443" "$state"
 }
 
 are_ready() {
@@ -327,12 +337,12 @@ containerd_settings >"$state/containerd.toml"
 echo "nameserver $host" >"$state/resolv.conf"
 for n in $(seq "$nodes"); do node "$n"; done
 for n in $(seq "$nodes"); do images "$n"; done
-until_true 60 kubectl get --raw /readyz
+until_true 300 kubectl get --raw /readyz
 controllers
 for n in $(seq "$nodes"); do kubelet "$n"; done
 addons
-until_true 90 are_ready
-until_true 30 curl -sf "http://$host:8181/ready"
-until_true 30 kubectl --namespace default get serviceaccount default
+until_true 300 are_ready
+until_true 120 curl -sf "http://$url_host:8181/ready"
+until_true 120 kubectl --namespace default get serviceaccount default
 say "Kubernetes $(kubectl version -o json | sed -n '/serverVersion/,$ s/.*"gitVersion": "\(.*\)".*/\1/p') with $nodes nodes, after $SECONDS s"
 "$@"

@@ -1,9 +1,8 @@
-// All programs of Kubernetes in one, so that their common code is built and kept once. The name by which it is called says
-// which of them it is.
+// The control plane in one program, so that its common code is built and kept once. The name by which it is called says
+// which component it is.
 package main
 
 import (
-	"context"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -12,17 +11,12 @@ import (
 	"github.com/spf13/cobra"
 	"k8s.io/apiserver/pkg/storage/cacher"
 	"k8s.io/component-base/cli"
-	"k8s.io/component-base/logs"
 	_ "k8s.io/component-base/logs/json/register"
 	_ "k8s.io/component-base/metrics/prometheus/clientgo"
 	_ "k8s.io/component-base/metrics/prometheus/version"
-	kubectl "k8s.io/kubectl/pkg/cmd"
-	kubectlutil "k8s.io/kubectl/pkg/cmd/util"
 	apiserver "k8s.io/kubernetes/cmd/kube-apiserver/app"
 	controllers "k8s.io/kubernetes/cmd/kube-controller-manager/app"
-	proxy "k8s.io/kubernetes/cmd/kube-proxy/app"
 	scheduler "k8s.io/kubernetes/cmd/kube-scheduler/app"
-	kubelet "k8s.io/kubernetes/cmd/kubelet/app"
 )
 
 func main() {
@@ -30,21 +24,12 @@ func main() {
 		"kube-apiserver":          apiserver.NewAPIServerCommand,
 		"kube-controller-manager": controllers.NewControllerManagerCommand,
 		"kube-scheduler":          func() *cobra.Command { return scheduler.NewSchedulerCommand() },
-		"kubelet":                 func() *cobra.Command { return kubelet.NewKubeletCommand(context.Background()) },
-		"kube-proxy":              proxy.NewProxyCommand,
 	}
 	// How often the API server compares its caches with the store, "5s". By itself it does that every five minutes.
 	if period, err := time.ParseDuration(os.Getenv("LAB_CONSISTENCY_PERIOD")); err == nil {
 		cacher.ConsistencyCheckPeriod = period
 	}
 	name := filepath.Base(os.Args[0])
-	if name == "kubectl" {
-		logs.GlogSetter(kubectl.GetLogVerbosity(os.Args)) //nolint:errcheck
-		if err := cli.RunNoErrOutput(kubectl.NewDefaultKubectlCommand()); err != nil {
-			kubectlutil.CheckErr(err)
-		}
-		return
-	}
 	program, known := programs[name]
 	if !known {
 		fmt.Fprintf(os.Stderr, "%s is no program of Kubernetes\n", name)

@@ -19,7 +19,7 @@ use crate::client::Client as Etcd;
 const BUMP: i64 = 1_000_000_000;
 
 /// Creates a volume claim for backups.
-async fn disk(subject: &TestCluster, name: &str) -> Result<()> {
+pub(super) async fn disk(subject: &TestCluster, name: &str) -> Result<()> {
     let claim: PersistentVolumeClaim = serde_json::from_value(json!({
         "metadata": { "name": name },
         "spec": { "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Gi" } } },

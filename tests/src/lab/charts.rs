@@ -19,7 +19,7 @@ use k8s_openapi::api::{
 };
 use kube::{
     Api, Client,
-    api::{ListParams, PostParams},
+    api::{ListParams, Patch, PatchParams},
 };
 use serde_json::{Value, json};
 
@@ -27,16 +27,16 @@ use super::{TestCluster, backups, users};
 use crate::process::root;
 
 const BOUND: Duration = Duration::from_secs(300);
-const OPERATOR: &str = "conclave-system";
+pub(super) const OPERATOR: &str = "conclave-system";
 /// The operator reconciles every cluster at least twice during this many lease renewals.
-const RENEWALS: usize = 8;
+const RENEWALS: usize = 12;
 
 /// Group, resource and verb.
 type Permission = (String, String, String);
 
 pub(super) fn helm(arguments: &[&str]) -> Result<()> {
-    let status = Command::new("helm").args(arguments).current_dir(root().join("charts")).status()?;
-    ensure!(status.success(), "helm {}", arguments.join(" "));
+    let output = Command::new("helm").args(arguments).current_dir(root().join("charts")).output()?;
+    ensure!(output.status.success(), "helm {}: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr));
     Ok(())
 }
 
@@ -50,7 +50,8 @@ pub async fn install(client: &Client, state: &Path) -> Result<()> {
     }
     let started = Instant::now();
     helm(&["install", "conclave", "conclave-operator", "--namespace", OPERATOR, "--wait"])?;
-    let settings = ["--wait", "--set=storage.whenDeleted=Delete", "--set=pod.resources.requests.cpu=50m"];
+    let settings =
+        ["--wait", "--set=storage.whenDeleted=Delete", "--set=pod.resources.requests.cpu=50m", "--set=readReplicas=1"];
     helm(&[&["install", "books", "conclave-cluster", "--namespace", "shop"], &settings[..]].concat())?;
     let subject = TestCluster::new(client, "shop", "books");
     subject.settled(BOUND).await?;
@@ -82,7 +83,7 @@ pub async fn install(client: &Client, state: &Path) -> Result<()> {
     users::check_user_lifecycle(client, "shop", &subject).await?;
     // Authentication is now on, so backups need permissions too.
     backups::schedule(client, "shop", &subject).await?;
-    subject.change(json!({ "replicas": 1, "storage": { "size": "9Gi" } })).await?;
+    subject.change(json!({ "replicas": 1, "readReplicas": 0, "storage": { "size": "9Gi" } })).await?;
     subject.settled(BOUND).await?;
     let claims = ListParams::default().labels("conclave.dev/cluster=books");
     subject
@@ -125,10 +126,10 @@ async fn resize(subject: &TestCluster) -> Result<()> {
 
 /// Creates a namespace that enforces the `restricted` Pod Security profile.
 pub(super) async fn restricted(client: &Client, name: &str) -> Result<()> {
-    let namespace = serde_json::from_value(json!({
+    let namespace: Namespace = serde_json::from_value(json!({
         "metadata": { "name": name, "labels": { "pod-security.kubernetes.io/enforce": "restricted" } },
     }))?;
-    Api::<Namespace>::all(client.clone()).create(&PostParams::default(), &namespace).await?;
+    Api::<Namespace>::all(client.clone()).patch(name, &PatchParams::apply("lab"), &Patch::Apply(&namespace)).await?;
     Ok(())
 }
 

@@ -3,8 +3,8 @@
 //! `scripts/lab.sh` starts Kubernetes (`tests/lab`) and runs the `lab` binary where it can reach Pods and services. The
 //! operator runs there as a process that can be killed at any time ([`Operator`]). One cluster goes through all
 //! scenarios ([`scenarios`]) while clients use its service ([`Load`]). As in [`crate::chaos`], their history must be
-//! strictly serializable, with no acknowledged write lost. Before that, the lab tests Helm installation ([`charts`])
-//! and monitoring ([`monitoring`]).
+//! strictly serializable, with no acknowledged write lost. Before that, the lab tests Helm installation ([`charts`]),
+//! monitoring ([`monitoring`]), and what releases of the charts meet in production ([`production`]).
 
 pub mod backups;
 pub mod charts;
@@ -14,6 +14,7 @@ pub mod many;
 pub mod misconfiguration;
 pub mod monitoring;
 mod operator;
+pub mod production;
 pub mod scenarios;
 mod test_cluster;
 mod users;

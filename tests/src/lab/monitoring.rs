@@ -49,7 +49,7 @@ pub async fn watch(client: &Client, state: &Path, charts: &Path) -> Result<()> {
     restricted(client, NAMESPACE).await?;
     let all = ["--namespace", NAMESPACE, "--set=metrics.prometheusRule.enabled=true"];
     let more = ["--set=metrics.serviceMonitor.enabled=true", "--set=metrics.dashboards.enabled=true", "--wait"];
-    helm(&[&["install", "conclave", "conclave-operator"], &all[..], &more].concat())?;
+    helm(&[&["install", "conclave", "conclave-operator", "--take-ownership"], &all[..], &more].concat())?;
     let more = ["--set=metrics.podMonitor.enabled=true", "--set=storage.whenDeleted=Delete"];
     helm(&[&["install", CLUSTER, "conclave-cluster"], &all[..], &more].concat())?;
     let subject = TestCluster::new(client, NAMESPACE, CLUSTER);
@@ -81,7 +81,7 @@ pub async fn watch(client: &Client, state: &Path, charts: &Path) -> Result<()> {
     draw.args([format!("namespace={NAMESPACE}"), format!("cluster={CLUSTER}")]);
     ensure!(draw.status()?.success(), "the dashboards cannot be drawn");
     println!("        {alerts} alerts and {} dashboards, by a real Prometheus", boards.len());
-    helm(&["uninstall", CLUSTER, "--namespace", NAMESPACE])?;
+    helm(&["uninstall", CLUSTER, "--namespace", NAMESPACE, "--wait"])?;
     helm(&["uninstall", "conclave", "--namespace", NAMESPACE])
 }
 

@@ -8,9 +8,11 @@ use kube::{
     Api, Client,
     api::{DeleteParams, PostParams},
 };
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use super::{TestCluster, test_cluster::BOUND};
+use super::{TestCluster, process, test_cluster::BOUND};
+use crate::cluster::eventually;
 
 /// Runs etcdctl as `user`, or with the shared client certificate, and returns its output.
 fn etcdctl(subject: &TestCluster, namespace: &str, user: Option<&str>, arguments: &[&str]) -> Result<String> {
@@ -47,6 +49,7 @@ pub(super) async fn check_user_lifecycle(client: &Client, namespace: &str, subje
         let rejected = does(user, &["get", key])?;
         ensure!(rejected.contains("permission denied"), "{user:?} reads {key}: {rejected}");
     }
+    check_connect_ends_its_command(subject, namespace).await?;
     users.delete("billing", &DeleteParams::default()).await.context("cannot delete the user")?;
     subject
         .until("to delete a user", BOUND, async |_| {
@@ -56,5 +59,19 @@ pub(super) async fn check_user_lifecycle(client: &Client, namespace: &str, subje
         })
         .await?;
     println!("{:>6.1} s  user permissions granted and removed", started.elapsed().as_secs_f32());
+    Ok(())
+}
+
+async fn check_connect_ends_its_command(subject: &TestCluster, namespace: &str) -> Result<()> {
+    let command = ["sleep", "600"];
+    let find = || process(|arguments| arguments.starts_with(&command.map(str::as_bytes)));
+    for signal in [Signal::TERM, Signal::KILL] {
+        let arguments = ["connect", &subject.name, "--namespace", namespace, "--"];
+        let mut plugin = Command::new("kubectl-conclave").args(arguments).args(command).spawn()?;
+        eventually("running command", async || find()).await?;
+        kill_process(Pid::from_child(&plugin), signal)?;
+        eventually("end of the command", async || find().err().context("it outlived the plugin")).await?;
+        plugin.wait()?;
+    }
     Ok(())
 }

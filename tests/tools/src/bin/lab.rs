@@ -9,7 +9,9 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
 use conclave_tests::lab::{
-    Load, Operator, TestCluster, backups, charts, hosted_control_plane, many, misconfiguration, monitoring, scenarios,
+    Load, Operator, TestCluster, backups, charts, hosted_control_plane, many, misconfiguration, monitoring,
+    production::{self, Scenario},
+    scenarios,
 };
 use serde_json::json;
 
@@ -22,6 +24,9 @@ struct Args {
     /// Run only these parts.
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Part>,
+    /// Scenarios of the `production` part [default: all but ipv6].
+    #[arg(long, value_enum, value_delimiter = ',')]
+    scenarios: Vec<Scenario>,
     /// Number of clusters in the `many` part.
     #[arg(long, default_value_t = 200)]
     many: usize,
@@ -39,6 +44,8 @@ enum Part {
     Charts,
     /// Alerts and dashboards, on a real Prometheus.
     Watched,
+    /// Evictions, restores, upgrades and more, on releases of the charts; see `--scenarios`.
+    Production,
     /// The full cluster lifecycle under load.
     Life,
     /// Loss of a node, and permanent loss of a majority.
@@ -67,6 +74,11 @@ async fn main() -> Result<()> {
     }
     if does(Part::Watched) {
         monitoring::watch(&client, &state, args.pictures.as_deref().unwrap_or(&state)).await?;
+    }
+    if does(Part::Production) {
+        let all = Scenario::value_variants().iter().copied().filter(|scenario| *scenario != Scenario::Ipv6);
+        let chosen = if args.scenarios.is_empty() { all.collect() } else { args.scenarios.clone() };
+        production::run_all(&client, &state, &chosen, seed).await?;
     }
     define()?;
     let kills = (!args.calm).then_some(seed);
