@@ -51,6 +51,8 @@ pub struct ThrottleRates {
     pub recovery_bytes: u64,
     pub background_bytes: u64,
     pub expired_leases: u64,
+    /// Backups are not limited while the member applies no writes.
+    pub exempt_idle_backups: bool,
 }
 
 #[derive(Debug, Default)]
@@ -104,6 +106,16 @@ impl Throttle {
         lock(&self.buckets[class as usize]).take(cost, self.host.now())
     }
 
+    /// Like [`Self::charge`], for a part of a backup. `is_idle` means that no write was applied while it was read.
+    #[must_use]
+    pub fn charge_backup(&self, bytes: u64, is_idle: bool) -> Duration {
+        if is_idle && self.rates.exempt_idle_backups {
+            Duration::ZERO
+        } else {
+            self.charge(WorkClass::Background, bytes)
+        }
+    }
+
     /// Blocks for a delay that [`Self::charge`] returned, or until the member stops.
     pub fn pause(&self, delay: Duration) {
         if !delay.is_zero() {
@@ -152,11 +164,19 @@ mod tests {
 
     #[test]
     fn classes_are_independent_and_zero_is_unlimited() {
-        let rates = ThrottleRates { recovery_bytes: 0, background_bytes: 1_000, expired_leases: 10 };
+        let rates = ThrottleRates { background_bytes: 1_000, expired_leases: 10, ..Default::default() };
         let throttle = Throttle::new(rates, Host::default());
         let delays = WorkClass::ALL.map(|class| throttle.charge(class, 1_000));
         assert_eq!(delays, [Duration::ZERO, SECOND - BURST, 100 * SECOND - BURST]);
         assert_eq!(WorkClass::ALL.map(|class| throttle.waited(class)), delays);
+    }
+
+    #[test]
+    fn only_an_idle_member_can_exempt_a_backup() {
+        for (exempt_idle_backups, is_idle, waits) in [(true, true, false), (true, false, true), (false, true, true)] {
+            let rates = ThrottleRates { background_bytes: 1_000, exempt_idle_backups, ..Default::default() };
+            assert_eq!(Throttle::new(rates, Host::default()).charge_backup(1_000, is_idle) > Duration::ZERO, waits);
+        }
     }
 
     #[test]

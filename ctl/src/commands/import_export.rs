@@ -54,10 +54,10 @@ pub(super) fn export(Export::EtcdSnapshot { file, data_dir }: &Export) -> Result
         failed(&"the member's log has unapplied entries that may have been acknowledged")
             .hint("Start it, and use `conclavectl snapshot save`.")
     })?;
-    let (revision, export, mut part) = (point.revision, state.export(point), Part::begin(file)?);
+    let (revision, export, mut part) =
+        (point.revision, state.export(point, &file.with_file_name(".")), Part::begin(file)?);
+    let bytes = export.bytes();
     export.write(&mut part.file).map_err(|error| failed(&format_args!("{}: {error}", file.display())))?;
     part.finish()?;
-    emit(
-        format!("Snapshot saved at {}: revision {revision}, {}\n", file.display(), humanize(export.bytes())).as_bytes(),
-    )
+    emit(format!("Snapshot saved at {}: revision {revision}, {}\n", file.display(), humanize(bytes)).as_bytes())
 }

@@ -295,7 +295,7 @@ flags! {
         "recovery-bytes-per-second" Number, "0", Works,
             "Rate limit for sending and installing snapshots and for sending old log entries. 0 means no limit.";
         "background-bytes-per-second" Number, "67108864", Works,
-            "Rate limit shared by backups, scrubbing and reclaiming disk space. 0 means no limit.";
+            "Rate limit shared by backups, scrubbing and reclaiming disk space. 0 means no limit. Unless this is set, backups are limited only while clients write.";
         "lease-expiry-per-second" Number, "50000", Works,
             "Maximum number of expired leases that the leader revokes per second. 0 means no limit.";
         "self-heal" Bool, "true", Works,

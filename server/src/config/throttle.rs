@@ -11,6 +11,8 @@ pub struct ThrottleConfig {
     pub recovery_bytes: u64,
     pub background_bytes: u64,
     pub expired_leases: u64,
+    /// Backups are not limited while the member applies no writes.
+    pub exempt_idle_backups: bool,
 }
 
 pub(super) fn check(values: &Values<'_>) -> Result<ThrottleConfig, String> {
@@ -24,5 +26,6 @@ pub(super) fn check(values: &Values<'_>) -> Result<ThrottleConfig, String> {
         recovery_bytes: bytes("recovery-bytes-per-second")?,
         background_bytes: bytes("background-bytes-per-second")?,
         expired_leases: values.number("lease-expiry-per-second"),
+        exempt_idle_backups: !values.0.is_set("background-bytes-per-second"),
     })
 }

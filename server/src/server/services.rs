@@ -78,6 +78,7 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
             recovery_bytes: config.throttle.recovery_bytes,
             background_bytes: config.throttle.background_bytes,
             expired_leases: config.throttle.expired_leases,
+            exempt_idle_backups: config.throttle.exempt_idle_backups,
         },
         integrity: IntegrityOptions { scrub: config.checks.scrub, heals: config.checks.heals },
         watch_progress_interval_ms: milliseconds(config.watch_progress_interval),

@@ -38,8 +38,12 @@ const LONG_REPLAY_ENTRIES: usize = 50;
 const SHORT_RETENTION: KeepLog =
     KeepLog { entries: 10, follower_entries: 30, bytes: 16 << 10, flush_entries: u64::MAX };
 /// Low enough to delay work on the simulator's small states.
-const LOW_RATES: ThrottleRates =
-    ThrottleRates { recovery_bytes: 128 << 10, background_bytes: 64 << 10, expired_leases: 40 };
+const LOW_RATES: ThrottleRates = ThrottleRates {
+    recovery_bytes: 128 << 10,
+    background_bytes: 64 << 10,
+    expired_leases: 40,
+    exempt_idle_backups: false,
+};
 
 /// The member at `http://mN:2380` has ID N, which keeps traces readable.
 fn member_id(peer_urls: &[String], _token: &str) -> MemberId {

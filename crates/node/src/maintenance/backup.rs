@@ -6,13 +6,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_replica::throttle::{QUANTUM_BYTES, WorkClass};
+use conclave_replica::throttle::QUANTUM_BYTES;
 use conclave_state::{
     etcd_file::Export,
     snapshot::{SnapshotMeta, SnapshotWriter, TrailerBuilder},
     state::Point,
 };
-use conclave_storage::{engine::View, types::Revision};
+use conclave_storage::{
+    engine::View,
+    types::{LogIndex, Revision},
+};
 use tokio::sync::mpsc;
 
 use crate::runtime::{shared::Shared, thread::spawn_background};
@@ -21,7 +24,9 @@ use crate::runtime::{shared::Shared, thread::spawn_background};
 pub const LINEAGE_HEADER: &str = "conclave-lineage";
 
 /// Bytes per message. Other clients of the same thread wait while one is sent.
-const CHUNK_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 128 << 10;
+/// Messages that may be ready before the client takes them.
+const QUEUED_CHUNKS: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupFormat {
@@ -42,9 +47,9 @@ impl Backup {
     /// Starts a backup of a store of about `estimate` bytes. Returns `None` if too many are running.
     pub(crate) fn begin(shared: &Arc<Shared>, format: BackupFormat, estimate: u64) -> Option<Self> {
         let (view, point, pin) = shared.snapshots.backup(&shared.published)?;
-        let (to, chunks) = mpsc::channel(1);
+        let (to, chunks) = mpsc::channel(QUEUED_CHUNKS);
         let (shared, revision) = (Arc::clone(shared), point.revision);
-        let sender = BackupSender { to, remaining: estimate, uncharged: 0, shared };
+        let sender = BackupSender { to, remaining: estimate, uncharged: 0, applied: point.index, shared };
         let work = move || {
             let _pin = pin;
             match format {
@@ -62,6 +67,8 @@ struct BackupSender {
     remaining: u64,
     /// Bytes not yet charged to the throttle.
     uncharged: u64,
+    /// The applied index when the throttle was last consulted.
+    applied: LogIndex,
     shared: Arc<Shared>,
 }
 
@@ -86,8 +93,13 @@ impl BackupSender {
     }
 
     fn etcd(mut self, view: View, point: Point) -> io::Result<()> {
-        let export = Export::measure(view, point, &mut |bytes| self.throttle(bytes));
-        export.write(&mut BufWriter::with_capacity(CHUNK_BYTES, Self { remaining: export.bytes(), ..self }))
+        let export = Export::measure(view, point, &self.shared.temp_dir.clone(), &mut |bytes| self.throttle(bytes));
+        self.remaining = export.bytes();
+        export.write(&mut BufWriter::with_capacity(CHUNK_BYTES, self)).inspect_err(|error| {
+            if error.kind() != io::ErrorKind::BrokenPipe {
+                tracing::error!(target: "conclave", %error, "cannot complete the snapshot");
+            }
+        })
     }
 
     fn send(&mut self, chunk: Bytes) -> io::Result<()> {
@@ -100,8 +112,9 @@ impl BackupSender {
     fn throttle(&mut self, bytes: usize) {
         self.uncharged += bytes as u64;
         if self.uncharged >= QUANTUM_BYTES && !self.to.is_closed() {
-            let throttle = &self.shared.throttle;
-            throttle.pause(throttle.charge(WorkClass::Background, std::mem::take(&mut self.uncharged)));
+            let (throttle, applied) = (&self.shared.throttle, self.shared.applied());
+            let is_idle = std::mem::replace(&mut self.applied, applied) == applied;
+            throttle.pause(throttle.charge_backup(std::mem::take(&mut self.uncharged), is_idle));
         }
     }
 }

@@ -161,8 +161,11 @@ fn shared<Io: LogIo>(parts: &Parts<Io>) -> Shared {
     let inbox = Arc::new(Inbox::new(MAX_WATCH_INPUTS, MAX_PUBLISH_BYTES.min(config.host.watch_buffer_bytes)));
     let (lessor, bounds) = (Lessor::new(config.election_ms), (config.quota_bytes, config.max_writes));
     let tokens = (Tokens::new(config.token_ttl_ms), parts.log.reader().last_index());
-    Shared::new(parts.identity, parts.state.published(), inbox, lessor, &parts.transport, bounds, tokens)
-        .with_host(config.host.clone(), config.throttle)
+    Shared::new(parts.identity, parts.state.published(), inbox, lessor, &parts.transport, bounds, tokens).with_host(
+        config.host.clone(),
+        config.throttle,
+        config.data_dir.clone(),
+    )
 }
 
 /// Builds the stages and connects them.

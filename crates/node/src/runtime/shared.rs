@@ -1,8 +1,9 @@
 //! State and channels shared between the node's threads and handles.
 
 use std::{
+    path::PathBuf,
     sync::{
-        Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock,
+        Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak,
         atomic::{
             AtomicBool, AtomicU64,
             Ordering::{Acquire, Relaxed, Release, SeqCst},
@@ -33,7 +34,7 @@ use conclave_state::{
     error::Error,
     members,
     mvcc::Published,
-    watch::Inbox,
+    watch::{Hub, Inbox},
 };
 use conclave_storage::{
     sync::lock,
@@ -78,6 +79,8 @@ pub(crate) struct Shared {
     pub(crate) identity: Identity,
     pub(crate) published: Published,
     pub(crate) inbox: Arc<Inbox>,
+    /// Set once the watch thread runs.
+    pub(crate) hub: OnceLock<Weak<Mutex<Hub>>>,
     pub(crate) stats: Arc<Stats>,
     pub(crate) lessor: Lessor,
     pub(crate) znode_subscriber: OnceLock<Arc<dyn Subscriber>>,
@@ -102,6 +105,8 @@ pub(crate) struct Shared {
     /// Index and time of a backup's last log read.
     shipped: Mutex<Option<(LogIndex, u64)>>,
     pub(crate) host: Host,
+    /// The directory for temporary files.
+    pub(crate) temp_dir: PathBuf,
     started: Instant,
     mailboxes: RwLock<Vec<Arc<Mailbox>>>,
     /// Confirmed reads whose index is not applied yet.
@@ -146,6 +151,7 @@ impl Shared {
             identity,
             published,
             inbox,
+            hub: OnceLock::new(),
             stats: Arc::clone(transport.stats()),
             lessor,
             znode_subscriber: OnceLock::new(),
@@ -166,6 +172,7 @@ impl Shared {
             needed_from: AtomicU64::new(0),
             shipped: Mutex::default(),
             host: Host::default(),
+            temp_dir: PathBuf::new(),
             started: Instant::now(),
             mailboxes: RwLock::default(),
             read_waits: Mutex::default(),
@@ -191,10 +198,10 @@ impl Shared {
         }
     }
 
-    pub(crate) fn with_host(self, host: Host, rates: ThrottleRates) -> Self {
+    pub(crate) fn with_host(self, host: Host, rates: ThrottleRates, temp_dir: PathBuf) -> Self {
         let snapshots = Arc::new(OpenSnapshots::in_chunks_of(host.snapshot_chunk_bytes));
         let throttle = Arc::new(Throttle::new(rates, host.clone()));
-        Self { started: host.now(), snapshots, throttle, host, ..self }
+        Self { started: host.now(), snapshots, throttle, host, temp_dir, ..self }
     }
 
     /// A timestamped entry that this member proposes. It has no request token yet.

@@ -3,7 +3,7 @@
 //! Readers and watchers rely on this order within a batch:
 //!
 //! 1. `State::apply` writes one batch and publishes its view.
-//! 2. The revisions go to the watch inbox, so a watcher never sees a change before reads do.
+//! 2. The revisions go to the watch hub, so a watcher never sees a change before reads do.
 //! 3. The Raft thread receives the results of membership changes, and `peer` the new membership.
 //! 4. The lessor receives grants and revocations, so a renewal can immediately follow a grant response. Tokens are
 //!    registered before they are returned. The ZooKeeper front end receives the view with its events.
@@ -275,6 +275,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         let mut leases = Vec::new();
         let term = self.shared.term();
         let (mut members_changed, mut more_ran_out) = (false, false);
+        let is_lone = applied.len() == 1;
         for one in applied {
             let effects = one.effects;
             members_changed |= effects.members_changed;
@@ -283,6 +284,8 @@ impl<Io: LogIo> ApplyThread<Io> {
             }
             match effects.events {
                 Events::None => {}
+                Events::Changes(changes)
+                    if is_lone && super::watch::deliver_now(&self.shared, one.revision, &changes) => {}
                 Events::Changes(changes) => {
                     self.shared.inbox.publish(one.revision, watch::Published::Changes(changes));
                 }

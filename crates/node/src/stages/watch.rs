@@ -1,8 +1,17 @@
 //! The watch thread. Steps the hub when input arrives, and periodically for progress notifications.
+//!
+//! Waking this thread takes longer than delivering a small revision, so apply delivers a lone write itself.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
-use conclave_state::watch::{Hub, HubOptions};
+use conclave_state::{
+    mvcc::Change,
+    watch::{Hub, HubOptions},
+};
+use conclave_storage::{sync::lock, types::Revision};
 
 use crate::runtime::shared::Shared;
 
@@ -11,18 +20,19 @@ const MAX_WAIT: Duration = Duration::from_secs(1);
 
 pub(crate) struct WatchThread {
     shared: Arc<Shared>,
-    hub: Hub,
+    hub: Arc<Mutex<Hub>>,
 }
 
 impl WatchThread {
     pub(crate) fn new(shared: Arc<Shared>, options: HubOptions) -> Self {
         let hub = Hub::new(options, &shared.published.load_full());
         shared.stats.watching.get_or_init(|| hub.stats());
-        Self { shared, hub }
+        Self { shared, hub: Arc::new(Mutex::new(hub)) }
     }
 
     /// Runs until the inbox is stopped.
     pub(crate) fn run(mut self) {
+        self.shared.hub.get_or_init(|| Arc::downgrade(&self.hub));
         let mut more = false;
         while self.shared.inbox.wait(if more { Duration::ZERO } else { self.idle_timeout() }) {
             more = self.step();
@@ -30,14 +40,23 @@ impl WatchThread {
     }
 
     fn idle_timeout(&self) -> Duration {
-        let due = self.hub.next_tick_ms().map(|due| Duration::from_millis(due.saturating_sub(self.shared.now_ms())));
+        let due =
+            lock(&self.hub).next_tick_ms().map(|due| Duration::from_millis(due.saturating_sub(self.shared.now_ms())));
         due.unwrap_or(MAX_WAIT).min(MAX_WAIT)
     }
 
     /// Returns whether another step is due at once.
     pub(crate) fn step(&mut self) -> bool {
-        let shared = &self.shared;
-        self.hub.set_term(shared.term());
-        self.hub.step(&shared.inbox, &|| shared.published.load_full(), shared.now_ms())
+        let (shared, mut hub) = (&self.shared, lock(&self.hub));
+        hub.set_term(shared.term());
+        hub.step(&shared.inbox, &|| shared.published.load_full(), shared.now_ms())
     }
+}
+
+/// Tries to deliver a revision on the calling thread. Never waits for the watch thread.
+pub(super) fn deliver_now(shared: &Shared, revision: Revision, changes: &Arc<[Change]>) -> bool {
+    let Some(hub) = shared.hub.get().and_then(std::sync::Weak::upgrade) else { return false };
+    let Ok(mut hub) = hub.try_lock() else { return false };
+    hub.set_term(shared.term());
+    hub.deliver_now(&shared.inbox, revision, changes)
 }

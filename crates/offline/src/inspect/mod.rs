@@ -114,10 +114,10 @@ impl State {
         Point::of_view(&self.0.view())
     }
 
-    /// Exports the state as an etcd snapshot. `point` must be [`State::point`].
+    /// Exports the state as an etcd snapshot. `point` must be [`State::point`]. A large state is sorted in `temp_dir`.
     #[must_use]
-    pub fn export(&self, point: Point) -> Export {
-        Export::measure(self.0.view(), point, &mut |_| {})
+    pub fn export(&self, point: Point, temp_dir: &Path) -> Export {
+        Export::measure(self.0.view(), point, temp_dir, &mut |_| {})
     }
 
     /// Calls `each` on the records of a column family, in order, until it returns `false`.

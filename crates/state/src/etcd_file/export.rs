@@ -6,6 +6,7 @@ use std::{
     convert::Infallible,
     io::{self, Write},
     ops::ControlFlow,
+    path::Path,
 };
 
 use conclave_proto::{authpb, conclave::raft::v1::QuotaSet, etcdserverpb::AlarmMember};
@@ -20,17 +21,22 @@ use super::{
     HashingWriter,
     bolt::{Size, Writer},
     schema::{self, encode_position},
+    sorter::{Rank, Sorter, Workspace},
     znodes,
 };
 use crate::{
     alarm, auth, lease, members,
-    mvcc::{self, Kind, Order, Position},
+    mvcc::{self, Exported, Kind, Position},
     quotas,
     state::Point,
 };
 
-/// Memory for sorting keys by revision, enough for 300,000 Kubernetes keys at a time.
+/// Memory for sorting records by revision.
 const SORTED_BYTES: usize = 32 << 20;
+/// Sorting never uses this much of the free disk space, which keeps it well clear of the low-space threshold.
+const RESERVED_DISK_BYTES: u64 = 1 << 30;
+/// The length of a deletion's key in the file. Other keys are one byte shorter.
+const MAX_POSITION_BYTES: usize = 18;
 
 type Records = Vec<(Vec<u8>, Vec<u8>)>;
 type Table = fn(&Export) -> Records;
@@ -54,32 +60,46 @@ pub struct Export {
     view: View,
     point: Point,
     bytes: u64,
+    /// The records up to the compacted revision, which the store holds in key order.
+    compacted: Option<Sorter>,
 }
 
 impl Export {
     /// Reads the whole view once to compute the file's length. `point` is the view's position, and `progress` receives
     /// the size of each key version. The view's history must not be dropped while the export exists.
+    ///
+    /// A large state is sorted in a temporary file in `temp_dir`, if that has space.
     #[must_use]
-    pub fn measure(view: View, point: Point, progress: &mut dyn FnMut(usize)) -> Self {
-        let export = Self { view, point, bytes: 0 };
+    pub fn measure(view: View, point: Point, temp_dir: &Path, progress: &mut dyn FnMut(usize)) -> Self {
+        let export = Self { view, point, bytes: 0, compacted: None };
         let mut sizes = [Size::default(); TABLES.len() + 1];
         let [keys, tables @ ..] = &mut sizes;
         for (size, (_, table)) in tables.iter_mut().zip(TABLES) {
-            table(&export).iter().for_each(|(key, value)| size.add(key, value));
+            table(&export).iter().for_each(|(key, value)| size.add(key.len(), value.len()));
         }
-        export.keys(Order::Any, &mut |key, value| {
-            keys.add(&key, &value);
-            progress(key.len() + value.len());
+        let mut measure = |record: Exported<'_>| {
+            let len = record.encoded_len();
+            keys.add(MAX_POSITION_BYTES, len);
+            progress(MAX_POSITION_BYTES + len);
+        };
+        let space = Workspace {
+            memory_bytes: SORTED_BYTES,
+            dir: temp_dir.to_owned(),
+            reserved_disk_bytes: RESERVED_DISK_BYTES,
+        };
+        let compacted = Some(export.sort(Sorter::new(space, 0), &mut measure));
+        mvcc::export_history(&export.view, export.position(), &mut |record| {
+            measure(record);
             ControlFlow::Continue(())
         });
         let sizes: Vec<_> = sizes.into_iter().chain(export.measure_znodes(progress)).collect();
-        Self { bytes: Size::of_file(&sizes), ..export }
+        Self { bytes: Size::of_file(&sizes), compacted, ..export }
     }
 
     fn measure_znodes(&self, progress: &mut dyn FnMut(usize)) -> Option<Size> {
         let mut size = znodes::exist(&self.view).then(Size::default)?;
         let Ok(()) = znodes::export::<Infallible>(&self.view, |key, value| {
-            size.add(&key, &value);
+            size.add(key.len(), value.len());
             progress(key.len() + value.len());
             Ok(())
         });
@@ -95,24 +115,29 @@ impl Export {
     /// Writes the file, flushes, and appends its SHA-256.
     ///
     /// # Errors
-    /// Fails if writing to `out` fails.
-    pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
+    /// Fails if writing to `out` or reading the temporary file fails.
+    pub fn write(mut self, out: &mut dyn Write) -> io::Result<()> {
         let mut file = Writer::begin(HashingWriter { out, digest: Context::new(&SHA256) }, self.bytes)?;
         for (name, table) in TABLES {
-            let mut records = table(self);
+            let mut records = table(&self);
             records.sort_unstable();
-            records.into_iter().try_for_each(|(key, value)| file.add(key, value))?;
+            records.iter().try_for_each(|(key, value)| file.add(key, value))?;
             file.close_bucket(name)?;
         }
-        let mut written = Ok(());
-        self.keys(Order::Revisions { memory: SORTED_BYTES }, &mut |key, value| {
-            written = file.add(key, value);
+        while let Some(sorter) = self.compacted.take() {
+            let next = sorter.finish(|rank, value| file.add(&key_of(rank), value))?;
+            self.compacted = next.map(|sorter| self.sort(sorter, &mut |_| {}));
+        }
+        let (mut written, mut value) = (Ok(()), Vec::new());
+        mvcc::export_history(&self.view, self.position(), &mut |record| {
+            record.encode(&self.view, &mut value);
+            written = file.add(&key_of(rank_of(record)), &value);
             if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         written?;
         file.close_bucket(schema::KEY)?;
         if znodes::exist(&self.view) {
-            znodes::export(&self.view, |key, value| file.add(key, value))?;
+            znodes::export(&self.view, |key, value| file.add(&key, &value))?;
             file.close_bucket(schema::ZNODES)?;
         }
         let HashingWriter { out, digest } = file.finish()?;
@@ -121,15 +146,21 @@ impl Export {
         out.flush()
     }
 
-    fn keys(&self, order: Order, each: &mut dyn FnMut(Vec<u8>, Vec<u8>) -> ControlFlow<()>) {
-        let at = Position { revision: self.point.revision, compacted: self.point.compacted };
-        mvcc::visit_records(&self.view, at, order, &mut |mut change| {
-            let position = encode_position(Revision(change.kv.mod_revision), change.sub, change.kind);
-            if change.kind == Kind::Delete {
-                change.kv.mod_revision = 0;
-            }
-            each(position, change.kv.encode_to_vec())
+    fn position(&self) -> Position {
+        Position { revision: self.point.revision, compacted: self.point.compacted }
+    }
+
+    /// Passes the records up to the compacted revision to `sorter` and `each`.
+    fn sort(&self, mut sorter: Sorter, each: &mut dyn FnMut(Exported<'_>)) -> Sorter {
+        let mut buffer = Vec::new();
+        mvcc::export_compacted(&self.view, self.position(), &mut |record| {
+            each(record);
+            sorter.add(rank_of(record), || {
+                record.encode(&self.view, &mut buffer);
+                &buffer
+            });
         });
+        sorter
     }
 
     fn meta(&self) -> Records {
@@ -202,4 +233,16 @@ impl Export {
             })
             .collect()
     }
+}
+
+/// Packs the revision, the sub-revision and the deletion mark.
+fn rank_of(record: Exported<'_>) -> Rank {
+    Rank::from(record.revision.0.cast_unsigned()) << 64
+        | Rank::from(record.sub.0) << 1
+        | Rank::from(record.kind() == Kind::Delete)
+}
+
+fn key_of(rank: Rank) -> Vec<u8> {
+    let kind = if rank & 1 == 1 { Kind::Delete } else { Kind::Put };
+    encode_position(Revision((rank >> 64) as i64), Sub((rank >> 1) as u32), kind)
 }

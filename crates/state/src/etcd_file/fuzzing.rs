@@ -46,12 +46,12 @@ pub fn file(mut input: &[u8]) {
 pub(super) fn bolt(buckets: Buckets<'_>) -> Vec<u8> {
     let mut sizes = vec![Size::default(); buckets.len()];
     for (size, (_, records)) in sizes.iter_mut().zip(buckets) {
-        records.iter().for_each(|(key, value)| size.add(key, value));
+        records.iter().for_each(|(key, value)| size.add(key.len(), value.len()));
     }
     let write = || {
         let mut writer = Writer::begin(Vec::new(), Size::of_file(&sizes))?;
         for (name, records) in buckets {
-            records.iter().try_for_each(|(key, value)| writer.add(key.clone(), value.clone()))?;
+            records.iter().try_for_each(|(key, value)| writer.add(key, value))?;
             writer.close_bucket(name)?;
         }
         writer.finish()
@@ -67,6 +67,8 @@ pub(super) fn import(file: &[u8], bare: bool) -> Result<Engine, InvalidFile> {
 
 pub(super) fn export(engine: &Engine) -> Vec<u8> {
     let (point, mut file) = (Point::of_view(&engine.view()).expect("something was applied"), Vec::new());
-    Export::measure(engine.view(), point, &mut |_| {}).write(&mut file).expect("memory takes all");
+    Export::measure(engine.view(), point, &std::env::temp_dir(), &mut |_| {})
+        .write(&mut file)
+        .expect("memory takes all");
     file
 }

@@ -10,7 +10,8 @@
 //!   `etcdutl`, the script again).
 //! - *No file causes a panic or endless loop*: every length is checked against its page, and a walk visits no more
 //!   pages than exist (`tests::damage_never_panics`).
-//! - *Export uses bounded memory and no disk*, and never seeks, so it can be streamed (`bolt::Writer`).
+//! - *Export uses bounded memory and works on a full disk* (`sorter`). It never seeks, so it can be streamed
+//!   (`bolt::Writer`).
 //!
 //! `restore` handles data directories; `api` and `node` handle streaming and throttling.
 //!
@@ -18,6 +19,7 @@
 
 mod bolt;
 mod schema;
+mod sorter;
 
 mod export;
 mod import;

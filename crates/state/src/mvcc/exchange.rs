@@ -1,15 +1,19 @@
 //! Converts the key space to and from etcd's layout, a single list ordered by revision.
 //!
 //! The list holds the versions valid at the compacted revision, that revision's deletions, and every later change.
-//! [`visit_records`] exports it, and [`Adoption`] imports it.
+//! [`export_compacted`] and [`export_history`] export it, and [`Adoption`] imports it.
 
-use std::{collections::BinaryHeap, ops::ControlFlow};
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use conclave_proto::mvccpb::KeyValue;
 use conclave_storage::{
     engine::{Batch, Key, Read},
     types::{LeaseId, Revision, Sub},
+};
+use prost::{
+    Message,
+    encoding::{WireType, encode_key, encode_varint},
 };
 
 use super::{
@@ -18,112 +22,107 @@ use super::{
     lost_history,
     past::{self, MissingHistory},
     range::ReadRevision,
-    value::{ChangePosition, NewVersion, Record, Stored, encode_gone},
+    value::{NewVersion, Record, Stored, encode_gone},
 };
 
-/// The order in which [`visit_records`] visits records.
-#[derive(Clone, Copy, Debug)]
-pub enum Order {
-    /// The fastest order.
-    Any,
-    /// Revision order. Old versions are stored by key, so this takes one scan per `memory` bytes of keys.
-    Revisions { memory: usize },
+/// One record of the list.
+#[derive(Clone, Copy)]
+pub struct Exported<'a> {
+    pub revision: Revision,
+    pub sub: Sub,
+    key: &'a [u8],
+    /// `None` for a deletion.
+    new: Option<NewVersion<'a>>,
 }
 
-type Visit<'v> = dyn FnMut(Change) -> ControlFlow<()> + 'v;
-/// The version is `None` for a deletion.
-type VisitOld<'v> = dyn FnMut(ChangePosition, &[u8], Option<Stored<'_>>) -> ControlFlow<()> + 'v;
-/// A record's revision and sub-revision, deletion flag and key.
-type RecordId = (ChangePosition, bool, Box<[u8]>);
-
-/// Visits each record of the list. History readable at `at` must not be dropped meanwhile.
-pub fn visit_records(read: &impl Read, at: Position, order: Order, visit: &mut Visit<'_>) {
-    let mut reported = || {
-        let flow = match order {
-            _ if at.compacted <= Revision::FIRST => ControlFlow::Continue(()),
-            Order::Any => old(read, at, &mut |position, key, stored| visit(change(read, position, key, stored)))?,
-            Order::Revisions { memory } => old_in_order(read, at, memory, visit)?,
-        };
-        if flow.is_break() {
-            return Ok(());
-        }
-        feed::walk(read, at.compacted.max(Revision::FIRST).next(), at.revision, &mut |revision, sub, encoded| {
-            visit(feed::change(read, revision, sub, &Bytes::copy_from_slice(encoded), false))
-        })
-    };
-    reported().unwrap_or_else(|MissingHistory| lost_history(at, at.compacted));
-}
-
-fn change(read: &impl Read, (revision, sub): ChangePosition, key: &[u8], stored: Option<Stored<'_>>) -> Change {
-    let key = Bytes::copy_from_slice(key);
-    let (kind, kv) = match stored {
-        Some(stored) => (Kind::Put, stored.with_value(key, stored.value.to_bytes(read))),
-        None => (Kind::Delete, KeyValue { key, mod_revision: revision.0, ..KeyValue::default() }),
-    };
-    Change { kind, sub, kv, prev: None }
-}
-
-/// Visits the records up to the compacted revision.
-fn old(read: &impl Read, at: Position, visit: &mut VisitOld<'_>) -> Result<ControlFlow<()>, MissingHistory> {
-    let mut flow = ControlFlow::Continue(());
-    let read_revision = ReadRevision::of(at, at.compacted).expect("the compacted revision can be read");
-    read_revision.walk(read, &KeyRange::From(Bytes::from_static(&[0])), &mut |key, stored| {
-        flow = visit(stored.change_position(), key, Some(stored));
-        flow
-    })?;
-    if flow.is_continue() && feed::has_changes(read, at.compacted) {
-        feed::walk(read, at.compacted, at.compacted, &mut |revision, sub, encoded| {
-            let Record { key, new, .. } = Record::decode(encoded);
-            if new.is_none() && version(read, key, revision) == Ok(None) {
-                flow = visit((revision, sub), key, None);
-            }
-            flow
-        })?;
+impl Exported<'_> {
+    #[must_use]
+    pub fn kind(&self) -> Kind {
+        if self.new.is_some() { Kind::Put } else { Kind::Delete }
     }
-    Ok(flow)
+
+    /// The length that [`Self::encode`] produces. This does not read a large value.
+    #[must_use]
+    pub fn encoded_len(&self) -> usize {
+        let field = |len: usize| if len == 0 { 0 } else { 1 + prost::length_delimiter_len(len) + len };
+        let new = |new: NewVersion<'_>| {
+            self.numbers(new).iter().map(Message::encoded_len).sum::<usize>() + field(new.value.len())
+        };
+        field(self.key.len()) + self.new.map_or(0, new)
+    }
+
+    /// Replaces `out` with the `KeyValue` that etcd stores. Its bytes must be the same, because HashKV covers them.
+    pub fn encode(&self, read: &impl Read, out: &mut Vec<u8>) {
+        const KEY_TAG: u32 = 1;
+        const VALUE_TAG: u32 = 5;
+        out.clear();
+        put_field(KEY_TAG, self.key, out);
+        if let Some(new) = self.new {
+            let [before, after] = self.numbers(new);
+            before.encode_raw(out);
+            put_field(VALUE_TAG, &new.value.load(read), out);
+            after.encode_raw(out);
+        }
+    }
+
+    /// The numeric fields before and after the value.
+    fn numbers(&self, NewVersion { create, version, lease, .. }: NewVersion<'_>) -> [KeyValue; 2] {
+        [
+            KeyValue { create_revision: create.0, mod_revision: self.revision.0, version, ..KeyValue::default() },
+            KeyValue { lease: lease.0, ..KeyValue::default() },
+        ]
+    }
 }
 
-fn version(read: &impl Read, key: &[u8], revision: Revision) -> Result<Option<Change>, MissingHistory> {
-    let mut found = None;
-    past::walk_one(read, key, revision, &mut |key, stored| {
-        found = Some(change(read, stored.change_position(), key, Some(stored)));
+fn put_field(tag: u32, bytes: &[u8], out: &mut Vec<u8>) {
+    if !bytes.is_empty() {
+        encode_key(tag, WireType::LengthDelimited, out);
+        encode_varint(bytes.len() as u64, out);
+        out.extend_from_slice(bytes);
+    }
+}
+
+/// Visits the records up to the compacted revision, in no particular order. History readable at `at` must not be
+/// dropped meanwhile.
+pub fn export_compacted(read: &impl Read, at: Position, visit: &mut dyn FnMut(Exported<'_>)) {
+    if at.compacted <= Revision::FIRST {
+        return;
+    }
+    let read_revision = ReadRevision::of(at, at.compacted).expect("the compacted revision can be read");
+    let mut walked = read_revision.walk(read, &KeyRange::From(Bytes::from_static(&[0])), &mut |key, stored| {
+        let Stored { create, modified: revision, sub, version, lease, value } = stored;
+        visit(Exported { revision, sub, key, new: Some(NewVersion { create, version, lease, value }) });
+        ControlFlow::Continue(())
+    });
+    if walked.is_ok() && feed::has_changes(read, at.compacted) {
+        walked = feed::walk(read, at.compacted, at.compacted, &mut |revision, sub, encoded| {
+            let Record { key, new, .. } = Record::decode(encoded);
+            if new.is_none() && existed(read, key, revision) == Ok(false) {
+                visit(Exported { revision, sub, key, new });
+            }
+            ControlFlow::Continue(())
+        });
+    }
+    walked.unwrap_or_else(|MissingHistory| lost_history(at, at.compacted));
+}
+
+/// Visits the records after the compacted revision, in order. They must not be dropped meanwhile.
+pub fn export_history(read: &impl Read, at: Position, visit: &mut dyn FnMut(Exported<'_>) -> ControlFlow<()>) {
+    let walked =
+        feed::walk(read, at.compacted.max(Revision::FIRST).next(), at.revision, &mut |revision, sub, encoded| {
+            let Record { key, new, .. } = Record::decode(encoded);
+            visit(Exported { revision, sub, key, new })
+        });
+    walked.unwrap_or_else(|MissingHistory| lost_history(at, at.compacted));
+}
+
+fn existed(read: &impl Read, key: &[u8], revision: Revision) -> Result<bool, MissingHistory> {
+    let mut found = false;
+    past::walk_one(read, key, revision, &mut |_, _| {
+        found = true;
         ControlFlow::Continue(())
     })?;
     Ok(found)
-}
-
-fn old_in_order(
-    read: &impl Read,
-    at: Position,
-    memory: usize,
-    visit: &mut Visit<'_>,
-) -> Result<ControlFlow<()>, MissingHistory> {
-    let weight = |key: &[u8]| size_of::<RecordId>() + key.len();
-    let mut next = Some(((Revision(0), Sub(0)), false));
-    while let Some(from) = next.take() {
-        // The max-heap evicts the latest records. The next pass starts at the earliest one evicted.
-        let (mut earliest, mut held) = (BinaryHeap::<RecordId>::new(), 0);
-        let _ = old(read, at, &mut |position, key, stored| {
-            let rank = (position, stored.is_none());
-            if rank >= from && next.is_none_or(|next| rank < next) {
-                earliest.push((rank.0, rank.1, key.into()));
-                held += weight(key);
-            }
-            while held > memory && earliest.len() > 1 {
-                let (position, deleted, key) = earliest.pop().expect("the list is not empty");
-                (next, held) = (Some((position, deleted)), held - weight(&key));
-            }
-            ControlFlow::Continue(())
-        })?;
-        for (position, deleted, key) in earliest.into_sorted_vec() {
-            let found =
-                if deleted { Some(change(read, position, &key, None)) } else { version(read, &key, at.compacted)? };
-            if visit(found.ok_or(MissingHistory)?).is_break() {
-                return Ok(ControlFlow::Break(()));
-            }
-        }
-    }
-    Ok(ControlFlow::Continue(()))
 }
 
 /// Imports the list into an empty key space.

@@ -43,7 +43,7 @@
 //! # Historical reads
 //!
 //! A view does not prevent history from being dropped. Historical reads, the feed and the hash therefore use
-//! [`read_past`] or [`hash_published`], which recheck the published compacted revision afterwards. Current reads use
+//! [`read_past`] or [`hash_published`], which recheck the published compacted revision afterwards. Current reads need
 //! only `cur`, `val` and `count`, and stay valid in an old view indefinitely.
 //!
 //! # Related modules
@@ -61,6 +61,7 @@ mod select;
 
 mod count;
 mod range;
+mod totals;
 
 mod change;
 mod compact;
@@ -78,7 +79,7 @@ pub mod tests;
 pub use change::{Change, Changes, Deleted, Kind};
 pub use compact::{compact, forget_replaced};
 pub use count::count_all;
-pub use exchange::{Adoption, Order, visit_records};
+pub use exchange::{Adoption, Exported, export_compacted, export_history};
 pub use feed::{FeedChunk, changes_of, feed, feed_within};
 pub use hash::{HashKv, hash_compaction, hash_kv, hash_published};
 pub use large::{LARGE_VALUE_BYTES, LARGE_VALUE_LEVEL, pending_release, release_values};

@@ -104,14 +104,26 @@ pub(super) fn walk_one(
     Ok(())
 }
 
-/// Counts the keys that `range` had at `revision` from its `current` count and the changes since. Each page of a list counts the
-/// rest of the range, so walking the keys instead would make the whole list quadratic.
+/// Counts the keys that `range` had at `revision` from its `current` count and the changes since.
 ///
-/// Returns `None` if there are so many changes that the walk is cheaper, or if the log has a gap.
+/// Returns `None` if there are so many changes that walking the keys is cheaper, or if the log has a gap.
 pub(super) fn count_by_undoing(read: &impl Read, range: &KeyRange, revision: Revision, current: u64) -> Option<u64> {
+    let (growth, last) = growth_since(read, range, revision, current)?;
+    current.checked_add_signed(-growth).filter(|_| last > revision)
+}
+
+/// Returns how many keys `range` has gained after `revision`, and the last revision in the log.
+///
+/// Returns `None` if that costs more than walking `allowance` keys, or if the log has a gap.
+pub(super) fn growth_since(
+    read: &impl Read,
+    range: &KeyRange,
+    revision: Revision,
+    mut allowance: u64,
+) -> Option<(i64, Revision)> {
     /// A change costs as much as one key of the walk, and one more for each so many bytes.
     const BYTES_PER_KEY: u64 = 4096;
-    let (mut keys, mut allowance, mut last) = (current.cast_signed(), current, revision);
+    let (mut growth, mut last) = (0, revision);
     let mut log = read.scan(Family::Log, &Key::Log { revision: revision.next(), sub: Sub(0) }.encode(), None);
     while log.valid() {
         allowance = allowance.checked_sub(1 + log.value().len() as u64 / BYTES_PER_KEY)?;
@@ -121,11 +133,11 @@ pub(super) fn count_by_undoing(read: &impl Read, range: &KeyRange, revision: Rev
         }
         let change = Record::decode(log.value());
         if range.contains(change.key) {
-            keys += i64::from(change.before.is_some()) - i64::from(change.new.is_some());
+            growth += i64::from(change.new.is_some()) - i64::from(change.before.is_some());
         }
         log.next();
     }
-    u64::try_from(keys).ok().filter(|_| last > revision)
+    Some((growth, last))
 }
 
 /// Looks up superseded versions. For ascending keys, its cursor only moves forward.

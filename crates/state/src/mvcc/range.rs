@@ -14,6 +14,7 @@ use super::{
     past::{self, MissingHistory, Visit},
     query::{KeyRange, Query, Sort, Span, Summary, Version, VersionRef},
     select::TopN,
+    totals::Totals,
     value::Stored,
 };
 use crate::error::Error;
@@ -57,7 +58,7 @@ pub fn range_into(
     query: &Query,
     sink: &mut impl Sink,
 ) -> Result<Option<Summary>, Error> {
-    Ok(ReadRevision::of(at, query.revision)?.range(read, query, sink)?)
+    Ok(ReadRevision::of(at, query.revision)?.range(read, at, query, sink)?)
 }
 
 /// Visits keys in ascending order up to the limit of `query`, and returns the next key, if any.
@@ -164,25 +165,52 @@ impl ReadRevision {
         Ok(keys)
     }
 
-    fn range(self, read: &impl Read, query: &Query, sink: &mut impl Sink) -> Result<Option<Summary>, MissingHistory> {
+    fn range(
+        self,
+        read: &impl Read,
+        at: Position,
+        query: &Query,
+        sink: &mut impl Sink,
+    ) -> Result<Option<Summary>, MissingHistory> {
         if query.count_only {
-            return Ok(Some(summary(self.count(read, &query.range)?, false)));
+            let keys = Totals::new(read, at, query.revision).get_or(&query.range, || self.count(read, &query.range))?;
+            return Ok(Some(summary(keys, false)));
         }
         match query.sort {
             Some(sort) => self.sorted(read, query, sort, sink),
             None if query.is_filtered() => self.filtered(read, query, sink),
-            None => self.page(read, query, sink),
+            None => self.page(read, at, query, sink),
         }
     }
 
     /// The first keys, and a count of the rest.
-    fn page(self, read: &impl Read, query: &Query, sink: &mut impl Sink) -> Result<Option<Summary>, MissingHistory> {
-        let (seen, next) = self.first(read, query, &mut |version| sink.push(version))?;
-        let more = next.is_some();
-        if more && (query.limit == 0 || seen < query.limit) {
+    fn page(
+        self,
+        read: &impl Read,
+        at: Position,
+        query: &Query,
+        sink: &mut impl Sink,
+    ) -> Result<Option<Summary>, MissingHistory> {
+        // Clients derive a page's start from the previous page in different ways, but its first key is the same.
+        let (is_paged, mut from_first) = (query.revision.0 > 0 && query.limit > 0, None);
+        let (seen, next) = self.first(read, query, &mut |version| {
+            if is_paged && from_first.is_none() {
+                from_first = Some(query.range.at_or_above(Bytes::copy_from_slice(version.key)));
+            }
+            sink.push(version)
+        })?;
+        let Some(next) = next else { return Ok(Some(summary(seen as u64, false))) };
+        if query.limit == 0 || seen < query.limit {
             return Ok(None);
         }
-        Ok(Some(summary(seen as u64 + self.count_from(read, query, next)?, more)))
+        let (totals, rest) = (Totals::new(read, at, query.revision), query.range.at_or_above(next));
+        let keys = totals
+            .get_or(from_first.as_ref().unwrap_or(&query.range), || Ok(seen as u64 + self.count(read, &rest)?))?;
+        if is_paged {
+            // A read that races with a compaction can see any number of keys. Its revision is never read again.
+            totals.insert(&rest, keys.saturating_sub(seen as u64));
+        }
+        Ok(Some(summary(keys, true)))
     }
 
     fn count_from(self, read: &impl Read, query: &Query, from: Option<Bytes>) -> Result<u64, MissingHistory> {

@@ -546,15 +546,31 @@ fn equals_the_model_after_export_and_import() {
         world.compact(compacted.0.max(world.at.compacted.0 + 1));
         let other = Engine::memory();
         let (mut batch, mut adoption) = (Batch::new(other.view()), Adoption::new(world.at.compacted));
-        let mut last = (0, Sub(0));
-        visit_records(&world.engine.view(), world.at, Order::Revisions { memory: seed as usize * 5 }, &mut |change| {
-            assert!(std::mem::replace(&mut last, (change.kv.mod_revision, change.sub)) < last);
-            adoption.add(&mut batch, &change);
+        let (view, mut changes) = (world.engine.view(), Vec::new());
+        export_compacted(&view, world.at, &mut |record| changes.push(decode_exported(&view, record)));
+        changes.sort_by_key(|change| (change.kv.mod_revision, change.sub));
+        export_history(&view, world.at, &mut |record| {
+            changes.push(decode_exported(&view, record));
             ControlFlow::Continue(())
         });
+        assert!(changes.is_sorted_by(|a, b| (a.kv.mod_revision, a.sub) < (b.kv.mod_revision, b.sub)));
+        for change in &changes {
+            adoption.add(&mut batch, change);
+        }
         other.write(batch);
         world.engine = other;
         world.check();
         run(&mut world, 16);
     }
+}
+
+/// Also checks that the record is encoded exactly as prost would.
+#[cfg(test)]
+fn decode_exported(view: &impl Read, record: Exported<'_>) -> Change {
+    use prost::Message as _;
+    let mut bytes = Vec::new();
+    record.encode(view, &mut bytes);
+    let kv = Version::decode(&bytes[..]).expect("a key-value");
+    assert_eq!((record.encoded_len(), kv.encode_to_vec()), (bytes.len(), bytes));
+    Change { kind: record.kind(), sub: record.sub, kv: Version { mod_revision: record.revision.0, ..kv }, prev: None }
 }

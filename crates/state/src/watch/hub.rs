@@ -14,7 +14,7 @@ use super::{
     Create, Frame, HubStats, Inbox, Input, Outbox, StreamId,
     encode::{Encoder, Shape},
     groups::{GroupId, Groups, Member, WatchOptions},
-    inbox::Arrival,
+    inbox::{Arrival, cost},
     lagging::Past,
     progress,
     ring::Ring,
@@ -24,7 +24,7 @@ use super::{
 use crate::{
     error::Error,
     memory::Budget,
-    mvcc::{KeyRange, ReadView},
+    mvcc::{Change, KeyRange, ReadView},
 };
 
 /// Arrivals handled per step. Enough to amortize dequeuing, while streams and lagging watchers are still served about
@@ -34,6 +34,10 @@ const ARRIVALS_PER_STEP: usize = 256;
 /// Maximum control responses buffered for a held stream before it is closed. Its task stops reading requests while the
 /// outbox is held, so only requests already in flight add more.
 const MAX_HELD_RESPONSES: usize = 1024;
+
+/// Bounds on the work of [`Hub::deliver_now`], which delays a write: watchers times changes, and bytes of changes.
+const MAX_INLINE_EVENTS: usize = 512;
+const MAX_INLINE_BYTES: usize = 16 << 10;
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -206,6 +210,22 @@ impl Hub {
         }
         self.stats.set(self.streams.len(), self.watchers, self.lagging);
         more || !self.lagging_by_revision.is_empty()
+    }
+
+    /// Delivers a revision without queueing it, if that is cheap and nothing in the inbox must come first. No step is
+    /// needed afterwards. If this returns false, the caller must publish the revision to the inbox.
+    pub fn deliver_now(&mut self, inbox: &Inbox, revision: Revision, changes: &Arc<[Change]>) -> bool {
+        if !(1..=MAX_INLINE_EVENTS).contains(&(self.watchers * changes.len())) || revision != self.revision.next() {
+            return false;
+        }
+        let bytes = changes.iter().map(cost).sum();
+        if bytes > MAX_INLINE_BYTES || !inbox.is_empty() {
+            return false;
+        }
+        self.publish(revision, Arc::clone(changes), bytes);
+        self.wake();
+        self.stats.set(self.streams.len(), self.watchers, self.lagging);
+        true
     }
 
     fn input(&mut self, input: Input, now_ms: u64) {

@@ -36,7 +36,7 @@ pub(super) enum Arrival {
     Input(Input),
 }
 
-/// The hub's only input. Publishing and subscribing share one queue, so they cannot race.
+/// The hub's input. Publishing and subscribing share one queue, so they cannot race.
 ///
 /// Beyond `max_inputs` stream requests, [`Inbox::send`] fails. Beyond `max_publish_bytes` of changes, only the revision
 /// is kept, and the hub reads the changes from the store if needed. `Drained` and `Close` are always accepted, because
@@ -177,6 +177,10 @@ impl Inbox {
         }
         inner.pending = !inner.queue.is_empty();
         inner.pending
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.lock().queue.is_empty()
     }
 
     /// Stops keeping changes until a watcher is created. The hub calls this when it has none.

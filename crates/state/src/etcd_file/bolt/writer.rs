@@ -7,6 +7,7 @@
 use std::{
     collections::BTreeMap,
     io::{self, Write},
+    ops::Range,
 };
 
 use bytes::BufMut;
@@ -29,9 +30,9 @@ pub(in crate::etcd_file) struct Size {
 }
 
 impl Size {
-    pub(in crate::etcd_file) fn add(&mut self, key: &[u8], value: &[u8]) {
-        self.bytes += HEAD + key.len() + value.len();
-        self.max_key_len = self.max_key_len.max(key.len());
+    pub(in crate::etcd_file) fn add(&mut self, key_len: usize, value_len: usize) {
+        self.bytes += HEAD + key_len + value_len;
+        self.max_key_len = self.max_key_len.max(key_len);
     }
 
     /// Bytes of a file with these buckets.
@@ -47,13 +48,16 @@ impl Size {
     }
 }
 
-struct Element {
-    key: Vec<u8>,
-    holds: Holds,
+/// A node's first key and its page.
+type Child = (Vec<u8>, u64);
+
+struct Element<'a> {
+    key: &'a [u8],
+    holds: Holds<'a>,
 }
 
-enum Holds {
-    Value(Vec<u8>),
+enum Holds<'a> {
+    Value(&'a [u8]),
     Child(u64),
     Bucket(u64),
 }
@@ -62,10 +66,11 @@ pub(in crate::etcd_file) struct Writer<W> {
     out: W,
     next: u64,
     root: u64,
-    /// The current bucket's open leaf. `branches` holds the open branches above it.
-    leaf: Vec<Element>,
-    leaf_bytes: usize,
-    branches: Vec<Vec<Element>>,
+    /// The current bucket's open leaf: the ranges of each key and value in `leaf_data`.
+    leaf: Vec<[Range<usize>; 2]>,
+    leaf_data: Vec<u8>,
+    /// The open branches above it.
+    branches: Vec<Vec<Child>>,
     buckets: BTreeMap<&'static [u8], u64>,
 }
 
@@ -78,7 +83,7 @@ impl<W: Write> Writer<W> {
             next: 0,
             root,
             leaf: Vec::new(),
-            leaf_bytes: 0,
+            leaf_data: Vec::new(),
             branches: Vec::new(),
             buckets: BTreeMap::new(),
         };
@@ -93,12 +98,15 @@ impl<W: Write> Writer<W> {
     }
 
     /// Adds a record. Keys must ascend within a bucket.
-    pub(in crate::etcd_file) fn add(&mut self, key: Vec<u8>, value: Vec<u8>) -> io::Result<()> {
-        if self.leaf_bytes >= LEAF_BYTES {
+    pub(in crate::etcd_file) fn add(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        if self.leaf.len() * HEAD + self.leaf_data.len() >= LEAF_BYTES {
             self.close_leaf()?;
         }
-        self.leaf_bytes += HEAD + key.len() + value.len();
-        self.leaf.push(Element { key, holds: Holds::Value(value) });
+        self.leaf.push([key, value].map(|bytes| {
+            let start = self.leaf_data.len();
+            self.leaf_data.extend_from_slice(bytes);
+            start..self.leaf_data.len()
+        }));
         Ok(())
     }
 
@@ -107,11 +115,11 @@ impl<W: Write> Writer<W> {
         self.close_leaf()?;
         loop {
             let lowest = self.branches.remove(0);
-            if let [Element { holds: Holds::Child(root), .. }] = lowest[..] {
+            if let [(_, root)] = lowest[..] {
                 self.buckets.insert(name, root);
                 return Ok(());
             }
-            self.node_below(0, BRANCH, lowest)?;
+            self.branch_below(0, &lowest)?;
         }
     }
 
@@ -121,37 +129,50 @@ impl<W: Write> Writer<W> {
         while self.next < self.root {
             self.page(0, 0, &[])?;
         }
-        let bucket = |(name, root): (&&[u8], &u64)| Element { key: name.to_vec(), holds: Holds::Bucket(*root) };
+        let bucket = |(name, root): (&&'static [u8], &u64)| Element { key: name, holds: Holds::Bucket(*root) };
         self.node(LEAF, &self.buckets.iter().map(bucket).collect::<Vec<_>>())?;
         assert_eq!(self.next, self.root + 1, "the content fits the pages that were announced");
         Ok(self.out)
     }
 
     fn close_leaf(&mut self) -> io::Result<()> {
-        self.leaf_bytes = 0;
-        let leaf = std::mem::take(&mut self.leaf);
-        self.node_below(0, LEAF, leaf)
+        let mut data = std::mem::take(&mut self.leaf_data);
+        let elements: Vec<_> = self
+            .leaf
+            .drain(..)
+            .map(|[key, value]| Element { key: &data[key], holds: Holds::Value(&data[value]) })
+            .collect();
+        self.node_below(0, LEAF, &elements)?;
+        data.clear();
+        self.leaf_data = data;
+        Ok(())
+    }
+
+    fn branch_below(&mut self, level: usize, children: &[Child]) -> io::Result<()> {
+        let elements: Vec<_> = children.iter().map(|(key, page)| Element { key, holds: Holds::Child(*page) }).collect();
+        self.node_below(level, BRANCH, &elements)
     }
 
     /// Writes a node and adds it to the open branch at `level`.
-    fn node_below(&mut self, level: usize, kind: u16, elements: Vec<Element>) -> io::Result<()> {
-        let holds = Holds::Child(self.next);
-        self.node(kind, &elements)?;
+    fn node_below(&mut self, level: usize, kind: u16, elements: &[Element<'_>]) -> io::Result<()> {
+        let page = self.next;
+        self.node(kind, elements)?;
         if level == self.branches.len() {
             self.branches.push(Vec::new());
         }
         let parent = &mut self.branches[level];
-        parent.push(Element { key: elements.into_iter().next().map_or_else(Vec::new, |first| first.key), holds });
+        parent.push((elements.first().map_or_else(Vec::new, |first| first.key.to_vec()), page));
         if parent.len() < 2 * CHILDREN {
             return Ok(());
         }
-        let full = parent.drain(..CHILDREN).collect();
-        self.node_below(level + 1, BRANCH, full)
+        let full: Vec<_> = parent.drain(..CHILDREN).collect();
+        self.branch_below(level + 1, &full)
     }
 
-    fn node(&mut self, kind: u16, elements: &[Element]) -> io::Result<()> {
+    fn node(&mut self, kind: u16, elements: &[Element<'_>]) -> io::Result<()> {
         let small = |number: usize| u32::try_from(number).expect("a node is far smaller than 4 GiB");
-        let mut body = vec![0; elements.len() * HEAD];
+        let mut body = Vec::with_capacity(LEAF_BYTES + PAGE);
+        body.resize(elements.len() * HEAD, 0);
         for (at, Element { key, holds }) in (0..).step_by(HEAD).zip(elements) {
             let (to, length) = (small(body.len() - at), small(key.len()));
             body.extend_from_slice(key);

@@ -29,5 +29,6 @@ mod scripts;
 #[cfg(test)]
 mod split_entries;
 #[cfg(test)]
+mod totals;
 mod values;
 mod world;

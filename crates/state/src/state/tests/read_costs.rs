@@ -104,3 +104,19 @@ fn watch_catch_up_is_linear_in_revisions() {
         count
     });
 }
+
+#[test]
+fn an_etcd_snapshot_reads_each_compacted_key_once() {
+    let engine = MemoryEngine::new(0);
+    let mut world = World::with_engine(engine.clone().into(), Limits::default());
+    for n in 0..500 {
+        world.run(&format!("put k{:03} {}", n * 7 % 500, "v".repeat(200)));
+    }
+    world.run("compact 501");
+    let (view, before) = (world.engine.view(), engine.bytes_read());
+    let point = crate::state::Point::of_view(&view).expect("entries were applied");
+    let export = crate::etcd_file::Export::measure(view, point, &std::env::temp_dir(), &mut |_| {});
+    export.write(&mut std::io::sink()).expect("a sink takes everything");
+    let per_key = (engine.bytes_read() - before) / 500;
+    assert!((200..250).contains(&per_key), "{per_key} bytes per key");
+}

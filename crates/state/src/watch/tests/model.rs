@@ -270,7 +270,8 @@ impl Model {
             ..options()
         };
         let inbox = Inbox::new(*[3, 40].choose(&mut rng).unwrap(), *[300, 2000, 20_000].choose(&mut rng).unwrap());
-        let world = World::new(options, inbox);
+        let mut world = World::new(options, inbox);
+        world.inline = seed.is_multiple_of(2);
         Self { rng, world, clients: BTreeMap::new(), coverage: Coverage::default() }
     }
 

@@ -12,6 +12,7 @@ use std::{
 use bytes::Bytes;
 use conclave_storage::types::{Revision, Sub};
 
+use super::world::{World, options};
 use crate::{
     mvcc::{Change, KeyRange, Kind},
     watch::{Create, DrainState, Frame, Inbox, Input, Outbox, Published, StreamId, inbox::Arrival, response::Response},
@@ -196,4 +197,23 @@ fn hub_and_queues_are_send() {
     shared::<Inbox>();
     shared::<Outbox>();
     moved::<crate::watch::Hub>();
+}
+
+#[test]
+fn only_a_small_revision_with_nothing_before_it_bypasses_the_inbox() {
+    let mut world = World::new(options(), Inbox::new(10, 1 << 20));
+    world.inline = true;
+    let stream = world.open(1 << 20);
+    assert!(world.inbox.send(create()));
+    world.settle();
+    world.take(stream).expect("the watcher was created");
+    let mut is_delivered = |value: &[u8]| {
+        world.write(&[(b"key", Some(value))]);
+        let delivered = world.take(stream).is_some();
+        assert_eq!(world.inbox.is_empty(), delivered, "the watch thread has work only for a queued revision");
+        delivered
+    };
+    assert!(is_delivered(b"small"));
+    assert!(!is_delivered(&[0; 20_000]));
+    assert!(!is_delivered(b"after the queued one"));
 }

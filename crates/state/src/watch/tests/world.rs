@@ -135,6 +135,8 @@ pub(super) struct World {
     pub(super) store: Rc<RefCell<Store>>,
     pub(super) outboxes: BTreeMap<StreamId, Arc<Outbox>>,
     pub(super) now_ms: u64,
+    /// Revisions bypass the inbox when the hub allows it.
+    pub(super) inline: bool,
     unpublished: Vec<(Revision, Vec<Change>)>,
 }
 
@@ -143,7 +145,7 @@ impl World {
         let mut hub = Hub::at(options, Revision::FIRST);
         hub.set_term(Term(3));
         let store = Rc::new(RefCell::new(Store::new()));
-        Self { hub, inbox, store, outboxes: BTreeMap::new(), now_ms: 0, unpublished: Vec::new() }
+        Self { hub, inbox, store, outboxes: BTreeMap::new(), now_ms: 0, inline: false, unpublished: Vec::new() }
     }
 
     pub(super) fn open(&mut self, max_bytes: usize) -> StreamId {
@@ -168,7 +170,10 @@ impl World {
 
     pub(super) fn publish(&mut self) {
         for (revision, changes) in self.unpublished.drain(..) {
-            self.inbox.publish(revision, Published::Changes(changes.into()));
+            let changes = changes.into();
+            if !(self.inline && self.hub.deliver_now(&self.inbox, revision, &changes)) {
+                self.inbox.publish(revision, Published::Changes(changes));
+            }
         }
     }
 

@@ -1,0 +1,270 @@
+//! Sorts more records than fit in memory.
+//!
+//! Full buffers go to an unnamed temporary file as sorted runs, which are then merged. A snapshot must also work when
+//! the disk is nearly full or read-only. The sorter then keeps only the lowest records, and asks for another pass.
+
+use std::{
+    cmp::Reverse,
+    collections::BinaryHeap,
+    fs::File,
+    io::{self, BufReader, BufWriter, Read, Write},
+    ops::Range,
+    os::unix::fs::FileExt,
+    path::PathBuf,
+};
+
+use bytes::{Buf, BufMut};
+use conclave_storage::fs::removal;
+use rustix::fs::{Mode, OFlags};
+
+/// A record's unique position in the order.
+pub(super) type Rank = u128;
+
+/// A record in a run starts with its rank, length and checksum.
+const HEADER_BYTES: usize = 16 + 8 + 4;
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// The resources of a sort.
+#[derive(Clone, Debug)]
+pub(super) struct Workspace {
+    pub(super) memory_bytes: usize,
+    pub(super) dir: PathBuf,
+    /// The temporary file takes at most half of the free space above this.
+    pub(super) reserved_disk_bytes: u64,
+}
+
+pub(super) struct Sorter {
+    space: Workspace,
+    /// The ranks of this pass.
+    window: Range<Rank>,
+    /// The buffered records, and their places in `data`.
+    index: Vec<(Rank, Range<usize>)>,
+    data: Vec<u8>,
+    file: Option<File>,
+    /// The offset of each run in `file`, and its number of records.
+    runs: Vec<(u64, usize)>,
+    file_bytes: u64,
+}
+
+impl Sorter {
+    /// Starts a pass for the ranks from `first` on.
+    pub(super) fn new(space: Workspace, first: Rank) -> Self {
+        Self {
+            space,
+            window: first..Rank::MAX,
+            index: Vec::new(),
+            data: Vec::new(),
+            file: None,
+            runs: Vec::new(),
+            file_bytes: 0,
+        }
+    }
+
+    /// Adds a record, unless it belongs to another pass.
+    pub(super) fn add<'r>(&mut self, rank: Rank, record: impl FnOnce() -> &'r [u8]) {
+        if !self.window.contains(&rank) {
+            return;
+        }
+        let start = self.data.len();
+        self.data.extend_from_slice(record());
+        self.index.push((rank, start..self.data.len()));
+        while self.data.len() + size_of_val(&self.index[..]) > self.space.memory_bytes && self.index.len() > 1 {
+            self.index.sort_unstable_by_key(|(rank, _)| *rank);
+            // A failed write leaves part of a run, so nothing is appended after it.
+            if self.window.end < Rank::MAX || self.spill().is_err() {
+                self.postpone_highest();
+            }
+        }
+    }
+
+    /// Moves the sorted buffer to the file.
+    fn spill(&mut self) -> io::Result<()> {
+        let file = match &mut self.file {
+            Some(file) => file,
+            none => {
+                let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+                none.insert(rustix::fs::open(&self.space.dir, flags, Mode::RUSR | Mode::WUSR)?.into())
+            }
+        };
+        let (disk, bytes) = (rustix::fs::fstatvfs(&*file)?, (self.data.len() + self.index.len() * HEADER_BYTES) as u64);
+        if disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(self.space.reserved_disk_bytes)
+            < self.file_bytes + 2 * bytes
+        {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
+        for (rank, place) in &self.index {
+            let (record, mut header) = (&self.data[place.clone()], [0; HEADER_BYTES]);
+            let mut fields = &mut header[..];
+            fields.put_u128(*rank);
+            fields.put_u64(record.len() as u64);
+            fields.put_u32(checksum(*rank, record));
+            out.write_all(&header)?;
+            out.write_all(record)?;
+        }
+        out.flush()?;
+        self.runs.push((self.file_bytes, self.index.len()));
+        self.file_bytes += bytes;
+        self.index.clear();
+        self.data.clear();
+        Ok(())
+    }
+
+    /// Leaves the highest quarter of the sorted buffer, and all ranks above it, to the next pass.
+    fn postpone_highest(&mut self) {
+        let kept = self.index.len() * 3 / 4;
+        self.window.end = self.index[kept].0;
+        self.index.truncate(kept);
+        self.index.sort_unstable_by_key(|(_, place)| place.start);
+        let mut end = 0;
+        for (_, place) in &mut self.index {
+            self.data.copy_within(place.clone(), end);
+            *place = end..end + place.len();
+            end = place.end;
+        }
+        self.data.truncate(end);
+    }
+
+    /// Visits the records in order. If some were postponed, returns a sorter to which all must be added again.
+    pub(super) fn finish(mut self, mut visit: impl FnMut(Rank, &[u8]) -> io::Result<()>) -> io::Result<Option<Self>> {
+        self.index.sort_unstable_by_key(|(rank, _)| *rank);
+        let (mut runs, mut heads) = (Vec::new(), BinaryHeap::new());
+        if let Some(file) = &self.file {
+            for &(offset, remaining) in &self.runs {
+                let capacity = (self.space.memory_bytes / self.runs.len()).min(BUFFER_BYTES);
+                let mut run = Run { input: BufReader::with_capacity(capacity, ReadAt { file, offset }), remaining };
+                heads.extend(run.header()?.map(|header| Reverse((header, runs.len()))));
+                runs.push(run);
+            }
+        }
+        let (mut buffered, mut record) = (self.index.iter().peekable(), Vec::new());
+        while let Some(Reverse((header, number))) = heads.pop() {
+            // Verify even a postponed record, because a corrupt rank would hide the rest of its run.
+            runs[number].record(&header, &mut record)?;
+            if header.rank < self.window.end {
+                while let Some((rank, place)) = buffered.next_if(|(rank, _)| *rank < header.rank) {
+                    visit(*rank, &self.data[place.clone()])?;
+                }
+                visit(header.rank, &record)?;
+                heads.extend(runs[number].header()?.map(|header| Reverse((header, number))));
+            }
+        }
+        buffered.try_for_each(|(rank, place)| visit(*rank, &self.data[place.clone()]))?;
+        Ok((self.window.end < Rank::MAX).then(|| Self::new(self.space.clone(), self.window.end)))
+    }
+}
+
+impl Drop for Sorter {
+    fn drop(&mut self) {
+        if let Some(file) = self.file.take() {
+            removal::release(file);
+        }
+    }
+}
+
+fn checksum(rank: Rank, record: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&rank.to_be_bytes()), record)
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Header {
+    rank: Rank,
+    len: u64,
+    checksum: u32,
+}
+
+/// The unread part of a sorted run.
+struct Run<'f> {
+    input: BufReader<ReadAt<'f>>,
+    remaining: usize,
+}
+
+impl Run<'_> {
+    fn header(&mut self) -> io::Result<Option<Header>> {
+        let Some(remaining) = self.remaining.checked_sub(1) else { return Ok(None) };
+        self.remaining = remaining;
+        let mut header = [0; HEADER_BYTES];
+        self.input.read_exact(&mut header)?;
+        let mut fields = &header[..];
+        Ok(Some(Header { rank: fields.get_u128(), len: fields.get_u64(), checksum: fields.get_u32() }))
+    }
+
+    fn record(&mut self, header: &Header, record: &mut Vec<u8>) -> io::Result<()> {
+        record.resize(header.len.min(conclave_storage::types::MAX_ENTRY_BYTES as u64) as usize, 0);
+        self.input.read_exact(record)?;
+        if checksum(header.rank, record) != header.checksum {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the temporary file of the snapshot is corrupt"));
+        }
+        Ok(())
+    }
+}
+
+/// Reads a shared file from its own offset.
+struct ReadAt<'f> {
+    file: &'f File,
+    offset: u64,
+}
+
+impl Read for ReadAt<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.file.read_at(buffer, self.offset).inspect(|read| self.offset += *read as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{RngExt, SeedableRng};
+    use rand_chacha::ChaCha8Rng;
+
+    use super::*;
+
+    fn sorter(dir: PathBuf) -> Sorter {
+        Sorter::new(Workspace { memory_bytes: 2_000, dir, reserved_disk_bytes: 0 }, 0)
+    }
+
+    /// Sorts 500 random records while the disk fills up after `full_after` of them. Returns the number of passes.
+    fn passes(sorter: Sorter, full_after: usize) -> usize {
+        let mut rng = ChaCha8Rng::seed_from_u64(full_after as u64);
+        let record = |n| (rng.random(), vec![rng.random(); if n % 97 == 0 { 3_000 } else { rng.random_range(0..40) }]);
+        let mut records: Vec<(Rank, Vec<u8>)> = (0..500).map(record).collect();
+        let (mut next, mut sorted, mut passes) = (Some(sorter), Vec::new(), 0);
+        while let Some(mut sorter) = next {
+            for (n, (rank, record)) in records.iter().enumerate() {
+                sorter.space.reserved_disk_bytes = if n < full_after { 0 } else { u64::MAX };
+                sorter.add(*rank, || record);
+                assert!(sorter.data.len() <= 3_000);
+            }
+            let collect = |rank, record: &[u8]| {
+                sorted.push((rank, record.to_vec()));
+                Ok(())
+            };
+            (next, passes) = (sorter.finish(collect).expect("the file is intact"), passes + 1);
+        }
+        records.sort();
+        assert!(sorted == records);
+        passes
+    }
+
+    #[test]
+    fn one_pass_suffices_with_disk_space() {
+        assert_eq!(passes(sorter(std::env::temp_dir()), usize::MAX), 1);
+    }
+
+    #[test]
+    fn a_full_or_unwritable_disk_only_costs_more_passes() {
+        assert!(passes(sorter(PathBuf::new()), usize::MAX) > 1);
+        for full_after in [0, 100, 400] {
+            assert!(passes(sorter(std::env::temp_dir()), full_after) > 1);
+        }
+    }
+
+    #[test]
+    fn a_corrupt_file_fails_the_sort() {
+        for offset in [0, 23, 25, 40] {
+            let mut sorter = sorter(std::env::temp_dir());
+            (0..100).for_each(|rank| sorter.add(rank, || &[7; 50]));
+            sorter.file.as_ref().expect("it spilled").write_all_at(&[0xee], offset).expect("it is writable");
+            assert!(sorter.finish(|_, _| Ok(())).is_err(), "offset {offset}");
+        }
+    }
+}
