@@ -13,7 +13,7 @@ use conclave_proto::etcdserverpb as pb;
 use super::{
     LARGE_QUOTA, Plan,
     background::TIMEOUT,
-    page::{Page, interleaved},
+    page::{Goal, Page, interleaved},
     sample::{Target, load, measure},
 };
 use crate::{
@@ -38,7 +38,7 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
         let once = |load| anyhow::Ok([vec![sample(0, load)?], vec![sample(1, load)?]]);
         page.row(&format!("growing to {size} keys"), &[], once(load("grow", 1_000, keys, VALUE))?)?;
         let gets = interleaved(plan.rounds, |side| sample(side, load("get", 64, keys, VALUE)))?;
-        page.row(&format!("random get from {size} keys, 64 clients"), &[], gets)?;
+        page.row(&format!("random get from {size} keys, 64 clients"), &[Goal::CpuAtMost(0.5)], gets)?;
         let each = |figure: fn(&Server) -> Result<u64>| {
             anyhow::Ok([vec![figure(&sides[0].0)? as f64], vec![figure(&sides[1].0)? as f64]])
         };
@@ -77,7 +77,7 @@ async fn restart(server: &mut Server, options: &Options) -> Result<f64> {
 }
 
 /// Returns a directory's disk usage in bytes, ignoring files deleted during the scan.
-fn on_disk(dir: &Path) -> Result<u64> {
+pub(super) fn on_disk(dir: &Path) -> Result<u64> {
     let of = |entry: fs::DirEntry| match entry.metadata() {
         Ok(found) if found.is_dir() => on_disk(&entry.path()),
         found => Ok(found.map_or(0, |found| found.blocks() * 512)),

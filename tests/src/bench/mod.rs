@@ -3,8 +3,9 @@
 //! Both servers run throughout. Each load is measured in A B B A order, so that machine noise affects both equally, and
 //! the median is reported. CPU cost is the server processes' CPU time divided by the completed operations.
 //!
-//! Four benchmarks produce a [`Page`] of samples, which `report` renders: `one` (single members; `guarded` adds TLS
+//! These benchmarks produce a [`Page`] of samples, which `report` renders: `one` (single members; `guarded` adds TLS
 //! and users), `three` (three members, with `failover`), `many` (millions of keys) and `others` (ZooKeeper and Consul).
+//! So do `goals` (the hardest workloads) and `slow_disk`.
 //! [`profile`] breaks down CPU time and compares it with lower bounds.
 //!
 //! [`catch_up`] and [`changes`] measure the latency of a [`background`] load during catch-up and administrative
@@ -20,6 +21,7 @@ pub mod cpu;
 mod failover;
 mod flame;
 mod floors;
+mod goals;
 mod guarded;
 pub mod leases;
 pub mod locks;
@@ -33,6 +35,7 @@ mod report;
 pub mod results;
 mod sample;
 pub mod size;
+mod slow_disk;
 pub mod stacks;
 mod storms;
 mod tables;
@@ -47,8 +50,14 @@ pub use page::Page;
 use crate::process::root;
 
 /// The comparisons, by section name.
-pub const PAGES: [(&str, Measure); 4] =
-    [("one-member", one::run), ("three-members", three::run), ("many-keys", many::run), ("others", others::run)];
+pub const PAGES: [(&str, Measure); 6] = [
+    ("goals", goals::run),
+    ("slow-disk", slow_disk::run),
+    ("one-member", one::run),
+    ("three-members", three::run),
+    ("many-keys", many::run),
+    ("others", others::run),
+];
 
 type Measure = fn(&Plan) -> Result<Page>;
 
@@ -73,12 +82,19 @@ pub struct Plan {
     pub rounds: u32,
     /// Only rows whose name contains this.
     pub only: Option<String>,
+    /// Divides the data sizes of the `goals` page.
+    pub shrink: u32,
 }
 
 impl Plan {
     fn has(&self, row: &str) -> bool {
         self.only.as_ref().is_none_or(|only| row.contains(only.as_str()))
     }
+}
+
+/// Returns a program that only benchmarks need, and builds it on first use.
+fn tool(name: &str) -> Result<std::path::PathBuf> {
+    Ok(crate::process::script("scripts/bench-tools.sh", &[])?.join(name))
 }
 
 fn machine() -> String {

@@ -29,6 +29,8 @@ pub(super) struct Row {
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) struct Measurement {
     pub name: String,
+    /// The highest ratio that meets the target.
+    pub goal: Option<f64>,
     pub values: [Vec<f64>; 2],
 }
 
@@ -60,8 +62,12 @@ impl Page {
     }
 
     pub(super) fn measurement(&mut self, name: &str, values: [Vec<f64>; 2]) {
+        self.measurement_with_goal(name, None, values);
+    }
+
+    pub(super) fn measurement_with_goal(&mut self, name: &str, goal: Option<f64>, values: [Vec<f64>; 2]) {
         eprintln!("{name:<64} {values:.2?}");
-        self.figures.push(Measurement { name: name.to_owned(), values });
+        self.figures.push(Measurement { name: name.to_owned(), goal, values });
     }
 }
 

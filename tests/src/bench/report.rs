@@ -88,11 +88,15 @@ pub(super) fn markdown(page: &Page) -> String {
         let missed: Vec<_> = row.goals.iter().filter_map(|goal| row.missed(*goal)).collect();
         vec![row.name.clone(), rate, rate_ratio, cpu, cpu_ratio, p50, p99, written, missed.join(", ")]
     });
-    let figures = page
-        .figures
-        .iter()
-        .map(|figure| vec![figure.name.clone(), pair(figure.values.clone()), Ratio::of(&figure.values).to_string()]);
-    let figures = table(&["Measure (lower is better)", "Median", "Ratio"], figures);
+    let columns = if page.figures.iter().any(|figure| figure.goal.is_some()) { 4 } else { 3 };
+    let figures = page.figures.iter().map(|figure| {
+        let ratio = Ratio::of(&figure.values);
+        let goal =
+            figure.goal.map(|goal| format!("{goal:.2}, {}", if ratio.median <= goal { "met" } else { "missed" }));
+        [figure.name.clone(), pair(figure.values.clone()), ratio.to_string(), goal.unwrap_or_default()][..columns]
+            .to_vec()
+    });
+    let figures = table(&["Measure (lower is better)", "Median", "Ratio", "Goal"][..columns], figures);
     format!("Compared with {}.\n{}{figures}", page.versions.join("; "), table(&headers, loads))
 }
 

@@ -23,7 +23,7 @@ const ROWS: [(&str, Load, bool, &[Goal]); 6] = [
 ];
 const GAP: &str = "write gap after the leader is killed, ms";
 
-async fn target(cluster: &Cluster, all: bool) -> Result<Target<'_>> {
+pub(super) async fn target(cluster: &Cluster, all: bool) -> Result<Target<'_>> {
     let servers = cluster.members.iter().filter_map(|member| member.server.as_ref()).collect();
     let endpoints = if all { cluster.urls() } else { vec![cluster.members[cluster.leader().await?].url()] };
     Ok(Target { servers, endpoints })

@@ -19,6 +19,9 @@ struct Args {
     /// Only loads whose name contains this.
     #[arg(long)]
     only: Option<String>,
+    /// Divide the data sizes of the `goals` page by this, for a quick run.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
+    shrink: u32,
     #[command(flatten)]
     out: Output,
     /// Instead, print the CPU time per put and per get on both HTTP/2 stacks. CONCLAVE_BIN names the server.
@@ -27,9 +30,9 @@ struct Args {
 }
 
 fn main() -> Result<()> {
-    let Args { seconds, rounds, page: chosen, only, out, stacks } = Args::parse();
+    let Args { seconds, rounds, page: chosen, only, shrink, out, stacks } = Args::parse();
     bench::must_be_measurable()?;
-    let plan = Plan { seconds, rounds, only };
+    let plan = Plan { seconds, rounds, only, shrink };
     if stacks {
         print!("{}", bench::stacks::run(&plan)?);
         return Ok(());

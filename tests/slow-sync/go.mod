@@ -1,0 +1,3 @@
+module conclave.test/slow-sync
+
+go 1.26.0
