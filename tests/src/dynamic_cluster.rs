@@ -187,15 +187,31 @@ impl DynamicCluster {
     /// # Errors
     /// Fails on timeout.
     pub async fn plan_added(&mut self, through: usize, learner: bool) -> Result<usize> {
+        self.plan_added_by(&Bare::new(self.members[through].client), learner.then_some("--learner")).await
+    }
+
+    /// Adds a read replica with conclavectl without starting it.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub async fn plan_read_replica(&mut self, through: usize) -> Result<usize> {
+        let ctl = Bare::new(self.members[through].client).by(crate::process::conclavectl()?);
+        self.plan_added_by(&ctl, Some("--read-replica")).await
+    }
+
+    async fn plan_added_by(&mut self, ctl: &Bare, role_flag: Option<&str>) -> Result<usize> {
         let (client, peer) = free_ports()?;
         let name = format!("m{}", self.members.len() + 1);
         let url = format!("--peer-urls=http://{peer}");
         let mut args = vec!["member", "add", &name, &url];
-        if learner {
-            args.push("--learner");
-        }
+        args.extend(role_flag);
         // A change is rejected until the previous new member has been connected long enough.
-        let printed = eventually("successful member add", async || self.ctl(through, &args)).await?;
+        let printed = eventually("successful member add", async || {
+            let printed = ctl.run(&args, "")?;
+            ensure!(printed.success, "{}: {printed:#?}", args.join(" "));
+            Ok(printed.out)
+        })
+        .await?;
         let initial = printed
             .lines()
             .find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=\""))

@@ -15,6 +15,7 @@ mod locks;
 mod membership;
 mod operator;
 mod operator_passwords;
+mod read_replicas;
 mod recovering;
 mod replacing;
 mod replication;

@@ -170,3 +170,13 @@ fn a_configuration_changes_one_step_at_a_time() {
         assert_eq!(Configuration::decode(broken), None, "{broken:?}");
     }
 }
+
+#[test]
+fn a_read_replica_is_stored_as_a_flagged_learner() {
+    let replica = Member { read_replica: true, ..example() };
+    let mut bytes = table::encode(&replica).to_vec();
+    assert_eq!(bytes[..2], [1, 0x11]);
+    assert_eq!(table::decode(replica.id, &bytes), Some(table::Stored::Member(replica.clone())));
+    bytes[1] = 0x10;
+    assert_eq!(table::decode(replica.id, &bytes), None, "a voter cannot be a read replica");
+}

@@ -103,3 +103,18 @@ fn the_cluster_version_follows_upgrades_and_downgrades() {
     assert_eq!(step(Some(v6), None, &[Some(ETCD), Some(ETCD)]), to(v7), "canceled");
     assert!(may_downgrade(ETCD, v6) && !may_downgrade(ETCD, v7) && !may_downgrade(v(3, 0, 0), v(2, 9, 0)));
 }
+
+#[test]
+fn a_learner_or_replica_holds_the_level_back_once_it_has_joined() {
+    use crate::members::{Joined, Member};
+    let agreed = AgreedVersions { cluster: Some(ETCD.minor()), ..AgreedVersions::FIRST };
+    for read_replica in [false, true] {
+        let next = |joined, published| {
+            let member = Member { learner: true, read_replica, joined, ..Member::initial(MemberId(2), Vec::new()) };
+            decide(&agreed, &[(true, capabilities(4, ETCD)), (member.limits_level(), published)])
+        };
+        assert_eq!(next(Joined::Unclaimed, None), Some(Decision::Level(4)));
+        assert_eq!(next(Joined::As(7), None), None);
+        assert_eq!(next(Joined::As(7), capabilities(3, ETCD)), Some(Decision::Level(3)));
+    }
+}
