@@ -31,6 +31,7 @@ pub const TARGETS: &[Target] = &[
     ("tokens", conclave_api::fuzzing::tokens),
     ("values", mvcc::fuzzing::values),
     ("watched", watch::fuzzing::watched),
+    ("zookeeper", conclave_zookeeper::fuzzing::requests),
 ];
 
 #[cfg(test)]

@@ -47,6 +47,7 @@ mod socket;
 mod start_log;
 mod tls_setup;
 mod worker;
+mod zookeeper;
 
 use std::{process::ExitCode, sync::Arc, thread, time::Duration};
 
@@ -69,7 +70,7 @@ use tokio::{
 };
 
 use crate::{
-    config::{self, Config, Invocation, StartError},
+    config::{self, Config, Invocation, StartError, ZooKeeperConfig},
     peer::{Inside, ListenSocket, Peers},
     proxy,
 };
@@ -79,7 +80,7 @@ use listen::{Listener, non_client_limits};
 use services::{Services, node_config};
 use socket::{Schemes, Socket, Stream};
 use tls_setup::TlsSetup;
-use worker::Workers;
+use worker::{Threads, Workers};
 
 /// Election timeouts without a leader before streams that require one are canceled (etcd's `maxNoLeaderCnt`).
 const LOST_AFTER: u32 = 3;
@@ -179,6 +180,7 @@ struct Bound {
     metrics: Vec<(Socket, Schemes)>,
     http: Vec<(Socket, Schemes)>,
     front_ends: FrontEndSockets,
+    zookeeper: Vec<(Socket, Schemes)>,
 }
 
 /// Bound sockets with their TLS acceptors.
@@ -188,6 +190,7 @@ struct Sockets {
     metrics: Vec<Listener>,
     http: Vec<Listener>,
     front_ends: (FrontEndSockets, Option<Arc<tls::Server>>),
+    zookeeper: Vec<Listener>,
 }
 
 impl Bound {
@@ -199,6 +202,8 @@ impl Bound {
             metrics: bind(&config.listen_metrics, "listen-metrics-urls")?,
             http: bind(&config.listen_client_http, "listen-client-http-urls")?,
             front_ends: FrontEndSockets::bind(config)?,
+            zookeeper: bind(&config.zookeeper.listen, "listen-zookeeper-urls")
+                .map_err(ZooKeeperConfig::restore_schemes)?,
         })
     }
 
@@ -209,6 +214,7 @@ impl Bound {
             metrics: Listener::all(self.metrics, &secured.metrics),
             http: Listener::all(self.http, &secured.client),
             front_ends: (self.front_ends, secured.client.clone()),
+            zookeeper: Listener::all(self.zookeeper, &secured.client),
         }
     }
 }
@@ -300,20 +306,16 @@ impl Server {
     /// Serves until a shutdown signal arrives.
     fn run(self) -> Result<(), Failure> {
         let services = Services::new(&self.config, self.memory, self.signals.clone(), self.certificates)?;
-        let settings = settings(&self.config);
-        let stopping = self.signals.stopping.clone();
-        let mut joins = Vec::new();
-        let mut start = |name, makers| -> Result<Arc<Workers>, String> {
-            let (workers, threads) =
-                Workers::start(name, makers, &self.node, settings, &stopping).map_err(thread_failed)?;
-            joins.extend(threads);
-            Ok(Arc::new(workers))
-        };
-        let clients = start("api", services.for_clients())?;
+        let mut threads = Threads::new(&self.node, settings(&self.config), self.signals.stopping.clone());
+        let clients = threads.start("api", services.for_clients())?;
         // Probes and peer HTTP requests get their own threads, so that client load cannot starve them.
-        let metrics = start("probe", services.for_metrics())?;
-        let others = start("peer-http", services.for_peers())?;
-        let http = start("http", services.for_http())?;
+        let metrics = threads.start("probe", services.for_metrics())?;
+        let others = threads.start("peer-http", services.for_peers())?;
+        let http = threads.start("http", services.for_http())?;
+        let zookeeper =
+            services.for_zookeeper(&self.config, &self.main_runtime.block_on(async { self.node.handle() }))?;
+        let zookeeper = threads.start("zookeeper", zookeeper)?;
+        let mut joins = threads.joins;
         let limits = non_client_limits();
         self.peers.serve_http(move |stream| {
             let wire = match stream {
@@ -326,6 +328,7 @@ impl Server {
         joins.extend(front_ends::start(&self.config, self.sockets.front_ends, &self.node, &services, &limits)?);
         let listeners = [
             ListenerGroup { listeners: self.sockets.client, workers: clients, limits: Arc::clone(&limits) },
+            ListenerGroup { listeners: self.sockets.zookeeper, workers: zookeeper, limits: Arc::clone(&limits) },
             ListenerGroup { listeners: self.sockets.http, workers: http, limits },
             ListenerGroup { listeners: self.sockets.metrics, workers: metrics, limits: non_client_limits() },
         ];

@@ -317,7 +317,7 @@ pub fn run_to_end(command: Command) -> Result<CommandOutput> {
 }
 
 /// Like [`run_to_end`], with the given timeout.
-pub(crate) fn run_within(mut command: Command, timeout: Duration) -> Result<CommandOutput> {
+pub fn run_within(mut command: Command, timeout: Duration) -> Result<CommandOutput> {
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("ETCD_")) {
         command.env_remove(name);
     }

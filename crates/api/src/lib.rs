@@ -55,7 +55,7 @@ pub use pipeline::codec::{decode, decode_streamed, no_decompressor};
 pub use pipeline::method::{Method, Shape};
 pub use pipeline::status::{Status, ok_trailers};
 pub use pipeline::streams::{Part, Responses, SmallMessage};
-pub use policy::audit::{Audit, AuditOptions, Origin};
+pub use policy::audit::{Audit, AuditOptions, ForeignCall, Origin};
 pub use policy::budget::RequestCharge;
 pub use policy::fairness::InFlightWrites;
 pub use policy::jwt::{Jwt, JwtConfig};

@@ -364,6 +364,28 @@ flags! {
              limit.";
         "audit-log-rotation" Text, "{\"maxsize\": 100, \"maxbackups\": 10}", Works,
             "Rotation settings for the audit log file, in the format of --log-rotation-config-json.";
+        "listen-zookeeper-urls" Text, "", Works,
+            "URLs to listen on for ZooKeeper clients: zk://HOST:PORT, or zks://HOST:PORT with the client TLS flags. None by \
+             default.";
+        "zookeeper-min-session-timeout" Duration, "4s", Works, "Shortest session timeout that a ZooKeeper client gets.";
+        "zookeeper-max-session-timeout" Duration, "40s", Works, "Longest session timeout that a ZooKeeper client gets.";
+        "zookeeper-max-request-bytes" Number, "1048575", Works,
+            "Maximum size of a ZooKeeper request, like jute.maxbuffer. At most --max-request-bytes.";
+        "zookeeper-max-sessions" Number, "1000000", Works, "Maximum number of ZooKeeper sessions in the cluster.";
+        "zookeeper-max-writes-per-connection" Number, "1000", Works,
+            "Maximum number of writes in flight on one ZooKeeper connection. Further requests wait.";
+        "zookeeper-max-watches-per-connection" Number, "1000000", Works,
+            "Maximum number of paths that one ZooKeeper connection watches. A connection that exceeds it is closed.";
+        "zookeeper-reap-interval" Duration, "1m", Works, "Interval between deletions of empty containers and expired TTL znodes.";
+        "zookeeper-enforce-quotas" Bool, "false", Works, "Reject znode writes that exceed a hard limit under /zookeeper/quota.";
+        "zookeeper-sasl-users-file" Text, "", Works,
+            "File with a user:password line for each ZooKeeper user of SASL DIGEST-MD5. It is read at start.";
+        "zookeeper-super-digest" Text, "", Works,
+            "The digest identity that bypasses znode ACLs, as USER:HASH, where HASH is the base64 SHA-1 of USER:PASSWORD.";
+        "zookeeper-allow-anonymous" Bool, "false", Works,
+            "Serve ZooKeeper clients that have no certificate or listed password even while authentication is enabled.";
+        "zookeeper-commands" Text, "conf,envi,isro,mntr,ruok,srvr,stat", Works,
+            "Enabled four-letter words, or * for all. The others are cons, dirs, dump, wchc, wchp and wchs.";
         "termination-log" Text, "/dev/termination-log", Works,
             "File that receives the reason for a fatal exit, if it exists.";
     }

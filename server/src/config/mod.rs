@@ -37,6 +37,7 @@ mod tls;
 mod tokens;
 mod traces;
 mod yaml;
+mod zookeeper;
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzzing;
@@ -74,6 +75,7 @@ pub use parse::DeferredLog;
 pub use registry::RegistryConfig;
 pub use throttle::ThrottleConfig;
 pub use tls::TlsConfig;
+pub use zookeeper::ZooKeeperConfig;
 
 /// HTTP/2 implementation for client connections. Both use the same handlers and limits (`docs/decisions/transport.md`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -109,6 +111,7 @@ pub struct Config {
     /// Whom the leader may ask whether it is well.
     pub health_checks: Vec<Targets>,
     pub registry: RegistryConfig,
+    pub zookeeper: ZooKeeperConfig,
     pub tls: TlsConfig,
     pub gates: GateConfig,
     pub mode: Mode,
@@ -328,6 +331,7 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
         discovery: discovery::check(&values)?,
         health_checks: health_checks::check(&values)?,
         registry: registry::check(&values)?,
+        zookeeper: zookeeper::check(&values)?,
         mode,
         bootstrap_delay: values.duration("bootstrap-delay"),
         raft_read_timeout: values.duration("raft-read-timeout").max(MIN_RAFT_TIMEOUT),

@@ -43,6 +43,9 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
         checked(&mut text, counts);
     }
     shared.registry.write_metrics(&mut text);
+    if let Some(frontend) = shared.zookeeper.get() {
+        frontend.write_metrics(&mut text);
+    }
     metrics::process(&mut text);
     text.finish()
 }

@@ -67,6 +67,8 @@ pub struct Shared {
     /// The counters of service health checks, if they are enabled.
     pub checked: Option<Arc<CheckCounters>>,
     pub registry: Arc<conclave_registry::Registry>,
+    /// The ZooKeeper front end, once it runs.
+    pub zookeeper: std::sync::OnceLock<Arc<conclave_zookeeper::Frontend>>,
 }
 
 /// Results of health checks, for `/metrics`.

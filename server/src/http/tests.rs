@@ -44,6 +44,7 @@ fn on_a_member(test: impl AsyncFnOnce(&Http)) {
             audited: None,
             checked: None,
             registry: Arc::new(conclave_registry::Registry::new(Default::default())),
+            zookeeper: Default::default(),
         };
         shared.calls[0].started(0);
         shared.calls[1].started(0);
@@ -143,6 +144,7 @@ fn host_and_origin_allowlists_are_enforced() {
             audited: None,
             checked: None,
             registry: Arc::new(conclave_registry::Registry::new(Default::default())),
+            zookeeper: Default::default(),
         };
         let http = Http::new(http.handle.clone(), Arc::new(shared));
         assert_eq!(

@@ -132,7 +132,7 @@ pub(super) enum Wire {
     Inside(DuplexStream),
 }
 
-type Ended = Result<(), Box<dyn std::error::Error + Send + Sync>>;
+pub(super) type Ended = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 /// A TLS stream or Unix socket. Plain TCP avoids this indirection.
 trait Duplex: AsyncRead + AsyncWrite + Unpin {}
@@ -146,6 +146,13 @@ impl Wire {
         stream.peer_addr().ok().map(|from| Origin((from.ip().to_canonical(), from.port()).into()))
     }
 
+    /// Resolves [`Self::Either`] by the client's first byte.
+    pub(super) async fn detect(self, timeout: Duration) -> io::Result<Self> {
+        let Self::Either(stream, tls) = self else { return Ok(self) };
+        let (stream, is_tls) = tokio::time::timeout(timeout, stream.detect_tls()).await??;
+        Ok(if is_tls { Self::Tls(stream, tls) } else { Self::Plain(stream) })
+    }
+
     /// Serves the connection until it closes. `call` handles each request, which has a [`tls::PresentedCertificate`] extension if TLS
     /// is used.
     pub(super) async fn serve<F, R>(self, call: F, settings: Settings, shutdown: ShutdownSignal) -> Ended
@@ -154,13 +161,7 @@ impl Wire {
         R: Future<Output = Response<Body>> + 'static,
     {
         let arrived = tokio::net::TcpStream::from_std;
-        let wire = match self {
-            Self::Either(stream, tls) => match tokio::time::timeout(settings.headers, stream.detect_tls()).await?? {
-                (stream, true) => Self::Tls(stream, tls),
-                (stream, false) => Self::Plain(stream),
-            },
-            wire => wire,
-        };
+        let wire = self.detect(settings.headers).await?;
         let (inside, presented): (Box<dyn Duplex>, _) = match wire {
             Self::Either(..) => unreachable!("the protocol was detected above"),
             Self::Plain(Stream::Network(stream)) => return serve(arrived(stream)?, call, settings, shutdown).await,
@@ -365,7 +366,7 @@ impl ShutdownSignal {
         background.join_next().await;
     }
 
-    async fn begins(mut self) {
+    pub(super) async fn begins(mut self) {
         self.draining.mark_unchanged();
         // A dropped sender means that the member has stopped.
         tokio::select! {

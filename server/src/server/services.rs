@@ -27,7 +27,7 @@ use conclave_storage::{
     types::{ClusterId, MemberId},
 };
 
-use super::{connection::Service, front_ends, logging, thread_failed, worker::MakeService};
+use super::{connection::Service, front_ends, logging, thread_failed, worker::MakeService, zookeeper};
 use crate::{
     config::{self, AuditConfig, Config, RaftLogConfig},
     gateway::{Gateway, Routes},
@@ -200,6 +200,7 @@ impl Services {
             hashing: tokio::sync::Mutex::default(),
             certificates: Arc::clone(&certificates),
             audited: config.log.audit.is_some().then(Arc::default),
+            zookeeper: Default::default(),
             checked: (!config.health_checks.is_empty()).then(Arc::default),
             registry: Arc::new(Registry::new(front_ends::registry_options(config))),
         };
@@ -272,6 +273,20 @@ impl Services {
             let gateway = routes.map(|routes| Gateway::new(Rc::clone(&api), routes, readers));
             Service { api: grpc.then_some(api), gateway, http: Http::new(handle, http), endpoint_set }
         })
+    }
+
+    /// Starts the ZooKeeper front end and returns its services, or none if it has no listener.
+    pub(super) fn for_zookeeper(
+        &self,
+        config: &Config,
+        handle: &conclave_node::handle::Handle,
+    ) -> Result<Vec<MakeService<zookeeper::Service>>, String> {
+        if config.zookeeper.listen.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (frontend, services) = zookeeper::start(config, &self.common, handle)?;
+        self.http.zookeeper.get_or_init(|| frontend);
+        Ok(services)
     }
 
     /// Metrics and health checks.

@@ -32,8 +32,12 @@ impl TlsSetup {
         let server = |wanted: bool, listener, flags, hosts_count| {
             wanted.then(|| Server::new(listener, flags, hosts_count, config.limits.handshake).map(Arc::new)).transpose()
         };
-        let mut for_clients =
-            config.listen_client.iter().chain(&config.listen_client_http).chain(front_ends::urls(config));
+        let mut for_clients = config
+            .listen_client
+            .iter()
+            .chain(&config.listen_client_http)
+            .chain(front_ends::urls(config))
+            .chain(&config.zookeeper.listen);
         let for_members = config.listen_peer.iter().any(Endpoint::tls);
         Ok(Self {
             client: server(for_clients.any(Endpoint::tls), "client", client, false)?,
@@ -53,6 +57,7 @@ pub(super) fn make_certificates(config: &mut Config) -> Result<(), String> {
         .iter()
         .chain(&config.listen_client_http)
         .chain(front_ends::urls(config))
+        .chain(&config.zookeeper.listen)
         .chain(&config.listen_metrics);
     let client = for_clients.map(Endpoint::server_name).collect();
     let peer = config.listen_peer.iter().map(Endpoint::server_name).collect();

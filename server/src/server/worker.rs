@@ -20,7 +20,7 @@ use tokio::{
     task::{JoinSet, LocalSet},
 };
 
-use super::connection::{Service, Settings, ShutdownSignal, Wire};
+use super::connection::{Ended, Service, Settings, ShutdownSignal, Wire};
 use crate::gateway::Gateway;
 
 /// Maximum connections queued for a worker. A worker that lags further is stuck, so new connections are closed.
@@ -30,7 +30,54 @@ const MAX_QUEUED_CONNECTIONS: usize = 1024;
 pub(super) const DRAIN: Duration = Duration::from_secs(5);
 
 /// Makes the service of one worker, on its thread, from that thread's handle.
-pub(super) type MakeService = Box<dyn FnOnce(Handle) -> Service + Send>;
+pub(super) type MakeService<S = Service> = Box<dyn FnOnce(Handle) -> S + Send>;
+
+/// Serves the connections of one worker.
+pub(super) trait Protocol: 'static {
+    /// Completes when the connection has ended.
+    async fn serve(self: Rc<Self>, wire: Wire, settings: Settings, shutdown: ShutdownSignal) -> Ended;
+}
+
+impl Protocol for Service {
+    async fn serve(self: Rc<Self>, wire: Wire, settings: Settings, shutdown: ShutdownSignal) -> Ended {
+        let (origin, in_flight_writes) = (self.origin(&wire), InFlightWrites::default());
+        let mut stalled = JoinSet::new();
+        if let Some(memory) = self.api.as_ref().map(|api| api.memory()).or(self.gateway.as_ref().map(Gateway::memory)) {
+            stalled.spawn_local(conclave_api::stalled(in_flight_writes.backlog().clone(), memory.clone()));
+        }
+        let call = move |request| Rc::clone(&self).call(request, origin, in_flight_writes.clone());
+        tokio::select! {
+            biased;
+            ended = wire.serve(call, settings, shutdown) => ended,
+            Some(_) = stalled.join_next() => Ok(()),
+        }
+    }
+}
+
+/// Starts pools of workers and collects their threads.
+pub(super) struct Threads<'a> {
+    node: &'a Node,
+    settings: Settings,
+    stopping: Receiver<bool>,
+    pub(super) joins: Vec<JoinHandle<()>>,
+}
+
+impl<'a> Threads<'a> {
+    pub(super) fn new(node: &'a Node, settings: Settings, stopping: Receiver<bool>) -> Self {
+        Self { node, settings, stopping, joins: Vec::new() }
+    }
+
+    pub(super) fn start(
+        &mut self,
+        name: &str,
+        makers: Vec<MakeService<impl Protocol>>,
+    ) -> Result<Arc<Workers>, String> {
+        let started = Workers::start(name, makers, self.node, self.settings, &self.stopping);
+        let (workers, joins) = started.map_err(super::thread_failed)?;
+        self.joins.extend(joins);
+        Ok(Arc::new(workers))
+    }
+}
 
 /// A pool of workers with identical services.
 pub(super) struct Workers {
@@ -44,9 +91,9 @@ struct Worker {
 
 impl Workers {
     /// Starts a thread for each service. They end when the member stops and their connections are done.
-    pub(super) fn start(
+    fn start(
         name: &str,
-        makers: Vec<MakeService>,
+        makers: Vec<MakeService<impl Protocol>>,
         node: &Node,
         settings: Settings,
         stopping: &Receiver<bool>,
@@ -95,7 +142,7 @@ impl Workers {
 
 async fn work(
     mut handed_over: mpsc::Receiver<(Wire, ConnectionSlot)>,
-    service: Rc<Service>,
+    service: Rc<impl Protocol>,
     settings: Settings,
     shutdown: ShutdownSignal,
     open: Arc<AtomicUsize>,
@@ -106,20 +153,7 @@ async fn work(
         let (service, shutdown, open) = (Rc::clone(&service), shutdown.clone(), Arc::clone(&open));
         connections.spawn_local(async move {
             let _slot = slot;
-            let (origin, in_flight_writes) = (service.origin(&wire), InFlightWrites::default());
-            let mut stalled = JoinSet::new();
-            if let Some(memory) =
-                service.api.as_ref().map(|api| api.memory()).or(service.gateway.as_ref().map(Gateway::memory))
-            {
-                stalled.spawn_local(conclave_api::stalled(in_flight_writes.backlog().clone(), memory.clone()));
-            }
-            let call = move |request| Rc::clone(&service).call(request, origin, in_flight_writes.clone());
-            let ended = tokio::select! {
-                biased;
-                ended = wire.serve(call, settings, shutdown) => ended,
-                Some(_) = stalled.join_next() => Ok(()),
-            };
-            if let Err(error) = ended {
+            if let Err(error) = service.serve(wire, settings, shutdown).await {
                 // Client and network errors need no action.
                 tracing::debug!(%error, "connection ended");
             }

@@ -5,7 +5,7 @@
 //!
 //! These benchmarks produce a [`Page`] of samples, which `report` renders: `one` (single members; `guarded` adds TLS
 //! and users), `three` (three members, with `failover`), `many` (millions of keys) and `others` (ZooKeeper and Consul).
-//! So do `goals` (the hardest workloads) and `slow_disk`.
+//! So do `goals` (the hardest workloads), `slow_disk` and `zookeeper` (the ZooKeeper front end).
 //! [`profile`] breaks down CPU time and compares it with lower bounds.
 //!
 //! [`catch_up`] and [`changes`] measure the latency of a [`background`] load during catch-up and administrative
@@ -40,6 +40,7 @@ pub mod stacks;
 mod storms;
 mod tables;
 mod three;
+mod zookeeper;
 
 use std::{fs, process::Command};
 
@@ -50,13 +51,14 @@ pub use page::Page;
 use crate::process::root;
 
 /// The comparisons, by section name.
-pub const PAGES: [(&str, Measure); 6] = [
+pub const PAGES: [(&str, Measure); 7] = [
     ("goals", goals::run),
     ("slow-disk", slow_disk::run),
     ("one-member", one::run),
     ("three-members", three::run),
     ("many-keys", many::run),
     ("others", others::run),
+    ("zookeeper", zookeeper::run),
 ];
 
 type Measure = fn(&Plan) -> Result<Page>;

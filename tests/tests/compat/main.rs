@@ -16,3 +16,4 @@ mod metrics;
 mod monitoring;
 mod release;
 mod third_party_clients;
+mod zookeeper;

@@ -16,6 +16,7 @@
 //! `docs/operations/audit-log.md` defines the format. Within a version, fields are only added.
 
 mod describe;
+mod foreign;
 mod writer;
 
 use std::{
@@ -44,6 +45,7 @@ use crate::{
 use describe::{Escaped, Operations};
 use writer::LineKind;
 
+pub use foreign::ForeignCall;
 pub use writer::{Audit, AuditOptions};
 
 /// The format version. The meaning of a line changes only with it.
@@ -171,43 +173,65 @@ impl Record {
         kind: &Operations,
         outcome: Outcome<'_>,
     ) -> String {
-        let mut line = format!("{{\"v\":{VERSION},\"ts\":\"{now}\",\"member\":\"{:x}\"", self.member.0);
-        let mut field = |name, value: &dyn fmt::Display| {
-            write!(line, ",\"{name}\":{value}").expect("writing to a String cannot fail");
-        };
-        if let Some(origin) = self.origin {
-            field("from", &format_args!("\"{origin}\""));
-        }
-        if let Some(user) = &details.user {
-            field("user", &format_args!("\"{}\"", Escaped(user.as_bytes())));
-        }
-        if let Some(by) = details.by {
-            field("by", &format_args!("\"{by}\""));
-        }
-        field("call", &format_args!("\"{}/{}\"", self.method.service(), self.method.name()));
+        let mut line = Line::new(now, self.member, self.origin, details.user.as_deref(), details.by);
+        line.text("call", &format!("{}/{}", self.method.service(), self.method.name()));
         if let Some(stream) = stream {
-            field("stream", &format_args!("\"{stream}\""));
+            line.text("stream", stream);
         }
-        if !kind.items.is_empty() {
-            field("what", &format_args!("[{}]", kind.items));
-        }
-        if kind.more > 0 {
-            field("more", &kind.more);
-        }
+        line.operations(kind);
         if let Some(succeeded) = details.succeeded {
-            field("succeeded", &succeeded);
+            line.field("succeeded", succeeded);
         }
         match outcome {
-            Ok(()) => field("code", &"\"OK\""),
+            Ok(()) => line.text("code", "OK"),
             Err((code, text)) => {
-                field("code", &format_args!("\"{code:?}\""));
+                line.text("code", &format!("{code:?}"));
                 if let Some(text) = text {
-                    field("error", &format_args!("\"{}\"", Escaped(text.as_bytes())));
+                    line.text("error", text);
                 }
             }
         }
-        line.push_str("}\n");
+        line.finish()
+    }
+}
+
+/// Builds the JSON object of one line.
+struct Line(String);
+
+impl Line {
+    fn new(now: &str, member: MemberId, origin: Option<SocketAddr>, user: Option<&str>, by: Option<&str>) -> Self {
+        let mut line = Self(format!("{{\"v\":{VERSION},\"ts\":\"{now}\",\"member\":\"{:x}\"", member.0));
+        if let Some(origin) = origin {
+            line.field("from", format_args!("\"{origin}\""));
+        }
+        if let Some(user) = user {
+            line.text("user", user);
+        }
+        if let Some(by) = by {
+            line.text("by", by);
+        }
         line
+    }
+
+    fn field(&mut self, name: &str, json: impl fmt::Display) {
+        write!(self.0, ",\"{name}\":{json}").expect("writing to a String cannot fail");
+    }
+
+    fn text(&mut self, name: &str, text: &str) {
+        self.field(name, format_args!("\"{}\"", Escaped(text.as_bytes())));
+    }
+
+    fn operations(&mut self, operations: &Operations) {
+        if !operations.items.is_empty() {
+            self.field("what", format_args!("[{}]", operations.items));
+        }
+        if operations.more > 0 {
+            self.field("more", operations.more);
+        }
+    }
+
+    fn finish(self) -> String {
+        self.0 + "}\n"
     }
 }
 

@@ -46,7 +46,8 @@ pub(super) fn take_encoded<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 /// Encodes a value with its tag and length.
-pub(super) fn encode(tag: u8, value: &[u8]) -> Vec<u8> {
+#[must_use]
+pub fn encode(tag: u8, value: &[u8]) -> Vec<u8> {
     let length = value.len().to_be_bytes();
     match &length[value.len().leading_zeros() as usize / 8..] {
         [] => vec![tag, 0],

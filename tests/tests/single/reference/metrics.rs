@@ -74,6 +74,7 @@ async fn optional_metrics() -> Result<String> {
     let mut flags = certificates.flags("", &certificates.good, false);
     flags.push(format!("--listen-metrics-urls=http://{address}"));
     flags.extend(["--audit-log=stderr", "--health-checks-targets=127.0.0.1/32"].map(str::to_owned));
+    flags.push("--listen-zookeeper-urls=zk://127.0.0.1:0".to_owned());
     let _server = secure(Kind::Conclave, flags)?;
     scrape(address, "/metrics", &["conclave_tls_certificate_not_after_seconds"]).await
 }

@@ -255,7 +255,7 @@ impl Operations {
         self.add(vec![("op", op), ("in", branch), ("key", key), ("lease", lease)]);
     }
 
-    fn keys(&mut self, op: &str, branch: &str, key: &[u8], range_end: &[u8]) {
+    pub(super) fn keys(&mut self, op: &str, branch: &str, key: &[u8], range_end: &[u8]) {
         let (op, branch) = (Value::Text(op.to_owned()), Value::Text(branch.to_owned()));
         let name = |bytes| Value::Name(Bytes::copy_from_slice(bytes));
         self.add(vec![("op", op), ("in", branch), ("key", name(key)), ("range_end", name(range_end))]);

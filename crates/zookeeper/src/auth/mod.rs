@@ -1,0 +1,125 @@
+//! The identities of a connection, which ACLs refer to.
+//!
+//! ZooKeeper's `digest` scheme accepts any password, so having an identity proves nothing. A client is *verified* only by
+//! a secret that an administrator issued: a certificate, a password in the users file, or the super user's password.
+
+pub(crate) mod sasl;
+mod subject;
+mod users;
+
+use std::net::SocketAddr;
+
+use conclave_state::znode::{self, Acl, Code, Identity};
+use subtle::ConstantTimeEq;
+
+use crate::Frontend;
+
+pub use subject::certificate_subject;
+pub use users::Users;
+
+/// Every write carries its connection's identities into the Raft log.
+const MAX_IDENTITIES: usize = 64;
+const MAX_IDENTITY_BYTES: usize = 1024;
+
+/// The client, as the transport knows it.
+#[derive(Clone, Debug)]
+pub struct Peer {
+    pub address: SocketAddr,
+    /// The [`certificate_subject`] of its verified certificate.
+    pub subject: Option<String>,
+}
+
+pub(crate) struct Credentials {
+    identities: Vec<Identity>,
+    /// The latest verified identity.
+    verified: Option<Identity>,
+    sasl: sasl::Exchange,
+}
+
+fn identity(scheme: &str, id: String) -> Identity {
+    Identity { scheme: scheme.to_owned(), id }
+}
+
+/// Returns an identity's name, without the password hash of a digest.
+pub(crate) fn user_name(identity: &Identity) -> &str {
+    match identity.id.split_once(':') {
+        Some((user, _)) if identity.scheme == "digest" => user,
+        _ => &identity.id,
+    }
+}
+
+impl Credentials {
+    pub(crate) fn new(peer: &Peer, nonce: &[u8]) -> Self {
+        let verified = peer.subject.clone().map(|subject| identity("x509", subject));
+        let identities = [identity("ip", peer.address.ip().to_string())].into_iter().chain(verified.clone()).collect();
+        Self { identities, verified, sasl: sasl::Exchange::new(nonce) }
+    }
+
+    pub(crate) fn identities(&self) -> &[Identity] {
+        &self.identities
+    }
+
+    pub(crate) fn is_verified(&self) -> bool {
+        self.verified.is_some()
+    }
+
+    pub(crate) fn permit(&self, acl: &[Acl], perms: i32) -> bool {
+        znode::permits(acl, perms, &self.identities)
+    }
+
+    /// Returns the scheme and name of the verified identity, or else of the one that the client claims.
+    pub(crate) fn user(&self) -> Option<(&str, &str)> {
+        let verified = self.verified.as_ref().map(|identity| (identity.scheme.as_str(), user_name(identity)));
+        verified.or_else(|| self.find("digest").map(|identity| ("unverified digest", user_name(identity))))
+    }
+
+    /// Handles an `auth` request.
+    pub(crate) fn authenticate(&mut self, frontend: &Frontend, scheme: &str, secret: &[u8]) -> Result<(), Code> {
+        match scheme {
+            "digest" => {
+                let digest = znode::digest_identity(secret);
+                let super_digest = frontend.options.super_digest.as_ref();
+                let is_super = super_digest.is_some_and(|id| id.as_bytes().ct_eq(digest.id.as_bytes()).into());
+                if is_super {
+                    self.add(identity("super", String::new()), false)?;
+                }
+                self.add(digest, is_super || frontend.services.users.accept(secret))
+            }
+            // The transport has already established these.
+            "ip" | "x509" if self.find(scheme).is_some() => Ok(()),
+            _ => Err(Code::AuthFailed),
+        }
+    }
+
+    /// Handles a `sasl` request, and returns the token for the client.
+    pub(crate) fn continue_sasl(&mut self, users: &Users, token: &[u8]) -> Result<String, Code> {
+        let (response, user) = self.sasl.step(users, token).ok_or(Code::AuthFailed)?;
+        if let Some(user) = user {
+            self.add(identity("sasl", user), true)?;
+        }
+        Ok(response)
+    }
+
+    fn find(&self, scheme: &str) -> Option<&Identity> {
+        self.identities.iter().find(|identity| identity.scheme == scheme)
+    }
+
+    fn add(&mut self, identity: Identity, is_verified: bool) -> Result<(), Code> {
+        if self.identities.contains(&identity) {
+            return Ok(());
+        }
+        if self.identities.len() == MAX_IDENTITIES || identity.id.len() > MAX_IDENTITY_BYTES {
+            return Err(Code::AuthFailed);
+        }
+        if is_verified {
+            self.verified = Some(identity.clone());
+        }
+        self.identities.push(identity);
+        Ok(())
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+}

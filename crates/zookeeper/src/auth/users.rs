@@ -1,0 +1,62 @@
+//! The users file. DIGEST-MD5 needs the passwords themselves, so it cannot use the cluster's bcrypt hashes.
+
+use std::collections::BTreeMap;
+
+use subtle::ConstantTimeEq;
+
+/// Passwords by user name.
+#[derive(Default)]
+pub struct Users(BTreeMap<String, String>);
+
+impl Users {
+    /// Parses lines of `user:password`, ignoring blank lines and lines that start with `#`.
+    ///
+    /// # Errors
+    /// Names the invalid line by its number, since its text may be a password.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let mut users = BTreeMap::new();
+        for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim)) {
+            if line.is_empty() || line.starts_with('#') {
+                continue;
+            }
+            if line.contains(char::is_control) {
+                return Err(format!("line {number} contains a control character"));
+            }
+            let entry = line.split_once(':').filter(|(user, password)| !user.is_empty() && !password.is_empty());
+            let (user, password) = entry.ok_or_else(|| format!("line {number} is not of the form user:password"))?;
+            if users.insert(user.to_owned(), password.to_owned()).is_some() {
+                return Err(format!("line {number} repeats the user {user:?}"));
+            }
+        }
+        if users.is_empty() {
+            return Err("the file lists no users".to_owned());
+        }
+        Ok(Self(users))
+    }
+
+    pub(super) fn password(&self, user: &str) -> Option<&str> {
+        self.0.get(user).map(String::as_str)
+    }
+
+    /// Returns whether `credentials` is a listed `user:password`.
+    pub(super) fn accept(&self, credentials: &[u8]) -> bool {
+        let Some((user, given)) = str::from_utf8(credentials).ok().and_then(|text| text.split_once(':')) else {
+            return false;
+        };
+        self.password(user).is_some_and(|password| password.as_bytes().ct_eq(given.as_bytes()).into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn windows_files_are_read_and_errors_name_their_line() {
+        let users = Users::parse("\u{feff}ann:a:b\r\n\r\n# comment\r\nbob:é").expect("the file is valid");
+        assert!(users.accept(b"ann:a:b") && users.accept("bob:é".as_bytes()) && !users.accept(b"ann:a"));
+        for text in ["a:b\nsecret", "a:b\na:secret", "a:b\nc:", "a:b\nc:secret\rd:e"] {
+            assert!(Users::parse(text).is_err_and(|error| error.starts_with("line 2") && !error.contains("secret")));
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! ZooKeeper's four-letter words, in the formats that its tools parse.
+
+use std::{collections::BTreeMap, fmt::Display};
+
+use conclave_state::members;
+
+use crate::{Peer, Worker, codec::Opcode, lock, watches::Client};
+
+/// The supported words.
+pub const COMMANDS: [&str; 13] =
+    ["conf", "cons", "dirs", "dump", "envi", "isro", "mntr", "ruok", "srvr", "stat", "wchc", "wchp", "wchs"];
+/// Words that reveal addresses, sessions or paths.
+const SENSITIVE: [&str; 4] = ["cons", "dump", "wchc", "wchp"];
+
+/// The ZooKeeper release whose protocol is served. Parsers require a build date, which reproducible builds do not have.
+const VERSION: &str = concat!("3.9.5-conclave-", env!("CARGO_PKG_VERSION"), ", built on 01/01/1970 00:00 UTC");
+
+/// Returns the response, or `None` if the bytes are not a word. As a frame length, any word would exceed 1 GiB.
+pub(crate) fn run(word: &[u8; 4], worker: &Worker, peer: &Peer, now_ms: u64) -> Option<String> {
+    let word = str::from_utf8(word).ok().filter(|_| word.iter().all(u8::is_ascii_lowercase))?;
+    let is_enabled = |word| worker.options().commands.contains(word);
+    let is_trusted = peer.subject.is_some() || !worker.requires_credentials();
+    let lines = match word {
+        _ if !is_enabled(word) => vec![format!("{word} is not executed because it is not in the whitelist.")],
+        _ if SENSITIVE.contains(&word) && !is_trusted => {
+            vec![format!("{word} is not executed because authentication is on and there is no client certificate.")]
+        }
+        "ruok" => return Some("imok".to_owned()),
+        "isro" => return Some(if mode(worker).is_some() { "rw" } else { "null" }.to_owned()),
+        "envi" => environment(),
+        _ => match mode(worker) {
+            Some(mode) => Report { worker, mode, now_ms }.lines(word, is_trusted && is_enabled("cons"))?,
+            None => vec!["This ZooKeeper instance is not currently serving requests".to_owned()],
+        },
+    };
+    Some(lines.join("\n") + "\n")
+}
+
+/// Returns the member's role in ZooKeeper's terms, or `None` if it cannot serve clients.
+fn mode(worker: &Worker) -> Option<&'static str> {
+    let status = worker.handle.status();
+    Some(match status.leader.filter(|_| worker.is_serving())? {
+        _ if status.learner => "observer",
+        leader if leader != status.member => "follower",
+        _ if members::all(&worker.handle.read_view().view).len() == 1 => "standalone",
+        _ => "leader",
+    })
+}
+
+fn environment() -> Vec<String> {
+    vec![
+        "Environment:".to_owned(),
+        format!("zookeeper.version={VERSION}"),
+        format!("os.name={}", std::env::consts::OS),
+        format!("os.arch={}", std::env::consts::ARCH),
+    ]
+}
+
+/// Describes a member that serves clients.
+struct Report<'a> {
+    worker: &'a Worker,
+    mode: &'static str,
+    now_ms: u64,
+}
+
+impl Report<'_> {
+    fn lines(&self, word: &str, may_list_clients: bool) -> Option<Vec<String>> {
+        let registry = &self.worker.frontend.registry;
+        let clients = |detailed| {
+            let clients = if may_list_clients { registry.clients() } else { Vec::new() };
+            clients.iter().map(|client| self.client(client, detailed)).chain([String::new()]).collect()
+        };
+        let watches = || registry.watches().into_iter().map(|(session, path)| (format!("{session:#x}"), path));
+        let by_path = || group(watches().map(|(session, path)| (path, session)));
+        let version = format!("Zookeeper version: {VERSION}");
+        Some(match word {
+            "srvr" => [vec![version], self.server()].concat(),
+            "stat" => [vec![version, "Clients:".to_owned()], clients(false), self.server()].concat(),
+            "cons" => clients(true),
+            "mntr" => self.monitoring(),
+            "conf" => self.configuration(),
+            "dirs" => vec![format!("datadir_size: {}", self.worker.handle.size().on_disk)],
+            "dump" => self.sessions(),
+            "wchc" => outline(group(watches())),
+            "wchp" => outline(by_path()),
+            "wchs" => vec![
+                format!("{} connections watching {} paths", group(watches()).len(), by_path().len()),
+                format!("Total watches:{}", registry.counts().watches),
+            ],
+            _ => return None,
+        })
+    }
+
+    fn server(&self) -> Vec<String> {
+        let registry = &self.worker.frontend.registry;
+        let ((traffic, outstanding), summary) = (registry.traffic(), registry.tree().summary());
+        let (min, mean, max) = (traffic.min_latency_ms, traffic.mean_latency_ms(), traffic.max_latency_ms);
+        vec![
+            format!("Latency min/avg/max: {min}/{mean:.4}/{max}"),
+            format!("Received: {}", traffic.received),
+            format!("Sent: {}", traffic.sent()),
+            format!("Connections: {}", self.connections()),
+            format!("Outstanding: {outstanding}"),
+            format!("Zxid: {:#x}", summary.zxid),
+            format!("Mode: {}", self.mode),
+            format!("Node count: {}", summary.nodes),
+        ]
+    }
+
+    /// As in ZooKeeper, the connection that sent the word counts too.
+    fn connections(&self) -> usize {
+        self.worker.frontend.registry.counts().connections + 1
+    }
+
+    fn monitoring(&self) -> Vec<String> {
+        let (registry, handle) = (&self.worker.frontend.registry, &self.worker.handle);
+        let ((traffic, outstanding), summary) = (registry.traffic(), registry.tree().summary());
+        let line = |name, value: &dyn Display| format!("zk_{name}\t{value}");
+        let mut lines = vec![
+            line("version", &VERSION),
+            line("server_state", &self.mode),
+            line("uptime", &self.now_ms),
+            line("avg_latency", &format_args!("{:.4}", traffic.mean_latency_ms())),
+            line("max_latency", &traffic.max_latency_ms),
+            line("min_latency", &traffic.min_latency_ms),
+            line("packets_received", &traffic.received),
+            line("packets_sent", &traffic.sent()),
+            line("num_alive_connections", &self.connections()),
+            line("outstanding_requests", &outstanding),
+            line("znode_count", &summary.nodes),
+            line("watch_count", &registry.counts().watches),
+            line("ephemerals_count", &summary.ephemerals),
+            line("approximate_data_size", &summary.bytes),
+            line("global_sessions", &summary.sessions),
+        ];
+        if self.mode == "leader" {
+            let members = members::all(&handle.read_view().view);
+            let connected = || members.iter().filter(|member| handle.connected_for(member.id).is_some());
+            lines.push(line("quorum_size", &members.iter().filter(|member| !member.learner).count()));
+            lines.push(line("learners", &connected().count()));
+            lines.push(line("synced_followers", &connected().filter(|member| !member.learner).count()));
+        }
+        lines
+    }
+
+    fn configuration(&self) -> Vec<String> {
+        let options = self.worker.options();
+        vec![
+            format!("clientPort={}", options.port.map_or(-1, i32::from)),
+            format!("secureClientPort={}", options.tls_port.map_or(-1, i32::from)),
+            format!("dataDir={}", options.data_dir.display()),
+            format!("tickTime={}", options.min_session_timeout_ms / 2),
+            format!("minSessionTimeout={}", options.min_session_timeout_ms),
+            format!("maxSessionTimeout={}", options.max_session_timeout_ms),
+            format!("serverId={}", self.worker.handle.status().member.0.cast_signed()),
+        ]
+    }
+
+    fn sessions(&self) -> Vec<String> {
+        let tree = self.worker.frontend.registry.tree();
+        let sessions = tree.sessions();
+        let owned = sessions.iter().map(|(id, _)| (format!("{id:#x}:"), tree.ephemerals(*id)));
+        let owned: BTreeMap<_, _> = owned.filter(|(_, paths)| !paths.is_empty()).collect();
+        let mut lines = vec!["SessionTracker dump:".to_owned(), format!("Global Sessions({}):", sessions.len())];
+        lines.extend(sessions.iter().map(|(id, timeout_ms)| format!("{id:#x}\t{timeout_ms}ms")));
+        lines.extend(["ephemeral nodes dump:".to_owned(), format!("Sessions with Ephemerals ({}):", owned.len())]);
+        lines.extend(outline(owned));
+        lines
+    }
+
+    fn client(&self, client: &Client, detailed: bool) -> String {
+        let (activity, started_ms) = (*lock(&client.activity), self.worker.frontend.services.started_unix_ms);
+        let traffic = activity.traffic;
+        let mut fields = vec![
+            format!("queued={}", traffic.outstanding()),
+            format!("recved={}", traffic.received),
+            format!("sent={}", traffic.sent()),
+        ];
+        if detailed {
+            fields.extend([
+                format!("sid={:#x}", client.session.session),
+                format!("lop={:.4}", activity.last_opcode.map_or("session", Opcode::name).to_uppercase()),
+                format!("est={}", started_ms + client.established_ms),
+                format!("to={}", client.session.timeout_ms),
+                format!("lcxid={:#x}", activity.last_xid),
+                format!("lzxid={:#x}", activity.last_zxid),
+                format!("lresp={}", started_ms + activity.last_reply_ms.max(client.established_ms)),
+                format!("llat={}", activity.last_latency_ms),
+                format!("minlat={}", traffic.min_latency_ms),
+                format!("avglat={:.0}", traffic.mean_latency_ms()),
+                format!("maxlat={}", traffic.max_latency_ms),
+            ]);
+        }
+        format!(" /{}[1]({})", client.address, fields.join(","))
+    }
+}
+
+fn group<K: Ord, V>(pairs: impl Iterator<Item = (K, V)>) -> BTreeMap<K, Vec<V>> {
+    let mut groups = BTreeMap::<K, Vec<V>>::new();
+    pairs.for_each(|(key, value)| groups.entry(key).or_default().push(value));
+    groups
+}
+
+/// Lists each key, followed by its indented values.
+fn outline(groups: BTreeMap<impl Display, Vec<impl Display>>) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (key, values) in groups {
+        lines.push(key.to_string());
+        lines.extend(values.iter().map(|value| format!("\t{value}")));
+    }
+    lines
+}

@@ -1,0 +1,57 @@
+//! A connection's input or output bytes.
+
+use crate::{
+    Close,
+    codec::{Malformed, Reader, Writer},
+};
+
+/// A connection takes no more input, and produces no more replies, while it buffers this much.
+const FULL_BYTES: usize = 64 << 10;
+/// The capacity that an empty buffer keeps.
+const IDLE_CAPACITY: usize = 4 << 10;
+
+/// A queue of bytes.
+#[derive(Default)]
+pub(super) struct Buffer {
+    bytes: Vec<u8>,
+    consumed: usize,
+}
+
+impl Buffer {
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes[self.consumed..]
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes().len() >= FULL_BYTES
+    }
+
+    pub(super) fn writer(&mut self) -> Writer<'_> {
+        Writer(&mut self.bytes)
+    }
+
+    pub(super) fn consume(&mut self, count: usize) {
+        self.consumed += count;
+        // Moving fewer bytes than were consumed keeps the total cost linear.
+        if self.consumed >= self.bytes().len() {
+            self.bytes.drain(..std::mem::take(&mut self.consumed));
+            self.bytes.shrink_to(IDLE_CAPACITY.max(4 * self.bytes.len()));
+        }
+    }
+
+    /// Decodes and consumes the first frame if it is complete. An invalid length fails at once.
+    pub(super) fn take_frame<T>(
+        &mut self,
+        max_bytes: usize,
+        decode: impl FnOnce(Reader<'_>) -> Result<T, Malformed>,
+    ) -> Result<Option<T>, Close> {
+        let mut reader = Reader::new(self.bytes());
+        let Ok(declared) = reader.i32() else { return Ok(None) };
+        let length = usize::try_from(declared).ok().filter(|length| *length <= max_bytes);
+        let length = length.ok_or(Close::RequestLength(declared))?;
+        let Some(record) = reader.rest().get(..length) else { return Ok(None) };
+        let decoded = decode(Reader::new(record)).map_err(|_| Close::Malformed)?;
+        self.consume(size_of::<i32>() + length);
+        Ok(Some(decoded))
+    }
+}

@@ -1,0 +1,94 @@
+//! Renews a session while its client sends requests.
+//!
+//! A client assumes that it holds its locks until it has heard nothing for two thirds of the session timeout. So a reply
+//! is safe only within one third of the timeout after the start of a successful renewal. A member that cannot reach the
+//! leader falls silent, and its clients notice before their sessions can expire.
+
+use std::{
+    rc::Rc,
+    task::{Context, Poll},
+};
+
+use conclave_state::{error::Error, znode::Attached};
+
+use super::{Operation, RETRY_MS};
+use crate::{Close, Worker};
+
+/// A session can outlive its timeout by one interval. ZooKeeper rounds up to its tick, which is usually this long.
+const MAX_RENEWAL_INTERVAL_MS: u64 = 2_000;
+
+pub(super) struct Liveness {
+    session: Attached,
+    /// When the last successful renewal started.
+    confirmed_ms: u64,
+    /// The earliest start of the next renewal.
+    next_ms: u64,
+    /// The client has been active since the last renewal started.
+    wanted: bool,
+    /// The renewal in flight, and when it started.
+    renewal: Option<(u64, Operation<Result<bool, Error>>)>,
+}
+
+impl Liveness {
+    /// The handshake counts as a renewal.
+    pub(super) fn new(session: Attached, handshake_started_ms: u64) -> Self {
+        let mut liveness = Self { session, confirmed_ms: 0, next_ms: 0, wanted: false, renewal: None };
+        liveness.confirm(handshake_started_ms);
+        liveness
+    }
+
+    fn timeout_ms(&self) -> u64 {
+        self.session.timeout_ms.into()
+    }
+
+    fn confirm(&mut self, started_ms: u64) {
+        self.confirmed_ms = started_ms;
+        self.next_ms = started_ms + (self.timeout_ms() / 6).min(MAX_RENEWAL_INTERVAL_MS);
+    }
+
+    pub(super) fn record_activity(&mut self) {
+        self.wanted = true;
+    }
+
+    pub(super) fn may_reply(&self, now_ms: u64) -> bool {
+        now_ms <= self.confirmed_ms + self.timeout_ms() / 3
+    }
+
+    /// Returns whether the client's latest activity has yet to start a renewal.
+    pub(super) fn is_renewal_owed(&self) -> bool {
+        self.wanted
+    }
+
+    pub(super) fn deadline_ms(&self) -> Option<u64> {
+        (self.wanted && self.renewal.is_none()).then_some(self.next_ms)
+    }
+
+    /// Starts and completes renewals. `is_waiting` is set if the client is waiting for a reply.
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        worker: &Rc<Worker>,
+        now_ms: u64,
+        is_waiting: bool,
+    ) -> Result<(), Close> {
+        loop {
+            if let Some((started_ms, renewal)) = &mut self.renewal {
+                let (started_ms, Poll::Ready(result)) = (*started_ms, renewal.as_mut().poll(cx)) else { return Ok(()) };
+                self.renewal = None;
+                match result {
+                    Ok(true) => self.confirm(started_ms),
+                    Ok(false) => return Err(Close::SessionEnded),
+                    Err(error) if now_ms >= self.confirmed_ms + self.timeout_ms() => return Err(error.into()),
+                    Err(_) => (self.wanted, self.next_ms) = (true, now_ms + RETRY_MS),
+                }
+            }
+            self.wanted |= is_waiting && !self.may_reply(now_ms);
+            if !self.wanted || now_ms < self.next_ms {
+                return Ok(());
+            }
+            let (worker, session) = (Rc::clone(worker), self.session.session);
+            self.renewal = Some((now_ms, Box::pin(async move { worker.handle.zk_renew(session).await })));
+            self.wanted = false;
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Writes a session's replies and watch events in zxid order, and counts them.
+
+use conclave_state::znode::{Code, EventKind, Zxid, perms};
+
+use super::buffer::Buffer;
+use crate::{
+    Close, Worker,
+    auth::Credentials,
+    codec::{Opcode, PING_XID, Writer},
+    metrics::Activity,
+    watches::Registration,
+};
+
+/// The zxid of replies that do not depend on the tree.
+pub(super) const NO_ZXID: Zxid = 0;
+
+/// A request's header and cost.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Call {
+    pub(super) xid: i32,
+    pub(super) opcode: Opcode,
+    pub(super) bytes: usize,
+    pub(super) received_ms: u64,
+}
+
+pub(super) struct Responder<'a> {
+    pub(super) worker: &'a Worker,
+    pub(super) registration: &'a Registration,
+    pub(super) credentials: &'a Credentials,
+    pub(super) activity: &'a mut Activity,
+    pub(super) output: &'a mut Buffer,
+    pub(super) now_ms: u64,
+}
+
+impl Responder<'_> {
+    /// Sends the queued events up to `zxid` for the nodes that the client may read.
+    pub(super) fn send_events(&mut self, zxid: Zxid) -> Result<(), Close> {
+        while let Some(event) = self.registration.client.next_event(zxid)? {
+            // Authentication may have been enabled after the watch was set.
+            if !self.credentials.is_verified() && self.worker.requires_credentials() {
+                return Err(Close::AuthRequired);
+            }
+            if self.credentials.permit(&event.acl, perms::READ) {
+                self.send_event(event.zxid, event.kind, &event.path);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn send_event(&mut self, zxid: Zxid, kind: EventKind, path: &str) {
+        self.output.writer().event(zxid, kind, path);
+        self.activity.traffic.events += 1;
+        self.worker.counters.events.add(1);
+    }
+
+    /// Sends the events up to `zxid`, and then a reply. Only a successful reply has a body. Returns the reply's code.
+    pub(super) fn reply<T>(
+        &mut self,
+        call: Call,
+        zxid: Zxid,
+        result: Result<T, Code>,
+        body: impl for<'w, 'b> FnOnce(&'w mut Writer<'b>, T) -> &'w mut Writer<'b>,
+    ) -> Result<Result<(), Code>, Close> {
+        self.send_events(zxid)?;
+        let xid = if call.opcode == Opcode::Ping { PING_XID } else { call.xid };
+        let code = result.as_ref().map(|_| ()).map_err(|code| *code);
+        self.output.writer().frame(|out| match result {
+            Ok(value) => body(out.reply_header(xid, zxid, code), value),
+            Err(_) => out.reply_header(xid, zxid, code),
+        });
+        self.count(call, zxid);
+        Ok(code)
+    }
+
+    /// Like [`Self::reply`], without a body.
+    pub(super) fn reply_empty(
+        &mut self,
+        call: Call,
+        zxid: Zxid,
+        result: Result<(), Code>,
+    ) -> Result<Result<(), Code>, Close> {
+        self.reply(call, zxid, result, |out, ()| out)
+    }
+
+    /// The Java client reads a token even from a failed SASL reply.
+    pub(super) fn reply_sasl(&mut self, call: Call, token: Result<String, Code>) -> Result<(), Code> {
+        let code = token.as_ref().map(|_| ()).map_err(|code| *code);
+        let token = token.as_ref().ok().map(String::as_bytes);
+        self.output.writer().frame(|out| out.reply_header(call.xid, NO_ZXID, code).buffer(token));
+        self.count(call, NO_ZXID);
+        code
+    }
+
+    fn count(&mut self, call: Call, zxid: Zxid) {
+        let (activity, latency_ms) = (&mut *self.activity, self.now_ms - call.received_ms);
+        activity.traffic.add_reply(latency_ms);
+        activity.last_opcode = Some(call.opcode);
+        activity.last_xid = activity.last_xid.max(call.xid);
+        activity.last_zxid = activity.last_zxid.max(zxid);
+        (activity.last_reply_ms, activity.last_latency_ms) = (self.now_ms, latency_ms);
+        self.worker.counters.requests[call.opcode as usize].add(1);
+    }
+}

@@ -1,0 +1,141 @@
+//! Pipelines a session's writes, and returns their results in order.
+//!
+//! Proposals can reach the log out of order after an election. The state machine rejects a write that overtakes its
+//! predecessor, and so every later one too. The pipeline then waits for all those rejections and proposes the writes again.
+
+use std::{
+    collections::VecDeque,
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use conclave_node::handle::zookeeper::PendingWrite;
+use conclave_state::{
+    error::Error,
+    znode::{Attached, Failed, Identity, OpResult, Order, WriteOutcome, Zxid},
+};
+
+use super::{RETRY_MS, responder::Call};
+use crate::{
+    Close, Worker,
+    codec::{Opcode, Write},
+};
+
+const MAX_PIPELINED_BYTES: usize = 4 << 20;
+
+/// A write that the state machine has executed.
+pub(super) struct Completed {
+    pub(super) call: Call,
+    pub(super) write: Write,
+    pub(super) zxid: Zxid,
+    pub(super) results: Result<Vec<OpResult>, Failed>,
+}
+
+pub(super) struct Pipeline {
+    /// The unanswered writes: first the `rejected` ones, then those in `proposals`, then those not yet proposed.
+    queue: VecDeque<(Call, Write)>,
+    rejected: usize,
+    proposals: VecDeque<PendingWrite>,
+    /// The position of the first write of `queue` in its session.
+    first: Order,
+    bytes: usize,
+    /// When to try again after the member had no capacity.
+    retry_ms: Option<u64>,
+}
+
+impl Pipeline {
+    pub(super) fn new(session: Attached) -> Self {
+        let first = Order { session: session.session, generation: session.generation, sequence: 1 };
+        Self { queue: VecDeque::new(), rejected: 0, proposals: VecDeque::new(), first, bytes: 0, retry_ms: None }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn deadline_ms(&self) -> Option<u64> {
+        self.retry_ms
+    }
+
+    pub(super) fn unanswered(&self) -> impl Iterator<Item = &(Call, Write)> {
+        self.queue.iter()
+    }
+
+    /// Returns whether the only remaining request closes the session.
+    pub(super) fn is_closing(&self) -> bool {
+        self.queue.front().is_some_and(|(call, _)| call.opcode == Opcode::CloseSession)
+    }
+
+    /// Pipelining stops once half of the member's capacity is in use, which leaves the rest to other clients.
+    pub(super) fn accepts(&self, worker: &Worker, opcode: Opcode) -> bool {
+        if self.is_empty() {
+            return true;
+        }
+        let free = worker.handle.write_capacity();
+        opcode != Opcode::CloseSession
+            && !self.is_closing()
+            && self.queue.len() < worker.options().max_writes_per_connection
+            && self.bytes < MAX_PIPELINED_BYTES.min(free.bytes / 16)
+            && worker.handle.proposals_pending() < free.writes
+    }
+
+    pub(super) fn push(&mut self, call: Call, write: Write) {
+        self.bytes += call.bytes;
+        self.queue.push_back((call, write));
+    }
+
+    /// Proposes the waiting writes, and returns the oldest write if it has completed.
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        worker: &Worker,
+        identities: &[Identity],
+        now_ms: u64,
+    ) -> Result<Option<Completed>, Close> {
+        loop {
+            if self.rejected == 0 || self.proposals.is_empty() {
+                self.rejected = 0;
+                self.propose(worker, identities, now_ms)?;
+            }
+            let oldest = self.proposals.front_mut().map(|proposal| Pin::new(proposal).poll(cx));
+            let Some(Poll::Ready(outcome)) = oldest else { return Ok(None) };
+            self.proposals.pop_front();
+            match outcome? {
+                WriteOutcome::Applied { zxid, results } if self.rejected == 0 => {
+                    let (call, write) = self.queue.pop_front().expect("each proposal has a queued write");
+                    self.first.sequence += 1;
+                    self.bytes -= call.bytes;
+                    return Ok(Some(Completed { call, write, zxid, results }));
+                }
+                WriteOutcome::Early => self.rejected += 1,
+                WriteOutcome::Applied { .. } | WriteOutcome::Duplicate => return Err(Close::ResultLost),
+                WriteOutcome::Moved => return Err(Close::SessionMoved),
+                WriteOutcome::Expired => return Err(Close::SessionEnded),
+            }
+        }
+    }
+
+    fn propose(&mut self, worker: &Worker, identities: &[Identity], now_ms: u64) -> Result<(), Close> {
+        self.retry_ms = self.retry_ms.filter(|retry_ms| now_ms < *retry_ms);
+        while self.retry_ms.is_none()
+            && let Some((call, write)) = self.queue.get(self.proposals.len())
+        {
+            let order = Order { sequence: self.first.sequence + self.proposals.len() as u64, ..self.first };
+            let proposed = if call.opcode == Opcode::CloseSession {
+                worker.handle.zk_close(order)
+            } else {
+                worker.handle.zk_write(order, identities.to_vec(), write.ops.clone(), worker.options().enforce_quotas)
+            };
+            match proposed {
+                // ZooKeeper's clients do not retry a throttled request, so it waits here.
+                Err(Error::RequestTooManyRequests) => self.retry_ms = Some(now_ms + RETRY_MS),
+                other => self.proposals.push_back(other?),
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,94 @@
+//! The state that connections share: per member and per thread.
+
+use std::{
+    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
+
+use conclave_node::{handle::Handle, metrics::Text};
+use conclave_state::memory::Budget;
+
+use crate::{
+    Auditor, Close, Options, Users,
+    metrics::{Counters, Metrics},
+    watches::Registry,
+};
+
+/// The parts of the server that the front end uses.
+pub struct Services {
+    pub memory: Budget,
+    pub users: Users,
+    pub auditor: Option<Auditor>,
+    /// The Unix time at which the connections' clock reads zero.
+    pub started_unix_ms: u64,
+}
+
+impl Default for Services {
+    fn default() -> Self {
+        Self { memory: Budget::unlimited(), users: Users::default(), auditor: None, started_unix_ms: 0 }
+    }
+}
+
+/// A member's ZooKeeper front end.
+pub struct Frontend {
+    pub(crate) options: Options,
+    pub(crate) services: Services,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) metrics: Metrics,
+    available: AtomicBool,
+}
+
+impl Frontend {
+    /// Creates the front end and subscribes it to the member's changes. Call it once per member.
+    #[must_use]
+    pub fn new(handle: &Handle, options: Options, services: Services) -> Arc<Self> {
+        let registry = Registry::new(handle.zk_tree(), services.memory.clone(), options.max_watches_per_connection);
+        handle.zk_subscribe(registry.clone());
+        registry.catch_up(handle.zk_tree());
+        Arc::new(Self { options, services, registry, metrics: Metrics::default(), available: AtomicBool::new(true) })
+    }
+
+    /// While the front end is unavailable, it disconnects its clients so that they try another member.
+    pub fn set_available(&self, available: bool) {
+        self.available.store(available, Relaxed);
+        if !available {
+            self.registry.close_all(Close::Unavailable);
+        }
+    }
+
+    /// Adds the front end's metrics to a scrape.
+    pub fn write_metrics(&self, text: &mut Text) {
+        self.metrics.write(text, self.registry.counts());
+    }
+}
+
+/// The front end as the connections of one thread use it.
+pub struct Worker {
+    pub(crate) frontend: Arc<Frontend>,
+    pub(crate) handle: Handle,
+    pub(crate) counters: Arc<Counters>,
+}
+
+impl Worker {
+    /// `handle` must belong to the calling thread's runtime.
+    #[must_use]
+    pub fn new(frontend: Arc<Frontend>, handle: Handle) -> Rc<Self> {
+        Rc::new(Self { counters: frontend.metrics.add_thread(), frontend, handle })
+    }
+
+    pub(crate) fn options(&self) -> &Options {
+        &self.frontend.options
+    }
+
+    pub(crate) fn is_serving(&self) -> bool {
+        self.frontend.available.load(Relaxed) && self.handle.readiness().is_open()
+    }
+
+    /// Returns whether clients need verified credentials.
+    pub(crate) fn requires_credentials(&self) -> bool {
+        !self.options().allow_anonymous && self.handle.published().load().guarded
+    }
+}

@@ -1,0 +1,41 @@
+//! Serves ZooKeeper 3.9's client protocol on top of a member's [`conclave_node::handle::Handle`].
+//!
+//! A member has one [`Frontend`], each of its threads a [`Worker`], and each client a [`Connection`]. A connection turns
+//! request bytes into reply bytes. It has no socket, clock or source of randomness, so the server and the simulator run
+//! the same code. The tree and its rules are in [`conclave_state::znode`].
+//!
+//! # Invariants
+//!
+//! - A session's requests take effect and are answered in order. Consecutive writes are pipelined; any other request
+//!   waits for the writes before it (`connection::writes`).
+//! - A reply with a given zxid follows every watch event up to that zxid, and precedes every later one. If an event
+//!   is lost, the connection closes before its next reply (`watches`).
+//! - A reply is sent only while the session is certain to outlive the client's read timeout (`connection::liveness`).
+//! - While the cluster's authentication is on, a client without verified credentials sees and changes no znode (`auth`).
+//! - A request whose outcome is unknown closes the connection, which clients report as `ConnectionLoss`.
+
+mod audit;
+mod auth;
+mod close;
+pub mod codec;
+mod commands;
+mod connection;
+mod frontend;
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzzing;
+mod metrics;
+mod options;
+mod watches;
+
+pub use audit::{AuditRecord, Auditor};
+pub use auth::{Peer, Users, certificate_subject};
+pub use close::Close;
+pub use commands::COMMANDS;
+pub use connection::Connection;
+pub use frontend::{Frontend, Services, Worker};
+pub use options::Options;
+
+/// Ignores poisoning, because a panic stops the process.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

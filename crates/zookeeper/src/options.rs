@@ -1,0 +1,49 @@
+//! The front end's settings.
+
+use std::{collections::BTreeSet, path::PathBuf};
+
+/// Limits and policies. The `--zookeeper-*` flags describe them.
+#[derive(Clone, Debug)]
+pub struct Options {
+    pub min_session_timeout_ms: u32,
+    pub max_session_timeout_ms: u32,
+    /// How long a new connection may take to establish its session.
+    pub handshake_timeout_ms: u64,
+    pub max_request_bytes: usize,
+    /// The limit for the whole cluster.
+    pub max_sessions: u64,
+    pub max_writes_per_connection: usize,
+    pub max_watches_per_connection: usize,
+    pub enforce_quotas: bool,
+    /// Serve clients without verified credentials even while the cluster's authentication is on.
+    pub allow_anonymous: bool,
+    /// The `digest` identity that bypasses ACLs.
+    pub super_digest: Option<String>,
+    /// The enabled four-letter words.
+    pub commands: BTreeSet<String>,
+    /// The ports and the directory that `conf` reports.
+    pub port: Option<u16>,
+    pub tls_port: Option<u16>,
+    pub data_dir: PathBuf,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            min_session_timeout_ms: 4_000,
+            max_session_timeout_ms: 40_000,
+            handshake_timeout_ms: 10_000,
+            max_request_bytes: 0xf_ffff,
+            max_sessions: 1_000_000,
+            max_writes_per_connection: 1_000,
+            max_watches_per_connection: 1_000_000,
+            enforce_quotas: false,
+            allow_anonymous: false,
+            super_digest: None,
+            commands: BTreeSet::new(),
+            port: None,
+            tls_port: None,
+            data_dir: PathBuf::new(),
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Runs the ZooKeeper front end on threads of its own, so that its clients cannot delay etcd's.
+
+mod driver;
+
+use std::{
+    fs,
+    rc::Rc,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use conclave_api::{Audit, Common, ForeignCall};
+use conclave_node::{handle::Handle, runtime::readiness::Integrity};
+use conclave_state::memory::Budget;
+use conclave_zookeeper::{Auditor, Frontend, Peer, Services, Users, Worker, certificate_subject};
+use tokio::{net::TcpStream, sync::watch::Receiver, time::Instant};
+
+use super::{
+    connection::{Ended, Settings, ShutdownSignal, Wire},
+    socket::Stream,
+    worker::{MakeService, Protocol},
+};
+use crate::config::{Config, ZooKeeperConfig};
+
+/// A member has at most 255 runtimes, and the etcd API takes one per core.
+const MAX_THREADS: usize = 16;
+
+/// The front end of one thread.
+pub(super) struct Service {
+    worker: Rc<Worker>,
+    memory: Budget,
+    /// The zero of the connections' clock.
+    started: Instant,
+}
+
+/// Creates the front end and the services of its threads.
+pub(super) fn start(
+    config: &Config,
+    common: &Common,
+    handle: &Handle,
+) -> Result<(Arc<Frontend>, Vec<MakeService<Service>>), String> {
+    let (started, since_epoch) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
+    let services = Services {
+        memory: common.memory.clone(),
+        users: load_users(&config.zookeeper)?,
+        auditor: common.audit.clone().map(|audit| auditor(audit, handle)),
+        started_unix_ms: since_epoch.as_millis() as u64,
+    };
+    let mut options = config.zookeeper.options.clone();
+    options.data_dir.clone_from(&config.data_dir);
+    options.handshake_timeout_ms = config.limits.headers.as_millis() as u64;
+    let frontend = Frontend::new(handle, options, services);
+    let make = |thread| -> MakeService<Service> {
+        let (frontend, memory) = (Arc::clone(&frontend), common.memory.clone());
+        let (leader_lost, reap_interval) = (common.signals.leader_lost.clone(), config.zookeeper.reap_interval);
+        Box::new(move |handle| {
+            if thread == 0 {
+                tokio::task::spawn_local(track_availability(Arc::clone(&frontend), handle.clone(), leader_lost));
+                tokio::task::spawn_local(reap(handle.clone(), reap_interval));
+            }
+            Service { worker: Worker::new(frontend, handle), memory, started }
+        })
+    };
+    let makers = (0..super::api_threads(config).min(MAX_THREADS)).map(make).collect();
+    for url in &config.zookeeper.listen {
+        tracing::info!(url = ZooKeeperConfig::restore_schemes(url), "listening for ZooKeeper clients");
+    }
+    Ok((frontend, makers))
+}
+
+fn load_users(config: &ZooKeeperConfig) -> Result<Users, String> {
+    let Some(path) = &config.users_file else { return Ok(Users::default()) };
+    let users = fs::read_to_string(path).map_err(|error| error.to_string()).and_then(|text| Users::parse(&text));
+    users.map_err(|reason| format!("--zookeeper-sasl-users-file={}: {reason}", path.display()))
+}
+
+fn auditor(audit: Arc<Audit>, handle: &Handle) -> Auditor {
+    let member = handle.status().member;
+    Box::new(move |record| {
+        audit.record(&ForeignCall {
+            member,
+            origin: record.from,
+            user: record.user,
+            service: "zookeeper",
+            method: record.call,
+            operations: &record.operations,
+            is_read: record.is_read,
+            is_denied: record.is_denied(),
+            error: record
+                .result
+                .map_or(Some("ConnectionLoss".to_owned()), |result| result.err().map(|code| format!("{code:?}"))),
+        });
+    })
+}
+
+/// Sends clients to other members while this one has no leader, is drained or has diverged.
+async fn track_availability(frontend: Arc<Frontend>, handle: Handle, mut leader_lost: Receiver<bool>) {
+    let mut draining = handle.draining();
+    loop {
+        frontend.set_available(!*leader_lost.borrow() && !*draining.borrow());
+        tokio::select! {
+            Ok(()) = leader_lost.changed() => {}
+            Ok(()) = draining.changed() => {}
+            () = handle.readiness().wait_for(|readiness| readiness.integrity == Integrity::Diverged) => break,
+        }
+    }
+    frontend.set_available(false);
+}
+
+/// Deletes empty containers and expired TTL nodes.
+async fn reap(handle: Handle, interval: Duration) {
+    loop {
+        tokio::time::sleep(interval).await;
+        if let Err(error) = handle.zk_reap().await {
+            tracing::debug!(error = error.text(), "cannot delete expired znodes now");
+        }
+    }
+}
+
+impl Protocol for Service {
+    async fn serve(self: Rc<Self>, wire: Wire, settings: Settings, shutdown: ShutdownSignal) -> Ended {
+        let (stream, tls) = match wire.detect(settings.headers).await? {
+            Wire::Plain(Stream::Network(stream)) => (TcpStream::from_std(stream)?, None),
+            Wire::Tls(Stream::Network(stream), tls) => (TcpStream::from_std(stream)?, Some(tls)),
+            _ => unreachable!("ZooKeeper's listeners are TCP sockets"),
+        };
+        let mut address = stream.peer_addr()?;
+        address.set_ip(address.ip().to_canonical());
+        let Some(tls) = tls else {
+            driver::run(&self, stream, Peer { address, subject: None }, shutdown).await;
+            return Ok(());
+        };
+        // Boxed, so that plain connections do not reserve the space.
+        Box::pin(async {
+            let (stream, _) = tls.accept(stream, Some(address.ip())).await?;
+            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            let subject = certificate.and_then(|certificate| certificate_subject(certificate));
+            driver::run(&self, stream, Peer { address, subject }, shutdown).await;
+            Ok(())
+        })
+        .await
+    }
+}

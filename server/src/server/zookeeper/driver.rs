@@ -1,0 +1,172 @@
+//! Connects a ZooKeeper [`Connection`] to its socket, the clock and the memory budget.
+//!
+//! Each wake-up reads what has arrived, executes it, and sends all resulting replies and events with one write.
+
+use std::{
+    future::poll_fn,
+    io,
+    mem::MaybeUninit,
+    pin::{Pin, pin},
+    rc::Rc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use conclave_state::memory::{Backlog, Charge, Pending, Pool, UNCHARGED_BYTES};
+use conclave_zookeeper::{Close, Connection, Peer};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf},
+    task::JoinSet,
+    time::{Sleep, sleep_until, timeout},
+};
+
+use super::Service;
+use crate::server::connection::ShutdownSignal;
+
+const READ_BYTES: usize = 32 << 10;
+/// How long a client may take to receive the last replies.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long it may then take to close its end.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const OUT_OF_MEMORY: Close = Close::Limit("--max-client-memory-bytes");
+
+/// Serves a connection until it ends.
+pub(super) async fn run<S: AsyncRead + AsyncWrite + Unpin>(
+    service: &Service,
+    stream: S,
+    peer: Peer,
+    shutdown: ShutdownSignal,
+) {
+    let (backlog, memory) = (Backlog::default(), service.memory.clone());
+    let mut driver = Driver {
+        service,
+        stream,
+        connection: Connection::new(Rc::clone(&service.worker), peer, rand::random(), service.now_ms()),
+        requests: memory.empty(Pool::Requests),
+        replies: memory.empty(Pool::Replies),
+        waiting_for_client: backlog.add(0),
+    };
+    // A separate task, so that requests do not pay for polling these.
+    let mut interruption = JoinSet::new();
+    interruption.spawn_local(async move {
+        tokio::select! {
+            () = conclave_api::stalled(backlog, memory) => OUT_OF_MEMORY,
+            () = shutdown.begins() => Close::Unavailable,
+        }
+    });
+    let reason = tokio::select! {
+        biased;
+        reason = driver.serve() => reason,
+        Some(Ok(reason)) = interruption.join_next() => reason,
+    };
+    driver.close(reason).await;
+}
+
+impl Service {
+    fn now_ms(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
+    }
+}
+
+struct Driver<'a, S> {
+    service: &'a Service,
+    stream: S,
+    connection: Connection,
+    requests: Charge,
+    replies: Charge,
+    waiting_for_client: Pending,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Driver<'_, S> {
+    async fn serve(&mut self) -> Close {
+        let mut timer = pin!(sleep_until(self.service.started));
+        loop {
+            if let Err(reason) = poll_fn(|cx| self.poll_round(cx, timer.as_mut())).await {
+                return reason;
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Reads, executes and writes. Is ready if another round can make progress at once.
+    fn poll_round(&mut self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Poll<Result<(), Close>> {
+        let is_drained = self.read(cx).is_pending();
+        let now_ms = self.service.now_ms();
+        if let Poll::Ready(reason) = self.connection.poll(cx, now_ms) {
+            return Poll::Ready(Err(reason));
+        }
+        let is_unblocked = self.write(cx).map_err(|_| Close::Finished)?;
+        self.charge()?;
+        let deadline_ms = self.connection.deadline_ms();
+        if is_unblocked || (!is_drained && self.connection.wants_input()) || deadline_ms == Some(now_ms) {
+            return Poll::Ready(Ok(()));
+        }
+        let Some(deadline_ms) = deadline_ms else { return Poll::Pending };
+        let deadline = self.service.started + Duration::from_millis(deadline_ms);
+        if timer.deadline() != deadline {
+            timer.as_mut().reset(deadline);
+        }
+        timer.poll(cx).map(Ok)
+    }
+
+    /// Is pending once the socket has nothing more. After a short read, tokio knows that without a system call.
+    fn read(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut storage = [MaybeUninit::uninit(); READ_BYTES];
+        let mut buffer = ReadBuf::uninit(&mut storage);
+        while self.connection.wants_input() && buffer.remaining() > 0 {
+            let start = buffer.filled().len();
+            let result = std::task::ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer));
+            let received = &buffer.filled()[start..];
+            self.waiting_for_client.backlog().record_transfer(received.len());
+            self.connection.receive(received);
+            if result.is_err() || received.is_empty() {
+                self.connection.end_input();
+            }
+        }
+        Poll::Ready(())
+    }
+
+    /// Returns whether the connection was waiting for space in its output.
+    fn write(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
+        let mut is_unblocked = false;
+        while !self.connection.output().is_empty()
+            && let Poll::Ready(count) = Pin::new(&mut self.stream).poll_write(cx, self.connection.output())?
+        {
+            if count == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+            self.waiting_for_client.backlog().record_transfer(count);
+            is_unblocked |= self.connection.consume_output(count);
+        }
+        // A pending flush continues in the next round.
+        let _ = Pin::new(&mut self.stream).poll_flush(cx)?;
+        Ok(is_unblocked)
+    }
+
+    fn charge(&mut self) -> Result<(), Close> {
+        let unsent = self.connection.output().len();
+        let incomplete = if self.connection.wants_input() { self.connection.input_bytes() } else { 0 };
+        self.waiting_for_client.set(unsent + incomplete);
+        for (charge, bytes) in [(&mut self.requests, self.connection.request_bytes()), (&mut self.replies, unsent)] {
+            let bytes = bytes.saturating_sub(UNCHARGED_BYTES);
+            charge.grow_to(bytes).map_err(|_| OUT_OF_MEMORY)?;
+            charge.set(bytes);
+        }
+        Ok(())
+    }
+
+    /// Errors are ignored, because the client may already be gone.
+    async fn close(mut self, reason: Close) {
+        if reason != OUT_OF_MEMORY && self.charge().is_ok() {
+            let flush = async {
+                self.stream.write_all(self.connection.output()).await?;
+                self.stream.shutdown().await
+            };
+            let _ = timeout(FLUSH_TIMEOUT, flush).await;
+        }
+        drop((self.requests, self.replies));
+        self.connection.finish(reason, self.service.now_ms()).await;
+        // Closing a socket with unread bytes resets the connection, and the client could lose the last replies.
+        let _ = timeout(CLOSE_TIMEOUT, tokio::io::copy(&mut self.stream, &mut tokio::io::sink())).await;
+    }
+}

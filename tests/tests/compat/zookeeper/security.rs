@@ -1,0 +1,98 @@
+//! Authentication, TLS and the audit log.
+
+use std::fs;
+
+use anyhow::Result;
+use conclave_proto::etcdserverpb as pb;
+use conclave_state::znode::Code;
+use conclave_tests::{
+    client::Client,
+    drop_in::Started,
+    process::{Server, free_ports},
+    secured::TestCerts,
+    zookeeper::{
+        Session, four_letter_word, program,
+        request::{self, PERSISTENT, Request},
+        start_member,
+    },
+};
+use conclave_zookeeper::codec::Opcode;
+use tempfile::NamedTempFile;
+
+use super::foreign;
+
+async fn enable_authentication(server: &Server) -> Result<()> {
+    let mut auth = Client::connect(&server.url()).await?.auth;
+    let options = Some(conclave_proto::authpb::UserAddOptions { no_password: true });
+    auth.user_add(pb::AuthUserAddRequest { name: "root".into(), options, ..Default::default() }).await?;
+    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }).await?;
+    auth.auth_enable(pb::AuthEnableRequest {}).await?;
+    Ok(())
+}
+
+/// Returns the file and its flag.
+fn users_file() -> Result<(NamedTempFile, String)> {
+    let file = NamedTempFile::new()?;
+    fs::write(&file, "ann:secret\n")?;
+    let flag = format!("--zookeeper-sasl-users-file={}", file.path().display());
+    Ok((file, flag))
+}
+
+#[tokio::test]
+async fn cluster_authentication_excludes_unverified_clients() -> Result<()> {
+    let (_file, users) = users_file()?;
+    let (server, address) = start_member(&[&users, "--audit-log=stderr", "--zookeeper-commands=*"]).await?;
+    let mut earlier = Session::open(address).await?;
+    earlier.succeed(&request::read(Opcode::GetChildren, "/", true)).await?;
+    enable_authentication(&server).await?;
+
+    let create = request::create("/a", b"confidential", PERSISTENT);
+    for request in [&create, &request::read(Opcode::GetData, "/", false), &request::empty(Opcode::Ping)] {
+        let mut session = Session::open(address).await?;
+        session.succeed(&request::auth("digest", "ann:wrong")).await?;
+        assert_eq!(session.call(request).await?.code, Code::AuthRequired as i32);
+        session.expect_closed().await?;
+    }
+    let (mut session, sasl) =
+        (Session::open(address).await?, |token| Request::new(Opcode::Sasl, |out| out.string(token)));
+    session.succeed(&sasl("")).await?;
+    assert_eq!(session.call(&sasl("username=ann,cnonce=1,response=00")).await?.code, Code::AuthFailed as i32);
+    session.expect_closed().await?;
+    assert!(four_letter_word(address, "wchp")?.contains("authentication is on"));
+    assert!(!four_letter_word(address, "stat")?.contains("127.0.0.1"));
+
+    let mut verified = Session::open(address).await?;
+    verified.succeed(&request::auth("digest", "ann:secret")).await?;
+    verified.succeed(&create).await?;
+    earlier.expect_closed().await?;
+    let call = r#""call":"zookeeper/create","what":[{"op":"create","key":"/a"}]"#;
+    server.wait_for_log(&format!(r#""by":"unverified digest",{call},"code":"AuthRequired""#)).await?;
+    server.wait_for_log(&format!(r#""user":"ann","by":"digest",{call},"code":"OK""#)).await?;
+    assert!(!server.log().contains("secret") && !server.log().contains("confidential"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn anonymous_clients_can_be_allowed_but_never_see_keys() -> Result<()> {
+    let (server, address) = start_member(&["--zookeeper-allow-anonymous"]).await?;
+    Client::connect(&server.url()).await?.kv.put(pb::PutRequest { key: "/a".into(), ..Default::default() }).await?;
+    enable_authentication(&server).await?;
+    let reply = Session::open(address).await?.call(&request::read(Opcode::GetData, "/a", false)).await?;
+    assert_eq!(reply.code, Code::NoNode as i32);
+    assert!(four_letter_word(address, "dump")?.contains("not in the whitelist"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn kazoo_authenticates_with_sasl_and_with_a_certificate() -> Result<()> {
+    let (mut python, certificates) = (program("kazoo")?, TestCerts::new()?);
+    let ((_file, users), (plain, tls)) = (users_file()?, free_ports()?);
+    let mut flags = certificates.flags("", &certificates.good, true);
+    flags.extend([users, format!("--listen-zookeeper-urls=zk://{plain},zks://{tls}")]);
+    let (server, _) = start_member(&Vec::from_iter(flags.iter().map(String::as_str))).await?;
+    enable_authentication(&server).await?;
+    let bob = certificates.of_user("bob")?;
+    python.arg(foreign("kazoo/security.py")).args([plain.to_string(), tls.to_string()]);
+    python.args([&certificates.ca.file, &bob.certificate, &bob.key]);
+    Started::new(python)?.until("passed").map(drop)
+}
