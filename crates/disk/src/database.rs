@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use conclave_storage::{
     engine::{
-        Batch, CompactionRange, EngineOptions, Family, Key, MetaKey, OpenError, Size,
+        Batch, CompactionRange, EngineOptions, Family, Key, MetaKey, OpenError, Size, ValueId,
         backend::{BoxedCursor, RawCursor, RawView},
     },
     fs::removal,
@@ -62,6 +62,8 @@ pub(crate) struct Rocks {
     rewritten: AtomicI64,
     /// Bytes written since the last explicit flush.
     unflushed: AtomicU64,
+    /// Bytes of the large values that were deleted since `val` was last rewritten.
+    released: AtomicU64,
     /// Must be the last field, so that it is dropped after the database is closed.
     dir: StoreDir,
 }
@@ -129,7 +131,7 @@ impl Rocks {
         only_flushed.set_read_tier(ReadTier::Persisted);
         let (rewritten, unflushed) = (AtomicI64::new(0), AtomicU64::new(0));
         let dir = StoreDir { path: path.to_owned(), retired: AtomicBool::new(false) };
-        Ok(Self { families, without_log, only_flushed, floor, rewritten, unflushed, dir })
+        Ok(Self { families, without_log, only_flushed, floor, rewritten, unflushed, released: AtomicU64::new(0), dir })
     }
 
     /// Ingests sorted tables into an empty store by moving them, without copying or rewriting.
@@ -200,6 +202,12 @@ impl Rocks {
         let mut writes = WriteBatch::with_capacity_bytes(batch.bytes() + 12 * (1 + batch.keys()));
         self.unflushed.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
         for (family, key, value) in batch.into_writes() {
+            if family == Family::Val
+                && value.is_none()
+                && let Ok(Key::Val(id)) = Key::decode(family, &key)
+            {
+                self.released.fetch_add(id.bytes.into(), Ordering::Relaxed);
+            }
             let family = self.families.get_or_create(family);
             match value {
                 Some(value) => writes.put_cf(family, key, value),
@@ -247,15 +255,43 @@ impl Rocks {
 
     pub(crate) fn stale(&self, floor: Revision) -> Vec<CompactionRange> {
         self.floor.fetch_max(floor.0, Ordering::Relaxed);
-        let Some(last) = last_droppable(floor).filter(|_| self.worth_rewriting(floor)) else { return Vec::new() };
-        self.rewritten.fetch_max(floor.0, Ordering::Relaxed);
+        let Some(last) = last_droppable(floor) else { return Vec::new() };
         let files = self.live_files();
+        let values = self.stale_values(floor, &files);
+        if values.is_empty() && !self.worth_rewriting(floor) {
+            return Vec::new();
+        }
+        self.rewritten.fetch_max(floor.0, Ordering::Relaxed);
         let to = Some(last.encode());
         let overlaps = |file: &&LiveFile| file.column_family_name == Family::Log.name() && file.start_key <= to;
         let bytes = files.iter().filter(overlaps).map(|file| file.size as u64).sum();
         let mut chunks = vec![CompactionRange { family: Family::Log, from: None, to, bytes }];
         chunks.extend([Family::Idx, Family::Gone].into_iter().flat_map(|family| compaction_ranges_of(family, &files)));
+        chunks.extend(values);
         chunks
+    }
+
+    /// Returns the ranges of `val` below `floor` once a quarter of its values or bytes are deleted. The count of values
+    /// survives a restart, and the bytes account for values of different sizes.
+    fn stale_values(&self, floor: Revision, files: &[LiveFile]) -> Vec<CompactionRange> {
+        let own = files.iter().filter(|file| file.column_family_name == Family::Val.name());
+        let (entries, deletes) =
+            own.fold((0, 0), |sums, file| (sums.0 + file.num_entries, sums.1 + file.num_deletions));
+        let is_much = |part: u64, all: u64| part * REWRITE_PART.unsigned_abs() >= all;
+        let many_bytes = || self.value_bytes().is_some_and(|all| is_much(self.released.load(Ordering::Relaxed), all));
+        if deletes == 0 || !(is_much(deletes, entries.saturating_sub(deletes)) || many_bytes()) {
+            return Vec::new();
+        }
+        let end = Some(Key::Val(ValueId { revision: floor, sub: Sub(0), bytes: 0 }).encode());
+        let below = compaction_ranges_of(Family::Val, files).into_iter().filter(|range| range.from < end);
+        below.map(|range| CompactionRange { to: range.to.or_else(|| end.clone()), ..range }).collect()
+    }
+
+    /// Returns the uncompressed size of the values in the files of `val`.
+    fn value_bytes(&self) -> Option<u64> {
+        let family = self.families.get(Family::Val)?;
+        let properties = self.db().property_value_cf(family, "rocksdb.aggregated-table-properties").ok()??;
+        properties.split(';').find_map(|one| one.trim().strip_prefix("raw value size=")?.parse().ok())
     }
 
     fn worth_rewriting(&self, floor: Revision) -> bool {
@@ -291,6 +327,10 @@ impl Rocks {
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         let Some(family) = self.families.get(range.family) else { return };
         let _frozen = self.families.freeze();
+        // Ranges are compacted from the last to the first.
+        if range.family == Family::Val && range.from.is_none() {
+            self.released.store(0, Ordering::Relaxed);
+        }
         self.db().compact_range_cf_opt(family, range.from.as_deref(), range.to.as_deref(), &options);
     }
 

@@ -24,7 +24,7 @@ const SMALLEST_MEMTABLE: usize = 256 << 10;
 
 /// Maximum bytes per second for flushes and compactions. RocksDB tunes the rate down to a twentieth of this, and raises
 /// it by 5% per hundred refills. See `docs/decisions/storage.md`.
-const MAX_WRITE_RATE: i64 = 2_000_000_000;
+const MAX_WRITE_RATE: i64 = 4_000_000_000;
 /// The rate limiter's refill period. It is short, so that client writes queue behind little background I/O.
 const REFILL_PERIOD_US: i64 = 2_000;
 
@@ -60,8 +60,9 @@ pub(crate) fn store(options: &EngineOptions, cache: &Cache) -> Options {
     // wait, and `max_write_buffer_number` is the harder limit.
     let manager = WriteBufferManager::new_write_buffer_manager_with_cache(options.memtable_bytes, false, cache.clone());
     store.set_write_buffer_manager(&manager);
-    // One flush and one compaction at a time, on the two cores of a small member.
-    store.set_max_background_jobs(2);
+    // A small member runs one flush and one compaction at a time. A larger one may use half of its cores.
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    store.set_max_background_jobs((cores / 2).clamp(2, 8) as i32);
     // One thread writes; concurrent inserts would only add overhead.
     store.set_allow_concurrent_memtable_write(false);
     store.set_max_open_files(options.max_open_files);
@@ -91,6 +92,7 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
         _ => "",
     };
     let mut settings = Options::default().get_options_from_string(named).expect("RocksDB knows the options");
+    // The same in all levels, so that a file which overlaps no other moves down without being rewritten.
     settings.set_compression_type(DBCompressionType::Lz4);
     settings.set_level_compaction_dynamic_level_bytes(true);
     settings.set_write_buffer_size(memtable_bytes(family, options));
@@ -104,8 +106,6 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
         settings.set_max_bytes_for_level_base(64 << 20);
         settings.set_target_file_size_base(8 << 20);
         settings.set_target_file_size_multiplier(2);
-        // Level 0 files are rewritten two flushes later, so compressing them costs more than it saves.
-        settings.set_compression_per_level(&[DBCompressionType::None, DBCompressionType::Lz4]);
         // Lists step over tombstones too. Compact a file early if 512 of 1,024 consecutive entries, or half of all, are
         // deletes.
         settings.add_compact_on_deletion_collector_factory(1024, 512, 0.5);
@@ -156,7 +156,9 @@ fn table(family: Family, cache: &Cache) -> BlockBasedOptions {
     table.set_metadata_block_size(PARTITION_BYTES);
     table.set_pin_top_level_index_and_filter(true);
     table.set_block_size(match family {
-        Family::Cur | Family::Val => 16 << 10,
+        // A get that misses the cache reads a whole block, and a list pays for each block that it enters.
+        Family::Cur => 8 << 10,
+        Family::Val => 16 << 10,
         Family::Log => 32 << 10,
         _ => 4 << 10,
     });

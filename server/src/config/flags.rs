@@ -289,7 +289,7 @@ flags! {
         "log-keep-bytes" Number, "268435456", Works,
             "Maximum size of the log kept for lagging followers. A follower that lags further receives a snapshot.";
         "log-segment-bytes" Number, "67108864", Works,
-            "Size of a Raft log file in bytes. The log is truncated by whole files. A larger entry gets a larger file.";
+            "Size in bytes to which Raft log files grow. The log is truncated by whole files. A larger entry gets a larger file.";
         "scrub-interval" Duration, "24h", Works,
             "Interval between background checksum scans of the log and the store. 0 disables them.";
         "recovery-bytes-per-second" Number, "0", Works,

@@ -497,6 +497,11 @@ impl LogIo for SimDir {
         outcome((), fault)
     }
 
+    fn allocate(&self, file: &SimFile, bytes: std::ops::Range<u64>) -> io::Result<bool> {
+        let zeros = vec![0; usize::try_from(bytes.end - bytes.start).expect("a small file")];
+        self.write_at(file, bytes.start, &zeros).map(|()| true)
+    }
+
     fn sync_data(&self, file: &SimFile) -> io::Result<()> {
         let (mut state, mut fault) = self.change()?;
         if state.dies_in_sync.as_ref() == Some(&self.name) {

@@ -144,8 +144,10 @@ pub fn contents(member: MemberId, state: &State) -> Restored {
 /// Hashes a store's uncompacted history.
 ///
 /// # Panics
-/// If any of it is missing.
+/// If any of it is missing, or if references and large values do not match.
 pub(super) fn hashed(member: MemberId, state: &State) -> Observation {
+    let view = state.read_view();
+    mvcc::check_large_values(&view.view, view.position.compacted).expect("references and large values match");
     let hash = mvcc::hash_published(&state.published(), Revision(0));
     let (HashKv { hash, compacted, revision }, _) = hash.expect("nothing is compacted meanwhile");
     Observation::Hashed { member, revision, compacted, hash }

@@ -10,6 +10,7 @@ mod divergence;
 mod first_start;
 mod generated;
 mod guides;
+mod large_values;
 mod leadership;
 mod locks;
 mod membership;

@@ -11,7 +11,7 @@ fn options() -> EngineOptions {
 }
 
 /// Returns incompressible bytes.
-fn noise(seed: u64, length: usize) -> Bytes {
+pub(super) fn noise(seed: u64, length: usize) -> Bytes {
     use rand::{Rng, SeedableRng};
     let mut bytes = vec![0; length];
     rand_chacha::ChaCha8Rng::seed_from_u64(seed).fill_bytes(&mut bytes);

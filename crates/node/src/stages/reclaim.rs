@@ -19,10 +19,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use conclave_replica::log::{LogOptions, LogReader};
-use conclave_state::state::{Point, State};
+use conclave_state::{
+    mvcc,
+    state::{Point, State},
+};
 use conclave_storage::{
-    engine::{CompactionRange, Engine},
+    engine::{CompactionRange, Engine, MetaKey},
     fs::LogIo,
     mutants::{self, Mutant},
     types::{LogIndex, Revision},
@@ -45,6 +49,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// within a minute.
 const AFTER_COMPACTION: Duration = Duration::from_secs(2);
 
+/// A release of large values that has not advanced for this long, as without a leader, no longer delays other work.
+const RELEASE_STALL: Duration = Duration::from_secs(5);
+
 pub(crate) struct Reclaim<Io: LogIo> {
     shared: Arc<Shared>,
     engine: Engine,
@@ -55,6 +62,8 @@ pub(crate) struct Reclaim<Io: LogIo> {
     /// The newest compaction that is known, and when the first one since the last flush was seen.
     compacted: Option<Revision>,
     pending_since: Option<Instant>,
+    /// The position of an unfinished release of large values, and when it was first seen.
+    release: Option<(Bytes, Instant)>,
     /// History below this is dropped.
     dropped: Revision,
     /// Whether disk space was low at the last poll.
@@ -97,6 +106,7 @@ impl<Io: LogIo> Reclaim<Io> {
             keep,
             compacted: None,
             pending_since: None,
+            release: None,
             dropped: Revision::NEVER,
             was_low_on_space: false,
             mass_expiry_was_due: false,
@@ -133,7 +143,8 @@ impl<Io: LogIo> Reclaim<Io> {
             self.pending_since.get_or_insert(now);
         }
         let (flushed, _) = State::persisted(&self.engine);
-        let compaction_due = self.pending_since.is_some_and(|since| now - since >= AFTER_COMPACTION);
+        let releasing = self.is_releasing(now);
+        let compaction_due = !releasing && self.pending_since.is_some_and(|since| now - since >= AFTER_COMPACTION);
         let low = self.shared.space.is_low();
         // Flush once when space becomes low. That allows log truncation, and reduces the space that a later flush
         // needs.
@@ -152,8 +163,20 @@ impl<Io: LogIo> Reclaim<Io> {
         self.history.step(&self.engine, &self.shared.throttle, self.shared.host.now(), hurry);
         // The engine flushes by itself too, when its buffers are full.
         self.after_flush();
-        self.step_full_compaction();
+        if !releasing || self.full_compaction.in_progress.is_some() {
+            self.step_full_compaction();
+        }
         self.shared.quota.set_measured(self.engine.logical_bytes());
+    }
+
+    /// Returns whether the large values of a compaction are still being deleted. Rewriting files now would miss them.
+    fn is_releasing(&mut self, now: Instant) -> bool {
+        let position = mvcc::pending_release(&self.shared.published.load().view);
+        if position.as_ref() != self.release.as_ref().map(|(seen, _)| seen) {
+            self.release = position.map(|position| (position, now));
+            self.pending_since.get_or_insert(now);
+        }
+        self.release.as_ref().is_some_and(|(_, since)| now - *since < RELEASE_STALL)
     }
 
     /// Starts a full compaction if one is due, or runs its next chunk.
@@ -191,7 +214,9 @@ impl<Io: LogIo> Reclaim<Io> {
         let rest = |floor| self.history.dropped(&self.engine, floor);
         let floor = |compacted| {
             self.shared.compaction_hashes.compute_all();
-            snapshots.floor(compacted)
+            // The rewrite is planned once per floor, so it must see all deletes of large values.
+            let waits = !self.was_low_on_space && self.engine.persisted(MetaKey::Releasing).is_some();
+            if waits { Revision::NEVER } else { snapshots.floor(compacted) }
         };
         let flushed = drop_history(&self.engine, &floor, &mut self.dropped, rest);
         let needed = NeededEntries { follower: self.shared.needed_from(), snapshot: snapshots.lowest() };

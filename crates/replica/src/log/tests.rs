@@ -61,6 +61,24 @@ fn persisted_entries_are_read_back() {
 }
 
 #[test]
+fn segments_double_up_to_the_configured_size_across_restarts() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || LogStore::open(RealIo::new(dir.path()), LogOptions { segment_bytes: 12 << 20, ..SMALL }).unwrap().0;
+    let all: Vec<_> = (1..=25).map(|index| entry(index, 1, 1_000_000)).collect();
+    for run in all.chunks(5) {
+        let mut store = open();
+        for entry in run {
+            let _ = store.persist(&batch(entry.index.0, state(1, 0, 0), vec![entry.clone()])).unwrap();
+            store.prepare().unwrap();
+        }
+    }
+    assert!(open().reader().read(LogIndex(1), LogIndex(26), u64::MAX).unwrap() == all);
+    let names = RealIo::new(dir.path()).list().unwrap().into_iter().filter(|name| segment::slot_of(name).is_some());
+    let mib: Vec<_> = names.map(|name| dir.path().join(name).metadata().unwrap().len() >> 20).collect();
+    assert_eq!(mib, [4, 8, 12, 12]);
+}
+
+#[test]
 fn a_conflicting_tail_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, _) = open(dir.path());

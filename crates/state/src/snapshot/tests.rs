@@ -179,6 +179,26 @@ fn snapshot_format_is_stable() {
 const FIRST_VERSION: &[u8] = include_bytes!("golden/archive-1");
 
 #[test]
+fn only_records_of_optional_families_need_version_3() {
+    let engine = Engine::memory();
+    fill(&engine, 100);
+    let value = conclave_storage::engine::ValueId { revision: Revision(2), sub: Sub(0), bytes: 1 };
+    let old = bytes_of(&mut snapshot(&engine));
+    for key in [Key::Val(value), Key::Superseded { revision: Revision(3), value }, Key::Zk(b"z")] {
+        let mut batch = Batch::new(engine.view());
+        batch.put(&key, Bytes::from_static(b"v"));
+        engine.write(batch);
+        let new = bytes_of(&mut snapshot(&engine));
+        assert_eq!((old[8], new[8]), (2, 3));
+        assert!(read(&new, 100).unwrap() == expected_records(&engine));
+        let mut batch = Batch::new(engine.view());
+        batch.delete(&key);
+        engine.write(batch);
+        assert!(bytes_of(&mut snapshot(&engine)) == old);
+    }
+}
+
+#[test]
 fn a_later_version_is_refused() {
     let mut bytes = tiny();
     bytes[8] = 4;

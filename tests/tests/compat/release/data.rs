@@ -3,9 +3,12 @@
 use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
 use anyhow::{Result, ensure};
+use conclave_state::mvcc;
+use conclave_storage::{engine::EngineOptions, types::Revision};
 use conclave_tests::{
+    cluster::eventually,
     json::post,
-    process::{Kind, Options, Server, conclavectl, run_to_end},
+    process::{Kind, Options, Server, conclavectl, metric, run_to_end},
 };
 use serde::Deserialize;
 use serde_json::Value;
@@ -79,4 +82,29 @@ fn a_snapshot_in_native_format_restores() -> Result<()> {
 #[test]
 fn an_encrypted_backup_restores_with_its_increments() -> Result<()> {
     check(Some("backup restore --from=backups --encryption-key-file=key"))
+}
+
+/// The release put 50,000 times `a` under the keys `kept` and `large`, flushed, and then put `b` under `large`.
+#[tokio::test]
+async fn large_values_open_whole_and_convert_when_overwritten() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path();
+    ensure!(Command::new("tar").arg("-xzf").arg(fixture("large.tar.gz")).current_dir(dir).status()?.success());
+    let mut server =
+        Server::start(Kind::Conclave, &Options { data_dir: Some(dir.join("default")), ..Options::default() })?;
+    eventually("agreement on the feature level", async || {
+        ensure!(metric(server.client, "conclave_feature_level")? >= f64::from(mvcc::LARGE_VALUE_LEVEL));
+        Ok(())
+    })
+    .await?;
+    let ctl = |line: &str| ctl(dir, &format!("--endpoints={} --command-timeout=30s {line}", server.client));
+    let [a, b, c] = ["a", "b", "c"].map(|letter| letter.repeat(50_000));
+    ensure!(ctl(&format!("put large {c} --prev-kv"))?.contains(&b));
+    for (query, value) in [("kept", &a), ("large --rev=3", &a), ("large --rev=4", &b), ("large", &c)] {
+        ensure!(ctl(&format!("get {query} --print-value-only"))?.trim() == value, "{query}");
+    }
+    server.stop()?;
+    let store = conclave_disk::open(&dir.join("default/kv"), &EngineOptions::default())?;
+    assert_eq!(mvcc::check_large_values(&store.view(), Revision::NEVER), Ok(1));
+    Ok(())
 }

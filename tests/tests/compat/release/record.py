@@ -155,7 +155,20 @@ def record_data(binaries: Path, work: Path) -> None:
     (OUT / "expected.json").write_text(json.dumps(expected) + "\n")
     flushed = ctl("debug store default")
     assert "User(" in flushed and "Role(" not in flushed, "only the log holds the role"
-    with tarfile.open(OUT / "data.tar.gz", "w:gz") as archive:
+    pack(work, "data.tar.gz")
+
+
+def record_large_values(binaries: Path, work: Path) -> None:
+    a, b = "a" * 50_000, "b" * 50_000
+    with ExitStack() as stack:
+        [address] = start_cluster(stack, binaries, work, ["default"])
+        for line in [f"put kept {a}", f"put large {a}", "defrag", f"put large {b}"]:
+            output(binaries / "conclavectl", f"--endpoints={address}", *line.split())
+    pack(work, "large.tar.gz")
+
+
+def pack(work: Path, name: str) -> None:
+    with tarfile.open(OUT / name, "w:gz") as archive:
         for path in sorted(work.rglob("*")):
             # Reserved space and RocksDB's diagnostics hold no data.
             if not path.name.startswith(("ballast", "LOG")):
@@ -213,6 +226,6 @@ if __name__ == "__main__":
     if len(sys.argv) != 2:
         sys.exit(__doc__)
     OUT.mkdir(exist_ok=True)
-    for record in [record_data, record_interfaces]:
+    for record in [record_data, record_large_values, record_interfaces]:
         with tempfile.TemporaryDirectory() as directory:
             record(Path(sys.argv[1]).resolve(), Path(directory))

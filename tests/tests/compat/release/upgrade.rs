@@ -105,3 +105,36 @@ async fn a_rolling_upgrade_loses_no_write() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+#[ignore = "long: builds the released commit once"]
+async fn a_member_with_large_values_rolls_back_until_the_level_is_raised() -> Result<()> {
+    let (released, mut cluster) = (released_server()?, Cluster::plan(Kind::Conclave, 3, 1)?);
+    // Member 0 starts new, so that the release opens files which this version created.
+    cluster.members[1..].iter_mut().for_each(|member| member.program = Some(released.clone()));
+    cluster.start_members(&[0, 1, 2])?;
+    for (round, program) in (0..).zip([Some(released), None]) {
+        for number in 0..15 {
+            let value = vec![round + number; 500_000].into();
+            let put = pb::PutRequest { key: format!("k{}", number % 4).into(), value, ..Default::default() };
+            eventually("a put", async || {
+                Ok(Client::connect(&cluster.members[0].url()).await?.kv.put(put.clone()).await?)
+            })
+            .await?;
+        }
+        cluster.members[0].server.take().context("a running member")?.stop()?;
+        cluster.members[0].program = program;
+        cluster.start_members(&[0])?;
+        eventually("agreement on the hash of all records", async || {
+            let mut hashes = Vec::new();
+            for url in cluster.urls() {
+                hashes.push(Client::connect(&url).await?.maintenance.hash(pb::HashRequest {}).await?.into_inner().hash);
+            }
+            ensure!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
+            Ok(())
+        })
+        .await?;
+        ensure!(metric(cluster.members[0].client, "conclave_archives_installed_total")? == 0.0, "{}", cluster.logs());
+    }
+    Ok(())
+}

@@ -308,9 +308,9 @@ impl World {
         let running = self.machines[index].running.as_mut().unwrap();
         let identity = Identity { cluster: CLUSTER, member: MemberId(index as u64 + 1), boot: 1 };
         let term = running.driver.raft_status().term;
-        let data = conclave_node::handle::encode::entry(identity, RequestToken(0), term, Bytes::new(), kind)
-            .encode_to_vec()
-            .into();
+        let mut entry = conclave_node::handle::encode::entry(identity, RequestToken(0), term, Bytes::new(), kind);
+        entry.header.as_mut().unwrap().required_level = conclave_state::mvcc::LARGE_VALUE_LEVEL;
+        let data = entry.encode_to_vec().into();
         running.inputs.push(Input::Propose(vec![Proposal { token: RequestToken(0), data }]));
     }
 
@@ -493,6 +493,7 @@ impl World {
     pub(super) fn dump(&self, index: usize) -> Vec<(Family, Vec<u8>, Vec<u8>)> {
         let point = Point::of_view(&self.machines[index].running.as_ref().unwrap().state.read_view().view).unwrap();
         let view = Engine::from(self.machines[index].engine.clone()).view();
+        conclave_state::mvcc::check_large_values(&view, point.compacted).unwrap();
         let mut all = Vec::new();
         for family in Family::ALL {
             let mut cursor = view.scan(family, b"", None);
