@@ -1,15 +1,16 @@
 #!/usr/bin/env bash
-# Installs a program that the long compatibility tests run, once, into the user's cache, and prints its path.
+# Installs a program that the compatibility tests run, once, into the user's cache, and prints its path.
 #
 #   scripts/applications.sh coredns | traefik | patroni | go-client-3.5.0 | etcd-3.4 | etcd-3.5 | etcd-3.6
+#   scripts/applications.sh consul | consul-go | consul-python
 #
-# CoreDNS, Traefik and PostgreSQL come from conda-forge and need micromamba.
+# Consul, CoreDNS, Traefik and PostgreSQL come from conda-forge and need micromamba.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 name=${1:?name a program}
 cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
-version=$(cat scripts/applications.sh tests/foreign/go-client-3.5.0/* | sha256sum | cut -c1-16)
+version=$(cat scripts/applications.sh tests/foreign/{go-client-3.5.0,consul-*}/*.* | sha256sum | cut -c1-16)
 out=$cache/application-$name-$version
 
 from_conda() {
@@ -44,6 +45,13 @@ flock 9
 if ! [ -e "$out/complete" ]; then
   rm -rf "$out"
   case $name in
+    consul) from_conda consul=1.7.3 ;;
+    consul-python)
+      python3 -m venv "$out"
+      "$out/bin/pip" -q --disable-pip-version-check install py-consul==1.8.0
+      { echo "#!$out/bin/python" && cat "tests/foreign/$name/main.py"; } >"$out/bin/$name"
+      chmod +x "$out/bin/$name"
+      ;;
     coredns) from_conda coredns=1.8.4 ;;
     traefik) from_conda traefik=3.7.1 ;;
     patroni)
@@ -52,7 +60,7 @@ if ! [ -e "$out/complete" ]; then
       "$out/python/bin/pip" -q --disable-pip-version-check install 'patroni[etcd3,psycopg2-binary]==4.1.5'
       ln -s ../python/bin/patroni "$out/bin/patroni"
       ;;
-    go-client-3.5.0) CGO_ENABLED=0 "$(scripts/setup.sh oracle)" build -C "tests/foreign/$name" -trimpath -o "$out/bin/$name" ;;
+    go-client-3.5.0 | consul-go) CGO_ENABLED=0 "$(scripts/setup.sh oracle)" build -C "tests/foreign/$name" -trimpath -o "$out/bin/$name" ;;
     etcd-3.4) etcd_from_debian bookworm ;;
     etcd-3.5) etcd_from_debian trixie ;;
     etcd-3.6) etcd_from_source v3.6.17 ;;

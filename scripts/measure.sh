@@ -11,13 +11,13 @@ shift
 built=$(scripts/build.sh)
 export CONCLAVE_BIN=${CONCLAVE_BIN:-$built} CONCLAVECTL_BIN=${CONCLAVECTL_BIN:-${built}ctl}
 case $program in
-  bench) PATH=$PATH:$(scripts/setup.sh others) ;;
+  bench | discovery) PATH=$PATH:$(scripts/setup.sh others) ;;
   profile) scripts/setup.sh perf ;;
 esac
 [ $# -gt 0 ] || set -- --publish
 case $program in
   # Their load comes from the generator in Go, or is light, so the build that the tests have will do.
-  bench | profile | changes | leases | size) exec cargo run --locked --bin "$program" -- "$@" ;;
+  bench | profile | changes | discovery | leases | size) exec cargo run --locked --bin "$program" -- "$@" ;;
 esac
 # The program that measures is linked with these and never calls them while it does; they are half of its build.
 idle=()

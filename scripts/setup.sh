@@ -14,6 +14,7 @@
 #   scripts/setup.sh lab      containerd and what a node of Kubernetes needs besides (only root can use them)
 #   scripts/setup.sh helm     helm, for the charts
 #   scripts/setup.sh prometheus  Prometheus, for alerts and dashboards
+#   scripts/setup.sh dig      dig, for tests of DNS
 #   scripts/setup.sh pictures    matplotlib, for pictures of dashboards
 #   scripts/setup.sh java     a JDK and Maven, for clients in Java
 #   scripts/setup.sh others   ZooKeeper and Consul to measure against, as far as they are to be had
@@ -209,6 +210,11 @@ setup_others() {
   echo "$cache/tools/consul/bin"
 }
 
+setup_dig() {
+  has dig || apt_install dig bind9-dnsutils
+  command -v dig
+}
+
 setup_qemu() {
   has qemu-x86_64 || apt_install qemu qemu-user
 }
@@ -284,9 +290,9 @@ setup_pictures() {
 }
 
 case ${1:-} in
-  build | lint | oracle | deny | mdbook | linters | fuzz | sanitize | chaos | power | lab | helm | prometheus | pictures | java | others | qemu | perf | release) "setup_$1" ;;
+  build | lint | oracle | deny | mdbook | linters | fuzz | sanitize | chaos | power | lab | helm | prometheus | dig | pictures | java | others | qemu | perf | release) "setup_$1" ;;
   *)
-    sed -n '2,25s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,26s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

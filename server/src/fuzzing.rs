@@ -19,6 +19,8 @@ pub const TARGETS: &[Target] = &[
     ("certificates", tls::fuzzing::certificates),
     ("commands", state::fuzzing::commands),
     ("config", config::fuzzing::config),
+    ("consul", conclave_consul::fuzzing::request),
+    ("dns", conclave_dns::fuzzing::query),
     ("etcd_file", etcd_file::fuzzing::file),
     ("frames", peer::fuzzing::frames),
     ("gateway", gateway::fuzzing::gateway),

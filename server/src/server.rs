@@ -32,6 +32,7 @@ mod connection;
 mod conversion;
 mod corruption;
 mod descriptors;
+mod dns;
 mod forced;
 mod front_ends;
 mod health_checks;

@@ -26,6 +26,7 @@ pub mod client;
 pub mod cluster;
 pub mod command_lines;
 pub mod conclavectl;
+pub mod consul;
 pub mod contenders;
 pub mod control_plane;
 pub mod corruption;

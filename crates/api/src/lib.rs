@@ -64,7 +64,7 @@ pub use policy::prefix_rates::Rates;
 pub use policy::readers::Readers;
 pub use policy::stall::stalled;
 pub use policy::user_rates::UserRateLimiter;
-pub use registry_access::{Credentials, Principal, RegistryAccess};
+pub use registry_access::{Credentials, JsonReply, Principal, RegistryAccess};
 pub use services::health::Busy;
 pub use wait_queue::acquire::waiter_permits;
 pub use wait_queue::registry::Followers;

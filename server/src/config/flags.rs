@@ -392,6 +392,20 @@ flags! {
     "Service discovery" {
         "health-checks-targets" Text, "", Works,
             "Networks in which the leader may probe service instances, as ADDRESS/BITS or ADDRESS/BITS:PORT. None by default.";
+        "listen-dns" Text, "", Works, "Addresses that serve the service registry over DNS (UDP and TCP), as HOST:PORT,HOST:PORT.";
+        "dns-domain" Text, "conclave", Works, "DNS zone of the service registry, as in web.service.conclave.";
+        "dns-ttl" Duration, "1s", Works, "How long resolvers may cache positive and negative DNS answers, in whole seconds.";
+        "dns-max-answers" Number, "8", Works, "Maximum number of A or AAAA records in a DNS answer. 0 means no limit.";
+        "dns-allow" Text,
+            "127.0.0.0/8,10.0.0.0/8,100.64.0.0/10,169.254.0.0/16,172.16.0.0/12,192.168.0.0/16,::1/128,fc00::/7,fe80::/10", Works,
+            "Networks that may send DNS queries, as ADDRESS/BITS,ADDRESS/BITS.";
+        "enable-http-sd" Bool, "false", Works, "Serve Prometheus targets at /sd/prometheus on the client port.";
+        "listen-consul-urls" Urls, "", Works,
+            "URLs that serve Consul's HTTP API for service discovery. https uses the client port's certificates.";
+        "consul-id-scope" Choice(&["address", "cluster"]), "address", Works,
+            "Whether the Consul API's service and check IDs are unique per source address or in the cluster. Use cluster for \
+             callers behind NAT or a proxy.";
+        "datacenter" Text, "dc1", Works, "Name of this cluster in the Consul API and in DNS names.";
         "listen-xds-urls" Urls, "", Works,
             "URLs that serve the service registry to gRPC clients over xDS. https uses the client port's certificates.";
         "registry-anonymous-user" Text, "", Works,

@@ -23,6 +23,7 @@ mod default_host;
 mod discovery;
 mod file;
 mod flags;
+mod front_ends;
 mod gates;
 mod health_checks;
 mod help;
@@ -67,6 +68,7 @@ pub use audit::AuditConfig;
 pub use compaction::{AutoCompaction, Compaction};
 pub use completion::completion;
 pub use discovery::{Discovery, Registry, RegistryTls, SrvDomain};
+pub use front_ends::FrontEndConfig;
 pub use gates::GateConfig;
 pub use help::{help, usage, version};
 pub use limits::LimitsConfig;
@@ -112,6 +114,7 @@ pub struct Config {
     pub health_checks: Vec<Targets>,
     pub registry: RegistryConfig,
     pub zookeeper: ZooKeeperConfig,
+    pub front_ends: FrontEndConfig,
     pub tls: TlsConfig,
     pub gates: GateConfig,
     pub mode: Mode,
@@ -315,6 +318,7 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
     let keepalive_min_time = Some(values.duration("grpc-keepalive-min-time")).filter(|time| !time.is_zero());
     Ok(Config {
         tls: tls::check(&values, &urls, &mut deferred_logs)?,
+        front_ends: front_ends::check(&values, &urls.advertise_peer)?,
         gates: gates::check(&values, &urls.advertise_peer, &mut deferred_logs)?,
         name,
         data_dir: PathBuf::from(data_dir),

@@ -41,6 +41,7 @@ pub(super) fn check(
         ("listen-peer-urls", &urls.listen_peer, &tls.peer),
         ("listen-metrics-urls", &urls.listen_metrics, &tls.client),
         ("listen-client-http-urls", &urls.listen_client_http, &tls.client),
+        ("listen-consul-urls", &values.endpoints("listen-consul-urls")?, &tls.client),
         ("listen-xds-urls", &values.endpoints("listen-xds-urls")?, &tls.client),
     ] {
         Listeners { flag, urls, tls }.check(values.boolean("secure-by-default"), messages)?;

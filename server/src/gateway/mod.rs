@@ -233,7 +233,7 @@ fn reject_certificate_user() -> Response<Body> {
 }
 
 /// Maps codes as grpc-gateway's `HTTPStatusFromCode` does.
-fn http_status(code: Code) -> StatusCode {
+pub(crate) fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
         // Nginx's "client closed request", which has no name.

@@ -25,8 +25,10 @@ impl Access {
         parts: &Parts,
         response: impl Future<Output = Response<T>>,
     ) -> Response<T> {
+        if let Some(rejected) = self.reject_host(parts) {
+            return rejected.map(T::from);
+        }
         let mut response = match self.respond(parts) {
-            Some(rejected) if rejected.status() == StatusCode::MISDIRECTED_REQUEST => return rejected.map(T::from),
             Some(instead) => instead.map(T::from),
             None => response.await,
         };
@@ -34,8 +36,9 @@ impl Access {
         response
     }
 
-    /// Returns the response for a rejected or preflight request.
-    fn respond(&self, Parts { method, uri, headers, extensions, .. }: &Parts) -> Option<Response<Bytes>> {
+    /// Returns the response for a request whose host name is not allowed.
+    #[must_use]
+    pub fn reject_host(&self, Parts { uri, headers, extensions, .. }: &Parts) -> Option<Response<Bytes>> {
         let host = headers.get(header::HOST).map(|host| String::from_utf8_lossy(host.as_bytes()).into_owned());
         let host = host.or_else(|| uri.authority().map(ToString::to_string)).unwrap_or_default();
         let host = without_port(&host);
@@ -45,6 +48,11 @@ impl Access {
             tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
             return Some(plain(StatusCode::MISDIRECTED_REQUEST, unknown_host(host)));
         }
+        None
+    }
+
+    /// Returns the response for a rejected origin or a preflight request.
+    fn respond(&self, Parts { method, headers, .. }: &Parts) -> Option<Response<Bytes>> {
         // Browsers only restrict reading the response. The server must block cross-origin side effects and WebSockets
         // (CVE-2018-1098).
         let acts = method == Method::POST || headers.contains_key(header::SEC_WEBSOCKET_KEY);

@@ -46,6 +46,9 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     if let Some(frontend) = shared.zookeeper.get() {
         frontend.write_metrics(&mut text);
     }
+    shared.front_ends.dns.iter().for_each(|counts| counts.write(&mut text));
+    shared.front_ends.consul.iter().for_each(|counts| counts.write(&mut text));
+    shared.front_ends.http_sd.iter().for_each(|counts| counts.write(&mut text));
     metrics::process(&mut text);
     text.finish()
 }

@@ -15,6 +15,7 @@
 mod access;
 mod call_metrics;
 mod health;
+mod http_sd;
 mod metrics;
 mod pages;
 mod profile;
@@ -31,6 +32,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use conclave_api::RegistryAccess;
 use conclave_net::tls::Certificates;
 use conclave_node::{
     handle::Handle,
@@ -69,6 +71,15 @@ pub struct Shared {
     pub registry: Arc<conclave_registry::Registry>,
     /// The ZooKeeper front end, once it runs.
     pub zookeeper: std::sync::OnceLock<Arc<conclave_zookeeper::Frontend>>,
+    pub front_ends: FrontEndMetrics,
+}
+
+/// The counters of the registry's front ends. Each is present if its front end is enabled.
+#[derive(Debug, Default)]
+pub struct FrontEndMetrics {
+    pub dns: Option<Arc<conclave_dns::Metrics>>,
+    pub consul: Option<Arc<conclave_consul::Metrics>>,
+    pub http_sd: Option<Arc<http_sd::Metrics>>,
 }
 
 /// Results of health checks, for `/metrics`.
@@ -83,6 +94,7 @@ pub struct Checks {
 pub struct Http {
     handle: Handle,
     shared: Arc<Shared>,
+    http_sd: Option<http_sd::HttpSd>,
 }
 
 /// Which endpoints a listener has.
@@ -100,7 +112,14 @@ pub enum EndpointSet {
 
 impl Http {
     pub fn new(handle: Handle, shared: Arc<Shared>) -> Self {
-        Self { handle, shared }
+        Self { handle, shared, http_sd: None }
+    }
+
+    /// Adds `/sd/prometheus`, if it is enabled.
+    #[must_use]
+    pub fn with_registry(self, access: RegistryAccess) -> Self {
+        let http_sd = self.shared.front_ends.http_sd.clone().map(|metrics| http_sd::HttpSd { access, metrics });
+        Self { http_sd, ..self }
     }
 
     /// Handles a request, ignoring its body.
@@ -130,6 +149,10 @@ impl Http {
             pages::Kind::Health => self.health(query).await,
             pages::Kind::HashKv => self.hash_kv(query).await,
             pages::Kind::Profile => profile::profile(path, query).await,
+            pages::Kind::Targets => match &self.http_sd {
+                Some(http_sd) => http_sd.call(parts).await,
+                None => plain(StatusCode::NOT_FOUND, "start the member with --enable-http-sd to serve this path\n"),
+            },
             pages::Kind::Probe => {
                 let selection = health::Selection::parse(&path[1..]).expect("the entry was found by this key");
                 self.probe(selection, query).await

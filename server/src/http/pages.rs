@@ -12,6 +12,8 @@ enum Open {
     ToAll,
     /// The same, but only with `--enable-pprof`.
     IfEnabled,
+    /// The handler authenticates the caller.
+    ToUsers,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +24,7 @@ pub(super) enum Kind {
     Metrics,
     Variables,
     HashKv,
+    Targets,
     Profile,
 }
 
@@ -36,13 +39,14 @@ pub(super) struct Page {
 
 const CLIENTS: &[EndpointSet] = &[EndpointSet::Client, EndpointSet::Metrics];
 
-pub(super) const PAGES: [Page; 8] = [
+pub(super) const PAGES: [Page; 9] = [
     page(Kind::Version, "/version", &[EndpointSet::Client, EndpointSet::Metrics, EndpointSet::Peer]),
     page(Kind::Health, "/health", CLIENTS),
     page(Kind::Probe, "/livez", CLIENTS),
     page(Kind::Probe, "/readyz", CLIENTS),
     page(Kind::Metrics, "/metrics", CLIENTS),
     page(Kind::Variables, "/debug/vars", &[EndpointSet::Client]),
+    Page { open: Open::ToUsers, ..page(Kind::Targets, "/sd/prometheus", &[EndpointSet::Client]) },
     page(Kind::HashKv, "/members/hashkv", &[EndpointSet::Peer]),
     Page { open: Open::IfEnabled, ..page(Kind::Profile, profile::PREFIX, &[EndpointSet::Client]) },
 ];
@@ -58,6 +62,7 @@ pub(super) fn find(endpoint_set: EndpointSet, path: &str, profiles: bool) -> Opt
         Kind::Profile => path.starts_with(page.path),
         _ => path == page.path,
     };
-    let is_open = |page: &&Page| page.endpoint_sets.contains(&endpoint_set) && (page.open == Open::ToAll || profiles);
+    let is_open =
+        |page: &&Page| page.endpoint_sets.contains(&endpoint_set) && (page.open != Open::IfEnabled || profiles);
     PAGES.iter().filter(is_present).find(is_open)
 }

@@ -43,6 +43,7 @@ fn on_a_member(test: impl AsyncFnOnce(&Http)) {
             hashing: tokio::sync::Mutex::default(),
             audited: None,
             checked: None,
+            front_ends: super::FrontEndMetrics::default(),
             registry: Arc::new(conclave_registry::Registry::new(Default::default())),
             zookeeper: Default::default(),
         };
@@ -143,6 +144,7 @@ fn host_and_origin_allowlists_are_enforced() {
             hashing: tokio::sync::Mutex::default(),
             audited: None,
             checked: None,
+            front_ends: super::FrontEndMetrics::default(),
             registry: Arc::new(conclave_registry::Registry::new(Default::default())),
             zookeeper: Default::default(),
         };

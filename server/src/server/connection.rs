@@ -107,7 +107,10 @@ impl Service {
                 let (parts, body) = request.into_parts();
                 Box::pin(self.http.access().serve(&parts, gateway.call(&parts, body))).await
             }
-            _ => Box::pin(self.http.call(self.endpoint_set, request)).await.map(Body::full),
+            _ => {
+                request.extensions_mut().insert(in_flight_writes.backlog().clone());
+                Box::pin(self.http.call(self.endpoint_set, request)).await.map(Body::full)
+            }
         }
     }
 }

@@ -7,6 +7,8 @@ use std::{
 };
 
 use conclave_api::RegistryAccess;
+use conclave_consul::Consul;
+use conclave_dns::Responder;
 use conclave_net::{connection_limits::ConnectionLimits, tls, url::Endpoint};
 use conclave_node::{handle::Handle, startup::Node};
 use conclave_registry::Options;
@@ -19,6 +21,7 @@ use tokio::{
 
 use super::{
     connection::Settings,
+    dns::DnsSockets,
     listen::{Listener, serve_on_this_thread},
     services::Services,
     socket::{self, Schemes, Socket},
@@ -26,21 +29,32 @@ use super::{
 };
 use crate::{
     config::Config,
+    http::FrontEndMetrics,
     transport::{self, Body, Incoming},
 };
 
 /// The URLs of the front ends. Those with TLS use the client port's certificates.
 pub(super) fn urls(config: &Config) -> impl Iterator<Item = &Endpoint> {
-    config.registry.listen_xds.iter()
+    config.registry.listen_xds.iter().chain(&config.front_ends.listen_consul)
 }
 
 /// The number of front-end threads that [`start`] spawns.
 pub(super) fn thread_count(config: &Config) -> usize {
     usize::from(!config.registry.listen_xds.is_empty())
+        + usize::from(!config.front_ends.listen_dns.is_empty())
+        + usize::from(!config.front_ends.listen_consul.is_empty())
 }
 
 fn any_enabled(config: &Config) -> bool {
-    thread_count(config) > 0
+    thread_count(config) > 0 || config.front_ends.http_sd
+}
+
+pub(super) fn metrics(Config { front_ends, .. }: &Config) -> FrontEndMetrics {
+    FrontEndMetrics {
+        dns: (!front_ends.listen_dns.is_empty()).then(Arc::default),
+        consul: (!front_ends.listen_consul.is_empty()).then(Arc::default),
+        http_sd: front_ends.http_sd.then(Arc::default),
+    }
 }
 
 pub(super) fn registry_options(config: &Config) -> Options {
@@ -58,6 +72,7 @@ pub(super) fn registry_options(config: &Config) -> Options {
             .flatten()
             .chain(urls(config))
             .filter_map(Endpoint::network)
+            .chain(&config.front_ends.listen_dns)
             .map(|url| url.port)
             .collect(),
     }
@@ -66,11 +81,18 @@ pub(super) fn registry_options(config: &Config) -> Options {
 /// The bound sockets of the front ends.
 pub(super) struct FrontEndSockets {
     xds: Vec<(Socket, Schemes)>,
+    consul: Vec<(Socket, Schemes)>,
+    dns: Vec<DnsSockets>,
 }
 
 impl FrontEndSockets {
     pub(super) fn bind(config: &Config) -> Result<Self, String> {
-        Ok(Self { xds: socket::bind_all(&config.registry.listen_xds, "listen-xds-urls", config.reuse_port)? })
+        let dns = config.front_ends.listen_dns.iter().map(|url| DnsSockets::bind(url, config.reuse_port));
+        Ok(Self {
+            xds: socket::bind_all(&config.registry.listen_xds, "listen-xds-urls", config.reuse_port)?,
+            consul: socket::bind_all(&config.front_ends.listen_consul, "listen-consul-urls", config.reuse_port)?,
+            dns: dns.collect::<Result<_, _>>()?,
+        })
     }
 }
 
@@ -86,6 +108,8 @@ pub(super) fn start(
     let mut threads = Threads { node, services, tls, limits, settings, stopping, started: Vec::new() };
     threads
         .serve_http("xds", sockets.xds, |access| move |request| transport::xds::serve(Rc::clone(&access), request))?;
+    threads.serve_consul(sockets.consul, config.front_ends.consul.clone())?;
+    threads.serve_dns(sockets.dns, config.front_ends.dns.clone())?;
     let (registry, probes, mut stopping) = (services.registry(), services.checked(), services.stopping());
     threads.started.push(spawn_runtime("registry", node, |handle| async move {
         tokio::select! {
@@ -137,6 +161,40 @@ impl Threads<'_> {
         let access = self.services.for_front_end(self.started.len());
         self.started.push(spawn_runtime(name, self.node, move |handle| work(Rc::new(access(handle))))?);
         Ok(())
+    }
+
+    fn serve_dns(&mut self, sockets: Vec<DnsSockets>, options: conclave_dns::Options) -> Result<(), String> {
+        let Some(metrics) = self.services.http().front_ends.dns.clone() else { return Ok(()) };
+        let limits = Arc::clone(self.limits);
+        self.spawn("dns", move |access| async move {
+            let responder = Rc::new(Responder::new(Rc::clone(&access), options, metrics));
+            if let Err(error) = sockets.into_iter().try_for_each(|sockets| sockets.serve(&responder, &limits)) {
+                tracing::error!(%error, "cannot serve DNS");
+            }
+            access.stopping().await;
+        })
+    }
+
+    fn serve_consul(
+        &mut self,
+        sockets: Vec<(Socket, Schemes)>,
+        options: conclave_consul::Options,
+    ) -> Result<(), String> {
+        let Some(metrics) = self.services.http().front_ends.consul.clone() else { return Ok(()) };
+        let hosts = self.services.http().access.clone();
+        self.serve_http("consul", sockets, move |access| {
+            let consul = Rc::new(Consul::new(access, options, metrics));
+            move |request: Request<Incoming>| {
+                let (parts, body) = request.into_parts();
+                let (rejected, consul) = (hosts.reject_host(&parts), Rc::clone(&consul));
+                async move {
+                    match rejected {
+                        Some(response) => response.map(Body::full),
+                        None => consul.call(&parts, body).await.map(Body::full),
+                    }
+                }
+            }
+        })
     }
 
     /// Starts an HTTP front end, if it has sockets. `make` creates its request handler.

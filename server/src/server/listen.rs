@@ -23,7 +23,7 @@ use crate::transport::{Body, Incoming};
 const OTHER_CONNECTIONS: usize = 1024;
 
 /// Pause after `accept` runs out of descriptors or memory, to avoid spinning.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Returns the limits for non-client connections. One address may use half.
 pub(super) fn non_client_limits() -> Arc<ConnectionLimits> {

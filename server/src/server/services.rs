@@ -203,6 +203,7 @@ impl Services {
             zookeeper: Default::default(),
             checked: (!config.health_checks.is_empty()).then(Arc::default),
             registry: Arc::new(Registry::new(front_ends::registry_options(config))),
+            front_ends: front_ends::metrics(config),
         };
         let readers = Arc::new(Readers::start(config.reader_threads).map_err(thread_failed)?);
         let passwords = Passwords::start(config.bcrypt_cost, config.limits.password_threads);
@@ -239,6 +240,10 @@ impl Services {
         self.http.checked.clone()
     }
 
+    pub(super) fn http(&self) -> &Shared {
+        &self.http
+    }
+
     pub(super) fn registry(&self) -> Arc<Registry> {
         Arc::clone(&self.common.registry)
     }
@@ -271,7 +276,8 @@ impl Services {
             let readers = Arc::clone(&common.readers);
             let api = Rc::new(Api::new(handle.clone(), common, calls));
             let gateway = routes.map(|routes| Gateway::new(Rc::clone(&api), routes, readers));
-            Service { api: grpc.then_some(api), gateway, http: Http::new(handle, http), endpoint_set }
+            let http = Http::new(handle, http).with_registry(RegistryAccess::new(Rc::clone(&api)));
+            Service { api: grpc.then_some(api), gateway, http, endpoint_set }
         })
     }
 

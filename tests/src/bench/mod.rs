@@ -18,6 +18,7 @@ mod background;
 pub mod catch_up;
 pub mod changes;
 pub mod cpu;
+pub mod discovery;
 mod failover;
 mod flame;
 mod floors;

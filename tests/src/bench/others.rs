@@ -17,6 +17,7 @@ use super::{
 };
 use crate::{
     cluster::eventually,
+    consul::Ports,
     process::{Kind, Options, Server, free_ports, skip},
 };
 
@@ -102,24 +103,7 @@ fn zookeeper(dir: &Path) -> Result<Option<Other>> {
 
 fn consul(dir: &Path) -> Result<Option<Other>> {
     let Ok(version) = first_line(Command::new("consul").arg("version")) else { return Ok(None) };
-    let ((http, server), (gossip, _)) = (free_ports()?, free_ports()?);
-    let ports = format!(
-        "ports {{ http={} server={} serf_lan={} serf_wan=-1 dns=-1 }}",
-        http.port(),
-        server.port(),
-        gossip.port()
-    );
-    let mut agent = Command::new("consul");
-    agent.args([
-        "agent",
-        "-server",
-        "-bootstrap",
-        "-bind=127.0.0.1",
-        "-hcl",
-        &ports,
-        "-hcl",
-        "disable_update_check=true",
-    ]);
-    let child = quietly(agent.arg("-data-dir").arg(dir))?;
-    Ok(Some(Other { child, endpoint: http.to_string(), version }))
+    let ports = Ports::free()?;
+    let child = quietly(&mut ports.consul_command(Path::new("consul"), dir)?)?;
+    Ok(Some(Other { child, endpoint: ports.http.to_string(), version }))
 }

@@ -5,7 +5,10 @@
 use std::{fmt::Write as _, fs, os::unix::fs::symlink, process::Command};
 
 use anyhow::{Context, Result, ensure};
-use conclave_tests::process::{Kind, Options, Server, conclavectl, free_ports, root};
+use conclave_tests::{
+    consul::{Ports, dig_program},
+    process::{Kind, Options, Server, conclavectl, free_ports, root},
+};
 
 /// Replaces the systemd step: starts each member from its settings file and waits until all are ready.
 const START_MEMBERS: &str = r#"
@@ -63,16 +66,28 @@ impl Transcript {
 }
 
 fn check_on_one_member(page: &str) -> Result<()> {
-    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let ports = Ports::free()?;
+    let server = Server::start(Kind::Conclave, &Options { flags: ports.flags(), ..Options::default() })?;
+    let page = fs::read_to_string(root().join(page))?;
+    let page =
+        page.replace("-p 8600", &format!("-p {}", ports.dns.port())).replace("127.0.0.1:8500", &ports.http.to_string());
     let mut transcript = Transcript::default();
+    // DNS reads the member's copy of the registry, which a linearizable read brings up to date.
+    writeln!(transcript.script, "dig() {{ conclavectl service list >&2; {} +time=30 \"$@\"; }}", dig_program()?)?;
     writeln!(transcript.script, "export ETCDCTL_ENDPOINTS={}", server.url())?;
-    transcript.add_blocks(&fs::read_to_string(root().join(page))?)?;
+    transcript.add_blocks(&page)?;
     transcript.check()
 }
 
 #[test]
 fn getting_started_prints_the_documented_output() -> Result<()> {
     check_on_one_member("docs/getting-started.md")
+}
+
+#[test]
+fn dns_and_consul_pages_print_the_documented_output() -> Result<()> {
+    check_on_one_member("docs/discovery/dns.md")?;
+    check_on_one_member("docs/discovery/consul.md")
 }
 
 #[test]

@@ -15,5 +15,6 @@ mod maintenance;
 mod metrics;
 mod monitoring;
 mod release;
+mod service_discovery;
 mod third_party_clients;
 mod zookeeper;

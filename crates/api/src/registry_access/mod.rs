@@ -4,6 +4,7 @@
 //! pipeline as gRPC calls.
 
 mod credentials;
+mod json_reply;
 mod principal;
 
 use std::{cell::RefCell, collections::HashMap, net::SocketAddr, rc::Rc, sync::Arc, time::Instant};
@@ -30,6 +31,7 @@ use crate::{
 use principal::{MAX_CACHED, PrincipalCache};
 
 pub use credentials::Credentials;
+pub use json_reply::JsonReply;
 pub use principal::Principal;
 
 const NO_CREDENTIALS: Status = Status::new(

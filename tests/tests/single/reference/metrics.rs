@@ -12,6 +12,7 @@ use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
+    consul::Ports,
     drop_in::{Started, get},
     process::{Kind, free_ports},
     secured::{TestCerts, secure},
@@ -68,13 +69,15 @@ async fn member_metrics(address: SocketAddr) -> Result<String> {
     scrape(address, "/metrics", &LATE).await
 }
 
-/// Scrapes a member with TLS, an audit log and health checks.
+/// Scrapes a member with TLS, an audit log, health checks and the discovery front ends.
 async fn optional_metrics() -> Result<String> {
     let (certificates, (address, _)) = (TestCerts::new()?, free_ports()?);
     let mut flags = certificates.flags("", &certificates.good, false);
     flags.push(format!("--listen-metrics-urls=http://{address}"));
     flags.extend(["--audit-log=stderr", "--health-checks-targets=127.0.0.1/32"].map(str::to_owned));
     flags.push("--listen-zookeeper-urls=zk://127.0.0.1:0".to_owned());
+    flags.extend(Ports::free()?.flags());
+    flags.push("--enable-http-sd".to_owned());
     let _server = secure(Kind::Conclave, flags)?;
     scrape(address, "/metrics", &["conclave_tls_certificate_not_after_seconds"]).await
 }

@@ -1,0 +1,79 @@
+//! Keeps recent replies about single services, so that a change is encoded once for all of its watchers.
+
+use std::{
+    cell::RefCell,
+    sync::{Arc, Weak},
+};
+
+use bytes::Bytes;
+use conclave_api::{JsonReply, Status};
+use conclave_registry::Service;
+use conclave_state::memory::{Budget, Charge, Pool, attach};
+use quick_cache::{Weighter, unsync::Cache};
+
+use crate::listing::{Filter, ServiceView};
+
+const CAPACITY_BYTES: u64 = 16 << 20;
+const EXPECTED_ENTRIES: usize = 1024;
+
+/// An allowance for an entry's service name and bookkeeping.
+const OVERHEAD_BYTES: usize = 512;
+
+#[derive(PartialEq, Eq, Hash)]
+struct Key {
+    service: String,
+    view: ServiceView,
+    filter: Filter,
+}
+
+struct Entry {
+    /// The snapshot that `body` describes.
+    snapshot: Weak<Service>,
+    body: Bytes,
+    /// Responses in flight share one charge. An idle entry holds none, so the cache cannot crowd out other replies.
+    charge: RefCell<Weak<Charge>>,
+}
+
+#[derive(Clone)]
+struct BySize;
+
+impl Weighter<Key, Entry> for BySize {
+    fn weight(&self, key: &Key, entry: &Entry) -> u64 {
+        let tags: usize = key.filter.tags.iter().map(|tag| size_of::<String>() + tag.len()).sum();
+        (OVERHEAD_BYTES + tags + entry.body.len()) as u64
+    }
+}
+
+pub(crate) struct ReplyCache {
+    entries: RefCell<Cache<Key, Entry, BySize>>,
+    memory: Budget,
+}
+
+impl ReplyCache {
+    pub(crate) fn new(memory: Budget) -> Self {
+        Self { entries: Cache::with_weighter(EXPECTED_ENTRIES, CAPACITY_BYTES, BySize).into(), memory }
+    }
+
+    /// Returns the reply, charged to the memory budget until it is dropped.
+    pub(crate) fn get(
+        &self,
+        service: &Arc<Service>,
+        view: ServiceView,
+        filter: &Filter,
+        datacenter: &str,
+    ) -> Result<Bytes, Status> {
+        let key = Key { service: service.name().to_owned(), view, filter: filter.clone() };
+        let (mut entries, snapshot) = (self.entries.borrow_mut(), Arc::downgrade(service));
+        if let Some(entry) = entries.get(&key).filter(|entry| entry.snapshot.ptr_eq(&snapshot)) {
+            let shared = entry.charge.borrow().upgrade();
+            let charge =
+                shared.map_or_else(|| self.memory.charge(Pool::Replies, entry.body.len()).map(Arc::new), Ok)?;
+            entry.charge.replace(Arc::downgrade(&charge));
+            return Ok(attach(entry.body.clone(), charge));
+        }
+        let (body, charge) = JsonReply::build(&self.memory, |out| view.write(out, service, filter, datacenter))?;
+        let charge = Arc::new(charge);
+        entries.insert(key, Entry { snapshot, body: body.clone(), charge: Arc::downgrade(&charge).into() });
+        Ok(attach(body, charge))
+    }
+}

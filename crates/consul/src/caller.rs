@@ -1,0 +1,68 @@
+//! Stands in for the agent that a Consul client expects on its own machine.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use http::StatusCode;
+
+use crate::{Options, reply::Error};
+
+/// The scope in which service and check IDs are unique.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IdScope {
+    /// Each source address has its own IDs, as each Consul agent does.
+    Address,
+    /// All callers share IDs. Source addresses may be those of a proxy.
+    Cluster,
+}
+
+/// The machine that sent a request.
+pub(crate) struct Caller {
+    pub(crate) host: String,
+    scope: IdScope,
+}
+
+impl Caller {
+    /// `source` is `None` on a Unix socket.
+    pub(crate) fn new(source: Option<IpAddr>, options: &Options) -> Self {
+        let source = source.filter(|source| *source != Ipv6Addr::LOCALHOST).unwrap_or(Ipv4Addr::LOCALHOST.into());
+        // Otherwise, programs on different members' machines would all be the node 127.0.0.1.
+        let advertised = options.advertised_host.clone().filter(|_| source.is_loopback());
+        Self { host: advertised.unwrap_or_else(|| source.to_string()), scope: options.id_scope }
+    }
+
+    /// The registry's node for this caller's instances.
+    pub(crate) fn node(&self) -> &str {
+        match self.scope {
+            IdScope::Address => &self.host,
+            IdScope::Cluster => "",
+        }
+    }
+
+    /// Rewrites a check's `[SCHEME://]HOST[:PORT][/PATH]` so that `localhost` still means the caller's machine when the
+    /// leader probes it.
+    pub(crate) fn resolve_localhost(&self, target: &mut String, instance_host: &str) {
+        let machine = if self.scope == IdScope::Address { &self.host } else { instance_host };
+        let address = machine.parse::<IpAddr>().ok();
+        let aliases: &[&str] = match address {
+            Some(address) if address.is_loopback() => &["localhost", "0.0.0.0", ""],
+            _ => &["localhost", "0.0.0.0", "", "127.0.0.1", "[::1]"],
+        };
+        let start = target.find("://").map_or(0, |scheme| scheme + "://".len());
+        let authority = target[start..].split(['/', '?', '#']).next().unwrap_or_default();
+        let host = authority.rsplit_once(':').filter(|_| !authority.ends_with(']')).map_or(authority, |(host, _)| host);
+        if !authority.is_empty() && aliases.iter().any(|alias| alias.eq_ignore_ascii_case(host)) {
+            let machine = if matches!(address, Some(IpAddr::V6(_))) { &format!("[{machine}]") } else { machine };
+            let end = start + host.len();
+            target.replace_range(start..end, machine);
+        }
+    }
+
+    /// The error for a `kind` of ID, `service` or `check`, that this caller has not registered.
+    pub(crate) fn unknown(&self, kind: &str, id: &str) -> Error {
+        let scope = match self.scope {
+            IdScope::Address => format!(" for the address {} (see --consul-id-scope)", self.host),
+            IdScope::Cluster => String::new(),
+        };
+        Error::new(StatusCode::NOT_FOUND, format!("Unknown {kind} ID {id:?}{scope}"))
+    }
+}

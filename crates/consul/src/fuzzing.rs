@@ -1,0 +1,30 @@
+//! The fuzz target for paths, query strings and request bodies.
+
+use conclave_registry::Instance;
+use http::Method;
+
+use crate::{IdScope, Options, caller::Caller, json::HealthEntry, params::Params, registration, route};
+
+/// Passes the input to every parser. Errors must explain themselves, and an accepted instance must be listed as it was sent.
+pub fn request(input: &[u8]) {
+    let options = Options { datacenter: "dc1".to_owned(), id_scope: IdScope::Address, advertised_host: None };
+    let (caller, text) = (Caller::new(Some([192, 0, 2, 1].into()), &options), String::from_utf8_lossy(input));
+    caller.resolve_localhost(&mut text.to_string(), "");
+    let round_trip = |sent: conclave_proto::conclave::v1::ServiceInstance| {
+        let Ok(instance) = Instance::try_from(sent.clone()) else { return };
+        let listed = serde_json::to_value(HealthEntry::of(&instance, "dc1")).expect("an instance can be encoded");
+        assert_eq!(listed["Service"]["ID"], sent.id);
+        assert_eq!(listed["Service"]["Meta"], serde_json::json!(sent.meta));
+    };
+    let errors = [
+        route::find(&Method::GET, &text).err(),
+        route::find(&Method::PUT, &text).err(),
+        Params::parse(&text, "dc1").err(),
+        registration::agent_service(input, &caller).map(round_trip).err(),
+        registration::catalog_service(input, "dc1").map(round_trip).err(),
+        registration::catalog_deregistration(input, "dc1").err(),
+        registration::agent_check(input).err(),
+        registration::check_update(input).err(),
+    ];
+    assert!(errors.iter().flatten().all(|error| !error.status.is_success() && !error.text.is_empty()));
+}

@@ -1,0 +1,152 @@
+//! Consul's HTTP API for service discovery, on top of the registry (`docs/discovery/consul.md`).
+//!
+//! `route`, `params` and `registration` parse a request. `catalog` serves catalog and health queries, `agent` and `status`
+//! the other reads, and `write` the changes. `json` defines the replies.
+//!
+//! # Invariants
+//!
+//! - This crate stores nothing. Reads come from the catalog, and writes are calls of the `Registry` service.
+//! - A route, field or parameter that would change the result but is not implemented is rejected by name.
+//! - A failure is an error status, never an empty list, so clients keep their last targets.
+
+mod agent;
+mod cache;
+mod caller;
+mod catalog;
+mod fields;
+#[cfg(any(test, feature = "testing"))]
+pub mod fuzzing;
+mod json;
+mod listing;
+mod metrics;
+mod params;
+mod registration;
+mod reply;
+mod route;
+mod status;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests;
+mod write;
+
+use std::{rc::Rc, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use conclave_api::{Credentials, RegistryAccess, RequestCharge};
+use conclave_state::memory::{Backlog, Charge, attach};
+use http::{Response, StatusCode, request::Parts};
+use http_body::Body;
+use http_body_util::BodyExt;
+
+use cache::ReplyCache;
+use caller::Caller;
+use params::Params;
+use reply::{Error, Reply};
+use route::Route;
+
+pub use caller::IdScope;
+pub use metrics::Metrics;
+
+const MAX_BODY_BYTES: usize = 512 << 10;
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Debug)]
+pub struct Options {
+    pub datacenter: String,
+    pub id_scope: IdScope,
+    /// The name or address by which other machines know this one, if they can reach it.
+    pub advertised_host: Option<String>,
+}
+
+/// Serves the requests of one thread.
+pub struct Consul {
+    access: Rc<RegistryAccess>,
+    options: Options,
+    cache: ReplyCache,
+    metrics: Arc<Metrics>,
+}
+
+impl Consul {
+    #[must_use]
+    pub fn new(access: Rc<RegistryAccess>, options: Options, metrics: Arc<Metrics>) -> Self {
+        Self { cache: ReplyCache::new(access.memory().clone()), access, options, metrics }
+    }
+
+    /// Handles a request. Its extensions should hold the connection's [`conclave_api::Origin`] and [`Backlog`].
+    pub async fn call(&self, parts: &Parts, body: impl Body<Data = Bytes> + Unpin) -> Response<Bytes> {
+        let backlog = parts.extensions.get::<Backlog>().cloned().unwrap_or_default();
+        let (pattern, reply) = match route::find(&parts.method, parts.uri.path()) {
+            Ok(found) => (found.pattern, self.dispatch(found, parts, self.read_body(body, &backlog)).await),
+            Err(error) => ("other", Err(error)),
+        };
+        let response = reply.unwrap_or_else(Error::into_response);
+        self.metrics.count(pattern, response.status());
+        response.map(|body| {
+            let pending = backlog.add(body.len());
+            attach(body, pending)
+        })
+    }
+
+    async fn dispatch(
+        &self,
+        route::Match { route, argument, .. }: route::Match,
+        parts: &Parts,
+        body: impl Future<Output = Result<(Vec<u8>, Charge), Error>>,
+    ) -> Reply {
+        let params = Params::parse(parts.uri.query().unwrap_or_default(), &self.options.datacenter)?;
+        let credentials = credentials(parts, &params);
+        let authenticate = || self.access.authenticate(&credentials);
+        let caller = || Caller::new(credentials.origin.map(|origin| origin.ip()), &self.options);
+        match route {
+            Route::Status(route) => Ok(self.status(route)),
+            Route::Service(view) => self.query_service(view, &argument, &params, authenticate().await?).await,
+            Route::List(list) => self.query_list(list, argument, &params, authenticate().await?).await,
+            Route::Identity => {
+                authenticate().await?;
+                Ok(reply::json(self.identity(&caller()).to_string()))
+            }
+            Route::Agent(route) => self.agent(route, &argument, &params, &caller(), &authenticate().await?).await,
+            Route::Write(route) => {
+                let principal = authenticate().await?;
+                let (body, _charge) = body.await?;
+                let writer = write::Writer { consul: self, principal, caller: caller() };
+                // Boxing keeps the future of a blocked query small.
+                Box::pin(writer.run(route, &argument, &params, &body)).await
+            }
+        }
+    }
+
+    async fn read_body(
+        &self,
+        mut body: impl Body<Data = Bytes> + Unpin,
+        backlog: &Backlog,
+    ) -> Result<(Vec<u8>, Charge), Error> {
+        let deadline = tokio::time::Instant::now() + BODY_TIMEOUT;
+        let late =
+            |_| Error::new(StatusCode::REQUEST_TIMEOUT, format!("the request body took more than {BODY_TIMEOUT:?}"));
+        let (mut bytes, mut charge) = (Vec::new(), RequestCharge::new(self.access.memory(), backlog));
+        while let Some(frame) = tokio::time::timeout_at(deadline, body.frame()).await.map_err(late)? {
+            let frame = frame.map_err(|_| Error::invalid("the request body is incomplete"))?;
+            let data = frame.into_data().unwrap_or_default();
+            if bytes.len() + data.len() > MAX_BODY_BYTES {
+                let text = format!("the request body is larger than {MAX_BODY_BYTES} bytes");
+                return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, text));
+            }
+            charge.grow_to(bytes.len() + data.len())?;
+            bytes.extend_from_slice(&data);
+        }
+        Ok((bytes, charge.complete()))
+    }
+}
+
+/// Consul's own ways to send a token take precedence. Some clients send an empty token instead of none.
+fn credentials(parts: &Parts, params: &Params) -> Credentials {
+    let mut credentials = Credentials::from_request(parts);
+    let header = parts.headers.get("x-consul-token").map(|token| String::from_utf8_lossy(token.as_bytes()));
+    if let Some(token) =
+        [params.token.as_str(), header.as_deref().unwrap_or_default()].into_iter().find(|token| !token.is_empty())
+    {
+        credentials.token = Some(token.to_owned());
+    }
+    credentials
+}

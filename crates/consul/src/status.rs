@@ -1,0 +1,32 @@
+//! Facts about the cluster. As in Consul they need no token, because clients' liveness checks send none.
+
+use bytes::Bytes;
+use conclave_state::members::{self, Member};
+use http::Response;
+use serde_json::{Value, json};
+
+use crate::{Consul, reply};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StatusRoute {
+    Leader,
+    Peers,
+    Datacenters,
+}
+
+impl Consul {
+    pub(crate) fn status(&self, route: StatusRoute) -> Response<Bytes> {
+        let handle = self.access.handle();
+        let (leader, members) = (handle.status().leader, members::all(&handle.read_view().view));
+        let value: Value = match route {
+            StatusRoute::Leader => members.iter().find(|member| Some(member.id) == leader).map_or("", address).into(),
+            StatusRoute::Peers => members.iter().filter(|member| !member.learner).map(address).collect(),
+            StatusRoute::Datacenters => json!([self.options.datacenter]),
+        };
+        reply::json(value.to_string())
+    }
+}
+
+fn address(member: &Member) -> &str {
+    member.peer_urls.first().and_then(|url| url.rsplit("://").next()).unwrap_or_default()
+}

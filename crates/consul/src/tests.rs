@@ -1,0 +1,147 @@
+use std::sync::Arc;
+
+use conclave_registry::{Catalog, Instance, Service};
+use conclave_state::memory::{Budget, Pool};
+use http::Method;
+
+use crate::{
+    IdScope, Options,
+    cache::ReplyCache,
+    caller::Caller,
+    fuzzing,
+    listing::{Filter, ServiceView},
+    params::Params,
+    registration::agent_service,
+    route,
+};
+
+const FULL: &str = r#"{"Name":"web","ID":"a","Port":80,"Tags":["x"],"Meta":{"Some_Key":""},"Weights":{"Passing":3},
+    "Check":{"TTL":"1m30s"},"Checks":[{"GRPC":"localhost:81/x","GRPCUseTLS":true,"Interval":"5s"}]}"#;
+
+fn caller(source: &str, id_scope: IdScope) -> Caller {
+    let options = Options { datacenter: "dc1".into(), id_scope, advertised_host: Some("member.example".into()) };
+    Caller::new(source.parse().ok(), &options)
+}
+
+fn remote() -> Caller {
+    caller("192.0.2.1", IdScope::Address)
+}
+
+#[test]
+fn a_registration_gets_consuls_defaults() {
+    let instance = agent_service(FULL.as_bytes(), &remote()).unwrap();
+    assert_eq!((&*instance.node, &*instance.host), ("192.0.2.1", "192.0.2.1"));
+    assert_eq!((instance.weight, instance.warning_weight), (Some(3), Some(0)));
+    let [ttl, grpc] = &instance.checks[..] else { panic!("{instance:?}") };
+    assert_eq!((&*ttl.id, ttl.ttl_ms, ttl.deregister_after_ms), ("service:a:1", 90_000, Some(0)));
+    assert_eq!((&*grpc.id, &*grpc.grpc, grpc.timeout_ms), ("service:a:2", "192.0.2.1:81/x", 10_000));
+}
+
+#[test]
+fn spelling_nulls_and_a_byte_order_mark_do_not_change_a_registration() {
+    let variant = FULL
+        .replace("GRPCUseTLS", "grpc_use_tls")
+        .replace("\"Name\"", r#""Address":null,"Kind":"","Proxy":{"Expose":{}},"Namespace":"default","name""#)
+        .replace("\"5s\"}", "5000000000},{},null")
+        .replace('\n', "\r\n");
+    let parse = |body: &str| agent_service(body.as_bytes(), &remote()).unwrap();
+    assert_eq!(parse(&format!("\u{feff}{variant}")), parse(FULL));
+}
+
+#[test]
+fn an_invalid_registration_names_the_field() {
+    for (fields, cause) in [
+        (r#""Port":65536"#, "Port"),
+        (r#""Tags":"a""#, "Tags"),
+        (r#""name":"b""#, "more than once"),
+        (r#""Weights":{"Passing":0}"#, "Passing"),
+        (r#""Connect":{"SidecarService":{}}"#, "Connect"),
+        (r#""Check":{"TTL":"10"}"#, "TTL"),
+        (r#""Check":{"TTL":"-1s"}"#, "TTL"),
+        (r#""Check":{"TTL":"1s","Status":"ok"}"#, "Status"),
+        (r#""Check":{"Args":["true"],"Interval":"1s"}"#, "Args"),
+        ("", "not a JSON object"),
+    ] {
+        let error = agent_service(format!(r#"{{"Name":"a",{fields}}}"#).as_bytes(), &remote()).unwrap_err();
+        assert!(error.status == 400 && error.text.contains(cause), "{fields}: {error:?}");
+    }
+}
+
+#[test]
+fn corrupt_registrations_do_not_panic() {
+    let valid = FULL.as_bytes();
+    for position in 0..valid.len() {
+        for replacement in ["", "0", "-", "\"", ":", "/", "é", "99999999999999999999"] {
+            fuzzing::request(&[&valid[..position], replacement.as_bytes(), &valid[position + 1..]].concat());
+        }
+    }
+}
+
+#[test]
+fn localhost_in_a_check_means_the_callers_machine() {
+    for (caller, target, expected) in [
+        (remote(), "http://LocalHost/a:b", "http://192.0.2.1/a:b"),
+        (remote(), "https://[::1]?q", "https://192.0.2.1?q"),
+        (remote(), ":80", "192.0.2.1:80"),
+        (remote(), "http://localhost.example:80", "http://localhost.example:80"),
+        (remote(), "", ""),
+        (caller("2001:db8::1", IdScope::Address), "127.0.0.1:80", "[2001:db8::1]:80"),
+        (caller("::1", IdScope::Address), "localhost:80", "member.example:80"),
+        (caller("192.0.2.1", IdScope::Cluster), "localhost:80", "instance.example:80"),
+    ] {
+        let mut target = target.to_owned();
+        caller.resolve_localhost(&mut target, "instance.example");
+        assert_eq!(target, expected);
+    }
+}
+
+#[test]
+fn parameters_are_parsed_or_rejected_by_name() {
+    let params = Params::parse("passing&tag=a+b&tag=c%2C&wait=1h&index=7&dc=DC1&filter=&near=_agent", "dc1").unwrap();
+    assert_eq!((params.filter.passing, params.wait.as_secs(), params.index), (true, 600, 7));
+    assert_eq!(params.filter.tags, ["a b", "c,"]);
+    for query in ["index=-1", "wait=5", "passing=yes", "filter=a", "dc=dc2", "ns=team", "consistent=&stale"] {
+        let error = Params::parse(query, "dc1").err().unwrap();
+        assert!(error.text.contains(query.split('=').next().unwrap()), "{query}: {error:?}");
+    }
+}
+
+#[test]
+fn every_route_is_reachable_and_documented() {
+    let manual = include_str!("../../../docs/discovery/consul.md");
+    for (pattern, expected) in route::ROUTES {
+        let (encoded, argument) = if pattern.ends_with('/') { ("a%20b/c+", "a b/c+") } else { ("", "") };
+        let path = format!("/v1/{pattern}{encoded}");
+        let found = route::find(&Method::GET, &path).or_else(|_| route::find(&Method::PUT, &path)).unwrap();
+        assert_eq!((found.route, &*found.argument), (*expected, argument));
+        assert!(manual.contains(&format!("`{pattern}")), "{pattern} is not documented");
+    }
+}
+
+fn snapshot(body: &str) -> Arc<Service> {
+    let instance = Instance::try_from(agent_service(body.as_bytes(), &remote()).unwrap()).unwrap();
+    Catalog::from_instances(1, [instance]).service("web").unwrap()
+}
+
+#[test]
+fn watchers_share_one_reply_and_one_charge_until_the_service_changes() {
+    let memory = Budget::unlimited();
+    let (cache, service) = (ReplyCache::new(memory.clone()), snapshot(FULL));
+    let get = |service: &Arc<Service>| cache.get(service, ServiceView::Health, &Filter::default(), "dc1").unwrap();
+    let replies = [get(&service), get(&service)];
+    assert_eq!((replies[0].as_ptr(), memory.used()), (replies[1].as_ptr(), replies[0].len()));
+    assert_ne!(get(&snapshot(r#"{"Name":"web"}"#)), replies[0]);
+    drop(replies);
+    assert_eq!(memory.used(), 0);
+}
+
+#[test]
+fn a_reply_beyond_the_memory_budget_is_an_error_and_is_not_cached() {
+    let memory = Budget::new(1 << 20, 1 << 20, 1 << 16);
+    let (cache, service) = (ReplyCache::new(memory.clone()), snapshot(FULL));
+    let get = || cache.get(&service, ServiceView::Health, &Filter::default(), "dc1");
+    let held = memory.force(Pool::Replies, 1 << 16);
+    assert!(get().unwrap_err().text.contains("--max-reply-bytes"));
+    drop(held);
+    assert!(get().unwrap().ends_with(b"}]"));
+}

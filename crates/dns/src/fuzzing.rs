@@ -1,0 +1,62 @@
+//! The fuzz target for queries, and the example zone that it shares with the unit tests.
+
+use std::{net::Ipv4Addr, sync::LazyLock};
+
+use conclave_proto::conclave::v1 as pb;
+use conclave_registry::{Catalog, Instance};
+use hickory_proto::op::{Message, ResponseCode};
+
+use crate::{
+    Options, Transport,
+    message::{self, MAX_UDP_BYTES},
+    zone::{View, Zone},
+};
+
+static CATALOG: LazyLock<Catalog> = LazyLock::new(|| {
+    let at = |service: &str, host: &str| pb::ServiceInstance {
+        service: service.to_owned(),
+        host: host.to_owned(),
+        port: 80,
+        ..Default::default()
+    };
+    let critical = vec![pb::InstanceCheck { ttl_ms: 10_000, ..Default::default() }];
+    let mut instances = vec![
+        pb::ServiceInstance {
+            tags: vec!["Blue".into(), "v1.2".into()],
+            weight: Some(70_000),
+            ..at("web", "192.0.2.1")
+        },
+        pb::ServiceInstance { port: 81, ..at("web", "192.0.2.1") },
+        pb::ServiceInstance { weight: Some(0), ..at("web", "192.0.2.2") },
+        pb::ServiceInstance { checks: critical.clone(), ..at("web", "192.0.2.3") },
+        at("web", "2001:db8::1"),
+        at("web", "web.example"),
+        pb::ServiceInstance { checks: critical, ..at("down", "192.0.2.4") },
+        at("Api.v1", "192.0.2.5"),
+        at("named", "db.example"),
+        at("secret.v2", "192.0.2.6"),
+    ];
+    for (service, count) in [("ten", 10), ("huge", 3000)] {
+        instances.extend((0..count).map(|n| at(service, &Ipv4Addr::from_bits(0x0a00_0001 + n).to_string())));
+    }
+    Catalog::from_instances(7, instances.into_iter().map(|one| Instance::try_from(one).expect("a valid instance")))
+});
+
+/// Responds from the example zone, in which the service `secret.v2` is not readable.
+pub(crate) fn respond(request: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    let domain = "conclave".parse().expect("a valid domain");
+    let zone =
+        Zone::new(Options { domain, datacenter: "dc1".into(), ttl_seconds: 5, max_addresses: 8, allowed: vec![] });
+    let view = View { catalog: &CATALOG, may_read: &|name| name != "secret.v2", server: Ipv4Addr::LOCALHOST.into() };
+    Some(message::respond(request, transport, |query, capacity| zone.answer(&view, query, capacity))?.bytes)
+}
+
+/// Every response is valid, fits a datagram, matches its request, and would not be answered in turn.
+pub fn query(request: &[u8]) {
+    let Some(response) = respond(request, Transport::Udp) else { return };
+    let message = Message::from_vec(&response).expect("a valid response");
+    assert_ne!(message.metadata.response_code, ResponseCode::ServFail);
+    assert!(response.len() <= usize::from(MAX_UDP_BYTES));
+    assert_eq!(response[..2], request[..2]);
+    assert_eq!(respond(&response, Transport::Udp), None);
+}

@@ -1,0 +1,117 @@
+//! The layout of names in the zone.
+
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    str::FromStr,
+};
+
+use hickory_proto::rr::Name;
+
+/// Leaves space in a 255-byte name for the labels that the zone adds.
+const MAX_DOMAIN_BYTES: usize = 128;
+
+/// Returns whether `text` is 1 to 63 letters, digits, hyphens and underscores.
+#[must_use]
+pub fn is_label(text: &str) -> bool {
+    (1..=63).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+}
+
+/// Parses a host name as an absolute DNS name.
+pub(crate) fn absolute(text: &str) -> Option<Name> {
+    let labels = text.strip_suffix('.').unwrap_or(text).split('.');
+    labels.clone().all(is_label).then(|| Name::from_labels(labels.map(str::as_bytes)).ok()).flatten()
+}
+
+/// The name of the zone.
+#[derive(Clone, Debug)]
+pub struct Domain(Name);
+
+impl FromStr for Domain {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let name = absolute(text).filter(|_| text.len() <= MAX_DOMAIN_BYTES);
+        name.map(Self).ok_or_else(|| format!("{text:?} is not a domain name of at most {MAX_DOMAIN_BYTES} characters"))
+    }
+}
+
+/// The meaning of a name in the zone. Text is in lowercase.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Subject {
+    Apex,
+    /// `ns`.
+    NameServer,
+    /// `HEX.addr`.
+    Address(IpAddr),
+    /// The `[TAG.]NAME` of `[TAG.]NAME.service`. Both parts may contain dots, so only the catalog can separate them.
+    Service(String),
+    /// `_NAME._TAG.service` (RFC 2782).
+    Underscored {
+        service: String,
+        tag: Option<String>,
+    },
+    /// A name without records that may have names below it.
+    Intermediate,
+    Unknown,
+}
+
+impl Domain {
+    /// Returns the name with these labels below the apex.
+    pub(crate) fn child(&self, labels: &[&str]) -> Name {
+        let labels = labels.iter().map(|label| label.as_bytes()).chain(self.0.iter());
+        Name::from_labels(labels).expect("the domain leaves space for the zone's own labels")
+    }
+
+    /// Returns the name that resolves to `address`. An SRV target must be a name.
+    pub(crate) fn address_name(&self, address: IpAddr) -> Name {
+        let hex = match address {
+            IpAddr::V4(address) => format!("{:08x}", address.to_bits()),
+            IpAddr::V6(address) => format!("{:032x}", address.to_bits()),
+        };
+        self.child(&[&hex, "addr"])
+    }
+
+    /// Interprets a name. Returns `None` if it is outside the zone.
+    pub(crate) fn subject(&self, name: &Name, datacenter: &str) -> Option<Subject> {
+        if !self.0.zone_of(name) {
+            return None;
+        }
+        let relative = name.iter().take(name.iter().len() - self.0.iter().len());
+        let labels: Vec<_> = relative.map(|label| String::from_utf8_lossy(label).to_ascii_lowercase()).collect();
+        let labels: Vec<_> = labels.iter().map(String::as_str).collect();
+        Some(match labels.as_slice() {
+            [] => Subject::Apex,
+            ["ns"] => Subject::NameServer,
+            [rest @ .., last] if last.eq_ignore_ascii_case(datacenter) => in_datacenter(rest),
+            labels => in_datacenter(labels),
+        })
+    }
+}
+
+fn in_datacenter(labels: &[&str]) -> Subject {
+    match labels {
+        [] | ["service" | "addr"] => Subject::Intermediate,
+        [hex, "addr"] => decode_address(hex).map_or(Subject::Unknown, Subject::Address),
+        // As in Consul, `service` is optional in the underscored form.
+        [name @ .., tag, "service"] | [name @ .., tag] if tag.starts_with('_') => {
+            match name.join(".").strip_prefix('_') {
+                Some(service) => Subject::Underscored {
+                    service: service.to_owned(),
+                    tag: (*tag != "_tcp").then(|| tag[1..].to_owned()),
+                },
+                None => Subject::Intermediate,
+            }
+        }
+        [name @ .., "service"] => Subject::Service(name.join(".")),
+        _ => Subject::Unknown,
+    }
+}
+
+fn decode_address(hex: &str) -> Option<IpAddr> {
+    let bits = u128::from_str_radix(hex, 16).ok().filter(|_| !hex.starts_with('+'))?;
+    match hex.len() {
+        8 => Some(Ipv4Addr::from_bits(bits.try_into().ok()?).into()),
+        32 => Some(Ipv6Addr::from_bits(bits).into()),
+        _ => None,
+    }
+}

@@ -1,0 +1,102 @@
+//! Selects the instances that an answer names.
+
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
+
+use conclave_registry::{Host, Instance, Service};
+use hickory_proto::rr::Name;
+use rand::{Rng, RngExt};
+
+use crate::name::absolute;
+
+/// Distinct values with positive weights. A record set must not contain duplicates (RFC 2181, section 5).
+pub(crate) struct Weighted<T>(Box<[(T, u32)]>);
+
+impl<T: Ord> FromIterator<(T, u32)> for Weighted<T> {
+    fn from_iter<I: IntoIterator<Item = (T, u32)>>(values: I) -> Self {
+        let mut sums = BTreeMap::<T, u32>::new();
+        for (value, weight) in values.into_iter().filter(|(_, weight)| *weight > 0) {
+            let sum = sums.entry(value).or_default();
+            *sum = sum.saturating_add(weight);
+        }
+        Self(sums.into_iter().collect())
+    }
+}
+
+impl<T> Weighted<T> {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Draws up to `count` values without replacement, in the order drawn, because most clients use only the first.
+    pub(crate) fn sample(&self, count: usize, random: &mut impl Rng) -> Vec<&(T, u32)> {
+        // Among exponential variables, each is the smallest with a probability proportional to its rate.
+        let mut drawn: Vec<_> =
+            self.0.iter().map(|entry| (-random.random::<f32>().ln() / entry.1 as f32, entry)).collect();
+        if count < drawn.len() {
+            drawn.select_nth_unstable_by(count, |a, b| a.0.total_cmp(&b.0));
+            drawn.truncate(count);
+        }
+        drawn.sort_unstable_by(|a, b| a.0.total_cmp(&b.0));
+        drawn.into_iter().map(|(_, entry)| entry).collect()
+    }
+}
+
+/// The hosts of a service, for A, AAAA and CNAME records.
+pub(crate) struct Hosts {
+    pub(crate) ipv4: Weighted<IpAddr>,
+    pub(crate) ipv6: Weighted<IpAddr>,
+    pub(crate) names: Weighted<Name>,
+}
+
+/// The host of an SRV record.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Target {
+    Address(IpAddr),
+    Name(Box<Name>),
+}
+
+impl Target {
+    fn of(instance: &Instance) -> Option<Self> {
+        match &instance.host {
+            Host::Ip(address) => Some(Self::Address(address.to_canonical())),
+            Host::Name(name) => absolute(name).map(|name| Self::Name(name.into())),
+        }
+    }
+}
+
+/// The instances of a service that receive traffic and have the tag, if there is one.
+pub(crate) struct Selection<'a> {
+    pub(crate) service: Arc<Service>,
+    pub(crate) tag: Option<&'a str>,
+}
+
+impl Selection<'_> {
+    pub(crate) fn hosts(&self) -> Arc<Hosts> {
+        let addresses = |family: fn(&IpAddr) -> bool| {
+            self.weighted(|instance| Some(instance.host.ip()?.to_canonical()).filter(family))
+        };
+        self.cached(|| Hosts {
+            ipv4: addresses(IpAddr::is_ipv4),
+            ipv6: addresses(IpAddr::is_ipv6),
+            names: self.weighted(|instance| match &instance.host {
+                Host::Name(name) => absolute(name),
+                Host::Ip(_) => None,
+            }),
+        })
+    }
+
+    pub(crate) fn endpoints(&self) -> Arc<Weighted<(Target, u16)>> {
+        self.cached(|| self.weighted(|instance| Some((Target::of(instance)?, instance.port))))
+    }
+
+    fn cached<T: Send + Sync + 'static>(&self, build: impl FnOnce() -> T) -> Arc<T> {
+        // Tags are in lowercase here, so none equals this key.
+        self.service.cached(self.tag.unwrap_or("ALL").as_bytes(), |_| build())
+    }
+
+    fn weighted<T: Ord>(&self, value: impl Fn(&Instance) -> Option<T>) -> Weighted<T> {
+        let tagged =
+            self.service.instances().iter().filter(|instance| self.tag.is_none_or(|tag| instance.has_tag(tag)));
+        tagged.filter_map(|instance| Some((value(instance)?, instance.effective_weight()))).collect()
+    }
+}

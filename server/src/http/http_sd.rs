@@ -1,0 +1,156 @@
+//! `/sd/prometheus`: the registry's instances in the format of Prometheus' HTTP service discovery.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use bytes::Bytes;
+use conclave_api::{Credentials, RegistryAccess, Status};
+use conclave_node::metrics::{Kind, Text};
+use conclave_registry::{Health, Instance, Service};
+use conclave_state::{
+    error::Code,
+    memory::{Backlog, attach},
+};
+use http::{HeaderValue, Response, StatusCode, header, request::Parts};
+use serde::{Serialize, Serializer};
+
+use super::{plain, reply};
+use crate::gateway::http_status;
+
+#[derive(Debug, Default)]
+pub struct Metrics {
+    succeeded: AtomicU64,
+    failed: AtomicU64,
+}
+
+impl Metrics {
+    pub(super) fn write(&self, text: &mut Text) {
+        text.family("conclave_http_sd_requests_total", Kind::Counter, "Requests for Prometheus targets, by result.");
+        text.sample(&[("result", "ok")], self.succeeded.load(Relaxed));
+        text.sample(&[("result", "error")], self.failed.load(Relaxed));
+    }
+}
+
+/// The endpoint of one runtime.
+pub(super) struct HttpSd {
+    pub(super) access: RegistryAccess,
+    pub(super) metrics: Arc<Metrics>,
+}
+
+impl HttpSd {
+    pub(super) async fn call(&self, parts: &Parts) -> Response<Bytes> {
+        match self.targets(parts).await {
+            Ok(body) => {
+                self.metrics.succeeded.fetch_add(1, Relaxed);
+                let pending = parts.extensions.get::<Backlog>().map(|backlog| backlog.add(body.len()));
+                reply(StatusCode::OK, "application/json", attach(body, pending))
+            }
+            Err(status) => {
+                self.metrics.failed.fetch_add(1, Relaxed);
+                let mut response = plain(http_status(status.code), format!("{}\n", status.text));
+                if status.code == Code::Unauthenticated {
+                    let challenge = HeaderValue::from_static("Basic realm=\"conclave\"");
+                    response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
+                }
+                response
+            }
+        }
+    }
+
+    async fn targets(&self, parts: &Parts) -> Result<Bytes, Status> {
+        let principal = self.access.authenticate(&Credentials::from_request(parts)).await?;
+        let filter = Filter::parse(parts.uri.query().unwrap_or_default())?;
+        if let Some(name) = filter.services.iter().find(|name| !principal.may_read(name)) {
+            let text = format!("conclave: listing this service needs read permission on the key prefix \"{name}/\"");
+            return Err(Status::with(Code::PermissionDenied, text));
+        }
+        let catalog = self.access.catalog()?;
+        let services = if filter.services.is_empty() {
+            catalog.services().into_iter().filter(|service| principal.may_read(service.name())).collect()
+        } else {
+            filter.services.iter().filter_map(|name| catalog.service(name)).collect()
+        };
+        let groups = Groups { services, filter };
+        self.access.json_reply(move |out| out.encode(&groups)).await
+    }
+}
+
+#[derive(Default)]
+struct Filter {
+    services: BTreeSet<String>,
+    tags: BTreeSet<String>,
+    passing: bool,
+}
+
+impl Filter {
+    /// Rejects unknown parameters, because ignoring a misspelt one would list every instance.
+    fn parse(query: &str) -> Result<Self, Status> {
+        let mut filter = Self::default();
+        for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+            let invalid = || {
+                let text =
+                    format!("conclave: invalid parameter {name}={value}; use service=NAME, tag=TAG or passing=true");
+                Status::with(Code::InvalidArgument, text)
+            };
+            let given = (!value.is_empty()).then(|| value.to_string());
+            match &*name {
+                "service" => filter.services.extend(given),
+                "tag" => filter.tags.extend(given),
+                "passing" => {
+                    filter.passing = given.is_none() || conclave_net::value::boolean(&value).ok_or_else(invalid)?
+                }
+                _ => return Err(invalid()),
+            }
+        }
+        Ok(filter)
+    }
+
+    fn matches(&self, instance: &Instance) -> bool {
+        (!self.passing || instance.health() == Health::Passing) && self.tags.iter().all(|tag| instance.has_tag(tag))
+    }
+}
+
+/// Serializes one target group for each matching instance.
+struct Groups {
+    services: Vec<Arc<Service>>,
+    filter: Filter,
+}
+
+impl Serialize for Groups {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let instances = self.services.iter().flat_map(|service| service.instances()).map(Arc::as_ref);
+        serializer.collect_seq(instances.filter(|instance| self.filter.matches(instance)).map(Group::of))
+    }
+}
+
+#[derive(Serialize)]
+struct Group {
+    targets: [String; 1],
+    labels: BTreeMap<String, String>,
+}
+
+impl Group {
+    fn of(instance: &Instance) -> Self {
+        let (address, tags) = (instance.address(), format!(",{},", instance.tags.join(",")));
+        let own: [(&str, &str); 6] = [
+            ("service", &instance.service),
+            ("id", &instance.id),
+            ("node", &instance.node),
+            ("zone", &instance.zone),
+            ("health", instance.health().as_str()),
+            ("tags", &tags),
+        ];
+        let mut labels = BTreeMap::from(own.map(|(name, value)| (format!("__meta_conclave_{name}"), value.to_owned())));
+        for (key, value) in &instance.meta {
+            // One invalid label name makes Prometheus reject the whole list.
+            let name = key.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
+            labels.insert(format!("__meta_conclave_meta_{name}"), value.to_string());
+        }
+        Self { targets: [address.strip_suffix(":0").unwrap_or(&address).to_owned()], labels }
+    }
+}

@@ -1,0 +1,137 @@
+//! The UDP and TCP sockets of `--listen-dns`.
+
+use std::{
+    io::{self, IoSliceMut},
+    net,
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
+
+use conclave_dns::{Arrival, Responder, Transport};
+use conclave_net::{connection_limits::ConnectionLimits, url::Url};
+use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
+use socket2::{Domain, Socket, Type};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, Interest},
+    net::{TcpListener, TcpStream, UdpSocket},
+    task::spawn_local,
+    time::{sleep, timeout},
+};
+
+use super::{
+    listen::{ACCEPT_BACKOFF, address_key},
+    socket::bind_network,
+};
+
+/// Datagrams read per system call.
+const BATCH: usize = 16;
+
+/// Bytes kept of each request. Real queries are far smaller, and one that is cut off gets FORMERR.
+const MAX_REQUEST_BYTES: usize = 4096;
+
+/// Holds a burst of a few thousand queries. The kernel caps it at `net.core.rmem_max`.
+const RECEIVE_BUFFER_BYTES: usize = 2 << 20;
+
+/// How long a TCP client may take to send its next query and read the response.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Both sockets of one address.
+pub(super) struct DnsSockets {
+    tcp: net::TcpListener,
+    udp: net::UdpSocket,
+    /// Reports each datagram's destination. On a wildcard socket the response must come from that address, or the client
+    /// discards it.
+    udp_state: UdpSocketState,
+}
+
+impl DnsSockets {
+    pub(super) fn bind(url: &Url, reuse_port: bool) -> Result<Self, String> {
+        let tcp = bind_network(url, "listen-dns", reuse_port).map_err(|error| error.replace("http://", ""))?;
+        let with_udp = || -> io::Result<Self> {
+            let address = tcp.local_addr()?;
+            let udp = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+            if address.is_ipv6() {
+                udp.set_only_v6(false)?;
+            }
+            udp.set_reuse_port(reuse_port)?;
+            udp.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+            udp.bind(&address.into())?;
+            tracing::info!(%address, "listening for DNS queries");
+            Ok(Self { tcp, udp_state: UdpSocketState::new((&udp).into())?, udp: udp.into() })
+        };
+        with_udp().map_err(|error| format!("cannot listen on UDP port {} (--listen-dns): {error}", url.port))
+    }
+
+    /// Serves on this thread's `LocalSet` until that is dropped.
+    pub(super) fn serve(self, responder: &Rc<Responder>, limits: &Arc<ConnectionLimits>) -> io::Result<()> {
+        spawn_local(serve_udp(UdpSocket::from_std(self.udp)?, self.udp_state, Rc::clone(responder)));
+        spawn_local(serve_tcp(TcpListener::from_std(self.tcp)?, Rc::clone(responder), Arc::clone(limits)));
+        Ok(())
+    }
+}
+
+async fn serve_udp(socket: UdpSocket, state: UdpSocketState, responder: Rc<Responder>) {
+    let (mut storage, mut received) = (vec![0; BATCH * MAX_REQUEST_BYTES], [RecvMeta::default(); BATCH]);
+    let mut buffers: Vec<_> = storage.chunks_mut(MAX_REQUEST_BYTES).map(IoSliceMut::new).collect();
+    loop {
+        let read = || state.recv((&socket).into(), &mut buffers, &mut received);
+        let count = match socket.async_io(Interest::READABLE, read).await {
+            Ok(count) => count,
+            Err(error) => {
+                tracing::warn!(%error, "cannot receive DNS queries");
+                sleep(ACCEPT_BACKOFF).await;
+                continue;
+            }
+        };
+        for (buffer, meta) in buffers.iter().zip(&received[..count]) {
+            let destination = meta.dst_ip.unwrap_or(net::Ipv4Addr::UNSPECIFIED.into());
+            let arrival = Arrival { transport: Transport::Udp, source: meta.addr.ip(), destination };
+            // The kernel may join datagrams of equal size from one sender.
+            for request in buffer[..meta.len].chunks(meta.stride.max(1)) {
+                let Some(contents) = &responder.respond(request, arrival) else { continue };
+                let response =
+                    Transmit { destination: meta.addr, src_ip: meta.dst_ip, contents, ecn: None, segment_size: None };
+                // The client retries if its response is lost.
+                let _ = state.try_send((&socket).into(), &response);
+            }
+        }
+    }
+}
+
+async fn serve_tcp(listener: TcpListener, responder: Rc<Responder>, limits: Arc<ConnectionLimits>) {
+    loop {
+        let Ok((mut stream, from)) = listener.accept().await else {
+            sleep(ACCEPT_BACKOFF).await;
+            continue;
+        };
+        if responder.allows(from.ip())
+            && let Ok(slot) = limits.take(Some(address_key(from.ip())))
+            && let Ok(local) = stream.local_addr()
+        {
+            let arrival = Arrival { transport: Transport::Tcp, source: from.ip(), destination: local.ip() };
+            let responder = Rc::clone(&responder);
+            spawn_local(async move {
+                let _slot = slot;
+                while let Ok(Ok(())) = timeout(EXCHANGE_TIMEOUT, exchange(&mut stream, &responder, arrival)).await {
+                    // One connection's pipelined queries must not delay other clients.
+                    tokio::task::yield_now().await;
+                }
+            });
+        }
+    }
+}
+
+/// Answers one query. Over TCP, each message follows its 16-bit length.
+async fn exchange(stream: &mut TcpStream, responder: &Responder, arrival: Arrival) -> io::Result<()> {
+    let length = usize::from(stream.read_u16().await?);
+    let mut request = vec![0; length.min(MAX_REQUEST_BYTES)];
+    stream.read_exact(&mut request).await?;
+    if length > request.len() {
+        tokio::io::copy(&mut stream.take((length - request.len()) as u64), &mut tokio::io::sink()).await?;
+    }
+    let mut response = responder.respond(&request, arrival).ok_or(io::ErrorKind::InvalidData)?;
+    let length = u16::try_from(response.len()).map_err(io::Error::other)?;
+    response.splice(..0, length.to_be_bytes());
+    stream.write_all(&response).await
+}
