@@ -16,5 +16,7 @@ One member serves clients on http://127.0.0.1:2379, data in $data; Ctrl-C stops 
     $etcdctl put greeting hello
     $etcdctl get --prefix greet
 
+Web console: http://127.0.0.1:2379/ui/
+
 TEXT
 exec "$conclave" --data-dir="$data" --log-format=console "$@"

@@ -2,6 +2,7 @@
 //! interface.
 
 pub mod config;
+pub mod console;
 pub mod discovery;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;

@@ -306,7 +306,7 @@ impl Server {
 
     /// Serves until a shutdown signal arrives.
     fn run(self) -> Result<(), Failure> {
-        let services = Services::new(&self.config, self.memory, self.signals.clone(), self.certificates)?;
+        let services = Services::new(&self.config, self.memory, self.signals.clone(), self.certificates, &self.dialer)?;
         let mut threads = Threads::new(&self.node, settings(&self.config), self.signals.stopping.clone());
         let clients = threads.start("api", services.for_clients())?;
         // Probes and peer HTTP requests get their own threads, so that client load cannot starve them.

@@ -28,6 +28,7 @@
 
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
+mod inspect;
 mod pipeline;
 mod policy;
 mod registry_access;
@@ -50,6 +51,10 @@ use tokio::sync::{Semaphore, watch::Receiver};
 
 use self::traces::Traces;
 
+pub use inspect::{
+    Inspector,
+    members::{MemberProbe, Probed},
+};
 pub use pipeline::call::{Call, admit, is_grpc, is_watch, within};
 pub use pipeline::codec::{decode, decode_streamed, no_decompressor};
 pub use pipeline::method::{Method, Shape};
@@ -66,6 +71,7 @@ pub use policy::stall::stalled;
 pub use policy::user_rates::UserRateLimiter;
 pub use registry_access::{Credentials, JsonReply, Principal, RegistryAccess};
 pub use services::health::Busy;
+pub use services::maintenance::member_status;
 pub use wait_queue::acquire::waiter_permits;
 pub use wait_queue::registry::Followers;
 
@@ -123,6 +129,7 @@ pub struct Api {
     calls: Arc<Calls>,
     signals: Signals,
     busy: Busy,
+    inspector: Arc<Inspector>,
     /// Limits the number of lock and election waiters.
     waiter_permits: Arc<Semaphore>,
     wait_queues: wait_queue::registry::WaitQueues,
@@ -149,6 +156,7 @@ pub struct Common {
     pub traces: Option<Arc<Traces>>,
     pub signals: Signals,
     pub busy: Busy,
+    pub inspector: Arc<Inspector>,
     /// The waiter limit, created by [`waiter_permits`].
     pub waiter_permits: Arc<Semaphore>,
     pub followers: Arc<Followers>,
@@ -179,6 +187,7 @@ impl Api {
             calls,
             signals: common.signals,
             busy: common.busy,
+            inspector: common.inspector,
             waiter_permits: common.waiter_permits,
             wait_queues: wait_queue::registry::WaitQueues::default(),
             followers: common.followers,
@@ -189,7 +198,7 @@ impl Api {
 
     /// Returns whether requests need an [`Origin`] extension.
     pub fn wants_origin(&self) -> bool {
-        self.audit.is_some() || self.traces.is_some()
+        self.audit.is_some() || self.traces.is_some() || self.inspector.activity.is_counting()
     }
 
     /// The memory budget of all clients.

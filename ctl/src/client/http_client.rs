@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use chrono::DateTime;
 use conclave_client::{Address, Encryption, Endpoint};
+use conclave_diagnosis::Validity;
 use reqwest::tls::TlsInfo;
 use rustls::ClientConfig;
 use x509_parser::{certificate::X509Certificate, prelude::FromDer};
@@ -20,13 +21,6 @@ pub(crate) struct HttpResponse {
     /// Lower and upper bounds on how far the server's clock is ahead, in seconds.
     pub(crate) clock_offset: Option<(f64, f64)>,
     pub(crate) certificate: Option<Validity>,
-}
-
-/// A certificate's validity period, in Unix seconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Validity {
-    pub(crate) not_before: i64,
-    pub(crate) not_after: i64,
 }
 
 /// An HTTP client for one port, with connection reuse.

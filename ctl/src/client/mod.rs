@@ -33,7 +33,7 @@ use tonic::{metadata::AsciiMetadataValue, transport::Channel};
 pub(crate) use call::{Deadline, Fault, Repeat, status_text};
 pub(crate) use conclave_client::Endpoint;
 use conclave_client::TransportOptions;
-pub(crate) use http_client::{HttpClient, METRICS, Validity};
+pub(crate) use http_client::{HttpClient, METRICS};
 pub(crate) use password::prompt as prompt_password;
 
 use crate::{

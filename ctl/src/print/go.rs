@@ -1,39 +1,8 @@
 //! Formats values like Go's `fmt`, `strconv` and `time`.
 
-use std::{fmt::Write, time::Duration};
+use std::time::Duration;
 
-/// `%q` of bytes.
-pub(crate) fn quote(bytes: &[u8]) -> String {
-    let mut out = String::from("\"");
-    for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '"' => out.push_str("\\\""),
-                '\\' => out.push_str("\\\\"),
-                '\u{7}' => out.push_str("\\a"),
-                '\u{8}' => out.push_str("\\b"),
-                '\u{c}' => out.push_str("\\f"),
-                '\n' => out.push_str("\\n"),
-                '\r' => out.push_str("\\r"),
-                '\t' => out.push_str("\\t"),
-                '\u{b}' => out.push_str("\\v"),
-                c if printable(c) => out.push(c),
-                c if u32::from(c) < 0x80 => {
-                    write!(out, "\\x{:02x}", u32::from(c)).expect("writing to a String cannot fail")
-                }
-                c if u32::from(c) < 0x1_0000 => {
-                    write!(out, "\\u{:04x}", u32::from(c)).expect("writing to a String cannot fail")
-                }
-                c => write!(out, "\\U{:08x}", u32::from(c)).expect("writing to a String cannot fail"),
-            }
-        }
-        for byte in chunk.invalid() {
-            write!(out, "\\x{byte:02x}").expect("writing to a String cannot fail");
-        }
-    }
-    out.push('"');
-    out
-}
+use conclave_diagnosis::text::quote;
 
 /// Formats a key or value inline, quoting it if it is empty or needs escapes.
 pub(crate) fn display(bytes: &[u8], hex: bool) -> String {
@@ -43,39 +12,6 @@ pub(crate) fn display(bytes: &[u8], hex: bool) -> String {
     let quoted = quote(bytes);
     let plain = &quoted[1..quoted.len() - 1];
     if !bytes.is_empty() && plain.as_bytes() == bytes { plain.to_owned() } else { quoted }
-}
-
-/// Text within a line of our own output, with every character escaped that could end the line or control a terminal.
-pub(crate) fn escaped(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
-        if printable(c) || matches!(c, '"' | '\\') {
-            out.push(c);
-        } else {
-            out.push_str(quote(c.encode_utf8(&mut [0; 4]).as_bytes()).trim_matches('"'));
-        }
-    }
-    out
-}
-
-/// The same for one line of JSON, which stays valid and keeps its meaning.
-pub(crate) fn escaped_json(json: &str) -> String {
-    let mut out = String::with_capacity(json.len());
-    for c in json.chars() {
-        if printable(c) || matches!(c, '"' | '\\') {
-            out.push(c);
-        } else {
-            out.extend(c.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")));
-        }
-    }
-    out
-}
-
-/// Go's `unicode.IsPrint`. Rust's `escape_debug` agrees, except on a string's first character.
-fn printable(c: char) -> bool {
-    let mut text = String::from("a");
-    text.push(c);
-    text.escape_debug().count() == 2 || c == '\''
 }
 
 /// `%v` of a duration.
@@ -112,16 +48,4 @@ pub(crate) fn duration(duration: Duration) -> String {
             }
         }
     }
-}
-
-/// Sizes in powers of a thousand, with one decimal below ten.
-pub(crate) fn humanize(bytes: u64) -> String {
-    const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
-    if bytes < 10 {
-        return format!("{bytes} B");
-    }
-    let exponent = ((bytes as f64).ln() / 1000f64.ln()).floor();
-    let unit = UNITS[(exponent as usize).min(UNITS.len() - 1)];
-    let value = (bytes as f64 / 1000f64.powf(exponent) * 10.0 + 0.5).floor() / 10.0;
-    if value < 10.0 { format!("{value:.1} {unit}") } else { format!("{value:.0} {unit}") }
 }

@@ -28,7 +28,8 @@ use std::io::{self, Write};
 use conclave_proto::etcdserverpb as pb;
 use prost::Message;
 
-pub(crate) use go::{display, duration, escaped, escaped_json, humanize, quote};
+pub(crate) use conclave_diagnosis::text::{escaped, escaped_json, humanize, quote};
+pub(crate) use go::{display, duration};
 pub(crate) use paint::{Paint, Palette};
 pub(crate) use progress::Progress;
 pub(crate) use table::draw;

@@ -304,6 +304,8 @@ flags! {
         "api-threads" Number, "0", Works, "Number of threads that serve clients. 0 means one per core.";
         "http2" Choice(&["own", "hyper", "tonic"]), "own", Works,
             "HTTP/2 implementation for clients. hyper (alias: tonic) has no fast path for key-value calls.";
+        "console" Choice(&["", "on", "read-only", "off"]), "", Works,
+            "Serve the web console at /ui/ on the client port. Defaults to on, or off with --enable-grpc-gateway=false.";
         "reader-threads" Number, "2", Works, "Number of threads for long reads.";
         "max-connections" Number, "20000", Works,
             "Maximum number of client connections. Reduced if the open file limit is too low.";

@@ -19,6 +19,7 @@ mod addresses;
 mod audit;
 mod compaction;
 mod completion;
+mod console;
 mod default_host;
 mod discovery;
 mod file;
@@ -64,6 +65,7 @@ use flags::{Flag, Support};
 use gates::Gates;
 use parse::ProvidedValues;
 
+pub use self::console::ConsoleMode;
 pub use audit::AuditConfig;
 pub use compaction::{AutoCompaction, Compaction};
 pub use completion::completion;
@@ -188,6 +190,7 @@ pub struct HttpConfig {
     pub hosts: BTreeSet<String>,
     /// The JSON gateway is served.
     pub gateway: bool,
+    pub console: ConsoleMode,
     /// Serves profiles on the client port.
     pub profiles: bool,
     /// How long calls take is counted for `/metrics`.
@@ -538,6 +541,7 @@ fn http(values: &Values<'_>) -> HttpConfig {
         origins: values.words("cors"),
         hosts: values.words("host-whitelist"),
         gateway: values.boolean("enable-grpc-gateway"),
+        console: ConsoleMode::parse(&values.text("console"), values.boolean("enable-grpc-gateway")),
         profiles: values.boolean("enable-pprof"),
         extensive_metrics: values.text("metrics") == "extensive",
     }

@@ -111,14 +111,21 @@ impl Gateway {
     where
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
     {
-        self.dispatch(parts, body).await.unwrap_or_else(|status| reject(&status, false))
+        self.dispatch(self.routes.find(parts.uri.path()), parts, body)
+            .await
+            .unwrap_or_else(|status| reject(&status, false))
     }
 
-    async fn dispatch<B>(&self, parts: &Parts, body: B) -> Result<Response<Body>, Status>
+    /// Calls a route by its name, whatever the request's path. A client certificate is ignored.
+    pub(crate) async fn call_route(&self, name: &str, parts: &Parts, body: Incoming) -> Response<Body> {
+        self.dispatch(self.routes.get(name), parts, body).await.unwrap_or_else(|status| reject(&status, false))
+    }
+
+    async fn dispatch<B>(&self, route: Option<&Route>, parts: &Parts, body: B) -> Result<Response<Body>, Status>
     where
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
     {
-        let route = self.routes.find(parts.uri.path()).ok_or(Status::new(Code::NotFound, "Not Found"))?;
+        let route = route.ok_or(Status::new(Code::NotFound, "Not Found"))?;
         if parts.method != Method::POST {
             return Err(Status::new(Code::Unimplemented, "Method Not Allowed"));
         }
@@ -213,7 +220,7 @@ fn reply(status: StatusCode, body: Body) -> Response<Body> {
 }
 
 /// A status in JSON, with the HTTP status that goes with it.
-fn reject(status: &Status, streamed: bool) -> Response<Body> {
+pub(crate) fn reject(status: &Status, streamed: bool) -> Response<Body> {
     let mut response = reply(http_status(status.code), Body::full(json::rejection(status, streamed)));
     status.write_limit(response.headers_mut());
     if status.code == Code::Unauthenticated

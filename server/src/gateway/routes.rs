@@ -1,5 +1,7 @@
 //! Maps HTTP paths to methods and their message types.
 
+use std::sync::LazyLock;
+
 use conclave_api::Method;
 use conclave_proto::DESCRIPTORS;
 use http::Uri;
@@ -93,9 +95,14 @@ impl Routes {
     /// Panics only if the built-in descriptors lack a route's method, which the tests rule out.
     #[must_use]
     pub fn load() -> Self {
-        let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build script wrote valid descriptors");
+        Self::of(PATHS)
+    }
+
+    pub(crate) fn of(paths: &[(&'static str, Method)]) -> Self {
+        static POOL: LazyLock<DescriptorPool> =
+            LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("the build script wrote valid descriptors"));
         let route = |(path, method): &(&'static str, Method)| {
-            let service = pool.get_service_by_name(method.service()).expect("every service has a descriptor");
+            let service = POOL.get_service_by_name(method.service()).expect("every service has a descriptor");
             let described = service.methods().find(|described| described.name() == method.name());
             let described = described.expect("every method has a descriptor");
             let uri = format!("/{}/{}", method.service(), method.name());
@@ -107,7 +114,7 @@ impl Routes {
                 response_type: described.output(),
             }
         };
-        Self(PATHS.iter().map(route).collect())
+        Self(paths.iter().map(route).collect())
     }
 
     /// Returns the paths under `/v3/` that call the method with this gRPC path.
@@ -116,7 +123,10 @@ impl Routes {
     }
 
     pub(super) fn find(&self, path: &str) -> Option<&Route> {
-        let path = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
+        self.get(path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?)
+    }
+
+    pub(super) fn get(&self, path: &str) -> Option<&Route> {
         self.0.iter().find(|route| route.path == path)
     }
 

@@ -38,12 +38,11 @@ impl Access {
 
     /// Returns the response for a request whose host name is not allowed.
     #[must_use]
-    pub fn reject_host(&self, Parts { uri, headers, extensions, .. }: &Parts) -> Option<Response<Bytes>> {
-        let host = headers.get(header::HOST).map(|host| String::from_utf8_lossy(host.as_bytes()).into_owned());
-        let host = host.or_else(|| uri.authority().map(ToString::to_string)).unwrap_or_default();
+    pub fn reject_host(&self, parts: &Parts) -> Option<Response<Bytes>> {
+        let host = authority(parts);
         let host = without_port(&host);
         // With TLS, the certificate already restricts the host names.
-        let plain_text = extensions.get::<tls::PresentedCertificate>().is_none();
+        let plain_text = parts.extensions.get::<tls::PresentedCertificate>().is_none();
         if plain_text && !self.hosts.is_empty() && !self.hosts.contains(host) {
             tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
             return Some(plain(StatusCode::MISDIRECTED_REQUEST, unknown_host(host)));
@@ -83,8 +82,14 @@ impl Access {
     }
 }
 
+/// Returns the host and port that a request names.
+pub(crate) fn authority(parts: &Parts) -> String {
+    let host = parts.headers.get(header::HOST).map(|host| String::from_utf8_lossy(host.as_bytes()).into_owned());
+    host.or_else(|| parts.uri.authority().map(ToString::to_string)).unwrap_or_default()
+}
+
 /// Strips the port, if there is one, as Go's `SplitHostPort` does.
-fn without_port(host: &str) -> &str {
+pub(crate) fn without_port(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, _)) if name.starts_with('[') && name.ends_with(']') => &name[1..name.len() - 1],
         Some((name, _)) if !name.contains(':') => name,

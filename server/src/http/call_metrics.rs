@@ -140,7 +140,7 @@ fn requests(text: &mut Text, shared: &Shared) {
     }
 }
 
-fn durations(text: &mut Text, shared: &Shared) {
+pub(super) fn durations(text: &mut Text, shared: &Shared) {
     const OUTCOMES: [(usize, &str); 2] = [(0, "false"), (1, "true")];
     let all = || shared.calls.iter();
     text.family("etcd_server_request_duration_seconds", Kind::Histogram, "Duration of unary calls, by request type.");

@@ -14,7 +14,11 @@ use conclave_state::{
     version::{self, Version},
 };
 
-use super::{Checks, Shared, call_metrics::CallCollector, health::PROBES};
+use super::{
+    Checks, Shared,
+    call_metrics::{self, CallCollector},
+    health::PROBES,
+};
 
 /// Name and help of the gauge that is 1 during recovery from peers, and 0 while serving.
 pub(super) const RECOVERING: (&str, &str) =
@@ -50,6 +54,19 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     shared.front_ends.consul.iter().for_each(|counts| counts.write(&mut text));
     shared.front_ends.http_sd.iter().for_each(|counts| counts.write(&mut text));
     metrics::process(&mut text);
+    text.finish()
+}
+
+/// Renders the part of the metrics that the web console needs from every member.
+pub(super) fn render_summary(handle: &Handle, shared: &Shared) -> String {
+    let mut text = Text::new();
+    member(&mut text, handle);
+    consensus(&mut text, handle);
+    store(&mut text, handle, shared);
+    watchers(&mut text, handle);
+    certificates(&mut text, &shared.certificates);
+    call_metrics::durations(&mut text, shared);
+    contents(&mut text, handle);
     text.finish()
 }
 

@@ -3,7 +3,7 @@
 //!
 //! Bodies, status codes and headers match etcd 3.7, so that existing probes and dashboards work (`tests`, recorded from
 //! a running etcd). They are served on the client port and, except for `/debug/`, on `--listen-metrics-urls`. The peer
-//! port has only `/version`, and `/members/hashkv` for comparing members.
+//! port has only `/version`, `/members/hashkv` for comparing members, and `/members/status` for the web console.
 //!
 //! # Invariants
 //!
@@ -16,6 +16,7 @@ mod access;
 mod call_metrics;
 mod health;
 mod http_sd;
+mod member_status;
 mod metrics;
 mod pages;
 mod profile;
@@ -42,7 +43,8 @@ use conclave_state::{error::Error, mvcc, version};
 use conclave_storage::types::Revision;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 
-pub use self::{access::Access, call_metrics::MethodLabels, recovering::Recovering};
+pub(crate) use self::access::{authority, without_port};
+pub use self::{access::Access, call_metrics::MethodLabels, member_status::StatusProbe, recovering::Recovering};
 
 /// Timeout for a health check's read: etcd's request timeout of 5 s plus two default election timeouts.
 const READ_TIMEOUT: Duration = Duration::from_secs(7);
@@ -61,6 +63,8 @@ pub struct Shared {
     pub access: Access,
     /// Whether `/debug/pprof/` is enabled.
     pub profiles: bool,
+    /// Whether the web console is enabled, and with it `/members/status`.
+    pub console: bool,
     pub health: Checks,
     /// Held while computing a hash for another member.
     pub hashing: tokio::sync::Mutex<()>,
@@ -148,6 +152,7 @@ impl Http {
             pages::Kind::Variables => self.variables(),
             pages::Kind::Health => self.health(query).await,
             pages::Kind::HashKv => self.hash_kv(query).await,
+            pages::Kind::MemberStatus => member_status::serve(&self.handle, &self.shared, query),
             pages::Kind::Profile => profile::profile(path, query).await,
             pages::Kind::Targets => match &self.http_sd {
                 Some(http_sd) => http_sd.call(parts).await,
@@ -225,17 +230,17 @@ impl Http {
     }
 }
 
-fn not_found() -> Response<Bytes> {
+pub(crate) fn not_found() -> Response<Bytes> {
     plain(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
-fn not_allowed() -> Response<Bytes> {
+pub(crate) fn not_allowed() -> Response<Bytes> {
     let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
     response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
     response
 }
 
-fn reply(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
+pub(crate) fn reply(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
@@ -243,7 +248,7 @@ fn reply(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>)
 }
 
 /// Text as Go's `http.Error` sends it.
-fn plain(status: StatusCode, body: impl Into<Bytes>) -> Response<Bytes> {
+pub(crate) fn plain(status: StatusCode, body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = reply(status, "text/plain; charset=utf-8", body);
     response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response

@@ -3,7 +3,7 @@
 //! Routing uses only this table, so no endpoint is exposed by accident. `docs/etcd-compatibility.md` has a row for each
 //! (`tests::every_page_is_documented`).
 
-use super::{EndpointSet, health::Selection, profile};
+use super::{EndpointSet, health::Selection, member_status, profile};
 
 /// An endpoint's access rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +25,7 @@ pub(super) enum Kind {
     Variables,
     HashKv,
     Targets,
+    MemberStatus,
     Profile,
 }
 
@@ -39,7 +40,7 @@ pub(super) struct Page {
 
 const CLIENTS: &[EndpointSet] = &[EndpointSet::Client, EndpointSet::Metrics];
 
-pub(super) const PAGES: [Page; 9] = [
+pub(super) const PAGES: [Page; 10] = [
     page(Kind::Version, "/version", &[EndpointSet::Client, EndpointSet::Metrics, EndpointSet::Peer]),
     page(Kind::Health, "/health", CLIENTS),
     page(Kind::Probe, "/livez", CLIENTS),
@@ -48,6 +49,7 @@ pub(super) const PAGES: [Page; 9] = [
     page(Kind::Variables, "/debug/vars", &[EndpointSet::Client]),
     Page { open: Open::ToUsers, ..page(Kind::Targets, "/sd/prometheus", &[EndpointSet::Client]) },
     page(Kind::HashKv, "/members/hashkv", &[EndpointSet::Peer]),
+    page(Kind::MemberStatus, member_status::PATH, &[EndpointSet::Peer]),
     Page { open: Open::IfEnabled, ..page(Kind::Profile, profile::PREFIX, &[EndpointSet::Client]) },
 ];
 

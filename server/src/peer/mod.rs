@@ -59,6 +59,7 @@ mod stream;
 mod wire;
 
 mod dial;
+mod http_client;
 mod join;
 mod snapshot;
 
@@ -73,6 +74,7 @@ pub(crate) mod fuzzing;
 #[allow(clippy::unwrap_used)]
 mod tests;
 
+pub(crate) use self::http_client::http_get;
 pub use self::{
     convert::{message_in, message_out},
     dial::reach,

@@ -15,7 +15,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use conclave_api::{Api, Origin};
 use conclave_http2::{AnyAuthority, PREFACE};
 use conclave_net::tls;
-use conclave_state::watch::WatcherCount;
+use conclave_state::{memory::Budget, watch::WatcherCount};
 use futures::FutureExt;
 use http::{Method, Request, Response, Version};
 use hyper::{
@@ -37,6 +37,7 @@ use super::{
 };
 use crate::{
     config::Http2,
+    console::{self, Console},
     gateway::{self, Gateway, Upgrade},
     http::{EndpointSet, Http},
     transport::{self, Body, Incoming},
@@ -78,16 +79,24 @@ pub(super) struct Service {
     pub(super) api: Option<Rc<Api>>,
     /// `None` if the gateway is disabled or HTTP is served on another port.
     pub(super) gateway: Option<Gateway>,
+    /// `None` if the console is disabled or HTTP is served on another port.
+    pub(super) console: Option<Console>,
     pub(super) http: Http,
     pub(super) endpoint_set: EndpointSet,
 }
 
 impl Service {
-    /// Returns the connection's remote address, if needed.
-    pub(super) fn origin(&self, wire: &Wire) -> Option<Origin> {
-        // On an HTTP-only port, the services behind the gateway may need it.
-        let wanted = self.api.as_ref().is_none_or(|api| api.wants_origin());
-        wanted.then(|| wire.origin()).flatten()
+    /// Returns the clients' memory budget, if this port serves clients.
+    pub(super) fn memory(&self) -> Option<&Budget> {
+        let of_api = self.api.as_ref().map(|api| api.memory());
+        of_api.or(self.gateway.as_ref().map(Gateway::memory)).or(self.console.as_ref().map(Console::memory))
+    }
+
+    /// Returns whether a request needs the client's address. Adding it allocates, which most gRPC calls can avoid.
+    fn wants_origin(&self, request: &Request<Incoming>) -> bool {
+        self.api.as_ref().is_none_or(|api| api.wants_origin())
+            || conclave_api::is_watch(request)
+            || has_json_api(request.uri().path())
     }
 
     pub(super) async fn call(
@@ -96,7 +105,7 @@ impl Service {
         origin: Option<Origin>,
         in_flight_writes: conclave_api::InFlightWrites,
     ) -> Response<Body> {
-        if let Some(origin) = origin {
+        if let Some(origin) = origin.filter(|_| self.wants_origin(&request)) {
             request.extensions_mut().insert(origin);
         }
         // Box the rare cases to keep the common future small.
@@ -109,19 +118,33 @@ impl Service {
             }
             _ => {
                 request.extensions_mut().insert(in_flight_writes.backlog().clone());
-                Box::pin(self.http.call(self.endpoint_set, request)).await.map(Body::full)
+                Box::pin(self.serve_page(request)).await
             }
         }
+    }
+
+    async fn serve_page(&self, request: Request<Incoming>) -> Response<Body> {
+        let path = request.uri().path();
+        let is_console = console::is_path(path) || (path == "/" && request.method() == Method::GET);
+        let Some(console) = self.console.as_ref().filter(|_| is_console) else {
+            return self.http.call(self.endpoint_set, request).await.map(Body::full);
+        };
+        let (parts, body) = request.into_parts();
+        console.serve(&parts, body).await
     }
 }
 
 /// Returns whether to route the request to gRPC.
 ///
 /// etcd routes all plaintext HTTP/2 to gRPC, but only gRPC requests under TLS. Conclave always serves plain GETs and
-/// gateway paths as HTTP, which is harmless.
+/// the paths of the gateway and the console as HTTP, which is harmless.
 pub(super) fn for_grpc<B>(request: &Request<B>) -> bool {
-    let plain = || request.method() == Method::GET || gateway::is_path(request.uri().path());
+    let plain = || request.method() == Method::GET || has_json_api(request.uri().path());
     request.version() == Version::HTTP_2 && (conclave_api::is_grpc(request.headers()) || !plain())
+}
+
+fn has_json_api(path: &str) -> bool {
+    gateway::is_path(path) || console::is_path(path)
 }
 
 /// An accepted connection.

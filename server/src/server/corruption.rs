@@ -12,7 +12,7 @@ mod fence;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use conclave_net::{tls::Dialer, url::Endpoint};
+use conclave_net::tls::Dialer;
 use conclave_node::{handle::Handle, startup::error::EXIT_IDENTITY};
 use conclave_state::{
     alarm::{Alarm, Kind},
@@ -22,20 +22,15 @@ use conclave_storage::{
     failure::Failure,
     types::{MemberId, Revision},
 };
-use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
-    task::{JoinSet, spawn_blocking},
-};
+use tokio::task::{JoinSet, spawn_blocking};
 
-use crate::{config::Config, peer::connect};
+use crate::{config::Config, peer::http_get};
 use decision::{Decision, Sample, decide};
 
 /// Timeout for a hash request. Hashing ten million keys takes about as long as etcd's 7 s request timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the start-up check (etcd's request timeout). Slower members are skipped.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(7);
-/// Maximum response size. Real responses are far smaller.
-const MAX_RESPONSE_BYTES: u64 = 4_096;
 
 /// Compares this member with the others before it serves clients.
 ///
@@ -177,36 +172,13 @@ async fn fetch_hash(
 ) -> Result<Sample, String> {
     let mut last = "the member has no address".to_owned();
     for url in urls {
-        match get(tls, &url, revision).await.and_then(|response| read(&response, cluster, member, revision)) {
+        let response = http_get(tls, &url, &format!("/members/hashkv?revision={revision}")).await;
+        match response.and_then(|response| read(&String::from_utf8_lossy(&response), cluster, member, revision)) {
             Ok(sample) => return Ok(sample),
             Err(error) => last = format!("{url}: {error}"),
         }
     }
     Err(last)
-}
-
-async fn get(tls: &Dialer, url: &str, revision: Revision) -> Result<String, String> {
-    let endpoint = Endpoint::parse(url)?;
-    let (secure, host) = (endpoint.tls(), endpoint.server_name());
-    let request =
-        format!("GET /members/hashkv?revision={revision} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
-    let requested = async {
-        let stream = connect(tls.local(), &endpoint).await?;
-        if secure {
-            exchange(tls.connect(&host, stream).await?, &request).await
-        } else {
-            exchange(stream, &request).await
-        }
-    };
-    requested.await.map_err(|error| error.to_string())
-}
-
-async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str) -> std::io::Result<String> {
-    stream.write_all(request.as_bytes()).await?;
-    stream.flush().await?;
-    let mut response = String::new();
-    stream.take(MAX_RESPONSE_BYTES).read_to_string(&mut response).await?;
-    Ok(response)
 }
 
 fn read(response: &str, cluster: u64, member: MemberId, revision: Revision) -> Result<Sample, String> {

@@ -3,10 +3,13 @@
 use std::{rc::Rc, sync::Arc};
 
 use conclave_api::{
-    Api, Audit, Busy, Common, Jwt, Limits, Method, Passwords, Readers, RegistryAccess, Signals, UserRateLimiter,
-    traces::Traces, waiter_permits,
+    Api, Audit, Busy, Common, Inspector, Jwt, Limits, Method, Passwords, Readers, RegistryAccess, Signals,
+    UserRateLimiter, traces::Traces, waiter_permits,
 };
-use conclave_net::{tls::Certificates, url::Endpoint};
+use conclave_net::{
+    tls::{Certificates, Dialer},
+    url::Endpoint,
+};
 use conclave_node::{
     handle::Handle,
     maintenance::{history::ReclaimThrottle, integrity::IntegrityOptions},
@@ -30,8 +33,9 @@ use conclave_storage::{
 use super::{connection::Service, front_ends, logging, thread_failed, worker::MakeService, zookeeper};
 use crate::{
     config::{self, AuditConfig, Config, RaftLogConfig},
+    console::{Console, ConsoleSettings},
     gateway::{Gateway, Routes},
-    http::{Access, Checks, EndpointSet, Http, MethodLabels, Shared},
+    http::{Access, Checks, EndpointSet, Http, MethodLabels, Shared, StatusProbe},
 };
 
 /// Creates the memory budget that the node and the services share.
@@ -167,6 +171,8 @@ pub(super) struct Services {
     front_end_calls: Vec<Arc<Calls>>,
     /// `None` with `--enable-grpc-gateway=false`.
     routes: Option<Arc<Routes>>,
+    /// `None` with `--console=off`.
+    console: Option<Arc<ConsoleSettings>>,
     http: Arc<Shared>,
     /// The HTTP endpoints served on the client port.
     endpoint_set: EndpointSet,
@@ -178,6 +184,7 @@ impl Services {
         memory: Budget,
         signals: Signals,
         certificates: Arc<Certificates>,
+        dialer: &Arc<Dialer>,
     ) -> Result<Self, String> {
         let counts = || Calls::new(Method::ALL.len()).timed(config.log.slow_call, config.http.extensive_metrics);
         let calls: Vec<_> = (0..super::api_threads(config)).map(|_| Arc::new(counts())).collect();
@@ -188,7 +195,8 @@ impl Services {
             name: method.name(),
             shape: method.shape().label(),
         };
-        let http = Shared {
+        let console = ConsoleSettings::new(config).map(Arc::new);
+        let http = Arc::new(Shared {
             memory: memory.clone(),
             methods: Method::ALL.iter().map(labels).collect(),
             calls: calls.iter().chain([&separate_metrics]).chain(&front_end_calls).cloned().collect(),
@@ -196,6 +204,7 @@ impl Services {
             access: Access { origins: config.http.origins.clone(), hosts: config.http.hosts.clone() },
             feature_gates: config.gates.all.clone(),
             profiles: config.http.profiles,
+            console: console.is_some(),
             health: Checks::default(),
             hashing: tokio::sync::Mutex::default(),
             certificates: Arc::clone(&certificates),
@@ -204,7 +213,7 @@ impl Services {
             checked: (!config.health_checks.is_empty()).then(Arc::default),
             registry: Arc::new(Registry::new(front_ends::registry_options(config))),
             front_ends: front_ends::metrics(config),
-        };
+        });
         let readers = Arc::new(Readers::start(config.reader_threads).map_err(thread_failed)?);
         let passwords = Passwords::start(config.bcrypt_cost, config.limits.password_threads);
         let passwords = Arc::new(passwords.map_err(thread_failed)?);
@@ -225,6 +234,10 @@ impl Services {
             traces,
             signals,
             busy: Busy::new(config.gates.stop_on_defragment),
+            inspector: Arc::new(Inspector::new(Box::new(StatusProbe {
+                shared: Arc::clone(&http),
+                dialer: Arc::clone(dialer),
+            }))),
             waiter_permits: waiter_permits(),
             followers: Arc::default(),
             registry: Arc::clone(&http.registry),
@@ -232,7 +245,7 @@ impl Services {
         };
         let endpoint_set = if config.listen_client_http.is_empty() { EndpointSet::Client } else { EndpointSet::Grpc };
         let routes = config.http.gateway.then(|| Arc::new(Routes::load()));
-        Ok(Self { common, calls, separate_metrics, front_end_calls, routes, http: Arc::new(http), endpoint_set })
+        Ok(Self { common, calls, separate_metrics, front_end_calls, routes, console, http, endpoint_set })
     }
 
     /// Returns the health check counters, if checks are enabled.
@@ -272,12 +285,15 @@ impl Services {
     fn with_calls(&self, calls: &Arc<Calls>, endpoint_set: EndpointSet, grpc: bool) -> MakeService {
         let (common, calls, http) = (self.common.clone(), Arc::clone(calls), Arc::clone(&self.http));
         let routes = self.routes.clone().filter(|_| endpoint_set == EndpointSet::Client);
+        let console = self.console.clone().filter(|_| endpoint_set == EndpointSet::Client);
         Box::new(move |handle| {
             let readers = Arc::clone(&common.readers);
             let api = Rc::new(Api::new(handle.clone(), common, calls));
+            let console =
+                console.map(|settings| Console::new(settings, Rc::clone(&api), handle.clone(), Arc::clone(&readers)));
             let gateway = routes.map(|routes| Gateway::new(Rc::clone(&api), routes, readers));
             let http = Http::new(handle, http).with_registry(RegistryAccess::new(Rc::clone(&api)));
-            Service { api: grpc.then_some(api), gateway, http, endpoint_set }
+            Service { api: grpc.then_some(api), gateway, console, http, endpoint_set }
         })
     }
 
@@ -307,6 +323,12 @@ impl Services {
 
     fn http_only(&self, endpoint_set: EndpointSet) -> Vec<MakeService> {
         let http = Arc::clone(&self.http);
-        vec![Box::new(move |handle| Service { api: None, gateway: None, http: Http::new(handle, http), endpoint_set })]
+        vec![Box::new(move |handle| Service {
+            api: None,
+            gateway: None,
+            console: None,
+            http: Http::new(handle, http),
+            endpoint_set,
+        })]
     }
 }

@@ -21,7 +21,6 @@ use tokio::{
 };
 
 use super::connection::{Ended, Service, Settings, ShutdownSignal, Wire};
-use crate::gateway::Gateway;
 
 /// Maximum connections queued for a worker. A worker that lags further is stuck, so new connections are closed.
 const MAX_QUEUED_CONNECTIONS: usize = 1024;
@@ -40,9 +39,9 @@ pub(super) trait Protocol: 'static {
 
 impl Protocol for Service {
     async fn serve(self: Rc<Self>, wire: Wire, settings: Settings, shutdown: ShutdownSignal) -> Ended {
-        let (origin, in_flight_writes) = (self.origin(&wire), InFlightWrites::default());
+        let (origin, in_flight_writes) = (wire.origin(), InFlightWrites::default());
         let mut stalled = JoinSet::new();
-        if let Some(memory) = self.api.as_ref().map(|api| api.memory()).or(self.gateway.as_ref().map(Gateway::memory)) {
+        if let Some(memory) = self.memory() {
             stalled.spawn_local(conclave_api::stalled(in_flight_writes.backlog().clone(), memory.clone()));
         }
         let call = move |request| Rc::clone(&self).call(request, origin, in_flight_writes.clone());

@@ -23,7 +23,7 @@ use super::{
     streams::{Outgoing, Requests, Responses},
 };
 use crate::{
-    Api, InFlightWrites, Method,
+    Api, InFlightWrites, Method, inspect,
     policy::audit::{Origin, Record},
     services::{
         admin, alarm, auth, cluster, downgrade, election, fenced_lock, health, kv, lease, lineage, lock, maintenance,
@@ -190,7 +190,8 @@ impl Api {
     fn check_call(&self, method: Method, parts: &Parts, record: Option<Rc<Record>>) -> Result<Metadata, Status> {
         let certified = parts.extensions.get().and_then(tls::PresentedCertificate::user).map(str::to_owned);
         let watcher_count = parts.extensions.get().cloned();
-        let metadata = Metadata { certified, watcher_count, record, ..Metadata::read(&parts.headers)? };
+        let address = Origin::of(parts).map(|origin| origin.ip());
+        let metadata = Metadata { address, certified, watcher_count, record, ..Metadata::read(&parts.headers)? };
         if let Some(record) = &metadata.record {
             record.record_credentials(&metadata);
         }
@@ -201,7 +202,10 @@ impl Api {
         }
         let status = self.handle.status();
         // A learner allows serializable reads, so Range is checked after decoding.
-        let own = matches!(method, Method::AdminInfo | Method::AdminDrain | Method::AdminCertificates);
+        let own = matches!(
+            method,
+            Method::AdminInfo | Method::AdminDrain | Method::AdminCertificates | Method::InspectOverview
+        );
         if !status.serves_clients()
             && !own
             && !matches!(method, Method::Status | Method::Range | Method::Snapshot | Method::AdminArchive)
@@ -258,6 +262,11 @@ impl Api {
             Method::Proclaim => election::proclaim(self, message, metadata).await,
             Method::Leader => election::leader(self, message, metadata).await,
             Method::Resign => election::resign(self, message, metadata).await,
+            Method::InspectOverview => inspect::overview::overview(self, message, metadata).await,
+            Method::InspectListKeys => inspect::keys::list(self, message, metadata).await,
+            Method::InspectListLeases => inspect::leases::list(self, message, metadata).await,
+            Method::InspectListLocks => inspect::locks::list(self, message, metadata).await,
+            Method::InspectActivity => inspect::activity::report(self, message).await,
             Method::HealthCheck => health::check(self, message),
             Method::HealthList => health::list(self, message),
             _ if method.is_registry() => registry::call(self, method, message, metadata).await,

@@ -1,6 +1,7 @@
 //! Parses request metadata, and counts the start and end of each call.
 
 use std::{
+    net::IpAddr,
     rc::Rc,
     sync::Arc,
     time::{Duration, Instant},
@@ -42,6 +43,8 @@ pub(crate) struct Metadata {
     pub(crate) caller: Option<Caller>,
     /// The user named by the client certificate, with `--client-cert-auth`.
     pub(crate) certified: Option<String>,
+    /// The client's address, if the request has an `Origin` extension.
+    pub(crate) address: Option<IpAddr>,
     /// For a Watch call, the connection's watcher count.
     pub(crate) watcher_count: Option<WatcherCount>,
     /// The connection's in-flight writes.
@@ -84,6 +87,7 @@ impl Metadata {
             }),
             caller: None,
             certified: None,
+            address: None,
             watcher_count: None,
             in_flight_writes: None,
             record: None,

@@ -144,6 +144,13 @@ methods! {
         HealthWatch = "Watch" ServerStream,
         HealthList = "List" Unary,
     }
+    "conclave.admin.v1.Inspect" {
+        InspectOverview = "Overview" Unary,
+        InspectListKeys = "ListKeys" Unary,
+        InspectListLeases = "ListLeases" Unary,
+        InspectListLocks = "ListLocks" Unary,
+        InspectActivity = "Activity" Unary,
+    }
     "etcdserverpb.Auth" {
         Authenticate = "Authenticate" Unary,
         AuthEnable = "AuthEnable" Unary,

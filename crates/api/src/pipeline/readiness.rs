@@ -16,7 +16,7 @@ const MAX_WAIT: Duration = Duration::from_secs(4);
 fn obstacle(readiness: Readiness, method: Method) -> Option<&'static str> {
     let exempt = match method {
         // Administrators and the Kubernetes operator need these to diagnose a cluster that has lost its quorum.
-        Method::Status | Method::AdminInfo => readiness.replay != Replay::Running,
+        Method::Status | Method::AdminInfo | Method::InspectOverview => readiness.replay != Replay::Running,
         Method::Alarm => readiness.replay == Replay::Done,
         _ => false,
     };

@@ -22,6 +22,7 @@ use conclave_state::{
 use super::tokens;
 use crate::{
     Api, Method,
+    inspect::activity::Client,
     pipeline::{metadata::Metadata, status::Status},
 };
 
@@ -64,6 +65,10 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         | Method::Alarm
         | Method::UserGet
         | Method::RoleGet
+        | Method::InspectOverview
+        | Method::InspectListKeys
+        | Method::InspectListLeases
+        | Method::InspectListLocks
         | Method::SessionHold
         | Method::WatchMany
         | Method::PutNumbered
@@ -91,6 +96,7 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         | Method::Snapshot
         | Method::MoveLeader
         | Method::Downgrade
+        | Method::InspectActivity
         | Method::MemberAdd
         | Method::MemberRemove
         | Method::MemberUpdate
@@ -145,6 +151,7 @@ impl Api {
 
     /// Authorizes a request and returns the caller to propose it for, or `None` if authentication is disabled.
     pub(crate) async fn permit(&self, metadata: &Metadata, request: &Request<'_>) -> Result<Option<Caller>, Error> {
+        self.count_activity(metadata, request);
         let caller = if self.is_guarded() {
             // Boxed, to keep the future small when authentication is disabled.
             Box::pin(self.permit_guarded(metadata, request)).await
@@ -175,6 +182,19 @@ impl Api {
         self.counted(caller, request)
     }
 
+    #[inline]
+    fn count_activity(&self, metadata: &Metadata, request: &Request<'_>) {
+        if self.inspector.activity.is_counting() {
+            self.inspector.activity.count(request, || self.client(metadata));
+        }
+    }
+
+    /// Names the sender of a call for load reports. The user is empty without valid credentials.
+    pub(crate) fn client(&self, metadata: &Metadata) -> Client {
+        let caller = self.caller(&self.handle.read_view(), metadata).ok().flatten();
+        Client { address: metadata.address, user: caller.map(|caller| caller.user).unwrap_or_default() }
+    }
+
     /// Charges a permitted request to its user's rate limit.
     fn counted(&self, caller: Option<Caller>, request: &Request<'_>) -> Result<Option<Caller>, Error> {
         if let Some(caller) = caller.as_ref().filter(|_| !matches!(request, Request::WriteLease(_))) {
@@ -197,6 +217,7 @@ impl Api {
         serializable: bool,
         request: &Request<'_>,
     ) -> Result<Arc<ReadView>, Error> {
+        self.count_activity(metadata, request);
         let view = self.readable(metadata, serializable, request).await;
         if let Some(record) = &metadata.record {
             record.record_authorization(request, view.as_ref().err().copied());

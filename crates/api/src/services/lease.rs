@@ -241,7 +241,7 @@ fn requested(message: Bytes) -> Result<i64, Status> {
 }
 
 /// Runs the futures concurrently and returns their outputs in order.
-async fn join_all<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::Output> {
+pub(crate) async fn join_all<F: Future + Unpin>(mut futures: Vec<F>) -> Vec<F::Output> {
     let mut outcomes: Vec<Option<F::Output>> = futures.iter().map(|_| None).collect();
     poll_fn(|cx| {
         for (future, outcome) in futures.iter_mut().zip(&mut outcomes) {

@@ -1,6 +1,7 @@
 //! Maintenance: Status, Hash, HashKV, Defragment and MoveLeader. Alarm and Downgrade have files of their own.
 
 use bytes::Bytes;
+use conclave_node::handle::Handle;
 use conclave_proto::etcdserverpb as pb;
 use conclave_state::{mvcc, state, version};
 use conclave_storage::types::{MemberId, Revision};
@@ -13,18 +14,29 @@ use crate::{
 
 pub(crate) fn status(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let _: pb::StatusRequest = codec::decode(message)?;
-    let status = api.handle.status();
-    let size = api.handle.logical_size();
+    Ok(codec::encode(&member_status(&api.handle, api.limits.quota_bytes)))
+}
+
+/// Returns the response to `Maintenance.Status`.
+#[must_use]
+pub fn member_status(handle: &Handle, quota_bytes: i64) -> pb::StatusResponse {
+    let status = handle.status();
+    let size = handle.logical_size();
     let mut errors = Vec::new();
     if status.leader.is_none() {
         errors.push("etcdserver: no leader".to_owned());
     }
-    errors.extend(api.handle.alarms().into_iter().map(alarm::text));
-    errors.extend(api.handle.readiness().get().obstacle().map(str::to_owned));
-    errors.extend(api.handle.space().is_low.then(|| "disk space is low".to_owned()));
-    let agreed = api.handle.agreed_versions();
-    let response = pb::StatusResponse {
-        header: Some(api.current_header()),
+    errors.extend(handle.alarms().into_iter().map(alarm::text));
+    errors.extend(handle.readiness().get().obstacle().map(str::to_owned));
+    errors.extend(handle.space().is_low.then(|| "disk space is low".to_owned()));
+    let agreed = handle.agreed_versions();
+    pb::StatusResponse {
+        header: Some(pb::ResponseHeader {
+            cluster_id: status.cluster.0,
+            member_id: status.member.0,
+            revision: handle.read_view().position.revision.0,
+            raft_term: status.term.0,
+        }),
         version: version::ETCD.to_string(),
         db_size: i64::try_from(size.on_disk).unwrap_or(i64::MAX),
         db_size_in_use: i64::try_from(size.in_use).unwrap_or(i64::MAX),
@@ -36,13 +48,12 @@ pub(crate) fn status(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         is_learner: status.learner,
         // Conclave migrates no schema, so the storage version is the cluster version.
         storage_version: agreed.cluster.map_or(String::new(), |version| version.to_string()),
-        db_size_quota: api.limits.quota_bytes,
+        db_size_quota: quota_bytes,
         downgrade_info: Some(pb::DowngradeInfo {
             enabled: agreed.downgrade.is_some(),
             target_version: agreed.downgrade.map_or(String::new(), |version| version.to_string()),
         }),
-    };
-    Ok(codec::encode(&response))
+    }
 }
 
 /// The transfer continues even if the client's deadline expires.

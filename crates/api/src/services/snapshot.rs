@@ -3,7 +3,10 @@
 
 use bytes::Bytes;
 use conclave_node::maintenance::backup::BackupFormat;
-use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
+use conclave_proto::{
+    conclave::admin::v1::{self as admin, served_backup::Kind},
+    etcdserverpb as pb,
+};
 use conclave_replica::log::{EntryKind, LogEntry};
 use conclave_state::error::Code;
 use conclave_storage::types::LogIndex;
@@ -24,14 +27,18 @@ pub(crate) async fn stream(
     out: &Outgoing,
 ) -> Result<(), Status> {
     let _: pb::SnapshotRequest = codec::decode_streamed(messages.only().await?)?;
+    let kind = if matches!(format, BackupFormat::Etcd) { Kind::EtcdSnapshot } else { Kind::Snapshot };
     let mut backup = api.handle.backup(format)?;
     // The storage version, as an etcd version number.
     let version = api.handle.agreed_versions().cluster.map_or(String::new(), |version| version.to_string());
     let mut header = Some(api.header(backup.revision, api.handle.status().term));
+    let mut transfer = api.inspector.backups.begin(kind, backup.revision);
     while let Some((blob, remaining_bytes)) = backup.chunks.recv().await {
+        transfer.add(blob.len());
         let response = pb::SnapshotResponse { header: header.take(), remaining_bytes, blob, version: version.clone() };
         out.send(codec::encode(&response)).await;
     }
+    transfer.complete();
     Ok(())
 }
 
@@ -43,6 +50,9 @@ pub(crate) async fn log(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let Some(entries) = api.readers.run(move || handle.entries(first, applied)).await? else {
         return Err(Status::new(Code::OutOfRange, "conclave: the log of this member does not have that entry"));
     };
+    let mut transfer = api.inspector.backups.begin(Kind::Log, view.position.revision);
+    transfer.add(entries.iter().map(|entry| entry.data.len()).sum());
+    transfer.complete();
     let entry = |LogEntry { index, term, kind, data }| admin::LogEntry {
         index: index.0,
         term: term.0,

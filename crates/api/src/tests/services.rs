@@ -199,6 +199,7 @@ pub(super) fn on_a_watched_member<F: Future>(
             traces,
             signals,
             busy: Busy::new(true),
+            inspector: Arc::default(),
             waiter_permits: waiter_permits(),
             followers: Arc::default(),
             registry: Arc::new(conclave_registry::Registry::new(Default::default())),

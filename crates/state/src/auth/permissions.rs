@@ -56,6 +56,28 @@ impl PermittedRanges {
         permissions
     }
 
+    /// Permits every key.
+    #[must_use]
+    pub fn all() -> Self {
+        Self { spans: [(Vec::new(), End::Open)].into() }
+    }
+
+    /// Returns the permitted parts of a range in order, each as its start and its exclusive end. `None` means no upper bound.
+    pub fn within<'a>(
+        &'a self,
+        from: &'a [u8],
+        to: Option<&'a [u8]>,
+    ) -> impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> {
+        self.spans.iter().filter_map(move |(start, end)| {
+            let start = from.max(start.as_slice());
+            let end = match end {
+                End::Before(end) => Some(to.map_or(end.as_slice(), |to| to.min(end.as_slice()))),
+                End::Open => to,
+            };
+            end.is_none_or(|end| start < end).then_some((start, end))
+        })
+    }
+
     pub(super) fn grant(&mut self, permission: &Permission, access: Access) {
         let gives = match Type::try_from(permission.perm_type) {
             Ok(Type::Readwrite) => true,

@@ -3,6 +3,8 @@
 //! A lease's value consists of varints: the TTL in milliseconds and the log index of the grant (version 1), followed by
 //! the remaining milliseconds if it has a checkpoint (version 2). An attached key's value has no payload (version 1).
 
+use std::ops::ControlFlow;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use conclave_storage::{
     engine::{self, Batch, Family, Key, Read},
@@ -125,16 +127,38 @@ pub fn all(read: &impl Read) -> Vec<(LeaseId, Grant)> {
 /// Returns all leases with their checkpoints, ordered by ID.
 #[must_use]
 pub fn all_stored(read: &impl Read) -> Vec<(LeaseId, StoredLease)> {
-    let mut found = Vec::new();
-    let mut cursor = read.scan(Family::Leases, &[], None);
-    while cursor.valid() {
+    starting_at(read, LeaseId(i64::MIN)).collect()
+}
+
+/// Iterates over the leases from `first` on, ordered by ID.
+pub fn starting_at(read: &impl Read, first: LeaseId) -> impl Iterator<Item = (LeaseId, StoredLease)> {
+    let mut cursor = read.scan(Family::Leases, &Key::Lease(first).encode(), None);
+    std::iter::from_fn(move || {
+        if !cursor.valid() {
+            return None;
+        }
         let Ok(Key::Lease(id)) = Key::decode(Family::Leases, cursor.key()) else {
             engine::fatal("reading the lease table", "invalid lease ID key")
         };
-        found.push((id, read_stored(id, cursor.value())));
+        let stored = read_stored(id, cursor.value());
+        cursor.next();
+        Some((id, stored))
+    })
+}
+
+/// Visits the keys attached to the lease in order, without copying them.
+pub fn visit_keys(read: &impl Read, id: LeaseId, visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> ControlFlow<()> {
+    let start = |id| Key::LeaseKey { lease: LeaseId(id), key: &[] }.encode();
+    let (from, to) = (start(id.0), id.0.checked_add(1).map(start));
+    let mut cursor = read.scan(Family::LeaseKeys, &from, to.as_deref());
+    while cursor.valid() {
+        let Ok(Key::LeaseKey { key, .. }) = Key::decode(Family::LeaseKeys, cursor.key()) else {
+            engine::fatal("reading the lease key table", format!("invalid key for lease {:x}", id.0))
+        };
+        visit(key)?;
         cursor.next();
     }
-    found
+    ControlFlow::Continue(())
 }
 
 fn read_stored(id: LeaseId, value: &[u8]) -> StoredLease {

@@ -59,6 +59,7 @@ mod past;
 mod query;
 mod select;
 
+mod browse;
 mod count;
 mod range;
 mod totals;
@@ -76,6 +77,7 @@ pub mod fuzzing;
 #[cfg(any(test, feature = "testing"))]
 pub mod tests;
 
+pub use browse::{Browse, KeyInfo, browse, count_in};
 pub use change::{Change, Changes, Deleted, Kind};
 pub use compact::{compact, forget_replaced};
 pub use count::count_all;

@@ -28,5 +28,5 @@ mod wait_queue;
 mod waiters;
 
 pub use hold::{Hold, Terms, TermsError};
-pub use wait_queue::{Rule, queue_prefix, suffix};
+pub use wait_queue::{Rule, is_shared, queue_prefix, suffix};
 pub use waiters::{WaitMode, WaitOutcome, WaiterId, Waiters};

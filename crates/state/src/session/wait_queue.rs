@@ -23,7 +23,9 @@ pub fn queue_prefix(key: &[u8]) -> Option<&[u8]> {
     slashes.nth(1).map(|at| &key[..=at])
 }
 
-fn is_shared(key: &[u8]) -> bool {
+/// Returns whether a waiter key asks for a shared lock.
+#[must_use]
+pub fn is_shared(key: &[u8]) -> bool {
     key.ends_with(SHARED.as_bytes())
 }
 

@@ -127,6 +127,18 @@ pub fn authorize(read: &impl Read, caller: Option<&Caller>, request: &Request<'_
     Authorizer { read, caller, user, is_root, status, reads, writes, checked_leases }.authorize(request)
 }
 
+/// Returns the keys that `caller` may read, for listings that omit the others. Rejects credentials as a range read does.
+pub fn readable_ranges(read: &impl Read, caller: Option<&Caller>) -> Result<PermittedRanges, Error> {
+    match authorize(read, caller, &Request::Range { key: &[0], range_end: &[0] }) {
+        Ok(()) => Ok(PermittedRanges::all()),
+        Err(Error::PermissionDenied) => {
+            let user = caller.and_then(|caller| auth::user(read, &caller.user)).ok_or(Error::PermissionDenied)?;
+            Ok(PermittedRanges::of(read, &user, Access::Read))
+        }
+        Err(error) => Err(error),
+    }
+}
+
 struct Authorizer<'a, R> {
     read: &'a R,
     caller: &'a Caller,

@@ -97,7 +97,7 @@ use crate::{
 
 pub use admission::cost;
 pub use apply::{Observer, State};
-pub use authorize::{Decision, Request, authorize};
+pub use authorize::{Decision, Request, authorize, readable_ranges};
 pub use command::numbered;
 pub use decode::{MAX_TXN_DEPTH, decode_entry};
 pub use guard::{

@@ -236,6 +236,8 @@ impl Hub {
             Input::Cancel { stream, watch_id } => self.cancel(stream, watch_id),
             Input::Progress { stream } => self.progress_all(stream),
             Input::Drained { stream } => self.drained(stream),
+            // The requester may have given up.
+            Input::Census { reply } => drop(reply.try_send(self.census())),
             Input::Close { stream } => self.close(stream),
         }
     }

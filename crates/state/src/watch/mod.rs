@@ -62,6 +62,7 @@ mod groups;
 mod interval;
 mod stream;
 
+mod census;
 mod hub;
 mod lagging;
 mod progress;
@@ -76,12 +77,13 @@ pub mod fuzzing;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc::SyncSender};
 
 use conclave_storage::types::Revision;
 
 use crate::mvcc::{Change, KeyRange};
 
+pub use census::WatcherInfo;
 pub use hub::{Hub, HubOptions, MaxWatchers};
 pub use inbox::Inbox;
 pub use outbox::{DrainState, Frame, Outbox, WatcherCount};
@@ -146,6 +148,10 @@ pub enum Input {
     /// The stream's task received [`DrainState::AllSendDrained`].
     Drained {
         stream: StreamId,
+    },
+    /// Requests a list of all watchers.
+    Census {
+        reply: SyncSender<Vec<WatcherInfo>>,
     },
     /// The stream is over. Must be sent once for each stream that was opened.
     Close {

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
 
-use super::{ClusterReport, EndpointProbe, Keys, Pages, Tally, Traffic, Users, traffic::ALL_KEYS};
+use super::{
+    ClusterReport, EndpointProbe, Keys, LONG_HISTORY, Pages, Tally, Traffic, Users, attach_pages, traffic::ALL_KEYS,
+};
 use crate::{
     cli::Globals,
     client::{Client, Endpoint, Repeat},
@@ -24,8 +26,6 @@ const PAGE_KEYS: u64 = 1_000;
 const FIRST_PAGE: u64 = 16;
 /// Number of largest values to report.
 const LARGEST: usize = 3;
-/// A history this long is unlikely to be intentional.
-const LONG_HISTORY: i64 = 1_000_000;
 
 /// Adds deep inspection results. Checks that fail are listed in `unseen` and are not errors.
 pub(in crate::commands) async fn inspect_deeply(
@@ -52,7 +52,7 @@ pub(in crate::commands) async fn inspect_deeply(
     report.inspection.now = chrono::Utc::now().timestamp();
     report.inspection.unchecked = globals.insecure_skip_tls_verify;
     report.inspection.probes = probe;
-    report.take_pages(pages);
+    attach_pages(report, pages);
     let unseen = &mut report.inspection.unseen;
     report.inspection.old_revision = keep(unseen, "the length of history", old).flatten();
     report.inspection.users = keep(unseen, "users", users);

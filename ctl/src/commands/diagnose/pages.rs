@@ -1,8 +1,8 @@
 //! Scrapes members' metrics from their client ports or from given URLs.
 
-use super::{ClusterReport, MemberReport, Page, collect::target};
+use super::{ClusterReport, MemberReport, Page, Validity, collect::target};
 use crate::{
-    client::{Config, Endpoint, HttpClient, METRICS, Validity},
+    client::{Config, Endpoint, HttpClient, METRICS},
     failure::Failure,
 };
 
@@ -79,26 +79,24 @@ async fn visit(endpoint: MetricsEndpoint) -> Scrape {
     Scrape { endpoint: endpoint.text, member: endpoint.member, found: found.await }
 }
 
-impl ClusterReport {
-    /// Attaches scrape results to their members.
-    pub(in crate::commands) fn take_pages(&mut self, visited: Vec<Scrape>) {
-        for Scrape { endpoint, member, found } in visited {
-            let reason = match found {
-                Ok(found) => {
-                    match self.members.iter_mut().find(|member_report| member_report.member.id == found.member) {
-                        Some(member_report) => {
-                            (member_report.page, member_report.clock_offset, member_report.certificate) =
-                                (Some(found.page), found.clock_offset, found.certificate);
-                            continue;
-                        }
-                        None => format!("the page belongs to {:x}, which is not a member", found.member),
+/// Attaches scrape results to their members.
+pub(in crate::commands) fn attach_pages(report: &mut ClusterReport, visited: Vec<Scrape>) {
+    for Scrape { endpoint, member, found } in visited {
+        let reason = match found {
+            Ok(found) => {
+                match report.members.iter_mut().find(|member_report| member_report.member.id == found.member) {
+                    Some(member_report) => {
+                        (member_report.page, member_report.clock_offset, member_report.certificate) =
+                            (Some(found.page), found.clock_offset, found.certificate);
+                        continue;
                     }
+                    None => format!("the page belongs to {:x}, which is not a member", found.member),
                 }
-                // An unreachable member is reported separately.
-                Err(_) if self.members.iter().any(|s| Some(s.member.id) == member && s.status.is_err()) => continue,
-                Err(reason) => reason,
-            };
-            self.inspection.unseen.push(format!("metrics at {endpoint}: {reason}"));
-        }
+            }
+            // An unreachable member is reported separately.
+            Err(_) if report.members.iter().any(|s| Some(s.member.id) == member && s.status.is_err()) => continue,
+            Err(reason) => reason,
+        };
+        report.inspection.unseen.push(format!("metrics at {endpoint}: {reason}"));
     }
 }

@@ -1,9 +1,9 @@
 //! Tests each rule on an otherwise healthy cluster.
 
 use bytes::Bytes;
+use conclave_proto::etcdserverpb as pb;
 
 use super::*;
-use crate::client::Validity;
 
 pub(in crate::commands) fn status(member: u64, leader: u64, applied: u64) -> Result<pb::StatusResponse, String> {
     Ok(pb::StatusResponse {

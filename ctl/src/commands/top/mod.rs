@@ -18,7 +18,7 @@ use self::{
 };
 use super::{
     Session,
-    diagnose::{ALL_KEYS, ClusterPoller, Pages, Tally, Traffic, metrics_endpoints},
+    diagnose::{ALL_KEYS, ClusterPoller, Pages, Tally, Traffic, attach_pages, metrics_endpoints},
     rpc,
     session::Stop,
 };
@@ -150,7 +150,7 @@ impl Source {
             _ => Pages::new(&self.config, &self.metrics_endpoints, &report.members),
         };
         let at = started.elapsed().as_secs_f64();
-        report.take_pages(pages.visit().await);
+        attach_pages(&mut report, pages.visit().await);
         self.pages = Some((members, pages));
         let leases = rpc!(self.poller.client, Repeat::Yes, LeaseClient.lease_leases, pb::LeaseLeasesRequest {});
         Ok(Sample { at, report, leases: leases.ok().map(|leases| leases.leases.len()), changes: None })

@@ -406,6 +406,11 @@ fn cluster() -> Vec<Call> {
         call(Method::HealthCheck, &Vec::new, Requirement::Nothing),
         call(Method::Reflection, &Vec::new, Requirement::Nothing),
         call(Method::ReflectionAlpha, &Vec::new, Requirement::Nothing),
+        call(Method::InspectOverview, &Vec::new, Requirement::AnyUser),
+        call(Method::InspectListKeys, &Vec::new, Requirement::AnyUser),
+        call(Method::InspectListLeases, &Vec::new, Requirement::AnyUser),
+        call(Method::InspectListLocks, &Vec::new, Requirement::AnyUser),
+        call(Method::InspectActivity, &Vec::new, Requirement::Root),
         call(Method::HealthWatch, &Vec::new, Requirement::Nothing),
         call(Method::HealthList, &Vec::new, Requirement::Nothing),
     ]

@@ -102,6 +102,11 @@ pub(super) fn is_read(method: Method, message: &Bytes) -> bool {
                 | Method::UserList
                 | Method::RoleGet
                 | Method::RoleList
+                | Method::InspectOverview
+                | Method::InspectListKeys
+                | Method::InspectListLeases
+                | Method::InspectListLocks
+                | Method::InspectActivity
                 | Method::Leader
                 | Method::Observe
         ),
@@ -120,6 +125,9 @@ macro_rules! named {
 fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
     Ok(match method {
         Method::Compact => named!(m, pb::CompactionRequest, "revision" Number revision),
+        Method::InspectListKeys => named!(m, admin::ListKeysRequest, "prefix" Name prefix),
+        Method::InspectListLocks => named!(m, admin::ListLocksRequest, "prefix" Name prefix),
+        Method::InspectListLeases => named!(m, admin::ListLeasesRequest, "lease" Lease id),
         Method::LeaseGrant => named!(m, pb::LeaseGrantRequest, "lease" Lease id, "ttl" Number ttl),
         Method::LeaseRevoke => named!(m, pb::LeaseRevokeRequest, "lease" Lease id),
         Method::LeaseTimeToLive => named!(m, pb::LeaseTimeToLiveRequest, "lease" Lease id, "keys" Flag keys),

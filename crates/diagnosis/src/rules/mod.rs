@@ -1,6 +1,5 @@
 //! Diagnosis rules. Each is a pure function of the cluster report and ignores missing data.
 
-mod caller;
 mod cluster;
 mod data;
 mod member;
@@ -26,21 +25,16 @@ const RULES: &[Rule] = &[
     data::large,
     data::hot,
     data::users,
-    caller::clusters,
-    caller::unreached,
-    caller::bare,
-    caller::single_endpoint,
-    caller::unchecked,
 ];
 
 /// Returns all findings, most severe first.
-pub(in crate::commands) fn findings(report: &ClusterReport) -> Vec<Finding> {
+pub fn findings(report: &ClusterReport) -> Vec<Finding> {
     let mut found: Vec<_> = RULES.iter().flat_map(|rule| rule(report)).collect();
     found.sort_by_key(|finding| finding.weight);
     found
 }
 
-fn finding(
+pub fn finding(
     rule: &'static str,
     weight: Severity,
     description: impl Into<String>,

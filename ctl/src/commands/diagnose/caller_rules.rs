@@ -2,17 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use super::{
-    super::{ClusterReport, EndpointProbe, Finding, Severity, name},
-    finding,
-};
+use conclave_diagnosis::{ClusterReport, EndpointProbe, Finding, Severity, finding, name};
+
 use crate::client::Endpoint;
+
+pub(super) fn findings(report: &ClusterReport) -> Vec<Finding> {
+    [clusters, unreached, bare, single_endpoint, unchecked].iter().flat_map(|rule| rule(report)).collect()
+}
 
 fn authority(url: &str) -> Option<String> {
     Endpoint::parse(url).ok().map(|endpoint| endpoint.authority())
 }
 
-pub(super) fn clusters(report: &ClusterReport) -> Vec<Finding> {
+fn clusters(report: &ClusterReport) -> Vec<Finding> {
     let responded = report.inspection.probes.iter().filter_map(|probe| Some((probe, probe.response.as_ref().ok()?.0)));
     let clusters: BTreeSet<u64> = responded.clone().map(|(_, cluster)| cluster).collect();
     if clusters.len() < 2 {
@@ -29,7 +31,7 @@ pub(super) fn clusters(report: &ClusterReport) -> Vec<Finding> {
 }
 
 /// Reports unreachable endpoints, except those of members already reported.
-pub(super) fn unreached(report: &ClusterReport) -> Vec<Finding> {
+fn unreached(report: &ClusterReport) -> Vec<Finding> {
     let reported: BTreeSet<String> = report
         .members
         .iter()
@@ -68,7 +70,7 @@ pub(super) fn unreached(report: &ClusterReport) -> Vec<Finding> {
     report.inspection.probes.iter().filter_map(of).collect()
 }
 
-pub(super) fn bare(report: &ClusterReport) -> Vec<Finding> {
+fn bare(report: &ClusterReport) -> Vec<Finding> {
     let bare: Vec<_> =
         report.inspection.probes.iter().filter(|probe| probe.bare).map(|a| a.endpoint.as_str()).collect();
     if bare.is_empty() {
@@ -84,7 +86,7 @@ pub(super) fn bare(report: &ClusterReport) -> Vec<Finding> {
 }
 
 /// Reports a single endpoint that names one of several members. An address shared by all members is fine.
-pub(super) fn single_endpoint(report: &ClusterReport) -> Vec<Finding> {
+fn single_endpoint(report: &ClusterReport) -> Vec<Finding> {
     let [probe] = report.inspection.probes.as_slice() else { return Vec::new() };
     let urls = report.members.iter().flat_map(|member| member.member.client_ur_ls.first());
     let named = report.members.iter().find(|member| {
@@ -104,7 +106,7 @@ pub(super) fn single_endpoint(report: &ClusterReport) -> Vec<Finding> {
     )]
 }
 
-pub(super) fn unchecked(report: &ClusterReport) -> Vec<Finding> {
+fn unchecked(report: &ClusterReport) -> Vec<Finding> {
     if !report.inspection.unchecked {
         return Vec::new();
     }

@@ -4,7 +4,7 @@ use super::{
     super::{ClusterReport, Finding, Severity},
     finding,
 };
-use crate::print::{humanize, quote};
+use crate::text::{humanize, quote};
 
 /// Histories with fewer revisions are not reported.
 const SHORT_HISTORY: i64 = 10_000;

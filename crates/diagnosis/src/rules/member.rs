@@ -4,7 +4,7 @@ use super::{
     super::{ClusterReport, Finding, MemberReport, Severity, name},
     finding,
 };
-use crate::print::humanize;
+use crate::text::humanize;
 
 /// Tolerated lag in entries, allowing for a write burst between two responses.
 const LAG: u64 = 1_000;

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 /// One member's metrics.
 #[derive(Clone, Debug, Default)]
-pub(in crate::commands) struct Page(BTreeMap<String, Vec<(Labels, f64)>>);
+pub struct Page(BTreeMap<String, Vec<(Labels, f64)>>);
 
 type Labels = Vec<(String, String)>;
 
 impl Page {
     /// Parses samples, ignoring other lines.
-    pub(in crate::commands) fn parse(text: &str) -> Self {
+    pub fn parse(text: &str) -> Self {
         let mut page = Self::default();
         for (name, labels, value) in text.lines().filter_map(sample) {
             page.0.entry(name.to_owned()).or_default().push((labels, value));
@@ -19,18 +19,18 @@ impl Page {
     }
 
     /// Sums the series with this name and labels, or returns `None` if none match.
-    pub(in crate::commands) fn sum(&self, name: &str, wanted: &[(&str, &str)]) -> Option<f64> {
+    pub fn sum(&self, name: &str, wanted: &[(&str, &str)]) -> Option<f64> {
         let mut values = self.series(name, wanted).map(|(_, value)| value).peekable();
         values.peek()?;
         Some(values.sum())
     }
 
-    pub(in crate::commands) fn value(&self, name: &str) -> Option<f64> {
+    pub fn value(&self, name: &str) -> Option<f64> {
         self.sum(name, &[])
     }
 
     /// Returns each series' value of `label`, with its sample.
-    pub(in crate::commands) fn by<'a>(&'a self, name: &str, label: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
+    pub fn by<'a>(&'a self, name: &str, label: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
         self.series(name, &[]).filter_map(move |(labels, value)| {
             let (_, found) = labels.iter().find(|(name, _)| name == label)?;
             Some((found.as_str(), value))
@@ -38,13 +38,13 @@ impl Page {
     }
 
     /// Returns the ID of the member that served the metrics.
-    pub(in crate::commands) fn member(&self) -> Option<u64> {
+    pub fn member(&self) -> Option<u64> {
         let (id, _) = self.by("etcd_server_id", "server_id").next()?;
         u64::from_str_radix(id, 16).ok()
     }
 
     /// Merges the histogram series with these labels, or returns `None` if none match.
-    pub(in crate::commands) fn histogram(&self, name: &str, wanted: &[(&str, &str)]) -> Option<Histogram> {
+    pub fn histogram(&self, name: &str, wanted: &[(&str, &str)]) -> Option<Histogram> {
         let mut buckets: Vec<(f64, f64)> = Vec::new();
         for (labels, count) in self.series(&format!("{name}_bucket"), wanted) {
             let bound = labels.iter().find(|(name, _)| name == "le").and_then(|(_, bound)| number(bound))?;
@@ -67,15 +67,15 @@ impl Page {
 
 /// Cumulative counts by ascending upper bound, ending at infinity.
 #[derive(Clone, Debug, PartialEq)]
-pub(in crate::commands) struct Histogram(Vec<(f64, f64)>);
+pub struct Histogram(Vec<(f64, f64)>);
 
 impl Histogram {
-    pub(in crate::commands) fn count(&self) -> f64 {
+    pub fn count(&self) -> f64 {
         self.0.last().map_or(0.0, |(_, count)| *count)
     }
 
     /// Returns the observations made since `before`.
-    pub(in crate::commands) fn since(&self, before: &Self) -> Self {
+    pub fn since(&self, before: &Self) -> Self {
         let earlier = |bound: f64| before.0.iter().find(|(b, _)| *b == bound).map_or(0.0, |(_, count)| *count);
         // Counters reset when a member restarts.
         Self(self.0.iter().map(|(bound, count)| (*bound, (count - earlier(*bound)).max(0.0))).collect())
@@ -83,7 +83,7 @@ impl Histogram {
 
     /// Returns the upper bound of the quantile's bucket, capped at the last finite bound, or `None` if the histogram is
     /// empty.
-    pub(in crate::commands) fn quantile(&self, part: f64) -> Option<f64> {
+    pub fn quantile(&self, part: f64) -> Option<f64> {
         let rank = self.count() * part;
         let at = self.0.iter().position(|(_, count)| *count > 0.0 && *count >= rank)?;
         if self.0[at].0.is_finite() { Some(self.0[at].0) } else { self.0[..at].last().map(|(bound, _)| *bound) }

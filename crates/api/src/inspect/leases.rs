@@ -1,0 +1,120 @@
+//! ListLeases, and the paged walk over leases that ListLocks also uses.
+
+use std::{ops::ControlFlow, time::Duration};
+
+use bytes::Bytes;
+use conclave_proto::conclave::admin::v1 as pb;
+use conclave_state::lease::{self, Grant};
+use conclave_storage::types::LeaseId;
+
+use super::{Allowance, PAGE_BYTES, Scope};
+use crate::{
+    Api,
+    pipeline::{codec, metadata::Metadata, status::Status},
+    services::lease::join_all,
+};
+
+const MAX_LEASES: usize = 50;
+const LISTED_KEYS: usize = 3;
+const DETAILED_KEYS: usize = 200;
+/// The keys that are examined per page, and per lease or lock. Consoles poll these lists, so this is less than for a search.
+pub(super) const MAX_EXAMINED_KEYS: usize = 10_000;
+/// Seeking to a lease's keys costs about as much as reading this many.
+const SEEK_COST_KEYS: usize = 5;
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) async fn list(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let request: pb::ListLeasesRequest = codec::decode(message)?;
+    let scope = Scope::of(api, &metadata).await?;
+    let mut page = api.readers.run(move || page(&scope, request)).await?;
+    fill_remaining(api, page.leases.iter_mut().map(|lease| (lease.id, &mut lease.remaining_ms))).await;
+    Ok(codec::encode(&page))
+}
+
+fn page(scope: &Scope, request: pb::ListLeasesRequest) -> pb::ListLeasesResponse {
+    if request.id != 0 {
+        let (id, mut allowance) = (LeaseId(request.id), Allowance::of_keys(MAX_EXAMINED_KEYS));
+        let found =
+            lease::get(&scope.store.view, id).and_then(|grant| entry(scope, id, grant, DETAILED_KEYS, &mut allowance));
+        return pb::ListLeasesResponse { header: scope.header, leases: Vec::from_iter(found), next: None };
+    }
+    let (mut leases, mut bytes) = (Vec::new(), 0);
+    let next = walk(scope, request.from, |id, grant, allowance| {
+        if let Some(entry) = entry(scope, id, grant, LISTED_KEYS, allowance) {
+            bytes += entry.keys.iter().map(Bytes::len).sum::<usize>();
+            leases.push(entry);
+        }
+        leases.len() < MAX_LEASES && bytes < PAGE_BYTES
+    });
+    pb::ListLeasesResponse { header: scope.header, leases, next }
+}
+
+/// Describes a lease, unless it has a key that the caller may not read. Any user that knows the ID of a lease without keys can
+/// revoke it, so only callers that may read all keys see those.
+fn entry(
+    scope: &Scope,
+    id: LeaseId,
+    grant: Grant,
+    max_keys: usize,
+    allowance: &mut Allowance,
+) -> Option<pb::LeaseEntry> {
+    let mut entry = pb::LeaseEntry { id: id.0, granted_ms: grant.ttl_ms, ..Default::default() };
+    let (mut is_readable, mut bytes) = (true, 0);
+    entry.truncated = visit_keys(scope, id, allowance, |key| {
+        is_readable &= scope.readable.reach(key).is_some();
+        entry.key_count += 1;
+        if entry.keys.len() < max_keys && bytes < PAGE_BYTES {
+            bytes += key.len();
+            entry.keys.push(Bytes::copy_from_slice(key));
+        }
+    });
+    (is_readable && (entry.key_count > 0 || scope.readable.cover(&[0], &[0]))).then_some(entry)
+}
+
+/// Visits the first keys of a lease, and returns whether it has more.
+pub(super) fn visit_keys(scope: &Scope, id: LeaseId, page: &mut Allowance, mut visit: impl FnMut(&[u8])) -> bool {
+    let mut own = Allowance::of_keys(MAX_EXAMINED_KEYS);
+    page.spend(SEEK_COST_KEYS, 0);
+    let flow = lease::visit_keys(&scope.store.view, id, &mut |key| {
+        if own.is_spent() {
+            return ControlFlow::Break(());
+        }
+        own.spend(1, key.len());
+        page.spend(1, key.len());
+        visit(key);
+        ControlFlow::Continue(())
+    });
+    flow.is_break()
+}
+
+/// Visits leases until `visit` returns false or has spent the page's allowance. Returns the cursor of the next page.
+pub(super) fn walk(
+    scope: &Scope,
+    from: Option<i64>,
+    mut visit: impl FnMut(LeaseId, Grant, &mut Allowance) -> bool,
+) -> Option<i64> {
+    let mut allowance = Allowance::of_keys(MAX_EXAMINED_KEYS);
+    let mut leases = lease::starting_at(&scope.store.view, LeaseId(from.unwrap_or(i64::MIN)));
+    let (last, _) = leases.find(|(id, stored)| !visit(*id, stored.grant, &mut allowance) || allowance.is_spent())?;
+    leases.next().map(|(next, _)| cursor_between(last.0, next.0))
+}
+
+/// Returns a number in `last + 1..=next` that ends in as many zero bits as possible, so that it does not reveal a random ID.
+fn cursor_between(last: i64, next: i64) -> i64 {
+    next & (-1 << (last ^ next).cast_unsigned().ilog2())
+}
+
+/// Asks the leader for the remaining time of each lease.
+pub(super) async fn fill_remaining(api: &Api, leases: impl Iterator<Item = (i64, &mut Option<i64>)>) {
+    if api.handle.status().leader.is_none() {
+        return;
+    }
+    let queries = leases.map(|(id, remaining_ms)| {
+        Box::pin(async move {
+            if let Ok(Ok(time)) = tokio::time::timeout(LEADER_TIMEOUT, api.handle.lease_remaining(LeaseId(id))).await {
+                *remaining_ms = time.map(|time| time.remaining_ms);
+            }
+        })
+    });
+    join_all(queries.collect()).await;
+}

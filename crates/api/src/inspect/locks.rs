@@ -1,0 +1,100 @@
+//! ListLocks. There is no table of locks: a lock is a prefix with keys that are named after their own lease.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use conclave_proto::conclave::admin::v1 as pb;
+use conclave_state::{
+    mvcc::{self, Browse},
+    session, state,
+};
+
+use super::{
+    Allowance, PAGE_BYTES, Scope, keys,
+    leases::{self, MAX_EXAMINED_KEYS},
+};
+use crate::{
+    Api,
+    pipeline::{codec, metadata::Metadata, status::Status},
+};
+
+/// A page ends after the lease with which it reaches this many locks.
+const PAGE_LOCKS: usize = 50;
+const MAX_LOCKS_PER_LEASE: usize = 200;
+const MAX_QUEUE_ENTRIES: usize = 50;
+
+pub(crate) async fn list(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let request: pb::ListLocksRequest = codec::decode(message)?;
+    let scope = Scope::of(api, &metadata).await?;
+    let mut page = api.readers.run(move || page(&scope, &request)).await?;
+    let entries = page.locks.iter_mut().flat_map(|lock| &mut lock.queue);
+    leases::fill_remaining(api, entries.filter_map(|entry| Some((entry.key.as_ref()?.lease, &mut entry.remaining_ms))))
+        .await;
+    Ok(codec::encode(&page))
+}
+
+fn page(scope: &Scope, request: &pb::ListLocksRequest) -> pb::ListLocksResponse {
+    // A part of a queue would name the wrong holder.
+    let is_readable = |prefix: &[u8]| scope.readable.cover(prefix, &state::prefix_end(prefix));
+    let mut queues = Allowance::of_keys(2 * MAX_EXAMINED_KEYS);
+    if !request.prefix.is_empty() {
+        let lock =
+            is_readable(&request.prefix).then(|| read_queue(scope, &request.prefix, MAX_QUEUE_ENTRIES, &mut queues));
+        return pb::ListLocksResponse {
+            header: scope.header,
+            locks: Vec::from_iter(lock.filter(|lock| lock.length > 0)),
+            next: None,
+        };
+    }
+    let (mut locks, mut bytes) = (BTreeMap::<Bytes, _>::new(), 0);
+    let next = leases::walk(scope, request.from, |id, _, allowance| {
+        let (marker, mut prefixes) = (format!("/{:x}", id.0), BTreeSet::new());
+        leases::visit_keys(scope, id, allowance, |key| {
+            if prefixes.len() < MAX_LOCKS_PER_LEASE
+                && bytes < 2 * PAGE_BYTES
+                && let Some(prefix) = lock_prefix(key, marker.as_bytes())
+                && !locks.contains_key(prefix)
+                && is_readable(prefix)
+                && prefixes.insert(Bytes::copy_from_slice(prefix))
+            {
+                bytes += prefix.len() + key.len();
+            }
+        });
+        locks.extend(prefixes.iter().map(|prefix| (prefix.clone(), read_queue(scope, prefix, 1, &mut queues))));
+        locks.len() < PAGE_LOCKS && bytes < PAGE_BYTES && !queues.is_spent()
+    });
+    pb::ListLocksResponse { header: scope.header, locks: locks.into_values().collect(), next }
+}
+
+/// Returns `NAME/` if the key is `NAME/LEASE`, as etcd's clients write it, or `NAME/LEASE/POSITION[/shared]`. `marker` is `/LEASE`.
+fn lock_prefix<'a>(key: &'a [u8], marker: &[u8]) -> Option<&'a [u8]> {
+    let with_position = session::queue_prefix(key)
+        .filter(|prefix| key[prefix.len() - 1..].strip_prefix(marker).is_some_and(|rest| rest.starts_with(b"/")));
+    with_position.or_else(|| Some(&key[..=key.strip_suffix(marker)?.len()]))
+}
+
+fn read_queue(scope: &Scope, prefix: &Bytes, max_entries: usize, allowance: &mut Allowance) -> pb::LockEntry {
+    let (mut keys, mut truncated) = (Vec::new(), false);
+    mvcc::browse(&scope.store.view, &scope.ranges(prefix, &[]), &mut |info| {
+        truncated = allowance.is_spent();
+        allowance.spend(1, info.key.len() + info.value_bytes);
+        keys.push(keys::entry(info));
+        if truncated { Browse::Stop } else { Browse::Next }
+    });
+    let mut lock = pb::LockEntry { prefix: prefix.clone(), length: keys.len() as u64, truncated, ..Default::default() };
+    if truncated {
+        return lock;
+    }
+    keys.sort_by_key(|key| key.create_revision);
+    lock.holders = keys.iter().take_while(|entry| session::is_shared(&entry.key)).count().max(1) as u64;
+    let mut bytes = 0;
+    for key in keys.into_iter().take(max_entries) {
+        bytes += key.key.len();
+        let shared = session::is_shared(&key.key);
+        lock.queue.push(pb::QueueEntry { key: Some(keys::with_preview(scope, key)), shared, remaining_ms: None });
+        if bytes >= PAGE_BYTES {
+            break;
+        }
+    }
+    lock
+}

@@ -1,0 +1,73 @@
+//! Collects the status of all members. Callers share the result for a second, so more consoles cause no more peer requests.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use conclave_node::handle::Handle;
+use conclave_proto::conclave::admin::v1::MemberSample;
+use conclave_state::members::{self, Member};
+use conclave_storage::types::MemberId;
+use tokio::{sync::Mutex, time::timeout};
+
+use crate::services::lease::join_all;
+
+const MAX_AGE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A member's status, `None` if the member responds but does not share it, or the reason that it did not respond.
+pub type Probed = Result<Option<MemberSample>, String>;
+
+/// Reads the status of a member, which may be the local one. The server implements it, because it owns the sockets.
+pub trait MemberProbe: Send + Sync {
+    fn sample<'a>(&'a self, handle: &'a Handle, member: &'a Member) -> Pin<Box<dyn Future<Output = Probed> + 'a>>;
+}
+
+#[derive(Default)]
+pub(super) struct Samples {
+    probe: Option<Box<dyn MemberProbe>>,
+    latest: Mutex<Option<(Instant, Arc<ClusterSample>)>>,
+}
+
+pub(super) struct ClusterSample {
+    /// The leader, if a quorum confirmed it.
+    pub(super) leader: Option<MemberId>,
+    pub(super) members: Vec<(Member, Probed)>,
+    /// When the collection began and ended, in Unix milliseconds.
+    pub(super) period_ms: (i64, i64),
+}
+
+impl Samples {
+    pub(super) fn new(probe: Box<dyn MemberProbe>) -> Self {
+        Self { probe: Some(probe), latest: Mutex::default() }
+    }
+
+    pub(super) async fn recent(&self, handle: &Handle) -> Arc<ClusterSample> {
+        let mut latest = self.latest.lock().await;
+        if let Some((_, sample)) = latest.as_ref().filter(|(taken, _)| taken.elapsed() < MAX_AGE) {
+            return Arc::clone(sample);
+        }
+        let began_ms = chrono::Utc::now().timestamp_millis();
+        let members = members::all(&handle.read_view().view);
+        let probes = members.into_iter().map(|member| Box::pin(self.probe(handle, member))).collect();
+        let (leader, members) = tokio::join!(confirmed_leader(handle), join_all(probes));
+        let sample =
+            Arc::new(ClusterSample { leader, members, period_ms: (began_ms, chrono::Utc::now().timestamp_millis()) });
+        *latest = Some((Instant::now(), Arc::clone(&sample)));
+        sample
+    }
+
+    async fn probe(&self, handle: &Handle, member: Member) -> (Member, Probed) {
+        let Some(probe) = &self.probe else { return (member, Ok(None)) };
+        let probed = timeout(TIMEOUT, probe.sample(handle, &member)).await;
+        (member, probed.unwrap_or_else(|_| Err("request timed out".to_owned())))
+    }
+}
+
+async fn confirmed_leader(handle: &Handle) -> Option<MemberId> {
+    handle.status().leader?;
+    timeout(TIMEOUT, handle.linearizable()).await.ok()?.ok()?;
+    handle.status().leader
+}

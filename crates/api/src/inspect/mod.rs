@@ -1,0 +1,101 @@
+//! The Inspect service: read-only summaries of the cluster, for the web console.
+//!
+//! # Invariants
+//!
+//! - No method needs a quorum. Data that only the leader or another member has is left out if it does not arrive in time.
+//! - A call examines a bounded number of keys, on a reader thread, and returns a cursor for the rest.
+//! - Lists, counts and cursors contain only keys that the caller may read ([`Scope`]).
+
+pub(crate) mod activity;
+pub(crate) mod backups;
+mod key_checks;
+pub(crate) mod keys;
+pub(crate) mod leases;
+pub(crate) mod locks;
+pub(crate) mod members;
+pub(crate) mod overview;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use conclave_proto::etcdserverpb::ResponseHeader;
+use conclave_state::{
+    auth::PermittedRanges,
+    error::Error,
+    mvcc::{KeyRange, ReadView},
+    state::{self, Request},
+};
+
+use self::{
+    activity::Activity,
+    backups::Backups,
+    members::{MemberProbe, Samples},
+};
+use crate::{Api, pipeline::metadata::Metadata};
+
+/// A page ends once its keys and values reach this size.
+const PAGE_BYTES: usize = 64 << 10;
+
+/// The state of the Inspect service, shared by all runtimes. By default, it reports no details of any member.
+#[derive(Default)]
+pub struct Inspector {
+    samples: Samples,
+    pub(crate) activity: Activity,
+    pub(crate) backups: Backups,
+}
+
+impl Inspector {
+    #[must_use]
+    pub fn new(probe: Box<dyn MemberProbe>) -> Self {
+        Self { samples: Samples::new(probe), ..Self::default() }
+    }
+}
+
+/// A view of the store, and the part of it that the caller may read.
+struct Scope {
+    store: Arc<ReadView>,
+    readable: PermittedRanges,
+    header: Option<ResponseHeader>,
+}
+
+impl Scope {
+    async fn of(api: &Api, metadata: &Metadata) -> Result<Self, Error> {
+        api.permit(metadata, &Request::AnyUser).await?;
+        let store = api.handle.read_view();
+        let caller = api.authorize_in_view(&store, metadata, &Request::AnyUser)?;
+        let readable = state::readable_ranges(&store.view, caller.as_ref())?;
+        let header = Some(api.header(store.position.revision, api.handle.status().term));
+        Ok(Self { store, readable, header })
+    }
+
+    /// Returns the readable ranges of keys that have `prefix` and are at or above `from`.
+    fn ranges(&self, prefix: &[u8], from: &[u8]) -> Vec<KeyRange> {
+        let end = state::prefix_end(prefix);
+        let range = |(from, to): (&[u8], Option<&[u8]>)| match (Bytes::copy_from_slice(from), to) {
+            (from, Some(to)) => KeyRange::Between { from, to: Bytes::copy_from_slice(to) },
+            (from, None) => KeyRange::From(from),
+        };
+        self.readable.within(prefix.max(from), (end[..] != [0]).then_some(&end[..])).map(range).collect()
+    }
+}
+
+/// The work that one call may still do.
+struct Allowance {
+    keys: usize,
+    bytes: usize,
+}
+
+impl Allowance {
+    fn of_keys(keys: usize) -> Self {
+        Self { keys, bytes: 16 << 20 }
+    }
+
+    fn spend(&mut self, keys: usize, bytes: usize) {
+        self.keys = self.keys.saturating_sub(keys);
+        self.bytes = self.bytes.saturating_sub(bytes);
+    }
+
+    fn is_spent(&self) -> bool {
+        self.keys == 0 || self.bytes == 0
+    }
+}

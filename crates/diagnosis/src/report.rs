@@ -1,0 +1,171 @@
+//! The input and output of a diagnosis.
+
+use std::collections::BTreeSet;
+
+use conclave_proto::etcdserverpb as pb;
+use serde::Serialize;
+
+use crate::{Page, Tally};
+
+/// A history this long is unlikely to be intentional.
+pub const LONG_HISTORY: i64 = 1_000_000;
+
+/// A certificate's validity period, in Unix seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Validity {
+    pub not_before: i64,
+    pub not_after: i64,
+}
+
+/// A report of the collected cluster state.
+#[derive(Debug, Default)]
+pub struct ClusterReport {
+    pub cluster: u64,
+    pub members: Vec<MemberReport>,
+    /// The IDs of the learners that are read replicas.
+    pub read_replicas: Vec<u64>,
+    pub alarms: Vec<pb::AlarmMember>,
+    /// Whether the list of members comes from a majority.
+    pub is_linearizable: bool,
+    pub inspection: DeepInspection,
+}
+
+#[derive(Debug)]
+pub struct MemberReport {
+    pub member: pb::Member,
+    /// The member's status, or the error.
+    pub status: Result<pb::StatusResponse, String>,
+    pub page: Option<Page>,
+    /// Lower and upper bounds on how far its clock is ahead, in seconds.
+    pub clock_offset: Option<(f64, f64)>,
+    pub certificate: Option<Validity>,
+}
+
+/// Results of the deep inspection. Fields are empty if not collected.
+#[derive(Debug, Default)]
+pub struct DeepInspection {
+    /// Now, in seconds since 1970.
+    pub now: i64,
+    pub probes: Vec<EndpointProbe>,
+    /// The user disabled certificate verification.
+    pub unchecked: bool,
+    /// An old revision that can still be read.
+    pub old_revision: Option<i64>,
+    pub users: Option<Users>,
+    pub keys: Option<Keys>,
+    pub changes: Option<Tally>,
+    /// Checks that could not run, with the reason.
+    pub unseen: Vec<String>,
+}
+
+/// One of `--endpoints`.
+#[derive(Debug)]
+pub struct EndpointProbe {
+    pub endpoint: String,
+    /// The responding cluster and member IDs, or the error.
+    pub response: Result<(u64, u64), String>,
+    /// The scheme that the endpoint uses, if it differs from the configured one.
+    pub other_scheme: Option<&'static str>,
+    /// The endpoint has `http://` although certificates were given.
+    pub bare: bool,
+}
+
+#[derive(Debug)]
+pub struct Users {
+    /// Whether authentication is enabled.
+    pub enabled: bool,
+    pub names: Vec<String>,
+}
+
+/// Keys that were read to see how large they are.
+#[derive(Debug, Default)]
+pub struct Keys {
+    pub read: u64,
+    pub all: u64,
+    /// The largest, with the size of their values in bytes.
+    pub largest: Vec<(Vec<u8>, u64)>,
+}
+
+/// The severity of a finding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Service is impaired now.
+    Wrong,
+    /// Service will be impaired without action.
+    Soon,
+    /// Informational.
+    Note,
+}
+
+/// A diagnosed problem or note.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Finding {
+    /// Stable rule ID, for programs.
+    pub rule: &'static str,
+    pub weight: Severity,
+    /// The evidence.
+    pub what: String,
+    pub consequence: String,
+    /// The remedy.
+    pub todo: String,
+}
+
+pub fn name(member: &pb::Member) -> String {
+    if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
+}
+
+impl MemberReport {
+    pub fn new(member: pb::Member, status: Result<pb::StatusResponse, String>) -> Self {
+        Self { member, status, page: None, clock_offset: None, certificate: None }
+    }
+}
+
+impl ClusterReport {
+    pub fn responding(&self) -> impl Iterator<Item = (&pb::Member, &pb::StatusResponse)> {
+        self.members.iter().filter_map(|member| Some((&member.member, member.status.as_ref().ok()?)))
+    }
+
+    /// Returns the leader reported for the highest term.
+    pub fn leader(&self) -> Option<u64> {
+        let term = self.responding().map(|(_, status)| status.raft_term).max()?;
+        let leaders: BTreeSet<u64> =
+            self.responding().filter(|(_, status)| status.raft_term == term).map(|(_, status)| status.leader).collect();
+        leaders.into_iter().find(|leader| *leader != 0)
+    }
+
+    /// The newest entry that is known to be committed.
+    pub fn newest(&self) -> u64 {
+        self.responding().map(|(_, status)| status.raft_index).max().unwrap_or_default()
+    }
+
+    pub fn revision(&self) -> i64 {
+        self.responding().filter_map(|(_, status)| Some(status.header?.revision)).max().unwrap_or_default()
+    }
+
+    pub fn role(&self, member: &pb::Member) -> &'static str {
+        match (member.is_learner, self.leader() == Some(member.id)) {
+            (_, true) => "leader",
+            (true, _) if self.read_replicas.contains(&member.id) => "read replica",
+            (true, _) => "learner",
+            (false, _) => "voter",
+        }
+    }
+
+    pub(crate) fn voters(&self) -> impl Iterator<Item = &MemberReport> {
+        self.members.iter().filter(|member| !member.member.is_learner)
+    }
+
+    /// The cluster in one line.
+    pub fn headline(&self) -> String {
+        let leading = self.leader().and_then(|id| self.members.iter().find(|member| member.member.id == id));
+        format!(
+            "Cluster {:x}: {} members, {} responding. Leader: {}. Revision: {}.\n",
+            self.cluster,
+            self.members.len(),
+            self.responding().count(),
+            leading.map_or("none".to_owned(), |member| crate::text::escaped(&name(&member.member))),
+            self.revision()
+        )
+    }
+}

@@ -1,0 +1,81 @@
+//! Formats keys and sizes for people, as Go does.
+
+use std::fmt::Write;
+
+/// `%q` of bytes.
+pub fn quote(bytes: &[u8]) -> String {
+    let mut out = String::from("\"");
+    for chunk in bytes.utf8_chunks() {
+        for c in chunk.valid().chars() {
+            match c {
+                '"' => out.push_str("\\\""),
+                '\\' => out.push_str("\\\\"),
+                '\u{7}' => out.push_str("\\a"),
+                '\u{8}' => out.push_str("\\b"),
+                '\u{c}' => out.push_str("\\f"),
+                '\n' => out.push_str("\\n"),
+                '\r' => out.push_str("\\r"),
+                '\t' => out.push_str("\\t"),
+                '\u{b}' => out.push_str("\\v"),
+                c if printable(c) => out.push(c),
+                c if u32::from(c) < 0x80 => {
+                    write!(out, "\\x{:02x}", u32::from(c)).expect("writing to a String cannot fail")
+                }
+                c if u32::from(c) < 0x1_0000 => {
+                    write!(out, "\\u{:04x}", u32::from(c)).expect("writing to a String cannot fail")
+                }
+                c => write!(out, "\\U{:08x}", u32::from(c)).expect("writing to a String cannot fail"),
+            }
+        }
+        for byte in chunk.invalid() {
+            write!(out, "\\x{byte:02x}").expect("writing to a String cannot fail");
+        }
+    }
+    out.push('"');
+    out
+}
+
+/// Text within a line of our own output, with every character escaped that could end the line or control a terminal.
+pub fn escaped(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        if printable(c) || matches!(c, '"' | '\\') {
+            out.push(c);
+        } else {
+            out.push_str(quote(c.encode_utf8(&mut [0; 4]).as_bytes()).trim_matches('"'));
+        }
+    }
+    out
+}
+
+/// The same for one line of JSON, which stays valid and keeps its meaning.
+pub fn escaped_json(json: &str) -> String {
+    let mut out = String::with_capacity(json.len());
+    for c in json.chars() {
+        if printable(c) || matches!(c, '"' | '\\') {
+            out.push(c);
+        } else {
+            out.extend(c.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")));
+        }
+    }
+    out
+}
+
+/// Go's `unicode.IsPrint`. Rust's `escape_debug` agrees, except on a string's first character.
+fn printable(c: char) -> bool {
+    let mut text = String::from("a");
+    text.push(c);
+    text.escape_debug().count() == 2 || c == '\''
+}
+
+/// Sizes in powers of a thousand, with one decimal below ten.
+pub fn humanize(bytes: u64) -> String {
+    const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
+    if bytes < 10 {
+        return format!("{bytes} B");
+    }
+    let exponent = ((bytes as f64).ln() / 1000f64.ln()).floor();
+    let unit = UNITS[(exponent as usize).min(UNITS.len() - 1)];
+    let value = (bytes as f64 / 1000f64.powf(exponent) * 10.0 + 0.5).floor() / 10.0;
+    if value < 10.0 { format!("{value:.1} {unit}") } else { format!("{value:.0} {unit}") }
+}

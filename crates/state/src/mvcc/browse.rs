@@ -1,0 +1,66 @@
+//! Walks current keys without reading their values, for listings that skip parts of the key space.
+
+use conclave_storage::{
+    engine::{Family, Read},
+    types::{LeaseId, Revision},
+};
+
+use super::{KeyRange, count, query::Span, value::Stored};
+
+/// The current version of a key, without its value.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyInfo<'a> {
+    pub key: &'a [u8],
+    pub create: Revision,
+    pub modified: Revision,
+    pub lease: LeaseId,
+    pub value_bytes: usize,
+}
+
+/// How [`browse`] continues after a key.
+#[derive(Clone, Copy, Debug)]
+pub enum Browse {
+    Next,
+    /// Skip all keys that share this many leading bytes with the current one.
+    SkipPrefix(usize),
+    Stop,
+}
+
+/// Visits the keys of ascending, disjoint `ranges` in order.
+pub fn browse(read: &impl Read, ranges: &[KeyRange], visit: &mut dyn FnMut(KeyInfo<'_>) -> Browse) {
+    // A skipped prefix may extend into later ranges.
+    let mut resume = Vec::new();
+    for range in ranges {
+        let (from, to) = match range.span() {
+            Span::Empty => continue,
+            Span::One(key) => (key, Some([key, &[0]].concat())),
+            Span::List { from, to } => (from, to.map(<[u8]>::to_vec)),
+        };
+        let is_past_end = |key: &[u8]| to.as_deref().is_some_and(|to| key >= to);
+        let from = from.max(resume.as_slice()).to_vec();
+        if is_past_end(&from) {
+            continue;
+        }
+        let mut cursor = read.scan(Family::Cur, &from, to.as_deref());
+        while cursor.valid() {
+            let (key, Stored { create, modified, lease, value, .. }) = (cursor.key(), Stored::decode(cursor.value()));
+            match visit(KeyInfo { key, create, modified, lease, value_bytes: value.len() }) {
+                Browse::Next => cursor.next(),
+                Browse::Stop => return,
+                Browse::SkipPrefix(length) => {
+                    let Some(last) = key[..length].iter().rposition(|byte| *byte < 0xff) else { return };
+                    resume = [&key[..last], &[key[last] + 1]].concat();
+                    if is_past_end(&resume) {
+                        break;
+                    }
+                    cursor.seek(&resume);
+                }
+            }
+        }
+    }
+}
+
+/// Counts the current keys of disjoint `ranges`, using the count index.
+pub fn count_in(read: &impl Read, ranges: &[KeyRange]) -> u64 {
+    ranges.iter().map(|range| count::count(read, range)).sum()
+}

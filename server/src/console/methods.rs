@@ -1,0 +1,37 @@
+//! The methods that the console may call, by their names under `/ui/api/`. No other method is reachable there.
+
+use conclave_api::Method;
+
+/// Methods that change no user data, whatever the request.
+pub const READS: &[(&str, Method)] = &[
+    ("Authenticate", Method::Authenticate),
+    ("Overview", Method::InspectOverview),
+    ("ListKeys", Method::InspectListKeys),
+    ("ListLeases", Method::InspectListLeases),
+    ("ListLocks", Method::InspectListLocks),
+    ("Activity", Method::InspectActivity),
+    ("ListServices", Method::RegistryListServices),
+    ("ListInstances", Method::RegistryListInstances),
+    ("Range", Method::Range),
+    ("Watch", Method::Watch),
+    ("UserList", Method::UserList),
+    ("UserGet", Method::UserGet),
+    ("RoleList", Method::RoleList),
+    ("RoleGet", Method::RoleGet),
+];
+
+/// Methods that `--console=read-only` rejects.
+pub const WRITES: &[(&str, Method)] = &[
+    ("Txn", Method::Txn),
+    ("LeaseRevoke", Method::LeaseRevoke),
+    ("SetMaintenance", Method::RegistrySetMaintenance),
+    ("UserAdd", Method::UserAdd),
+    ("UserDelete", Method::UserDelete),
+    ("UserChangePassword", Method::UserChangePassword),
+    ("UserGrantRole", Method::UserGrantRole),
+    ("UserRevokeRole", Method::UserRevokeRole),
+    ("RoleAdd", Method::RoleAdd),
+    ("RoleDelete", Method::RoleDelete),
+    ("RoleGrantPermission", Method::RoleGrantPermission),
+    ("RoleRevokePermission", Method::RoleRevokePermission),
+];
