@@ -1,10 +1,11 @@
 //! `--console`.
 
 /// What the web console allows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ConsoleMode {
     On,
     ReadOnly,
+    #[default]
     Off,
 }
 

@@ -95,13 +95,13 @@ fn member_reports(cluster: &ClusterSample) -> Vec<MemberReport> {
     members.into_iter().zip(&cluster.members).map(report).collect()
 }
 
-fn encode_member((member, probed): &(Member, Probed), report: MemberReport) -> pb::MemberOverview {
+fn encode_member((_, probed): &(Member, Probed), report: MemberReport) -> pb::MemberOverview {
     let sample = probed.as_ref().ok().and_then(Option::as_ref);
     pb::MemberOverview {
         member: Some(report.member),
         error: report.status.err().unwrap_or_default(),
         details: sample.zip(report.page).map(|(sample, page)| details(sample, &page)),
-        read_replica: member.read_replica,
+        read_replica: false,
     }
 }
 

@@ -1,0 +1,76 @@
+// Hooks that load data and run actions for a component.
+
+import { useEffect, useState } from "../vendor/hooks.js";
+import { call } from "./api.js";
+import { useSession } from "./session.js";
+
+export const POLL_INTERVAL_MS = 2000;
+
+/**
+ * A failed refresh sets `error` and keeps the previous `data`.
+ * @template T
+ * @typedef {{data?: T, error?: unknown, reload: () => void}} Query
+ */
+
+/**
+ * Runs `load` whenever `id` or the login changes. A hidden tab does not poll.
+ * @template T
+ * @param {string} id Identifies the data that `load` returns.
+ * @param {() => Promise<T>} load
+ * @returns {Query<T>}
+ */
+export function useQuery(id, load, { poll = false, anonymous = false } = {}) {
+  const [result, setResult] = useState(/** @type {{id: string, data?: T, error?: unknown}} */ ({ id }));
+  const [reloads, setReloads] = useState(0);
+  const session = useSession();
+  useEffect(() => {
+    if (session?.expired && !anonymous) return;
+    let active = true;
+    let timer = 0;
+    const refreshIfVisible = () => {
+      if (document.hidden) timer = setTimeout(refreshIfVisible, POLL_INTERVAL_MS);
+      else refresh();
+    };
+    const refresh = async () => {
+      const outcome = await load().then(
+        (data) => ({ data }),
+        (error) => ({ error }),
+      );
+      if (!active) return;
+      setResult((previous) => ({ id, data: previous.id === id ? previous.data : undefined, ...outcome }));
+      if (poll) timer = setTimeout(refreshIfVisible, POLL_INTERVAL_MS);
+    };
+    refresh();
+    return () => {
+      active = false;
+      clearTimeout(timer);
+    };
+  }, [id, reloads, session?.token, session?.expired]);
+  return { ...(result.id === id && result), reload: () => setReloads((count) => count + 1) };
+}
+
+/**
+ * @template {keyof Responses} Method
+ * @param {Method} method
+ * @param {object} request
+ * @param {{poll?: boolean, anonymous?: boolean}} [options]
+ */
+export const useCall = (method, request, options) =>
+  useQuery(method + JSON.stringify(request), () => call(method, request), options);
+
+/** Tracks the progress and the error of one action at a time. */
+export function useAction() {
+  const [state, setState] = useState(/** @type {{busy?: boolean, error?: unknown}} */ ({}));
+  /** @param {() => unknown} action */
+  const run = async (action) => {
+    if (state.busy) return;
+    setState({ busy: true });
+    try {
+      await action();
+      setState({});
+    } catch (error) {
+      setState({ error });
+    }
+  };
+  return { ...state, run };
+}

@@ -1,0 +1,32 @@
+// Keeps the current page and its parameters in the URL's fragment, so that every view has a link.
+
+import { useLayoutEffect, useState } from "../vendor/hooks.js";
+import { fromHex, toHex } from "./bytes.js";
+
+/** @type {(page: string, params?: Params) => string} */
+export function link(page, params = {}) {
+  const pairs = Object.entries(params).flatMap(([name, value]) =>
+    value === undefined ? [] : `${name}=${value.replace(/[^\w./:~-]/g, (byte) => `%${toHex(byte)}`)}`,
+  );
+  return `#/${page}${pairs.length > 0 ? "?" : ""}${pairs.join("&")}`;
+}
+
+/** @type {(page: string, params?: Params) => void} */
+export function navigate(page, params) {
+  location.hash = link(page, params);
+}
+
+export function useRoute() {
+  const [hash, setHash] = useState(location.hash);
+  useLayoutEffect(() => {
+    const update = () => setHash(location.hash);
+    addEventListener("hashchange", update);
+    return () => removeEventListener("hashchange", update);
+  }, []);
+  /** @type {Params} */
+  const params = {};
+  for (const [, name, value] of hash.matchAll(/[?&](\w+)=([^&]*)/g)) {
+    params[name] = value.replace(/%([0-9a-f]{2})/gi, (_, hex) => fromHex(hex));
+  }
+  return { hash, page: hash.slice(2).split("?")[0] || "overview", params };
+}

@@ -1,0 +1,18 @@
+// Parts that the pages of users and roles share.
+
+import { field } from "../../components/form.js";
+import { icon } from "../../components/icon.js";
+import { breadcrumbs } from "../../components/layout.js";
+import { showText } from "../../components/text.js";
+import { fromText } from "../../lib/bytes.js";
+import { html } from "../../lib/html.js";
+import { link } from "../../lib/router.js";
+
+/** @type {(kind: "user" | "role", name: string) => Content} */
+export const accessLink = (kind, name) => html`
+  <a class="entry" href=${link(kind, { name: fromText(name) })}>${icon(kind === "user" ? "access" : "keys")}${showText(name)}</a>`;
+
+export const accessBreadcrumbs = () => breadcrumbs([{ label: "Users and roles", href: link("access") }]);
+
+export const newPasswordField = () =>
+  field("New password", "password", { type: "password", autocomplete: "new-password" });

@@ -1,0 +1,60 @@
+// One user and its roles.
+
+import { FormButton, selectField } from "../../components/form.js";
+import { Card, emptyState, pageHeader, whenLoaded } from "../../components/layout.js";
+import { showText } from "../../components/text.js";
+import { call } from "../../lib/api.js";
+import { fromText, toEscapedText, toText } from "../../lib/bytes.js";
+import { useCluster } from "../../lib/cluster.js";
+import { html } from "../../lib/html.js";
+import { useCall } from "../../lib/query.js";
+import { navigate } from "../../lib/router.js";
+import { accessBreadcrumbs, accessLink, newPasswordField } from "./shared.js";
+
+/** @typedef {import("../../components/form.js").Fields} Fields */
+
+/** @param {{params: Params}} props */
+export function UserPage({ params }) {
+  const name = toText(params.name ?? "") ?? "";
+  const query = useCall("UserGet", { name });
+  const editable = useCluster().overview.root && query.data;
+  /** @param {Fields} fields */
+  const changePassword = ({ password }) => call("UserChangePassword", { name, password });
+  /** @param {Fields} fields */
+  const grant = ({ role }) => call("UserGrantRole", { user: name, role }).then(query.reload);
+  const remove = () => call("UserDelete", { name }).then(() => navigate("access"));
+  const actions =
+    editable &&
+    html`
+    <${FormButton} action="Change password" onSubmit=${changePassword}>${newPasswordField()}<//>
+    <${FormButton} action="Delete user" danger onSubmit=${remove}>
+      <p>Clients that log in as <code>${showText(name)}</code> will lose their access.</p>
+    <//>`;
+  const grantButton = editable && html`<${FormButton} action="Grant role" onSubmit=${grant}><${RoleSelect} /><//>`;
+  /** @param {string} role */
+  const row = (role) => html`
+    <li key=${role}>
+      ${accessLink("role", role)}
+      ${
+        editable &&
+        html`
+        <${FormButton} action="Revoke" danger onSubmit=${() => call("UserRevokeRole", { name, role }).then(query.reload)}>
+          <p><code>${showText(name)}</code> will lose the role <code>${showText(role)}</code>.</p>
+        <//>`
+      }
+    </li>`;
+  const none = emptyState("access", "No roles", "This user can log in, but cannot read or write keys.");
+  return html`
+    ${pageHeader(html`User ${showText(name)}`, accessBreadcrumbs(), actions)}
+    <${Card} title="Roles" actions=${grantButton}>
+      ${whenLoaded(query, ({ roles }) => (roles ? html`<ul class="rows">${roles.map(row)}</ul>` : none))}
+    <//>`;
+}
+
+/** The root role can be granted without being added first. */
+const RoleSelect = () =>
+  whenLoaded(useCall("RoleList", {}), ({ roles = [] }) => {
+    /** @type {[string, string][]} */
+    const options = [...new Set([...roles, "root"])].map((role) => [role, toEscapedText(fromText(role))]);
+    return selectField("Role", "role", [["", "Choose a role"], ...options]);
+  });

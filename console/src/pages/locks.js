@@ -1,0 +1,100 @@
+// Locks, semaphores and elections, which all store a queue of keys.
+
+import { withFields } from "../components/form.js";
+import { icon } from "../components/icon.js";
+import { badge, breadcrumbs, Card, command, emptyState, pageHeader, whenLoaded } from "../components/layout.js";
+import { pager, table } from "../components/table.js";
+import { leaseLink, showBytes } from "../components/text.js";
+import { fromBase64, fromText, toBase64 } from "../lib/bytes.js";
+import { count, duration, plural } from "../lib/format.js";
+import { html } from "../lib/html.js";
+import { useCall } from "../lib/query.js";
+import { link, navigate } from "../lib/router.js";
+
+/** @param {{params: Params}} props */
+export function LocksPage({ params }) {
+  const query = useCall("ListLocks", { from: params.from }, { poll: true });
+  const open = withFields(({ name }) => navigate("lock", { name: fromText(name) }));
+  return html`
+    ${pageHeader("Locks and elections", "The oldest entry of a queue holds the lock, or leads the election.")}
+    <${Card}>
+      <form class="toolbar" onSubmit=${open}>
+        <div class="search">${icon("search")}<input name="name" required aria-label="Lock name" placeholder="Lock name" /></div>
+        <button>Open</button>
+      </form>
+      ${whenLoaded(query, ({ locks, next }) => [locks ? lockTable(locks) : noLocks(Boolean(next || params.from)), pager("locks", params, next)])}
+    <//>`;
+}
+
+/** @param {boolean} isPartial */
+const noLocks = (isPartial) =>
+  isPartial
+    ? emptyState(
+        "locks",
+        "No locks on this page",
+        "Each page examines a part of the leases. You can also open a lock by name.",
+      )
+    : emptyState(
+        "locks",
+        "No locks are held",
+        "Locks and elections appear here while a client holds them:",
+        command("conclavectl lock deploy"),
+      );
+
+/** @param {QueueEntry} entry */
+const owner = ({ key }) =>
+  html`${key.preview && html`<div>${showBytes(fromBase64(key.preview))}</div>`}${leaseLink(key.lease)}`;
+
+/** @param {LockEntry[]} locks */
+function lockTable(locks) {
+  /** @param {LockEntry} lock */
+  const title = (lock) => {
+    const name = fromBase64(lock.prefix).slice(0, -1);
+    return html`
+      <a class="entry mono" href=${link("lock", { name })}>${icon("locks")}${showBytes(name || "/")}</a>
+      ${lock.queue?.[0].shared && badge("neutral", `Shared by ${count(lock.holders)}`)}`;
+  };
+  return table(locks, (lock) => lock.prefix, [
+    { title: "Name", cell: title },
+    { title: "Holder and lease", kind: "wide", cell: ({ queue }) => (queue ? owner(queue[0]) : "Not read") },
+    { title: "Fencing token", kind: "number", cell: ({ queue }) => queue?.[0].key.create_revision },
+    {
+      title: "Waiting",
+      kind: "number",
+      cell: (lock) => (lock.truncated ? "unknown" : count(Number(lock.length) - Number(lock.holders))),
+    },
+    { title: "Expires in", kind: "number", cell: ({ queue }) => duration(queue?.[0].remaining_ms) },
+  ]);
+}
+
+/** @param {{params: Params}} props */
+export function LockPage({ params: { name = "" } }) {
+  const query = useCall("ListLocks", { prefix: toBase64(`${name}/`) }, { poll: true });
+  const keys = html`<a class="button" href=${link("keys", { prefix: `${name}/` })}>Show keys</a>`;
+  return html`
+    ${pageHeader(showBytes(name || "/"), breadcrumbs([{ label: "All locks and elections", href: link("locks") }]), keys)}
+    <${Card} title="Queue">${whenLoaded(query, ({ locks }) => queueTable(locks?.[0]))}<//>`;
+}
+
+/** @param {LockEntry} [lock] */
+function queueTable(lock) {
+  if (!lock) return emptyState("locks", "No holder found", "The lock is free, or you may not read its keys.");
+  if (!lock.queue)
+    return emptyState("locks", "The queue is too long to show", `It has at least ${plural(lock.length, "key")}.`);
+  const rows = table(lock.queue, (entry) => entry.key.key, [
+    {
+      title: "Position",
+      cell: (_, index) =>
+        html`<span class="position">${index + 1}</span>${index < Number(lock.holders) ? badge("good", "Holder") : badge("neutral", "Waiting")}`,
+    },
+    { title: "Client and lease", kind: "wide", cell: owner },
+    { title: "Mode", cell: (entry) => (entry.shared ? "Shared" : "Exclusive") },
+    { title: "Fencing token", kind: "number", cell: (entry) => entry.key.create_revision },
+    { title: "Expires in", kind: "number", cell: (entry) => duration(entry.remaining_ms) },
+  ]);
+  return html`
+    ${rows}
+    <footer class="muted">
+      Showing ${lock.queue.length} of ${count(lock.length)}. If this is a semaphore with N permits, the first N hold it.
+    </footer>`;
+}

@@ -1,0 +1,52 @@
+// The findings of `conclavectl doctor`, each with its remedy.
+
+import { badge, Card, errorNotice, statusLabel } from "../../components/layout.js";
+import { showText } from "../../components/text.js";
+import { call } from "../../lib/api.js";
+import { useCluster } from "../../lib/cluster.js";
+import { capitalize } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+import { useAction } from "../../lib/query.js";
+import { useState } from "../../vendor/hooks.js";
+
+/** The rules that read keys, and run only on request. */
+const KEY_RULES = ["large-value", "hot-key"];
+
+export function FindingsCard() {
+  const { overview } = useCluster();
+  const [ofKeys, setOfKeys] = useState(/** @type {Finding[] | null} */ (null));
+  const { busy, error, run } = useAction();
+  const inspect = async () => {
+    const { findings = [] } = await call("Overview", { inspect_keys: true });
+    setOfKeys(findings.filter(({ rule }) => KEY_RULES.includes(rule)));
+  };
+  const findings = [...(overview.findings ?? []), ...(ofKeys ?? [])];
+  const action =
+    overview.root &&
+    html`
+    <button aria-disabled=${busy} onClick=${() => run(inspect)}>${busy ? "Checking…" : "Check keys too"}</button>`;
+  return html`
+    <${Card} title="Findings" actions=${action}>
+      ${errorNotice(error)}
+      ${findings.length === 0 && html`<p class="padded">${statusLabel("good", "No problems found")}</p>`}
+      <ul class="findings">${findings.map(showFinding)}</ul>
+      ${ofKeys?.length === 0 && html`<footer class="muted">A sample of the keys has no large values or hot keys.</footer>`}
+    <//>`;
+}
+
+/** @param {Finding} finding */
+function showFinding({ severity, evidence, consequence, remedy }) {
+  const labels = { ERROR: badge("bad", "Error"), WARNING: badge("warning", "Warning"), NOTE: badge("neutral", "Note") };
+  const steps = remedy
+    .split("`")
+    .map((part, index) => (index % 2 ? html`<code>${showText(part)}</code>` : showText(part)));
+  return html`
+    <li>
+      ${labels[severity ?? "NOTE"]}
+      <div>
+        <strong>${showText(evidence)}</strong>
+        <p class="muted">${showText(capitalize(consequence))}.</p>
+        <p><span class="remedy">Remedy:</span> ${steps}</p>
+      </div>
+    </li>`;
+}

@@ -1,0 +1,219 @@
+// The API's messages in protobuf's JSON mapping, which omits fields that are zero or empty.
+
+/** A byte string, with one character from U+0000 to U+00FF per byte. */
+type Bytes = string;
+type Base64 = string;
+/** A 64-bit integer in decimal. IDs and revisions do not fit a JavaScript number. */
+type Int64 = string;
+
+type Content = import("preact").ComponentChildren;
+type Tone = "good" | "warning" | "bad" | "accent" | "neutral";
+/** The parameters of a page's address. */
+type Params = Partial<Record<string, Bytes>>;
+
+interface Header {
+  cluster_id: Int64;
+  member_id: Int64;
+  revision: Int64;
+  raft_term?: Int64;
+}
+
+interface Info {
+  auth: boolean;
+  read_only: boolean;
+  has_leader: boolean;
+  members: { id: Int64; connected: boolean }[];
+}
+
+interface Timings {
+  count?: Int64;
+  seconds?: number;
+}
+
+interface MemberDetails {
+  status: { raftIndex?: Int64; raftAppliedIndex?: Int64; dbSize?: Int64; dbSizeQuota?: Int64 };
+  version: string;
+  time_ms: Int64;
+  keys?: Int64;
+  leases?: Int64;
+  watchers?: Int64;
+  disk_free_bytes?: Int64;
+  reads: Timings;
+  writes: Timings;
+  syncs: Timings;
+}
+
+interface MemberOverview {
+  member: { ID: Int64; name?: string; clientURLs?: string[]; isLearner?: boolean };
+  error?: string;
+  details?: MemberDetails;
+  read_replica?: boolean;
+}
+
+interface Finding {
+  rule: string;
+  severity?: "WARNING" | "ERROR";
+  evidence: string;
+  consequence: string;
+  remedy: string;
+}
+
+interface ServedBackup {
+  kind?: "ETCD_SNAPSHOT" | "LOG";
+  time_ms: Int64;
+  revision: Int64;
+  bytes?: Int64;
+  completed?: boolean;
+}
+
+interface Overview {
+  header: Header;
+  leader?: Int64;
+  members: MemberOverview[];
+  alarms?: { memberID?: Int64; alarm: string }[];
+  findings?: Finding[];
+  root?: boolean;
+  backups?: ServedBackup[];
+}
+
+interface KeyValue {
+  key: Base64;
+  value?: Base64;
+  create_revision?: Int64;
+  mod_revision: Int64;
+  version?: Int64;
+  lease?: Int64;
+}
+
+interface KeyEntry {
+  key: Base64;
+  descendants?: Int64;
+  create_revision?: Int64;
+  mod_revision?: Int64;
+  lease?: Int64;
+  value_size?: Int64;
+  preview?: Base64;
+}
+
+interface LeaseEntry {
+  id: Int64;
+  granted_ms: Int64;
+  remaining_ms?: Int64;
+  keys?: Base64[];
+  key_count?: Int64;
+  truncated?: boolean;
+}
+
+interface QueueEntry {
+  key: KeyEntry;
+  shared?: boolean;
+  remaining_ms?: Int64;
+}
+
+interface LockEntry {
+  prefix: Base64;
+  queue?: QueueEntry[];
+  length: Int64;
+  holders?: Int64;
+  truncated?: boolean;
+}
+
+interface Load {
+  prefix?: Base64;
+  address?: string;
+  user?: string;
+  reads?: Int64;
+  writes?: Int64;
+  watchers?: Int64;
+  lagging_watchers?: Int64;
+}
+
+interface Permission {
+  permType?: "WRITE" | "READWRITE";
+  key?: Base64;
+  range_end?: Base64;
+}
+
+type Health = "PASSING" | "WARNING" | "CRITICAL" | "MAINTENANCE";
+
+interface ServiceSummary {
+  name: string;
+  passing?: number;
+  warning?: number;
+  critical?: number;
+  maintenance?: number;
+}
+
+interface ServiceInstance {
+  service: string;
+  id: string;
+  node?: string;
+  host: string;
+  port?: number;
+  zone?: string;
+  tags?: string[];
+  meta?: Record<string, string>;
+  checks?: { id: string; name?: string; status: Health; output?: string }[];
+  health: Health;
+  maintenance_reason?: string;
+  managed?: boolean;
+}
+
+interface Znode {
+  name?: string;
+  kind: string;
+  mzxid?: Int64;
+  mtime?: Int64;
+  version?: number;
+  ephemeral_owner?: Int64;
+  data_length?: number;
+  num_children?: number;
+}
+
+interface WatchResponse {
+  header: Header;
+  created?: boolean;
+  canceled?: boolean;
+  cancel_reason?: string;
+  compact_revision?: Int64;
+  events?: { type?: "DELETE"; kv: KeyValue }[];
+}
+
+/** The response of each unary method under `/ui/api/`. */
+interface Responses {
+  Info: Info;
+  Authenticate: { token: string };
+  Overview: Overview;
+  ListKeys: { entries?: KeyEntry[]; next?: Base64; examined?: Int64; total?: Int64 };
+  ListLeases: { leases?: LeaseEntry[]; next?: Int64 };
+  ListLocks: { locks?: LockEntry[]; next?: Int64 };
+  Activity: { seconds?: number; prefixes?: Load[]; clients?: Load[]; total: Load };
+  Range: { header: Header; kvs?: KeyValue[]; count?: Int64 };
+  Txn: { succeeded?: boolean; responses?: { response_range?: { kvs?: KeyValue[] } }[] };
+  ListServices: { services?: ServiceSummary[]; next_page_token?: string };
+  ListInstances: { instances?: ServiceInstance[]; next_page_token?: string };
+  Znodes: {
+    node?: Znode;
+    data?: Base64;
+    acl?: { perms?: number; scheme: string; id?: string }[];
+    children?: Znode[];
+    more?: boolean;
+    total_nodes?: Int64;
+    total_sessions?: Int64;
+  };
+  UserList: { users?: string[] };
+  UserGet: { roles?: string[] };
+  RoleList: { roles?: string[] };
+  RoleGet: { perm?: Permission[] };
+  LeaseRevoke: unknown;
+  SetMaintenance: unknown;
+  UserAdd: unknown;
+  UserDelete: unknown;
+  UserChangePassword: unknown;
+  UserGrantRole: unknown;
+  UserRevokeRole: unknown;
+  RoleAdd: unknown;
+  RoleDelete: unknown;
+  RoleGrantPermission: unknown;
+  RoleRevokePermission: unknown;
+}
