@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Lints the shell, Python and Go files that scripts/lint-exempt does not list, and type-checks Python outside tests.
+# Lints the shell, Python, Go and JavaScript files that scripts/lint-exempt does not list. Type-checks Python outside tests,
+# and the web console's source.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 linters=$(scripts/setup.sh linters)
@@ -13,9 +14,4 @@ files '*.sh' | xargs -r "$linters/shellcheck" --external-sources
 files '*.py' | xargs -r "$linters/ruff" check --quiet --no-cache --force-exclude
 files '*.py' ':!*tests/*' ':!*_pb2.py' | xargs -r "$linters/mypy" --config-file=clients/python/pyproject.toml --cache-dir=/dev/null
 files '*.go' | xargs -r dirname | sort -u | CGO_ENABLED=0 xargs -r -I{} "$go" -C {} vet -trimpath .
-
-javascript=$(files '*.js' '*.mjs')
-if [ -n "$javascript" ]; then
-  echo "lint: add a JavaScript linter to $0 for: $javascript" >&2
-  exit 1
-fi
+files '*.js' '*.mjs' ':!console/*' | xargs scripts/console.sh lint

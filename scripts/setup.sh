@@ -7,6 +7,8 @@
 #   scripts/setup.sh deny     cargo-deny
 #   scripts/setup.sh mdbook   mdBook, for the manual
 #   scripts/setup.sh linters  ruff, mypy and shellcheck
+#   scripts/setup.sh node     Node.js 20 or newer with npm, to check the web console
+#   scripts/setup.sh browser  Chromium and openssl, for the tests of the web console
 #   scripts/setup.sh fuzz     cargo-fuzz, and the nightly compiler that it needs
 #   scripts/setup.sh sanitize the source of Rust's standard library, which is built again with the sanitizers
 #   scripts/setup.sh chaos    ip, iptables, strace and libfaketime, for bad networks, disks and clocks (only root can use them)
@@ -154,6 +156,19 @@ setup_linters() {
   echo "$venv/bin"
 }
 
+setup_node() {
+  has node && has npm || apt_install "Node.js" nodejs npm
+  if [ "$(node -p 'parseInt(process.versions.node)')" -lt 20 ]; then
+    say "Node.js $(node --version) is too old for the console's checks: install version 20 or newer"
+    exit 1
+  fi
+}
+
+setup_browser() {
+  has "${CHROMIUM:-chromium}" || apt_install Chromium chromium fonts-dejavu-core
+  has openssl || apt_install openssl openssl
+}
+
 setup_fuzz() {
   if ! rustc +nightly --version >/dev/null 2>&1; then
     has rustup || { say "no nightly compiler: install rustup, from https://rustup.rs"; exit 1; }
@@ -290,9 +305,9 @@ setup_pictures() {
 }
 
 case ${1:-} in
-  build | lint | oracle | deny | mdbook | linters | fuzz | sanitize | chaos | power | lab | helm | prometheus | dig | pictures | java | others | qemu | perf | release) "setup_$1" ;;
+  build | lint | oracle | deny | mdbook | linters | node | browser | fuzz | sanitize | chaos | power | lab | helm | prometheus | dig | pictures | java | others | qemu | perf | release) "setup_$1" ;;
   *)
-    sed -n '2,26s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,28s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

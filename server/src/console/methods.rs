@@ -14,6 +14,7 @@ pub const READS: &[(&str, Method)] = &[
     ("ListInstances", Method::RegistryListInstances),
     ("Range", Method::Range),
     ("Watch", Method::Watch),
+    ("Znodes", Method::AdminZnodes),
     ("UserList", Method::UserList),
     ("UserGet", Method::UserGet),
     ("RoleList", Method::RoleList),

@@ -39,6 +39,11 @@ pub(crate) async fn overview(api: &Api, message: Bytes, metadata: Metadata) -> R
     let report = ClusterReport {
         cluster: api.cluster.0,
         members: member_reports(&sample),
+        read_replicas: sample
+            .members
+            .iter()
+            .filter_map(|(member, _)| member.read_replica.then_some(member.id.0))
+            .collect(),
         alarms: alarms.map(|alarm| AlarmMember { member_id: alarm.member.0, alarm: alarm.kind.0 }).collect(),
         is_linearizable: sample.leader.is_some(),
         inspection,
@@ -95,13 +100,13 @@ fn member_reports(cluster: &ClusterSample) -> Vec<MemberReport> {
     members.into_iter().zip(&cluster.members).map(report).collect()
 }
 
-fn encode_member((_, probed): &(Member, Probed), report: MemberReport) -> pb::MemberOverview {
+fn encode_member((member, probed): &(Member, Probed), report: MemberReport) -> pb::MemberOverview {
     let sample = probed.as_ref().ok().and_then(Option::as_ref);
     pb::MemberOverview {
         member: Some(report.member),
         error: report.status.err().unwrap_or_default(),
         details: sample.zip(report.page).map(|(sample, page)| details(sample, &page)),
-        read_replica: false,
+        read_replica: member.read_replica,
     }
 }
 
