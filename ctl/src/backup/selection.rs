@@ -54,8 +54,7 @@ impl Inventory {
         let mut warnings = Vec::new();
         for other in self.histories.iter().filter(|other| !std::ptr::eq(*other, history)) {
             let rival = self.base_for(other, until).filter(|rival| {
-                rival.backup.cluster == base.backup.cluster
-                    && (until != Until::End || rival.end().revision > base.end().revision)
+                rival.backup.cluster == base.backup.cluster && (until != Until::End || progress(rival) > progress(base))
             });
             match rival {
                 Some(rival) => omissions.push(describe(rival)),
@@ -113,6 +112,11 @@ impl Inventory {
         });
         damaged.chain(orphans).collect()
     }
+}
+
+/// Estimates how much a history holds. The index decides between equal revisions, because znode writes create none.
+fn progress(base: &Base) -> (i64, u64) {
+    (base.end().revision, base.end().index)
 }
 
 fn describe(base: &Base) -> String {

@@ -104,6 +104,14 @@ fn a_new_bootstrap_displaces_nothing() {
 }
 
 #[test]
+fn an_empty_cluster_does_not_displace_one_that_held_only_znodes() {
+    let mut location = Location::default();
+    location.backup("a", 1, None).index = 5_000;
+    location.backup("b", 1, None);
+    assert_eq!(location.select(Until::End), (1, 1, false));
+}
+
+#[test]
 fn a_rollback_stays_visible_after_pruning() {
     // Manifests of the first release, and disks that were reverted to a volume snapshot.
     for lineage in ["", "a"] {

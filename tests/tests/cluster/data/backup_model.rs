@@ -152,7 +152,7 @@ impl World {
     async fn check_latest(&self) -> Result<()> {
         let lost = self.lost.iter().map(|history| history.stored).max().unwrap_or(0);
         let revision = match self.restore(&self.current, "").await {
-            Err(rejected) if lost > self.current.stored && rejected.to_string().contains("a separate history") => {
+            Err(rejected) if lost >= self.current.stored && rejected.to_string().contains("a separate history") => {
                 self.restore(&self.current, "--allow-incomplete").await?
             }
             Ok(revision) if revision < lost => anyhow::bail!("revision {lost} was left out without a flag"),
