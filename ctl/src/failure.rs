@@ -138,6 +138,7 @@ const HINTS: &[(&str, &str)] = &[
     ),
     ("received message larger than max", "Raise --max-recv-bytes, or ask for less with --limit."),
     ("trying to send message larger than max", "Raise --max-request-bytes here, and on all members."),
+    ("tree already holds znodes", "`conclavectl zookeeper ls /` shows them. --replace deletes them."),
     ("code = Unimplemented", "This server does not support the request."),
 ];
 

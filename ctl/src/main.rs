@@ -3,6 +3,7 @@
 //! ```text
 //! cli → argument parsing      client → connections and retries      print → the five output formats
 //! backup → backups in directories and object stores      contexts → named clusters, from a file
+//! zookeeper → reads an ensemble's tree for an import
 //! commands → one file per command, built on the other modules
 //! ```
 //!
@@ -17,6 +18,7 @@ mod failure;
 mod input;
 mod print;
 mod supervisor;
+mod zookeeper;
 
 use std::{ffi::OsString, process::ExitCode};
 

@@ -31,6 +31,7 @@ mod quota;
 pub(crate) mod recipes;
 mod service;
 mod users;
+pub(crate) mod zookeeper;
 
 mod help;
 mod parse;
@@ -123,6 +124,9 @@ pub(crate) enum Command {
     /// Limit the keys, bytes and write rate under a prefix
     #[command(subcommand)]
     Quota(Quota),
+    /// Browse the ZooKeeper tree, or import that of an ensemble
+    #[command(subcommand)]
+    Zookeeper(zookeeper::Zookeeper),
     /// Summarise the cluster: members, leader, lag, sizes, alarms and problems
     Status,
     /// Diagnose the cluster and suggest fixes

@@ -40,6 +40,7 @@ mod run_marker;
 mod service;
 mod session;
 mod user;
+mod zookeeper;
 
 mod alarm;
 mod backup;
@@ -108,6 +109,7 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
         Command::Quota(command) => quota::run(globals, command).await,
         Command::Service(command) => service::run(globals, command).await,
         Command::Recipe(command) => recipes::run(globals, command).await,
+        Command::Zookeeper(command) => zookeeper::run(globals, command).await,
         Command::Status => status::run(globals).await,
         Command::Doctor(args) => doctor::run(globals, &args).await,
         Command::Top(args) => top::run(globals, &args).await,

@@ -7,7 +7,7 @@ use conclave_node::{
     datadir::DataDirError,
     startup::{InitialMember, error::StartError},
 };
-use conclave_offline::restore::{Restore, RestoreFailed, Restored, Source, Stage};
+use conclave_offline::restore::{Restore, RestoreFailed, Restored, Source, Stage, Until};
 
 use crate::{
     cli::{self, Globals, NewMember},
@@ -96,7 +96,7 @@ pub(super) fn failure(error: &RestoreFailed) -> Failure {
 }
 
 fn simple(restored: &Restored, work: &Restore) -> String {
-    let Restored { cluster, member, members, origin, held } = restored;
+    let Restored { cluster, member, members, origin, held, znodes } = restored;
     let mut text = format!(
         "Restored {} ({} keys, {} leases, {}) to {}\nmember {:x} of the new cluster {:x}{}\n",
         work.file.display(),
@@ -124,6 +124,12 @@ fn simple(restored: &Restored, work: &Restore) -> String {
             origin.index.0 - held.point.index.0,
             held.point.revision
         );
+    }
+    if *znodes > 0 {
+        text += &format!("{znodes} znodes; ZooKeeper sessions and ephemeral znodes were not restored\n");
+        if work.increments.as_ref().is_some_and(|increments| matches!(increments.until, Until::Revision(_))) {
+            text += "znode changes after that revision was written are left out; --to-time restores them\n";
+        }
     }
     for alarm in &held.alarms {
         let name = alarm.kind.name().unwrap_or("of an unknown type");

@@ -14,6 +14,7 @@ use conclave_state::{
     members::Member,
     mvcc::Position,
     state::{BootstrapParams, Point},
+    znode::Tree,
 };
 use conclave_storage::{
     engine::{EngineOptions, OpenError},
@@ -77,6 +78,7 @@ pub struct Restored {
     pub origin: Origin,
     /// Describes the file, except that the numbers of keys and leases include the increments.
     pub held: Held,
+    pub znodes: u64,
 }
 
 impl Restore {
@@ -133,9 +135,17 @@ impl Restore {
         }
         let (origin, first) = self.cluster(&source.held, &point)?;
         state.rebootstrap(&BootstrapParams { members: first.all.clone(), bump: self.bump });
+        let znodes = Tree::new(state.read_view().view.clone()).summary().nodes;
         drop(state);
         make_log(&building.log_dir(), log_id, (point.index, point.term), point.term)?;
-        Ok(Restored { cluster: first.cluster(), member: first.this, members: first.all, origin, held: source.held })
+        Ok(Restored {
+            cluster: first.cluster(),
+            member: first.this,
+            members: first.all,
+            origin,
+            held: source.held,
+            znodes,
+        })
     }
 
     /// Derives the new cluster from the file's state, advanced to `point`.

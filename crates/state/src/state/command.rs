@@ -98,10 +98,14 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: Terms) -> Result<Re
 }
 
 fn zookeeper(work: &mut Work<'_>, r: &entry::ZkCommand, terms: Terms) -> Result<Reply, Error> {
+    if !work.begin_op() {
+        return Ok(Reply::Done);
+    }
     let context = znode::Context { index: work.index(), in_own_term: !terms.are_two(), no_space: work.no_space };
     let mut changes = Box::default();
     let reply = znode::apply(work, r, context, &mut changes)?;
     work.znodes = Some(changes);
+    work.end_op();
     Ok(Reply::ZooKeeper(reply))
 }
 

@@ -27,8 +27,6 @@ mod quota;
 mod reply;
 mod session;
 mod table;
-#[cfg(test)]
-mod tests;
 mod tree;
 mod write;
 

@@ -9,6 +9,7 @@ mod mirror;
 mod point_in_time;
 mod replaced_source;
 mod throttle;
+mod znodes;
 
 use std::{path::Path, process::Command};
 

@@ -32,3 +32,5 @@ mod split_entries;
 mod totals;
 mod values;
 mod world;
+#[cfg(test)]
+mod znodes;

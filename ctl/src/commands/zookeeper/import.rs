@@ -1,0 +1,135 @@
+//! `zookeeper import`: reads an ensemble's whole tree, then sends it to the cluster in batches.
+
+use std::{collections::BTreeSet, iter::Peekable, path::Path};
+
+use conclave_proto::conclave::admin::v1::{
+    ImportZnodesRequest, ZnodeImportBatch, ZnodeImportBegin, ZnodeImportFinish, admin_client::AdminClient,
+    import_znodes_request::Step,
+};
+use conclave_state::{error::Error, znode::Record};
+use prost::Message as _;
+use serde_json::json;
+
+use super::json_line;
+use crate::{
+    cli::zookeeper::ZookeeperImport,
+    client::{Client, Repeat, prompt_password},
+    commands::{Session, rpc},
+    failure::{Failure, code},
+    print::{Format, Progress, emit, humanize, warn},
+    zookeeper::{SourceTree, files, live},
+};
+
+/// Small enough that a batch delays the cluster's other writes only briefly. A larger znode is sent alone.
+const BATCH_BYTES: usize = 128 << 10;
+const KNOWN_SCHEMES: [&str; 5] = ["world", "digest", "ip", "sasl", "x509"];
+
+pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(), Failure> {
+    let tree = match (&args.source, args.abort) {
+        (Some(source), false) => read_source(source, args)?,
+        (None, true) if !args.replace => SourceTree::default(),
+        _ => return Err(Failure::bad_args("zookeeper import needs either a SOURCE, or --abort without --replace")),
+    };
+    tree.warnings.iter().for_each(warn);
+    let schemes: BTreeSet<_> = tree.nodes.values().flat_map(|node| &node.acl).map(|entry| &*entry.scheme).collect();
+    for scheme in schemes.iter().filter(|scheme| !KNOWN_SCHEMES.contains(scheme)) {
+        warn(format_args!("ACL entries of the scheme {scheme:?} are kept, but no client can match them"));
+    }
+    let report = report(&tree, args, session.printer.format);
+    if !args.dry_run {
+        let mut upload = Upload { client: session.client(), id: rand::random_range(1..=u64::MAX) };
+        upload.send(Step::Begin(ZnodeImportBegin { replace: args.replace })).await.map_err(explain_level)?;
+        let mut progress = Progress::new();
+        let sent = upload.send_tree(tree, &mut progress).await;
+        progress.end();
+        sent.map_err(|failure| {
+            failure.hint("ZooKeeper clients cannot connect until you run the import again, or with --abort.")
+        })?;
+    }
+    emit(report.as_bytes())
+}
+
+fn read_source(source: &Path, args: &ZookeeperImport) -> Result<SourceTree, Failure> {
+    let servers = source.to_str().filter(|text| text.contains(':') && !source.exists());
+    let tree = match (servers, &args.log_dir, args.snapshot_only) {
+        (Some(servers), None, false) => {
+            live::read(servers, &args.digest.iter().map(|given| with_password(given)).collect::<Result<Vec<_>, _>>()?)
+        }
+        (Some(_), ..) => {
+            return Err(Failure::bad_args("--log-dir and --snapshot-only need a data directory as SOURCE"));
+        }
+        _ if !args.digest.is_empty() => return Err(Failure::bad_args("--digest needs a running ensemble as SOURCE")),
+        (None, Some(_), true) => return Err(Failure::bad_args("--log-dir cannot be combined with --snapshot-only")),
+        (None, None, true) => files::read(source, None),
+        (None, log_dir, false) => files::read(source, log_dir.as_deref().or(Some(source))),
+    };
+    tree.map_err(|error| Failure::new(code::ERROR, error.to_string()).hint("Nothing was imported."))
+}
+
+fn with_password(credentials: &str) -> Result<String, Failure> {
+    if credentials.contains(':') {
+        return Ok(credentials.to_owned());
+    }
+    match prompt_password(&format!("ZooKeeper password of {credentials}: ")) {
+        Ok(password) => Ok(format!("{credentials}:{password}")),
+        Err(error) => Err(Failure::new(code::INVALID_INPUT, format!("cannot read the password: {error}"))),
+    }
+}
+
+fn explain_level(failure: Failure) -> Failure {
+    if failure.text().contains(Error::NotCapable.text()) {
+        return failure.hint("Znodes need feature level 3: upgrade and start every member.");
+    }
+    failure
+}
+
+fn report(tree: &SourceTree, args: &ZookeeperImport, format: Format) -> String {
+    let (znodes, SourceTree { ephemerals, zxid, .. }) = (tree.nodes.len(), tree);
+    let bytes: u64 = tree.nodes.values().filter_map(|node| node.data.as_ref()).map(|data| data.len() as u64).sum();
+    if format == Format::Json {
+        return json_line(&json!({
+            "znodes": znodes, "data_bytes": bytes, "ephemerals_skipped": ephemerals, "source_zxid": zxid,
+            "dry_run": args.dry_run,
+        }));
+    }
+    let verb = if args.dry_run { "Would import" } else { "Imported" };
+    if args.abort {
+        return format!("{verb} an empty tree\n");
+    }
+    format!(
+        "{verb} {znodes} znodes with {} of data, as of zxid {zxid:#x}; skipped {ephemerals} ephemeral\n",
+        humanize(bytes)
+    )
+}
+
+struct Upload {
+    client: Client,
+    id: u64,
+}
+
+impl Upload {
+    async fn send(&mut self, step: Step) -> Result<(), Failure> {
+        let request = ImportZnodesRequest { id: self.id, step: Some(step) };
+        rpc!(self.client, Repeat::Yes, AdminClient.import_znodes, request)?;
+        Ok(())
+    }
+
+    async fn send_tree(&mut self, tree: SourceTree, progress: &mut Progress) -> Result<(), Failure> {
+        let (total, mut unsent) = (tree.nodes.len() as u64, tree.nodes.into_values().peekable());
+        while unsent.peek().is_some() {
+            let offset = total - unsent.len() as u64;
+            progress.report(|| format!("{offset} of {total} znodes"));
+            self.send(Step::Batch(ZnodeImportBatch { offset, nodes: next_batch(&mut unsent) })).await?;
+        }
+        self.send(Step::Finish(ZnodeImportFinish { total, zxid: tree.zxid })).await
+    }
+}
+
+fn next_batch(records: &mut Peekable<impl Iterator<Item = Record>>) -> Vec<Record> {
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    while let Some(record) = records.next_if(|record| batch.is_empty() || bytes + record.encoded_len() <= BATCH_BYTES) {
+        bytes += record.encoded_len();
+        batch.push(record);
+    }
+    batch
+}

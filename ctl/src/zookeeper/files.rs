@@ -1,0 +1,86 @@
+//! Rebuilds the tree from a server's newest valid snapshot and the transaction logs after it.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use conclave_state::znode::Zxid;
+
+use super::{FileError, SourceError, SourceTree, log, replay::Replay, snapshot};
+
+/// The subdirectory of `dataDir` and `dataLogDir` that holds the files.
+const VERSION_DIR: &str = "version-2";
+
+/// Files with the zxid in their name, oldest first.
+type Listing = Vec<(Zxid, PathBuf)>;
+
+/// Reads the snapshots in `data_dir`, and the transaction logs in `log_dir` unless that is `None`.
+pub(crate) fn read(data_dir: &Path, log_dir: Option<&Path>) -> Result<SourceTree, SourceError> {
+    let snapshots = list(data_dir, "snapshot.")?;
+    let (newest, older) = snapshots.split_last().ok_or_else(|| SourceError::NoSnapshot(data_dir.to_owned()))?;
+    let mut tree = SourceTree::default();
+    let load = |(zxid, path): &(Zxid, PathBuf)| in_file(path, snapshot::read(path)).map(|replay| (*zxid, replay));
+    let (zxid, mut replay) = load(newest).or_else(|error| {
+        // A server that stops while it writes a snapshot leaves it incomplete. The logs then make up for it.
+        tree.warnings.push(format!("using an older snapshot instead of {error}"));
+        log_dir.and_then(|_| older.iter().rev().find_map(|file| load(file).ok())).ok_or(error)
+    })?;
+    tree.zxid = zxid;
+    if let Some(log_dir) = log_dir {
+        let needed = replay.last_zxid().max(newest.0);
+        replay_logs(log_dir, &mut replay, &mut tree)?;
+        if tree.zxid < needed {
+            return Err(SourceError::Gap(tree.zxid));
+        }
+    }
+    replay.finish(tree)
+}
+
+/// Applies the transactions after `tree.zxid`, and advances it.
+fn replay_logs(dir: &Path, replay: &mut Replay, tree: &mut SourceTree) -> Result<(), SourceError> {
+    let logs = list(dir, "log.")?;
+    if logs.is_empty() {
+        return Err(SourceError::NoLog(dir.to_owned()));
+    }
+    let first = logs.partition_point(|(start, _)| *start <= tree.zxid).saturating_sub(1);
+    for (_, path) in &logs[first..] {
+        let file = in_file(path, fs::read(path))?;
+        let log = in_file(path, log::parse(&file))?;
+        for transaction in log.transactions {
+            if transaction.zxid <= tree.zxid {
+                continue;
+            }
+            // A new leader's epoch, in the upper half, restarts the counter in the lower half.
+            if transaction.zxid != tree.zxid + 1 && transaction.zxid & Zxid::from(u32::MAX) > 1 {
+                return Err(SourceError::Gap(tree.zxid));
+            }
+            in_file(path, replay.apply(transaction))?;
+            tree.zxid = transaction.zxid;
+        }
+        if log.is_torn {
+            tree.warnings.push(format!("ignoring an incomplete transaction at the end of {}", path.display()));
+        }
+    }
+    Ok(())
+}
+
+/// Lists the files named `PREFIX` `ZXID`, with or without the extension of a compression method.
+fn list(dir: &Path, prefix: &str) -> Result<Listing, SourceError> {
+    let dir = Some(dir.join(VERSION_DIR)).filter(|inner| inner.is_dir()).unwrap_or_else(|| dir.to_owned());
+    let zxid = |name: &str| {
+        let digits = name.strip_prefix(prefix)?.trim_end_matches(".gz").trim_end_matches(".snappy");
+        Zxid::from_str_radix(digits, 16).ok()
+    };
+    let mut files = Listing::new();
+    for entry in in_file(&dir, fs::read_dir(&dir))? {
+        let entry = in_file(&dir, entry)?;
+        files.extend(entry.file_name().to_str().and_then(zxid).map(|zxid| (zxid, entry.path())));
+    }
+    files.sort();
+    Ok(files)
+}
+
+fn in_file<T>(path: &Path, result: Result<T, impl Into<FileError>>) -> Result<T, SourceError> {
+    result.map_err(|reason| SourceError::File { path: path.to_owned(), reason: reason.into() })
+}

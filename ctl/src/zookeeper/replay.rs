@@ -1,0 +1,132 @@
+//! Applies ZooKeeper's transactions to the znodes of a snapshot.
+//!
+//! A server keeps working while it writes a snapshot, which may therefore include any of the later changes. Transactions
+//! hold absolute values, so overwriting with all of them in order gives the right tree. Until then a znode can lack its
+//! parent or its ACL.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use conclave_state::znode::{Acl, Record, SessionId, Zxid, split_path};
+use conclave_zookeeper::codec::{Malformed, Opcode, Reader};
+
+use super::{FileError, SourceError, SourceTree, log::Transaction};
+
+/// The transaction with which the server reaps a container or TTL node. Clients cannot send it.
+const DELETE_CONTAINER: i32 = 20;
+
+#[derive(Default)]
+pub(super) struct Replay {
+    nodes: BTreeMap<String, Node>,
+    ephemerals: BTreeMap<SessionId, BTreeSet<String>>,
+}
+
+struct Node {
+    record: Record,
+    /// `None` if the ACL is newer than the snapshot's table.
+    acl: Option<Vec<Acl>>,
+    owner: Option<SessionId>,
+}
+
+impl Replay {
+    pub(super) fn insert(&mut self, record: Record, acl: Option<Vec<Acl>>, owner: Option<SessionId>) {
+        self.remove(&record.path);
+        if let Some(session) = owner {
+            self.ephemerals.entry(session).or_default().insert(record.path.clone());
+        }
+        self.nodes.insert(record.path.clone(), Node { record, acl, owner });
+    }
+
+    fn remove(&mut self, path: &str) {
+        if let Some(paths) = self.nodes.remove(path).and_then(|node| self.ephemerals.get_mut(&node.owner?)) {
+            paths.remove(path);
+        }
+    }
+
+    /// Returns the newest change that the znodes show.
+    pub(super) fn last_zxid(&self) -> Zxid {
+        self.nodes.values().map(|node| node.record.mzxid.max(node.record.pzxid)).max().unwrap_or(0)
+    }
+
+    /// Moves the znodes into `tree`.
+    pub(super) fn finish(self, mut tree: SourceTree) -> Result<SourceTree, SourceError> {
+        for (path, Node { record, acl, owner }) in self.nodes {
+            tree.add(Record { acl: acl.ok_or(SourceError::NoAcl(path))?, ..record }, owner.is_some())?;
+        }
+        Ok(tree)
+    }
+
+    pub(super) fn apply(&mut self, transaction: Transaction<'_>) -> Result<(), FileError> {
+        if transaction.opcode != Opcode::Multi.number() {
+            return self.apply_operation(transaction);
+        }
+        let parts = Reader::new(transaction.body).list(|part| {
+            Ok(Transaction { opcode: part.i32()?, body: part.buffer()?.unwrap_or_default(), ..transaction })
+        })?;
+        // A failed multi is logged with the operations before the error.
+        if parts.iter().any(|part| part.opcode == Opcode::Error.number()) {
+            return Ok(());
+        }
+        parts.into_iter().try_for_each(|part| self.apply_operation(part))
+    }
+
+    fn apply_operation(&mut self, transaction: Transaction<'_>) -> Result<(), FileError> {
+        let Transaction { session, zxid, time_ms, opcode: number, body } = transaction;
+        let mut fields = Reader::new(body);
+        let opcode = if number == DELETE_CONTAINER { Opcode::Delete } else { Opcode::from_number(number) };
+        match opcode {
+            Opcode::Create | Opcode::Create2 | Opcode::CreateContainer | Opcode::CreateTtl => {
+                self.create(opcode, transaction)?;
+            }
+            Opcode::Delete => self.delete(&fields.string()?, zxid),
+            Opcode::SetData | Opcode::Reconfig => {
+                if let Some(Node { record, .. }) = self.nodes.get_mut(&fields.string()?) {
+                    record.data = fields.buffer()?.map(Bytes::copy_from_slice);
+                    (record.version, record.mzxid, record.mtime) = (fields.i32()?, zxid, time_ms);
+                }
+            }
+            Opcode::SetAcl => {
+                if let Some(node) = self.nodes.get_mut(&fields.string()?) {
+                    (node.acl, node.record.aversion) = (Some(fields.acls()?), fields.i32()?);
+                }
+            }
+            Opcode::CloseSession => {
+                // Servers before 3.6 do not list the paths.
+                let listed = fields.list(Reader::string).unwrap_or_default();
+                let owned = self.ephemerals.remove(&session).unwrap_or_default();
+                listed.iter().chain(&owned).for_each(|path| self.delete(path, zxid));
+            }
+            Opcode::CreateSession | Opcode::Check | Opcode::Error if opcode.number() == number => {}
+            _ => return Err(FileError::UnknownTransaction(number)),
+        }
+        Ok(())
+    }
+
+    fn create(&mut self, opcode: Opcode, transaction: Transaction<'_>) -> Result<(), Malformed> {
+        let Transaction { session, zxid, time_ms, body, .. } = transaction;
+        let mut fields = Reader::new(body);
+        let (path, data, acl) = (fields.string()?, fields.buffer()?.map(Bytes::copy_from_slice), fields.acls()?);
+        let is_ephemeral = matches!(opcode, Opcode::Create | Opcode::Create2) && fields.bool()?;
+        let siblings_created = fields.i32()?;
+        let ttl_ms = if opcode == Opcode::CreateTtl { fields.i64()? } else { 0 };
+        if let Some(parent) = self.parent(&path) {
+            (parent.children_created, parent.pzxid) = (siblings_created, zxid);
+        }
+        let stat =
+            Record { czxid: zxid, mzxid: zxid, pzxid: zxid, ctime: time_ms, mtime: time_ms, ..Record::default() };
+        let record = Record { path, data, ttl_ms, container: opcode == Opcode::CreateContainer, ..stat };
+        self.insert(record, Some(acl), is_ephemeral.then_some(session));
+        Ok(())
+    }
+
+    fn delete(&mut self, path: &str, zxid: Zxid) {
+        self.remove(path);
+        if let Some(parent) = self.parent(path) {
+            parent.pzxid = zxid;
+        }
+    }
+
+    fn parent(&mut self, path: &str) -> Option<&mut Record> {
+        self.nodes.get_mut(split_path(path)?.0).map(|node| &mut node.record)
+    }
+}

@@ -1,0 +1,102 @@
+//! Imports the tree of a real ZooKeeper.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, ensure};
+use conclave_tests::zookeeper::{Ensemble, LIGHT_JVM, start_member};
+
+use super::{CREDENTIALS, assert_copy, dump, hold_ephemeral, populate};
+use crate::data::{assert_rejected, done, typed};
+
+const DRY_RUN: &str = "conclavectl zookeeper import --dry-run .";
+
+/// Returns a server that has `/one` in its newest snapshot, and `/two` only in its newest log.
+async fn source(compression: &str) -> Result<Ensemble> {
+    let method = format!("-Dzookeeper.snapshot.compression.method={compression}");
+    let mut ensemble = Ensemble::start(1, &[LIGHT_JVM, &[&method, "-Dzookeeper.preAllocSize=512"]].concat()).await?;
+    populate(ensemble.addresses[0], "/one").await?;
+    // A server writes a snapshot when it starts.
+    ensemble.restart(0).await?;
+    populate(ensemble.addresses[0], "/two").await?;
+    Ok(ensemble)
+}
+
+/// Returns the file of one kind that was written after the restart.
+fn newest(dir: &Path, prefix: &str) -> Result<PathBuf> {
+    let names = dir.read_dir()?.flatten().filter_map(|file| file.file_name().into_string().ok());
+    let name = names.filter(|name| name.starts_with(prefix)).max_by_key(|name| (name.len(), name.clone()));
+    Ok(dir.join(name.context("no such file")?))
+}
+
+#[tokio::test]
+async fn an_ensemble_is_imported_exactly_while_it_runs_and_from_its_files() -> Result<()> {
+    let ((server, address), mut ensemble) = (start_member(&[]).await?, source("").await?);
+    let (from, dir) = (ensemble.addresses[0], &ensemble.data_dir(0).join("version-2"));
+    let ctl = |line: &str| format!("conclavectl --endpoints={} --command-timeout=30s zookeeper {line}", server.url());
+    let (holder, expected) = (hold_ephemeral(from).await?, dump(from).await?);
+
+    assert_rejected(dir, &ctl(&format!("import zk://{from}")), "read and admin permissions")?;
+    let report = done(dir, &ctl(&format!("import zk://{from} --digest={CREDENTIALS}")))?;
+    ensure!(report.starts_with("Imported 19 znodes"), "{report}");
+    ensemble.kill(0);
+    assert_copy(address, &expected, &holder).await?;
+
+    assert_rejected(dir, &ctl("import .."), "already holds znodes")?;
+    assert_rejected(dir, &ctl("import --abort"), "already holds znodes")?;
+    done(dir, &ctl("import .. --replace"))?;
+    assert_copy(address, &expected, &holder).await?;
+    for top in ["/one", "/two"] {
+        ensure!(done(dir, &ctl(&format!("stat {top}/queue")))?.contains("kind = container\n"));
+        ensure!(done(dir, &ctl(&format!("stat {top}/ttl")))?.contains("ttl = 86400000ms\nacl = digest:ann:x:cdrwa\n"));
+    }
+    assert_damage_is_detected(dir)?;
+
+    // Under an older name, the snapshot already includes changes that the logs repeat, like one written under load.
+    fs::rename(newest(dir, "snapshot.")?, dir.join("snapshot.3"))?;
+    done(dir, &ctl("import . --replace"))?;
+    assert_copy(address, &expected, &holder).await?;
+    fs::remove_file(dir.join("log.1"))?;
+    assert_rejected(dir, DRY_RUN, "lack the changes after zxid 0x3")?;
+    fs::remove_file(newest(dir, "log.")?)?;
+    assert_rejected(dir, DRY_RUN, "--log-dir")?;
+    ensure!(done(dir, &format!("{DRY_RUN} --snapshot-only"))?.starts_with("Would import 11 znodes"));
+    Ok(())
+}
+
+fn assert_damage_is_detected(dir: &Path) -> Result<()> {
+    let (log, snapshot) = (newest(dir, "log.")?, newest(dir, "snapshot.")?);
+    let with_damage = |path: &Path, damage: fn(&mut Vec<u8>), is_complete: bool, message: &str| {
+        let intact = fs::read(path)?;
+        let mut damaged = intact.clone();
+        damage(&mut damaged);
+        fs::write(path, damaged)?;
+        let output = typed(dir, DRY_RUN)?;
+        ensure!(output.status.success() == is_complete && output.stderr.contains(message), "{output:?}");
+        ensure!(output.stdout.starts_with("Would import 19 znodes") == is_complete, "{output:?}");
+        Ok(fs::write(path, intact)?)
+    };
+    with_damage(&log, |file| file[100_000] ^= 1, false, "checksum mismatch")?;
+    // The first record's length now reaches past all others, as that of an interrupted write would.
+    with_damage(&log, |file| file[25] = 6, false, "checksum mismatch at byte 16")?;
+    with_damage(&log, |file| file[0] = 0, false, "not a ZooKeeper file")?;
+    let tear = |file: &mut Vec<u8>| file.truncate(file.iter().rposition(|byte| *byte != 0).unwrap_or_default());
+    with_damage(&log, tear, true, "incomplete transaction")?;
+    with_damage(&snapshot, |file| file[100_000] ^= 1, true, "older snapshot")?;
+    with_damage(&snapshot, |file| file.truncate(1_000), true, "older snapshot")
+}
+
+#[tokio::test]
+async fn compressed_snapshots_are_read() -> Result<()> {
+    for method in ["gz", "snappy"] {
+        let mut ensemble = source(method).await?;
+        ensemble.kill(0);
+        let dir = ensemble.data_dir(0).join("version-2");
+        ensure!(newest(&dir, "snapshot.")?.extension().is_some_and(|extension| extension == method));
+        let report = done(&dir, &format!("{DRY_RUN} --snapshot-only"))?;
+        ensure!(report.starts_with("Would import 11 znodes with 200 kB"), "{method}: {report}");
+    }
+    Ok(())
+}
