@@ -20,6 +20,7 @@ use super::{
     observation::{Decided, Slot, WatchOptions},
     permissions::AuthModel,
     table::{Config, Table},
+    zookeeper::TreeModel,
 };
 
 /// One committed entry.
@@ -145,6 +146,10 @@ impl CommittedHistory {
     #[must_use]
     pub fn table(&self) -> Arc<Table> {
         self.model.table()
+    }
+
+    pub(super) fn zookeeper(&self) -> &TreeModel {
+        &self.model.zookeeper
     }
 
     /// Returns the current permissions.

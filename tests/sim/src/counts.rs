@@ -167,6 +167,12 @@ counts! {
     times_run: "scheduled runs", with_recipes;
     watch_resumed: "watchers resumed on another member or after a crash", always;
     watchers_compacted: "watchers canceled by a compaction", always;
+    zk_replies: "ZooKeeper replies", rare;
+    zk_events: "ZooKeeper watch events", rare;
+    zk_events_missed: "ZooKeeper watches that fired when they were restored", rare;
+    zk_writes_misordered: "ZooKeeper writes that reached the log out of order", rare;
+    zk_sessions_resumed: "ZooKeeper sessions resumed", rare;
+    zk_sessions_expired: "ZooKeeper sessions expired", rare;
     leases_renewed: "leases renewed", always;
     leases_expired: "leases expired", always;
 }

@@ -67,6 +67,7 @@ mod tenants;
 mod users;
 mod watcher;
 mod world;
+mod zookeeper;
 
 pub use counts::Counts;
 pub use options::{BACKGROUND, Options};

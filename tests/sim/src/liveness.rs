@@ -85,6 +85,7 @@ impl World {
             && self.clients.iter().all(super::clients::Client::is_done)
             && self.holders.iter().all(Holder::is_done)
             && self.tenants.are_done()
+            && self.zookeeper_is_settled()
             && self.members().all(|machine| {
                 machine.member.as_ref().is_some_and(|member| {
                     member.raft_status.leader.is_some()

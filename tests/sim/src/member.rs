@@ -2,6 +2,7 @@
 
 use std::{
     pin::Pin,
+    rc::Rc,
     sync::{Arc, mpsc},
     task::{Context, Wake, Waker},
 };
@@ -32,6 +33,8 @@ const DISPATCH: u64 = 0;
 pub(super) struct Member {
     pub(super) node: Stepped<SimDir>,
     pub(super) handle: Handle,
+    /// The ZooKeeper front end, once a client has connected.
+    pub(super) zookeeper: Option<Rc<conclave_zookeeper::Worker>>,
     /// Raft's status as the checker last saw it.
     pub(super) raft_status: RaftStatus,
     /// The virtual time of the next scheduled Raft timer.
@@ -59,7 +62,16 @@ impl Member {
         let (handle, dispatch) = node.handle().expect("this is the first handle");
         let (wakes, woken) = mpsc::channel();
         let dispatch = Box::pin(dispatch);
-        let member = Self { node, handle, raft_status: RaftStatus::default(), timer_us: None, dispatch, wakes, woken };
+        let member = Self {
+            node,
+            handle,
+            zookeeper: None,
+            raft_status: RaftStatus::default(),
+            timer_us: None,
+            dispatch,
+            wakes,
+            woken,
+        };
         member.waker(DISPATCH).wake();
         member
     }

@@ -21,7 +21,7 @@ use conclave_state::{
 };
 use conclave_storage::types::{LeaseId, Revision, Sub};
 
-use super::{observation::Slot, permissions::AuthModel, table::Table};
+use super::{observation::Slot, permissions::AuthModel, table::Table, zookeeper::TreeModel};
 
 /// Leases live at least a second.
 const MIN_TTL_MS: i64 = 1_000;
@@ -52,6 +52,7 @@ pub struct Model {
     alarms: BTreeSet<(i32, u64)>,
     table: Arc<Table>,
     auth: Arc<AuthModel>,
+    pub(super) zookeeper: TreeModel,
     /// The current command's changes.
     changes: Vec<Change>,
 }
@@ -144,6 +145,7 @@ impl Model {
             Kind::Put(_) | Kind::PutNumbered(_) | Kind::LeaseGrant(_) => (true, true),
             Kind::Txn(txn) => (true, may_put(txn)),
             Kind::DeleteRange(_) | Kind::Compact(_) | Kind::LeaseRevoke(_) | Kind::LeaseExpire(_) => (true, false),
+            Kind::Zookeeper(_) => (true, false),
             _ => (false, false),
         };
         match () {
@@ -205,6 +207,7 @@ impl Model {
             }
             Kind::Alarm(alarm) => Ok(self.alarm(alarm)),
             Kind::LeaseCheckpoint(_) => Ok(Reply::Done),
+            Kind::Zookeeper(command) => Ok(self.apply_zookeeper(command, slot, own_term)),
             Kind::MemberPublish(_)
             | Kind::MemberVersion(_)
             | Kind::ClusterVersion(_)
@@ -229,9 +232,13 @@ impl Model {
             | Kind::UserDelete(_)
             | Kind::RoleDelete(_)
             | Kind::QuotaSet(_)
-            | Kind::Zookeeper(_)
             | Kind::QuotaCount(_) => unreachable!("the simulator never sends this command"),
         }
+    }
+
+    fn apply_zookeeper(&mut self, command: &entry::ZkCommand, slot: Slot, own_term: bool) -> Reply {
+        let no_space = self.alarms.iter().any(|(kind, _)| *kind == 1);
+        Reply::ZooKeeper(self.zookeeper.apply(command, slot.index.0, own_term, no_space))
     }
 
     /// Expires leases, except those granted again under the same ID.

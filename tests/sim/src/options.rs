@@ -68,6 +68,8 @@ pub struct Options {
     pub users: bool,
     /// Clients use queues, topics and other recipes: in every eighth seed, unless clocks drift.
     pub recipes: bool,
+    /// ZooKeeper clients run too: in every eleventh seed.
+    pub zookeeper: bool,
     /// Mean time between operator actions.
     pub change_ms: u64,
     /// Snapshot chunk size. Small chunks split even a small state.
@@ -133,6 +135,7 @@ impl Options {
             full_disks: rng.random_bool(0.3),
             forced_recoveries: rng.random_bool(0.2),
             recipes: false,
+            zookeeper: false,
             late_members: false,
         }
     }

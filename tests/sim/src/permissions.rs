@@ -80,6 +80,7 @@ impl AuthModel {
                 | Kind::ReleaseValues(_)
                 | Kind::LeaseExpire(_)
                 | Kind::LeaseCheckpoint(_)
+                | Kind::Zookeeper(_)
         );
         let automatic = match kind {
             Kind::Compact(r) => r.automatic,

@@ -75,6 +75,7 @@ pub(super) enum Task {
     Holder(usize),
     /// Polls the recipe clients.
     Tenants,
+    ZooKeeper,
     /// A session heartbeat reaches the member.
     Heartbeat {
         at: usize,

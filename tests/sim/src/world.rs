@@ -32,6 +32,7 @@ use super::{
     timeline::Timeline,
     trace::Trace,
     watcher::Watcher,
+    zookeeper::ZooKeeperClients,
 };
 
 const WATCHERS: usize = 4;
@@ -54,6 +55,7 @@ pub struct World {
     pub(super) leases: Leases,
     pub(super) holders: Vec<Holder>,
     pub(super) tenants: Tenants,
+    pub(super) zookeeper: ZooKeeperClients,
     /// Released waiter keys, with the member that handled each release.
     pub(super) released: BTreeSet<(usize, Revision, Bytes)>,
     pub(super) slow: Option<SlowReader>,
@@ -81,7 +83,7 @@ impl World {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let options = Options::draw(&mut rng, members);
         let options = Options { recipes: !options.drift && seed.is_multiple_of(8), ..options };
-        let options = Options { late_members: seed.is_multiple_of(5), ..options };
+        let options = Options { late_members: seed.is_multiple_of(5), zookeeper: seed.is_multiple_of(11), ..options };
         Self::with(seed, options, rng, trace)
     }
 
@@ -119,6 +121,7 @@ impl World {
             leases: Leases::new(options.reused_leases),
             holders: (0..if options.drift { 0 } else { HOLDERS }).map(|_| Holder::new()).collect(),
             tenants: Tenants::default(),
+            zookeeper: ZooKeeperClients::default(),
             released: BTreeSet::new(),
             slow: None,
             active_faults: BTreeMap::new(),
@@ -198,6 +201,9 @@ impl World {
         if self.options.recipes {
             self.schedule.after(2_000_000, Task::Tenants);
         }
+        if self.options.zookeeper {
+            self.start_zookeeper_clients();
+        }
         self.schedule.after(1_000, Task::PastRead);
         if self.options.changes || self.options.alarms || self.options.users {
             for operator in 0..OPERATORS {
@@ -251,6 +257,7 @@ impl World {
             Task::Watcher(watcher) => self.watcher(watcher),
             Task::Holder(holder) => self.holder(holder),
             Task::Tenants => self.tenants(),
+            Task::ZooKeeper => self.step_zookeeper(),
             Task::Heartbeat { at, generation: boot, stream, number } => {
                 self.heartbeat_arrives(at, boot, stream, number)
             }

@@ -122,6 +122,35 @@ fn members_recover_from_corrupt_logs_and_stores() {
     assert_eq!(all.recovered, all.logs_corrupted + all.stores_corrupted);
 }
 
+fn with_zookeeper(seeds: std::ops::Range<u64>) {
+    let mut all = Counts::default();
+    for seed in seeds {
+        let drawn = World::new(seed, None, false).options();
+        // Without drift, the clients also check when their sessions expire.
+        let options = Options { zookeeper: true, drift: drawn.drift && seed.is_multiple_of(3), clients: 2, ..drawn };
+        let (counts, trace) = World::of(seed, options, false).run(RUN_MS);
+        assert!(seed > 2 || World::of(seed, options, false).run(RUN_MS).1 == trace, "the run is not deterministic");
+        all.add(&counts);
+    }
+    print!("{}", all.report());
+    let Counts { zk_events, zk_events_missed, zk_writes_misordered, zk_sessions_resumed, zk_sessions_expired, .. } =
+        all;
+    assert!(
+        ![zk_events, zk_events_missed, zk_writes_misordered, zk_sessions_resumed, zk_sessions_expired].contains(&0)
+    );
+}
+
+#[test]
+fn zookeeper_ordering_holds_under_faults() {
+    with_zookeeper(1..11);
+}
+
+#[test]
+#[ignore = "long: 100 seeds"]
+fn zookeeper_ordering_holds_in_many_seeds() {
+    with_zookeeper(11..111);
+}
+
 fn with_recipes(seeds: std::ops::Range<u64>) {
     let mut all = Counts::default();
     for seed in seeds {

@@ -10,6 +10,7 @@ use std::{
 };
 
 use conclave_state::{error::Error, znode::Attached};
+use conclave_storage::mutants::{self, Mutant};
 
 use super::{Operation, RETRY_MS};
 use crate::{Close, Worker};
@@ -51,7 +52,7 @@ impl Liveness {
     }
 
     pub(super) fn may_reply(&self, now_ms: u64) -> bool {
-        now_ms <= self.confirmed_ms + self.timeout_ms() / 3
+        now_ms <= self.confirmed_ms + self.timeout_ms() / 3 || mutants::is(Mutant::ZkReplyWithoutRenewal)
     }
 
     /// Returns whether the client's latest activity has yet to start a renewal.

@@ -1,6 +1,7 @@
 //! Writes a session's replies and watch events in zxid order, and counts them.
 
 use conclave_state::znode::{Code, EventKind, Zxid, perms};
+use conclave_storage::mutants::{self, Mutant};
 
 use super::buffer::Buffer;
 use crate::{
@@ -61,7 +62,9 @@ impl Responder<'_> {
         result: Result<T, Code>,
         body: impl for<'w, 'b> FnOnce(&'w mut Writer<'b>, T) -> &'w mut Writer<'b>,
     ) -> Result<Result<(), Code>, Close> {
-        self.send_events(zxid)?;
+        if !mutants::is(Mutant::ZkReplyBeforeEvent) {
+            self.send_events(zxid)?;
+        }
         let xid = if call.opcode == Opcode::Ping { PING_XID } else { call.xid };
         let code = result.as_ref().map(|_| ()).map_err(|code| *code);
         self.output.writer().frame(|out| match result {

@@ -10,6 +10,7 @@ use conclave_state::{
     error::Error,
     znode::{Code, SessionId},
 };
+use conclave_storage::mutants::{self, Mutant};
 
 use super::{
     Operation,
@@ -182,6 +183,9 @@ impl Session {
         match request {
             Request::Write(write) if !is_denied && self.writes.accepts(&self.worker, call.opcode) => {
                 self.writes.push(call, write);
+            }
+            Request::Read(_) if mutants::is(Mutant::ZkReadOvertakesWrite) => {
+                self.answer(call, &request, is_denied, output)?
             }
             _ if !self.writes.is_empty() || (call.opcode == Opcode::Sync && self.poll_sync(cx)?.is_pending()) => {
                 self.next = Some((call, request));

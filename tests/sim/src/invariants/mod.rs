@@ -200,6 +200,6 @@ fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
 }
 
 /// Returns the error from `reason` unless `holds` is true.
-fn must(holds: bool, reason: impl FnOnce() -> String) -> CheckResult {
+pub(crate) fn must(holds: bool, reason: impl FnOnce() -> String) -> CheckResult {
     if holds { Ok(()) } else { Err(reason()) }
 }
