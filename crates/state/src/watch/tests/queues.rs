@@ -206,7 +206,7 @@ fn only_a_small_revision_with_nothing_before_it_bypasses_the_inbox() {
     let stream = world.open(1 << 20);
     assert!(world.inbox.send(create()));
     world.settle();
-    world.take(stream).expect("the watcher was created");
+    assert!(world.take(stream).is_some(), "the watcher was created");
     let mut is_delivered = |value: &[u8]| {
         world.write(&[(b"key", Some(value))]);
         let delivered = world.take(stream).is_some();
