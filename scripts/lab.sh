@@ -43,7 +43,7 @@ LAB_STATE=$(mktemp -d /tmp/lab.XXXX)
 clean() {
   local status=$?
   # Control groups are the machine's, not the namespace's.
-  find /sys/fs/cgroup -depth -type d -path '*/conclave-lab*' -exec rmdir {} + 2>/dev/null || true
+  find /sys/fs/cgroup -depth -type d -path "*/conclave-$(basename "$LAB_STATE")*" -exec rmdir {} + 2>/dev/null || true
   if [ "$status" = 0 ] && [ -z "${LAB_KEEP:-}" ]; then rm -rf "$LAB_STATE"; else echo "lab: logs are in $LAB_STATE/logs" >&2; fi
 }
 trap clean EXIT

@@ -19,7 +19,8 @@ else
   host=10.89.0.1 url_host=10.89.0.1 link_bits=24 anywhere=0.0.0.0/0
   services=10.97.0.0/16 api_service=10.97.0.1 pods=10.244.0.0/16 node_pods=10.244.N.0/24
 fi
-group=conclave-lab
+# Kubelets end unknown Pods in their control group, so labs that run at once must not share one.
+group=conclave-$(basename "$state")
 export PATH=$bin:/usr/sbin:/sbin:$PATH KUBECONFIG=$state/admin.conf
 
 say() { echo "lab: $*" >&2; }
