@@ -34,7 +34,7 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: Auto-generated derived type for ClusterSpec via `CustomResource`
+        description: A Conclave cluster.
         properties:
           spec:
             description: Desired state of a Conclave cluster.
@@ -171,6 +171,68 @@ spec:
                 required:
                 - restore
                 type: object
+              console:
+                description: >-
+                  The web console at `/ui/` on the client port. If unset, the server's default
+                  applies.
+                enum:
+                - Enabled
+                - ReadOnly
+                - Disabled
+                - null
+                nullable: true
+                type: string
+              discovery:
+                description: Interfaces of the service registry. All are off by default.
+                properties:
+                  anonymousUser:
+                    description: >-
+                      With authentication enabled, DNS and callers without credentials act as this
+                      user.
+                    maxLength: 63
+                    minLength: 1
+                    nullable: true
+                    type: string
+                  consul:
+                    description: Serves Consul's HTTP API on port 8500 of the client Service.
+                    type: boolean
+                  dns:
+                    description: Serves DNS on port 53 of the Service `NAME-dns`.
+                    type: boolean
+                  dnsAllow:
+                    description: >-
+                      CIDR ranges that may send DNS queries. Defaults to loopback and private
+                      networks.
+                    items:
+                      pattern: ^[0-9A-Fa-f.:]+/[0-9]{1,3}$
+                      type: string
+                    maxItems: 64
+                    type: array
+                  dnsDomain:
+                    description: The DNS zone. Defaults to `conclave`.
+                    maxLength: 200
+                    nullable: true
+                    pattern: ^([a-z0-9-]+\.)*[a-z0-9-]+\.?$
+                    type: string
+                  healthCheckTargets:
+                    description: CIDR ranges that health checks may connect to. If unset, members run no probes.
+                    items:
+                      pattern: ^[0-9A-Fa-f.:]+/[0-9]{1,3}$
+                      type: string
+                    maxItems: 64
+                    type: array
+                  httpSd:
+                    description: Serves Prometheus HTTP service discovery on the client port.
+                    type: boolean
+                  plaintext:
+                    description: >-
+                      Serves Consul's API and xDS without TLS or client certificates, even if the
+                      client port has them.
+                    type: boolean
+                  xds:
+                    description: Serves xDS on port 18000 of the client Service.
+                    type: boolean
+                type: object
               hibernate:
                 description: Stops all Pods and keeps the disks.
                 type: boolean
@@ -183,12 +245,14 @@ spec:
                     pattern: ^sha256:[0-9a-f]{64}$
                     type: string
                   pullPolicy:
+                    description: When the kubelet pulls the image. Defaults to `IfNotPresent`.
                     enum:
                     - IfNotPresent
                     - Always
                     - Never
                     type: string
                   pullSecrets:
+                    description: Secrets with the credentials for a private registry.
                     items:
                       description: >-
                         LocalObjectReference contains enough information to let you locate the
@@ -1054,6 +1118,7 @@ spec:
                   annotations:
                     additionalProperties:
                       type: string
+                    description: Extra annotations.
                     type: object
                   env:
                     description: Extra environment variables for the server container.
@@ -1140,12 +1205,15 @@ spec:
                   labels:
                     additionalProperties:
                       type: string
+                    description: Extra labels.
                     type: object
                   nodeSelector:
                     additionalProperties:
                       type: string
+                    description: Labels that a node must have.
                     type: object
                   priorityClassName:
+                    description: Name of a `PriorityClass`.
                     nullable: true
                     type: string
                   resources:
@@ -1462,6 +1530,9 @@ spec:
                         type: object
                     type: object
                   serviceAccountName:
+                    description: >-
+                      Name of a `ServiceAccount`, for example for access to a bucket. Its token is
+                      not mounted.
                     nullable: true
                     type: string
                   sidecars:
@@ -1472,6 +1543,7 @@ spec:
                     maxItems: 32
                     type: array
                   tolerations:
+                    description: Node taints that the Pods tolerate.
                     items:
                       description: >-
                         The pod this Toleration is attached to tolerates any taint that matches the
@@ -1686,6 +1758,12 @@ spec:
                 - fieldPath: .env
                   message: ETCD_ and CONCLAVE_ variables set server flags; use server.extraArgs instead
                   rule: "!has(self.env) || self.env.all(e, !e.name.startsWith('ETCD_') && !e.name.startsWith('CONCLAVE_'))"
+              readReplicas:
+                description: "Number of read replicas: members that do not vote and serve clients through the Service `NAME-read`."
+                format: int32
+                maximum: 8.0
+                minimum: 0.0
+                type: integer
               repair:
                 description: How lost members are handled.
                 properties:
@@ -1788,13 +1866,14 @@ spec:
                   message: >-
                     the operator sets the flags for identity, membership, addresses, directories
                     and certificates
-                  rule: "!has(self.extraArgs) || self.extraArgs.all(a, !a.matches('^--(name|(data|wal)-dir|config-file|join|resume|force.*|expect-.*|discovery.*|proxy|initial-cluster.*|[a-z-]*-urls|(peer-)?auto-tls|(peer-)?(client-)?(cert|key|trusted-ca)-file|(peer-)?client-cert-.*|peer-cert-.*|peer-skip-.*)(=|$)'))"
+                  rule: "!has(self.extraArgs) || self.extraArgs.all(a, !a.matches('^--(name|(data|wal)-dir|config-file|join|resume|force.*|expect-.*|discovery.*|proxy|listen-dns|initial-cluster.*|[a-z-]*-urls|(peer-)?auto-tls|(peer-)?(client-)?(cert|key|trusted-ca)-file|(peer-)?client-cert-.*|peer-cert-.*|peer-skip-.*)(=|$)'))"
               service:
                 description: The Service that clients connect to.
                 properties:
                   annotations:
                     additionalProperties:
                       type: string
+                    description: Annotations for the client Service.
                     type: object
                   ipFamilies:
                     description: "IP families of the client and peer Services, the primary one first: `IPv4`, `IPv6`."
@@ -1819,6 +1898,7 @@ spec:
                       type: string
                     type: array
                   type:
+                    description: Type of the client Service. Defaults to `ClusterIP`.
                     enum:
                     - ClusterIP
                     - NodePort
@@ -1887,6 +1967,12 @@ spec:
                   mode: Auto
                 description: Certificates for members and clients.
                 properties:
+                  clientCertificates:
+                    description: "`Required` (the default), or `Optional` to let clients log in with only a password. `Optional` needs `auth: Enabled`."
+                    enum:
+                    - Required
+                    - Optional
+                    type: string
                   hosts:
                     description: Extra DNS names and IP addresses for the server certificate.
                     items:
@@ -1897,6 +1983,7 @@ spec:
                     type: array
                   mode:
                     default: Auto
+                    description: "`Auto` (the operator issues certificates), `Secrets` (you provide them) or `Disabled`. Immutable."
                     enum:
                     - Auto
                     - Secrets
@@ -1949,6 +2036,7 @@ spec:
                     minimum: 0.0
                     type: integer
                   strategy:
+                    description: "`Auto` (the default), or `Supervised` to wait until the annotation `conclave.dev/roll-out` equals the generation."
                     enum:
                     - Auto
                     - Supervised
@@ -1959,6 +2047,39 @@ spec:
                 maxLength: 14
                 pattern: ^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$
                 type: string
+              zookeeper:
+                description: The port for ZooKeeper clients.
+                properties:
+                  allowAnonymous:
+                    description: >-
+                      Admits clients that have neither a SASL login nor a certificate while
+                      authentication is enabled.
+                    type: boolean
+                  enabled:
+                    description: Serves ZooKeeper's protocol on port 2181 of the client Service.
+                    type: boolean
+                  plaintext:
+                    description: Serves it without TLS or client certificates, even if the client port has them.
+                    type: boolean
+                  saslUsersSecret:
+                    description: SASL users, one `user:password` per line.
+                    nullable: true
+                    properties:
+                      key:
+                        description: Key within the Secret.
+                        maxLength: 253
+                        pattern: ^[A-Za-z0-9._-]+$
+                        type: string
+                      name:
+                        description: Name of the Secret.
+                        maxLength: 253
+                        minLength: 1
+                        type: string
+                    required:
+                    - key
+                    - name
+                    type: object
+                type: object
             required:
             - version
             type: object
@@ -1981,6 +2102,9 @@ spec:
                 authentication requires TLS, because the operator authenticates with a
                 certificate
               rule: "!has(self.auth) || self.auth != 'Enabled' || self.tls.mode != 'Disabled'"
+            - fieldPath: .auth
+              message: "optional client certificates require `auth: Enabled`; otherwise any client could read and write all keys"
+              rule: "!has(self.tls.clientCertificates) || self.tls.clientCertificates == 'Required' || (has(self.auth) && self.auth == 'Enabled')"
           status:
             default:
               observedGeneration: -1
@@ -1992,6 +2116,7 @@ spec:
                 nullable: true
                 type: string
               conditions:
+                description: "`Ready`, `Reconciling` and `Stalled`, and details such as `Available` and `Degraded`."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -2078,22 +2203,29 @@ spec:
                       - running
                     properties:
                       founding:
+                        description: The cluster is being bootstrapped.
                         properties:
                           seed:
+                            description: Number of the first member.
                             minimum: 0.0
                             type: integer
                         required:
                         - seed
                         type: object
                       recovering:
+                        description: A lost quorum is being recovered.
                         properties:
                           lost:
+                            description: ID of the lost cluster.
                             type: string
                           remade:
+                            description: Whether the survivor's data has been converted.
                             type: boolean
                           request:
+                            description: UID of the recovery operation.
                             type: string
                           survivor:
+                            description: Number of the surviving member.
                             minimum: 0.0
                             type: integer
                         required:
@@ -2103,8 +2235,10 @@ spec:
                         - survivor
                         type: object
                       running:
+                        description: The cluster exists.
                         properties:
                           cluster:
+                            description: The cluster ID.
                             type: string
                           operation:
                             description: The membership change or restart in progress.
@@ -2123,33 +2257,43 @@ spec:
                                   - quiet
                                 properties:
                                   add:
+                                    description: A voter is being added.
                                     properties:
                                       insteadOf:
+                                        description: ID of the member that it replaces.
                                         nullable: true
                                         type: string
                                       serial:
+                                        description: Number of the new member.
                                         minimum: 0.0
                                         type: integer
                                     required:
                                     - serial
                                     type: object
                                   quiet:
+                                    description: Requests of an abandoned change may still arrive.
                                     type: object
                                   remove:
+                                    description: A member is being removed.
                                     properties:
                                       member:
+                                        description: The member ID.
                                         type: string
                                     required:
                                     - member
                                     type: object
                                   restart:
+                                    description: A Pod is being replaced.
                                     properties:
                                       pod:
+                                        description: UID of the old Pod.
                                         type: string
                                       serial:
+                                        description: Number of the member.
                                         minimum: 0.0
                                         type: integer
                                       version:
+                                        description: Resource version of the old Pod.
                                         type: string
                                     required:
                                     - pod
@@ -2178,6 +2322,11 @@ spec:
                 - form
                 - nextSerial
                 type: object
+              readReplicas:
+                description: Number of reachable read replicas. Unset if there is none.
+                format: int32
+                nullable: true
+                type: integer
               ready:
                 description: Reachable voting members and desired members, such as `3/3`.
                 nullable: true
@@ -2253,7 +2402,7 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: Auto-generated derived type for OperationSpec via `CustomResource`
+        description: A task that runs once on a cluster.
         properties:
           spec:
             description: A task that runs once on a cluster. Create a new operation to repeat it.
@@ -2264,6 +2413,7 @@ spec:
                 minLength: 1
                 type: string
               task:
+                description: The task to run. Set exactly one of its fields.
                 oneOf:
                 - required:
                   - recoverQuorum
@@ -2429,10 +2579,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               finishedAt:
-                description: >-
-                  Time is a wrapper around time.Time which supports correct marshaling to YAML
-                  and JSON.  Wrappers are provided for many of the factory methods that the time
-                  package offers.
+                description: When the operation succeeded or was rejected.
                 format: date-time
                 nullable: true
                 type: string
@@ -2445,6 +2592,7 @@ spec:
                 nullable: true
                 type: integer
               phase:
+                description: "`Pending`, `Running`, `Succeeded` or `Rejected`."
                 enum:
                 - Running
                 - Succeeded
@@ -2508,7 +2656,7 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: Auto-generated derived type for BackupSpec via `CustomResource`
+        description: A single backup of a cluster.
         properties:
           spec:
             description: >-
@@ -2834,6 +2982,7 @@ spec:
                 type: integer
               phase:
                 default: Pending
+                description: "`Pending`, `Running`, `Succeeded` or `Failed`."
                 enum:
                 - Running
                 - Succeeded
@@ -2890,13 +3039,21 @@ spec:
     - jsonPath: .status.lastTime
       name: Last
       type: date
+    - jsonPath: .status.restorable.fromTime
+      name: Restorable from
+      priority: 1
+      type: string
+    - jsonPath: .status.restorable.toTime
+      name: Restorable to
+      priority: 1
+      type: string
     - jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: Auto-generated derived type for ScheduleSpec via `CustomResource`
+        description: Scheduled or continuous backups of a cluster.
         properties:
           spec:
             description: Backs up a cluster on a schedule or continuously.
@@ -3185,6 +3342,7 @@ spec:
             nullable: true
             properties:
               conditions:
+                description: "`Scheduled`, `Ready`, `Reconciling` and `Stalled`."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -3244,6 +3402,34 @@ spec:
                 format: int64
                 nullable: true
                 type: integer
+              restorable:
+                description: >-
+                  The unbroken span that a running continuous backup can restore. The location
+                  may hold older spans too.
+                nullable: true
+                properties:
+                  fromRevision:
+                    description: Revision of the span's oldest full backup.
+                    format: int64
+                    type: integer
+                  fromTime:
+                    description: Time of that backup.
+                    format: date-time
+                    type: string
+                  toRevision:
+                    description: The newest stored revision.
+                    format: int64
+                    type: integer
+                  toTime:
+                    description: When that revision was stored.
+                    format: date-time
+                    type: string
+                required:
+                - fromRevision
+                - fromTime
+                - toRevision
+                - toTime
+                type: object
             type: object
         required:
         - spec
@@ -3289,7 +3475,7 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: Auto-generated derived type for UserSpec via `CustomResource`
+        description: A user of a cluster and its permissions.
         properties:
           spec:
             description: >-
@@ -3331,17 +3517,20 @@ spec:
                   description: Access to one key or to all keys with a prefix.
                   properties:
                     access:
+                      description: "`Read` (get and watch), `Write` (put and delete) or `ReadWrite`."
                       enum:
                       - ReadWrite
                       - Read
                       - Write
                       type: string
                     key:
+                      description: A single key.
                       maxLength: 1024
                       minLength: 1
                       nullable: true
                       type: string
                     prefix:
+                      description: All keys with this prefix. The empty prefix matches every key.
                       maxLength: 1024
                       nullable: true
                       type: string
@@ -3368,6 +3557,7 @@ spec:
             properties:
               conditions:
                 default: []
+                description: "`Ready` and `Reconciling`."
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
