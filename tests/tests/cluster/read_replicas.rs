@@ -106,7 +106,7 @@ async fn replicas_never_vote_and_have_their_own_limit() -> Result<()> {
         cluster.client(VOTER).await?.admin.replace(admin::ReplaceRequest { old_id: voter, new_id: replica }).await;
     ensure!(replaced.is_err_and(|status| status.message().contains("cannot become a voter")));
     let status = Bare::new(cluster.members[VOTER].client).by(conclavectl()?).run(&["status"], "")?;
-    ensure!(status.out.contains("read replica") && !status.out.contains("member promote"), "{status:?}");
+    ensure!(status.out.contains("read replica") && !status.out.contains(&format!("promote {hex}")), "{status:?}");
 
     cluster.plan_added(VOTER, true).await.context("a replica does not count as a learner")?;
     let admin = conclave_client::Options::new([cluster.urls().remove(VOTER)]).connect().await?.admin();

@@ -67,7 +67,7 @@ pub(super) fn import(file: &[u8], bare: bool) -> Result<Engine, InvalidFile> {
 
 pub(super) fn export(engine: &Engine) -> Vec<u8> {
     let (point, mut file) = (Point::of_view(&engine.view()).expect("something was applied"), Vec::new());
-    Export::measure(engine.view(), point, &std::env::temp_dir(), &mut |_| {})
+    Export::measure(engine.view(), point, std::path::Path::new(""), &mut |_| {})
         .write(&mut file)
         .expect("memory takes all");
     file
