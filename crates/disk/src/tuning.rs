@@ -91,6 +91,8 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
         Family::Count => "memtable_insert_with_hint_prefix_extractor=rocksdb.Noop",
         _ => "",
     };
+    // Evict the blocks of deleted tables, or rewrites of a small store would fill the whole cache.
+    let named = format!("uncache_aggressiveness=300;{named}");
     let mut settings = Options::default().get_options_from_string(named).expect("RocksDB knows the options");
     // The same in all levels, so that a file which overlaps no other moves down without being rewritten.
     settings.set_compression_type(DBCompressionType::Lz4);
@@ -129,7 +131,8 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
 /// small ones, 100,000 leases take five flushes.
 fn memtable_bytes(family: Family, options: &EngineOptions) -> usize {
     let part = match family {
-        Family::Log | Family::Val => 3,
+        Family::Val => 3,
+        Family::Log => 4,
         Family::Cur
         | Family::Idx
         | Family::Gone

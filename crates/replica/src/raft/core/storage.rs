@@ -20,6 +20,9 @@ use raft::{GetEntriesContext, RaftState, StorageError, eraftpb};
 use super::convert::{entry_copy, entry_in, snapshot_in};
 use crate::log::{LogEntry, LogReader, ReadError};
 
+/// Applied entries kept in memory, however small. Each takes about 150 bytes besides its data.
+const KEEP_ENTRIES: usize = 8_000;
+
 pub(super) struct Storage<Io: LogIo> {
     reader: LogReader<Io>,
     /// Bytes of applied entries kept in memory for slightly lagging followers.
@@ -131,10 +134,10 @@ impl<Io: LogIo> Storage<Io> {
         }
     }
 
-    /// Evicts persisted and applied entries while more than `keep_bytes` are in memory.
+    /// Evicts persisted and applied entries while more than `keep_bytes` or [`KEEP_ENTRIES`] are in memory.
     pub(super) fn forget(&mut self, persisted: u64, applied: u64) {
         let safe = persisted.min(applied);
-        while self.recent_bytes > self.keep_bytes && self.recent_first <= safe {
+        while (self.recent_bytes > self.keep_bytes || self.recent.len() > KEEP_ENTRIES) && self.recent_first <= safe {
             let Some(entry) = self.recent.pop_front() else { break };
             self.recent_bytes -= entry.data.len();
             self.recent_first += 1;
