@@ -5,6 +5,7 @@
 #   scripts/foreign.sh python        `etcd3` from PyPI, and what tests/foreign/python does with it
 #   scripts/foreign.sh node          `etcd3` from npm, the same
 #   scripts/foreign.sh rust          `etcd-client` from crates.io, the same
+#   scripts/foreign.sh xds           `grpcio` from PyPI, as an xDS client
 #   scripts/foreign.sh etcdctl-3.4   Debian's etcd-client
 #   scripts/foreign.sh etcdctl-3.5   from the Go module proxy
 #   scripts/foreign.sh guide-go      what docs/clients/go shows, one of whose files is to be named to the program; so with
@@ -78,6 +79,12 @@ get_etcdctl-3.5() {
   (cd tests/foreign/etcdctl-3.5 && CGO_ENABLED=0 "$go" build -trimpath -o "$work/run" go.etcd.io/etcd/etcdctl/v3) >&2
 }
 
+get_xds() {
+  python_with "$work/python" -r tests/foreign/xds/requirements.txt
+  cp tests/foreign/xds/balance.py "$work/"
+  run_by 'python/bin/python balance.py'
+}
+
 get_guide-go() {
   (cd docs/clients/go && CGO_ENABLED=0 "$go" build -trimpath -o "$work/" ./lock ./discovery ./election) >&2
   run_by '"./$(dirname "$1")"'
@@ -104,12 +111,12 @@ get_guide-node() {
 
 client=${1:-} folder=tests/foreign/${1:-}
 case $client in
-  python | node | rust | etcdctl-3.4) ;;
+  python | node | rust | xds | etcdctl-3.4) ;;
   etcdctl-3.5) go=$(scripts/setup.sh oracle) ;;
   guide-go) go=$(scripts/setup.sh oracle) folder=docs/clients/go ;;
   guide-python | guide-java | guide-node) folder=docs/clients/${client#guide-} ;;
   *)
-    sed -n '2,13s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,14s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

@@ -28,12 +28,14 @@ pub const TARGETS: &[Target] = &[
     ("keys", engine::fuzzing::keys),
     ("log", conclave_replica::log::fuzzing::log),
     ("messages", peer::fuzzing::messages),
+    ("registry", conclave_registry::fuzzing::registry),
     ("requests", crate::transport::fuzzing::requests),
     ("rights", auth::fuzzing::permissions),
     ("tokens", conclave_api::fuzzing::tokens),
     ("values", mvcc::fuzzing::values),
     ("watched", watch::fuzzing::watched),
     ("zookeeper", conclave_zookeeper::fuzzing::requests),
+    ("xds", conclave_xds::fuzzing::requests),
 ];
 
 #[cfg(test)]

@@ -564,7 +564,11 @@ fn build(program: &str) -> Result<PathBuf> {
     Ok(target.join(profile).join(program))
 }
 
-pub(crate) fn script(path: &str, arguments: &[&str]) -> Result<PathBuf> {
+/// Runs a script of the repository, and returns the path that it prints.
+///
+/// # Errors
+/// Fails if the script does.
+pub fn script(path: &str, arguments: &[&str]) -> Result<PathBuf> {
     let mut command = Command::new(root().join(path));
     let output = command.args(arguments).stderr(Stdio::inherit()).output().with_context(|| path.to_owned())?;
     if !output.status.success() {

@@ -1,1 +1,48 @@
-//! Tests.
+//! Tests of the protocol's rules. The cluster tests use a real client.
+
+use conclave_proto::conclave::v1::ServiceInstance;
+use conclave_registry::Catalog;
+use prost::Message;
+
+use crate::{
+    envoy::{ClusterLoadAssignment, DiscoveryRequest, DiscoveryResponse},
+    resources::{self, CLUSTER, ENDPOINTS, LISTENER},
+    subscriptions::Subscriptions,
+};
+
+/// The weight and the number of endpoints of each locality, for instances with these hosts and weights.
+fn localities(instances: &[(&str, u32)]) -> Vec<(u32, usize)> {
+    let instances = instances.iter().enumerate().map(|(id, (host, weight))| {
+        let (service, id, host) = ("web".into(), id.to_string(), host.to_string());
+        ServiceInstance { service, id, host, port: 80, weight: Some(*weight), ..Default::default() }.try_into().unwrap()
+    });
+    let service = Catalog::from_instances(1, instances).service("web");
+    let response = DiscoveryResponse::decode(resources::endpoints("web", service.as_deref())).unwrap();
+    let assignment = ClusterLoadAssignment::decode(&response.resources[0].value[..]).unwrap();
+    assignment.endpoints.iter().map(|group| (group.load_balancing_weight.unwrap(), group.lb_endpoints.len())).collect()
+}
+
+#[test]
+fn endpoints_contain_nothing_that_clients_reject() {
+    assert_eq!(localities(&[("10.0.0.1", 2), ("::2", 2), ("localhost", 3)]), [(4, 2), (3, 1)]);
+    assert_eq!(localities(&[("10.0.0.1", 1), ("10.0.0.1", 1), ("10.0.0.2", 0), ("name", 1)]), [(1, 1)]);
+    assert_eq!(localities(&[("::1", 1), ("::2", u32::MAX), ("::3", u32::MAX)]), [(1, 1), (1 << 30, 2)]);
+    assert_eq!(localities(&[]), []);
+}
+
+#[test]
+fn only_new_names_cause_a_response() {
+    let (catalog, mut subscriptions) = (Catalog::from_instances(1, []), Subscriptions::default());
+    let mut exchange = |type_url: &str, names: &[&str]| {
+        let resource_names = names.iter().map(ToString::to_string).collect();
+        let request = DiscoveryRequest { type_url: type_url.into(), resource_names, error_detail: None };
+        subscriptions.handle(request.encode_to_vec().into()).ok()?;
+        let chunks = subscriptions.next_response(&catalog, &|_| true).unwrap_or_default();
+        Some(DiscoveryResponse::decode(&chunks.concat()[..]).unwrap().resources.len())
+    };
+    for (type_url, expected) in [(LISTENER, [1, 0, 2, 0, 1]), (CLUSTER, [1, 0, 2, 0, 1]), (ENDPOINTS, [1, 0, 1, 0, 1])] {
+        let requests: [&[&str]; 5] = [&["a"], &["a"], &["a", "b"], &[], &["a"]];
+        assert_eq!(requests.map(|names| exchange(type_url, names).unwrap()), expected, "{type_url}");
+    }
+    assert_eq!([exchange("other", &["a"]), exchange("", &[]), exchange(CLUSTER, &["a"; 513])], [Some(0), None, None]);
+}

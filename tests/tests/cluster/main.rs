@@ -18,6 +18,7 @@ mod operator;
 mod operator_passwords;
 mod read_replicas;
 mod recovering;
+mod registry;
 mod replacing;
 mod replication;
 mod request_limits;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use conclave_proto::{conclave::v1 as pb, etcdserverpb::PutRequest};
 use conclave_registry::{Health, RegistryError, Write, check_service_name, service_prefix};
 use conclave_state::{
-    error::{Code, Error},
+    error::Code,
     mvcc::ReadView,
     state::{Request, prefix_end},
 };
@@ -78,14 +78,15 @@ fn page_size(limit: u32) -> usize {
 async fn list_services(api: &Api, request: pb::ListServicesRequest, metadata: &Metadata) -> Result<Bytes, Status> {
     let view = api.reading(metadata, request.serializable, &Request::AnyUser).await?;
     let reader = match api.authorize_in_view(&view, metadata, &Request::AnyUser)? {
-        Some(caller) => Principal::load(&view, caller).ok_or(Error::PermissionDenied)?,
-        None => Principal::UNRESTRICTED,
+        Some(caller) => Principal::load(&view, caller),
+        None => Some(Principal::UNRESTRICTED),
     };
+let may_read = |name: &str| reader.as_ref().is_some_and(|reader| reader.may_read(name));
     let catalog = api.registry.catalog_at(view.position.revision).await?;
     let header = Some(api.header(Revision(catalog.revision()), api.handle.status().term));
     let all = catalog.services();
     let mut rest =
-        all.iter().filter(|service| *service.name() >= *request.page_token && reader.may_read(service.name()));
+        all.iter().filter(|service| *service.name() >= *request.page_token && may_read(service.name()));
     let services = rest.by_ref().take(page_size(request.limit)).map(|service| pb::ServiceSummary {
         name: service.name().to_owned(),
         passing: service.count(Health::Passing),

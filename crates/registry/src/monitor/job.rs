@@ -68,12 +68,12 @@ impl Job {
         let write = Write { key: self.key, change };
         // Once the change has taken effect, the catalog no longer yields this job.
         loop {
-            leader.write(&write).await;
+            leader.write(write.clone()).await;
             sleep(RETRY_INTERVAL).await;
         }
     }
 
-    async fn probe(&self, leader: &Leadership, spec: &ProbeSpec, inherited: bool) {
+    async fn probe(&self, leader: &Rc<Leadership>, spec: &ProbeSpec, inherited: bool) {
         let guard = || Guard::strict(&leader.registry.options, &leader.handle.read_view());
         // Another member accepted the check. This member's settings say nothing about the instance's health.
         if let Err(reason) = guard().admit(&spec.probe) {
@@ -100,7 +100,7 @@ impl Job {
                 if !held && (status != check.status || explains) {
                     let (check, probe) = (self.check.clone(), spec.probe.clone());
                     let change = Change::Probed { check, probe, status, output: output.into() };
-                    leader.write(&Write { key: self.key.clone(), change }).await;
+                    leader.write(Write { key: self.key.clone(), change }).await;
                 }
             }
             sleep(interval.mul_f64(rand::random_range(0.9..1.0))).await;

@@ -62,11 +62,16 @@ impl Leadership {
     }
 
     /// Writes the result of a job. If that fails, the job tries again in its next round.
-    async fn write(&self, write: &Write) {
-        let _slot = self.write_slots.acquire().await;
+    async fn write(self: &Rc<Self>, write: Write) {
+        let (leader, _slot) = (Rc::clone(self), self.write_slots.acquire().await);
+        // A write can end its own job, and must still release the leases that it has freed.
+        let _ = tokio::task::spawn_local(async move { leader.commit(&write).await }).await;
+    }
+
+    async fn commit(&self, write: &Write) {
         let still_leads = |_: &_| if self.is_current() { Ok(()) } else { Err(Error::NotLeader) };
         let key = &write.key;
-        match (Box::pin(self.registry.write(&self.handle, write, &still_leads)).await, &write.change) {
+        match (self.registry.write(&self.handle, write, &still_leads).await, &write.change) {
             (Ok(_), Change::Probed { check, status, output, .. }) => {
                 tracing::info!(%key, check, status = status.as_str(), reason = output, "health check changed status");
             }

@@ -74,6 +74,7 @@ async fn optional_metrics() -> Result<String> {
     let (certificates, (address, _)) = (TestCerts::new()?, free_ports()?);
     let mut flags = certificates.flags("", &certificates.good, false);
     flags.push(format!("--listen-metrics-urls=http://{address}"));
+    flags.push(format!("--listen-xds-urls=http://{}", free_ports()?.0));
     flags.extend(["--audit-log=stderr", "--health-checks-targets=127.0.0.1/32"].map(str::to_owned));
     flags.push("--listen-zookeeper-urls=zk://127.0.0.1:0".to_owned());
     flags.extend(Ports::free()?.flags());

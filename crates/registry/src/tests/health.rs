@@ -1,0 +1,76 @@
+//! Status transitions.
+
+use std::time::{Duration, Instant};
+
+use super::{instance, pb, tcp, ttl};
+use crate::{
+    Change, CheckKind,
+    Health::{Critical, Maintenance, Passing, Warning},
+    Instance,
+    monitor::{isolation::Isolation, thresholds::Streak},
+    probe::{Outcome, Probe},
+};
+
+fn apply(change: &Change, current: &Instance) -> Option<Instance> {
+    change.apply(&current.key(), Some(current)).unwrap()
+}
+
+#[test]
+fn thresholds_count_consecutive_results() {
+    let check = pb::InstanceCheck { success_before_passing: 2, failures_before_warning: 2, failures_before_critical: 3, ..tcp("a:1") };
+    let CheckKind::Probe(spec) = instance([check]).checks[0].kind.clone() else { panic!("not a probe") };
+    let (mut streak, mut status) = (Streak::default(), Critical);
+    let statuses = "--+-++-+---++".chars().map(|result| {
+        status = streak.record(&spec, status, &if result == '+' { Outcome::Passed } else { Outcome::Failed(String::new()) });
+        &status.as_str()[..1]
+    });
+    assert_eq!(statuses.collect::<String>(), "cccccppppwccp");
+}
+
+#[test]
+fn registering_again_keeps_the_state_of_unchanged_checks() {
+    let mut current = instance([tcp("a:1"), ttl()]);
+    current.checks[0].status = Passing;
+    current.checks[1].status = Warning;
+    let register = |address, keep_other_checks| Change::Register { instance: instance([tcp(address)]).into(), keep_other_checks };
+    assert_eq!(apply(&register("a:1", false), &current).unwrap().health(), Passing);
+    assert_eq!(apply(&register("a:1", true), &current).unwrap().health(), Warning);
+    assert_eq!(apply(&register("a:2", false), &current).unwrap().health(), Critical);
+    current.maintenance = Some("".into());
+    assert_eq!(apply(&register("a:1", false), &current).unwrap().health(), Maintenance);
+}
+
+#[test]
+fn outdated_results_of_the_leader_change_nothing() {
+    let critical = instance([ttl(), tcp("a:1")]);
+    let report = |status| Change::Heartbeat { check: "".into(), status, output: "".into() };
+    let recovered = apply(&report(Passing), &critical).unwrap();
+    let reap = Change::Reap { check: "ttl".into(), transitions: 0 };
+    assert_eq!(apply(&reap, &critical), None);
+    assert!(apply(&reap, &apply(&report(Critical), &recovered).unwrap()).is_some());
+    let probed = Change::Probed { check: "tcp".into(), probe: Probe::Tcp { address: "old:1".into() }, status: Passing, output: "".into() };
+    for change in [reap, probed, Change::Expire { check: "ttl".into() }] {
+        assert_eq!(apply(&change, &recovered).as_ref(), Some(&recovered));
+    }
+}
+
+#[test]
+fn a_leader_that_reaches_few_targets_keeps_their_status_for_a_minute() {
+    for (probes, unreachable, inherited, expected) in [
+        (20, 11, false, [11, 11, 0]),
+        (20, 10, false, [10, 0, 0]),
+        (3, 3, false, [0, 0, 0]),
+        (3, 3, true, [3, 3, 0]),
+        (3, 2, true, [2, 0, 0]),
+    ] {
+        let (isolation, start) = (Isolation::default(), Instant::now());
+        let mut checks: Vec<_> = (0..probes).map(|_| isolation.track(inherited)).collect();
+        let held = [0, 10, 60].map(|seconds| {
+            let now = start + Duration::from_secs(seconds);
+            (0..probes).filter(|n| checks[*n].holds(*n >= unreachable, true, now)).count()
+        });
+        assert_eq!(held, expected, "{unreachable} of {probes}");
+        drop(checks);
+        assert_eq!(isolation.suspects(), 0);
+    }
+}
