@@ -40,7 +40,8 @@ fn only_new_names_cause_a_response() {
         let chunks = subscriptions.next_response(&catalog, &|_| true).unwrap_or_default();
         Some(DiscoveryResponse::decode(&chunks.concat()[..]).unwrap().resources.len())
     };
-    for (type_url, expected) in [(LISTENER, [1, 0, 2, 0, 1]), (CLUSTER, [1, 0, 2, 0, 1]), (ENDPOINTS, [1, 0, 1, 0, 1])] {
+    for (type_url, expected) in [(LISTENER, [1, 0, 2, 0, 1]), (CLUSTER, [1, 0, 2, 0, 1]), (ENDPOINTS, [1, 0, 1, 0, 1])]
+    {
         let requests: [&[&str]; 5] = [&["a"], &["a"], &["a", "b"], &[], &["a"]];
         assert_eq!(requests.map(|names| exchange(type_url, names).unwrap()), expected, "{type_url}");
     }

@@ -81,12 +81,11 @@ async fn list_services(api: &Api, request: pb::ListServicesRequest, metadata: &M
         Some(caller) => Principal::load(&view, caller),
         None => Some(Principal::UNRESTRICTED),
     };
-let may_read = |name: &str| reader.as_ref().is_some_and(|reader| reader.may_read(name));
+    let may_read = |name: &str| reader.as_ref().is_some_and(|reader| reader.may_read(name));
     let catalog = api.registry.catalog_at(view.position.revision).await?;
     let header = Some(api.header(Revision(catalog.revision()), api.handle.status().term));
     let all = catalog.services();
-    let mut rest =
-        all.iter().filter(|service| *service.name() >= *request.page_token && may_read(service.name()));
+    let mut rest = all.iter().filter(|service| *service.name() >= *request.page_token && may_read(service.name()));
     let services = rest.by_ref().take(page_size(request.limit)).map(|service| pb::ServiceSummary {
         name: service.name().to_owned(),
         passing: service.count(Health::Passing),

@@ -27,10 +27,15 @@ fn the_catalog_matches_a_model_and_wakes_only_for_changes() {
         let mut waiter = pin!(catalog.service_changed("Web", index));
         assert!(waiter.as_mut().poll(&mut cx).is_pending());
         for _ in 0..3 {
-            let given = request(["Web", "db"][rng.random_range(0..2)], ["a", "b", "c"][rng.random_range(0..3)], [ttl()]);
+            let given =
+                request(["Web", "db"][rng.random_range(0..2)], ["a", "b", "c"][rng.random_range(0..3)], [ttl()]);
             let instance = Arc::new(Instance { port: rng.random_range(1..3), ..given.try_into().unwrap() });
             let key = instance.key();
-            if rng.random() { model.insert(key.clone(), instance) } else { model.remove(&key) };
+            if rng.random() {
+                model.insert(key.clone(), instance)
+            } else {
+                model.remove(&key)
+            };
             updates.insert(key.clone(), revision, model.get(&key).cloned());
         }
         catalog.apply(revision, updates);

@@ -53,7 +53,9 @@ fn invalid_registrations_name_the_cause() {
     let with = |check| request("web", "a", [check]);
     let at = |host: &str, port| pb::ServiceInstance { host: host.into(), port, ..with(ttl()) };
     let http = |url: &str| pb::InstanceCheck { http: url.into(), ..Default::default() };
-    let header = |name: &str, value: &str| with(pb::InstanceCheck { headers: [(name.into(), value.into())].into(), ..http("http://a") });
+    let header = |name: &str, value: &str| {
+        with(pb::InstanceCheck { headers: [(name.into(), value.into())].into(), ..http("http://a") })
+    };
     for (given, reason) in [
         (request("a/b", "a", []), "service name"),
         (request("web", "a\n", []), "control character"),

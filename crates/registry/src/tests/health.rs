@@ -17,11 +17,17 @@ fn apply(change: &Change, current: &Instance) -> Option<Instance> {
 
 #[test]
 fn thresholds_count_consecutive_results() {
-    let check = pb::InstanceCheck { success_before_passing: 2, failures_before_warning: 2, failures_before_critical: 3, ..tcp("a:1") };
+    let check = pb::InstanceCheck {
+        success_before_passing: 2,
+        failures_before_warning: 2,
+        failures_before_critical: 3,
+        ..tcp("a:1")
+    };
     let CheckKind::Probe(spec) = instance([check]).checks[0].kind.clone() else { panic!("not a probe") };
     let (mut streak, mut status) = (Streak::default(), Critical);
     let statuses = "--+-++-+---++".chars().map(|result| {
-        status = streak.record(&spec, status, &if result == '+' { Outcome::Passed } else { Outcome::Failed(String::new()) });
+        status =
+            streak.record(&spec, status, &if result == '+' { Outcome::Passed } else { Outcome::Failed(String::new()) });
         &status.as_str()[..1]
     });
     assert_eq!(statuses.collect::<String>(), "cccccppppwccp");
@@ -32,7 +38,8 @@ fn registering_again_keeps_the_state_of_unchanged_checks() {
     let mut current = instance([tcp("a:1"), ttl()]);
     current.checks[0].status = Passing;
     current.checks[1].status = Warning;
-    let register = |address, keep_other_checks| Change::Register { instance: instance([tcp(address)]).into(), keep_other_checks };
+    let register =
+        |address, keep_other_checks| Change::Register { instance: instance([tcp(address)]).into(), keep_other_checks };
     assert_eq!(apply(&register("a:1", false), &current).unwrap().health(), Passing);
     assert_eq!(apply(&register("a:1", true), &current).unwrap().health(), Warning);
     assert_eq!(apply(&register("a:2", false), &current).unwrap().health(), Critical);
@@ -48,7 +55,12 @@ fn outdated_results_of_the_leader_change_nothing() {
     let reap = Change::Reap { check: "ttl".into(), transitions: 0 };
     assert_eq!(apply(&reap, &critical), None);
     assert!(apply(&reap, &apply(&report(Critical), &recovered).unwrap()).is_some());
-    let probed = Change::Probed { check: "tcp".into(), probe: Probe::Tcp { address: "old:1".into() }, status: Passing, output: "".into() };
+    let probed = Change::Probed {
+        check: "tcp".into(),
+        probe: Probe::Tcp { address: "old:1".into() },
+        status: Passing,
+        output: "".into(),
+    };
     for change in [reap, probed, Change::Expire { check: "ttl".into() }] {
         assert_eq!(apply(&change, &recovered).as_ref(), Some(&recovered));
     }

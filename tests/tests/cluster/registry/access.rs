@@ -45,10 +45,19 @@ async fn a_user_sees_and_changes_only_its_own_services() -> Result<()> {
 async fn registry_limits_reject_only_growth() -> Result<()> {
     let (cluster, client) = start(1, &[ALLOW_PROBES, "--registry-max-instances=2", "--registry-max-probes=1"]).await?;
     let (registry, listener) = (client.registry(), std::net::TcpListener::bind("127.0.0.1:0")?);
-    let probed = |id, address: std::net::SocketAddr| web(id, [InstanceCheck { tcp: address.to_string(), ..frequent() }]);
-    assert_rejected(registry.register(probed("a", cluster.members[0].peer)).await, Code::FailedPrecondition, "port of this cluster");
+    let probed =
+        |id, address: std::net::SocketAddr| web(id, [InstanceCheck { tcp: address.to_string(), ..frequent() }]);
+    assert_rejected(
+        registry.register(probed("a", cluster.members[0].peer)).await,
+        Code::FailedPrecondition,
+        "port of this cluster",
+    );
     registry.register(probed("a", listener.local_addr()?)).await?;
-    assert_rejected(registry.register(probed("b", listener.local_addr()?)).await, Code::ResourceExhausted, "--registry-max-probes=1");
+    assert_rejected(
+        registry.register(probed("b", listener.local_addr()?)).await,
+        Code::ResourceExhausted,
+        "--registry-max-probes=1",
+    );
     registry.register(web("b", [])).await?;
     assert_rejected(registry.register(web("c", [])).await, Code::ResourceExhausted, "--registry-max-instances=2");
     registry.register(ServiceInstance { port: 81, ..probed("a", listener.local_addr()?) }).await?;

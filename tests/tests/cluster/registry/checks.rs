@@ -47,8 +47,14 @@ async fn backend() -> Result<(SocketAddr, Arc<AtomicU16>)> {
 #[tokio::test]
 async fn the_endpoint_record_follows_an_http_check() -> Result<()> {
     let ((_cluster, client), (address, status)) = (start(1, &[ALLOW_PROBES]).await?, backend().await?);
-    let checks = [InstanceCheck { http: format!("http://{address}"), ..frequent() }, InstanceCheck { tcp: address.to_string(), ..frequent() }];
-    client.registry().register(ServiceInstance { weight: Some(5), warning_weight: Some(2), ..web("a", checks) }).await?;
+    let checks = [
+        InstanceCheck { http: format!("http://{address}"), ..frequent() },
+        InstanceCheck { tcp: address.to_string(), ..frequent() },
+    ];
+    client
+        .registry()
+        .register(ServiceInstance { weight: Some(5), warning_weight: Some(2), ..web("a", checks) })
+        .await?;
     for (code, expected, weight, output) in [
         (200, Passing, Some(5), ""),
         (302, Critical, None, "HTTP status 302"),
@@ -94,7 +100,9 @@ async fn ttl_checks_expire_recover_and_leave_nothing_behind() -> Result<()> {
     instance.set_maintenance(Some("upgrade")).await?;
     assert_eq!((health(&client).await?, client.get("web/a").await?), (vec![Maintenance], None));
     instance.set_maintenance(None).await?;
-    instance.add_check(InstanceCheck { id: "short".into(), deregister_after_ms: Some(100), ..passing_ttl(1_000) }).await?;
+    instance
+        .add_check(InstanceCheck { id: "short".into(), deregister_after_ms: Some(100), ..passing_ttl(1_000) })
+        .await?;
     wait_for_health(&client, &[]).await?;
     assert_rejected(instance.set_check("ttl", Passing, "").await, Code::NotFound, "web/a is not registered");
     assert_eq!(client.list(&Keys::between("a", "z")).await?.kvs, []);

@@ -27,7 +27,11 @@ async fn plain_records_are_served_and_other_keys_are_left_alone() -> Result<()> 
     wait_for_health(&client, &[Health::Critical, Health::Passing]).await?;
     registration.leave().await;
     wait_for_health(&client, &[Health::Passing]).await?;
-    assert_rejected(client.registry().register(web("settings", [])).await, Code::FailedPrecondition, "holds other data");
+    assert_rejected(
+        client.registry().register(web("settings", [])).await,
+        Code::FailedPrecondition,
+        "holds other data",
+    );
 
     client.registry().expose("web", "/apps/web").await?;
     client.put("/apps/web/later", ETCD_RECORD).await?;

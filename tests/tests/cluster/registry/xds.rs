@@ -33,9 +33,11 @@ impl Grpcio {
     /// Returns the program and its backends as instances. It uses the first of `servers` that is running.
     fn start(servers: &[SocketAddr]) -> Result<(Self, [ServiceInstance; 2])> {
         let servers: Vec<_> = servers.iter().map(ToString::to_string).collect();
-        let server = json!({ "server_uri": format!("ipv4:{}", servers.join(",")), "channel_creds": [{ "type": "insecure" }] });
+        let server =
+            json!({ "server_uri": format!("ipv4:{}", servers.join(",")), "channel_creds": [{ "type": "insecure" }] });
         let mut command = Command::new(script("scripts/foreign.sh", &["xds"])?);
-        command.env("GRPC_XDS_BOOTSTRAP_CONFIG", json!({ "xds_servers": [server], "node": { "id": "test" } }).to_string());
+        command
+            .env("GRPC_XDS_BOOTSTRAP_CONFIG", json!({ "xds_servers": [server], "node": { "id": "test" } }).to_string());
         command.env_remove("grpc_proxy").env_remove("https_proxy").env_remove("http_proxy");
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let output = RefCell::new(BufReader::new(child.stdout.take().context("no output")?));
@@ -138,7 +140,8 @@ async fn xds_streams_need_valid_credentials_and_are_limited() -> Result<()> {
     root.registry().services().await?;
     let channel = tonic::transport::Endpoint::new(format!("http://{address}"))?.connect().await?;
     let open = async |authorization: Option<&str>| {
-        let (mut grpc, mut request) = (tonic::client::Grpc::new(channel.clone()), tonic::Request::new(futures::stream::pending()));
+        let (mut grpc, mut request) =
+            (tonic::client::Grpc::new(channel.clone()), tonic::Request::new(futures::stream::pending()));
         if let Some(authorization) = authorization {
             request.metadata_mut().insert("authorization", authorization.parse()?);
         }

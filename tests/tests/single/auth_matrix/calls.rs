@@ -9,7 +9,7 @@ use conclave_proto::{
     conclave::{
         admin::v1 as admin,
         v1::{
-self, AcquireRequest, HoldRequest, Open, PutNumberedRequest, ReleaseRequest, WatchCreate, WatchRange,
+            self, AcquireRequest, HoldRequest, Open, PutNumberedRequest, ReleaseRequest, WatchCreate, WatchRange,
             WatchRequest, hold_request::Request as HoldMessage, watch_request,
         },
     },
@@ -483,18 +483,27 @@ fn extensions() -> Vec<Call> {
 /// Returns the Registry calls. Each write fails after its authorization, so that it changes nothing.
 fn registry() -> Vec<Call> {
     fn write(method: Method, message: &impl Message, error: &str) -> Call {
-        Call { then: Some(format!("conclave: {error}")), ..Call::keys_of(method, message, vec![need(Write, b"c/", b"c0")]) }
+        Call {
+            then: Some(format!("conclave: {error}")),
+            ..Call::keys_of(method, message, vec![need(Write, b"c/", b"c0")])
+        }
     }
     // The other writes start with the same fields.
     let named = v1::DeregisterRequest { service: "c".into(), id: "i".into(), ..Default::default() };
     let check = v1::InstanceCheck { tcp: "localhost:1".into(), ..Default::default() };
-    let add = v1::AddCheckRequest { service: "c".into(), id: "i".into(), check: Some(check.clone()), ..Default::default() };
-    let instance = v1::ServiceInstance { service: "c".into(), host: "h".into(), checks: vec![check], ..Default::default() };
+    let add =
+        v1::AddCheckRequest { service: "c".into(), id: "i".into(), check: Some(check.clone()), ..Default::default() };
+    let instance =
+        v1::ServiceInstance { service: "c".into(), host: "h".into(), checks: vec![check], ..Default::default() };
     let register = v1::RegisterRequest { instance: Some(instance), ..Default::default() };
     let list = v1::ListInstancesRequest { service: "c".into(), ..Default::default() };
     let missing = "instance c/i is not registered";
     vec![
-        write(Method::RegistryRegister, &register, "HTTP, TCP and gRPC checks are disabled; set --health-checks-targets or use a TTL check"),
+        write(
+            Method::RegistryRegister,
+            &register,
+            "HTTP, TCP and gRPC checks are disabled; set --health-checks-targets or use a TTL check",
+        ),
         write(Method::RegistryDeregister, &named, missing),
         write(Method::RegistrySetCheck, &named, missing),
         write(Method::RegistrySetMaintenance, &named, missing),
