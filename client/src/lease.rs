@@ -46,10 +46,19 @@ impl Client {
     /// # Errors
     /// The errors of any call.
     pub async fn lease_time_to_live(&self, id: i64) -> Result<Option<Duration>, Error> {
+        Ok(self.lease_times(id).await?.map(|(remaining, _)| remaining))
+    }
+
+    /// Returns the remaining and the granted TTL of a lease in whole seconds, or `None` if it does not exist.
+    ///
+    /// # Errors
+    /// Fails if the request fails.
+    pub async fn lease_times(&self, id: i64) -> Result<Option<(Duration, Duration)>, Error> {
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-        let remaining: pb::LeaseTimeToLiveResponse =
+        let response: pb::LeaseTimeToLiveResponse =
             self.call("/etcdserverpb.Lease/LeaseTimeToLive", Repeat::Yes, request).await?;
-        Ok(u64::try_from(remaining.ttl).ok().map(Duration::from_secs))
+        let seconds = |ttl| u64::try_from(ttl).ok().map(Duration::from_secs);
+        Ok(seconds(response.ttl).zip(seconds(response.granted_ttl)))
     }
 
     /// Returns the keys that are attached to a lease. A lease that has ended has none.

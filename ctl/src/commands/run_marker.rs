@@ -1,8 +1,8 @@
 //! Keeps a program from starting while its predecessor under the same lock is still being stopped.
 //!
 //! A forced release passes a lock on before its holder knows. So while a program runs, its command also keeps a lease
-//! whose ID is a hash of the lock's name, and the next command waits for that lease to end. Unlike a key, a lease needs
-//! no permission, uses no revision, and is not deleted with the lock's prefix.
+//! whose ID is a hash of the lock's name, and the next command waits until that lease is revoked or no longer renewed.
+//! Unlike a key, a lease needs no permission, uses no revision, and is not deleted with the lock's prefix.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -13,10 +13,8 @@ use tokio::time::{sleep, timeout};
 use crate::print::warn;
 
 /// Limits the wait for a holder that is dead or unreachable, which is the usual reason to force a release.
-const MAX_TTL: Duration = Duration::from_secs(10);
-/// Allows for the delay with which the leader expires a lease.
-const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_WAIT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Distinguishes markers in `lease list`.
 const ID_PREFIX: i64 = 0x7fff << 48;
@@ -28,15 +26,21 @@ pub(super) struct RunMarker {
     is_owned: bool,
 }
 
+/// Returns how long a marker with this TTL counts without a renewal: its session's TTL, up to [`MAX_WAIT`].
+fn abandoned_after(ttl: Duration) -> Duration {
+    (ttl / 2).min(MAX_WAIT)
+}
+
 impl RunMarker {
     pub(super) fn new(client: &Client, name: &[u8], session_ttl: Duration) -> Self {
         let hash = digest(&SHA256, name).as_ref()[..6].iter().fold(0, |hash, byte| hash << 8 | i64::from(*byte));
-        Self { client: client.clone(), id: ID_PREFIX | hash, ttl: session_ttl.min(MAX_TTL), is_owned: false }
+        // `lease list` sorts by expiry, so the lock's own lease stays first.
+        let ttl = session_ttl + session_ttl.min(MAX_WAIT);
+        Self { client: client.clone(), id: ID_PREFIX | hash, ttl, is_owned: false }
     }
 
-    /// Waits for the previous program to end, for at most the marker's TTL.
+    /// Waits for the previous program to end, for at most [`MAX_WAIT`].
     pub(super) async fn acquire(&mut self) {
-        let limit = self.ttl + EXPIRY_MARGIN;
         let wait = async {
             loop {
                 match self.refresh().await {
@@ -48,7 +52,7 @@ impl RunMarker {
                 }
             }
         };
-        if timeout(limit, wait).await.is_err() {
+        if timeout(MAX_WAIT, wait).await.is_err() {
             warn(format_args!("the previous holder has not confirmed that its program ended; starting anyway"));
         }
     }
@@ -56,7 +60,7 @@ impl RunMarker {
     /// Renews the marker. Errors are ignored, because the session alone decides when the program must stop.
     pub(super) async fn keep(&mut self) -> Infallible {
         loop {
-            sleep(self.ttl / 4).await;
+            sleep(abandoned_after(self.ttl) / 5).await;
             let _ = self.refresh().await;
         }
     }
@@ -69,6 +73,12 @@ impl RunMarker {
             }
         }
         self.is_owned = self.client.grant_lease_with_id(self.id, self.ttl).await?;
+        if !self.is_owned
+            && let Some((remaining, granted)) = self.client.lease_times(self.id).await?
+            && remaining + abandoned_after(granted) < granted
+        {
+            self.client.revoke_lease(self.id).await?;
+        }
         Ok(())
     }
 
