@@ -34,8 +34,8 @@ pub const TARGETS: &[Target] = &[
     ("tokens", conclave_api::fuzzing::tokens),
     ("values", mvcc::fuzzing::values),
     ("watched", watch::fuzzing::watched),
-    ("zookeeper", conclave_zookeeper::fuzzing::requests),
     ("xds", conclave_xds::fuzzing::requests),
+    ("zookeeper", conclave_zookeeper::fuzzing::requests),
 ];
 
 #[cfg(test)]

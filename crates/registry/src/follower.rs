@@ -122,9 +122,12 @@ async fn advance(registry: &Registry, handle: &Handle, sources: &Sources) -> Opt
         return None;
     }
     let mut batch = Batch { registry, view: &view, sources, totals: catalog.totals(), updates: Updates::default() };
-    for (key, revision) in changed {
+    for (count, (key, revision)) in (1..).zip(changed) {
         let known = catalog.instance(&key).inspect(|known| batch.totals.remove(known));
         batch.read(key, revision, known.is_some());
+        if count % SCAN_CHUNK_KEYS == 0 {
+            yield_now().await;
+        }
     }
     catalog.apply(view.position.revision.0, batch.updates);
     Some(())

@@ -114,10 +114,9 @@ pub(crate) struct ServiceInstance {
     /// Health check that the cluster runs: http(s)://HOST:PORT/PATH, tcp://HOST:PORT or grpc://HOST:PORT
     #[arg(long, value_parser = check)]
     pub(crate) check: Option<Check>,
-    /// Withdraw the instance when checks have failed for this long
-    #[arg(long, alias = "patience", default_value = "10s", value_parser = value::duration, requires = "check")]
-    #[arg(conflicts_with = "ManagedOptions")]
-    pub(crate) withdraw_after: Duration,
+    /// Withdraw an instance that is not managed when checks have failed for this long [default: 10s]
+    #[arg(long, alias = "patience", value_parser = value::duration, requires = "check")]
+    pub(crate) withdraw_after: Option<Duration>,
     /// Remove the registration when checks have failed for this long [default: never]
     #[arg(long, value_parser = value::duration, requires = "checks")]
     pub(crate) remove_after: Option<Duration>,

@@ -390,8 +390,6 @@ flags! {
             "Enabled four-letter words, or * for all. The others are cons, dirs, dump, wchc, wchp and wchs.";
         "termination-log" Text, "/dev/termination-log", Works,
             "File that receives the reason for a fatal exit, if it exists.";
-    }
-    "Service discovery" {
         "health-checks-targets" Text, "", Works,
             "Networks in which the leader may probe service instances, as ADDRESS/BITS or ADDRESS/BITS:PORT. None by default.";
         "listen-dns" Text, "", Works, "Addresses that serve the service registry over DNS (UDP and TCP), as HOST:PORT,HOST:PORT.";

@@ -68,6 +68,8 @@ async fn write(api: &Api, method: Method, message: Bytes, metadata: Metadata) ->
     let metadata = api.begin(metadata, &needed).await?;
     let authorize = |view: &ReadView| api.authorize_in_view(view, &metadata, &needed).map(drop);
     let revision = api.registry.write(&api.handle, &write, &authorize).await?;
+    // A DNS query to this member then sees the write. The write has succeeded even if this wait fails.
+    let _ = api.registry.catalog_at(revision).await;
     Ok(codec::encode(&pb::RegistryResponse { header: Some(api.header(revision, api.handle.status().term)) }))
 }
 

@@ -45,6 +45,10 @@ fn checks(given: &ServiceInstance) -> Vec<InstanceCheck> {
 }
 
 pub(super) async fn register(client: &Client, given: ServiceInstance) -> Result<(), Failure> {
+    if given.withdraw_after.is_some() {
+        return Err(Failure::new(code::BAD_ARGS, "--withdraw-after does not apply to a managed instance")
+            .hint("Use --interval and --failures-before-critical."));
+    }
     let address = given.address.rsplit_once(':').filter(|(host, _)| host.starts_with('[') || !host.contains(':'));
     let (host, port) =
         address.and_then(|(host, port)| Some((host.to_owned(), port.parse().ok()?))).ok_or_else(|| {

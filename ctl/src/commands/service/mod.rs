@@ -2,7 +2,7 @@
 
 mod managed;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use conclave_client::{Client, DiscoveredInstance, Discovery, Error, Record, Registration};
 use serde_json::json;
@@ -14,6 +14,8 @@ use crate::{
     failure::{Failure, code},
     print::{Format, emit, escaped, escaped_json, warn},
 };
+
+const DEFAULT_WITHDRAW_AFTER: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failure> {
     let session = Session::new(globals)?;
@@ -83,9 +85,9 @@ async fn register(client: &Client, given: ServiceInstance, mut stop: Stop, is_js
         return Err(Failure::new(code::BAD_ARGS, "only a managed instance can have a tag with a comma; add --detach"));
     }
     if let Some(check) = &given.check {
-        let registered = client
-            .register_checked_with(&given.service, &own.record, check, given.withdraw_after, given.remove_after)
-            .await;
+        let withdraw_after = given.withdraw_after.unwrap_or(DEFAULT_WITHDRAW_AFTER);
+        let registered =
+            client.register_checked_with(&given.service, &own.record, check, withdraw_after, given.remove_after).await;
         if matches!(registered, Err(Error::SessionLost)) {
             return Err(Failure::new(code::ERROR, "no health check passed in time, so it is not registered")
                 .hint("The leader's log says why. Members probe only addresses within --health-checks-targets."));
