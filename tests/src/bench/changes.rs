@@ -215,7 +215,7 @@ pub(super) async fn add_member(cluster: &mut DynamicCluster, apart: Option<&Path
     let mut tries = tokio::time::interval(TRY);
     loop {
         tries.tick().await;
-        let leader = cluster.leader().await?;
+        // Any voter accepts this. etcd's learner does not respond until it has caught up, so it is not asked for the leader.
         let promoted = cluster.client(leader).await?.cluster.member_promote(pb::MemberPromoteRequest { id }).await;
         match promoted {
             Ok(_) => break,
