@@ -11,7 +11,7 @@ pub enum Close {
     SessionEnded,
     #[error("the session moved to another connection")]
     SessionMoved,
-    #[error("the member has no leader, or is recovering or stopping")]
+    #[error("the member has no leader, is a learner, or is recovering or stopping")]
     Unavailable,
     #[error("a request failed: {}", .0.text())]
     Failed(Error),

@@ -84,7 +84,9 @@ impl Worker {
     }
 
     pub(crate) fn is_serving(&self) -> bool {
-        self.frontend.available.load(Relaxed) && self.handle.readiness().is_open()
+        self.frontend.available.load(Relaxed)
+            && self.handle.readiness().is_open()
+            && self.handle.status().serves_clients()
     }
 
     /// Returns whether clients need verified credentials.

@@ -62,8 +62,12 @@ pub(super) fn start(
         })
     };
     let makers = (0..super::api_threads(config).min(MAX_THREADS)).map(make).collect();
-    for url in &config.zookeeper.listen {
-        tracing::info!(url = ZooKeeperConfig::restore_schemes(url), "listening for ZooKeeper clients");
+    for endpoint in &config.zookeeper.listen {
+        let url = ZooKeeperConfig::restore_schemes(endpoint);
+        tracing::info!(url, "listening for ZooKeeper clients");
+        if !endpoint.tls() && !endpoint.is_loopback() {
+            tracing::warn!(url, "listening without TLS where other hosts can connect: traffic is not encrypted");
+        }
     }
     Ok((frontend, makers))
 }
