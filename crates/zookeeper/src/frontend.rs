@@ -1,6 +1,7 @@
 //! The state that connections share: per member and per thread.
 
 use std::{
+    cell::RefCell,
     rc::Rc,
     sync::{
         Arc,
@@ -13,6 +14,7 @@ use conclave_state::memory::Budget;
 
 use crate::{
     Auditor, Close, Options, Users,
+    children::ChildrenCache,
     metrics::{Counters, Metrics},
     watches::Registry,
 };
@@ -70,13 +72,14 @@ pub struct Worker {
     pub(crate) frontend: Arc<Frontend>,
     pub(crate) handle: Handle,
     pub(crate) counters: Arc<Counters>,
+    pub(crate) children: RefCell<ChildrenCache>,
 }
 
 impl Worker {
     /// `handle` must belong to the calling thread's runtime.
     #[must_use]
     pub fn new(frontend: Arc<Frontend>, handle: Handle) -> Rc<Self> {
-        Rc::new(Self { counters: frontend.metrics.add_thread(), frontend, handle })
+        Rc::new(Self { counters: frontend.metrics.add_thread(), frontend, handle, children: RefCell::default() })
     }
 
     pub(crate) fn options(&self) -> &Options {

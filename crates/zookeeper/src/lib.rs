@@ -16,6 +16,7 @@
 
 mod audit;
 mod auth;
+mod children;
 mod close;
 pub mod codec;
 mod commands;

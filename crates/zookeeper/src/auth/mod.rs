@@ -2,6 +2,11 @@
 //!
 //! ZooKeeper's `digest` scheme accepts any password, so having an identity proves nothing. A client is *verified* only by
 //! a secret that an administrator issued: a certificate, a password in the users file, or the super user's password.
+//!
+//! # Invariants
+//!
+//! - Secrets are compared in constant time. Identities, which reach the Raft log, contain no password.
+//! - A connection's identities are bounded in number and size, and are never removed.
 
 pub(crate) mod sasl;
 mod subject;

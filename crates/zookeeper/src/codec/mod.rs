@@ -1,4 +1,8 @@
 //! ZooKeeper's wire format. A frame is a length and a record in Jute, the encoding that ZooKeeper's files also use.
+//!
+//! # Invariants
+//!
+//! - No input causes a panic, and memory grows only with the bytes received, never with a declared count (`fuzzing`).
 
 mod jute;
 mod opcode;

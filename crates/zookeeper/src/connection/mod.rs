@@ -1,4 +1,12 @@
 //! One client connection, from its first bytes to its end.
+//!
+//! After the `handshake`, a `session` takes one request at a time from the input. It passes writes to the pipeline in
+//! `writes` and executes `reads` itself, as long as `liveness` allows. The `responder` writes the output.
+//!
+//! # Invariants
+//!
+//! - A connection reads no more while a request waits and its input is full, and starts no request while its output is full.
+//! - One poll starts a bounded number of requests.
 
 mod buffer;
 mod handshake;

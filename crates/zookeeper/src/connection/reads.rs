@@ -7,7 +7,7 @@ use conclave_state::{
 
 use super::responder::{Call, Responder};
 use crate::{
-    Close,
+    Close, Worker,
     auth::{Credentials, user_name},
     codec::{Opcode, Projection, Read, RestoredWatch, Writer},
     watches::Modes,
@@ -25,7 +25,7 @@ impl Responder<'_> {
         let zxid = || registration.tree().zxid();
         match read {
             Read::Node { projection, path, watch } => {
-                let query = Query::new(*projection, path, credentials);
+                let query = Query::new(*projection, path, self);
                 let (tree, node) = registration.read_and_watch(path, |tree| {
                     let node = query.find(tree);
                     let modes = if *watch { query.watch_modes(&node) } else { Modes::NONE };
@@ -72,7 +72,7 @@ impl Responder<'_> {
             if results.len() > max_bytes {
                 return Err(Close::Limit("the size limit of a multiRead reply"));
             }
-            let (query, mut out) = (Query::new(*projection, path, self.credentials), Writer(&mut results));
+            let (query, mut out) = (Query::new(*projection, path, self), Writer(&mut results));
             let opcode = if *projection == Projection::Data { Opcode::GetData } else { Opcode::GetChildren };
             match query.find(&tree) {
                 Ok(node) => query.encode(out.multi_item(opcode), &tree, &node),
@@ -88,12 +88,18 @@ struct Query<'a> {
     projection: Projection,
     path: &'a str,
     credentials: &'a Credentials,
+    worker: &'a Worker,
 }
 
 impl<'a> Query<'a> {
-    fn new(projection: Projection, path: &'a str, credentials: &'a Credentials) -> Self {
+    fn new(projection: Projection, path: &'a str, responder: &Responder<'a>) -> Self {
         // ZooKeeper also knows the root by the empty path.
-        Self { projection, path: if path.is_empty() { "/" } else { path }, credentials }
+        Self {
+            projection,
+            path: if path.is_empty() { "/" } else { path },
+            credentials: responder.credentials,
+            worker: responder.worker,
+        }
     }
 
     fn find(&self, tree: &Tree) -> Result<Node, Code> {
@@ -122,10 +128,7 @@ impl<'a> Query<'a> {
             Projection::Acl => out.acls(&node.acl.iter().map(without_hash).collect::<Vec<_>>()).stat(&stat),
             Projection::DescendantCount => out.i32(i32::try_from(tree.descendants(self.path)).unwrap_or(i32::MAX)),
             Projection::Children | Projection::ChildrenAndStat => {
-                out.i32(stat.num_children);
-                tree.children(self.path, node, |name| {
-                    out.string(name);
-                });
+                self.worker.children.borrow_mut().write(out, tree, self.path, node);
                 if self.projection == Projection::Children { out } else { out.stat(&stat) }
             }
         }

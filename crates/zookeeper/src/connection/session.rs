@@ -22,7 +22,7 @@ use super::{
 use crate::{
     AuditRecord, Close, Worker, audit,
     auth::Credentials,
-    codec::{Connect, Opcode, Projection, Read, Request},
+    codec::{Connect, Opcode, Request},
     lock,
     metrics::Activity,
     watches::Registration,
@@ -140,14 +140,15 @@ impl Session {
             while let Some(write) = self.writes.poll(cx, &self.worker, self.credentials.identities(), self.now_ms)? {
                 self.finish_write(write, output)?;
             }
-            let Some((_, request)) = self.next.as_ref().filter(|_| !output.is_full()) else { break };
+            let Some((call, _)) = self.next.as_ref().filter(|_| !output.is_full()) else { break };
             if budget == 0 {
                 self.has_yielded = true;
                 break;
             }
-            // Counting descendants is the only long read that does not fill the output.
-            let is_long = matches!(request, Request::Read(Read::Node { projection: Projection::DescendantCount, .. }));
-            budget = if is_long { 0 } else { budget - 1 };
+            // These can scan many nodes without filling the output.
+            let is_scan =
+                matches!(call.opcode, Opcode::GetAllChildrenNumber | Opcode::GetEphemerals | Opcode::MultiRead);
+            budget = if is_scan { 0 } else { budget - 1 };
             if self.start_next(cx, output)?.is_pending() {
                 break;
             }

@@ -125,17 +125,18 @@ func notifyWatchers(conns []*zk.Conn, _ int) operation {
 	}
 }
 
-// handOverLock times two consecutive releases, from the start of the first to the end of the second.
+// handOverLock times the interval between two releases.
 func handOverLock(conns []*zk.Conn, _ int) operation {
 	ensure(conns[0], "/lock", nil)
-	var acquired atomic.Pointer[time.Time]
+	var released atomic.Pointer[time.Time]
 	return func(conn *zk.Conn, start *time.Time) error {
 		lock := zk.NewLock(conn, "/lock", open)
 		must(lock.Lock())
-		if previous := acquired.Swap(new(time.Now())); previous != nil {
+		must(lock.Unlock())
+		if previous := released.Swap(new(time.Now())); previous != nil {
 			*start = *previous
 		}
-		return lock.Unlock()
+		return nil
 	}
 }
 

@@ -66,7 +66,7 @@ impl Generator {
                     self.pick(&["ann:a", "ann:a", "bob:b:c", "eve", SUPER_USER]),
                 )])
             }
-            _ => Step::Pipeline(self.several(1, 8, Self::request)),
+            _ => Step::Pipeline(self.pipeline()),
         };
         self.steps += 1;
         (session, step)
@@ -82,6 +82,15 @@ impl Generator {
 
     fn several<T>(&mut self, min: usize, max: usize, item: fn(&mut Self) -> T) -> Vec<T> {
         (0..self.random.random_range(min..=max)).map(|_| item(self)).collect()
+    }
+
+    /// ZooKeeper checks writes against the old ACL until a `setACL` has committed, so that request ends a pipeline.
+    fn pipeline(&mut self) -> Vec<Request> {
+        let mut requests = self.several(1, 8, Self::request);
+        if let Some(last) = requests.iter().position(|request| request.opcode == Opcode::SetAcl) {
+            requests.truncate(last + 1);
+        }
+        requests
     }
 
     /// Creates a subtree with a soft quota, and a child that keeps it from being deleted.

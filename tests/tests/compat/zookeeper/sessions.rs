@@ -77,3 +77,24 @@ async fn a_session_moves_between_members_and_leaves_one_without_a_quorum() -> Re
     assert_eq!(eventually("resumed session", async || second.resume(addresses[1]).await).await?.id, first.id);
     Ok(())
 }
+
+#[tokio::test]
+async fn a_long_list_of_children_follows_every_change() -> Result<()> {
+    let (_server, address) = start_member(&[]).await?;
+    let mut session = Session::open(address).await?;
+    let create = |n| request::create(&format!("/a/{n}"), b"", PERSISTENT);
+    session.succeed(&request::create("/a", b"", PERSISTENT)).await?;
+    session.succeed(&request::multi(Opcode::Multi, &Vec::from_iter((100..200).map(create)))).await?;
+    for first in 100..103 {
+        for opcode in [Opcode::GetChildren, Opcode::GetChildren2] {
+            let body = session.succeed(&request::read(opcode, "/a", false)).await?;
+            assert_eq!(
+                Reader::new(&body).list(Reader::string)?,
+                Vec::from_iter((first..first + 100).map(|n| n.to_string()))
+            );
+        }
+        let delete = request::Request::new(Opcode::Delete, |out| out.string(&format!("/a/{first}")).i32(-1));
+        session.succeed(&request::multi(Opcode::Multi, &[delete, create(first + 100)])).await?;
+    }
+    Ok(())
+}
