@@ -2,9 +2,9 @@
 # Installs a program that the compatibility tests run, once, into the user's cache, and prints its path.
 #
 #   scripts/applications.sh coredns | traefik | patroni | go-client-3.5.0 | etcd-3.4 | etcd-3.5 | etcd-3.6
-#   scripts/applications.sh consul | consul-go | consul-python
+#   scripts/applications.sh consul | consul-go | consul-python | prometheus
 #
-# Consul, CoreDNS, Traefik and PostgreSQL come from conda-forge and need micromamba.
+# Consul, CoreDNS, Prometheus, Traefik and PostgreSQL come from conda-forge and need micromamba.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -53,6 +53,7 @@ if ! [ -e "$out/complete" ]; then
       chmod +x "$out/bin/$name"
       ;;
     coredns) from_conda coredns=1.8.4 ;;
+    prometheus) from_conda prometheus=2.34.0 ;; # Debian's build omits Consul discovery.
     traefik) from_conda traefik=3.7.1 ;;
     patroni)
       from_conda postgresql=17

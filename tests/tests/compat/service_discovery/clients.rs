@@ -19,7 +19,7 @@ use conclave_tests::{
     cluster::Cluster,
     consul::Ports,
     drop_in::{Started, retry_until_ok},
-    process::{Kind, free_ports, root},
+    process::{Kind, free_ports},
 };
 use serde_json::{Value, json};
 
@@ -185,9 +185,7 @@ fn traefik(consul: SocketAddr, mode: &'static str) -> Result<(Started, Observer)
 }
 
 fn prometheus(dir: &Path, name: &str, mut job: Value) -> Result<(Started, Observer)> {
-    let setup = Command::new(root().join("scripts/setup.sh")).arg("prometheus").output()?;
-    ensure!(setup.status.success(), "{setup:?}");
-    let mut command = Command::new(Path::new(str::from_utf8(&setup.stdout)?.trim()).join("prometheus"));
+    let mut command = Command::new(install("prometheus")?);
     let (file, (address, _)) = (dir.join(name).with_extension("yml"), free_ports()?);
     job["job_name"] = name.into();
     fs::write(&file, json!({ "scrape_configs": [job] }).to_string())?;
@@ -197,7 +195,7 @@ fn prometheus(dir: &Path, name: &str, mut job: Value) -> Result<(Started, Observ
 }
 
 #[tokio::test]
-#[ignore = "long: downloads CoreDNS and Traefik, and Prometheus reloads its targets every 5 seconds"]
+#[ignore = "long: downloads CoreDNS, Traefik and Prometheus"]
 async fn coredns_traefik_and_prometheus_follow_health() -> Result<()> {
     let (mut scenario, dir) = (Scenario::start().await?, tempfile::tempdir()?);
     let Ports { http, dns } = scenario.ports;

@@ -1,11 +1,11 @@
 //! Blocking queries, ID scopes and errors of the Consul API.
 
 use anyhow::Result;
-use conclave_tests::json::send_request;
+use conclave_tests::{etcdctl::Bare, json::send_request};
 use serde_json::json;
 use tokio::net::TcpSocket;
 
-use super::{Member, get};
+use super::{Member, expect_dig, get};
 
 #[test]
 fn a_blocking_query_returns_when_its_own_service_changes() -> Result<()> {
@@ -82,9 +82,26 @@ fn reusing_an_id_moves_the_instance_to_the_new_service() -> Result<()> {
 }
 
 #[test]
+fn records_of_etcds_naming_package_are_served() -> Result<()> {
+    let member = Member::start(&[])?;
+    let put = [
+        "put",
+        "web/a",
+        r#"{"Op":0,"Addr":"127.0.0.2:80","Metadata":null}"#,
+        "--dial-timeout=30s",
+        "--command-timeout=30s",
+    ];
+    assert!(Bare::new(member.server.client).run(&put, "")?.success);
+    assert_eq!(member.ports.get("health/service/web?passing")?[0]["Node"]["Node"], "127.0.0.2");
+    assert!(get(member.server.client, "/sd/prometheus", &[])?.1.contains("127.0.0.2:80"));
+    expect_dig(member.ports.dns, "web.service.conclave SRV", "80 7f000002.addr.conclave.")
+}
+
+#[test]
 fn bad_requests_name_the_cause_and_change_nothing() -> Result<()> {
     const REGISTER: &str = "agent/service/register";
-    let member = Member::start(&["--host-whitelist=localhost"])?;
+    // The metrics helper sends `Host: x`.
+    let member = Member::start(&["--host-whitelist=localhost,x"])?;
     let probe = json!({ "Name": "a", "Check": { "TCP": member.ports.dns, "Interval": "1s" } }).to_string();
     for (method, path, body, status, cause) in [
         ("PUT", REGISTER, "", 400, "not a JSON object"),
