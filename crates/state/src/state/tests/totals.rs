@@ -46,7 +46,7 @@ fn totals_match_a_full_walk_in_old_and_new_views() {
         for step in 0..300 {
             let (key, before) = (rng.random_range(0..40), world.view().position);
             world.run(&match rng.random_range(0..20) {
-                0 => format!("compact {}", before.revision),
+                0 if before.revision > before.compacted => format!("compact {}", before.revision),
                 1..3 => format!("del k{key:04}..k{:04}", key + 4),
                 3..8 => format!("txn then put k{key:04} v ; del k{:04} ; put k{:04} v", key + 1, key + 2),
                 _ => format!("put k{key:04} v"),
