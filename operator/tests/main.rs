@@ -17,6 +17,7 @@ mod observing;
 mod platforms;
 mod read_replicas;
 mod readiness;
+mod rejected_pods;
 mod reporting;
 mod requests;
 mod resources;

@@ -18,7 +18,7 @@ use crate::{
     manifest::{self, CLUSTER, Names, PEER_URL, READ_REPLICA, Start},
     members::{Change, change},
     observe::{CLUSTER_ID, MEMBER, RETAINED_LABEL},
-    plan::{Kind, Mode, Operation, Serial, Stage, Stamp, Step},
+    plan::{Kind, Mode, Operation, PodState, Serial, Stage, Stamp, Step},
     resource::{ConclaveCluster, Progress, read_version, write_id, write_uid},
 };
 
@@ -102,7 +102,7 @@ impl Observation {
         else {
             return Ok(());
         };
-        if restarted != serial {
+        if restarted != serial || self.observed.pods.get(&serial).is_none_or(|pod| pod.state != PodState::Running) {
             return Ok(());
         }
         let tried = PostParams { dry_run: true, ..PostParams::default() };

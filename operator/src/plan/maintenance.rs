@@ -6,13 +6,16 @@ use super::{
     step::{Guard, Plan, Step},
 };
 
-/// Ensures that each member with a disk, except read replicas, has a Pod. It does not wait for readiness, because members
-/// need each other to become ready. If the membership is unknown, every disk counts.
+/// Ensures that each voter with a disk has a Pod. It does not wait for readiness, because members need each other to
+/// become ready. If the membership is unknown, every disk but a read replica's counts.
+///
+/// Other Pods are created by later rules, so that a quota that rejects them blocks nothing more urgent.
 pub(super) fn make_pods(observed: &Observed, member_list: Option<&MemberList>) -> Option<Plan> {
-    let serials = observed.disks.iter().filter(|(_, disk)| !disk.read_replica).map(|(serial, _)| *serial);
-    let mut members =
-        serials.filter(|serial| member_list.is_none_or(|member_list| member_list.find(*serial).is_some()));
-    members.find_map(|serial| make_pod(observed, serial)).or_else(|| delete_ended(observed))
+    let mut voters = observed.disks.iter().filter(|(serial, disk)| match member_list {
+        Some(member_list) => member_list.find(**serial).is_some_and(|(_, member)| member.voter),
+        None => !disk.read_replica,
+    });
+    delete_ended(observed).or_else(|| voters.find_map(|(serial, _)| make_pod(observed, *serial)))
 }
 
 /// Ensures that a member with a usable disk has a Pod.

@@ -2,6 +2,7 @@
 //! the first missing step.
 
 use super::{
+    maintenance,
     observed::{DiskState, Kind, MemberId, PodState, Serial, Stamp},
     repair,
     running::Run,
@@ -20,7 +21,7 @@ pub(super) fn advance(run: &Run<'_>) -> Option<Plan> {
     })
 }
 
-/// Adds a learner, creates its disk and (in `maintenance`) its Pod, then promotes it. The membership changes first, so any
+/// Adds a learner, creates its disk and its Pod, then promotes it. The membership changes first, so any
 /// disk or Pod without a member is a leftover.
 fn add(run: &Run<'_>, serial: Serial, replaces: Option<MemberId>, since_s: u64) -> Plan {
     let observed = run.observed;
@@ -52,6 +53,9 @@ fn add(run: &Run<'_>, serial: Serial, replaces: Option<MemberId>, since_s: u64) 
             format!("creating the disk of {serial}"),
         );
     };
+    if let Some(plan) = maintenance::make_pod(observed, serial) {
+        return plan;
+    }
     if member.ready && run.is_steady(member) && disk.member == Some(id) {
         return match replaces.filter(|old| run.member_list.members.contains_key(old)) {
             Some(old) => {
@@ -102,6 +106,10 @@ fn restart(run: &Run<'_>, serial: Serial, recorded: Stamp, overdue: bool) -> Pla
     }
     if old.stamp != recorded {
         return run.end(format!("the Pod of {serial} changed after its restart was planned; planning again"));
+    }
+    // The API server may keep rejecting the new Pod, which must not hold up a repair.
+    if overdue && run.member_list.voters().any(|(other, voter)| other != id && !voter.is_reachable()) {
+        return abandon(run, "another member is unreachable");
     }
     match run.member_list.may_stop(id) {
         Ok(()) => run.transfer_leadership(id).unwrap_or_else(|| {

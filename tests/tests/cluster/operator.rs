@@ -16,8 +16,19 @@ fn the_server_accepts_all_generated_flags() -> Result<()> {
     let server = json!({
         "quotaBytes": 8_589_934_592_i64, "heartbeatMs": 200, "electionMs": 2000, "maxRequestBytes": 2_097_152, "logLevel": "warn",
     });
-    for history in ["1h", "30m", "1000"] {
-        let mut spec = json!({ "version": "0.4.1", "server": server });
+    let networks = ["10.0.0.0/8", "fd00::/8"];
+    let discovery = json!({
+        "dns": true, "dnsDomain": "shop", "dnsAllow": networks, "httpSd": true, "consul": true, "xds": true,
+        "anonymousUser": "dns", "healthCheckTargets": networks,
+    });
+    let zookeeper = json!({ "enabled": true, "allowAnonymous": true, "saslUsersSecret": { "name": "a", "key": "b" } });
+    for (history, console, family) in
+        [("1h", "Enabled", "IPv4"), ("30m", "ReadOnly", "IPv6"), ("1000", "Disabled", "IPv4")]
+    {
+        let mut spec = json!({
+            "version": "0.4.1", "server": server, "discovery": discovery, "zookeeper": zookeeper, "console": console,
+            "tls": { "clientCertificates": "Optional" }, "service": { "ipFamilies": [family] },
+        });
         spec["server"]["autoCompaction"] = history.into();
         let mut cluster = ConclaveCluster::new("orders", serde_json::from_value::<ClusterSpec>(spec)?);
         cluster.metadata.namespace = Some("shop".to_owned());
