@@ -147,6 +147,8 @@ impl Generator {
             _ => self.pick(&[0, 0, 0, 0, 0, 1, 1, 2, 3]),
         };
         let ttl_ms = self.pick(&[1, 1_000, 60_000, (1 << 40) - 1, 1 << 40, 0, -1]);
+        // ZooKeeper accepts a negative TTL for other kinds of node, and then fails to apply the write.
+        let ttl_ms = if ttl_ms < 0 && !matches!(flags, 5 | 6) { 0 } else { ttl_ms };
         Request::new(opcode, |out| match opcode {
             Opcode::Delete | Opcode::Check => out.string(&path).i32(version),
             Opcode::SetData => out.string(&path).buffer(data.as_deref()).i32(version),

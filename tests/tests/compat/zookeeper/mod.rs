@@ -33,8 +33,14 @@ async fn replies_and_events_equal_zookeepers() -> Result<()> {
     compare(1, 5_000).await
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "long: 100,000 requests"]
-async fn replies_and_events_equal_zookeepers_in_a_long_run() -> Result<()> {
-    compare(std::env::var("SEED").map_or(Ok(2), |seed| seed.parse())?, 100_000).await
+fn replies_and_events_equal_zookeepers_in_a_long_run() -> Result<()> {
+    // Each run mostly waits for round trips, so several seeds run at once.
+    let first: u64 = std::env::var("SEED").map_or(Ok(2), |seed| seed.parse())?;
+    let run =
+        |seed| tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(compare(seed, 20_000));
+    let runs = [0, 1, 2, 3, 4].map(|n| std::thread::spawn(move || run(first + n)));
+    let results = runs.map(|thread| thread.join().expect("the run does not panic"));
+    results.into_iter().collect()
 }
