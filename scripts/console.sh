@@ -4,7 +4,7 @@
 #   scripts/console.sh lint [FILE...]   check the console's types and vendored files, and lint it and the given files
 #   scripts/console.sh test [FILE...]   run the browser tests against real members
 #   scripts/console.sh screenshots DIR  save every page in both themes, at laptop and phone width
-#   scripts/console.sh scale [--keys N] measure the console's cost with a million keys
+#   scripts/console.sh scale [--keys N] measure the console's cost; `scripts/measure.sh console` uses a release build
 #
 # CONCLAVE_BIN selects the server, and CHROMIUM the browser.
 set -euo pipefail
@@ -40,13 +40,13 @@ case $action in
     prepare_browser
     [ $# != 0 ] || set -- console/tests/*.test.js
     node --test --test-reporter=spec --test-concurrency=2 "$@"
+    echo "step passed: console"
     ;;
   screenshots)
     prepare_browser
-    node console/tools/screenshots.js "${1:?name a directory for the screenshots}"
+    node console/tools/screenshots.js "${1:?name a directory for the screenshots}" "${@:2}"
     ;;
   scale)
-    CONCLAVE_BIN=${CONCLAVE_BIN:-$(scripts/build.sh)}
     prepare_browser
     node console/tools/scale.js "$@"
     ;;

@@ -16,6 +16,7 @@ case $program in
 esac
 [ $# -gt 0 ] || set -- --publish
 case $program in
+  console) exec scripts/console.sh scale "$@" ;;
   # Their load comes from the generator in Go, or is light, so the build that the tests have will do.
   bench | profile | changes | discovery | leases | size) exec cargo run --locked --bin "$program" -- "$@" ;;
 esac

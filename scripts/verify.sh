@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 . scripts/env.sh
 . scripts/env-oracle.sh
 
-verify=(lint dependencies charts compat faults)
+verify=(lint dependencies charts console compat faults)
 soak=(long_tests schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages fuzz sanitize)
 
 suites=("${verify[@]}") seed=1
@@ -19,6 +19,7 @@ export CONCLAVE_SEED=${CONCLAVE_SEED:-$seed}
 
 prove_lint() { scripts/lint.sh; }
 prove_charts() { scripts/charts.sh; }
+prove_console() { scripts/console.sh test; }
 prove_compat() { scripts/test.sh --test compat; }
 prove_faults() { scripts/test.sh --test faults; }
 prove_fuzz() { scripts/fuzz.sh; }

@@ -63,8 +63,10 @@ export function LiveTail({ range }) {
   const [paused, setPaused] = useState(false);
   const [live, setLive] = useState(false);
   const [failure, setFailure] = useState("");
+  // Over HTTP/1, all tabs share six connections, so a hidden tab must not hold one.
+  const hidden = useHidden();
   useEffect(() => {
-    if (paused) return;
+    if (paused || hidden) return;
     const connection = new AbortController();
     const follow = async () => {
       try {
@@ -92,11 +94,21 @@ export function LiveTail({ range }) {
       connection.abort();
       clearInterval(timer);
     };
-  }, [paused]);
+  }, [paused, hidden]);
   const actions = html`
     ${paused ? badge("neutral", "Paused") : live ? badge("good", "Live") : badge("warning", "Connecting")}
     <button onClick=${() => setPaused(!paused)}>${paused ? "Resume" : "Pause"}</button>`;
   return html`<${Card} title="Changes" actions=${actions}>${failure && notice("bad", failure)}${eventTable(events)}<//>`;
+}
+
+function useHidden() {
+  const [hidden, setHidden] = useState(document.hidden);
+  useEffect(() => {
+    const update = () => setHidden(document.hidden);
+    document.addEventListener("visibilitychange", update);
+    return () => document.removeEventListener("visibilitychange", update);
+  }, []);
+  return hidden;
 }
 
 /** @param {TailEvent[]} events */

@@ -1,0 +1,123 @@
+// Example data, and a tour of every page that shows it.
+
+import { directory, encode, request, until } from "./cluster.js";
+import { createZnodes } from "./zookeeper.js";
+
+export const MARKUP = `<img src=x onerror=alert(1)><script>alert("&amp;")`;
+const SETTINGS = "config/checkout/settings";
+const settings = (timeout_ms, ...providers) =>
+  JSON.stringify({ currency: "EUR", timeout_ms, retry: { attempts: 3, jitter: true }, providers });
+
+/** Adds an entry to a lock's queue, as etcd's clients do. Returns its lease. */
+export async function enqueue(cluster, name, value) {
+  const lease = await cluster.grant();
+  await cluster.put(`${name}/${BigInt(lease).toString(16)}`, value, lease);
+  return lease;
+}
+
+export function register(cluster, service, index, status, extra = {}) {
+  const checks = [{ name: "Heartbeat", ttl_ms: 3_600_000, status }];
+  const instance = {
+    service,
+    id: `${service}-${index}`,
+    host: `192.0.2.${10 + index}`,
+    port: 8080,
+    zone: `eu-west-1${"abc"[index % 3]}`,
+    tags: ["v2.14", "grpc"],
+    checks,
+    ...extra,
+  };
+  return cluster.call("conclave/registry/register", { instance });
+}
+
+/** Fills a new cluster and enables authentication. */
+export async function populate(cluster) {
+  await until("the cluster supports znodes and services", async () => {
+    const { body } = await request(`${cluster.member.url}/metrics`);
+    return Number(/^conclave_feature_level (\d+)/m.exec(body)[1]) >= 3;
+  });
+  await createZnodes(cluster.member, {
+    "/kafka": '{"version":1,"cluster":"events"}',
+    "/kafka/brokers": "",
+    "/kafka/brokers/ids": "",
+    "/kafka/controller_epoch": "12",
+    [`/${MARKUP}`]: MARKUP,
+  });
+  await cluster.putMany(250, (index) => `jobs/queued/${1000 + index}`);
+  await cluster.putMany(24, (index) => `config/checkout/${index % 3 ? "regions" : "experiments"}/${index}`);
+  for (const value of [settings(2000, "card"), settings(2000, "card", "invoice"), settings(1500, "card", "invoice")])
+    await cluster.put(SETTINGS, value);
+  await cluster.put("config/checkout/database-url", "postgres://checkout@db.example:5432/orders?sslmode=verify-full");
+  await cluster.put("config/checkout/banner", "Free shipping until Sunday", await cluster.grant(86_400));
+  await cluster.put(
+    "config/checkout/routing.bin",
+    Array.from({ length: 90 }, (_, index) => index * 37),
+  );
+  for (const index of [0, 1, 2]) await enqueue(cluster, "elections/scheduler", `scheduler-${index}.example:7000`);
+  for (const name of ["locks/nightly-report", "locks/schema-migration"]) await enqueue(cluster, name, "worker-4");
+  const services = {
+    checkout: ["PASSING", "PASSING", "WARNING", "CRITICAL"],
+    inventory: ["PASSING", "PASSING"],
+    search: ["PASSING", "PASSING", "CRITICAL"],
+  };
+  for (const [service, statuses] of Object.entries(services)) {
+    for (const [index, status] of statuses.entries()) await register(cluster, service, index, status);
+  }
+  await cluster.post("/v3/maintenance/snapshot");
+  await cluster.addUser(
+    "checkout",
+    { permType: "READWRITE", ...directory("config/checkout/") },
+    directory("inventory/"),
+    { key: encode("jobs/queued/1000") },
+  );
+  await cluster.enableAuth();
+}
+
+const page = (route, text) => async (tab) => {
+  await tab.visit(route);
+  await tab.see(text, "main");
+};
+
+/** Each step opens one view of the example data. They run in order, as root. */
+export const TOUR = {
+  keys: page("keys?prefix=config/checkout/", "database-url"),
+  "delete-prefix": async (tab) => {
+    await tab.click("Delete prefix");
+    await tab.see("This deletes");
+  },
+  search: page("keys?search=nothing", "No matching keys"),
+  hex: page("key?key=config/checkout/routing.bin", "000010"),
+  history: page(`key?key=${SETTINGS}&view=history`, "was created at"),
+  key: page(`key?key=${SETTINGS}`, "currency"),
+  conflict: async (tab, cluster) => {
+    await tab.click("Edit");
+    await tab.fill("Value", settings(900, "card", "invoice"));
+    await cluster.put(SETTINGS, settings(1500, "card", "wallet"));
+    await tab.click("Save");
+    await tab.see("Not saved");
+  },
+  "new-key": page("new-key?prefix=config/", "Draft"),
+  tail: async (tab, cluster) => {
+    await tab.visit("keys?prefix=deploys/&view=tail");
+    await tab.see("Live", ".badge");
+    for (const state of ["pending", "running"]) await cluster.put("deploys/checkout", JSON.stringify({ state }));
+    await cluster.call("kv/deleterange", directory("deploys/"));
+    await tab.see("Delete", "td");
+  },
+  services: page("services", "inventory"),
+  service: page("service?name=checkout", "checkout-3"),
+  locks: page("locks", "schema-migration"),
+  lock: page("lock?name=elections/scheduler", "scheduler-2"),
+  leases: page("leases", "banner"),
+  lease: async (tab) => {
+    await tab.page.locator("td a").first().click();
+    await tab.see("Time to live");
+  },
+  znodes: page("znodes?path=/kafka", "controller_epoch"),
+  load: page("load", "By client"),
+  access: page("access", /checkout.*checkout/),
+  user: page("user?name=checkout", "Revoke"),
+  role: page("role?name=checkout", "inventory/"),
+  backups: page("backups", "Snapshot in etcd's format"),
+  overview: page("overview", "conclave-2"),
+};

@@ -1,0 +1,41 @@
+// Creates znodes over ZooKeeper's wire protocol.
+
+import assert from "node:assert/strict";
+import { connect } from "node:net";
+import { TIMEOUT_MS } from "./cluster.js";
+
+const CREATE = 1;
+const ALL_PERMISSIONS = 31;
+
+/** Encodes a number as 32 bits, and a string or a list of fields with its length first. */
+function encode(field) {
+  if (typeof field === "number") return Buffer.from(field.toString(16).padStart(8, "0"), "hex");
+  const bytes = Array.isArray(field) ? Buffer.concat(field.map(encode)) : Buffer.from(field);
+  return Buffer.concat([encode(bytes.length), bytes]);
+}
+
+export async function createZnodes(member, dataByPath) {
+  const { hostname, port } = new URL(member.zookeeperUrl);
+  const socket = connect({ host: hostname, port, signal: AbortSignal.timeout(TIMEOUT_MS) });
+  const chunks = socket[Symbol.asyncIterator]();
+  const exchange = async (...fields) => {
+    socket.write(encode(fields));
+    let reply = Buffer.alloc(0);
+    while (reply.length < 4 || reply.length < 4 + reply.readInt32BE()) {
+      const { value, done } = await chunks.next();
+      assert(!done, "the member closed the ZooKeeper connection");
+      reply = Buffer.concat([reply, value]);
+    }
+    return reply;
+  };
+  try {
+    // Protocol version, last zxid, timeout, session ID and password.
+    await exchange(0, 0, 0, 40_000, 0, 0, "\0".repeat(16));
+    for (const [xid, [path, data]] of Object.entries(dataByPath).entries()) {
+      const reply = await exchange(xid + 1, CREATE, path, data, 1, ALL_PERMISSIONS, "world", "anyone", 0);
+      assert.equal(reply.readInt32BE(16), 0, `error code of creating ${path}`);
+    }
+  } finally {
+    socket.destroy();
+  }
+}
