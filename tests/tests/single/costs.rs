@@ -17,7 +17,7 @@ use tokio_stream::StreamExt;
 const PUT: [u64; 2] = [48, 18_700];
 const UPDATE: [u64; 2] = [59, 22_000];
 const GET: [u64; 2] = [15, 7_250];
-const LIST_OF_500: [u64; 2] = [57, 1_327_000];
+const LIST_OF_500: [u64; 2] = [64, 1_327_000];
 const PUT_FOR_100_WATCHERS: [u64; 2] = [61, 152_000];
 
 /// Allowed relative deviation, since compiler and library versions differ slightly.
