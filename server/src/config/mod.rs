@@ -312,19 +312,16 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
     warn_about_unsupported(&provided, &mut deferred_logs)?;
     let values = Values(&provided);
     let name = values.text("name");
-    let data_dir =
-        Some(values.text("data-dir")).filter(|dir| !dir.is_empty()).unwrap_or_else(|| format!("{name}.etcd"));
     let (heartbeat, election_timeout) = timing(&values)?;
     let urls = Addresses::check(&values, &name)?;
     let mode = mode(&values)?;
     let (block_cache_bytes, memtable_bytes) = store_memory(&values)?;
-    let keepalive_min_time = Some(values.duration("grpc-keepalive-min-time")).filter(|time| !time.is_zero());
     Ok(Config {
         tls: tls::check(&values, &urls, &mut deferred_logs)?,
         front_ends: front_ends::check(&values, &urls.advertise_peer)?,
         gates: gates::check(&values, &urls.advertise_peer, &mut deferred_logs)?,
+        data_dir: data_dir(&values, &name),
         name,
-        data_dir: PathBuf::from(data_dir),
         log_dir: Some(values.text("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from),
         forced: forced(&values),
         listen_client: urls.listen_client,
@@ -352,7 +349,7 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
         max_request_bytes: request_bytes(&values, &mut deferred_logs)?,
         max_concurrent_streams: streams(&values),
         http2: Http2::from_str(&values.text("http2"), false).expect("the flag has the same choices"),
-        keepalive_min_time: keepalive_min_time.unwrap_or(GRPC_MIN_TIME),
+        keepalive_min_time: keepalive_min_time(&values),
         keepalive_interval: keepalive_interval(&values),
         keepalive_timeout: values.duration("grpc-keepalive-timeout"),
         reuse_port: values.boolean("socket-reuse-port"),
@@ -379,6 +376,14 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
         bcrypt_cost: bcrypt_cost(&values, &mut deferred_logs),
         deferred_logs,
     })
+}
+
+fn data_dir(values: &Values<'_>, name: &str) -> PathBuf {
+    Some(values.text("data-dir")).filter(|dir| !dir.is_empty()).unwrap_or_else(|| format!("{name}.etcd")).into()
+}
+
+fn keepalive_min_time(values: &Values<'_>) -> Duration {
+    Some(values.duration("grpc-keepalive-min-time")).filter(|time| !time.is_zero()).unwrap_or(GRPC_MIN_TIME)
 }
 
 /// As in etcd, a zero interval or timeout turns pings off.

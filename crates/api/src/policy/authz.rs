@@ -40,90 +40,31 @@ pub(crate) enum Requirement {
 }
 
 pub(crate) fn requirement(method: Method) -> Requirement {
+    use Method::*;
     match method {
-        Method::Reflection | Method::ReflectionAlpha => Requirement::Nothing,
-        Method::Authenticate | Method::HealthCheck | Method::HealthWatch | Method::HealthList => Requirement::Nothing,
-        Method::AuthStatus => Requirement::OptionalToken,
-        Method::Status
-        | Method::MemberList
-        | Method::AdminReadReplicas
-        | Method::LeaseGrant
-        | Method::AdminProgress
-        | Method::AdminCanRemove
-        | Method::AdminCanStop
-        | Method::AdminInfo => Requirement::AnyUser,
-        Method::Range
-        | Method::Put
-        | Method::Txn
-        | Method::DeleteRange
-        | Method::RangeStream
-        | Method::Watch
-        | Method::LeaseKeepAlive
-        | Method::LeaseRevoke
-        | Method::LeaseTimeToLive
-        | Method::LeaseLeases
-        | Method::Alarm
-        | Method::UserGet
-        | Method::RoleGet
-        | Method::InspectOverview
-        | Method::InspectListKeys
-        | Method::InspectListLeases
-        | Method::InspectListLocks
-        | Method::SessionHold
-        | Method::WatchMany
-        | Method::PutNumbered
-        | Method::LockAcquire
-        | Method::LockRelease
-        | Method::RegistryRegister
-        | Method::RegistryDeregister
-        | Method::RegistrySetCheck
-        | Method::RegistrySetMaintenance
-        | Method::RegistryAddCheck
-        | Method::RegistryRemoveCheck
-        | Method::RegistryListServices
-        | Method::RegistryListInstances
-        | Method::Lock
-        | Method::Unlock
-        | Method::Campaign
-        | Method::Proclaim
-        | Method::Leader
-        | Method::Observe
-        | Method::Resign => Requirement::ByMessage,
-        Method::Compact
-        | Method::HashKv
-        | Method::Hash
-        | Method::Defragment
-        | Method::Snapshot
-        | Method::MoveLeader
-        | Method::Downgrade
-        | Method::InspectActivity
-        | Method::MemberAdd
-        | Method::MemberRemove
-        | Method::MemberUpdate
-        | Method::MemberPromote
-        | Method::AdminReplace
-        | Method::AdminAddReadReplica
-        | Method::AdminDrain
-        | Method::AdminCertificates
-        | Method::AdminSetQuota
-        | Method::AdminQuotas
-        | Method::AdminZnodes
-        | Method::AdminImportZnodes
-        | Method::AdminArchive
-        | Method::AdminLog
-        | Method::AuthEnable
-        | Method::AuthDisable
-        | Method::UserAdd
-        | Method::UserList
-        | Method::UserDelete
-        | Method::UserChangePassword
-        | Method::UserGrantRole
-        | Method::UserRevokeRole
-        | Method::RoleAdd
-        | Method::RoleList
-        | Method::RoleDelete
-        | Method::RoleGrantPermission
-        | Method::RoleRevokePermission => Requirement::Root,
+        Reflection | ReflectionAlpha => Requirement::Nothing,
+        Authenticate | HealthCheck | HealthWatch | HealthList => Requirement::Nothing,
+        AuthStatus => Requirement::OptionalToken,
+        Status | MemberList | AdminReadReplicas | LeaseGrant | AdminProgress | AdminCanRemove | AdminCanStop
+        | AdminInfo => Requirement::AnyUser,
+        Range | Put | Txn | DeleteRange | RangeStream | Watch | LeaseKeepAlive | LeaseRevoke | LeaseTimeToLive
+        | LeaseLeases | Alarm | UserGet | RoleGet | InspectOverview | InspectListKeys | InspectListLeases
+        | InspectListLocks | SessionHold | WatchMany | PutNumbered | LockAcquire | LockRelease | Lock | Unlock
+        | Campaign | Proclaim | Leader | Observe | Resign => Requirement::ByMessage,
+        RegistryRegister
+        | RegistryDeregister
+        | RegistrySetCheck
+        | RegistrySetMaintenance
+        | RegistryAddCheck
+        | RegistryRemoveCheck
+        | RegistryListServices
+        | RegistryListInstances => Requirement::ByMessage,
+        Compact | HashKv | Hash | Defragment | Snapshot | MoveLeader | Downgrade | InspectActivity | MemberAdd
+        | MemberRemove | MemberUpdate | MemberPromote | AdminReplace | AdminAddReadReplica | AdminDrain
+        | AdminCertificates | AdminSetQuota | AdminQuotas | AdminZnodes | AdminImportZnodes | AdminArchive
+        | AdminLog | AuthEnable | AuthDisable | UserAdd | UserList | UserDelete | UserChangePassword
+        | UserGrantRole | UserRevokeRole | RoleAdd | RoleList | RoleDelete | RoleGrantPermission
+        | RoleRevokePermission => Requirement::Root,
     }
 }
 

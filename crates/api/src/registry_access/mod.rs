@@ -1,7 +1,10 @@
 //! The interface through which DNS, xDS and the other front ends use the service registry.
 //!
-//! Reads are authorized against this member's state, so they continue without a leader. Writes pass through the same
-//! pipeline as gRPC calls.
+//! # Invariants
+//!
+//! - Reads are authorized against this member's state, so they continue without a leader.
+//! - Writes pass through the same pipeline as gRPC calls.
+//! - Invalid credentials are rejected. They never fall back to the anonymous user.
 
 mod credentials;
 mod json_reply;
