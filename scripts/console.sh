@@ -31,7 +31,7 @@ action=${1:-}
 shift || true
 case $action in
   lint)
-    console/node_modules/.bin/biome check --error-on-warnings --config-path=console console
+    (cd console && node_modules/.bin/biome check --error-on-warnings)
     [ $# = 0 ] || console/node_modules/.bin/biome lint --error-on-warnings "$@"
     console/node_modules/.bin/tsc --project console
     node console/tools/vendor.js --check

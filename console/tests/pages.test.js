@@ -281,12 +281,13 @@ test("load is attributed to prefixes and users", async () => {
 });
 
 test("the overview reports alarms and large values with their remedies", async () => {
-  await cluster.put("large", "x".repeat(600_000));
-  await cluster.call("maintenance/alarm", { action: "ACTIVATE", alarm: "NOSPACE" });
+  const { header } = await cluster.put("large", "x".repeat(600_000));
+  await cluster.call("maintenance/alarm", { action: "ACTIVATE", alarm: "NOSPACE", memberID: header.member_id });
   await tab.visit("overview");
   await tab.see("Alarm raised", "h1");
   await tab.see("conclavectl alarm disarm", "code");
-  await cluster.call("maintenance/alarm", { action: "DEACTIVATE", alarm: "NOSPACE" });
-  await tab.click("Check keys too");
+  await cluster.call("maintenance/alarm", { action: "DEACTIVATE", alarm: "NOSPACE", memberID: header.member_id });
+  // The findings move when the alarm disappears, so a pointer could miss the button.
+  await tab.page.getByRole("button", { name: "Check keys too" }).dispatchEvent("click");
   await tab.see('the value of "large" has 600 kB');
 });

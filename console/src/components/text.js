@@ -26,4 +26,4 @@ export const leaseLink = (id) =>
   id ? html`<a class="mono" href=${link("lease", { id: hexId(id) })}>${hexId(id)}</a>` : "None";
 
 /** @param {Bytes} value */
-export const valuePreview = (value) => html`<span class="preview mono">${showBytes(value)}</span>`;
+export const valuePreview = (value) => value && html`<span class="preview mono">${showBytes(value)}</span>`;

@@ -43,6 +43,9 @@ export function Editor({ original, prefix = "", onSaved, onCancel }) {
   const conversion = useAction();
   const textArea = useRef(/** @type {HTMLTextAreaElement | null} */ (null));
   useLayoutEffect(() => original && textArea.current?.focus(), []);
+  useLayoutEffect(() => {
+    if (conflict) scrollTo(0, 0);
+  }, [conflict]);
   /** @param {string} format */
   const convert = (format) =>
     conversion.run(() => {
@@ -69,7 +72,7 @@ export function Editor({ original, prefix = "", onSaved, onCancel }) {
         ${!original && field(prefix ? `Name, after ${toEscapedText(prefix)}` : "Name", "name")}
         <label class="field">
           Value
-          <textarea ref=${textArea} class="mono" rows="12" spellcheck=${false} value=${draft.text} onInput=${onInput} />
+          <textarea ref=${textArea} class="mono" rows=${conflict ? 6 : 12} spellcheck=${false} value=${draft.text} onInput=${onInput} />
         </label>
         ${
           conflict &&

@@ -3,7 +3,7 @@
 import { badge, Card, errorNotice, statusLabel } from "../../components/layout.js";
 import { showText } from "../../components/text.js";
 import { call } from "../../lib/api.js";
-import { useCluster } from "../../lib/cluster.js";
+import { memberName, useCluster } from "../../lib/cluster.js";
 import { capitalize } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { useAction } from "../../lib/query.js";
@@ -21,6 +21,7 @@ export function FindingsCard() {
     setOfKeys(findings.filter(({ rule }) => KEY_RULES.includes(rule)));
   };
   const findings = [...(overview.findings ?? []), ...(ofKeys ?? [])];
+  const groups = Map.groupBy(findings, ({ severity, consequence, remedy }) => `${severity} ${consequence} ${remedy}`);
   const action =
     overview.root &&
     html`
@@ -29,13 +30,21 @@ export function FindingsCard() {
     <${Card} title="Findings" actions=${action}>
       ${errorNotice(error)}
       ${findings.length === 0 && html`<p class="padded">${statusLabel("good", "No problems found")}</p>`}
-      <ul class="findings">${findings.map(showFinding)}</ul>
+      <ul class="findings">${[...groups.values()].map((group) => showGroup(group, overview))}</ul>
       ${ofKeys?.length === 0 && html`<footer class="muted">A sample of the keys has no large values or hot keys.</footer>`}
     <//>`;
 }
 
-/** @param {Finding} finding */
-function showFinding({ severity, evidence, consequence, remedy }) {
+/**
+ * Shows findings that differ only in their evidence, such as the same problem on several members.
+ * @type {(group: Finding[], overview: Overview) => Content}
+ */
+function showGroup(group, overview) {
+  const { severity, consequence, remedy } = group[0];
+  const names = overview.members.map(({ member }) => memberName(overview, member.ID));
+  const headlines = group.map(({ evidence }) =>
+    names.some((name) => evidence.startsWith(`${name} `)) ? evidence : capitalize(evidence),
+  );
   const labels = { ERROR: badge("bad", "Error"), WARNING: badge("warning", "Warning"), NOTE: badge("neutral", "Note") };
   const steps = remedy
     .split("`")
@@ -44,7 +53,7 @@ function showFinding({ severity, evidence, consequence, remedy }) {
     <li>
       ${labels[severity ?? "NOTE"]}
       <div>
-        <strong>${showText(evidence)}</strong>
+        ${headlines.sort().map((headline) => html`<p><strong>${showText(headline)}</strong></p>`)}
         <p class="muted">${showText(capitalize(consequence))}.</p>
         <p><span class="remedy">Remedy:</span> ${steps}</p>
       </div>

@@ -50,7 +50,6 @@ export function OverviewPage() {
       ${icon(tone)}
       <div><h1>${title}</h1><p class="muted">${showText(text)}</p></div>
     </header>
-    ${needsAction && findings}
     ${facts({
       Keys: count(local?.keys),
       Revision: count(overview.header.revision),
@@ -60,6 +59,7 @@ export function OverviewPage() {
       Alarms: overview.alarms?.map(({ alarm }) => badge("bad", alarm)) ?? "None",
     })}
     <${MembersCard} />
+    ${needsAction && findings}
     <${Card} title="Activity" actions=${toggle}>
       ${asTable ? chartTable(CHARTS, timeline.samples) : html`<div class="charts">${charts}</div>`}
     <//>
