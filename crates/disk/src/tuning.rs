@@ -89,6 +89,9 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
         Family::Cur | Family::Leases => "memtable_batch_lookup_optimization=true",
         // Few keys, overwritten all the time: a version goes in beside the last one without a search (`docs/decisions/storage.md`).
         Family::Count => "memtable_insert_with_hint_prefix_extractor=rocksdb.Noop",
+        // RocksDB rewrites a file with nothing below it as soon as older views are gone, to zero its sequence numbers.
+        // That is every new file of these families, and most of their data is deleted within the day.
+        Family::Log | Family::Val => "bottommost_file_compaction_delay=86400",
         _ => "",
     };
     // Evict the blocks of deleted tables, or rewrites of a small store would fill the whole cache.

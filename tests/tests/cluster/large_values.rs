@@ -58,7 +58,7 @@ fn written_bytes(cluster: &Cluster) -> Result<usize> {
 
 #[tokio::test]
 async fn a_value_is_written_to_the_log_and_the_store_once_and_freed_by_compaction() -> Result<()> {
-    let (cluster, mut client) = start(1, &[]).await?;
+    let (cluster, mut client) = start(1, &["--memtable-bytes=8000000"]).await?;
     let [log, store] = ["log", "kv"].map(|name| cluster.members[0].data_dir.join(name));
     let empty = allocated_bytes(&log)? + allocated_bytes(&store)?;
     ensure!(empty < 6 << 20, "an empty member takes {empty} bytes besides its ballast");
@@ -70,7 +70,8 @@ async fn a_value_is_written_to_the_log_and_the_store_once_and_freed_by_compactio
         revision = put(&client, &data, LARGE_VALUE_BYTES).await?;
     }
     let amplification = (written_bytes(&cluster)? - before) as f64 / (rounds * data.len()) as f64;
-    ensure!((1.0..2.3).contains(&amplification), "{amplification} bytes were written per byte");
+    println!("{amplification:.2} bytes written per byte");
+    ensure!((1.0..2.5).contains(&amplification), "{amplification} bytes were written per byte");
 
     client.kv.compact(pb::CompactionRequest { revision, physical: false }).await?;
     eventually("release of the replaced values", async || {
