@@ -13,7 +13,9 @@ pub(super) const SUPER_USER: &str = "super:secret";
 /// Restrictive ACLs and sequential nodes accumulate, so the run regularly moves to a new subtree.
 const STEPS_PER_SUBTREE: usize = 150;
 const NAMES: &[&str] = &["/a", "/a", "/a", "/b", "/b", "/a/a", "/a/b", "/a/a/é", "/b/a", "/ab", "/a0000000001", ""];
-const BAD_NAMES: &[&str] = &["/", "/a/", "//a", "/.", "/..", "/a/../b", "/\0", "/\u{1}", "/\u{e000}", "/😀", "/..."];
+/// Characters above U+FFFF are left out, because ZooKeeper echoes them as invalid UTF-8.
+const BAD_NAMES: &[&str] =
+    &["/", "/a/", "//a", "/.", "/..", "/a/../b", "/\0", "/\u{1}", "/\u{e000}", "/\u{fffe}", "/..."];
 
 /// One action of a session.
 #[derive(Debug)]

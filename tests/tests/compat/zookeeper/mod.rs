@@ -39,8 +39,10 @@ fn replies_and_events_equal_zookeepers_in_a_long_run() -> Result<()> {
     // Each run mostly waits for round trips, so several seeds run at once.
     let first: u64 = std::env::var("SEED").map_or(Ok(2), |seed| seed.parse())?;
     let run =
-        |seed| tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(compare(seed, 20_000));
-    let runs = [0, 1, 2, 3, 4].map(|n| std::thread::spawn(move || run(first + n)));
-    let results = runs.map(|thread| thread.join().expect("the run does not panic"));
-    results.into_iter().collect()
+        |seed| tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(compare(seed, 10_000));
+    let start = |seed| std::thread::spawn(move || run(seed).inspect_err(|error| eprintln!("{error:#}")));
+    let runs: Vec<_> = (first..first + 10).map(start).collect();
+    let failed = runs.into_iter().map(|thread| thread.join()).filter(|result| !matches!(result, Ok(Ok(())))).count();
+    assert_eq!(failed, 0);
+    Ok(())
 }
