@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::{Read, Write},
-    net::TcpStream,
+    net::{SocketAddr, TcpStream},
     path::Path,
     process::Command,
 };
@@ -44,27 +44,28 @@ pub(super) async fn read_replicas(release: &Release) -> Result<()> {
 pub(super) async fn front_ends(release: &Release, state: &Path) -> Result<()> {
     release.secret("zookeeper", &json!({ "users": "kafka:secret\n" }))?;
     let discovery = json!({
-        "dns": true, "httpSd": true, "consul": true, "xds": true, "healthCheckTargets": ["10.244.0.0/16"],
+        "dns": true, "httpSd": true, "consul": true, "xds": true, "healthCheckTargets": ["10.244.0.0/16", "fd00:244::/32"],
     });
     let values = json!({
         "replicas": 1, "tls": { "mode": "Disabled" }, "console": "ReadOnly", "discovery": discovery,
         "zookeeper": { "enabled": true, "saslUsersSecret": { "name": "zookeeper", "key": "users" } },
     });
     release.install(&values).await?;
-    let address = release.address_of("orders")?;
+    let service_ip = release.address_of("orders")?.parse()?;
+    let at = |port| SocketAddr::new(service_ip, port);
     let curl = |arguments: &str| {
         retry_until_ok(|| run(&format!("curl --silent --show-error --fail --max-time 10 {arguments}")))
     };
     // The member registers its own metrics port. DNS lists it only after the health check has passed.
     let ip = release.kubectl("get pod orders-0 --output=jsonpath={.status.podIP}")?;
-    let check = json!({ "TCP": format!("{ip}:2381"), "Interval": "1s" });
+    let check = json!({ "TCP": SocketAddr::new(ip.parse()?, 2381).to_string(), "Interval": "1s" });
     let instance = json!({ "Name": "web", "Address": ip, "Port": 2381, "Check": check });
-    curl(&format!("--request PUT --data {instance} {address}:8500/v1/agent/service/register"))?;
+    curl(&format!("--request PUT --data {instance} {}/v1/agent/service/register", at(8500)))?;
     resolve_through_coredns(state, &release.address_of("orders-dns")?, &ip)?;
-    ensure!(curl(&format!("{address}:2379/sd/prometheus"))?.contains(&ip), "Prometheus would not find the instance");
-    ensure!(curl(&format!("{address}:2379/ui/"))?.contains("<html"), "no console");
-    TcpStream::connect((address.as_str(), 18_000)).context("no xDS port")?;
-    let (mut zookeeper, mut reply) = (TcpStream::connect((address.as_str(), 2181))?, [0; 4]);
+    ensure!(curl(&format!("{}/sd/prometheus", at(2379)))?.contains(&ip), "Prometheus would not find the instance");
+    ensure!(curl(&format!("{}/ui/", at(2379)))?.contains("<html"), "no console");
+    TcpStream::connect(at(18_000)).context("no xDS port")?;
+    let (mut zookeeper, mut reply) = (TcpStream::connect(at(2181))?, [0; 4]);
     zookeeper.set_read_timeout(Some(TIMEOUT))?;
     zookeeper.write_all(b"ruok")?;
     zookeeper.read_exact(&mut reply)?;
@@ -81,9 +82,10 @@ fn resolve_through_coredns(state: &Path, service_ip: &str, expected: &str) -> Re
     let mut command = Command::new("coredns");
     command.arg("-conf").arg(file);
     let _coredns = Started::new(command)?;
+    let record = if expected.contains(':') { "AAAA" } else { "A" };
     for transport in ["+notcp", "+tcp"] {
         retry_until_ok(|| {
-            let answer = run(&format!("dig @127.0.0.1 -p {port} +short {transport} web.service.conclave"))?;
+            let answer = run(&format!("dig @127.0.0.1 -p {port} +short {transport} web.service.conclave {record}"))?;
             ensure!(answer == expected, "the answer with {transport} is {answer:?}");
             Ok(())
         })?;
