@@ -110,7 +110,8 @@ impl System {
     /// Registers an instance with one passing check. Consul gets the catalog entry that an agent would send it.
     fn register(&self, connection: &mut Connection, number: u32, version: u64) -> Result<()> {
         let (name, id) = (format!("s{}", number % self.size.services), format!("i{number}"));
-        let address = |number: u32| Ipv4Addr::from_bits(0x7f00_0001 + number).to_string();
+        // Consul's own node is 127.0.0.1, and its agent removes other entries from that node.
+        let address = |number: u32| Ipv4Addr::from_bits(0x7f00_0002 + number).to_string();
         let mut service = json!({ "ID": id, "Address": address(number), "Port": 8080, "Tags": ["http"], "Meta": { "version": format!("v{version}") } });
         let mut check =
             json!({ "CheckID": format!("service:{id}"), "Name": "alive", "ServiceID": id, "Status": "passing" });
