@@ -9,13 +9,12 @@ use k8s_openapi::{
     jiff::Timestamp,
 };
 use kube::{Api, Client, api::PostParams};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// The lease expires if it is not renewed for this long.
 const LEASE_DURATION: Duration = Duration::from_secs(15);
 /// A leader that cannot renew for this long stops, before another operator can take over.
 const RENEW_DEADLINE: Duration = Duration::from_secs(10);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
 pub struct Lease {
@@ -67,14 +66,14 @@ impl Lease {
         Lost
     }
 
-    /// Retries until the lease is renewed. Returns false if another process holds it.
+    /// Retries until the lease is renewed. Returns false if another process holds it. A slow attempt is not
+    /// abandoned, because the next one would be as slow and have less time.
     async fn renew(&mut self) -> bool {
         loop {
             sleep(RETRY_PERIOD).await;
-            match timeout(REQUEST_TIMEOUT, self.hold()).await {
-                Ok(Ok(held)) => return held,
-                Ok(Err(error)) => tracing::warn!(%error, "cannot renew the lease"),
-                Err(_) => tracing::warn!("cannot renew the lease: timed out"),
+            match self.hold().await {
+                Ok(held) => return held,
+                Err(error) => tracing::warn!(%error, "cannot renew the lease"),
             }
         }
     }
@@ -91,7 +90,7 @@ impl Lease {
     }
 
     /// Acquires or renews the lease, unless another process holds it. A write conflict is an error to retry: the other
-    /// writer may be an earlier attempt of this process that timed out.
+    /// writer may be an earlier attempt of this process whose response was lost.
     async fn hold(&mut self) -> Result<bool, kube::Error> {
         let started = Instant::now();
         let Some(mut record) = self.api.get_opt(&self.name).await? else {
