@@ -8,6 +8,7 @@ import shutil
 import ssl
 import sys
 import time
+from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
@@ -66,6 +67,6 @@ def reconcile() -> None:
 while True:
     try:
         reconcile()
-    except Exception as error:  # Some scenarios kill the API server.
+    except (OSError, HTTPException) as error:  # Some scenarios kill the API server.
         print(repr(error), file=sys.stderr)
     time.sleep(1)
