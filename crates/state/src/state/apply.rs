@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use conclave_proto::{conclave::raft::v1 as entry, etcdserverpb as pb};
+use conclave_proto::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    etcdserverpb as pb,
+};
 use conclave_storage::{
     engine::{self, Engine, Key, MetaKey, Read},
     mutants::{self, Mutant},
@@ -311,14 +314,11 @@ impl State {
         work.no_space = self.raised.no_space;
         applied.reply = command::apply(&mut work, kind, terms);
         assert!(applied.reply.is_ok() || !work.has_changed(), "a failed command changes nothing");
-        if matches!(kind, entry::command::Kind::Alarm(_)) {
-            self.raised = ActiveAlarms::read(work.read());
-        }
-        if matches!(kind, entry::command::Kind::AuthEnable(_) | entry::command::Kind::AuthDisable(_)) {
-            self.guarded = auth::status(work.read()).enabled;
-        }
-        if matches!(kind, entry::command::Kind::QuotaSet(_)) {
-            self.prefixes = Arc::new(Prefixes::read(work.read()));
+        match kind {
+            Kind::Alarm(_) => self.raised = ActiveAlarms::read(work.read()),
+            Kind::AuthEnable(_) | Kind::AuthDisable(_) => self.guarded = auth::status(work.read()).enabled,
+            Kind::QuotaSet(_) => self.prefixes = Arc::new(Prefixes::read(work.read())),
+            _ => {}
         }
         let done = work.finish();
         writer.prefixes = Arc::clone(&self.prefixes);
@@ -338,7 +338,7 @@ impl State {
 }
 
 /// Checks that the entry's caller is authorized in the current state.
-fn authorize_entry(read: &impl Read, header: &entry::Header, kind: &entry::command::Kind) -> Decision {
+fn authorize_entry(read: &impl Read, header: &entry::Header, kind: &Kind) -> Decision {
     if mutants::is(Mutant::AlarmDropsAuth) && ActiveAlarms::read(read) != ActiveAlarms::default() {
         return Ok(());
     }

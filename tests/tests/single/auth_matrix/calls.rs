@@ -401,18 +401,25 @@ fn cluster() -> Vec<Call> {
         call(Method::AdminArchive, &Vec::new, Requirement::Root),
         call(Method::AdminLog, &Vec::new, Requirement::Root),
         call(Method::AdminQuotas, &Vec::new, Requirement::Root),
-        call(Method::AdminZnodes, &Vec::new, Requirement::Root),
-        call(Method::AdminImportZnodes, &Vec::new, Requirement::Root),
         call(Method::HealthCheck, &Vec::new, Requirement::Nothing),
         call(Method::Reflection, &Vec::new, Requirement::Nothing),
         call(Method::ReflectionAlpha, &Vec::new, Requirement::Nothing),
-        call(Method::InspectOverview, &Vec::new, Requirement::AnyUser),
-        call(Method::InspectListKeys, &Vec::new, Requirement::AnyUser),
-        call(Method::InspectListLeases, &Vec::new, Requirement::AnyUser),
-        call(Method::InspectListLocks, &Vec::new, Requirement::AnyUser),
-        call(Method::InspectActivity, &Vec::new, Requirement::Root),
         call(Method::HealthWatch, &Vec::new, Requirement::Nothing),
         call(Method::HealthList, &Vec::new, Requirement::Nothing),
+    ]
+}
+
+fn inspection_and_znodes() -> Vec<Call> {
+    let call = |method: Method, requirement| Call::new(format!("{method:?}"), method, &(), requirement);
+    let invalid = conclave_state::error::Error::ZnodeImportInvalid.text().to_owned();
+    vec![
+        call(Method::InspectOverview, Requirement::AnyUser),
+        call(Method::InspectListKeys, Requirement::AnyUser),
+        call(Method::InspectListLeases, Requirement::AnyUser),
+        call(Method::InspectListLocks, Requirement::AnyUser),
+        call(Method::InspectActivity, Requirement::Root),
+        call(Method::AdminZnodes, Requirement::Root),
+        Call { then: Some(invalid), ..call(Method::AdminImportZnodes, Requirement::Root) },
     ]
 }
 
@@ -516,7 +523,9 @@ fn registry() -> Vec<Call> {
 
 /// Returns every row except the one that disables authentication.
 pub(crate) fn all() -> Vec<Call> {
-    let mut calls = [users(), cluster(), leases(), lines(), waiter_calls(), extensions(), registry()].concat();
+    let mut calls =
+        [users(), cluster(), inspection_and_znodes(), leases(), lines(), waiter_calls(), extensions(), registry()]
+            .concat();
     let points = POINTS.iter().map(|key| (*key, &b""[..]));
     for (key, range_end) in points.chain(RANGES.iter().copied()) {
         for op in ranges(key, range_end) {

@@ -17,6 +17,8 @@ use conclave_tests::{
     },
 };
 use conclave_zookeeper::codec::Opcode;
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
 
 use super::{SEQUENTIAL, assert_copy, dump, hold_ephemeral, populate};
 use crate::data::{assert_rejected, done};
@@ -76,7 +78,10 @@ async fn a_member_that_lost_its_store_gets_the_tree_from_a_snapshot() -> Result<
 #[tokio::test]
 async fn znodes_count_towards_the_backend_quota() -> Result<()> {
     let (server, address) = start_member(&["--quota-backend-bytes=8000000"]).await?;
-    let (mut session, create) = (Session::open(address).await?, request::create("/n", &vec![1; 500_000], SEQUENTIAL));
+    // Random, because the quota counts compressed bytes.
+    let mut data = vec![0_u8; 500_000];
+    ChaCha8Rng::seed_from_u64(1).fill(&mut data[..]);
+    let (mut session, create) = (Session::open(address).await?, request::create("/n", &data, SEQUENTIAL));
     let mut codes = Vec::new();
     for _ in 0..30 {
         codes.push(session.call(&create).await?.code);
