@@ -19,7 +19,7 @@ use tokio::{
 use crate::process::free_ports;
 
 const SETTINGS: &str = "tickTime=2000\ninitLimit=30\nsyncLimit=10\nmaxClientCnxns=0\nclientPortListenBacklog=4096\n\
-    clientPortAddress=127.0.0.1\nadmin.enableServer=false\n4lw.commands.whitelist=*\nextendedTypesEnabled=true\n";
+    clientPortAddress=127.0.0.1\nadmin.enableServer=false\n4lw.commands.whitelist=*\nextendedTypesEnabled=true\nmaxSessionTimeout=3600000\n";
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 /// A starting ZooKeeper can accept a connection and never respond to it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -35,12 +35,18 @@ pub struct Coverage {
 /// Describes the first difference.
 pub async fn run(seed: u64, requests: usize) -> Result<Coverage> {
     let digest = digest_identity(SUPER_USER.as_bytes()).id;
-    // Nothing may depend on time, so neither server deletes containers or TTL nodes.
+    // Nothing may depend on time, so neither server expires sessions or deletes containers or TTL nodes.
     let super_user = format!("-Dzookeeper.DigestAuthenticationProvider.superDigest={digest}");
     let properties = [&super_user, "-Dznode.container.checkIntervalMs=86400000", "-Dzookeeper.forceSync=no"];
     let ensemble = Ensemble::start(1, &[LIGHT_JVM, &properties].concat()).await?;
     let super_user = format!("--zookeeper-super-digest={digest}");
-    let (server, address) = start_member(&[&super_user, "--zookeeper-reap-interval=24h", "--unsafe-no-fsync"]).await?;
+    let (server, address) = start_member(&[
+        &super_user,
+        "--zookeeper-reap-interval=24h",
+        "--zookeeper-max-session-timeout=1h",
+        "--unsafe-no-fsync",
+    ])
+    .await?;
     let (mut ours, mut theirs) = (Side::new(address).await?, Side::new(ensemble.addresses[0]).await?);
     let mut generator = Generator::new(seed);
     while ours.coverage.replies.values().sum::<usize>() < requests {
