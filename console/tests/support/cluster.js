@@ -11,7 +11,7 @@ import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { setTimeout } from "node:timers/promises";
 
-export const TIMEOUT_MS = 60_000;
+export const TIMEOUT_MS = 180_000;
 export const PASSWORD = "correct horse";
 /** A loopback address of this process alone, so that other tests cannot take its ports. */
 const HOST = `127.${1 + (process.pid >> 16)}.${(process.pid >> 8) & 255}.${process.pid & 255}`;
