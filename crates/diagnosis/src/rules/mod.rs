@@ -1,4 +1,8 @@
-//! Diagnosis rules. Each is a pure function of the cluster report and ignores missing data.
+//! Diagnosis rules.
+//!
+//! # Invariants
+//!
+//! - Each rule is a pure function of the cluster report, and ignores missing data.
 
 mod cluster;
 mod data;
