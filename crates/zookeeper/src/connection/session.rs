@@ -155,10 +155,14 @@ impl Session {
         }
         // A write in flight may turn out to precede the queued events.
         if self.writes.is_empty() {
-            let zxid = self.registration.tree().zxid();
-            self.responder(output).send_events(zxid)?;
+            self.send_events(output)?;
         }
         Ok(())
+    }
+
+    fn send_events(&mut self, output: &mut Buffer) -> Result<(), Close> {
+        let zxid = self.registration.tree().zxid();
+        self.responder(output).send_events(zxid)
     }
 
     fn take_request(&mut self, input: &mut Buffer) -> Result<(), Close> {
@@ -219,6 +223,10 @@ impl Session {
 
     /// Answers a request that does not go through the log.
     fn answer(&mut self, call: Call, request: &Request, is_denied: bool, output: &mut Buffer) -> Result<(), Close> {
+        // Earlier events are filtered by the identities that the connection had when they happened.
+        if matches!(call.opcode, Opcode::Auth | Opcode::Sasl) {
+            self.send_events(output)?;
+        }
         let frontend = &self.worker.frontend;
         let result = match request {
             _ if is_denied => self.responder(output).reply_empty(call, NO_ZXID, Err(Code::AuthRequired))?,
