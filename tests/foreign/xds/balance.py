@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 
+BATCH = 80
 SERVING, NOT_SERVING = b"\x08\x01", b"\x08\x02"
 
 
@@ -31,11 +32,14 @@ class Backend:
         self.server.start()
 
 
-def call(channel: grpc.Channel) -> str:
-    try:
-        return str(channel.unary_unary("/test.Web/Name")(b"", timeout=30), "ascii")
-    except grpc.RpcError:
-        return "errors"
+def call(channel: grpc.Channel, count: int) -> Counter[str]:
+    """Makes the calls in concurrent batches, because each round trip is slow on a busy machine."""
+    method = channel.unary_unary("/test.Web/Name")
+    counts: Counter[str] = Counter()
+    for done in range(0, count, BATCH):
+        calls = [method.future(b"", timeout=60) for _ in range(min(BATCH, count - done))]
+        counts.update("errors" if one.exception() else one.result().decode() for one in calls)
+    return counts
 
 
 def main() -> None:
@@ -46,7 +50,7 @@ def main() -> None:
             command, argument = line.split()
             counts: Counter[str] = Counter()
             if command == "call":
-                counts.update(call(channel) for _ in range(int(argument)))
+                counts = call(channel, int(argument))
             else:
                 backends[argument].health = {"fail": NOT_SERVING, "recover": SERVING}[command]
             print(json.dumps(counts), flush=True)
