@@ -78,7 +78,7 @@ const cluster = await Cluster.start({ flags: () => ["--max-txn-ops=1000"] });
 try {
   await cluster.putMany(options.keys / 2, (index) => `flat/${index}`, 1000);
   await cluster.putMany(options.keys / 2, (index) => `nested/${Math.floor(index / 1000)}/${index}`, 1000);
-  await until("the members are idle", async () => Math.max(...(await cpuPercent(cluster, 5))) < 3);
+  await until("the members are idle", async () => Math.max(...(await cpuPercent(cluster, 5))) < 10);
   const closed = await cpuPercent(cluster, options.seconds);
   const tab = await Tab.open(browser, cluster);
   const hardware = `${cpus().length} cores of ${cpus()[0].model}`;
