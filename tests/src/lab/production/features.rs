@@ -56,10 +56,10 @@ pub(super) async fn front_ends(release: &Release, state: &Path) -> Result<()> {
     let curl = |arguments: &str| {
         retry_until_ok(|| run(&format!("curl --silent --show-error --fail --max-time 10 {arguments}")))
     };
-    // The member registers its own metrics port. DNS lists it only after the health check has passed.
-    let ip = release.kubectl("get pod orders-0 --output=jsonpath={.status.podIP}")?;
-    let check = json!({ "TCP": SocketAddr::new(ip.parse()?, 2381).to_string(), "Interval": "1s" });
-    let instance = json!({ "Name": "web", "Address": ip, "Port": 2381, "Check": check });
+    // The operator's Pod is the instance. DNS lists it only after the health check has passed.
+    let ip = run("kubectl get pods --namespace=conclave-system --output=jsonpath={.items[0].status.podIP}")?;
+    let check = json!({ "TCP": SocketAddr::new(ip.parse()?, 8080).to_string(), "Interval": "1s" });
+    let instance = json!({ "Name": "web", "Address": ip, "Port": 8080, "Check": check });
     curl(&format!("--request PUT --data {instance} {}/v1/agent/service/register", at(8500)))?;
     resolve_through_coredns(state, &release.address_of("orders-dns")?, &ip)?;
     ensure!(curl(&format!("{}/sd/prometheus", at(2379)))?.contains(&ip), "Prometheus would not find the instance");
