@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use conclave_proto::conclave::v1::{Health, InstanceCheck, ServiceInstance};
+use conclave_registry::MAX_CHECKS;
 
 use crate::{caller::Caller, fields::Fields, params::check_datacenter, reply::Error};
 
@@ -18,6 +19,10 @@ pub(crate) fn agent_service(body: &[u8], caller: &Caller) -> Result<ServiceInsta
     let mut checks = vec![fields.take::<Fields>("Check")?];
     checks.extend(fields.take::<Vec<Option<Fields>>>("Checks")?.into_iter().flatten());
     checks.retain(|check| !check.is_blank());
+    // Each check copies the service's name and ID, so the number is limited before any check is built.
+    if checks.len() > MAX_CHECKS {
+        return Err(Error::invalid(format!("an instance may have at most {MAX_CHECKS} checks")));
+    }
     let mut instance = service(fields, "Name", caller.node(), &caller.host)?;
     let numbered = checks.len() > 1;
     for (number, mut fields) in (1..).zip(checks) {

@@ -68,6 +68,16 @@ fn an_invalid_registration_names_the_field() {
 }
 
 #[test]
+fn too_many_checks_are_rejected_before_they_are_built() {
+    let parse = |count: usize| {
+        let checks = vec![r#"{"TTL":"1s"}"#; count].join(",");
+        agent_service(format!(r#"{{"Name":"a","Checks":[{checks}]}}"#).as_bytes(), &remote())
+    };
+    assert_eq!(parse(16).unwrap().checks.len(), 16);
+    assert!(parse(17).unwrap_err().text.contains("at most 16 checks"));
+}
+
+#[test]
 fn corrupt_registrations_do_not_panic() {
     let valid = FULL.as_bytes();
     for position in 0..valid.len() {

@@ -2,7 +2,8 @@
 
 use crate::{Check, CheckKind, Health, Instance, InstanceKey, RegistryError, error::invalid, probe::Probe};
 
-pub(crate) const MAX_CHECKS: usize = 16;
+/// The most checks that one instance may have.
+pub const MAX_CHECKS: usize = 16;
 /// Keeps the endpoint record, in which JSON escapes may double the text, within the 64 KiB that clients read.
 const MAX_TEXT_BYTES: usize = 30 << 10;
 

@@ -45,7 +45,7 @@ use conclave_storage::types::Revision;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 pub use catalog::{Catalog, Service};
-pub use change::Change;
+pub use change::{Change, MAX_CHECKS};
 pub use error::RegistryError;
 pub use host::Host;
 pub use keys::{CHECKS_PREFIX, InstanceKey, is_reserved, service_prefix};
