@@ -73,7 +73,8 @@ fn reap(batch: &mut Batch, now_ms: i64, changes: &mut Changes) -> usize {
 pub(crate) fn cost(command: &ZkCommand) -> u64 {
     let bytes: usize = match &command.action {
         Some(Action::Write(write)) => {
-            let growing = write.ops.iter().filter(|op| matches!(op.op, Some(Op::Create(_) | Op::SetData(_))));
+            let growing =
+                write.ops.iter().filter(|op| matches!(op.op, Some(Op::Create(_) | Op::SetData(_) | Op::SetAcl(_))));
             growing.map(|op| NODE_COST_BYTES + op.encoded_len()).sum()
         }
         Some(Action::Import(ImportZnodesRequest { step: Some(Step::Batch(batch)), .. })) => batch.encoded_len(),

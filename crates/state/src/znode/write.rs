@@ -146,7 +146,10 @@ impl Executor<'_> {
     fn set_acl(&mut self, SetAcl { path, acl, version }: &SetAcl) -> Result<OpResult, Code> {
         require(is_valid_path(path), Code::BadArguments)?;
         let acl = self.resolve_acl(acl)?;
+        let no_space = self.no_space;
         let node = self.access(path, perms::ADMIN)?;
+        let grows = acl::size(&acl) > acl::size(&node.acl);
+        require(!(no_space && grows), Code::QuotaExceeded)?;
         node.fields.aversion = next_version(node.fields.aversion, *version)?;
         node.acl = acl;
         Ok(OpResult::AclSet(node.stat()))

@@ -18,7 +18,7 @@ use crate::{
     lease,
     state::{self, State, work::Limits},
     znode::{
-        Acl, Code, Create, Delete, Identity, Op, OpResult, Order, Record, Reply, SetData, Tree, WriteOutcome,
+        Acl, Code, Create, Delete, Identity, Op, OpResult, Order, Record, Reply, SetAcl, SetData, Tree, WriteOutcome,
         child_path, permits, perms,
     },
 };
@@ -255,6 +255,8 @@ fn the_no_space_alarm_rejects_only_growth() {
     fixture.world.apply(Kind::Alarm(Alarm { r#type: 1, member: 1, raised: true }));
     assert_eq!(fixture.write([create("/b", "", 0)]), Err(Code::QuotaExceeded));
     assert_eq!(fixture.write([set("/a", "123")]), Err(Code::QuotaExceeded));
+    let acl = vec![Acl { perms: perms::ALL, scheme: "sasl".into(), id: "a-long-user-name".into() }];
+    assert_eq!(fixture.write([Op::SetAcl(SetAcl { path: "/a".into(), acl, version: -1 })]), Err(Code::QuotaExceeded));
     assert!(fixture.write([set("/a", "34"), delete("/a")]).is_ok() && fixture.attach(None, "").is_some());
 }
 
