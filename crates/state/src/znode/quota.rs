@@ -55,6 +55,10 @@ pub(super) fn is_limits_node(path: &str) -> bool {
     subject(path, LIMITS).is_some()
 }
 
+pub(super) fn is_stats_node(path: &str) -> bool {
+    subject(path, STATS).is_some()
+}
+
 /// Returns the longest prefix of `path` that has a quota.
 fn find<'p>(edit: &mut Edit<'_>, path: &'p str) -> Option<&'p str> {
     if edit.summary.quotas == 0 {

@@ -1,6 +1,6 @@
 //! Checks and executes a client's operations. The order of the checks decides between errors, and is ZooKeeper's.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use conclave_proto::conclave::raft::v1::ZkWrite;
@@ -52,8 +52,13 @@ pub(super) fn apply(
     let zxid = edit.zxid;
     edit.summary.zxid = zxid;
     edit.commit(changes);
+    // A multi can create one znode many times, and each measurement scans a subtree.
+    let mut measured = BTreeSet::new();
     for result in results.iter().flatten() {
-        if let OpResult::Created { path, .. } = result {
+        if let OpResult::Created { path, .. } = result
+            && quota::is_stats_node(path)
+            && measured.insert(path)
+        {
             quota::measure(batch, path);
         }
     }
