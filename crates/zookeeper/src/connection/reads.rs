@@ -15,6 +15,8 @@ use crate::{
 
 /// A small `multiRead` can name one large node many times.
 const MAX_MULTI_READ_BYTES: usize = 64 << 20;
+/// Bounds the time that one `multiRead` or `setWatches` spends decoding ACLs, which its size does not.
+const MAX_ACL_ENTRIES_PER_READ: usize = 1_000_000;
 /// The zxid of an event for a change that happened while the client was disconnected.
 const UNKNOWN_ZXID: Zxid = -1;
 
@@ -54,8 +56,14 @@ impl Responder<'_> {
                 self.reply_empty(call, zxid(), found.then_some(()).ok_or(Code::NoWatcher))
             }
             Read::SetWatches { since, watches } => {
+                let mut acl_entries = 0;
                 for (kind, path) in watches {
-                    let (_, missed) = registration.read_and_watch(path, |tree| restore(tree, *kind, path, *since))?;
+                    let (_, (node, missed)) = registration.read_and_watch(path, |tree| {
+                        let node = tree.node(path);
+                        let (missed, modes) = restore(node.as_ref(), *kind, *since);
+                        ((node, missed), modes)
+                    })?;
+                    count_acl_entries(&mut acl_entries, node.as_ref())?;
                     if let Some(event) = missed {
                         self.send_event(UNKNOWN_ZXID, event, path);
                     }
@@ -68,13 +76,16 @@ impl Responder<'_> {
     fn multi_read(&mut self, call: Call, reads: &[(Projection, String)]) -> Result<Result<(), Code>, Close> {
         let max_bytes = MAX_MULTI_READ_BYTES.min(self.worker.frontend.services.memory.largest(Pool::Replies));
         let (tree, mut results) = (self.registration.tree(), Vec::new());
+        let mut acl_entries = 0;
         for (projection, path) in reads {
             if results.len() > max_bytes {
                 return Err(Close::Limit("the size limit of a multiRead reply"));
             }
             let (query, mut out) = (Query::new(*projection, path, self), Writer(&mut results));
             let opcode = if *projection == Projection::Data { Opcode::GetData } else { Opcode::GetChildren };
-            match query.find(&tree) {
+            let node = tree.node(query.path);
+            count_acl_entries(&mut acl_entries, node.as_ref())?;
+            match query.authorize(node) {
                 Ok(node) => query.encode(out.multi_item(opcode), &tree, &node),
                 Err(code) => out.multi_error(Err(code)),
             };
@@ -106,7 +117,11 @@ impl<'a> Query<'a> {
         if self.projection == Projection::Stat && self.path.contains('\0') {
             return Err(Code::BadArguments);
         }
-        let node = tree.node(self.path).ok_or(Code::NoNode)?;
+        self.authorize(tree.node(self.path))
+    }
+
+    fn authorize(&self, node: Option<Node>) -> Result<Node, Code> {
+        let node = node.ok_or(Code::NoNode)?;
         let sufficient = if self.projection == Projection::Acl { perms::READ | perms::ADMIN } else { perms::READ };
         if self.credentials.permit(&node.acl, sufficient) { Ok(node) } else { Err(Code::NoAuth) }
     }
@@ -135,6 +150,14 @@ impl<'a> Query<'a> {
     }
 }
 
+fn count_acl_entries(total: &mut usize, node: Option<&Node>) -> Result<(), Close> {
+    *total += node.map_or(0, |node| node.acl.len());
+    if *total > MAX_ACL_ENTRIES_PER_READ {
+        return Err(Close::Limit("the limit on the ACL entries that one request reads"));
+    }
+    Ok(())
+}
+
 fn without_hash(acl: &Acl) -> Acl {
     match acl.id.split_once(':') {
         Some((user, _)) if acl.scheme == "digest" => Acl { id: format!("{user}:x"), ..acl.clone() },
@@ -143,10 +166,10 @@ fn without_hash(acl: &Acl) -> Acl {
 }
 
 /// Returns either the event that a watch has missed after `since`, or the watch to set.
-fn restore(tree: &Tree, kind: RestoredWatch, path: &str, since: Zxid) -> (Option<EventKind>, Modes) {
+fn restore(node: Option<&Node>, kind: RestoredWatch, since: Zxid) -> (Option<EventKind>, Modes) {
     use RestoredWatch::{Children, Data, Exists, Persistent, Recursive};
     let missed = |event| (Some(event), Modes::NONE);
-    match (kind, tree.node(path).map(|node| node.stat())) {
+    match (kind, node.map(Node::stat)) {
         (Data | Children, None) => missed(EventKind::Deleted),
         (Data, Some(stat)) if stat.mzxid > since => missed(EventKind::DataChanged),
         (Children, Some(stat)) if stat.pzxid > since => missed(EventKind::ChildrenChanged),
