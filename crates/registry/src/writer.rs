@@ -30,6 +30,8 @@ use crate::{
 /// A leader of an older level would not run the checks.
 const REQUIRED_LEVEL: u32 = 3;
 const MAX_ATTEMPTS: usize = 32;
+/// Apply raises a shorter TTL to this, and a renewal reports the raised value.
+const MIN_LEASE_TTL_MS: i64 = 1_000;
 
 /// The user as which the server writes registry keys. Apply rejects it if any permission has changed since `view`.
 #[must_use]
@@ -170,7 +172,7 @@ impl Transaction<'_> {
             let key = self.key.heartbeat(id);
             let stored = self.read(&key);
             if let Some(lease) = stored.as_ref().map(|kv| LeaseId(kv.lease)) {
-                if self.handle.lease_renew(lease).await? == Some(ttl_ms) {
+                if self.handle.lease_renew(lease).await? == Some(ttl_ms.max(MIN_LEASE_TTL_MS)) {
                     continue;
                 }
                 self.leases.push(lease);
