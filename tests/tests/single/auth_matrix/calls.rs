@@ -414,9 +414,9 @@ fn inspection_and_znodes() -> Vec<Call> {
     let invalid = conclave_state::error::Error::ZnodeImportInvalid.text().to_owned();
     vec![
         call(Method::InspectOverview, Requirement::AnyUser),
-        call(Method::InspectListKeys, Requirement::AnyUser),
-        call(Method::InspectListLeases, Requirement::AnyUser),
-        call(Method::InspectListLocks, Requirement::AnyUser),
+        call(Method::InspectListKeys, Requirement::Listing),
+        call(Method::InspectListLeases, Requirement::Listing),
+        call(Method::InspectListLocks, Requirement::Listing),
         call(Method::InspectActivity, Requirement::Root),
         call(Method::AdminZnodes, Requirement::Root),
         Call { then: Some(invalid), ..call(Method::AdminImportZnodes, Requirement::Root) },

@@ -45,6 +45,8 @@ pub(crate) enum Requirement {
     /// A token is optional, but must be valid if present.
     OptionalToken,
     AnyUser,
+    /// A list of the keys that the caller may read. It needs no permission, but the same credentials as a read.
+    Listing,
     Root,
     Keys(Vec<(Access, Vec<u8>, Vec<u8>)>),
     /// Access to a lease's keys; root is exempt.
@@ -81,6 +83,9 @@ pub(crate) fn rejection(caller: Caller, request: &Requirement) -> Option<&'stati
         (_, Requirement::OptionalToken) => None,
         (Caller::Anonymous, _) => Some(NO_USER),
         (_, Requirement::AnyUser) => None,
+        (Caller::Root | Caller::User(_), Requirement::Listing) => None,
+        (Caller::UnknownUser, Requirement::Listing) => Some(DENIED),
+        (Caller::OldRoot | Caller::Outdated | Caller::Old(_), Requirement::Listing) => Some(OLD),
         (_, Requirement::Root) => as_root,
         (Caller::UnknownUser | Caller::Outdated, Requirement::User(_) | Requirement::Role(_)) => as_root,
         // Roles in this test are named after their users.
