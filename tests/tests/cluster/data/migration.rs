@@ -16,9 +16,11 @@ use super::{all_keys, assert_rejected, compact, done, fill, put, serve};
 
 /// Outside the range of lease IDs that the script uses.
 const LEASE: i64 = 1_000;
+/// etcdctl must log in within its dial timeout. On a busy machine, bcrypt alone can exceed the default of 2 s.
+const TIMEOUTS: &str = "--dial-timeout=30s --command-timeout=30s";
 
 fn root(dir: &Path, server: &Server, line: &str) -> Result<String> {
-    done(dir, &format!("etcdctl --endpoints={} --user=root:secret {line}", server.client))
+    done(dir, &format!("etcdctl {TIMEOUTS} --endpoints={} --user=root:secret {line}", server.client))
 }
 
 /// Writes keys, leases, users, and history that is compacted at a deletion.
@@ -51,7 +53,7 @@ async fn live(dir: &Path, (server, client): &(Server, Client), keys: usize) -> R
 
 /// Reads all state from a server that has authentication on, and turns it off.
 async fn read_state(dir: &Path, (server, client): &(Server, Client)) -> Result<impl PartialEq + use<>> {
-    let alice = format!("etcdctl --endpoints={} --user=alice:wonder", server.client);
+    let alice = format!("etcdctl {TIMEOUTS} --endpoints={} --user=alice:wonder", server.client);
     assert_rejected(dir, &format!("{alice} put /bulk/1 x"), "permission denied")?;
     let mut output = done(dir, &format!("{alice} get /bulk/000999"))?;
     for line in ["auth status", "user list", "user get alice --detail", "auth disable"] {
