@@ -13,7 +13,7 @@ use crate::manifests::cluster;
 fn server(mut spec: Value) -> (u64, Container) {
     spec["version"] = "0.4.1".into();
     let cluster = cluster(&spec);
-    let pod = manifest::pod(&cluster, Serial(0), &Start::Found { token: 1 });
+    let pod = manifest::pod(&cluster, Serial(0), &Start::Resume { cluster: None, member: None });
     (manifest::template(&cluster), pod.spec.unwrap().containers.remove(0))
 }
 
@@ -43,6 +43,16 @@ fn each_feature_adds_its_flag_and_replaces_the_pods() {
         assert_eq!(container.args.unwrap(), [plain.args.clone().unwrap(), vec![flag.to_owned()]].concat());
         assert_ne!(hash, plain_hash, "{flag}");
     }
+}
+
+#[test]
+fn the_first_pod_always_requires_client_certificates() {
+    let arguments = |spec: &Value| {
+        let pod = manifest::pod(&cluster(spec), Serial(0), &Start::Found { token: 1 });
+        pod.spec.unwrap().containers.remove(0).args
+    };
+    let open = json!({ "version": "0.4.1", "tls": { "clientCertificates": "Optional" } });
+    assert_eq!(arguments(&open), arguments(&json!({ "version": "0.4.1" })));
 }
 
 #[test]

@@ -305,6 +305,10 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
     set("max-request-bytes", server.max_request_bytes.map(|bytes| bytes.to_string()));
     set("log-level", server.log_level.clone());
     arguments.extend(feature_arguments(cluster));
+    // The first Pod runs before authentication is enabled, and may hold restored data.
+    if matches!(start, Start::Found { .. }) {
+        arguments.retain(|argument| argument != CLIENT_CERT_OPTIONAL);
+    }
     arguments.extend(server.extra_args.iter().cloned());
     arguments
 }
