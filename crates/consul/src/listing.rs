@@ -47,7 +47,7 @@ pub(crate) enum List {
     Services,
     Nodes,
     NodeServiceMap,
-    NodeServiceList,
+    NodeServiceArray,
     NodeChecks,
     ChecksInState,
 }
@@ -70,7 +70,7 @@ impl List {
                 let services = Object(on_node.clone().map(|instance| (&instance.id, json::Service::of(instance))));
                 out.encode(&node().map(|node| NodeServices { node: Some(node), services }));
             }
-            Self::NodeServiceList => {
+            Self::NodeServiceArray => {
                 out.encode(&NodeServices { node: node(), services: Array(on_node.map(json::Service::of)) })
             }
             Self::NodeChecks => out.encode(&Array(on_node.flat_map(Check::all))),

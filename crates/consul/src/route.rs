@@ -32,7 +32,7 @@ pub(crate) const ROUTES: &[(&str, Route)] = &[
     ("catalog/services", Route::List(List::Services)),
     ("catalog/nodes", Route::List(List::Nodes)),
     ("catalog/node/", Route::List(List::NodeServiceMap)),
-    ("catalog/node-services/", Route::List(List::NodeServiceList)),
+    ("catalog/node-services/", Route::List(List::NodeServiceArray)),
     ("catalog/datacenters", Route::Status(StatusRoute::Datacenters)),
     ("catalog/register", Route::Write(WriteRoute::CatalogRegister)),
     ("catalog/deregister", Route::Write(WriteRoute::CatalogDeregister)),
