@@ -24,7 +24,7 @@ fn query_for(cluster: ClusterId, member: MemberId) -> String {
 
 pub(super) fn serve(handle: &Handle, shared: &Shared, query: &str) -> Response<Bytes> {
     let status = handle.status();
-    if !shared.console {
+    if !shared.shares_status {
         not_found()
     } else if query == query_for(status.cluster, status.member) {
         reply(StatusCode::OK, "application/x-protobuf", local_sample(handle, shared).encode_to_vec())

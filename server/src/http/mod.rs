@@ -63,8 +63,8 @@ pub struct Shared {
     pub access: Access,
     /// Whether `/debug/pprof/` is enabled.
     pub profiles: bool,
-    /// Whether the web console is enabled, and with it `/members/status`.
-    pub console: bool,
+    /// Whether the peer port serves `/members/status`.
+    pub shares_status: bool,
     pub health: Checks,
     /// Held while computing a hash for another member.
     pub hashing: tokio::sync::Mutex<()>,

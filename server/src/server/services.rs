@@ -204,7 +204,7 @@ impl Services {
             access: Access { origins: config.http.origins.clone(), hosts: config.http.hosts.clone() },
             feature_gates: config.gates.all.clone(),
             profiles: config.http.profiles,
-            console: console.is_some(),
+            shares_status: config.shares_status(),
             health: Checks::default(),
             hashing: tokio::sync::Mutex::default(),
             certificates: Arc::clone(&certificates),
