@@ -123,8 +123,13 @@ impl Rocks {
     ) -> Result<Self, OpenError> {
         let floor = Arc::new(AtomicI64::new(Revision::NEVER.0));
         let settings = Family::ALL.map(|family| tuning::family(family, options, cache, &floor));
-        let families = Families::open(path, settings, |families| open(&mut tuning::store(options, cache), families))
-            .map_err(|error| open_error(path, &error))?;
+        let families = Families::open(path, settings, options.format_guard.clone(), |families| {
+            open(&mut tuning::store(options, cache), families)
+        })
+        .map_err(|error| open_error(path, &error))?;
+        if Family::ALL.into_iter().any(|family| family.is_optional() && families.get(family).is_some()) {
+            families.raise_format()?;
+        }
         let mut without_log = WriteOptions::default();
         without_log.disable_wal(true);
         let mut only_flushed = ReadOptions::default();

@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard},
 };
 
-use conclave_storage::engine::{Family, backend::RawCursor};
+use conclave_storage::engine::{Family, FormatGuard, OpenError, backend::RawCursor};
 use rocksdb::{BoundColumnFamily, ColumnFamilyDescriptor, DBWithThreadMode, MultiThreaded, Options};
 use self_cell::self_cell;
 
@@ -32,6 +32,7 @@ pub(crate) struct Families {
     /// Also keeps the caches and filters of a family that is created later alive for as long as the database.
     options: [Options; Family::ALL.len()],
     creation: RwLock<()>,
+    format_guard: Option<Arc<dyn FormatGuard>>,
 }
 
 /// Returns the families to open in `path`: all required ones, and the optional ones that exist.
@@ -45,6 +46,7 @@ impl Families {
     pub(crate) fn open(
         path: &Path,
         options: [Options; Family::ALL.len()],
+        format_guard: Option<Arc<dyn FormatGuard>>,
         open: impl FnOnce(Vec<ColumnFamilyDescriptor>) -> Result<Db, rocksdb::Error>,
     ) -> Result<Self, rocksdb::Error> {
         let describe = |family: Family| ColumnFamilyDescriptor::new(family.name(), options[family as usize].clone());
@@ -52,7 +54,11 @@ impl Families {
         let open = Open::new(db, |db| {
             Family::ALL.map(|family| db.cf_handle(family.name()).map_or_else(OnceLock::new, OnceLock::from))
         });
-        Ok(Self { open, options, creation: RwLock::default() })
+        Ok(Self { open, options, creation: RwLock::default(), format_guard })
+    }
+
+    pub(crate) fn raise_format(&self) -> Result<(), OpenError> {
+        self.format_guard.as_ref().map_or(Ok(()), |guard| guard.raise_format())
     }
 
     pub(crate) fn db(&self) -> &Db {
@@ -72,6 +78,7 @@ impl Families {
         let _no_flush = self.creation.write().unwrap_or_else(PoisonError::into_inner);
         self.open.with_dependent(|db, handles| {
             handles[family as usize].get_or_init(|| {
+                self.raise_format().unwrap_or_else(|error| error.stop());
                 db.create_cf(family.name(), &self.options[family as usize])
                     .unwrap_or_else(|error| failed("create a column family", &error));
                 db.cf_handle(family.name()).expect("it was just created")

@@ -28,7 +28,7 @@ use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 fn small() -> EngineOptions {
-    EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 4 << 20, max_open_files: 64 }
+    EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 4 << 20, max_open_files: 64, format_guard: None }
 }
 
 type Model = BTreeMap<(Family, Vec<u8>), Bytes>;

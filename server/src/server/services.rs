@@ -70,6 +70,7 @@ pub(super) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
             block_cache_bytes: config.block_cache_bytes,
             memtable_bytes: config.memtable_bytes,
             max_open_files: config.max_open_files.map_or(-1, |files| i32::try_from(files).expect("checked by config")),
+            format_guard: None,
         },
         log_segment_bytes: config.raft_log.segment_bytes,
         hold_ballast: true,

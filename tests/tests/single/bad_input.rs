@@ -165,10 +165,10 @@ fn a_locked_or_newer_data_directory_is_rejected() -> Result<()> {
     let identity = data.join("identity");
     let text = fs::read_to_string(&identity)?;
     let rest = text.strip_prefix("conclave-data 1 ").expect("the first format");
-    fs::write(&identity, format!("conclave-data 2 {rest}"))?;
+    fs::write(&identity, format!("conclave-data 3 {rest}"))?;
     assert_prints(
         &assert_start_fails(Kind::Conclave, &data, &[], &[])?,
-        &["has format 2", "this version reads up to 1"],
+        &["has format 3", "this version reads up to 2"],
     );
     fs::write(&identity, &text)?;
     Server::start(Kind::Conclave, &options)?;

@@ -218,7 +218,7 @@ fn a_store_from_a_newer_version_is_rejected() {
     options.create_missing_column_families(true);
     drop(rocksdb::DB::open_cf(&options, dir.path(), ["cur", "unheard of"]).unwrap());
     let error = crate::open(dir.path(), &small()).err().expect("the store has data unknown to this version");
-    assert!(matches!(&error, OpenError::Corrupt(text) if text.contains("newer version")), "{error}");
+    assert!(matches!(&error, OpenError::Io(text) if text.contains("newer version")), "{error}");
 }
 
 #[test]

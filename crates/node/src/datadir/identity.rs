@@ -3,11 +3,15 @@
 //! The format number covers the whole data directory and is read first, so that an older version stops before it
 //! misreads a newer layout.
 
-use std::{io, path::Path};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 use conclave_replica::log::LogOptions;
 use conclave_storage::{
-    fs::LogIo,
+    engine::{FormatGuard, OpenError},
+    fs::{LogIo, RealIo},
     types::{ClusterId, MemberId},
 };
 use serde::{Deserialize, Serialize};
@@ -17,8 +21,10 @@ use super::{
     sealed::{SealError, Sealed, from_hex},
 };
 
-/// The data directory format that this version reads and writes. There is no earlier one.
-pub const FORMAT: u32 = 1;
+/// The latest data directory format, in which the store may have optional column families.
+pub const FORMAT: u32 = 2;
+/// A directory keeps format 1 for as long as it can, so that an upgrade can be rolled back.
+const FORMAT_1_FILE: Sealed = Sealed { format: 1, ..FILE };
 pub(super) const FILE: Sealed = Sealed {
     name: "identity",
     new_name: "identity.new",
@@ -114,7 +120,32 @@ pub fn read_identity(io: &impl LogIo) -> Result<Option<Identity>, IdentityError>
 /// Fails if a file operation fails. The stored identity is then uncertain, and the process must stop.
 pub fn write_identity(io: &impl LogIo, identity: &Identity) -> Result<(), IdentityError> {
     let failed = |source| IdentityError::Failed("write its identity file", source);
-    FILE.write(io, &Stored::of(identity)).map_err(failed)
+    let file = if is_raised(io)? { FILE } else { FORMAT_1_FILE };
+    file.write(io, &Stored::of(identity)).map_err(failed)
+}
+
+fn is_raised(io: &impl LogIo) -> Result<bool, IdentityError> {
+    match FORMAT_1_FILE.read::<Stored>(io) {
+        Err(SealError::Failed(source)) => Err(IdentityError::Failed("read its identity file", source)),
+        read => Ok(matches!(read, Err(SealError::Newer(_)))),
+    }
+}
+
+/// Raises the format of the data directory at this path.
+#[derive(Debug)]
+pub(crate) struct DirectoryFormat(pub(crate) PathBuf);
+
+impl FormatGuard for DirectoryFormat {
+    fn raise_format(&self) -> Result<(), OpenError> {
+        let io = RealIo::new(&self.0);
+        let failed = |error: IdentityError| OpenError::Io(error.at(&self.0).to_string());
+        match read_identity(&io).map_err(failed)? {
+            Some(identity) if !is_raised(&io).map_err(failed)? => {
+                FILE.write(&io, &Stored::of(&identity)).map_err(|error| OpenError::io(&self.0, &error))
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 impl Stored {

@@ -65,6 +65,7 @@ use unfinished::Unfinished;
 pub use addresses::{save_members, saved_members};
 pub use building::RestoreDir;
 pub use conversion::{Conversion, ETCD_DATABASE, ETCD_WAL, has_etcd_data};
+pub(crate) use identity::DirectoryFormat;
 pub use identity::{FORMAT, Identity, IdentityError, read_identity, write_identity};
 pub use known::{Cohort, KnownPeers};
 pub use origin::{Origin, OriginKind};

@@ -22,7 +22,7 @@ pub(super) struct Sealed {
     pub(super) new_name: &'static str,
     pub(super) copy: Option<&'static str>,
     pub(super) keyword: &'static str,
-    /// The format that this version reads and writes. There is no earlier one.
+    /// The format to write, and the latest one to read.
     pub(super) format: u32,
     /// Size limit. A longer file is treated as corrupt.
     pub(super) max_bytes: u64,

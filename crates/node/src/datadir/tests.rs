@@ -111,8 +111,8 @@ fn a_damaged_identity_is_rejected() {
         fs::write(&file, &good[..len]).unwrap();
         assert!(rejection(temp.path()).contains("identity file is damaged"));
     }
-    fs::write(&file, "conclave-data 2 00000000\nsomething else").unwrap();
-    assert!(rejection(temp.path()).contains("has format 2; this version reads up to 1"));
+    fs::write(&file, "conclave-data 3 00000000\nsomething else").unwrap();
+    assert!(rejection(temp.path()).contains("has format 3; this version reads up to 2"));
 }
 
 /// Files written by version 0.1 must always stay readable.

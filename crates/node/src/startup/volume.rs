@@ -106,7 +106,8 @@ impl Volume for LocalVolume {
     }
 
     fn open_store(&self, options: &EngineOptions) -> Result<Engine, engine::OpenError> {
-        self.opener.open(&self.dir.kv_dir(), options)
+        let guard = std::sync::Arc::new(crate::datadir::DirectoryFormat(self.dir.path().to_owned()));
+        self.opener.open(&self.dir.kv_dir(), &EngineOptions { format_guard: Some(guard), ..options.clone() })
     }
 
     fn open_store_read_only(&self, options: &EngineOptions) -> Result<Engine, engine::OpenError> {

@@ -31,7 +31,8 @@ const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/golden/data-folde
 const HASH: u32 = 1_790_079_051;
 
 fn config(dir: &Path) -> NodeConfig {
-    let engine = EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 4 << 20, max_open_files: 64 };
+    let engine =
+        EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 4 << 20, max_open_files: 64, format_guard: None };
     let config = NodeConfig::sole(dir.to_owned(), "golden", "http://127.0.0.1:2380", "http://127.0.0.1:2379", engine);
     NodeConfig { log_segment_bytes: 128 << 10, max_request_bytes: 32 << 10, ..config }
 }
@@ -146,8 +147,8 @@ fn a_directory_from_a_later_version_is_rejected() {
     let text = std::fs::read_to_string(&identity).unwrap();
     let (first, rest) = text.split_once('\n').unwrap();
     assert!(first.starts_with("conclave-data 1 "), "{first}");
-    let checksum = crc32c::crc32c_append(crc32c::crc32c(b"conclave-data 2"), rest.as_bytes());
-    std::fs::write(&identity, format!("conclave-data 2 {checksum:08x}\n{rest}")).unwrap();
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(b"conclave-data 3"), rest.as_bytes());
+    std::fs::write(&identity, format!("conclave-data 3 {checksum:08x}\n{rest}")).unwrap();
     let Err(rejected) = Node::start(config(&data), &RocksDb) else { panic!("it starts") };
     let text = rejected.to_string();
     assert!(text.contains("newer") || text.contains("later"), "{text}");

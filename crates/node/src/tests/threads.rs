@@ -36,7 +36,8 @@ const CLIENTS: u64 = 64;
 const PUTS: u64 = 2_500;
 
 fn config(dir: &Path) -> NodeConfig {
-    let engine = EngineOptions { block_cache_bytes: 16 << 20, memtable_bytes: 16 << 20, max_open_files: 64 };
+    let engine =
+        EngineOptions { block_cache_bytes: 16 << 20, memtable_bytes: 16 << 20, max_open_files: 64, format_guard: None };
     let mut config =
         NodeConfig::sole(dir.join("data"), "one", "http://127.0.0.1:2380", "http://127.0.0.1:2379", engine);
     // Small enough that several segments are used and truncated.

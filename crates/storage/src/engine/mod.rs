@@ -85,13 +85,23 @@ pub struct EngineOptions {
     pub memtable_bytes: usize,
     /// Files held open; -1 for all.
     pub max_open_files: i32,
+    pub format_guard: Option<Arc<dyn FormatGuard>>,
+}
+
+/// Keeps older versions from opening a store that has optional families, which they would take for corruption.
+pub trait FormatGuard: std::fmt::Debug + Send + Sync {
+    /// Called before an optional family is created, and when a store that has one is opened.
+    ///
+    /// # Errors
+    /// Fails if the new format cannot be recorded durably.
+    fn raise_format(&self) -> Result<(), OpenError>;
 }
 
 impl Default for EngineOptions {
     /// With 144 and 56 MB, a million 256 B keys, loaded by 1,000 clients, overwritten and compacted, peaked at 412 MB
     /// resident (`make scale`). These values stay below 400 MB. The kernel's page cache holds blocks that do not fit.
     fn default() -> Self {
-        Self { block_cache_bytes: 112 << 20, memtable_bytes: 56 << 20, max_open_files: 1024 }
+        Self { block_cache_bytes: 112 << 20, memtable_bytes: 56 << 20, max_open_files: 1024, format_guard: None }
     }
 }
 

@@ -36,7 +36,8 @@ struct Running {
 }
 
 fn config(dir: &Path, name: &str, addresses: &[SocketAddr]) -> NodeConfig {
-    let engine = EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 8 << 20, max_open_files: 64 };
+    let engine =
+        EngineOptions { block_cache_bytes: 8 << 20, memtable_bytes: 8 << 20, max_open_files: 64, format_guard: None };
     let initial = addresses.iter().zip(["a", "b", "c"]);
     let initial = initial
         .map(|(address, name)| InitialMember { name: name.to_owned(), peer_urls: vec![format!("http://{address}")] });

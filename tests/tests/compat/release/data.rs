@@ -99,7 +99,10 @@ async fn large_values_open_whole_and_convert_when_overwritten() -> Result<()> {
     .await?;
     let ctl = |line: &str| ctl(dir, &format!("--endpoints={} --command-timeout=30s {line}", server.client));
     let [a, b, c] = ["a", "b", "c"].map(|letter| letter.repeat(50_000));
+    let identity = || std::fs::read_to_string(dir.join("default/identity"));
+    ensure!(identity()?.starts_with("conclave-data 1 "));
     ensure!(ctl(&format!("put large {c} --prev-kv"))?.contains(&b));
+    ensure!(identity()?.starts_with("conclave-data 2 "), "the release would take the new family for corruption");
     for (query, value) in [("kept", &a), ("large --rev=3", &a), ("large --rev=4", &b), ("large", &c)] {
         ensure!(ctl(&format!("get {query} --print-value-only"))?.trim() == value, "{query}");
     }
