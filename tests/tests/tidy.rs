@@ -31,10 +31,8 @@ const FILE_LINES: usize = 700;
 /// A function this long does not fit on a screen.
 const FUNCTION_LINES: usize = 70;
 /// (file or file::function, reason)
-const LONG: &[(&str, &str)] = &[
-    ("crates/state/src/watch/tests/scripts.rs::run", "one arm for each command of a script"),
-    ("crates/api/src/policy/authz.rs::requirement", "one line for each method"),
-];
+const LONG: &[(&str, &str)] =
+    &[("crates/state/src/watch/tests/scripts.rs::run", "one arm for each command of a script")];
 
 /// One source file.
 struct Source {
