@@ -46,6 +46,7 @@ impl Scenario {
             | Method::AdminArchive
             | Method::AdminInfo
             | Method::AdminDrain
+            | Method::InspectOverview
             | Method::AdminCertificates => true,
             Method::Range => pb::RangeRequest::decode(call.message.clone())?.serializable,
             _ => false,
