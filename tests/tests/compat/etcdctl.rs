@@ -138,7 +138,7 @@ async fn leases(pair: &mut Pair) -> Result<()> {
         let mut displayed = vec![granted, ctl.run(&["put", "leased", "x", &format!("--lease={id}")], "")?];
         for format in FORMATS.iter().filter(|format| **format != "protobuf") {
             let format = format!("--write-out={format}");
-            for command in ["timetolive ID", "timetolive ID --keys", "list", "keep-alive --once ID", "grant 7"] {
+            for command in ["timetolive ID", "timetolive ID --keys", "list", "keep-alive --once ID", "grant 700"] {
                 let command = format!("lease {command}").replace("ID", &id);
                 displayed.push(ctl.run(&split(&command, &format), "")?);
             }
