@@ -237,9 +237,8 @@ async fn holders_in_four_languages_exclude_each_other_under_faults() -> Result<(
         cluster.members[member].proxy.faults.black_hole.store(true, SeqCst);
         holders.until_all_granted().await.context("a member was cut off")?;
         cluster.members[member].proxy.faults.heal();
-        let healed = cluster.members[member].url();
-        eventually("the member's return", async || Ok(Options::new([&healed]).connect().await?.get("l").await?))
-            .await?;
+        let healed = Options::new([cluster.members[member].url()]).connect().await?;
+        eventually("the member's return", async || Ok(healed.get("l").await?)).await?;
 
         holders.until_granted(&[language]).await?;
         holders.signal(language, Signal::KILL)?;
