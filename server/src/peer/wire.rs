@@ -12,7 +12,10 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use conclave_proto::conclave::peer::v1::{self as pb, frame};
 use conclave_replica::raft::message::{Message, MessageKind};
-use prost::Message as _;
+use prost::{
+    Message as _,
+    encoding::{decode_key, decode_varint},
+};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::{convert, count};
@@ -20,6 +23,8 @@ use super::{convert, count};
 /// The first bytes of a peer connection. No HTTP request starts with the same byte.
 pub(super) const MAGIC: [u8; 8] = *b"\xc5CNCLVP\n";
 const HEAD: usize = 8;
+/// Enough of a payload to hold the key and length of its field.
+const FIELD_HEAD: usize = 7;
 /// Largest payload: the largest entry, and the messages that may share its frame.
 pub const MAX_FRAME: usize = conclave_storage::types::MAX_ENTRY_BYTES + (8 << 20);
 /// Maximum hello size. The fixed fields take under 100 bytes, but a join response lists the addresses of all members.
@@ -40,6 +45,8 @@ pub enum WireError {
     Closed,
     #[error("a frame of {0} bytes is too long")]
     TooLong(usize),
+    #[error("the length of a frame does not match its content")]
+    WrongLength,
     #[error("frame checksum mismatch")]
     Checksum,
     #[error("cannot decode a frame: {0}")]
@@ -83,7 +90,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// Returns the next payload if it is fully buffered.
-    pub(super) fn buffered_payload(&mut self, max: usize) -> Result<Option<Bytes>, WireError> {
+    fn buffered_payload(&mut self, max: usize) -> Result<Option<Bytes>, WireError> {
         if self.buffer.len() < HEAD {
             return Ok(None);
         }
@@ -140,13 +147,34 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     pub(super) async fn frame(&mut self) -> Result<frame::Kind, WireError> {
-        let payload = self.payload(MAX_FRAME).await?;
-        kind(payload)
+        loop {
+            if let Some(frame) = self.ready_frame()? {
+                return Ok(frame);
+            }
+            self.more().await?;
+        }
     }
 
     /// Like [`Reader::frame`], but returns only a buffered frame.
     pub(super) fn ready_frame(&mut self) -> Result<Option<frame::Kind>, WireError> {
-        self.buffered_payload(MAX_FRAME)?.map(kind).transpose()
+        match self.buffered_payload(MAX_FRAME)? {
+            Some(payload) => kind(payload).map(Some),
+            None => self.check_pending_length().map(|()| None),
+        }
+    }
+
+    /// Compares the length of an incomplete frame with that of its payload's only field.
+    ///
+    /// The checksum cannot be tested until the frame is complete. A length that damage has made longer would swallow
+    /// the frames after it for hours, while their bytes keep the connection from timing out.
+    fn check_pending_length(&self) -> Result<(), WireError> {
+        let Some(mut field) = self.buffer.get(HEAD..HEAD + FIELD_HEAD) else { return Ok(()) };
+        let content = decode_key(&mut field).and_then(|_| decode_varint(&mut field));
+        let declared = u64::from((&self.buffer[..]).get_u32_le());
+        match content {
+            Ok(content) if content + (FIELD_HEAD - field.len()) as u64 == declared => Ok(()),
+            _ => Err(WireError::WrongLength),
+        }
     }
 }
 

@@ -290,7 +290,7 @@ async fn writes_survive_network_faults() -> Result<()> {
         faults.black_hole.store(true, SeqCst);
         writers.more(200).await.with_context(|| format!("nothing reaches member {n}\n{}", cluster.logs()))?;
         faults.heal();
-        cluster.caught_up().await?;
+        cluster.caught_up().await.with_context(|| format!("after the faults of member {n}\n{}", cluster.logs()))?;
     }
     let acknowledged = writers.stop()?;
     cluster.wait_converged().await?;

@@ -247,7 +247,22 @@ fn a_flipped_bit_ends_the_connection() {
         let (frames, end) = read_all(bad, rng.random());
         // Frames before the damage may be returned, but never the damaged one.
         assert!(frames.len() < 2, "{index}");
-        assert!(matches!(end, WireError::Checksum | WireError::TooLong(_) | WireError::Closed), "{index}: {end:?}");
+        assert!(
+            matches!(end, WireError::Checksum | WireError::TooLong(_) | WireError::WrongLength | WireError::Closed),
+            "{index}: {end:?}"
+        );
+    }
+}
+
+#[test]
+fn a_damaged_length_does_not_swallow_later_frames() {
+    let mut out = BytesMut::new();
+    (1..=2).for_each(|number| wire::put_kind(&mut out, frame::Kind::Ping(pb::Ping { number })));
+    for bit in 0..32 {
+        let mut bad = out.clone();
+        bad[bit / 8] ^= 1 << (bit % 8);
+        let result = Reader::with_buffered(tokio::io::empty(), bad).ready_frame();
+        assert!(result.is_err(), "bit {bit}: {result:?}");
     }
 }
 
