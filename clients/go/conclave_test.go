@@ -5,12 +5,14 @@ import (
 	"errors"
 	"os"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/naming/endpoints"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 )
 
@@ -46,13 +48,13 @@ func deleteKey(t *testing.T, client *clientv3.Client, key string, revision int64
 	})
 }
 
-func connect(t *testing.T) (*clientv3.Client, *Session) {
+func connect(t *testing.T, options ...grpc.DialOption) (*clientv3.Client, *Session) {
 	urls := os.Getenv("CONCLAVE_ENDPOINTS")
 	if urls == "" {
 		t.Fatal("set CONCLAVE_ENDPOINTS to a test cluster")
 	}
 	client := eventually(t, func(context.Context) (*clientv3.Client, error) {
-		return clientv3.New(clientv3.Config{Endpoints: strings.Split(urls, ","), Username: "root", Password: "secret"})
+		return clientv3.New(clientv3.Config{Endpoints: strings.Split(urls, ","), Username: "root", Password: "secret", DialOptions: options})
 	})
 	session := must(NewSession(t.Context(), client, Options{TTL: time.Minute}))
 	t.Cleanup(func() {
@@ -143,4 +145,21 @@ func TestRegistrationIsRestored(t *testing.T) {
 		}
 		return nil, nil
 	})
+}
+
+// With one of three members hung, round-robin balancing makes every third call hang.
+func TestLockPassesAHungMember(t *testing.T) {
+	var calls atomic.Int64
+	hang := func(ctx context.Context, method string, request, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+		if (calls.Load() > 0 || strings.HasSuffix(method, "/Acquire")) && calls.Add(1)%3 == 1 {
+			<-ctx.Done()
+		}
+		return invoke(ctx, method, request, reply, conn, options...)
+	}
+	_, session := connect(t, grpc.WithChainUnaryInterceptor(hang))
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	if _, err := session.Lock(ctx, t.Name()); err != nil {
+		t.Fatal(err)
+	}
 }

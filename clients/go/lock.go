@@ -108,18 +108,42 @@ func (s *Session) acquire(ctx context.Context, request *pb.AcquireRequest) (*Loc
 
 // wait repeats the request when it fails, and when the store shows that its member should have responded.
 func (l *Lock) wait(ctx context.Context, request *pb.AcquireRequest) error {
-	locks := pb.NewLockClient(l.session.client.ActiveConnection())
-	for ; ; l.retried = true {
+	for copies := 1; ; l.retried = true {
 		attempt, cancel := context.WithCancel(ctx)
 		go l.cancelIfStalled(attempt, cancel, string(request.Name))
-		response, err := locks.Acquire(attempt, request)
+		token, err := l.send(attempt, request, copies)
 		stalled := attempt.Err() != nil
 		cancel()
-		l.Token = response.GetToken()
+		l.Token = token
 		if err == nil || !(stalled || transient(err)) || !pause(ctx, retryPause) {
 			return err
 		}
+		if stalled {
+			// etcd's client takes the members in turn, so after the reads that found the
+			// stall, a single retry can reach the hung member every time.
+			copies = max(len(l.session.client.Endpoints()), 2)
+		}
 	}
+}
+
+// send makes concurrent attempts, and returns the first result that needs no retry, or else the last.
+func (l *Lock) send(ctx context.Context, request *pb.AcquireRequest, copies int) (int64, error) {
+	type result struct {
+		token int64
+		err   error
+	}
+	results := make(chan result, copies)
+	for range copies {
+		go func() {
+			response, err := pb.NewLockClient(l.session.client.ActiveConnection()).Acquire(ctx, request)
+			results <- result{response.GetToken(), err}
+		}()
+	}
+	last := <-results
+	for ; copies > 1 && transient(last.err); copies-- {
+		last = <-results
+	}
+	return last.token, last.err
 }
 
 func (l *Lock) cancelIfStalled(ctx context.Context, cancel context.CancelFunc, name string) {
