@@ -4,7 +4,7 @@ use std::{ffi::OsString, fs::File, io, os::unix::fs::FileExt, process::Command, 
 
 use rustix::{
     io::Errno,
-    process::{Pid, Signal, getpid, getppid, set_child_subreaper, set_parent_process_death_signal, setpgid},
+    process::{Pid, Signal, getpid, getppid, set_child_subreaper, set_parent_process_death_signal, setsid},
 };
 use tokio::signal::unix::{self, SignalKind};
 
@@ -72,8 +72,10 @@ async fn watch(args: &[OsString]) -> io::Result<()> {
             return Report::NotStarted(error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error())).write(&report);
         }
     };
-    // Survive a SIGKILL for the whole group, which misses descendants that have left it.
-    setpgid(None, None)?;
+    // Survive a SIGKILL for the whole group, which misses descendants that have left it. A new group in the same
+    // session would not do: the program's exit could then orphan the caller's group, and the kernel sends SIGHUP to
+    // such a group if one of its processes is stopped.
+    setsid()?;
     let mut state = Report::Running;
     while parent_lives() {
         let remain = processes::reap(|pid, status| {

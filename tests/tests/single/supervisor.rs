@@ -308,3 +308,18 @@ async fn mirrors_continue_after_an_outage_of_either_side() -> Result<()> {
     };
     tokio::try_join!(mirror("mirror", "Warning"), mirror("make-mirror", "; reconnecting")).map(drop)
 }
+
+/// A script that leads its own session, as under cron or systemd, with a stopped process in its group.
+#[tokio::test]
+async fn the_programs_exit_does_not_hang_up_the_callers_group() -> Result<()> {
+    let (server, _, _) = start().await?;
+    let script = r#"sleep 120 & kill -STOP $!; "$@"; status=$?; kill -KILL $!; wait $!; test "$status $?" = "0 137""#;
+    let until_the_watchdog_leaves = r#"for n in $(seq 600); do
+        [ "$(cut -d ' ' -f 5 /proc/$PPID/stat)" = $PPID ] && exit; sleep 0.05; done; exit 1"#;
+    let mut caller = Command::new("setsid");
+    caller.args(["env", "--default-signal=HUP", "sh", "-c", script, "sh"]).arg(conclavectl()?);
+    caller.args(["--endpoints", &server.url(), "lock", "l", "--", "sh", "-c", until_the_watchdog_leaves]);
+    let status = wait_for_end(&mut caller.spawn()?, Duration::from_secs(60))?;
+    ensure!(status.success(), "{status}");
+    Ok(())
+}
