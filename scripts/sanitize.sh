@@ -11,11 +11,11 @@ cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
 # The compiler that ships has them too, behind this switch.
 export RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=$cache/sanitize-target CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_OPT_LEVEL=0
 export TSAN_OPTIONS="suppressions=$PWD/tests/thread-sanitizer.supp" RUST_MIN_STACK=$((16 << 20))
-with_threads=(tests::{threads,mailboxes,data_dir,waiting} runtime::{queue,shared} snapshot::pipe peers::transport peer::tests::{sockets,snapshots}
+with_threads=(tests::{threads,mailboxes,data_dir,waiting,lanes} snapshot::pipe peer::tests::{sockets,snapshots} throttle:: fs::removal
   watch::tests::queues tests::{services,wait_queue,audited} http:: tests::{replace,value_cache})
 [ $# -gt 0 ] || set -- thread address
 for sanitizer; do
   RUSTFLAGS=-Zsanitizer=$sanitizer cargo test --quiet --locked -Zbuild-std --target "$(rustc --print host-tuple)" \
-    --package=conclave-{storage,disk,state,node,api,server} --lib -- "${with_threads[@]}"
+    --package=conclave-{storage,disk,state,replica,node,api,server} --lib -- "${with_threads[@]}"
   echo "the $sanitizer sanitizer found nothing"
 done
