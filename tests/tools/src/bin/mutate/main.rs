@@ -61,8 +61,11 @@ fn main() -> Result<()> {
     let target = root().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()));
     let copy = target.join("mutated");
     let all = write_copy(&copy)?;
-    let cases = test_cases(&copy, &target)?;
     let explained = fs::read_to_string(root().join("tests/mutants/survivors"))?;
+    let entries = explained.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let stale: Vec<_> = entries.filter(|entry| all.iter().all(|mutation| mutation.name != *entry)).collect();
+    ensure!(stale.is_empty(), "tests/mutants/survivors lists mutations that no longer exist: {stale:#?}");
+    let cases = test_cases(&copy, &target)?;
     let (mut counts, mut unexplained) = (MODULES.map(|module| (module, 0, 0)), 0);
     for (number, Mutation { name, line }) in all.iter().enumerate() {
         if !name.contains(&args.only) || !crc32c::crc32c(name.as_bytes()).is_multiple_of(args.one_in) {
