@@ -32,8 +32,9 @@ pub struct Member {
 #[derive(Debug)]
 pub struct DynamicCluster {
     kind: Kind,
-    dir: tempfile::TempDir,
     pub members: Vec<Member>,
+    /// Declared last, so that the members are killed before their files are removed.
+    dir: tempfile::TempDir,
 }
 
 impl DynamicCluster {

@@ -27,9 +27,10 @@ use rustls::{ClientConnection, pki_types::ServerName};
 /// Three members on loopback, each with its own extra flags.
 struct Three {
     addresses: [(SocketAddr, SocketAddr); 3],
-    dir: tempfile::TempDir,
     flags: [Vec<String>; 3],
     running: [Option<Server>; 3],
+    /// Declared last, so that the members are killed before their files are removed.
+    dir: tempfile::TempDir,
 }
 
 fn pair(issued: &Issued) -> [String; 2] {
