@@ -30,6 +30,8 @@ const READY: &str = "ready to serve client requests";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for exit after SIGTERM, above both servers' drain timeouts.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Multiplies both timeouts for a server under another command, which may trace each system call.
+const WRAPPED_SLOWDOWN: u32 = 4;
 /// Log lines shown in a failure message.
 const LOG_TAIL: usize = 60;
 /// Log lines kept for searching.
@@ -119,6 +121,7 @@ pub struct Server {
     child: Child,
     tail: Arc<Mutex<VecDeque<String>>>,
     ready: mpsc::Receiver<()>,
+    slowdown: u32,
     _dir: Option<tempfile::TempDir>,
 }
 
@@ -152,10 +155,11 @@ impl Server {
     /// # Errors
     /// Fails on timeout, or if the server exits first.
     pub fn wait_until_ready(&mut self) -> Result<()> {
-        match self.ready.recv_timeout(START_TIMEOUT) {
+        let timeout = START_TIMEOUT * self.slowdown;
+        match self.ready.recv_timeout(timeout) {
             Ok(()) => Ok(()),
             Err(mpsc::RecvTimeoutError::Timeout) => {
-                bail!("{} is not ready after a minute\n{}", self.kind.name(), self.log())
+                bail!("{} is not ready after {timeout:?}\n{}", self.kind.name(), self.log())
             }
             Err(mpsc::RecvTimeoutError::Disconnected) => {
                 let status = self.child.wait()?;
@@ -205,7 +209,8 @@ impl Server {
         let tail = Arc::new(Mutex::new(VecDeque::new()));
         let file = options.log.as_ref().map(|path| fs::OpenOptions::new().create(true).append(true).open(path));
         let ready = watch_log(stderr, Arc::clone(&tail), file.transpose()?);
-        Ok(Self { kind, client, peer, data_dir, child, tail, ready, _dir: temp_dir })
+        let slowdown = if options.under.is_empty() { 1 } else { WRAPPED_SLOWDOWN };
+        Ok(Self { kind, client, peer, data_dir, child, tail, ready, slowdown, _dir: temp_dir })
     }
 
     /// Where gRPC and HTTP are served.
@@ -288,7 +293,7 @@ impl Server {
     pub fn stop(&mut self) -> Result<ExitStatus> {
         let pid = Pid::from_child(&self.child);
         kill_process(pid, Signal::TERM)?;
-        wait_for_end(&mut self.child, STOP_TIMEOUT).inspect(|_| self.drain_log())
+        wait_for_end(&mut self.child, STOP_TIMEOUT * self.slowdown).inspect(|_| self.drain_log())
     }
 }
 

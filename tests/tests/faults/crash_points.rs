@@ -100,13 +100,17 @@ async fn crash_at(n: usize) -> Result<usize> {
     let again = Options { data_dir: Some(data.clone()), addresses: Some(free_ports()?), ..Options::default() };
     let options = Options { under: under(&data, n, &count)?, ..again.clone() };
     let mut acknowledged = 0;
-    // It may die before it is ready; then nothing was acknowledged.
-    if let Ok(mut server) = Server::start(Kind::Conclave, &options) {
-        acknowledged = script(&server).await?;
-        ensure!(n > 0 || acknowledged == STEPS, "the script ended after {acknowledged} steps\n{}", server.log());
-        let _ = server.stop();
-    }
-    let seen = fs::read_to_string(&count).context("cannot read the call count")?.trim().parse()?;
+    let ended = match Server::start(Kind::Conclave, &options) {
+        Ok(mut server) => {
+            acknowledged = script(&server).await?;
+            ensure!(n > 0 || acknowledged == STEPS, "the script ended after {acknowledged} steps\n{}", server.log());
+            server.stop().with_context(|| server.log())
+        }
+        // It may die before it is ready; then nothing was acknowledged.
+        Err(error) => Err(error),
+    };
+    // A timeout kills `killat` before it writes the count.
+    let seen = fs::read_to_string(&count).with_context(|| format!("no call count after {ended:?}"))?.trim().parse()?;
     let server = Server::start(Kind::Conclave, &again).context("cannot restart after the crash")?;
     let mut client = Client::connect(&server.url()).await?;
     let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
