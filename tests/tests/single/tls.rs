@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    io::{Read, Write},
+    io::{ErrorKind, Read, Write},
     net::{SocketAddr, TcpStream},
     path::Path,
     process::Command,
@@ -18,7 +18,7 @@ use conclave_tests::{
 };
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 
-/// Longer than any step on a busy machine, including the handshake timeout.
+/// Longer than any step on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 #[test]
@@ -212,11 +212,13 @@ fn tls_files_reload_without_breaking_connections() -> Result<()> {
     Ok(())
 }
 
-/// Such connections are closed in time.
+/// `attacks::incomplete_handshakes_time_out` checks that such connections are closed.
 #[test]
 fn partial_handshakes_and_garbage_block_no_client() -> Result<()> {
     let certs = TestCerts::new()?;
-    let server = secure(Kind::Conclave, certs.flags("", &certs.good, false))?;
+    let mut flags = certs.flags("", &certs.good, false);
+    flags.push("--tls-handshake-timeout=1h".to_owned());
+    let server = secure(Kind::Conclave, flags)?;
     let open = |first: &[u8]| -> Result<TcpStream> {
         let mut stream = TcpStream::connect(server.client)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
@@ -226,20 +228,20 @@ fn partial_handshakes_and_garbage_block_no_client() -> Result<()> {
     // The header of a record with a 512-byte ClientHello, and only its first bytes.
     let half = [0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3];
     let mut silent = (0..300).map(|n| open(&half[..n % half.len()])).collect::<Result<Vec<_>>>()?;
-    let started = Instant::now();
     let nonsense: [&[u8]; 4] =
         [b"GET / HTTP/1.1\r\n\r\n", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &[0; 900], &[0xff; 900]];
     for first in nonsense {
         let mut response = Vec::new();
         // Expect at most an alert, then a close or reset.
-        let _ = open(first)?.read_to_end(&mut response);
+        let ended = open(first)?.read_to_end(&mut response);
+        assert!(!ended.is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "still open");
         assert!(response.len() < 16, "{response:?}");
     }
     Ctl::new(server.client, &certs, None).assert_prints(&["put", "a", "1"], "OK\n")?;
-    assert!(started.elapsed() < Duration::from_secs(10), "the client was blocked by idle connections");
     for stream in &mut silent {
-        let ended = stream.read(&mut [0; 64]);
-        assert!(!matches!(&ended, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock), "still open");
+        stream.set_nonblocking(true)?;
+        let read = stream.read(&mut [0; 64]).map_err(|error| error.kind());
+        assert_eq!(read, Err(ErrorKind::WouldBlock), "the put must succeed while the handshakes are pending");
     }
     Ok(())
 }
