@@ -16,6 +16,8 @@ pub(crate) struct Isolation {
     probes: Cell<usize>,
     /// Checks that are stored as healthy, but whose target is unreachable.
     suspects: Cell<usize>,
+    /// Other healthy checks whose probe is queued or running. They may turn out to be suspects too.
+    undecided: Cell<usize>,
     reached_any: Cell<bool>,
 }
 
@@ -23,7 +25,7 @@ impl Isolation {
     /// Starts tracking a check. `inherited` means that an earlier leader determined its status.
     pub(crate) fn track(&self, inherited: bool) -> Reachability<'_> {
         self.probes.update(|probes| probes + 1);
-        Reachability { all: self, inherited, suspect_since: None }
+        Reachability { all: self, inherited, is_undecided: false, suspect_since: None }
     }
 
     pub(crate) fn suspects(&self) -> usize {
@@ -35,12 +37,19 @@ impl Isolation {
 pub(crate) struct Reachability<'a> {
     all: &'a Isolation,
     inherited: bool,
+    is_undecided: bool,
     suspect_since: Option<Instant>,
 }
 
 impl Reachability<'_> {
+    /// Records that a probe is due. Services take turns, so a small one can fail twice before a large one has any result.
+    pub(crate) fn begin(&mut self, is_healthy: bool) {
+        self.set_undecided(is_healthy && self.suspect_since.is_none());
+    }
+
     /// Records a probe, and returns whether the check must keep its status for now.
     pub(crate) fn holds(&mut self, reached: bool, is_healthy: bool, now: Instant) -> bool {
+        self.set_undecided(false);
         let all = self.all;
         all.reached_any.update(|any| any || reached);
         if reached || !is_healthy {
@@ -50,9 +59,15 @@ impl Reachability<'_> {
         // Probes are spread over the interval, so the extent of a failure is known only one round later.
         let is_first = self.suspect_since.is_none();
         all.suspects.update(|suspects| suspects + usize::from(is_first));
-        let is_widespread = all.probes.get() >= MIN_PROBES && (is_first || 2 * all.suspects.get() > all.probes.get());
+        let silent = all.suspects.get() + all.undecided.get();
+        let is_widespread = all.probes.get() >= MIN_PROBES && (is_first || 2 * silent > all.probes.get());
         let is_unproven = self.inherited && !all.reached_any.get();
         now - *self.suspect_since.get_or_insert(now) < MAX_HOLD && (is_widespread || is_unproven)
+    }
+
+    fn set_undecided(&mut self, is_undecided: bool) {
+        let was_undecided = std::mem::replace(&mut self.is_undecided, is_undecided);
+        self.all.undecided.update(|count| count + usize::from(is_undecided) - usize::from(was_undecided));
     }
 
     fn clear(&mut self) {
@@ -64,6 +79,7 @@ impl Reachability<'_> {
 
 impl Drop for Reachability<'_> {
     fn drop(&mut self) {
+        self.set_undecided(false);
         self.clear();
         self.all.probes.update(|probes| probes - 1);
     }

@@ -7,7 +7,7 @@ use std::{
 
 use tokio::time::sleep;
 
-use super::{Leadership, thresholds::Streak};
+use super::{Leadership, slots::Slots, thresholds::Streak};
 use crate::{
     Change, Check, CheckKind, Health, Instance, InstanceKey, ProbeSpec, Write,
     probe::{Guard, Outcome},
@@ -49,12 +49,12 @@ impl Job {
         watch.into_iter().chain(reap).map(job)
     }
 
-    pub(super) async fn run(self, leader: Rc<Leadership>) {
+    pub(super) async fn run(self, leader: Rc<Leadership>, slots: Rc<Slots>) {
         let (check, inherited) = (self.check.clone(), self.create_revision <= leader.first_revision);
         let grace = if inherited { RECONNECT_GRACE } else { Duration::ZERO };
         let (delay, change) = match self.work {
             // Boxed, because most jobs only sleep.
-            Work::Probe(ref spec) => return Box::pin(self.probe(&leader, spec, inherited)).await,
+            Work::Probe(ref spec) => return Box::pin(self.probe(&leader, &slots, spec, inherited)).await,
             Work::Expire { ttl_ms } => {
                 let protected = Duration::from_millis(ttl_ms) + grace;
                 (protected.saturating_sub(leader.started.elapsed()), Change::Expire { check })
@@ -73,7 +73,12 @@ impl Job {
         }
     }
 
-    async fn probe(&self, leader: &Rc<Leadership>, spec: &ProbeSpec, inherited: bool) {
+    fn is_healthy(&self, leader: &Leadership) -> bool {
+        let instance = leader.registry.catalog.instance(&self.key);
+        instance.is_some_and(|instance| instance.check(&self.check).is_some_and(|check| check.status.is_healthy()))
+    }
+
+    async fn probe(&self, leader: &Rc<Leadership>, slots: &Slots, spec: &ProbeSpec, inherited: bool) {
         let guard = || Guard::strict(&leader.registry.options, &leader.handle.read_view());
         // Another member accepted the check. This member's settings say nothing about the instance's health.
         if let Err(reason) = guard().admit(&spec.probe) {
@@ -84,10 +89,14 @@ impl Job {
         if inherited {
             sleep(interval.mul_f64(rand::random())).await;
         }
+        let (time_limit, mut is_slow) = (Duration::from_millis(spec.timeout_ms), false);
         loop {
-            let slot = leader.probe_slots.acquire().await;
-            let outcome = Box::pin(spec.probe.run(&guard(), Duration::from_millis(spec.timeout_ms))).await;
-            drop(slot);
+            reachability.begin(self.is_healthy(leader));
+            let probe = || {
+                let guard = guard();
+                async move { spec.probe.run(&guard, time_limit).await }
+            };
+            let outcome = slots.run(&mut is_slow, probe).await;
             leader.probe_counters.ended(outcome == Outcome::Passed);
             let instance = leader.registry.catalog.instance(&self.key);
             if let Some(check) = instance.as_ref().and_then(|instance| instance.check(&self.check)) {

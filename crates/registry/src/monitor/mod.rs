@@ -8,6 +8,7 @@
 
 pub(crate) mod isolation;
 mod job;
+pub(crate) mod slots;
 pub(crate) mod thresholds;
 
 use std::{
@@ -26,13 +27,13 @@ use tokio::{sync::Semaphore, task::AbortHandle, time::sleep};
 use crate::{Change, Registry, RegistryError, Service, Write};
 use isolation::Isolation;
 use job::Job;
+use slots::{Pools, Slots};
 
 const TICK: Duration = Duration::from_millis(100);
 /// The tick of a member that has no managed instances.
 const IDLE_TICK: Duration = Duration::from_millis(250);
 /// A longer time between two ticks means that the process was paused, and could not receive heartbeats.
 const MAX_TICK_GAP: Duration = Duration::from_millis(1_500);
-const MAX_CONCURRENT_PROBES: usize = 512;
 /// Leaves most of the member's write capacity to clients when many instances fail at once.
 const MAX_CONCURRENT_WRITES: usize = 64;
 
@@ -47,7 +48,7 @@ struct Leadership {
     last_tick: Cell<Instant>,
     isolation: Isolation,
     probe_counters: Arc<CheckCounters>,
-    probe_slots: Semaphore,
+    probe_pools: Pools,
     write_slots: Semaphore,
 }
 
@@ -93,13 +94,17 @@ impl Drop for Running {
 }
 
 /// The running jobs of one service.
-#[derive(Default)]
 struct ServiceJobs {
     index: i64,
+    slots: Rc<Slots>,
     running: HashMap<Job, Running>,
 }
 
 impl ServiceJobs {
+    fn new(pools: &Pools) -> Self {
+        Self { index: 0, slots: Rc::new(Slots::new(pools)), running: HashMap::new() }
+    }
+
     fn reconcile(&mut self, leader: &Rc<Leadership>, service: &Service) {
         if std::mem::replace(&mut self.index, service.index()) == service.index() {
             return;
@@ -107,7 +112,10 @@ impl ServiceJobs {
         let mut former = std::mem::take(&mut self.running);
         for instance in service.instances() {
             for job in instance.checks.iter().flat_map(|check| Job::of(instance, check)) {
-                let start = || Running(tokio::task::spawn_local(job.clone().run(Rc::clone(leader))).abort_handle());
+                let start = || {
+                    let work = job.clone().run(Rc::clone(leader), Rc::clone(&self.slots));
+                    Running(tokio::task::spawn_local(work).abort_handle())
+                };
                 let task = former.remove(&job).unwrap_or_else(start);
                 self.running.insert(job, task);
             }
@@ -130,7 +138,7 @@ pub(crate) async fn run(registry: &Arc<Registry>, handle: &Handle, probe_counter
             last_tick: Cell::new(Instant::now()),
             isolation: Isolation::default(),
             probe_counters: Arc::clone(probe_counters),
-            probe_slots: Semaphore::new(MAX_CONCURRENT_PROBES),
+            probe_pools: Pools::default(),
             write_slots: Semaphore::new(MAX_CONCURRENT_WRITES),
         });
         lead(&leader).await;
@@ -147,7 +155,9 @@ async fn lead(leader: &Rc<Leadership>) {
             index = catalog.index();
             jobs.retain(|name, _| catalog.service(name).is_some());
             for service in catalog.services() {
-                jobs.entry(service.name().into()).or_default().reconcile(leader, &service);
+                jobs.entry(service.name().into())
+                    .or_insert_with(|| ServiceJobs::new(&leader.probe_pools))
+                    .reconcile(leader, &service);
             }
         }
         counters.unreachable.store(leader.isolation.suspects(), Relaxed);

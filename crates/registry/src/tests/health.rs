@@ -86,3 +86,19 @@ fn a_leader_that_reaches_few_targets_keeps_their_status_for_a_minute() {
         assert_eq!(isolation.suspects(), 0);
     }
 }
+
+#[test]
+fn an_unreachable_target_keeps_its_status_while_most_healthy_checks_wait_for_a_result() {
+    let (isolation, now) = (Isolation::default(), Instant::now());
+    let mut unreachable = isolation.track(false);
+    let mut others: Vec<_> = (0..20).map(|_| isolation.track(false)).collect();
+    assert!(unreachable.holds(false, true, now));
+    for are_healthy in [false, true] {
+        for check in &mut others {
+            check.begin(are_healthy);
+        }
+        assert_eq!(unreachable.holds(false, true, now), are_healthy);
+    }
+    assert!(others.iter_mut().all(|check| !check.holds(true, true, now)));
+    assert!(!unreachable.holds(false, true, now));
+}

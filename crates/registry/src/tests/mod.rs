@@ -3,6 +3,7 @@
 mod catalog;
 mod formats;
 mod health;
+mod slots;
 mod targets;
 
 use conclave_proto::conclave::v1 as pb;
