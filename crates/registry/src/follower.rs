@@ -15,7 +15,7 @@ use conclave_storage::types::Revision;
 use tokio::{task::yield_now, time::timeout};
 
 use crate::{
-    InstanceKey, Registry,
+    Instance, InstanceKey, Registry,
     catalog::{Totals, Updates},
     keys::EXPOSED,
     store::{self, Sources},
@@ -94,7 +94,7 @@ async fn load(registry: &Registry, view: &ReadView) -> Sources {
     // Known instances come first, so that they keep their place in a full catalog.
     for service in registry.catalog.services() {
         for instances in service.instances().chunks(SCAN_CHUNK_KEYS) {
-            instances.iter().for_each(|instance| batch.read(instance.key(), revision, true));
+            instances.iter().for_each(|instance| batch.read(instance.key(), revision, Some(instance.as_ref())));
             yield_now().await;
         }
     }
@@ -104,7 +104,7 @@ async fn load(registry: &Registry, view: &ReadView) -> Sources {
         ranges.extend(store::scan(view, range, SCAN_CHUNK_KEYS, &mut |kv| {
             keys.extend(sources.instances_of(kv.key, kv.value));
         }));
-        keys.into_iter().for_each(|key| batch.read(key, revision, false));
+        keys.into_iter().for_each(|key| batch.read(key, revision, None));
         yield_now().await;
     }
     tracing::info!(instances = batch.totals.instances, revision, "loaded the service catalog");
@@ -124,7 +124,7 @@ async fn advance(registry: &Registry, handle: &Handle, sources: &Sources) -> Opt
     let mut batch = Batch { registry, view: &view, sources, totals: catalog.totals(), updates: Updates::default() };
     for (count, (key, revision)) in (1..).zip(changed) {
         let known = catalog.instance(&key).inspect(|known| batch.totals.remove(known));
-        batch.read(key, revision, known.is_some());
+        batch.read(key, revision, known.as_deref());
         if count % SCAN_CHUNK_KEYS == 0 {
             yield_now().await;
         }
@@ -172,16 +172,18 @@ struct Batch<'a> {
 }
 
 impl Batch<'_> {
-    /// Reads an instance that `totals` does not count. Managed instances were admitted when they registered.
-    fn read(&mut self, key: InstanceKey, revision: i64, in_catalog: bool) {
+    /// Reads an instance that `totals` does not count. `known` is its state in the catalog. Managed instances were
+    /// admitted when they registered.
+    fn read(&mut self, key: InstanceKey, revision: i64, known: Option<&Instance>) {
         if self.updates.contains(&key) {
             return;
         }
         let Registry { options, counters, .. } = self.registry;
-        let is_full = (!in_catalog && self.totals.instances >= options.max_instances)
+        let is_full = (known.is_none() && self.totals.instances >= options.max_instances)
             || self.totals.text_bytes >= options.max_text_bytes();
+        let grows = |instance: &Instance| known.is_none_or(|known| instance.text_bytes() > known.text_bytes());
         let mut instance = self.sources.instance(self.view, &key);
-        if instance.take_if(|instance| is_full && !instance.managed).is_some()
+        if instance.take_if(|instance| is_full && !instance.managed && grows(instance)).is_some()
             && !counters.incomplete.swap(true, Relaxed)
         {
             tracing::warn!(instance = %key, "service catalog is full; ignoring records above --registry-max-instances");
@@ -189,7 +191,7 @@ impl Batch<'_> {
         if let Some(instance) = &instance {
             self.totals.add(instance);
         }
-        if in_catalog || instance.is_some() {
+        if known.is_some() || instance.is_some() {
             self.updates.insert(key, revision, instance.map(Arc::new));
         }
     }

@@ -58,6 +58,22 @@ async fn records_above_the_limit_appear_when_there_is_space() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_rewritten_record_stays_in_a_catalog_that_another_service_has_filled() -> Result<()> {
+    let (cluster, client) = start(1, &["--registry-max-instances=100"]).await?;
+    client.put("web/a", ETCD_RECORD).await?;
+    assert_eq!(health(&client).await?, [Health::Passing]);
+    // Together they exceed the smallest limit on text, which is 1 MiB.
+    let large = json!({ "Addr": "127.0.0.1:81", "Metadata": { "labels": { "text": "x".repeat(60_000) } } });
+    for id in 0..20 {
+        client.put(format!("db/{id}"), large.to_string()).await?;
+    }
+    client.put("web/a", ETCD_RECORD).await?;
+    assert_eq!(health(&client).await?, [Health::Passing]);
+    assert_eq!(metric(cluster.members[0].client, "conclave_registry_incomplete")?, 1.0);
+    Ok(())
+}
+
+#[tokio::test]
 async fn the_gateway_registers_and_lists_in_pages() -> Result<()> {
     let (cluster, _) = start(1, &[]).await?;
     let call = |route: &str, body: serde_json::Value| {
