@@ -114,6 +114,22 @@ async fn ttl_checks_expire_recover_and_leave_nothing_behind() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_heartbeat_keeps_the_lease_of_a_ttl_below_one_second() -> Result<()> {
+    let (_cluster, client) = start(1, &[]).await?;
+    let instance = client.registry().register(web("a", [passing_ttl(500)])).await?;
+    let heartbeats = Keys::prefix("conclave/heartbeats/");
+    // On a busy machine, the lease can expire between two heartbeats.
+    eventually("heartbeat that keeps its lease", async || {
+        let before = client.list(&heartbeats).await?.kvs;
+        instance.set_check("", Passing, "").await?;
+        let after = client.list(&heartbeats).await?.kvs;
+        ensure!(before.len() == 1 && before == after, "{before:?} became {after:?}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
 async fn concurrent_reports_to_one_instance_are_all_kept() -> Result<()> {
     let (_cluster, client) = start(1, &[]).await?;
     let ids: Vec<String> = (0..8).map(|id| id.to_string()).collect();

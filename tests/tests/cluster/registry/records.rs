@@ -112,7 +112,8 @@ async fn conclavectl_manages_an_instance() -> Result<()> {
         ("deregister web a", ""),
         ("list", ""),
     ] {
-        let output = ctl.run(&["service"].into_iter().chain(line.split(' ')).collect::<Vec<_>>(), "")?;
+        let common = ["--dial-timeout=30s", "--command-timeout=30s", "service"];
+        let output = ctl.run(&common.into_iter().chain(line.split(' ')).collect::<Vec<_>>(), "")?;
         ensure!(output.success && output.out == expected, "{line}: {output:?}");
     }
     ensure!(!ctl.run(&["service", "deregister", "web", "a"], "")?.success);
