@@ -51,7 +51,7 @@ pub(crate) fn apply(
             Reply::Reaped { more: reap(writer.batch(), command.time_ms, changes) == table::STEP_RECORDS }
         }
         Action::Import(_) if context.no_space && cost(command) > 0 => return Err(Error::NoSpace),
-        Action::Import(request) => import::apply(writer, request, changes).map(|()| Reply::Done)?,
+        Action::Import(request) => import::apply(writer, request, context.no_space, changes).map(|()| Reply::Done)?,
     })
 }
 

@@ -25,6 +25,7 @@ const COUNTER_BITS: u32 = 32;
 pub(super) fn apply(
     writer: &mut impl ChunkedWriter,
     request: &ImportZnodesRequest,
+    no_space: bool,
     changes: &mut Changes,
 ) -> Result<(), Error> {
     let summary = Summary::read(writer.batch());
@@ -34,6 +35,8 @@ pub(super) fn apply(
         (Step::Begin(begin), None) if !begin.replace && summary.nodes > BUILT_IN.len() as u64 => {
             return Err(Error::ZnodesExist);
         }
+        // Nothing could replace the deleted tree. An unfinished import can still be aborted.
+        (Step::Begin(_), None) if no_space => return Err(Error::NoSpace),
         (Step::Begin(_), _) => begin(writer, request.id, changes),
         _ if request.id != summary.import => return Err(Error::ZnodeImportSuperseded),
         (Step::Batch(batch), Some(received)) if batch.offset < received => {}

@@ -2,11 +2,17 @@
 
 use std::{collections::BTreeSet, iter::Peekable, path::Path};
 
-use conclave_proto::conclave::admin::v1::{
-    ImportZnodesRequest, ZnodeImportBatch, ZnodeImportBegin, ZnodeImportFinish, admin_client::AdminClient,
-    import_znodes_request::Step,
+use conclave_proto::{
+    conclave::admin::v1::{
+        ImportZnodesRequest, ZnodeImportBatch, ZnodeImportBegin, ZnodeImportFinish, admin_client::AdminClient,
+        import_znodes_request::Step,
+    },
+    etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient},
 };
-use conclave_state::{error::Error, znode::Record};
+use conclave_state::{
+    error::Error,
+    znode::{Record, Zxid},
+};
 use prost::Message as _;
 use serde_json::json;
 
@@ -22,6 +28,8 @@ use crate::{
 
 /// Small enough that a batch delays the cluster's other writes only briefly. A larger znode is sent alone.
 const BATCH_BYTES: usize = 128 << 10;
+/// An estimate of what the store needs for a znode beyond its record.
+const NODE_OVERHEAD_BYTES: usize = 128;
 const KNOWN_SCHEMES: [&str; 5] = ["world", "digest", "ip", "sasl", "x509"];
 
 pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(), Failure> {
@@ -38,9 +46,14 @@ pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(),
     let report = report(&tree, args, session.printer.format);
     if !args.dry_run {
         let mut upload = Upload { client: session.client(), id: rand::random_range(1..=u64::MAX) };
+        let batches = into_batches(tree.nodes.into_values());
+        if args.replace {
+            let checked = upload.check_fit(&batches).await;
+            checked.map_err(|failure| explain_level(failure).hint("No znode was deleted or imported."))?;
+        }
         upload.send(Step::Begin(ZnodeImportBegin { replace: args.replace })).await.map_err(explain_level)?;
         let mut progress = Progress::new();
-        let sent = upload.send_tree(tree, &mut progress).await;
+        let sent = upload.send_tree(batches, tree.zxid, &mut progress).await;
         progress.end();
         sent.map_err(|failure| {
             failure.hint("ZooKeeper clients cannot connect until you run the import again, or with --abort.")
@@ -114,15 +127,47 @@ impl Upload {
         Ok(())
     }
 
-    async fn send_tree(&mut self, tree: SourceTree, progress: &mut Progress) -> Result<(), Failure> {
-        let (total, mut unsent) = (tree.nodes.len() as u64, tree.nodes.into_values().peekable());
-        while unsent.peek().is_some() {
-            let offset = total - unsent.len() as u64;
-            progress.report(|| format!("{offset} of {total} znodes"));
-            self.send(Step::Batch(ZnodeImportBatch { offset, nodes: next_batch(&mut unsent) })).await?;
+    /// Fails if the cluster would reject a batch. Changes no znode.
+    async fn check_fit(&mut self, batches: &[ZnodeImportBatch]) -> Result<(), Failure> {
+        let Some(largest) = batches.iter().max_by_key(|batch| batch.encoded_len()) else { return Ok(()) };
+        let cost = |batch: &ZnodeImportBatch| (batch.encoded_len() + batch.nodes.len() * NODE_OVERHEAD_BYTES) as u64;
+        let needed: u64 = batches.iter().map(cost).sum();
+        let status = rpc!(self.client, Repeat::Yes, MaintenanceClient.status, StatusRequest {})?;
+        // The old tree's space does not count as free, because it is reclaimed only later.
+        let free = u64::try_from(status.db_size_quota.saturating_sub(status.db_size)).unwrap_or(0);
+        if status.db_size_quota > 0 && needed >= free {
+            let text = format!("the tree needs {}, but the storage quota leaves {}", humanize(needed), humanize(free));
+            return Err(Failure::new(code::ERROR, text).hint("Raise --quota-backend-bytes on the members."));
         }
-        self.send(Step::Finish(ZnodeImportFinish { total, zxid: tree.zxid })).await
+        // Size limits and alarms are checked before the cluster finds that this import has not begun.
+        match self.send(Step::Batch(largest.clone())).await {
+            Err(failure) if failure.text().contains(Error::ZnodeImportSuperseded.text()) => Ok(()),
+            other => other,
+        }
     }
+
+    async fn send_tree(
+        &mut self,
+        batches: Vec<ZnodeImportBatch>,
+        zxid: Zxid,
+        progress: &mut Progress,
+    ) -> Result<(), Failure> {
+        let total: u64 = batches.iter().map(|batch| batch.nodes.len() as u64).sum();
+        for batch in batches {
+            progress.report(|| format!("{} of {total} znodes", batch.offset));
+            self.send(Step::Batch(batch)).await?;
+        }
+        self.send(Step::Finish(ZnodeImportFinish { total, zxid })).await
+    }
+}
+
+fn into_batches(records: impl ExactSizeIterator<Item = Record>) -> Vec<ZnodeImportBatch> {
+    let (total, mut rest, mut batches) = (records.len(), records.peekable(), Vec::new());
+    while rest.peek().is_some() {
+        let offset = (total - rest.len()) as u64;
+        batches.push(ZnodeImportBatch { offset, nodes: next_batch(&mut rest) });
+    }
+    batches
 }
 
 fn next_batch(records: &mut Peekable<impl Iterator<Item = Record>>) -> Vec<Record> {

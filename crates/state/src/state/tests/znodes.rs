@@ -310,6 +310,24 @@ fn an_import_is_exclusive_validated_and_safe_to_repeat() {
 }
 
 #[test]
+fn the_no_space_alarm_lets_an_import_abort_but_not_begin() {
+    let mut fixture = Fixture::new();
+    let begin = |id| import(id, Step::Begin(ZnodeImportBegin { replace: true }));
+    let alarm = |raised| Kind::Alarm(Alarm { r#type: 1, member: 1, raised });
+    fixture.write([create("/old", "", 0)]).unwrap();
+    fixture.world.apply(alarm(true));
+    assert_eq!(fixture.apply(begin(1)), Err(Error::NoSpace));
+    fixture.write([set("/old", "")]).unwrap();
+
+    fixture.world.apply(alarm(false));
+    fixture.apply(begin(1)).unwrap();
+    fixture.world.apply(alarm(true));
+    fixture.apply(begin(2)).unwrap();
+    fixture.apply(import(2, Step::Finish(ZnodeImportFinish::default()))).unwrap();
+    assert!(fixture.attach(None, "").is_some());
+}
+
+#[test]
 fn ip_entries_match_networks() {
     for (network, address, expected) in [
         ("10.1.2.3", "10.1.2.3", true),

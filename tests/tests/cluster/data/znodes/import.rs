@@ -6,9 +6,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_tests::zookeeper::{Ensemble, LIGHT_JVM, start_member};
+use conclave_tests::zookeeper::{
+    Ensemble, LIGHT_JVM, Session,
+    request::{self, PERSISTENT},
+    start_member,
+};
 
-use super::{CREDENTIALS, assert_copy, dump, hold_ephemeral, populate};
+use super::{CREDENTIALS, SEQUENTIAL, assert_copy, dump, hold_ephemeral, populate};
 use crate::data::{assert_rejected, done, typed};
 
 const DRY_RUN: &str = "conclavectl zookeeper import --dry-run .";
@@ -97,6 +101,26 @@ async fn compressed_snapshots_are_read() -> Result<()> {
         ensure!(newest(&dir, "snapshot.")?.extension().is_some_and(|extension| extension == method));
         let report = done(&dir, &format!("{DRY_RUN} --snapshot-only"))?;
         ensure!(report.starts_with("Would import 11 znodes with 200 kB"), "{method}: {report}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_tree_that_does_not_fit_replaces_nothing() -> Result<()> {
+    let ((_source, from), dir) = (start_member(&[]).await?, tempfile::tempdir()?);
+    let (mut writer, large) = (Session::open(from).await?, request::create("/n", &vec![1; 500_000], SEQUENTIAL));
+    for _ in 0..17 {
+        writer.succeed(&large).await?;
+    }
+    for (flag, reason) in
+        [("--quota-backend-bytes=8000000", "quota leaves"), ("--max-request-bytes=400000", "too large")]
+    {
+        let (server, address) = start_member(&[flag]).await?;
+        let mut session = Session::open(address).await?;
+        session.succeed(&request::create("/old", b"", PERSISTENT)).await?;
+        let ctl = format!("conclavectl --endpoints={} --command-timeout=30s", server.url());
+        assert_rejected(dir.path(), &format!("{ctl} zookeeper import zk://{from} --replace"), reason)?;
+        session.succeed(&request::set_data("/old", b"longer", 0)).await?;
     }
     Ok(())
 }
