@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use conclave_state::znode::Attached;
 
+use super::eviction;
 use crate::{Close, Worker, codec::Connect};
 
 /// Returns the request and its session, or `None` if the session has ended or the password is wrong.
@@ -20,7 +21,7 @@ pub(super) async fn attach(worker: Rc<Worker>, connect: Connect) -> Result<(Conn
     let timeout_ms = requested_ms.clamp(options.min_session_timeout_ms, options.max_session_timeout_ms);
     let session = if connect.session != 0 {
         handle.zk_resume(connect.session, &connect.password, timeout_ms).await?
-    } else if registry.tree().summary().sessions < options.max_sessions {
+    } else if registry.tree().summary().sessions < options.max_sessions || eviction::make_room(&worker).await {
         Some(handle.zk_open(&connect.password, timeout_ms).await?)
     } else {
         return Err(Close::Limit("--zookeeper-max-sessions"));

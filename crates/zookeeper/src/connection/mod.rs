@@ -9,6 +9,7 @@
 //! - One poll starts a bounded number of requests.
 
 mod buffer;
+mod eviction;
 mod handshake;
 mod liveness;
 mod reads;
@@ -126,6 +127,7 @@ impl Connection {
     }
 
     /// Counts and logs the end of the connection, and lets the session's timeout run from its last request.
+    /// The session of a client that failed to authenticate may end at once.
     pub async fn finish(self, reason: Close, now_ms: u64) {
         let (worker, category, from) = (Rc::clone(&self.worker), reason.category(), self.peer.address);
         worker.counters.closed[category as usize].add(1);
@@ -133,8 +135,13 @@ impl Connection {
             tracing::warn!(target: "conclave", %from, %reason, "closed a ZooKeeper connection");
         }
         let owed = self.session().and_then(Session::owed_renewal).filter(|_| reason == Close::Finished);
+        let unverified = self.session().and_then(Session::unverified);
         drop(self);
-        if let Some(session) = owed {
+        if let Some(session) = unverified {
+            if category != Category::Unavailable && !matches!(reason, Close::SessionEnded | Close::SessionMoved) {
+                eviction::release(&worker, session).await;
+            }
+        } else if let Some(session) = owed {
             // The previous renewal already covers every reply that the client has seen.
             let _ = worker.handle.zk_renew(session).await;
         }

@@ -8,7 +8,7 @@ use std::{
 
 use conclave_state::{
     error::Error,
-    znode::{Code, SessionId},
+    znode::{Attached, Code, SessionId},
 };
 use conclave_storage::mutants::{self, Mutant};
 
@@ -71,6 +71,9 @@ impl Session {
             now_ms,
             has_yielded: false,
         };
+        if session.unverified().is_some() {
+            session.registration.mark_unverified();
+        }
         session.worker.counters.requests[Opcode::CreateSession as usize].add(1);
         session.audit(Opcode::CreateSession, false, Some(Ok(())), Vec::new);
         session
@@ -101,6 +104,12 @@ impl Session {
     /// Returns the session if its client's last requests have not renewed it yet.
     pub(super) fn owed_renewal(&self) -> Option<SessionId> {
         self.liveness.is_renewal_owed().then_some(self.registration.client.session.session)
+    }
+
+    /// Returns the session if its client needs verified credentials and has none.
+    pub(super) fn unverified(&self) -> Option<Attached> {
+        let is_unverified = !self.credentials.is_verified() && self.worker.requires_credentials();
+        is_unverified.then_some(self.registration.client.session)
     }
 
     /// Makes all possible progress.
@@ -245,6 +254,9 @@ impl Session {
             }
             Request::Write(_) => unreachable!("an empty pipeline accepts every permitted write"),
         };
+        if matches!(call.opcode, Opcode::Auth | Opcode::Sasl) && self.credentials.is_verified() {
+            self.registration.mark_verified();
+        }
         if call.opcode != Opcode::Ping || is_denied {
             let is_read = matches!(request, Request::Read(_));
             self.audit(call.opcode, is_read, Some(result), || audit::describe(call.opcode, request));

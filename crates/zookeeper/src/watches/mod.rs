@@ -13,7 +13,7 @@ mod client;
 mod table;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
 };
 
@@ -21,7 +21,7 @@ use arc_swap::ArcSwap;
 use conclave_node::handle::zookeeper::Subscriber;
 use conclave_state::{
     memory::{Budget, Charge, Pool},
-    znode::{Changes, SessionChange, SessionId, Tree},
+    znode::{Attached, Changes, SessionChange, SessionId, Tree},
 };
 
 use crate::{Close, lock, metrics::Traffic};
@@ -50,6 +50,8 @@ struct State {
     table: Table,
     memory: Charge,
     clients: BTreeMap<ClientId, Arc<Client>>,
+    /// The `clients` that still have to authenticate.
+    unverified: BTreeSet<ClientId>,
     last_id: ClientId,
     /// Each session's latest generation, and its connection if that is on this member.
     owners: BTreeMap<SessionId, (u64, Option<ClientId>)>,
@@ -68,6 +70,7 @@ impl Registry {
             table: Table::default(),
             memory: memory.empty(Pool::Watches),
             clients: BTreeMap::new(),
+            unverified: BTreeSet::new(),
             last_id: 0,
             owners: BTreeMap::new(),
             closed_traffic: Traffic::default(),
@@ -100,6 +103,13 @@ impl Registry {
         *owner = Some(id);
         state.clients.insert(id, Arc::clone(&client));
         Ok(Registration { registry: Arc::clone(self), id, client })
+    }
+
+    /// Returns the session of the oldest connection that still has to authenticate. Each is returned only once.
+    pub(crate) fn take_oldest_unverified(&self) -> Option<Attached> {
+        let state = &mut *lock(&self.state);
+        let id = state.unverified.pop_first()?;
+        Some(state.clients[&id].session)
     }
 
     pub(crate) fn close_all(&self, reason: Close) {
@@ -182,6 +192,14 @@ impl Registration {
         self.registry.tree()
     }
 
+    pub(crate) fn mark_unverified(&self) {
+        lock(&self.registry.state).unverified.insert(self.id);
+    }
+
+    pub(crate) fn mark_verified(&self) {
+        lock(&self.registry.state).unverified.remove(&self.id);
+    }
+
     /// Runs `read`, and sets the watches that it returns on `path` before the view changes. Returns the view and the result.
     pub(crate) fn read_and_watch<T>(
         &self,
@@ -235,6 +253,7 @@ impl Drop for Registration {
             paths.iter().for_each(|path| state.table.remove(self.id, path, Modes::ALL));
             if paths.len() < REMOVAL_BATCH {
                 state.clients.remove(&self.id);
+                state.unverified.remove(&self.id);
                 state.closed_traffic.add(lock(&self.client.activity).traffic);
                 state.memory.set(state.table.bytes);
                 return;

@@ -2,17 +2,18 @@
 
 use std::fs;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use conclave_proto::etcdserverpb as pb;
 use conclave_state::znode::Code;
 use conclave_tests::{
     client::Client,
+    cluster::eventually,
     drop_in::Started,
-    process::{Server, free_ports},
+    process::{Server, free_ports, metric},
     secured::TestCerts,
     zookeeper::{
         Session, four_letter_word, program,
-        request::{self, PERSISTENT, Request},
+        request::{self, EPHEMERAL, PERSISTENT, Request},
         start_member,
     },
 };
@@ -70,6 +71,32 @@ async fn cluster_authentication_excludes_unverified_clients() -> Result<()> {
     server.wait_for_log(&format!(r#""user":"ann","by":"digest",{call},"code":"OK""#)).await?;
     assert!(!server.log().contains("secret") && !server.log().contains("confidential"));
     Ok(())
+}
+
+#[tokio::test]
+async fn unverified_clients_cannot_use_up_the_sessions() -> Result<()> {
+    let ((_file, users), log_in) = (users_file()?, request::auth("digest", "ann:secret"));
+    let flags = [users.as_str(), "--zookeeper-max-sessions=3", "--zookeeper-max-session-timeout=1h"];
+    let (server, address) = start_member(&flags).await?;
+    enable_authentication(&server).await?;
+    let (mut reader, mut owner) = (Session::open(address).await?, Session::open(address).await?);
+    reader.succeed(&log_in).await?;
+    owner.succeed(&log_in).await?;
+    owner.succeed(&request::create("/lock", b"", EPHEMERAL)).await?;
+    // This is now the oldest unverified connection, but its session holds a lock.
+    let _resumed = owner.resume(address).await?;
+
+    let mut idle = Session::open(address).await?.resume(address).await?;
+    let abandoned = Session::open(address).await?;
+    idle.expect_closed().await?;
+    drop(abandoned);
+    eventually("end of the abandoned session", async || {
+        ensure!(metric(server.client, "conclave_zookeeper_sessions")? < 3.0);
+        Session::open(address).await?.succeed(&log_in).await
+    })
+    .await?;
+    assert!(Session::open(address).await.is_err(), "the limit applies to verified clients");
+    reader.succeed(&request::read(Opcode::Exists, "/lock", false)).await.map(drop)
 }
 
 #[tokio::test]
