@@ -1,12 +1,13 @@
 //! Invalid flags, invalid frames and greedy clients. The differential test covers malformed records and paths.
 
 use anyhow::{Context, Result};
+use conclave_state::znode::perms;
 use conclave_tests::{
     client::in_time,
     process::metric,
     zookeeper::{
         Session,
-        request::{self, PERSISTENT},
+        request::{self, PERSISTENT, Request},
         start_member,
     },
 };
@@ -82,5 +83,30 @@ async fn limits_stop_only_the_client_that_exceeds_them() -> Result<()> {
         assert!(slow.receive().await?.context("the slow client was disconnected")?.body.len() > 1_000_000);
     }
     assert_eq!(metric(server.client, "conclave_zookeeper_requests_total{operation=\"getData\"}")?, UNREAD as f64);
+    Ok(())
+}
+
+#[tokio::test]
+async fn one_request_reads_a_bounded_number_of_acl_entries() -> Result<()> {
+    let (server, address) = start_member(&["--zookeeper-max-session-timeout=1h"]).await?;
+    let mut session = Session::open(address).await?;
+    let acl = Vec::from_iter((0..2_000).map(|user| request::acl(perms::READ, "sasl", &user.to_string())));
+    session
+        .succeed(&Request::new(Opcode::Create, |out| out.string("/a").string("").acls(&acl).i32(PERSISTENT)))
+        .await?;
+    let requests = |count: usize| {
+        let (reads, paths) = (vec![request::read(Opcode::GetData, "/a", false); count], vec!["/a"; count]);
+        let watches = Request::new(Opcode::SetWatches, |out| {
+            out.i64(i64::MAX).list(&paths, |out, path| out.string(path)).i32(0).i32(0)
+        });
+        [request::multi(Opcode::MultiRead, &reads), watches]
+    };
+    for (modest, excessive) in requests(10).into_iter().zip(requests(501)) {
+        session.succeed(&modest).await?;
+        session.send(&[excessive]).await?;
+        session.expect_closed().await?;
+        session = session.resume(address).await?;
+    }
+    server.wait_for_log("ACL entries that one request reads").await?;
     Ok(())
 }

@@ -8,7 +8,10 @@ use conclave_proto::conclave::{
     },
     raft::v1::{Alarm, ZkAttach, ZkCommand, ZkExpire, ZkOp, ZkReap, ZkWrite, command::Kind, zk_command::Action},
 };
-use conclave_storage::{engine::Family, types::Revision};
+use conclave_storage::{
+    engine::{Family, MemoryEngine},
+    types::Revision,
+};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -56,7 +59,11 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let mut fixture = Self { world: World::new(Limits::default()), order: Order::default(), time_ms: 1_000 };
+        Self::with_world(World::new(Limits::default()))
+    }
+
+    fn with_world(world: World) -> Self {
+        let mut fixture = Self { world, order: Order::default(), time_ms: 1_000 };
         fixture.order = fixture.attach(None, "secret").unwrap();
         fixture
     }
@@ -246,6 +253,23 @@ fn quotas_track_usage_and_enforce_hard_limits() {
     assert_eq!(usage(fixture.tree()), "count=3,bytes=6");
     fixture.apply(Action::Close(fixture.order)).unwrap();
     assert_eq!(usage(fixture.tree()), "count=2,bytes=3");
+}
+
+#[test]
+fn a_multi_measures_each_quota_once() {
+    let [once, often] = [0, 50].map(|repetitions| {
+        let (engine, stats) = (MemoryEngine::new(0), "/zookeeper/quota/a/zookeeper_stats");
+        let mut fixture = Fixture::with_world(World::with_engine(engine.clone().into(), Limits::default()));
+        fixture.write([create("/a", "", 0), create("/zookeeper/quota/a", "", 0)]).unwrap();
+        fixture.write((0..200).map(|n| create(&format!("/a/{n}"), "1", 0))).unwrap();
+        let before = engine.bytes_read();
+        let repeated = (0..repetitions).flat_map(|_| [create(stats, "", 0), delete(stats)]);
+        fixture.write(repeated.chain([create(stats, "", 0)])).unwrap();
+        let tree = fixture.tree();
+        assert_eq!(tree.data(stats, &tree.node(stats).unwrap()).unwrap(), "count=201,bytes=200");
+        engine.bytes_read() - before
+    });
+    assert!(often < 3 * once, "{once} and {often} bytes read");
 }
 
 #[test]
