@@ -70,10 +70,18 @@ pub async fn start_cluster(size: usize, flags: &[&str]) -> Result<(Cluster, Vec<
     let addresses = (0..size).map(direct).collect::<Result<_>>()?;
     let layout = Layout { kind: Kind::Conclave, size, seed: 0, flags: Vec::new(), dir: None, addresses };
     let mut cluster = Cluster::configure(&layout)?;
-    let addresses =
+    let addresses: Vec<SocketAddr> =
         cluster.members.iter_mut().map(|member| add_listener(&mut member.flags, flags)).collect::<Result<_>>()?;
     cluster.start_members(&Vec::from_iter(0..size))?;
     cluster.wait_for_feature_level(znode::LEVEL).await?;
+    // After a slow first election, a front end refuses clients until it has noticed the leader.
+    eventually("front ends that serve clients", async || {
+        for address in &addresses {
+            ensure!(four_letter_word(*address, "isro")? == "rw", "{address} is not serving");
+        }
+        Ok(())
+    })
+    .await?;
     Ok((cluster, addresses))
 }
 

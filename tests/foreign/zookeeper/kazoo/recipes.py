@@ -54,7 +54,7 @@ def main() -> None:
     clients[0].create("/counter", b"0", makepath=True)
     check_recipes(clients[0])
     started, restarted = threading.Barrier(WORKERS + 1), threading.Event()
-    observer = KazooClient(sys.argv[1], timeout=40)
+    observer = KazooClient(sys.argv[1], timeout=40, connection_retry=KazooRetry(max_tries=1000, max_delay=0.2))
     observer.start(timeout=60)
     observer.DataWatch("/restarted", lambda _data, stat: restarted.set() if stat else None)
     with ThreadPoolExecutor(WORKERS) as pool:
@@ -63,7 +63,7 @@ def main() -> None:
         print("ready", flush=True)
         total = sum(count.result() for count in counts)
     clients[0].retry(clients[0].sync, "/")
-    assert int(clients[0].get("/counter")[0]) == total
+    assert int(clients[0].retry(clients[0].get, "/counter")[0]) == total
     for client, session in zip(clients, sessions, strict=True):
         client.retry(client.exists, "/")
         assert client.client_id == session

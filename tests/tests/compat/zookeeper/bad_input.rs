@@ -63,6 +63,7 @@ async fn limits_stop_only_the_client_that_exceeds_them() -> Result<()> {
     let limits = [
         "--zookeeper-max-watches-per-connection=1",
         "--zookeeper-max-sessions=2",
+        "--zookeeper-max-session-timeout=1h",
         "--max-client-memory-bytes=33554432",
     ];
     let (server, address) = start_member(&limits).await?;

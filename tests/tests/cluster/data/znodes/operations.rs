@@ -49,7 +49,8 @@ async fn every_kind_of_backup_restores_the_tree_without_sessions() -> Result<()>
             Server::start(Kind::Conclave, &Options { data_dir: Some(dir.join(name)), flags, ..Options::default() })?;
         eventually("a session", async || Session::open(address).await).await?;
         assert_copy(address, &expected, &holder).await?;
-        let stat = done(dir, &format!("conclavectl --endpoints={} zookeeper stat /two/queue", restored.url()))?;
+        let ctl = format!("conclavectl --endpoints={} --command-timeout=30s", restored.url());
+        let stat = done(dir, &format!("{ctl} zookeeper stat /two/queue"))?;
         ensure!(stat.contains("kind = container"), "{stat}");
     }
     Ok(())
