@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
-    client::{Client, TIMEOUT},
+    client::Client,
     cluster::{Cluster, eventually},
     process::{Kind, peers, skip},
     writers::Writers,
@@ -13,7 +13,8 @@ use conclave_tests::{
 use tonic::{Code, Request, Status};
 
 const WRITERS: usize = 16;
-/// Shorter than the timeout for draining clients, which a shutdown must not wait for.
+/// Limits for a leadership transfer and for shutdown, tripled for a busy machine.
+const NEW_LEADER: Duration = Duration::from_millis(3 * 500);
 const END: Duration = Duration::from_millis(3 * 1_500);
 
 async fn client(cluster: &Cluster, n: usize) -> Result<Client> {
@@ -84,9 +85,8 @@ async fn leadership_moves_to_the_requested_member() -> Result<()> {
 #[tokio::test]
 async fn a_stopping_leader_transfers_leadership() -> Result<()> {
     let mut cluster = Cluster::start(Kind::Conclave, 3, 22)?;
-    let mut transfers = 0;
-    // A stopping leader waits only a second for its successor, which a busy machine can exceed.
-    for _ in 0..6 {
+    let mut max = (Duration::ZERO, Duration::ZERO);
+    for _ in 0..3 {
         let leader = cluster.leader().await?;
         let others = (0..3).filter(|n| *n != leader).map(|n| cluster.members[n].url());
         let writers = Writers::start(others.collect(), WRITERS, "w");
@@ -94,30 +94,27 @@ async fn a_stopping_leader_transfers_leadership() -> Result<()> {
         let term = status(&cluster, leader).await?.raft_term;
         let mut server = cluster.members[leader].server.take().context("the member is not running")?;
         let started = Instant::now();
-        let stopping = std::thread::spawn(move || server.stop().map(|ended| (ended, server.log())));
+        let stopping = std::thread::spawn(move || server.stop());
         eventually("leader in the next term", async || {
             let status = status(&cluster, (leader + 1) % 3).await?;
             ensure!(status.raft_term > term && status.leader != 0, "{status:?}");
             Ok(())
         })
         .await?;
-        let (ended, log) = stopping.join().expect("stopping does not panic")?;
+        let elected = started.elapsed();
+        let ended = stopping.join().expect("stopping does not panic")?;
         assert!(ended.success(), "{ended}");
         let end = started.elapsed();
-        assert!(end < END, "exit after {end:?}");
+        assert!(elected < NEW_LEADER && end < END, "new leader after {elected:?}, exit after {end:?}");
         assert_eq!(status(&cluster, (leader + 1) % 3).await?.raft_term, term + 1, "expected exactly one election");
-        transfers += usize::from(log.contains("\"handed-over\":true"));
+        max = (max.0.max(elected), max.1.max(end));
         writers.more(200).await?;
         let acknowledged = writers.stop()?;
-        println!("exit after {end:?}, longest gap {:?}", acknowledged.longest_gap);
+        println!("new leader after {elected:?}, exit after {end:?}, longest gap {:?}", acknowledged.longest_gap);
         cluster.start_members(&[leader])?;
         cluster.wait_converged().await?;
         acknowledged.check(&cluster.members[leader].url(), "w/").await?;
-        if transfers == 3 {
-            break;
-        }
     }
-    assert_eq!(transfers, 3, "too few leaders transferred leadership before stopping");
     Ok(())
 }
 
@@ -149,10 +146,10 @@ async fn leases_outlive_leaders() -> Result<()> {
         let get = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };
         Ok(client.kv.range(get).await?.into_inner().count == 1)
     };
-    let mut gone: Option<Duration> = None;
-    // Renew periodically, as a client would, until the lease has outlived the other by a full TTL.
+    let mut gone = None;
+    // Renew periodically, as a client would.
     let mut renewals = tokio::time::interval(Duration::from_millis(200));
-    while started.elapsed() < gone.map_or(TIMEOUT, |gone| gone + Duration::from_secs(TTL as u64)) {
+    while started.elapsed() < Duration::from_secs(3 * TTL as u64 + 4) {
         assert_eq!(at.keep_alive(7).await?.ttl, TTL, "{:?}", started.elapsed());
         if gone.is_none() && !exists(&mut at, "leased-8").await? {
             gone = Some(started.elapsed());

@@ -18,8 +18,8 @@ const WRITERS: usize = 16;
 const PAUSE: Duration = Duration::from_millis(5);
 /// Writes resume within two election timeouts, tripled for a busy machine.
 const GAP: Duration = Duration::from_secs(3 * 2);
-/// Half an election timeout. A timer would make every attempt exceed this, whereas a busy machine delays only some.
-const NO_TIMER: Duration = Duration::from_millis(500);
+/// A rejection waits for no timer, so half an election timeout is enough even on a busy machine.
+const CONCURRENCY: Duration = Duration::from_millis(500);
 
 async fn progress(cluster: &DynamicCluster) -> Result<admin::ProgressResponse> {
     let leader = cluster.leader().await?;
@@ -317,13 +317,9 @@ async fn a_transfer_to_an_unavailable_member_is_rejected() -> Result<()> {
     let n = cluster.plan_added(leader, false).await?;
     let table = cluster.table(leader).await?;
     let new = table.iter().find(|member| member.name.is_empty()).context("the new member is not listed")?.id;
-    eventually("immediate rejection of the unstarted member", async || {
-        let (elapsed, response) = move_leader(&cluster, leader, new).await?;
-        assert_rejected(response, Code::FailedPrecondition, "etcdserver: bad leader transferee");
-        ensure!(elapsed < NO_TIMER, "{elapsed:?}");
-        Ok(())
-    })
-    .await?;
+    let (elapsed, response) = move_leader(&cluster, leader, new).await?;
+    assert_rejected(response, Code::FailedPrecondition, "etcdserver: bad leader transferee");
+    assert!(elapsed < CONCURRENCY, "{elapsed:?}");
     // A voter that has been down for an election timeout.
     cluster.kill(away)?;
     eventually("report of the dead member", async || {
@@ -332,17 +328,14 @@ async fn a_transfer_to_an_unavailable_member_is_rejected() -> Result<()> {
         Ok(())
     })
     .await?;
-    eventually("immediate rejection of the dead member", async || {
-        let leader = cluster.leader().await?;
-        let _ = writers.gap();
-        let (elapsed, response) = move_leader(&cluster, leader, away_id).await?;
-        assert_rejected(response, Code::Unavailable, "etcdserver: unhealthy cluster");
-        writers.more(50).await?;
-        let gap = writers.gap();
-        ensure!(elapsed < NO_TIMER && gap < NO_TIMER * 2, "rejected after {elapsed:?}, {gap:?} without a write");
-        Ok(())
-    })
-    .await?;
+    let leader = cluster.leader().await?;
+    let _ = writers.gap();
+    let (elapsed, response) = move_leader(&cluster, leader, away_id).await?;
+    assert_rejected(response, Code::Unavailable, "etcdserver: unhealthy cluster");
+    assert!(elapsed < CONCURRENCY, "{elapsed:?}");
+    writers.more(50).await?;
+    let gap = writers.gap();
+    assert!(gap < CONCURRENCY * 2, "{gap:?} without a write");
     // A newly promoted learner takes over, even if it has not yet applied its promotion.
     cluster.spawn(away)?;
     cluster.spawn(n)?;
