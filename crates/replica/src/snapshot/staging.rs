@@ -40,6 +40,8 @@ const STAGED: &str = "staged";
 
 /// Chunks between syncs: 8 MiB at the default chunk size.
 const SYNC_CHUNKS: u64 = 32;
+/// Chunks between writebacks. The disk then works while more chunks arrive, and a sync has little left to wait for.
+const WRITEBACK_CHUNKS: u64 = 4;
 /// Bytes read at a time when verifying a file.
 const READ_BYTES: u64 = 1 << 20;
 /// The largest page size of the page cache, which evicts only whole pages.
@@ -326,6 +328,8 @@ impl<I: LogIo> Staging<I> {
         if chunk.last || written.is_multiple_of(SYNC_CHUNKS) {
             io.sync_data(file).map_err(failed("sync", PARTIAL))?;
             io.uncache(file, written.saturating_sub(SYNC_CHUNKS) * chunk_bytes..written * chunk_bytes);
+        } else if written.is_multiple_of(WRITEBACK_CHUNKS) {
+            io.uncache(file, (written - WRITEBACK_CHUNKS) * chunk_bytes..written * chunk_bytes);
         }
         Ok(())
     }

@@ -54,7 +54,7 @@ pub trait LogIo: Send + Sync + 'static {
         Ok(false)
     }
 
-    /// Hints that these synced bytes will not be read soon and may be evicted from the page cache.
+    /// Hints that these bytes will not be read soon. Linux evicts clean pages, and starts to write back dirty ones.
     fn uncache(&self, _file: &Self::File, _bytes: Range<u64>) {}
 
     /// Releases reserved space on a full disk. Returns whether any was freed, making a retry worthwhile.
