@@ -22,7 +22,8 @@ pub(super) struct Edit<'b> {
     pub(super) summary: Summary,
     /// The zxid of the changes.
     pub(super) zxid: Zxid,
-    slots: BTreeMap<String, Slot>,
+    /// Boxed, because each insertion shifts the values after it.
+    slots: BTreeMap<String, Box<Slot>>,
     events: Vec<Event>,
 }
 
@@ -44,7 +45,7 @@ impl<'b> Edit<'b> {
     fn slot(&mut self, path: &str) -> &mut Slot {
         if !self.slots.contains_key(path) {
             let before = table::node(self.batch, path);
-            self.slots.insert(path.to_owned(), Slot { after: before.clone(), before, list: None });
+            self.slots.insert(path.to_owned(), Box::new(Slot { after: before.clone(), before, list: None }));
         }
         self.slots.get_mut(path).expect("the slot exists")
     }
