@@ -401,6 +401,13 @@ impl FreshDir {
     }
 }
 
+impl Drop for LockedDir {
+    /// Closing the file is not enough: a child process that another thread is starting shares it until `exec`.
+    fn drop(&mut self) {
+        let _ = rustix::fs::flock(&self.lock, FlockOperation::Unlock);
+    }
+}
+
 impl LockedDir {
     fn open(path: &Path) -> Result<Self, DataDirError> {
         let failed = |action| move |source| DataDirError::Failed { path: path.to_owned(), action, source };

@@ -255,3 +255,12 @@ fn members_file_format_is_stable() {
     assert_eq!(recorded.iter().map(|one| (one.id.0, one.learner)).collect::<Vec<_>>(), [(10, false), (11, true)]);
     assert_eq!(saved_members(&RealIo::new(temp.path()), ClusterId(0xc2)), None);
 }
+
+#[test]
+fn an_inherited_descriptor_does_not_keep_the_lock() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = found(temp.path());
+    let _inherited = dir.dir.lock.try_clone().unwrap();
+    drop(dir);
+    assert!(matches!(DataDir::open(temp.path()), Ok(Opened::Existing(_))));
+}
