@@ -2,7 +2,10 @@
 
 use clap::FromArgMatches;
 use conclave_proto::etcdserverpb as pb;
-use tokio::{io::AsyncWriteExt, net::TcpListener};
+use tokio::{
+    io::AsyncWriteExt,
+    net::{TcpListener, TcpSocket},
+};
 use tonic::Status;
 
 use super::*;
@@ -34,14 +37,17 @@ async fn silent() -> String {
     address
 }
 
-/// Returns an address with no listener.
-async fn unused_address() -> String {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string()
+/// Returns an address that refuses connections, and the socket that keeps other tests from taking its port.
+fn unused_address() -> (String, TcpSocket) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    (socket.local_addr().unwrap().to_string(), socket)
 }
 
 #[tokio::test]
 async fn a_timeout_reports_the_last_error() {
-    let mut client = client(&format!("--endpoints={} --command-timeout=200ms", unused_address().await));
+    let (unused, _socket) = unused_address();
+    let mut client = client(&format!("--endpoints={unused} --command-timeout=200ms"));
     let deadline = client.deadline();
     let fault = client
         .call(Repeat::No, deadline, pb::PutRequest::default(), async |_, _| {
@@ -56,7 +62,8 @@ async fn a_timeout_reports_the_last_error() {
 #[tokio::test]
 async fn a_refused_connection_moves_to_the_next_endpoint() {
     let silent = silent().await;
-    let mut client = client(&format!("--endpoints={},{silent} --command-timeout=5s", unused_address().await));
+    let (unused, _socket) = unused_address();
+    let mut client = client(&format!("--endpoints={unused},{silent} --command-timeout=5s"));
     let deadline = client.deadline();
     client.connected(deadline).await.unwrap();
     assert_eq!(client.endpoint(), silent);

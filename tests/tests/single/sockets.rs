@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::{Read, Write},
-    os::unix::net::UnixStream,
+    os::unix::net::{UnixDatagram, UnixStream},
 };
 
 use anyhow::{Result, ensure};
@@ -25,8 +25,9 @@ fn both_clis_work_over_a_unix_socket() -> Result<()> {
         let at = |name: &str| dir.path().join(name).display().to_string();
         let (plain, secure) = (format!("unix://{}", at("plain.sock")), format!("unixs://{}", at("secure.sock")));
         let (client, peer) = free_ports()?;
-        // A stale socket file from a killed member must not block startup.
-        drop(std::os::unix::net::UnixListener::bind(at("plain.sock"))?);
+        // A stale socket file from a killed member must not block startup. Do not listen: another test's child can
+        // hold a copy of the socket until its exec, and that copy would accept connections.
+        drop(UnixDatagram::bind(at("plain.sock"))?);
         let flags = vec![
             format!("--listen-client-urls=http://{client},{plain},{secure}"),
             format!("--advertise-client-urls=http://{client},{plain}"),

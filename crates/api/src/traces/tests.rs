@@ -1,6 +1,7 @@
 use std::time::{Duration, Instant};
 
 use http::HeaderValue;
+use tokio::net::TcpSocket;
 
 use super::*;
 
@@ -31,17 +32,19 @@ fn traceparent_headers_are_validated() {
     }
 }
 
-fn without_collector(per_million: u32) -> Arc<Traces> {
-    // A port that was just free, so nothing listens on it.
-    let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+/// The socket refuses connections, and keeps another test's collector from taking the port.
+fn without_collector(per_million: u32) -> (TcpSocket, Arc<Traces>) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap().to_string();
     let config = TracesConfig { address, service_name: "c".into(), instance_id: String::new(), per_million };
-    Arc::new(Traces::start(&config).unwrap())
+    (socket, Arc::new(Traces::start(&config).unwrap()))
 }
 
 #[test]
 fn sampling_follows_the_configured_rate() {
     let traced = |per_million| {
-        let traces = without_collector(per_million);
+        let (_socket, traces) = without_collector(per_million);
         (0..10_000).filter(|_| traces.begin(("s", "m"), &HeaderMap::new(), None).is_some()).count()
     };
     assert_eq!((traced(0), traced(1_000_000)), (0, 10_000));
@@ -52,7 +55,7 @@ fn sampling_follows_the_configured_rate() {
 /// An unreachable collector never blocks calls, and delays shutdown only briefly.
 #[test]
 fn an_unreachable_collector_blocks_no_call() {
-    let traces = without_collector(1_000_000);
+    let (_socket, traces) = without_collector(1_000_000);
     let dropped = Arc::clone(&traces.dropped);
     let started = Instant::now();
     let spans = 2 * QUEUE as u64;

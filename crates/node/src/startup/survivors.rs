@@ -174,7 +174,8 @@ mod tests {
         let _socket = std::os::unix::net::UnixListener::bind(dir.path().join("peer")).unwrap();
         assert!(listens(&url));
         thread::scope(|scope| {
-            scope.spawn(|| drop(proxy.accept()));
+            // A drop would not hang up while another test's child holds a copy of the socket before its exec.
+            scope.spawn(|| proxy.accept().unwrap().0.shutdown(std::net::Shutdown::Both).unwrap());
             assert_eq!(check(&proxy), None);
         });
     }

@@ -28,6 +28,7 @@ use conclave_storage::{
     fs::RealIo,
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
+use tokio::net::TcpSocket;
 
 use crate::peer::{
     Peers, PeersConfig, Timing, reach,
@@ -50,10 +51,22 @@ struct TestPeer {
     _dir: tempfile::TempDir,
 }
 
+/// Returns an address that refuses connections while no listener is bound to it.
+///
+/// The port stays reserved until the process exits. Members keep dialing a stopped peer, and these tests share member
+/// IDs, so the OS must not assign the port to another test.
+fn reserved_address() -> SocketAddr {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    std::mem::forget(socket);
+    address
+}
+
 fn listener() -> (TcpListener, SocketAddr) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap();
-    (listener, address)
+    let address = reserved_address();
+    (TcpListener::bind(address).unwrap(), address)
 }
 
 fn known(dir: &Path) -> KnownPeers<RealIo> {
@@ -317,7 +330,7 @@ fn an_unresponsive_connection_is_closed() {
 
 #[test]
 fn a_new_connection_ends_the_old_one() {
-    let peer = TestPeer::start(1, listener(), &[(2, listener().1)]);
+    let peer = TestPeer::start(1, listener(), &[(2, reserved_address())]);
     let dial = || {
         let mut scripted = ScriptedPeer::new(TcpStream::connect(peer.address).unwrap());
         scripted.begin(&hello(&identity(2), MemberId(1), Purpose::Control, LogIndex(3), Vec::new()));
@@ -343,7 +356,7 @@ fn a_new_connection_ends_the_old_one() {
 
 #[test]
 fn unexpected_frames_close_the_connection() {
-    let mut peer = TestPeer::start(1, listener(), &[(2, listener().1)]);
+    let mut peer = TestPeer::start(1, listener(), &[(2, reserved_address())]);
     let heartbeat = |from, to| crate::peer::message_out(message(MessageKind::Heartbeat, from, to, 1, &[]));
     let messages = |messages| frame::Kind::Messages(pb::Messages { messages });
     let cases = [
