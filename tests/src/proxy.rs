@@ -1,7 +1,7 @@
 //! A TCP proxy for one member that delays data, cuts connections mid-frame, flips bits or silently drops traffic.
 
 use std::{
-    io::{Read, Write},
+    io::{ErrorKind, Read, Write},
     net::{Shutdown, SocketAddr, TcpListener, TcpStream},
     sync::{
         Arc, Mutex,
@@ -15,6 +15,9 @@ use anyhow::Result;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
+/// How often an idle connection that lost data checks whether the black hole has ended.
+const HEAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// Fault settings and counters. They may change while connections are open.
 #[derive(Debug, Default)]
 pub struct Faults {
@@ -24,7 +27,7 @@ pub struct Faults {
     pub cut_one_in: AtomicU64,
     /// Flips a bit in one of this many chunks; 0 disables.
     pub flip_one_in: AtomicU64,
-    /// Silently drops all data.
+    /// Silently drops all data. Clearing it closes the connections that lost any, since a TCP stream has no gaps.
     pub black_hole: AtomicBool,
     pub cuts: AtomicU64,
     pub flips: AtomicU64,
@@ -85,6 +88,20 @@ impl Proxy {
     }
 }
 
+/// Discards data until the black hole ends or the sender closes. The caller must then close the connection.
+fn discard_until_healed(mut from: &TcpStream, faults: &Faults, buffer: &mut [u8]) -> std::io::Result<()> {
+    from.set_read_timeout(Some(HEAL_POLL_INTERVAL))?;
+    while faults.black_hole.load(SeqCst) {
+        match from.read(buffer) {
+            Ok(0) => break,
+            Ok(_) => {}
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
 fn pass(mut from: &TcpStream, mut to: &TcpStream, faults: &Faults, seed: u64) -> std::io::Result<()> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut buffer = vec![0; 16 << 10];
@@ -94,7 +111,7 @@ fn pass(mut from: &TcpStream, mut to: &TcpStream, faults: &Faults, seed: u64) ->
             return Ok(());
         }
         if faults.black_hole.load(SeqCst) {
-            continue;
+            return discard_until_healed(from, faults, &mut buffer);
         }
         let max = faults.delay_ms.load(SeqCst);
         if max > 0 {
