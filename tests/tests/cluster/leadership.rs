@@ -13,8 +13,7 @@ use conclave_tests::{
 use tonic::{Code, Request, Status};
 
 const WRITERS: usize = 16;
-/// Limits for a leadership transfer and for shutdown, tripled for a busy machine.
-const NEW_LEADER: Duration = Duration::from_millis(3 * 500);
+/// Limit for shutdown, tripled for a busy machine.
 const END: Duration = Duration::from_millis(3 * 1_500);
 
 async fn client(cluster: &Cluster, n: usize) -> Result<Client> {
@@ -85,7 +84,6 @@ async fn leadership_moves_to_the_requested_member() -> Result<()> {
 #[tokio::test]
 async fn a_stopping_leader_transfers_leadership() -> Result<()> {
     let mut cluster = Cluster::start(Kind::Conclave, 3, 22)?;
-    let mut max = (Duration::ZERO, Duration::ZERO);
     for _ in 0..3 {
         let leader = cluster.leader().await?;
         let others = (0..3).filter(|n| *n != leader).map(|n| cluster.members[n].url());
@@ -94,7 +92,7 @@ async fn a_stopping_leader_transfers_leadership() -> Result<()> {
         let term = status(&cluster, leader).await?.raft_term;
         let mut server = cluster.members[leader].server.take().context("the member is not running")?;
         let started = Instant::now();
-        let stopping = std::thread::spawn(move || server.stop());
+        let stopping = std::thread::spawn(move || server.stop().map(|ended| (ended, started.elapsed(), server)));
         eventually("leader in the next term", async || {
             let status = status(&cluster, (leader + 1) % 3).await?;
             ensure!(status.raft_term > term && status.leader != 0, "{status:?}");
@@ -102,12 +100,13 @@ async fn a_stopping_leader_transfers_leadership() -> Result<()> {
         })
         .await?;
         let elected = started.elapsed();
-        let ended = stopping.join().expect("stopping does not panic")?;
+        let (ended, end, server) = stopping.join().expect("stopping does not panic")?;
         assert!(ended.success(), "{ended}");
-        let end = started.elapsed();
-        assert!(elected < NEW_LEADER && end < END, "new leader after {elected:?}, exit after {end:?}");
+        // The next term began while the old leader was still serving, so its exit did not cause the election.
+        server.wait_for_log(r#""handed_over":true"#).await?;
+        drop(server);
+        assert!(end < END, "exit after {end:?}");
         assert_eq!(status(&cluster, (leader + 1) % 3).await?.raft_term, term + 1, "expected exactly one election");
-        max = (max.0.max(elected), max.1.max(end));
         writers.more(200).await?;
         let acknowledged = writers.stop()?;
         println!("new leader after {elected:?}, exit after {end:?}, longest gap {:?}", acknowledged.longest_gap);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
 use conclave_tests::{
-    client::Client,
+    client::{Client, in_time},
     cluster::{eventually, wait_converged},
     dynamic_cluster::DynamicCluster,
     process::Kind,
@@ -18,8 +18,6 @@ const WRITERS: usize = 16;
 const PAUSE: Duration = Duration::from_millis(5);
 /// Writes resume within two election timeouts, tripled for a busy machine.
 const GAP: Duration = Duration::from_secs(3 * 2);
-/// A rejection waits for no timer, so half an election timeout is enough even on a busy machine.
-const CONCURRENCY: Duration = Duration::from_millis(500);
 
 async fn progress(cluster: &DynamicCluster) -> Result<admin::ProgressResponse> {
     let leader = cluster.leader().await?;
@@ -292,11 +290,10 @@ async fn draining_a_member_fails_no_accepted_request() -> Result<()> {
     Ok(())
 }
 
-async fn move_leader(cluster: &DynamicCluster, at: usize, target_id: u64) -> Result<(Duration, Result<(), Status>)> {
+async fn move_leader(cluster: &DynamicCluster, at: usize, target_id: u64) -> Result<Result<(), Status>> {
     let mut client = cluster.client(at).await?;
-    let started = Instant::now();
-    let response = client.maintenance.move_leader(pb::MoveLeaderRequest { target_id }).await;
-    Ok((started.elapsed(), response.map(drop)))
+    let call = client.maintenance.move_leader(pb::MoveLeaderRequest { target_id });
+    Ok(in_time("response to the transfer", call).await?.map(drop))
 }
 
 fn assert_rejected(response: Result<(), Status>, code: Code, text: &str) {
@@ -304,10 +301,17 @@ fn assert_rejected(response: Result<(), Status>, code: Code, text: &str) {
     assert_eq!((status.code(), status.message()), (code, text));
 }
 
-/// The transfer fails immediately and does not stall writes.
+/// The transfer fails immediately and does not stall writes. A transfer that started would block both the call and
+/// the writes for the leader's election timeout, which here exceeds every test timeout.
 #[tokio::test]
 async fn a_transfer_to_an_unavailable_member_is_rejected() -> Result<()> {
-    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, &["--strict-reconfig-check=false"]).await?;
+    // Grow from one member, which leads without waiting for the timeout.
+    let flags = ["--strict-reconfig-check=false", "--election-timeout=50000"];
+    let mut cluster = DynamicCluster::found(Kind::Conclave, 1, &flags).await?;
+    for _ in 0..2 {
+        let n = cluster.add(0, false).await?;
+        cluster.has_started(0, n).await?;
+    }
     let leader = cluster.leader().await?;
     let away = (leader + 1) % 3;
     let away_id = cluster.has_started(leader, away).await?;
@@ -317,10 +321,9 @@ async fn a_transfer_to_an_unavailable_member_is_rejected() -> Result<()> {
     let n = cluster.plan_added(leader, false).await?;
     let table = cluster.table(leader).await?;
     let new = table.iter().find(|member| member.name.is_empty()).context("the new member is not listed")?.id;
-    let (elapsed, response) = move_leader(&cluster, leader, new).await?;
+    let response = move_leader(&cluster, leader, new).await?;
     assert_rejected(response, Code::FailedPrecondition, "etcdserver: bad leader transferee");
-    assert!(elapsed < CONCURRENCY, "{elapsed:?}");
-    // A voter that has been down for an election timeout.
+    // A voter that the leader knows to be down.
     cluster.kill(away)?;
     eventually("report of the dead member", async || {
         let progress = progress(&cluster).await?;
@@ -329,23 +332,18 @@ async fn a_transfer_to_an_unavailable_member_is_rejected() -> Result<()> {
     })
     .await?;
     let leader = cluster.leader().await?;
-    let _ = writers.gap();
-    let (elapsed, response) = move_leader(&cluster, leader, away_id).await?;
+    let response = move_leader(&cluster, leader, away_id).await?;
     assert_rejected(response, Code::Unavailable, "etcdserver: unhealthy cluster");
-    assert!(elapsed < CONCURRENCY, "{elapsed:?}");
     writers.more(50).await?;
-    let gap = writers.gap();
-    assert!(gap < CONCURRENCY * 2, "{gap:?} without a write");
     // A newly promoted learner takes over, even if it has not yet applied its promotion.
     cluster.spawn(away)?;
     cluster.spawn(n)?;
     let id = cluster.has_started(leader, n).await?;
-    let (_, response) = eventually("transfer to the new member", async || {
+    let response = eventually("transfer to the new member", async || {
         let leader = cluster.leader().await?;
         let moved = move_leader(&cluster, leader, id).await?;
-        if let Err(status) = &moved.1 {
-            // It may be rejected for lagging, but must not hang.
-            ensure!(moved.0 < GAP, "{moved:?}");
+        if let Err(status) = &moved {
+            // It may be rejected for lagging.
             ensure!(status.message() != "etcdserver: unhealthy cluster", "{moved:?}");
         }
         Ok(moved)

@@ -63,6 +63,7 @@ fn an_unreachable_collector_blocks_no_call() {
         traces.begin(("s", "m"), &HeaderMap::new(), None).unwrap().end(Code::Unavailable, "gone");
     }
     drop(traces);
+    // This takes milliseconds. Waiting for the retries of even one batch would take over 30 seconds.
     assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
     assert_eq!(dropped.load(Relaxed), spans);
 }
