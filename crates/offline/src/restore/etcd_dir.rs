@@ -16,11 +16,11 @@ use conclave_state::{
     state::{Point, State},
 };
 use conclave_storage::engine::{Batch, Engine, EngineOptions, Key, MetaKey};
-use rustix::fs::{FlockOperation, flock};
 
 use super::{
     Stage,
     data_dir::{make_log, now},
+    locked_file::LockedFile,
 };
 
 /// An etcd member's verified database and WAL. etcd cannot start on them while this value lives.
@@ -28,7 +28,7 @@ pub struct EtcdDir {
     pub wal: Wal,
     pub membership: Membership,
     path: PathBuf,
-    database: EtcdFile<File>,
+    database: EtcdFile<LockedFile>,
     contents: Contents,
 }
 
@@ -44,9 +44,9 @@ impl EtcdDir {
     pub fn open(path: &Path, wal_dir: Option<&Path>, progress: &mut dyn FnMut(Stage, u64)) -> Result<Self, String> {
         let db = path.join(ETCD_DATABASE);
         let file = File::open(&db).map_err(in_file(&db))?;
-        if flock(&file, FlockOperation::NonBlockingLockShared) == Err(rustix::io::Errno::WOULDBLOCK) {
+        let Some(file) = LockedFile::try_shared(file) else {
             return Err(in_file(&db)("etcd is still running on it"));
-        }
+        };
         let mut database = EtcdFile::open(file, true).map_err(in_file(&db))?;
         let contents = database.check(&mut |bytes| progress(Stage::Checking, bytes)).map_err(in_file(&db))?;
         let wal = read_wal(wal_dir.unwrap_or(&path.join(ETCD_WAL)), database.consistent_index())?;

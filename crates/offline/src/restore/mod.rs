@@ -40,6 +40,7 @@
 
 mod file;
 mod increment;
+mod locked_file;
 mod source;
 
 mod data_dir;

@@ -16,9 +16,11 @@ use conclave_storage::{
     engine::{Engine, Key},
     types::ClusterId,
 };
-use rustix::fs::{FlockOperation, flock};
 
-use super::file::{BadFile, Held, SnapshotFile};
+use super::{
+    file::{BadFile, Held, SnapshotFile},
+    locked_file::LockedFile,
+};
 
 /// A fully validated snapshot file of either format.
 pub struct Source {
@@ -31,7 +33,7 @@ pub struct Source {
 
 enum Kind {
     Snapshot(SnapshotFile),
-    Etcd(Box<EtcdFile<File>>),
+    Etcd(Box<EtcdFile<LockedFile>>),
 }
 
 impl Source {
@@ -50,11 +52,11 @@ impl Source {
             let held = writer.read(progress, &mut |_| Ok(()))?;
             return Ok(Self { held, members: Vec::new(), path: path.to_owned(), file: Kind::Snapshot(writer) });
         }
-        if flock(&file, FlockOperation::NonBlockingLockShared) == Err(rustix::io::Errno::WOULDBLOCK) {
+        let Some(file) = LockedFile::try_shared(file) else {
             return Err(unread(std::io::Error::other(
                 "etcd is still running on it. Stop etcd first, or take a snapshot",
             )));
-        }
+        };
         let invalid = |reason| BadFile::Etcd { path: path.to_owned(), reason };
         let mut file = EtcdFile::open(file, bare).map_err(invalid)?;
         let Contents { point, digest, hash, bytes, version, keys, leases, alarms } =

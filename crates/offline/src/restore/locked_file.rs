@@ -1,0 +1,62 @@
+//! Keeps etcd from opening a database file while it is being read.
+
+use std::{
+    fs::File,
+    io::{self, Read, Seek, SeekFrom},
+};
+
+use rustix::{
+    fs::{FlockOperation, flock},
+    io::Errno,
+};
+
+/// A file that holds a shared `flock` until it is dropped.
+pub(super) struct LockedFile(File);
+
+impl LockedFile {
+    /// Returns `None` if the file is locked exclusively. Other errors are ignored, so that a file system without locks
+    /// can still be read.
+    pub(super) fn try_shared(file: File) -> Option<Self> {
+        match flock(&file, FlockOperation::NonBlockingLockShared) {
+            Err(Errno::WOULDBLOCK) => None,
+            _ => Some(Self(file)),
+        }
+    }
+}
+
+impl Drop for LockedFile {
+    /// Closing the file is not enough: a child process that another thread is starting shares it until `exec`.
+    fn drop(&mut self) {
+        let _ = flock(&self.0, FlockOperation::Unlock);
+    }
+}
+
+impl Read for LockedFile {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer)
+    }
+}
+
+impl Seek for LockedFile {
+    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
+        self.0.seek(position)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drop_unlocks_despite_a_duplicate_descriptor() {
+        let database = tempfile::NamedTempFile::new().unwrap();
+        let lock_exclusively = || flock(database.as_file(), FlockOperation::NonBlockingLockExclusive);
+        let file = database.reopen().unwrap();
+        let _inherited = file.try_clone().unwrap();
+        let locked = LockedFile::try_shared(file).unwrap();
+        assert_eq!(lock_exclusively(), Err(Errno::WOULDBLOCK));
+        drop(locked);
+        assert_eq!(lock_exclusively(), Ok(()));
+        assert!(LockedFile::try_shared(database.reopen().unwrap()).is_none());
+    }
+}
