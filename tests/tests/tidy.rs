@@ -121,13 +121,29 @@ fn none(rule: &str, broken: &[String]) {
     assert!(broken.is_empty(), "{rule}:\n  {}", broken.join("\n  "));
 }
 
+fn cargo_tree(arguments: &[&str]) -> String {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["tree", "--locked", "--prefix=none"]).args(arguments).current_dir(root());
+    let output = cargo.output().expect("cargo starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).expect("UTF-8")
+}
+
 /// The packages that `package` depends on, directly or not, through the given kinds of edges.
 fn dependencies(package: &str, edges: &str) -> BTreeSet<String> {
-    let arguments = ["tree", "--locked", "--prefix=none", "--package", package, "--edges", edges];
-    let output = Command::new(env!("CARGO")).args(arguments).current_dir(root()).output().expect("cargo starts");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let tree = String::from_utf8(output.stdout).expect("UTF-8");
+    let tree = cargo_tree(&["--package", package, "--edges", edges]);
     tree.lines().skip(1).filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()
+}
+
+/// Otherwise `make test` compiles the package, and all that depend on it, once for the programs and again for the tests.
+#[test]
+fn programs_and_tests_use_the_same_features() {
+    let [programs, tests] = ["normal,build", "normal,build,dev"].map(|edges| {
+        let tree = cargo_tree(&["--workspace", "--format={p} [{f}]", "--edges", edges]);
+        tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect::<BTreeSet<_>>()
+    });
+    let different: Vec<_> = programs.difference(&tests).cloned().collect();
+    none("tests enable more features of these packages; enable them in tests/Cargo.toml too", &different);
 }
 
 #[test]
