@@ -158,9 +158,13 @@ pub(super) enum Wire {
     Inside(DuplexStream),
 }
 
-pub(super) type Ended = Result<(), Box<dyn std::error::Error + Send + Sync>>;
+type Error = Box<dyn std::error::Error + Send + Sync>;
+pub(super) type Ended = Result<(), Error>;
 
-/// A TLS stream or Unix socket. Plain TCP avoids this indirection.
+/// Handles a connection's requests. Handlers and streams are trait objects, so that the protocols are compiled only once.
+type Handler<'a> = &'a dyn Fn(Request<Incoming>) -> Pin<Box<dyn Future<Output = Response<Body>>>>;
+
+/// A TCP stream, TLS stream or Unix socket.
 trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
 
@@ -186,11 +190,17 @@ impl Wire {
         F: Fn(Request<Incoming>) -> R + Unpin,
         R: Future<Output = Response<Body>> + 'static,
     {
+        let call: Handler<'_> = &move |request| Box::pin(call(request));
+        let (stream, presented) = self.accept(settings.headers).await?;
+        serve(stream, presented, call, settings, shutdown).await
+    }
+
+    /// Completes the TLS handshake, if there is one.
+    async fn accept(self, timeout: Duration) -> Result<(Box<dyn Duplex>, Option<tls::PresentedCertificate>), Error> {
         let arrived = tokio::net::TcpStream::from_std;
-        let wire = self.detect(settings.headers).await?;
-        let (inside, presented): (Box<dyn Duplex>, _) = match wire {
+        Ok(match self.detect(timeout).await? {
             Self::Either(..) => unreachable!("the protocol was detected above"),
-            Self::Plain(Stream::Network(stream)) => return serve(arrived(stream)?, call, settings, shutdown).await,
+            Self::Plain(Stream::Network(stream)) => (Box::new(arrived(stream)?), None),
             Self::Plain(Stream::File(stream)) => (Box::new(UnixStream::from_std(stream)?), None),
             Self::Inside(stream) => (Box::new(stream), Some(tls::PresentedCertificate(None))),
             Self::Tls(Stream::Network(stream), tls) => {
@@ -202,33 +212,29 @@ impl Wire {
                 let (stream, caller) = tls.accept(UnixStream::from_std(stream)?, None).await?;
                 (Box::new(stream), Some(tls::PresentedCertificate(caller)))
             }
-        };
-        let call = move |mut request: Request<Incoming>| {
-            if let Some(presented) = &presented {
-                request.extensions_mut().insert(presented.clone());
-            }
-            call(request)
-        };
-        serve(inside, call, settings, shutdown).await
+        })
     }
 }
 
-async fn serve<S, F, R>(mut stream: S, call: F, settings: Settings, shutdown: ShutdownSignal) -> Ended
-where
-    S: AsyncRead + AsyncWrite + Unpin + 'static,
-    F: Fn(Request<Incoming>) -> R + Unpin,
-    R: Future<Output = Response<Body>> + 'static,
-{
+async fn serve(
+    mut stream: Box<dyn Duplex>,
+    presented: Option<tls::PresentedCertificate>,
+    call: Handler<'_>,
+    settings: Settings,
+    shutdown: ShutdownSignal,
+) -> Ended {
     let (first, is_http2) = tokio::time::timeout(settings.headers, first_bytes(&mut stream)).await??;
     let stream = Resumed { first, stream };
     let watcher_count = WatcherCount::default();
-    // Box the future here to avoid moving it and reserving its space twice.
     let call = move |mut request: Request<Incoming>| {
+        if let Some(presented) = &presented {
+            request.extensions_mut().insert(presented.clone());
+        }
         // Only calls that can watch need this extension.
         if conclave_api::is_watch(&request) || gateway::is_path(request.uri().path()) {
             request.extensions_mut().insert(watcher_count.clone());
         }
-        Box::pin(call(request))
+        call(request)
     };
     // Box hyper's futures, or every connection would be as large as the largest of the three.
     if !is_http2 {

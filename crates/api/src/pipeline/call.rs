@@ -118,8 +118,7 @@ impl Call {
             Method::Txn => kv::txn(api, message, metadata).await.map(Reply::Complete),
             Method::LeaseTimeToLive => Box::pin(lease::time_to_live(api, message, metadata)).await.map(Reply::Complete),
             Method::LeaseLeases => Box::pin(lease::leases(api, message, metadata)).await.map(Reply::Complete),
-            // Boxed, so that rare methods do not enlarge the future of frequent ones.
-            rare => Box::pin(api.rare(rare, message, metadata)).await.map(Reply::from),
+            rare => api.rare(rare, message, metadata).await.map(Reply::from),
         }
     }
 
@@ -222,7 +221,22 @@ impl Api {
         Ok(metadata)
     }
 
-    async fn rare(self: &Rc<Self>, method: Method, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    /// Returns a trait object, so that rare methods enlarge neither the future of frequent ones nor each caller's code.
+    fn rare<'a>(
+        self: &'a Rc<Self>,
+        method: Method,
+        message: Bytes,
+        metadata: Metadata,
+    ) -> std::pin::Pin<Box<dyn Future<Output = Result<Bytes, Status>> + 'a>> {
+        Box::pin(self.dispatch_rare(method, message, metadata))
+    }
+
+    async fn dispatch_rare(
+        self: &Rc<Self>,
+        method: Method,
+        message: Bytes,
+        metadata: Metadata,
+    ) -> Result<Bytes, Status> {
         match method {
             Method::Compact => kv::compact(self, message, metadata).await,
             Method::LeaseGrant => lease::grant(self, message, metadata).await,
