@@ -41,6 +41,7 @@ pub mod json;
 pub mod lab;
 pub mod names;
 pub mod pki;
+mod ports;
 pub mod power;
 pub mod process;
 pub mod proxy;

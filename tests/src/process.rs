@@ -8,21 +8,17 @@ use std::{
     fs,
     io::{BufRead, BufReader, Write},
     net::SocketAddr,
-    ops::Range,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
-    sync::{
-        Arc, Mutex, OnceLock,
-        atomic::{AtomicU32, Ordering},
-        mpsc,
-    },
+    sync::{Arc, Mutex, OnceLock, mpsc},
     thread,
     time::Duration,
 };
 
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::net::TcpSocket;
+
+pub use crate::ports::free_ports;
 
 /// The readiness log message of both servers.
 const READY: &str = "ready to serve client requests";
@@ -397,36 +393,6 @@ impl Role {
         }
         flags
     }
-}
-
-/// Ports below the OS's ephemeral range.
-const PORTS: Range<u16> = 10_000..32_000;
-
-/// Returns two unused ports.
-///
-/// An OS-assigned port could go to two members in turn, or to an outgoing connection before the bind. This function
-/// instead cycles through [`PORTS`] from a random start per process.
-///
-/// # Errors
-/// Fails if no port is free.
-pub fn free_ports() -> Result<(SocketAddr, SocketAddr)> {
-    static NEXT: OnceLock<AtomicU32> = OnceLock::new();
-    let next = NEXT.get_or_init(|| AtomicU32::new(rand::random()));
-    let free = || -> Result<SocketAddr> {
-        for _ in PORTS {
-            let port = PORTS.start + (next.fetch_add(1, Ordering::Relaxed) % PORTS.len() as u32) as u16;
-            let address = SocketAddr::from(([127, 0, 0, 1], port));
-            // Do not listen: a child of another thread can hold a copy of the socket until its exec, and a listening
-            // copy would block the server's bind.
-            let probe = TcpSocket::new_v4()?;
-            probe.set_reuseaddr(true)?;
-            if probe.bind(address).is_ok() {
-                return Ok(address);
-            }
-        }
-        bail!("no port of {PORTS:?} is free")
-    };
-    Ok((free()?, free()?))
 }
 
 /// Drains the log so that the server never blocks on it, and signals readiness.
