@@ -50,10 +50,11 @@ impl Sorter {
     /// Starts a pass for the ranks from `first` on.
     pub(super) fn new(space: Workspace, first: Rank) -> Self {
         Self {
+            // Growing the buffer would copy it, and touch twice as many pages.
+            data: Vec::with_capacity(space.memory_bytes),
             space,
             window: first..Rank::MAX,
             index: Vec::new(),
-            data: Vec::new(),
             file: None,
             runs: Vec::new(),
             file_bytes: 0,

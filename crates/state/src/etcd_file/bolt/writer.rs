@@ -194,14 +194,13 @@ impl<W: Write> Writer<W> {
 
     fn page(&mut self, kind: u16, count: u16, body: &[u8]) -> io::Result<()> {
         let spans = (HEAD + body.len()).div_ceil(PAGE);
-        let mut page = Vec::with_capacity(spans * PAGE);
-        page.put_u64_le(self.next);
-        page.put_u16_le(kind);
-        page.put_u16_le(count);
-        page.put_u32_le(u32::try_from(spans - 1).expect("a node is far smaller than 4 GiB"));
-        page.extend_from_slice(body);
-        page.resize(spans * PAGE, 0);
+        let mut header = Vec::with_capacity(HEAD);
+        header.put_u64_le(self.next);
+        header.put_u16_le(kind);
+        header.put_u16_le(count);
+        header.put_u32_le(u32::try_from(spans - 1).expect("a node is far smaller than 4 GiB"));
         self.next += spans as u64;
-        self.out.write_all(&page)
+        let padding = &[0; PAGE][..spans * PAGE - HEAD - body.len()];
+        [&header[..], body, padding].into_iter().try_for_each(|part| self.out.write_all(part))
     }
 }
