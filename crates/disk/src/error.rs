@@ -1,6 +1,6 @@
 //! Classifies RocksDB's errors.
 
-use std::path::Path;
+use std::{io, path::Path};
 
 use conclave_storage::engine::{
     OpenError,
@@ -35,6 +35,17 @@ pub(crate) fn open_error(path: &Path, error: &rocksdb::Error) -> OpenError {
         _ if is_full(error) => OpenError::Full(format!("{}: {text}. {ADVICE_SPACE}", path.display())),
         _ => OpenError::Io(format!("{}: {text}. {}", path.display(), advice(error))),
     }
+}
+
+/// Adds the path to the error of a file operation.
+pub(crate) fn on<T>(path: &Path, done: io::Result<T>) -> Result<T, OpenError> {
+    done.map_err(|error| OpenError::io(path, &error))
+}
+
+/// Classifies an error in writing a file that is not yet part of the store.
+pub(crate) fn write_error(action: &str, error: &rocksdb::Error) -> OpenError {
+    let text = format!("cannot {action}: {error}. {}", advice(error));
+    if is_full(error) { OpenError::Full(text) } else { OpenError::Io(text) }
 }
 
 /// Matches RocksDB's or the kernel's message, because the crate exposes no error kind for a full disk.

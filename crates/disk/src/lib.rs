@@ -6,6 +6,7 @@ mod families;
 mod manifest;
 mod scrub;
 mod stores;
+mod tables;
 #[cfg(test)]
 mod tests;
 mod tuning;

@@ -3,7 +3,7 @@
 //! ```text
 //! PATH/          files of the first store
 //! PATH/3/        a replacement store; each replacement has a higher number
-//! PATH/tables/   sorted tables for the next store, while they are written; safe to delete
+//! PATH/tables/   sorted tables for the next store, while they are written; removed at start-up
 //! PATH/next/     the next store, built from those tables; unused until it is renamed to its number
 //! ```
 //!
@@ -26,18 +26,12 @@ use conclave_storage::{
     },
     types::Revision,
 };
-use rocksdb::{Cache, Options, SstFileWriter};
-use self_cell::self_cell;
+use rocksdb::Cache;
 
-use crate::{database::Rocks, error::failed, scrub::RocksScrub, tuning};
+use crate::{database::Rocks, error::on, scrub::RocksScrub, tables::TableWriter, tuning};
 
 const TABLES: &str = "tables";
 const NEXT: &str = "next";
-
-/// Target table size, matching RocksDB's tables in the last level.
-const TABLE_BYTES: u64 = 64 << 20;
-/// Bytes between syncs of a table, which bounds how long one delays a sync of the Raft log.
-const SYNC_BYTES: u64 = 8 << 20;
 
 pub(crate) struct Stores {
     path: PathBuf,
@@ -74,29 +68,19 @@ impl Stores {
         self.current.load()
     }
 
-    /// Starts a replacement store, discarding any unfinished one.
-    fn tables(&self) -> Result<Tables, OpenError> {
-        let dir = self.path.join(TABLES);
-        remove(&dir)?;
-        remove(&self.path.join(NEXT))?;
-        on(&dir, fs::create_dir(&dir))?;
-        let (options, cache) = (self.options.clone(), self.cache.clone());
-        Ok(Tables { dir, options, cache, open: None, written: Vec::new() })
-    }
-
     /// Builds a store from `tables` and durably makes it current. Existing readers keep the old store, whose files are
     /// deleted after the last of them.
-    fn replace(&self, tables: Tables) -> Result<(), OpenError> {
+    fn replace(&self, tables: TableWriter) -> Result<(), OpenError> {
         let next = self.path.join(NEXT);
-        let written = tables.finish();
-        Rocks::open(&next, &self.options, &self.cache)?.ingest(&written);
+        let written = tables.finish()?;
+        Rocks::open(&next, &self.options, &self.cache)?.ingest(&written.0);
         let index = store_dir(&self.path, Found::scan(&self.path)?.number + 1);
         sync(&next)?;
         on(&index, fs::rename(&next, &index))?;
         sync(&self.path)?;
         let store = Rocks::open(&index, &self.options, &self.cache)?;
         self.current.swap(Arc::new(store)).retire();
-        remove(&self.path.join(TABLES))
+        Ok(())
     }
 }
 
@@ -106,7 +90,8 @@ impl Backend for Stores {
     }
 
     fn replacement(self: Arc<Self>) -> Box<dyn RawReplacement> {
-        Box::new(Replacement { tables: self.tables().unwrap_or_else(|error| error.stop()), stores: self })
+        let tables = TableWriter::start(&self.path.join(TABLES), &self.options, &self.cache);
+        Box::new(Replacement { tables: tables.unwrap_or_else(|error| error.stop()), stores: self })
     }
 
     fn scrub(&self) -> Option<Box<dyn Scrub>> {
@@ -155,13 +140,21 @@ impl Backend for Stores {
 }
 
 struct Replacement {
-    tables: Tables,
+    tables: TableWriter,
     stores: Arc<Stores>,
 }
 
 impl RawReplacement for Replacement {
     fn add(&mut self, family: Family, key: &[u8], value: Bytes) {
-        self.tables.add(family, key, &value);
+        self.tables.add(family, key, value);
+    }
+
+    fn seal(&mut self) {
+        self.tables.seal();
+    }
+
+    fn is_out_of_space(&self) -> bool {
+        self.tables.is_out_of_space()
     }
 
     fn commit(self: Box<Self>) {
@@ -210,10 +203,6 @@ impl Found {
     }
 }
 
-fn on<T>(path: &Path, done: io::Result<T>) -> Result<T, OpenError> {
-    done.map_err(|error| OpenError::io(path, &error))
-}
-
 fn remove(path: &Path) -> Result<(), OpenError> {
     match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -223,78 +212,4 @@ fn remove(path: &Path) -> Result<(), OpenError> {
 
 fn sync(dir: &Path) -> Result<(), OpenError> {
     on(dir, File::open(dir).and_then(|dir| dir.sync_all()))
-}
-
-type Writer<'a> = SstFileWriter<'a>;
-
-self_cell!(
-    /// An SST file writer and the options that it borrows.
-    struct Table {
-        owner: Options,
-        #[not_covariant]
-        dependent: Writer,
-    }
-);
-
-/// The tables of a replacement store, written in key order.
-struct Tables {
-    dir: PathBuf,
-    options: EngineOptions,
-    cache: Cache,
-    open: Option<Open>,
-    written: Vec<(Family, PathBuf)>,
-}
-
-struct Open {
-    family: Family,
-    table: Table,
-    file: File,
-    synced: u64,
-}
-
-impl Tables {
-    /// Adds an entry. Keys must ascend within a family, and families must not interleave.
-    fn add(&mut self, family: Family, key: &[u8], value: &[u8]) {
-        if self.open.as_ref().is_some_and(|open| open.family != family) {
-            self.close();
-        }
-        let mut open = self.open.take().unwrap_or_else(|| self.begin(family));
-        let size = open.table.with_dependent_mut(|_, table| {
-            table.put(key, value).unwrap_or_else(|error| failed("write a table", &error));
-            table.file_size()
-        });
-        if size - open.synced >= SYNC_BYTES {
-            on(&self.dir, open.file.sync_data()).unwrap_or_else(|error| error.stop());
-            open.synced = size;
-        }
-        self.open = Some(open);
-        if size >= TABLE_BYTES {
-            self.close();
-        }
-    }
-
-    fn begin(&mut self, family: Family) -> Open {
-        let path = self.dir.join(format!("{}.sst", self.written.len()));
-        let options = tuning::family(family, &self.options, &self.cache, &Arc::default());
-        let table = Table::new(options, |options| {
-            let table = SstFileWriter::create(options);
-            table.open(&path).unwrap_or_else(|error| failed("create a table", &error));
-            table
-        });
-        let file = on(&path, File::open(&path)).unwrap_or_else(|error| error.stop());
-        self.written.push((family, path));
-        Open { family, table, file, synced: 0 }
-    }
-
-    fn close(&mut self) {
-        if let Some(mut open) = self.open.take() {
-            let finished = open.table.with_dependent_mut(|_, table| table.finish());
-            finished.unwrap_or_else(|error| failed("finish a table", &error));
-        }
-    }
-
-    fn finish(mut self) -> Vec<(Family, PathBuf)> {
-        self.close();
-        self.written
-    }
 }

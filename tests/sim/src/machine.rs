@@ -218,7 +218,7 @@ impl Machine {
         let Ok((log, recovered)) = LogStore::open(disk.dir(DIR), options) else { return false };
         if index <= recovered.base.0 {
             // The entry is in the store, or in an accepted snapshot that awaits installation.
-            let staging = Staging::open(disk.dir(SNAPSHOTS), self.cluster);
+            let staging = Staging::open(disk.dir(SNAPSHOTS), self.cluster, Engine::memory());
             let staged = staging.ok().and_then(|staging| staging.staged().map(|meta| meta.index));
             return State::persisted(&engine.clone().into()).0 >= index || staged >= Some(index);
         }

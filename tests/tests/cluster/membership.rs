@@ -198,7 +198,6 @@ async fn a_learner_becomes_the_leader() -> Result<()> {
 /// Every write needs the second of two voters, so it must not be promoted while it installs a snapshot.
 #[tokio::test]
 async fn a_learner_is_promoted_only_after_its_snapshot_is_installed() -> Result<()> {
-    // The rate makes the install last three seconds, during which promotion is attempted.
     let short = [
         "--snapshot-count=20",
         "--snapshot-catchup-entries=5",
@@ -217,6 +216,12 @@ async fn a_learner_is_promoted_only_after_its_snapshot_is_installed() -> Result<
     })
     .await?;
     let n = cluster.add(0, true).await?;
+    // A resumed transfer is installed from its file. At this rate that takes three seconds, during which promotion is attempted.
+    let partial = cluster.members[n].data_dir.join("archive/partial");
+    eventually("the first chunks", async || (partial.metadata()?.len() >= 1 << 20).then_some(()).context("too few"))
+        .await?;
+    cluster.kill(n)?;
+    cluster.spawn(n)?;
     let id = cluster.table(0).await?.iter().find(|member| member.is_learner).context("the learner is not listed")?.id;
     let promote = async || Ok(client.cluster.clone().member_promote(pb::MemberPromoteRequest { id }).await?);
     eventually("promotion", promote).await?;

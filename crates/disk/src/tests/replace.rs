@@ -92,8 +92,9 @@ fn rocksdb_reopens_after_a_crash_at_each_step() {
     };
 
     let (replacement, after) = fresh(&engine, &before);
-    assert_eq!(names(), ["CURRENT", "tables"]);
     drop((engine, replacement));
+    assert_eq!(names(), ["CURRENT", "tables"]);
+    std::fs::write(path.join("tables/0.sst"), "a part").unwrap();
     // Crash while the next store is being built from its tables.
     std::fs::create_dir(path.join("next")).unwrap();
     std::fs::write(path.join("next/000009.sst"), "a part").unwrap();
@@ -104,7 +105,7 @@ fn rocksdb_reopens_after_a_crash_at_each_step() {
     // Crash after the new store is renamed, before the old one is deleted.
     let view = engine.view();
     engine.replace(fresh(&engine, &before).0);
-    assert_eq!(names(), ["1", "CURRENT"]);
+    assert_eq!(names(), ["1", "CURRENT", "tables"]);
     assert!(same(&view, &before));
     drop(engine);
     std::mem::forget(view);
@@ -112,6 +113,24 @@ fn rocksdb_reopens_after_a_crash_at_each_step() {
     assert_eq!(names(), ["1"]);
     assert!(same(&engine.view(), &after));
     assert_eq!(engine.persisted(MetaKey::Applied), None);
+}
+
+/// A connection of an old leader can outlive the transfer from a new one.
+#[test]
+fn an_abandoned_replacement_frees_its_tables_and_affects_no_other() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = crate::open(dir.path(), &small()).unwrap();
+    let before = filled(&engine, &mut ChaCha8Rng::seed_from_u64(3));
+    let mut abandoned = engine.replacement();
+    // More than the queue holds, so a table exists afterwards.
+    (0..12).for_each(|number| abandoned.add(&Key::Cur(&[number]), vec![number; 1 << 20].into()));
+    let (replacement, after) = fresh(&engine, &before);
+    engine.replace(replacement);
+    let tables = || std::fs::read_dir(dir.path().join("tables")).unwrap().count();
+    assert_eq!(tables(), 1);
+    drop(abandoned);
+    assert_eq!(tables(), 0);
+    assert!(same(&engine.view(), &after));
 }
 
 /// The table's bloom filter, 250 KB in all, is larger than the whole cache.

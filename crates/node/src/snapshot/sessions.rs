@@ -32,7 +32,7 @@ use conclave_replica::{
 };
 use conclave_state::{
     mvcc::Published,
-    snapshot::{CHUNK_BYTES, Sender, SnapshotMeta, SnapshotWriter, ToReceiver, ToSender, TransferState},
+    snapshot::{CHUNK_BYTES, Rejection, Sender, SnapshotMeta, SnapshotWriter, ToReceiver, ToSender, TransferState},
     state::Point,
 };
 use conclave_storage::{
@@ -59,6 +59,9 @@ const STALL_MS: u64 = 60_000;
 /// Receive timeout. A connected peer that is silent this long has a hung disk or thread, so the transfer releases its
 /// pin.
 const RECEIVE_TIMEOUT: Duration = Duration::from_millis(STALL_MS);
+
+/// Delay before another snapshot for a follower that had no space. Each attempt fills its disk.
+const NO_SPACE_BACKOFF: Duration = Duration::from_secs(5);
 
 /// The registry of open snapshots. The lock is held only for lookups.
 pub struct OpenSnapshots {
@@ -355,6 +358,9 @@ impl<I: LogIo> SnapshotEndpoint<I> {
             return !snapshots.is_open(outgoing);
         }
         while let Some(response) = pipe.receive(RECEIVE_TIMEOUT) {
+            if response == ToSender::Rejected(Rejection::NoSpace) {
+                self.shared.throttle.pause(NO_SPACE_BACKOFF);
+            }
             if self.handle_response(outgoing, response) != TransferProgress::InProgress {
                 return true;
             }
@@ -465,7 +471,7 @@ impl Incoming {
                 self.started = Some((session, term, meta));
                 Some(response)
             }
-            (ToReceiver::Chunk(chunk), Some((session, ..))) => Some(staging.chunk(*session, &chunk)?),
+            (ToReceiver::Chunk(chunk), Some((session, ..))) => Some(staging.chunk(session, &chunk)?),
             (ToReceiver::Begin { .. }, Some(_)) | (ToReceiver::Chunk(_), None) => None,
         })
     }

@@ -303,7 +303,7 @@ impl<V: Volume> Opening<V> {
         let engine = recovery::open_state(&config, &dir)?;
         let mut state = State::open(engine.clone());
         check_level(&config, &state)?;
-        let mut staging = Staging::open(dir.files(Area::Snapshots, &config), dir.identity().cluster)?
+        let mut staging = Staging::open(dir.files(Area::Snapshots, &config), dir.identity().cluster, engine.clone())?
             .in_chunks_of(config.host.snapshot_chunk_bytes);
         let found = match take_up(&config, &dir, &mut state, &mut staging) {
             Ok(consistent) => Found::Intact(Box::new(consistent)),

@@ -11,7 +11,7 @@ use conclave_replica::{
         message::MessageKind,
         request::RequestToken,
     },
-    snapshot::staging::Staging,
+    snapshot::{install::Install, staging::Staging},
     tests::group::{Group, MemoryIo},
 };
 use conclave_state::{
@@ -56,7 +56,7 @@ fn names(io: &MemoryIo) -> Vec<String> {
 #[test]
 fn a_staged_snapshot_persists_until_discarded() {
     let io = MemoryIo::default();
-    let mut staging = Staging::open(io.clone(), CLUSTER).unwrap();
+    let mut staging = Staging::open(io.clone(), CLUSTER, Engine::memory()).unwrap();
     let mut writer = snapshot(10);
     let meta = writer.meta().clone();
     let (session, response) = staging.begin(&meta, Term(3), LogIndex(4)).unwrap();
@@ -64,7 +64,7 @@ fn a_staged_snapshot_persists_until_discarded() {
     let chunks = chunks(&mut writer);
     assert!(chunks.len() > 3);
     for chunk in &chunks {
-        let response = staging.chunk(session, chunk).unwrap();
+        let response = staging.chunk(&session, chunk).unwrap();
         let expected = if chunk.last { ToSender::Staged } else { ToSender::Have(chunk.number + 1) };
         assert_eq!(response, expected);
         assert_eq!(staging.staged().is_some(), chunk.last);
@@ -76,46 +76,70 @@ fn a_staged_snapshot_persists_until_discarded() {
     staging.discard(super::snapshots::snapshot(11).meta()).unwrap();
     assert_eq!(staging.staged(), Some(&meta), "the end of another snapshot is ignored");
     // After a restart it is still staged, and may be offered again or replaced.
-    let mut again = Staging::open(io.clone(), CLUSTER).unwrap();
+    let mut again = Staging::open(io.clone(), CLUSTER, Engine::memory()).unwrap();
     again.discard_applied(LogIndex(9)).unwrap();
     assert_eq!(again.staged(), Some(&meta));
     assert_eq!(again.begin(&meta, Term(3), LogIndex(4)).unwrap().1, ToSender::Staged);
-    let mut again = Staging::open(io.clone(), CLUSTER).unwrap();
+    let mut again = Staging::open(io.clone(), CLUSTER, Engine::memory()).unwrap();
     assert_eq!(again.begin(super::snapshots::snapshot(12).meta(), Term(3), LogIndex(4)).unwrap().1, ToSender::Have(0));
     assert_eq!(names(&io), ["partial"]);
-    staging = Staging::open(io.clone(), ClusterId(7)).unwrap();
+    staging = Staging::open(io.clone(), ClusterId(7), Engine::memory()).unwrap();
     assert_eq!(staging.staged(), None);
+}
+
+#[test]
+fn only_an_interrupted_transfer_is_installed_from_the_file() {
+    for (reconnect_at, is_closed) in [(None, false), (Some(0), true), (Some(2), false), (Some(2), true)] {
+        let (engine, mut writer) = (Engine::memory(), snapshot(10));
+        let (mut state, meta, sent) = (State::open(engine.clone()), writer.meta().clone(), chunks(&mut writer));
+        let mut staging = Staging::open(MemoryIo::default(), CLUSTER, engine.clone()).unwrap();
+        let (mut session, _) = staging.begin(&meta, Term(3), LogIndex(0)).unwrap();
+        for chunk in &sent {
+            if reconnect_at == Some(chunk.number) {
+                let _hung = (!is_closed).then_some(session);
+                (session, _) = staging.begin(&meta, Term(3), LogIndex(0)).unwrap();
+            }
+            staging.chunk(&session, chunk).unwrap();
+            // A duplicate must not be added again.
+            staging.chunk(&session, chunk).unwrap();
+        }
+        assert_eq!(Point::of_view(&engine.view()), None, "Raft has not accepted the snapshot yet");
+        let mut install = Install::new(&mut staging, &meta);
+        while !install.step(&mut staging, &mut state).unwrap() {}
+        assert_eq!(install.bytes() > 0, reconnect_at == Some(2) && is_closed);
+        assert!(chunks(&mut SnapshotWriter::new(engine.view(), meta, Revision::NEVER)) == sent);
+    }
 }
 
 #[test]
 fn startup_removes_an_installed_snapshot() {
     let (io, mut writer) = (MemoryIo::default(), snapshot(10));
-    let mut staging = Staging::open(io.clone(), CLUSTER).unwrap();
+    let mut staging = Staging::open(io.clone(), CLUSTER, Engine::memory()).unwrap();
     let (session, _) = staging.begin(writer.meta(), Term(3), LogIndex(4)).unwrap();
     for chunk in chunks(&mut writer) {
-        staging.chunk(session, &chunk).unwrap();
+        staging.chunk(&session, &chunk).unwrap();
     }
-    Staging::open(io.clone(), CLUSTER).unwrap().discard_applied(LogIndex(10)).unwrap();
+    Staging::open(io.clone(), CLUSTER, Engine::memory()).unwrap().discard_applied(LogIndex(10)).unwrap();
     assert!(names(&io).is_empty());
 }
 
 #[test]
 fn the_sender_with_the_newer_term_wins() {
-    let mut staging = Staging::open(MemoryIo::default(), CLUSTER).unwrap();
+    let mut staging = Staging::open(MemoryIo::default(), CLUSTER, Engine::memory()).unwrap();
     let (mut first, mut second) = (snapshot(10), snapshot(9));
     let (older, _) = staging.begin(first.meta(), Term(5), LogIndex(4)).unwrap();
-    assert_eq!(staging.chunk(older, &first.chunk(0).unwrap()).unwrap(), ToSender::Have(1));
+    assert_eq!(staging.chunk(&older, &first.chunk(0).unwrap()).unwrap(), ToSender::Have(1));
     let (_, rejected) = staging.begin(second.meta(), Term(4), LogIndex(4)).unwrap();
     assert_eq!(rejected, ToSender::Rejected(Rejection::Busy), "a leader of an older term");
     let (newer, response) = staging.begin(second.meta(), Term(6), LogIndex(4)).unwrap();
     assert_eq!(response, ToSender::Have(0));
-    assert_eq!(staging.chunk(older, &first.chunk(1).unwrap()).unwrap(), ToSender::Rejected(Rejection::Busy));
-    assert_eq!(staging.chunk(newer, &second.chunk(0).unwrap()).unwrap(), ToSender::Have(1));
+    assert_eq!(staging.chunk(&older, &first.chunk(1).unwrap()).unwrap(), ToSender::Rejected(Rejection::Busy));
+    assert_eq!(staging.chunk(&newer, &second.chunk(0).unwrap()).unwrap(), ToSender::Have(1));
     // The same leader resumes on a new connection.
     let (third, response) = staging.begin(second.meta(), Term(6), LogIndex(4)).unwrap();
     assert_eq!(response, ToSender::Have(1));
     assert_eq!(
-        staging.chunk(third, &second.chunk(0).unwrap()).unwrap(),
+        staging.chunk(&third, &second.chunk(0).unwrap()).unwrap(),
         ToSender::Have(1),
         "it already has this state"
     );
@@ -123,7 +147,8 @@ fn the_sender_with_the_newer_term_wins() {
 
 #[test]
 fn a_stale_begin_does_not_interrupt_a_transfer() {
-    let (mut staging, mut current) = (Staging::open(MemoryIo::default(), CLUSTER).unwrap(), snapshot(10));
+    let (mut staging, mut current) =
+        (Staging::open(MemoryIo::default(), CLUSTER, Engine::memory()).unwrap(), snapshot(10));
     let (session, _) = staging.begin(current.meta(), Term(5), LogIndex(4)).unwrap();
     let stale = [(11, 4, Rejection::Busy), (9, 5, Rejection::Busy), (4, 6, Rejection::Unwanted)];
     for chunk in chunks(&mut current) {
@@ -131,9 +156,9 @@ fn a_stale_begin_does_not_interrupt_a_transfer() {
             let meta = SnapshotMeta { index: LogIndex(index), ..current.meta().clone() };
             let (rejected, response) = staging.begin(&meta, Term(term), LogIndex(4)).unwrap();
             assert_eq!(response, ToSender::Rejected(reason));
-            assert_eq!(staging.chunk(rejected, &chunk).unwrap(), ToSender::Rejected(Rejection::Busy));
+            assert_eq!(staging.chunk(&rejected, &chunk).unwrap(), ToSender::Rejected(Rejection::Busy));
         }
-        staging.chunk(session, &chunk).unwrap();
+        staging.chunk(&session, &chunk).unwrap();
     }
     assert_eq!(staging.staged(), Some(current.meta()));
 }
@@ -141,7 +166,7 @@ fn a_stale_begin_does_not_interrupt_a_transfer() {
 #[test]
 fn unneeded_or_invalid_snapshots_are_rejected() {
     let io = MemoryIo::default();
-    let mut staging = Staging::open(io.clone(), CLUSTER).unwrap();
+    let mut staging = Staging::open(io.clone(), CLUSTER, Engine::memory()).unwrap();
     let mut intact = snapshot(10);
     let meta = intact.meta().clone();
     let rejection = |staging: &mut Staging<MemoryIo>, meta: &SnapshotMeta, applied| {
@@ -155,7 +180,7 @@ fn unneeded_or_invalid_snapshots_are_rejected() {
     let lies = SnapshotMeta { revision: Revision(77), ..meta.clone() };
     let mut lying = SnapshotWriter::new(Engine::memory().view(), lies.clone(), Revision::NEVER);
     let (session, _) = staging.begin(&lies, Term(3), LogIndex(4)).unwrap();
-    assert_eq!(staging.chunk(session, &lying.chunk(0).unwrap()).unwrap(), ToSender::Rejected(Rejection::Broken));
+    assert_eq!(staging.chunk(&session, &lying.chunk(0).unwrap()).unwrap(), ToSender::Rejected(Rejection::Broken));
     assert!(names(&io).is_empty(), "nothing of it is kept");
     // A bit flipped in transit restarts the transfer.
     let (session, _) = staging.begin(&meta, Term(3), LogIndex(4)).unwrap();
@@ -163,9 +188,9 @@ fn unneeded_or_invalid_snapshots_are_rejected() {
     let mut bytes = chunk.bytes.to_vec();
     bytes[CHUNK_BYTES / 2] ^= 1;
     chunk.bytes = bytes.into();
-    let mut response = staging.chunk(session, &chunk).unwrap();
+    let mut response = staging.chunk(&session, &chunk).unwrap();
     if response == ToSender::Have(1) {
-        response = staging.chunk(session, &intact.chunk(1).unwrap()).unwrap();
+        response = staging.chunk(&session, &intact.chunk(1).unwrap()).unwrap();
     }
     assert_eq!(response, ToSender::Rejected(Rejection::Broken), "seen when its block is complete");
     assert_eq!(staging.begin(&meta, Term(3), LogIndex(4)).unwrap().1, ToSender::Have(0));

@@ -10,7 +10,7 @@ use conclave_state::{
     etcd_file::{Contents, EtcdFile, has_bolt_header},
     members::Member,
     snapshot::SnapshotMeta,
-    state::{Point, RecordAction, State, record_action},
+    state::{NextState, Point, RecordAction, State, record_action},
 };
 use conclave_storage::{
     engine::{Engine, Key},
@@ -86,15 +86,14 @@ impl Source {
                 return Ok(State::open(engine));
             }
         };
-        let mut state = State::open(engine);
-        state.install_begin(self.held.meta.index, self.held.meta.term);
+        let mut next = NextState::new(&engine);
         let again = file.read(progress, &mut |block| {
             let is_history = |key| {
                 record_action(&Key::decode(block.family, key).expect("the source was validated"))
                     == RecordAction::History
             };
             let wanted = block.records.iter().filter(|(key, _)| history || !is_history(key));
-            state.install_batch(wanted.map(|(key, value)| (block.family, &key[..], value.clone())));
+            next.add(wanted.map(|(key, value)| (block.family, &key[..], value.clone())));
             Ok(())
         })?;
         // The installed bytes must be exactly those that were validated.
@@ -104,7 +103,8 @@ impl Source {
                 description: "the file changed while it was being read",
             });
         }
-        state.install_end();
+        let mut state = State::open(engine);
+        state.install(next, self.held.meta.index, self.held.meta.term);
         Ok(state)
     }
 }

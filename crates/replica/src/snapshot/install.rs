@@ -1,14 +1,12 @@
 //! Installs the staged snapshot as the state, in bounded steps. Used by the apply thread, start-up and the simulator.
+//!
+//! The new store is usually built while the snapshot arrives. After a reconnect or a restart, it is built from the file.
 
 use conclave_state::{
     snapshot::{Checker, InvalidSnapshot, Records, SnapshotMeta},
-    state::State,
+    state::{NextState, State},
 };
-use conclave_storage::{
-    failure::Failure,
-    fs::LogIo,
-    mutants::{self, Mutant},
-};
+use conclave_storage::{failure::Failure, fs::LogIo};
 
 use super::staging::{Staging, StagingFailed};
 use crate::log::EXIT_LOG;
@@ -37,9 +35,11 @@ impl From<InstallFailed> for Failure {
 /// An install in progress. If dropped early, it must start over.
 pub struct Install {
     meta: SnapshotMeta,
+    /// `None` before the first step.
+    next: Option<NextState>,
+    is_built: bool,
     checker: Checker,
     at: u64,
-    started: bool,
 }
 
 impl Install {
@@ -51,7 +51,7 @@ impl Install {
     pub fn new<I: LogIo>(staging: &mut Staging<I>, meta: &SnapshotMeta) -> Self {
         assert_eq!(staging.staged(), Some(meta), "the snapshot to install is staged");
         staging.claim();
-        Self { meta: meta.clone(), checker: Checker::new(), at: 0, started: false }
+        Self { meta: meta.clone(), next: None, is_built: false, checker: Checker::new(), at: 0 }
     }
 
     /// Runs one bounded step. Returns `true` once the new state is durable and published, and the file is deleted.
@@ -59,16 +59,17 @@ impl Install {
     /// # Errors
     /// Any error is fatal to the member. The next start repeats the install.
     pub fn step<I: LogIo>(&mut self, staging: &mut Staging<I>, state: &mut State) -> Result<bool, InstallFailed> {
-        if !self.started {
-            self.started = true;
-            state.install_begin(self.meta.index, self.meta.term);
-            return Ok(false);
-        }
-        if self.checker.is_complete() {
-            state.install_end();
+        if let Some(next) = self.next.take_if(|_| self.is_built) {
+            state.install(next, self.meta.index, self.meta.term);
             staging.discard(&self.meta)?;
             return Ok(true);
         }
+        let Some(next) = &mut self.next else {
+            let built = staging.take_built();
+            self.is_built = built.is_some();
+            self.next = Some(built.unwrap_or_else(|| staging.next_state()));
+            return Ok(false);
+        };
         let bytes = staging.read_staged(self.at, STEP_BYTES as u64)?;
         if bytes.is_empty() {
             return Err(InstallFailed::Damaged(InvalidSnapshot::Short));
@@ -76,17 +77,12 @@ impl Install {
         self.at += bytes.len() as u64;
         let mut blocks: Vec<Records> = Vec::new();
         self.checker.push(&bytes, &mut |block| blocks.push(block)).map_err(InstallFailed::Damaged)?;
-        let lost = usize::from(mutants::is(Mutant::HalfArchive) && blocks.len() > 1);
-        state.install_batch(
-            blocks
-                .iter()
-                .skip(lost)
-                .flat_map(|block| block.records.iter().map(|(key, value)| (block.family, &key[..], value.clone()))),
-        );
+        next.add_blocks(&blocks);
+        self.is_built = self.checker.is_complete();
         Ok(false)
     }
 
-    /// Returns the number of snapshot bytes installed so far.
+    /// Returns the number of bytes read from the file so far.
     pub fn bytes(&self) -> u64 {
         self.at
     }

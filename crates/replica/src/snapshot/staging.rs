@@ -12,6 +12,9 @@
 //! The receiver syncs after every 8 MiB, so that no long sync stalls other writers on the disk. Synced or read data is
 //! evicted from the page cache, so a few pages serve the whole file. All calls block, so async callers need a thread.
 //!
+//! A connection that starts at the first chunk also builds the new store as it goes, so the file is only read after a
+//! reconnect or a restart.
+//!
 //! # Invariants
 //!
 //! - A staged snapshot is complete and durable. The rename follows verification and the sync, and is durable before it
@@ -19,17 +22,22 @@
 //! - A snapshot that Raft accepted is not replaced or removed until the installed state is flushed (assertions).
 //! - Every response stays true after a crash, except [`ToSender::Have`], which only gives a resume point.
 
-use std::{io, sync::Arc};
+use std::{
+    io,
+    sync::{Arc, Mutex, Weak},
+};
 
 use conclave_state::{
     snapshot::{
         CHUNK_BYTES, Checker, Chunk, ChunkAction, InvalidSnapshot, Receiver, Rejection, SnapshotMeta, ToSender,
     },
-    state::Point,
+    state::{NextState, Point},
 };
 use conclave_storage::{
+    engine::Engine,
     failure::{self, Failure},
     fs::LogIo,
+    sync::lock,
     types::{ClusterId, LogIndex, Term},
 };
 
@@ -66,19 +74,23 @@ fn failed(action: &'static str, file: &'static str) -> impl FnOnce(io::Error) ->
     move |source| StagingFailed { action, file, source }
 }
 
-/// Identifies one transfer attempt. Its chunks are rejected once a later attempt has been accepted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Session(u64);
-
-/// The session of a rejected attempt. Accepted ones count from 1.
-const REJECTED: Session = Session(0);
+/// One transfer attempt. Its chunks are rejected once a later attempt has been accepted.
+pub struct Session {
+    /// 0 for a rejected attempt.
+    number: u64,
+    /// The records so far, unless some were dropped with an earlier session. An abandoned transfer thus frees their space.
+    built: Arc<Mutex<Option<NextState>>>,
+}
 
 /// The staging area for one incoming snapshot.
 pub struct Staging<I: LogIo> {
     io: Arc<I>,
+    engine: Engine,
     cluster: ClusterId,
     slot: Slot<I::File>,
     session: u64,
+    /// The records of the latest session. The next one takes them, so that a hung connection holds no disk space.
+    building: Weak<Mutex<Option<NextState>>>,
     chunk_bytes: u64,
 }
 
@@ -96,6 +108,7 @@ enum Slot<F> {
         file: F,
         meta: SnapshotMeta,
         claim: Claim,
+        built: Option<NextState>,
     },
 }
 
@@ -109,13 +122,21 @@ enum Claim {
 }
 
 impl<I: LogIo> Staging<I> {
-    /// Loads the files left by an earlier boot. Deletes a staged snapshot that fails verification.
+    /// Loads the files left by an earlier boot. Deletes a staged snapshot that fails verification. Snapshots are
+    /// installed into `engine`.
     ///
     /// # Errors
     /// Any error is fatal to the member.
-    pub fn open(io: I, cluster: ClusterId) -> Result<Self, StagingFailed> {
-        let mut staging =
-            Self { io: Arc::new(io), cluster, slot: Slot::Empty, session: 0, chunk_bytes: CHUNK_BYTES as u64 };
+    pub fn open(io: I, cluster: ClusterId, engine: Engine) -> Result<Self, StagingFailed> {
+        let mut staging = Self {
+            io: Arc::new(io),
+            engine,
+            cluster,
+            slot: Slot::Empty,
+            session: 0,
+            building: Weak::new(),
+            chunk_bytes: CHUNK_BYTES as u64,
+        };
         let names = staging.io.list().map_err(failed("list", "the snapshot directory"))?;
         let has = |name: &str| names.iter().any(|found| found == name);
         if has(STAGED) {
@@ -124,7 +145,7 @@ impl<I: LogIo> Staging<I> {
             staging.io.sync_dir().map_err(failed("sync the directory of", STAGED))?;
             let file = staging.io.open(STAGED).map_err(failed("open", STAGED))?;
             match staging.verify_file(&file)? {
-                Ok(meta) => staging.slot = Slot::Staged { file, meta, claim: Claim::None },
+                Ok(meta) => staging.slot = Slot::Staged { file, meta, claim: Claim::None, built: None },
                 Err(broken) => {
                     tracing::error!(target: "conclave", %broken, "removed a corrupt staged snapshot");
                     staging.remove(STAGED)?;
@@ -191,7 +212,7 @@ impl<I: LogIo> Staging<I> {
 
     /// Rejects a snapshot without examining it.
     pub fn reject(&self, reason: Rejection) -> (Session, ToSender) {
-        (REJECTED, ToSender::Rejected(reason))
+        (Session { number: 0, built: Arc::default() }, ToSender::Rejected(reason))
     }
 
     /// Starts receiving a snapshot from the leader of `term`. `applied` is this member's applied index.
@@ -230,7 +251,14 @@ impl<I: LogIo> Staging<I> {
             }
         };
         self.session += 1;
-        Ok((Session(self.session), response))
+        let earlier = self.building.upgrade().and_then(|built| lock(&built).take());
+        let built = Arc::new(Mutex::new(match response {
+            ToSender::Have(0) => Some(self.next_state()),
+            ToSender::Have(_) => earlier,
+            ToSender::Staged | ToSender::Rejected(_) => None,
+        }));
+        self.building = Arc::downgrade(&built);
+        Ok((Session { number: self.session, built }, response))
     }
 
     /// Assigns the slot to this snapshot, reusing any matching chunks from an earlier boot.
@@ -265,7 +293,7 @@ impl<I: LogIo> Staging<I> {
         };
         let mut receiver = self.receiver(meta);
         for number in 0..whole {
-            if receiver.chunk(&chunk(number)?).is_err() {
+            if receiver.chunk(&chunk(number)?, &mut drop).is_err() {
                 whole = number;
                 break;
             }
@@ -275,7 +303,7 @@ impl<I: LogIo> Staging<I> {
         let mut receiver = self.receiver(meta);
         for number in 0..whole.saturating_sub(1) {
             let chunk = chunk(number)?;
-            if receiver.chunk(&chunk).is_err() {
+            if receiver.chunk(&chunk, &mut drop).is_err() {
                 return Ok(self.receiver(meta));
             }
             let at = number * self.chunk_bytes;
@@ -289,19 +317,29 @@ impl<I: LogIo> Staging<I> {
     ///
     /// # Errors
     /// Any error is fatal to the member.
-    pub fn chunk(&mut self, session: Session, chunk: &Chunk) -> Result<ToSender, StagingFailed> {
+    pub fn chunk(&mut self, session: &Session, chunk: &Chunk) -> Result<ToSender, StagingFailed> {
         let busy = Ok(ToSender::Rejected(Rejection::Busy));
-        if session.0 != self.session {
+        if session.number != self.session {
             return busy;
         }
         let Slot::Partial { file, receiver, .. } = &mut self.slot else { return busy };
-        let (offset, last) = match receiver.chunk(chunk) {
+        let mut blocks = Vec::new();
+        let (offset, last) = match receiver.chunk(chunk, &mut |block| blocks.push(block)) {
             Ok(ChunkAction::Duplicate) => return Ok(ToSender::Have(receiver.have())),
             Ok(ChunkAction::Write { offset }) => (offset, false),
             Ok(ChunkAction::Last { offset }) if fits(receiver.meta(), receiver.applied()) => (offset, true),
             Ok(ChunkAction::Last { .. }) => return self.abort(&InvalidSnapshot::Another, Rejection::Broken),
             Err(broken) => return self.abort(&broken, Rejection::Broken),
         };
+        if let Some(built) = &mut *lock(&session.built) {
+            built.add_blocks(&blocks);
+            if last {
+                built.seal();
+            }
+            if built.is_out_of_space() {
+                return self.abort(&"no space for the new store", Rejection::NoSpace);
+            }
+        }
         match self.io.write_at(file, offset, &chunk.bytes) {
             // A full disk loses no acknowledged data here, so keep serving without this snapshot.
             Err(error) if failure::is_full(error.kind()) => {
@@ -318,7 +356,12 @@ impl<I: LogIo> Staging<I> {
         let Slot::Partial { file, receiver, .. } = std::mem::replace(&mut self.slot, Slot::Empty) else {
             unreachable!("the state was checked above")
         };
-        self.slot = Slot::Staged { file, meta: receiver.meta().clone(), claim: Claim::Held };
+        self.slot = Slot::Staged {
+            file,
+            meta: receiver.meta().clone(),
+            claim: Claim::Held,
+            built: lock(&session.built).take(),
+        };
         Ok(ToSender::Staged)
     }
 
@@ -370,6 +413,18 @@ impl<I: LogIo> Staging<I> {
     pub fn claim(&mut self) {
         if let Slot::Staged { claim, .. } = &mut self.slot {
             *claim = Claim::Held;
+        }
+    }
+
+    pub(crate) fn next_state(&self) -> NextState {
+        NextState::new(&self.engine)
+    }
+
+    /// Takes the store that was built while the staged snapshot arrived.
+    pub(crate) fn take_built(&mut self) -> Option<NextState> {
+        match &mut self.slot {
+            Slot::Staged { built, .. } => built.take(),
+            _ => None,
         }
     }
 

@@ -28,7 +28,7 @@
 //! 4. After the last chunk, the receiver reports that the entire snapshot is on disk.
 //!
 //! `node` and `peer` handle files, sockets, timeouts, authorization and when to send a snapshot.
-//! `state::State::install_begin` installs one.
+//! `state::State::install` installs one.
 //!
 //! References: the Raft paper, section 7; `docs/disk-format.md` for the format.
 

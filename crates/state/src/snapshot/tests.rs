@@ -285,7 +285,7 @@ fn transfers_complete_despite_disconnects() {
                 0..8 => link.extend(sender.next_chunk()),
                 8..14 if !link.is_empty() => {
                     let chunk = link.remove(0);
-                    let checked = receiver.chunk(&chunk).unwrap();
+                    let checked = receiver.chunk(&chunk, &mut drop).unwrap();
                     if let ChunkAction::Write { offset } | ChunkAction::Last { offset } = checked {
                         let offset = usize::try_from(offset).unwrap();
                         disk[offset..offset + chunk.bytes.len()].copy_from_slice(&chunk.bytes);
@@ -311,7 +311,7 @@ fn transfers_complete_despite_disconnects() {
                             let from = usize::try_from(number).unwrap() * CHUNK_BYTES;
                             let bytes = Bytes::copy_from_slice(&disk[from..(from + CHUNK_BYTES).min(all.len())]);
                             let last = from + CHUNK_BYTES >= all.len();
-                            receiver.chunk(&Chunk { number, bytes, last }).unwrap();
+                            receiver.chunk(&Chunk { number, bytes, last }, &mut drop).unwrap();
                         }
                         if receiver.have() * CHUNK_BYTES as u64 >= all.len() as u64 {
                             break;
@@ -340,7 +340,7 @@ fn mismatched_chunks_are_rejected() {
     let chunks: Vec<Chunk> = (0..3).map(|number| writer.chunk(number).unwrap()).collect();
     let expect = |meta: SnapshotMeta, chunks: &[Chunk]| {
         let mut receiver = Receiver::new(meta);
-        chunks.iter().try_for_each(|chunk| receiver.chunk(chunk).map(drop))
+        chunks.iter().try_for_each(|chunk| receiver.chunk(chunk, &mut drop).map(drop))
     };
     assert_eq!(expect(meta(), &chunks), Ok(()));
     assert_eq!(expect(SnapshotMeta { term: Term(4), ..meta() }, &chunks), Err(InvalidSnapshot::Another));

@@ -163,9 +163,11 @@ impl Receiver {
         self.checker.applied()
     }
 
+    /// Passes each block that the chunk completes to `each`.
+    ///
     /// # Errors
     /// Fails if the chunk does not belong to the announced snapshot. The receiver must then be discarded.
-    pub fn chunk(&mut self, chunk: &Chunk) -> Result<ChunkAction, InvalidSnapshot> {
+    pub fn chunk(&mut self, chunk: &Chunk, each: &mut dyn FnMut(Records)) -> Result<ChunkAction, InvalidSnapshot> {
         if chunk.number < self.next {
             return Ok(ChunkAction::Duplicate);
         }
@@ -175,7 +177,7 @@ impl Receiver {
             return Err(InvalidSnapshot::Short);
         }
         let offset = self.next * self.chunk_bytes as u64;
-        self.checker.push(&chunk.bytes, &mut |_: Records| {})?;
+        self.checker.push(&chunk.bytes, each)?;
         if self.checker.meta().is_some_and(|meta| *meta != self.meta) {
             return Err(InvalidSnapshot::Another);
         }

@@ -19,7 +19,6 @@ use super::{
     command::{self, Terms},
     guard::check_idempotency_key,
     idempotency::{self, Fingerprint, Remembered, Slot, StoredResult},
-    install::Installing,
     membership,
     meta::{ResumePoint, Settled},
     query::header,
@@ -45,8 +44,6 @@ pub struct State {
     pub(super) settled: Settled,
     /// The resume point of an entry that a crash left partially written. That entry is applied next.
     pub(super) resume_point: Option<ResumePoint>,
-    /// A snapshot being installed into a replacement store.
-    pub(super) installing: Option<Installing>,
     /// The active alarms, cached to avoid a read per entry.
     pub(super) raised: ActiveAlarms,
     /// Whether authentication is enabled (cached).
@@ -93,7 +90,6 @@ impl State {
             limits,
             settled,
             resume_point,
-            installing: None,
             raised,
             guarded,
             prefixes,
@@ -156,7 +152,7 @@ impl State {
 
     /// First start only: writes initial members and ConfState, and makes them durable.
     pub fn bootstrap(&mut self, initial: &[Member], conf_state: Vec<u8>) {
-        let fresh = self.settled == Settled::fresh() && self.resume_point.is_none() && self.installing.is_none();
+        let fresh = self.settled == Settled::fresh() && self.resume_point.is_none();
         assert!(fresh, "only a fresh store is bootstrapped");
         self.settled.conf_state = conf_state.into();
         let mut writer = self.writer();
@@ -177,7 +173,6 @@ impl State {
     ///
     /// On `Err`, the member must stop. The offending entry has not changed the store.
     pub fn apply(&mut self, entries: Vec<Committed>) -> Result<Vec<Applied>, Stop> {
-        assert!(self.installing.is_none(), "no entry is applied during a snapshot installation");
         let mut writer = self.writer();
         let mut done = Vec::with_capacity(entries.len());
         for committed in entries {

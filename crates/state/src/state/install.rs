@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conclave_storage::{
-    engine::{Family, Key, MetaKey, Read, Replacement, View},
+    engine::{Engine, Family, Key, MetaKey, Read, Replacement, View},
     mutants::{self, Mutant},
     types::{LogIndex, Revision, Term},
 };
@@ -19,6 +19,7 @@ use crate::{
     auth,
     mvcc::{Position, ReadView},
     quotas::Prefixes,
+    snapshot::Records,
 };
 
 /// A state's position, according to its own records.
@@ -62,48 +63,62 @@ impl Point {
     }
 }
 
-/// A snapshot install in progress.
-pub(super) struct Installing {
-    index: LogIndex,
-    term: Term,
+/// The records of a snapshot, written to a new store. The current state stays in use until [`State::install`].
+pub struct NextState {
     /// The applied-index record, once seen.
     applied: Option<Bytes>,
     store: Replacement,
 }
 
-impl State {
-    /// Starts a replacement store for the state after entry (`index`, `term`). Afterwards, only this method,
-    /// [`State::install_batch`] and [`State::install_end`] may be called.
-    ///
-    /// # Panics
-    /// Panics if `index` is already applied: the state never moves backwards.
-    pub fn install_begin(&mut self, index: LogIndex, term: Term) {
-        assert!(index > self.settled.applied, "an installed snapshot is newer than the current state");
-        self.installing = Some(Installing { index, term, applied: None, store: self.engine.replacement() });
+impl NextState {
+    #[must_use]
+    pub fn new(engine: &Engine) -> Self {
+        Self { applied: None, store: engine.replacement() }
     }
 
     /// Writes records, which must ascend by family and key across all calls.
     ///
     /// # Panics
-    /// Panics if no install is in progress or a record is invalid. Records are validated on receipt.
-    pub fn install_batch<'r>(&mut self, records: impl Iterator<Item = (Family, &'r [u8], Bytes)>) {
-        let Installing { applied, store, .. } = self.installing.as_mut().expect("an installation is in progress");
+    /// Panics if a record is invalid. Records are validated on receipt.
+    pub fn add<'r>(&mut self, records: impl Iterator<Item = (Family, &'r [u8], Bytes)>) {
         for (family, key, value) in records {
             let key = Key::decode(family, key).expect("the snapshot was validated before installation");
             if key == Key::Meta(MetaKey::Applied) {
-                *applied = Some(value.clone());
+                self.applied = Some(value.clone());
             }
-            store.add(&key, value);
+            self.store.add(&key, value);
         }
     }
 
-    /// Switches durably to the new store and publishes its view.
+    /// Writes the records of verified snapshot blocks.
+    pub fn add_blocks(&mut self, blocks: &[Records]) {
+        let lost = usize::from(mutants::is(Mutant::HalfArchive) && blocks.len() > 1);
+        for block in &blocks[lost..] {
+            self.add(block.records.iter().map(|(key, value)| (block.family, &key[..], value.clone())));
+        }
+    }
+
+    /// See [`Replacement::seal`].
+    pub fn seal(&mut self) {
+        self.store.seal();
+    }
+
+    /// See [`Replacement::is_out_of_space`].
+    #[must_use]
+    pub fn is_out_of_space(&self) -> bool {
+        self.store.is_out_of_space()
+    }
+}
+
+impl State {
+    /// Switches durably to the state after entry (`index`, `term`), and publishes its view. `next` must come from this
+    /// state's engine.
     ///
     /// # Panics
-    /// Panics if the installed state is not the one announced.
-    pub fn install_end(&mut self) -> Arc<ReadView> {
-        let Installing { index, term, applied, store } =
-            self.installing.take().expect("an installation is in progress");
+    /// Panics if `next` is another state, or if `index` is already applied: the state never moves backwards.
+    pub fn install(&mut self, next: NextState, index: LogIndex, term: Term) -> Arc<ReadView> {
+        assert!(index > self.settled.applied, "an installed snapshot is newer than the current state");
+        let NextState { applied, store } = next;
         let value = applied.expect("the snapshot was verified as complete before installation");
         let settled = Settled::decode(&value).expect("the snapshot was validated before installation");
         assert_eq!((settled.applied, settled.term), (index, term), "the snapshot matches the installation in progress");

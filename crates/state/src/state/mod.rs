@@ -106,7 +106,7 @@ pub use guard::{
 };
 pub use hash::hash;
 pub use idempotency::{SHA256_LEVEL, WINDOW_KEYS, lease_id_for};
-pub use install::Point;
+pub use install::{NextState, Point};
 pub use membership::changes_membership;
 pub use query::{header, prefix_end, query, range_reply};
 pub use rebootstrap::{BootstrapParams, RecordAction, level_of, record_action};

@@ -100,7 +100,7 @@ impl State {
     /// # Panics
     /// Panics if the state is incomplete or the revision is too large ([`BootstrapParams::position`]).
     pub fn rebootstrap(&mut self, params: &BootstrapParams) {
-        let whole = self.resume_point.is_none() && self.installing.is_none() && self.settled.applied.0 > 0;
+        let whole = self.resume_point.is_none() && self.settled.applied.0 > 0;
         assert!(whole, "a new cluster starts from a fully applied state");
         let mut initial_members: Vec<_> = params.members.iter().map(Member::address).collect();
         initial_members.sort_unstable();

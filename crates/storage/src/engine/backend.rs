@@ -93,6 +93,12 @@ pub trait RawCursor: Send + Sync {
 /// New contents for the store that created this value.
 pub trait RawReplacement: Send + Sync {
     fn add(&mut self, family: Family, key: &[u8], value: Bytes);
+    /// See [`super::Replacement::seal`].
+    fn seal(&mut self) {}
+    /// See [`super::Replacement::is_out_of_space`].
+    fn is_out_of_space(&self) -> bool {
+        false
+    }
     /// Replaces the store's contents atomically and durably.
     fn commit(self: Box<Self>);
 }

@@ -158,6 +158,17 @@ impl Replacement {
     pub fn add(&mut self, key: &Key<'_>, value: Bytes) {
         self.0.add(key.family(), &key.bytes(), value);
     }
+
+    /// Waits until all entries are written, so that [`Self::is_out_of_space`] is final. No more may be added.
+    pub fn seal(&mut self) {
+        self.0.seal();
+    }
+
+    /// Returns whether the entries were discarded because the disk is full. [`Engine::replace`] would then stop the member.
+    #[must_use]
+    pub fn is_out_of_space(&self) -> bool {
+        self.0.is_out_of_space()
+    }
 }
 
 /// The store as it was when the view was taken. Cheap to clone.
@@ -238,7 +249,7 @@ impl Engine {
         self.caches.recent.record(batch, |batch| self.backend.write(batch));
     }
 
-    /// Starts building a replacement for the whole store. Only the most recent one may be used.
+    /// Starts building a replacement for the whole store. Dropping it frees its space.
     #[must_use]
     pub fn replacement(&self) -> Replacement {
         Replacement(Arc::clone(&self.backend).replacement())

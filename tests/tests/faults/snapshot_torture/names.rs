@@ -31,10 +31,10 @@ fn snapshot() -> SnapshotWriter {
 
 /// Receives the snapshot until the disk fails.
 fn receive(disk: &SimDisk) -> Option<ToSender> {
-    let mut staging = Staging::open(disk.dir("archive"), CLUSTER).ok()?;
+    let mut staging = Staging::open(disk.dir("archive"), CLUSTER, Engine::memory()).ok()?;
     let mut writer = snapshot();
     let (session, _) = staging.begin(writer.meta(), Term(3), LogIndex(0)).ok()?;
-    staging.chunk(session, &writer.chunk(0).unwrap()).ok()
+    staging.chunk(&session, &writer.chunk(0).unwrap()).ok()
 }
 
 /// A staged snapshot that startup acknowledges must survive the next power loss. In simulator seed 20833, the log was
@@ -51,9 +51,9 @@ fn a_staged_snapshot_found_at_startup_is_durable() {
         }
         died += 1;
         disk.kill();
-        let found = Staging::open(disk.dir("archive"), CLUSTER).unwrap().staged().cloned();
+        let found = Staging::open(disk.dir("archive"), CLUSTER, Engine::memory()).unwrap().staged().cloned();
         disk.power_off(&mut |_| 0);
-        let later = Staging::open(disk.dir("archive"), CLUSTER).unwrap().staged().cloned();
+        let later = Staging::open(disk.dir("archive"), CLUSTER, Engine::memory()).unwrap().staged().cloned();
         assert_eq!(later, found, "crash in call {call}");
         believed += usize::from(found.is_some());
     }

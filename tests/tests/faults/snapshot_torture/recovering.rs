@@ -51,7 +51,7 @@ impl Machine {
         };
         // A later commit index would belong to the replacement log.
         assert_eq!(Some(damaged_log.hard_state.commit), self.corrupted_at, "the log that HardState names must exist");
-        let staging = Staging::open(self.disk.dir("archive"), CLUSTER).map_err(|_| Died)?;
+        let staging = Staging::open(self.disk.dir("archive"), CLUSTER, self.engine.clone().into()).map_err(|_| Died)?;
         let whole = state.unfinished().is_none();
         assert!(state.applied().1 <= damaged_log.hard_state.term);
         let surviving = SurvivingState {
@@ -96,7 +96,7 @@ impl World {
     pub(super) fn exchange_recovery_frames(&mut self) -> Result<(), Died> {
         let Some((sender, term, from)) = &mut self.transfer else { return Ok(()) };
         let Some(faulty) = &mut self.machines[VICTIM].recovering else { return Ok(()) };
-        let response = match faulty.session {
+        let response = match &faulty.session {
             None => {
                 let ToReceiver::Begin { meta, term } = sender.begin(*term) else { panic!("expected Begin") };
                 if faulty.recovering.wants(&meta) {

@@ -124,7 +124,7 @@ impl Machine {
     pub(super) fn start(&mut self, all: &[MemberId], seen: &mut EventCounts) -> Result<(), Died> {
         self.boots += 1;
         let engine = Engine::from(self.engine.clone());
-        let mut state = State::open(engine);
+        let mut state = State::open(engine.clone());
         let options = LogOptions { segment_bytes: SEGMENT_BYTES, log_id: 7, must_exist: self.initialised };
         let (log, recovered) = match LogStore::open(self.disk.dir("log"), options) {
             Ok(opened) => opened,
@@ -132,7 +132,7 @@ impl Machine {
             Err(OpenError::Corrupt(_)) if self.corrupted_at.is_some() => return self.start_recovery(state, all, seen),
             Err(other) => panic!("cannot open the log: {other}"),
         };
-        let mut staging = Staging::open(self.disk.dir("archive"), CLUSTER).map_err(|_| Died)?;
+        let mut staging = Staging::open(self.disk.dir("archive"), CLUSTER, engine).map_err(|_| Died)?;
         if install_due(&recovered, &state_position(&state), staging.staged()) {
             seen.redone += 1;
             let snapshot = staging.staged().unwrap().clone();
@@ -392,7 +392,7 @@ impl World {
         }
         let Some(victim) = &mut self.machines[VICTIM].running else { return Ok(()) };
         let mut staged = None;
-        let response = match victim.session {
+        let response = match &victim.session {
             None => {
                 let ToReceiver::Begin { meta, term } = sender.begin(*term) else { panic!("expected Begin") };
                 let applied = victim.state.applied().0;

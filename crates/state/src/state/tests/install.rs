@@ -16,7 +16,7 @@ use super::{
 use crate::{
     error::Error,
     mvcc,
-    state::{Committed, Point, Reply, State},
+    state::{Committed, NextState, Point, Reply, State},
 };
 
 /// Returns a member that has applied the first `entries` entries of a fixed random sequence.
@@ -41,15 +41,13 @@ fn batches(dump: &Dump) -> Vec<Dump> {
 
 /// Runs the first `steps` steps of an install. Returns true if it completed.
 fn install(state: &mut State, point: &Point, chunks: &[Dump], steps: usize) -> bool {
-    if steps > 0 {
-        state.install_begin(point.index, point.term);
-    }
+    let mut next = NextState::new(&state.engine);
     for chunk in chunks.iter().take(steps.saturating_sub(1)) {
-        state.install_batch(chunk.iter().map(|(family, key, value)| (*family, &key[..], Bytes::from(value.clone()))));
+        next.add(chunk.iter().map(|(family, key, value)| (*family, &key[..], Bytes::from(value.clone()))));
     }
     let all = steps >= chunks.len() + 2;
     if all {
-        state.install_end();
+        state.install(next, point.index, point.term);
     }
     all
 }
@@ -187,14 +185,16 @@ fn install_updates_authentication_state() {
 #[should_panic(expected = "newer than the current state")]
 fn install_cannot_undo_applied_entries() {
     let mut world = member(Engine::memory(), 60);
-    world.state.install_begin(LogIndex(60), Term(2));
+    world.state.install(NextState::new(&world.engine), LogIndex(60), Term(2));
 }
 
 #[test]
-#[should_panic(expected = "no entry is applied during a snapshot installation")]
-fn apply_is_forbidden_during_install() {
-    let mut world = member(Engine::memory(), 60);
-    let put = world.committed(language::command("put a 1").expect("a command"), "", Term(2));
-    world.state.install_begin(LogIndex(160), Term(2));
-    let _ = world.state.apply(vec![put]);
+fn entries_are_applied_while_the_next_state_is_built() {
+    let (source, mut world) = (source(), member(Engine::memory(), 60));
+    let mut next = NextState::new(&world.engine);
+    next.add(source.dump.iter().map(|(family, key, value)| (*family, &key[..], Bytes::from(value.clone()))));
+    world.apply(language::command("put a 1").expect("a command"));
+    assert_eq!(world.state.applied().0, LogIndex(61));
+    world.state.install(next, source.point.index, source.point.term);
+    check(world.state, &source);
 }

@@ -1,0 +1,183 @@
+//! Writes the sorted tables of a replacement store on a separate thread, so that the caller can receive or read more
+//! records meanwhile.
+
+use std::{
+    fs::File,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+        mpsc::{self, SyncSender},
+    },
+    thread::{self, JoinHandle},
+};
+
+use bytes::Bytes;
+use conclave_storage::{
+    engine::{EngineOptions, Family, OpenError},
+    fs::removal,
+};
+use rocksdb::{Cache, Options, SstFileWriter};
+use self_cell::self_cell;
+
+use crate::{
+    error::{on, write_error},
+    tuning,
+};
+
+/// Target table size, matching RocksDB's tables in the last level.
+const TABLE_BYTES: u64 = 64 << 20;
+/// Bytes between syncs of a table, which bounds how long one delays a sync of the Raft log.
+const SYNC_BYTES: u64 = 8 << 20;
+/// Records are passed to the thread in batches of about this size.
+const BATCH_BYTES: usize = 1 << 20;
+/// Batches that may wait for the thread: as much data as one sync covers.
+const QUEUED_BATCHES: usize = 8;
+
+type Record = (Family, Vec<u8>, Bytes);
+/// The only error is a full disk. Any other stops the process.
+type Outcome = Result<TableFiles, OpenError>;
+
+/// The handle of the writing thread. Dropping it deletes the tables.
+pub(crate) struct TableWriter {
+    batch: Vec<Record>,
+    batch_bytes: usize,
+    /// `None` once the thread has ended.
+    running: Option<(SyncSender<Vec<Record>>, JoinHandle<Outcome>)>,
+    outcome: Option<Outcome>,
+}
+
+impl TableWriter {
+    /// Several writers may share `dir`.
+    pub(crate) fn start(dir: &Path, options: &EngineOptions, cache: &Cache) -> Result<Self, OpenError> {
+        let (queue, batches) = mpsc::sync_channel::<Vec<Record>>(QUEUED_BATCHES);
+        let (path, options, cache) = (dir.to_owned(), options.clone(), cache.clone());
+        let write = move || {
+            on(&path, std::fs::create_dir_all(&path))?;
+            let mut tables = Tables { dir: path, options, cache, open: None, files: TableFiles(Vec::new()) };
+            batches.iter().flatten().try_for_each(|(family, key, value)| tables.add(family, &key, &value))?;
+            tables.close()?;
+            Ok(tables.files)
+        };
+        let stop_unless_full = |error| if matches!(error, OpenError::Full(_)) { error } else { error.stop() };
+        let thread = thread::Builder::new().name("tables".to_owned()).spawn(move || write().map_err(stop_unless_full));
+        Ok(Self { batch: Vec::new(), batch_bytes: 0, running: Some((queue, on(dir, thread)?)), outcome: None })
+    }
+
+    /// Adds an entry. Keys must ascend within a family, and families must not interleave.
+    pub(crate) fn add(&mut self, family: Family, key: &[u8], value: Bytes) {
+        assert!(!matches!(self.outcome, Some(Ok(_))), "no entry is added to sealed tables");
+        self.batch_bytes += size_of::<Record>() + key.len() + value.len();
+        self.batch.push((family, key.to_vec(), value));
+        if self.batch_bytes >= BATCH_BYTES {
+            self.send();
+        }
+    }
+
+    fn send(&mut self) {
+        let batch = std::mem::take(&mut self.batch);
+        self.batch_bytes = 0;
+        if self.running.as_ref().is_some_and(|(queue, _)| queue.send(batch).is_err()) {
+            self.join();
+        }
+    }
+
+    fn join(&mut self) {
+        if let Some((queue, thread)) = self.running.take() {
+            drop(queue);
+            self.outcome = Some(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        }
+    }
+
+    /// Writes the remaining entries, and syncs the tables.
+    pub(crate) fn seal(&mut self) {
+        self.send();
+        self.join();
+    }
+
+    pub(crate) fn finish(mut self) -> Outcome {
+        self.seal();
+        self.outcome.take().expect("the thread has ended")
+    }
+
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        matches!(self.outcome, Some(Err(_)))
+    }
+}
+
+impl Drop for TableWriter {
+    fn drop(&mut self) {
+        self.join();
+    }
+}
+
+/// Table files in key order. Dropping this deletes those that were not moved into a store.
+pub(crate) struct TableFiles(pub(crate) Vec<(Family, PathBuf)>);
+
+impl Drop for TableFiles {
+    fn drop(&mut self) {
+        // Any leftovers are removed at the next start.
+        self.0.iter().for_each(|(_, path)| drop(removal::remove_file(path)));
+    }
+}
+
+type Writer<'a> = SstFileWriter<'a>;
+
+self_cell!(
+    /// An SST file writer and the options that it borrows.
+    struct Table {
+        owner: Options,
+        #[not_covariant]
+        dependent: Writer,
+    }
+);
+
+struct Tables {
+    dir: PathBuf,
+    options: EngineOptions,
+    cache: Cache,
+    open: Option<Open>,
+    files: TableFiles,
+}
+
+struct Open {
+    family: Family,
+    table: Table,
+    file: File,
+    synced: u64,
+}
+
+impl Tables {
+    fn add(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), OpenError> {
+        if self.open.as_ref().is_some_and(|open| open.family != family) {
+            self.close()?;
+        }
+        let mut open = self.open.take().map_or_else(|| self.begin(family), Ok)?;
+        let size = open.table.with_dependent_mut(|_, table| table.put(key, value).map(|()| table.file_size()));
+        let size = size.map_err(|error| write_error("write a table", &error))?;
+        if size - open.synced >= SYNC_BYTES {
+            on(&self.dir, open.file.sync_data())?;
+            open.synced = size;
+        }
+        self.open = Some(open);
+        if size >= TABLE_BYTES { self.close() } else { Ok(()) }
+    }
+
+    fn begin(&mut self, family: Family) -> Result<Open, OpenError> {
+        static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
+        let path = self.dir.join(format!("{}.sst", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed)));
+        self.files.0.push((family, path.clone()));
+        let options = tuning::family(family, &self.options, &self.cache, &Arc::default());
+        let table = Table::try_new(options, |options| {
+            let table = SstFileWriter::create(options);
+            table.open(&path).map(|()| table).map_err(|error| write_error("create a table", &error))
+        })?;
+        Ok(Open { family, table, file: on(&path, File::open(&path))?, synced: 0 })
+    }
+
+    fn close(&mut self) -> Result<(), OpenError> {
+        let Some(mut open) = self.open.take() else { return Ok(()) };
+        let finished = open.table.with_dependent_mut(|_, table| table.finish());
+        finished.map_err(|error| write_error("finish a table", &error))
+    }
+}
