@@ -103,7 +103,7 @@ async fn a_stopping_leader_transfers_leadership() -> Result<()> {
         let (ended, end, server) = stopping.join().expect("stopping does not panic")?;
         assert!(ended.success(), "{ended}");
         // The next term began while the old leader was still serving, so its exit did not cause the election.
-        server.wait_for_log(r#""handed_over":true"#).await?;
+        server.wait_for_log(r#""handed-over":true"#).await?;
         drop(server);
         assert!(end < END, "exit after {end:?}");
         assert_eq!(status(&cluster, (leader + 1) % 3).await?.raft_term, term + 1, "expected exactly one election");

@@ -44,10 +44,9 @@ pub(super) const MUTATIONS: &[(&str, &str, Mutation)] = &[
     }),
 ];
 
-/// Mutates the last put's caller. Drops the later history, because the model now rejects that put.
+/// Mutates the last put's caller, if authentication was enabled at that time. Drops the later history,
+/// because the model now rejects that put.
 fn at_last_write_of_a_user(mut history: History, mutate: impl Fn(&mut entry::Caller)) -> Option<History> {
-    let auth = committed(&history).auth();
-    auth.enabled.then_some(())?;
     let (index, mut mutated) = history.iter().enumerate().rev().find_map(|(index, observation)| match observation {
         Observation::Decided(decided) if matches!(decided.reply, Ok(Reply::Put(_))) => {
             Some((index, (**decided).clone()))
@@ -58,5 +57,6 @@ fn at_last_write_of_a_user(mut history: History, mutate: impl Fn(&mut entry::Cal
     mutate(entry.header.as_mut()?.caller.as_mut()?);
     mutated.data = Bytes::from(entry.encode_to_vec());
     history.truncate(index);
+    committed(&history).auth().enabled.then_some(())?;
     and_then(history, [Observation::Decided(Box::new(mutated))])
 }
