@@ -16,17 +16,21 @@ tests=(cargo test --no-fail-fast --locked --workspace)
 
 # Cargo runs one test binary at a time. The two that start servers leave the CPU idle, so all others run beside them.
 targets=$("${tests[@]}" --no-run --message-format=json-render-diagnostics |
-  sed -nE 's/.*"kind":\["(bin|test)"\][^{}]*"name":"([^"]+)".*"profile":\{[^}]*"test":true.*/--\1=\2/p' |
+  sed -nE 's/.*"kind":\["(bin|test|example|bench)"\][^{}]*"name":"([^"]+)".*"profile":\{[^}]*"test":true.*/--\1=\2/p' |
   grep -vxE -- '--test=(cluster|single)')
 mapfile -t targets <<<"$targets"
 log=$(mktemp)
-trap 'rm -f "$log"' EXIT
+trap 'cat "$log"; rm -f "$log"' EXIT
 # A background job would otherwise ignore Ctrl-C.
 beside=(env --default-signal=INT "RUST_TEST_THREADS=$(nproc)" "${tests[@]}")
-{ "${beside[@]}" --lib "${targets[@]}" && "${beside[@]}" --doc; } >"$log" 2>&1 &
+run_others() {
+  local status=0
+  "${beside[@]}" --lib "${targets[@]}" || status=$?
+  "${beside[@]}" --doc && return "$status"
+}
+run_others >"$log" 2>&1 &
 status=0
 "${tests[@]}" --test cluster --test single || status=$?
 echo "Waiting for the unit, doc, operator and simulator tests"
 wait $! || status=$?
-cat "$log"
 exit "$status"
