@@ -55,6 +55,8 @@ const MAX_OPEN: usize = 2;
 const MAX_BACKUPS: usize = 2;
 /// A snapshot is closed after this long without an accepted chunk. Long enough for a follower to restart and resume.
 const STALL_MS: u64 = 60_000;
+/// Time for a newly opened snapshot to reach Raft. Until then, Raft may repeat its request.
+const OFFER_MS: u64 = 1_000;
 
 /// Receive timeout. A connected peer that is silent this long has a hung disk or thread, so the transfer releases its
 /// pin.
@@ -159,8 +161,13 @@ impl OpenSnapshots {
 
     /// Opens a snapshot of the published view. Returns `None` if one is open for this follower, too many are open, or
     /// the state cannot be exported.
+    ///
+    /// A snapshot that was never sent is replaced. Raft cannot use it once the log after it has been truncated.
     pub fn open(&self, to: MemberId, cluster: ClusterId, published: &Published, now_ms: u64) -> Option<SnapshotMeta> {
         let mut inner = self.lock();
+        if inner.open.get(&to).is_some_and(|open| open.idle.is_some() && now_ms >= open.moved_ms + OFFER_MS) {
+            inner.open.remove(&to);
+        }
         if inner.open.contains_key(&to) || inner.live().count() >= MAX_OPEN {
             return None;
         }

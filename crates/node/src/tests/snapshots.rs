@@ -28,13 +28,19 @@ use crate::snapshot::sessions::{OpenSnapshots, TransferProgress, snapshot_messag
 
 const CLUSTER: ClusterId = ClusterId(0xc);
 
-/// Builds a snapshot of a few chunks at applied index `entries`.
-fn snapshot(entries: u64) -> SnapshotWriter {
-    let engine = Engine::memory();
-    let mut state = State::open(engine.clone());
+/// Returns the state of a three-member cluster after `entries` empty entries.
+fn applied(engine: Engine, entries: u64) -> State {
+    let mut state = State::open(engine);
     state.bootstrap(&[], core::first_conf_state(&[MemberId(1), MemberId(2), MemberId(3)]));
     let entry = |index| Committed { index: LogIndex(index), term: Term(2), entry: None, membership: false };
     state.apply((1..=entries).map(entry).collect()).unwrap();
+    state
+}
+
+/// Builds a snapshot of a few chunks at applied index `entries`.
+fn snapshot(entries: u64) -> SnapshotWriter {
+    let engine = Engine::memory();
+    applied(engine.clone(), entries);
     let mut batch = Batch::new(engine.view());
     for number in 0..4_u8 {
         batch.put(&Key::Cur(&[number]), vec![number; 200_000].into());
@@ -282,12 +288,24 @@ fn a_snapshot_with_invalid_membership_is_ignored() {
 }
 
 #[test]
+fn a_repeated_request_replaces_only_an_unsent_snapshot() {
+    let snapshots = OpenSnapshots::default();
+    let open =
+        |entries, now_ms| snapshots.open(MemberId(3), CLUSTER, &applied(Engine::memory(), entries).published(), now_ms);
+    let send = |meta| snapshots.send(&snapshot_message(MemberId(1), MemberId(3), Term(2), meta));
+    let old = open(10, 0).unwrap();
+    assert_eq!(open(20, 999), None, "Raft may not have seen the first one yet");
+    let new = open(20, 1_000).unwrap();
+    assert_eq!(snapshots.lowest(), Some(LogIndex(20)));
+    assert!(send(&old).is_none());
+    let outgoing = send(&new).unwrap();
+    assert_eq!(open(30, 9_000), None);
+    assert!(snapshots.is_open(&outgoing));
+}
+
+#[test]
 fn the_log_after_a_snapshot_is_kept_until_the_follower_catches_up() {
-    let engine = Engine::memory();
-    let mut state = State::open(engine);
-    state.bootstrap(&[], core::first_conf_state(&[MemberId(1), MemberId(2), MemberId(3)]));
-    let entry = |index| Committed { index: LogIndex(index), term: Term(2), entry: None, membership: false };
-    state.apply((1..=10).map(entry).collect()).unwrap();
+    let state = applied(Engine::memory(), 10);
     let is_leader = |commit| RaftStatus { leading: true, commit: LogIndex(commit), ..RaftStatus::default() };
     let delivered = || {
         let snapshots = OpenSnapshots::default();
