@@ -1,15 +1,15 @@
 //! Tests that data directories of earlier versions open intact, and those of later versions are rejected.
 //!
 //! `golden/data-folder-1.tar.gz` holds a directory of format 1. Never regenerate it, since existing disks fix its
-//! meaning. For a new format, add a new file with [`generate_the_golden_directory_if_missing`].
+//! meaning. It was copied from a running member, so its last put, a downgrade and an alarm are only in the log.
 
 use std::{path::Path, process::Command};
 
 use bytes::Bytes;
 use conclave_disk::RocksDb;
 use conclave_proto::{
-    conclave::raft::v1::{Alarm, Compact, Downgrade, LeaseGrant, command::Kind},
-    etcdserverpb::{DeleteRangeRequest, PutRequest},
+    conclave::raft::v1::{Alarm, command::Kind},
+    etcdserverpb::PutRequest,
 };
 use conclave_state::{
     alarm, lease, members, mvcc,
@@ -37,11 +37,6 @@ fn config(dir: &Path) -> NodeConfig {
     NodeConfig { log_segment_bytes: 128 << 10, max_request_bytes: 32 << 10, ..config }
 }
 
-fn tar(args: &[&str], dir: &Path) {
-    let status = Command::new("tar").args(args).arg("-C").arg(dir).args(["-f", GOLDEN, "data"]).status();
-    assert!(status.expect("tar is there").success());
-}
-
 fn on_runtime<R>(node: &Node, work: impl AsyncFnOnce(Handle) -> R) -> R {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async { work(node.handle()).await })
@@ -51,43 +46,10 @@ fn put(key: &str, value: String, lease: i64) -> Kind {
     Kind::Put(PutRequest { key: key.to_owned().into(), value: value.into(), lease, ..PutRequest::default() })
 }
 
-#[test]
-#[ignore = "makes a golden folder, for a new format"]
-fn generate_the_golden_directory_if_missing() {
-    if Path::new(GOLDEN).exists() {
-        println!("{GOLDEN} must never be regenerated");
-        return;
-    }
-    let temp = tempfile::tempdir().unwrap();
-    let node = Node::start(config(&temp.path().join("data")), &RocksDb).unwrap();
-    on_runtime(&node, async |handle| {
-        let send = async |command: Kind, key: &'static str| {
-            handle.propose(command, Bytes::from_static(key.as_bytes())).await.unwrap().reply
-        };
-        send(Kind::LeaseGrant(LeaseGrant { id: 77, ttl_ms: 1_000_000_000 }), "").await;
-        for number in 0..200 {
-            send(put(&format!("key{:02}", number % 50), format!("value {number}"), 0), "").await;
-        }
-        send(put("leased", "with a lease".to_owned(), 77), "once").await;
-        let delete = DeleteRangeRequest { key: "key1".into(), range_end: "key2".into(), prev_kv: false };
-        send(Kind::DeleteRange(delete), "").await;
-        send(Kind::Compact(Compact { revision: 150, automatic: false }), "").await;
-        // Writes after this flush are replayed from the log.
-        handle.defragment().await.unwrap();
-        send(put("last", "from the log".to_owned(), 0), "").await;
-        send(Kind::Downgrade(Downgrade { enabled: true, major: 3, minor: 6 }), "").await;
-        send(Kind::Alarm(Alarm { r#type: 1, member: 5, raised: true }), "").await;
-        let view = handle.read_view();
-        println!("HASH {}", mvcc::hash_kv(&view.view, view.position, Revision(0)).unwrap().hash);
-    });
-    // Simulate a crash, since a clean stop would leave nothing to replay.
-    tar(&["-cz"], temp.path());
-    std::process::exit(0);
-}
-
 fn unpacked() -> tempfile::TempDir {
     let temp = tempfile::tempdir().unwrap();
-    tar(&["-xz"], temp.path());
+    let status = Command::new("tar").args(["-xzf", GOLDEN, "-C"]).arg(temp.path()).status();
+    assert!(status.unwrap().success(), "cannot unpack {GOLDEN}");
     temp
 }
 
