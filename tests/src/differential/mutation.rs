@@ -126,6 +126,10 @@ fn in_reply(mutation: Mutation, reply: &mut Reply) -> Option<()> {
         (Mutation::SwappedKeys, Reply::Range(r)) if r.kvs.len() > 1 && all_distinct(&r.kvs[0], &r.kvs[1]) => {
             r.kvs.swap(0, 1)
         }
+        // A limit may cut through a tie, whose keys are not compared.
+        (Mutation::WrongValue | Mutation::WrongVersion | Mutation::WrongLease, Reply::Range(r)) if r.more => {
+            return None;
+        }
         (Mutation::WrongValue, Reply::Range(r)) => r.kvs.first_mut()?.value = Bytes::from_static(b"wrong"),
         (Mutation::WrongVersion, Reply::Range(r)) => r.kvs.first_mut()?.version += 1,
         (Mutation::WrongLease, Reply::Range(r)) => r.kvs.first_mut()?.lease += 1,
