@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use conclave_operator::{
     manifest::{self, Start},
     observe::{self, Backoff, Objects},
-    plan::{Plan, PodState, Serial, Step},
+    plan::{ClusterId, Plan, PodState, Serial, Step},
     report::report,
     resource::time,
 };
@@ -27,14 +27,15 @@ fn pod(start: &Start, status: &Value) -> Pod {
 fn a_terminal_phase_overrides_container_states() {
     let exit = |code: i32| json!({ "terminated": { "exitCode": code } });
     let resume = Start::Resume { cluster: None, member: None };
-    for start in [Start::Found { token: 1 }, Start::Join { through: vec![Serial(0)] }, resume, Start::Recover] {
+    let recover = Start::Recover { lost: ClusterId(1) };
+    for start in [Start::Found { token: 1 }, Start::Join { through: vec![Serial(0)] }, resume, recover.clone()] {
         let state = |status: &Value| observe::pods(&[pod(&start, status)], &BTreeMap::new()).unwrap()[&Serial(3)].state;
         for phase in ["Failed", "Succeeded"] {
             assert_eq!(state(&json!({ "status": { "phase": phase } })), ENDED);
             for server in [exit(137), exit(78), json!({ "running": {} }), json!({ "waiting": {} })] {
                 assert_eq!(state(&container(phase, &server, &json!({}))), ENDED, "{start:?} {phase} {server}");
             }
-            let clean_exit = if start == Start::Recover { PodState::Done } else { ENDED };
+            let clean_exit = if start == recover { PodState::Done } else { ENDED };
             assert_eq!(state(&container(phase, &exit(0), &json!({}))), clean_exit);
         }
     }

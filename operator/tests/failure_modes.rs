@@ -372,6 +372,9 @@ fn f21_quorum_loss_needs_manual_recovery() {
     pod_of(&mut observed, 1).node_gone = true;
     assert_eq!(step(&observed), Step::DeletePod { serial: Serial(1), force: true });
     observed.pods.clear();
+    // A leader was seen recently, so a cancellation may still arrive.
+    let recent = with(observed.clone(), |observed| observed.cluster = Cluster::Silent { since_s: observed.now_s - 1 });
+    assert!(waits(&recent).contains("no leader"));
     let PlannedStep { step: created, guards, .. } = act(&observed);
     assert_eq!(created, Step::CreatePod { serial: Serial(2), mode: Mode::Recover });
     assert_eq!(guards, [Guard::OnlyPod(Serial(2)), Guard::Status(7)]);

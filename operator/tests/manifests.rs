@@ -94,7 +94,7 @@ fn starts() -> [(Start, Mode); 5] {
             Mode::Resume(Some(MemberId(0xef))),
         ),
         (Start::Resume { cluster: None, member: None }, Mode::Resume(None)),
-        (Start::Recover, Mode::Recover),
+        (Start::Recover { lost: ClusterId(0xcd) }, Mode::Recover),
     ]
 }
 
@@ -132,6 +132,15 @@ fn only_the_bootstrap_pod_restores_a_backup() {
     for (start, mode) in starts() {
         let restores = manifest::pod(&restoring(), Serial(3), &start).spec.unwrap().init_containers.is_some();
         assert_eq!(restores, mode == Mode::Found, "{start:?}");
+    }
+}
+
+#[test]
+fn the_recovery_pod_names_the_lost_cluster() {
+    for (start, mode) in starts() {
+        let env = manifest::pod(&plain(), Serial(3), &start).spec.unwrap().containers.remove(0).env.unwrap_or_default();
+        let lost = env.iter().find(|variable| variable.name == "CONCLAVECTL_LOST_CLUSTER_ID");
+        assert_eq!(lost.and_then(|variable| variable.value.as_deref()), (mode == Mode::Recover).then_some("cd"));
     }
 }
 

@@ -137,19 +137,45 @@ fn evicted_pods_cause_a_permanent_outage_only_if_ignored() {
     }
 }
 
-/// Combines two faults of the same or different kinds, with time passing between them.
-#[test]
-#[ignore = "long: millions of states"]
-fn invariants_hold_with_pairs_of_faults() {
-    let pairs = [
-        Faults { late_calls: 1, old_views: 1, ..NO_FAULTS },
-        Faults { late_calls: 1, crashes: 1, delays: 1, ..NO_FAULTS },
-        Faults { evictions: 1, late_calls: 1, ..NO_FAULTS },
-        Faults { evictions: 1, old_views: 1, ..NO_FAULTS },
-        Faults { late_calls: 2, ..NO_FAULTS },
-        Faults { crashes: 2, delays: 1, ..NO_FAULTS },
-    ];
-    pairs.into_iter().for_each(all_hold);
+/// Combines two faults of the same or different kinds. Each pair is its own test, so that they run in parallel.
+mod pairs_of_faults {
+    use super::{Faults, NO_FAULTS, all_hold};
+
+    #[test]
+    #[ignore = "long: millions of states"]
+    fn late_call_and_stale_view() {
+        all_hold(Faults { late_calls: 1, old_views: 1, ..NO_FAULTS });
+    }
+
+    #[test]
+    #[ignore = "long: millions of states"]
+    fn late_call_and_long_outage() {
+        all_hold(Faults { late_calls: 1, crashes: 1, delays: 1, ..NO_FAULTS });
+    }
+
+    #[test]
+    #[ignore = "long: millions of states"]
+    fn eviction_and_late_call() {
+        all_hold(Faults { evictions: 1, late_calls: 1, ..NO_FAULTS });
+    }
+
+    #[test]
+    #[ignore = "long: millions of states"]
+    fn eviction_and_stale_view() {
+        all_hold(Faults { evictions: 1, old_views: 1, ..NO_FAULTS });
+    }
+
+    #[test]
+    #[ignore = "long: millions of states"]
+    fn two_late_calls() {
+        all_hold(Faults { late_calls: 2, ..NO_FAULTS });
+    }
+
+    #[test]
+    #[ignore = "long: millions of states"]
+    fn two_crashes() {
+        all_hold(Faults { crashes: 2, delays: 1, ..NO_FAULTS });
+    }
 }
 
 /// Validates the checker itself.

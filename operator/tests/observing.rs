@@ -7,8 +7,8 @@ use conclave_operator::{
     members::{MemberResponses, UnreachableSince},
     observe::{self, MEMBER, Objects, RETAINED_LABEL, ROLL_OUT},
     plan::{
-        DiskState, Lifecycle, MemberId, Mode, Observed, PodState, Recovery, Request, Retention, Rollout, Serial, Stage,
-        Stamp,
+        ClusterId, DiskState, Lifecycle, MemberId, Mode, Observed, PodState, Recovery, Request, Retention, Rollout,
+        Serial, Stage, Stamp,
     },
     resource::{ConclaveCluster, ConclaveOperation, Phase, Unreadable},
 };
@@ -78,7 +78,11 @@ fn pod_state_follows_container_status() {
         (container("Succeeded", &ended(0), &none), PodState::Done, 20),
         (leaving, PodState::Leaving, 30),
     ] {
-        let created = manifest::pod(&cluster(&json!({ "version": "0.4.1" })), Serial(3), &Start::Recover);
+        let created = manifest::pod(
+            &cluster(&json!({ "version": "0.4.1" })),
+            Serial(3),
+            &Start::Recover { lost: ClusterId(0xcd) },
+        );
         let pods = observe::pods(&[stored(&created, &status)], &BTreeMap::new()).unwrap();
         let pod = &pods[&Serial(3)];
         assert_eq!((pod.state, pod.since_s, pod.stamp), (state, CREATED_S + since_s, STAMP), "{status}");
@@ -134,7 +138,8 @@ fn zone_and_node_loss_are_read_from_the_node() {
 /// It has the labels of a member, so it may hold a member's disk.
 #[test]
 fn an_unrecognized_member_pod_blocks_reconciliation() {
-    let created = manifest::pod(&cluster(&json!({ "version": "0.4.1" })), Serial(3), &Start::Recover);
+    let created =
+        manifest::pod(&cluster(&json!({ "version": "0.4.1" })), Serial(3), &Start::Recover { lost: ClusterId(0xcd) });
     let by_hand: Pod = stored(&created, &json!({ "spec": { "containers": [{ "name": "shell" }] } }));
     assert_eq!(observe::pods(&[by_hand], &BTreeMap::new()), Err(Unreadable::Pod("orders-3".to_owned())));
 }

@@ -2,7 +2,7 @@
 
 use conclave_operator::{
     manifest::{self, Names, Start},
-    plan::Serial,
+    plan::{ClusterId, Serial},
     resource::{ConclaveBackupSchedule, ConclaveCluster},
 };
 use k8s_openapi::api::core::v1::Pod;
@@ -82,7 +82,10 @@ fn extra_settings_are_passed_on_unless_the_operator_owns_them() {
     assert!(with("pod", &json!({ "env": [{ "name": "ETCD_FORCE_NEW_CLUSTER" }] })).validate_cel().is_err());
     let cluster = with("pod", &json!({ "sidecars": [{ "name": "agent" }] }));
     let containers = |pod: Pod| pod.spec.unwrap().containers.len();
-    assert_eq!([seed(&cluster), manifest::pod(&cluster, Serial(0), &Start::Recover)].map(containers), [2, 1]);
+    assert_eq!(
+        [seed(&cluster), manifest::pod(&cluster, Serial(0), &Start::Recover { lost: ClusterId(0xcd) })].map(containers),
+        [2, 1]
+    );
 }
 
 #[test]

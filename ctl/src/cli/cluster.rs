@@ -271,7 +271,10 @@ The other members are contacted first. If enough respond to form a majority, sta
 with --yes-the-others-are-gone; if they do return, there will be two clusters.
 
 The revision rises and the history is compacted, as in `snapshot restore`. The old log stays in DIR as `log.aside-…`.
-Copy DIR first if there is space. If the command is interrupted, run it again.")]
+Copy DIR first if there is space. If the command is interrupted, run it again.
+
+In scripts, set CONCLAVECTL_LOST_CLUSTER_ID to the old cluster's ID in hexadecimal. The command then does nothing if DIR
+was already recovered from that cluster.")]
 pub(crate) struct Recover {
     /// Confirm that a new cluster is created (required)
     #[arg(long)]

@@ -203,12 +203,11 @@ pub(crate) struct WatchLine {
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 Examples:
-  conclavectl compaction 1700                  discard the history before revision 1700
-  conclavectl compaction 1700 --physical       and wait until the space is reclaimed")]
+  conclavectl compaction 1700    discard the history before revision 1700")]
 pub(crate) struct Compaction {
     #[arg(value_name = "REVISION")]
     pub(crate) args: Vec<String>,
-    /// Wait until the disk space has been reclaimed
+    /// On etcd, wait until the history is deleted. Conclave always frees the space in the background
     #[arg(long)]
     pub(crate) physical: bool,
 }

@@ -18,8 +18,8 @@ use crate::failure::{Failure, code};
 
 /// Environment variable prefixes, in order of precedence.
 const PREFIXES: [&str; 2] = ["CONCLAVECTL_", "ETCDCTL_"];
-/// Variables that have no flag. `watch` and `contexts` read them.
-const NO_FLAGS: [&str; 3] = ["WATCH_KEY", "WATCH_RANGE_END", "CONFIG"];
+/// Variables that have no flag. `watch`, `contexts` and `recover` read them.
+const NO_FLAGS: [&str; 4] = ["WATCH_KEY", "WATCH_RANGE_END", "CONFIG", "LOST_CLUSTER_ID"];
 
 /// The result of parsing a command line.
 pub(crate) enum Read {

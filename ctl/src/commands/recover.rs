@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use conclave_node::startup::survivors::PeerState;
+use conclave_node::{datadir::OriginKind, startup::survivors::PeerState};
 use conclave_offline::restore::{RecoverFailed, Recovered, Recovery};
 use conclave_state::members::Member;
 use conclave_storage::types::{ClusterId, MemberId};
@@ -17,6 +17,8 @@ use crate::{
 
 /// Timeout for probing another member.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Not a flag, because the operator also sets it for older images, which reject unknown flags.
+const LOST_CLUSTER_ID: &str = "CONCLAVECTL_LOST_CLUSTER_ID";
 
 pub(super) async fn run(globals: &Globals, given: &Recover) -> Result<(), Failure> {
     if !given.new_cluster || given.data_dir.as_os_str().is_empty() {
@@ -24,10 +26,15 @@ pub(super) async fn run(globals: &Globals, given: &Recover) -> Result<(), Failur
             Failure::bad_args("recover requires --new-cluster and --data-dir").hint("See `conclavectl help recover`.")
         );
     }
+    let lost = lost_cluster()?;
     let mut recovery = Recovery::open(&given.data_dir).map_err(|error| failure(&error))?;
     let (old, status) = (recovery.identity().clone(), recovery.indexes());
     if recovery.is_resumed() {
         eprintln!("resuming an interrupted recovery of this directory; the other members were already checked");
+    } else if old.origin.is_some_and(|origin| origin.how == OriginKind::Recovered && Some(origin.cluster) == lost) {
+        return emit(
+            format!("already recovered: this is a member of the new cluster {:x}\n", old.cluster.0).as_bytes(),
+        );
     } else {
         let known = statuses(globals, recovery.members(), old.member).await?;
         let peers = recovery.check_peers(&known).map_err(|error| failure(&error))?;
@@ -58,6 +65,13 @@ pub(super) async fn run(globals: &Globals, given: &Recover) -> Result<(), Failur
     }
     text += "start it as usual, then add members with `conclavectl member add`, each with an empty directory\n";
     emit(text.as_bytes())
+}
+
+fn lost_cluster() -> Result<Option<ClusterId>, Failure> {
+    let Some(text) = std::env::var_os(LOST_CLUSTER_ID).filter(|text| !text.is_empty()) else { return Ok(None) };
+    let id = u64::from_str_radix(&text.to_string_lossy(), 16)
+        .map_err(|_| Failure::bad_args(format!("{LOST_CLUSTER_ID} must be up to 16 hexadecimal digits")))?;
+    Ok(Some(ClusterId(id)))
 }
 
 fn failure(error: &RecoverFailed) -> Failure {

@@ -170,7 +170,10 @@ impl Observation {
     fn start(&self, serial: Serial, mode: Mode) -> Result<Start, ReconcileError> {
         Ok(match mode {
             Mode::Found => Start::Found { token: rand::random() },
-            Mode::Recover => Start::Recover,
+            Mode::Recover => match self.observed.status.stage {
+                Stage::Recovering { lost, .. } => Start::Recover { lost },
+                _ => return Err(ReconcileError::Stale),
+            },
             Mode::Resume(member) => {
                 let cluster = match self.observed.status.stage {
                     Stage::Running { cluster, .. } => Some(cluster),

@@ -61,7 +61,11 @@ pub enum Start {
         cluster: Option<ClusterId>,
         member: Option<MemberId>,
     },
-    Recover,
+    /// Convert the data into a new cluster, unless it was already recovered from `lost`. A delayed call can create this
+    /// Pod a second time.
+    Recover {
+        lost: ClusterId,
+    },
 }
 
 /// Hashes the spec fields whose change requires a new Pod: [`Desired::template`](crate::plan::Desired::template). This
@@ -153,7 +157,7 @@ fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role:
         subdomain: Some(names.peers()),
         containers: vec![container(cluster, serial, start)],
         volumes: Some(volumes(names, serial)),
-        restart_policy: Some(if *start == Start::Recover { "OnFailure" } else { "Always" }.to_owned()),
+        restart_policy: Some(if matches!(start, Start::Recover { .. }) { "OnFailure" } else { "Always" }.to_owned()),
         termination_grace_period_seconds: Some(GRACE_S),
         affinity: requested.affinity.clone(),
         topology_spread_constraints: Some(
@@ -164,7 +168,7 @@ fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role:
     share_secrets(&mut spec);
     spec.volumes.get_or_insert_default().extend(requested.volumes.iter().cloned().chain(front_ends::volume(cluster)));
     // A sidecar would keep the recovery Pod from completing.
-    if *start != Start::Recover {
+    if !matches!(start, Start::Recover { .. }) {
         spec.containers.extend(requested.sidecars.iter().cloned());
     }
     if let (Start::Found { token }, Some(begins)) = (start, &cluster.spec.bootstrap) {
@@ -224,7 +228,11 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
     mounts.extend(cluster.spec.pod.volume_mounts.iter().cloned().chain(front_ends::mount(cluster)));
     let mut env = if Names::of(cluster).has_tls() { for_conclavectl() } else { Vec::new() };
     env.extend(cluster.spec.pod.env.iter().cloned());
-    let recovers = *start == Start::Recover;
+    if let Start::Recover { lost } = start {
+        let (name, value) = ("CONCLAVECTL_LOST_CLUSTER_ID".to_owned(), Some(format!("{:x}", lost.0)));
+        env.push(EnvVar { name, value, value_from: None });
+    }
+    let recovers = matches!(start, Start::Recover { .. });
     let probe = |path, period_s, failures| (!recovers).then(|| probe(path, period_s, failures));
     Container {
         name: "conclave".to_owned(),
@@ -260,7 +268,7 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
     let names = Names::of(cluster);
     let server = &cluster.spec.server;
     let data_dir = format!("--data-dir={DATA_DIR}");
-    if *start == Start::Recover {
+    if matches!(start, Start::Recover { .. }) {
         return ["recover", "--new-cluster", "--yes-the-others-are-gone", &data_dir].map(str::to_owned).into();
     }
     let (scheme, wildcard) = (names.scheme(), wildcard(cluster));
@@ -291,7 +299,7 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
             arguments.extend(cluster.map(|id| format!("--expect-cluster-id={:x}", id.0)));
             arguments.extend(member.map(|id| format!("--expect-member-id={:x}", id.0)));
         }
-        Start::Recover => unreachable!("this mode builds its own arguments"),
+        Start::Recover { .. } => unreachable!("this mode builds its own arguments"),
     }
     let mut set = |flag: &str, value: Option<String>| arguments.extend(value.map(|value| format!("--{flag}={value}")));
     set("quota-backend-bytes", server.quota_bytes.map(|bytes| bytes.to_string()));

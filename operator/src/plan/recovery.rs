@@ -14,8 +14,7 @@ use super::{
 /// Starts a requested recovery that has not run before, once the cluster has had no leader for `lost_after_s`.
 pub(super) fn begin(observed: &Observed, lost: ClusterId) -> Option<Plan> {
     let recovery = observed.desired.recovery.filter(|recovery| observed.status.recovered != Some(recovery.request))?;
-    let Cluster::Silent { since_s } = observed.cluster else { return None };
-    if !observed.has_passed(since_s, observed.desired.lost_after_s) {
+    if !is_quorum_lost(observed) {
         return None;
     }
     let survivor = recovery.survivor;
@@ -28,6 +27,10 @@ pub(super) fn begin(observed: &Observed, lost: ClusterId) -> Option<Plan> {
     }
     let stage = Stage::Recovering { recovery, lost, recreated: false };
     Some(observed.enter(stage, format!("the quorum is lost; recovering from {survivor}")))
+}
+
+fn is_quorum_lost(observed: &Observed) -> bool {
+    matches!(observed.cluster, Cluster::Silent { since_s } if observed.has_passed(since_s, observed.desired.lost_after_s))
 }
 
 fn may_survive(observed: &Observed, serial: Serial) -> bool {
@@ -62,6 +65,10 @@ pub(super) fn advance(observed: &Observed, recovery: Recovery, lost: ClusterId, 
         return plan;
     }
     let Some(pod) = observed.pods.get(&survivor) else {
+        // An operator that saw a leader may have sent a cancellation, which must not arrive during the conversion.
+        if !recreated && !is_quorum_lost(observed) {
+            return Plan::wait("the cluster to have had no leader for `repair.silentSeconds`");
+        }
         let mode = if recreated { Mode::Resume(None) } else { Mode::Recover };
         let reason = if recreated {
             "starting the recovered cluster"

@@ -187,8 +187,17 @@ impl World {
             return Ok(None);
         }
         let Desired { template, resources_hash, .. } = observed.desired;
-        let call =
-            Call { act: *act, template, resources_hash, stop_requested: self.needs_manual_action(), excused: false };
+        let lost = if let Stage::Recovering { lost, .. } = observed.status.stage { Some(lost) } else { None };
+        let saw_leader = lost.and(observed.member_list()).is_some();
+        let call = Call {
+            act: *act,
+            template,
+            resources_hash,
+            lost,
+            saw_leader,
+            stop_requested: self.needs_manual_action(),
+            excused: false,
+        };
         if dies {
             self.faults.late_calls -= 1;
             self.call = Some(call);
@@ -288,6 +297,8 @@ impl World {
         if mode == Mode::Found {
             let token = self.draw_token();
             self.tokens.insert(serial, token);
+        } else if mode == Mode::Recover {
+            self.tokens.insert(serial, call.lost.expect("a recovery is in progress").0);
         }
         let (since_s, zone) = (LONG_AGO_S, String::new());
         let pod = Pod { stamp, mode, template, resources_hash, state, since_s, node_gone: false, zone };

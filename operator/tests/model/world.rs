@@ -48,6 +48,10 @@ pub(crate) struct Call {
     pub(crate) resources_hash: u64,
     /// The user had requested that Pods be stopped when the call was made.
     pub(crate) stop_requested: bool,
+    /// The cluster that was being recovered when the call was made.
+    pub(crate) lost: Option<ClusterId>,
+    /// The operator saw a leader during a recovery when the call was made.
+    pub(crate) saw_leader: bool,
     /// A fault or request occurred that the operator could not have known about.
     pub(crate) excused: bool,
 }
@@ -67,7 +71,7 @@ pub(crate) struct World {
     pub(crate) old: Option<Rc<Observed>>,
     pub(crate) call: Option<Call>,
     pub(crate) faults: Faults,
-    /// The token from which each bootstrap Pod derives its IDs.
+    /// The token from which each bootstrap Pod derives its IDs, and the lost cluster of each recovery Pod.
     pub(crate) tokens: BTreeMap<Serial, u64>,
     pub(crate) next_token: u64,
     /// The cluster that has served clients.
@@ -124,7 +128,9 @@ impl World {
     /// Returns a current observation of the API server and the members.
     pub(crate) fn observe(&self) -> Observed {
         let leader_view = self.raft.as_ref().and_then(|raft| Some((raft, raft.leader?)));
-        let cluster = leader_view.map_or(Cluster::Silent { since_s: LONG_AGO_S }, |(raft, leader)| {
+        // No call stays in flight for as long as the planner's timeout.
+        let since_s = if self.call.as_ref().is_some_and(|call| call.saw_leader) { NOW_S } else { LONG_AGO_S };
+        let cluster = leader_view.map_or(Cluster::Silent { since_s }, |(raft, leader)| {
             let members = raft.members.iter().map(|(id, member)| (*id, listed(raft, *id, member))).collect();
             Cluster::HasLeader(MemberList {
                 cluster: raft.cluster,
@@ -230,6 +236,10 @@ impl World {
     }
 
     fn recover(&mut self, serial: Serial) -> Result<PodState, String> {
+        if self.raft.as_ref().is_some_and(|raft| raft.cluster.0 != self.tokens[&serial] && raft.find(serial).is_some())
+        {
+            return Ok(PodState::Done);
+        }
         let others =
             self.raft.iter().flat_map(Raft::voters).filter(|(_, member)| member.alive && member.serial != serial);
         let old_one_goes_on = self.raft.as_ref().is_some_and(|raft| others.count() >= raft.quorum());

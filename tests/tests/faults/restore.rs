@@ -241,12 +241,24 @@ async fn the_last_member_becomes_a_cluster() -> Result<()> {
     cluster.start_members(&[0, 1, 2])?;
     let before = fill(&cluster.members[0].url()).await?;
     cluster.caught_up().await?;
+    let status = Client::connect(&cluster.members[0].url()).await?.maintenance.status(pb::StatusRequest {}).await?;
+    let lost = format!("{:x}", status.into_inner().header.context("missing header")?.cluster_id);
     check_rejected_with_survivors(&mut cluster).await?;
     let data = format!("--data-dir={}", cluster.members[2].data_dir.display());
     let anyway = ["recover", "--new-cluster", &data, "--yes-the-others-are-gone"];
     fs::remove_dir_all(&cluster.members[0].data_dir)?;
-    let text = done(&anyway)?;
-    ensure!(text.contains("the only one of the new cluster"), "{text}");
+    let attempts = [
+        ("xyz", false, "hexadecimal"),
+        (lost.as_str(), true, "the only one of the new cluster"),
+        (lost.as_str(), true, "already recovered"),
+    ];
+    for (id, succeeds, expected) in attempts {
+        let mut command = Command::new(conclavectl()?);
+        command.args(anyway).env("CONCLAVECTL_LOST_CLUSTER_ID", id);
+        let ended = run_to_end(command)?;
+        let text = ended.stdout + &ended.stderr;
+        ensure!(ended.status.success() == succeeds && text.contains(expected), "{text}");
+    }
     cluster.start_members(&[2])?;
     check(&cluster.members[2].url(), &before).await?;
     let mut client = Client::connect(&cluster.members[2].url()).await?;
