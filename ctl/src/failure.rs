@@ -127,7 +127,7 @@ const HINTS: &[(&str, &str)] = &[
     ("not enough started members", "Start the member that was added last, or remove it, before changing more."),
     (
         "etcdserver: unhealthy cluster",
-        "Every voter must be up and connected first; `conclavectl status` shows which are not.",
+        "Voters must have been connected for five seconds. Check them with `conclavectl status`, then try again.",
     ),
     ("too many learner members", "Promote or remove the existing learner, or raise --max-learners."),
     ("Peer URLs already exists", "A member with this URL is listed by `conclavectl member list`."),
