@@ -247,18 +247,17 @@ async fn the_last_member_becomes_a_cluster() -> Result<()> {
     let data = format!("--data-dir={}", cluster.members[2].data_dir.display());
     let anyway = ["recover", "--new-cluster", &data, "--yes-the-others-are-gone"];
     fs::remove_dir_all(&cluster.members[0].data_dir)?;
-    let attempts = [
-        ("xyz", false, "hexadecimal"),
-        (lost.as_str(), true, "the only one of the new cluster"),
-        (lost.as_str(), true, "already recovered"),
-    ];
-    for (id, succeeds, expected) in attempts {
+    let recover = |id: &str, succeeds: bool, expected: &str| {
         let mut command = Command::new(conclavectl()?);
         command.args(anyway).env("CONCLAVECTL_LOST_CLUSTER_ID", id);
         let ended = run_to_end(command)?;
         let text = ended.stdout + &ended.stderr;
         ensure!(ended.status.success() == succeeds && text.contains(expected), "{text}");
-    }
+        Ok(())
+    };
+    recover("xyz", false, "hexadecimal")?;
+    recover(&lost, true, "the only one of the new cluster")?;
+    recover(&lost, true, "already recovered")?;
     cluster.start_members(&[2])?;
     check(&cluster.members[2].url(), &before).await?;
     let mut client = Client::connect(&cluster.members[2].url()).await?;
@@ -276,7 +275,16 @@ async fn the_last_member_becomes_a_cluster() -> Result<()> {
     }
     cluster.kill(1)?;
 
-    grows(&mut cluster, dir.path(), before.count + 2).await
+    grows(&mut cluster, dir.path(), before.count + 2).await?;
+
+    // A late duplicate changes nothing, but the loss of the new cluster can be recovered.
+    cluster.kill(2)?;
+    recover(&lost, true, "already recovered")?;
+    recover(
+        &format!("{:x}", list.header.context("missing header")?.cluster_id),
+        true,
+        "the only one of the new cluster",
+    )
 }
 
 /// Checks that recovery is rejected, without side effects, while the other members could form a majority.
