@@ -1,8 +1,13 @@
 //! Reads CPU time from `/proc`.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::Path,
+    thread,
+    time::{Duration, Instant},
+};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 /// Returns this thread's CPU time in microseconds.
 ///
@@ -33,6 +38,22 @@ pub fn seconds_of(pid: u32) -> Result<f64> {
     let (_, fields) = stat.rsplit_once(')').context("a name in brackets")?;
     let ticks = fields.split_whitespace().skip(11).take(2).map(str::parse::<f64>).sum::<Result<f64, _>>()?;
     Ok(ticks / USER_HZ)
+}
+
+/// Blocks until a process has used at most a tenth of a core for one `period`.
+pub(super) fn wait_until_idle(pid: u32, period: Duration) -> Result<()> {
+    const TIMEOUT: Duration = Duration::from_secs(600);
+    let started = Instant::now();
+    let (mut since, mut before) = (started, seconds_of(pid)?);
+    while since.elapsed() < period {
+        ensure!(started.elapsed() < TIMEOUT, "the server does not become idle");
+        thread::park_timeout(Duration::from_millis(10));
+        let used = seconds_of(pid)?;
+        if used - before > period.as_secs_f64() / 10.0 {
+            (since, before) = (Instant::now(), used);
+        }
+    }
+    Ok(())
 }
 
 /// Time of all cores so far, in ticks.

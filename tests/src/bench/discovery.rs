@@ -20,7 +20,6 @@ use super::{
 use crate::{
     client::TIMEOUT,
     consul::{Connection, Ports, address_query},
-    drop_in::retry_until_ok,
     process::{Kind, Options, Server},
 };
 
@@ -29,7 +28,6 @@ const READERS: u32 = 16;
 const INSTANCES_PER_NODE: u32 = 10;
 const DNS_ANSWERS: u32 = 8;
 
-/// The server is idle when it uses at most a tenth of this period.
 const IDLE_PERIOD: Duration = Duration::from_millis(500);
 
 // clap would use a doc comment as the program's description.
@@ -129,7 +127,7 @@ impl System {
 
     /// Runs clients that each return their number of requests, and returns the server's CPU time per request.
     fn cpu_us(&self, clients: u32, client: impl Fn(u32) -> Result<u32> + Sync) -> Result<f64> {
-        self.wait_until_idle()?;
+        cpu::wait_until_idle(self.pid, IDLE_PERIOD)?;
         let before = cpu::seconds_of(self.pid)?;
         let requests: u32 = in_parallel(0..clients, client, || ())?.0.iter().sum();
         Ok((cpu::seconds_of(self.pid)? - before) * 1e6 / f64::from(requests))
@@ -193,7 +191,7 @@ impl System {
             Ok((Instant::now(), reply.ok()?, connection))
         };
         let (woken, changed) = in_parallel(0..self.size.watchers, watch, || {
-            self.wait_until_idle()?;
+            cpu::wait_until_idle(self.pid, IDLE_PERIOD)?;
             let changed = Instant::now();
             self.register(&mut writer, 0, index).map(|()| changed)
         })?;
@@ -204,20 +202,8 @@ impl System {
         Ok(delays)
     }
 
-    fn wait_until_idle(&self) -> Result<()> {
-        let (mut since, mut before) = (Instant::now(), cpu::seconds_of(self.pid)?);
-        retry_until_ok(|| {
-            let used = cpu::seconds_of(self.pid)?;
-            if used - before > IDLE_PERIOD.as_secs_f64() / 10.0 {
-                (since, before) = (Instant::now(), used);
-            }
-            ensure!(since.elapsed() >= IDLE_PERIOD, "the server does not become idle");
-            Ok(())
-        })
-    }
-
     fn resident_mb(&self) -> Result<f64> {
-        self.wait_until_idle()?;
+        cpu::wait_until_idle(self.pid, IDLE_PERIOD)?;
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid))?;
         let kib =
             status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB")).context("no VmRSS")?;

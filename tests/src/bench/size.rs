@@ -1,8 +1,11 @@
 //! Measures memory, restart, list, compaction, backup and member addition at increasing store sizes.
 
-use std::{ops::Range, time::Instant};
+use std::{
+    ops::Range,
+    time::{Duration, Instant},
+};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use conclave_proto::etcdserverpb as pb;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
@@ -10,7 +13,7 @@ use serde_json::{Value, json};
 use super::{
     background::{forget, value},
     changes::{add_member, remove_member},
-    rank,
+    cpu, rank,
 };
 use crate::{
     client::Client,
@@ -23,21 +26,49 @@ const KEYS_PER_GIB: u64 = 1 << 20;
 /// Puts per transaction, and keys between compactions. Compacting avoids storing all data twice.
 const PUTS_PER_TXN: u64 = 128;
 const COMPACTED: u64 = KEYS_PER_GIB / 4;
+/// Longer than the server waits before it starts to reclaim space.
+const IDLE_PERIOD: Duration = Duration::from_secs(6);
 
 fn key(number: u64) -> bytes::Bytes {
     format!("/registry/pods/namespace-{:05}/pod-{number:010}", number / 1_000).into()
 }
 
-async fn fill(url: &str, keys: Range<u64>) -> Result<()> {
-    let client = Client::connect(url).await?;
+/// Writes one transaction of consecutive keys from each of `firsts`.
+async fn write(client: &Client, firsts: impl Iterator<Item = u64>) -> Result<()> {
     let txn = async |first: u64| {
         let put = |n| pb::PutRequest { key: key(n), value: value(n, VALUE).into(), ..Default::default() };
         let success = (first..first + PUTS_PER_TXN)
             .map(|n| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(n))) });
         client.kv.clone().txn(pb::TxnRequest { success: success.collect(), ..Default::default() }).await?;
-        if first.is_multiple_of(COMPACTED) { forget(url).await } else { Ok(()) }
+        anyhow::Ok(())
     };
-    stream::iter(keys.step_by(PUTS_PER_TXN as usize)).map(txn).buffer_unordered(8).try_collect().await
+    stream::iter(firsts).map(txn).buffer_unordered(8).try_collect().await
+}
+
+async fn fill(url: &str, keys: Range<u64>) -> Result<()> {
+    let client = Client::connect(url).await?;
+    for first in keys.step_by(COMPACTED as usize) {
+        write(&client, (first..first + COMPACTED).step_by(PUTS_PER_TXN as usize)).await?;
+        forget(url).await?;
+    }
+    Ok(())
+}
+
+async fn disk_bytes(client: &mut Client) -> Result<f64> {
+    Ok(client.admin.info(conclave_proto::conclave::admin::v1::InfoRequest {}).await?.into_inner().db_size as f64)
+}
+
+/// Overwrites a tenth of the keys and compacts. Returns the CPU seconds of the compaction, including its background
+/// work, and the bytes that it freed.
+async fn reclaim(url: &str, pid: u32, keys: u64) -> Result<(f64, f64)> {
+    let mut client = Client::connect(url).await?;
+    write(&client, (0..keys).step_by(10 * PUTS_PER_TXN as usize)).await?;
+    let idle = || tokio::task::spawn_blocking(move || cpu::wait_until_idle(pid, IDLE_PERIOD));
+    idle().await??;
+    let (used, stored) = (cpu::seconds_of(pid)?, disk_bytes(&mut client).await?);
+    forget(url).await?;
+    idle().await??;
+    Ok((cpu::seconds_of(pid)? - used, stored - disk_bytes(&mut client).await?))
 }
 
 /// Returns the median latency of 100 random reads, in ms.
@@ -72,22 +103,27 @@ async fn grow(cluster: &mut DynamicCluster, from: u64, gib: u64) -> Result<Value
         ensure!(cluster.client(0).await?.kv.range(last).await?.into_inner().count == 1, "the last key is missing");
         Ok(())
     });
-    let (restart, compaction) = (restart.await?, seconds(forget(&url)).await?);
+    let restart = restart.await?;
     let mut client = cluster.client(0).await?;
     let backup = seconds(async {
         let chunks = client.admin.archive(pb::SnapshotRequest {}).await?.into_inner();
         Ok(chunks.try_for_each(async |_| Ok(())).await?)
     });
     let (backup, get, list) = (backup.await?, read(&mut client, keys, 1).await?, read(&mut client, keys, 500).await?);
-    let disk = client.admin.info(conclave_proto::conclave::admin::v1::InfoRequest {}).await?.into_inner().db_size;
+    let disk = disk_bytes(&mut client).await?;
     let new_member = add_member(cluster, None).await?;
+    let copying_mb = memory(cluster)?;
+    remove_member(cluster).await?;
+    let pid = cluster.members[0].server.as_ref().context("the first member is not running")?.pid();
+    let (reclaim_cpu, reclaimed) = reclaim(&url, pid, keys).await?;
     let row = json!({
-        "gib": gib, "disk_gib": disk as f64 / f64::from(1 << 30), "memory_mb": memory(cluster)?.max(filling_mb), "restart_s": restart,
-        "get_ms": get, "list_ms": list, "compaction_ms": compaction * 1e3, "backup_s": backup / gib as f64,
+        "gib": gib, "disk_gib": disk / f64::from(1 << 30), "memory_mb": memory(cluster)?.max(filling_mb).max(copying_mb),
+        "restart_s": restart, "get_ms": get, "list_ms": list,
+        "reclaim_cpu_s": reclaim_cpu, "reclaimed_mb": reclaimed / 1e6, "backup_s": backup / gib as f64,
         "add_member_s": new_member / gib as f64, "fill_s": filled / (gib - from) as f64,
     });
     eprintln!("{row}");
-    remove_member(cluster).await.map(|()| row)
+    Ok(row)
 }
 
 /// Measures each of `sizes` (GiB of values, ascending). Needs free space of three times the largest.
