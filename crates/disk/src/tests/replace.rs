@@ -108,7 +108,7 @@ fn rocksdb_reopens_after_a_crash_at_each_step() {
     assert_eq!(names(), ["1", "CURRENT", "tables"]);
     assert!(same(&view, &before));
     drop(engine);
-    std::mem::forget(view);
+    // The view keeps the old store until the test ends.
     let engine = crate::open(&path, &small()).unwrap();
     assert_eq!(names(), ["1"]);
     assert!(same(&engine.view(), &after));
