@@ -29,6 +29,8 @@ pub(super) struct Operators {
     pub(super) busy: [bool; OPERATORS],
     /// Members whose removal was requested. It may take effect long after a timeout.
     leaving: BTreeSet<MemberId>,
+    /// The last member whose removal was requested while it led. It transfers leadership before the removal commits.
+    pub(super) leaving_leader: Option<MemberId>,
 }
 
 impl World {
@@ -158,6 +160,9 @@ impl World {
         };
         self.may_leave(wanted).then(|| {
             self.operators.leaving.insert(wanted);
+            if self.leader == Some(wanted) {
+                self.operators.leaving_leader = Some(wanted);
+            }
             Kind::MemberRemove(entry::MemberRemove { id: wanted.0, strict: true })
         })
     }

@@ -258,7 +258,7 @@ impl World {
             Kind::MemberPromote(_) => counts.members_promoted += 1,
             Kind::MemberRemove(r) => {
                 counts.members_removed += 1;
-                counts.leaders_removed += u64::from(self.leader == Some(MemberId(r.id)));
+                counts.leaders_removed += u64::from(self.operators.leaving_leader == Some(MemberId(r.id)));
             }
             Kind::MemberReplace(_) => counts.members_replaced += 1,
             Kind::MemberUpdate(_) => counts.members_moved += 1,
