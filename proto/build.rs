@@ -4,26 +4,8 @@ use std::path::Path;
 
 use prost::Message;
 
-const FILES: [&str; 18] = [
-    "etcd/authpb/auth.proto",
-    "etcd/mvccpb/kv.proto",
-    "etcd/etcdserverpb/rpc.proto",
-    "etcd/v3lockpb/v3lock.proto",
-    "etcd/v3electionpb/v3election.proto",
-    "grpc/health/v1/health.proto",
-    "grpc/reflection/v1/reflection.proto",
-    "grpc/reflection/v1alpha/reflection.proto",
-    "conclave/v1/session.proto",
-    "conclave/v1/lock.proto",
-    "conclave/v1/watch.proto",
-    "conclave/v1/kv.proto",
-    "conclave/v1/registry.proto",
-    "conclave/admin/v1/admin.proto",
-    "conclave/admin/v1/inspect.proto",
-    "conclave/raft/v1/entry.proto",
-    "conclave/peer/v1/peer.proto",
-    "otlp/trace.proto",
-];
+/// The files to compile, one per line. `conclave-wire` compiles the same list.
+const FILES: &str = include_str!("files.txt");
 
 /// `conclave.v1` repeats these messages of etcd so that it compiles on its own. In Rust, both names are one type.
 const SHARED: [(&str, &str); 7] = [
@@ -37,8 +19,12 @@ const SHARED: [(&str, &str); 7] = [
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo:rerun-if-changed=proto");
-    let descriptors = protox::compile(FILES, ["proto"])?;
+    for directory in ["frozen", "proto/conclave/v1", "proto/etcd", "proto/grpc", "proto/otlp"] {
+        println!("cargo:rerun-if-changed={directory}");
+    }
+
+    // A file in `frozen` hides the current file of the same name.
+    let descriptors = protox::compile(FILES.lines(), ["frozen", "proto"])?;
     let out = std::env::var("OUT_DIR")?;
     std::fs::write(Path::new(&out).join("descriptors.bin"), descriptors.encode_to_vec())?;
     let mut builder = tonic_prost_build::configure();

@@ -4,6 +4,13 @@
 //! input buffer.
 //!
 //! The `client` feature adds tonic stubs, such as `etcdserverpb::kv_client`. The server does not use them.
+//!
+//! # Stability
+//!
+//! A new field breaks struct literals, and a new variant breaks matches. A released message therefore never changes
+//! here: `conclave::v1` grows by new messages and methods, and `conclave::{admin, peer, raft}` are generated from the
+//! copies in `frozen/`. Servers still accept the frozen admin messages. To use newer admin fields, generate stubs from
+//! `proto/conclave/admin`.
 
 #![allow(clippy::doc_markdown, clippy::large_enum_variant, unreachable_pub)]
 
@@ -47,11 +54,15 @@ pub mod conclave {
             include!(concat!(env!("OUT_DIR"), "/conclave.admin.v1.rs"));
         }
     }
+    #[deprecated(since = "0.2.0", note = "internal to the server; these types describe feature level 3")]
+    #[allow(deprecated)]
     pub mod peer {
         pub mod v1 {
             include!(concat!(env!("OUT_DIR"), "/conclave.peer.v1.rs"));
         }
     }
+    #[deprecated(since = "0.2.0", note = "internal to the server; these types describe feature level 3")]
+    #[allow(deprecated)]
     pub mod raft {
         pub mod v1 {
             include!(concat!(env!("OUT_DIR"), "/conclave.raft.v1.rs"));

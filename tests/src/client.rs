@@ -3,7 +3,7 @@
 use std::{fmt, future::Future, pin::Pin, time::Duration};
 
 use anyhow::{Context, Result};
-use conclave_proto::{
+use conclave_wire::{
     conclave::admin::v1::admin_client::AdminClient,
     etcdserverpb::{
         self as pb, auth_client::AuthClient, cluster_client::ClusterClient, kv_client::KvClient,

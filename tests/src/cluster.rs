@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, path::PathBuf, process::Command, thread, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 
 use crate::{
     client::{Client, TIMEOUT},

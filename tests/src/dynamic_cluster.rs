@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 
 use crate::{
     client::Client,

@@ -43,10 +43,10 @@ use std::{sync::Arc, time::Duration};
 
 use conclave_net::tls::Certificates;
 use conclave_node::{handle::Handle, metrics::Calls};
-use conclave_proto::etcdserverpb as pb;
 use conclave_registry::Registry;
 use conclave_state::{error::Error, memory::Budget};
 use conclave_storage::types::{ClusterId, MemberId, Revision, Term};
+use conclave_wire::etcdserverpb as pb;
 use tokio::sync::{Semaphore, watch::Receiver};
 
 use self::traces::Traces;

@@ -10,7 +10,7 @@ pub fn request(input: &[u8]) {
     let options = Options { datacenter: "dc1".to_owned(), id_scope: IdScope::Address, advertised_host: None };
     let (caller, text) = (Caller::new(Some([192, 0, 2, 1].into()), &options), String::from_utf8_lossy(input));
     caller.resolve_localhost(&mut text.to_string(), "");
-    let round_trip = |sent: conclave_proto::conclave::v1::ServiceInstance| {
+    let round_trip = |sent: conclave_wire::conclave::v1::ServiceInstance| {
         let Ok(instance) = Instance::try_from(sent.clone()) else { return };
         let listed = serde_json::to_value(HealthEntry::of(&instance, "dc1")).expect("an instance can be encoded");
         assert_eq!(listed["Service"]["ID"], sent.id);

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use conclave_proto::conclave::v1::{Health, InstanceCheck, ServiceInstance};
 use conclave_registry::MAX_CHECKS;
+use conclave_wire::conclave::v1::{Health, InstanceCheck, ServiceInstance};
 
 use crate::{caller::Caller, fields::Fields, params::check_datacenter, reply::Error};
 

@@ -1,6 +1,6 @@
 //! The table of routes.
 
-use conclave_proto::conclave::v1::Health;
+use conclave_wire::conclave::v1::Health;
 use http::{Method, StatusCode};
 use percent_encoding::percent_decode_str;
 

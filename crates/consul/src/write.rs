@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use conclave_api::{Method, Principal, Status};
-use conclave_proto::conclave::v1::{self as pb, Health};
 use conclave_registry::Instance;
 use conclave_state::error::Code;
+use conclave_wire::conclave::v1::{self as pb, Health};
 use http::Response;
 
 use crate::{

@@ -2,8 +2,8 @@
 
 use std::{net::Ipv4Addr, sync::LazyLock};
 
-use conclave_proto::conclave::v1 as pb;
 use conclave_registry::{Catalog, Instance};
+use conclave_wire::conclave::v1 as pb;
 use hickory_proto::op::{Message, ResponseCode};
 
 use crate::{

@@ -1,6 +1,6 @@
 //! The fuzz target for registry requests, keys and stored values.
 
-use conclave_proto::conclave::v1 as pb;
+use conclave_wire::conclave::v1 as pb;
 use prost::Message as _;
 
 use crate::{Instance, InstanceKey, Write, record, store};

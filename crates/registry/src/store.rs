@@ -1,11 +1,11 @@
 //! Reads instances from a view of the store.
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::KeyValue;
 use conclave_state::{
     mvcc::{self, KeyRange, Query, ReadView, VersionRef},
     state::prefix_end,
 };
+use conclave_wire::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
 use crate::{

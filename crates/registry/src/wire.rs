@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
-use conclave_proto::conclave::v1 as pb;
+use conclave_wire::conclave::v1 as pb;
 
 use crate::{
     Change, Check, CheckKind, Health, Host, Instance, InstanceKey, ProbeSpec, RegistryError,

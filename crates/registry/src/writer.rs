@@ -4,15 +4,6 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use conclave_node::handle::Handle;
-use conclave_proto::{
-    conclave::raft::v1::{Caller, LeaseGrant, LeaseRevoke, command::Kind},
-    etcdserverpb::{
-        self as pb,
-        compare::{CompareTarget, TargetUnion},
-        request_op::Request,
-    },
-    mvccpb::KeyValue,
-};
 use conclave_state::{
     auth,
     error::Error,
@@ -22,6 +13,15 @@ use conclave_state::{
     state::Reply,
 };
 use conclave_storage::types::{LeaseId, Revision};
+use conclave_wire::{
+    conclave::raft::v1::{Caller, LeaseGrant, LeaseRevoke, command::Kind},
+    etcdserverpb::{
+        self as pb,
+        compare::{CompareTarget, TargetUnion},
+        request_op::Request,
+    },
+    mvccpb::KeyValue,
+};
 
 use crate::{
     Change, Check, Instance, InstanceKey, Registry, RegistryError, Write, catalog::Totals, probe::Guard, record, store,

@@ -1,7 +1,7 @@
 //! Tests of the protocol's rules. The cluster tests use a real client.
 
-use conclave_proto::conclave::v1::ServiceInstance;
 use conclave_registry::Catalog;
+use conclave_wire::conclave::v1::ServiceInstance;
 use prost::Message;
 
 use crate::{

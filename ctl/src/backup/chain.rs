@@ -12,7 +12,7 @@ use std::{collections::VecDeque, fmt};
 
 use chrono::{DateTime, SecondsFormat, TimeDelta, Utc};
 use conclave_offline::restore::{MAX_INCREMENT_BYTES, Until, decode_increment, encode_increment};
-use conclave_proto::conclave::admin::v1::{LogEntry, LogResponse};
+use conclave_wire::conclave::admin::v1::{LogEntry, LogResponse};
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use conclave_proto::etcdserverpb::{self as pb, auth_client::AuthClient};
+use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient};
 use prost::Message;
 use tonic::{Code, Request, Response, Status, metadata::AsciiMetadataValue, transport::Channel};
 

@@ -1,7 +1,7 @@
 //! Tests against fake servers on plain sockets.
 
 use clap::FromArgMatches;
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 use tokio::{
     io::AsyncWriteExt,
     net::{TcpListener, TcpSocket},

@@ -1,6 +1,6 @@
 //! `alarm`.
 
-use conclave_proto::etcdserverpb::{self as pb, alarm_request::AlarmAction, maintenance_client::MaintenanceClient};
+use conclave_wire::etcdserverpb::{self as pb, alarm_request::AlarmAction, maintenance_client::MaintenanceClient};
 
 use super::{Session, endpoint, rpc};
 use crate::{

@@ -1,6 +1,6 @@
 //! `auth`.
 
-use conclave_proto::etcdserverpb::{self as pb, auth_client::AuthClient};
+use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient};
 
 use super::{Session, rpc};
 use crate::{

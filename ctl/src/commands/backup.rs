@@ -10,7 +10,7 @@ use std::{
 use chrono::Utc;
 use conclave_node::maintenance::backup::LINEAGE_HEADER;
 use conclave_offline::restore::Until;
-use conclave_proto::{
+use conclave_wire::{
     conclave::admin::v1::admin_client::AdminClient,
     etcdserverpb::{self as pb, kv_client::KvClient},
 };

@@ -1,7 +1,7 @@
 //! `backup run --increments-every`: fetches and stores newly applied log entries.
 
 use chrono::Utc;
-use conclave_proto::conclave::admin::v1::{LogRequest, LogResponse, admin_client::AdminClient};
+use conclave_wire::conclave::admin::v1::{LogRequest, LogResponse, admin_client::AdminClient};
 
 use super::{Session, endpoint, rpc};
 use crate::{

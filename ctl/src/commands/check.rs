@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{self as pb, kv_client::KvClient, maintenance_client::MaintenanceClient};
 use conclave_state::state;
+use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient, maintenance_client::MaintenanceClient};
 
 use super::{
     Session,

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use conclave_proto::{
+use conclave_wire::{
     conclave::admin::v1::{self as admin, admin_client::AdminClient},
     etcdserverpb as pb,
 };

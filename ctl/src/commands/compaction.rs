@@ -1,6 +1,6 @@
 //! `compaction`.
 
-use conclave_proto::etcdserverpb::{self as pb, kv_client::KvClient};
+use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient};
 
 use super::{Session, rpc};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use conclave_proto::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
+use conclave_wire::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
 
 use super::{Session, endpoint, rpc};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::{os::unix::ffi::OsStrExt, time::Duration};
 
-use conclave_proto::etcdserverpb::{self as pb, kv_client::KvClient};
+use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient};
 
 use super::{Session, Span, rpc};
 use crate::{

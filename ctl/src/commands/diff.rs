@@ -7,7 +7,7 @@ use std::{mem, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_wire::{
     etcdserverpb::{self as pb, kv_client::KvClient},
     mvccpb::KeyValue,
 };

@@ -1,6 +1,6 @@
 //! `downgrade`.
 
-use conclave_proto::etcdserverpb::{
+use conclave_wire::etcdserverpb::{
     self as pb, downgrade_request::DowngradeAction, maintenance_client::MaintenanceClient,
 };
 

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use conclave_client::Backoff;
-use conclave_proto::{
+use conclave_wire::{
     etcdserverpb as pb,
     v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse, election_client::ElectionClient},
 };

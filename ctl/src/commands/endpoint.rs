@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use conclave_proto::etcdserverpb::{
+use conclave_wire::etcdserverpb::{
     self as pb, alarm_request::AlarmAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 

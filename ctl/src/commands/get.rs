@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use conclave_proto::etcdserverpb::{
+use conclave_wire::etcdserverpb::{
     self as pb,
     kv_client::KvClient,
     range_request::{SortOrder, SortTarget},

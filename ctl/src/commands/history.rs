@@ -7,7 +7,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_wire::{
     etcdserverpb::{self as pb, kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion},
     mvccpb::{KeyValue, event::EventType},
 };

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use conclave_proto::etcdserverpb::{self as pb, lease_client::LeaseClient};
+use conclave_wire::etcdserverpb::{self as pb, lease_client::LeaseClient};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 

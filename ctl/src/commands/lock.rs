@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use conclave_proto::v3lockpb::{LockRequest, lock_client::LockClient};
+use conclave_wire::v3lockpb::{LockRequest, lock_client::LockClient};
 
 use super::{
     Session, bytes, program, rpc,

@@ -1,6 +1,6 @@
 //! `member`.
 
-use conclave_proto::{
+use conclave_wire::{
     conclave::admin::v1::{self as admin, admin_client::AdminClient},
     etcdserverpb::{self as pb, cluster_client::ClusterClient},
 };

@@ -1,6 +1,6 @@
 //! `move-leader`.
 
-use conclave_proto::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
+use conclave_wire::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
 
 use super::{Session, endpoint, rpc};
 use crate::{

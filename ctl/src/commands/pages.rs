@@ -3,7 +3,7 @@
 use std::vec;
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_wire::{
     etcdserverpb::{self as pb, kv_client::KvClient},
     mvccpb::KeyValue,
 };

@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{self as pb, kv_client::KvClient};
+use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient};
 
 use super::{Session, bytes, rpc};
 use crate::{

@@ -1,6 +1,6 @@
 //! `quota`: manages per-prefix limits.
 
-use conclave_proto::conclave::admin::v1::{self as admin, admin_client::AdminClient};
+use conclave_wire::conclave::admin::v1::{self as admin, admin_client::AdminClient};
 use serde_json::json;
 
 use super::{Session, bytes, rpc};

@@ -3,11 +3,11 @@
 use std::ffi::OsString;
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_state::state;
+use conclave_wire::{
     authpb::{Permission, permission::Type},
     etcdserverpb::{self as pb, auth_client::AuthClient},
 };
-use conclave_state::state;
 
 use super::{Session, bytes, rpc, user::one};
 use crate::{

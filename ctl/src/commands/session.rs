@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_client::{Backoff, KeyValue, SessionOptions, State, placement::Shard, queue::Claim};
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 use tokio::time::{sleep, timeout};
 
 use super::{Session, program::TERM_FRACTION};

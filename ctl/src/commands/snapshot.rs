@@ -9,7 +9,7 @@ use std::{
 
 use conclave_node::runtime::thread::lower_priority;
 use conclave_offline::restore::Held;
-use conclave_proto::{
+use conclave_wire::{
     conclave::admin::v1::admin_client::AdminClient,
     etcdserverpb::{self as pb, maintenance_client::MaintenanceClient},
 };

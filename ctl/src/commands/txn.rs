@@ -3,7 +3,7 @@
 use std::io::{self, BufRead};
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{
+use conclave_wire::etcdserverpb::{
     self as pb,
     compare::{CompareResult, CompareTarget, TargetUnion},
     kv_client::KvClient,

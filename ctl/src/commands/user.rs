@@ -1,6 +1,6 @@
 //! `user`.
 
-use conclave_proto::{
+use conclave_wire::{
     authpb::UserAddOptions,
     etcdserverpb::{self as pb, auth_client::AuthClient},
 };

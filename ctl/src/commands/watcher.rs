@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_client::Backoff;
-use conclave_proto::{
+use conclave_wire::{
     etcdserverpb::{self as pb, watch_client::WatchClient, watch_request::RequestUnion},
     mvccpb,
 };

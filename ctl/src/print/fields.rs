@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use conclave_proto::{etcdserverpb as pb, mvccpb};
+use conclave_wire::{etcdserverpb as pb, mvccpb};
 
 use super::{
     Printable, quote,

@@ -1,7 +1,7 @@
 //! Converts responses to JSON with Go's field names: from etcd's client for leases and watches, and from the protobuf
 //! messages otherwise.
 
-use conclave_proto::{etcdserverpb as pb, mvccpb};
+use conclave_wire::{etcdserverpb as pb, mvccpb};
 
 use super::{
     Health, Printable, Watched,

@@ -25,7 +25,7 @@ mod progress;
 
 use std::io::{self, Write};
 
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 use prost::Message;
 
 pub(crate) use conclave_diagnosis::text::{escaped, escaped_json, humanize, quote};
@@ -73,7 +73,7 @@ pub(crate) enum Printable {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Watched {
     pub(crate) header: pb::ResponseHeader,
-    pub(crate) events: Option<Vec<conclave_proto::mvccpb::Event>>,
+    pub(crate) events: Option<Vec<conclave_wire::mvccpb::Event>>,
     pub(crate) compact_revision: i64,
     pub(crate) canceled: bool,
     pub(crate) cancel_reason: String,

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use conclave_proto::{etcdserverpb as pb, mvccpb};
+use conclave_wire::{etcdserverpb as pb, mvccpb};
 
 use super::{Printable, Printer, hash_rows, member_rows, status_rows};
 

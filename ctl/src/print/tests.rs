@@ -42,7 +42,7 @@ fn sizes_match_go_humanize() {
 
 #[test]
 fn json_matches_go() {
-    let kv = conclave_proto::mvccpb::KeyValue { key: "<k>".into(), value: "v".into(), ..Default::default() };
+    let kv = conclave_wire::mvccpb::KeyValue { key: "<k>".into(), value: "v".into(), ..Default::default() };
     let response = pb::RangeResponse { kvs: vec![kv], count: 1, ..Default::default() };
     let mut out = Vec::new();
     json::write(&message::json(false, &Printable::Get(response)), &mut out);

@@ -2,11 +2,11 @@
 
 use std::fmt::Write as _;
 
-use conclave_proto::{
+use conclave_state::state;
+use conclave_wire::{
     authpb::{Permission, permission::Type},
     etcdserverpb as pb,
 };
-use conclave_state::state;
 use prost::Message;
 
 use super::{

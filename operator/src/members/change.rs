@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use conclave_proto::{
+use conclave_wire::{
     conclave::admin::v1::{AddReadReplicaRequest, ReplaceRequest, admin_client::AdminClient},
     etcdserverpb::{
         CompactionRequest, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest,

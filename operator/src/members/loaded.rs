@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_proto::conclave::admin::v1::{self as admin, admin_client::AdminClient};
+use conclave_wire::conclave::admin::v1::{self as admin, admin_client::AdminClient};
 use tokio::task::JoinSet;
 
 use super::{

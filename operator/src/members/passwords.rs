@@ -1,6 +1,6 @@
 //! Sets and revokes the passwords that come from Secrets.
 
-use conclave_proto::etcdserverpb::{self as pb, auth_client::AuthClient};
+use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient};
 use tonic::{Code, Status, transport::Channel};
 
 use super::{Credentials, permissions::reach};

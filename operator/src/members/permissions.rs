@@ -1,6 +1,6 @@
 //! Reads and changes users and roles through the leader.
 
-use conclave_proto::{
+use conclave_wire::{
     authpb::{self, permission::Type},
     etcdserverpb::{self as pb, auth_client::AuthClient},
 };

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use conclave_proto::{
+use conclave_wire::{
     conclave::admin::v1::{self as admin, admin_client::AdminClient},
     etcdserverpb::{
         self as pb, alarm_request::AlarmAction, cluster_client::ClusterClient, maintenance_client::MaintenanceClient,

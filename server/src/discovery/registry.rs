@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use conclave_net::{initial_cluster::named_members, url::Endpoint};
-use conclave_proto::etcdserverpb as pb;
 use conclave_state::members::member_id;
+use conclave_wire::etcdserverpb as pb;
 
 use super::call::{Service, call};
 use crate::config::{Config, Registry};
@@ -91,7 +91,7 @@ impl RegistryClient<'_> {
         }
     }
 
-    async fn range(&self, key: &str, range_end: Vec<u8>) -> Vec<conclave_proto::mvccpb::KeyValue> {
+    async fn range(&self, key: &str, range_end: Vec<u8>) -> Vec<conclave_wire::mvccpb::KeyValue> {
         let request =
             pb::RangeRequest { key: key.to_owned().into(), range_end: range_end.into(), ..pb::RangeRequest::default() };
         self.retry::<pb::RangeResponse>("/etcdserverpb.KV/Range", &request).await.kvs

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use conclave_api::Method;
-use conclave_proto::DESCRIPTORS;
+use conclave_wire::DESCRIPTORS;
 use http::Uri;
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 

@@ -5,11 +5,11 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::{Readers, Status};
-use conclave_proto::etcdserverpb::{self as pb, compare::TargetUnion, request_op::Request, response_op::Response};
 use conclave_state::{
     error::Code,
     memory::{Backlog, Budget},
 };
+use conclave_wire::etcdserverpb::{self as pb, compare::TargetUnion, request_op::Request, response_op::Response};
 use prost::Message;
 use prost_reflect::MessageDescriptor;
 use rand::{RngExt, SeedableRng};
@@ -111,7 +111,7 @@ fn concatenated_json_values_form_a_stream() {
 #[test]
 fn responses_encode_to_json() {
     let header = pb::ResponseHeader { cluster_id: u64::MAX, revision: 1 << 60, ..Default::default() };
-    let kv = conclave_proto::mvccpb::KeyValue {
+    let kv = conclave_wire::mvccpb::KeyValue {
         key: Bytes::from_static(&[0xfb, 0xff]),
         mod_revision: -1,
         ..Default::default()

@@ -167,7 +167,7 @@ fn malformed() -> Status {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use conclave_proto::{
+    use conclave_wire::{
         etcdserverpb::{self as pb, response_op::Response},
         mvccpb::KeyValue,
     };

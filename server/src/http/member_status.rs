@@ -6,9 +6,9 @@ use bytes::Bytes;
 use conclave_api::{MemberProbe, Probed};
 use conclave_net::tls::Dialer;
 use conclave_node::handle::Handle;
-use conclave_proto::conclave::admin::v1::MemberSample;
 use conclave_state::members::Member;
 use conclave_storage::types::{ClusterId, MemberId};
+use conclave_wire::conclave::admin::v1::MemberSample;
 use http::{Response, StatusCode};
 use prost::Message;
 

@@ -12,8 +12,8 @@ use conclave_node::{
     runtime::stats::Stats,
     startup::join::JoinResponse,
 };
-use conclave_proto::conclave::peer::v1::{self as pb, frame};
 use conclave_replica::raft::message::{Message, PEER_PROTOCOL as PROTOCOL};
+use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use tokio::{net::TcpStream, sync::mpsc, time::MissedTickBehavior};
 
 use super::{

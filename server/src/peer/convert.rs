@@ -1,6 +1,5 @@
 //! Converts between `node` messages and wire messages. Values are moved, and entry data shares the read buffer.
 
-use conclave_proto::conclave::peer::v1::{self as pb, archive_answer::State, frame};
 use conclave_replica::{
     log::{EntryKind, LogEntry},
     raft::{
@@ -13,6 +12,7 @@ use conclave_replica::{
 };
 use conclave_state::snapshot::{Chunk, Rejection, SnapshotMeta, ToReceiver, ToSender};
 use conclave_storage::types::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term};
+use conclave_wire::conclave::peer::v1::{self as pb, archive_answer::State, frame};
 
 const KINDS: [(MessageKind, pb::Kind); 21] = [
     (MessageKind::Propose, pb::Kind::Propose),

@@ -19,8 +19,8 @@ use conclave_node::{
     },
     runtime::stats::Stats,
 };
-use conclave_proto::conclave::peer::v1::{self as pb, frame};
 use conclave_storage::types::MemberId;
+use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use rand::RngExt;
 use tokio::{
     net::{TcpSocket, TcpStream},

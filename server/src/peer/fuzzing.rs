@@ -2,9 +2,9 @@
 
 use bytes::{Bytes, BytesMut};
 use conclave_node::peers::handshake::{self, Belongs, LocalIdentity};
-use conclave_proto::conclave::peer::v1::{self as pb, frame};
 use conclave_replica::{raft::driver::Input, tests::group::Group};
 use conclave_storage::types::{ClusterId, MemberId};
+use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use prost::Message as _;
 
 use super::{

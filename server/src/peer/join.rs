@@ -8,9 +8,9 @@ use conclave_node::{
     peers::handshake,
     startup::join::{JoinGrant, JoinRequest, JoinResponse},
 };
-use conclave_proto::conclave::peer::v1 as pb;
 use conclave_replica::raft::message::PEER_PROTOCOL as PROTOCOL;
 use conclave_storage::types::{ClusterId, MemberId};
+use conclave_wire::conclave::peer::v1 as pb;
 
 use super::{
     dial::{self, DialError},

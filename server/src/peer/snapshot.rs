@@ -11,7 +11,7 @@ use conclave_node::{
     runtime::stats::Stats,
     snapshot::pipe::ReceiverEnd,
 };
-use conclave_proto::conclave::peer::v1::{self as pb, frame};
+use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use tokio::{sync::mpsc, time::MissedTickBehavior};
 
 use super::{

@@ -10,8 +10,8 @@
 //! damaged segments, and accepted data enters the Raft log.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use conclave_proto::conclave::peer::v1::{self as pb, frame};
 use conclave_replica::raft::message::{Message, MessageKind};
+use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use prost::{
     Message as _,
     encoding::{decode_key, decode_varint},

@@ -4,8 +4,8 @@ use std::{cell::Cell, rc::Rc};
 
 use bytes::Bytes;
 use conclave_api::Status;
-use conclave_proto::etcdserverpb::{self as pb, request_op::Request as Operation};
 use conclave_state::error::Code;
+use conclave_wire::etcdserverpb::{self as pb, request_op::Request as Operation};
 use http::{HeaderMap, Request, Response, request::Parts};
 use prost::Message;
 

@@ -17,11 +17,11 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::Status;
-use conclave_proto::{
+use conclave_state::error::{Code, Error};
+use conclave_wire::{
     etcdserverpb::{self as pb, watch_request::RequestUnion},
     mvccpb::Event,
 };
-use conclave_state::error::{Code, Error};
 use prost::Message;
 use tokio::{
     sync::{Semaphore, SemaphorePermit, mpsc, watch},

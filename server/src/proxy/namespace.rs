@@ -1,7 +1,7 @@
 //! Transparently confines client keys to a prefix.
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_wire::{
     etcdserverpb::{self as pb, request_op, response_op},
     mvccpb::{Event, KeyValue},
 };

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use conclave_node::metrics::{Kind, Text, process};
-use conclave_proto::etcdserverpb as pb;
 use conclave_state::error::Code;
+use conclave_wire::etcdserverpb as pb;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use prost::Message;
 use tokio::time::timeout;

@@ -4,8 +4,8 @@ use std::{rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use conclave_api::Status;
-use conclave_proto::etcdserverpb as pb;
 use conclave_state::error::Error;
+use conclave_wire::etcdserverpb as pb;
 use http::HeaderMap;
 use prost::Message;
 use serde::{Deserialize, Serialize};

@@ -14,8 +14,8 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::Status;
-use conclave_proto::etcdserverpb as pb;
 use conclave_state::error::Code;
+use conclave_wire::etcdserverpb as pb;
 use futures::{StreamExt, stream::FuturesUnordered};
 use http_body::{Body, Frame};
 use prost::Message;

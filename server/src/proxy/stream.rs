@@ -13,11 +13,11 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use conclave_api::Status;
-use conclave_proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use conclave_state::{
     error::Error,
     watch::{DrainState, Frame, Outbox},
 };
+use conclave_wire::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use prost::Message;
 use tokio::time::timeout;
 

@@ -18,10 +18,10 @@ use std::{
 
 use bytes::Bytes;
 use conclave_node::{handle::Handle, metrics::CheckCounters};
-use conclave_proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
 use conclave_registry::{CHECKS_PREFIX, probe::Targets};
 use conclave_state::state;
 use conclave_storage::types::{LeaseId, Revision};
+use conclave_wire::{etcdserverpb::RangeRequest, mvccpb::KeyValue};
 use tokio::task::AbortHandle;
 
 use definition::Definition;

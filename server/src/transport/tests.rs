@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use bytes::{BufMut, Bytes};
 use conclave_api::Status;
-use conclave_proto::etcdserverpb as pb;
 use conclave_state::error::Code;
+use conclave_wire::etcdserverpb as pb;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

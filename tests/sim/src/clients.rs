@@ -5,11 +5,6 @@ use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
 use conclave_node::startup::join::JoinRequest;
-use conclave_proto::{
-    conclave::raft::v1::{Caller, command::Kind},
-    etcdserverpb::{self as pb, request_op::Request},
-    mvccpb::KeyValue,
-};
 use conclave_replica::raft::message::LeaseOp;
 use conclave_state::{
     error::Error,
@@ -17,6 +12,11 @@ use conclave_state::{
     state,
 };
 use conclave_storage::types::{LeaseId, MemberId, Revision};
+use conclave_wire::{
+    conclave::raft::v1::{Caller, command::Kind},
+    etcdserverpb::{self as pb, request_op::Request},
+    mvccpb::KeyValue,
+};
 use rand::RngExt;
 
 use super::{

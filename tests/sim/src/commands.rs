@@ -2,11 +2,11 @@
 //! identifiable.
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_storage::types::{LeaseId, Revision};
+use conclave_wire::{
     conclave::raft::v1::{Compact, LeaseGrant, LeaseRevoke, PutNumbered, command::Kind},
     etcdserverpb as pb,
 };
-use conclave_storage::types::{LeaseId, Revision};
 use rand::{Rng, RngExt};
 
 const KEYS: u32 = 12;

@@ -6,13 +6,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::{conclave::raft::v1 as entry, mvccpb::KeyValue};
 use conclave_state::{
     lease::Grant,
     members::Member,
     mvcc::{Change, KeyRange, Position},
 };
 use conclave_storage::types::{LeaseId, LogIndex, Revision};
+use conclave_wire::{conclave::raft::v1 as entry, mvccpb::KeyValue};
 use prost::Message as _;
 
 use super::{

@@ -5,13 +5,6 @@
 
 use bytes::Bytes;
 use conclave_client::{Heartbeat, State};
-use conclave_proto::{
-    conclave::{
-        raft::v1::{LeaseGrant, command::Kind},
-        v1::ReleaseRequest,
-    },
-    etcdserverpb as pb,
-};
 use conclave_replica::raft::message::LeaseOp;
 use conclave_state::{
     mvcc::KeyRange,
@@ -22,6 +15,13 @@ use conclave_state::{
     },
 };
 use conclave_storage::types::{LeaseId, Revision};
+use conclave_wire::{
+    conclave::{
+        raft::v1::{LeaseGrant, command::Kind},
+        v1::ReleaseRequest,
+    },
+    etcdserverpb as pb,
+};
 use rand::RngExt;
 
 use super::{

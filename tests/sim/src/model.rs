@@ -7,11 +7,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::{
-    conclave::raft::v1::{self as entry, command::Kind},
-    etcdserverpb::{self as pb, compare::TargetUnion, request_op::Request, response_op::Response},
-    mvccpb::KeyValue,
-};
 use conclave_state::{
     error::Error,
     lease::Grant,
@@ -20,6 +15,11 @@ use conclave_state::{
     state::Reply,
 };
 use conclave_storage::types::{LeaseId, Revision, Sub};
+use conclave_wire::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    etcdserverpb::{self as pb, compare::TargetUnion, request_op::Request, response_op::Response},
+    mvccpb::KeyValue,
+};
 
 use super::{observation::Slot, permissions::AuthModel, table::Table, zookeeper::TreeModel};
 

@@ -4,10 +4,6 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use conclave_proto::{
-    conclave::raft::v1::{self as entry, Caller, command::Kind},
-    mvccpb,
-};
 use conclave_replica::raft::{core::RaftStatus, message::Message};
 use conclave_state::{
     error::Error,
@@ -18,6 +14,10 @@ use conclave_state::{
     version::AgreedVersions,
 };
 use conclave_storage::types::{LeaseId, LogIndex, MemberId, Revision, Term};
+use conclave_wire::{
+    conclave::raft::v1::{self as entry, Caller, command::Kind},
+    mvccpb,
+};
 use prost::Message as _;
 
 use super::table::Config;

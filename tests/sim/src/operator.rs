@@ -4,9 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
 use conclave_state::members::{Member, READ_REPLICA_LEVEL};
 use conclave_storage::{engine::MemoryEngine, types::MemberId};
+use conclave_wire::conclave::raft::v1::{self as entry, command::Kind};
 use rand::RngExt;
 
 use super::{

@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use conclave_node::stages::apply::decode;
-use conclave_proto::mvccpb::KeyValue;
 use conclave_replica::{log::LogEntry, raft::core::unwrap_change};
 use conclave_state::{
     alarm, auth,
@@ -17,6 +16,7 @@ use conclave_storage::{
     engine::{Engine, Read},
     types::{MemberId, Revision},
 };
+use conclave_wire::mvccpb::KeyValue;
 use prost::Message as _;
 
 use super::{

@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_state::{auth::Access, error::Error, mvcc::KeyRange, state::Reply};
+use conclave_wire::{
     authpb::permission::Type,
     conclave::raft::v1::{Caller, command::Kind},
     etcdserverpb::{self as pb, request_op::Request},
 };
-use conclave_state::{auth::Access, error::Error, mvcc::KeyRange, state::Reply};
 
 /// The user, and the role, that may do everything.
 pub(super) const ROOT: &str = "root";

@@ -7,10 +7,10 @@ use std::{
 };
 
 use conclave_node::{handle::Handle, startup::join::JoinResponse};
-use conclave_proto::conclave::raft::v1::Entry;
 use conclave_replica::raft::message::LeaseOp;
 use conclave_state::{error::Error, members, mvcc::ReadView, state::Applied};
 use conclave_storage::types::{LogIndex, Revision};
+use conclave_wire::conclave::raft::v1::Entry;
 use rand::RngExt;
 
 use super::{

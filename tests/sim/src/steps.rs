@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use conclave_node::{maintenance::space::Space, stages::apply::decode};
-use conclave_proto::{
-    conclave::raft::v1::{self as entry, command::Kind},
-    etcdserverpb::{self as pb, request_op::Request},
-};
 use conclave_replica::log::LogEntry;
 use conclave_state::{
     error::Error,
     state::{Applied, Reply},
 };
 use conclave_storage::{failure::Failure, types::MemberId};
+use conclave_wire::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    etcdserverpb::{self as pb, request_op::Request},
+};
 use prost::Message as _;
 use rand::RngExt;
 

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
 use conclave_state::{
     error::Error,
     members::{Joined, Member},
@@ -11,6 +10,7 @@ use conclave_state::{
     version::{AgreedVersions, Version},
 };
 use conclave_storage::types::MemberId;
+use conclave_wire::conclave::raft::v1::{self as entry, command::Kind};
 
 /// A Raft configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

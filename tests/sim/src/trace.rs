@@ -3,15 +3,15 @@
 
 use std::{collections::VecDeque, fmt::Write as _};
 
-use conclave_proto::{
-    conclave::raft::v1::{self as entry, command::Kind},
-    etcdserverpb::request_op::Request,
-};
 use conclave_replica::raft::{
     core::RaftStatus,
     message::{Message, MessageKind},
 };
 use conclave_storage::types::MemberId;
+use conclave_wire::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    etcdserverpb::request_op::Request,
+};
 use prost::Message as _;
 
 use super::world::World;

@@ -2,16 +2,16 @@
 //! [`state::authorize`] checks writes at apply time, and reads on the view that serves them.
 
 use bytes::Bytes;
-use conclave_proto::{
-    authpb::Permission,
-    conclave::raft::v1::{self as entry, Caller, command::Kind},
-    etcdserverpb as pb,
-};
 use conclave_state::{
     auth,
     error::Error,
     mvcc::{KeyRange, ReadView},
     state::{self, Request},
+};
+use conclave_wire::{
+    authpb::Permission,
+    conclave::raft::v1::{self as entry, Caller, command::Kind},
+    etcdserverpb as pb,
 };
 use rand::RngExt;
 
@@ -74,7 +74,7 @@ impl World {
         &mut self,
         view: &ReadView,
         caller: Option<Caller>,
-        kvs: &[conclave_proto::mvccpb::KeyValue],
+        kvs: &[conclave_wire::mvccpb::KeyValue],
     ) {
         if let Some(caller) = caller.filter(|_| view.guarded) {
             self.counts.guarded_reads += 1;

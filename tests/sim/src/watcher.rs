@@ -7,12 +7,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::WatchResponse;
 use conclave_state::{
     mvcc::KeyRange,
     watch::{Create, DrainState, Frame, Inbox, Input, Outbox, StreamId},
 };
 use conclave_storage::types::Revision;
+use conclave_wire::etcdserverpb::WatchResponse;
 use prost::Message as _;
 use rand::{Rng, RngExt};
 

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 use futures::{TryStreamExt, future::try_join_all};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{

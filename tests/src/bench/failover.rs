@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 
 use super::{
     one::PUT,

@@ -3,7 +3,7 @@
 use std::{fs, process::Command, time::Instant};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 use tokio::runtime::Runtime;
 
 use super::{

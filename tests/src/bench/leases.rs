@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Result, bail, ensure};
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 

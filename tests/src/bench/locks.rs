@@ -143,7 +143,7 @@ async fn handoff_cpu_us(server: &Server, waiters: u32) -> Result<f64> {
 async fn waiting(server: &Server, wanted: u32) -> Result<()> {
     let kv = crate::client::Client::connect(&server.url()).await?.kv;
     crate::cluster::eventually("full wait queue", async || {
-        let line = conclave_proto::etcdserverpb::RangeRequest {
+        let line = conclave_wire::etcdserverpb::RangeRequest {
             key: "crowd/".into(),
             range_end: "crowd0".into(),
             count_only: true,
@@ -181,8 +181,7 @@ async fn waiting_for(url: &str, wanted: i64) -> Result<()> {
     let kv = crate::client::Client::connect(url).await?.kv;
     crate::cluster::eventually("queued waiter", async || {
         let (key, range_end) = (format!("{LOCK}/").into(), format!("{LOCK}0").into());
-        let line =
-            conclave_proto::etcdserverpb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
+        let line = conclave_wire::etcdserverpb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
         ensure!(kv.clone().range(line).await?.into_inner().count == wanted, "not yet");
         Ok(())
     })

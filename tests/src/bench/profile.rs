@@ -47,7 +47,7 @@ const PARTS: [(&str, &str, &[&str]); 12] = [
     ),
     ("kernel: page faults", "#cbc", &["page_fault"]),
     ("RocksDB", "#e96", &["rocksdb"]),
-    ("protobuf", "#dd7", &["prost::", "conclave_proto::", "range_encoder"]),
+    ("protobuf", "#dd7", &["prost::", "conclave_wire::", "range_encoder"]),
     ("HTTP/2", "#7cc", &["conclave_http2::", "server::pings"]),
     ("raft", "#e9c", &["raft::", "::peer::"]),
     ("log", "#c9e", &["replica::log", "storage::fs", "stages::log"]),

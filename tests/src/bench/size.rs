@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 
@@ -55,7 +55,7 @@ async fn fill(url: &str, keys: Range<u64>) -> Result<()> {
 }
 
 async fn disk_bytes(client: &mut Client) -> Result<f64> {
-    Ok(client.admin.info(conclave_proto::conclave::admin::v1::InfoRequest {}).await?.into_inner().db_size as f64)
+    Ok(client.admin.info(conclave_wire::conclave::admin::v1::InfoRequest {}).await?.into_inner().db_size as f64)
 }
 
 /// Overwrites a tenth of the keys and compacts. Returns the CPU seconds of the compaction, including its background

@@ -4,7 +4,7 @@
 use std::{any::Any, convert::Infallible, time::Duration};
 
 use anyhow::Result;
-use conclave_proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
+use conclave_wire::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use tokio::{io::AsyncWriteExt, net::TcpStream, sync::mpsc::Sender, task::JoinSet, time::MissedTickBehavior};
 use tonic::transport::Channel;
 

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_wire::{
     etcdserverpb::{
         self as pb,
         compare::{CompareResult, CompareTarget, TargetUnion},

@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 
 use super::watchers::Slowest;
 use crate::client::Client;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::{etcdserverpb as pb, mvccpb::Event};
+use conclave_wire::{etcdserverpb as pb, mvccpb::Event};
 
 use super::{clients, lease_clients, watchers};
 use crate::{

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 
 use crate::client::Client;
 

@@ -17,7 +17,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::{
+use conclave_wire::{
     etcdserverpb as pb,
     mvccpb::{Event, event::EventType},
 };

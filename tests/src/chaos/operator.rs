@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use anyhow::{Context, Result};
-use conclave_proto::{conclave::admin::v1::ReplaceRequest, etcdserverpb as pb};
+use conclave_wire::{conclave::admin::v1::ReplaceRequest, etcdserverpb as pb};
 use tokio::time::timeout;
 
 use crate::{client::Client, cluster::Cluster};

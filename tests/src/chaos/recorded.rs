@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Error, Result, ensure};
 use conclave_offline::inspect::{self, StoppedMember};
-use conclave_proto::{etcdserverpb as pb, mvccpb::Event};
 use conclave_replica::{log::LogEntry, raft::core::first_conf_state};
 use conclave_sim::{
     invariants::Checker,
@@ -17,6 +16,7 @@ use conclave_sim::{
 };
 use conclave_state::{members::Member, mvcc::KeyRange};
 use conclave_storage::types::{LogIndex, MemberId, Revision};
+use conclave_wire::{etcdserverpb as pb, mvccpb::Event};
 
 use crate::history::{self, Op, Outcome};
 

@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use conclave_proto::{
+use conclave_wire::{
     etcdserverpb::{self as pb, watch_request::RequestUnion},
     mvccpb::Event,
 };

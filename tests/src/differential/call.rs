@@ -1,6 +1,6 @@
 //! Sends an operation to one server and normalizes the reply.
 
-use conclave_proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
+use conclave_wire::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 use tonic::{Request, Response, Status, metadata::AsciiMetadataValue};
 
 use super::script::Op;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use conclave_proto::{
+use conclave_wire::{
     etcdserverpb::{
         self as pb,
         compare::{CompareResult, CompareTarget},

@@ -1,7 +1,7 @@
 //! Corrupts replies to check that the comparison detects it.
 
 use bytes::Bytes;
-use conclave_proto::{etcdserverpb as pb, mvccpb};
+use conclave_wire::{etcdserverpb as pb, mvccpb};
 
 use super::call::Reply;
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Result, bail};
-use conclave_proto::{etcdserverpb as pb, mvccpb};
+use conclave_wire::{etcdserverpb as pb, mvccpb};
 
 use super::{
     call::{Reply, call},

@@ -1,7 +1,7 @@
 //! Generates operations from a seed and earlier replies.
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{
+use conclave_wire::etcdserverpb::{
     self as pb,
     range_request::{SortOrder, SortTarget},
     watch_create_request::FilterType,

@@ -4,7 +4,7 @@
 //! module does so for both replies. Where a limit cuts through a tie, only the count and sort value of those keys are
 //! compared.
 
-use conclave_proto::{
+use conclave_wire::{
     etcdserverpb::{
         self as pb,
         range_request::{SortOrder, SortTarget},

@@ -1,6 +1,6 @@
 //! Random transactions: nested, with every compare target, colliding and malformed ones among them.
 
-use conclave_proto::etcdserverpb::{
+use conclave_wire::etcdserverpb::{
     self as pb,
     compare::{CompareResult, CompareTarget, TargetUnion},
     request_op::Request,

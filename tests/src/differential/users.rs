@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fmt::Debug};
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_wire::{
     authpb::{Permission, UserAddOptions},
     etcdserverpb::{self as pb, request_op::Request as Op},
 };

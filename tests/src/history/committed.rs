@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::{Event, KeyValue, event::EventType};
+use conclave_wire::mvccpb::{Event, KeyValue, event::EventType};
 
 /// A fresh store is at this revision, with nothing in it.
 const FRESH: i64 = 1;

@@ -38,7 +38,7 @@ mod mutations;
 mod tests;
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::KeyValue;
+use conclave_wire::mvccpb::KeyValue;
 
 pub use committed::CommittedHistory;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::{Event, KeyValue, event::EventType};
+use conclave_wire::mvccpb::{Event, KeyValue, event::EventType};
 use rand::{Rng, RngExt};
 
 use super::{Call, Op, OpResult, Outcome, Time, Txn};

@@ -1,7 +1,7 @@
 //! Mutations that make a valid history invalid. Each returns `None` if it does not apply.
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::{Event, KeyValue, event::EventType};
+use conclave_wire::mvccpb::{Event, KeyValue, event::EventType};
 use rand::{Rng, RngExt};
 
 use super::{Call, Op, OpResult, Outcome, model::Valid};

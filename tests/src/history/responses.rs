@@ -1,7 +1,7 @@
 //! Checks responses against the state at their revision, and effects against requests.
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::KeyValue;
+use conclave_wire::mvccpb::KeyValue;
 
 use super::{
     Call, Op, OpResult, Outcome, Txn,

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::{Event, KeyValue, event::EventType};
+use conclave_wire::mvccpb::{Event, KeyValue, event::EventType};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

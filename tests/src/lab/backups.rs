@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use conclave_operator::resource::{BackupPhase, BackupStatus, ConclaveBackup, ConclaveBackupSchedule};
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::{
     Api, Client,

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::mvccpb::Event;
+use conclave_wire::mvccpb::Event;
 
 use crate::{
     chaos::{

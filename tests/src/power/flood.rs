@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 
 use crate::{client::Client, cluster::Cluster, writers::Writers};
 

@@ -4,13 +4,13 @@
 use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
     dynamic_cluster::DynamicCluster,
     etcdctl::Bare,
     process::{Kind, Options, Server, root},
 };
+use conclave_wire::etcdserverpb as pb;
 use tonic::{Request, Status};
 
 const CANARY: &str = "canary-that-must-not-be-found";

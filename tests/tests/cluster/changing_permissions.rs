@@ -6,7 +6,6 @@
 use std::{fs, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
-use conclave_proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use conclave_tests::{
     client::{Client, WatchResponses, in_time},
     command_lines::Kubeadm,
@@ -16,6 +15,7 @@ use conclave_tests::{
     process::Kind,
     secured::Ctl,
 };
+use conclave_wire::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming, metadata::MetadataMap};

@@ -1,13 +1,13 @@
 //! A member whose data differs from the majority's although its checksums are valid.
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 use conclave_tests::{
     cluster::{eventually, wait_converged},
     corruption::tamper,
     dynamic_cluster::DynamicCluster,
     process::Kind,
 };
+use conclave_wire::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 
 /// Three members. Member 1 is stopped and holds a wrong value for the key `k`.
 async fn tampered(flags: &[&str]) -> Result<DynamicCluster> {

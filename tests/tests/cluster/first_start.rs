@@ -3,13 +3,13 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
     drop_in::Started,
     process::{Kind, run_to_end},
 };
+use conclave_wire::etcdserverpb as pb;
 
 async fn put(cluster: &Cluster, n: usize, value: &'static str) -> Result<()> {
     let request = pb::PutRequest { key: "k".into(), value: value.into(), ..Default::default() };

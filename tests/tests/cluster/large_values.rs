@@ -4,13 +4,13 @@ use std::{fs, os::unix::fs::MetadataExt, path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{self as pb, request_op::Request};
 use conclave_state::mvcc::{LARGE_VALUE_BYTES, LARGE_VALUE_LEVEL};
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
     process::{Kind, Options, Server, conclavectl, metric, run_to_end},
 };
+use conclave_wire::etcdserverpb::{self as pb, request_op::Request};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

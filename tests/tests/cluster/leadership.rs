@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
     process::{Kind, peers, skip},
     writers::Writers,
 };
+use conclave_wire::etcdserverpb as pb;
 use tonic::{Code, Request, Status};
 
 const WRITERS: usize = 16;

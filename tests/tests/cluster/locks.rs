@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use conclave_proto::{
-    etcdserverpb as pb,
-    v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest},
-    v3lockpb::{LockRequest, LockResponse, UnlockRequest},
-};
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, eventually},
     contenders::{Contenders, check},
     etcdctl::Bare,
     process::{Kind, Options, Server, conclavectl},
+};
+use conclave_wire::{
+    etcdserverpb as pb,
+    v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest},
+    v3lockpb::{LockRequest, LockResponse, UnlockRequest},
 };
 use tokio::task::JoinHandle;
 use tonic::{Response, Status, Streaming};

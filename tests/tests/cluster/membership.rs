@@ -5,7 +5,6 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail, ensure};
 use conclave_net::tls::Dialer;
 use conclave_node::startup::join::{JoinRequest, JoinResponse};
-use conclave_proto::{conclave::admin::v1::LogRequest, etcdserverpb as pb};
 use conclave_server::peer;
 use conclave_tests::{
     client::in_time,
@@ -15,6 +14,7 @@ use conclave_tests::{
     process::{Kind, free_ports, metric},
     writers::Writers,
 };
+use conclave_wire::{conclave::admin::v1::LogRequest, etcdserverpb as pb};
 use tonic::Code;
 
 /// One member becomes three, then five, then three, then one, under writes, with kills in between.

@@ -7,12 +7,12 @@ use conclave_operator::{
     access::{DesiredAccess, Found, Permissions, changes},
     members::{Credentials, admit, permissions, set_password},
 };
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
     pki::{self, CertOptions, CertificateAuthority},
     process::{Kind, Options, Server, free_ports},
 };
+use conclave_wire::etcdserverpb as pb;
 use tonic::Code;
 
 #[tokio::test]

@@ -3,10 +3,6 @@
 use std::net::TcpStream;
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::{
-    conclave::admin::v1 as admin,
-    etcdserverpb::{self as pb, watch_request::RequestUnion},
-};
 use conclave_tests::{
     client::{Client, in_time},
     cluster::eventually,
@@ -14,6 +10,10 @@ use conclave_tests::{
     etcdctl::Bare,
     json::send_request,
     process::{Kind, conclavectl, free_ports},
+};
+use conclave_wire::{
+    conclave::admin::v1 as admin,
+    etcdserverpb::{self as pb, watch_request::RequestUnion},
 };
 
 const VOTER: usize = 0;

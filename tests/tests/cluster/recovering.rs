@@ -10,13 +10,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, Layout, eventually},
     process::{Kind, run_to_end},
     writers::Writers,
 };
+use conclave_wire::etcdserverpb as pb;
 
 const WRITERS: usize = 8;
 

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{eventually, wait_converged},
@@ -11,6 +10,7 @@ use conclave_tests::{
     process::Kind,
     writers::Writers,
 };
+use conclave_wire::{conclave::admin::v1 as admin, etcdserverpb as pb};
 use tonic::{Code, Status};
 
 const WRITERS: usize = 16;

@@ -10,7 +10,6 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::{conclave::peer::v1 as pb_peer, etcdserverpb as pb};
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, eventually},
@@ -18,6 +17,7 @@ use conclave_tests::{
     process::{CommandOutput, Kind, run_to_end, wait_for_end},
     writers::Writers,
 };
+use conclave_wire::{conclave::peer::v1 as pb_peer, etcdserverpb as pb};
 
 const WRITERS: usize = 16;
 

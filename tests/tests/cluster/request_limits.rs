@@ -1,12 +1,12 @@
 //! Whatever one member accepts, the others store, apply and replay, even if their own limits are lower.
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb::{self as pb, request_op::Request};
 use conclave_tests::{
     client::Client,
     cluster::Cluster,
     process::{Kind, metric},
 };
+use conclave_wire::etcdserverpb::{self as pb, request_op::Request};
 
 fn nested(depth: usize) -> pb::TxnRequest {
     let request = match depth {

@@ -3,13 +3,13 @@
 use std::io::{Read, Write};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, eventually, wait_converged},
     dynamic_cluster::DynamicCluster,
     process::Kind,
 };
+use conclave_wire::{conclave::admin::v1 as admin, etcdserverpb as pb};
 
 fn http_status(cluster: &DynamicCluster, n: usize, path: &str) -> Result<u16> {
     let (mut stream, mut page) = (std::net::TcpStream::connect(cluster.members[n].client)?, String::new());

@@ -3,7 +3,6 @@
 use std::{path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_state::lease;
 use conclave_storage::{
     engine::{Batch, EngineOptions},
@@ -14,6 +13,7 @@ use conclave_tests::{
     cluster::Cluster,
     process::{Kind, conclavectl, run_to_end},
 };
+use conclave_wire::etcdserverpb as pb;
 
 /// Attaches a key that does not exist to lease 1, so that revoking the lease panics.
 fn inject_defect(data_dir: &Path) -> Result<()> {

@@ -13,7 +13,6 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use conclave_net::tls::{TlsFlags, TrustPolicy, client_config};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::{Client, TIMEOUT},
     cluster::{eventually, wait_converged},
@@ -21,6 +20,7 @@ use conclave_tests::{
     process::{Kind, Options, Server, free_ports},
     writers::Writers,
 };
+use conclave_wire::etcdserverpb as pb;
 use rcgen::ExtendedKeyUsagePurpose::ClientAuth;
 use rustls::{ClientConnection, pki_types::ServerName};
 

@@ -1,11 +1,11 @@
 //! HashKV at compacted revisions, compared with etcd.
 
 use anyhow::Result;
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
     process::{Kind, Options, Server},
 };
+use conclave_wire::etcdserverpb as pb;
 
 /// Compacts twelve times, and returns the response or error for each revision.
 async fn hashes(kind: Kind) -> Result<Vec<Result<pb::HashKvResponse, String>>> {

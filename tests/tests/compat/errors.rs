@@ -4,13 +4,13 @@ use std::{collections::BTreeSet, fs, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{
-    self as pb, alarm_request::AlarmAction, downgrade_request::DowngradeAction, request_op::Request,
-};
 use conclave_state::error::Error;
 use conclave_tests::{
     client::Client,
     process::{Kind, Options, Server, peers, root},
+};
+use conclave_wire::etcdserverpb::{
+    self as pb, alarm_request::AlarmAction, downgrade_request::DowngradeAction, request_op::Request,
 };
 use tonic::{Response, Status, metadata::AsciiMetadataValue};
 

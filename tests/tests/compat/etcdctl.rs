@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     etcdctl::{Ctl, FORMATS, without_numbers},
     process::{Kind, Options, Server},
 };
+use conclave_wire::etcdserverpb as pb;
 
 /// Commands that read or change the store. Each runs in every format against both servers.
 const COMMANDS: &[&str] = &[

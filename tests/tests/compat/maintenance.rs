@@ -8,7 +8,6 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, Layout, eventually},
@@ -16,6 +15,7 @@ use conclave_tests::{
     etcdctl::{Ctl, FORMATS, Printed},
     process::{Kind, Options, Server, run_to_end},
 };
+use conclave_wire::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 
 const NO_SPACE: i32 = 1;
 const CORRUPT: i32 = 2;

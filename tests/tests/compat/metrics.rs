@@ -3,13 +3,13 @@
 use std::{collections::BTreeMap, fs, net::TcpStream};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
     json::send_request,
     process::{Kind, root},
 };
+use conclave_wire::etcdserverpb as pb;
 
 /// Maps each metric to its type and label names.
 type Families = BTreeMap<String, (String, Vec<String>)>;

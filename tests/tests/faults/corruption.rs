@@ -3,12 +3,12 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
     corruption::{Outcome, Report, SHORT_LOG, fill_log},
     process::{Kind, Options, Server},
 };
+use conclave_wire::etcdserverpb as pb;
 
 async fn no_response_is_wrong(seed: u64) -> Result<()> {
     let mut report = Report::default();

@@ -9,11 +9,11 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{self as pb, request_op::Request};
 use conclave_tests::{
     client::{Client, in_time},
     process::{Kind, Options, Server, free_ports, peers},
 };
+use conclave_wire::etcdserverpb::{self as pb, request_op::Request};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tonic::Status;

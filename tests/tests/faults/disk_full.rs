@@ -4,13 +4,13 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use conclave_proto::{conclave::admin::v1::LogRequest, etcdserverpb as pb};
 use conclave_state::mvcc::LARGE_VALUE_LEVEL;
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
     process::{Kind, metric, skip},
 };
+use conclave_wire::{conclave::admin::v1::LogRequest, etcdserverpb as pb};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tonic::Code;

@@ -8,7 +8,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
-use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
 use conclave_tests::{
     chaos::leaders::Leaders,
     client::Client,
@@ -17,6 +16,7 @@ use conclave_tests::{
     process::{Kind, free_ports},
     writers::Writers,
 };
+use conclave_wire::{conclave::admin::v1 as admin, etcdserverpb as pb};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::time::timeout;

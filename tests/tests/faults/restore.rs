@@ -6,13 +6,13 @@ use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use conclave_node::datadir::{DataDir, DataDirError, Opened};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, Layout, MemberAddresses, eventually},
     etcdctl::Bare,
     process::{CommandOutput, Kind, conclavectl, free_ports, peers, run_to_end},
 };
+use conclave_wire::etcdserverpb as pb;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

@@ -12,7 +12,6 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
-use conclave_proto::etcdserverpb::{self as pb, request_op::Request, watch_request::RequestUnion};
 use conclave_tests::{
     client::{Client, TIMEOUT},
     cluster::{Cluster, eventually},
@@ -20,6 +19,7 @@ use conclave_tests::{
     pki::{CertOptions, CertificateAuthority},
     process::{Kind, Options, Server, free_ports},
 };
+use conclave_wire::etcdserverpb::{self as pb, request_op::Request, watch_request::RequestUnion};
 use prost::Message;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

@@ -13,11 +13,11 @@ use std::{
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{self as pb, request_op::Request};
 use conclave_tests::{
     client::Client,
     process::{CommandOutput, Kind, Options, Server, basic_flags, free_ports, run_to_end},
 };
+use conclave_wire::etcdserverpb::{self as pb, request_op::Request};
 
 /// Runs a server with these flags after the basic ones; it must refuse to start.
 fn assert_start_fails(kind: Kind, data_dir: &Path, flags: &[&str], env: &[(&str, &str)]) -> Result<CommandOutput> {

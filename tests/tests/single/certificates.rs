@@ -3,7 +3,6 @@
 use std::{fs, net::SocketAddr};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::conclave::admin::v1 as admin;
 use conclave_tests::{
     client::Client,
     drop_in::Program,
@@ -11,6 +10,7 @@ use conclave_tests::{
     pki::{CertOptions, CertificateAuthority, get},
     process::{Kind, Options, Server, conclavectl, free_ports},
 };
+use conclave_wire::conclave::admin::v1 as admin;
 use ring::digest::{SHA256, digest};
 
 /// Returns the fingerprint of the certificate presented in a new handshake.

@@ -5,7 +5,6 @@ use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 use anyhow::{Result, ensure};
 use conclave_client::{Check, Code, Discovery, Error, Keys, Options as ClientOptions, Record};
 use conclave_net::tls::{self, File, TlsFlags, TrustPolicy};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::{Client as Stubs, in_time},
     cluster::eventually,
@@ -14,6 +13,7 @@ use conclave_tests::{
     proxy::Proxy,
     secured::{TestCerts, secure},
 };
+use conclave_wire::etcdserverpb as pb;
 use tokio::task::JoinSet;
 
 /// Gives root a password and enables authentication.

@@ -6,11 +6,11 @@
 use std::{os::unix::net::UnixStream, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb::{self as pb, compare, request_op::Request, watch_request::RequestUnion};
 use conclave_tests::{
     client::Client,
     process::{Kind, Options, Server},
 };
+use conclave_wire::etcdserverpb::{self as pb, compare, request_op::Request, watch_request::RequestUnion};
 use tokio_stream::StreamExt;
 
 /// Allocations and bytes of one call, with values of 1 KiB.

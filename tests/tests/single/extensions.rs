@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use conclave_client::{Check, Client, Error, Keys, Options as ClientOptions, Record, Session, SessionOptions};
-use conclave_proto::{conclave::admin::v1 as admin, etcdserverpb as pb};
 use conclave_tests::{
     client::in_time,
     cluster::{Cluster, eventually},
     process::{Kind, Options, Server},
 };
+use conclave_wire::{conclave::admin::v1 as admin, etcdserverpb as pb};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,

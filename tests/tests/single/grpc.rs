@@ -1,13 +1,13 @@
 //! Tests grpc-go server behaviour that clients rely on: pings, GOAWAY, limits and metadata.
 
 use anyhow::{Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
     http2::{Connection, GoAway},
     process::{Kind, Options, Server},
 };
+use conclave_wire::etcdserverpb as pb;
 
 const BOTH: [Kind; 2] = [Kind::Etcd, Kind::Conclave];
 
@@ -81,12 +81,12 @@ async fn a_stopping_or_drained_member_sends_goaway() -> Result<()> {
     let mut connection = Connection::open(member.client)?;
     connection.ping()?;
     let mut client = Client::connect(&member.url()).await?;
-    client.admin.drain(conclave_proto::conclave::admin::v1::DrainRequest { undo: false }).await?;
+    client.admin.drain(conclave_wire::conclave::admin::v1::DrainRequest { undo: false }).await?;
     let last = connection.goaway()?;
     ensure!(last.code == 0, "{last:?}");
     // New clients are served once the drain is undone.
     let mut client = Client::connect(&member.url()).await?;
-    client.admin.drain(conclave_proto::conclave::admin::v1::DrainRequest { undo: true }).await?;
+    client.admin.drain(conclave_wire::conclave::admin::v1::DrainRequest { undo: true }).await?;
     eventually("recovered member", async || {
         Ok(Client::connect(&member.url())
             .await?

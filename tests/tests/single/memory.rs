@@ -3,12 +3,12 @@
 use std::io::{Read, Write};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb::{self as pb, request_op::Request, watch_request::RequestUnion};
 use conclave_tests::{
     client::{Client, TIMEOUT},
     http2::{self, Connection},
     process::{Kind, Options, Server, peak_memory_mb},
 };
+use conclave_wire::etcdserverpb::{self as pb, request_op::Request, watch_request::RequestUnion};
 use prost::Message;
 
 const RANGE: &str = "/etcdserverpb.KV/Range";

@@ -3,7 +3,6 @@
 use std::{net::SocketAddr, process::Command};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::{Client, WatchResponses, in_time},
     cluster::{Cluster, eventually},
@@ -14,6 +13,7 @@ use conclave_tests::{
     process::{Kind, Options, Server, free_ports, peers, run_to_end},
     secured::{Ctl, TestCerts, secure},
 };
+use conclave_wire::etcdserverpb as pb;
 use tokio::sync::mpsc;
 
 const READY_GATEWAY: &str = "ready to proxy client requests";

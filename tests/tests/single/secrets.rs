@@ -14,7 +14,6 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
     cluster::eventually,
@@ -23,6 +22,7 @@ use conclave_tests::{
     process::{Kind, Options, Server, conclavectl, free_ports, run_to_end},
     secured::TestCerts,
 };
+use conclave_wire::etcdserverpb as pb;
 use tonic::Request;
 
 const PASSWORD: &str = "canary-password-of-root";

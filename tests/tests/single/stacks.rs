@@ -1,11 +1,11 @@
 //! Both HTTP/2 stacks give the same results, whether a message passes through tonic's buffers or not.
 
 use anyhow::{Context, Result};
-use conclave_proto::etcdserverpb::{self as pb, watch_client::WatchClient, watch_request::RequestUnion};
 use conclave_tests::{
     client::{Client, TIMEOUT},
     process::{Kind, Options, Server},
 };
+use conclave_wire::etcdserverpb::{self as pb, watch_client::WatchClient, watch_request::RequestUnion};
 use tokio::time::timeout;
 use tonic::Code;
 

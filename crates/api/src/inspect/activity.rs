@@ -16,14 +16,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::{
-    conclave::admin::v1 as pb,
-    etcdserverpb::{TxnRequest, request_op},
-};
 use conclave_state::{
     error::Error,
     state::{self, Request},
     watch::{Input, StreamId, WatcherInfo},
+};
+use conclave_wire::{
+    conclave::admin::v1 as pb,
+    etcdserverpb::{TxnRequest, request_op},
 };
 
 use crate::{

@@ -5,8 +5,8 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use conclave_proto::conclave::admin::v1::{ServedBackup, served_backup::Kind};
 use conclave_storage::types::Revision;
+use conclave_wire::conclave::admin::v1::{ServedBackup, served_backup::Kind};
 
 const MAX_BACKUPS: usize = 10;
 

@@ -1,11 +1,11 @@
 //! ListKeys: one level of the key tree, or a search of key names.
 
 use bytes::Bytes;
-use conclave_proto::conclave::admin::v1 as pb;
 use conclave_state::{
     error::Code,
     mvcc::{self, Browse, KeyInfo},
 };
+use conclave_wire::conclave::admin::v1 as pb;
 
 use super::{Allowance, PAGE_BYTES, Scope};
 use crate::{

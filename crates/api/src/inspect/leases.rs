@@ -3,9 +3,9 @@
 use std::{ops::ControlFlow, time::Duration};
 
 use bytes::Bytes;
-use conclave_proto::conclave::admin::v1 as pb;
 use conclave_state::lease::{self, Grant};
 use conclave_storage::types::LeaseId;
+use conclave_wire::conclave::admin::v1 as pb;
 
 use super::{Allowance, PAGE_BYTES, Scope};
 use crate::{

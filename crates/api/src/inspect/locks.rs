@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use conclave_proto::conclave::admin::v1 as pb;
 use conclave_state::{
     mvcc::{self, Browse},
     session, state,
 };
+use conclave_wire::conclave::admin::v1 as pb;
 
 use super::{
     Allowance, PAGE_BYTES, Scope, keys,

@@ -7,9 +7,9 @@ use std::{
 };
 
 use conclave_node::handle::Handle;
-use conclave_proto::conclave::admin::v1::MemberSample;
 use conclave_state::members::{self, Member};
 use conclave_storage::types::MemberId;
+use conclave_wire::conclave::admin::v1::MemberSample;
 use tokio::{sync::Mutex, time::timeout};
 
 use crate::services::lease::join_all;

@@ -18,13 +18,13 @@ pub(crate) mod overview;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::ResponseHeader;
 use conclave_state::{
     auth::PermittedRanges,
     error::Error,
     mvcc::{KeyRange, ReadView},
     state::{self, Request},
 };
+use conclave_wire::etcdserverpb::ResponseHeader;
 
 use self::{
     activity::Activity,

@@ -2,16 +2,16 @@
 
 use bytes::Bytes;
 use conclave_diagnosis::{ClusterReport, DeepInspection, Finding, LONG_HISTORY, MemberReport, Page, Severity, Users};
-use conclave_proto::{
-    conclave::admin::v1::{self as pb, finding},
-    etcdserverpb::{AlarmMember, StatusResponse},
-};
 use conclave_state::{
     auth,
     members::Member,
     mvcc::ReadView,
     state::{self, Request},
     version,
+};
+use conclave_wire::{
+    conclave::admin::v1::{self as pb, finding},
+    etcdserverpb::{AlarmMember, StatusResponse},
 };
 
 use super::{

@@ -10,8 +10,8 @@ use std::{
 use bytes::Bytes;
 use conclave_net::tls;
 use conclave_node::maintenance::backup::{BackupFormat, LINEAGE_HEADER};
-use conclave_proto::conclave::raft::v1::Caller;
 use conclave_state::error::{Code, Error};
+use conclave_wire::conclave::raft::v1::Caller;
 use futures::Stream;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header::CONTENT_TYPE, request::Parts};
 

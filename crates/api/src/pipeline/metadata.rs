@@ -10,12 +10,12 @@ use std::{
 use base64::engine::{DecodePaddingMode, Engine as _, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
 use conclave_node::metrics::Calls;
-use conclave_proto::conclave::raft::v1::Caller;
 use conclave_state::{
     error::{Code, Error},
     state,
     watch::WatcherCount,
 };
+use conclave_wire::conclave::raft::v1::Caller;
 use http::{HeaderMap, HeaderValue};
 
 use super::{metrics, status::Status};

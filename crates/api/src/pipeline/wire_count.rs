@@ -47,7 +47,7 @@ fn delimited_fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
 
 #[cfg(test)]
 mod tests {
-    use conclave_proto::etcdserverpb::{self as pb, request_op::Request};
+    use conclave_wire::etcdserverpb::{self as pb, request_op::Request};
     use prost::Message;
 
     use super::*;

@@ -30,12 +30,12 @@ use std::{
 
 use bytes::Bytes;
 use chrono::{SecondsFormat, Utc};
-use conclave_proto::conclave::raft::v1::Caller;
 use conclave_state::{
     error::{Code, Error},
     state::Request,
 };
 use conclave_storage::types::MemberId;
+use conclave_wire::conclave::raft::v1::Caller;
 use http::request::Parts;
 
 use crate::{

@@ -11,13 +11,13 @@
 
 use std::{sync::Arc, time::Instant};
 
-use conclave_proto::conclave::raft::v1::Caller;
 use conclave_state::{
     auth,
     error::Error,
     mvcc::ReadView,
     state::{self, Request},
 };
+use conclave_wire::conclave::raft::v1::Caller;
 
 use super::tokens;
 use crate::{

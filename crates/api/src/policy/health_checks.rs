@@ -3,14 +3,14 @@
 //! The leader writes the record on behalf of the user that defined the check, so that user must be allowed to write it.
 //! For the same reason, only the root role may write the registry's own keys directly.
 
-use conclave_proto::{
-    conclave::raft::v1::Caller,
-    etcdserverpb::{self as pb, request_op},
-};
 use conclave_registry::{CHECKS_PREFIX, checked_record, is_reserved};
 use conclave_state::{
     mvcc::ReadView,
     state::{self, Decision, Request},
+};
+use conclave_wire::{
+    conclave::raft::v1::Caller,
+    etcdserverpb::{self as pb, request_op},
 };
 
 pub(crate) fn authorize(view: &ReadView, caller: Option<&Caller>, request: &Request<'_>) -> Decision {

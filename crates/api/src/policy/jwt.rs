@@ -20,7 +20,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
-use conclave_proto::conclave::raft::v1::Caller;
+use conclave_wire::conclave::raft::v1::Caller;
 use serde::{Deserialize, Serialize};
 
 use keys::Keys;

@@ -12,8 +12,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{TxnRequest, request_op};
 use conclave_state::{error::Error, mvcc::ReadView, quotas, state::Request};
+use conclave_wire::etcdserverpb::{TxnRequest, request_op};
 
 use super::user_rates::Bucket;
 

@@ -13,7 +13,6 @@ mod principal;
 use std::{cell::RefCell, collections::HashMap, net::SocketAddr, rc::Rc, sync::Arc, time::Instant};
 
 use conclave_node::handle::Handle;
-use conclave_proto::etcdserverpb::AuthenticateRequest;
 use conclave_registry::Catalog;
 use conclave_state::{
     auth,
@@ -22,6 +21,7 @@ use conclave_state::{
     mvcc::ReadView,
     state::Request,
 };
+use conclave_wire::etcdserverpb::AuthenticateRequest;
 use http::request::Parts;
 use ring::digest::{SHA256, digest};
 use tokio::sync::OwnedSemaphorePermit;

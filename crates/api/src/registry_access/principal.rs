@@ -2,7 +2,6 @@
 
 use std::{collections::HashMap, net::SocketAddr, sync::Arc};
 
-use conclave_proto::conclave::raft::v1::Caller;
 use conclave_registry::service_prefix;
 use conclave_state::{
     auth::{self, Access, PermittedRanges},
@@ -10,6 +9,7 @@ use conclave_state::{
     state::prefix_end,
 };
 use conclave_storage::types::LogIndex;
+use conclave_wire::conclave::raft::v1::Caller;
 
 /// The most users and passwords that one thread remembers.
 pub(super) const MAX_CACHED: usize = 4_096;

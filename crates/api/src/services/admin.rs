@@ -8,16 +8,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use conclave_net::tls::Loaded;
 use conclave_node::datadir::FORMAT;
-use conclave_proto::conclave::{
-    admin::v1 as pb,
-    raft::v1::{MemberReplace, command::Kind},
-};
 use conclave_replica::raft::{
     message::PEER_PROTOCOL,
     quorum_check::{MemberProgress, QuorumCheck},
 };
 use conclave_state::{error::Error, members, state, version};
 use conclave_storage::types::MemberId;
+use conclave_wire::conclave::{
+    admin::v1 as pb,
+    raft::v1::{MemberReplace, command::Kind},
+};
 
 use super::cluster;
 use crate::{

@@ -1,16 +1,16 @@
 //! Maintenance.Alarm: list, raise, disarm.
 
 use bytes::Bytes;
-use conclave_proto::{
-    conclave::raft::v1::{self as entry, command},
-    etcdserverpb::{self as pb, alarm_request::AlarmAction},
-};
 use conclave_state::{
     alarm::{self, Alarm, Kind},
     error::Code,
     state::Request,
 };
 use conclave_storage::types::MemberId;
+use conclave_wire::{
+    conclave::raft::v1::{self as entry, command},
+    etcdserverpb::{self as pb, alarm_request::AlarmAction},
+};
 
 use super::kv::expect_reply;
 use crate::{

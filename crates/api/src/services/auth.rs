@@ -6,15 +6,15 @@
 use base64::Engine as _;
 use bytes::Bytes;
 use conclave_node::ProposalResult;
-use conclave_proto::{
-    authpb::{Permission, permission},
-    conclave::raft::v1::{Authenticate, UserAdd, UserPassword, command::Kind},
-    etcdserverpb as pb,
-};
 use conclave_state::{
     auth::{self, ROOT},
     error::{Code, Error},
     state::{Reply, Request},
+};
+use conclave_wire::{
+    authpb::{Permission, permission},
+    conclave::raft::v1::{Authenticate, UserAdd, UserPassword, command::Kind},
+    etcdserverpb as pb,
 };
 
 use crate::{

@@ -9,19 +9,19 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use conclave_net::url::Endpoint;
 use conclave_node::ProposalResult;
-use conclave_proto::{
-    conclave::{
-        admin::v1 as admin,
-        raft::v1::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate, command::Kind},
-    },
-    etcdserverpb as pb,
-};
 use conclave_state::{
     error::Error,
     members::{self, Member},
     state::Reply,
 };
 use conclave_storage::types::{MemberId, Revision, Term};
+use conclave_wire::{
+    conclave::{
+        admin::v1 as admin,
+        raft::v1::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate, command::Kind},
+    },
+    etcdserverpb as pb,
+};
 
 use crate::{
     Api,

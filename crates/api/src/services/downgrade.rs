@@ -3,14 +3,14 @@
 //! It changes only the reported etcd version. Conclave's feature levels are negotiated separately.
 
 use bytes::Bytes;
-use conclave_proto::{
-    conclave::raft::v1::{self as entry, command},
-    etcdserverpb::{self as pb, downgrade_request::DowngradeAction},
-};
 use conclave_state::{
     error::{Code, Error},
     state,
     version::{self, Version},
+};
+use conclave_wire::{
+    conclave::raft::v1::{self as entry, command},
+    etcdserverpb::{self as pb, downgrade_request::DowngradeAction},
 };
 
 use crate::{

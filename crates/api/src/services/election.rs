@@ -3,7 +3,9 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_state::{error::Error, mvcc::KeyRange};
+use conclave_storage::types::Revision;
+use conclave_wire::{
     etcdserverpb::ResponseHeader,
     mvccpb::{KeyValue, event::EventType},
     v3electionpb::{
@@ -11,8 +13,6 @@ use conclave_proto::{
         ResignRequest, ResignResponse,
     },
 };
-use conclave_state::{error::Error, mvcc::KeyRange};
-use conclave_storage::types::Revision;
 
 use crate::{
     Api,

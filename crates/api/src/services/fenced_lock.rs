@@ -3,11 +3,11 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use conclave_proto::conclave::v1::{AcquireRequest, AcquireResponse, ReleaseRequest, ReleaseResponse};
 use conclave_state::{
     error::Error,
     session::{Rule, WaitMode},
 };
+use conclave_wire::conclave::v1::{AcquireRequest, AcquireResponse, ReleaseRequest, ReleaseResponse};
 
 use crate::{
     Api,

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conclave_proto::grpc::health::v1::{
+use conclave_state::error::Code;
+use conclave_wire::grpc::health::v1::{
     HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse,
     health_check_response::ServingStatus,
 };
-use conclave_state::error::Code;
 use tokio::sync::watch::Sender;
 
 use crate::{

@@ -1,13 +1,6 @@
 //! Put, DeleteRange, Txn and Compact.
 
 use bytes::Bytes;
-use conclave_proto::{
-    conclave::{
-        raft::v1::{Compact, PutNumbered, command},
-        v1::{PutNumberedRequest, PutNumberedResponse},
-    },
-    etcdserverpb as pb,
-};
 use conclave_state::{
     error::Error,
     memory::{Pool, UNCHARGED_BYTES},
@@ -15,6 +8,13 @@ use conclave_state::{
     state::{self, Request},
 };
 use conclave_storage::types::Revision;
+use conclave_wire::{
+    conclave::{
+        raft::v1::{Compact, PutNumbered, command},
+        v1::{PutNumberedRequest, PutNumberedResponse},
+    },
+    etcdserverpb as pb,
+};
 
 use super::range::ReadCost;
 use crate::{

@@ -9,10 +9,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::{
-    conclave::raft::v1::{Caller, LeaseGrant, LeaseRevoke, command},
-    etcdserverpb as pb,
-};
 use conclave_state::{
     error::Error,
     lease,
@@ -21,6 +17,10 @@ use conclave_state::{
     state::{self, Request},
 };
 use conclave_storage::types::LeaseId;
+use conclave_wire::{
+    conclave::raft::v1::{Caller, LeaseGrant, LeaseRevoke, command},
+    etcdserverpb as pb,
+};
 
 use super::kv::headed;
 use crate::{

@@ -3,12 +3,12 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_state::state::{self, Request};
+use conclave_wire::{
     conclave::raft::v1::command,
     etcdserverpb as pb,
     v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse},
 };
-use conclave_state::state::{self, Request};
 
 use super::kv::headed;
 use crate::{

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use conclave_node::handle::Handle;
-use conclave_proto::etcdserverpb as pb;
 use conclave_state::{mvcc, state, version};
 use conclave_storage::types::{MemberId, Revision};
+use conclave_wire::etcdserverpb as pb;
 
 use super::alarm;
 use crate::{

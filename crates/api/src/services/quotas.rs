@@ -1,11 +1,11 @@
 //! Admin calls that set and list prefix quotas.
 
 use bytes::Bytes;
-use conclave_proto::conclave::{
+use conclave_state::quotas::{self, Quota};
+use conclave_wire::conclave::{
     admin::v1 as pb,
     raft::v1::{QuotaCount, QuotaSet, command::Kind},
 };
-use conclave_state::quotas::{self, Quota};
 
 use crate::{
     Api,

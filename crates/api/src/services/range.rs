@@ -3,13 +3,13 @@
 use std::{ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb as pb;
 use conclave_state::{
     error::Error,
     memory::Pool,
     mvcc::{self, KeyRange, Published, Query, ReadView, Summary},
     state::{self, Request},
 };
+use conclave_wire::etcdserverpb as pb;
 use prost::Message;
 
 use super::{

@@ -3,11 +3,11 @@
 use std::ops::ControlFlow;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use conclave_proto::etcdserverpb as pb;
 use conclave_state::{
     memory::{Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
     mvcc::{Sink, Summary, VersionRef},
 };
+use conclave_wire::etcdserverpb as pb;
 use prost::{
     Message,
     encoding::{encode_varint, encoded_len_varint},

@@ -2,12 +2,12 @@
 
 use std::ops::ControlFlow;
 
-use conclave_proto::etcdserverpb as pb;
 use conclave_state::{
     memory::{Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
     mvcc::{self, Published, Query, ReadView, Sink, VersionRef},
     state::{self, Request},
 };
+use conclave_wire::etcdserverpb as pb;
 
 use super::{
     range_cursor::{Next, RangeCursor},

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, sync::LazyLock};
 
-use conclave_proto::{
+use conclave_state::error::Code;
+use conclave_wire::{
     DESCRIPTORS,
     grpc::reflection::v1::{
         ErrorResponse, ExtensionNumberResponse, FileDescriptorResponse, ListServiceResponse, ServerReflectionRequest,
@@ -10,7 +11,6 @@ use conclave_proto::{
         server_reflection_response::MessageResponse,
     },
 };
-use conclave_state::error::Code;
 use prost_reflect::{DescriptorPool, FileDescriptor};
 
 use crate::{

@@ -1,7 +1,6 @@
 //! `conclave.v1.Registry`: authorizes calls and passes them to `conclave-registry`.
 
 use bytes::Bytes;
-use conclave_proto::{conclave::v1 as pb, etcdserverpb::PutRequest};
 use conclave_registry::{Health, RegistryError, Write, check_service_name, service_prefix};
 use conclave_state::{
     error::Code,
@@ -9,6 +8,7 @@ use conclave_state::{
     state::{Request, prefix_end},
 };
 use conclave_storage::types::Revision;
+use conclave_wire::{conclave::v1 as pb, etcdserverpb::PutRequest};
 use prost::Message;
 
 use crate::{

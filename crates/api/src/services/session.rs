@@ -7,13 +7,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use conclave_proto::conclave::v1::{HoldRequest, HoldResponse, Open, hold_request::Request};
 use conclave_state::{
     error::{Code, Error},
     session::{Hold, Terms},
     state,
 };
 use conclave_storage::types::LeaseId;
+use conclave_wire::conclave::v1::{HoldRequest, HoldResponse, Open, hold_request::Request};
 use futures::future::{Fuse, FusedFuture, FutureExt};
 
 use super::lease;

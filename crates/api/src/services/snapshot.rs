@@ -3,13 +3,13 @@
 
 use bytes::Bytes;
 use conclave_node::maintenance::backup::BackupFormat;
-use conclave_proto::{
-    conclave::admin::v1::{self as admin, served_backup::Kind},
-    etcdserverpb as pb,
-};
 use conclave_replica::log::{EntryKind, LogEntry};
 use conclave_state::error::Code;
 use conclave_storage::types::LogIndex;
+use conclave_wire::{
+    conclave::admin::v1::{self as admin, served_backup::Kind},
+    etcdserverpb as pb,
+};
 
 use crate::{
     Api,

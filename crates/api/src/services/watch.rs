@@ -7,10 +7,6 @@
 use std::{mem, sync::Arc, task::Poll};
 
 use bytes::Bytes;
-use conclave_proto::{
-    conclave::v1::{WatchCreate, WatchRange, WatchRequest, watch_request},
-    etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion},
-};
 use conclave_state::{
     error::{Code, Error},
     memory::{self, Budget, Charge, Exhausted, Pool, UNCHARGED_BYTES},
@@ -21,6 +17,10 @@ use conclave_state::{
 use conclave_storage::{
     mutants::{self, Mutant},
     types::Revision,
+};
+use conclave_wire::{
+    conclave::v1::{WatchCreate, WatchRange, WatchRequest, watch_request},
+    etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion},
 };
 
 use crate::{

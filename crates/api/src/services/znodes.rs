@@ -1,13 +1,13 @@
 //! Admin calls that browse and import the ZooKeeper tree. They need the root role, and ignore znode ACLs.
 
 use bytes::Bytes;
-use conclave_proto::conclave::{
-    admin::v1 as pb,
-    raft::v1::{ZkCommand, command::Kind, zk_command::Action},
-};
 use conclave_state::{
     error::Error,
     znode::{Acl, Node, NodeKind, Stat, Tree, is_valid_path, split_path},
+};
+use conclave_wire::conclave::{
+    admin::v1 as pb,
+    raft::v1::{ZkCommand, command::Kind, zk_command::Action},
 };
 
 use crate::{

@@ -7,13 +7,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_state::mvcc;
+use conclave_wire::{
     conclave::v1::{AcquireRequest, ReleaseRequest, ReleaseResponse},
     etcdserverpb as pb,
     v3electionpb::CampaignRequest,
     v3lockpb::LockRequest,
 };
-use conclave_state::mvcc;
 use futures::FutureExt;
 use prost::Message;
 use rand::{RngExt, SeedableRng};

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_wire::{
     conclave::admin::v1::DrainRequest,
     etcdserverpb::{self as pb, request_op},
 };

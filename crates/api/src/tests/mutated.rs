@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

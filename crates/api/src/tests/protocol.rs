@@ -3,12 +3,12 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use bytes::BytesMut;
-use conclave_proto::etcdserverpb as pb;
 use conclave_state::{
     error::Code,
     mvcc::{Summary, VersionRef},
 };
 use conclave_storage::types::{LeaseId, Revision};
+use conclave_wire::etcdserverpb as pb;
 use http::HeaderMap;
 use prost::Message;
 use rand::{RngExt, SeedableRng};
@@ -48,7 +48,7 @@ fn unknown_paths_return_unimplemented() {
 fn method_list_matches_the_descriptors() {
     let listed: BTreeSet<String> =
         Method::ALL.iter().map(|method| format!("{}/{}", method.service(), method.name())).collect();
-    let mut described = descriptors::methods(conclave_proto::DESCRIPTORS);
+    let mut described = descriptors::methods(conclave_wire::DESCRIPTORS);
     // This server is a client of the trace collector's service.
     described.retain(|method| !method.starts_with("opentelemetry."));
     assert_eq!(listed, described);
@@ -168,7 +168,7 @@ fn range_reply_encoding_matches_prost() {
             let (create, modified, version) = (Revision(random.random_range(1..300)), Revision(299), 1 << 20);
             let version_ref = VersionRef { key: &key, create, modified, version, lease: LeaseId(lease), value: &value };
             assert!(conclave_state::mvcc::Sink::push(&mut reply, version_ref).is_continue());
-            kvs.push(conclave_proto::mvccpb::KeyValue {
+            kvs.push(conclave_wire::mvccpb::KeyValue {
                 key: key.into(),
                 create_revision: create.0,
                 mod_revision: modified.0,

@@ -8,12 +8,12 @@ use conclave_node::{
     metrics::Calls,
     startup::{Node, NodeConfig},
 };
-use conclave_proto::{
+use conclave_storage::engine::EngineOptions;
+use conclave_wire::{
     authpb::Permission,
     etcdserverpb::{self as pb, compare::TargetUnion, request_op, watch_request::RequestUnion},
     grpc::health::v1::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus},
 };
-use conclave_storage::engine::EngineOptions;
 use futures::{StreamExt, stream};
 use http::Request;
 use prost::Message;

@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_wire::{
     etcdserverpb as pb,
     otlp::{ExportTraceServiceRequest, KeyValue, Span, any_value::Value, span::Kind},
 };

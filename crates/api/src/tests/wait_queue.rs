@@ -2,7 +2,7 @@
 
 use std::{rc::Rc, sync::Arc};
 
-use conclave_proto::{
+use conclave_wire::{
     conclave::v1::{AcquireRequest, AcquireResponse, ReleaseRequest, ReleaseResponse},
     etcdserverpb as pb,
     v3lockpb::{LockRequest, LockResponse},

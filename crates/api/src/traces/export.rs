@@ -9,7 +9,7 @@ use std::{
 };
 
 use conclave_net::unary;
-use conclave_proto::otlp::{
+use conclave_wire::otlp::{
     ExportTraceServiceRequest, ExportTraceServiceResponse, Resource, ResourceSpans, Scope, ScopeSpans, Span,
 };
 use tokio::{

@@ -36,8 +36,8 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use conclave_proto::otlp::{self, KeyValue, any_value, span, status};
 use conclave_state::error::Code;
+use conclave_wire::otlp::{self, KeyValue, any_value, span, status};
 use http::HeaderMap;
 use tokio::{
     runtime,

@@ -12,7 +12,6 @@
 use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
-use conclave_proto::{conclave::v1::ReleaseRequest, etcdserverpb as pb};
 use conclave_state::{
     error::Error,
     lease,
@@ -22,6 +21,7 @@ use conclave_storage::{
     mutants::{self, Mutant},
     types::LeaseId,
 };
+use conclave_wire::{conclave::v1::ReleaseRequest, etcdserverpb as pb};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::waiter_key::{self, Entered, Entry, WaiterKey, is_unknown, lease_or_new, raw};

@@ -20,15 +20,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::{
-    conclave::raft::v1::command,
-    etcdserverpb::{
-        self as pb,
-        compare::{CompareTarget, TargetUnion},
-        request_op::Request,
-    },
-    mvccpb::event::EventType,
-};
 use conclave_state::{
     error::Error,
     mvcc::{self, KeyRange},
@@ -41,6 +32,15 @@ use conclave_state::{
 use conclave_storage::{
     mutants::{self, Mutant},
     types::Revision,
+};
+use conclave_wire::{
+    conclave::raft::v1::command,
+    etcdserverpb::{
+        self as pb,
+        compare::{CompareTarget, TargetUnion},
+        request_op::Request,
+    },
+    mvccpb::event::EventType,
 };
 use prost::Message as _;
 

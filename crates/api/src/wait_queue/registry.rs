@@ -16,12 +16,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::{Event, event::EventType};
 use conclave_state::{
     error::Error,
     session::{WaitMode, WaitOutcome, WaiterId, Waiters, queue_prefix},
 };
 use conclave_storage::types::Revision;
+use conclave_wire::mvccpb::{Event, event::EventType};
 use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,

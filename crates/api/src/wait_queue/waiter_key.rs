@@ -6,7 +6,14 @@
 use std::{slice, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_state::{
+    error::{Code, Error},
+    mvcc::{self, KeyRange, ReadView},
+    session::requests::{Enter, created_at, delete_if, leave, ops},
+    state,
+};
+use conclave_storage::types::Revision;
+use conclave_wire::{
     conclave::{
         raft::v1::{Caller, command},
         v1::ReleaseRequest,
@@ -20,13 +27,6 @@ use conclave_proto::{
     mvccpb::KeyValue,
     v3electionpb::LeaderKey,
 };
-use conclave_state::{
-    error::{Code, Error},
-    mvcc::{self, KeyRange, ReadView},
-    session::requests::{Enter, created_at, delete_if, leave, ops},
-    state,
-};
-use conclave_storage::types::Revision;
 use prost::Message as _;
 
 use super::{acquire::AcquireOptions, registry::MAX_KEYS};

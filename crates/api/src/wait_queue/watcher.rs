@@ -5,13 +5,13 @@
 
 use std::{collections::VecDeque, future::poll_fn};
 
-use conclave_proto::{etcdserverpb as pb, mvccpb::Event};
 use conclave_state::{
     error::Error,
     mvcc::KeyRange,
     watch::{Create, DrainState, Frame, Input, Outbox},
 };
 use conclave_storage::types::Revision;
+use conclave_wire::{etcdserverpb as pb, mvccpb::Event};
 use prost::Message as _;
 
 use crate::{Api, services::watch::Stream};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 
 use super::{
     super::{ClusterReport, Finding, Severity, name},

@@ -3,7 +3,6 @@
 use std::{sync::LazyLock, time::Instant};
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1 as entry;
 use conclave_replica::raft::request::RequestToken;
 use conclave_state::{
     error::Error,
@@ -13,6 +12,7 @@ use conclave_state::{
     znode,
 };
 use conclave_storage::types::{MAX_ENTRY_BYTES, Term};
+use conclave_wire::conclave::raft::v1 as entry;
 
 use crate::runtime::shared::Identity;
 

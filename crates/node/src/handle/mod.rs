@@ -33,7 +33,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::{Caller, command, zk_command::Action};
 use conclave_replica::{
     housekeeping::proposer,
     lease::pending_queries,
@@ -57,6 +56,7 @@ use conclave_storage::{
     engine::{Engine, Size},
     types::{LeaseId, LogIndex, MemberId},
 };
+use conclave_wire::conclave::raft::v1::{Caller, command, zk_command::Action};
 use prost::Message as _;
 use tokio::sync::{oneshot, watch};
 

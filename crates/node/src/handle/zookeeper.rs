@@ -8,9 +8,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::{
-    ZkAttach, ZkCommand, ZkOp, ZkReap, ZkWrite, command::Kind, zk_command::Action,
-};
 use conclave_replica::raft::message::LeaseOp;
 use conclave_state::{
     error::Error,
@@ -18,6 +15,9 @@ use conclave_state::{
     znode::{self, Attached, Changes, Identity, Op, Order, Reply, SessionId, Tree, WriteOutcome},
 };
 use conclave_storage::types::LeaseId;
+use conclave_wire::conclave::raft::v1::{
+    ZkAttach, ZkCommand, ZkOp, ZkReap, ZkWrite, command::Kind, zk_command::Action,
+};
 
 use super::{
     Handle,

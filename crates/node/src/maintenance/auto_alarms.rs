@@ -1,7 +1,6 @@
 //! Alarms that need no administrator. The leader keeps [`Alarm::DISKS_FULL`] up to date, and clears the alarms of
 //! members that were removed.
 
-use conclave_proto::conclave::raft::v1::{self as entry, Caller, command::Kind};
 use conclave_replica::{housekeeping::proposer, raft::driver::Input};
 use conclave_state::{
     alarm::{self, Alarm},
@@ -10,6 +9,7 @@ use conclave_state::{
     mvcc::ReadView,
 };
 use conclave_storage::fs::LogIo;
+use conclave_wire::conclave::raft::v1::{self as entry, Caller, command::Kind};
 use prost::Message as _;
 
 use crate::{handle::Handle, stages::raft::RaftThread};

@@ -8,12 +8,12 @@ use std::{
 };
 
 use conclave_net::url::Endpoint;
-use conclave_proto::conclave::peer::v1 as pb;
 use conclave_storage::{
     fs::LogIo,
     mutants::{self, Mutant},
     types::{LogIndex, MemberId},
 };
+use conclave_wire::conclave::peer::v1 as pb;
 
 use super::{
     bootstrap::{self, Bootstrap},

@@ -6,8 +6,8 @@
 
 use std::{collections::BTreeSet, io, time::Duration};
 
-use conclave_proto::conclave::peer::v1 as pb;
 use conclave_storage::{fs::LogIo, types::MemberId};
+use conclave_wire::conclave::peer::v1 as pb;
 
 use super::handshake::LocalIdentity;
 use crate::{

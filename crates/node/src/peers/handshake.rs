@@ -1,11 +1,11 @@
 //! The peer handshake. Both ends validate each other with the same pure function.
 
-use conclave_proto::conclave::peer::v1 as pb;
 use conclave_replica::raft::message::PEER_PROTOCOL as PROTOCOL;
 use conclave_storage::{
     mutants::{self, Mutant},
     types::{ClusterId, LogIndex, MemberId},
 };
+use conclave_wire::conclave::peer::v1 as pb;
 
 /// The type of traffic on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -13,7 +13,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::{Entry, command};
 use conclave_replica::{
     host::Host,
     housekeeping::quota::Quota,
@@ -40,6 +39,7 @@ use conclave_storage::{
     sync::lock,
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
+use conclave_wire::conclave::raft::v1::{Entry, command};
 use tokio::sync::{Notify, watch};
 
 use super::{queue::Queue, readiness::ReadinessGate, stats::Stats};

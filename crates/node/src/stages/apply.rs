@@ -15,7 +15,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use conclave_proto::conclave::raft::v1::command::Kind;
 use conclave_replica::{
     log::{EntryKind, LogEntry},
     raft::{core::unwrap_change, request::RequestToken},
@@ -36,6 +35,7 @@ use conclave_storage::{
     sync::lock,
     types::Term,
 };
+use conclave_wire::conclave::raft::v1::command::Kind;
 
 use super::{raft::Event, znode_feed::ZnodeFeed};
 use crate::{

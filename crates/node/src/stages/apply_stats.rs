@@ -5,8 +5,8 @@ use std::{
     time::Duration,
 };
 
-use conclave_proto::{conclave::raft::v1::command::Kind as Command, etcdserverpb::response_op::Response};
 use conclave_state::state::{Applied, Committed, LeaseEffect, Reply};
+use conclave_wire::{conclave::raft::v1::command::Kind as Command, etcdserverpb::response_op::Response};
 
 use crate::metrics::{Counter, Durations, Kind, Text};
 

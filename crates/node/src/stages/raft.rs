@@ -11,7 +11,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use conclave_proto::conclave::raft::v1::command::Kind;
 use conclave_replica::{
     housekeeping::proposer::Housekeeping,
     lease::{lessor::Lessor, pending_queries::AddressedResponse},
@@ -29,6 +28,7 @@ use conclave_storage::{
     sync::lock,
     types::{LogIndex, MemberId, Term},
 };
+use conclave_wire::conclave::raft::v1::command::Kind;
 use prost::Message as _;
 use tokio::sync::oneshot;
 

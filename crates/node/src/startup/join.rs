@@ -14,7 +14,6 @@
 //! because the new member's table lags until it has replayed the log.
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::{MemberJoin, command::Kind};
 use conclave_state::{
     error::Error,
     members::{self, BootstrapMember, Joined, Member},
@@ -23,6 +22,7 @@ use conclave_storage::{
     engine::View,
     types::{ClusterId, MemberId},
 };
+use conclave_wire::conclave::raft::v1::{MemberJoin, command::Kind};
 
 use crate::handle::Handle;
 

@@ -7,10 +7,6 @@ use std::{path::Path, process::Command};
 
 use bytes::Bytes;
 use conclave_disk::RocksDb;
-use conclave_proto::{
-    conclave::raft::v1::{Alarm, command::Kind},
-    etcdserverpb::PutRequest,
-};
 use conclave_state::{
     alarm, lease, members, mvcc,
     state::Reply,
@@ -19,6 +15,10 @@ use conclave_state::{
 use conclave_storage::{
     engine::{Batch, EngineOptions},
     types::{LeaseId, MemberId, Revision},
+};
+use conclave_wire::{
+    conclave::raft::v1::{Alarm, command::Kind},
+    etcdserverpb::PutRequest,
 };
 
 use crate::{

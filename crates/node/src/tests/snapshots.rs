@@ -2,7 +2,6 @@
 //! crate covers crashes.
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::{MemberAdd, MemberRemove, command::Kind};
 use conclave_replica::{
     raft::{
         catch_up::SnapshotDecision,
@@ -23,6 +22,7 @@ use conclave_storage::{
     fs::LogIo,
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
+use conclave_wire::conclave::raft::v1::{MemberAdd, MemberRemove, command::Kind};
 
 use crate::snapshot::sessions::{OpenSnapshots, TransferProgress, snapshot_message};
 

@@ -4,10 +4,6 @@ use std::{path::Path, thread, time::Duration};
 
 use bytes::Bytes;
 use conclave_disk::RocksDb;
-use conclave_proto::{
-    conclave::raft::v1::{Compact, LeaseGrant, LeaseRevoke, command},
-    etcdserverpb::PutRequest,
-};
 use conclave_replica::raft::message::LeaseTime;
 use conclave_state::{
     error::Error,
@@ -18,6 +14,10 @@ use conclave_state::{
 use conclave_storage::{
     engine::EngineOptions,
     types::{ClusterId, LeaseId, MemberId, Revision},
+};
+use conclave_wire::{
+    conclave::raft::v1::{Compact, LeaseGrant, LeaseRevoke, command},
+    etcdserverpb::PutRequest,
 };
 use tokio::{task::JoinSet, time::Interval};
 

@@ -3,12 +3,12 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use conclave_node::datadir::Opened;
-use conclave_proto::conclave::raft::v1 as entry;
 use conclave_replica::log::{HardState, LogBatch, LogStore};
 use conclave_storage::{
     engine::{Batch, MetaKey},
     types::{ClusterId, MemberId, Term},
 };
+use conclave_wire::conclave::raft::v1 as entry;
 use prost::Message;
 
 use super::*;

@@ -14,13 +14,13 @@ use std::{
 };
 
 use bytes::{Buf, BufMut};
-use conclave_proto::conclave::{admin::v1 as admin, raft::v1::Entry};
 use conclave_replica::raft::core::unwrap_change;
 use conclave_state::{
     snapshot::SnapshotMeta,
     state::{Committed, LEVEL, Recipients, State, decode_entry},
 };
 use conclave_storage::types::{LogIndex, Revision, Term};
+use conclave_wire::conclave::{admin::v1 as admin, raft::v1::Entry};
 use prost::Message as _;
 use ring::digest::{Context, SHA256, digest};
 

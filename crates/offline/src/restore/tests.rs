@@ -13,13 +13,6 @@ use conclave_node::{
     datadir::{DataDir, DataDirError, Identity, Opened, OriginKind, read_identity},
     startup::{InitialMember, Mode, Node, NodeConfig, error::StartError},
 };
-use conclave_proto::{
-    conclave::{
-        admin::v1 as admin,
-        raft::v1::{self as entry, command::Kind},
-    },
-    etcdserverpb as pb,
-};
 use conclave_replica::log::{EntryKind, HardState, LogBatch, LogEntry, LogStore};
 use conclave_state::{
     alarm::{self, Alarm},
@@ -34,6 +27,13 @@ use conclave_storage::{
     engine::{Engine, EngineOptions, Family, Read},
     fs::RealIo,
     types::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term},
+};
+use conclave_wire::{
+    conclave::{
+        admin::v1 as admin,
+        raft::v1::{self as entry, command::Kind},
+    },
+    etcdserverpb as pb,
 };
 use prost::Message;
 use rand::{RngExt, SeedableRng};

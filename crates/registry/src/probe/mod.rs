@@ -18,7 +18,7 @@ use conclave_net::{
     tls::{self, TlsFlags, TrustPolicy},
     unary,
 };
-use conclave_proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus};
+use conclave_wire::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus};
 use rustls::{ClientConfig, pki_types::ServerName};
 use serde::{Deserialize, Serialize};
 use tokio::{

@@ -6,7 +6,7 @@ mod health;
 mod slots;
 mod targets;
 
-use conclave_proto::conclave::v1 as pb;
+use conclave_wire::conclave::v1 as pb;
 
 use crate::Instance;
 

@@ -7,12 +7,12 @@
 //! itself are valid under any leader, and are forwarded like a client's.
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
 use conclave_state::{
     alarm::{self, Alarm},
     mvcc::{self, Published},
 };
 use conclave_storage::types::MemberId;
+use conclave_wire::conclave::raft::v1::{self as entry, command::Kind};
 
 use super::{
     compactor::{AutoCompaction, Compactor},

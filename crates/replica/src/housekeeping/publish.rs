@@ -1,8 +1,8 @@
 //! Proposes this member's name and client URLs until the membership table has them.
 
-use conclave_proto::conclave::raft::v1::{MemberPublish, command};
 use conclave_state::{members, mvcc::Published};
 use conclave_storage::types::MemberId;
+use conclave_wire::conclave::raft::v1::{MemberPublish, command};
 
 /// A proposal may be lost with a leader. Applying this one twice is harmless.
 const RETRY_MS: u64 = 1_000;

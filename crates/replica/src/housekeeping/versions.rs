@@ -1,12 +1,12 @@
 //! Schedules version proposals: each member publishes its capabilities, and the leader publishes those common to all.
 //! The `version` module makes the decisions.
 
-use conclave_proto::conclave::raft::v1::{AgreedLevel, ClusterVersion, Downgrade, MemberVersion, command::Kind};
 use conclave_state::{
     members,
     version::{self, Capabilities, Decision, ETCD, Version, decide},
 };
 use conclave_storage::{engine::View, types::MemberId};
+use conclave_wire::conclave::raft::v1::{AgreedLevel, ClusterVersion, Downgrade, MemberVersion, command::Kind};
 
 /// Retry interval for a proposal, which may be lost in a leader change.
 const RETRY_MS: u64 = 1_000;

@@ -10,7 +10,6 @@ use std::sync::{
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-use conclave_proto::conclave::raft::v1::{LeaseCheckpoint, LeaseEnd, LeaseExpire, LeaseLeft, command};
 use conclave_state::{
     error::Error,
     lease::{self, EXPIRY_BATCH, Expiry, TtlCheckpoint},
@@ -22,6 +21,7 @@ use conclave_storage::{
     sync::lock,
     types::{LeaseId, LogIndex, Term},
 };
+use conclave_wire::conclave::raft::v1::{LeaseCheckpoint, LeaseEnd, LeaseExpire, LeaseLeft, command};
 
 use super::{forward::fresh_ms, zookeeper};
 use crate::{

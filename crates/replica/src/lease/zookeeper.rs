@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use conclave_proto::conclave::raft::v1::{ZkCommand, ZkExpire, command::Kind, zk_command::Action};
 use conclave_state::{
     lease::{EXPIRY_BATCH, Expiry, Grant, StoredLease},
     znode::{Attached, SessionChange},
 };
 use conclave_storage::types::{LeaseId, LogIndex};
+use conclave_wire::conclave::raft::v1::{ZkCommand, ZkExpire, command::Kind, zk_command::Action};
 
 pub(super) fn as_lease(attached: Attached) -> (LeaseId, StoredLease) {
     let grant = Grant { ttl_ms: attached.timeout_ms.into(), index: LogIndex(attached.generation) };

@@ -9,8 +9,8 @@
 use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes};
-use conclave_proto::conclave::raft::v1 as entry;
 use conclave_state::{error::Error, state};
+use conclave_wire::conclave::raft::v1 as entry;
 use prost::{
     Message as _,
     encoding::{WireType, decode_key, decode_varint, skip_field},

@@ -11,12 +11,12 @@
 
 use std::collections::BTreeMap;
 
-use conclave_proto::conclave::raft::v1::RequestId;
 use conclave_state::error::Error;
 use conclave_storage::{
     mutants::{self, Mutant},
     types::{MemberId, Term},
 };
+use conclave_wire::conclave::raft::v1::RequestId;
 use prost::Message as _;
 
 use super::{conf_changes, core::unwrap_change, driver::Proposal, request::RequestToken};

@@ -11,9 +11,9 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1 as entry;
 use conclave_state::error::Error;
 use conclave_storage::types::{LogIndex, MemberId, Term};
+use conclave_wire::conclave::raft::v1 as entry;
 use prost::Message as _;
 
 use super::{

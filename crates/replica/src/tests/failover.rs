@@ -1,8 +1,8 @@
 //! Requests in flight when a leader fails, and leaders that resign.
 
-use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
 use conclave_state::error::Error;
 use conclave_storage::types::{LogIndex, MemberId, Term};
+use conclave_wire::conclave::raft::v1::{self as entry, command::Kind};
 
 use super::group::{Group, put};
 use crate::{

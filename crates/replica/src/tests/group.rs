@@ -8,7 +8,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::{conclave::raft::v1 as entry, etcdserverpb::PutRequest};
 use conclave_state::{
     members::{Change, Configuration},
     mvcc::{Position, ReadView},
@@ -19,6 +18,7 @@ use conclave_storage::{
     fs::LogIo,
     types::{LogIndex, MemberId, Revision, Term},
 };
+use conclave_wire::{conclave::raft::v1 as entry, etcdserverpb::PutRequest};
 use prost::Message as _;
 
 use crate::{

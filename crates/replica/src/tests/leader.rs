@@ -1,6 +1,5 @@
 //! Tests the leader's view of its peers and the decisions based on it.
 
-use conclave_proto::conclave::raft::v1::{AgreedLevel, Downgrade, command::Kind};
 use conclave_state::{
     members::{self, Joined, Member},
     version::{self, AgreedVersions, Capabilities, ETCD},
@@ -9,6 +8,7 @@ use conclave_storage::{
     engine::{Batch, Engine},
     types::{LogIndex, MemberId},
 };
+use conclave_wire::conclave::raft::v1::{AgreedLevel, Downgrade, command::Kind};
 
 use super::group::{Group, put};
 use crate::{

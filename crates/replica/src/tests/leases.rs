@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use conclave_proto::conclave::raft::v1::{LeaseLeft, command::Kind};
 use conclave_state::{lease, state::LeaseEffect};
 use conclave_storage::{
     engine::Batch,
     types::{LeaseId, LogIndex, MemberId, Term},
 };
+use conclave_wire::conclave::raft::v1::{LeaseLeft, command::Kind};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

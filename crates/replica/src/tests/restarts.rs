@@ -1,7 +1,7 @@
 //! Tests a member between its start and the end of its log replay.
 
-use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
 use conclave_storage::types::{MemberId, Term};
+use conclave_wire::conclave::raft::v1::{self as entry, command::Kind};
 
 use super::group::Group;
 use crate::raft::{

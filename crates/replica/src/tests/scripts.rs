@@ -2,10 +2,10 @@
 
 use std::error::Error;
 
-use conclave_proto::conclave::raft::v1::{
+use conclave_storage::types::{LogIndex, MemberId};
+use conclave_wire::conclave::raft::v1::{
     MemberAdd, MemberJoin, MemberPromote, MemberRemove, MemberReplace, command::Kind,
 };
-use conclave_storage::types::{LogIndex, MemberId};
 use goldenscript::{ArgumentConsumer, Command, Context};
 
 use super::group::Group;

@@ -2,8 +2,8 @@
 //! does not.
 
 use bytes::Bytes;
-use conclave_proto::authpb::{Permission, permission::Type};
 use conclave_storage::engine::{Batch, Key, Read};
+use conclave_wire::authpb::{Permission, permission::Type};
 
 use super::{
     ROOT, User, role, status,

@@ -1,6 +1,6 @@
 //! Fuzzes overlapping, adjacent and duplicate permissions against a per-key model.
 
-use conclave_proto::authpb::{Permission, permission::Type};
+use conclave_wire::authpb::{Permission, permission::Type};
 
 use super::{Access, PermittedRanges};
 

@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, ops::Bound};
 
-use conclave_proto::authpb::{Permission, permission::Type};
 use conclave_storage::engine::Read;
+use conclave_wire::authpb::{Permission, permission::Type};
 
 use super::{User, role};
 

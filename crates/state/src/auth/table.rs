@@ -8,8 +8,8 @@
 //! - Role: the permission count, then each permission's type, key and range end, sorted by key.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use conclave_proto::authpb::{Permission, permission::Type};
 use conclave_storage::engine::{self, Batch, Family, Key, Read};
+use conclave_wire::authpb::{Permission, permission::Type};
 use prost::encoding::{decode_varint, encode_varint};
 
 use super::ROOT;

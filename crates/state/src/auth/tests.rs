@@ -1,9 +1,9 @@
 use bytes::Bytes;
-use conclave_proto::authpb::{Permission, permission::Type};
 use conclave_storage::{
     engine::{Batch, Engine},
     types::LogIndex,
 };
+use conclave_wire::authpb::{Permission, permission::Type};
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 

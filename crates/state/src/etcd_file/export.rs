@@ -9,11 +9,11 @@ use std::{
     path::Path,
 };
 
-use conclave_proto::{authpb, conclave::raft::v1::QuotaSet, etcdserverpb::AlarmMember};
 use conclave_storage::{
     engine::View,
     types::{Revision, Sub},
 };
+use conclave_wire::{authpb, conclave::raft::v1::QuotaSet, etcdserverpb::AlarmMember};
 use prost::Message as _;
 use ring::digest::{Context, SHA256};
 

@@ -6,15 +6,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_storage::{
+    engine::{Batch, Engine, Key, MetaKey},
+    types::{LeaseId, LogIndex, MemberId, Revision, Sub, Term},
+};
+use conclave_wire::{
     authpb::{self, Permission, permission::Type},
     conclave::raft::v1::QuotaSet,
     etcdserverpb::AlarmMember,
     mvccpb::KeyValue,
-};
-use conclave_storage::{
-    engine::{Batch, Engine, Key, MetaKey},
-    types::{LeaseId, LogIndex, MemberId, Revision, Sub, Term},
 };
 use prost::Message as _;
 use ring::digest::{Context, SHA256};

@@ -2,11 +2,11 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_storage::types::Term;
+use conclave_wire::{
     conclave::raft::v1::{self as entry, Caller, command::Kind},
     etcdserverpb::{self as pb, alarm_request::AlarmAction, request_op},
 };
-use conclave_storage::types::Term;
 
 use super::{Contents, InvalidFile, Wal, wal::decode};
 use crate::state::{Committed, Request, State, authorize};

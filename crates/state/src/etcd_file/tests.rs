@@ -2,13 +2,13 @@
 
 use std::io::Cursor;
 
-use conclave_proto::{
-    conclave::raft::v1::{self as entry, command::Kind},
-    etcdserverpb as pb,
-};
 use conclave_storage::{
     engine::Engine,
     types::{LeaseId, LogIndex, Revision, Term},
+};
+use conclave_wire::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    etcdserverpb as pb,
 };
 
 use super::{

@@ -3,11 +3,11 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::KeyValue;
 use conclave_storage::{
     engine::{Batch, Family, Key, Read},
     types::{LeaseId, Revision, Sub},
 };
+use conclave_wire::mvccpb::KeyValue;
 
 use super::{
     count,

@@ -6,11 +6,11 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::KeyValue;
 use conclave_storage::{
     engine::{Batch, Key, Read},
     types::{LeaseId, Revision, Sub},
 };
+use conclave_wire::mvccpb::KeyValue;
 use prost::{
     Message,
     encoding::{WireType, encode_key, encode_varint},

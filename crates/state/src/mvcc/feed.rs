@@ -3,11 +3,11 @@
 use std::{collections::BTreeMap, ops::ControlFlow};
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::KeyValue;
 use conclave_storage::{
     engine::{Family, Key, Read},
     types::{Revision, Sub},
 };
+use conclave_wire::mvccpb::KeyValue;
 
 use super::{
     Change, Position,

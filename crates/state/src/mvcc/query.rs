@@ -1,8 +1,8 @@
 //! Parsed forms of etcd's range requests.
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::KeyValue;
 use conclave_storage::types::{LeaseId, Revision};
+use conclave_wire::mvccpb::KeyValue;
 
 /// A range of user keys. In etcd's encoding, an empty `range_end` means one key, `"\0"` means no upper bound, and any
 /// other value is an exclusive end.

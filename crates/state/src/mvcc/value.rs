@@ -5,11 +5,11 @@
 //! value that fails to decode was not written by this code, and the member stops before using it.
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::KeyValue;
 use conclave_storage::{
     engine::{Read, fatal},
     types::{LeaseId, Revision, Sub},
 };
+use conclave_wire::mvccpb::KeyValue;
 
 use super::{Kind, large::Value};
 

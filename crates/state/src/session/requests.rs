@@ -1,7 +1,8 @@
 //! The transactions that join and leave a lock's wait queue. They use only standard etcd features.
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_storage::types::Revision;
+use conclave_wire::{
     conclave::v1::ReleaseRequest,
     etcdserverpb::{
         self as pb, Compare,
@@ -10,7 +11,6 @@ use conclave_proto::{
         response_op::Response,
     },
 };
-use conclave_storage::types::Revision;
 
 /// Appends a waiter key to a queue, unless the key already exists.
 #[derive(Clone, Debug)]

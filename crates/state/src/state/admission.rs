@@ -3,7 +3,7 @@
 //! Both follow etcd, because clients and dashboards depend on them. NOSPACE rejects commands that add keys or leases,
 //! but allows removals. CORRUPT rejects all changes to the key space.
 
-use conclave_proto::{
+use conclave_wire::{
     conclave::raft::v1::command::Kind,
     etcdserverpb::{self as pb, request_op::Request},
 };
@@ -102,7 +102,7 @@ fn op_cost(op: &pb::RequestOp) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use conclave_proto::conclave::raft::v1 as entry;
+    use conclave_wire::conclave::raft::v1 as entry;
 
     use super::*;
 

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use conclave_proto::{
-    conclave::raft::v1::{self as entry, command::Kind},
-    etcdserverpb as pb,
-};
 use conclave_storage::{
     engine::{self, Engine, Key, MetaKey, Read},
     mutants::{self, Mutant},
     types::{LogIndex, Revision, Term},
+};
+use conclave_wire::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    etcdserverpb as pb,
 };
 
 use super::{

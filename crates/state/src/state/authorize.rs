@@ -12,14 +12,14 @@ use std::{
     collections::BTreeSet,
 };
 
-use conclave_proto::{
-    conclave::raft::v1::{Caller, command::Kind, zk_command::Action},
-    etcdserverpb::{self as pb, request_op},
-};
 use conclave_storage::{
     engine::Read,
     mutants::{self, Mutant},
     types::LeaseId,
+};
+use conclave_wire::{
+    conclave::raft::v1::{Caller, command::Kind, zk_command::Action},
+    etcdserverpb::{self as pb, request_op},
 };
 
 use super::query::prefix_end;

@@ -1,10 +1,6 @@
 //! Applies each command to the state. All checks run before any change.
 
 use bytes::Bytes;
-use conclave_proto::{
-    conclave::raft::v1::{self as entry, command::Kind},
-    etcdserverpb as pb,
-};
 use conclave_storage::{
     engine::Read,
     mutants::{
@@ -12,6 +8,10 @@ use conclave_storage::{
         Mutant::{ExpiryOfAnother, StaleExpiry},
     },
     types::{LeaseId, MemberId, Revision, Sub, Term},
+};
+use conclave_wire::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    etcdserverpb as pb,
 };
 
 use super::{LeaseEffect, Reply, membership, query::header, txn, users, versions, work::Work};

@@ -11,14 +11,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{
-    self as pb, Compare,
-    compare::{CompareResult, CompareTarget, TargetUnion},
-    request_op::Request,
-};
 use conclave_storage::{
     engine::Read,
     types::{LeaseId, Revision},
+};
+use conclave_wire::etcdserverpb::{
+    self as pb, Compare,
+    compare::{CompareResult, CompareTarget, TargetUnion},
+    request_op::Request,
 };
 
 use crate::mvcc::{self, KeyRange, Position, Query, VersionRef};

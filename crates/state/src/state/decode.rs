@@ -1,8 +1,8 @@
 //! Decodes log entries, and defines how deeply they may be nested.
 
 use bytes::Bytes;
-use conclave_proto::{conclave::raft::v1 as entry, etcdserverpb as pb};
 use conclave_storage::mutants::{self, Mutant};
+use conclave_wire::{conclave::raft::v1 as entry, etcdserverpb as pb};
 use prost::{DecodeError, Message};
 
 /// The deepest nesting of transactions in a proposal. prost decodes 100 levels of messages: an entry with a flat

@@ -1,10 +1,10 @@
 //! Fuzzes apply with arbitrary entries. An entry that crashes one member crashes all, because they share the log.
 
-use conclave_proto::{conclave::raft::v1::command::Kind, etcdserverpb as pb};
 use conclave_storage::{
     engine::Engine,
     types::{LogIndex, MemberId, Term},
 };
+use conclave_wire::{conclave::raft::v1::command::Kind, etcdserverpb as pb};
 
 use super::{
     Committed, MAX_TXN_DEPTH, Recipients, State, changes_membership, check_delete_range, check_nesting, check_put,

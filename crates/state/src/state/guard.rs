@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{
+use conclave_wire::etcdserverpb::{
     self as pb,
     range_request::{SortOrder, SortTarget},
     request_op::Request,

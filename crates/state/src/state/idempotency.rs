@@ -12,14 +12,14 @@
 //! `docs/disk-format.md` describes the values.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use conclave_proto::{
-    conclave::raft::v1::{self as entry, command::Kind},
-    etcdserverpb::{self as pb, request_op::Request},
-};
 use conclave_storage::{
     engine::{self, Batch, Key, Read},
     mutants::{self, Mutant},
     types::{LeaseId, LogIndex, Revision},
+};
+use conclave_wire::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    etcdserverpb::{self as pb, request_op::Request},
 };
 use prost::{
     Message,

@@ -10,12 +10,12 @@
 //! or leader state.
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
 use conclave_storage::{
     engine,
     mutants::{self, Mutant},
     types::MemberId,
 };
+use conclave_wire::conclave::raft::v1::{self as entry, command::Kind};
 
 use super::{Reconfigured, Reply, work::Work};
 use crate::{

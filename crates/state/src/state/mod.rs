@@ -81,11 +81,11 @@ mod work;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conclave_proto::{conclave::raft::v1 as entry, etcdserverpb as pb};
 use conclave_storage::{
     failure::{Failure, broken},
     types::{LeaseId, LogIndex, Revision, Term},
 };
+use conclave_wire::{conclave::raft::v1 as entry, etcdserverpb as pb};
 
 use crate::{
     auth::Issued,

@@ -1,14 +1,14 @@
 //! Converts etcd's RangeRequest to a query, and builds small responses.
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_storage::{engine::Read, types::Revision};
+use conclave_wire::{
     etcdserverpb::{
         self as pb,
         range_request::{SortOrder, SortTarget as Target},
     },
     mvccpb::KeyValue,
 };
-use conclave_storage::{engine::Read, types::Revision};
 
 use crate::{
     error::Error,

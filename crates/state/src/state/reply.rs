@@ -5,12 +5,12 @@
 
 use std::ops::ControlFlow;
 
-use conclave_proto::{conclave::raft::v1::RequestId, etcdserverpb as pb, mvccpb::KeyValue};
 use conclave_storage::{
     engine::Read,
     mutants::{self, Mutant},
     types::MemberId,
 };
+use conclave_wire::{conclave::raft::v1::RequestId, etcdserverpb as pb, mvccpb::KeyValue};
 
 use super::query::{header, key_value, query};
 use crate::{

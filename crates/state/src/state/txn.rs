@@ -5,12 +5,12 @@
 
 use std::slice::Iter;
 
-use conclave_proto::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
 use conclave_storage::{
     engine::Read,
     mutants::{self, Mutant},
     types::Revision,
 };
+use conclave_wire::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
 
 use super::{
     command,

@@ -1,6 +1,6 @@
 //! Applies changes to users, roles and permissions, and issues tokens.
 
-use conclave_proto::conclave::raft::v1::{Authenticate, command::Kind};
+use conclave_wire::conclave::raft::v1::{Authenticate, command::Kind};
 
 use super::{Reply, work::Work};
 use crate::{

@@ -1,7 +1,7 @@
 //! Applies commands for member versions, the cluster version and the feature level.
 
-use conclave_proto::conclave::raft::v1 as entry;
 use conclave_storage::types::MemberId;
+use conclave_wire::conclave::raft::v1 as entry;
 
 use super::{Reply, work::Work};
 use crate::{

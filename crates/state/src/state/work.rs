@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conclave_proto::{etcdserverpb as pb, mvccpb::KeyValue};
 use conclave_storage::{
     engine::{Batch, Engine, Key, MetaKey, View},
     mutants::{self, Mutant},
     types::{LeaseId, LogIndex, Revision, Sub},
 };
+use conclave_wire::{etcdserverpb as pb, mvccpb::KeyValue};
 
 use super::{
     Effects, Events, LeaseEffect, Reconfigured,

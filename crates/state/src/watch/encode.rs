@@ -7,11 +7,11 @@
 use std::borrow::Cow;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use conclave_proto::{
+use conclave_storage::types::{ClusterId, MemberId, Revision, Term};
+use conclave_wire::{
     etcdserverpb::{ResponseHeader, WatchResponse},
     mvccpb::KeyValue,
 };
-use conclave_storage::types::{ClusterId, MemberId, Revision, Term};
 use prost::{
     Message,
     encoding::{encode_varint, encoded_len_varint},

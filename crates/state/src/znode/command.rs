@@ -1,10 +1,10 @@
 //! Applies the ZooKeeper command of a log entry.
 
-use conclave_proto::conclave::{
+use conclave_storage::{engine::Batch, types::LogIndex};
+use conclave_wire::conclave::{
     admin::v1::{ImportZnodesRequest, import_znodes_request::Step},
     raft::v1::{ZkCommand, zk_command::Action},
 };
-use conclave_storage::{engine::Batch, types::LogIndex};
 use prost::Message as _;
 
 use super::{Changes, ChunkedWriter, Op, Reply, Summary, edit::Edit, import, session, table, write};

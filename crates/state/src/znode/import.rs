@@ -3,8 +3,8 @@
 //! An import takes many log entries. No session exists from its first to its last, so no client sees a part of it.
 
 use bytes::Bytes;
-use conclave_proto::conclave::admin::v1::{ImportZnodesRequest, ZnodeImportBatch, import_znodes_request::Step};
 use conclave_storage::engine::{Batch, Read};
+use conclave_wire::conclave::admin::v1::{ImportZnodesRequest, ZnodeImportBatch, import_znodes_request::Step};
 
 use super::{
     BUILT_IN, CONFIG, Changes, ChunkedWriter, Node, Record, Summary, Zxid, acl,

@@ -33,7 +33,7 @@ mod write;
 pub use acl::{digest_identity, permits, perms};
 pub use changes::{Changes, Event, EventKind, SessionChange};
 pub(crate) use command::{Context, apply, cost};
-pub use conclave_proto::conclave::{
+pub use conclave_wire::conclave::{
     admin::v1::{ZnodeAcl as Acl, ZnodeRecord as Record},
     raft::v1::{
         ZkCheck as Check, ZkCreate as Create, ZkDelete as Delete, ZkIdentity as Identity, ZkOrder as Order,

@@ -3,11 +3,11 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::{ZkAttach, ZkExpire};
 use conclave_storage::{
     engine::{Batch, Read},
     mutants::{self, Mutant},
 };
+use conclave_wire::conclave::raft::v1::{ZkAttach, ZkExpire};
 use ring::digest::{SHA256, digest};
 
 use super::{

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::ZkWrite;
 use conclave_storage::engine::Batch;
+use conclave_wire::conclave::raft::v1::ZkWrite;
 
 use super::{
     Acl, BUILT_IN, Changes, Check, Code, Create, Delete, EventKind, Failed, Node, Op, OpResult, SetAcl, SetData,

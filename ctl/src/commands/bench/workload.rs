@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_wire::{
     etcdserverpb::{
         self as pb,
         compare::{CompareResult, CompareTarget, TargetUnion},

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
+use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
 
 use super::{
     ClusterReport, EndpointProbe, Keys, LONG_HISTORY, Pages, Tally, Traffic, Users, attach_pages, traffic::ALL_KEYS,

@@ -1,7 +1,7 @@
 //! Tests each rule on an otherwise healthy cluster.
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Watches changes and counts them by key.
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{self as pb, watch_client::WatchClient, watch_request::RequestUnion};
+use conclave_wire::etcdserverpb::{self as pb, watch_client::WatchClient, watch_request::RequestUnion};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;

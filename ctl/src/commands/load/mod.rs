@@ -21,8 +21,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{self as pb, kv_client::KvClient};
 use conclave_state::state;
+use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient};
 
 use super::{Session, rpc, session::Stop};
 use crate::{

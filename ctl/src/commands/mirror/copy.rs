@@ -4,11 +4,11 @@ use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
 use bytes::Bytes;
 use conclave_client::{Backoff, Client, Error, Keys};
-use conclave_proto::{
+use conclave_state::state;
+use conclave_wire::{
     etcdserverpb::{self as pb, RangeRequest, RangeResponse, lease_client::LeaseClient},
     mvccpb::{Event, event::EventType},
 };
-use conclave_state::state;
 
 use super::{
     back_off,

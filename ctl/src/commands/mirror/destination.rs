@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use conclave_client::{Backoff, Client, Error, Keys};
-use conclave_proto::etcdserverpb::{
+use conclave_wire::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
     compare::{CompareTarget, TargetUnion},
     request_op::Request,

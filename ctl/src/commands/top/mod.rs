@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use conclave_proto::etcdserverpb::{self as pb, lease_client::LeaseClient};
+use conclave_wire::etcdserverpb::{self as pb, lease_client::LeaseClient};
 use tokio::{sync::mpsc, time::MissedTickBehavior};
 
 use self::{

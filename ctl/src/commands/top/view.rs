@@ -1,7 +1,7 @@
 //! Computes the view from two consecutive samples.
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 use serde::Serialize;
 
 use super::super::diagnose::{ClusterReport, MemberReport, Page, Severity, Tally, findings, name};

@@ -2,8 +2,8 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use chrono::{DateTime, SecondsFormat};
-use conclave_proto::conclave::admin::v1::{Znode, ZnodesRequest, ZnodesResponse, admin_client::AdminClient};
 use conclave_state::znode::{Acl, child_path, perms};
+use conclave_wire::conclave::admin::v1::{Znode, ZnodesRequest, ZnodesResponse, admin_client::AdminClient};
 use serde_json::{Value, json};
 
 use super::json_line;

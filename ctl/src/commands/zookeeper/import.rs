@@ -2,16 +2,16 @@
 
 use std::{collections::BTreeSet, iter::Peekable, path::Path};
 
-use conclave_proto::{
+use conclave_state::{
+    error::Error,
+    znode::{Record, Zxid},
+};
+use conclave_wire::{
     conclave::admin::v1::{
         ImportZnodesRequest, ZnodeImportBatch, ZnodeImportBegin, ZnodeImportFinish, admin_client::AdminClient,
         import_znodes_request::Step,
     },
     etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient},
-};
-use conclave_state::{
-    error::Error,
-    znode::{Record, Zxid},
 };
 use prost::Message as _;
 use serde_json::json;

@@ -17,7 +17,7 @@ use conclave_operator::{
     plan::{ClusterId, MemberId, Serial},
     resource::ConclaveCluster,
 };
-use conclave_proto::{
+use conclave_wire::{
     conclave::admin::v1::{InfoResponse, MemberProgress},
     etcdserverpb::Member,
 };

@@ -7,7 +7,6 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use conclave_proto::conclave::peer::v1::{self as pb, frame};
 use conclave_replica::{
     log::{EntryKind, LogEntry},
     raft::{
@@ -20,6 +19,7 @@ use conclave_replica::{
 };
 use conclave_state::snapshot::SnapshotMeta;
 use conclave_storage::types::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term};
+use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use prost::Message as _;
 use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;

@@ -14,12 +14,12 @@ use conclave_node::{
     },
     startup::bootstrap::StartRole,
 };
-use conclave_proto::conclave::peer::v1 as pb;
 use conclave_replica::raft::message::PEER_PROTOCOL as PROTOCOL;
 use conclave_storage::{
     fs::RealIo,
     types::{ClusterId, LogIndex, MemberId},
 };
+use conclave_wire::conclave::peer::v1 as pb;
 
 const LOCAL: LocalIdentity =
     LocalIdentity { cluster: ClusterId(0xc), member: MemberId(1), incarnation: 0x11, level: 1 };

@@ -15,14 +15,14 @@ use conclave_node::{
     stages::reclaim::KeepLog,
     startup::{InitialMember, Node, NodeConfig},
 };
-use conclave_proto::{
-    conclave::raft::v1::{Compact, command},
-    etcdserverpb::PutRequest,
-};
 use conclave_state::{mvcc, state};
 use conclave_storage::{
     engine::EngineOptions,
     types::{LogIndex, Revision},
+};
+use conclave_wire::{
+    conclave::raft::v1::{Compact, command},
+    etcdserverpb::PutRequest,
 };
 
 use crate::peer::{Peers, PeersConfig, Timing};

@@ -18,7 +18,6 @@ use conclave_node::{
     },
     startup::bootstrap::StartRole,
 };
-use conclave_proto::conclave::peer::v1::{self as pb, frame};
 use conclave_replica::{
     log::{EntryKind, LogEntry},
     raft::message::{Message, MessageKind},
@@ -28,6 +27,7 @@ use conclave_storage::{
     fs::RealIo,
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
+use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use tokio::net::TcpSocket;
 
 use crate::peer::{

@@ -6,15 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_node::handle::Handle;
-use conclave_proto::{
-    conclave::raft::v1::{LeaseRevoke, command::Kind},
-    etcdserverpb::{
-        self as pb,
-        compare::{CompareTarget, TargetUnion},
-        request_op::Request,
-    },
-    mvccpb::KeyValue,
-};
 use conclave_registry::{CHECKS_PREFIX, checked_record, system_caller};
 use conclave_state::{
     error::Error,
@@ -23,6 +14,15 @@ use conclave_state::{
     version,
 };
 use conclave_storage::types::LeaseId;
+use conclave_wire::{
+    conclave::raft::v1::{LeaseRevoke, command::Kind},
+    etcdserverpb::{
+        self as pb,
+        compare::{CompareTarget, TargetUnion},
+        request_op::Request,
+    },
+    mvccpb::KeyValue,
+};
 use serde::Deserialize;
 
 /// A leader of an older level would never withdraw the record.

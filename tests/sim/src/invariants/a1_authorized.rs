@@ -2,13 +2,13 @@
 //! during alarms and permission changes.
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_state::{auth::Access, state::Reply};
+use conclave_storage::types::LogIndex;
+use conclave_wire::{
     conclave::raft::v1::command::Kind,
     etcdserverpb::{self as pb, response_op::Response},
     mvccpb::KeyValue,
 };
-use conclave_state::{auth::Access, state::Reply};
-use conclave_storage::types::LogIndex;
 
 use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::observation::Decided;

@@ -1,8 +1,8 @@
 //! A2: the auth revision never decreases on any member. A token older than the last permission change can neither read
 //! nor write keys.
 
-use conclave_proto::conclave::raft::v1::command::Kind;
 use conclave_storage::types::LogIndex;
+use conclave_wire::conclave::raft::v1::command::Kind;
 
 use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 

@@ -1,7 +1,7 @@
 //! K4: a transaction applies atomically, in one revision. Its comparisons see the prior state, and its reads see its
 //! own writes.
 
-use conclave_proto::conclave::raft::v1::command::Kind;
+use conclave_wire::conclave::raft::v1::command::Kind;
 
 use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 

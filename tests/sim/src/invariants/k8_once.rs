@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::RequestId;
 use conclave_storage::types::LogIndex;
+use conclave_wire::conclave::raft::v1::RequestId;
 
 use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::observation::{Call, Op};

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use conclave_proto::conclave::raft::v1::command::Kind;
 use conclave_state::state::Reply;
 use conclave_storage::types::{LeaseId, LogIndex, MemberId};
+use conclave_wire::conclave::raft::v1::command::Kind;
 
 use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 

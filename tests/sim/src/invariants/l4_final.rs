@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use conclave_proto::conclave::raft::v1::command::Kind;
 use conclave_storage::types::{LeaseId, MemberId};
+use conclave_wire::conclave::raft::v1::command::Kind;
 
 use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 

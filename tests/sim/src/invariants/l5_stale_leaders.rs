@@ -1,7 +1,7 @@
 //! L5: a leader's clock-based decisions (lease expiries and checkpoints) have no effect in another term.
 
-use conclave_proto::conclave::raft::v1::command::Kind;
 use conclave_state::state::Reply;
+use conclave_wire::conclave::raft::v1::command::Kind;
 
 use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 

@@ -4,16 +4,16 @@ mod users;
 mod watches;
 
 use bytes::Bytes;
-use conclave_proto::{
-    conclave::raft::v1::{self as entry, command::Kind},
-    mvccpb::KeyValue,
-};
 use conclave_replica::raft::{
     core::RaftStatus,
     message::{Message, MessageKind},
 };
 use conclave_state::{error::Error, lease::Grant, state::Reply};
 use conclave_storage::types::{LeaseId, LogIndex, MemberId, Revision, Term};
+use conclave_wire::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    mvccpb::KeyValue,
+};
 use prost::Message as _;
 
 use super::Checker;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use conclave_proto::mvccpb::Event;
 use conclave_storage::types::Revision;
+use conclave_wire::mvccpb::Event;
 
 use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::observation::{Watch, WatchOptions, WatcherId, event_revision};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use conclave_proto::mvccpb::{Event, event::EventType};
+use conclave_wire::mvccpb::{Event, event::EventType};
 
 use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::observation::{Watch, WatchOptions, WatcherId, event_revision};

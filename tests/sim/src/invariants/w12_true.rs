@@ -1,7 +1,7 @@
 //! W12: each event matches a committed change in its type and all fields.
 
-use conclave_proto::mvccpb::event::EventType;
 use conclave_state::mvcc::Kind;
+use conclave_wire::mvccpb::event::EventType;
 
 use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::observation::{Watch, event_revision};

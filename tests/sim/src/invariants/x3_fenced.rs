@@ -1,10 +1,10 @@
 //! X3: the tokens of fenced writes never decrease, even if a holder was paused.
 
-use conclave_proto::{
+use conclave_state::state::Reply;
+use conclave_wire::{
     conclave::raft::v1::{self as entry, command::Kind},
     etcdserverpb::request_op::Request,
 };
-use conclave_state::state::Reply;
 use prost::Message as _;
 
 use super::{CheckResult, CommittedHistory, Invariant, Observation, must};

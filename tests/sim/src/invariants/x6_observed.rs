@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::event::EventType;
+use conclave_wire::mvccpb::event::EventType;
 
 use super::{CheckResult, CommittedHistory, Invariant, Observation, must};
 use crate::{

@@ -17,8 +17,8 @@ use std::{
 };
 
 use conclave_client::Error;
-use conclave_proto::conclave::raft::v1::command::Kind;
 use conclave_state::{error::Error as ServerError, state::Reply};
+use conclave_wire::conclave::raft::v1::command::Kind;
 use rand::RngExt;
 
 use super::{

@@ -11,7 +11,7 @@ use conclave_client::{
     Error, Keys, State,
     store::{BoxFuture, Lease, Store},
 };
-use conclave_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse};
+use conclave_wire::etcdserverpb::{RequestOp, TxnRequest, TxnResponse};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

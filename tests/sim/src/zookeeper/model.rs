@@ -3,10 +3,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::{ZkAttach, ZkCommand, ZkWrite, zk_command::Action};
 use conclave_state::znode::{
     Attached, Code, Create, EventKind, Failed, Op, OpResult, Order, Reply, SessionId, Stat, WriteOutcome, Zxid,
 };
+use conclave_wire::conclave::raft::v1::{ZkAttach, ZkCommand, ZkWrite, zk_command::Action};
 
 pub(super) const EPHEMERAL: i32 = 1;
 pub(super) const SEQUENTIAL: i32 = 2;

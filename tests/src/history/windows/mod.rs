@@ -20,7 +20,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::KeyValue;
+use conclave_wire::mvccpb::KeyValue;
 
 use super::{Call, Op, OpResult, Outcome, Time, Txn};
 use search::{Cell, Fact, Search, Step};

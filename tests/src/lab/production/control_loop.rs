@@ -1,7 +1,7 @@
 //! The work that the control loop does outside the planner: passwords, ownership and the reporting of failures.
 
 use anyhow::{Result, ensure};
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 use serde_json::json;
 use tonic::Code;
 

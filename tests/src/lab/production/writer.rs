@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use conclave_operator::manifest::{CERTIFICATE, CLIENT_PORT, KEY, TRUSTED};
-use conclave_proto::etcdserverpb as pb;
+use conclave_wire::etcdserverpb as pb;
 use k8s_openapi::api::core::v1::{Secret, Service};
 use kube::Api;
 use tokio::{

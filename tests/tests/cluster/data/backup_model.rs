@@ -8,13 +8,13 @@ use std::{collections::BTreeMap, fs, process::Stdio};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use chrono::Utc;
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::{Client, TIMEOUT},
     cluster::{Cluster, eventually},
     process::{Kind, wait_for_end},
     stores::{Cloud, Store},
 };
+use conclave_wire::etcdserverpb as pb;
 use rand::{RngExt, SeedableRng, seq::SliceRandom};
 use rand_chacha::ChaCha8Rng;
 use rustix::process::{Pid, Signal, kill_process};

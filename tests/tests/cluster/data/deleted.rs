@@ -1,11 +1,11 @@
 //! A read that moves off the async runtime at a long run of deleted keys still returns the keys after that run.
 
 use anyhow::{Result, ensure};
-use conclave_proto::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
 use conclave_tests::{
     client::Client,
     process::{Kind, Options, Server},
 };
+use conclave_wire::etcdserverpb::{self as pb, request_op::Request, response_op::Response};
 
 fn key(number: u32) -> bytes::Bytes {
     format!("key/{number:04}").into()

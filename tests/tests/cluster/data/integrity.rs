@@ -4,7 +4,6 @@
 use std::{fs, os::unix::fs::FileExt, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     cluster::{eventually, wait_converged},
     corruption::tamper,
@@ -12,6 +11,7 @@ use conclave_tests::{
     process::{Kind, SlowDisk, metric, skip},
     writers::Writers,
 };
+use conclave_wire::etcdserverpb as pb;
 
 use super::{all_keys, fill, put};
 

@@ -3,7 +3,6 @@
 use std::{fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     chaos::watchers,
     client::Client,
@@ -11,6 +10,7 @@ use conclave_tests::{
     differential::{Config, run},
     process::{Kind, Server},
 };
+use conclave_wire::etcdserverpb as pb;
 
 use super::{all_keys, assert_rejected, compact, done, fill, put, serve};
 

@@ -1,7 +1,6 @@
 //! `conclavectl mirror`, between the real etcd and Conclave in both directions.
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::{Client, TIMEOUT},
     cluster::{Cluster, eventually},
@@ -9,6 +8,7 @@ use conclave_tests::{
     process::{Kind, conclavectl},
     writers::Writers,
 };
+use conclave_wire::etcdserverpb as pb;
 
 use super::{all_keys, assert_rejected, compact, done, fill, put};
 

@@ -14,11 +14,11 @@ mod znodes;
 use std::{path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::{etcdserverpb as pb, mvccpb::KeyValue};
 use conclave_tests::{
     client::Client,
     process::{CommandOutput, Kind, Options, Server, conclavectl, peers, run_to_end},
 };
+use conclave_wire::{etcdserverpb as pb, mvccpb::KeyValue};
 
 /// Runs a conclavectl, etcdctl or etcdutl command line in a directory.
 fn typed(dir: &Path, line: &str) -> Result<CommandOutput> {

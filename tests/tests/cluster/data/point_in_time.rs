@@ -7,13 +7,13 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use chrono::{TimeDelta, Utc};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::{Client, TIMEOUT},
     cluster::{Cluster, eventually},
     etcdctl::{Bare, RunningCtl},
     process::{Kind, conclavectl},
 };
+use conclave_wire::etcdserverpb as pb;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::{all_keys, assert_rejected, done, put, serve};

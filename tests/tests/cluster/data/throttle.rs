@@ -1,12 +1,12 @@
 //! The rate limits for background work, and their metric.
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     cluster::eventually,
     dynamic_cluster::DynamicCluster,
     process::{Kind, metric},
 };
+use conclave_wire::etcdserverpb as pb;
 
 use super::put;
 

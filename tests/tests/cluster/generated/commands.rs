@@ -1,10 +1,6 @@
 //! Every kind of command, applied directly. This skips the API's validation and reaches membership and authentication.
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::{
-    DESCRIPTORS,
-    conclave::raft::v1::{Caller, Command, Entry, Header, RequestId, command::Kind},
-};
 use conclave_state::{
     members::{Configuration, Member},
     state::{self, Committed, Recipients, State},
@@ -12,6 +8,10 @@ use conclave_state::{
 use conclave_storage::{
     engine::Engine,
     types::{LogIndex, MemberId, Term},
+};
+use conclave_wire::{
+    DESCRIPTORS,
+    conclave::raft::v1::{Caller, Command, Entry, Header, RequestId, command::Kind},
 };
 use prost::Message as _;
 use prost_reflect::DescriptorPool;

@@ -1,7 +1,7 @@
 //! Generates any protobuf message from its descriptor, so that new RPCs and fields are covered without a change here.
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
+use conclave_wire::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
 use rand::{RngExt, SeedableRng};

@@ -5,13 +5,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use conclave_api::{Method, Shape};
-use conclave_proto::{DESCRIPTORS, conclave::admin::v1 as admin, etcdserverpb as pb};
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, eventually},
     process::Kind,
     raw_codec::RawCodec,
 };
+use conclave_wire::{DESCRIPTORS, conclave::admin::v1 as admin, etcdserverpb as pb};
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 use rand::seq::SliceRandom;
 use tonic::{Request, client::Grpc, transport::Channel};

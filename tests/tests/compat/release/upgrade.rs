@@ -7,7 +7,6 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_state::state::LEVEL;
 use conclave_tests::{
     client::Client,
@@ -15,6 +14,7 @@ use conclave_tests::{
     process::{Kind, metric, root},
     writers::Writers,
 };
+use conclave_wire::etcdserverpb as pb;
 
 const RELEASED_LEVEL: u32 = 1;
 

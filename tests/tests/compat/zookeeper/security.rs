@@ -3,7 +3,6 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_state::znode::Code;
 use conclave_tests::{
     client::Client,
@@ -17,6 +16,7 @@ use conclave_tests::{
         start_member,
     },
 };
+use conclave_wire::etcdserverpb as pb;
 use conclave_zookeeper::codec::Opcode;
 use tempfile::NamedTempFile;
 
@@ -24,7 +24,7 @@ use super::foreign;
 
 async fn enable_authentication(server: &Server) -> Result<()> {
     let mut auth = Client::connect(&server.url()).await?.auth;
-    let options = Some(conclave_proto::authpb::UserAddOptions { no_password: true });
+    let options = Some(conclave_wire::authpb::UserAddOptions { no_password: true });
     auth.user_add(pb::AuthUserAddRequest { name: "root".into(), options, ..Default::default() }).await?;
     auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() }).await?;
     auth.auth_enable(pb::AuthEnableRequest {}).await?;

@@ -8,10 +8,6 @@ use conclave_node::{
     snapshot::sessions::snapshot_message,
     stages::{apply::decode, reclaim::reclaim_history},
 };
-use conclave_proto::{
-    conclave::raft::v1::{self as entry, command::Kind},
-    etcdserverpb as pb,
-};
 use conclave_replica::{
     log::{LogEntry, LogOptions, LogStore, OpenError},
     raft::{
@@ -36,6 +32,10 @@ use conclave_state::{
 use conclave_storage::{
     engine::{Engine, Family, MemoryEngine, Read},
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
+};
+use conclave_wire::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    etcdserverpb as pb,
 };
 use prost::Message as _;
 use rand::{RngExt, SeedableRng};

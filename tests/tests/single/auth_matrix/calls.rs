@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use conclave_api::Method;
-use conclave_proto::{
+use conclave_wire::{
     conclave::{
         admin::v1 as admin,
         v1::{

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, fs, net::SocketAddr};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use conclave_api::Method;
-use conclave_proto::DESCRIPTORS;
 use conclave_tests::{json::post, process::root};
+use conclave_wire::DESCRIPTORS;
 use prost_reflect::{DescriptorPool, DynamicMessage};
 
 use super::wire::{CallResult, watch_rejection};

@@ -15,11 +15,11 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use calls::{Call, LEASE, LEASED_KEY};
 use conclave_api::Method;
-use conclave_proto::{
+use conclave_tests::{cluster::eventually, dynamic_cluster::DynamicCluster, process::Kind};
+use conclave_wire::{
     authpb::{Permission, permission::Type},
     etcdserverpb::{self as pb, alarm_request::AlarmAction},
 };
-use conclave_tests::{cluster::eventually, dynamic_cluster::DynamicCluster, process::Kind};
 use json::Gateway;
 use model::{Access, Caller, GRANTS};
 use prost::Message;

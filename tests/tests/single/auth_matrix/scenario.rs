@@ -5,7 +5,7 @@
 
 use anyhow::Result;
 use conclave_api::Method;
-use conclave_proto::etcdserverpb::{self as pb, AlarmType, request_op::Request};
+use conclave_wire::etcdserverpb::{self as pb, AlarmType, request_op::Request};
 use prost::Message;
 
 use super::calls::Call;

@@ -5,7 +5,7 @@ use conclave_client::{
     admin::{Access, AlarmType},
     queue::Queue,
 };
-use conclave_proto::etcdserverpb::{AlarmRequest, alarm_request::AlarmAction, maintenance_client::MaintenanceClient};
+use conclave_wire::etcdserverpb::{AlarmRequest, alarm_request::AlarmAction, maintenance_client::MaintenanceClient};
 use ring::digest::{SHA256, digest};
 
 use super::{Store, with_timeout};

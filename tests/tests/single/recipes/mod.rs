@@ -16,10 +16,10 @@ mod steps;
 use std::{future::Future, process::Command, time::Duration};
 
 use conclave_client::{Client, Options, Session, SessionOptions};
-use conclave_proto::etcdserverpb::{
+use conclave_tests::process::{Kind, Server, conclavectl, run_to_end};
+use conclave_wire::etcdserverpb::{
     CompactionRequest, LeaseRevokeRequest, PutRequest, kv_client::KvClient, lease_client::LeaseClient,
 };
-use conclave_tests::process::{Kind, Server, conclavectl, run_to_end};
 use futures::future::{LocalBoxFuture, select_all};
 use link::Link;
 

@@ -11,7 +11,7 @@ use conclave_client::{
     commit::{Participant, Sqlite, Stage},
     store::{BoxFuture, Store},
 };
-use conclave_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse};
+use conclave_wire::etcdserverpb::{RequestOp, TxnRequest, TxnResponse};
 use serde_json::Value;
 use tokio::sync::Notify;
 

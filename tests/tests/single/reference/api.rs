@@ -61,7 +61,7 @@ fn describe(service: &ServiceDescriptor, routes: &Routes, types: &mut Types) -> 
 
 #[test]
 fn the_api_reference_is_current() -> Result<()> {
-    let (pool, routes) = (DescriptorPool::decode(conclave_proto::DESCRIPTORS)?, Routes::load());
+    let (pool, routes) = (DescriptorPool::decode(conclave_wire::DESCRIPTORS)?, Routes::load());
     let (mut page, mut types) = ("\n## Services\n".to_owned(), Types::new());
     for service in pool.services() {
         if ["etcd/", "conclave/"].iter().any(|dir| service.parent_file().name().starts_with(dir)) {

@@ -8,7 +8,6 @@ use std::{
 
 use anyhow::{Result, ensure};
 use conclave_operator::metrics::{Health, Metrics};
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
@@ -17,6 +16,7 @@ use conclave_tests::{
     process::{Kind, free_ports},
     secured::{TestCerts, secure},
 };
+use conclave_wire::etcdserverpb as pb;
 
 use super::{check_page, inline, section};
 

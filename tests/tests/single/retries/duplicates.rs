@@ -1,13 +1,13 @@
 //! Duplicates that arrive after the client has gone on to later calls.
 
 use anyhow::Result;
-use conclave_proto::{
-    conclave::v1::{AcquireRequest, lock_client::LockClient},
-    etcdserverpb as pb,
-};
 use conclave_tests::{
     client::Client,
     process::{Kind, Options, Server},
+};
+use conclave_wire::{
+    conclave::v1::{AcquireRequest, lock_client::LockClient},
+    etcdserverpb as pb,
 };
 use tonic::transport::Channel;
 

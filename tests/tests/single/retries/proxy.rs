@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{TxnRequest, request_op::Request as Operation};
+use conclave_wire::etcdserverpb::{TxnRequest, request_op::Request as Operation};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};

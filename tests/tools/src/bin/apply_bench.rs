@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use anyhow::Context;
 use bytes::Bytes;
 use clap::Parser;
-use conclave_proto::{conclave::raft::v1 as entry, etcdserverpb::PutRequest};
 use conclave_state::state::{Committed, State};
 use conclave_storage::{
     engine::EngineOptions,
     types::{LogIndex, Term},
 };
 use conclave_tests::bench::cpu::{process_us, thread_us};
+use conclave_wire::{conclave::raft::v1 as entry, etcdserverpb::PutRequest};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
     drop_in::{Program, get},
     process::{Kind, Options, Server, free_ports, peak_memory_mb},
 };
+use conclave_wire::etcdserverpb as pb;
 use serde_json::json;
 use tokio::{sync::mpsc, task::JoinSet};
 

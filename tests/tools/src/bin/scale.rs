@@ -16,11 +16,11 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use conclave_proto::etcdserverpb as pb;
 use conclave_tests::{
     client::Client,
     process::{Kind, Options, Server, peak_memory_mb},
 };
+use conclave_wire::etcdserverpb as pb;
 use serde_json::json;
 use tokio::task::JoinSet;
 

@@ -3,13 +3,13 @@
 use std::fmt::{self, Write};
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_state::state::{self, Request};
+use conclave_wire::{
     conclave::{admin::v1 as admin, v1::ListInstancesRequest},
     etcdserverpb::{self as pb, alarm_request::AlarmAction, request_op},
     v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest},
     v3lockpb::{LockRequest, UnlockRequest},
 };
-use conclave_state::state::{self, Request};
 
 use crate::{
     Method,

@@ -1,6 +1,6 @@
 //! Pins the line format, on which consumers of the log depend.
 
-use conclave_proto::etcdserverpb::{
+use conclave_wire::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request as Op,
 };
 use prost::Message;

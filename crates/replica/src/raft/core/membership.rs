@@ -7,13 +7,13 @@
 //! configuration, and a mismatch stops the process, since it could allow two disjoint majorities.
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
 use conclave_state::members::{Change, Configuration};
 use conclave_storage::{
     fs::LogIo,
     mutants::{self, Mutant},
     types::{LogIndex, MemberId},
 };
+use conclave_wire::conclave::raft::v1::{self as entry, command::Kind};
 use protobuf::Message as _;
 use raft::{StateRole, eraftpb};
 

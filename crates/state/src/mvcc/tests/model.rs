@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_proto::mvccpb::KeyValue;
 use conclave_storage::types::Revision;
+use conclave_wire::mvccpb::KeyValue;
 use prost::Message;
 
 use crate::mvcc::{KeyRange, Kind, Position, Query, SortTarget};

@@ -3,11 +3,11 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::KeyValue;
 use conclave_storage::{
     engine::{Batch, Engine, Family, Key, Read},
     types::{LeaseId, Revision, Sub},
 };
+use conclave_wire::mvccpb::KeyValue;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

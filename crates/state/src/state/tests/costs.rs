@@ -1,8 +1,8 @@
 //! Cost is linear. Each case grows the request and the data together to 1, 10 and 100 times a base size, and counts the
 //! bytes that apply reads from the engine.
 
-use conclave_proto::conclave::raft::v1::Caller;
 use conclave_storage::engine::MemoryEngine;
+use conclave_wire::conclave::raft::v1::Caller;
 
 use super::world::{World, parse};
 use crate::state::{Recipients, State, work::Limits};

@@ -1,7 +1,7 @@
 //! Tests stateless validation: error precedence and duplicate keys.
 
 use bytes::Bytes;
-use conclave_proto::etcdserverpb::{self as pb, request_op::Request};
+use conclave_wire::etcdserverpb::{self as pb, request_op::Request};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

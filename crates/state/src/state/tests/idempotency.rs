@@ -1,7 +1,7 @@
 //! Different requests, users and feature levels under one idempotency key.
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::{Caller, Command, command::Kind};
+use conclave_wire::conclave::raft::v1::{Caller, Command, command::Kind};
 use prost::Message as _;
 
 use super::world::{World, parse, small};

@@ -4,7 +4,7 @@
 //! A range is `from..to`, or `from..` if unbounded. Operations are separated by `;`, and braces enclose a nested txn.
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_wire::{
     authpb::Permission,
     conclave::raft::v1::{self as entry, command::Kind},
     etcdserverpb::{

@@ -2,13 +2,13 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use conclave_proto::{
-    conclave::raft::v1::{self as entry, command::Kind},
-    etcdserverpb::{self as pb, request_op::Request},
-};
 use conclave_storage::{
     engine::{Batch, Family, Key, MemoryEngine},
     types::{MemberId, Revision, Term},
+};
+use conclave_wire::{
+    conclave::raft::v1::{self as entry, command::Kind},
+    etcdserverpb::{self as pb, request_op::Request},
 };
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_storage::types::Revision;
+use conclave_wire::{
     conclave::raft::v1::{self as entry, command::Kind},
     etcdserverpb::{
         self as pb,
@@ -13,7 +14,6 @@ use conclave_proto::{
     },
     mvccpb::KeyValue,
 };
-use conclave_storage::types::Revision;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

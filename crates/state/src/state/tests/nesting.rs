@@ -1,7 +1,7 @@
 //! Transactions at the decoder's recursion limit.
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_wire::{
     conclave::raft::v1::{Entry, command::Kind},
     etcdserverpb::TxnRequest,
 };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use conclave_proto::etcdserverpb::response_op::Response;
+use conclave_wire::etcdserverpb::response_op::Response;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

@@ -1,7 +1,7 @@
 //! Tests that quota usage stays accurate and that no write grows a full prefix.
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
+use conclave_wire::conclave::raft::v1::{self as entry, command::Kind};
 use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_chacha::ChaCha8Rng;
 

@@ -1,11 +1,11 @@
 //! The cost of reads is linear. Each case runs on 1, 10 and 100 times a base number of keys, and counts the bytes that it
 //! reads from the engine.
 
-use conclave_proto::{conclave::raft::v1::command::Kind, etcdserverpb as pb};
 use conclave_storage::{
     engine::MemoryEngine,
     types::{LeaseId, Revision},
 };
+use conclave_wire::{conclave::raft::v1::command::Kind, etcdserverpb as pb};
 
 use super::world::{World, all_keys, parse};
 use crate::{

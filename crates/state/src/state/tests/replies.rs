@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use conclave_proto::conclave::raft::v1::{RequestId, command::Kind};
 use conclave_storage::types::MemberId;
+use conclave_wire::conclave::raft::v1::{RequestId, command::Kind};
 use prost::Message as _;
 
 use super::world::{World, dump, parse, small};

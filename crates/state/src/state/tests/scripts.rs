@@ -3,13 +3,13 @@
 use std::{error::Error, fmt::Write as _, path::Path, sync::Arc};
 
 use arc_swap::ArcSwap;
-use conclave_proto::{
+use conclave_storage::types::{LogIndex, MemberId, Term};
+use conclave_wire::{
     authpb::Permission,
     conclave::raft::v1::Caller,
     etcdserverpb::{self as pb, response_op::Response},
     mvccpb::KeyValue,
 };
-use conclave_storage::types::{LogIndex, MemberId, Term};
 use goldenscript::{Argument, Command, Context};
 
 use super::{language, world::World};

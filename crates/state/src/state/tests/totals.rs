@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use conclave_proto::etcdserverpb as pb;
 use conclave_storage::{engine::MemoryEngine, types::Revision};
+use conclave_wire::etcdserverpb as pb;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

@@ -1,13 +1,13 @@
 //! Golden vectors that define the on-disk format. Add to them, but never change them.
 
 use bytes::Bytes;
-use conclave_proto::{
-    conclave::raft::v1::{Command, command::Kind},
-    etcdserverpb::PutRequest,
-};
 use conclave_storage::{
     engine::{Batch, Engine, Family, Read},
     types::{LogIndex, Revision, Sub, Term},
+};
+use conclave_wire::{
+    conclave::raft::v1::{Command, command::Kind},
+    etcdserverpb::PutRequest,
 };
 
 use super::super::meta::{Outcome, ResumePoint, Settled};

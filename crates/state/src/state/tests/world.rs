@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1::{self as entry, command::Kind};
 use conclave_storage::{
     engine::{Engine, Family, Key, Read},
     types::{LeaseId, LogIndex, Term},
 };
+use conclave_wire::conclave::raft::v1::{self as entry, command::Kind};
 
 use super::super::{Applied, Committed, State, work::Limits};
 use crate::{

@@ -2,15 +2,15 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use conclave_proto::conclave::{
+use conclave_storage::{
+    engine::{Family, MemoryEngine},
+    types::Revision,
+};
+use conclave_wire::conclave::{
     admin::v1::{
         ImportZnodesRequest, ZnodeImportBatch, ZnodeImportBegin, ZnodeImportFinish, import_znodes_request::Step,
     },
     raft::v1::{Alarm, ZkAttach, ZkCommand, ZkExpire, ZkOp, ZkReap, ZkWrite, command::Kind, zk_command::Action},
-};
-use conclave_storage::{
-    engine::{Family, MemoryEngine},
-    types::Revision,
 };
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;

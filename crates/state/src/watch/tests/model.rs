@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_storage::types::Revision;
+use conclave_wire::{
     etcdserverpb::WatchResponse,
     mvccpb::{KeyValue, event::EventType},
 };
-use conclave_storage::types::Revision;
 use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_chacha::ChaCha8Rng;
 

@@ -49,7 +49,7 @@ pub(super) fn create() -> Input {
 }
 
 fn changes(len: usize) -> Published {
-    let kv = conclave_proto::mvccpb::KeyValue { value: vec![0; len].into(), ..Default::default() };
+    let kv = conclave_wire::mvccpb::KeyValue { value: vec![0; len].into(), ..Default::default() };
     Published::Changes([Change { kind: Kind::Put, sub: Sub(0), kv, prev: None }].into())
 }
 

@@ -3,11 +3,11 @@
 use std::{collections::BTreeMap, error::Error, fmt::Write as _};
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_storage::types::Revision;
+use conclave_wire::{
     etcdserverpb::WatchResponse,
     mvccpb::{Event, KeyValue, event::EventType},
 };
-use conclave_storage::types::Revision;
 use goldenscript::{ArgumentConsumer, Command, Context};
 
 use super::world::{World, decode, options};

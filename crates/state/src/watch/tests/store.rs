@@ -3,11 +3,11 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::{Event, event::EventType};
 use conclave_storage::{
     engine::{Batch, Engine},
     types::{LeaseId, LogIndex, Revision, Sub},
 };
+use conclave_wire::mvccpb::{Event, event::EventType};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

@@ -7,11 +7,11 @@ use std::{
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use conclave_proto::{etcdserverpb::WatchResponse, mvccpb::Event};
 use conclave_storage::{
     engine::{Batch, Engine},
     types::{LeaseId, LogIndex, Revision, Sub},
 };
+use conclave_wire::{etcdserverpb::WatchResponse, mvccpb::Event};
 use prost::Message;
 
 use super::world::{decode, options};

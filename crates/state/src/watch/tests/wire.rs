@@ -1,10 +1,10 @@
 //! Tests that each body with its watch ID decodes to the intended WatchResponse.
 
-use conclave_proto::{
+use conclave_storage::types::{ClusterId, MemberId, Revision, Sub, Term};
+use conclave_wire::{
     etcdserverpb::{ResponseHeader, WatchResponse},
     mvccpb::{Event, KeyValue, event::EventType},
 };
-use conclave_storage::types::{ClusterId, MemberId, Revision, Sub, Term};
 use prost::Message;
 
 use super::world::decode;

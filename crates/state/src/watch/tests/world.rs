@@ -9,8 +9,8 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use conclave_proto::{etcdserverpb::WatchResponse, mvccpb::KeyValue};
 use conclave_storage::types::{ClusterId, MemberId, Revision, Sub, Term};
+use conclave_wire::{etcdserverpb::WatchResponse, mvccpb::KeyValue};
 use prost::Message;
 
 use crate::{

@@ -1,8 +1,8 @@
 //! History mutations that violate the authorization invariants.
 
 use bytes::Bytes;
-use conclave_proto::conclave::raft::v1 as entry;
 use conclave_state::state::Reply;
+use conclave_wire::conclave::raft::v1 as entry;
 use prost::Message as _;
 
 use super::{History, Mutation, and_then, at_last, committed};

@@ -1,8 +1,8 @@
 //! History mutations that violate the watch invariants.
 
 use bytes::Bytes;
-use conclave_proto::mvccpb::{Event, event::EventType};
 use conclave_storage::types::Revision;
+use conclave_wire::mvccpb::{Event, event::EventType};
 
 use super::{History, Mutation, and_then, at_last, last};
 use crate::observation::{Observation, Watch, event_revision};

@@ -3,7 +3,6 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use conclave_proto::etcdserverpb as pb;
 use conclave_state::znode::Code;
 use conclave_tests::{
     client::{Client, TIMEOUT},
@@ -16,6 +15,7 @@ use conclave_tests::{
         start_cluster, start_member,
     },
 };
+use conclave_wire::etcdserverpb as pb;
 use conclave_zookeeper::codec::Opcode;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;

@@ -4,7 +4,7 @@
 use std::{fs, path::Path};
 
 use bytes::Bytes;
-use conclave_proto::conclave::peer::v1::{
+use conclave_wire::conclave::peer::v1::{
     ArchiveAnswer, ArchiveBegin, ArchiveChunk, ArchiveMeta, Entry, EntryKind, Forward, Frame, Hello, HelloReply,
     Installing, Kind, LeaseAnswer, LeaseAnswers, LeaseAsk, LeaseAsks, MayRest, Message, Messages, Ping, Pong, Purpose,
     Refusal, Stretch, archive_answer, frame, message,

@@ -5,7 +5,7 @@
 use std::{fs, path::Path};
 
 use bytes::Bytes;
-use conclave_proto::{
+use conclave_wire::{
     authpb::{Permission, permission},
     conclave::raft::v1::{
         AgreedLevel, Alarm, Authenticate, Caller, ClusterVersion, Command, Compact, Downgrade, Entry, Header,
