@@ -362,7 +362,10 @@ impl Rocks {
     }
 
     pub(crate) fn logical_bytes(&self) -> u64 {
-        let stored_once = |property| self.property(Family::Val, property) + self.property(Family::Zk, property);
+        let stored_once = |property| {
+            let families = Family::ALL.into_iter().filter(|family| family.is_stored_once());
+            families.map(|family| self.property(family, property)).sum::<u64>()
+        };
         let (once, memtables) = (stored_once(FILE_BYTES), self.memtables());
         let versions = self.property(Family::Cur, FILE_BYTES).max(self.files().saturating_sub(once) / 2);
         once + versions + memtables.midpoint(stored_once(MEMTABLE_BYTES).min(memtables))

@@ -15,6 +15,7 @@ pub mod quotas;
 pub mod session;
 pub mod snapshot;
 pub mod state;
+pub mod table;
 pub mod version;
 pub mod watch;
 pub mod znode;

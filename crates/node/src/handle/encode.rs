@@ -6,10 +6,8 @@ use bytes::Bytes;
 use conclave_replica::raft::request::RequestToken;
 use conclave_state::{
     error::Error,
-    members,
     mvcc::{LARGE_VALUE_BYTES, LARGE_VALUE_LEVEL},
-    state::{self, Recipients},
-    znode,
+    state::{self, Properties, Recipients},
 };
 use conclave_storage::types::{MAX_ENTRY_BYTES, Term};
 use conclave_wire::conclave::raft::v1 as entry;
@@ -59,17 +57,6 @@ pub(crate) fn fit_to_cluster(
     Ok(())
 }
 
-/// Returns the lowest feature level that supports a command. A member below it stops before applying the entry.
-#[must_use]
-pub(crate) fn required_level(command: &entry::command::Kind) -> u32 {
-    match command {
-        entry::command::Kind::ReleaseValues(_) => LARGE_VALUE_LEVEL,
-        entry::command::Kind::Zookeeper(_) => znode::LEVEL,
-        entry::command::Kind::MemberAdd(add) if add.read_replica => members::READ_REPLICA_LEVEL,
-        _ => 1,
-    }
-}
-
 /// Builds the entry for `command`, on behalf of the request identified by `token`.
 #[must_use]
 pub fn entry(
@@ -81,7 +68,7 @@ pub fn entry(
 ) -> entry::Entry {
     entry::Entry {
         header: Some(entry::Header {
-            required_level: required_level(&command),
+            required_level: Properties::of(&command).level,
             request_id: Some(entry::RequestId { member: identity.member.0, boot: identity.boot, sequence: token.0 }),
             idempotency_key: idempotency,
             caller: None,

@@ -56,7 +56,7 @@ use conclave_storage::{
     engine::{Engine, Size},
     types::{LeaseId, LogIndex, MemberId},
 };
-use conclave_wire::conclave::raft::v1::{Caller, command, zk_command::Action};
+use conclave_wire::conclave::raft::v1::{Caller, command};
 use prost::Message as _;
 use tokio::sync::{oneshot, watch};
 
@@ -168,14 +168,13 @@ impl Handle {
         command: command::Kind,
         idempotency: Bytes,
     ) -> Result<ProposalResult, Error> {
-        let level = encode::required_level(&command);
+        let state::Properties { level, cost, .. } = state::Properties::of(&command);
         if level > 1 && level > self.agreed_level() {
             Box::pin(self.wait_for_first_level()).await;
             if level > self.agreed_level() {
                 return Err(Error::NotCapable);
             }
         }
-        let cost = state::cost(&command);
         if (!idempotency.is_empty() || cost > encode::LEVEL_1_ENTRY_BYTES as u64) && self.agreed_level() < state::LEVEL
         {
             Box::pin(self.wait_for_first_level()).await;
@@ -269,7 +268,7 @@ impl Handle {
         if shared.is_stopping() {
             return Err(Error::Stopped);
         }
-        let urgency = urgency(&command);
+        let urgency = if state::Properties::of(&command).urgent { Urgency::Urgent } else { Urgency::Bulk };
         if urgency == Urgency::Bulk && shared.apply_trails_by() > conclave_replica::raft::request::MAX_IN_FLIGHT as u64
         {
             return Err(Error::RequestTooManyRequests);
@@ -631,16 +630,5 @@ impl Handle {
             Outcome::Lease(outcome) => outcome,
             Outcome::Response(_) | Outcome::Read(_) => unreachable!("a lease query slot receives a lease status"),
         }
-    }
-}
-
-fn urgency(command: &command::Kind) -> Urgency {
-    use command::Kind::{Alarm, Compact, LeaseRevoke, MemberJoin, MemberUpdate};
-    match command {
-        LeaseRevoke(_) | Alarm(_) | Compact(_) | MemberUpdate(_) | MemberJoin(_) => Urgency::Urgent,
-        // A session must be able to move to this member before it expires.
-        command::Kind::Zookeeper(zookeeper) if matches!(zookeeper.action, Some(Action::Attach(_))) => Urgency::Urgent,
-        other if state::changes_membership(other) => Urgency::Urgent,
-        _ => Urgency::Bulk,
     }
 }

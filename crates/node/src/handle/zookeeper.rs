@@ -121,7 +121,7 @@ impl Handle {
         let write = ZkWrite { order: Some(order), identities, ops, enforce_quotas, no_space: false };
         let mut command = self.zk_command(Action::Write(write));
         // A write above the quota still goes to the log, where it consumes its sequence number.
-        if let Some(alarm) = self.space_alarm(state::cost(&command))
+        if let Some(alarm) = self.space_alarm(state::Properties::of(&command).cost)
             && let Kind::Zookeeper(ZkCommand { action: Some(Action::Write(write)), .. }) = &mut command
         {
             write.no_space = true;

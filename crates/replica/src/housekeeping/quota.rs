@@ -6,7 +6,7 @@
 //!
 //! The size is `Engine::logical_bytes`, measured once a second and again before a refusal. In between, each admitted request
 //! adds etcd's estimate of its cost. Garbage counts until it is reclaimed, so the reclaim thread compacts the whole store
-//! when little of the quota is left ([`Quota::is_tight`]). Requests that free space cost nothing (`state::cost`).
+//! when little of the quota is left ([`Quota::is_tight`]). Requests that free space cost nothing (`state::Properties`).
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

@@ -29,6 +29,8 @@ use crate::{
     mvcc::{self, Exported, Kind, Position},
     quotas,
     state::Point,
+    table::Table,
+    version,
 };
 
 /// Memory for sorting records by revision.
@@ -39,21 +41,31 @@ const RESERVED_DISK_BYTES: u64 = 1 << 30;
 const MAX_POSITION_BYTES: usize = 18;
 
 type Records = Vec<(Vec<u8>, Vec<u8>)>;
-type Table = fn(&Export) -> Records;
+/// A bucket's name, and the function that returns its records.
+type Bucket = (&'static [u8], fn(&Export) -> Records);
 
-/// All buckets except the keys. Their size is bounded by `--max-leases` and by administrative actions.
-const TABLES: [(&[u8], Table); 10] = [
-    (schema::META, Export::meta),
-    (schema::LEASE, Export::leases),
-    (schema::ALARM, Export::alarms),
-    (schema::CLUSTER, |_| Vec::new()),
-    (schema::MEMBERS, Export::members),
-    (schema::REMOVED, Export::removed),
-    (schema::AUTH, Export::auth),
-    (schema::USERS, Export::users),
-    (schema::ROLES, Export::roles),
-    (schema::QUOTAS, Export::quotas),
-];
+/// Returns the buckets that are built in memory. Their size is bounded by `--max-leases` and by administrative actions.
+fn small_buckets() -> impl Iterator<Item = Bucket> {
+    Table::ALL.iter().flat_map(|table| small_buckets_of(*table)).copied()
+}
+
+fn small_buckets_of(table: Table) -> &'static [Bucket] {
+    match table {
+        Table::Position => &[(schema::META, Export::meta)],
+        Table::Leases => &[(schema::LEASE, Export::leases)],
+        Table::Alarms => &[(schema::ALARM, Export::alarms)],
+        Table::AgreedVersions => &[(schema::CLUSTER, Export::feature_level)],
+        Table::Members => &[(schema::MEMBERS, Export::members), (schema::REMOVED, Export::removed)],
+        Table::AuthStatus => &[(schema::AUTH, Export::auth)],
+        Table::Users => &[(schema::USERS, Export::users)],
+        Table::Roles => &[(schema::ROLES, Export::roles)],
+        Table::PrefixQuotas => &[(schema::QUOTAS, Export::quotas)],
+        // These can exceed memory, so `Export::write` streams them.
+        Table::Keys | Table::History | Table::Znodes => &[],
+        // etcd's format has no equivalent, and a new cluster works without them.
+        Table::ResumePoint | Table::MemberVersions | Table::Outcomes => &[],
+    }
+}
 
 /// A measured state, ready to be written.
 pub struct Export {
@@ -72,11 +84,12 @@ impl Export {
     #[must_use]
     pub fn measure(view: View, point: Point, temp_dir: &Path, progress: &mut dyn FnMut(usize)) -> Self {
         let export = Self { view, point, bytes: 0, compacted: None };
-        let mut sizes = [Size::default(); TABLES.len() + 1];
-        let [keys, tables @ ..] = &mut sizes;
-        for (size, (_, table)) in tables.iter_mut().zip(TABLES) {
-            table(&export).iter().for_each(|(key, value)| size.add(key.len(), value.len()));
+        let mut sizes = vec![Size::default(); small_buckets().count() + 1];
+        let (keys, small_sizes) = sizes.split_first_mut().expect("there is a size for the keys");
+        for (size, (_, read_records)) in small_sizes.iter_mut().zip(small_buckets()) {
+            read_records(&export).iter().for_each(|(key, value)| size.add(key.len(), value.len()));
         }
+
         let mut measure = |record: Exported<'_>| {
             let len = record.encoded_len();
             keys.add(MAX_POSITION_BYTES, len);
@@ -118,8 +131,8 @@ impl Export {
     /// Fails if writing to `out` or reading the temporary file fails.
     pub fn write(mut self, out: &mut dyn Write) -> io::Result<()> {
         let mut file = Writer::begin(HashingWriter { out, digest: Context::new(&SHA256) }, self.bytes)?;
-        for (name, table) in TABLES {
-            let mut records = table(&self);
+        for (name, read_records) in small_buckets() {
+            let mut records = read_records(&self);
             records.sort_unstable();
             records.iter().try_for_each(|(key, value)| file.add(key, value))?;
             file.close_bucket(name)?;
@@ -172,6 +185,14 @@ impl Export {
             records.extend([schema::COMPACTED, schema::COMPACTING].map(|key| (key.to_vec(), position())));
         }
         records
+    }
+
+    /// Records the level, so that a restore neither finalizes an upgrade nor undoes a finalization.
+    fn feature_level(&self) -> Records {
+        match version::cluster(&self.view).level {
+            1 => Vec::new(),
+            level => vec![(schema::FEATURE_LEVEL.to_vec(), u64::from(level).to_be_bytes().to_vec())],
+        }
     }
 
     fn leases(&self) -> Records {

@@ -31,7 +31,9 @@ use crate::{
     members::Member,
     mvcc::{Adoption, Change, Kind},
     quotas,
-    state::Point,
+    state::{LEVEL, Point},
+    table::Table,
+    version,
 };
 
 /// The newest etcd version whose schema is known.
@@ -41,9 +43,25 @@ const DIGEST_BYTES: u64 = 32;
 const ALIGNMENT: u64 = 512;
 const BATCH_BYTES: usize = 2 << 20;
 
-/// The buckets to import, in dependency order.
-const BUCKETS: [&[u8]; 7] =
-    [schema::LEASE, schema::KEY, schema::USERS, schema::ROLES, schema::ALARM, schema::QUOTAS, schema::ZNODES];
+/// Returns the bucket from which a table's records are imported.
+fn bucket_of(table: Table) -> Option<&'static [u8]> {
+    match table {
+        Table::Leases => Some(schema::LEASE),
+        Table::Keys => Some(schema::KEY),
+        Table::Alarms => Some(schema::ALARM),
+        Table::AgreedVersions => Some(schema::CLUSTER),
+        Table::Users => Some(schema::USERS),
+        Table::Roles => Some(schema::ROLES),
+        Table::PrefixQuotas => Some(schema::QUOTAS),
+        Table::Znodes => Some(schema::ZNODES),
+        // It shares the bucket of the keys.
+        Table::History => None,
+        // `EtcdFile` reads these separately, before the import.
+        Table::Position | Table::AuthStatus | Table::Members => None,
+        // The format has no equivalent.
+        Table::ResumePoint | Table::MemberVersions | Table::Outcomes => None,
+    }
+}
 
 /// An etcd database with a valid digest and header.
 pub struct EtcdFile<R> {
@@ -78,6 +96,7 @@ enum Item {
     Role(String, Vec<Permission>),
     Alarm(Alarm),
     Quota(QuotaSet),
+    FeatureLevel(u32),
     Znode(znodes::Item),
 }
 
@@ -200,7 +219,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                         )));
                     }
                 }
-                Item::User(..) | Item::Role(..) | Item::Quota(_) | Item::Znode(_) => {}
+                Item::User(..) | Item::Role(..) | Item::Quota(_) | Item::FeatureLevel(_) | Item::Znode(_) => {}
             }
             Ok(())
         })?;
@@ -238,6 +257,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                 }
                 Item::Role(name, permissions) => auth::put_role(&mut batch, &name, &permissions),
                 Item::Quota(quota) => set_quota(&mut batch, quota)?,
+                Item::FeatureLevel(level) => version::require_level(&mut batch, level),
                 Item::Znode(item) => item.load(&mut batch)?,
                 // Alarms refer to members of the old cluster.
                 Item::Alarm(_) => {}
@@ -262,7 +282,7 @@ impl<R: Read + Seek> EtcdFile<R> {
     ) -> Result<Revision, InvalidFile> {
         let compacted = self.point.compacted;
         let (mut last, mut read) = ((compacted.max(Revision::FIRST), None), 0);
-        for bucket in BUCKETS {
+        for bucket in Table::ALL.iter().copied().filter_map(bucket_of) {
             self.bolt.walk(bucket, &mut |key, value| {
                 read += (key.len() + value.len()) as u64;
                 progress(read);
@@ -271,6 +291,10 @@ impl<R: Read + Seek> EtcdFile<R> {
                     && value.is_empty()
                     && decode_position(&key).is_some_and(|at| at.0 <= compacted)
                 {
+                    return Ok(());
+                }
+                // The new cluster negotiates etcd's versions again.
+                if bucket == schema::CLUSTER && key != schema::FEATURE_LEVEL {
                     return Ok(());
                 }
                 let item = decode(bucket, &key, value).ok_or_else(|| unreadable(bucket, &key))?;
@@ -325,7 +349,10 @@ fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
             Some(Item::Alarm(Alarm { kind: alarm::Kind(alarm), member: MemberId(member_id) }))
         }
         schema::ZNODES => znodes::Item::decode(key, value).map(Item::Znode),
-        _ => QuotaSet::decode(value).ok().map(Item::Quota),
+        schema::QUOTAS => QuotaSet::decode(value).ok().map(Item::Quota),
+        // The import writes this version's records, which need no higher level than its own.
+        schema::CLUSTER => Some(Item::FeatureLevel(u32::try_from(decode_number(&value)?).ok()?.min(LEVEL))),
+        _ => None,
     }
 }
 

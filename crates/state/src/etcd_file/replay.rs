@@ -9,7 +9,7 @@ use conclave_wire::{
 };
 
 use super::{Contents, InvalidFile, Wal, wal::decode};
-use crate::state::{Committed, Request, State, authorize};
+use crate::state::{Committed, Properties, Request, State, authorize};
 
 /// Field 2 marks a request to the v2 store, both in `InternalRaftRequest` and in the older message that etcd 3.5 still writes.
 #[derive(prost::Message)]
@@ -135,7 +135,7 @@ fn always_checked(mut txn: pb::TxnRequest) -> pb::TxnRequest {
 
 /// Names a caller for which Conclave's permission check decides as etcd's does when it applies the entry.
 fn with_caller(kind: Kind, RequestHeader { user, auth_revision }: RequestHeader) -> entry::Entry {
-    let caller = match (&kind, Request::of(&kind, None)) {
+    let caller = match (&kind, Properties::of(&kind).permission) {
         // etcd checks these before it proposes them.
         (Kind::Compact(_) | Kind::Alarm(_), _) => Caller { user: "root".to_owned(), auth_revision: u64::MAX },
         (_, Request::Root) => Caller { user, auth_revision: u64::MAX },

@@ -32,6 +32,9 @@ pub(super) const COMPACTED: &[u8] = b"finishedCompactRev";
 pub(super) const COMPACTING: &[u8] = b"scheduledCompactRev";
 pub(super) const STORAGE_VERSION: &[u8] = b"storageVersion";
 
+/// Conclave's own key in `CLUSTER`. Absent at level 1.
+pub(super) const FEATURE_LEVEL: &[u8] = b"conclaveLevel";
+
 // Keys in `AUTH`.
 pub(super) const AUTH_ENABLED: &[u8] = b"authEnabled";
 pub(super) const AUTH_REVISION: &[u8] = b"authRevision";

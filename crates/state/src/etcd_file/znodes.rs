@@ -9,7 +9,7 @@ use prost::Message as _;
 
 use super::InvalidFile;
 use crate::{
-    version::{self, AgreedVersions},
+    version,
     znode::{self, Record, Summary, Zxid},
 };
 
@@ -48,7 +48,7 @@ impl Item {
         let loaded = match self {
             Self::Node(record) => znode::add_records(batch, &[*record]),
             Self::End(zxid) => {
-                version::put_cluster(batch, &AgreedVersions { level: znode::LEVEL, ..AgreedVersions::FIRST });
+                version::require_level(batch, znode::LEVEL);
                 znode::finish_records(batch, zxid)
             }
         };

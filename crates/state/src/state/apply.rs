@@ -15,12 +15,13 @@ use conclave_wire::{
 };
 
 use super::{
-    Applied, Committed, Decision, Effects, LEVEL, Reply, Request, Stop, admission, authorize,
+    Applied, Committed, Decision, Effects, LEVEL, Properties, Reply, Stop, authorize,
     command::{self, Terms},
     guard::check_idempotency_key,
     idempotency::{self, Fingerprint, Remembered, Slot, StoredResult},
     membership,
     meta::{ResumePoint, Settled},
+    properties,
     query::header,
     reply::{Recipients, ReplyBudget},
     work::{Limits, Work, Writer},
@@ -297,7 +298,7 @@ impl State {
             None => None,
         };
         // Alarm rejections are not recorded in the idempotency window, so a retry can succeed.
-        if let Err(error) = admission::check_alarms(self.raised, kind) {
+        if let Err(error) = properties::check_alarms(self.raised, kind) {
             assert!(resume_point.is_none(), "a partly written entry was admitted");
             applied.reply = Err(error);
             return;
@@ -338,7 +339,7 @@ fn authorize_entry(read: &impl Read, header: &entry::Header, kind: &Kind) -> Dec
         return Ok(());
     }
     let caller = header.caller.as_ref();
-    authorize(read, caller, &Request::of(kind, caller))
+    authorize(read, caller, &Properties::of(kind).permission)
 }
 
 /// Rebuilds the response to a request that was already applied. Changes nothing.

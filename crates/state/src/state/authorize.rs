@@ -18,7 +18,7 @@ use conclave_storage::{
     types::LeaseId,
 };
 use conclave_wire::{
-    conclave::raft::v1::{Caller, command::Kind, zk_command::Action},
+    conclave::raft::v1::Caller,
     etcdserverpb::{self as pb, request_op},
 };
 
@@ -37,6 +37,8 @@ pub enum Request<'a> {
     /// Needs any authenticated user.
     AnyUser,
     Root,
+    /// A log command that either has no caller, because a member proposed it, or comes from root.
+    MemberOrRoot,
     /// A read or a watch.
     Range {
         key: &'a [u8],
@@ -59,65 +61,13 @@ pub enum Request<'a> {
     Role(&'a str),
 }
 
-impl<'a> Request<'a> {
-    /// Classifies a log command. Clients cannot propose internal commands. Where both can propose a command, a field
-    /// that only members set distinguishes them.
-    #[must_use]
-    pub fn of(kind: &'a Kind, caller: Option<&Caller>) -> Self {
-        match kind {
-            Kind::Put(r) => Self::Put(r),
-            Kind::PutNumbered(r) => r.put.as_ref().map_or(Self::Root, Self::PutBelow),
-            Kind::DeleteRange(r) => Self::DeleteRange(r),
-            Kind::Txn(r) => Self::Txn(r),
-            Kind::Compact(r) if r.automatic => Self::Open,
-            Kind::ReleaseValues(_) => Self::Open,
-            Kind::LeaseGrant(_) => Self::AnyUser,
-            Kind::LeaseRevoke(r) => Self::WriteLease(LeaseId(r.id)),
-            // Members raise alarms without a caller. To clear one, they act as root.
-            Kind::Alarm(r) if r.raised && caller.is_none() => Self::Open,
-            Kind::Zookeeper(r) if matches!(r.action, Some(Action::Import(_))) => Self::Root,
-            // The front end authenticates these clients, and znode ACLs authorize them.
-            Kind::Zookeeper(_) => Self::Open,
-            Kind::MemberPublish(_)
-            | Kind::MemberJoin(_)
-            | Kind::MemberVersion(_)
-            | Kind::ClusterVersion(_)
-            | Kind::AgreedLevel(_)
-            | Kind::LeaseExpire(_)
-            | Kind::LeaseCheckpoint(_)
-            | Kind::Authenticate(_) => Self::Open,
-            Kind::Compact(_)
-            | Kind::Alarm(_)
-            | Kind::MemberAdd(_)
-            | Kind::MemberRemove(_)
-            | Kind::MemberUpdate(_)
-            | Kind::MemberPromote(_)
-            | Kind::MemberReplace(_)
-            | Kind::Downgrade(_)
-            | Kind::AuthEnable(_)
-            | Kind::AuthDisable(_)
-            | Kind::UserAdd(_)
-            | Kind::UserDelete(_)
-            | Kind::UserPassword(_)
-            | Kind::UserGrantRole(_)
-            | Kind::UserRevokeRole(_)
-            | Kind::RoleAdd(_)
-            | Kind::RoleDelete(_)
-            | Kind::RoleGrantPermission(_)
-            | Kind::RoleRevokePermission(_)
-            | Kind::QuotaSet(_)
-            | Kind::QuotaCount(_) => Self::Root,
-        }
-    }
-}
-
 /// The result of an authorization check.
 pub type Decision = Result<(), Error>;
 
 /// Checks that `caller` may make the request in the state `read`. `None` is an anonymous caller.
 pub fn authorize(read: &impl Read, caller: Option<&Caller>, request: &Request<'_>) -> Decision {
     let status = auth::status(read);
-    if !status.enabled || matches!(request, Request::Open) {
+    if !status.enabled || matches!((request, caller), (Request::Open, _) | (Request::MemberOrRoot, None)) {
         return Ok(());
     }
     let caller = caller.ok_or(Error::UserEmpty)?;
@@ -157,7 +107,7 @@ impl<R: Read> Authorizer<'_, R> {
     fn authorize(&self, request: &Request<'_>) -> Decision {
         match *request {
             Request::Open | Request::AnyUser => Ok(()),
-            Request::Root => self.root(),
+            Request::Root | Request::MemberOrRoot => self.root(),
             Request::Range { key, range_end } => self.range(key, range_end, Access::Read),
             Request::Put(r) => self.put(r),
             Request::PutBelow(r) => self.put_below(r),

@@ -5,13 +5,14 @@
 //! compacted history they retain.
 
 use conclave_storage::{
-    engine::{Family, Key, MetaKey, Read, droppable},
+    engine::{Family, Key, Read, droppable},
     types::Revision,
 };
 
 use crate::{
     error::Error,
     mvcc::{Published, ReadView},
+    table::Table,
 };
 
 /// Attempts before giving up on concurrent compactions, which are normally minutes apart.
@@ -59,11 +60,21 @@ fn length(bytes: &[u8]) -> [u8; 8] {
 
 /// Excludes compacted history and the member-local resume point and applied index.
 fn belongs(family: Family, key: &[u8], value: &[u8], compacted: Revision) -> bool {
-    match family {
-        Family::Meta => {
-            let own = [MetaKey::Applied, MetaKey::Resume];
-            !matches!(Key::decode(family, key), Ok(Key::Meta(key)) if own.contains(&key))
-        }
-        _ => !droppable(family, key, value, compacted),
+    // A malformed key is a difference that the hash should show.
+    let Ok(decoded) = Key::decode(family, key) else { return true };
+    match Table::of(&decoded) {
+        Table::Position | Table::ResumePoint => false,
+        Table::Keys | Table::History => !droppable(family, key, value, compacted),
+        Table::Leases
+        | Table::Alarms
+        | Table::AgreedVersions
+        | Table::MemberVersions
+        | Table::Members
+        | Table::AuthStatus
+        | Table::Users
+        | Table::Roles
+        | Table::PrefixQuotas
+        | Table::Znodes
+        | Table::Outcomes => true,
     }
 }

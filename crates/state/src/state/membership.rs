@@ -23,16 +23,6 @@ use crate::{
     members::{self, Change, Configuration, Joined, Member},
 };
 
-/// Whether the command changes raft's configuration.
-#[must_use]
-pub fn changes_membership(kind: &Kind) -> bool {
-    match kind {
-        Kind::MemberAdd(_) | Kind::MemberRemove(_) | Kind::MemberPromote(_) | Kind::MemberReplace(_) => true,
-        Kind::MemberJoin(r) => r.voter,
-        _ => false,
-    }
-}
-
 /// Validates and applies a command that changes Raft's configuration.
 pub(super) fn reconfigure(work: &mut Work<'_>, kind: &Kind) -> Result<Reply, Error> {
     if work.begin_op() {

@@ -53,7 +53,6 @@
 //!
 //! References: etcd's `server/etcdserver/txn` and `api/v3rpc/key.go` for behavior; `docs/disk-format.md` for values.
 
-mod admission;
 mod apply;
 mod authorize;
 mod command;
@@ -67,6 +66,7 @@ mod idempotency;
 mod install;
 mod membership;
 mod meta;
+mod properties;
 mod query;
 mod rebootstrap;
 mod reply;
@@ -95,7 +95,6 @@ use crate::{
     mvcc, znode,
 };
 
-pub use admission::cost;
 pub use apply::{Observer, State};
 pub use authorize::{Decision, Request, authorize, readable_ranges};
 pub use command::numbered;
@@ -107,7 +106,7 @@ pub use guard::{
 pub use hash::hash;
 pub use idempotency::{SHA256_LEVEL, WINDOW_KEYS, lease_id_for};
 pub use install::{NextState, Point};
-pub use membership::changes_membership;
+pub use properties::{Properties, changes_membership};
 pub use query::{header, prefix_end, query, range_reply};
 pub use rebootstrap::{BootstrapParams, RecordAction, level_of, record_action};
 pub use reply::Recipients;

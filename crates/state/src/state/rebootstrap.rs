@@ -17,6 +17,7 @@ use crate::{
     lease,
     members::{self, Configuration, Member},
     mvcc::{self, Position, ReadView},
+    table::Table,
     version::{self, AgreedVersions},
     znode,
 };
@@ -41,31 +42,26 @@ pub enum RecordAction {
 /// Returns how the record with this key is treated.
 #[must_use]
 pub fn record_action(key: &Key<'_>) -> RecordAction {
-    match key {
+    match Table::of(key) {
+        // The new cluster releases the large values that only history refers to.
+        Table::Keys => RecordAction::Kept,
+        Table::History => RecordAction::History,
         // Retried requests still get their recorded outcome.
-        Key::Cur(_) | Key::Count(_) | Key::LeaseKey { .. } | Key::Request(_) | Key::RequestAge(_) => RecordAction::Kept,
-        // Permissions stay with the keys that they protect.
-        Key::AuthStatus | Key::User(_) | Key::Role(_) => RecordAction::Kept,
+        Table::Outcomes => RecordAction::Kept,
+        // Permissions and limits stay with the keys that they protect.
+        Table::AuthStatus | Table::Users | Table::Roles | Table::PrefixQuotas => RecordAction::Kept,
         // The TTL restarts, because clients could not renew in the meantime.
-        Key::Lease(_) => RecordAction::Kept,
-        Key::Quota(_) => RecordAction::Kept,
+        Table::Leases => RecordAction::Kept,
         // Sessions end, which deletes their ephemeral znodes, and the zxid moves to a later epoch.
-        Key::Zk(_) => RecordAction::Kept,
-        // The new cluster releases the values that only history refers to.
-        Key::Val(_) | Key::Superseded { .. } => RecordAction::Kept,
-        Key::Log { .. } | Key::Idx { .. } | Key::Gone(_) => RecordAction::History,
+        Table::Znodes => RecordAction::Kept,
         // Removed IDs are dropped too, because the new IDs derive from new inputs.
-        Key::Member(_) => RecordAction::Replaced,
+        Table::Members | Table::Position => RecordAction::Replaced,
+        // Keep the feature level, which the records may need. The etcd cluster version is negotiated again.
+        Table::AgreedVersions => RecordAction::Replaced,
         // New members determine these again.
-        Key::Alarm { .. } | Key::MemberVersion(_) => RecordAction::Dropped,
-        Key::Meta(meta) => match meta {
-            MetaKey::Applied | MetaKey::Founders => RecordAction::Replaced,
-            // Keep the feature level, which the records may need. The etcd cluster version is negotiated again.
-            MetaKey::ClusterVersion => RecordAction::Replaced,
-            MetaKey::Releasing => RecordAction::Kept,
-            // A complete state has no resume point.
-            MetaKey::Resume => RecordAction::Dropped,
-        },
+        Table::Alarms | Table::MemberVersions => RecordAction::Dropped,
+        // A complete state has no resume point.
+        Table::ResumePoint => RecordAction::Dropped,
     }
 }
 

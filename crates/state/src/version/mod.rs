@@ -29,7 +29,7 @@ mod table;
 mod tests;
 
 pub use decide::{Decision, decide, may_downgrade};
-pub use table::{agreed_versions, cluster, member, members, put_cluster, put_member};
+pub use table::{agreed_versions, cluster, member, members, put_cluster, put_member, require_level};
 
 use std::fmt;
 

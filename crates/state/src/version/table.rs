@@ -44,6 +44,12 @@ pub fn put_cluster(batch: &mut Batch, agreed: &AgreedVersions) {
     batch.put(&Key::Meta(MetaKey::ClusterVersion), encode_agreed(agreed));
 }
 
+/// Raises the feature level of a store that is being imported to at least `level`.
+pub fn require_level(batch: &mut Batch, level: u32) {
+    let agreed = cluster(batch);
+    put_cluster(batch, &AgreedVersions { level: agreed.level.max(level), ..agreed });
+}
+
 #[must_use]
 pub fn cluster(read: &impl Read) -> AgreedVersions {
     let Some(value) = read.get(&Key::Meta(MetaKey::ClusterVersion)) else { return AgreedVersions::FIRST };

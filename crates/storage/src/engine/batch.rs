@@ -69,8 +69,7 @@ impl Batch {
 
     fn set(&mut self, key: &Key<'_>, value: Option<Bytes>) {
         let encoded = key.encode();
-        // The other families are derived from these, or depend on where batches end.
-        if matches!(key.family(), Family::Log | Family::Leases | Family::Auth | Family::Members | Family::Zk) {
+        if key.family().is_digested() {
             let digest = crc32c::crc32c_append(crc32c::crc32c(&encoded), value.as_deref().unwrap_or_default());
             self.digest = self.digest.wrapping_add(digest);
         }

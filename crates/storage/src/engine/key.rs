@@ -52,6 +52,45 @@ impl Family {
         self > Self::Meta
     }
 
+    /// Whether members compare their writes to this family, entry by entry.
+    #[must_use]
+    pub fn is_digested(self) -> bool {
+        match self {
+            Self::Log | Self::Leases | Self::Auth | Self::Members | Self::Zk => true,
+            // These are derived from the others, or depend on where batches end.
+            Self::Cur
+            | Self::Idx
+            | Self::Gone
+            | Self::Count
+            | Self::LeaseKeys
+            | Self::Requests
+            | Self::Meta
+            | Self::Val
+            | Self::Superseded => false,
+        }
+    }
+
+    /// Whether the storage quota counts all of the family's bytes.
+    #[must_use]
+    pub fn is_stored_once(self) -> bool {
+        match self {
+            Self::Val | Self::Zk => true,
+            // Most of these bytes are small values, which are stored twice and counted once, as in etcd.
+            Self::Cur
+            | Self::Log
+            | Self::Idx
+            | Self::Gone
+            | Self::Count
+            | Self::Leases
+            | Self::LeaseKeys
+            | Self::Requests
+            | Self::Auth
+            | Self::Members
+            | Self::Meta
+            | Self::Superseded => false,
+        }
+    }
+
     /// The name on disk.
     #[must_use]
     pub fn name(self) -> &'static str {

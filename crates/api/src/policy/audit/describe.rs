@@ -222,7 +222,7 @@ impl Operations {
     pub(super) fn of(request: &Request<'_>) -> Self {
         let mut kind = Self::default();
         match *request {
-            Request::Open | Request::AnyUser | Request::Root | Request::ReadLeases => {}
+            Request::Open | Request::AnyUser | Request::Root | Request::MemberOrRoot | Request::ReadLeases => {}
             Request::Range { key, range_end } => kind.keys("range", "", key, range_end),
             Request::Put(r) => kind.put(r, ""),
             Request::PutBelow(r) => kind.put(r, "numbered"),
