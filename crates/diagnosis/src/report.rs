@@ -27,6 +27,8 @@ pub struct ClusterReport {
     pub alarms: Vec<pb::AlarmMember>,
     /// Whether the list of members comes from a majority.
     pub is_linearizable: bool,
+    /// The feature level that awaits the finalization of an upgrade.
+    pub finalizable_level: Option<u32>,
     pub inspection: DeepInspection,
 }
 

@@ -156,6 +156,17 @@ pub(crate) struct Defrag {
     pub(crate) cluster: bool,
 }
 
+/// `upgrade …`
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum Upgrade {
+    /// Enable the new version's features. Members can then no longer return to the previous version
+    Finalize {
+        /// Finalize even if a learner or read replica is outdated. It cannot run until it is upgraded
+        #[arg(long)]
+        voters_only: bool,
+    },
+}
+
 /// `downgrade …`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Downgrade {

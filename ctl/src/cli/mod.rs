@@ -44,7 +44,7 @@ pub(crate) use backup::{Backup, Keep, RestoreTarget, Schedule, SnapshotArgs, Sto
 pub(crate) use browse::{Diff, Edit, History, Tree};
 pub(crate) use cluster::{
     Alarm, Cluster, Debug, Defrag, Downgrade, EndpointArgs, EndpointCommand, Member, MoveLeader, NewMember, Recover,
-    Restore, Snapshot,
+    Restore, Snapshot, Upgrade,
 };
 pub(crate) use concurrency::{Elect, Lock};
 pub(crate) use context::Context;
@@ -162,7 +162,10 @@ pub(crate) enum Command {
     Role(Role),
     /// Reclaim unused disk space
     Defrag(Defrag),
-    /// Downgrade the cluster version
+    /// Complete a rolling upgrade
+    #[command(subcommand)]
+    Upgrade(Upgrade),
+    /// Downgrade the version of an etcd cluster
     #[command(subcommand)]
     Downgrade(Downgrade),
     /// Save, inspect or restore a snapshot file

@@ -40,7 +40,8 @@ pub(super) async fn run(globals: &Globals, command: Cluster) -> Result<(), Failu
     }
 }
 
-fn session(globals: &Globals) -> Result<Session, Failure> {
+/// Opens a session for a command whose output is only for people.
+pub(super) fn session(globals: &Globals) -> Result<Session, Failure> {
     let session = Session::new(globals)?;
     if session.printer.format == Format::Simple {
         return Ok(session);

@@ -64,6 +64,7 @@ mod restore;
 mod snapshot;
 mod status;
 mod top;
+mod upgrade;
 
 mod completion;
 mod context;
@@ -124,6 +125,7 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
         Command::User(command) => user::run(globals, command).await,
         Command::Role(command) => role::run(globals, command).await,
         Command::Defrag(args) => defrag::run(globals, &args).await,
+        Command::Upgrade(command) => upgrade::run(globals, command).await,
         Command::Downgrade(command) => downgrade::run(globals, command).await,
         Command::Snapshot(command) => snapshot::run(globals, command).await,
         Command::Import(command) => import_export::import(globals, command),

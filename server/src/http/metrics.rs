@@ -106,8 +106,11 @@ fn member(text: &mut Text, handle: &Handle) {
     if let Some(Version { major, minor, .. }) = agreed.cluster {
         text.sample(&[("cluster_version", &format!("{major}.{minor}"))], 1);
     }
-    let help = "Highest feature level that all voters support.";
+    let help = "Feature level that the cluster uses.";
     text.single("conclave_feature_level", Kind::Gauge, help, u64::from(agreed.level));
+    let is_pending = version::finalizable_level(&handle.read_view().view).is_some();
+    let help = "1 if all voters were upgraded, and the upgrade has not been finalized.";
+    text.single("conclave_upgrade_finalization_pending", Kind::Gauge, help, u64::from(is_pending));
     let alarms = handle.alarms();
     text.family(
         "etcd_debugging_server_alarms",

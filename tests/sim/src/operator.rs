@@ -49,7 +49,7 @@ impl World {
         let command = match () {
             () if self.healing => self.clear_an_alarm(),
             () if self.options.users && self.rng.random() => Some(self.change_permissions()),
-            () => self.pick_change(),
+            () => self.finalize_upgrade().or_else(|| self.pick_change()),
         };
         let Some(command) = command else { return };
         let op = self.number();
@@ -68,6 +68,12 @@ impl World {
     fn clear_an_alarm(&mut self) -> Option<Kind> {
         let (kind, member) = *self.checker.committed().last()?.alarms.first()?;
         Some(Kind::Alarm(entry::Alarm { r#type: kind, member, raised: false }))
+    }
+
+    fn finalize_upgrade(&self) -> Option<Kind> {
+        let table = self.checker.committed().table();
+        let level = table.level_of_voters()?;
+        (self.options.levels && level > table.agreed.level).then_some(Kind::AgreedLevel(entry::AgreedLevel { level }))
     }
 
     fn pick_change(&mut self) -> Option<Kind> {

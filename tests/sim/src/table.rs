@@ -272,13 +272,18 @@ impl Table {
         self.listed()
     }
 
+    /// Returns the highest feature level that all voters support, once each has reported its own.
+    pub(crate) fn level_of_voters(&self) -> Option<u32> {
+        let voters = self.members.values().filter(|member| !member.learner);
+        voters.map(|voter| self.levels.get(&voter.id).copied()).min().flatten()
+    }
+
     fn apply_version(&mut self, kind: &Kind, own_term: bool) -> Result<Reply, Error> {
         let version = |major, minor| Version { major, minor, patch: 0 };
         match kind {
             Kind::ClusterVersion(r) if own_term => self.agreed.cluster = Some(version(r.major, r.minor)),
             Kind::AgreedLevel(r) if own_term => {
-                let mut voters = self.members.values().filter(|member| !member.learner);
-                if voters.all(|voter| self.levels.get(&voter.id) >= Some(&r.level)) {
+                if self.level_of_voters() >= Some(r.level) {
                     self.agreed.level = self.agreed.level.max(r.level);
                 }
             }

@@ -205,7 +205,7 @@ impl World {
             self.start_zookeeper_clients();
         }
         self.schedule.after(1_000, Task::PastRead);
-        if self.options.changes || self.options.alarms || self.options.users {
+        if self.options.changes || self.options.alarms || self.options.users || self.options.levels {
             for operator in 0..OPERATORS {
                 self.schedule.after(5_000_000, Task::Operate(operator));
             }

@@ -27,6 +27,7 @@ const TESTED_ELSEWHERE: &[(Error, &str)] = &[
     (Error::Timeout, "crates/node/src/handle/timeout_error.rs"),
     (Error::TimeoutDueToLeaderFail, "crates/node/src/handle/timeout_error.rs"),
     (Error::TimeoutDueToConnectionLost, "crates/node/src/handle/timeout_error.rs"),
+    (Error::DowngradeInProcess, "crates/state/src/state/testscripts/versions"),
     (Error::NotCapable, "crates/state/src/state/testscripts/members"),
 ];
 
@@ -195,8 +196,6 @@ async fn downgrades(client: &mut Client, errors: &mut Vec<Status>) -> Result<()>
         client.maintenance.downgrade(downgrade(DowngradeAction::Validate, "x"));
         client.maintenance.downgrade(downgrade(DowngradeAction::Validate, "3.1.0"));
     }
-    client.maintenance.downgrade(downgrade(DowngradeAction::Enable, "3.6.0")).await?;
-    fails! { errors, client.maintenance.downgrade(downgrade(DowngradeAction::Enable, "3.6.0")); }
     client.maintenance.downgrade(downgrade(DowngradeAction::Cancel, "")).await?;
     Ok(())
 }

@@ -46,6 +46,7 @@ pub(crate) async fn overview(api: &Api, message: Bytes, metadata: Metadata) -> R
             .collect(),
         alarms: alarms.map(|alarm| AlarmMember { member_id: alarm.member.0, alarm: alarm.kind.0 }).collect(),
         is_linearizable: sample.leader.is_some(),
+        finalizable_level: version::finalizable_level(&api.handle.read_view().view),
         inspection,
     };
     Ok(codec::encode(&pb::OverviewResponse {

@@ -29,7 +29,7 @@ use crate::{
         admin, alarm, auth, cluster, downgrade, election, fenced_lock, health, kv, lease, lineage, lock, maintenance,
         quotas,
         range::{self, LargeRange},
-        range_stream, registry, session, snapshot, watch, znodes,
+        range_stream, registry, session, snapshot, upgrade, watch, znodes,
     },
 };
 
@@ -260,6 +260,7 @@ impl Api {
             Method::AdminAddReadReplica => cluster::add_read_replica(self, message, metadata).await,
             Method::AdminReadReplicas => cluster::read_replicas(self, message).await,
             Method::AdminInfo => admin::info(self, message),
+            Method::AdminFinalizeUpgrade => upgrade::finalize(self, message).await,
             Method::AdminDrain => admin::drain(self, message).await,
             Method::AdminCertificates => admin::certificates(self, message),
             Method::AdminSetQuota => quotas::set(self, message, metadata).await,

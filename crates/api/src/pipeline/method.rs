@@ -130,6 +130,7 @@ methods! {
         AdminAddReadReplica = "AddReadReplica" Unary,
         AdminReadReplicas = "ReadReplicas" Unary,
         AdminInfo = "Info" Unary,
+        AdminFinalizeUpgrade = "FinalizeUpgrade" Unary,
         AdminDrain = "Drain" Unary,
         AdminCertificates = "Certificates" Unary,
         AdminSetQuota = "SetQuota" Unary,

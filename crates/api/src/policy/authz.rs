@@ -60,9 +60,9 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         | RegistryListServices
         | RegistryListInstances => Requirement::ByMessage,
         Compact | HashKv | Hash | Defragment | Snapshot | MoveLeader | Downgrade | InspectActivity | MemberAdd
-        | MemberRemove | MemberUpdate | MemberPromote | AdminReplace | AdminAddReadReplica | AdminDrain
-        | AdminCertificates | AdminSetQuota | AdminQuotas | AdminZnodes | AdminImportZnodes | AdminArchive
-        | AdminLog | AuthEnable | AuthDisable | UserAdd | UserList | UserDelete | UserChangePassword
+        | MemberRemove | MemberUpdate | MemberPromote | AdminReplace | AdminAddReadReplica | AdminFinalizeUpgrade
+        | AdminDrain | AdminCertificates | AdminSetQuota | AdminQuotas | AdminZnodes | AdminImportZnodes
+        | AdminArchive | AdminLog | AuthEnable | AuthDisable | UserAdd | UserList | UserDelete | UserChangePassword
         | UserGrantRole | UserRevokeRole | RoleAdd | RoleList | RoleDelete | RoleGrantPermission
         | RoleRevokePermission => Requirement::Root,
     }

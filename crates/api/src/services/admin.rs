@@ -91,7 +91,8 @@ pub(crate) async fn replace(api: &Api, message: Bytes, metadata: Metadata) -> Re
 pub(crate) fn info(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let _: pb::InfoRequest = codec::decode(message)?;
     let (status, size) = (api.handle.status(), api.handle.size());
-    let position = api.handle.read_view().position;
+    let store = api.handle.read_view();
+    let position = store.position;
     let bytes = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
     let response = pb::InfoResponse {
         header: Some(api.current_header()),
@@ -108,6 +109,8 @@ pub(crate) fn info(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         db_size_in_use: bytes(size.in_use),
         learner: status.learner,
         draining: api.handle.is_draining(),
+        cluster_level: version::cluster(&store.view).level,
+        finalizable_level: version::finalizable_level(&store.view).unwrap_or(0),
     };
     Ok(codec::encode(&response))
 }

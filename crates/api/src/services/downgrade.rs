@@ -1,6 +1,7 @@
 //! Maintenance.Downgrade: etcd's downgrade by one minor version.
 //!
-//! It changes only the reported etcd version. Conclave's feature levels are negotiated separately.
+//! It is refused, because Conclave cannot prepare its data for an earlier etcd or lower its feature level. Version 0.1.0
+//! accepted it and changed only the reported version, so such a downgrade can still be cancelled.
 
 use bytes::Bytes;
 use conclave_state::{
@@ -18,15 +19,15 @@ use crate::{
     pipeline::{codec, metadata::Metadata, status::Status},
 };
 
+const REFUSAL: &str = "conclave: downgrade is not supported; until an upgrade is finalized, restart each member with the \
+                       previous version; afterwards, restore a backup from before the finalization";
+
 pub(crate) async fn downgrade(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::DowngradeRequest = codec::decode(message)?;
     match DowngradeAction::try_from(request.action) {
-        Ok(DowngradeAction::Validate) => {
+        Ok(DowngradeAction::Validate | DowngradeAction::Enable) => {
             validate(api, &request.version).await?;
-        }
-        Ok(DowngradeAction::Enable) => {
-            let Version { major, minor, .. } = validate(api, &request.version).await?;
-            propose(api, metadata, entry::Downgrade { enabled: true, major, minor }).await?;
+            return Err(Status::new(Code::FailedPrecondition, REFUSAL));
         }
         Ok(DowngradeAction::Cancel) => cancel(api, metadata).await?,
         Err(_) => return Err(Status::new(Code::Unknown, "etcdserver: unknown method")),
@@ -38,22 +39,19 @@ pub(crate) async fn downgrade(api: &Api, message: Bytes, metadata: Metadata) -> 
     Ok(codec::encode(&response))
 }
 
-async fn validate(api: &Api, version: &str) -> Result<Version, Status> {
+/// Returns etcd's error for a target that etcd refuses too.
+async fn validate(api: &Api, version: &str) -> Result<(), Status> {
     let target = Version::parse(version).ok_or(Error::WrongDowngradeVersionFormat)?.minor();
     let view = api.handle.linearizable().await?;
     state::check_downgrade(&version::cluster(&view.view), target)?;
-    Ok(target)
+    Ok(())
 }
 
 /// As in etcd, cancelling succeeds even if no downgrade is in progress.
 async fn cancel(api: &Api, metadata: Metadata) -> Result<(), Status> {
-    match propose(api, metadata, entry::Downgrade::default()).await {
-        Ok(()) | Err(Error::NoInflightDowngrade) => Ok(()),
+    let command = command::Kind::Downgrade(entry::Downgrade::default());
+    match api.handle.propose_for(metadata.caller, command, Bytes::new()).await {
+        Ok(_) | Err(Error::NoInflightDowngrade) => Ok(()),
         Err(error) => Err(error.into()),
     }
-}
-
-async fn propose(api: &Api, metadata: Metadata, command: entry::Downgrade) -> Result<(), Error> {
-    let command = command::Kind::Downgrade(command);
-    api.handle.propose_for(metadata.caller, command, Bytes::new()).await.map(drop)
 }

@@ -26,5 +26,6 @@ pub(crate) mod reflection;
 pub(crate) mod registry;
 pub(crate) mod session;
 pub(crate) mod snapshot;
+pub(crate) mod upgrade;
 pub(crate) mod watch;
 pub(crate) mod znodes;

@@ -78,6 +78,17 @@ pub(super) fn versions(report: &ClusterReport) -> Vec<Finding> {
     )]
 }
 
+pub(super) fn finalization(report: &ClusterReport) -> Vec<Finding> {
+    let Some(level) = report.finalizable_level else { return Vec::new() };
+    vec![finding(
+        "upgrade-not-finalized",
+        Severity::Note,
+        format!("the upgrade to feature level {level} is not finalized"),
+        "members can still return to the previous version, and the features of that level are unavailable",
+        "when you no longer need to roll back, run `conclavectl upgrade finalize`",
+    )]
+}
+
 pub(super) fn voters(report: &ClusterReport) -> Vec<Finding> {
     let voters = report.voters().count();
     if voters % 2 == 1 && voters > 1 || voters == 0 {

@@ -20,6 +20,7 @@ const RULES: &[Rule] = &[
     member::member_errors,
     cluster::alarms,
     cluster::versions,
+    cluster::finalization,
     cluster::voters,
     cluster::clocks,
     member::disk_speed,

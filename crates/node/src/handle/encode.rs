@@ -29,14 +29,14 @@ impl Identity {
 }
 
 /// Checks that every member can store and decode an entry of `size` bytes, and selects the newest behaviour that all of
-/// them support. `agreed_level` is called only for the entries that depend on it.
+/// them support. `is_at_level` is called only for the entries that depend on it.
 pub(crate) fn fit_to_cluster(
     entry: &mut entry::Entry,
     size: usize,
-    agreed_level: impl Fn() -> u32,
+    is_at_level: impl Fn(u32) -> bool,
 ) -> Result<(), Error> {
     let size = size + SEQUENCE_BYTES;
-    if size > MAX_ENTRY_BYTES || (size > LEVEL_1_ENTRY_BYTES && agreed_level() < 2) {
+    if size > MAX_ENTRY_BYTES || (size > LEVEL_1_ENTRY_BYTES && !is_at_level(2)) {
         return Err(Error::RequestTooLarge);
     }
     if let Some(entry::Command { kind: Some(entry::command::Kind::Txn(txn)) }) = &entry.command {
@@ -44,13 +44,13 @@ pub(crate) fn fit_to_cluster(
     }
     if let Some(header) = &mut entry.header
         && !header.idempotency_key.is_empty()
-        && agreed_level() >= state::SHA256_LEVEL
+        && is_at_level(state::SHA256_LEVEL)
     {
         header.required_level = header.required_level.max(state::SHA256_LEVEL);
     }
     if let Some(header) = &mut entry.header
         && size >= LARGE_VALUE_BYTES
-        && agreed_level() >= LARGE_VALUE_LEVEL
+        && is_at_level(LARGE_VALUE_LEVEL)
     {
         header.required_level = header.required_level.max(LARGE_VALUE_LEVEL);
     }
@@ -85,10 +85,11 @@ mod tests {
 
     #[test]
     fn proposals_use_only_what_the_agreed_level_allows() {
-        let fit = |key: &'static str, size, level| {
+        let fit = |key: &'static str, size, level: u32| {
             let header = entry::Header { required_level: 1, idempotency_key: key.into(), ..Default::default() };
             let mut entry = entry::Entry { header: Some(header), command: None };
-            fit_to_cluster(&mut entry, size, || level).map(|()| entry.header.expect("a header").required_level)
+            fit_to_cluster(&mut entry, size, |wanted| level >= wanted)
+                .map(|()| entry.header.expect("a header").required_level)
         };
         assert_eq!([fit("", 9, 2), fit("key", 9, 1), fit("key", 9, 2)], [Ok(1), Ok(1), Ok(2)]);
         assert_eq!([fit("", 32 << 20, 1), fit("", 512 << 20, 2)], [Err(Error::RequestTooLarge), Ok(1)]);

@@ -27,7 +27,7 @@ pub mod zookeeper;
 use std::{
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicU32, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -103,8 +103,8 @@ pub struct Handle {
     engine: Engine,
     log: ReadLog,
     limits: Limits,
-    /// The cluster has agreed on this program's feature level, which is never lowered.
-    at_newest_level: Arc<AtomicBool>,
+    /// The agreed feature level when it was last read. It is never lowered.
+    known_level: Arc<AtomicU32>,
     level_deadline_ms: Arc<OnceLock<u64>>,
 }
 
@@ -128,19 +128,20 @@ impl Handle {
             engine: engine.clone(),
             log,
             limits,
-            at_newest_level: Arc::default(),
+            known_level: Arc::new(AtomicU32::new(1)),
             level_deadline_ms: Arc::default(),
         };
         Some((handle, dispatcher))
     }
 
-    fn agreed_level(&self) -> u32 {
-        if self.at_newest_level.load(Relaxed) {
-            return state::LEVEL;
+    /// Returns whether the cluster has agreed on `level`. Reads the store only until it has.
+    fn is_at_level(&self, level: u32) -> bool {
+        if self.known_level.load(Relaxed) >= level {
+            return true;
         }
-        let level = self.agreed_versions().level;
-        self.at_newest_level.store(level >= state::LEVEL, Relaxed);
-        level
+        let agreed = self.agreed_versions().level;
+        self.known_level.fetch_max(agreed, Relaxed);
+        agreed >= level
     }
 
     fn deadline_ms(&self) -> u64 {
@@ -169,13 +170,15 @@ impl Handle {
         idempotency: Bytes,
     ) -> Result<ProposalResult, Error> {
         let state::Properties { level, cost, .. } = state::Properties::of(&command);
-        if level > 1 && level > self.agreed_level() {
-            Box::pin(self.wait_for_first_level()).await;
-            if level > self.agreed_level() {
-                return Err(Error::NotCapable);
-            }
+        if !self.is_at_level(level) && !Box::pin(self.has_level(level)).await {
+            return Err(if level > version::LAST_AUTOMATIC_LEVEL {
+                Error::UpgradeNotFinalized
+            } else {
+                Error::NotCapable
+            });
         }
-        if (!idempotency.is_empty() || cost > encode::LEVEL_1_ENTRY_BYTES as u64) && self.agreed_level() < state::LEVEL
+        if (!idempotency.is_empty() || cost > encode::LEVEL_1_ENTRY_BYTES as u64)
+            && !self.is_at_level(state::SHA256_LEVEL)
         {
             Box::pin(self.wait_for_first_level()).await;
         }
@@ -199,10 +202,10 @@ impl Handle {
 
     /// Returns whether the cluster has agreed on a feature level. Waits briefly in a new cluster.
     pub async fn has_level(&self, level: u32) -> bool {
-        if self.agreed_level() < level {
+        if !self.is_at_level(level) {
             self.wait_for_first_level().await;
         }
-        self.agreed_level() >= level
+        self.is_at_level(level)
     }
 
     /// Completes when an entry has been applied since the last call. Only one task of a member may use this.
@@ -282,7 +285,7 @@ impl Handle {
             entry.header.as_mut().expect("encode::entry makes a header").caller = Some(caller);
             size = entry.encoded_len();
         }
-        encode::fit_to_cluster(&mut entry, size, || self.agreed_level())?;
+        encode::fit_to_cluster(&mut entry, size, |level| self.is_at_level(level))?;
         self.mailbox.propose(size, urgency, self.deadline_ms() + DISCARD_GRACE_MS, |token| {
             let header = entry.header.as_mut().expect("encode::entry makes a header");
             header.request_id.as_mut().expect("encode::entry makes a request id").sequence = token.0;

@@ -114,7 +114,7 @@ pub use txn::{is_read_only, is_serializable, read_txn};
 pub use versions::check_downgrade;
 
 /// The highest feature level this program understands.
-pub const LEVEL: u32 = 3;
+pub const LEVEL: u32 = 4;
 
 /// One committed entry, decoded.
 #[derive(Clone, Debug)]

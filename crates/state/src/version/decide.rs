@@ -1,6 +1,6 @@
 //! The leader's version decisions, based only on the version table.
 
-use super::{AgreedVersions, Capabilities, Version};
+use super::{AgreedVersions, Capabilities, LAST_AUTOMATIC_LEVEL, Version};
 
 /// The cluster version while a member has not published its own (etcd's `version.MinClusterVersion`).
 const LOWEST: Version = Version { major: 3, minor: 0, patch: 0 };
@@ -25,7 +25,8 @@ pub fn decide(agreed: &AgreedVersions, parties: &[(bool, Option<Capabilities>)])
         .iter()
         .filter(|(limits_level, capabilities)| *limits_level || capabilities.is_some())
         .map(|(_, capabilities)| capabilities.map_or(1, |capabilities| capabilities.level));
-    let level = levels.min().unwrap_or(1);
+    let supported = levels.min().unwrap_or(1);
+    let level = if is_new(agreed) { supported } else { supported.min(LAST_AUTOMATIC_LEVEL) };
     if level > agreed.level {
         return Some(Decision::Level(level));
     }
@@ -46,6 +47,12 @@ pub fn decide(agreed: &AgreedVersions, parties: &[(bool, Option<Capabilities>)])
         None if cluster < lowest.minor() && cluster.major == lowest.major => Some(Decision::Cluster(lowest.minor())),
         None => None,
     }
+}
+
+/// Returns whether the cluster has yet to hear from all its initial members. A restored cluster has its backup's level,
+/// and so is not new.
+pub(super) fn is_new(agreed: &AgreedVersions) -> bool {
+    agreed.level == 1 && agreed.cluster.is_none_or(|version| version == LOWEST)
 }
 
 /// Returns whether `to` is one minor version below `from`, the only downgrade that etcd allows.

@@ -3,9 +3,10 @@
 //! There are three independent values:
 //!
 //! - The *feature level* is Conclave's own, and increases when the log or state gains a feature. Each member publishes
-//!   the highest level that it supports. The leader proposes the lowest of these, and no command that needs a higher
-//!   one is proposed. A member below the agreed level does not start, because it would stop at the first unsupported
-//!   entry.
+//!   the highest level that it supports. A new cluster agrees on the lowest of these. An existing cluster keeps its
+//!   level until an administrator finalizes the upgrade, so that its members can return to the previous version. No
+//!   command above the agreed level is proposed. A member below it does not start, because it would stop at the first
+//!   unsupported entry.
 //! - The *cluster version* is the major and minor of the lowest etcd version that any member serves. Clients use it to
 //!   select features.
 //! - The *product version* is informational.
@@ -27,14 +28,20 @@ mod decide;
 mod table;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 pub use decide::{Decision, decide, may_downgrade};
 pub use table::{agreed_versions, cluster, member, members, put_cluster, put_member, require_level};
+pub use upgrade::{finalizable_level, member_levels};
 
 use std::fmt;
 
 /// The etcd version whose API is served. Clients use it to select features.
 pub const ETCD: Version = Version { major: 3, minor: 7, patch: 1 };
+
+/// The highest feature level that an existing cluster reaches without being finalized. The releases that introduced the
+/// levels up to this one raised them automatically.
+pub const LAST_AUTOMATIC_LEVEL: u32 = 3;
 
 /// A version of etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -83,6 +83,20 @@ fn the_feature_level_rises_to_the_lowest_supported() {
 }
 
 #[test]
+fn only_a_new_cluster_passes_level_3_by_itself() {
+    let next = |level, cluster| {
+        decide(&AgreedVersions { level, cluster, downgrade: None }, &[(true, capabilities(4, ETCD)); 3])
+    };
+    assert_eq!(next(1, None), Some(Decision::Level(4)));
+    assert_eq!(next(1, Some(v(3, 0, 0))), Some(Decision::Level(4)), "an initial member started late");
+    assert_eq!(next(1, Some(v(3, 7, 0))), Some(Decision::Level(3)));
+    assert_eq!(next(3, Some(v(3, 7, 0))), None);
+    for cluster in [None, Some(v(3, 0, 0))] {
+        assert_eq!(next(3, cluster), Some(Decision::Cluster(v(3, 7, 0))), "a restore does not finalize");
+    }
+}
+
+#[test]
 fn the_cluster_version_follows_upgrades_and_downgrades() {
     let step = |cluster, downgrade, serves: &[Option<Version>]| {
         let parties: Vec<_> =

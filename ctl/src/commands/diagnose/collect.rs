@@ -7,7 +7,7 @@ use conclave_wire::etcdserverpb as pb;
 use super::{ClusterReport, DeepInspection, MemberReport};
 use crate::{
     client::{Client, Config, Endpoint},
-    commands::{Session, endpoint, member},
+    commands::{Session, endpoint, member, upgrade},
     failure::Failure,
 };
 
@@ -76,6 +76,7 @@ impl ClusterPoller {
             read_replicas,
             alarms,
             is_linearizable,
+            finalizable_level: upgrade::finalizable_level(&mut self.client).await,
             inspection: DeepInspection::default(),
         })
     }

@@ -351,6 +351,7 @@ fn cluster() -> Vec<Call> {
         |action: AlarmAction| pb::AlarmRequest { action: action.into(), member_id: 5, alarm: 1 }.encode_to_vec();
     let downgrade = pb::DowngradeRequest { action: DowngradeAction::Cancel.into(), version: String::new() };
     let compact = pb::CompactionRequest { revision: i64::MAX, physical: false };
+    let replace = admin::ReplaceRequest { old_id: 5, new_id: 6 };
     let update = pb::MemberUpdateRequest { id: 5, peer_ur_ls: vec!["http://127.0.0.1:1".into()] };
     vec![
         then(
@@ -382,16 +383,10 @@ fn cluster() -> Vec<Call> {
         call(Method::AdminProgress, &Vec::new, Requirement::AnyUser),
         call(Method::AdminCanRemove, &Vec::new, Requirement::AnyUser),
         call(Method::AdminCanStop, &Vec::new, Requirement::AnyUser),
-        then(
-            call(
-                Method::AdminReplace,
-                &|| admin::ReplaceRequest { old_id: 5, new_id: 6 }.encode_to_vec(),
-                Requirement::Root,
-            ),
-            "member not found",
-        ),
+        then(call(Method::AdminReplace, &|| replace.encode_to_vec(), Requirement::Root), "member not found"),
         call(Method::AdminInfo, &Vec::new, Requirement::AnyUser),
         call(Method::AdminDrain, &|| admin::DrainRequest { undo: true }.encode_to_vec(), Requirement::Root),
+        call(Method::AdminFinalizeUpgrade, &Vec::new, Requirement::Root),
         call(Method::AdminCertificates, &Vec::new, Requirement::Root),
         call(
             Method::AdminSetQuota,

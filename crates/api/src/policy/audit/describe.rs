@@ -153,6 +153,7 @@ fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
             let prefix = codec::decode::<admin::SetQuotaRequest>(m)?.quota.unwrap_or_default().prefix;
             vec![("prefix", Value::Name(prefix))]
         }
+        Method::AdminFinalizeUpgrade => named!(m, admin::FinalizeUpgradeRequest, "voters_only" Flag voters_only),
         Method::AdminDrain => named!(m, admin::DrainRequest, "undo" Flag undo),
         Method::Authenticate => named!(m, pb::AuthenticateRequest, "user" Text name),
         Method::UserAdd => named!(m, pb::AuthUserAddRequest, "user" Text name),

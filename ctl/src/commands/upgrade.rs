@@ -1,0 +1,39 @@
+//! `upgrade`: completes a rolling upgrade.
+
+use conclave_wire::conclave::admin::v1::{self as admin, admin_client::AdminClient};
+
+use super::{cluster, rpc};
+use crate::{
+    cli::{Globals, Upgrade},
+    client::{Client, Fault, Repeat},
+    failure::Failure,
+    print::emit,
+};
+
+pub(super) async fn run(globals: &Globals, command: Upgrade) -> Result<(), Failure> {
+    let Upgrade::Finalize { voters_only } = command;
+    let session = cluster::session(globals)?;
+
+    let request = admin::FinalizeUpgradeRequest { voters_only };
+    let response = match rpc!(session.client(), Repeat::Yes, AdminClient.finalize_upgrade, request) {
+        Err(Fault::Status(status)) if status.code() == tonic::Code::Unimplemented => {
+            let failure = Failure::from(Fault::Status(status));
+            return Err(failure.hint("This member runs an earlier version. Upgrade every member first."));
+        }
+        response => response?,
+    };
+
+    let admin::FinalizeUpgradeResponse { previous_level, level, .. } = response;
+    let text = if previous_level == level {
+        format!("Nothing to finalize: the cluster is at feature level {level}.\n")
+    } else {
+        format!("Upgrade finalized: the feature level rose from {previous_level} to {level}.\n")
+    };
+    emit(text.as_bytes())
+}
+
+/// Returns the level that awaits finalization, or `None` if there is none or the server does not say.
+pub(super) async fn finalizable_level(client: &mut Client) -> Option<u32> {
+    let info = rpc!(*client, Repeat::Yes, AdminClient.info, admin::InfoRequest {}).ok()?;
+    Some(info.finalizable_level).filter(|level| *level > 0)
+}
