@@ -52,7 +52,7 @@ tests/lab/pause.sh "$LAB_STATE/images/pause.tar"
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 scripts/image.sh "$LAB_STATE/images/conclave.tar" "ghcr.io/conclave-dev/conclave:$version" "$programs"
 if [[ "$*" == *upgrade* || ("$*" == *production* && "$*" != *--scenarios*) || ($1 = lab && "$*" != *--only*) ]]; then
-  released=${LAB_RELEASED:-$(scripts/released.sh conclave-operator)}
+  released=${LAB_RELEASED:-$(scripts/released.sh d9c8979)}
   scripts/image.sh "$LAB_STATE/images/released.tar" "localhost/released:$version" "$released"
 fi
 

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Builds conclave and conclavectl of the released commit from git history, once, and prints their directory.
-# With the argument `conclave-operator`, builds the operator too.
+# Builds the programs of a released commit from git history, once, and prints their directory.
+# Usage: released.sh COMMIT
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-commit=d9c8979
+commit=${1:?name a released commit: d9c8979 or 191e86dd}
 cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
-out=$cache/released-$commit${1:+-$1}
-programs=(conclave conclavectl "$@")
-if [ ! -x "$out/conclave" ]; then
+out=$cache/released-$commit
+programs=(conclave conclavectl conclave-operator)
+if [ ! -x "$out/conclave-operator" ]; then
   if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
-    echo "released: commit $commit is not in this clone; run 'git fetch --unshallow' or set CONCLAVE_RELEASED_BIN" >&2
+    echo "released: commit $commit is not in this clone; run 'git fetch --unshallow'" >&2
     exit 1
   fi
   mkdir -p "$cache"
@@ -24,10 +24,11 @@ if [ ! -x "$out/conclave" ]; then
     # The release may use another version of RocksDB than this checkout.
     rocksdb=$(scripts/rocksdb.sh)
     ROCKSDB_LIB_DIR=$rocksdb ROCKSDB_STATIC=1 CARGO_TARGET_DIR=$work/target \
-      cargo build --quiet --locked -p conclave-server -p conclavectl ${1:+-p "$1"} "${programs[@]/#/--bin=}" >&2
+      cargo build --quiet --locked -p conclave-server -p conclavectl -p conclave-operator "${programs[@]/#/--bin=}" >&2
   )
   cp "${programs[@]/#/$work/target/debug/}" "$work/bin"
-  # A concurrent build may have finished first.
-  mv -T "$work/bin" "$out" 2>/dev/null || [ -x "$out/conclave" ]
+  # Each rename is atomic, so a concurrent build does no harm. The last program marks the directory as complete.
+  mkdir -p "$out"
+  mv "${programs[@]/#/$work/bin/}" "$out"
 fi
 echo "$out"

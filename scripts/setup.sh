@@ -5,6 +5,7 @@
 #   scripts/setup.sh lint     rustfmt, clippy
 #   scripts/setup.sh oracle   Go, for the real etcd that tests compare with
 #   scripts/setup.sh deny     cargo-deny
+#   scripts/setup.sh semver   cargo-semver-checks
 #   scripts/setup.sh mdbook   mdBook, for the manual
 #   scripts/setup.sh linters  ruff, mypy and shellcheck
 #   scripts/setup.sh node     Node.js 20 or newer with npm, to check the web console
@@ -32,6 +33,7 @@ cd "$(dirname "$0")/.."
 cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
 # The cargo-deny that the rules in deny.toml were written for.
 cargo_deny=0.20.2
+cargo_semver_checks=0.51.0
 cargo_fuzz=0.13.2
 # etcd 3.7.1's go.mod wants this; older ones from 1.21 on fetch it by themselves from the Go module proxy.
 go_wheel=1.26.6
@@ -138,6 +140,10 @@ cargo_tool() {
 
 setup_deny() {
   cargo_tool cargo-deny "$cargo_deny"
+}
+
+setup_semver() {
+  cargo_tool cargo-semver-checks "$cargo_semver_checks"
 }
 
 # Prints the path of mdbook.
@@ -304,9 +310,9 @@ setup_pictures() {
 }
 
 case ${1:-} in
-  build | lint | oracle | deny | mdbook | linters | node | browser | fuzz | sanitize | chaos | power | lab | helm | prometheus | dig | pictures | java | others | qemu | perf | release) "setup_$1" ;;
+  build | lint | oracle | deny | semver | mdbook | linters | node | browser | fuzz | sanitize | chaos | power | lab | helm | prometheus | dig | pictures | java | others | qemu | perf | release) "setup_$1" ;;
   *)
-    sed -n '2,28s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,29s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

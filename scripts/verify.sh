@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 . scripts/env-oracle.sh
 
 verify=(lint dependencies charts console compat faults)
-soak=(long_tests schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages fuzz sanitize)
+soak=(long_tests schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages semver fuzz sanitize)
 
 suites=("${verify[@]}") seed=1
 if [ "${1:-}" = --soak ]; then
@@ -33,6 +33,13 @@ prove_dependencies() {
   if [ -d "${CARGO_HOME:-$HOME/.cargo}/advisory-dbs" ]; then
     "$deny" --locked check --disable-fetch advisories
   fi
+}
+
+# Programs that use the released Rust libraries still compile. Cargo would allow a break between 0.1 and 0.2.
+prove_semver() {
+  local checker
+  checker=$(scripts/setup.sh semver)
+  "$checker" semver-checks --baseline-rev 191e86dd --release-type minor -p conclave-client -p conclave-proto
 }
 
 # Tests marked `#[ignore = "long: …"]`.

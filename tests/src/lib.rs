@@ -46,6 +46,7 @@ pub mod power;
 pub mod process;
 pub mod proxy;
 pub mod raw_codec;
+pub mod release;
 pub mod secured;
 pub mod stores;
 pub mod writers;

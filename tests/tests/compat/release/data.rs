@@ -1,19 +1,15 @@
 //! Opens each stored form of the release's state, and compares it with the release's own responses.
 
-use std::{collections::BTreeMap, fs, path::Path, process::Command};
+use std::{collections::BTreeMap, fs};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use conclave_state::mvcc;
 use conclave_storage::{engine::EngineOptions, types::Revision};
-use conclave_tests::{
-    cluster::eventually,
-    json::post,
-    process::{Kind, Options, Server, conclavectl, metric, run_to_end},
-};
+use conclave_tests::{cluster::eventually, json::post, process::metric, release::Release};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::fixture;
+use super::{ctl, serve, unpack};
 
 #[derive(Deserialize)]
 struct Expected {
@@ -23,25 +19,20 @@ struct Expected {
     lookups: BTreeMap<String, String>,
 }
 
-fn ctl(dir: &Path, line: &str) -> Result<String> {
-    let mut command = Command::new(conclavectl()?);
-    command.args(line.split(' ')).current_dir(dir);
-    let ended = run_to_end(command)?;
-    ensure!(ended.status.success(), "{line}: {ended:?}");
-    Ok(ended.stdout)
+fn check(restore: Option<&str>) -> Result<()> {
+    Release::ALL.into_iter().try_for_each(|release| check_release(release, restore).context(release.commit()))
 }
 
 /// Serves the release's data directory, or the result of a restore command, and checks its content.
-fn check(restore: Option<&str>) -> Result<()> {
-    let dir = tempfile::tempdir()?;
+fn check_release(release: Release, restore: Option<&str>) -> Result<()> {
+    let dir = unpack(release, "data.tar.gz")?;
     let dir = dir.path();
-    ensure!(Command::new("tar").arg("-xzf").arg(fixture("data.tar.gz")).current_dir(dir).status()?.success());
     if let Some(restore) = restore {
         fs::remove_dir_all(dir.join("default"))?;
         ctl(dir, &format!("{restore} --data-dir=default --bump-revision=0"))?;
     }
-    let server = Server::start(Kind::Conclave, &Options { data_dir: Some(dir.join("default")), ..Options::default() })?;
-    let expected: Expected = serde_json::from_slice(&fs::read(fixture("expected.json"))?)?;
+    let server = serve(dir)?;
+    let expected: Expected = serde_json::from_slice(&fs::read(release.fixture("expected.json"))?)?;
     for (path, request, mut response) in expected.reads {
         let mut found = post(server.client, &path, &[], &request.to_string())?.value()?;
         // IDs and terms change with a restore or a restart.
@@ -84,14 +75,12 @@ fn an_encrypted_backup_restores_with_its_increments() -> Result<()> {
     check(Some("backup restore --from=backups --encryption-key-file=key"))
 }
 
-/// The release put 50,000 times `a` under the keys `kept` and `large`, flushed, and then put `b` under `large`.
+/// d9c8979 put 50,000 times `a` under the keys `kept` and `large`, flushed, and then put `b` under `large`.
 #[tokio::test]
 async fn large_values_open_whole_and_convert_when_overwritten() -> Result<()> {
-    let dir = tempfile::tempdir()?;
+    let dir = unpack(Release::First, "large.tar.gz")?;
     let dir = dir.path();
-    ensure!(Command::new("tar").arg("-xzf").arg(fixture("large.tar.gz")).current_dir(dir).status()?.success());
-    let mut server =
-        Server::start(Kind::Conclave, &Options { data_dir: Some(dir.join("default")), ..Options::default() })?;
+    let mut server = serve(dir)?;
     eventually("agreement on the feature level", async || {
         ensure!(metric(server.client, "conclave_feature_level")? >= f64::from(mvcc::LARGE_VALUE_LEVEL));
         Ok(())

@@ -1,17 +1,27 @@
 //! Every released command, flag, route and metric still exists. Each probe is also shown to reject an invented name.
 
-use std::{fs, future::poll_fn, net::TcpStream, process::Command};
+use std::{collections::BTreeSet, fs, future::poll_fn, net::TcpStream, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::in_time,
     cluster::{Cluster, eventually},
     json::{post, send_request},
-    process::{CommandOutput, Kind, Options, Server, conclavectl, run_to_end},
+    process::{CommandOutput, Kind, Options, Server, conclavectl, free_ports, run_to_end},
+    release::Release,
 };
 use tonic::{codegen::Service, transport::Channel};
 
-use super::{fixture, get};
+use super::get;
+
+/// Returns the distinct lines of a fixture of all releases.
+fn released_lines(name: &str) -> Result<BTreeSet<String>> {
+    let mut lines = BTreeSet::new();
+    for release in Release::ALL {
+        lines.extend(fs::read_to_string(release.fixture(name))?.lines().map(str::to_owned));
+    }
+    Ok(lines)
+}
 
 /// Never runs the command: a flag that takes the first `--help` as its value leaves the second.
 fn help(words: &[&str], flag: Option<&str>) -> Result<CommandOutput> {
@@ -33,7 +43,7 @@ fn commands_and_flags_are_accepted() -> Result<()> {
         ensure!(!accepts(words, "--invented")? && !accepts(words, "-Z")?, "{words:?}");
     }
     ensure!(!help(&["conclavectl", "backup", "invented"], None)?.status.success());
-    for line in fs::read_to_string(fixture("commands.txt"))?.lines() {
+    for line in &released_lines("commands.txt")? {
         let (flags, words): (Vec<_>, Vec<_>) = line.split(' ').partition(|word| word.starts_with('-'));
         let displayed = help(&words, None)?;
         ensure!(displayed.status.success(), "{words:?}: {displayed:?}");
@@ -70,7 +80,7 @@ async fn routes_are_served() -> Result<()> {
     for route in ["GET /invented", "POST /v3/invented", "GRPC /etcdserverpb.KV/Invented"] {
         ensure!(!is_served(&server, route).await?, "{route}");
     }
-    for route in fs::read_to_string(fixture("routes.txt"))?.lines() {
+    for route in &released_lines("routes.txt")? {
         ensure!(is_served(&server, route).await.context(route.to_owned())?, "{route} is gone");
     }
     Ok(())
@@ -78,8 +88,13 @@ async fn routes_are_served() -> Result<()> {
 
 #[tokio::test]
 async fn metrics_keep_their_names_and_types() -> Result<()> {
-    let (cluster, released) =
-        (Cluster::unproxied(Kind::Conclave, 3, Vec::new())?, fs::read_to_string(fixture("metrics.txt"))?);
+    let released = released_lines("metrics.txt")?;
+    let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
+    for flag in ["zookeeper-urls=zk://", "consul-urls=http://", "xds-urls=http://", "dns="] {
+        cluster.members[0].flags.push(format!("--listen-{flag}{}", free_ports()?.0));
+    }
+    cluster.start_members(&[0, 1, 2])?;
+
     // Some metrics appear with their first sample.
     let first = cluster.members[0].client;
     let member = post(first, "/v3/kv/put", &[], r#"{"key":"YQ=="}"#)?.value()?["header"]["member_id"].take();
@@ -89,8 +104,7 @@ async fn metrics_keep_their_names_and_types() -> Result<()> {
         post(first, "/v3/maintenance/alarm", &[], &alarm)?;
         let pages: String =
             cluster.members.iter().map(|member| get(member.client, "/metrics")).collect::<Result<_>>()?;
-        let missing: Vec<_> =
-            released.lines().filter(|metric| !pages.contains(&format!("# TYPE {metric}\n"))).collect();
+        let missing: Vec<_> = released.iter().filter(|metric| !pages.contains(&format!("# TYPE {metric}\n"))).collect();
         ensure!(missing.is_empty(), "missing: {missing:?}");
         Ok(())
     })

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Records the fixtures with the released binaries. Usage: record.py BINARY_DIRECTORY"""
+"""Records the fixtures of a release with its own programs. Usage: record.py COMMIT"""
 
 import base64
 import http.client
@@ -15,7 +15,14 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-COMMIT = "d9c8979"
+from kazoo.client import KazooClient
+from kazoo.security import make_digest_acl
+
+COMMIT = sys.argv[1] if len(sys.argv) == 2 else sys.exit(__doc__)
+# Level 3 added large values, znodes and the service registry.
+HAS_LEVEL_3 = COMMIT != "d9c8979"
+ROOT = Path(__file__).resolve().parents[4]
+FRONT_ENDS = ["zookeeper-urls=zk://", "consul-urls=http://", "xds-urls=http://", "dns="]
 OUT = Path(__file__).resolve().parent / COMMIT
 ALL_KEYS = {"key": "AA==", "range_end": "AA=="}
 PAGES = ["/version", "/health", "/livez", "/readyz", "/metrics", "/debug/vars"]
@@ -61,6 +68,23 @@ LOOKUPS = [
     for command in ["ring owner users", "flag test shop cart"]
     for name in ["anna", "bert", "carl", "dora"]
 ]
+if HAS_LEVEL_3:
+    BEFORE_BACKUP += [
+        f"put large/kept {'a' * 4000}",
+        f"put large/changed {'b' * 4000}",
+        "service register payments 127.0.0.1:8080 --tag=stable --detach",
+    ]
+    AFTER_BACKUP += [
+        f"put large/changed {'c' * 4000}",
+        "service register payments 127.0.0.2:8080 --tag=canary --ttl=1h",
+    ]
+    LOOKUPS += ["service list payments", "service health payments", "zookeeper ls --recursive"]
+    LOOKUPS += [
+        f"zookeeper {command} /{parent}/{name}"
+        for command in ["get", "stat"]
+        for parent in ["before", "after"]
+        for name in ["large", "protected"]
+    ]
 
 
 def output(*command: str | Path, cwd: Path = OUT.parent) -> str:
@@ -102,19 +126,34 @@ def start(
 
 
 def start_cluster(
-    stack: ExitStack, binaries: Path, work: Path, names: list[str]
+    stack: ExitStack, binaries: Path, work: Path, names: list[str], extra: str = ""
 ) -> list[str]:
+    """Returns the client addresses. The first member gets the flags in `extra`."""
     members = [(name, free_address(), free_address()) for name in names]
     initial = ",".join(f"{name}=http://{peer}" for name, _, peer in members)
     for name, client, peer in members:
         flags = f"""--name={name} --data-dir={name} --initial-cluster={initial}
             --listen-client-urls=http://{client} --advertise-client-urls=http://{client}
             --listen-peer-urls=http://{peer} --initial-advertise-peer-urls=http://{peer}
-            --log-segment-bytes=4194304 --log-level=error"""
+            --log-segment-bytes=4194304 --log-level=error
+            {extra if name == names[0] else ""}"""
         start(stack, work, binaries / "conclave", *flags.split())
     clients = [client for _, client, _ in members]
     wait_for(lambda: all('"true"' in request(one, "/health") for one in clients))
+    if HAS_LEVEL_3:
+        wait_for(lambda: "conclave_feature_level 3" in request(clients[0], "/metrics"))
     return clients
+
+
+def write_znodes(address: str, parent: str) -> None:
+    client = KazooClient(address)
+    client.start()
+    client.create(f"{parent}/large", b"first", makepath=True)
+    client.set(f"{parent}/large", b"z" * 600)
+    client.create(f"{parent}/job-", sequence=True)
+    acl = make_digest_acl("anna", "secret", all=True)
+    client.create(f"{parent}/protected", b"private", acl=[acl])
+    client.stop()
 
 
 def write_lines(name: str, lines: list[str]) -> None:
@@ -130,9 +169,13 @@ def record_data(binaries: Path, work: Path) -> None:
     (work / "backups").mkdir()
     (work / "key").write_bytes(base64.b64encode(bytes(32)))
     with ExitStack() as stack:
-        [address] = start_cluster(stack, binaries, work, ["default"])
+        zookeeper = free_address()
+        extra = f"--listen-zookeeper-urls=zk://{zookeeper}" if HAS_LEVEL_3 else ""
+        [address] = start_cluster(stack, binaries, work, ["default"], extra)
         for line in BEFORE_BACKUP:
             ctl(line)
+        if HAS_LEVEL_3:
+            write_znodes(zookeeper, "/before")
         # Flushes the store, so that the directory has table files as well as an unflushed log.
         ctl("defrag")
         time.sleep(3)  # The compaction schedules another flush.
@@ -143,6 +186,8 @@ def record_data(binaries: Path, work: Path) -> None:
         wait_for(lambda: len(list(work.glob("backups/increments/*"))) > 1)
         for line in AFTER_BACKUP:
             ctl(line)
+        if HAS_LEVEL_3:
+            write_znodes(zookeeper, "/after")
         schedule.terminate()
         assert schedule.wait(60) == 0
         ctl("snapshot save snapshot.etcd")
@@ -203,7 +248,9 @@ def record_interfaces(binaries: Path, work: Path) -> None:
         [line for root in roots for line in commands(binaries, root.split(), set())],
     )
     with ExitStack() as stack:
-        members = start_cluster(stack, binaries, work, ["m1", "m2", "m3"])
+        front_ends = FRONT_ENDS if HAS_LEVEL_3 else []
+        extra = " ".join(f"--listen-{flag}{free_address()}" for flag in front_ends)
+        members = start_cluster(stack, binaries, work, ["m1", "m2", "m3"], extra)
         request(members[0], "/v3/kv/put", {"key": "YQ=="})
         for page in PAGES:
             request(members[0], page)
@@ -222,10 +269,18 @@ def record_interfaces(binaries: Path, work: Path) -> None:
     write_lines("routes.txt", routes)
 
 
+def record_descriptors(_binaries: Path, work: Path) -> None:
+    output("git", "archive", "-o", work / "all.tar", f"{COMMIT}:proto/proto", cwd=ROOT)
+    output("tar", "-xf", "all.tar", cwd=work)
+    files = sorted(path.relative_to(work) for path in work.rglob("*.proto"))
+    target = f"--descriptor_set_out={OUT}/descriptors.bin"
+    output(sys.executable, "-m", "grpc_tools.protoc", "-I.", target, *files, cwd=work)
+
+
 if __name__ == "__main__":
-    if len(sys.argv) != 2:
-        sys.exit(__doc__)
+    built = subprocess.check_output([ROOT / "scripts/released.sh", COMMIT], text=True)
     OUT.mkdir(exist_ok=True)
-    for record in [record_data, record_large_values, record_interfaces]:
+    specific = record_descriptors if HAS_LEVEL_3 else record_large_values
+    for record in [record_data, record_interfaces, specific]:
         with tempfile.TemporaryDirectory() as directory:
-            record(Path(sys.argv[1]).resolve(), Path(directory))
+            record(Path(built.strip()), Path(directory))

@@ -1,31 +1,19 @@
-//! A cluster of the release is upgraded member by member while clients write.
+//! A cluster of each release is upgraded member by member while clients write.
 
-use std::{
-    path::PathBuf,
-    process::{Command, Stdio},
-    time::Duration,
-};
+use std::{path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use conclave_state::state::LEVEL;
+use conclave_state::{state::LEVEL, version::LAST_AUTOMATIC_LEVEL};
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
-    process::{Kind, metric, root},
+    process::{Kind, metric, root, run_to_end},
+    release::Release,
     writers::Writers,
 };
 use conclave_wire::etcdserverpb as pb;
 
-const RELEASED_LEVEL: u32 = 1;
-
-fn released_server() -> Result<PathBuf> {
-    if let Some(path) = std::env::var_os("CONCLAVE_RELEASED_BIN") {
-        return Ok(path.into());
-    }
-    let built = Command::new(root().join("scripts/released.sh")).stderr(Stdio::inherit()).output()?;
-    ensure!(built.status.success(), "scripts/released.sh failed ({})", built.status);
-    Ok(PathBuf::from(String::from_utf8(built.stdout)?.trim()).join("conclave"))
-}
+use super::ctl;
 
 async fn make_leader(cluster: &Cluster, member: usize) -> Result<()> {
     eventually("leadership transfer", async || {
@@ -63,53 +51,121 @@ async fn check_replication(cluster: &Cluster, member: usize) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-#[ignore = "long: builds the released commit once"]
-async fn a_rolling_upgrade_loses_no_write() -> Result<()> {
-    let (released, mut cluster) = (released_server()?, Cluster::plan(Kind::Conclave, 3, 1)?);
-    cluster.members.iter_mut().for_each(|member| member.program = Some(released.clone()));
-    cluster.start_members(&[0, 1, 2])?;
-    let writers = Writers::throttled(cluster.urls(), 6, "w", Duration::from_millis(20));
-    writers.more(100).await?;
-    for upgraded in 0..3 {
-        // One member crashes, so that the new version replays a log of the old one.
-        if upgraded == 1 {
-            cluster.kill(upgraded)?;
-        } else {
-            cluster.members[upgraded].server.take().context("a running member")?.stop()?;
-        }
+/// A cluster of three with clients that write all the time.
+struct Upgrade {
+    cluster: Cluster,
+    writers: Writers,
+    released: PathBuf,
+}
+
+impl Upgrade {
+    async fn from(release: Release) -> Result<Self> {
+        let released = release.programs()?.join("conclave");
+        let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
+        cluster.members.iter_mut().for_each(|member| member.program = Some(released.clone()));
+        cluster.start_members(&[0, 1, 2])?;
+        cluster.wait_for_feature_level(release.level()).await?;
+
+        let writers = Writers::throttled(cluster.urls(), 6, "w", Duration::from_millis(20));
         writers.more(100).await?;
-        cluster.members[upgraded].program = None;
-        cluster.start_members(&[upgraded])?;
-        // Until the last step, member 0 is new and member 2 is old. Each leads while the other forwards to it.
-        for (leader, follower) in [(0, 2), (2, 0)] {
-            make_leader(&cluster, leader).await?;
-            writers.more(100).await?;
-            check_replication(&cluster, follower).await.with_context(|| cluster.logs())?;
+        Ok(Self { cluster, writers, released })
+    }
+
+    /// Restarts a member as `program`, or as this version.
+    async fn restart(&mut self, member: usize, program: Option<PathBuf>) -> Result<()> {
+        // One member crashes, so that each version replays a log of the other.
+        if member == 1 {
+            self.cluster.kill(member)?;
+        } else {
+            self.cluster.members[member].server.take().context("a running member")?.stop()?;
         }
-        let expected = f64::from(if upgraded == 2 { LEVEL } else { RELEASED_LEVEL });
-        eventually("agreement on the feature level", async || {
-            for member in &cluster.members {
-                let level = metric(member.client, "conclave_feature_level")?;
-                ensure!(level == expected, "{} is at level {level}, not {expected}", member.name);
+        self.writers.more(100).await?;
+        self.cluster.members[member].program = program;
+        self.cluster.start_members(&[member])?;
+
+        // Until the last step, members 0 and 2 have different versions. Each leads while the other forwards to it.
+        for (leader, follower) in [(0, 2), (2, 0)] {
+            make_leader(&self.cluster, leader).await?;
+            self.writers.more(100).await?;
+            check_replication(&self.cluster, follower).await.with_context(|| self.cluster.logs())?;
+        }
+        Ok(())
+    }
+
+    async fn expect_metric(&self, name: &str, expected: u32) -> Result<()> {
+        eventually(name, async || {
+            for member in &self.cluster.members {
+                let value = metric(member.client, name)?;
+                ensure!(value == f64::from(expected), "{} reports {value}, not {expected}", member.name);
             }
             Ok(())
         })
-        .await?;
+        .await
     }
-    writers.more(100).await?;
-    let acknowledged = writers.stop()?;
-    cluster.wait_converged().await?;
-    for url in cluster.urls() {
-        acknowledged.check(&url, "w").await?;
+
+    fn finalize(&self) -> Result<String> {
+        ctl(&root(), &format!("--endpoints={} upgrade finalize", self.cluster.members[0].client))
     }
-    Ok(())
+
+    async fn upgrade_all(&mut self, old_level: u32) -> Result<()> {
+        for member in 0..2 {
+            self.restart(member, None).await?;
+            let refusal = self.finalize().err().context("finalized beside an old member")?.to_string();
+            ensure!(refusal.contains(&self.cluster.members[2].name), "{refusal}");
+            self.expect_metric("conclave_feature_level", old_level).await?;
+        }
+        self.restart(2, None).await?;
+        self.expect_metric("conclave_upgrade_finalization_pending", 1).await?;
+        self.expect_metric("conclave_feature_level", LAST_AUTOMATIC_LEVEL).await
+    }
+
+    /// Finalizes, and checks that the release then refuses the data and that no write was lost.
+    async fn finish(mut self) -> Result<()> {
+        self.finalize()?;
+        self.expect_metric("conclave_feature_level", LEVEL).await?;
+        self.writers.more(100).await?;
+
+        self.cluster.members[0].server.take().context("a running member")?.stop()?;
+        let mut released = Command::new(&self.released);
+        released.args(self.cluster.command(0)?.get_args());
+        let refused = run_to_end(released)?;
+        ensure!(refused.status.code() == Some(78), "{refused:?}");
+        self.cluster.start_members(&[0])?;
+
+        let acknowledged = self.writers.stop()?;
+        self.cluster.wait_converged().await?;
+        for url in self.cluster.urls() {
+            acknowledged.check(&url, "w").await?;
+        }
+        Ok(())
+    }
+}
+
+#[tokio::test]
+#[ignore = "long: builds the released commit once"]
+async fn a_rolling_upgrade_loses_no_write() -> Result<()> {
+    let mut upgrade = Upgrade::from(Release::First).await?;
+    upgrade.upgrade_all(Release::First.level()).await?;
+    upgrade.finish().await
+}
+
+#[tokio::test]
+#[ignore = "long: builds the released commit once"]
+async fn all_members_roll_back_until_the_upgrade_is_finalized() -> Result<()> {
+    let mut upgrade = Upgrade::from(Release::Second).await?;
+    upgrade.upgrade_all(Release::Second.level()).await?;
+    for member in 0..3 {
+        upgrade.restart(member, Some(upgrade.released.clone())).await?;
+    }
+    upgrade.upgrade_all(Release::Second.level()).await?;
+    upgrade.finish().await
 }
 
 #[tokio::test]
 #[ignore = "long: builds the released commit once"]
 async fn a_member_with_large_values_rolls_back_until_the_level_is_raised() -> Result<()> {
-    let (released, mut cluster) = (released_server()?, Cluster::plan(Kind::Conclave, 3, 1)?);
+    let released = Release::First.programs()?.join("conclave");
+    let mut cluster = Cluster::plan(Kind::Conclave, 3, 1)?;
     // Member 0 starts new, so that the release opens files which this version created.
     cluster.members[1..].iter_mut().for_each(|member| member.program = Some(released.clone()));
     cluster.start_members(&[0, 1, 2])?;
