@@ -5,7 +5,7 @@
 //!
 //! In reading order:
 //!
-//! - [`process`] starts one server, [`cluster`] several, and [`dynamic_cluster`] a changing membership. [`proxy`] injects
+//! - [`process`] starts one server, and [`cluster`] several. [`proxy`] injects
 //!   network faults, [`client`] sends requests, and [`differential`] compares the two servers.
 //! - [`chaos`] crashes real processes and checks the [`history`]. [`power`] cuts disk power,
 //!   and [`corruption`] corrupts files.
@@ -32,7 +32,6 @@ pub mod control_plane;
 pub mod corruption;
 pub mod differential;
 pub mod drop_in;
-pub mod dynamic_cluster;
 pub mod etcdctl;
 pub mod history;
 pub mod holder;

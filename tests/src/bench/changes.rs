@@ -28,7 +28,6 @@ use super::{
 };
 use crate::{
     cluster::Cluster,
-    dynamic_cluster::DynamicCluster,
     process::{Kind, Options, Server, conclavectl, metric},
     writers::Writers,
 };
@@ -127,7 +126,7 @@ pub(super) async fn moves(kind: Kind, times: usize) -> Result<Value> {
 }
 
 async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
-    let mut cluster = DynamicCluster::found(plan.kind, 3, &[LARGE_QUOTA]).await?;
+    let mut cluster = Cluster::bootstrap(plan.kind, 3, &[LARGE_QUOTA]).await?;
     fill(&cluster.urls(), "state", plan.state_mb * 1_024, VALUE).await?;
     let peak = measure(&all(&cluster), PEAK, None, PEAK_SECONDS)?.ops_per_s;
     let rate = if plan.mixed { MIXED.0 } else { peak / 4.0 };
@@ -189,7 +188,7 @@ async fn copies(plan: &Plan, names: &[&str]) -> Result<Vec<Value>> {
     Ok(cases)
 }
 
-fn all(cluster: &DynamicCluster) -> Target<'_> {
+fn all(cluster: &Cluster) -> Target<'_> {
     let servers = cluster.members.iter().filter_map(|member| member.server.as_ref()).collect();
     Target { servers, endpoints: cluster.urls() }
 }
@@ -201,14 +200,14 @@ fn low_priority_wrapper() -> Vec<String> {
 
 /// Adds a member and returns the seconds until it votes and serves. `apart` is its data directory if it emulates
 /// another machine.
-pub(super) async fn add_member(cluster: &mut DynamicCluster, apart: Option<&Path>) -> Result<f64> {
+pub(super) async fn add_member(cluster: &mut Cluster, apart: Option<&Path>) -> Result<f64> {
     let started = Instant::now();
     let leader = cluster.leader().await?;
     let n = cluster.plan_added(leader, true).await?;
     if let Some(dir) = apart {
         let member = &mut cluster.members[n];
         dir.clone_into(&mut member.data_dir);
-        (member.options.data_dir, member.options.under) = (Some(dir.to_owned()), low_priority_wrapper());
+        member.under = low_priority_wrapper();
     }
     cluster.spawn(n)?;
     let id = cluster.table(leader).await?.iter().find(|member| member.is_learner).context("the learner")?.id;
@@ -236,7 +235,7 @@ pub(super) async fn add_member(cluster: &mut DynamicCluster, apart: Option<&Path
 }
 
 /// Removes the newest member.
-pub(super) async fn remove_member(cluster: &mut DynamicCluster) -> Result<()> {
+pub(super) async fn remove_member(cluster: &mut Cluster) -> Result<()> {
     let n = cluster.members.len() - 1;
     let id = cluster.id(0, &cluster.members[n].name).await?;
     cluster.remove(0, id).await?;
@@ -247,7 +246,7 @@ pub(super) async fn remove_member(cluster: &mut DynamicCluster) -> Result<()> {
 }
 
 /// Runs one of the [`CASES`] and returns its duration in seconds. `to` receives data meant for another machine.
-async fn work(cluster: &mut DynamicCluster, plan: &Plan, name: &str, to: &Path) -> Result<f64> {
+async fn work(cluster: &mut Cluster, plan: &Plan, name: &str, to: &Path) -> Result<f64> {
     let follower = cluster.members[(cluster.leader().await? + 1) % 3].client.to_string();
     let mut command = Command::new(conclavectl()?);
     command.args(["--endpoints", &follower, "--command-timeout", "600s"]);

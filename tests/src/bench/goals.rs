@@ -18,7 +18,6 @@ use super::{
 use crate::{
     client::Client,
     cluster::Cluster,
-    dynamic_cluster::DynamicCluster,
     process::{Kind, Options, Server, peers},
 };
 
@@ -170,7 +169,7 @@ fn snapshot_save(run: &mut Run<'_>, name: &str) -> Result<()> {
 fn new_member(run: &mut Run<'_>, name: &str) -> Result<()> {
     let mib = 1_024 / run.plan.shrink;
     let [ours, theirs] = KINDS.map(|kind| {
-        let mut cluster = DynamicCluster::begin(kind, &[LARGE_QUOTA])?;
+        let mut cluster = run.runtime.block_on(Cluster::bootstrap(kind, 1, &[LARGE_QUOTA]))?;
         let server = cluster.members[0].server.as_ref().context("the member runs")?;
         run.fill(server, mib * 256, 4 << 10)?;
         run.runtime.block_on(background::forget(&server.url()))?;

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     client::Client,
-    dynamic_cluster::DynamicCluster,
+    cluster::Cluster,
     process::{Kind, peak_memory_mb},
 };
 
@@ -88,8 +88,8 @@ async fn seconds(work: impl Future<Output = Result<()>>) -> Result<f64> {
     work.await.map(|()| started.elapsed().as_secs_f64())
 }
 
-async fn grow(cluster: &mut DynamicCluster, from: u64, gib: u64) -> Result<Value> {
-    let memory = |cluster: &DynamicCluster| -> Result<u64> {
+async fn grow(cluster: &mut Cluster, from: u64, gib: u64) -> Result<Value> {
+    let memory = |cluster: &Cluster| -> Result<u64> {
         let mut all = cluster.members.iter().filter_map(|member| member.server.as_ref());
         all.try_fold(0, |max, server| Ok(peak_memory_mb(server.pid())?.max(max)))
     };
@@ -98,7 +98,7 @@ async fn grow(cluster: &mut DynamicCluster, from: u64, gib: u64) -> Result<Value
     let filling_mb = memory(cluster)?;
     cluster.kill(0)?;
     let restart = seconds(async {
-        cluster.start(0)?;
+        cluster.start_member(0).await?;
         let last = pb::RangeRequest { key: key(keys - 1), ..Default::default() };
         ensure!(cluster.client(0).await?.kv.range(last).await?.into_inner().count == 1, "the last key is missing");
         Ok(())
@@ -131,7 +131,8 @@ async fn grow(cluster: &mut DynamicCluster, from: u64, gib: u64) -> Result<Value
 /// # Errors
 /// Fails if a member fails.
 pub async fn run(sizes: &[u64]) -> Result<Value> {
-    let (mut cluster, mut rows) = (DynamicCluster::begin(Kind::Conclave, &["--quota-backend-bytes=-1"])?, Vec::new());
+    let (mut cluster, mut rows) =
+        (Cluster::bootstrap(Kind::Conclave, 1, &["--quota-backend-bytes=-1"]).await?, Vec::new());
     for (from, gib) in [0].iter().chain(sizes).zip(sizes) {
         ensure!(gib > from, "sizes must rise");
         rows.push(grow(&mut cluster, *from, *gib).await?);

@@ -5,9 +5,10 @@
 //!
 //! The test `data::integrity` covers corruption of a running member, and `snapshot_torture` covers snapshots in transit.
 
+mod contents;
 mod damage;
 mod repair;
-mod test_member;
+mod sole;
 
 use std::{
     collections::BTreeMap,
@@ -21,14 +22,13 @@ use rand::{Rng, SeedableRng, seq::IndexedRandom};
 use rand_chacha::ChaCha8Rng;
 
 use crate::{
-    client::in_time,
-    process::{conclavectl, run_to_end},
+    cluster::Cluster,
+    process::{Kind, conclavectl, run_to_end},
 };
+use contents::copy;
+pub use contents::{SHORT_LOG, fill_log};
 use damage::Damage;
 pub use damage::tamper;
-use repair::RepairFixture;
-pub use test_member::{SHORT_LOG, fill_log};
-use test_member::{TestMember, copy, send_request};
 
 /// File name patterns and their weights. `LOG` and `LOCK` are never read.
 const KINDS: [(&str, usize); 11] = [
@@ -46,6 +46,9 @@ const KINDS: [(&str, usize); 11] = [
 ];
 /// Marks an exit with a named cause in the log (`conclave_storage::failure`).
 const NAMED: &str = "{\"cause\":";
+/// Copies of the damaged member's data, in the cluster's directory: an old one, and one from just before the damage.
+const EARLIER: &str = "earlier";
+const INTACT: &str = "intact";
 
 /// The outcome of a corruption.
 #[derive(Clone, Copy, Debug)]
@@ -81,12 +84,14 @@ impl Report {
     /// Fails if the member cannot be created.
     pub async fn round(&mut self, seed: u64, damages: usize) -> Result<()> {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let subject = TestMember::make(seed % 2 == 1, &mut rng).await?;
-        let data = subject.intact.with_extension("damaged");
+        let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &SHORT_LOG).await?;
+        let right = sole::prepare(&mut cluster, seed % 2 == 1, &mut rng).await?;
+        let data = cluster.members[0].data_dir.clone();
         for kind in kinds().take(damages) {
-            copy(&subject.intact, &data)?;
-            let (file, description) = damage_one(&data, &subject.earlier, kind, &mut rng)?;
-            let outcome = if kind == "backup" { restore(&data, &file) } else { check(&subject, &data, &file).await };
+            copy(&cluster.dir().join(INTACT), &data)?;
+            let (file, description) = damage_one(&data, &cluster.dir().join(EARLIER), kind, &mut rng)?;
+            let outcome =
+                if kind == "backup" { restore(&data, &file) } else { sole::check(&mut cluster, &right, &file).await };
             self.record(seed, kind, outcome.context(description));
         }
         Ok(())
@@ -98,9 +103,10 @@ impl Report {
     /// Fails if the cluster cannot be created.
     pub async fn cluster_round(&mut self, seed: u64, damages: usize) -> Result<()> {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let mut fixture = RepairFixture::make(&mut rng).await?;
+        let mut cluster = Cluster::bootstrap(Kind::Conclave, 3, &SHORT_LOG).await?;
+        repair::prepare(&mut cluster, &mut rng).await?;
         for kind in kinds().filter(|kind| *kind != "backup").take(damages) {
-            self.record(seed, kind, fixture.run_with_fault(kind, &mut rng).await);
+            self.record(seed, kind, repair::check(&mut cluster, kind, &mut rng).await);
             if !self.violations.is_empty() {
                 break;
             }
@@ -165,35 +171,6 @@ fn files(data: &Path, dir: &Path) -> Result<Vec<PathBuf>> {
     }
     all.sort();
     Ok(all)
-}
-
-async fn check(subject: &TestMember, data: &Path, file: &Path) -> Result<Outcome> {
-    let outcome = serve(subject, data).await?;
-    if !matches!(outcome, Outcome::Harmless) {
-        fs::copy(subject.intact.join(file), data.join(file))?;
-        let again = serve(subject, data).await.context("with the file put back")?;
-        ensure!(matches!(again, Outcome::Harmless), "{outcome:?}, and with the file put back {again:?}");
-    }
-    Ok(outcome)
-}
-
-async fn serve(subject: &TestMember, data: &Path) -> Result<Outcome> {
-    let named = |words: String, outcome| {
-        ensure!(words.contains(NAMED) && !words.contains("panicked"), "exit without a reported cause: {words}");
-        Ok(outcome)
-    };
-    let mut server = match subject.start(data) {
-        Ok(server) => server,
-        Err(error) => return named(format!("{error:#}"), Outcome::Rejected),
-    };
-    let mut responses = Vec::new();
-    let request = in_time("answer", send_request(&server.url(), &mut responses)).await?;
-    let wrong = responses.iter().zip(&subject.responses).position(|(now, before)| now != before);
-    ensure!(wrong.is_none(), "response {wrong:?} is wrong\n{}", server.log());
-    match request {
-        Ok(()) => Ok(Outcome::Harmless),
-        Err(error) => named(server.final_log().context(error)?, Outcome::Stopped),
-    }
 }
 
 fn restore(data: &Path, file: &Path) -> Result<Outcome> {

@@ -6,7 +6,7 @@ use std::{fs, path::Path, process::Command};
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::Client,
-    dynamic_cluster::DynamicCluster,
+    cluster::Cluster,
     etcdctl::Bare,
     process::{Kind, Options, Server, root},
 };
@@ -54,7 +54,7 @@ async fn get(client: &mut Client, key: &str, token: &str) -> Result<i64, Status>
 
 #[tokio::test]
 async fn a_token_is_valid_on_every_member() -> Result<()> {
-    let cluster = DynamicCluster::found(Kind::Conclave, 3, &["--bcrypt-cost=4"]).await?;
+    let cluster = Cluster::bootstrap(Kind::Conclave, 3, &["--bcrypt-cost=4"]).await?;
     let leader = cluster.leader().await?;
     let ctls: Vec<_> = (0..3).map(|n| Bare::new(cluster.members[(leader + n) % 3].client)).collect();
     users(&ctls[1])?;

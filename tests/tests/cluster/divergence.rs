@@ -1,30 +1,28 @@
 //! A member whose data differs from the majority's although its checksums are valid.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use conclave_tests::{
-    cluster::{eventually, wait_converged},
+    cluster::{Cluster, eventually, wait_converged},
     corruption::tamper,
-    dynamic_cluster::DynamicCluster,
     process::Kind,
 };
 use conclave_wire::etcdserverpb::{self as pb, alarm_request::AlarmAction};
 
 /// Three members. Member 1 is stopped and holds a wrong value for the key `k`.
-async fn tampered(flags: &[&str]) -> Result<DynamicCluster> {
-    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, flags).await?;
+async fn tampered(flags: &[&str]) -> Result<Cluster> {
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 3, flags).await?;
     cluster.ctl(0, &["put", "k", "right"])?;
     cluster.ctl(0, &["put", "other", "v"])?;
     // After a compaction the hash covers the current value instead of its history.
     cluster.ctl(1, &["compaction", "3"])?;
     wait_converged(&cluster.urls()).await?;
-    let mut server = cluster.members[1].server.take().context("the member is not running")?;
-    tokio::task::spawn_blocking(move || server.stop()).await??;
+    cluster.stop(1).await?;
     tamper(&cluster.members[1].data_dir, b"k")?;
     cluster.leader().await?;
     Ok(cluster)
 }
 
-async fn raise_corrupt(cluster: &DynamicCluster, name: &str) -> Result<u64> {
+async fn raise_corrupt(cluster: &Cluster, name: &str) -> Result<u64> {
     let member_id = cluster.id(0, name).await?;
     let alarm =
         pb::AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm: pb::AlarmType::Corrupt.into() };
@@ -32,7 +30,7 @@ async fn raise_corrupt(cluster: &DynamicCluster, name: &str) -> Result<u64> {
     Ok(member_id)
 }
 
-async fn is_fenced(cluster: &DynamicCluster) -> Result<()> {
+async fn is_fenced(cluster: &Cluster) -> Result<()> {
     let get = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
     let read = eventually("connection", async || cluster.client(1).await).await?.kv.range(get).await;
     ensure!(read.as_ref().is_err_and(|error| error.message().contains("differs from the majority")), "{read:?}");
@@ -48,7 +46,7 @@ async fn the_hash_check_makes_an_outvoted_member_repair_itself() -> Result<()> {
     // A linearizable read waits until this member has applied the clearing of the alarm.
     cluster.table(0).await?;
     cluster.ctl(0, &["put", "no", "alarm"])?;
-    cluster.start(1)?;
+    cluster.start_member(1).await?;
     ensure!(cluster.ctl(1, &["get", "k"])?.contains("right"));
     Ok(())
 }
@@ -56,7 +54,7 @@ async fn the_hash_check_makes_an_outvoted_member_repair_itself() -> Result<()> {
 #[tokio::test]
 async fn the_fence_ends_streams_and_outlasts_the_alarm_and_a_restart() -> Result<()> {
     let mut cluster = tampered(&["--self-heal=false"]).await?;
-    cluster.start(1)?;
+    cluster.start_member(1).await?;
     let mut watch = cluster.client(1).await?.watch.watch(tokio_stream::pending()).await?.into_inner();
     raise_corrupt(&cluster, "m2").await?;
     let ended = conclave_tests::client::in_time("the end of the watch", watch.message()).await?;
@@ -76,15 +74,14 @@ async fn the_fence_ends_streams_and_outlasts_the_alarm_and_a_restart() -> Result
 #[tokio::test]
 async fn the_continuous_comparison_fences_too() -> Result<()> {
     let mut cluster = tampered(&["--self-heal=false"]).await?;
-    cluster.start(1)?;
+    cluster.start_member(1).await?;
     cluster.ctl(0, &["put", "k", "newer"])?;
     eventually("fence", async || is_fenced(&cluster).await).await
 }
 
 #[tokio::test]
 async fn a_false_alarm_discards_nothing_and_is_cleared_with_its_member() -> Result<()> {
-    let cluster =
-        DynamicCluster::found(Kind::Conclave, 3, &["--strict-reconfig-check=false", "--bcrypt-cost=4"]).await?;
+    let cluster = Cluster::bootstrap(Kind::Conclave, 3, &["--strict-reconfig-check=false", "--bcrypt-cost=4"]).await?;
     cluster.ctl(0, &["put", "k", "right"])?;
     let id = raise_corrupt(&cluster, "m3").await?;
     cluster.wait_for_log(2, "keys match the majority").await?;

@@ -8,10 +8,9 @@ use conclave_node::startup::join::{JoinRequest, JoinResponse};
 use conclave_server::peer;
 use conclave_tests::{
     client::in_time,
-    cluster::{eventually, wait_converged},
-    dynamic_cluster::DynamicCluster,
+    cluster::{Cluster, eventually, wait_converged},
     etcdctl::Bare,
-    process::{Kind, free_ports, metric},
+    process::{Kind, metric},
     writers::Writers,
 };
 use conclave_wire::{conclave::admin::v1::LogRequest, etcdserverpb as pb};
@@ -20,7 +19,7 @@ use tonic::Code;
 /// One member becomes three, then five, then three, then one, under writes, with kills in between.
 #[tokio::test]
 async fn a_cluster_grows_and_shrinks_under_writes() -> Result<()> {
-    let mut cluster = DynamicCluster::begin(Kind::Conclave, &[])?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
     let outcome = async {
         grow(&mut cluster).await?;
         shrink(&mut cluster).await
@@ -33,7 +32,7 @@ async fn a_cluster_grows_and_shrinks_under_writes() -> Result<()> {
 }
 
 /// Grows to five members. The newest is killed at a random point of the change and restarted.
-async fn grow(cluster: &mut DynamicCluster) -> Result<()> {
+async fn grow(cluster: &mut Cluster) -> Result<()> {
     let writers = Writers::start(cluster.urls(), 16, "grow");
     writers.more(100).await?;
     for n in 1..5 {
@@ -44,7 +43,7 @@ async fn grow(cluster: &mut DynamicCluster) -> Result<()> {
         if n >= 2 {
             cluster.members[n - 1].server.take().context("the member is not running")?.kill()?;
             writers.more(50).await?;
-            cluster.start(n - 1)?;
+            cluster.start_member(n - 1).await?;
         }
     }
     let acknowledged = writers.stop()?;
@@ -57,7 +56,7 @@ async fn grow(cluster: &mut DynamicCluster) -> Result<()> {
 }
 
 /// Shrinks to one member. Removed members keep their data.
-async fn shrink(cluster: &mut DynamicCluster) -> Result<()> {
+async fn shrink(cluster: &mut Cluster) -> Result<()> {
     let writers = Writers::start(cluster.urls(), 16, "shrink");
     for n in (1..5).rev() {
         writers.more(50).await?;
@@ -78,7 +77,7 @@ async fn shrink(cluster: &mut DynamicCluster) -> Result<()> {
 /// A member removed while it was down is rejected on every restart.
 #[tokio::test]
 async fn a_removed_member_cannot_rejoin() -> Result<()> {
-    let mut cluster = DynamicCluster::begin(Kind::Conclave, &[])?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
     for n in 1..3 {
         cluster.add(0, false).await?;
         cluster.has_started(0, n).await?;
@@ -96,10 +95,7 @@ async fn a_removed_member_cannot_rejoin() -> Result<()> {
     std::fs::remove_dir_all(&cluster.members[2].data_dir)?;
     let url = format!("--peer-urls=http://{}", cluster.members[2].peer);
     eventually("successful member add", async || cluster.ctl(0, &["member", "add", "m3", &url])).await?;
-    let initial: Vec<_> =
-        cluster.members.iter().map(|member| format!("{}=http://{}", member.name, member.peer)).collect();
-    let role = cluster.members[2].options.cluster.as_mut().context("no cluster settings")?;
-    role.initial = initial.join(",");
+    cluster.members[2].initial_cluster = cluster.initial_cluster(0..3);
     cluster.spawn(2)?;
     assert_ne!(cluster.has_started(0, 2).await?, id);
     Ok(())
@@ -108,22 +104,21 @@ async fn a_removed_member_cannot_rejoin() -> Result<()> {
 /// An emptied member is rejected in every start mode, as is a member that was never added.
 #[tokio::test]
 async fn an_emptied_member_does_not_join_again() -> Result<()> {
-    let mut cluster = DynamicCluster::begin(Kind::Conclave, &[])?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
     cluster.add(0, true).await?;
     cluster.has_started(0, 1).await?;
     cluster.members[1].server.take().context("the member is not running")?.kill()?;
     std::fs::remove_dir_all(&cluster.members[1].data_dir)?;
     let peer = format!("http://{}", cluster.members[0].peer);
     for flags in [vec!["--initial-cluster-state=existing".to_owned()], vec![format!("--join={peer}")]] {
-        cluster.members[1].options.flags = flags;
+        cluster.members[1].flags = flags;
         cluster.spawn(1)?;
         let (status, log) = cluster.ended(1).await?;
         assert_eq!(status.code(), Some(78), "{log}");
         assert!(log.contains("\"cause\":\"disk-emptied\""), "{log}");
     }
-    let (client, untrusted) = free_ports()?;
-    let join = format!("--join={peer}");
-    cluster.plan("m9", client, untrusted, &format!("m9=http://{untrusted}"), &[&join]);
+    cluster.plan_member()?;
+    cluster.members[2].flags.push(format!("--join={peer}"));
     cluster.spawn(2)?;
     let (status, log) = cluster.ended(2).await?;
     assert_eq!(status.code(), Some(78), "{log}");
@@ -136,7 +131,7 @@ async fn an_emptied_member_does_not_join_again() -> Result<()> {
 /// cannot start without that response (test `growth`, seed 6).
 #[tokio::test]
 async fn a_repeated_join_request_is_admitted() -> Result<()> {
-    let mut cluster = DynamicCluster::begin(Kind::Conclave, &[])?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
     let n = cluster.plan_added(0, false).await?;
     let (m1, peer_urls) =
         (format!("http://{}", cluster.members[0].peer), vec![format!("http://{}", cluster.members[n].peer)]);
@@ -168,11 +163,11 @@ async fn a_repeated_join_request_is_admitted() -> Result<()> {
 /// removed.
 #[tokio::test]
 async fn a_learner_becomes_the_leader() -> Result<()> {
-    let mut cluster = DynamicCluster::begin(Kind::Conclave, &[])?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
     cluster.ctl(0, &["put", "a", "1"])?;
     let n = cluster.plan_added(0, true).await?;
     let join = format!("--join=http://{}", cluster.members[0].peer);
-    cluster.members[n].options.flags = vec![join];
+    cluster.members[n].flags = vec![join];
     cluster.spawn(n)?;
     let id = cluster.has_started(0, n).await?;
     eventually("caught-up learner", async || {
@@ -204,7 +199,7 @@ async fn a_learner_is_promoted_only_after_its_snapshot_is_installed() -> Result<
         "--log-segment-bytes=4194304",
         "--recovery-bytes-per-second=4194304",
     ];
-    let mut cluster = DynamicCluster::begin(Kind::Conclave, &short)?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &short).await?;
     let mut client = cluster.client(0).await?;
     for key in 0..96 {
         let (key, value) = (format!("k{key}").into(), vec![7; 128 << 10].into());
@@ -235,7 +230,7 @@ async fn a_learner_is_promoted_only_after_its_snapshot_is_installed() -> Result<
 async fn membership_errors_match_etcd() -> Result<()> {
     let mut messages = Vec::new();
     for kind in [Kind::Conclave, Kind::Etcd] {
-        let mut cluster = DynamicCluster::begin(kind, &[])?;
+        let mut cluster = Cluster::bootstrap(kind, 1, &[]).await?;
         let own = cluster.members[0].peer;
         let id = format!("{:x}", cluster.id(0, "m1").await?);
         let own_url = format!("--peer-urls=http://{own}");
@@ -275,7 +270,7 @@ async fn membership_errors_match_etcd() -> Result<()> {
     Ok(())
 }
 
-async fn table_without_name(cluster: &DynamicCluster) -> Result<u64> {
+async fn table_without_name(cluster: &Cluster) -> Result<u64> {
     Ok(cluster.table(0).await?.into_iter().find(|member| member.name.is_empty()).context("no learner")?.id)
 }
 

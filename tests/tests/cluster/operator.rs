@@ -8,7 +8,10 @@ use conclave_operator::{
     resource::{ClusterSpec, ConclaveCluster},
 };
 use conclave_server::config::{self, Invocation};
-use conclave_tests::{cluster::eventually, dynamic_cluster::DynamicCluster, process::Kind};
+use conclave_tests::{
+    cluster::{Cluster, eventually},
+    process::Kind,
+};
 use serde_json::json;
 
 #[test]
@@ -53,7 +56,7 @@ fn the_server_accepts_all_generated_flags() -> Result<()> {
 /// Checks the reported status as the cluster drops from three live members to two, then one.
 #[tokio::test]
 async fn members_report_their_health() -> Result<()> {
-    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, &[]).await?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 3, &[]).await?;
     let all: Vec<_> = cluster.members.iter().map(|member| format!("http://{}", member.client)).collect();
     let leader = cluster.leader().await?;
     let mut unreachable = UnreachableSince::default();

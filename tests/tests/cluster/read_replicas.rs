@@ -5,8 +5,7 @@ use std::net::TcpStream;
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::{Client, in_time},
-    cluster::eventually,
-    dynamic_cluster::DynamicCluster,
+    cluster::{Cluster, eventually},
     etcdctl::Bare,
     json::send_request,
     process::{Kind, conclavectl, free_ports},
@@ -20,8 +19,8 @@ const VOTER: usize = 0;
 const REPLICA: usize = 1;
 
 /// One voter, so that no election can interrupt a test, and one replica.
-async fn start() -> Result<DynamicCluster> {
-    let mut cluster = DynamicCluster::found(Kind::Conclave, 1, &[]).await?;
+async fn start() -> Result<Cluster> {
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
     cluster.plan_read_replica(VOTER).await?;
     cluster.spawn(REPLICA)?;
     cluster.has_started(VOTER, REPLICA).await?;
@@ -29,7 +28,7 @@ async fn start() -> Result<DynamicCluster> {
     Ok(cluster)
 }
 
-async fn wait_until_ready(cluster: &DynamicCluster) -> Result<()> {
+async fn wait_until_ready(cluster: &Cluster) -> Result<()> {
     eventually("ready replica", async || {
         let response = send_request(TcpStream::connect(cluster.members[REPLICA].client)?, "GET", "/readyz", &[], "")?;
         ensure!(response.status == 200, "{}", response.text()?);

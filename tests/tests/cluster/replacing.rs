@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::{Client, in_time},
-    cluster::{eventually, wait_converged},
-    dynamic_cluster::DynamicCluster,
+    cluster::{Cluster, eventually, wait_converged},
     process::Kind,
     writers::Writers,
 };
@@ -19,13 +18,13 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// Writes resume within two election timeouts, tripled for a busy machine.
 const GAP: Duration = Duration::from_secs(3 * 2);
 
-async fn progress(cluster: &DynamicCluster) -> Result<admin::ProgressResponse> {
+async fn progress(cluster: &Cluster) -> Result<admin::ProgressResponse> {
     let leader = cluster.leader().await?;
     Ok(cluster.client(leader).await?.admin.progress(admin::ProgressRequest {}).await?.into_inner())
 }
 
 /// Adds a learner and waits until it is ready for promotion.
-async fn learner(cluster: &mut DynamicCluster, through: usize) -> Result<(usize, u64)> {
+async fn learner(cluster: &mut Cluster, through: usize) -> Result<(usize, u64)> {
     let n = cluster.add(through, true).await?;
     let id = cluster.has_started(through, n).await?;
     eventually("caught-up learner", async || {
@@ -37,7 +36,7 @@ async fn learner(cluster: &mut DynamicCluster, through: usize) -> Result<(usize,
     Ok((n, id))
 }
 
-async fn replace(cluster: &DynamicCluster, through: usize, old_id: u64, new_id: u64) -> Result<()> {
+async fn replace(cluster: &Cluster, through: usize, old_id: u64, new_id: u64) -> Result<()> {
     eventually("member replacement", async || {
         let replaced = async {
             let request = admin::ReplaceRequest { old_id, new_id };
@@ -61,7 +60,7 @@ enum Victim {
 }
 
 async fn replace_member(victim: Victim) -> Result<()> {
-    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, &[]).await?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 3, &[]).await?;
     let leader = cluster.leader().await?;
     let old = if victim == Victim::Leader { leader } else { (leader + 1) % 3 };
     let through = (leader + 2) % 3;
@@ -109,7 +108,7 @@ async fn the_leader_is_replaced() -> Result<()> {
 /// removed member must wait, even across a restart, to give it the vote that it still needs.
 #[tokio::test]
 async fn the_only_member_is_replaced() -> Result<()> {
-    let mut cluster = DynamicCluster::begin(Kind::Conclave, &[])?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
     let old_id = cluster.id(0, "m1").await?;
     cluster.ctl(0, &["put", "a", "1"])?;
     let (new, new_id) = learner(&mut cluster, 0).await?;
@@ -145,7 +144,7 @@ async fn the_only_member_is_replaced() -> Result<()> {
 #[tokio::test]
 async fn the_remaining_member_remembers_a_removal_after_a_crash() -> Result<()> {
     for is_leader in [true, false] {
-        let mut cluster = DynamicCluster::found(Kind::Conclave, 2, &["--strict-reconfig-check=false"]).await?;
+        let mut cluster = Cluster::bootstrap(Kind::Conclave, 2, &["--strict-reconfig-check=false"]).await?;
         let leader = cluster.leader().await?;
         let (stays, goes) = if is_leader { (leader, 1 - leader) } else { (1 - leader, leader) };
         let id = cluster.has_started(stays, goes).await?;
@@ -160,7 +159,7 @@ async fn the_remaining_member_remembers_a_removal_after_a_crash() -> Result<()> 
     Ok(())
 }
 
-async fn quorum_check(cluster: &DynamicCluster, id: u64, stop: bool) -> Result<admin::Verdict> {
+async fn quorum_check(cluster: &Cluster, id: u64, stop: bool) -> Result<admin::Verdict> {
     let leader = cluster.leader().await?;
     let mut client = cluster.client(leader).await?;
     let response = if stop {
@@ -173,7 +172,7 @@ async fn quorum_check(cluster: &DynamicCluster, id: u64, stop: bool) -> Result<a
 
 #[tokio::test]
 async fn dry_runs_predict_the_outcome() -> Result<()> {
-    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, &[]).await?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 3, &[]).await?;
     let leader = cluster.leader().await?;
     let (one, two) = ((leader + 1) % 3, (leader + 2) % 3);
     let mut ids = Vec::new();
@@ -241,7 +240,7 @@ async fn dry_runs_predict_the_outcome() -> Result<()> {
 /// Drains and stops each member in turn, leader first. Clients move to another member immediately.
 #[tokio::test]
 async fn draining_a_member_fails_no_accepted_request() -> Result<()> {
-    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, &[]).await?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 3, &[]).await?;
     for round in 0..3 {
         let leader = cluster.leader().await?;
         let victim = if round == 1 { (leader + 1) % 3 } else { leader };
@@ -279,7 +278,7 @@ async fn draining_a_member_fails_no_accepted_request() -> Result<()> {
             let harmless = words.iter().any(|word| failure.contains(word));
             assert!(harmless, "{:#?}", acknowledged.failures);
         }
-        cluster.start(victim)?;
+        cluster.start_member(victim).await?;
         eventually("replication of all writes", async || {
             let url = format!("http://{}", cluster.members[victim].client);
             acknowledged.check(&url, &format!("w{round}/")).await
@@ -290,7 +289,7 @@ async fn draining_a_member_fails_no_accepted_request() -> Result<()> {
     Ok(())
 }
 
-async fn move_leader(cluster: &DynamicCluster, at: usize, target_id: u64) -> Result<Result<(), Status>> {
+async fn move_leader(cluster: &Cluster, at: usize, target_id: u64) -> Result<Result<(), Status>> {
     let mut client = cluster.client(at).await?;
     let call = client.maintenance.move_leader(pb::MoveLeaderRequest { target_id });
     Ok(in_time("response to the transfer", call).await?.map(drop))
@@ -307,7 +306,7 @@ fn assert_rejected(response: Result<(), Status>, code: Code, text: &str) {
 async fn a_transfer_to_an_unavailable_member_is_rejected() -> Result<()> {
     // Grow from one member, which leads without waiting for the timeout.
     let flags = ["--strict-reconfig-check=false", "--election-timeout=50000"];
-    let mut cluster = DynamicCluster::found(Kind::Conclave, 1, &flags).await?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &flags).await?;
     for _ in 0..2 {
         let n = cluster.add(0, false).await?;
         cluster.has_started(0, n).await?;
@@ -360,7 +359,7 @@ async fn a_transfer_to_an_unavailable_member_is_rejected() -> Result<()> {
 /// A transfer directly after promotion does not wait for a timer.
 #[tokio::test]
 async fn a_new_voter_leads_at_once() -> Result<()> {
-    let mut cluster = DynamicCluster::found(Kind::Conclave, 1, &["--strict-reconfig-check=false"]).await?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &["--strict-reconfig-check=false"]).await?;
     let mut times = Vec::new();
     for _ in 0..4 {
         let leader = cluster.leader().await?;

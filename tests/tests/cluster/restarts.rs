@@ -6,12 +6,11 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     client::{Client, in_time},
     cluster::{Cluster, eventually, wait_converged},
-    dynamic_cluster::DynamicCluster,
     process::Kind,
 };
 use conclave_wire::{conclave::admin::v1 as admin, etcdserverpb as pb};
 
-fn http_status(cluster: &DynamicCluster, n: usize, path: &str) -> Result<u16> {
+fn http_status(cluster: &Cluster, n: usize, path: &str) -> Result<u16> {
     let (mut stream, mut page) = (std::net::TcpStream::connect(cluster.members[n].client)?, String::new());
     stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").as_bytes())?;
     stream.read_to_string(&mut page)?;
@@ -20,7 +19,7 @@ fn http_status(cluster: &DynamicCluster, n: usize, path: &str) -> Result<u16> {
 
 #[tokio::test]
 async fn a_crashed_member_without_quorum_serves_only_diagnostics() -> Result<()> {
-    let mut cluster = DynamicCluster::found(Kind::Conclave, 2, &[]).await?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 2, &[]).await?;
     cluster.ctl(0, &["put", "k", "v"])?;
     let n = cluster.leader().await?;
     // The leader appends an entry that cannot commit. After the restart it cannot tell whether it had applied it.
@@ -56,7 +55,7 @@ async fn a_crashed_member_without_quorum_serves_only_diagnostics() -> Result<()>
     for error in [range.err(), members.err(), snapshot.err()] {
         ensure!(error.as_ref().is_some_and(|error| error.message().contains("is recovering")), "{error:?}");
     }
-    cluster.start(1 - n)?;
+    cluster.start_member(1 - n).await?;
     ensure!(
         eventually("read", async || Ok(client.kv.clone().range(get.clone()).await?.into_inner().count)).await? == 1
     );
@@ -65,14 +64,14 @@ async fn a_crashed_member_without_quorum_serves_only_diagnostics() -> Result<()>
 
 #[tokio::test]
 async fn an_emptied_first_member_does_not_create_its_cluster_again() -> Result<()> {
-    let mut cluster = DynamicCluster::begin(Kind::Conclave, &[])?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
     let added = cluster.add(0, false).await?;
     cluster.has_started(0, added).await?;
     cluster.kill(0)?;
     std::fs::remove_dir_all(&cluster.members[0].data_dir)?;
     // The second start finds the directory that the first one left.
     for _ in 0..2 {
-        std::fs::remove_file(cluster.members[0].options.log.as_ref().context("no log file")?)?;
+        std::fs::remove_file(cluster.members[0].log.as_ref().context("no log file")?)?;
         cluster.spawn(0)?;
         let (status, log) = cluster.ended(0).await?;
         ensure!(status.code() == Some(78) && !log.contains("\"leader\"") && !log.contains("ready to serve"), "{log}");
@@ -82,20 +81,20 @@ async fn an_emptied_first_member_does_not_create_its_cluster_again() -> Result<(
 
 #[tokio::test]
 async fn force_new_cluster_is_refused_beside_a_live_cluster() -> Result<()> {
-    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, &[]).await?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 3, &[]).await?;
     cluster.ctl(0, &["put", "k", "v"])?;
     cluster.kill(0)?;
-    cluster.members[0].options.flags.push("--force-new-cluster".to_owned());
+    cluster.members[0].flags.push("--force-new-cluster".to_owned());
     cluster.spawn(0)?;
     let (status, log) = cluster.ended(0).await?;
     ensure!(!status.success() && log.contains("3 of its 3 voters"), "{log}");
-    cluster.members[0].options.flags.pop();
-    cluster.start(0)?;
+    cluster.members[0].flags.pop();
+    cluster.start_member(0).await?;
     wait_converged(&cluster.urls()).await?;
 
     (0..3).try_for_each(|n| cluster.kill(n))?;
-    cluster.members[0].options.flags.push("--force-new-cluster".to_owned());
-    cluster.start(0)?;
+    cluster.members[0].flags.push("--force-new-cluster".to_owned());
+    cluster.start_member(0).await?;
     cluster.spawn(1)?;
     cluster.wait_for_log(1, "two histories").await
 }

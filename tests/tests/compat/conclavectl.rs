@@ -2,9 +2,8 @@
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
-    cluster::eventually,
+    cluster::{Cluster, eventually},
     conclavectl::compare,
-    dynamic_cluster::DynamicCluster,
     etcdctl::Bare,
     names::Names,
     process::{Kind, Options, Server, conclavectl, peers, run_to_end},
@@ -51,7 +50,7 @@ fn snapshots_are_saved_and_verified() -> Result<()> {
 /// Each step is first checked with a dry run.
 #[tokio::test]
 async fn a_dead_member_is_replaced_from_the_command_line() -> Result<()> {
-    let mut cluster = DynamicCluster::found(Kind::Conclave, 3, &[]).await?;
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 3, &[]).await?;
     let leader = cluster.leader().await?;
     let (old, through) = ((leader + 1) % 3, (leader + 2) % 3);
     let ours = Bare::new(cluster.members[through].client).by(conclavectl()?);

@@ -11,9 +11,8 @@ use anyhow::{Context, Result, bail, ensure};
 use conclave_tests::{
     chaos::leaders::Leaders,
     client::Client,
-    cluster::eventually,
-    dynamic_cluster::DynamicCluster,
-    process::{Kind, free_ports},
+    cluster::{Cluster, eventually},
+    process::Kind,
     writers::Writers,
 };
 use conclave_wire::{conclave::admin::v1 as admin, etcdserverpb as pb};
@@ -119,7 +118,7 @@ struct Done {
 }
 
 struct Round {
-    cluster: DynamicCluster,
+    cluster: Cluster,
     /// Indexes of the current members, in join order.
     members: Vec<usize>,
     next: usize,
@@ -131,16 +130,15 @@ struct Round {
 }
 
 impl Round {
-    fn begin(seed: u64) -> Result<Self> {
+    async fn begin(seed: u64) -> Result<Self> {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         // Without the strict check, changes do not wait for five seconds of stable connections.
         let strict = format!("--strict-reconfig-check={}", rng.random_range(0..3) == 0);
-        let mut cluster = DynamicCluster::begin(Kind::Conclave, &[&strict])?;
-        for n in 1..MEMBER_SLOTS {
-            let (client, peer) = free_ports()?;
-            let name = format!("m{}", n + 1);
+        let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, &[&strict]).await?;
+        for _ in 1..MEMBER_SLOTS {
             // The peers to contact are set when it joins.
-            cluster.plan(&name, client, peer, &format!("{name}=http://{peer}"), &[&strict]);
+            let n = cluster.plan_member()?;
+            cluster.members[n].flags.push(strict.clone());
         }
         let urls: Vec<_> = cluster.members.iter().map(|member| format!("http://{}", member.client)).collect();
         let leaders = Leaders::start(urls.clone());
@@ -214,7 +212,7 @@ impl Round {
         self.next += 1;
         self.change(Change::Add { peer: self.peer(n), learner }, self.members[0], false).await?;
         let peers: Vec<_> = self.members.iter().map(|index| self.peer(*index)).collect();
-        self.cluster.members[n].options.flags.push(format!("--join={}", peers.join(",")));
+        self.cluster.members[n].flags.push(format!("--join={}", peers.join(",")));
         self.cluster.spawn(n)?;
         self.inject_faults(n, false).await?;
         let peer = self.peer(n);
@@ -322,7 +320,7 @@ async fn hold(ms: u64) {
 }
 
 async fn round(seed: u64) -> Result<Done> {
-    let mut round = Round::begin(seed)?;
+    let mut round = Round::begin(seed).await?;
     let writers = Writers::throttled(round.urls.clone(), WRITERS, "w", PAUSE);
     let outcome = async {
         writers.more(WRITERS).await?;

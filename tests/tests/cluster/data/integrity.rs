@@ -5,9 +5,8 @@ use std::{fs, os::unix::fs::FileExt, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
-    cluster::{eventually, wait_converged},
+    cluster::{Cluster, eventually, wait_converged},
     corruption::tamper,
-    dynamic_cluster::DynamicCluster,
     process::{Kind, SlowDisk, metric, skip},
     writers::Writers,
 };
@@ -17,15 +16,15 @@ use super::{all_keys, fill, put};
 
 const SCRUB: &str = "--scrub-interval=1s";
 
-async fn filled(size: usize, flags: &[&str]) -> Result<DynamicCluster> {
-    let cluster = DynamicCluster::found(Kind::Conclave, size, flags).await?;
+async fn filled(size: usize, flags: &[&str]) -> Result<Cluster> {
+    let cluster = Cluster::bootstrap(Kind::Conclave, size, flags).await?;
     fill(&cluster.client(0).await?, "k", 20_000, 0).await?;
     wait_converged(&cluster.urls()).await?;
     Ok(cluster)
 }
 
 /// Stops a member with its state in tables that no compaction will read.
-async fn stop(cluster: &mut DynamicCluster, n: usize) -> Result<()> {
+async fn stop(cluster: &mut Cluster, n: usize) -> Result<()> {
     cluster.client(n).await?.maintenance.defragment(pb::DefragmentRequest {}).await?;
     cluster.wait_for_log(n, "compacted the whole store").await?;
     let mut server = cluster.members[n].server.take().context("the member is not running")?;
@@ -33,7 +32,7 @@ async fn stop(cluster: &mut DynamicCluster, n: usize) -> Result<()> {
 }
 
 /// Corrupts the largest file of a directory in place.
-fn corrupt(cluster: &DynamicCluster, n: usize, dir: &str) -> Result<()> {
+fn corrupt(cluster: &Cluster, n: usize, dir: &str) -> Result<()> {
     let files = cluster.members[n].data_dir.join(dir).read_dir()?.flatten().map(|file| file.path());
     let written =
         files.filter(|file| file.ends_with("00000000.seg") || file.extension().is_some_and(|end| end == "sst"));
@@ -41,15 +40,15 @@ fn corrupt(cluster: &DynamicCluster, n: usize, dir: &str) -> Result<()> {
     Ok(fs::OpenOptions::new().write(true).open(file)?.write_all_at(b"not what was written", 100_000)?)
 }
 
-async fn reaches(cluster: &DynamicCluster, n: usize, name: &str, min: f64) -> Result<()> {
+async fn reaches(cluster: &Cluster, n: usize, name: &str, min: f64) -> Result<()> {
     eventually(name, async || (metric(cluster.members[n].client, name)? >= min).then_some(()).context("too low")).await
 }
 
-async fn heals(cluster: &mut DynamicCluster, n: usize, reason: &str) -> Result<()> {
+async fn heals(cluster: &mut Cluster, n: usize, reason: &str) -> Result<()> {
     let words = cluster.members[n].server.take().context("the member is not running")?.final_log()?;
     ensure!(words.contains("data-damaged") && words.contains(reason), "{words}");
-    cluster.start(n)?;
-    let output = fs::read_to_string(cluster.members[n].options.log.as_ref().context("no log file")?)?;
+    cluster.start_member(n).await?;
+    let output = fs::read_to_string(cluster.members[n].log.as_ref().context("no log file")?)?;
     ensure!(output.contains("has recovered") && !cluster.members[n].data_dir.join("kv.aside").exists(), "{output}");
     ensure!(all_keys(&cluster.client(n).await?, 0).await? == all_keys(&cluster.client(0).await?, 0).await?);
     wait_converged(&cluster.urls()).await.map(drop)
@@ -59,7 +58,7 @@ async fn heals(cluster: &mut DynamicCluster, n: usize, reason: &str) -> Result<(
 async fn scrub_detects_corruption_and_repair_waits_for_a_spare_quorum() -> Result<()> {
     let mut cluster = filled(3, &[SCRUB]).await?;
     stop(&mut cluster, 1).await?;
-    cluster.start(1)?;
+    cluster.start_member(1).await?;
     // This loads all data into its cache.
     wait_converged(&cluster.urls()).await?;
     cluster.kill(2)?;
@@ -69,7 +68,7 @@ async fn scrub_detects_corruption_and_repair_waits_for_a_spare_quorum() -> Resul
     corrupt(&cluster, 1, "kv")?;
     reaches(&cluster, 1, "conclave_data_damaged", 1.0).await?;
     put(&cluster.client(0).await?, "needs", "its vote", 0).await?;
-    cluster.start(2)?;
+    cluster.start_member(2).await?;
     heals(&mut cluster, 1, ".sst").await?;
     corrupt(&cluster, 2, "log")?;
     heals(&mut cluster, 2, ".seg").await
@@ -84,7 +83,7 @@ async fn a_read_detects_corruption_in_a_member_that_joined_later() -> Result<()>
     wait_converged(&cluster.urls()).await?;
     stop(&mut cluster, n).await?;
     corrupt(&cluster, n, "kv")?;
-    cluster.start(n)?;
+    cluster.start_member(n).await?;
     ensure!(cluster.client(n).await?.maintenance.hash(pb::HashRequest {}).await.is_err());
     heals(&mut cluster, n, "checksum").await
 }
@@ -94,21 +93,21 @@ async fn a_sole_member_reports_corruption_and_keeps_its_data() -> Result<()> {
     let mut cluster = filled(1, &[SCRUB]).await?;
     stop(&mut cluster, 0).await?;
     corrupt(&cluster, 0, "kv")?;
-    cluster.start(0)?;
+    cluster.start_member(0).await?;
     reaches(&cluster, 0, "conclave_data_damaged", 1.0).await?;
     ensure!(cluster.client(0).await?.maintenance.hash(pb::HashRequest {}).await.is_err());
     cluster.ended(0).await?;
-    cluster.start(0)?;
+    cluster.start_member(0).await?;
     cluster.wait_for_log(0, "cannot form a quorum to repair it").await?;
     put(&cluster.client(0).await?, "z", "still", 0).await.map(drop)
 }
 
 /// Starts a cluster in which one member has wrong data with valid checksums, as after a bit flip in memory.
-async fn differing(size: usize, flags: &[&str]) -> Result<DynamicCluster> {
+async fn differing(size: usize, flags: &[&str]) -> Result<Cluster> {
     let mut cluster = filled(size, flags).await?;
     stop(&mut cluster, 1).await?;
     tamper(&cluster.members[1].data_dir, b"k000007")?;
-    cluster.start(1)?;
+    cluster.start_member(1).await?;
     let client = cluster.client(0).await?;
     put(&client, "k000006", "alike", 0).await?;
     reaches(&cluster, 1, "conclave_entries_compared_total", 1.0).await?;
@@ -140,7 +139,7 @@ async fn divergence_raises_an_alarm_without_a_majority_or_self_repair() -> Resul
     Ok(())
 }
 
-fn slow_disk(cluster: &DynamicCluster, n: usize, delay: Duration) -> Option<SlowDisk> {
+fn slow_disk(cluster: &Cluster, n: usize, delay: Duration) -> Option<SlowDisk> {
     let server = cluster.members[n].server.as_ref().expect("the member is not running");
     SlowDisk::of(server, delay)
         .inspect_err(|reason| skip(&format!("no usable strace: slow disks are not tested ({reason:#})")))
@@ -150,7 +149,7 @@ fn slow_disk(cluster: &DynamicCluster, n: usize, delay: Duration) -> Option<Slow
 /// `make availability` measures the delay and the impact on clients.
 #[tokio::test]
 async fn a_leader_with_a_slow_disk_transfers_leadership() -> Result<()> {
-    let cluster = DynamicCluster::found(Kind::Conclave, 3, &[]).await?;
+    let cluster = Cluster::bootstrap(Kind::Conclave, 3, &[]).await?;
     let (slow, writers) =
         (cluster.leader().await?, Writers::throttled(cluster.urls(), 6, "w", Duration::from_millis(20)));
     let Some(_disk) = slow_disk(&cluster, slow, Duration::from_millis(500)) else { return Ok(()) };
@@ -166,7 +165,7 @@ async fn a_leader_with_a_slow_disk_transfers_leadership() -> Result<()> {
 /// A slow disk keeps the write slots occupied.
 #[tokio::test]
 async fn a_write_flood_does_not_block_other_clients_or_urgent_requests() -> Result<()> {
-    let cluster = DynamicCluster::begin(Kind::Conclave, &["--max-writes=10"])?;
+    let cluster = Cluster::bootstrap(Kind::Conclave, 1, &["--max-writes=10"]).await?;
     let (flood, mut other) = (cluster.client(0).await?, cluster.client(0).await?);
     other.lease.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 600 }).await?;
     let Some(disk) = slow_disk(&cluster, 0, Duration::from_secs(60)) else { return Ok(()) };

@@ -2,8 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
-    cluster::eventually,
-    dynamic_cluster::DynamicCluster,
+    cluster::{Cluster, eventually},
     process::{Kind, metric},
 };
 use conclave_wire::etcdserverpb as pb;
@@ -13,20 +12,20 @@ use super::put;
 const LOW_RATES: [&str; 3] =
     ["--recovery-bytes-per-second=1048576", "--background-bytes-per-second=1048576", "--lease-expiry-per-second=2"];
 
-fn waited(cluster: &DynamicCluster, class: &str) -> Result<f64> {
+fn waited(cluster: &Cluster, class: &str) -> Result<f64> {
     metric(cluster.members[0].client, &format!("conclave_throttle_wait_seconds_total{{class=\"{class}\"}}"))
 }
 
 /// Starts a member with 1.5 MB of data, and copies that to a learner.
-async fn with_learner(flags: &[&str]) -> Result<DynamicCluster> {
-    let mut cluster = DynamicCluster::found(Kind::Conclave, 1, flags).await?;
+async fn with_learner(flags: &[&str]) -> Result<Cluster> {
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 1, flags).await?;
     for key in ["a", "b", "c"] {
         put(&cluster.client(0).await?, key, "v".repeat(500_000), 0).await?;
     }
     // After a restart, old entries are read from disk.
     let mut server = cluster.members[0].server.take().context("the member runs")?;
     tokio::task::spawn_blocking(move || server.stop()).await??;
-    cluster.start(0)?;
+    cluster.start_member(0).await?;
     let learner = cluster.add(0, true).await?;
     eventually("the last key on the learner", async || {
         let request = pb::RangeRequest { key: "c".into(), serializable: true, ..Default::default() };

@@ -15,7 +15,10 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use calls::{Call, LEASE, LEASED_KEY};
 use conclave_api::Method;
-use conclave_tests::{cluster::eventually, dynamic_cluster::DynamicCluster, process::Kind};
+use conclave_tests::{
+    cluster::{Cluster, eventually},
+    process::Kind,
+};
 use conclave_wire::{
     authpb::{Permission, permission::Type},
     etcdserverpb::{self as pb, alarm_request::AlarmAction},
@@ -93,7 +96,7 @@ async fn prepare(wire: &Wire) -> Result<u64> {
 
 /// A voter and a learner, with users and a key on a lease.
 struct World {
-    _members: DynamicCluster,
+    _members: Cluster,
     voter: Wire,
     learner: Wire,
     /// The voter's gateway.
@@ -106,9 +109,9 @@ struct World {
 impl World {
     async fn begin(secret: &std::path::Path) -> Result<Self> {
         let jwt = format!("--auth-token=jwt,sign-method=HS256,priv-key={}", secret.display());
-        let mut members = DynamicCluster::begin(Kind::Conclave, &[&jwt, "--bcrypt-cost=4"])?;
+        let mut members = Cluster::bootstrap(Kind::Conclave, 1, &[&jwt, "--bcrypt-cost=4"]).await?;
         let learner = members.plan_added(0, true).await?;
-        members.members[learner].options.flags.push(jwt);
+        members.members[learner].flags.push(jwt);
         members.spawn(learner)?;
         members.has_started(0, learner).await?;
         let wire = async |n: usize| Wire::connect(&format!("http://{}", members.members[n].client)).await;

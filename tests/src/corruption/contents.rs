@@ -1,10 +1,6 @@
-//! Builds a member with some history, and queries all its state.
+//! Fills a member, copies its files, and queries all its state.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use conclave_wire::etcdserverpb as pb;
@@ -14,80 +10,14 @@ use rand::{Rng, RngExt};
 use crate::{
     chaos::watchers,
     client::Client,
-    cluster::eventually,
-    dynamic_cluster::DynamicCluster,
-    process::{Kind, Options, Server},
+    cluster::{Cluster, eventually},
 };
 
 /// Flags that make the log rotate, truncate and recycle segments quickly.
 pub const SHORT_LOG: [&str; 4] =
     ["--log-segment-bytes=65536", "--max-request-bytes=16384", "--snapshot-count=400", "--snapshot-catchup-entries=50"];
-/// Writes per boot.
-const WRITES: usize = 250;
 const KEYS: usize = 200;
 const LEASE: i64 = 7;
-
-/// A stopped single member. No peer can restore its data and so mask a wrong response.
-pub(super) struct TestMember {
-    growing: DynamicCluster,
-    /// The intact data directory, including a `backup`, and a copy from an earlier boot.
-    pub(super) intact: PathBuf,
-    pub(super) earlier: PathBuf,
-    /// The responses before any corruption.
-    pub(super) responses: Vec<Vec<u8>>,
-}
-
-impl TestMember {
-    /// Builds the member. If `killed`, its last writes are only in the log; otherwise its state is flushed.
-    pub(super) async fn make(killed: bool, rng: &mut impl Rng) -> Result<Self> {
-        let mut growing = DynamicCluster::begin(Kind::Conclave, &SHORT_LOG)?;
-        let data = growing.members[0].data_dir.clone();
-        let (intact, earlier) = (data.with_extension("sound"), data.with_extension("earlier"));
-        // Give the member a known peer.
-        let learner = growing.add(0, true).await?;
-        growing.remove(0, growing.has_started(0, learner).await?).await?;
-        growing.kill(learner)?;
-        populate(&growing).await?;
-        for boot in 0..3 {
-            write(&mut growing.client(0).await?, WRITES, boot == 1, rng).await?;
-            if boot == 2 {
-                // End the manifest with a flush that the log truncation depends on.
-                fill_log(&growing.client(0).await?, &data).await?;
-            }
-            let mut server = growing.members[0].server.take().context("the member is not running")?;
-            // Do not block this runtime: the member waits for it to close connections.
-            ensure!(
-                tokio::task::spawn_blocking(move || server.stop()).await??.success(),
-                "the member did not exit cleanly"
-            );
-            copy(&data, if boot < 2 { &earlier } else { &intact })?;
-            growing.start(0)?;
-        }
-        if killed {
-            write(&mut growing.client(0).await?, WRITES, false, rng).await?;
-            growing.kill(0)?;
-            // A restart advances the sync watermark. Above it, corruption is by design indistinguishable from an
-            // interrupted write.
-            growing.start(0)?;
-        }
-        let mut responses = Vec::new();
-        send_request(&growing.urls()[0], &mut responses).await?;
-        let backup = data.with_extension("backup");
-        growing.ctl(0, &["snapshot", "save", &backup.display().to_string()])?;
-        growing.kill(0)?;
-        if killed {
-            copy(&data, &intact)?;
-        }
-        fs::rename(backup, intact.join("backup"))?;
-        Ok(Self { growing, intact, earlier, responses })
-    }
-
-    /// Starts the member on a copy of its data directory.
-    pub(super) fn start(&self, data: &Path) -> Result<Server> {
-        let options = self.growing.members[0].options.clone();
-        Server::start(Kind::Conclave, &Options { data_dir: Some(data.to_owned()), log: None, ..options })
-    }
-}
 
 /// Replaces `to` with a copy of `from`, without the ballast.
 pub(super) fn copy(from: &Path, to: &Path) -> Result<()> {
@@ -97,10 +27,10 @@ pub(super) fn copy(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Creates the lease and role that [`send_request`] reads.
-pub(super) async fn populate(growing: &DynamicCluster) -> Result<()> {
-    growing.client(0).await?.lease.lease_grant(pb::LeaseGrantRequest { ttl: 86_400, id: LEASE }).await?;
-    growing.ctl(0, &["role", "add", "reader"])?;
-    growing.ctl(0, &["role", "grant-permission", "reader", "read", "key/", "--prefix"])?;
+pub(super) async fn populate(cluster: &Cluster) -> Result<()> {
+    cluster.client(0).await?.lease.lease_grant(pb::LeaseGrantRequest { ttl: 86_400, id: LEASE }).await?;
+    cluster.ctl(0, &["role", "add", "reader"])?;
+    cluster.ctl(0, &["role", "grant-permission", "reader", "read", "key/", "--prefix"])?;
     Ok(())
 }
 

@@ -1,12 +1,23 @@
-//! A cluster of real processes on loopback, with a fault-injecting proxy for each member.
+//! The process harness: a cluster of real members, with an optional fault-injecting proxy in front of each.
+//!
+//! This file starts, stops and observes members. `membership` adds and removes them.
 
-use std::{net::SocketAddr, path::PathBuf, process::Command, thread, time::Duration};
+mod membership;
 
-use anyhow::{Context, Result, ensure};
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::{Command, ExitStatus},
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail, ensure};
 use conclave_wire::etcdserverpb as pb;
 
 use crate::{
     client::{Client, TIMEOUT},
+    etcdctl::Bare,
     pki::{CertificateAuthority, Issued},
     process::{Kind, Options, Role, Server, free_ports, metric},
     proxy::Proxy,
@@ -14,6 +25,8 @@ use crate::{
 
 /// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a member that must exit may keep running.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How a cluster is laid out.
 #[derive(Clone, Debug)]
@@ -43,11 +56,16 @@ pub struct MemberAddresses {
 pub struct Cluster {
     pub members: Vec<Member>,
     pub kind: Kind,
-    flags: Vec<String>,
-    initial: String,
-    _dir: Option<tempfile::TempDir>,
+    /// Flags for every member, including those that are added later.
+    pub flags: Vec<String>,
+    seed: u64,
+    is_proxied: bool,
+    dir: PathBuf,
+    /// Declared last, so that the members are killed before their files are removed.
+    temporary: Option<tempfile::TempDir>,
 }
 
+/// A member and its command line.
 #[derive(Debug)]
 pub struct Member {
     pub name: String,
@@ -59,6 +77,8 @@ pub struct Member {
     pub proxy: Proxy,
     /// Scheme of the client and peer URLs.
     pub scheme: &'static str,
+    /// The value of `--initial-cluster`.
+    pub initial_cluster: String,
     /// Flags that override the cluster's.
     pub flags: Vec<String>,
     /// Overrides the default executable.
@@ -71,10 +91,36 @@ pub struct Member {
     pub server: Option<Server>,
 }
 
+impl MemberAddresses {
+    /// Chooses free loopback ports.
+    ///
+    /// # Errors
+    /// Fails if no ports are free.
+    pub fn free() -> Result<Self> {
+        let (client, peer) = free_ports()?;
+        Ok(Self { client, peer, under: Vec::new() })
+    }
+}
+
 impl Member {
     #[must_use]
     pub fn url(&self) -> String {
         format!("{}://{}", self.scheme, self.client)
+    }
+
+    /// Returns the advertised peer URL.
+    #[must_use]
+    pub fn peer_url(&self) -> String {
+        format!("{}://{}", self.scheme, self.advertise)
+    }
+
+    fn role(&self) -> Role {
+        Role {
+            name: self.name.clone(),
+            initial: self.initial_cluster.clone(),
+            advertise: self.advertise,
+            scheme: self.scheme,
+        }
     }
 }
 
@@ -100,39 +146,61 @@ impl Cluster {
                 (dir.path().to_owned(), Some(dir))
             }
         };
-        let member = |n: usize| -> Result<Member> {
-            let proxy = Proxy::start(layout.seed + n as u64)?;
-            let (client, peer, advertise, under) = match layout.addresses.get(n) {
-                Some(addresses) => (addresses.client, addresses.peer, addresses.peer, addresses.under.clone()),
-                None => {
-                    let (client, peer) = free_ports()?;
-                    proxy.set_target(peer);
-                    (client, peer, proxy.address, Vec::new())
-                }
-            };
-            let name = format!("m{}", n + 1);
-            let log = layout.dir.as_ref().map(|dir| dir.join(format!("{name}.log")));
-            let data_dir = dir.join(&name);
-            let (scheme, flags, program) = ("http", Vec::new(), None);
-            Ok(Member {
-                name,
-                client,
-                peer,
-                data_dir,
-                advertise,
-                proxy,
-                scheme,
-                flags,
-                program,
-                under,
-                log,
-                server: None,
-            })
+        let mut cluster = Self {
+            members: Vec::new(),
+            kind: layout.kind,
+            flags: layout.flags.clone(),
+            seed: layout.seed,
+            is_proxied: layout.addresses.is_empty(),
+            dir,
+            temporary,
         };
-        let members = (0..layout.size).map(member).collect::<Result<Vec<_>>>()?;
-        let entry = |member: &Member| format!("{}=http://{}", member.name, member.advertise);
-        let initial = members.iter().map(entry).collect::<Vec<_>>().join(",");
-        Ok(Self { members, kind: layout.kind, flags: layout.flags.clone(), initial, _dir: temporary })
+        for n in 0..layout.size {
+            cluster.plan_member_at(layout.addresses.get(n).cloned().map_or_else(MemberAddresses::free, Ok)?)?;
+        }
+
+        let initial_cluster = cluster.initial_cluster(0..layout.size);
+        cluster.members.iter_mut().for_each(|member| member.initial_cluster.clone_from(&initial_cluster));
+        Ok(cluster)
+    }
+
+    /// Configures another member without adding or starting it, and returns its index.
+    ///
+    /// # Errors
+    /// Fails if no ports are free.
+    pub fn plan_member(&mut self) -> Result<usize> {
+        self.plan_member_at(MemberAddresses::free()?)
+    }
+
+    fn plan_member_at(&mut self, addresses: MemberAddresses) -> Result<usize> {
+        let n = self.members.len();
+        let name = format!("m{}", n + 1);
+        let proxy = Proxy::start(self.seed + n as u64)?;
+        proxy.set_target(addresses.peer);
+
+        self.members.push(Member {
+            client: addresses.client,
+            peer: addresses.peer,
+            data_dir: self.dir.join(&name),
+            advertise: if self.is_proxied { proxy.address } else { addresses.peer },
+            proxy,
+            scheme: self.members.first().map_or("http", |first| first.scheme),
+            initial_cluster: String::new(),
+            flags: Vec::new(),
+            program: None,
+            under: addresses.under,
+            log: Some(self.dir.join(format!("{name}.log"))),
+            server: None,
+            name,
+        });
+        self.members[n].initial_cluster = self.initial_cluster([n]);
+        Ok(n)
+    }
+
+    /// Returns the value of `--initial-cluster` that lists these members.
+    pub fn initial_cluster(&self, which: impl IntoIterator<Item = usize>) -> String {
+        let entry = |n: usize| format!("{}={}", self.members[n].name, self.members[n].peer_url());
+        which.into_iter().map(entry).collect::<Vec<_>>().join(",")
     }
 
     /// Starts a cluster and waits until it is ready.
@@ -154,18 +222,30 @@ impl Cluster {
         Err(last.expect("each failed attempt stored its error"))
     }
 
-    /// Starts a cluster without proxies, for benchmarks.
+    /// Starts a cluster without proxies, and waits until it is ready.
     ///
     /// # Errors
     /// Fails if a member does not start.
     pub fn unproxied(kind: Kind, size: usize, flags: Vec<String>) -> Result<Self> {
-        let addresses = |_| {
-            let (client, peer) = free_ports()?;
-            Ok(MemberAddresses { client, peer, under: Vec::new() })
-        };
-        let places = (0..size).map(addresses).collect::<Result<Vec<_>>>()?;
-        let mut cluster = Self::configure(&Layout { kind, size, seed: 0, flags, dir: None, addresses: places })?;
+        let addresses = (0..size).map(|_| MemberAddresses::free()).collect::<Result<_>>()?;
+        let mut cluster = Self::configure(&Layout { kind, size, seed: 0, flags, dir: None, addresses })?;
         cluster.start_members(&(0..size).collect::<Vec<_>>())?;
+        Ok(cluster)
+    }
+
+    /// Like [`Self::unproxied`], but also waits until all members are listed by name and agree on a leader. Members that
+    /// are added later do not inherit `flags`.
+    ///
+    /// # Errors
+    /// Fails if a member does not start, or no leader is elected.
+    pub async fn bootstrap(kind: Kind, size: usize, flags: &[&str]) -> Result<Self> {
+        let mut cluster = Self::unproxied(kind, size, flags.iter().map(ToString::to_string).collect())?;
+        let flags = std::mem::take(&mut cluster.flags);
+        for n in 0..size {
+            cluster.members[n].flags.clone_from(&flags);
+            cluster.has_started(0, n).await?;
+        }
+        cluster.leader().await?;
         Ok(cluster)
     }
 
@@ -177,17 +257,22 @@ impl Cluster {
         }
         self.flags.push("--peer-client-cert-auth".to_owned());
         self.flags.push(format!("--peer-trusted-ca-file={}", ca.file.display()));
-        self.initial = self.initial.replace("http://", "https://");
-        self.members.iter_mut().for_each(|member| member.scheme = "https");
+        for member in &mut self.members {
+            member.scheme = "https";
+            member.initial_cluster = member.initial_cluster.replace("http://", "https://");
+        }
     }
 
-    fn role(&self, member: &Member) -> Role {
-        Role {
-            name: member.name.clone(),
-            initial: self.initial.clone(),
-            advertise: member.advertise,
-            scheme: member.scheme,
-        }
+    /// Returns the directory that holds the members' data and logs.
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Kills the members, but keeps their data and logs in the returned directory.
+    #[must_use]
+    pub fn keep(self) -> PathBuf {
+        self.temporary.map_or(self.dir, tempfile::TempDir::keep)
     }
 
     fn options(&self, n: usize) -> Options {
@@ -197,7 +282,7 @@ impl Cluster {
             program: member.program.clone(),
             data_dir: Some(member.data_dir.clone()),
             addresses: Some((member.client, member.peer)),
-            cluster: Some(self.role(member)),
+            cluster: Some(member.role()),
             under: member.under.clone(),
             log: member.log.clone(),
             ..Options::default()
@@ -210,6 +295,17 @@ impl Cluster {
     /// Fails if the process cannot be spawned.
     pub fn spawn(&mut self, n: usize) -> Result<()> {
         self.members[n].server = Some(Server::spawn(self.kind, &self.options(n))?);
+        Ok(())
+    }
+
+    /// Starts a member and waits until it is ready, without blocking the runtime.
+    ///
+    /// # Errors
+    /// Fails with its log if it does not start.
+    pub async fn start_member(&mut self, n: usize) -> Result<()> {
+        let kind = self.kind;
+        let options = self.options(n);
+        self.members[n].server = Some(tokio::task::spawn_blocking(move || Server::start(kind, &options)).await??);
         Ok(())
     }
 
@@ -244,17 +340,84 @@ impl Cluster {
     pub fn command(&self, n: usize) -> Result<Command> {
         let member = &self.members[n];
         let mut command = Command::new(self.kind.program()?);
-        command.args(self.role(member).flags(&member.data_dir, member.client, member.peer));
+        command.args(member.role().flags(&member.data_dir, member.client, member.peer));
         command.args(&self.flags);
         Ok(command)
     }
 
-    /// Kills a member.
+    /// Kills a member if it is running.
     ///
     /// # Errors
-    /// Fails if it is not running or cannot be reaped.
+    /// Fails if it cannot be reaped.
     pub fn kill(&mut self, n: usize) -> Result<()> {
-        self.members[n].server.take().context("the member is not running")?.kill()
+        self.members[n].server.take().map_or(Ok(()), |mut server| server.kill())
+    }
+
+    /// Stops a member with SIGTERM.
+    ///
+    /// # Errors
+    /// Fails unless it exits cleanly.
+    pub async fn stop(&mut self, n: usize) -> Result<()> {
+        let mut server = self.members[n].server.take().context("the member is not running")?;
+        // Do not block this runtime: the member waits for it to close connections.
+        tokio::task::spawn_blocking(move || {
+            ensure!(server.stop()?.success(), "unclean exit: {}", server.log());
+            Ok(())
+        })
+        .await?
+    }
+
+    /// Waits for a member to exit by itself.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub async fn ended(&mut self, n: usize) -> Result<(ExitStatus, String)> {
+        let mut server = self.members[n].server.take().context("the member is not running")?;
+        let until = Instant::now() + EXIT_TIMEOUT;
+        let mut ticker = tokio::time::interval(POLL_INTERVAL);
+        while Instant::now() < until {
+            if let Some(status) = server.ended()? {
+                return Ok((status, server.log()));
+            }
+            ticker.tick().await;
+        }
+        bail!("{} is still running\n{}", self.members[n].name, server.log())
+    }
+
+    /// Waits until the log of member `n` contains `text`.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub async fn wait_for_log(&self, n: usize, text: &str) -> Result<()> {
+        self.members[n].server.as_ref().context("the member is not running")?.wait_for_log(text).await
+    }
+
+    /// A client of one member.
+    ///
+    /// # Errors
+    /// Fails if the member does not respond.
+    pub async fn client(&self, n: usize) -> Result<Client> {
+        Client::connect(&self.members[n].url()).await
+    }
+
+    /// Runs etcdctl and returns its output.
+    ///
+    /// # Errors
+    /// Fails if etcdctl fails.
+    pub fn ctl(&self, n: usize, args: &[&str]) -> Result<String> {
+        let printed = Bare::new(self.members[n].client).run(args, "")?;
+        ensure!(printed.success, "etcdctl {}: {printed:#?}", args.join(" "));
+        Ok(printed.out)
+    }
+
+    /// Runs etcdctl and returns its error lines.
+    ///
+    /// # Errors
+    /// Fails if etcdctl succeeds.
+    pub fn rejected(&self, n: usize, args: &[&str]) -> Result<String> {
+        let printed = Bare::new(self.members[n].client).run(args, "")?;
+        ensure!(!printed.success, "etcdctl {} succeeded: {printed:#?}", args.join(" "));
+        Ok(printed.errors.join("\n"))
     }
 
     /// The last lines that each running member logged, for the message of a failure.

@@ -1,0 +1,116 @@
+//! Adds, lists and removes the members of a running [`Cluster`].
+
+use anyhow::{Context, Result, ensure};
+use conclave_wire::etcdserverpb as pb;
+
+use super::{Cluster, eventually};
+use crate::etcdctl::Bare;
+
+impl Cluster {
+    /// Finds a member's index in [`Self::members`] by its peer URL.
+    #[must_use]
+    pub fn index_of(&self, member: &pb::Member) -> Option<usize> {
+        let url = member.peer_ur_ls.first()?;
+        self.members.iter().position(|one| *url == one.peer_url())
+    }
+
+    /// Adds a member with etcdctl and starts it with the printed settings, as etcd documents.
+    ///
+    /// # Errors
+    /// Fails if it cannot be added or spawned.
+    pub async fn add(&mut self, through: usize, learner: bool) -> Result<usize> {
+        let n = self.plan_added(through, learner).await?;
+        self.spawn(n)?;
+        Ok(n)
+    }
+
+    /// Adds a member with etcdctl without starting it.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub async fn plan_added(&mut self, through: usize, learner: bool) -> Result<usize> {
+        self.plan_added_by(&Bare::new(self.members[through].client), learner.then_some("--learner")).await
+    }
+
+    /// Adds a read replica with conclavectl without starting it.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub async fn plan_read_replica(&mut self, through: usize) -> Result<usize> {
+        let ctl = Bare::new(self.members[through].client).by(crate::process::conclavectl()?);
+        self.plan_added_by(&ctl, Some("--read-replica")).await
+    }
+
+    async fn plan_added_by(&mut self, ctl: &Bare, role_flag: Option<&str>) -> Result<usize> {
+        let n = self.plan_member()?;
+        let name = self.members[n].name.clone();
+        let url = format!("--peer-urls={}", self.members[n].peer_url());
+        let mut args = vec!["member", "add", &name, &url];
+        args.extend(role_flag);
+        // A change is rejected until the previous new member has been connected long enough.
+        let printed = eventually("successful member add", async || {
+            let printed = ctl.run(&args, "")?;
+            ensure!(printed.success, "{}: {printed:#?}", args.join(" "));
+            Ok(printed.out)
+        })
+        .await?;
+
+        self.members[n].initial_cluster = printed
+            .lines()
+            .find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=\""))
+            .and_then(|line| line.strip_suffix('"'))
+            .with_context(|| printed.clone())?
+            .to_owned();
+        self.members[n].flags.push("--initial-cluster-state=existing".to_owned());
+        Ok(n)
+    }
+
+    /// Returns the member list from member `n`.
+    ///
+    /// # Errors
+    /// Fails if the request fails.
+    pub async fn table(&self, n: usize) -> Result<Vec<pb::Member>> {
+        let mut client = self.client(n).await?;
+        let list = client.cluster.member_list(pb::MemberListRequest { linearizable: true }).await?;
+        Ok(list.into_inner().members)
+    }
+
+    /// Returns the ID of the named member.
+    ///
+    /// # Errors
+    /// Fails if it is not listed.
+    pub async fn id(&self, n: usize, name: &str) -> Result<u64> {
+        let table = self.table(n).await?;
+        Ok(table.iter().find(|member| member.name == name).with_context(|| format!("{table:?}"))?.id)
+    }
+
+    /// Waits until a new member has published its name through the log.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub async fn has_started(&self, n: usize, new_member: usize) -> Result<u64> {
+        let started = eventually("running new member", async || self.id(n, &self.members[new_member].name).await).await;
+        started.with_context(|| self.logs())
+    }
+
+    /// Removes a member with etcdctl, with retries.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub async fn remove(&self, through: usize, id: u64) -> Result<()> {
+        let hex = format!("{id:x}");
+        let others = |n: &usize| *n != through && self.members[*n].server.is_some();
+        let others: Vec<_> = (0..self.members.len()).filter(others).collect();
+        eventually("successful member removal", async || {
+            let Err(error) = self.ctl(through, &["member", "remove", &hex]) else { return Ok(()) };
+            // A member that removes itself may exit before it responds.
+            for other in &others {
+                if self.table(*other).await.is_ok_and(|table| table.iter().all(|member| member.id != id)) {
+                    return Ok(());
+                }
+            }
+            Err(error)
+        })
+        .await
+    }
+}
