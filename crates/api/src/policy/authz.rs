@@ -17,6 +17,7 @@ use conclave_state::{
     mvcc::ReadView,
     state::{self, Request},
 };
+use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::raft::v1::Caller;
 
 use super::tokens;
@@ -149,6 +150,31 @@ impl Api {
     pub(crate) async fn begin(&self, mut metadata: Metadata, request: &Request<'_>) -> Result<Metadata, Error> {
         metadata.caller = self.permit(&metadata, request).await?;
         Ok(metadata)
+    }
+
+    /// Checks that the caller that [`Api::begin`] remembered may still keep `session` alive.
+    ///
+    /// Its token may have expired, but nothing else may have invalidated it, such as a new password.
+    pub(crate) async fn authorize_session(&self, metadata: &Metadata, session: LeaseId) -> Result<(), Error> {
+        let request = Request::WriteLease(session);
+        let check = |view: Arc<ReadView>| {
+            if let Some(caller) = metadata.caller.as_ref().filter(|_| view.guarded && metadata.token.is_some()) {
+                let user = auth::user(&view.view, &caller.user).ok_or(Error::InvalidAuthToken)?;
+                if caller.auth_revision < user.since.max(auth::status(&view.view).tokens_since) {
+                    return Err(Error::InvalidAuthToken);
+                }
+            }
+            self.authorize_in_view(&view, metadata, &request).map(drop)
+        };
+        if !self.is_guarded() || check(self.handle.read_view()).is_ok() {
+            return Ok(());
+        }
+
+        let decision = check(self.handle.linearizable().await?);
+        if let Some(record) = &metadata.record {
+            record.record_authorization(&request, decision.err());
+        }
+        decision
     }
 
     /// Authorizes a read and returns the view to serve it from.

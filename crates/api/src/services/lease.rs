@@ -50,8 +50,7 @@ pub(crate) async fn grant_any(api: &Api, metadata: &Metadata, ttl: i64) -> Resul
 }
 
 /// Grants the lease of a new session.
-pub(crate) async fn begin(api: &Api, metadata: &Metadata, ttl_ms: i64) -> Result<LeaseId, Error> {
-    let caller = api.permit(metadata, &Request::AnyUser).await?;
+pub(crate) async fn begin(api: &Api, caller: Option<Caller>, ttl_ms: i64) -> Result<LeaseId, Error> {
     Ok(LeaseId(grant_ms(api, 0, ttl_ms, caller, Bytes::new()).await?.id))
 }
 

@@ -1,8 +1,7 @@
 //! `conclave.v1.Session`: a stream of heartbeats keeps a client's session and its keys alive.
 
 use std::{
-    future::Future,
-    pin::pin,
+    pin::Pin,
     rc::Rc,
     time::{Duration, Instant},
 };
@@ -14,7 +13,8 @@ use conclave_state::{
 };
 use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::v1::{HoldRequest, HoldResponse, Open, hold_request::Request};
-use futures::future::{Fuse, FusedFuture, FutureExt};
+use futures::future::OptionFuture;
+use tokio::time::{Interval, MissedTickBehavior};
 
 use super::lease;
 use crate::{
@@ -30,63 +30,6 @@ use crate::{
 /// How often a stream checks whether its lease was revoked. The check is one local read.
 const REVOCATION_CHECK: Duration = Duration::from_millis(500);
 
-/// A stream that holds a session. Dropping it before the session is closed counts as a broken stream.
-struct Held {
-    api: Rc<Api>,
-    session: LeaseId,
-    stream: u64,
-    started: Instant,
-    /// Times are in milliseconds since `started`.
-    hold: Hold,
-    is_finished: bool,
-}
-
-impl Drop for Held {
-    fn drop(&mut self) {
-        // If this member is stopping, the client is still alive and will reconnect elsewhere.
-        if self.is_finished || *self.api.signals.stopping.borrow() || self.api.handle.is_draining() {
-            return;
-        }
-        let (api, session, stream) = (Rc::clone(&self.api), self.session, self.stream);
-        let remaining_ms = self.hold.terms().remaining_after_break_ms();
-        tokio::task::spawn_local(async move {
-            if let Err(error) = api.handle.session_broke(session, stream, remaining_ms).await {
-                tracing::debug!(%error, session = session.0, "cannot report a broken session stream; the session lasts until its lease expires");
-            }
-        });
-    }
-}
-
-/// When the renewal was requested, and the lease's TTL, or `None` if it has ended.
-type Renewed = (u64, Result<Option<i64>, Error>);
-
-impl Held {
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).expect("a stream's age in milliseconds fits in u64")
-    }
-
-    fn renewal(&self) -> Fuse<impl Future<Output = Renewed> + use<>> {
-        let (api, session, stream, requested_ms) = (Rc::clone(&self.api), self.session, self.stream, self.now_ms());
-        async move { (requested_ms, api.handle.session_renew(session, stream).await) }.fuse()
-    }
-
-    fn respond(&self, beat: u64) -> HoldResponse {
-        let safe_ms =
-            i64::try_from(self.hold.safe_ms(self.now_ms())).expect("the safe time is less than the grace period");
-        let header = Some(self.api.current_header());
-        HoldResponse { header, session: self.session.0, beat, safe_ms, ended: false }
-    }
-
-    fn has_lease(&self) -> bool {
-        conclave_state::lease::get(&self.api.handle.read_view().view, self.session).is_some()
-    }
-
-    fn ended(&mut self) -> HoldResponse {
-        self.is_finished = true;
-        HoldResponse { ended: true, safe_ms: 0, ..self.respond(0) }
-    }
-}
-
 pub(crate) async fn hold(
     api: &Rc<Api>,
     mut messages: Requests,
@@ -97,78 +40,196 @@ pub(crate) async fn hold(
     let HoldRequest { request: Some(Request::Open(open)) } = codec::decode_streamed(first)? else {
         return Err(Error::SessionStream.into());
     };
-    let mut held = begin(api, metadata, &open).await?;
-    if held.is_finished {
-        out.send(codec::encode(&held.ended())).await;
-        return Ok(());
-    }
-    out.send(codec::encode(&held.respond(0))).await;
-    let mut renewal = pin!(held.renewal());
-    let mut checks = tokio::time::interval(REVOCATION_CHECK);
-    checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    // A member that lags may not have applied the grant yet.
-    let mut lease_seen = held.has_lease();
-    loop {
-        tokio::select! {
+    let mut session = HeldSession::open(api, metadata.clone(), open).await?;
+    out.send(codec::encode(&session.status(0))).await;
+
+    while !session.has_ended() {
+        let status = tokio::select! {
             biased;
             message = messages.next() => {
                 let Some(message) = message? else { return Ok(()) };
                 match codec::decode_streamed::<HoldRequest>(message)?.request {
-                    Some(Request::Beat(heartbeat)) => {
-                        out.send(codec::encode(&held.respond(heartbeat.number))).await;
-                        // Renew only on a heartbeat, because a suspended client may keep its stream open.
-                        if renewal.is_terminated() && held.now_ms() >= held.hold.renew_ms() {
-                            renewal.set(held.renewal());
-                        }
-                    }
-                    Some(Request::Close(_)) => {
-                        lease::end(api, metadata, held.session).await?;
-                        out.send(codec::encode(&held.ended())).await;
-                        return Ok(());
-                    }
+                    Some(Request::Beat(beat)) => session.heartbeat(beat.number),
+                    Some(Request::Close(_)) => session.close().await?,
                     Some(Request::Open(_)) | None => return Err(Error::SessionStream.into()),
                 }
             }
-            _ = checks.tick() => {
-                if held.has_lease() {
-                    lease_seen = true;
-                } else if lease_seen {
-                    out.send(codec::encode(&held.ended())).await;
-                    return Ok(());
-                }
-            }
-            (requested_ms, renewed) = &mut renewal => {
-                match renewed {
-                    Ok(Some(ttl_ms)) => held.hold = Hold::renewed(held.hold.terms(), requested_ms, ttl_ms),
-                    Ok(None) => {
-                        out.send(codec::encode(&held.ended())).await;
-                        return Ok(());
+            ended = session.run() => ended?,
+        };
+        out.send(codec::encode(&status)).await;
+    }
+    Ok(())
+}
+
+/// Yields the extended hold, or `None` if the lease has ended.
+type Renewal = Pin<Box<dyn Future<Output = Result<Option<Hold>, Error>>>>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Held,
+    /// This member ends the stream of a client that is alive.
+    Detached,
+    Ended,
+}
+
+/// A session that a stream holds. Dropping it counts as a broken stream, and starts the grace period.
+pub(crate) struct HeldSession {
+    api: Rc<Api>,
+    /// Remembers the caller, because the stream may outlive its token.
+    pub(crate) metadata: Metadata,
+    pub(crate) id: LeaseId,
+    pub(crate) stream: u64,
+    started: Instant,
+    /// Times are in milliseconds since `started`.
+    hold: Hold,
+    renewal: Option<Renewal>,
+    revocation_checks: Interval,
+    /// A member that lags may not have applied the grant yet.
+    has_seen_lease: bool,
+    phase: Phase,
+}
+
+impl HeldSession {
+    /// Creates a session, or attaches the stream to an existing one, which may have ended.
+    pub(crate) async fn open(api: &Rc<Api>, metadata: Metadata, open: Open) -> Result<Self, Status> {
+        let Open { session, stream, ttl_ms, grace_ms, delay_ms } = open;
+        let terms = Terms::new(ttl_ms, grace_ms, delay_ms)
+            .map_err(|error| Status::with(Code::InvalidArgument, error.to_string()))?;
+        if stream == 0 {
+            return Err(Error::SessionStream.into());
+        }
+
+        let started = Instant::now();
+        let access = if session == 0 { state::Request::AnyUser } else { state::Request::WriteLease(LeaseId(session)) };
+        let metadata = api.begin(metadata, &access).await?;
+        let (id, hold, phase) = if session == 0 {
+            let id = lease::begin(api, metadata.caller.clone(), terms.lease_ttl_ms()).await?;
+            (id, Hold::granted(terms, 0), Phase::Held)
+        } else {
+            let id = LeaseId(session);
+            api.authorize_session(&metadata, id).await?;
+            let ttl_ms = api.handle.session_renew(id, stream).await?;
+            (id, Hold::renewed(terms, 0, ttl_ms.unwrap_or(0)), ttl_ms.map_or(Phase::Ended, |_| Phase::Held))
+        };
+
+        let mut revocation_checks = tokio::time::interval(REVOCATION_CHECK);
+        revocation_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut held = Self {
+            api: Rc::clone(api),
+            metadata,
+            id,
+            stream,
+            started,
+            hold,
+            renewal: None,
+            revocation_checks,
+            has_seen_lease: has_lease(api, id),
+            phase,
+        };
+        held.renew_if_due();
+        Ok(held)
+    }
+
+    pub(crate) fn lease_ttl(&self) -> Duration {
+        Duration::from_millis(self.hold.terms().lease_ttl_ms().unsigned_abs())
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.phase == Phase::Ended
+    }
+
+    pub(crate) fn status(&self, beat: u64) -> HoldResponse {
+        let ended = self.has_ended();
+        let safe_ms = if ended { 0 } else { self.hold.safe_ms(self.now_ms()).cast_signed() };
+        HoldResponse { header: Some(self.api.current_header()), session: self.id.0, beat, safe_ms, ended }
+    }
+
+    /// Responds to a heartbeat. Only heartbeats renew the session, because a suspended client may keep its stream open.
+    pub(crate) fn heartbeat(&mut self, number: u64) -> HoldResponse {
+        self.renew_if_due();
+        self.status(number)
+    }
+
+    pub(crate) async fn close(&mut self) -> Result<HoldResponse, Error> {
+        lease::end(&self.api, &self.metadata, self.id).await?;
+        Ok(self.end())
+    }
+
+    /// Leaves the client the rest of the TTL, not only the grace period, to log in again or find another member.
+    pub(crate) fn detach(&mut self, cause: Error) -> Status {
+        self.phase = Phase::Detached;
+        cause.into()
+    }
+
+    /// Completes renewals until the session ends, and returns its last status. It is safe to cancel.
+    pub(crate) async fn run(&mut self) -> Result<HoldResponse, Status> {
+        loop {
+            tokio::select! {
+                _ = self.revocation_checks.tick() => {
+                    if has_lease(&self.api, self.id) {
+                        self.has_seen_lease = true;
+                    } else if self.has_seen_lease {
+                        return Ok(self.end());
                     }
-                    // A cluster that has no leader now may have one at the next heartbeat.
-                    Err(error) if error.code() == Code::Unavailable && error != Error::Stopped => {}
-                    Err(error) => return Err(error.into()),
+                }
+                Some(renewed) = OptionFuture::from(self.renewal.as_mut()) => {
+                    self.renewal = None;
+                    match renewed {
+                        Ok(Some(hold)) => self.hold = hold,
+                        Ok(None) => return Ok(self.end()),
+                        // A cluster that is busy or has no leader now may recover by the next heartbeat.
+                        Err(Error::RequestTooManyRequests) => {}
+                        Err(error) if error.code() == Code::Unavailable && error != Error::Stopped => {}
+                        Err(error) => return Err(self.detach(error)),
+                    }
                 }
             }
         }
     }
+
+    fn renew_if_due(&mut self) {
+        let requested_ms = self.now_ms();
+        if self.renewal.is_some() || requested_ms < self.hold.renew_ms() {
+            return;
+        }
+
+        let Self { id, stream, hold, .. } = *self;
+        let api = Rc::clone(&self.api);
+        let metadata = self.metadata.clone();
+        self.renewal = Some(Box::pin(async move {
+            api.authorize_session(&metadata, id).await?;
+            let Some(ttl_ms) = api.handle.session_renew(id, stream).await? else { return Ok(None) };
+            Ok(Some(Hold::renewed(hold.terms(), requested_ms, ttl_ms)))
+        }));
+    }
+
+    fn end(&mut self) -> HoldResponse {
+        self.phase = Phase::Ended;
+        self.status(0)
+    }
+
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).expect("a stream's age in milliseconds fits in u64")
+    }
 }
 
-/// Creates a session, or attaches this stream to an existing one, which may have ended.
-async fn begin(api: &Rc<Api>, metadata: &Metadata, open: &Open) -> Result<Held, Status> {
-    let Open { session, stream, ttl_ms, grace_ms, delay_ms } = *open;
-    let terms = Terms::new(ttl_ms, grace_ms, delay_ms)
-        .map_err(|error| Status::with(Code::InvalidArgument, error.to_string()))?;
-    if stream == 0 {
-        return Err(Error::SessionStream.into());
+impl Drop for HeldSession {
+    fn drop(&mut self) {
+        // If this member is stopping, the client is still alive and will reconnect elsewhere.
+        if self.phase != Phase::Held || *self.api.signals.stopping.borrow() || self.api.handle.is_draining() {
+            return;
+        }
+
+        let Self { id, stream, hold, .. } = *self;
+        let api = Rc::clone(&self.api);
+        tokio::task::spawn_local(async move {
+            if let Err(error) = api.handle.session_broke(id, stream, hold.terms().remaining_after_break_ms()).await {
+                tracing::debug!(%error, session = id.0, "cannot report a broken session stream; the session lasts until its lease expires");
+            }
+        });
     }
-    let started = Instant::now();
-    let held = |session, hold, is_finished| Held { api: Rc::clone(api), session, stream, started, hold, is_finished };
-    if session == 0 {
-        let session = lease::begin(api, metadata, terms.lease_ttl_ms()).await?;
-        return Ok(held(session, Hold::granted(terms, 0), false));
-    }
-    let session = LeaseId(session);
-    api.permit(metadata, &state::Request::WriteLease(session)).await?;
-    let ttl_ms = api.handle.session_renew(session, stream).await?;
-    Ok(held(session, Hold::renewed(terms, 0, ttl_ms.unwrap_or(0)), ttl_ms.is_none()))
+}
+
+fn has_lease(api: &Api, id: LeaseId) -> bool {
+    conclave_state::lease::get(&api.handle.read_view().view, id).is_some()
 }
