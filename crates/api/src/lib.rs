@@ -29,6 +29,7 @@
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 mod inspect;
+mod lock_session;
 mod pipeline;
 mod policy;
 mod registry_access;
@@ -53,6 +54,7 @@ use self::traces::Traces;
 
 pub use inspect::{
     Inspector,
+    lock_clients::{LockDirectory, LockKeyId},
     members::{MemberProbe, Probed},
 };
 pub use pipeline::call::{Call, admit, is_grpc, is_watch, within};

@@ -63,6 +63,7 @@ const PATHS: &[(&str, Method)] = &[
     ("election/resign", Method::Resign),
     // `conclave.v1`, which etcd does not have.
     ("conclave/session/hold", Method::SessionHold),
+    ("conclave/locksession/run", Method::LockSession),
     ("conclave/lock/acquire", Method::LockAcquire),
     ("conclave/lock/release", Method::LockRelease),
     ("conclave/kv/putnumbered", Method::PutNumbered),

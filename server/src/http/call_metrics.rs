@@ -166,4 +166,13 @@ pub(super) fn durations(text: &mut Text, shared: &Shared) {
     Durations::write(text, &[], all().map(|calls| &calls.kv_hashes));
     text.family("etcd_disk_backend_snapshot_duration_seconds", Kind::Histogram, "Duration of Snapshot calls.");
     Durations::write(text, &[], all().map(|calls| &calls.snapshots));
+    text.family(
+        "conclave_lock_wait_seconds",
+        Kind::Histogram,
+        "Time from the request for a lock until this member granted it.",
+    );
+    Durations::write(text, &[], all().map(|calls| &calls.lock_waits));
+    let help = "Time from the grant of a lock until its release or loss, for clients with a LockSession stream to this member.";
+    text.family("conclave_lock_hold_seconds", Kind::Histogram, help);
+    Durations::write(text, &[], all().map(|calls| &calls.lock_holds));
 }

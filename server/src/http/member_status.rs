@@ -1,14 +1,15 @@
-//! `/members/status` on the peer port, and its client. A browser often reaches only one member, which collects the others' status.
+//! `/members/status` and `/members/lockclients` on the peer port, and their client. A browser often reaches only one member,
+//! which asks the others.
 
 use std::{pin::Pin, sync::Arc};
 
 use bytes::Bytes;
-use conclave_api::{MemberProbe, Probed};
+use conclave_api::{LockKeyId, MemberProbe, Probed};
 use conclave_net::tls::Dialer;
 use conclave_node::handle::Handle;
 use conclave_state::members::Member;
-use conclave_storage::types::{ClusterId, MemberId};
-use conclave_wire::conclave::admin::v1::MemberSample;
+use conclave_storage::types::{ClusterId, LeaseId, MemberId, Revision};
+use conclave_wire::conclave::admin::v1::{LockClient, LockClients, MemberSample};
 use http::{Response, StatusCode};
 use prost::Message;
 
@@ -16,6 +17,7 @@ use super::{Shared, metrics, not_found, plain, reply};
 use crate::peer::http_get;
 
 pub(super) const PATH: &str = "/members/status";
+pub(super) const LOCK_CLIENTS_PATH: &str = "/members/lockclients";
 
 /// Like the peer handshake, a request must name the cluster and the member.
 fn query_for(cluster: ClusterId, member: MemberId) -> String {
@@ -23,11 +25,28 @@ fn query_for(cluster: ClusterId, member: MemberId) -> String {
 }
 
 pub(super) fn serve(handle: &Handle, shared: &Shared, query: &str) -> Response<Bytes> {
+    respond(handle, shared, query, || local_sample(handle, shared))
+}
+
+/// The caller must know each key's lease ID, which takes permission to read the key.
+pub(super) fn serve_lock_clients(handle: &Handle, shared: &Shared, query: &str) -> Response<Bytes> {
+    let (query, keys) = query.split_once("&keys=").unwrap_or((query, ""));
+    let parse_key = |key: &str| {
+        let (lease, token) = key.split_once('.')?;
+        Some((LeaseId(lease.parse().ok()?), Revision(token.parse().ok()?)))
+    };
+    let Some(keys) = keys.split_terminator(',').map(parse_key).collect::<Option<Vec<_>>>() else {
+        return plain(StatusCode::BAD_REQUEST, "keys must be a list of LEASE.REVISION\n");
+    };
+    respond(handle, shared, query, || LockClients { clients: shared.lock_clients.find(&keys) })
+}
+
+fn respond<M: Message>(handle: &Handle, shared: &Shared, query: &str, body: impl FnOnce() -> M) -> Response<Bytes> {
     let status = handle.status();
     if !shared.shares_status {
         not_found()
     } else if query == query_for(status.cluster, status.member) {
-        reply(StatusCode::OK, "application/x-protobuf", local_sample(handle, shared).encode_to_vec())
+        reply(StatusCode::OK, "application/x-protobuf", body().encode_to_vec())
     } else {
         plain(StatusCode::MISDIRECTED_REQUEST, "a different member responded\n")
     }
@@ -55,24 +74,44 @@ impl MemberProbe for StatusProbe {
             if member.id == local.member {
                 return Ok(Some(local_sample(handle, &self.shared)));
             }
-            let path = format!("{PATH}?{}", query_for(local.cluster, member.id));
-            let mut last = "the member has no address".to_owned();
-            for url in &member.peer_urls {
-                match http_get(&self.dialer, url, &path).await.and_then(|response| parse(&response)) {
-                    Ok(sample) => return Ok(sample),
-                    Err(error) => last = format!("peer URL {url}: {error}"),
-                }
-            }
-            Err(last)
+            self.get(member, &format!("{PATH}?{}", query_for(local.cluster, member.id))).await
+        })
+    }
+
+    fn lock_clients<'a>(
+        &'a self,
+        handle: &'a Handle,
+        member: &'a Member,
+        keys: &'a [LockKeyId],
+    ) -> Pin<Box<dyn Future<Output = Vec<LockClient>> + 'a>> {
+        Box::pin(async move {
+            let keys: Vec<_> = keys.iter().map(|(lease, token)| format!("{}.{}", lease.0, token.0)).collect();
+            let query = query_for(handle.status().cluster, member.id);
+            let path = format!("{LOCK_CLIENTS_PATH}?{query}&keys={}", keys.join(","));
+            self.get::<LockClients>(member, &path).await.ok().flatten().unwrap_or_default().clients
         })
     }
 }
 
-fn parse(response: &[u8]) -> Probed {
+impl StatusProbe {
+    /// Returns `None` if the member does not serve the page.
+    async fn get<M: Message + Default>(&self, member: &Member, path: &str) -> Result<Option<M>, String> {
+        let mut last = "the member has no address".to_owned();
+        for url in &member.peer_urls {
+            match http_get(&self.dialer, url, path).await.and_then(|response| parse(&response)) {
+                Ok(body) => return Ok(body),
+                Err(error) => last = format!("peer URL {url}: {error}"),
+            }
+        }
+        Err(last)
+    }
+}
+
+fn parse<M: Message + Default>(response: &[u8]) -> Result<Option<M>, String> {
     let head_bytes = response.windows(4).position(|part| part == b"\r\n\r\n").ok_or("no HTTP response")?;
     let body = &response[head_bytes + 4..];
     match response.get(.."HTTP/1.1 200".len()) {
-        Some(b"HTTP/1.1 200") => MemberSample::decode(body).map(Some).map_err(|error| error.to_string()),
+        Some(b"HTTP/1.1 200") => M::decode(body).map(Some).map_err(|error| error.to_string()),
         Some(b"HTTP/1.1 404") => Ok(None),
         Some(b"HTTP/1.1 421") => Err("a different member responded".to_owned()),
         _ => Err("unexpected HTTP status".to_owned()),

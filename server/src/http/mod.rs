@@ -65,6 +65,7 @@ pub struct Shared {
     pub profiles: bool,
     /// Whether the peer port serves `/members/status`.
     pub shares_status: bool,
+    pub lock_clients: Arc<conclave_api::LockDirectory>,
     pub health: Checks,
     /// Held while computing a hash for another member.
     pub hashing: tokio::sync::Mutex<()>,
@@ -153,6 +154,7 @@ impl Http {
             pages::Kind::Health => self.health(query).await,
             pages::Kind::HashKv => self.hash_kv(query).await,
             pages::Kind::MemberStatus => member_status::serve(&self.handle, &self.shared, query),
+            pages::Kind::LockClients => member_status::serve_lock_clients(&self.handle, &self.shared, query),
             pages::Kind::Profile => profile::profile(path, query).await,
             pages::Kind::Targets => match &self.http_sd {
                 Some(http_sd) => http_sd.call(parts).await,

@@ -26,6 +26,7 @@ pub(super) enum Kind {
     HashKv,
     Targets,
     MemberStatus,
+    LockClients,
     Profile,
 }
 
@@ -40,7 +41,7 @@ pub(super) struct Page {
 
 const CLIENTS: &[EndpointSet] = &[EndpointSet::Client, EndpointSet::Metrics];
 
-pub(super) const PAGES: [Page; 10] = [
+pub(super) const PAGES: [Page; 11] = [
     page(Kind::Version, "/version", &[EndpointSet::Client, EndpointSet::Metrics, EndpointSet::Peer]),
     page(Kind::Health, "/health", CLIENTS),
     page(Kind::Probe, "/livez", CLIENTS),
@@ -50,6 +51,7 @@ pub(super) const PAGES: [Page; 10] = [
     Page { open: Open::ToUsers, ..page(Kind::Targets, "/sd/prometheus", &[EndpointSet::Client]) },
     page(Kind::HashKv, "/members/hashkv", &[EndpointSet::Peer]),
     page(Kind::MemberStatus, member_status::PATH, &[EndpointSet::Peer]),
+    page(Kind::LockClients, member_status::LOCK_CLIENTS_PATH, &[EndpointSet::Peer]),
     Page { open: Open::IfEnabled, ..page(Kind::Profile, profile::PREFIX, &[EndpointSet::Client]) },
 ];
 

@@ -206,6 +206,7 @@ impl Services {
             feature_gates: config.gates.all.clone(),
             profiles: config.http.profiles,
             shares_status: config.shares_status(),
+            lock_clients: Arc::default(),
             health: Checks::default(),
             hashing: tokio::sync::Mutex::default(),
             certificates: Arc::clone(&certificates),
@@ -235,10 +236,10 @@ impl Services {
             traces,
             signals,
             busy: Busy::new(config.gates.stop_on_defragment),
-            inspector: Arc::new(Inspector::new(Box::new(StatusProbe {
-                shared: Arc::clone(&http),
-                dialer: Arc::clone(dialer),
-            }))),
+            inspector: Arc::new(Inspector::new(
+                Box::new(StatusProbe { shared: Arc::clone(&http), dialer: Arc::clone(dialer) }),
+                Arc::clone(&http.lock_clients),
+            )),
             waiter_permits: waiter_permits(),
             followers: Arc::default(),
             registry: Arc::clone(&http.registry),

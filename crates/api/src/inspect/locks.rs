@@ -12,6 +12,7 @@ use conclave_wire::conclave::admin::v1 as pb;
 use super::{
     Allowance, PAGE_BYTES, Scope, keys,
     leases::{self, MAX_EXAMINED_KEYS},
+    lock_clients,
 };
 use crate::{
     Api,
@@ -30,6 +31,7 @@ pub(crate) async fn list(api: &Api, message: Bytes, metadata: Metadata) -> Resul
     let entries = page.locks.iter_mut().flat_map(|lock| &mut lock.queue);
     leases::fill_remaining(api, entries.filter_map(|entry| Some((entry.key.as_ref()?.lease, &mut entry.remaining_ms))))
         .await;
+    lock_clients::fill(api, &mut page.locks).await;
     Ok(codec::encode(&page))
 }
 
@@ -91,7 +93,7 @@ fn read_queue(scope: &Scope, prefix: &Bytes, max_entries: usize, allowance: &mut
     for key in keys.into_iter().take(max_entries) {
         bytes += key.key.len();
         let shared = session::is_shared(&key.key);
-        lock.queue.push(pb::QueueEntry { key: Some(keys::with_preview(scope, key)), shared, remaining_ms: None });
+        lock.queue.push(pb::QueueEntry { key: Some(keys::with_preview(scope, key)), shared, ..Default::default() });
         if bytes >= PAGE_BYTES {
             break;
         }

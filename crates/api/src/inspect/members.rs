@@ -9,9 +9,10 @@ use std::{
 use conclave_node::handle::Handle;
 use conclave_state::members::{self, Member};
 use conclave_storage::types::MemberId;
-use conclave_wire::conclave::admin::v1::MemberSample;
+use conclave_wire::conclave::admin::v1::{LockClient, MemberSample};
 use tokio::{sync::Mutex, time::timeout};
 
+use super::lock_clients::LockKeyId;
 use crate::services::lease::join_all;
 
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -23,11 +24,19 @@ pub type Probed = Result<Option<MemberSample>, String>;
 /// Reads the status of a member, which may be the local one. The server implements it, because it owns the sockets.
 pub trait MemberProbe: Send + Sync {
     fn sample<'a>(&'a self, handle: &'a Handle, member: &'a Member) -> Pin<Box<dyn Future<Output = Probed> + 'a>>;
+
+    /// Asks another member for the clients of lock keys. Returns none if it does not respond.
+    fn lock_clients<'a>(
+        &'a self,
+        handle: &'a Handle,
+        member: &'a Member,
+        keys: &'a [LockKeyId],
+    ) -> Pin<Box<dyn Future<Output = Vec<LockClient>> + 'a>>;
 }
 
 #[derive(Default)]
 pub(super) struct Samples {
-    probe: Option<Box<dyn MemberProbe>>,
+    pub(super) probe: Option<Box<dyn MemberProbe>>,
     latest: Mutex<Option<(Instant, Arc<ClusterSample>)>>,
 }
 

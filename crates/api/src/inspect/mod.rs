@@ -11,6 +11,7 @@ pub(crate) mod backups;
 mod key_checks;
 pub(crate) mod keys;
 pub(crate) mod leases;
+pub(crate) mod lock_clients;
 pub(crate) mod locks;
 pub(crate) mod members;
 pub(crate) mod overview;
@@ -29,6 +30,7 @@ use conclave_wire::etcdserverpb::ResponseHeader;
 use self::{
     activity::Activity,
     backups::Backups,
+    lock_clients::LockDirectory,
     members::{MemberProbe, Samples},
 };
 use crate::{Api, pipeline::metadata::Metadata};
@@ -42,12 +44,13 @@ pub struct Inspector {
     samples: Samples,
     pub(crate) activity: Activity,
     pub(crate) backups: Backups,
+    pub(crate) lock_clients: Arc<LockDirectory>,
 }
 
 impl Inspector {
     #[must_use]
-    pub fn new(probe: Box<dyn MemberProbe>) -> Self {
-        Self { samples: Samples::new(probe), ..Self::default() }
+    pub fn new(probe: Box<dyn MemberProbe>, lock_clients: Arc<LockDirectory>) -> Self {
+        Self { samples: Samples::new(probe), lock_clients, ..Self::default() }
     }
 }
 

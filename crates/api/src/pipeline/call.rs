@@ -302,6 +302,7 @@ impl Api {
             Method::WatchMany => watch::watch(self, messages, &metadata, out, watch::of_many).await,
             Method::LeaseKeepAlive => lease::keep_alive(self, messages, &metadata, out).await,
             Method::SessionHold => session::hold(self, messages, &metadata, out).await,
+            Method::LockSession => Box::pin(crate::lock_session::run(self, messages, metadata, out)).await,
             Method::RangeStream => range_stream::range_stream(self, messages, &metadata, out).await,
             Method::Snapshot => snapshot::stream(self, BackupFormat::Etcd, messages, out).await,
             Method::AdminArchive => snapshot::stream(self, BackupFormat::Snapshot, messages, out).await,

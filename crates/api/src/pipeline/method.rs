@@ -102,6 +102,9 @@ methods! {
     "conclave.v1.Session" {
         SessionHold = "Hold" BidiStream,
     }
+    "conclave.v1.LockSession" {
+        LockSession = "Run" BidiStream,
+    }
     "conclave.v1.Watch" {
         WatchMany = "Watch" BidiStream,
     }

@@ -51,7 +51,7 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         Range | Put | Txn | DeleteRange | RangeStream | Watch | LeaseKeepAlive | LeaseRevoke | LeaseTimeToLive
         | LeaseLeases | Alarm | UserGet | RoleGet | InspectOverview | InspectListKeys | InspectListLeases
         | InspectListLocks | SessionHold | WatchMany | PutNumbered | LockAcquire | LockRelease | Lock | Unlock
-        | Campaign | Proclaim | Leader | Observe | Resign => Requirement::ByMessage,
+        | Campaign | Proclaim | Leader | Observe | Resign | LockSession => Requirement::ByMessage,
         RegistryRegister
         | RegistryDeregister
         | RegistrySetCheck

@@ -9,7 +9,7 @@
 //!   write.
 //! - At most [`MAX_WAITING`] calls wait on this member. Further calls are rejected immediately.
 
-use std::{rc::Rc, sync::Arc};
+use std::{rc::Rc, sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use conclave_state::{
@@ -53,6 +53,13 @@ pub(crate) struct AcquireOptions {
     pub(crate) client_cleans_up: bool,
 }
 
+impl AcquireOptions {
+    /// Returns the waiter's key on `lease`.
+    pub(crate) fn key(&self, lease: i64) -> Bytes {
+        [&self.name[..], b"/", waiter_key::hexadecimal(lease).as_bytes(), self.kind.suffix().as_bytes()].concat().into()
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AcquireKind {
     /// One of a session's numbered keys in the queue.
@@ -69,7 +76,7 @@ impl AcquireKind {
     }
 
     /// Returns the part of the waiter key after the lease ID.
-    pub(crate) fn suffix(self) -> String {
+    fn suffix(self) -> String {
         if let Self::WaiterKey { number, rule, .. } = self { suffix(number, rule) } else { String::new() }
     }
 
@@ -78,7 +85,7 @@ impl AcquireKind {
         if matches!(self, Self::WaiterKey { .. }) { error.into() } else { raw(error) }
     }
 
-    fn wait_mode(self) -> WaitMode {
+    pub(crate) fn wait_mode(self) -> WaitMode {
         if let Self::WaiterKey { wait_mode, .. } = self { wait_mode } else { WaitMode::Endless }
     }
 }
@@ -102,10 +109,10 @@ pub(crate) async fn enter_and_wait(
     metadata: Metadata,
     options: AcquireOptions,
 ) -> Result<Acquisition, Status> {
-    let Ok(waiter_id) = Arc::clone(&api.waiter_permits).try_acquire_owned() else {
+    let Ok(permit) = Arc::clone(&api.waiter_permits).try_acquire_owned() else {
         // Release these keys anyway, because the current waiters may be blocked on them.
-        for releases in &options.releases {
-            waiter_key::release(api, &metadata, releases).await?;
+        for release in &options.releases {
+            waiter_key::release(api, &metadata, release).await?;
         }
         return Err(options.kind.status(Error::RequestTooManyRequests));
     };
@@ -113,13 +120,14 @@ pub(crate) async fn enter_and_wait(
     let api = Rc::clone(api);
     tokio::task::spawn_local(async move {
         run_acquisition(&api, &metadata, options, response).await;
-        drop(waiter_id);
+        drop(permit);
     });
     response_rx.await.unwrap_or(Err(Error::Stopped.into()))
 }
 
 /// Runs an acquisition. A failure to deliver the result matters only on success, when the key must be cleaned up.
 async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: AcquireOptions, mut response: AcquireResult) {
+    let started = Instant::now();
     let lease = match lease_or_new(api, metadata, options.lease).await {
         Ok(lease) => lease,
         Err(status) => return drop(response.send(Err(status))),
@@ -152,6 +160,7 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
         let waiter = entered.waiter;
         match outcome {
             Ok(Some(acquisition)) => {
+                api.calls.lock_waits.observe(started.elapsed());
                 if response.send(Ok(acquisition)).is_err() {
                     waiter.clean_up(api, metadata, &options).await;
                 } else if matches!(options.kind, AcquireKind::Lock | AcquireKind::Proclaim) {

@@ -8,7 +8,7 @@
 //! - The queue consists of the same keys that etcd's client library writes, so both kinds of client exclude each other.
 
 pub(crate) mod acquire;
-mod attempt;
+pub(crate) mod attempt;
 pub(crate) mod registry;
 pub(crate) mod waiter_key;
 pub(crate) mod watcher;

@@ -141,7 +141,7 @@ impl WaitQueues {
     /// Briefly delays a client that released a lock and rejoins a long queue. Such entries then share one log write,
     /// and no write delays the next holder.
     pub(crate) async fn batch_delay(&self, prefix: &[u8]) {
-        if self.followed.borrow().get(prefix).is_some_and(|line| line.0.borrow().waiters() >= LONG_QUEUE_WAITERS) {
+        if self.followed.borrow().get(prefix).is_some_and(|queue| queue.0.borrow().waiters() >= LONG_QUEUE_WAITERS) {
             let until = self.batch_deadline.get().unwrap_or_else(|| Instant::now() + BATCH_DELAY);
             self.batch_deadline.set(Some(until));
             tokio::time::sleep_until(until).await;
@@ -160,16 +160,16 @@ impl WaitQueues {
         }
         let followed = Rc::<WatchedQueue>::default();
         self.followed.borrow_mut().insert(prefix.clone(), Rc::clone(&followed));
-        let (api, prefix, line) = (Rc::clone(api), prefix.clone(), Rc::clone(&followed));
+        let (api, prefix, queue) = (Rc::clone(api), prefix.clone(), Rc::clone(&followed));
         tokio::task::spawn_local(async move {
             let released = api.followers.join(&prefix);
-            let outcome = line.keep_up(&api, &prefix, released).await;
+            let outcome = queue.keep_up(&api, &prefix, released).await;
             api.followers.leave(&prefix);
             // No waiter can join in between, because there is no await before the removal.
             api.wait_queues.followed.borrow_mut().remove(&prefix);
-            api.wait_queues.count(line.0.borrow().key_count(), 0);
+            api.wait_queues.count(queue.0.borrow().key_count(), 0);
             let error = outcome.err().unwrap_or(Error::Stopped);
-            line.0.borrow_mut().drain().for_each(|waiter| {
+            queue.0.borrow_mut().drain().for_each(|waiter| {
                 let _ = waiter.send(Err(error));
             });
         });
@@ -222,16 +222,16 @@ impl WatchedQueue {
 
     fn change(
         &self,
-        lines: &WaitQueues,
+        queues: &WaitQueues,
         change: impl FnOnce(&mut Waiters<Notifier>) -> Vec<(Notifier, WaitOutcome)>,
     ) -> Result<(), Error> {
         let mut waiters = self.0.borrow_mut();
         let before = waiters.key_count();
         let notifications = change(&mut waiters);
-        lines.count(before, waiters.key_count());
+        queues.count(before, waiters.key_count());
         drop(waiters);
         notify(notifications);
-        if lines.keys.get() > MAX_KEYS { Err(Error::RequestTooManyRequests) } else { Ok(()) }
+        if queues.keys.get() > MAX_KEYS { Err(Error::RequestTooManyRequests) } else { Ok(()) }
     }
 }
 

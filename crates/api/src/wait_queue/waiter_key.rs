@@ -29,7 +29,10 @@ use conclave_wire::{
 };
 use prost::Message as _;
 
-use super::{acquire::AcquireOptions, registry::MAX_KEYS};
+use super::{
+    acquire::{AcquireKind, AcquireOptions},
+    registry::MAX_KEYS,
+};
 use crate::{
     Api,
     pipeline::{metadata::Metadata, status::Status},
@@ -40,7 +43,7 @@ use crate::{
 const OWN_LEASE_TTL: i64 = 60;
 
 /// Retry delay after a transient error.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A waiter's key in a queue.
 #[derive(Clone, Debug)]
@@ -84,10 +87,10 @@ impl Entry {
     /// Builds the request for the lease's key. With a suffix, the key is one of several, and a client may take it over
     /// from its own lost call. `check_empty` also checks for other waiters.
     pub(crate) fn new(options: &AcquireOptions, lease: i64, check_empty: bool) -> Self {
-        let (prefix, suffix) = (queue_prefix(&options.name), options.kind.suffix());
-        let key = Bytes::from([&prefix[..], hexadecimal(lease).as_bytes(), suffix.as_bytes()].concat());
+        let prefix = queue_prefix(&options.name);
+        let key = options.key(lease);
         let put = pb::PutRequest { key: key.clone(), value: options.value.clone(), lease, ..Default::default() };
-        let has_suffix = !suffix.is_empty();
+        let has_suffix = matches!(options.kind, AcquireKind::WaiterKey { .. });
         let txn =
             Enter { prefix: &prefix, put, is_retry: has_suffix, check_empty, releases: &options.releases }.request();
         let once = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
@@ -97,7 +100,7 @@ impl Entry {
     pub(crate) async fn try_enter(&self, api: &Api, metadata: &Metadata) -> Result<Entered, Error> {
         let caller = authorize_txn(api, metadata, &self.txn, &self.releases).await?;
         if !self.releases.is_empty()
-            && self.releases.iter().all(|remaining| remaining.answered && remaining.key.starts_with(&self.prefix))
+            && self.releases.iter().all(|release| release.answered && release.key.starts_with(&self.prefix))
         {
             api.wait_queues.batch_delay(&self.prefix).await;
         }
@@ -137,8 +140,8 @@ impl WaiterKey {
 
     /// Checks that the caller may still read the queue.
     pub(crate) fn check_permissions(&self, api: &Api, metadata: &Metadata, view: &ReadView) -> Result<(), Error> {
-        let line = prefix_range(&self.prefix);
-        api.authorize_in_view(view, metadata, &state::Request::Range { key: &line.key, range_end: &line.range_end })
+        let queue = prefix_range(&self.prefix);
+        api.authorize_in_view(view, metadata, &state::Request::Range { key: &queue.key, range_end: &queue.range_end })
             .map(|_| ())
     }
 
@@ -228,8 +231,8 @@ pub(crate) async fn older_keys(
 
 /// Identifies the caller and checks that it may read the queue of `name`.
 pub(crate) async fn begin(api: &Api, metadata: Metadata, name: &[u8]) -> Result<Metadata, Error> {
-    let line = prefix_range(&queue_prefix(name));
-    let request = state::Request::Range { key: &line.key, range_end: &line.range_end };
+    let queue = prefix_range(&queue_prefix(name));
+    let request = state::Request::Range { key: &queue.key, range_end: &queue.range_end };
     api.begin(metadata, &request).await
 }
 
@@ -279,8 +282,8 @@ async fn authorize_txn(
     state::check_txn(txn, api.limits.max_txn_ops)?;
     api.check_size(txn.encoded_len())?;
     let caller = api.permit(metadata, &state::Request::Txn(txn)).await?;
-    for releases in releases.iter().filter(|releases| releases.answered) {
-        api.followers.release(&releases.key, Revision(releases.token));
+    for release in releases.iter().filter(|release| release.answered) {
+        api.followers.release(&release.key, Revision(release.token));
     }
     Ok(caller)
 }
@@ -334,7 +337,7 @@ fn ranged(op: pb::ResponseOp) -> Option<pb::RangeResponse> {
 }
 
 /// As Go's `%x` writes a signed number.
-fn hexadecimal(lease: i64) -> String {
+pub(crate) fn hexadecimal(lease: i64) -> String {
     let sign = if lease < 0 { "-" } else { "" };
     format!("{sign}{:x}", lease.unsigned_abs())
 }

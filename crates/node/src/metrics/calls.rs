@@ -45,6 +45,8 @@ pub struct Calls {
     pub hashes: Durations<10_000, 15>,
     pub kv_hashes: Durations<10_000, 15>,
     pub snapshots: Durations<10_000, 17>,
+    pub lock_waits: Durations<1_000, 24>,
+    pub lock_holds: Durations<1_000, 24>,
     started: Vec<Counter>,
     handled: Vec<[Counter; CODES]>,
     received_bytes: Counter,

@@ -9,8 +9,9 @@ use conclave_wire::{
     conclave::{
         admin::v1 as admin,
         v1::{
-            self, AcquireRequest, HoldRequest, Open, PutNumberedRequest, ReleaseRequest, WatchCreate, WatchRange,
-            WatchRequest, hold_request::Request as HoldMessage, watch_request,
+            self, AcquireRequest, HoldRequest, LockSessionRequest, Open, PutNumberedRequest, ReleaseRequest,
+            StartSession, WatchCreate, WatchRange, WatchRequest, hold_request::Request as HoldMessage,
+            lock_session_request, watch_request,
         },
     },
     etcdserverpb::{
@@ -255,7 +256,10 @@ fn leases() -> Vec<Call> {
     let revoke = |id| pb::LeaseRevokeRequest { id };
     let renew = |id| pb::LeaseKeepAliveRequest { id };
     let session = HoldRequest { request: Some(HoldMessage::Open(Open { stream: 1, ..Default::default() })) };
+    let start = StartSession { open: Some(Open { stream: 1, ..Default::default() }), ..Default::default() };
+    let lock_session = LockSessionRequest { request: Some(lock_session_request::Request::Start(start)) };
     vec![
+        Call::new(name("of a lock session"), Method::LockSession, &lock_session, Requirement::AnyUser),
         Call {
             then: Some("etcdserver: lease already exists".into()),
             ..Call::new(name("grant"), Method::LeaseGrant, &grant, Requirement::AnyUser)

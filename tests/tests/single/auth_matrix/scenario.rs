@@ -73,6 +73,7 @@ fn effect(call: &Call) -> Result<Effect> {
         | Method::Campaign
         | Method::Proclaim
         | Method::SessionHold
+        | Method::LockSession
         | Method::LockAcquire => Effect::Adds,
         Method::DeleteRange
         | Method::Compact

@@ -1,0 +1,128 @@
+//! Tells which client is behind a lock's key.
+//!
+//! Only the member that serves a session's stream knows that. Nothing is stored, so keys and values stay as etcd's clients expect them.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use conclave_state::members;
+use conclave_storage::types::{LeaseId, Revision};
+use conclave_wire::conclave::{
+    admin::v1::{LockClient, LockEntry, QueueEntry},
+    v1::ClientProcess,
+};
+
+use crate::{
+    Api,
+    services::{lease::join_all, session::HeldSession},
+};
+
+const MAX_TEXT_BYTES: usize = 255;
+/// More than a page of locks has.
+const MAX_KEYS_PER_QUERY: usize = 256;
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Identifies a lock's key by its lease and create revision.
+pub type LockKeyId = (LeaseId, Revision);
+
+#[derive(Debug)]
+struct Entry {
+    client: Arc<LockClient>,
+    holds: bool,
+    since_unix_ms: i64,
+}
+
+/// The holders and waiters that have a stream to this member, by key and stream number.
+#[derive(Debug, Default)]
+pub struct LockDirectory(Mutex<BTreeMap<(LockKeyId, u64), Entry>>);
+
+impl LockDirectory {
+    /// Returns the clients of those `keys` that this member knows.
+    #[must_use]
+    pub fn find(&self, keys: &[LockKeyId]) -> Vec<LockClient> {
+        let entries = self.entries();
+        let find = |key: &LockKeyId| {
+            let (_, Entry { client, holds, since_unix_ms }) =
+                entries.range((*key, 0)..=(*key, u64::MAX)).next_back()?;
+            let (_, Revision(token)) = *key;
+            Some(LockClient { token, holds: *holds, since_unix_ms: *since_unix_ms, ..LockClient::clone(client) })
+        };
+        keys.iter().take(MAX_KEYS_PER_QUERY).filter_map(find).collect()
+    }
+
+    pub(crate) fn listing(self: &Arc<Self>, client: &Arc<LockClient>, token: Revision) -> Listing {
+        let id = ((LeaseId(client.session), token), client.stream);
+        Listing { directory: Arc::clone(self), client: Arc::clone(client), id }
+    }
+
+    fn entries(&self) -> MutexGuard<'_, BTreeMap<(LockKeyId, u64), Entry>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Owns one entry of the directory, and removes it when dropped.
+pub(crate) struct Listing {
+    directory: Arc<LockDirectory>,
+    client: Arc<LockClient>,
+    id: (LockKeyId, u64),
+}
+
+impl Listing {
+    pub(crate) fn update(&self, holds: bool, since_unix_ms: i64) {
+        self.directory.entries().insert(self.id, Entry { client: Arc::clone(&self.client), holds, since_unix_ms });
+    }
+}
+
+impl Drop for Listing {
+    fn drop(&mut self) {
+        self.directory.entries().remove(&self.id);
+    }
+}
+
+/// Returns the fields that all keys of a stream have in common.
+pub(crate) fn describe(session: &HeldSession, process: &ClientProcess) -> LockClient {
+    let shorten = |text: &str| {
+        let end = (0..=MAX_TEXT_BYTES).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
+        text[..end].to_owned()
+    };
+    LockClient {
+        session: session.id.0,
+        stream: session.stream,
+        host: shorten(&process.host),
+        pid: process.pid,
+        program: shorten(&process.program),
+        user: session.metadata.caller.as_ref().map(|caller| shorten(&caller.user)).unwrap_or_default(),
+        ..Default::default()
+    }
+}
+
+/// Asks all members for the clients of the listed keys.
+pub(super) async fn fill(api: &Api, locks: &mut [LockEntry]) {
+    let key_id = |entry: &QueueEntry| entry.key.as_ref().map(|key| (LeaseId(key.lease), Revision(key.create_revision)));
+    let keys: Vec<_> = locks.iter().flat_map(|lock| &lock.queue).filter_map(key_id).collect();
+
+    let mut clients = api.inspector.lock_clients.find(&keys);
+    if let Some(probe) = api.inspector.samples.probe.as_ref().filter(|_| !keys.is_empty()) {
+        let members = members::all(&api.handle.read_view().view);
+        let others = members.iter().filter(|member| member.id != api.member);
+        let queries = others.map(|member| {
+            Box::pin(tokio::time::timeout(MEMBER_TIMEOUT, probe.lock_clients(&api.handle, member, &keys)))
+        });
+        clients.extend(join_all(queries.collect()).await.into_iter().flatten().flatten());
+    }
+
+    for lock in locks {
+        for entry in &mut lock.queue {
+            let key = key_id(entry);
+            let reports =
+                clients.iter().filter(|client| key == Some((LeaseId(client.session), Revision(client.token))));
+            entry.client = reports.max_by_key(|client| client.stream).cloned();
+        }
+        // The keys alone do not tell how many permits a semaphore has.
+        let known_holders = lock.queue.iter().filter(|entry| entry.client.as_ref().is_some_and(|client| client.holds));
+        lock.holders = lock.holders.max(known_holders.count() as u64);
+    }
+}

@@ -1,0 +1,300 @@
+//! One acquisition of a stream, from entering the queue until its key is gone.
+
+use std::{rc::Rc, time::Duration};
+
+use bytes::Bytes;
+use conclave_state::{
+    error::{Code, Error},
+    mvcc,
+    session::{Rule, WaitMode, WaitOutcome},
+};
+use conclave_storage::types::Revision;
+use conclave_wire::conclave::v1::{AcquireLock, LockEvent, ReleaseLock, ReleaseRequest, lock_event::State};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use super::context::{Context, OfferedRelease, retry_write};
+use crate::{
+    inspect::lock_clients::Listing,
+    pipeline::status::Status,
+    wait_queue::{
+        acquire::{AcquireKind, AcquireOptions},
+        attempt,
+        waiter_key::{Entered, Entry, WaiterKey, queue_prefix, retry_transient},
+    },
+};
+
+/// A lock that is released sooner costs no watcher. The watcher still sees a deletion from before its start.
+const WATCH_DELAY: Duration = Duration::from_millis(2);
+
+const BAD_ETCD_KEY: Status = Status::new(
+    Code::InvalidArgument,
+    "conclave: etcd_key can be used once per session and name, and not with shared, permits or no_wait",
+);
+
+pub(super) fn final_event(id: u64, state: State) -> LockEvent {
+    LockEvent { id, state: state.into(), ..Default::default() }
+}
+
+pub(super) fn rejection(id: u64, status: Status) -> LockEvent {
+    LockEvent { code: status.code as i32, message: status.text.into_owned(), ..final_event(id, State::Rejected) }
+}
+
+pub(super) struct Acquisition {
+    context: Rc<Context>,
+    id: u64,
+    options: AcquireOptions,
+    has_etcd_key: bool,
+    released: oneshot::Receiver<ReleaseLock>,
+    /// Counts towards the member's limit on waiters until the grant.
+    waiter_permit: Option<OwnedSemaphorePermit>,
+    listing: Option<Listing>,
+    is_held: bool,
+    has_ended: bool,
+    /// When the wait or the hold began. It is wall time, because it moves between members.
+    since_unix_us: i64,
+}
+
+impl Acquisition {
+    pub(super) fn new(context: &Rc<Context>, request: &AcquireLock, released: oneshot::Receiver<ReleaseLock>) -> Self {
+        let rule = if request.shared { Rule::Shared } else { Rule::Holders(request.permits.max(1) as usize) };
+        let wait_mode = if request.no_wait { WaitMode::None } else { WaitMode::WhileKeyExists };
+        let options = AcquireOptions {
+            name: context.with_prefix(&request.name),
+            lease: context.session.0,
+            // A slice would keep the connection's read buffer alive.
+            value: Bytes::copy_from_slice(&request.value),
+            kind: AcquireKind::WaiterKey { number: 0, rule, wait_mode },
+            releases: Vec::new(),
+            // With etcd's key comes etcd's promise that a holder's key is the oldest.
+            client_cleans_up: !request.etcd_key,
+        };
+        Self {
+            context: Rc::clone(context),
+            id: request.id,
+            options,
+            has_etcd_key: request.etcd_key,
+            released,
+            waiter_permit: None,
+            listing: None,
+            is_held: false,
+            has_ended: false,
+            since_unix_us: chrono::Utc::now().timestamp_micros(),
+        }
+    }
+
+    /// Runs a new acquisition. `last_release` is the number of the stream's last release before it.
+    pub(super) async fn start(mut self, permit: OwnedSemaphorePermit, last_release: u64) -> Result<LockEvent, Error> {
+        let context = Rc::clone(&self.context);
+        self.waiter_permit = Some(permit);
+        let rule = self.options.kind.rule();
+        let wait_mode = self.options.kind.wait_mode();
+        if self.has_etcd_key && (rule != Rule::Holders(1) || wait_mode == WaitMode::None) {
+            return Ok(rejection(self.id, BAD_ETCD_KEY));
+        }
+        if wait_mode == WaitMode::None {
+            context.released_through(last_release).await;
+        }
+        self.authorize().await?;
+
+        let place = context.take_place()?;
+        let numbered = AcquireKind::WaiterKey { number: place, rule, wait_mode };
+        self.options.kind = if self.has_etcd_key { AcquireKind::Lock } else { numbered };
+        let key = self.options.key(context.session.0);
+        if !context.keys_in_use.borrow_mut().insert(key.clone()) {
+            return Ok(rejection(self.id, BAD_ETCD_KEY));
+        }
+
+        let mut was_unknown = false;
+        let event = match self.enter(&mut was_unknown).await {
+            Ok(Entered { waiter, queue_was_empty, .. }) => {
+                if queue_was_empty {
+                    self.grant(&waiter, waiter.revision);
+                } else if wait_mode != WaitMode::None {
+                    self.announce(&waiter, waiter.revision);
+                }
+                self.wait_and_hold(&waiter).await?
+            }
+            Err(Error::Stopped) => return Err(Error::Stopped),
+            Err(error) => rejection(self.id, error.into()),
+        };
+
+        context.keys_in_use.borrow_mut().remove(&key);
+        if was_unknown {
+            context.sweep_needed.notify_one();
+        } else if event.state() != State::Lost {
+            context.free_place(place);
+        }
+        Ok(event)
+    }
+
+    /// Finds the key of an earlier stream's event, and protects it from the sweep.
+    pub(super) fn adopt_key(&self, last: &LockEvent) -> Option<WaiterKey> {
+        let prefix = queue_prefix(&self.options.name);
+        let key = self.context.with_prefix(&last.key);
+        let lease = self.context.session.0;
+        let stored = mvcc::get(&self.context.api.handle.read_view().view, &key)?;
+
+        let is_own = key.starts_with(&prefix) && stored.lease == lease && stored.create_revision == last.token;
+        let is_adopted = is_own && self.context.keys_in_use.borrow_mut().insert(key.clone());
+        let revision = Revision(last.token);
+        is_adopted.then_some(WaiterKey { prefix, key, revision, lease, written: None, is_creator: false })
+    }
+
+    /// Continues from the last event that an earlier stream delivered.
+    pub(super) async fn resume(mut self, waiter: WaiterKey, last: LockEvent) -> Result<LockEvent, Error> {
+        self.is_held = last.state() == State::Held;
+        if (1..self.since_unix_us / 1_000).contains(&last.since_unix_ms) {
+            self.since_unix_us = last.since_unix_ms * 1_000;
+        }
+        self.list(&waiter);
+
+        let event = self.wait_and_hold(&waiter).await?;
+        self.context.keys_in_use.borrow_mut().remove(&waiter.key);
+        Ok(event)
+    }
+
+    async fn authorize(&self) -> Result<(), Error> {
+        self.context.api.authorize_session(&self.context.metadata, self.context.session).await
+    }
+
+    /// Writes the key. A release does not interrupt this, so that the deletion follows the write.
+    async fn enter(&mut self, was_unknown: &mut bool) -> Result<Entered, Error> {
+        let Context { api, metadata, session, offered_release, .. } = &*self.context;
+        let prefix = queue_prefix(&self.options.name);
+        let offer = offered_release.borrow_mut().take_if(|offer| offer.request.key.starts_with(&prefix));
+        self.options.releases.extend(offer.as_ref().map(|offer| offer.request.clone()));
+
+        // Checking for other keys also makes the transaction require read permission for the whole queue.
+        let check_empty = api.is_guarded() || !api.wait_queues.is_followed(&self.options.name);
+        let entry = Entry::new(&self.options, session.0, check_empty);
+        let entered = retry_write(was_unknown, async || entry.try_enter(api, metadata).await).await?;
+
+        if let Some(offer) = offer {
+            let _ = offer.committed.send(());
+        }
+        Ok(entered)
+    }
+
+    async fn wait_and_hold(&mut self, waiter: &WaiterKey) -> Result<LockEvent, Error> {
+        let ended_early = if self.is_held { None } else { self.wait(waiter).await? };
+        let state = match ended_early {
+            Some(state) => state,
+            None => self.hold(waiter).await?,
+        };
+        self.has_ended = true;
+        Ok(final_event(self.id, state))
+    }
+
+    /// Waits for the grant. Returns the final state if the acquisition ends first.
+    async fn wait(&mut self, waiter: &WaiterKey) -> Result<Option<State>, Error> {
+        let api = Rc::clone(&self.context.api);
+        let options = &self.options;
+        let wait_mode = if self.has_etcd_key { WaitMode::WhileKeyExists } else { options.kind.wait_mode() };
+        let outcome = tokio::select! {
+            biased;
+            release = &mut self.released => {
+                let release = release.map_err(|_| Error::Stopped)?;
+                return self.delete(waiter, release.writes_completed).await.map(Some);
+            }
+            outcome = retry_transient(async || api.wait_queues.wait(&api, waiter, options, wait_mode).await) => outcome?,
+        };
+
+        if outcome == WaitOutcome::NotYet {
+            self.delete(waiter, true).await?;
+            return Ok(Some(State::Busy));
+        }
+        self.authorize().await?;
+        let view = api.handle.read_view();
+        if outcome == WaitOutcome::Never || !waiter.is_held(&view) {
+            return Ok(Some(State::Lost));
+        }
+        self.grant(waiter, view.position.revision);
+        Ok(None)
+    }
+
+    async fn hold(&mut self, waiter: &WaiterKey) -> Result<State, Error> {
+        let api = Rc::clone(&self.context.api);
+        let deleted = async {
+            tokio::time::sleep(WATCH_DELAY).await;
+            retry_transient(async || attempt::deleted(&api, &waiter.key, waiter.revision).await).await
+        };
+        let release = tokio::select! {
+            biased;
+            release = &mut self.released => release.map_err(|_| Error::Stopped)?,
+            deleted = deleted => return deleted.map(|()| State::Lost),
+        };
+
+        // The next waiter can be granted the lock before this key is gone.
+        self.listing = None;
+        if !waiter.is_held(&api.handle.read_view()) {
+            return Ok(State::Lost);
+        }
+        if self.offer_release(release_request(waiter, release.writes_completed)).await {
+            return Ok(State::Released);
+        }
+        self.delete(waiter, release.writes_completed).await
+    }
+
+    /// Returns whether an acquisition that arrived together with the release has committed it.
+    async fn offer_release(&self, request: ReleaseRequest) -> bool {
+        let token = request.token;
+        let (committed, outcome) = oneshot::channel();
+        self.context.offered_release.replace(Some(OfferedRelease { request, committed }));
+        tokio::task::yield_now().await;
+
+        self.context.offered_release.borrow_mut().take_if(|offer| offer.request.token == token);
+        outcome.await.is_ok()
+    }
+
+    async fn delete(&self, waiter: &WaiterKey, writes_completed: bool) -> Result<State, Error> {
+        let existed = self.context.delete(&release_request(waiter, writes_completed)).await?;
+        Ok(if existed { State::Released } else { State::Lost })
+    }
+
+    fn grant(&mut self, waiter: &WaiterKey, revision: Revision) {
+        self.context.api.calls.lock_waits.observe(self.elapsed());
+        self.waiter_permit = None;
+        self.is_held = true;
+        self.since_unix_us = chrono::Utc::now().timestamp_micros();
+        self.announce(waiter, revision);
+    }
+
+    /// Tells the client and operators of the current state.
+    fn announce(&mut self, waiter: &WaiterKey, revision: Revision) {
+        self.list(waiter);
+        let event = LockEvent {
+            id: self.id,
+            state: if self.is_held { State::Held } else { State::Waiting }.into(),
+            key: waiter.key.slice(self.context.key_prefix.len()..),
+            token: waiter.revision.0,
+            revision: revision.0,
+            since_unix_ms: self.since_unix_us / 1_000,
+            ..Default::default()
+        };
+        // Without a receiver, this task is about to be stopped.
+        let _ = self.context.progress.send(event);
+    }
+
+    fn list(&mut self, waiter: &WaiterKey) {
+        let Context { api, client, .. } = &*self.context;
+        let listing = self.listing.get_or_insert_with(|| api.inspector.lock_clients.listing(client, waiter.revision));
+        listing.update(self.is_held, self.since_unix_us / 1_000);
+    }
+
+    fn elapsed(&self) -> Duration {
+        Duration::from_micros(u64::try_from(chrono::Utc::now().timestamp_micros() - self.since_unix_us).unwrap_or(0))
+    }
+}
+
+impl Drop for Acquisition {
+    fn drop(&mut self) {
+        // If only the stream ended, the hold may continue on the next one.
+        if self.is_held && (self.has_ended || self.context.has_session_ended.get()) {
+            self.context.api.calls.lock_holds.observe(self.elapsed());
+        }
+    }
+}
+
+fn release_request(waiter: &WaiterKey, writes_completed: bool) -> ReleaseRequest {
+    ReleaseRequest { key: waiter.key.clone(), token: waiter.revision.0, answered: writes_completed }
+}

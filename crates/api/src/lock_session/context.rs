@@ -1,0 +1,156 @@
+//! The state that the tasks of one stream share, and their writes.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    rc::Rc,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use conclave_state::{error::Error, state::Request};
+use conclave_storage::types::LeaseId;
+use conclave_wire::{
+    conclave::{
+        admin::v1::LockClient,
+        raft::v1::command,
+        v1::{LockEvent, ReleaseRequest, StartSession},
+    },
+    etcdserverpb::DeleteRangeRequest,
+};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+
+use crate::{
+    Api,
+    inspect::lock_clients,
+    pipeline::metadata::Metadata,
+    services::session::HeldSession,
+    wait_queue::waiter_key::{self, RETRY_DELAY, is_unknown},
+};
+
+/// The lower bits of a place count within a stream, and the others are the stream's number.
+pub(super) const PLACE_BITS: u32 = 32;
+/// The first sweep of a resumed stream counts as the release with this number.
+pub(super) const FIRST_SWEEP: u64 = 0;
+
+/// A release that the stream's next acquisition of the same lock may commit in its own log entry.
+pub(super) struct OfferedRelease {
+    pub(super) request: ReleaseRequest,
+    pub(super) committed: oneshot::Sender<()>,
+}
+
+pub(super) struct Context {
+    pub(super) api: Rc<Api>,
+    pub(super) metadata: Metadata,
+    pub(super) session: LeaseId,
+    pub(super) stream: u64,
+    pub(super) key_prefix: Bytes,
+    pub(super) client: Arc<LockClient>,
+    /// The keys of the running acquisitions, which the sweep spares.
+    pub(super) keys_in_use: RefCell<BTreeSet<Bytes>>,
+    /// The releases that have not committed, numbered in order of arrival.
+    pub(super) pending_releases: watch::Sender<BTreeSet<u64>>,
+    pub(super) offered_release: RefCell<Option<OfferedRelease>>,
+    /// Notified if a delayed write of this stream could still create a key.
+    pub(super) sweep_needed: Notify,
+    pub(super) has_session_ended: Cell<bool>,
+    /// Holds at most two events for each acquisition.
+    pub(super) progress: mpsc::UnboundedSender<LockEvent>,
+    places_taken: Cell<u32>,
+    /// Places are reused, because each distinct deleted key slows down reads of its queue.
+    free_places: RefCell<Vec<u64>>,
+}
+
+impl Context {
+    pub(super) fn new(
+        api: &Rc<Api>,
+        session: &HeldSession,
+        start: &StartSession,
+        progress: mpsc::UnboundedSender<LockEvent>,
+    ) -> Self {
+        Self {
+            api: Rc::clone(api),
+            metadata: session.metadata.clone(),
+            session: session.id,
+            stream: session.stream,
+            key_prefix: Bytes::copy_from_slice(&start.key_prefix),
+            client: Arc::new(lock_clients::describe(session, &start.process.clone().unwrap_or_default())),
+            keys_in_use: RefCell::default(),
+            pending_releases: watch::Sender::new(BTreeSet::from_iter((session.stream > 1).then_some(FIRST_SWEEP))),
+            offered_release: RefCell::default(),
+            sweep_needed: Notify::new(),
+            has_session_ended: Cell::new(false),
+            progress,
+            places_taken: Cell::new(0),
+            free_places: RefCell::default(),
+        }
+    }
+
+    pub(super) fn with_prefix(&self, name: &[u8]) -> Bytes {
+        [&self.key_prefix[..], name].concat().into()
+    }
+
+    /// Fails if the stream has no place left. The client then resumes on a new one.
+    pub(super) fn take_place(&self) -> Result<u64, Error> {
+        if let Some(place) = self.free_places.borrow_mut().pop() {
+            return Ok(place);
+        }
+        self.places_taken.set(self.places_taken.get().checked_add(1).ok_or(Error::RequestTooManyRequests)?);
+        Ok(self.stream << PLACE_BITS | u64::from(self.places_taken.get()))
+    }
+
+    pub(super) fn free_place(&self, place: u64) {
+        self.free_places.borrow_mut().push(place);
+    }
+
+    pub(super) fn finish_release(&self, number: u64) {
+        self.pending_releases.send_if_modified(|pending| pending.remove(&number));
+    }
+
+    /// Waits until all releases up to number `last` have committed.
+    pub(super) async fn released_through(&self, last: u64) {
+        let mut pending = self.pending_releases.subscribe();
+        // `self` owns the sender, so this cannot fail.
+        let _ = pending.wait_for(|pending| pending.first().is_none_or(|first| *first > last)).await;
+    }
+
+    /// Deletes a key, through any outage. Returns `false` if it is certain that something else deleted it.
+    pub(super) async fn delete(&self, release: &ReleaseRequest) -> Result<bool, Error> {
+        let mut was_unknown = false;
+        loop {
+            match retry_write(&mut was_unknown, async || self.try_delete(release).await).await {
+                Err(Error::PrefixBusy) => tokio::time::sleep(RETRY_DELAY).await,
+                deleted => return Ok(deleted? || was_unknown),
+            }
+        }
+    }
+
+    async fn try_delete(&self, release: &ReleaseRequest) -> Result<bool, Error> {
+        match waiter_key::release(&self.api, &self.metadata, release).await {
+            // Comparing the token needs read permission. A user that has lost only that can still renew the session, and
+            // the key would stay for good. Such a user cannot create the key again, so no comparison is needed.
+            Err(Error::PermissionDenied) => {
+                let delete = DeleteRangeRequest { key: release.key.clone(), ..Default::default() };
+                let caller = self.api.permit(&self.metadata, &Request::DeleteRange(&delete)).await?;
+                self.api.handle.propose_for(caller, command::Kind::DeleteRange(delete), Bytes::new()).await?;
+                Ok(true)
+            }
+            reply => Ok(reply?.succeeded),
+        }
+    }
+}
+
+/// Repeats a write until it succeeds or fails for good. Sets `was_unknown` if a failed attempt may have been applied.
+pub(super) async fn retry_write<T>(
+    was_unknown: &mut bool,
+    mut write: impl AsyncFnMut() -> Result<T, Error>,
+) -> Result<T, Error> {
+    loop {
+        match write().await {
+            Err(error) if is_unknown(error) => *was_unknown = true,
+            Err(Error::RequestTooManyRequests | Error::AuthOldRevision) => {}
+            outcome => return outcome,
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}

@@ -1,0 +1,140 @@
+//! `conclave.v1.LockSession`: a session and its locks on one stream (`docs/clients/protocol.md`).
+//!
+//! This file reads the stream. [`table`] starts a task for each [`acquisition`], and the tasks share a [`context`].
+//! [`sweep`] deletes the keys that earlier streams left behind.
+//!
+//! # Invariants
+//!
+//! A member cannot tell that its stream was replaced, so all that it does must be harmless afterwards (process test `lock_sessions`):
+//!
+//! - A key's name contains the number of the stream that created it. No stream touches the keys of a later one.
+//! - Once a client may have been told of a key, only its release, or its absence from a resumed table, deletes the key. Both
+//!   are final. Any other failure ends the stream and leaves the key.
+//! - A name is used again only after its deletion has committed, and if no write of it had an unknown outcome.
+
+mod acquisition;
+mod context;
+mod sweep;
+mod table;
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use conclave_state::error::{Code, Error};
+use conclave_wire::conclave::v1::{
+    AcquireLock, HoldResponse, LockEvent, LockSessionRequest, LockSessionResponse, lock_session_request::Request,
+};
+
+use self::table::{MAX_ACQUISITIONS, MAX_TABLE_BYTES, Table};
+use crate::{
+    Api,
+    pipeline::{
+        codec,
+        metadata::Metadata,
+        status::Status,
+        streams::{Outgoing, Requests},
+    },
+    services::session::HeldSession,
+};
+
+const OUT_OF_ORDER: Status = Status::new(
+    Code::InvalidArgument,
+    "conclave: a lock session begins with one StartSession, followed by as many AcquireLock messages as it resumes",
+);
+const BAD_STREAM_NUMBER: Status =
+    Status::new(Code::InvalidArgument, "conclave: open.stream must be between 1 and 4294967295");
+
+pub(crate) async fn run(
+    api: &Rc<Api>,
+    mut messages: Requests,
+    metadata: Metadata,
+    out: &Outgoing,
+) -> Result<(), Status> {
+    let Request::Start(start) = decode(messages.next().await?.ok_or(OUT_OF_ORDER)?)? else { return Err(OUT_OF_ORDER) };
+    let open = start.open.filter(|open| (1..=u64::from(u32::MAX)).contains(&open.stream)).ok_or(BAD_STREAM_NUMBER)?;
+    let mut session = HeldSession::open(api, metadata, open).await?;
+    if session.has_ended() {
+        out.send(codec::encode(&with_status(session.status(0)))).await;
+        return Ok(());
+    }
+
+    let mut table = Table::new(api, &session, &start);
+    let resumed = read_resumed(&mut messages, start.resumed).await?;
+    if !resumed.is_empty() {
+        api.handle.linearizable().await.map_err(|error| session.detach(error))?;
+    }
+    let first = LockSessionResponse {
+        events: table.resume(resumed)?,
+        status: Some(session.status(0)),
+        max_request_bytes: api.max_message_bytes() as u64,
+        key_prefix: start.key_prefix,
+    };
+    out.send(codec::encode(&first)).await;
+
+    while !session.has_ended() {
+        let response = tokio::select! {
+            biased;
+            ended = session.run() => Some(with_status(ended?)),
+            event = table.next_event() => Some(with_event(event.map_err(|error| session.detach(error))?)),
+            message = messages.next() => {
+                let Some(message) = message? else { return Ok(()) };
+                handle(decode(message)?, &mut session, &mut table).await?
+            }
+        };
+        if let Some(response) = response {
+            out.send(codec::encode(&response)).await;
+        }
+    }
+    table.end_with_session();
+    Ok(())
+}
+
+/// Handles one request, and returns its response if that is known at once.
+async fn handle(
+    request: Request,
+    session: &mut HeldSession,
+    table: &mut Table,
+) -> Result<Option<LockSessionResponse>, Status> {
+    Ok(match request {
+        Request::Beat(beat) => {
+            let status = session.heartbeat(beat.number);
+            if status.safe_ms == 0 && !table.is_empty() {
+                // No renewal has completed for a whole TTL. Another member may do better.
+                return Err(session.detach(Error::Timeout));
+            }
+            Some(with_status(status))
+        }
+        Request::Acquire(acquire) => table.acquire(acquire)?.map(with_event),
+        Request::Release(release) => table.release(release)?.map(with_event),
+        Request::Close(_) => Some(with_status(session.close().await?)),
+        Request::Start(_) => return Err(OUT_OF_ORDER),
+    })
+}
+
+async fn read_resumed(messages: &mut Requests, count: u32) -> Result<Vec<AcquireLock>, Status> {
+    let mut resumed = Vec::new();
+    let mut bytes = 0;
+    for _ in 0..count {
+        let message = messages.next().await?.ok_or(OUT_OF_ORDER)?;
+        bytes += message.len();
+        // A client's table also has the last events, and requests whose rejection it has not seen.
+        if resumed.len() >= 4 * MAX_ACQUISITIONS || bytes > 4 * MAX_TABLE_BYTES {
+            return Err(table::FULL);
+        }
+        let Request::Acquire(acquire) = decode(message)? else { return Err(OUT_OF_ORDER) };
+        resumed.push(acquire);
+    }
+    Ok(resumed)
+}
+
+fn decode(message: Bytes) -> Result<Request, Status> {
+    codec::decode_streamed::<LockSessionRequest>(message)?.request.ok_or(OUT_OF_ORDER)
+}
+
+fn with_status(status: HoldResponse) -> LockSessionResponse {
+    LockSessionResponse { status: Some(status), ..Default::default() }
+}
+
+fn with_event(event: LockEvent) -> LockSessionResponse {
+    LockSessionResponse { events: vec![event], ..Default::default() }
+}

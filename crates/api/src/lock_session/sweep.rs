@@ -1,0 +1,100 @@
+//! Deletes the lock keys of a session that its client no longer wants.
+//!
+//! A member that was paused or cut off can write a key at any later time, so a resumed stream sweeps for as long as it lasts.
+//! The sweep reads only the local store. A first stream needs none, unless one of its own writes had an unknown outcome.
+
+use std::{convert::Infallible, ops::ControlFlow, rc::Rc, time::Duration};
+
+use bytes::Bytes;
+use conclave_state::{error::Error, lease, mvcc, session::queue_prefix};
+use conclave_storage::types::LeaseId;
+use conclave_wire::conclave::v1::ReleaseRequest;
+use tokio::task::JoinSet;
+
+use super::context::{Context, FIRST_SWEEP, PLACE_BITS};
+use crate::wait_queue::waiter_key::{hexadecimal, retry_transient};
+
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+/// Keeps the cost per second constant for a session with very many keys.
+const INTERVAL_PER_KEY: Duration = Duration::from_micros(200);
+/// One pass collects unwanted keys up to this size, and deletes them concurrently.
+const BATCH_BYTES: usize = 16 << 10;
+
+/// The result of one pass over a session's keys.
+#[derive(Default)]
+struct Scan {
+    examined: u32,
+    unwanted: Vec<ReleaseRequest>,
+}
+
+pub(super) async fn run(context: &Rc<Context>) -> Result<Infallible, Error> {
+    if context.stream == 1 {
+        context.sweep_needed.notified().await;
+    }
+    let handle = &context.api.handle;
+    retry_transient(async || handle.linearizable().await).await?;
+
+    loop {
+        let revision = handle.read_view().position.revision;
+        let Scan { examined, unwanted } = retry_transient(async || scan(context).await).await?;
+        if !unwanted.is_empty() {
+            delete_all(context, unwanted).await?;
+            continue;
+        }
+
+        context.finish_release(FIRST_SWEEP);
+        let interval = MIN_INTERVAL.max(INTERVAL_PER_KEY * examined);
+        tokio::time::sleep(interval).await;
+        while handle.read_view().position.revision == revision {
+            tokio::select! {
+                () = tokio::time::sleep(interval) => {}
+                () = context.sweep_needed.notified() => break,
+            }
+        }
+    }
+}
+
+async fn scan(context: &Context) -> Result<Scan, Error> {
+    // A key is in use from before it is written, so these two must be taken with no await in between.
+    let view = context.api.handle.read_view();
+    let in_use = context.keys_in_use.borrow().clone();
+
+    let Context { session, stream, .. } = *context;
+    let scan = move || {
+        let mut scan = Scan::default();
+        let mut bytes = 0;
+        let _ = lease::visit_keys(&view.view, session, &mut |key| {
+            scan.examined = scan.examined.saturating_add(1);
+            if !in_use.contains(key)
+                && creating_stream(key, session).is_some_and(|number| (1..=stream).contains(&number))
+            {
+                let key = Bytes::copy_from_slice(key);
+                bytes += key.len();
+                let token = mvcc::get(&view.view, &key).map(|stored| stored.create_revision);
+                scan.unwanted.extend(token.map(|token| ReleaseRequest { key, token, answered: false }));
+            }
+            if bytes < BATCH_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        scan
+    };
+    context.api.readers.run(scan).await
+}
+
+async fn delete_all(context: &Rc<Context>, unwanted: Vec<ReleaseRequest>) -> Result<(), Error> {
+    let mut deletions = JoinSet::new();
+    for release in unwanted {
+        let context = Rc::clone(context);
+        deletions.spawn_local(async move { context.delete(&release).await });
+    }
+    while let Some(deleted) = deletions.join_next().await {
+        deleted.unwrap_or(Err(Error::Stopped))?;
+    }
+    Ok(())
+}
+
+/// Returns the stream number in a key of the form `NAME/SESSION/PLACE[/shared]`.
+fn creating_stream(key: &[u8], session: LeaseId) -> Option<u64> {
+    let mut parts = std::str::from_utf8(&key[queue_prefix(key)?.len()..]).ok()?.split('/');
+    parts.next().filter(|lease| *lease == hexadecimal(session.0))?;
+    Some(u64::from_str_radix(parts.next()?, 16).ok()? >> PLACE_BITS)
+}

@@ -1,0 +1,191 @@
+//! The acquisitions of one stream: admits them, passes on their releases, and collects their events.
+
+use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
+
+use conclave_state::error::{Code, Error};
+use conclave_wire::conclave::v1::{AcquireLock, LockEvent, ReleaseLock, StartSession, lock_event::State};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::JoinSet,
+};
+
+use super::{
+    acquisition::{Acquisition, final_event, rejection},
+    context::{Context, FIRST_SWEEP},
+    sweep,
+};
+use crate::{Api, pipeline::status::Status, services::session::HeldSession, wait_queue::waiter_key::retry_transient};
+
+pub(super) const MAX_ACQUISITIONS: usize = 10_000;
+/// The maximum size of all names and values.
+pub(super) const MAX_TABLE_BYTES: usize = 8 << 20;
+/// How far the store may lag: this many TTLs, and at least this long. Slow writes of other clients must cost no lock.
+const MAX_LAG_TTLS: u32 = 4;
+const MIN_TOLERATED_LAG: Duration = Duration::from_secs(30);
+
+pub(super) const FULL: Status = Status::new(
+    Code::ResourceExhausted,
+    "conclave: a session can hold or wait for 10000 locks, with 8 MiB of names and values; use more sessions",
+);
+const BAD_ID: Status =
+    Status::new(Code::InvalidArgument, "conclave: the id of an acquisition must not be 0 or already in use");
+
+struct Entry {
+    bytes: usize,
+    release: Release,
+}
+
+enum Release {
+    NotRequested(oneshot::Sender<ReleaseLock>),
+    /// With its number in [`Context::pending_releases`].
+    Pending(u64),
+}
+
+/// Dropping it stops all tasks, and leaves the keys to the session's next stream.
+pub(super) struct Table {
+    context: Rc<Context>,
+    entries: BTreeMap<u64, Entry>,
+    bytes: usize,
+    last_release: u64,
+    /// Each returns a final event, or the error that ends the stream.
+    tasks: JoinSet<Result<LockEvent, Error>>,
+    progress: mpsc::UnboundedReceiver<LockEvent>,
+}
+
+impl Table {
+    pub(super) fn new(api: &Rc<Api>, session: &HeldSession, start: &StartSession) -> Self {
+        let (sender, progress) = mpsc::unbounded_channel();
+        let context = Rc::new(Context::new(api, session, start, sender));
+        let mut tasks = JoinSet::new();
+        tasks.spawn_local(fail_if_stale(Rc::clone(&context), session.lease_ttl()));
+        Self { context, entries: BTreeMap::new(), bytes: 0, last_release: FIRST_SWEEP, tasks, progress }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Takes over the client's table, and returns the events of the entries that end at once. The store must be current.
+    pub(super) fn resume(&mut self, resumed: Vec<AcquireLock>) -> Result<Vec<LockEvent>, Status> {
+        let mut events = Vec::new();
+        for mut request in resumed {
+            let Some(last) = request.last.take().filter(|last| last.token != 0) else {
+                events.extend(self.acquire(request)?);
+                continue;
+            };
+            self.check_id(request.id)?;
+            let (release, released) = oneshot::channel();
+            let acquisition = Acquisition::new(&self.context, &request, released);
+            if let Some(waiter) = acquisition.adopt_key(&last) {
+                self.insert(&request, release);
+                self.tasks.spawn_local(acquisition.resume(waiter, last));
+            } else {
+                events.push(final_event(request.id, State::Lost));
+            }
+        }
+
+        // Only now are all the keys known that the client still wants.
+        let context = Rc::clone(&self.context);
+        self.tasks.spawn_local(async move { sweep::run(&context).await.map(|never| match never {}) });
+        Ok(events)
+    }
+
+    /// Starts an acquisition, or returns its rejection.
+    pub(super) fn acquire(&mut self, request: AcquireLock) -> Result<Option<LockEvent>, Status> {
+        self.check_id(request.id)?;
+        if self.entries.len() >= MAX_ACQUISITIONS || self.bytes + self.size_of(&request) > MAX_TABLE_BYTES {
+            return Ok(Some(rejection(request.id, FULL)));
+        }
+        let Ok(permit) = Arc::clone(&self.context.api.waiter_permits).try_acquire_owned() else {
+            return Ok(Some(rejection(request.id, Error::RequestTooManyRequests.into())));
+        };
+
+        let (release, released) = oneshot::channel();
+        self.insert(&request, release);
+        self.tasks.spawn_local(Acquisition::new(&self.context, &request, released).start(permit, self.last_release));
+        Ok(None)
+    }
+
+    /// Starts a release, or returns its confirmation if there is nothing to do.
+    pub(super) fn release(&mut self, request: ReleaseLock) -> Result<Option<LockEvent>, Status> {
+        let Some(entry) = self.entries.get_mut(&request.id) else { return self.release_unknown(request.id) };
+        if matches!(entry.release, Release::Pending(_)) {
+            return Ok(None);
+        }
+
+        self.last_release += 1;
+        self.context.pending_releases.send_if_modified(|pending| pending.insert(self.last_release));
+        if let Release::NotRequested(task) = std::mem::replace(&mut entry.release, Release::Pending(self.last_release))
+        {
+            // A task that has just ended responds with its own final event.
+            let _ = task.send(request);
+        }
+        Ok(None)
+    }
+
+    /// The acquisition may belong to an earlier stream, whose keys are gone after the first sweep.
+    fn release_unknown(&mut self, id: u64) -> Result<Option<LockEvent>, Status> {
+        let released = final_event(id, State::Released);
+        if !self.context.pending_releases.borrow().contains(&FIRST_SWEEP) {
+            return Ok(Some(released));
+        }
+        if self.entries.len() >= 4 * MAX_ACQUISITIONS {
+            return Err(FULL);
+        }
+
+        self.entries.insert(id, Entry { bytes: 0, release: Release::Pending(FIRST_SWEEP) });
+        let context = Rc::clone(&self.context);
+        self.tasks.spawn_local(async move {
+            context.released_through(FIRST_SWEEP).await;
+            Ok(released)
+        });
+        Ok(None)
+    }
+
+    /// Returns the next event for the client. It is safe to cancel.
+    pub(super) async fn next_event(&mut self) -> Result<LockEvent, Error> {
+        let event = tokio::select! {
+            // An acquisition's final event must follow its others.
+            biased;
+            Some(event) = self.progress.recv() => return Ok(event),
+            Some(ended) = self.tasks.join_next() => ended.unwrap_or(Err(Error::Stopped))?,
+        };
+        if let Some(entry) = self.entries.remove(&event.id) {
+            self.bytes -= entry.bytes;
+            if let Release::Pending(number) = entry.release {
+                self.context.finish_release(number);
+            }
+        }
+        Ok(event)
+    }
+
+    pub(super) fn end_with_session(self) {
+        self.context.has_session_ended.set(true);
+    }
+
+    fn check_id(&self, id: u64) -> Result<(), Status> {
+        if id == 0 || self.entries.contains_key(&id) { Err(BAD_ID) } else { Ok(()) }
+    }
+
+    fn size_of(&self, request: &AcquireLock) -> usize {
+        self.context.key_prefix.len() + request.name.len() + request.value.len()
+    }
+
+    fn insert(&mut self, request: &AcquireLock, release: oneshot::Sender<ReleaseLock>) {
+        let bytes = self.size_of(request);
+        self.bytes += bytes;
+        self.entries.insert(request.id, Entry { bytes, release: Release::NotRequested(release) });
+    }
+}
+
+/// Ends the stream if this member stops applying the log. It could go on renewing the session, but would not see a lost lock.
+async fn fail_if_stale(context: Rc<Context>, ttl: Duration) -> Result<LockEvent, Error> {
+    let max_lag = MIN_TOLERATED_LAG.max(ttl * MAX_LAG_TTLS);
+    loop {
+        tokio::time::sleep(ttl).await;
+        if !context.keys_in_use.borrow().is_empty() {
+            let caught_up = retry_transient(async || context.api.handle.linearizable().await);
+            tokio::time::timeout(max_lag, caught_up).await.map_err(|_| Error::Timeout)??;
+        }
+    }
+}
