@@ -26,7 +26,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::{Client, error::Error, options::Credentials, wait_queue::ACQUIRE};
+use crate::{Client, error::Error, options::Credentials};
 
 /// Initial retry delay. Doubles up to `MAX_PAUSE`.
 pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(10);
@@ -101,10 +101,6 @@ impl Client {
             let mut request = self.request(message.clone());
             if let Some(once) = &once {
                 request.metadata_mut().insert_bin("conclave-idempotency-key-bin", once.clone());
-            }
-            if path == ACQUIRE {
-                // `Guard` releases the key of an abandoned acquisition. Saying so lets the server hand a lock over sooner.
-                request.metadata_mut().insert("conclave-lock-cleanup", AsciiMetadataValue::from_static("client"));
             }
             let abandon = async {
                 self.failover(&link).await;

@@ -94,9 +94,7 @@ impl Error {
 
     pub(crate) fn rejected(status: &Status) -> Self {
         match (status.code(), status.message()) {
-            (Code::FailedPrecondition, "conclave: somebody else has the lock") => Self::Held,
             (Code::NotFound, "etcdserver: requested lease not found") => Self::SessionLost,
-            (Code::NotFound, text) if text.starts_with("conclave: the place in the lock's line") => Self::SessionLost,
             (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted") => Self::Compacted,
             (code, text) => Self::Refused { code, text: text.to_owned() },
         }

@@ -78,7 +78,6 @@ pub mod store;
 pub mod topic;
 mod transaction;
 mod txn;
-mod wait_queue;
 mod watch;
 
 use std::sync::{

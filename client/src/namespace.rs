@@ -90,11 +90,6 @@ impl Namespace {
                     Request::RequestTxn(txn) => self.add_to(txn),
                 }
             }
-        } else if let Some(v1::AcquireRequest { name, left, .. }) = request.downcast_mut() {
-            self.add_to_key(name);
-            left.iter_mut().for_each(|release| self.add_to(release));
-        } else if let Some(v1::ReleaseRequest { key, .. }) = request.downcast_mut() {
-            self.add_to_key(key);
         } else if let Some(v1::PutNumberedRequest { prefix, .. }) = request.downcast_mut() {
             self.add_to_key(prefix);
         }

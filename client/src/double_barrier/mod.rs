@@ -141,11 +141,11 @@ impl MemberKey {
 
 impl Drop for MemberKey {
     fn drop(&mut self) {
-        if self.may_reappear {
-            self.session.waiter_ids().retire(self.key());
-        }
         // Without a runtime nothing can be sent; the session ends with its task.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        if self.may_reappear {
+            self.session.retire(self.key());
+        }
         if !self.is_taken {
             return;
         }

@@ -1,8 +1,16 @@
-//! A session's keep-alive task: sends heartbeats, and fails over when responses stop.
+//! A session's keep-alive task: sends heartbeats, applies responses, and fails over when responses stop.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, LazyLock, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
-use conclave_proto::etcdserverpb as pb;
+use conclave_proto::{
+    conclave::v1::{
+        Beat, ClientProcess, Close, LockSessionResponse, Open, StartSession, lock_session_request::Request,
+    },
+    etcdserverpb as pb,
+};
 use tokio::{
     sync::{Notify, oneshot},
     time::{Instant, MissedTickBehavior, timeout, timeout_at},
@@ -13,6 +21,7 @@ use super::{SessionOptions, SessionShared, stream::Stream};
 use crate::{
     Client, Error,
     call::{AttemptOutcome, Link, Repeat, attempt, classify, is_broken},
+    locked,
 };
 
 /// Silence before failover, scaled for other heartbeat intervals. A member can vanish without closing the connection,
@@ -22,6 +31,17 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_millis(1_200);
 const PAUSE: Duration = Duration::from_millis(20);
 /// How long to wait for the server to confirm a close, before revoking the lease in the background.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Tells operators who holds a lock.
+static PROCESS: LazyLock<ClientProcess> = LazyLock::new(|| {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").or_else(|_| std::env::var("HOSTNAME"));
+    let program = std::env::current_exe().unwrap_or_default();
+    ClientProcess {
+        host: host.unwrap_or_default().trim().to_owned(),
+        pid: std::process::id(),
+        program: program.file_name().unwrap_or_default().to_string_lossy().into_owned(),
+    }
+});
 
 /// State of the keep-alive task.
 struct KeepAliveTask {
@@ -43,14 +63,14 @@ enum End {
     Broken,
 }
 
-/// Opens a session and keeps it alive until dropped or closed. Returns its ID and whether it is a plain lease.
+/// Opens a session and keeps it alive until dropped or closed. Returns its ID.
 pub(super) async fn begin(
     client: &Client,
     options: SessionOptions,
     shared: Arc<SessionShared>,
     closing: Arc<Notify>,
     dropped: oneshot::Receiver<()>,
-) -> Result<(i64, bool), Error> {
+) -> Result<i64, Error> {
     let until = Instant::now() + client.options().deadline;
     let mut task =
         KeepAliveTask { client: client.clone(), options, shared, session: 0, streams: 0, is_lease: false, closing };
@@ -70,9 +90,9 @@ pub(super) async fn begin(
         }
         tokio::time::sleep(PAUSE).await;
     };
-    let started = (task.session, task.is_lease);
+    let id = task.session;
     tokio::spawn(task.keep(stream, link, dropped));
-    Ok(started)
+    Ok(id)
 }
 
 impl KeepAliveTask {
@@ -93,20 +113,54 @@ impl KeepAliveTask {
     /// Opens the next stream. Returns `None` if the session has ended.
     async fn open(&mut self, link: &Link) -> Result<Option<Stream>, Status> {
         self.streams += 1;
-        self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.open(now_ms));
-        let mut stream = if self.is_lease {
-            Stream::of_lease(&self.client, link, self.session).await?
-        } else {
-            Stream::of_session(&self.client, link, self.session, self.streams, &self.options).await?
-        };
-        let Some(first) = stream.next_response().await? else { return Err(Status::unavailable("the stream ended")) };
-        if first.ended {
-            return Ok(None);
+        if !self.is_lease {
+            match self.open_as(link, false).await {
+                Err(status) if status.code() == Code::Unimplemented => {}
+                opened => return opened,
+            }
         }
-        self.session = first.session;
-        self.shared.with_heartbeat(|heartbeat, _| heartbeat.acknowledge(0, first.safe_ms));
-        self.shared.changed.send_replace(());
-        Ok(Some(stream))
+        self.open_as(link, true).await
+    }
+
+    async fn open_as(&mut self, link: &Link, is_emulated: bool) -> Result<Option<Stream>, Status> {
+        let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
+        let open = Open {
+            session: self.session,
+            stream: self.streams,
+            ttl_ms: millis(self.options.ttl),
+            grace_ms: millis(self.options.grace),
+            delay_ms: millis(self.options.delay),
+        };
+        let key_prefix = self.client.namespace.name("").into();
+        let start = StartSession { open: Some(open), key_prefix, process: Some(PROCESS.clone()), resumed: 0 };
+
+        self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.open(now_ms));
+        let requests = locked(&self.shared.locks).attach(start);
+        let mut stream = if is_emulated {
+            Stream::emulated(&self.client, link, requests, self.is_lease).await?
+        } else {
+            Stream::native(&self.client, link, requests).await?
+        };
+
+        let first = stream.next_response().await?;
+        self.shared.is_emulated.store(is_emulated, Relaxed);
+        Ok(self.apply(first).then_some(stream))
+    }
+
+    /// Returns `false` if the session has ended.
+    fn apply(&mut self, response: LockSessionResponse) -> bool {
+        let status = response.status;
+        // First, so that a lost lock is never protected again.
+        locked(&self.shared.locks).apply(response);
+
+        let Some(status) = status else { return true };
+        if !status.ended {
+            self.session = status.session;
+            let safe_ms = u64::try_from(status.safe_ms).unwrap_or(0);
+            self.shared.with_heartbeat(|heartbeat, _| heartbeat.acknowledge(status.beat, safe_ms));
+            self.shared.changed.send_replace(());
+        }
+        !status.ended
     }
 
     async fn keep(mut self, mut stream: Stream, mut link: Link, mut dropped: oneshot::Receiver<()>) {
@@ -126,12 +180,17 @@ impl KeepAliveTask {
             }
         }
         self.shared.with_heartbeat(|heartbeat, _| heartbeat.end());
+        locked(&self.shared.locks).end();
         self.shared.changed.send_replace(());
     }
 
     /// Sends heartbeats until the session or stream ends.
     async fn hold(&mut self, stream: &mut Stream, dropped: &mut oneshot::Receiver<()>) -> End {
-        let mut heartbeats = tokio::time::interval(self.options.grace / 3);
+        // The start of the stream counts as the first heartbeat.
+        let interval = self.options.grace / 3;
+        let since_start =
+            Duration::from_millis(self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.silent_ms(now_ms)));
+        let mut heartbeats = tokio::time::interval_at(Instant::now() + interval.saturating_sub(since_start), interval);
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let closing = Arc::clone(&self.closing);
         loop {
@@ -140,12 +199,7 @@ impl KeepAliveTask {
                 _ = &mut *dropped => return End::Closed,
                 () = closing.notified() => return End::Closed,
                 response = stream.next_response() => match response {
-                    Ok(Some(response)) if response.ended => return End::Lost,
-                    Ok(Some(response)) => {
-                        self.shared.with_heartbeat(|heartbeat, _| heartbeat.acknowledge(response.heartbeat, response.safe_ms));
-                        self.shared.changed.send_replace(());
-                    }
-                    Ok(None) => return End::Broken,
+                    Ok(response) => if !self.apply(response) { return End::Lost },
                     Err(status) => {
                         tracing::debug!(session = self.session, %status, "session stream failed");
                         return End::Broken;
@@ -157,7 +211,8 @@ impl KeepAliveTask {
                     if Duration::from_millis(silent_ms) > timeout {
                         return End::Broken;
                     }
-                    stream.send_heartbeat(self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.beat(now_ms)));
+                    let number = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.beat(now_ms));
+                    stream.send(Request::Beat(Beat { number }));
                 }
             }
         }
@@ -167,6 +222,8 @@ impl KeepAliveTask {
     /// response.
     async fn reopen(&mut self, dropped: &mut oneshot::Receiver<()>) -> Option<(Stream, Link)> {
         let mut pause = PAUSE;
+        // The grace period must cover one unresponsive member and one successful attempt.
+        let mut patience = self.options.grace / 3;
         loop {
             let silent_ms = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.silent_ms(now_ms));
             let remaining = self.options.ttl.checked_sub(Duration::from_millis(silent_ms))?;
@@ -175,13 +232,18 @@ impl KeepAliveTask {
                 link = self.client.link(until) => link.ok()?,
                 _ = &mut *dropped => return None,
             };
-            // The grace period must cover one unresponsive member and one successful attempt.
-            match timeout(self.options.grace / 3, self.open(&link)).await {
+            match timeout(patience, self.open(&link)).await {
                 Ok(Ok(Some(stream))) => return Some((stream, link)),
                 Ok(Ok(None)) => return None,
                 Ok(Err(status)) if classify(&status) == AttemptOutcome::Unauthenticated => self.client.forget_token(),
+                // Authentication was enabled after the client connected.
+                Ok(Err(status)) if status.message() == "etcdserver: user name is empty" => self.client.forget_token(),
                 Ok(Err(status)) => self.client.leave(&link, is_broken(&status)),
-                Err(_) => self.client.leave(&link, false),
+                Err(_) => {
+                    self.client.leave(&link, false);
+                    // The members may only be slow, or the table large.
+                    patience = patience.max((patience * 2).min(self.options.ttl / 3));
+                }
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 3 / 2).min(self.options.grace / 3);
@@ -189,10 +251,13 @@ impl KeepAliveTask {
     }
 
     async fn close(&self, mut stream: Stream) {
-        if stream.close() {
+        // The locks pass on before the confirmation arrives.
+        locked(&self.shared.locks).end();
+        if !self.is_lease {
+            stream.send(Request::Close(Close {}));
             let confirmed = async {
-                while let Ok(Some(response)) = stream.next_response().await {
-                    if response.ended {
+                while let Ok(response) = stream.next_response().await {
+                    if response.status.is_some_and(|status| status.ended) {
                         return true;
                     }
                 }

@@ -1,26 +1,30 @@
 //! Sessions. Their keys are deleted soon after the holder dies, and the holder knows how long they are guaranteed to
 //! remain.
 
-mod audit;
+mod fallback;
 mod heartbeat;
 mod keep_alive;
+mod retired;
 mod stream;
-mod waiter_ids;
+mod table;
 
 use std::{
     future::pending,
-    sync::{Arc, Mutex as Sync},
+    sync::{
+        Arc, Mutex as Sync,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 pub use heartbeat::{Heartbeat, State};
+pub(crate) use table::{Events, LockTable};
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
 };
-pub(crate) use waiter_ids::{PendingRelease, WaiterIds};
 
-use crate::{Client, Election, Error, Mutex, RwLock, Semaphore, locked};
+use crate::{Bytes, Client, Election, Error, Mutex, RwLock, Semaphore, locked};
 
 /// Session timeouts.
 #[derive(Clone, Copy, Debug)]
@@ -53,11 +57,9 @@ pub struct Session {
 struct Inner {
     client: Client,
     id: i64,
-    /// The server does not support sessions, so a lease is used.
-    is_plain: bool,
     shared: Arc<SessionShared>,
     closing: Arc<Notify>,
-    waiter_ids: Sync<WaiterIds>,
+    retired: Sync<Vec<tokio::task::AbortHandle>>,
     /// Dropped with the last clone: then the session is closed.
     _held: tokio::sync::oneshot::Sender<()>,
 }
@@ -66,6 +68,9 @@ struct Inner {
 struct SessionShared {
     started: Instant,
     heartbeat: Sync<Heartbeat>,
+    locks: Sync<LockTable>,
+    /// The current server lacks `LockSession`.
+    is_emulated: AtomicBool,
     /// Signalled on each renewal and when the session ends.
     changed: watch::Sender<()>,
 }
@@ -82,6 +87,11 @@ impl SessionShared {
     fn state(&self) -> State {
         self.with_heartbeat(|heartbeat, now_ms| heartbeat.state(now_ms))
     }
+
+    async fn ended(&self) {
+        // `self` owns the sender, so this cannot fail.
+        let _ = self.changed.subscribe().wait_for(|()| self.state() == State::Lost).await;
+    }
 }
 
 impl Session {
@@ -94,15 +104,15 @@ impl Session {
         let shared = Arc::new(SessionShared {
             started: Instant::now(),
             heartbeat: Sync::default(),
+            locks: Sync::default(),
+            is_emulated: AtomicBool::new(false),
             changed: watch::Sender::new(()),
         });
         let (held, dropped) = tokio::sync::oneshot::channel();
         let closing = Arc::<Notify>::default();
-        let (id, is_plain) =
-            keep_alive::begin(client, options, Arc::clone(&shared), Arc::clone(&closing), dropped).await?;
-        let (client, waiter_ids) = (client.clone(), Sync::default());
-        let inner = Arc::new(Inner { client, id, is_plain, shared, closing, waiter_ids, _held: held });
-        tokio::spawn(audit::run(inner.client.clone(), Arc::downgrade(&inner)));
+        let id = keep_alive::begin(client, options, Arc::clone(&shared), Arc::clone(&closing), dropped).await?;
+        let inner =
+            Arc::new(Inner { client: client.clone(), id, shared, closing, retired: Sync::default(), _held: held });
         Ok(Self { inner })
     }
 
@@ -126,12 +136,7 @@ impl Session {
 
     /// Completes when the session ends.
     pub async fn ended(&self) {
-        let mut changes = self.inner.shared.changed.subscribe();
-        while self.state() != State::Lost {
-            if changes.changed().await.is_err() {
-                return;
-            }
-        }
+        self.inner.shared.ended().await;
     }
 
     /// Completes when the session is in jeopardy or has ended, so other clients may hold its locks.
@@ -180,12 +185,19 @@ impl Session {
         Election::new(self, name.into())
     }
 
-    pub(crate) fn waiter_ids(&self) -> std::sync::MutexGuard<'_, WaiterIds> {
-        locked(&self.inner.waiter_ids)
+    /// Returns the prefix that the cluster stores before this session's keys: that of a Conclave proxy, then the client's namespace.
+    /// The prefix of etcd's proxy cannot be known.
+    #[must_use]
+    pub fn key_prefix(&self) -> Bytes {
+        self.locks().key_prefix.clone().unwrap_or_else(|| self.client().namespace.name("").into())
     }
 
-    pub(crate) fn is_plain(&self) -> bool {
-        self.inner.is_plain
+    pub(crate) fn locks(&self) -> std::sync::MutexGuard<'_, LockTable> {
+        locked(&self.inner.shared.locks)
+    }
+
+    pub(crate) fn is_emulated(&self) -> bool {
+        self.inner.shared.is_emulated.load(Relaxed)
     }
 
     pub(crate) fn client(&self) -> &Client {

@@ -1,109 +1,57 @@
-//! A session's heartbeat stream: Conclave's protocol, or lease keep-alives if the server has no sessions.
+//! One stream of a session: `LockSession.Run`, or its emulation for servers that lack it.
 
-use std::{collections::VecDeque, time::Duration};
-
-use conclave_proto::{
-    conclave::v1::{Beat, Close, HoldRequest, HoldResponse, Open, hold_request::Request as HoldMessage},
-    etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse},
-};
+use conclave_proto::conclave::v1::{LockSessionRequest, LockSessionResponse, lock_session_request::Request};
 use tokio::sync::mpsc;
+use tokio_stream::{StreamExt, wrappers::UnboundedReceiverStream};
 use tonic::{Status, Streaming};
 
-use super::SessionOptions;
-use crate::{
-    Client,
-    call::{Link, messages},
-};
+use super::{fallback::Fallback, table::Requests};
+use crate::{Client, call::Link};
 
-pub(super) enum Stream {
-    Session {
-        out: mpsc::Sender<HoldRequest>,
-        responses: Streaming<HoldResponse>,
-    },
-    /// Responses are unnumbered and matched by order.
-    Lease {
-        out: mpsc::Sender<LeaseKeepAliveRequest>,
-        responses: Streaming<LeaseKeepAliveResponse>,
-        requested: VecDeque<u64>,
-        id: i64,
-    },
+pub(super) struct Stream {
+    requests: mpsc::UnboundedSender<Request>,
+    responses: Responses,
 }
 
-pub(super) struct HeartbeatAck {
-    pub(super) session: i64,
-    pub(super) heartbeat: u64,
-    pub(super) safe_ms: u64,
-    pub(super) ended: bool,
-}
-
-fn millis(time: Duration) -> i64 {
-    i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
+enum Responses {
+    Native(Box<Streaming<LockSessionResponse>>),
+    Emulated(Box<Fallback>),
 }
 
 impl Stream {
-    /// Opens a stream for `session`, or a new session if it is 0. The first response acknowledges heartbeat 0.
-    pub(super) async fn of_session(
+    pub(super) async fn native(client: &Client, link: &Link, requests: Requests) -> Result<Self, Status> {
+        let messages = UnboundedReceiverStream::new(requests.receiver)
+            .map(|request| LockSessionRequest { request: Some(request) });
+        let responses = client.stream_at(link, "/conclave.v1.LockSession/Run", messages).await?;
+        Ok(Self { requests: requests.sender, responses: Responses::Native(Box::new(responses)) })
+    }
+
+    /// `is_lease` selects lease keep-alives instead of `Session.Hold`.
+    pub(super) async fn emulated(
         client: &Client,
         link: &Link,
-        session: i64,
-        stream: u64,
-        options: &SessionOptions,
+        requests: Requests,
+        is_lease: bool,
     ) -> Result<Self, Status> {
-        let SessionOptions { ttl, grace, delay } = *options;
-        let (ttl_ms, grace_ms, delay_ms) = (millis(ttl), millis(grace), millis(delay));
-        let first =
-            HoldRequest { request: Some(HoldMessage::Open(Open { session, stream, ttl_ms, grace_ms, delay_ms })) };
-        let (messages, out) = messages(first);
-        let responses = client.stream_at(link, "/conclave.v1.Session/Hold", messages).await?;
-        Ok(Self::Session { out, responses })
+        let sender = requests.sender.clone();
+        let fallback = Box::pin(Fallback::open(client, link, requests, is_lease)).await?;
+        Ok(Self { requests: sender, responses: Responses::Emulated(Box::new(fallback)) })
     }
 
-    pub(super) async fn of_lease(client: &Client, link: &Link, id: i64) -> Result<Self, Status> {
-        let first = LeaseKeepAliveRequest { id };
-        let (messages, out) = messages(first);
-        let responses = client.stream_at(link, "/etcdserverpb.Lease/LeaseKeepAlive", messages).await?;
-        Ok(Self::Lease { out, responses, requested: VecDeque::from([0]), id })
+    pub(super) fn send(&self, request: Request) {
+        // The next response reports a failed stream.
+        let _ = self.requests.send(request);
     }
 
-    /// Sends a heartbeat if possible. The next one makes up for a dropped one.
-    pub(super) fn send_heartbeat(&mut self, number: u64) {
-        match self {
-            Self::Session { out, .. } => {
-                let _ = out.try_send(HoldRequest { request: Some(HoldMessage::Beat(Beat { number })) });
-            }
-            Self::Lease { out, requested, id, .. } => {
-                if out.try_send(LeaseKeepAliveRequest { id: *id }).is_ok() {
-                    requested.push_back(number);
-                }
-            }
+    /// It is safe to cancel.
+    pub(super) async fn next_response(&mut self) -> Result<LockSessionResponse, Status> {
+        match &mut self.responses {
+            Responses::Native(responses) => responses.message().await?.ok_or_else(ended),
+            Responses::Emulated(fallback) => fallback.next_response().await,
         }
     }
+}
 
-    /// Sends a close request. Returns false if the caller must end the session another way.
-    pub(super) fn close(&mut self) -> bool {
-        match self {
-            Self::Session { out, .. } => {
-                out.try_send(HoldRequest { request: Some(HoldMessage::Close(Close {})) }).is_ok()
-            }
-            Self::Lease { .. } => false,
-        }
-    }
-
-    /// Returns the next response, or `None` if the stream has ended.
-    pub(super) async fn next_response(&mut self) -> Result<Option<HeartbeatAck>, Status> {
-        match self {
-            Self::Session { responses, .. } => Ok(responses.message().await?.map(|response| HeartbeatAck {
-                session: response.session,
-                heartbeat: response.beat,
-                safe_ms: u64::try_from(response.safe_ms).unwrap_or(0),
-                ended: response.ended,
-            })),
-            Self::Lease { responses, requested, .. } => Ok(responses.message().await?.map(|response| HeartbeatAck {
-                session: response.id,
-                heartbeat: requested.pop_front().unwrap_or(0),
-                safe_ms: u64::try_from(response.ttl).unwrap_or(0) * 1_000,
-                ended: response.ttl <= 0,
-            })),
-        }
-    }
+pub(super) fn ended() -> Status {
+    Status::unavailable("the stream ended")
 }

@@ -20,6 +20,10 @@ const PREFACE: usize = 24;
 const FRAME_HEAD: usize = 9;
 /// The frame type that starts requests and responses.
 const HEADERS: u8 = 1;
+const DATA: u8 = 0;
+/// The position of the first protobuf tag in a DATA frame, and the tag of `LockSessionRequest.acquire`.
+const FIRST_TAG: usize = FRAME_HEAD + 5;
+const ACQUIRE_TAG: u8 = 0x22;
 /// On the last frame of a request.
 const END_STREAM: u8 = 1;
 
@@ -108,7 +112,7 @@ impl Wires {
         let Some(delayed) = delayed else { return };
         self.delivers.notified().await;
         questions.write_all(&delayed).await.unwrap();
-        while frame(&mut responded).await.is_some_and(|frame| frame[3] != HEADERS) {}
+        while frame(&mut responded).await.is_some_and(|frame| frame[3] != delayed[3]) {}
         self.delivered.notify_one();
     }
 
@@ -119,6 +123,9 @@ impl Wires {
         to.write_all(&preface).await.ok()?;
         loop {
             let mut request = frame(from).await?;
+            if has_acquisition(&request) && self.delays_request.swap(false, SeqCst) {
+                return Some(request);
+            }
             if request[3] == HEADERS && self.delays_request.swap(false, SeqCst) {
                 let mut flags = request[4];
                 while flags & END_STREAM == 0 {
@@ -141,6 +148,12 @@ impl Wires {
             }
         }
     }
+}
+
+/// An acquisition is a message on the session's stream, and may share its frame with a heartbeat. Both are under 256 bytes.
+fn has_acquisition(frame: &[u8]) -> bool {
+    let tags = std::iter::successors(Some(FIRST_TAG), |tag| Some(tag + usize::from(*frame.get(tag - 1)?) + 5));
+    frame[3] == DATA && tags.map_while(|tag| frame.get(tag)).any(|tag| *tag == ACQUIRE_TAG)
 }
 
 async fn frame(from: &mut OwnedReadHalf) -> Option<Vec<u8>> {

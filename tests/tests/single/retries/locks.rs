@@ -73,6 +73,15 @@ async fn mutex() -> Result<()> {
 }
 
 #[tokio::test]
+async fn mutex_on_a_member_without_lock_sessions() -> Result<()> {
+    with_every_fault(async |run| {
+        run.proxy.is_old_member.store(true, std::sync::atomic::Ordering::SeqCst);
+        contend(run, 1, async |session| session.mutex("l").lock().await.map(Held::One)).await
+    })
+    .await
+}
+
+#[tokio::test]
 async fn read_lock() -> Result<()> {
     with_every_fault(async |run| {
         contend(run, 1, async |session| session.rw_lock("l").read().await.map(Held::One)).await

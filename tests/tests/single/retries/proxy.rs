@@ -1,22 +1,29 @@
-//! A gRPC proxy that injects one fault into a chosen request.
+//! A gRPC proxy that injects one fault into a chosen request. Each write to a `LockSession` stream counts as a request.
 
 use std::{
     convert::Infallible,
     future::poll_fn,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
     time::Duration,
 };
 
 use bytes::Bytes;
 use conclave_wire::etcdserverpb::{TxnRequest, request_op::Request as Operation};
 use http::{Request, Response};
-use http_body_util::{BodyExt, Full};
-use hyper::{body::Incoming, server::conn::http2, service::service_fn};
+use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::{
+    body::{Frame, Incoming},
+    server::conn::http2,
+    service::service_fn,
+};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
 use tokio::{
     net::TcpListener,
-    sync::Notify,
+    sync::{Notify, mpsc},
     task::{JoinHandle, JoinSet},
     time::timeout,
 };
@@ -24,7 +31,7 @@ use tonic::{Status, body::Body, codegen::Service, transport::Channel};
 
 /// The compression flag and the length that precede a gRPC message.
 const MESSAGE_PREFIX_BYTES: usize = 5;
-/// How long a response is held back, or an abandoned `Acquire` waits. Any value must be safe.
+/// How long a response is held back, or the server has for a delayed message. Any value must be safe.
 const DELAY: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +69,8 @@ impl Fault {
     }
 }
 
+type FrameSender = mpsc::UnboundedSender<Frame<Bytes>>;
+
 #[derive(Default)]
 struct State {
     /// The number of eligible requests to forward before the fault.
@@ -69,6 +78,8 @@ struct State {
     /// The number of requests since the fault, if it was injected.
     since_fault: Option<usize>,
     delayed: Option<Request<Body>>,
+    /// A message, and the abandoned stream that it belongs to.
+    delayed_message: Option<(Frame<Bytes>, FrameSender)>,
     duplicate: Option<JoinHandle<()>>,
 }
 
@@ -76,6 +87,8 @@ pub(super) struct Proxy {
     pub(super) endpoint: String,
     /// Notified when the caller must drop its future.
     pub(super) cancel: Notify,
+    /// Rejects `LockSession`, as a member of version 0.1.0 does.
+    pub(super) is_old_member: AtomicBool,
     fault: Fault,
     server: Channel,
     state: Mutex<State>,
@@ -87,7 +100,14 @@ impl Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (endpoint, server) =
             (listener.local_addr().unwrap().to_string(), Channel::from_shared(server).unwrap().connect_lazy());
-        let proxy = Arc::new(Self { endpoint, cancel: Notify::new(), fault, server, state: Mutex::default() });
+        let proxy = Arc::new(Self {
+            endpoint,
+            cancel: Notify::new(),
+            is_old_member: false.into(),
+            fault,
+            server,
+            state: Mutex::default(),
+        });
         let shared = proxy.clone();
         tasks.spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
@@ -128,6 +148,11 @@ impl Proxy {
         if let Some(request) = delayed {
             deliver(self.server.clone(), request).await;
         }
+        let delayed_message = self.state.lock().unwrap().delayed_message.take();
+        if let Some((message, stream)) = delayed_message {
+            let _ = stream.send(message);
+            pause().await;
+        }
         if let Some(task) = duplicate {
             task.await.unwrap();
         }
@@ -135,25 +160,89 @@ impl Proxy {
 
     /// Returns `None` if the client gets no response from the server.
     async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Option<Response<Body>> {
+        if request.uri().path().ends_with("/Run") {
+            return self.relay(request).await;
+        }
         let (request, is_write) = buffer(request).await?;
         // The client asks whether a write is safe to repeat before it retries.
         if request.uri().path().ends_with("/Info") && self.has_injected() {
             return forward(self.server.clone(), request).await;
         }
-        let since_fault = {
-            let mut state = self.state.lock().unwrap();
-            state.since_fault = state.since_fault.map(|count| count + 1);
-            if let Some(remaining) = state.countdown.filter(|_| is_write || self.fault.applies_to_reads()) {
-                (state.countdown, state.since_fault) = (remaining.checked_sub(1), (remaining == 0).then_some(0));
-            }
-            state.since_fault
-        };
-        match since_fault {
+        match self.count_request(is_write) {
             Some(0) => return self.inject(request).await,
             Some(2) if self.fault == Fault::DelayPastRetry => self.flush().await,
             _ => {}
         }
         forward(self.server.clone(), request).await
+    }
+
+    /// Returns the number of requests since the fault, which is 0 if this one takes it.
+    fn count_request(&self, is_write: bool) -> Option<usize> {
+        let mut state = self.state.lock().unwrap();
+        state.since_fault = state.since_fault.map(|count| count + 1);
+        if let Some(remaining) = state.countdown.filter(|_| is_write || self.fault.applies_to_reads()) {
+            (state.countdown, state.since_fault) = (remaining.checked_sub(1), (remaining == 0).then_some(0));
+        }
+        state.since_fault
+    }
+
+    /// Relays a `LockSession` stream. A fault ends it for the client only, so the server takes it for the current one.
+    async fn relay(self: Arc<Self>, request: Request<Incoming>) -> Option<Response<Body>> {
+        if self.is_old_member.load(SeqCst) {
+            return Some(Status::unimplemented("unknown service").into_http());
+        }
+        let (head, mut requests) = request.into_parts();
+        let (to_server, request_body) = streamed_body();
+        let (to_client, response_body) = streamed_body();
+        // The server may send its headers only with the first response.
+        to_server.send(requests.frame().await?.ok()?).ok()?;
+        let mut opened = Box::pin(forward(self.server.clone(), Request::from_parts(head, request_body)));
+        let (head, mut responses) = loop {
+            tokio::select! {
+                response = &mut opened => break response?.into_parts(),
+                resumed = requests.frame() => to_server.send(resumed?.ok()?).ok()?,
+            }
+        };
+
+        tokio::spawn(async move {
+            let message = loop {
+                tokio::select! {
+                    response = responses.frame() => to_client.send(response?.ok()?).ok()?,
+                    message = requests.frame() => {
+                        let message = message?.ok()?;
+                        match self.count_request(true) {
+                            Some(0) if self.fault == Fault::DelayResponse => pause().await,
+                            Some(0) => break message,
+                            Some(2) if self.fault == Fault::DelayPastRetry => self.flush().await,
+                            _ => {}
+                        }
+                        to_server.send(message).ok()?;
+                    }
+                }
+            };
+            self.inject_into_stream(message, &to_server).await;
+            drop(to_client);
+            while let Some(Ok(_)) = responses.frame().await {}
+            Some(())
+        });
+        Some(Response::from_parts(head, response_body))
+    }
+
+    async fn inject_into_stream(&self, message: Frame<Bytes>, stream: &FrameSender) {
+        match self.fault {
+            Fault::DropRequest | Fault::DelayResponse => {}
+            Fault::Duplicate => drop(stream.send(message)),
+            Fault::DropResponse | Fault::Cancel => {
+                let _ = stream.send(message);
+                pause().await;
+            }
+            Fault::DelayPastRetry | Fault::DelayToEnd | Fault::CancelAndDelay => {
+                self.state.lock().unwrap().delayed_message = Some((message, stream.clone()));
+            }
+        }
+        if matches!(self.fault, Fault::Cancel | Fault::CancelAndDelay) {
+            self.cancel.notify_waiters();
+        }
     }
 
     async fn inject(&self, request: Request<Body>) -> Option<Response<Body>> {
@@ -163,7 +252,7 @@ impl Proxy {
             Fault::DropResponse | Fault::Cancel => drop(forward(server, request).await),
             Fault::DelayResponse => {
                 let response = forward(server, request).await;
-                let _ = timeout(DELAY, std::future::pending::<()>()).await;
+                pause().await;
                 return response;
             }
             Fault::Duplicate => self.state.lock().unwrap().duplicate = Some(tokio::spawn(deliver(server, request))),
@@ -198,8 +287,17 @@ async fn forward(mut server: Channel, request: Request<Body>) -> Option<Response
     server.call(request).await.ok()
 }
 
-/// Sends an abandoned request. An `Acquire` that blocks is cancelled, as it would be when its connection closes.
+/// Sends an abandoned request.
 async fn deliver(server: Channel, request: Request<Body>) {
-    let limit = if request.uri().path().ends_with("/Acquire") { DELAY } else { super::LIMIT };
-    let _ = timeout(limit, forward(server, request)).await;
+    let _ = timeout(super::LIMIT, forward(server, request)).await;
+}
+
+async fn pause() {
+    let _ = timeout(DELAY, std::future::pending::<()>()).await;
+}
+
+fn streamed_body() -> (FrameSender, Body) {
+    let (sender, mut receiver) = mpsc::unbounded_channel();
+    let frames = futures::stream::poll_fn(move |cx| receiver.poll_recv(cx).map(|frame| frame.map(Ok::<_, Infallible>)));
+    (sender, Body::new(StreamBody::new(frames)))
 }

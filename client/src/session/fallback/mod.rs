@@ -1,0 +1,225 @@
+//! Emulates `LockSession.Run` with etcd's API, for etcd, its proxy and members of version 0.1.0.
+//!
+//! It follows the server's rules, so a session can move between both kinds of stream: a key's place contains the stream's number,
+//! and a key that was reported is deleted only after its release. A failure that leaves a key in doubt fails the stream.
+
+mod audit;
+mod heartbeats;
+mod queue;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use conclave_proto::conclave::v1::{
+    AcquireLock, LockEvent, LockSessionResponse, StartSession, lock_event::State, lock_session_request::Request,
+};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    task::JoinSet,
+    time::Instant,
+};
+use tonic::{Code, Status};
+
+use self::heartbeats::Heartbeats;
+use super::{stream::ended, table::Requests};
+use crate::{Client, Error, call::Link, locked};
+
+/// The lower bits of a place count within a stream, and the others are the stream's number.
+const PLACE_BITS: u32 = 32;
+
+/// The state that the tasks of one stream share.
+struct Context {
+    client: Client,
+    session: i64,
+    stream: u64,
+    /// The keys of the running acquisitions, with their last events.
+    keys: Mutex<BTreeMap<Bytes, LockEvent>>,
+    /// Until this time, a delayed write may create a key that nobody wants.
+    sweep_until: Mutex<Instant>,
+    /// Holds at most three events for each acquisition.
+    events: mpsc::UnboundedSender<LockEvent>,
+}
+
+/// Closes when a task has finished its deletions.
+type Done = watch::Receiver<()>;
+
+struct Acquisition {
+    key: Bytes,
+    /// Dropped to release the lock.
+    wanted: Option<oneshot::Sender<()>>,
+    done: Done,
+}
+
+pub(super) struct Fallback {
+    context: Arc<Context>,
+    heartbeats: Heartbeats,
+    requests: mpsc::UnboundedReceiver<Request>,
+    first_response: Option<LockSessionResponse>,
+    acquisitions: BTreeMap<u64, Acquisition>,
+    places_taken: u32,
+    first_sweep: Done,
+    /// Each returns a final event, or the error that fails the stream.
+    tasks: JoinSet<Result<LockEvent, Error>>,
+    events: mpsc::UnboundedReceiver<LockEvent>,
+}
+
+impl Fallback {
+    pub(super) async fn open(client: &Client, link: &Link, requests: Requests, is_lease: bool) -> Result<Self, Status> {
+        let Requests { receiver: mut requests, follows_locks, .. } = requests;
+        let Ok(Request::Start(StartSession { open: Some(open), resumed, .. })) = requests.try_recv() else {
+            unreachable!("the table starts each stream");
+        };
+        let mut heartbeats = Heartbeats::open(client, link, open, is_lease).await?;
+        let status = heartbeats.next_status().await?;
+
+        let (event_sender, events) = mpsc::unbounded_channel();
+        let (sweeping, first_sweep) = watch::channel(());
+        let context = Arc::new(Context {
+            client: client.clone(),
+            session: status.session,
+            stream: open.stream,
+            keys: Mutex::default(),
+            sweep_until: Mutex::new(Instant::now()),
+            events: event_sender,
+        });
+        let mut fallback = Self {
+            context: Arc::clone(&context),
+            heartbeats,
+            requests,
+            first_response: None,
+            acquisitions: BTreeMap::new(),
+            places_taken: 0,
+            first_sweep,
+            tasks: JoinSet::new(),
+            events,
+        };
+        for _ in 0..resumed {
+            let request = fallback.requests.try_recv().map_err(|_| ended())?;
+            fallback.handle(request)?;
+        }
+
+        // The first status protects the locks again, so lost ones must be known by then.
+        let events = audit::lost_keys(&context).await.map_err(failure)?;
+        events.iter().for_each(|lost| fallback.stop(lost.id));
+        fallback.first_response = Some(LockSessionResponse { events, status: Some(status), ..Default::default() });
+        if follows_locks {
+            audit::expect_late_writes(&context);
+        }
+        fallback.tasks.spawn(audit::run(context, Duration::from_millis(open.ttl_ms.unsigned_abs()), sweeping));
+        Ok(fallback)
+    }
+
+    pub(super) async fn next_response(&mut self) -> Result<LockSessionResponse, Status> {
+        if let Some(first) = self.first_response.take() {
+            return Ok(first);
+        }
+        let event = loop {
+            tokio::select! {
+                biased;
+                Some(request) = self.requests.recv() => self.handle(request)?,
+                Some(event) = self.events.recv() => {
+                    if event.state() == State::Lost {
+                        self.stop(event.id);
+                    }
+                    break event;
+                }
+                Some(finished) = self.tasks.join_next() => {
+                    let event = finished.map_err(|_| ended())?.map_err(failure)?;
+                    if let Some(acquisition) = self.acquisitions.remove(&event.id) {
+                        locked(&self.context.keys).remove(&acquisition.key);
+                    }
+                    break event;
+                }
+                status = self.heartbeats.next_status() => {
+                    return Ok(LockSessionResponse { status: Some(status?), ..Default::default() });
+                }
+            }
+        };
+        Ok(LockSessionResponse { events: vec![event], ..Default::default() })
+    }
+
+    fn handle(&mut self, request: Request) -> Result<(), Status> {
+        match request {
+            Request::Beat(beat) => self.heartbeats.send(beat),
+            Request::Close(_) => self.heartbeats.close(),
+            Request::Acquire(request) => self.acquire(request)?,
+            Request::Release(release) if self.acquisitions.contains_key(&release.id) => self.stop(release.id),
+            Request::Release(release) => {
+                let mut first_sweep = self.first_sweep.clone();
+                self.tasks.spawn(async move {
+                    let _ = first_sweep.changed().await;
+                    Ok(final_event(release.id, State::Released))
+                });
+            }
+            Request::Start(_) => unreachable!("the table starts each stream once"),
+        }
+        Ok(())
+    }
+
+    fn acquire(&mut self, request: AcquireLock) -> Result<(), Status> {
+        let key = match &request.last {
+            Some(last) => last.key.clone(),
+            None => self.new_key(&request)?,
+        };
+        if locked(&self.context.keys).contains_key(&key) {
+            let text = "the session already holds or waits for this lock".to_owned();
+            let _ = self.context.events.send(rejection(request.id, Code::InvalidArgument, text));
+            return Ok(());
+        }
+        locked(&self.context.keys).insert(key.clone(), request.last.clone().unwrap_or_default());
+
+        let mut earlier_releases = Vec::new();
+        if request.no_wait {
+            let released = self.acquisitions.values().filter(|acquisition| acquisition.wanted.is_none());
+            earlier_releases.extend(released.map(|acquisition| acquisition.done.clone()));
+            earlier_releases.push(self.first_sweep.clone());
+        }
+
+        let (wanted, released) = oneshot::channel();
+        let (running, done) = watch::channel(());
+        self.acquisitions.insert(request.id, Acquisition { key: key.clone(), wanted: Some(wanted), done });
+        let context = Arc::clone(&self.context);
+        self.tasks.spawn(async move {
+            let _running = running;
+            for mut release in earlier_releases {
+                let _ = release.changed().await;
+            }
+            queue::run(&context, request, key, released).await
+        });
+        Ok(())
+    }
+
+    fn new_key(&mut self, request: &AcquireLock) -> Result<Bytes, Status> {
+        self.places_taken = self.places_taken.checked_add(1).ok_or_else(ended)?;
+        let session = self.context.session;
+        let place = self.context.stream << PLACE_BITS | u64::from(self.places_taken);
+        let mode = if request.shared { queue::SHARED } else { "" };
+        let suffix = if request.etcd_key { format!("/{session:x}") } else { format!("/{session:x}/{place:x}{mode}") };
+        Ok([&request.name[..], suffix.as_bytes()].concat().into())
+    }
+
+    /// Makes an acquisition's task delete its key and finish.
+    fn stop(&mut self, id: u64) {
+        if let Some(acquisition) = self.acquisitions.get_mut(&id) {
+            acquisition.wanted = None;
+            // The audit must not take this deletion for a loss.
+            locked(&self.context.keys).insert(acquisition.key.clone(), LockEvent::default());
+        }
+    }
+}
+
+fn final_event(id: u64, state: State) -> LockEvent {
+    LockEvent { id, state: state.into(), ..Default::default() }
+}
+
+fn rejection(id: u64, code: Code, message: String) -> LockEvent {
+    LockEvent { code: code as i32, message, ..final_event(id, State::Rejected) }
+}
+
+fn failure(error: Error) -> Status {
+    Status::unavailable(error.to_string())
+}

@@ -1,0 +1,155 @@
+//! One acquisition, done like etcd's `concurrency` package: each waiter watches the keys that block it.
+
+use bytes::Bytes;
+use conclave_proto::{
+    conclave::v1::{AcquireLock, LockEvent, lock_event::State},
+    etcdserverpb::{
+        RangeRequest, TxnRequest, TxnResponse,
+        compare::CompareResult,
+        range_request::{SortOrder, SortTarget},
+    },
+    mvccpb::event::EventType,
+};
+use tokio::{sync::oneshot, time::Instant};
+
+use super::{Context, audit, final_event, rejection};
+use crate::{Error, Keys, call::Repeat, locked, txn};
+
+/// The suffix of a reader's key.
+pub(super) const SHARED: &str = "/shared";
+
+/// Returns the final event, once the key is gone.
+pub(super) async fn run(
+    context: &Context,
+    request: AcquireLock,
+    key: Bytes,
+    mut released: oneshot::Receiver<()>,
+) -> Result<LockEvent, Error> {
+    let id = request.id;
+    let token = match &request.last {
+        Some(last) => last.token,
+        // A release does not interrupt this, so that the deletion follows the write.
+        None => match enter(context, &request, &key).await {
+            Ok(token) => token,
+            Err(Error::Refused { code, text }) => return Ok(rejection(id, code, text)),
+            Err(Error::SessionLost) => return Ok(final_event(id, State::Lost)),
+            Err(error) => return Err(error),
+        },
+    };
+
+    let state = tokio::select! {
+        biased;
+        _ = &mut released => State::Released,
+        failed = wait_and_hold(context, &request, &key, token) => failed?,
+    };
+
+    let compare = vec![txn::created(&key, CompareResult::Equal, token)];
+    let delete = TxnRequest { compare, success: vec![txn::delete(Keys::one(key))], failure: Vec::new() };
+    let mut retried = false;
+    // An attempt whose response was lost may have deleted the key.
+    let existed = commit(context, delete, &mut retried).await?.succeeded || retried;
+    Ok(final_event(id, if existed { state } else { State::Lost }))
+}
+
+/// Creates the key, and returns its create revision.
+async fn enter(context: &Context, request: &AcquireLock, key: &Bytes) -> Result<i64, Error> {
+    let enter = TxnRequest {
+        compare: vec![txn::created(key, CompareResult::Equal, 0)],
+        success: vec![txn::put_on(context.session, key.clone(), request.value.clone())],
+        // The count makes the request fail, before any key exists, if the user may not read the queue.
+        failure: vec![txn::read(Keys::one(key.clone())), txn::count(queue_keys(request))],
+    };
+    let mut retried = false;
+    let entered = commit(context, enter, &mut retried).await;
+    if retried {
+        audit::expect_late_writes(context);
+    }
+
+    let entered = entered?;
+    let revision = entered.header.unwrap_or_default().revision;
+    Ok(txn::found(entered).first().map_or(revision, |kv| kv.create_revision))
+}
+
+async fn commit(context: &Context, txn: TxnRequest, retried: &mut bool) -> Result<TxnResponse, Error> {
+    let until = Instant::now() + context.client.options().deadline;
+    context.client.call_counted("/etcdserverpb.KV/Txn", Repeat::Yes, txn, until, retried).await
+}
+
+/// Returns only if the lock cannot be granted.
+async fn wait_and_hold(context: &Context, request: &AcquireLock, key: &Bytes, token: i64) -> Result<State, Error> {
+    let mut state = request.last.as_ref().map(LockEvent::state);
+    while state != Some(State::Held) {
+        let Some((older, revision)) = older_keys(context, request, token).await? else { return Ok(State::Lost) };
+        let blockers = blockers(&older, request);
+        if blockers.is_some() && request.no_wait {
+            return Ok(State::Busy);
+        }
+
+        let next = if blockers.is_some() { State::Waiting } else { State::Held };
+        if state.replace(next) != Some(next) {
+            let since_unix_ms = chrono::Utc::now().timestamp_millis();
+            let event = LockEvent { key: key.clone(), token, revision, since_unix_ms, ..final_event(request.id, next) };
+            locked(&context.keys).insert(key.clone(), event.clone());
+            let _ = context.events.send(event);
+        }
+
+        if let Some(blockers) = blockers {
+            let mut watcher = context.client.watch(blockers, revision + 1);
+            while !watcher.next().await?.events.iter().any(|event| event.r#type() == EventType::Delete) {}
+        }
+    }
+    std::future::pending().await
+}
+
+/// Returns the keys older than `token`, oldest first, and the revision of the read. `None` means that the waiter's own key is gone.
+async fn older_keys(context: &Context, request: &AcquireLock, token: i64) -> Result<Option<(Vec<Bytes>, i64)>, Error> {
+    let Keys { key, end } = queue_keys(request);
+    let range = RangeRequest {
+        key,
+        range_end: end,
+        keys_only: true,
+        max_create_revision: token,
+        sort_order: SortOrder::Ascend.into(),
+        sort_target: SortTarget::Create.into(),
+        ..Default::default()
+    };
+    let mut response = context.client.range(range).await?;
+
+    let own = response.kvs.pop_if(|own| own.create_revision == token);
+    let older = response.kvs.into_iter().map(|kv| kv.key).collect();
+    Ok(own.map(|_| (older, response.header.unwrap_or_default().revision)))
+}
+
+/// Returns the keys to watch for a deletion, or `None` if the lock is available.
+fn blockers(older: &[Bytes], request: &AcquireLock) -> Option<Keys> {
+    if request.shared {
+        older.iter().rfind(|key| !key.ends_with(SHARED.as_bytes())).cloned().map(Keys::one)
+    } else if request.permits <= 1 {
+        older.last().cloned().map(Keys::one)
+    } else {
+        (older.len() >= request.permits as usize).then(|| queue_keys(request))
+    }
+}
+
+fn queue_keys(request: &AcquireLock) -> Keys {
+    Keys::prefix([&request.name[..], b"/"].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_waiter_watches_only_the_keys_that_block_it() {
+        let queue = ["l/1/a", "l/2/b/shared", "l/3/c", "l/4/d/shared", "l/5/e/shared"].map(Bytes::from);
+        let watched = |older: usize, permits, shared| {
+            let request = AcquireLock { name: "l".into(), permits, shared, ..Default::default() };
+            blockers(&queue[..older], &request).map(|keys| (keys.key, keys.end.is_empty()))
+        };
+        assert_eq!(watched(0, 1, false), None);
+        assert_eq!(watched(2, 1, false), Some((queue[1].clone(), true)), "a writer waits for readers too");
+        assert_eq!(watched(5, 0, true), Some((queue[2].clone(), true)), "a reader only for writers");
+        assert_eq!(watched(2, 3, false), None);
+        assert_eq!(watched(3, 3, false), Some((Bytes::from("l/"), false)), "any of them");
+    }
+}

@@ -1,0 +1,131 @@
+//! The locks that a session holds or waits for.
+//!
+//! Each new stream is sent the whole table, and releases whatever is not in it. No request needs a retry of its own.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use conclave_proto::conclave::v1::{
+    AcquireLock, LockEvent, LockSessionResponse, ReleaseLock, StartSession, lock_event::State,
+    lock_session_request::Request,
+};
+use tokio::sync::{mpsc, watch};
+use tonic::Code;
+
+use crate::Error;
+
+/// More than the size of a resumed request, apart from its name, its value and the name in its key.
+const REQUEST_OVERHEAD_BYTES: usize = 256;
+
+/// The last event of an acquisition. The channel closes after a final event, and when the session ends.
+pub(crate) type Events = watch::Receiver<LockEvent>;
+
+struct Entry {
+    /// `None` once released. The entry stays until the release is confirmed.
+    request: Option<AcquireLock>,
+    events: watch::Sender<LockEvent>,
+}
+
+#[derive(Default)]
+pub(crate) struct LockTable {
+    last_id: u64,
+    entries: BTreeMap<u64, Entry>,
+    /// The current stream, or `None` once the session has ended. It is replaced if it stops reading, which bounds its queue.
+    stream: Option<mpsc::UnboundedSender<Request>>,
+    max_request_bytes: Option<u64>,
+    /// The prefix of the session's keys, if a member has reported it.
+    pub(super) key_prefix: Option<Bytes>,
+}
+
+impl LockTable {
+    /// Sends a request under a new ID, and returns that.
+    pub(crate) fn acquire(&mut self, mut request: AcquireLock) -> Result<(u64, Events), Error> {
+        if self.stream.is_none() {
+            return Err(Error::SessionLost);
+        }
+        let bytes = 2 * request.name.len() + request.value.len() + REQUEST_OVERHEAD_BYTES;
+        if self.max_request_bytes.is_some_and(|max| bytes as u64 > max) {
+            // It would break this stream and each later one.
+            return Err(Error::Refused {
+                code: Code::InvalidArgument,
+                text: "etcdserver: request is too large".into(),
+            });
+        }
+
+        self.last_id += 1;
+        request.id = self.last_id;
+        self.send(Request::Acquire(request.clone()));
+        let (events, receiver) = watch::channel(LockEvent::default());
+        self.entries.insert(self.last_id, Entry { request: Some(request), events });
+        Ok((self.last_id, receiver))
+    }
+
+    /// Does nothing if the acquisition has ended or was already released.
+    pub(crate) fn release(&mut self, id: u64, writes_completed: bool) {
+        if self.entries.get_mut(&id).and_then(|entry| entry.request.take()).is_some() {
+            self.send(Request::Release(ReleaseLock { id, writes_completed }));
+        }
+    }
+
+    fn send(&self, request: Request) {
+        if let Some(stream) = &self.stream {
+            // If the stream has failed, the next one gets the table.
+            let _ = stream.send(request);
+        }
+    }
+
+    /// Returns the requests of a new stream. No response of an earlier stream may be applied afterwards.
+    pub(super) fn attach(&mut self, start: StartSession) -> Requests {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        self.stream = Some(sender.clone());
+
+        let wanted = || self.entries.values().filter_map(|entry| Some((entry.request.as_ref()?, &entry.events)));
+        self.send(Request::Start(StartSession {
+            resumed: u32::try_from(wanted().count()).unwrap_or(u32::MAX),
+            ..start
+        }));
+        for (request, events) in wanted() {
+            let last = Some(events.borrow().clone()).filter(|event| event.state() != State::Unspecified);
+            self.send(Request::Acquire(AcquireLock { last, ..request.clone() }));
+        }
+
+        // A release is repeated only for a caller that waits for its confirmation.
+        self.entries.retain(|_, entry| entry.request.is_some() || !entry.events.is_closed());
+        for (id, _) in self.entries.iter().filter(|(_, entry)| entry.request.is_none()) {
+            self.send(Request::Release(ReleaseLock { id: *id, writes_completed: false }));
+        }
+        Requests { sender, receiver, follows_locks: self.last_id > 0 }
+    }
+
+    pub(super) fn apply(&mut self, response: LockSessionResponse) {
+        if response.max_request_bytes > 0 {
+            self.max_request_bytes = Some(response.max_request_bytes);
+            self.key_prefix = Some(response.key_prefix);
+        }
+        response.events.into_iter().for_each(|event| self.record(event));
+    }
+
+    pub(crate) fn record(&mut self, event: LockEvent) {
+        if !matches!(event.state(), State::Waiting | State::Held) {
+            if let Some(entry) = self.entries.remove(&event.id) {
+                entry.events.send_replace(event);
+            }
+        } else if let Some(entry) = self.entries.get(&event.id) {
+            entry.events.send_replace(event);
+        }
+    }
+
+    pub(super) fn end(&mut self) {
+        self.stream = None;
+        self.entries.clear();
+    }
+}
+
+/// The request queue of one stream.
+pub(super) struct Requests {
+    /// Keeps the stream open after the table has moved on, because its end starts the grace period.
+    pub(super) sender: mpsc::UnboundedSender<Request>,
+    pub(super) receiver: mpsc::UnboundedReceiver<Request>,
+    /// An earlier stream may have left lock keys behind.
+    pub(super) follows_locks: bool,
+}
