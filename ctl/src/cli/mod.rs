@@ -46,7 +46,7 @@ pub(crate) use cluster::{
     Alarm, Cluster, Debug, Defrag, Downgrade, EndpointArgs, EndpointCommand, Member, MoveLeader, NewMember, Recover,
     Restore, Snapshot, Upgrade,
 };
-pub(crate) use concurrency::{Elect, Lock};
+pub(crate) use concurrency::{Elect, Lock, Locks};
 pub(crate) use context::Context;
 pub(crate) use globals::{DEFAULT_ENDPOINT, FlagSource, GLOBAL, Globals};
 pub(crate) use import_export::{Export, Import};
@@ -114,6 +114,8 @@ pub(crate) enum Command {
     Lease(Lease),
     /// Hold a lock, or run a program while it is held
     Lock(Lock),
+    /// Show who holds locks and leads elections, and who waits
+    Locks(Locks),
     /// Campaign in an election, or follow its leader
     Elect(Elect),
     /// Register and find service instances

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use conclave_client::Backoff;
 use conclave_wire::{
     etcdserverpb as pb,
-    v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse, election_client::ElectionClient},
+    v3electionpb::{LeaderRequest, LeaderResponse, election_client::ElectionClient},
 };
 
 use super::{
@@ -49,18 +49,9 @@ async fn campaign(session: &Session, name: OsString, proposal: OsString) -> Resu
 }
 
 async fn lead(session: &Session, held: &mut Held, name: OsString, proposal: OsString) -> Result<(), Failure> {
-    let (name, value, mut client) = (bytes(name), bytes(proposal), session.client());
-    let request = async |lease| {
-        // Safe to repeat: a lease has one key in the queue.
-        let request = CampaignRequest { name: name.clone(), lease, value: value.clone() };
-        let leader =
-            rpc!(client, by Deadline::NEVER, Repeat::Yes, ElectionClient.campaign, request)?.leader.unwrap_or_default();
-        Ok((leader.key, leader.rev))
-    };
-    let (found, _) = held.acquire(&name, request).await?;
-    let kv = found.kvs[0].clone();
+    let (guard, found) = held.acquire(session, &bytes(name), bytes(proposal)).await?;
     session.print(&Printable::Get(found))?;
-    held.hold(&kv, "elect: session expired").await
+    held.hold(&guard, "elect: session expired").await
 }
 
 /// Prints each leader until stopped, reconnecting as needed.

@@ -7,15 +7,14 @@ use std::{
     time::Duration,
 };
 
-use conclave_wire::v3lockpb::{LockRequest, lock_client::LockClient};
+use bytes::Bytes;
 
 use super::{
-    Session, bytes, program, rpc,
+    Session, bytes, program,
     session::{Held, Holding},
 };
 use crate::{
     cli::{Globals, Lock},
-    client::{Deadline, Repeat},
     failure::Failure,
     print::Printable,
 };
@@ -41,23 +40,16 @@ async fn hold(
     words: Vec<OsString>,
     kill_after: Duration,
 ) -> Result<(), Failure> {
-    let (name, mut client) = (bytes(name), session.client());
-    let request = async |lease| {
-        // Safe to repeat: a lease has one key in the queue.
-        let locked =
-            rpc!(client, by Deadline::NEVER, Repeat::Yes, LockClient.lock, LockRequest { name: name.clone(), lease })?;
-        Ok((locked.key, locked.header.unwrap_or_default().revision))
-    };
-    let (found, revision) = held.acquire(&name, request).await?;
-    let kv = found.kvs[0].clone();
+    let name = bytes(name);
+    let (guard, found) = held.acquire(session, &name, Bytes::new()).await?;
     if words.is_empty() {
         session.print(&Printable::Get(found))?;
-        return held.hold(&kv, EXPIRED).await;
+        return held.hold(&guard, EXPIRED).await;
     }
     let prepare = |command: &mut Command| {
-        command.env("ETCD_LOCK_KEY", OsStr::from_bytes(&kv.key));
-        command.env("ETCD_LOCK_REV", revision.to_string());
-        command.env("CONCLAVE_LOCK_TOKEN", kv.create_revision.to_string());
+        command.env("ETCD_LOCK_KEY", OsStr::from_bytes(guard.key()));
+        command.env("ETCD_LOCK_REV", guard.revision().to_string());
+        command.env("CONCLAVE_LOCK_TOKEN", guard.token().to_string());
     };
-    program::check_status(program::supervise(held, &name, &Holding::Key(&kv), &words, kill_after, prepare).await?)
+    program::check_status(program::supervise(held, &name, &Holding::Lock(&guard), &words, kill_after, prepare).await?)
 }

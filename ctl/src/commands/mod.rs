@@ -33,6 +33,7 @@ mod lease;
 mod auth;
 mod elect;
 mod lock;
+mod locks;
 mod program;
 mod recipes;
 mod role;
@@ -106,6 +107,7 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
         Command::Compaction(args) => compaction::run(globals, &args).await,
         Command::Lease(command) => lease::run(globals, command).await,
         Command::Lock(args) => lock::run(globals, args).await,
+        Command::Locks(args) => locks::run(globals, args).await,
         Command::Elect(args) => elect::run(globals, args).await,
         Command::Quota(command) => quota::run(globals, command).await,
         Command::Service(command) => service::run(globals, command).await,

@@ -40,7 +40,9 @@ pub(super) async fn supervise(
     kill_after: Duration,
     prepare: impl FnOnce(&mut Command),
 ) -> Result<ExitStatus, Failure> {
-    let mut marker = RunMarker::new(&held.term.client, resource, held.term.ttl);
+    // Lease IDs are not namespaced.
+    let resource = [&held.session().key_prefix()[..], resource].concat();
+    let mut marker = RunMarker::new(&held.term.client, &resource, held.term.ttl);
     tokio::select! {
         biased;
         signal = held.stop.next() => return Ok(ExitStatus::from_raw(signal.as_raw())),

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use conclave_client::{Backoff, KeyValue, SessionOptions, State, placement::Shard, queue::Claim};
+use conclave_client::{Backoff, Error, Guard, KeyValue, SessionOptions, State, placement::Shard, queue::Claim};
 use conclave_wire::etcdserverpb as pb;
 use tokio::time::{sleep, timeout};
 
-use super::{Session, program::TERM_FRACTION};
+use super::{Session, locks, program::TERM_FRACTION};
 pub(super) use crate::supervisor::Stop;
 use crate::{
-    client::Fault,
     failure::{Failure, code},
     print::{display, warn},
 };
@@ -19,9 +18,10 @@ use crate::{
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
 /// The server's limit.
 const MAX_TTL: Duration = Duration::from_secs(24 * 3_600);
-/// Delay before a waiter reports the key that blocks it, and the interval of later checks for a foreign key.
-const FIRST_NOTICE: Duration = Duration::from_secs(1);
-const NOTICE_INTERVAL: Duration = Duration::from_secs(30);
+/// Delay before a waiter reports the key that blocks it.
+const NOTICE_DELAY: Duration = Duration::from_secs(1);
+/// How many keys of the queue it then checks for a foreign one.
+const CHECKED_KEYS: u32 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct Held {
@@ -38,7 +38,7 @@ pub(super) struct Term {
 
 /// A key that a session holds. It can be deleted while the session is alive.
 pub(super) enum Holding<'a> {
-    Key(&'a KeyValue),
+    Lock(&'a Guard),
     /// With the visibility timeout of its queue.
     Job(&'a Claim, Duration),
     Shard(&'a Shard),
@@ -55,7 +55,7 @@ impl Term {
     pub(super) async fn at_risk(&self, holding: &Holding<'_>, fraction: u32) {
         let taken = async {
             match holding {
-                Holding::Key(kv) => self.client.deleted(kv.key.clone(), kv.create_revision).await,
+                Holding::Lock(guard) => guard.lost().await,
                 Holding::Job(claim, visibility) => claim.unprotected_within(*visibility / fraction).await,
                 Holding::Shard(shard) => shard.unprotected().await,
             }
@@ -73,27 +73,33 @@ impl Term {
         }
     }
 
-    /// Reports which key is first in the queue of `name`, and warns if it is not a lock key.
-    async fn explain_wait(&self, name: &[u8]) -> std::convert::Infallible {
-        sleep(FIRST_NOTICE).await;
-        let mut last = None;
-        loop {
-            let first = self.client.leader(&String::from_utf8_lossy(name)).await.ok().flatten();
-            if let Some(kv) = first.filter(|kv| kv.lease != self.session.id() && last.as_ref() != Some(&kv.key)) {
-                if last.is_none() {
-                    eprintln!("Waiting for {}", display(&kv.key, false));
-                }
-                warn_if_foreign(name, &kv);
-                last = Some(kv.key);
+    /// Reports who is first in the queue of `name`, and warns of a key that is not a lock key. One read is enough, because
+    /// only keys that already exist can block this waiter.
+    async fn explain_wait(&self, command: &Session, name: &[u8]) -> std::convert::Infallible {
+        sleep(NOTICE_DELAY).await;
+        let queue = self.client.participants(&String::from_utf8_lossy(name), CHECKED_KEYS).await.unwrap_or_default();
+        let ahead = || queue.iter().take_while(|kv| kv.lease != self.session.id());
+
+        if let Some(first) = ahead().next() {
+            eprintln!("Waiting for {}", display(&first.key, false));
+            if let Some(foreign) = ahead().find(|kv| is_foreign(name, kv)) {
+                warn_if_foreign(name, foreign);
             }
-            sleep(NOTICE_INTERVAL).await;
+            if let Some(holder) = locks::describe_holder(command, name, first.create_revision).await {
+                eprintln!("{holder}");
+            }
         }
+        std::future::pending().await
     }
+}
+
+fn is_foreign(name: &[u8], kv: &KeyValue) -> bool {
+    kv.lease == 0 || !kv.key.starts_with(&[name, format!("/{:x}", kv.lease).as_bytes()].concat())
 }
 
 /// Locks share etcd's layout, in which every key under `NAME/` is part of the queue.
 pub(super) fn warn_if_foreign(name: &[u8], kv: &KeyValue) {
-    if !kv.key.starts_with(&[name, format!("/{:x}", kv.lease).as_bytes()].concat()) || kv.lease == 0 {
+    if is_foreign(name, kv) {
         let (key, name) = (display(&kv.key, false), display(name, false));
         warn(format_args!(
             "{key} is not a lock key of {name}, but counts as its holder; use a name with no other keys under it"
@@ -147,28 +153,32 @@ impl Held {
         }
     }
 
-    /// Waits for the lock `name`, through any outage. `request` queues a lease, and returns its key and the revision of the grant.
+    /// Waits for the lock `name`, through any outage. Returns it with a read of its key.
     pub(super) async fn acquire(
         &mut self,
-        name: &[u8],
-        mut request: impl AsyncFnMut(i64) -> Result<(Bytes, i64), Fault>,
-    ) -> Result<(pb::RangeResponse, i64), Failure> {
+        command: &Session,
+        name: &Bytes,
+        value: Bytes,
+    ) -> Result<(Guard, pb::RangeResponse), Failure> {
         let lost = || Failure::new(code::ERROR, "session expired").retryable(true);
         let attempt = async |Self { term, stop }: &mut Self| {
             let granted = async {
-                let (key, revision) = request(term.session.id()).await?;
-                let found = term.client.range(pb::RangeRequest { key, ..Default::default() }).await?;
+                let guard = match term.session.lock_with_etcd_key(name.clone(), value.clone()).await {
+                    Err(Error::SessionLost) => return Err(lost()),
+                    granted => granted?,
+                };
+                let found =
+                    term.client.range(pb::RangeRequest { key: guard.key().clone(), ..Default::default() }).await?;
                 term.recovered().await;
-                // A newer key of the same name comes from a delayed attempt, and was not granted.
-                let is_granted = found.kvs.first().is_some_and(|kv| kv.create_revision <= revision);
-                if is_granted { Ok(Some((found, revision))) } else { Err(lost()) }
+                let exists = found.kvs.first().is_some_and(|kv| kv.create_revision == guard.token());
+                if exists { Ok(Some((guard, found))) } else { Err(lost()) }
             };
             tokio::select! {
                 biased;
                 () = stop.requested() => Ok(None),
                 () = term.session.ended() => Err(lost()),
                 granted = granted => granted,
-                never = term.explain_wait(name) => match never {},
+                never = term.explain_wait(command, name) => match never {},
             }
         };
         self.rejoining(attempt).await?.flatten().ok_or_else(|| Failure::new(code::ERROR, "context canceled"))
@@ -178,11 +188,12 @@ impl Held {
     ///
     /// # Errors
     /// With the text `expired` if the key is lost first.
-    pub(super) async fn hold(&mut self, kv: &KeyValue, expired: &str) -> Result<(), Failure> {
+    pub(super) async fn hold(&mut self, guard: &Guard, expired: &str) -> Result<(), Failure> {
         tokio::select! {
+            biased;
             () = self.stop.requested() => Ok(()),
             () = self.term.session.unprotected() => Err(Failure::new(code::ERROR, expired)),
-            () = self.term.client.deleted(kv.key.clone(), kv.create_revision) => {
+            () = guard.lost() => {
                 Err(Failure::new(code::ERROR, expired).hint("Its key was deleted, or its lease was revoked."))
             }
         }

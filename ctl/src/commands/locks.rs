@@ -1,0 +1,142 @@
+//! `locks`: shows who holds locks, and who waits for them.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use chrono::{DateTime, SecondsFormat, Utc};
+use conclave_wire::conclave::admin::v1::{
+    ListLocksRequest, LockClient, LockEntry, QueueEntry, inspect_client::InspectClient,
+};
+use serde_json::{Value, json};
+
+use super::{Session, bytes, rpc};
+use crate::{
+    cli::{Globals, Locks},
+    client::Repeat,
+    failure::Failure,
+    print::{Format, draw, duration, emit, escaped_json, quote},
+};
+
+pub(super) async fn run(globals: &Globals, args: Locks) -> Result<(), Failure> {
+    let session = Session::new(globals)?;
+    let is_json = match session.printer.format {
+        Format::Simple | Format::Table => false,
+        Format::Json => true,
+        format => return Err(format.not_supported()),
+    };
+    let name = args.name.map(bytes);
+    let locks = list(&session, name.as_deref()).await?;
+
+    let text = match (&locks[..], name) {
+        _ if is_json => locks.iter().map(|lock| format!("{}\n", escaped_json(&to_json(lock).to_string()))).collect(),
+        ([], None) => "No lock is held, or none that you may read.\n".to_owned(),
+        ([], Some(name)) => format!("The lock {} is free, or you may not read its keys.\n", quote(&name)),
+        (_, None) => overview(&locks),
+        ([lock, ..], Some(_)) => queue(lock),
+    };
+    emit(text.as_bytes())
+}
+
+/// Returns a sentence about the holder with this fencing token, if the cluster knows its client.
+pub(super) async fn describe_holder(session: &Session, name: &[u8], token: i64) -> Option<String> {
+    let lock = list(session, Some(name)).await.ok()?.pop()?;
+    let client = lock.queue.first()?.client.as_ref().filter(|client| client.token == token && client.holds)?;
+    let user = if client.user.is_empty() { String::new() } else { format!(" as {}", cell(&client.user)) };
+    Some(format!("Held by {} on {}{user} since {}", process(client), cell(&client.host), since(client)))
+}
+
+/// Reads one lock with its queue, or all locks with their first entries.
+async fn list(session: &Session, name: Option<&[u8]>) -> Result<Vec<LockEntry>, Failure> {
+    let prefix = name.map(|name| Bytes::from([name, b"/"].concat())).unwrap_or_default();
+    let mut client = session.client();
+    let mut locks = BTreeMap::new();
+    let mut from = None;
+    loop {
+        let request = ListLocksRequest { from, prefix: prefix.clone() };
+        let page = rpc!(client, Repeat::Yes, InspectClient.list_locks, request)?;
+        // A lock with waiters can be on several pages.
+        locks.extend(page.locks.into_iter().map(|lock| (lock.prefix.clone(), lock)));
+        from = page.next;
+        if from.is_none() {
+            return Ok(locks.into_values().collect());
+        }
+    }
+}
+
+const ENTRY_COLUMNS: [&str; 6] = ["HOST", "PROCESS", "USER", "SINCE", "LEASE", "TOKEN"];
+
+fn overview(locks: &[LockEntry]) -> String {
+    let row = |lock: &LockEntry| {
+        let waiting =
+            if lock.truncated { "unknown".to_owned() } else { lock.length.saturating_sub(lock.holders).to_string() };
+        let holder = lock.queue.first().map(entry_cells).unwrap_or_default();
+        [&[quote(name(lock))][..], &holder, &[waiting]].concat()
+    };
+    draw(&[&["NAME"][..], &ENTRY_COLUMNS, &["WAITING"]].concat(), &locks.iter().map(row).collect::<Vec<_>>())
+}
+
+fn queue(lock: &LockEntry) -> String {
+    let row = |(position, entry): (u64, &QueueEntry)| {
+        let state = if position < lock.holders { "holds" } else { "waits" };
+        let mode = if entry.shared { " (shared)" } else { "" };
+        [&[format!("{state}{mode}")][..], &entry_cells(entry)].concat()
+    };
+    let rows: Vec<_> = (0..).zip(&lock.queue).map(row).collect();
+    let table = draw(&[&["STATE"][..], &ENTRY_COLUMNS].concat(), &rows);
+
+    let bound = if lock.truncated { "at least " } else { "" };
+    let is_complete = lock.length == rows.len() as u64;
+    if is_complete { table } else { format!("{table}Showing {} of {bound}{}.\n", rows.len(), lock.length) }
+}
+
+fn entry_cells(entry: &QueueEntry) -> [String; 6] {
+    let key = entry.key.clone().unwrap_or_default();
+    let [host, process, user, since] = match &entry.client {
+        Some(client) => [cell(&client.host), process(client), cell(&client.user), since(client)],
+        None => [""; 4].map(cell),
+    };
+    [host, process, user, since, format!("{:x}", key.lease), key.create_revision.to_string()]
+}
+
+fn to_json(lock: &LockEntry) -> Value {
+    let entry = |(position, entry): (u64, &QueueEntry)| {
+        let key = entry.key.clone().unwrap_or_default();
+        let client = entry.client.as_ref().map(|client| {
+            json!({
+                "host": client.host, "pid": client.pid, "program": client.program, "user": client.user,
+                "since_unix_ms": client.since_unix_ms,
+            })
+        });
+        json!({
+            "key": String::from_utf8_lossy(&key.key), "lease": format!("{:x}", key.lease), "token": key.create_revision,
+            "holds": position < lock.holders, "shared": entry.shared, "client": client,
+        })
+    };
+    json!({
+        "name": String::from_utf8_lossy(name(lock)), "length": lock.length, "truncated": lock.truncated,
+        "queue": (0..).zip(&lock.queue).map(entry).collect::<Vec<_>>(),
+    })
+}
+
+fn name(lock: &LockEntry) -> &[u8] {
+    lock.prefix.strip_suffix(b"/").unwrap_or(&lock.prefix)
+}
+
+/// Quotes a client's text unless it is plain.
+fn cell(text: &str) -> String {
+    match text {
+        "" => "-".to_owned(),
+        _ if text.bytes().all(|byte| byte.is_ascii_graphic()) => text.to_owned(),
+        _ => quote(text.as_bytes()),
+    }
+}
+
+fn process(client: &LockClient) -> String {
+    format!("{} (pid {})", cell(&client.program), client.pid)
+}
+
+fn since(client: &LockClient) -> String {
+    let time = DateTime::from_timestamp_millis(client.since_unix_ms).unwrap_or_default();
+    let age = Duration::from_secs(u64::try_from((Utc::now() - time).num_seconds()).unwrap_or(0));
+    format!("{} ({})", time.to_rfc3339_opts(SecondsFormat::Secs, true), duration(age))
+}
