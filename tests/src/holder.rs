@@ -25,14 +25,18 @@ impl Holder {
     /// # Errors
     /// Fails if the lock is not acquired.
     pub fn start(program: &Path, url: &str, lock: &str) -> Result<Self> {
-        let mut command = Command::new(program);
-        command.args(["--hold", url, lock]).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn()?;
+        Self::spawn(Command::new(program).args(["--hold", url, lock]))
+    }
+
+    /// Starts any program whose first line of output ends with its fencing token.
+    pub(crate) fn spawn(command: &mut Command) -> Result<Self> {
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let stdin = child.stdin.take().expect("piped");
         let stdout = BufReader::new(child.stdout.take().expect("piped"));
         let mut holder = Self { token: 0, child, stdin, stdout };
         let message = holder.line()?;
-        holder.token = message.parse().with_context(|| format!("unexpected holder output {message:?}"))?;
+        let last_word = message.rsplit(' ').next().unwrap_or_default();
+        holder.token = last_word.parse().with_context(|| format!("unexpected holder output {message:?}"))?;
         Ok(holder)
     }
 

@@ -1,6 +1,7 @@
 //! Measures lock throughput, compared with etcd and its client library, and failover time after a holder is killed.
 
 use std::{
+    process::Command,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -14,12 +15,12 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::{
-    rank,
+    lock_costs, rank,
     sample::{Target, load, measure},
 };
 use crate::{
     holder::Holder,
-    process::{Kind, Options, Server},
+    process::{Kind, Options, Server, root},
 };
 
 /// Benchmark parameters.
@@ -29,6 +30,8 @@ pub struct Plan {
     pub seconds: u32,
     pub rounds: u32,
     pub kills: u32,
+    /// The goal for the time until the next waiter has the lock of a killed holder.
+    pub failover_ms: f64,
     /// A short and a long wait queue length.
     pub waiters: [u32; 2],
 }
@@ -43,6 +46,7 @@ pub fn run(plan: &Plan) -> Result<Value> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let etcd = Server::start(Kind::Etcd, &Options::default())?;
     let conclave = Server::start(Kind::Conclave, &Options::default())?;
+    let mut goals = runtime.block_on(counted_goals(&conclave))?;
     let mut cycles = Vec::new();
     for &contenders in &plan.contenders {
         let (mut theirs, mut ours) = (Vec::new(), Vec::new());
@@ -66,13 +70,62 @@ pub fn run(plan: &Plan) -> Result<Value> {
         eprintln!("{waiters} waiters: {us:.0} µs of server CPU per handoff");
         lines.push(json!({ "waiters": waiters, "cpu_us_per_hand_over": us }));
     }
-    let mut gaps = runtime.block_on(kills(&conclave.url(), plan.kills))?;
+    let url = conclave.url();
+    let program = std::env::current_exe()?;
+    let mut gaps = runtime.block_on(kills(&url, plan.kills, || Holder::start(&program, &url, LOCK)))?;
     let [p50, p99] = [0.5, 0.99].map(|part| rank(&mut gaps, part));
     eprintln!("{} holders killed: failover p50 {p50:.0} ms, p99 {p99:.0} ms", gaps.len());
+    if plan.kills > 0 {
+        goals.push(takeover_goal(plan, "Rust", p99));
+        goals.extend(runtime.block_on(package_takeovers(plan, &url))?);
+    }
     Ok(json!({
+        "goals": goals,
         "seconds": plan.seconds, "rounds": plan.rounds, "cycles": cycles,
         "lines": lines, "kills": gaps.len(), "failover_p50_ms": p50, "failover_p99_ms": p99,
     }))
+}
+
+fn goal(measure: &str, value: f64, at_most: f64) -> Value {
+    eprintln!("{measure}: {value} (goal: at most {at_most})");
+    json!({ "measure": measure, "value": value, "at_most": at_most })
+}
+
+fn takeover_goal(plan: &Plan, language: &str, p99_ms: f64) -> Value {
+    goal(&format!("Failover p99 after a {language} holder is killed, ms"), p99_ms.round(), plan.failover_ms)
+}
+
+async fn counted_goals(server: &Server) -> Result<Vec<Value>> {
+    let idle_requests = lock_costs::idle_requests(server, 1_000).await?;
+    let notice = lock_costs::forced_release(server).await?;
+    eprintln!("the holder knew of a forced release after {:.1?}", notice.delay);
+    let mut goals = vec![
+        goal("Requests of an idle client with 1,000 locks, without heartbeats", idle_requests, 0.0),
+        goal("Messages until a holder knows of a forced release", notice.messages, 1.0),
+    ];
+    for waiters in [10, 1_000] {
+        let entries = lock_costs::entries_per_handover(server, waiters).await?;
+        goals.push(goal(&format!("Log entries per handoff with {waiters} waiters"), entries, 2.0));
+    }
+    Ok(goals)
+}
+
+/// Kills the example holders of the Go and Python packages, which run with the Rust client's default grace period.
+async fn package_takeovers(plan: &Plan, url: &str) -> Result<Vec<Value>> {
+    let packages = tempfile::tempdir()?;
+    let built = Command::new(root().join("scripts/clients.sh")).arg("build").arg(packages.path()).status()?;
+    ensure!(built.success(), "cannot build the Go and Python packages");
+    let go = Command::new(packages.path().join("go-holder"));
+    let mut python = Command::new("python3");
+    python.arg(root().join("clients/python/examples/holder.py")).env("PYTHONPATH", packages.path().join("python"));
+
+    let mut goals = Vec::new();
+    for (language, mut command) in [("Go", go), ("Python", python)] {
+        command.args([url, LOCK, &SessionOptions::default().grace.as_secs_f64().to_string()]);
+        let mut gaps = kills(url, plan.kills, || Holder::spawn(&mut command)).await?;
+        goals.push(takeover_goal(plan, language, rank(&mut gaps, 0.99)));
+    }
+    Ok(goals)
 }
 
 /// Returns acquisitions per second. Each contender has its own session and connection.
@@ -157,33 +210,19 @@ async fn waiting(server: &Server, wanted: u32) -> Result<()> {
 }
 
 /// Milliseconds from when a holder is killed until the next one has the lock.
-async fn kills(url: &str, kills: u32) -> Result<Vec<f64>> {
-    let session = Session::begin(&ClientOptions::new([url]).connect().await?, SessionOptions::default()).await?;
+async fn kills(url: &str, kills: u32, mut start_holder: impl FnMut() -> Result<Holder>) -> Result<Vec<f64>> {
+    let client = ClientOptions::new([url]).connect().await?;
     let mut gaps = Vec::new();
     for _ in 0..kills {
-        let holder = Holder::start(&std::env::current_exe()?, url, LOCK)?;
+        let holder = start_holder()?;
         let token = holder.token;
-        let mutex = session.mutex(LOCK);
-        let next = tokio::spawn(async move { (mutex.lock().await, Instant::now()) });
-        waiting_for(url, 2).await?;
         let killed = Instant::now();
         holder.kill()?;
-        let (guard, had) = next.await?;
-        let guard = guard?;
+
+        let guard = Session::begin(&client, SessionOptions::default()).await?.mutex(LOCK).lock().await?;
+        gaps.push(killed.elapsed().as_secs_f64() * 1e3);
         ensure!(guard.token() > token, "a later holder has a lower token");
-        gaps.push((had - killed).as_secs_f64() * 1e3);
         guard.release().await?;
     }
     Ok(gaps)
-}
-
-async fn waiting_for(url: &str, wanted: i64) -> Result<()> {
-    let kv = crate::client::Client::connect(url).await?.kv;
-    crate::cluster::eventually("queued waiter", async || {
-        let (key, range_end) = (format!("{LOCK}/").into(), format!("{LOCK}0").into());
-        let line = conclave_wire::etcdserverpb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
-        ensure!(kv.clone().range(line).await?.into_inner().count == wanted, "not yet");
-        Ok(())
-    })
-    .await
 }

@@ -25,6 +25,7 @@ mod floors;
 mod goals;
 mod guarded;
 pub mod leases;
+pub mod lock_costs;
 pub mod locks;
 mod many;
 mod one;

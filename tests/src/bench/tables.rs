@@ -62,6 +62,7 @@ const LOCK_CYCLES: &[Column] = &[
     ("Ratio", "ratio"),
 ];
 const LOCK_WAITERS: &[Column] = &[("Waiters", "waiters"), ("Server CPU per handoff, µs", "cpu_us_per_hand_over")];
+const LOCK_GOALS: &[Column] = &[("Measure", "measure"), ("Result", "value"), ("Goal, at most", "at_most")];
 const LOCK_FAILOVER: &[Column] =
     &[("Holders killed", "kills"), ("Failover p50, ms", "failover_p50_ms"), ("Failover p99, ms", "failover_p99_ms")];
 const QUEUES: &[Column] = &[
@@ -90,7 +91,12 @@ pub(super) fn render(name: &str, result: &Value) -> Result<String> {
         "catch-up" => of("cases", MAINTENANCE),
         "changes" | "changes-mixed" | "changes-etcd" => of("moves", TRANSFERS) + &of("copies", MAINTENANCE),
         "leases" | "leases-scattered" | "leases-etcd" => select(result, LEASES),
-        "locks" => of("cycles", LOCK_CYCLES) + &of("lines", LOCK_WAITERS) + &select(result, LOCK_FAILOVER),
+        "locks" => {
+            of("cycles", LOCK_CYCLES)
+                + &of("lines", LOCK_WAITERS)
+                + &select(result, LOCK_FAILOVER)
+                + &of("goals", LOCK_GOALS)
+        }
         "queues" => {
             let row = |&(label, path): &Column| {
                 vec![label.to_owned(), cell(&result["conclave"], path), cell(&result["etcd"], path)]

@@ -20,7 +20,7 @@ struct Args {
     seconds: u32,
     #[arg(long, default_value_t = 2)]
     rounds: u32,
-    /// Number of holders to kill.
+    /// Number of holders to kill in each language.
     #[arg(long, default_value_t = 100)]
     kills: u32,
     /// Fail if the p99 lock failover time exceeds this many ms.
@@ -39,9 +39,10 @@ fn main() -> Result<()> {
         return hold(url, name);
     }
     bench::must_be_measurable()?;
-    let result = run(&Plan { contenders, seconds, rounds, kills, waiters: [100, 9_000] })?;
+    let result = run(&Plan { contenders, seconds, rounds, kills, failover_ms, waiters: [100, 9_000] })?;
     out.report("locks", &result)?;
-    let p99 = result["failover_p99_ms"].as_f64().unwrap_or(f64::INFINITY);
-    ensure!(kills == 0 || p99 <= failover_ms, "the p99 lock failover time is {p99:.0} ms");
+    for goal in result["goals"].as_array().into_iter().flatten() {
+        ensure!(goal["value"].as_f64() <= goal["at_most"].as_f64(), "a goal was missed: {goal}");
+    }
     Ok(())
 }

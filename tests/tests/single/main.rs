@@ -9,6 +9,7 @@ mod costs;
 mod examples;
 mod extensions;
 mod grpc;
+mod lock_sessions;
 mod memory;
 mod pauses;
 mod proxies;

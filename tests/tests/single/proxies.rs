@@ -19,14 +19,14 @@ use tokio::sync::mpsc;
 const READY_GATEWAY: &str = "ready to proxy client requests";
 const READY_PROXY: &str = "started gRPC proxy";
 
-struct ProxyProcess {
+pub(crate) struct ProxyProcess {
     /// Killed when this is dropped.
     process: Started,
-    address: SocketAddr,
+    pub(crate) address: SocketAddr,
     _program: Program,
 }
 
-fn start(kind: Kind, command: &str, endpoints: &str, more: &[&str]) -> Result<ProxyProcess> {
+pub(crate) fn start(kind: Kind, command: &str, endpoints: &str, more: &[&str]) -> Result<ProxyProcess> {
     let program = Program::new(kind)?;
     let line = program.command();
     let endpoints = format!("--endpoints={endpoints}");

@@ -1,0 +1,77 @@
+//! `conclavectl locks`, and `conclavectl lock` behind proxies.
+
+use anyhow::{Context, Result, ensure};
+use conclave_client::{Error, Keys, Options, Session};
+use conclave_tests::{
+    client::in_time,
+    cluster::{Cluster, eventually},
+    etcdctl::Bare,
+    process::{Kind, conclavectl},
+};
+use serde_json::Value;
+
+use super::{LONG, start, until_queue_has};
+
+#[tokio::test]
+async fn any_member_names_the_holder_and_the_waiters_also_after_a_failover() -> Result<()> {
+    let mut cluster = Cluster::unproxied(Kind::Conclave, 3, vec!["--bcrypt-cost=4".to_owned()])?;
+    let leader = cluster.leader().await?;
+    let [first, second] = [1, 2].map(|step| (leader + step) % 3);
+    let ctl = Bare::new(cluster.members[leader].client).by(conclavectl()?);
+    ensure!(ctl.run(&["user", "add", "root:secret"], "")?.success && ctl.run(&["auth", "enable"], "")?.success);
+    let options = Options::new([first, second].map(|member| cluster.members[member].url())).user("root", "secret");
+    let client = eventually("login", async || {
+        let client = options.clone().connect().await?;
+        client.get("k").await?;
+        Ok(client)
+    })
+    .await?;
+
+    let session = Session::begin(&client, LONG).await?;
+    let guard = session.mutex("deploy").lock().await?;
+    let _waiter = ctl.follow(&["--user=root:secret", "lock", "--ttl=600", "deploy"])?;
+    let read_queue = async || {
+        let lock: Value =
+            serde_json::from_str(&ctl.run(&["--user=root:secret", "locks", "deploy", "-w=json"], "")?.out)?;
+        ensure!([0, 1].iter().all(|position| lock["queue"][position]["client"].is_object()), "{lock}");
+        Ok(lock["queue"].clone())
+    };
+    let queue = eventually("two clients", &read_queue).await?;
+    let holder = &queue[0]["client"];
+    ensure!(holder["pid"] == std::process::id() && holder["user"] == "root" && holder["host"] != "", "{queue}");
+    ensure!(queue[0]["holds"] == true && queue[0]["token"] == guard.token(), "{queue}");
+    ensure!(queue[1]["holds"] == false && queue[1]["client"]["program"] == "conclavectl", "{queue}");
+    let overview = ctl.run(&["--user=root:secret", "locks"], "")?.out;
+    ensure!(overview.contains(&format!("(pid {})", std::process::id())), "{overview}");
+
+    cluster.kill(first)?;
+    // Commands block this thread, so the session must resume before the next one.
+    in_time("resumed session", session.mutex("other").lock()).await??.release().await?;
+    assert_eq!(eventually("two clients", &read_queue).await?, queue);
+    Ok(guard.release().await?)
+}
+
+#[tokio::test]
+async fn locks_stay_in_the_namespace_of_either_proxy() -> Result<()> {
+    let (server, direct) = start(&[]).await?;
+    for kind in [Kind::Etcd] {
+        let proxy = crate::proxies::start(kind, "grpc-proxy", &server.client.to_string(), &["--namespace=team/"])?;
+        let client = Options::new([proxy.address.to_string()]).connect().await?;
+        let mutex = Session::begin(&client, LONG).await?.mutex("a");
+
+        let etcdctl = Bare::new(proxy.address).follow(&["lock", "--ttl=600", "a"])?;
+        until_queue_has(&direct, "team/a", 1).await?;
+        ensure!(matches!(mutex.try_lock().await, Err(Error::Held)), "{kind:?}");
+        let ours = Bare::new(proxy.address).by(conclavectl()?).follow(&["lock", "a", "echo", "ran"])?;
+        until_queue_has(&direct, "team/a", 2).await?;
+        ensure!(ours.lines.try_recv().is_err(), "{kind:?}: the program did not wait");
+        etcdctl.stop()?;
+        ours.until("ran").with_context(|| format!("{kind:?}"))?;
+
+        let guard = in_time("lock", mutex.lock()).await??;
+        guard.put("fenced", "").await?;
+        direct.delete(&Keys::prefix("team/a/")).await?;
+        in_time("notice of the loss", guard.lost()).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,128 @@
+//! A session outlives its token, but not its user's rights.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use conclave_client::{Client, Error, Guard, Keys, Options, Put, Session, SessionOptions, admin::Access};
+use conclave_tests::{client::in_time, process::Server};
+use conclave_wire::{
+    conclave::v1::{Beat, HoldRequest, Open, hold_request::Request, session_client::SessionClient},
+    etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
+};
+use futures::{StreamExt, future::try_join_all, stream};
+use tokio::task::JoinHandle;
+use tonic::{Code, transport::Channel};
+
+use super::{LONG, start, until_queue_has};
+
+const SHORT: SessionOptions =
+    SessionOptions { ttl: Duration::from_secs(5), grace: Duration::from_secs(3), delay: Duration::ZERO };
+
+fn own_keys(user: &str) -> Keys {
+    Keys::prefix(format!("{user}/"))
+}
+
+async fn log_in(server: &Server, user: &str) -> Result<Client> {
+    Ok(Options::new([server.url()]).user(user, "secret").connect().await?)
+}
+
+/// Each user may use the lock of its own name.
+async fn add_users(client: &Client, users: &[&str]) -> Result<()> {
+    let admin = client.admin();
+    for user in [&["root"], users].concat() {
+        admin.add_user(user, Some("secret")).await?;
+        admin.add_role(user).await?;
+        admin.grant_role(user, user).await?;
+        admin.grant_permission(user, Access::Readwrite, own_keys(user)).await?;
+    }
+    Ok(())
+}
+
+async fn hold(client: &Client, name: &str) -> Result<Guard> {
+    Ok(Session::begin(client, SHORT).await?.mutex(name).lock().await?)
+}
+
+/// Keeps a key alive with `Session.Hold`, as clients of version 0.1.0 do. The task returns the code that ends the stream.
+async fn hold_as_old_client(server: &Server, root: &Client, user: &str) -> Result<JoinHandle<Code>> {
+    let channel = Channel::from_shared(server.url())?.connect().await?;
+    let login = AuthenticateRequest { name: user.to_owned(), password: "secret".to_owned() };
+    let token = AuthClient::new(channel.clone()).authenticate(login).await?.into_inner().token;
+
+    let mut ticks = tokio::time::interval(Duration::from_millis(200));
+    let beats = stream::poll_fn(move |cx| ticks.poll_tick(cx).map(|_| Some(Request::Beat(Beat { number: 1 }))));
+    let open = stream::iter([Request::Open(Open { stream: 1, ..Default::default() })]);
+    let mut request = tonic::Request::new(open.chain(beats).map(|request| HoldRequest { request: Some(request) }));
+    request.metadata_mut().insert("token", token.parse()?);
+    let mut responses = SessionClient::new(channel).hold(request).await?.into_inner();
+
+    let session = responses.message().await?.context("no response")?.session;
+    root.transaction().then(Put::new(format!("{user}/{session:x}/1"), "").lease(session)).commit().await?;
+    Ok(tokio::spawn(async move {
+        loop {
+            match responses.message().await {
+                Ok(Some(_)) => {}
+                ended => return ended.map_or_else(|status| status.code(), |_| Code::Ok),
+            }
+        }
+    }))
+}
+
+#[tokio::test]
+async fn locks_end_with_their_users_rights_but_not_with_its_token() -> Result<()> {
+    const LOSERS: [&str; 6] = ["deleted", "recreated", "password", "role", "role-deleted", "permission"];
+    let (server, anonymous) = start(&["--bcrypt-cost=4", "--auth-token-ttl=3"]).await?;
+    add_users(&anonymous, &[&LOSERS[..], &["kept", "early"]].concat()).await?;
+    let without_user = hold(&anonymous, "anonymous").await?;
+    let early = hold(&log_in(&server, "early").await?, "early").await?;
+    anonymous.admin().enable_auth().await?;
+
+    let root = log_in(&server, "root").await?;
+    let hold_twice = async |user: &str| {
+        anyhow::Ok((hold(&log_in(&server, user).await?, user).await?, hold_as_old_client(&server, &root, user).await?))
+    };
+    let (kept, kept_stream) = hold_twice("kept").await?;
+    let losers = try_join_all(LOSERS.map(&hold_twice)).await?;
+
+    let admin = root.admin();
+    admin.delete_user("deleted").await?;
+    admin.delete_user("recreated").await?;
+    admin.add_user("recreated", Some("other")).await?;
+    admin.grant_role("recreated", "recreated").await?;
+    admin.change_password("password", "other").await?;
+    admin.revoke_role("role", "role").await?;
+    admin.delete_role("role-deleted").await?;
+    admin.revoke_permission("permission", own_keys("permission")).await?;
+
+    for (user, (guard, stream)) in LOSERS.into_iter().zip(losers) {
+        let code = in_time("end of the stream", stream).await??;
+        ensure!(matches!(code, Code::Unauthenticated | Code::PermissionDenied), "{user}: {code}");
+        until_queue_has(&root, user, 0).await?;
+        ensure!(!guard.is_protected(), "{user}");
+    }
+    until_queue_has(&root, "anonymous", 0).await?;
+    ensure!(!without_user.is_protected());
+
+    // A session's TTL has passed, which is longer than a token's.
+    ensure!(!kept_stream.is_finished());
+    kept.release().await?;
+    Ok(early.release().await?)
+}
+
+#[tokio::test]
+async fn a_lock_needs_permission_but_its_release_only_write_permission() -> Result<()> {
+    let (server, anonymous) = start(&["--bcrypt-cost=4"]).await?;
+    add_users(&anonymous, &["app"]).await?;
+    anonymous.admin().enable_auth().await?;
+    let root = log_in(&server, "root").await?;
+    let session = Session::begin(&log_in(&server, "app").await?, LONG).await?;
+    let guard = session.mutex("app").lock().await?;
+
+    root.admin().grant_permission("app", Access::Write, own_keys("app")).await?;
+    for name in ["app", "other"] {
+        let refused = session.mutex(name).lock().await;
+        ensure!(matches!(refused, Err(Error::Refused { code: Code::PermissionDenied, .. })), "{refused:?}");
+    }
+    guard.release().await?;
+    ensure!(root.leader("app").await?.is_none());
+    Ok(())
+}
