@@ -32,7 +32,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// How long to wait for the server to confirm a close, before revoking the lease in the background.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Tells operators who holds a lock.
+/// Identifies this process in listings of locks.
 static PROCESS: LazyLock<ClientProcess> = LazyLock::new(|| {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").or_else(|_| std::env::var("HOSTNAME"));
     let program = std::env::current_exe().unwrap_or_default();
@@ -223,7 +223,7 @@ impl KeepAliveTask {
     async fn reopen(&mut self, dropped: &mut oneshot::Receiver<()>) -> Option<(Stream, Link)> {
         let mut pause = PAUSE;
         // The grace period must cover one unresponsive member and one successful attempt.
-        let mut patience = self.options.grace / 3;
+        let mut attempt_timeout = self.options.grace / 3;
         loop {
             let silent_ms = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.silent_ms(now_ms));
             let remaining = self.options.ttl.checked_sub(Duration::from_millis(silent_ms))?;
@@ -232,7 +232,7 @@ impl KeepAliveTask {
                 link = self.client.link(until) => link.ok()?,
                 _ = &mut *dropped => return None,
             };
-            match timeout(patience, self.open(&link)).await {
+            match timeout(attempt_timeout, self.open(&link)).await {
                 Ok(Ok(Some(stream))) => return Some((stream, link)),
                 Ok(Ok(None)) => return None,
                 Ok(Err(status)) if classify(&status) == AttemptOutcome::Unauthenticated => self.client.forget_token(),
@@ -242,7 +242,7 @@ impl KeepAliveTask {
                 Err(_) => {
                     self.client.leave(&link, false);
                     // The members may only be slow, or the table large.
-                    patience = patience.max((patience * 2).min(self.options.ttl / 3));
+                    attempt_timeout = attempt_timeout.max((attempt_timeout * 2).min(self.options.ttl / 3));
                 }
             }
             tokio::time::sleep(pause).await;

@@ -114,7 +114,7 @@ pub(crate) enum Command {
     Lease(Lease),
     /// Hold a lock, or run a program while it is held
     Lock(Lock),
-    /// Show who holds locks and leads elections, and who waits
+    /// Show the holders and waiters of locks and elections
     Locks(Locks),
     /// Campaign in an election, or follow its leader
     Elect(Elect),
