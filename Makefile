@@ -1,10 +1,13 @@
 # Each target installs the tools that it needs on Debian or Ubuntu, and honours CARGO_TARGET_DIR.
 
 .DEFAULT_GOAL := help
-.PHONY: help run cluster build test verify sim mutants mutate sanitize fuzz lint chaos power rot lab bench profile catchup changes leases availability locks queues apiserver scale size release format soak docs
+.PHONY: help setup run cluster build test verify sim mutants mutate sanitize fuzz lint chaos power rot lab bench profile catchup changes leases availability locks queues apiserver scale size release format soak docs
 
 help:
 	@sed -n 's/^\([a-z]*\):.*## /  make \1|/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-14s %s\n", $$1, $$2 }'
+
+setup: ## Install the build and test tools, and prepare RocksDB for plain Cargo and editors
+	@bash -ec '. scripts/env.sh; . scripts/env-oracle.sh; scripts/setup.sh chaos'
 
 run: ## Build and start one member on 127.0.0.1:2379, with data in ./data
 	@scripts/run.sh

@@ -5,5 +5,6 @@ scripts/setup.sh build
 if [ -z "${ROCKSDB_LIB_DIR:-}" ]; then
   ROCKSDB_LIB_DIR=$(scripts/rocksdb.sh)
   export ROCKSDB_LIB_DIR
+  [ ! -w . ] || scripts/cargo-config.sh "$ROCKSDB_LIB_DIR"
 fi
 export ROCKSDB_STATIC=1
