@@ -1,5 +1,21 @@
 //! Drives raft-rs, turning proposals, reads and peer messages into effects.
 //!
+//! # Example: one write on three members
+//!
+//! A leads B and C, and all logs end at index 7. A client sends a put to A.
+//!
+//! 1. A's driver appends the put as entry 8. It returns a write for its own log and an append for each follower. These
+//!    proceed in parallel: a leader need not sync an entry before it sends it.
+//! 2. B's driver returns a log write too, but holds its acknowledgement. If B sent it now and then lost power, A would
+//!    count a copy that does not exist.
+//! 3. B's log reports the sync, which releases the acknowledgement.
+//! 4. With its own sync and B's acknowledgement, A has a quorum. Entry 8 is committed, and A's driver returns it for
+//!    apply, which answers the client. C may still be at index 7.
+//! 5. Another client reads from C. C asks A for its commit index. A confirms with a quorum that it still leads, and
+//!    answers 8. C applies entry 8 before it reads, and so sees the put.
+//!
+//! If A fails after step 4, C cannot win the election without entry 8, because B refuses to vote for a shorter log.
+//!
 //! # Invariants
 //!
 //! - All calls to Raft are in [`driver::Driver::drive`], which uses no thread, clock or disk, and draws election timeouts

@@ -13,6 +13,20 @@
 //! - `count`: end of a bucket → number of keys in it.
 //! - `val` and `superseded`: large values, and the revisions at which they can be deleted (`large`).
 //!
+//! # Example: one key
+//!
+//! | Revision | Request | `cur` afterwards | Added to `log` | Also written |
+//! |---|---|---|---|---|
+//! | 2 | put `a` = `x` | `x` of revision 2 | created `x` | |
+//! | 3 | put `a` = `y` | `y` of revision 3 | `y` replaced `x` of revision 2 | |
+//! | 4 | delete `a` | nothing | deleted `y` of revision 3 | `idx`: `a`, 4; `gone`: `a` → 4 |
+//!
+//! A get at revision 2 now finds nothing in `cur`. `idx` leads it to change 4, whose replaced version is from revision 3
+//! and still too new. Change 3 then yields `x`. A list at revision 2 learns from `gone` that it must consider `a`.
+//!
+//! A watch from revision 3 reads `log` forwards. After a compaction at 3 that watch still works, the get at 2 fails,
+//! and change 2 can be dropped.
+//!
 //! # Invariants
 //!
 //! - A read at Q sees all changes up to Q and none after. It returns the current version or else the one replaced by

@@ -8,6 +8,18 @@
 //! [`Inbox`], one ordered queue. Output goes to a stream's [`Outbox`], from which the stream's task takes [`Frame`]s
 //! and writes them to its client.
 //!
+//! # Example: a fast and a slow client
+//!
+//! Two clients watch the prefix `jobs/` with the same options, so their watchers form one group.
+//!
+//! 1. Revision 11 puts `jobs/1`. The hub encodes one response, and both outboxes accept it.
+//! 2. The slow client stops reading, and its outbox fills. It rejects revision 12, so that watcher now lags, with 12 as
+//!    its next revision. The hub buffers nothing more for it.
+//! 3. The fast client receives revisions 12 to 90 as they are applied.
+//! 4. The slow client reads again, and its outbox drains. The hub replays revisions 12 to 90 from history, in batches,
+//!    and the watcher is synced again. Had revision 12 been compacted away meanwhile, the watch would end with an
+//!    error rather than skip it.
+//!
 //! # Invariants
 //!
 //! - *A synced watcher is up to date.* All its events up to the hub's revision have been queued. A watcher becomes
