@@ -43,13 +43,13 @@ pub(crate) struct ZookeeperImport {
     /// Digest credentials for a running ensemble; prompts if the password is omitted; can be repeated
     #[arg(long, value_name = "USER[:PASSWORD]")]
     pub(crate) digest: Vec<String>,
-    /// Delete the znodes that the cluster already has
+    /// Replace the znodes that the cluster already has, once all new ones have arrived
     #[arg(long)]
     pub(crate) replace: bool,
     /// Read and check the source without contacting the cluster
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// End an interrupted import with an empty tree; takes no SOURCE
+    /// Discard the znodes of an interrupted import; takes no SOURCE
     #[arg(long)]
     pub(crate) abort: bool,
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use conclave_state::{
     error::Error,
-    znode::{Acl, Node, NodeKind, Stat, Tree, is_valid_path, split_path},
+    znode::{Acl, Node, NodeKind, STAGED_IMPORT_LEVEL, Stat, Tree, is_valid_path, split_path},
 };
 use conclave_wire::conclave::{
     admin::v1 as pb,
@@ -34,11 +34,25 @@ pub(crate) async fn browse(api: &Api, message: Bytes) -> Result<Bytes, Status> {
 }
 
 pub(crate) async fn import(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
-    let command = ZkCommand { time_ms: 0, action: Some(Action::Import(codec::decode(message)?)) };
+    let request: pb::ImportZnodesRequest = codec::decode(message)?;
+    let can_stage = api.handle.has_level(STAGED_IMPORT_LEVEL).await;
+    // Older members do not know this step, and nothing is staged below that level.
+    if !can_stage && matches!(request.step, Some(pb::import_znodes_request::Step::Abort(_))) {
+        return Err(Error::ZnodeImportInvalid.into());
+    }
+    let action = if can_stage { Action::StagedImport(request) } else { Action::Import(request) };
+
     // Each step is idempotent without a key.
+    let command = ZkCommand { time_ms: 0, action: Some(action) };
     api.handle.propose_for(metadata.caller, Kind::Zookeeper(command), Bytes::new()).await?;
-    let (header, summary) = (Some(api.current_header()), api.handle.zk_tree().summary());
-    Ok(codec::encode(&pb::ImportZnodesResponse { header, zxid: summary.zxid, total_nodes: summary.nodes }))
+
+    let tree = api.handle.zk_tree();
+    Ok(codec::encode(&pb::ImportZnodesResponse {
+        header: Some(api.current_header()),
+        zxid: tree.zxid(),
+        total_nodes: tree.summary().nodes,
+        staging: tree.has_staged_import(),
+    }))
 }
 
 fn read_page(tree: &Tree, pb::ZnodesRequest { path, after, limit }: &pb::ZnodesRequest) -> pb::ZnodesResponse {

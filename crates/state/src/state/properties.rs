@@ -106,6 +106,7 @@ impl<'a> Properties<'a> {
         // The front end authenticates ZooKeeper's clients, and znode ACLs authorize them.
         match &command.action {
             Some(Action::Import(_)) => tree(Permission::Root),
+            Some(Action::StagedImport(_)) => tree(Permission::Root).since(znode::STAGED_IMPORT_LEVEL),
             // A session must be able to move to this member before it expires.
             Some(Action::Attach(_)) => tree(Permission::Open).urgent(),
             Some(Action::Write(_) | Action::Close(_) | Action::Expire(_) | Action::Reap(_)) | None => {

@@ -2,12 +2,12 @@
 
 use conclave_storage::{engine::Batch, types::LogIndex};
 use conclave_wire::conclave::{
-    admin::v1::{ImportZnodesRequest, import_znodes_request::Step},
+    admin::v1::import_znodes_request::Step,
     raft::v1::{ZkCommand, zk_command::Action},
 };
 use prost::Message as _;
 
-use super::{Changes, ChunkedWriter, Op, Reply, Summary, edit::Edit, import, session, table, write};
+use super::{Changes, ChunkedWriter, Op, Reply, Summary, edit::Edit, import, session, staging, table, write};
 use crate::error::Error;
 
 /// The estimated size of a znode without its path, data and ACL.
@@ -50,8 +50,13 @@ pub(crate) fn apply(
         Action::Reap(_) => {
             Reply::Reaped { more: reap(writer.batch(), command.time_ms, changes) == table::STEP_RECORDS }
         }
-        Action::Import(_) if context.no_space && cost(command) > 0 => return Err(Error::NoSpace),
+        Action::Import(_) | Action::StagedImport(_) if context.no_space && cost(command) > 0 => {
+            return Err(Error::NoSpace);
+        }
         Action::Import(request) => import::apply(writer, request, context.no_space, changes).map(|()| Reply::Done)?,
+        Action::StagedImport(request) => {
+            staging::apply(writer, request, context.no_space, changes).map(|()| Reply::Done)?
+        }
     })
 }
 
@@ -77,7 +82,10 @@ pub(crate) fn cost(command: &ZkCommand) -> u64 {
                 write.ops.iter().filter(|op| matches!(op.op, Some(Op::Create(_) | Op::SetData(_) | Op::SetAcl(_))));
             growing.map(|op| NODE_COST_BYTES + op.encoded_len()).sum()
         }
-        Some(Action::Import(ImportZnodesRequest { step: Some(Step::Batch(batch)), .. })) => batch.encoded_len(),
+        Some(Action::Import(request) | Action::StagedImport(request)) => match &request.step {
+            Some(Step::Batch(batch)) => batch.encoded_len(),
+            _ => 0,
+        },
         _ => 0,
     };
     bytes as u64

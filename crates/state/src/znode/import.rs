@@ -1,6 +1,7 @@
 //! Converts between the tree and portable records, for imports and etcd snapshots.
 //!
-//! An import takes many log entries. No session exists from its first to its last, so no client sees a part of it.
+//! An import takes many log entries. No session exists while they build the tree, so no client sees a part of it.
+//! `staging` delays that work if there is a tree to lose.
 
 use bytes::Bytes;
 use conclave_storage::engine::{Batch, Read};
@@ -17,7 +18,7 @@ use super::{
 use crate::error::Error;
 
 /// The highest zxid that is accepted. The rest of the range is for later changes and restores.
-const MAX_ZXID: Zxid = 1 << 61;
+pub(super) const MAX_ZXID: Zxid = 1 << 61;
 /// ZooKeeper keeps the leader's epoch above this many bits of a zxid.
 const COUNTER_BITS: u32 = 32;
 
@@ -31,58 +32,73 @@ pub(super) fn apply(
     let summary = Summary::read(writer.batch());
     let step = request.step.as_ref().filter(|_| request.id != 0).ok_or(Error::ZnodeImportInvalid)?;
     match (step, summary.importing) {
+        (Step::Abort(_), _) => return Err(Error::ZnodeImportInvalid),
         (Step::Begin(_), _) | (Step::Finish(_), None) if request.id == summary.import => {}
-        (Step::Begin(begin), None) if !begin.replace && summary.nodes > BUILT_IN.len() as u64 => {
+        (Step::Begin(begin), None) if !begin.replace && summary.holds_znodes() => {
             return Err(Error::ZnodesExist);
         }
         // Nothing could replace the deleted tree. An unfinished import can still be aborted.
         (Step::Begin(_), None) if no_space => return Err(Error::NoSpace),
-        (Step::Begin(_), _) => begin(writer, request.id, changes),
+        (Step::Begin(_), _) => begin(writer, request.id, table::SUMMARY, changes),
         _ if request.id != summary.import => return Err(Error::ZnodeImportSuperseded),
         (Step::Batch(batch), Some(received)) if batch.offset < received => {}
         (Step::Batch(ZnodeImportBatch { offset, nodes }), Some(received)) if *offset == received => {
-            add_records(writer.batch(), nodes)?;
-            let importing = Some(received + nodes.len() as u64);
-            Summary { importing, ..Summary::read(writer.batch()) }.write(writer.batch());
+            append(writer.batch(), nodes)?;
         }
-        (Step::Finish(finish), Some(received)) if finish.total == received => {
-            finish_records(writer.batch(), finish.zxid)?;
-            start_epoch(writer.batch(), 0);
-        }
+        (Step::Finish(end), Some(received)) if end.total == received => finish(writer.batch(), end.zxid)?,
         _ => return Err(Error::ZnodeImportInvalid),
     }
     Ok(())
 }
 
-/// Deletes every session and znode.
-fn begin(writer: &mut impl ChunkedWriter, import: u64, changes: &mut Changes) {
+/// Ends every session, and deletes the records whose keys sort before `end`.
+pub(super) fn begin(writer: &mut impl ChunkedWriter, import: u64, end: &[u8], changes: &mut Changes) {
     session::end_all_sessions(writer, changes);
-    let mut next = Some(Vec::new());
-    while let Some(from) = next {
-        writer.write_if_full();
-        let keys = table::scan(writer.batch(), &from, table::SUMMARY, |key, _| key.to_vec());
-        let mut keys: Vec<_> = keys.take(table::STEP_RECORDS).collect();
-        keys.iter().for_each(|key| table::delete(writer.batch(), key));
-        next = keys.pop();
-    }
+    table::delete_range(writer, &[], end);
+
     let zxid = Summary::read(writer.batch()).zxid;
     Summary { zxid, import, importing: Some(0), ..Summary::default() }.write(writer.batch());
+}
+
+/// Adds the next znodes of the running import.
+pub(super) fn append(batch: &mut Batch, records: &[Record]) -> Result<(), Error> {
+    add_records(batch, records)?;
+
+    let summary = Summary::read(batch);
+    let importing = summary.importing.map(|received| received + records.len() as u64);
+    Summary { importing, ..summary }.write(batch);
+    Ok(())
+}
+
+pub(super) fn finish(batch: &mut Batch, source_zxid: Zxid) -> Result<(), Error> {
+    finish_records(batch, source_zxid)?;
+    start_epoch(batch, 0);
+    Ok(())
+}
+
+/// Fails unless the record is a valid, new znode whose parent exists.
+pub(super) fn check_record(record: &Record, mut exists: impl FnMut(&str) -> bool) -> Result<(), Error> {
+    let path = record.path.as_str();
+    let has_parent = path == ROOT || split_path(path).is_some_and(|(parent, _)| exists(parent));
+    let is_reapable = record.container || record.ttl_ms != 0;
+    let is_valid = is_valid_path(path) && last_zxid(record) <= MAX_ZXID && (0..=MAX_TTL_MS).contains(&record.ttl_ms);
+    if !is_valid || !has_parent || exists(path) || (is_reapable && BUILT_IN.contains(&path)) {
+        return Err(Error::ZnodeImportInvalid);
+    }
+    Ok(())
+}
+
+fn last_zxid(record: &Record) -> Zxid {
+    record.czxid.max(record.mzxid).max(record.pzxid)
 }
 
 /// Adds znodes to a tree without sessions. Each must be new and follow its parent.
 pub(crate) fn add_records(batch: &mut Batch, records: &[Record]) -> Result<(), Error> {
     let mut edit = Edit::begin(batch);
     for record in records {
-        let path = record.path.as_str();
-        let has_parent = path == ROOT || split_path(path).is_some_and(|(parent, _)| edit.node(parent).is_some());
-        let is_reapable = record.container || record.ttl_ms != 0;
-        let zxid = record.czxid.max(record.mzxid).max(record.pzxid);
-        let is_valid = is_valid_path(path) && zxid <= MAX_ZXID && (0..=MAX_TTL_MS).contains(&record.ttl_ms);
-        if !is_valid || !has_parent || edit.node(path).is_some() || (is_reapable && BUILT_IN.contains(&path)) {
-            return Err(Error::ZnodeImportInvalid);
-        }
-        edit.summary.zxid = edit.summary.zxid.max(zxid);
-        edit.insert(path, to_node(record.clone()));
+        check_record(record, |path| edit.node(path).is_some())?;
+        edit.summary.zxid = edit.summary.zxid.max(last_zxid(record));
+        edit.insert(&record.path, to_node(record.clone()));
     }
     edit.commit(&mut Changes::default());
     Ok(())

@@ -26,6 +26,7 @@ mod path;
 mod quota;
 mod reply;
 mod session;
+mod staging;
 mod table;
 mod tree;
 mod write;
@@ -57,3 +58,5 @@ pub type SessionId = i64;
 
 /// The feature level that ZooKeeper commands need.
 pub const LEVEL: u32 = 3;
+/// The feature level from which an import keeps the old tree until it finishes.
+pub const STAGED_IMPORT_LEVEL: u32 = 4;

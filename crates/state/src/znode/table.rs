@@ -15,6 +15,9 @@ pub(super) const EPHEMERALS: u8 = b'e';
 pub(super) const NODES: u8 = b'n';
 pub(super) const REAPABLE: u8 = b'r';
 pub(super) const SESSIONS: u8 = b's';
+pub(super) const STAGED_BATCHES: u8 = b't';
+pub(super) const STAGED_PATHS: u8 = b'u';
+pub(super) const STAGING: &[u8] = b"v";
 /// Sorts after all other keys.
 pub(super) const SUMMARY: &[u8] = b"z";
 
@@ -57,6 +60,11 @@ pub struct Summary {
 impl Summary {
     pub(crate) fn read(read: &impl Read) -> Self {
         get(read, SUMMARY).unwrap_or_default()
+    }
+
+    /// Whether the tree has more than the built-in znodes.
+    pub(super) fn holds_znodes(&self) -> bool {
+        self.nodes > path::BUILT_IN.len() as u64
     }
 
     pub(super) fn write(&self, batch: &mut Batch) {
@@ -120,6 +128,17 @@ pub(super) fn put(batch: &mut Batch, key: &[u8], record: &impl Message) {
 
 pub(super) fn delete(batch: &mut Batch, key: &[u8]) {
     batch.delete(&Key::Zk(key));
+}
+
+/// Deletes any number of records in `from..to`.
+pub(super) fn delete_range(writer: &mut impl ChunkedWriter, from: &[u8], to: &[u8]) {
+    let mut next = Some(from.to_vec());
+    while let Some(from) = next {
+        writer.write_if_full();
+        let mut keys: Vec<_> = scan(writer.batch(), &from, to, |key, _| key.to_vec()).take(STEP_RECORDS).collect();
+        keys.iter().for_each(|key| delete(writer.batch(), key));
+        next = keys.pop();
+    }
 }
 
 /// Maps the records in `from..to`. It reads no further than the caller does, because tombstones may follow.

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use conclave_storage::engine::View;
 
-use super::{Node, SessionId, Summary, Zxid, child_list, path, session, table};
+use super::{Node, SessionId, Summary, Zxid, child_list, path, session, staging::Staging, table};
 
 /// An immutable view of the tree. It checks no ACLs: see [`permits`](super::permits).
 pub struct Tree {
@@ -28,6 +28,12 @@ impl Tree {
     #[must_use]
     pub fn summary(&self) -> Summary {
         *self.summary.get_or_init(|| Summary::read(&self.view))
+    }
+
+    /// Returns whether the znodes of an unfinished import wait to replace this tree.
+    #[must_use]
+    pub fn has_staged_import(&self) -> bool {
+        Staging::read(&self.view).is_some()
     }
 
     /// Returns the znode at a path, which need not be valid.

@@ -4,12 +4,12 @@ use std::{collections::BTreeSet, iter::Peekable, path::Path};
 
 use conclave_state::{
     error::Error,
-    znode::{Record, Zxid},
+    znode::{BUILT_IN, Record},
 };
 use conclave_wire::{
     conclave::admin::v1::{
-        ImportZnodesRequest, ZnodeImportBatch, ZnodeImportBegin, ZnodeImportFinish, admin_client::AdminClient,
-        import_znodes_request::Step,
+        ImportZnodesRequest, ImportZnodesResponse, ZnodeImportAbort, ZnodeImportBatch, ZnodeImportBegin,
+        ZnodeImportFinish, ZnodesRequest, admin_client::AdminClient, import_znodes_request::Step,
     },
     etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient},
 };
@@ -30,6 +30,8 @@ use crate::{
 const BATCH_BYTES: usize = 128 << 10;
 /// An estimate of what the store needs for a znode beyond its record.
 const NODE_OVERHEAD_BYTES: usize = 128;
+/// The last step gets one more command timeout for this many znodes, because it can build the whole tree.
+const ZNODES_PER_ATTEMPT: u64 = 20_000;
 const KNOWN_SCHEMES: [&str; 5] = ["world", "digest", "ip", "sasl", "x509"];
 
 pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(), Failure> {
@@ -46,18 +48,11 @@ pub(super) async fn run(session: &Session, args: &ZookeeperImport) -> Result<(),
     let report = report(&tree, args, session.printer.format);
     if !args.dry_run {
         let mut upload = Upload { client: session.client(), id: rand::random_range(1..=u64::MAX) };
-        let batches = into_batches(tree.nodes.into_values());
-        if args.replace {
-            let checked = upload.check_fit(&batches).await;
-            checked.map_err(|failure| explain_level(failure).hint("No znode was deleted or imported."))?;
+        if args.abort {
+            upload.abort().await?;
+        } else {
+            upload.import(tree, args.replace).await?;
         }
-        upload.send(Step::Begin(ZnodeImportBegin { replace: args.replace })).await.map_err(explain_level)?;
-        let mut progress = Progress::new();
-        let sent = upload.send_tree(batches, tree.zxid, &mut progress).await;
-        progress.end();
-        sent.map_err(|failure| {
-            failure.hint("ZooKeeper clients cannot connect until you run the import again, or with --abort.")
-        })?;
     }
     emit(report.as_bytes())
 }
@@ -105,10 +100,10 @@ fn report(tree: &SourceTree, args: &ZookeeperImport, format: Format) -> String {
             "dry_run": args.dry_run,
         }));
     }
-    let verb = if args.dry_run { "Would import" } else { "Imported" };
     if args.abort {
-        return format!("{verb} an empty tree\n");
+        return format!("{} the unfinished import\n", if args.dry_run { "Would discard" } else { "Discarded" });
     }
+    let verb = if args.dry_run { "Would import" } else { "Imported" };
     format!(
         "{verb} {znodes} znodes with {} of data, as of zxid {zxid:#x}; skipped {ephemerals} ephemeral\n",
         humanize(bytes)
@@ -121,17 +116,75 @@ struct Upload {
 }
 
 impl Upload {
-    async fn send(&mut self, step: Step) -> Result<(), Failure> {
+    async fn send(&mut self, step: Step) -> Result<ImportZnodesResponse, Failure> {
         let request = ImportZnodesRequest { id: self.id, step: Some(step) };
-        rpc!(self.client, Repeat::Yes, AdminClient.import_znodes, request)?;
-        Ok(())
+        Ok(rpc!(self.client, Repeat::Yes, AdminClient.import_znodes, request)?)
     }
 
-    /// Fails if the cluster would reject a batch. Changes no znode.
-    async fn check_fit(&mut self, batches: &[ZnodeImportBatch]) -> Result<(), Failure> {
+    async fn import(&mut self, tree: SourceTree, replace: bool) -> Result<(), Failure> {
+        let finish = ZnodeImportFinish { total: tree.nodes.len() as u64, zxid: tree.zxid };
+        let batches = into_batches(tree.nodes.into_values());
+        let mut old_znodes = 0;
+        if replace {
+            let root = ZnodesRequest { limit: 1, ..ZnodesRequest::default() };
+            old_znodes = rpc!(self.client, Repeat::Yes, AdminClient.znodes, root)?.total_nodes;
+            old_znodes = old_znodes.saturating_sub(BUILT_IN.len() as u64);
+            // The staged copy is reclaimed only after the new tree has been built from it.
+            let copies = if old_znodes > 0 { 2 } else { 1 };
+            let checked = self.check_fit(&batches, copies).await;
+            checked.map_err(|failure| explain_level(failure).hint("No znode was deleted or imported."))?;
+        }
+
+        let is_staged = self.send(Step::Begin(ZnodeImportBegin { replace })).await.map_err(explain_level)?.staging;
+        if old_znodes > 0 && !is_staged {
+            warn(
+                "the old znodes were deleted first; only a complete tree in a finalized cluster is kept until the end",
+            );
+        }
+
+        let mut progress = Progress::new();
+        let sent = self.send_batches(batches, finish.total, &mut progress).await;
+        progress.end();
+        sent.map_err(|failure| {
+            let state = if is_staged { "The old tree is unchanged" } else { "ZooKeeper clients cannot connect" };
+            failure.hint(format!(
+                "{state}. Run the import again, or discard it with `conclavectl zookeeper import --abort`."
+            ))
+        })?;
+
+        let finished = self.finish(finish, (old_znodes + finish.total) / ZNODES_PER_ATTEMPT).await;
+        finished.map_err(|failure| failure.hint("The import may have finished. If not, run it again."))
+    }
+
+    async fn finish(&mut self, finish: ZnodeImportFinish, mut retries: u64) -> Result<(), Failure> {
+        loop {
+            match self.send(Step::Finish(finish)).await {
+                Err(failure) if failure.is_retryable && retries > 0 => retries -= 1,
+                outcome => return outcome.map(drop),
+            }
+        }
+    }
+
+    async fn abort(&mut self) -> Result<(), Failure> {
+        match self.send(Step::Abort(ZnodeImportAbort {})).await {
+            Err(failure) if failure.text().contains(Error::ZnodeImportInvalid.text()) => {}
+            outcome => return outcome.map(drop),
+        }
+
+        // Nothing is staged. An import that builds the tree in place ends when an empty one takes over.
+        match self.import(SourceTree::default(), false).await {
+            Err(failure) if failure.text().contains(Error::ZnodesExist.text()) => {
+                Err(Failure::new(code::ERROR, "no import is unfinished, and the cluster already holds znodes"))
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Fails if the cluster would reject a batch, or lacks the space for `copies` of all. Changes no znode.
+    async fn check_fit(&mut self, batches: &[ZnodeImportBatch], copies: u64) -> Result<(), Failure> {
         let Some(largest) = batches.iter().max_by_key(|batch| batch.encoded_len()) else { return Ok(()) };
         let cost = |batch: &ZnodeImportBatch| (batch.encoded_len() + batch.nodes.len() * NODE_OVERHEAD_BYTES) as u64;
-        let needed: u64 = batches.iter().map(cost).sum();
+        let needed = copies * batches.iter().map(cost).sum::<u64>();
         let status = rpc!(self.client, Repeat::Yes, MaintenanceClient.status, StatusRequest {})?;
         // The old tree's space does not count as free, because it is reclaimed only later.
         let free = u64::try_from(status.db_size_quota.saturating_sub(status.db_size)).unwrap_or(0);
@@ -142,22 +195,21 @@ impl Upload {
         // Size limits and alarms are checked before the cluster finds that this import has not begun.
         match self.send(Step::Batch(largest.clone())).await {
             Err(failure) if failure.text().contains(Error::ZnodeImportSuperseded.text()) => Ok(()),
-            other => other,
+            other => other.map(drop),
         }
     }
 
-    async fn send_tree(
+    async fn send_batches(
         &mut self,
         batches: Vec<ZnodeImportBatch>,
-        zxid: Zxid,
+        total: u64,
         progress: &mut Progress,
     ) -> Result<(), Failure> {
-        let total: u64 = batches.iter().map(|batch| batch.nodes.len() as u64).sum();
         for batch in batches {
             progress.report(|| format!("{} of {total} znodes", batch.offset));
             self.send(Step::Batch(batch)).await?;
         }
-        self.send(Step::Finish(ZnodeImportFinish { total, zxid })).await
+        Ok(())
     }
 }
 

@@ -92,7 +92,7 @@ impl TreeModel {
                 self.versions.extend((!next.events.is_empty()).then_some(next));
                 Reply::Reaped { more: false }
             }
-            Action::Import(_) => unreachable!("the simulator never sends this command"),
+            Action::Import(_) | Action::StagedImport(_) => unreachable!("the simulator never sends this command"),
         }
     }
 

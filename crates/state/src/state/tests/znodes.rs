@@ -1,5 +1,7 @@
 //! The storage, sessions and imports of the ZooKeeper tree. The differential test compares its operations with ZooKeeper.
 
+mod staging;
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use conclave_storage::{
@@ -205,18 +207,26 @@ fn a_crash_within_a_large_deletion_does_not_change_the_result() {
         let mut whole = prepared();
         whole.apply(action.clone()).unwrap();
         assert_eq!(whole.records(b'e'), 0);
-        let crashes = (0..).take_while(|writes| {
-            let Fixture { mut world, .. } = prepared();
-            let entry = world.committed(whole.command(action.clone()), "", world.term);
-            let limits = Limits { batch_bytes: 1, dies_after: Some(*writes), ..Limits::default() };
-            let mut state = State::open_with(world.engine.clone(), limits);
-            let crashed = catch_unwind(AssertUnwindSafe(|| state.apply(vec![entry.clone()]))).is_err();
-            State::open(world.engine.clone()).apply(vec![entry]).unwrap();
-            assert!(dump(&world.engine.view()) == dump(&whole.world.engine.view()), "after {writes} writes");
-            crashed
-        });
-        assert!(crashes.count() >= 3);
+        assert!(crash_at_each_write(prepared, &action) >= 3);
     }
+}
+
+/// Checks that a restart completes the action after a crash at any of its writes. Returns the number of crashes.
+fn crash_at_each_write(prepared: fn() -> Fixture, action: &Action) -> usize {
+    let mut whole = prepared();
+    whole.apply(action.clone()).unwrap();
+
+    let crashes = (0..).take_while(|writes| {
+        let Fixture { mut world, .. } = prepared();
+        let entry = world.committed(whole.command(action.clone()), "", world.term);
+        let limits = Limits { batch_bytes: 1, dies_after: Some(*writes), ..Limits::default() };
+        let mut state = State::open_with(world.engine.clone(), limits);
+        let crashed = catch_unwind(AssertUnwindSafe(|| state.apply(vec![entry.clone()]))).is_err();
+        State::open(world.engine.clone()).apply(vec![entry]).unwrap();
+        assert!(dump(&world.engine.view()) == dump(&whole.world.engine.view()), "after {writes} writes");
+        crashed
+    });
+    crashes.count()
 }
 
 #[test]

@@ -1,0 +1,115 @@
+//! Replaces a tree in one log entry, so that an interrupted import loses nothing.
+//!
+//! Each batch is validated and stored beside the tree, which clients keep using. The finish step then deletes the tree
+//! and builds the new one from those batches. It cannot fail once it has deleted anything.
+
+use std::collections::BTreeSet;
+
+use conclave_storage::engine::{Batch, Read};
+use conclave_wire::conclave::admin::v1::{
+    ImportZnodesRequest, ZnodeImportBatch, ZnodeImportFinish, import_znodes_request::Step,
+};
+use prost::Message;
+
+use super::{Changes, ChunkedWriter, Summary, import, table};
+use crate::error::Error;
+
+/// The import whose znodes wait to replace the tree.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(super) struct Staging {
+    #[prost(fixed64, tag = "1")]
+    import: u64,
+    /// The number of staged znodes.
+    #[prost(uint64, tag = "2")]
+    received: u64,
+}
+
+impl Staging {
+    pub(super) fn read(read: &impl Read) -> Option<Self> {
+        table::get(read, table::STAGING)
+    }
+}
+
+/// Applies one step of an import. Without a tree to protect, the import builds the new one in place.
+pub(super) fn apply(
+    writer: &mut impl ChunkedWriter,
+    request: &ImportZnodesRequest,
+    no_space: bool,
+    changes: &mut Changes,
+) -> Result<(), Error> {
+    let step = request.step.as_ref().filter(|_| request.id != 0).ok_or(Error::ZnodeImportInvalid)?;
+    let summary = Summary::read(writer.batch());
+    let has_old_tree = summary.holds_znodes() && summary.importing.is_none() && summary.import != request.id;
+    let staging = Staging::read(writer.batch());
+
+    match (step, staging.filter(|staging| staging.import == request.id)) {
+        (Step::Begin(_), Some(_)) => {}
+        (Step::Begin(begin), None) if begin.replace && has_old_tree && !no_space => {
+            discard(writer);
+            table::put(writer.batch(), table::STAGING, &Staging { import: request.id, received: 0 });
+        }
+        (Step::Batch(znodes), Some(own)) => stage(writer.batch(), own, znodes)?,
+        (Step::Finish(finish), Some(own)) => replace_tree(writer, own, *finish, changes)?,
+        (Step::Abort(_), _) if staging.is_some() => discard(writer),
+        _ => import::apply(writer, request, no_space, changes)?,
+    }
+    Ok(())
+}
+
+fn batch_key(offset: u64) -> Vec<u8> {
+    table::numbered_key(table::STAGED_BATCHES, offset.cast_signed(), "")
+}
+
+fn stage(batch: &mut Batch, staging: Staging, znodes: &ZnodeImportBatch) -> Result<(), Error> {
+    if znodes.offset > staging.received {
+        return Err(Error::ZnodeImportInvalid);
+    }
+    if znodes.offset < staging.received || znodes.nodes.is_empty() {
+        return Ok(());
+    }
+
+    let path_key = |path: &str| table::path_key(table::STAGED_PATHS, path);
+    let mut paths = BTreeSet::<&str>::new();
+    for record in &znodes.nodes {
+        import::check_record(record, |path| {
+            paths.contains(path) || table::get::<()>(batch, &path_key(path)).is_some()
+        })?;
+        paths.insert(&record.path);
+    }
+
+    paths.iter().for_each(|path| table::put(batch, &path_key(path), &()));
+    table::put(batch, &batch_key(znodes.offset), znodes);
+    table::put(batch, table::STAGING, &Staging { received: staging.received + paths.len() as u64, ..staging });
+    Ok(())
+}
+
+/// After a crash, this runs again on what was written. The summary tells how far it got.
+fn replace_tree(
+    writer: &mut impl ChunkedWriter,
+    staging: Staging,
+    finish: ZnodeImportFinish,
+    changes: &mut Changes,
+) -> Result<(), Error> {
+    if finish.total != staging.received || finish.zxid > import::MAX_ZXID {
+        return Err(Error::ZnodeImportInvalid);
+    }
+
+    if Summary::read(writer.batch()).import != staging.import {
+        import::begin(writer, staging.import, &[table::STAGED_BATCHES], changes);
+    }
+    while let Some(offset) = Summary::read(writer.batch()).importing.filter(|added| *added < finish.total) {
+        let key = batch_key(offset);
+        let znodes: ZnodeImportBatch = table::get(writer.batch(), &key).unwrap_or_else(|| table::corrupt(&key));
+        import::append(writer.batch(), &znodes.nodes).unwrap_or_else(|_| table::corrupt(&key));
+        writer.write_if_full();
+    }
+
+    discard(writer);
+    import::finish(writer.batch(), finish.zxid)
+}
+
+/// Deletes the staged znodes. Their import's record goes last, so that a repetition after a crash takes the same path.
+fn discard(writer: &mut impl ChunkedWriter) {
+    table::delete_range(writer, &[table::STAGED_BATCHES], table::STAGING);
+    table::delete(writer.batch(), table::STAGING);
+}
