@@ -12,29 +12,56 @@ use super::{FileError, SourceError, SourceTree, log, replay::Replay, snapshot};
 /// The subdirectory of `dataDir` and `dataLogDir` that holds the files.
 const VERSION_DIR: &str = "version-2";
 
+/// The first transaction of a standalone server, and that of an ensemble's first leader.
+const FIRST_ZXIDS: [Zxid; 2] = [1, (1 << 32) + 1];
+
 /// Files with the zxid in their name, oldest first.
 type Listing = Vec<(Zxid, PathBuf)>;
 
 /// Reads the snapshots in `data_dir`, and the transaction logs in `log_dir` unless that is `None`.
 pub(crate) fn read(data_dir: &Path, log_dir: Option<&Path>) -> Result<SourceTree, SourceError> {
     let snapshots = list(data_dir, "snapshot.")?;
-    let (newest, older) = snapshots.split_last().ok_or_else(|| SourceError::NoSnapshot(data_dir.to_owned()))?;
     let mut tree = SourceTree::default();
-    let load = |(zxid, path): &(Zxid, PathBuf)| in_file(path, snapshot::read(path)).map(|replay| (*zxid, replay));
-    let (zxid, mut replay) = load(newest).or_else(|error| {
-        // A server that stops while it writes a snapshot leaves it incomplete. The logs then make up for it.
-        tree.warnings.push(format!("using an older snapshot instead of {error}"));
-        log_dir.and_then(|_| older.iter().rev().find_map(|file| load(file).ok())).ok_or(error)
-    })?;
-    tree.zxid = zxid;
+    let mut replay = match read_snapshot(data_dir, &snapshots, log_dir.is_some(), &mut tree) {
+        Ok(replay) => replay,
+        // ZooKeeper 3.4 writes its first snapshot only after tens of thousands of transactions.
+        Err(error) => {
+            let logs = log_dir.map(|dir| list(dir, "log.")).transpose()?.unwrap_or_default();
+            if !logs.first().is_some_and(|(start, _)| FIRST_ZXIDS.contains(start)) {
+                return Err(error);
+            }
+            tree.warnings
+                .push("there is no usable snapshot; replaying the logs from their first transaction".to_owned());
+            Replay::of_new_server()
+        }
+    };
+
     if let Some(log_dir) = log_dir {
-        let needed = replay.last_zxid().max(newest.0);
+        let needed = replay.last_zxid().max(snapshots.last().map_or(1, |(zxid, _)| *zxid));
         replay_logs(log_dir, &mut replay, &mut tree)?;
         if tree.zxid < needed {
             return Err(SourceError::Gap(tree.zxid));
         }
     }
     replay.finish(tree)
+}
+
+/// Reads the newest usable snapshot, and sets `tree.zxid` to its start.
+fn read_snapshot(
+    dir: &Path,
+    snapshots: &Listing,
+    has_logs: bool,
+    tree: &mut SourceTree,
+) -> Result<Replay, SourceError> {
+    let (newest, older) = snapshots.split_last().ok_or_else(|| SourceError::NoSnapshot(dir.to_owned()))?;
+    let load = |(zxid, path): &(Zxid, PathBuf)| in_file(path, snapshot::read(path)).map(|replay| (*zxid, replay));
+    let (zxid, replay) = load(newest).or_else(|error| {
+        // A server that stops while it writes a snapshot leaves it incomplete. The logs then make up for it.
+        tree.warnings.push(format!("looking for an older snapshot instead of {error}"));
+        older.iter().rev().filter(|_| has_logs).find_map(|file| load(file).ok()).ok_or(error)
+    })?;
+    tree.zxid = zxid;
+    Ok(replay)
 }
 
 /// Applies the transactions after `tree.zxid`, and advances it.

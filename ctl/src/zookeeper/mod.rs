@@ -50,7 +50,10 @@ impl SourceTree {
 pub(crate) enum SourceError {
     #[error("{path}: {reason}")]
     File { path: PathBuf, reason: FileError },
-    #[error("{0} has no file named snapshot.ZXID; pass ZooKeeper's dataDir")]
+    #[error(
+        "{0} has no file named snapshot.ZXID, and no log starts at the first transaction; pass ZooKeeper's dataDir, \
+         and its dataLogDir with --log-dir"
+    )]
     NoSnapshot(PathBuf),
     #[error(
         "{0} has no file named log.ZXID; pass ZooKeeper's dataLogDir with --log-dir, or lose the changes after the \

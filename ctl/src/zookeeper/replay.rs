@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use conclave_state::znode::{Acl, Record, SessionId, Zxid, split_path};
+use conclave_state::znode::{Acl, BUILT_IN, CONFIG, Record, SessionId, Zxid, split_path};
 use conclave_zookeeper::codec::{Malformed, Opcode, Reader};
 
 use super::{FileError, SourceError, SourceTree, log::Transaction};
@@ -29,6 +29,16 @@ struct Node {
 }
 
 impl Replay {
+    /// Returns the tree before the first transaction. The import adds the configuration znode with its special ACL.
+    pub(super) fn of_new_server() -> Self {
+        let mut replay = Self::default();
+        for path in BUILT_IN.into_iter().filter(|path| *path != CONFIG) {
+            let record = Record { path: path.to_owned(), data: Some(Bytes::new()), ..Record::default() };
+            replay.insert(record, Some(Vec::new()), None);
+        }
+        replay
+    }
+
     pub(super) fn insert(&mut self, record: Record, acl: Option<Vec<Acl>>, owner: Option<SessionId>) {
         self.remove(&record.path);
         if let Some(session) = owner {

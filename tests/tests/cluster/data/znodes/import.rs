@@ -58,12 +58,18 @@ async fn an_ensemble_is_imported_exactly_while_it_runs_and_from_its_files() -> R
     }
     assert_damage_is_detected(dir)?;
 
+    // ZooKeeper 3.4 has only logs until its first snapshot is due.
+    fs::create_dir(dir.join("no-snapshots"))?;
+    done(dir, &ctl("import no-snapshots --log-dir=. --replace"))?;
+    assert_copy(address, &expected, &holder).await?;
+
     // Under an older name, the snapshot already includes changes that the logs repeat, like one written under load.
     fs::rename(newest(dir, "snapshot.")?, dir.join("snapshot.3"))?;
     done(dir, &ctl("import . --replace"))?;
     assert_copy(address, &expected, &holder).await?;
     fs::remove_file(dir.join("log.1"))?;
     assert_rejected(dir, DRY_RUN, "lack the changes after zxid 0x3")?;
+    assert_rejected(dir, &ctl("import no-snapshots --log-dir=."), "no log starts at the first transaction")?;
     fs::remove_file(newest(dir, "log.")?)?;
     assert_rejected(dir, DRY_RUN, "--log-dir")?;
     ensure!(done(dir, &format!("{DRY_RUN} --snapshot-only"))?.starts_with("Would import 11 znodes"));
