@@ -111,6 +111,8 @@ impl EtcdDir {
         }
         let point = Point { conf_state: configuration.encode(), ..self.contents.point.clone() };
         batch.put(&Key::Meta(MetaKey::Applied), point.into_value());
+        // Znodes can only come from a snapshot that etcdutl has restored.
+        conclave_state::znode::mark_restored(&mut batch, 0);
         engine.write(batch);
         Ok(())
     }

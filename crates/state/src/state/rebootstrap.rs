@@ -123,7 +123,7 @@ impl State {
         params.members.iter().for_each(|member| members::put(&mut batch, member));
         members::put_initial_members(&mut batch, &initial_members);
         version::put_cluster(&mut batch, &agreed);
-        znode::start_epoch(&mut batch, params.bump);
+        znode::mark_restored(&mut batch, params.bump);
         mvcc::release_values(&mut batch, self.settled.position.compacted, position.compacted, BATCH_RECORDS);
         batch.put(&Key::Meta(MetaKey::Applied), settled.encode());
         self.engine.write(batch);

@@ -7,7 +7,7 @@ use conclave_wire::conclave::{
 };
 use prost::Message as _;
 
-use super::{Changes, ChunkedWriter, Op, Reply, Summary, edit::Edit, import, session, staging, table, write};
+use super::{Changes, ChunkedWriter, Op, Reply, Summary, edit::Edit, epoch, import, session, staging, table, write};
 use crate::error::Error;
 
 /// The estimated size of a znode without its path, data and ACL.
@@ -34,7 +34,10 @@ pub(crate) fn apply(
         Action::Attach(_) if Summary::read(writer.batch()).importing.is_some() => {
             return Err(Error::ZnodeImportUnfinished);
         }
-        Action::Attach(attach) => Reply::Attached(session::attach(writer.batch(), attach, context.index.0, changes)),
+        Action::Attach(attach) => {
+            epoch::advance_to_clock(writer.batch(), command.time_ms);
+            Reply::Attached(session::attach(writer.batch(), attach, context.index.0, changes))
+        }
         Action::Write(write) => Reply::Write(match session::admit(writer.batch(), write.order.unwrap_or_default()) {
             Ok(()) => write::apply(writer.batch(), write, command.time_ms, write.no_space || context.no_space, changes),
             Err(outcome) => outcome,

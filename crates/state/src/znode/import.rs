@@ -10,6 +10,7 @@ use conclave_wire::conclave::admin::v1::{ImportZnodesRequest, ZnodeImportBatch, 
 use super::{
     BUILT_IN, CONFIG, Changes, ChunkedWriter, Node, Record, Summary, Zxid, acl,
     edit::Edit,
+    epoch::start_epoch,
     is_valid_path,
     node::{Fields, MAX_TTL_MS},
     path::ROOT,
@@ -19,8 +20,6 @@ use crate::error::Error;
 
 /// The highest zxid that is accepted. The rest of the range is for later changes and restores.
 pub(super) const MAX_ZXID: Zxid = 1 << 61;
-/// ZooKeeper keeps the leader's epoch above this many bits of a zxid.
-const COUNTER_BITS: u32 = 32;
 
 /// Applies one step of an import. A repetition of a step changes nothing.
 pub(super) fn apply(
@@ -56,8 +55,8 @@ pub(super) fn begin(writer: &mut impl ChunkedWriter, import: u64, end: &[u8], ch
     session::end_all_sessions(writer, changes);
     table::delete_range(writer, &[], end);
 
-    let zxid = Summary::read(writer.batch()).zxid;
-    Summary { zxid, import, importing: Some(0), ..Summary::default() }.write(writer.batch());
+    let Summary { zxid, restored, .. } = Summary::read(writer.batch());
+    Summary { zxid, restored, import, importing: Some(0), ..Summary::default() }.write(writer.batch());
 }
 
 /// Adds the next znodes of the running import.
@@ -117,16 +116,6 @@ pub(crate) fn finish_records(batch: &mut Batch, zxid: Zxid) -> Result<(), Error>
     // The source's usage includes ephemeral znodes.
     quota::measure_all(batch);
     Ok(())
-}
-
-/// Skips `bump` zxids and at least one whole epoch. Clients of the tree's source may have seen later changes, and they
-/// reject a server whose zxid is lower than theirs.
-pub(crate) fn start_epoch(batch: &mut Batch, bump: u64) {
-    let summary = Summary::read(batch);
-    if summary != Summary::default() {
-        let epoch = summary.zxid.saturating_add_unsigned(bump) >> COUNTER_BITS;
-        Summary { zxid: (epoch + 2) << COUNTER_BITS, ..summary }.write(batch);
-    }
 }
 
 /// Adds the built-in znodes that are missing, with the Stat that ZooKeeper gives them.

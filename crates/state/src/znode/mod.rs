@@ -13,13 +13,14 @@
 //! - The operations of a write succeed or fail together, and take one zxid either way.
 //! - Every znode has a parent, and every ephemeral znode has a session.
 //! - The indexes and totals agree with the znodes, because `edit` derives them from each znode's old and new value.
-//! - Nothing is stored before the first session or import.
+//! - Nothing is stored before the first session, import or restore.
 
 mod acl;
 mod changes;
 mod child_list;
 mod command;
 mod edit;
+mod epoch;
 mod import;
 mod node;
 mod path;
@@ -41,7 +42,8 @@ pub use conclave_wire::conclave::{
         ZkSetAcl as SetAcl, ZkSetData as SetData, zk_op::Op,
     },
 };
-pub(crate) use import::{add_records, finish_records, start_epoch, visit_records};
+pub use epoch::mark_restored;
+pub(crate) use import::{add_records, finish_records, visit_records};
 pub use node::{Node, NodeKind, Stat};
 pub use path::{BUILT_IN, CONFIG, child_path, is_valid_path, split_path};
 pub use reply::{Attached, Code, Failed, OpResult, Reply, WriteOutcome};

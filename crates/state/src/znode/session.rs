@@ -42,6 +42,10 @@ pub fn password_hash(password: &[u8]) -> Bytes {
     Bytes::copy_from_slice(digest(&SHA256, password).as_ref())
 }
 
+pub(super) fn exists(read: &impl Read, session: SessionId, password: &[u8]) -> bool {
+    get(read, session).is_some_and(|stored| stored.password_hash == password_hash(password))
+}
+
 /// Returns all sessions, ordered by ID.
 pub fn all_sessions(read: &impl Read) -> impl Iterator<Item = Attached> {
     let zxid = Summary::read(read).zxid;

@@ -55,6 +55,9 @@ pub struct Summary {
     /// The number of znodes that this import has received, until it finishes.
     #[prost(uint64, optional, tag = "8")]
     pub importing: Option<u64>,
+    /// No client has connected since the state was restored.
+    #[prost(bool, tag = "9")]
+    pub restored: bool,
 }
 
 impl Summary {

@@ -81,6 +81,12 @@ impl Tree {
         table::ephemerals(&self.view, session, "").collect()
     }
 
+    /// Returns whether a session with this ID and password is open.
+    #[must_use]
+    pub fn has_session(&self, session: SessionId, password: &[u8]) -> bool {
+        session::exists(&self.view, session, password)
+    }
+
     /// Returns each session with its timeout in milliseconds.
     #[must_use]
     pub fn sessions(&self) -> Vec<(SessionId, u32)> {

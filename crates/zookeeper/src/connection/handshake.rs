@@ -13,6 +13,10 @@ pub(super) async fn attach(worker: Rc<Worker>, connect: Connect) -> Result<(Conn
     // The command below brings this member up to date. Only a client from another history must be turned away first.
     if connect.last_zxid_seen > registry.tree().zxid() {
         handle.linearizable().await?;
+        // No other member has the session either, so the client would otherwise retry for ever.
+        if connect.session != 0 && !registry.tree().has_session(connect.session, &connect.password) {
+            return Ok((connect, None));
+        }
         if connect.last_zxid_seen > registry.tree().zxid() {
             return Err(Close::ClientAhead(connect.last_zxid_seen));
         }

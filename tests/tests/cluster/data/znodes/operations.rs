@@ -43,15 +43,23 @@ async fn every_kind_of_backup_restores_the_tree_without_sessions() -> Result<()>
     for (name, command) in [("chain", "backup restore --from=backups"), ("file", "snapshot restore etcd.db")] {
         let summary = done(dir, &format!("conclavectl {command} --data-dir={name}"))?;
         ensure!(summary.contains("19 znodes"), "{summary}");
+    }
+    let mut earlier_zxid = holder.last_zxid;
+    for name in ["chain", "file", "for-etcd"] {
         let (address, _) = free_ports()?;
         let flags = vec![format!("--listen-zookeeper-urls=zk://{address}")];
         let restored =
             Server::start(Kind::Conclave, &Options { data_dir: Some(dir.join(name)), flags, ..Options::default() })?;
-        eventually("a session", async || Session::open(address).await).await?;
+        let mut session = eventually("a session", async || Session::open(address).await).await?;
+        ensure!(session.id > earlier_zxid, "{name} repeats the zxids of the previous restore");
+        let from_other_history = Session::connect(address, (session.id, &holder.password), 0, i64::MAX).await?;
+        ensure!(from_other_history.id == 0, "{name}: the session has not expired");
         assert_copy(address, &expected, &holder).await?;
         let ctl = format!("conclavectl --endpoints={} --command-timeout=30s", restored.url());
         let stat = done(dir, &format!("{ctl} zookeeper stat /two/queue"))?;
         ensure!(stat.contains("kind = container"), "{stat}");
+        session.succeed(&request::create("/last", b"", PERSISTENT)).await?;
+        earlier_zxid = session.last_zxid;
     }
     Ok(())
 }

@@ -1,0 +1,45 @@
+//! Keeps zxids rising when a tree is imported or restored.
+//!
+//! Clients use zxids as fencing tokens, and reject a server that is behind them. They may have seen later changes at the
+//! tree's source, or in an earlier restore of the same backup. Skipping an epoch covers the first case. The backup knows
+//! nothing about the second, so the first session after a restore also raises the zxid to the current time.
+
+use conclave_storage::engine::Batch;
+
+use super::{Summary, Zxid};
+use crate::version;
+
+/// ZooKeeper keeps the leader's epoch above this many bits of a zxid.
+const COUNTER_BITS: u32 = 32;
+/// The feature level that [`Summary::restored`] needs.
+const CLOCK_LEVEL: u32 = 4;
+/// More than a cluster can use, so its zxid never overtakes the clock.
+const ZXIDS_PER_MS: Zxid = 1_000;
+/// Keeps a wrong clock from using up the range. The right one reaches this in the year 2255.
+const MAX_CLOCK_ZXID: Zxid = 1 << 53;
+
+/// Skips `bump` zxids and at least one whole epoch.
+pub(super) fn start_epoch(batch: &mut Batch, bump: u64) {
+    let summary = Summary::read(batch);
+    if summary != Summary::default() {
+        let epoch = summary.zxid.saturating_add_unsigned(bump) >> COUNTER_BITS;
+        Summary { zxid: (epoch + 2) << COUNTER_BITS, ..summary }.write(batch);
+    }
+}
+
+/// Prepares an older state to be served again. Every procedure that brings one back must call this.
+pub fn mark_restored(batch: &mut Batch, bump: u64) {
+    start_epoch(batch, bump);
+    if version::cluster(batch).level >= CLOCK_LEVEL {
+        Summary { restored: true, ..Summary::read(batch) }.write(batch);
+    }
+}
+
+/// Raises the zxid of a restored tree to the time of its first connection.
+pub(super) fn advance_to_clock(batch: &mut Batch, now_ms: i64) {
+    let summary = Summary::read(batch);
+    if summary.restored {
+        let zxid = summary.zxid.max(now_ms.saturating_mul(ZXIDS_PER_MS).min(MAX_CLOCK_ZXID));
+        Summary { zxid, restored: false, ..summary }.write(batch);
+    }
+}
