@@ -1,4 +1,5 @@
 //! Creates or examines a data directory while no member runs.
 
+pub mod census;
 pub mod inspect;
 pub mod restore;

@@ -11,6 +11,8 @@
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
+use crate::record;
+
 pub(crate) const REGISTRATIONS: &[u8] = b"conclave/registry/";
 const HEARTBEATS: &[u8] = b"conclave/heartbeats/";
 pub(crate) const EXPOSED: &[u8] = b"conclave/services/";
@@ -27,6 +29,20 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/').add(b'@');
 #[must_use]
 pub fn is_reserved(key: &[u8]) -> bool {
     [REGISTRATIONS, HEARTBEATS, EXPOSED].iter().any(|prefix| key.starts_with(prefix))
+}
+
+/// Returns the service that a stored key registers, exposes or gives an endpoint.
+#[must_use]
+pub fn service_of(key: &[u8], value: &[u8]) -> Option<Box<str>> {
+    if let Some(name) = key.strip_prefix(EXPOSED) {
+        return str::from_utf8(name).ok().filter(|name| is_service_name(name)).map(Box::from);
+    }
+    if let Some(instance) = InstanceKey::from_internal(key) {
+        return Some(instance.service);
+    }
+
+    let instance = record::is_candidate(value).then(|| InstanceKey::from_endpoint(key))??;
+    record::decode(&instance, value).map(|_| instance.service)
 }
 
 pub(crate) fn is_service_name(name: &str) -> bool {

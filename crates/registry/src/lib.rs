@@ -48,7 +48,7 @@ pub use catalog::{Catalog, Service};
 pub use change::{Change, MAX_CHECKS};
 pub use error::RegistryError;
 pub use host::Host;
-pub use keys::{CHECKS_PREFIX, InstanceKey, is_reserved, service_prefix};
+pub use keys::{CHECKS_PREFIX, InstanceKey, is_reserved, service_of, service_prefix};
 pub use model::{Check, CheckKind, Health, Instance, ProbeSpec};
 pub use record::checked_record;
 pub use wire::{Write, check_service_name};

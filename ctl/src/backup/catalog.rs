@@ -23,6 +23,8 @@ pub(crate) struct Entry {
     pub(crate) name: Name,
     /// The manifest, or a defect found without reading the snapshot.
     pub(crate) state: Result<Manifest, String>,
+    /// Known if the manifest is readable, even if the snapshot is not.
+    pub(super) index: Option<u64>,
 }
 
 /// The backups in a location, oldest first.
@@ -73,16 +75,10 @@ pub(crate) async fn catalog(location: &Location) -> Result<Catalog, Failure> {
             && let Some((name, snapshot)) = waiting.pop()
         {
             let location = location.clone();
-            tasks.spawn(async move {
-                let state = manifest(&location, &name, snapshot).await;
-                (name, state)
-            });
+            tasks.spawn(async move { entry(&location, &name, snapshot).await });
         }
         if let Some(done) = tasks.join_next().await {
-            let (name, state) = done.expect("the task neither panics nor is aborted");
-            if let Some(state) = state? {
-                catalog.backups.push(Entry { name, state });
-            }
+            catalog.backups.extend(done.expect("the task neither panics nor is aborted")?);
         }
     }
     catalog.backups.sort_by(|a, b| a.name.cmp(&b.name));
@@ -91,19 +87,16 @@ pub(crate) async fn catalog(location: &Location) -> Result<Catalog, Failure> {
 
 /// Returns the named backup's manifest or defect, or `None` if it does not exist.
 pub(crate) async fn named(location: &Location, name: &Name) -> Result<Option<Result<Manifest, String>>, Failure> {
-    let writer = location.head(&name.object(Part::Snapshot)).await?.map(|object| object.bytes);
-    manifest(location, name, writer).await
+    let snapshot_bytes = location.head(&name.object(Part::Snapshot)).await?.map(|object| object.bytes);
+    Ok(entry(location, name, snapshot_bytes).await?.map(|entry| entry.state))
 }
 
 /// Reads a manifest and checks it against `snapshot`, the snapshot's size.
-async fn manifest(
-    location: &Location,
-    name: &Name,
-    snapshot: Option<u64>,
-) -> Result<Option<Result<Manifest, String>>, Failure> {
+async fn entry(location: &Location, name: &Name, snapshot: Option<u64>) -> Result<Option<Entry>, Failure> {
+    let unreadable = |reason: Unread| Entry { name: name.clone(), state: Err(reason.to_string()), index: None };
     let Some(object) = location.head(&name.object(Part::Manifest)).await? else { return Ok(None) };
     if object.bytes > MAX_BYTES {
-        return Ok(Some(Err(Unread::NotOne.to_string())));
+        return Ok(Some(unreadable(Unread::NotOne)));
     }
     let bytes = if object.bytes == 0 {
         bytes::Bytes::new()
@@ -116,13 +109,16 @@ async fn manifest(
     };
     let manifest = match Manifest::decode(name, &bytes) {
         Ok(manifest) => manifest,
-        Err(reason) => return Ok(Some(Err(reason.to_string()))),
+        Err(reason) => return Ok(Some(unreadable(reason))),
     };
-    Ok(Some(match snapshot {
+
+    let index = Some(manifest.index);
+    let state = match snapshot {
         Some(bytes) if bytes == manifest.archive.bytes => Ok(manifest),
         Some(bytes) => Err(format!("its snapshot has {bytes} bytes instead of {}", manifest.archive.bytes)),
         None => Err("its snapshot is missing".to_owned()),
-    }))
+    };
+    Ok(Some(Entry { name: name.clone(), state, index }))
 }
 
 impl Catalog {

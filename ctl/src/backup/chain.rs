@@ -10,13 +10,13 @@
 
 use std::{collections::VecDeque, fmt};
 
-use chrono::{DateTime, SecondsFormat, TimeDelta, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use conclave_offline::restore::{MAX_INCREMENT_BYTES, Until, decode_increment, encode_increment};
 use conclave_wire::conclave::admin::v1::{LogEntry, LogResponse};
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 
-use super::{Location, Manifest, store_error::Operation};
+use super::{Base, Location, Manifest, store_error::Operation};
 use crate::failure::{Failure, code};
 
 const DIR: &str = "increments";
@@ -29,7 +29,8 @@ pub(crate) struct Increment {
     chain: u64,
     /// Index of its last entry.
     pub(crate) last: u64,
-    /// With this increment, the chain has all writes acknowledged up to `time` and `revision`.
+    /// With this increment, the chain has all writes acknowledged up to `time` and `revision`. An increment that
+    /// holds only a part of the member's backlog repeats those of its predecessor.
     pub(crate) time: DateTime<Utc>,
     pub(crate) revision: i64,
     /// Hash of the last entry.
@@ -160,30 +161,42 @@ impl Chains {
         let after = &chain[chain.partition_point(|one| one.last <= backup.index)..];
         let reaches = match until {
             Until::End => return Ok(after),
+            Until::Index(index) if index == backup.index => return Ok(&[]),
+            Until::Index(index) => after.iter().position(|one| one.last >= index),
             Until::Revision(revision) if revision.0 == backup.revision => return Ok(&[]),
             Until::Revision(revision) => after.iter().position(|one| one.revision >= revision.0),
             Until::Time(ms) => after.iter().position(|one| one.time.timestamp_millis() >= ms),
         };
         reaches.map(|last| &after[..=last]).ok_or_else(|| {
-            let (revision, time) =
-                after.last().map_or((backup.revision, backup.created), |end| (end.revision, end.time));
-            let time = time.to_rfc3339_opts(SecondsFormat::Millis, true);
-            Failure::new(
-                code::ERROR,
-                format!("the data that is restorable from {} ends at revision {revision}, {time}", backup.name),
-            )
-            .hint(format!(
-                "--to-revision={revision} restores that point. `backup run --increments-every` stores the writes between backups."
-            ))
+            let end = Base { backup: backup.clone(), chain_end: after.last().copied() }.end();
+            let failure =
+                Failure::new(code::ERROR, format!("the data that is restorable from {} ends at {end}", backup.name))
+                    .hint(format!("Restore that point with {}.", backup.restore_arguments(Until::Index(end.index))));
+            if backup.chain.is_some() {
+                return failure;
+            }
+            failure.hint("`backup run --increments-every=10s` also stores the writes between backups.")
         })
     }
 }
 
 impl Manifest {
+    /// Returns the arguments of `backup restore` that reach `until` from this backup, in backticks.
+    pub(crate) fn restore_arguments(&self, until: Until) -> String {
+        let point = match until {
+            Until::End => "end".to_owned(),
+            Until::Index(index) => format!("index={index}"),
+            Until::Revision(revision) => format!("revision={revision}"),
+            Until::Time(ms) => format!("time={:?}", DateTime::from_timestamp_millis(ms).unwrap_or_default()),
+        };
+        format!("`{} --to-{point}`", self.name)
+    }
+
     /// Returns whether the backup contains nothing after `until`.
     pub(crate) fn is_before(&self, until: Until) -> bool {
         match until {
             Until::End => true,
+            Until::Index(index) => self.index <= index,
             Until::Revision(revision) => self.revision <= revision.0,
             // `created` is truncated to seconds.
             Until::Time(ms) => (self.created + TimeDelta::seconds(1)).timestamp_millis() <= ms,
@@ -199,21 +212,24 @@ pub(crate) async fn read_increments(
     mut each: impl FnMut(&[u8]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let mut later = increments.iter().map(|one| tokio::spawn(one.read(location.below(DIR))));
-    let (mut in_progress, mut reached) = (VecDeque::from_iter(later.by_ref().take(CONCURRENCY)), backup.index);
-    let mut intact = backup.revision;
+    let mut in_progress = VecDeque::from_iter(later.by_ref().take(CONCURRENCY));
+    let mut reached = backup.index;
     for one in increments {
         let explain = |failure: Failure| {
-            let last = increments.last().map_or(intact, |last| last.revision);
+            let end = increments.last().unwrap_or(one);
             failure.hint(format!(
-                "Restoring with --to-revision={intact} avoids this increment, and leaves out the later writes up to revision {last}."
+                "Restoring with {} avoids this increment, and leaves out the later writes up to index {} ({:?}).",
+                backup.restore_arguments(Until::Index(reached)),
+                end.last,
+                end.time
             ))
         };
         let next = in_progress.pop_front().expect("each increment is requested before it is needed");
         let (first, bytes) = next.await.expect("the task neither panics nor is aborted").map_err(explain)?;
-        if first > std::mem::replace(&mut reached, one.last) {
+        if first > reached {
             return Err(explain(one.bad(location, &"the preceding increment is missing")));
         }
-        intact = intact.max(one.revision);
+        reached = one.last;
         in_progress.extend(later.next());
         each(&bytes)?;
     }

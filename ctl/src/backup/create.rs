@@ -2,11 +2,9 @@
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use conclave_state::snapshot::{InvalidSnapshot, Records, StreamValidator};
-use conclave_storage::{
-    engine::Family,
-    mutants::{self, Mutant},
-};
+use conclave_offline::census::Census;
+use conclave_state::snapshot::{InvalidSnapshot, StreamValidator};
+use conclave_storage::mutants::{self, Mutant};
 use ring::digest::{Context, SHA256};
 
 use super::{
@@ -44,7 +42,7 @@ pub(crate) struct BackupUpload {
     sealer: Sealer,
     /// Covers the stored (possibly encrypted) data, as `bytes` does.
     digest: Context,
-    keys: u64,
+    census: Census,
     bytes: u64,
     upload: Upload,
 }
@@ -61,7 +59,7 @@ impl BackupUpload {
             validator: StreamValidator::new(),
             sealer: location.keys.sealer(),
             digest: Context::new(&SHA256),
-            keys: 0,
+            census: Census::default(),
             bytes: 0,
             upload,
         }
@@ -76,8 +74,7 @@ impl BackupUpload {
     /// # Errors
     /// Fails if the chunk is invalid or the upload fails. The backup cannot continue.
     pub(crate) async fn push(&mut self, chunk: Bytes) -> Result<(), Failure> {
-        let keys = &mut self.keys;
-        self.validator.push(&chunk, &mut |records| count(keys, &records)).map_err(broken)?;
+        self.validator.push(&chunk, &mut |records| self.census.add_block(&records)).map_err(broken)?;
         self.store(chunk, false).await
     }
 
@@ -97,8 +94,7 @@ impl BackupUpload {
             self.abort().await;
             return Err(failure);
         }
-        let keys = &mut self.keys;
-        let meta = match self.validator.finish(&mut |records| count(keys, &records)) {
+        let meta = match self.validator.finish(&mut |records| self.census.add_block(&records)) {
             Ok(meta) => meta,
             Err(reason) => {
                 self.upload.abort().await;
@@ -120,7 +116,8 @@ impl BackupUpload {
                 revision: meta.revision.0,
                 index: meta.index.0,
                 term: meta.term.0,
-                keys: self.keys,
+                keys: self.census.keys,
+                counts: self.census.counts(),
                 bytes: self.bytes,
                 sha256: hex(self.digest.finish().as_ref()),
                 encrypted: self.location.keys.are_set(),
@@ -152,12 +149,6 @@ impl BackupUpload {
     /// Discards the partial upload.
     pub(crate) async fn abort(self) {
         self.upload.abort().await;
-    }
-}
-
-pub(super) fn count(keys: &mut u64, records: &Records) {
-    if records.family == Family::Cur {
-        *keys += records.records.len() as u64;
     }
 }
 

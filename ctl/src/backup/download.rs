@@ -1,11 +1,12 @@
 //! Reads and verifies a backup.
 
 use bytes::Bytes;
+use conclave_offline::census::{Census, Counts};
 use conclave_state::snapshot::{InvalidSnapshot, StreamValidator};
 use ring::digest::{Context, SHA256};
 
 use super::{
-    create::{count, hex},
+    create::hex,
     location::{Location, Object},
     manifest::Manifest,
     name::Part,
@@ -16,7 +17,8 @@ use crate::failure::{Failure, code};
 /// Bytes per request. The next chunk is prefetched during verification.
 pub(super) const CHUNK_BYTES: u64 = 8 << 20;
 
-/// Streams a backup to `each` and verifies it against the manifest. The bytes are valid only if this succeeds.
+/// Streams a backup to `each`, verifies it against the manifest and counts its data. The bytes are valid only if this
+/// succeeds.
 ///
 /// # Errors
 /// Fails if the backup is missing, corrupt or differs from its manifest, or if `each` fails.
@@ -24,7 +26,7 @@ pub(crate) async fn read(
     location: &Location,
     manifest: &Manifest,
     mut each: impl FnMut(&[u8], u64) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+) -> Result<Counts, Failure> {
     location.may_read(manifest)?;
     let name = manifest.parsed_name();
     let bad = |reason: &str| {
@@ -35,7 +37,10 @@ pub(crate) async fn read(
     if object.bytes != manifest.archive.bytes {
         return Err(bad(&format!("its snapshot has {} bytes instead of {}", object.bytes, manifest.archive.bytes)));
     }
-    let (mut validator, mut digest, mut keys) = (StreamValidator::new(), Context::new(&SHA256), 0);
+
+    let mut validator = StreamValidator::new();
+    let mut digest = Context::new(&SHA256);
+    let mut census = Census::default();
     let mut ahead = fetch(location, &object, 0);
     let (mut at, mut opener) = (0, location.keys.opener());
     while at < object.bytes {
@@ -45,21 +50,21 @@ pub(crate) async fn read(
         ahead = fetch(location, &object, at);
         digest.update(&chunk);
         let chunk = opener.pass(chunk, at == object.bytes).map_err(|reason| bad(&reason.to_string()))?;
-        validator.push(&chunk, &mut |records| count(&mut keys, &records)).map_err(|reason| bad(&reason.to_string()))?;
+        validator.push(&chunk, &mut |records| census.add_block(&records)).map_err(|reason| bad(&reason.to_string()))?;
         each(&chunk, object.bytes - at)?;
     }
     ahead.abort();
     let meta =
-        validator.finish(&mut |records| count(&mut keys, &records)).map_err(|reason| bad(&reason.to_string()))?;
+        validator.finish(&mut |records| census.add_block(&records)).map_err(|reason| bad(&reason.to_string()))?;
     if hex(digest.finish().as_ref()) != manifest.archive.sha256 {
         return Err(bad("its snapshot does not match the manifest's SHA-256"));
     }
     let declared = (manifest.cluster.as_str(), manifest.revision, manifest.index, manifest.term, manifest.keys);
     let cluster = format!("{:016x}", meta.cluster.0);
-    if declared != (cluster.as_str(), meta.revision.0, meta.index.0, meta.term.0, keys) {
+    if declared != (cluster.as_str(), meta.revision.0, meta.index.0, meta.term.0, census.keys) {
         return Err(bad(&InvalidSnapshot::Another.to_string()));
     }
-    Ok(())
+    Ok(census.counts())
 }
 
 /// Starts fetching the chunk at `from`. It is empty at the end of the object.

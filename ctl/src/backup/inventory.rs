@@ -4,12 +4,15 @@
 //! can reach further through its increments. Backups are therefore grouped into histories, and Raft indexes are compared
 //! only within a history. When in doubt a backup starts a new history, which costs storage but never data.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use conclave_storage::mutants::{self, Mutant};
 
-use super::{Catalog, Chains, Increment, Location, Manifest, catalog};
+use super::{Catalog, Chains, Increment, Location, Manifest, catalog, unversioned::Unversioned};
 use crate::failure::Failure;
 
 /// Allowance for clock skew and request latency between a schedule and a manual backup.
@@ -30,23 +33,32 @@ pub(crate) struct History {
     pub(crate) bases: Vec<Base>,
     /// The backup whose lower index is the only evidence that this history does not continue an earlier one.
     pub(super) boundary: Option<String>,
+    /// What its latest point holds. Only [`Inventory::read_for_restore`] looks beyond the manifest.
+    pub(super) unversioned: Unversioned,
     lineage: BTreeSet<String>,
     /// The last of its backups by name, as a position in the location.
     position: usize,
 }
 
 /// A full backup and the end of its chain.
+#[derive(Clone)]
 pub(crate) struct Base {
     pub(crate) backup: Manifest,
     pub(crate) chain_end: Option<Increment>,
 }
 
-/// A position in a history.
+/// A position in a history. Only the index identifies it: writes to znodes, leases and users create no revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Point {
     pub(crate) index: u64,
     pub(crate) revision: i64,
     pub(crate) time: DateTime<Utc>,
+}
+
+impl fmt::Display for Point {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "revision {}, index {} ({:?})", self.revision, self.index, self.time)
+    }
 }
 
 impl Base {
@@ -92,15 +104,23 @@ impl History {
         }
         let before = backup.created - if is_related { CLOCK_TOLERANCE } else { TimeDelta::zero() };
         let lacks_increments = self.bases.iter().rfind(|base| base.chain_end.is_some()).is_some_and(|base| {
-            let chain = chains.of(&base.backup);
-            let first_missing = chain.get(chain.partition_point(|one| one.revision <= backup.revision));
-            base.backup.chain != backup.chain && first_missing.is_some_and(|one| one.time < before)
+            base.backup.chain != backup.chain
+                && time_of_first_missing(chains.of(&base.backup), backup).is_some_and(|time| time < before)
         });
         backup.index < newest.index
             || backup.revision < newest.revision
             || backup.term < newest.term
+            || backup.counts.zip(newest.counts).is_some_and(|(now, earlier)| now.zxid < earlier.zxid)
             || lacks_increments
     }
+}
+
+/// Returns the earliest time at which `chain` is known to have held a write that `backup` lacks.
+fn time_of_first_missing(chain: &[Increment], backup: &Manifest) -> Option<DateTime<Utc>> {
+    let is_included = |one: &Increment| one.last <= backup.index && one.revision <= backup.revision;
+    let (included, missing) = chain.split_at(chain.partition_point(is_included));
+    // An increment that repeats its predecessor's time may have been written much later.
+    missing.iter().map(|one| one.time).find(|time| included.last().is_none_or(|last| last.time != *time))
 }
 
 impl Inventory {
@@ -130,6 +150,10 @@ impl Inventory {
             let slot = history.bases.partition_point(|base| base.backup.index <= backup.index);
             history.bases.insert(slot, Base { chain_end: chains.of(&backup).last().copied(), backup });
         }
+        for history in &mut histories {
+            history.unversioned = history.furthest().backup.counts.map(Unversioned::of_counts).unwrap_or_default();
+        }
+
         // Manifests record whole seconds, so finer times of increments cannot be compared with them.
         let last_written = |history: &History| history.bases.iter().map(|base| base.end().time.timestamp()).max();
         histories.sort_by_cached_key(|history| (last_written(history), history.position));

@@ -1,6 +1,7 @@
 //! A backup's manifest: versioned JSON with the snapshot's origin, time, size and hash.
 
 use chrono::{DateTime, SubsecRound, Utc};
+use conclave_offline::census::Counts;
 use serde::{Deserialize, Serialize};
 
 use super::name::{Name, Part};
@@ -30,6 +31,9 @@ pub(crate) struct Manifest {
     pub(crate) index: u64,
     pub(crate) term: u64,
     pub(crate) keys: u64,
+    /// Version 0.1.0 does not record these.
+    #[serde(flatten)]
+    pub(crate) counts: Option<Counts>,
     pub(crate) archive: SnapshotInfo,
     /// The chain of increments that continues this backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -61,6 +65,7 @@ pub(super) struct ManifestInputs {
     pub(super) index: u64,
     pub(super) term: u64,
     pub(super) keys: u64,
+    pub(super) counts: Counts,
     pub(super) bytes: u64,
     pub(super) sha256: String,
     pub(super) encrypted: bool,
@@ -98,6 +103,7 @@ impl Manifest {
             index: inputs.index,
             term: inputs.term,
             keys: inputs.keys,
+            counts: Some(inputs.counts),
             archive: SnapshotInfo { object: name.object(Part::Snapshot), bytes: inputs.bytes, sha256: inputs.sha256 },
         }
     }
@@ -158,6 +164,7 @@ pub(super) fn sample() -> (Name, Manifest) {
             index: 20_001,
             term: 3,
             keys: 9_000,
+            counts: Counts::default(),
             bytes: 4_194_336,
             sha256: "ab".repeat(32),
             encrypted: false,
@@ -180,9 +187,21 @@ mod tests {
     #[test]
     fn the_format_is_the_documented_one() {
         let (name, manifest) = sample();
-        let manifest = Manifest { created_by: "conclavectl 0.1.0".to_owned(), ..manifest };
+        let manifest = Manifest { created_by: "conclavectl 0.1.0".to_owned(), counts: None, ..manifest };
         assert_eq!(String::from_utf8(manifest.encode()).unwrap(), GOLDEN);
         assert_eq!(Manifest::decode(&name, GOLDEN.as_bytes()), Ok(manifest));
+    }
+
+    #[test]
+    fn counts_are_further_fields_of_the_same_version() {
+        let (name, manifest) = sample();
+        let counts = Some(Counts { leases: 1, znodes: 2, zxid: 31, services: 3, users: 4 });
+        let manifest = Manifest { created_by: "conclavectl 0.1.0".to_owned(), counts, ..manifest };
+        let fields = [r#""leases": 1"#, r#""znodes": 2"#, r#""zxid": "0x1f""#, r#""services": 3"#, r#""users": 4"#];
+        let text = GOLDEN.replace("9000", &format!("9000,\n  {}", fields.join(",\n  ")));
+
+        assert_eq!(String::from_utf8(manifest.encode()).unwrap(), text);
+        assert_eq!(Manifest::decode(&name, text.as_bytes()), Ok(manifest));
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //! - A backup displaces only backups of the same history ([`Inventory`]). Pruning never lowers the latest restorable point
 //!   of a history, and leaves damaged backups and foreign objects alone ([`plan`]).
 //! - A restore reaches the requested point exactly or fails, and reports stored data that it leaves out (`selection`).
+//! - Messages name a point by its backup and Raft index, because only writes to keys advance the revision.
 //! - Memory is bounded by three parts while uploading and two while downloading. Nothing is staged on disk.
 //! - With an encryption key the store sees no key or value, and altered objects are rejected (`cipher`).
 //! - Every request has a timeout and a retry budget (`cloud`, `transport`).
@@ -31,6 +32,7 @@ mod inventory;
 mod origin;
 mod retention;
 mod selection;
+mod unversioned;
 
 mod progress;
 mod schedule;

@@ -23,7 +23,7 @@ impl Inventory {
 }
 
 impl Location {
-    /// Copies a snapshot file from this location to `file`, replacing what an interrupted attempt left.
+    /// Copies a snapshot file from this location to `file`, which must not exist.
     pub(crate) async fn download_snapshot(&self, name: &str, file: &Path) -> Result<(), Failure> {
         if self.keys.are_set() {
             return Err(Failure::bad_args("snapshot files are not encrypted; leave out --encryption-key-file"));
@@ -32,7 +32,6 @@ impl Location {
         let object = self.head(name).await?.ok_or_else(missing)?;
         let cannot_write =
             |error: std::io::Error| Failure::new(code::ERROR, format!("cannot write {}: {error}", file.display()));
-        let _ = std::fs::remove_file(file);
         let mut out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file).map_err(cannot_write)?;
         let mut from = 0;
         while from < object.bytes {

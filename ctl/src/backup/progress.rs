@@ -54,6 +54,7 @@ impl Progress {
             let from = base.created + TimeDelta::seconds(1);
             json!({
                 "fromRevision": base.revision, "toRevision": end.revision.max(base.revision),
+                "fromIndex": base.index, "toIndex": end.last.max(base.index),
                 "fromTime": format(from), "toTime": format(end.time.max(from)),
             })
         });

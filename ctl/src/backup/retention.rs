@@ -216,7 +216,7 @@ mod tests {
             let mut manifest = sample().1;
             (manifest.name, manifest.cluster, manifest.created) = (name.to_string(), cluster.to_string(), created);
             let state = if *good { Ok(manifest) } else { Err("rotten".to_owned()) };
-            catalog.backups.push(Entry { name, state });
+            catalog.backups.push(Entry { name, state, index: None });
         }
         catalog.backups.sort_by(|a, b| a.name.cmp(&b.name));
         catalog

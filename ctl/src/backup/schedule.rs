@@ -27,6 +27,7 @@ pub(crate) fn pause(failed: u32) -> Duration {
 pub(crate) struct BackupMetrics {
     pub(crate) last_success: Option<DateTime<Utc>>,
     pub(crate) revision: i64,
+    pub(crate) index: u64,
     pub(crate) bytes: u64,
     pub(crate) elapsed: Duration,
     /// Scheduled backups that failed since the last success.
@@ -64,6 +65,7 @@ impl BackupMetrics {
             gauge(name, help, time.map_or(0, |time| time.timestamp()).to_string());
         }
         gauge("last_success_revision", "Revision of the newest backup.", self.revision.to_string());
+        gauge("last_success_index", "Raft index of the newest backup.", self.index.to_string());
         gauge("last_success_bytes", "Size of the newest backup.", self.bytes.to_string());
         gauge(
             "last_success_duration_seconds",

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use chrono::{DateTime, SecondsFormat, Utc};
+use chrono::{DateTime, Utc};
 use conclave_offline::restore::Until;
+use conclave_storage::types::Revision;
 
 use super::{
     Inventory,
-    inventory::{Base, History, Point},
+    inventory::{Base, History},
 };
 use crate::failure::{Failure, code};
 
@@ -24,18 +25,21 @@ pub(crate) struct Selection<'i> {
 }
 
 impl Selection<'_> {
-    /// Prints the warnings, and fails if there are omissions that the user has not allowed.
-    pub(crate) fn confirm(&self, allow_incomplete: bool) -> Result<(), Failure> {
+    /// Returns the warnings to show. Fails if there are omissions that the user has not allowed.
+    pub(crate) fn confirm(&self, allow_incomplete: bool) -> Result<Vec<String>, Failure> {
         if !self.omissions.is_empty() && !allow_incomplete {
-            let (name, revision) = (&self.base.backup.name, self.base.end().revision);
             let omissions = self.omissions.join("; ");
-            let text = format!("{name} reaches revision {revision}, but a restore from it leaves out {omissions}");
+            let text = format!(
+                "{} reaches {}, but a restore from it leaves out {omissions}",
+                self.base.backup.name,
+                self.base.end()
+            );
             return Err(Failure::new(code::ERROR, text).hint(
-                "Name the backup that you want, or pass --allow-incomplete to `backup restore` or `backup fetch`.",
+                "Name the backup that you want, or accept this with `backup restore --allow-incomplete` or \
+                 `backup fetch --allow-incomplete`.",
             ));
         }
-        self.omissions.iter().chain(&self.warnings).for_each(|data| eprintln!("Warning: leaving out {data}"));
-        Ok(())
+        Ok(self.omissions.iter().chain(&self.warnings).map(|data| format!("leaving out {data}")).collect())
     }
 }
 
@@ -47,18 +51,18 @@ impl Inventory {
 
     /// Like [`Self::select`], but only among the histories of `cluster`, if it is given.
     pub(crate) fn select_in(&self, cluster: Option<&str>, until: Until) -> Result<Selection<'_>, Failure> {
-        let histories = self.histories.iter().filter(|history| cluster.is_none_or(|id| history.newest().cluster == id));
-        let mut candidates = histories.rev().filter_map(|history| Some((history, self.base_for(history, until)?)));
-        let Some((history, base)) = candidates.next() else { return Err(self.unreachable(until)) };
+        let mut candidates =
+            self.histories_of(cluster).filter_map(|history| Some((history, self.base_for(history, until)?)));
+        let Some((history, base)) = candidates.next() else { return Err(self.unreachable(cluster, until)) };
         let mut omissions = if until == Until::End { self.unusable_after(history) } else { Vec::new() };
         let mut warnings = Vec::new();
         for other in self.histories.iter().filter(|other| !std::ptr::eq(*other, history)) {
             let rival = self.base_for(other, until).filter(|rival| {
-                rival.backup.cluster == base.backup.cluster && (until != Until::End || progress(rival) > progress(base))
+                rival.backup.cluster == base.backup.cluster && (until != Until::End || may_hold_more(other, history))
             });
             match rival {
-                Some(rival) => omissions.push(describe(rival)),
-                None => warnings.push(describe(other.furthest())),
+                Some(rival) => omissions.push(describe(other, rival, until)),
+                None => warnings.push(describe(other, other.furthest(), Until::End)),
             }
         }
         Ok(Selection { history, base, omissions, warnings })
@@ -75,38 +79,53 @@ impl Inventory {
     }
 
     /// Explains why no backup reaches `until`.
-    fn unreachable(&self, until: Until) -> Failure {
-        let closest = self.histories.iter().rev().find_map(|history| {
-            history.bases.iter().filter(|base| base.backup.is_before(until)).max_by_key(|base| base.end().index)
+    fn unreachable(&self, cluster: Option<&str>, until: Until) -> Failure {
+        let mut closest = self.histories_of(cluster).filter_map(|history| {
+            let early_enough = history.bases.iter().filter(|base| base.backup.is_before(until));
+            Some((history, early_enough.max_by_key(|base| base.end().index)?))
         });
-        closest.and_then(|base| self.chains.leading(&base.backup, until).err()).unwrap_or_else(|| {
+        let Some(failure) = closest.next().and_then(|(_, base)| self.chains.leading(&base.backup, until).err()) else {
             let which =
                 if self.histories.is_empty() { "can be used" } else { "is early enough for the requested point" };
-            Failure::new(code::ERROR, format!("the location holds no backup that {which}")).hint(LIST_HINT)
+            return Failure::new(code::ERROR, format!("the location holds no backup that {which}")).hint(LIST_HINT);
+        };
+
+        // The advice names a backup, and a restore by name does not look at other histories.
+        closest.fold(failure, |failure, (history, base)| {
+            failure.hint(format!("That leaves out {}.", describe(history, base, Until::End)))
         })
+    }
+
+    /// The histories of one or all clusters, the most recently written first.
+    fn histories_of(&self, cluster: Option<&str>) -> impl Iterator<Item = &History> {
+        self.histories.iter().rev().filter(move |history| cluster.is_none_or(|id| history.newest().cluster == id))
     }
 
     /// Damaged backups, and chains without a backup, that may hold later data than `history`.
     fn unusable_after(&self, history: &History) -> Vec<String> {
-        let (start, end) = (history.bases[0].backup.created, history.furthest().end());
-        // Their history is unknown, so a revision from before this history's backups says nothing.
-        let is_later =
-            |revision: i64, time: DateTime<Utc>| time > end.time || (time >= start && revision > end.revision);
+        let start = history.bases[0].backup.created;
+        let end = history.furthest().end();
+        // Their history is unknown, so a position from before this history's backups says nothing.
+        let is_later = |index: Option<u64>, revision: i64, time: DateTime<Utc>| {
+            time > end.time || (time >= start && (revision > end.revision || index > Some(end.index)))
+        };
+
         let damaged = self.catalog.backups.iter().filter_map(|entry| {
             let (reason, (time, revision)) = (entry.state.as_ref().err()?, entry.name.time_and_revision());
-            is_later(revision, time)
+            is_later(entry.index, revision, time)
                 .then(|| format!("the damaged backup {} at revision {revision} ({reason})", entry.name))
         });
         let based: BTreeSet<_> = self.bases().filter_map(|base| base.chain_end).collect();
         let orphans = self.chains.ends().filter(|last| {
             !based.contains(last)
                 && (last.last, last.revision) != (end.index, end.revision)
-                && is_later(last.revision, last.time)
+                && is_later(Some(last.last), last.revision, last.time)
         });
         let orphans = orphans.map(|last| {
             format!(
-                "the increments up to revision {} (chain {} has no usable full backup)",
+                "the increments up to revision {}, index {} (chain {} has no usable full backup)",
                 last.revision,
+                last.last,
                 last.chain()
             )
         });
@@ -114,17 +133,22 @@ impl Inventory {
     }
 }
 
-/// Estimates how much a history holds. The index decides between equal revisions, because znode writes create none.
-fn progress(base: &Base) -> (i64, u64) {
-    (base.end().revision, base.end().index)
+/// Whether `earlier` may hold more than `later`. Nothing measures how much was written to two unrelated trees.
+fn may_hold_more(earlier: &History, later: &History) -> bool {
+    let revision = earlier.furthest().end().revision;
+    let may_have_more_keys = revision > Revision::FIRST.0 && revision >= later.furthest().end().revision;
+    may_have_more_keys || earlier.unversioned.znodes || (earlier.unversioned.users && !later.unversioned.users)
 }
 
-fn describe(base: &Base) -> String {
-    let Point { revision, time, .. } = base.end();
+/// Describes a history, and how to restore it up to `until`.
+fn describe(history: &History, base: &Base, until: Until) -> String {
+    // An index stays the same point for all members, even if the chain grows meanwhile.
+    let until = if until == Until::End { Until::Index(base.end().index) } else { until };
     format!(
-        "a separate history of cluster {}, last written at {} (restore it with `{} --to-revision={revision}`)",
+        "a separate history of cluster {} that {}ends at {}; restore it with {}",
         base.backup.cluster,
-        time.to_rfc3339_opts(SecondsFormat::Secs, true),
-        base.backup.name
+        if history.unversioned.znodes { "may hold znodes and " } else { "" },
+        base.end(),
+        base.backup.restore_arguments(until)
     )
 }

@@ -79,7 +79,7 @@ Example:
         args: Vec<String>,
         #[command(flatten)]
         from: From,
-        /// Proceed even if newer data is damaged, or another history of the cluster has a higher revision
+        /// Proceed even if newer data is damaged, or another history of the cluster may hold more
         #[arg(long)]
         allow_incomplete: bool,
     },
@@ -90,9 +90,9 @@ Examples:
   conclavectl backup restore --from=s3://bucket/prod --data-dir=/var/lib/conclave --to-time=2026-12-24T17:29:59Z
 
 Without NAME, the latest stored state is restored, including increments. If that would leave out newer data, the
-command says which and fails. With NAME, increments are applied only if you pass --to-revision or --to-time.
+command says which and fails. With NAME, increments are applied only if you pass one of the --to-* flags.
 When you restore several members, name the backup or the point, so that all get the same state and cluster ID.
-Downloads are kept next to the data directory, as DIR.restoring and DIR.increments, until the command ends.")]
+Downloads are kept inside the data directory until the command ends.")]
     Restore {
         #[arg(value_name = "NAME")]
         args: Vec<String>,
@@ -144,13 +144,19 @@ pub(crate) struct RestoreTarget {
     #[arg(long, value_name = "ID", value_parser = cluster_id)]
     pub(crate) cluster_id: Option<String>,
     /// Restore this file in the location, written by `etcdctl snapshot save`, instead of a backup
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["args", "cluster_id", "to_revision", "to_time"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["args", "cluster_id", "point"])]
     pub(crate) snapshot: Option<String>,
-    /// Restore exactly the writes up to this revision
-    #[arg(long, value_name = "NUMBER", value_parser = value::int64, conflicts_with = "to_time")]
+    /// Restore exactly the writes up to this Raft index, which every write advances
+    #[arg(long, value_name = "NUMBER", group = "point")]
+    pub(crate) to_index: Option<u64>,
+    /// Apply all increments that follow the named backup
+    #[arg(long, group = "point")]
+    pub(crate) to_end: bool,
+    /// Restore exactly the writes up to this revision; writes to znodes, leases and users create none
+    #[arg(long, value_name = "NUMBER", value_parser = value::int64, group = "point")]
     pub(crate) to_revision: Option<i64>,
     /// Restore exactly the writes up to this time on the members' clocks, such as 2026-12-24T17:29:59Z
-    #[arg(long, value_name = "TIME", value_parser = time)]
+    #[arg(long, value_name = "TIME", value_parser = time, group = "point")]
     pub(crate) to_time: Option<DateTime<Utc>>,
     /// Proceed even if newer data is unusable, or another history of the cluster might be the one that you want
     #[arg(long)]

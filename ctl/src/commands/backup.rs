@@ -9,7 +9,7 @@ use std::{
 
 use chrono::Utc;
 use conclave_node::maintenance::backup::LINEAGE_HEADER;
-use conclave_offline::restore::Until;
+use conclave_offline::{census::Counts, restore::Until};
 use conclave_wire::{
     conclave::admin::v1::admin_client::AdminClient,
     etcdserverpb::{self as pb, kv_client::KvClient},
@@ -17,16 +17,16 @@ use conclave_wire::{
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tonic::Streaming;
 
-use super::{Session, backup_restore, backup_run, endpoint, rpc, serializable, snapshot::Part, stub};
+use super::{Session, backup_list, backup_restore, backup_run, endpoint, rpc, serializable, snapshot::Part, stub};
 use crate::{
     backup::{
-        Access, BackupUpload, Base, Chains, Inventory, KeepReason, Keys, LIST_HINT, Location, Manifest, Name, Plan,
-        Rules, Scope, Source, named, plan, read, read_increments, sweep,
+        Access, BackupUpload, Chains, Inventory, KeepReason, Keys, LIST_HINT, Location, Manifest, Name, Plan, Rules,
+        Scope, Source, named, plan, read, read_increments, sweep,
     },
     cli::{self, Backup, Globals},
     client::{Client, Deadline, Endpoint, Repeat},
     failure::{Failure, code},
-    print::{Format, Progress, draw, emit, humanize, quote},
+    print::{Format, Progress, emit, humanize, quote, warn},
 };
 
 /// After a signal, a backup that is fully streamed gets this long to complete.
@@ -58,7 +58,7 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
             no_more("list", &args)?;
             let format = Format::parse(&globals.write_out)?;
             let location = open("list", "--from", &from.from, &from.store)?;
-            list(format, &Inventory::read(&location).await?)
+            backup_list::run(format, &Inventory::read(&location).await?)
         }
         Backup::Verify { args, from, all, test_restore_dir } => {
             let location = open("verify", "--from", &from.from, &from.store)?;
@@ -169,10 +169,12 @@ pub(super) struct CompletedBackup {
 
 impl CompletedBackup {
     pub(super) fn text(&self, location: &Location) -> String {
-        let Manifest { name, revision, keys, archive, .. } = &self.manifest;
+        let Manifest { name, revision, index, keys, archive, .. } = &self.manifest;
+        let counts = backup_list::counts_text(&self.manifest);
         let (size, seconds) = (humanize(archive.bytes), self.elapsed.as_secs_f64());
         format!(
-            "Backup {name} stored in {}: revision {revision}, {keys} keys, {size}, by {} in {seconds:.1} s\n",
+            "Backup {name} stored in {}: revision {revision}, {keys} keys, {counts}, index {index}, {size}, \
+             by {} in {seconds:.1} s\n",
             location.display(),
             self.endpoint
         )
@@ -347,15 +349,15 @@ async fn to_fetch(location: &Location, name: Option<&str>, allow_incomplete: boo
     if let Some(name) = name {
         return by_name(location, name).await;
     }
-    let inventory = Inventory::read(location).await?;
+    let inventory = Inventory::read_for_restore(location).await?;
     let selection = inventory.select(Until::End)?;
-    selection.confirm(allow_incomplete)?;
+    selection.confirm(allow_incomplete)?.iter().for_each(warn);
     let (newest, end) = (selection.history.newest(), selection.base.end());
     if end.index > newest.index {
-        eprintln!(
-            "Warning: this full backup ends at revision {}; `backup restore` also applies the increments up to revision {}",
-            newest.revision, end.revision
-        );
+        warn(format_args!(
+            "this full backup ends at index {}; `backup restore` also applies the increments up to {end}",
+            newest.index
+        ));
     }
     Ok(newest.clone())
 }
@@ -372,7 +374,7 @@ pub(super) async fn by_name(location: &Location, text: &str) -> Result<Manifest,
 }
 
 /// Reads and verifies a whole backup.
-async fn verify_backup(location: &Location, manifest: &Manifest) -> Result<(), Failure> {
+async fn verify_backup(location: &Location, manifest: &Manifest) -> Result<Counts, Failure> {
     let (mut progress, total) = (Progress::new(), manifest.archive.bytes);
     let done = read(location, manifest, |_, remaining| {
         progress.show(total - remaining, remaining);
@@ -391,13 +393,14 @@ async fn verify(
 ) -> Result<(), Failure> {
     match (args, all) {
         ([], false) => {
-            let inventory = Inventory::read(location).await?;
+            let inventory = Inventory::read_for_restore(location).await?;
             let selection = inventory.select(Until::End)?;
             // The backups that `restore` and `fetch` would use.
             let mut manifests = vec![selection.base.backup.clone(), selection.history.newest().clone()];
             manifests.dedup();
             verify_all(location, &manifests, 0, test_restore_dir).await?;
-            selection.confirm(false)
+            selection.confirm(false)?.iter().for_each(warn);
+            Ok(())
         }
         ([name], false) => verify_all(location, &[by_name(location, name).await?], 0, test_restore_dir).await,
         ([], true) => {
@@ -418,14 +421,20 @@ async fn verify(
 
 /// Verifies a backup and its increments up to index `next`, where the next verified backup starts.
 async fn verify_one(location: &Location, chains: &Chains, manifest: &Manifest, next: u64) -> Result<String, Failure> {
-    verify_backup(location, manifest).await?;
-    let Manifest { name, revision, cluster, keys, archive, .. } = manifest;
-    let mut text =
-        format!("{name} is sound: revision {revision} of cluster {cluster}, {keys} keys, {}", humanize(archive.bytes));
+    let counts = verify_backup(location, manifest).await?;
+    let Manifest { name, revision, index, cluster, keys, archive, .. } = manifest;
+    let mut text = format!(
+        "{name} is sound: revision {revision} of cluster {cluster}, {keys} keys, {counts}, index {index}, {}",
+        humanize(archive.bytes)
+    );
     let increments = chains.leading(manifest, Until::End)?;
     let increments = &increments[..increments.len().min(increments.partition_point(|one| one.last < next) + 1)];
     read_increments(location, manifest, increments, |_| Ok(())).await?;
-    text.extend(increments.last().map(|end| format!("; so are its increments up to revision {}", end.revision)));
+    text.extend(
+        increments
+            .last()
+            .map(|end| format!("; so are its increments up to revision {}, index {}", end.revision, end.last)),
+    );
     Ok(text)
 }
 
@@ -539,77 +548,4 @@ pub(super) async fn decide(location: &Location, rules: Rules, scope: Scope<'_>, 
         }
     }
     Ok(plan)
-}
-
-fn span_text(base: &&Base) -> String {
-    let (from, to) = (&base.backup, base.end());
-    format!("any point from revision {} ({:?}) to {} ({:?})\n", from.revision, from.created, to.revision, to.time)
-}
-
-fn span_json(base: &&Base) -> serde_json::Value {
-    serde_json::json!({ "from": base.backup.name, "to_revision": base.end().revision, "to_time": base.end().time })
-}
-
-fn list(format: Format, inventory: &Inventory) -> Result<(), Failure> {
-    let (catalog, spans) = (&inventory.catalog, inventory.spans());
-    let unfinished = catalog.unfinished.iter().map(|(name, _)| name.to_string());
-    let text = match format {
-        Format::Simple => {
-            let mut text = String::new();
-            for entry in &catalog.backups {
-                text += &match &entry.state {
-                    Ok(Manifest { name, revision, keys, archive, cluster, .. }) => {
-                        format!(
-                            "{name}, revision {revision}, {keys} keys, {}, cluster {cluster}\n",
-                            humanize(archive.bytes)
-                        )
-                    }
-                    Err(reason) => format!("{}, damaged: {reason}\n", entry.name),
-                };
-            }
-            unfinished.for_each(|name| text += &format!("{name}, unfinished\n"));
-            text + &spans.iter().map(span_text).collect::<String>()
-        }
-        Format::Json => {
-            let good: Vec<&Manifest> = catalog.good().collect();
-            let damaged: Vec<_> = catalog
-                .backups
-                .iter()
-                .filter_map(|entry| {
-                    Some(serde_json::json!({ "name": entry.name.to_string(), "why": entry.state.as_ref().err()? }))
-                })
-                .collect();
-            let unfinished: Vec<String> = unfinished.collect();
-            let spans: Vec<_> = spans.iter().map(span_json).collect();
-            serde_json::json!({ "backups": good, "damaged": damaged, "unfinished": unfinished, "spans": spans })
-                .to_string()
-                + "\n"
-        }
-        Format::Table => {
-            let row = |name: &Name, cells: [String; 4]| [vec![name.to_string()], cells.to_vec()].concat();
-            let mut rows = Vec::new();
-            for entry in &catalog.backups {
-                rows.push(row(
-                    &entry.name,
-                    match &entry.state {
-                        Ok(good) => [
-                            good.cluster.clone(),
-                            good.revision.to_string(),
-                            good.keys.to_string(),
-                            humanize(good.archive.bytes),
-                        ],
-                        Err(_) => [String::new(), String::new(), String::new(), "damaged".to_owned()],
-                    },
-                ));
-            }
-            for (name, _) in &catalog.unfinished {
-                rows.push(row(name, [String::new(), String::new(), String::new(), "unfinished".to_owned()]));
-            }
-            draw(&["NAME", "CLUSTER", "REVISION", "KEYS", "SIZE"], &rows)
-        }
-        Format::Fields | Format::Protobuf => {
-            return Err(format.not_supported().hint("Use simple, table or json."));
-        }
-    };
-    emit(text.as_bytes())
 }

@@ -1,11 +1,6 @@
 //! `backup restore`, and test restores into a temporary directory.
 
-use std::{
-    fs::{self, OpenOptions},
-    io::Write,
-    os::unix::fs::OpenOptionsExt,
-    path::{Path, PathBuf},
-};
+use std::{fs::File, io::Write, path::Path};
 
 use conclave_node::{
     datadir::{DataDirError, RestoreDir},
@@ -15,62 +10,31 @@ use conclave_offline::{
     inspect::StoppedMember,
     restore::{Increments, Restore, Until},
 };
-use conclave_storage::{engine::Family, types::Revision};
+use conclave_storage::types::Revision;
 
 use super::{
     backup::{by_name, fetch},
     restore,
 };
 use crate::{
-    backup::{Chains, Inventory, LIST_HINT, Location, Manifest, read_increments},
+    backup::{Base, Chains, Inventory, LIST_HINT, Location, Manifest, read_increments},
     cli::{Globals, NewMember, RestoreTarget},
     failure::{Failure, code},
-    print::{Progress, emit},
+    print::{Progress, emit, warn},
 };
 
-/// Temporary downloads next to a data directory, fully verified before use and deleted on drop.
-struct Fetched {
-    snapshot: PathBuf,
-    increments: Option<Increments>,
+/// What a restore reads from the location.
+enum Input<'i> {
+    SnapshotFile(&'i str),
+    /// A backup, and the point up to which its increments apply.
+    Backup(&'i Manifest, Option<Until>),
 }
 
-impl Fetched {
-    async fn download(
-        dir: &Path,
-        location: &Location,
-        backup: &Manifest,
-        until: Option<Until>,
-    ) -> Result<Self, Failure> {
-        let named = |end| PathBuf::from(format!("{}.{end}", dir.components().as_path().display()));
-        let mut fetched = Self { snapshot: named("restoring"), increments: None };
-        // Remove leftovers of a killed attempt.
-        let _ = (fs::remove_file(&fetched.snapshot), fs::remove_file(named("increments")));
-        location.may_read(backup)?;
-        if let Some(until) = until.filter(|until| *until != Until::End || backup.chain.is_some()) {
-            let chains = Chains::list(location).await?;
-            let wanted = chains.leading(backup, until)?;
-            let file = &fetched.increments.insert(Increments { file: named("increments"), until }).file;
-            let to_failure = |error| Failure::new(code::ERROR, format!("cannot write {}: {error}", file.display()));
-            let mut out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file).map_err(to_failure)?;
-            let (mut progress, mut done) = (Progress::new(), 0);
-            let read = read_increments(location, backup, wanted, |bytes| {
-                done += 1;
-                progress.report(|| format!("{done} of {} increments", wanted.len()));
-                out.write_all(bytes).map_err(to_failure)
-            })
-            .await;
-            progress.end();
-            read?;
-        }
-        fetch(location, backup, &fetched.snapshot).await?;
-        Ok(fetched)
-    }
-}
-
-impl Drop for Fetched {
-    fn drop(&mut self) {
-        let _ = (fs::remove_file(&self.snapshot), self.increments.as_ref().map(|all| fs::remove_file(&all.file)));
-    }
+/// The backup that the user's arguments select.
+struct Choice {
+    backup: Manifest,
+    /// The backup that reaches furthest in the same history. Unknown if no increments apply.
+    furthest: Option<Base>,
 }
 
 pub(super) async fn run(
@@ -80,7 +44,8 @@ pub(super) async fn run(
     member: &NewMember,
     once: bool,
 ) -> Result<(), Failure> {
-    let work = restore::work(member)?;
+    let mut work = restore::work(member)?;
+    let format = restore::report_format(globals)?;
     match RestoreDir::may_begin(&work.data_dir) {
         Err(DataDirError::Occupied(_)) if once => {
             return emit(
@@ -90,76 +55,149 @@ pub(super) async fn run(
         Err(error) => return Err(restore::failure(&error.into())),
         Ok(()) => {}
     }
+
     if let Some(snapshot) = &target.snapshot {
-        let snapshot_meta = PathBuf::from(format!("{}.restoring", work.data_dir.components().as_path().display()));
-        let fetched = Fetched { snapshot: snapshot_meta, increments: None };
-        location.download_snapshot(snapshot, &fetched.snapshot).await?;
-        return restore::make(globals, &Restore { file: fetched.snapshot.clone(), ..work }, None);
+        let building = prepare(&mut work, location, Input::SnapshotFile(snapshot)).await?;
+        let restored = restore::with_progress(|show| work.run_in(building, show))?;
+        return restore::report(format, snapshot, &work, &restored);
     }
-    let cluster = target.cluster_id.as_deref();
-    let until = target.to_revision.map(|revision| Until::Revision(Revision(revision)));
-    let until = until.or(target.to_time.map(|time| Until::Time(time.timestamp_millis())));
-    let backup = match (name, until) {
-        (Some(name), None) => by_name(location, name).await?,
-        (Some(name), Some(until)) => named_base(location, name, until).await?,
-        (None, _) => {
-            let inventory = Inventory::read(location).await?;
-            inventory.check_origin(cluster, once)?;
-            let selection = inventory.select_in(cluster, until.unwrap_or(Until::End))?;
-            selection.confirm(target.allow_incomplete)?;
-            selection.base.backup.clone()
-        }
+
+    let until = requested_point(target).or(name.is_none().then_some(Until::End));
+    let Choice { backup, furthest } = match name {
+        Some(name) => choose_by_name(location, name, until).await?,
+        None => choose_by_point(location, target, once).await?,
     };
-    if let Some(id) = cluster.filter(|id| backup.cluster != *id) {
-        return Err(Failure::new(
-            code::ERROR,
-            format!("{} is a backup of cluster {}, not {id}", backup.name, backup.cluster),
-        ));
+    if let Some(id) = target.cluster_id.as_ref().filter(|id| backup.cluster != **id) {
+        let text = format!("{} is a backup of cluster {}, not {id}", backup.name, backup.cluster);
+        return Err(Failure::new(code::ERROR, text));
     }
-    let fetched =
-        Fetched::download(&work.data_dir, location, &backup, until.or(name.is_none().then_some(Until::End))).await?;
-    restore::make(
-        globals,
-        &Restore { file: fetched.snapshot.clone(), increments: fetched.increments.clone(), ..work },
-        None,
-    )
+
+    let building = prepare(&mut work, location, Input::Backup(&backup, until)).await?;
+    let restored = restore::with_progress(|show| work.run_in(building, show))?;
+    if let Some((revision, furthest)) = target.to_revision.zip(furthest) {
+        warn_of_later_writes(revision, restored.origin.index.0, &furthest);
+    }
+    restore::report(format, &backup.name, &work, &restored)
 }
 
-/// The named backup as the inventory has it, that is, without a chain that belongs to another history.
-async fn named_base(location: &Location, name: &str, until: Until) -> Result<Manifest, Failure> {
-    let (name, inventory) = (by_name(location, name).await?.name, Inventory::read(location).await?);
-    let base = inventory.bases().find(|base| base.backup.name == name && base.backup.is_before(until));
-    base.map(|base| base.backup.clone()).ok_or_else(|| {
-        Failure::new(code::ERROR, format!("{name} is not early enough for the requested point")).hint(LIST_HINT)
+fn requested_point(target: &RestoreTarget) -> Option<Until> {
+    let revision = target.to_revision.map(|revision| Until::Revision(Revision(revision)));
+    let time = target.to_time.map(|time| Until::Time(time.timestamp_millis()));
+    revision.or(time).or(target.to_index.map(Until::Index)).or(target.to_end.then_some(Until::End))
+}
+
+async fn choose_by_point(location: &Location, target: &RestoreTarget, unattended: bool) -> Result<Choice, Failure> {
+    let cluster = target.cluster_id.as_deref();
+    let inventory = Inventory::read_for_restore(location).await?;
+    inventory.check_origin(cluster, unattended)?;
+
+    let selection = inventory.select_in(cluster, requested_point(target).unwrap_or(Until::End))?;
+    selection.confirm(target.allow_incomplete)?.iter().for_each(warn);
+    Ok(Choice { backup: selection.base.backup.clone(), furthest: Some(selection.history.furthest().clone()) })
+}
+
+async fn choose_by_name(location: &Location, name: &str, until: Option<Until>) -> Result<Choice, Failure> {
+    let backup = by_name(location, name).await?;
+    let Some(until) = until else { return Ok(Choice { backup, furthest: None }) };
+
+    // The inventory's manifest lacks a chain that belongs to another history.
+    let inventory = Inventory::read(location).await?;
+    let choice = inventory.histories.iter().find_map(|history| {
+        let base = history.bases.iter().find(|base| base.backup.name == backup.name && backup.is_before(until))?;
+        Some(Choice { backup: base.backup.clone(), furthest: Some(history.furthest().clone()) })
+    });
+    choice.ok_or_else(|| {
+        Failure::new(code::ERROR, format!("{} is not early enough for the requested point", backup.name))
+            .hint(LIST_HINT)
     })
+}
+
+/// A revision can span any number of other writes, which its user may expect to get.
+fn warn_of_later_writes(revision: i64, index: u64, furthest: &Base) {
+    let end = furthest.end();
+    let without_revision = end.index.saturating_sub(index).saturating_sub(end.revision.abs_diff(revision));
+    if without_revision > 0 {
+        warn(format_args!(
+            "leaving out {without_revision} later log entries that created no revision, such as changes to znodes or \
+             users; restore everything with {}",
+            furthest.backup.restore_arguments(Until::Index(end.index))
+        ));
+    }
+}
+
+/// Claims the data directory, downloads the input into it, and points `work` at those files.
+async fn prepare(work: &mut Restore, location: &Location, input: Input<'_>) -> Result<RestoreDir, Failure> {
+    let building = RestoreDir::begin(&work.data_dir).map_err(|error| restore::failure(&error.into()))?;
+    match download(work, &building, location, input).await {
+        Ok(()) => Ok(building),
+        Err(failure) => {
+            building.abandon();
+            Err(failure)
+        }
+    }
+}
+
+async fn download(
+    work: &mut Restore,
+    building: &RestoreDir,
+    location: &Location,
+    input: Input<'_>,
+) -> Result<(), Failure> {
+    let dir = building.create_download_dir().map_err(|error| restore::failure(&error.into()))?;
+    work.file = dir.join("snapshot");
+    match input {
+        Input::SnapshotFile(name) => location.download_snapshot(name, &work.file).await?,
+        Input::Backup(backup, until) => {
+            location.may_read(backup)?;
+            if let Some(until) = until.filter(|until| *until != Until::End || backup.chain.is_some()) {
+                let increments = work.increments.insert(Increments { file: dir.join("increments"), until });
+                download_increments(location, backup, increments).await?;
+            }
+            fetch(location, backup, &work.file).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn download_increments(location: &Location, backup: &Manifest, to: &Increments) -> Result<(), Failure> {
+    let chains = Chains::list(location).await?;
+    let wanted = chains.leading(backup, to.until)?;
+    let cannot_write = |error| Failure::new(code::ERROR, format!("cannot write {}: {error}", to.file.display()));
+    let mut file = File::create_new(&to.file).map_err(cannot_write)?;
+
+    let mut progress = Progress::new();
+    let mut done = 0;
+    let outcome = read_increments(location, backup, wanted, |bytes| {
+        done += 1;
+        progress.report(|| format!("{done} of {} increments", wanted.len()));
+        file.write_all(bytes).map_err(cannot_write)
+    })
+    .await;
+    progress.end();
+    outcome
 }
 
 /// Restores a backup and its increments under `within`, reads the result and returns a summary.
 pub(super) async fn test_restore(location: &Location, backup: &Manifest, within: &Path) -> Result<String, Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::new(code::ERROR, format!("in {}: {error}", within.display()));
     let dir = tempfile::tempdir_in(within).map_err(|error| failed(&error))?;
-    let (data_dir, name) = (dir.path().join("data"), "trial".to_owned());
-    let fetched = Fetched::download(&data_dir, location, backup, Some(Until::End)).await?;
-    let work = Restore {
-        file: fetched.snapshot.clone(),
-        increments: fetched.increments.clone(),
-        data_dir: data_dir.clone(),
+    let name = "trial".to_owned();
+    let mut work = Restore {
+        data_dir: dir.path().join("data"),
         initial: vec![InitialMember { name: name.clone(), peer_urls: vec!["http://localhost:2380".to_owned()] }],
         name,
         ..Restore::default()
     };
+    let building = prepare(&mut work, location, Input::Backup(backup, Some(Until::End))).await?;
+
     // Use a blocking thread, so that increments are still stored meanwhile.
     let done = tokio::task::spawn_blocking(move || -> Result<_, Box<dyn std::error::Error + Send + Sync>> {
-        let revision = work.run(&mut |_, _, _| {})?.origin.began;
-        let (stopped, mut keys) = (StoppedMember::open(&data_dir)?, 0_u64);
+        let origin = work.run_in(building, &mut |_, _, _| {})?.origin;
+        let stopped = StoppedMember::open(&work.data_dir)?;
         stopped.log()?;
-        stopped.state(&data_dir)?.records(Family::Cur, &mut |_, _| {
-            keys += 1;
-            true
-        });
-        Ok((revision, keys))
+        let census = stopped.state(&work.data_dir)?.census();
+        Ok(format!("revision {}, {} keys, {}, index {}", origin.began, census.keys, census.counts(), origin.index))
     });
-    let (revision, keys) =
-        done.await.expect("the task neither panics nor is aborted").map_err(|error| failed(&error))?;
-    Ok(format!("{} passed a test restore: revision {revision}, {keys} keys", backup.name))
+    let contents = done.await.expect("the task neither panics nor is aborted").map_err(|error| failed(&error))?;
+    Ok(format!("{} passed a test restore: {contents}", backup.name))
 }

@@ -142,18 +142,20 @@ async fn resume_point(
     with_increments: bool,
 ) -> Option<(Manifest, Option<Increment>)> {
     inventory.histories.last()?;
-    let mut header = None;
+    let mut position = None;
     for target in &session.config.targets {
         let mut client = endpoint::member_client(session, target.clone());
         let deadline = client.deadline();
         if let Ok(status) = endpoint::status(&mut client, deadline).await {
-            header = status.header;
+            position = status.header.map(|header| (header, status.raft_index));
             break;
         }
     }
     let history = inventory.histories.iter().rfind(|history| {
-        let Manifest { cluster, revision, .. } = history.newest();
-        header.is_none_or(|now| *cluster == format!("{:016x}", now.cluster_id) && *revision <= now.revision)
+        let Manifest { cluster, revision, index, .. } = history.newest();
+        position.is_none_or(|(now, committed)| {
+            *cluster == format!("{:016x}", now.cluster_id) && *revision <= now.revision && *index <= committed
+        })
     })?;
     let base =
         history.bases.iter().max_by_key(|base| base.chain_end.filter(|_| with_increments).map(|end| end.last))?;
@@ -175,7 +177,8 @@ impl Run<'_> {
         self.base_lost.send_replace(false);
         let (last_success, revision, bytes) = (Some(backup.created), backup.revision, backup.archive.bytes);
         self.set_status(|metrics| {
-            *metrics = BackupMetrics { last_success, revision, bytes, elapsed, missed: 0, ..*metrics }
+            *metrics =
+                BackupMetrics { last_success, revision, index: backup.index, bytes, elapsed, missed: 0, ..*metrics }
         });
     }
 

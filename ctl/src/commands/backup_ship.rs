@@ -17,25 +17,30 @@ pub(super) struct Shipper<'s> {
     client: Option<Client>,
     /// The end of the chain. Its time advances even without writes.
     pub(super) end: Option<Increment>,
+    /// The same increment, with the time under which it was stored.
+    stored: Option<Increment>,
 }
 
 impl<'s> Shipper<'s> {
     pub(super) fn new(session: &'s Session, location: &'s Location, end: Option<Increment>) -> Self {
-        Self { session, location, client: None, end }
+        Self { session, location, client: None, end, stored: end }
     }
 
     /// Stores all acknowledged writes, starting a new chain if this one cannot continue.
     pub(super) async fn ship(&mut self) -> Result<(), Failure> {
         let mut goal = None;
         while self.end.zip(goal).is_none_or(|(end, goal)| end.last < goal) {
-            let Some((next, response)) = self.fetch_increment().await? else {
+            let Some((mut next, response)) = self.fetch_increment().await? else {
                 self.end.take().ok_or_else(|| Failure::new(code::ERROR, "no member has its last entry in its log"))?;
+                self.stored = None;
                 goal = None;
                 continue;
             };
             if self.end.is_none_or(|end| end.last < next.last) {
                 next.store(self.location, &response).await?;
+                self.stored = Some(next);
             }
+            next.time = self.end.map_or(next.time, |end| end.time.max(next.time));
             self.end = Some(next);
             goal.get_or_insert(response.applied_index);
         }
@@ -51,7 +56,7 @@ impl<'s> Shipper<'s> {
             let (requested_at, request) = (Utc::now(), LogRequest { first: self.end.map_or(0, |end| end.last) });
             match rpc!(client, Repeat::Yes, AdminClient.log, request) {
                 Ok(response) => {
-                    if let Some(next) = Increment::after(self.end, requested_at, &response) {
+                    if let Some(next) = Increment::after(self.stored, requested_at, &response) {
                         self.client = Some(client);
                         return Ok(Some((next, response)));
                     }

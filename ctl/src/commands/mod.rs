@@ -45,6 +45,7 @@ mod zookeeper;
 
 mod alarm;
 mod backup;
+mod backup_list;
 mod backup_restore;
 mod backup_run;
 mod backup_ship;

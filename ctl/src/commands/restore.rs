@@ -7,7 +7,7 @@ use conclave_node::{
     datadir::DataDirError,
     startup::{InitialMember, error::StartError},
 };
-use conclave_offline::restore::{Restore, RestoreFailed, Restored, Source, Stage, Until};
+use conclave_offline::restore::{Restore, RestoreFailed, Restored, Source, Stage};
 
 use crate::{
     cli::{self, Globals, NewMember},
@@ -57,23 +57,38 @@ pub(super) fn check(file: &Path, bare: bool) -> Result<Source, Failure> {
 
 /// Creates the member's data directory. `checked` is the source, if already verified.
 pub(super) fn make(globals: &Globals, work: &Restore, checked: Option<Source>) -> Result<(), Failure> {
-    let format = Format::parse(&globals.write_out)?;
-    if !matches!(format, Format::Simple | Format::Json) {
-        return Err(format.not_supported());
-    }
-    let mut progress = Progress::new();
-    let show = &mut |stage: Stage, at, total| {
-        progress.report(|| format!("{stage:?}: {} of {}", humanize(at), humanize(total)))
-    };
-    let done = match checked {
+    let format = report_format(globals)?;
+    let restored = with_progress(|show| match checked {
         Some(source) => work.make(source, show),
         None => work.run(show),
-    };
+    })?;
+    report(format, &work.file.to_string_lossy(), work, &restored)
+}
+
+pub(super) fn report_format(globals: &Globals) -> Result<Format, Failure> {
+    match Format::parse(&globals.write_out)? {
+        format @ (Format::Simple | Format::Json) => Ok(format),
+        other => Err(other.not_supported()),
+    }
+}
+
+/// Runs a restore, and shows its progress.
+pub(super) fn with_progress(
+    restore: impl FnOnce(&mut dyn FnMut(Stage, u64, u64)) -> Result<Restored, RestoreFailed>,
+) -> Result<Restored, Failure> {
+    let mut progress = Progress::new();
+    let outcome = restore(&mut |stage, at, total| {
+        progress.report(|| format!("{stage:?}: {} of {}", humanize(at), humanize(total)));
+    });
     progress.end();
-    let restored = done.map_err(|error| failure(&error))?;
+    outcome.map_err(|error| failure(&error))
+}
+
+/// Prints the result. `source` is the name by which the user knows the input.
+pub(super) fn report(format: Format, source: &str, work: &Restore, restored: &Restored) -> Result<(), Failure> {
     match format {
-        Format::Json => emit(json(&restored).as_bytes()),
-        _ => emit(simple(&restored, work).as_bytes()),
+        Format::Json => emit(json(restored).as_bytes()),
+        _ => emit(simple(source, restored, work).as_bytes()),
     }
 }
 
@@ -95,13 +110,12 @@ pub(super) fn failure(error: &RestoreFailed) -> Failure {
     }
 }
 
-fn simple(restored: &Restored, work: &Restore) -> String {
-    let Restored { cluster, member, members, origin, held, znodes } = restored;
+fn simple(source: &str, restored: &Restored, work: &Restore) -> String {
+    let Restored { cluster, member, members, origin, held } = restored;
     let mut text = format!(
-        "Restored {} ({} keys, {} leases, {}) to {}\nmember {:x} of the new cluster {:x}{}\n",
-        work.file.display(),
+        "Restored {source} ({} keys, {}, {}) to {}\nmember {:x} of the new cluster {:x}{}\n",
         held.keys,
-        held.leases,
+        held.counts,
         humanize(held.bytes),
         work.data_dir.display(),
         member.0,
@@ -120,16 +134,14 @@ fn simple(restored: &Restored, work: &Restore) -> String {
     }
     if origin.index > held.point.index {
         text += &format!(
-            "{} entries were applied after revision {}\n",
+            "{} entries were applied after revision {}, up to index {}\n",
             origin.index.0 - held.point.index.0,
-            held.point.revision
+            held.point.revision,
+            origin.index
         );
     }
-    if *znodes > 0 {
-        text += &format!("{znodes} znodes; ZooKeeper sessions and ephemeral znodes were not restored\n");
-        if work.increments.as_ref().is_some_and(|increments| matches!(increments.until, Until::Revision(_))) {
-            text += "znode changes after that revision was written are left out; --to-time restores them\n";
-        }
+    if held.counts.znodes > 0 {
+        text += "ZooKeeper sessions and ephemeral znodes were not restored\n";
     }
     for alarm in &held.alarms {
         let name = alarm.kind.name().unwrap_or("of an unknown type");
@@ -146,7 +158,7 @@ fn json(restored: &Restored) -> String {
     let Restored { cluster, member, origin, held, .. } = restored;
     format!(
         "{{\"cluster_id\":{},\"member_id\":{},\"revision\":{},\"compact_revision\":{},\"restored\":{{\"cluster_id\":{},\
-         \"revision\":{},\"totalKey\":{},\"totalSize\":{},\"sha256\":{}}}}}\n",
+         \"revision\":{},\"totalKey\":{},\"totalSize\":{},\"sha256\":{},\"index\":{},\"counts\":{}}}}}\n",
         cluster.0,
         member.0,
         origin.began,
@@ -156,5 +168,7 @@ fn json(restored: &Restored) -> String {
         held.keys,
         held.bytes,
         quote(held.digest.as_bytes()),
+        origin.index,
+        serde_json::json!(held.counts),
     )
 }

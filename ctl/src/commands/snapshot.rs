@@ -180,7 +180,7 @@ fn show(globals: &Globals, args: &[PathBuf], verify: bool) -> Result<(), Failure
         let name = if verify { "verify" } else { "status" };
         return Err(Failure::bad_args(format!("snapshot {name} requires exactly one argument")));
     };
-    let Held { meta, keys, bytes, hash, version, .. } = restore::check(path, false)?.held;
+    let Held { meta, keys, counts, bytes, hash, version, .. } = restore::check(path, false)?.held;
     let (revision, size) = (meta.revision.0, humanize(bytes));
     if verify {
         let (index, term, path) = (meta.index.0, meta.term.0, path.display());
@@ -190,7 +190,7 @@ fn show(globals: &Globals, args: &[PathBuf], verify: bool) -> Result<(), Failure
             format!("of cluster {:x}", meta.cluster.0)
         };
         return emit(
-            format!("{path} is sound: revision {revision} {of}, entry {index} of term {term}, {keys} keys, {size}\n")
+            format!("{path} is sound: revision {revision} {of}, entry {index} of term {term}, {keys} keys, {counts}, {size}\n")
                 .as_bytes(),
         );
     }

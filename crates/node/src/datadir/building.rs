@@ -16,6 +16,8 @@ use super::{
     write_identity,
 };
 
+/// Holds the input of a restore while it runs.
+const DOWNLOADS: &str = "restore-downloads";
 /// Name prefix of the old log after a rebootstrap. An operator may delete it.
 const LOG_QUARANTINED: &str = "log.aside-";
 /// Name of the replacement log until it is complete.
@@ -89,7 +91,7 @@ impl RestoreDir {
 
     /// Removes only the files that a restore may have created.
     fn clear(&self) -> Result<(), DataDirError> {
-        for name in identity::FILE.names().chain([identity::FILE.new_name, LOG, KV, SNAPSHOT_DIR]) {
+        for name in identity::FILE.names().chain([identity::FILE.new_name, LOG, KV, SNAPSHOT_DIR, DOWNLOADS]) {
             remove(&self.dir, name)?;
         }
         Ok(())
@@ -105,12 +107,24 @@ impl RestoreDir {
         self.dir.path.join(KV)
     }
 
+    /// Creates a directory for the restore's input, which is removed when the restore ends or starts over. The parent of
+    /// a mounted data directory may be read-only.
+    ///
+    /// # Errors
+    /// If it cannot be created.
+    pub fn create_download_dir(&self) -> Result<PathBuf, DataDirError> {
+        let path = self.dir.path.join(DOWNLOADS);
+        DirBuilder::new().mode(MODE).create(&path).map_err(|error| self.dir.failed("start the restore", error))?;
+        Ok(path)
+    }
+
     /// Completes the restore by writing the identity. The log and state must be complete and durable.
     ///
     /// # Errors
     /// Fails if a file cannot be written. The directory then stays unfinished.
     pub fn finish(self, identity: &Identity) -> Result<(), DataDirError> {
         let dir = &self.dir;
+        remove(dir, DOWNLOADS)?;
         for name in [LOG, KV, SNAPSHOT_DIR] {
             sync_dir(dir, name)?;
         }

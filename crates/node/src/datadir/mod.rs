@@ -148,7 +148,7 @@ pub enum DataDirError {
     )]
     CorruptUnfinished { path: PathBuf, detail: String },
     #[error(
-        "data directory {path} is unfinished: `{command}` was interrupted. Run it again with the same arguments \
+        "data directory {path} is unfinished: {command} was interrupted. Run it again with the same arguments \
          before starting the member"
     )]
     Unfinished { path: PathBuf, command: &'static str },

@@ -57,8 +57,8 @@ impl Unfinished {
     /// Returns the command that completes the operation.
     pub(super) fn command(&self) -> &'static str {
         match self {
-            Self::Restore => "conclavectl snapshot restore",
-            Self::Recover(_) => "conclavectl recover --new-cluster",
+            Self::Restore => "`conclavectl snapshot restore` or `conclavectl backup restore`",
+            Self::Recover(_) => "`conclavectl recover --new-cluster`",
         }
     }
 

@@ -25,6 +25,8 @@ use conclave_storage::{
     types::LogIndex,
 };
 
+use crate::census::Census;
+
 mod skip;
 #[cfg(test)]
 mod tests;
@@ -112,6 +114,12 @@ impl State {
     #[must_use]
     pub fn point(&self) -> Option<Point> {
         Point::of_view(&self.0.view())
+    }
+
+    /// Reads and counts all current data.
+    #[must_use]
+    pub fn census(&self) -> Census {
+        Census::of_store(&self.0.view())
     }
 
     /// Exports the state as an etcd snapshot. `point` must be [`State::point`]. A large state is sorted in `temp_dir`.

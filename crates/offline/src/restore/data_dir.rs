@@ -14,7 +14,6 @@ use conclave_state::{
     members::Member,
     mvcc::Position,
     state::{BootstrapParams, Point},
-    znode::Tree,
 };
 use conclave_storage::{
     engine::{EngineOptions, OpenError},
@@ -23,6 +22,7 @@ use conclave_storage::{
 };
 
 use super::{BadFile, BadIncrement, Held, Increments, Source};
+use crate::census::Census;
 
 /// Restore options.
 #[derive(Clone, Debug, Default)]
@@ -76,9 +76,8 @@ pub struct Restored {
     pub member: MemberId,
     pub members: Vec<Member>,
     pub origin: Origin,
-    /// Describes the file, except that the numbers of keys and leases include the increments.
+    /// Describes the file, except that the counts include the increments.
     pub held: Held,
-    pub znodes: u64,
 }
 
 impl Restore {
@@ -98,9 +97,43 @@ impl Restore {
     /// # Errors
     /// See [`Restore::run`].
     pub fn make(&self, source: Source, progress: &mut dyn FnMut(Stage, u64, u64)) -> Result<Restored, RestoreFailed> {
+        self.check(&source)?;
+        self.complete(RestoreDir::begin(&self.data_dir)?, source, progress)
+    }
+
+    /// Like [`Restore::run`], for files that the caller has downloaded into the data directory.
+    ///
+    /// # Errors
+    /// See [`Restore::run`].
+    pub fn run_in(
+        &self,
+        building: RestoreDir,
+        progress: &mut dyn FnMut(Stage, u64, u64),
+    ) -> Result<Restored, RestoreFailed> {
+        let source = Source::check(&self.file, self.bare, &mut |at, total| progress(Stage::Checking, at, total));
+        match source.map_err(RestoreFailed::from).and_then(|source| self.check(&source).map(|()| source)) {
+            Ok(source) => self.complete(building, source, progress),
+            Err(error) => {
+                building.abandon();
+                Err(error)
+            }
+        }
+    }
+
+    /// Checks that the increments and options fit the file.
+    fn check(&self, source: &Source) -> Result<(), RestoreFailed> {
         self.increments.iter().try_for_each(|increments| increments.check(&source.held.meta))?;
-        self.cluster(&source.held, &source.held.point)?;
-        let (building, incarnation) = (RestoreDir::begin(&self.data_dir)?, rand::random());
+        self.cluster(&source.held, &source.held.point).map(drop)
+    }
+
+    /// Fills and finishes the directory, or abandons it.
+    fn complete(
+        &self,
+        building: RestoreDir,
+        source: Source,
+        progress: &mut dyn FnMut(Stage, u64, u64),
+    ) -> Result<Restored, RestoreFailed> {
+        let incarnation = rand::random();
         match self.fill(&building, source, incarnation, progress) {
             Ok(created) => {
                 let origin = Some(created.origin.clone());
@@ -129,23 +162,15 @@ impl Restore {
         self.increments.iter().try_for_each(|increments| increments.apply(&source.held.meta, &mut state))?;
         let point = Point::of_view(&state.read_view().view).expect("every entry was applied in full");
         if self.increments.is_some() {
-            let view = &state.read_view().view;
-            (source.held.keys, source.held.leases) =
-                (conclave_state::mvcc::count_all(view), conclave_state::lease::count(view));
+            let census = Census::of_store(&state.read_view().view);
+            source.held.keys = census.keys;
+            source.held.counts = census.counts();
         }
         let (origin, first) = self.cluster(&source.held, &point)?;
         state.rebootstrap(&BootstrapParams { members: first.all.clone(), bump: self.bump });
-        let znodes = Tree::new(state.read_view().view.clone()).summary().nodes;
         drop(state);
         make_log(&building.log_dir(), log_id, (point.index, point.term), point.term)?;
-        Ok(Restored {
-            cluster: first.cluster(),
-            member: first.this,
-            members: first.all,
-            origin,
-            held: source.held,
-            znodes,
-        })
+        Ok(Restored { cluster: first.cluster(), member: first.this, members: first.all, origin, held: source.held })
     }
 
     /// Derives the new cluster from the file's state, advanced to `point`.

@@ -16,6 +16,8 @@ use conclave_state::{
 use conclave_storage::engine::{Key, MetaKey};
 use ring::digest::{Context, SHA256};
 
+use crate::census::{Census, Counts};
+
 /// Bytes per read. A block exceeds this by at most one request.
 const CHUNK_BYTES: usize = 1 << 20;
 
@@ -68,7 +70,7 @@ pub struct Held {
     /// etcd's schema version, if the file has one.
     pub version: String,
     pub keys: u64,
-    pub leases: u64,
+    pub counts: Counts,
     /// Active alarms, which are not restored.
     pub alarms: Vec<Alarm>,
     pub bytes: u64,
@@ -186,14 +188,13 @@ impl FileValidator {
 struct Summary {
     path: PathBuf,
     applied: Option<Bytes>,
-    keys: u64,
-    leases: u64,
+    census: Census,
     alarms: Vec<Alarm>,
 }
 
 impl Summary {
     fn new(path: PathBuf) -> Self {
-        Self { path, applied: None, keys: 0, leases: 0, alarms: Vec::new() }
+        Self { path, applied: None, census: Census::default(), alarms: Vec::new() }
     }
 
     fn newer(&self, description: impl Into<String>) -> BadFile {
@@ -201,12 +202,11 @@ impl Summary {
     }
 
     fn add(&mut self, block: &Records) -> Result<(), BadFile> {
+        self.census.add_block(block);
         for (key, value) in &block.records {
             let decoded = Key::decode(block.family, key)
                 .map_err(|_| self.newer(format!("a record of the table `{}`", block.family.name())))?;
             match decoded {
-                Key::Cur(_) => self.keys += 1,
-                Key::Lease(_) => self.leases += 1,
                 Key::Alarm { kind, member } => self.alarms.push(Alarm { kind: alarm::Kind(kind), member }),
                 Key::Meta(MetaKey::Applied) => self.applied = Some(value.clone()),
                 Key::Meta(MetaKey::ClusterVersion) => match state::level_of(value) {
@@ -235,8 +235,8 @@ impl Summary {
             digest,
             hash,
             version: String::new(),
-            keys: self.keys,
-            leases: self.leases,
+            keys: self.census.keys,
+            counts: self.census.counts(),
             alarms: self.alarms,
             bytes,
         })

@@ -50,6 +50,8 @@ pub enum BadIncrement {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Until {
     End,
+    /// After this entry. Unlike the revision, the index advances with every write.
+    Index(u64),
     /// After the entry that creates this revision.
     Revision(Revision),
     /// Before the first entry proposed after this Unix time in milliseconds, by the proposer's clock.
@@ -142,6 +144,7 @@ impl Increments {
         })?;
         match self.until {
             Until::Revision(wanted) if wanted != revision(state) => Err(BadIncrement::Short(revision(state))),
+            Until::Index(wanted) if wanted != state.applied().0.0 => Err(BadIncrement::Gap(LogIndex(wanted))),
             _ => Ok(()),
         }
     }
@@ -151,6 +154,7 @@ impl Increments {
         let proposed = |one: &Committed| Some(one.entry.as_ref()?.header.as_ref()?.wall_clock_ms);
         match self.until {
             Until::End => entries.len(),
+            Until::Index(last) => entries.partition_point(|one| one.index.0 <= last),
             // An entry makes one revision at most.
             Until::Revision(last) => entries.len().min(usize::try_from(last.0.saturating_sub(at.0)).unwrap_or(0)),
             Until::Time(last) => entries.iter().take_while(|one| proposed(one).is_none_or(|ms| ms <= last)).count(),

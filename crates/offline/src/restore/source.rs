@@ -21,6 +21,7 @@ use super::{
     file::{BadFile, Held, SnapshotFile},
     locked_file::LockedFile,
 };
+use crate::census::Census;
 
 /// A fully validated snapshot file of either format.
 pub struct Source {
@@ -59,11 +60,14 @@ impl Source {
         };
         let invalid = |reason| BadFile::Etcd { path: path.to_owned(), reason };
         let mut file = EtcdFile::open(file, bare).map_err(invalid)?;
-        let Contents { point, digest, hash, bytes, version, keys, leases, alarms } =
-            file.check(progress).map_err(invalid)?;
+        let mut census = Census::default();
+        let contents = file.check_and_visit(progress, &mut |change| census.add_change(change)).map_err(invalid)?;
+        census.add_totals(&contents);
+
+        let Contents { point, digest, hash, bytes, version, keys, alarms, .. } = contents;
         let Point { index, term, revision, conf_state, .. } = point.clone();
         let meta = SnapshotMeta { cluster: ClusterId(0), index, term, revision, conf_state };
-        let held = Held { meta, point, digest, hash, version, keys, leases, alarms, bytes };
+        let held = Held { meta, point, digest, hash, version, keys, counts: census.counts(), alarms, bytes };
         Ok(Self {
             held,
             members: file.members().map_err(invalid)?,

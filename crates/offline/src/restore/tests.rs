@@ -191,7 +191,10 @@ fn restore_creates_a_new_cluster_with_the_same_keys() {
     let restored = bench.restore("data").run(&mut |stage, at, total| stages.push((stage, at, total))).unwrap();
     let all = bench.saved.len() as u64;
     assert!(stages.contains(&(Stage::Checking, all, all)) && stages.contains(&(Stage::Writing, all, all)));
-    assert_eq!((restored.held.keys, restored.held.leases, restored.held.alarms.len()), (keys(&old).len() as u64, 1, 1));
+    assert_eq!(
+        (restored.held.keys, restored.held.counts.leases, restored.held.alarms.len()),
+        (keys(&old).len() as u64, 1, 1)
+    );
     let DataDirError::Failed { .. } = DataDir::open_read_only(&bench.path("nothing")).unwrap_err() else { panic!() };
 
     let state = state_in(&bench.path("data"));

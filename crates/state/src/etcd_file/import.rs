@@ -86,6 +86,9 @@ pub struct Contents {
     pub version: String,
     pub keys: u64,
     pub leases: u64,
+    pub users: u64,
+    /// Has only the number of znodes and the zxid.
+    pub tree: crate::znode::Summary,
     pub alarms: Vec<Alarm>,
 }
 
@@ -199,13 +202,31 @@ impl<R: Read + Seek> EtcdFile<R> {
     /// # Errors
     /// See [`InvalidFile`].
     pub fn check(&mut self, progress: &mut dyn FnMut(u64)) -> Result<Contents, InvalidFile> {
+        self.check_and_visit(progress, &mut |_| {})
+    }
+
+    /// Like [`Self::check`], and also passes each change of a key to `visit`, oldest first.
+    ///
+    /// # Errors
+    /// See [`InvalidFile`].
+    pub fn check_and_visit(
+        &mut self,
+        progress: &mut dyn FnMut(u64),
+        visit: &mut dyn FnMut(&Change),
+    ) -> Result<Contents, InvalidFile> {
+        let mut users = 0;
+        let mut tree = crate::znode::Summary::default();
         let (mut living, mut leases, mut alarms) = (BTreeSet::<[u8; 16]>::new(), 0, Vec::new());
         let compacted = self.point.compacted;
         let revision = self.items(progress, &mut |item| {
             match item {
                 Item::Lease { .. } => leases += 1,
+                Item::User(..) => users += 1,
+                Item::Znode(znodes::Item::Node(_)) => tree.nodes += 1,
+                Item::Znode(znodes::Item::End(zxid)) => tree.zxid = zxid,
                 Item::Alarm(alarm) => alarms.push(alarm),
                 Item::Change(change) => {
+                    visit(&change);
                     let name = *ring::digest::digest(&SHA256, &change.kv.key)
                         .as_ref()
                         .first_chunk()
@@ -219,13 +240,24 @@ impl<R: Read + Seek> EtcdFile<R> {
                         )));
                     }
                 }
-                Item::User(..) | Item::Role(..) | Item::Quota(_) | Item::FeatureLevel(_) | Item::Znode(_) => {}
+                Item::Role(..) | Item::Quota(_) | Item::FeatureLevel(_) => {}
             }
             Ok(())
         })?;
         let (point, keys) = (Point { revision, ..self.point.clone() }, living.len() as u64);
         let (digest, version) = (self.digest.clone(), self.version.clone());
-        Ok(Contents { point, digest, hash: self.hash()?, bytes: self.bolt.bytes(), version, keys, leases, alarms })
+        Ok(Contents {
+            point,
+            digest,
+            hash: self.hash()?,
+            bytes: self.bolt.bytes(),
+            version,
+            keys,
+            leases,
+            users,
+            tree,
+            alarms,
+        })
     }
 
     fn hash(&mut self) -> Result<u32, InvalidFile> {

@@ -102,6 +102,7 @@ pub use large::{LARGE_VALUE_BYTES, LARGE_VALUE_LEVEL, pending_release, release_v
 pub use large_check::check_large_values;
 pub use query::{KeyRange, Query, Sort, SortTarget, Summary, Version, VersionRef};
 pub use range::{Measured, Sink, get, measure, range, range_into, read_chunk, read_chunk_while};
+pub use value::inline_value;
 
 use conclave_storage::{
     engine::{View, fatal},

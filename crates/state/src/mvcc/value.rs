@@ -59,6 +59,12 @@ pub(super) struct NewVersion<'a> {
     pub(super) value: Value<'a>,
 }
 
+/// Returns the user's value in a record of `cur`, unless the record is invalid or refers to a large value.
+#[must_use]
+pub fn inline_value(record: &[u8]) -> Option<&[u8]> {
+    Stored::try_decode(record).filter(|stored| !stored.value.is_large()).map(|stored| stored.value.encoded())
+}
+
 impl<'a> Stored<'a> {
     /// The change that made this version.
     pub(super) fn change_position(&self) -> ChangePosition {

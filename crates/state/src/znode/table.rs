@@ -65,6 +65,12 @@ impl Summary {
         get(read, SUMMARY).unwrap_or_default()
     }
 
+    /// Decodes a record of the column family, if it is a valid summary.
+    #[must_use]
+    pub fn of_record(key: &[u8], value: &[u8]) -> Option<Self> {
+        Self::decode(value.strip_prefix(&[VERSION]).filter(|_| key == SUMMARY)?).ok()
+    }
+
     /// Whether the tree has more than the built-in znodes.
     pub(super) fn holds_znodes(&self) -> bool {
         self.nodes > path::BUILT_IN.len() as u64

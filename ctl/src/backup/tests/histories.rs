@@ -1,6 +1,6 @@
 //! Selection and retention, on manifests and increment names alone. Indexes equal revisions, and times are in hours.
 
-use conclave_offline::restore::Until;
+use conclave_offline::{census::Counts, restore::Until};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -38,8 +38,16 @@ impl Location {
     }
 
     fn inventory(&self) -> Inventory {
-        let good = self.backups.iter().map(|backup| Entry { name: backup.parsed_name(), state: Ok(backup.clone()) });
-        let damaged = self.damaged.iter().map(|name| Entry { name: name.clone(), state: Err("truncated".to_owned()) });
+        let good = self.backups.iter().map(|backup| Entry {
+            name: backup.parsed_name(),
+            state: Ok(backup.clone()),
+            index: None,
+        });
+        let damaged = self.damaged.iter().map(|name| Entry {
+            name: name.clone(),
+            state: Err("truncated".to_owned()),
+            index: None,
+        });
         let catalog = Catalog { backups: good.chain(damaged).collect(), unfinished: Vec::new() };
         Inventory::new(catalog, Chains::new(self.increments.clone()))
     }
@@ -106,9 +114,64 @@ fn a_new_bootstrap_displaces_nothing() {
 #[test]
 fn an_empty_cluster_does_not_displace_one_that_held_only_znodes() {
     let mut location = Location::default();
-    location.backup("a", 1, None).index = 5_000;
-    location.backup("b", 1, None);
-    assert_eq!(location.select(Until::End), (1, 1, false));
+    location.backup("a", 1, None).counts = Some(Counts { znodes: 10_000, ..Counts::default() });
+    location.backup("b", 1, None).index = 40;
+    assert_eq!(location.select(Until::End), (1, 1, false), "sessions alone advance the index");
+    location.backup("b", 50, None);
+    assert_eq!(location.select(Until::End), (50, 50, false), "keys do not make up for a tree");
+}
+
+#[test]
+fn an_earlier_history_needs_a_flag_only_if_it_holds_data() {
+    for (znodes, users, is_allowed) in [(0, 0, true), (4, 0, true), (5, 0, false), (0, 1, false)] {
+        let mut location = Location::default();
+        let earlier = location.backup("a", 1, None);
+        earlier.index = 5_000;
+        earlier.counts = Some(Counts { znodes, users, ..Counts::default() });
+        location.backup("b", 1, None);
+        assert_eq!(location.select(Until::End), (1, 1, is_allowed), "{znodes} znodes, {users} users");
+    }
+}
+
+#[test]
+fn reverted_disks_lack_increments_that_created_no_revision() {
+    let mut location = Location::default();
+    location.backup("a", 1, Some(1));
+    location.increment(1, 5);
+    location.increment(1, 100);
+    location.increments.iter_mut().for_each(|increment| increment.revision = 1);
+    location.backup("a", 1, None).index = 10;
+    assert_eq!(location.inventory().histories.len(), 2);
+
+    // The first part of a backlog, which the schedule may have stored after that backup.
+    location.increments[1].time = location.increments[0].time;
+    assert_eq!(location.inventory().histories.len(), 1);
+}
+
+#[test]
+fn a_damaged_backup_with_a_higher_index_needs_a_flag() {
+    let mut location = Location::default();
+    location.backup("a", 1, None).index = 10;
+    location.damaged.push(Name::new(at(location.now), 1, 1));
+    let mut inventory = location.inventory();
+    for index in [9, 11] {
+        inventory.catalog.backups[1].index = Some(index);
+        assert_eq!(inventory.select(Until::End).unwrap().confirm(false).is_err(), index > 10);
+    }
+}
+
+#[test]
+fn advice_names_the_requested_point_and_every_history() {
+    let mut location = Location::default();
+    let name = location.backup("a", 5, Some(1)).name.clone();
+    location.increment(1, 100);
+    location.backup("b", 10, None);
+    let inventory = location.inventory();
+
+    let ambiguous = inventory.select(Until::Index(10)).unwrap().confirm(false).unwrap_err();
+    assert!(ambiguous.text().contains(&format!("`{name} --to-index=10`")), "{ambiguous:?}");
+    let too_late = format!("{:?}", inventory.select(Until::Index(200)).err());
+    assert!(too_late.contains(&format!("`{name} --to-index=100`")), "{too_late}");
 }
 
 #[test]

@@ -13,11 +13,13 @@ use std::convert::Infallible;
 
 use bytes::Bytes;
 use conclave_client::{Backoff, Error};
+use conclave_state::znode::BUILT_IN;
+use conclave_wire::conclave::admin::v1::{ZnodesRequest, admin_client::AdminClient};
 
-use super::{Session, bytes, session::Stop};
+use super::{Session, bytes, rpc, session::Stop};
 use crate::{
     cli::{self, Globals},
-    client::{Client, Config, Fault},
+    client::{Client, Config, Fault, Repeat},
     failure::{Failure, code},
     print::{emit, quote, warn},
 };
@@ -56,10 +58,20 @@ async fn connect(globals: &Globals, command: &str, ends: cli::Ends) -> Result<(M
         (false, other) if other.is_empty() => prefix.clone(),
         (false, other) => other,
     };
-    Ok((
-        Mirror { source, destination, prefix, renamed },
-        Leases { source: Client::new(here), destination: Client::new(remote) },
-    ))
+
+    let mut leases = Leases { source: Client::new(here), destination: Client::new(remote) };
+    warn_of_znodes(&mut leases.source).await;
+    Ok((Mirror { source, destination, prefix, renamed }, leases))
+}
+
+/// Stays silent if the source is etcd, or the user may not see the tree.
+async fn warn_of_znodes(source: &mut Client) {
+    let root = ZnodesRequest { limit: 1, ..ZnodesRequest::default() };
+    if let Ok(tree) = rpc!(*source, Repeat::No, AdminClient.znodes, root)
+        && tree.total_nodes > BUILT_IN.len() as u64
+    {
+        warn(format_args!("the source's {} znodes are not mirrored; only backups include them", tree.total_nodes));
+    }
 }
 
 pub(super) async fn make(globals: &Globals, args: cli::MakeMirror) -> Result<(), Failure> {

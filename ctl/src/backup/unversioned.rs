@@ -1,0 +1,76 @@
+//! Finds out whether a history holds data whose writes create no revision.
+//!
+//! A cluster with only such data stays at revision 1, like an empty one, and the indexes of two histories are unrelated.
+//! A restore therefore has to look at the data before it passes over a history.
+
+use conclave_offline::{
+    census::Counts,
+    restore::{Until, decode_increment},
+};
+use conclave_state::state::decode_entry;
+use conclave_wire::conclave::{
+    admin::v1::LogEntry,
+    raft::v1::{ZkCommand, command::Kind, zk_command::Action},
+};
+
+use super::{Inventory, Location, Manifest, read, read_increments};
+use crate::failure::Failure;
+
+/// The kinds of such data that a history may hold.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Unversioned {
+    pub(super) znodes: bool,
+    pub(super) users: bool,
+}
+
+impl Unversioned {
+    pub(super) fn of_counts(counts: Counts) -> Self {
+        Self { znodes: counts.holds_znodes(), users: counts.users > 0 }
+    }
+
+    fn add(&mut self, entry: LogEntry) {
+        match decode_entry(entry.data).ok().and_then(|entry| entry.command?.kind) {
+            Some(Kind::Zookeeper(ZkCommand { action: Some(action), .. })) => {
+                self.znodes |= matches!(action, Action::Write(_) | Action::Import(_) | Action::StagedImport(_));
+            }
+            Some(Kind::UserAdd(_)) => self.users = true,
+            _ => {}
+        }
+    }
+}
+
+impl Inventory {
+    /// Like [`Self::read`], and also examines the histories that a later one with the same cluster ID would displace.
+    pub(crate) async fn read_for_restore(location: &Location) -> Result<Self, Failure> {
+        let mut inventory = Self::read(location).await?;
+        for position in 0..inventory.histories.len() {
+            let history = &inventory.histories[position];
+            let backup = &history.furthest().backup;
+            let is_displaced =
+                inventory.histories[position + 1..].iter().any(|later| later.newest().cluster == backup.cluster);
+
+            if is_displaced && !history.unversioned.znodes {
+                // What cannot be read now may still be repaired, or decrypted with another key.
+                let found =
+                    inventory.examine(location, backup).await.unwrap_or(Unversioned { znodes: true, users: true });
+                inventory.histories[position].unversioned = found;
+            }
+        }
+        Ok(inventory)
+    }
+
+    async fn examine(&self, location: &Location, backup: &Manifest) -> Result<Unversioned, Failure> {
+        let mut found = Unversioned::of_counts(match backup.counts {
+            Some(counts) => counts,
+            None => read(location, backup, |_, _| Ok::<_, Failure>(())).await?,
+        });
+
+        read_increments(location, backup, self.chains.leading(backup, Until::End)?, |mut bytes| {
+            let entries = decode_increment(&mut bytes).expect("the increment was verified").entries;
+            entries.into_iter().filter(|entry| !entry.membership).for_each(|entry| found.add(entry));
+            Ok::<_, Failure>(())
+        })
+        .await?;
+        Ok(found)
+    }
+}
