@@ -2,6 +2,8 @@
 
 use std::{fmt, io};
 
+use conclave_backup::{BackupError, ErrorKind};
+
 use crate::print::escaped;
 
 /// Exit codes, as scripts around etcdctl test them.
@@ -63,6 +65,16 @@ impl Failure {
 
     pub(crate) fn text(&self) -> &str {
         self.text.as_deref().unwrap_or_default()
+    }
+}
+
+impl From<BackupError> for Failure {
+    fn from(error: BackupError) -> Self {
+        let code = match error.kind {
+            ErrorKind::InvalidOption => code::BAD_ARGS,
+            ErrorKind::Failed => code::ERROR,
+        };
+        Self { code, text: Some(error.text().to_owned()), hints: error.hints, is_retryable: false }
     }
 }
 

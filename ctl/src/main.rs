@@ -9,7 +9,6 @@
 //!
 //! See each `mod.rs` for details, and `docs/conclavectl.md` for a comparison with etcdctl.
 
-mod backup;
 mod cli;
 mod client;
 mod commands;

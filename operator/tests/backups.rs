@@ -33,9 +33,9 @@ fn pod(attempt: i32, phase: &str, containers: &[Value]) -> Pod {
     pod
 }
 
-/// Returns a container status with conclavectl's golden manifest (`ctl/src/backup/golden`).
+/// Returns a container status with conclavectl's golden manifest (`crates/backup/src/golden`).
 fn stored() -> Value {
-    container("store", 0, include_str!("../../ctl/src/backup/golden/manifest.json"))
+    container("store", 0, include_str!("../../crates/backup/src/golden/manifest.json"))
 }
 
 fn next_action(status: &Value, pod: Option<&Pod>, later_s: u64) -> Next {

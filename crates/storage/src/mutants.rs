@@ -295,19 +295,15 @@ impl Mutant {
             Self::EntryExceedsSegment => Finder::Test("log::tests::entries_larger_than_a_segment_are_stored"),
             Self::FromKeyUnasked => Finder::Test("tests::services::a_watch_needs_permission_for_its_entire_range"),
             Self::RestoreSkipsIncrements => {
-                Finder::Test("backup::tests::histories::restore_uses_increments_past_a_manual_backup")
+                Finder::Test("tests::histories::restore_uses_increments_past_a_manual_backup")
             }
-            Self::PruneDeletesChainBase => {
-                Finder::Test("backup::tests::histories::prune_keeps_the_base_of_a_live_chain")
-            }
-            Self::ClusterIdIsHistory => Finder::Test("backup::tests::histories::a_new_bootstrap_displaces_nothing"),
-            Self::ManifestBeforeVerify => Finder::Test("backup::tests::stores::failed_verification_writes_no_manifest"),
-            Self::EnvironmentEndpointWins => {
-                Finder::Test("backup::tests::stores::the_endpoint_flag_overrides_the_environment")
-            }
-            Self::StoreRetriesEndEarly => Finder::Test("backup::tests::stores::retries_outlast_throttling"),
-            Self::ForeignKeyBreaksListing => Finder::Test("backup::tests::stores::listings_ignore_foreign_keys"),
-            Self::NonUtf8EnvironmentPanics => Finder::Test("backup::tests::stores::non_utf8_variables_are_ignored"),
+            Self::PruneDeletesChainBase => Finder::Test("tests::histories::prune_keeps_the_base_of_a_live_chain"),
+            Self::ClusterIdIsHistory => Finder::Test("tests::histories::a_new_bootstrap_displaces_nothing"),
+            Self::ManifestBeforeVerify => Finder::Test("tests::stores::failed_verification_writes_no_manifest"),
+            Self::EnvironmentEndpointWins => Finder::Test("tests::stores::the_endpoint_flag_overrides_the_environment"),
+            Self::StoreRetriesEndEarly => Finder::Test("tests::stores::retries_outlast_throttling"),
+            Self::ForeignKeyBreaksListing => Finder::Test("tests::stores::listings_ignore_foreign_keys"),
+            Self::NonUtf8EnvironmentPanics => Finder::Test("tests::stores::non_utf8_variables_are_ignored"),
             Self::WatchIgnoresRestore => Finder::Test("watch::continuity::tests::a_different_history_is_detected"),
             Self::LockOfTheDead => {
                 Finder::Test("tests::wait_queue::a_waiter_with_a_revoked_lease_is_not_granted_the_lock")

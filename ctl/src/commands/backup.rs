@@ -1,4 +1,4 @@
-//! `backup`: connects a member's snapshot stream to a backup location ([`crate::backup`]).
+//! `backup`: connects a member's snapshot stream to a backup location ([`conclave_backup`]).
 
 use std::{
     fs::File,
@@ -8,6 +8,10 @@ use std::{
 };
 
 use chrono::Utc;
+use conclave_backup::{
+    Access, BackupUpload, Chains, Inventory, KeepReason, Keys, LIST_HINT, Location, Manifest, Name, Plan, Rules, Scope,
+    Source, named, plan, read, read_increments, sweep,
+};
 use conclave_node::maintenance::backup::LINEAGE_HEADER;
 use conclave_offline::{census::Counts, restore::Until};
 use conclave_wire::{
@@ -19,10 +23,6 @@ use tonic::Streaming;
 
 use super::{Session, backup_list, backup_restore, backup_run, endpoint, rpc, serializable, snapshot::Part, stub};
 use crate::{
-    backup::{
-        Access, BackupUpload, Chains, Inventory, KeepReason, Keys, LIST_HINT, Location, Manifest, Name, Plan, Rules,
-        Scope, Source, named, plan, read, read_increments, sweep,
-    },
     cli::{self, Backup, Globals},
     client::{Client, Deadline, Endpoint, Repeat},
     failure::{Failure, code},
@@ -429,7 +429,7 @@ async fn verify_one(location: &Location, chains: &Chains, manifest: &Manifest, n
     );
     let increments = chains.leading(manifest, Until::End)?;
     let increments = &increments[..increments.len().min(increments.partition_point(|one| one.last < next) + 1)];
-    read_increments(location, manifest, increments, |_| Ok(())).await?;
+    read_increments(location, manifest, increments, |_| Ok::<_, Failure>(())).await?;
     text.extend(
         increments
             .last()

@@ -1,9 +1,9 @@
 //! `backup list`.
 
+use conclave_backup::{Base, Inventory, Manifest};
 use serde_json::json;
 
 use crate::{
-    backup::{Base, Inventory, Manifest},
     failure::Failure,
     print::{Format, draw, emit, humanize},
 };

@@ -2,6 +2,7 @@
 
 use std::{fs::File, io::Write, path::Path};
 
+use conclave_backup::{Base, Chains, Inventory, LIST_HINT, Location, Manifest, read_increments};
 use conclave_node::{
     datadir::{DataDirError, RestoreDir},
     startup::InitialMember,
@@ -17,7 +18,6 @@ use super::{
     restore,
 };
 use crate::{
-    backup::{Base, Chains, Inventory, LIST_HINT, Location, Manifest, read_increments},
     cli::{Globals, NewMember, RestoreTarget},
     failure::{Failure, code},
     print::{Progress, emit, warn},

@@ -6,6 +6,9 @@
 use std::{cell::RefCell, fs, ops::RangeInclusive, path::Path, time::Duration};
 
 use chrono::{DateTime, SecondsFormat, Utc};
+use conclave_backup::{
+    BackupMetrics, Increment, Inventory, Location, Manifest, Name, Progress, Rules, Scope, due, named, pause, sweep,
+};
 use tokio::sync::watch;
 
 use super::{
@@ -16,9 +19,6 @@ use super::{
     endpoint, serializable,
 };
 use crate::{
-    backup::{
-        BackupMetrics, Increment, Inventory, Location, Manifest, Name, Progress, Rules, Scope, due, named, pause, sweep,
-    },
     cli::{Schedule, SnapshotArgs},
     failure::{Failure, code},
     print::emit,
@@ -84,7 +84,7 @@ pub(super) async fn run(
     let mut stop = Stop::new()?;
     let progress = Progress::publish().await?;
     // Credentials that cannot list are enough for full backups; the first one is then due at once.
-    let inventory = Inventory::read(location).await;
+    let inventory = Inventory::read(location).await.map_err(Failure::from);
     let inventory = inventory.inspect_err(|reason| log(&format!("cannot list existing backups: {}", line(reason))));
     let resumed = match inventory {
         Ok(inventory) => resume_point(session, &inventory, schedule.increments_every.is_some()).await,
@@ -322,7 +322,7 @@ impl Run<'_> {
         let Some(rules) = self.rules else { return };
         let gone = |description| {
             log(&format!("deleted {description}"));
-            Ok(())
+            Ok::<_, Failure>(())
         };
         let cleared = async {
             sweep(self.location, &decide(self.location, rules, scope, self.snapshot_args.verify).await?, gone).await

@@ -1,11 +1,11 @@
 //! `backup run --increments-every`: fetches and stores newly applied log entries.
 
 use chrono::Utc;
+use conclave_backup::{Increment, Location};
 use conclave_wire::conclave::admin::v1::{LogRequest, LogResponse, admin_client::AdminClient};
 
 use super::{Session, endpoint, rpc};
 use crate::{
-    backup::{Increment, Location},
     client::{Client, Fault, Repeat},
     failure::{Failure, code},
 };

@@ -16,43 +16,43 @@ pub(super) const MAX_BYTES: u64 = 64 << 10;
 
 /// Fields are in serialization order, and described in `docs/disk-format.md`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Manifest {
+pub struct Manifest {
     format: String,
     version: u32,
-    pub(crate) name: String,
+    pub name: String,
     /// Start time of the backup.
-    pub(crate) created: DateTime<Utc>,
-    pub(crate) created_by: String,
+    pub created: DateTime<Utc>,
+    pub created_by: String,
     /// IDs are hexadecimal because many JSON parsers round 64-bit numbers.
-    pub(crate) cluster: String,
-    pub(crate) member: String,
-    pub(crate) server_version: String,
-    pub(crate) revision: i64,
-    pub(crate) index: u64,
-    pub(crate) term: u64,
-    pub(crate) keys: u64,
+    pub cluster: String,
+    pub member: String,
+    pub server_version: String,
+    pub revision: i64,
+    pub index: u64,
+    pub term: u64,
+    pub keys: u64,
     /// Version 0.1.0 does not record these.
     #[serde(flatten)]
-    pub(crate) counts: Option<Counts>,
-    pub(crate) archive: SnapshotInfo,
+    pub counts: Option<Counts>,
+    pub archive: SnapshotInfo,
     /// The chain of increments that continues this backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) chain: Option<String>,
+    pub chain: Option<String>,
     /// Random fingerprints of the cluster's data directories. Backups that share one come from the same bootstrap.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) lineage: Vec<String>,
+    pub lineage: Vec<String>,
     /// Taken with `--consistency=s`, so it may hold less than an earlier backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) serializable: bool,
+    pub serializable: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SnapshotInfo {
+pub struct SnapshotInfo {
     /// Name of the snapshot object next to the manifest.
-    pub(crate) object: String,
-    pub(crate) bytes: u64,
+    pub object: String,
+    pub bytes: u64,
     /// Hash of the whole object, as `sha256sum` prints it.
-    pub(crate) sha256: String,
+    pub sha256: String,
 }
 
 /// Inputs to [`Manifest::new`].
@@ -108,7 +108,7 @@ impl Manifest {
         }
     }
 
-    pub(crate) fn parsed_name(&self) -> Name {
+    pub fn parsed_name(&self) -> Name {
         Name::parse(&self.name).expect("checked when the manifest was created or decoded")
     }
 
@@ -116,7 +116,7 @@ impl Manifest {
         self.version != PLAIN
     }
 
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         let mut bytes = serde_json::to_vec_pretty(self).expect("the manifest serializes to JSON");
         bytes.push(b'\n');
         bytes

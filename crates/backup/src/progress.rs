@@ -12,8 +12,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
-use super::{Increment, Manifest};
-use crate::failure::{Failure, code};
+use super::{BackupError, Increment, Manifest};
 
 /// A variable rather than a flag, because the operator also sets it for older images.
 const STATUS_PORT: &str = "CONCLAVE_BACKUP_STATUS_PORT";
@@ -22,26 +21,26 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
-pub(crate) struct Progress {
+pub struct Progress {
     /// The oldest full backup of the chain.
-    pub(crate) base: Option<Manifest>,
+    pub base: Option<Manifest>,
     /// The last stored increment.
-    pub(crate) end: Option<Increment>,
+    pub end: Option<Increment>,
     /// Every write up to this time is stored.
-    pub(crate) current_at: Option<DateTime<Utc>>,
+    pub current_at: Option<DateTime<Utc>>,
 }
 
 impl Progress {
     /// Starts serving if a port is set, and returns the sender for updates.
-    pub(crate) async fn publish() -> Result<watch::Sender<Self>, Failure> {
+    pub async fn publish() -> Result<watch::Sender<Self>, BackupError> {
         let progress = watch::Sender::default();
         let Some(port) = std::env::var_os(STATUS_PORT) else { return Ok(progress) };
         let port = port.to_string_lossy().parse();
-        let port = port.map_err(|_| Failure::bad_args(format!("{STATUS_PORT} must be a port number")))?;
+        let port = port.map_err(|_| BackupError::invalid_option(format!("{STATUS_PORT} must be a port number")))?;
         let wildcards = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
         let listener = TcpListener::bind(&wildcards.map(|ip| SocketAddr::new(ip, port))[..])
             .await
-            .map_err(|error| Failure::new(code::ERROR, format!("cannot listen on {STATUS_PORT}={port}: {error}")))?;
+            .map_err(|error| BackupError::new(format!("cannot listen on {STATUS_PORT}={port}: {error}")))?;
         tokio::spawn(serve(listener, progress.subscribe()));
         Ok(progress)
     }

@@ -19,7 +19,7 @@ use ring::{
     hmac,
 };
 
-use crate::failure::Failure;
+use crate::BackupError;
 
 const MAGIC: &[u8; 12] = b"CNCLVENC\x01\0\0\0";
 const HEAD: usize = MAGIC.len() + 8 + 32;
@@ -29,7 +29,7 @@ type Key = [u8; 32];
 
 /// The first key encrypts, and any key decrypts. With no keys, data is unchanged.
 #[derive(Clone, Default)]
-pub(crate) struct Keys(Arc<[Key]>);
+pub struct Keys(Arc<[Key]>);
 
 impl fmt::Debug for Keys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -50,9 +50,9 @@ pub(super) enum DecryptError {
 
 impl Keys {
     /// Reads one base64 key per line.
-    pub(crate) fn read(file: &Path) -> Result<Self, Failure> {
+    pub fn read(file: &Path) -> Result<Self, BackupError> {
         let bad = |reason: &dyn fmt::Display| {
-            Failure::bad_args(format!("--encryption-key-file {}: {reason}", file.display()))
+            BackupError::invalid_option(format!("--encryption-key-file {}: {reason}", file.display()))
                 .hint("`head -c 32 /dev/urandom | base64` makes a key. Keep a copy away from the cluster.")
         };
         let text = std::fs::read_to_string(file).map_err(|error| bad(&error))?;

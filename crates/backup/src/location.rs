@@ -11,10 +11,9 @@ use object_store::{
 use url::Url;
 
 use super::{
-    Access, Keys, Manifest,
+    Access, BackupError, Keys, Manifest,
     store_error::{self, Operation},
 };
-use crate::failure::{Failure, code};
 
 /// Limits a check or clean-up after a failed write, which has usually spent its own retry budget already.
 pub(super) const FOLLOW_UP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -37,14 +36,14 @@ pub(super) enum Kind {
 
 /// A backup location: a prefix in an object store.
 #[derive(Clone, Debug)]
-pub(crate) struct Location {
+pub struct Location {
     pub(super) store: Arc<dyn ObjectStore>,
     prefix: Path,
     pub(super) kind: Kind,
     display: String,
     /// The directory, if the location is local.
     pub(super) dir: Option<PathBuf>,
-    pub(crate) keys: Keys,
+    pub keys: Keys,
 }
 
 /// Metadata of one version of an object.
@@ -61,7 +60,7 @@ impl Location {
     ///
     /// # Errors
     /// Fails if the URL is unsupported or its environment settings are invalid.
-    pub(crate) fn open(url: &str, access: &Access) -> Result<Self, Failure> {
+    pub fn open(url: &str, access: &Access) -> Result<Self, BackupError> {
         let Some((scheme, rest)) = url.split_once("://") else { return Self::directory(url, PathBuf::from(url)) };
         if scheme == "file" {
             let path = Url::parse(url).ok().and_then(|url| url.to_file_path().ok());
@@ -96,9 +95,9 @@ impl Location {
         Ok(Self { store: built.map_err(failed)?, prefix, kind, display, dir: None, keys: Keys::default() })
     }
 
-    fn directory(url: &str, path: PathBuf) -> Result<Self, Failure> {
+    fn directory(url: &str, path: PathBuf) -> Result<Self, BackupError> {
         if !path.is_dir() {
-            return Err(Failure::new(code::ERROR, format!("{} is not a directory", path.display())).hint(
+            return Err(BackupError::new(format!("{} is not a directory", path.display())).hint(
                 "Mount it, or create it with `mkdir -m 700`. It is not created automatically, in case a disk is missing.",
             ));
         }
@@ -122,11 +121,11 @@ impl Location {
     }
 
     /// Returns the location for display, without a trailing slash.
-    pub(crate) fn display(&self) -> &str {
+    pub fn display(&self) -> &str {
         &self.display
     }
 
-    pub(crate) fn is_dir(&self) -> bool {
+    pub fn is_dir(&self) -> bool {
         self.kind == Kind::Directory
     }
 
@@ -138,25 +137,25 @@ impl Location {
 
     /// Checks that the backup is encrypted exactly if keys are given. An attacker with write access could plant an
     /// unencrypted one.
-    pub(crate) fn may_read(&self, backup: &Manifest) -> Result<(), Failure> {
+    pub fn may_read(&self, backup: &Manifest) -> Result<(), BackupError> {
         let (is, hint) = match (backup.is_encrypted(), self.keys.are_set()) {
             (true, false) => ("is encrypted", "Pass its key with --encryption-key-file."),
             (false, true) => ("is not encrypted", "If you expect that, omit --encryption-key-file."),
             _ => return Ok(()),
         };
-        Err(Failure::new(code::ERROR, format!("{} in {} {is}", backup.name, self.display)).hint(hint))
+        Err(BackupError::new(format!("{} in {} {is}", backup.name, self.display)).hint(hint))
     }
 
     pub(super) fn path(&self, name: &str) -> Path {
         self.prefix.clone().join(name)
     }
 
-    pub(super) fn failed(&self, operation: Operation, error: &object_store::Error) -> Failure {
+    pub(super) fn failed(&self, operation: Operation, error: &object_store::Error) -> BackupError {
         store_error::failed(self.kind, &self.display, operation, error)
     }
 
     /// Lists the objects directly in this location whose names `parse` accepts.
-    pub(super) async fn list<T>(&self, parse: fn(&str) -> Option<T>) -> Result<Vec<(T, ListEntry)>, Failure> {
+    pub(super) async fn list<T>(&self, parse: fn(&str) -> Option<T>) -> Result<Vec<(T, ListEntry)>, BackupError> {
         let listed = match &self.dir {
             Some(dir) => list_dir(dir, |name| parse(name).is_some())
                 .map_err(|error| object_store::Error::Generic { store: "directory", source: error.into() }),
@@ -177,7 +176,7 @@ impl Location {
     }
 
     /// Returns an object's metadata, or `None` if it does not exist.
-    pub(super) async fn head(&self, name: &str) -> Result<Option<Object>, Failure> {
+    pub(super) async fn head(&self, name: &str) -> Result<Option<Object>, BackupError> {
         let path = self.path(name);
         match self.store.head(&path).await {
             Ok(meta) => Ok(Some(Object { path, bytes: meta.size, tag: meta.e_tag })),
@@ -200,7 +199,7 @@ impl Location {
 
     /// Creates a small object unless it exists. On error, compares contents to distinguish a lost response from a name
     /// collision.
-    pub(super) async fn create(&self, name: &str, payload: PutPayload) -> Result<(), Failure> {
+    pub(super) async fn create(&self, name: &str, payload: PutPayload) -> Result<(), BackupError> {
         let path = self.path(name);
         let put = async |mode| {
             let options = PutOptions { mode, ..PutOptions::default() };
@@ -228,7 +227,7 @@ impl Location {
     }
 
     /// Deletes an object and returns whether it existed.
-    pub(super) async fn delete(&self, name: &str) -> Result<bool, Failure> {
+    pub(super) async fn delete(&self, name: &str) -> Result<bool, BackupError> {
         match self.store.delete(&self.path(name)).await {
             Ok(()) => Ok(true),
             Err(object_store::Error::NotFound { .. }) => Ok(false),
@@ -241,8 +240,8 @@ fn flat(payload: &PutPayload) -> Bytes {
     payload.clone().into()
 }
 
-fn invalid_location(url: &str) -> Failure {
-    Failure::bad_args(format!("{url:?} is not a valid backup location"))
+fn invalid_location(url: &str) -> BackupError {
+    BackupError::invalid_option(format!("{url:?} is not a valid backup location"))
 }
 
 /// `object_store` would fail on a foreign file name that is not UTF-8 or has a control character, and on a symlink loop.

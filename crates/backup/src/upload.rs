@@ -5,11 +5,11 @@ use object_store::{MultipartUpload, ObjectStoreExt, PutPayloadMut};
 use tokio::task::JoinSet;
 
 use super::{
+    BackupError,
     location::{FOLLOW_UP_TIMEOUT, Location},
     name::{Name, Part},
     store_error::Operation,
 };
-use crate::failure::{Failure, code};
 
 /// Minimum part size. Stores require at least 5 MiB.
 const MIN_PART_BYTES: u64 = 8 << 20;
@@ -50,7 +50,7 @@ impl Upload {
     }
 
     /// Appends bytes, waiting if too many parts are in flight.
-    pub(super) async fn write(&mut self, mut bytes: Bytes) -> Result<(), Failure> {
+    pub(super) async fn write(&mut self, mut bytes: Bytes) -> Result<(), BackupError> {
         while !bytes.is_empty() {
             let capacity = self.part - self.filling.content_length();
             self.filling.push(bytes.split_to(capacity.min(bytes.len())));
@@ -61,7 +61,7 @@ impl Upload {
         Ok(())
     }
 
-    async fn send(&mut self) -> Result<(), Failure> {
+    async fn send(&mut self) -> Result<(), BackupError> {
         let location = self.location.clone();
         let failed = |error: object_store::Error| location.failed(Operation::Writing, &error);
         if self.parts.is_none() {
@@ -72,7 +72,7 @@ impl Upload {
         let parts = self.parts.as_mut().expect("it was just made");
         if self.sent == MAX_PARTS {
             let text = format!("the snapshot is longer than {MAX_PARTS} parts of {} bytes", self.part);
-            return Err(Failure::new(code::ERROR, text)
+            return Err(BackupError::new(text)
                 .hint("The snapshot is much larger than the member's estimate. Retry the backup."));
         }
         while parts.tasks.len() >= MAX_IN_FLIGHT {
@@ -85,7 +85,7 @@ impl Upload {
     }
 
     /// Completes the upload.
-    pub(super) async fn finish(mut self) -> Result<(), Failure> {
+    pub(super) async fn finish(mut self) -> Result<(), BackupError> {
         if self.parts.is_none() {
             let payload = std::mem::take(&mut self.filling).freeze();
             return self.location.create(&self.name.object(Part::Snapshot), payload).await;
@@ -97,7 +97,7 @@ impl Upload {
         done
     }
 
-    async fn completed(&mut self) -> Result<(), Failure> {
+    async fn completed(&mut self) -> Result<(), BackupError> {
         if self.filling.content_length() > 0 {
             self.send().await?;
         }

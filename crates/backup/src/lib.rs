@@ -12,10 +12,11 @@
 //! - With an encryption key the store sees no key or value, and altered objects are rejected (`cipher`).
 //! - Every request has a timeout and a retry budget (`cloud`, `transport`).
 //!
-//! Flags are in `cli::backup`, calls to members in `commands::backup`, and formats in `docs/disk-format.md`.
+//! Flags, output and calls to members are in `conclavectl`, and formats in `docs/disk-format.md`.
 
 mod cipher;
 mod cloud;
+mod error;
 mod location;
 mod manifest;
 mod name;
@@ -41,17 +42,18 @@ mod schedule;
 #[allow(clippy::unwrap_used)]
 mod tests;
 
-pub(crate) use catalog::{Catalog, catalog, named};
-pub(crate) use chain::{Chains, Increment, read_increments};
-pub(crate) use cipher::Keys;
-pub(crate) use cloud::Access;
-pub(crate) use create::{BackupUpload, Source};
-pub(crate) use download::read;
-pub(crate) use inventory::{Base, Inventory};
-pub(crate) use location::Location;
-pub(crate) use manifest::Manifest;
-pub(crate) use name::Name;
-pub(crate) use progress::Progress;
-pub(crate) use retention::{KeepReason, Plan, Rules, Scope, plan, sweep};
-pub(crate) use schedule::{BackupMetrics, due, pause};
-pub(crate) use selection::LIST_HINT;
+pub use catalog::{Catalog, Entry, catalog, named};
+pub use chain::{Chains, Increment, read_increments};
+pub use cipher::Keys;
+pub use cloud::Access;
+pub use create::{BackupUpload, Source};
+pub use download::read;
+pub use error::{BackupError, ErrorKind};
+pub use inventory::{Base, History, Inventory, Point};
+pub use location::Location;
+pub use manifest::{Manifest, SnapshotInfo};
+pub use name::Name;
+pub use progress::Progress;
+pub use retention::{KeepReason, Plan, Rules, Scope, plan, sweep};
+pub use schedule::{BackupMetrics, due, pause};
+pub use selection::{LIST_HINT, Selection};

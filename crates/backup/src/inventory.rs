@@ -12,25 +12,24 @@ use std::{
 use chrono::{DateTime, TimeDelta, Utc};
 use conclave_storage::mutants::{self, Mutant};
 
-use super::{Catalog, Chains, Increment, Location, Manifest, catalog, unversioned::Unversioned};
-use crate::failure::Failure;
+use super::{BackupError, Catalog, Chains, Increment, Location, Manifest, catalog, unversioned::Unversioned};
 
 /// Allowance for clock skew and request latency between a schedule and a manual backup.
 const CLOCK_TOLERANCE: TimeDelta = TimeDelta::minutes(1);
 
 /// Everything that a location holds.
-pub(crate) struct Inventory {
-    pub(crate) catalog: Catalog,
-    pub(crate) chains: Chains,
+pub struct Inventory {
+    pub catalog: Catalog,
+    pub chains: Chains,
     /// The most recently written history is last.
-    pub(crate) histories: Vec<History>,
+    pub histories: Vec<History>,
 }
 
 /// Backups of one Raft log: each contains all the writes of those before it.
 #[derive(Default)]
-pub(crate) struct History {
+pub struct History {
     /// Never empty, and ordered by Raft index.
-    pub(crate) bases: Vec<Base>,
+    pub bases: Vec<Base>,
     /// The backup whose lower index is the only evidence that this history does not continue an earlier one.
     pub(super) boundary: Option<String>,
     /// What its latest point holds. Only [`Inventory::read_for_restore`] looks beyond the manifest.
@@ -42,17 +41,17 @@ pub(crate) struct History {
 
 /// A full backup and the end of its chain.
 #[derive(Clone)]
-pub(crate) struct Base {
-    pub(crate) backup: Manifest,
-    pub(crate) chain_end: Option<Increment>,
+pub struct Base {
+    pub backup: Manifest,
+    pub chain_end: Option<Increment>,
 }
 
 /// A position in a history. Only the index identifies it: writes to znodes, leases and users create no revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Point {
-    pub(crate) index: u64,
-    pub(crate) revision: i64,
-    pub(crate) time: DateTime<Utc>,
+pub struct Point {
+    pub index: u64,
+    pub revision: i64,
+    pub time: DateTime<Utc>,
 }
 
 impl fmt::Display for Point {
@@ -63,7 +62,7 @@ impl fmt::Display for Point {
 
 impl Base {
     /// The latest point that can be restored from this backup.
-    pub(crate) fn end(&self) -> Point {
+    pub fn end(&self) -> Point {
         let Manifest { index, revision, created, .. } = self.backup;
         match self.chain_end.filter(|end| end.last > index) {
             Some(end) => Point { index: end.last, revision: end.revision.max(revision), time: end.time.max(created) },
@@ -74,12 +73,12 @@ impl Base {
 
 impl History {
     /// The full backup with the most data.
-    pub(crate) fn newest(&self) -> &Manifest {
+    pub fn newest(&self) -> &Manifest {
         &self.bases.last().expect("a history is never empty").backup
     }
 
     /// The backup that reaches the latest point, with the fewest increments.
-    pub(crate) fn furthest(&self) -> &Base {
+    pub fn furthest(&self) -> &Base {
         let reach = |base: &&Base| if mutants::is(Mutant::RestoreSkipsIncrements) { 0 } else { base.end().index };
         self.bases.iter().max_by_key(reach).expect("a history is never empty")
     }
@@ -124,7 +123,7 @@ fn time_of_first_missing(chain: &[Increment], backup: &Manifest) -> Option<DateT
 }
 
 impl Inventory {
-    pub(crate) async fn read(location: &Location) -> Result<Self, Failure> {
+    pub async fn read(location: &Location) -> Result<Self, BackupError> {
         // A chain starts before its first backup, so in this order no listed backup lacks its chain.
         let catalog = catalog(location).await?;
         Ok(Self::new(catalog, Chains::list(location).await?))
@@ -169,12 +168,12 @@ impl Inventory {
     }
 
     /// All usable backups, history by history.
-    pub(crate) fn bases(&self) -> impl DoubleEndedIterator<Item = &Base> {
+    pub fn bases(&self) -> impl DoubleEndedIterator<Item = &Base> {
         self.histories.iter().flat_map(|history| &history.bases)
     }
 
     /// The oldest backup of each chain. Every point from there to [`Base::end`] can be restored.
-    pub(crate) fn spans(&self) -> Vec<&Base> {
+    pub fn spans(&self) -> Vec<&Base> {
         let mut seen = BTreeSet::new();
         self.bases().filter(|base| seen.insert(&base.backup.chain) && base.end().index > base.backup.index).collect()
     }

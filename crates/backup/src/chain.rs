@@ -16,8 +16,7 @@ use conclave_wire::conclave::admin::v1::{LogEntry, LogResponse};
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 
-use super::{Base, Location, Manifest, store_error::Operation};
-use crate::failure::{Failure, code};
+use super::{BackupError, Base, Location, Manifest, store_error::Operation};
 
 const DIR: &str = "increments";
 /// Maximum concurrent requests. Increments are small and numerous.
@@ -25,14 +24,14 @@ const CONCURRENCY: usize = 8;
 
 /// An increment's parsed name. Sorts by chain, then by position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Increment {
+pub struct Increment {
     chain: u64,
     /// Index of its last entry.
-    pub(crate) last: u64,
+    pub last: u64,
     /// With this increment, the chain has all writes acknowledged up to `time` and `revision`. An increment that
     /// holds only a part of the member's backlog repeats those of its predecessor.
-    pub(crate) time: DateTime<Utc>,
-    pub(crate) revision: i64,
+    pub time: DateTime<Utc>,
+    pub revision: i64,
     /// Hash of the last entry.
     last_entry_hash: u64,
 }
@@ -67,13 +66,13 @@ impl Increment {
     }
 
     /// Returns the chain ID in manifest format.
-    pub(crate) fn chain(&self) -> String {
+    pub fn chain(&self) -> String {
         format!("{:016x}", self.chain)
     }
 
     /// Names the increment for a response requested at `requested_at`, starting a chain if `before` is `None`. Returns `None`
     /// if it does not continue `before`.
-    pub(crate) fn after(before: Option<Self>, requested_at: DateTime<Utc>, response: &LogResponse) -> Option<Self> {
+    pub fn after(before: Option<Self>, requested_at: DateTime<Utc>, response: &LogResponse) -> Option<Self> {
         let (first, last) = response.entries.first().zip(response.entries.last())?;
         let (time, revision) = match before {
             Some(before) if before.last_entry_hash != entry_hash(first) => return None,
@@ -84,7 +83,7 @@ impl Increment {
         Some(Self { chain, last: last.index, time, revision, last_entry_hash: entry_hash(last) })
     }
 
-    pub(crate) async fn store(&self, location: &Location, response: &LogResponse) -> Result<(), Failure> {
+    pub async fn store(&self, location: &Location, response: &LogResponse) -> Result<(), BackupError> {
         let (location, name) = (location.below(DIR), self.to_string());
         let stored =
             location.create(&name, location.keys.sealer().pass(encode_increment(response).into(), true).into()).await;
@@ -94,12 +93,12 @@ impl Increment {
     }
 
     /// Returns whether it existed.
-    pub(super) async fn delete(&self, location: &Location) -> Result<bool, Failure> {
+    pub(super) async fn delete(&self, location: &Location) -> Result<bool, BackupError> {
         location.below(DIR).delete(&self.to_string()).await
     }
 
     /// Returns the index of the first entry, and the decrypted contents.
-    async fn read(self, location: Location) -> Result<(u64, bytes::Bytes), Failure> {
+    async fn read(self, location: Location) -> Result<(u64, bytes::Bytes), BackupError> {
         let bad = |reason: &dyn fmt::Display| self.bad(&location, reason);
         let object =
             location.head(&self.to_string()).await?.filter(|object| (1..=MAX_INCREMENT_BYTES).contains(&object.bytes));
@@ -116,16 +115,16 @@ impl Increment {
         Ok((entries[0].index, bytes))
     }
 
-    fn bad(&self, location: &Location, reason: &dyn fmt::Display) -> Failure {
-        Failure::new(code::ERROR, format!("{self} in {}: {reason}", location.display()))
+    fn bad(&self, location: &Location, reason: &dyn fmt::Display) -> BackupError {
+        BackupError::new(format!("{self} in {}: {reason}", location.display()))
     }
 }
 
 /// All increments in a location, sorted.
-pub(crate) struct Chains(Vec<Increment>);
+pub struct Chains(Vec<Increment>);
 
 impl Chains {
-    pub(crate) async fn list(location: &Location) -> Result<Self, Failure> {
+    pub async fn list(location: &Location) -> Result<Self, BackupError> {
         let listed = location.below(DIR).list(Increment::parse).await?;
         Ok(Self::new(listed.into_iter().map(|(increment, _)| increment).collect()))
     }
@@ -146,7 +145,7 @@ impl Chains {
     }
 
     /// The chain that a backup names.
-    pub(crate) fn of(&self, backup: &Manifest) -> &[Increment] {
+    pub fn of(&self, backup: &Manifest) -> &[Increment] {
         let chain = backup.chain.as_ref().and_then(|chain| u64::from_str_radix(chain, 16).ok());
         let from = &self.0[self.0.partition_point(|one| Some(one.chain) < chain)..];
         &from[..from.partition_point(|one| Some(one.chain) == chain)]
@@ -156,7 +155,7 @@ impl Chains {
     ///
     /// # Errors
     /// Fails if the chain ends earlier.
-    pub(crate) fn leading(&self, backup: &Manifest, until: Until) -> Result<&[Increment], Failure> {
+    pub fn leading(&self, backup: &Manifest, until: Until) -> Result<&[Increment], BackupError> {
         let chain = self.of(backup);
         let after = &chain[chain.partition_point(|one| one.last <= backup.index)..];
         let reaches = match until {
@@ -169,9 +168,8 @@ impl Chains {
         };
         reaches.map(|last| &after[..=last]).ok_or_else(|| {
             let end = Base { backup: backup.clone(), chain_end: after.last().copied() }.end();
-            let failure =
-                Failure::new(code::ERROR, format!("the data that is restorable from {} ends at {end}", backup.name))
-                    .hint(format!("Restore that point with {}.", backup.restore_arguments(Until::Index(end.index))));
+            let failure = BackupError::new(format!("the data that is restorable from {} ends at {end}", backup.name))
+                .hint(format!("Restore that point with {}.", backup.restore_arguments(Until::Index(end.index))));
             if backup.chain.is_some() {
                 return failure;
             }
@@ -182,7 +180,7 @@ impl Chains {
 
 impl Manifest {
     /// Returns the arguments of `backup restore` that reach `until` from this backup, in backticks.
-    pub(crate) fn restore_arguments(&self, until: Until) -> String {
+    pub fn restore_arguments(&self, until: Until) -> String {
         let point = match until {
             Until::End => "end".to_owned(),
             Until::Index(index) => format!("index={index}"),
@@ -193,7 +191,7 @@ impl Manifest {
     }
 
     /// Returns whether the backup contains nothing after `until`.
-    pub(crate) fn is_before(&self, until: Until) -> bool {
+    pub fn is_before(&self, until: Until) -> bool {
         match until {
             Until::End => true,
             Until::Index(index) => self.index <= index,
@@ -205,17 +203,17 @@ impl Manifest {
 }
 
 /// Reads, decrypts and verifies the increments after a backup, and passes them to `each` in order.
-pub(crate) async fn read_increments(
+pub async fn read_increments<E: From<BackupError>>(
     location: &Location,
     backup: &Manifest,
     increments: &[Increment],
-    mut each: impl FnMut(&[u8]) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    mut each: impl FnMut(&[u8]) -> Result<(), E>,
+) -> Result<(), E> {
     let mut later = increments.iter().map(|one| tokio::spawn(one.read(location.below(DIR))));
     let mut in_progress = VecDeque::from_iter(later.by_ref().take(CONCURRENCY));
     let mut reached = backup.index;
     for one in increments {
-        let explain = |failure: Failure| {
+        let explain = |failure: BackupError| {
             let end = increments.last().unwrap_or(one);
             failure.hint(format!(
                 "Restoring with {} avoids this increment, and leaves out the later writes up to index {} ({:?}).",
@@ -227,7 +225,7 @@ pub(crate) async fn read_increments(
         let next = in_progress.pop_front().expect("each increment is requested before it is needed");
         let (first, bytes) = next.await.expect("the task neither panics nor is aborted").map_err(explain)?;
         if first > reached {
-            return Err(explain(one.bad(location, &"the preceding increment is missing")));
+            return Err(explain(one.bad(location, &"the preceding increment is missing")).into());
         }
         reached = one.last;
         in_progress.extend(later.next());

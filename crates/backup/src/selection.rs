@@ -7,26 +7,25 @@ use conclave_offline::restore::Until;
 use conclave_storage::types::Revision;
 
 use super::{
-    Inventory,
+    BackupError, Inventory,
     inventory::{Base, History},
 };
-use crate::failure::{Failure, code};
 
-pub(crate) const LIST_HINT: &str = "`conclavectl backup list` shows the stored backups and restorable ranges.";
+pub const LIST_HINT: &str = "`conclavectl backup list` shows the stored backups and restorable ranges.";
 
 /// The backup to start from.
-pub(crate) struct Selection<'i> {
-    pub(crate) history: &'i History,
-    pub(crate) base: &'i Base,
+pub struct Selection<'i> {
+    pub history: &'i History,
+    pub base: &'i Base,
     /// Stored data that the user may expect, but would not get.
-    pub(crate) omissions: Vec<String>,
+    pub omissions: Vec<String>,
     /// Other histories in the location, which the user should know about.
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 impl Selection<'_> {
     /// Returns the warnings to show. Fails if there are omissions that the user has not allowed.
-    pub(crate) fn confirm(&self, allow_incomplete: bool) -> Result<Vec<String>, Failure> {
+    pub fn confirm(&self, allow_incomplete: bool) -> Result<Vec<String>, BackupError> {
         if !self.omissions.is_empty() && !allow_incomplete {
             let omissions = self.omissions.join("; ");
             let text = format!(
@@ -34,7 +33,7 @@ impl Selection<'_> {
                 self.base.backup.name,
                 self.base.end()
             );
-            return Err(Failure::new(code::ERROR, text).hint(
+            return Err(BackupError::new(text).hint(
                 "Name the backup that you want, or accept this with `backup restore --allow-incomplete` or \
                  `backup fetch --allow-incomplete`.",
             ));
@@ -45,12 +44,12 @@ impl Selection<'_> {
 
 impl Inventory {
     /// Selects the backup that reaches `until` in the most recently written history that contains that point.
-    pub(crate) fn select(&self, until: Until) -> Result<Selection<'_>, Failure> {
+    pub fn select(&self, until: Until) -> Result<Selection<'_>, BackupError> {
         self.select_in(None, until)
     }
 
     /// Like [`Self::select`], but only among the histories of `cluster`, if it is given.
-    pub(crate) fn select_in(&self, cluster: Option<&str>, until: Until) -> Result<Selection<'_>, Failure> {
+    pub fn select_in(&self, cluster: Option<&str>, until: Until) -> Result<Selection<'_>, BackupError> {
         let mut candidates =
             self.histories_of(cluster).filter_map(|history| Some((history, self.base_for(history, until)?)));
         let Some((history, base)) = candidates.next() else { return Err(self.unreachable(cluster, until)) };
@@ -79,7 +78,7 @@ impl Inventory {
     }
 
     /// Explains why no backup reaches `until`.
-    fn unreachable(&self, cluster: Option<&str>, until: Until) -> Failure {
+    fn unreachable(&self, cluster: Option<&str>, until: Until) -> BackupError {
         let mut closest = self.histories_of(cluster).filter_map(|history| {
             let early_enough = history.bases.iter().filter(|base| base.backup.is_before(until));
             Some((history, early_enough.max_by_key(|base| base.end().index)?))
@@ -87,7 +86,7 @@ impl Inventory {
         let Some(failure) = closest.next().and_then(|(_, base)| self.chains.leading(&base.backup, until).err()) else {
             let which =
                 if self.histories.is_empty() { "can be used" } else { "is early enough for the requested point" };
-            return Failure::new(code::ERROR, format!("the location holds no backup that {which}")).hint(LIST_HINT);
+            return BackupError::new(format!("the location holds no backup that {which}")).hint(LIST_HINT);
         };
 
         // The advice names a backup, and a restore by name does not look at other histories.

@@ -2,8 +2,7 @@
 
 use std::error::Error as _;
 
-use super::location::Kind;
-use crate::failure::{Failure, code};
+use super::{BackupError, location::Kind};
 
 /// The operation that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +17,7 @@ pub(super) enum Operation {
 /// Maximum message length. A store may respond with a whole HTML page.
 const MAX_MESSAGE_BYTES: usize = 600;
 
-pub(super) fn failed(kind: Kind, location: &str, operation: Operation, error: &object_store::Error) -> Failure {
+pub(super) fn failed(kind: Kind, location: &str, operation: Operation, error: &object_store::Error) -> BackupError {
     let description = match operation {
         Operation::Opening => "use",
         Operation::Listing => "list",
@@ -27,7 +26,7 @@ pub(super) fn failed(kind: Kind, location: &str, operation: Operation, error: &o
         Operation::Deleting => "delete from",
     };
     let message = text(error);
-    let failure = Failure::new(code::ERROR, format!("cannot {description} {location}: {message}"));
+    let failure = BackupError::new(format!("cannot {description} {location}: {message}"));
     let hint = match operation {
         Operation::Opening => Some(credentials_hint(kind)),
         _ => hint(kind, error, &message),
@@ -175,10 +174,7 @@ mod tests {
     fn errors_include_a_hint() {
         let none =
             rejected("404: <Error><Code>NoSuchBucket</Code> <Message>The bucket\n is not there.</Message></Error>");
-        assert!(
-            none.starts_with("Error: cannot write to s3://b/p: NoSuchBucket: The bucket is not there.\n"),
-            "{none}"
-        );
+        assert!(none.starts_with("cannot write to s3://b/p: NoSuchBucket: The bucket is not there.\n"), "{none}");
         assert!(none.contains("Hint:  There is no such bucket"), "{none}");
         assert!(rejected("<Code>SignatureDoesNotMatch</Code>").contains("AWS_ACCESS_KEY_ID"));
         assert!(rejected("error sending request for url (http://127.0.0.1:1/b)").contains("--store-endpoint"));

@@ -6,13 +6,13 @@ use conclave_state::snapshot::{InvalidSnapshot, StreamValidator};
 use ring::digest::{Context, SHA256};
 
 use super::{
+    BackupError,
     create::hex,
     location::{Location, Object},
     manifest::Manifest,
     name::Part,
     store_error::Operation,
 };
-use crate::failure::{Failure, code};
 
 /// Bytes per request. The next chunk is prefetched during verification.
 pub(super) const CHUNK_BYTES: u64 = 8 << 20;
@@ -22,20 +22,22 @@ pub(super) const CHUNK_BYTES: u64 = 8 << 20;
 ///
 /// # Errors
 /// Fails if the backup is missing, corrupt or differs from its manifest, or if `each` fails.
-pub(crate) async fn read(
+pub async fn read<E: From<BackupError>>(
     location: &Location,
     manifest: &Manifest,
-    mut each: impl FnMut(&[u8], u64) -> Result<(), Failure>,
-) -> Result<Counts, Failure> {
+    mut each: impl FnMut(&[u8], u64) -> Result<(), E>,
+) -> Result<Counts, E> {
     location.may_read(manifest)?;
     let name = manifest.parsed_name();
     let bad = |reason: &str| {
-        Failure::new(code::ERROR, format!("{name} in {}: {reason}", location.display()))
+        BackupError::new(format!("{name} in {}: {reason}", location.display()))
             .hint("Do not restore it. Take another backup, and keep the older ones.")
     };
     let object = location.head(&name.object(Part::Snapshot)).await?.ok_or_else(|| bad("its snapshot is missing"))?;
     if object.bytes != manifest.archive.bytes {
-        return Err(bad(&format!("its snapshot has {} bytes instead of {}", object.bytes, manifest.archive.bytes)));
+        return Err(
+            bad(&format!("its snapshot has {} bytes instead of {}", object.bytes, manifest.archive.bytes)).into()
+        );
     }
 
     let mut validator = StreamValidator::new();
@@ -57,12 +59,12 @@ pub(crate) async fn read(
     let meta =
         validator.finish(&mut |records| census.add_block(&records)).map_err(|reason| bad(&reason.to_string()))?;
     if hex(digest.finish().as_ref()) != manifest.archive.sha256 {
-        return Err(bad("its snapshot does not match the manifest's SHA-256"));
+        return Err(bad("its snapshot does not match the manifest's SHA-256").into());
     }
     let declared = (manifest.cluster.as_str(), manifest.revision, manifest.index, manifest.term, manifest.keys);
     let cluster = format!("{:016x}", meta.cluster.0);
     if declared != (cluster.as_str(), meta.revision.0, meta.index.0, meta.term.0, census.keys) {
-        return Err(bad(&InvalidSnapshot::Another.to_string()));
+        return Err(bad(&InvalidSnapshot::Another.to_string()).into());
     }
     Ok(census.counts())
 }

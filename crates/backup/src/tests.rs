@@ -14,7 +14,6 @@ use conclave_storage::{
 use object_store::{ObjectStore, ObjectStoreExt, memory::InMemory, path::Path};
 
 use super::{name::Part, *};
-use crate::failure::Failure;
 
 const CLUSTER: u64 = 0xc1;
 const REVISION: i64 = 90;
@@ -71,7 +70,7 @@ fn at(seconds: i64) -> DateTime<chrono::Utc> {
     DateTime::from_timestamp(1_795_304_760 + seconds, 0).unwrap()
 }
 
-async fn take(location: &Location, stream: &[u8], random: u64) -> Result<Manifest, Failure> {
+async fn take(location: &Location, stream: &[u8], random: u64) -> Result<Manifest, BackupError> {
     let mut upload = BackupUpload::new(location, source(), at(0), random);
     for chunk in stream.chunks(100_000) {
         if let Err(failure) = upload.push(chunk.to_vec().into()).await {
@@ -82,17 +81,17 @@ async fn take(location: &Location, stream: &[u8], random: u64) -> Result<Manifes
     upload.finish(false).await
 }
 
-async fn bytes_of(location: &Location, manifest: &Manifest) -> Result<Vec<u8>, Failure> {
+async fn bytes_of(location: &Location, manifest: &Manifest) -> Result<Vec<u8>, BackupError> {
     let mut all = Vec::new();
     read(location, manifest, |bytes, _| {
         all.extend_from_slice(bytes);
-        Ok(())
+        Ok::<_, BackupError>(())
     })
     .await?;
     Ok(all)
 }
 
-async fn newest(location: &Location) -> Result<Option<Manifest>, Failure> {
+async fn newest(location: &Location) -> Result<Option<Manifest>, BackupError> {
     Ok(Inventory::read(location).await?.histories.last().map(|history| history.newest().clone()))
 }
 
@@ -213,7 +212,7 @@ async fn a_sweep_deletes_only_planned_objects() {
     let mut gone = Vec::new();
     sweep(&location, &plan, |name| {
         gone.push(Name::parse(&name).unwrap());
-        Ok(())
+        Ok::<_, BackupError>(())
     })
     .await
     .unwrap();
@@ -221,7 +220,7 @@ async fn a_sweep_deletes_only_planned_objects() {
     assert_eq!(objects(&store).await.len(), 2 * 2 + 2, "two backups and the unrelated files");
     assert!(store.head(&Path::from("pre/fix/deeper/conclave.archive")).await.is_ok());
     // Again: there is nothing left to do.
-    sweep(&location, &plan, |_| Ok(())).await.unwrap();
+    sweep(&location, &plan, |_| Ok::<_, BackupError>(())).await.unwrap();
 }
 
 /// Pruning removes old temporary files of a killed run, but not unrelated files with similar names.
@@ -241,7 +240,7 @@ async fn temporary_files_are_deleted_after_a_day() {
     sweep(
         &location,
         &plan(&Inventory::read(&location).await.unwrap(), Rules::default(), Scope::All, at(0) + TimeDelta::days(9)),
-        |_| Ok(()),
+        |_| Ok::<_, BackupError>(()),
     )
     .await
     .unwrap();

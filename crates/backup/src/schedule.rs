@@ -10,7 +10,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(300);
 
 /// Returns the time until `interval` has passed since the last backup started. If clock skew puts that start in the
 /// future, returns `interval`.
-pub(crate) fn due(last: Option<DateTime<Utc>>, interval: Duration, now: DateTime<Utc>) -> Duration {
+pub fn due(last: Option<DateTime<Utc>>, interval: Duration, now: DateTime<Utc>) -> Duration {
     let Some(last) = last else { return Duration::ZERO };
     let gap = TimeDelta::from_std(interval).unwrap_or(TimeDelta::MAX);
     let passed = (now - last).max(TimeDelta::zero());
@@ -18,27 +18,27 @@ pub(crate) fn due(last: Option<DateTime<Utc>>, interval: Duration, now: DateTime
 }
 
 /// Returns the retry delay after `failed` failures.
-pub(crate) fn pause(failed: u32) -> Duration {
+pub fn pause(failed: u32) -> Duration {
     FIRST_PAUSE.saturating_mul(1 << failed.saturating_sub(1).min(10)).min(MAX_PAUSE)
 }
 
 /// Backup metrics, for a Prometheus text file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct BackupMetrics {
-    pub(crate) last_success: Option<DateTime<Utc>>,
-    pub(crate) revision: i64,
-    pub(crate) index: u64,
-    pub(crate) bytes: u64,
-    pub(crate) elapsed: Duration,
+pub struct BackupMetrics {
+    pub last_success: Option<DateTime<Utc>>,
+    pub revision: i64,
+    pub index: u64,
+    pub bytes: u64,
+    pub elapsed: Duration,
     /// Scheduled backups that failed since the last success.
-    pub(crate) missed: u32,
+    pub missed: u32,
     /// Time up to which increments hold all writes.
-    pub(crate) shipped: Option<DateTime<Utc>>,
-    pub(crate) last_test_restore: Option<DateTime<Utc>>,
+    pub shipped: Option<DateTime<Utc>>,
+    pub last_test_restore: Option<DateTime<Utc>>,
 }
 
 impl BackupMetrics {
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         let mut text = String::new();
         let mut gauge = |name: &str, help: &str, value: String| {
             let name = format!("conclave_backup_{name}");

@@ -6,11 +6,11 @@ use chrono::{DateTime, Utc};
 use tokio::task::JoinSet;
 
 use super::{
+    BackupError,
     location::{ListEntry, Location},
     manifest::{MAX_BYTES, Manifest, Unread},
     name::{Name, Part},
 };
-use crate::failure::{Failure, code};
 
 /// Maximum concurrent manifest reads.
 const CONCURRENCY: usize = 16;
@@ -19,20 +19,20 @@ const MAX_BACKUPS: usize = 100_000;
 
 /// A backup, identified by its manifest.
 #[derive(Clone, Debug)]
-pub(crate) struct Entry {
-    pub(crate) name: Name,
+pub struct Entry {
+    pub name: Name,
     /// The manifest, or a defect found without reading the snapshot.
-    pub(crate) state: Result<Manifest, String>,
+    pub state: Result<Manifest, String>,
     /// Known if the manifest is readable, even if the snapshot is not.
     pub(super) index: Option<u64>,
 }
 
 /// The backups in a location, oldest first.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Catalog {
-    pub(crate) backups: Vec<Entry>,
+pub struct Catalog {
+    pub backups: Vec<Entry>,
     /// Snapshots without a manifest (running or interrupted uploads), with their modification times.
-    pub(crate) unfinished: Vec<(Name, DateTime<Utc>)>,
+    pub unfinished: Vec<(Name, DateTime<Utc>)>,
 }
 
 /// The listed objects of one backup.
@@ -42,7 +42,7 @@ struct Parts {
     manifest: Option<ListEntry>,
 }
 
-async fn parts(location: &Location) -> Result<BTreeMap<Name, Parts>, Failure> {
+async fn parts(location: &Location) -> Result<BTreeMap<Name, Parts>, BackupError> {
     let mut found: BTreeMap<Name, Parts> = BTreeMap::new();
     for ((name, part), object) in location.list(Name::of_object).await? {
         let parts = found.entry(name).or_default();
@@ -52,14 +52,14 @@ async fn parts(location: &Location) -> Result<BTreeMap<Name, Parts>, Failure> {
         }
         if found.len() > MAX_BACKUPS {
             let text = format!("{} holds more than {MAX_BACKUPS} backups", location.display());
-            return Err(Failure::new(code::ERROR, text).hint("Delete old backups, then run `backup prune` regularly."));
+            return Err(BackupError::new(text).hint("Delete old backups, then run `backup prune` regularly."));
         }
     }
     Ok(found)
 }
 
 /// Reads all manifests in the location.
-pub(crate) async fn catalog(location: &Location) -> Result<Catalog, Failure> {
+pub async fn catalog(location: &Location) -> Result<Catalog, BackupError> {
     let mut catalog = Catalog::default();
     let mut tasks = JoinSet::new();
     let mut waiting = Vec::new();
@@ -86,13 +86,13 @@ pub(crate) async fn catalog(location: &Location) -> Result<Catalog, Failure> {
 }
 
 /// Returns the named backup's manifest or defect, or `None` if it does not exist.
-pub(crate) async fn named(location: &Location, name: &Name) -> Result<Option<Result<Manifest, String>>, Failure> {
+pub async fn named(location: &Location, name: &Name) -> Result<Option<Result<Manifest, String>>, BackupError> {
     let snapshot_bytes = location.head(&name.object(Part::Snapshot)).await?.map(|object| object.bytes);
     Ok(entry(location, name, snapshot_bytes).await?.map(|entry| entry.state))
 }
 
 /// Reads a manifest and checks it against `snapshot`, the snapshot's size.
-async fn entry(location: &Location, name: &Name, snapshot: Option<u64>) -> Result<Option<Entry>, Failure> {
+async fn entry(location: &Location, name: &Name, snapshot: Option<u64>) -> Result<Option<Entry>, BackupError> {
     let unreadable = |reason: Unread| Entry { name: name.clone(), state: Err(reason.to_string()), index: None };
     let Some(object) = location.head(&name.object(Part::Manifest)).await? else { return Ok(None) };
     if object.bytes > MAX_BYTES {
@@ -123,7 +123,7 @@ async fn entry(location: &Location, name: &Name, snapshot: Option<u64>) -> Resul
 
 impl Catalog {
     /// Returns the backups with no known defect, oldest first.
-    pub(crate) fn good(&self) -> impl DoubleEndedIterator<Item = &Manifest> {
+    pub fn good(&self) -> impl DoubleEndedIterator<Item = &Manifest> {
         self.backups.iter().filter_map(|entry| entry.state.as_ref().ok())
     }
 }

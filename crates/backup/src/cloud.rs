@@ -11,8 +11,7 @@ use object_store::{
 };
 use url::Url;
 
-use super::transport::Connector;
-use crate::failure::Failure;
+use super::{BackupError, transport::Connector};
 
 /// Enough to transfer an 8 MiB part at 70 kB/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -24,12 +23,12 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// The `--store-*` flags.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Access {
+pub struct Access {
     /// Replaces the cloud's endpoint; `http://` disables TLS.
-    pub(crate) endpoint: String,
+    pub endpoint: String,
     /// A PEM file of CAs. The system's CAs stay trusted, because the same client fetches tokens from the cloud.
-    pub(crate) cacert: String,
-    pub(crate) skip_tls_verify: bool,
+    pub cacert: String,
+    pub skip_tls_verify: bool,
 }
 
 type Built = object_store::Result<Arc<dyn ObjectStore>>;
@@ -40,7 +39,7 @@ impl Access {
         &self,
         prefix: &str,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
-    ) -> Result<ClientOptions, Failure> {
+    ) -> Result<ClientOptions, BackupError> {
         let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT).with_connect_timeout(CONNECT_TIMEOUT);
         for (name, value) in environment {
             let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else {
@@ -57,14 +56,15 @@ impl Access {
                 Some("http") => options = options.with_allow_http(true),
                 Some("https") => {}
                 _ => {
-                    return Err(Failure::bad_args(format!(
+                    return Err(BackupError::invalid_option(format!(
                         "--store-endpoint {endpoint:?} is not an http or https URL"
                     )));
                 }
             }
         }
         if !self.cacert.is_empty() {
-            let fail = |reason: String| Failure::bad_args(format!("--store-cacert {}: {reason}", self.cacert));
+            let fail =
+                |reason: String| BackupError::invalid_option(format!("--store-cacert {}: {reason}", self.cacert));
             let pem = std::fs::read(&self.cacert).map_err(|error| fail(error.to_string()))?;
             let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem);
             let certificates = Certificate::from_pem_bundle(pem).map_err(|error| fail(error.to_string()))?;

@@ -5,7 +5,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::at;
-use crate::backup::{catalog::Entry, manifest::sample, *};
+use crate::{catalog::Entry, manifest::sample, *};
 
 const HOUR: i64 = 3_600;
 
@@ -218,7 +218,7 @@ fn unusable_newer_data_needs_a_flag() {
     assert_eq!(location.select(Until::End), (10, 10, true), "older damage does not matter");
     location.damaged.push(Name::new(at(location.now), 20, 0));
     location.increment(8, 30);
-    let rejected = location.inventory().select(Until::End).unwrap().confirm(false).unwrap_err().to_string();
+    let rejected = format!("{:?}", location.inventory().select(Until::End).unwrap().confirm(false).unwrap_err());
     for part in ["at revision 20 (truncated)", "increments up to revision 30", "--allow-incomplete"] {
         assert!(rejected.contains(part), "{rejected}");
     }

@@ -16,7 +16,7 @@ use object_store::{
 };
 
 use super::{at, source, streamed};
-use crate::backup::{upload::Upload, *};
+use crate::{upload::Upload, *};
 
 /// As a status: keep the connection open and never respond.
 const HANG: u16 = 0;

@@ -22,7 +22,7 @@ const MANIFEST: &str = ".json";
 
 /// A backup's name, in a format that unrelated objects will not match.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Name(String);
+pub struct Name(String);
 
 /// Which of a backup's two objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ impl Name {
     }
 
     /// Returns `None` if `text` is not a backup name.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         if text.len() != LENGTH || !text.is_ascii() {
             return None;
         }

@@ -2,13 +2,12 @@
 
 use std::{collections::BTreeMap, fs::OpenOptions, io::Write, os::unix::fs::OpenOptionsExt, path::Path};
 
-use super::{Inventory, Location, download::CHUNK_BYTES, store_error::Operation};
-use crate::failure::{Failure, code};
+use super::{BackupError, Inventory, Location, download::CHUNK_BYTES, store_error::Operation};
 
 impl Inventory {
     /// Fails if `cluster` has no backups here. An `unattended` restore, whose warnings go unread, also fails if there is more
     /// than one cluster to choose from.
-    pub(crate) fn check_origin(&self, cluster: Option<&str>, unattended: bool) -> Result<(), Failure> {
+    pub fn check_origin(&self, cluster: Option<&str>, unattended: bool) -> Result<(), BackupError> {
         let newest: BTreeMap<_, _> =
             self.bases().map(|base| (base.backup.cluster.as_str(), &base.backup.name)).collect();
         let problem = match cluster {
@@ -17,21 +16,23 @@ impl Inventory {
             _ => return Ok(()),
         };
         let found: Vec<_> = newest.iter().map(|(id, name)| format!("{id} (newest: {name})")).collect();
-        Err(Failure::new(code::ERROR, format!("the location holds {problem}; found [{}]", found.join(", ")))
+        Err(BackupError::new(format!("the location holds {problem}; found [{}]", found.join(", ")))
             .hint("Name a backup, or choose a cluster with --cluster-id (`restore.clusterId` on Kubernetes)."))
     }
 }
 
 impl Location {
     /// Copies a snapshot file from this location to `file`, which must not exist.
-    pub(crate) async fn download_snapshot(&self, name: &str, file: &Path) -> Result<(), Failure> {
+    pub async fn download_snapshot(&self, name: &str, file: &Path) -> Result<(), BackupError> {
         if self.keys.are_set() {
-            return Err(Failure::bad_args("snapshot files are not encrypted; leave out --encryption-key-file"));
+            return Err(BackupError::invalid_option(
+                "snapshot files are not encrypted; leave out --encryption-key-file",
+            ));
         }
-        let missing = || Failure::new(code::ERROR, format!("{} has no file {name}", self.display()));
+        let missing = || BackupError::new(format!("{} has no file {name}", self.display()));
         let object = self.head(name).await?.ok_or_else(missing)?;
         let cannot_write =
-            |error: std::io::Error| Failure::new(code::ERROR, format!("cannot write {}: {error}", file.display()));
+            |error: std::io::Error| BackupError::new(format!("cannot write {}: {error}", file.display()));
         let mut out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(file).map_err(cannot_write)?;
         let mut from = 0;
         while from < object.bytes {

@@ -13,8 +13,7 @@ use conclave_wire::conclave::{
     raft::v1::{ZkCommand, command::Kind, zk_command::Action},
 };
 
-use super::{Inventory, Location, Manifest, read, read_increments};
-use crate::failure::Failure;
+use super::{BackupError, Inventory, Location, Manifest, read, read_increments};
 
 /// The kinds of such data that a history may hold.
 #[derive(Clone, Copy, Debug, Default)]
@@ -41,7 +40,7 @@ impl Unversioned {
 
 impl Inventory {
     /// Like [`Self::read`], and also examines the histories that a later one with the same cluster ID would displace.
-    pub(crate) async fn read_for_restore(location: &Location) -> Result<Self, Failure> {
+    pub async fn read_for_restore(location: &Location) -> Result<Self, BackupError> {
         let mut inventory = Self::read(location).await?;
         for position in 0..inventory.histories.len() {
             let history = &inventory.histories[position];
@@ -59,16 +58,16 @@ impl Inventory {
         Ok(inventory)
     }
 
-    async fn examine(&self, location: &Location, backup: &Manifest) -> Result<Unversioned, Failure> {
+    async fn examine(&self, location: &Location, backup: &Manifest) -> Result<Unversioned, BackupError> {
         let mut found = Unversioned::of_counts(match backup.counts {
             Some(counts) => counts,
-            None => read(location, backup, |_, _| Ok::<_, Failure>(())).await?,
+            None => read(location, backup, |_, _| Ok::<_, BackupError>(())).await?,
         });
 
         read_increments(location, backup, self.chains.leading(backup, Until::End)?, |mut bytes| {
             let entries = decode_increment(&mut bytes).expect("the increment was verified").entries;
             entries.into_iter().filter(|entry| !entry.membership).for_each(|entry| found.add(entry));
-            Ok::<_, Failure>(())
+            Ok::<_, BackupError>(())
         })
         .await?;
         Ok(found)

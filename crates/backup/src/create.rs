@@ -8,6 +8,7 @@ use conclave_storage::mutants::{self, Mutant};
 use ring::digest::{Context, SHA256};
 
 use super::{
+    BackupError,
     cipher::Sealer,
     location::{FOLLOW_UP_TIMEOUT, Location},
     manifest::{Manifest, ManifestInputs},
@@ -15,25 +16,24 @@ use super::{
     read,
     upload::{Upload, part_for},
 };
-use crate::failure::{Failure, code};
 
 /// The snapshot's origin, from the first message of the stream.
 #[derive(Clone, Debug)]
-pub(crate) struct Source {
-    pub(crate) cluster: u64,
-    pub(crate) member: u64,
-    pub(crate) revision: i64,
-    pub(crate) server_version: String,
+pub struct Source {
+    pub cluster: u64,
+    pub member: u64,
+    pub revision: i64,
+    pub server_version: String,
     /// Estimated snapshot size, used only to size upload parts.
-    pub(crate) estimate: u64,
+    pub estimate: u64,
     /// The chain of increments that was active before the snapshot request.
-    pub(crate) chain: Option<String>,
-    pub(crate) lineage: Vec<String>,
-    pub(crate) serializable: bool,
+    pub chain: Option<String>,
+    pub lineage: Vec<String>,
+    pub serializable: bool,
 }
 
 /// A backup in progress.
-pub(crate) struct BackupUpload {
+pub struct BackupUpload {
     location: Location,
     name: Name,
     source: Source,
@@ -48,7 +48,7 @@ pub(crate) struct BackupUpload {
 }
 
 impl BackupUpload {
-    pub(crate) fn new(location: &Location, source: Source, created: DateTime<Utc>, random: u64) -> Self {
+    pub fn new(location: &Location, source: Source, created: DateTime<Utc>, random: u64) -> Self {
         let name = Name::new(created, source.revision, random);
         let upload = Upload::new(location.clone(), name.clone(), part_for(source.estimate));
         Self {
@@ -65,7 +65,7 @@ impl BackupUpload {
         }
     }
 
-    pub(crate) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
@@ -73,12 +73,12 @@ impl BackupUpload {
     ///
     /// # Errors
     /// Fails if the chunk is invalid or the upload fails. The backup cannot continue.
-    pub(crate) async fn push(&mut self, chunk: Bytes) -> Result<(), Failure> {
+    pub async fn push(&mut self, chunk: Bytes) -> Result<(), BackupError> {
         self.validator.push(&chunk, &mut |records| self.census.add_block(&records)).map_err(broken)?;
         self.store(chunk, false).await
     }
 
-    async fn store(&mut self, chunk: Bytes, ends: bool) -> Result<(), Failure> {
+    async fn store(&mut self, chunk: Bytes, ends: bool) -> Result<(), BackupError> {
         let chunk = self.sealer.pass(chunk, ends);
         self.digest.update(&chunk);
         self.bytes += chunk.len() as u64;
@@ -89,7 +89,7 @@ impl BackupUpload {
     ///
     /// # Errors
     /// Fails if the snapshot is invalid or the upload fails. No backup is recorded then.
-    pub(crate) async fn finish(mut self, verify: bool) -> Result<Manifest, Failure> {
+    pub async fn finish(mut self, verify: bool) -> Result<Manifest, BackupError> {
         if let Err(failure) = self.store(Bytes::new(), true).await {
             self.abort().await;
             return Err(failure);
@@ -129,25 +129,23 @@ impl BackupUpload {
         let existing = self.location.head(&self.name.object(Part::Snapshot)).await?;
         if existing.is_none_or(|object| object.bytes != self.bytes) {
             let text = format!("the upload to {} is missing or has the wrong size", self.location.display());
-            return Err(Failure::new(code::ERROR, text).hint("No backup was created. Check for other writers."));
+            return Err(BackupError::new(text).hint("No backup was created. Check for other writers."));
         }
         let manifest_object = self.name.object(Part::Manifest);
         if mutants::is(Mutant::ManifestBeforeVerify) {
             self.location.create(&manifest_object, manifest.encode().into()).await?;
         }
-        if verify && let Err(failure) = read(&self.location, &manifest, |_, _| Ok(())).await {
+        if verify && let Err(failure) = read(&self.location, &manifest, |_, _| Ok::<_, BackupError>(())).await {
             // If this fails, pruning removes the object later as an unfinished upload.
             let _ = tokio::time::timeout(FOLLOW_UP_TIMEOUT, self.location.delete(&manifest.archive.object)).await;
-            return Err(
-                failure.within(code::ERROR, |text| format!("verification failed, so no backup was created: {text}"))
-            );
+            return Err(failure.within(|text| format!("verification failed, so no backup was created: {text}")));
         }
         self.location.create(&manifest_object, manifest.encode().into()).await?;
         Ok(manifest)
     }
 
     /// Discards the partial upload.
-    pub(crate) async fn abort(self) {
+    pub async fn abort(self) {
         self.upload.abort().await;
     }
 }
@@ -156,8 +154,8 @@ pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn broken(reason: InvalidSnapshot) -> Failure {
-    let failure = Failure::new(code::ERROR, format!("the member sent an invalid snapshot: {reason}"));
+fn broken(reason: InvalidSnapshot) -> BackupError {
+    let failure = BackupError::new(format!("the member sent an invalid snapshot: {reason}"));
     match reason {
         InvalidSnapshot::NotOne => failure.hint("Backups need a Conclave member. For etcd, use `snapshot save`."),
         InvalidSnapshot::Version(_) => failure.hint("Use the conclavectl of the member's version."),

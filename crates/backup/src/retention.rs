@@ -6,12 +6,11 @@ use chrono::{DateTime, TimeDelta, Utc};
 use conclave_storage::mutants::{self, Mutant};
 
 use super::{
-    Increment, Inventory,
+    BackupError, Increment, Inventory,
     inventory::{Base, History},
     location::Location,
     name::{Name, Part},
 };
-use crate::failure::Failure;
 
 /// An upload or a chain that has had no manifest for this long is abandoned.
 const UNFINISHED: TimeDelta = TimeDelta::days(1);
@@ -20,16 +19,16 @@ const CHAIN_ACTIVE: TimeDelta = TimeDelta::hours(1);
 
 /// A backup is kept if either rule keeps it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Rules {
+pub struct Rules {
     /// The number of backups to keep of each history.
-    pub(crate) last: usize,
+    pub last: usize,
     /// Backups younger than this are kept.
-    pub(crate) days: u32,
+    pub days: u32,
 }
 
 /// The histories that the rules apply to.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Scope<'s> {
+pub enum Scope<'s> {
     All,
     /// The only history that is still being written, if there is one.
     Current,
@@ -51,7 +50,7 @@ impl Scope<'_> {
 
 /// Why a backup is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum KeepReason {
+pub enum KeepReason {
     Newest,
     ChainBase,
     Last,
@@ -62,7 +61,7 @@ pub(crate) enum KeepReason {
 }
 
 impl KeepReason {
-    pub(crate) fn text(self) -> &'static str {
+    pub fn text(self) -> &'static str {
         match self {
             Self::Newest => "the newest good one of its history",
             Self::ChainBase => "the latest increments need it",
@@ -77,17 +76,17 @@ impl KeepReason {
 
 /// The outcome for each object, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Plan {
-    pub(crate) keep: Vec<(Name, KeepReason)>,
-    pub(crate) delete: Vec<Name>,
+pub struct Plan {
+    pub keep: Vec<(Name, KeepReason)>,
+    pub delete: Vec<Name>,
     /// Abandoned uploads.
-    pub(crate) unfinished: Vec<Name>,
+    pub unfinished: Vec<Name>,
     /// Increments that no kept backup needs.
-    pub(crate) increments: Vec<Increment>,
+    pub increments: Vec<Increment>,
 }
 
 /// Decides from names and manifests alone. A backup dated in the future counts as young.
-pub(crate) fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime<Utc>) -> Plan {
+pub fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: DateTime<Utc>) -> Plan {
     let mut plan = Plan::default();
     // For each chain, the lowest Raft index that must stay.
     let mut needed = BTreeMap::new();
@@ -138,11 +137,11 @@ pub(crate) fn plan(inventory: &Inventory, rules: Rules, scope: Scope<'_>, now: D
 ///
 /// # Errors
 /// At the first deletion that fails.
-pub(crate) async fn sweep(
+pub async fn sweep<E: From<BackupError>>(
     location: &Location,
     plan: &Plan,
-    mut deleted: impl FnMut(String) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    mut deleted: impl FnMut(String) -> Result<(), E>,
+) -> Result<(), E> {
     for name in &plan.delete {
         location.delete(&name.object(Part::Manifest)).await?;
         location.delete(&name.object(Part::Snapshot)).await?;
@@ -194,7 +193,7 @@ mod tests {
     use rand_chacha::ChaCha8Rng;
 
     use super::*;
-    use crate::backup::{Catalog, Chains, catalog::Entry, manifest::sample};
+    use crate::{Catalog, Chains, catalog::Entry, manifest::sample};
 
     const NOW: i64 = 1_795_304_760;
     const DAY: i64 = 86_400;
