@@ -1,7 +1,9 @@
 //! Tests that znodes are imported, browsed, backed up and transferred exactly.
 
 mod import;
+mod interrupted;
 mod operations;
+mod reports;
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
