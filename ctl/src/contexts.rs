@@ -172,7 +172,11 @@ impl File {
     pub(crate) fn get(&self, name: &str) -> Result<&Context, Failure> {
         self.contexts.get(name).ok_or_else(|| {
             let all = self.contexts.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
-            let all = if all.is_empty() { "none; create one with `conclavectl context set`".to_owned() } else { all };
+            let all = if all.is_empty() {
+                "none; create one with `conclavectl context set NAME --endpoints=URLS`".to_owned()
+            } else {
+                all
+            };
             Failure::new(code::ERROR, format!("there is no context {name:?}"))
                 .hint(format!("Available contexts: {all}."))
         })

@@ -100,8 +100,9 @@ impl fmt::Display for Failure {
 const HINTS: &[(&str, &str)] = &[
     (
         "mvcc: database space exceeded",
-        "Writes are rejected until space is free: compact (`conclavectl compaction REVISION`), delete unneeded keys, \
-         then `conclavectl alarm disarm`. `conclavectl status` shows sizes and the quota.",
+        "Writes are rejected until space is free. Delete any unneeded keys or znodes, and read the revision from \
+         `conclavectl status`. Then run `conclavectl compaction REVISION`, `conclavectl defrag --cluster` and \
+         `conclavectl alarm disarm`.",
     ),
     (
         "required revision has been compacted",
@@ -109,7 +110,7 @@ const HINTS: &[(&str, &str)] = &[
     ),
     (
         "required revision is a future revision",
-        "The store has not reached that revision; `conclavectl endpoint status` shows it.",
+        "The store has not reached that revision; `conclavectl status` shows it.",
     ),
     (
         "etcdserver: no leader",
@@ -134,7 +135,10 @@ const HINTS: &[(&str, &str)] = &[
         "authentication failed, invalid user ID or password",
         "Check --user and --password; names and passwords are case-sensitive.",
     ),
-    ("permission denied", "An administrator can grant access with `role grant-permission`."),
+    (
+        "permission denied",
+        "An administrator can grant access with `conclavectl role grant-permission ROLE readwrite KEY`.",
+    ),
     ("can only promote a learner member which is in sync", "It is still catching up: try again in a moment."),
     ("not enough started members", "Start the member that was added last, or remove it, before changing more."),
     (

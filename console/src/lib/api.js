@@ -10,6 +10,9 @@ const TIMEOUT_MS = 20_000;
 const MAX_WATCH_MESSAGE_BYTES = 16 << 20;
 /** etcd's errors for a token that is no longer valid. They have different codes. */
 const STALE_TOKEN = /invalid auth token|revision of auth store is old/;
+const TIMED_OUT = /context deadline exceeded|request timed out/;
+const TIMED_OUT_TEXT =
+  "The cluster did not respond in time and may have no quorum; see the overview. A change may still take effect.";
 
 export class ApiError extends Error {
   /**
@@ -52,7 +55,7 @@ async function post(method, request, signal) {
   const { code = Code.unknown, message = `The server returned HTTP status ${response.status}` } = body.error ?? body;
   if (session && STALE_TOKEN.test(message) && getSession()?.token === session.token)
     setSession({ ...session, expired: true });
-  throw new ApiError(code, message);
+  throw new ApiError(code, TIMED_OUT.test(message) ? TIMED_OUT_TEXT : message);
 }
 
 /**

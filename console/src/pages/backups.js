@@ -32,14 +32,14 @@ export function BackupsPage() {
     <div class="columns">
       <${Card} title="Back up">
         <div class="form">
-          <p class="muted">Save a snapshot while the cluster runs.</p>
-          ${command("conclavectl snapshot save backup.db")}
+          <p class="muted">Store a full backup every hour, and new writes every ten seconds, in an existing directory or a bucket.</p>
+          ${command("conclavectl backup run --to=backups --increments-every=10s --keep-days=7")}
         </div>
       <//>
       <${Card} title="Restore">
         <div class="form">
-          <p class="muted">Create the data directory of a new cluster.</p>
-          ${command("conclavectl snapshot restore backup.db --data-dir new")}
+          <p class="muted">Create the data directory of a new cluster from the latest stored state.</p>
+          ${command("conclavectl backup restore --from=backups --data-dir=new")}
         </div>
       <//>
     </div>`;

@@ -52,7 +52,8 @@ async fn parts(location: &Location) -> Result<BTreeMap<Name, Parts>, BackupError
         }
         if found.len() > MAX_BACKUPS {
             let text = format!("{} holds more than {MAX_BACKUPS} backups", location.display());
-            return Err(BackupError::new(text).hint("Delete old backups, then run `backup prune` regularly."));
+            return Err(BackupError::new(text)
+                .hint("Delete old backups with the tools of the store, and then prune regularly."));
         }
     }
     Ok(found)

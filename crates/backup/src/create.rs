@@ -157,7 +157,6 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 fn broken(reason: InvalidSnapshot) -> BackupError {
     let failure = BackupError::new(format!("the member sent an invalid snapshot: {reason}"));
     match reason {
-        InvalidSnapshot::NotOne => failure.hint("Backups need a Conclave member. For etcd, use `snapshot save`."),
         InvalidSnapshot::Version(_) => failure.hint("Use the conclavectl of the member's version."),
         _ => {
             failure.hint("It was truncated or damaged in transit. No backup was created; retry, or use another member.")

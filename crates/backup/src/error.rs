@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// What failed, and what the user can do about it.
+/// A failure, with hints for the user.
 #[derive(Debug, thiserror::Error)]
 pub struct BackupError {
     pub kind: ErrorKind,

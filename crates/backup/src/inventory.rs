@@ -32,7 +32,7 @@ pub struct History {
     pub bases: Vec<Base>,
     /// The backup whose lower index is the only evidence that this history does not continue an earlier one.
     pub(super) boundary: Option<String>,
-    /// What its latest point holds. Only [`Inventory::read_for_restore`] looks beyond the manifest.
+    /// The data at its latest point. Only [`Inventory::read_for_restore`] looks beyond the manifest.
     pub(super) unversioned: Unversioned,
     lineage: BTreeSet<String>,
     /// The last of its backups by name, as a position in the location.

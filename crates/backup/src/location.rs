@@ -98,7 +98,7 @@ impl Location {
     fn directory(url: &str, path: PathBuf) -> Result<Self, BackupError> {
         if !path.is_dir() {
             return Err(BackupError::new(format!("{} is not a directory", path.display())).hint(
-                "Mount it, or create it with `mkdir -m 700`. It is not created automatically, in case a disk is missing.",
+                "Mount it, or create it with `mkdir -m 700 DIR`. It is not created automatically, in case a disk is missing.",
             ));
         }
         let failed = |error| store_error::failed(Kind::Directory, url, Operation::Opening, &error);

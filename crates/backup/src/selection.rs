@@ -11,7 +11,7 @@ use super::{
     inventory::{Base, History},
 };
 
-pub const LIST_HINT: &str = "`conclavectl backup list` shows the stored backups and restorable ranges.";
+pub const LIST_HINT: &str = "`conclavectl backup list --from=LOCATION` shows the stored backups and restorable ranges.";
 
 /// The backup to start from.
 pub struct Selection<'i> {

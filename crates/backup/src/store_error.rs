@@ -136,7 +136,7 @@ fn hint(kind: Kind, error: &object_store::Error, message: &str) -> Option<String
             "The store does not respond. Check --store-endpoint, the network, and HTTPS_PROXY where one is needed."
                 .to_owned(),
         ),
-        E::NotFound { .. } => Some("The object does not exist. Run `conclavectl backup list`.".to_owned()),
+        E::NotFound { .. } => Some(format!("The object does not exist. {}", super::LIST_HINT)),
         _ => None,
     }
 }

@@ -49,7 +49,7 @@ impl Inventory {
                 inventory.histories[position + 1..].iter().any(|later| later.newest().cluster == backup.cluster);
 
             if is_displaced && !history.unversioned.znodes {
-                // What cannot be read now may still be repaired, or decrypted with another key.
+                // Unreadable data may still be repaired, or decrypted with another key.
                 let found =
                     inventory.examine(location, backup).await.unwrap_or(Unversioned { znodes: true, users: true });
                 inventory.histories[position].unversioned = found;

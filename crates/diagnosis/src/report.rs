@@ -154,6 +154,10 @@ impl ClusterReport {
         }
     }
 
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.leader().is_some() && self.is_linearizable
+    }
+
     pub(crate) fn voters(&self) -> impl Iterator<Item = &MemberReport> {
         self.members.iter().filter(|member| !member.member.is_learner)
     }

@@ -35,6 +35,21 @@ pub fn quote(bytes: &[u8]) -> String {
     out
 }
 
+/// Quotes bytes as one argument of a recommended command, so that a shell neither splits nor expands them. The result
+/// has no backtick, which would end the command in its message.
+pub fn shell_word(bytes: &[u8]) -> String {
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/_-.:,+@".contains(byte);
+    match str::from_utf8(bytes) {
+        Ok(text) if !text.is_empty() && bytes.iter().all(is_plain) => text.to_owned(),
+        Ok(text) if text.chars().all(|c| printable(c) && !matches!(c, '\'' | '`')) => format!("'{text}'"),
+        _ => {
+            let escape =
+                |byte: &u8| if is_plain(byte) { char::from(*byte).to_string() } else { format!("\\{byte:03o}") };
+            format!("$'{}'", bytes.iter().map(escape).collect::<String>())
+        }
+    }
+}
+
 /// Text within a line of our own output, with every character escaped that could end the line or control a terminal.
 pub fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 /// Bounds the memory of a count. Further keys are not examined for services.
 const MAX_SERVICE_KEYS: usize = 500_000;
 
-/// What a state holds apart from its number of keys.
+/// The amounts of all data other than keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
     pub leases: u64,

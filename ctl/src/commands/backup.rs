@@ -258,7 +258,9 @@ async fn open_snapshot_stream(session: &Session, stale: bool) -> Result<Stream, 
         }
     }
     let failure = failure.unwrap_or_else(|| Failure::new(code::BAD_CONNECTION, "etcdclient: no available endpoints"));
-    Err(if stale {
+    Err(if failure.text().contains("code = Unimplemented") {
+        failure.hint("Backups need a Conclave member. For etcd, use `conclavectl snapshot save FILE`.")
+    } else if stale {
         failure
     } else {
         failure.hint("If the cluster has no quorum, --consistency=s backs up one member's possibly stale state.")

@@ -23,7 +23,7 @@ use crate::{
     print::{Progress, emit, warn},
 };
 
-/// What a restore reads from the location.
+/// The input of a restore.
 enum Input<'i> {
     SnapshotFile(&'i str),
     /// A backup, and the point up to which its increments apply.

@@ -18,7 +18,7 @@ use crate::{
     cli::{Check, CheckRun, Globals},
     client::{Client, Deadline, Endpoint, Fault, METRICS, Repeat},
     failure::{Failure, code},
-    print::{emit, quote},
+    print::{emit, quote, shell_word},
 };
 
 /// Write rate and client count of each load, run for [`MINUTE`].
@@ -97,7 +97,8 @@ async fn require_empty_prefix(client: &mut Client, prefix: &str) -> Result<(), F
         return Ok(());
     }
     let quoted = quote(prefix.as_bytes());
-    let text = format!("prefix {quoted} has keys. Delete with 'etcdctl del --prefix {prefix}' first");
+    let text =
+        format!("prefix {quoted} has keys. Delete with 'etcdctl del --prefix {}' first", shell_word(prefix.as_bytes()));
     Err(Failure::new(code::INVALID_INPUT, text))
 }
 

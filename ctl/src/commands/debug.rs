@@ -34,7 +34,7 @@ fn open(path: &Path) -> Result<StoppedMember, Failure> {
         let failure = failed(&error);
         if error.to_string().contains("already in use") {
             failure.hint(
-                "Stop the member first. To inspect a running member, use `conclavectl status` or `endpoint status`.",
+                "Stop the member first. To inspect a running member, use `conclavectl status` or `conclavectl endpoint status`.",
             )
         } else {
             failure

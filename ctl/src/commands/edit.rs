@@ -98,7 +98,7 @@ async fn put(
     }
     let name = display(&key, false);
     Err(Failure::new(code::ERROR, format!("another client changed {name} during the edit: nothing was written"))
-        .hint("Check the current value with `conclavectl history`, then edit it again."))
+        .hint("Check the current value with `conclavectl history KEY`, then edit it again."))
 }
 
 /// How a value is represented in the file.

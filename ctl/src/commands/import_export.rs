@@ -19,7 +19,7 @@ pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> 
     let source = restore::check(&file, skip_hash_check)?;
     if source.held.meta.cluster.0 != 0 {
         return Err(Failure::new(code::ERROR, format!("{} is a snapshot in Conclave's format", file.display()))
-            .hint("Restore it with `conclavectl snapshot restore`."));
+            .hint("Restore it with `conclavectl snapshot restore FILE --data-dir=NEW_DIR`."));
     }
     // A member that never started has no name.
     let voters = source.members.iter().filter(|member| !member.learner && member.has_started());
@@ -47,12 +47,12 @@ fn members(all: &str, name: Option<String>) -> Result<(String, Vec<InitialMember
 pub(super) fn export(Export::EtcdSnapshot { file, data_dir }: &Export) -> Result<(), Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::new(code::ERROR, error.to_string());
     let stopped = StoppedMember::open(data_dir)
-        .map_err(|error| failed(&error).hint("For a running member, use `conclavectl snapshot save`."))?;
+        .map_err(|error| failed(&error).hint("For a running member, use `conclavectl snapshot save FILE`."))?;
     let last = stopped.log().map_err(|error| failed(&error))?.last.0;
     let state = stopped.state(Path::new("")).map_err(|error| failed(&error))?;
     let point = state.point().filter(|point| point.index == last).ok_or_else(|| {
         failed(&"the member's log has unapplied entries that may have been acknowledged")
-            .hint("Start it, and use `conclavectl snapshot save`.")
+            .hint("Start it, and use `conclavectl snapshot save FILE`.")
     })?;
     let (revision, export, mut part) =
         (point.revision, state.export(point, &file.with_file_name(".")), Part::begin(file)?);

@@ -63,7 +63,8 @@ pub(super) async fn run(globals: &Globals, given: &Recover) -> Result<(), Failur
     } else {
         text += &format!("revision {} (previously {}); earlier history is compacted\n", origin.began, origin.revision);
     }
-    text += "start it as usual, then add members with `conclavectl member add`, each with an empty directory\n";
+    text += "start it as usual, then add members with `conclavectl member add NAME --peer-urls=URL`, \
+             each with an empty directory\n";
     emit(text.as_bytes())
 }
 
@@ -81,7 +82,8 @@ fn failure(error: &RecoverFailed) -> Failure {
         failure.hint("Stop the member first.")
     } else if matches!(error, RecoverFailed::Start(_)) {
         failure.hint(
-            "A member that cannot start cannot be recovered; restore a backup with `conclavectl snapshot restore`.",
+            "A member that cannot start cannot be recovered; restore a backup with \
+             `conclavectl backup restore --from=LOCATION --data-dir=NEW_DIR`.",
         )
     } else {
         failure

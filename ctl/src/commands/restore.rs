@@ -95,10 +95,12 @@ pub(super) fn report(format: Format, source: &str, work: &Restore, restored: &Re
 pub(super) fn failure(error: &RestoreFailed) -> Failure {
     let failure = Failure::new(code::ERROR, error.to_string());
     match error {
-        RestoreFailed::File(bad) if bad.is_unknown_format() => failure
-            .hint("The file is not an etcd snapshot either. Use a file written by `snapshot save` or `backup fetch`."),
+        RestoreFailed::File(bad) if bad.is_unknown_format() => failure.hint(
+            "The file is not an etcd snapshot either. Use a file written by `conclavectl snapshot save FILE` or \
+             `conclavectl backup fetch --from=LOCATION FILE`.",
+        ),
         RestoreFailed::File(_) => {
-            failure.hint("Nothing was written. `conclavectl snapshot verify` checks other backups.")
+            failure.hint("Nothing was written. `conclavectl snapshot verify FILE` checks other backups.")
         }
         RestoreFailed::Directory(DataDirError::Occupied(_) | DataDirError::NotOurs { .. } | DataDirError::Etcd(_)) => {
             failure.hint("Nothing was written. Name another directory with --data-dir, or move that one away.")

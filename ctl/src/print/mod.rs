@@ -28,7 +28,7 @@ use std::io::{self, Write};
 use conclave_wire::etcdserverpb as pb;
 use prost::Message;
 
-pub(crate) use conclave_diagnosis::text::{escaped, escaped_json, humanize, quote};
+pub(crate) use conclave_diagnosis::text::{escaped, escaped_json, humanize, quote, shell_word};
 pub(crate) use go::{display, duration};
 pub(crate) use paint::{Paint, Palette};
 pub(crate) use progress::Progress;

@@ -1,5 +1,6 @@
 //! Replication, membership, locks, backups and recovery on clusters of real processes.
 
+mod advice;
 mod auth;
 mod backup;
 mod changing_permissions;

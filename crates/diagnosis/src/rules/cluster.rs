@@ -6,7 +6,7 @@ use conclave_wire::etcdserverpb as pb;
 
 use super::{
     super::{ClusterReport, Finding, Severity, name},
-    finding,
+    finding, free_space, needing_quorum,
 };
 
 /// Tolerated clock skew in seconds, as in etcd.
@@ -14,15 +14,23 @@ const DRIFT: f64 = 1.0;
 
 pub(super) fn leader(report: &ClusterReport) -> Vec<Finding> {
     let (voters, up) = (report.voters().count(), report.voters().filter(|member| member.status.is_ok()).count());
-    if voters == 0 || (report.leader().is_some() && report.is_linearizable) {
+    if voters == 0 || report.has_quorum() {
         return Vec::new();
     }
+
+    let remedy = if up > voters / 2 {
+        "check the network between the members, and their logs"
+    } else {
+        "start the members that do not respond, and check the network between them. If they are permanently lost, stop \
+         the others and run `conclavectl recover --new-cluster --data-dir=DATA_DIR` on the one with the newest data, or \
+         restore a backup"
+    };
     vec![finding(
         "no-leader",
         Severity::Wrong,
         format!("no leader with a quorum: {up} of {voters} voters respond, {} are needed", voters / 2 + 1),
         "writes and linearizable reads fail",
-        "start the members that do not respond, and check the network between them",
+        remedy,
     )]
 }
 
@@ -37,11 +45,7 @@ pub(super) fn alarms(report: &ClusterReport) -> Vec<Finding> {
                 Severity::Wrong,
                 format!("alarm NOSPACE of {member}: writes are rejected"),
                 "writes fail until space is freed and the alarm is cleared",
-                format!(
-                    "`conclavectl compaction {}`, delete unneeded keys, `conclavectl defrag --cluster`, then \
-                     `conclavectl alarm disarm`",
-                    report.revision()
-                ),
+                format!("{}, then `conclavectl alarm disarm`", free_space(report)),
             ),
             Ok(pb::AlarmType::Corrupt) => finding(
                 "alarm-corrupt",
@@ -110,7 +114,7 @@ pub(super) fn voters(report: &ClusterReport) -> Vec<Finding> {
             Severity::Note,
             format!("{voters} voters tolerate no more failures than {}", voters - 1),
             "the extra voter slows writes without adding fault tolerance; use an odd number",
-            format!("remove one, or add one: {todo}"),
+            needing_quorum(report, format!("remove one, or add one: {todo}")),
         )
     }]
 }

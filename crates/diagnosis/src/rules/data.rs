@@ -2,9 +2,9 @@
 
 use super::{
     super::{ClusterReport, Finding, Severity},
-    finding,
+    finding, needing_quorum,
 };
-use crate::text::{humanize, quote};
+use crate::text::{humanize, quote, shell_word};
 
 /// Histories with fewer revisions are not reported.
 const SHORT_HISTORY: i64 = 10_000;
@@ -23,7 +23,10 @@ pub(super) fn history(report: &ClusterReport) -> Vec<Finding> {
         Severity::Soon,
         format!("revision {old}, from {} changes ago, is still readable: history is not being compacted", newest - old),
         "the store grows with every write until it reaches its quota",
-        format!("`conclavectl compaction {newest}` now, and start members with --auto-compaction-retention=1h"),
+        needing_quorum(
+            report,
+            format!("run `conclavectl compaction {newest}`, and start members with --auto-compaction-retention=1h"),
+        ),
     )]
 }
 
@@ -56,6 +59,12 @@ pub(super) fn hot(report: &ClusterReport) -> Vec<Finding> {
     let rate = |count: u64| count as f64 / changes.seconds;
     let hot = changes.keys(3).into_iter().filter(|(_, count)| rate(*count) >= HOT);
     hot.map(|(key, count)| {
+        let mut remedy = "write it less often, or spread it over keys".to_owned();
+        // No quoting makes an argument of such a key.
+        if !key.starts_with(b"-") && !key.contains(&0) {
+            remedy += &format!("; `conclavectl watch {}` shows what is written", shell_word(&key));
+        }
+
         let key = quote(&key);
         finding(
             "hot-key",
@@ -66,7 +75,7 @@ pub(super) fn hot(report: &ClusterReport) -> Vec<Finding> {
                 count * 100 / changes.all.max(1)
             ),
             "every change is written to each member's disk, and the key's writers contend with each other",
-            format!("`conclavectl watch {key}` shows what is written; write it less often, or spread it over keys"),
+            remedy,
         )
     })
     .collect()
@@ -81,7 +90,7 @@ pub(super) fn users(report: &ClusterReport) -> Vec<Finding> {
         Severity::Note,
         format!("authentication is enabled, but the only user is {}", users.names.join(", ")),
         "every client has full administrative access",
-        "`conclavectl user add app`, `role add app`, `role grant-permission app readwrite /app/ --prefix`, `user \
-         grant-role app app`, and connect applications as that user",
+        "`conclavectl user add app`, `conclavectl role add app`, `conclavectl role grant-permission app readwrite /app/ \
+         --prefix`, `conclavectl user grant-role app app`, and connect applications as that user",
     )]
 }

@@ -2,7 +2,7 @@
 
 use super::{
     super::{ClusterReport, Finding, MemberReport, Severity, name},
-    finding,
+    finding, free_space, needing_quorum,
 };
 use crate::text::humanize;
 
@@ -46,11 +46,17 @@ pub(super) fn silent(report: &ClusterReport) -> Vec<Finding> {
         if member.name.is_empty() {
             let weight = if member.is_learner { Severity::Note } else { Severity::Wrong };
             let description = format!("{actor} was registered and has never started ({})", member.peer_ur_ls.join(","));
-            let todo = format!("start it, or remove it with `conclavectl member remove {id:x}`");
+            let todo = if report.has_quorum() {
+                format!("start it, or remove it with `conclavectl member remove {id:x}`")
+            } else {
+                "start it".to_owned()
+            };
             return Some(finding("never-started", weight, description, spare, todo));
         }
         let todo = if reason.contains("certificate") {
             "give it a certificate that --cacert verifies and that is valid for this address".to_owned()
+        } else if !report.has_quorum() {
+            "check its log and start it; a member cannot be removed without a quorum".to_owned()
         } else {
             format!(
                 "check its log and start it; if it is permanently lost, run `conclavectl member remove {id:x}` and \
@@ -83,7 +89,10 @@ pub(super) fn lag(report: &ClusterReport) -> Vec<Finding> {
                 Severity::Note,
                 format!("{actor} is a learner and has caught up"),
                 "a learner does not count towards the quorum",
-                format!("make it a voter with `conclavectl member promote {:x}`", member.member.id),
+                needing_quorum(
+                    report,
+                    format!("make it a voter with `conclavectl member promote {:x}`", member.member.id),
+                ),
             )
         })
     })
@@ -106,11 +115,7 @@ pub(super) fn quota(report: &ClusterReport) -> Vec<Finding> {
         let todo = if percent(status.db_size_in_use) < FULL {
             "`conclavectl defrag --cluster` reclaims unused space".to_owned()
         } else {
-            format!(
-                "`conclavectl compaction {}`, delete unneeded keys, `conclavectl defrag --cluster`; or raise \
-                 --quota-backend-bytes",
-                report.revision()
-            )
+            format!("{}; or raise --quota-backend-bytes", free_space(report))
         };
         Some(finding("quota", Severity::Soon, description, "at 100% all writes are rejected", todo))
     })

@@ -3,6 +3,7 @@
 //! # Invariants
 //!
 //! - Each rule is a pure function of the cluster report, and ignores missing data.
+//! - A remedy works in the state that it is shown for. `tests/tests/cluster/advice` runs each of its commands.
 
 mod cluster;
 mod data;
@@ -37,6 +38,21 @@ pub fn findings(report: &ClusterReport) -> Vec<Finding> {
     let mut found: Vec<_> = RULES.iter().flat_map(|rule| rule(report)).collect();
     found.sort_by_key(|finding| finding.weight);
     found
+}
+
+/// Qualifies a remedy whose commands write to the log.
+fn needing_quorum(report: &ClusterReport, remedy: String) -> String {
+    if report.has_quorum() { remedy } else { format!("once the cluster has a quorum: {remedy}") }
+}
+
+/// The steps that shrink a store. Deleted keys take space until a later revision is compacted.
+fn free_space(report: &ClusterReport) -> String {
+    let steps = format!(
+        "delete any unneeded keys or znodes and check again for the new revision; run `conclavectl compaction {}` and \
+         `conclavectl defrag --cluster`",
+        report.revision()
+    );
+    needing_quorum(report, steps)
 }
 
 pub fn finding(

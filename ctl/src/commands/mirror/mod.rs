@@ -182,8 +182,8 @@ fn failure(error: Error) -> Failure {
     match error {
         Error::Conflict => Failure::new(code::ERROR, "another mirror has taken over, or the checkpoint was removed"),
         Error::Compacted => Failure::new(code::ERROR, error.to_string()).hint(
-            "The source was compacted or restored. Start again without --rev to copy all keys, or use `mirror --overwrite`, \
-             which also deletes obsolete keys.",
+            "The source was compacted or restored. Start again without --rev to copy all keys, or use \
+             `conclavectl mirror --overwrite DESTINATION`, which also deletes obsolete keys.",
         ),
         other => Fault::from(other).into(),
     }

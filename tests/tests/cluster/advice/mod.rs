@@ -1,0 +1,8 @@
+//! Runs the commands that errors, `doctor` and the console recommend, in the states that print them.
+
+mod backups;
+mod data;
+mod inventory;
+mod members;
+mod shell;
+mod usage;

@@ -1,0 +1,94 @@
+//! Advice after a mistaken command, and the examples on the console's pages.
+
+use std::fs;
+
+use anyhow::Result;
+use conclave_tests::{
+    cluster::eventually,
+    process::{Kind, Options, Server},
+    zookeeper::start_member,
+};
+
+use super::shell::{Shell, console_page, word_after};
+
+#[tokio::test]
+async fn hints_after_mistakes_work() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let shell = Shell::new(&server.url())?;
+    shell.set("PREFIX", "q/");
+    shell.set("KEY", "edited");
+    shell.set("NAME", "prod");
+    shell.set("URLS", server.url());
+    shell.set("DATA_DIR", server.data_dir.display());
+    shell.set("VISUAL", "bash editor");
+    fs::write(shell.path("editor"), "conclavectl put edited theirs; echo mine >$1")?;
+    let lease = shell.run("conclavectl lease grant 600; conclavectl quota set q/ --keys=1")?;
+    let peer = server.peer.to_string();
+    let add_again = format!("member add other --learner --peer-urls=http://{peer}");
+
+    for (mistake, subcommand, expected) in [
+        ("get a --rev=99", "status", "Revision: 1."),
+        ("lease revoke 1", "lease list", word_after(&lease, "lease ")?),
+        ("member remove 1", "member list", &peer),
+        (&add_again, "member list", &peer),
+        ("status -w json", "endpoint status", &server.url()),
+        ("debug identity $DATA_DIR", "status", "1 responding"),
+        ("debug identity $DATA_DIR", "endpoint status", &server.url()),
+        ("completion", "completion", "complete -F"),
+        ("recover", "help", "--new-cluster"),
+        ("edit edited", "history", "theirs"),
+    ] {
+        shell.follow(&shell.fails(&format!("conclavectl {mistake}"), "Hint:")?, subcommand, expected)?;
+    }
+    let doctor = shell.advice(&shell.fails("conclavectl status -w json", "Hint:")?, "doctor")?;
+    shell.run(&format!("{doctor} -w json | grep '\"findings\"'"))?;
+
+    shell.follow(&shell.fails("conclavectl quota set q/", "at least one")?, "quota remove", "")?;
+    shell.run("conclavectl put q/1 a; conclavectl put q/2 b")?;
+
+    // This message is etcdctl's, so it has no backticks.
+    shell.run("conclavectl put 'q x/1' a")?;
+    let occupied = shell.fails("conclavectl check perf --prefix='q x/'", "has keys")?;
+    shell.follow(&occupied.replace("with '", "`").replace("' first", "`"), "del", "1")?;
+
+    shell.follow(&shell.fails("conclavectl context set prod", "nothing to set")?, "help", "Examples")?;
+    shell.follow(&shell.fails("conclavectl context use prod", "no context")?, "context set", "")?;
+    shell.follow(&shell.fails("conclavectl context show", "no current context")?, "context use", "")?;
+    shell.prints("conclavectl context show", &server.url())?;
+    shell.finish("hints_after_mistakes_work")
+}
+
+#[tokio::test]
+async fn examples_and_access_advice_work() -> Result<()> {
+    let (server, _) = start_member(&["--bcrypt-cost=4"]).await?;
+    let shell = Shell::new(&server.url())?;
+    shell.follow(&console_page("index.html")?, "status", "1 responding")?;
+    shell.follow(&console_page("pages/keys/list.js")?, "put", "OK")?;
+    shell.follow(&console_page("pages/leases.js")?, "lease grant", "granted")?;
+    let holder = shell.start(&shell.advice(&console_page("pages/locks.js")?, "lock")?)?;
+    holder.prints("deploy/").await?;
+    let instance = shell.start(&shell.advice(&console_page("pages/services.js")?, "service register")?)?;
+    eventually("instance", async || shell.prints("conclavectl service list", "web")).await?;
+    drop((holder, instance));
+
+    let lost = shell
+        .fails("conclavectl lock job -- sh -c 'conclavectl del job/ --prefix; exec sleep 20'", "could not be kept")?;
+    shell.follow(&lost, "status", "1 responding")?;
+
+    shell.run("conclavectl user add root:pw; conclavectl user grant-role root root")?;
+    shell.follow(&console_page("pages/access/list.js")?, "auth enable", "Enabled")?;
+    shell.set("CONCLAVECTL_USER", "root:pw");
+    let remedy = shell.remedy("doctor", "the only user is root").await?;
+    shell.run(&format!("echo secret | {} --interactive=false", shell.advice(&remedy, "user add")?))?;
+    for subcommand in ["role add", "role grant-permission", "user grant-role"] {
+        shell.follow(&remedy, subcommand, "app")?;
+    }
+    shell.run("CONCLAVECTL_USER=app:secret conclavectl put /app/a b")?;
+
+    let put = "CONCLAVECTL_USER=app:secret conclavectl put other b";
+    shell.set("ROLE", "app");
+    shell.set("KEY", "other");
+    shell.follow(&shell.fails(put, "permission denied")?, "role grant-permission", "updated")?;
+    shell.run(put)?;
+    shell.finish("examples_and_access_advice_work")
+}
