@@ -53,6 +53,12 @@ pub enum Mutant {
     BootstrapsAgain,
     /// A write that was lost with its leader waits for the request timeout.
     LostProposalWaits,
+    /// A write that waited for a leader, or was lost with one, is submitted although its call may have ended.
+    EndedCallIsProposed,
+    /// A first start takes a member that refuses the handshake for an absent one.
+    RefusalCountsAsAbsence,
+    /// A member that does not campaign reports its last leader for ever.
+    SilentLeaderIsKept,
     /// One voter that is low on disk space stops writes in the whole cluster.
     OneFullDiskStopsAll,
     /// A member whose state differs from the majority's keeps serving clients.
@@ -199,6 +205,9 @@ impl Mutant {
         Self::ServesBeforeReplay,
         Self::BootstrapsAgain,
         Self::LostProposalWaits,
+        Self::EndedCallIsProposed,
+        Self::RefusalCountsAsAbsence,
+        Self::SilentLeaderIsKept,
         Self::OneFullDiskStopsAll,
         Self::DivergedMemberServes,
         Self::DivergedMemberLeads,
@@ -268,6 +277,12 @@ impl Mutant {
             Self::ServesBeforeReplay => Finder::Test("tests::restarts::a_restarted_member_never_serves_an_older_state"),
             Self::BootstrapsAgain => {
                 Finder::Test("tests::threads::a_directory_that_never_ran_listens_for_former_peers")
+            }
+            Self::RefusalCountsAsAbsence => {
+                Finder::Test("peer::tests::bootstrap::any_refusal_by_a_member_with_data_stops_a_first_start")
+            }
+            Self::SilentLeaderIsKept => {
+                Finder::Test("tests::failover::a_member_that_does_not_campaign_forgets_a_silent_leader")
             }
             Self::LostProposalWaits => {
                 Finder::Test("tests::failover::a_write_forwarded_to_a_dead_leader_commits_once_after_the_election")

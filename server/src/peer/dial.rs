@@ -14,6 +14,7 @@ use conclave_net::{tls::Dialer, url::Endpoint};
 use conclave_node::{
     peers::{
         admission::{Admitted, HandshakeFailure},
+        bootstrap::GRACE_PERIOD,
         handshake::{Purpose, Rejection},
         transport::{Lane, Outbox},
     },
@@ -84,6 +85,17 @@ impl DialError {
         conclave_net::tls::is_certificate_alert(source)
     }
 
+    /// Returns whether the address answered with a TLS error or in another protocol.
+    fn is_unreadable_answer(&self) -> bool {
+        match self {
+            Self::Connect { source, .. } | Self::HungUp(WireError::Io(source)) => {
+                source.kind() == ErrorKind::InvalidData
+            }
+            Self::Wire(error) => !matches!(error, WireError::Io(_) | WireError::Closed | WireError::TimedOut),
+            _ => false,
+        }
+    }
+
     /// Returns whether the connection was refused, or closed without a response as by a proxy with no backend.
     fn is_connection_refused(&self) -> bool {
         match self {
@@ -99,6 +111,8 @@ pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
     let outbox = shell.transport.outbox(target.member);
     let mut pause = MIN_PAUSE;
     let mut message = String::new();
+    // A reset can overtake a TLS alert, so one attempt without an answer does not show that the member is gone.
+    let mut last_answer = None;
     for attempt in 0_usize.. {
         let started = Instant::now();
         let outcome = match target.url(attempt) {
@@ -108,6 +122,13 @@ pub(super) async fn dial(shell: Rc<Shell>, target: Target, lane: Lane) {
         let Err(error) = outcome else { continue };
         if error.is_connection_refused() {
             shell.transport.missed(target.member);
+        }
+        // The gate has already judged a reply that it could read.
+        if !matches!(error, DialError::Rejected(_) | DialError::RejectedByPeer(_)) {
+            if error.is_unreadable_answer() {
+                last_answer = Some(Instant::now());
+            }
+            shell.gate.set_unidentified(target.member, last_answer.is_some_and(|at| at.elapsed() < GRACE_PERIOD));
         }
         // Log only when the error changes: a member may be down for days.
         let mut text = error.to_string();

@@ -253,6 +253,7 @@ impl ActiveConnection {
 /// The running peer transport.
 pub struct Peers {
     gate: Arc<Gate<RealIo>>,
+    transport: Transport,
     threads: [JoinHandle<()>; 2],
     stop: watch::Sender<bool>,
     handshake_status: watch::Receiver<HandshakeStatus>,
@@ -289,10 +290,11 @@ impl Peers {
         })?;
         let gate = Arc::new(Gate::new(config.identity, config.role, begin_with, config.named, known));
         let (request, shared_gate) = (Arc::clone(&join_handler), Arc::clone(&gate));
+        let shared_transport = transport.clone();
         let thread = spawn("peer", move || {
             let shell = Rc::new(Shell {
                 gate: shared_gate,
-                transport,
+                transport: shared_transport,
                 timing: config.timing,
                 tls: config.tls,
                 join_handler: request,
@@ -322,7 +324,7 @@ impl Peers {
                 }
             });
         })?;
-        Ok(Self { gate, threads: [listener, thread], stop, handshake_status: watching, http, join_handler })
+        Ok(Self { gate, transport, threads: [listener, thread], stop, handshake_status: watching, http, join_handler })
     }
 
     /// Returns the local member's ID.
@@ -331,12 +333,16 @@ impl Peers {
         self.gate.identity().member
     }
 
-    /// See [`Gate::try_start`].
-    ///
-    /// # Errors
-    /// Fails if the decision cannot be stored.
-    pub fn try_start(&self, waited: Duration) -> io::Result<bool> {
-        self.gate.try_start(waited)
+    /// Returns the gate, which decides whether a first start may continue.
+    #[must_use]
+    pub fn gate(&self) -> &Gate<RealIo> {
+        &self.gate
+    }
+
+    /// Returns whether this member's log has ever held an entry.
+    #[must_use]
+    pub fn has_history(&self) -> bool {
+        self.transport.last().0 > 0
     }
 
     /// Subscribes to whether the other members have accepted this member's data directory.

@@ -1,6 +1,9 @@
 //! Failures that prevent a member from starting or remaining in its cluster.
 
-use conclave_node::startup::error::{EXIT_IDENTITY, EXIT_REMOVED};
+use conclave_node::{
+    peers::bootstrap::Objection,
+    startup::error::{EXIT_IDENTITY, EXIT_REMOVED},
+};
 use conclave_storage::{failure::Failure, types::MemberId};
 
 /// A peer has recorded a different incarnation for this member.
@@ -16,6 +19,33 @@ pub(super) fn emptied(by: u64, known: u64) -> Failure {
              restart them"
         ),
     }
+}
+
+/// Like [`emptied`], for a member that has run Raft with its present data directory.
+pub(super) fn created_twice(by: MemberId, known: u64) -> Failure {
+    let text = format!(
+        "the cluster was created twice: member {by:x} belongs to another history, in which this member has the \
+         incarnation {known:x}. This data directory may hold acknowledged writes that the other history lacks, so do \
+         not delete it. To end the outage, stop member {by:x} and start this member again. To compare the two \
+         histories and choose one, see docs/operations/created-twice.md",
+        by = by.0
+    );
+    Failure { code: EXIT_IDENTITY, cause: "disk-emptied", text }
+}
+
+/// An empty data directory was about to create a cluster, and met a member that has data.
+pub(super) fn cluster_exists(Objection { peer, peer_urls, rejection }: &Objection) -> Failure {
+    let text = format!(
+        "cannot create a new cluster: member {:x} of cluster {:x} at {} has data, and the handshake with it was refused \
+         ({}). This member's data directory is empty. If it belongs to that cluster, whose IDs change in a restore or \
+         recovery, mount its data directory or replace the member. To create a new cluster instead, stop that member, \
+         empty this data directory and start again",
+        peer.member.0,
+        peer.cluster.0,
+        peer_urls.join(","),
+        rejection.text()
+    );
+    Failure { code: EXIT_IDENTITY, cause: "disk-emptied", text }
 }
 
 /// A peer reports that this member was removed.

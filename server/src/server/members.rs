@@ -12,6 +12,7 @@ use conclave_node::{
     peers::{admission::HandshakeStatus, bootstrap::GRACE_PERIOD, handshake::LocalIdentity, membership::MemberList},
     startup::{
         Opening, Prepared,
+        bootstrap::StartRole,
         join::{Claim, JoinRequest, JoinResponse},
     },
 };
@@ -108,7 +109,7 @@ pub(super) fn start(
 /// Checks that a new data directory does not replace one that other members know. Returns false if a signal arrives first.
 pub(super) async fn check_first_start(prepared: &Prepared, peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
     if prepared.needs_handshake() {
-        return wait_for_admission(peers, ends).await;
+        return wait_for_admission(prepared.role(), peers, ends).await;
     }
     let Some(delay) = prepared.bootstrap_delay().filter(|delay| !delay.is_zero()) else { return Ok(true) };
     tracing::info!(?delay, "listening for members of an existing cluster before creating a new one");
@@ -121,6 +122,9 @@ pub(super) async fn check_first_start(prepared: &Prepared, peers: &Peers, ends: 
         }
         () = tokio::time::sleep(delay) => {}
     }
+    if let Some(objection) = peers.gate().objection().filter(|_| prepared.identity().origin.is_none()) {
+        return Err(causes::cluster_exists(&objection));
+    }
     // The connection back to that member may have failed, or the member may never have met the old directory.
     prepared.former_peer().map_or(Ok(true), |peer| {
         Err(causes::rejected(format!(
@@ -132,7 +136,7 @@ pub(super) async fn check_first_start(prepared: &Prepared, peers: &Peers, ends: 
 }
 
 /// Waits until enough initial members have admitted this one. Returns false if a signal arrives first.
-async fn wait_for_admission(peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
+async fn wait_for_admission(role: StartRole, peers: &Peers, ends: &mut Ends) -> Result<bool, Failure> {
     let (mut handshake, started, mut next_log) =
         (peers.handshake_status(), tokio::time::Instant::now(), WAITING_LOG_INTERVAL);
     loop {
@@ -142,8 +146,14 @@ async fn wait_for_admission(peers: &Peers, ends: &mut Ends) -> Result<bool, Fail
             HandshakeStatus::Removed { by } => return Err(causes::removed(peers.member(), *by)),
             HandshakeStatus::Waiting(members) => members.iter().map(|member| format!("{:x}", member.0)).collect(),
         };
-        let (members, waited) = (absent.join(","), started.elapsed());
+        if let Some(objection) = peers.gate().objection().filter(|_| role == StartRole::Initial) {
+            return Err(causes::cluster_exists(&objection));
+        }
+
+        let members = absent.join(",");
+        let waited = started.elapsed();
         if peers
+            .gate()
             .try_start(waited)
             .map_err(|error| format!("cannot write known-peers in the data directory: {error}"))?
         {
@@ -156,6 +166,11 @@ async fn wait_for_admission(peers: &Peers, ends: &mut Ends) -> Result<bool, Fail
             next_log = waited + WAITING_LOG_INTERVAL;
             let hint = "start them; if they were removed, start this member with --initial-cluster-state=existing";
             tracing::info!(members, hint, "first start is waiting for more initial members");
+            for member in peers.gate().unidentified() {
+                let member = format_args!("{:x}", member.0);
+                let hint = "it may hold the cluster's data; correct the connection error, or stop that member";
+                tracing::warn!(%member, hint, "first start is waiting for a member that answers but fails the handshake");
+            }
         }
         tokio::select! {
             changed = handshake.changed() => changed.map_err(|_| "the peer thread has stopped".to_owned())?,
@@ -177,6 +192,7 @@ pub(super) async fn expel(peers: &Peers) -> Failure {
     loop {
         let now = handshake.borrow_and_update().clone();
         match now {
+            HandshakeStatus::Emptied { by, known } if peers.has_history() => return causes::created_twice(by, known),
             HandshakeStatus::Emptied { by, known } => return causes::emptied(by.0, known),
             HandshakeStatus::Removed { by } => {
                 let failure = causes::removed(peers.member(), by);

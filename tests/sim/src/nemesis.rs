@@ -284,7 +284,7 @@ impl World {
     fn wipe(&mut self, member: usize) {
         // A new member that never ran has nothing to lose, and would just join normally.
         let ran = self.machines[member].initialised || !self.machines[member].lifecycle.is_new_member;
-        if !ran || !self.may_lose_a_disk(member) {
+        if !ran || !self.may_lose_a_disk(member) || self.could_complete_a_majority_again(member) {
             return;
         }
         self.counts.wiped += 1;

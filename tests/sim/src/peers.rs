@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use conclave_node::{
-    datadir::save_members,
+    datadir::{KnownPeers, save_members},
     peers::{
         admission::{Admitted, Gate, HandshakeFailure},
         handshake::{LocalIdentity, Purpose},
@@ -269,6 +269,19 @@ impl World {
             links.transport.offers(member, last);
             self.wake(index);
         }
+    }
+
+    /// A documented limit: an emptied initial member can complete a majority with members that have never met it.
+    pub(super) fn could_complete_a_majority_again(&self, index: usize) -> bool {
+        let id = self.machines[index].id;
+        let unaware = self.first.iter().filter(|other| other.id != id).filter(|other| {
+            let disk = self.machines[Self::index_of(other.id)].disk.fork();
+            disk.forget_plan();
+            disk.power_off(&mut |_| 0);
+            let known = KnownPeers::open(disk.dir(ROOT));
+            !known.is_ok_and(|known| known.get(id).is_some() || known.cohort().contains_key(&id))
+        });
+        !self.machines[index].lifecycle.is_new_member && unaware.count() >= (self.first.len() / 2).max(1)
     }
 
     /// Exit code 78: a peer knows this member under another incarnation.

@@ -108,7 +108,7 @@ impl<Io: LogIo> KnownPeers<Io> {
         &self.content.cohort
     }
 
-    /// Durably records the cohort, once. It overrides the directories that this member met before it had any data.
+    /// Durably records the cohort, which only ever grows. It overrides the directories that this member met before it had any data.
     ///
     /// # Errors
     /// Fails if the file cannot be written, or if the cohort is too large for it.

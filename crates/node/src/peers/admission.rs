@@ -16,7 +16,7 @@ use conclave_storage::{
 use conclave_wire::conclave::peer::v1 as pb;
 
 use super::{
-    bootstrap::{self, Bootstrap},
+    bootstrap::{self, Bootstrap, Objection},
     handshake::{self, Belongs, LocalIdentity, PeerIdentity, Purpose, Rejection, validate},
 };
 use crate::{
@@ -47,6 +47,9 @@ struct Inner<Io: LogIo> {
     known: KnownPeers<Io>,
     /// The directories that accepted a hello of this process.
     accepted: BTreeMap<MemberId, u64>,
+    objection: Option<Objection>,
+    /// Members that answered the last attempt to connect, without showing whether they have data.
+    unidentified: BTreeSet<MemberId>,
 }
 
 impl<Io: LogIo> Inner<Io> {
@@ -70,6 +73,8 @@ pub struct Admitted {
     incarnation: u64,
     /// The peer had not chosen a cohort, and was not given one. See [`Gate::is_current`].
     provisional: bool,
+    /// This member was not in its own cohort at the handshake.
+    was_late: bool,
 }
 
 impl Admitted {
@@ -133,7 +138,14 @@ impl<Io: LogIo> Gate<Io> {
             identity,
             role,
             joined_with,
-            inner: Mutex::new(Inner { member_list, advertised: named, known, accepted: BTreeMap::new() }),
+            inner: Mutex::new(Inner {
+                member_list,
+                advertised: named,
+                known,
+                accepted: BTreeMap::new(),
+                objection: None,
+                unidentified: BTreeSet::new(),
+            }),
         }
     }
 
@@ -204,7 +216,8 @@ impl<Io: LogIo> Gate<Io> {
         let conflicts = theirs.conflicts(&self.identity, self.role, &inner.known);
         let adopts = !conflicts && inner.known.cohort().is_empty() && !theirs.cohort.is_empty();
         let cohort = if adopts { &theirs.cohort } else { inner.known.cohort() };
-        let admitted = Admitted { member, incarnation, provisional: theirs.undecided && cohort.is_empty() };
+        let was_late = !cohort.is_empty() && !cohort.contains_key(&self.identity.member);
+        let admitted = Admitted { member, incarnation, provisional: theirs.undecided && cohort.is_empty(), was_late };
         let known = cohort.get(&member).copied().or(inner.known.get(member));
         validate(&self.identity, other, inner.belongs(self.identity.member, member, may_be_new), known)
             .map_err(|rejection| AdmissionError::Rejected { rejection, known })?;
@@ -220,6 +233,9 @@ impl<Io: LogIo> Gate<Io> {
         if conflicts {
             return Err(AdmissionError::Rejected { rejection: Rejection::History, known });
         }
+        if theirs.cohort.get(&member) == Some(&incarnation) && !inner.known.cohort().contains_key(&member) {
+            bootstrap::add_to_cohort(&mut inner.known, member, incarnation).map_err(AdmissionError::Disk)?;
+        }
         inner.known.remember(member, incarnation).map_err(AdmissionError::Disk)?;
         Ok(admitted)
     }
@@ -229,16 +245,51 @@ impl<Io: LogIo> Gate<Io> {
         if bootstrap::is_undecided(self.role, &inner.known) { inner.known.set_seen_cluster() } else { Ok(()) }
     }
 
+    /// Records a handshake that either end refused. If the peer has data, this directory must not create a cluster.
+    fn record_refusal(&self, peer: PeerIdentity, peer_urls: Vec<String>, rejection: Rejection) -> io::Result<()> {
+        let mut inner = self.lock();
+        let may_create = self.role != StartRole::Restored && !bootstrap::is_late(&self.identity, &inner.known);
+        if may_create && peer.last > LogIndex(0) && !mutants::is(Mutant::RefusalCountsAsAbsence) {
+            inner.objection.get_or_insert(Objection { peer, peer_urls, rejection });
+            self.saw_cluster(&mut inner)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the first sign that the cluster which this member would create exists already.
+    #[must_use]
+    pub fn objection(&self) -> Option<Objection> {
+        self.lock().objection.clone()
+    }
+
+    /// Records whether a member's address answers without showing that the member has no data, as with a TLS error.
+    /// Such a member is not absent.
+    pub fn set_unidentified(&self, member: MemberId, is_unidentified: bool) {
+        let unidentified = &mut self.lock().unidentified;
+        if is_unidentified && self.role == StartRole::Initial && !mutants::is(Mutant::RefusalCountsAsAbsence) {
+            unidentified.insert(member);
+        } else {
+            unidentified.remove(&member);
+        }
+    }
+
+    /// Returns the members that keep a first start waiting. See [`Self::set_unidentified`].
+    #[must_use]
+    pub fn unidentified(&self) -> BTreeSet<MemberId> {
+        self.lock().unidentified.clone()
+    }
+
     fn bootstrap(&self) -> Bootstrap {
         Bootstrap::of(self.role, &self.lock().known)
     }
 
     /// Returns false if the connection must repeat its handshake: this member has since chosen a cohort without the peer,
-    /// which may have chosen another.
+    /// which may have chosen another, or has added itself to its cohort.
     #[must_use]
     pub fn is_current(&self, peer: Admitted) -> bool {
         let allows = |cohort: &Cohort| cohort.is_empty() || cohort.get(&peer.member) == Some(&peer.incarnation);
-        !peer.provisional || allows(self.lock().known.cohort())
+        (!peer.provisional || allows(self.lock().known.cohort()))
+            && (!peer.was_late || bootstrap::is_late(&self.identity, &self.lock().known))
     }
 
     /// Returns whether an initial member's first start may run Raft, after it has dialed the others for `waited`.
@@ -246,7 +297,12 @@ impl<Io: LogIo> Gate<Io> {
     /// # Errors
     /// Fails if the decision cannot be stored.
     pub fn try_start(&self, waited: Duration) -> io::Result<bool> {
-        let Inner { member_list, known, accepted, .. } = &mut *self.lock();
+        let Inner { member_list, known, accepted, objection, unidentified, .. } = &mut *self.lock();
+        let may_exist = objection.is_some() || !unidentified.is_empty();
+        if may_exist && self.role == StartRole::Initial && !bootstrap::is_late(&self.identity, known) {
+            return Ok(false);
+        }
+
         // Initial members may have left. No current member has heard from an earlier directory.
         if !self.joined_with.is_empty() && self.joined_with.iter().all(|member| accepted.contains_key(member)) {
             return Ok(true);
@@ -277,9 +333,19 @@ impl<Io: LogIo> Gate<Io> {
             Some((Err(AdmissionError::Disk(error)), _)) => return Err(error),
             None => (rejected(Rejection::Malformed), None),
         };
+        // `admit` has recorded a conflict of histories, and the reply to this member's own hello will name its cause.
+        if let Err((_, rejection)) = met
+            && rejection != Rejection::History
+        {
+            self.record_refusal(peer, urls.clone(), rejection)?;
+        }
+
         let moved = met.as_ref().is_ok_and(|(admitted, ..)| self.record_advertised(*admitted, urls));
         let decision = met.as_ref().map(|_| ()).map_err(|(_, rejection)| *rejection);
-        let bootstrap = met.is_ok().then(|| self.bootstrap().encode());
+        // A refused peer learns only whether this member is known to be empty.
+        let ours = self.bootstrap();
+        let is_empty = ours.undecided && self.role == StartRole::Initial;
+        let bootstrap = (met.is_ok() || is_empty).then(|| ours.encode());
         Ok(HelloDecision {
             reply: pb::HelloReply { bootstrap, ..handshake::reply(&self.identity, last, decision, known) },
             admitted: met,
@@ -296,6 +362,17 @@ impl<Io: LogIo> Gate<Io> {
         target: MemberId,
         reply: &pb::HelloReply,
     ) -> Result<(Admitted, LogIndex), HandshakeFailure> {
+        let outcome = self.admit_reply(target, reply);
+        self.set_unidentified(target, outcome.is_err() && !Bootstrap::decode(reply.bootstrap.as_ref()).undecided);
+        if let Err(HandshakeFailure::Rejected(rejection) | HandshakeFailure::RejectedByPeer(rejection)) = outcome {
+            let (peer, _) = handshake::read_reply(reply, self.identity.member);
+            let urls = self.addresses().remove(&target).unwrap_or_default();
+            self.record_refusal(peer, urls, rejection).map_err(HandshakeFailure::Disk)?;
+        }
+        outcome
+    }
+
+    fn admit_reply(&self, target: MemberId, reply: &pb::HelloReply) -> Result<(Admitted, LogIndex), HandshakeFailure> {
         let (peer, rejected) = handshake::read_reply(reply, self.identity.member);
         let ours = peer.cluster == self.identity.cluster;
         // A different member has this address; its reply must not be attributed to `target`.

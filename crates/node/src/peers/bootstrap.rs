@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, io, time::Duration};
 use conclave_storage::{fs::LogIo, types::MemberId};
 use conclave_wire::conclave::peer::v1 as pb;
 
-use super::handshake::LocalIdentity;
+use super::handshake::{LocalIdentity, PeerIdentity, Rejection};
 use crate::{
     datadir::{Cohort, KnownPeers},
     startup::bootstrap::StartRole,
@@ -18,6 +18,17 @@ use crate::{
 /// How long a first start waits for all initial members. Covers one connect timeout and one redial, so that a member
 /// with data has time to object.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(3);
+
+/// How long a late member waits for a majority besides itself, before it completes a majority instead.
+pub const LATE_GRACE_PERIOD: Duration = Duration::from_secs(6);
+
+/// A refused handshake with a member that has data. It shows that the cluster exists, perhaps under other IDs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Objection {
+    pub peer: PeerIdentity,
+    pub peer_urls: Vec<String>,
+    pub rejection: Rejection,
+}
 
 /// What one end of a handshake knows about the first start of its cluster. The default describes a member of the first
 /// release, which sends nothing.
@@ -59,7 +70,20 @@ impl Bootstrap {
 }
 
 pub(crate) fn is_undecided(role: StartRole, known: &KnownPeers<impl LogIo>) -> bool {
-    role == StartRole::Initial && known.cohort().is_empty() && !known.has_seen_cluster()
+    matches!(role, StartRole::Initial | StartRole::Restored) && known.cohort().is_empty() && !known.has_seen_cluster()
+}
+
+/// Returns whether the cluster was created without this member.
+pub(crate) fn is_late(local: &LocalIdentity, known: &KnownPeers<impl LogIo>) -> bool {
+    !known.cohort().is_empty() && !known.cohort().contains_key(&local.member)
+}
+
+/// Adds a late member that completes a majority. No majority can vouch that this is its first directory, so any other
+/// directory that did the same must make the cohorts conflict.
+pub(crate) fn add_to_cohort(known: &mut KnownPeers<impl LogIo>, member: MemberId, incarnation: u64) -> io::Result<()> {
+    let mut cohort = known.cohort().clone();
+    cohort.insert(member, incarnation);
+    known.set_cohort(cohort)
 }
 
 /// Returns whether Raft may start, once the decision is durable. `accepted` holds the other initial members that have
@@ -84,6 +108,14 @@ pub(crate) fn try_start(
         // A listed member needs witnesses too: the others in its cohort may have chosen one without it.
         accepted.len() + usize::from(known.cohort().contains_key(&local.member)) >= majority
     };
+
+    let cohort_witnesses = accepted.iter().filter(|member| known.cohort().contains_key(member)).count();
+    let may_complete_majority = matches!(role, StartRole::Initial | StartRole::Restored) && waited >= LATE_GRACE_PERIOD;
+    if !may_start && may_complete_majority && is_late(local, known) && cohort_witnesses + 1 >= majority {
+        add_to_cohort(known, local.member, local.incarnation)?;
+        return Ok(true);
+    }
+
     if may_start && known.cohort().is_empty() {
         let others = accepted.iter().filter_map(|member| Some((*member, known.get(*member)?)));
         let cohort = others.chain([(local.member, local.incarnation)]).collect();

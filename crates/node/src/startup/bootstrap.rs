@@ -20,6 +20,8 @@ pub(crate) const BOOTSTRAP_DELAY: Duration = Duration::from_millis(1_500);
 pub enum StartRole {
     /// Has never run, and may create the cluster with a majority of the initial members.
     Initial,
+    /// Like `Initial`, with restored data. Members of the cluster that it replaces cannot stop it.
+    Restored,
     /// Has never run, and waits for all initial members.
     StrictInitial,
     /// Has no data from its cluster yet, and does not create one.
@@ -36,6 +38,7 @@ impl<V: Volume> Prepared<V> {
             _ if has_data => StartRole::Established,
             _ if !self.needs_handshake() || self.config.join_grant.is_some() => StartRole::Joining,
             // A restored member is an initial member with either `--initial-cluster-state`.
+            Mode::Found | Mode::Join if self.identity().origin.is_some() => StartRole::Restored,
             Mode::Found | Mode::Join => StartRole::Initial,
             Mode::FoundThis | Mode::Resume { .. } => StartRole::StrictInitial,
         }

@@ -6,7 +6,7 @@ use conclave_node::{
     datadir::KnownPeers,
     peers::{
         admission::{Admitted, Gate, HandshakeFailure},
-        bootstrap::GRACE_PERIOD,
+        bootstrap::{GRACE_PERIOD, LATE_GRACE_PERIOD},
         handshake::{LocalIdentity, Purpose, Rejection},
         membership::MemberList,
     },
@@ -42,9 +42,12 @@ impl Member {
     }
 
     fn dial(&self, other: &Self) -> Result<Admitted, HandshakeFailure> {
-        let to = other.gate.identity().member;
-        let decision =
-            other.gate.validate_hello(&self.gate.hello(to, Purpose::Control, LogIndex(0)), LogIndex(0)).unwrap();
+        self.dial_as(other.gate.identity().member, other, LogIndex(0))
+    }
+
+    /// Dials the address of `to`, and reaches `other`, whose log ends at `last`.
+    fn dial_as(&self, to: MemberId, other: &Self, last: LogIndex) -> Result<Admitted, HandshakeFailure> {
+        let decision = other.gate.validate_hello(&self.gate.hello(to, Purpose::Control, LogIndex(0)), last).unwrap();
         self.gate.validate_reply(to, &decision.reply).map(|(admitted, _)| admitted)
     }
 
@@ -107,7 +110,7 @@ fn a_member_of_the_cohort_is_recorded_by_a_majority_before_it_votes() {
 }
 
 #[test]
-fn a_late_member_needs_a_majority_besides_itself() {
+fn a_late_member_first_waits_for_a_majority_besides_itself() {
     let [a, b, c, d, e] = cluster();
     assert!(a.starts_with(&[&b, &c]));
     assert!(!d.starts_with(&[&a, &b]));
@@ -168,4 +171,69 @@ fn a_late_member_joins_after_an_initial_member_was_replaced() {
     let c = Member { gate: Gate::new(*c.gate.identity(), StartRole::Joining, initial, list([1, 3, 4]), known), ..c };
     assert!(!c.starts_with(&[&a]));
     assert!(c.starts_with(&[&added]));
+}
+
+/// A member whose IDs do not follow from the flags of [`cluster`].
+fn with_other_ids(cluster: u64, role: StartRole) -> Member {
+    let identity = LocalIdentity { cluster: ClusterId(cluster), member: MemberId(9), incarnation: 9, level: 1 };
+    Member::open(tempfile::tempdir().unwrap(), identity, 3, role)
+}
+
+#[test]
+fn any_refusal_by_a_member_with_data_stops_a_first_start() {
+    for (cluster_id, rejection) in [(0xd, Rejection::Cluster), (0xc, Rejection::Addressee)] {
+        for is_dialled in [true, false] {
+            let [a, b, _] = cluster();
+            let survivor = with_other_ids(cluster_id, StartRole::Established);
+            if is_dialled {
+                a.dial_as(MemberId(3), &survivor, LogIndex(5)).unwrap_err();
+            } else {
+                let hello = survivor.gate.hello(MemberId(8), Purpose::Control, LogIndex(5));
+                a.gate.validate_hello(&hello, LogIndex(0)).unwrap().admitted.unwrap_err();
+            }
+
+            assert!(!a.starts_with(&[&b]));
+            let objection = a.gate.objection().unwrap();
+            assert_eq!((objection.peer.member, objection.rejection), (MemberId(9), rejection));
+            assert!(!a.restart(StartRole::Initial).starts_with(&[&b]), "the survivor may be down at the next start");
+        }
+    }
+}
+
+#[test]
+fn a_member_that_may_have_data_delays_a_first_start_while_it_answers() {
+    let [a, b, _] = cluster();
+    let recovering = with_other_ids(0xd, StartRole::Established);
+    a.dial_as(MemberId(3), &recovering, LogIndex(0)).unwrap_err();
+    assert!(!a.starts_with(&[&b]));
+    a.gate.set_unidentified(MemberId(3), false);
+    assert!(a.starts_with(&[]));
+}
+
+#[test]
+fn an_empty_member_with_wrong_flags_counts_as_absent() {
+    let [a, b, _] = cluster();
+    a.dial_as(MemberId(3), &with_other_ids(0xd, StartRole::Initial), LogIndex(0)).unwrap_err();
+    assert!(a.starts_with(&[&b]));
+}
+
+#[test]
+fn restored_members_start_beside_a_member_of_the_old_cluster() {
+    let [a, b, _] = cluster().map(|member| member.restart(StartRole::Restored));
+    a.dial_as(MemberId(3), &with_other_ids(0xd, StartRole::Established), LogIndex(5)).unwrap_err();
+    assert!(a.starts_with(&[&b]));
+}
+
+#[test]
+fn two_directories_that_each_completed_a_majority_keep_their_histories_apart() {
+    let [a, b, c] = cluster();
+    assert!(a.starts_with(&[&b]) && b.starts_with(&[&a]));
+    for (late, witness) in [(&c, &a), (&c.emptied(), &b)] {
+        let connection = late.dial(witness).unwrap();
+        assert!(!late.starts_with(&[]));
+        assert!(late.gate.try_start(LATE_GRACE_PERIOD).unwrap());
+        assert!(!late.gate.is_current(connection), "the witness must record the larger cohort first");
+        assert!(late.gate.is_current(late.dial(witness).unwrap()));
+    }
+    assert!(matches!(a.dial(&b), Err(HandshakeFailure::RejectedByPeer(Rejection::History))));
 }
