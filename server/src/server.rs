@@ -45,6 +45,7 @@ mod proxied;
 mod recovering;
 mod services;
 mod socket;
+mod staleness;
 mod start_log;
 mod tls_setup;
 mod worker;
@@ -348,6 +349,7 @@ impl Server {
             if let Some(counts) = services.checked() {
                 health_checks::start(&handle, &config.health_checks, &counts);
             }
+            staleness::enforce(&handle, config.read_replica_max_staleness);
             tokio::task::spawn_local(watch_leader(handle.clone(), config.election_timeout, leader_lost));
             tokio::task::spawn_local(log_when_ready(handle, config.clone()));
             let (status, member_list) = (node.status(), node.transport().member_list());

@@ -347,6 +347,8 @@ flags! {
             "Create the cluster in --initial-cluster once all its members run. Reject another member's data directory.";
         "bootstrap-delay" Duration, "1.5s", Works,
             "How long a new cluster of one listens for members that it had before losing its data. 0 is safe if it never grows.";
+        "read-replica-max-staleness" Duration, "0s", Works,
+            "A read replica rejects clients while its data may be older than this. At least --election-timeout, or 0 for no limit.";
         "join" Text, "", Works, "Peer URLs of a cluster to join if the data directory is empty.";
         "resume" Bool, "false", Works, "Start only if the data directory already holds a member.";
         "expect-cluster-id" Text, "", Works, "Cluster ID that --resume requires, in hexadecimal.";

@@ -126,6 +126,7 @@ pub struct Config {
     pub raft_write_timeout: Duration,
     pub termination_log: PathBuf,
     pub bootstrap_delay: Duration,
+    pub read_replica_max_staleness: Duration,
     pub heartbeat: Duration,
     pub election_timeout: Duration,
     /// The first election comes nearly a timeout sooner.
@@ -314,9 +315,9 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
     let name = values.text("name");
     let (heartbeat, election_timeout) = timing(&values)?;
     let urls = Addresses::check(&values, &name)?;
-    let mode = mode(&values)?;
     let (block_cache_bytes, memtable_bytes) = store_memory(&values)?;
     Ok(Config {
+        mode: mode(&values)?,
         tls: tls::check(&values, &urls, &mut deferred_logs)?,
         front_ends: front_ends::check(&values, &urls.advertise_peer)?,
         gates: gates::check(&values, &urls.advertise_peer, &mut deferred_logs)?,
@@ -336,7 +337,7 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
         health_checks: health_checks::check(&values)?,
         registry: registry::check(&values)?,
         zookeeper: zookeeper::check(&values)?,
-        mode,
+        read_replica_max_staleness: max_staleness(&values, election_timeout)?,
         bootstrap_delay: values.duration("bootstrap-delay"),
         raft_read_timeout: values.duration("raft-read-timeout").max(MIN_RAFT_TIMEOUT),
         raft_write_timeout: values.duration("raft-write-timeout").max(MIN_RAFT_TIMEOUT),
@@ -539,6 +540,16 @@ fn timing(values: &Values<'_>) -> Result<(Duration, Duration), String> {
         ));
     }
     Ok((Duration::from_millis(heartbeat), Duration::from_millis(election)))
+}
+
+fn max_staleness(values: &Values<'_>, election_timeout: Duration) -> Result<Duration, String> {
+    let limit = values.duration("read-replica-max-staleness");
+    if !limit.is_zero() && limit < election_timeout {
+        return Err(format!(
+            "--read-replica-max-staleness must be 0 or at least --election-timeout ({election_timeout:?})"
+        ));
+    }
+    Ok(limit)
 }
 
 fn http(values: &Values<'_>) -> HttpConfig {

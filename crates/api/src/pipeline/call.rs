@@ -178,7 +178,7 @@ impl Call {
                 biased;
                 outcome = within(deadline, work) => outcome,
                 status = stopping => Err(status),
-                status = api.diverged() => Err(status),
+                status = api.turns_clients_away() => Err(status),
             }
         })
     }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use conclave_node::runtime::readiness::{Integrity, Readiness};
+use conclave_node::runtime::readiness::Readiness;
 use conclave_replica::raft::driver::Replay;
 use conclave_state::error::{Code, Error};
 
@@ -23,23 +23,27 @@ fn obstacle(readiness: Readiness, method: Method) -> Option<&'static str> {
     readiness.obstacle().filter(|_| !exempt)
 }
 
+fn unavailable(reason: &str) -> Status {
+    Status::with(Code::Unavailable, format!("conclave: {reason}"))
+}
+
 impl Api {
-    /// Completes when open streams have to end because this member's state is wrong.
-    pub(crate) async fn diverged(&self) -> Status {
-        self.handle.readiness().wait_for(|readiness| readiness.integrity == Integrity::Diverged).await;
-        Status::new(Code::Unavailable, "conclave: the member's data differs from the majority's")
+    /// Completes when open streams have to end because this member's state is wrong or too old.
+    pub(crate) async fn turns_clients_away(&self) -> Status {
+        let gate = self.handle.readiness();
+        gate.wait_for(Readiness::turns_clients_away).await;
+        unavailable(gate.get().obstacle().unwrap_or("the member was not ready"))
     }
 
     pub(crate) async fn wait_until_ready(&self, method: Method) -> Result<(), Status> {
         let (gate, mut stopping) = (self.handle.readiness(), self.signals.stopping.clone());
-        let decided = gate
-            .wait_for(|readiness| obstacle(readiness, method).is_none() || readiness.integrity == Integrity::Diverged);
+        let decided =
+            gate.wait_for(|readiness| obstacle(readiness, method).is_none() || readiness.turns_clients_away());
         tokio::select! {
             biased;
             _ = tokio::time::timeout(MAX_WAIT, decided) => {}
             Ok(_) = stopping.wait_for(|stopping| *stopping) => return Err(Error::Stopped.into()),
         }
-        obstacle(gate.get(), method)
-            .map_or(Ok(()), |reason| Err(Status::with(Code::Unavailable, format!("conclave: {reason}"))))
+        obstacle(gate.get(), method).map_or(Ok(()), |reason| Err(unavailable(reason)))
     }
 }

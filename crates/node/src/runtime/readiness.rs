@@ -28,9 +28,17 @@ pub enum Integrity {
 pub struct Readiness {
     pub replay: Replay,
     pub integrity: Integrity,
+    /// This read replica may be further behind than its operator allows.
+    pub is_stale: bool,
 }
 
 impl Readiness {
+    /// Whether clients should move to another member at once, instead of waiting for this one.
+    #[must_use]
+    pub fn turns_clients_away(self) -> bool {
+        self.integrity == Integrity::Diverged || (self.is_stale && self.replay == Replay::Done)
+    }
+
     /// Why clients are not served, or `None` if they are.
     #[must_use]
     pub fn obstacle(self) -> Option<&'static str> {
@@ -43,6 +51,9 @@ impl Readiness {
             }
             Replay::Running => Some("the member is recovering: replaying its Raft log"),
             Replay::NeedsLeader => Some("the member is recovering: waiting to catch up with a leader"),
+            Replay::Done if self.is_stale => {
+                Some("the read replica's data may be older than --read-replica-max-staleness")
+            }
             Replay::Done => None,
         }
     }
@@ -77,6 +88,10 @@ impl ReadinessGate {
         if !self.is_open() {
             self.update(|state| state.replay = replay);
         }
+    }
+
+    pub fn set_stale(&self, is_stale: bool) {
+        self.update(|state| state.is_stale = is_stale);
     }
 
     /// Has no effect on a member that has diverged.

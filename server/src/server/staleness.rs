@@ -1,0 +1,53 @@
+//! Closes a read replica to clients while its data may be older than `--read-replica-max-staleness`.
+//!
+//! A linearizable read proves that the replica has every write from before the read began. Heartbeats would not: a
+//! replica that hears its leader can still be far behind.
+
+use std::time::Duration;
+
+use conclave_node::handle::Handle;
+use tokio::time::{Instant, sleep, timeout};
+
+const MAX_PROOF_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Starts to enforce `limit`, unless it is 0.
+pub(super) fn enforce(handle: &Handle, limit: Duration) {
+    if !limit.is_zero() {
+        // The data on disk can have any age.
+        handle.readiness().set_stale(handle.status().read_replica);
+        tokio::task::spawn_local(run(handle.clone(), limit));
+    }
+}
+
+async fn run(handle: Handle, limit: Duration) {
+    let gate = handle.readiness();
+    let interval = MAX_PROOF_INTERVAL.min(limit / 4);
+    loop {
+        let mut current_at = prove_current(&handle, interval).await;
+
+        // Only now does a new member know its role, which never changes to or from that of a replica.
+        if !handle.status().read_replica {
+            return;
+        }
+
+        while let Some(remaining) = limit.checked_sub(current_at.elapsed()) {
+            gate.set_stale(false);
+            current_at = timeout(remaining, prove_current(&handle, interval)).await.unwrap_or(current_at);
+        }
+        if !gate.get().is_stale {
+            tracing::warn!(?limit, "rejecting clients until this read replica has caught up with the leader");
+        }
+        gate.set_stale(true);
+    }
+}
+
+/// Returns a time up to which this member has every acknowledged write.
+async fn prove_current(handle: &Handle, interval: Duration) -> Instant {
+    loop {
+        sleep(interval).await;
+        let started = Instant::now();
+        if handle.linearizable().await.is_ok() {
+            return started;
+        }
+    }
+}
