@@ -303,7 +303,14 @@ impl World {
 
     pub(super) fn rejected(&mut self, pending: Pending, error: Error) {
         self.trace(format_args!("m{} fails the request of {}: {error}", pending.member + 1, pending.by));
-        let definite = matches!(error, Error::RequestTooManyRequests | Error::ContextDeadlineExceeded | Error::NoSpace);
+        let definite = matches!(
+            error,
+            Error::RequestTooManyRequests
+                | Error::ContextDeadlineExceeded
+                | Error::NoSpace
+                | Error::NoLeader
+                | Error::LeaderChanged
+        );
         match pending.query {
             ClientRequest::Write(write) if definite && write.attempts == 1 => {
                 self.counts.rejected += 1;

@@ -65,6 +65,10 @@ pub enum Observation {
     },
     /// A client's request began.
     Called(Op, Call),
+    /// A member appended or forwarded a write for the call with this number. Each attempt of a request is one call.
+    Submitted(MemberId, u64),
+    /// The call with this number was answered or cancelled.
+    CallEnded(u64),
     /// A client received a response.
     Responded(Op, ClientResponse),
     /// A member responded to a client while its state was at this index.

@@ -6,13 +6,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use conclave_node::stages::apply::decode;
 use conclave_replica::{
     host::Simulator,
     log::LogEntry,
-    raft::{core::RaftStatus, driver::Effects},
+    raft::{core::RaftStatus, driver::Effects, message::MessageKind},
 };
-use conclave_state::state::Applied;
-use conclave_storage::types::{LogIndex, Term};
+use conclave_state::state::{Applied, changes_membership};
+use conclave_storage::types::{LogIndex, MemberId, Term};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -36,6 +37,8 @@ pub(super) struct ProbeState {
     pub(super) unapplied: VecDeque<LogEntry>,
     /// Applied entries that the checker has not seen yet.
     pub(super) applied: Vec<(LogEntry, Applied)>,
+    /// See [`submitted_calls`].
+    pub(super) submitted: Vec<(MemberId, u64)>,
     rng: ChaCha8Rng,
 }
 
@@ -49,11 +52,35 @@ pub(super) struct RaftStep {
     pub(super) reads_confirmed: usize,
 }
 
+/// Returns the proposer and the call of each write that a step appended as leader, or forwarded.
+fn submitted_calls(effects: &Effects) -> impl Iterator<Item = (MemberId, u64)> {
+    let status = effects.raft_status;
+    let logged = effects.persist.iter().flat_map(|persist| &persist.batch.entries);
+    let appended = logged.filter(move |entry| status.leading && entry.term == status.term);
+    let proposals = effects.send.iter().filter(|message| message.kind == MessageKind::Propose);
+    let entries = appended.chain(proposals.flat_map(|message| &message.entries));
+
+    entries.filter_map(|entry| {
+        let entry = decode(entry.clone()).entry?;
+        let header = entry.header?;
+        // A leader passes membership changes on to its successor, so they can return to their proposer as messages.
+        let is_traced = header.wall_clock_ms != 0 && !changes_membership(&entry.command?.kind?);
+        is_traced.then_some((MemberId(header.request_id?.member), header.wall_clock_ms.cast_unsigned()))
+    })
+}
+
 impl Probe {
     pub(super) fn new(seed: u64) -> Self {
         let (raft, unapplied, applied) = Default::default();
-        let state =
-            ProbeState { clock_us: 0, request: 0, raft, unapplied, applied, rng: ChaCha8Rng::seed_from_u64(seed) };
+        let state = ProbeState {
+            clock_us: 0,
+            request: 0,
+            raft,
+            unapplied,
+            applied,
+            submitted: Vec::new(),
+            rng: ChaCha8Rng::seed_from_u64(seed),
+        };
         Self { origin: Instant::now(), state: Mutex::new(state) }
     }
 
@@ -79,6 +106,7 @@ impl Simulator for Probe {
         let batch = effects.persist.as_ref().map(|persist| &persist.batch);
         let mut state = self.lock();
         state.unapplied.extend(effects.committed.iter().cloned());
+        state.submitted.extend(submitted_calls(effects));
         state.raft = RaftStep {
             raft_status: effects.raft_status,
             log_reset: batch.and_then(|batch| batch.reset),

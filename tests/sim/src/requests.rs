@@ -23,6 +23,9 @@ use super::{
 
 /// A little longer than the server's request timeout, so that both can expire first.
 const CLIENT_TIMEOUT_US: u64 = 7_300_000;
+/// One in this many calls of regular clients has the short timeout, which ends before an election does.
+const IMPATIENT_ONE_IN: u64 = 5;
+const SHORT_TIMEOUT_US: u64 = 300_000;
 
 enum Response {
     Write(conclave_node::ProposalResult),
@@ -69,8 +72,10 @@ impl World {
         let member = self.machines[pending.member].member.as_ref().expect("it serves");
         let handler = Box::pin(handle(member.handle.clone(), pending.query.clone()));
         let id = self.number();
+        let is_impatient =
+            matches!(pending.by, Requester::Client(_)) && !self.healing && id.is_multiple_of(IMPATIENT_ONE_IN);
         self.requests.insert(id, Request { pending, handler, applied: None });
-        self.schedule.after(CLIENT_TIMEOUT_US, Task::TimeOut(id));
+        self.schedule.after(if is_impatient { SHORT_TIMEOUT_US } else { CLIENT_TIMEOUT_US }, Task::TimeOut(id));
         self.schedule.after(0, Task::Poll(id));
     }
 
@@ -98,7 +103,10 @@ impl World {
         let polled = request.handler.as_mut().poll(&mut Context::from_waker(&waker));
         machine.probe.lock().request = 0;
         match polled {
-            Poll::Ready(result) => self.respond(request, result),
+            Poll::Ready(result) => {
+                self.observe(&Observation::CallEnded(id));
+                self.respond(request, result);
+            }
             Poll::Pending => drop(self.requests.insert(id, request)),
         }
         self.wake(index);
@@ -169,6 +177,7 @@ impl World {
     pub(super) fn time_out(&mut self, id: u64) {
         if let Some(Request { pending, .. }) = self.requests.remove(&id) {
             self.trace(format_args!("{} times out at m{}", pending.by, pending.member + 1));
+            self.observe(&Observation::CallEnded(id));
             self.unknown(pending);
         }
     }

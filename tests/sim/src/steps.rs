@@ -134,6 +134,10 @@ impl World {
             raft_status,
         );
         let id = machine.id;
+        let submitted = std::mem::take(&mut machine.probe.lock().submitted);
+        for (_, call) in submitted.into_iter().filter(|(proposer, _)| *proposer == id) {
+            self.observe(&Observation::Submitted(id, call));
+        }
         self.counts.read_rounds += reads_confirmed as u64;
         if let Some(base) = log_reset {
             self.observe(&Observation::LogBegins(id, base));

@@ -136,11 +136,11 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
         // If the queue is already watched, there is no need to read it.
         let check_empty = !api.wait_queues.is_followed(&options.name);
         let entry = Entry::new(&options, lease, check_empty);
-        let mut entered = match entry.try_enter(api, metadata).await {
+        let mut entered = match entry.try_enter_until(response.closed(), api, metadata).await {
             Ok(entered) => entered,
             Err(error) => {
                 let _ = response.send(Err(options.kind.status(error)));
-                if is_unknown(error) {
+                if is_unknown(error) && !matches!(error, Error::NoLeader | Error::LeaderChanged) {
                     entry.take_back(api, metadata, &options).await;
                 }
                 return;
@@ -178,14 +178,14 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
     }
 }
 
-/// Takes over a key that a call of etcd's services found in the queue. Returns `false` if it was deleted in between.
+/// Takes over a key that a call of etcd's services found in the queue. Returns `false` if it has changed in between.
 async fn claim(api: &Api, metadata: &Metadata, options: &AcquireOptions, entered: &mut Entered) -> Result<bool, Error> {
     let (None, Some(found)) = (entered.waiter.written, &entered.found) else { return Ok(true) };
     let value = if options.kind == AcquireKind::Proclaim { &options.value } else { found };
     if value == found && api.followers.grants.contains(entered.waiter.revision) {
         return Ok(true);
     }
-    entered.waiter.take_over(api, metadata, value.clone()).await
+    entered.waiter.take_over(api, metadata, found.clone(), value.clone()).await
 }
 
 /// Completes when this member stops or drains, so that waiters can move to another member.

@@ -74,10 +74,18 @@ impl RecentGrants {
 }
 
 impl WaiterKey {
-    /// Writes a key that another attempt created (rule 1). Returns `false` if the key is gone.
-    pub(crate) async fn take_over(&mut self, api: &Api, metadata: &Metadata, value: Bytes) -> Result<bool, Error> {
+    /// Writes a key that another attempt created (rule 1). Returns `false` if the key is gone, or no longer has the
+    /// value `found`: the write may outlive its call, and must not undo a later proclamation.
+    pub(crate) async fn take_over(
+        &mut self,
+        api: &Api,
+        metadata: &Metadata,
+        found: Bytes,
+        value: Bytes,
+    ) -> Result<bool, Error> {
         let put = pb::PutRequest { key: self.key.clone(), value, lease: self.lease, ..Default::default() };
-        let compare = vec![created_at(&self.key, self.revision)];
+        let compare =
+            vec![created_at(&self.key, self.revision), is(&self.key, CompareTarget::Value, TargetUnion::Value(found))];
         let txn = pb::TxnRequest { compare, success: ops([Request::RequestPut(put)]), failure: Vec::new() };
         let idempotency_key = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
         let reply =

@@ -98,13 +98,26 @@ impl Entry {
     }
 
     pub(crate) async fn try_enter(&self, api: &Api, metadata: &Metadata) -> Result<Entered, Error> {
+        self.try_enter_until(std::future::pending(), api, metadata).await
+    }
+
+    /// Fails with `Canceled` if `call_ended` completes before a leader has the request.
+    pub(crate) async fn try_enter_until(
+        &self,
+        call_ended: impl Future<Output = ()>,
+        api: &Api,
+        metadata: &Metadata,
+    ) -> Result<Entered, Error> {
         let caller = authorize_txn(api, metadata, &self.txn, &self.releases).await?;
         if !self.releases.is_empty()
             && self.releases.iter().all(|release| release.answered && release.key.starts_with(&self.prefix))
         {
             api.wait_queues.batch_delay(&self.prefix).await;
         }
-        let response = api.handle.propose_for(caller, command::Kind::Txn(self.txn.clone()), self.once.clone()).await?;
+        let response = api
+            .handle
+            .propose_until(call_ended, caller, command::Kind::Txn(self.txn.clone()), self.once.clone())
+            .await?;
         let reply = headed!(api, response, Txn);
         let header = reply.header.unwrap_or_default();
         let queue_was_empty = Enter::was_alone(&reply);

@@ -29,7 +29,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_replica::raft::{
-    driver::Proposal,
+    call::{CallState, Interest, Proposal},
     message::{LeaseOp, LeaseQuery, LeaseTime},
     request::{MAX_IN_FLIGHT_BYTES, RequestToken},
 };
@@ -153,6 +153,8 @@ struct Slot {
     kind: Kind,
     bytes: u32,
     deadline_ms: u64,
+    /// Tells the Raft thread whether a proposal may still be submitted.
+    call: CallState,
 }
 
 #[derive(Debug, Default)]
@@ -213,7 +215,9 @@ impl Mailbox {
             return Err(Error::RequestTooManyRequests);
         };
         let data = encode(token);
-        waiters.proposals.push(Proposal { token, data });
+        let call = waiters.slots[token.slot()].call.clone();
+        call.set(token, Interest::Waiting);
+        waiters.proposals.push(Proposal::for_call(token, data, call));
         waiters.wake_dispatcher();
         Ok(Waiting { mailbox: Arc::clone(self), token })
     }
@@ -303,7 +307,7 @@ impl WaiterTable {
             Some(slot) => slot,
             None if self.slots.len() < SLOTS => {
                 let wait = Wait::Free;
-                self.slots.push(Slot { generation: 0, wait, kind, bytes: 0, deadline_ms });
+                self.slots.push(Slot { generation: 0, wait, kind, bytes: 0, deadline_ms, call: CallState::default() });
                 u16::try_from(self.slots.len() - 1).expect("SLOTS fits 16 bits")
             }
             None => return None,
@@ -342,6 +346,7 @@ impl WaiterTable {
             return None;
         }
         if slot.kind == Kind::Proposal {
+            slot.call.set(token, Interest::Ended);
             freed.0 += 1;
             freed.1 += slot.bytes as usize;
         }
@@ -368,11 +373,31 @@ impl WaiterTable {
     }
 }
 
-/// A future for a request's result. If it is dropped early, its slot is freed by the result or the deadline.
+/// A future for a request's result. Dropping it early withdraws a proposal that no leader has yet. Its slot is then freed
+/// by the result or the deadline.
 #[derive(Debug)]
 pub(crate) struct Waiting {
     mailbox: Arc<Mailbox>,
     token: RequestToken,
+}
+
+impl Waiting {
+    /// Restricts further attempts to submit the proposal. Its result still arrives.
+    pub(crate) fn set_interest(&self, interest: Interest) {
+        self.if_unanswered(|slot| slot.call.set(self.token, interest));
+    }
+
+    /// Stops waiting for the result without withdrawing the proposal.
+    pub(crate) fn detach(self) {
+        self.if_unanswered(|slot| slot.wait = Wait::Abandoned);
+    }
+
+    fn if_unanswered(&self, change: impl FnOnce(&mut Slot)) {
+        let slot = &mut lock(&self.mailbox.waiters).slots[self.token.slot()];
+        if slot.generation == self.token.generation() && slot.is_open() {
+            change(slot);
+        }
+    }
 }
 
 impl Future for Waiting {
@@ -409,7 +434,10 @@ impl Drop for Waiting {
             return;
         }
         match entry.wait {
-            Wait::Waiting(_) => entry.wait = Wait::Abandoned,
+            Wait::Waiting(_) => {
+                entry.wait = Wait::Abandoned;
+                entry.call.set(self.token, Interest::Ended);
+            }
             Wait::Ready(_) => waiters.close(slot),
             Wait::Free | Wait::Abandoned => {}
         }

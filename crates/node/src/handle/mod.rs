@@ -25,6 +25,7 @@ pub(crate) mod timeout_error;
 pub mod zookeeper;
 
 use std::{
+    future::pending,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU32, Ordering::Relaxed},
@@ -38,6 +39,7 @@ use conclave_replica::{
     lease::pending_queries,
     log::{LogEntry, ReadError},
     raft::{
+        call::Interest,
         driver::TICK_MS,
         message::{LeaseOp, LeaseTime},
         quorum_check::Survey,
@@ -148,12 +150,13 @@ impl Handle {
         self.shared.coarse_ms() + self.limits.proposal_timeout_ms
     }
 
-    /// Proposes a command and waits for its result. `idempotency` is the client's key, or empty.
+    /// Proposes a command and waits for its result. `idempotency` is the client's key, or empty. Dropping the future
+    /// withdraws the command, unless it is in a log or on its way to the leader.
     ///
     /// # Errors
     /// Returns the command's error. `NoSpace`, `NotCapable`, `RequestTooLarge`, `RequestTooManyRequests`,
-    /// `ContextDeadlineExceeded` and `Stopped` mean that nothing was proposed. After a timeout error the outcome is
-    /// unknown.
+    /// `ContextDeadlineExceeded`, `NoLeader`, `LeaderChanged` and `Stopped` mean that it has no effect. After a timeout
+    /// error the outcome is unknown.
     pub async fn propose(&self, command: command::Kind, idempotency: Bytes) -> Result<ProposalResult, Error> {
         self.propose_for(None, command, idempotency).await
     }
@@ -163,8 +166,23 @@ impl Handle {
     ///
     /// # Errors
     /// As for [`Handle::propose`].
-    pub async fn propose_for(
+    pub fn propose_for(
         &self,
+        caller: Option<Caller>,
+        command: command::Kind,
+        idempotency: Bytes,
+    ) -> impl Future<Output = Result<ProposalResult, Error>> {
+        self.propose_until(pending(), caller, command, idempotency)
+    }
+
+    /// Like [`Handle::propose_for`], for a task that outlives its call. Tries to withdraw the command once `call_ended`
+    /// completes, but still reports the outcome.
+    ///
+    /// # Errors
+    /// `Canceled` if the command was withdrawn, or as for [`Handle::propose`].
+    pub async fn propose_until(
+        &self,
+        call_ended: impl Future<Output = ()>,
         caller: Option<Caller>,
         command: command::Kind,
         idempotency: Bytes,
@@ -183,7 +201,7 @@ impl Handle {
             Box::pin(self.wait_for_first_level()).await;
         }
         self.check_quota(cost).await?;
-        self.propose_unchecked(caller, command, idempotency).await
+        self.propose_unchecked(call_ended, caller, command, idempotency).await
     }
 
     /// A new cluster serves requests a moment before it has agreed on its feature level, and then on its version. Requests that
@@ -248,14 +266,23 @@ impl Handle {
 
     async fn propose_unchecked(
         &self,
+        call_ended: impl Future<Output = ()>,
         caller: Option<Caller>,
         command: command::Kind,
         idempotency: Bytes,
     ) -> Result<ProposalResult, Error> {
         let shared = &self.shared;
         let started_ms = shared.coarse_ms();
-        let waiting = self.submit(caller, command, idempotency)?;
-        match waiting.await {
+        let mut waiting = self.submit(caller, command, idempotency)?;
+        let outcome = tokio::select! {
+            biased;
+            outcome = &mut waiting => outcome,
+            () = call_ended => {
+                waiting.set_interest(Interest::Ended);
+                waiting.await
+            }
+        };
+        match outcome {
             Outcome::Response(Err(Error::Timeout)) => {
                 Stats::add(&shared.stats.proposals_failed, 1);
                 Err(shared.timeout_error(started_ms, self.limits.election_ms))
@@ -493,7 +520,7 @@ impl Handle {
     /// As for [`Handle::propose`].
     pub async fn report_corrupt(&self, member: MemberId) -> Result<(), Error> {
         let alarm = Alarm { kind: alarm::Kind::CORRUPT, member };
-        self.propose_unchecked(None, proposer::raise(alarm), Bytes::new()).await.map(drop)
+        self.propose_unchecked(pending(), None, proposer::raise(alarm), Bytes::new()).await.map(drop)
     }
 
     /// Returns the cluster's agreed version and feature level, as of this member's applied index.

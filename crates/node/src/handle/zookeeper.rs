@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_replica::raft::message::LeaseOp;
+use conclave_replica::raft::{call::Interest, message::LeaseOp};
 use conclave_state::{
     error::Error,
     state,
@@ -34,6 +34,13 @@ pub trait Subscriber: Send + Sync {
 /// The result of a submitted write. After an error its outcome is unknown.
 #[derive(Debug)]
 pub struct PendingWrite(Waiting);
+
+impl PendingWrite {
+    /// Makes the write fail if it has to wait for a leader, because its client may be gone.
+    pub fn forbid_delay(&self) {
+        self.0.set_interest(Interest::OneAttempt);
+    }
+}
 
 impl Future for PendingWrite {
     type Output = Result<WriteOutcome, Error>;
@@ -125,7 +132,9 @@ impl Handle {
             && let Kind::Zookeeper(ZkCommand { action: Some(Action::Write(write)), .. }) = &mut command
         {
             write.no_space = true;
-            drop(self.submit_alarm(alarm));
+            if let Some(raising) = self.submit_alarm(alarm) {
+                raising.detach();
+            }
         }
         self.submit(None, command, Bytes::new()).map(PendingWrite)
     }

@@ -250,7 +250,7 @@ impl<Io: LogIo> RaftThread<Io> {
             Event::TransferLeader(to, response) => return self.may_transfer(now_ms, to, response),
             Event::StepDown => Input::StepDown,
             Event::Unreachable(member) => Input::Unreachable(member),
-            Event::Missed(member) => Input::Missed(member),
+            Event::Missed(member) => Input::ConnectionRefused(member),
             Event::Unsent(message) => Input::Unsent(message),
             Event::SnapshotStaged(message) => Input::SnapshotStaged(message),
             Event::SnapshotOffered { to, snapshot } => Input::SnapshotOffered { to, snapshot },
@@ -325,10 +325,8 @@ impl<Io: LogIo> RaftThread<Io> {
             && self.shared.readiness.get().replay != conclave_replica::raft::driver::Replay::Running
         {
             let commands = self.housekeeping.of_member(now_ms, published);
-            let proposals: Vec<_> = commands
-                .into_iter()
-                .map(|command| Proposal { token: RequestToken(0), data: encode(command) })
-                .collect();
+            let proposals: Vec<_> =
+                commands.into_iter().map(|command| Proposal::new(RequestToken(0), encode(command))).collect();
             if !proposals.is_empty() {
                 inputs.push(Input::Propose(proposals));
             }

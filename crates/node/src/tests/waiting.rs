@@ -100,7 +100,7 @@ fn an_unconfirmed_read_times_out() {
 fn an_expired_membership_change_is_not_proposed() {
     let (mut changes, mut rejected) = (Changes::new(7_000), Vec::new());
     for number in 0..65 {
-        changes.add(number, Proposal { token: RequestToken(number), data: Bytes::new() }, &mut rejected);
+        changes.add(number, Proposal::new(RequestToken(number), Bytes::new()), &mut rejected);
     }
     assert_eq!(changes.next(7_000, &mut rejected).unwrap().token, RequestToken(1));
     assert_eq!(

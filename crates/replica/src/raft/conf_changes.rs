@@ -52,10 +52,10 @@ impl Changes {
         }
     }
 
-    /// Returns the next change without removing it. Rejects those that have timed out.
+    /// Returns the next change without removing it. Rejects those that have timed out, or whose call has ended.
     pub fn next(&mut self, now_ms: u64, rejected: &mut Vec<(RequestToken, Error)>) -> Option<Proposal> {
         while let Some(Waiting { proposal, since_ms }) = self.waiting.front() {
-            if now_ms < since_ms + self.timeout_ms {
+            if now_ms < since_ms + self.timeout_ms && proposal.is_wanted() {
                 return Some(proposal.clone());
             }
             rejected.push((proposal.token, Error::ContextDeadlineExceeded));
@@ -71,6 +71,7 @@ impl Changes {
 
     /// Drains the queue after leadership is lost.
     pub(crate) fn drain(&mut self) -> Vec<Proposal> {
+        self.waiting.iter_mut().for_each(|waiting| waiting.proposal.mark_delayed(waiting.since_ms));
         self.waiting.drain(..).map(|waiting| waiting.proposal).collect()
     }
 }

@@ -34,8 +34,8 @@ use conclave_storage::{
 };
 
 use self::{
-    disk_space::DiskSpace, output::Ballot, recovery::RecoveryRequests, replay::ReplayTarget, slow_disk::SlowDisk,
-    transfer::Transfer, withheld::Withheld,
+    disk_space::DiskSpace, output::TermSyncBarrier, recovery::RecoveryRequests, replay::ReplayTarget,
+    slow_disk::SlowDisk, transfer::Transfer, withheld::Withheld,
 };
 use super::{
     batching::ProposalBatcher,
@@ -57,6 +57,7 @@ use crate::{
 };
 
 pub use self::{recovery::RecoveryTarget, replay::Replay};
+pub use super::call::Proposal;
 
 /// Interval between [`Input::Tick`] events.
 pub const TICK_MS: u64 = 10;
@@ -98,13 +99,6 @@ pub struct DriverConfig {
     pub seed: u64,
 }
 
-/// An encoded entry, with the token of any request waiting for it.
-#[derive(Clone, Debug)]
-pub struct Proposal {
-    pub token: RequestToken,
-    pub data: Bytes,
-}
-
 /// An event that can advance Raft.
 #[derive(Debug)]
 pub enum Input {
@@ -135,7 +129,7 @@ pub enum Input {
     /// Recent messages to the member may be lost.
     Unreachable(MemberId),
     /// Nothing is listening at the member's address, so its process has probably exited.
-    Missed(MemberId),
+    ConnectionRefused(MemberId),
     /// These proposals were not sent because there is no connection.
     Unsent(Message),
     /// A peer reported its last log index in the handshake.
@@ -269,7 +263,7 @@ pub struct Driver<Io: LogIo> {
     /// Membership changes waiting to be proposed. `reconfiguring` holds the committed ones being applied.
     changes: Changes,
     reconfiguring: VecDeque<LogIndex>,
-    withheld: Withheld,
+    deferred_commits: Withheld,
     /// A commit index that is not worth a sync of its own; goes with the next batch.
     lazy_hard_state: Option<HardState>,
     accepted: Accepted,
@@ -285,7 +279,7 @@ pub struct Driver<Io: LogIo> {
     submitted: u64,
     durable: u64,
     taken: u64,
-    ballot: Ballot,
+    term_barrier: TermSyncBarrier,
     /// `None` once it is reached.
     replay_target: Option<ReplayTarget>,
 }
@@ -323,7 +317,7 @@ impl<Io: LogIo> Driver<Io> {
         Ok(Self {
             core,
             reads: Reads::new(member, boot, timeout_ms, fresh_ms(election_ms)),
-            proposals: Proposals::new(member, boot, start.boot, timeout_ms),
+            proposals: Proposals::new(member, boot, start.boot, timeout_ms, election_ms),
             lease_queries: LeaseQueries::new(boot, timeout_ms, fresh_ms(election_ms)),
             links: Links::new(election_ms, heartbeat_ms),
             member,
@@ -336,7 +330,7 @@ impl<Io: LogIo> Driver<Io> {
             reported_applied: start.applied,
             changes: Changes::new(timeout_ms),
             reconfiguring: VecDeque::new(),
-            withheld: Withheld::default(),
+            deferred_commits: Withheld::default(),
             lazy_hard_state: None,
             accepted: Accepted::default(),
             backlog: Backlog::default(),
@@ -349,7 +343,7 @@ impl<Io: LogIo> Driver<Io> {
             submitted: 0,
             durable: 0,
             taken: 0,
-            ballot: Ballot::default(),
+            term_barrier: TermSyncBarrier::default(),
             replay_target: Some(ReplayTarget::new(last, election_ms)),
         })
     }
@@ -363,7 +357,7 @@ impl<Io: LogIo> Driver<Io> {
                 Input::Propose(batch) if proposals.ours.is_empty() => proposals.ours = batch,
                 Input::Propose(batch) => proposals.ours.extend(batch),
                 Input::ProposeAsLeader(commands) if mutants::is(Mutant::StaleExpiry) => {
-                    proposals.ours.extend(commands.into_iter().map(|data| Proposal { token: RequestToken(0), data }));
+                    proposals.ours.extend(commands.into_iter().map(|data| Proposal::new(RequestToken(0), data)));
                 }
                 Input::Message(message) => self.message(now_ms, message, &mut proposals, &mut effects),
                 Input::SnapshotStaged(message) => effects.snapshot = self.staged(message),
@@ -385,10 +379,10 @@ impl<Io: LogIo> Driver<Io> {
         if let Some(context) = self.reads.begin(now_ms, changed, &mut effects.expired_reads) {
             self.core.read_index(context);
         }
-        if let Some(taken) = self.core.take() {
-            self.sort(now_ms, taken, &mut effects);
+        if let Some(ready) = self.core.take() {
+            self.handle_ready(now_ms, ready, &mut effects);
         }
-        effects.committed = self.withheld.release(self.durable);
+        effects.committed = self.deferred_commits.release(self.durable);
         let resubmit = self.proposals.committed(now_ms, &effects.committed, &mut effects.rejected);
         // `take` may have advanced the commit index, so refresh the published status.
         self.changed_late = self.record_status(&mut effects);
@@ -442,7 +436,10 @@ impl<Io: LogIo> Driver<Io> {
                 self.links.disconnected(member);
                 self.core.unreachable(member);
             }
-            Input::Missed(member) => self.links.missed(member, now_ms),
+            Input::ConnectionRefused(member) => {
+                self.links.missed(member, now_ms);
+                self.proposals.isolation.connection_refused(member);
+            }
             Input::Unsent(message) => {
                 let term = self.core.raft_status().term;
                 self.proposals.handle_returned(now_ms, message, term, &mut effects.rejected);
@@ -473,6 +470,10 @@ impl<Io: LogIo> Driver<Io> {
             self.links.record_contact(message.from, now_ms);
             self.followers.record_contact(message.from, now_ms);
         }
+        if message.term >= self.core.term() {
+            self.proposals.isolation.received(now_ms, &message, || self.core.term_at(self.core.last_index()));
+        }
+
         match message.kind {
             MessageKind::Append if !self.backlog.is_empty() || self.is_behind() => self.backlog.put(message),
             MessageKind::Propose => proposals.theirs.push(message),

@@ -24,6 +24,8 @@
 //!   which only the log creates (script `three_voters`).
 //! - Only locally persisted entries are applied (`tests::group`, over random schedules).
 //! - A proposal is appended at most once, even if forwarded, rejected, resent or duplicated (`forward`; `tests::random`).
+//! - No write is submitted for a call that has ended (`call`), or that may have ended while this member was cut
+//!   off (`isolation`; `tests::ended_calls`).
 //! - No peer message can stop this member (`core::admit`, `tests::invalid_messages`).
 //! - Raft's membership equals the state's. Apply computes and stores it, and Raft must reach the same result before its
 //!   applied index passes the entry. Changes run one at a time, and not before the term's first commit (`conf_changes`).
@@ -33,11 +35,13 @@
 //! 0.7.0 for the `Ready` contract.
 
 mod batching;
+pub mod call;
 pub mod catch_up;
 pub mod conf_changes;
 pub mod core;
 pub mod driver;
 mod forward;
+mod isolation;
 mod links;
 pub mod message;
 pub(crate) mod outstanding;

@@ -1,8 +1,8 @@
 //! This member's proposals that were appended or forwarded and have not committed yet.
 //!
 //! A proposal can enter the log only in the term in which it was submitted (see `forward`). Once an entry of a later
-//! term has committed without it, it is lost for good and can safely be submitted again. Two cases have an unknown
-//! outcome, and fail instead:
+//! term has committed without it, it is lost for good, and `proposals` decides whether to submit it again. Two cases
+//! have an unknown outcome, and fail instead:
 //!
 //! - A snapshot replaced the entries among which the proposal may have been.
 //! - It is a membership change. A deposed leader passes those on to its successor, which gets a grace period to commit them.
@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use conclave_state::error::Error;
 use conclave_storage::{
     mutants::{self, Mutant},
@@ -60,25 +61,27 @@ impl Outstanding {
     }
 
     /// The request token of an encoded entry, if this process proposed it.
-    pub(crate) fn token_of(&self, data: &[u8]) -> Option<RequestToken> {
+    fn token_of(&self, data: &[u8]) -> Option<RequestToken> {
         let id = EntryId::decode(data).ok()?.header?.request_id?;
         (id.member == self.member.0 && id.boot == self.boot).then_some(RequestToken(id.sequence))
     }
 
     /// Proposals without a token are housekeeping, which has its own retries.
-    pub(crate) fn add(&mut self, now_ms: u64, term: Term, proposal: Proposal) {
+    pub(crate) fn add(&mut self, now_ms: u64, term: Term, mut proposal: Proposal) {
         if proposal.token != RequestToken(0) {
+            // If it comes back, its delay began with this attempt.
+            proposal.mark_delayed(now_ms);
             self.submitted.insert(proposal.token, Submitted { proposal, term, deadline_ms: now_ms + self.timeout_ms });
         }
     }
 
-    /// The leader of `term` did not take the proposal. Returns false if it has been resubmitted or given up since.
-    pub(crate) fn withdraw(&mut self, token: RequestToken, term: Term) -> bool {
-        let current = self.submitted.get(&token).is_some_and(|one| one.term == term);
-        if current {
-            self.submitted.remove(&token);
+    /// Takes back a proposal that the leader of `term` did not take, unless it has been resubmitted or given up since.
+    pub(crate) fn withdraw(&mut self, data: Bytes, term: Term) -> Option<Proposal> {
+        let token = self.token_of(&data)?;
+        if token == RequestToken(0) {
+            return Some(Proposal::new(token, data));
         }
-        current || token == RequestToken(0)
+        self.submitted.extract_if(token..=token, |_, one| one.term == term).next().map(|(_, one)| one.proposal)
     }
 
     /// Takes all committed entries, in order. Returns the proposals that can no longer commit.

@@ -4,7 +4,8 @@
 //! once to the leader (see `forward` for why it is appended at most once).
 //!
 //! A proposal is parked and retried if the leader rejects it, during a local leadership transfer, or if it was lost
-//! with its leader (see `outstanding`). Leader changes are thus invisible to the client.
+//! with its leader (see `outstanding`). It fails instead if its call has ended (`call`), or may have ended unnoticed
+//! (`isolation`).
 //!
 //! Parked proposals are bounded by the in-flight limits and the request timeout.
 
@@ -19,6 +20,7 @@ use prost::Message as _;
 use super::{
     driver::Proposal,
     forward::{ForwardAction, Intake, ReplayWindow},
+    isolation::Isolation,
     message::{Extension, Forward, Message, MessageKind},
     outstanding::Outstanding,
     request::{MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES, RequestToken},
@@ -45,6 +47,8 @@ pub(crate) struct Proposals {
     timeout_ms: u64,
     parked: VecDeque<Parked>,
     parked_bytes: usize,
+    /// In the last step, proposals had to wait for more than a batch.
+    was_delayed: bool,
     /// The term whose leader rejected proposals, and the time until which none are sent to it.
     held: Option<(Term, u64)>,
     /// Number of the last proposal message sent in this boot.
@@ -53,6 +57,7 @@ pub(crate) struct Proposals {
     returned: ReplayWindow,
     intake: Intake,
     pub(crate) outstanding: Outstanding,
+    pub(crate) isolation: Isolation,
 }
 
 /// Where proposals can go now.
@@ -60,6 +65,8 @@ pub(crate) struct Proposals {
 pub(crate) enum Route {
     /// No leader can take them now.
     None,
+    /// They wait a moment for the next batch.
+    NextBatch,
     /// This member, as leader.
     Local,
     /// The leader of the term.
@@ -69,18 +76,20 @@ pub(crate) enum Route {
 type Rejected = Vec<(RequestToken, Error)>;
 
 impl Proposals {
-    pub(crate) fn new(member: MemberId, boot: u64, life: u64, timeout_ms: u64) -> Self {
+    pub(crate) fn new(member: MemberId, boot: u64, boot_count: u64, timeout_ms: u64, election_ms: u64) -> Self {
         Self {
             member,
-            boot: life,
+            boot: boot_count,
             timeout_ms,
             parked: VecDeque::new(),
             parked_bytes: 0,
+            was_delayed: false,
             held: None,
             number: 0,
             returned: ReplayWindow::default(),
             intake: Intake::default(),
             outstanding: Outstanding::new(member, boot, timeout_ms),
+            isolation: Isolation::new(election_ms),
         }
     }
 
@@ -89,28 +98,53 @@ impl Proposals {
         self.intake.lead(term);
     }
 
-    /// Returns the parked proposals followed by `fresh`, or parks `fresh` if none can be proposed now.
+    /// Returns the parked proposals followed by `fresh`, or parks `fresh` if none can be proposed now. Every proposal
+    /// passes through here before each attempt.
     pub(crate) fn ready(
         &mut self,
         now_ms: u64,
         route: Route,
         term: Term,
-        fresh: Vec<Proposal>,
+        mut fresh: Vec<Proposal>,
         rejected: &mut Rejected,
     ) -> Vec<Proposal> {
-        if self.held.is_some_and(|(held, until_ms)| held != term || now_ms >= until_ms) {
-            self.held = None;
-        }
+        // A silent leader gets no retry: only its next message shows whether this member was cut off.
+        let has_contact = !self.isolation.is_out_of_contact(now_ms);
+        self.held.take_if(|(held, until_ms)| *held != term || (now_ms >= *until_ms && has_contact));
         self.expire_parked(now_ms, rejected);
-        if matches!(route, Route::None) || self.held.is_some() {
+
+        let is_delayed = matches!(route, Route::None) || self.held.is_some();
+        if is_delayed {
+            fresh.iter_mut().for_each(|proposal| proposal.mark_delayed(now_ms));
+            if !self.was_delayed {
+                self.parked.iter_mut().for_each(|parked| parked.proposal.mark_delayed(now_ms));
+            }
+        }
+        self.was_delayed = is_delayed;
+        if is_delayed || matches!(route, Route::NextBatch) {
             self.park(now_ms, fresh, rejected);
             return Vec::new();
         }
-        if self.parked.is_empty() {
-            return fresh;
-        }
+
         self.parked_bytes = 0;
-        self.parked.drain(..).map(|parked| parked.proposal).chain(fresh).collect()
+        let mut ready = if self.parked.is_empty() {
+            fresh
+        } else {
+            self.parked.drain(..).map(|parked| parked.proposal).chain(fresh).collect()
+        };
+        ready.retain(|proposal| {
+            let error = self.reason_to_fail(proposal);
+            rejected.extend(error.map(|error| (proposal.token, error)));
+            error.is_none()
+        });
+        ready
+    }
+
+    fn reason_to_fail(&self, proposal: &Proposal) -> Option<Error> {
+        if !proposal.is_wanted() {
+            return Some(Error::Canceled);
+        }
+        self.isolation.may_be_overtaken(proposal.delayed_since_ms?).then_some(Error::NoLeader)
     }
 
     /// Rejects the proposals that have been parked for the whole request timeout.
@@ -124,10 +158,15 @@ impl Proposals {
         }
     }
 
-    /// Parks the proposals that these entries show to be lost. Returns whether there were any.
+    /// Parks or fails the proposals that these entries show to be lost. Returns whether it parked any.
     pub(crate) fn committed(&mut self, now_ms: u64, entries: &[LogEntry], rejected: &mut Rejected) -> bool {
         let lost = self.outstanding.committed(now_ms, entries);
         self.outstanding.expire(now_ms, rejected);
+        if entries.last().is_some_and(|last| !self.isolation.may_resubmit_in(last.term)) {
+            rejected.extend(lost.iter().map(|proposal| (proposal.token, Error::LeaderChanged)));
+            return false;
+        }
+
         let any = !lost.is_empty();
         self.park(now_ms, lost, rejected);
         any
@@ -203,10 +242,7 @@ impl Proposals {
         if boot != self.boot || number > self.number || !self.returned.mark(number) {
             return;
         }
-        let ours = |entry: LogEntry| {
-            let token = self.outstanding.token_of(&entry.data)?;
-            self.outstanding.withdraw(token, message.term).then_some(Proposal { token, data: entry.data })
-        };
+        let ours = |entry: LogEntry| self.outstanding.withdraw(entry.data, message.term);
         let proposals: Vec<_> = message.entries.into_iter().filter_map(ours).collect();
         if message.reject {
             rejected.extend(proposals.into_iter().map(|one| (one.token, Error::RequestTooManyRequests)));

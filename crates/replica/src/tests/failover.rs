@@ -43,6 +43,8 @@ fn a_write_forwarded_to_a_dead_leader_commits_once_after_the_election() {
             group.deliver(0);
         }
         group.stop(1);
+        group.settle();
+        group.drive(2, vec![Input::ConnectionRefused(MemberId(1))]);
         group.wait(2_500);
         assert!(group.keys().ends_with("n2: a b c d\nn3: a b c d\n"), "{}", group.keys());
         group.drive(2, vec![Input::Unsent(forwarded)]);
@@ -53,14 +55,24 @@ fn a_write_forwarded_to_a_dead_leader_commits_once_after_the_election() {
 }
 
 #[test]
-fn a_deposed_leader_resubmits_overwritten_writes() {
+fn a_member_that_does_not_campaign_forgets_a_silent_leader() {
     let mut group = Group::with_leader();
-    group.cut.extend([(1, 2), (1, 3), (2, 1), (3, 1)]);
-    group.propose(1, &["d", "e"]);
-    group.wait(3_000);
-    group.cut.clear();
+    group.add_new_member();
+    group.start(4);
+    group.change(1, Kind::MemberAdd(entry::MemberAdd { id: 4, ..Default::default() }));
+    group.running(3).driver.fence();
     group.wait(500);
-    assert_eq!(group.keys(), "n1: a b c d e\nn2: a b c d e\nn3: a b c d e\n");
+
+    for id in [3, 4] {
+        group.cut.insert((1, id));
+        group.wait(800);
+        assert_eq!(leader(&mut group, id), Some(1));
+        group.wait(200);
+        assert_eq!(leader(&mut group, id), None);
+        group.cut.clear();
+        group.wait(100);
+        assert_eq!(leader(&mut group, id), Some(1));
+    }
 }
 
 #[test]
@@ -78,7 +90,7 @@ fn a_write_that_a_snapshot_may_hold_fails_and_is_not_resubmitted() {
     let (mut outstanding, mut failed) = (Outstanding::new(MemberId(1), 1, 7_000), Vec::new());
     for sequence in [1, 2] {
         let data = put("k", entry::RequestId { member: 1, boot: 1, sequence });
-        outstanding.add(0, Term(sequence), Proposal { token: RequestToken(sequence), data });
+        outstanding.add(0, Term(sequence), Proposal::new(RequestToken(sequence), data));
     }
     outstanding.snapshot(Term(1), &mut failed);
     assert_eq!(failed, [(RequestToken(1), Error::TimeoutDueToConnectionLost)]);
@@ -89,7 +101,7 @@ fn a_write_that_a_snapshot_may_hold_fails_and_is_not_resubmitted() {
 
 #[test]
 fn a_closed_connection_rules_a_successor_out_at_once() {
-    for closed in [Input::Unreachable, Input::Missed] {
+    for closed in [Input::Unreachable, Input::ConnectionRefused] {
         let mut group = five_members();
         group.stop(2);
         group.drive(1, vec![closed(MemberId(2))]);

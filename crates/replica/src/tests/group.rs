@@ -249,7 +249,7 @@ impl Group {
         for text in data {
             self.next_token += 1;
             let request_id = entry::RequestId { member: id, boot: self.member(id).boots, sequence: self.next_token };
-            proposals.push(Proposal { token: RequestToken(self.next_token), data: put(text, request_id) });
+            proposals.push(Proposal::new(RequestToken(self.next_token), put(text, request_id)));
         }
         self.drive(id, vec![Input::Propose(proposals)])
     }
@@ -292,7 +292,7 @@ impl Group {
         let request_id = entry::RequestId { member: id, boot: self.member(id).boots, sequence: self.next_token };
         let header = entry::Header { required_level: 1, request_id: Some(request_id), ..entry::Header::default() };
         let entry = entry::Entry { header: Some(header), command: Some(entry::Command { kind: Some(kind) }) };
-        let proposal = Proposal { token: RequestToken(self.next_token), data: Bytes::from(entry.encode_to_vec()) };
+        let proposal = Proposal::new(RequestToken(self.next_token), Bytes::from(entry.encode_to_vec()));
         self.drive(id, vec![Input::Propose(vec![proposal])])
     }
 

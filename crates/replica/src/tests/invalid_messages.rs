@@ -225,7 +225,7 @@ fn random_messages_do_not_panic() {
                         vec![
                             Input::PeerOffers { member, last },
                             Input::Unreachable(member),
-                            Input::Missed(member),
+                            Input::ConnectionRefused(member),
                             Input::StepDown,
                         ],
                     );

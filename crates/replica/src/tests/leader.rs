@@ -63,7 +63,7 @@ fn lease_expiry_waits_until_earlier_terms_are_applied() {
 fn a_batched_proposal_schedules_a_wakeup() {
     let mut group = Group::with_leader();
     group.propose(1, &["d"]);
-    let proposal = Proposal { token: RequestToken(99), data: put("e", Default::default()) };
+    let proposal = Proposal::new(RequestToken(99), put("e", Default::default()));
     let driver = &mut group.running(1).driver;
     let effects = driver.drive(0, [Input::Propose(vec![proposal])]);
     assert!(effects.persist.is_none());
@@ -125,7 +125,7 @@ fn a_split_vote_after_leader_loss_resolves_early() {
         group.tick(1, 199);
         group.settle();
         group.stop(1);
-        [2, 3].into_iter().for_each(|id| drop(group.drive(id, vec![Input::Missed(MemberId(1))])));
+        [2, 3].into_iter().for_each(|id| drop(group.drive(id, vec![Input::ConnectionRefused(MemberId(1))])));
         group.wait(900);
         let status = group.running(2).driver.raft_status();
         assert!(status.leader.is_some_and(|leader| leader != MemberId(1)), "seed {seed}: {status:?}");

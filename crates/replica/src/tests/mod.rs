@@ -8,6 +8,8 @@ mod catch_up;
 #[cfg(test)]
 mod elections;
 #[cfg(test)]
+mod ended_calls;
+#[cfg(test)]
 mod failover;
 pub mod group;
 #[cfg(test)]

@@ -97,7 +97,7 @@ fn step(group: &mut Group, oracle: &mut Oracle, rng: &mut ChaCha8Rng, proposals:
                 0 => Input::StepDown,
                 1 => Input::TransferLeader(MemberId(rng.random_range(1..=group.members.len() as u64))),
                 2 => Input::Unreachable(MemberId(rng.random_range(1..=group.members.len() as u64))),
-                3 => Input::Missed(MemberId(rng.random_range(1..=group.members.len() as u64))),
+                3 => Input::ConnectionRefused(MemberId(rng.random_range(1..=group.members.len() as u64))),
                 _ => {
                     let member = MemberId(rng.random_range(1..=group.members.len() as u64));
                     Input::PeerOffers { member, last: LogIndex(rng.random_range(0..50)) }

@@ -121,7 +121,7 @@ fn world(group: &mut Group, id: u64, name: &str, mut args: ArgumentConsumer<'_>)
         "transfer" => group.drive(id, vec![Input::TransferLeader(MemberId(needed(&mut args, "to")?))]),
         "forget" => group.forget(id, needed(&mut args, "last")?),
         "abdicate" => group.drive(id, vec![Input::StepDown]),
-        "missed" => group.drive(id, vec![Input::Missed(MemberId(needed(&mut args, "member")?))]),
+        "missed" => group.drive(id, vec![Input::ConnectionRefused(MemberId(needed(&mut args, "member")?))]),
         "offers" => {
             let (member, last) = (MemberId(needed(&mut args, "from")?), LogIndex(needed(&mut args, "last")?));
             group.drive(id, vec![Input::PeerOffers { member, last }])

@@ -85,7 +85,8 @@ impl Connection {
         self.input.writer().raw(bytes);
     }
 
-    /// Records that the client will send no more. Its complete requests are still answered.
+    /// Records that the client will send no more. Its complete requests are still answered, unless they have to wait for
+    /// a leader: a client that has exited looks the same.
     pub fn end_input(&mut self) {
         self.input_ended = true;
     }
@@ -171,7 +172,14 @@ impl Connection {
         let is_idle = match &mut self.phase {
             Phase::Established(session) => {
                 session.poll(cx, &mut self.input, &mut self.output, now_ms)?;
+                if self.input_ended {
+                    session.forbid_delays();
+                }
                 session.is_idle()
+            }
+            // A late handshake would take the session from the client's next connection.
+            Phase::Attaching { .. } if self.input_ended && self.worker.handle.status().leader.is_none() => {
+                return Err(Close::Unavailable);
             }
             _ if is_late => return Err(Close::HandshakeTimeout),
             phase => matches!(phase, Phase::New),

@@ -88,6 +88,11 @@ impl Session {
         self.next.is_some()
     }
 
+    /// Makes the writes in flight fail if they have to wait for a leader.
+    pub(super) fn forbid_delays(&self) {
+        self.writes.forbid_delays();
+    }
+
     pub(super) fn request_bytes(&self) -> usize {
         self.writes.bytes() + self.next.as_ref().map_or(0, |(call, _)| call.bytes)
     }

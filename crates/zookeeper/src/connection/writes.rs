@@ -83,6 +83,10 @@ impl Pipeline {
             && worker.handle.proposals_pending() < free.writes
     }
 
+    pub(super) fn forbid_delays(&self) {
+        self.proposals.iter().for_each(PendingWrite::forbid_delay);
+    }
+
     pub(super) fn push(&mut self, call: Call, write: Write) {
         self.bytes += call.bytes;
         self.queue.push_back((call, write));

@@ -5,7 +5,7 @@
 //!   votes, overlapping quorums, own-term commits, quorum durability, a correct applied index, no votes during
 //!   recovery, liveness, and current membership for candidates.
 //! - Keys: strict serializability, durability, revisions, transactions, fields, compaction, hashes, at-most-once
-//!   execution, and monotonic reads.
+//!   execution, monotonic reads, and no new entries for ended calls.
 //! - Watches: ordered, unique, reliable, atomic, resumable, bookmarkable, filtered, never early, notified of
 //!   compaction, complete, monotonic, and accurate.
 //! - Leases: expiry is never early or late, atomic, final and bound to its term; TTLs stay within the grant.
@@ -28,6 +28,7 @@ mod r10_applied_is_true;
 mod r11_corrupt_is_silent;
 mod r13_current_membership;
 
+mod k10_ended_calls;
 mod k1_serializable;
 mod k2_durable;
 mod k3_revisions;
@@ -170,6 +171,7 @@ fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
         ("K7 (hashes)", Box::<k7_hashes::Hashes>::default()),
         ("K8 (once)", Box::<k8_once::Once>::default()),
         ("K9 (served state never goes back)", Box::<k9_monotonic::Monotonic>::default()),
+        ("K10 (ended calls submit nothing)", Box::<k10_ended_calls::EndedCalls>::default()),
         ("W1 (ordered)", Box::<w01_ordered::Ordered>::default()),
         ("W2 (unique)", Box::<w02_unique::Unique>::default()),
         ("W3 (reliable)", Box::<w03_reliable::Reliable>::default()),

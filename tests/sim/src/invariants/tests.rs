@@ -276,6 +276,10 @@ fn restored(
 }
 
 const KEYS: &[(&str, &str, Mutation)] = &[
+    ("K10", "a write is submitted again after its call has ended", |history| {
+        let submitted = history.iter().rfind(|observation| matches!(observation, Observation::Submitted(..)))?.clone();
+        and_then(history, [submitted])
+    }),
     ("K9", "a member serves an older state", |history| {
         let older = last(&history, |observation| match observation {
             Observation::Served(member, index) => Some(Observation::Served(*member, LogIndex(index.0 - 1))),

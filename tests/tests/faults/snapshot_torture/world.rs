@@ -311,7 +311,7 @@ impl World {
         let mut entry = conclave_node::handle::encode::entry(identity, RequestToken(0), term, Bytes::new(), kind);
         entry.header.as_mut().unwrap().required_level = conclave_state::mvcc::LARGE_VALUE_LEVEL;
         let data = entry.encode_to_vec().into();
-        running.inputs.push(Input::Propose(vec![Proposal { token: RequestToken(0), data }]));
+        running.inputs.push(Input::Propose(vec![Proposal::new(RequestToken(0), data)]));
     }
 
     /// Steps every member and advances time by 10 ms.

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use conclave_state::snapshot::SnapshotMeta;
 use conclave_storage::{
     fs::LogIo,
+    mutants::{self, Mutant},
     types::{LogIndex, MemberId, Term},
 };
 use raft::{RawNode, ReadOnlyOption, SnapshotStatus, StateRole, eraftpb};
@@ -197,8 +198,19 @@ impl<Io: LogIo> Core<Io> {
             // Time must still pass, or this member would refuse its vote to others for the sake of a dead leader.
             self.raw.raft.election_elapsed += 1;
         }
+        self.clear_silent_leader();
         self.draw();
         self.probe_stalled_followers();
+    }
+
+    /// raft-rs clears the leader only when a member campaigns, which learners and fenced voters never do. The leader's
+    /// next message sets it again.
+    fn clear_silent_leader(&mut self) {
+        let raft = &self.raw.raft;
+        let is_silent = raft.state == StateRole::Follower && raft.election_elapsed >= raft.election_timeout();
+        if is_silent && !(raft.promotable() && self.may_campaign()) && !mutants::is(Mutant::SilentLeaderIsKept) {
+            self.raw.raft.leader_id = raft::INVALID_ID;
+        }
     }
 
     /// Makes this follower stop waiting for its leader and stop rejecting votes on its behalf.
@@ -467,6 +479,10 @@ impl<Io: LogIo> Core<Io> {
             commit: LogIndex(raft.raft_log.committed),
             term_committed: convert::member(raft.leader_id).is_some() && raft.commit_to_current_term(),
         }
+    }
+
+    pub(crate) fn term(&self) -> Term {
+        Term(self.raw.raft.term)
     }
 
     /// Last index that raft knows, durable or not.

@@ -5,10 +5,11 @@
 //! durable. Otherwise it could lead the same term again after a crash, and learners would hold conflicting entries of
 //! that term.
 
+use bytes::Bytes;
 use conclave_storage::{
     fs::LogIo,
     mutants::{self, Mutant},
-    types::Term,
+    types::{LogIndex, Term},
 };
 
 use super::{ConfirmedReads, Driver, Effects, Held, Persist};
@@ -22,12 +23,12 @@ use crate::{
 
 /// The step that persists the latest term since boot.
 #[derive(Debug, Default)]
-pub(super) struct Ballot {
+pub(super) struct TermSyncBarrier {
     term: Term,
     number: u64,
 }
 
-impl Ballot {
+impl TermSyncBarrier {
     /// Takes the messages of step `number` that must wait for the term to be persisted. Steps up to `durable` are
     /// synced.
     fn withhold(
@@ -45,21 +46,8 @@ impl Ballot {
 }
 
 impl<Io: LogIo> Driver<Io> {
-    pub(super) fn sort(&mut self, now_ms: u64, mut taken: StepOutput, effects: &mut Effects) {
-        self.taken = taken.number;
-        self.space.report(taken.send.iter_mut().chain(&mut taken.held));
-        let changes = taken.committed.iter().filter(|entry| entry.kind != EntryKind::Normal);
-        let before = self.reconfiguring.len();
-        self.reconfiguring.extend(changes.map(|entry| entry.index));
-        let keep_commit = self.reconfiguring.len() > before;
-        self.withheld.add(taken.committed, keep_commit.then_some(taken.number));
-        if taken.snapshot.is_some() || self.accepted.is_in_progress(self.applied) {
-            let responses = taken.send.iter_mut().chain(&mut taken.held).filter(|message| message.is_of_follower());
-            responses.for_each(|response| response.extension = Some(Box::new(Extension::Installing)));
-        }
-        let later = self.ballot.withhold(taken.number, taken.hard_state.as_ref(), self.durable, &mut taken.send);
-        effects.send.append(&mut taken.send);
-        for (context, index) in taken.reads {
+    fn confirm_reads(&mut self, now_ms: u64, rounds: Vec<(Bytes, LogIndex)>, effects: &mut Effects) {
+        for (context, index) in rounds {
             if let Some((index, mut tokens)) = self.reads.confirmed(now_ms, &context, index) {
                 let status = self.core.raft_status();
                 if status.leading {
@@ -75,43 +63,69 @@ impl<Io: LogIo> Driver<Io> {
                 }
             }
         }
-        if let Some(snapshot) = &taken.snapshot {
-            self.accepted.begin(taken.number, snapshot.clone());
+    }
+
+    pub(super) fn handle_ready(&mut self, now_ms: u64, mut ready: StepOutput, effects: &mut Effects) {
+        self.taken = ready.number;
+        self.space.report(ready.send.iter_mut().chain(&mut ready.held));
+
+        // A membership change is applied only once its commit index is durable.
+        let changes = ready.committed.iter().filter(|entry| entry.kind != EntryKind::Normal);
+        let before = self.reconfiguring.len();
+        self.reconfiguring.extend(changes.map(|entry| entry.index));
+        let keep_commit = self.reconfiguring.len() > before;
+        self.deferred_commits.add(ready.committed, keep_commit.then_some(ready.number));
+
+        if ready.snapshot.is_some() || self.accepted.is_in_progress(self.applied) {
+            let responses = ready.send.iter_mut().chain(&mut ready.held).filter(|message| message.is_of_follower());
+            responses.for_each(|response| response.extension = Some(Box::new(Extension::Installing)));
+        }
+        let awaiting_term =
+            self.term_barrier.withhold(ready.number, ready.hard_state.as_ref(), self.durable, &mut ready.send);
+        effects.send.append(&mut ready.send);
+        self.confirm_reads(now_ms, ready.reads, effects);
+
+        if let Some(snapshot) = &ready.snapshot {
+            self.accepted.begin(ready.number, snapshot.clone());
             self.reconfiguring.retain(|index| *index > snapshot.index);
-            self.withheld.restart_after(snapshot.index);
+            self.deferred_commits.restart_after(snapshot.index);
             self.proposals.outstanding.snapshot(snapshot.term, &mut effects.rejected);
         }
-        let mut held = taken.held;
+
+        let mut send_after_sync = ready.held;
         if mutants::is(Mutant::VoteBeforePersist) {
-            effects.send.extend(held.extract_if(.., |message| message.kind == MessageKind::RequestVoteResponse));
+            effects
+                .send
+                .extend(send_after_sync.extract_if(.., |message| message.kind == MessageKind::RequestVoteResponse));
         }
-        if !taken.must_sync {
+        if !ready.must_sync {
             // The term, vote and log are unchanged, so messages that acknowledge none of them need not wait. A follower
             // with a slow disk thus still answers heartbeats.
-            let (wait, leave): (Vec<_>, Vec<_>) = held.into_iter().partition(Message::promises);
-            effects.send.extend(leave);
-            held = wait;
+            let (promises, others): (Vec<_>, Vec<_>) = send_after_sync.into_iter().partition(Message::promises);
+            effects.send.extend(others);
+            send_after_sync = promises;
             if self.durable == self.submitted {
-                effects.send.append(&mut held);
+                effects.send.append(&mut send_after_sync);
             }
         }
-        held.extend(later);
-        self.lazy_hard_state = taken.hard_state.or(self.lazy_hard_state.take());
-        if taken.must_sync || !held.is_empty() || keep_commit {
-            self.submitted = taken.number;
-            self.batcher.submitted(now_ms, taken.entries.last().map(|entry| entry.index));
+        send_after_sync.extend(awaiting_term);
+
+        self.lazy_hard_state = ready.hard_state.or(self.lazy_hard_state.take());
+        if ready.must_sync || !send_after_sync.is_empty() || keep_commit {
+            self.submitted = ready.number;
+            self.batcher.submitted(now_ms, ready.entries.last().map(|entry| entry.index));
             effects.persist = Some(Persist {
                 batch: LogBatch {
-                    ready: taken.number,
-                    reset: taken.snapshot.map(|snapshot| (snapshot.index, snapshot.term)),
-                    entries: taken.entries,
+                    ready: ready.number,
+                    reset: ready.snapshot.map(|snapshot| (snapshot.index, snapshot.term)),
+                    entries: ready.entries,
                     hard_state: self.lazy_hard_state.take(),
                     keep_commit,
                 },
-                held: Held { number: taken.number, messages: held },
+                held: Held { number: ready.number, messages: send_after_sync },
             });
         } else if self.durable == self.submitted {
-            self.core.persisted(taken.number);
+            self.core.persisted(ready.number);
         }
     }
 }

@@ -17,15 +17,19 @@ use crate::raft::{
 impl<Io: LogIo> Driver<Io> {
     /// Appends a step's proposals as one batch, or forwards them to the leader.
     pub(super) fn propose(&mut self, now_ms: u64, proposals: StepProposals, effects: &mut Effects) {
-        let RaftStatus { term, leader, leading, sole, .. } = self.core.raft_status();
+        let status = self.core.raft_status();
+        let RaftStatus { term, leader, leading, sole, .. } = status;
+        self.proposals.isolation.step(now_ms, status);
         if leading {
             self.proposals.lead(term);
         }
+
         let transferring = self.core.transferring();
         self.batcher.add(proposals.theirs);
         let at = Progress { leading, syncing: self.durable < self.submitted, applied: self.applied };
         let batch_deadline = if sole { None } else { self.batcher.until_ms(now_ms, &at) };
         let is_batching = batch_deadline.is_some();
+
         let mut theirs = Vec::new();
         let due = if leading && is_batching { Vec::new() } else { self.batcher.take() };
         for message in due {
@@ -35,17 +39,21 @@ impl<Io: LogIo> Driver<Io> {
                 ForwardAction::Drop => {}
             }
         }
-        let route = match leader {
-            Some(_) if leading && !transferring && !is_batching => Route::Local,
-            Some(leader) if !leading && !is_batching => Route::To(leader, term),
-            _ => Route::None,
+
+        let route = match leader.filter(|_| !transferring) {
+            None => Route::None,
+            Some(_) if is_batching => Route::NextBatch,
+            Some(_) if leading => Route::Local,
+            Some(leader) => Route::To(leader, term),
         };
         let ours = self.proposals.ready(now_ms, route, term, proposals.ours, &mut effects.rejected);
         effects.next_step_ms = batch_deadline.filter(|_| self.proposals.are_parked() || !self.batcher.is_empty());
         match route {
             Route::Local => self.append(now_ms, theirs, ours, effects),
             Route::To(leader, term) => self.proposals.forward(now_ms, leader, term, ours, &mut effects.send),
-            Route::None => assert!(ours.is_empty(), "all proposals are parked while there is no route to a leader"),
+            Route::None | Route::NextBatch => {
+                assert!(ours.is_empty(), "all proposals are parked while there is no route to a leader")
+            }
         }
     }
 
@@ -56,7 +64,7 @@ impl<Io: LogIo> Driver<Io> {
         for message in &mut theirs {
             for entry in message.entries.extract_if(.., |entry| conf_changes::is_change(&entry.data)) {
                 // No local request waits for it. The proposer responds when it applies the entry.
-                let proposal = Proposal { token: RequestToken(0), data: entry.data };
+                let proposal = Proposal::new(RequestToken(0), entry.data);
                 self.changes.add(now_ms, proposal, &mut effects.rejected);
             }
         }
