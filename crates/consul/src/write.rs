@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use conclave_api::{Method, Principal, Status};
-use conclave_registry::Instance;
+use conclave_registry::{Catalog, HEARTBEAT_VIEW_TIMEOUT, Instance};
 use conclave_state::error::Code;
 use conclave_wire::conclave::v1::{self as pb, Health};
 use http::Response;
@@ -97,7 +97,8 @@ impl Writer<'_> {
 
     /// Changes the caller's instance with this service ID or check ID.
     async fn change(&self, id: &str, change: Change<'_>) -> Result<(), Error> {
-        let (catalog, node) = (self.consul.access.linearizable().await?, self.caller.node());
+        let catalog = self.catalog_for(&change).await?;
+        let node = self.caller.node();
         let (kind, found) = match change {
             Change::RemoveCheck(_) | Change::SetCheck { .. } => ("check", catalog.find_by_check(node, id)),
             _ => ("service", catalog.find_instances(node, id)),
@@ -106,6 +107,18 @@ impl Writer<'_> {
             return Err(self.caller.unknown(kind, id));
         }
         Ok(self.apply_to_permitted(&found, &change).await?)
+    }
+
+    /// Returns a current catalog. A heartbeat does not wait long for it, if this member already knows the check.
+    async fn catalog_for(&self, change: &Change<'_>) -> Result<&Catalog, Status> {
+        let access = &self.consul.access;
+        if let Change::SetCheck { check_id, .. } = change
+            && let Ok(local) = access.catalog()
+            && !local.find_by_check(self.caller.node(), check_id).is_empty()
+        {
+            return tokio::time::timeout(HEARTBEAT_VIEW_TIMEOUT, access.linearizable()).await.unwrap_or(Ok(local));
+        }
+        access.linearizable().await
     }
 
     async fn remove_from_node(

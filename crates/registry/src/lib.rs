@@ -18,6 +18,7 @@ mod error;
 mod follower;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
+mod heartbeat;
 mod host;
 mod keys;
 mod metrics;
@@ -47,6 +48,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 pub use catalog::{Catalog, Service};
 pub use change::{Change, MAX_CHECKS};
 pub use error::RegistryError;
+pub use heartbeat::HEARTBEAT_VIEW_TIMEOUT;
 pub use host::Host;
 pub use keys::{CHECKS_PREFIX, InstanceKey, is_reserved, service_of, service_prefix};
 pub use model::{Check, CheckKind, Health, Instance, ProbeSpec};

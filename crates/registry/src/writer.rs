@@ -24,7 +24,8 @@ use conclave_wire::{
 };
 
 use crate::{
-    Change, Check, Instance, InstanceKey, Registry, RegistryError, Write, catalog::Totals, probe::Guard, record, store,
+    Change, Check, Instance, InstanceKey, Registry, RegistryError, Write, catalog::Totals, heartbeat, probe::Guard,
+    record, store,
 };
 
 /// A leader of an older level would not run the checks.
@@ -55,6 +56,20 @@ impl Registry {
                 format!("the service registry needs feature level {REQUIRED_LEVEL}; upgrade all members first");
             return Err(RegistryError::Rejected(reason));
         }
+
+        tokio::select! {
+            biased;
+            outcome = self.commit(handle, write, authorize) => outcome,
+            Some(revision) = heartbeat::renew_while_waiting(handle, write, authorize) => Ok(revision),
+        }
+    }
+
+    async fn commit(
+        &self,
+        handle: &Handle,
+        write: &Write,
+        authorize: &dyn Fn(&ReadView) -> Result<(), Error>,
+    ) -> Result<Revision, RegistryError> {
         for _ in 0..MAX_ATTEMPTS {
             let view = handle.linearizable().await?;
             authorize(&view)?;
@@ -225,7 +240,7 @@ impl Transaction<'_> {
 }
 
 /// The ID and TTL of each check that needs heartbeats.
-fn running_ttls(instance: Option<&Instance>) -> impl Iterator<Item = (&str, i64)> {
+pub(crate) fn running_ttls(instance: Option<&Instance>) -> impl Iterator<Item = (&str, i64)> {
     let checks = instance.into_iter().flat_map(|instance| &instance.checks);
     checks.filter_map(|check| Some((&*check.id, i64::try_from(check.running_ttl_ms()?).ok()?)))
 }

@@ -85,6 +85,8 @@ pub enum Mutant {
     ArchiveForgetsRemoved,
     /// A renewal does not clear the lease's checkpoint.
     NoteStays,
+    /// A renewal does not wait for a committed revocation of its lease to be applied.
+    RenewalOvertakesRevoke,
     /// A restart loses active alarms.
     AlarmForgotten,
     /// A restarted ReadIndex round reuses the previous round's ID and accepts its response (20418).
@@ -220,6 +222,7 @@ impl Mutant {
         Self::IdComesBack,
         Self::ArchiveForgetsRemoved,
         Self::NoteStays,
+        Self::RenewalOvertakesRevoke,
         Self::AlarmForgotten,
         Self::RoundNamedAgain,
         Self::OldTermCommits,

@@ -85,6 +85,10 @@ pub enum Observation {
         compacted: Revision,
         hash: u32,
     },
+    /// The call with this number asks to renew a lease.
+    RenewalBegan(u64, LeaseId),
+    /// The member answered that call with a TTL.
+    RenewalAcknowledged(u64),
     /// A lease renewal was acknowledged.
     Renewed(Renewed),
     /// A session's stream broke, so its lease may expire after `remaining_ms`.

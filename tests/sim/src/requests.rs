@@ -72,6 +72,9 @@ impl World {
         let member = self.machines[pending.member].member.as_ref().expect("it serves");
         let handler = Box::pin(handle(member.handle.clone(), pending.query.clone()));
         let id = self.number();
+        if let ClientRequest::Lease { lease, op: LeaseOp::Renew { .. }, .. } = pending.query {
+            self.observe(&Observation::RenewalBegan(id, lease));
+        }
         let is_impatient =
             matches!(pending.by, Requester::Client(_)) && !self.healing && id.is_multiple_of(IMPATIENT_ONE_IN);
         self.requests.insert(id, Request { pending, handler, applied: None });
@@ -104,6 +107,9 @@ impl World {
         machine.probe.lock().request = 0;
         match polled {
             Poll::Ready(result) => {
+                if matches!(result, Ok(Response::Lease(Some(_)))) {
+                    self.observe(&Observation::RenewalAcknowledged(id));
+                }
                 self.observe(&Observation::CallEnded(id));
                 self.respond(request, result);
             }

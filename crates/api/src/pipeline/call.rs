@@ -26,8 +26,8 @@ use crate::{
     Api, InFlightWrites, Method, inspect,
     policy::audit::{Origin, Record},
     services::{
-        admin, alarm, auth, cluster, downgrade, election, fenced_lock, health, kv, lease, lineage, lock, maintenance,
-        quotas,
+        admin, alarm, auth, cluster, downgrade, election, fenced_lock, health, keep_alive, kv, lease, lineage, lock,
+        maintenance, quotas,
         range::{self, LargeRange},
         range_stream, registry, session, snapshot, upgrade, watch, znodes,
     },
@@ -300,7 +300,7 @@ impl Api {
         match method {
             Method::Watch => watch::watch(self, messages, &metadata, out, watch::of_etcd).await,
             Method::WatchMany => watch::watch(self, messages, &metadata, out, watch::of_many).await,
-            Method::LeaseKeepAlive => lease::keep_alive(self, messages, &metadata, out).await,
+            Method::LeaseKeepAlive => keep_alive::serve(self, messages, &metadata, out).await,
             Method::SessionHold => session::hold(self, messages, &metadata, out).await,
             Method::LockSession => Box::pin(crate::lock_session::run(self, messages, metadata, out)).await,
             Method::RangeStream => range_stream::range_stream(self, messages, &metadata, out).await,

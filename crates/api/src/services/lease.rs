@@ -1,4 +1,4 @@
-//! Leases: grant, revoke, keep alive, time to live, list.
+//! Leases: grant, revoke, time to live, list.
 
 use std::{
     collections::BTreeSet,
@@ -29,13 +29,9 @@ use crate::{
         codec::{self, Encoded},
         metadata::Metadata,
         status::Status,
-        streams::{Outgoing, Requests},
     },
     policy::budget::BuildError,
 };
-
-/// Maximum renewals batched from one stream. Each takes a mailbox slot.
-const MAX_RENEWALS: usize = 256;
 
 pub(crate) async fn grant(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::LeaseGrantRequest = codec::decode(message)?;
@@ -185,58 +181,6 @@ fn in_order(by_time: Vec<LeaseId>, mut existing: BTreeSet<LeaseId>) -> Vec<Lease
     let mut ids: Vec<_> = by_time.into_iter().filter(|id| existing.remove(id)).collect();
     ids.extend(existing);
     ids
-}
-
-/// Responds to renewals in order until the client closes the stream. Renewals that arrive together are batched, because
-/// a client renews all its leases on one stream and each query costs a quorum round.
-pub(crate) async fn keep_alive(
-    api: &Api,
-    mut messages: Requests,
-    metadata: &Metadata,
-    out: &Outgoing,
-) -> Result<(), Status> {
-    while let Some(message) = messages.next().await? {
-        let mut ids = vec![requested(message)?];
-        let mut end = Ok(());
-        while ids.len() < MAX_RENEWALS && end.is_ok() {
-            match poll_fn(|cx| Poll::Ready(messages.poll_next(cx))).await {
-                Poll::Ready(Ok(Some(message))) => match requested(message) {
-                    Ok(id) => ids.push(id),
-                    Err(status) => end = Err(status),
-                },
-                Poll::Ready(Err(status)) => end = Err(status),
-                Poll::Ready(Ok(None)) | Poll::Pending => break,
-            }
-        }
-        let mut permitted = 0;
-        while permitted < ids.len() {
-            match api.permit(metadata, &Request::WriteLease(LeaseId(ids[permitted]))).await {
-                Ok(_) => permitted += 1,
-                Err(error) => {
-                    // Earlier renewals in the batch still succeed.
-                    ids.truncate(permitted);
-                    end = Err(error.into());
-                }
-            }
-        }
-        // Take the header first, so that a successful renewal never reports a revision at which the lease was already
-        // revoked.
-        let header = api.current_header();
-        let renewals = ids.iter().map(|id| Box::pin(api.handle.lease_renew(LeaseId(*id)))).collect();
-        for (id, ttl_ms) in ids.into_iter().zip(join_all(renewals).await) {
-            api.calls.renewals.add(matches!(ttl_ms, Ok(Some(_))).into());
-            // A TTL of 0 means that the lease does not exist.
-            let ttl = ttl_ms?.map_or(0, |ms| ms / 1000);
-            out.send(codec::encode(&pb::LeaseKeepAliveResponse { header: Some(header), id, ttl })).await;
-        }
-        end?;
-    }
-    Ok(())
-}
-
-fn requested(message: Bytes) -> Result<i64, Status> {
-    let request: pb::LeaseKeepAliveRequest = codec::decode_streamed(message)?;
-    Ok(request.id)
 }
 
 /// Runs the futures concurrently and returns their outputs in order.

@@ -244,6 +244,11 @@ impl Mailbox {
         Ok(Waiting { mailbox: Arc::clone(self), token })
     }
 
+    /// Returns whether more than half of the slots are free.
+    pub(crate) fn has_spare_slots(&self) -> bool {
+        lock(&self.waiters).waiting() < SLOTS / 2
+    }
+
     /// Delivers results from a member thread with a single wake-up. Leaves `outcomes` empty.
     pub(crate) fn deliver(&self, outcomes: &mut Vec<(RequestToken, Outcome)>) {
         if outcomes.is_empty() {

@@ -20,6 +20,7 @@
 //! - Each waiter gets exactly one result or timeout, and never another's (`tests::mailboxes`).
 
 pub mod encode;
+pub mod leases;
 pub mod mailbox;
 pub(crate) mod timeout_error;
 pub mod zookeeper;
@@ -36,14 +37,8 @@ use std::{
 use bytes::Bytes;
 use conclave_replica::{
     housekeeping::proposer,
-    lease::pending_queries,
     log::{LogEntry, ReadError},
-    raft::{
-        call::Interest,
-        driver::TICK_MS,
-        message::{LeaseOp, LeaseTime},
-        quorum_check::Survey,
-    },
+    raft::{call::Interest, driver::TICK_MS, quorum_check::Survey},
 };
 use conclave_state::{
     alarm::{self, Alarm},
@@ -56,7 +51,7 @@ use conclave_state::{
 };
 use conclave_storage::{
     engine::{Engine, Size},
-    types::{LeaseId, LogIndex, MemberId},
+    types::{LogIndex, MemberId},
 };
 use conclave_wire::conclave::raft::v1::{Caller, command};
 use prost::Message as _;
@@ -597,68 +592,5 @@ impl Handle {
             tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
         }
         Ok(())
-    }
-
-    /// Renews a lease and returns its TTL in milliseconds, or `None` if it does not exist.
-    ///
-    /// # Errors
-    /// `NoLeader` or `Timeout` if no leader was confirmed in time, `RequestTooManyRequests` or `Stopped`.
-    pub async fn lease_renew(&self, id: LeaseId) -> Result<Option<i64>, Error> {
-        self.session_renew(id, 0).await
-    }
-
-    /// As [`Handle::lease_renew`], for the holder of a session whose stream has that number.
-    ///
-    /// # Errors
-    /// As for [`Handle::lease_renew`].
-    pub async fn session_renew(&self, id: LeaseId, stream: u64) -> Result<Option<i64>, Error> {
-        Ok(self.lease(id, LeaseOp::Renew { stream }).await?.map(|lease| lease.granted_ms))
-    }
-
-    /// Reports that a session's stream broke. The holder has `remaining_ms` to renew on another stream.
-    ///
-    /// # Errors
-    /// As for [`Handle::lease_renew`]. The session then lasts until its lease expires.
-    pub async fn session_broke(&self, id: LeaseId, stream: u64, remaining_ms: u64) -> Result<(), Error> {
-        self.lease(id, LeaseOp::Shorten { stream, remaining_ms }).await.map(|_| ())
-    }
-
-    /// Returns a lease's remaining and granted time, or `None` if it does not exist.
-    ///
-    /// # Errors
-    /// As for [`Handle::lease_renew`].
-    pub async fn lease_remaining(&self, id: LeaseId) -> Result<Option<LeaseTime>, Error> {
-        self.lease(id, LeaseOp::Nothing).await
-    }
-
-    /// Returns the leases ordered by remaining time, or `None` if this member is not the leader.
-    #[must_use]
-    #[inline]
-    pub fn leases_by_time(&self) -> Option<Vec<LeaseId>> {
-        self.shared.lessor.with(self.shared.term(), |expiry| expiry.list()).ok()
-    }
-
-    async fn lease(&self, id: LeaseId, op: LeaseOp) -> Result<Option<LeaseTime>, Error> {
-        let shared = &self.shared;
-        if shared.is_stopping() {
-            return Err(Error::Stopped);
-        }
-        // A sole member need not confirm its leadership.
-        if shared.reads_are_local() {
-            let (now_ms, renew) = (shared.now_ms(), op.renews());
-            let found = shared.lessor.with_target(op, shared.term(), |expiry| {
-                op.execute(expiry, id, now_ms);
-                // Otherwise the renewal is queued until the lease's checkpoint is cleared.
-                (!renew || expiry.is_settled(id)).then(|| pending_queries::lease_times(expiry, id, renew, now_ms))
-            });
-            if let Ok(Some(lease)) = found {
-                return Ok(lease);
-            }
-        }
-        match self.mailbox.query_lease(id, op, self.deadline_ms())?.await {
-            Outcome::Lease(Err(Error::Timeout)) if !shared.has_leader() => Err(Error::NoLeader),
-            Outcome::Lease(outcome) => outcome,
-            Outcome::Response(_) | Outcome::Read(_) => unreachable!("a lease query slot receives a lease status"),
-        }
     }
 }

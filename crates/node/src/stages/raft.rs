@@ -334,16 +334,15 @@ impl<Io: LogIo> RaftThread<Io> {
     }
 
     /// Executes the effects in the order that `drive` requires.
-    fn execute(&mut self, now_ms: u64, effects: Effects) {
+    fn execute(&mut self, now_ms: u64, mut effects: Effects) {
         self.follow_leadership(now_ms, &effects);
-        if !effects.lease_queries.is_empty() {
-            self.shared.pending_queries.take(
-                &self.shared.lessor,
-                effects.raft_status.term,
-                now_ms,
-                effects.lease_queries,
-            );
-        }
+        let shared = &self.shared;
+        shared.send_lease_responses(shared.pending_queries.step(
+            &shared.lessor,
+            now_ms,
+            shared.applied(),
+            &mut effects,
+        ));
         if effects.too_slow {
             Stats::add(&self.shared.stats.slow_disk_transfers, 1);
             tracing::warn!(target: "conclave", "transferring leadership because this member's disk is much slower than its peers'");

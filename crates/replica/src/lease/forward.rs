@@ -9,7 +9,7 @@
 //!
 //! Each pending query occupies a mailbox slot, and is dropped when its request times out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use conclave_storage::types::{MemberId, Term};
 
@@ -37,8 +37,6 @@ const STRICT_ATTEMPTS: usize = 2;
 struct Waiting {
     query: LeaseQuery,
     since_ms: u64,
-    /// When the query was last sent, and to which leader.
-    last_sent: Option<(u64, (MemberId, Term))>,
     /// When each attempt was sent. Attempts beyond [`ATTEMPT_MASK`] share the last entry.
     attempts_ms: Vec<u64>,
 }
@@ -51,61 +49,64 @@ pub(crate) struct LeaseQueries {
     /// By the token of the first attempt.
     waiting: BTreeMap<u64, Waiting>,
     last_token: u64,
-    /// No retry is due before this time.
-    next_poll_ms: u64,
+    /// Keys of the queries to send to the leader now.
+    unsent: VecDeque<u64>,
+    /// When to repeat each sent query unless it is answered by then, earliest first.
+    retries: VecDeque<(u64, u64)>,
     leader: Option<(MemberId, Term)>,
 }
 
 impl LeaseQueries {
     pub(crate) fn new(boot: u64, timeout_ms: u64, fresh_ms: u64) -> Self {
-        Self { timeout_ms, fresh_ms, waiting: BTreeMap::new(), last_token: boot << 48, next_poll_ms: 0, leader: None }
+        Self {
+            timeout_ms,
+            fresh_ms,
+            waiting: BTreeMap::new(),
+            last_token: boot << 48,
+            unsent: VecDeque::new(),
+            retries: VecDeque::new(),
+            leader: None,
+        }
     }
 
     pub(crate) fn add(&mut self, now_ms: u64, queries: Vec<LeaseQuery>) {
         for query in queries {
             self.last_token = self.last_token.wrapping_add(ATTEMPT_MASK + 1);
-            self.waiting
-                .insert(self.last_token, Waiting { query, since_ms: now_ms, last_sent: None, attempts_ms: Vec::new() });
-            self.next_poll_ms = 0;
+            self.waiting.insert(self.last_token, Waiting { query, since_ms: now_ms, attempts_ms: Vec::new() });
+            self.unsent.extend(self.leader.and(Some(self.last_token)));
         }
     }
 
     /// Returns the leader and the queries to send to it now.
     pub(crate) fn due(&mut self, now_ms: u64, leader: Option<(MemberId, Term)>) -> Option<(MemberId, Vec<LeaseQuery>)> {
+        while let Some(oldest) = self.waiting.first_entry()
+            && now_ms >= oldest.get().since_ms + self.timeout_ms
+        {
+            oldest.remove();
+        }
         if leader != self.leader {
             self.leader = leader;
-            self.next_poll_ms = 0;
+            self.unsent = self.waiting.keys().copied().collect();
+            self.retries.clear();
         }
-        if now_ms < self.next_poll_ms || self.waiting.is_empty() {
-            return None;
-        }
-        let timeout_ms = self.timeout_ms;
-        self.waiting.retain(|_, waiting| now_ms < waiting.since_ms + timeout_ms);
-        self.next_poll_ms = now_ms + self.fresh_ms;
-        let to = leader?;
+        let (to, _) = leader?;
+
+        let overdue = self.retries.partition_point(|(retry_ms, _)| *retry_ms <= now_ms);
+        self.unsent.extend(self.retries.drain(..overdue).map(|(_, key)| key));
+
         let mut due = Vec::new();
-        for (token, waiting) in &mut self.waiting {
-            let again_ms = match waiting.last_sent {
-                Some((requested_ms, request)) if request == to => requested_ms + self.fresh_ms,
-                _ => now_ms,
-            };
-            if again_ms > now_ms {
-                self.next_poll_ms = self.next_poll_ms.min(again_ms);
-            } else if due.len() == MAX_LEASE_QUERIES {
-                self.next_poll_ms = now_ms;
-                break;
-            } else {
-                waiting.last_sent = Some((now_ms, to));
-                if waiting.attempts_ms.len() as u64 <= ATTEMPT_MASK {
-                    waiting.attempts_ms.push(now_ms);
-                }
-                due.push(LeaseQuery {
-                    token: RequestToken(token + (waiting.attempts_ms.len() as u64 - 1)),
-                    ..waiting.query
-                });
+        while due.len() < MAX_LEASE_QUERIES
+            && let Some(key) = self.unsent.pop_front()
+        {
+            let Some(waiting) = self.waiting.get_mut(&key) else { continue };
+            if waiting.attempts_ms.len() as u64 <= ATTEMPT_MASK {
+                waiting.attempts_ms.push(now_ms);
             }
+            let attempt = waiting.attempts_ms.len() as u64 - 1;
+            due.push(LeaseQuery { token: RequestToken(key + attempt), ..waiting.query });
+            self.retries.push_back((now_ms + self.fresh_ms.max(1), key));
         }
-        (!due.is_empty()).then_some((to.0, due))
+        (!due.is_empty()).then_some((to, due))
     }
 
     /// Passes the leader's responses to the handlers that are still waiting.

@@ -1,7 +1,7 @@
 //! The leader's lessor: the deadlines from `lease` under a lock, updated by apply and polled by the Raft
 //! thread.
 //!
-//! Only the apply thread promotes and updates it, in log order, so it mirrors the table at the applied index. A lease
+//! Only the apply thread promotes it and adds or removes leases, so it mirrors the table at the applied index. A lease
 //! is thus tracked before its grant is acknowledged, and none is missed between a new leader's table scan and its first
 //! grant. An expiry is valid only in the term in which it was proposed.
 
@@ -99,6 +99,8 @@ impl Lessor {
         let mut revoked = false;
         for effect in effects {
             match effect {
+                // This leader has counted its own checkpoint since it proposed it, and may have cleared it by now.
+                LeaseEffect::Checkpointed { checkpointed: true, term, .. } if own == Some(term) => {}
                 LeaseEffect::Checkpointed { id, checkpointed, term, number } => {
                     inner.expiry.checkpoint_applied(id, checkpointed, (own == Some(term)).then_some(number), now_ms);
                 }

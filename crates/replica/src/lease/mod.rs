@@ -4,8 +4,10 @@
 //!
 //! - A leader acknowledges a renewal only after extending the deadline and then confirming its leadership
 //!   (`pending_queries`, `tests::leases`).
+//! - A renewal waits for apply only if an unapplied entry concerns its lease (`unapplied`).
 
 pub(crate) mod forward;
 pub mod lessor;
 pub mod pending_queries;
+mod unapplied;
 mod zookeeper;

@@ -3,11 +3,11 @@
 //! A renewal takes these steps, in order:
 //!
 //! 1. [`PendingLeaseQueries::take`] extends the deadline, if the lessor is active for this term.
-//! 2. A ReadIndex round *started afterwards* confirms leadership, and its index is applied. Its tokens belong to no
-//!    mailbox, so they are routed back here.
+//! 2. A ReadIndex round *started afterwards* confirms leadership. If an unapplied entry concerns the lease, the round's
+//!    index must also be applied. The round's tokens belong to no mailbox, so they are routed back here.
 //! 3. [`PendingLeaseQueries::confirmed`] checks that the lessor is still active for that term and whether the lease still exists,
 //!    then responds.
-//! 4. If the lease has a checkpoint, the response waits until that is cleared ([`PendingLeaseQueries::settled`]). Otherwise the
+//! 4. If the lease has a checkpoint, the response waits until an entry that clears it commits. Otherwise the
 //!    next leader would count from before the renewal.
 //!
 //! A member that applies sooner than the leader may grant and renew a session before the leader tracks it. Step 1 then
@@ -17,13 +17,13 @@
 //! # Safety argument
 //!
 //! Any later leader is elected after step 1, so it counts at least the full TTL from a later time, or finds a
-//! checkpoint that includes the renewal. A query made after an acknowledged revocation sees it, because the revocation
-//! is below the round's index.
+//! checkpoint that includes the renewal. A query made after a committed revocation sees it, because the revocation
+//! concerns its lease and is below the round's index.
 //!
 //! # Limits
 //!
 //! Queries that cannot be answered or exceed [`MAX_PENDING`] are dropped, and the requester retries (`forward`). Renewals
-//! in step 4 are rechecked whenever a checkpoint entry is applied, and dropped if the term has ended.
+//! in step 4 are rechecked whenever a checkpoint entry is committed or applied, and dropped if the term has ended.
 
 use std::{
     collections::BTreeMap,
@@ -32,11 +32,12 @@ use std::{
 
 use conclave_storage::{
     sync::lock,
-    types::{LeaseId, MemberId, Term},
+    types::{LeaseId, LogIndex, MemberId, Term},
 };
 
-use super::lessor::Lessor;
+use super::{lessor::Lessor, unapplied::UnappliedEntries};
 use crate::raft::{
+    driver::Effects,
     message::{LeaseOp, LeaseQuery, LeaseQueryResponse, LeaseTime},
     request::RequestToken,
 };
@@ -70,6 +71,19 @@ struct Inner {
     rounds: BTreeMap<RequestToken, Pending>,
     /// Confirmed renewals waiting for a checkpoint to be cleared.
     unsettled: Vec<Pending>,
+    /// Set while this member leads.
+    unapplied: Option<UnappliedEntries>,
+}
+
+impl Inner {
+    /// Returns whether the lessor can answer a query although apply has only reached `applied`.
+    fn is_independent(&self, lessor: &Lessor, op: LeaseOp, id: LeaseId, applied: LogIndex) -> bool {
+        let Some(unapplied) = &self.unapplied else { return false };
+        // The entry that opens a ZooKeeper session does not name it.
+        let is_tracked =
+            || lessor.with_target(op, unapplied.term, |expiry| expiry.remaining(id, 0).is_some()) == Ok(true);
+        !unapplied.concern(op, id, applied) && (op != LeaseOp::RenewZooKeeper || is_tracked())
+    }
 }
 
 /// The leader's pending lease queries.
@@ -83,8 +97,54 @@ impl PendingLeaseQueries {
         lock(&self.inner)
     }
 
+    /// Follows the log through one Raft step, and responds to the queries that need not wait for apply. Takes their
+    /// tokens out of the step's confirmed reads. Must run before the step's entries are sent or persisted.
+    pub fn step(
+        &self,
+        lessor: &Lessor,
+        now_ms: u64,
+        applied: LogIndex,
+        effects: &mut Effects,
+    ) -> Vec<AddressedResponse> {
+        let status = effects.raft_status;
+        self.take(lessor, status.term, now_ms, std::mem::take(&mut effects.lease_queries));
+
+        let mut inner = self.lock();
+        inner.unapplied.take_if(|unapplied| !status.leading || unapplied.term != status.term);
+        let logged = effects.persist.iter().flat_map(|persist| &persist.batch.entries);
+        for entry in logged.filter(|entry| status.leading && entry.term == status.term) {
+            inner.unapplied.get_or_insert_with(|| UnappliedEntries::starting_at(entry)).add(entry);
+        }
+        let Some(unapplied) = &mut inner.unapplied else { return Vec::new() };
+        let clears = unapplied.advance(status.commit, applied);
+
+        let skips_apply = |token: &mut RequestToken| {
+            let query = inner.rounds.get(token).map(|pending| pending.query.query);
+            query.is_some_and(|LeaseQuery { id, op, .. }| {
+                op != LeaseOp::Nothing && inner.is_independent(lessor, op, id, applied)
+            })
+        };
+        let tokens =
+            effects.reads.as_mut().map_or_else(Vec::new, |reads| reads.tokens.extract_if(.., skips_apply).collect());
+        drop(inner);
+
+        // A later leader applies a committed clear before it expires any lease.
+        let mut responses = Vec::new();
+        if !clears.is_empty() {
+            lessor.follow(clears.into_iter(), now_ms);
+            responses = self.settled(lessor, now_ms);
+        }
+        responses.extend(self.confirmed(lessor, now_ms, tokens));
+        responses
+    }
+
+    /// Returns whether no entry after `applied` can change the answer to a query.
+    pub fn is_independent(&self, lessor: &Lessor, op: LeaseOp, id: LeaseId, applied: LogIndex) -> bool {
+        self.lock().is_independent(lessor, op, id, applied)
+    }
+
     /// Updates deadlines and queues the queries. Drops them if the lessor is not yet active for `term`.
-    pub fn take(&self, lessor: &Lessor, term: Term, now_ms: u64, query: Vec<(RequestToken, ReceivedQuery)>) {
+    pub(crate) fn take(&self, lessor: &Lessor, term: Term, now_ms: u64, query: Vec<(RequestToken, ReceivedQuery)>) {
         let mut inner = self.lock();
         for (token, query) in query {
             let taken = lessor.with_target(query.query.op, term, |expiry| {
@@ -96,7 +156,7 @@ impl PendingLeaseQueries {
         }
     }
 
-    /// Responds to the queries whose rounds are confirmed and applied.
+    /// Responds to the queries whose rounds are confirmed, and applied as far as they need.
     pub fn confirmed(
         &self,
         lessor: &Lessor,

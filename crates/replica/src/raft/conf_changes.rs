@@ -89,7 +89,7 @@ pub(crate) fn is_change(data: &[u8]) -> bool {
 const FIRST_NUMBER: u32 = 20;
 
 /// Returns the highest field number in the entry's commands.
-fn command_number(mut data: &[u8]) -> Option<u32> {
+pub(crate) fn command_number(mut data: &[u8]) -> Option<u32> {
     const COMMAND: u32 = 2;
     let mut highest = None;
     while data.has_remaining() {

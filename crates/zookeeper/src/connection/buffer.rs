@@ -39,6 +39,22 @@ impl Buffer {
         }
     }
 
+    /// Removes the first complete frame whose record matches. Returns whether there was one.
+    pub(super) fn remove_frame(&mut self, matches: impl Fn(&[u8]) -> bool) -> bool {
+        let mut start = self.consumed;
+        while let Some((length, rest)) = self.bytes[start..].split_first_chunk()
+            && let Some(record) = rest.get(..u32::from_be_bytes(*length) as usize)
+        {
+            let end = start + length.len() + record.len();
+            if matches(record) {
+                self.bytes.drain(start..end);
+                return true;
+            }
+            start = end;
+        }
+        false
+    }
+
     /// Decodes and consumes the first frame if it is complete. An invalid length fails at once.
     pub(super) fn take_frame<T>(
         &mut self,

@@ -44,7 +44,12 @@ impl Liveness {
 
     fn confirm(&mut self, started_ms: u64) {
         self.confirmed_ms = started_ms;
-        self.next_ms = started_ms + (self.timeout_ms() / 6).min(MAX_RENEWAL_INTERVAL_MS);
+        self.next_ms = started_ms + self.interval_ms();
+    }
+
+    /// Returns the time between renewals, which is shorter than that between a client's pings.
+    pub(super) fn interval_ms(&self) -> u64 {
+        (self.timeout_ms() / 6).min(MAX_RENEWAL_INTERVAL_MS)
     }
 
     pub(super) fn record_activity(&mut self) {

@@ -22,7 +22,7 @@ use super::{
 use crate::{
     AuditRecord, Close, Worker, audit,
     auth::Credentials,
-    codec::{Connect, Opcode, Request},
+    codec::{Connect, Opcode, PING_XID, Request},
     lock,
     metrics::Activity,
     watches::Registration,
@@ -163,7 +163,7 @@ impl Session {
             let is_scan =
                 matches!(call.opcode, Opcode::GetAllChildrenNumber | Opcode::GetEphemerals | Opcode::MultiRead);
             budget = if is_scan { 0 } else { budget - 1 };
-            if self.start_next(cx, output)?.is_pending() {
+            if self.start_next(cx, output)?.is_pending() && !self.answer_blocked_ping(input, output)? {
                 break;
             }
         }
@@ -172,6 +172,32 @@ impl Session {
             self.send_events(output)?;
         }
         Ok(())
+    }
+
+    /// Answers a ping ahead of a write or `sync` that is slow, or the client would give up its connection. Clients match
+    /// such a reply by its xid, not by its position. Returns whether there was a ping to answer.
+    fn answer_blocked_ping(&mut self, input: &mut Buffer, output: &mut Buffer) -> Result<bool, Close> {
+        let oldest =
+            self.writes.unanswered().map(|(call, _)| call).chain(self.next.iter().map(|(call, _)| call)).next();
+        let is_slow = oldest.is_some_and(|call| self.now_ms >= call.received_ms + self.liveness.interval_ms());
+        if !is_slow || !self.liveness.may_reply(self.now_ms) || self.is_denied(Opcode::Ping) {
+            return Ok(false);
+        }
+
+        if self.next.take_if(|(call, _)| call.opcode == Opcode::Ping).is_none() {
+            // A ping consists of an xid and its opcode.
+            let opcode = Opcode::Ping.number().to_be_bytes();
+            if !input.remove_frame(|record| record.get(size_of::<i32>()..) == Some(&opcode[..])) {
+                return Ok(false);
+            }
+            self.activity.traffic.received += 1;
+            self.liveness.record_activity();
+        }
+
+        // The tree's zxid could be later than that of the unanswered write.
+        let zxid = self.activity.last_zxid;
+        let ping = Call { xid: PING_XID, opcode: Opcode::Ping, bytes: 0, received_ms: self.now_ms };
+        self.responder(output).reply_empty(ping, zxid, Ok(())).map(|_| true)
     }
 
     fn send_events(&mut self, output: &mut Buffer) -> Result<(), Close> {

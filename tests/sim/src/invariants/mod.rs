@@ -57,6 +57,7 @@ mod l2_atomic;
 mod l4_final;
 mod l5_stale_leaders;
 mod l6_as_granted;
+mod l7_committed_ends;
 
 mod x3_fenced;
 mod x4_alive;
@@ -189,6 +190,7 @@ fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
         ("L4 (expiry is final)", Box::<l4_final::Final>::default()),
         ("L5 (stale leaders)", Box::<l5_stale_leaders::StaleLeaders>::default()),
         ("L6 (as granted)", Box::<l6_as_granted::AsGranted>::default()),
+        ("L7 (a committed end stops renewals)", Box::<l7_committed_ends::CommittedEnds>::default()),
         ("X1, X2 (a lock has one holder)", Box::<x_locks::Locks>::default()),
         ("X3 (fenced)", Box::<x3_fenced::Fenced>::default()),
         ("X4 (holders have a live key, and X5: in order)", Box::<x4_alive::Alive>::default()),

@@ -527,6 +527,13 @@ const CLUSTERS: &[(&str, &str, Mutation)] = &[
     ("L2", "a key survives its lease", |history| {
         at_last_decided(history, |decided| !decided.ended().is_empty() && decided.changes.pop().is_some())
     }),
+    ("L7", "a lease is renewed between the commit of its end and the first apply", |mut history| {
+        let (lease, _) = an_end(&history)?;
+        let ends = |observation: &Observation| matches!(observation, Observation::Decided(entry) if entry.ended().contains(&lease));
+        let position = history.iter().rposition(ends)?;
+        history.splice(position..position, [Observation::RenewalBegan(0, lease), Observation::RenewalAcknowledged(0)]);
+        Some(history)
+    }),
     ("L4", "a lease is renewed after its end", |history| {
         let (lease, clocks) = an_end(&history)?;
         let called = clocks.iter().map(|(member, at)| (*member, at + 1)).collect();

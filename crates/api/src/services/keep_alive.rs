@@ -1,0 +1,136 @@
+//! `LeaseKeepAlive`. A client renews all its leases on one stream, so no renewal may hold up the others.
+//!
+//! The stream reads on while renewals are in flight. Responses keep the order of the requests, as in etcd, except that
+//! a renewal which is overdue lets later ones pass. Each response names its lease.
+
+use std::{
+    collections::VecDeque,
+    future::poll_fn,
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use conclave_node::handle::leases::StartedQuery;
+use conclave_state::{error::Error, state::Request};
+use conclave_storage::types::LeaseId;
+use conclave_wire::etcdserverpb as pb;
+use tokio::time::{Instant, timeout_at};
+
+use crate::{
+    Api,
+    pipeline::{
+        codec,
+        metadata::Metadata,
+        status::Status,
+        streams::{Outgoing, Requests},
+    },
+};
+
+/// Renewals that every stream may have in flight. Each takes a mailbox slot, and a stream may use spare slots for more.
+const GUARANTEED_IN_FLIGHT: usize = 256;
+/// Each overdue renewal is polled for every response.
+const MAX_OVERDUE: usize = 64;
+
+type Response = Result<pb::LeaseKeepAliveResponse, Error>;
+
+/// Responds to renewals until the client closes the stream. Those before an invalid request are still answered.
+pub(crate) async fn serve(
+    api: &Api,
+    mut messages: Requests,
+    metadata: &Metadata,
+    out: &Outgoing,
+) -> Result<(), Status> {
+    let mut in_flight = InFlight::default();
+    let mut end = None;
+    loop {
+        let count = in_flight.ordered.len() + in_flight.overdue.len();
+        let may_read = end.is_none() && (count < GUARANTEED_IN_FLIGHT || in_flight.may_use_spare_slot());
+        tokio::select! {
+            biased;
+            message = messages.next(), if may_read => match message {
+                Ok(Some(message)) => match Renewal::start(api, metadata, message).await {
+                    Ok(renewal) => in_flight.ordered.push_back(renewal),
+                    Err(status) => end = Some(Err(status)),
+                },
+                closed => end = Some(closed.map(drop)),
+            },
+            response = in_flight.next(api.limits.election_timeout / 2), if count > 0 => {
+                let response = response?;
+                api.calls.renewals.add((response.ttl > 0).into());
+                out.send(codec::encode(&response)).await;
+            }
+            else => return end.unwrap_or(Ok(())),
+        }
+    }
+}
+
+struct Renewal<'a> {
+    id: i64,
+    /// Taken first, so that a successful renewal never reports a revision at which the lease was already revoked.
+    header: pb::ResponseHeader,
+    started: Instant,
+    query: StartedQuery<'a>,
+}
+
+impl<'a> Renewal<'a> {
+    async fn start(api: &'a Api, metadata: &Metadata, message: Bytes) -> Result<Self, Status> {
+        let pb::LeaseKeepAliveRequest { id } = codec::decode_streamed(message)?;
+        api.permit(metadata, &Request::WriteLease(LeaseId(id))).await?;
+        Ok(Self {
+            id,
+            header: api.current_header(),
+            started: Instant::now(),
+            query: api.handle.start_renewal(LeaseId(id)),
+        })
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Response> {
+        let lease = ready!(Pin::new(&mut self.query).poll(cx))?;
+        // A TTL of 0 means that the lease does not exist.
+        let ttl = lease.map_or(0, |lease| lease.granted_ms / 1000);
+        Poll::Ready(Ok(pb::LeaseKeepAliveResponse { header: Some(self.header), id: self.id, ttl }))
+    }
+}
+
+#[derive(Default)]
+struct InFlight<'a> {
+    ordered: VecDeque<Renewal<'a>>,
+    /// Renewals that later ones may pass, such as that of a lease whose revocation is not applied yet.
+    overdue: Vec<Renewal<'a>>,
+}
+
+impl InFlight<'_> {
+    fn may_use_spare_slot(&self) -> bool {
+        self.ordered.back().is_some_and(|newest| newest.query.leaves_spare_slots())
+    }
+
+    /// Returns the next response. It is safe to cancel.
+    async fn next(&mut self, overdue_after: Duration) -> Response {
+        while self.ordered.len() > 1 && self.overdue.len() < MAX_OVERDUE {
+            let deadline = self.ordered[0].started + overdue_after;
+            match timeout_at(deadline, poll_fn(|cx| self.poll(cx))).await {
+                Ok(response) => return response,
+                Err(_) => self.overdue.extend(self.ordered.pop_front()),
+            }
+        }
+        poll_fn(|cx| self.poll(cx)).await
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Response> {
+        for position in 0..self.overdue.len() {
+            if let Poll::Ready(response) = self.overdue[position].poll(cx) {
+                self.overdue.remove(position);
+                return Poll::Ready(response);
+            }
+        }
+
+        let response = ready!(self.ordered.front_mut().map_or(Poll::Pending, |oldest| oldest.poll(cx)));
+        self.ordered.pop_front();
+        if self.ordered.is_empty() {
+            self.ordered.shrink_to(GUARANTEED_IN_FLIGHT);
+        }
+        Poll::Ready(response)
+    }
+}

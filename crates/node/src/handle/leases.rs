@@ -1,0 +1,127 @@
+//! The member's interface for renewing and inspecting leases.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use conclave_replica::{
+    lease::pending_queries,
+    raft::message::{LeaseOp, LeaseTime},
+};
+use conclave_state::error::Error;
+use conclave_storage::types::LeaseId;
+
+use super::{
+    Handle,
+    mailbox::{Outcome, Waiting},
+};
+
+/// A lease query that proceeds without being polled. It yields `None` if the lease does not exist.
+pub struct StartedQuery<'a> {
+    handle: &'a Handle,
+    progress: Progress,
+}
+
+enum Progress {
+    Answered(Result<Option<LeaseTime>, Error>),
+    Queued(Waiting),
+}
+
+impl StartedQuery<'_> {
+    /// Returns whether this query had to be queued, and another would leave enough slots for other clients' requests.
+    #[must_use]
+    pub fn leaves_spare_slots(&self) -> bool {
+        matches!(self.progress, Progress::Queued(_)) && self.handle.mailbox.has_spare_slots()
+    }
+}
+
+impl Future for StartedQuery<'_> {
+    type Output = Result<Option<LeaseTime>, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let shared = &self.handle.shared;
+        match &mut self.progress {
+            Progress::Answered(answer) => Poll::Ready(*answer),
+            Progress::Queued(waiting) => Pin::new(waiting).poll(cx).map(|outcome| match outcome {
+                Outcome::Lease(Err(Error::Timeout)) if !shared.has_leader() => Err(Error::NoLeader),
+                Outcome::Lease(answer) => answer,
+                Outcome::Response(_) | Outcome::Read(_) => unreachable!("a lease query slot receives a lease status"),
+            }),
+        }
+    }
+}
+
+impl Handle {
+    /// Renews a lease and returns its TTL in milliseconds, or `None` if it does not exist.
+    ///
+    /// # Errors
+    /// `NoLeader` or `Timeout` if no leader was confirmed in time, `RequestTooManyRequests` or `Stopped`.
+    pub async fn lease_renew(&self, id: LeaseId) -> Result<Option<i64>, Error> {
+        self.session_renew(id, 0).await
+    }
+
+    /// As [`Handle::lease_renew`], for the holder of a session whose stream has that number.
+    ///
+    /// # Errors
+    /// As for [`Handle::lease_renew`].
+    pub async fn session_renew(&self, id: LeaseId, stream: u64) -> Result<Option<i64>, Error> {
+        Ok(self.lease(id, LeaseOp::Renew { stream }).await?.map(|lease| lease.granted_ms))
+    }
+
+    /// Reports that a session's stream broke. The holder has `remaining_ms` to renew on another stream.
+    ///
+    /// # Errors
+    /// As for [`Handle::lease_renew`]. The session then lasts until its lease expires.
+    pub async fn session_broke(&self, id: LeaseId, stream: u64, remaining_ms: u64) -> Result<(), Error> {
+        self.lease(id, LeaseOp::Shorten { stream, remaining_ms }).await.map(|_| ())
+    }
+
+    /// Returns a lease's remaining and granted time, or `None` if it does not exist.
+    ///
+    /// # Errors
+    /// As for [`Handle::lease_renew`].
+    pub async fn lease_remaining(&self, id: LeaseId) -> Result<Option<LeaseTime>, Error> {
+        self.lease(id, LeaseOp::Nothing).await
+    }
+
+    /// Returns the leases ordered by remaining time, or `None` if this member is not the leader.
+    #[must_use]
+    #[inline]
+    pub fn leases_by_time(&self) -> Option<Vec<LeaseId>> {
+        self.shared.lessor.with(self.shared.term(), |expiry| expiry.list()).ok()
+    }
+
+    /// Starts a renewal, for a caller that keeps many in flight. It fails as [`Handle::lease_renew`] does.
+    #[must_use]
+    pub fn start_renewal(&self, id: LeaseId) -> StartedQuery<'_> {
+        self.lease(id, LeaseOp::Renew { stream: 0 })
+    }
+
+    pub(super) fn lease(&self, id: LeaseId, op: LeaseOp) -> StartedQuery<'_> {
+        let progress = self.start_query(id, op).unwrap_or_else(|error| Progress::Answered(Err(error)));
+        StartedQuery { handle: self, progress }
+    }
+
+    fn start_query(&self, id: LeaseId, op: LeaseOp) -> Result<Progress, Error> {
+        let shared = &self.shared;
+        if shared.is_stopping() {
+            return Err(Error::Stopped);
+        }
+
+        // A sole member need not confirm its leadership.
+        if shared.reads_are_local() && shared.pending_queries.is_independent(&shared.lessor, op, id, shared.applied()) {
+            let now_ms = shared.now_ms();
+            let renews = op.renews();
+            let found = shared.lessor.with_target(op, shared.term(), |expiry| {
+                op.execute(expiry, id, now_ms);
+                // Otherwise the renewal is queued until the lease's checkpoint is cleared.
+                (!renews || expiry.is_settled(id)).then(|| pending_queries::lease_times(expiry, id, renews, now_ms))
+            });
+            if let Ok(Some(lease)) = found {
+                return Ok(Progress::Answered(Ok(lease)));
+            }
+        }
+        self.mailbox.query_lease(id, op, self.deadline_ms()).map(Progress::Queued)
+    }
+}

@@ -1,0 +1,120 @@
+//! Tracks which leases the leader's unapplied entries concern.
+//!
+//! The lessor mirrors the lease table at the applied index. For any other lease it is also right about the end of the
+//! log, so a renewal need not wait for apply, which may be busy with another client's writes.
+//!
+//! Expiries need no tracking: this leader proposes one only for a lease that its lessor already refuses to renew.
+//! Each record belongs to an unapplied entry, which bounds their number.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use conclave_state::state::{LeaseEffect, decode_entry};
+use conclave_storage::{
+    mutants::{self, Mutant},
+    types::{LeaseId, LogIndex, Term},
+};
+use conclave_wire::conclave::raft::v1::{ZkAttach, ZkCommand, command::Kind, zk_command::Action};
+
+use crate::{
+    log::{EntryKind, LogEntry},
+    raft::{conf_changes::command_number, message::LeaseOp},
+};
+
+/// The field numbers of puts, deletions and transactions, which are frequent and are not decoded.
+const KEY_COMMANDS: std::ops::RangeInclusive<u32> = 1..=3;
+
+/// Leases and ZooKeeper sessions have separate IDs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Subject {
+    Lease(i64),
+    ZooKeeperSession(i64),
+    AllZooKeeperSessions,
+}
+
+/// The lease changes that one term's leader has logged and not applied.
+#[derive(Debug)]
+pub(super) struct UnappliedEntries {
+    pub(super) term: Term,
+    /// The term's first entry. Earlier ones may concern any lease.
+    first: LogIndex,
+    last_change: BTreeMap<Subject, LogIndex>,
+    /// The same changes in log order, to forget them once they are applied.
+    changes: VecDeque<(LogIndex, Subject)>,
+    uncommitted_clears: VecDeque<(LogIndex, LeaseEffect)>,
+}
+
+impl UnappliedEntries {
+    pub(super) fn starting_at(first: &LogEntry) -> Self {
+        Self {
+            term: first.term,
+            first: first.index,
+            last_change: BTreeMap::new(),
+            changes: VecDeque::new(),
+            uncommitted_clears: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn add(&mut self, logged: &LogEntry) {
+        if logged.kind != EntryKind::Normal
+            || command_number(&logged.data).is_none_or(|number| KEY_COMMANDS.contains(&number))
+        {
+            return;
+        }
+        let Ok(entry) = decode_entry(logged.data.clone()) else { return };
+        let term = self.term;
+
+        let subject = match entry.command.and_then(|command| command.kind) {
+            Some(Kind::LeaseGrant(grant)) => Subject::Lease(grant.id),
+            Some(Kind::LeaseRevoke(revoke)) if !mutants::is(Mutant::RenewalOvertakesRevoke) => {
+                Subject::Lease(revoke.id)
+            }
+            Some(Kind::Zookeeper(ZkCommand { action: Some(action), .. })) => match action {
+                Action::Attach(ZkAttach { session: Some(session), .. }) => Subject::ZooKeeperSession(session),
+                Action::Close(order) => Subject::ZooKeeperSession(order.session),
+                // An import can end every session.
+                Action::Import(_) | Action::StagedImport(_) => Subject::AllZooKeeperSessions,
+                Action::Attach(_) | Action::Write(_) | Action::Expire(_) | Action::Reap(_) => return,
+            },
+            Some(Kind::LeaseCheckpoint(checkpoints))
+                if entry.header.is_some_and(|header| header.proposer_term == term.0) =>
+            {
+                for clear in checkpoints.leases.iter().filter(|lease| lease.left_ms == 0) {
+                    let effect = LeaseEffect::Checkpointed {
+                        id: LeaseId(clear.id),
+                        checkpointed: false,
+                        term,
+                        number: clear.number,
+                    };
+                    self.uncommitted_clears.push_back((logged.index, effect));
+                }
+                return;
+            }
+            _ => return,
+        };
+        self.last_change.insert(subject, logged.index);
+        self.changes.push_back((logged.index, subject));
+    }
+
+    /// Forgets the applied changes, and returns the clears of checkpoints that have committed since the last call.
+    pub(super) fn advance(&mut self, commit: LogIndex, applied: LogIndex) -> Vec<LeaseEffect> {
+        let applied_changes = self.changes.partition_point(|(index, _)| *index <= applied);
+        for (index, subject) in self.changes.drain(..applied_changes) {
+            if self.last_change.get(&subject) == Some(&index) {
+                self.last_change.remove(&subject);
+            }
+        }
+
+        let committed_clears = self.uncommitted_clears.partition_point(|(index, _)| *index <= commit);
+        self.uncommitted_clears.drain(..committed_clears).map(|(_, effect)| effect).collect()
+    }
+
+    /// Returns whether an entry after `applied` may grant or end the lease or session that `op` addresses.
+    pub(super) fn concern(&self, op: LeaseOp, LeaseId(id): LeaseId, applied: LogIndex) -> bool {
+        let changes = |subject| self.last_change.get(&subject).is_some_and(|index| *index > applied);
+        match op {
+            _ if applied < self.first => true,
+            LeaseOp::RenewZooKeeper => changes(Subject::ZooKeeperSession(id)) || changes(Subject::AllZooKeeperSessions),
+            _ => changes(Subject::Lease(id)),
+        }
+    }
+}
