@@ -104,7 +104,16 @@ interface LeaseEntry {
   truncated?: boolean;
 }
 
+interface LockClient {
+  host?: string;
+  pid?: number;
+  program?: string;
+  user?: string;
+  since_unix_ms: Int64;
+}
+
 interface QueueEntry {
+  client?: LockClient;
   key: KeyEntry;
   shared?: boolean;
   remaining_ms?: Int64;

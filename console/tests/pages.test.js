@@ -251,6 +251,7 @@ test("markup, hidden characters and invalid UTF-8 are shown as text", async () =
     [`key?key=${name}/child`]: ".json-name",
     [`key?key=${name}&view=history`]: "ins",
     locks: "td",
+    "lock?name=locks/nightly-report": "td",
     [`lock?name=locks/${name}`]: "td",
     leases: "td",
     access: "li",

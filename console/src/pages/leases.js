@@ -14,11 +14,18 @@ import { link, navigate } from "../lib/router.js";
 /** @param {LeaseEntry} lease */
 const keyCount = (lease) => (lease.truncated ? "more than " : "") + plural(lease.key_count, "key");
 
+/**
+ * The IDs of conclavectl's run markers start with 7fff.
+ * @param {Int64} id
+ */
+const noKeys = (id) =>
+  BigInt(id) >> 48n === 0x7fffn ? "No keys: marks a program that conclavectl runs under a lock" : "No keys";
+
 /** @param {LeaseEntry} lease */
-const attachedKeys = ({ keys = [], key_count = "0", truncated }) => html`
+const attachedKeys = ({ id, keys = [], key_count = "0", truncated }) => html`
   <ul class="lines">
     ${keys.map((key) => html`<li>${keyLink(fromBase64(key))}</li>`)}
-    ${keys.length === 0 && html`<li class="muted">No keys</li>`}
+    ${keys.length === 0 && html`<li class="muted">${noKeys(id)}</li>`}
     ${Number(key_count) > keys.length && html`<li class="muted">and ${truncated && "over "}${count(Number(key_count) - keys.length)} more</li>`}
   </ul>`;
 

@@ -6,7 +6,7 @@ import { badge, breadcrumbs, Card, command, emptyState, pageHeader, whenLoaded }
 import { pager, table } from "../components/table.js";
 import { leaseLink, showBytes } from "../components/text.js";
 import { fromBase64, fromText, toBase64 } from "../lib/bytes.js";
-import { count, duration, plural } from "../lib/format.js";
+import { count, dateTime, duration, plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { useCall } from "../lib/query.js";
 import { link, navigate } from "../lib/router.js";
@@ -36,14 +36,30 @@ const noLocks = (isPartial) =>
       )
     : emptyState(
         "locks",
-        "No locks are held",
-        "Locks and elections appear here while a client holds them:",
+        "No locks to show",
+        "Locks and elections whose keys you may read appear here while a client holds them:",
         command("conclavectl lock deploy"),
       );
 
+/** Shows a client's own text, with control characters escaped. */
+const showText = (text = "") => (text ? showBytes(fromText(text)) : "unknown");
+
+/** @param {LockClient} client */
+const clientProcess = ({ program, host, pid, user }) => html`
+  <div>${showText(program)} <span class="muted">on</span> ${showText(host)}</div>
+  <div class="muted small">Process ${pid ?? "unknown"}${user && html`, user ${showText(user)}`}</div>`;
+
 /** @param {QueueEntry} entry */
-const owner = ({ key }) =>
-  html`${key.preview && html`<div>${showBytes(fromBase64(key.preview))}</div>`}${leaseLink(key.lease)}`;
+const owner = ({ key, client }) =>
+  html`${client && clientProcess(client)}${key.preview && html`<div>${showBytes(fromBase64(key.preview))}</div>`}${leaseLink(key.lease)}`;
+
+/** @param {LockClient} [client] */
+const since = (client) =>
+  client
+    ? html`
+      <div>${dateTime(client.since_unix_ms)}</div>
+      <div class="muted small">for ${duration(Math.max(0, Date.now() - Number(client.since_unix_ms)))}</div>`
+    : html`<span class="muted">unknown</span>`;
 
 /** @param {LockEntry[]} locks */
 function lockTable(locks) {
@@ -57,6 +73,7 @@ function lockTable(locks) {
   return table(locks, (lock) => lock.prefix, [
     { title: "Name", cell: title },
     { title: "Holder and lease", kind: "wide", cell: ({ queue }) => (queue ? owner(queue[0]) : "Not read") },
+    { title: "Held since", kind: "number", cell: ({ queue }) => since(queue?.[0].client) },
     { title: "Fencing token", kind: "number", cell: ({ queue }) => queue?.[0].key.create_revision },
     {
       title: "Waiting",
@@ -88,6 +105,7 @@ function queueTable(lock) {
         html`<span class="position">${index + 1}</span>${index < Number(lock.holders) ? badge("good", "Holder") : badge("neutral", "Waiting")}`,
     },
     { title: "Client and lease", kind: "wide", cell: owner },
+    { title: "Since", kind: "number", cell: (entry) => since(entry.client) },
     { title: "Mode", cell: (entry) => (entry.shared ? "Shared" : "Exclusive") },
     { title: "Fencing token", kind: "number", cell: (entry) => entry.key.create_revision },
     { title: "Expires in", kind: "number", cell: (entry) => duration(entry.remaining_ms) },
@@ -96,5 +114,6 @@ function queueTable(lock) {
     ${rows}
     <footer class="muted">
       Showing ${lock.queue.length} of ${count(lock.length)}. If this is a semaphore with N permits, the first N hold it.
+      ${lock.queue.some((entry) => !entry.client) && " Only connected Conclave clients report their process and time."}
     </footer>`;
 }

@@ -1,6 +1,7 @@
 // Example data, and a tour of every page that shows it.
 
 import { directory, encode, request, until } from "./cluster.js";
+import { lockAs } from "./lock-session.js";
 import { createZnodes } from "./zookeeper.js";
 
 export const MARKUP = `<img src=x onerror=alert(1)><script>alert("&amp;")`;
@@ -53,8 +54,14 @@ export async function populate(cluster) {
     "config/checkout/routing.bin",
     Array.from({ length: 90 }, (_, index) => index * 37),
   );
-  for (const index of [0, 1, 2]) await enqueue(cluster, "elections/scheduler", `scheduler-${index}.example:7000`);
-  for (const name of ["locks/nightly-report", "locks/schema-migration"]) await enqueue(cluster, name, "worker-4");
+  for (const index of [0, 1, 2]) {
+    const process = { host: `node-${index}.example`, pid: 4100 + index, program: "scheduler" };
+    const member = cluster.members[index % cluster.members.length];
+    await lockAs(member, "elections/scheduler", process, `scheduler-${index}.example:7000`);
+  }
+  await lockAs(cluster.member, "locks/schema-migration", { host: "ci-7.example", pid: 977, program: "conclavectl" });
+  await enqueue(cluster, "locks/nightly-report", "");
+  await lockAs(cluster.member, "locks/nightly-report", { host: MARKUP, pid: 1, program: MARKUP });
   const services = {
     checkout: ["PASSING", "PASSING", "WARNING", "CRITICAL"],
     inventory: ["PASSING", "PASSING"],
@@ -106,8 +113,8 @@ export const TOUR = {
   },
   services: page("services", "inventory"),
   service: page("service?name=checkout", "checkout-3"),
-  locks: page("locks", "schema-migration"),
-  lock: page("lock?name=elections/scheduler", "scheduler-2"),
+  locks: page("locks", /schema-migration.*conclavectl on ci-7.example.*Process 977/),
+  lock: page("lock?name=elections/scheduler", /Waiting.*scheduler on node-2.example.*scheduler-2/),
   leases: page("leases", "banner"),
   lease: async (tab) => {
     await tab.page.locator("td a").first().click();
