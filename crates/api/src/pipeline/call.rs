@@ -187,10 +187,13 @@ impl Call {
 impl Api {
     /// Runs the checks that etcd's interceptors make before a handler.
     fn check_call(&self, method: Method, parts: &Parts, record: Option<Rc<Record>>) -> Result<Metadata, Status> {
-        let certified = parts.extensions.get().and_then(tls::PresentedCertificate::user).map(str::to_owned);
+        let presented = parts.extensions.get::<tls::PresentedCertificate>();
+        let certificate = presented.and_then(|presented| presented.0.clone());
+        let certified = presented.and_then(tls::PresentedCertificate::user).map(str::to_owned);
         let watcher_count = parts.extensions.get().cloned();
         let address = Origin::of(parts).map(|origin| origin.ip());
-        let metadata = Metadata { address, certified, watcher_count, record, ..Metadata::read(&parts.headers)? };
+        let metadata =
+            Metadata { address, certified, certificate, watcher_count, record, ..Metadata::read(&parts.headers)? };
         if let Some(record) = &metadata.record {
             record.record_credentials(&metadata);
         }

@@ -43,6 +43,8 @@ pub(crate) struct Metadata {
     pub(crate) caller: Option<Caller>,
     /// The user named by the client certificate, with `--client-cert-auth`.
     pub(crate) certified: Option<String>,
+    /// The client's certificate, if the listener verifies one.
+    pub(crate) certificate: Option<Arc<conclave_net::tls::Caller>>,
     /// The client's address, if the request has an `Origin` extension.
     pub(crate) address: Option<IpAddr>,
     /// For a Watch call, the connection's watcher count.
@@ -87,6 +89,7 @@ impl Metadata {
             }),
             caller: None,
             certified: None,
+            certificate: None,
             address: None,
             watcher_count: None,
             in_flight_writes: None,

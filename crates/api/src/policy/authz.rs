@@ -156,6 +156,10 @@ impl Api {
     ///
     /// Its token may have expired, but nothing else may have invalidated it, such as a new password.
     pub(crate) async fn authorize_session(&self, metadata: &Metadata, session: LeaseId) -> Result<(), Error> {
+        if metadata.certificate.as_ref().is_some_and(|certificate| certificate.is_revoked()) {
+            return Err(Error::PermissionDenied);
+        }
+
         let request = Request::WriteLease(session);
         let check = |view: Arc<ReadView>| {
             if let Some(caller) = metadata.caller.as_ref().filter(|_| view.guarded && metadata.token.is_some()) {

@@ -1,7 +1,7 @@
 //! Certificate revocation lists. As in etcd, only serial numbers are compared; the issuer and the list's date are
 //! ignored.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemObject};
 use x509_parser::{prelude::FromDer, revocation_list::CertificateRevocationList};
@@ -9,7 +9,21 @@ use x509_parser::{prelude::FromDer, revocation_list::CertificateRevocationList};
 use super::{
     certificate::{CertificateInfo, trimmed},
     files::File,
+    reload::Live,
 };
+
+/// The chain of an open connection, and the list that may revoke it later.
+#[derive(Clone)]
+pub(super) struct RevocationCheck {
+    pub(super) list: Arc<Live<Revoked>>,
+    pub(super) chain: Vec<CertificateDer<'static>>,
+}
+
+impl fmt::Debug for RevocationCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RevocationCheck").finish_non_exhaustive()
+    }
+}
 
 /// The revoked serial numbers.
 #[derive(Debug)]

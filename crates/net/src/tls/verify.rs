@@ -13,14 +13,14 @@ use super::{
     files::File,
     leaf::Leaf,
     reload::Live,
-    revoked::Revoked,
+    revoked::{RevocationCheck, Revoked},
 };
 use crate::tls::{AllowedNames, TlsFlags};
 
 /// The certificate checks for one kind of connection.
 pub(super) struct CertificateRules {
     allowed: AllowedNames,
-    revoked: Option<Live<Revoked>>,
+    revoked: Option<Arc<Live<Revoked>>>,
     is_user: bool,
     weak_key_warning: Once,
 }
@@ -40,7 +40,7 @@ impl CertificateRules {
         };
         Ok(Self {
             allowed: flags.allowed.clone(),
-            revoked,
+            revoked: revoked.map(Arc::new),
             is_user: flags.client_cert_auth,
             weak_key_warning: Once::new(),
         })
@@ -53,7 +53,7 @@ impl CertificateRules {
         if info.has_weak_key {
             self.weak_key_warning.call_once(|| info.warn_of_weak_key());
         }
-        let caller = Caller { is_user: self.is_user, ..info.caller };
+        let mut caller = Caller { is_user: self.is_user, ..info.caller };
         let allowed = match &self.allowed {
             AllowedNames::Any => true,
             AllowedNames::CommonNames(names) => names.contains(&caller.common_name),
@@ -69,6 +69,8 @@ impl CertificateRules {
                 return Err(error.clone());
             }
             now.value.check(chain)?;
+            let chain = chain.iter().map(|certificate| certificate.clone().into_owned()).collect();
+            caller.revocation = Some(RevocationCheck { list: Arc::clone(revoked), chain });
         }
         Ok(caller)
     }

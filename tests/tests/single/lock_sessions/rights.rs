@@ -4,7 +4,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use conclave_client::{Client, Error, Guard, Keys, Options, Put, Session, SessionOptions, admin::Access};
-use conclave_tests::{client::in_time, process::Server};
+use conclave_tests::{
+    client::in_time,
+    process::{Kind, Server},
+    secured::{TestCerts, secure},
+};
 use conclave_wire::{
     conclave::v1::{Beat, HoldRequest, Open, hold_request::Request, session_client::SessionClient},
     etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
@@ -125,4 +129,28 @@ async fn a_lock_needs_permission_but_its_release_only_write_permission() -> Resu
     guard.release().await?;
     ensure!(root.leader("app").await?.is_none());
     Ok(())
+}
+
+#[tokio::test]
+async fn a_lock_ends_when_its_holders_certificate_is_revoked() -> Result<()> {
+    let certs = TestCerts::new()?;
+    let list = certs.file("revoked.crl");
+    certs.ca.revoke(&list, &[])?;
+    let mut flags = certs.flags("", &certs.good, true);
+    flags.push(format!("--client-crl-file={}", list.display()));
+    let server = secure(Kind::Conclave, flags)?;
+    let revoked = certs.of_user("revoked")?;
+    let [holder, waiter] = [&revoked, &certs.good].map(|cert| {
+        Options::new([format!("https://{}", server.client)]).mutual_tls_from_pem(
+            &certs.ca.file,
+            &cert.certificate,
+            &cert.key,
+        )
+    });
+    let first = hold(&holder?.connect().await?, "a").await?;
+
+    certs.ca.revoke(&list, &[&revoked])?;
+    let second = in_time("lock", hold(&waiter?.connect().await?, "a")).await??;
+    ensure!(!first.is_protected());
+    Ok(second.release().await?)
 }
