@@ -119,7 +119,7 @@ impl Context {
         let mut was_unknown = false;
         loop {
             match retry_write(&mut was_unknown, async || self.try_delete(release).await).await {
-                Err(Error::PrefixBusy) => tokio::time::sleep(RETRY_DELAY).await,
+                Err(Error::PrefixBusy | Error::Corrupt) => tokio::time::sleep(RETRY_DELAY).await,
                 deleted => return Ok(deleted? || was_unknown),
             }
         }

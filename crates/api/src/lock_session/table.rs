@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
-use conclave_state::error::{Code, Error};
+use conclave_state::{
+    error::{Code, Error},
+    memory::{Charge, Pool},
+};
 use conclave_wire::conclave::v1::{AcquireLock, LockEvent, ReleaseLock, StartSession, lock_event::State};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -33,6 +36,7 @@ const BAD_ID: Status =
 struct Entry {
     bytes: usize,
     release: Release,
+    _memory: Option<Charge>,
 }
 
 enum Release {
@@ -77,7 +81,9 @@ impl Table {
             let (release, released) = oneshot::channel();
             let acquisition = Acquisition::new(&self.context, &request, released);
             if let Some(waiter) = acquisition.adopt_key(&last) {
-                self.insert(&request, release);
+                let memory =
+                    self.bytes_to_charge(&request).map(|bytes| self.context.api.memory.force(Pool::Watches, bytes));
+                self.insert(&request, release, memory);
                 self.tasks.spawn_local(acquisition.resume(waiter, last));
             } else {
                 events.push(final_event(request.id, State::Lost));
@@ -99,9 +105,14 @@ impl Table {
         let Ok(permit) = Arc::clone(&self.context.api.waiter_permits).try_acquire_owned() else {
             return Ok(Some(rejection(request.id, Error::RequestTooManyRequests.into())));
         };
+        let memory = self.bytes_to_charge(&request).map(|bytes| self.context.api.memory.charge(Pool::Watches, bytes));
+        let memory = match memory.transpose() {
+            Ok(memory) => memory,
+            Err(exhausted) => return Ok(Some(rejection(request.id, exhausted.into()))),
+        };
 
         let (release, released) = oneshot::channel();
-        self.insert(&request, release);
+        self.insert(&request, release, memory);
         self.tasks.spawn_local(Acquisition::new(&self.context, &request, released).start(permit, self.last_release));
         Ok(None)
     }
@@ -133,7 +144,7 @@ impl Table {
             return Err(FULL);
         }
 
-        self.entries.insert(id, Entry { bytes: 0, release: Release::Pending(FIRST_SWEEP) });
+        self.entries.insert(id, Entry { bytes: 0, release: Release::Pending(FIRST_SWEEP), _memory: None });
         let context = Rc::clone(&self.context);
         self.tasks.spawn_local(async move {
             context.released_through(FIRST_SWEEP).await;
@@ -171,10 +182,19 @@ impl Table {
         self.context.key_prefix.len() + request.name.len() + request.value.len()
     }
 
-    fn insert(&mut self, request: &AcquireLock, release: oneshot::Sender<ReleaseLock>) {
+    /// Ordinary locks are exempt from the memory budget, so that busy watchers cannot block them.
+    fn bytes_to_charge(&self, request: &AcquireLock) -> Option<usize> {
+        const EXEMPT_BYTES: usize = 1 << 10;
+        /// The name is also part of the queue's prefix and the key.
+        const COPIES: usize = 4;
+        let bytes = self.size_of(request);
+        (bytes > EXEMPT_BYTES).then(|| COPIES * (bytes - request.value.len()) + request.value.len())
+    }
+
+    fn insert(&mut self, request: &AcquireLock, release: oneshot::Sender<ReleaseLock>, memory: Option<Charge>) {
         let bytes = self.size_of(request);
         self.bytes += bytes;
-        self.entries.insert(request.id, Entry { bytes, release: Release::NotRequested(release) });
+        self.entries.insert(request.id, Entry { bytes, release: Release::NotRequested(release), _memory: memory });
     }
 }
 
