@@ -32,6 +32,8 @@ use crate::{Client, error::Error, options::Credentials};
 pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(10);
 pub(crate) const MAX_PAUSE: Duration = Duration::from_millis(500);
 
+pub(crate) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+
 /// Capacity of a stream's send queue.
 const QUEUE: usize = 64;
 
@@ -308,7 +310,16 @@ where
 {
     let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
     grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
-    let codec = ProstCodec::default();
+    let codec = ProstCodec::<T, R>::default();
+    if path == KEEP_ALIVE {
+        // etcd's proxy drops a renewal if its request stream ends before the response.
+        let (metadata, extensions, message) = request.into_parts();
+        let (messages, _open) = messages(message);
+        let request = Request::from_parts(metadata, extensions, messages);
+        let mut responses =
+            Box::pin(grpc.streaming(request, PathAndQuery::from_static(path), codec)).await?.into_inner();
+        return responses.message().await?.ok_or_else(|| Status::unavailable("the stream ended"));
+    }
     Ok(grpc.unary(request, PathAndQuery::from_static(path), codec).await?.into_inner())
 }
 

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use conclave_proto::etcdserverpb as pb;
 
-use crate::{Client, Error, call::Repeat};
+use crate::{
+    Client, Error,
+    call::{KEEP_ALIVE, Repeat},
+};
 
 impl Client {
     /// Grants a lease and returns its ID. `ttl` is rounded up to whole seconds.
@@ -35,9 +38,8 @@ impl Client {
     /// # Errors
     /// [`Error::SessionLost`] if the lease has ended; the errors of any call.
     pub async fn renew_lease(&self, id: i64) -> Result<Duration, Error> {
-        // A stream of one request and one response is encoded like a unary call.
         let renewed: pb::LeaseKeepAliveResponse =
-            self.call("/etcdserverpb.Lease/LeaseKeepAlive", Repeat::Yes, pb::LeaseKeepAliveRequest { id }).await?;
+            self.call(KEEP_ALIVE, Repeat::Yes, pb::LeaseKeepAliveRequest { id }).await?;
         if renewed.ttl > 0 { Ok(Duration::from_secs(renewed.ttl.unsigned_abs())) } else { Err(Error::SessionLost) }
     }
 

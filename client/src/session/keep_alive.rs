@@ -165,6 +165,7 @@ impl KeepAliveTask {
 
     async fn keep(mut self, mut stream: Stream, mut link: Link, mut dropped: oneshot::Receiver<()>) {
         loop {
+            let opened = Instant::now();
             match self.hold(&mut stream, &mut dropped).await {
                 End::Closed => {
                     self.close(stream).await;
@@ -173,6 +174,8 @@ impl KeepAliveTask {
                 End::Lost => break,
                 End::Broken => self.client.leave(&link, false),
             }
+            // A stream that fails at once must not cause a busy loop.
+            tokio::time::sleep_until(opened + PAUSE).await;
             // Keep the old stream open until it is replaced: closing it would make the session expire sooner.
             match self.reopen(&mut dropped).await {
                 Some(next) => (stream, link) = next,
@@ -186,8 +189,15 @@ impl KeepAliveTask {
 
     /// Sends heartbeats until the session or stream ends.
     async fn hold(&mut self, stream: &mut Stream, dropped: &mut oneshot::Receiver<()>) -> End {
+        let grace = self.options.grace;
+        let (interval, max_silence) = if self.is_lease {
+            // etcd's proxy responds only after its own next renewal: a third of the TTL, and up to half a second more.
+            (grace / 6, grace / 2 + Duration::from_millis(600))
+        } else {
+            (grace / 3, FAILOVER_TIMEOUT.max(grace / 2).min(grace * 2))
+        };
+
         // The start of the stream counts as the first heartbeat.
-        let interval = self.options.grace / 3;
         let since_start =
             Duration::from_millis(self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.silent_ms(now_ms)));
         let mut heartbeats = tokio::time::interval_at(Instant::now() + interval.saturating_sub(since_start), interval);
@@ -207,8 +217,7 @@ impl KeepAliveTask {
                 },
                 _ = heartbeats.tick() => {
                     let silent_ms = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.silent_ms(now_ms));
-                    let timeout = FAILOVER_TIMEOUT.max(self.options.grace / 2).min(self.options.grace * 2);
-                    if Duration::from_millis(silent_ms) > timeout {
+                    if Duration::from_millis(silent_ms) > max_silence {
                         return End::Broken;
                     }
                     let number = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.beat(now_ms));

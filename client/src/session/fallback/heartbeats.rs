@@ -11,7 +11,7 @@ use tonic::{Status, Streaming};
 
 use crate::{
     Client,
-    call::{Link, messages},
+    call::{KEEP_ALIVE, Link, messages},
     session::stream::ended,
 };
 
@@ -34,7 +34,7 @@ impl Heartbeats {
     pub(super) async fn open(client: &Client, link: &Link, open: Open, is_lease: bool) -> Result<Self, Status> {
         if is_lease {
             let (messages, out) = messages(LeaseKeepAliveRequest { id: open.session });
-            let responses = client.stream_at(link, "/etcdserverpb.Lease/LeaseKeepAlive", messages).await?;
+            let responses = client.stream_at(link, KEEP_ALIVE, messages).await?;
             return Ok(Self::Lease { out, responses, requested: VecDeque::from([0]), id: open.session });
         }
         let (messages, out) = messages(HoldRequest { request: Some(Request::Open(open)) });

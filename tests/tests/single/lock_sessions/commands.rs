@@ -68,6 +68,9 @@ async fn locks_stay_in_the_namespace_of_either_proxy() -> Result<()> {
         etcdctl.stop()?;
         ours.until("ran").with_context(|| format!("{kind:?}"))?;
 
+        // The run marker depends on this.
+        assert_eq!(client.renew_lease(client.grant_lease(LONG.ttl).await?).await?, LONG.ttl);
+
         let guard = in_time("lock", mutex.lock()).await??;
         guard.put("fenced", "").await?;
         direct.delete(&Keys::prefix("team/a/")).await?;

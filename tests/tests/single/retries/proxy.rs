@@ -270,7 +270,7 @@ impl Proxy {
 /// Reads a unary request into memory, and returns whether it is a write. Streams count as reads.
 async fn buffer(request: Request<Incoming>) -> Option<(Request<Body>, bool)> {
     let method = request.uri().path().rsplit('/').next()?.to_owned();
-    if ["Hold", "Watch", "Observe", "Range", "Info"].contains(&&*method) {
+    if ["Hold", "LeaseKeepAlive", "Watch", "Observe", "Range", "Info"].contains(&&*method) {
         return Some((request.map(Body::new), false));
     }
     let (head, body) = request.into_parts();
