@@ -77,7 +77,6 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const DELETE_RANGE: &str = "/etcdserverpb.KV/DeleteRange";
 const TXN: &str = "/etcdserverpb.KV/Txn";
-const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 const TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
 const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
 
@@ -103,7 +102,7 @@ impl Proxy {
     pub async fn call(self: Rc<Self>, request: Request<Incoming>, seen: HighestRevision) -> Response<Body> {
         let path = request.uri().path();
         let by_keys = matches!(path, RANGE | PUT | DELETE_RANGE | TXN);
-        let by_namespace = !self.namespace.is_none() && matches!(path, TIME_TO_LIVE | RANGE_STREAM);
+        let by_namespace = !self.namespace.is_none() && path == TIME_TO_LIVE;
         if path == feeds::PATH {
             let (parts, body) = request.into_parts();
             let (feeds, namespace) = (Rc::clone(&self.feeds), self.namespace.clone());
@@ -130,11 +129,11 @@ impl Proxy {
             let (parts, body) = request.into_parts();
             return respond(self.intercept(&parts, body, &seen).await);
         }
-        self.pass(request).await
+        if self.namespace.is_none() { self.pass(request).await } else { self.confine(request).await }
     }
 
     /// Forwards the request and response unchanged.
-    async fn pass(&self, request: Request<Incoming>) -> Response<Body> {
+    pub(super) async fn pass(&self, request: Request<Incoming>) -> Response<Body> {
         let (parts, body) = request.into_parts();
         match self.upstream.send(parts.uri.path(), &parts.headers, UpstreamBody::Passed(body)).await {
             Ok(response) => response.map(UpstreamResponse::body),
@@ -149,10 +148,6 @@ impl Proxy {
         let path = parts.uri.path();
         match path {
             RANGE => self.range(&parts.headers, conclave_api::decode(message)?, seen).await,
-            RANGE_STREAM => {
-                let text = "RangeStream is not supported by the gRPC proxy with a namespace";
-                Err(Status::new(Code::Unimplemented, text))
-            }
             _ => {
                 let message = self.add_namespace(path, message)?;
                 let written = written(path, &message)?;
@@ -277,7 +272,7 @@ fn written_by(txn: pb::TxnRequest, ranges: &mut Vec<Range>) {
 }
 
 /// Decodes, modifies and re-encodes a message.
-fn with<M: Message + Default>(message: Bytes, change: impl FnOnce(&mut M)) -> Result<Bytes, Status> {
+pub(super) fn with<M: Message + Default>(message: Bytes, change: impl FnOnce(&mut M)) -> Result<Bytes, Status> {
     let mut decoded: M = conclave_api::decode(message)?;
     change(&mut decoded);
     Ok(decoded.encode_to_vec().into())

@@ -11,6 +11,7 @@
 //!   caller's credentials, and joins another feed only from the revision that it has reached (`Feeds::join`).
 //! - A slow client blocks no other client. Events that do not fit its outbox are fetched again later.
 //! - No caller gains access through another's credentials. Each must request cached or shared data itself first.
+//! - With a namespace, a call is forwarded unchanged only if it is known to be cluster-wide ([`translation`]).
 //! - A call is retried only if no member can have received it (`Upstream::send`).
 //!
 //! Listeners and signals are in `server`, and DNS lookup of members is in `discovery`.
@@ -29,6 +30,7 @@ mod registry;
 mod relay;
 mod renewals;
 mod stream;
+mod translation;
 mod upstream;
 
 pub use calls::{HighestRevision, Options, Proxy};

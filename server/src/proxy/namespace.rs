@@ -2,8 +2,10 @@
 
 use bytes::Bytes;
 use conclave_wire::{
+    conclave::v1,
     etcdserverpb::{self as pb, request_op, response_op},
     mvccpb::{Event, KeyValue},
+    v3electionpb::LeaderKey,
 };
 
 /// The prefix added to every key. May be empty.
@@ -18,14 +20,35 @@ impl Namespace {
         self.0.is_empty()
     }
 
-    fn within(&self, key: &[u8]) -> Bytes {
-        [&self.0[..], key].concat().into()
+    /// Prefixes the name of a lock or election, which may be empty.
+    pub(super) fn name(&self, name: &mut Bytes) {
+        *name = [&self.0[..], &name[..]].concat().into();
     }
 
     /// Prefixes a key. An empty key is left for the member to reject.
-    fn key(&self, key: &mut Bytes) {
+    pub(super) fn key(&self, key: &mut Bytes) {
         if !key.is_empty() {
-            *key = self.within(key);
+            self.name(key);
+        }
+    }
+
+    pub(super) fn leader(&self, leader: &mut Option<LeaderKey>) {
+        if let Some(leader) = leader {
+            self.name(&mut leader.name);
+            self.key(&mut leader.key);
+        }
+    }
+
+    pub(super) fn watch_many(&self, request: &mut v1::WatchRequest) {
+        let Some(v1::watch_request::Request::Create(create)) = &mut request.request else { return };
+        let first = create.watch.get_or_insert_default();
+        let others = create.also.iter_mut().map(|range| (&mut range.key, &mut range.range_end));
+        for (key, end) in others.chain([(&mut first.key, &mut first.range_end)]) {
+            // A member does not reject an empty key in a watch, but takes it for the lowest key.
+            if key.is_empty() {
+                *key = Bytes::from_static(&[0]);
+            }
+            self.range(key, end);
         }
     }
 
@@ -81,6 +104,13 @@ impl Namespace {
 
     pub(super) fn strip_all<'a>(&self, pairs: impl IntoIterator<Item = &'a mut KeyValue>) {
         pairs.into_iter().for_each(|pair| self.strip(&mut pair.key));
+    }
+
+    pub(super) fn strip_leader(&self, leader: &mut Option<LeaderKey>) {
+        if let Some(leader) = leader {
+            self.strip(&mut leader.name);
+            self.strip(&mut leader.key);
+        }
     }
 
     pub(super) fn strip_events(&self, events: &mut [Event]) {

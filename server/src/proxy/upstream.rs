@@ -12,6 +12,7 @@ use bytes::Bytes;
 use conclave_api::Status;
 use conclave_net::url::Url;
 use conclave_state::error::Code;
+use futures::{StreamExt, stream::LocalBoxStream};
 use http::{HeaderMap, HeaderValue, Request, Response, Uri, header};
 use http_body::{Body, Frame};
 use hyper::{
@@ -42,6 +43,8 @@ pub(super) enum UpstreamBody {
     Complete(Option<Bytes>),
     /// The client's body, unchanged.
     Passed(transport::Incoming),
+    /// The client's messages, with the namespace added.
+    Translated(LocalBoxStream<'static, Result<Frame<Bytes>, conclave_http2::Cancelled>>),
     /// A stream of messages that ends when all senders are dropped.
     Streaming(mpsc::Receiver<Bytes>),
 }
@@ -54,6 +57,7 @@ impl Body for UpstreamBody {
         match &mut *self {
             Self::Complete(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
             Self::Passed(body) => Pin::new(body).poll_frame(cx),
+            Self::Translated(frames) => frames.poll_next_unpin(cx),
             Self::Streaming(messages) => {
                 messages.poll_recv(cx).map(|message| message.map(|bytes| Ok(Frame::data(bytes))))
             }
@@ -64,7 +68,7 @@ impl Body for UpstreamBody {
         match self {
             Self::Complete(bytes) => bytes.is_none(),
             Self::Passed(body) => body.is_end_stream(),
-            Self::Streaming(_) => false,
+            Self::Translated(_) | Self::Streaming(_) => false,
         }
     }
 }

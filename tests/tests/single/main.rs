@@ -13,6 +13,7 @@ mod lock_sessions;
 mod memory;
 mod pauses;
 mod proxies;
+mod proxy_namespace;
 mod recipes;
 mod reference;
 mod resumption;

@@ -54,7 +54,7 @@ async fn any_member_names_the_holder_and_the_waiters_also_after_a_failover() -> 
 #[tokio::test]
 async fn locks_stay_in_the_namespace_of_either_proxy() -> Result<()> {
     let (server, direct) = start(&[]).await?;
-    for kind in [Kind::Etcd] {
+    for kind in [Kind::Etcd, Kind::Conclave] {
         let proxy = crate::proxies::start(kind, "grpc-proxy", &server.client.to_string(), &["--namespace=team/"])?;
         let client = Options::new([proxy.address.to_string()]).connect().await?;
         let mutex = Session::begin(&client, LONG).await?.mutex("a");

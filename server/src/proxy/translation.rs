@@ -1,0 +1,194 @@
+//! Decides what a proxy with a namespace does with each call that it does not serve itself.
+//!
+//! A call that is not listed here is refused, so a new method cannot reach keys outside the namespace.
+
+use std::{cell::Cell, convert::Infallible, rc::Rc};
+
+use bytes::Bytes;
+use conclave_api::{Method, Status, ok_trailers};
+use conclave_http2::Cancelled;
+use conclave_state::error::Code;
+use conclave_wire::{conclave::v1, etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
+use futures::{StreamExt, stream};
+use http::{Request, Response};
+use http_body::Frame;
+use http_body_util::StreamBody;
+use prost::Message;
+
+use super::{
+    Proxy,
+    calls::with,
+    namespace::Namespace,
+    upstream::{UpstreamBody, UpstreamResponse},
+};
+use crate::transport::{self, Body, Incoming, Messages};
+
+/// Changes one encoded message.
+type Rewrite = Box<dyn Fn(&Namespace, Bytes) -> Result<Bytes, Status>>;
+
+fn rewrite<M: Message + Default>(change: impl Fn(&Namespace, &mut M) + 'static) -> Rewrite {
+    Box::new(move |namespace, message| with(message, |decoded: &mut M| change(namespace, decoded)))
+}
+
+fn unchanged() -> Rewrite {
+    Box::new(|_, message| Ok(message))
+}
+
+/// Whether the call has no keys, or administers the whole cluster. As in etcd's proxy, permissions name full keys.
+fn is_cluster_wide(method: Method) -> bool {
+    let service = method.service();
+    service.starts_with("grpc.")
+        || matches!(service, "etcdserverpb.Auth" | "etcdserverpb.Cluster" | "etcdserverpb.Maintenance")
+        || matches!(
+            method,
+            Method::Compact
+                | Method::LeaseGrant
+                | Method::LeaseRevoke
+                | Method::LeaseLeases
+                | Method::SessionHold
+                | Method::AdminProgress
+                | Method::AdminCanRemove
+                | Method::AdminCanStop
+                | Method::AdminReplace
+                | Method::AdminAddReadReplica
+                | Method::AdminReadReplicas
+                | Method::AdminInfo
+                | Method::AdminDrain
+                | Method::AdminCertificates
+                | Method::AdminFinalizeUpgrade
+                | Method::AdminArchive
+                | Method::AdminLog
+                | Method::InspectOverview
+        )
+}
+
+/// Returns the changes to a method's requests and to its responses.
+fn rewrites(method: Method, max_request_bytes: u64) -> Option<(Rewrite, Rewrite)> {
+    Some(match method {
+        Method::LockSession => (
+            rewrite(|namespace, request: &mut v1::LockSessionRequest| {
+                if let Some(v1::lock_session_request::Request::Start(start)) = &mut request.request {
+                    namespace.name(&mut start.key_prefix);
+                }
+            }),
+            rewrite(move |_, response: &mut v1::LockSessionResponse| {
+                response.max_request_bytes = response.max_request_bytes.min(max_request_bytes);
+            }),
+        ),
+        Method::LockAcquire => (
+            rewrite(|namespace, request: &mut v1::AcquireRequest| {
+                namespace.name(&mut request.name);
+                request.left.iter_mut().for_each(|release| namespace.key(&mut release.key));
+            }),
+            rewrite(|namespace, response: &mut v1::AcquireResponse| namespace.strip(&mut response.key)),
+        ),
+        Method::LockRelease => {
+            (rewrite(|namespace, request: &mut v1::ReleaseRequest| namespace.key(&mut request.key)), unchanged())
+        }
+        Method::PutNumbered => (
+            rewrite(|namespace, request: &mut v1::PutNumberedRequest| namespace.key(&mut request.prefix)),
+            rewrite(|namespace, response: &mut v1::PutNumberedResponse| namespace.strip(&mut response.key)),
+        ),
+        Method::WatchMany => (
+            rewrite(Namespace::watch_many),
+            rewrite(|namespace, response: &mut pb::WatchResponse| namespace.strip_events(&mut response.events)),
+        ),
+        Method::Lock => (
+            rewrite(|namespace, request: &mut lock::LockRequest| namespace.name(&mut request.name)),
+            rewrite(|namespace, response: &mut lock::LockResponse| namespace.strip(&mut response.key)),
+        ),
+        Method::Unlock => {
+            (rewrite(|namespace, request: &mut lock::UnlockRequest| namespace.key(&mut request.key)), unchanged())
+        }
+        Method::Campaign => (
+            rewrite(|namespace, request: &mut election::CampaignRequest| namespace.name(&mut request.name)),
+            rewrite(|namespace, response: &mut election::CampaignResponse| {
+                namespace.strip_leader(&mut response.leader)
+            }),
+        ),
+        Method::Proclaim => (
+            rewrite(|namespace, request: &mut election::ProclaimRequest| namespace.leader(&mut request.leader)),
+            unchanged(),
+        ),
+        Method::Resign => (
+            rewrite(|namespace, request: &mut election::ResignRequest| namespace.leader(&mut request.leader)),
+            unchanged(),
+        ),
+        Method::Leader | Method::Observe => (
+            rewrite(|namespace, request: &mut election::LeaderRequest| namespace.name(&mut request.name)),
+            rewrite(|namespace, response: &mut election::LeaderResponse| namespace.strip_all(&mut response.kv)),
+        ),
+        _ => return None,
+    })
+}
+
+impl Proxy {
+    /// Translates, forwards or refuses a call.
+    pub(super) async fn confine(&self, request: Request<Incoming>) -> Response<Body> {
+        let (service, name) = request.uri().path().trim_start_matches('/').split_once('/').unwrap_or_default();
+        let method = Method::ALL.iter().copied().find(|method| method.service() == service && method.name() == name);
+        if method.is_some_and(is_cluster_wide) {
+            return self.pass(request).await;
+        }
+
+        let Some((inward, outward)) = method.and_then(|method| rewrites(method, self.options.max_send_bytes as u64))
+        else {
+            let text = format!("{name} is not supported by the gRPC proxy with a namespace");
+            return transport::rejection(&Status::with(Code::Unimplemented, text));
+        };
+        self.translate(request, inward, outward).await.unwrap_or_else(|status| transport::rejection(&status))
+    }
+
+    /// Relays a call of any shape, one message at a time.
+    async fn translate(
+        &self,
+        request: Request<Incoming>,
+        inward: Rewrite,
+        outward: Rewrite,
+    ) -> Result<Response<Body>, Status> {
+        let (parts, body) = request.into_parts();
+        // An invalid request resets the upstream call. The client gets the cause instead of that reset.
+        let invalid_request = Rc::new(Cell::new(None));
+        let requests =
+            Messages::new(body, self.options.max_send_bytes, transport::encoding(&parts.headers), true).map({
+                let namespace = self.namespace.clone();
+                let invalid_request = Rc::clone(&invalid_request);
+                move |message| match message.and_then(|message| inward(&namespace, message)) {
+                    Ok(message) => Ok(Frame::data(transport::in_frame(&message))),
+                    Err(status) => {
+                        invalid_request.set(Some(status));
+                        Err(Cancelled)
+                    }
+                }
+            });
+
+        let body = UpstreamBody::Translated(requests.boxed_local());
+        let response = self.upstream.send(parts.uri.path(), &parts.headers, body).await;
+        let response = response.map_err(|status| invalid_request.take().unwrap_or(status))?;
+        if Status::read(response.headers()).is_some() {
+            return Ok(response.map(UpstreamResponse::body));
+        }
+
+        let (head, body) = response.into_parts();
+        let mut responses = Messages::new(UpstreamResponse::body(body), self.options.max_receive_bytes, None, true);
+        let namespace = self.namespace.clone();
+        let mut is_finished = false;
+        let frames = stream::poll_fn(move |cx| {
+            if is_finished {
+                return None.into();
+            }
+            Messages::poll_next(&mut responses, cx).map(|next| {
+                let frame = match next.and_then(|next| next.map(|message| outward(&namespace, message)).transpose()) {
+                    Ok(Some(message)) => Frame::data(transport::in_frame(&message)),
+                    end => {
+                        is_finished = true;
+                        let failure = invalid_request.take().or_else(|| responses.status()).or(end.err());
+                        Frame::trailers(failure.map_or_else(ok_trailers, |status| status.trailers()))
+                    }
+                };
+                Some(Ok::<_, Infallible>(frame))
+            })
+        });
+        Ok(Response::from_parts(head, Body::other(StreamBody::new(frames))))
+    }
+}
