@@ -56,7 +56,8 @@ impl Client {
     /// Waits for the first publication and returns the ID for [`unregister_checked`](Self::unregister_checked).
     ///
     /// # Errors
-    /// [`Error::SessionLost`] if no check passed within `withdraw_after`, in which case the registration is undone; the errors of any call.
+    /// [`Error::SessionLost`] if no check passed within `withdraw_after`, in which case the registration is undone; the errors of
+    /// [`Record::validate`] and of any call.
     pub async fn register_checked(
         &self,
         service: &str,
@@ -79,6 +80,7 @@ impl Client {
         withdraw_after: Duration,
         remove_after: Option<Duration>,
     ) -> Result<i64, Error> {
+        record.admit(service)?;
         let definition = encode(&Definition {
             check,
             every_ms: (millis(withdraw_after) / 4).clamp(500, 10_000),

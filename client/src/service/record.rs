@@ -3,9 +3,15 @@
 //! `{"Op":0,"Addr":"10.0.0.7:8080","Metadata":{"weight":3,"zone":"a","healthy":false,"labels":{"version":"2"}}}`
 //! follows etcd's Go `naming` package, whose readers ignore `Metadata`. Missing fields default as in [`Record::new`].
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    net::{Ipv4Addr, Ipv6Addr},
+};
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::Error;
 
 /// The longest record that is read.
 const MAX_BYTES: usize = 64 << 10;
@@ -38,42 +44,24 @@ pub enum BadRecord {
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Update {
+struct Update<M> {
     /// Always 0 (add). Removal deletes the key instead.
     #[serde(default)]
     op: u8,
     #[serde(default)]
     addr: String,
     #[serde(default)]
-    metadata: Option<Metadata>,
+    metadata: M,
 }
 
-/// Other clients may store any JSON here.
-#[derive(Serialize, Deserialize)]
-#[serde(untagged)]
-enum Metadata {
-    Ours(Details),
-    Other(serde_json::Value),
-}
-
-#[derive(Serialize, Deserialize)]
-struct Details {
-    #[serde(default = "one")]
+#[derive(Serialize)]
+struct Metadata {
     weight: u32,
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(skip_serializing_if = "String::is_empty")]
     zone: String,
-    #[serde(default = "yes")]
     healthy: bool,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     labels: BTreeMap<String, String>,
-}
-
-fn one() -> u32 {
-    1
-}
-
-fn yes() -> bool {
-    true
 }
 
 impl Record {
@@ -86,7 +74,7 @@ impl Record {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Self { address, weight, zone, healthy, labels } = self.clone();
-        let metadata = Some(Metadata::Ours(Details { weight, zone, healthy, labels }));
+        let metadata = Metadata { weight, zone, healthy, labels };
         serde_json::to_vec(&Update { op: 0, addr: address, metadata }).expect("names are strings")
     }
 
@@ -98,18 +86,101 @@ impl Record {
         if value.len() > MAX_BYTES {
             return Err(BadRecord::TooLong(value.len()));
         }
-        let update: Update = serde_json::from_slice(value).map_err(|error| BadRecord::Json(error.to_string()))?;
+        let value = value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value);
+        let update: Update<Value> =
+            serde_json::from_slice(value).map_err(|error| BadRecord::Json(error.to_string()))?;
         if update.addr.is_empty() {
             return Err(BadRecord::NoAddress);
         }
-        let record = Self::new(update.addr);
-        Ok(match update.metadata {
-            Some(Metadata::Ours(Details { weight, zone, healthy, labels })) => {
-                Self { weight, zone, healthy, labels, ..record }
-            }
-            Some(Metadata::Other(_)) | None => record,
+
+        // Each field is read on its own, because other clients may store any JSON.
+        let json = update.metadata;
+        let weight = json["weight"].as_f64().and_then(|weight| weight.to_string().parse().ok());
+        let labels = json["labels"].as_object().into_iter().flatten();
+        Ok(Self {
+            address: update.addr,
+            weight: weight.unwrap_or(1),
+            zone: json["zone"].as_str().unwrap_or_default().into(),
+            healthy: json["healthy"].is_null() || matches!(text(&json["healthy"]).as_deref(), Some("true" | "1")),
+            labels: labels.filter_map(|(name, value)| Some((name.clone(), text(value)?))).collect(),
         })
     }
+
+    /// Checks that readers will accept this as an instance of `service`. Returns a warning if only client libraries will
+    /// find it.
+    ///
+    /// # Errors
+    /// [`Error::BadArgument`] if the service name is empty, the address has no host or port, or the record is too long.
+    pub fn validate(&self, service: &str) -> Result<Option<String>, Error> {
+        if service.is_empty() {
+            return Err(Error::BadArgument("a registration needs a service name".to_owned()));
+        }
+        if !is_address(&self.address) {
+            return Err(Error::BadArgument(format!(
+                "the address {:?} must be HOST:PORT, with an IPv6 address in brackets, or a URL",
+                self.address
+            )));
+        }
+        let bytes = self.encode().len();
+        if bytes > MAX_BYTES {
+            return Err(Error::BadArgument(BadRecord::TooLong(bytes).to_string()));
+        }
+
+        let is_listed = service.len() <= 128
+            && service.starts_with(|first: char| first.is_ascii_alphanumeric())
+            && service.split('.').all(is_word);
+        Ok((!is_listed).then(|| {
+            format!(
+                "DNS and the list of services omit {service:?}, which is not a service name, until \
+                 `conclavectl service expose` gives its prefix a name"
+            )
+        }))
+    }
+
+    /// Like [`Record::validate`], and logs the warning.
+    pub(super) fn admit(&self, service: &str) -> Result<(), Error> {
+        if let Some(advice) = self.validate(service)? {
+            tracing::warn!(advice, "service is not listed");
+        }
+        Ok(())
+    }
+}
+
+/// Returns a string, number or boolean as text.
+fn text(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
+        _ => None,
+    }
+}
+
+fn is_address(address: &str) -> bool {
+    if let Some(("unix" | "unixs", path)) = address.split_once(':') {
+        return !path.is_empty();
+    }
+    let (scheme, authority) = match address.split_once("://") {
+        Some((scheme, rest)) => (scheme, rest.split('/').next().unwrap_or_default()),
+        None => ("", address),
+    };
+    let is_port = |port: &str| !port.starts_with('+') && port.parse::<u16>().is_ok_and(|port| port != 0);
+    authority.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && is_port(port))
+        || (matches!(scheme, "http" | "https") && is_host(authority))
+}
+
+fn is_host(host: &str) -> bool {
+    if let Some(ip) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        return ip.parse::<Ipv6Addr>().is_ok();
+    }
+    if host.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
+        return host.parse::<Ipv4Addr>().is_ok();
+    }
+    let name = host.strip_suffix('.').unwrap_or(host);
+    name.len() <= 253 && name.split('.').all(|label| (1..=63).contains(&label.len()) && is_word(label))
+}
+
+fn is_word(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// It has its own session. If the session is lost or the key is deleted, the instance registers again.
 #[must_use = "dropping this deregisters the instance"]
 pub struct Registration {
+    service: Box<str>,
     record: watch::Sender<Record>,
     /// The record that others see.
     published: watch::Receiver<Option<Record>>,
@@ -35,7 +36,7 @@ impl Registration {
     /// Registers an instance, and returns once it is discoverable.
     ///
     /// # Errors
-    /// Fails if the request fails.
+    /// Fails if the record is [invalid](Record::validate) or the request fails.
     pub async fn begin(client: &Client, service: &str, record: Record) -> Result<Self, Error> {
         Self::begin_with(client, service, record, SessionOptions::default()).await
     }
@@ -50,6 +51,7 @@ impl Registration {
         record: Record,
         options: SessionOptions,
     ) -> Result<Self, Error> {
+        record.admit(service)?;
         let (record, receiver) = watch::channel(record);
         let (published, seen) = watch::channel(None);
         let (leave, leaving) = oneshot::channel();
@@ -61,15 +63,29 @@ impl Registration {
             task.keep(session, leaving).await;
             let _ = gone.send(());
         });
-        Ok(Self { record, published: seen, leave: Some(leave), deregistered })
+        Ok(Self { service: service.into(), record, published: seen, leave: Some(leave), deregistered })
+    }
+
+    /// Like [`Registration::try_update`], but only logs an invalid change.
+    pub async fn update(&mut self, change: impl FnOnce(&mut Record)) {
+        if let Err(error) = self.try_update(change).await {
+            tracing::error!(service = &*self.service, %error, "invalid instance update ignored");
+        }
     }
 
     /// Changes the record, including its address if needed, and waits until it is published.
-    pub async fn update(&mut self, change: impl FnOnce(&mut Record)) {
-        self.record.send_modify(change);
-        let wanted = self.record.borrow().clone();
+    ///
+    /// # Errors
+    /// Fails if the new record is [invalid](Record::validate). The former one stays.
+    pub async fn try_update(&mut self, change: impl FnOnce(&mut Record)) -> Result<(), Error> {
+        let mut wanted = self.record.borrow().clone();
+        change(&mut wanted);
+        wanted.validate(&self.service)?;
+
+        self.record.send_replace(wanted.clone());
         // The task lives as long as this.
         let _ = self.published.wait_for(|published| published.as_ref() == Some(&wanted)).await;
+        Ok(())
     }
 
     /// Returns the last published record.

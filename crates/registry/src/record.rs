@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::{Check, CheckKind, Host, Instance, InstanceKey};
@@ -11,20 +11,36 @@ use crate::{Check, CheckKind, Host, Instance, InstanceKey};
 /// The client libraries ignore longer records too.
 const MAX_BYTES: usize = 64 << 10;
 
-#[derive(Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Serialize)]
 struct Metadata {
     weight: u32,
     #[serde(skip_serializing_if = "str::is_empty")]
     zone: Box<str>,
     healthy: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    labels: Option<BTreeMap<Box<str>, Box<str>>>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    labels: BTreeMap<Box<str>, Box<str>>,
 }
 
-impl Default for Metadata {
-    fn default() -> Self {
-        Self { weight: 1, zone: Box::default(), healthy: true, labels: None }
+impl Metadata {
+    /// Reads each field on its own, because other clients may store any JSON.
+    fn read(json: &Value) -> Self {
+        let weight = json["weight"].as_f64().and_then(|weight| weight.to_string().parse().ok());
+        let labels = json["labels"].as_object().into_iter().flatten();
+        Self {
+            weight: weight.unwrap_or(1),
+            zone: json["zone"].as_str().unwrap_or_default().into(),
+            healthy: json["healthy"].is_null() || matches!(text(&json["healthy"]).as_deref(), Some("true" | "1")),
+            labels: labels.filter_map(|(name, value)| Some((name.as_str().into(), text(value)?.into()))).collect(),
+        }
+    }
+}
+
+/// Returns a string, number or boolean as text.
+fn text(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
+        _ => None,
     }
 }
 
@@ -50,15 +66,14 @@ pub(crate) fn is_candidate(value: &[u8]) -> bool {
 pub(crate) fn decode(key: &InstanceKey, value: &[u8]) -> Option<Instance> {
     let value = is_candidate(value).then(|| without_bom(value))?;
     let mut fields: Map<String, Value> = serde_json::from_slice(value).ok()?;
-    let (address, metadata) = (fields.remove("Addr")?, fields.remove("Metadata").filter(Value::is_object));
+    let metadata = Metadata::read(&fields.remove("Metadata").unwrap_or_default());
+    let address = fields.remove("Addr")?;
     let address = address.as_str()?;
     // An application's settings may have an `Addr` field too, and must not be published.
     let is_record = fields.get("Op").map_or(fields.is_empty(), |op| *op == 0);
     let is_nested = key.suffix.contains('/') && *key.suffix != *address;
     let (host, port) = parse_address(address).filter(|_| is_record && !is_nested)?;
-    // Other clients may store any JSON as metadata.
-    let metadata: Metadata = metadata.and_then(|json| serde_json::from_value(json).ok()).unwrap_or_default();
-    let labels = metadata.labels.unwrap_or_default();
+    let labels = metadata.labels;
     let tags = labels.get("tags").into_iter().flat_map(|tags| tags.split(',')).map(str::trim);
     Some(Instance {
         service: key.service.clone(),
@@ -99,7 +114,7 @@ fn parse_address(address: &str) -> Option<(Host, u16)> {
 
 /// Returns the record of a healthy instance.
 pub(crate) fn encode(instance: &Instance) -> Bytes {
-    let labels = (!instance.meta.is_empty()).then(|| instance.meta.iter().cloned().collect());
+    let labels = instance.meta.iter().cloned().collect();
     let metadata = Metadata { weight: instance.effective_weight(), zone: instance.zone.clone(), healthy: true, labels };
     json!({ "Op": 0, "Addr": instance.address(), "Metadata": metadata }).to_string().into()
 }

@@ -19,6 +19,7 @@ mod reference;
 mod resumption;
 mod retries;
 mod secrets;
+mod service_records;
 mod sockets;
 mod stacks;
 mod supervisor;

@@ -84,6 +84,9 @@ async fn register(client: &Client, given: ServiceInstance, mut stop: Stop, is_js
     if given.tags.iter().any(|tag| tag.contains(',')) {
         return Err(Failure::new(code::BAD_ARGS, "only a managed instance can have a tag with a comma; add --detach"));
     }
+    let warning =
+        own.record.validate(&given.service).map_err(|error| Failure::new(code::BAD_ARGS, error.to_string()))?;
+    warning.iter().for_each(warn);
     if let Some(check) = &given.check {
         let withdraw_after = given.withdraw_after.unwrap_or(DEFAULT_WITHDRAW_AFTER);
         let registered =
