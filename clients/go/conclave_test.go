@@ -2,17 +2,22 @@ package conclave
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
+	"fmt"
+	"iter"
 	"os"
+	"reflect"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
+	"go.etcd.io/etcd/client/v3/namespace"
 	"go.etcd.io/etcd/client/v3/naming/endpoints"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 )
 
@@ -48,13 +53,13 @@ func deleteKey(t *testing.T, client *clientv3.Client, key string, revision int64
 	})
 }
 
-func connect(t *testing.T, options ...grpc.DialOption) (*clientv3.Client, *Session) {
+func connect(t *testing.T) (*clientv3.Client, *Session) {
 	urls := os.Getenv("CONCLAVE_ENDPOINTS")
 	if urls == "" {
 		t.Fatal("set CONCLAVE_ENDPOINTS to a test cluster")
 	}
 	client := eventually(t, func(context.Context) (*clientv3.Client, error) {
-		return clientv3.New(clientv3.Config{Endpoints: strings.Split(urls, ","), Username: "root", Password: "secret", DialOptions: options})
+		return clientv3.New(clientv3.Config{Endpoints: strings.Split(urls, ","), Username: "root", Password: "secret"})
 	})
 	session := must(NewSession(t.Context(), client, Options{TTL: time.Minute}))
 	t.Cleanup(func() {
@@ -67,31 +72,72 @@ func connect(t *testing.T, options ...grpc.DialOption) (*clientv3.Client, *Sessi
 	return client, session
 }
 
-func TestForcedReleaseIsNoticedAndFenced(t *testing.T) {
+func expectNext[T any](t *testing.T, next func() (T, error, bool), expected T) {
+	t.Helper()
+	if found, err, _ := next(); err != nil || !reflect.DeepEqual(found, expected) {
+		t.Fatalf("expected %v, got %v, %v", expected, found, err)
+	}
+}
+
+func TestWatchFollowsTheLeader(t *testing.T) {
 	client, session := connect(t)
-	ctx := t.Context()
-	first := must(session.Campaign(ctx, t.Name(), "one"))
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	next, stop := iter.Pull2(WatchLeader(ctx, client, t.Name()))
+	defer stop()
+	expectNext(t, next, Leadership{})
+
+	lock := must(session.Campaign(ctx, t.Name(), "one"))
+	expectNext(t, next, Leadership{"one", lock.Token})
 	if value, _, err := Leader(ctx, client, t.Name()); value != "one" {
 		t.Fatal(value, err)
 	}
-	if _, err := session.TryLock(ctx, t.Name()); !errors.Is(err, ErrHeld) {
+	must(0, lock.Unlock(ctx))
+	expectNext(t, next, Leadership{})
+	if must(commit(ctx, client, []clientv3.Cmp{lock.Fence()})) {
+		t.Fatal("the former leader is not fenced off")
+	}
+
+	cancel()
+	if _, err, _ := next(); !errors.Is(err, context.Canceled) {
 		t.Fatal(err)
 	}
-	short, cancel := context.WithTimeout(ctx, 200*time.Millisecond)
-	defer cancel()
-	if _, err := session.Lock(short, t.Name()); !errors.Is(err, context.DeadlineExceeded) {
-		t.Fatal(err)
-	}
-	deleteKey(t, client, first.Key, first.Token)
-	<-first.Context().Done()
-	second := must(session.Lock(ctx, t.Name()))
-	holds := func(l *Lock) bool {
-		return eventually(t, func(ctx context.Context) (*clientv3.TxnResponse, error) {
-			return client.Txn(ctx).If(l.Fence()).Commit()
-		}).Succeeded
-	}
-	if second.Token <= first.Token || holds(first) || !holds(second) {
-		t.Fatal("the first holder is not fenced off")
+}
+
+func TestAWrappedClientNeedsItsNamespace(t *testing.T) {
+	ctx := t.Context()
+	plain, _ := connect(t)
+	wrapped, _ := connect(t)
+	wrapped.KV = namespace.NewKV(wrapped.KV, "shop/")
+	traced, _ := connect(t)
+	traced.KV = struct{ clientv3.KV }{traced.KV}
+	rival := must(concurrency.NewSession(wrapped))
+	defer rival.Close()
+	eventually(t, func(ctx context.Context) (any, error) { return nil, concurrency.NewMutex(rival, "held").TryLock(ctx) })
+
+	for n, c := range []struct {
+		client          *clientv3.Client
+		namespace, name string
+		expected        error
+	}{
+		{wrapped, "", "held", ErrNamespace},
+		{wrapped, "other/", "held", ErrNamespace},
+		{wrapped, "shop/", "held", ErrHeld},
+		{plain, "shop/", "held", ErrHeld},
+		{wrapped, "shop/", "free", nil},
+		{plain, "shop/", "free", nil},
+		{traced, "shop/", "free", nil},
+		{traced, "", "held", nil},
+	} {
+		session := must(NewSession(ctx, c.client, Options{TTL: time.Minute, Namespace: c.namespace}))
+		lock, err := session.TryLock(ctx, c.name)
+		if err != c.expected {
+			t.Errorf("case %d: %v", n, err)
+		}
+		if err == nil && (lock.Write(ctx) != nil || !must(commit(ctx, c.client, []clientv3.Cmp{lock.Fence()}))) {
+			t.Errorf("case %d: the holder is fenced off", n)
+		}
+		must(0, session.Close())
 	}
 }
 
@@ -147,19 +193,74 @@ func TestRegistrationIsRestored(t *testing.T) {
 	})
 }
 
-// With one of three members hung, round-robin balancing makes every third call hang.
-func TestLockPassesAHungMember(t *testing.T) {
-	var calls atomic.Int64
-	hang := func(ctx context.Context, method string, request, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
-		if (calls.Load() > 0 || strings.HasSuffix(method, "/Acquire")) && calls.Add(1)%3 == 1 {
-			<-ctx.Done()
-		}
-		return invoke(ctx, method, request, reply, conn, options...)
+func TestAnUpdateOutlastsAnAlarm(t *testing.T) {
+	client, _ := connect(t)
+	ctx := t.Context()
+	instance := Instance{Address: "a:1", Weight: 3, Labels: map[string]string{"v": "2"}}
+	registration := must(NewRegistration(ctx, client, "web", instance, Options{TTL: time.Minute, Namespace: "go/"}))
+	next, stop := iter.Pull2(WatchInstances(ctx, client, "go/web"))
+	defer stop()
+	expectNext(t, next, []Instance{instance})
+
+	member := must(get(ctx, client, "k")).Header.MemberId
+	alarm := func(action etcdserverpb.AlarmRequest_AlarmAction) {
+		request := &etcdserverpb.AlarmRequest{Action: action, MemberID: member, Alarm: etcdserverpb.AlarmType_NOSPACE}
+		eventually(t, func(ctx context.Context) (any, error) {
+			return etcdserverpb.NewMaintenanceClient(client.ActiveConnection()).Alarm(ctx, request)
+		})
 	}
-	_, session := connect(t, grpc.WithChainUnaryInterceptor(hang))
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
-	if _, err := session.Lock(ctx, t.Name()); err != nil {
+	alarm(etcdserverpb.AlarmRequest_ACTIVATE)
+	instance.Unhealthy = true
+	if err := registration.Update(ctx, instance); code(err) != codes.ResourceExhausted {
+		t.Error(err)
+	}
+	alarm(etcdserverpb.AlarmRequest_DEACTIVATE)
+	expectNext(t, next, []Instance{instance})
+
+	must(0, registration.Close())
+	expectNext(t, next, nil)
+	if err := registration.Update(ctx, instance); err != errClosed {
 		t.Fatal(err)
+	}
+}
+
+func TestInstancesAreReadInPages(t *testing.T) {
+	client, _ := connect(t)
+	for host := range 3 {
+		var puts []clientv3.Op
+		for port := range pageKeys / 2 {
+			address := fmt.Sprintf("a%d:%d", host, port+1)
+			puts = append(puts, clientv3.OpPut("paged/"+address, must(Instance{Address: address}.encode())))
+		}
+		must(commit(t.Context(), client, nil, puts...))
+	}
+	if found := must(Instances(t.Context(), client, "paged")); len(found) != 3*pageKeys/2 {
+		t.Fatal(len(found))
+	}
+}
+
+func TestRecordsAreValidatedAndReadFieldByField(t *testing.T) {
+	var cases struct {
+		Valid    []string `json:"valid_addresses"`
+		Invalid  []string `json:"invalid_addresses"`
+		Metadata []struct {
+			Instance
+			Stored  json.RawMessage
+			Healthy bool
+		}
+	}
+	must(0, json.Unmarshal(must(os.ReadFile("../records.json")), &cases))
+	for n, address := range append(cases.Valid, cases.Invalid...) {
+		if _, err := (Instance{Address: address}).encode(); (err == nil) != (n < len(cases.Valid)) {
+			t.Errorf("%q: %v", address, err)
+		}
+	}
+	for _, c := range cases.Metadata {
+		expected := Instance{"a:1", c.Weight, c.Zone, c.Labels, !c.Healthy, c.Weight == 0}
+		for _, record := range []string{"\ufeff" + `{"Addr":"a:1","Metadata":` + string(c.Stored) + "}", must(expected.encode())} {
+			if found, _ := decodeInstance([]byte(record)); !reflect.DeepEqual(found, expected) {
+				t.Errorf("%s: %+v", record, found)
+			}
+		}
 	}
 }

@@ -2,62 +2,192 @@ package conclave
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
+	"log/slog"
+	"regexp"
+	"sync"
+	"sync/atomic"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/namespace"
 	"google.golang.org/grpc/codes"
 )
 
-// Instance describes one instance of a service. etcd's naming package and gRPC resolver read its record.
-type Instance struct {
-	// Address is where clients call it, as host:port.
-	Address string `json:"-"`
-	// Weight is its relative share of calls. 0 means the default, 1.
-	Weight uint32            `json:"weight,omitempty"`
-	Zone   string            `json:"zone,omitempty"`
-	Labels map[string]string `json:"labels,omitempty"`
+const registerPause = time.Second
+
+var (
+	serviceNamePattern = regexp.MustCompile(`^[A-Za-z0-9][\w.-]{0,127}$`)
+	errClosed          = errors.New("conclave: the registration or its client is closed")
+)
+
+// Registration keeps an instance registered until it is closed, also after a lost session, a deleted key
+// or an error that an operator clears. It logs failed attempts with log/slog, and is safe for concurrent use.
+type Registration struct {
+	client  *clientv3.Client
+	options Options
+	key     string
+	address string
+	record  atomic.Pointer[string]
+	ctx     context.Context
+	stop    context.CancelFunc
+	workers sync.WaitGroup
+	// stale asks for the record to be written again.
+	stale chan struct{}
+
+	// writing is a mutex that guards session, and keeps an older record from overtaking a newer one.
+	writing chan struct{}
+	session *Session
 }
 
-// Register keeps an instance registered until ctx ends, and then returns nil. It registers again after
-// a lost session or a deleted key, and returns early only for a permanent error.
+// Register keeps an instance registered until ctx ends, and then returns nil.
+// It returns early if NewRegistration fails or the client is closed.
 func Register(ctx context.Context, client *clientv3.Client, service string, instance Instance, options Options) error {
-	if service == "" || instance.Address == "" {
-		return errors.New("conclave: a registration needs a service name and an address")
+	registration, err := NewRegistration(ctx, client, service, instance, options)
+	if err == nil {
+		select {
+		case <-ctx.Done():
+		case <-registration.ctx.Done():
+			err = client.Ctx().Err()
+		}
+		// If this fails, the record expires.
+		_ = registration.Close()
 	}
-	record, err := json.Marshal(map[string]any{"Op": 0, "Addr": instance.Address, "Metadata": instance})
+	if ctx.Err() != nil {
+		return nil
+	}
+	return err
+}
+
+// NewRegistration returns once the instance is registered. ctx limits only that wait, which outlasts
+// outages, alarms and full quotas. Invalid arguments and missing rights are returned at once.
+func NewRegistration(ctx context.Context, client *clientv3.Client, service string, instance Instance, options Options) (*Registration, error) {
+	if service == "" {
+		return nil, errors.New("conclave: a registration needs a service name")
+	}
+	record, err := instance.encode()
+	if err != nil {
+		return nil, err
+	}
+	if !serviceNamePattern.MatchString(service) {
+		slog.Warn("conclave: DNS and the list of services omit this service until `conclavectl service expose` gives its prefix a name", "service", service)
+	}
+
+	r := &Registration{
+		client: client, options: options, key: service + "/" + instance.Address, address: instance.Address,
+		stale: make(chan struct{}, 1), writing: make(chan struct{}, 1),
+	}
+	r.record.Store(&record)
+	r.ctx, r.stop = context.WithCancel(client.Ctx())
+	for err := r.publish(ctx); err != nil; err = r.publish(ctx) {
+		canClear := err == ErrLost || code(err) == codes.NotFound || code(err) == codes.ResourceExhausted || code(err) == codes.DataLoss
+		if !canClear || !r.backOff(ctx, err) {
+			// If this fails, the session expires.
+			_ = r.Close()
+			return nil, err
+		}
+	}
+	r.workers.Go(r.keep)
+	r.workers.Go(r.watchKey)
+	return r, nil
+}
+
+// Update replaces the instance, whose address must stay the same.
+// If the write fails, the registration keeps trying in the background.
+func (r *Registration) Update(ctx context.Context, instance Instance) error {
+	if instance.Address != r.address {
+		return errors.New("conclave: another address needs another registration")
+	}
+	record, err := instance.encode()
 	if err != nil {
 		return err
 	}
-	for {
-		session, err := NewSession(ctx, client, options)
-		if err == nil {
-			err = session.publish(ctx, service+"/"+instance.Address, string(record))
-			// If this fails, the record expires.
-			_ = session.Close()
-		}
-		if !pause(ctx, retryPause) {
-			return nil
-		}
-		if !errors.Is(err, ErrLost) && code(err) != codes.NotFound {
+
+	r.record.Store(&record)
+	if err = r.publish(ctx); err != nil {
+		notify(r.stale)
+	}
+	return err
+}
+
+// Close removes the instance. If it fails, the instance expires instead.
+func (r *Registration) Close() error {
+	r.stop()
+	r.workers.Wait()
+	r.writing <- struct{}{}
+	defer func() { <-r.writing }()
+	if r.session == nil {
+		return nil
+	}
+	return r.session.Close()
+}
+
+func (r *Registration) publish(ctx context.Context) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	defer context.AfterFunc(r.ctx, func() { cancel(errClosed) })()
+	select {
+	case r.writing <- struct{}{}:
+		defer func() { <-r.writing }()
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+	if r.ctx.Err() != nil {
+		return errClosed
+	}
+
+	if r.session == nil || r.session.Err() != nil {
+		session, err := NewSession(ctx, r.client, r.options)
+		if err != nil {
 			return err
+		}
+		r.session = session
+		context.AfterFunc(session.ctx, func() { notify(r.stale) })
+	}
+	_, err := commit(ctx, r.session.keys.kv, nil, clientv3.OpPut(r.key, *r.record.Load(), clientv3.WithLease(r.session.Lease())))
+	if code(err) == codes.NotFound {
+		r.session.end(ErrLost)
+	}
+	return err
+}
+
+func (r *Registration) keep() {
+	for {
+		select {
+		case <-r.ctx.Done():
+			return
+		case <-r.stale:
+			if err := r.publish(r.ctx); err != nil && r.backOff(r.ctx, err) {
+				notify(r.stale)
+			}
 		}
 	}
 }
 
-func (s *Session) publish(ctx context.Context, key, record string) error {
-	put := func(ctx context.Context) (*clientv3.PutResponse, error) {
-		return s.client.Put(ctx, key, record, clientv3.WithLease(s.Lease()))
+// watchKey notices a deleted key. One that another registration has overwritten is left alone until that one removes it.
+func (r *Registration) watchKey() {
+	key := keyRange{kv: newKeyspace(r.client, r.options.Namespace).kv, watcher: r.client.Watcher, first: r.key}
+	if r.options.Namespace != "" {
+		key.watcher = namespace.NewWatcher(clientv3.NewWatcher(r.client), r.options.Namespace)
+		defer key.watcher.Close()
 	}
-	_, err := retry(ctx, put)
-	for err == nil && pause(ctx, 2*checkInterval) {
-		if s.ctx.Err() != nil {
-			return ErrLost
-		}
-		var found *clientv3.GetResponse
-		if found, err = get(ctx, s.client, key); err == nil && len(found.Kvs) == 0 {
-			_, err = retry(ctx, put)
+	for {
+		err := key.follow(r.ctx, func(found snapshot) bool {
+			if len(found) == 0 {
+				notify(r.stale)
+			}
+			return true
+		})
+		if !r.backOff(r.ctx, err) {
+			return
 		}
 	}
-	return err
+}
+
+// backOff logs a failure and pauses. It returns false if ctx ends.
+func (r *Registration) backOff(ctx context.Context, err error) bool {
+	if ctx.Err() == nil {
+		slog.Warn("conclave: cannot keep the instance registered; retrying", "key", r.key, "error", err)
+	}
+	return pause(ctx, registerPause)
 }

@@ -6,13 +6,16 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"sync"
-	"sync/atomic"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"strings"
 	"time"
 
 	pb "github.com/conclave-dev/conclave/clients/go/conclavev1"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -22,59 +25,71 @@ var (
 	ErrLost = errors.New("conclave: the session or lock was lost")
 	// ErrHeld is returned by TryLock when it would have to wait.
 	ErrHeld = errors.New("conclave: the lock is held by another client")
+
+	errSilent = status.Error(codes.DeadlineExceeded, "conclave: the member did not respond in time")
 )
 
-const (
-	attemptTimeout = 2 * time.Second
-	retryPause     = 100 * time.Millisecond
-	checkInterval  = 500 * time.Millisecond
-)
+// A response may have to wait behind a message for each lock.
+const allowancePerLock = 200 * time.Microsecond
 
-// Options set how soon a session ends after its process fails.
+// Options configure a session.
 type Options struct {
-	// TTL applies when the process falls silent. The default is 10 s.
+	// TTL is how long the session outlives a silent process. The default is 10 s.
 	TTL time.Duration
-	// Grace applies when its connection closes. It is also the longest outage
-	// that a lock survives. The default is half of TTL.
+	// Grace is how long it outlives a closed connection. The default is half of TTL.
+	// Locks are protected for at most this long from the last heartbeat, so choose
+	// at least twice the longest outage that they must survive.
 	Grace time.Duration
+	// Namespace is a prefix for the session's locks, fenced writes and registrations.
+	// If etcd's namespace package wraps the client, this must be the same prefix.
+	Namespace string
 }
 
 // Session is a lease that is kept alive in the background. It is safe for concurrent use.
 type Session struct {
 	client  *clientv3.Client
 	options Options
+	keys    *keyspace
+	table   *lockTable
 	id      int64
+	// The cause of ctx is always ErrLost or the client's, because callers compare it. That of failure has the details.
 	ctx     context.Context
-	end     context.CancelCauseFunc
-	places  atomic.Uint64
-
-	mu        sync.Mutex
-	safeUntil time.Time
-	retired   []retiredKey
+	failure context.Context
+	end     func(cause error)
 
 	// Used by one goroutine at a time.
-	streams uint64
-	heard   time.Time
-}
-
-type stream struct {
-	pb.Session_HoldClient
-	cancel context.CancelFunc
+	streams       uint64
+	lastHeard     time.Time
+	nextEndpoint  int
+	hasMetSilence bool
 }
 
 // NewSession opens a session. ctx limits only the opening; call Close to end the session.
 func NewSession(ctx context.Context, client *clientv3.Client, options Options) (*Session, error) {
 	options.TTL = cmp.Or(options.TTL, 10*time.Second)
 	options.Grace = cmp.Or(options.Grace, options.TTL/2)
-	s := &Session{client: client, options: options}
-	s.ctx, s.end = context.WithCancelCause(client.Ctx())
+	if options.TTL < time.Second || options.TTL > 24*time.Hour || options.Grace < 100*time.Millisecond || options.Grace > options.TTL {
+		return nil, status.Error(codes.InvalidArgument, "conclave: TTL must be 1 s to 24 h, and Grace 100 ms to TTL")
+	}
+
+	alive, cancel := context.WithCancelCause(client.Ctx())
+	failure, fail := context.WithCancelCause(client.Ctx())
+	s := &Session{
+		client:       client,
+		options:      options,
+		keys:         newKeyspace(client, options.Namespace),
+		table:        newLockTable(alive),
+		ctx:          alive,
+		failure:      failure,
+		end:          func(cause error) { fail(cause); cancel(ErrLost) },
+		nextEndpoint: rand.IntN(1 << 16),
+	}
 	first, err := retry(ctx, s.open)
 	if err != nil {
 		s.end(err)
 		return nil, err
 	}
-	go s.keep(first)
-	go s.sweep()
+	go func() { s.end(s.keep(first)) }()
 	return s, nil
 }
 
@@ -83,6 +98,15 @@ func (s *Session) Lease() clientv3.LeaseID { return clientv3.LeaseID(s.id) }
 
 // Done is closed when the session has ended.
 func (s *Session) Done() <-chan struct{} { return s.ctx.Done() }
+
+// Err returns nil until the session has ended, and then an error that wraps ErrLost and names the cause.
+func (s *Session) Err() error {
+	cause := context.Cause(s.failure)
+	if cause == nil || cause == ErrLost {
+		return cause
+	}
+	return fmt.Errorf("%w: %w", ErrLost, cause)
+}
 
 // Close ends the session and releases its locks. If it fails, the session expires instead.
 func (s *Session) Close() error {
@@ -98,108 +122,129 @@ func (s *Session) Close() error {
 	return err
 }
 
-// safeFor returns the time for which the session cannot expire.
-func (s *Session) safeFor() time.Duration {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return time.Until(s.safeUntil)
+func thisProcess() *pb.ClientProcess {
+	// Both are only for display, and are empty if unknown.
+	host, _ := os.Hostname()
+	path, _ := os.Executable()
+	_, program := filepath.Split(path)
+	return &pb.ClientProcess{Host: strings.ToValidUTF8(host, "?"), Pid: uint32(os.Getpid()), Program: strings.ToValidUTF8(program, "?")}
 }
 
-func (s *Session) open(attempt context.Context) (stream, error) {
-	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(s.ctx))
-	defer context.AfterFunc(attempt, cancel)()
-	hold, err := pb.NewSessionClient(s.client.ActiveConnection()).Hold(ctx)
-	opened := stream{hold, cancel}
-	if err == nil {
-		s.streams++
-		err = s.exchange(opened, &pb.HoldRequest{Request: &pb.HoldRequest_Open{Open: &pb.Open{
-			Session: s.id, Stream: s.streams, TtlMs: s.options.TTL.Milliseconds(), GraceMs: s.options.Grace.Milliseconds(),
-		}}})
-	}
-	if err != nil {
-		cancel()
+func (s *Session) open(attempt context.Context) (*stream, error) {
+	opened, err := s.start(attempt, false)
+	if code(err) == codes.Unimplemented {
+		return s.start(attempt, true)
 	}
 	return opened, err
 }
 
-// exchange sends one request and records the promise in its response.
-func (s *Session) exchange(on stream, request *pb.HoldRequest) error {
-	sent := time.Now()
-	// If Send fails, Recv returns the cause.
-	_ = on.Send(request)
-	response, err := on.Recv()
+func (s *Session) start(attempt context.Context, useAdapter bool) (*stream, error) {
+	opened := newStream(s.ctx, s.table)
+	// etcd's client keeps a silent connection, and would spread the adapter's calls over members that get no heartbeat.
+	conn, err := s.connect(opened.ctx, s.hasMetSilence || useAdapter)
 	if err != nil {
-		return err
+		opened.close(err)
+		return nil, err
 	}
-	if response.Ended {
-		s.end(ErrLost)
-		return ErrLost
-	}
-	if s.id == 0 {
-		s.id = response.Session
-	}
-	s.heard = sent
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if until := sent.Add(time.Duration(response.SafeMs) * time.Millisecond); until.After(s.safeUntil) {
-		s.safeUntil = until
-	}
-	return nil
-}
 
-func (s *Session) keep(current stream) {
-	defer s.end(ErrLost)
-	interval := s.options.Grace / 4
-	for beat := uint64(1); pause(s.ctx, interval); beat++ {
-		timeout := time.AfterFunc(interval, current.cancel)
-		err := s.exchange(current, &pb.HoldRequest{Request: &pb.HoldRequest_Beat{Beat: &pb.Beat{Number: beat}}})
-		timeout.Stop()
-		for err != nil {
-			current.cancel()
-			if time.Since(s.heard) > s.options.TTL || !pause(s.ctx, min(retryPause, interval/4)) {
-				return
-			}
-			ctx, cancel := context.WithTimeout(s.ctx, interval)
-			current, err = s.open(ctx)
-			cancel()
+	s.streams++
+	sent := time.Now()
+	open := &pb.Open{Session: s.id, Stream: s.streams, TtlMs: s.options.TTL.Milliseconds(), GraceMs: s.options.Grace.Milliseconds()}
+	hasLocked := s.table.attach(opened, &pb.StartSession{Open: open, Process: thisProcess()}, !useAdapter)
+	go func() {
+		if useAdapter {
+			opened.close(adapt(opened, conn, hasLocked))
+		} else {
+			opened.close(opened.run(conn))
 		}
+	}()
+
+	if err := s.awaitStatus(attempt, opened, sent); err != nil {
+		opened.close(err)
+		return nil, err
 	}
+	return opened, nil
 }
 
-// retry repeats an idempotent call. etcd's client sends each attempt to the next member.
-func retry[T any](ctx context.Context, call func(context.Context) (T, error)) (T, error) {
-	for wait := retryPause; ; wait = min(2*wait, time.Second) {
-		attempt, cancel := context.WithTimeout(ctx, attemptTimeout)
-		result, err := call(attempt)
-		timedOut := attempt.Err() != nil
-		cancel()
-		if err == nil || !(timedOut || transient(err)) {
-			return result, err
-		}
-		if !pause(ctx, wait) {
-			return result, errors.Join(context.Cause(ctx), err)
-		}
+// connect returns the client's connection, or a new one to a single endpoint that lasts as long as ctx.
+func (s *Session) connect(ctx context.Context, dedicated bool) (*grpc.ClientConn, error) {
+	endpoints := s.client.Endpoints()
+	if !dedicated || len(endpoints) == 0 {
+		return s.client.ActiveConnection(), nil
 	}
-}
-
-func code(err error) codes.Code {
-	if etcd, ok := errors.AsType[rpctypes.EtcdError](err); ok {
-		return etcd.Code()
+	s.nextEndpoint++
+	conn, err := s.client.Dial(endpoints[s.nextEndpoint%len(endpoints)])
+	if err == nil {
+		context.AfterFunc(ctx, func() { _ = conn.Close() })
 	}
-	return status.Code(err)
+	return conn, err
 }
 
-func transient(err error) bool {
-	return code(err) == codes.Unavailable || code(err) == codes.DeadlineExceeded ||
-		rpctypes.ErrorDesc(err) == rpctypes.ErrTooManyRequests.Error()
-}
-
-// pause returns false if ctx ends first.
-func pause(ctx context.Context, duration time.Duration) bool {
+// awaitStatus records the promise in the response to a request.
+func (s *Session) awaitStatus(attempt context.Context, on *stream, sent time.Time) error {
 	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(duration):
-		return true
+	case <-attempt.Done():
+		s.hasMetSilence = true
+		return errSilent
+	case <-on.ctx.Done():
+		return context.Cause(on.ctx)
+	case response := <-on.statuses:
+		if s.id == 0 {
+			s.id = response.Session
+		}
+		s.lastHeard = sent
+		s.table.extend(sent.Add(time.Duration(response.SafeMs) * time.Millisecond))
+		return nil
 	}
+}
+
+func (s *Session) responseTimeout() time.Duration {
+	return min(s.options.Grace/4, attemptTimeout) + time.Duration(s.table.size())*allowancePerLock
+}
+
+// keep returns why the session ended.
+func (s *Session) keep(current *stream) error {
+	for {
+		next, err := s.resume(s.sendHeartbeats(current))
+		if err != nil {
+			return err
+		}
+		// Closing it earlier would start the grace period.
+		current.close(nil)
+		current = next
+	}
+}
+
+func (s *Session) sendHeartbeats(on *stream) error {
+	interval := min(s.options.Grace/4, time.Second)
+	for number := uint64(1); pause(on.ctx, interval-time.Since(s.lastHeard)); number++ {
+		sent := time.Now()
+		on.requests.push(&pb.LockSessionRequest{Request: &pb.LockSessionRequest_Beat{Beat: &pb.Beat{Number: number}}})
+		attempt, cancel := context.WithTimeout(s.ctx, s.responseTimeout())
+		err := s.awaitStatus(attempt, on, sent)
+		cancel()
+		if err != nil {
+			return err
+		}
+	}
+	return context.Cause(on.ctx)
+}
+
+// resume replaces a stream that failed with err.
+func (s *Session) resume(err error) (*stream, error) {
+	timeout := s.responseTimeout()
+	for err != ErrLost && pause(s.ctx, min(retryPause, s.options.Grace/32)) {
+		attempt, cancel := context.WithTimeout(s.ctx, timeout)
+		var next *stream
+		next, err = s.open(attempt)
+		cancel()
+		if err == nil || denied(err) || time.Since(s.lastHeard) > s.options.TTL {
+			return next, err
+		}
+		if err == errSilent {
+			// Connecting and logging in may take longer than a heartbeat.
+			timeout = min(timeout*3/2, 2*attemptTimeout)
+		}
+	}
+	return nil, err
 }

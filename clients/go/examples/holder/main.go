@@ -17,18 +17,27 @@ import (
 )
 
 func main() {
-	if len(os.Args) != 3 {
-		log.Fatal("usage: holder ENDPOINTS LOCK")
+	if len(os.Args) != 3 && len(os.Args) != 4 {
+		log.Fatal("usage: holder ENDPOINTS LOCK [GRACE_SECONDS]")
 	}
+	options := conclave.Options{TTL: 5 * time.Second}
+	if len(os.Args) == 4 {
+		grace, err := time.ParseDuration(os.Args[3] + "s")
+		if err != nil {
+			log.Fatal(err)
+		}
+		options.Grace = grace
+	}
+
 	client, err := clientv3.New(clientv3.Config{Endpoints: strings.Split(os.Args[1], ",")})
 	for err == nil || errors.Is(err, conclave.ErrLost) {
-		err = takeTurns(context.Background(), client, os.Args[2])
+		err = takeTurns(context.Background(), client, os.Args[2], options)
 	}
 	log.Fatal(err)
 }
 
-func takeTurns(ctx context.Context, client *clientv3.Client, name string) error {
-	session, err := conclave.NewSession(ctx, client, conclave.Options{TTL: 5 * time.Second})
+func takeTurns(ctx context.Context, client *clientv3.Client, name string, options conclave.Options) error {
+	session, err := conclave.NewSession(ctx, client, options)
 	if err != nil {
 		return err
 	}

@@ -1,0 +1,66 @@
+package conclave
+
+import (
+	"context"
+	"errors"
+	"reflect"
+	"strings"
+	"sync/atomic"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/namespace"
+	"google.golang.org/grpc/codes"
+)
+
+// ErrNamespace means that a lock would not exclude the client's other users, so it was not granted.
+var ErrNamespace = errors.New("conclave: the client's KV is wrapped in a namespace; set Options.Namespace to the same prefix")
+
+// keyspace relates a session's namespace to the keys that its client sees.
+type keyspace struct {
+	client *clientv3.Client
+	prefix string
+	// kv is confined to the namespace.
+	kv clientv3.KV
+	// hidden is the prefix that the client's KV adds, once that is known.
+	hidden atomic.Pointer[string]
+}
+
+func newKeyspace(client *clientv3.Client, prefix string) *keyspace {
+	k := &keyspace{client: client, prefix: prefix, kv: client.KV}
+	plain := clientv3.NewKV(client)
+	if prefix != "" {
+		k.kv = namespace.NewKV(plain, prefix)
+	}
+	if reflect.TypeOf(client.KV) == reflect.TypeOf(plain) {
+		k.hidden.Store(new(string))
+	}
+	return k
+}
+
+// clientKey returns the key of a held lock as the client sees it. A wrapper may only trace
+// calls and has no way to report a prefix, so the first lock is looked up through it.
+func (k *keyspace) clientKey(ctx context.Context, stored string) (string, error) {
+	if hidden := k.hidden.Load(); hidden != nil {
+		return strings.TrimPrefix(stored, *hidden), nil
+	}
+	for _, hidden := range []string{k.prefix, ""} {
+		key := strings.TrimPrefix(stored, hidden)
+		found, err := get(ctx, k.client, key)
+		if err != nil && code(err) != codes.PermissionDenied {
+			return "", err
+		}
+		if err == nil && len(found.Kvs) > 0 {
+			k.hidden.Store(&hidden)
+			return key, nil
+		}
+	}
+
+	found, err := get(ctx, clientv3.NewKV(k.client), stored)
+	if err != nil {
+		return "", err
+	}
+	if len(found.Kvs) == 0 {
+		return "", ErrLost
+	}
+	return "", ErrNamespace
+}

@@ -1,0 +1,130 @@
+package conclave
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"net/netip"
+	"regexp"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+)
+
+const maxRecordBytes = 64 << 10
+
+var (
+	socketPattern   = regexp.MustCompile(`^unixs?:.`)
+	hostPortPattern = regexp.MustCompile(`^(.*):([0-9]+)$`)
+	hostNamePattern = regexp.MustCompile(`^[\w-]{1,63}(\.[\w-]{1,63})*$`)
+)
+
+// Instance describes one instance of a service. etcd's naming package and gRPC resolver read its record.
+type Instance struct {
+	// Address is where clients call it, as host:port or a URL.
+	Address string `json:"-"`
+	// Weight is its relative share of calls. 0 means the default, 1.
+	Weight uint32            `json:"weight,omitempty"`
+	Zone   string            `json:"zone,omitempty"`
+	Labels map[string]string `json:"labels,omitempty"`
+	// Unhealthy makes callers skip it.
+	Unhealthy bool `json:"unhealthy,omitempty"`
+	// Draining publishes a weight of 0, so that it gets no new calls.
+	Draining bool `json:"draining,omitempty"`
+}
+
+// encode returns the record, or an error if a reader would take it for something else.
+func (i Instance) encode() (string, error) {
+	if !isAddress(i.Address) {
+		return "", fmt.Errorf("conclave: the address %q must be HOST:PORT, with an IPv6 address in brackets, or a URL", i.Address)
+	}
+	isText := utf8.ValidString(i.Address) && utf8.ValidString(i.Zone)
+	for name, value := range i.Labels {
+		isText = isText && utf8.ValidString(name) && utf8.ValidString(value)
+	}
+	if !isText {
+		return "", errors.New("conclave: an instance's address, zone and labels must be UTF-8")
+	}
+
+	metadata := struct {
+		Weight  uint32            `json:"weight"`
+		Zone    string            `json:"zone,omitempty"`
+		Healthy bool              `json:"healthy"`
+		Labels  map[string]string `json:"labels,omitempty"`
+	}{cmp.Or(i.Weight, 1), i.Zone, !i.Unhealthy, i.Labels}
+	if i.Draining {
+		metadata.Weight = 0
+	}
+	record, err := json.Marshal(map[string]any{"Op": 0, "Addr": i.Address, "Metadata": metadata})
+	if len(record) > maxRecordBytes {
+		return "", fmt.Errorf("conclave: the instance's record has %d bytes; the limit is %d", len(record), maxRecordBytes)
+	}
+	return string(record), err
+}
+
+// decodeInstance reads each field on its own, because other clients may store any JSON.
+func decodeInstance(value []byte) (Instance, bool) {
+	value = bytes.TrimPrefix(value, []byte("\ufeff"))
+	decoder := json.NewDecoder(bytes.NewReader(value))
+	decoder.UseNumber()
+	var record map[string]any
+	if len(value) > maxRecordBytes || !json.Valid(value) || decoder.Decode(&record) != nil {
+		return Instance{}, false
+	}
+
+	instance := Instance{Weight: 1, Labels: map[string]string{}}
+	instance.Address, _ = record["Addr"].(string)
+	metadata, _ := record["Metadata"].(map[string]any)
+	instance.Zone, _ = metadata["zone"].(string)
+	healthy, _ := scalarText(metadata["healthy"])
+	instance.Unhealthy = metadata["healthy"] != nil && healthy != "true" && healthy != "1"
+
+	number, _ := metadata["weight"].(json.Number)
+	if weight, err := number.Float64(); err == nil && weight >= 0 && weight <= math.MaxUint32 && weight == math.Trunc(weight) {
+		instance.Weight = uint32(weight)
+		instance.Draining = weight == 0
+	}
+	labels, _ := metadata["labels"].(map[string]any)
+	for name, label := range labels {
+		if text, ok := scalarText(label); ok {
+			instance.Labels[name] = text
+		}
+	}
+	return instance, instance.Address != ""
+}
+
+func scalarText(value any) (string, bool) {
+	switch value.(type) {
+	case string, json.Number, bool:
+		return fmt.Sprint(value), true
+	}
+	return "", false
+}
+
+func isAddress(address string) bool {
+	if socketPattern.MatchString(address) {
+		return true
+	}
+	authority := address
+	scheme, rest, isURL := strings.Cut(address, "://")
+	if isURL {
+		authority, _, _ = strings.Cut(rest, "/")
+	}
+	if parts := hostPortPattern.FindStringSubmatch(authority); parts != nil {
+		port, err := strconv.ParseUint(parts[2], 10, 16)
+		return err == nil && port != 0 && isHost(parts[1])
+	}
+	return isURL && (scheme == "http" || scheme == "https") && isHost(authority)
+}
+
+func isHost(host string) bool {
+	if strings.HasPrefix(host, "[") || strings.Trim(host, "0123456789.") == "" {
+		parsed, err := netip.ParseAddrPort(host + ":1")
+		return err == nil && parsed.Addr().Zone() == ""
+	}
+	name := strings.TrimSuffix(host, ".")
+	return len(name) <= 253 && hostNamePattern.MatchString(name)
+}

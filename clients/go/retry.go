@@ -1,0 +1,75 @@
+package conclave
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+)
+
+const (
+	attemptTimeout = 2 * time.Second
+	retryPause     = 100 * time.Millisecond
+)
+
+// retry repeats an idempotent call. etcd's client sends each attempt to the next member.
+func retry[T any](ctx context.Context, call func(context.Context) (T, error)) (T, error) {
+	for wait := retryPause; ; wait = min(2*wait, time.Second) {
+		attempt, cancel := context.WithTimeout(ctx, attemptTimeout)
+		result, err := call(attempt)
+		timedOut := attempt.Err() != nil
+		cancel()
+		if err == nil || !(timedOut || transient(err)) {
+			return result, err
+		}
+		if !pause(ctx, wait) {
+			return result, errors.Join(context.Cause(ctx), err)
+		}
+	}
+}
+
+func code(err error) codes.Code {
+	if etcd, ok := errors.AsType[rpctypes.EtcdError](err); ok {
+		return etcd.Code()
+	}
+	return status.Code(err)
+}
+
+func transient(err error) bool {
+	return code(err) == codes.Unavailable || code(err) == codes.DeadlineExceeded ||
+		rpctypes.ErrorDesc(err) == rpctypes.ErrTooManyRequests.Error()
+}
+
+// pause returns false if ctx ends first.
+func pause(ctx context.Context, duration time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(duration):
+		return true
+	}
+}
+
+// denied reports whether a member refused the client's credentials, or the user lacks a permission.
+func denied(err error) bool {
+	return code(err) == codes.PermissionDenied || errors.Is(rpctypes.Error(err), rpctypes.ErrAuthFailed)
+}
+
+func get(ctx context.Context, kv clientv3.KV, key string, options ...clientv3.OpOption) (*clientv3.GetResponse, error) {
+	return retry(ctx, func(ctx context.Context) (*clientv3.GetResponse, error) { return kv.Get(ctx, key, options...) })
+}
+
+// commit applies a transaction once, however often it is sent, and returns whether its conditions held.
+func commit(ctx context.Context, kv clientv3.KV, conditions []clientv3.Cmp, ops ...clientv3.Op) (bool, error) {
+	ctx = metadata.AppendToOutgoingContext(ctx, "conclave-idempotency-key", rand.Text())
+	response, err := retry(ctx, func(ctx context.Context) (*clientv3.TxnResponse, error) {
+		return kv.Txn(ctx).If(conditions...).Then(ops...).Commit()
+	})
+	return err == nil && response.Succeeded, err
+}

@@ -1,0 +1,113 @@
+package conclave
+
+import (
+	"context"
+	"io"
+	"sync"
+
+	pb "github.com/conclave-dev/conclave/clients/go/conclavev1"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+const maxResponseBytes = 512 << 20
+
+// stream is one stream of a session. The cause of its context says why it ended.
+type stream struct {
+	ctx      context.Context
+	close    context.CancelCauseFunc
+	table    *lockTable
+	requests *queue[*pb.LockSessionRequest]
+	statuses chan *pb.HoldResponse
+}
+
+func newStream(session context.Context, table *lockTable) *stream {
+	ctx, cancel := context.WithCancelCause(clientv3.WithRequireLeader(session))
+	return &stream{ctx, cancel, table, newQueue[*pb.LockSessionRequest](), make(chan *pb.HoldResponse)}
+}
+
+// run calls LockSession/Run until it fails.
+func (s *stream) run(conn *grpc.ClientConn) error {
+	call, err := pb.NewLockSessionClient(conn).Run(s.ctx, grpc.MaxCallRecvMsgSize(maxResponseBytes))
+	if err != nil {
+		return err
+	}
+	go func() {
+		for request, ok := s.requests.pop(s.ctx); ok; request, ok = s.requests.pop(s.ctx) {
+			// If Send fails, Recv returns the cause.
+			_ = call.Send(request)
+		}
+	}()
+	return s.receive(call.Recv)
+}
+
+// receive passes events to the table, and statuses to the goroutine that sends heartbeats.
+func (s *stream) receive(next func() (*pb.LockSessionResponse, error)) error {
+	for {
+		response, err := next()
+		if err == io.EOF {
+			return status.Error(codes.Unavailable, "conclave: the member ended the stream")
+		}
+		if err != nil {
+			return err
+		}
+
+		s.table.handle(s, response)
+		if response.Status.GetEnded() {
+			return ErrLost
+		}
+		if response.Status != nil {
+			select {
+			case s.statuses <- response.Status:
+			case <-s.ctx.Done():
+			}
+		}
+	}
+}
+
+// queue has one reader, and never blocks a writer. If the reader stalls, a timeout ends its stream.
+type queue[T any] struct {
+	mu    sync.Mutex
+	items []T
+	ready chan struct{}
+}
+
+func newQueue[T any]() *queue[T] { return &queue[T]{ready: make(chan struct{}, 1)} }
+
+func (q *queue[T]) push(item T) {
+	q.mu.Lock()
+	q.items = append(q.items, item)
+	q.mu.Unlock()
+	notify(q.ready)
+}
+
+// pop returns false once ctx has ended.
+func (q *queue[T]) pop(ctx context.Context) (item T, ok bool) {
+	for ctx.Err() == nil {
+		q.mu.Lock()
+		if ok = len(q.items) > 0; ok {
+			item = q.items[0]
+			clear(q.items[:1])
+			q.items = q.items[1:]
+		}
+		q.mu.Unlock()
+		if ok {
+			break
+		}
+		select {
+		case <-q.ready:
+		case <-ctx.Done():
+		}
+	}
+	return item, ok
+}
+
+// notify signals on a channel of capacity 1 without blocking.
+func notify(signal chan<- struct{}) {
+	select {
+	case signal <- struct{}{}:
+	default:
+	}
+}

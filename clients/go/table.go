@@ -1,0 +1,194 @@
+package conclave
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	pb "github.com/conclave-dev/conclave/clients/go/conclavev1"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+)
+
+// eventBytes is what the last event adds to a resumed request, beside a second copy of the name.
+const eventBytes = 128
+
+// acquisition is one wait for a lock, and the time for which it is then held.
+type acquisition struct {
+	// ctx ends when it fails, is released or stops being protected.
+	ctx     context.Context
+	stop    context.CancelCauseFunc
+	granted chan *pb.LockEvent
+	// gone is closed when it has no key.
+	gone chan struct{}
+
+	// Guarded by the table's mutex.
+	request    *pb.AcquireLock
+	isGranted  bool
+	isReleased bool
+}
+
+// lockTable has the locks that a session holds or waits for. No method waits for the network.
+type lockTable struct {
+	session context.Context
+
+	mu sync.Mutex
+	// A released acquisition stays until the member confirms that.
+	entries         map[uint64]*acquisition
+	lastID          uint64
+	stream          *stream
+	maxRequestBytes int
+	safeUntil       time.Time
+	lapse           *time.Timer
+}
+
+func newLockTable(session context.Context) *lockTable {
+	t := &lockTable{session: session, entries: map[uint64]*acquisition{}}
+	t.lapse = time.AfterFunc(0, t.reportLapse)
+	return t
+}
+
+func (t *lockTable) size() int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.entries)
+}
+
+func (t *lockTable) acquire(request *pb.AcquireLock) (*acquisition, error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.session.Err() != nil {
+		return nil, ErrLost
+	}
+	if t.maxRequestBytes > 0 && proto.Size(request)+len(request.Name)+eventBytes > t.maxRequestBytes {
+		return nil, rpctypes.ErrGRPCRequestTooLarge
+	}
+
+	entry := &acquisition{request: proto.CloneOf(request), granted: make(chan *pb.LockEvent, 1), gone: make(chan struct{})}
+	entry.ctx, entry.stop = context.WithCancelCause(t.session)
+	t.lastID++
+	entry.request.Id = t.lastID
+	t.entries[t.lastID] = entry
+	t.send(entry)
+	return entry, nil
+}
+
+func (t *lockTable) release(entry *acquisition) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	entry.stop(nil)
+	if !entry.isReleased && t.entries[entry.request.Id] != nil {
+		entry.isReleased = true
+		t.send(entry)
+	}
+}
+
+// attach resumes on a stream, and ignores all earlier ones from now on. It returns whether the session ever asked for a lock.
+func (t *lockTable) attach(on *stream, start *pb.StartSession, keepsWaiters bool) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	var wanted, released []*acquisition
+	for _, id := range slices.Sorted(maps.Keys(t.entries)) {
+		entry := t.entries[id]
+		if !keepsWaiters && entry.request.Last.GetState() == pb.LockEvent_WAITING {
+			entry.request.Last = nil
+		}
+		if entry.isReleased {
+			released = append(released, entry)
+		} else {
+			wanted = append(wanted, entry)
+		}
+	}
+
+	t.stream = on
+	start.Resumed = uint32(len(wanted))
+	on.requests.push(&pb.LockSessionRequest{Request: &pb.LockSessionRequest_Start{Start: start}})
+	for _, entry := range append(wanted, released...) {
+		t.send(entry)
+	}
+	return t.lastID > 0
+}
+
+func (t *lockTable) handle(from *stream, response *pb.LockSessionResponse) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if from != t.stream {
+		return
+	}
+	if response.MaxRequestBytes > 0 {
+		t.maxRequestBytes = int(response.MaxRequestBytes)
+	}
+	for _, event := range response.Events {
+		if entry := t.entries[event.Id]; entry != nil {
+			t.apply(entry, event)
+		}
+	}
+}
+
+// extend records a heartbeat's promise, and grants the locks that waited for one.
+func (t *lockTable) extend(safeUntil time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if safeUntil.After(t.safeUntil) {
+		t.safeUntil = safeUntil
+		t.lapse.Reset(time.Until(safeUntil))
+		for _, entry := range t.entries {
+			t.grant(entry)
+		}
+	}
+}
+
+// reportLapse stops all holders if the session can have expired.
+func (t *lockTable) reportLapse() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if time.Now().Before(t.safeUntil) {
+		return
+	}
+	for _, entry := range t.entries {
+		if entry.isGranted {
+			entry.stop(ErrLost)
+		}
+	}
+}
+
+// The remaining methods need the mutex.
+
+func (t *lockTable) send(entry *acquisition) {
+	request := &pb.LockSessionRequest{}
+	if entry.isReleased {
+		request.Request = &pb.LockSessionRequest_Release{Release: &pb.ReleaseLock{Id: entry.request.Id}}
+	} else {
+		request.Request = &pb.LockSessionRequest_Acquire{Acquire: proto.CloneOf(entry.request)}
+	}
+	t.stream.requests.push(request)
+}
+
+func (t *lockTable) grant(entry *acquisition) {
+	// Just after an outage, the grant can arrive before the next heartbeat.
+	if !entry.isGranted && entry.request.Last.GetState() == pb.LockEvent_HELD && time.Now().Before(t.safeUntil) {
+		entry.isGranted = true
+		entry.granted <- entry.request.Last
+	}
+}
+
+func (t *lockTable) apply(entry *acquisition, event *pb.LockEvent) {
+	switch {
+	case event.State == pb.LockEvent_WAITING || event.State == pb.LockEvent_HELD:
+		entry.request.Last = event
+		t.grant(entry)
+		return
+	case event.State == pb.LockEvent_BUSY:
+		entry.stop(ErrHeld)
+	case event.State == pb.LockEvent_REJECTED && !entry.isGranted:
+		entry.stop(status.Error(codes.Code(event.Code), event.Message))
+	default:
+		entry.stop(ErrLost)
+	}
+	delete(t.entries, event.Id)
+	close(entry.gone)
+}

@@ -1,0 +1,173 @@
+package conclave
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"iter"
+	"log/slog"
+	"maps"
+	"reflect"
+	"slices"
+	"strings"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+const (
+	pageKeys     = 250
+	maxListings  = 5
+	restartPause = 500 * time.Millisecond
+)
+
+// Leadership describes an election's leader. It is the zero value while there is none.
+type Leadership struct {
+	Value string
+	Token int64
+}
+
+// Leader returns the value of an election's leader, and whether there is a leader.
+func Leader(ctx context.Context, client *clientv3.Client, name string) (string, bool, error) {
+	found, err := get(ctx, client, name+"/", clientv3.WithFirstCreate()...)
+	if err != nil || len(found.Kvs) == 0 {
+		return "", false, err
+	}
+	return string(found.Kvs[0].Value), true, nil
+}
+
+// WatchLeader yields an election's current leader and then each change, across outages.
+// Its last item is an error: the cause of ctx, or one that a retry cannot clear.
+func WatchLeader(ctx context.Context, client *clientv3.Client, name string) iter.Seq2[Leadership, error] {
+	return watch(ctx, children(client, name), func(keys snapshot) Leadership {
+		if len(keys) == 0 {
+			return Leadership{}
+		}
+		oldest := keys.oldestFirst()[0]
+		return Leadership{string(oldest.Value), oldest.CreateRevision}
+	})
+}
+
+// Instances returns the instances of a service, including unhealthy ones. Invalid records are logged and skipped.
+func Instances(ctx context.Context, client *clientv3.Client, service string) ([]Instance, error) {
+	keys, _, err := children(client, service).list(ctx)
+	return keys.instances(service), err
+}
+
+// WatchInstances follows the result of Instances, in the manner of WatchLeader.
+func WatchInstances(ctx context.Context, client *clientv3.Client, service string) iter.Seq2[[]Instance, error] {
+	return watch(ctx, children(client, service), func(keys snapshot) []Instance { return keys.instances(service) })
+}
+
+// snapshot is the content of a range at one revision.
+type snapshot map[string]*mvccpb.KeyValue
+
+func (s snapshot) oldestFirst() []*mvccpb.KeyValue {
+	return slices.SortedFunc(maps.Values(s), func(a, b *mvccpb.KeyValue) int {
+		return cmp.Or(cmp.Compare(a.CreateRevision, b.CreateRevision), slices.Compare(a.Key, b.Key))
+	})
+}
+
+func (s snapshot) instances(service string) []Instance {
+	var found []Instance
+	for _, kv := range s.oldestFirst() {
+		name := strings.TrimPrefix(string(kv.Key), service+"/")
+		instance, ok := decodeInstance(kv.Value)
+		isNested := strings.Contains(name, "/") && name != instance.Address
+		if !ok {
+			slog.Warn("conclave: ignoring a key that is not a service record", "key", string(kv.Key))
+		} else if !isNested {
+			found = append(found, instance)
+		}
+	}
+	return found
+}
+
+// keyRange is one key if end is empty.
+type keyRange struct {
+	kv         clientv3.KV
+	watcher    clientv3.Watcher
+	first, end string
+}
+
+func children(client *clientv3.Client, name string) keyRange {
+	return keyRange{client.KV, client.Watcher, name + "/", name + "0"}
+}
+
+// list reads the range in pages, and starts again if their revision is compacted meanwhile.
+func (r keyRange) list(ctx context.Context) (keys snapshot, revision int64, err error) {
+	for range maxListings {
+		if keys, revision, err = r.readPages(ctx); !errors.Is(err, rpctypes.ErrCompacted) {
+			break
+		}
+	}
+	return keys, revision, err
+}
+
+func (r keyRange) readPages(ctx context.Context) (snapshot, int64, error) {
+	keys := snapshot{}
+	var revision int64
+	for from := r.first; ; {
+		page, err := get(ctx, r.kv, from, clientv3.WithRange(r.end), clientv3.WithLimit(pageKeys), clientv3.WithRev(revision))
+		if err != nil {
+			return nil, 0, err
+		}
+		revision = cmp.Or(revision, page.Header.Revision)
+		for _, kv := range page.Kvs {
+			keys[string(kv.Key)] = kv
+			from = string(kv.Key) + "\x00"
+		}
+		if !page.More {
+			return keys, revision, nil
+		}
+	}
+}
+
+// follow calls visit with each state of the range. It returns nil when visit returns false.
+func (r keyRange) follow(ctx context.Context, visit func(snapshot) bool) error {
+	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
+	defer cancel()
+	for {
+		keys, revision, err := r.list(ctx)
+		if err != nil || !visit(keys) {
+			return err
+		}
+		// If the watch fails for a lasting cause, the next listing reports it.
+		for response := range r.watcher.Watch(ctx, r.first, clientv3.WithRange(r.end), clientv3.WithRev(revision+1)) {
+			for _, event := range response.Events {
+				if event.Type == clientv3.EventTypeDelete {
+					delete(keys, string(event.Kv.Key))
+				} else {
+					keys[string(event.Kv.Key)] = event.Kv
+				}
+			}
+			if !visit(keys) {
+				return nil
+			}
+		}
+		if !pause(ctx, restartPause) {
+			return context.Cause(ctx)
+		}
+	}
+}
+
+// watch yields each new result of view.
+func watch[T any](ctx context.Context, keys keyRange, view func(snapshot) T) iter.Seq2[T, error] {
+	return func(yield func(T, error) bool) {
+		var last *T
+		err := keys.follow(ctx, func(current snapshot) bool {
+			value := view(current)
+			if reflect.DeepEqual(&value, last) {
+				return true
+			}
+			last = &value
+			return yield(value, nil)
+		})
+		if err != nil {
+			var none T
+			yield(none, err)
+		}
+	}
+}
