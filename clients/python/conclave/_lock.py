@@ -1,108 +1,130 @@
-"""Fenced locks and elections."""
+"""Fenced locks and elections for threads."""
 
 import math
-import time
-from contextlib import suppress
+import threading
+from collections.abc import Iterable
 from typing import Self
 
-import grpc
-
-from ._client import RETRY_PAUSE_S, Client, ConclaveError, HeldError, LostError, unary
+from . import _etcd_pb2 as etcd
+from ._client import Client, as_bytes
+from ._lock_base import Changes, LockBase
 from ._session import Session
-from .v1.lock_pb2 import AcquireRequest, AcquireResponse
+from ._table import Acquisition
+from ._watch import Watch
+from .v1.watch_pb2 import KeyValue
+
+_SORT_ASCENDING = 1
+_SORT_BY_CREATION = 2
 
 
-class Lock:
-    """A fair mutex, or with a `value` a candidacy in an election. Use one object per thread.
+class Lock(LockBase):
+    """A fair mutex, or with a `value` a candidacy in an election. Threads that share it take turns.
 
-    While it is held, `token` is its fencing token and `key` represents it in the store.
+    A `with` block raises LostError at its end if the lock is no longer protected.
     """
 
     def __init__(self, session: Session, name: str, *, value: bytes = b"") -> None:
-        self.key, self.token = b"", 0
-        self._session, self._name, self._value = session, name, value
-        self._attempts = 0
+        if not isinstance(session, Session):
+            raise TypeError("conclave.Lock needs a conclave.Session; conclave.aio has the lock for asyncio")
+        super().__init__(session, name, value)
 
     @property
-    def protected(self) -> bool:
-        """Whether the lock is held. Expiry is reported in advance, and a forced release within about a second."""
-        return self._session.protected and (self.key, self.token) in self._session._held
+    def lost(self) -> threading.Event:
+        """An event that is set, and stays set, when this acquisition first stops being protected."""
+        self._client._check_process()
+        return (self._current() or self._held()).lost
 
-    def acquire(self, timeout: float = math.inf) -> Self:
-        """Wait for the lock. Raise HeldError after `timeout` seconds (0: do not queue), or LostError."""
-        if self.token:
-            raise RuntimeError(f"lock {self._name!r} is already acquired")
-        session = self._session
-        request = AcquireRequest(
-            name=self._name.encode(),
-            session=session.id,
-            place=next(session._places),
-            value=self._value,
-            now=timeout == 0,
-        )
-        self.key, self._attempts = f"{self._name}/{session.id:x}/{request.place:x}".encode(), 0
-        deadline = time.monotonic() + (timeout or math.inf)
+    def acquire(self, timeout: float | None = math.inf) -> "Guard":
+        """Wait for the lock, for `timeout` seconds at most. With 0, do not queue.
+
+        Raise HeldError if the time passes, UnavailableError if it passes in an outage, or LostError.
+        """
+        entry, limit = self._prepare(timeout)
         try:
-            token = session._client._retry(lambda channel: self._attempt(channel, request, deadline), math.inf)
-            # Just after an outage, the grant can arrive before the next heartbeat.
-            while not session.protected:
-                self._check_waiting(deadline)
-                time.sleep(RETRY_PAUSE_S)
-        except BaseException as error:
-            if not (isinstance(error, HeldError) and request.now and self._attempts == 1):
-                session._retire(self.key)
+            self._enqueue(entry)
+            if not entry.settled.wait(limit):
+                entry.gone.wait(self._give_up(entry))
+                raise self._timeout_error(entry)
+            if entry.error:
+                raise entry.error
+            return Guard(self, entry)
+        except BaseException:
+            self._table.release(entry)
             raise
-        self.token = token
-        session._held.add((self.key, token))
-        return self
 
     def release(self) -> None:
-        """Release the lock. If no member responds, the session keeps trying in the background."""
-        if not self.token:
-            raise RuntimeError(f"lock {self._name!r} is not acquired")
-        self._session._held.discard((self.key, self.token))
-        self.token, is_gone = 0, False
-        try:
-            with suppress(ConclaveError):
-                self._session._release(self.key)
-                is_gone = self._attempts == 1
-        finally:
-            if not is_gone:
-                self._session._retire(self.key)
+        """Release the lock. If no member responds, the session completes that in the background.
+
+        Raise LostError if the cluster no longer accepts the client's credentials.
+        """
+        self._begin_release().gone.wait(self._client._timeout)
+        self._check_release()
+
+    def cancel(self) -> None:
+        """Abandon all calls of `acquire`, from any thread. Those that wait raise CancelledError.
+
+        A lock that was already granted is released, unless a `with` block uses it.
+        """
+        self._client._check_process()
+        with self._table.mutex:
+            for entry in self._acquisitions:
+                if not entry.is_in_block:
+                    self._table.release(entry)
+
+    def put(self, key: str | bytes, value: str | bytes) -> None:
+        """Write a key only if the lock is still held, or raise LostError."""
+        self.write({as_bytes(key): as_bytes(value)})
+
+    def write(self, changes: Changes) -> None:
+        """Like `put`, for several keys in one transaction. A value of None deletes its key."""
+        self._write(self._held(), changes)
 
     def __enter__(self) -> Self:
-        return self if self.token else self.acquire()
+        self._enter_block(self.acquire()._granted)
+        return self
 
-    def __exit__(self, *_: object) -> None:
-        self.release()
+    def __exit__(self, error_type: object = None, *_: object) -> None:
+        if self._client._is_inherited:
+            return
+        entry, loss = self._leave_block()
+        if loss is None:
+            entry.gone.wait(self._client._timeout)
+        elif error_type is None:
+            raise loss
 
-    def _check_waiting(self, deadline: float) -> None:
-        if self._session.ended:
-            raise LostError(f"the session ended while waiting for lock {self._name!r}")
-        if time.monotonic() >= deadline:
-            raise HeldError(f"timed out waiting for lock {self._name!r}")
+    def _caller(self) -> object:
+        return threading.current_thread()
 
-    def _attempt(self, channel: grpc.Channel, request: AcquireRequest, deadline: float) -> int:
-        self._check_waiting(deadline)
-        self._attempts += 1
-        client = self._session._client
-        call = unary(channel, "/conclave.v1.Lock/Acquire").future(
-            request.SerializeToString(), metadata=client._metadata(channel)
-        )
-        try:
-            while client._current is channel:
-                with suppress(grpc.FutureTimeoutError):
-                    return AcquireResponse.FromString(call.result(min(1.0, deadline - time.monotonic()))).token
-                self._check_waiting(deadline)
-                if self._session._stream.channel is not channel:
-                    # No heartbeat goes to this member. A read moves the client on if it hangs.
-                    with suppress(ConclaveError):
-                        client._create_revision(self.key)
-            raise TimeoutError
-        finally:
-            call.cancel()
+
+class Guard(Lock):
+    """A lock that `acquire` has granted. One `with` block may take it over, and releases it."""
+
+    def __init__(self, lock: Lock, granted: Acquisition) -> None:
+        super().__init__(lock._session, lock._name, value=lock._value)
+        self._granted = granted
+        self._acquisitions = [granted]
+
+    def __enter__(self) -> Self:
+        if self._granted.is_released:
+            return super().__enter__()
+        self._enter_block(self._granted)
+        return self
 
 
 def leader(client: Client, election: str) -> bytes | None:
     """Return the value of an election's leader, or None if there is no leader."""
-    return next((kv.value for kv in client._children(election, limit=1)), None)
+    first, end = client._children(election)
+    request = etcd.RangeRequest(
+        key=first, range_end=end, limit=1, sort_order=_SORT_ASCENDING, sort_target=_SORT_BY_CREATION
+    )
+    return _oldest_value(client._range(request).kvs)
+
+
+def watch_leader(client: Client, election: str) -> Watch[bytes | None]:
+    """Follow the result of `leader`."""
+    return Watch(client, client._children(election), _oldest_value)
+
+
+def _oldest_value(queue: Iterable[KeyValue]) -> bytes | None:
+    oldest = min(queue, key=lambda kv: kv.create_revision, default=None)
+    return None if oldest is None else oldest.value

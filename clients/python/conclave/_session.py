@@ -1,97 +1,79 @@
-"""The client side of conclave.v1.Session."""
+"""Opens a session, sends its heartbeats and resumes it at another member."""
 
 import itertools
-import logging
-import threading
+import os
+import socket
+import sys
 import time
-from collections import deque
 from contextlib import suppress
-from queue import Empty, SimpleQueue
 from typing import Self
 
 import grpc
 
 from . import _etcd_pb2 as etcd
-from ._client import ATTEMPT_TIMEOUT_S, Client, ConclaveError, LostError
-from .v1.lock_pb2 import ReleaseRequest
-from .v1.session_pb2 import Beat, HoldRequest, HoldResponse, Open
+from ._adapter import Adapter
+from ._client import ATTEMPT_TIMEOUT_S, RETRY_PAUSE_S, Client, Connection
+from ._errors import ClosedError, ConclaveError, DeniedError, LostError, log
+from ._stream import RunStream, Stream
+from ._table import LockTable
+from ._threads import spawn
+from .v1.lock_session_pb2 import ClientProcess, LockSessionRequest, StartSession
+from .v1.session_pb2 import Beat, Open
 
-CHECK_INTERVAL_S = 0.5
-_MAX_RETIRED = 64
-_RETIRED_FOR_S = 15 * 60
-log = logging.getLogger("conclave")
+# A response may have to wait behind a message for each lock.
+_ALLOWANCE_PER_LOCK_S = 0.001
 
 
-class _Stream:
-    """A Hold stream with at most one request in flight."""
-
-    def __init__(self, client: Client, channel: grpc.Channel) -> None:
-        self.channel = channel
-        self._requests: SimpleQueue[HoldRequest | None] = SimpleQueue()
-        self._responses: SimpleQueue[HoldResponse | grpc.RpcError] = SimpleQueue()
-        hold = channel.stream_stream(
-            "/conclave.v1.Session/Hold", HoldRequest.SerializeToString, HoldResponse.FromString
-        )
-        self._call = hold(iter(self._requests.get, None), metadata=client._metadata(channel))
-        threading.Thread(target=self._receive, name="conclave-stream", daemon=True).start()
-
-    def _receive(self) -> None:
-        try:
-            for response in self._call:
-                self._responses.put(response)
-        except grpc.RpcError as error:
-            self._responses.put(error)
-
-    def exchange(self, request: HoldRequest, timeout: float) -> HoldResponse:
-        self._requests.put(request)
-        try:
-            response = self._responses.get(timeout=timeout)
-        except Empty:
-            raise TimeoutError from None
-        if isinstance(response, grpc.RpcError):
-            raise response
-        return response
-
-    def close(self) -> None:
-        self._requests.put(None)
-        self._call.cancel()
+def _this_process() -> ClientProcess:
+    program = os.path.basename(sys.argv[0]) if sys.argv else ""
+    host, program = (text.encode(errors="replace").decode() for text in (socket.gethostname(), program))
+    return ClientProcess(host=host, pid=os.getpid(), program="python" if program in ("", "-", "-c") else program)
 
 
 class Session:
     """A lease that a background thread keeps alive. `id` is its lease ID.
 
     It ends `ttl` seconds after this process falls silent, or `grace` seconds (by default half of `ttl`) after its
-    connection closes. `grace` is also the longest outage during which a lock stays protected.
+    connection closes. Locks are protected for at most `grace` from the last heartbeat, so choose at least twice the
+    longest outage that they must survive.
     """
 
     def __init__(self, client: Client, *, ttl: float = 10.0, grace: float | None = None) -> None:
-        self._ttl, self._grace = ttl, ttl / 2 if grace is None else grace
+        self._ttl = ttl
+        self._grace = ttl / 2 if grace is None else grace
         if not (1 <= ttl <= 86400 and 0.1 <= self._grace <= ttl):
             raise ValueError("ttl must be 1 to 86400 seconds, and grace 0.1 seconds to ttl")
+
         self.id = 0
         self._client = client
-        self._ended = threading.Event()
-        self._safe_until = self._heard = 0.0
-        self._streams, self._places = itertools.count(1), itertools.count(1)
-        self._held: set[tuple[bytes, int]] = set()
-        self._retired: deque[tuple[bytes, float]] = deque(maxlen=_MAX_RETIRED)
+        self._table = LockTable()
+        self._stream_numbers = itertools.count(1)
+        self._last_heard = 0.0
+        self._response_timeout = ATTEMPT_TIMEOUT_S
+        self._is_connected = True
+        self._is_closed = False
+        self._denial: DeniedError | None = None
+
         self._stream = client._retry(self._open)
-        for task in self._keep, self._check_keys:
-            threading.Thread(target=task, name="conclave-session", daemon=True).start()
+        spawn("session", self._keep)
+        spawn("protection", self._table.report_lapses)
 
     @property
     def ended(self) -> bool:
         """Whether the session is closed or lost for good."""
-        return self._ended.is_set()
+        return self._table.ended.is_set() or self._client._is_inherited
 
     @property
     def protected(self) -> bool:
         """Whether the session cannot have expired. It can become true again after a short outage."""
-        return not self.ended and time.monotonic() < self._safe_until
+        return self._table.protected and not self._client._is_inherited
 
     def close(self) -> None:
         """End the session and release its locks. If no member responds, it expires instead."""
-        self._ended.set()
+        if self._client._is_inherited:
+            return
+        self._is_closed = True
+        self._table.end("it was closed")
         with suppress(ConclaveError):
             self._client._call("/etcdserverpb.Lease/LeaseRevoke", etcd.LeaseRevokeRequest(id=self.id))
 
@@ -101,65 +83,84 @@ class Session:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _open(self, channel: grpc.Channel) -> _Stream:
+    def _open(self, connection: Connection) -> Stream:
         if self.ended:
-            raise LostError("the session was closed")
+            raise LostError("it was closed")
+        metadata = self._client._metadata(connection)
+        try:
+            return self._start(RunStream(connection, self._table.handle, metadata))
+        except grpc.RpcError as error:
+            if error.code() != grpc.StatusCode.UNIMPLEMENTED:
+                raise
+        return self._start(Adapter(connection, self._table.handle, metadata, has_locked=self._table.last_id > 0))
+
+    def _start(self, stream: Stream) -> Stream:
         request = Open(
             session=self.id,
-            stream=next(self._streams),
+            stream=next(self._stream_numbers),
             ttl_ms=round(self._ttl * 1000),
             grace_ms=round(self._grace * 1000),
         )
-        stream = _Stream(self._client, channel)
         try:
-            self._exchange(stream, HoldRequest(open=request))
-        except BaseException:
+            sent = time.monotonic()
+            start = StartSession(open=request, process=_this_process())
+            self._table.attach(stream, start, keeps_waiters=isinstance(stream, RunStream))
+            self._await_status(stream, sent)
+        except BaseException as error:
+            if isinstance(error, TimeoutError):
+                self._response_timeout = min(self._response_timeout * 1.5, 2 * ATTEMPT_TIMEOUT_S)
             stream.close()
             raise
         return stream
 
-    def _exchange(self, stream: _Stream, request: HoldRequest) -> None:
-        sent = time.monotonic()
-        response = stream.exchange(request, min(self._grace / 4, ATTEMPT_TIMEOUT_S) if self.id else ATTEMPT_TIMEOUT_S)
-        if response.ended:
-            raise LostError("the session expired or was revoked")
-        self.id, self._heard = response.session, sent
-        self._safe_until = max(self._safe_until, sent + response.safe_ms / 1000)
+    def _await_status(self, stream: Stream, sent: float) -> None:
+        status = stream.next_status(self._response_timeout + len(self._table) * _ALLOWANCE_PER_LOCK_S)
+        self.id = status.session
+        self._last_heard = sent
+        self._is_connected = True
+        self._response_timeout = min(self._grace / 4, ATTEMPT_TIMEOUT_S)
+        self._table.extend(sent + status.safe_ms / 1000)
 
     def _keep(self) -> None:
-        beats = itertools.count(1)
+        reason = "its thread failed"
         try:
-            while not self._ended.wait(min(self._grace / 4, 1.0)):
+            while not self.ended:
                 stream = self._stream
                 try:
-                    self._exchange(stream, HoldRequest(beat=Beat(number=next(beats))))
-                except (TimeoutError, grpc.RpcError):
-                    self._client._leave(stream.channel)
+                    self._send_heartbeats(stream)
+                except (TimeoutError, ConnectionError, grpc.RpcError) as error:
+                    self._is_connected = False
+                    self._client._leave(stream.connection, is_silent=isinstance(error, TimeoutError))
                     # Closing the old stream first would start the grace period.
-                    self._stream = self._client._retry(self._open, self._heard + self._ttl - time.monotonic())
+                    self._stream = self._resume()
                     stream.close()
-        except (ConclaveError, ValueError) as error:  # grpc raises ValueError once the client is closed.
+        except ConclaveError as error:
+            reason = str(error)
+            self._denial = error if isinstance(error, DeniedError) else None
             if not self.ended:
                 log.warning("session %x was lost: %s", self.id, error)
         finally:
-            self._ended.set()
+            self._table.end(reason)
             self._stream.close()
 
-    def _release(self, key: bytes) -> None:
-        # No token is needed, because a key is never used for a second acquisition.
-        self._client._call("/conclave.v1.Lock/Release", ReleaseRequest(key=key))
+    def _send_heartbeats(self, stream: Stream) -> None:
+        for number in itertools.count(1):
+            # Between heartbeats, only the end of the stream or of the session arrives.
+            with suppress(TimeoutError):
+                stream.next_status(max(0, self._last_heard + min(self._grace / 4, 1.0) - time.monotonic()))
+            if self.ended:
+                return
+            sent = time.monotonic()
+            stream.send(LockSessionRequest(beat=Beat(number=number)))
+            self._await_status(stream, sent)
 
-    def _retire(self, key: bytes) -> None:
-        """Keep deleting a key whose release failed, or that a delayed attempt may create again."""
-        self._retired.append((key, time.monotonic() + _RETIRED_FOR_S))
-
-    def _check_keys(self) -> None:
-        while not self._ended.wait(CHECK_INTERVAL_S):
-            for key, token in self._held.copy():
-                with suppress(ConclaveError, ValueError):
-                    if self._client._create_revision(key) != token:
-                        self._held.discard((key, token))
-            for key, until in self._retired.copy():
-                with suppress(ConclaveError, ValueError):
-                    if not self.ended and time.monotonic() < until and self._client._create_revision(key):
-                        self._release(key)
+    def _resume(self) -> Stream:
+        deadline = self._last_heard + self._ttl
+        while True:
+            time.sleep(min(RETRY_PAUSE_S, self._grace / 32))
+            try:
+                return self._client._retry(self._open, deadline - time.monotonic())
+            except ConclaveError as error:
+                if isinstance(error, LostError | DeniedError | ClosedError) or time.monotonic() >= deadline:
+                    raise
+                self._client._leave(self._client._connections[0], is_silent=False)

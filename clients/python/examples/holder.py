@@ -19,12 +19,13 @@ def take_turns(session: Session, name: str) -> None:
 
 
 def main() -> None:
-    if len(sys.argv) != 3:
-        sys.exit("usage: holder.py ENDPOINTS LOCK")
+    if len(sys.argv) not in (3, 4):
+        sys.exit("usage: holder.py ENDPOINTS LOCK [GRACE_SECONDS]")
+    grace = float(sys.argv[3]) if len(sys.argv) == 4 else None
     with Client(sys.argv[1]) as client:
         while True:
             try:
-                with Session(client, ttl=5) as session:
+                with Session(client, ttl=5, grace=grace) as session:
                     take_turns(session, sys.argv[2])
             except (LostError, UnavailableError) as error:
                 print(f"{error}; reconnecting", file=sys.stderr)

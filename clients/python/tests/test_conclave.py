@@ -1,11 +1,20 @@
-"""Runs against the cluster in CONCLAVE_ENDPOINTS, whose root password is "secret"."""
+"""What only Python has; the lock conformance suite covers the rest.
 
+Runs against the cluster in CONCLAVE_ENDPOINTS, whose root password is "secret" and whose first member is down.
+"""
+
+import asyncio
+import json
 import os
-import time
+import threading
 import unittest
-from collections.abc import Callable
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
 
 from conclave import (
+    CancelledError,
     Client,
     ConclaveError,
     HeldError,
@@ -14,59 +23,183 @@ from conclave import (
     LostError,
     Registration,
     Session,
+    UnavailableError,
+    Watch,
+    aio,
+    get,
     instances,
     leader,
+    watch_instances,
+    watch_leader,
 )
+from conclave._client import Connection
+from conclave._record import encode
 
 ENDPOINTS = os.environ["CONCLAVE_ENDPOINTS"]
+RECORDS = json.loads((Path(__file__).parents[2] / "records.json").read_bytes())
+TIMEOUT_S = 60
 
 
-class ConclaveTest(unittest.TestCase):
+class ConclaveTest(unittest.IsolatedAsyncioTestCase):
     def setUp(self) -> None:
-        self.client = self.enterContext(Client(ENDPOINTS, user="root", password="secret", timeout=60))
+        client = Client(ENDPOINTS, user="root", password="secret", timeout=TIMEOUT_S, namespace=f"{uuid.uuid4()}/")
+        self.client = self.enterContext(client)
+        self.pool = self.enterContext(ThreadPoolExecutor())
         self.session = self.enterContext(Session(self.client, ttl=60))
+        self.lock = Lock(self.session, "lock", value=b"one")
+        self.writer = Lock(self.session, "writer").acquire()
 
-    def wait_until(self, condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + 30
-        while not condition():
-            self.assertLess(time.monotonic(), deadline)
-            time.sleep(0.05)
+    def watch_keys(self, name: str) -> Watch[list[int]]:
+        return Watch(self.client, self.client._children(name), lambda kvs: [kv.create_revision for kv in kvs])
 
-    def test_forced_release_is_noticed(self) -> None:
-        with Lock(self.session, "py-lock", value=b"one") as first:
-            self.assertTrue(first.protected)
-            self.assertEqual(leader(self.client, "py-lock"), b"one")
-            for timeout in 0, 0.2:
-                self.assertRaises(HeldError, Lock(self.session, "py-lock").acquire, timeout)
-            self.session._release(first.key)
-            self.wait_until(lambda: not first.protected)
-            with Lock(self.session, "py-lock").acquire(30) as second:
-                self.assertGreater(second.token, first.token)
-        # The attempt that timed out may arrive late. The session then releases its key in the background.
-        self.wait_until(lambda: leader(self.client, "py-lock") is None)
+    def wait_for_keys(self, name: str, count: int, after: int = 0) -> int:
+        with self.watch_keys(name) as watch:
+            while len(found := [revision for revision in watch.next(TIMEOUT_S) if revision > after]) != count:
+                pass
+        return max(found, default=0)
 
-    def test_registration_is_restored(self) -> None:
+    def test_a_block_that_lost_its_lock_raises(self) -> None:
+        with self.assertRaisesRegex(LostError, "deleted"), self.lock:
+            self.assertFalse(self.lock.lost.is_set())
+            self.writer.write({self.lock.key: None})
+            self.assertTrue(self.lock.lost.wait(TIMEOUT_S))
+        with self.assertRaises(KeyError), self.lock:
+            self.writer.write({self.lock.key: None})
+            self.lock.lost.wait(TIMEOUT_S)
+            raise KeyError
+
+    def test_the_cluster_fences_a_holder_that_was_not_told(self) -> None:
+        guard = self.lock.acquire()
+        guard.put("data", "first")
+        with self.session._table.mutex:  # Holds back the member's report.
+            self.writer.write({guard.key: None})
+            self.assertRaises(LostError, guard.put, "data", "late")
+        self.assertEqual(get(self.client, "data"), b"first")
+
+    def test_overlapping_use_waits_or_raises(self) -> None:
+        with self.lock.acquire() as guard:
+            for misuse in self.lock.acquire, self.lock.__enter__, guard.__enter__:
+                self.assertRaises(RuntimeError, misuse)
+            for misuse in self.lock.release, guard.__enter__:
+                self.assertIsInstance(self.pool.submit(misuse).exception(), RuntimeError)
+            self.assertIsInstance(self.pool.submit(self.lock.acquire, 0).exception(), HeldError)
+            self.assertTrue(guard.protected)
+        self.assertRaises(RuntimeError, self.lock.release)
+        self.assertRaises(RuntimeError, guard.put, "data", "")
+
+    def test_a_guard_still_works_as_the_lock_of_version_0_1(self) -> None:
+        guard = self.lock.acquire(None)
+        self.assertEqual((guard.key, guard.token), (self.lock.key, self.lock.token))
+        self.pool.submit(self.lock.release).result()
+        self.assertEqual(guard.token, 0)
+        with guard:
+            guard.release()
+            guard.acquire()
+        self.assertIsNone(leader(self.client, "lock"))
+
+    def test_cancel_ends_a_wait_and_spares_a_block(self) -> None:
+        with self.lock:
+            waiter = self.pool.submit(self.lock.acquire)
+            self.wait_for_keys("lock", 2)
+            self.lock.cancel()
+            self.assertIsInstance(waiter.exception(), CancelledError)
+            self.wait_for_keys("lock", 1)
+            self.assertTrue(self.lock.protected)
+
+    def test_an_outage_is_not_reported_as_a_held_lock(self) -> None:
+        self.client._connections = [Connection(ENDPOINTS.split(",")[0], None)]  # The dead member.
+        self.client._timeout = 0.1
+        self.session._stream.close()
+        for timeout in 0, 0.1:
+            self.assertRaises(UnavailableError, self.lock.acquire, timeout)
+
+    def test_a_watch_follows_the_leader_until_it_is_closed(self) -> None:
+        with watch_leader(self.client, "lock") as leaders:
+            self.assertIsNone(next(leaders))
+            self.assertRaises(TimeoutError, leaders.next, 0)
+            with self.lock:
+                self.assertEqual(leaders.next(TIMEOUT_S), b"one")
+            self.assertIsNone(leaders.next(TIMEOUT_S))
+            leaders._mirror._cancel()  # Breaks the stream.
+            with self.lock:
+                self.assertEqual(leaders.next(TIMEOUT_S), b"one")
+        self.assertEqual(list(leaders), [])
+
+    def test_an_updated_registration_is_restored(self) -> None:
         instance = Instance("a:1", weight=3, labels={"version": "2"})
-        with Registration(self.client, "py/web", instance, ttl=60) as registration:
-            self.assertEqual(instances(self.client, "py/web"), [instance])
+        with self.assertLogs("conclave") as logs, Registration(self.client, "py/web", instance, ttl=60) as registration:
+            self.assertIn("service expose", logs.output[0])
+            self.assertEqual(next(watch_instances(self.client, "py/web")), [instance])
             self.assertEqual(instances(self.client, "py"), [])
-            self.session._release(b"py/web/a:1")
-            self.wait_until(lambda: instances(self.client, "py/web"))
+            registration.update(healthy=False)
+            self.assertRaises(ValueError, registration.update, weight=-1)
+
+            created = self.wait_for_keys("py/web", 1)
+            self.writer.write({"py/web/a:1": None})
+            created = self.wait_for_keys("py/web", 1, after=created)
             registration._session.close()
-            self.wait_until(lambda: instances(self.client, "py/web"))
+            self.wait_for_keys("py/web", 1, after=created)
+            self.assertEqual(instances(self.client, "py/web"), [replace(instance, healthy=False)])
         self.assertEqual(instances(self.client, "py/web"), [])
+        self.assertRaises(RuntimeError, registration.update, healthy=True)
+
+    def test_records_are_validated_and_read_field_by_field(self) -> None:
+        for address in RECORDS["valid_addresses"]:
+            self.assertEqual(json.loads(encode(Instance(address)))["Addr"], address)
+        odd = [{"labels": {"v": 2}}, {"zone": None}, {"weight": 0.5}, {"healthy": "no"}, {"zone": "z" * 65536}]
+        for fields in odd + [{"address": address} for address in RECORDS["invalid_addresses"]]:
+            with self.subTest(fields):
+                self.assertRaises(ValueError, Registration, self.client, "web", replace(Instance("a:1"), **fields))
+        for case in RECORDS["metadata"]:
+            self.writer.put("web/a:1", "\ufeff" + json.dumps({"Addr": "a:1", "Metadata": case.pop("stored")}))
+            self.assertEqual(instances(self.client, "web"), [Instance("a:1", **case)])
+
+    def test_a_service_may_exceed_a_page_and_four_mebibytes(self) -> None:
+        expected = [Instance(f"a:{port}", zone="z" * 20_000) for port in range(100, 400)]
+        for start in range(0, len(expected), 50):
+            self.writer.write({f"web/{each.address}": encode(each) for each in expected[start : start + 50]})
+        self.assertTrue(instances(self.client, "web") == expected)
 
     def test_stale_token_is_renewed(self) -> None:
         self.client._token = "stale.1"
-        self.assertIsNone(leader(self.client, "py-none"))
+        self.assertIsNone(leader(self.client, "none"))
 
     def test_errors_name_their_cause(self) -> None:
         self.assertRaisesRegex(ValueError, "HOST:PORT", Client, "localhost")
         self.assertRaisesRegex(ValueError, "ttl", Session, self.client, ttl=0)
-        with Client(ENDPOINTS, user="root", password="wrong", timeout=60) as client:
+        self.assertRaisesRegex(ConclaveError, "limit", Lock(self.session, "large", value=bytes(4 << 20)).acquire)
+        with Client(ENDPOINTS, user="root", password="wrong", timeout=TIMEOUT_S) as client:
             self.assertRaisesRegex(ConclaveError, "authentication failed", Session, client)
+            self.assertRaisesRegex(ConclaveError, "authentication failed", next, watch_leader(client, "lock"))
+        self.assertRaisesRegex(ConclaveError, "closed", leader, client, "lock")
         self.session.close()
-        self.assertRaises(LostError, Lock(self.session, "py-closed").acquire)
+        self.assertRaises(LostError, self.lock.acquire)
+
+    async def test_asyncio_reports_leaders_losses_and_instances(self) -> None:
+        async with aio.Session(self.client, ttl=60) as session, aio.watch_leader(self.client, "lock") as leaders:
+            self.assertIsNone(await anext(leaders))
+            with self.assertRaises(LostError):
+                async with aio.Lock(session, "lock", value=b"two") as lock:
+                    self.assertEqual(await anext(leaders), b"two")
+                    await lock.write({lock.key: None})
+                    await lock.lost.wait()
+        self.assertEqual([value async for value in leaders], [])
+
+        async with aio.Registration(self.client, "web", Instance("a:1"), ttl=60) as registration:
+            await registration.update(weight=0)
+            self.assertEqual(await anext(aio.watch_instances(self.client, "web")), [Instance("a:1", weight=0)])
+        self.assertEqual(await aio.instances(self.client, "web"), [])
+
+    async def test_a_cancelled_opening_is_closed(self) -> None:
+        proceed = threading.Event()
+        registration = aio.Registration(self.client, "web", Instance("a:1"), ttl=600)
+        create = registration._create
+        registration._create = lambda: (create(), proceed.wait())[0]
+        opening = asyncio.ensure_future(registration)
+        await asyncio.to_thread(self.wait_for_keys, "web", 1)
+        opening.cancel()
+        proceed.set()
+        await asyncio.to_thread(self.wait_for_keys, "web", 0)
 
 
 if __name__ == "__main__":

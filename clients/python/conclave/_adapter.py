@@ -1,0 +1,156 @@
+"""Stands in for LockSession/Run on members of version 0.1.0, as docs/clients/protocol.md describes."""
+
+import itertools
+import re
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+
+import grpc
+
+from . import _etcd_pb2 as etcd
+from ._client import Connection, Metadata
+from ._errors import is_stale_token, is_transient, reason_of
+from ._stream import Handler, Stream
+from ._threads import spawn
+from .v1.lock_pb2 import AcquireRequest, AcquireResponse, ReleaseRequest
+from .v1.lock_session_pb2 import AcquireLock, LockEvent, LockSessionRequest, LockSessionResponse, StartSession
+from .v1.session_pb2 import HoldRequest, HoldResponse
+
+_AUDIT_INTERVAL_S = 1.0
+_FINAL_STATES = {grpc.StatusCode.FAILED_PRECONDITION: LockEvent.BUSY, grpc.StatusCode.NOT_FOUND: LockEvent.LOST}
+
+
+class Adapter(Stream):
+    """Heartbeats go straight to a Hold stream. One thread does all other work, in order."""
+
+    def __init__(self, connection: Connection, handle: Handler, metadata: Metadata, *, has_locked: bool) -> None:
+        super().__init__(connection, handle)
+        self._metadata = metadata
+        self._has_locked = has_locked
+        self._is_closed = False
+        self._start = StartSession()
+        self._resumed: list[AcquireLock] = []
+        self._places = itertools.count(1)
+        self._keys: dict[int, bytes] = {}
+        self._waiting: dict[int, grpc.Future[bytes]] = {}
+        self._tasks: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        self._requests: SimpleQueue[HoldRequest | None] = SimpleQueue()
+
+        hold = connection.channel.stream_stream(
+            "/conclave.v1.Session/Hold", HoldRequest.SerializeToString, HoldResponse.FromString
+        )
+        self._call = hold(iter(self._requests.get, None), metadata=metadata)
+        spawn("stream", lambda: self._receive(map(self._wrap, self._call)))
+        spawn("adapter", self._work)
+
+    def send(self, request: LockSessionRequest) -> None:
+        if request.HasField("beat"):
+            self._requests.put(HoldRequest(beat=request.beat))
+        else:
+            self._tasks.put(partial(self._serve, request))
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._tasks.put(lambda: None)
+        self._call.cancel()
+        self._requests.put(None)
+
+    def _wrap(self, status: HoldResponse) -> LockSessionResponse:
+        self._start.open.session = status.session
+        return LockSessionResponse(status=status)
+
+    def _work(self) -> None:
+        try:
+            while not self._is_closed:
+                due = time.monotonic() + _AUDIT_INTERVAL_S
+                with suppress(Empty):
+                    while not self._is_closed and (left := due - time.monotonic()) > 0:
+                        self._tasks.get(timeout=left)()
+                if not self._is_closed and len(self._resumed) == self._start.resumed:
+                    self._audit()
+        except grpc.RpcError as error:
+            self._statuses.put(error)
+        except ValueError as error:  # gRPC's error for a closed channel.
+            self._statuses.put(ConnectionError(error))
+        finally:
+            for call in self._waiting.values():
+                call.cancel()
+
+    def _serve(self, request: LockSessionRequest) -> None:
+        if request.HasField("release"):
+            return self._release(request.release.id)
+        if request.HasField("start"):
+            self._start = request.start
+        elif len(self._resumed) < self._start.resumed:
+            self._resumed.append(request.acquire)
+        else:
+            return self._acquire(request.acquire)
+        if len(self._resumed) == self._start.resumed:
+            self._open()
+
+    def _open(self) -> None:
+        self._keys = {entry.id: entry.last.key for entry in self._resumed if entry.last.state == LockEvent.HELD}
+        self._audit()
+        self._requests.put(HoldRequest(open=self._start.open))
+        for entry in self._resumed:
+            if entry.last.state != LockEvent.HELD:
+                self._acquire(entry)
+
+    def _acquire(self, entry: AcquireLock) -> None:
+        session = self._start.open.session
+        place = self._start.open.stream << 32 | next(self._places)
+        request = AcquireRequest(name=entry.name, session=session, place=place, value=entry.value, now=entry.no_wait)
+        acquire = self.connection.unary("/conclave.v1.Lock/Acquire")
+        call = acquire.future(request.SerializeToString(), metadata=self._metadata)
+
+        self._has_locked = True
+        self._keys[entry.id] = b"%s/%x/%x" % (entry.name, session, place)
+        self._waiting[entry.id] = call
+        call.add_done_callback(lambda _: self._tasks.put(partial(self._finish, entry.id)))
+
+    def _finish(self, lock_id: int) -> None:
+        if (call := self._waiting.pop(lock_id, None)) is None:
+            return
+        try:
+            granted = AcquireResponse.FromString(call.result())
+            self._report(LockEvent(id=lock_id, state=LockEvent.HELD, key=granted.key, token=granted.token))
+        except grpc.RpcError as error:
+            if is_stale_token(error) or (is_transient(error) and error.code() != grpc.StatusCode.RESOURCE_EXHAUSTED):
+                raise
+            del self._keys[lock_id]
+            state = _FINAL_STATES.get(error.code(), LockEvent.REJECTED)
+            self._report(LockEvent(id=lock_id, state=state, message=reason_of(error)))
+
+    def _release(self, lock_id: int) -> None:
+        if call := self._waiting.pop(lock_id, None):
+            call.cancel()
+        if key := self._keys.pop(lock_id, None):
+            self._delete(key)
+        self._report(LockEvent(id=lock_id, state=LockEvent.RELEASED))
+
+    def _audit(self) -> None:
+        """Report held keys that are gone, and delete lock keys that no acquisition owns."""
+        session = self._start.open.session
+        if not self._has_locked or not session:
+            return
+        request = etcd.LeaseTimeToLiveRequest(id=session, keys=True)
+        response = self.connection.call("/etcdserverpb.Lease/LeaseTimeToLive", request, self._metadata)
+        stored = set(etcd.LeaseTimeToLiveResponse.FromString(response).keys)
+
+        for lock_id, key in list(self._keys.items()):
+            if key not in stored and lock_id not in self._waiting:
+                del self._keys[lock_id]
+                self._report(LockEvent(id=lock_id, state=LockEvent.LOST))
+        for key in stored.difference(self._keys.values()):
+            place = re.search(rb"/%x/([0-9a-f]{9,16})\Z" % session, key)
+            if place and 1 <= int(place[1], 16) >> 32 <= self._start.open.stream:
+                self._delete(key)
+
+    def _delete(self, key: bytes) -> None:
+        self.connection.call("/conclave.v1.Lock/Release", ReleaseRequest(key=key), self._metadata)
+
+    def _report(self, event: LockEvent) -> None:
+        self._handle(self, LockSessionResponse(events=[event]))

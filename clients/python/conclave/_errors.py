@@ -1,0 +1,67 @@
+"""The package's exceptions and its logger."""
+
+import logging
+
+import grpc
+
+log = logging.getLogger("conclave")
+
+
+class ConclaveError(Exception):
+    """A request failed."""
+
+
+class UnavailableError(ConclaveError):
+    """No member responded in time."""
+
+
+class LostError(ConclaveError):
+    """The session has ended, or a lock may have passed to another client."""
+
+
+class HeldError(ConclaveError):
+    """The lock was not granted within the timeout."""
+
+
+class CancelledError(ConclaveError):
+    """`Lock.cancel` ended the wait."""
+
+
+class DeniedError(ConclaveError):
+    """A member refused the client's credentials, or the user lacks a permission."""
+
+
+class CompactedError(ConclaveError):
+    """The requested revision is no longer kept."""
+
+
+class ClosedError(ConclaveError, ValueError):
+    """The client is closed."""
+
+
+class ForkedError(ConclaveError, RuntimeError):
+    """The object belongs to the parent process."""
+
+
+def reason_of(error: grpc.RpcError) -> str:
+    return error.details() or error.code().name
+
+
+def is_stale_token(error: grpc.RpcError) -> bool:
+    reasons = ("revision of auth store is old", "user name is empty")
+    return error.code() == grpc.StatusCode.UNAUTHENTICATED or reason_of(error).endswith(reasons)
+
+
+def is_transient(error: grpc.RpcError) -> bool:
+    codes = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
+    return error.code() in codes or reason_of(error).endswith(("too many requests", "not supported for learner"))
+
+
+def rejection(error: grpc.RpcError) -> ConclaveError:
+    """Return the exception for a call that must not be retried."""
+    reason = reason_of(error)
+    if error.code() == grpc.StatusCode.PERMISSION_DENIED or is_stale_token(error) or "authentication failed" in reason:
+        return DeniedError(reason)
+    if reason.endswith("has been compacted"):
+        return CompactedError(reason)
+    return LostError(reason) if error.code() == grpc.StatusCode.NOT_FOUND else ConclaveError(reason)

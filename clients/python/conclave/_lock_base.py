@@ -1,0 +1,145 @@
+"""The steps of a lock that do not wait, which threads and asyncio share."""
+
+import math
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+
+from . import _etcd_pb2 as etcd
+from ._client import ATTEMPT_TIMEOUT_S, as_bytes
+from ._errors import ConclaveError, HeldError, LostError, UnavailableError
+from ._session import Session
+from ._table import Acquisition
+from .v1.lock_session_pb2 import AcquireLock, LockEvent
+
+Changes = Mapping[str, str | bytes | None] | Mapping[bytes, str | bytes | None]
+_COMPARE_CREATE_REVISION = 1
+
+
+class LockBase(ABC):
+    """Each thread or task that uses the object has its own acquisition, which queues in the cluster."""
+
+    def __init__(self, session: Session, name: str, value: bytes) -> None:
+        self._session = session
+        self._client = session._client
+        self._table = session._table
+        self._name = name
+        self._value = as_bytes(value)
+        # Both are in order of arrival.
+        self._acquisitions: list[Acquisition] = []
+        self._blocks: list[Acquisition] = []
+
+    @property
+    def token(self) -> int:
+        """The fencing token, or 0 unless acquired. Every later holder has a higher one."""
+        entry = self._current()
+        return entry.token if entry and not entry.is_released else 0
+
+    @property
+    def key(self) -> bytes:
+        """The key that represents the lock in the store."""
+        entry = self._current()
+        return entry.request.last.key.removeprefix(self._client._namespace) if entry else b""
+
+    @property
+    def protected(self) -> bool:
+        """Whether the lock is held and cannot have expired. It can become true again after a short outage."""
+        entry = self._current()
+        return entry is not None and entry.error is None and self._session.protected
+
+    @abstractmethod
+    def _caller(self) -> object:
+        """Return the running thread or task."""
+
+    def _current(self) -> Acquisition | None:
+        """Return the caller's acquisition. Other callers, such as a holder's workers, get the oldest."""
+        caller = self._caller()
+        granted = [entry for entry in self._acquisitions if entry.token]
+        return min(granted, key=lambda entry: (entry.is_released, entry.owner is not caller), default=None)
+
+    def _held(self) -> Acquisition:
+        self._client._check_process()
+        entry = self._current()
+        if entry is None or entry.is_released:
+            raise RuntimeError(f"lock {self._name!r} is not acquired")
+        return entry
+
+    def _prepare(self, timeout: float | None) -> tuple[Acquisition, float | None]:
+        """Return a new acquisition, and the time to wait for it."""
+        self._client._check_process()
+        timeout = math.inf if timeout is None else timeout
+        if math.isnan(timeout):
+            raise ValueError("the timeout must be a number of seconds")
+        request = AcquireLock(name=self._client._key(self._name), value=self._value, no_wait=timeout <= 0)
+        limit = self._client._timeout if request.no_wait else timeout
+        return Acquisition(request, self._caller()), limit if limit < threading.TIMEOUT_MAX else None
+
+    def _enqueue(self, entry: Acquisition) -> None:
+        with self._table.mutex:
+            others = [other for other in self._acquisitions if not other.is_released]
+            if any(other.owner is entry.owner for other in others):
+                raise RuntimeError(f"lock {self._name!r} is already acquired, and is not reentrant")
+            self._acquisitions = [*others, entry]
+            self._table.acquire(entry)
+
+    def _give_up(self, entry: Acquisition) -> float:
+        """Leave the queue. Return how long to wait for a sign of whether the lock or the cluster is at fault."""
+        self._table.release(entry)
+        is_known = entry.request.no_wait or entry.request.HasField("last") or not self._session._is_connected
+        return 0 if is_known else min(ATTEMPT_TIMEOUT_S, self._client._timeout)
+
+    def _timeout_error(self, entry: Acquisition) -> ConclaveError:
+        has_responded = entry.gone.is_set() or entry.request.last.state in (LockEvent.WAITING, LockEvent.HELD)
+        if has_responded and self._session._is_connected and self._session.protected and not entry.request.no_wait:
+            return HeldError(f"timed out waiting for lock {self._name!r}")
+        return UnavailableError(f"no member responded in time to the request for lock {self._name!r}")
+
+    def _begin_release(self) -> Acquisition:
+        entry = self._held()
+        if entry.is_in_block and entry.owner is not self._caller():
+            raise RuntimeError(f"lock {self._name!r} belongs to the `with` block of another thread or task")
+        self._table.release(entry)
+        return entry
+
+    def _check_release(self) -> None:
+        if denial := self._session._denial:
+            raise LostError(f"lock {self._name!r} cannot be released, and expires with its session: {denial}")
+
+    def _enter_block(self, entry: Acquisition) -> None:
+        self._client._check_process()
+        with self._table.mutex:
+            if entry.is_in_block:
+                raise RuntimeError(f"lock {self._name!r} is already in use by a `with` block")
+            if entry.error:
+                self._table.release(entry)
+                raise entry.error
+            entry.is_in_block = True
+            entry.owner = self._caller()
+            self._blocks.append(entry)
+
+    def _leave_block(self) -> tuple[Acquisition, LostError | None]:
+        """Start the release. Also return an error if the block may not have been alone."""
+        with self._table.mutex:
+            own = [entry for entry in self._blocks if entry.owner is self._caller()]
+            block = own[-1] if own else self._blocks[0]
+            self._blocks.remove(block)
+            # The block may have released the lock and acquired it again.
+            entry = next((e for e in self._acquisitions if e.owner is block.owner and not e.is_released), block)
+
+            loss = None
+            is_deliberate = entry.is_released or self._session._is_closed
+            if not is_deliberate and (entry.error or not self._session.protected):
+                loss = LostError(str(entry.error or f"lock {self._name!r} may have expired before its block ended"))
+            self._table.release(entry)
+            return entry, loss
+
+    def _write(self, entry: Acquisition, changes: Changes) -> None:
+        fence = etcd.Compare(target=_COMPARE_CREATE_REVISION, key=entry.request.last.key, create_revision=entry.token)
+        request = etcd.TxnRequest(compare=[fence])
+        for key, value in changes.items():
+            if value is None:
+                request.success.add(delete=etcd.DeleteRangeRequest(key=self._client._key(key)))
+            else:
+                request.success.add(put=etcd.PutRequest(key=self._client._key(key), value=as_bytes(value)))
+        if entry.error or not self._client._transact(request):
+            raise LostError(f"lock {self._name!r} was lost, so nothing was written")

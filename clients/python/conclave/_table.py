@@ -1,0 +1,181 @@
+"""The locks that a session holds or waits for, and the time until which they are safe."""
+
+import threading
+import time
+from dataclasses import dataclass, field
+
+from ._errors import CancelledError, ConclaveError, HeldError, LostError
+from ._stream import Stream
+from ._threads import Signal
+from .v1.lock_session_pb2 import (
+    AcquireLock,
+    LockEvent,
+    LockSessionRequest,
+    LockSessionResponse,
+    ReleaseLock,
+    StartSession,
+)
+
+# What `last` adds to a resumed request, beside a second copy of the name.
+_EVENT_BYTES = 128
+
+
+@dataclass(eq=False)
+class Acquisition:
+    """One wait for a lock, and the time for which it is then held."""
+
+    request: AcquireLock
+    # The thread or task that asked.
+    owner: object
+    # Nonzero once the lock was granted.
+    token: int = 0
+    # Why it is over.
+    error: ConclaveError | None = None
+    is_sent: bool = False
+    is_released: bool = False
+    is_in_block: bool = False
+    # It was granted, or is over.
+    settled: Signal = field(default_factory=Signal)
+    # Its protection has lapsed, or it is over.
+    lost: Signal = field(default_factory=Signal)
+    # It has no key, or the session has ended.
+    gone: Signal = field(default_factory=Signal)
+
+    def stop(self, kind: type[ConclaveError], reason: str) -> None:
+        self.error = self.error or kind(f"lock {self.request.name.decode(errors='replace')!r} {reason}")
+        self.lost.set()
+        self.settled.set()
+
+
+class LockTable:
+    """Thread-safe. No method waits for the network."""
+
+    def __init__(self) -> None:
+        self.ended = Signal()
+        self.last_id = 0
+        self.mutex = threading.Condition()
+        self._end_reason = ""
+        self._safe_until = 0.0
+        self._max_request_bytes = 0
+        self._stream: Stream | None = None
+        # A released acquisition stays until the member confirms that.
+        self._entries: dict[int, Acquisition] = {}
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    @property
+    def protected(self) -> bool:
+        return not self.ended.is_set() and time.monotonic() < self._safe_until
+
+    def acquire(self, entry: Acquisition) -> None:
+        with self.mutex:
+            if self.ended.is_set():
+                raise LostError(f"the session has ended: {self._end_reason}")
+            if 0 < self._max_request_bytes < entry.request.ByteSize() + len(entry.request.name) + _EVENT_BYTES:
+                raise ConclaveError(f"the lock's name and value exceed the limit of {self._max_request_bytes} bytes")
+            self._insert(entry)
+            self._send(entry)
+
+    def release(self, entry: Acquisition) -> None:
+        with self.mutex:
+            if entry.is_released:
+                return
+            entry.is_released = True
+            entry.stop(CancelledError, "was released")
+            if not entry.is_sent:
+                self._remove(entry)
+            elif not entry.gone.is_set():
+                self._send(entry)
+
+    def attach(self, stream: Stream, start: StartSession, *, keeps_waiters: bool) -> None:
+        """Resume on `stream`, and ignore all earlier streams from now on."""
+        with self.mutex:
+            self._stream = stream
+            start.resumed = sum(not entry.is_released for entry in self._entries.values())
+            stream.send(LockSessionRequest(start=start))
+            for entry in sorted(self._entries.values(), key=lambda entry: entry.is_released):
+                if not keeps_waiters and entry.request.last.state == LockEvent.WAITING:
+                    entry.request.ClearField("last")
+                self._send(entry)
+
+    def handle(self, stream: Stream, response: LockSessionResponse) -> None:
+        with self.mutex:
+            if stream is not self._stream:
+                return
+            self._max_request_bytes = response.max_request_bytes or self._max_request_bytes
+            for event in response.events:
+                if entry := self._entries.get(event.id):
+                    self._apply(entry, event)
+
+    def extend(self, safe_until: float) -> None:
+        """Record a heartbeat's promise, and continue the acquisitions that waited for one."""
+        with self.mutex:
+            self._safe_until = max(self._safe_until, safe_until)
+            self.mutex.notify_all()
+            for entry in self._entries.values():
+                if entry.is_sent:
+                    self._grant(entry)
+                else:
+                    self._send(entry)
+
+    def report_lapses(self) -> None:
+        """Until the session ends, tell the holders whenever its protection lapses."""
+        with self.mutex:
+            while not self.ended.is_set():
+                left = self._safe_until - time.monotonic()
+                if left <= 0:
+                    for entry in self._entries.values():
+                        if entry.token:
+                            entry.lost.set()
+                self.mutex.wait(left if left > 0 else None)
+
+    def end(self, reason: str) -> None:
+        with self.mutex:
+            self._end_reason = self._end_reason or reason
+            self.ended.set()
+            self.mutex.notify_all()
+            for entry in list(self._entries.values()):
+                entry.stop(LostError, f"was lost with its session: {reason}")
+                self._remove(entry)
+
+    def _insert(self, entry: Acquisition) -> None:
+        self.last_id += 1
+        entry.request.id = self.last_id
+        entry.request.ClearField("last")
+        entry.is_sent = False
+        self._entries[self.last_id] = entry
+
+    def _remove(self, entry: Acquisition) -> None:
+        self._entries.pop(entry.request.id, None)
+        entry.gone.set()
+
+    def _send(self, entry: Acquisition) -> None:
+        assert self._stream is not None
+        entry.is_sent = True
+        if entry.is_released:
+            self._stream.send(LockSessionRequest(release=ReleaseLock(id=entry.request.id)))
+        else:
+            self._stream.send(LockSessionRequest(acquire=entry.request))
+
+    def _grant(self, entry: Acquisition) -> None:
+        # Just after an outage, the grant can arrive before the next heartbeat.
+        if not entry.settled.is_set() and entry.request.last.state == LockEvent.HELD and self.protected:
+            entry.token = entry.request.last.token
+            entry.settled.set()
+
+    def _apply(self, entry: Acquisition, event: LockEvent) -> None:
+        if event.state in (LockEvent.WAITING, LockEvent.HELD):
+            entry.request.last.CopyFrom(event)
+            return self._grant(entry)
+        if event.message.endswith("too many requests") and not entry.settled.is_set():
+            # It is sent again after the next heartbeat.
+            return self._insert(self._entries.pop(event.id))
+
+        if event.state == LockEvent.BUSY:
+            entry.stop(HeldError, "is held by another client")
+        elif event.state == LockEvent.REJECTED:
+            entry.stop(ConclaveError, f"was refused: {event.message}")
+        else:
+            entry.stop(LostError, "was lost: its key was deleted")
+        self._remove(entry)

@@ -1,0 +1,27 @@
+"""Background threads, and their signals to callers."""
+
+import threading
+from collections.abc import Callable
+
+
+def spawn(name: str, task: Callable[[], object]) -> None:
+    threading.Thread(target=task, name=f"conclave-{name}", daemon=True).start()
+
+
+class Signal(threading.Event):
+    """An event that also calls listeners, so that asyncio can wait for it without a thread."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.listeners: list[Callable[[], object]] = []
+
+    def set(self) -> None:
+        super().set()
+        for listener in self.listeners.copy():
+            listener()
+
+    def listen(self, listener: Callable[[], object]) -> None:
+        """Call `listener` at least once when this is set. It must not block."""
+        self.listeners.append(listener)
+        if self.is_set():
+            listener()

@@ -1,0 +1,138 @@
+"""Follows a range of keys."""
+
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Generic, Self, TypeVar
+
+import grpc
+
+from ._client import Client, Connection
+from ._errors import ConclaveError, UnavailableError, log
+from ._threads import Signal, spawn
+from .v1.watch_pb2 import Event, KeyValue, WatchCreate, WatchCreateRequest, WatchRequest, WatchResponse
+
+T = TypeVar("T")
+_RESTART_PAUSE_S = 0.5
+
+
+class Mirror:
+    """A copy of a range that a thread keeps current across outages and compactions. It sets `changed` each time."""
+
+    def __init__(self, client: Client, keys: tuple[bytes, bytes], changed: Signal) -> None:
+        client._check_process()
+        self.client = client
+        self.changed = changed
+        self.closed = threading.Event()
+        # Why it stopped by itself.
+        self.error: ConclaveError | None = None
+        # None before the first read.
+        self.kvs: list[KeyValue] | None = None
+        self._first, self._end = keys
+        self._cancel: Callable[[], object] = lambda: None
+        spawn("watch", self._run)
+
+    def close(self) -> None:
+        if not self.client._is_inherited:
+            self.closed.set()
+            self._cancel()
+            self.changed.set()
+
+    def _run(self) -> None:
+        while not self.closed.is_set():
+            try:
+                self._read_and_follow()
+            except ConclaveError as error:
+                if self.kvs is None or not isinstance(error, UnavailableError):
+                    self.error = error
+                    return self.close()
+                log.warning("cannot watch %r, retrying: %s", self._first, error)
+            self.closed.wait(_RESTART_PAUSE_S)
+
+    def _read_and_follow(self) -> None:
+        kvs, revision = self.client._list(self._first, self._end)
+        self._publish(kvs)
+        # If the cause lasts, the next read reports it.
+        with suppress(ConclaveError):
+            self.client._retry(lambda connection: self._follow(connection, kvs, revision), timeout=0)
+
+    def _follow(self, connection: Connection, kvs: list[KeyValue], revision: int) -> None:
+        by_key = {kv.key: kv for kv in kvs}
+        create = WatchCreateRequest(key=self._first, range_end=self._end, start_revision=revision + 1)
+        watch = connection.channel.stream_stream(
+            "/conclave.v1.Watch/Watch", WatchRequest.SerializeToString, WatchResponse.FromString
+        )
+        call = watch(iter([WatchRequest(create=WatchCreate(watch=create))]), metadata=self.client._metadata(connection))
+        self._cancel = call.cancel
+        try:
+            for response in call:
+                if response.canceled or self.closed.is_set():
+                    return
+                for event in response.events:
+                    if event.type == Event.DELETE:
+                        by_key.pop(event.kv.key, None)
+                    else:
+                        by_key[event.kv.key] = event.kv
+                if response.events:
+                    self._publish(by_key.values())
+        except grpc.RpcError:
+            if not self.closed.is_set():
+                raise
+        finally:
+            call.cancel()
+
+    def _publish(self, kvs: Iterable[KeyValue]) -> None:
+        self.kvs = list(kvs)
+        self.changed.set()
+
+
+class Watch(Generic[T]):
+    """An iterator over the current value and then each new one, for one reader. A slow reader gets only the newest.
+
+    After the first value, it waits out any outage.
+    """
+
+    def __init__(self, client: Client, keys: tuple[bytes, bytes], view: Callable[[list[KeyValue]], T]) -> None:
+        self._mirror = Mirror(client, keys, Signal())
+        self._view = view
+        # Empty before the first value.
+        self._last: list[T] = []
+        weakref.finalize(self, self._mirror.close)
+
+    def next(self, timeout: float | None = None) -> T:
+        """Return the next value. Raise TimeoutError after `timeout` seconds, or StopIteration once closed."""
+        deadline = None if timeout is None or timeout >= threading.TIMEOUT_MAX else time.monotonic() + timeout
+        while not self._advance():
+            if not self._mirror.changed.wait(None if deadline is None else deadline - time.monotonic()):
+                raise TimeoutError("the watched value did not change")
+        return self._last[0]
+
+    def close(self) -> None:
+        """End the iteration, from any thread."""
+        self._mirror.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        return self.next()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _advance(self) -> bool:
+        """Store the newest value in `_last`, and return whether it differs."""
+        mirror = self._mirror
+        mirror.client._check_process()
+        mirror.changed.clear()
+        if mirror.closed.is_set():
+            raise mirror.error or StopIteration
+        previous = self._last
+        if mirror.kvs is not None:
+            self._last = [self._view(mirror.kvs)]
+        return self._last != previous

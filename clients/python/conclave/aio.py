@@ -1,0 +1,272 @@
+"""The package's API for asyncio. Any call may be cancelled without leaving a lock, session or registration behind.
+
+Heartbeats run in a thread, so a busy event loop costs no lock. Waiting for a lock or a change uses no thread.
+"""
+
+import asyncio
+import math
+from collections.abc import Callable, Generator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from typing import Generic, Self, TypeVar, Unpack
+from weakref import WeakKeyDictionary
+
+from . import _client, _lock, _service, _session, _watch
+from ._lock_base import Changes, LockBase
+from ._record import Instance
+from ._table import Acquisition
+from ._threads import Signal, spawn
+
+__all__ = [
+    "Client",
+    "Guard",
+    "Lock",
+    "Registration",
+    "Session",
+    "Watch",
+    "get",
+    "instances",
+    "leader",
+    "watch_instances",
+    "watch_leader",
+]
+
+T = TypeVar("T")
+Resource = TypeVar("Resource", bound=_session.Session | _service.Registration)
+
+
+def _forward(signal: Signal, event: asyncio.Event) -> Callable[[], None]:
+    """Set `event` when `signal` is set. Return the listener."""
+    loop = asyncio.get_running_loop()
+
+    def listener() -> None:
+        with suppress(RuntimeError):  # The loop is closed.
+            loop.call_soon_threadsafe(event.set)
+
+    signal.listen(listener)
+    if signal.is_set():
+        event.set()
+    return listener
+
+
+async def _wait(signal: Signal, timeout: float | None) -> bool:
+    event = asyncio.Event()
+    listener = _forward(signal, event)
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await event.wait()
+        return signal.is_set()
+    finally:
+        signal.listeners.remove(listener)
+
+
+def _start(task: Callable[[], T]) -> Future[T]:
+    """Run a task in a thread of its own, so that it does not queue behind the application's work."""
+    executor = ThreadPoolExecutor(1, "conclave-aio")
+    future = executor.submit(task)
+    executor.shutdown(wait=False)
+    return future
+
+
+class Client(_client.Client):
+    """A `conclave.Client` for `async with`. This module accepts either."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await asyncio.shield(asyncio.wrap_future(_start(self.close)))
+
+
+class _Opened(Generic[Resource]):
+    """A blocking object that `await` or `async with` opens."""
+
+    def __init__(self, create: Callable[[], Resource]) -> None:
+        self._create = create
+        self._opening: Future[Resource] | None = None
+
+    async def close(self) -> None:
+        """End it. That completes even if this call is cancelled."""
+        await asyncio.shield(asyncio.wrap_future(_start(self._inner.close)))
+
+    async def __aenter__(self) -> Self:
+        if self._opening is not None:
+            raise RuntimeError(f"a {type(self).__name__} can be opened only once")
+        opening = self._opening = _start(self._create)
+        try:
+            await asyncio.wrap_future(opening)
+        except asyncio.CancelledError:
+            opening.add_done_callback(self._discard)
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __await__(self) -> Generator[object, None, Self]:
+        return self.__aenter__().__await__()
+
+    @property
+    def _inner(self) -> Resource:
+        if self._opening is None or not self._opening.done():
+            raise RuntimeError(f"open the {type(self).__name__} with `async with` or `await` first")
+        return self._opening.result()
+
+    def _discard(self, opening: Future[Resource]) -> None:
+        if not opening.cancelled() and opening.exception() is None:
+            spawn("close", opening.result().close)
+
+
+class Session(_Opened[_session.Session]):
+    """See `conclave.Session`."""
+
+    def __init__(self, client: _client.Client, *, ttl: float = 10.0, grace: float | None = None) -> None:
+        super().__init__(lambda: _session.Session(client, ttl=ttl, grace=grace))
+
+    @property
+    def id(self) -> int:
+        return self._inner.id
+
+    @property
+    def ended(self) -> bool:
+        return self._inner.ended
+
+    @property
+    def protected(self) -> bool:
+        return self._inner.protected
+
+
+class Registration(_Opened[_service.Registration]):
+    """See `conclave.Registration`."""
+
+    def __init__(self, client: _client.Client, service: str, instance: Instance, *, ttl: float = 10.0) -> None:
+        super().__init__(lambda: _service.Registration(client, service, instance, ttl=ttl))
+
+    async def update(self, **changes: Unpack[_service.InstanceChanges]) -> None:
+        await asyncio.to_thread(self._inner.update, **changes)
+
+
+class Lock(LockBase):
+    """See `conclave.Lock`. Tasks that share it take turns."""
+
+    def __init__(self, session: Session | _session.Session, name: str, *, value: bytes = b"") -> None:
+        super().__init__(session._inner if isinstance(session, Session) else session, name, value)
+        self._lost: WeakKeyDictionary[Acquisition, asyncio.Event] = WeakKeyDictionary()
+
+    @property
+    def lost(self) -> asyncio.Event:
+        self._client._check_process()
+        entry = self._current() or self._held()
+        if entry not in self._lost:
+            self._lost[entry] = asyncio.Event()
+            _forward(entry.lost, self._lost[entry])
+        return self._lost[entry]
+
+    async def acquire(self, timeout: float | None = math.inf) -> "Guard":
+        entry, limit = self._prepare(timeout)
+        try:
+            self._enqueue(entry)
+            if not await _wait(entry.settled, limit):
+                await _wait(entry.gone, self._give_up(entry))
+                raise self._timeout_error(entry)
+            if entry.error:
+                raise entry.error
+            return Guard(self, entry)
+        except BaseException:
+            self._table.release(entry)
+            raise
+
+    async def release(self) -> None:
+        await _wait(self._begin_release().gone, self._client._timeout)
+        self._check_release()
+
+    async def put(self, key: str | bytes, value: str | bytes) -> None:
+        await self.write({_client.as_bytes(key): _client.as_bytes(value)})
+
+    async def write(self, changes: Changes) -> None:
+        await asyncio.to_thread(self._write, self._held(), changes)
+
+    async def __aenter__(self) -> Self:
+        self._enter_block((await self.acquire())._granted)
+        return self
+
+    async def __aexit__(self, error_type: object, *_: object) -> None:
+        if self._client._is_inherited:
+            return
+        entry, loss = self._leave_block()
+        if loss is None:
+            await _wait(entry.gone, self._client._timeout)
+        elif error_type is None:
+            raise loss
+
+    def _caller(self) -> object:
+        try:
+            return asyncio.current_task()
+        except RuntimeError:  # A worker thread reads the lock's state.
+            return None
+
+
+class Guard(Lock):
+    """A lock that `acquire` has granted. One `async with` block may take it over, and releases it."""
+
+    def __init__(self, lock: Lock, granted: Acquisition) -> None:
+        super().__init__(lock._session, lock._name, value=lock._value)
+        self._granted = granted
+        self._acquisitions = [granted]
+
+    async def __aenter__(self) -> Self:
+        self._enter_block(self._held())
+        return self
+
+
+class Watch(Generic[T]):
+    """See `conclave.Watch`."""
+
+    def __init__(self, inner: _watch.Watch[T]) -> None:
+        self._inner = inner
+
+    def close(self) -> None:
+        self._inner.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> T:
+        try:
+            while not self._inner._advance():
+                await _wait(self._inner._mirror.changed, None)
+        except StopIteration:
+            raise StopAsyncIteration from None
+        return self._inner._last[0]
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+
+async def get(client: _client.Client, key: str | bytes) -> bytes | None:
+    """See `conclave.get`."""
+    return await asyncio.to_thread(_client.get, client, key)
+
+
+async def leader(client: _client.Client, election: str) -> bytes | None:
+    """See `conclave.leader`."""
+    return await asyncio.to_thread(_lock.leader, client, election)
+
+
+async def instances(client: _client.Client, service: str) -> list[Instance]:
+    """See `conclave.instances`."""
+    return await asyncio.to_thread(_service.instances, client, service)
+
+
+def watch_leader(client: _client.Client, election: str) -> Watch[bytes | None]:
+    """Follow the result of `leader`."""
+    return Watch(_lock.watch_leader(client, election))
+
+
+def watch_instances(client: _client.Client, service: str) -> Watch[list[Instance]]:
+    """Follow the result of `instances`."""
+    return Watch(_service.watch_instances(client, service))
