@@ -1,14 +1,16 @@
 #!/usr/bin/env bash
 # Maintains the Go and Python packages under clients/. Tools are installed into a user cache.
 #
-#   scripts/clients.sh generate    regenerate their code from proto/proto/conclave/v1
-#   scripts/clients.sh build DIR   install both packages, their examples and their tests into DIR
-#   scripts/clients.sh java DIR    generate Java stubs and compile them into DIR, beside jetcd
+#   scripts/clients.sh generate                regenerate their code from proto/proto/conclave/v1
+#   scripts/clients.sh build DIR [COMMIT]      install both packages, their examples and their tests into DIR
+#   scripts/clients.sh examples DIR HOST:PORT  after `build DIR`, run the guide's examples and those of the last release
+#   scripts/clients.sh java DIR                generate Java stubs and compile them into DIR, beside jetcd
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 # Generated Python needs a protobuf at least as new as its generator, so this is the oldest supported version.
 generator=grpcio-tools==1.71.2
+released=191e86dd
 tools=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}/client-tools
 go=$(scripts/setup.sh oracle)
 export CGO_ENABLED=0
@@ -22,6 +24,11 @@ pip_install() {
   ) 9>"$tools/lock"
 }
 
+# Runs a holder program until its output is closed, and checks that it got the lock twice.
+takes_turns() {
+  [ "$(timeout 120 "$@" 2>holder.log | head -n 6 | uniq | wc -l)" -ge 2 ] || { cat holder.log >&2; return 1; }
+}
+
 case ${1:-} in
   generate)
     pip_install "$generator"
@@ -33,12 +40,49 @@ case ${1:-} in
     protoc --python_out=clients/python --pyi_out=clients/python clients/python/conclave/_etcd.proto
     ;;
   build)
-    out=$(realpath "${2:?build needs a directory}")
-    "$go" -C clients/go build -trimpath -o "$out/go-holder" ./examples/holder
-    "$go" -C clients/go test -trimpath -vet=off -c -o "$out/go-tests"
+    mkdir -p "${2:?build needs a directory}"
+    out=$(realpath "$2")
     # From a copy, because setuptools writes into the source directory.
-    cp -RT clients/python "$out/source"
-    pip_install --no-compile --no-warn-conflicts --target "$out/python" "$out/source"
+    rm -rf "$out/source"
+    mkdir "$out/source"
+    if [ -n "${3:-}" ]; then
+      git archive "$3:clients" | tar -x -C "$out/source"
+    else
+      cp -RT clients "$out/source"
+      "$go" -C "$out/source/go" build -trimpath -o "$out/go-driver" ./internal/driver
+    fi
+    "$go" -C "$out/source/go" build -trimpath -o "$out/go-holder" ./examples/holder
+    "$go" -C "$out/source/go" test -trimpath -vet=off -c -o "$out/go-tests"
+    pip_install --no-compile --no-warn-conflicts --upgrade --target "$out/python" "$out/source/python"
+    ;;
+  examples)
+    out=$(realpath "${2:?examples needs a directory}")
+    endpoint=${3:?examples needs the address of a member}
+    mkdir -p "$out/app/released"
+    sed "s/127.0.0.1:2379/$endpoint/" docs/clients/packages.md | awk -v app="$out/app" '
+      /^```/ { file = $0 == "```go" ? app "/main.go" : $0 == "```python" ? app "/guide" NR ".py" : ""; next }
+      file { print > file }'
+    git show "$released:clients/go/examples/holder/main.go" >"$out/app/released/main.go"
+    git show "$released:clients/python/examples/holder.py" >"$out/app/released/holder.py"
+    cd "$out/app"
+
+    "$go" mod init example.test/app
+    "$go" mod edit -replace "github.com/conclave-dev/conclave/clients/go=$out/source/go"
+    "$go" mod tidy
+    "$go" build -trimpath -o bin/ . ./released
+    timeout 120 bin/app
+
+    pip_install --no-compile --target "$out/gevent" gevent
+    export PYTHONPATH=$out/python:$out/gevent
+    for example in guide*.py; do
+      timeout 120 python3 "$example"
+      grep -q asyncio "$example" || timeout 120 python3 -m gevent.monkey "$example"
+    done
+
+    takes_turns bin/released "$endpoint" released-go
+    takes_turns python3 released/holder.py "$endpoint" released-python
+    takes_turns "$out/go-holder" "$endpoint" go
+    takes_turns python3 "$out/source/python/examples/holder.py" "$endpoint" python
     ;;
   java)
     out=$(realpath "${2:?java needs a directory}")
@@ -55,7 +99,7 @@ case ${1:-} in
     javac -J-XX:TieredStopAtLevel=1 -cp "$out/lib/*" -d "$out" "$out"/dev/conclave/v1/*.java tests/foreign/java/GeneratedStubs.java
     ;;
   *)
-    sed -n '2,6s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,7s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac

@@ -1,0 +1,86 @@
+//! The Rust client under the lock conformance suite. `tests/tests/cluster/lock_conformance/driver.rs` has the protocol.
+
+use std::{fs::File, io::Write, time::Duration};
+
+use anyhow::{Context, Result, bail};
+use conclave_client::{Error, Guard, Mutex, Options, Session, SessionOptions};
+use futures::future::try_join_all;
+use tokio::task::JoinHandle;
+
+const WORKERS: u64 = 8;
+const DEADLINES_MS: [u64; 5] = [0, 1, 4, 16, 64];
+
+async fn take_turn(guard: Guard, mut journal: &File) -> Result<()> {
+    journal.write_all(format!("enter {}\n", guard.token()).as_bytes())?;
+    guard.put("locks/turn", "").await?;
+    journal.write_all(format!("leave {}\n", guard.token()).as_bytes())?;
+    Ok(guard.release().await?)
+}
+
+async fn contend(mutex: &Mutex, journal: &File, worker: u64) -> Result<()> {
+    for deadline in DEADLINES_MS {
+        if let Ok(guard) = tokio::time::timeout(Duration::from_millis(deadline + worker), mutex.lock()).await {
+            take_turn(guard?, journal).await?;
+        }
+    }
+    take_turn(mutex.lock().await?, journal).await
+}
+
+struct Driver {
+    session: Session,
+    waiting: Option<JoinHandle<Result<Guard, Error>>>,
+    outcome: Option<Result<Guard, Error>>,
+}
+
+impl Driver {
+    async fn answer(&mut self, request: &str) -> Result<String> {
+        if let Some(finished) = self.waiting.take_if(|task| task.is_finished()) {
+            self.outcome = Some(finished.await?);
+        }
+        match (request.splitn(3, ' ').collect::<Vec<_>>().as_slice(), &self.outcome) {
+            (["acquire", name], _) => {
+                let mutex = self.session.mutex(*name);
+                self.waiting = Some(tokio::spawn(async move { mutex.lock().await }));
+            }
+            (["state"], None) => return Ok("waiting".into()),
+            (["state"], Some(Ok(guard))) if guard.is_protected() => return Ok(format!("held {}", guard.token())),
+            (["state"], Some(outcome)) => return Ok(format!("lost {:?}", outcome.as_ref().err())),
+            (["release"], _) => {
+                self.waiting.take().iter().for_each(JoinHandle::abort);
+                self.outcome = None;
+            }
+            (["write", key], Some(Ok(guard))) => match guard.put((*key).to_owned(), "").await {
+                Ok(_) => {}
+                Err(Error::SessionLost | Error::Fenced) => return Ok("fenced".into()),
+                Err(error) => return Err(error.into()),
+            },
+            (["contend", name, path], _) => {
+                let mutex = self.session.mutex(*name);
+                let journal = File::options().append(true).open(path)?;
+                try_join_all((0..WORKERS).map(|worker| contend(&mutex, &journal, worker))).await?;
+            }
+            _ => bail!("unexpected request {request:?}"),
+        }
+        Ok("ok".into())
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    let arguments: Vec<_> = std::env::args().skip(1).collect();
+    let [endpoints, user, password, namespace, ttl] = arguments.first_chunk().context("five arguments are needed")?;
+    let mut options = Options::new(endpoints.split(',')).deadline(Duration::from_secs(60));
+    if !user.is_empty() {
+        options = options.user(user, password);
+    }
+    let client = options.connect().await?.namespace(namespace);
+    let ttl = Duration::from_secs(ttl.parse()?);
+    let session = Session::begin(&client, SessionOptions { ttl, grace: ttl / 2, delay: Duration::ZERO }).await?;
+
+    println!("ok");
+    let mut driver = Driver { session, waiting: None, outcome: None };
+    while let Some(request) = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await? {
+        println!("{}", driver.answer(&request?).await?);
+    }
+    Ok(())
+}

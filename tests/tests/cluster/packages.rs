@@ -1,0 +1,93 @@
+//! The Go and Python packages, installed outside the checkout.
+
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+    sync::LazyLock,
+    time::Duration,
+};
+
+use anyhow::{Result, anyhow, ensure};
+use conclave_client::Options;
+use conclave_tests::{
+    cluster::{Cluster, eventually},
+    etcdctl::Bare,
+    process::{Kind, conclavectl, root, wait_for_end},
+    release::Release,
+};
+
+/// A directory that `scripts/clients.sh build` has filled.
+pub(crate) struct Packages(PathBuf);
+
+fn script(action: &str, dir: &Path, argument: Option<&str>) -> Result<()> {
+    let status = Command::new(root().join("scripts/clients.sh")).arg(action).arg(dir).args(argument).status()?;
+    ensure!(status.success(), "clients.sh {action}: {status}");
+    Ok(())
+}
+
+impl Packages {
+    fn install(dir: &Path, commit: Option<&str>) -> Result<Self> {
+        script("build", dir, commit).map(|()| Self(dir.to_owned()))
+    }
+
+    /// Installs the checkout's packages once for all tests.
+    pub(crate) fn current() -> Result<&'static Self> {
+        static CURRENT: LazyLock<Result<Packages>> =
+            LazyLock::new(|| Packages::install(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages"), None));
+        CURRENT.as_ref().map_err(|error| anyhow!("{error:#}"))
+    }
+
+    pub(crate) fn program(&self, name: &str) -> Command {
+        Command::new(self.0.join(name))
+    }
+
+    pub(crate) fn python(&self, file: &str) -> Command {
+        let mut command = Command::new("python3");
+        command.arg(self.0.join("source/python").join(file)).env("PYTHONPATH", self.0.join("python"));
+        command
+    }
+
+    /// Runs their own tests on a cluster with authentication, whose first endpoint is its dead leader.
+    async fn test(&self) -> Result<()> {
+        let mut cluster = Cluster::unproxied(Kind::Conclave, 3, vec!["--bcrypt-cost=4".to_owned()])?;
+        let leader = cluster.leader().await?;
+        let mut urls = cluster.urls();
+        urls.rotate_left(leader);
+        let ctl = Bare::new(cluster.members[leader].client).by(conclavectl()?);
+        ensure!(ctl.run(&["user", "add", "root:secret"], "")?.success && ctl.run(&["auth", "enable"], "")?.success);
+        // A linearizable read makes each member apply `auth enable`, which the tests of wrong passwords depend on.
+        for url in &urls {
+            let options = Options::new([url]).user("root", "secret");
+            eventually("a read as root", async || Ok(options.clone().connect().await?.get("k").await?)).await?;
+        }
+        cluster.kill(leader)?;
+
+        for mut tests in [self.python("tests/test_conclave.py"), self.program("go-tests")] {
+            tests.env("CONCLAVE_ENDPOINTS", urls.join(",")).current_dir(self.0.join("source/go"));
+            let status = wait_for_end(&mut tests.spawn()?, Duration::from_secs(300))?;
+            ensure!(status.success(), "{tests:?}: {status}");
+        }
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn the_packages_pass_their_tests() -> Result<()> {
+    Packages::current()?.test().await
+}
+
+#[tokio::test]
+#[ignore = "long: builds the packages of the last release"]
+async fn the_released_packages_pass_their_tests() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    Packages::install(dir.path(), Some(Release::Second.commit()))?.test().await
+}
+
+#[tokio::test]
+#[ignore = "long: builds Go applications, and installs gevent"]
+async fn the_guides_examples_and_released_programs_run() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    Packages::install(dir.path(), None)?;
+    let cluster = Cluster::bootstrap(Kind::Conclave, 1, &[]).await?;
+    script("examples", dir.path(), Some(&cluster.members[0].client.to_string()))
+}
