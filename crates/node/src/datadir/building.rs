@@ -6,9 +6,13 @@ use std::{
     fs::{self, DirBuilder},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
-use conclave_storage::fs::RealIo;
+use conclave_storage::{
+    engine::{Engine, EngineOptions, OpenError, backend::Opener},
+    fs::RealIo,
+};
 
 use super::{
     DataDir, DataDirError, Identity, KV, LOG, LockedDir, MODE, SNAPSHOT_DIR, identity, known, read_identity,
@@ -32,6 +36,7 @@ pub struct RestoreDir {
     dir: LockedDir,
     /// Whether this restore created the directory.
     created: bool,
+    format: Arc<identity::PendingFormat>,
 }
 
 impl RestoreDir {
@@ -62,7 +67,7 @@ impl RestoreDir {
     /// Fails as [`RestoreDir::may_begin`] does, or if the directory cannot be written.
     pub fn begin(path: &Path) -> Result<Self, DataDirError> {
         let created = fs::symlink_metadata(path).is_err();
-        let building = Self { dir: LockedDir::open(path)?, created };
+        let building = Self { dir: LockedDir::open(path)?, created, format: Arc::default() };
         let dir = &building.dir;
         Self::may_take(dir)?;
         let failed = |error| dir.failed("start the restore", error);
@@ -102,9 +107,13 @@ impl RestoreDir {
         self.dir.path.join(LOG)
     }
 
-    #[must_use]
-    pub fn kv_dir(&self) -> PathBuf {
-        self.dir.path.join(KV)
+    /// Opens the directory's store, so that [`RestoreDir::finish`] records the format that it needs.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be created.
+    pub fn open_store(&self, opener: &dyn Opener, options: &EngineOptions) -> Result<Engine, OpenError> {
+        let options = EngineOptions { format_guard: Some(self.format.clone()), ..options.clone() };
+        opener.open(&self.dir.path.join(KV), &options)
     }
 
     /// Creates a directory for the restore's input, which is removed when the restore ends or starts over. The parent of
@@ -128,7 +137,7 @@ impl RestoreDir {
         for name in [LOG, KV, SNAPSHOT_DIR] {
             sync_dir(dir, name)?;
         }
-        write_identity(&dir.io, identity).map_err(|error| error.at(&dir.path))?;
+        self.format.write_identity(&dir.io, identity).map_err(|error| error.at(&dir.path))?;
         Unfinished::remove(&dir.io).map_err(|error| dir.failed("finalize it", error))
     }
 

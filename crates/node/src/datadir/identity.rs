@@ -6,6 +6,7 @@
 use std::{
     io,
     path::{Path, PathBuf},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 use conclave_replica::log::LogOptions;
@@ -119,8 +120,12 @@ pub fn read_identity(io: &impl LogIo) -> Result<Option<Identity>, IdentityError>
 /// # Errors
 /// Fails if a file operation fails. The stored identity is then uncertain, and the process must stop.
 pub fn write_identity(io: &impl LogIo, identity: &Identity) -> Result<(), IdentityError> {
+    write_in_format(io, identity, is_raised(io)?)
+}
+
+fn write_in_format(io: &impl LogIo, identity: &Identity, is_raised: bool) -> Result<(), IdentityError> {
     let failed = |source| IdentityError::Failed("write its identity file", source);
-    let file = if is_raised(io)? { FILE } else { FORMAT_1_FILE };
+    let file = if is_raised { FILE } else { FORMAT_1_FILE };
     file.write(io, &Stored::of(identity)).map_err(failed)
 }
 
@@ -145,6 +150,26 @@ impl FormatGuard for DirectoryFormat {
             }
             _ => Ok(()),
         }
+    }
+}
+
+/// The format of a data directory that is being built, and has no identity file to record it in yet.
+#[derive(Debug, Default)]
+pub(super) struct PendingFormat {
+    is_raised: AtomicBool,
+}
+
+impl PendingFormat {
+    /// Writes the directory's first identity, in the format that its store needs.
+    pub(super) fn write_identity(&self, io: &impl LogIo, identity: &Identity) -> Result<(), IdentityError> {
+        write_in_format(io, identity, self.is_raised.load(Relaxed))
+    }
+}
+
+impl FormatGuard for PendingFormat {
+    fn raise_format(&self) -> Result<(), OpenError> {
+        self.is_raised.store(true, Relaxed);
+        Ok(())
     }
 }
 

@@ -155,7 +155,7 @@ impl Restore {
         log_id: u64,
         progress: &mut dyn FnMut(Stage, u64, u64),
     ) -> Result<Restored, RestoreFailed> {
-        let engine = conclave_disk::open(&building.kv_dir(), &EngineOptions::default())?;
+        let engine = building.open_store(&conclave_disk::RocksDb, &EngineOptions::default())?;
         // Replayed transactions may read past revisions.
         let (history, total) = (self.bump == 0 || self.increments.is_some(), source.held.bytes);
         let mut state = source.load(engine, history, &mut |at| progress(Stage::Writing, at, total))?;

@@ -71,7 +71,7 @@ impl EtcdDir {
     ) -> Result<usize, Box<dyn Error>> {
         let building = RestoreDir::begin(&self.path)?;
         log_dir.map_or(Ok(()), |log_dir| building.link_log(log_dir))?;
-        let engine = conclave_disk::open(&building.kv_dir(), options)?;
+        let engine = building.open_store(&conclave_disk::RocksDb, options)?;
         self.database.load(&engine, &mut |bytes| progress(Stage::Writing, bytes))?;
         self.write_members(&engine)?;
         let mut state = State::open(engine.clone());

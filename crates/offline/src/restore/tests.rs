@@ -390,7 +390,7 @@ fn an_unfinished_restore_cannot_start_and_can_be_redone() {
     let bench = Bench::new();
     let data = bench.path("data");
     let building = RestoreDir::begin(&data).unwrap();
-    fs::write(building.kv_dir().join("half"), "x").unwrap();
+    fs::write(data.join("kv/half"), "x").unwrap();
     drop(building);
     for _ in 0..2 {
         let error = DataDir::open(&data).unwrap_err();
