@@ -80,8 +80,8 @@ impl Drop for StoreDir {
             return;
         }
         let path = std::mem::take(&mut self.path);
-        // Any leftovers are removed at the next start.
-        removal::remove_files(path, |done| {
+        // Any leftovers are removed at the next start. The first store's directory also holds its successor's markers.
+        removal::remove_files(path, conclave_storage::engine::MARKER_FILES, |done| {
             if let Err(error) = done {
                 tracing::warn!(target: "conclave", %error, "cannot remove the previous store");
             }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! PATH/          files of the first store
+//! PATH/diverged  a marker of the current store, whatever its number; likewise `damaged`
 //! PATH/3/        a replacement store; each replacement has a higher number
 //! PATH/tables/   sorted tables for the next store, while they are written; removed at start-up
 //! PATH/next/     the next store, built from those tables; unused until it is renamed to its number
@@ -21,9 +22,10 @@ use arc_swap::{ArcSwap, Guard};
 use bytes::Bytes;
 use conclave_storage::{
     engine::{
-        Batch, CompactionRange, EngineOptions, Family, MetaKey, OpenError, Size,
+        Batch, CompactionRange, EngineOptions, Family, MARKER_FILES, MetaKey, OpenError, Size,
         backend::{Backend, RawReplacement, RawView, Scrub},
     },
+    mutants::{self, Mutant},
     types::Revision,
 };
 use rocksdb::Cache;
@@ -43,7 +45,7 @@ pub(crate) struct Stores {
 impl Stores {
     pub(crate) fn open(path: &Path, options: &EngineOptions) -> Result<Self, OpenError> {
         on(path, fs::create_dir_all(path))?;
-        let Found { number, leftovers } = Found::scan(path)?;
+        let Layout { number, leftovers } = Layout::scan(path)?;
         let cache = tuning::cache(options);
         let store = Rocks::open(&store_dir(path, number), options, &cache)?;
         // Remove leftovers only while holding the lock, or they could belong to a running process.
@@ -74,10 +76,14 @@ impl Stores {
         let next = self.path.join(NEXT);
         let written = tables.finish()?;
         Rocks::open(&next, &self.options, &self.cache)?.ingest(&written.0);
-        let index = store_dir(&self.path, Found::scan(&self.path)?.number + 1);
+        let index = store_dir(&self.path, Layout::scan(&self.path)?.number + 1);
         sync(&next)?;
         on(&index, fs::rename(&next, &index))?;
         sync(&self.path)?;
+        // A crash before this leaves a good store marked, which is safer than a bad one unmarked.
+        MARKER_FILES.iter().try_for_each(|marker| remove(&self.path.join(marker)))?;
+        sync(&self.path)?;
+
         let store = Rocks::open(&index, &self.options, &self.cache)?;
         self.current.swap(Arc::new(store)).retire();
         Ok(())
@@ -164,7 +170,7 @@ impl RawReplacement for Replacement {
 
 /// Returns the current store's directory.
 pub(crate) fn current_dir(path: &Path) -> Result<PathBuf, OpenError> {
-    Ok(store_dir(path, Found::scan(path)?.number))
+    Ok(store_dir(path, Layout::scan(path)?.number))
 }
 
 /// Returns the directory of store `number`.
@@ -172,19 +178,22 @@ fn store_dir(path: &Path, number: u64) -> PathBuf {
     if number == 0 { path.to_owned() } else { path.join(number.to_string()) }
 }
 
-struct Found {
+struct Layout {
     /// The current store's number.
     number: u64,
     /// Leftover files and directories of older or unfinished stores.
     leftovers: Vec<PathBuf>,
 }
 
-impl Found {
+impl Layout {
     fn scan(path: &Path) -> Result<Self, OpenError> {
         let (mut numbers, mut files, mut leftovers) = (Vec::new(), Vec::new(), Vec::new());
         for entry in on(path, fs::read_dir(path))? {
             let entry = on(path, entry)?;
             let name = entry.file_name().to_string_lossy().into_owned();
+            if MARKER_FILES.contains(&name.as_str()) && !mutants::is(Mutant::FenceLostAfterSnapshot) {
+                continue;
+            }
             if !on(path, entry.file_type())?.is_dir() {
                 files.push(entry.path());
             } else if let Ok(number) = name.parse() {

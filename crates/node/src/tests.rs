@@ -7,6 +7,7 @@ mod lanes;
 mod mailboxes;
 #[cfg(feature = "schedules")]
 mod schedules;
+mod snapshot_slots;
 mod snapshots;
 mod threads;
 mod waiting;

@@ -23,7 +23,7 @@ pub const QUANTUM_BYTES: u64 = 1 << 20;
 /// A kind of work that has its own rate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WorkClass {
-    /// Sending and installing snapshots, and sending old log entries. Measured in bytes.
+    /// Sending snapshots and old log entries. Measured in bytes.
     Recovery,
     /// Backups, scrubbing, rewriting compacted history and deleting files. Measured in bytes.
     Background,

@@ -65,6 +65,14 @@ pub enum Mutant {
     DivergedMemberServes,
     /// A member whose state differs from the majority's may be leader.
     DivergedMemberLeads,
+    /// The hash check counts learners and read replicas as voters.
+    NonVotersOutvote,
+    /// A restart deletes the fence of a store that came from a snapshot.
+    FenceLostAfterSnapshot,
+    /// A voter waits for the snapshots of members without a vote.
+    NonVotersKeepSnapshotSlots,
+    /// A member without a vote raises NOSPACE or CORRUPT for the whole cluster.
+    NonVoterRaisesAlarm,
     /// Forced recovery ignores members that are still running.
     RecoversBesideLiveCluster,
     /// A member whose connection has closed counts as alive.
@@ -213,6 +221,10 @@ impl Mutant {
         Self::OneFullDiskStopsAll,
         Self::DivergedMemberServes,
         Self::DivergedMemberLeads,
+        Self::NonVotersOutvote,
+        Self::FenceLostAfterSnapshot,
+        Self::NonVotersKeepSnapshotSlots,
+        Self::NonVoterRaisesAlarm,
         Self::RecoversBesideLiveCluster,
         Self::TransferToStopped,
         Self::LearnerVotes,
@@ -296,6 +308,13 @@ impl Mutant {
             }
             Self::DivergedMemberLeads => {
                 Finder::Test("tests::failover::a_diverged_member_resigns_and_votes_but_never_leads")
+            }
+            Self::NonVotersOutvote => {
+                Finder::Test("server::corruption::decision::tests::replicas_are_judged_but_never_decide")
+            }
+            Self::FenceLostAfterSnapshot => Finder::Test("tests::replace::markers_last_as_long_as_their_store"),
+            Self::NonVotersKeepSnapshotSlots => {
+                Finder::Test("tests::snapshot_slots::a_voter_never_waits_for_other_roles")
             }
             Self::RecoversBesideLiveCluster => {
                 Finder::Test("startup::survivors::tests::an_open_peer_port_blocks_recovery_unless_it_hangs_up")

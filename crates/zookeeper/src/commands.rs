@@ -42,7 +42,7 @@ fn mode(worker: &Worker) -> Option<&'static str> {
     Some(match status.leader.filter(|_| worker.is_serving())? {
         _ if status.learner => "observer",
         leader if leader != status.member => "follower",
-        _ if members::all(&worker.handle.read_view().view).len() == 1 => "standalone",
+        _ if !members::all(&worker.handle.read_view().view).has_other_than(status.member) => "standalone",
         _ => "leader",
     })
 }
@@ -136,9 +136,9 @@ impl Report<'_> {
         if self.mode == "leader" {
             let members = members::all(&handle.read_view().view);
             let connected = || members.iter().filter(|member| handle.connected_for(member.id).is_some());
-            lines.push(line("quorum_size", &members.iter().filter(|member| !member.learner).count()));
+            lines.push(line("quorum_size", &members.voters().size()));
             lines.push(line("learners", &connected().count()));
-            lines.push(line("synced_followers", &connected().filter(|member| !member.learner).count()));
+            lines.push(line("synced_followers", &connected().filter(|member| member.votes()).count()));
         }
         lines
     }

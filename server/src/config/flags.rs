@@ -293,7 +293,7 @@ flags! {
         "scrub-interval" Duration, "24h", Works,
             "Interval between background checksum scans of the log and the store. 0 disables them.";
         "recovery-bytes-per-second" Number, "0", Works,
-            "Rate limit for sending and installing snapshots and for sending old log entries. 0 means no limit.";
+            "Rate limit for sending snapshots and old log entries. 0 means no limit.";
         "background-bytes-per-second" Number, "67108864", Works,
             "Rate limit shared by backups, scrubbing and reclaiming disk space. 0 means no limit. Unless this is set, backups are limited only while clients write.";
         "lease-expiry-per-second" Number, "50000", Works,

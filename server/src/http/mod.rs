@@ -67,8 +67,7 @@ pub struct Shared {
     pub shares_status: bool,
     pub lock_clients: Arc<conclave_api::LockDirectory>,
     pub health: Checks,
-    /// Held while computing a hash for another member.
-    pub hashing: tokio::sync::Mutex<()>,
+    pub hashing: HashLocks,
     /// The audit log's counters, if it is enabled.
     pub audited: Option<Arc<AuditCounters>>,
     /// The counters of service health checks, if they are enabled.
@@ -77,6 +76,13 @@ pub struct Shared {
     /// The ZooKeeper front end, once it runs.
     pub zookeeper: std::sync::OnceLock<Arc<conclave_zookeeper::Frontend>>,
     pub front_ends: FrontEndMetrics,
+}
+
+/// Held while computing a hash for another member. A member without a vote cannot make a voter wait.
+#[derive(Debug, Default)]
+pub struct HashLocks {
+    for_voter: tokio::sync::Mutex<()>,
+    for_non_voter: tokio::sync::Mutex<()>,
 }
 
 /// The counters of the registry's front ends. Each is present if its front end is enabled.
@@ -184,8 +190,15 @@ impl Http {
         reply(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8; escaping=underscores", text)
     }
 
-    /// Returns this member's hash at a revision to a peer. It reads all keys, so only one runs at a time.
+    /// Returns this member's hash at a revision to a peer. It reads all keys, so [`HashLocks`] limits it. With
+    /// `verify`, the leader instead reports that the last hash differed from the voters'.
     async fn hash_kv(&self, query: &str) -> Response<Bytes> {
+        let has = |parameter| health::values(query, parameter).next().is_some();
+        if has("verify") {
+            self.handle.readiness().request_verification();
+            return plain(StatusCode::OK, "ok\n");
+        }
+
         let revision = health::values(query, "revision").next().and_then(|text| text.parse().ok());
         let Some(revision) = revision.map(Revision) else {
             return plain(StatusCode::BAD_REQUEST, "the revision parameter is missing or invalid\n");
@@ -196,7 +209,9 @@ impl Http {
                 "this member's data is known to differ from the majority's\n",
             );
         }
-        let Ok(_alone) = self.shared.hashing.try_lock() else {
+        let locks = &self.shared.hashing;
+        let lock = if has("non-voter") { &locks.for_non_voter } else { &locks.for_voter };
+        let Ok(_alone) = lock.try_lock() else {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "another hash is in progress\n");
         };
         let published = self.handle.published().clone();

@@ -42,7 +42,7 @@ fn on_a_member(test: impl AsyncFnOnce(&Http)) {
             shares_status: false,
             lock_clients: Arc::default(),
             health: Checks::default(),
-            hashing: tokio::sync::Mutex::default(),
+            hashing: Default::default(),
             audited: None,
             checked: None,
             front_ends: super::FrontEndMetrics::default(),
@@ -145,7 +145,7 @@ fn host_and_origin_allowlists_are_enforced() {
             shares_status: false,
             lock_clients: Arc::default(),
             health: Checks::default(),
-            hashing: tokio::sync::Mutex::default(),
+            hashing: Default::default(),
             audited: None,
             checked: None,
             front_ends: super::FrontEndMetrics::default(),
@@ -180,7 +180,10 @@ fn peers_can_request_the_kv_hash() {
         let text = "etcdserver: mvcc: required revision is a future revision\n".to_owned();
         assert_eq!(send("/members/hashkv?revision=9").await, (400, text));
         assert_eq!(send("/members/hashkv").await.0, 400);
-        let _held = http.shared.hashing.lock().await;
+        let _held = http.shared.hashing.for_non_voter.lock().await;
+        assert_eq!(send("/members/hashkv?revision=1&non-voter").await.0, 503);
+        assert_eq!(send("/members/hashkv?revision=1").await.0, 200);
+        let _held = http.shared.hashing.for_voter.lock().await;
         assert_eq!(send("/members/hashkv?revision=1").await.0, 503);
         assert_eq!(get(http, "/members/hashkv?revision=1").await.0, 404, "clients have HashKV");
     });

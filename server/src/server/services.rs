@@ -208,7 +208,7 @@ impl Services {
             shares_status: config.shares_status(),
             lock_clients: Arc::default(),
             health: Checks::default(),
-            hashing: tokio::sync::Mutex::default(),
+            hashing: Default::default(),
             certificates: Arc::clone(&certificates),
             audited: config.log.audit.is_some().then(Arc::default),
             zookeeper: Default::default(),

@@ -53,7 +53,7 @@ impl World {
             let listening = survives(member.id).then(|| PeerState::Listening(member.peer_urls[0].clone()));
             (member.id, listening.unwrap_or(PeerState::Unreachable))
         };
-        let all = members::all(&state.read_view().view);
+        let all = members::all(&state.read_view().view).into_list();
         // The state of every member is given, so the check opens no socket.
         let is_rejected = ensure_cluster_is_dead(self.cluster, &all, id, &all.iter().map(probe).collect()).is_err();
         let voters = &table.config.voters;

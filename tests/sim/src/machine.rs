@@ -140,13 +140,13 @@ impl Machine {
         Engine::from(self.engine.clone()).flush();
     }
 
-    /// Whether its store names another member, or its member file does if the store is empty.
+    /// Whether its store names another voter, or its member file does if the store is empty.
     pub(super) fn knows_a_peer(&self) -> bool {
         let mut known = members::all(&Engine::from(self.engine.clone()).view());
         if known.is_empty() {
-            known = saved_members(&self.disk.dir(ROOT), self.cluster).unwrap_or_default();
+            known = saved_members(&self.disk.dir(ROOT), self.cluster).unwrap_or_default().into();
         }
-        known.iter().any(|member| member.id != self.id)
+        known.voters().has_other_than(self.id)
     }
 
     pub(super) fn is_up(&self) -> bool {

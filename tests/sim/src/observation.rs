@@ -52,6 +52,12 @@ pub enum Observation {
     Logged(MemberId, Vec<Slot>),
     /// The member's log was reset to start after this entry.
     LogBegins(MemberId, (LogIndex, Term)),
+    /// A leader that has applied `applied` would make `member` wait for the snapshots of the members `ahead`.
+    SnapshotWaits {
+        member: MemberId,
+        ahead: Vec<MemberId>,
+        applied: LogIndex,
+    },
     /// A member installed a snapshot at this index.
     Installed(MemberId, LogIndex),
     /// A member applied an entry.

@@ -132,7 +132,7 @@ pub fn contents(member: MemberId, state: &State) -> Restored {
         position: view.position,
         kvs,
         leases: conclave_state::lease::all(&view.view),
-        members: members::all(&view.view),
+        members: members::all(&view.view).into_list(),
         removed: members::removed(&view.view),
         config: config(state.conf_state()),
         agreed: version::cluster(&view.view),

@@ -162,7 +162,7 @@ impl World {
                 self.show(by, member, op, &view, all_keys());
             }
             (ClientRequest::Members { op }, Ok(Response::View(view)), _) => {
-                let (applied, members) = (view.applied, members::all(&view.view));
+                let (applied, members) = (view.applied, members::all(&view.view).into_list());
                 self.counts.members_listed += 1;
                 self.observe(&Observation::Responded(op, ClientResponse::Members { applied, members }));
                 self.advance(by, true);

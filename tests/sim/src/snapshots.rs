@@ -8,7 +8,7 @@ use conclave_state::snapshot::{ToReceiver, ToSender};
 use conclave_storage::types::MemberId;
 use rand::RngExt;
 
-use super::{machine::Machine, schedule::Task, world::World};
+use super::{machine::Machine, observation::Observation, schedule::Task, world::World};
 
 /// `transfer::PAUSE`.
 const PAUSE_US: u64 = 500_000;
@@ -59,6 +59,18 @@ impl World {
         self.trace(format_args!("m{} sends m{} a snapshot", index + 1, outgoing.to));
         self.transfers.insert(number, Transfer { from: index, boot, outgoing, link: None, late: None });
         self.schedule.after(self.options.snapshot_us, Task::Snapshot(number));
+        self.observe_snapshot_slots(index);
+    }
+
+    /// Reports each member that would have to wait if it needed a snapshot from this leader now.
+    fn observe_snapshot_slots(&mut self, leader: usize) {
+        let node = &self.machines[leader].member.as_ref().expect("the member is running").node;
+        let applied = node.state().read_view().applied;
+        let queues: Vec<_> =
+            self.machines.iter().map(|machine| (machine.id, node.snapshots_ahead_of(machine.id))).collect();
+        for (member, ahead) in queues.into_iter().filter(|(_, ahead)| !ahead.is_empty()) {
+            self.observe(&Observation::SnapshotWaits { member, ahead, applied });
+        }
     }
 
     /// Advances a snapshot transfer by one step.

@@ -63,6 +63,7 @@ impl World {
             .map(|member| InitialMember { name: format!("m{}", member.id), peer_urls: member.peer_urls.clone() });
         let joins = machine.lifecycle.is_new_member || (self.options.is_late(index) && self.seed.is_multiple_of(2));
         let forgetful = FeedConfig { keep_bytes: 0, batch_entries: 4 };
+        let is_replica = self.checker.committed().table().members.get(&machine.id).is_some_and(|own| own.read_replica);
         NodeConfig {
             mode: if joins { Mode::Join } else { Mode::Found },
             initial: Ok(initial.collect()),
@@ -74,6 +75,8 @@ impl World {
                 _ => SHORT_RETENTION,
             },
             throttle: if self.seed % 4 == 3 { LOW_RATES } else { ThrottleRates::default() },
+            // Such a replica refuses every write that adds data, which must not affect the voters.
+            quota_bytes: (is_replica && (self.seed + machine.id.0).is_multiple_of(2)).then_some(1),
             integrity: IntegrityOptions { scrub: Duration::ZERO, heals: true },
             host: Host {
                 simulator: Some(machine.probe.clone()),

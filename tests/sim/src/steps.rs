@@ -182,7 +182,7 @@ impl World {
                 self.link_entry(index, entry, &applied);
             }
         }
-        self.throttle(index, Thread::Apply, result?);
+        result?;
         self.wake_thread(index, Thread::Watch);
         if is_installing {
             self.crash_in_installation(index);

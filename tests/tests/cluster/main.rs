@@ -19,6 +19,7 @@ mod lock_conformance;
 mod locks;
 mod lost_leader;
 mod membership;
+mod non_voters;
 mod operator;
 mod operator_passwords;
 mod packages;

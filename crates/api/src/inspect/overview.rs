@@ -77,7 +77,7 @@ fn inspect_store(store: &ReadView, root: bool) -> DeepInspection {
 }
 
 fn member_reports(cluster: &ClusterSample) -> Vec<MemberReport> {
-    let members = cluster::listed(cluster.members.iter().map(|(member, _)| member.clone()).collect());
+    let members = cluster::listed(cluster.members.iter().map(|(member, _)| member.clone()));
     let report = |(member, (_, probed)): (_, &(Member, Probed))| match probed {
         Err(reason) => MemberReport::new(member, Err(reason.clone())),
         // The member is up, and nothing more is known. No rule objects to this status.

@@ -11,7 +11,7 @@ use conclave_net::url::Endpoint;
 use conclave_node::ProposalResult;
 use conclave_state::{
     error::Error,
-    members::{self, Member},
+    members::{self, Member, Voters},
     state::Reply,
 };
 use conclave_storage::types::{MemberId, Revision, Term};
@@ -147,8 +147,8 @@ fn may_add(api: &Api, learner: bool) -> Result<(), Error> {
     if !learner && !members::may_add_voter(&members) {
         return Err(Error::MemberNotEnoughStarted);
     }
-    let voters = members.iter().filter(|member| !member.learner).count();
-    if voters > 1 && connected(api, &members) < quorum(voters + usize::from(!learner)) {
+    let voters = members.listed_voters();
+    if voters.size() > 1 && connected(api, &voters) < voters.quorum_after(isize::from(!learner)) {
         return Err(Error::Unhealthy);
     }
     Ok(())
@@ -165,23 +165,16 @@ fn may_remove(api: &Api, id: MemberId) -> Result<(), Error> {
         return Err(Error::MemberNotEnoughStarted);
     }
     let away = id != api.member && api.handle.connected_for(id).is_none();
-    let voters = members.iter().filter(|member| !member.learner).count();
-    if !away && connected(api, &members) < 1 + quorum(voters - 1) {
+    let voters = members.listed_voters();
+    if !away && connected(api, &voters) < 1 + voters.quorum_after(-1) {
         return Err(Error::Unhealthy);
     }
     Ok(())
 }
 
 /// Counts the voters with a stable connection to this member, including itself.
-fn connected(api: &Api, members: &[Member]) -> usize {
-    let is_connected = |member: &&Member| {
-        member.id == api.member || api.handle.connected_for(member.id).is_some_and(|time| time > HEALTHY)
-    };
-    members.iter().filter(|member| !member.learner).filter(is_connected).count()
-}
-
-fn quorum(voters: usize) -> usize {
-    voters / 2 + 1
+fn connected(api: &Api, voters: &Voters) -> usize {
+    voters.count(|id| id == api.member || api.handle.connected_for(id).is_some_and(|time| time > HEALTHY))
 }
 
 /// Validates peer URLs and sorts them as strings, as etcd does.
@@ -206,7 +199,7 @@ fn header(api: &Api, term: Term) -> Option<pb::ResponseHeader> {
     Some(api.header(Revision(0), term))
 }
 
-pub(crate) fn listed(members: Vec<Member>) -> Vec<pb::Member> {
+pub(crate) fn listed(members: impl IntoIterator<Item = Member>) -> Vec<pb::Member> {
     let listed = |member: Member| pb::Member {
         id: member.id.0,
         name: member.name,

@@ -154,3 +154,22 @@ fn a_get_reads_only_a_part_of_a_large_filter() {
     let per_get = (bytes_read() - before) / 100;
     assert!(per_get < 60_000, "a get read {per_get} bytes");
 }
+
+#[test]
+fn markers_last_as_long_as_their_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let markers: Vec<_> = conclave_storage::engine::MARKER_FILES.iter().map(|name| dir.path().join(name)).collect();
+    let mark = || markers.iter().for_each(|marker| std::fs::write(marker, "").unwrap());
+    mark();
+    for store in 0..3 {
+        let engine = crate::open(dir.path(), &small()).unwrap();
+        assert!(markers.iter().all(|marker| marker.exists()), "store {store} lost a marker");
+
+        let old_reader = engine.view();
+        engine.replace(engine.replacement());
+        assert!(!markers.iter().any(|marker| marker.exists()), "store {store} passed a marker on");
+        mark();
+        // This starts the deletion of the old store's files.
+        drop(old_reader);
+    }
+}

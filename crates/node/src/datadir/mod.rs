@@ -57,7 +57,7 @@ use std::{
 };
 
 use conclave_replica::log::LogOptions;
-use conclave_storage::fs::RealIo;
+use conclave_storage::{engine::DIVERGED_FILE, fs::RealIo};
 use rustix::fs::{Access, FlockOperation};
 
 use unfinished::Unfinished;
@@ -200,6 +200,12 @@ struct LockedDir {
 #[must_use]
 pub fn has_member(path: &Path) -> bool {
     identity::FILE.names().any(|name| path.join(name).is_file())
+}
+
+/// Returns the file that fences the member in `data_dir` for as long as it has its current store.
+#[must_use]
+pub fn diverged_marker(data_dir: &Path) -> PathBuf {
+    data_dir.join(KV).join(DIVERGED_FILE)
 }
 
 impl DataDir {

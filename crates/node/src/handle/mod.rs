@@ -44,7 +44,7 @@ use conclave_state::{
     alarm::{self, Alarm},
     auth::{Issued, TokenHash},
     error::Error,
-    members::{self, Joined},
+    members,
     mvcc::{Published, ReadView},
     state, version,
     watch::Inbox,
@@ -95,7 +95,7 @@ pub(super) type ReadLog = Arc<dyn Fn(LogIndex, LogIndex) -> Result<Vec<LogEntry>
 #[derive(Clone)]
 pub struct Handle {
     mailbox: Arc<Mailbox>,
-    shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     events: Arc<Queue<Event>>,
     engine: Engine,
     log: ReadLog,
@@ -251,9 +251,10 @@ impl Handle {
         })
     }
 
-    /// Proposes an alarm unless it is active. Ignores failure, since the request that caused it is rejected either way.
+    /// Proposes an alarm unless it is active or this member has no vote. Ignores failure, since the request that caused
+    /// it is rejected either way.
     fn submit_alarm(&self, alarm: Alarm) -> Option<Waiting> {
-        if self.alarms().contains(&alarm) {
+        if !self.shared.may_raise_alarms() || self.alarms().contains(&alarm) {
             return None;
         }
         self.submit(None, proposer::raise(alarm), Bytes::new()).ok()
@@ -564,7 +565,7 @@ impl Handle {
             return Err(Error::NotLeader);
         }
         let target = members::get(&self.read_view().view, to);
-        if target.is_none_or(|member| member.learner || member.joined == Joined::Unclaimed) {
+        if target.is_none_or(|member| !member.votes()) {
             return Err(Error::BadLeaderTransferee);
         }
         if to == status.member {

@@ -1,23 +1,39 @@
 //! Alarms that need no administrator. The leader keeps [`Alarm::DISKS_FULL`] up to date, and clears the alarms of
-//! members that were removed.
+//! members that were removed or have no vote.
 
 use conclave_replica::{housekeeping::proposer, raft::driver::Input};
 use conclave_state::{
     alarm::{self, Alarm},
     auth,
     error::Error,
+    members,
     mvcc::ReadView,
 };
-use conclave_storage::fs::LogIo;
+use conclave_storage::{
+    fs::LogIo,
+    mutants::{self, Mutant},
+};
 use conclave_wire::conclave::raft::v1::{self as entry, Caller, command::Kind};
 use prost::Message as _;
 
-use crate::{handle::Handle, stages::raft::RaftThread};
+use crate::{handle::Handle, runtime::shared::Shared, stages::raft::RaftThread};
+
+/// How long an alarm that names a learner or read replica lasts. Only an administrator or a member of version 0.1 raises
+/// one. The delay lets the named member see it and verify its data.
+const NON_VOTER_ALARM_MS: u64 = 1_000;
 
 /// The command that clears an alarm, and its caller. Only root may clear alarms while authentication is enabled.
 fn clear(alarm: Alarm, view: &ReadView) -> (Kind, Option<Caller>) {
     let root = || Caller { user: "root".into(), auth_revision: auth::status(&view.view).revision };
     (Kind::Alarm(entry::Alarm { r#type: alarm.kind.0, member: alarm.member.0, raised: false }), view.guarded.then(root))
+}
+
+impl Shared {
+    /// An alarm stops writes on all members, so only a voter may raise one.
+    pub(crate) fn may_raise_alarms(&self) -> bool {
+        let own = members::get(&self.published.load().view, self.identity.member);
+        own.is_some_and(|member| member.votes()) || mutants::is(Mutant::NonVoterRaisesAlarm)
+    }
 }
 
 impl Handle {
@@ -36,17 +52,33 @@ impl<Io: LogIo> RaftThread<Io> {
     pub(crate) fn update_alarms(&mut self, now_ms: u64) -> Option<Input> {
         self.driver.set_low_on_space(self.shared.space.is_low());
         if !self.driver.has_applied_earlier_terms() {
+            self.non_voter_alarm = None;
             return None;
         }
-        let (view, member_list) = (self.shared.published.load_full(), self.transport.member_list());
+        let view = self.shared.published.load_full();
         let alarms = alarm::all(&view.view);
         let (command, caller) = match (self.driver.quorum_has_space(now_ms), alarms.contains(&Alarm::DISKS_FULL)) {
             (Some(false), false) => (proposer::raise(Alarm::DISKS_FULL), None),
             (Some(true), true) => clear(Alarm::DISKS_FULL, &view),
-            _ => clear(alarms.into_iter().find(|alarm| member_list.borrow().removed.contains(&alarm.member))?, &view),
+            _ => clear(self.obsolete_alarm(&alarms, &view, now_ms)?, &view),
         };
         let mut entry = self.shared.entry(self.driver.raft_status().term, Default::default(), command);
         entry.header.get_or_insert_default().caller = caller;
         Some(Input::ProposeAsLeader(vec![entry.encode_to_vec().into()]))
+    }
+
+    /// Returns an alarm that must no longer stop the voters.
+    fn obsolete_alarm(&mut self, alarms: &[Alarm], view: &ReadView, now_ms: u64) -> Option<Alarm> {
+        if let Some(alarm) = alarms.iter().find(|alarm| members::is_removed(&view.view, alarm.member)) {
+            return Some(*alarm);
+        }
+
+        let earlier = self.non_voter_alarm.take();
+        let names_non_voter =
+            |alarm: &&Alarm| members::get(&view.view, alarm.member).is_some_and(|named| named.learner);
+        let alarm = *alarms.iter().find(names_non_voter)?;
+        let since_ms = earlier.filter(|(seen, _)| *seen == alarm).map_or(now_ms, |(_, since_ms)| since_ms);
+        self.non_voter_alarm = Some((alarm, since_ms));
+        (now_ms >= since_ms + NON_VOTER_ALARM_MS).then_some(alarm)
     }
 }

@@ -10,9 +10,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use conclave_replica::raft::message::{Extension, Message, MessageKind};
+use conclave_state::members::Voters;
 use conclave_storage::types::{LogIndex, MemberId, Term};
-
-use crate::peers::membership::MemberList;
 
 /// Number of sums kept: 2 MiB, or a few seconds at full load.
 const MAX_SUMS: usize = 1 << 18;
@@ -65,7 +64,7 @@ impl Digests {
 
 /// The result of comparing a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum RoundResult {
     /// A majority agrees with this member.
     Same,
     /// Too few voters supplied a sum, and none disagrees.
@@ -102,13 +101,7 @@ impl DigestComparison {
 
     /// Returns the requests that are due. They are sent even for an empty range, because responses show which peers are
     /// healthy.
-    pub(crate) fn due_requests(
-        &mut self,
-        now_ms: u64,
-        term: Term,
-        digests: &Digests,
-        member_list: &MemberList,
-    ) -> Vec<Message> {
+    pub(crate) fn due_requests(&mut self, now_ms: u64, term: Term, digests: &Digests, voters: &Voters) -> Vec<Message> {
         if now_ms < self.next_ms {
             return Vec::new();
         }
@@ -118,8 +111,8 @@ impl DigestComparison {
         let begin = || Round { after, last, since_ms: now_ms, sums: [(local, digests.sum(after, last))].into() };
         let Round { after, last, .. } = *self.round.get_or_insert_with(begin);
         let send = |to| Message { index: last, ..Message::new(MessageKind::CompareRequest, local, to, term) };
-        member_list
-            .voters()
+        voters
+            .iter()
             .filter(|to| *to != local)
             .map(|to| send(to).with(Extension::DigestRange { after, sum: None }))
             .collect()
@@ -134,31 +127,26 @@ impl DigestComparison {
     }
 
     /// Ends the round if its result is known. Returns the range (exclusive start, inclusive end) and the result.
-    pub(crate) fn finish_round(
-        &mut self,
-        now_ms: u64,
-        member_list: &MemberList,
-    ) -> Option<(LogIndex, LogIndex, Found)> {
+    pub(crate) fn finish_round(&mut self, now_ms: u64, voters: &Voters) -> Option<(LogIndex, LogIndex, RoundResult)> {
         let round = self.round.as_ref()?;
         let own = round.sums[&self.local_id];
-        let sums: Vec<_> = member_list.voters().filter_map(|voter| *round.sums.get(&voter)?).collect();
-        let agreed = sums.iter().find(|sum| sums.iter().filter(|other| other == sum).count() >= member_list.majority());
-        let is_finished = member_list.voters().all(|voter| round.sums.contains_key(&voter))
-            || now_ms >= round.since_ms + ROUND_TIMEOUT_MS;
-        let found = match agreed {
-            Some(sum) if Some(*sum) == own => Found::Same,
-            Some(_) => Found::Outvoted,
+        let sum_of = |voter| *round.sums.get(&voter)?;
+        let is_finished =
+            voters.iter().all(|voter| round.sums.contains_key(&voter)) || now_ms >= round.since_ms + ROUND_TIMEOUT_MS;
+        let found = match voters.agreed(sum_of) {
+            Some(sum) if Some(sum) == own => RoundResult::Same,
+            Some(_) => RoundResult::Outvoted,
             None if !is_finished => return None,
-            None if sums.iter().all(|sum| Some(*sum) == own) => Found::Unknown,
-            None => Found::Disputed,
+            None if voters.iter().filter_map(sum_of).all(|sum| Some(sum) == own) => RoundResult::Unknown,
+            None => RoundResult::Disputed,
         };
         self.done = round.last;
         self.round.take().map(|round| (round.after, round.last, found))
     }
 
-    /// Returns whether a majority is healthy without this member.
-    pub(crate) fn has_quorum_without_self(&self, member_list: &MemberList) -> bool {
-        member_list.voters().filter(|voter| self.last_contact_ms.contains_key(voter)).count() >= member_list.majority()
+    /// Returns whether `peer` is another member that has responded lately. A damaged or diverged one does not respond.
+    pub(crate) fn is_healthy(&self, peer: MemberId) -> bool {
+        self.last_contact_ms.contains_key(&peer)
     }
 }
 
@@ -173,31 +161,29 @@ mod tests {
         digests
     }
 
-    /// Returns the result for the first of three members, immediately and after the timeout, and whether it can be
+    /// Returns the result for the first of three voters, immediately and after the timeout, and whether it can be
     /// spared.
-    fn found(others: [Digests; 2]) -> (Option<Found>, Option<Found>, bool) {
-        let member_list =
-            MemberList { members: (0..3).map(|id| (MemberId(id), Vec::new())).collect(), ..MemberList::default() };
+    fn found(others: [Digests; 2]) -> (Option<RoundResult>, Option<RoundResult>, bool) {
+        let voters = Voters::among((0..5).map(|id| (MemberId(id), id < 3)));
         let mut comparing = DigestComparison::new(MemberId(0));
-        for (request, other) in comparing.due_requests(0, Term(1), &digests(4, 9, 1), &member_list).iter().zip(&others)
-        {
+        for (request, other) in comparing.due_requests(0, Term(1), &digests(4, 9, 1), &voters).iter().zip(&others) {
             other.respond(request).inspect(|response| comparing.handle_response(1, response));
         }
         let [at_once, later] =
-            [2, ROUND_TIMEOUT_MS].map(|ms| comparing.finish_round(ms, &member_list).map(|(.., found)| found));
-        (at_once, later, comparing.has_quorum_without_self(&member_list))
+            [2, ROUND_TIMEOUT_MS].map(|ms| comparing.finish_round(ms, &voters).map(|(.., found)| found));
+        (at_once, later, voters.has_quorum(|voter| comparing.is_healthy(voter)))
     }
 
     #[test]
     fn only_an_agreeing_majority_marks_a_member_as_diverged() {
         let (with, behind, restarted) = (|seventh| digests(2, 12, seventh), || digests(0, 8, 1), || digests(8, 12, 1));
-        assert_eq!(found([with(1), with(2)]), (Some(Found::Same), None, true));
-        assert_eq!(found([with(1), behind()]), (Some(Found::Same), None, false));
-        assert_eq!(found([with(2), with(2)]), (Some(Found::Outvoted), None, true));
-        assert_eq!(found([with(2), with(3)]), (Some(Found::Disputed), None, true));
-        assert_eq!(found([with(2), behind()]), (None, Some(Found::Disputed), false));
-        assert_eq!(found([restarted(), restarted()]), (Some(Found::Unknown), None, true));
-        assert_eq!(found([behind(), restarted()]), (None, Some(Found::Unknown), false));
+        assert_eq!(found([with(1), with(2)]), (Some(RoundResult::Same), None, true));
+        assert_eq!(found([with(1), behind()]), (Some(RoundResult::Same), None, false));
+        assert_eq!(found([with(2), with(2)]), (Some(RoundResult::Outvoted), None, true));
+        assert_eq!(found([with(2), with(3)]), (Some(RoundResult::Disputed), None, true));
+        assert_eq!(found([with(2), behind()]), (None, Some(RoundResult::Disputed), false));
+        assert_eq!(found([restarted(), restarted()]), (Some(RoundResult::Unknown), None, true));
+        assert_eq!(found([behind(), restarted()]), (None, Some(RoundResult::Unknown), false));
     }
 
     #[test]

@@ -1,16 +1,23 @@
 //! Reacts when a member finds its data corrupt (`scrub`) or diverged from its peers (`compare`).
 //!
-//! The member exits and leaves a report that makes its next start fetch a peer's state (`startup::recovery`). A diverged member
-//! exits immediately, since it may return wrong results. Checksums prevent a corrupt member from doing so, so it waits
-//! until a majority is healthy without it. Meanwhile it ignores comparison requests, so that no other corrupt member
-//! counts it as healthy.
+//! The member exits and leaves a report that makes its next start fetch a peer's state (`startup::recovery`). It first waits
+//! until a quorum of other voters is healthy and not named in a CORRUPT alarm, since only they can repair it. Meanwhile
+//! it ignores comparison requests, so that no other member counts it as healthy. A diverged member also stops serving.
+//! A corrupt one need not, because checksums prevent wrong results.
 
 use std::{
-    sync::{Mutex, MutexGuard, atomic::Ordering::Relaxed},
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use conclave_replica::raft::message::{Message, MessageKind};
+use conclave_state::{
+    alarm::{self, Alarm, Kind},
+    members::Voters,
+};
 use conclave_storage::{
     engine,
     fs::LogIo,
@@ -18,8 +25,9 @@ use conclave_storage::{
     types::{LogIndex, MemberId},
 };
 
-use super::compare::{Digests, Found};
+use super::compare::{Digests, RoundResult};
 use crate::{
+    handle::Handle,
     runtime::{readiness::Integrity, stats::Stats},
     stages::raft::RaftThread,
 };
@@ -37,11 +45,17 @@ pub struct IntegrityOptions {
 pub(crate) struct Findings {
     digests: Mutex<Digests>,
     damage: Mutex<Option<String>>,
+    /// See [`Handle::may_discard_store`].
+    may_discard_store: AtomicBool,
 }
 
 impl Findings {
     pub(crate) fn new(applied: LogIndex) -> Self {
-        Self { digests: Mutex::new(Digests::after(applied)), damage: Mutex::default() }
+        Self {
+            digests: Mutex::new(Digests::after(applied)),
+            damage: Mutex::default(),
+            may_discard_store: AtomicBool::new(false),
+        }
     }
 
     pub(crate) fn digests(&self) -> MutexGuard<'_, Digests> {
@@ -51,6 +65,14 @@ impl Findings {
     /// Returns the damage found by the last scrub.
     pub(crate) fn damage(&self) -> MutexGuard<'_, Option<String>> {
         lock(&self.damage)
+    }
+}
+
+impl Handle {
+    /// Returns whether this member has diverged, and the other voters can repair it now.
+    #[must_use]
+    pub fn may_discard_store(&self) -> bool {
+        self.shared.findings.may_discard_store.load(Relaxed)
     }
 }
 
@@ -70,39 +92,49 @@ impl<Io: LogIo> RaftThread<Io> {
     }
 
     pub(crate) fn poll_integrity(&mut self, now_ms: u64) {
-        let (shared, member_list) = (&self.shared, self.transport.member_list());
-        let member_list = member_list.borrow();
-        match self.comparing.finish_round(now_ms, &member_list) {
+        let voters = self.transport.member_list().borrow().voters();
+        match self.comparing.finish_round(now_ms, &voters) {
             // Raising the alarm again would stop the healthy majority for nothing.
-            _ if shared.readiness.has_diverged() => self.driver.fence(),
-            None | Some((.., Found::Unknown)) => {}
-            Some((after, last, Found::Same)) => Stats::add(&shared.stats.entries_compared, last.0 - after.0),
-            Some((after, last, Found::Outvoted)) if self.heals => engine::exit_on_corruption(&format!(
-                "the results of entries {} to {last} differ from the majority's",
-                after.next()
-            )),
-            Some((after, last, found)) => {
-                let (first, last) = (after.next().0, last.0);
-                tracing::error!(target: "conclave", first, last, ?found, "members applied the same entries with different results");
-                if found == Found::Outvoted {
-                    shared.readiness.set_integrity(Integrity::Diverged);
-                }
-                // As in etcd, use ID 0 if the diverged member is unknown.
-                self.housekeeping.found_corrupt(if found == Found::Outvoted {
-                    shared.identity.member
-                } else {
-                    MemberId(0)
-                });
+            _ if self.shared.readiness.has_diverged() => {
+                self.driver.fence();
+                self.shared.findings.may_discard_store.store(self.others_can_repair(&voters), Relaxed);
             }
+            None | Some((.., RoundResult::Unknown)) => {}
+            Some((after, last, RoundResult::Same)) => Stats::add(&self.shared.stats.entries_compared, last.0 - after.0),
+            Some((after, last, result)) => self.handle_difference(after.next(), last, result, &voters),
         }
-        let queries = self.comparing.due_requests(now_ms, shared.term(), &shared.findings.digests(), &member_list);
-        self.transport.send(queries);
+
+        let shared = &self.shared;
+        let requests = self.comparing.due_requests(now_ms, shared.term(), &shared.findings.digests(), &voters);
+        self.transport.send(requests);
+
         let damage = shared.findings.damage();
         shared.stats.damaged.store(damage.is_some().into(), Relaxed);
-        if let Some(damage) =
-            damage.as_ref().filter(|_| self.heals && self.comparing.has_quorum_without_self(&member_list))
-        {
+        if let Some(damage) = damage.as_ref().filter(|_| self.heals && self.others_can_repair(&voters)) {
             engine::exit_on_corruption(damage);
         }
+    }
+
+    fn handle_difference(&mut self, first: LogIndex, last: LogIndex, result: RoundResult, voters: &Voters) {
+        let is_outvoted = result == RoundResult::Outvoted;
+        let will_repair = is_outvoted && self.heals;
+        if will_repair && self.others_can_repair(voters) {
+            engine::exit_on_corruption(&format!("the results of entries {first} to {last} differ from the majority's"));
+        }
+
+        tracing::error!(target: "conclave", first = first.0, last = last.0, found = ?result, "members applied the same entries with different results");
+        if is_outvoted {
+            self.shared.readiness.set_integrity(Integrity::Diverged);
+        }
+        if !will_repair && self.shared.may_raise_alarms() {
+            // As in etcd, use ID 0 if the diverged member is unknown.
+            self.housekeeping.found_corrupt(if is_outvoted { self.shared.identity.member } else { MemberId(0) });
+        }
+    }
+
+    fn others_can_repair(&self, voters: &Voters) -> bool {
+        let alarms = alarm::all(&self.shared.published.load().view);
+        let is_accused = |member| alarms.contains(&Alarm { kind: Kind::CORRUPT, member });
+        voters.has_quorum(|voter| self.comparing.is_healthy(voter) && !is_accused(voter))
     }
 }

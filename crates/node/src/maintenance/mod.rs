@@ -3,6 +3,7 @@
 //! # Invariants
 //!
 //! - No member discards a state that the others need, or keeps serving one that a majority contradicts (`integrity`).
+//! - A member without a vote raises no alarm, and an alarm that names it does not last (`auto_alarms`).
 
 mod auto_alarms;
 pub mod backup;

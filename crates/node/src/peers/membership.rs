@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conclave_state::members;
+use conclave_state::members::{self, Members, Voters};
 use conclave_storage::{engine::View, types::MemberId};
 use tokio::sync::watch;
 
@@ -22,18 +22,19 @@ pub struct MemberList {
 impl MemberList {
     #[must_use]
     pub fn of(view: &View) -> Self {
-        let all = members::all(view);
-        let learners = all.iter().filter(|member| member.learner).map(|member| member.id).collect();
+        Self { removed: members::removed(view), ..members::all(view).into() }
+    }
+
+    pub(crate) fn voters(&self) -> Voters {
+        Voters::among(self.members.keys().map(|id| (*id, !self.learners.contains(id))))
+    }
+}
+
+impl From<Members> for MemberList {
+    fn from(all: Members) -> Self {
+        let learners = all.iter().filter(|member| !member.votes()).map(|member| member.id).collect();
         let members = all.into_iter().map(|member| (member.id, member.peer_urls)).collect();
-        Self { members, learners, removed: members::removed(view) }
-    }
-
-    pub(crate) fn voters(&self) -> impl Iterator<Item = MemberId> {
-        self.members.keys().copied().filter(|id| !self.learners.contains(id))
-    }
-
-    pub(crate) fn majority(&self) -> usize {
-        self.voters().count() / 2 + 1
+        Self { members, learners, removed: BTreeSet::new() }
     }
 }
 

@@ -31,11 +31,12 @@ use conclave_storage::{
 
 use super::{
     queue::Queue,
-    readiness::{DIVERGED_MARKER, Integrity},
+    readiness::Integrity,
     shared::{Identity, Shared, Sorted},
     thread::spawn,
 };
 use crate::{
+    datadir::diverged_marker,
     handle::{Handle, Limits, ReadLog},
     maintenance::{compare::DigestComparison, scrub, space::SpaceMonitor},
     peers::transport::Transport,
@@ -192,6 +193,7 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, Strin
         snapshot_sender: Arc::new(Queue::new()),
         housekeeping,
         comparing: DigestComparison::new(identity.member),
+        non_voter_alarm: None,
         heals: config.integrity.heals,
         catch_up_reader: Arc::clone(&fetches),
         sorted: Sorted::default(),
@@ -234,7 +236,7 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, Strin
 pub(crate) fn run(replica: Replica<RealIo>) -> std::io::Result<Running> {
     let Replica { raft, log, apply, watch, reclaim, catch_up_reader, shared, engine, config, .. } = replica;
     // The Raft thread must see this from its start, or it would compare replayed entries and raise the alarm again.
-    if config.data_dir.join(DIVERGED_MARKER).exists() {
+    if diverged_marker(&config.data_dir).exists() {
         shared.readiness.set_integrity(Integrity::Diverged);
     }
     let ballast = config.hold_ballast.then(|| Ballast::of(&config.data_dir));

@@ -2,22 +2,19 @@
 
 use std::sync::atomic::{
     AtomicBool,
-    Ordering::{Acquire, Release},
+    Ordering::{AcqRel, Acquire, Release},
 };
 
 use conclave_replica::raft::driver::Replay;
 use conclave_storage::mutants::{self, Mutant};
 use tokio::sync::watch;
 
-/// A member starts as [`Integrity::Diverged`] if this file exists in its data directory.
-pub const DIVERGED_MARKER: &str = "kv/diverged";
-
 /// Whether this member's state is known to equal the majority's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Integrity {
     #[default]
     Trusted,
-    /// A CORRUPT alarm names this member, or may do so once the log is replayed.
+    /// A CORRUPT alarm or the leader doubts this member's data, or an alarm may do so once the log is replayed.
     Unverified,
     /// A majority holds a different state. This is final.
     Diverged,
@@ -65,6 +62,7 @@ pub struct ReadinessGate {
     /// Mirrors `state`, so that calls take no lock.
     open: AtomicBool,
     state: watch::Sender<Readiness>,
+    verification_requested: AtomicBool,
 }
 
 impl ReadinessGate {
@@ -106,6 +104,16 @@ impl ReadinessGate {
     #[must_use]
     pub fn has_diverged(&self) -> bool {
         !self.is_open() && self.get().integrity == Integrity::Diverged
+    }
+
+    /// Asks this member to compare its data with the voters', without an alarm.
+    pub fn request_verification(&self) {
+        self.verification_requested.store(true, Release);
+    }
+
+    /// Returns whether a verification was requested since the last call.
+    pub fn take_verification_request(&self) -> bool {
+        self.verification_requested.swap(false, AcqRel)
     }
 
     fn update(&self, change: impl FnOnce(&mut Readiness)) {

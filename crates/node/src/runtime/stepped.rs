@@ -72,14 +72,14 @@ impl<Io: LogIo> Stepped<Io> {
         Ok(log.step(&mut log.batches.take_first(batches))?)
     }
 
-    /// Applies up to `items` queued items, or installs the next part of a snapshot. Returns the throttle's delay.
-    pub fn step_apply(&mut self, items: usize) -> Result<Duration, Failure> {
+    /// Applies up to `items` queued items, or installs a snapshot.
+    pub fn step_apply(&mut self, items: usize) -> Result<(), Failure> {
         let Replica { apply, raft, .. } = &mut self.replica;
         if apply.is_installing() {
-            return apply.step_install();
+            return apply.finish_install();
         }
         self.deferred.extend(raft.apply.take_first(items));
-        apply.step(&mut self.deferred).map(|()| Duration::ZERO)
+        apply.step(&mut self.deferred)
     }
 
     /// Serves the oldest request for entries that a follower needs from disk. Returns the throttle's delay.
@@ -122,6 +122,13 @@ impl<Io: LogIo> Stepped<Io> {
     #[must_use]
     pub fn snapshots(&self) -> &SnapshotEndpoint<Io> {
         &self.replica.snapshots
+    }
+
+    /// Returns the members whose snapshots make `member` wait for its own.
+    #[must_use]
+    pub fn snapshots_ahead_of(&self, member: MemberId) -> Vec<MemberId> {
+        let shared = &self.replica.shared;
+        shared.snapshots.ahead_of(member, &shared.published, shared.now_ms())
     }
 
     /// Takes the snapshots that wait to be sent.

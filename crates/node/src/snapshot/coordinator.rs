@@ -107,7 +107,14 @@ impl<Io: LogIo> RaftThread<Io> {
     /// Closes stalled transfers and reports the needed entries to the reclaim thread. Called periodically.
     pub(crate) fn poll_snapshots(&mut self, now_ms: u64, inputs: &mut Vec<Input>) {
         let (status, followers) = (self.driver.raft_status(), self.driver.followers(now_ms));
-        for to in self.shared.snapshots.close_stalled(&status, &followers, now_ms) {
+        let shared = &self.shared;
+        let mut closed = shared.snapshots.close_stalled(&status, &followers, now_ms);
+        // Pinned history takes space, so a slow replica could otherwise drive the leader into NOSPACE.
+        if shared.quota.is_tight() || shared.space.is_low() {
+            closed.extend(shared.snapshots.release_history(shared.published.load().position.compacted));
+        }
+
+        for to in closed {
             tracing::warn!(target: "conclave", to = %format_args!("{:x}", to.0), "abandoned snapshot transfer");
             inputs.push(Input::SnapshotSent { to, ok: false });
         }

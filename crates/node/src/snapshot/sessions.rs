@@ -3,6 +3,9 @@
 //! A snapshot is opened from the published view when Raft requests it. It is closed when the follower has it, after
 //! [`STALL_MS`] without progress, or when this member loses leadership.
 //!
+//! A snapshot waits only for moving transfers of its own or a higher [`Priority`]. Those of a lower one keep their
+//! progress, but give up nearly all of their bandwidth.
+//!
 //! An open snapshot pins its view's history, which the view alone does not protect. Within limits, it also pins the log
 //! after its index, or the follower would immediately need another snapshot. That log stays pinned until the follower
 //! catches up, since the writes made during transfer and install may exceed normal log retention.
@@ -42,15 +45,24 @@ use conclave_storage::{
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
 
-use super::pipe::{ReceiverEnd, SenderEnd};
+use super::{
+    pipe::{ReceiverEnd, SenderEnd},
+    priority::Priority,
+};
 use crate::{
     runtime::{queue::Queue, shared::Shared},
     stages::raft::Event,
 };
 
-/// Maximum open snapshots; further followers wait. Each consumes disk and network bandwidth, and a five-member cluster
-/// tolerates two lagging followers.
-const MAX_OPEN: usize = 2;
+/// A follower waits while this many transfers are ahead of it. Each consumes disk and network bandwidth, and a
+/// five-member cluster tolerates two lagging followers.
+const SLOTS: usize = 2;
+/// A transfer loses its slot after this long without progress, and a snapshot that Raft has not sent is closed.
+const IDLE_MS: u64 = 5_000;
+/// While a transfer has progressed within this time, those of a lower priority pause this long after each chunk.
+const YIELD_MS: u64 = 2_000;
+/// Maximum snapshots being read for one follower: the open one, and a closed one whose sender has yet to notice.
+const MAX_READERS: usize = 2;
 /// Maximum concurrent backups: one scheduled and one manual. Each pins history and reads the whole store.
 const MAX_BACKUPS: usize = 2;
 /// A snapshot is closed after this long without an accepted chunk. Long enough for a follower to restart and resume.
@@ -87,7 +99,7 @@ struct Inner {
     /// The commit index at the last poll.
     committed: LogIndex,
     /// Pins of all snapshots still being read, including closed ones.
-    pins: Vec<Weak<Pin>>,
+    pins: Vec<(MemberId, Weak<Pin>)>,
     /// Pins of backups. They retain no log, since no follower resumes from them.
     backups: Vec<Weak<Pin>>,
     opened: u64,
@@ -141,6 +153,9 @@ struct Delivered {
 
 struct Open {
     meta: SnapshotMeta,
+    priority: Priority,
+    /// The history after this revision is pinned.
+    compacted: Revision,
     moved_ms: u64,
     /// Distinguishes it from an earlier one for the same follower.
     number: u64,
@@ -159,7 +174,7 @@ impl OpenSnapshots {
         lock(&self.inner)
     }
 
-    /// Opens a snapshot of the published view. Returns `None` if one is open for this follower, too many are open, or
+    /// Opens a snapshot of the published view. Returns `None` if one is open for this follower, it has to wait, or
     /// the state cannot be exported.
     ///
     /// A snapshot that was never sent is replaced. Raft cannot use it once the log after it has been truncated.
@@ -168,22 +183,42 @@ impl OpenSnapshots {
         if inner.open.get(&to).is_some_and(|open| open.idle.is_some() && now_ms >= open.moved_ms + OFFER_MS) {
             inner.open.remove(&to);
         }
-        if inner.open.contains_key(&to) || inner.live().count() >= MAX_OPEN {
+        inner.pins.retain(|(_, pin)| pin.strong_count() > 0);
+
+        let view = published.load();
+        let priority = Priority::of(to, &view.view);
+        let readers = inner.pins.iter().filter(|(member, _)| *member == to).count();
+        if inner.open.contains_key(&to) || readers >= MAX_READERS || !inner.ahead_of(to, priority, now_ms).is_empty() {
             return None;
         }
-        let view = published.load();
+
         let Point { index, term, revision, compacted, conf_state } = Point::of_view(&view.view)?;
         let meta = SnapshotMeta { cluster, index, term, revision, conf_state };
         let sender =
             Sender::new(SnapshotWriter::new(view.view.clone(), meta.clone(), compacted).in_chunks_of(self.chunk_bytes));
         let pin = Arc::new(Pin { index, compacted });
-        inner.pins.retain(|pin| pin.strong_count() > 0);
-        inner.pins.push(Arc::downgrade(&pin));
+        inner.pins.push((to, Arc::downgrade(&pin)));
         inner.opened += 1;
         let number = inner.opened;
-        let open = Open { meta: meta.clone(), moved_ms: now_ms, number, idle: Some((sender, pin)) };
+        let open =
+            Open { meta: meta.clone(), priority, compacted, moved_ms: now_ms, number, idle: Some((sender, pin)) };
         inner.open.insert(to, open);
         Some(meta)
+    }
+
+    /// Returns the followers whose snapshots make `to` wait for its own.
+    pub(crate) fn ahead_of(&self, to: MemberId, published: &Published, now_ms: u64) -> Vec<MemberId> {
+        self.lock().ahead_of(to, Priority::of(to, &published.load().view), now_ms)
+    }
+
+    /// Records that a chunk is sent. Returns the pause that leaves the bandwidth to a transfer of a higher priority.
+    pub(crate) fn chunk_sent(&self, outgoing: &Outgoing, now_ms: u64) -> Duration {
+        self.moved(outgoing, now_ms);
+        let inner = self.lock();
+        let yields = inner.open.get(&outgoing.to).is_some_and(|own| {
+            inner.open.values().any(|other| other.priority > own.priority && now_ms < other.moved_ms + YIELD_MS)
+        });
+        if yields { Duration::from_millis(YIELD_MS) } else { Duration::ZERO }
     }
 
     /// Opens a snapshot for a recovering member, which is not running Raft, unless a recent enough one is in flight.
@@ -301,10 +336,16 @@ impl OpenSnapshots {
             }
             leading && delivered.has < level && now_ms < delivered.last_contact_ms + STALL_MS
         });
-        let over = |open: &Open| !leading || now_ms >= open.moved_ms + STALL_MS;
-        let closed: Vec<_> = inner.open.iter().filter(|(_, open)| over(open)).map(|(to, _)| *to).collect();
-        closed.iter().for_each(|to| drop(inner.open.remove(to)));
-        closed
+        inner.close_where(|open| {
+            !leading || now_ms >= open.moved_ms + if open.idle.is_some() { IDLE_MS } else { STALL_MS }
+        })
+    }
+
+    /// Closes the snapshots of read replicas that keep history below `compacted` from being reclaimed. Returns those
+    /// replicas, to report to Raft.
+    #[must_use]
+    pub(crate) fn release_history(&self, compacted: Revision) -> Vec<MemberId> {
+        self.lock().close_where(|open| open.priority == Priority::ReadReplica && open.compacted < compacted)
     }
 
     /// Returns the revision up to which history may be dropped, given the durably compacted one.
@@ -335,7 +376,21 @@ impl OpenSnapshots {
 
 impl Inner {
     fn live(&self) -> impl Iterator<Item = Arc<Pin>> + '_ {
-        self.pins.iter().filter_map(Weak::upgrade)
+        self.pins.iter().filter_map(|(_, pin)| pin.upgrade())
+    }
+
+    /// Returns the holders of the slots that `to` could use, or nothing if one is free.
+    fn ahead_of(&self, to: MemberId, priority: Priority, now_ms: u64) -> Vec<MemberId> {
+        let holds_slot = |open: &Open| open.priority >= priority && now_ms < open.moved_ms + IDLE_MS;
+        let holders = self.open.iter().filter(|(member, open)| **member != to && holds_slot(open));
+        let holders: Vec<_> = holders.map(|(member, _)| *member).collect();
+        if holders.len() < SLOTS { Vec::new() } else { holders }
+    }
+
+    fn close_where(&mut self, condition: impl Fn(&Open) -> bool) -> Vec<MemberId> {
+        let closed: Vec<_> = self.open.iter().filter(|(_, open)| condition(open)).map(|(to, _)| *to).collect();
+        self.open.retain(|to, _| !closed.contains(to));
+        closed
     }
 }
 
@@ -387,7 +442,9 @@ impl<I: LogIo> SnapshotEndpoint<I> {
     pub fn next_chunk(&self, outgoing: &mut Outgoing) -> Option<(ToReceiver, Duration)> {
         let chunk = outgoing.sender.next_chunk()?;
         let cost = if self.shared.snapshots.is_pressed() { 0 } else { chunk.bytes.len() as u64 };
-        Some((ToReceiver::Chunk(chunk), self.shared.throttle.charge(WorkClass::Recovery, cost)))
+        let throttled = self.shared.throttle.charge(WorkClass::Recovery, cost);
+        let yielded = self.shared.snapshots.chunk_sent(outgoing, self.shared.now_ms());
+        Some((ToReceiver::Chunk(chunk), throttled.max(yielded)))
     }
 
     /// Handles a response of the follower, and notifies Raft when the transfer ends.

@@ -19,7 +19,6 @@ use conclave_replica::{
     log::{EntryKind, LogEntry},
     raft::{core::unwrap_change, request::RequestToken},
     snapshot::{install::Install, staging::Staging},
-    throttle::WorkClass,
 };
 use conclave_state::{
     lease,
@@ -138,19 +137,10 @@ impl<Io: LogIo> ApplyThread<Io> {
     /// Steps until all items are done. Stops the process on a failure.
     fn drain(&mut self, items: &mut Vec<ApplyItem>) {
         while !items.is_empty() {
-            if let Err(failure) = self.step(items).and_then(|()| self.install_throttled()) {
+            if let Err(failure) = self.step(items).and_then(|()| self.finish_install()) {
                 stop_process(failure);
             }
         }
-    }
-
-    /// Completes an installation, if one has begun.
-    fn install_throttled(&mut self) -> Result<(), Failure> {
-        while self.is_installing() {
-            let delay = self.step_install()?;
-            self.shared.throttle.pause(delay);
-        }
-        Ok(())
     }
 
     pub(crate) fn is_installing(&self) -> bool {
@@ -158,7 +148,7 @@ impl<Io: LogIo> ApplyThread<Io> {
     }
 
     /// Applies items up to and including the first snapshot, and leaves the rest in `items`. The caller must complete the
-    /// installation with [`Self::step_install`] before the next step.
+    /// installation with [`Self::finish_install`] before the next step.
     pub(crate) fn step(&mut self, items: &mut Vec<ApplyItem>) -> Result<(), Failure> {
         let mut batch = Batch::default();
         let snapshot = items.iter().position(|item| matches!(item, ApplyItem::Install(_)));
@@ -234,17 +224,12 @@ impl<Io: LogIo> ApplyThread<Io> {
         Ok(())
     }
 
-    /// Installs the next part of the snapshot. The receiver needs the staging lock too, so each part takes it separately.
-    /// Returns the delay before the next part.
-    pub(crate) fn step_install(&mut self) -> Result<Duration, Failure> {
-        let Some(Installation { install, .. }) = &mut self.installing else { return Ok(Duration::ZERO) };
-        let before = install.bytes();
-        let is_done = install.step(&mut lock(&self.staging), &mut self.state)?;
-        let delay = self.shared.throttle.charge(WorkClass::Recovery, install.bytes() - before);
-        if let Some(installation) = self.installing.take_if(|_| is_done) {
-            self.installed(installation);
-        }
-        Ok(delay)
+    /// Completes an installation, if one has begun.
+    pub(crate) fn finish_install(&mut self) -> Result<(), Failure> {
+        let Some(installation) = self.installing.take() else { return Ok(()) };
+        installation.install.finish(&mut lock(&self.staging), &mut self.state)?;
+        self.installed(installation);
+        Ok(())
     }
 
     /// Publishes an installed snapshot in the same order as a batch: view, watchers, waiters. This member's proposals

@@ -22,7 +22,7 @@ use conclave_replica::{
         request::RequestToken,
     },
 };
-use conclave_state::{error::Error, snapshot::SnapshotMeta, state::Reconfigured};
+use conclave_state::{alarm::Alarm, error::Error, snapshot::SnapshotMeta, state::Reconfigured};
 use conclave_storage::{
     fs::LogIo,
     sync::lock,
@@ -117,6 +117,8 @@ pub(crate) struct RaftThread<Io: LogIo> {
     pub(crate) snapshot_sender: Arc<Queue<Outgoing>>,
     pub(crate) housekeeping: Housekeeping,
     pub(crate) comparing: DigestComparison,
+    /// An active alarm that names a member without a vote, and when this leader first saw it.
+    pub(crate) non_voter_alarm: Option<(Alarm, u64)>,
     /// See [`crate::maintenance::integrity::IntegrityOptions`].
     pub(crate) heals: bool,
     /// Reads old entries for followers.

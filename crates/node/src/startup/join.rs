@@ -173,7 +173,7 @@ impl Claims {
     }
 }
 
-fn join_grant(view: &View, all: &[Member]) -> JoinGrant {
+fn join_grant(view: &View, all: &members::Members) -> JoinGrant {
     JoinGrant { initial_members: members::initial_members(view), members: all.iter().map(Member::address).collect() }
 }
 

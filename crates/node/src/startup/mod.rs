@@ -316,7 +316,7 @@ impl<V: Volume> Opening<V> {
             Found::NeedsRecovery(damaged) => (LogIndex(0), Some(&damaged.members)),
         };
         let member_list = match known {
-            Some(all) => MemberList { members: all.iter().map(Member::address).collect(), ..MemberList::default() },
+            Some(all) => MemberList::from(members::Members::from(all.clone())),
             None => MemberList::of(&view),
         };
         let transport = Transport::new(last, member_list);
@@ -337,7 +337,9 @@ impl<V: Volume> Prepared<V> {
     pub fn members(&self) -> Vec<Member> {
         match &self.found {
             Found::NeedsRecovery(damaged) => damaged.members.clone(),
-            Found::Intact(consistent) => consistent.first.clone().unwrap_or_else(|| members::all(&self.engine.view())),
+            Found::Intact(consistent) => {
+                consistent.first.clone().unwrap_or_else(|| members::all(&self.engine.view()).into_list())
+            }
         }
     }
 
@@ -549,10 +551,13 @@ pub(super) fn take_up<V: Volume>(
 
 /// Returns the members when no state is available: from the `members` file, or else from the command line if it yields
 /// this cluster's ID.
-pub(super) fn remembered(config: &NodeConfig, dir: &impl Volume) -> Vec<Member> {
+pub(super) fn remembered(config: &NodeConfig, dir: &impl Volume) -> members::Members {
     let stored = dir.identity();
     let first = || first_members(config, stored.origin.as_ref()).ok().filter(|first| first.cluster() == stored.cluster);
-    saved_members(&dir.files_read_only(Area::Root), stored.cluster).or_else(|| Some(first()?.all)).unwrap_or_default()
+    saved_members(&dir.files_read_only(Area::Root), stored.cluster)
+        .or_else(|| Some(first()?.all))
+        .unwrap_or_default()
+        .into()
 }
 
 /// Locks the data directory.

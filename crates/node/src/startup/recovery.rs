@@ -8,7 +8,7 @@
 //! - The state is empty, cannot be opened, or was reported as corrupt at run time. Damaged files are quarantined as
 //!   `kv.aside` until recovery completes.
 //!
-//! In each case the HardState must be intact and another member must be known. The state's term must not exceed the
+//! In each case the HardState must be intact and another voter must be known. The state's term must not exceed the
 //! HardState's, which would show that the HardState is a stale copy. Otherwise start-up fails.
 //!
 //! # Unrecoverable damage
@@ -50,7 +50,7 @@ use conclave_replica::{
     },
 };
 use conclave_state::{
-    members::{self, Member},
+    members::{self, Member, Members},
     snapshot::{Rejection, ToReceiver, ToSender},
     state::State,
 };
@@ -174,13 +174,13 @@ pub(crate) fn diagnose(
     }
     let members = if state.conf_state().is_empty() { startup::remembered(config, dir) } else { table(engine) };
     let others: Vec<_> = members.iter().map(|member| member.id).filter(|id| *id != identity.member).collect();
-    if others.is_empty() {
+    if !knows_another_voter(config, dir, &members) {
         return Err(error);
     }
     let damaged_log = DamagedLog::inspect(dir.files(Area::Log, config), identity.incarnation)?;
     let surviving = SurvivingState::of(identity.member, others, damaged_log.hard_state, state, stateless)?;
     let recovery = Recovery { reason: error.to_string(), phase: Mutex::new(Phase::Asks(Progress::NoPeers)) };
-    Ok(DamagedMember { surviving, members, recovery: Arc::new(recovery) })
+    Ok(DamagedMember { surviving, members: members.into_list(), recovery: Arc::new(recovery) })
 }
 
 /// Opens the store. If it is damaged and peers have a copy, replaces it with an empty one, which start-up then treats
@@ -190,10 +190,8 @@ pub(crate) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engin
     if config.integrity.heals {
         if let Some(found) = dir.damage_report() {
             // If there is no majority without this member, a damaged store that opens is better than waiting forever.
-            let voters: Vec<_> =
-                startup::remembered(config, dir).into_iter().filter(|member| !member.learner).collect();
-            let others = voters.iter().filter(|member| member.id != dir.identity().member).count();
-            if others <= voters.len() / 2 || !quarantine(config, dir, &found)? {
+            let voters = startup::remembered(config, dir).voters();
+            if !voters.has_quorum(|voter| voter != dir.identity().member) || !quarantine(config, dir, &found)? {
                 tracing::error!(target: "conclave", found, "the store is corrupt and the other members cannot form a quorum to repair it: restore a backup");
             }
         }
@@ -209,8 +207,8 @@ pub(crate) fn open_state(config: &NodeConfig, dir: &impl Volume) -> Result<Engin
         Err(error @ engine::OpenError::Corrupt(_)) => error,
         opened => return Ok(opened?),
     };
-    let others = startup::remembered(config, dir).iter().any(|member| member.id != dir.identity().member);
-    if others && config.integrity.heals && quarantine(config, dir, &error.to_string())? {
+    let can_recover = startup::remembered(config, dir).voters().has_other_than(dir.identity().member);
+    if can_recover && config.integrity.heals && quarantine(config, dir, &error.to_string())? {
         Ok(open()?)
     } else {
         Err(error.into())
@@ -229,7 +227,7 @@ fn quarantine(config: &NodeConfig, dir: &impl Volume, found: &str) -> Result<boo
     Ok(true)
 }
 
-/// Stops a sole member from opening its store for writing if that would destroy the remaining data.
+/// Stops a sole voter from opening its store for writing if that would destroy the remaining data.
 ///
 /// A manifest that lost its last record looks like a crash during a flush: the store reverts to the previous flush and
 /// deletes the newer tables. Only the log shows that it was truncated after that flush, so that those tables are the
@@ -239,7 +237,7 @@ fn protect_sole_copy(config: &NodeConfig, dir: &impl Volume, engine: &Engine) ->
     let members = if known.is_empty() { startup::remembered(config, dir) } else { known.clone() };
     // A log may also start after a snapshot. A member that received one has peers, regardless of its table.
     let was_sent_one = dir.files_read_only(Area::Snapshots).list().is_ok_and(|files| !files.is_empty());
-    if !identity.initialised || was_sent_one || members.iter().any(|member| member.id != identity.member) {
+    if !identity.initialised || was_sent_one || knows_another_voter(config, dir, &members) {
         return Ok(());
     }
     let (applied, _) = State::persisted(engine);
@@ -250,7 +248,15 @@ fn protect_sole_copy(config: &NodeConfig, dir: &impl Volume, engine: &Engine) ->
     }
 }
 
-fn table(engine: &Engine) -> Vec<Member> {
+/// Only a leader can repair a member, so peers without a vote are no help. The saved addresses may show a promotion
+/// that the store had not flushed.
+fn knows_another_voter(config: &NodeConfig, dir: &impl Volume, members: &Members) -> bool {
+    let own = dir.identity().member;
+    members.voters().has_other_than(own)
+        || (members.has_other_than(own) && startup::remembered(config, dir).voters().has_other_than(own))
+}
+
+fn table(engine: &Engine) -> Members {
     members::all(&engine.view())
 }
 

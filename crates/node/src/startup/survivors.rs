@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use conclave_state::members::{Joined, Member};
+use conclave_state::members::{Member, Members, Voters};
 use conclave_storage::{
     mutants::{self, Mutant},
     types::{ClusterId, MemberId},
@@ -77,7 +77,8 @@ pub fn ensure_cluster_is_dead(
     known: &BTreeMap<MemberId, PeerState>,
 ) -> Result<Vec<OldPeer>, ClusterAlive> {
     let peers = probe(members.iter().filter(|member| member.id != own), known);
-    match liveness_evidence(&peers, cluster) {
+    let voters = Members::from(members.to_vec()).voters();
+    match liveness_evidence(&peers, &voters, cluster) {
         Some(reason) => Err(ClusterAlive { reason, peers }),
         None => Ok(peers),
     }
@@ -111,7 +112,7 @@ fn listens(url: &str) -> bool {
 }
 
 /// Why the old cluster must not be abandoned, if it has a leader or could elect one together with this member.
-fn liveness_evidence(peers: &[OldPeer], cluster: ClusterId) -> Option<String> {
+fn liveness_evidence(peers: &[OldPeer], voters: &Voters, cluster: ClusterId) -> Option<String> {
     let serving = |has_leader| PeerState::Serving { cluster, has_leader };
     if peers.iter().any(|peer| peer.state == serving(true)) {
         return Some(format!("cluster {:x} is alive: it has a leader", cluster.0));
@@ -120,13 +121,17 @@ fn liveness_evidence(peers: &[OldPeer], cluster: ClusterId) -> Option<String> {
     let listening = |peer: &OldPeer| {
         matches!(peer.state, PeerState::Listening(_)) && !mutants::is(Mutant::RecoversBesideLiveCluster)
     };
-    let others = || peers.iter().filter(|peer| !peer.member.learner && peer.member.joined != Joined::Unclaimed);
-    let voters = 1 + others().count();
-    let up = 1 + others().filter(|peer| peer.state == serving(false) || listening(peer)).count();
-    (up > 1 && up > voters / 2).then(|| {
+    let peer = |id| peers.iter().find(|peer| peer.member.id == id);
+    let is_available_peer = |id| peer(id).is_some_and(|peer| peer.state == serving(false) || listening(peer));
+    // The only voter that is no peer is this member.
+    let is_available = |id| peer(id).is_none() || is_available_peer(id);
+
+    (voters.iter().any(is_available_peer) && voters.has_quorum(is_available)).then(|| {
         format!(
-            "cluster {:x} can elect a leader: {up} of its {voters} voters are available, including this one",
-            cluster.0
+            "cluster {:x} can elect a leader: {} of its {} voters are available if this member runs",
+            cluster.0,
+            voters.count(is_available),
+            voters.size()
         )
     })
 }
@@ -140,6 +145,18 @@ mod tests {
     use super::{PeerState::Unreachable, *};
 
     const CLUSTER: ClusterId = ClusterId(0xc);
+
+    fn voters(ids: std::ops::RangeInclusive<u64>) -> Voters {
+        Voters::among(ids.map(|id| (MemberId(id), true)))
+    }
+
+    #[test]
+    fn a_member_without_a_vote_completes_no_quorum() {
+        let peer = |id, state| OldPeer { member: Member::initial(MemberId(id), Vec::new()), state };
+        let peers = [peer(2, PeerState::Serving { cluster: CLUSTER, has_leader: false }), peer(3, Unreachable)];
+        assert_eq!(liveness_evidence(&peers, &voters(2..=3), CLUSTER), None);
+        assert!(liveness_evidence(&peers, &voters(2..=2), CLUSTER).is_some());
+    }
 
     #[test]
     fn a_leader_or_a_possible_quorum_blocks_recovery() {
@@ -156,7 +173,11 @@ mod tests {
         ] {
             let peer = |(id, state)| OldPeer { member: Member::initial(MemberId(id), Vec::new()), state };
             let peers: Vec<_> = (2..).zip(states).map(peer).collect();
-            assert_eq!(liveness_evidence(&peers, CLUSTER).is_some(), alive, "{peers:?}");
+            assert_eq!(
+                liveness_evidence(&peers, &voters(1..=peers.len() as u64 + 1), CLUSTER).is_some(),
+                alive,
+                "{peers:?}"
+            );
         }
     }
 
@@ -164,7 +185,7 @@ mod tests {
     fn an_open_peer_port_blocks_recovery_unless_it_hangs_up() {
         let check = |listener: &TcpListener| {
             let member = Member::initial(MemberId(2), vec![format!("http://{}", listener.local_addr().unwrap())]);
-            liveness_evidence(&probe([&member].into_iter(), &BTreeMap::new()), CLUSTER)
+            liveness_evidence(&probe([&member].into_iter(), &BTreeMap::new()), &voters(1..=2), CLUSTER)
         };
         let [member, proxy] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         assert!(check(&member).is_some());

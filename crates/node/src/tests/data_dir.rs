@@ -71,7 +71,7 @@ fn the_golden_directory_opens_with_its_data() {
         assert_eq!((view.position.revision, view.position.compacted), (Revision(204), Revision(150)));
         assert_eq!(mvcc::hash_kv(&view.view, view.position, Revision(0)).unwrap().hash, HASH);
         assert_eq!(lease::keys(&view.view, LeaseId(77)), ["leased"]);
-        let [member] = &members::all(&view.view)[..] else { panic!("one member") };
+        let [member] = &members::all(&view.view).into_list()[..] else { panic!("one member") };
         assert_eq!((member.name.as_str(), member.peer_urls.len()), ("golden", 1));
         let alarm = alarm::Alarm { kind: alarm::Kind::NO_SPACE, member: MemberId(5) };
         assert_eq!(alarm::all(&view.view), [alarm]);

@@ -18,7 +18,7 @@ use conclave_state::{
     state::{Committed, Point, State},
 };
 use conclave_storage::{
-    engine::{Batch, Engine, Key},
+    engine::{Batch, Engine, Key, MemoryEngine},
     fs::LogIo,
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
@@ -94,7 +94,7 @@ fn a_staged_snapshot_persists_until_discarded() {
 }
 
 #[test]
-fn only_an_interrupted_transfer_is_installed_from_the_file() {
+fn an_interrupted_transfer_installs_the_same_state() {
     for (reconnect_at, is_closed) in [(None, false), (Some(0), true), (Some(2), false), (Some(2), true)] {
         let (engine, mut writer) = (Engine::memory(), snapshot(10));
         let (mut state, meta, sent) = (State::open(engine.clone()), writer.meta().clone(), chunks(&mut writer));
@@ -110,10 +110,36 @@ fn only_an_interrupted_transfer_is_installed_from_the_file() {
             staging.chunk(&session, chunk).unwrap();
         }
         assert_eq!(Point::of_view(&engine.view()), None, "Raft has not accepted the snapshot yet");
-        let mut install = Install::new(&mut staging, &meta);
-        while !install.step(&mut staging, &mut state).unwrap() {}
-        assert_eq!(install.bytes() > 0, reconnect_at == Some(2) && is_closed);
+        Install::new(&mut staging, &meta).finish(&mut staging, &mut state).unwrap();
         assert!(chunks(&mut SnapshotWriter::new(engine.view(), meta, Revision::NEVER)) == sent);
+    }
+}
+
+#[test]
+fn a_snapshot_whose_store_does_not_fit_is_rejected_wherever_it_resumes() {
+    let mut writer = snapshot(10);
+    let sent = chunks(&mut writer);
+    let reconnects = (0..sent.len()).map(|received| (received, false));
+    for (received, restarts) in reconnects.chain((0..=sent.len()).map(|received| (received, true))) {
+        let io = MemoryIo::default();
+        let engine = MemoryEngine::new(1);
+        let mut staging = Staging::open(io.clone(), CLUSTER, engine.clone().into()).unwrap();
+        let (session, _) = staging.begin(writer.meta(), Term(3), LogIndex(0)).unwrap();
+        for chunk in &sent[..received] {
+            staging.chunk(&session, chunk).unwrap();
+        }
+        drop(session);
+        if restarts {
+            staging = Staging::open(io.clone(), CLUSTER, engine.clone().into()).unwrap();
+        }
+
+        engine.reject_replacements();
+        let (session, mut response) = staging.begin(writer.meta(), Term(3), LogIndex(0)).unwrap();
+        while let ToSender::Have(next) = response {
+            response = staging.chunk(&session, &sent[next as usize]).unwrap();
+        }
+        assert_eq!(response, ToSender::Rejected(Rejection::NoSpace), "after {received} chunks");
+        assert!(names(&io).is_empty());
     }
 }
 

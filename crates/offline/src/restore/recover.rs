@@ -1,9 +1,12 @@
 //! Converts a cluster's last surviving member, in place, into the first member of a new cluster.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use conclave_node::{
-    datadir::{DataDir, DataDirError, Identity, Origin, OriginKind, Successor},
+    datadir::{DataDir, DataDirError, Identity, Origin, OriginKind, Successor, diverged_marker},
     stages::apply::decode,
     startup::{
         NodeConfig, Opening,
@@ -38,6 +41,11 @@ pub enum RecoverFailed {
     Start(#[from] StartError),
     #[error("the member never had any data: there is nothing to recover. Start a new cluster instead")]
     Empty,
+    #[error(
+        "this member is fenced because its data differed from the majority's. Recover another member or restore a \
+         backup. To use this data anyway, delete {0} and try again"
+    )]
+    Fenced(PathBuf),
     #[error(transparent)]
     Alive(#[from] survivors::ClusterAlive),
     #[error("the raft log cannot be read: {0}")]
@@ -100,7 +108,7 @@ impl Recovery {
         if offline.state.conf_state().is_empty() {
             return Err(RecoverFailed::Empty);
         }
-        let members = members::all(&offline.state.read_view().view);
+        let members = members::all(&offline.state.read_view().view).into_list();
         let offline = Box::new(offline);
         let work = match successor {
             None => Work::Fresh(offline),
@@ -161,6 +169,10 @@ impl Recovery {
             Work::Last(dir, successor) => return finish(*dir, successor, &self.old, None),
             Work::Interrupted(offline, successor) => (*offline, successor),
             Work::Fresh(offline) => {
+                let marker = diverged_marker(offline.dir.path());
+                if marker.exists() {
+                    return Err(RecoverFailed::Fenced(marker));
+                }
                 let successor = drawn;
                 let at = offline.state.read_view().position;
                 let capacity = BootstrapParams { members: Vec::new(), bump }.position(at);

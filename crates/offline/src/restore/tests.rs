@@ -204,7 +204,7 @@ fn restore_creates_a_new_cluster_with_the_same_keys() {
     let view = &state.read_view().view;
     assert_eq!(lease::get_stored(view, LeaseId(7)).unwrap().remaining_ms, None, "the lease restarts with its full TTL");
     assert_eq!(lease::keys(view, LeaseId(7)), ["leased"]);
-    assert_eq!(members::all(view).len(), 2);
+    assert_eq!(members::all(view).voters().size(), 2);
     assert!(members::get(view, MemberId(0xa)).is_none() && alarm::all(view) == Vec::<Alarm>::new());
     assert_eq!(version::cluster(view), AgreedVersions::FIRST);
     assert_eq!(state.applied(), old.applied());
@@ -437,6 +437,39 @@ fn golden(name: &str) -> PathBuf {
 }
 
 #[test]
+fn a_restored_directory_has_the_format_that_its_store_needs() {
+    for (level, format) in [(1, 1), (conclave_state::state::LEVEL, 2)] {
+        let engine = Engine::memory();
+        bootstrap(&mut State::open(engine.clone()));
+        let mut batch = conclave_storage::engine::Batch::new(engine.view());
+        version::put_cluster(&mut batch, &AgreedVersions { level, ..AgreedVersions::FIRST });
+        engine.write(batch);
+        let mut state = State::open(engine);
+        state.apply(vec![committed(1, put("large", &"value".repeat(9_000), 0))]).unwrap();
+
+        let bench = Bench::new();
+        fs::write(bench.path("backup"), snapshot_of(&state).1).unwrap();
+        run(&bench.restore("data")).unwrap();
+        let identity = fs::read_to_string(bench.path("data/identity")).unwrap();
+        assert!(identity.starts_with(&format!("conclave-data {format} ")), "{identity}");
+    }
+}
+
+#[test]
+fn recovery_refuses_a_fenced_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("data");
+    stopped(&path);
+    fs::write(conclave_node::datadir::diverged_marker(&path), "").unwrap();
+
+    let mut recovery = Recovery::open(&path).unwrap();
+    let unreachable = |member: &Member| (member.id, conclave_node::startup::survivors::PeerState::Unreachable);
+    recovery.check_peers(&recovery.members().iter().map(unreachable).collect()).unwrap();
+    assert!(matches!(recovery.run(0), Err(RecoverFailed::Fenced(_))));
+    assert!(!Recovery::open(&path).unwrap().is_resumed());
+}
+
+#[test]
 fn recovery_bootstraps_a_cluster_from_the_survivors_data() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("data");
@@ -459,7 +492,7 @@ fn recovery_bootstraps_a_cluster_from_the_survivors_data() {
     let view = state.read_view();
     assert_eq!(mvcc::get(&view.view, b"tail").unwrap().value, "2", "the end of the log is in it");
     assert_eq!((view.position.revision, view.position.compacted), (recovered.origin.began, recovered.origin.began));
-    let this = members::all(&view.view);
+    let this = members::all(&view.view).into_list();
     assert_eq!(this, [Member::initial(recovered.member, vec![URL.to_owned()])]);
     let base = state.applied();
     assert_eq!(base.0, last);

@@ -12,13 +12,15 @@
 //! The receiver syncs after every 8 MiB, so that no long sync stalls other writers on the disk. Synced or read data is
 //! evicted from the page cache, so a few pages serve the whole file. All calls block, so async callers need a thread.
 //!
-//! A connection that starts at the first chunk also builds the new store as it goes, so the file is only read after a
-//! reconnect or a restart.
+//! A connection that starts at the first chunk also builds the new store as it goes. After a reconnect or a restart,
+//! the store is built from the file once that is complete.
 //!
 //! # Invariants
 //!
 //! - A staged snapshot is complete and durable. The rename follows verification and the sync, and is durable before it
 //!   is reported (`snapshot_torture` in the test crate crashes at every call).
+//! - The new store is built before the response [`ToSender::Staged`]. Once Raft has accepted a snapshot, the member cannot
+//!   start without installing it, so a lack of space must show before that.
 //! - A snapshot that Raft accepted is not replaced or removed until the installed state is flushed (assertions).
 //! - Every response stays true after a crash, except [`ToSender::Have`], which only gives a resume point.
 
@@ -41,10 +43,12 @@ use conclave_storage::{
     types::{ClusterId, LogIndex, Term},
 };
 
+use super::install::InstallFailed;
 use crate::log::EXIT_LOG;
 
 const PARTIAL: &str = "partial";
 const STAGED: &str = "staged";
+const NO_SPACE_FOR_STORE: &str = "no space for the new store";
 
 /// Chunks between syncs: 8 MiB at the default chunk size.
 const SYNC_CHUNKS: u64 = 32;
@@ -233,10 +237,7 @@ impl<I: LogIo> Staging<I> {
         }
         let response = match &mut self.slot {
             Slot::Staged { claim: Claim::Held, .. } => return Ok(self.reject(Rejection::Busy)),
-            Slot::Staged { meta: staged, claim, .. } if staged == meta => {
-                *claim = Claim::Held;
-                ToSender::Staged
-            }
+            Slot::Staged { meta: staged, .. } if staged == meta => self.finish(None)?,
             // The latest leader wins, since an older one may have died mid-transfer. Within a term, the index of its
             // snapshots never falls.
             Slot::Partial { receiver, term: current, .. } if (term, meta.index) < (*current, receiver.meta().index) => {
@@ -253,7 +254,7 @@ impl<I: LogIo> Staging<I> {
         self.session += 1;
         let earlier = self.building.upgrade().and_then(|built| lock(&built).take());
         let built = Arc::new(Mutex::new(match response {
-            ToSender::Have(0) => Some(self.next_state()),
+            ToSender::Have(0) => Some(NextState::new(&self.engine)),
             ToSender::Have(_) => earlier,
             ToSender::Staged | ToSender::Rejected(_) => None,
         }));
@@ -337,7 +338,7 @@ impl<I: LogIo> Staging<I> {
                 built.seal();
             }
             if built.is_out_of_space() {
-                return self.abort(&"no space for the new store", Rejection::NoSpace);
+                return self.abort(&NO_SPACE_FOR_STORE, Rejection::NoSpace);
             }
         }
         match self.io.write_at(file, offset, &chunk.bytes) {
@@ -351,18 +352,62 @@ impl<I: LogIo> Staging<I> {
         if !last {
             return Ok(ToSender::Have(receiver.have()));
         }
-        self.io.rename(PARTIAL, STAGED).map_err(failed("rename", PARTIAL))?;
-        self.io.sync_dir().map_err(failed("sync the directory of", STAGED))?;
-        let Slot::Partial { file, receiver, .. } = std::mem::replace(&mut self.slot, Slot::Empty) else {
-            unreachable!("the state was checked above")
+        let built = lock(&session.built).take();
+        self.finish(built)
+    }
+
+    /// Stages and claims the complete snapshot in the slot, unless its store cannot be built.
+    fn finish(&mut self, built: Option<NextState>) -> Result<ToSender, StagingFailed> {
+        let built = match built.map_or_else(|| self.build_from_file(), Ok) {
+            Ok(built) if built.is_out_of_space() => return self.abort(&NO_SPACE_FOR_STORE, Rejection::NoSpace),
+            Ok(built) => Some(built),
+            Err(InstallFailed::Damaged(broken)) => return self.abort(&broken, Rejection::Broken),
+            Err(InstallFailed::Failed(failed)) => return Err(failed),
         };
-        self.slot = Slot::Staged {
-            file,
-            meta: receiver.meta().clone(),
-            claim: Claim::Held,
-            built: lock(&session.built).take(),
+
+        let (file, meta) = match std::mem::replace(&mut self.slot, Slot::Empty) {
+            Slot::Partial { file, receiver, .. } => {
+                self.io.rename(PARTIAL, STAGED).map_err(failed("rename", PARTIAL))?;
+                self.io.sync_dir().map_err(failed("sync the directory of", STAGED))?;
+                (file, receiver.meta().clone())
+            }
+            Slot::Staged { file, meta, .. } => (file, meta),
+            Slot::Empty | Slot::Left(_) => unreachable!("the slot holds a complete snapshot"),
         };
+        self.slot = Slot::Staged { file, meta, claim: Claim::Held, built };
         Ok(ToSender::Staged)
+    }
+
+    /// Builds the store from the complete snapshot in the slot. Stops early if the store runs out of space.
+    fn build_from_file(&self) -> Result<NextState, InstallFailed> {
+        let (Slot::Partial { file, .. } | Slot::Staged { file, .. }) = &self.slot else {
+            unreachable!("the slot holds a complete snapshot")
+        };
+        let name = self.file_name();
+        let length = self.io.len(file).map_err(failed("measure", name))?;
+        let mut built = NextState::new(&self.engine);
+        let mut checker = Checker::new();
+
+        let mut offset = 0;
+        while !checker.is_complete() && !built.is_out_of_space() {
+            if offset == length {
+                return Err(InstallFailed::Damaged(InvalidSnapshot::Short));
+            }
+            let end = length.min(offset + LARGEST_PAGE);
+            let bytes = self.read(file, name, offset, end - offset)?;
+            self.io.uncache(file, offset..end);
+            offset = end;
+
+            let mut blocks = Vec::new();
+            checker.push(&bytes, &mut |block| blocks.push(block)).map_err(InstallFailed::Damaged)?;
+            built.add_blocks(&blocks);
+        }
+        built.seal();
+        Ok(built)
+    }
+
+    fn file_name(&self) -> &'static str {
+        if self.staged().is_some() { STAGED } else { PARTIAL }
     }
 
     /// Syncs and evicts the file after every [`SYNC_CHUNKS`] chunks, and after the last one.
@@ -379,8 +424,9 @@ impl<I: LogIo> Staging<I> {
 
     fn abort(&mut self, reason: &dyn std::fmt::Display, rejection: Rejection) -> Result<ToSender, StagingFailed> {
         tracing::warn!(target: "conclave", %reason, "aborted receiving a snapshot");
+        let name = self.file_name();
         self.slot = Slot::Empty;
-        self.remove(PARTIAL)?;
+        self.remove(name)?;
         Ok(ToSender::Rejected(rejection))
     }
 
@@ -416,28 +462,12 @@ impl<I: LogIo> Staging<I> {
         }
     }
 
-    pub(crate) fn next_state(&self) -> NextState {
-        NextState::new(&self.engine)
-    }
-
-    /// Takes the store that was built while the staged snapshot arrived.
-    pub(crate) fn take_built(&mut self) -> Option<NextState> {
-        match &mut self.slot {
-            Slot::Staged { built, .. } => built.take(),
-            _ => None,
-        }
-    }
-
-    /// Reads up to `max` bytes of the staged snapshot at offset `at`. Empty at the end.
-    pub(crate) fn read_staged(&self, at: u64, max: u64) -> Result<Vec<u8>, StagingFailed> {
-        let Slot::Staged { file, claim: Claim::Held, .. } = &self.slot else {
-            panic!("only a staged and claimed snapshot is read")
+    /// Takes the store of the staged snapshot. Builds it first if an earlier boot staged the snapshot.
+    pub(crate) fn take_store(&mut self) -> Result<NextState, InstallFailed> {
+        let Slot::Staged { built, claim: Claim::Held, .. } = &mut self.slot else {
+            panic!("only a staged and claimed snapshot is installed")
         };
-        let length = self.io.len(file).map_err(failed("measure", STAGED))?;
-        if at.is_multiple_of(LARGEST_PAGE) {
-            self.io.uncache(file, at.saturating_sub(LARGEST_PAGE)..at);
-        }
-        self.read(file, STAGED, at, max.min(length.saturating_sub(at)))
+        built.take().map_or_else(|| self.build_from_file(), Ok)
     }
 }
 

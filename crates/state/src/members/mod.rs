@@ -21,6 +21,7 @@
 
 mod configuration;
 mod rules;
+mod sets;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ use sha1::{Digest, Sha1};
 
 pub use configuration::{Change, Configuration};
 pub use rules::{is_url_in_use, may_add_voter, may_promote, may_remove_voter};
+pub use sets::{Members, Voters};
 pub use table::{BootstrapMember, all, get, initial_members, is_removed, put, put_initial_members, remove, removed};
 
 /// The feature level that introduced read replicas.
@@ -73,6 +75,12 @@ impl Member {
     #[must_use]
     pub fn address(&self) -> (MemberId, Vec<String>) {
         (self.id, self.peer_urls.clone())
+    }
+
+    /// Returns whether the member has a vote. One that was added as a voter gets it when it joins.
+    #[must_use]
+    pub fn votes(&self) -> bool {
+        !self.learner && self.joined != Joined::Unclaimed
     }
 
     /// Returns whether the member votes or may be applying the log, so that the cluster must respect its feature level.

@@ -5,43 +5,40 @@
 
 use conclave_storage::types::MemberId;
 
-use super::Member;
+use super::{Member, Members};
 
-fn voters(members: &[Member]) -> impl Iterator<Item = &Member> {
-    members.iter().filter(|member| !member.learner)
-}
-
-fn has_quorum(started: usize, voters: usize) -> bool {
-    started > voters / 2
+fn has_started(members: &Members) -> impl Fn(MemberId) -> bool {
+    |id| members.get(id).is_some_and(Member::has_started)
 }
 
 /// Returns whether an unstarted voter may be added. A sole voter may always add a second, or the cluster could not
 /// grow.
 #[must_use]
-pub fn may_add_voter(members: &[Member]) -> bool {
-    let (count, started) = (voters(members).count(), voters(members).filter(|member| member.has_started()).count());
-    (started == 1 && count == 1) || has_quorum(started, count + 1)
+pub fn may_add_voter(members: &Members) -> bool {
+    let voters = members.listed_voters();
+    let started = voters.count(has_started(members));
+    (started == 1 && voters.size() == 1) || started >= voters.quorum_after(1)
 }
 
 /// Returns whether a majority of the remaining voters has started.
 #[must_use]
-pub fn may_remove_voter(members: &[Member], id: MemberId) -> bool {
-    let others = || voters(members).filter(|member| member.id != id);
-    has_quorum(others().filter(|member| member.has_started()).count(), others().count())
+pub fn may_remove_voter(members: &Members, id: MemberId) -> bool {
+    members.listed_voters().without(id).has_quorum(has_started(members))
 }
 
 /// Whether a learner, which has started, may become a voter.
 #[must_use]
-pub fn may_promote(members: &[Member]) -> bool {
-    let (count, started) = (voters(members).count(), voters(members).filter(|member| member.has_started()).count());
-    has_quorum(started + 1, count + 1)
+pub fn may_promote(members: &Members) -> bool {
+    let voters = members.listed_voters();
+    let started_with_learner = voters.count(has_started(members)) + 1;
+    started_with_learner >= voters.quorum_after(1)
 }
 
 /// Returns whether a member other than `but` uses one of these URLs.
 #[must_use]
-pub fn is_url_in_use(members: &[Member], but: MemberId, peer_urls: &[String]) -> bool {
+pub fn is_url_in_use<'a>(members: impl IntoIterator<Item = &'a Member>, but: MemberId, peer_urls: &[String]) -> bool {
     members
-        .iter()
+        .into_iter()
         .filter(|member| member.id != but)
         .any(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url)))
 }

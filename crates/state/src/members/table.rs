@@ -16,7 +16,7 @@ use conclave_storage::{
 };
 use prost::encoding::{decode_varint, encode_varint};
 
-use super::{Joined, Member};
+use super::{Joined, Member, Members};
 
 /// First byte of every value.
 const VERSION: u8 = 1;
@@ -61,14 +61,14 @@ pub fn is_removed(read: &impl Read, id: MemberId) -> bool {
 
 /// All members, by id.
 #[must_use]
-pub fn all(read: &impl Read) -> Vec<Member> {
+pub fn all(read: &impl Read) -> Members {
     let mut found = Vec::new();
     walk(read, |_, stored| {
         if let Stored::Member(member) = stored {
             found.push(member);
         }
     });
-    found
+    found.into()
 }
 
 /// Returns the IDs of all removed members.

@@ -4,8 +4,9 @@ use conclave_storage::{
 };
 
 use super::{
-    Change, Configuration, Joined, Member, added_id, all, cluster_id, get, initial_members, is_removed, is_url_in_use,
-    may_add_voter, may_promote, may_remove_voter, member_id, put, put_initial_members, remove, removed, table,
+    Change, Configuration, Joined, Member, Members, added_id, all, cluster_id, get, initial_members, is_removed,
+    is_url_in_use, may_add_voter, may_promote, may_remove_voter, member_id, put, put_initial_members, remove, removed,
+    table,
 };
 
 fn urls(list: &[&str]) -> Vec<String> {
@@ -81,7 +82,7 @@ fn table_lists_by_id() {
     let second = Member { id: MemberId(u64::MAX), name: String::new(), client_urls: Vec::new(), ..example() };
     put(&mut batch, &second);
     put(&mut batch, &example());
-    assert_eq!(all(&batch), [example(), second.clone()]);
+    assert_eq!(all(&batch).into_list(), [example(), second.clone()]);
     engine.write(batch);
     assert_eq!(get(&engine.view(), second.id), Some(second));
     assert_eq!(get(&engine.view(), MemberId(7)), None);
@@ -132,16 +133,17 @@ fn strict_reconfiguration_rules_match_etcd() {
         (&[true, true, true, true], true, true, true),
     ];
     for (started, add, remove, promote) in cases {
-        let members = all(started);
+        let members = Members::from(all(started));
         assert_eq!(may_add_voter(&members), add, "add to {started:?}");
         assert_eq!(may_remove_voter(&members, MemberId(1)), remove, "remove from {started:?}");
         assert_eq!(may_promote(&members), promote, "promote in {started:?}");
     }
     let mut members = all(&[true, true]);
     members[1].learner = true;
+    let members = Members::from(members);
     assert!(may_add_voter(&members) && !may_remove_voter(&members, MemberId(1)), "learners do not count");
-    assert!(is_url_in_use(&members, MemberId(3), &urls(&["http://x:1", "http://m2:1"])));
-    assert!(!is_url_in_use(&members, MemberId(2), &urls(&["http://m2:1"])), "a member may keep its own");
+    assert!(is_url_in_use(members.iter(), MemberId(3), &urls(&["http://x:1", "http://m2:1"])));
+    assert!(!is_url_in_use(members.iter(), MemberId(2), &urls(&["http://m2:1"])), "a member may keep its own");
 }
 
 #[test]
@@ -179,4 +181,19 @@ fn a_read_replica_is_stored_as_a_flagged_learner() {
     assert_eq!(table::decode(replica.id, &bytes), Some(table::Stored::Member(replica.clone())));
     bytes[1] = 0x10;
     assert_eq!(table::decode(replica.id, &bytes), None, "a voter cannot be a read replica");
+}
+
+#[test]
+fn only_members_with_a_vote_form_a_quorum() {
+    let mut list: Vec<_> = (1..=6).map(|id| voter(id, true)).collect();
+    list[3].joined = Joined::Unclaimed;
+    list[4].learner = true;
+    list[5] = Member { learner: true, read_replica: true, ..voter(6, true) };
+    let members = Members::from(list);
+
+    let voters = members.voters();
+    assert_eq!((voters.size(), members.listed_voters().size()), (3, 4));
+    assert!(voters.has_quorum(|id| id.0 <= 2) && !voters.has_quorum(|id| id.0 >= 3));
+    assert_eq!(voters.agreed(|id| Some(if id.0 <= 2 { "right" } else { "wrong" })), Some("right"));
+    assert_eq!(voters.agreed(|id| (id.0 >= 3).then_some("wrong")), None);
 }

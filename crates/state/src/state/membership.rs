@@ -20,7 +20,7 @@ use conclave_wire::conclave::raft::v1::{self as entry, command::Kind};
 use super::{Reconfigured, Reply, work::Work};
 use crate::{
     error::Error,
-    members::{self, Change, Configuration, Joined, Member},
+    members::{self, Change, Configuration, Joined, Member, Members},
 };
 
 /// Validates and applies a command that changes Raft's configuration.
@@ -60,12 +60,12 @@ fn configuration(work: &Work<'_>) -> Configuration {
         .unwrap_or_else(|| engine::fatal("reading the Raft configuration", "the value is corrupt"))
 }
 
-fn find(members: &[Member], id: u64) -> Result<&Member, Error> {
+fn find(members: &Members, id: u64) -> Result<&Member, Error> {
     // As in etcd, a removed ID is also reported as not found.
-    members.iter().find(|member| member.id.0 == id).ok_or(Error::MemberNotFound)
+    members.get(MemberId(id)).ok_or(Error::MemberNotFound)
 }
 
-fn add(work: &Work<'_>, members: &[Member], r: &entry::MemberAdd) -> Result<Change, Error> {
+fn add(work: &Work<'_>, members: &Members, r: &entry::MemberAdd) -> Result<Change, Error> {
     let id = MemberId(r.id);
     if r.strict && !r.learner && !members::may_add_voter(members) {
         return Err(Error::MemberNotEnoughStarted);
@@ -77,7 +77,7 @@ fn add(work: &Work<'_>, members: &[Member], r: &entry::MemberAdd) -> Result<Chan
     if members.iter().any(|member| member.id == id) {
         return Err(Error::MemberExist);
     }
-    if members::is_url_in_use(members, id, &r.peer_urls) {
+    if members::is_url_in_use(members.iter(), id, &r.peer_urls) {
         return Err(Error::PeerURLExist);
     }
     let learners = members.iter().filter(|member| member.learner && member.read_replica == r.read_replica).count();
@@ -91,17 +91,17 @@ fn add(work: &Work<'_>, members: &[Member], r: &entry::MemberAdd) -> Result<Chan
     Ok(Change::Learner(id))
 }
 
-fn remove(members: &[Member], r: &entry::MemberRemove) -> Result<Change, Error> {
+fn remove(members: &Members, r: &entry::MemberRemove) -> Result<Change, Error> {
     let member = find(members, r.id)?;
-    let others = members.iter().filter(|other| !other.learner && other.id != member.id).count();
+    let is_last = !members.listed_voters().has_other_than(member.id);
     // Never remove the last voter: no member could be added afterwards.
-    if !member.learner && (others == 0 || (r.strict && !members::may_remove_voter(members, member.id))) {
+    if !member.learner && (is_last || (r.strict && !members::may_remove_voter(members, member.id))) {
         return Err(Error::MemberNotEnoughStarted);
     }
     Ok(Change::Remove(member.id))
 }
 
-fn promote(members: &[Member], r: &entry::MemberPromote) -> Result<Change, Error> {
+fn promote(members: &Members, r: &entry::MemberPromote) -> Result<Change, Error> {
     let member = find(members, r.id)?;
     if member.read_replica {
         return Err(Error::ReadReplicaCannotVote);
@@ -118,7 +118,7 @@ fn promote(members: &[Member], r: &entry::MemberPromote) -> Result<Change, Error
     Ok(Change::Voter(member.id))
 }
 
-fn replace(members: &[Member], r: &entry::MemberReplace) -> Result<Change, Error> {
+fn replace(members: &Members, r: &entry::MemberReplace) -> Result<Change, Error> {
     let (old, new) = (find(members, r.old)?, find(members, r.new)?);
     if new.read_replica {
         return Err(Error::ReadReplicaCannotVote);
@@ -133,7 +133,7 @@ fn replace(members: &[Member], r: &entry::MemberReplace) -> Result<Change, Error
 }
 
 /// Applies the change to the member table. A replaced voter stays in it until the joint configuration ends.
-fn apply_change(work: &mut Work<'_>, members: &[Member], kind: &Kind, change: Change) {
+fn apply_change(work: &mut Work<'_>, members: &Members, kind: &Kind, change: Change) {
     work.members_changed = true;
     match (kind, change) {
         (Kind::MemberAdd(r), _) => {
@@ -172,7 +172,7 @@ pub(super) fn update(work: &mut Work<'_>, r: &entry::MemberUpdate) -> Result<Rep
     if work.begin_op() {
         let members = members::all(work.read());
         let member = find(&members, r.id)?;
-        if members::is_url_in_use(&members, member.id, &r.peer_urls) {
+        if members::is_url_in_use(members.iter(), member.id, &r.peer_urls) {
             return Err(Error::PeerURLExist);
         }
         members::put(work.batch(), &Member { peer_urls: r.peer_urls.clone(), ..member.clone() });
@@ -189,7 +189,7 @@ enum Claimed {
 }
 
 /// Checks a data directory's claim to a member ID. The first claim wins, and repeating it is idempotent.
-fn claim(members: &[Member], r: &entry::MemberJoin) -> Result<Claimed, Error> {
+fn claim(members: &Members, r: &entry::MemberJoin) -> Result<Claimed, Error> {
     let member = find(members, r.id)?;
     match member.joined {
         // The proposer saw an outdated member table.
@@ -200,7 +200,7 @@ fn claim(members: &[Member], r: &entry::MemberJoin) -> Result<Claimed, Error> {
     }
 }
 
-fn admit(work: &mut Work<'_>, members: &[Member], r: &entry::MemberJoin) {
+fn admit(work: &mut Work<'_>, members: &Members, r: &entry::MemberJoin) {
     let member = members.iter().find(|member| member.id.0 == r.id).expect("it was found");
     members::put(work.batch(), &Member { joined: Joined::As(r.incarnation), ..member.clone() });
     work.members_changed = true;
@@ -231,7 +231,7 @@ pub(super) fn publish(work: &mut Work<'_>, r: &entry::MemberPublish) -> Result<R
 }
 
 fn listed(work: &Work<'_>) -> Reply {
-    Reply::Members(members::all(work.read()))
+    Reply::Members(members::all(work.read()).into_list())
 }
 
 /// Returns the result of a conf change entry that changed nothing.

@@ -21,6 +21,10 @@ const ADVICE_RECOVERY: &str = "Restart this member: if the other members form a 
 
 /// The corruption report, a file in the directory of a store that was found corrupt while in use.
 const REPORT_FILE: &str = "damaged";
+/// A file in the same directory, which says that the store differs from the majority's.
+pub const DIVERGED_FILE: &str = "diverged";
+/// The files that describe the current store without being part of it. They last until it is replaced.
+pub const MARKER_FILES: &[&str] = &[REPORT_FILE, DIVERGED_FILE];
 /// The path at which this process writes that report.
 static REPORT_PATH: OnceLock<PathBuf> = OnceLock::new();
 

@@ -70,9 +70,15 @@ struct MemoryState {
     counts: MemoryCounts,
     bytes_read: Cell<usize>,
     tombstones_skipped: Cell<u64>,
+    rejects_replacements: bool,
 }
 
 impl MemoryEngine {
+    /// Simulates a disk that has no space for a second store.
+    pub fn reject_replacements(&self) {
+        self.lock().rejects_replacements = true;
+    }
+
     /// Creates an empty store. `seed` determines spontaneous flushes and history drops.
     #[must_use]
     pub fn new(seed: u64) -> Self {
@@ -217,6 +223,10 @@ impl RawReplacement for MemoryReplacement {
         self.entries.push((family, key.to_vec(), value));
     }
 
+    fn is_out_of_space(&self) -> bool {
+        self.engine.lock().rejects_replacements
+    }
+
     fn commit(self: Box<Self>) {
         let mut state = self.engine.lock();
         state.sequence += 1;
@@ -239,6 +249,7 @@ impl MemoryState {
     fn new(rng: ChaCha8Rng) -> Self {
         Self {
             families: Default::default(),
+            rejects_replacements: false,
             sequence: 0,
             flushed: 0,
             views: BTreeMap::new(),

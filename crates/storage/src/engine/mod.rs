@@ -70,7 +70,9 @@ use value_cache::ValueCache;
 pub use batch::Batch;
 pub use count_cache::{Count, CountKey, Counts};
 pub use cursor::Cursor;
-pub use error::{EXIT_STORE, OpenError, corruption_report, exit_on_corruption, fatal, set_report_dir};
+pub use error::{
+    DIVERGED_FILE, EXIT_STORE, MARKER_FILES, OpenError, corruption_report, exit_on_corruption, fatal, set_report_dir,
+};
 pub use history::droppable;
 pub use key::{Family, Key, Malformed, MetaKey, ValueId};
 pub use memory::{MemoryCounts, MemoryEngine};

@@ -64,12 +64,13 @@ pub fn release(file: File) {
     }
 }
 
-/// Removes a directory's files in the background, then the directory if it is empty. Calls `done` with the result.
-pub fn remove_files(dir: PathBuf, done: impl FnOnce(io::Result<()>) + Send + 'static) {
+/// Removes a directory's files in the background, except those named in `keep`, then the directory if it is empty.
+/// Calls `done` with the result.
+pub fn remove_files(dir: PathBuf, keep: &'static [&'static str], done: impl FnOnce(io::Result<()>) + Send + 'static) {
     let all = move |dir: &Path| {
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
-            if entry.file_type()?.is_file() {
+            if entry.file_type()?.is_file() && !keep.iter().any(|name| entry.file_name() == *name) {
                 shrink(&unlink(&entry.path())?);
             }
         }
@@ -125,7 +126,7 @@ mod tests {
         fs::create_dir(dir.join("folder")).expect("create a subdirectory");
         for (others, stays) in [(1, true), (0, false)] {
             let (sender, receiver) = mpsc::channel();
-            remove_files(dir.clone(), move |done| sender.send(done).expect("the receiver is open"));
+            remove_files(dir.clone(), &[], move |done| sender.send(done).expect("the receiver is open"));
             receiver.recv().expect("it ends").expect("removed");
             assert_eq!(fs::read_dir(&dir).map_or(0, Iterator::count), others);
             assert_eq!(dir.exists(), stays);

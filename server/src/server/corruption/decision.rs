@@ -1,8 +1,14 @@
 //! Determines from their hashes whether members agree, and which ones differ.
+//!
+//! Only voters decide. A learner or read replica copies whichever voter leads, so its hash is no evidence.
 
 use std::collections::BTreeMap;
 
-use conclave_storage::types::{MemberId, Revision};
+use conclave_state::members::{Members, Voters};
+use conclave_storage::{
+    mutants::{self, Mutant},
+    types::{MemberId, Revision},
+};
 
 /// A member's key space hash at the requested revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,87 +20,102 @@ pub(super) struct Sample {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
-    /// All members agree.
+    /// All voters could be compared, and no member differs.
     Same,
-    /// A majority could be compared, and holds the same.
+    /// A majority of the voters could be compared, and no member differs.
     Partly,
-    /// No difference was found, but only a minority could be compared.
+    /// No voter differs from this member, but only a minority could be compared.
     TooFew,
-    /// These members differ from the majority.
+    /// These members differ from the majority of the voters.
     Corrupt(Vec<MemberId>),
-    /// The members differ, and no majority agrees.
+    /// A voter differs from this member, and no majority agrees.
     NoMajority,
 }
 
-/// Compares `own` with the other samples. A member that did not respond has `None`.
-pub(super) fn decide(own: (MemberId, Sample), others: &[(MemberId, Option<Sample>)]) -> Decision {
-    let comparable: Vec<(MemberId, u32)> = others
-        .iter()
-        .filter_map(|(member, sample)| Some((*member, (*sample)?)))
-        .filter(|(_, sample)| sample.compacted == own.1.compacted)
-        .map(|(member, sample)| (member, sample.hash))
-        .collect();
-    let mut groups: BTreeMap<u32, Vec<MemberId>> = BTreeMap::from([(own.1.hash, vec![own.0])]);
-    for (member, hash) in &comparable {
-        groups.entry(*hash).or_default().push(*member);
+/// Returns the members whose hashes count.
+pub(super) fn deciders(members: &Members) -> Voters {
+    if mutants::is(Mutant::NonVotersOutvote) {
+        return Voters::among(members.iter().map(|member| (member.id, true)));
     }
-    let members = others.len() + 1;
-    let majority = members / 2 + 1;
-    if groups.len() == 1 {
-        return match comparable.len() + 1 {
-            agreeing if agreeing == members => Decision::Same,
-            agreeing if agreeing >= majority => Decision::Partly,
-            _ => Decision::TooFew,
-        };
-    }
-    match groups.iter().find(|(_, members)| members.len() >= majority).map(|(hash, _)| *hash) {
-        None => Decision::NoMajority,
-        Some(right) => {
-            groups.remove(&right);
-            let mut wrong: Vec<_> = groups.into_values().flatten().collect();
-            wrong.sort_unstable();
-            Decision::Corrupt(wrong)
-        }
+    members.voters()
+}
+
+/// Judges the members that supplied a sample. `samples` includes `own`.
+pub(super) fn decide(voters: &Voters, own: Sample, samples: &BTreeMap<MemberId, Sample>) -> Decision {
+    let hash_of = |id| samples.get(&id).filter(|sample| sample.compacted == own.compacted).map(|sample| sample.hash);
+    let Some(agreed) = voters.agreed(hash_of) else {
+        let is_disputed = voters.iter().filter_map(hash_of).any(|hash| hash != own.hash);
+        return if is_disputed { Decision::NoMajority } else { Decision::TooFew };
+    };
+
+    let differing: Vec<_> =
+        samples.keys().copied().filter(|id| hash_of(*id).is_some_and(|hash| hash != agreed)).collect();
+    if !differing.is_empty() {
+        Decision::Corrupt(differing)
+    } else if voters.iter().all(|voter| hash_of(voter).is_some()) {
+        Decision::Same
+    } else {
+        Decision::Partly
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use conclave_state::members::Member;
+
     use super::*;
 
-    fn sample(hash: u32) -> Sample {
-        Sample { hash, compacted: Revision(5) }
+    /// Stands for a member that does not respond.
+    const SILENT: u32 = 0;
+    /// Stands for a member with another compaction revision.
+    const COMPACTED: u32 = 1;
+
+    /// Decides on member `own`, given the hashes of the voters and of the read replicas. IDs start at 1.
+    fn decision(own: u64, voters: &[u32], replicas: &[u32]) -> Decision {
+        let mut members = Vec::new();
+        let mut samples = BTreeMap::new();
+        for (id, &hash) in (1..).map(MemberId).zip(voters.iter().chain(replicas)) {
+            let learner = members.len() >= voters.len();
+            members.push(Member { learner, read_replica: learner, ..Member::initial(id, Vec::new()) });
+            if hash != SILENT {
+                samples.insert(id, Sample { hash, compacted: Revision(if hash == COMPACTED { 6 } else { 5 }) });
+            }
+        }
+        decide(&deciders(&members.into()), samples[&MemberId(own)], &samples)
     }
 
-    fn decision(own: u32, others: &[Option<u32>]) -> Decision {
-        let others: Vec<_> = (2..).map(MemberId).zip(others.iter().map(|hash| hash.map(sample))).collect();
-        decide((MemberId(1), sample(own)), &others)
+    fn corrupt(ids: &[u64]) -> Decision {
+        Decision::Corrupt(ids.iter().copied().map(MemberId).collect())
     }
 
     #[test]
     fn the_majority_hash_identifies_corrupt_members() {
-        assert_eq!(decision(7, &[Some(7), Some(7)]), Decision::Same);
-        assert_eq!(decision(7, &[]), Decision::Same);
-        assert_eq!(decision(7, &[Some(7), None]), Decision::Partly);
-        assert_eq!(decision(7, &[None, None]), Decision::TooFew);
-        assert_eq!(decision(7, &[Some(7), Some(8)]), Decision::Corrupt(vec![MemberId(3)]));
-        assert_eq!(
-            decision(7, &[Some(8), Some(8)]),
-            Decision::Corrupt(vec![MemberId(1)]),
-            "it may be the one that asks"
-        );
-        assert_eq!(decision(7, &[Some(8), Some(9)]), Decision::NoMajority);
-        assert_eq!(decision(7, &[Some(8), None]), Decision::NoMajority, "two of three are no majority if they differ");
-        assert_eq!(decision(7, &[Some(8)]), Decision::NoMajority);
-        assert_eq!(
-            decision(7, &[Some(7), Some(9), Some(7), Some(8)]),
-            Decision::Corrupt(vec![MemberId(3), MemberId(5)])
-        );
+        for (voters, expected) in [
+            (&[7, 7, 7][..], Decision::Same),
+            (&[7], Decision::Same),
+            (&[7, 7, SILENT], Decision::Partly),
+            (&[7, SILENT, SILENT], Decision::TooFew),
+            (&[7, COMPACTED], Decision::TooFew),
+            (&[7, 7, 8], corrupt(&[3])),
+            (&[7, 8, 8], corrupt(&[1])),
+            (&[7, 8, 9], Decision::NoMajority),
+            (&[7, 8, SILENT], Decision::NoMajority),
+            (&[7, 8], Decision::NoMajority),
+            (&[7, 7, 9, 7, 8], corrupt(&[3, 5])),
+        ] {
+            assert_eq!(decision(1, voters, &[]), expected, "{voters:?}");
+        }
     }
 
     #[test]
-    fn hashes_with_another_compaction_revision_are_ignored() {
-        let other = Some(Sample { hash: 8, compacted: Revision(4) });
-        assert_eq!(decide((MemberId(1), sample(7)), &[(MemberId(2), other)]), Decision::TooFew);
+    fn replicas_are_judged_but_never_decide() {
+        for own in 1..=5 {
+            assert_eq!(decision(own, &[7, 7, 8], &[8, 8]), corrupt(&[3, 4, 5]));
+        }
+        assert_eq!(decision(1, &[7], &[8, 8]), corrupt(&[2, 3]));
+        assert_eq!(decision(1, &[7, 8], &[8]), Decision::NoMajority, "they break no tie");
+        assert_eq!(decision(1, &[7, 7, 8], &[SILENT; 4]), corrupt(&[3]), "they do not enlarge the quorum");
+        assert_eq!(decision(1, &[7, SILENT, SILENT], &[8]), Decision::TooFew, "they start no dispute");
+        assert_eq!(decision(4, &[7, SILENT, SILENT], &[7, 7]), Decision::TooFew);
     }
 }

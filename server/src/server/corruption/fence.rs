@@ -1,16 +1,13 @@
 //! Takes this member out of service when its state differs from the majority's, whichever check found that.
 //!
-//! A CORRUPT alarm that names the member suspends client calls. The alarm alone is not enough to discard data: an
-//! administrator can raise one for any member, and it may be older than a repair. So the member compares hashes itself.
-//! If it is outvoted, it writes a marker into the store's directory, which fences it until that store is replaced.
+//! A CORRUPT alarm that names the member, or a request from the leader, suspends client calls. Neither is enough to
+//! discard data: an administrator can raise an alarm for any member, and it may be older than a repair. So the member
+//! compares its hash with the voters'. If it is outvoted, it writes a marker that fences it until its store is replaced.
 
 use std::{fs::File, path::Path, sync::Arc, time::Duration};
 
 use conclave_net::tls::Dialer;
-use conclave_node::{
-    handle::Handle,
-    runtime::readiness::{DIVERGED_MARKER, Integrity},
-};
+use conclave_node::{datadir::diverged_marker, handle::Handle, runtime::readiness::Integrity};
 use conclave_replica::raft::driver::Replay;
 use conclave_state::{
     alarm::{Alarm, Kind},
@@ -18,7 +15,7 @@ use conclave_state::{
 };
 use conclave_storage::{engine, types::Revision};
 
-use super::{Decision, REQUEST_TIMEOUT, compare};
+use super::{Comparison, Decision, REQUEST_TIMEOUT};
 use crate::config::Config;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -30,8 +27,11 @@ const CLEAR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Must be called before the client listeners open.
 pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
-    let (handle, tls, marker, heals) =
-        (handle.clone(), Arc::clone(tls), config.data_dir.join(DIVERGED_MARKER), config.checks.heals);
+    let handle = handle.clone();
+    let tls = Arc::clone(tls);
+    let marker = diverged_marker(&config.data_dir);
+    let heals = config.checks.heals;
+
     handle.readiness().set_integrity(Integrity::Unverified);
     tokio::task::spawn_local(async move {
         let gate = handle.readiness();
@@ -41,18 +41,26 @@ pub(super) fn start(handle: &Handle, tls: &Arc<Dialer>, config: &Config) {
         }
         tracing::error!(marker = %marker.display(), "this member's data differs from the majority's; not serving clients");
         let marked = write_marker(&marker).inspect_err(|error| tracing::error!(%error, "cannot write the marker file"));
-        if heals && others_form_a_quorum(&handle) {
-            if marked.is_ok()
-                && !matches!(
-                    tokio::time::timeout(CLEAR_TIMEOUT, handle.clear_alarm(own_alarm(&handle))).await,
-                    Ok(Ok(()))
-                )
-            {
-                tracing::warn!("cannot clear this member's CORRUPT alarm; run `conclavectl alarm disarm`");
-            }
-            engine::exit_on_corruption("its data differs from the majority's");
+        if heals {
+            exit_to_repair(&handle, marked.is_ok()).await;
         }
     });
+}
+
+/// Exits once the other voters can repair this member. Without the marker, its alarm has to stay to fence it.
+async fn exit_to_repair(handle: &Handle, is_marked: bool) {
+    tracing::warn!("keeping the store until a quorum of other voters is healthy and not named in a CORRUPT alarm");
+    while !handle.may_discard_store() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    if is_marked {
+        let cleared = tokio::time::timeout(CLEAR_TIMEOUT, handle.clear_alarm(own_alarm(handle))).await;
+        if !matches!(cleared, Ok(Ok(()))) {
+            tracing::warn!("cannot clear this member's CORRUPT alarm; run `conclavectl alarm disarm`");
+        }
+    }
+    engine::exit_on_corruption("its data differs from the majority's");
 }
 
 fn own_alarm(handle: &Handle) -> Alarm {
@@ -60,25 +68,36 @@ fn own_alarm(handle: &Handle) -> Alarm {
 }
 
 async fn until_outvoted(handle: &Handle, tls: &Arc<Dialer>) {
-    let (gate, alarm) = (handle.readiness(), own_alarm(handle));
+    let gate = handle.readiness();
+    let alarm = own_alarm(handle);
     gate.wait_for(|now| now.replay == Replay::Done).await;
-    let mut verified = false;
+
+    let mut was_named = false;
+    let mut is_suspect = false;
     loop {
-        let named = handle.alarms().contains(&alarm) && members::all(&handle.read_view().view).len() > 1;
-        verified &= named;
-        if verified || !named {
+        let is_named = handle.alarms().contains(&alarm);
+        is_suspect |= gate.take_verification_request() || (is_named && !was_named);
+        was_named = is_named;
+        if is_suspect {
+            // Clearing a voter's alarm ends the doubt. Any other member's is cleared only so that writes resume.
+            let voters = members::all(&handle.read_view().view).voters();
+            is_suspect = voters.has_other_than(alarm.member) && (is_named || !voters.contains(alarm.member));
+        }
+        if !is_suspect {
             gate.set_integrity(Integrity::Trusted);
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
+
         gate.set_integrity(Integrity::Unverified);
-        match compare(handle, tls, Revision(0), REQUEST_TIMEOUT).await {
-            Some((_, Decision::Corrupt(members))) if members.contains(&alarm.member) => return,
-            Some((_, Decision::Same | Decision::Partly | Decision::Corrupt(_))) => {
-                tracing::warn!("a CORRUPT alarm names this member, but its keys match the majority's");
-                verified = true;
+        let comparison = Comparison::with_voters(handle, tls, Revision(0), REQUEST_TIMEOUT).await;
+        match comparison.as_ref().map(Comparison::decision) {
+            Some(Decision::Corrupt(members)) if members.contains(&alarm.member) => return,
+            Some(Decision::Same | Decision::Partly | Decision::Corrupt(_)) => {
+                tracing::warn!("this member was reported as corrupt, but its keys match the majority's");
+                is_suspect = false;
             }
-            Some((_, Decision::TooFew | Decision::NoMajority)) | None => {
+            Some(Decision::TooFew | Decision::NoMajority) | None => {
                 tokio::time::sleep(Duration::from_millis(rand::random_range(RETRY_MS))).await;
             }
         }
@@ -88,10 +107,4 @@ async fn until_outvoted(handle: &Handle, tls: &Arc<Dialer>) {
 fn write_marker(path: &Path) -> std::io::Result<()> {
     File::create(path)?.sync_all()?;
     File::open(path.with_file_name(""))?.sync_all()
-}
-
-fn others_form_a_quorum(handle: &Handle) -> bool {
-    let mut voters = members::all(&handle.read_view().view);
-    voters.retain(|member| !member.learner);
-    voters.iter().filter(|voter| voter.id != handle.status().member).count() > voters.len() / 2
 }

@@ -11,7 +11,7 @@
 //! - Leases: expiry is never early or late, atomic, final and bound to its term; TTLs stay within the grant.
 //! - Locks: one holder with increasing tokens, fencing, a live key at acquisition, and ordered observation.
 //! - Users: no access without permission or with an old token.
-//! - Cluster: membership, snapshots and feature levels.
+//! - Cluster: membership, members without a vote, snapshots and feature levels.
 //!
 //! `tests.rs` checks that the invariants accept real histories and reject mutated ones.
 
@@ -68,6 +68,7 @@ mod a1_authorized;
 mod a2_old_tokens;
 
 mod m1_members;
+mod m2_non_voters;
 mod s1_snapshots;
 mod v1_levels;
 
@@ -198,6 +199,7 @@ fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
         ("A1 (permissions are enforced)", Box::<a1_authorized::Authorized>::default()),
         ("A2 (old tokens)", Box::<a2_old_tokens::OldTokens>::default()),
         ("M1 (members)", Box::<m1_members::Members>::default()),
+        ("M2 (only voters decide)", Box::<m2_non_voters::NonVoters>::default()),
         ("S1 (snapshots are complete)", Box::<s1_snapshots::Snapshots>::default()),
         ("V1 (levels)", Box::<v1_levels::Levels>::default()),
     ]

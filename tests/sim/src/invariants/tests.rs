@@ -1,5 +1,6 @@
 //! Tests the invariants: real histories must pass, and each mutation must fail its invariant when that runs alone.
 
+mod non_voters;
 mod users;
 mod watches;
 

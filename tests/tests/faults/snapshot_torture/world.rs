@@ -209,10 +209,9 @@ impl Running {
     }
 
     fn apply(&mut self, seen: &mut EventCounts) -> Result<(), Died> {
-        if let Some(install) = &mut self.install {
-            match install.step(&mut self.staging, &mut self.state) {
-                Ok(true) => self.install = None,
-                Ok(false) => return Ok(()),
+        if let Some(install) = self.install.take() {
+            match install.finish(&mut self.staging, &mut self.state) {
+                Ok(()) => {}
                 Err(InstallFailed::Failed(_)) => return Err(Died),
                 Err(damaged) => panic!("{damaged}"),
             }
