@@ -44,6 +44,7 @@ tables! {
     Users,
     Roles,
     PrefixQuotas,
+    StorageQuota,
     /// The ZooKeeper tree and its sessions.
     Znodes,
     /// The outcomes of requests that had an idempotency key.
@@ -69,6 +70,7 @@ impl Table {
             Key::User(_) => Self::Users,
             Key::Role(_) => Self::Roles,
             Key::Quota(_) => Self::PrefixQuotas,
+            Key::Meta(MetaKey::StorageQuota) => Self::StorageQuota,
             Key::Zk(_) => Self::Znodes,
             Key::Request(_) | Key::RequestAge(_) => Self::Outcomes,
         }

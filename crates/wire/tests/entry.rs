@@ -11,8 +11,8 @@ use conclave_wire::{
         AgreedLevel, Alarm, Authenticate, Caller, ClusterVersion, Command, Compact, Downgrade, Entry, Header,
         LeaseCheckpoint, LeaseEnd, LeaseExpire, LeaseGrant, LeaseLeft, LeaseRevoke, MemberAdd, MemberJoin,
         MemberPromote, MemberPublish, MemberRemove, MemberReplace, MemberUpdate, MemberVersion, PutNumbered,
-        QuotaCount, QuotaSet, ReleaseValues, RequestId, UserAdd, UserPassword, ZkCommand, ZkOp, ZkOrder, ZkSetData,
-        ZkWrite, command::Kind, zk_command, zk_op,
+        QuotaCount, QuotaSet, ReleaseValues, RequestId, StorageQuotaSet, UserAdd, UserPassword, ZkCommand, ZkOp,
+        ZkOrder, ZkSetData, ZkWrite, command::Kind, zk_command, zk_op,
     },
     etcdserverpb::{self as pb, compare, request_op},
 };
@@ -113,6 +113,7 @@ fn name(kind: &Kind) -> &'static str {
         Kind::PutNumbered(_) => "put_numbered",
         Kind::QuotaSet(_) => "quota_set",
         Kind::QuotaCount(_) => "quota_count",
+        Kind::StorageQuotaSet(_) => "storage_quota_set",
         Kind::Zookeeper(_) => "zookeeper",
     }
 }
@@ -191,6 +192,7 @@ fn entry_encodings_are_stable() {
         Kind::QuotaSet(QuotaSet { prefix: "a/".into(), keys: 1_000, bytes: 1 << 40, writes: 300, remove: true }),
         Kind::ReleaseValues(ReleaseValues {}),
         Kind::QuotaCount(QuotaCount { prefix: "a/".into() }),
+        Kind::StorageQuotaSet(StorageQuotaSet { bytes: 1 << 14 }),
         Kind::Zookeeper(zookeeper()),
     ];
     for kind in kinds.into_iter().chain(auth()) {

@@ -123,7 +123,7 @@ pub(crate) enum Command {
     Service(Service),
     #[command(flatten)]
     Recipe(recipes::Recipe),
-    /// Limit the keys, bytes and write rate under a prefix
+    /// Limit the size of the store, or the keys, bytes and write rate under a prefix
     #[command(subcommand)]
     Quota(Quota),
     /// Browse the ZooKeeper tree, or import that of an ensemble

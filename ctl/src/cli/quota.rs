@@ -20,6 +20,20 @@ Examples:
         #[arg(value_name = "PREFIX")]
         prefix: OsString,
     },
+    /// Show or set the storage quota of all members, which overrides their --quota-backend-bytes
+    #[command(after_help = "\
+Examples:
+  conclavectl quota storage
+  conclavectl quota storage 8GiB
+  conclavectl quota storage unset      each member uses its own flag again")]
+    Storage {
+        /// A size such as 512MiB or 8GiB, `unlimited`, or `unset`
+        #[arg(value_name = "SIZE", value_parser = storage_bytes)]
+        size: Option<i64>,
+        /// Accept a quota that the store already exceeds, which stops writes
+        #[arg(long, requires = "size")]
+        force: bool,
+    },
 }
 
 #[derive(Clone, Debug, Args)]
@@ -35,6 +49,18 @@ pub(crate) struct QuotaLimits {
     /// Maximum writes per second at each member; 0 for no limit
     #[arg(long, default_value = "0")]
     pub(crate) writes: u32,
+}
+
+/// Returns the value of `SetStorageQuotaRequest.bytes`.
+fn storage_bytes(text: &str) -> Result<i64, String> {
+    match text {
+        "unlimited" => Ok(-1),
+        "unset" => Ok(0),
+        size => match bytes(size)? {
+            0 => Err("0 is ambiguous; use `unlimited` or `unset`".to_owned()),
+            bytes => i64::try_from(bytes).map_err(|_| "the size is too large".to_owned()),
+        },
+    }
 }
 
 fn bytes(text: &str) -> Result<u64, String> {

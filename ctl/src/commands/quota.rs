@@ -1,4 +1,4 @@
-//! `quota`: manages per-prefix limits.
+//! `quota`: manages per-prefix limits and the storage quota.
 
 use conclave_wire::conclave::admin::v1::{self as admin, admin_client::AdminClient};
 use serde_json::json;
@@ -24,6 +24,15 @@ pub(super) async fn run(globals: &Globals, command: Quota) -> Result<(), Failure
             let response = rpc!(client, Repeat::Yes, AdminClient.quotas, admin::QuotasRequest {})?;
             return show(&response.quotas, is_json);
         }
+        Quota::Storage { size: None, .. } => {
+            let response = rpc!(client, Repeat::Yes, AdminClient.quotas, admin::QuotasRequest {})?;
+            return show_storage(response.storage_bytes, is_json);
+        }
+        Quota::Storage { size: Some(size), force } => {
+            let request = admin::SetStorageQuotaRequest { bytes: size, force };
+            rpc!(client, Repeat::Yes, AdminClient.set_storage_quota, request)?;
+            return show_storage(size, is_json);
+        }
         Quota::Set(QuotaLimits { prefix, keys, bytes: size, writes }) => {
             if (keys, size, writes) == (0, 0, 0) {
                 return Err(Failure::bad_args("quota set needs at least one of --keys, --bytes and --writes")
@@ -41,6 +50,16 @@ pub(super) async fn run(globals: &Globals, command: Quota) -> Result<(), Failure
         Some(quota) => show(&[quota], is_json),
         None => Ok(()),
     }
+}
+
+fn show_storage(bytes: i64, is_json: bool) -> Result<(), Failure> {
+    let line = match u64::try_from(bytes) {
+        _ if is_json => json!({ "storage_bytes": bytes }).to_string(),
+        Ok(0) => "Storage quota: unset; each member uses its --quota-backend-bytes".to_owned(),
+        Ok(bytes) => format!("Storage quota: {} ({bytes} bytes)", humanize(bytes)),
+        Err(_) => "Storage quota: unlimited".to_owned(),
+    };
+    emit((line + "\n").as_bytes())
 }
 
 fn show(quotas: &[admin::Quota], is_json: bool) -> Result<(), Failure> {

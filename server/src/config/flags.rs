@@ -93,7 +93,8 @@ flags! {
             "Maximum number of WAL files to keep.";
         "memory-mlock" Bool, "false", Works, "Lock all process memory so that it is never swapped out.";
         "quota-backend-bytes" Signed, "0", Works,
-            "Store size that raises the NOSPACE alarm. 0 means 2 GiB; a negative value disables the quota.";
+            "Store size that raises the NOSPACE alarm. 0 means 2 GiB; a negative value disables the quota. The \
+             cluster's storage quota, if set, overrides this flag.";
         "backend-bbolt-freelist-type" Word(&["map", "array"]), "map", NoEffect(STORE), "Type of bbolt's free list.";
         "backend-batch-interval" Duration, "0s", NoEffect(STORE), "Maximum time before a bbolt commit.";
         "backend-batch-limit" Number, "0", NoEffect(STORE), "Maximum number of operations before a bbolt commit.";

@@ -271,7 +271,7 @@ fn store(text: &mut Text, handle: &Handle, shared: &Shared) {
         "etcd_server_quota_backend_bytes",
         Kind::Gauge,
         "Current backend storage quota size in bytes.",
-        shared.quota_bytes,
+        handle.storage_quota().unwrap_or(shared.quota_bytes),
     );
     let help = "Size of the store on disk in bytes, including writes that are not flushed yet.";
     text.single("conclave_store_disk_bytes", Kind::Gauge, help, handle.size().on_disk);

@@ -232,6 +232,7 @@ impl Model {
             | Kind::UserDelete(_)
             | Kind::RoleDelete(_)
             | Kind::QuotaSet(_)
+            | Kind::StorageQuotaSet(_)
             | Kind::QuotaCount(_) => unreachable!("the simulator never sends this command"),
         }
     }

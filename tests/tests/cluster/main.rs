@@ -33,4 +33,5 @@ mod restarts;
 mod restore_origin;
 mod sessions;
 mod skip_entry;
+mod storage_quota;
 mod tls_members;

@@ -267,6 +267,7 @@ impl Api {
             Method::AdminDrain => admin::drain(self, message).await,
             Method::AdminCertificates => admin::certificates(self, message),
             Method::AdminSetQuota => quotas::set(self, message, metadata).await,
+            Method::AdminSetStorageQuota => quotas::set_storage(self, message, metadata).await,
             Method::AdminQuotas => quotas::list(self, message).await,
             Method::AdminZnodes => znodes::browse(self, message).await,
             Method::AdminImportZnodes => znodes::import(self, message, metadata).await,

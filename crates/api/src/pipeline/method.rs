@@ -137,6 +137,7 @@ methods! {
         AdminDrain = "Drain" Unary,
         AdminCertificates = "Certificates" Unary,
         AdminSetQuota = "SetQuota" Unary,
+        AdminSetStorageQuota = "SetStorageQuota" Unary,
         AdminQuotas = "Quotas" Unary,
         AdminZnodes = "Znodes" Unary,
         AdminImportZnodes = "ImportZnodes" Unary,

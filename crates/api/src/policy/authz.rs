@@ -62,10 +62,10 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         | RegistryListInstances => Requirement::ByMessage,
         Compact | HashKv | Hash | Defragment | Snapshot | MoveLeader | Downgrade | InspectActivity | MemberAdd
         | MemberRemove | MemberUpdate | MemberPromote | AdminReplace | AdminAddReadReplica | AdminFinalizeUpgrade
-        | AdminDrain | AdminCertificates | AdminSetQuota | AdminQuotas | AdminZnodes | AdminImportZnodes
-        | AdminArchive | AdminLog | AuthEnable | AuthDisable | UserAdd | UserList | UserDelete | UserChangePassword
-        | UserGrantRole | UserRevokeRole | RoleAdd | RoleList | RoleDelete | RoleGrantPermission
-        | RoleRevokePermission => Requirement::Root,
+        | AdminDrain | AdminCertificates | AdminSetQuota | AdminSetStorageQuota | AdminQuotas | AdminZnodes
+        | AdminImportZnodes | AdminArchive | AdminLog | AuthEnable | AuthDisable | UserAdd | UserList | UserDelete
+        | UserChangePassword | UserGrantRole | UserRevokeRole | RoleAdd | RoleList | RoleDelete
+        | RoleGrantPermission | RoleRevokePermission => Requirement::Root,
     }
 }
 

@@ -48,7 +48,7 @@ pub fn member_status(handle: &Handle, quota_bytes: i64) -> pb::StatusResponse {
         is_learner: status.learner,
         // Conclave migrates no schema, so the storage version is the cluster version.
         storage_version: agreed.cluster.map_or(String::new(), |version| version.to_string()),
-        db_size_quota: quota_bytes,
+        db_size_quota: handle.storage_quota().unwrap_or(quota_bytes),
         downgrade_info: Some(pb::DowngradeInfo {
             enabled: agreed.downgrade.is_some(),
             target_version: agreed.downgrade.map_or(String::new(), |version| version.to_string()),

@@ -1,10 +1,13 @@
-//! Admin calls that set and list prefix quotas.
+//! Admin calls that set and list prefix quotas and the storage quota.
 
 use bytes::Bytes;
-use conclave_state::quotas::{self, Quota};
+use conclave_state::{
+    error::Code,
+    quotas::{self, Quota},
+};
 use conclave_wire::conclave::{
     admin::v1 as pb,
-    raft::v1::{QuotaCount, QuotaSet, command::Kind},
+    raft::v1::{QuotaCount, QuotaSet, StorageQuotaSet, command::Kind},
 };
 
 use crate::{
@@ -31,11 +34,31 @@ pub(crate) async fn set(api: &Api, message: Bytes, metadata: Metadata) -> Result
     Ok(codec::encode(&pb::SetQuotaResponse { header: Some(api.current_header()), quota }))
 }
 
+pub(crate) async fn set_storage(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let pb::SetStorageQuotaRequest { bytes, force } = codec::decode(message)?;
+
+    // A forgotten unit, or a return to a small flag, must not stop a cluster's writes.
+    let limit = if bytes == 0 { api.limits.quota_bytes } else { bytes };
+    let used = api.handle.logical_size().on_disk;
+    if !force && u64::try_from(limit).is_ok_and(|limit| limit <= used) {
+        let text = format!(
+            "conclave: a quota of {limit} bytes would stop writes, because the store holds {used} bytes; choose a \
+             larger one, or force it"
+        );
+        return Err(Status::with(Code::FailedPrecondition, text));
+    }
+
+    let command = Kind::StorageQuotaSet(StorageQuotaSet { bytes });
+    api.handle.propose_for(metadata.caller, command, metadata.idempotency).await?;
+    Ok(codec::encode(&pb::SetStorageQuotaResponse { header: Some(api.current_header()) }))
+}
+
 pub(crate) async fn list(api: &Api, message: Bytes) -> Result<Bytes, Status> {
     let _: pb::QuotasRequest = codec::decode(message)?;
     let view = api.handle.linearizable().await?;
     let quotas = quotas::all(&view.view).into_iter().map(|(prefix, quota)| to_proto(prefix, quota)).collect();
-    Ok(codec::encode(&pb::QuotasResponse { header: Some(api.current_header()), quotas }))
+    let storage_bytes = quotas::storage::get(&view.view).map_or(0, i64::from);
+    Ok(codec::encode(&pb::QuotasResponse { header: Some(api.current_header()), quotas, storage_bytes }))
 }
 
 fn to_proto(prefix: Bytes, quota: Quota) -> pb::Quota {

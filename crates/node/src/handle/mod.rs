@@ -503,6 +503,12 @@ impl Handle {
         Size { on_disk: logical, in_use: u64::try_from(in_use).unwrap_or(logical) }
     }
 
+    /// Returns the cluster's storage quota in bytes, which overrides this member's flag. Negative means no limit.
+    #[must_use]
+    pub fn storage_quota(&self) -> Option<i64> {
+        conclave_state::quotas::storage::get(&self.read_view().view).map(i64::from)
+    }
+
     /// Returns the active alarms, as of this member's applied index.
     #[must_use]
     #[inline]

@@ -172,6 +172,7 @@ fn shared<Io: LogIo>(parts: &Parts<Io>) -> Shared {
 /// Builds the stages and connects them.
 pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, String> {
     let shared = Arc::new(shared(&parts));
+    shared.load_storage_quota();
     let Parts { identity, start, state, engine, log, staging, transport, config } = parts;
     let (limits, reader, host) = (limits(&config), log.reader(), &config.host);
     let driver = Driver::new(driver_config(&config, identity, limits.proposal_timeout_ms), &start, reader.clone())?;

@@ -260,6 +260,11 @@ impl Shared {
         self.read_replica.store(is_read_replica(&self.published, self.identity.member), Relaxed);
     }
 
+    /// Starts to enforce the cluster's storage quota as of the latest view.
+    pub(crate) fn load_storage_quota(&self) {
+        self.quota.set_cluster_limit(conclave_state::quotas::storage::get(&self.published.load().view));
+    }
+
     pub(crate) fn status(&self) -> Status {
         let leader = self.leader.load(Relaxed);
         Status {

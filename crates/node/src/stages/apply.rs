@@ -250,6 +250,7 @@ impl<Io: LogIo> ApplyThread<Io> {
         let (index, revision) = (snapshot.index.0, now.revision.0);
         tracing::info!(target: "conclave", index, revision, took_ms = elapsed_ms, "installed snapshot");
         self.shared.publish_members();
+        self.shared.load_storage_quota();
         self.count_leases();
         self.shared.findings.digests().add(snapshot.index, None);
         self.znodes.changes.incomplete = true;
@@ -264,6 +265,9 @@ impl<Io: LogIo> ApplyThread<Io> {
         for one in applied {
             let effects = one.effects;
             members_changed |= effects.members_changed;
+            if effects.storage_quota_changed {
+                self.shared.load_storage_quota();
+            }
             if let Some(effect) = effects.reconfigured {
                 self.shared.events.push(Event::Reconfigured { index: one.index, effect });
             }

@@ -1,14 +1,17 @@
-//! Enforces `--quota-backend-bytes`.
+//! Enforces the cluster's storage quota, or `--quota-backend-bytes` if there is none.
 //!
 //! The member that receives a request checks it against the size of its own store before proposing it. If it does not fit,
-//! the member raises the NOSPACE alarm through the log, and from that entry on all members refuse such requests. Apply never
+//! a voter raises the NOSPACE alarm through the log, and from that entry on all members refuse such requests. Apply never
 //! looks at a size, so members whose stores differ in size still reach the same state.
 //!
 //! The size is `Engine::logical_bytes`, measured once a second and again before a refusal. In between, each admitted request
 //! adds etcd's estimate of its cost. Garbage counts until it is reclaimed, so the reclaim thread compacts the whole store
 //! when little of the quota is left ([`Quota::is_tight`]). Requests that free space cost nothing (`state::Properties`).
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::{
+    num::NonZeroI64,
+    sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed},
+};
 
 /// Garbage is reclaimed eagerly once only `1 / TIGHT` of the quota is left. With etcd's default that is 256 MiB, more
 /// than the default memtables, whose counted size shrinks on flush.
@@ -20,16 +23,34 @@ const UNMEASURED: u64 = u64::MAX;
 /// Tracks the store's size against its quota.
 #[derive(Debug)]
 pub struct Quota {
-    /// The quota in bytes, or `None` for no limit.
-    limit: Option<u64>,
+    /// This member's own quota in bytes, or `None` for no limit.
+    own_limit: Option<u64>,
+    /// The cluster's quota in bytes: 0 if it has none, and negative for no limit.
+    cluster_limit: AtomicI64,
     measured: AtomicU64,
     /// Cost of the requests admitted since the last measurement.
     since: AtomicU64,
 }
 
 impl Quota {
-    pub fn new(limit: Option<u64>) -> Self {
-        Self { limit, measured: AtomicU64::new(UNMEASURED), since: AtomicU64::new(0) }
+    pub fn new(own_limit: Option<u64>) -> Self {
+        Self {
+            own_limit,
+            cluster_limit: AtomicI64::new(0),
+            measured: AtomicU64::new(UNMEASURED),
+            since: AtomicU64::new(0),
+        }
+    }
+
+    pub fn set_cluster_limit(&self, bytes: Option<NonZeroI64>) {
+        self.cluster_limit.store(bytes.map_or(0, i64::from), Relaxed);
+    }
+
+    fn limit(&self) -> Option<u64> {
+        match self.cluster_limit.load(Relaxed) {
+            0 => self.own_limit,
+            bytes => u64::try_from(bytes).ok(),
+        }
     }
 
     /// Records the store's current size.
@@ -40,7 +61,7 @@ impl Quota {
 
     /// Whether a request of this cost fits, and counts it if so.
     pub fn admits(&self, cost: u64, measure: impl FnOnce() -> u64) -> bool {
-        let Some(limit) = self.limit.filter(|_| cost > 0) else { return true };
+        let Some(limit) = self.limit().filter(|_| cost > 0) else { return true };
         if self.used().saturating_add(cost) >= limit {
             self.set_measured(measure());
             if self.used().saturating_add(cost) >= limit {
@@ -57,13 +78,13 @@ impl Quota {
 
     /// Returns whether the quota is nearly used up.
     pub fn is_tight(&self) -> bool {
-        self.limit.is_some_and(|limit| (limit - limit / TIGHT..UNMEASURED).contains(&self.used()))
+        self.limit().is_some_and(|limit| (limit - limit / TIGHT..UNMEASURED).contains(&self.used()))
     }
 
     /// Returns the growth that justifies another full compaction: a fraction of the headroom left when the quota
     /// becomes tight.
     pub fn step(&self) -> u64 {
-        self.limit.map_or(u64::MAX, |limit| limit / TIGHT / TIGHT)
+        self.limit().map_or(u64::MAX, |limit| limit / TIGHT / TIGHT)
     }
 }
 
@@ -86,6 +107,15 @@ mod tests {
         quota.set_measured(0);
         assert!(!quota.admits(u64::MAX, || 0));
         assert!(Quota::new(None).admits(u64::MAX, || unreachable!("nothing is measured")));
+    }
+
+    #[test]
+    fn the_clusters_quota_overrides_the_members() {
+        let quota = Quota::new(Some(1_000));
+        for (cluster, limit) in [(500, Some(500)), (2_000, Some(2_000)), (-1, None), (0, Some(1_000))] {
+            quota.set_cluster_limit(NonZeroI64::new(cluster));
+            assert_eq!(quota.limit(), limit);
+        }
     }
 
     #[test]

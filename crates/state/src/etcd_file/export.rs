@@ -13,7 +13,11 @@ use conclave_storage::{
     engine::View,
     types::{Revision, Sub},
 };
-use conclave_wire::{authpb, conclave::raft::v1::QuotaSet, etcdserverpb::AlarmMember};
+use conclave_wire::{
+    authpb,
+    conclave::raft::v1::{QuotaSet, StorageQuotaSet},
+    etcdserverpb::AlarmMember,
+};
 use prost::Message as _;
 use ring::digest::{Context, SHA256};
 
@@ -60,6 +64,7 @@ fn small_buckets_of(table: Table) -> &'static [Bucket] {
         Table::Users => &[(schema::USERS, Export::users)],
         Table::Roles => &[(schema::ROLES, Export::roles)],
         Table::PrefixQuotas => &[(schema::QUOTAS, Export::quotas)],
+        Table::StorageQuota => &[(schema::STORAGE_QUOTA, Export::storage_quota)],
         // These can exceed memory, so `Export::write` streams them.
         Table::Keys | Table::History | Table::Znodes => &[],
         // etcd's format has no equivalent, and a new cluster works without them.
@@ -243,6 +248,11 @@ impl Export {
             Some((name.clone().into(), authpb::Role { name: name.into(), key_permission }.encode_to_vec()))
         };
         auth::roles(&self.view).into_iter().filter_map(record).collect()
+    }
+
+    fn storage_quota(&self) -> Records {
+        let quota = quotas::storage::get(&self.view).into_iter();
+        quota.map(|bytes| (b"quota".to_vec(), StorageQuotaSet { bytes: bytes.get() }.encode_to_vec())).collect()
     }
 
     fn quotas(&self) -> Records {

@@ -12,7 +12,7 @@ use conclave_storage::{
 };
 use conclave_wire::{
     authpb::{self, Permission, permission::Type},
-    conclave::raft::v1::QuotaSet,
+    conclave::raft::v1::{QuotaSet, StorageQuotaSet},
     etcdserverpb::AlarmMember,
     mvccpb::KeyValue,
 };
@@ -53,6 +53,7 @@ fn bucket_of(table: Table) -> Option<&'static [u8]> {
         Table::Users => Some(schema::USERS),
         Table::Roles => Some(schema::ROLES),
         Table::PrefixQuotas => Some(schema::QUOTAS),
+        Table::StorageQuota => Some(schema::STORAGE_QUOTA),
         Table::Znodes => Some(schema::ZNODES),
         // It shares the bucket of the keys.
         Table::History => None,
@@ -99,6 +100,7 @@ enum Item {
     Role(String, Vec<Permission>),
     Alarm(Alarm),
     Quota(QuotaSet),
+    StorageQuota(StorageQuotaSet),
     FeatureLevel(u32),
     Znode(znodes::Item),
 }
@@ -240,7 +242,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                         )));
                     }
                 }
-                Item::Role(..) | Item::Quota(_) | Item::FeatureLevel(_) => {}
+                Item::Role(..) | Item::Quota(_) | Item::StorageQuota(_) | Item::FeatureLevel(_) => {}
             }
             Ok(())
         })?;
@@ -289,6 +291,10 @@ impl<R: Read + Seek> EtcdFile<R> {
                 }
                 Item::Role(name, permissions) => auth::put_role(&mut batch, &name, &permissions),
                 Item::Quota(quota) => set_quota(&mut batch, quota)?,
+                Item::StorageQuota(quota) => {
+                    quotas::storage::set(&mut batch, quota.bytes);
+                    version::require_level(&mut batch, quotas::storage::LEVEL);
+                }
                 Item::FeatureLevel(level) => version::require_level(&mut batch, level),
                 Item::Znode(item) => item.load(&mut batch)?,
                 // Alarms refer to members of the old cluster.
@@ -382,6 +388,7 @@ fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
         }
         schema::ZNODES => znodes::Item::decode(key, value).map(Item::Znode),
         schema::QUOTAS => QuotaSet::decode(value).ok().map(Item::Quota),
+        schema::STORAGE_QUOTA => StorageQuotaSet::decode(value).ok().map(Item::StorageQuota),
         // The import writes this version's records, which need no higher level than its own.
         schema::CLUSTER => Some(Item::FeatureLevel(u32::try_from(decode_number(&value)?).ok()?.min(LEVEL))),
         _ => None,

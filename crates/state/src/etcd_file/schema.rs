@@ -22,6 +22,8 @@ pub(super) const USERS: &[u8] = b"authUsers";
 pub(super) const ROLES: &[u8] = b"authRoles";
 /// Conclave's own bucket: a sequence number to `conclave.raft.v1.QuotaSet`.
 pub(super) const QUOTAS: &[u8] = b"conclaveQuotas";
+/// Conclave's own bucket: at most one `conclave.raft.v1.StorageQuotaSet`.
+pub(super) const STORAGE_QUOTA: &[u8] = b"conclaveStorageQuota";
 /// Conclave's own bucket: see `znodes`.
 pub(super) const ZNODES: &[u8] = b"conclaveZnodes";
 

@@ -93,6 +93,18 @@ fn export_and_import_round_trip() {
     assert_eq!(before, after);
 }
 
+#[test]
+fn the_storage_quota_survives_export_and_import() {
+    let (before, _) = lived();
+    let mut batch = conclave_storage::engine::Batch::new(before.view());
+    quotas::storage::set(&mut batch, 8 << 30);
+    before.write(batch);
+
+    let after = import(&export(&before), false).unwrap().view();
+    assert_eq!(quotas::storage::get(&after).map(i64::from), Some(8 << 30));
+    assert_eq!(crate::version::cluster(&after).level, quotas::storage::LEVEL);
+}
+
 /// The digest detects all corruption. Without it, a corrupt value goes unnoticed.
 #[test]
 fn damage_never_panics() {

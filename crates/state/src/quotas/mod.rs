@@ -10,10 +10,11 @@
 //! - There are at most [`MAX_QUOTAS`] quotas. Without any, writes have no overhead.
 //!
 //! `state` decides which commands are checked, `api` enforces permissions and write rates, and `node` enforces the
-//! store-wide quota.
+//! store-wide quota, whose setting is in [`storage`].
 
 mod demand;
 mod prefixes;
+pub mod storage;
 mod table;
 #[cfg(test)]
 mod tests;

@@ -51,6 +51,7 @@ pub(super) fn apply(work: &mut Work<'_>, kind: &Kind, terms: Terms) -> Result<Re
         }
         Kind::PutNumbered(r) => put_numbered(work, r),
         Kind::QuotaSet(r) => set_quota(work, r),
+        Kind::StorageQuotaSet(r) => Ok(set_storage_quota(work, r.bytes)),
         Kind::QuotaCount(r) => {
             if work.begin_op() {
                 quotas::count(work.batch(), &r.prefix);
@@ -173,6 +174,15 @@ fn put_numbered(work: &mut Work<'_>, r: &entry::PutNumbered) -> Result<Reply, Er
 #[must_use]
 pub fn numbered(key: &[u8], revision: Revision) -> Bytes {
     Bytes::from([key, format!("{:020}", revision.0).as_bytes()].concat())
+}
+
+fn set_storage_quota(work: &mut Work<'_>, bytes: i64) -> Reply {
+    if work.begin_op() {
+        quotas::storage::set(work.batch(), bytes);
+        work.storage_quota_changed = true;
+    }
+    work.end_op();
+    Reply::Done
 }
 
 fn set_quota(work: &mut Work<'_>, r: &entry::QuotaSet) -> Result<Reply, Error> {

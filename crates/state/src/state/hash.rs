@@ -74,6 +74,7 @@ fn belongs(family: Family, key: &[u8], value: &[u8], compacted: Revision) -> boo
         | Table::Users
         | Table::Roles
         | Table::PrefixQuotas
+        | Table::StorageQuota
         | Table::Znodes
         | Table::Outcomes => true,
     }

@@ -151,6 +151,7 @@ pub struct Effects {
     pub compacted: Option<Revision>,
     /// The member table changed.
     pub members_changed: bool,
+    pub storage_quota_changed: bool,
     /// A newly issued token, valid on every member.
     pub issued: Option<Issued>,
     /// The change for Raft to apply. Set exactly for conf change entries.

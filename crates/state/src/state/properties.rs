@@ -13,7 +13,7 @@ use conclave_wire::{
 };
 
 use super::Request as Permission;
-use crate::{alarm::ActiveAlarms, error::Error, members::READ_REPLICA_LEVEL, mvcc::LARGE_VALUE_LEVEL, znode};
+use crate::{alarm::ActiveAlarms, error::Error, members::READ_REPLICA_LEVEL, mvcc::LARGE_VALUE_LEVEL, quotas, znode};
 
 /// etcd's estimated overhead per key (`kvOverhead`).
 const KEY_COST: u64 = 256;
@@ -78,6 +78,7 @@ impl<'a> Properties<'a> {
 
             // To clear an alarm, members act as root.
             Kind::Alarm(alarm) => metadata(if alarm.raised { Permission::MemberOrRoot } else { Root }).urgent(),
+            Kind::StorageQuotaSet(_) => metadata(Root).since(quotas::storage::LEVEL).urgent(),
             Kind::MemberPublish(_)
             | Kind::MemberVersion(_)
             | Kind::ClusterVersion(_)

@@ -49,7 +49,9 @@ pub fn record_action(key: &Key<'_>) -> RecordAction {
         // Retried requests still get their recorded outcome.
         Table::Outcomes => RecordAction::Kept,
         // Permissions and limits stay with the keys that they protect.
-        Table::AuthStatus | Table::Users | Table::Roles | Table::PrefixQuotas => RecordAction::Kept,
+        Table::AuthStatus | Table::Users | Table::Roles | Table::PrefixQuotas | Table::StorageQuota => {
+            RecordAction::Kept
+        }
         // The TTL restarts, because clients could not renew in the meantime.
         Table::Leases => RecordAction::Kept,
         // Sessions end, which deletes their ephemeral znodes, and the zxid moves to a later epoch.

@@ -160,6 +160,7 @@ pub(super) struct Work<'w> {
     /// Whether this is a Raft conf change entry.
     of_raft: bool,
     pub(super) members_changed: bool,
+    pub(super) storage_quota_changed: bool,
     pub(super) issued: Option<Issued>,
     written: super::Written,
     pub(super) reconfigured: Option<Reconfigured>,
@@ -189,6 +190,7 @@ impl<'w> Work<'w> {
             compacted: None,
             of_raft: false,
             members_changed: false,
+            storage_quota_changed: false,
             issued: None,
             written: super::Written::default(),
             reconfigured: None,
@@ -456,6 +458,7 @@ impl<'w> Work<'w> {
             leases: self.leases,
             compacted: self.compacted,
             members_changed: self.members_changed,
+            storage_quota_changed: self.storage_quota_changed,
             issued: self.issued,
             written: self.written,
             reconfigured: self.reconfigured,
@@ -471,6 +474,7 @@ impl<'w> Work<'w> {
             || self.compacted.is_some()
             || !self.leases.is_empty()
             || self.members_changed
+            || self.storage_quota_changed
             || self.reconfigured.is_some()
     }
 }

@@ -204,10 +204,13 @@ pub enum MetaKey {
     Founders,
     /// Where the deletion of compacted large values continues. Absent when none is left.
     Releasing,
+    /// The storage quota of all members. Absent if each uses its own.
+    StorageQuota,
 }
 
 impl MetaKey {
-    const ALL: [Self; 5] = [Self::Applied, Self::Resume, Self::ClusterVersion, Self::Founders, Self::Releasing];
+    const ALL: [Self; 6] =
+        [Self::Applied, Self::Resume, Self::ClusterVersion, Self::Founders, Self::Releasing, Self::StorageQuota];
 
     fn name(self) -> &'static [u8] {
         match self {
@@ -216,6 +219,7 @@ impl MetaKey {
             Self::ClusterVersion => b"cluster_version",
             Self::Founders => b"founders",
             Self::Releasing => b"releasing",
+            Self::StorageQuota => b"storage_quota",
         }
     }
 }

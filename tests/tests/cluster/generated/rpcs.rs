@@ -58,6 +58,9 @@ async fn revert(mut client: Client, method: Method) -> Result<()> {
                 client.maintenance.alarm(pb::AlarmRequest { action, member_id, alarm: raised.alarm }).await?;
             }
         }
+        Method::AdminSetStorageQuota => {
+            client.admin.set_storage_quota(admin::SetStorageQuotaRequest::default()).await?;
+        }
         Method::AdminSetQuota => {
             for quota in client.admin.quotas(admin::QuotasRequest::default()).await?.into_inner().quotas {
                 client.admin.set_quota(admin::SetQuotaRequest { quota: Some(quota), remove: true }).await?;

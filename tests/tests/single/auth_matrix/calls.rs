@@ -399,6 +399,7 @@ fn cluster() -> Vec<Call> {
         ),
         call(Method::AdminArchive, &Vec::new, Requirement::Root),
         call(Method::AdminLog, &Vec::new, Requirement::Root),
+        call(Method::AdminSetStorageQuota, &Vec::new, Requirement::Root),
         call(Method::AdminQuotas, &Vec::new, Requirement::Root),
         call(Method::HealthCheck, &Vec::new, Requirement::Nothing),
         call(Method::Reflection, &Vec::new, Requirement::Nothing),

@@ -149,6 +149,7 @@ fn fields(method: Method, m: Bytes) -> Result<Fields, Status> {
         Method::AdminCanRemove => named!(m, admin::CanRemoveRequest, "member" Id id),
         Method::AdminCanStop => named!(m, admin::CanStopRequest, "member" Id id),
         Method::AdminReplace => named!(m, admin::ReplaceRequest, "member" Id old_id, "by" Id new_id),
+        Method::AdminSetStorageQuota => named!(m, admin::SetStorageQuotaRequest, "bytes" Number bytes),
         Method::AdminSetQuota => {
             let prefix = codec::decode::<admin::SetQuotaRequest>(m)?.quota.unwrap_or_default().prefix;
             vec![("prefix", Value::Name(prefix))]
