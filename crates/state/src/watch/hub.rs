@@ -19,6 +19,7 @@ use super::{
     progress,
     ring::Ring,
     stream::{Flow, Stream, Watcher},
+    turns::Turns,
     wide::WideRevisions,
 };
 use crate::{
@@ -115,6 +116,7 @@ pub struct Hub {
     pub(super) future: BTreeSet<(Revision, StreamId, i64)>,
     /// Streams by when progress is due.
     pub(super) ticks: BTreeSet<(u64, StreamId)>,
+    pub(super) turns: Turns,
     pub(super) ring: Ring,
     pub(super) wide: WideRevisions,
     /// Outboxes that got frames and whose tasks are still to be woken.
@@ -144,6 +146,7 @@ impl Hub {
             lagging_by_revision: BTreeSet::new(),
             future: BTreeSet::new(),
             ticks: BTreeSet::new(),
+            turns: Turns::default(),
             ring: Ring::new(options.ring_bytes),
             wide: WideRevisions::default(),
             pending_wakes: Vec::new(),
@@ -203,6 +206,7 @@ impl Hub {
         }
         if self.lagging == 0 {
             self.wide = WideRevisions::default();
+            self.turns = Turns::default();
         }
         if self.watchers == 0 {
             self.ring.clear();

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::ControlFlow,
+    ops::{ControlFlow, Range},
     sync::Arc,
 };
 
@@ -68,22 +68,27 @@ struct RevisionBatch {
 type Served = BTreeMap<(GroupId, Revision), Vec<(StreamId, i64)>>;
 
 impl Hub {
-    /// Serves one batch to the watchers that lag most, excluding those of held streams.
-    pub(super) fn catch_up(&mut self, past: &dyn Fn() -> Past) {
-        let now = past();
-        assert!(now.position.revision >= self.revision, "apply publishes the view before its changes");
-        self.end_compacted(now.position.compacted);
-        let Some((from, ..)) = self.lagging_by_revision.first().copied() else { return };
-        let compacted = now.position.compacted;
-        if from < compacted || self.serve_scanned(from, compacted) || self.continue_scan(&now, past) {
+    /// Serves one batch to the lagging watchers whose turn it is, excluding those of held streams.
+    pub(super) fn catch_up(&mut self, open_history: &dyn Fn() -> Past) {
+        let history = open_history();
+        assert!(history.position.revision >= self.revision, "apply publishes the view before its changes");
+        let compacted = history.position.compacted;
+        self.end_compacted(compacted);
+
+        let Some(from) = self.turns.take(&self.lagging_by_revision) else { return };
+        if from < compacted || self.serve_scanned(from, compacted) {
             return;
         }
-        let Some(batch) = self.read(from, &now, past) else { return };
+        if self.wide.waits_for_scan(from) {
+            return self.continue_scan(&history, open_history);
+        }
+
+        let Some(batch) = self.read(from, &history, open_history) else { return };
         self.stats.add_catch_up_chunk();
         if batch.end == from {
-            return self.begin_scan(from, compacted);
+            return self.request_scan(from, compacted);
         }
-        let served = self.choose(batch.end);
+        let served = self.choose(from..batch.end);
         self.serve(&batch, served);
     }
 
@@ -102,17 +107,17 @@ impl Hub {
     }
 
     /// Reads a batch. Returns `None` if a concurrent compaction invalidated it; the next step handles that.
-    fn read(&self, from: Revision, now: &Past, past: &dyn Fn() -> Past) -> Option<RevisionBatch> {
+    fn read(&self, from: Revision, history: &Past, open_history: &dyn Fn() -> Past) -> Option<RevisionBatch> {
         // Read the compacted revision itself from the store, which omits its previous values.
-        if from > now.position.compacted
+        if from > history.position.compacted
             && let Some(runs) = self.ring.since(from, self.options.catch_up_bytes)
         {
             let end = runs.last().expect("the ring gives at least one revision").0.next();
             return Some(RevisionBatch { runs, end });
         }
-        let chunk = (now.feed)(from, self.options.catch_up_bytes);
+        let chunk = (history.feed)(from, self.options.catch_up_bytes);
         // A view does not protect history, so a later compaction may have dropped data during the read.
-        if past().position.compacted > from {
+        if open_history().position.compacted > from {
             return None;
         }
         let chunk = match chunk {
@@ -125,11 +130,12 @@ impl Hub {
         Some(RevisionBatch { runs: runs.map(|(revision, changes)| (revision, changes.into())).collect(), end })
     }
 
-    /// The watchers whose next revision lies before `end`.
-    pub(super) fn choose(&self, end: Revision) -> Served {
+    /// The watchers whose next revision lies in `revisions`.
+    pub(super) fn choose(&self, revisions: Range<Revision>) -> Served {
+        let first_at = |revision| (revision, StreamId(0), i64::MIN);
         let mut served = Served::new();
         for (next, id, watch_id) in
-            self.lagging_by_revision.range(..(end, StreamId(0), i64::MIN)).take(WATCHERS_PER_STEP)
+            self.lagging_by_revision.range(first_at(revisions.start)..first_at(revisions.end)).take(WATCHERS_PER_STEP)
         {
             match self.streams.get(id).and_then(|stream| stream.watchers.get(watch_id)) {
                 Some(Watcher::Lagging { group, next: same, .. }) if same == next => {

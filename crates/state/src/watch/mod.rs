@@ -47,7 +47,7 @@
 //!    interval tree for ranges), encodes one response per group, and offers it to the outboxes.
 //! 3. A full outbox rejects it and becomes *held*; its watchers lag as their events arrive. Once the stream's task has
 //!    emptied it, the task sends [`Input::Drained`] and the hub resumes.
-//! 4. Lagging watchers are served from the ring of recent changes or from the store, one batch per step, oldest first.
+//! 4. Lagging watchers are served from the ring of recent changes or from the store, one batch per step, in `turns`.
 //!    Watchers that need the same batch share it. They are synced again at the hub's revision.
 //! 5. A watcher ends when its client cancels it, its stream closes, or its next revision is compacted.
 //!
@@ -82,6 +82,7 @@ mod response;
 mod ring;
 mod stored;
 mod synced;
+mod turns;
 mod wide;
 
 #[cfg(any(test, feature = "testing"))]

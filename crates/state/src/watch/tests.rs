@@ -8,6 +8,7 @@ mod queues;
 mod schedules;
 mod scripts;
 mod store;
+mod turns;
 mod wide;
 mod wire;
 mod world;

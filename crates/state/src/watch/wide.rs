@@ -4,7 +4,7 @@
 //! only their own events, so the cost is the size of the revision plus the bytes sent.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     ops::ControlFlow,
     sync::Arc,
 };
@@ -20,7 +20,15 @@ const MAX_INDEXES: usize = 16;
 pub(super) struct WideRevisions {
     /// The scan in progress, and its next change.
     scan: Option<(Index<Box<StoredEvents>>, Sub)>,
+    /// The revision being scanned, and those that need a scan after it. Their watchers spend their turns on this one.
+    waiting: BTreeSet<Revision>,
     finished: VecDeque<Index<Arc<StoredEvents>>>,
+}
+
+impl WideRevisions {
+    pub(super) fn waits_for_scan(&self, revision: Revision) -> bool {
+        self.scan.is_some() && self.waiting.contains(&revision)
+    }
 }
 
 #[derive(Debug)]
@@ -40,8 +48,14 @@ impl<E> Index<E> {
 }
 
 impl Hub {
-    /// Starts to scan `revision` for every group with a watcher that has not passed it.
-    pub(super) fn begin_scan(&mut self, revision: Revision, compacted: Revision) {
+    /// Starts to scan `revision` for every group with a watcher that has not passed it, unless a scan is in progress.
+    pub(super) fn request_scan(&mut self, revision: Revision, compacted: Revision) {
+        if self.wide.scan.is_some() {
+            self.wide.waiting.insert(revision);
+            return;
+        }
+
+        self.wide.waiting = [revision].into();
         let lagging = self.streams.values().flat_map(|stream| stream.lagging.iter().map(|id| stream.watchers[id]));
         let groups = lagging.filter_map(|watcher| match watcher {
             Watcher::Lagging { group, next, .. } if next <= revision => Some((self.groups.group(group).serial, None)),
@@ -50,11 +64,11 @@ impl Hub {
         self.wide.scan = Some((Index { revision, compacted, groups: groups.collect() }, Sub(0)));
     }
 
-    /// Scans one slice. Returns false if no scan is in progress.
-    pub(super) fn continue_scan(&mut self, now: &Past, past: &dyn Fn() -> Past) -> bool {
-        let Some((mut index, from)) = self.wide.scan.take() else { return false };
+    /// Scans one slice.
+    pub(super) fn continue_scan(&mut self, history: &Past, open_history: &dyn Fn() -> Past) {
+        let Some((mut index, from)) = self.wide.scan.take() else { return };
         let (mut changes, mut bytes) = (Vec::new(), 0);
-        let next = (now.changes)(index.revision, from, &mut |change| {
+        let next = (history.changes)(index.revision, from, &mut |change| {
             if bytes > self.options.catch_up_bytes {
                 return ControlFlow::Break(());
             }
@@ -63,8 +77,9 @@ impl Hub {
             ControlFlow::Continue(())
         });
         let Index { revision, compacted, .. } = index;
-        if !index.is_valid(past().position.compacted) {
-            return true;
+        let compacted_now = open_history().position.compacted;
+        if !index.is_valid(compacted_now) {
+            return;
         }
         let next =
             next.unwrap_or_else(|error| panic!("revision {revision} is not compacted and cannot be read: {error}"));
@@ -84,8 +99,9 @@ impl Hub {
             let groups = index.groups.into_iter().map(|(serial, events)| (serial, events.map(Arc::from))).collect();
             self.wide.finished.push_front(Index { revision, compacted, groups });
             self.wide.finished.truncate(MAX_INDEXES);
+            // Other scans could evict this one before its watchers have another turn.
+            self.serve_scanned(revision, compacted_now);
         }
-        true
     }
 
     /// Serves watchers that need `revision` from a finished scan. Returns false if no scan covers any of them.
@@ -95,7 +111,7 @@ impl Hub {
             return false;
         }
         let mut served = false;
-        for ((group, _), watchers) in self.choose(revision.next()) {
+        for ((group, _), watchers) in self.choose(revision..revision.next()) {
             let serial = self.groups.group(group).serial;
             let mut indexes = self.wide.finished.iter().filter(|index| index.revision == revision);
             let Some(events) = indexes.find_map(|index| index.groups.get(&serial)) else { continue };
