@@ -68,7 +68,7 @@ pub use policy::fairness::InFlightWrites;
 pub use policy::jwt::{Jwt, JwtConfig};
 pub use policy::passwords::Passwords;
 pub use policy::prefix_rates::Rates;
-pub use policy::readers::Readers;
+pub use policy::readers::{PoolLoad, Readers};
 pub use policy::stall::stalled;
 pub use policy::user_rates::UserRateLimiter;
 pub use registry_access::{Credentials, JsonReply, Principal, RegistryAccess};

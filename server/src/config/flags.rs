@@ -307,7 +307,7 @@ flags! {
             "HTTP/2 implementation for clients. hyper (alias: tonic) has no fast path for key-value calls.";
         "console" Choice(&["", "on", "read-only", "off"]), "", Works,
             "Serve the web console at /ui/ on the client port. Defaults to on, or off with --enable-grpc-gateway=false.";
-        "reader-threads" Number, "2", Works, "Number of threads for long reads.";
+        "reader-threads" Number, "0", Works, "Number of threads for long reads. 0 means half the cores, and at least 2.";
         "max-connections" Number, "20000", Works,
             "Maximum number of client connections. Reduced if the open file limit is too low.";
         "max-connections-per-address" Number, "10000", Works,
@@ -341,7 +341,8 @@ flags! {
             "Maximum number of client writes in flight on this member. Further writes are rejected.";
         "max-requests-per-user" Number, "0", Works,
             "Maximum requests per second for each authenticated user, excluding lease renewals. 0 means no limit.";
-        "password-threads" Number, "1", Works, "Maximum number of concurrent password checks. Each occupies one core.";
+        "password-threads" Number, "0", Works,
+            "Maximum number of concurrent password checks. Each occupies one core. 0 means half the cores, and at least 1.";
         "watch-outbox-bytes" Number, "1048576", Works,
             "Events buffered for one watch stream. Beyond this, its watchers catch up from the store.";
         "bootstrap" Bool, "false", Works,

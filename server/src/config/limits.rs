@@ -88,6 +88,6 @@ pub(super) fn check(values: &Values<'_>) -> Result<LimitsConfig, String> {
         writes: count("max-writes")?,
         requests_per_user: u32::try_from(values.number("max-requests-per-user"))
             .map_err(|_| "--max-requests-per-user is too large")?,
-        password_threads: super::threads(values, "password-threads", 1)?,
+        password_threads: super::threads(values, "password-threads")?,
     })
 }

@@ -366,8 +366,8 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
         block_cache_bytes,
         memtable_bytes,
         max_open_files: open_files(&values)?,
-        api_threads: threads(&values, "api-threads", 0)?,
-        reader_threads: threads(&values, "reader-threads", 1)?,
+        api_threads: threads(&values, "api-threads")?,
+        reader_threads: threads(&values, "reader-threads")?,
         limits: limits::check(&values)?,
         watch_outbox_bytes: values.size("watch-outbox-bytes")?.max(64 * 1024),
         strict_reconfiguration: values.boolean("strict-reconfig-check"),
@@ -602,14 +602,12 @@ fn open_files(values: &Values<'_>) -> Result<Option<u32>, String> {
     }
 }
 
-fn threads(values: &Values<'_>, name: &str, min: u64) -> Result<usize, String> {
+fn threads(values: &Values<'_>, name: &str) -> Result<usize, String> {
     // A larger value exceeds any machine's core count and is probably a typo.
     const MAX_THREADS: u64 = 1024;
     match values.number(name) {
-        threads if (min..=MAX_THREADS).contains(&threads) => {
-            Ok(usize::try_from(threads).expect("the value was range-checked"))
-        }
-        threads => Err(format!("--{name}[{threads}] must be from {min} to {MAX_THREADS}")),
+        threads if threads <= MAX_THREADS => Ok(usize::try_from(threads).expect("the value was range-checked")),
+        threads => Err(format!("--{name}[{threads}] must be from 0 to {MAX_THREADS}")),
     }
 }
 

@@ -381,7 +381,7 @@ fn invalid_values_are_rejected() {
     contains("--election-timeout=499", "at least as 5 times");
     contains("--election-timeout=50001", "too long");
     contains("--max-request-bytes=0", "must be from 1");
-    contains("--reader-threads=0", "must be from 1 to 1024");
+    contains("--reader-threads=1025", "must be from 0 to 1024");
     contains("--memtable-bytes=999999999999", "must not be larger");
     contains("--discovery-token=x", "both --discovery-token and --discovery-endpoints must be set");
     contains("--cors=foo", "URL scheme must be http, https, unix, or unixs: foo");

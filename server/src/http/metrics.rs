@@ -30,6 +30,7 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     consensus(&mut text, handle);
     integrity(&mut text, handle);
     throttle(&mut text, handle);
+    super::pool_metrics::write(&mut text, &shared.pools);
     peers(&mut text, handle);
     store(&mut text, handle, shared);
     watchers(&mut text, handle);

@@ -19,6 +19,7 @@ mod http_sd;
 mod member_status;
 mod metrics;
 mod pages;
+mod pool_metrics;
 mod profile;
 mod recovering;
 mod variables;
@@ -68,6 +69,8 @@ pub struct Shared {
     pub lock_clients: Arc<conclave_api::LockDirectory>,
     pub health: Checks,
     pub hashing: HashLocks,
+    /// The thread pools for long reads and password checks.
+    pub pools: Vec<Arc<conclave_api::Readers>>,
     /// The audit log's counters, if it is enabled.
     pub audited: Option<Arc<AuditCounters>>,
     /// The counters of service health checks, if they are enabled.

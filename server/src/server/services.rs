@@ -197,6 +197,7 @@ impl Services {
             shape: method.shape().label(),
         };
         let console = ConsoleSettings::new(config).map(Arc::new);
+        let (readers, passwords) = start_pools(config).map_err(thread_failed)?;
         let http = Arc::new(Shared {
             memory: memory.clone(),
             methods: Method::ALL.iter().map(labels).collect(),
@@ -209,6 +210,7 @@ impl Services {
             lock_clients: Arc::default(),
             health: Checks::default(),
             hashing: Default::default(),
+            pools: vec![Arc::clone(&readers), passwords.pool()],
             certificates: Arc::clone(&certificates),
             audited: config.log.audit.is_some().then(Arc::default),
             zookeeper: Default::default(),
@@ -216,9 +218,6 @@ impl Services {
             registry: Arc::new(Registry::new(front_ends::registry_options(config))),
             front_ends: front_ends::metrics(config),
         });
-        let readers = Arc::new(Readers::start(config.reader_threads).map_err(thread_failed)?);
-        let passwords = Passwords::start(config.bcrypt_cost, config.limits.password_threads);
-        let passwords = Arc::new(passwords.map_err(thread_failed)?);
         let jwt = config.jwt.as_ref().map(Jwt::load).transpose()?.map(Arc::new);
         let traces = config.log.traces.as_ref().map(Traces::start).transpose().map_err(thread_failed)?.map(Arc::new);
         let audit = http.audited.as_ref().zip(config.log.audit.as_ref());
@@ -333,4 +332,13 @@ impl Services {
             endpoint_set,
         })]
     }
+}
+
+/// By default each pool may occupy half the cores, which leaves the others to short calls and replication.
+fn start_pools(config: &Config) -> std::io::Result<(Arc<Readers>, Arc<Passwords>)> {
+    let half_the_cores = std::thread::available_parallelism().map_or(1, usize::from) / 2;
+    let size = |configured, at_least| if configured == 0 { half_the_cores.max(at_least) } else { configured };
+    let readers = Readers::start(size(config.reader_threads, 2))?;
+    let passwords = Passwords::start(config.bcrypt_cost, size(config.limits.password_threads, 1))?;
+    Ok((Arc::new(readers), Arc::new(passwords)))
 }

@@ -8,6 +8,7 @@ mod client_failures;
 mod costs;
 mod examples;
 mod extensions;
+mod fairness;
 mod grpc;
 mod lock_sessions;
 mod memory;

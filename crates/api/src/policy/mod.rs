@@ -7,6 +7,7 @@
 pub(crate) mod audit;
 mod authz;
 pub(crate) mod budget;
+mod fair_queue;
 pub(crate) mod fairness;
 pub(crate) mod health_checks;
 pub(crate) mod jwt;

@@ -4,7 +4,10 @@
 //! change users can have a password hashed. An unknown user takes as long as a wrong password, so timing does not
 //! reveal which users exist.
 
-use std::{io, sync::OnceLock};
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+};
 
 use bytes::Bytes;
 use conclave_state::{
@@ -18,10 +21,10 @@ use crate::{Readers, pipeline::status::Status};
 const MAX_BYTES: usize = 72;
 
 pub struct Passwords {
-    threads: Readers,
+    threads: Arc<Readers>,
     cost: u32,
     /// A dummy hash, verified when the user does not exist.
-    dummy_hash: std::sync::Arc<OnceLock<String>>,
+    dummy_hash: Arc<OnceLock<String>>,
 }
 
 impl Passwords {
@@ -31,7 +34,12 @@ impl Passwords {
     /// # Errors
     /// Fails if a thread cannot be spawned.
     pub fn start(cost: u32, threads: usize) -> io::Result<Self> {
-        Ok(Self { threads: Readers::start_named("password", threads)?, cost, dummy_hash: std::sync::Arc::default() })
+        Ok(Self { threads: Arc::new(Readers::start_named("password", threads)?), cost, dummy_hash: Arc::default() })
+    }
+
+    #[must_use]
+    pub fn pool(&self) -> Arc<Readers> {
+        Arc::clone(&self.threads)
     }
 
     /// The hash of a new password.
@@ -48,7 +56,7 @@ impl Passwords {
 
     /// Whether the password is the user's.
     pub(crate) async fn fits(&self, user: Option<User>, password: String) -> Result<bool, Error> {
-        let (cost, nobody) = (self.cost, std::sync::Arc::clone(&self.dummy_hash));
+        let (cost, nobody) = (self.cost, Arc::clone(&self.dummy_hash));
         let work = move || {
             let dummy_hash = || nobody.get_or_init(|| bcrypt::hash("", cost).unwrap_or_default()).clone();
             let is_authenticated = user.is_some();

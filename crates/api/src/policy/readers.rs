@@ -1,56 +1,129 @@
-//! A thread pool for long reads, so that a large list does not delay small gets.
+//! A thread pool for long reads or password checks, so that they do not delay small gets.
+//!
+//! Connections share its time equally (`fair_queue`). The server runs all calls of a connection in one task, so the
+//! calling task identifies the connection, whatever its protocol.
 
-use std::{io, thread};
+use std::{
+    io,
+    sync::{Arc, Condvar, Mutex, PoisonError},
+    thread,
+    time::{Duration, Instant},
+};
 
 use conclave_state::error::Error;
-use crossbeam_channel::{Sender, TrySendError};
-use tokio::sync::oneshot;
+use conclave_storage::sync::lock;
+use tokio::{sync::oneshot, task};
+
+use super::fair_queue::FairQueue;
 
 /// Maximum queued reads. This bounds latency more than memory: 1,000 lists of 10 ms take two threads five seconds,
 /// which is etcd's request timeout.
 const QUEUE: usize = 1024;
 
-type Job = Box<dyn FnOnce() + Send>;
+struct Job {
+    queued: Instant,
+    run: Box<dyn FnOnce() + Send>,
+}
+
+/// A pool's figures, for metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PoolLoad {
+    pub name: &'static str,
+    pub threads: usize,
+    pub waiting: usize,
+    pub rejected: u64,
+    /// The total time that jobs spent in the queue.
+    pub waited: Duration,
+    /// The total time that jobs ran.
+    pub busy: Duration,
+}
+
+struct State {
+    queue: FairQueue<Option<task::Id>, Job>,
+    load: PoolLoad,
+    is_closed: bool,
+}
+
+struct Shared {
+    state: Mutex<State>,
+    changed: Condvar,
+}
 
 /// The pool. Its threads end when it is dropped.
-pub struct Readers {
-    queue: Sender<Job>,
-}
+pub struct Readers(Arc<Shared>);
 
 impl Readers {
     pub fn start(threads: usize) -> io::Result<Self> {
         Self::start_named("reader", threads)
     }
 
-    pub(crate) fn start_named(name: &str, threads: usize) -> io::Result<Self> {
-        let (queue, jobs) = crossbeam_channel::bounded::<Job>(QUEUE);
+    pub(crate) fn start_named(name: &'static str, threads: usize) -> io::Result<Self> {
+        let load = PoolLoad { name, threads, ..PoolLoad::default() };
+        let state = Mutex::new(State { queue: FairQueue::new(QUEUE), load, is_closed: false });
+        let pool = Self(Arc::new(Shared { state, changed: Condvar::new() }));
         for number in 0..threads {
-            let jobs = jobs.clone();
-            thread::Builder::new().name(format!("{name}-{number}")).spawn(move || {
-                for job in jobs {
-                    job();
-                }
-            })?;
+            let shared = Arc::clone(&pool.0);
+            thread::Builder::new().name(format!("{name}-{number}")).spawn(move || shared.work())?;
         }
-        Ok(Self { queue })
+        Ok(pool)
     }
 
     /// Runs `work` on the pool, unless the caller is cancelled first.
     ///
     /// # Errors
-    /// Fails if the queue is full or the member is stopping.
+    /// Fails if the queue is full, and no connection has more jobs in it than the caller's.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
         let (response, response_rx) = oneshot::channel();
-        let job: Job = Box::new(move || {
+        let run = Box::new(move || {
             if !response.is_closed() {
                 // The caller may be cancelled while the work runs.
                 let _ = response.send(work());
             }
         });
-        match self.queue.try_send(job) {
-            Ok(()) => response_rx.await.map_err(|_| Error::Stopped),
-            Err(TrySendError::Full(_)) => Err(Error::RequestTooManyRequests),
-            Err(TrySendError::Disconnected(_)) => Err(Error::Stopped),
+        // Dropping a rejected job fails its caller.
+        drop(self.0.push(Job { queued: Instant::now(), run }));
+        self.0.changed.notify_one();
+        response_rx.await.map_err(|_| Error::RequestTooManyRequests)
+    }
+
+    #[must_use]
+    pub fn load(&self) -> PoolLoad {
+        let state = lock(&self.0.state);
+        PoolLoad { waiting: state.queue.waiting(), ..state.load }
+    }
+}
+
+impl Drop for Readers {
+    fn drop(&mut self) {
+        lock(&self.0.state).is_closed = true;
+        self.0.changed.notify_all();
+    }
+}
+
+impl Shared {
+    /// Queues a job for the calling task. Returns the job that a full queue rejects.
+    fn push(&self, job: Job) -> Option<Job> {
+        let mut state = lock(&self.state);
+        state.queue.push(task::try_id(), job).inspect(|_| state.load.rejected += 1)
+    }
+
+    fn work(&self) {
+        let mut state = lock(&self.state);
+        while !state.is_closed {
+            let Some((client, job)) = state.queue.pop() else {
+                state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+                continue;
+            };
+            let started = Instant::now();
+            state.load.waited += started - job.queued;
+            drop(state);
+
+            (job.run)();
+
+            let cost = started.elapsed();
+            state = lock(&self.state);
+            state.load.busy += cost;
+            state.queue.finish(client, cost);
         }
     }
 }

@@ -38,6 +38,10 @@ const MEASURE_BYTES: usize = 4 << 20;
 /// hand-offs. It is also twice kube-apiserver's page size.
 const INLINE_LIMIT: usize = 1000;
 
+/// A list without a small limit is first tried on the runtime within these bounds, since most prefixes are small.
+const TRIAL_KEYS: usize = 64;
+const TRIAL_BYTES: usize = 256 << 10;
+
 pub(crate) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Result<Reply, Status> {
     let request: pb::RangeRequest = codec::decode(message)?;
     state::check_range(&request)?;
@@ -51,13 +55,29 @@ pub(crate) async fn range(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     let header = api.header(view.position.revision, status.term);
     let inline = |view: &ReadView| {
         let reply = RangeReply::new(&api.memory, INLINE_BYTES.min(max_buffered_bytes(api)));
-        read(api.handle.published(), view, &query, &header, reply)
+        read(api.handle.published(), view, &query, &header, reply).map(|(reply, _)| reply)
     };
-    match ReadCost::of(&query, &view).at_once(&view, inline) {
+    let attempt = match ReadCost::of(&query, &view) {
+        ReadCost::Long => read_if_short(api, &view, &query, &header).map(Ok),
+        cost => cost.at_once(&view, inline),
+    };
+    match attempt {
         Some(Ok(reply)) => Ok(Reply::Complete(reply)),
         Some(Err(BuildError::Failed(status))) => Err(status),
         Some(Err(BuildError::Memory(_))) | None => Box::pin(read_long(api, view, query, header)).await,
     }
+}
+
+/// Returns the response to a list that could be long, if it turns out to be short.
+fn read_if_short(api: &Api, view: &ReadView, query: &Query, header: &pb::ResponseHeader) -> Option<Encoded> {
+    // Unless the limit alone made the read long, the trial is long too and does not run.
+    let trial = Query { limit: TRIAL_KEYS, ..query.clone() };
+    let attempt = ReadCost::of(&trial, view).at_once(view, |view| {
+        let reply = RangeReply::new(&api.memory, TRIAL_BYTES.min(max_buffered_bytes(api)));
+        read(api.handle.published(), view, &trial, header, reply)
+    });
+    let (reply, summary) = attempt?.ok()?;
+    (!summary.more).then_some(reply)
 }
 
 /// A response that can be streamed takes no more of the budget than this.
@@ -72,7 +92,7 @@ async fn read_long(api: &Api, view: Arc<ReadView>, query: Query, header: pb::Res
         let (published, view, query) = (api.handle.published().clone(), Arc::clone(&view), query.clone());
         api.build(0, move |memory| match read(&published, &view, &query, &header, RangeReply::new(memory, max_bytes)) {
             Err(BuildError::Memory(_)) if can_stream => Ok(None),
-            outcome => outcome.map(Some),
+            outcome => outcome.map(|(reply, _)| Some(reply)),
         })
     };
     Ok(match whole.await? {
@@ -184,10 +204,10 @@ fn read(
     query: &Query,
     header: &pb::ResponseHeader,
     mut reply: RangeReply<'_>,
-) -> Result<Encoded, BuildError> {
+) -> Result<(Encoded, Summary), BuildError> {
     reply.header(header);
     let read = |view: &ReadView| mvcc::range_into(&view.view, view.position, query, &mut reply);
     let summary = mvcc::read_past(published, view, query.revision, read)?.ok_or_else(|| reply.exhausted())?;
     reply.summary(summary);
-    Ok(reply.finish()?)
+    Ok((reply.finish()?, summary))
 }

@@ -1,0 +1,142 @@
+//! Orders the jobs of several clients, so that each gets an equal share of a pool's time.
+//!
+//! A job's cost is known only after it has run, so each client is charged afterwards, and the one that has been charged
+//! least goes next. A clock advances by the share that a continuously busy client is due. A client that was idle starts
+//! from that clock, so it cannot save up time, and a stream of new clients cannot starve an old one.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    hash::Hash,
+    time::Duration,
+};
+
+pub(super) struct FairQueue<C, J> {
+    accounts: HashMap<C, Account<J>>,
+    clock: Duration,
+    /// The most jobs that may wait.
+    capacity: usize,
+    waiting: usize,
+    arrivals: u64,
+}
+
+struct Account<J> {
+    /// The waiting jobs, with their arrival numbers.
+    jobs: VecDeque<(u64, J)>,
+    running: usize,
+    charged: Duration,
+}
+
+impl<J> Account<J> {
+    fn is_busy(&self) -> bool {
+        self.running > 0 || !self.jobs.is_empty()
+    }
+}
+
+impl<C: Copy + Eq + Hash, J> FairQueue<C, J> {
+    pub(super) fn new(capacity: usize) -> Self {
+        Self { accounts: HashMap::new(), clock: Duration::ZERO, capacity, waiting: 0, arrivals: 0 }
+    }
+
+    pub(super) fn waiting(&self) -> usize {
+        self.waiting
+    }
+
+    /// Adds a job. If the queue is full, removes and returns the newest job of the client that has the most.
+    pub(super) fn push(&mut self, client: C, job: J) -> Option<J> {
+        let new_account = Account { jobs: VecDeque::new(), running: 0, charged: self.clock };
+        self.arrivals += 1;
+        self.accounts.entry(client).or_insert(new_account).jobs.push_back((self.arrivals, job));
+        if self.waiting < self.capacity {
+            self.waiting += 1;
+            return None;
+        }
+
+        let backlog = |account: &Account<J>| (account.jobs.len(), account.jobs.back().map(|(arrival, _)| *arrival));
+        let (&longest, account) = self.accounts.iter_mut().max_by_key(|(_, account)| backlog(account))?;
+        let (_, rejected) = account.jobs.pop_back()?;
+        if !account.is_busy() {
+            self.accounts.remove(&longest);
+        }
+        Some(rejected)
+    }
+
+    /// Takes the next job. The caller must report its end with [`FairQueue::finish`].
+    pub(super) fn pop(&mut self) -> Option<(C, J)> {
+        // Running jobs are not charged yet, so their number comes first.
+        let ready = self.accounts.iter_mut().filter(|(_, account)| !account.jobs.is_empty());
+        let (client, account) =
+            ready.min_by_key(|(_, account)| (account.running, account.charged, account.jobs[0].0))?;
+        let (_, job) = account.jobs.pop_front()?;
+        account.running += 1;
+        self.waiting -= 1;
+        Some((*client, job))
+    }
+
+    pub(super) fn finish(&mut self, client: C, cost: Duration) {
+        let busy_clients = self.accounts.values().filter(|account| account.is_busy()).count();
+        let Some(account) = self.accounts.get_mut(&client) else { return };
+        account.running -= 1;
+        account.charged += cost;
+        self.clock += cost / u32::try_from(busy_clients).unwrap_or(u32::MAX);
+
+        // A client that sends one job at a time stays in debt between them, while others wait.
+        let keeps_debts = self.waiting > 0 && self.accounts.len() <= 2 * self.capacity;
+        self.accounts.retain(|_, account| account.is_busy() || (keeps_debts && account.charged > self.clock));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A job is its cost in milliseconds.
+    type Queue = FairQueue<u64, u64>;
+
+    const LIGHT: u64 = 1_000;
+
+    fn run_next(queue: &mut Queue) -> (u64, u64) {
+        let (client, cost) = queue.pop().expect("a job waits");
+        queue.finish(client, Duration::from_millis(cost));
+        (client, cost)
+    }
+
+    #[test]
+    fn a_light_job_overtakes_a_flood_even_if_the_queue_is_full() {
+        let mut queue = Queue::new(60);
+        assert_eq!((0..70).filter_map(|_| queue.push(0, 100)).count(), 10);
+        assert_eq!(queue.push(LIGHT, 1), Some(100));
+        assert!((0..2).any(|_| run_next(&mut queue).0 == LIGHT));
+
+        while queue.waiting() > 0 {
+            run_next(&mut queue);
+        }
+        assert!(queue.pop().is_none() && queue.accounts.is_empty());
+    }
+
+    #[test]
+    fn clients_get_equal_time_whatever_their_jobs_cost() {
+        let mut queue = Queue::new(100);
+        for (client, cost) in [(0, 100), (0, 100), (0, 100), (1, 50), (2, 5), (2, 5)] {
+            queue.push(client, cost);
+        }
+        let mut time = [0_u64; 3];
+        for _ in 0..2_000 {
+            let (client, cost) = run_next(&mut queue);
+            time[client as usize] += cost;
+            queue.push(client, cost);
+        }
+        assert!(time.iter().all(|one| one.abs_diff(time[0]) < time[0] / 10), "{time:?}");
+    }
+
+    #[test]
+    fn new_clients_do_not_starve_an_old_one() {
+        let mut queue = Queue::new(100);
+        queue.push(0, 100);
+        queue.push(0, 100);
+        let turns = (1..100).filter(|client| {
+            queue.push(*client, 10);
+            run_next(&mut queue).0 == 0
+        });
+        assert_eq!(turns.count(), 2);
+    }
+}
