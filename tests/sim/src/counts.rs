@@ -84,6 +84,7 @@ counts! {
     members_removed: "members removed", rare;
     leaders_removed: "leaders removed", rare;
     members_replaced: "voters replaced through a joint configuration", rare;
+    founders_replaced: "clusters that lost all of their several initial members", rarely;
     members_moved: "members given other addresses", rare;
     changes_rejected: "membership changes rejected", rare;
     changes_cut: "leader crashes during a membership change", rare;

@@ -178,10 +178,10 @@ impl World {
         self.crash(member, &reason);
     }
 
-    /// Any member, the leader more often than others.
+    /// Any member, the one under test more often than others.
     fn victim(&mut self) -> usize {
-        match self.leader {
-            Some(leader) if self.rng.random_bool(0.4) => Self::index_of(leader),
+        match self.member_under_test() {
+            Some(member) if self.rng.random_bool(0.4) => Self::index_of(member),
             _ => {
                 let here = self.active_machines();
                 here[self.rng.random_range(0..here.len())]

@@ -83,6 +83,9 @@ impl World {
         }
         let members = self.checker.committed().table().list();
         let full = members.len() >= MAX_MEMBERS;
+        if let Some(change) = self.change_towards_situation(&members, full) {
+            return Some(change);
+        }
         match self.rng.random_range(0..100) {
             0..25 if !full => Some(self.add(true)),
             0..40 if !full => Some(self.add(false)),
@@ -121,7 +124,7 @@ impl World {
         (!fit.is_empty()).then(|| fit[self.rng.random_range(0..fit.len())])
     }
 
-    fn add(&mut self, learner: bool) -> Kind {
+    pub(super) fn add(&mut self, learner: bool) -> Kind {
         let again = self.rng.random_ratio(1, 20);
         let has_replicas = self.checker.committed().table().agreed.level >= READ_REPLICA_LEVEL;
         let read_replica = learner && has_replicas && self.rng.random_ratio(1, 3);
@@ -179,6 +182,10 @@ impl World {
             _ => self.one_of(members, |member| !member.learner)?,
         };
         let new = self.one_of(members, |member| member.learner)?;
+        self.replace_voter(old, new)
+    }
+
+    pub(super) fn replace_voter(&mut self, old: MemberId, new: MemberId) -> Option<Kind> {
         (old != new && self.may_leave(old)).then(|| {
             self.operators.leaving.insert(old);
             Kind::MemberReplace(entry::MemberReplace { old: old.0, new: new.0, not_ready: false })

@@ -4,6 +4,8 @@
 use conclave_state::snapshot::CHUNK_BYTES;
 use rand::{Rng, RngExt};
 
+use super::situation::Situation;
+
 /// Names of the [`Options`] that act continuously, outside the fault schedule.
 pub const BACKGROUND: [&str; 11] =
     ["users", "alarms", "changes", "stalls", "loss", "duplicates", "reorder", "rot", "archives", "log_cuts", "recipes"];
@@ -11,6 +13,8 @@ pub const BACKGROUND: [&str; 11] =
 /// A run's settings, derived from and printed with its seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
+    /// The situation that the run is steered towards.
+    pub situation: Option<Situation>,
     pub members: usize,
     pub clients: usize,
     /// Mean time between a response and the client's next request.
@@ -94,6 +98,7 @@ impl Options {
         let [crashes, blackouts, torn_calls, disk_errors, slow_disks, pauses, stalls, partitions, one_way, partial] =
             flags;
         Self {
+            situation: None,
             members: members.unwrap_or(drawn),
             crashes,
             blackouts,

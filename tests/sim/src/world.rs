@@ -27,6 +27,7 @@ use super::{
     oracle::Oracle,
     requests::Request,
     schedule::{Schedule, Task, Thread},
+    situation::Origin,
     snapshots::Transfer,
     tenants::Tenants,
     timeline::Timeline,
@@ -84,7 +85,7 @@ impl World {
         let options = Options::draw(&mut rng, members);
         let options = Options { recipes: !options.drift && seed.is_multiple_of(8), ..options };
         let options = Options { late_members: seed.is_multiple_of(5), zookeeper: seed.is_multiple_of(11), ..options };
-        Self::with(seed, options, rng, trace)
+        Self::with(seed, options.with_situation(seed), rng, trace)
     }
 
     /// Creates a world with explicit options.
@@ -99,7 +100,9 @@ impl World {
         let first: Vec<_> = ids.iter().map(record).collect();
         let machines = ids.iter().map(|id| {
             let rate = if options.drift { rng.random_range(800..=1_200) } else { 1_000 };
-            Machine::new(*id, members::cluster_id(&ids), MemoryEngine::new(rng.random()), rate)
+            let mut machine = Machine::new(*id, members::cluster_id(&ids), MemoryEngine::new(rng.random()), rate);
+            machine.level -= u32::from(options.has_origin(Origin::Upgraded));
+            machine
         });
         let machines = machines.collect();
         let watchers = (1..WATCHERS).map(|_| Watcher::random(&mut rng)).chain([Watcher::for_lock()]).collect();
@@ -385,6 +388,7 @@ impl World {
 
     fn summarize(&mut self) {
         self.counts.runs = 1;
+        self.counts.founders_replaced = u64::from(self.first.len() > 1 && self.remaining_founder().is_none());
         self.counts.levels_agreed =
             u64::from(self.checker.committed().table().agreed.level.saturating_sub(conclave_state::state::LEVEL));
         self.counts.virtual_ms = self.schedule.now_us() / 1_000;

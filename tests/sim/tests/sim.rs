@@ -1,6 +1,6 @@
 //! Runs a few fixed simulator seeds. `make sim` runs others.
 
-use conclave_sim::{Counts, Options, World};
+use conclave_sim::{Counts, FIRST_SEED_WITH_SITUATION, Options, World};
 
 /// Simulated time per seed before faults stop.
 const RUN_MS: u64 = 60_000;
@@ -173,4 +173,27 @@ fn recipes_hold_through_pauses_and_partitions() {
 #[ignore = "long: 100 seeds"]
 fn recipes_hold_in_many_seeds() {
     with_recipes(9..109);
+}
+
+fn in_situations(seeds: u64) -> Counts {
+    let mut all = Counts::default();
+    for seed in FIRST_SEED_WITH_SITUATION..FIRST_SEED_WITH_SITUATION + seeds {
+        let world = World::new(seed, None, false);
+        println!("seed {seed}: {}", world.options().situation.expect("the seed draws a situation"));
+        all.add(&world.run(RUN_MS).0);
+    }
+    all
+}
+
+#[test]
+fn only_unsaved_seeds_draw_a_situation() {
+    assert_eq!(World::new(FIRST_SEED_WITH_SITUATION - 1, None, false).options().situation, None);
+    assert!(in_situations(4).acknowledged > 0);
+}
+
+#[test]
+#[ignore = "long: 100 seeds"]
+fn seeds_reach_their_situations() {
+    let Counts { founders_replaced, read_replicas_added, upgrades, rejected_by_alarms, .. } = in_situations(100);
+    assert!(![founders_replaced, read_replicas_added, upgrades, rejected_by_alarms].contains(&0));
 }
