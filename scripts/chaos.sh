@@ -9,4 +9,5 @@ scripts/setup.sh chaos
 # Without a number of kills: three minutes.
 [ -n "${KILLS:-}" ] && set -- --kills "$KILLS" "$@" || set -- --seconds $((${MINUTES:-3} * 60)) "$@"
 set -- ${SEED:+--seed "$SEED"} ${MEMBERS:+--members "$MEMBERS"} ${PREVIOUS:+--previous "$PREVIOUS"} "$@"
+set -- ${SITUATION:+--situation "$SITUATION"} "$@"
 cargo run --quiet --locked --bin chaos -- "$@"

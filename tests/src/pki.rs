@@ -50,6 +50,14 @@ pub struct Issued {
     pub serial: Vec<u8>,
 }
 
+impl Issued {
+    /// Refers to a certificate that was issued earlier, for presenting it. The serial is left empty.
+    #[must_use]
+    pub fn from_file(certificate: &Path) -> Self {
+        Self { certificate: certificate.to_owned(), key: certificate.with_extension("key"), serial: Vec::new() }
+    }
+}
+
 /// Options for a new certificate.
 #[derive(Clone, Debug)]
 pub struct CertOptions {
@@ -157,7 +165,7 @@ impl CertificateAuthority {
 }
 
 /// Returns a client config that presents `cert` and accepts any server.
-fn client_config_with(cert: Option<&Issued>) -> Result<ClientConfig> {
+pub(crate) fn client_config_with(cert: Option<&Issued>) -> Result<ClientConfig> {
     let mut config = client_config(&TlsFlags::default(), &TrustPolicy::Any, None).map_err(anyhow::Error::msg)?;
     if let Some(issued) = cert {
         let chain = CertificateDer::pem_file_iter(&issued.certificate)?.collect::<Result<Vec<_>, _>>()?;

@@ -317,6 +317,19 @@ pub fn run_to_end(command: Command) -> Result<CommandOutput> {
     run_within(command, STOP_TIMEOUT)
 }
 
+/// Like [`run_to_end`], without blocking the runtime.
+pub async fn run_async(command: Command) -> Result<CommandOutput> {
+    tokio::task::spawn_blocking(|| run_to_end(command)).await?
+}
+
+/// Runs a command that must succeed, and returns its standard output.
+pub async fn succeed(command: Command) -> Result<String> {
+    let line = format!("{command:?}");
+    let ended = run_async(command).await?;
+    anyhow::ensure!(ended.status.success(), "{line}: {ended:?}");
+    Ok(ended.stdout)
+}
+
 /// Like [`run_to_end`], with the given timeout.
 pub fn run_within(mut command: Command, timeout: Duration) -> Result<CommandOutput> {
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("ETCD_")) {
@@ -572,7 +585,9 @@ pub fn metric(address: SocketAddr, name: &str) -> Result<f64> {
 
 /// Delays a running server's syncs until dropped.
 #[derive(Debug)]
-pub struct SlowDisk(Child);
+pub struct SlowDisk {
+    _tracer: Tracer,
+}
 
 impl SlowDisk {
     /// Attaches to the Raft log thread only, because tracing slows every system call.
@@ -580,20 +595,36 @@ impl SlowDisk {
     /// # Errors
     /// Fails if strace cannot attach.
     pub fn of(server: &Server, delay: Duration) -> Result<Self> {
-        let mut threads = fs::read_dir(format!("/proc/{}/task", server.pid()))?.flatten();
-        let log = threads.find(|thread| fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"log\n"));
-        let mut strace = Command::new("strace");
-        strace
-            .args(["-o", "/dev/null", "-e", "trace=fdatasync,fsync", "-p"])
-            .arg(log.context("no log thread")?.file_name());
-        strace.arg(format!("--inject=fdatasync,fsync:delay_exit={}", delay.as_micros())).stderr(Stdio::piped());
-        let (mut slow, mut message) = (Self(strace.spawn().context("strace")?), String::new());
-        BufReader::new(slow.0.stderr.as_mut().expect("piped")).read_line(&mut message)?;
-        if message.contains("attached") { Ok(slow) } else { bail!("{message}") }
+        let effect = format!("delay_exit={}", delay.as_micros());
+        Ok(Self { _tracer: Tracer::attach(server, "log", "fdatasync,fsync", &effect)? })
     }
 }
 
-impl Drop for SlowDisk {
+/// Delays or fails system calls of one thread of a running server until dropped.
+#[derive(Debug)]
+pub struct Tracer(Child);
+
+impl Tracer {
+    /// Applies `effect`, in the syntax of strace's `--inject`, to these comma-separated calls.
+    ///
+    /// # Errors
+    /// Fails if strace cannot attach.
+    pub fn attach(server: &Server, thread: &str, calls: &str, effect: &str) -> Result<Self> {
+        let mut tasks = fs::read_dir(format!("/proc/{}/task", server.pid()))?.flatten();
+        let task =
+            tasks.find(|task| fs::read_to_string(task.path().join("comm")).is_ok_and(|name| name.trim() == thread));
+        let mut strace = Command::new("strace");
+        strace.args(["-o", "/dev/null", "-p"]).arg(task.with_context(|| format!("no {thread} thread"))?.file_name());
+        strace.args([format!("--trace={calls}"), format!("--inject={calls}:{effect}")]).stderr(Stdio::piped());
+
+        let mut tracer = Self(strace.spawn().context("strace")?);
+        let mut message = String::new();
+        BufReader::new(tracer.0.stderr.as_mut().expect("piped")).read_line(&mut message)?;
+        if message.contains("attached") { Ok(tracer) } else { bail!("{message}") }
+    }
+}
+
+impl Drop for Tracer {
     fn drop(&mut self) {
         end_tracer(&mut self.0);
     }

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use conclave_wire::{etcdserverpb as pb, mvccpb::Event};
+use conclave_wire::{
+    etcdserverpb as pb,
+    mvccpb::{Event, KeyValue},
+};
 
 use super::{clients, lease_clients, watchers};
 use crate::{
@@ -57,7 +60,7 @@ pub async fn last_write(cluster: &Cluster, zero: std::time::Instant, client: usi
 }
 
 /// Checks the history, the watchers, and each member's events, keys and hash at revision `last`. Events up to
-/// `compacted` come only from the watchers, which started at revision 1.
+/// `compacted` come only from the watchers, which started after revision `base`.
 ///
 /// # Errors
 /// Returns the first violation.
@@ -65,6 +68,7 @@ pub async fn verify(
     cluster: &Cluster,
     ops: &mut Vec<Op>,
     seen: &[Vec<Event>],
+    base: i64,
     compacted: i64,
     last: i64,
 ) -> Result<Summary> {
@@ -72,7 +76,7 @@ pub async fn verify(
     let upto = |events: &[Event]| events.partition_point(inside);
     let first = seen.first().context("no watchers")?;
     let events = &first[..upto(first)];
-    let committed = CommittedHistory::new(events).map_err(|reason| anyhow::anyhow!("the watcher: {reason}"))?;
+    let committed = committed_history(cluster, base, events)?;
     ensure!(committed.last() == last, "the watcher saw revisions up to {}, not {last}", committed.last());
     for (n, seen) in seen.iter().enumerate() {
         same(events, &seen[..upto(seen)]).with_context(|| format!("watchers 0 and {n}"))?;
@@ -88,19 +92,41 @@ pub async fn verify(
             Ok(())
         })
         .await?;
-        let reported = watchers::all_events(&url, compacted + 1, last).await?;
+        let reported = watchers::all_events(&url, compacted.max(base) + 1, last).await?;
         let before = events.partition_point(|event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision <= compacted));
         same(&events[before..], &reported)
             .with_context(|| format!("comparing the watcher with a new watch on {name}"))?;
         let all = Call::Read { from: "\0".into(), to: "\0".into(), linearizable: false, at: last };
-        let (_, OpResult::Read { kvs }) = clients::send_request(&mut Client::connect(&url).await?, &all).await? else {
+        let (_, OpResult::Read { mut kvs }) = clients::send_request(&mut Client::connect(&url).await?, &all).await?
+        else {
             unreachable!("a read")
         };
+        kvs.retain(|kv| kv.mod_revision > base);
+        kvs.iter_mut().for_each(|kv| strip_namespace(cluster, kv));
+        kvs.sort_by(|a, b| a.key.cmp(&b.key));
         ensure!(kvs.iter().eq(committed.all(last)), "the keys on {name} do not match its events");
     }
     same_hashes(cluster, last).await?;
     ops.extend(lease_clients::deletes(events, ops.len()));
     check(ops, &committed).map_err(|reason| anyhow::anyhow!("the history: {reason}"))
+}
+
+/// Builds the history after revision `base`, with the keys as the application sees them.
+///
+/// # Errors
+/// Fails if the events are inconsistent.
+pub fn committed_history(cluster: &Cluster, base: i64, events: &[Event]) -> Result<CommittedHistory> {
+    let mut events = events.to_vec();
+    for event in &mut events {
+        event.kv.iter_mut().chain(&mut event.prev_kv).for_each(|kv| strip_namespace(cluster, kv));
+    }
+    CommittedHistory::after(base, &events).map_err(|reason| anyhow::anyhow!("the watcher: {reason}"))
+}
+
+fn strip_namespace(cluster: &Cluster, kv: &mut KeyValue) {
+    if kv.key.starts_with(cluster.namespace().as_bytes()) {
+        kv.key = kv.key.slice(cluster.namespace().len()..);
+    }
 }
 
 /// Waits for equal hashes. An unacknowledged compaction may make them differ briefly.

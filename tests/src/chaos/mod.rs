@@ -3,14 +3,15 @@
 //! # A round
 //!
 //! 1. Three or five members start with TLS on all ports. Each has a disk ([`disks`]), a wall clock ([`clocks`]) and, if
-//!    possible, a network namespace ([`network`]). With [`Plan::short_logs`], even a short outage requires a snapshot.
+//!    possible, a network namespace ([`network`]). The cluster is brought into the seed's [`Situation`].
 //! 2. Clients write, compare and read continuously and record the results ([`clients`]). Other tasks watch across
 //!    members ([`watchers`]), use leases ([`lease_clients`]), compact ([`compactor`]) and track the leader ([`leaders`]).
-//! 3. A seed picks [`faults`], and the [`nemesis`] injects one or two at a time. An [`operator`] replaces members and
+//! 3. The situation's condition begins and ends.
+//!    The seed then picks [`faults`], and the [`nemesis`] injects one or two at a time. An [`operator`] replaces members and
 //!    transfers leadership. The seed reproduces the faults but not the timing.
 //! 4. All faults are healed. Every member must respond within two election timeouts plus start-up time. Then the checks
 //!    run ([`final_checks`]): the history is strictly serializable ([`crate::history`]; without revisions, [`windows`]),
-//!    each watcher's events since revision 1 match a new watch on every member, lease guarantees held, all members have
+//!    each watcher's events match a new watch on every member, lease guarantees held, all members have
 //!    the same keys and hash, no term had two leaders, and no member exited unexpectedly.
 //! 5. The members stop. If an untruncated log remains, the simulator's invariants check all logs, responses and watch
 //!    events ([`self::recorded`]).
@@ -42,14 +43,14 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use conclave_sim::situation::Situation;
+use conclave_storage::types::Revision;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::{
-    client::Client,
-    cluster::{Cluster, Layout, eventually},
+    cluster::{Cluster, ELECTION_TIMEOUT, Layout},
     history::windows,
-    pki::{CertOptions, CertificateAuthority},
     process::Kind,
 };
 use clients::Clients;
@@ -62,13 +63,10 @@ use network::Network;
 use report::{FaultCounts, Report};
 use watchers::Watchers;
 
-/// Half the defaults, in the same proportion: more elections in the same time.
-const HEARTBEAT_MS: u64 = 50;
-const ELECTION: Duration = Duration::from_millis(500);
 /// Start-up time of a debug build on a busy machine, including log replay.
 const START: Duration = Duration::from_secs(8);
 /// Time allowed for all members to respond after healing.
-const HEALED: Duration = START.saturating_add(ELECTION.saturating_mul(2));
+const HEALED: Duration = START.saturating_add(ELECTION_TIMEOUT.saturating_mul(2));
 /// Clients of a round.
 const CLIENTS: usize = 12;
 /// Steps per round, about one deck of faults. Longer rounds only enlarge the history.
@@ -77,9 +75,8 @@ const STEPS_PER_ROUND: usize = 40;
 const LESSORS: usize = 3;
 /// Responses to wait for while a member is down. About half are writes, of a few hundred log bytes each.
 const OUTAGE_RESPONSES: usize = 1_000;
-/// Flags for short logs. etcd supports the first two. A segment holds about 80 entries.
-const SHORT: [&str; 2] = ["--snapshot-count=100", "--snapshot-catchup-entries=50"];
-const SHORT_SEGMENTS: [&str; 2] = ["--log-segment-bytes=32768", "--max-request-bytes=16384"];
+/// Flags that give etcd short logs. The situation provides those of Conclave.
+const SHORT_ETCD_LOG: [&str; 2] = ["--snapshot-count=100", "--snapshot-catchup-entries=50"];
 /// The message logged after a snapshot is installed.
 const INSTALLED: &str = "installed snapshot";
 /// Responses to wait for after a fault, so that the history contains successes.
@@ -92,7 +89,9 @@ pub struct Plan {
     pub size: usize,
     pub seed: u64,
     pub fault_support: FaultSupport,
-    /// Truncate logs early, so that a returning member needs a snapshot.
+    pub situation: Situation,
+    /// Whether logs are truncated early, so that a returning member needs a snapshot. Conclave needs a
+    /// situation with a store from a snapshot for that.
     pub short_logs: bool,
     /// Whether the [`disks`] use FUSE.
     pub shims: bool,
@@ -116,37 +115,32 @@ pub async fn round(plan: &Plan, network: &Network) -> Result<Report> {
 }
 
 fn configure(plan: &Plan, network: &Network) -> Result<Cluster> {
-    let mut flags = vec![
-        format!("--heartbeat-interval={HEARTBEAT_MS}"),
-        format!("--election-timeout={}", ELECTION.as_millis()),
-        // The check would reject almost every change, as members rarely stay connected for five seconds.
-        "--strict-reconfig-check=false".to_owned(),
-    ];
-    if plan.short_logs {
-        flags.extend(SHORT.map(str::to_owned));
-        flags.extend(SHORT_SEGMENTS.iter().filter(|_| plan.kind == Kind::Conclave).map(|flag| (*flag).to_owned()));
-    }
+    let flags =
+        if plan.short_logs && plan.kind == Kind::Etcd { SHORT_ETCD_LOG.map(str::to_owned).into() } else { Vec::new() };
     let (dir, addresses) = (Some(plan.dir.clone()), network.addresses());
     let mut cluster =
         Cluster::configure(&Layout { kind: plan.kind, size: plan.size, seed: plan.seed, flags, dir, addresses })?;
-    // Valid under every clock offset.
-    let days = (-clocks::MAX_DAYS - 1, clocks::MAX_DAYS + 1);
-    let ca = CertificateAuthority::new(&plan.dir, "authority", days)?;
-    let hosts = network::ADDRESSES.into_iter().chain(["127.0.0.1"]).collect();
-    cluster.secure(&ca, &ca.issue("members", &CertOptions { hosts, days, ..CertOptions::default() })?);
+    cluster.secure_with_new_authority(network::ADDRESSES.into_iter().chain(["127.0.0.1"]).collect())?;
     Ok(cluster)
 }
 
 async fn play(plan: &Plan, nemesis: &mut Nemesis<'_>) -> Result<Report> {
-    nemesis.cluster.start_members(&(0..plan.size).collect::<Vec<_>>())?;
-    let urls = nemesis.cluster.urls();
-    let initial_members =
-        eventually("members", async || operator::members(&mut Client::connect(&urls[0]).await?).await).await?;
+    let cluster = &mut nemesis.cluster;
+    cluster.enter(plan.situation).await?;
+    let base = cluster.status(0).await?.header.context("missing header")?.revision;
+    let urls = cluster.urls();
+    let app_urls = cluster.indexes().map(|n| Ok(cluster.app_endpoint(n)?.url())).collect::<Result<_>>()?;
+
     let leaders = Leaders::start(urls.clone());
-    let clients = Clients::start(urls.clone(), CLIENTS, plan.seed);
+    let clients = Clients::start(app_urls, CLIENTS, plan.seed);
     let lessors = Lessors::start(urls.clone(), LESSORS, CLIENTS + 1, clients.zero, plan.seed);
-    let watchers = Watchers::start(urls.clone(), plan.seed);
+    let watchers = Watchers::from_revision(base + 1, urls.clone(), plan.seed);
     let compactor = Compactor::start(urls, watchers.slowest());
+
+    wait_for_responses(nemesis, &clients, RESPONSES_BETWEEN_FAULTS, START).await?;
+    nemesis.cluster.disturb().await?;
+    nemesis.hold(4 * ELECTION_TIMEOUT).await?;
+    nemesis.cluster.heal().await?;
     let mut rng = ChaCha8Rng::seed_from_u64(plan.seed);
     inject_faults(plan, nemesis, &leaders, &clients, &mut rng).await?;
 
@@ -166,7 +160,10 @@ async fn play(plan: &Plan, nemesis: &mut Nemesis<'_>) -> Result<Report> {
     let (op, last) = final_checks::last_write(cluster, zero, CLIENTS).await?;
     ops.push(op);
     let (seen, resumed) = tokio::task::spawn_blocking(move || watchers.stop(last)).await??;
-    let history = final_checks::verify(cluster, &mut ops, &seen, compacted, last).await?;
+    let history = final_checks::verify(cluster, &mut ops, &seen, base, compacted, last).await?;
+    for n in cluster.indexes() {
+        cluster.check_records(n).await?;
+    }
     leases.expired = lease_clients::deletes(&seen[0], 0).len().saturating_sub(leases.revoked);
     let leader_changes = leaders.terms().map_err(anyhow::Error::msg)?.saturating_sub(1);
     let (archives, misdated) = (count_snapshots(cluster)?, logged(cluster, clocks::is_misdated)?);
@@ -177,8 +174,10 @@ async fn play(plan: &Plan, nemesis: &mut Nemesis<'_>) -> Result<Report> {
     if plan.kind == Kind::Conclave {
         (0..plan.size).try_for_each(|n| nemesis.cluster.kill(n))?;
         let dirs: Vec<_> = nemesis.cluster.members.iter().map(|member| member.data_dir.clone()).collect();
-        fault_counts.entries =
-            recorded::check(&initial_members, &dirs, &ops, &seen).context("checking the members' logs")?;
+        // Reads through a namespace name other keys than the log. `verify` has checked them.
+        let ops = if nemesis.cluster.namespace().is_empty() { ops.as_slice() } else { &[] };
+        fault_counts.entries = recorded::check(nemesis.cluster.founders(), &dirs, ops, &seen, Revision(base + 1))
+            .context("checking the members' logs")?;
     }
     Ok(Report { rounds: 1, short_rounds: usize::from(plan.short_logs), fault_counts, leases, slowest_heal, history })
 }
@@ -233,7 +232,7 @@ async fn inject_faults(
                 wait_for_responses(nemesis, clients, OUTAGE_RESPONSES, START).await?;
             }
             faults.push(fault);
-            nemesis.hold(faults::duration(ELECTION, rng)).await?;
+            nemesis.hold(faults::duration(ELECTION_TIMEOUT, rng)).await?;
         }
         if rng.random() {
             faults.reverse();
@@ -249,7 +248,7 @@ async fn inject_faults(
         if rng.random_range(0..3) > 0 {
             wait_for_responses(nemesis, clients, RESPONSES_BETWEEN_FAULTS, START).await?;
         } else {
-            nemesis.hold(faults::duration(ELECTION, rng)).await?;
+            nemesis.hold(faults::duration(ELECTION_TIMEOUT, rng)).await?;
         }
     }
     Ok(())

@@ -111,7 +111,9 @@ impl<'a> Nemesis<'a> {
             }
             Fault::Transfers(successors) => self.transfer(successors, leader).await,
             Fault::Replace { index, joint } => {
-                self.replacement.get_or_insert_with(|| Replacement::of(&self.cluster, *index, *joint));
+                // A read replica has no vote to hand over.
+                let joint = *joint && self.cluster.voters().contains(index);
+                self.replacement.get_or_insert_with(|| Replacement::of(&self.cluster, *index, joint));
             }
             Fault::Roll(order) => self.roll(order).await?,
         }

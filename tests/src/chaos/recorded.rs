@@ -49,12 +49,19 @@ impl Log {
     }
 }
 
-/// Checks stopped members' data directories, the client history, and the events of full-range watchers. Returns the
-/// number of entries checked. That is 0 if all logs were truncated, in which case they only have to match.
+/// Checks stopped members' data directories, the client history, and the events of full-range watchers from `start`.
+/// Returns the number of entries checked. That is 0 if all logs were truncated, in which case they
+/// only have to match.
 ///
 /// # Errors
 /// Fails if an invariant is violated or a log cannot be read.
-pub fn check(initial_members: &[pb::Member], dirs: &[PathBuf], ops: &[Op], watched: &[Vec<Event>]) -> Result<usize> {
+pub fn check(
+    initial_members: &[pb::Member],
+    dirs: &[PathBuf],
+    ops: &[Op],
+    watched: &[Vec<Event>],
+    start: Revision,
+) -> Result<usize> {
     let logs = dirs.iter().map(|dir| Log::read(dir)).collect::<Result<Vec<_>>>()?;
     let ids: Vec<_> = initial_members.iter().map(|one| MemberId(one.id)).collect();
     let initial_members: Vec<_> =
@@ -80,7 +87,7 @@ pub fn check(initial_members: &[pb::Member], dirs: &[PathBuf], ops: &[Op], watch
     let settled = oracle::contents(ORACLE, &oracle.state);
     let last = settled.position.revision;
     ensure!(last > Revision::FIRST, "the logs contain no writes");
-    completed_reads(ops, last).into_iter().chain(events(watched, last)).try_for_each(&mut see)?;
+    completed_reads(ops, last).into_iter().chain(events(watched, start, last)).try_for_each(&mut see)?;
     see(Observation::Settled(settled))?;
     Ok(committed.len())
 }
@@ -106,11 +113,11 @@ fn completed_reads(ops: &[Op], last: Revision) -> Vec<Observation> {
     all.into_iter().map(|(_, seen)| seen).collect()
 }
 
-fn events(watched: &[Vec<Event>], last: Revision) -> impl Iterator<Item = Observation> {
+fn events(watched: &[Vec<Event>], start: Revision, last: Revision) -> impl Iterator<Item = Observation> {
     watched.iter().enumerate().flat_map(move |(watcher, events)| {
         let options = WatchOptions { range: oracle::all_keys(), no_put: false, no_delete: false, prev_kv: true };
         let events = events.iter().filter(|event| event_revision(event) <= last).cloned().collect();
-        let all = [Watch::Opened { options, start: Revision::FIRST }, Watch::Delivered { revision: last, events }];
+        let all = [Watch::Opened { options, start }, Watch::Delivered { revision: last, events }];
         all.map(|watch| Observation::Watch(watcher, watch))
     })
 }

@@ -1,6 +1,6 @@
 //! Watchers that run throughout a round, and full-history watches afterwards.
 //!
-//! A watcher starts at revision 1. If its stream ends or stalls, it resumes after its last revision on another member.
+//! If a watcher's stream ends or stalls, it resumes after its last revision on another member.
 //! Its events must form one gapless sequence despite all faults.
 
 use std::{
@@ -35,6 +35,7 @@ pub struct Watchers {
 
 #[derive(Debug)]
 struct Shared {
+    first: i64,
     /// The final revision, once known.
     until: AtomicI64,
     resumed: AtomicUsize,
@@ -57,8 +58,14 @@ impl Watchers {
     /// Starts one watcher per member.
     #[must_use]
     pub fn start(urls: Vec<String>, seed: u64) -> Self {
+        Self::from_revision(1, urls, seed)
+    }
+
+    /// Like [`Self::start`], for a cluster whose history before revision `first` is not checked.
+    #[must_use]
+    pub fn from_revision(first: i64, urls: Vec<String>, seed: u64) -> Self {
         let seen = urls.iter().map(|_| AtomicI64::new(0)).collect();
-        let shared = Arc::new(Shared { until: AtomicI64::new(i64::MAX), resumed: AtomicUsize::new(0), seen });
+        let shared = Arc::new(Shared { first, until: AtomicI64::new(i64::MAX), resumed: AtomicUsize::new(0), seen });
         let of_tasks = Arc::clone(&shared);
         let thread = thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -104,7 +111,7 @@ async fn live(urls: Vec<String>, n: usize, mut rng: ChaCha8Rng, shared: Arc<Shar
     while last(&seen) < shared.until.load(SeqCst) {
         let connecting = tokio::time::timeout(CONNECT, Client::connect(&urls[at])).await;
         if let Ok(Ok(client)) = connecting {
-            follow(&client, &mut seen, 1, IDLE_TIMEOUT, &shared.until, &note)
+            follow(&client, &mut seen, shared.first, IDLE_TIMEOUT, &shared.until, &note)
                 .await
                 .with_context(|| urls[at].clone())?;
         }

@@ -65,6 +65,62 @@ impl Cluster {
         Ok(n)
     }
 
+    /// Stops member `n`, and removes it from the cluster.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub async fn stop_and_remove(&mut self, n: usize) -> Result<()> {
+        self.stop(n).await?;
+        eventually("member removal", async || {
+            let Some(member) = self.listed(n).await? else { return Ok(()) };
+            Ok(self.root(self.voter_besides(n)).await?.admin().remove_member(member.id).await?)
+        })
+        .await
+    }
+
+    /// Adds the stopped member `n` with an empty data directory and its role in the situation, and waits until it
+    /// serves.
+    ///
+    /// # Errors
+    /// Fails on timeout, or if its first answer lacks an acknowledged record.
+    pub async fn join_empty(&mut self, n: usize) -> Result<()> {
+        let through = self.voter_besides(n);
+        let admin = self.root(through).await?.admin();
+        let is_voter = self.voters().contains(&n);
+        let url = self.members[n].peer_url();
+        let table = eventually("added member", async || {
+            match self.listed(n).await? {
+                Some(_) => {}
+                None if is_voter => drop(admin.add_learner(&[&url]).await?),
+                None => drop(admin.add_read_replica(&[&url]).await?),
+            }
+            self.table(through).await
+        })
+        .await?;
+
+        if self.members[n].data_dir.exists() {
+            std::fs::remove_dir_all(&self.members[n].data_dir)?;
+        }
+        self.members[n].initial_cluster = self.initial_cluster(table.iter().filter_map(|member| self.index_of(member)));
+        self.members[n].flags = vec!["--initial-cluster-state=existing".to_owned()];
+        self.spawn(n)?;
+
+        let promotion = eventually("promotion", async || {
+            let member = self.listed(n).await?.context("the new member is not listed")?;
+            if is_voter && member.is_learner {
+                admin.promote_member(member.id).await?;
+            }
+            Ok(())
+        });
+        tokio::try_join!(promotion, self.check_records(n))?;
+        self.resume([n]).await
+    }
+
+    /// Returns the entry for member `n` in another voter's member list.
+    async fn listed(&self, n: usize) -> Result<Option<pb::Member>> {
+        Ok(self.table(self.voter_besides(n)).await?.into_iter().find(|member| self.index_of(member) == Some(n)))
+    }
+
     /// Returns the member list from member `n`.
     ///
     /// # Errors

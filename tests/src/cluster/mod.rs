@@ -1,8 +1,15 @@
 //! The process harness: a cluster of real members, with an optional fault-injecting proxy in front of each.
 //!
 //! This file starts, stops and observes members. `membership` adds and removes them.
+//!
+//! [`Cluster::enter`] brings a cluster into a `situation`. A test then reaches it as its administrator or its application
+//! (`access`), writes and checks its kinds of data (`records`), and disturbs and heals it (`conditions`).
 
+mod access;
+mod conditions;
 mod membership;
+mod records;
+mod situation;
 
 use std::{
     net::SocketAddr,
@@ -16,12 +23,17 @@ use anyhow::{Context, Result, bail, ensure};
 use conclave_wire::etcdserverpb as pb;
 
 use crate::{
-    client::{Client, TIMEOUT},
+    chaos::final_checks::wait_serving,
+    client::{Client, Endpoint, TIMEOUT},
     etcdctl::Bare,
     pki::{CertificateAuthority, Issued},
-    process::{Kind, Options, Role, Server, free_ports, metric},
+    process::{Kind, Options, Role, Server, Tracer, free_ports, metric},
     proxy::Proxy,
 };
+pub use access::{APP, FORBIDDEN_KEY, PASSWORD};
+pub use records::Record;
+pub use situation::ELECTION_TIMEOUT;
+use situation::Setting;
 
 /// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -60,6 +72,7 @@ pub struct Cluster {
     pub flags: Vec<String>,
     seed: u64,
     is_proxied: bool,
+    setting: Setting,
     dir: PathBuf,
     /// Declared last, so that the members are killed before their files are removed.
     temporary: Option<tempfile::TempDir>,
@@ -87,6 +100,10 @@ pub struct Member {
     pub under: Vec<String>,
     /// Optional log file.
     pub log: Option<PathBuf>,
+    zookeeper: Option<SocketAddr>,
+    root_certificate: Option<PathBuf>,
+    /// Declared before `server`, because a traced process cannot be reaped.
+    stalled_apply: Option<Tracer>,
     /// `None` if not running.
     pub server: Option<Server>,
 }
@@ -103,9 +120,19 @@ impl MemberAddresses {
 }
 
 impl Member {
+    /// Returns the client URL. It includes the administrator's certificate if the situation requires one.
     #[must_use]
     pub fn url(&self) -> String {
-        format!("{}://{}", self.scheme, self.client)
+        self.endpoint().url()
+    }
+
+    fn endpoint(&self) -> Endpoint {
+        Endpoint {
+            is_tls: self.scheme == "https",
+            address: self.client.to_string(),
+            login: None,
+            certificate: self.root_certificate.clone(),
+        }
     }
 
     /// Returns the advertised peer URL.
@@ -154,6 +181,7 @@ impl Cluster {
             is_proxied: layout.addresses.is_empty(),
             dir,
             temporary,
+            setting: Setting::default(),
         };
         for n in 0..layout.size {
             cluster.plan_member_at(layout.addresses.get(n).cloned().map_or_else(MemberAddresses::free, Ok)?)?;
@@ -190,6 +218,9 @@ impl Cluster {
             program: None,
             under: addresses.under,
             log: Some(self.dir.join(format!("{name}.log"))),
+            zookeeper: None,
+            root_certificate: None,
+            stalled_apply: None,
             server: None,
             name,
         });
@@ -277,8 +308,14 @@ impl Cluster {
 
     fn options(&self, n: usize) -> Options {
         let member = &self.members[n];
+        let mut flags = self.flags.clone();
+        if self.kind == Kind::Conclave {
+            flags.extend_from_slice(&self.setting.conclave_flags);
+            flags.extend(member.zookeeper.map(|address| format!("--listen-zookeeper-urls=zk://{address}")));
+        }
+        flags.extend_from_slice(&member.flags);
         Options {
-            flags: [self.flags.clone(), member.flags.clone()].concat(),
+            flags,
             program: member.program.clone(),
             data_dir: Some(member.data_dir.clone()),
             addresses: Some((member.client, member.peer)),
@@ -350,7 +387,12 @@ impl Cluster {
     /// # Errors
     /// Fails if it cannot be reaped.
     pub fn kill(&mut self, n: usize) -> Result<()> {
-        self.members[n].server.take().map_or(Ok(()), |mut server| server.kill())
+        let Some(mut server) = self.members[n].server.take() else { return Ok(()) };
+        if let Some(_tracer) = self.members[n].stalled_apply.take() {
+            // Otherwise the member would catch up when the tracer lets go.
+            server.pause(true)?;
+        }
+        server.kill()
     }
 
     /// Stops a member with SIGTERM.
@@ -358,6 +400,7 @@ impl Cluster {
     /// # Errors
     /// Fails unless it exits cleanly.
     pub async fn stop(&mut self, n: usize) -> Result<()> {
+        self.members[n].stalled_apply = None;
         let mut server = self.members[n].server.take().context("the member is not running")?;
         // Do not block this runtime: the member waits for it to close connections.
         tokio::task::spawn_blocking(move || {
@@ -389,7 +432,40 @@ impl Cluster {
     /// # Errors
     /// Fails on timeout.
     pub async fn wait_for_log(&self, n: usize, text: &str) -> Result<()> {
-        self.members[n].server.as_ref().context("the member is not running")?.wait_for_log(text).await
+        self.server(n)?.wait_for_log(text).await
+    }
+
+    /// Starts those of these members that are not running, and waits until each answers a linearizable read.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub async fn resume(&mut self, which: impl IntoIterator<Item = usize> + Clone) -> Result<()> {
+        for n in which.clone() {
+            if self.members[n].server.is_none() {
+                self.spawn(n)?;
+            }
+        }
+        for n in which {
+            let member = &self.members[n];
+            wait_serving(&member.url()).await.with_context(|| format!("{} does not serve", member.name))?;
+        }
+        Ok(())
+    }
+
+    /// Returns a member's process.
+    ///
+    /// # Errors
+    /// Fails if it is not running.
+    pub fn server(&self, n: usize) -> Result<&Server> {
+        self.members[n].server.as_ref().context("the member is not running")
+    }
+
+    /// Returns a member's status.
+    ///
+    /// # Errors
+    /// Fails if the member does not respond.
+    pub async fn status(&self, n: usize) -> Result<pb::StatusResponse> {
+        Ok(self.client(n).await?.maintenance.status(pb::StatusRequest {}).await?.into_inner())
     }
 
     /// A client of one member.

@@ -9,24 +9,25 @@ use super::{
     committed::{After, CommittedHistory, must},
 };
 
-/// The request that made each revision from 2 on, as far as it is known.
+/// The request that made each revision after `base`, as far as it is known.
 #[derive(Debug)]
 pub(super) struct Authors {
+    base: i64,
     of: Vec<Option<usize>>,
 }
 
-fn index_of(revision: i64) -> Option<usize> {
-    usize::try_from(revision - 2).ok()
+pub(super) fn index_of(base: i64, revision: i64) -> Option<usize> {
+    usize::try_from(revision - base - 1).ok()
 }
 
 impl Authors {
     pub(super) fn new(committed: &CommittedHistory) -> Self {
-        Self { of: vec![None; index_of(committed.last() + 1).unwrap_or(0)] }
+        Self { base: committed.base, of: vec![None; index_of(committed.base, committed.last() + 1).unwrap_or(0)] }
     }
 
     /// Request `n` made this revision.
     pub(super) fn claim(&mut self, revision: i64, n: usize) -> Result<(), String> {
-        let slot = index_of(revision).and_then(|index| self.of.get_mut(index));
+        let slot = index_of(self.base, revision).and_then(|index| self.of.get_mut(index));
         let slot = slot.ok_or_else(|| format!("revision {revision} does not exist"))?;
         match slot.replace(n) {
             None => Ok(()),
@@ -40,7 +41,7 @@ impl Authors {
     ///
     /// Only lease expiry can delete several keys in an unclaimed revision.
     pub(super) fn attribute_lost_deletes(&mut self, ops: &[Op], committed: &CommittedHistory) -> Result<(), String> {
-        let seen = first_seen(ops, self.of.len());
+        let seen = first_seen(ops, self.base, self.of.len());
         let mut lost: BTreeMap<&Bytes, Vec<(Time, usize)>> = BTreeMap::new();
         for (n, op) in ops.iter().enumerate() {
             if let (Call::Delete { key }, Outcome::Unknown) = (&op.call, &op.outcome) {
@@ -49,7 +50,7 @@ impl Authors {
         }
         // Sort descending, so that the earliest is popped first.
         lost.values_mut().for_each(|calls| calls.sort_unstable_by(|a, b| b.cmp(a)));
-        for (index, revision) in (0..self.of.len()).zip(2..) {
+        for (index, revision) in (0..self.of.len()).zip(self.base + 1..) {
             if self.of[index].is_some() {
                 continue;
             }
@@ -86,11 +87,11 @@ fn is_leased((key, _): &After) -> bool {
 }
 
 /// Returns, per revision, when the first response at or above it arrived.
-fn first_seen(ops: &[Op], revisions: usize) -> Vec<Time> {
+fn first_seen(ops: &[Op], base: i64, revisions: usize) -> Vec<Time> {
     let mut seen = vec![Time::MAX; revisions];
     for op in ops {
         if let Outcome::Done { returned, revision, .. } = op.outcome
-            && let Some(seen) = index_of(revision).and_then(|index| seen.get_mut(index))
+            && let Some(seen) = index_of(base, revision).and_then(|index| seen.get_mut(index))
         {
             *seen = returned.min(*seen);
         }

@@ -1,11 +1,11 @@
 //! Checks that revision order is consistent with real time.
 
-use super::{Call, Op, Outcome, Time};
+use super::{Call, Op, Outcome, Time, authors::index_of};
 
 /// Checks real-time order and returns the number of stale serializable reads.
-pub(super) fn check(ops: &[Op], authors: &[usize]) -> Result<usize, String> {
+pub(super) fn check(ops: &[Op], base: i64, authors: &[usize]) -> Result<usize, String> {
     let floors = floors(ops);
-    for (n, revision) in authors.iter().zip(2..) {
+    for (n, revision) in authors.iter().zip(base + 1..) {
         let (op, floor) = (&ops[*n], floors[*n]);
         if revision <= floor {
             return Err(format!("revision {floor} was returned before this call, which created {revision}: {op:?}"));
@@ -21,7 +21,7 @@ pub(super) fn check(ops: &[Op], authors: &[usize]) -> Result<usize, String> {
             }
             behind += 1;
         }
-        let index = usize::try_from(revision - 2).ok();
+        let index = index_of(base, revision);
         if index.is_some_and(|index| known[index] > returned) {
             return Err(format!("it returned before all requests up to revision {revision} were sent: {op:?}"));
         }
@@ -57,7 +57,7 @@ fn floors(ops: &[Op]) -> Vec<i64> {
     floors
 }
 
-/// For each revision from 2 on the time when it and all before it had been called.
+/// For each revision after the base, the time when it and all before it had been called.
 fn known_from(ops: &[Op], authors: &[usize]) -> Vec<Time> {
     let mut latest = 0;
     let called = |n: &usize| {

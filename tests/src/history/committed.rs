@@ -6,15 +6,17 @@ use bytes::Bytes;
 use conclave_wire::mvccpb::{Event, KeyValue, event::EventType};
 
 /// A fresh store is at this revision, with nothing in it.
-const FRESH: i64 = 1;
+pub const FRESH: i64 = 1;
 
 /// One key after a change; none: it was deleted.
 pub(super) type After = (Bytes, Option<KeyValue>);
 
 /// Every version of every key.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct CommittedHistory {
-    /// The changes of each revision, starting at 2.
+    /// The revision before the first event.
+    pub(super) base: i64,
+    /// The changes of each later revision.
     revisions: Vec<Vec<After>>,
     keys: BTreeMap<Bytes, Vec<(i64, Option<KeyValue>)>>,
     /// Where each value was put.
@@ -27,7 +29,15 @@ impl CommittedHistory {
     /// # Errors
     /// Fails if the events are inconsistent.
     pub fn new(events: &[Event]) -> Result<Self, String> {
-        let mut committed = Self::default();
+        Self::after(FRESH, events)
+    }
+
+    /// Builds the history from all events after revision `base`. Their keys must not have existed until then.
+    ///
+    /// # Errors
+    /// Fails if the events are inconsistent.
+    pub fn after(base: i64, events: &[Event]) -> Result<Self, String> {
+        let mut committed = Self { base, revisions: Vec::new(), keys: BTreeMap::new(), values: BTreeMap::new() };
         for event in events {
             committed.push(event).map_err(|reason| format!("{reason}\n  at {event:?}"))?;
         }
@@ -37,7 +47,7 @@ impl CommittedHistory {
     fn push(&mut self, event: &Event) -> Result<(), String> {
         let kv = event.kv.as_ref().ok_or("an event without a key-value")?;
         let (revision, last) = (kv.mod_revision, self.last());
-        must(revision == last + 1 || (revision == last && revision > FRESH), || {
+        must(revision == last + 1 || (revision == last && revision > self.base), || {
             format!("revision {revision} comes after {last}")
         })?;
         let may_lease = kv.key.starts_with(super::LEASED.as_bytes());
@@ -63,7 +73,7 @@ impl CommittedHistory {
         if revision > last {
             self.revisions.push(Vec::new());
         }
-        let changes = self.revisions.last_mut().expect("revision 1 has no events");
+        let changes = self.revisions.last_mut().expect("the base revision has no events");
         must(changes.iter().all(|(key, _)| *key != kv.key), || "one key twice in a revision".to_owned())?;
         changes.push((kv.key.clone(), after.clone()));
         self.keys.entry(kv.key.clone()).or_default().push((revision, after));
@@ -73,12 +83,12 @@ impl CommittedHistory {
     /// The last revision.
     #[must_use]
     pub fn last(&self) -> i64 {
-        FRESH + i64::try_from(self.revisions.len()).expect("fewer than 2^63")
+        self.base + i64::try_from(self.revisions.len()).expect("fewer than 2^63")
     }
 
     /// Returns a revision's changes, or none if it does not exist.
     pub(super) fn changes(&self, revision: i64) -> &[After] {
-        let index = usize::try_from(revision - FRESH - 1).ok();
+        let index = usize::try_from(revision - self.base - 1).ok();
         index.and_then(|index| self.revisions.get(index)).map_or(&[], Vec::as_slice)
     }
 

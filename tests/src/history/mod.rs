@@ -40,7 +40,7 @@ mod tests;
 use bytes::Bytes;
 use conclave_wire::mvccpb::KeyValue;
 
-pub use committed::CommittedHistory;
+pub use committed::{CommittedHistory, FRESH};
 
 /// Only keys with this prefix may be attached to leases.
 pub const LEASED: &str = "l/";
@@ -161,7 +161,7 @@ pub fn check(ops: &[Op], committed: &CommittedHistory) -> Result<Summary, String
     }
     authors.attribute_lost_deletes(ops, committed)?;
     let authors = authors.finish(committed)?;
-    let stale_reads = clocks::check(ops, &authors)?;
+    let stale_reads = clocks::check(ops, committed.base, &authors)?;
     let count = |of: &dyn Fn(&Op) -> bool| ops.iter().filter(|op| of(op)).count();
     let unknown = |op: &Op| matches!(op.outcome, Outcome::Unknown);
     Ok(Summary {

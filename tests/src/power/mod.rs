@@ -252,7 +252,7 @@ async fn check(cluster: &Cluster, clients: Clients, watchers: Watchers) -> Resul
     ops.push(op);
     let (seen, _) = tokio::task::spawn_blocking(move || watchers.stop(last)).await??;
     // This load never compacts.
-    final_checks::verify(cluster, &mut ops, &seen, 0, last).await
+    final_checks::verify(cluster, &mut ops, &seen, crate::history::FRESH, 0, last).await
 }
 
 /// Waits for `enough` responses or a timeout.

@@ -6,6 +6,7 @@ use std::{path::PathBuf, time::Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
+use conclave_sim::situation::{Condition, Role, Situation, Store};
 use conclave_tests::{
     chaos::{
         Plan, clocks, disks,
@@ -14,7 +15,8 @@ use conclave_tests::{
         report::Report,
         round,
     },
-    process::{Kind, skip},
+    process::{Kind, conclavectl, skip},
+    release::Release,
 };
 
 /// Extra rounds allowed while some fault has not yet occurred.
@@ -47,6 +49,9 @@ struct Args {
     /// An earlier `conclave` binary to start with, which turns rolling restarts into upgrades and rollbacks.
     #[arg(long)]
     previous: Option<PathBuf>,
+    /// The situation of every round, such as `restored,passwords`; by default the seed draws it.
+    #[arg(long, conflicts_with_all = ["etcd", "short_logs"])]
+    situation: Option<Situation>,
     /// Do not require every fault to occur.
     #[arg(long)]
     short: bool,
@@ -62,6 +67,9 @@ fn main() -> Result<()> {
             Ok(()) => {
                 // Build outside the namespaces, where the module proxy is reachable.
                 kind.program()?;
+                Kind::Etcd.program()?;
+                conclavectl()?;
+                Release::Second.programs()?;
                 let namespaces = Namespaces::make(MAX_MEMBERS)?;
                 let status = runtime.block_on(namespaces.run_inside())?;
                 drop(namespaces);
@@ -97,6 +105,24 @@ fn fault_support(kind: Kind, network: &Network) -> FaultSupport {
     }
 }
 
+/// Draws a situation that fits the seed's other choices and this machine.
+fn draw_situation(args: &Args, seed: u64, size: usize, short_logs: bool, support: FaultSupport) -> Situation {
+    if args.etcd || size < 3 {
+        return Situation::default();
+    }
+    let store = if short_logs { Store::Snapshot } else { Store::First };
+    if args.previous.is_some() {
+        // The earlier version may lack what other situations need.
+        return Situation { store, ..Situation::default() };
+    }
+    Situation::draw(seed, |situation| {
+        situation.store == store
+            && (situation.role != Role::Replica || size == MAX_MEMBERS)
+            && (situation.condition != Condition::ApplyBehind || support.disks)
+            && (situation.condition != Condition::WrongClock || support.clocks)
+    })
+}
+
 async fn campaign(args: &Args, kind: Kind, network: &Network) -> Result<()> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs();
     let (support, started) = (fault_support(kind, network), Instant::now());
@@ -107,8 +133,11 @@ async fn campaign(args: &Args, kind: Kind, network: &Network) -> Result<()> {
             break;
         }
         // Derive all settings from the seed, so that a failure can be repeated.
-        let size = args.members.unwrap_or(if seed % 5 < 2 { 5 } else { 3 });
+        let has_replicas = args.situation.is_some_and(|situation| situation.role == Role::Replica);
+        let size = args.members.unwrap_or(if seed % 5 < 2 || has_replicas { 5 } else { 3 });
         let short_logs = args.short_logs == "always" || (args.short_logs == "mostly" && seed % 3 != 2);
+        let short_logs = args.situation.map_or(short_logs, |situation| situation.store == Store::Snapshot);
+        let situation = args.situation.unwrap_or_else(|| draw_situation(args, seed, size, short_logs, support));
         let shims = support.disks && seed % 4 != 3;
         let dir = tempfile::Builder::new().prefix(&format!("conclave-chaos-{seed}-")).tempdir()?;
         let (kills, previous) =
@@ -118,6 +147,7 @@ async fn campaign(args: &Args, kind: Kind, network: &Network) -> Result<()> {
             size,
             seed,
             fault_support: support,
+            situation,
             short_logs,
             shims,
             previous,
@@ -125,12 +155,16 @@ async fn campaign(args: &Args, kind: Kind, network: &Network) -> Result<()> {
             dir: dir.path().to_owned(),
         };
         let checked = round(&plan, network).await;
-        let again =
-            || format!("repeat with `make chaos SEED={seed} MEMBERS={size}`; files kept in {}", dir.keep().display());
+        let again = || {
+            format!(
+                "{situation}: repeat with `make chaos SEED={seed} MEMBERS={size}`; files kept in {}",
+                dir.keep().display()
+            )
+        };
         let report = checked.with_context(again)?;
         let (responses, kills) = (report.history.done, report.fault_counts.kills);
         println!(
-            "{:>5} s  seed {seed}, {size} members: {responses} responses, {kills} kills",
+            "{:>5} s  seed {seed}, {size} members, {situation}: {responses} responses, {kills} kills",
             started.elapsed().as_secs()
         );
         all.add(&report);
