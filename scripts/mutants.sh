@@ -22,3 +22,10 @@ fi
 built_with="paths = ['$copy']"
 cargo run --quiet --locked --config "$built_with" --features conclave-tests/mutants --bin mutants -- \
   --built-with "$built_with" --from "${SEED:-$(date +%s)}" --seeds "${SEEDS:-800}"
+
+# The general scenarios must also find the defects that show only where features meet.
+cargo build --quiet --locked --workspace --config "$built_with" --features conclave-tests/mutants \
+  --bin conclave --bin conclavectl --bin situations
+scripts/setup.sh chaos
+programs=$(realpath "${CARGO_TARGET_DIR:-target}/debug")
+CONCLAVE_BIN=$programs/conclave CONCLAVECTL_BIN=$programs/conclavectl "$programs/situations" --mutants

@@ -6,8 +6,8 @@ cd "$(dirname "$0")/.."
 . scripts/env.sh
 . scripts/env-oracle.sh
 
-verify=(lint dependencies charts console compat faults)
-soak=(long_tests schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages semver fuzz sanitize)
+verify=(lint dependencies charts console compat faults situation_sample)
+soak=(long_tests situations schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver packages semver fuzz sanitize)
 
 suites=("${verify[@]}") seed=1
 if [ "${1:-}" = --soak ]; then
@@ -22,6 +22,8 @@ prove_charts() { scripts/charts.sh; }
 prove_console() { scripts/console.sh test; }
 prove_compat() { scripts/test.sh --test compat; }
 prove_faults() { scripts/test.sh --test faults; }
+prove_situation_sample() { scripts/situations.sh --sample; }
+prove_situations() { scripts/situations.sh; }
 prove_fuzz() { scripts/fuzz.sh; }
 prove_sanitize() { scripts/sanitize.sh; }
 
