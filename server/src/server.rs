@@ -2,8 +2,9 @@
 //!
 //! Start-up order:
 //!
-//! 1. Read the configuration and bind the sockets. A port conflict must fail before anything is written.
-//! 2. Open the data directory. A joining member gets its identity from the cluster.
+//! 1. Read the configuration and bind the sockets. A port conflict must fail before anything is written. From here
+//!    on, [`starting`] responds to probes.
+//! 2. Convert or open the data directory. A joining member gets its identity from the cluster.
 //! 3. Connect to the other members. A first start needs their approval.
 //! 4. Start the node and one runtime per core with its services, then accept connections.
 //!
@@ -47,6 +48,7 @@ mod services;
 mod socket;
 mod staleness;
 mod start_log;
+mod starting;
 mod tls_setup;
 mod worker;
 mod zookeeper;
@@ -61,7 +63,11 @@ use conclave_net::{
     tls::{self, Dialer},
     url::Endpoint,
 };
-use conclave_node::{handle::Handle, startup::Node};
+use conclave_node::{
+    datadir::etcd,
+    handle::Handle,
+    startup::{Node, Opening},
+};
 use conclave_state::version;
 use conclave_storage::failure::{self, Failure};
 use tokio::{
@@ -81,6 +87,7 @@ use front_ends::FrontEndSockets;
 use listen::{Listener, non_client_limits};
 use services::{Services, node_config};
 use socket::{Schemes, Socket, Stream};
+use starting::Probes;
 use tls_setup::TlsSetup;
 use worker::{Threads, Workers};
 
@@ -221,10 +228,59 @@ impl Bound {
     }
 }
 
+/// A member that has its sockets, certificates and data directory.
+struct Opened {
+    config: Config,
+    bound: Bound,
+    secured: TlsSetup,
+    probes: Probes,
+    memory: conclave_state::memory::Budget,
+    opening: Opening,
+}
+
+impl Opened {
+    /// Returns `None` if a signal arrives first.
+    fn open(mut config: Config, main_runtime: &runtime::Runtime, ends: &mut Ends) -> Result<Option<Self>, Failure> {
+        // Invalid certificate files must fail the start before anything is written. Generated ones are written only
+        // once the data directory is known to be this member's.
+        let makes_certificates = config.tls.client.auto || config.tls.peer.auto;
+        let mut secured = if makes_certificates { None } else { Some(TlsSetup::load(&config)?) };
+        let bound = Bound::bind(&config)?;
+        // Sockets keep the administrator's umask. Files written from here on are private, even in a directory that
+        // others can read.
+        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+        forced::memory(&config)?;
+        if makes_certificates && etcd::has_data(&config.data_dir) {
+            secured = Some(TlsSetup::generate(&mut config)?);
+        }
+        let mut probes = Probes::start(&bound, secured.as_ref(), settings(&config))?;
+
+        let ports = conversion::Ports { peer: &bound.peer, tls: secured.as_ref(), probes: &probes };
+        let Some(config) = main_runtime.block_on(conversion::run(config, ports, ends))? else { return Ok(None) };
+        forced::new_cluster(&config)?;
+        probes.set_phase("looking for the other members");
+        let Some(mut config) = main_runtime.block_on(members::discover(config, ends))? else { return Ok(None) };
+
+        let memory = services::memory_budget(&config);
+        let opening = Node::open(node_config(&config, &memory), &RocksDb)?;
+        conversion::block_etcd_if_replacing_it(&config.data_dir)?;
+        let secured = match secured {
+            Some(secured) => secured,
+            None => {
+                let generated = TlsSetup::generate(&mut config)?;
+                probes = Probes::start(&bound, Some(&generated), settings(&config))?;
+                generated
+            }
+        };
+        Ok(Some(Self { config, bound, secured, probes, memory, opening }))
+    }
+}
+
 /// A started member that is not accepting clients yet.
 struct Server {
     config: Config,
     sockets: Sockets,
+    probes: Probes,
     /// Connects to other members with TLS.
     dialer: Arc<Dialer>,
     certificates: Arc<tls::Certificates>,
@@ -241,46 +297,27 @@ struct Server {
 
 impl Server {
     /// Returns `None` if a signal arrives before the member runs.
-    fn start(
-        config: Config,
-        MainRuntime { runtime: main_runtime, mut ends }: MainRuntime,
-    ) -> Result<Option<Self>, Failure> {
-        // Invalid certificate files must fail the start before anything is written. Generated ones are written only
-        // once the data directory is known to be this member's.
-        let makes_certificates = config.tls.client.auto || config.tls.peer.auto;
-        let secured = if makes_certificates { None } else { Some(TlsSetup::load(&config)?) };
-        let bound = Bound::bind(&config)?;
-        // Sockets keep the administrator's umask. Files written from here on are private, even in a directory that
-        // others can read.
-        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-        forced::memory(&config)?;
-        let Some(config) = main_runtime.block_on(conversion::run(config, &bound.peer, &mut ends))? else {
-            return Ok(None);
-        };
-        forced::new_cluster(&config)?;
-        let Some(mut config) = main_runtime.block_on(members::discover(config, &mut ends))? else { return Ok(None) };
-        let memory = services::memory_budget(&config);
-        let opening = Node::open(node_config(&config, &memory), &RocksDb)?;
-        let secured = match secured {
-            Some(secured) => secured,
-            None => {
-                tls_setup::make_certificates(&mut config)?;
-                TlsSetup::load(&config)?
-            }
-        };
+    fn start(config: Config, main_runtime: MainRuntime) -> Result<Option<Self>, Failure> {
+        let MainRuntime { runtime: main_runtime, mut ends } = main_runtime;
+        let Some(opened) = Opened::open(config, &main_runtime, &mut ends)? else { return Ok(None) };
+        let Opened { config, bound, secured, probes, memory, opening } = opened;
+
         let mut sockets = bound.with(&secured);
         let certificates = secured.certificates();
         let dialer = secured.dialer;
+        probes.set_phase("joining the cluster");
         let joined = main_runtime.block_on(members::join(&config, opening, &dialer, &mut ends))?;
         let Some(opening) = joined else { return Ok(None) };
+
+        probes.set_phase("opening the Raft log and the store");
         let prepared = opening.prepare()?;
         let peers = members::start(&config, std::mem::take(&mut sockets.peer), Arc::clone(&dialer), &prepared)?;
+        probes.set_phase("waiting for the other members");
         if !main_runtime.block_on(members::check_first_start(&prepared, &peers, &mut ends))? {
             peers.stop();
             return Ok(None);
         }
-        let settings = settings(&config);
-        let recovered = main_runtime.block_on(recovering::recover(prepared, &sockets, settings, &peers, &mut ends))?;
+        let recovered = main_runtime.block_on(recovering::recover(prepared, &probes, &peers, &mut ends))?;
         let Some(prepared) = recovered else {
             peers.stop();
             return Ok(None);
@@ -292,6 +329,7 @@ impl Server {
         Ok(Some(Self {
             config,
             sockets,
+            probes,
             dialer,
             certificates,
             main_runtime,
@@ -345,6 +383,7 @@ impl Server {
                     return Ok(None);
                 }
             }
+            drop(self.probes);
             corruption::start(&handle, &dialer, config);
             if let Some(counts) = services.checked() {
                 health_checks::start(&handle, &config.health_checks, &counts);
@@ -528,6 +567,7 @@ async fn watch_leader(handle: Handle, election_timeout: Duration, lost: watch::S
 /// Logs that the member is ready once it can serve requests. Tools wait for this line.
 async fn log_when_ready(handle: Handle, config: Config) {
     start_log::listeners(&config);
+    conversion::record_commit(&handle, config.data_dir.clone()).await;
     let gate = handle.readiness();
     while tokio::time::timeout(NOT_READY_LOG_INTERVAL, gate.wait_for(|now| now.obstacle().is_none())).await.is_err() {
         let (reason, status) = (gate.get().obstacle(), handle.status());

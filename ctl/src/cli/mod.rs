@@ -23,6 +23,7 @@ mod browse;
 mod cluster;
 mod concurrency;
 mod context;
+mod conversion;
 mod import_export;
 mod kv;
 mod measure;
@@ -48,6 +49,7 @@ pub(crate) use cluster::{
 };
 pub(crate) use concurrency::{Elect, Lock, Locks};
 pub(crate) use context::Context;
+pub(crate) use conversion::{Conversion, EtcdDirs};
 pub(crate) use globals::{DEFAULT_ENDPOINT, FlagSource, GLOBAL, Globals};
 pub(crate) use import_export::{Export, Import};
 pub(crate) use kv::{Compaction, Del, Get, Lease, Put, Txn, TxnLine, TxnRequest, Watch, WatchLine};
@@ -173,6 +175,9 @@ pub(crate) enum Command {
     /// Save, inspect or restore a snapshot file
     #[command(subcommand)]
     Snapshot(Snapshot),
+    /// Check, undo or clean up the conversion of an etcd member's data directory
+    #[command(subcommand)]
+    Conversion(Conversion),
     /// Import data from etcd
     #[command(subcommand)]
     Import(Import),
@@ -188,7 +193,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Debug(Debug),
     /// Save endpoints and credentials under a name
-    #[command(subcommand)]
+    #[command(subcommand, alias = "con")]
     Context(Context),
     /// Print the version
     Version,

@@ -166,7 +166,8 @@ flags! {
         "auto-compaction-mode" Word(&["periodic", "revision"]), "periodic", Works,
             "Whether --auto-compaction-retention is a time or a number of revisions.";
         "v2-deprecation" Choice(&["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"]),
-            "write-only", NoEffect("there is no v2 store"), "Deprecation stage of the v2 store.";
+            "write-only", Works,
+            "With write-only-drop-data or gone, an etcd data directory is converted even if that loses keys of its v2 store.";
     }
     "Security" {
         "cert-file" Text, "", Works, "Server certificate for client connections (PEM). Reloaded when the file changes.";

@@ -181,6 +181,8 @@ pub struct ForcedConfig {
     pub no_sync: bool,
     /// No memory of the process is swapped out.
     pub lock_memory: bool,
+    /// A conversion from etcd may leave the keys of the v2 store behind.
+    pub drop_v2_keys: bool,
 }
 
 /// Plain HTTP beside gRPC.
@@ -518,6 +520,7 @@ fn forced(values: &Values<'_>) -> ForcedConfig {
         new_cluster: values.boolean("force-new-cluster"),
         no_sync: values.boolean("unsafe-no-fsync"),
         lock_memory: values.boolean("memory-mlock"),
+        drop_v2_keys: ["write-only-drop-data", "gone"].iter().any(|stage| values.text("v2-deprecation") == *stage),
     }
 }
 

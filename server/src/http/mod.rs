@@ -3,7 +3,8 @@
 //!
 //! Bodies, status codes and headers match etcd 3.7, so that existing probes and dashboards work (`tests`, recorded from
 //! a running etcd). They are served on the client port and, except for `/debug/`, on `--listen-metrics-urls`. The peer
-//! port has only `/version`, `/members/hashkv` for comparing members, and `/members/status` for the web console.
+//! port has only `/version`, `/members/hashkv` for comparing members, `/members/status` for the web console, and
+//! `/members/conversion` for members that still have etcd's data.
 //!
 //! # Invariants
 //!
@@ -21,7 +22,7 @@ mod metrics;
 mod pages;
 mod pool_metrics;
 mod profile;
-mod recovering;
+mod starting;
 mod variables;
 
 #[cfg(test)]
@@ -37,6 +38,7 @@ use bytes::Bytes;
 use conclave_api::RegistryAccess;
 use conclave_net::tls::Certificates;
 use conclave_node::{
+    datadir::Conversion,
     handle::Handle,
     metrics::{AuditCounters, Calls, CheckCounters},
 };
@@ -45,13 +47,15 @@ use conclave_storage::types::Revision;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request::Parts};
 
 pub(crate) use self::access::{authority, without_port};
-pub use self::{access::Access, call_metrics::MethodLabels, member_status::StatusProbe, recovering::Recovering};
+pub use self::{access::Access, call_metrics::MethodLabels, member_status::StatusProbe, starting::Starting};
+use crate::peer::announcement::Announcement;
 
 /// Timeout for a health check's read: etcd's request timeout of 5 s plus two default election timeouts.
 const READ_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// State shared by all runtimes.
 pub struct Shared {
+    pub data_dir: std::path::PathBuf,
     pub memory: conclave_state::memory::Budget,
     pub certificates: Arc<Certificates>,
     pub methods: Vec<MethodLabels>,
@@ -164,6 +168,7 @@ impl Http {
             pages::Kind::HashKv => self.hash_kv(query).await,
             pages::Kind::MemberStatus => member_status::serve(&self.handle, &self.shared, query),
             pages::Kind::LockClients => member_status::serve_lock_clients(&self.handle, &self.shared, query),
+            pages::Kind::Conversion => self.conversion(),
             pages::Kind::Profile => profile::profile(path, query).await,
             pages::Kind::Targets => match &self.http_sd {
                 Some(http_sd) => http_sd.call(parts).await,
@@ -186,6 +191,15 @@ impl Http {
             displayed("unknown"),
         );
         reply(StatusCode::OK, "application/json", body)
+    }
+
+    fn conversion(&self) -> Response<Bytes> {
+        let source = Conversion::read(&self.shared.data_dir).ok().flatten().and_then(|conversion| conversion.source);
+        // A forced recovery keeps the record, but creates another cluster.
+        match source.filter(|source| source.cluster == self.handle.status().cluster.0) {
+            Some(source) => reply(StatusCode::OK, "application/json", Announcement::Converted(source).to_line()),
+            None => not_found(),
+        }
     }
 
     fn metrics(&self) -> Response<Bytes> {

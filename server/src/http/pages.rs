@@ -27,6 +27,7 @@ pub(super) enum Kind {
     Targets,
     MemberStatus,
     LockClients,
+    Conversion,
     Profile,
 }
 
@@ -41,7 +42,7 @@ pub(super) struct Page {
 
 const CLIENTS: &[EndpointSet] = &[EndpointSet::Client, EndpointSet::Metrics];
 
-pub(super) const PAGES: [Page; 11] = [
+pub(super) const PAGES: [Page; 12] = [
     page(Kind::Version, "/version", &[EndpointSet::Client, EndpointSet::Metrics, EndpointSet::Peer]),
     page(Kind::Health, "/health", CLIENTS),
     page(Kind::Probe, "/livez", CLIENTS),
@@ -52,6 +53,7 @@ pub(super) const PAGES: [Page; 11] = [
     page(Kind::HashKv, "/members/hashkv", &[EndpointSet::Peer]),
     page(Kind::MemberStatus, member_status::PATH, &[EndpointSet::Peer]),
     page(Kind::LockClients, member_status::LOCK_CLIENTS_PATH, &[EndpointSet::Peer]),
+    page(Kind::Conversion, crate::peer::announcement::PATH, &[EndpointSet::Peer]),
     Page { open: Open::IfEnabled, ..page(Kind::Profile, profile::PREFIX, &[EndpointSet::Client]) },
 ];
 

@@ -31,6 +31,7 @@ fn on_a_member(test: impl AsyncFnOnce(&Http)) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let shared = Shared {
+            data_dir: Default::default(),
             memory: conclave_state::memory::Budget::unlimited(),
             certificates: Arc::default(),
             methods: vec![MethodLabels { service: "s", name: "m", shape: "unary" }],
@@ -135,6 +136,7 @@ fn host_and_origin_allowlists_are_enforced() {
         assert_eq!(send(http, Method::OPTIONS, "a:1", "http://b", EndpointSet::Client).await, (200, any));
         let set = |text: &str| [text.to_owned()].into();
         let shared = Shared {
+            data_dir: Default::default(),
             memory: conclave_state::memory::Budget::unlimited(),
             certificates: Arc::default(),
             methods: Vec::new(),

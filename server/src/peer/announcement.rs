@@ -1,6 +1,7 @@
-//! One line of text that a member serves on its peer port before it has started, with the port's usual TLS rules.
+//! What a member tells its peers about its conversion from etcd.
 //!
-//! It travels over HTTP, so that a running etcd or Conclave member simply responds with "not found".
+//! It travels over HTTP on the peer port, with the port's usual TLS rules, so that etcd simply responds with "not found".
+//! This module serves it before the member has started, and `http` afterwards.
 
 use std::{
     io,
@@ -8,6 +9,8 @@ use std::{
 };
 
 use conclave_net::{connection_limits::ConnectionLimits, tls::Dialer};
+use conclave_node::datadir::ConversionSource;
+use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
     net::TcpStream,
@@ -22,15 +25,53 @@ use super::{
     start::{HELLO_TIMEOUT, HttpHandler, Inside},
 };
 
-const REQUEST: &str = "GET /conclave/announcement HTTP/1.0\r\n\r\n";
-const RESPONSE_HEAD: &str = "HTTP/1.0 200 OK\r\n\r\n";
+pub const PATH: &str = "/members/conversion";
 const MAX_RESPONSE_BYTES: u64 = 4096;
 
-/// Serves the current value of `line` until `work` completes. Connections that speak the peer protocol are closed.
-pub async fn serve<T>(listeners: Vec<Listener>, line: watch::Receiver<String>, work: impl Future<Output = T>) -> T {
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Announcement {
+    /// The member takes part in the election of a source.
+    Waiting(Ballot),
+    /// The member runs Raft in the cluster of this source.
+    Converted(ConversionSource),
+}
+
+/// A member's part in the election (`server::conversion::election`).
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Ballot {
+    pub cluster: u64,
+    pub member: u64,
+    pub is_voter: bool,
+    /// Term and index.
+    pub log_end: (u64, u64),
+    /// The member and the waiting members that it reaches are a majority of the voters.
+    pub sees_majority: bool,
+    pub vote: Option<u64>,
+}
+
+impl Announcement {
+    #[must_use]
+    pub fn to_line(&self) -> String {
+        serde_json::to_string(self).expect("an announcement holds only numbers") + "\n"
+    }
+}
+
+fn request() -> String {
+    format!("GET {PATH} HTTP/1.0\r\n\r\n")
+}
+
+/// Serves the current ballot until `work` completes. Connections that speak the peer protocol are closed.
+pub async fn serve<T>(
+    listeners: Vec<Listener>,
+    ballot: watch::Receiver<Option<Ballot>>,
+    work: impl Future<Output = T>,
+) -> T {
     let limit = ConnectionLimits::new(MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED);
     let handler: HttpHandler = Box::new(move |connection| {
-        let (Ok(slot), line) = (limit.take(None), line.borrow().clone()) else { return };
+        let Some(ballot) = *ballot.borrow() else { return };
+        let Ok(slot) = limit.take(None) else { return };
+        let line = Announcement::Waiting(ballot).to_line();
         tokio::task::spawn_local(timeout(HELLO_TIMEOUT, async move {
             let _slot = slot;
             match connection {
@@ -45,30 +86,32 @@ pub async fn serve<T>(listeners: Vec<Listener>, line: watch::Receiver<String>, w
 }
 
 async fn respond(mut stream: impl AsyncRead + AsyncWrite + Unpin, line: &str) -> io::Result<()> {
-    let mut request = [0; REQUEST.len()];
-    stream.read_exact(&mut request).await?;
-    if request == REQUEST.as_bytes() {
-        stream.write_all(format!("{RESPONSE_HEAD}{line}\n").as_bytes()).await?;
+    let expected = request().into_bytes();
+    let mut received = vec![0; expected.len()];
+    stream.read_exact(&mut received).await?;
+    if received == expected {
+        stream.write_all(format!("HTTP/1.0 200 OK\r\n\r\n{line}").as_bytes()).await?;
     }
     Ok(())
 }
 
-/// Fetches the line that the member at `url` serves.
+/// Fetches the announcement of the member at `url`. Returns `None` if it responds, but has none.
 ///
 /// # Errors
-/// If the member is unreachable or serves none.
-pub async fn fetch(tls: &Dialer, url: &str) -> io::Result<String> {
+/// If the member is unreachable, or its response is invalid.
+pub async fn fetch(tls: &Dialer, url: &str) -> io::Result<Option<Announcement>> {
     let exchange = async {
         let (read, mut write) = dial::connect(tls, url).await.map_err(io::Error::other)?;
-        write.send(REQUEST.as_bytes()).await?;
-        let (mut read, mut response) = (BufReader::new(read.take(MAX_RESPONSE_BYTES)), String::new());
-        for _ in 0..3 {
-            read.read_line(&mut response).await?;
+        write.send(request().as_bytes()).await?;
+
+        let mut lines = BufReader::new(read.take(MAX_RESPONSE_BYTES)).lines();
+        let status_line = lines.next_line().await?.ok_or_else(|| io::Error::other("it closed the connection"))?;
+        if status_line.split(' ').nth(1) != Some("200") {
+            return Ok(None);
         }
-        response
-            .strip_prefix(RESPONSE_HEAD)
-            .map(str::to_owned)
-            .ok_or_else(|| io::Error::other("it is not waiting to convert"))
+        while lines.next_line().await?.is_some_and(|header| !header.is_empty()) {}
+        let body = lines.next_line().await?.unwrap_or_default();
+        serde_json::from_str(&body).map(Some).map_err(io::Error::other)
     };
     timeout(HELLO_TIMEOUT, exchange).await?
 }

@@ -1,45 +1,71 @@
 //! Takes over an etcd member's data directory before the member opens it.
 //!
 //! The members of a stopped etcd cluster differ in how much of the log they hold, and Conclave's members must start from identical
-//! states. So they elect one source ([`election`]). The source converts its database and WAL; the others join under their old IDs and
-//! receive a snapshot. etcd's files are never written, and every step can be repeated after a crash.
+//! states. So they elect one source ([`election`]), which converts its database and WAL. The other voters *follow* it: they start
+//! Raft under their old IDs without data, and receive a snapshot. etcd's files are never written, and every step can be repeated.
+//!
+//! The conversion commits with the first Raft entry, which needs a majority of etcd's voters. That keeps one history:
+//!
+//! - A member blocks etcd in its directory before it runs Raft, so the remaining members are too few to serve as etcd.
+//! - Until the commit, a member follows only a source whose etcd log is at least as up to date as its own. By Raft's election rule,
+//!   a source that a majority follows holds every write that etcd acknowledged.
+//!
+//! Neither depends on the votes. A member that has appended no entry can therefore abandon the conversion without asking the others.
 
 mod election;
 
-use std::time::{Duration, Instant};
+use std::{
+    error::Error,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
 
 use conclave_net::url::Endpoint;
 use conclave_node::{
-    datadir::{Conversion, RestoreDir, has_etcd_data, has_member, read_identity},
+    datadir::{Conversion, etcd},
+    handle::Handle,
     startup::{error::EXIT_IDENTITY, survivors::ensure_cluster_is_dead},
 };
-use conclave_offline::restore::{EtcdDir, Stage};
-use conclave_storage::{failure::Failure, fs::RealIo};
-
-use super::{
-    Ends,
-    services::node_config,
-    tls_setup::{self, TlsSetup},
+use conclave_offline::{
+    conversion::{ConversionError, EtcdPaths, Phase},
+    inspect::StoppedMember,
+    restore::{EtcdDir, Stage},
 };
+use conclave_state::memory::Budget;
+use conclave_storage::failure::Failure;
+use tokio::sync::{oneshot, watch};
+
+use super::{Ends, services::node_config, starting::Probes, tls_setup::TlsSetup};
 use crate::{
     config::{Config, Mode},
-    peer::ListenSocket,
+    peer::{ListenSocket, announcement},
 };
-use election::Outcome;
+use election::{Election, Outcome};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const UNCOMMITTED_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What a member needs to take part in a conversion.
+pub(super) struct Ports<'a> {
+    pub(super) peer: &'a [(ListenSocket, bool)],
+    /// Present if the directory holds etcd's data.
+    pub(super) tls: Option<&'a TlsSetup>,
+    pub(super) probes: &'a Probes,
+}
 
 /// Returns the configuration to start with, or `None` if a signal asked the member to stop.
-pub(super) async fn run(
-    mut config: Config,
-    listeners: &[(ListenSocket, bool)],
-    ends: &mut Ends,
-) -> Result<Option<Config>, Failure> {
-    if !has_etcd_data(&config.data_dir) {
-        return Ok(Some(config));
+pub(super) async fn run(mut config: Config, ports: Ports<'_>, ends: &mut Ends) -> Result<Option<Config>, Failure> {
+    let paths = EtcdPaths { data_dir: config.data_dir.clone(), wal_dir: config.log_dir.clone() };
+    // Administrators delete `member` as a leftover of etcd.
+    config.log_dir.take_if(|log_dir| etcd::is_in_member(&paths.data_dir, log_dir));
+    if etcd::move_log_out_of_member(&paths.data_dir).map_err(|error| error.to_string())? {
+        tracing::info!("moved the Raft log out of etcd's directory `member`");
     }
+
     let result = tokio::select! {
-        result = take_over(&mut config, listeners) => result,
+        biased;
+        result = take_over(&mut config, paths, ports) => result,
         _ = ends.next() => return Ok(None),
     };
     result.map_err(|reason| {
@@ -52,82 +78,164 @@ pub(super) async fn run(
     Ok(Some(config))
 }
 
-async fn take_over(config: &mut Config, listeners: &[(ListenSocket, bool)]) -> Result<(), String> {
-    let dir = config.data_dir.clone();
-    let current = Conversion::new(&dir)?;
-    let started = Conversion::read(&dir)?.filter(|started| started.fingerprint == current.fingerprint);
-    let wal_dir = config.log_dir.take();
-    config.log_dir = wal_dir.as_ref().map(|wal_dir| wal_dir.join(format!("conclave-{}", current.fingerprint)));
-    // An interrupted conversion may have written the identity already.
-    let has_identity = has_member(&dir) && RestoreDir::may_begin(&dir).is_err();
-    if has_identity && started.is_none() {
-        return Err("the directory also holds Conclave data, and etcd has run or been restored here since. To keep Conclave's data, \
-                    move `member` away. To convert etcd's data, move everything else away, on all members"
-            .to_owned());
+async fn take_over(config: &mut Config, paths: EtcdPaths, ports: Ports<'_>) -> Result<(), Box<dyn Error>> {
+    let dir = paths.data_dir.clone();
+    let phase = paths.phase()?;
+    match phase {
+        Phase::Unrelated => return Ok(()),
+        Phase::Forked => return Err(ConversionError::Forked { flags: paths.flags() }.into()),
+        Phase::Undoing => return Err(ConversionError::Undoing { flags: paths.flags() }.into()),
+        Phase::Converted => return resume(config, &paths),
+        Phase::Unconverted | Phase::Joining => {}
     }
-    // The usual start reports an unreadable identity.
-    let is_joining = matches!(read_identity(&RealIo::read_only(&dir)), Ok(Some(found)) if !found.initialised && found.origin.is_none());
-    if has_identity && !is_joining {
-        return Ok(());
-    }
+
     tracing::info!(data_dir = %dir.display(), "found an etcd data directory");
-    let mut etcd = EtcdDir::open(&dir, wal_dir.as_deref(), &mut progress())?;
-    if has_identity {
+    ports.probes.set_phase("reading etcd's data");
+    let etcd = in_background(move || EtcdDir::open(&paths, &mut progress())).await?;
+    let current = Conversion::new(&dir)?;
+    config.log_dir = config.log_dir.as_deref().map(|wal_dir| current.log_dir(wal_dir));
+    if phase == Phase::Joining {
+        etcd::block(&dir)?;
         return join(config, &etcd);
     }
-    let conversion = started.unwrap_or(current);
+    if let Some(blocker) = etcd.blockers(config.forced.drop_v2_keys).into_iter().next() {
+        return Err(blocker.into());
+    }
+
+    let earlier = Conversion::read(&dir)?.filter(|earlier| earlier.fingerprint == current.fingerprint);
+    let conversion = Conversion { vote: earlier.and_then(|earlier| earlier.vote), ..current };
     conversion.write(&dir)?;
-    let (cluster, own) = etcd.wal.ids();
-    if !etcd.membership.members.iter().any(|member| member.id == own) {
-        return Err(format!("member {:x} was removed from its cluster, or never finished joining it", own.0));
-    }
     if config.forced.new_cluster {
-        ensure_cluster_is_dead(cluster, &etcd.membership.members, own, &Default::default())
-            .map_err(|error| error.to_string())?;
-        let others = etcd.membership.members.extract_if(.., |member| member.id != own);
-        etcd.membership.removed.extend(others.map(|member| member.id));
-    } else if let Outcome::Join(running) = elect(config, listeners, &etcd, conversion).await? {
-        // The others may be joining too, and would let a request time out.
-        etcd.membership.members.sort_by_key(|member| member.id != running);
-        // Clears what an interrupted attempt as the source left.
-        RestoreDir::begin(&dir).map_err(|error| error.to_string())?.abandon();
-        return join(config, &etcd);
+        return create_member(config, alone(etcd)?, Outcome::Convert, ports.probes).await;
     }
-    tracing::info!("converting the etcd data directory");
-    let engine = node_config(config, &conclave_state::memory::Budget::unlimited()).engine;
-    let converted = etcd.convert(&engine, config.log_dir.as_deref(), &mut progress());
-    let wal_entries = converted.map_err(|error| error.to_string())?;
-    tracing::info!(wal_entries, "converted the etcd data directory");
+
+    ports.probes.set_phase("waiting for the other etcd members to start as Conclave");
+    let tls = ports.tls.ok_or("it appeared while the member was starting")?;
+    let mut listeners = Vec::new();
+    for (socket, is_secure) in ports.peer {
+        listeners.push((socket.try_clone()?, tls.peer.clone().filter(|_| *is_secure)));
+    }
+    let (announce, announced) = watch::channel(None);
+    let work = async {
+        let outcome = Election { etcd: &etcd, conversion, dialer: &tls.dialer, announce }.run().await?;
+        create_member(config, etcd, outcome, ports.probes).await
+    };
+    announcement::serve(listeners, announced, work).await
+}
+
+/// Prepares a later start of a converted member.
+fn resume(config: &mut Config, paths: &EtcdPaths) -> Result<(), Box<dyn Error>> {
+    // Version 0.1.0 did not block etcd.
+    etcd::block(&paths.data_dir)?;
+    if let Ok(Some(conversion)) = Conversion::read(&paths.data_dir) {
+        config.log_dir = config.log_dir.as_deref().map(|wal_dir| conversion.log_dir(wal_dir));
+    }
+
+    let is_empty = |member: StoppedMember| member.log().is_ok_and(|log| log.last.0.0 == 0);
+    if config.forced.new_cluster && StoppedMember::open(&paths.data_dir).is_ok_and(is_empty) {
+        let flags = paths.flags();
+        return Err(format!(
+            "--force-new-cluster: this member has not received the converted data. To use its own etcd data, first \
+             run `conclavectl conversion abandon {flags}`"
+        )
+        .into());
+    }
     Ok(())
 }
 
-async fn elect(
-    config: &Config,
-    listeners: &[(ListenSocket, bool)],
-    etcd: &EtcdDir,
-    conversion: Conversion,
-) -> Result<Outcome, String> {
-    let mut config = config.clone();
-    tls_setup::make_certificates(&mut config)?;
-    let TlsSetup { peer, dialer, .. } = TlsSetup::load(&config)?;
-    let listeners = listeners.iter().map(|(socket, tls)| Ok((socket.try_clone()?, peer.clone().filter(|_| *tls))));
-    let listeners = listeners.collect::<std::io::Result<_>>().map_err(|error| error.to_string())?;
-    election::run(etcd, &config.data_dir, conversion, listeners, &dialer).await
+/// Makes this member the only one, unless the others could still form a quorum with it.
+fn alone(mut etcd: EtcdDir) -> Result<EtcdDir, Box<dyn Error>> {
+    let (cluster, own) = etcd.wal.ids();
+    ensure_cluster_is_dead(cluster, &etcd.membership.members, own, &Default::default())?;
+    let others = etcd.membership.members.extract_if(.., |member| member.id != own);
+    etcd.membership.removed.extend(others.map(|member| member.id));
+    etcd.membership.members.iter_mut().for_each(|member| member.learner = false);
+    Ok(etcd)
+}
+
+async fn create_member(
+    config: &mut Config,
+    mut etcd: EtcdDir,
+    outcome: Outcome,
+    probes: &Probes,
+) -> Result<(), Box<dyn Error>> {
+    let engine = node_config(config, &Budget::unlimited()).engine;
+    let log_dir = config.log_dir.clone();
+    match outcome {
+        Outcome::Convert => {
+            tracing::info!("converting the etcd data directory");
+            probes.set_phase("converting etcd's data");
+            in_background(move || etcd.convert(&engine, log_dir.as_deref(), &mut progress())).await?;
+            tracing::info!("converted the etcd data directory");
+            Ok(())
+        }
+        Outcome::Follow(source) => {
+            tracing::info!(source = format_args!("{:x}", source.member), "joining the converted cluster");
+            in_background(move || etcd.follow(source, &engine, log_dir.as_deref())).await
+        }
+        Outcome::Join(running) => {
+            // The others may be joining too, and would let a request time out.
+            etcd.membership.members.sort_by_key(|member| member.id != running);
+            etcd.prepare_to_join(log_dir.as_deref())?;
+            join(config, &etcd)
+        }
+    }
+}
+
+/// Runs long work on a thread of its own, so that the member still responds to peers and signals. Unlike a blocking
+/// task, the thread does not delay the exit.
+async fn in_background<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ConversionError> + Send + 'static,
+) -> Result<T, Box<dyn Error>> {
+    let (sender, result) = oneshot::channel();
+    std::thread::Builder::new().name("conversion".to_owned()).spawn(move || drop(sender.send(work())))?;
+    Ok(result.await.map_err(|_| "the conversion thread panicked")??)
 }
 
 /// Uses the peer URLs that etcd stored. As in etcd, the bootstrap flags no longer matter and may be out of date.
-fn join(config: &mut Config, etcd: &EtcdDir) -> Result<(), String> {
-    let (mut own, mut others) = (Vec::new(), Vec::new());
+fn join(config: &mut Config, etcd: &EtcdDir) -> Result<(), Box<dyn Error>> {
+    let mut own = Vec::new();
+    let mut others = Vec::new();
     for member in &etcd.membership.members {
         let list = if member.id == etcd.wal.ids().1 { &mut own } else { &mut others };
         for url in &member.peer_urls {
             list.push(Endpoint::parse(url)?);
         }
     }
+
     tracing::info!("joining the converted cluster");
     config.initial_cluster = Ok([(config.name.clone(), own.clone())].into());
     (config.advertise_peer, config.mode, config.discovery) = (own, Mode::Join(others), None);
     Ok(())
+}
+
+/// Blocks etcd even in a directory that was never converted, if this program is installed under etcd's name. An upgrade
+/// may put etcd back, which would create an empty store there.
+pub(super) fn block_etcd_if_replacing_it(data_dir: &Path) -> Result<(), String> {
+    let is_named_etcd = std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with("etcd"));
+    if is_named_etcd { etcd::block(data_dir).map_err(|error| error.to_string()) } else { Ok(()) }
+}
+
+/// Waits until this member has applied an entry of the converted cluster, and records that. Completes at once if no
+/// conversion is under way.
+pub(super) async fn record_commit(handle: &Handle, data_dir: PathBuf) {
+    let Ok(Some(mut conversion)) = Conversion::read(&data_dir) else { return };
+    let Some(source) = conversion.source.as_mut().filter(|source| !source.committed) else { return };
+    let mut last_log = Instant::now();
+    while handle.status().applied.0 <= source.index {
+        tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
+        if last_log.elapsed() >= UNCOMMITTED_LOG_INTERVAL {
+            last_log = Instant::now();
+            let source = format!("{:x}", source.member);
+            tracing::warn!(source, "waiting for this member and a majority to hold the converted data");
+        }
+    }
+
+    source.committed = true;
+    match conversion.write(&data_dir) {
+        Ok(()) => tracing::info!("the conversion from etcd is committed"),
+        Err(error) => tracing::warn!(%error, "cannot record that the conversion is committed; the next start retries"),
+    }
 }
 
 fn progress() -> impl FnMut(Stage, u64) {

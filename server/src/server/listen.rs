@@ -57,11 +57,6 @@ impl Listener {
         sockets.into_iter().map(one).collect()
     }
 
-    /// Returns another handle to the same socket.
-    pub(super) fn try_clone(&self) -> io::Result<Self> {
-        Ok(Self { socket: self.socket.try_clone()?, tls: self.tls.clone(), tls_optional: self.tls_optional })
-    }
-
     /// Pairs an accepted stream with this listener's TLS mode.
     pub(super) fn wire(&self, stream: Stream) -> Wire {
         match &self.tls {
@@ -135,9 +130,11 @@ pub(super) async fn serve_on_this_thread<F, R>(
     let (mut connections, shutdown) = (JoinSet::new(), ShutdownSignal::only(stop.clone()));
     loop {
         let accepted = tokio::select! {
-            accepted = socket.accept() => accepted,
-            Some(_) = connections.join_next() => continue,
+            // After the stop, new connections belong to the socket's next user.
+            biased;
             _ = stop.wait_for(|stop| *stop) => break,
+            Some(_) = connections.join_next() => continue,
+            accepted = socket.accept() => accepted,
         };
         let Ok((stream, from)) = accepted else {
             // Running out of descriptors is transient.

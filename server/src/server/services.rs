@@ -199,6 +199,7 @@ impl Services {
         let console = ConsoleSettings::new(config).map(Arc::new);
         let (readers, passwords) = start_pools(config).map_err(thread_failed)?;
         let http = Arc::new(Shared {
+            data_dir: config.data_dir.clone(),
             memory: memory.clone(),
             methods: Method::ALL.iter().map(labels).collect(),
             calls: calls.iter().chain([&separate_metrics]).chain(&front_end_calls).cloned().collect(),

@@ -26,6 +26,12 @@ impl TlsSetup {
         Arc::new(Certificates { servers, dialer: Arc::clone(&self.dialer) })
     }
 
+    /// Like [`Self::load`], but first generates the self-signed certificates.
+    pub(super) fn generate(config: &mut Config) -> Result<Self, String> {
+        make_certificates(config)?;
+        Self::load(config)
+    }
+
     /// Reads all files named by the flags. Self-signed certificates must already be generated.
     pub(super) fn load(config: &Config) -> Result<Self, String> {
         let TlsConfig { client, peer } = &config.tls;
@@ -50,7 +56,7 @@ impl TlsSetup {
 
 /// Generates the requested self-signed certificates in the data directory, which must already be verified as this
 /// member's.
-pub(super) fn make_certificates(config: &mut Config) -> Result<(), String> {
+fn make_certificates(config: &mut Config) -> Result<(), String> {
     let dir = config.data_dir.join(CERTIFICATES);
     let for_clients = config
         .listen_client

@@ -94,9 +94,21 @@ impl RestoreDir {
         self.dir.sync()
     }
 
+    /// Makes the member reject peers that belong to another attempt to convert its etcd cluster.
+    ///
+    /// # Errors
+    /// If `known-peers` cannot be written.
+    pub fn record_conversion_attempt(&self, attempt: u64) -> Result<(), DataDirError> {
+        let dir = &self.dir;
+        let mut peers = known::KnownPeers::open(RealIo::new(&dir.path)).map_err(|error| error.at(&dir.path))?;
+        let cohort = [(known::CONVERSION_ATTEMPT, attempt)].into();
+        peers.set_cohort(cohort).map_err(|error| dir.failed("write its `known-peers` file", error))
+    }
+
     /// Removes only the files that a restore may have created.
     fn clear(&self) -> Result<(), DataDirError> {
-        for name in identity::FILE.names().chain([identity::FILE.new_name, LOG, KV, SNAPSHOT_DIR, DOWNLOADS]) {
+        let metadata = identity::FILE.names().chain(known::FILE.names());
+        for name in metadata.chain([identity::FILE.new_name, LOG, KV, SNAPSHOT_DIR, DOWNLOADS]) {
             remove(&self.dir, name)?;
         }
         Ok(())

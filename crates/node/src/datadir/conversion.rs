@@ -3,16 +3,17 @@
 use std::{
     fs::File,
     io::{self, Read},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use conclave_storage::fs::RealIo;
 use serde::{Deserialize, Serialize};
 
-use super::sealed::{SealError, Sealed};
-
-pub const ETCD_DATABASE: &str = "member/snap/db";
-pub const ETCD_WAL: &str = "member/wal";
+use super::{
+    DataDirError,
+    etcd::{DATABASE, failed},
+    sealed::{SealError, Sealed},
+};
 
 pub(super) const FILE: Sealed = Sealed {
     name: "etcd-conversion",
@@ -23,22 +24,35 @@ pub(super) const FILE: Sealed = Sealed {
     max_bytes: 4096,
 };
 
-/// Whether `dir` holds the data of an etcd member.
-#[must_use]
-pub fn has_etcd_data(dir: &Path) -> bool {
-    // Data that this user may not read must not look like an empty directory.
-    let exists =
-        |part| !dir.join(part).symlink_metadata().is_err_and(|error| error.kind() != io::ErrorKind::PermissionDenied);
-    dir.join("member").is_dir() && (exists(ETCD_DATABASE) || exists(ETCD_WAL))
-}
-
-/// A conversion that has begun or finished.
-#[derive(Serialize, Deserialize)]
+/// A conversion that has begun or finished. Version 0.1.0 knows only the first two fields.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Conversion {
     /// Hash of the start of etcd's database. It covers the meta pages, which every commit changes.
     pub fingerprint: String,
-    /// The member to which this one has irrevocably given its vote.
+    /// The member to which this one has given its vote.
     pub vote: Option<u64>,
+    /// The converted data that this member holds, or waits to receive.
+    pub source: Option<ConversionSource>,
+    /// Conclave's files are being deleted, so no member may start on them.
+    #[serde(default)]
+    pub undoing: bool,
+}
+
+/// Describes the converted data of the elected member, with which the cluster begins.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConversionSource {
+    /// A random number that distinguishes this conversion from abandoned ones of the same cluster.
+    pub attempt: u64,
+    pub cluster: u64,
+    pub member: u64,
+    pub voters: Vec<u64>,
+    /// Term and index of the end of the member's etcd log.
+    pub log_end: (u64, u64),
+    /// The Raft index of the converted state.
+    pub index: u64,
+    pub revision: i64,
+    /// An entry after `index` is known to be committed, so a majority of `voters` holds the data.
+    pub committed: bool,
 }
 
 impl Conversion {
@@ -46,26 +60,36 @@ impl Conversion {
     ///
     /// # Errors
     /// If etcd's database cannot be read.
-    pub fn new(dir: &Path) -> Result<Self, String> {
+    pub fn new(dir: &Path) -> Result<Self, DataDirError> {
         let mut start = Vec::new();
-        let read = File::open(dir.join(ETCD_DATABASE)).and_then(|file| file.take(1 << 20).read_to_end(&mut start));
-        read.map_err(|error| format!("cannot read {ETCD_DATABASE}: {error}"))?;
-        Ok(Self { fingerprint: format!("{:032x}", twox_hash::XxHash3_128::oneshot(&start)), vote: None })
+        let read = File::open(dir.join(DATABASE)).and_then(|file| file.take(1 << 20).read_to_end(&mut start));
+        read.map_err(failed(dir, "read member/snap/db"))?;
+        Ok(Self { fingerprint: format!("{:032x}", twox_hash::XxHash3_128::oneshot(&start)), ..Self::default() })
     }
 
     /// # Errors
     /// If the file exists and cannot be read.
-    pub fn read(dir: &Path) -> Result<Option<Self>, String> {
-        FILE.read(&RealIo::new(dir)).map_err(|error| match error {
-            SealError::Failed(error) => format!("cannot read {}: {error}", FILE.name),
-            SealError::Newer(format) => format!("{} has the unknown format {format}", FILE.name),
-            SealError::Corrupt(detail) => format!("{} is corrupt: {detail}", FILE.name),
-        })
+    pub fn read(dir: &Path) -> Result<Option<Self>, DataDirError> {
+        if !dir.join(FILE.name).exists() {
+            return Ok(None);
+        }
+        let read = FILE.read(&RealIo::read_only(dir)).map_err(|error| match error {
+            SealError::Failed(error) => error,
+            SealError::Newer(format) => io::Error::other(format!("it has the unknown format {format}")),
+            SealError::Corrupt(detail) => io::Error::other(format!("it is corrupt: {detail}")),
+        });
+        read.map_err(failed(dir, "read etcd-conversion"))
     }
 
     /// # Errors
     /// If the file cannot be written durably.
-    pub fn write(&self, dir: &Path) -> Result<(), String> {
-        FILE.write(&RealIo::new(dir), self).map_err(|error| format!("cannot write {}: {error}", FILE.name))
+    pub fn write(&self, dir: &Path) -> Result<(), DataDirError> {
+        FILE.write(&RealIo::new(dir), self).map_err(failed(dir, "write etcd-conversion"))
+    }
+
+    /// The directory of Conclave's Raft log, if it shares `wal_dir` with etcd's WAL.
+    #[must_use]
+    pub fn log_dir(&self, wal_dir: &Path) -> PathBuf {
+        wal_dir.join(format!("conclave-{}", self.fingerprint))
     }
 }

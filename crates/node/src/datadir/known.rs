@@ -30,6 +30,10 @@ pub(super) const FILE: Sealed = Sealed {
 /// The incarnations of the data directories that created a cluster.
 pub type Cohort = BTreeMap<MemberId, u64>;
 
+/// The only entry in the cohort of a cluster that was converted from etcd. Its value identifies the attempt, because an
+/// abandoned one has the same cluster and member IDs but another history. No member has this ID.
+pub const CONVERSION_ATTEMPT: MemberId = MemberId(0);
+
 /// The recorded incarnations. A change is durable before it takes effect.
 #[derive(Debug)]
 pub struct KnownPeers<Io: LogIo> {

@@ -10,6 +10,7 @@
 //! DATA/kv/         the store
 //! DATA/archive/    a snapshot that is being received (`Staging`)
 //! DATA/ballast     reserved disk space (`maintenance::space`)
+//! DATA/proxy       keeps etcd from starting here (`etcd`)
 //! DATA/fixtures/   certificates generated for `--auto-tls` and `--peer-auto-tls`, at the same path as in etcd
 //! ```
 //!
@@ -38,6 +39,7 @@
 
 mod addresses;
 mod conversion;
+pub mod etcd;
 mod identity;
 mod known;
 mod origin;
@@ -64,10 +66,10 @@ use unfinished::Unfinished;
 
 pub use addresses::{save_members, saved_members};
 pub use building::RestoreDir;
-pub use conversion::{Conversion, ETCD_DATABASE, ETCD_WAL, has_etcd_data};
+pub use conversion::{Conversion, ConversionSource};
 pub(crate) use identity::DirectoryFormat;
 pub use identity::{FORMAT, Identity, IdentityError, read_identity, write_identity};
-pub use known::{Cohort, KnownPeers};
+pub use known::{CONVERSION_ATTEMPT, Cohort, KnownPeers};
 pub use origin::{Origin, OriginKind};
 pub use unfinished::Successor;
 
@@ -471,18 +473,17 @@ impl LockedDir {
             names
                 .push(entry.map_err(|error| self.failed("list it", error))?.file_name().to_string_lossy().into_owned());
         }
-        if has_etcd_data(&self.path) && !names.iter().any(|name| name == conversion::FILE.name) {
+        if etcd::has_data(&self.path) && !names.iter().any(|name| name == conversion::FILE.name) {
             return Err(DataDirError::Etcd(self.path.clone()));
         }
-        let is_reserved =
-            |name: &&String| RESERVED.iter().any(|own| *name == own || own.ends_with('-') && name.starts_with(own));
-        if let Some(found) = names.iter().filter(is_reserved).min() {
+        if let Some(found) = names.iter().filter(|name| is_reserved(name)).min() {
             return Err(DataDirError::NotOurs { path: self.path.clone(), found: found.clone() });
         }
         let expected = [
             IGNORED,
             CERTIFICATES,
-            "member",
+            etcd::MEMBER,
+            etcd::BLOCKER,
             conversion::FILE.name,
             identity::FILE.new_name,
             unfinished::FILE.new_name,
@@ -515,6 +516,10 @@ impl LockedDir {
     fn failed(&self, action: &'static str, source: io::Error) -> DataDirError {
         DataDirError::Failed { path: self.path.clone(), action, source }
     }
+}
+
+fn is_reserved(name: &str) -> bool {
+    RESERVED.iter().any(|own| name == *own || own.ends_with('-') && name.starts_with(own))
 }
 
 /// Syncs every ancestor of `path`.

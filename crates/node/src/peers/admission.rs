@@ -20,7 +20,7 @@ use super::{
     handshake::{self, Belongs, LocalIdentity, PeerIdentity, Purpose, Rejection, validate},
 };
 use crate::{
-    datadir::{Cohort, KnownPeers},
+    datadir::{CONVERSION_ATTEMPT, Cohort, KnownPeers},
     peers::membership::MemberList,
     startup::bootstrap::StartRole,
 };
@@ -214,6 +214,10 @@ impl<Io: LogIo> Gate<Io> {
         let mut inner = self.lock();
         let PeerIdentity { member, incarnation, .. } = *other;
         let conflicts = theirs.conflicts(&self.identity, self.role, &inner.known);
+        // A member of an abandoned conversion knows outdated incarnations, and must not make their owners exit.
+        if conflicts && other.cluster == self.identity.cluster && theirs.cohort.contains_key(&CONVERSION_ATTEMPT) {
+            return Err(AdmissionError::Rejected { rejection: Rejection::History, known: None });
+        }
         let adopts = !conflicts && inner.known.cohort().is_empty() && !theirs.cohort.is_empty();
         let cohort = if adopts { &theirs.cohort } else { inner.known.cohort() };
         let was_late = !cohort.is_empty() && !cohort.contains_key(&self.identity.member);

@@ -1,39 +1,43 @@
 //! Builds a member from the data directory of a stopped etcd member, next to etcd's files, which are only read.
 
 use std::{
-    error::Error,
-    fmt::Display,
     fs::{self, File},
-    io,
-    path::{Path, PathBuf},
+    path::Path,
 };
 
-use conclave_node::datadir::{ETCD_DATABASE, ETCD_WAL, Identity, Origin, OriginKind, RestoreDir};
+use conclave_node::datadir::{Conversion, ConversionSource, Identity, Origin, OriginKind, RestoreDir, etcd};
+use conclave_replica::log::{LogOptions, LogStore};
 use conclave_state::{
     alarm,
-    etcd_file::{Contents, EtcdFile, Membership, Wal, replay},
+    etcd_file::{Contents, EtcdFile, InvalidFile, Membership, V2Snapshot, Wal, replay},
     members::{self, Change, Configuration, Joined, Member},
     state::{Point, State},
 };
-use conclave_storage::engine::{Batch, Engine, EngineOptions, Key, MetaKey};
+use conclave_storage::{
+    engine::{Batch, Engine, EngineOptions, Key, MetaKey},
+    fs::RealIo,
+    types::MemberId,
+};
 
 use super::{
-    Stage,
+    RestoreFailed, Stage,
     data_dir::{make_log, now},
     locked_file::LockedFile,
 };
+use crate::conversion::{ConversionError, EtcdPaths, files_with_extension, io_error};
 
 /// An etcd member's verified database and WAL. etcd cannot start on them while this value lives.
 pub struct EtcdDir {
     pub wal: Wal,
     pub membership: Membership,
-    path: PathBuf,
+    pub paths: EtcdPaths,
     database: EtcdFile<LockedFile>,
     contents: Contents,
+    may_have_v2_keys: bool,
 }
 
-fn in_file<E: Display>(path: &Path) -> impl Fn(E) -> String {
-    move |error| format!("{}: {error}", path.display())
+fn invalid(path: &Path) -> impl Fn(InvalidFile) -> ConversionError {
+    move |source| ConversionError::Invalid { path: path.to_owned(), source }
 }
 
 impl EtcdDir {
@@ -41,25 +45,46 @@ impl EtcdDir {
     ///
     /// # Errors
     /// Names the file that is missing, in use or corrupt.
-    pub fn open(path: &Path, wal_dir: Option<&Path>, progress: &mut dyn FnMut(Stage, u64)) -> Result<Self, String> {
-        let db = path.join(ETCD_DATABASE);
-        let file = File::open(&db).map_err(in_file(&db))?;
-        let Some(file) = LockedFile::try_shared(file) else {
-            return Err(in_file(&db)("etcd is still running on it"));
-        };
-        let mut database = EtcdFile::open(file, true).map_err(in_file(&db))?;
-        let contents = database.check(&mut |bytes| progress(Stage::Checking, bytes)).map_err(in_file(&db))?;
-        let wal = read_wal(wal_dir.unwrap_or(&path.join(ETCD_WAL)), database.consistent_index())?;
-        let membership = Membership::read(&mut database, &wal).map_err(in_file(&db))?;
-        let (_, member) = wal.ids();
-        if contents.alarms.iter().any(|alarm| (alarm.kind, alarm.member) == (alarm::Kind::CORRUPT, member)) {
-            return Err(in_file(&db)("etcd has raised a CORRUPT alarm for this member"));
-        }
-        Ok(Self { wal, membership, path: path.to_owned(), database, contents })
+    pub fn open(paths: &EtcdPaths, progress: &mut dyn FnMut(Stage, u64)) -> Result<Self, ConversionError> {
+        Self::open_with_database(paths, &paths.database(), progress)
     }
 
-    /// Creates the member as the cluster's first voter. The other members keep their IDs and join like added ones.
-    /// The Raft log goes to `log_dir` if one is given. Returns the number of replayed WAL entries.
+    pub(crate) fn open_with_database(
+        paths: &EtcdPaths,
+        db: &Path,
+        progress: &mut dyn FnMut(Stage, u64),
+    ) -> Result<Self, ConversionError> {
+        let file = File::open(db).map_err(io_error(db))?;
+        let file = LockedFile::try_shared(file).ok_or_else(|| ConversionError::EtcdRunning(db.to_owned()))?;
+        let mut database = EtcdFile::open(file, true).map_err(invalid(db))?;
+        let contents = database.check(&mut |bytes| progress(Stage::Checking, bytes)).map_err(invalid(db))?;
+
+        let wal = read_wal(paths, database.consistent_index())?;
+        let membership = Membership::read(&mut database, &wal).map_err(invalid(db))?;
+        let may_have_v2_keys = newest_v2_snapshot(paths)?.may_have_keys(&wal);
+        Ok(Self { wal, membership, paths: paths.clone(), database, contents, may_have_v2_keys })
+    }
+
+    pub(crate) fn database_revision(&self) -> i64 {
+        self.contents.point.revision.0
+    }
+
+    /// The reasons why this member must not take part in a conversion.
+    #[must_use]
+    pub fn blockers(&self, drop_v2_keys: bool) -> Vec<ConversionError> {
+        let (_, own) = self.wal.ids();
+        let is_corrupt = self.contents.alarms.contains(&alarm::Alarm { kind: alarm::Kind::CORRUPT, member: own });
+        let is_member = self.membership.members.iter().any(|member| member.id == own);
+        let blockers = [
+            is_corrupt.then_some(ConversionError::CorruptAlarm),
+            (!is_member).then_some(ConversionError::NotAMember(own.0)),
+            (self.may_have_v2_keys && !drop_v2_keys).then_some(ConversionError::V2Keys),
+            etcd::check_names_are_free(&self.paths.data_dir).err().map(Into::into),
+        ];
+        blockers.into_iter().flatten().collect()
+    }
+
+    /// Creates the member with etcd's data and all of etcd's voters. The Raft log goes to `log_dir` if one is given.
     ///
     /// # Errors
     /// If a file cannot be read or written. The directory is then marked unfinished, and the conversion can be repeated.
@@ -68,47 +93,139 @@ impl EtcdDir {
         options: &EngineOptions,
         log_dir: Option<&Path>,
         progress: &mut dyn FnMut(Stage, u64),
-    ) -> Result<usize, Box<dyn Error>> {
-        let building = RestoreDir::begin(&self.path)?;
-        log_dir.map_or(Ok(()), |log_dir| building.link_log(log_dir))?;
+    ) -> Result<(), ConversionError> {
+        let building = self.begin(log_dir)?;
         let engine = building.open_store(&conclave_disk::RocksDb, options)?;
-        self.database.load(&engine, &mut |bytes| progress(Stage::Writing, bytes))?;
-        self.write_members(&engine)?;
-        let mut state = State::open(engine.clone());
-        state.set_watched(false);
-        let replayed = replay(&mut state, &self.contents, &self.wal)?;
-        let Point { index, term, revision, compacted, .. } =
-            Point::of_view(&engine.view()).expect("every entry was applied in full");
-        engine.flush();
-        drop((state, engine));
+        let Point { index, term, revision, compacted, .. } = self.load(&engine, progress)?;
+        drop(engine);
 
-        let ((cluster, member), incarnation) = (self.wal.ids(), rand::random());
+        let incarnation = rand::random();
         make_log(&building.log_dir(), incarnation, (index, term), term)?;
-        let (how, by) = (OriginKind::Restored { snapshot: self.contents.digest }, env!("CARGO_PKG_VERSION").to_owned());
+
+        let (cluster, member) = self.wal.ids();
+        let how = OriginKind::Restored { snapshot: self.contents.digest.clone() };
+        let by = env!("CARGO_PKG_VERSION").to_owned();
         let origin =
             Origin { how, cluster, index, term, revision, began: revision, compacted, unix_seconds: now(), by };
-        // The first voter greets no other member: they cannot start before it has admitted them.
-        building.finish(&Identity {
-            origin: Some(origin),
-            initialised: true,
-            ..Identity::new(cluster, member, incarnation)
-        })?;
-        Ok(replayed)
+        let source = ConversionSource {
+            attempt: rand::random(),
+            cluster: cluster.0,
+            member: member.0,
+            voters: self.voters().map(|voter| voter.id.0).collect(),
+            log_end: self.wal.end(),
+            index: index.0,
+            revision: revision.0,
+            committed: false,
+        };
+        self.finish(building, source, incarnation, Some(origin))
     }
 
-    fn write_members(&self, engine: &Engine) -> Result<(), &'static str> {
+    /// Creates the member as a voter of `source`'s cluster that has no data yet.
+    ///
+    /// Its own Raft configuration leaves it out until a snapshot arrives. It therefore votes, but neither campaigns nor
+    /// serves clients, and only a member with the data can lead.
+    ///
+    /// # Errors
+    /// As [`Self::convert`].
+    pub fn follow(
+        self,
+        source: ConversionSource,
+        options: &EngineOptions,
+        log_dir: Option<&Path>,
+    ) -> Result<(), ConversionError> {
         let (_, own) = self.wal.ids();
-        let (mut batch, mut configuration) = (Batch::new(engine.view()), Configuration::of_voters(&[own]));
-        self.membership.removed.iter().for_each(|id| members::remove(&mut batch, *id));
-        for member in &self.membership.members {
-            if member.id == own {
-                members::put(&mut batch, &Member { learner: false, ..member.clone() });
-                members::put_initial_members(&mut batch, &[member.address()]);
-            } else {
-                members::put(&mut batch, &Member { joined: Joined::Unclaimed, ..member.clone() });
-                configuration = configuration.after(Change::Learner(member.id)).ok_or("a member is listed twice")?;
-            }
+        let others: Vec<_> = source.voters.iter().copied().map(MemberId).filter(|id| *id != own).collect();
+        if others.is_empty() {
+            return Err(ConversionError::InvalidMembers);
         }
+
+        let building = self.begin(log_dir)?;
+        let mut state = State::open(building.open_store(&conclave_disk::RocksDb, options)?);
+        state.bootstrap(&self.membership.members, Configuration::of_voters(&others).encode().to_vec());
+        drop(state);
+
+        let incarnation = rand::random();
+        let log = LogOptions { segment_bytes: LogOptions::SEGMENT_BYTES, log_id: incarnation, must_exist: false };
+        LogStore::open(RealIo::new(&building.log_dir()), log).map_err(RestoreFailed::from)?;
+        // The clean-up relies on the flag, so each member sets it only when it has the data.
+        self.finish(building, ConversionSource { committed: false, ..source }, incarnation, None)
+    }
+
+    /// Prepares the directory for a member that joins like a newly added one.
+    ///
+    /// # Errors
+    /// As [`Self::convert`].
+    pub fn prepare_to_join(&self, log_dir: Option<&Path>) -> Result<(), ConversionError> {
+        // Clears what an interrupted attempt left.
+        self.begin(log_dir)?.abandon();
+        Ok(etcd::block(&self.paths.data_dir)?)
+    }
+
+    fn begin(&self, log_dir: Option<&Path>) -> Result<RestoreDir, ConversionError> {
+        let building = RestoreDir::begin(&self.paths.data_dir)?;
+        log_dir.map_or(Ok(()), |log_dir| building.link_log(log_dir))?;
+        Ok(building)
+    }
+
+    /// Blocks etcd, and then makes the member usable.
+    fn finish(
+        &self,
+        building: RestoreDir,
+        source: ConversionSource,
+        incarnation: u64,
+        origin: Option<Origin>,
+    ) -> Result<(), ConversionError> {
+        let dir = &self.paths.data_dir;
+        etcd::block(dir)?;
+        building.record_conversion_attempt(source.attempt)?;
+        let recorded = Conversion::read(dir)?.map_or_else(|| Conversion::new(dir), Ok)?;
+        Conversion { source: Some(source), ..recorded }.write(dir)?;
+
+        // The etcd data shows that this is the member's own directory, so the checks of a first start are not needed.
+        let (cluster, member) = self.wal.ids();
+        Ok(building.finish(&Identity { origin, initialised: true, ..Identity::new(cluster, member, incarnation) })?)
+    }
+
+    /// Durably fills an empty store with the database and the tail of the WAL.
+    pub(crate) fn load(
+        &mut self,
+        engine: &Engine,
+        progress: &mut dyn FnMut(Stage, u64),
+    ) -> Result<Point, ConversionError> {
+        let loaded = self.database.load(engine, &mut |bytes| progress(Stage::Writing, bytes));
+        loaded.map_err(invalid(&self.paths.database()))?;
+        self.write_members(engine)?;
+
+        let mut state = State::open(engine.clone());
+        state.set_watched(false);
+        replay(&mut state, &self.contents, &self.wal).map_err(|source| match source {
+            InvalidFile::Ambiguous { .. } => ConversionError::Ambiguous { source, flags: self.paths.flags() },
+            source => ConversionError::Invalid { path: self.paths.wal(), source },
+        })?;
+        engine.flush();
+        Ok(Point::of_view(&engine.view()).expect("every entry was applied in full"))
+    }
+
+    fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.membership.members.iter().filter(|member| !member.learner)
+    }
+
+    /// etcd's voters become the initial members. Its learners join like added ones.
+    fn write_members(&self, engine: &Engine) -> Result<(), ConversionError> {
+        let mut batch = Batch::new(engine.view());
+        self.membership.removed.iter().for_each(|id| members::remove(&mut batch, *id));
+
+        let mut initial_members: Vec<_> = self.voters().map(Member::address).collect();
+        initial_members.sort_unstable();
+        members::put_initial_members(&mut batch, &initial_members);
+        self.voters().for_each(|voter| members::put(&mut batch, voter));
+
+        let mut configuration = Configuration::of_voters(&self.voters().map(|voter| voter.id).collect::<Vec<_>>());
+        for learner in self.membership.members.iter().filter(|member| member.learner) {
+            members::put(&mut batch, &Member { joined: Joined::Unclaimed, ..learner.clone() });
+            configuration = configuration.after(Change::Learner(learner.id)).ok_or(ConversionError::InvalidMembers)?;
+        }
+
         let point = Point { conf_state: configuration.encode(), ..self.contents.point.clone() };
         batch.put(&Key::Meta(MetaKey::Applied), point.into_value());
         // Znodes can only come from a snapshot that etcdutl has restored.
@@ -118,20 +235,21 @@ impl EtcdDir {
     }
 }
 
-fn read_wal(dir: &Path, applied: u64) -> Result<Wal, String> {
-    let mut segments = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        entries => entries.and_then(|all| all.map(|one| Ok(one?.path())).collect()).map_err(in_file(dir))?,
-    };
-    // SEQUENCE-INDEX.wal, with 16 hexadecimal digits each.
-    segments.retain(|path| {
-        path.file_name().is_some_and(|name| name.len() == 37) && path.extension() == Some("wal".as_ref())
-    });
-    segments.sort();
-    let last = segments.last().ok_or("no WAL files found; set the --wal-dir that etcd used").map_err(in_file(dir))?;
+fn read_wal(paths: &EtcdPaths, applied: u64) -> Result<Wal, ConversionError> {
+    let segments = paths.wal_segments()?;
+    let last = segments.last().ok_or_else(|| ConversionError::NoWal(paths.wal()))?;
     let mut wal = Wal::new(applied);
     for path in &segments {
-        wal.read_segment(File::open(path).map_err(in_file(path))?, path == last).map_err(in_file(path))?;
+        wal.read_segment(File::open(path).map_err(io_error(path))?, path == last).map_err(invalid(path))?;
     }
     Ok(wal)
+}
+
+fn newest_v2_snapshot(paths: &EtcdPaths) -> Result<V2Snapshot, ConversionError> {
+    for path in files_with_extension(&paths.data_dir.join(etcd::SNAPSHOTS), "snap")?.iter().rev() {
+        if let Some(snapshot) = V2Snapshot::decode(fs::read(path).map_err(io_error(path))?.into()) {
+            return Ok(snapshot);
+        }
+    }
+    Ok(V2Snapshot::default())
 }

@@ -10,14 +10,23 @@ use rustix::{
     io::Errno,
 };
 
-/// A file that holds a shared `flock` until it is dropped.
-pub(super) struct LockedFile(File);
+/// A file that holds an `flock` until it is dropped.
+pub(crate) struct LockedFile(File);
 
 impl LockedFile {
     /// Returns `None` if the file is locked exclusively. Other errors are ignored, so that a file system without locks
     /// can still be read.
     pub(super) fn try_shared(file: File) -> Option<Self> {
-        match flock(&file, FlockOperation::NonBlockingLockShared) {
+        Self::try_lock(file, FlockOperation::NonBlockingLockShared)
+    }
+
+    /// Returns `None` if the file is locked in any way.
+    pub(crate) fn try_exclusive(file: File) -> Option<Self> {
+        Self::try_lock(file, FlockOperation::NonBlockingLockExclusive)
+    }
+
+    fn try_lock(file: File, operation: FlockOperation) -> Option<Self> {
+        match flock(&file, operation) {
             Err(Errno::WOULDBLOCK) => None,
             _ => Some(Self(file)),
         }

@@ -105,7 +105,7 @@ impl Recovery {
         offline.state.set_watched(false);
         let commit = offline.commit;
         apply_to(&mut offline, commit)?;
-        if offline.state.conf_state().is_empty() {
+        if offline.state.conf_state().is_empty() || offline.last.0 == LogIndex(0) {
             return Err(RecoverFailed::Empty);
         }
         let members = members::all(&offline.state.read_view().view).into_list();

@@ -21,10 +21,12 @@ mod bolt;
 mod schema;
 mod sorter;
 
+mod ambiguity;
 mod export;
 mod import;
 mod membership;
 mod replay;
+mod v2;
 mod wal;
 mod znodes;
 
@@ -43,6 +45,7 @@ pub use export::Export;
 pub use import::{Contents, EtcdFile};
 pub use membership::Membership;
 pub use replay::replay;
+pub use v2::V2Snapshot;
 pub use wal::Wal;
 
 /// The reason why a file is rejected.
@@ -63,11 +66,8 @@ pub enum InvalidFile {
     Newer(String),
     #[error("the file is corrupt: {0}")]
     Damaged(String),
-    #[error(
-        "the WAL holds a transaction of user {0:?} that some etcd releases permit and others deny, and its outcome is not \
-         in the database. Start etcd again on all members, write any key, stop etcd cleanly, and retry"
-    )]
-    AmbiguousPermission(String),
+    #[error("the WAL holds {request} (user {user:?}), and its outcome is not in the database")]
+    Ambiguous { request: &'static str, user: String },
 }
 
 /// A writer that hashes the bytes passing through it.

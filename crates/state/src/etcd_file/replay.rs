@@ -5,11 +5,11 @@ use bytes::Bytes;
 use conclave_storage::types::Term;
 use conclave_wire::{
     conclave::raft::v1::{self as entry, Caller, command::Kind},
-    etcdserverpb::{self as pb, alarm_request::AlarmAction, request_op},
+    etcdserverpb::{self as pb, alarm_request::AlarmAction},
 };
 
-use super::{Contents, InvalidFile, Wal, wal::decode};
-use crate::state::{Committed, Properties, Request, State, authorize};
+use super::{Contents, InvalidFile, Wal, ambiguity, wal::decode};
+use crate::state::{Committed, Properties, Request, State};
 
 /// Field 2 marks a request to the v2 store, both in `InternalRaftRequest` and in the older message that etcd 3.5 still writes.
 #[derive(prost::Message)]
@@ -78,17 +78,17 @@ enum Operation {
     RoleRevokePermission(pb::AuthRoleRevokePermissionRequest),
 }
 
-/// Raises the database's alarms, then applies the whole tail of the WAL. Returns the length of the tail.
+/// Raises the database's alarms, then applies the whole tail of the WAL.
 ///
 /// The tail may end in uncommitted entries. Like a new Raft leader, the caller commits them.
 ///
 /// # Errors
 /// If an entry cannot be decoded, or if its outcome in etcd is unknown. A request that fails is no error: it failed in etcd too.
-pub fn replay(state: &mut State, database: &Contents, wal: &Wal) -> Result<usize, InvalidFile> {
+pub fn replay(state: &mut State, database: &Contents, wal: &Wal) -> Result<(), InvalidFile> {
     let term = Term(wal.hard_state.term).max(state.applied().1);
     let mut apply = |entry: Option<entry::Entry>| {
-        if let Some(entry) = entry.as_ref().filter(|_| !database.version.starts_with("3.7.")) {
-            check_outcome_is_known(state, entry)?;
+        if let Some(entry) = &entry {
+            check_outcome_is_known(state, entry, database)?;
         }
         let committed = Committed { index: state.applied().0.next(), term, entry, membership: false };
         state.apply(vec![committed]).map(drop).map_err(|stop| InvalidFile::Damaged(stop.to_string()))
@@ -104,33 +104,19 @@ pub fn replay(state: &mut State, database: &Contents, wal: &Wal) -> Result<usize
         apply(kind.map(|kind| with_caller(kind, request.header.unwrap_or_default())))?;
     }
     // Clients such as Patroni treat a lower term as stale, so the state ends in etcd's last one.
-    apply(None)?;
-    Ok(wal.tail().count())
+    apply(None)
 }
 
-/// Patch releases before 3.7 differ in how much of a transaction they check, and the files do not name the patch release.
-/// A guess would either drop an acknowledged write or apply a forbidden one.
-fn check_outcome_is_known(state: &State, entry: &entry::Entry) -> Result<(), InvalidFile> {
+fn check_outcome_is_known(state: &State, entry: &entry::Entry, database: &Contents) -> Result<(), InvalidFile> {
     let kind = entry.command.as_ref().and_then(|command| command.kind.as_ref());
     let caller = entry.header.as_ref().and_then(|header| header.caller.as_ref());
-    let (Some(Kind::Txn(txn)), Some(caller)) = (kind, caller) else { return Ok(()) };
-    let permits = |txn: &pb::TxnRequest| authorize(&state.read_view().view, Some(caller), &Request::Txn(txn)).is_ok();
-    if !permits(txn) && permits(&always_checked(txn.clone())) {
-        return Err(InvalidFile::AmbiguousPermission(caller.user.clone()));
-    }
-    Ok(())
-}
+    let (Some(kind), Some(caller)) = (kind, caller) else { return Ok(()) };
 
-/// Removes the parts that older releases do not check: nested transactions, and a put's lease and previous value.
-fn always_checked(mut txn: pb::TxnRequest) -> pb::TxnRequest {
-    for op in txn.success.iter_mut().chain(&mut txn.failure) {
-        match &mut op.request {
-            Some(request_op::Request::RequestPut(put)) => (put.lease, put.prev_kv) = (0, false),
-            Some(request_op::Request::RequestTxn(_)) => op.request = None,
-            _ => {}
-        }
+    let is_before_3_7 = !database.version.starts_with("3.7.");
+    match ambiguity::find(&state.read_view().view, kind, caller, is_before_3_7) {
+        Some(request) => Err(InvalidFile::Ambiguous { request, user: caller.user.clone() }),
+        None => Ok(()),
     }
-    txn
 }
 
 /// Names a caller for which Conclave's permission check decides as etcd's does when it applies the entry.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use conclave_storage::types::{ClusterId, MemberId};
 use prost::Message;
 
-use super::InvalidFile;
+use super::{InvalidFile, v2};
 
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
@@ -92,6 +92,8 @@ pub struct Wal {
     entry_bytes: usize,
     /// Term and index of the last entry.
     last: (u64, u64),
+    /// The index of the last entry that sets a key in the v2 store, or 0.
+    pub(super) last_v2_write: u64,
     crc: Option<u32>,
 }
 
@@ -171,6 +173,9 @@ impl Wal {
     fn append(&mut self, entry: Entry) -> Result<(), InvalidFile> {
         self.entries.truncate(self.entries.partition_point(|kept| kept.index < entry.index));
         self.last = (entry.term, entry.index);
+        if entry.kind == 0 && v2::is_write(&entry.data) {
+            self.last_v2_write = entry.index;
+        }
         if entry.kind != 0 || entry.index > self.applied {
             self.entry_bytes += size_of::<Entry>() + entry.data.len();
             self.entries.push(entry);

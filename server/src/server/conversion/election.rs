@@ -3,42 +3,54 @@
 //! A member that sees a voter with a more up-to-date log votes for it, durably and only once. Votes pass along: if A votes for B and B
 //! for C, then C has both. A member that has not voted wins when it has a majority.
 //!
-//! Votes form disjoint trees, so there is at most one winner. Its log is at least as up to date as a majority's, so by Raft's election
-//! rule it holds every committed entry. Votes cannot split: the root of a losing tree can still vote.
+//! Votes form disjoint trees, so there is at most one winner. Votes cannot split: the root of a losing tree can still vote.
+//!
+//! A member blocks etcd before it votes, so the winner's majority can always follow it. No member votes before a majority is
+//! waiting, so a swap that is given up earlier leaves nothing to undo.
 
-use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
-use conclave_net::tls::{self, Dialer};
+use conclave_net::tls::Dialer;
 use conclave_node::{
-    datadir::Conversion,
+    datadir::{Conversion, ConversionSource, DataDirError, etcd},
     startup::join::{JoinRequest, JoinResponse},
 };
 use conclave_offline::restore::EtcdDir;
 use conclave_state::members::Member;
 use conclave_storage::types::MemberId;
-use serde::{Deserialize, Serialize};
+use futures::future::join_all;
 use tokio::sync::watch;
 
-use crate::peer::{self, ListenSocket, announcement};
+use crate::peer::{
+    self,
+    announcement::{self, Announcement, Ballot},
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Convert,
-    /// The cluster is running, and this member of it responded.
+    /// Start as a voter without data.
+    Follow(ConversionSource),
+    /// Claim the ID through this running member. Learners do so, and all members of a cluster that version 0.1.0 converted.
     Join(MemberId),
 }
 
-/// The announcement of each waiting member.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Ballot {
-    cluster: u64,
-    member: u64,
-    is_voter: bool,
-    /// Term and index.
-    log_end: (u64, u64),
-    vote: Option<u64>,
+/// The responses of the other members to one round of requests.
+#[derive(Default)]
+struct Round {
+    ballots: Vec<Ballot>,
+    /// Each source, with the member that announced it.
+    sources: Vec<(MemberId, ConversionSource)>,
+    /// A member that has a leader but announces no source.
+    serving: Option<MemberId>,
+    /// Why the remaining members do not count.
+    missing: Vec<String>,
+}
+
+fn is_majority(members: &BTreeSet<MemberId>, voter_sets: &[BTreeSet<MemberId>]) -> bool {
+    voter_sets.iter().all(|voters| 2 * voters.intersection(members).count() > voters.len())
 }
 
 impl Ballot {
@@ -49,7 +61,9 @@ impl Ballot {
     /// The member to vote for now, if any.
     fn choose(&self, others: &[Self]) -> Option<u64> {
         let best = others.iter().filter(|other| other.is_voter).max_by_key(|other| other.rank())?;
-        (self.vote.is_none() && best.rank() > self.rank()).then_some(best.member)
+        // A lagging member may have an outdated list of voters.
+        let has_majority = self.sees_majority || best.sees_majority;
+        (self.vote.is_none() && has_majority && best.rank() > self.rank()).then_some(best.member)
     }
 
     fn has_won(&self, others: &[Self], voter_sets: &[BTreeSet<MemberId>]) -> bool {
@@ -61,80 +75,140 @@ impl Ballot {
                 }
             }
         }
-        let is_majority = |voters: &BTreeSet<_>| 2 * voters.intersection(&supporters).count() > voters.len();
-        self.is_voter && self.vote.is_none() && voter_sets.iter().all(is_majority)
+        self.is_voter && self.vote.is_none() && is_majority(&supporters, voter_sets)
     }
 
-    fn to_json(self) -> String {
-        serde_json::to_string(&self).expect("a ballot holds only numbers")
+    /// How to enter a cluster that other members already run, if this member may.
+    fn enter(&self, round: &Round) -> Option<Outcome> {
+        let is_voter = |source: &ConversionSource| source.voters.contains(&self.member);
+        // A source that names this member is an attempt that it has abandoned.
+        let is_acceptable = |source: &ConversionSource| {
+            source.committed || is_voter(source) && source.log_end >= self.log_end && source.member != self.member
+        };
+        let acceptable = round.sources.iter().filter(|(_, source)| is_acceptable(source));
+        match acceptable.max_by_key(|(_, source)| (source.committed, source.log_end, source.attempt)) {
+            Some((_, source)) if is_voter(source) => Some(Outcome::Follow(source.clone())),
+            Some((running, _)) => Some(Outcome::Join(*running)),
+            None => round.serving.filter(|_| round.sources.is_empty()).map(Outcome::Join),
+        }
     }
 }
 
-/// Waits until this member has won, or the winner is running.
-pub(super) async fn run(
-    etcd: &EtcdDir,
-    dir: &Path,
-    mut conversion: Conversion,
-    listeners: Vec<(ListenSocket, Option<Arc<tls::Server>>)>,
-    dialer: &Dialer,
-) -> Result<Outcome, String> {
-    let ((cluster, id), members) = (etcd.wal.ids(), &etcd.membership.members);
-    let is_voter = members.iter().any(|member| member.id == id && !member.learner);
-    let mut own = Ballot { cluster: cluster.0, member: id.0, is_voter, log_end: etcd.wal.end(), vote: conversion.vote };
-    let (announce, announced) = watch::channel(own.to_json());
-    let rounds = async {
+/// One member's side of the election.
+pub(super) struct Election<'a> {
+    pub(super) etcd: &'a EtcdDir,
+    pub(super) conversion: Conversion,
+    pub(super) dialer: &'a Dialer,
+    pub(super) announce: watch::Sender<Option<Ballot>>,
+}
+
+impl Election<'_> {
+    /// Waits until this member has won, or can enter the winner's cluster.
+    pub(super) async fn run(mut self) -> Result<Outcome, DataDirError> {
+        let (cluster, id) = self.etcd.wal.ids();
+        let membership = &self.etcd.membership;
+        let mut own = Ballot {
+            cluster: cluster.0,
+            member: id.0,
+            is_voter: membership.members.iter().any(|member| member.id == id && !member.learner),
+            log_end: self.etcd.wal.end(),
+            sees_majority: false,
+            vote: self.conversion.vote,
+        };
+        // Version 0.1.0 voted without blocking etcd.
+        own.vote.map_or(Ok(()), |member| self.vote(member))?;
+        self.announce.send_replace(Some(own));
+
         let mut reported = None;
         loop {
-            let (mut others, mut missing) = (Vec::new(), Vec::new());
-            for member in members.iter().filter(|member| member.id != id) {
-                match poll(dialer, cluster.0, member).await {
-                    Ok(Some(ballot)) => others.push(ballot),
-                    Ok(None) => return Ok(Outcome::Join(member.id)),
-                    Err(error) => missing.push(error),
-                }
+            let round = self.poll_all().await;
+            if let Some(outcome) = own.enter(&round) {
+                return Ok(outcome);
             }
-            if let Some(member) = own.choose(&others) {
-                (conversion.vote, own.vote) = (Some(member), Some(member));
-                conversion.write(dir)?;
-                announce.send_replace(own.to_json());
-                tracing::info!(member = format_args!("{member:x}"), "voted for another member's etcd data");
+
+            let waiting = round.ballots.iter().map(|ballot| MemberId(ballot.member)).chain([id]).collect();
+            own.sees_majority = is_majority(&waiting, &membership.voter_sets);
+            if let Some(member) = own.choose(&round.ballots) {
+                self.vote(member)?;
+                own.vote = Some(member);
             }
-            if own.has_won(&others, &etcd.membership.voter_sets) {
+            self.announce.send_replace(Some(own));
+            if own.has_won(&round.ballots, &membership.voter_sets) {
                 return Ok(Outcome::Convert);
             }
+
+            let missing = round.missing.join("; ");
             if reported.as_ref() != Some(&missing) {
-                tracing::info!(missing = missing.join("; "), "waiting for the other etcd members to start as Conclave");
+                tracing::info!(missing, "waiting for the other etcd members to start as Conclave");
                 reported = Some(missing);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-    };
-    announcement::serve(listeners, announced, rounds).await
-}
+    }
 
-/// Returns the member's ballot, or `None` if it is part of the running cluster.
-async fn poll(dialer: &Dialer, cluster: u64, member: &Member) -> Result<Option<Ballot>, String> {
-    let mut errors = Vec::new();
-    for url in &member.peer_urls {
-        match announcement::fetch(dialer, url).await.map(|line| serde_json::from_str::<Ballot>(&line)) {
-            Ok(Ok(ballot)) if (ballot.cluster, ballot.member) == (cluster, member.id.0) => return Ok(Some(ballot)),
-            Ok(_) => errors.push(format!("{url}: it has another member or cluster ID")),
-            Err(error) => {
-                errors.push(format!("{url}: {error}"));
-                // A member that is converting or joining accepts no connections.
-                if error.kind() == std::io::ErrorKind::TimedOut {
-                    continue;
+    fn vote(&mut self, member: u64) -> Result<(), DataDirError> {
+        let paths = &self.etcd.paths;
+        etcd::block(&paths.data_dir)?;
+        self.conversion.vote = Some(member);
+        self.conversion.write(&paths.data_dir)?;
+
+        let flags = paths.flags();
+        let hint = format!(
+            "etcd can no longer start here. To return to etcd, or if that member is lost, stop the waiting members \
+             and run `conclavectl conversion abandon {flags}` on each"
+        );
+        tracing::info!(member = format_args!("{member:x}"), hint, "voted for another member's etcd data");
+        Ok(())
+    }
+
+    async fn poll_all(&self) -> Round {
+        let (cluster, own) = self.etcd.wal.ids();
+        let others = self.etcd.membership.members.iter().filter(|member| member.id != own);
+        let responses = join_all(others.clone().map(|member| poll(self.dialer, cluster.0, member))).await;
+
+        let mut round = Round::default();
+        for (member, response) in others.zip(responses) {
+            match response {
+                Ok(Some(Announcement::Waiting(ballot))) => round.ballots.push(ballot),
+                Ok(Some(Announcement::Converted(source))) => {
+                    round.missing.push(format!("{}: its conversion has not committed", member.peer_urls.join(",")));
+                    round.sources.push((member.id, source));
                 }
+                Ok(None) => round.serving = Some(member.id),
+                Err(reason) => round.missing.push(reason),
             }
         }
-        // Without a claim, this request changes nothing. Only a member with a leader can respond to it.
-        let response =
-            peer::request_join(dialer, url, &JoinRequest { peer_urls: member.peer_urls.clone(), claim: None }).await;
-        if response.is_ok_and(|(theirs, response)| theirs.0 == cluster && response != JoinResponse::Unavailable) {
-            return Ok(None);
+        round
+    }
+}
+
+/// Returns the member's announcement, or `None` if it has none but is part of the running Conclave cluster.
+async fn poll(dialer: &Dialer, cluster: u64, member: &Member) -> Result<Option<Announcement>, String> {
+    let is_expected = |announcement: &Announcement| match announcement {
+        Announcement::Waiting(ballot) => (ballot.cluster, ballot.member) == (cluster, member.id.0),
+        Announcement::Converted(source) => source.cluster == cluster,
+    };
+    let mut errors = Vec::new();
+    for url in &member.peer_urls {
+        match announcement::fetch(dialer, url).await {
+            Ok(Some(announcement)) if is_expected(&announcement) => return Ok(Some(announcement)),
+            Ok(Some(_)) => errors.push(format!("{url}: it has another member or cluster ID")),
+            Ok(None) if has_leader(dialer, cluster, member, url).await => return Ok(None),
+            Ok(None) => errors.push(format!("{url}: it is not waiting to convert")),
+            Err(error) => errors.push(format!("{url}: {error}")),
         }
     }
     Err(errors.join(", "))
+}
+
+/// Sends a join request without a claim, which changes nothing. Only a Conclave member with a leader can respond to it.
+async fn has_leader(dialer: &Dialer, cluster: u64, member: &Member, url: &str) -> bool {
+    // An HTTP server reads up to the end of a line before it rejects a request, so etcd may never respond.
+    const TIMEOUT: Duration = Duration::from_secs(1);
+
+    let request = JoinRequest { peer_urls: member.peer_urls.clone(), claim: None };
+    let response = tokio::time::timeout(TIMEOUT, peer::request_join(dialer, url, &request)).await;
+    matches!(response, Ok(Ok((theirs, response))) if theirs.0 == cluster && response != JoinResponse::Unavailable)
 }
 
 #[cfg(test)]
@@ -144,13 +218,29 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_source_with_an_older_log_is_followed_only_after_its_commit() {
+        let own = Ballot { cluster: 1, member: 1, is_voter: true, log_end: (2, 9), sees_majority: false, vote: None };
+        for (member, log_end, committed, follows) in [
+            (2, (2, 9), false, true),
+            (2, (3, 1), false, true),
+            (2, (2, 8), false, false),
+            (2, (2, 8), true, true),
+            (1, (2, 9), false, false),
+        ] {
+            let source = ConversionSource { member, log_end, committed, voters: vec![1, 2, 3], ..Default::default() };
+            let round = Round { sources: vec![(MemberId(3), source.clone())], ..Round::default() };
+            assert_eq!(own.enter(&round), follows.then_some(Outcome::Follow(source)));
+        }
+    }
+
+    #[test]
     fn exactly_one_up_to_date_member_wins_under_any_partitions() {
         let mut random = rand_chacha::ChaCha8Rng::seed_from_u64(1);
         for _ in 0..2_000 {
             let size = random.random_range(1..=7_usize);
             let ballot = |member| {
                 let log_end = (random.random_range(1..3), random.random_range(1..4));
-                Ballot { cluster: 1, member, is_voter: true, log_end, vote: None }
+                Ballot { cluster: 1, member, is_voter: true, log_end, sees_majority: true, vote: None }
             };
             let mut all: Vec<_> = (0..size as u64).map(ballot).collect();
             let (voters, mut winners) = ([(0..size as u64).map(MemberId).collect()], BTreeSet::new());

@@ -1,0 +1,109 @@
+//! Returns a stopped member's directory to etcd.
+
+use std::{fmt, fs::File, path::Path};
+
+use conclave_node::datadir::{Conversion, DataDirError, OriginKind, etcd};
+
+use super::{ConversionError, EtcdPaths, Phase, io_error};
+use crate::{
+    inspect::StoppedMember,
+    restore::{EtcdDir, LockedFile},
+};
+
+/// The writes that a member loses by returning to etcd.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Discarded {
+    /// The member never appended an entry, so no acknowledged write depends on it.
+    Nothing,
+    /// `unapplied` counts log entries that the store of a killed member lacks. Each may be one more revision.
+    Writes { revisions: i64, after: i64, unapplied: u64 },
+    /// Conclave's files cannot be read.
+    Unknown,
+}
+
+impl fmt::Display for Discarded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Nothing => write!(f, "no writes"),
+            Self::Unknown => write!(f, "an unknown number of revisions, because Conclave's files cannot be read"),
+            Self::Writes { revisions, after, unapplied } => {
+                write!(f, "{revisions} revision{} after revision {after}", if revisions == 1 { "" } else { "s" })?;
+                if unapplied > 0 {
+                    write!(f, " (and up to {unapplied} more in the Raft log)")?;
+                }
+                write!(f, ", and all changes to leases, users, members and znodes since the conversion")
+            }
+        }
+    }
+}
+
+impl EtcdPaths {
+    /// Deletes Conclave's files and this member's vote, and lets etcd start again.
+    ///
+    /// # Errors
+    /// If the member runs or etcd's files are unusable. Without `discard_writes`, also if writes may be lost.
+    pub fn return_to_etcd(&self, discard_writes: bool) -> Result<Discarded, ConversionError> {
+        let dir = &self.data_dir;
+        let phase = self.phase()?;
+        if !self.database().exists() {
+            return Err(ConversionError::NoEtcdData(dir.clone()));
+        }
+        if phase == Phase::Unconverted && !etcd::is_blocked(dir) && Conversion::read(dir)?.is_none() {
+            return Ok(Discarded::Nothing);
+        }
+
+        let discarded = if matches!(phase, Phase::Converted | Phase::Forked) && self.has_appended()? {
+            // Conclave's copy is deleted only if etcd's is intact.
+            let etcd = EtcdDir::open(self, &mut |_, _| {})?;
+            self.count_writes(etcd.database_revision()).unwrap_or(Discarded::Unknown)
+        } else {
+            Discarded::Nothing
+        };
+        if discarded != Discarded::Nothing && !discard_writes {
+            return Err(ConversionError::WouldDiscard { discarded, flags: self.flags() });
+        }
+
+        let _lock = self.lock_database()?;
+        etcd::hand_back(dir, &self.wal())?;
+        Ok(discarded)
+    }
+
+    /// Excludes etcd, and a member that waits to convert.
+    pub(super) fn lock_database(&self) -> Result<LockedFile, ConversionError> {
+        let file = File::open(self.database()).map_err(io_error(&self.database()))?;
+        LockedFile::try_exclusive(file).ok_or_else(|| ConversionError::InUse(self.data_dir.clone()))
+    }
+
+    /// Whether the member's Raft log may hold more than it was created with.
+    fn has_appended(&self) -> Result<bool, ConversionError> {
+        let member = match StoppedMember::open(&self.data_dir) {
+            Ok(member) => member,
+            Err(DataDirError::Locked(dir)) => return Err(ConversionError::InUse(dir)),
+            Err(_) => return Ok(true),
+        };
+        // Only the elected member has its own cluster as its origin.
+        let identity = member.identity();
+        let origin = identity.origin.as_ref();
+        let converted =
+            origin.filter(|origin| origin.cluster == identity.cluster && origin.how != OriginKind::Recovered);
+        let first_index = converted.map_or(0, |origin| origin.index.0);
+        Ok(!member.log().is_ok_and(|log| log.last.0.0 == first_index))
+    }
+
+    fn count_writes(&self, etcd_revision: i64) -> Option<Discarded> {
+        let member = StoppedMember::open(&self.data_dir).ok()?;
+        let (last_index, _) = member.log().ok()?.last;
+        let point = member.state(Path::new("")).ok()?.point()?;
+
+        // Version 0.1.0 recorded the revision of the conversion only on the elected member.
+        let source = Conversion::read(&self.data_dir).ok()?.and_then(|conversion| conversion.source);
+        let origin = member.identity().origin.as_ref().filter(|origin| origin.cluster == member.identity().cluster);
+        let after =
+            source.map(|source| source.revision).or(origin.map(|origin| origin.revision.0)).unwrap_or(etcd_revision);
+        Some(Discarded::Writes {
+            revisions: (point.revision.0 - after).max(0),
+            after,
+            unapplied: last_index.0.saturating_sub(point.index.0),
+        })
+    }
+}

@@ -1,0 +1,88 @@
+//! Detects keys in etcd's v2 store, which exists only as a `.snap` file and the WAL entries after it.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message;
+use serde::{Deserialize, de::IgnoredAny};
+
+use super::Wal;
+
+/// The directory of the clients' keys. etcd keeps its members in `0`.
+const KEYS: &str = "1";
+
+/// A v2 request. In an `InternalRaftRequest`, field 2 holds such a request instead of a method.
+#[derive(Message)]
+struct Request {
+    #[prost(bytes = "bytes", tag = "2")]
+    method: Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    path: Bytes,
+}
+
+#[derive(Message)]
+struct SnapFile {
+    #[prost(message, optional, tag = "2")]
+    snapshot: Option<Snapshot>,
+}
+
+#[derive(Message)]
+struct Snapshot {
+    /// The store in JSON.
+    #[prost(bytes = "bytes", tag = "1")]
+    store: Bytes,
+    #[prost(message, optional, tag = "2")]
+    metadata: Option<Metadata>,
+}
+
+#[derive(Message)]
+struct Metadata {
+    #[prost(uint64, tag = "2")]
+    index: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Store {
+    root: Directory<Directory<IgnoredAny>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Directory<Child> {
+    children: Option<BTreeMap<String, Child>>,
+}
+
+/// Whether a WAL entry's data sets a client's key in the v2 store.
+pub(super) fn is_write(entry: &Bytes) -> bool {
+    let sets_key = |request: &Request| {
+        matches!(&request.method[..], b"PUT" | b"POST")
+            && request.path.split(|byte| *byte == b'/').nth(1) == Some(KEYS.as_bytes())
+    };
+    Request::decode(entry.clone())
+        .is_ok_and(|outer| sets_key(&outer) || Request::decode(outer.method).is_ok_and(|inner| sets_key(&inner)))
+}
+
+/// What a `.snap` file says about the v2 store. The default describes a member that has no such file.
+#[derive(Default)]
+pub struct V2Snapshot {
+    index: u64,
+    has_keys: bool,
+}
+
+impl V2Snapshot {
+    /// Returns `None` for a broken file, which etcd skips too.
+    #[must_use]
+    pub fn decode(file: Bytes) -> Option<Self> {
+        let snapshot = SnapFile::decode(file).ok()?.snapshot?;
+        let store: Store = serde_json::from_slice(&snapshot.store).ok()?;
+        let keys = store.root.children?.remove(KEYS).and_then(|keys| keys.children);
+        Some(Self { index: snapshot.metadata?.index, has_keys: keys.is_some_and(|keys| !keys.is_empty()) })
+    }
+
+    /// Whether the snapshot holds keys, or a later entry sets one. Later deletions are not considered.
+    #[must_use]
+    pub fn may_have_keys(&self, wal: &Wal) -> bool {
+        self.has_keys || wal.last_v2_write > self.index
+    }
+}
