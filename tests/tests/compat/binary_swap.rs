@@ -1,5 +1,8 @@
 //! Conclave starts on the data directories that etcd and etcdutl leave behind.
 
+mod commands;
+mod older_versions;
+
 use std::{fs, os::unix::fs::FileExt, path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
@@ -7,7 +10,7 @@ use conclave_tests::{
     cluster::Cluster,
     drop_in::{Started, retry_until_ok},
     etcdctl::Bare,
-    process::{Kind, peers, run_to_end},
+    process::{Kind, free_ports, peers, run_to_end},
     secured::TestCerts,
 };
 use serde_json::Value;
@@ -72,16 +75,29 @@ fn stop(cluster: &mut Cluster, n: usize) -> Result<()> {
     cluster.members[n].server.take().context("the member runs")?.stop().map(drop)
 }
 
+fn start_as(cluster: &mut Cluster, kind: Kind, members: &[usize]) -> Result<()> {
+    cluster.kind = kind;
+    cluster.start_members(members)
+}
+
+/// The command that starts `program` with all flags of member `n`.
+fn command_as(cluster: &Cluster, n: usize, program: &Path) -> Result<Command> {
+    let mut command = Command::new(program);
+    command.args(cluster.command(n)?.get_args()).args(&cluster.members[n].flags);
+    Ok(command)
+}
+
 fn checksums(data_dir: &Path) -> Result<String> {
     let mut find = Command::new("find");
     find.arg(data_dir.join("member")).args(["-type", "f", "-exec", "cksum", "{}", "+"]);
     Ok(run_to_end(find)?.stdout)
 }
 
-fn assert_rejected(cluster: &Cluster, reason: &str) -> Result<()> {
+/// Returns the log of the rejected start.
+fn assert_rejected(cluster: &Cluster, reason: &str) -> Result<String> {
     let ended = run_to_end(cluster.command(0)?)?;
     ensure!(ended.status.code() == Some(78) && ended.stderr.contains(reason), "{ended:?}");
-    Ok(())
+    Ok(ended.stderr)
 }
 
 #[test]
@@ -119,13 +135,21 @@ fn a_lagging_member_waits_for_a_majority_and_loses_no_write() -> Result<()> {
     [1, 2].into_iter().try_for_each(|n| cluster.kill(n))?;
     cluster.kind = Kind::Conclave;
     assert_rejected(&cluster, "set the --wal-dir that etcd used")?;
-    let mut alone = cluster.command(0)?;
-    alone.args(&cluster.members[0].flags);
-    Started::new(alone)?.until("waiting for the other etcd members")?;
-    for (start, read) in [(&ALL[..2], 0), (&ALL[2..], 2)] {
-        cluster.start_members(start)?;
-        assert_eq!(retry_until_ok(|| ctl(&cluster, read, "get late"))?, "late\n1\n");
-    }
+    let (metrics, _) = free_ports()?;
+    let mut alone = command_as(&cluster, 0, &Kind::Conclave.program()?)?;
+    alone.arg(format!("--listen-metrics-urls=http://{metrics}"));
+    let mut alone = Started::new(alone)?;
+    alone.until("waiting for the other etcd members")?;
+    commands::assert_is_starting(metrics, "waiting for the other etcd members")?;
+    ensure!(alone.stop()?.success() && !cluster.members[0].data_dir.join("proxy").exists());
+
+    cluster.start_members(&[0, 1])?;
+    assert_eq!(commands::keys(&cluster, 0)?, "late");
+    // The last member counts towards the quorum from its first start.
+    cluster.kill(1)?;
+    commands::assert_etcd_is_blocked(&cluster, 1)?;
+    cluster.start_members(&[2])?;
+    assert_eq!(commands::keys(&cluster, 2)?, "late");
     Ok(())
 }
 
@@ -162,13 +186,15 @@ fn the_wal_tail_is_replayed_across_kills_and_etcd_remains_a_way_back() -> Result
         assert!(!ended.status.success() && dir.join("unfinished").exists(), "{ended:?}");
     }
     for kind in [Kind::Conclave, Kind::Conclave, Kind::Etcd] {
+        if kind == Kind::Etcd {
+            commands::succeeds(&cluster, 0, "rollback --discard-writes")?;
+        }
         cluster.kind = kind;
         cluster.start_members(&[0])?;
         assert_eq!(observe(&cluster, 0)?, before, "{}", kind.name());
         stop(&mut cluster, 0)?;
     }
-    cluster.kind = Kind::Conclave;
-    assert_rejected(&cluster, "etcd has run or been restored here since")
+    Ok(())
 }
 
 #[test]
@@ -192,6 +218,44 @@ fn three_members_start_after_etcdutl_restore() -> Result<()> {
         let range: Value = serde_json::from_str(&retry_until_ok(|| ctl(&cluster, n, "get a -w json"))?)?;
         assert!(range["header"]["revision"] == 1002 && range["kvs"][0]["mod_revision"] == 2, "{range}");
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "long: changes etcd's members twice"]
+async fn a_learner_and_a_voter_that_never_started_join_the_converted_cluster() -> Result<()> {
+    let mut cluster = Cluster::bootstrap(Kind::Etcd, 2, &[]).await?;
+    let learner = cluster.add(0, true).await?;
+    let learner_id = cluster.has_started(0, learner).await?;
+    let unstarted = cluster.plan_added(0, false).await?;
+    ctl(&cluster, 0, "put a 1")?;
+    ALL.into_iter().try_for_each(|n| cluster.kill(n))?;
+
+    start_as(&mut cluster, Kind::Conclave, &ALL)?;
+    cluster.start_members(&[unstarted])?;
+    retry_until_ok(|| ctl(&cluster, 0, &format!("member promote {learner_id:x}")))?;
+    cluster.kill(0)?;
+    for n in [learner, unstarted] {
+        assert_eq!(commands::keys(&cluster, n)?, "a");
+    }
+    cluster.kill(learner)?;
+    commands::assert_etcd_is_blocked(&cluster, learner)
+}
+
+#[test]
+#[ignore = "long: converts a cluster"]
+fn members_with_self_signed_certificates_convert() -> Result<()> {
+    let mut cluster = etcd_cluster(2)?;
+    cluster.flags.extend(["--auto-tls", "--peer-auto-tls"].map(String::from));
+    for member in &mut cluster.members {
+        member.scheme = "https";
+        member.initial_cluster = member.initial_cluster.replace("http://", "https://");
+    }
+    cluster.start_members(&[0, 1])?;
+    ctl(&cluster, 0, "put a 1")?;
+    [0, 1].into_iter().try_for_each(|n| cluster.kill(n))?;
+    start_as(&mut cluster, Kind::Conclave, &[0, 1])?;
+    assert_eq!(commands::keys(&cluster, 1)?, "a");
     Ok(())
 }
 

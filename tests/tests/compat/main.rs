@@ -14,6 +14,7 @@ mod listeners;
 mod maintenance;
 mod metrics;
 mod monitoring;
+mod procedures;
 mod release;
 mod service_discovery;
 mod third_party_clients;

@@ -22,7 +22,7 @@ pub const WAL: &str = "member/wal";
 pub(super) const BLOCKER: &str = "proxy";
 const BLOCKER_TEXT: &str = "\
 Conclave uses this directory. This file keeps etcd from starting here with outdated or no data.
-Do not delete it. To return to etcd, see: conclavectl help conversion
+Do not delete it. To return to etcd, see `conclavectl help conversion`.
 ";
 
 /// The complete Raft log while it moves out of `member`.

@@ -1,0 +1,115 @@
+//! Directories that the last release converted, and those of etcd releases with a v2 store.
+
+use std::{fs, net::TcpStream};
+
+use anyhow::{Context, Result, ensure};
+use conclave_tests::{
+    drop_in::{retry_until_ok, send_request},
+    process::{Kind, run_to_end},
+    release::Release,
+};
+
+use super::{
+    ALL, assert_rejected, command_as,
+    commands::{assert_etcd_is_blocked, follow_advice, keys, refuses, succeeds},
+    ctl, etcd_cluster, start_as, stop,
+};
+
+#[test]
+#[ignore = "long: builds the last release"]
+fn directories_that_the_last_release_converted_become_safe() -> Result<()> {
+    let released = Release::Second.programs()?.join("conclave");
+    let mut cluster = etcd_cluster(3)?;
+    for member in &mut cluster.members {
+        member.flags.push(format!("--wal-dir={}/member/wal", member.data_dir.display()));
+    }
+    start_as(&mut cluster, Kind::Etcd, &ALL)?;
+    ALL.into_iter().try_for_each(|n| cluster.kill(n))?;
+    cluster.members[..2].iter_mut().for_each(|member| member.program = Some(released.clone()));
+    start_as(&mut cluster, Kind::Conclave, &[0, 1])?;
+    retry_until_ok(|| ctl(&cluster, 0, "put a 1"))?;
+    refuses(&cluster, 0, "cleanup", "keeps its Raft log in `member`")?;
+    // The last member is swapped straight to this version.
+    cluster.start_members(&[2])?;
+
+    ALL.into_iter().try_for_each(|n| cluster.kill(n))?;
+    succeeds(&cluster, 0, "cleanup")?;
+    cluster.members.iter_mut().for_each(|member| member.program = None);
+    cluster.start_members(&ALL)?;
+    fs::remove_dir_all(cluster.members[1].data_dir.join("member"))?;
+    retry_until_ok(|| ctl(&cluster, 0, "put b 1"))?;
+
+    for n in ALL {
+        cluster.kill(n)?;
+        assert_etcd_is_blocked(&cluster, n)?;
+        cluster.members[n].program = Some(released.clone());
+    }
+    cluster.start_members(&ALL)?;
+    for n in ALL {
+        assert_eq!(keys(&cluster, n)?, "a b");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "long: builds the last release"]
+fn either_history_can_be_kept_after_etcd_ran_on_converted_data() -> Result<()> {
+    for (advice, kept) in [("conclavectl conversion cleanup", "conclave"), ("conclavectl conversion rollback", "etcd")]
+    {
+        let mut cluster = etcd_cluster(1)?;
+        let wal_dir = cluster.members[0].data_dir.with_extension("wal");
+        cluster.members[0].flags.push(format!("--wal-dir={}", wal_dir.display()));
+        let released = Some(Release::Second.programs()?.join("conclave"));
+        for (program, line) in [(None, "get a"), (released, "put conclave 1"), (None, "put etcd 1")] {
+            cluster.members[0].program = program;
+            cluster.start_members(&[0])?;
+            ctl(&cluster, 0, line)?;
+            stop(&mut cluster, 0)?;
+        }
+
+        refuses(&cluster, 0, "cleanup", "etcd has run or been restored here since")?;
+        let message = run_to_end(command_as(&cluster, 0, &Kind::Conclave.program()?)?)?.stderr;
+        follow_advice(&cluster, 0, &message, advice)?;
+        assert_eq!(fs::read_dir(&wal_dir)?.count(), 1, "only one of the two logs remains");
+        start_as(&mut cluster, Kind::Conclave, &[0])?;
+        assert_eq!(keys(&cluster, 0)?, kept);
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "long: downloads etcd 3.4 and 3.5"]
+fn v2_keys_are_dropped_only_on_request_and_older_releases_are_blocked() -> Result<()> {
+    // The key is in the WAL in one case, and in a snapshot in the other.
+    for (release, snapshot_count) in [("etcd-3.4", 1000), ("etcd-3.5", 1)] {
+        let etcd = crate::applications::install(release)?;
+        let mut cluster = etcd_cluster(1)?;
+        cluster.members[0].program = Some(etcd.clone());
+        cluster.members[0].flags.extend(["--enable-v2".to_owned(), format!("--snapshot-count={snapshot_count}")]);
+        cluster.start_members(&[0])?;
+        let connection = TcpStream::connect(cluster.members[0].client)?;
+        let (head, _) = send_request(connection, "PUT /v2/keys/a?value=1 HTTP/1.0\r\nContent-Length: 0\r\n\r\n")?;
+        ensure!(head.contains(" 201 "), "{head}");
+        (0..4).try_for_each(|_| ctl(&cluster, 0, "put v3 1").map(drop))?;
+        stop(&mut cluster, 0)?;
+
+        cluster.kind = Kind::Conclave;
+        cluster.members[0].program = None;
+        refuses(&cluster, 0, "check", "v2 store holds keys")?;
+        let message = assert_rejected(&cluster, "v2 store holds keys")?;
+        let flag = message.split('`').find(|part| part.starts_with("--v2")).context("no advice")?;
+        succeeds(&cluster, 0, &format!("check {flag}"))?;
+        cluster.members[0].flags = vec![flag.to_owned()];
+        cluster.start_members(&[0])?;
+        assert_eq!(keys(&cluster, 0)?, "v3");
+        stop(&mut cluster, 0)?;
+
+        cluster.members[0].flags.clear();
+        for reason in ["member and proxy directories exist", "not a directory"] {
+            let ended = run_to_end(command_as(&cluster, 0, &etcd)?)?;
+            ensure!(!ended.status.success() && ended.stderr.contains(reason), "{release}: {ended:?}");
+            succeeds(&cluster, 0, "cleanup")?;
+        }
+    }
+    Ok(())
+}
