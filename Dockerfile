@@ -13,7 +13,7 @@ RUN scripts/image.sh /image.tar conclave:docker target/release \
   && tar -C /image -xf /image.tar \
   && tar -C /files -xpf /image/layer.tar
 
-FROM scratch
+FROM scratch AS conclave
 COPY --from=build /files /
 LABEL org.opencontainers.image.title="conclave" \
   org.opencontainers.image.description="A coordination service that speaks the etcd v3 API" \
@@ -24,3 +24,11 @@ EXPOSE 2379/tcp 2380/tcp
 USER 65532:65532
 HEALTHCHECK CMD ["/usr/bin/conclavectl", "endpoint", "health"]
 ENTRYPOINT ["/usr/bin/conclave"]
+
+# `--target kubeadm`. kubeadm's manifest names no user, and only root can read its keys and data.
+FROM conclave AS kubeadm
+# hadolint ignore=DL3002
+USER 0:0
+
+# The last stage is the default target.
+FROM conclave

@@ -2,12 +2,13 @@
 # Packs built programs and the libraries that they need into a container image, without a daemon and without a registry:
 #
 #   scripts/image.sh OUT.tar NAME:TAG FOLDER     programs from FOLDER, for example $CARGO_TARGET_DIR/release
+#   scripts/image.sh OUT.tar NAME:TAG FOLDER 0:0 the same for root, which kubeadm's manifest needs
 #
 # OUT.tar is what `docker load`, `ctr images import` and `skopeo copy docker-archive:` take. The same programs give the same
 # bytes. There is no shell in it, and its user may do nothing: what a member writes goes to volumes.
 set -euo pipefail
 umask 022
-out=$(realpath -m "$1") name=$2 folder=$(realpath "$3")
+out=$(realpath -m "$1") name=$2 folder=$(realpath "$3") user=${4:-65532:65532}
 programs=(conclave conclavectl conclave-operator)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -21,6 +22,12 @@ for program in "${programs[@]}"; do
 done | sort -u | while read -r library; do
   mkdir -p "$root$(dirname "$library")"
   cp --dereference "$library" "$root$library"
+done
+# Manifests that were written for etcd's image use these names and paths.
+mkdir -p "$root/usr/local/bin"
+for directory in usr/bin usr/local/bin; do
+  ln --symbolic --relative "$root/usr/bin/conclave" "$root/$directory/etcd"
+  ln --symbolic --relative "$root/usr/bin/conclavectl" "$root/$directory/etcdctl"
 done
 echo 'conclave:x:65532:65532::/:' >"$root/etc/passwd"
 echo 'conclave:x:65532:' >"$root/etc/group"
@@ -40,7 +47,7 @@ case $(uname -m) in
 esac
 cat >"$work/config.json" <<J
 {"architecture": "$machine", "os": "linux", "created": "1970-01-01T00:00:00Z",
- "config": {"User": "65532:65532", "Env": ["PATH=/usr/bin"], "Entrypoint": ["/usr/bin/conclave"],
+ "config": {"User": "$user", "Env": ["PATH=/usr/bin"], "Entrypoint": ["/usr/bin/conclave"],
   "WorkingDir": "/var/lib/conclave", "Healthcheck": {"Test": ["CMD", "/usr/bin/conclavectl", "endpoint", "health"]},
   "ExposedPorts": {"2379/tcp": {}, "2380/tcp": {}}, "Labels": {
    "org.opencontainers.image.title": "conclave", "org.opencontainers.image.version": "${name##*:}",

@@ -83,6 +83,16 @@ tar -C "$work/image/files" -xpf "$work/image/layer.tar"
 unshare --net --mount --pid --fork --kill-child tests/packages/image.sh "$work/image/files" >"$work/log" 2>&1 ||
   fail "the image: $(cat "$work/log")"
 
+if command -v micromamba >/dev/null; then
+  kubeadm=$cache-kubeadm/bin/kubeadm
+  [ -x "$kubeadm" ] || micromamba create --quiet --yes --prefix "$cache-kubeadm" --channel conda-forge kubernetes-server=1.34
+  mkdir "$work/node"
+  unshare --net --mount --pid --fork --kill-child tests/packages/kubeadm.sh "$work"/dist/*-kubeadm-*.tar "$kubeadm" \
+    "$(scripts/peers.sh)/etcd" "$work/node" >"$work/log" 2>&1 || fail "kubeadm's manifest: $(cat "$work/log")"
+else
+  echo "skipped: no micromamba: kubeadm's manifest is not tested"
+fi
+
 [ -x /lib/systemd/systemd ] || skip "systemd: package installation is not tested"
 # A systemd takes the control group that it is in for the root of all.
 hierarchy=$(findmnt --noheadings --first-only --output TARGET --types cgroup2) || skip "control groups: package installation is not tested"

@@ -7,6 +7,7 @@
 #   conclave-VERSION-linux-MACHINE.tar.gz  conclave and conclavectl with completions, to be unpacked in /usr/local
 #   conclave_VERSION_MACHINE.deb           the same for Debian and Ubuntu, with a unit of systemd (packaging/)
 #   conclave-VERSION-image-MACHINE.tar     the container image
+#   conclave-VERSION-kubeadm-MACHINE.tar   the same image as root and under the name `etcd`, for kubeadm
 #   conclave-VERSION.cdx.json              what is in the programs, as CycloneDX
 #   SHA256SUMS
 #
@@ -88,6 +89,7 @@ C
 dpkg-deb --root-owner-group --build "$package" "$out/conclave_${version}_$machine.deb" >&2
 
 scripts/image.sh "$out/conclave-$version-image-$machine.tar" "ghcr.io/conclave-dev/conclave:$version" "$programs"
+scripts/image.sh "$out/conclave-$version-kubeadm-$machine.tar" "ghcr.io/conclave-dev/etcd:$version" "$programs" 0:0
 scripts/sbom.py >"$out/conclave-$version.cdx.json"
 (cd "$out" && sha256sum -- * >"$work/sums" && mv "$work/sums" SHA256SUMS)
 du -h "$out"/* >&2
