@@ -67,6 +67,7 @@ pub use policy::budget::RequestCharge;
 pub use policy::fairness::InFlightWrites;
 pub use policy::jwt::{Jwt, JwtConfig};
 pub use policy::passwords::Passwords;
+pub use policy::pre_auth::PreAuth;
 pub use policy::prefix_rates::Rates;
 pub use policy::readers::{PoolLoad, Readers};
 pub use policy::stall::stalled;
@@ -99,6 +100,7 @@ pub struct Limits {
     /// Reject membership changes that would leave too few started members for a quorum.
     pub strict_reconfiguration: bool,
     pub max_learners: u32,
+    pub pre_auth: PreAuth,
 }
 
 /// State changes that are broadcast to every stream.

@@ -37,6 +37,12 @@ pub enum Close {
     AuthFailed,
     #[error("authentication is on and the client has no verified credentials; see --zookeeper-allow-anonymous")]
     AuthRequired,
+    #[error(
+        "the client is not served until authentication is enabled; see --pre-auth-users and --client-cert-optional"
+    )]
+    AuthIsOff,
+    #[error("the user of the client's certificate does not exist or lacks the role in --zookeeper-certificate-role")]
+    CertificateRejected,
 }
 
 /// Groups the reasons for metrics and logging.
@@ -63,7 +69,9 @@ impl Close {
             }
             Self::HandshakeTimeout | Self::ClientAhead(_) | Self::Malformed | Self::UnknownOpcode => Category::Protocol,
             Self::RequestLength(_) | Self::Limit(_) => Category::Limit,
-            Self::AuthFailed | Self::AuthRequired => Category::Authentication,
+            Self::AuthFailed | Self::AuthRequired | Self::AuthIsOff | Self::CertificateRejected => {
+                Category::Authentication
+            }
         }
     }
 }

@@ -4,7 +4,13 @@ use std::{collections::BTreeMap, fmt::Display};
 
 use conclave_state::members;
 
-use crate::{Peer, Worker, codec::Opcode, lock, watches::Client};
+use crate::{
+    Peer, Worker,
+    auth::admission::{CertificateCheck, must_wait_for_auth},
+    codec::Opcode,
+    lock,
+    watches::Client,
+};
 
 /// The supported words.
 pub const COMMANDS: [&str; 13] =
@@ -19,7 +25,8 @@ const VERSION: &str = concat!("3.9.5-conclave-", env!("CARGO_PKG_VERSION"), ", b
 pub(crate) fn run(word: &[u8; 4], worker: &Worker, peer: &Peer, now_ms: u64) -> Option<String> {
     let word = str::from_utf8(word).ok().filter(|_| word.iter().all(u8::is_ascii_lowercase))?;
     let is_enabled = |word| worker.options().commands.contains(word);
-    let is_trusted = peer.subject.is_some() || !worker.requires_credentials();
+    let is_certified = peer.subject.is_some() && !CertificateCheck::default().rejects(worker, peer);
+    let is_trusted = (is_certified || !worker.requires_credentials()) && !must_wait_for_auth(worker, peer);
     let lines = match word {
         _ if !is_enabled(word) => vec![format!("{word} is not executed because it is not in the whitelist.")],
         _ if SENSITIVE.contains(&word) && !is_trusted => {

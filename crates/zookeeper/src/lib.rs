@@ -34,7 +34,7 @@ pub use close::Close;
 pub use commands::COMMANDS;
 pub use connection::Connection;
 pub use frontend::{Frontend, Services, Worker};
-pub use options::Options;
+pub use options::{BeforeAuth, Options};
 
 /// Ignores poisoning, because a panic stops the process.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {

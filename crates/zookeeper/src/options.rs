@@ -17,6 +17,9 @@ pub struct Options {
     pub enforce_quotas: bool,
     /// Serve clients without verified credentials even while the cluster's authentication is on.
     pub allow_anonymous: bool,
+    /// While authentication is on, a certificate counts only if its user has this role or is an administrator.
+    pub certificate_role: Option<String>,
+    pub before_auth: BeforeAuth,
     /// The `digest` identity that bypasses ACLs.
     pub super_digest: Option<String>,
     /// The enabled four-letter words.
@@ -25,6 +28,15 @@ pub struct Options {
     pub port: Option<u16>,
     pub tls_port: Option<u16>,
     pub data_dir: PathBuf,
+}
+
+/// The clients that are served while the cluster's authentication is off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BeforeAuth {
+    Open,
+    /// All except TLS clients without a certificate.
+    NeedsCertificate,
+    Closed,
 }
 
 impl Default for Options {
@@ -39,6 +51,8 @@ impl Default for Options {
             max_watches_per_connection: 1_000_000,
             enforce_quotas: false,
             allow_anonymous: false,
+            certificate_role: None,
+            before_auth: BeforeAuth::Open,
             super_digest: None,
             commands: BTreeSet::new(),
             port: None,

@@ -358,7 +358,9 @@ flags! {
         "expect-member-id" Text, "", Works, "Member ID that --resume requires, in hexadecimal.";
         "client-cert-allowed-cn" Text, "", Works, "Accept only client certificates with one of these common names.";
         "client-cert-optional" Bool, "false", Works,
-            "Also accept TLS clients without a certificate, so that they can log in with a password. Enable authentication first.";
+            "Also accept TLS clients without a certificate, so that they can log in with a password. They are not served while authentication is off.";
+        "pre-auth-users" Text, "", Works,
+            "While authentication is off, serve only gRPC clients whose certificate names one of these users, so that they can enable it. Empty serves all clients.";
         "secure-by-default" Bool, "false", Works,
             "Refuse to start if a non-loopback listener lacks TLS, or accepts peers without certificates.";
         "audit-log" Text, "", Works,
@@ -391,6 +393,8 @@ flags! {
             "The digest identity that bypasses znode ACLs, as USER:HASH, where HASH is the base64 SHA-1 of USER:PASSWORD.";
         "zookeeper-allow-anonymous" Bool, "false", Works,
             "Serve ZooKeeper clients that have no certificate or listed password even while authentication is enabled.";
+        "zookeeper-certificate-role" Text, "", Works,
+            "While authentication is enabled, accept a ZooKeeper client's certificate only if its common name is a user with this role or the role root. Empty accepts all.";
         "zookeeper-commands" Text, "conf,envi,isro,mntr,ruok,srvr,stat", Works,
             "Enabled four-letter words, or * for all. The others are cons, dirs, dump, wchc, wchp and wchs.";
         "termination-log" Text, "/dev/termination-log", Works,

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use conclave_api::PreAuth;
 use conclave_net::{
     tls::{AllowedNames, TlsFlags, TlsVersions},
     url::Endpoint,
@@ -14,6 +15,7 @@ use super::{Addresses, DeferredLog, Values};
 pub struct TlsConfig {
     pub client: TlsFlags,
     pub peer: TlsFlags,
+    pub pre_auth: PreAuth,
 }
 
 /// An explicit certificate overrides automatic TLS.
@@ -103,7 +105,17 @@ fn flags(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<TlsConf
                     cannot verify: remove those two flags, or set --peer-cert-file and --peer-key-file"
             .to_owned());
     }
-    Ok(TlsConfig { client, peer })
+    Ok(TlsConfig { pre_auth: pre_auth(values, &client)?, client, peer })
+}
+
+fn pre_auth(values: &Values<'_>, client: &TlsFlags) -> Result<PreAuth, String> {
+    let users = list(values, "pre-auth-users");
+    if !users.is_empty() && !client.client_cert_auth {
+        return Err(
+            "--pre-auth-users needs --client-cert-auth: otherwise no client could enable authentication".to_owned()
+        );
+    }
+    Ok(PreAuth { users, needs_certificate: client.client_cert_optional && client.requires_client_cert() })
 }
 
 /// `side`: client or peer.

@@ -41,6 +41,7 @@ pub(super) fn check(values: &Values<'_>) -> Result<ZooKeeperConfig, String> {
         max_watches_per_connection: positive(values, "zookeeper-max-watches-per-connection")?,
         enforce_quotas: values.boolean("zookeeper-enforce-quotas"),
         allow_anonymous: values.boolean("zookeeper-allow-anonymous"),
+        certificate_role: Some(values.text("zookeeper-certificate-role")).filter(|role| !role.is_empty()),
         super_digest: super_digest(values)?,
         commands: commands(values)?,
         port: port(false),

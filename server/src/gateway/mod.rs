@@ -186,7 +186,10 @@ async fn offload<T: Send + 'static>(
 fn request(route: &Route, Parts { headers, extensions, .. }: &Parts, messages: Body) -> Request<Incoming> {
     let mut request = Request::new(messages.into());
     request.extensions_mut().clone_from(extensions);
-    request.extensions_mut().remove::<tls::PresentedCertificate>();
+    // The lack of a certificate stays visible, because such a client may have to wait for authentication.
+    if matches!(extensions.get(), Some(tls::PresentedCertificate(Some(_)))) {
+        request.extensions_mut().remove::<tls::PresentedCertificate>();
+    }
     *request.method_mut() = Method::POST;
     *request.uri_mut() = route.uri.clone();
     let metadata = request.headers_mut();

@@ -152,6 +152,7 @@ fn api_limits(config: &Config) -> Limits {
         election_timeout: config.election_timeout,
         watch_outbox_bytes: config.watch_outbox_bytes,
         strict_reconfiguration: config.strict_reconfiguration,
+        pre_auth: config.tls.pre_auth.clone(),
         max_learners: config.max_learners,
     }
 }

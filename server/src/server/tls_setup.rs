@@ -34,7 +34,7 @@ impl TlsSetup {
 
     /// Reads all files named by the flags. Self-signed certificates must already be generated.
     pub(super) fn load(config: &Config) -> Result<Self, String> {
-        let TlsConfig { client, peer } = &config.tls;
+        let TlsConfig { client, peer, .. } = &config.tls;
         let server = |wanted: bool, listener, flags, hosts_count| {
             wanted.then(|| Server::new(listener, flags, hosts_count, config.limits.handshake).map(Arc::new)).transpose()
         };
@@ -67,7 +67,7 @@ fn make_certificates(config: &mut Config) -> Result<(), String> {
         .chain(&config.listen_metrics);
     let client = for_clients.map(Endpoint::server_name).collect();
     let peer = config.listen_peer.iter().map(Endpoint::server_name).collect();
-    let TlsConfig { client: for_clients, peer: for_peers } = &mut config.tls;
+    let TlsConfig { client: for_clients, peer: for_peers, .. } = &mut config.tls;
     for (flags, dir, hosts) in [(for_clients, dir.join("client"), client), (for_peers, dir.join("peer"), peer)] {
         if flags.auto {
             let created: (PathBuf, PathBuf) = tls::make_self_signed(&dir, hosts, flags.self_signed_years)?;

@@ -12,7 +12,7 @@ use std::{
 use conclave_api::{Audit, Common, ForeignCall};
 use conclave_node::{handle::Handle, runtime::readiness::Integrity};
 use conclave_state::memory::Budget;
-use conclave_zookeeper::{Auditor, Frontend, Peer, Services, Users, Worker, certificate_subject};
+use conclave_zookeeper::{Auditor, BeforeAuth, Frontend, Peer, Services, Users, Worker, certificate_subject};
 use tokio::{net::TcpStream, sync::watch::Receiver, time::Instant};
 
 use super::{
@@ -49,6 +49,11 @@ pub(super) fn start(
     let mut options = config.zookeeper.options.clone();
     options.data_dir.clone_from(&config.data_dir);
     options.handshake_timeout_ms = config.limits.headers.as_millis() as u64;
+    options.before_auth = match &config.tls.pre_auth {
+        rules if !rules.users.is_empty() => BeforeAuth::Closed,
+        rules if rules.needs_certificate => BeforeAuth::NeedsCertificate,
+        _ => BeforeAuth::Open,
+    };
     let frontend = Frontend::new(handle, options, services);
     let make = |thread| -> MakeService<Service> {
         let (frontend, memory) = (Arc::clone(&frontend), common.memory.clone());
@@ -131,15 +136,16 @@ impl Protocol for Service {
         let mut address = stream.peer_addr()?;
         address.set_ip(address.ip().to_canonical());
         let Some(tls) = tls else {
-            driver::run(&self, stream, Peer { address, subject: None }, shutdown).await;
+            driver::run(&self, stream, Peer::plain(address), shutdown).await;
             return Ok(());
         };
         // Boxed, so that plain connections do not reserve the space.
         Box::pin(async {
-            let (stream, _) = tls.accept(stream, Some(address.ip())).await?;
+            let (stream, caller) = tls.accept(stream, Some(address.ip())).await?;
             let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
             let subject = certificate.and_then(|certificate| certificate_subject(certificate));
-            driver::run(&self, stream, Peer { address, subject }, shutdown).await;
+            let common_name = caller.map(|caller| caller.common_name.clone());
+            driver::run(&self, stream, Peer { address, is_tls: true, subject, common_name }, shutdown).await;
             Ok(())
         })
         .await

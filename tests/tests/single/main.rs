@@ -13,6 +13,7 @@ mod grpc;
 mod lock_sessions;
 mod memory;
 mod pauses;
+mod pre_auth;
 mod proxies;
 mod proxy_namespace;
 mod recipes;

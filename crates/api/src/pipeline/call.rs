@@ -24,7 +24,10 @@ use super::{
 };
 use crate::{
     Api, InFlightWrites, Method, inspect,
-    policy::audit::{Origin, Record},
+    policy::{
+        audit::{Origin, Record},
+        pre_auth::AUTH_IS_OFF,
+    },
     services::{
         admin, alarm, auth, cluster, downgrade, election, fenced_lock, health, keep_alive, kv, lease, lineage, lock,
         maintenance, quotas,
@@ -192,10 +195,24 @@ impl Api {
         let certified = presented.and_then(tls::PresentedCertificate::user).map(str::to_owned);
         let watcher_count = parts.extensions.get().cloned();
         let address = Origin::of(parts).map(|origin| origin.ip());
-        let metadata =
-            Metadata { address, certified, certificate, watcher_count, record, ..Metadata::read(&parts.headers)? };
+        let needs_auth = !self.limits.pre_auth.admits(presented);
+        let metadata = Metadata {
+            address,
+            certified,
+            certificate,
+            needs_auth,
+            watcher_count,
+            record,
+            ..Metadata::read(&parts.headers)?
+        };
         if let Some(record) = &metadata.record {
             record.record_credentials(&metadata);
+        }
+        if needs_auth
+            && !self.is_guarded()
+            && !matches!(method, Method::HealthCheck | Method::HealthWatch | Method::HealthList)
+        {
+            return Err(AUTH_IS_OFF);
         }
         if let Some(encoding) = parts.headers.get("grpc-encoding")
             && !matches!(encoding.as_bytes(), b"" | b"identity" | b"gzip")

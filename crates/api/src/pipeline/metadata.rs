@@ -45,6 +45,8 @@ pub(crate) struct Metadata {
     pub(crate) certified: Option<String>,
     /// The client's certificate, if the listener verifies one.
     pub(crate) certificate: Option<Arc<conclave_net::tls::Caller>>,
+    /// The client is served only while authentication is on (`pre_auth`).
+    pub(crate) needs_auth: bool,
     /// The client's address, if the request has an `Origin` extension.
     pub(crate) address: Option<IpAddr>,
     /// For a Watch call, the connection's watcher count.
@@ -90,6 +92,7 @@ impl Metadata {
             caller: None,
             certified: None,
             certificate: None,
+            needs_auth: false,
             address: None,
             watcher_count: None,
             in_flight_writes: None,

@@ -69,6 +69,11 @@ pub(crate) fn requirement(method: Method) -> Requirement {
     }
 }
 
+/// Authorizes a request while authentication is off. Its call may have started while authentication was still on.
+fn without_auth(metadata: &Metadata) -> Result<Option<Caller>, Error> {
+    if metadata.needs_auth { Err(Error::PermissionDenied) } else { Ok(None) }
+}
+
 impl Api {
     /// Whether authentication is on.
     #[must_use]
@@ -98,7 +103,7 @@ impl Api {
             // Boxed, to keep the future small when authentication is disabled.
             Box::pin(self.permit_guarded(metadata, request)).await
         } else {
-            Ok(None)
+            without_auth(metadata)
         };
         let caller = caller.and_then(|caller| {
             self.rates.take(|| self.handle.read_view(), request, Instant::now())?;
@@ -204,7 +209,7 @@ impl Api {
     ) -> Result<Arc<ReadView>, Error> {
         let view = if serializable { self.handle.read_view() } else { self.handle.linearizable().await? };
         if !view.guarded {
-            return Ok(view);
+            return without_auth(metadata).map(|_| view);
         }
         if let Ok(caller) = self.authorize_in_view(&view, metadata, request) {
             self.counted(caller, request)?;
@@ -241,7 +246,7 @@ impl Api {
             return Ok(Some(Caller { auth_revision: auth::status(&view.view).revision, ..known.clone() }));
         }
         if !view.guarded {
-            return Ok(None);
+            return without_auth(metadata);
         }
         let Some(token) = &metadata.token else {
             // The certificate applies only without a token. It never makes up for an invalid one.

@@ -12,6 +12,7 @@ pub(crate) mod fairness;
 pub(crate) mod health_checks;
 pub(crate) mod jwt;
 pub(crate) mod passwords;
+pub(crate) mod pre_auth;
 pub(crate) mod prefix_rates;
 pub(crate) mod readers;
 pub(crate) mod stall;

@@ -13,8 +13,8 @@ use crate::Origin;
 pub struct Credentials {
     /// An auth token, or `USER:PASSWORD` for clients that cannot renew a token.
     pub token: Option<String>,
-    /// The user that the client certificate names. It applies only without a token.
-    pub certified: Option<String>,
+    /// `None` without TLS. The certificate's user applies only without a token.
+    pub presented: Option<PresentedCertificate>,
     pub origin: Option<SocketAddr>,
 }
 
@@ -23,8 +23,7 @@ impl Credentials {
     #[must_use]
     pub fn from_request(parts: &Parts) -> Self {
         let token = parts.headers.get(AUTHORIZATION).map(|value| token_of(&String::from_utf8_lossy(value.as_bytes())));
-        let certified = parts.extensions.get().and_then(PresentedCertificate::user).map(str::to_owned);
-        Self { token, certified, origin: Origin::of(parts) }
+        Self { token, presented: parts.extensions.get().cloned(), origin: Origin::of(parts) }
     }
 }
 

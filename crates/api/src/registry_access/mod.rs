@@ -12,6 +12,7 @@ mod principal;
 
 use std::{cell::RefCell, collections::HashMap, net::SocketAddr, rc::Rc, sync::Arc, time::Instant};
 
+use conclave_net::tls::PresentedCertificate;
 use conclave_node::handle::Handle;
 use conclave_registry::Catalog;
 use conclave_state::{
@@ -29,7 +30,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::{
     Api, Call, InFlightWrites, Method, Origin, Status,
     pipeline::{codec, metadata::Metadata},
-    policy::audit::Record,
+    policy::{audit::Record, pre_auth::AUTH_IS_OFF},
 };
 use principal::{MAX_CACHED, PrincipalCache};
 
@@ -101,7 +102,7 @@ impl RegistryAccess {
     pub fn anonymous(&self) -> Result<Principal, Status> {
         self.check_ready()?;
         if !self.api.is_guarded() {
-            return Ok(Principal::UNRESTRICTED);
+            return self.without_auth(None);
         }
         let user = self.api.registry.options().anonymous_user.as_deref();
         self.charge(user.and_then(|user| self.principal(user, None)).ok_or(NO_CREDENTIALS)?)
@@ -113,9 +114,9 @@ impl RegistryAccess {
     /// `Unauthenticated`, or `ResourceExhausted` at the user's rate limit.
     pub async fn authenticate(&self, credentials: &Credentials) -> Result<Principal, Status> {
         self.check_ready()?;
-        let Credentials { token, certified, origin } = credentials;
-        let principal = match (token, certified) {
-            _ if !self.api.is_guarded() => Principal::UNRESTRICTED,
+        let Credentials { token, presented, origin } = credentials;
+        let principal = match (token, presented.as_ref().and_then(PresentedCertificate::user)) {
+            _ if !self.api.is_guarded() => self.without_auth(presented.as_ref())?,
             (Some(token), _) => self.charge(match token.split_once(':') {
                 Some((user, password)) => Box::pin(self.by_password(user, password, *origin)).await?,
                 None => Box::pin(self.by_token(token)).await.ok_or(BAD_CREDENTIALS)?,
@@ -132,11 +133,16 @@ impl RegistryAccess {
     /// `Unauthenticated` if the user or its password is gone, or if authentication was enabled in the meantime.
     pub fn refresh(&self, principal: &Principal) -> Result<Principal, Status> {
         let current = match principal.caller() {
+            Some(_) if !self.api.is_guarded() && !self.api.limits.pre_auth.admits_all() => return Err(AUTH_IS_OFF),
             _ if !self.api.is_guarded() => Some(Principal::UNRESTRICTED),
             Some(caller) => self.principal(&caller.user, Some(caller.auth_revision)),
             None => None,
         };
         Ok(Principal { origin: principal.origin, ..current.ok_or(BAD_CREDENTIALS)? })
+    }
+
+    fn without_auth(&self, presented: Option<&PresentedCertificate>) -> Result<Principal, Status> {
+        if self.api.limits.pre_auth.admits(presented) { Ok(Principal::UNRESTRICTED) } else { Err(AUTH_IS_OFF) }
     }
 
     fn principal(&self, user: &str, verified_at: Option<u64>) -> Option<Principal> {

@@ -170,6 +170,7 @@ pub(super) fn on_a_watched_member<F: Future>(
     let output = LocalSet::new().block_on(&runtime, async {
         let limits = Limits {
             strict_reconfiguration: true,
+            pre_auth: crate::PreAuth::default(),
             max_learners: 1,
             max_request_bytes: 1_572_864,
             max_txn_ops: 128,

@@ -8,6 +8,7 @@
 //! - Secrets are compared in constant time. Identities, which reach the Raft log, contain no password.
 //! - A connection's identities are bounded in number and size, and are never removed.
 
+pub(crate) mod admission;
 pub(crate) mod sasl;
 mod subject;
 mod users;
@@ -30,8 +31,19 @@ const MAX_IDENTITY_BYTES: usize = 1024;
 #[derive(Clone, Debug)]
 pub struct Peer {
     pub address: SocketAddr,
+    pub is_tls: bool,
     /// The [`certificate_subject`] of its verified certificate.
     pub subject: Option<String>,
+    /// The common name in that certificate, which names a user of the cluster.
+    pub common_name: Option<String>,
+}
+
+impl Peer {
+    /// A client without TLS.
+    #[must_use]
+    pub fn plain(address: SocketAddr) -> Self {
+        Self { address, is_tls: false, subject: None, common_name: None }
+    }
 }
 
 pub(crate) struct Credentials {

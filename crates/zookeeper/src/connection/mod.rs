@@ -25,7 +25,17 @@ use std::{
 
 use conclave_state::znode::Attached;
 
-use crate::{Close, Peer, Worker, auth::Credentials, close::Category, codec::Connect, commands, watches::Client};
+use crate::{
+    Close, Peer, Worker,
+    auth::{
+        Credentials,
+        admission::{CertificateCheck, must_wait_for_auth},
+    },
+    close::Category,
+    codec::Connect,
+    commands,
+    watches::Client,
+};
 use buffer::Buffer;
 use session::Session;
 
@@ -53,6 +63,7 @@ enum Phase {
 pub struct Connection {
     worker: Rc<Worker>,
     peer: Peer,
+    certificate_check: CertificateCheck,
     random: [u8; 32],
     accepted_ms: u64,
     phase: Phase,
@@ -66,7 +77,17 @@ impl Connection {
     #[must_use]
     pub fn new(worker: Rc<Worker>, peer: Peer, random: [u8; 32], now_ms: u64) -> Self {
         let (input, output) = Default::default();
-        Self { worker, peer, random, accepted_ms: now_ms, phase: Phase::New, input, input_ended: false, output }
+        Self {
+            worker,
+            peer,
+            certificate_check: CertificateCheck::default(),
+            random,
+            accepted_ms: now_ms,
+            phase: Phase::New,
+            input,
+            input_ended: false,
+            output,
+        }
     }
 
     /// Returns whether to read from the client. Not reading is how the protocol slows a client down.
@@ -160,8 +181,8 @@ impl Connection {
         if matches!(self.phase, Phase::New) {
             self.start(now_ms)?;
         }
-        if !matches!(self.phase, Phase::New) && !self.worker.is_serving() {
-            return Err(Close::Unavailable);
+        if !matches!(self.phase, Phase::New) {
+            self.check_admission()?;
         }
         if let Phase::Attaching { started_ms, attach } = &mut self.phase
             && let (started_ms, Poll::Ready((connect, session))) = (*started_ms, attach.as_mut().poll(cx)?)
@@ -187,6 +208,19 @@ impl Connection {
         if self.input_ended && is_idle { Err(Close::Finished) } else { Ok(()) }
     }
 
+    fn check_admission(&mut self) -> Result<(), Close> {
+        if !self.worker.is_serving() {
+            return Err(Close::Unavailable);
+        }
+        if must_wait_for_auth(&self.worker, &self.peer) {
+            return Err(Close::AuthIsOff);
+        }
+        if self.session().is_some() && self.certificate_check.rejects(&self.worker, &self.peer) {
+            return Err(Close::CertificateRejected);
+        }
+        Ok(())
+    }
+
     fn start(&mut self, now_ms: u64) -> Result<(), Close> {
         let word = self.input.bytes().first_chunk();
         if let Some(response) = word.and_then(|word| commands::run(word, &self.worker, &self.peer, now_ms)) {
@@ -210,6 +244,11 @@ impl Connection {
         };
         let registration =
             self.worker.frontend.registry.register(Client::new(session, self.peer.address, started_ms))?;
+
+        // The handshake has brought this member up to date. Without its certificate, the client can still use a password.
+        if self.certificate_check.rejects(&self.worker, &self.peer) {
+            self.peer.subject = None;
+        }
         let credentials = Credentials::new(&self.peer, &self.random[PASSWORD_BYTES..]);
         self.phase =
             Phase::Established(Box::new(Session::new(Rc::clone(&self.worker), registration, credentials, connect)));

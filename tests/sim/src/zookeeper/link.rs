@@ -31,7 +31,7 @@ impl Wake for Woken {
 
 impl Link {
     pub(super) fn new(member: usize, worker: Rc<Worker>, random: [u8; 32], member_ms: u64) -> Self {
-        let peer = Peer { address: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), subject: None };
+        let peer = Peer::plain(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
         let connection = Connection::new(Rc::clone(&worker), peer, random, member_ms);
         Self { member, worker, connection, woken: Arc::default() }
     }

@@ -1,0 +1,39 @@
+//! Applies the cluster's authentication state and users to a connection. Both can change while it is open.
+
+use conclave_state::auth;
+use conclave_storage::types::LogIndex;
+
+use crate::{BeforeAuth, Peer, Worker};
+
+/// Returns whether the client is turned away because authentication is off.
+pub(crate) fn must_wait_for_auth(worker: &Worker, peer: &Peer) -> bool {
+    let needs_auth = match worker.options().before_auth {
+        BeforeAuth::Open => false,
+        BeforeAuth::NeedsCertificate => peer.is_tls && peer.common_name.is_none(),
+        BeforeAuth::Closed => true,
+    };
+    needs_auth && !worker.handle.published().load().guarded
+}
+
+/// Checks one connection's certificate against `--zookeeper-certificate-role`.
+#[derive(Default)]
+pub(crate) struct CertificateCheck {
+    /// The state in which the certificate was last accepted. The user is read again only after a write.
+    accepted_at: Option<LogIndex>,
+}
+
+impl CertificateCheck {
+    /// Returns whether the client has a certificate whose user is missing or lacks the role.
+    pub(crate) fn rejects(&mut self, worker: &Worker, peer: &Peer) -> bool {
+        let (Some(role), Some(_)) = (&worker.options().certificate_role, &peer.subject) else { return false };
+        let state = worker.handle.published().load();
+        if !state.guarded || self.accepted_at == Some(state.applied) {
+            return false;
+        }
+
+        let user = peer.common_name.as_ref().and_then(|name| auth::user(&state.view, name));
+        let is_accepted = user.is_some_and(|user| user.is_root() || user.roles.contains(role));
+        self.accepted_at = is_accepted.then_some(state.applied);
+        !is_accepted
+    }
+}
