@@ -23,7 +23,7 @@ fn with_disks(disks: &[(u32, Disk)]) -> Observed {
 }
 
 fn adopted(observed: &Observed) -> Status {
-    let Step::Note(status) = step(observed) else { panic!("not adopted") };
+    let Step::WriteStatus(status) = step(observed) else { panic!("not adopted") };
     assert_eq!(status.stage, Stage::Running { cluster: CLUSTER, operation: None });
     status
 }

@@ -28,7 +28,7 @@ fn a_terminal_phase_overrides_container_states() {
     let exit = |code: i32| json!({ "terminated": { "exitCode": code } });
     let resume = Start::Resume { cluster: None, member: None };
     let recover = Start::Recover { lost: ClusterId(1) };
-    for start in [Start::Found { token: 1 }, Start::Join { through: vec![Serial(0)] }, resume, recover.clone()] {
+    for start in [Start::Bootstrap { token: 1 }, Start::Join { through: vec![Serial(0)] }, resume, recover.clone()] {
         let state = |status: &Value| observe::pods(&[pod(&start, status)], &BTreeMap::new()).unwrap()[&Serial(3)].state;
         for phase in ["Failed", "Succeeded"] {
             assert_eq!(state(&json!({ "status": { "phase": phase } })), ENDED);
@@ -45,7 +45,7 @@ fn a_terminal_phase_overrides_container_states() {
 fn a_terminal_pod_is_reported_and_not_dialled() {
     let status = json!({ "status": { "phase": "Failed", "reason": "Evicted", "podIP": "127.0.0.2" } });
     let objects =
-        Objects { pods: vec![pod(&Start::Found { token: 1 }, &status)], ..objects(&json!({ "version": "0.4.1" })) };
+        Objects { pods: vec![pod(&Start::Bootstrap { token: 1 }, &status)], ..objects(&json!({ "version": "0.4.1" })) };
     assert!(objects.urls().is_empty());
     let status = report(&objects.cluster, &settled(3), &objects.pods, &Plan::Settled, None, &time(5).unwrap());
     let ready = status.conditions.iter().find(|one| one.type_ == "MembersReady").unwrap();

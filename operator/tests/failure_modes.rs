@@ -22,12 +22,12 @@ fn f01_a_cluster_bootstraps_once() {
         observed.pods.clear();
         make_unreachable(observed);
     });
-    assert_eq!(step(&params), Step::CreatePod { serial: Serial(1), mode: Mode::Found });
+    assert_eq!(step(&params), Step::CreatePod { serial: Serial(1), mode: Mode::Bootstrap });
 
     // Once the cluster ID is known, the bootstrap Pod is replaced before any member joins.
     let known = with(settled(1), |observed| {
         observed.desired.replicas = 3;
-        pod_of(observed, 1).mode = Mode::Found;
+        pod_of(observed, 1).mode = Mode::Bootstrap;
     });
     assert_eq!(begins(&known), Kind::Restart { serial: Serial(1), pod: stamp(1) });
     let without_pod = with(known, |observed| {
@@ -48,7 +48,7 @@ fn f01_a_cluster_bootstraps_once() {
 /// Three Pods that start at the same time made several clusters.
 #[test]
 fn f02_members_join_one_seed_one_at_a_time() {
-    let Step::Note(status) = step(&empty_state(5)) else { panic!("not noted") };
+    let Step::WriteStatus(status) = step(&empty_state(5)) else { panic!("not noted") };
     assert_eq!((status.stage, status.next_serial), (Stage::Bootstrapping { seed: Serial(1) }, Serial(2)));
     let started = with(settled(1), |observed| {
         observed.desired.replicas = 5;
@@ -184,7 +184,7 @@ fn f10_disks_outlive_their_resource() {
     assert_eq!(plan(&deleted), Plan::Settled);
     // Recreating the resource adopts the disks instead of starting empty.
     let again = with(empty_state(3), |observed| observed.disks = deleted.disks);
-    assert!(matches!(step(&again), Step::Note(Status { stage: Stage::Running { cluster: CLUSTER, .. }, .. })));
+    assert!(matches!(step(&again), Step::WriteStatus(Status { stage: Stage::Running { cluster: CLUSTER, .. }, .. })));
     let unwanted = with(settled(1), |observed| {
         (observed.desired.lifecycle, observed.desired.when_deleted) = (Lifecycle::Deleted, Retention::Delete);
         observed.pods.clear();
@@ -199,7 +199,7 @@ fn f11_removal_order_is_member_then_pod_then_disk() {
     operation(&mut observed, Kind::Remove { member: id(3) });
     assert_eq!(step(&observed), Step::RemoveMember { member: id(3) });
     member_list(&mut observed).members.remove(&id(3));
-    assert!(matches!(step(&observed), Step::Note(Status { stage: Stage::Running { operation: None, .. }, .. })));
+    assert!(matches!(step(&observed), Step::WriteStatus(Status { stage: Stage::Running { operation: None, .. }, .. })));
     observed.status.stage = Stage::Running { cluster: CLUSTER, operation: None };
     observed.desired.replicas = 2;
     assert_eq!(step(&observed), Step::DeletePod { serial: Serial(3), force: false });
@@ -362,7 +362,7 @@ fn f21_quorum_loss_needs_manual_recovery() {
     assert_eq!(reason(&observed), Reason::QuorumLost);
     let recovery = Recovery { request: 5, survivor: Serial(2) };
     observed.desired.recovery = Some(recovery);
-    let Step::Note(Status { stage, .. }) = step(&observed) else { panic!("not noted") };
+    let Step::WriteStatus(Status { stage, .. }) = step(&observed) else { panic!("not noted") };
     assert_eq!(stage, Stage::Recovering { recovery, lost: CLUSTER, recreated: false });
     observed.status.stage = stage;
     // All other members are stopped before the new cluster starts.
@@ -391,7 +391,7 @@ fn f21_quorum_loss_needs_manual_recovery() {
     assert_eq!(step(&observed), Step::MarkDisk { serial: Serial(2), cluster: ClusterId(9), member: MemberId(900) });
     observed.disks.get_mut(&Serial(2)).expect("a disk").member = Some(MemberId(900));
     observed.disks.get_mut(&Serial(2)).expect("a disk").cluster = Some(ClusterId(9));
-    let Step::Note(status) = step(&observed) else { panic!("not noted") };
+    let Step::WriteStatus(status) = step(&observed) else { panic!("not noted") };
     let running = Stage::Running { cluster: ClusterId(9), operation: None };
     assert_eq!((status.stage, status.recovered), (running, Some(5)));
     // A recovery request is carried out only once.
@@ -423,7 +423,7 @@ fn f22_only_the_first_stage_bootstraps() {
             observed.disks.get_mut(&Serial(1)).expect("a disk").member = mark;
         });
         let Step::CreatePod { mode, .. } = step(&observed) else { panic!("no Pod is made") };
-        assert_ne!(mode, Mode::Found);
+        assert_ne!(mode, Mode::Bootstrap);
     }
 }
 

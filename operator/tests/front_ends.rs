@@ -48,7 +48,7 @@ fn each_feature_adds_its_flag_and_replaces_the_pods() {
 #[test]
 fn the_first_pod_always_requires_client_certificates() {
     let arguments = |spec: &Value| {
-        let pod = manifest::pod(&cluster(spec), Serial(0), &Start::Found { token: 1 });
+        let pod = manifest::pod(&cluster(spec), Serial(0), &Start::Bootstrap { token: 1 });
         pod.spec.unwrap().containers.remove(0).args
     };
     let open = json!({ "version": "0.4.1", "tls": { "clientCertificates": "Optional" } });

@@ -87,7 +87,7 @@ pub(crate) fn backup(location: &Value, keep: &Value) -> ConclaveBackup {
 
 fn starts() -> [(Start, Mode); 5] {
     [
-        (Start::Found { token: 0xabc }, Mode::Found),
+        (Start::Bootstrap { token: 0xabc }, Mode::Bootstrap),
         (Start::Join { through: vec![Serial(0), Serial(2)] }, Mode::Join),
         (
             Start::Resume { cluster: Some(ClusterId(0xcd)), member: Some(MemberId(0xef)) },
@@ -131,7 +131,7 @@ fn manifests_match_golden_files() {
 fn only_the_bootstrap_pod_restores_a_backup() {
     for (start, mode) in starts() {
         let restores = manifest::pod(&restoring(), Serial(3), &start).spec.unwrap().init_containers.is_some();
-        assert_eq!(restores, mode == Mode::Found, "{start:?}");
+        assert_eq!(restores, mode == Mode::Bootstrap, "{start:?}");
     }
 }
 

@@ -95,7 +95,7 @@ fn pod_state_follows_container_status() {
 fn a_failed_restore_marks_the_seed_as_failed() {
     let location = json!({ "restore": { "place": { "claim": "backups" } } });
     let cluster = cluster(&json!({ "version": "0.4.1", "bootstrap": location }));
-    let created = manifest::pod(&cluster, Serial(0), &Start::Found { token: 1 });
+    let created = manifest::pod(&cluster, Serial(0), &Start::Bootstrap { token: 1 });
     let ended = |code: i32| json!({ "terminated": { "exitCode": code, "finishedAt": "2026-09-21T14:13:40Z" } });
     let running = json!({ "running": { "startedAt": "2026-09-21T14:13:50Z" } });
     for (state, last, expected) in [

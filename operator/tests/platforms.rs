@@ -15,7 +15,7 @@ fn with(field: &str, value: &Value) -> ConclaveCluster {
 }
 
 fn seed(cluster: &ConclaveCluster) -> Pod {
-    manifest::pod(cluster, Serial(0), &Start::Found { token: 1 })
+    manifest::pod(cluster, Serial(0), &Start::Bootstrap { token: 1 })
 }
 
 #[track_caller]

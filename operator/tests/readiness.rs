@@ -20,7 +20,7 @@ fn status(observed: &Observed, pod_ready: &str, problem: Option<Problem>) -> Clu
     let cluster = cluster(
         &json!({ "version": "0.4.1", "paused": lifecycle == Lifecycle::Paused, "hibernate": lifecycle == Lifecycle::Hibernating }),
     );
-    let pod = manifest::pod(&cluster, Serial(1), &Start::Found { token: 1 });
+    let pod = manifest::pod(&cluster, Serial(1), &Start::Bootstrap { token: 1 });
     let pods = [stored(&pod, &json!({ "status": { "conditions": [{ "type": "Ready", "status": pod_ready }] } }))];
     let (plan, now) = (plan(observed), time(5).unwrap());
     let problems: Vec<_> = Problem::blocked(&plan, &pods).into_iter().chain(problem).collect();

@@ -16,7 +16,7 @@ fn a_failed_restore_is_retried_with_a_corrected_pod() {
     let mut observed = with(settled(1), make_unreachable);
     observed.status.stage = Stage::Bootstrapping { seed: Serial(1) };
     let pod = pod_of(&mut observed, 1);
-    (pod.mode, pod.state) = (Mode::Found, PodState::Rejected);
+    (pod.mode, pod.state) = (Mode::Bootstrap, PodState::Rejected);
     assert_eq!(reason(&observed), Reason::BootstrapFailed);
     observed.desired.resources_hash += 1;
     assert_eq!(step(&observed), DELETE_POD);

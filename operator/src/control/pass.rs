@@ -144,7 +144,7 @@ impl Operator {
             tracing::debug!(namespace, cluster = name, ?guard, step = ?act.step, "step skipped because its precondition no longer holds");
             return Err(ReconcileError::Stale);
         }
-        observation.take(&self.client, self.platform, &act.step).await?;
+        observation.execute(&self.client, self.platform, &act.step).await?;
         self.metrics.record_step(step_name(&act.step));
         tracing::info!(namespace, cluster = name, step = ?act.step, why = act.reason, "took a step");
         self.publish(&cluster.metadata, EventType::Normal, step_name(&act.step), &act.reason).await;
@@ -205,7 +205,7 @@ impl Operator {
 
 fn step_name(step: &Step) -> &'static str {
     match step {
-        Step::Note(_) => "Decided",
+        Step::WriteStatus(_) => "Decided",
         Step::CreateDisk { .. } => "DiskCreated",
         Step::MarkDisk { .. } => "DiskMarked",
         Step::GrowDisk { .. } => "DiskGrown",

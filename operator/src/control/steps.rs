@@ -16,7 +16,7 @@ use super::{
 use crate::{
     certificates::credentials,
     manifest::{self, CLUSTER, Names, PEER_URL, READ_REPLICA, Start},
-    members::{Change, change},
+    members::{self, Change},
     observe::{CLUSTER_ID, MEMBER, RETAINED_LABEL},
     plan::{Kind, Mode, Operation, PodState, Serial, Stage, Stamp, Step},
     resource::{ConclaveCluster, Progress, read_version, write_id, write_uid},
@@ -26,7 +26,7 @@ use crate::{
 impl Observation {
     /// # Errors
     /// Returns the error from the API server or the leader.
-    pub(super) async fn take(&self, client: &Client, platform: Platform, step: &Step) -> Result<(), ReconcileError> {
+    pub(super) async fn execute(&self, client: &Client, platform: Platform, step: &Step) -> Result<(), ReconcileError> {
         let cluster = &self.objects.cluster;
         let names = Names::of(cluster);
         let namespace = cluster.namespace().unwrap_or_default();
@@ -36,7 +36,7 @@ impl Observation {
         let create = PostParams::default();
         match *step {
             // The API server rejects the write if the resource version has changed.
-            Step::Note(ref status) => {
+            Step::WriteStatus(ref status) => {
                 let mut recorded = cluster.clone();
                 recorded.status.get_or_insert_default().progress = Some(Progress::of(status));
                 clusters.replace_status(&cluster.name_any(), &create, &recorded).await?;
@@ -61,7 +61,7 @@ impl Observation {
             }
             Step::DeleteDisk { serial } => {
                 let stamp = self.observed.disks.get(&serial).ok_or(ReconcileError::Stale)?.stamp;
-                claims.delete(&names.member(serial), &only(stamp)).await?;
+                claims.delete(&names.member(serial), &conditional_delete(stamp)).await?;
             }
             Step::CreatePod { serial, mode } => {
                 self.create_pod(client, platform, serial, mode, &create).await?;
@@ -70,7 +70,7 @@ impl Observation {
             Step::DeletePod { serial, force } => {
                 self.check_replacement(client, platform, serial).await?;
                 let stamp = self.observed.pods.get(&serial).ok_or(ReconcileError::Stale)?.stamp;
-                let params = only(stamp);
+                let params = conditional_delete(stamp);
                 let params = if force { params.grace_period(0) } else { params };
                 pods.delete(&names.member(serial), &params).await?;
             }
@@ -120,20 +120,20 @@ impl Observation {
         let name = Names::of(cluster).member(serial);
         let pod = self.objects.pods.iter().find(|pod| pod.name_any() == name).ok_or(ReconcileError::Stale)?;
         let params = PatchParams::default();
-        let change = of(stamp, manifest::resize(cluster, pod));
+        let change = conditional_patch(stamp, manifest::resize(cluster, pod));
         let (given, version) = match pods.patch_resize(&name, &params, &Patch::Strategic(change)).await {
             Ok(resized) => (true, read_version(resized.metadata.resource_version.as_deref().unwrap_or_default())?),
             Err(kube::Error::Api(rejected)) if rejected.code == UNPROCESSABLE => (false, stamp.version),
             Err(error) => return Err(error.into()),
         };
-        let change = of(Stamp { version, ..stamp }, manifest::resized(cluster, given));
+        let change = conditional_patch(Stamp { version, ..stamp }, manifest::resized(cluster, given));
         pods.patch(&name, &params, &Patch::Merge(change)).await?;
         Ok(())
     }
 
-    async fn change_cluster(&self, description: Change) -> Result<(), ReconcileError> {
+    async fn change_cluster(&self, change: Change) -> Result<(), ReconcileError> {
         let leader_view = self.responses.leader_view.as_ref().ok_or(ReconcileError::Stale)?;
-        Ok(change(&leader_view.url, credentials(&self.objects, self.observed.now_s).as_ref(), description).await?)
+        Ok(members::change(&leader_view.url, credentials(&self.objects, self.observed.now_s).as_ref(), change).await?)
     }
 
     async fn create_pod(
@@ -160,7 +160,7 @@ impl Observation {
         serial: Serial,
         change: Value,
     ) -> Result<(), ReconcileError> {
-        let change = of(self.observed.disks.get(&serial).ok_or(ReconcileError::Stale)?.stamp, change);
+        let change = conditional_patch(self.observed.disks.get(&serial).ok_or(ReconcileError::Stale)?.stamp, change);
         let name = Names::of(&self.objects.cluster).member(serial);
         claims.patch(&name, &PatchParams::default(), &Patch::Merge(change)).await?;
         Ok(())
@@ -169,7 +169,7 @@ impl Observation {
     /// Returns the start parameters for `mode`.
     fn start(&self, serial: Serial, mode: Mode) -> Result<Start, ReconcileError> {
         Ok(match mode {
-            Mode::Found => Start::Found { token: rand::random() },
+            Mode::Bootstrap => Start::Bootstrap { token: rand::random() },
             Mode::Recover => match self.observed.status.stage {
                 Stage::Recovering { lost, .. } => Start::Recover { lost },
                 _ => return Err(ReconcileError::Stale),
@@ -198,14 +198,14 @@ impl Observation {
 }
 
 /// Makes a patch conditional on the object's UID and resource version.
-fn of(stamp: Stamp, mut change: Value) -> Value {
+fn conditional_patch(stamp: Stamp, mut change: Value) -> Value {
     change["metadata"]["uid"] = write_uid(stamp.uid).into();
     change["metadata"]["resourceVersion"] = stamp.version.to_string().into();
     change
 }
 
 /// Makes a deletion conditional on the object's UID and resource version.
-fn only(stamp: Stamp) -> DeleteParams {
+fn conditional_delete(stamp: Stamp) -> DeleteParams {
     DeleteParams::default().preconditions(Preconditions {
         uid: Some(write_uid(stamp.uid)),
         resource_version: Some(stamp.version.to_string()),

@@ -50,7 +50,7 @@ const CLIENT_CERT_OPTIONAL: &str = "--client-cert-optional=true";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Start {
     /// Bootstrap a cluster. `token` is random for each Pod. A member already on the disk keeps its IDs.
-    Found {
+    Bootstrap {
         token: u64,
     },
     /// Join through any of these members.
@@ -96,7 +96,7 @@ pub fn mode_of(pod: &Pod) -> Option<Mode> {
         return Some(Mode::Recover);
     }
     if value("--initial-cluster-state").is_some() {
-        return Some(Mode::Found);
+        return Some(Mode::Bootstrap);
     }
     if value("--join").is_some() {
         return Some(Mode::Join);
@@ -171,7 +171,7 @@ fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role:
     if !matches!(start, Start::Recover { .. }) {
         spec.containers.extend(requested.sidecars.iter().cloned());
     }
-    if let (Start::Found { token }, Some(begins)) = (start, &cluster.spec.bootstrap) {
+    if let (Start::Bootstrap { token }, Some(begins)) = (start, &cluster.spec.bootstrap) {
         restore_first(&mut spec, cluster, serial, *token, &begins.restore);
     }
     Pod { metadata, spec: Some(spec), status: None }
@@ -285,7 +285,7 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
         arguments.extend(certified(names));
     }
     match start {
-        Start::Found { token } => {
+        Start::Bootstrap { token } => {
             arguments.push("--initial-cluster-state=new".to_owned());
             arguments.push(format!("--initial-cluster={}={}", names.member(serial), names.peer_url(serial)));
             arguments.push(format!("--initial-cluster-token={token:016x}"));
@@ -314,7 +314,7 @@ fn arguments(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Vec<St
     set("log-level", server.log_level.clone());
     arguments.extend(feature_arguments(cluster));
     // The first Pod runs before authentication is enabled, and may hold restored data.
-    if matches!(start, Start::Found { .. }) {
+    if matches!(start, Start::Bootstrap { .. }) {
         arguments.retain(|argument| argument != CLIENT_CERT_OPTIONAL);
     }
     arguments.extend(server.extra_args.iter().cloned());

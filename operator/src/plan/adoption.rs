@@ -41,7 +41,7 @@ pub(super) fn adopt(observed: &Observed) -> Plan {
     };
     let stage = Stage::Running { cluster, operation: None };
     let status = Status { next_serial: unused_serial(observed), stage, ..observed.status.clone() };
-    Plan::act(Step::Note(status), format!("resuming cluster {:x} from its existing disks", cluster.0))
+    Plan::act(Step::WriteStatus(status), format!("resuming cluster {:x} from its existing disks", cluster.0))
 }
 
 /// The next serial. After an adoption the cluster may list a member whose disk is gone, so the status alone is not enough.

@@ -11,7 +11,7 @@ pub(super) fn begin(observed: &Observed) -> Plan {
     let seed = observed.status.next_serial;
     let (next_serial, stage) = (Serial(seed.0 + 1), Stage::Bootstrapping { seed });
     let status = Status { next_serial, stage, ..observed.status.clone() };
-    Plan::act(Step::Note(status), format!("{seed} will bootstrap the cluster; the others join one at a time"))
+    Plan::act(Step::WriteStatus(status), format!("{seed} will bootstrap the cluster; the others join one at a time"))
 }
 
 pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
@@ -40,7 +40,7 @@ pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
     }
     let Some(pod) = observed.pods.get(&seed) else {
         return Plan::act(
-            Step::CreatePod { serial: seed, mode: Mode::Found },
+            Step::CreatePod { serial: seed, mode: Mode::Bootstrap },
             format!("bootstrapping the cluster with {seed}"),
         );
     };
@@ -81,5 +81,5 @@ pub(super) fn latch(observed: &Observed, only: Serial, recovered: Option<u128>) 
     }
     let stage = Stage::Running { cluster: member_list.cluster, operation: None };
     let status = Status { stage, recovered, ..observed.status.clone() };
-    Some(Plan::act(Step::Note(status), format!("cluster {:x} is bootstrapped", member_list.cluster.0)))
+    Some(Plan::act(Step::WriteStatus(status), format!("cluster {:x} is bootstrapped", member_list.cluster.0)))
 }

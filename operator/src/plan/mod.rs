@@ -7,7 +7,7 @@
 //! `tests/model_checker.rs` checks these exhaustively for small clusters, with delayed Pods, disks and calls, stale
 //! views and operator crashes.
 //!
-//! - *A cluster is bootstrapped once.* [`Mode::Found`] is used only in [`Stage::Bootstrapping`], which is never re-entered.
+//! - *A cluster is bootstrapped once.* [`Mode::Bootstrap`] is used only in [`Stage::Bootstrapping`], which is never re-entered.
 //!   A Pod in that mode has no peers and serves no clients. It is replaced as soon as the cluster ID is known, because
 //!   the kubelet would restart it even on a wiped disk.
 //! - *Unreachable does not mean absent.* Without a leader, no member is added, removed or replaced, and no disk is

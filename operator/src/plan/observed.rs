@@ -227,7 +227,7 @@ pub enum Mode {
     /// Bootstraps a cluster if the disk is empty, and resumes otherwise. The Pod gets no client traffic, and is
     /// replaced as soon as the cluster ID is known. Each Pod has a random token, so a second bootstrap caused by a
     /// delayed call is detected by its different cluster ID.
-    Found,
+    Bootstrap,
     /// Obtains its identity from the cluster if the disk is empty. It is rejected if the ID has run on another disk.
     Join,
     /// Rejects an empty disk and, if the ID is known, another member's disk.

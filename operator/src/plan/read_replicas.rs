@@ -54,7 +54,7 @@ pub(super) fn make_disks(run: &Run<'_>) -> Option<Plan> {
         replicas(run).find(|(_, serial, member)| !member.started && !observed.disks.contains_key(serial))?;
     if serial >= observed.status.next_serial {
         let status = Status { next_serial: adoption::unused_serial(observed), ..observed.status.clone() };
-        return Some(Plan::act(Step::Note(status), format!("{serial} is a read replica")));
+        return Some(Plan::act(Step::WriteStatus(status), format!("{serial} is a read replica")));
     }
     let step = Step::CreateDisk { serial, bytes: observed.desired.disk_bytes, read_replica: true };
     Some(Plan::act(step, format!("creating the disk of {serial}")))
@@ -66,7 +66,7 @@ pub(super) fn make_pods(run: &Run<'_>) -> Option<Plan> {
 
 /// Adds a replica once all earlier members run.
 pub(super) fn grow(run: &Run<'_>) -> Option<Plan> {
-    let is_bootstrapping = run.observed.pods.values().any(|pod| pod.mode == Mode::Found);
+    let is_bootstrapping = run.observed.pods.values().any(|pod| pod.mode == Mode::Bootstrap);
     let all_steady = run.member_list.members.values().all(|member| run.is_steady(member));
     if replicas(run).count() >= desired(run) || is_bootstrapping || !all_steady {
         return None;

@@ -100,7 +100,7 @@ impl Run<'_> {
     }
 
     pub(super) fn is_outdated(&self, pod: &Pod) -> bool {
-        pod.mode == Mode::Found || pod.template != self.observed.desired.template || pod.resources_hash.is_none()
+        pod.mode == Mode::Bootstrap || pod.template != self.observed.desired.template || pod.resources_hash.is_none()
     }
 
     /// Returns whether the member is reachable and its Pod has run for `min_ready_s`.
@@ -140,7 +140,7 @@ impl Run<'_> {
     pub(super) fn set_status(&self, kind: Option<Kind>, status: Status, reason: impl Into<String>) -> Plan {
         let operation = kind.map(|kind| Operation { since_s: self.observed.now_s, kind });
         let stage = Stage::Running { cluster: self.member_list.cluster, operation };
-        Plan::act(Step::Note(Status { stage, ..status }), reason)
+        Plan::act(Step::WriteStatus(Status { stage, ..status }), reason)
     }
 
     /// When no rule applies, explains any remaining difference from the spec.

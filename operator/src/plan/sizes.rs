@@ -39,7 +39,7 @@ pub(super) fn restart(run: &Run<'_>) -> Option<Plan> {
         (member.read_replica, id == run.member_list.leader, member.is_reachable(), Reverse(member.lag), id)
     })?;
     // Scale up a sole member first to avoid downtime. A seed must not have peers.
-    if pod.mode != Mode::Found && run.is_sole_member(id) && run.wants() > 1 {
+    if pod.mode != Mode::Bootstrap && run.is_sole_member(id) && run.wants() > 1 {
         return None;
     }
     // Only replicas wait for other replicas, and not for one that is down.
@@ -54,7 +54,7 @@ pub(super) fn restart(run: &Run<'_>) -> Option<Plan> {
 
 /// Returns why the Pod must restart now, if it must.
 fn restart_reason(run: &Run<'_>, serial: Serial, pod: &Pod) -> Option<&'static str> {
-    if pod.mode == Mode::Found {
+    if pod.mode == Mode::Bootstrap {
         // This cannot be deferred: no member or client is admitted until the restart.
         return Some("restarts without its bootstrap flags");
     }
@@ -67,7 +67,7 @@ fn restart_reason(run: &Run<'_>, serial: Serial, pod: &Pod) -> Option<&'static s
 
 /// Adds one voter if there are too few, even while a member is unhealthy.
 pub(super) fn grow(run: &Run<'_>) -> Option<Plan> {
-    let params = run.observed.pods.values().any(|pod| pod.mode == Mode::Found);
+    let params = run.observed.pods.values().any(|pod| pod.mode == Mode::Bootstrap);
     let desired = run.member_list.voters().count() < run.wants() && !params;
     desired.then(|| run.begin_adding(None, false, format!("scaling to {} members", run.wants())))
 }

@@ -79,7 +79,7 @@ impl Reason {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
     /// Writes the status, provided the resource version is unchanged.
-    Note(Status),
+    WriteStatus(Status),
     /// Like all create steps, fails if the name exists.
     CreateDisk {
         serial: Serial,
@@ -188,7 +188,7 @@ impl Guard {
     #[must_use]
     pub fn is_enforced_by(&self, step: &Step) -> bool {
         match self {
-            Self::Status(_) => matches!(step, Step::Note(_)),
+            Self::Status(_) => matches!(step, Step::WriteStatus(_)),
             Self::Disk(..) | Self::Pod(..) => true,
             _ => false,
         }
@@ -251,6 +251,6 @@ impl Observed {
 
     /// Writes the status with another stage.
     pub(super) fn enter(&self, stage: Stage, reason: impl Into<String>) -> Plan {
-        Plan::act(Step::Note(Status { stage, ..self.status.clone() }), reason)
+        Plan::act(Step::WriteStatus(Status { stage, ..self.status.clone() }), reason)
     }
 }

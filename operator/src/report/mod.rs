@@ -161,7 +161,7 @@ fn available(observed: &Observed) -> ConditionState {
 fn is_reachable(observed: &Observed, member_list: &MemberList) -> bool {
     member_list.members.values().any(|member| {
         let pod = member.serial.and_then(|serial| observed.pods.get(&serial));
-        member.is_reachable() && pod.is_none_or(|pod| pod.mode != Mode::Found)
+        member.is_reachable() && pod.is_none_or(|pod| pod.mode != Mode::Bootstrap)
     })
 }
 

@@ -36,7 +36,7 @@ impl Defect {
         let mut view = observed.clone();
         match self {
             Self::SeedForLife if matches!(observed.status.stage, Stage::Running { .. }) => {
-                let seeds = view.pods.values_mut().filter(|pod| pod.mode == Mode::Found);
+                let seeds = view.pods.values_mut().filter(|pod| pod.mode == Mode::Bootstrap);
                 seeds.for_each(|pod| pod.mode = Mode::Resume(None));
             }
             Self::SilenceIsAbsence => {
@@ -77,7 +77,7 @@ impl Defect {
         match plan(&view) {
             Plan::Act(mut planned) if self == Self::SameModeForAll => {
                 if let Step::CreatePod { mode, .. } = &mut planned.step {
-                    *mode = Mode::Found;
+                    *mode = Mode::Bootstrap;
                 }
                 Plan::Act(planned)
             }

@@ -221,7 +221,7 @@ impl World {
     fn take(&mut self, call: &Call) -> Result<(), String> {
         let quorum = self.has_quorum();
         match &call.act.step {
-            Step::Note(status) => {
+            Step::WriteStatus(status) => {
                 self.status = status.clone();
                 self.change_status();
             }
@@ -294,7 +294,7 @@ impl World {
     fn create_pod(&mut self, serial: Serial, mode: Mode, call: &Call) {
         let (stamp, state) = (self.new_stamp(serial), PodState::Waiting);
         let (template, resources_hash) = (call.template, Some(call.resources_hash));
-        if mode == Mode::Found {
+        if mode == Mode::Bootstrap {
             let token = self.draw_token();
             self.tokens.insert(serial, token);
         } else if mode == Mode::Recover {

@@ -181,7 +181,7 @@ impl World {
                 && member.intact
                 && pod.is_some_and(|pod| {
                     (pod.template, pod.resources_hash) == (self.desired.template, Some(self.desired.resources_hash))
-                        && (pod.mode != Mode::Found || self.seeds_serve)
+                        && (pod.mode != Mode::Bootstrap || self.seeds_serve)
                 })
         });
         let members = members && raft.voters().count() == self.desired.replicas as usize;

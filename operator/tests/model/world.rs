@@ -180,7 +180,7 @@ impl World {
     fn serve(&mut self) -> Result<(), String> {
         let Some(raft) = self.raft.as_ref().filter(|raft| raft.leader.is_some()) else { return Ok(()) };
         let serves =
-            |member: &Member| member.alive && (self.seeds_serve || self.pods[&member.serial].mode != Mode::Found);
+            |member: &Member| member.alive && (self.seeds_serve || self.pods[&member.serial].mode != Mode::Bootstrap);
         if !matches!(self.status.stage, Stage::Running { .. }) || !raft.voters().any(|(_, member)| serves(member)) {
             return Ok(());
         }
@@ -207,7 +207,7 @@ impl World {
         let listed = self.raft.as_ref().and_then(|raft| raft.find(serial));
         let leader_view = self.raft.as_ref().is_some_and(|raft| raft.leader.is_some());
         let state = match (pod.mode, data) {
-            (Mode::Found, None) => self.found(serial)?,
+            (Mode::Bootstrap, None) => self.found(serial)?,
             (Mode::Recover, Some(_)) => self.recover(serial)?,
             (Mode::Join, None) if !leader_view => return Ok(None),
             (Mode::Join, None) => self.claim(serial, listed),
@@ -316,7 +316,7 @@ impl World {
         let recorded = self
             .call
             .iter()
-            .filter_map(|call| if let Step::Note(status) = &call.act.step { Some(status) } else { None });
+            .filter_map(|call| if let Step::WriteStatus(status) = &call.act.step { Some(status) } else { None });
         for status in self.old.iter().map(|old| &old.status).chain([&self.status]).chain(recorded) {
             if let Stage::Running { operation: Some(Operation { kind: Kind::Restart { pod, .. }, .. }), .. } =
                 status.stage

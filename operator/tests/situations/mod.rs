@@ -147,7 +147,7 @@ pub(crate) fn step(observed: &Observed) -> Step {
 #[track_caller]
 pub(crate) fn begins(observed: &Observed) -> Kind {
     match step(observed) {
-        Step::Note(Status { stage: Stage::Running { operation: Some(operation), .. }, .. }) => operation.kind,
+        Step::WriteStatus(Status { stage: Stage::Running { operation: Some(operation), .. }, .. }) => operation.kind,
         other => panic!("it begins nothing: {other:?}"),
     }
 }

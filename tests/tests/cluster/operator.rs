@@ -36,7 +36,7 @@ fn the_server_accepts_all_generated_flags() -> Result<()> {
         let mut cluster = ConclaveCluster::new("orders", serde_json::from_value::<ClusterSpec>(spec)?);
         cluster.metadata.namespace = Some("shop".to_owned());
         for start in [
-            Start::Found { token: 7 },
+            Start::Bootstrap { token: 7 },
             Start::Join { through: vec![Serial(0), Serial(1)] },
             Start::Resume { cluster: Some(ClusterId(1)), member: Some(MemberId(u64::MAX)) },
             Start::Resume { cluster: None, member: None },
