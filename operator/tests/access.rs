@@ -1,10 +1,13 @@
 //! Tests reconciliation of users and roles against a map that stands in for the cluster.
 
 use conclave_operator::{
-    access::{Change, DesiredAccess, Found, changes},
-    resource::{Access, Auth, ConclaveUser},
+    access::{Change, DesiredAccess, Found, ZOOKEEPER_ROLE, changes, keep_restored_users},
+    manifest::Names,
+    resource::{Access, Auth, ConclaveUser, time},
 };
 use serde_json::{Value, json};
+
+use crate::observing::plain_cluster;
 
 fn user(name: &str, permissions: &Value) -> ConclaveUser {
     let spec = json!({ "cluster": "orders", "permissions": permissions });
@@ -29,6 +32,7 @@ fn apply(found: &mut Found, change: Change) {
             assert!(role == "root" || found.roles.contains_key(&role));
             assert!(found.users.get_mut(&user).unwrap().insert(role));
         }
+        Change::RevokeRole { user, role } => assert!(found.users.get_mut(&user).unwrap().remove(&role)),
         Change::Check(checked) => {
             assert!(!checked || found.users["root"].contains("root"), "etcd refuses that");
             found.checked = checked;
@@ -57,7 +61,7 @@ fn users_are_created_updated_and_removed() {
         &json!([{ "access": "ReadWrite", "prefix": "/billing/" }, { "access": "Read", "key": "/rate" }]),
     );
     let audit = user("audit", &json!([{ "access": "Read", "prefix": "" }]));
-    assert_eq!(settle(&mut found, &DesiredAccess::by(Auth::Enabled, &[billing, audit.clone()])), 14);
+    assert_eq!(settle(&mut found, &DesiredAccess::by(Auth::Enabled, &[billing, audit.clone()])), 16);
     assert!(found.checked);
     let permissions = &found.roles["conclave.dev/billing"];
     assert_eq!(permissions[&(b"/billing/".to_vec(), b"/billing0".to_vec())], Access::ReadWrite);
@@ -67,7 +71,7 @@ fn users_are_created_updated_and_removed() {
 
     // Reduce one user's permissions and delete the other.
     let billing = user("billing", &json!([{ "access": "Read", "prefix": "/billing/" }]));
-    assert_eq!(settle(&mut found, &DesiredAccess::by(Auth::Enabled, &[billing])), 4);
+    assert_eq!(settle(&mut found, &DesiredAccess::by(Auth::Enabled, &[billing])), 5);
     assert_eq!(found.roles["conclave.dev/billing"].len(), 1);
     assert!(!found.users.contains_key("audit") && !found.roles.contains_key("conclave.dev/audit"));
 
@@ -76,6 +80,7 @@ fn users_are_created_updated_and_removed() {
     assert!(found.checked);
     assert_eq!(settle(&mut found, &DesiredAccess::by(Auth::Disabled, &[])), 1);
     found.users.retain(|name, _| name != "root" && name != "members");
+    found.roles.remove(ZOOKEEPER_ROLE);
     assert_eq!(found, untouched);
 }
 
@@ -98,4 +103,65 @@ fn invalid_users_are_rejected() {
     let mut moved = user("a", &json!([]));
     moved.spec.cluster = "books".to_owned();
     assert!(moved.validate_cel_update(&user("a", &json!([]))).unwrap_err().to_string().contains("immutable"));
+}
+
+#[test]
+fn zookeeper_access_is_granted_and_revoked_per_user() {
+    let mut found = Found::default();
+    let on_a_key = |access: &str| json!([{ "access": access, "key": "a" }]);
+    for (permissions, zookeeper, is_granted) in [
+        (json!([]), None, true),
+        (on_a_key("Read"), None, false),
+        (on_a_key("Read"), Some(true), true),
+        (on_a_key("Write"), Some(false), false),
+        (on_a_key("Write"), None, true),
+    ] {
+        let mut kafka = user("kafka", &permissions);
+        kafka.spec.zookeeper = zookeeper;
+        settle(&mut found, &DesiredAccess::by(Auth::Enabled, &[kafka]));
+        assert_eq!(found.users["kafka"].contains(ZOOKEEPER_ROLE), is_granted, "{permissions} {zookeeper:?}");
+    }
+}
+
+#[test]
+fn restored_users_are_kept_until_they_have_been_declared() {
+    let declared = DesiredAccess::by(Auth::Enabled, &[user("billing", &json!([{ "access": "Read", "key": "a" }]))]);
+    let undeclared = DesiredAccess::by(Auth::Enabled, &[]);
+    let mut found = Found::default();
+    settle(&mut found, &declared);
+
+    for change in keep_restored_users(&found) {
+        apply(&mut found, change);
+    }
+    assert_eq!(keep_restored_users(&found), []);
+    assert_eq!(settle(&mut found, &undeclared), 0);
+    assert_eq!(found.undeclared_users(&undeclared), ["billing"]);
+
+    settle(&mut found, &declared);
+    settle(&mut found, &undeclared);
+    assert!(!found.users.contains_key("billing"));
+}
+
+#[test]
+fn the_oldest_resource_of_a_user_name_applies() {
+    let declare = |resource: &str, name: &str, created_s, permissions: Value| {
+        let mut user = user(resource, &permissions);
+        user.spec.user_name = Some(name.to_owned());
+        user.metadata.creation_timestamp = time(created_s);
+        user
+    };
+    let users = [
+        declare("a", "app_user", 2, json!([{ "access": "Read", "key": "a" }])),
+        declare("b", "app_user", 1, json!([])),
+    ];
+    assert_eq!(DesiredAccess::by(Auth::Enabled, &users).users, [("app_user".to_owned(), [].into())].into());
+    assert!(declare("a", "root", 1, json!([])).validate_cel().unwrap_err().to_string().contains("reserved"));
+}
+
+#[test]
+fn similar_user_names_get_different_secrets() {
+    let cluster = plain_cluster();
+    let [plain, first, second] = ["app-user", "app_user", "App/user"].map(|user| Names::of(&cluster).user_secret(user));
+    assert_eq!(plain, "orders-user-app-user");
+    assert!(first != second && first.starts_with(&format!("{plain}-")) && second.starts_with(&format!("{plain}-")));
 }

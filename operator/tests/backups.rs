@@ -1,9 +1,9 @@
 //! Tests the backup lifecycle, schedules and backup Pods.
 
 use conclave_operator::{
-    backup::{BackupAction, Next, Times, next, surplus},
+    backup::{BackupAction, Next, Times, failure, is_superseded, last_success, next, surplus, without_admission},
     manifest,
-    resource::{BackupPhase, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster},
+    resource::{BackupPhase, BackupStatus, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster, time},
 };
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
@@ -47,10 +47,16 @@ fn a_backup_is_taken_once() {
     let fresh = next_action(&Value::Null, None, 0);
     assert_eq!((fresh.act, fresh.status.phase), (BackupAction::MakePod { attempt: 1 }, BackupPhase::Pending));
     let works = next_action(&Value::Null, Some(&pod(1, "Running", &[])), 0);
-    assert_eq!((works.act, works.status.phase, works.status.attempts), (BackupAction::Idle, BackupPhase::Running, 1));
+    assert_eq!(
+        (works.act, works.status.phase, works.status.attempts),
+        (BackupAction::Requeue { after_s: 600 }, BackupPhase::Running, 1)
+    );
 
     let thins_out = next_action(&Value::Null, Some(&pod(1, "Running", &[stored()])), 0);
-    assert_eq!((thins_out.act, thins_out.status.phase), (BackupAction::Idle, BackupPhase::Running));
+    assert_eq!(
+        (thins_out.act, thins_out.status.phase),
+        (BackupAction::Requeue { after_s: 86_400 }, BackupPhase::Running)
+    );
     assert_eq!(thins_out.status.name.as_deref(), Some(NAME));
     let recorded = serde_json::to_value(&thins_out.status).unwrap();
     for pod in [None, Some(&pod(1, "Succeeded", &[stored(), container("prune", 0, "")]))] {
@@ -86,6 +92,48 @@ fn a_failed_backup_is_retried_up_to_a_limit() {
     assert_eq!(last.status.message, "gave up after 5 attempts: Error: etcdserver: no leader");
     let taken_away = next_action(&json!({ "phase": "Running", "attempts": 5 }), None, 0);
     assert_eq!((taken_away.act, taken_away.status.phase), (BackupAction::Idle, BackupPhase::Failed));
+}
+
+#[test]
+fn every_attempt_has_a_deadline() {
+    let mut running = container("store", 0, "");
+    running["state"] = json!({ "running": {} });
+    for (mut pod, limit_s, phase) in [
+        (pod(1, "Pending", &[]), 600, BackupPhase::Running),
+        (pod(5, "Pending", &[]), 600, BackupPhase::Failed),
+        (pod(5, "Running", &[running]), 86_400, BackupPhase::Failed),
+        (pod(1, "Running", &[stored()]), 86_400, BackupPhase::Succeeded),
+    ] {
+        pod.metadata.creation_timestamp = time(ENDED_S);
+        assert_eq!(next_action(&Value::Null, Some(&pod), limit_s - 1).act, BackupAction::Requeue { after_s: 1 });
+        let overdue = next_action(&Value::Null, Some(&pod), limit_s);
+        assert_eq!((overdue.act, overdue.status.phase), (BackupAction::DeletePod, phase));
+    }
+
+    let mut rejected = backup(&Value::Null);
+    rejected.metadata.creation_timestamp = time(ENDED_S);
+    let phases =
+        [2_999, 3_000].map(|age_s| without_admission(&rejected, BackupStatus::default(), ENDED_S + age_s).phase);
+    assert_eq!(phases, [BackupPhase::Pending, BackupPhase::Failed]);
+}
+
+#[test]
+fn a_schedule_fails_from_its_first_problem_until_it_stores_a_backup() {
+    let succeeded = || backup(&json!({ "phase": "Succeeded", "name": NAME, "taken": ENDED, "attempts": 2 }));
+    let running = || backup(&json!({ "phase": "Running", "attempts": 1 }));
+    let stuck = || backup(&json!({ "phase": "Running", "attempts": 1, "message": "no such claim" }));
+    assert_eq!(failure(&[stuck(), succeeded(), running()]), None);
+    assert!(failure(&[succeeded(), stuck(), running()]).unwrap().contains("no such claim"));
+    assert_eq!(last_success(&[succeeded(), stuck()]), time(ENDED_S));
+
+    let schedule = |claim: &str| {
+        let spec =
+            json!({ "schedule": "0 2 * * *", "cluster": "orders", "place": { "claim": claim }, "keep": { "last": 7 } });
+        ConclaveBackupSchedule::new("nightly", serde_json::from_value(spec).unwrap())
+    };
+    assert!(!is_superseded(&stuck(), &schedule("backups")));
+    let superseded = [stuck(), running(), succeeded()].map(|backup| is_superseded(&backup, &schedule("corrected")));
+    assert_eq!(superseded, [true, false, false]);
 }
 
 /// Its node has disappeared without being reported.

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
 use crate::{
-    observing::{cluster, container, objects, stored},
+    observing::{cluster, container, objects, plain_cluster, stored},
     situations::{LONG_AGO_S, make_unreachable, member, pod_of, settled, step, waits, with},
 };
 
@@ -29,7 +29,9 @@ fn a_terminal_phase_overrides_container_states() {
     let resume = Start::Resume { cluster: None, member: None };
     let recover = Start::Recover { lost: ClusterId(1) };
     for start in [Start::Bootstrap { token: 1 }, Start::Join { through: vec![Serial(0)] }, resume, recover.clone()] {
-        let state = |status: &Value| observe::pods(&[pod(&start, status)], &BTreeMap::new()).unwrap()[&Serial(3)].state;
+        let state = |status: &Value| {
+            observe::pods(&plain_cluster(), &[pod(&start, status)], &BTreeMap::new()).unwrap()[&Serial(3)].state
+        };
         for phase in ["Failed", "Succeeded"] {
             assert_eq!(state(&json!({ "status": { "phase": phase } })), ENDED);
             for server in [exit(137), exit(78), json!({ "running": {} }), json!({ "waiting": {} })] {

@@ -4,7 +4,7 @@ use conclave_operator::{
     manifest::{self, Start},
     plan::Serial,
 };
-use k8s_openapi::api::core::v1::Container;
+use k8s_openapi::api::core::v1::{Container, Service};
 use serde_json::{Value, json};
 
 use crate::manifests::cluster;
@@ -65,4 +65,21 @@ fn a_load_balancer_does_not_expose_dns() {
         (spec.type_, spec.ports.unwrap().iter().map(|port| port.port).collect::<Vec<_>>())
     });
     assert_eq!(services, [(Some("LoadBalancer".to_owned()), vec![2379, 8500]), (None, vec![53, 53])]);
+}
+
+#[test]
+fn zookeeper_addresses_outlive_their_members() {
+    let cluster = cluster(&json!({ "version": "0.4.1", "readReplicas": 1, "zookeeper": { "enabled": true } }));
+    let routes = |voters: &[u32]| -> Vec<String> {
+        let services = manifest::zookeeper_services(&cluster, &voters.iter().copied().map(Serial).collect());
+        let route = |(name, service): (String, Option<Service>)| {
+            Some(format!("{name}>{}", service?.spec?.selector?["conclave.dev/serial"]))
+        };
+        services.into_iter().filter_map(route).collect()
+    };
+    assert_eq!(routes(&[1]), ["orders-zk0>1", "orders-zk1>1", "orders-zk2>1"]);
+    assert_eq!(routes(&[1, 4, 5]), ["orders-zk0>1", "orders-zk1>4", "orders-zk2>5"]);
+
+    let read_ports = manifest::read_service(&cluster).unwrap().spec.unwrap().ports.unwrap();
+    assert_eq!(read_ports.iter().map(|port| port.port).collect::<Vec<_>>(), [2379, 2181]);
 }

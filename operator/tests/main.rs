@@ -4,6 +4,7 @@
 
 mod access;
 mod adoption;
+mod auth_guard;
 mod backups;
 mod certificates;
 mod ended_pods;
@@ -22,4 +23,5 @@ mod reporting;
 mod requests;
 mod resources;
 mod restores;
+mod rollouts;
 mod situations;

@@ -1,17 +1,17 @@
-//! Model-checks small clusters. The operator must never break quorum, delete needed data or bootstrap a second cluster,
-//! and it must reach the desired state once faults stop.
+//! Model-checks small clusters. The operator must never break quorum, delete needed data, bootstrap a second cluster or
+//! spread a bad change, and it must reach the desired state once faults stop.
 //!
 //! `cargo test -p conclave-operator model_checker -- --nocapture` prints the number of states. A failure prints the
 //! shortest path to it, with the operator's reasons.
 
 use std::time::Instant;
 
-use conclave_operator::plan::{Desired, Lifecycle, Recovery, Request, Retention, Serial};
+use conclave_operator::plan::{Desired, Lifecycle, Recovery, Request, Retention, Rollout, Serial};
 
 use crate::model::{
     defects::Defect,
     search::{Scenario, explore},
-    world::{Faults, NO_SUCH_IMAGE, NOT_IN_PLACE, desired},
+    world::{Faults, NEVER_READY, NO_SUCH_IMAGE, NOT_IN_PLACE, UNAPPROVED, desired},
 };
 
 const NO_FAULTS: Faults =
@@ -24,6 +24,7 @@ fn scenarios() -> Vec<(&'static str, Scenario)> {
     let one_of = |template| Desired { template, ..desired(1) };
     let three_of = |template| Desired { template, ..desired(3) };
     let with_resources = |resources_hash| Desired { resources_hash, ..desired(3) };
+    let unapproved = Desired { rollout: Rollout::Held("approval".to_owned()), ..three_of(UNAPPROVED) };
     let keeping = |replicas| Desired { when_scaled: Retention::Retain, ..desired(replicas) };
     let hibernating = Desired { lifecycle: Lifecycle::Hibernating, ..desired(3) };
     let recovering = Desired { recovery: Some(Recovery { request: 7, survivor: Serial(2) }), ..desired(3) };
@@ -48,6 +49,11 @@ fn scenarios() -> Vec<(&'static str, Scenario)> {
             "three get an image that does not exist, and back",
             settled(vec![three_of(1), three_of(NO_SUCH_IMAGE), three_of(1)], NO_FAULTS),
         ),
+        (
+            "three get a broken sidecar, and back",
+            settled(vec![three_of(1), three_of(NEVER_READY), three_of(1)], NO_FAULTS),
+        ),
+        ("an upgrade is never approved", settled(vec![three_of(1), unapproved, three_of(1)], NO_FAULTS)),
         (
             "one of three is to be replaced",
             settled(vec![desired(3), requested(Request::Replace(Serial(1)))], NO_FAULTS),
@@ -186,6 +192,7 @@ fn known_defects_are_found() {
         Scenario { faults, ..record }
     };
     let late = Faults { late_calls: 1, crashes: 1, ..NO_FAULTS };
+    let evicted = Faults { evictions: 1, ..NO_FAULTS };
     let begins =
         || of("a cluster of one begins, is upgraded, and its disk is emptied", Faults { wipes: 1, ..NO_FAULTS });
     let cases = [
@@ -198,6 +205,13 @@ fn known_defects_are_found() {
         (Defect::NoStamps, of("three are upgraded", late), "no quorum"),
         (Defect::OldStatus, of("three hibernate and wake up", Faults { old_views: 1, ..NO_FAULTS }), "no quorum"),
         (Defect::NoQuorumAsked, of("three become one", late), "no quorum"),
+        (Defect::ReadinessIgnored, of("three get a broken sidecar, and back", NO_FAULTS), "a bad template"),
+        (
+            Defect::NewestTemplateForAll,
+            of("three get an image that does not exist, and back", evicted),
+            "a bad template",
+        ),
+        (Defect::NewestTemplateForAll, of("an upgrade is never approved", evicted), "an unapproved template"),
         (Defect::GivesUpAtOnce, of("three are upgraded", late), "no quorum"),
     ];
     for (defect, scenario, expected) in cases {

@@ -26,6 +26,10 @@ pub(crate) fn cluster(spec: &Value) -> ConclaveCluster {
     ConclaveCluster::new("orders", serde_json::from_value(spec.clone()).unwrap())
 }
 
+pub(crate) fn plain_cluster() -> ConclaveCluster {
+    cluster(&json!({ "version": "0.4.1" }))
+}
+
 /// Adds the fields that the API server sets, then merges `change`.
 pub(crate) fn stored<T: Serialize + DeserializeOwned>(object: &T, change: &Value) -> T {
     let mut stored = serde_json::to_value(object).unwrap();
@@ -63,6 +67,11 @@ pub(crate) fn container(phase: &str, state: &Value, last: &Value) -> Value {
 fn pod_state_follows_container_status() {
     let running = json!({ "running": { "startedAt": "2026-09-21T14:13:30Z" } });
     let ended = |code: i32| json!({ "terminated": { "exitCode": code, "finishedAt": "2026-09-21T14:13:40Z" } });
+    let refused = |cause: &str| {
+        let mut state = ended(78);
+        state["terminated"]["message"] = json!({ "exit": 78, "cause": cause }).to_string().into();
+        state
+    };
     let waiting = json!({ "waiting": { "reason": "CrashLoopBackOff" } });
     let none = json!({});
     let leaving = json!({ "metadata": { "deletionTimestamp": "2026-09-21T14:13:50Z" } });
@@ -70,9 +79,11 @@ fn pod_state_follows_container_status() {
         (json!({}), PodState::Waiting, 0),
         (json!({ "status": { "phase": "Pending" } }), PodState::Waiting, 0),
         (container("Running", &running, &none), PodState::Running, 10),
-        (container("Running", &running, &ended(78)), PodState::Running, 10),
-        (container("Running", &waiting, &ended(78)), PodState::Rejected, 20),
-        (container("Running", &ended(78), &none), PodState::Rejected, 20),
+        (container("Running", &running, &refused("empty-data")), PodState::Running, 10),
+        (container("Running", &waiting, &refused("empty-data")), PodState::Rejected, 20),
+        (container("Running", &refused("data-lost"), &none), PodState::Rejected, 20),
+        (container("Running", &waiting, &refused("newer-data")), PodState::Waiting, 20),
+        (container("Running", &waiting, &ended(78)), PodState::Waiting, 20),
         (container("Running", &waiting, &ended(70)), PodState::Waiting, 20),
         (container("Running", &ended(0), &none), PodState::Waiting, 20),
         (container("Succeeded", &ended(0), &none), PodState::Done, 20),
@@ -83,11 +94,37 @@ fn pod_state_follows_container_status() {
             Serial(3),
             &Start::Recover { lost: ClusterId(0xcd) },
         );
-        let pods = observe::pods(&[stored(&created, &status)], &BTreeMap::new()).unwrap();
+        let pods = observe::pods(&plain_cluster(), &[stored(&created, &status)], &BTreeMap::new()).unwrap();
         let pod = &pods[&Serial(3)];
         assert_eq!((pod.state, pod.since_s, pod.stamp), (state, CREATED_S + since_s, STAMP), "{status}");
         assert_eq!((pod.mode, pod.node_gone), (Mode::Recover, false));
     }
+}
+
+#[test]
+fn readiness_counts_from_the_last_transition_or_resize() {
+    let cluster = plain_cluster();
+    let pod = manifest::pod(&cluster, Serial(3), &Start::Resume { cluster: None, member: None });
+    let pod = stored(&pod, &container("Running", &json!({ "running": {} }), &json!({})));
+    let ready_since_s = |status: &str, change: &Value| {
+        let ready = json!({ "type": "Ready", "status": status, "lastTransitionTime": "2026-09-21T14:13:40Z" });
+        let pod = stored(&stored(&pod, change), &json!({ "status": { "conditions": [ready] } }));
+        observe::pods(&cluster, &[pod], &BTreeMap::new()).unwrap()[&Serial(3)].ready_since_s
+    };
+    assert_eq!(ready_since_s("False", &json!({})), None);
+    assert_eq!(ready_since_s("True", &json!({})), Some(CREATED_S + 20));
+    assert_eq!(ready_since_s("True", &manifest::resized(&cluster, true, CREATED_S + 90)), Some(CREATED_S + 90));
+}
+
+#[test]
+fn a_labelled_secret_is_shared_with_the_clusters_that_name_it() {
+    let objects = objects(&json!({ "version": "0.4.1", "rootPasswordSecret": { "name": "passwords", "key": "root" } }));
+    let uses = |name: &str, label: &str, namespace: Option<&str>| {
+        let metadata = json!({ "name": name, "namespace": namespace, "labels": { "conclave.dev/cluster": label } });
+        objects.uses(&serde_json::from_value(json!({ "metadata": metadata })).unwrap())
+    };
+    assert!(uses("passwords", "books", None) && uses("orders-client", "orders", None));
+    assert!(!uses("orders-client", "books", None) && !uses("passwords", "orders", Some("elsewhere")));
 }
 
 /// The seed counts as failed until the restore succeeds, including during retries.
@@ -106,7 +143,11 @@ fn a_failed_restore_marks_the_seed_as_failed() {
     ] {
         let restore = json!({ "name": "restore", "image": "", "imageID": "", "ready": false, "restartCount": 1, "state": state, "lastState": last });
         let pod = stored(&created, &json!({ "status": { "phase": "Pending", "initContainerStatuses": [restore] } }));
-        assert_eq!(observe::pods(&[pod], &BTreeMap::new()).unwrap()[&Serial(0)].state, expected, "{state}, {last}");
+        assert_eq!(
+            observe::pods(&plain_cluster(), &[pod], &BTreeMap::new()).unwrap()[&Serial(0)].state,
+            expected,
+            "{state}, {last}"
+        );
     }
 }
 
@@ -130,7 +171,7 @@ fn zone_and_node_loss_are_read_from_the_node() {
         (vec![("b", node(json!({})))], true, ""),
     ] {
         let nodes = nodes.into_iter().map(|(name, node)| (name.to_owned(), node)).collect();
-        let pods = observe::pods(std::slice::from_ref(&pod), &nodes).unwrap();
+        let pods = observe::pods(&plain_cluster(), std::slice::from_ref(&pod), &nodes).unwrap();
         assert_eq!((pods[&Serial(3)].node_gone, pods[&Serial(3)].zone.as_str()), (gone, zone));
     }
 }
@@ -141,7 +182,10 @@ fn an_unrecognized_member_pod_blocks_reconciliation() {
     let created =
         manifest::pod(&cluster(&json!({ "version": "0.4.1" })), Serial(3), &Start::Recover { lost: ClusterId(0xcd) });
     let by_hand: Pod = stored(&created, &json!({ "spec": { "containers": [{ "name": "shell" }] } }));
-    assert_eq!(observe::pods(&[by_hand], &BTreeMap::new()), Err(Unreadable::Pod("orders-3".to_owned())));
+    assert_eq!(
+        observe::pods(&plain_cluster(), &[by_hand], &BTreeMap::new()),
+        Err(Unreadable::Pod("orders-3".to_owned()))
+    );
 }
 
 #[test]

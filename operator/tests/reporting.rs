@@ -13,7 +13,7 @@ use k8s_openapi::{
 };
 use serde_json::json;
 
-use crate::situations::{CLUSTER, make_unreachable, pod_of, settled, with};
+use crate::situations::{CLUSTER, make_unreachable, member_list, pod_of, settled, with};
 
 fn resource() -> ConclaveCluster {
     ConclaveCluster::new("orders", serde_json::from_value(json!({ "version": "0.1.0" })).unwrap())
@@ -39,11 +39,29 @@ fn a_healthy_cluster_reports_ready() {
         ("Available", "True"),
         ("ClusterIDConsistent", "True"),
         ("Degraded", "False"),
+        ("FinalizationPending", "False"),
         ("MembersReady", "True"),
         ("Progressing", "False"),
         ("StorageReady", "True"),
     ];
     assert_eq!(holds, expected);
+}
+
+#[test]
+fn a_cluster_without_a_ready_pod_is_not_available() {
+    let observed = with(settled(3), |observed| observed.pods.values_mut().for_each(|pod| pod.ready_since_s = None));
+    let status = report(&resource(), &observed, &[], &plan(&observed), None, &at(5));
+    assert_eq!(status.ready.as_deref(), Some("0/3"));
+    assert_eq!(condition(&status, "Available").status, "False");
+}
+
+#[test]
+fn a_pending_finalization_names_the_field_to_set() {
+    let observed = with(settled(3), |observed| member_list(observed).finalizable = true);
+    let status = report(&resource(), &observed, &[], &plan(&observed), None, &at(5));
+    let pending = condition(&status, "FinalizationPending");
+    assert!(pending.status == "True" && pending.message.contains("finalizeVersion: 0.1.0"), "{pending:?}");
+    assert_eq!(status.summary.as_deref(), Some("Ready"));
 }
 
 /// Otherwise every reconciliation would write the status.

@@ -118,6 +118,7 @@ fn a_member_is_replaced() {
     assert_eq!(begins(&observed), Kind::Add { serial: Serial(4), replaces: Some(id(2)) });
     // No member is replaced using a template that none is running.
     let untried = with(observed.clone(), |observed| {
+        observed.status.working = None;
         (observed.desired.template, observed.desired.rollout) = (2, Rollout::Held("a person says so".to_owned()));
     });
     assert!(waits(&untried).contains("to be healthy"));

@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use conclave_operator::{
-    plan::{ClusterId, Kind, MemberId, Operation, Recovery, Serial, Stage, Stamp, Status},
+    plan::{ClusterId, Kind, MemberId, Moved, Operation, Recovery, Revision, Serial, Stage, Stamp, Status},
     resource::{
         ClusterSpec, ConclaveBackup, ConclaveCluster, ConclaveOperation, DiskSpec, Progress, ServerSpec, TlsMode,
         Unreadable, definitions,
@@ -72,6 +72,31 @@ fn new_clusters_are_validated() {
         "orders-peers",
     );
     assert_error(validation_error(&"a".repeat(41), &plain, None).as_deref(), Some("40 characters"), "41 characters");
+}
+
+#[test]
+fn server_and_restore_settings_are_validated() {
+    let secret = json!({ "secretKeyRef": { "name": "a", "key": "b" } });
+    let from_secret = |name: &str| json!({ "pod": { "env": [{ "name": name, "valueFrom": secret }] } });
+    let restore = |mut point: Value| {
+        point["place"] = json!({ "claim": "backups" });
+        json!({ "bootstrap": { "restore": point } })
+    };
+    for (mut spec, rejected) in [
+        (json!({ "server": { "heartbeatMs": 200 } }), None),
+        (json!({ "server": { "heartbeatMs": 201 } }), Some("five heartbeats")),
+        (json!({ "server": { "heartbeatMs": 500, "extraArgs": ["--election-timeout=5000"] } }), None),
+        (from_secret("CONCLAVE_ZOOKEEPER_SUPER_DIGEST"), None),
+        (from_secret("ETCD_AUTH_TOKEN"), None),
+        (from_secret("ETCD_FORCE_NEW_CLUSTER"), Some("set server flags")),
+        (from_secret("ETCD_LISTEN_CLIENT_HTTP_URLS"), Some("set server flags")),
+        (restore(json!({ "toIndex": 7, "allowIncomplete": true })), None),
+        (restore(json!({ "toIndex": 7, "toRevision": 7 })), Some("at most one")),
+        (restore(json!({ "toEnd": true })), Some("requires `backup`")),
+    ] {
+        spec["version"] = "0.4.1".into();
+        assert_error(validation_error("a", &spec, None).as_deref(), rejected, &spec.to_string());
+    }
 }
 
 #[test]
@@ -164,9 +189,12 @@ fn statuses() -> Vec<Status> {
         running(Kind::Restart { serial: Serial(7), pod }),
         running(Kind::Quiet),
     ];
-    let status = |stage| Status { version: 77, next_serial: Serial(8), stage, suspected_s: None, recovered: None };
+    let status = |stage| Status { next_serial: Serial(8), stage, ..Status::new(77) };
     let mut all: Vec<_> = stages.into_iter().map(status).collect();
     all.push(Status { suspected_s: Some(1), recovered: Some(2), ..status(Stage::New) });
+    let moved =
+        Moved { to: Revision { template: u64::MAX, resources_hash: 1 }, members: [Serial(2), Serial(7)].into() };
+    all.push(Status { moved: Some(moved), ..status(Stage::New) });
     all
 }
 

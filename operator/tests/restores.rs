@@ -7,7 +7,9 @@ use conclave_operator::{
 };
 use serde_json::json;
 
-use crate::situations::{CLUSTER, empty_state, make_unreachable, pod_of, reason, settled, step, waits, with};
+use crate::situations::{
+    CLUSTER, empty_state, make_unreachable, pod_of, reason, settled, step, waits, with, write_status,
+};
 
 const DELETE_POD: Step = Step::DeletePod { serial: Serial(1), force: false };
 
@@ -15,6 +17,7 @@ const DELETE_POD: Step = Step::DeletePod { serial: Serial(1), force: false };
 fn a_failed_restore_is_retried_with_a_corrected_pod() {
     let mut observed = with(settled(1), make_unreachable);
     observed.status.stage = Stage::Bootstrapping { seed: Serial(1) };
+    observed.status.working = None;
     let pod = pod_of(&mut observed, 1);
     (pod.mode, pod.state) = (Mode::Bootstrap, PodState::Rejected);
     assert_eq!(reason(&observed), Reason::BootstrapFailed);
@@ -31,6 +34,7 @@ fn a_recovery_that_cannot_start_is_retried_with_a_corrected_pod() {
     (pod.mode, pod.state) = (Mode::Recover, PodState::Waiting);
     assert!(waits(&observed).contains("to finish"));
     observed.desired.template += 1;
+    write_status(&mut observed);
     assert_eq!(step(&observed), DELETE_POD);
 }
 

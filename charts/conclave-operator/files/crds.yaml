@@ -57,6 +57,11 @@ spec:
                       Starts from stored data. Revisions increase by 1,000,000,000, so that none is
                       reused.
                     properties:
+                      allowIncomplete:
+                        description: >-
+                          Proceeds even if newer data is unusable, or another history of the cluster
+                          might be the one that you want.
+                        type: boolean
                       backup:
                         description: Name of the stored backup. Defaults to the newest valid one.
                         maxLength: 63
@@ -146,6 +151,17 @@ spec:
                         nullable: true
                         pattern: ^[A-Za-z0-9_][A-Za-z0-9._:+=-]*$
                         type: string
+                      toEnd:
+                        description: Restores `backup` and all increments that follow it.
+                        type: boolean
+                      toIndex:
+                        description: >-
+                          Restores exactly the writes up to this Raft index. Unlike a revision, it also
+                          counts ZooKeeper writes. Needs a continuous backup.
+                        format: int64
+                        minimum: 1.0
+                        nullable: true
+                        type: integer
                       toRevision:
                         description: Restores exactly the writes up to this revision. Needs a continuous backup.
                         format: int64
@@ -164,10 +180,12 @@ spec:
                     - place
                     type: object
                     x-kubernetes-validations:
-                    - message: set at most one of `toRevision` and `toTime`
-                      rule: "!has(self.toRevision) || !has(self.toTime)"
-                    - message: "`snapshot` cannot be combined with `backup`, `clusterId`, `toRevision` or `toTime`"
-                      rule: "!has(self.snapshot) || !(has(self.backup) || has(self.clusterId) || has(self.toRevision) || has(self.toTime))"
+                    - message: set at most one of `toRevision`, `toTime`, `toIndex` and `toEnd`
+                      rule: "[has(self.toRevision), has(self.toTime), has(self.toIndex), has(self.toEnd) && self.toEnd].filter(x, x).size() <= 1"
+                    - message: "`toEnd` requires `backup`"
+                      rule: "!has(self.toEnd) || !self.toEnd || has(self.backup)"
+                    - message: "`snapshot` cannot be combined with `backup`, `clusterId`, `toRevision`, `toTime` or `toIndex`"
+                      rule: "!has(self.snapshot) || !(has(self.backup) || has(self.clusterId) || has(self.toRevision) || has(self.toTime) || has(self.toIndex))"
                 required:
                 - restore
                 type: object
@@ -233,6 +251,14 @@ spec:
                     description: Serves xDS on port 18000 of the client Service.
                     type: boolean
                 type: object
+              finalizeVersion:
+                description: |-
+                  Finalizes the upgrade to this version once all members run it. After that, they cannot return to an earlier version.
+                  It has no effect while it differs from `version`.
+                maxLength: 14
+                nullable: true
+                pattern: ^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$
+                type: string
               hibernate:
                 description: Stops all Pods and keeps the disks.
                 type: boolean
@@ -1121,12 +1147,15 @@ spec:
                     description: Extra annotations.
                     type: object
                   env:
-                    description: Extra environment variables for the server container.
+                    description: >-
+                      Extra environment variables for the server container. One with a `secretKeyRef`
+                      can set a server flag.
                     items:
                       description: EnvVar represents an environment variable present in a Container.
                       properties:
                         name:
                           description: Name of the environment variable. Must be a C_IDENTIFIER.
+                          maxLength: 1024
                           type: string
                         value:
                           description: "Variable references $(VAR_NAME) are expanded using the previously defined environment variables in the container and any service environment variables. If a variable cannot be resolved, the reference in the input string will be unchanged. Double $$ are reduced to a single $, which allows for escaping the $(VAR_NAME) syntax: i.e. \"$$(VAR_NAME)\" will produce the string literal \"$(VAR_NAME)\". Escaped references will never be expanded, regardless of whether the variable exists or not. Defaults to \"\"."
@@ -1756,8 +1785,10 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - fieldPath: .env
-                  message: ETCD_ and CONCLAVE_ variables set server flags; use server.extraArgs instead
-                  rule: "!has(self.env) || self.env.all(e, !e.name.startsWith('ETCD_') && !e.name.startsWith('CONCLAVE_'))"
+                  message: >-
+                    ETCD_ and CONCLAVE_ variables set server flags; use server.extraArgs instead,
+                    or a secretKeyRef for a flag that extraArgs allows
+                  rule: "!has(self.env) || self.env.all(e, !e.name.matches('^(ETCD|CONCLAVE)_') || (has(e.valueFrom) && has(e.valueFrom.secretKeyRef) && !e.name.matches('^(ETCD|CONCLAVE)_(NAME|(DATA|WAL)_DIR|CONFIG_FILE|JOIN|RESUME|FORCE.*|EXPECT_.*|DISCOVERY.*|PROXY|LISTEN_DNS|INITIAL_CLUSTER.*|[A-Z_]*_URLS|(PEER_)?AUTO_TLS|(PEER_)?(CLIENT_)?(CERT|KEY|TRUSTED_CA)_FILE|(PEER_)?CLIENT_CERT_.*|PEER_CERT_.*|PEER_SKIP_.*|PRE_AUTH_USERS)$')))"
               readReplicas:
                 description: "Number of read replicas: members that do not vote and serve clients through the Service `NAME-read`."
                 format: int32
@@ -1788,8 +1819,8 @@ spec:
                 type: integer
               rootPasswordSecret:
                 description: >-
-                  Password of the user `root`. The Secret needs the label `conclave.dev/cluster`
-                  with the name of the cluster.
+                  Password of the user `root`. The Secret needs the label `conclave.dev/cluster`,
+                  with any value.
                 nullable: true
                 properties:
                   key:
@@ -1860,13 +1891,15 @@ spec:
                 type: object
                 x-kubernetes-validations:
                 - fieldPath: .electionMs
-                  message: electionMs must be at least five heartbeats, to avoid needless elections
-                  rule: "!has(self.electionMs) || self.electionMs >= 5 * (has(self.heartbeatMs) ? self.heartbeatMs : 100)"
+                  message: >-
+                    electionMs must be at least five heartbeats, to avoid needless elections; the
+                    defaults are 1000 and 100
+                  rule: "(has(self.electionMs) ? self.electionMs : 1000) >= 5 * (has(self.heartbeatMs) ? self.heartbeatMs : 100) || (has(self.extraArgs) && self.extraArgs.exists(a, a.startsWith('--election-timeout=')))"
                 - fieldPath: .extraArgs
                   message: >-
                     the operator sets the flags for identity, membership, addresses, directories
                     and certificates
-                  rule: "!has(self.extraArgs) || self.extraArgs.all(a, !a.matches('^--(name|(data|wal)-dir|config-file|join|resume|force.*|expect-.*|discovery.*|proxy|listen-dns|initial-cluster.*|[a-z-]*-urls|(peer-)?auto-tls|(peer-)?(client-)?(cert|key|trusted-ca)-file|(peer-)?client-cert-.*|peer-cert-.*|peer-skip-.*)(=|$)'))"
+                  rule: "!has(self.extraArgs) || self.extraArgs.all(a, !a.matches('^--(name|(data|wal)-dir|config-file|join|resume|force.*|expect-.*|discovery.*|proxy|listen-dns|initial-cluster.*|[a-z-]*-urls|(peer-)?auto-tls|(peer-)?(client-)?(cert|key|trusted-ca)-file|(peer-)?client-cert-.*|peer-cert-.*|peer-skip-.*|pre-auth-users)(=|$)'))"
               service:
                 description: The Service that clients connect to.
                 properties:
@@ -1998,7 +2031,7 @@ spec:
                       client:
                         description: >-
                           Secret with the operator's client certificate. It needs the label
-                          `conclave.dev/cluster` with the name of the cluster.
+                          `conclave.dev/cluster`, with any value.
                         maxLength: 253
                         minLength: 1
                         type: string
@@ -2030,7 +2063,9 @@ spec:
                 properties:
                   minReadySeconds:
                     default: 10
-                    description: Seconds that all other members must have run before the next one is stopped.
+                    description: >-
+                      Seconds that all other members must have been ready before the next one is
+                      stopped or resized.
                     format: int32
                     maximum: 3600.0
                     minimum: 0.0
@@ -2111,6 +2146,10 @@ spec:
             description: Observed state of the cluster.
             nullable: true
             properties:
+              authEnabled:
+                description: Whether authentication was on when the operator last checked.
+                nullable: true
+                type: boolean
               clusterId:
                 description: The cluster ID in hexadecimal. Disks and backups carry it.
                 nullable: true
@@ -2191,6 +2230,27 @@ spec:
                     description: UID of the last completed recovery operation.
                     nullable: true
                     type: string
+                  rollout:
+                    description: The rollout in progress.
+                    nullable: true
+                    properties:
+                      members:
+                        description: Numbers of the members that get the new settings.
+                        items:
+                          minimum: 0.0
+                          type: integer
+                        type: array
+                      resources:
+                        description: Hash of the new resources.
+                        type: string
+                      template:
+                        description: Hash of the new Pod settings, without their resources.
+                        type: string
+                    required:
+                    - members
+                    - resources
+                    - template
+                    type: object
                   stage:
                     description: Lifecycle stage. Unset until the cluster is bootstrapped or adopted.
                     nullable: true
@@ -2328,7 +2388,7 @@ spec:
                 nullable: true
                 type: integer
               ready:
-                description: Reachable voting members and desired members, such as `3/3`.
+                description: Voting members that serve clients, and desired members, such as `3/3`.
                 nullable: true
                 type: string
               replicas:
@@ -2342,6 +2402,18 @@ spec:
                 type: string
               summary:
                 description: Short description of the state.
+                nullable: true
+                type: string
+              workingTemplate:
+                description: >-
+                  The last Pod settings with which all voters were ready. Recreated Pods get them
+                  until a rollout updates their member.
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
+              zookeeperConnect:
+                description: >-
+                  Connect string for ZooKeeper clients. Its addresses stay valid when members are
+                  replaced.
                 nullable: true
                 type: string
             type: object
@@ -2967,6 +3039,16 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              index:
+                description: Raft index of the backup. Every write advances it.
+                format: int64
+                nullable: true
+                type: integer
+              keys:
+                description: Number of keys in the backup.
+                format: int64
+                nullable: true
+                type: integer
               message:
                 default: ""
                 description: Details of the current phase.
@@ -2999,6 +3081,11 @@ spec:
                 format: date-time
                 nullable: true
                 type: string
+              znodes:
+                description: Number of znodes in the backup. Version 0.1.0 does not report it.
+                format: int64
+                nullable: true
+                type: integer
             type: object
         required:
         - spec
@@ -3038,6 +3125,10 @@ spec:
       type: boolean
     - jsonPath: .status.lastTime
       name: Last
+      type: date
+    - jsonPath: .status.lastSuccessTime
+      name: Stored
+      priority: 1
       type: date
     - jsonPath: .status.restorable.fromTime
       name: Restorable from
@@ -3392,6 +3483,11 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              lastSuccessTime:
+                description: Time of the newest data that this schedule has stored.
+                format: date-time
+                nullable: true
+                type: string
               lastTime:
                 description: The last scheduled time for which a backup was created.
                 format: date-time
@@ -3408,6 +3504,11 @@ spec:
                   may hold older spans too.
                 nullable: true
                 properties:
+                  fromIndex:
+                    description: Raft index of the oldest full backup. Version 0.1.0 does not report indexes.
+                    format: int64
+                    nullable: true
+                    type: integer
                   fromRevision:
                     description: Revision of the span's oldest full backup.
                     format: int64
@@ -3416,6 +3517,11 @@ spec:
                     description: Time of that backup.
                     format: date-time
                     type: string
+                  toIndex:
+                    description: The newest stored Raft index. Every write advances it.
+                    format: int64
+                    nullable: true
+                    type: integer
                   toRevision:
                     description: The newest stored revision.
                     format: int64
@@ -3491,8 +3597,8 @@ spec:
                 type: string
               passwordSecret:
                 description: >-
-                  Password of the user. The Secret needs the label `conclave.dev/cluster` with
-                  the name of the cluster.
+                  Password of the user. The Secret needs the label `conclave.dev/cluster`, with
+                  any value.
                 nullable: true
                 properties:
                   key:
@@ -3542,6 +3648,20 @@ spec:
                     rule: has(self.key) != has(self.prefix)
                 maxItems: 64
                 type: array
+              userName:
+                description: >-
+                  Name of the user in the cluster, and common name of its certificate. Defaults
+                  to the name of this resource.
+                maxLength: 63
+                nullable: true
+                pattern: ^[!-~]+$
+                type: string
+              zookeeper:
+                description: >-
+                  Whether the user's certificate gives access to the ZooKeeper port. Defaults to
+                  true, unless `permissions` lists only `Read`.
+                nullable: true
+                type: boolean
             required:
             - cluster
             type: object
@@ -3549,6 +3669,11 @@ spec:
             - fieldPath: .cluster
               message: "`cluster` is immutable; create a new user"
               rule: self.cluster == oldSelf.cluster
+            - fieldPath: .userName
+              message: "`userName` is immutable; create a new user"
+              rule: >-
+                has(self.userName) == has(oldSelf.userName) && (!has(self.userName) ||
+                self.userName == oldSelf.userName)
           status:
             default:
               observedGeneration: -1
@@ -3623,9 +3748,9 @@ spec:
         type: object
         x-kubernetes-validations:
         - message: the names root and members are reserved
-          rule: "!(self.metadata.name in ['root', 'members'])"
+          rule: "!((has(self.spec.userName) ? self.spec.userName : self.metadata.name) in ['root', 'members'])"
         - message: the name must have at most 63 characters, because it is used in a certificate
-          rule: self.metadata.name.size() <= 63
+          rule: has(self.spec.userName) || self.metadata.name.size() <= 63
     served: true
     storage: true
     subresources:

@@ -1,7 +1,7 @@
 //! Computes a cluster's users and roles from `ConclaveUser`s. Performs no I/O.
 //!
 //! Each user has one role, whose name marks it as operator-managed. Such a user is deleted when its resource is gone;
-//! other users and roles are left alone.
+//! other users and roles are left alone. So is a user from a backup, until a resource declares it for the new cluster.
 //!
 //! # Invariants
 //!
@@ -13,15 +13,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kube::ResourceExt;
-
-use crate::resource::{Access, Auth, ConclaveUser, Permission};
+use crate::resource::{Access, Auth, ConclaveUser, Permission, declared_users};
 
 /// The administrator role, and the user required to enable authentication. The operator connects as this user.
 pub const ROOT: &str = "root";
 /// The user for conclavectl in Pods and for backups. It has full access, because a member's key already allows writing
 /// the log.
 pub const MEMBERS: &str = "members";
+/// A role without permissions. Members accept the certificates of its users on the ZooKeeper port.
+pub const ZOOKEEPER_ROLE: &str = "conclave.dev-zookeeper";
+/// A role without permissions. It marks the users from a backup that have never been declared for this cluster.
+pub const RESTORED_ROLE: &str = "conclave.dev-restored";
 /// Name prefix of operator-managed roles.
 const OURS: &str = "conclave.dev/";
 
@@ -37,6 +39,8 @@ pub struct DesiredAccess {
     /// Whether to enable authentication. `None` leaves it unchanged.
     pub checked: Option<bool>,
     pub users: BTreeMap<String, Permissions>,
+    /// The users that may use the ZooKeeper port.
+    pub zookeeper_users: BTreeSet<String>,
 }
 
 /// The cluster's observed state.
@@ -47,6 +51,24 @@ pub struct Found {
     pub users: BTreeMap<String, BTreeSet<String>>,
     /// Operator-managed roles.
     pub roles: BTreeMap<String, Permissions>,
+}
+
+impl Found {
+    fn has_role(&self, user: &str, role: &str) -> bool {
+        self.users.get(user).is_some_and(|roles| roles.contains(role))
+    }
+
+    /// Returns the users that an operator created, for this cluster or for one whose backup it restored.
+    fn managed_users(&self) -> impl Iterator<Item = &String> {
+        self.users.keys().filter(|user| self.has_role(user, &format!("{OURS}{user}")))
+    }
+
+    /// Returns the users from a backup that keep their access without a resource.
+    #[must_use]
+    pub fn undeclared_users(&self, desired: &DesiredAccess) -> Vec<String> {
+        let restored = self.managed_users().filter(|user| self.has_role(user, RESTORED_ROLE));
+        restored.filter(|user| !desired.users.contains_key(*user)).cloned().collect()
+    }
 }
 
 /// A user's status in its cluster.
@@ -84,6 +106,10 @@ pub enum Change {
         user: String,
         role: String,
     },
+    RevokeRole {
+        user: String,
+        role: String,
+    },
     Check(bool),
 }
 
@@ -95,8 +121,12 @@ impl DesiredAccess {
             Auth::Enabled => Some(true),
             Auth::Disabled => Some(false),
         };
-        let living = users.iter().filter(|user| user.metadata.deletion_timestamp.is_none());
-        Self { checked, users: living.map(|user| (user.name_any(), permissions(&user.spec.permissions))).collect() }
+        let mut desired = Self { checked, ..Self::default() };
+        for (name, user) in declared_users(users) {
+            desired.zookeeper_users.extend(user.may_use_zookeeper().then(|| name.clone()));
+            desired.users.insert(name, permissions(&user.spec.permissions));
+        }
+        desired
     }
 }
 
@@ -155,27 +185,56 @@ pub fn changes(desired: &DesiredAccess, found: &Found) -> Vec<Change> {
             range: range.clone(),
             access: *access,
         }));
-        has_role(&mut changes, found, user, &role);
+        ensure_role(&mut changes, found, user, &role);
     }
+
+    let users = || desired.users.keys();
+    changes.extend(set_marker(found, RESTORED_ROLE, users().map(|user| (user, false))));
+    changes.extend(set_marker(
+        found,
+        ZOOKEEPER_ROLE,
+        users().map(|user| (user, desired.zookeeper_users.contains(user))),
+    ));
+
     for role in found.roles.keys() {
-        let user = role.strip_prefix(OURS).unwrap_or_default();
-        if desired.users.contains_key(user) {
+        let Some(user) = role.strip_prefix(OURS) else { continue };
+        if desired.users.contains_key(user) || found.has_role(user, RESTORED_ROLE) {
             continue;
         }
-        if found.users.get(user).is_some_and(|roles| roles.contains(role)) {
+        if found.has_role(user, role) {
             changes.push(Change::DeleteUser(user.to_owned()));
         }
         changes.push(Change::DeleteRole(role.clone()));
     }
     if desired.checked == Some(true) {
-        has_role(&mut changes, found, ROOT, ROOT);
-        has_role(&mut changes, found, MEMBERS, ROOT);
+        ensure_role(&mut changes, found, ROOT, ROOT);
+        ensure_role(&mut changes, found, MEMBERS, ROOT);
     }
     changes.extend(desired.checked.filter(|checked| *checked != found.checked).map(Change::Check));
     changes
 }
 
-fn has_role(changes: &mut Vec<Change>, found: &Found, user: &str, role: &str) {
+/// Returns the changes that keep the users of a restored backup from being deleted for lack of a resource.
+#[must_use]
+pub fn keep_restored_users(found: &Found) -> Vec<Change> {
+    set_marker(found, RESTORED_ROLE, found.managed_users().map(|user| (user, true)))
+}
+
+/// Grants or revokes a role without permissions. `users` says whether each user should have it.
+fn set_marker<'a>(found: &Found, role: &str, users: impl Iterator<Item = (&'a String, bool)>) -> Vec<Change> {
+    let mut changes = Vec::new();
+    for (user, is_desired) in users.filter(|(user, is_desired)| found.has_role(user, role) != *is_desired) {
+        let user = user.clone();
+        let role = role.to_owned();
+        changes.push(if is_desired { Change::GrantRole { user, role } } else { Change::RevokeRole { user, role } });
+    }
+    if !changes.is_empty() && !found.roles.contains_key(role) {
+        changes.insert(0, Change::AddRole(role.to_owned()));
+    }
+    changes
+}
+
+fn ensure_role(changes: &mut Vec<Change>, found: &Found, user: &str, role: &str) {
     let roles = found.users.get(user);
     if roles.is_none() {
         changes.push(Change::AddUser(user.to_owned()));

@@ -1,13 +1,13 @@
 //! Decides a backup's next action from the state of its Pod.
 
 use k8s_openapi::{
-    api::core::v1::{ContainerStateTerminated, Pod},
+    api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod},
     apimachinery::pkg::apis::meta::v1::Time,
 };
 use serde::Deserialize;
 
 use crate::{
-    manifest::{PRUNE, STORE, attempt_of, is_terminal, last_end},
+    manifest::{MAX_DURATION_S, PRUNE, STORE, attempt_of, is_terminal, last_end},
     report::problem,
     resource::{BackupPhase, BackupStatus, ConclaveBackup, ConclaveCluster, seconds},
 };
@@ -17,6 +17,8 @@ const ATTEMPTS: i32 = 5;
 const FIRST_PAUSE_S: u64 = 15;
 /// A Pod that has been terminating for longer is assumed to be on a lost node.
 const LEAVES_S: u64 = 300;
+/// Time for a Pod to be scheduled, mount its volumes and pull its image.
+const START_TIMEOUT_S: u64 = 600;
 /// Poll interval while the cluster is missing or hibernated.
 const WITHOUT_CLUSTER_S: u64 = 30;
 
@@ -68,10 +70,15 @@ pub fn next(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, pod: Opt
             if remaining_s == 0 { BackupAction::DeletePod } else { BackupAction::Requeue { after_s: remaining_s } };
         reported(format!("attempt {} of {ATTEMPTS} failed: {reason}", old.attempts), act)
     };
+    let (limit_s, verb) =
+        if has_started(pod) { (MAX_DURATION_S.unsigned_abs(), "finish") } else { (START_TIMEOUT_S, "start") };
+    // Kubernetes enforces its own deadline only on a node that responds.
+    let deadline_s = pod.metadata.creation_timestamp.as_ref().map_or(now_s, seconds) + limit_s;
+    let until_deadline = BackupAction::Requeue { after_s: deadline_s.saturating_sub(now_s) };
     match ended(pod, STORE) {
         Some(end) if end.exit_code == 0 => match stored(&old, end) {
-            Ok(status) if is_finished => succeeded(status, ended(pod, PRUNE)),
-            Ok(status) => Next { status, act: BackupAction::Idle },
+            Ok(status) if is_finished || now_s >= deadline_s => succeeded(status, ended(pod, PRUNE)),
+            Ok(status) => Next { status, act: until_deadline },
             Err(reason) => failed(&reason, ended_s(end)),
         },
         Some(end) => failed(&termination_message(end), ended_s(end)),
@@ -80,8 +87,27 @@ pub fn next(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, pod: Opt
             let status = pod.status.as_ref();
             failed(status.and_then(|status| status.message.as_deref()).unwrap_or("its Pod was terminated"), 0)
         }
-        None => reported(problem(pod).unwrap_or_default(), BackupAction::Idle),
+        None if now_s >= deadline_s => {
+            let cause = problem(pod).map_or_else(String::new, |problem| format!(": {problem}"));
+            failed(&format!("its Pod did not {verb} within {limit_s} s{cause}"), 0)
+        }
+        None => reported(problem(pod).unwrap_or_default(), until_deadline),
     }
+}
+
+/// Returns the status of a backup whose Pod the API server rejects. It gets as long as one whose Pods do not start.
+#[must_use]
+pub fn without_admission(backup: &ConclaveBackup, status: BackupStatus, now_s: u64) -> BackupStatus {
+    let created_s = backup.metadata.creation_timestamp.as_ref().map_or(now_s, seconds);
+    if now_s < created_s + START_TIMEOUT_S * u64::from(ATTEMPTS.unsigned_abs()) {
+        return status;
+    }
+    BackupStatus { phase: BackupPhase::Failed, ..status }
+}
+
+fn has_started(pod: &Pod) -> bool {
+    let state = container(pod, STORE).and_then(|store| store.state.as_ref());
+    state.is_some_and(|state| state.running.is_some() || state.terminated.is_some())
 }
 
 fn without_pod(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, old: BackupStatus) -> Next {
@@ -123,6 +149,9 @@ struct Manifest {
     name: String,
     created: Time,
     revision: i64,
+    index: Option<i64>,
+    keys: Option<i64>,
+    znodes: Option<i64>,
     archive: SnapshotInfo,
 }
 
@@ -133,16 +162,30 @@ struct SnapshotInfo {
 
 fn stored(old: &BackupStatus, end: &ContainerStateTerminated) -> Result<BackupStatus, String> {
     let text = end.message.as_deref().unwrap_or_default();
-    let Manifest { name, created, revision, archive } = serde_json::from_str(text)
+    let Manifest { name, created, revision, index, keys, znodes, archive } = serde_json::from_str(text)
         .map_err(|error| format!("cannot parse the backup manifest from conclavectl ({error}): {text}"))?;
     let (revision, bytes, taken) = (Some(revision), Some(archive.bytes), Some(created));
-    Ok(BackupStatus { name: Some(name), revision, bytes, taken, message: String::new(), ..old.clone() })
+    Ok(BackupStatus {
+        name: Some(name),
+        revision,
+        index,
+        keys,
+        znodes,
+        bytes,
+        taken,
+        message: String::new(),
+        ..old.clone()
+    })
 }
 
 fn ended<'p>(pod: &'p Pod, name: &str) -> Option<&'p ContainerStateTerminated> {
+    last_end(container(pod, name)?)
+}
+
+fn container<'p>(pod: &'p Pod, name: &str) -> Option<&'p ContainerStatus> {
     let status = pod.status.as_ref()?;
     let mut all = [&status.init_container_statuses, &status.container_statuses].into_iter().flatten().flatten();
-    last_end(all.find(|container| container.name == name)?)
+    all.find(|container| container.name == name)
 }
 
 fn ended_s(end: &ContainerStateTerminated) -> u64 {

@@ -5,16 +5,18 @@
 //!
 //! - A stored backup is not retaken: its status is written before its Pod is deleted, and reread before a Pod is
 //!   created. A late Pod only adds a backup, because conclavectl never overwrites one.
-//! - Attempts are bounded, with growing delays ([`next`]).
+//! - Attempts are bounded in number and duration, with growing delays ([`next`]).
 //! - Any number of missed schedule times causes one backup ([`Times::due`]).
 //!
 //! conclavectl transfers the data, in Pods ([`manifest`](crate::manifest)). Restoring into a new cluster is part of its
 //! first Pod.
 
 mod attempt;
+mod history;
 mod progress;
 mod times;
 
-pub use attempt::{BackupAction, Next, next};
+pub use attempt::{BackupAction, Next, next, without_admission};
+pub use history::{failure, is_superseded, last_success};
 pub use progress::BackupProgress;
 pub use times::{Times, surplus};

@@ -12,6 +12,7 @@ pub(super) fn hosts(cluster: &ConclaveCluster, domain: &str) -> BTreeSet<String>
     let namespace = cluster.namespace().unwrap_or_default();
     let mut hosts = BTreeSet::from([service, peers.clone()]);
     hosts.extend((cluster.spec.read_replicas > 0).then(|| Names::of(cluster).read_service()));
+    hosts.extend(Names::of(cluster).zookeeper_services());
     for name in hosts.clone().into_iter().chain([format!("*.{peers}")]) {
         hosts.extend(["", ".svc", &format!(".svc.{domain}")].map(|end| format!("{name}.{namespace}{end}")));
     }

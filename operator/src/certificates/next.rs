@@ -18,7 +18,7 @@ use crate::{
     members::Loaded,
     observe::Objects,
     plan::{self, CertificateSet, Rotation, Serial, Trust, rotate},
-    resource::TlsMode,
+    resource::{TlsMode, declared_users},
 };
 
 pub enum Next {
@@ -117,8 +117,8 @@ impl RotationInputs<'_> {
     fn follow(&self, members: &TlsIdentity) -> Result<Option<Next>, Unusable> {
         let cluster = &self.objects.cluster;
         let all_clients = ("client".to_owned(), manifest::secret(cluster, Names::of(cluster).client_secret()));
-        let users = self.objects.users.iter().filter(|user| user.metadata.deletion_timestamp.is_none());
-        let alone = users.map(|user| (user.name_any(), manifest::secret_of(cluster, user)));
+        let users = declared_users(&self.objects.users);
+        let alone = users.into_iter().map(|(name, user)| (name, manifest::secret_of(cluster, user)));
         for (name, empty) in std::iter::once(all_clients).chain(alone) {
             let client =
                 self.objects.secret(&empty.name_any()).and_then(|secret| TlsIdentity::read(secret, self.now_s));

@@ -25,11 +25,11 @@ use super::{
 use crate::{
     access::{DesiredAccess, ROOT, UserState, changes},
     certificates::credentials,
-    manifest::{Names, has_optional_client_certificates},
+    manifest::{Names, pods_rely_on_auth},
     members::{LeaderView, admit, permissions},
     plan::{ClusterId, Stage},
     report,
-    resource::{Auth, ConclaveUser},
+    resource::{Auth, ConclaveUser, declared_users},
 };
 
 /// Interval between checks for manual changes. A check costs one request per user and role.
@@ -43,7 +43,8 @@ pub(super) struct Admitted {
     cluster: ClusterId,
     desired: DesiredAccess,
     passwords: Passwords,
-    checked: bool,
+    pub(super) checked: bool,
+    pub(super) undeclared_users: Vec<String>,
     until_s: u64,
 }
 
@@ -58,6 +59,8 @@ impl Operator {
         admitted: &mut Option<Admitted>,
     ) -> Result<(), ReconcileError> {
         let Observation { objects, responses, observed } = observation;
+        // The resource was recreated or the cluster recovered, so the last check may describe other data.
+        admitted.take_if(|_| !matches!(observed.status.stage, Stage::Running { .. }));
         let mut failures = BTreeMap::new();
         let state = match &responses.leader_view {
             _ if objects.cluster.spec.paused || objects.cluster.spec.hibernate => UserState::Suspended,
@@ -75,10 +78,17 @@ impl Operator {
             }
             _ => UserState::Rejected("the cluster is not available yet".to_owned()),
         };
+        let declared = declared_users(&objects.users);
         for user in objects.users.iter().filter(|user| user.metadata.deletion_timestamp.is_none()) {
-            let secret = Names::of(&objects.cluster).user_secret(&user.name_any());
+            let name = user.user_name();
+            if let Some(first) = declared.get(&name).filter(|first| first.metadata.name != user.metadata.name) {
+                let state = UserState::Rejected(format!("ConclaveUser {} already declares {name}", first.name_any()));
+                write_status(&self.client, user, &state, None).await?;
+                continue;
+            }
+            let secret = Names::of(&objects.cluster).user_secret(&name);
             let secret = objects.secret(&secret).map(ResourceExt::name_any);
-            let state = failures.remove(&user.name_any()).map_or_else(|| state.clone(), UserState::Rejected);
+            let state = failures.remove(&name).map_or_else(|| state.clone(), UserState::Rejected);
             write_status(&self.client, user, &state, secret).await?;
         }
         failures.remove(ROOT).map_or(Ok(()), |reason| Err(ReconcileError::Auth(reason)))
@@ -93,9 +103,8 @@ impl Operator {
         failures: &mut BTreeMap<String, String>,
     ) -> Result<bool, ReconcileError> {
         let (cluster, now_s) = (&observation.objects.cluster, observation.observed.now_s);
-        // Until the rollout has replaced such Pods, disabling authentication would open them to every client.
-        let is_exposed = observation.objects.pods.iter().any(has_optional_client_certificates);
-        let auth = if is_exposed { Auth::Enabled } else { cluster.spec.auth };
+        let auth =
+            if pods_rely_on_auth(cluster, &observation.objects.pods) { Auth::Enabled } else { cluster.spec.auth };
         let desired = DesiredAccess::by(auth, &observation.objects.users);
         let declared = Passwords::declared(&observation.objects);
         admitted.take_if(|last| last.cluster != leader_view.cluster || now_s >= last.until_s);
@@ -125,7 +134,9 @@ impl Operator {
         if checked {
             *failures = declared.apply(&mut passwords, &leader_view.url, tls.as_ref(), &found).await;
         }
-        *admitted = Some(Admitted { cluster: leader_view.cluster, desired, passwords, checked, until_s });
+        let undeclared_users = found.undeclared_users(&desired);
+        *admitted =
+            Some(Admitted { cluster: leader_view.cluster, desired, passwords, checked, undeclared_users, until_s });
         Ok(checked)
     }
 }

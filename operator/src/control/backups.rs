@@ -12,7 +12,7 @@ use kube::{
     core::DeserializeGuard,
     runtime::{
         Controller,
-        controller::Action,
+        controller::{self, Action},
         reflector::{ObjectRef, Store},
         watcher,
     },
@@ -29,8 +29,9 @@ use super::{
     schedules,
 };
 use crate::{
-    backup::{BackupAction, next},
+    backup::{BackupAction, next, without_admission},
     manifest::{self, BACKUP, attempt_of},
+    metrics::Metrics,
     report,
     resource::{BackupStatus, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster},
 };
@@ -42,6 +43,7 @@ const AFTER_A_FAILURE: Duration = Duration::from_secs(30);
 pub(super) struct Backups {
     pub(super) client: Client,
     pub(super) platform: Platform,
+    pub(super) metrics: Arc<Metrics>,
     clusters: Store<Cluster>,
     pods: Store<Pod>,
 }
@@ -52,22 +54,29 @@ pub(super) async fn run(
     platform: Platform,
     namespace: Option<&str>,
     clusters: Store<Cluster>,
+    metrics: Arc<Metrics>,
     stop: impl Future<Output = ()> + Clone + Send + Sync + 'static,
 ) {
     let (pods, changes) = watched(api(&client, namespace), watcher::Config::default().labels(BACKUP), backup_of);
-    let backups = Arc::new(Backups { client: client.clone(), platform, clusters, pods });
+    let backups = Arc::new(Backups { client: client.clone(), platform, metrics: Arc::clone(&metrics), clusters, pods });
     let taken =
         Controller::new(api::<DeserializeGuard<ConclaveBackup>>(&client, namespace), watcher::Config::default())
             .reconcile_on(changes)
             .graceful_shutdown_on(stop.clone())
             .run(take, after_failure, Arc::clone(&backups));
     let schedules = api::<DeserializeGuard<ConclaveBackupSchedule>>(&client, namespace);
-    let created = Controller::new(schedules, watcher::Config::default()).graceful_shutdown_on(stop).run(
-        make,
-        after_failure,
-        backups,
-    );
-    tokio::join!(taken.for_each(async |_| ()), created.for_each(async |_| ()));
+    let created = Controller::new(schedules, watcher::Config::default())
+        .owns(api::<DeserializeGuard<ConclaveBackup>>(&client, namespace), watcher::Config::default())
+        .graceful_shutdown_on(stop)
+        .run(make, after_failure, backups);
+    // A deletion triggers no reconciliation, but every schedule has one queued.
+    let created = created.for_each(|result| {
+        if let Err(controller::Error::ObjectNotFound(deleted)) = result {
+            metrics.set_schedule(deleted.namespace.as_deref().unwrap_or_default(), &deleted.name, None);
+        }
+        std::future::ready(())
+    });
+    tokio::join!(taken.for_each(async |_| ()), created);
 }
 
 fn backup_of(pod: &Pod) -> Option<&str> {
@@ -102,9 +111,11 @@ fn read<K>(guarded: &DeserializeGuard<K>) -> Result<&K, ReconcileError> {
 }
 
 impl Backups {
+    /// Returns the cluster with its working template, so that a broken or unapproved change does not reach backup Pods.
     pub(super) async fn cluster(&self, namespace: &str, name: &str) -> Option<ConclaveCluster> {
         _ = self.clusters.wait_until_ready().await;
-        self.clusters.get(&ObjectRef::new(name).within(namespace))?.0.clone().ok()
+        let cluster = self.clusters.get(&ObjectRef::new(name).within(namespace))?.0.clone().ok()?;
+        cluster.with_working_template().or(Some(cluster))
     }
 
     async fn reconcile(&self, backup: &ConclaveBackup) -> Result<Action, ReconcileError> {
@@ -161,6 +172,7 @@ impl Backups {
         // Show causes such as a quota, a missing permission or a missing service account in the status.
         let old = backup.status.clone().unwrap_or_default();
         let status = BackupStatus { message: error.to_string(), ..old.clone() };
+        let status = if error.is_rejection() { without_admission(backup, status, now_s()) } else { status };
         let status = report::backup(backup, status, &Time(Timestamp::now()));
         if !error.is_stale() && status != old {
             update_status(&self.client, backup, &status).await?;

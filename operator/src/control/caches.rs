@@ -105,9 +105,10 @@ impl Caches {
         let nodes: BTreeMap<_, _> = names.filter_map(|name| Some((name.to_owned(), node(name)?))).collect();
         let claims = of(&self.claims, by_label, cluster);
         let operations = of(&self.operations, by_name, cluster);
-        let secrets = of(&self.secrets, by_label, cluster);
         let users = of(&self.users, desired_cluster, cluster);
-        Objects { cluster: cluster.clone(), pods, claims, secrets, operations, users, nodes }
+        let objects = Objects { cluster: cluster.clone(), pods, claims, secrets: Vec::new(), operations, users, nodes };
+        let secrets = self.secrets.state_filter(|secret: &Secret| objects.uses(secret));
+        Objects { secrets: secrets.into_iter().map(Arc::unwrap_or_clone).collect(), ..objects }
     }
 }
 

@@ -1,16 +1,12 @@
 //! Writes the Secrets that [`certificates`](crate::certificates) chooses, one at a time.
 
 use k8s_openapi::api::core::v1::Secret;
-use kube::{
-    Api, ResourceExt,
-    api::{ListParams, PostParams},
-    runtime::events::EventType,
-};
+use kube::{Api, ResourceExt, api::PostParams, runtime::events::EventType};
 
-use super::{Operator, error::ReconcileError, now_s, ownership::explain};
+use super::{Operator, error::ReconcileError, live, now_s, ownership::explain};
 use crate::{
     certificates::{CertificateState, Next, credentials, next},
-    manifest::{CLUSTER, Names},
+    manifest::CLUSTER,
     members::loaded,
     observe::Objects,
 };
@@ -42,8 +38,7 @@ impl Operator {
                     message = None;
                     let written = match explain(&self.client, &*secret, CLUSTER, written).await {
                         Err(error) if error.is_stale() => {
-                            let ours = ListParams::default().labels(&Names::of(&objects.cluster).query());
-                            objects.secrets = api.list(&ours).await?.items;
+                            objects.secrets = live::secrets(&self.client, objects).await?;
                             continue;
                         }
                         written => written?,

@@ -95,6 +95,7 @@ async fn report_running(pod: &Pod, intervals: Continuous) -> Report {
         return ready("is running, but does not report its progress");
     };
     let mut report = progress.problem(intervals, now_s()).map_or_else(|| ready("is storing increments"), pending);
+    report.current_at = progress.current_at;
     report.restorable = progress.restorable;
     report
 }

@@ -2,6 +2,8 @@
 
 use crate::{certificates::Unusable, report::Problem, resource::Unreadable};
 
+/// The default code of an admission webhook that denies a request.
+const BAD_REQUEST: u16 = 400;
 pub(super) const FORBIDDEN: u16 = 403;
 /// The object is invalid, or the change is not possible in place.
 pub(super) const UNPROCESSABLE: u16 = 422;
@@ -24,6 +26,8 @@ pub(super) enum ReconcileError {
     NameConflict { kind: String, name: String },
     #[error("{0}")]
     Auth(String),
+    #[error("the API server drops `status.workingTemplate`; apply the CRDs of this operator version")]
+    OutdatedCrds,
     /// The state changed after the step was planned.
     #[error("the state changed after the step was planned")]
     Stale,
@@ -38,6 +42,11 @@ impl ReconcileError {
             _ => (reason, false),
         };
         Problem { reason: reason.to_owned(), message: self.to_string(), needs_user }
+    }
+
+    /// Returns whether the API server rejected an object as invalid or against a policy.
+    pub(super) fn is_rejection(&self) -> bool {
+        matches!(self, Self::Kubernetes(kube::Error::Api(status)) if [BAD_REQUEST, FORBIDDEN, UNPROCESSABLE].contains(&status.code))
     }
 
     /// Returns whether the cause is a stale view, which the next reconciliation will refresh.

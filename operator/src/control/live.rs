@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::{Api, Client, api::ListParams};
+use k8s_openapi::api::core::v1::{Node, Pod, Secret};
+use kube::{Api, Client, ResourceExt, api::ListParams};
 
 use super::error::FORBIDDEN;
 use crate::{
-    manifest::Names,
+    manifest::{CLUSTER, Names},
     observe::{Objects, node_of},
     resource::{ConclaveCluster, ConclaveOperation},
 };
@@ -18,9 +18,19 @@ use crate::{
 /// Fails if an API request fails.
 pub async fn read(client: &Client, namespace: &str, name: &str) -> Result<Option<Objects>, kube::Error> {
     let Some(objects) = read_namespaced(client, namespace, name).await? else { return Ok(None) };
-    let ours = ListParams::default().labels(&Names::of(&objects.cluster).query());
-    let secrets = Api::namespaced(client.clone(), namespace).list(&ours).await?.items;
+    let secrets = secrets(client, &objects).await?;
     Ok(Some(Objects { nodes: nodes(client, &objects.pods).await?, secrets, ..objects }))
+}
+
+/// Reads the cluster's own Secrets, and the labelled ones that it shares with other clusters.
+pub(super) async fn secrets(client: &Client, objects: &Objects) -> Result<Vec<Secret>, kube::Error> {
+    let api: Api<Secret> = Api::namespaced(client.clone(), &objects.cluster.namespace().unwrap_or_default());
+    // Most clusters name no Secret, and need not list those of their neighbours.
+    let selector =
+        if objects.named_secrets().next().is_some() { CLUSTER.to_owned() } else { Names::of(&objects.cluster).query() };
+    let mut secrets = api.list(&ListParams::default().labels(&selector)).await?.items;
+    secrets.retain(|secret| objects.uses(secret));
+    Ok(secrets)
 }
 
 /// Like [`read`], but omits nodes and Secrets, which need extra permissions.

@@ -121,7 +121,8 @@ pub async fn run(
         .with_config(config)
         .reconcile_on(triggers)
         .graceful_shutdown_on(stop.clone());
-    let backups = backups::run(client.clone(), platform, namespace, controller.store(), stop.clone());
+    let backups =
+        backups::run(client.clone(), platform, namespace, controller.store(), Arc::clone(&metrics), stop.clone());
     let users = admit::run(client.clone(), namespace, controller.store(), stop);
     let operator = Arc::new(Operator {
         client: client.clone(),

@@ -85,7 +85,7 @@ impl Operator {
         }
         let retry_soon = outcome.failures.iter().any(ReconcileError::is_stale);
         outcome.failures.retain(|failure| !failure.is_stale());
-        match self.report(&observation, &plan, &outcome).await {
+        match self.report(&observation, &plan, &outcome, memory.admitted.as_ref()).await {
             Err(error) if error.is_stale() => return Ok(Some(AFTER_A_STEP)),
             reported => reported?,
         }
@@ -221,5 +221,6 @@ fn step_name(step: &Step) -> &'static str {
         Step::RemoveMember { .. } => "MemberRemoved",
         Step::MoveLeader { .. } => "LeaderMoved",
         Step::Compact { .. } => "HistoryCompacted",
+        Step::FinalizeUpgrade => "UpgradeFinalized",
     }
 }

@@ -9,7 +9,7 @@ use crate::{
     manifest::CLUSTER,
     members::{Credentials, PASSWORD_ROLE, set_password},
     observe::Objects,
-    resource::SecretKey,
+    resource::{SecretKey, declared_users},
 };
 
 /// The declared password of each managed user, or why it cannot be read. Never printed.
@@ -18,8 +18,7 @@ pub(super) struct Passwords(BTreeMap<String, Result<Option<String>, String>>);
 
 impl Passwords {
     pub(super) fn declared(objects: &Objects) -> Self {
-        let users = objects.users.iter().filter(|user| user.metadata.deletion_timestamp.is_none());
-        let users = users.map(|user| (user.name_any(), &user.spec.password_secret));
+        let users = declared_users(&objects.users).into_iter().map(|(name, user)| (name, &user.spec.password_secret));
         let all = users.chain([(ROOT.to_owned(), &objects.cluster.spec.root_password_secret)]);
         Self(
             all.map(|(user, source)| (user, source.as_ref().map(|source| read(objects, source)).transpose())).collect(),

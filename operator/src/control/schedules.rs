@@ -17,10 +17,13 @@ use super::{
     ownership::explain,
 };
 use crate::{
-    backup::{Times, surplus},
+    backup::{Times, failure, is_superseded, last_success, surplus},
     manifest::{SCHEDULE, scheduled},
-    report::{ConditionState, Readiness, condition},
-    resource::{ConclaveBackup, ConclaveBackupSchedule, Restorable, ScheduleStatus, seconds, time},
+    metrics::ScheduleHealth,
+    report::{self, ConditionState, Readiness, condition},
+    resource::{
+        BackupPhase, BackupStatus, ConclaveBackup, ConclaveBackupSchedule, Restorable, ScheduleStatus, seconds, time,
+    },
 };
 
 const RETRY_S: u64 = 10;
@@ -34,43 +37,55 @@ pub(super) struct Report {
     message: String,
     requeue_s: u64,
     pub(super) restorable: Option<Restorable>,
+    /// A continuous backup has stored every write up to this time. It changes too often for the status.
+    pub(super) current_at: Option<Time>,
 }
 
 impl Report {
     pub(super) fn new(state: Readiness, reason: &'static str, message: impl Into<String>, requeue_s: u64) -> Self {
-        Self { state, reason, message: message.into(), requeue_s, restorable: None }
+        Self { state, reason, message: message.into(), requeue_s, restorable: None, current_at: None }
     }
 }
 
 pub(super) async fn reconcile(backups: &Backups, schedule: &ConclaveBackupSchedule) -> Result<Action, ReconcileError> {
+    let namespace = schedule.namespace().unwrap_or_default();
     if schedule.metadata.deletion_timestamp.is_some() {
+        backups.metrics.set_schedule(&namespace, &schedule.name_any(), None);
         return Ok(Action::await_change());
     }
     let old = schedule.status.clone().unwrap_or_default();
-    let mut last_time = old.last_time.clone();
-    let Report { state, reason, message, requeue_s, restorable } =
-        match advance(backups, schedule, &mut last_time).await {
+    let mut new = old.clone();
+    let Report { state, reason, message, requeue_s, restorable, current_at } =
+        match advance(backups, schedule, &mut new).await {
             Err(error) if !error.is_stale() => {
                 Report::new(Readiness::Reconciling, "ReconcileFailed", error.to_string(), RETRY_S)
             }
             report => report?,
         };
+
+    new.last_success_time = new.last_success_time.max(restorable.as_ref().map(|span| span.to_time.clone()));
+    let health = ScheduleHealth {
+        failing: matches!(state, Readiness::Reconciling | Readiness::Stalled),
+        last_success_s: current_at.as_ref().max(new.last_success_time.as_ref()).map_or(0, seconds),
+    };
+    backups.metrics.set_schedule(&namespace, &schedule.name_any(), Some(health));
+
     let (generation, now) = (schedule.metadata.generation, Time(Timestamp::now()));
     let scheduled = ConditionState::new(state == Readiness::Ready, reason, &message);
     let mut conditions = vec![condition("Scheduled", scheduled, &old.conditions, generation, &now)];
     conditions.extend(state.conditions(reason, &message, &old.conditions, generation, &now));
-    let new = ScheduleStatus { last_time, conditions, observed_generation: generation, restorable };
+    let new = ScheduleStatus { conditions, observed_generation: generation, restorable, ..new };
     if new != old {
         update_status(&backups.client, schedule, &new).await?;
     }
     Ok(Action::requeue(Duration::from_secs(requeue_s.min(MAX_SLEEP_S))))
 }
 
-/// Starts the backup that is due, and sets `last` to its time.
+/// Starts the backup that is due, and updates the times in `status`.
 async fn advance(
     backups: &Backups,
     schedule: &ConclaveBackupSchedule,
-    last: &mut Option<Time>,
+    status: &mut ScheduleStatus,
 ) -> Result<Report, ReconcileError> {
     if let Some(report) = continuous::reconcile(backups, schedule).await? {
         return Ok(report);
@@ -94,23 +109,61 @@ async fn advance(
             ));
         }
     };
-    let (since, now_s) = (last.clone().or_else(|| schedule.creation_timestamp()), now_s());
-    if let Some(due_s) = times.due(since.as_ref().map_or(0, seconds), now_s) {
-        if !make(&backups.client, schedule, due_s).await? {
-            return Ok(Report::new(Readiness::Ready, "Waiting", "waiting for the previous backup to finish", RETRY_S));
-        }
-        *last = time(due_s);
+    let namespace = schedule.namespace().unwrap_or_default();
+    let api: Api<ConclaveBackup> = Api::namespaced(backups.client.clone(), &namespace);
+    let mut created =
+        api.list(&ListParams::default().labels(&format!("{SCHEDULE}={}", schedule.name_any()))).await?.items;
+    created.sort_by_key(|backup| (backup.creation_timestamp(), backup.name_any()));
+    status.last_success_time = status.last_success_time.take().max(last_success(&created));
+
+    let now_s = now_s();
+    let since = status.last_time.clone().or_else(|| schedule.creation_timestamp());
+    let mut due_s = times.due(since.as_ref().map_or(0, seconds), now_s);
+    // A corrected schedule does not wait for its next time, which may be days away.
+    if let Some(newest) = created.last().filter(|newest| is_superseded(newest, schedule)) {
+        cancel(&backups.client, newest).await?;
+        due_s = Some(now_s - now_s % 60);
     }
-    let next_s = times.after(now_s).unwrap_or(u64::MAX);
-    let message = time(next_s).map_or_else(String::new, |Time(time)| format!("the next backup is due at {time}"));
-    Ok(Report::new(Readiness::Ready, "Waiting", message, next_s - now_s))
+    let mut problem = failure(&created).map(|message| ("BackupFailing", message));
+    if let Some(due_s) = due_s {
+        if make(&backups.client, schedule, &created, due_s).await? {
+            status.last_time = time(due_s);
+        } else {
+            problem
+                .get_or_insert(("BackupOverdue", "a backup is due, but the previous one has not finished".to_owned()));
+        }
+    }
+
+    Ok(match (backups.cluster(&namespace, &schedule.spec.cluster).await, problem) {
+        (None, _) => Report::new(Readiness::Reconciling, "Pending", "the cluster does not exist", RETRY_S),
+        (Some(cluster), _) if cluster.spec.hibernate => {
+            Report::new(Readiness::Suspended, "Suspended", "the cluster is hibernated", RETRY_S)
+        }
+        (_, Some((reason, message))) => Report::new(Readiness::Reconciling, reason, message, RETRY_S),
+        (_, None) => {
+            let next_s = times.after(now_s).unwrap_or(u64::MAX);
+            let message =
+                time(next_s).map_or_else(String::new, |Time(time)| format!("the next backup is due at {time}"));
+            Report::new(Readiness::Ready, "Waiting", message, next_s - now_s)
+        }
+    })
 }
 
-/// Creates the backup due at `due_s`. Returns `false` if an earlier backup is still running.
-async fn make(client: &Client, schedule: &ConclaveBackupSchedule, due_s: u64) -> Result<bool, ReconcileError> {
-    let backups: Api<ConclaveBackup> = Api::namespaced(client.clone(), &schedule.namespace().unwrap_or_default());
-    let ours = ListParams::default().labels(&format!("{SCHEDULE}={}", schedule.name_any()));
-    let created = backups.list(&ours).await?.items;
+/// Ends an unfinished backup. Its controller then deletes its Pod.
+async fn cancel(client: &Client, backup: &ConclaveBackup) -> Result<(), ReconcileError> {
+    let Some(old) = backup.status.clone().filter(|status| !status.phase.is_finished()) else { return Ok(()) };
+    let message = format!("cancelled because its schedule changed: {}", old.message);
+    let status = BackupStatus { phase: BackupPhase::Failed, message, ..old };
+    update_status(client, backup, &report::backup(backup, status, &Time(Timestamp::now()))).await
+}
+
+/// Creates the backup due at `due_s`. Returns `false` if one of those already `created` is still running.
+async fn make(
+    client: &Client,
+    schedule: &ConclaveBackupSchedule,
+    created: &[ConclaveBackup],
+    due_s: u64,
+) -> Result<bool, ReconcileError> {
     let desired = scheduled(schedule, due_s);
     // An operator created it but stopped before recording that.
     if created.iter().any(|backup| backup.name_any() == desired.name_any()) {
@@ -119,8 +172,10 @@ async fn make(client: &Client, schedule: &ConclaveBackupSchedule, due_s: u64) ->
     if created.iter().any(|backup| !backup.status.as_ref().is_some_and(|status| status.phase.is_finished())) {
         return Ok(false);
     }
+
+    let backups: Api<ConclaveBackup> = Api::namespaced(client.clone(), &schedule.namespace().unwrap_or_default());
     explain(client, &desired, SCHEDULE, backups.create(&PostParams::default(), &desired).await).await?;
-    for old in surplus(&created, usize::try_from(schedule.spec.history_limit).unwrap_or(usize::MAX)) {
+    for old in surplus(created, usize::try_from(schedule.spec.history_limit).unwrap_or(usize::MAX)) {
         backups.delete(&old, &DeleteParams::default()).await?;
     }
     Ok(true)

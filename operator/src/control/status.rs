@@ -12,7 +12,7 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use super::{Operator, error::ReconcileError, observation::Observation};
+use super::{Operator, admit::Admitted, error::ReconcileError, observation::Observation};
 use crate::{
     certificates::CertificateState,
     metrics::Health,
@@ -38,6 +38,7 @@ impl Operator {
         observation: &Observation,
         plan: &Plan,
         outcome: &Outcome,
+        admitted: Option<&Admitted>,
     ) -> Result<(), ReconcileError> {
         let Observation { objects, responses, observed } = observation;
         let (cluster, now) = (&objects.cluster, Time(Timestamp::now()));
@@ -53,6 +54,10 @@ impl Operator {
             let state = result.as_ref().cloned().map_err(ToString::to_string);
             new.conditions.push(report::certificates(cluster, &state, &now));
             problems.extend(result.as_ref().err().map(|error| error.problem("CertificatesUnusable")));
+        }
+        if let Some(admitted) = admitted {
+            new.auth_enabled = Some(admitted.checked);
+            new.conditions.extend(report::undeclared_users(cluster, &admitted.undeclared_users, &now));
         }
         report::add_readiness(&mut new, cluster, &objects.pods, &problems, &now);
         self.write_status(&cluster.metadata, observed.desired.replicas.into(), cluster.status.clone(), &new, &problems)
@@ -84,13 +89,13 @@ impl Operator {
             conditions: new.conditions.iter().map(|one| (one.type_.clone(), one.status == "True")).collect(),
         };
         self.metrics.set_health(meta.namespace.as_deref().unwrap_or_default(), name, health);
-        let old = ClusterStatus { progress: None, ..old.unwrap_or_default() };
+        let old = ClusterStatus { progress: None, working_template: None, ..old.unwrap_or_default() };
         if *new == old {
             return Ok(());
         }
         let mut status = serde_json::to_value(new).unwrap_or_default();
         // A field that is left out of a merge patch would keep its old value.
-        for field in ["leader", "replicas", "readReplicas", "ready"] {
+        for field in ["leader", "replicas", "readReplicas", "ready", "zookeeperConnect"] {
             status.as_object_mut().map(|status| status.entry(field).or_insert(Value::Null));
         }
         // Without the version, a recreated resource could be reported with the `Ready` of its predecessor.

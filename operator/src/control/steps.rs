@@ -14,12 +14,13 @@ use super::{
     platform::Platform,
 };
 use crate::{
+    access,
     certificates::credentials,
     manifest::{self, CLUSTER, Names, PEER_URL, READ_REPLICA, Start},
     members::{self, Change},
     observe::{CLUSTER_ID, MEMBER, RETAINED_LABEL},
-    plan::{Kind, Mode, Operation, PodState, Serial, Stage, Stamp, Step},
-    resource::{ConclaveCluster, Progress, read_version, write_id, write_uid},
+    plan::{Kind, Mode, Operation, PodState, Serial, Stage, Stamp, Status, Step},
+    resource::{ConclaveCluster, PodTemplate, Progress, read_version, write_id, write_uid},
 };
 
 /// `self` must be a fresh observation in which the step's preconditions hold.
@@ -35,12 +36,7 @@ impl Observation {
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &namespace);
         let create = PostParams::default();
         match *step {
-            // The API server rejects the write if the resource version has changed.
-            Step::WriteStatus(ref status) => {
-                let mut recorded = cluster.clone();
-                recorded.status.get_or_insert_default().progress = Some(Progress::of(status));
-                clusters.replace_status(&cluster.name_any(), &create, &recorded).await?;
-            }
+            Step::WriteStatus(ref status) => self.write_status(&clusters, status).await?,
             Step::CreateDisk { serial, bytes, read_replica } => {
                 let mut claim = manifest::disk(cluster, serial, bytes);
                 claim.labels_mut().extend(read_replica.then(|| (READ_REPLICA.to_owned(), "true".to_owned())));
@@ -64,7 +60,15 @@ impl Observation {
                 claims.delete(&names.member(serial), &conditional_delete(stamp)).await?;
             }
             Step::CreatePod { serial, mode } => {
-                self.create_pod(client, platform, serial, mode, &create).await?;
+                let created = self.create_pod(client, platform, serial, mode, &create).await;
+                // A policy may have begun to reject the working revision. The planner cannot see that, as there is no Pod.
+                if created.as_ref().is_err_and(ReconcileError::is_rejection)
+                    && let Some(status) = self.observed.status_after_moving(serial)
+                    && status != self.observed.status
+                {
+                    self.write_status(&clusters, &status).await?;
+                }
+                created?;
             }
             Step::ResizePod { serial } => self.resize(&pods, serial).await?,
             Step::DeletePod { serial, force } => {
@@ -85,8 +89,45 @@ impl Observation {
             Step::RemoveMember { member } => self.change_cluster(Change::Remove(member)).await?,
             Step::MoveLeader { to } => self.change_cluster(Change::MoveLeader { to }).await?,
             Step::Compact { revision } => self.change_cluster(Change::Compact { revision }).await?,
+            Step::FinalizeUpgrade => self.change_cluster(Change::FinalizeUpgrade).await?,
         }
         Ok(())
+    }
+
+    /// Fails if the resource has changed since it was read.
+    async fn write_status(&self, clusters: &Api<ConclaveCluster>, status: &Status) -> Result<(), ReconcileError> {
+        let mut cluster = self.objects.cluster.clone();
+        if cluster.spec.bootstrap.is_some() && matches!(self.observed.status.stage, Stage::Bootstrapping { .. }) {
+            self.keep_restored_users().await?;
+        }
+
+        let stored = cluster.status.get_or_insert_default();
+        stored.progress = Some(Progress::of(status));
+        if status.working.is_none() || status.working != self.observed.status.working {
+            // The planner records only the desired revision as working.
+            stored.working_template = status.working.map(|_| PodTemplate::of(&cluster.spec));
+        }
+        if matches!(status.stage, Stage::Recovering { .. }) {
+            // The survivor may lack the write that enabled authentication.
+            stored.auth_enabled = None;
+        }
+
+        let written = clusters.replace_status(&cluster.name_any(), &PostParams::default(), &cluster).await?;
+        if status.working.is_some() && written.with_working_template().is_none() {
+            return Err(ReconcileError::OutdatedCrds);
+        }
+        Ok(())
+    }
+
+    /// Must complete before the bootstrap ends, because users without a resource are deleted from then on.
+    async fn keep_restored_users(&self) -> Result<(), ReconcileError> {
+        let url = &self.responses.leader_view.as_ref().ok_or(ReconcileError::Stale)?.url;
+        let tls = credentials(&self.objects, self.observed.now_s);
+        match members::permissions(url, tls.as_ref()).await {
+            // An operator that may not list users cannot delete them either.
+            Err(status) if status.code() == tonic::Code::PermissionDenied => Ok(()),
+            found => Ok(members::admit(url, tls.as_ref(), access::keep_restored_users(&found?)).await?),
+        }
     }
 
     /// Dry-runs the creation of a replacement Pod before the old one is deleted. If the API server rejects it (invalid
@@ -126,7 +167,8 @@ impl Observation {
             Err(kube::Error::Api(rejected)) if rejected.code == UNPROCESSABLE => (false, stamp.version),
             Err(error) => return Err(error.into()),
         };
-        let change = conditional_patch(Stamp { version, ..stamp }, manifest::resized(cluster, given));
+        let change =
+            conditional_patch(Stamp { version, ..stamp }, manifest::resized(cluster, given, self.observed.now_s));
         pods.patch(&name, &params, &Patch::Merge(change)).await?;
         Ok(())
     }
@@ -144,7 +186,10 @@ impl Observation {
         mode: Mode,
         params: &PostParams,
     ) -> Result<(), ReconcileError> {
-        let cluster = &self.objects.cluster;
+        let is_updated = self.observed.revision_for(serial) == self.observed.desired.revision();
+        let working = self.objects.cluster.with_working_template().filter(|_| !is_updated);
+        let cluster = working.as_ref().unwrap_or(&self.objects.cluster);
+
         let is_replica = self.observed.disks.get(&serial).is_some_and(|disk| disk.read_replica);
         let build = if is_replica { manifest::read_replica_pod } else { manifest::pod };
         let pod = build(cluster, serial, &self.start(serial, mode)?);

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::{Operator, error::ReconcileError, observation::Observation, ownership};
 use crate::{
     manifest::{self, APPLIED, Names},
-    plan::min_available,
+    plan::{MemberList, min_available},
     resource::ConclaveCluster,
 };
 
@@ -28,7 +28,7 @@ impl Operator {
         let (client, services, names) = (&self.client, &self.caches.services, Names::of(cluster));
         let budget = min_available(&observation.observed)
             .map(|remaining| manifest::budget(cluster, i32::try_from(remaining).unwrap_or(i32::MAX)));
-        let results = [
+        let mut results = vec![
             apply(client, cluster, services, manifest::peers(cluster)).await,
             apply(client, cluster, services, manifest::clients(cluster)).await,
             apply_or_delete(client, cluster, services, &names.read_service(), manifest::read_service(cluster)).await,
@@ -36,6 +36,13 @@ impl Operator {
             apply_or_delete(client, cluster, &self.caches.budgets, &cluster.name_any(), budget).await,
             self.adopt_pods(observation).await,
         ];
+
+        // Without a leader the voters are unknown, and these Services stay as they are.
+        let serials = |list: &MemberList| list.voters().filter_map(|(_, member)| member.serial).collect();
+        let voters = observation.observed.member_list().map(serials).unwrap_or_default();
+        for (name, service) in manifest::zookeeper_services(cluster, &voters) {
+            results.push(apply_or_delete(client, cluster, services, &name, service).await);
+        }
         results.into_iter().filter_map(Result::err).collect()
     }
 

@@ -45,7 +45,7 @@ const ENCRYPTION: &str = "/run/encryption";
 const CLIENT: &str = "/run/client";
 const BACKUPS: &str = "/backups";
 /// A backup that takes longer is considered hung.
-const MAX_DURATION_S: i64 = 24 * 3600;
+pub(crate) const MAX_DURATION_S: i64 = 24 * 3600;
 
 /// The flags, environment and volumes that conclavectl needs to reach a cluster or backup location.
 #[derive(Default)]
@@ -246,16 +246,10 @@ where
 
 /// Adds a restore init container to the bootstrap Pod. It does nothing if the disk already holds a member, so restarts
 /// are safe.
-pub(super) fn restore_first(
-    pod: &mut PodSpec,
-    cluster: &ConclaveCluster,
-    seed: Serial,
-    token: u64,
-    description: &Restore,
-) {
+pub(super) fn restore_first(pod: &mut PodSpec, cluster: &ConclaveCluster, seed: Serial, token: u64, source: &Restore) {
     let names = Names::of(cluster);
     let (name, url) = (names.member(seed), names.peer_url(seed));
-    let from = location_access(&description.place, "--from", true);
+    let from = location_access(&source.place, "--from", true);
     let data = Access { mounts: vec![data_mount()], ..Access::default() };
     let mut flags = vec![
         "--once".to_owned(),
@@ -265,12 +259,15 @@ pub(super) fn restore_first(
         format!("--initial-advertise-peer-urls={url}"),
         format!("--initial-cluster-token={token:016x}"),
     ];
-    flags.extend(description.cluster_id.as_ref().map(|id| format!("--cluster-id={id}")));
-    flags.extend(description.snapshot.as_ref().map(|name| format!("--snapshot={name}")));
-    flags.extend(description.to_revision.map(|revision| format!("--to-revision={revision}")));
-    flags.extend(description.to_time.as_ref().map(|time| format!("--to-time={time}")));
+    flags.extend(source.cluster_id.as_ref().map(|id| format!("--cluster-id={id}")));
+    flags.extend(source.snapshot.as_ref().map(|name| format!("--snapshot={name}")));
+    flags.extend(source.to_revision.map(|revision| format!("--to-revision={revision}")));
+    flags.extend(source.to_time.as_ref().map(|time| format!("--to-time={time}")));
+    flags.extend(source.to_index.map(|index| format!("--to-index={index}")));
+    flags.extend(source.to_end.then(|| "--to-end".to_owned()));
+    flags.extend(source.allow_incomplete.then(|| "--allow-incomplete".to_owned()));
     let command =
-        ["backup", "restore"].into_iter().chain(description.backup.as_deref()).chain(flags.iter().map(String::as_str));
+        ["backup", "restore"].into_iter().chain(source.backup.as_deref()).chain(flags.iter().map(String::as_str));
     let command: Vec<_> = command.collect();
     let restore = conclavectl(cluster, RESTORE, &command, &[&data, &from], Some(pod_resources::resources(cluster)));
     pod.init_containers.get_or_insert_default().push(restore);

@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{SecretVolumeSource, Volume, VolumeMount};
 use super::{labels::Names, pod::wildcard, ports::Port};
 use crate::resource::{ConclaveCluster, Console, SecretKey};
 
-const ZOOKEEPER: Port = Port::tcp("zookeeper", 2181);
+pub(super) const ZOOKEEPER: Port = Port::tcp("zookeeper", 2181);
 const CONSUL: Port = Port::tcp("consul", 8500);
 const XDS: Port = Port::tcp("xds", 18000);
 /// Members may not bind port 53.

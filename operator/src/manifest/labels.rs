@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use kube::{Resource, ResourceExt};
 
-use super::{CLIENT_PORT, PEER_PORT};
+use super::{CLIENT_PORT, PEER_PORT, front_ends::ZOOKEEPER, hash};
 use crate::{
     plan::Serial,
     resource::{ConclaveCluster, TlsMode},
@@ -14,7 +14,7 @@ use crate::{
 /// Label: the name of the owning `ConclaveCluster`.
 pub const CLUSTER: &str = "conclave.dev/cluster";
 /// Label: the member's serial number.
-const SERIAL: &str = "conclave.dev/serial";
+pub(super) const SERIAL: &str = "conclave.dev/serial";
 /// Label on the Pods that the client Service and the disruption budget select.
 pub(super) const SERVES: &str = "conclave.dev/serves";
 /// Label on the Pods and claims of read replicas.
@@ -61,6 +61,26 @@ impl<'c> Names<'c> {
         format!("{}-dns", self.0.name_any())
     }
 
+    pub(super) fn zookeeper_service(self, number: usize) -> String {
+        format!("{}-zk{number}", self.0.name_any())
+    }
+
+    /// Returns the names of the Services for ZooKeeper connect strings. The first three exist at every cluster size.
+    #[must_use]
+    pub fn zookeeper_services(self) -> Vec<String> {
+        let count = if self.0.spec.zookeeper.enabled { self.0.spec.replicas.unsigned_abs().max(3) } else { 0 };
+        (0..count as usize).map(|number| self.zookeeper_service(number)).collect()
+    }
+
+    /// Returns `None` if the ZooKeeper port is off.
+    #[must_use]
+    pub fn zookeeper_connect(self) -> Option<String> {
+        let namespace = self.0.namespace().unwrap_or_default();
+        let address = |service| format!("{service}.{namespace}.svc:{}", ZOOKEEPER.number);
+        let addresses: Vec<_> = self.zookeeper_services().into_iter().map(address).collect();
+        (!addresses.is_empty()).then(|| addresses.join(","))
+    }
+
     /// Returns a member's host name. It omits the cluster domain, which can differ between Pods.
     fn host(self, serial: Serial) -> String {
         format!("{}.{}", self.member(serial), self.all_members())
@@ -92,10 +112,21 @@ impl<'c> Names<'c> {
         named.map_or_else(|| format!("{}-client", self.0.name_any()), |named| named.client.clone())
     }
 
-    /// Returns the name of the Secret with a user's certificate.
+    /// Returns the name of the Secret with a user's certificate. A user name that Kubernetes does not allow there is
+    /// simplified, and a hash keeps it distinct.
     #[must_use]
     pub fn user_secret(self, user: &str) -> String {
-        format!("{}-user-{user}", self.0.name_any())
+        let is_plain = |character: char| character.is_ascii_lowercase() || character.is_ascii_digit();
+        let is_label = |part: &str| {
+            part.starts_with(is_plain)
+                && part.ends_with(is_plain)
+                && part.chars().all(|one| is_plain(one) || one == '-')
+        };
+        if user.split('.').all(is_label) {
+            return format!("{}-user-{user}", self.0.name_any());
+        }
+        let simplified = user.to_lowercase().replace(|character| !is_plain(character), "-");
+        format!("{}-user-{simplified}-{:08x}", self.0.name_any(), hash(&user.into()) >> 32)
     }
 
     pub(super) fn has_tls(self) -> bool {

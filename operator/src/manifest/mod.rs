@@ -7,6 +7,7 @@
 //! - An unchanged spec yields the same objects, so replacing the operator restarts no member.
 //! - Client traffic never reaches a Pod that may bootstrap a cluster.
 
+mod auth_guard;
 mod backup;
 mod front_ends;
 mod inherit;
@@ -19,16 +20,17 @@ mod security;
 mod service;
 mod storage;
 
+pub use auth_guard::{has_needless_auth_guard, pods_rely_on_auth};
 pub use backup::{BACKUP, SCHEDULE, attempt_of, backup, continuous, scheduled};
-pub(crate) use backup::{PRUNE, RESTORE, STORE};
+pub(crate) use backup::{MAX_DURATION_S, PRUNE, RESTORE, STORE};
 pub(crate) use labels::owned_by;
 pub use labels::{CLUSTER, Names, READ_REPLICA, cluster_of, serial_of};
 pub use pod::{Start, mode_of, pod, read_replica_pod, template, template_of};
-pub(crate) use pod::{has_optional_client_certificates, is_terminal, last_end};
-pub use pod_resources::{pod_resources_hash, resize, resized, resources_hash};
+pub(crate) use pod::{is_terminal, last_end};
+pub use pod_resources::{pod_resources_hash, resize, resized, resized_s, resources_hash};
 pub use secret::{CERTIFICATE, KEY, TRUSTED, secret, secret_of};
 pub use security::omit_default_ids;
-pub use service::{budget, clients, dns, peers, read_service};
+pub use service::{budget, clients, dns, peers, read_service, zookeeper_services};
 pub use storage::{PEER_URL, disk, disk_bytes};
 
 use ring::digest::{SHA256, digest};

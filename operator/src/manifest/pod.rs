@@ -14,6 +14,7 @@ use serde_json::json;
 
 use super::{
     CLIENT_PORT, METRICS_PORT, PEER_PORT,
+    auth_guard::{self, CLIENT_CERT_OPTIONAL},
     backup::restore_first,
     front_ends, hash,
     labels::{Names, READ_REPLICA, SERVES, matching, set_serial},
@@ -44,7 +45,6 @@ pub(super) const DATA_DIR: &str = "/var/lib/conclave/member";
 pub(super) const CERTIFICATES: &str = "certificates";
 /// Mounted as a whole directory, so that the kubelet updates the files while the server runs.
 const CERTIFICATES_DIR: &str = "/etc/conclave/tls";
-const CLIENT_CERT_OPTIONAL: &str = "--client-cert-optional=true";
 
 /// A start [`Mode`] with its parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,15 +116,6 @@ pub(crate) fn last_end(container: &ContainerStatus) -> Option<&ContainerStateTer
     [&container.state, &container.last_state].into_iter().find_map(|state| state.as_ref()?.terminated.as_ref())
 }
 
-/// Whether the Pod's server accepts clients without a certificate.
-pub(crate) fn has_optional_client_certificates(pod: &Pod) -> bool {
-    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-    containers
-        .filter_map(|container| container.args.as_ref())
-        .flatten()
-        .any(|argument| argument == CLIENT_CERT_OPTIONAL)
-}
-
 /// The Pod of a member that votes or will vote.
 #[must_use]
 pub fn pod(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Pod {
@@ -174,7 +165,12 @@ fn pod_with_role(cluster: &ConclaveCluster, serial: Serial, start: &Start, role:
     if let (Start::Bootstrap { token }, Some(begins)) = (start, &cluster.spec.bootstrap) {
         restore_first(&mut spec, cluster, serial, *token, &begins.restore);
     }
-    Pod { metadata, spec: Some(spec), status: None }
+
+    let mut pod = Pod { metadata, spec: Some(spec), status: None };
+    if !matches!(start, Start::Recover { .. }) {
+        auth_guard::apply(cluster, &mut pod);
+    }
+    pod
 }
 
 /// Returns the settings common to all Pods of a cluster.

@@ -16,6 +16,8 @@ use crate::resource::ConclaveCluster;
 /// Annotation: the last requested [`resources_hash`] hash, or [`NOT_RESIZABLE`].
 const RESOURCES_ANNOTATION: &str = "conclave.dev/room";
 const NOT_RESIZABLE: &str = "cannot-change";
+/// Annotation: the Unix time of the last resize.
+const RESIZED_AT: &str = "conclave.dev/resized-at";
 /// The Pod condition and reason for a resize that the node can never satisfy.
 const PENDING: &str = "PodResizePending";
 const INFEASIBLE: &str = "Infeasible";
@@ -71,7 +73,13 @@ pub fn resize(cluster: &ConclaveCluster, pod: &Pod) -> Value {
 
 /// Builds the patch that records a resize on the Pod. `given` is whether Kubernetes accepted it.
 #[must_use]
-pub fn resized(cluster: &ConclaveCluster, given: bool) -> Value {
+pub fn resized(cluster: &ConclaveCluster, given: bool, now_s: u64) -> Value {
     let room = if given { format!("{:016x}", resources_hash(cluster)) } else { NOT_RESIZABLE.to_owned() };
-    json!({ "metadata": { "annotations": { RESOURCES_ANNOTATION: room } } })
+    json!({ "metadata": { "annotations": { RESOURCES_ANNOTATION: room, RESIZED_AT: now_s.to_string() } } })
+}
+
+/// Returns when the Pod was last resized.
+#[must_use]
+pub fn resized_s(pod: &Pod) -> Option<u64> {
+    pod.annotations().get(RESIZED_AT)?.parse().ok()
 }

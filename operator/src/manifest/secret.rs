@@ -1,7 +1,6 @@
 //! Builds empty Secrets, which `certificates` fills.
 
 use k8s_openapi::{api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::ObjectMeta};
-use kube::ResourceExt;
 
 use super::labels::{Names, owned_by};
 use crate::resource::{ConclaveCluster, ConclaveUser};
@@ -21,7 +20,7 @@ pub fn secret(cluster: &ConclaveCluster, name: String) -> Secret {
 #[must_use]
 pub fn secret_of(cluster: &ConclaveCluster, user: &ConclaveUser) -> Secret {
     let names = Names::of(cluster);
-    let metadata = names.retained_meta(names.user_secret(&user.name_any()));
+    let metadata = names.retained_meta(names.user_secret(&user.user_name()));
     of(ObjectMeta { owner_references: owned_by(user), ..metadata })
 }
 

@@ -1,5 +1,7 @@
 //! Builds the Services and the disruption budget.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::{
     api::{
         core::v1::{Service, ServicePort, ServiceSpec},
@@ -11,12 +13,17 @@ use kube::ResourceExt;
 
 use super::{
     front_ends,
-    labels::{Names, READ_REPLICA, SERVES, add_labels, matching},
+    labels::{Names, READ_REPLICA, SERIAL, SERVES, add_labels, matching},
     ports::{CLIENT, PEER, Port},
 };
-use crate::resource::{ConclaveCluster, ServiceType};
+use crate::{
+    plan::Serial,
+    resource::{ConclaveCluster, ServiceType},
+};
 
 const DNS_SERVICE_PORT: i32 = 53;
+/// The maximum of `spec.replicas`.
+const MAX_VOTERS: usize = 9;
 
 fn ip_families(cluster: &ConclaveCluster) -> ServiceSpec {
     let service = &cluster.spec.service;
@@ -66,7 +73,27 @@ pub fn clients(cluster: &ConclaveCluster) -> Service {
 #[must_use]
 pub fn read_service(cluster: &ConclaveCluster) -> Option<Service> {
     let name = Names::of(cluster).read_service();
-    (cluster.spec.read_replicas > 0).then(|| internal(cluster, name, READ_REPLICA, vec![CLIENT.in_service()]))
+    let ports = [CLIENT].into_iter().chain(cluster.spec.zookeeper.enabled.then_some(front_ends::ZOOKEEPER));
+    (cluster.spec.read_replicas > 0)
+        .then(|| internal(cluster, name, READ_REPLICA, ports.map(Port::in_service).collect()))
+}
+
+/// Returns every possible name of a Service for ZooKeeper connect strings, with the Service if it should exist. Each
+/// selects one voter, so that a client's next address is another member. Pod names would change with each replacement.
+#[must_use]
+pub fn zookeeper_services(cluster: &ConclaveCluster, voters: &BTreeSet<Serial>) -> Vec<(String, Option<Service>)> {
+    let names = Names::of(cluster);
+    let desired = names.zookeeper_services();
+    let build = |(number, serial): (usize, &Serial)| {
+        let service = desired.get(number).map(|name| {
+            let mut service = internal(cluster, name.clone(), SERVES, vec![front_ends::ZOOKEEPER.in_service()]);
+            let selector = service.spec.get_or_insert_default().selector.get_or_insert_default();
+            selector.insert(SERIAL.to_owned(), serial.0.to_string());
+            service
+        });
+        (names.zookeeper_service(number), service)
+    };
+    voters.iter().cycle().take(MAX_VOTERS).enumerate().map(build).collect()
 }
 
 /// Builds the DNS Service, if DNS is enabled. Queries carry no credentials, so they stay off the client Service, which may

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use conclave_wire::{
-    conclave::admin::v1::{AddReadReplicaRequest, ReplaceRequest, admin_client::AdminClient},
+    conclave::admin::v1::{AddReadReplicaRequest, FinalizeUpgradeRequest, ReplaceRequest, admin_client::AdminClient},
     etcdserverpb::{
         CompactionRequest, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest,
         cluster_client::ClusterClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
@@ -39,6 +39,7 @@ pub enum Change {
     Compact {
         revision: i64,
     },
+    FinalizeUpgrade,
 }
 
 /// # Errors
@@ -68,6 +69,9 @@ pub async fn change(leader_url: &str, tls: Option<&Credentials>, change: Change)
         }
         Change::MoveLeader { to: MemberId(target_id) } => {
             MaintenanceClient::new(channel).move_leader(MoveLeaderRequest { target_id }).await.map(drop)
+        }
+        Change::FinalizeUpgrade => {
+            AdminClient::new(channel).finalize_upgrade(FinalizeUpgradeRequest::default()).await.map(drop)
         }
         Change::Compact { revision } => {
             KvClient::new(channel).compact(CompactionRequest { revision, physical: false }).await.map(drop)

@@ -12,7 +12,7 @@ use super::{
     query::{DEADLINE, connect},
 };
 use crate::{
-    access::{Change, Found, Permissions, ROOT, Range, is_ours},
+    access::{Change, Found, Permissions, RESTORED_ROLE, ROOT, Range, ZOOKEEPER_ROLE, is_ours},
     resource::Access,
 };
 
@@ -37,6 +37,8 @@ pub async fn permissions(leader_url: &str, tls: Option<&Credentials>) -> Result<
         if is_ours(&role) {
             let permits = client.role_get(pb::AuthRoleGetRequest { role: role.clone() }).await?.into_inner().perm;
             found.roles.insert(role, permits.into_iter().map(read).collect::<Permissions>());
+        } else if [ZOOKEEPER_ROLE, RESTORED_ROLE].contains(&role.as_str()) {
+            found.roles.insert(role, Permissions::new());
         }
     }
     Ok(found)
@@ -88,6 +90,9 @@ pub async fn admit(leader_url: &str, tls: Option<&Credentials>, changes: Vec<Cha
             Change::DeleteUser(name) => client.user_delete(pb::AuthUserDeleteRequest { name }).await.map(drop)?,
             Change::GrantRole { user, role } => {
                 client.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }).await.map(drop)?;
+            }
+            Change::RevokeRole { user: name, role } => {
+                client.user_revoke_role(pb::AuthUserRevokeRoleRequest { name, role }).await.map(drop)?;
             }
             Change::Check(true) => client.auth_enable(pb::AuthEnableRequest {}).await.map(drop)?,
             Change::Check(false) => client.auth_disable(pb::AuthDisableRequest {}).await.map(drop)?,

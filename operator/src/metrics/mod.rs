@@ -1,7 +1,7 @@
 //! The operator's metrics and health endpoints.
 //!
 //! # Invariants
-//! A cluster's series are removed when the cluster is deleted.
+//! The series of a cluster or backup schedule are removed after it is deleted.
 
 mod serve;
 
@@ -23,6 +23,8 @@ pub struct Metrics {
     voters: IntGaugeVec,
     replicas: IntGaugeVec,
     conditions: IntGaugeVec,
+    schedule_failing: IntGaugeVec,
+    schedule_last_success: IntGaugeVec,
     /// The per-cluster gauges are rebuilt from this on each scrape, so that no series outlives its cluster or condition.
     clusters: Mutex<BTreeMap<(String, String), Health>>,
 }
@@ -34,6 +36,14 @@ pub struct Health {
     pub desired: i64,
     /// Whether each condition is true.
     pub conditions: BTreeMap<String, bool>,
+}
+
+/// The last reported state of a backup schedule.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ScheduleHealth {
+    pub failing: bool,
+    /// Unix time, or 0 if nothing has been stored.
+    pub last_success_s: u64,
 }
 
 fn register<C: Collector + Clone + 'static>(registry: &Registry, metric: prometheus::Result<C>) -> C {
@@ -65,6 +75,16 @@ impl Default for Metrics {
                 "1 if the cluster's condition is true.",
                 &["namespace", "cluster", "condition"],
             ),
+            schedule_failing: gauges(
+                "conclave_backup_schedule_failing",
+                "1 if the backup schedule is neither ready nor suspended.",
+                &["namespace", "schedule"],
+            ),
+            schedule_last_success: gauges(
+                "conclave_backup_schedule_last_success_timestamp_seconds",
+                "Unix time up to which the backup schedule has stored all writes, or 0 if it has stored nothing.",
+                &["namespace", "schedule"],
+            ),
             clusters: Mutex::default(),
             registry,
         }
@@ -91,6 +111,19 @@ impl Metrics {
     pub fn set_health(&self, namespace: &str, cluster: &str, health: Health) {
         let key = (namespace.to_owned(), cluster.to_owned());
         self.clusters.lock().unwrap_or_else(PoisonError::into_inner).insert(key, health);
+    }
+
+    /// `None` drops the series of a deleted schedule.
+    pub fn set_schedule(&self, namespace: &str, schedule: &str, health: Option<ScheduleHealth>) {
+        let labels = [namespace, schedule];
+        let Some(ScheduleHealth { failing, last_success_s }) = health else {
+            // The series may already be gone.
+            _ = self.schedule_failing.remove_label_values(&labels);
+            _ = self.schedule_last_success.remove_label_values(&labels);
+            return;
+        };
+        self.schedule_failing.with_label_values(&labels).set(failing.into());
+        self.schedule_last_success.with_label_values(&labels).set(last_success_s.cast_signed());
     }
 
     /// Drops the series of clusters that no longer exist.

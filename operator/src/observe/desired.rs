@@ -4,7 +4,7 @@ use kube::ResourceExt;
 
 use crate::{
     manifest::{disk_bytes, resources_hash, template},
-    plan::{Desired, Lifecycle, Retention, Rollout, Serial, Stage, Status},
+    plan::{Desired, Lifecycle, Retention, Revision, Rollout, Status},
     resource::{self, ConclaveCluster, Strategy, Unreadable, read_version},
 };
 
@@ -30,6 +30,7 @@ pub fn desired(cluster: &ConclaveCluster) -> Result<Desired, Unreadable> {
         template: template(cluster),
         resources_hash: resources_hash(cluster),
         rollout: rollout(cluster),
+        finalize: spec.finalize_version.as_ref() == Some(&spec.version),
         disk_bytes: disk_bytes(&spec.storage.size).ok_or_else(|| Unreadable::Size(cluster.name_any()))?,
         when_scaled: spec.storage.when_scaled.into(),
         when_deleted: spec.storage.when_deleted.into(),
@@ -54,10 +55,13 @@ fn rollout(cluster: &ConclaveCluster) -> Rollout {
 /// Fails if this operator version cannot interpret the status.
 pub fn status(cluster: &ConclaveCluster) -> Result<Status, Unreadable> {
     let version = read_version(cluster.metadata.resource_version.as_deref().unwrap_or_default())?;
-    match cluster.status.as_ref().and_then(|status| status.progress.as_ref()) {
-        Some(progress) => progress.read(version),
-        None => Ok(Status { version, next_serial: Serial(0), stage: Stage::New, suspected_s: None, recovered: None }),
-    }
+    let Some(progress) = cluster.status.as_ref().and_then(|status| status.progress.as_ref()) else {
+        return Ok(Status::new(version));
+    };
+    let working = cluster.with_working_template();
+    let working =
+        working.map(|working| Revision { template: template(&working), resources_hash: resources_hash(&working) });
+    Ok(Status { working, ..progress.read(version)? })
 }
 
 impl From<resource::Retention> for Retention {

@@ -39,6 +39,7 @@ pub fn members(
         db_bytes: leader_view.db_bytes,
         revision: info.map_or(0, |info| info.revision),
         compacted: info.map_or(0, |info| info.compacted_revision),
+        finalizable: info.is_some_and(|info| info.finalizable_level != 0),
         members: members.collect(),
     })
 }

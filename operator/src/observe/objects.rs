@@ -11,7 +11,7 @@ use super::{
     pods, status,
 };
 use crate::{
-    manifest::{CLIENT_PORT, Names, is_terminal, serial_of},
+    manifest::{CLIENT_PORT, Names, cluster_of, is_terminal, serial_of},
     members::{MemberResponses, UnreachableSince},
     plan::{Desired, Observed, Serial, Stage},
     resource::{ConclaveCluster, ConclaveOperation, ConclaveUser, Unreadable},
@@ -23,7 +23,7 @@ pub struct Objects {
     pub cluster: ConclaveCluster,
     pub pods: Vec<Pod>,
     pub claims: Vec<PersistentVolumeClaim>,
-    /// All Secrets with the cluster's label, including externally managed ones.
+    /// The labelled Secrets that the cluster [uses](Self::uses), including externally managed ones.
     pub secrets: Vec<Secret>,
     /// The operations that target the cluster.
     pub operations: Vec<ConclaveOperation>,
@@ -56,6 +56,22 @@ impl Objects {
         self.secrets.iter().find(|secret| secret.name_any() == name)
     }
 
+    /// Returns the user-provided Secrets that the operator has to read.
+    pub(crate) fn named_secrets(&self) -> impl Iterator<Item = &String> {
+        let spec = &self.cluster.spec;
+        let passwords = self.users.iter().map(|user| &user.spec.password_secret).chain([&spec.root_password_secret]);
+        passwords.flatten().map(|key| &key.name).chain(spec.tls.secrets.iter().map(|tls| &tls.client))
+    }
+
+    /// Returns whether a labelled Secret belongs to the cluster, or is named by it or by one of its users. A restored
+    /// cluster shares such Secrets with the original, and the label can name only one of them.
+    #[must_use]
+    pub fn uses(&self, secret: &Secret) -> bool {
+        secret.metadata.namespace == self.cluster.metadata.namespace
+            && (cluster_of(&secret.metadata) == self.cluster.metadata.name.as_deref()
+                || self.named_secrets().any(|name| secret.metadata.name.as_ref() == Some(name)))
+    }
+
     /// Builds the planner's input. `responses` must already be recorded in `unreachable`.
     ///
     /// # Errors
@@ -84,7 +100,7 @@ impl Objects {
             desired: Desired { recovery, requests: requests(self), ..desired(&self.cluster)? },
             status,
             disks,
-            pods: pods(&self.pods, &self.nodes)?,
+            pods: pods(&self.cluster, &self.pods, &self.nodes)?,
             cluster: members(&self.cluster, now_s, responses, unreachable),
         })
     }

@@ -7,13 +7,29 @@ use kube::ResourceExt;
 
 use super::stamp;
 use crate::{
-    manifest::{RESTORE, is_terminal, last_end, mode_of, pod_resources_hash, serial_of, template_of},
+    manifest::{
+        RESTORE, has_needless_auth_guard, is_terminal, last_end, mode_of, pod_resources_hash, resized_s, serial_of,
+        template_of,
+    },
     plan::{Mode, Pod, PodState, Serial},
-    resource::{Unreadable, seconds},
+    report::problem,
+    resource::{ConclaveCluster, Unreadable, seconds},
 };
 
-/// The server's `EXIT_IDENTITY`: the disk does not match its arguments.
-const EXIT_IDENTITY: i32 = 78;
+/// The exit causes which prove that a disk does not hold its member's data (`docs/reference/exit-codes.md`). Their exit
+/// code is not enough: `newer-data` has it too, and only means that the image is too old.
+const DISK_CAUSES: [&str; 10] = [
+    "data-corrupt",
+    "data-lost",
+    "disk-emptied",
+    "empty-data",
+    "foreign-data",
+    "hard-state-lost",
+    "identity-damaged",
+    "identity-mismatch",
+    "not-a-member",
+    "unfinished",
+];
 /// The taint that administrators put on a node that is permanently down.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 const ZONE: &str = "topology.kubernetes.io/zone";
@@ -22,9 +38,13 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 ///
 /// # Errors
 /// Fails if a Pod cannot be interpreted.
-pub fn pods(pods: &[KubePod], nodes: &BTreeMap<String, Node>) -> Result<BTreeMap<Serial, Pod>, Unreadable> {
+pub fn pods(
+    cluster: &ConclaveCluster,
+    pods: &[KubePod],
+    nodes: &BTreeMap<String, Node>,
+) -> Result<BTreeMap<Serial, Pod>, Unreadable> {
     let ours = pods.iter().filter_map(|pod| Some((serial_of(&pod.metadata)?, pod)));
-    ours.map(|(serial, pod)| Ok((serial, read(pod, nodes)?))).collect()
+    ours.map(|(serial, pod)| Ok((serial, read(cluster, pod, nodes)?))).collect()
 }
 
 /// Returns the name of the Pod's node, if it is scheduled.
@@ -33,7 +53,7 @@ pub fn node_of(pod: &KubePod) -> Option<&str> {
     pod.spec.as_ref()?.node_name.as_deref()
 }
 
-fn read(pod: &KubePod, nodes: &BTreeMap<String, Node>) -> Result<Pod, Unreadable> {
+fn read(cluster: &ConclaveCluster, pod: &KubePod, nodes: &BTreeMap<String, Node>) -> Result<Pod, Unreadable> {
     let name = node_of(pod);
     let node = name.and_then(|name| nodes.get(name));
     let is_off = |node: &Node| {
@@ -48,10 +68,19 @@ fn read(pod: &KubePod, nodes: &BTreeMap<String, Node>) -> Result<Pod, Unreadable
         resources_hash: pod_resources_hash(pod),
         state,
         since_s,
+        ready_since_s: ready_since_s(pod).filter(|_| state == PodState::Running).map(|ready_s| ready_s.max(since_s)),
+        failing: problem(pod).is_some(),
+        needless_auth_guard: has_needless_auth_guard(cluster, pod),
         // An unscheduled Pod has not lost its node.
         node_gone: name.is_some() && node.is_none_or(is_off),
         zone: node.and_then(|node| node.labels().get(ZONE)).cloned().unwrap_or_default(),
     })
+}
+
+fn ready_since_s(pod: &KubePod) -> Option<u64> {
+    let conditions = pod.status.as_ref()?.conditions.as_deref()?;
+    let ready = conditions.iter().find(|one| one.type_ == "Ready" && one.status == "True")?;
+    Some(ready.last_transition_time.as_ref().map(seconds).max(resized_s(pod)).unwrap_or(0))
 }
 
 fn state(pod: &KubePod) -> (PodState, u64) {
@@ -76,11 +105,17 @@ fn state(pod: &KubePod) -> (PodState, u64) {
     if let Some(running) = server.state.as_ref().and_then(|state| state.running.as_ref()) {
         return (PodState::Running, running.started_at.as_ref().map_or(created_s, seconds));
     }
-    // Between restarts, the last exit code decides.
+    // Between restarts, the last exit decides.
     match code_and_time(server) {
-        Some((EXIT_IDENTITY, at_s)) => (PodState::Rejected, at_s),
+        Some((_, at_s)) if rejected_its_disk(server) => (PodState::Rejected, at_s),
         end => (PodState::Waiting, end.map_or(created_s, |(_, at_s)| at_s)),
     }
+}
+
+fn rejected_its_disk(server: &ContainerStatus) -> bool {
+    let message = last_end(server).and_then(|end| end.message.as_deref()).unwrap_or_default();
+    let exit: serde_json::Value = serde_json::from_str(message).unwrap_or_default();
+    exit["cause"].as_str().is_some_and(|cause| DISK_CAUSES.contains(&cause))
 }
 
 /// Returns when the restore init container last failed. It counts as failed until a retry succeeds.

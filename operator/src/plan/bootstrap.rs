@@ -3,6 +3,7 @@
 use super::{
     maintenance,
     observed::{DiskState, Mode, Observed, PodState, Retention, Serial, Stage, Status},
+    rollout,
     step::{Plan, Reason, Step},
 };
 
@@ -45,9 +46,8 @@ pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
         );
     };
     // A restore that failed for lack of memory or permissions needs the corrected Pod.
-    if matches!(pod.state, PodState::Waiting | PodState::Rejected) && observed.is_of_before(pod) {
-        let again = observed.delete_pod(seed, "the first member's Pod is outdated and not running");
-        return again.unwrap_or_else(|| Plan::wait("the first member's Pod to be deleted"));
+    if let Some(plan) = rollout::replace_stopped(observed, seed) {
+        return plan;
     }
     if pod.state == PodState::Rejected {
         return Plan::blocked(

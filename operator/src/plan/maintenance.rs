@@ -1,7 +1,8 @@
 //! Routine fixes: recreates missing Pods, labels disks, and cleans up after removed members.
 
 use super::{
-    observed::{DiskState, Kind, MemberList, Mode, Observed, Pod, PodState, Retention, Serial},
+    observed::{DiskState, Kind, MemberList, Mode, Observed, PodState, Retention, Serial},
+    rollout,
     running::Run,
     step::{Guard, Plan, Step},
 };
@@ -11,17 +12,17 @@ use super::{
 ///
 /// Other Pods are created by later rules, so that a quota that rejects them blocks nothing more urgent.
 pub(super) fn make_pods(observed: &Observed, member_list: Option<&MemberList>) -> Option<Plan> {
-    let mut voters = observed.disks.iter().filter(|(serial, disk)| match member_list {
+    let voters = observed.disks.iter().filter(|(serial, disk)| match member_list {
         Some(member_list) => member_list.find(**serial).is_some_and(|(_, member)| member.voter),
         None => !disk.read_replica,
     });
-    delete_ended(observed).or_else(|| voters.find_map(|(serial, _)| make_pod(observed, *serial)))
+    // The API server may reject Pods of a new revision, which must not keep those of the working one from being created.
+    let steps = voters.filter_map(|(serial, _)| Some((*serial, make_pod(observed, *serial)?)));
+    let is_updated = |(serial, _): &(Serial, Plan)| Some(observed.revision_for(*serial)) != observed.status.working;
+    delete_ended(observed).or_else(|| steps.min_by_key(is_updated).map(|(_, plan)| plan))
 }
 
 /// Ensures that a member with a usable disk has a Pod.
-///
-/// A Pod that is not running and is outdated or due for a restart is deleted even without a leader; otherwise a wrong
-/// image could never be corrected. If the Pod starts meanwhile, its resource version changes and the deletion fails.
 pub(super) fn make_pod(observed: &Observed, serial: Serial) -> Option<Plan> {
     let disk = observed.disks.get(&serial).filter(|disk| disk.state == DiskState::Intact && !disk.retained)?;
     let Some(pod) = observed.pods.get(&serial) else {
@@ -29,13 +30,13 @@ pub(super) fn make_pod(observed: &Observed, serial: Serial) -> Option<Plan> {
         return Some(Plan::act(Step::CreatePod { serial, mode }, format!("creating the Pod of {serial}")));
     };
     match pod.state {
-        PodState::Waiting if observed.is_of_before(pod) || observed.should_restart(serial) => {
-            observed.delete_pod(serial, format!("the Pod of {serial} is not running and is due for replacement"))
+        PodState::Waiting if observed.should_restart(serial) => {
+            observed.delete_pod(serial, format!("the Pod of {serial} is not running and is due for a restart"))
         }
         PodState::Done => {
             observed.delete_pod(serial, format!("the Pod of {serial} is left over from an abandoned recovery"))
         }
-        _ => None,
+        _ => rollout::replace_stopped(observed, serial),
     }
 }
 
@@ -84,17 +85,6 @@ pub(super) fn clear(run: &Run<'_>) -> Option<Plan> {
         .iter()
         .find(|(_, member)| !member.voter && !member.read_replica && member.serial.is_some())?;
     Some(run.begin(Kind::Remove { member: *id }, format!("removing leftover learner {:x}", id.0)))
-}
-
-/// Resizes running Pods in place. If that is impossible, the Pod is marked and replaced as outdated.
-pub(super) fn resize_pods(run: &Run<'_>) -> Option<Plan> {
-    let desired = run.observed.desired.resources_hash;
-    let is_other = |pod: &Pod| {
-        pod.state == PodState::Running && pod.resources_hash.is_some_and(|resources_hash| resources_hash != desired)
-    };
-    let (serial, pod) = run.observed.pods.iter().find(|(_, pod)| is_other(pod))?;
-    let give = Plan::act(Step::ResizePod { serial: *serial }, format!("resizing the Pod of {serial}"));
-    Some(give.only_if(Guard::Pod(*serial, pod.stamp)))
 }
 
 /// Expands disks; they never shrink. A storage class that rejects the expansion blocks no other step.

@@ -14,6 +14,8 @@
 //!   deleted. Missing Pods are still created, all at once, so that a leader can be elected.
 //! - *Quorum is preserved.* Just before a member is stopped or removed, the leader confirms that the quorum does not
 //!   need it.
+//! - *A bad change costs at most one voter.* Only the rollout takes a member off the working revision (`rollout`), and a
+//!   serving Pod is removed only while the others are ready.
 //! - *A member never moves to another disk.* A member that lost its disk is replaced under a new serial.
 //! - *One [`Operation`] runs at a time, and is recorded before it starts.* If it is abandoned, the planner waits for
 //!   [`Desired::lost_after_s`], because a call from a crashed operator may still arrive.
@@ -52,14 +54,15 @@ mod read_replicas;
 mod recovery;
 mod repair;
 mod requests;
+mod rollout;
 mod running;
 mod shutdown;
 mod sizes;
 
 pub use budget::min_available;
 pub use observed::{
-    Cluster, ClusterId, Desired, Disk, DiskState, Kind, Lifecycle, ListedMember, MemberId, MemberList, Mode, Observed,
-    Operation, Pod, PodState, Recovery, Request, Retention, Rollout, Serial, Stage, Stamp, Status,
+    Cluster, ClusterId, Desired, Disk, DiskState, Kind, Lifecycle, ListedMember, MemberId, MemberList, Mode, Moved,
+    Observed, Operation, Pod, PodState, Recovery, Request, Retention, Revision, Rollout, Serial, Stage, Stamp, Status,
 };
 pub use requests::{RequestStatus, request_status};
 pub use step::{Blocked, Guard, Plan, PlannedStep, Reason, Step};

@@ -65,8 +65,10 @@ pub struct Desired {
     pub template: u64,
     /// Hash of a Pod's CPU and memory, which can change in place.
     pub resources_hash: u64,
-    /// Whether running Pods with an outdated template may be replaced now.
+    /// Whether members may move to this template and these resources now.
     pub rollout: Rollout,
+    /// Whether to finalize the upgrade to this template's version.
+    pub finalize: bool,
     pub disk_bytes: u64,
     /// Retention policy for the disk of a removed member.
     pub when_scaled: Retention,
@@ -77,11 +79,32 @@ pub struct Desired {
     /// A member that is unreachable for longer counts as lost. This exceeds the time that any operator call can be in
     /// flight, so an abandoned call cannot take effect later.
     pub lost_after_s: u64,
-    /// How long the other members must have run before the next restart.
+    /// How long the other members must have been ready before the next restart.
     pub min_ready_s: u64,
     pub recovery: Option<Recovery>,
     /// The running requests, oldest first.
     pub requests: Vec<Request>,
+}
+
+impl Desired {
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        Revision { template: self.template, resources_hash: self.resources_hash }
+    }
+}
+
+/// Identifies the settings of a member's Pod, by the hashes of [`Desired`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Revision {
+    pub template: u64,
+    pub resources_hash: u64,
+}
+
+/// The members that a rollout has taken off the working revision. It applies only while `to` is desired.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Moved {
+    pub to: Revision,
+    pub members: BTreeSet<Serial>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -139,6 +162,25 @@ pub struct Status {
     pub suspected_s: Option<u64>,
     /// The UID of the last completed recovery.
     pub recovered: Option<u128>,
+    /// The last revision on which all voters were ready.
+    pub working: Option<Revision>,
+    pub moved: Option<Moved>,
+}
+
+impl Status {
+    /// The status of a resource that no operator has acted on.
+    #[must_use]
+    pub fn new(version: u64) -> Self {
+        Self {
+            version,
+            next_serial: Serial(0),
+            stage: Stage::New,
+            suspected_s: None,
+            recovered: None,
+            working: None,
+            moved: None,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -216,9 +258,22 @@ pub struct Pod {
     pub state: PodState,
     /// When the Pod entered this state.
     pub since_s: u64,
+    /// Since when the Pod has been ready with its current resources. Services route only to ready Pods.
+    pub ready_since_s: Option<u64>,
+    /// Kubernetes reports why the Pod or one of its containers cannot run.
+    pub failing: bool,
+    /// The Pod keeps clients out until authentication is on, which is no longer needed.
+    pub needless_auth_guard: bool,
     /// The node is deleted or marked out of service, so the Pod is no longer running.
     pub node_gone: bool,
     pub zone: String,
+}
+
+impl Pod {
+    #[must_use]
+    pub fn has(&self, revision: Revision) -> bool {
+        self.template == revision.template && self.resources_hash == Some(revision.resources_hash)
+    }
 }
 
 /// The server's start mode. It is fixed in the Pod's arguments, so it also applies to every restart by the kubelet.
@@ -249,7 +304,7 @@ pub enum PodState {
         /// Its predecessors ended too, so it is not recreated yet.
         backing_off: bool,
     },
-    /// The server rejected the disk's contents (exit code 78). A restart will not help.
+    /// The server reports that the disk does not hold its member's data, or a restore failed. A restart will not help.
     Rejected,
     /// The Pod is being deleted, and may still be running.
     Leaving,
@@ -274,6 +329,8 @@ pub struct MemberList {
     /// The newest revision. `compacted` is the oldest readable one.
     pub revision: i64,
     pub compacted: i64,
+    /// All voters support a feature level that the cluster does not use yet.
+    pub finalizable: bool,
     pub members: BTreeMap<MemberId, ListedMember>,
 }
 
@@ -341,9 +398,10 @@ impl Observed {
         if let Cluster::HasLeader(member_list) = &self.cluster { Some(member_list) } else { None }
     }
 
-    /// Returns whether the Pod's template or resources are outdated.
-    pub(super) fn is_of_before(&self, pod: &Pod) -> bool {
-        pod.template != self.desired.template || pod.resources_hash != Some(self.desired.resources_hash)
+    /// Returns whether the Pod has been ready for `min_ready_s`.
+    pub(super) fn has_been_ready(&self, pod: &Pod) -> bool {
+        let ready_since_s = pod.ready_since_s.filter(|_| pod.state == PodState::Running);
+        ready_since_s.is_some_and(|since_s| self.has_passed(since_s, self.desired.min_ready_s))
     }
 
     /// Returns whether a requested restart of this member is pending.

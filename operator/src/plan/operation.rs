@@ -56,7 +56,11 @@ fn add(run: &Run<'_>, serial: Serial, replaces: Option<MemberId>, since_s: u64) 
     if let Some(plan) = maintenance::make_pod(observed, serial) {
         return plan;
     }
-    if member.ready && run.is_steady(member) && disk.member == Some(id) {
+    // A learner's Pod is never ready, but one with a failing container would not become ready as a voter either.
+    let old = replaces.and_then(|old| run.member_list.members.get(&old));
+    let loses_endpoint =
+        old.is_some_and(|old| run.is_serving(old)) && run.pod_of(member).is_some_and(|pod| pod.failing);
+    if member.ready && run.runs_steadily(member) && disk.member == Some(id) && !loses_endpoint {
         return match replaces.filter(|old| run.member_list.members.contains_key(old)) {
             Some(old) => {
                 Plan::act(Step::Replace { old, new: id }, format!("{serial} has caught up and replaces the old member"))
@@ -96,6 +100,8 @@ fn restart(run: &Run<'_>, serial: Serial, recorded: Stamp, overdue: bool) -> Pla
         let is_back = member.is_reachable() && pod.is_some_and(|pod| pod.state == PodState::Running);
         return if is_back {
             run.end(format!("{serial} has rejoined"))
+        } else if run.observed.is_off_revision(serial) {
+            run.end(format!("the specification changed while {serial} restarted"))
         } else {
             proceed(format!("{serial} to rejoin"))
         };
@@ -112,6 +118,10 @@ fn restart(run: &Run<'_>, serial: Serial, recorded: Stamp, overdue: bool) -> Pla
         return abandon(run, "another member is unreachable");
     }
     match run.member_list.may_stop(id) {
+        Ok(()) if !run.others_can_cover(id) && overdue => abandon(run, "another member is not ready"),
+        Ok(()) if !run.others_can_cover(id) => {
+            Plan::wait(format!("the other members to be ready before {serial} restarts"))
+        }
         Ok(()) => run.transfer_leadership(id).unwrap_or_else(|| {
             let delete = Plan::act(Step::DeletePod { serial, force: false }, format!("restarting {serial}"));
             delete.only_if(Guard::Pod(serial, recorded)).only_if(Guard::MayStop(id))

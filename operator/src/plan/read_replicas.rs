@@ -23,7 +23,8 @@ fn desired(run: &Run<'_>) -> usize {
 
 /// Removes a surplus replica, preferring an unhealthy one and then the newest.
 pub(super) fn shrink(run: &Run<'_>) -> Option<Plan> {
-    let (id, ..) = replicas(run).max_by_key(|(_, serial, member)| (!run.is_steady(member), *serial))?;
+    let (id, ..) =
+        replicas(run).max_by_key(|(_, serial, member)| (!run.is_serving(member), !run.is_steady(member), *serial))?;
     (replicas(run).count() > desired(run))
         .then(|| run.begin(Kind::Remove { member: id }, format!("scaling to {} read replicas", desired(run))))
 }

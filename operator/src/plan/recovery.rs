@@ -8,6 +8,7 @@ use super::{
     observed::{
         Cluster, ClusterId, DiskState, Kind, Mode, Observed, Operation, PodState, Recovery, Retention, Serial, Stage,
     },
+    rollout,
     step::{Guard, Plan, Reason, Step},
 };
 
@@ -77,10 +78,7 @@ pub(super) fn advance(observed: &Observed, recovery: Recovery, lost: ClusterId, 
         };
         return Plan::act(Step::CreatePod { serial: survivor, mode }, reason).only_if(Guard::OnlyPod(survivor));
     };
-    if pod.state == PodState::Waiting
-        && observed.is_of_before(pod)
-        && let Some(plan) = observed.delete_pod(survivor, "the survivor's Pod is outdated and not running")
-    {
+    if let Some(plan) = rollout::replace_stopped(observed, survivor) {
         return plan;
     }
     match (pod.mode, pod.state, recreated) {

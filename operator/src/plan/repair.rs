@@ -27,7 +27,7 @@ pub(super) fn loss(run: &Run<'_>, member: &ListedMember) -> Option<Loss> {
     if disk != Some(DiskState::Intact) && !member.is_reachable() {
         return Some(Loss::Proven(format!("the disk of {serial} is gone")));
     }
-    if observed.pods.get(&serial).is_some_and(|pod| pod.state == PodState::Rejected) {
+    if observed.pods.get(&serial).is_some_and(|pod| pod.state == PodState::Rejected) && !observed.is_unproven(serial) {
         return Some(Loss::Proven(format!("the disk of {serial} no longer holds its data")));
     }
     if member.corrupt {
@@ -43,11 +43,15 @@ fn may_suspect(run: &Run<'_>) -> bool {
     long_ago && template_works(run)
 }
 
-/// Returns whether a healthy voter runs the current template. If not, the template may be broken, and a new member
-/// would not start either.
+/// Returns whether a healthy voter runs the working or the desired template. If not, a new member may not start either.
 pub(super) fn template_works(run: &Run<'_>) -> bool {
-    let is_new = |member| run.pod_of(member).is_some_and(|pod| pod.template == run.observed.desired.template);
-    run.member_list.voters().any(|(_, member)| run.is_steady(member) && is_new(member))
+    let templates = [run.observed.status.working.map(|working| working.template), Some(run.observed.desired.template)];
+    let is_current = |member| run.pod_of(member).is_some_and(|pod| templates.contains(&Some(pod.template)));
+    run.member_list.voters().any(|(_, member)| run.runs_steadily(member) && is_current(member))
+}
+
+fn is_unproven(run: &Run<'_>, member: &ListedMember) -> bool {
+    member.serial.is_some_and(|serial| run.observed.is_unproven(serial))
 }
 
 /// Replaces lost voters, one at a time.
@@ -57,7 +61,7 @@ pub(super) fn replace_lost(run: &Run<'_>) -> Option<Plan> {
     }
     run.member_list.voters().find_map(|(id, member)| match loss(run, member)? {
         Loss::Proven(reason) => Some(run.begin_adding(Some(id), false, format!("{reason}; replacing the member"))),
-        Loss::Suspected(reason) if may_suspect(run) => {
+        Loss::Suspected(reason) if may_suspect(run) && !is_unproven(run, member) => {
             Some(run.begin_adding(Some(id), true, format!("{reason}; replacing the member")))
         }
         Loss::Suspected(_) => None,
@@ -72,7 +76,7 @@ pub(super) fn not_replaced(run: &Run<'_>) -> Option<Plan> {
             reason,
             "bring the member back, or set `repair.replace` to true to replace it",
         )),
-        Some(Loss::Proven(reason) | Loss::Suspected(reason)) if !template_works(run) => Some(Plan::blocked(
+        Some(Loss::Proven(reason) | Loss::Suspected(reason)) if !template_works(run) || is_unproven(run, member) => Some(Plan::blocked(
             Reason::PodsDoNotStart,
             format!("{reason}, and no Pod with the current specification is healthy"),
             "check the Pod's events, and correct the image, resources or scheduling; the other members are left running",

@@ -111,15 +111,15 @@ pub(super) fn not_done(run: &Run<'_>) -> Option<Plan> {
     open.then(|| Plan::wait("all members to be healthy before the requested operation continues"))
 }
 
-/// Replaces a member as if it were lost; it stays a voter until the new one has caught up. Requires a healthy member on
-/// the current template.
+/// Replaces a member as if it were lost; it stays a voter until the new one has caught up. Requires a template
+/// that works.
 pub(super) fn replace(run: &Run<'_>) -> Option<Plan> {
     let (serial, id) = run.observed.desired.requests.iter().find_map(|request| match request {
         Request::Replace(serial) => Some((*serial, voter(run.member_list, *serial).ok()?.0)),
         _ => None,
     })?;
     let reason = format!("replacing {serial} on request");
-    repair::template_works(run).then(|| run.begin_adding(Some(id), false, reason))
+    (repair::template_works(run) && run.may_lose_endpoint(id)).then(|| run.begin_adding(Some(id), false, reason))
 }
 
 pub(super) fn compact(run: &Run<'_>) -> Option<Plan> {

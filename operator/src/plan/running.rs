@@ -6,7 +6,7 @@ use super::{
         Cluster, ClusterId, Kind, ListedMember, MemberId, MemberList, Mode, Observed, Operation, Pod, PodState,
         Rollout, Serial, Stage, Status,
     },
-    operation, read_replicas, recovery, repair, requests, sizes,
+    operation, read_replicas, recovery, repair, requests, rollout, sizes,
     step::{Plan, Reason, Step},
 };
 
@@ -30,6 +30,7 @@ const RULES: &[fn(&Run<'_>) -> Option<Plan>] = &[
     sizes::shrink,
     repair::replace_lost,
     requests::replace,
+    rollout::record,
     sizes::restart,
     sizes::grow,
     requests::compact,
@@ -38,7 +39,8 @@ const RULES: &[fn(&Run<'_>) -> Option<Plan>] = &[
     read_replicas::remove_lost,
     read_replicas::make_pods,
     read_replicas::make_disks,
-    maintenance::resize_pods,
+    rollout::resize,
+    rollout::finalize,
     maintenance::grow_disks,
     read_replicas::grow,
 ];
@@ -54,7 +56,9 @@ pub(super) fn advance(observed: &Observed, cluster: ClusterId, operation: Option
             next.or_else(|| maintenance::await_backoff(observed)).unwrap_or_else(|| run.idle())
         }
         Cluster::Silent { since_s } => {
-            let next = maintenance::make_pods(observed, None).or_else(|| recovery::begin(observed, cluster));
+            let next = maintenance::make_pods(observed, None)
+                .or_else(|| rollout::replace_silent_sole_voter(observed, *since_s))
+                .or_else(|| recovery::begin(observed, cluster));
             next.or_else(|| maintenance::await_backoff(observed)).unwrap_or_else(|| silent(observed, *since_s))
         }
     }
@@ -75,10 +79,20 @@ fn silent(observed: &Observed, since_s: u64) -> Plan {
         return Plan::wait("the members to elect a leader");
     }
     let runs = observed.pods.values().filter(|pod| pod.state == PodState::Running).count();
+    let voters = observed.disks.values().filter(|disk| !disk.retained && !disk.read_replica).count();
+    // Reverting the specification would restore the quorum without losing data.
+    if let Some(serial) = rollout::failing_trial(observed).next().filter(|_| runs + 1 > voters / 2) {
+        return rollout::halted(serial);
+    }
+    let is_outdated = observed.pods.values().any(|pod| !pod.has(observed.desired.revision()));
+    let held = match &observed.desired.rollout {
+        Rollout::Held(until) if is_outdated => format!(", and an update waits for {until}"),
+        _ => String::new(),
+    };
     Plan::blocked(
         Reason::QuorumLost,
         format!(
-            "there is no leader, and {runs} of {} Pods are running; membership changes are suspended",
+            "there is no leader, and {runs} of {} Pods are running; membership changes are suspended{held}",
             observed.disks.len()
         ),
         "bring back the nodes and disks of a majority. Only if they are lost permanently, run the \
@@ -99,16 +113,48 @@ impl Run<'_> {
         self.observed.pods.get(&member.serial?)
     }
 
-    pub(super) fn is_outdated(&self, pod: &Pod) -> bool {
-        pod.mode == Mode::Bootstrap || pod.template != self.observed.desired.template || pod.resources_hash.is_none()
+    /// Returns whether the Pod is outdated in a way that resizing cannot correct.
+    pub(super) fn needs_new_pod(&self, pod: &Pod) -> bool {
+        pod.mode == Mode::Bootstrap
+            || pod.template != self.observed.desired.template
+            || pod.resources_hash.is_none()
+            || pod.needless_auth_guard
     }
 
     /// Returns whether the member is reachable and its Pod has run for `min_ready_s`.
-    pub(super) fn is_steady(&self, member: &ListedMember) -> bool {
+    pub(super) fn runs_steadily(&self, member: &ListedMember) -> bool {
         let runs = |pod: &Pod| {
             pod.state == PodState::Running && self.observed.has_passed(pod.since_s, self.observed.desired.min_ready_s)
         };
         member.is_reachable() && member.serial.is_none_or(|_| self.pod_of(member).is_some_and(runs))
+    }
+
+    /// Returns whether a Service routes clients to the member.
+    pub(super) fn is_serving(&self, member: &ListedMember) -> bool {
+        member.is_reachable() && self.pod_of(member).is_some_and(|pod| pod.ready_since_s.is_some())
+    }
+
+    /// Returns whether the member is reachable and its Pod has been ready for `min_ready_s`.
+    pub(super) fn is_steady(&self, member: &ListedMember) -> bool {
+        self.runs_steadily(member) && self.pod_of(member).is_none_or(|pod| self.observed.has_been_ready(pod))
+    }
+
+    /// Returns whether the other members can do this member's work while it restarts. They need not be ready if it serves
+    /// no clients itself; otherwise two Pods that are not ready could never be corrected.
+    pub(super) fn others_can_cover(&self, id: MemberId) -> bool {
+        let Some(stopping) = self.member_list.members.get(&id) else { return true };
+        let is_healthy = if self.is_serving(stopping) { Self::is_steady } else { Self::runs_steadily };
+        // Only replicas wait for other replicas, and not for one that is down.
+        self.member_list.members.iter().all(|(other, member)| {
+            let both_replicas = stopping.read_replica && member.read_replica;
+            let matters = member.voter || (both_replicas && member.is_reachable());
+            *other == id || !matters || is_healthy(self, member)
+        })
+    }
+
+    /// Returns whether the client Service can do without this member.
+    pub(super) fn may_lose_endpoint(&self, id: MemberId) -> bool {
+        self.member_list.members.get(&id).is_none_or(|member| !self.is_serving(member)) || self.others_can_cover(id)
     }
 
     /// Transfers leadership away from `from`. Returns `None` if it is not the leader or there is no candidate.
@@ -158,13 +204,7 @@ impl Run<'_> {
         if self.member_list.voters().count() != self.wants() {
             return Plan::wait("enough members to be healthy before scaling");
         }
-        if self.observed.pods.values().any(|pod| self.is_outdated(pod)) {
-            return Plan::wait(match &self.observed.desired.rollout {
-                Rollout::Held(until) => format!("{until} before outdated Pods are replaced"),
-                Rollout::Now => "all other members to be healthy before the next Pod is replaced".to_owned(),
-            });
-        }
-        if let Some(plan) = read_replicas::pending(self) {
+        if let Some(plan) = rollout::pending(self).or_else(|| read_replicas::pending(self)) {
             return plan;
         }
         let leaving = self.observed.pods.iter().find(|(_, pod)| pod.state == PodState::Leaving);

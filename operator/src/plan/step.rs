@@ -103,7 +103,7 @@ pub enum Step {
     DeleteDisk {
         serial: Serial,
     },
-    /// Creates a Pod from the current template.
+    /// Creates a Pod with the revision of [`Observed::revision_for`].
     CreatePod {
         serial: Serial,
         mode: Mode,
@@ -141,6 +141,8 @@ pub enum Step {
     Compact {
         revision: i64,
     },
+    /// Raises the cluster's feature level, after which its members cannot return to an earlier version.
+    FinalizeUpgrade,
 }
 
 /// A precondition that must still hold when the step executes.

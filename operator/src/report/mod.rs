@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - The planner never reads this status. Its state is in `progress`, which this module does not write.
+//! - The planner never reads this status. Its state is in `progress` and `workingTemplate`, which this module does not write.
 //! - The same state yields the same text, with no ages or running counters, so an unchanged cluster causes no writes.
 //! - Condition reasons are API: `docs/operator.md` gives the remedy for each.
 
@@ -15,7 +15,7 @@ pub use certificates::certificates;
 pub(crate) use pods::{is_ready, problem, termination_messages};
 pub(crate) use readiness::Readiness;
 pub use readiness::{Problem, add_readiness, backup, operation, unknown};
-pub use users::user;
+pub use users::{undeclared_users, user};
 
 use std::collections::BTreeMap;
 
@@ -56,8 +56,7 @@ pub fn report(
 ) -> ClusterStatus {
     let names = Names::of(cluster);
     let leader_view = observed.member_list();
-    let serving =
-        leader_view.map_or(0, |member_list| member_list.voters().filter(|(_, member)| member.is_reachable()).count());
+    let serving = leader_view.map_or(0, |member_list| serving_voters(observed, member_list));
     let leader = leader_view.and_then(|member_list| member_list.members.get(&member_list.leader)?.serial);
     let members = leader_view.into_iter().flat_map(|member_list| member_list.members.values());
     let read_replicas = members.filter(|member| member.read_replica && member.is_reachable()).count();
@@ -72,6 +71,7 @@ pub fn report(
         ),
         ("StorageReady", ConditionState::new(true, "DisksKnown", "all disks are accounted for")),
     ]);
+    conditions.extend(leader_view.map(|member_list| ("FinalizationPending", finalization(cluster, member_list))));
     if let (Plan::Blocked(blocked), Some(problem)) = (plan, Problem::blocked(plan, pods)) {
         let condition = blocked.reason.condition();
         conditions.insert(condition, ConditionState::new(condition == "Degraded", problem.reason, problem.message));
@@ -90,6 +90,9 @@ pub fn report(
     ClusterStatus {
         observed_generation: generation,
         progress: None,
+        working_template: None,
+        auth_enabled: cluster.status.as_ref().and_then(|status| status.auth_enabled),
+        zookeeper_connect: names.zookeeper_connect(),
         cluster_id: match observed.status.stage {
             Stage::Running { cluster, .. } => Some(write_id(cluster.0)),
             _ => cluster.status.as_ref().and_then(|status| status.cluster_id.clone()),
@@ -143,8 +146,11 @@ fn available(observed: &Observed) -> ConditionState {
         (Cluster::HasLeader(_), Stage::New | Stage::Bootstrapping { .. }) | (Cluster::Silent { .. }, Stage::New) => {
             ConditionState::new(false, "Founding", "the cluster is not bootstrapped yet")
         }
-        (Cluster::HasLeader(member_list), _) if !is_reachable(observed, member_list) => {
+        (Cluster::HasLeader(_), _) if observed.pods.values().any(|pod| pod.mode == Mode::Bootstrap) => {
             ConditionState::new(false, "Founding", "the first member must restart before it serves clients")
+        }
+        (Cluster::HasLeader(member_list), _) if serving_voters(observed, member_list) == 0 => {
+            ConditionState::new(false, "NoReadyPod", "no voter's Pod is ready, so the client Service has no endpoint")
         }
         (Cluster::HasLeader(_), _) => {
             ConditionState::new(true, "QuorumServes", "the cluster has a leader and a quorum")
@@ -157,12 +163,26 @@ fn available(observed: &Observed) -> ConditionState {
     }
 }
 
-/// Returns whether the client Service has a member to route to.
-fn is_reachable(observed: &Observed, member_list: &MemberList) -> bool {
-    member_list.members.values().any(|member| {
-        let pod = member.serial.and_then(|serial| observed.pods.get(&serial));
-        member.is_reachable() && pod.is_none_or(|pod| pod.mode != Mode::Bootstrap)
-    })
+/// Counts the members that the client Service routes to.
+fn serving_voters(observed: &Observed, member_list: &MemberList) -> usize {
+    let reachable = member_list.voters().filter(|(_, member)| member.is_reachable());
+    let pods = reachable.filter_map(|(_, member)| observed.pods.get(&member.serial?));
+    pods.filter(|pod| pod.mode != Mode::Bootstrap && pod.ready_since_s.is_some()).count()
+}
+
+fn finalization(cluster: &ConclaveCluster, member_list: &MemberList) -> ConditionState {
+    if !member_list.finalizable {
+        return ConditionState::new(
+            false,
+            "NothingToFinalize",
+            "the cluster uses the highest feature level that all voters support",
+        );
+    }
+    let version = &cluster.spec.version;
+    let message = format!(
+        "the members can still return to the previous version; to enable the new features instead, set `finalizeVersion: {version}`"
+    );
+    ConditionState::new(true, "RollbackPossible", message)
 }
 
 fn degraded(observed: &Observed) -> ConditionState {

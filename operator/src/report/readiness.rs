@@ -41,7 +41,8 @@ impl Problem {
     #[must_use]
     pub fn blocked(plan: &Plan, pods: &[Pod]) -> Option<Self> {
         let Plan::Blocked(blocked) = plan else { return None };
-        let output = pods::termination_messages(pods).filter(|_| blocked.reason == Reason::BootstrapFailed);
+        let output = pods::termination_messages(pods)
+            .filter(|_| matches!(blocked.reason, Reason::BootstrapFailed | Reason::PodsDoNotStart));
         let output = output.map_or_else(String::new, |output| format!(" ({output})"));
         let message = format!("{}{output}: {}", blocked.message, blocked.remedy);
         Some(Self { reason: format!("{:?}", blocked.reason), message, needs_user: true })
@@ -138,6 +139,7 @@ pub fn unknown(old: &ClusterStatus, generation: Option<i64>, problem: &Problem, 
         summary: Some(problem.reason.clone()),
         conditions,
         progress: None,
+        working_template: None,
         ready: None,
         replicas: None,
         read_replicas: None,

@@ -1,12 +1,31 @@
 //! Builds the status of a `ConclaveUser`.
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
-use super::{ConditionState, Readiness};
+use super::{ConditionState, Readiness, condition};
 use crate::{
     access::UserState,
-    resource::{ConclaveUser, UserStatus},
+    resource::{ConclaveCluster, ConclaveUser, UserStatus},
 };
+
+/// The most user names in one message.
+const MAX_NAMES: usize = 20;
+
+/// Builds the cluster's condition for restored users that no resource declares, if there are any.
+#[must_use]
+pub fn undeclared_users(cluster: &ConclaveCluster, users: &[String], now: &Time) -> Option<Condition> {
+    let names = users.chunks(MAX_NAMES).next()?.join(", ");
+    let message =
+        format!("restored users keep their access, but have no ConclaveUser ({} in all): {names}", users.len());
+    let old = cluster.status.as_ref().map(|status| status.conditions.as_slice()).unwrap_or_default();
+    Some(condition(
+        "UndeclaredUsers",
+        ConditionState::new(true, "Restored", message),
+        old,
+        cluster.metadata.generation,
+        now,
+    ))
+}
 
 /// `secret` names the Secret that the operator created for the user.
 #[must_use]

@@ -3,7 +3,7 @@
 use kube::KubeSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Place;
+use super::{Place, is_default};
 
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -15,9 +15,13 @@ pub struct Bootstrap {
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[x_kube(
     cel,
-    validation = Rule::new("!has(self.toRevision) || !has(self.toTime)").message("set at most one of `toRevision` and `toTime`"),
-    validation = Rule::new("!has(self.snapshot) || !(has(self.backup) || has(self.clusterId) || has(self.toRevision) || has(self.toTime))")
-        .message("`snapshot` cannot be combined with `backup`, `clusterId`, `toRevision` or `toTime`")
+    validation = Rule::new("[has(self.toRevision), has(self.toTime), has(self.toIndex), has(self.toEnd) && self.toEnd].filter(x, x).size() <= 1")
+        .message("set at most one of `toRevision`, `toTime`, `toIndex` and `toEnd`"),
+    validation = Rule::new("!has(self.toEnd) || !self.toEnd || has(self.backup)").message("`toEnd` requires `backup`"),
+    validation = Rule::new(
+        "!has(self.snapshot) || !(has(self.backup) || has(self.clusterId) || has(self.toRevision) || has(self.toTime) || has(self.toIndex))"
+    )
+        .message("`snapshot` cannot be combined with `backup`, `clusterId`, `toRevision`, `toTime` or `toIndex`")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct Restore {
@@ -45,4 +49,14 @@ pub struct Restore {
         length(max = 40)
     )]
     pub to_time: Option<String>,
+    /// Restores exactly the writes up to this Raft index. Unlike a revision, it also counts ZooKeeper writes. Needs a continuous backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1))]
+    pub to_index: Option<i64>,
+    /// Restores `backup` and all increments that follow it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub to_end: bool,
+    /// Proceeds even if newer data is unusable, or another history of the cluster might be the one that you want.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub allow_incomplete: bool,
 }

@@ -13,11 +13,20 @@ use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use super::{Bootstrap, Console, Discovery, Progress, SecretKey, ZooKeeper, is_default};
+use super::{Bootstrap, Console, Discovery, PodTemplate, Progress, SecretKey, ZooKeeper, is_default};
 
 /// Matches the server flags that `extraArgs` may not set.
 const OWNED_FLAGS: &str = "name|(data|wal)-dir|config-file|join|resume|force.*|expect-.*|discovery.*|proxy|listen-dns|initial-cluster.*|[a-z-]*-urls|\
-    (peer-)?auto-tls|(peer-)?(client-)?(cert|key|trusted-ca)-file|(peer-)?client-cert-.*|peer-cert-.*|peer-skip-.*";
+    (peer-)?auto-tls|(peer-)?(client-)?(cert|key|trusted-ca)-file|(peer-)?client-cert-.*|peer-cert-.*|peer-skip-.*|pre-auth-users";
+
+/// Allows a variable that sets a server flag only if it comes from a Secret and the operator does not own the flag.
+fn flag_variable_rule() -> String {
+    let owned = OWNED_FLAGS.to_uppercase().replace('-', "_").replace("A_Z", "A-Z");
+    format!(
+        "!has(self.env) || self.env.all(e, !e.name.matches('^(ETCD|CONCLAVE)_') || \
+         (has(e.valueFrom) && has(e.valueFrom.secretKeyRef) && !e.name.matches('^(ETCD|CONCLAVE)_({owned})$')))"
+    )
+}
 
 /// Desired state of a Conclave cluster.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -84,6 +93,11 @@ pub struct ClusterSpec {
     /// Server version, such as 0.4.1. It is also the image tag.
     #[schemars(regex(pattern = r"^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$"), length(max = 14))]
     pub version: String,
+    /// Finalizes the upgrade to this version once all members run it. After that, they cannot return to an earlier version.
+    /// It has no effect while it differs from `version`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = r"^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$"), length(max = 14))]
+    pub finalize_version: Option<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub image: Image,
     /// Stops the operator from changing the cluster.
@@ -112,7 +126,7 @@ pub struct ClusterSpec {
     pub update: Update,
     #[serde(default, skip_serializing_if = "is_default")]
     pub repair: Repair,
-    /// Password of the user `root`. The Secret needs the label `conclave.dev/cluster` with the name of the cluster.
+    /// Password of the user `root`. The Secret needs the label `conclave.dev/cluster`, with any value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub root_password_secret: Option<SecretKey>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -255,7 +269,7 @@ pub struct TlsSecrets {
     /// Secret with the certificate that members present to peers and clients.
     #[schemars(length(min = 1, max = 253))]
     pub members: String,
-    /// Secret with the operator's client certificate. It needs the label `conclave.dev/cluster` with the name of the cluster.
+    /// Secret with the operator's client certificate. It needs the label `conclave.dev/cluster`, with any value.
     #[schemars(length(min = 1, max = 253))]
     pub client: String,
 }
@@ -274,9 +288,10 @@ pub enum Auth {
 #[x_kube(
     cel,
     validation = Rule::new(
-        "!has(self.electionMs) || self.electionMs >= 5 * (has(self.heartbeatMs) ? self.heartbeatMs : 100)"
+        "(has(self.electionMs) ? self.electionMs : 1000) >= 5 * (has(self.heartbeatMs) ? self.heartbeatMs : 100) || \
+         (has(self.extraArgs) && self.extraArgs.exists(a, a.startsWith('--election-timeout=')))"
     )
-        .message("electionMs must be at least five heartbeats, to avoid needless elections")
+        .message("electionMs must be at least five heartbeats, to avoid needless elections; the defaults are 1000 and 100")
         .field_path(".electionMs"),
     validation = Rule::new(format!("!has(self.extraArgs) || self.extraArgs.all(a, !a.matches('^--({OWNED_FLAGS})(=|$)'))"))
         .message("the operator sets the flags for identity, membership, addresses, directories and certificates")
@@ -318,8 +333,8 @@ pub struct ServerSpec {
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[x_kube(
     cel,
-    validation = Rule::new("!has(self.env) || self.env.all(e, !e.name.startsWith('ETCD_') && !e.name.startsWith('CONCLAVE_'))")
-        .message("ETCD_ and CONCLAVE_ variables set server flags; use server.extraArgs instead")
+    validation = Rule::new(flag_variable_rule())
+        .message("ETCD_ and CONCLAVE_ variables set server flags; use server.extraArgs instead, or a secretKeyRef for a flag that extraArgs allows")
         .field_path(".env")
 )]
 #[serde(rename_all = "camelCase")]
@@ -354,7 +369,7 @@ pub struct PodSpecPart {
     /// the IDs given here are used. `runAsNonRoot` and the seccomp profile keep their restricted defaults unless overridden.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub security_context: Option<PodSecurityContext>,
-    /// Extra environment variables for the server container.
+    /// Extra environment variables for the server container. One with a `secretKeyRef` can set a server flag.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(length(max = 64))]
     pub env: Vec<EnvVar>,
@@ -412,7 +427,7 @@ pub struct Update {
     /// `Auto` (the default), or `Supervised` to wait until the annotation `conclave.dev/roll-out` equals the generation.
     #[serde(default, skip_serializing_if = "is_default")]
     pub strategy: Strategy,
-    /// Seconds that all other members must have run before the next one is stopped.
+    /// Seconds that all other members must have been ready before the next one is stopped or resized.
     #[serde(default = "ten")]
     #[schemars(range(min = 0, max = 3600))]
     pub min_ready_seconds: i32,
@@ -450,10 +465,20 @@ pub struct ClusterStatus {
     /// The operator's internal record. Do not edit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<Progress>,
+    /// The last Pod settings with which all voters were ready. Recreated Pods get them until a rollout updates their member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "PodTemplate::schema")]
+    pub working_template: Option<PodTemplate>,
+    /// Whether authentication was on when the operator last checked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub auth_enabled: Option<bool>,
+    /// Connect string for ZooKeeper clients. Its addresses stay valid when members are replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zookeeper_connect: Option<String>,
     /// Short description of the state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub summary: Option<String>,
-    /// Reachable voting members and desired members, such as `3/3`.
+    /// Voting members that serve clients, and desired members, such as `3/3`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<String>,
     /// Number of voting members.

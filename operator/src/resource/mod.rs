@@ -4,8 +4,8 @@
 //! a running cluster. `tests/resources.rs` tests each rule.
 //!
 //! # Invariants
-//! The status is the operator's only persistent state ([`Status`](crate::plan::Status)). `progress` stores it in a
-//! format that later versions can read; all other status fields are for users.
+//! The status is the operator's only persistent state ([`Status`](crate::plan::Status)). `progress` and
+//! `workingTemplate` store it in a format that later versions can read.
 
 #![allow(unreachable_pub, reason = "KubeSchema copies each struct, with its visibility, into a function")]
 
@@ -18,6 +18,7 @@ mod place;
 mod progress;
 mod schedule;
 mod secret;
+mod template;
 mod time;
 mod user;
 
@@ -37,8 +38,9 @@ pub use progress::{Progress, Unreadable};
 pub(crate) use progress::{read_id, read_uid, read_version, write_id, write_uid};
 pub use schedule::{ConclaveBackupSchedule, Continuous, Restorable, ScheduleSpec, ScheduleStatus};
 pub use secret::SecretKey;
+pub use template::PodTemplate;
 pub use time::{seconds, time};
-pub use user::{Access, ConclaveUser, Permission, UserSpec, UserStatus};
+pub use user::{Access, ConclaveUser, Permission, UserSpec, UserStatus, declared_users};
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceDefinition, JSON, JSONSchemaProps, JSONSchemaPropsOrArray, ValidationRule,
@@ -66,6 +68,7 @@ pub fn definitions() -> Vec<CustomResourceDefinition> {
             default_status(schema);
             if definition.spec.names.kind == "ConclaveCluster" {
                 schema.x_kubernetes_validations.get_or_insert_default().push(service_name_rule());
+                bound_variable_names(schema);
             }
         }
     }
@@ -80,6 +83,17 @@ fn normalize(schema: &mut JSONSchemaProps) {
     schema.properties.iter_mut().flat_map(|properties| properties.values_mut()).for_each(normalize);
     if let Some(JSONSchemaPropsOrArray::Schema(items)) = &mut schema.items {
         normalize(items);
+    }
+}
+
+/// The API server accepts a rule on the names in `pod.env` only if it can bound the rule's cost.
+fn bound_variable_names(schema: &mut JSONSchemaProps) {
+    let env =
+        ["spec", "pod", "env"].into_iter().try_fold(schema, |parent, field| parent.properties.as_mut()?.get_mut(field));
+    if let Some(JSONSchemaPropsOrArray::Schema(variable)) = env.and_then(|env| env.items.as_mut())
+        && let Some(name) = variable.properties.as_mut().and_then(|fields| fields.get_mut("name"))
+    {
+        name.max_length = Some(1024);
     }
 }
 

@@ -5,7 +5,7 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::plan::{ClusterId, Kind, MemberId, Operation, Recovery, Serial, Stage, Stamp, Status};
+use crate::plan::{ClusterId, Kind, MemberId, Moved, Operation, Recovery, Revision, Serial, Stage, Stamp, Status};
 
 /// The format version. There is only one so far.
 const FORM: i32 = 1;
@@ -27,6 +27,31 @@ pub struct Progress {
     /// UID of the last completed recovery operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovered: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollout: Option<RolloutRecord>,
+}
+
+/// The rollout in progress.
+#[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RolloutRecord {
+    /// Hash of the new Pod settings, without their resources.
+    pub template: String,
+    /// Hash of the new resources.
+    pub resources: String,
+    /// Numbers of the members that get the new settings.
+    pub members: Vec<u32>,
+}
+
+impl RolloutRecord {
+    fn of(moved: &Moved) -> Self {
+        let members = moved.members.iter().map(|serial| serial.0).collect();
+        Self { template: write_id(moved.to.template), resources: write_id(moved.to.resources_hash), members }
+    }
+
+    fn read(&self) -> Result<Moved, Unreadable> {
+        let to = Revision { template: read_id(&self.template)?, resources_hash: read_id(&self.resources)? };
+        Ok(Moved { to, members: self.members.iter().copied().map(Serial).collect() })
+    }
 }
 
 /// Lifecycle stage of the cluster.
@@ -140,10 +165,11 @@ impl Progress {
             stage,
             suspected: status.suspected_s,
             recovered: status.recovered.map(write_uid),
+            rollout: status.moved.as_ref().map(RolloutRecord::of),
         }
     }
 
-    /// Parses the stored status. `version` is the resource's `resourceVersion`.
+    /// Parses the stored status, except for the working revision. `version` is the resource's `resourceVersion`.
     ///
     /// # Errors
     /// See [`Unreadable`].
@@ -170,6 +196,8 @@ impl Progress {
             stage,
             suspected_s: self.suspected,
             recovered: self.recovered.as_deref().map(read_uid).transpose()?,
+            working: None,
+            moved: self.rollout.as_ref().map(RolloutRecord::read).transpose()?,
         })
     }
 }

@@ -24,6 +24,7 @@ use super::{BackupPod, Keep, Place, is_default};
     printcolumn(name = "Schedule", type_ = "string", json_path = ".spec.schedule"),
     printcolumn(name = "Suspended", type_ = "boolean", json_path = ".spec.suspend"),
     printcolumn(name = "Last", type_ = "date", json_path = ".status.lastTime"),
+    printcolumn(name = "Stored", type_ = "date", json_path = ".status.lastSuccessTime", priority = 1),
     printcolumn(name = "Restorable from", type_ = "string", json_path = ".status.restorable.fromTime", priority = 1),
     printcolumn(name = "Restorable to", type_ = "string", json_path = ".status.restorable.toTime", priority = 1),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
@@ -84,6 +85,9 @@ pub struct ScheduleStatus {
     /// The last scheduled time for which a backup was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_time: Option<Time>,
+    /// Time of the newest data that this schedule has stored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_success_time: Option<Time>,
     /// `Scheduled`, `Ready`, `Reconciling` and `Stalled`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[x_kube(merge_strategy = kube::core::ListMerge::Map(vec!["type".into()]))]
@@ -107,6 +111,10 @@ pub struct Restorable {
     pub to_revision: i64,
     /// When that revision was stored.
     pub to_time: Time,
+    /// Raft index of the oldest full backup. Version 0.1.0 does not report indexes.
+    pub from_index: Option<i64>,
+    /// The newest stored Raft index. Every write advances it.
+    pub to_index: Option<i64>,
 }
 
 fn ten() -> i32 {

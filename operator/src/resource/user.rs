@@ -2,8 +2,10 @@
 
 #![allow(clippy::duplicated_attributes, reason = "columns of a table may have the same type")]
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
-use kube::{CustomResource, KubeSchema};
+use kube::{CustomResource, KubeSchema, ResourceExt};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -25,28 +27,66 @@ use super::SecretKey;
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type==\"Ready\")].status"),
     printcolumn(name = "Secret", type_ = "string", json_path = ".status.secret"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
-    validation = Rule::new("!(self.metadata.name in ['root', 'members'])")
+    validation = Rule::new("!((has(self.spec.userName) ? self.spec.userName : self.metadata.name) in ['root', 'members'])")
         .message("the names root and members are reserved"),
-    validation = Rule::new("self.metadata.name.size() <= 63")
+    validation = Rule::new("has(self.spec.userName) || self.metadata.name.size() <= 63")
         .message("the name must have at most 63 characters, because it is used in a certificate")
 )]
 #[x_kube(
     validation = Rule::new("self.cluster == oldSelf.cluster")
         .message("`cluster` is immutable; create a new user")
-        .field_path(".cluster")
+        .field_path(".cluster"),
+    validation = Rule::new("has(self.userName) == has(oldSelf.userName) && (!has(self.userName) || self.userName == oldSelf.userName)")
+        .message("`userName` is immutable; create a new user")
+        .field_path(".userName")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct UserSpec {
     /// Name of a `ConclaveCluster` in this namespace. Permissions are enforced when its `auth` is Enabled.
     #[schemars(length(min = 1, max = 40))]
     pub cluster: String,
+    /// Name of the user in the cluster, and common name of its certificate. Defaults to the name of this resource.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = "^[!-~]+$"), length(max = 63))]
+    pub user_name: Option<String>,
+    /// Whether the user's certificate gives access to the ZooKeeper port. Defaults to true, unless `permissions` lists only `Read`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zookeeper: Option<bool>,
     /// Everything not listed is denied. Locks and elections need permission for their keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub permissions: Vec<Permission>,
-    /// Password of the user. The Secret needs the label `conclave.dev/cluster` with the name of the cluster.
+    /// Password of the user. The Secret needs the label `conclave.dev/cluster`, with any value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_secret: Option<SecretKey>,
+}
+
+impl ConclaveUser {
+    #[must_use]
+    pub fn user_name(&self) -> String {
+        self.spec.user_name.clone().unwrap_or_else(|| self.name_any())
+    }
+
+    /// Znodes are writable by default, so a read-only user needs an explicit grant.
+    #[must_use]
+    pub fn may_use_zookeeper(&self) -> bool {
+        let permissions = &self.spec.permissions;
+        let is_read_only = !permissions.is_empty() && permissions.iter().all(|one| one.access == Access::Read);
+        self.spec.zookeeper.unwrap_or(!is_read_only)
+    }
+}
+
+/// Maps each user name to the resource that applies: the oldest one that declares it and is not being deleted.
+#[must_use]
+pub fn declared_users(users: &[ConclaveUser]) -> BTreeMap<String, &ConclaveUser> {
+    let mut oldest_first: Vec<_> = users.iter().filter(|user| user.metadata.deletion_timestamp.is_none()).collect();
+    oldest_first.sort_by_key(|user| (user.creation_timestamp(), user.name_any()));
+
+    let mut declared = BTreeMap::new();
+    for user in oldest_first {
+        declared.entry(user.user_name()).or_insert(user);
+    }
+    declared
 }
 
 /// Access to one key or to all keys with a prefix.

@@ -29,6 +29,10 @@ pub(crate) enum Defect {
     GivesUpAtOnce,
     /// A terminal Pod is treated as one that the kubelet will restart.
     EndedPodsIgnored,
+    /// A Pod counts as ready as soon as its server runs.
+    ReadinessIgnored,
+    /// Every new Pod gets the desired template.
+    NewestTemplateForAll,
 }
 
 impl Defect {
@@ -61,6 +65,7 @@ impl Defect {
                 let ended = view.pods.values_mut().filter(|pod| matches!(pod.state, PodState::Ended { .. }));
                 ended.for_each(|pod| pod.state = PodState::Waiting);
             }
+            Self::ReadinessIgnored => view.pods.values_mut().for_each(|pod| pod.ready_since_s = Some(pod.since_s)),
             Self::DiskNotKept => view.desired.when_scaled = Retention::Delete,
             Self::NoQuorumAsked => {
                 if let Cluster::HasLeader(member_list) = &mut view.cluster {

@@ -4,13 +4,13 @@ use std::rc::Rc;
 
 use conclave_operator::plan::{
     Cluster, Desired, Disk, DiskState, Lifecycle, MemberId, Mode, Observed, Plan, PlannedStep, Pod, PodState, Request,
-    Retention, Serial, Stage, Step,
+    Retention, Revision, Serial, Stage, Step,
 };
 
 use super::{
     defects::Defect,
     raft::{Member, Raft},
-    world::{Call, LONG_AGO_S, NOT_IN_PLACE, World, runs},
+    world::{Call, LONG_AGO_S, NEVER_READY, NOT_IN_PLACE, World, runs},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,14 +130,10 @@ impl World {
     pub(crate) fn after(&self, step: Move, rules: &Rules) -> Result<Option<Self>, String> {
         let mut next = self.clone();
         let happened = match step {
-            Move::Operate => next.operate(&self.observe(), rules, false)?,
-            Move::Die => next.operate(&self.observe(), rules, true)?,
+            Move::Operate => next.operate(None, rules, false)?,
+            Move::Die => next.operate(None, rules, true)?,
             Move::LoseUpdates => next.lose_updates(),
-            // Member status is queried directly, so it is never stale.
-            Move::OperateOnStaleView => {
-                let old = self.old.as_deref().cloned().expect("an operator has a stale view");
-                next.operate(&Observed { cluster: self.observe().cluster, ..old }, rules, false)?
-            }
+            Move::OperateOnStaleView => next.operate(self.old.as_deref(), rules, false)?,
             Move::Arrive => {
                 let call = next.call.take().expect("it is in progress");
                 next.arrive(&call, rules)?;
@@ -180,13 +176,21 @@ impl World {
         Some(())
     }
 
-    fn operate(&mut self, observed: &Observed, rules: &Rules, dies: bool) -> Result<Option<()>, String> {
-        let Plan::Act(act) = rules.plan(observed) else { return Ok(None) };
+    fn operate(&mut self, stale: Option<&Observed>, rules: &Rules, dies: bool) -> Result<Option<()>, String> {
         let live = self.observe();
+        // Member status is queried directly, so it is never stale.
+        let stale = stale.map(|stale| Observed { cluster: live.cluster.clone(), ..stale.clone() });
+        let observed = stale.as_ref().unwrap_or(&live);
+        let Plan::Act(act) = rules.plan(observed) else { return Ok(None) };
         if !rules.guards(&act).all(|guard| guard.holds(&live)) {
             return Ok(None);
         }
-        let Desired { template, resources_hash, .. } = observed.desired;
+        let Revision { template, resources_hash } = match act.step {
+            Step::CreatePod { serial, .. } if rules.defect != Some(Defect::NewestTemplateForAll) => {
+                observed.revision_for(serial)
+            }
+            _ => observed.desired.revision(),
+        };
         let lost = if let Stage::Recovering { lost, .. } = observed.status.stage { Some(lost) } else { None };
         let saw_leader = lost.and(observed.member_list()).is_some();
         let call = Call {
@@ -271,7 +275,7 @@ impl World {
                     raft.change(&call.act.step);
                 }
             }
-            Step::CreateDisk { .. } | Step::CreatePod { .. } | Step::Compact { .. } => {}
+            Step::CreateDisk { .. } | Step::CreatePod { .. } | Step::Compact { .. } | Step::FinalizeUpgrade => {}
         }
         if quorum && !self.has_quorum() && !call.stop_requested && !call.excused {
             return Err(format!("no quorum is left after: {:?} ({})", call.act.step, call.act.reason));
@@ -301,7 +305,19 @@ impl World {
             self.tokens.insert(serial, call.lost.expect("a recovery is in progress").0);
         }
         let (since_s, zone) = (LONG_AGO_S, String::new());
-        let pod = Pod { stamp, mode, template, resources_hash, state, since_s, node_gone: false, zone };
+        let pod = Pod {
+            stamp,
+            mode,
+            template,
+            resources_hash,
+            state,
+            since_s,
+            ready_since_s: None,
+            failing: template == NEVER_READY,
+            needless_auth_guard: false,
+            node_gone: false,
+            zone,
+        };
         self.pods.insert(serial, pod);
         // The new Pod postdates the restart request, which therefore no longer applies to it.
         if self.desired.requests.iter().any(|request| matches!(request, Request::Restart(_))) {
@@ -352,6 +368,8 @@ impl World {
     fn lose_status(&mut self, recreated: bool) -> Option<()> {
         self.faults.lost_statuses -= 1;
         (self.status.stage, self.status.next_serial, self.status.suspected_s) = (Stage::New, Serial(1), None);
+        self.status.working = None;
+        self.status.moved = None;
         self.change_status();
         if recreated {
             self.pods.clear();

@@ -3,7 +3,7 @@
 use std::{
     collections::{HashSet, VecDeque},
     fmt::Write,
-    hash::{DefaultHasher, Hash, Hasher},
+    hash::{Hash, Hasher},
 };
 
 use conclave_operator::plan::{Desired, Lifecycle, Mode, Plan, Request, Stage};
@@ -61,8 +61,45 @@ pub(crate) fn explore(scenario: &Scenario, defect: Option<Defect>) -> Result<Tal
     search.walk()
 }
 
+/// Mixes a word at a time with SplitMix64's finalizer. These tests are not optimized, which makes SipHash slow.
+struct WordHasher(u64);
+
+impl Hasher for WordHasher {
+    fn write_u64(&mut self, word: u64) {
+        let mut state = (self.0 ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);
+        state = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        state = (state ^ (state >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        self.0 = state ^ (state >> 31);
+    }
+
+    fn write_u8(&mut self, word: u8) {
+        self.write_u64(word.into());
+    }
+
+    fn write_u32(&mut self, word: u32) {
+        self.write_u64(word.into());
+    }
+
+    fn write_usize(&mut self, word: usize) {
+        self.write_u64(word as u64);
+    }
+
+    fn write_u128(&mut self, words: u128) {
+        self.write_u64(words as u64);
+        self.write_u64((words >> 64) as u64);
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u8(*byte));
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
+
 fn fingerprint(world: &World) -> u64 {
-    let mut hasher = DefaultHasher::new();
+    let mut hasher = WordHasher(0);
     world.hash(&mut hasher);
     hasher.finish()
 }
@@ -187,7 +224,8 @@ impl World {
         let members = members && raft.voters().count() == self.desired.replicas as usize;
         let count = (self.desired.replicas + self.desired.read_replicas) as usize;
         let disks = self.disks.values().filter(|disk| !disk.retained).count();
-        let rests = matches!(self.status.stage, Stage::Running { operation: None, .. });
+        let rests = matches!(self.status.stage, Stage::Running { operation: None, .. })
+            && self.status.working == Some(self.desired.revision());
         // Requested replacements and leadership transfers are complete, unless the member was lost.
         let done = self.desired.requests.iter().all(|request| match request {
             Request::Replace(serial) => raft.find(*serial).is_none(),

@@ -16,6 +16,11 @@ pub(crate) const LONG_AGO_S: u64 = 0;
 /// Pods of this template never start: no such image.
 pub(crate) const NO_SUCH_IMAGE: u64 = 404;
 
+/// Pods of this template run the server, but never become ready: a sidecar does not start.
+pub(crate) const NEVER_READY: u64 = 503;
+/// A template whose rollout is never approved.
+pub(crate) const UNAPPROVED: u64 = 403;
+
 /// Resources that cannot be applied by an in-place resize.
 pub(crate) const NOT_IN_PLACE: u64 = 422;
 
@@ -88,6 +93,7 @@ pub(crate) fn desired(replicas: u32) -> Desired {
         template: 1,
         resources_hash: 1,
         rollout: Rollout::Now,
+        finalize: false,
         disk_bytes: 1,
         when_scaled: Retention::Delete,
         when_deleted: Retention::Retain,
@@ -104,13 +110,7 @@ impl World {
         Self {
             desired: Rc::new(desired),
             changes_left: 0,
-            status: Status {
-                version: 0,
-                next_serial: Serial(1),
-                stage: Stage::New,
-                suspected_s: None,
-                recovered: None,
-            },
+            status: Status { next_serial: Serial(1), ..Status::new(0) },
             disks: BTreeMap::new(),
             pods: BTreeMap::new(),
             data: BTreeMap::new(),
@@ -138,6 +138,7 @@ impl World {
                 db_bytes: 0,
                 revision: 0,
                 compacted: 0,
+                finalizable: false,
                 members,
             })
         });
@@ -173,7 +174,24 @@ impl World {
             self.call.iter_mut().for_each(|call| call.excused &= !all_healthy);
             self.serve()?;
         }
-        Ok(())
+        self.check_templates()
+    }
+
+    /// Checks that a bad template reaches at most one Pod, and an unapproved one none. That needs the status to hold
+    /// the first template, which always works.
+    fn check_templates(&self) -> Result<(), String> {
+        if self.status.working.is_none_or(|working| working.template != 1) {
+            return Ok(());
+        }
+        let mut bad_pods = 0;
+        for pod in self.pods.values() {
+            match pod.template {
+                UNAPPROVED => return Err("an unapproved template reached a Pod".to_owned()),
+                NO_SUCH_IMAGE | NEVER_READY => bad_pods += 1,
+                _ => {}
+            }
+        }
+        if bad_pods > 1 { Err("a bad template reached a second Pod".to_owned()) } else { Ok(()) }
     }
 
     /// Serves clients if the cluster is known and has a leader, but not through a bootstrap Pod.
@@ -276,7 +294,11 @@ impl World {
     /// Does nothing if the Pod does not exist.
     pub(crate) fn change_pod(&mut self, serial: Serial, state: PodState) {
         let Some(stamp) = self.pods.get(&serial).map(|pod| self.next_version(serial, pod.stamp)) else { return };
-        self.pods.entry(serial).and_modify(|pod| (pod.state, pod.stamp) = (state, stamp));
+        self.pods.entry(serial).and_modify(|pod| {
+            pod.state = state;
+            pod.stamp = stamp;
+            pod.ready_since_s = (state == PodState::Running && !pod.failing).then_some(LONG_AGO_S);
+        });
     }
 
     pub(crate) fn change_disk(&mut self, serial: Serial, change: impl FnOnce(&mut Disk)) {
@@ -301,12 +323,12 @@ impl World {
         Stamp { uid, version: 0 }
     }
 
+    /// Returns the stamps that a stale view, a call or the status refers to. No step can tell if another one is reused.
     fn known_stamps(&self, serial: Serial) -> Vec<Stamp> {
         let mut known = Vec::new();
-        let old = self.old.iter().map(|old| (&old.disks, &old.pods));
-        for (disks, pods) in old.chain([(&self.disks, &self.pods)]) {
-            known.extend(disks.get(&serial).map(|disk| disk.stamp));
-            known.extend(pods.get(&serial).map(|pod| pod.stamp));
+        if let Some(old) = &self.old {
+            known.extend(old.disks.get(&serial).map(|disk| disk.stamp));
+            known.extend(old.pods.get(&serial).map(|pod| pod.stamp));
         }
         let called = self.call.iter().flat_map(|call| &call.act.guards);
         known.extend(called.filter_map(|guard| match guard {
@@ -330,7 +352,7 @@ impl World {
     pub(crate) fn change_status(&mut self) {
         let called = |version| self.call.iter().any(|call| call.act.guards.contains(&Guard::Status(version)));
         let observed = |version| self.old.iter().any(|old| old.status.version == version);
-        let known = |version| self.status.version == version || observed(version) || called(version);
+        let known = |version| observed(version) || called(version);
         self.status.version = (0..).find(|version| !known(*version)).expect("numbers do not end");
     }
 }

@@ -42,6 +42,9 @@ pub(crate) fn pod(serial: u32) -> Pod {
         resources_hash: Some(1),
         state,
         since_s: LONG_AGO_S,
+        ready_since_s: Some(LONG_AGO_S),
+        failing: false,
+        needless_auth_guard: false,
         node_gone: false,
         zone: "a".to_owned(),
     }
@@ -71,6 +74,7 @@ pub(crate) fn empty_state(replicas: u32) -> Observed {
         template: 1,
         resources_hash: 1,
         rollout: Rollout::Now,
+        finalize: false,
         disk_bytes: 8,
         when_scaled: Retention::Delete,
         when_deleted: Retention::Retain,
@@ -80,7 +84,7 @@ pub(crate) fn empty_state(replicas: u32) -> Observed {
         recovery: None,
         requests: Vec::new(),
     };
-    let status = Status { version: 7, next_serial: Serial(1), stage: Stage::New, suspected_s: None, recovered: None };
+    let status = Status { next_serial: Serial(1), ..Status::new(7) };
     let cluster = Cluster::Silent { since_s: LONG_AGO_S };
     Observed { now_s: NOW_S, desired, status, disks: BTreeMap::new(), pods: BTreeMap::new(), cluster }
 }
@@ -91,6 +95,7 @@ pub(crate) fn settled(replicas: u32) -> Observed {
     let serials = || 1..=replicas;
     observed.status.next_serial = Serial(replicas + 1);
     observed.status.stage = Stage::Running { cluster: CLUSTER, operation: None };
+    observed.status.working = Some(observed.desired.revision());
     observed.disks = serials().map(|serial| (Serial(serial), disk(serial))).collect();
     observed.pods = serials().map(|serial| (Serial(serial), pod(serial))).collect();
     let members = serials().map(|serial| (id(serial), voter(serial))).collect();
@@ -99,7 +104,15 @@ pub(crate) fn settled(replicas: u32) -> Observed {
 }
 
 pub(crate) fn with_leader(leader: u32, members: BTreeMap<MemberId, ListedMember>) -> MemberList {
-    MemberList { cluster: CLUSTER, leader: id(leader), db_bytes: 1 << 30, revision: 1_000, compacted: 10, members }
+    MemberList {
+        cluster: CLUSTER,
+        leader: id(leader),
+        db_bytes: 1 << 30,
+        revision: 1_000,
+        compacted: 10,
+        finalizable: false,
+        members,
+    }
 }
 
 /// Returns `observed` with `change` applied.
@@ -141,6 +154,15 @@ pub(crate) fn act(observed: &Observed) -> PlannedStep {
 #[track_caller]
 pub(crate) fn step(observed: &Observed) -> Step {
     act(observed).step
+}
+
+/// Takes the next step, which must be a write of the status.
+#[track_caller]
+pub(crate) fn write_status(observed: &mut Observed) {
+    match step(observed) {
+        Step::WriteStatus(status) => observed.status = status,
+        other => panic!("it does not write the status: {other:?}"),
+    }
 }
 
 /// Returns the operation that the planner records as starting.

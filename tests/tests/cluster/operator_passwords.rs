@@ -32,7 +32,11 @@ async fn passwords_are_set_changed_and_revoked() -> Result<()> {
     let [trusted, certificate, key] = files.map(|(_, file)| fs::read_to_string(file));
     let tls = Credentials { trusted: trusted?, certificate: certificate?, key: key?, host: "localhost".to_owned() };
     let tls = Some(&tls);
-    let desired = DesiredAccess { checked: Some(true), users: [("billing".to_owned(), Permissions::new())].into() };
+    let desired = DesiredAccess {
+        checked: Some(true),
+        users: [("billing".to_owned(), Permissions::new())].into(),
+        ..DesiredAccess::default()
+    };
     admit(&url, tls, changes(&desired, &Found::default())).await?;
     let users = permissions(&url, tls).await?.users;
 

@@ -3,9 +3,12 @@
 use clap::Args;
 use conclave_operator::resource::{
     BackupPhase, BackupPod, BackupSpec, BackupStatus, Bootstrap, ConclaveBackup, ConclaveBackupSchedule,
-    ConclaveCluster, Place, Restore, SecretKey, UNOBSERVED,
+    ConclaveCluster, ConclaveUser, Place, Restore, SecretKey, UNOBSERVED, UserSpec, declared_users,
 };
-use kube::api::{ListParams, PostParams};
+use kube::{
+    ResourceExt,
+    api::{ListParams, PostParams},
+};
 
 use crate::{
     Done, change,
@@ -44,11 +47,20 @@ pub(crate) struct Point {
     #[arg(long)]
     backup: Option<String>,
     /// Restore the writes up to this RFC 3339 time; needs a continuous backup
-    #[arg(long, conflicts_with = "to_revision")]
+    #[arg(long, group = "end")]
     to_time: Option<String>,
     /// Restore the writes up to this revision; needs a continuous backup
-    #[arg(long)]
+    #[arg(long, group = "end")]
     to_revision: Option<i64>,
+    /// Restore the writes up to this Raft index, which also counts ZooKeeper writes; needs a continuous backup
+    #[arg(long, group = "end")]
+    to_index: Option<i64>,
+    /// Restore --backup and all increments that follow it
+    #[arg(long, group = "end", requires = "backup")]
+    to_end: bool,
+    /// Proceed even if newer data is unusable, or another history of the cluster might be the one that you want
+    #[arg(long)]
+    allow_incomplete: bool,
 }
 
 impl LocationArgs {
@@ -102,7 +114,7 @@ fn request_status(status: BackupStatus) -> RequestStatus {
     }
 }
 
-/// Creates a cluster with this cluster's spec, restored from one of its backups.
+/// Creates a cluster with this cluster's spec and users, restored from one of its backups.
 ///
 /// # Errors
 /// Fails if the name is taken or the cluster cannot start.
@@ -116,10 +128,11 @@ pub(crate) async fn restore(
     let place = from.location(subject).await?;
     let clusters = subject.api::<ConclaveCluster>();
     let ConclaveCluster { mut spec, status, .. } = clusters.get(&subject.name).await?;
-    let Point { backup, to_time, to_revision } = point;
-    let mut restore = Restore { place, backup, to_time, to_revision, ..Restore::default() };
+    let Point { backup, to_time, to_revision, to_index, to_end, allow_incomplete } = point;
+    let mut restore =
+        Restore { place, backup, to_time, to_revision, to_index, to_end, allow_incomplete, ..Restore::default() };
     // The location may also hold backups of other clusters. Every version of the image can select by name.
-    if restore.backup.is_none() && restore.to_time.is_none() && restore.to_revision.is_none() {
+    if restore.backup.is_none() && restore.to_time.is_none() && to_revision.is_none() && to_index.is_none() {
         let schedules = subject.api::<ConclaveBackupSchedule>().list(&ListParams::default()).await?;
         if !schedules.iter().any(|one| one.spec.cluster == subject.name && one.spec.continuous.is_some()) {
             let backups = subject.api::<ConclaveBackup>().list(&ListParams::default()).await?.items;
@@ -133,11 +146,29 @@ pub(crate) async fn restore(
     spec.bootstrap = Some(Bootstrap { restore });
     (spec.hibernate, spec.paused) = (false, false);
     let created = clusters.create(&PostParams::default(), &ConclaveCluster::new(&name, spec)).await?;
+    copy_users(subject, &created).await?;
     if !waits {
         return Ok(());
     }
     let new = TargetCluster { client: subject.client.clone(), namespace: subject.namespace.clone(), name };
     change::settled(&new, created.metadata.generation).await
+}
+
+/// Declares the cluster's users for its restored copy.
+async fn copy_users(subject: &TargetCluster, restored: &ConclaveCluster) -> Done {
+    let api = subject.api::<ConclaveUser>();
+    let all = api.list(&ListParams::default()).await?.items;
+    let cluster = restored.name_any();
+    let originals: Vec<_> = all.iter().filter(|user| user.spec.cluster == subject.name).cloned().collect();
+    for (name, original) in declared_users(&originals) {
+        if all.iter().any(|user| user.spec.cluster == cluster && user.user_name() == name) {
+            continue;
+        }
+        let spec = UserSpec { cluster: cluster.clone(), user_name: Some(name), ..original.spec.clone() };
+        let copy = ConclaveUser::new(&format!("{cluster}.{}", original.name_any()), spec);
+        api.create(&PostParams::default(), &copy).await?;
+    }
+    Ok(())
 }
 
 /// The stored name of the cluster's newest backup in this location.

@@ -39,6 +39,9 @@ pub(crate) async fn settled(subject: &TargetCluster, desired: Option<i64>) -> Do
         if status.observed_generation < desired {
             continue;
         }
+        // The members can match the spec while a password or a Pod still keeps the cluster from being ready.
+        let unready = status.conditions.iter().find(|one| one.type_ == "Ready" && one.status == "False");
+        let progress = unready.filter(|_| progress.reason == "Settled").unwrap_or(progress);
         if cluster.spec.paused || progress.reason == "Settled" {
             println!("{}", if cluster.spec.paused { "the cluster is paused" } else { progress.message.as_str() });
             return Ok(());

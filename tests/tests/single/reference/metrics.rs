@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use conclave_operator::metrics::{Health, Metrics};
+use conclave_operator::metrics::{Health, Metrics, ScheduleHealth};
 use conclave_tests::{
     client::Client,
     cluster::{Cluster, eventually},
@@ -95,6 +95,7 @@ fn operator_metrics() -> Result<String> {
     let (metrics, conditions) = (Metrics::default(), [("Ready".to_owned(), true)].into());
     metrics.record_step("step");
     metrics.set_health("namespace", "cluster", Health { conditions, ..Health::default() });
+    metrics.set_schedule("namespace", "schedule", Some(ScheduleHealth::default()));
     Ok(metrics.text()?)
 }
 

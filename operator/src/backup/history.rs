@@ -1,0 +1,41 @@
+//! Judges a schedule by what its backups have stored.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::ResourceExt;
+
+use crate::{
+    manifest::scheduled,
+    resource::{ConclaveBackup, ConclaveBackupSchedule},
+};
+
+/// Returns the start time of the newest stored backup.
+#[must_use]
+pub fn last_success(backups: &[ConclaveBackup]) -> Option<Time> {
+    backups.iter().filter_map(|backup| backup.status.as_ref()?.taken.clone()).max()
+}
+
+/// Describes the newest problem since a backup was last stored. `backups` must be sorted with the oldest first.
+#[must_use]
+pub fn failure(backups: &[ConclaveBackup]) -> Option<String> {
+    let mut unstored = backups.iter().rev().take_while(|backup| !is_stored(backup));
+    unstored.find_map(|backup| Some(format!("backup {} has stored nothing: {}", backup.name_any(), problem(backup)?)))
+}
+
+/// Returns whether the backup has a problem, and its schedule now has settings that may solve it.
+#[must_use]
+pub fn is_superseded(backup: &ConclaveBackup, schedule: &ConclaveBackupSchedule) -> bool {
+    !is_stored(backup) && problem(backup).is_some() && backup.spec != scheduled(schedule, 0).spec
+}
+
+fn is_stored(backup: &ConclaveBackup) -> bool {
+    backup.status.as_ref().is_some_and(|status| status.name.is_some())
+}
+
+/// A backup that is making progress has no message.
+fn problem(backup: &ConclaveBackup) -> Option<&str> {
+    let status = backup.status.as_ref()?;
+    match status.message.as_str() {
+        "" => (status.attempts > 1).then_some("it is being retried"),
+        message => Some(message),
+    }
+}

@@ -1,0 +1,206 @@
+//! Decides which revision each member's Pod gets, so that a bad change costs at most one Pod.
+//!
+//! The status holds the *working* revision: the last one on which all voters were ready. A new Pod gets that revision,
+//! unless the rollout has *moved* its member to the desired one. A moved member is *on trial* until the desired revision
+//! becomes the working one, and the next member moves only while those on trial are healthy.
+//!
+//! For example, three members run A, and the spec changes to a broken B. One member moves and fails, so the others stay
+//! on A, even if they are evicted. When the spec changes again, the move no longer applies and that member returns to A.
+
+use std::collections::BTreeSet;
+
+use super::{
+    observed::{DiskState, Moved, Observed, Pod, PodState, Revision, Rollout, Serial, Status},
+    running::Run,
+    step::{Guard, Plan, Reason, Step},
+};
+
+/// A Pod that has not started in this time is failing. Some causes, such as a missing volume, are not in its status.
+const START_TIMEOUT_S: u64 = 120;
+/// Without a leader no Pod is ready. A server that has run for this long has at least accepted its flags and data.
+const STARTED_AFTER_S: u64 = 10;
+
+impl Observed {
+    /// Returns the revision that a new Pod of this member gets.
+    #[must_use]
+    pub fn revision_for(&self, serial: Serial) -> Revision {
+        self.status.working.filter(|_| !self.is_moved(serial)).unwrap_or(self.desired.revision())
+    }
+
+    /// Returns whether recreating the member's Pod would give it another revision.
+    pub(super) fn is_off_revision(&self, serial: Serial) -> bool {
+        self.pods.get(&serial).is_some_and(|pod| !pod.has(self.revision_for(serial)))
+    }
+
+    fn is_moved(&self, serial: Serial) -> bool {
+        let moved = self.status.moved.as_ref();
+        moved.is_some_and(|moved| moved.to == self.desired.revision() && moved.members.contains(&serial))
+    }
+
+    fn is_rolling_out(&self) -> bool {
+        self.status.working.is_some_and(|working| working != self.desired.revision())
+    }
+
+    /// A moved member whose old Pod still runs is not on trial yet, so another member can take its turn.
+    fn is_on_trial(&self, serial: Serial) -> bool {
+        self.is_rolling_out()
+            && match self.pods.get(&serial) {
+                Some(pod) if pod.has(self.desired.revision()) => true,
+                Some(pod) if pod.state == PodState::Running => false,
+                _ => self.is_moved(serial),
+            }
+    }
+
+    fn passes_trial(&self, serial: Serial) -> bool {
+        self.pods.get(&serial).is_some_and(|pod| match self.member_list() {
+            Some(list) => {
+                self.has_been_ready(pod) && list.find(serial).is_some_and(|(_, member)| member.is_reachable())
+            }
+            None => pod.state == PodState::Running && !pod.failing && self.has_passed(pod.since_s, STARTED_AFTER_S),
+        })
+    }
+
+    /// Returns whether the member is on trial and no member has passed. Its failure then says nothing about its disk.
+    pub(super) fn is_unproven(&self, serial: Serial) -> bool {
+        self.is_on_trial(serial) && !self.pods.keys().any(|other| self.is_on_trial(*other) && self.passes_trial(*other))
+    }
+
+    /// Returns the status in which this member gets the desired revision, or `None` if it has to wait.
+    #[must_use]
+    pub fn status_after_moving(&self, serial: Serial) -> Option<Status> {
+        if self.desired.rollout != Rollout::Now {
+            return None;
+        }
+        if self.revision_for(serial) == self.desired.revision() {
+            return Some(self.status.clone());
+        }
+
+        let is_replica = self.disks.get(&serial)?.read_replica;
+        let mut members = BTreeSet::from([serial]);
+        for (other, disk) in &self.disks {
+            if *other == serial || disk.retained || disk.state != DiskState::Intact || !self.is_on_trial(*other) {
+                continue;
+            }
+            // Voters never wait for read replicas.
+            if (is_replica || !disk.read_replica) && !self.passes_trial(*other) {
+                return None;
+            }
+            members.insert(*other);
+        }
+        Some(Status { moved: Some(Moved { to: self.desired.revision(), members }), ..self.status.clone() })
+    }
+}
+
+/// Replaces a Pod whose server is not running, if another revision may help. This needs no leader; otherwise a wrong
+/// image could never be corrected. If the Pod starts meanwhile, its resource version changes and the deletion fails.
+pub(super) fn replace_stopped(observed: &Observed, serial: Serial) -> Option<Plan> {
+    let pod = observed.pods.get(&serial).filter(|pod| matches!(pod.state, PodState::Waiting | PodState::Rejected))?;
+    if observed.is_off_revision(serial) {
+        return observed.delete_pod(serial, format!("the Pod of {serial} is outdated and not running"));
+    }
+
+    // The working revision can stop working, for example when its image is deleted.
+    let is_failing =
+        pod.state == PodState::Waiting && (pod.failing || observed.has_passed(pod.since_s, START_TIMEOUT_S));
+    if !is_failing || pod.has(observed.desired.revision()) {
+        return None;
+    }
+    let status = observed.status_after_moving(serial)?;
+    Some(Plan::act(Step::WriteStatus(status), format!("{serial} does not start, so it is updated next")))
+}
+
+/// Replaces the only voter's outdated Pod if it runs but does not respond. No leader could ever permit that restart.
+pub(super) fn replace_silent_sole_voter(observed: &Observed, silent_since_s: u64) -> Option<Plan> {
+    let mut voters = observed.disks.iter().filter(|(_, disk)| !disk.retained && !disk.read_replica);
+    let (Some((&serial, _)), None) = (voters.next(), voters.next()) else { return None };
+    let is_abandoned = |pod: &Pod| observed.is_off_revision(serial) && !pod.has(observed.desired.revision());
+    observed.pods.get(&serial).filter(|pod| observed.status.working.is_some() && is_abandoned(pod))?;
+    let reason = format!("the Pod of {serial} is outdated and does not respond");
+    observed.delete_pod(serial, reason).filter(|_| observed.has_passed(silent_since_s, STARTED_AFTER_S))
+}
+
+/// Makes the desired revision the working one once all voters are ready with it, and forgets an abandoned rollout.
+pub(super) fn record(run: &Run<'_>) -> Option<Plan> {
+    let status = &run.observed.status;
+    let desired = run.observed.desired.revision();
+    if status.moved.as_ref().is_some_and(|moved| moved.to != desired) {
+        let status = Status { moved: None, ..status.clone() };
+        return Some(Plan::act(Step::WriteStatus(status), "the specification changed during its rollout"));
+    }
+
+    let voters = || run.member_list.voters().map(|(_, member)| member).filter(|member| member.serial.is_some());
+    let works = match status.working {
+        Some(working) => working != desired && voters().all(|member| run.is_steady(member)),
+        // There is no better revision to keep.
+        None => voters().any(|member| run.is_serving(member)),
+    };
+    (works && voters().all(|member| run.pod_of(member).is_some_and(|pod| pod.has(desired)))).then(|| {
+        let status = Status { working: Some(desired), moved: None, ..status.clone() };
+        Plan::act(Step::WriteStatus(status), "all voters run the current specification")
+    })
+}
+
+/// Resizes one running Pod in place, under the rules of a restart: too little memory stops a member as well.
+pub(super) fn resize(run: &Run<'_>) -> Option<Plan> {
+    let observed = run.observed;
+    let desired = observed.desired.revision();
+    let due = run.member_list.members.iter().filter_map(|(id, member)| {
+        let pod = run.pod_of(member).filter(|pod| pod.state == PodState::Running)?;
+        (!pod.has(desired) && !run.needs_new_pod(pod)).then_some((*id, member, member.serial?, pod))
+    });
+    let (id, _, serial, pod) = due
+        .min_by_key(|&(id, member, ..)| (member.read_replica, run.is_serving(member), id == run.member_list.leader))?;
+
+    let status = observed.status_after_moving(serial).filter(|_| run.others_can_cover(id))?;
+    if status != observed.status {
+        return Some(Plan::act(Step::WriteStatus(status), format!("the Pod of {serial} is resized next")));
+    }
+    let resize = Plan::act(Step::ResizePod { serial }, format!("resizing the Pod of {serial}"));
+    Some(resize.only_if(Guard::Pod(serial, pod.stamp)))
+}
+
+/// Finalizes an upgrade on request. That cannot be undone, so no Pod may have, or be recreated with, an older image.
+pub(super) fn finalize(run: &Run<'_>) -> Option<Plan> {
+    let observed = run.observed;
+    let desired = observed.desired.revision();
+    let is_upgraded = |member| run.is_steady(member) && run.pod_of(member).is_some_and(|pod| pod.has(desired));
+    let is_due = observed.desired.finalize
+        && run.member_list.finalizable
+        && observed.status.working == Some(desired)
+        && run.member_list.members.values().all(is_upgraded);
+    is_due.then(|| Plan::act(Step::FinalizeUpgrade, "finalizing the upgrade, as `finalizeVersion` requests"))
+}
+
+/// Returns the members on trial that are not healthy.
+pub(super) fn failing_trial(observed: &Observed) -> impl Iterator<Item = Serial> {
+    observed.pods.keys().copied().filter(|serial| observed.is_on_trial(*serial) && !observed.passes_trial(*serial))
+}
+
+pub(super) fn halted(serial: Serial) -> Plan {
+    Plan::blocked(
+        Reason::PodsDoNotStart,
+        format!("the rollout has stopped, because the updated Pod of {serial} is not ready"),
+        "check the Pod's events and log, then correct or revert the specification",
+    )
+}
+
+/// Explains why the rollout or its finalization is not complete.
+pub(super) fn pending(run: &Run<'_>) -> Option<Plan> {
+    let observed = run.observed;
+    let desired = observed.desired.revision();
+    if let Some(serial) = failing_trial(observed).next() {
+        let pod = observed.pods.get(&serial)?;
+        if pod.ready_since_s.is_none() && observed.has_passed(pod.since_s, observed.desired.lost_after_s) {
+            return Some(halted(serial));
+        }
+        return Some(Plan::wait(format!("the updated Pod of {serial} to be ready for `update.minReadySeconds`")));
+    }
+    if observed.pods.values().any(|pod| run.needs_new_pod(pod) || !pod.has(desired)) {
+        return Some(Plan::wait(match &observed.desired.rollout {
+            Rollout::Held(until) => format!("{until} before outdated Pods are replaced"),
+            Rollout::Now => "all other members to be healthy before the next Pod is replaced".to_owned(),
+        }));
+    }
+    (observed.desired.finalize && run.member_list.finalizable)
+        .then(|| Plan::wait("all members to be ready before the upgrade is finalized"))
+}

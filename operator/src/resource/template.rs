@@ -1,0 +1,71 @@
+//! The part of a cluster's spec that a rollout applies to one Pod at a time.
+
+use schemars::{Schema, SchemaGenerator, json_schema};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    ClientCertificates, ClusterSpec, ConclaveCluster, Console, Discovery, Image, PodSpecPart, ServerSpec, ZooKeeper,
+};
+
+/// It must include every input of [`template`](crate::manifest::template).
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PodTemplate {
+    version: String,
+    image: Image,
+    server: ServerSpec,
+    pod: PodSpecPart,
+    discovery: Discovery,
+    zookeeper: ZooKeeper,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    console: Option<Console>,
+    client_certificates: ClientCertificates,
+    ip_families: Vec<String>,
+}
+
+impl PodTemplate {
+    #[must_use]
+    pub fn of(spec: &ClusterSpec) -> Self {
+        let ClusterSpec { version, image, server, pod, discovery, zookeeper, console, tls, service, .. } = spec.clone();
+        let client_certificates = tls.client_certificates;
+        Self {
+            version,
+            image,
+            server,
+            pod,
+            discovery,
+            zookeeper,
+            console,
+            client_certificates,
+            ip_families: service.ip_families,
+        }
+    }
+
+    /// The API server has validated these values in the spec. Their full schema would double the size of the CRD.
+    pub(super) fn schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({ "type": "object", "x-kubernetes-preserve-unknown-fields": true })
+    }
+}
+
+impl ConclaveCluster {
+    /// Returns the cluster with the last Pod settings that worked, if the status has them.
+    #[must_use]
+    pub fn with_working_template(&self) -> Option<Self> {
+        let PodTemplate {
+            version,
+            image,
+            server,
+            pod,
+            discovery,
+            zookeeper,
+            console,
+            client_certificates,
+            ip_families,
+        } = self.status.as_ref()?.working_template.clone()?;
+        let mut cluster = self.clone();
+        cluster.spec = ClusterSpec { version, image, server, pod, discovery, zookeeper, console, ..cluster.spec };
+        cluster.spec.tls.client_certificates = client_certificates;
+        cluster.spec.service.ip_families = ip_families;
+        Some(cluster)
+    }
+}
