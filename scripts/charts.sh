@@ -130,6 +130,8 @@ refuse conclave-cluster readReplicas --set readReplicas=9
 refuse conclave-cluster dnsAllow --set 'discovery.dnsAllow={everywhere}'
 refuse conclave-cluster extraArgs --set 'server.extraArgs={max-txn-ops}'
 refuse conclave-cluster "no entry in users" --set passwordSecrets.app.name=a,passwordSecrets.app.key=b
+refuse conclave-cluster "no entry in users" --set zookeeperAccess.app=true
+refuse conclave-cluster finalizeVersion --set finalizeVersion=true
 refuse conclave-cluster "only one of" --set "backup.schedule=0 2 * * *" --set backup.continuous.fullEverySeconds=60
 
 # omits PATTERN RELEASE CHART ARGUMENT...: the chart renders, and no line matches
@@ -143,6 +145,7 @@ for chart in conclave-operator conclave-cluster; do
 done
 omits 'port: (dns|consul|xds|zookeeper)' trial conclave-cluster --values charts/conclave-cluster/ci/protocols-values.yaml \
   --set-json 'networkPolicy.clients=[],networkPolicy.dnsClients=[]'
+omits '^  name: "(billing|.*_.*)"' copy conclave-cluster --set restore.place.claim=backups --set-json 'users={"billing": [], "app_user": []}'
 omits ': 2024([,}]|$)' trial conclave-operator --set-string namespace=2024
 omits '^kind: (Cluster|Custom)' trial conclave-operator --values charts/conclave-operator/ci/namespaced-values.yaml
 omits '^  name: "conclave-operator-(nodes|view|edit)"' conclave conclave-operator --set namespace=shop

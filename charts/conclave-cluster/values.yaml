@@ -6,6 +6,8 @@ replicas: 3
 readReplicas: 0
 ## @param version Server version, which is also the image tag. Defaults to the chart's appVersion
 version: ""
+## @param finalizeVersion Finalize the upgrade to this version once all members run it. This ends the possibility of a rollback
+finalizeVersion: ""
 ## @param paused Stop the operator from changing this cluster
 paused: false
 ## @param hibernate Stop all Pods and keep the disks
@@ -43,6 +45,8 @@ auth: Unmanaged
 users: {}
 ## @param passwordSecrets Passwords by user, as `{billing: {name: SECRET, key: KEY}}`. Each Secret needs the label `conclave.dev/cluster`
 passwordSecrets: {}
+## @param zookeeperAccess Whether users' certificates work on the ZooKeeper port, as `{billing: false}`. Defaults to true, except for read-only users
+zookeeperAccess: {}
 ## @param rootPasswordSecret Password of `root`, as `{name: SECRET, key: KEY}`. The Secret needs the label `conclave.dev/cluster`
 rootPasswordSecret: {}
 
@@ -70,7 +74,7 @@ service: {}
 update:
   ## @param update.strategy `Auto`, or `Supervised` to wait for approval through an annotation
   strategy: Auto
-  ## @param update.minReadySeconds Seconds that all other members must have run before the next Pod is replaced
+  ## @param update.minReadySeconds Seconds that all other members must have been ready before the next Pod is replaced
   minReadySeconds: 10
 repair:
   ## @param repair.replace Replace lost members automatically
@@ -96,7 +100,7 @@ backup:
   keep: {last: 24, days: 14}
   ## @param backup.historyLimit Number of finished ConclaveBackup resources to keep
   historyLimit: 10
-## @param restore Initial data: `place`, and optionally `clusterId`, `backup`, `toTime`, `toRevision` or `snapshot`. Immutable
+## @param restore Initial data: `place`, and optionally `clusterId`, `backup`, `toTime`, `toRevision`, `toIndex`, `toEnd`, `allowIncomplete` or `snapshot`. Immutable
 restore: {}
 
 ## @section Monitoring

@@ -26,6 +26,9 @@ spec:
   console: {{ . | quote }}
   {{- end }}
   version: {{ include "conclave-cluster.version" . | quote }}
+  {{- with .Values.finalizeVersion }}
+  finalizeVersion: {{ . | quote }}
+  {{- end }}
   {{- if .Values.paused }}
   paused: true
   {{- end }}

@@ -65,3 +65,18 @@ tests:
     interval: 1m
     alert_rule_test:
       - {eval_time: 10m, alertname: ConclaveOperatorMissing, exp_alerts: [{exp_labels: *operator, exp_annotations: *missing}]}
+  - name: one backup schedule recovers on a retry, and another keeps failing
+    interval: 1m
+    input_series:
+      - {series: 'conclave_backup_schedule_failing{namespace="shop", schedule="books", job="trial-conclave-operator"}', values: 1x20 0x40}
+      - {series: 'conclave_backup_schedule_failing{namespace="shop", schedule="orders", job="trial-conclave-operator"}', values: 1x60}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: ConclaveBackupsFail}
+      - eval_time: 31m
+        alertname: ConclaveBackupsFail
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: shop, schedule: orders}
+            exp_annotations:
+              summary: The backup schedule shop/orders stores nothing
+              description: See the message of its condition Ready for the cause.
+              runbook_url: https://wiki.example.com/conclave#conclavebackupsfail

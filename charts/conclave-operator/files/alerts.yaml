@@ -26,6 +26,13 @@ rules:
     annotations:
       summary: Manual action is needed for {{ $labels.namespace }}/{{ $labels.cluster }}
       description: Its condition {{ $labels.condition }} is false. See its message for the cause.
+  - alert: ConclaveBackupsFail
+    expr: max by (namespace, schedule) (conclave_backup_schedule_failing{job="$name"}) == 1
+    for: 30m
+    labels: {severity: warning}
+    annotations:
+      summary: The backup schedule {{ $labels.namespace }}/{{ $labels.schedule }} stores nothing
+      description: See the message of its condition Ready for the cause.
   # Applies only where the file of `conclavectl backup run --status-file` is scraped.
   - alert: ConclaveBackupTooOld
     expr: time() - conclave_backup_last_success_timestamp_seconds > 26 * 3600
