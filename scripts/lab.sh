@@ -51,10 +51,14 @@ mkdir -p "$LAB_STATE/images"
 tests/lab/pause.sh "$LAB_STATE/images/pause.tar"
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 scripts/image.sh "$LAB_STATE/images/conclave.tar" "ghcr.io/conclave-dev/conclave:$version" "$programs"
-if [[ "$*" == *upgrade* || ("$*" == *production* && "$*" != *--scenarios*) || ($1 = lab && "$*" != *--only*) ]]; then
-  released=${LAB_RELEASED:-$(scripts/released.sh d9c8979)}
-  scripts/image.sh "$LAB_STATE/images/released.tar" "localhost/released:$version" "$released"
-fi
+for start in upgrade=d9c8979 finalize=191e86dd; do
+  scenario=${start%=*} commit=${start#*=}
+  if [[ "$*" == *"$scenario"* || ("$*" == *production* && "$*" != *--scenarios*) || ($1 = lab && "$*" != *--only*) ]]; then
+    released=${LAB_RELEASED:-}
+    if [ -z "$released" ] || [ "$scenario" != upgrade ]; then released=$(scripts/released.sh "$commit"); fi
+    scripts/image.sh "$LAB_STATE/images/$commit.tar" "localhost/released-$commit:0.1.0" "$released"
+  fi
+done
 
 programs=$(realpath "$programs")
 export LAB_STATE LAB_BIN CONCLAVE_BIN=$programs/conclave PATH=$programs:$PWD/tests/lab/bin:$peers:$(dirname "$helm"):$watchers$PATH

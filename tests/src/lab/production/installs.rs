@@ -11,25 +11,33 @@ use crate::{
     process::root,
 };
 
-const RELEASED_COMMIT: &str = "d9c8979";
-/// `scripts/lab.sh` loads this image.
-const RELEASED_IMAGE: &str = "localhost/released";
+const FIRST_RELEASE: &str = "d9c8979";
+
+/// `scripts/lab.sh` loads this image, with the tag 0.1.0.
+pub(super) fn released_image(commit: &str) -> String {
+    format!("localhost/released-{commit}")
+}
+
+/// Installs the operator and CRDs of a released commit, and returns the path of its cluster chart.
+pub(super) fn install_released_operator(commit: &str, state: &Path) -> Result<String> {
+    let state = state.display();
+    run(&format!("git archive --output={state}/charts.tar --prefix={commit}/ {commit} charts"))?;
+    run(&format!("tar --extract --file={state}/charts.tar --directory={state}"))?;
+    let image = format!("--set=image.repository={}", released_image(commit));
+    install_operator(&format!("{state}/{commit}/charts/conclave-operator"), &[&image])?;
+    Ok(format!("{state}/{commit}/charts/conclave-cluster"))
+}
 
 pub(super) async fn upgrade(release: &Release, state: &Path) -> Result<()> {
-    let state = state.display();
-    run(&format!("git archive --output={state}/charts.tar {RELEASED_COMMIT} charts"))?;
-    run(&format!("tar --extract --file={state}/charts.tar --directory={state}"))?;
-    install_operator(
-        &format!("{state}/charts/conclave-operator"),
-        &[&format!("--set=image.repository={RELEASED_IMAGE}")],
-    )?;
+    let old_chart = install_released_operator(FIRST_RELEASE, state)?;
     backups::disk(&release.cluster, "backups").await?;
     let mut values = json!({
-        "image": { "repository": RELEASED_IMAGE }, "auth": "Enabled", "server": { "logLevel": "warn" },
+        "version": "0.1.0", "image": { "repository": released_image(FIRST_RELEASE) },
+        "auth": "Enabled", "server": { "logLevel": "warn" },
         "users": { "billing": [{ "access": "ReadWrite", "prefix": "/billing/" }] },
         "backup": { "schedule": "0 0 1 1 *", "place": { "claim": "backups" } }, "networkPolicy": { "enabled": true },
     });
-    release.install_chart(&format!("{state}/charts/conclave-cluster"), &values, &[])?;
+    release.install_chart(&old_chart, &values, &[])?;
     release.cluster.settled(2 * BOUND).await?;
     let (mut writer, pods) = (Writer::start(release.target()).await?, release.pod_uids().await?);
 
@@ -44,6 +52,7 @@ pub(super) async fn upgrade(release: &Release, state: &Path) -> Result<()> {
 
     let (pods, disks) = (release.pod_uids().await?, release.disks()?);
     values["image"] = json!({});
+    values["version"] = "".into();
     release.install(&values).await?;
     ensure!(release.pod_uids().await?.is_disjoint(&pods), "a member still runs the old image");
     ensure!(release.disks()? == disks, "a member was replaced");

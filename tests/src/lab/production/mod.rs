@@ -2,6 +2,7 @@
 //! While it disrupts a cluster, a client keeps writing, and no acknowledged write may be lost.
 
 mod control_loop;
+mod day_two;
 mod disruptions;
 mod features;
 mod installs;
@@ -19,8 +20,16 @@ use release::{Release, run};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Scenario {
-    /// The released operator, CRDs, chart and image are upgraded with unchanged values.
+    /// The operator, CRDs, chart and image of d9c8979 are upgraded with unchanged values.
     Upgrade,
+    /// A release of 191e86dd is upgraded, rolled back, upgraded again and finalized.
+    Finalize,
+    /// A broken upgrade stops at one Pod, even if another is deleted, and `helm rollback` undoes it.
+    Rollback,
+    /// The application logs in to clusters that are restored beside the original.
+    RestoreUsers,
+    /// A cluster with authentication loses two of three disks, and is recovered.
+    RecoverQuorum,
     /// `scripts/deploy.sh` and the commands of the quick start.
     Deploy,
     /// The kubelet evicts two of three members.
@@ -59,11 +68,15 @@ pub async fn run_all(client: &kube::Client, state: &Path, scenarios: &[Scenario]
         restricted(client, &namespace).await?;
         let release = Release::new(client, &namespace, "orders");
         match scenario {
-            Scenario::Upgrade | Scenario::Deploy => uninstall_operator()?,
+            Scenario::Upgrade | Scenario::Finalize | Scenario::Deploy => uninstall_operator()?,
             _ => install_operator("conclave-operator", &[])?,
         }
         let result = match scenario {
             Scenario::Upgrade => installs::upgrade(&release, state).await,
+            Scenario::Finalize => day_two::finalize(&release, state).await,
+            Scenario::Rollback => day_two::rollback(&release).await,
+            Scenario::RestoreUsers => day_two::restore_users(&release).await,
+            Scenario::RecoverQuorum => day_two::recover_quorum(&release).await,
             Scenario::Deploy => installs::deploy(&release, state),
             Scenario::Eviction => disruptions::evict_two(&release, state).await,
             Scenario::Drain => disruptions::drain(&release).await,
