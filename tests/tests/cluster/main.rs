@@ -32,6 +32,7 @@ mod request_limits;
 mod restarts;
 mod restore_origin;
 mod sessions;
+mod signs_of_life;
 mod skip_entry;
 mod storage_quota;
 mod tls_members;

@@ -1,0 +1,98 @@
+//! Signs of life keep leases, sessions and checks alive while the leader applies nothing.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use conclave_tests::{
+    client::{Client, in_time},
+    cluster::{Cluster, eventually},
+    consul::Ports,
+    process::{Kind, Tracer, free_ports},
+    zookeeper::{Session, request},
+};
+use conclave_wire::etcdserverpb as pb;
+use conclave_zookeeper::codec::{Opcode, PING_XID};
+use futures::stream;
+
+const TTL: Duration = Duration::from_secs(4);
+const RENEWED: i64 = 1;
+const REVOKED: i64 = 2;
+
+async fn renew(client: &mut Client, ids: Vec<i64>) -> Result<tonic::Streaming<pb::LeaseKeepAliveResponse>> {
+    let requests = ids.into_iter().map(|id| pb::LeaseKeepAliveRequest { id });
+    Ok(client.lease.lease_keep_alive(stream::iter(requests)).await?.into_inner())
+}
+
+#[tokio::test]
+async fn nothing_that_is_renewed_ends_while_apply_is_stalled() -> Result<()> {
+    let mut cluster = Cluster::plan(Kind::Conclave, 2, 1)?;
+    let mut front_ends = Vec::new();
+    for member in &mut cluster.members {
+        let (zookeeper, _) = free_ports()?;
+        let consul = Ports::free()?;
+        member.flags.extend(consul.flags());
+        member.flags.push(format!("--listen-zookeeper-urls=zk://{zookeeper}"));
+        front_ends.push((zookeeper, consul));
+    }
+    cluster.start_members(&[0, 1])?;
+    let leader = cluster.leader().await?;
+    let (zookeeper, consul) = front_ends[leader];
+    consul.wait_until_writable()?;
+
+    let mut client = cluster.client(leader).await?;
+    let mut session = Session::connect(zookeeper, (0, &[0; 16]), 6_000, 0).await?;
+    consul.put("agent/service/register", r#"{"Name":"web","Check":{"TTL":"4s","Status":"passing"}}"#)?;
+    for (id, ttl) in [(RENEWED, TTL.as_secs().cast_signed()), (REVOKED, 600)] {
+        client.lease.lease_grant(pb::LeaseGrantRequest { id, ttl }).await?;
+    }
+
+    // The apply thread stalls when it next wakes up.
+    let server = cluster.members[leader].server.as_ref().context("the leader is not running")?;
+    let stall = Tracer::attach(server, "apply", "futex", "delay_exit=600s")?;
+    let stalled = Instant::now();
+    cluster.client(1 - leader).await?.lease.lease_revoke(pb::LeaseRevokeRequest { id: REVOKED }).await?;
+
+    // More than half of the TTL, so that the leader checkpoints the leases between renewals.
+    let mut renewals = tokio::time::interval(TTL * 11 / 20);
+    while stalled.elapsed() < 2 * TTL {
+        renewals.tick().await;
+        consul.put("agent/check/pass/service:web", "")?;
+        session.succeed(&request::empty(Opcode::Ping)).await?;
+        let first = in_time("renewal", renew(&mut client, vec![REVOKED, RENEWED]).await?.message()).await??;
+        ensure!(first.is_some_and(|first| first.id == RENEWED && first.ttl > 0), "{first:?}");
+    }
+
+    let create = request::create("/node", b"", request::EPHEMERAL);
+    session.send(&[create, request::read(Opcode::Exists, "/node", false)]).await?;
+    renewals.tick().await;
+    assert_eq!(session.call(&request::empty(Opcode::Ping)).await?.xid, PING_XID);
+
+    consul.put("agent/check/pass/service:web", "")?;
+    ensure!(client.keep_alive(RENEWED).await?.ttl > 0);
+    drop(stall);
+    for _ in 0..2 {
+        assert_eq!(session.receive().await?.context("the connection closed")?.code, 0);
+    }
+    assert_eq!(client.keep_alive(REVOKED).await?.ttl, 0);
+    assert_eq!(consul.get("health/checks/web?consistent")?[0]["Status"], "passing");
+    Ok(())
+}
+
+#[tokio::test]
+async fn one_stream_has_thousands_of_renewals_in_flight() -> Result<()> {
+    const COUNT: i64 = 2_000;
+    let mut cluster = Cluster::unproxied(Kind::Conclave, 2, Vec::new())?;
+    let mut client = cluster.client(0).await?;
+    cluster.kill(1)?;
+
+    // No renewal can be answered, and the member still reads them all.
+    let _renewing = tokio::spawn(async move { renew(&mut client, (1..=COUNT).collect()).await });
+    eventually("all requests", async || {
+        let (_, metrics) = conclave_tests::drop_in::get(cluster.members[0].client, "/metrics")?;
+        let name = r#"grpc_server_msg_received_total{grpc_method="LeaseKeepAlive""#;
+        let received = metrics.lines().find(|line| line.starts_with(name)).context("no such metric")?;
+        ensure!(received.ends_with(&format!(" {COUNT}")), "{received}");
+        Ok(())
+    })
+    .await
+}
