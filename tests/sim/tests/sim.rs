@@ -8,9 +8,13 @@ const RUN_MS: u64 = 60_000;
 /// Number of seeds that run twice to check determinism.
 const TWICE: u64 = 8;
 
+/// Runs `seeds` seeds, and more while a case is not covered: any change of the code changes which seeds reach the rare ones.
 fn run(seeds: u64, members: Option<usize>) -> Counts {
     let mut all = Counts::default();
-    for seed in 1..=seeds {
+    for seed in 1..=3 * seeds {
+        if seed > seeds && all.missing(members == Some(1)).is_empty() {
+            break;
+        }
         let (counts, trace) = World::new(seed, members, false).run(RUN_MS);
         if seed <= TWICE {
             assert_eq!(World::new(seed, members, false).run(RUN_MS).1, trace, "seed {seed} is not deterministic");
