@@ -141,7 +141,8 @@ func (s *Session) open(attempt context.Context) (*stream, error) {
 func (s *Session) start(attempt context.Context, useAdapter bool) (*stream, error) {
 	opened := newStream(s.ctx, s.table)
 	// etcd's client keeps a silent connection, and would spread the adapter's calls over members that get no heartbeat.
-	conn, err := s.connect(opened.ctx, s.hasMetSilence || useAdapter)
+	// Before the session exists, that connection may only be slow to open, so it gets every other attempt.
+	conn, err := s.connect(opened.ctx, useAdapter || s.hasMetSilence && (s.id != 0 || s.streams%2 == 1))
 	if err != nil {
 		opened.close(err)
 		return nil, err

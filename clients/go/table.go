@@ -14,7 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// eventBytes is what the last event adds to a resumed request, beside a second copy of the name.
+// eventBytes is the size of the last event in a resumed request, beside a second copy of the name.
 const eventBytes = 128
 
 // acquisition is one wait for a lock, and the time for which it is then held.

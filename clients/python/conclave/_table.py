@@ -16,7 +16,7 @@ from .v1.lock_session_pb2 import (
     StartSession,
 )
 
-# What `last` adds to a resumed request, beside a second copy of the name.
+# The size of `last` in a resumed request, beside a second copy of the name.
 _EVENT_BYTES = 128
 
 

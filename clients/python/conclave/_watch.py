@@ -97,6 +97,7 @@ class Watch(Generic[T]):
     def __init__(self, client: Client, keys: tuple[bytes, bytes], view: Callable[[list[KeyValue]], T]) -> None:
         self._mirror = Mirror(client, keys, Signal())
         self._view = view
+        self._seen: list[KeyValue] | None = None
         # Empty before the first value.
         self._last: list[T] = []
         weakref.finalize(self, self._mirror.close)
@@ -133,6 +134,7 @@ class Watch(Generic[T]):
         if mirror.closed.is_set():
             raise mirror.error or StopIteration
         previous = self._last
-        if mirror.kvs is not None:
-            self._last = [self._view(mirror.kvs)]
+        if (kvs := mirror.kvs) is not None and kvs is not self._seen:
+            self._seen = kvs
+            self._last = [self._view(kvs)]
         return self._last != previous

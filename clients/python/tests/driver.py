@@ -154,7 +154,12 @@ class Shell:
     """A holder counts as protected while its program runs."""
 
     def __init__(self) -> None:
-        self.ctl = [os.environ["CONCLAVECTL"], f"--endpoints={ENDPOINTS}", "--dial-timeout=30s", "--command-timeout=30s"]
+        self.ctl = [
+            os.environ["CONCLAVECTL"],
+            f"--endpoints={ENDPOINTS}",
+            "--dial-timeout=30s",
+            "--command-timeout=30s",
+        ]
         self.ctl += [f"--user={USER}:{PASSWORD}"] if USER else []
 
     def run(self, name: str, *script: str) -> subprocess.Popen[str]:

@@ -129,7 +129,9 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
         instance = Instance("a:1", weight=3, labels={"version": "2"})
         with self.assertLogs("conclave") as logs, Registration(self.client, "py/web", instance, ttl=60) as registration:
             self.assertIn("service expose", logs.output[0])
-            self.assertEqual(next(watch_instances(self.client, "py/web")), [instance])
+            with watch_instances(self.client, "py/web") as watch:
+                self.assertEqual(next(watch).pop(), instance)
+                self.assertRaises(TimeoutError, watch.next, 0)  # The reader's own change is no news.
             self.assertEqual(instances(self.client, "py"), [])
             registration.update(healthy=False)
             self.assertRaises(ValueError, registration.update, weight=-1)
