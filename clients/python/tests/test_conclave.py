@@ -12,6 +12,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 from conclave import (
     CancelledError,
@@ -75,6 +76,18 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
             self.writer.write({guard.key: None})
             self.assertRaises(LostError, guard.put, "data", "late")
         self.assertEqual(get(self.client, "data"), b"first")
+
+    def test_a_lapse_sets_the_event_and_a_heartbeat_restores_protection(self) -> None:
+        table = self.session._table
+        with self.lock:
+            with patch.object(table, "extend"):  # Ignores the responses to heartbeats.
+                with table.mutex:
+                    table._safe_until = 0
+                    table.mutex.notify_all()
+                self.assertTrue(self.lock.lost.wait(TIMEOUT_S))
+                self.assertFalse(self.lock.protected)
+            with Lock(self.session, "granted after the next heartbeat"):
+                self.assertTrue(self.lock.protected)
 
     def test_overlapping_use_waits_or_raises(self) -> None:
         with self.lock.acquire() as guard:

@@ -56,6 +56,7 @@ fn is_cluster_wide(method: Method) -> bool {
                 | Method::AdminDrain
                 | Method::AdminCertificates
                 | Method::AdminFinalizeUpgrade
+                | Method::AdminSetStorageQuota
                 | Method::AdminArchive
                 | Method::AdminLog
                 | Method::InspectOverview

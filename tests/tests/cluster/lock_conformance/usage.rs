@@ -116,7 +116,7 @@ pub(super) async fn proxy(world: &World) -> Result<()> {
     each(&drivers, async |driver| stays_in_namespace(world, driver).await).await.map(drop)
 }
 
-/// Neither a held lock nor an abandoned wait causes any call.
+/// Neither a held lock nor an abandoned wait causes any call but heartbeats.
 pub(super) async fn idle(world: &World) -> Result<()> {
     let drivers = start_all(&world.settings(LONG_TTL)).await?;
     contention(world, &drivers).await?;
@@ -131,7 +131,8 @@ pub(super) async fn idle(world: &World) -> Result<()> {
     let before = calls()?;
     stay_protected(&drivers, Duration::from_secs(5)).await?;
     let mut changed = calls()?;
-    changed.retain(|line| !before.contains(line));
+    // `conclavectl` renews a second lease while its program runs.
+    changed.retain(|line| !before.contains(line) && !line.contains("LeaseKeepAlive"));
     ensure!(!before.is_empty() && changed.is_empty(), "{changed:?}");
     Ok(())
 }
