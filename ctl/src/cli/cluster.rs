@@ -245,8 +245,8 @@ pub(crate) struct Restore {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct NewMember {
     /// Data directory to create; must be empty or absent [default: NAME.etcd]
-    #[arg(long, value_name = "DIR", default_value = "", hide_default_value = true)]
-    pub(crate) data_dir: PathBuf,
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
     /// Name of this member in --initial-cluster
     #[arg(long, default_value = "default")]
     pub(crate) name: String,
@@ -291,8 +291,8 @@ pub(crate) struct Recover {
     #[arg(long)]
     pub(crate) new_cluster: bool,
     /// The data directory of a stopped member
-    #[arg(long, value_name = "DIR", default_value = "", hide_default_value = true)]
-    pub(crate) data_dir: PathBuf,
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
     /// Amount added to the revision; 0 keeps revisions and history
     #[arg(long, value_name = "NUMBER", default_value = "1000000000")]
     pub(crate) bump_revision: u64,

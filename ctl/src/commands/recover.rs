@@ -21,13 +21,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const LOST_CLUSTER_ID: &str = "CONCLAVECTL_LOST_CLUSTER_ID";
 
 pub(super) async fn run(globals: &Globals, given: &Recover) -> Result<(), Failure> {
-    if !given.new_cluster || given.data_dir.as_os_str().is_empty() {
+    let Some(data_dir) = given.data_dir.as_ref().filter(|_| given.new_cluster) else {
         return Err(
             Failure::bad_args("recover requires --new-cluster and --data-dir").hint("See `conclavectl help recover`.")
         );
-    }
+    };
     let lost = lost_cluster()?;
-    let mut recovery = Recovery::open(&given.data_dir).map_err(|error| failure(&error))?;
+    let mut recovery = Recovery::open(data_dir).map_err(|error| failure(&error))?;
     let (old, status) = (recovery.identity().clone(), recovery.indexes());
     if recovery.is_resumed() {
         eprintln!("resuming an interrupted recovery of this directory; the other members were already checked");

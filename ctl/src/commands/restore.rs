@@ -28,9 +28,8 @@ pub(super) fn work(member: &NewMember) -> Result<Restore, Failure> {
         return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0")
             .hint("Set --bump-revision above 0, or omit --mark-compacted to keep the history."));
     }
-    let named = Some(member.data_dir.clone()).filter(|dir| !dir.as_os_str().is_empty());
     Ok(Restore {
-        data_dir: named.unwrap_or_else(|| format!("{}.etcd", member.name).into()),
+        data_dir: member.data_dir.clone().unwrap_or_else(|| format!("{}.etcd", member.name).into()),
         name: member.name.clone(),
         initial: initial(&member.name, &member.initial_cluster, &member.initial_advertise_peer_urls)?,
         token: member.initial_cluster_token.clone(),
