@@ -13,6 +13,7 @@ mod replacement;
 mod restore;
 mod upgrade;
 mod world;
+mod zookeeper_import;
 
 use std::fmt::Debug;
 
