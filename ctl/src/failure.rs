@@ -96,6 +96,9 @@ impl fmt::Display for Failure {
     }
 }
 
+const TIMEOUT_HINT: &str = "No majority agreed in time; the change may or may not have happened. `conclavectl status` \
+                            shows which members respond.";
+
 /// (error substring, hint) pairs. The first match wins.
 const HINTS: &[(&str, &str)] = &[
     (
@@ -120,10 +123,8 @@ const HINTS: &[(&str, &str)] = &[
         "etcdserver: not leader",
         "Only the leader can do this: name all members with --endpoints; `conclavectl status` shows the leader.",
     ),
-    (
-        "etcdserver: request timed out",
-        "No majority agreed in time; the change may or may not have happened. `conclavectl status` shows which members respond.",
-    ),
+    ("etcdserver: request timed out", TIMEOUT_HINT),
+    ("code = DeadlineExceeded", TIMEOUT_HINT),
     (
         "requested lease not found",
         "A lease ends when it is not renewed in time; `conclavectl lease list` shows the current leases.",

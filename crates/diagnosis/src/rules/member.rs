@@ -115,7 +115,10 @@ pub(super) fn quota(report: &ClusterReport) -> Vec<Finding> {
         let todo = if percent(status.db_size_in_use) < FULL {
             "`conclavectl defrag --cluster` reclaims unused space".to_owned()
         } else {
-            format!("{}; or raise --quota-backend-bytes", free_space(report))
+            format!(
+                "{}; or raise the quota with `conclavectl quota storage SIZE` or --quota-backend-bytes",
+                free_space(report)
+            )
         };
         Some(finding("quota", Severity::Soon, description, "at 100% all writes are rejected", todo))
     })

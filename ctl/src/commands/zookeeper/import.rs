@@ -190,7 +190,7 @@ impl Upload {
         let free = u64::try_from(status.db_size_quota.saturating_sub(status.db_size)).unwrap_or(0);
         if status.db_size_quota > 0 && needed >= free {
             let text = format!("the tree needs {}, but the storage quota leaves {}", humanize(needed), humanize(free));
-            return Err(Failure::new(code::ERROR, text).hint("Raise --quota-backend-bytes on the members."));
+            return Err(Failure::new(code::ERROR, text).hint("Raise the storage quota of the members."));
         }
         // Size limits and alarms are checked before the cluster finds that this import has not begun.
         match self.send(Step::Batch(largest.clone())).await {

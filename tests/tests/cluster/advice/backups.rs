@@ -100,7 +100,7 @@ async fn advice_about_files_and_directories_works() -> Result<()> {
     shell.follow(&unknown, "backup fetch", "saved")?;
     let own_format = shell.fails("conclavectl import etcd-snapshot file --data-dir=new", "Conclave's format")?;
     shell.follow(&own_format, "snapshot restore", "1 keys")?;
-    shell.run("conclavectl snapshot restore file; test -d default.etcd")?;
+    shell.run("conclavectl snapshot restore file; rm -r default.etcd")?;
     shell.follow(&unknown, "snapshot save", "saved")?;
     let truncated = shell.fails("head -c 9000 file >cut; conclavectl snapshot restore cut", "Nothing was written")?;
     shell.follow(&truncated, "snapshot verify", "1 keys")?;

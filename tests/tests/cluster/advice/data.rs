@@ -24,8 +24,9 @@ async fn advice_for_a_full_store_resumes_writes() -> Result<()> {
     ChaCha8Rng::seed_from_u64(1).fill(&mut value[..]);
     fs::write(shell.path("value"), value)?;
 
+    let fill = "for n in {1..40}; do conclavectl put big/$n <value; done";
     for is_from_status in [false, true] {
-        let mut advice = shell.fails("for n in {1..40}; do conclavectl put big/$n <value; done", "space exceeded")?;
+        let mut advice = shell.fails(fill, "space exceeded")?;
         shell.run("conclavectl del big/ --prefix")?;
         if is_from_status {
             advice = shell.remedy("status", "alarm NOSPACE").await?;
@@ -41,13 +42,18 @@ async fn advice_for_a_full_store_resumes_writes() -> Result<()> {
         shell.follow(&advice, "alarm disarm", "")?;
         shell.run("conclavectl put big/again <value")?;
     }
+
+    shell.fails(fill, "space exceeded")?;
+    shell.set("SIZE", 100_000_000);
+    shell.follow(&shell.remedy("status", "of its quota").await?, "quota storage", "")?;
+    shell.run("conclavectl alarm disarm; conclavectl put big/more <value")?;
     shell.finish("advice_for_a_full_store_resumes_writes")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: writes 10,000 revisions"]
 async fn advice_for_a_busy_key_works() -> Result<()> {
-    let mut cluster = Cluster::unproxied(Kind::Conclave, 1, Vec::new())?;
+    let cluster = Cluster::unproxied(Kind::Conclave, 1, Vec::new())?;
     let shell = Shell::new(&cluster.urls()[0])?;
     let client = Client::connect(&cluster.urls()[0]).await?;
     let put = pb::PutRequest { key: "it's $HOME `pwd`\n".into(), value: "busy".into(), ..Default::default() };
@@ -69,12 +75,12 @@ async fn advice_for_a_busy_key_works() -> Result<()> {
     shell.start(&shell.advice(&compacted, "mirror")?)?.prints("following").await?;
     shell.prints("conclavectl --endpoints=$DESTINATION get it --prefix", "busy")?;
 
-    let bench = shell.start("conclavectl bench put --clients=1 --seconds=600 --rate=20 --command-timeout=2s")?;
+    let bench = shell.start("conclavectl bench put --clients=1 --seconds=600 --rate=20")?;
     let test_keys = "conclavectl get '' --prefix --keys-only | grep bench";
     eventually("test key", async || shell.run(test_keys)).await?;
-    cluster.kill(0)?;
+    shell.run("conclavectl user add root:pw; conclavectl auth enable")?;
     let remaining = bench.stop()?;
-    cluster.start_members(&[0])?;
+    shell.set("CONCLAVECTL_USER", "root:pw");
     shell.follow(&remaining, "del", "")?;
     shell.fails(test_keys, "")?;
     shell.finish("advice_for_a_busy_key_works")

@@ -19,6 +19,10 @@ static SUBCOMMANDS: LazyLock<Vec<String>> = LazyLock::new(|| {
     headings.map(|(_, name)| name).chain(["help"]).map(str::to_owned).collect()
 });
 
+static LIST: LazyLock<String> = LazyLock::new(|| {
+    fs::read_to_string(root().join("tests/tests/cluster/advice/tested.txt")).expect("the list exists")
+});
+
 /// One occurrence of a subcommand in a source file.
 pub(super) struct Row {
     /// The name of a test, or `not run:` and the reason.
@@ -30,7 +34,7 @@ pub(super) struct Row {
 pub(super) fn rows() -> Vec<Row> {
     let mut rows = Vec::new();
     let mut test = "";
-    for line in include_str!("tested.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+    for line in LIST.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         match line.strip_prefix("  ").and_then(|row| row.split_once(": ")) {
             Some((file, all)) => rows.extend(all.split(", ").map(|subcommand| Row { test, file, subcommand })),
             None => test = line,
@@ -41,7 +45,7 @@ pub(super) fn rows() -> Vec<Row> {
 
 /// Returns the subcommand that `text` starts with.
 fn subcommand_at(text: &str) -> Option<&'static str> {
-    let is_whole = |rest: &str| rest.starts_with([' ', '`', '"', '<']);
+    let is_whole = |rest: &str| rest.starts_with([' ', '`', '"', '<', '\\']);
     SUBCOMMANDS.iter().rfind(|name| text.strip_prefix(*name).is_some_and(is_whole)).map(String::as_str)
 }
 
@@ -86,7 +90,7 @@ fn read_sources(dir: &Path, sources: &mut Vec<(String, String)>) -> Result<()> {
 fn every_recommended_command_has_a_test() -> Result<()> {
     let mut sources = Vec::new();
     SEARCHED.iter().try_for_each(|dir| read_sources(&root().join(dir), &mut sources))?;
-    sources.retain(|(path, _)| !SKIPPED.iter().any(|part| path.contains(part)));
+    sources.retain(|(path, _)| path == "ctl/src/cli/parse.rs" || !SKIPPED.iter().any(|part| path.contains(part)));
     let mut tests = Vec::new();
     read_sources(&root().join("tests/tests"), &mut tests)?;
 

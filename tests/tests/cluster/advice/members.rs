@@ -7,6 +7,7 @@ use conclave_tests::{
     corruption::tamper,
     pki::CertOptions,
     process::{Kind, Options, Role, Server, free_ports},
+    release::Release,
     secured::{TestCerts, secure},
 };
 use conclave_wire::etcdserverpb::{self as pb, alarm_request::AlarmAction};
@@ -114,13 +115,18 @@ async fn status_explains_errors_of_an_unhealthy_cluster() -> Result<()> {
 
     cluster.kill(leader)?;
     for (command, error) in [
-        ("put a b --command-timeout=20s", "etcdserver: request timed out"),
+        ("put a b --command-timeout=20s", "code = DeadlineExceeded"),
         ("get a --command-timeout=1s", "did not respond in time"),
-        ("cluster progress", "no member reports being the leader"),
         ("watch a", "etcdserver: no leader"),
     ] {
         explain(command, error, "1 of 3 voters respond").await?;
     }
+
+    // This leader advertises a port on which nothing listens.
+    let flags = vec![format!("--advertise-client-urls=http://{}", free_ports()?.0)];
+    let misconfigured = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    shell.connect_to(&misconfigured.url());
+    explain("cluster progress", "no member reports being the leader", "does not respond").await?;
     shell.finish("status_explains_errors_of_an_unhealthy_cluster")
 }
 
@@ -145,9 +151,10 @@ async fn advice_for_a_corrupt_member_resumes_writes() -> Result<()> {
     let error = shell.fails("conclavectl put k newer", "corrupt cluster")?;
     let remedy = shell.remedy("status", "alarm CORRUPT").await?;
     for advice in [&error, &remedy] {
-        let printed = shell.follow(advice, "endpoint hashkv", "")?;
+        let compare = shell.advice(advice, "endpoint hashkv")?;
+        let printed = eventually("fence", async || shell.fails(&compare, "differs from the majority")).await?;
         let hash = |n: usize| word_after(&printed, &format!("{},", cluster.urls()[n]));
-        ensure!(hash(0)? == hash(2)? && hash(0)? != hash(1)?, "{printed}");
+        ensure!(hash(0)? == hash(2)? && printed.contains(&format!("endpoint {}", cluster.urls()[1])), "{printed}");
     }
     eventually("removal", async || shell.run(&format!("conclavectl member remove {member_id:x}"))).await?;
     shell.follow(&remedy, "alarm disarm", "")?;
@@ -179,4 +186,32 @@ async fn advice_about_connections_works() -> Result<()> {
     let remedy = shell.remedy("doctor", "expires in").await?;
     shell.follow(&remedy, "cluster certificates", &expiring.certificate.display().to_string())?;
     shell.finish("advice_about_connections_works")
+}
+
+#[tokio::test]
+#[ignore = "long: needs the previous release"]
+async fn advice_finalizes_an_upgrade_without_a_lost_learner() -> Result<()> {
+    let mut cluster = Cluster::plan(Kind::Conclave, 1, 0)?;
+    let shell = Shell::new(&cluster.members[0].url())?;
+    let released = Some(Release::Second.programs()?.join("conclave"));
+    cluster.members[0].program = released.clone();
+    cluster.start_members(&[0])?;
+    let learner = cluster.plan_added(0, true).await?;
+    cluster.members[learner].program = released;
+    cluster.spawn(learner)?;
+    cluster.has_started(0, learner).await?;
+    cluster.wait_for_feature_level(Release::Second.level()).await?;
+
+    cluster.kill(learner)?;
+    cluster.kill(0)?;
+    cluster.members[0].program = None;
+    cluster.start_members(&[0])?;
+
+    let new_feature = "conclavectl quota storage 100000000";
+    let refusal = eventually("refusal", async || shell.fails(new_feature, "needs a finalized upgrade")).await?;
+    let finalize = shell.advice(&refusal, "upgrade finalize")?;
+    let outdated = eventually("outdated learner", async || shell.fails(&finalize, "go on without them")).await?;
+    shell.follow(&outdated, "upgrade finalize", "finalized")?;
+    shell.run(new_feature)?;
+    shell.finish("advice_finalizes_an_upgrade_without_a_lost_learner")
 }

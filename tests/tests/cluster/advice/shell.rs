@@ -18,6 +18,13 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::inventory;
 
+/// conclavectl rejects a flag that is also set in the environment, so this lets the flag win.
+const WRAPPER: &str = r#"#!/bin/sh
+case "$*" in *--endpoints=*) unset CONCLAVECTL_ENDPOINTS; esac
+case "$*" in *--command-timeout=*) unset CONCLAVECTL_COMMAND_TIMEOUT; esac
+exec "$PROGRAM" "$@"
+"#;
+
 /// A shell in a temporary directory.
 pub(super) struct Shell {
     dir: tempfile::TempDir,
@@ -36,11 +43,11 @@ pub(super) struct Job {
 impl Shell {
     pub(super) fn new(endpoints: &str) -> Result<Self> {
         let shell = Self { dir: tempfile::tempdir()?, variables: RefCell::default(), followed: RefCell::default() };
-        fs::create_dir(shell.path("bin"))?;
-        for name in ["bin/conclavectl", "bin/etcdctl"] {
-            std::os::unix::fs::symlink(conclavectl()?, shell.path(name))?;
-        }
+        // A child writes the scripts. If this process did, another test's fork could keep them open and unexecutable.
+        shell.set("WRAPPER", WRAPPER);
+        shell.run("mkdir bin; echo \"$WRAPPER\" | tee bin/conclavectl >bin/etcdctl; chmod +x bin/*")?;
 
+        shell.set("PROGRAM", conclavectl()?.display());
         shell.set("PATH", format!("{}:{}", shell.path("bin").display(), std::env::var("PATH")?));
         shell.set("TMPDIR", shell.dir.path().display());
         shell.set("CONCLAVECTL_CONFIG", shell.path("config.toml").display());

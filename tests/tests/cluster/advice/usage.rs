@@ -40,6 +40,11 @@ async fn hints_after_mistakes_work() -> Result<()> {
     ] {
         shell.follow(&shell.fails(&format!("conclavectl {mistake}"), "Hint:")?, subcommand, expected)?;
     }
+    shell.set("COMMAND", "put");
+    let unknown = shell.fails("conclavectl put --no-such-flag", "Hint:")?;
+    for (part, expected) in unknown.split(", or").zip(["Commands:", "--lease"]) {
+        shell.follow(part, "help", expected)?;
+    }
     let doctor = shell.advice(&shell.fails("conclavectl status -w json", "Hint:")?, "doctor")?;
     shell.run(&format!("{doctor} -w json | grep '\"findings\"'"))?;
 
