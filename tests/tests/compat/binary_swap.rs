@@ -260,6 +260,25 @@ fn members_with_self_signed_certificates_convert() -> Result<()> {
 }
 
 #[test]
+#[ignore = "long: sends a snapshot slowly"]
+fn leases_do_not_run_while_the_converted_data_is_sent() -> Result<()> {
+    let mut cluster = Cluster::start(Kind::Etcd, 2, 1)?;
+    for n in 0..200 {
+        let value: String = (0..100_000).map(|_| rand::random_range('a'..='z')).collect();
+        ctl(&cluster, 0, &format!("put {n} {value}"))?;
+    }
+    let lease = ctl(&cluster, 0, "lease grant 10")?.split(' ').nth(1).context("a lease ID")?.to_owned();
+    ctl(&cluster, 0, &format!("put leased 1 --lease={lease}"))?;
+    [0, 1].into_iter().try_for_each(|n| cluster.kill(n))?;
+
+    // The transfer takes longer than the TTL.
+    cluster.flags.push("--recovery-bytes-per-second=1048576".to_owned());
+    start_as(&mut cluster, Kind::Conclave, &[0, 1])?;
+    assert_eq!(commands::keys(&cluster, 0)?, "leased");
+    retry_until_ok(|| commands::keys(&cluster, 0)?.is_empty().then_some(()).context("the lease does not expire"))
+}
+
+#[test]
 fn force_new_cluster_converts_the_last_member_alone() -> Result<()> {
     let mut cluster = Cluster::start(Kind::Etcd, 2, 1)?;
     ctl(&cluster, 0, "put a 1")?;

@@ -25,7 +25,7 @@ use conclave_state::{
     mvcc::Position,
     snapshot::SnapshotMeta,
     state::{Applied, Committed, Events, LeaseEffect, State},
-    watch,
+    version, watch,
 };
 use conclave_storage::{
     failure::Failure,
@@ -86,6 +86,8 @@ pub(crate) struct ApplyThread<Io: LogIo> {
     operations: Vec<usize>,
     sorted: Sorted,
     znodes: ZnodeFeed,
+    /// The term in which this member leads, if its leases start only with the first committed entry.
+    deferred_promotion: Option<Term>,
 }
 
 impl<Io: LogIo> Step<ApplyItem> for Mutex<ApplyThread<Io>> {
@@ -114,6 +116,7 @@ impl<Io: LogIo> ApplyThread<Io> {
             operations: Vec::new(),
             sorted: Sorted::default(),
             znodes: ZnodeFeed::default(),
+            deferred_promotion: None,
         };
         thread.count_leases();
         thread
@@ -155,6 +158,9 @@ impl<Io: LogIo> ApplyThread<Io> {
         for item in items.drain(..snapshot.map_or(items.len(), |at| at + 1)) {
             match item {
                 ApplyItem::Entries(entries) => {
+                    if let Some(term) = self.deferred_promotion.take() {
+                        self.promote(term);
+                    }
                     for entry in entries {
                         let (bytes, entry) = (entry.data.len(), decode(entry));
                         if is_housekeeping(&entry) || is_compaction(&entry) {
@@ -169,10 +175,15 @@ impl<Io: LogIo> ApplyThread<Io> {
                 }
                 ApplyItem::Promoted(term) => {
                     self.apply(&mut batch)?;
-                    self.shared.lessor.promote(term, &self.state.read_view(), self.shared.now_ms());
+                    if self.has_imported_leases() {
+                        self.deferred_promotion = Some(term);
+                    } else {
+                        self.promote(term);
+                    }
                 }
                 ApplyItem::Demoted => {
                     self.apply(&mut batch)?;
+                    self.deferred_promotion = None;
                     self.shared.lessor.demote();
                 }
                 ApplyItem::Install(snapshot_meta) => {
@@ -186,6 +197,17 @@ impl<Io: LogIo> ApplyThread<Io> {
             }
         }
         self.apply(&mut batch)
+    }
+
+    fn promote(&self, term: Term) {
+        self.shared.lessor.promote(term, &self.state.read_view(), self.shared.now_ms());
+    }
+
+    /// Whether the state has leases, but is too new to have a cluster version. After a conversion from etcd, the first commit
+    /// waits for a snapshot transfer, during which clients cannot renew them.
+    fn has_imported_leases(&self) -> bool {
+        let view = &self.state.read_view().view;
+        self.shared.stats.leases.load(Relaxed) > 0 && version::cluster(view).cluster.is_none()
     }
 
     fn apply(&mut self, batch: &mut Batch) -> Result<(), Failure> {

@@ -128,7 +128,7 @@ mod tests {
         let user = auth::User { no_password: true, since: 1, password_hash: Bytes::new(), roles: vec!["app".into()] };
         auth::put_user(&mut batch, "app", &user);
         auth::put_role(&mut batch, "app", &[permission(Type::Read, "a", ""), permission(Type::Readwrite, "a", "m")]);
-        auth::put_status(&mut batch, auth::Status { enabled: true, revision: 1 });
+        auth::put_status(&mut batch, auth::Status { enabled: true, ..auth::Status::FIRST });
         let _ = alarm::raise(&mut batch, Alarm::DISKS_FULL);
         engine.write(batch);
         engine
