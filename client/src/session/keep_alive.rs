@@ -22,6 +22,7 @@ use crate::{
     Client, Error,
     call::{AttemptOutcome, Link, Repeat, attempt, classify, is_broken},
     locked,
+    store::before,
 };
 
 /// Silence before failover, scaled for other heartbeat intervals. A member can vanish without closing the connection,
@@ -29,7 +30,7 @@ use crate::{
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// Delay between connection attempts.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long to wait for the server to confirm a close, before revoking the lease in the background.
+/// How long to wait for the server to confirm a close, and then for the revocation that replaces it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Identifies this process in listings of locks.
@@ -59,8 +60,10 @@ struct KeepAliveTask {
 enum End {
     Closed,
     Lost,
-    /// The member stopped responding.
+    /// The stream failed.
     Broken,
+    /// The member or the connection stopped responding.
+    Silent,
 }
 
 /// Opens a session and keeps it alive until dropped or closed. Returns its ID.
@@ -168,16 +171,23 @@ impl KeepAliveTask {
             let opened = Instant::now();
             match self.hold(&mut stream, &mut dropped).await {
                 End::Closed => {
-                    self.close(stream).await;
+                    self.close(stream, &link).await;
                     break;
                 }
                 End::Lost => break,
                 End::Broken => self.client.leave(&link, false),
+                End::Silent => self.client.leave(&link, true),
             }
             // A stream that fails at once must not cause a busy loop.
             tokio::time::sleep_until(opened + PAUSE).await;
             // Keep the old stream open until it is replaced: closing it would make the session expire sooner.
-            match self.reopen(&mut dropped).await {
+            let closing = Arc::clone(&self.closing);
+            let closed = before(closing.notified(), &mut dropped);
+            let Some(reopened) = before(closed, self.reopen()).await else {
+                self.revoke().await;
+                break;
+            };
+            match reopened {
                 Some(next) => (stream, link) = next,
                 None => break,
             }
@@ -203,25 +213,34 @@ impl KeepAliveTask {
         let mut heartbeats = tokio::time::interval_at(Instant::now() + interval.saturating_sub(since_start), interval);
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let closing = Arc::clone(&self.closing);
+        let mut response_due = None;
         loop {
             tokio::select! {
                 biased;
                 _ = &mut *dropped => return End::Closed,
                 () = closing.notified() => return End::Closed,
+                _ = heartbeats.tick() => {
+                    let number = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.beat(now_ms));
+                    stream.send(Request::Beat(Beat { number }));
+                    response_due.get_or_insert(Instant::now() + max_silence.saturating_sub(interval));
+                }
                 response = stream.next_response() => match response {
-                    Ok(response) => if !self.apply(response) { return End::Lost },
+                    Ok(response) => {
+                        // A member's events also show that it is alive, while a heartbeat waits behind many requests.
+                        if response.status.is_some() || !self.shared.is_emulated.load(Relaxed) {
+                            response_due = None;
+                        }
+                        if !self.apply(response) {
+                            return End::Lost;
+                        }
+                    }
                     Err(status) => {
                         tracing::debug!(session = self.session, %status, "session stream failed");
                         return End::Broken;
                     }
                 },
-                _ = heartbeats.tick() => {
-                    let silent_ms = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.silent_ms(now_ms));
-                    if Duration::from_millis(silent_ms) > max_silence {
-                        return End::Broken;
-                    }
-                    let number = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.beat(now_ms));
-                    stream.send(Request::Beat(Beat { number }));
+                () = tokio::time::sleep_until(response_due.unwrap_or_else(Instant::now)), if response_due.is_some() => {
+                    return End::Silent;
                 }
             }
         }
@@ -229,7 +248,7 @@ impl KeepAliveTask {
 
     /// Opens a stream on any responsive member. Returns `None` if the session ended or its TTL passed without a
     /// response.
-    async fn reopen(&mut self, dropped: &mut oneshot::Receiver<()>) -> Option<(Stream, Link)> {
+    async fn reopen(&mut self) -> Option<(Stream, Link)> {
         let mut pause = PAUSE;
         // The grace period must cover one unresponsive member and one successful attempt.
         let mut attempt_timeout = self.options.grace / 3;
@@ -237,10 +256,7 @@ impl KeepAliveTask {
             let silent_ms = self.shared.with_heartbeat(|heartbeat, now_ms| heartbeat.silent_ms(now_ms));
             let remaining = self.options.ttl.checked_sub(Duration::from_millis(silent_ms))?;
             let until = Instant::now() + remaining;
-            let link = tokio::select! {
-                link = self.client.link(until) => link.ok()?,
-                _ = &mut *dropped => return None,
-            };
+            let link = self.client.link(until).await.ok()?;
             match timeout(attempt_timeout, self.open(&link)).await {
                 Ok(Ok(Some(stream))) => return Some((stream, link)),
                 Ok(Ok(None)) => return None,
@@ -249,7 +265,7 @@ impl KeepAliveTask {
                 Ok(Err(status)) if status.message() == "etcdserver: user name is empty" => self.client.forget_token(),
                 Ok(Err(status)) => self.client.leave(&link, is_broken(&status)),
                 Err(_) => {
-                    self.client.leave(&link, false);
+                    self.client.leave(&link, true);
                     // The members may only be slow, or the table large.
                     attempt_timeout = attempt_timeout.max((attempt_timeout * 2).min(self.options.ttl / 3));
                 }
@@ -259,7 +275,7 @@ impl KeepAliveTask {
         }
     }
 
-    async fn close(&self, mut stream: Stream) {
+    async fn close(&self, mut stream: Stream, link: &Link) {
         // The locks pass on before the confirmation arrives.
         locked(&self.shared.locks).end();
         if !self.is_lease {
@@ -272,13 +288,24 @@ impl KeepAliveTask {
                 }
                 false
             };
-            if timeout(CLOSE_TIMEOUT, confirmed).await != Ok(true) {
-                // The request may be lost, and the keys would then remain for the whole grace period.
-                let (client, lease) = (self.client.clone(), self.session);
-                tokio::spawn(async move { client.revoke_lease(lease).await });
+            if timeout(CLOSE_TIMEOUT, confirmed).await == Ok(true) {
+                return;
             }
-        } else if let Err(error) = self.client.revoke_lease(self.session).await {
-            tracing::debug!(session = self.session, %error, "cannot close the session; it will expire");
+            self.client.leave(link, true);
         }
+        self.revoke().await;
+    }
+
+    /// Ends the session without a stream. It waits, because the process may exit next, and then continues in the background.
+    async fn revoke(&self) {
+        locked(&self.shared.locks).end();
+        let client = self.client.clone();
+        let session = self.session;
+        let revocation = tokio::spawn(async move {
+            if let Err(error) = client.revoke_lease(session).await {
+                tracing::debug!(session, %error, "cannot close the session; it will expire");
+            }
+        });
+        let _ = timeout(CLOSE_TIMEOUT, revocation).await;
     }
 }
