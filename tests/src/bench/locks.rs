@@ -182,6 +182,9 @@ async fn handoff_cpu_us(server: &Server, waiters: u32) -> Result<f64> {
     let mut ticker = tokio::time::interval(Duration::from_millis(1));
     while held.load(Relaxed) < HANDOFFS.into() {
         ticker.tick().await;
+        if let Some(failed) = tasks.try_join_next() {
+            failed??;
+        }
     }
     let spent = super::cpu::seconds_of(server.pid())? - before;
     let handed = held.load(Relaxed);

@@ -94,6 +94,11 @@ impl Acquisition {
         if wait_mode == WaitMode::None {
             context.released_through(last_release).await;
         }
+        let turn = tokio::select! {
+            biased;
+            turn = context.creations.acquire() => turn,
+            _ = &mut self.released => return Ok(final_event(self.id, State::Released)),
+        };
         self.authorize().await?;
 
         let place = context.take_place()?;
@@ -105,7 +110,9 @@ impl Acquisition {
         }
 
         let mut was_unknown = false;
-        let event = match self.enter(&mut was_unknown).await {
+        let entered = self.enter(&mut was_unknown).await;
+        drop(turn);
+        let event = match entered {
             Ok(Entered { waiter, queue_was_empty, .. }) => {
                 if queue_was_empty {
                     self.grant(&waiter, waiter.revision);

@@ -18,7 +18,7 @@ use conclave_wire::{
     },
     etcdserverpb::DeleteRangeRequest,
 };
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 
 use crate::{
     Api,
@@ -32,6 +32,8 @@ use crate::{
 pub(super) const PLACE_BITS: u32 = 32;
 /// The first sweep of a resumed stream counts as the release with this number.
 pub(super) const FIRST_SWEEP: u64 = 0;
+/// Limits a stream's concurrent creations of keys, and its deletions, so that a burst of them does not delay heartbeats.
+const MAX_CONCURRENT_WRITES: usize = 64;
 
 /// A release that the stream's next acquisition of the same lock may commit in its own log entry.
 pub(super) struct OfferedRelease {
@@ -56,6 +58,8 @@ pub(super) struct Context {
     pub(super) has_session_ended: Cell<bool>,
     /// Holds at most two events for each acquisition.
     pub(super) progress: mpsc::UnboundedSender<LockEvent>,
+    pub(super) creations: Semaphore,
+    deletions: Semaphore,
     places_taken: Cell<u32>,
     /// Places are reused, because each distinct deleted key slows down reads of its queue.
     free_places: RefCell<Vec<u64>>,
@@ -81,6 +85,8 @@ impl Context {
             sweep_needed: Notify::new(),
             has_session_ended: Cell::new(false),
             progress,
+            creations: Semaphore::new(MAX_CONCURRENT_WRITES),
+            deletions: Semaphore::new(MAX_CONCURRENT_WRITES),
             places_taken: Cell::new(0),
             free_places: RefCell::default(),
         }
@@ -126,6 +132,7 @@ impl Context {
     }
 
     async fn try_delete(&self, release: &ReleaseRequest) -> Result<bool, Error> {
+        let _turn = self.deletions.acquire().await;
         match waiter_key::release(&self.api, &self.metadata, release).await {
             // Comparing the token needs read permission. A user that has lost only that can still renew the session, and
             // the key would stay for good. Such a user cannot create the key again, so no comparison is needed.
