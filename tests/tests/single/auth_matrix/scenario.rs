@@ -77,6 +77,7 @@ fn effect(call: &Call) -> Result<Effect> {
         | Method::LockAcquire => Effect::Adds,
         Method::DeleteRange
         | Method::Compact
+        | Method::AdminImportZnodes
         | Method::LeaseRevoke
         | Method::Unlock
         | Method::Resign
