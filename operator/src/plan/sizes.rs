@@ -61,7 +61,9 @@ pub(super) fn restart(run: &Run<'_>) -> Option<Plan> {
 fn due_restart(run: &Run<'_>, member: &ListedMember, serial: Serial, pod: &Pod) -> Option<(&'static str, Status)> {
     let observed = run.observed;
     let moved = run.needs_new_pod(pod).then(|| observed.status_after_moving(serial)).flatten();
-    let returns = observed.status.working == Some(observed.revision_for(serial)) && observed.is_off_revision(serial);
+    let returns = observed.status.working == Some(observed.revision_for(serial))
+        && observed.is_off_revision(serial)
+        && !pod.has(observed.desired.revision());
     let reason = if pod.mode == Mode::Bootstrap {
         // This cannot be deferred: no member or client is admitted until the restart.
         "restarts without its bootstrap flags"
