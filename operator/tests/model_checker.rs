@@ -41,10 +41,8 @@ fn scenarios() -> Vec<(&'static str, Scenario)> {
         ("one disk of three is emptied", settled(vec![desired(3)], wiped)),
         ("one disk of three is gone", settled(vec![desired(3)], lost)),
         ("three are upgraded", settled(vec![three_of(1), three_of(2)], NO_FAULTS)),
-        (
-            "three get more memory, and then less",
-            settled(vec![desired(3), with_resources(2), with_resources(NOT_IN_PLACE)], NO_FAULTS),
-        ),
+        ("three get more memory", settled(vec![desired(3), with_resources(2)], NO_FAULTS)),
+        ("three cannot be resized in place", settled(vec![desired(3), with_resources(NOT_IN_PLACE)], NO_FAULTS)),
         (
             "three get an image that does not exist, and back",
             settled(vec![three_of(1), three_of(NO_SUCH_IMAGE), three_of(1)], NO_FAULTS),
@@ -127,6 +125,22 @@ fn invariants_hold_with_evictions() {
 #[test]
 fn invariants_hold_with_a_lost_status() {
     all_hold(Faults { lost_statuses: 1, ..NO_FAULTS });
+}
+
+#[test]
+#[ignore = "long: a quarter of a million states"]
+fn invariants_hold_when_a_resize_is_superseded() {
+    let desired_states = [1, 2, NOT_IN_PLACE].map(|resources_hash| Desired { resources_hash, ..desired(3) });
+    for faults in [
+        Faults { late_calls: 1, crashes: 1, ..NO_FAULTS },
+        Faults { old_views: 1, crashes: 1, ..NO_FAULTS },
+        Faults { delays: 1, crashes: 1, ..NO_FAULTS },
+        Faults { evictions: 1, ..NO_FAULTS },
+        Faults { lost_statuses: 1, ..NO_FAULTS },
+    ] {
+        let scenario = Scenario { desired_states: desired_states.to_vec(), settled: true, faults };
+        assert_eq!(explore(&scenario, None).err(), None);
+    }
 }
 
 /// Covers the seed, the only member, and all members of three.
