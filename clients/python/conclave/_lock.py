@@ -80,7 +80,11 @@ class Lock(LockBase):
         self._write(self._held(), changes)
 
     def __enter__(self) -> Self:
-        self._enter_block(self.acquire()._granted)
+        # A block takes over what its own thread has acquired, as in `lock.acquire(5)` followed by `with lock:`.
+        entry = self._current()
+        if entry is None or entry.is_released or entry.owner is not self._caller():
+            entry = self.acquire()._granted
+        self._enter_block(entry)
         return self
 
     def __exit__(self, error_type: object = None, *_: object) -> None:

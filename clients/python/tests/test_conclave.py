@@ -100,6 +100,12 @@ class ConclaveTest(unittest.IsolatedAsyncioTestCase):
         self.assertRaises(RuntimeError, self.lock.release)
         self.assertRaises(RuntimeError, guard.put, "data", "")
 
+    def test_a_block_takes_over_the_acquisition_of_its_thread(self) -> None:
+        token = self.lock.acquire(5).token
+        with self.lock:
+            self.assertEqual(self.lock.token, token)
+        self.assertEqual(self.lock.token, 0)
+
     def test_a_guard_still_works_as_the_lock_of_version_0_1(self) -> None:
         guard = self.lock.acquire(None)
         self.assertEqual((guard.key, guard.token), (self.lock.key, self.lock.token))
