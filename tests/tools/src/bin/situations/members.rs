@@ -67,7 +67,7 @@ pub(crate) async fn stopping_leader(cluster: &mut Cluster) -> Result<()> {
     cluster.stop(leader).await?;
 
     let last_words = fs::read_to_string(log)?.split_off(logged_bytes);
-    ensure!(last_words.contains("\"handed_over\":true"), "leadership was not transferred: {last_words}");
+    ensure!(last_words.contains("\"handed-over\":true"), "leadership was not transferred: {last_words}");
     ensure!(cluster.voters().contains(&cluster.leader().await?), "a read replica leads");
     Ok(())
 }
