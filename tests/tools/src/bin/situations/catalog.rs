@@ -15,7 +15,6 @@ pub(crate) struct Scenario {
     pub(crate) run: Run,
     scope: Scope,
     /// The first words of rows in `docs/guarantees.md`.
-    #[cfg(test)]
     promises: &'static [&'static str],
 }
 
@@ -56,8 +55,7 @@ macro_rules! scenarios {
             name: stringify!($name),
             run: |cluster| Box::pin($module::$name(cluster)),
             scope: Scope::$scope,
-            #[cfg(test)]
-            promises: &[$($promise),+],
+                    promises: &[$($promise),+],
         }),*]
     };
 }
@@ -175,6 +173,22 @@ pub(crate) fn sample() -> Result<Vec<Job>> {
     SAMPLE.into_iter().map(job).collect()
 }
 
+/// Checks that the scenarios and the rows of `docs/guarantees.md` correspond.
+pub(crate) fn check_promises() -> Result<()> {
+    let page = std::fs::read_to_string(conclave_tests::process::root().join("docs/guarantees.md"))?;
+    let rows = page.lines().filter_map(|line| line.strip_prefix("| "));
+    let promises: Vec<_> = rows.filter(|row| !row.starts_with("Promise |")).collect();
+    let claimed: Vec<_> = all().flat_map(|scenario| scenario.promises.iter().copied()).collect();
+
+    let unchecked: Vec<_> = promises.iter().filter(|row| !claimed.iter().any(|start| row.starts_with(start))).collect();
+    ensure!(unchecked.is_empty(), "promises without a scenario in {}: {unchecked:#?}", file!());
+    for start in claimed {
+        let matches = promises.iter().filter(|row| row.starts_with(start)).count();
+        ensure!(matches == 1, "{matches} promises start with {start:?}");
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use conclave_storage::mutants::Mutant;
@@ -183,19 +197,7 @@ mod tests {
 
     #[test]
     fn every_promise_has_a_scenario() -> Result<()> {
-        let page = std::fs::read_to_string(conclave_tests::process::root().join("docs/guarantees.md"))?;
-        let rows = page.lines().filter_map(|line| line.strip_prefix("| "));
-        let promises: Vec<_> = rows.filter(|row| !row.starts_with("Promise |")).collect();
-        let claimed: Vec<_> = all().flat_map(|scenario| scenario.promises.iter().copied()).collect();
-
-        let unchecked: Vec<_> =
-            promises.iter().filter(|row| !claimed.iter().any(|start| row.starts_with(start))).collect();
-        ensure!(unchecked.is_empty(), "promises without a scenario in {}: {unchecked:#?}", file!());
-        for start in claimed {
-            let matches = promises.iter().filter(|row| row.starts_with(start)).count();
-            ensure!(matches == 1, "{matches} promises start with {start:?}");
-        }
-        Ok(())
+        check_promises()
     }
 
     #[test]

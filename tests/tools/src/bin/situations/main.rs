@@ -40,12 +40,13 @@ struct Args {
     #[arg(long, conflicts_with = "mutants")]
     list: bool,
     /// Clusters that run at the same time.
-    #[arg(long, default_value = "4")]
+    #[arg(long, default_value = "3")]
     jobs: NonZero<usize>,
 }
 
 fn main() -> Result<()> {
     let args = Args::parse();
+    catalog::check_promises()?;
     if args.mutants {
         return catalog::MUTANTS.iter().try_for_each(|(mutant, scenario)| find_mutant(mutant, scenario));
     }
