@@ -6,7 +6,7 @@ use std::{path::PathBuf, time::Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
-use conclave_sim::situation::{Condition, Role, Situation, Store};
+use conclave_sim::situation::{Condition, Origin, Role, Situation, Store};
 use conclave_tests::{
     chaos::{
         Plan, clocks, disks,
@@ -138,7 +138,8 @@ async fn campaign(args: &Args, kind: Kind, network: &Network) -> Result<()> {
         let short_logs = args.short_logs == "always" || (args.short_logs == "mostly" && seed % 3 != 2);
         let short_logs = args.situation.map_or(short_logs, |situation| situation.store == Store::Snapshot);
         let situation = args.situation.unwrap_or_else(|| draw_situation(args, seed, size, short_logs, support));
-        let shims = support.disks && seed % 4 != 3;
+        // etcd cannot open its database on the FUSE file system.
+        let shims = support.disks && seed % 4 != 3 && situation.origin != Origin::Converted;
         let dir = tempfile::Builder::new().prefix(&format!("conclave-chaos-{seed}-")).tempdir()?;
         let (kills, previous) =
             (if is_finished { usize::MAX } else { args.kills - all.fault_counts.kills }, args.previous.clone());
