@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::Ordering::SeqCst};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use conclave_client::{
-    Client, Error,
+    Client, Code, Error,
     commit::{Context, Participant, Saga, SagaOptions, Stage, Step, StepError, TwoPhase, TwoPhaseOptions},
     placement::Assigner,
     queue::{Job, Length, Queue, QueueOptions},
@@ -13,7 +13,7 @@ use conclave_client::{
 };
 use conclave_tests::{
     client::{Endpoint, TIMEOUT, in_time},
-    cluster::Cluster,
+    cluster::{Cluster, ELECTION_TIMEOUT},
     proxy::Proxy,
 };
 use serde_json::Value;
@@ -88,7 +88,15 @@ pub(crate) async fn shards(cluster: &mut Cluster) -> Result<()> {
         Assigner::open(&contenders.rival, "shards").await?.join(&contenders.rival_session, "rival", 1).await?;
 
     let take_over = async {
-        let new = rival.next().await?.gained.pop().context("no shard")?;
+        let mut retries = tokio::time::interval(ELECTION_TIMEOUT);
+        let new = loop {
+            retries.tick().await;
+            match rival.next().await {
+                // NOSPACE refuses the rival's writes until the cluster is healed.
+                Err(Error::Refused { code: Code::ResourceExhausted, .. }) => {}
+                change => break change?.gained.pop().context("no shard")?,
+            }
+        };
         ensure!(old.put("shard-data", "stale").await.is_err() && new.token() > old.token(), "the shard has two owners");
         anyhow::Ok(new.put("shard-data", "rival").await?)
     };
