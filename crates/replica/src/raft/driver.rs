@@ -471,7 +471,8 @@ impl<Io: LogIo> Driver<Io> {
             self.followers.record_contact(message.from, now_ms);
         }
         if message.term >= self.core.term() {
-            self.proposals.isolation.received(now_ms, &message, || self.core.term_at(self.core.last_index()));
+            let log_end = || (self.core.term_at(self.core.last_index()), self.core.last_index());
+            self.proposals.isolation.received(now_ms, &message, log_end);
         }
 
         match message.kind {

@@ -7,7 +7,7 @@
 
 use conclave_storage::{
     mutants::{self, Mutant},
-    types::{MemberId, Term},
+    types::{LogIndex, MemberId, Term},
 };
 
 use super::{
@@ -57,8 +57,8 @@ impl Isolation {
         }
     }
 
-    /// Takes a message of the current term or a later one. `last_log_term` returns the term of the last local entry.
-    pub(crate) fn received(&mut self, now_ms: u64, message: &Message, last_log_term: impl FnOnce() -> Term) {
+    /// Takes a message of the current term or a later one. `log_end` returns the position of the last local entry.
+    pub(crate) fn received(&mut self, now_ms: u64, message: &Message, log_end: impl FnOnce() -> (Term, LogIndex)) {
         match message.kind {
             MessageKind::Append | MessageKind::Heartbeat => {
                 if self.is_out_of_contact(now_ms) {
@@ -66,8 +66,7 @@ impl Isolation {
                 }
                 self.record_leader(now_ms, Some(message.from));
             }
-            // A later term in the candidate's log would mean that this member has missed a leader.
-            MessageKind::RequestVote if message.log_term <= last_log_term() => {
+            MessageKind::RequestVote if !self.has_missed_writes(now_ms, message, log_end()) => {
                 self.contact_ms = Some(now_ms);
                 // TCP can deliver an old request when a partition ends, but a partition refuses no connections.
                 if self.leader_has_exited {
@@ -76,6 +75,12 @@ impl Isolation {
             }
             _ => {}
         }
+    }
+
+    /// Returns whether a candidate's log shows that the cluster went on without this member. One that was in contact
+    /// until just now lacks only entries that were in flight.
+    fn has_missed_writes(&self, now_ms: u64, vote_request: &Message, (term, index): (Term, LogIndex)) -> bool {
+        vote_request.log_term > term || (vote_request.index > index && self.is_out_of_contact(now_ms))
     }
 
     pub(crate) fn connection_refused(&mut self, member: MemberId) {

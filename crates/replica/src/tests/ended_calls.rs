@@ -106,6 +106,24 @@ fn a_member_that_was_cut_off_fails_the_writes_that_it_held() {
 }
 
 #[test]
+fn a_member_that_returns_during_an_election_fails_the_writes_that_it_held() {
+    for (call_after_ms, error) in [(0, Error::LeaderChanged), (2_500, Error::NoLeader)] {
+        let mut group = Group::with_leader();
+        isolate(&mut group, 2);
+        group.wait(call_after_ms);
+        call(&mut group, 2, Interest::Waiting);
+        group.wait(1_000);
+        group.propose(1, &["new"]);
+        group.wait(100);
+
+        group.stop(1);
+        group.cut.clear();
+        (2..=3).for_each(|id| drop(group.drive(id, vec![Input::ConnectionRefused(MemberId(1))])));
+        assert_eq!(outcome(group), Err(error));
+    }
+}
+
+#[test]
 fn a_partition_too_short_to_lose_the_leader_counts_too() {
     let mut group = Group::with_leader();
     never_sent(&mut group);
