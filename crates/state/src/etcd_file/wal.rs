@@ -119,6 +119,12 @@ impl Wal {
         self.snapshot.as_ref().map_or(self.last, |snapshot| self.last.max((snapshot.term, snapshot.index)))
     }
 
+    /// The highest index that this member knows to be committed.
+    #[must_use]
+    pub fn committed(&self) -> u64 {
+        self.hard_state.commit.max(self.applied)
+    }
+
     /// The entries that the database lacks. Those left over from before a leader's snapshot do not count.
     pub(super) fn tail(&self) -> impl Iterator<Item = &Entry> {
         self.entries.iter().filter(|entry| entry.index > self.applied && entry.index <= self.end().1)

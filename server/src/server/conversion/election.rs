@@ -161,6 +161,13 @@ impl Election<'_> {
         Ok(())
     }
 
+    /// Whether etcd has committed entries that `source` lacks, as when the announcing member has missed a rollback.
+    /// A source that `--force-new-cluster` made may lack some on purpose, but this member is not one of its voters.
+    fn has_etcd_served_since(&self, source: &ConversionSource) -> bool {
+        let (_, own) = self.etcd.wal.ids();
+        source.voters.contains(&own.0) && self.etcd.wal.committed() > source.log_end.1
+    }
+
     async fn poll_all(&self) -> Round {
         let (cluster, own) = self.etcd.wal.ids();
         let others = self.etcd.membership.members.iter().filter(|member| member.id != own);
@@ -170,6 +177,9 @@ impl Election<'_> {
         for (member, response) in others.zip(responses) {
             match response {
                 Ok(Some(Announcement::Waiting(ballot))) => round.ballots.push(ballot),
+                Ok(Some(Announcement::Converted(source))) if self.has_etcd_served_since(&source) => {
+                    round.missing.push(format!("{}: etcd has served since its conversion", member.peer_urls.join(",")));
+                }
                 Ok(Some(Announcement::Converted(source))) => {
                     round.missing.push(format!("{}: its conversion has not committed", member.peer_urls.join(",")));
                     round.sources.push((member.id, source));

@@ -136,6 +136,29 @@ fn a_write_that_etcd_may_have_denied_is_not_replayed() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_member_that_missed_a_rollback_does_not_bring_its_data_back() -> Result<()> {
+    let mut cluster = etcd_cluster(3)?;
+    start_as(&mut cluster, Kind::Etcd, &ALL)?;
+    ctl(&cluster, 0, "put old 1")?;
+    ALL.into_iter().try_for_each(|n| cluster.kill(n))?;
+    start_as(&mut cluster, Kind::Conclave, &[1, 2])?;
+    ctl(&cluster, 2, "put discarded 1")?;
+    [1, 2].into_iter().try_for_each(|n| cluster.kill(n))?;
+
+    succeeds(&cluster, 1, "rollback --discard-writes")?;
+    start_as(&mut cluster, Kind::Etcd, &[0, 1])?;
+    ["put new 1", "put new 2"].into_iter().try_for_each(|line| ctl(&cluster, 0, line).map(drop))?;
+    [0, 1].into_iter().try_for_each(|n| cluster.kill(n))?;
+
+    let _outdated = spawn_conclave(&cluster, 2)?;
+    let mut first = spawn_conclave(&cluster, 0)?;
+    first.until("etcd has served since its conversion")?;
+    start_as(&mut cluster, Kind::Conclave, &[1])?;
+    assert_eq!(keys(&cluster, 1)?, "new old");
+    Ok(())
+}
+
 /// Leaves three stopped members with the key `old`. Member 1 has converted, with the vote of member 0, but has not
 /// committed. Returns the log line of that vote.
 fn stop_before_the_commit(cluster: &mut Cluster) -> Result<String> {
