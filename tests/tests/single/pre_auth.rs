@@ -82,6 +82,15 @@ impl TlsSession {
         Ok(session)
     }
 
+    /// Sends only a handshake, and returns the session's ID and password. The ID 0 opens a new session.
+    fn attach(member: &Member, cert: &Issued, (id, password): (i64, [u8; 16])) -> Result<(i64, [u8; 16])> {
+        let mut handshake = Vec::new();
+        Writer(&mut handshake)
+            .frame(|out| out.i32(0).i64(0).i32(i32::MAX).i64(id).buffer(Some(&password[..])).bool(false));
+        let reply = Self(pki::open(member.zookeeper, Some(cert))?).exchange(&handshake)?;
+        Ok((i64::from_be_bytes(reply[8..16].try_into()?), reply[20..36].try_into()?))
+    }
+
     fn read_root(&mut self) -> Result<()> {
         const GET_DATA: i32 = 4;
         let mut frame = Vec::new();
@@ -160,6 +169,8 @@ async fn zookeeper_access_ends_with_the_role_or_the_user() -> Result<()> {
             .user_grant_role(pb::AuthUserGrantRoleRequest { user: "app".into(), role: "zk".into() })
             .await?;
         let mut open = TlsSession::open(&member, Some(&app))?;
+        let detached = TlsSession::attach(&member, &app, (0, [0; 16]))?;
+        assert_eq!(TlsSession::attach(&member, &app, detached)?, detached);
 
         let auth = &mut member.root.auth;
         if deletes_user {
@@ -168,6 +179,7 @@ async fn zookeeper_access_ends_with_the_role_or_the_user() -> Result<()> {
             auth.user_revoke_role(pb::AuthUserRevokeRoleRequest { name: "app".into(), role: "zk".into() }).await?;
         }
         assert!(open.read_root().is_err(), "an open connection kept its access");
+        assert!(TlsSession::attach(&member, &app, detached).is_err(), "a reconnection renewed the session");
         assert!(TlsSession::open(&member, Some(&app)).is_err());
     }
     administrator.read_root()

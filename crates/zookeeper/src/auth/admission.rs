@@ -15,6 +15,12 @@ pub(crate) fn must_wait_for_auth(worker: &Worker, peer: &Peer) -> bool {
     needs_auth && !worker.handle.published().load().guarded
 }
 
+/// Returns whether the client's certificate is rejected, and the member offers no other way to be served.
+pub(crate) fn is_locked_out(worker: &Worker, peer: &Peer) -> bool {
+    let has_passwords = !worker.frontend.services.users.is_empty() || worker.options().super_digest.is_some();
+    !has_passwords && worker.requires_credentials() && CertificateCheck::default().rejects(worker, peer)
+}
+
 /// Checks one connection's certificate against `--zookeeper-certificate-role`.
 #[derive(Default)]
 pub(crate) struct CertificateCheck {

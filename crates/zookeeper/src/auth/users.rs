@@ -34,6 +34,10 @@ impl Users {
         Ok(Self(users))
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn password(&self, user: &str) -> Option<&str> {
         self.0.get(user).map(String::as_str)
     }

@@ -29,7 +29,7 @@ use crate::{
     Close, Peer, Worker,
     auth::{
         Credentials,
-        admission::{CertificateCheck, must_wait_for_auth},
+        admission::{CertificateCheck, is_locked_out, must_wait_for_auth},
     },
     close::Category,
     codec::Connect,
@@ -230,6 +230,11 @@ impl Connection {
         if let Some(mut connect) = self.input.take_frame(self.worker.options().max_request_bytes, Connect::decode)? {
             if connect.session == 0 {
                 connect.password = self.random[..PASSWORD_BYTES].to_vec();
+            } else if is_locked_out(&self.worker, &self.peer)
+                && self.worker.frontend.registry.tree().has_session(connect.session, &connect.password)
+            {
+                // Resuming renews the session, so a client that keeps reconnecting would keep its ephemeral znodes.
+                return Err(Close::CertificateRejected);
             }
             let attach = Box::pin(handshake::attach(Rc::clone(&self.worker), connect));
             self.phase = Phase::Attaching { started_ms: now_ms, attach };
